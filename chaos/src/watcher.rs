@@ -10,12 +10,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tenure::records::{KeyKind, core_revision, decode, decode_watch::cluster_state_prefixes, keys};
 use tenure_core::{
     cluster_state::CoordinatorRecord,
     id::{FlowId, NodeName, Revision, SessionId},
     record::{Assignment, Cordon, Desired, Flow, Node, StopRecord},
 };
+use tenure_node::records::{KeyKind, core_revision, decode, decode_watch::cluster_state_prefixes, keys};
 use tenure_sim::event::{Event, Said};
 use tenure_store::{Change, Entry, Store, Watch};
 use tenure_store_embedded::Remote;

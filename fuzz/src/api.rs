@@ -11,8 +11,8 @@ use axum::{
 };
 use futures_util::stream;
 use serde_json::Value;
-use tenure::{api, status::NodeReport};
 use tenure_core::id::FlowId;
+use tenure_node::status::NodeReport;
 use tokio::runtime::{Builder, Runtime};
 use tower::ServiceExt;
 
@@ -83,7 +83,7 @@ pub(crate) fn api_bulk(data: &[u8]) {
             assert_eq!(apply(stage, whole()).json["applied"], 0, "the second time there is nothing to do");
         } else {
             answer.is_problem();
-            assert!(answer.json["changed"] != api::problem::NOTHING_CHANGED || digest == before);
+            assert!(answer.json["changed"] != tenure_api::problem::NOTHING_CHANGED || digest == before);
         }
         stage.all_pages();
     });
@@ -113,7 +113,7 @@ struct Answer {
 impl Stage {
     fn new() -> Stage {
         let backend = Arc::new(FakeBackend::new());
-        let router = api::router(Arc::clone(&backend) as _, settings());
+        let router = tenure_api::router(Arc::clone(&backend) as _, settings());
         let runtime = Builder::new_current_thread().enable_time().build().expect("a runtime");
         Stage { backend, router, runtime, run: Cell::new(0) }
     }
@@ -171,7 +171,7 @@ impl Stage {
         }
         if answer.status >= 400 && method != "HEAD" {
             answer.is_problem();
-            let unchanged = answer.json["changed"] == api::problem::NOTHING_CHANGED;
+            let unchanged = answer.json["changed"] == tenure_api::problem::NOTHING_CHANGED;
             assert!(!unchanged || before == after, "it says that nothing was changed: {}", answer.json);
         }
     }

@@ -1,6 +1,6 @@
 //! `tenure.toml`, and the small words of the command line and the API.
 
-use tenure::config::{Config, RawConfig};
+use tenure_config::{Config, RawConfig};
 use tenure_core::{
     flow::spec::{Span, fill, placeholders},
     flow_status::State,

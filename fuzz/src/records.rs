@@ -1,10 +1,6 @@
 //! What the store gives back, and what nodes tell each other: keys, records, reports.
 
 use serde::{Serialize, de::DeserializeOwned};
-use tenure::{
-    records::{KeyKind, decode, decode_watch, encode, keys},
-    status::{FlowReport, NodeReport, Rates, Statuses},
-};
 use tenure_core::{
     cluster_state::{ClusterState, CoordinatorRecord},
     flow::Document,
@@ -17,6 +13,10 @@ use tenure_core::{
         StopRecord, Why,
     },
     token::{Holder, Token},
+};
+use tenure_node::{
+    records::{KeyKind, decode, decode_watch, encode, keys},
+    status::{FlowReport, NodeReport, Rates, Statuses},
 };
 use tenure_store::{Change, Entry, Key};
 

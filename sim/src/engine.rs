@@ -1,11 +1,11 @@
 //! The engine of the simulated store, which has no members and always reports a quorum.
 
 use futures_util::future::BoxFuture;
-use tenure::{
+use tenure_core::id::NodeName;
+use tenure_node::{
     backend::BackendError,
     runtime::store_engine::{StoreEngine, StoreStatus},
 };
-use tenure_core::id::NodeName;
 
 pub(crate) struct SimulatedEngine;
 

@@ -8,19 +8,19 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use tenure::{
+use tenure_core::{
+    failure_detector::{Dialed, FailureReport},
+    id::NodeName,
+    moment::Rng,
+    record::Node,
+};
+use tenure_node::{
     read_model::ReadModel,
     runtime::{
         failure_detector::{Neighbours, PeerEvent},
         reporter::Push,
     },
     status::NodeReport,
-};
-use tenure_core::{
-    failure_detector::{Dialed, FailureReport},
-    id::NodeName,
-    moment::Rng,
-    record::Node,
 };
 use tenure_pipeline::world::World;
 use tokio::sync::mpsc;

@@ -8,8 +8,8 @@ use std::{
     time::Duration,
 };
 
-use tenure::runtime::processors::ProcessorMeter;
 use tenure_core::placement::measured::ProcessorTime;
+use tenure_node::runtime::processors::ProcessorMeter;
 
 /// Five minutes would hardly ever pass without a fault.
 pub(crate) const ROUND: Duration = Duration::from_secs(12);

@@ -12,8 +12,8 @@ mod trouble;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tenure::backend::FlowChange;
 use tenure_core::{id::FlowId, moment::Rng};
+use tenure_node::backend::FlowChange;
 
 pub use self::stage::Size;
 use self::{flows::is_to_run, stage::Stage, trouble::over};

@@ -11,12 +11,15 @@ use std::{
 };
 
 use futures_util::FutureExt as _;
-use tenure::records::{self, KeyKind, core_revision, decode, keys, restore};
 use tenure_core::{
     cluster_state::CoordinatorRecord,
     id::{FlowId, NodeName, Revision, SessionId},
     moment::Rng,
     record::{Assignment, ClusterRecord, Cordon, Desired, Flow, Node, StopRecord},
+};
+use tenure_node::{
+    records,
+    records::{KeyKind, core_revision, decode, keys, restore},
 };
 use tenure_store::{
     Change, Committed, Entry, Guard, Key, Op, Snapshot, Store, Txn, Unavailable, Watch, memory::Memory,

@@ -6,8 +6,8 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use tenure::runtime::critical_task::Process;
 use tenure_core::moment::Moment;
+use tenure_node::runtime::critical_task::Process;
 use tenure_pipeline::world::World;
 
 use crate::{

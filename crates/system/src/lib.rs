@@ -1,11 +1,15 @@
-//! Access to the machine that a node runs on: its files, secrets, disks and file descriptors.
+//! Access to the machine and the process: files, secrets, disks, file descriptors, signals and standard error.
 
 pub mod access;
 pub mod bounded;
 pub mod descriptors;
 pub mod disk;
 pub mod encoding;
+pub mod error;
 pub mod keyring;
 pub mod pem;
 pub mod percent;
+pub mod random;
 pub mod secret;
+pub mod signals;
+pub mod stderr;

@@ -1,14 +1,16 @@
-//! The `tenure` binary, a thin wrapper around the library crate.
+//! The `tenure` program. It chooses the memory allocator and runs the command line.
+
+mod allocator;
 
 use std::process::ExitCode;
 
-use tenure::runtime::allocator::{self, Allocator};
+use self::allocator::Allocator;
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
     allocator::configure();
-    tenure::runtime::stderr::hide_driver_cancellations();
-    tenure::cli::run()
+    tenure_system::stderr::hide_driver_cancellations();
+    tenure_cli::commands::run()
 }

@@ -12,6 +12,7 @@ pub mod dynamodb;
 mod installed;
 #[cfg(feature = "kafka")]
 pub mod kafka;
+pub mod manual;
 #[cfg(feature = "s3")]
 pub mod minio;
 pub mod mongodb;

@@ -9,16 +9,7 @@ use std::{
 
 use futures_util::future::{BoxFuture, ready};
 use prometheus_client::registry::Registry;
-use tenure::{
-    api::ApiSettings,
-    backend::{
-        ApplyEffect, ApplyOutcome, Backend, BackendError, ClusterStatus, FlowChange, IfMatch, PlanPreview, Raft,
-    },
-    read_model::ReadModel,
-    records::{core_revision, decode_watch, encode, keys, requests},
-    runtime::preview,
-    status::NodeReport,
-};
+use tenure_api::ApiSettings;
 use tenure_core::{
     cluster_state::{ClusterState, Stored},
     flow::Spec,
@@ -28,6 +19,15 @@ use tenure_core::{
     placement::plan::can_have,
     record::{Assignment, Cordon, Flow, Node, Purpose, StopRecord, Why},
     token::{Holder, Token},
+};
+use tenure_node::{
+    backend::{
+        ApplyEffect, ApplyOutcome, Backend, BackendError, ClusterStatus, FlowChange, IfMatch, PlanPreview, Raft,
+    },
+    read_model::ReadModel,
+    records::{core_revision, decode_watch, encode, keys, requests},
+    runtime::preview,
+    status::NodeReport,
 };
 use tenure_store::{
     Change as Changed, Committed, Txn,

@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tenure::records::{KeyKind, decode, keys};
 use tenure_core::{
     cluster_state::CoordinatorRecord,
     id::{FlowId, NodeName},
     record::{ClusterRecord, Flow},
 };
+use tenure_node::records::{KeyKind, decode, keys};
 use tenure_store::{Op, Snapshot, Txn};
 
 use super::list::{Answer, FEEDS, List, MARKER, POISON};

@@ -11,17 +11,17 @@ use std::{
 };
 
 use serde_json::json;
-use tenure::{
-    backend::{Backend, CatalogBackend, CatalogChange, FlowChange, IfMatch},
-    records::sealing::WrappingKeys,
-    runtime::backend::ServerBackend,
-};
 use tenure_core::{
     catalog::CatalogDocument,
     flow_status::State,
     id::FlowId,
     moment::Rng,
     record::{Desired, Flow},
+};
+use tenure_node::{
+    backend::{Backend, CatalogBackend, CatalogChange, FlowChange, IfMatch},
+    records::sealing::WrappingKeys,
+    runtime::backend::ServerBackend,
 };
 
 use self::{

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tenure::records::decode_watch::cluster_state_prefixes;
+use tenure_node::records::decode_watch::cluster_state_prefixes;
 use tenure_store::Key;
 
 use super::Invariant;

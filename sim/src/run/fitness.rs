@@ -5,10 +5,6 @@
 
 use std::{ops::Range, time::Duration};
 
-use tenure::{
-    backend::{Backend, FlowChange},
-    runtime::backend::ServerBackend,
-};
 use tenure_core::{
     fitness::SelfCheck,
     flow::Spec,
@@ -16,6 +12,10 @@ use tenure_core::{
     id::{FlowId, NodeName},
     moment::Rng,
     record::Node,
+};
+use tenure_node::{
+    backend::{Backend, FlowChange},
+    runtime::backend::ServerBackend,
 };
 
 use super::{flows::SINKS, scenes::sink_of, stage::Stage};

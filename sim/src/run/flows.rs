@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use tenure::read_model::ClusterSnapshot;
 use tenure_core::{
     flow::{Document, Spec},
     id::FlowId,
     moment::Rng,
 };
+use tenure_node::read_model::ClusterSnapshot;
 
 use crate::upstream::{Class, Feed};
 

@@ -1,12 +1,12 @@
 //! What is judged by looking at servers and sinks, because no event tells it.
 
-use tenure::{backend::Backend, read_model::ObservedFlow, runtime::backend::ServerBackend};
 use tenure_core::{
     cluster_state::ClusterState,
     flow_status::State,
     id::FlowId,
     placement::{Policy, plan::preview},
 };
+use tenure_node::{backend::Backend, read_model::ObservedFlow, runtime::backend::ServerBackend};
 
 use super::{flows::is_to_run, stage::Stage};
 use crate::{invariant::Violation, upstream::Class};

@@ -10,8 +10,8 @@ use std::{
     time::Duration,
 };
 
-use tenure::backend::{Backend, FlowChange, IfMatch};
 use tenure_core::{flow::Spec, id::FlowId, moment::Rng, record::Flow, token::Token};
+use tenure_node::backend::{Backend, FlowChange, IfMatch};
 
 use super::{scenes::sink_of, stage::Stage, trouble::over};
 use crate::{

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use tenure::backend::FlowChange;
 use tenure_core::{
     flow::Spec,
     id::FlowId,
     record::{Cordon, Phase},
     session::Timing,
 };
+use tenure_node::backend::FlowChange;
 
 use super::{
     flows::{SINKS, relabelled},

@@ -9,7 +9,6 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
-use tenure::runtime::checkpoints::CheckpointWriter;
 use tenure_codec::record::Position;
 use tenure_core::{
     flow::{Reason, Spec, reason::Code},
@@ -17,6 +16,7 @@ use tenure_core::{
     id::FlowId,
     transfer::ID_PREFIX,
 };
+use tenure_node::runtime::checkpoints::CheckpointWriter;
 use tenure_pipeline::{
     connectors::Setup,
     push::{NotAccepted, PushSink, Receiver},

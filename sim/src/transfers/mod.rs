@@ -11,14 +11,6 @@ use futures_util::{
     future::{Either, select},
 };
 use serde_json::json;
-use tenure::{
-    backend::{FlowChange, SignalError, TransferBackend},
-    records::{
-        decode,
-        keys::{self, KeyKind},
-        transfers::retire,
-    },
-};
 use tenure_core::{
     checkpoint::Checkpoint,
     id::FlowId,
@@ -29,6 +21,10 @@ use tenure_core::{
         profile::AnswerWhen,
         rules::{Denial, NewTransfer, Signal, Verb},
     },
+};
+use tenure_node::{
+    backend::{FlowChange, SignalError, TransferBackend},
+    records::{decode, keys, keys::KeyKind, transfers::retire},
 };
 use tenure_store::{Op, Snapshot, Store as _, Txn};
 use tokio::sync::oneshot;

@@ -8,7 +8,6 @@ use std::{
 };
 
 use serde_json::json;
-use tenure::runtime::tokio_world::TokioWorld;
 use tenure_codec::record::{Batch, Cell, Position};
 use tenure_core::{
     flow::{Document, OnLeaseLoss, Spec},
@@ -17,6 +16,7 @@ use tenure_core::{
     moment::{Moment, Rng},
     token::{Holder, Token},
 };
+use tenure_node::runtime::tokio_world::TokioWorld;
 use tenure_pipeline::{
     sink::{ClaimError, FlowSink, SinkOpener, Written},
     world::World,

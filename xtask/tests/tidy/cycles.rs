@@ -220,7 +220,7 @@ fn the_modules_of_a_crate_do_not_import_each_other() {
             crates.entry(name).or_default().push((file, code));
         }
     }
-    assert!(graph(&crates["crates/tenure"])["node"].contains_key("runtime"), "the check misses a known import");
+    assert!(graph(&crates["crates/node"])["builder"].contains_key("runtime"), "the check misses a known import");
     let found: Vec<String> = crates
         .iter()
         .flat_map(|(name, files)| cycles(files).into_iter().map(move |cycle| format!("{name}: {cycle}")))

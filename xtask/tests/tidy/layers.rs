@@ -10,28 +10,43 @@ fn dependencies(of: &str) -> BTreeSet<String> {
     manifest["dependencies"].as_table().unwrap().keys().cloned().collect()
 }
 
+/// Returns the crates of this project that a crate depends on, directly or indirectly, by their directory names.
+fn crates_below(name: &str) -> BTreeSet<String> {
+    let direct = dependencies(&format!("crates/{name}"));
+    let direct = direct.iter().filter_map(|it| it.strip_prefix("tenure-"));
+    direct.flat_map(|it| crates_below(it).into_iter().chain([it.to_owned()])).collect()
+}
+
 #[test]
-fn the_arrows_between_crates_are_the_ones_of_the_architecture() {
-    let ours = |of: &str| -> Vec<String> { dependencies(of).into_iter().filter(|d| d.starts_with("tenure")).collect() };
-    assert_eq!(ours("crates/core"), [""; 0], "core must not depend on any of our crates");
-    assert_eq!(ours("crates/store"), [""; 0], "the store must be testable on its own");
-    assert_eq!(ours("crates/store-embedded"), ["tenure-store"], "store engines must not depend on each other");
-    assert_eq!(
-        ours("crates/aws"),
-        [""; 0],
-        "connectors and the store both use the aws crate, so it must not depend on either"
-    );
-    assert_eq!(
-        ours("crates/store-journal"),
-        ["tenure-aws", "tenure-store"],
-        "store engines must not depend on each other"
-    );
-    assert_eq!(
-        ours("crates/pipeline"),
-        ["tenure-codec", "tenure-core", "tenure-net", "tenure-system"],
-        "a connector cannot write cluster state"
-    );
-    assert_eq!(ours("crates/fleet"), ["tenure-core", "tenure-system"], "fleet must only run nodes as processes");
+fn the_lower_crates_depend_only_on_the_crates_that_the_architecture_allows() {
+    for (name, expected, why) in [
+        ("core", "", "core must not depend on any of our crates"),
+        ("store", "", "the store must be testable on its own"),
+        ("aws", "", "connectors and the store both use the aws crate, so it must not depend on either"),
+        ("store-embedded", "store", "store engines must not depend on each other"),
+        ("store-journal", "aws store", "store engines must not depend on each other"),
+        ("codec", "core", "a codec does no I/O"),
+        ("net", "core system", "connections do not depend on the data that they carry"),
+        ("pipeline", "codec core net system", "the pipeline knows connectors only by their contracts"),
+        ("sources", "codec core net pipeline system", "a source uses neither a sink nor the store"),
+        ("sinks", "aws codec core net pipeline postgres system", "a sink uses neither a source nor the store"),
+        (
+            "lists",
+            "aws codec core net pipeline postgres sinks sources system",
+            "a list's reader does not use the store",
+        ),
+        ("node", "codec core net pipeline store system", "the simulator provides its own engine and connectors"),
+        ("fleet", "core system", "fleet must only run nodes as processes"),
+    ] {
+        assert_eq!(Vec::from_iter(crates_below(name)).join(" "), expected, "{name}: {why}");
+    }
+}
+
+#[test]
+fn a_change_to_a_sink_does_not_rebuild_the_http_servers() {
+    for name in ["api", "dataspace", "director"] {
+        assert!(!crates_below(name).contains("sinks"), "{name} must use the contracts in the pipeline crate");
+    }
 }
 
 #[test]
@@ -70,10 +85,8 @@ fn the_pipeline_and_the_committer_are_free_of_a_runtime() {
 
 #[test]
 fn the_shells_that_the_simulator_drives_are_free_of_a_runtime() {
-    let real = ["clock.rs", "engine.rs", "journal.rs", "journal/", "signals.rs", "status_push.rs", "tokio_world.rs"]
-        .map(|module| format!("crates/tenure/src/runtime/{module}"));
-    Rule::within(&["crates/tenure/src/runtime/", "crates/tenure/src/node/builder.rs"])
-        .except(&real.each_ref().map(String::as_str))
+    Rule::within(&["crates/node/src/runtime/", "crates/node/src/builder.rs"])
+        .except(&["crates/node/src/runtime/clock.rs", "crates/node/src/runtime/tokio_world.rs"])
         .refuse(&[
             ("tokio::spawn", "use the World, so that the simulator can run this code"),
             ("tokio::time", "use the World, so that the simulator can run this code"),
@@ -83,7 +96,7 @@ fn the_shells_that_the_simulator_drives_are_free_of_a_runtime() {
 
 #[test]
 fn what_judges_a_sink_does_not_ask_it() {
-    Rule::within(&["crates/tenure/src/verify/"]).except(&["crates/tenure/src/verify/databases/"]).refuse(&[
+    Rule::within(&["crates/verify/src/"]).except(&["crates/verify/src/databases/"]).refuse(&[
         ("rusqlite", "take the data as an argument; only verify/databases runs queries"),
         ("tokio", "take the data as an argument; only verify/databases runs queries"),
         ("async fn", "checks must be synchronous"),
@@ -102,24 +115,29 @@ fn the_store_knows_no_word_of_ours() {
 
 #[test]
 fn the_command_line_and_the_api_keep_to_their_interfaces() {
-    Rule::within(&["crates/tenure/src/cli/", "crates/tenure/src/cli.rs"])
-        .except(&["crates/tenure/src/cli/up.rs"])
+    Rule::within(&["crates/cli/src/commands/", "crates/cli/src/commands.rs"])
+        .except(&["crates/cli/src/commands/up.rs"])
         .refuse(&[
-            ("crate::runtime", "use the public HTTP API"),
-            ("crate::node", "use the public HTTP API"),
-            ("crate::records", "use the public HTTP API"),
+            ("tenure_node::runtime", "use the public HTTP API"),
+            ("tenure_node::builder", "use the public HTTP API"),
+            ("tenure_host", "use the public HTTP API"),
+            ("tenure_node::records", "use the public HTTP API"),
             ("tenure_store", "use the public HTTP API"),
         ]);
-    Rule::within(&["crates/tenure/src/api/", "crates/tenure/src/backend"]).refuse(&[
-        ("crate::runtime", "go through the Backend"),
-        ("crate::records", "go through the Backend"),
-        ("tenure_store", "go through the Backend"),
-    ]);
+    Rule::within(&["crates/api/src/", "crates/dataspace/src/", "crates/node/src/backend"])
+        .except(&["crates/api/src/tests/"])
+        .refuse(&[
+            ("tenure_node::runtime", "go through the Backend"),
+            ("tenure_node::records", "go through the Backend"),
+            ("crate::runtime", "go through the Backend"),
+            ("crate::records", "go through the Backend"),
+            ("tenure_store", "go through the Backend"),
+        ]);
 }
 
 #[test]
 fn a_node_leaves_the_process_to_its_host() {
-    Rule::within(&["crates/tenure/src/node/"]).refuse(&[
+    Rule::within(&["crates/node/src/builder.rs", "crates/host/src/hosted.rs"]).refuse(&[
         ("Signals", "handle signals in up.rs"),
         ("stderr", "use the log, or print the message in up.rs"),
         ("abort_process", "call the fatal error hook"),
@@ -137,8 +155,8 @@ fn the_tested_code_is_the_shipped_code() {
 
 #[test]
 fn only_one_place_reads_the_clock_for_decisions() {
-    Rule::within(&["crates/tenure/src/runtime/", "crates/tenure/src/node/"])
-        .except(&["crates/tenure/src/runtime/clock.rs"])
+    Rule::within(&["crates/node/src/runtime/", "crates/node/src/builder.rs", "crates/host/src/"])
+        .except(&["crates/node/src/runtime/clock.rs"])
         .refuse(&[
             ("Instant::now", "use runtime::clock::now, which keeps counting while the machine is suspended"),
             ("clock_gettime", "runtime::clock::now"),
@@ -148,17 +166,17 @@ fn only_one_place_reads_the_clock_for_decisions() {
 #[test]
 fn the_time_of_day_is_read_only_where_the_architecture_says() {
     let allowed = [
-        "crates/aws/",                          // Reads the clock for signatures and credential expiry.
-        "crates/fleet/",                        // May read the clock, because it never runs inside a node.
-        "crates/sinks/src/rejected_file.rs",    // Reads the clock to timestamp rejected records.
-        "crates/net/src/error_response.rs",     // Reads the clock to convert a `Retry-After` date.
-        "crates/sources/src/opener.rs",         // Reads the clock for `{now}` and signed logins.
-        "crates/pipeline/src/world.rs",         // Reads the clock to record when a record arrived.
-        "crates/tenure/src/calendar.rs",        // Reads the clock to show times and record downtime.
-        "crates/tenure/src/cli/",               // Reads the clock to show times to users.
-        "crates/tenure/src/identity.rs",        // Reads the clock to check when certificates expire.
-        "crates/tenure/src/identity/access.rs", // Reads the clock to check when API tokens expire.
-        "crates/tenure/src/runtime/engine.rs",  // Reads the clock so a restore never reuses a revision.
+        "crates/aws/",                       // Reads the clock for signatures and credential expiry.
+        "crates/fleet/",                     // May read the clock, because it never runs inside a node.
+        "crates/sinks/src/rejected_file.rs", // Reads the clock to timestamp rejected records.
+        "crates/net/src/error_response.rs",  // Reads the clock to convert a `Retry-After` date.
+        "crates/sources/src/opener.rs",      // Reads the clock for `{now}` and signed logins.
+        "crates/pipeline/src/world.rs",      // Reads the clock to record when a record arrived.
+        "crates/node/src/calendar.rs",       // Reads the clock to show times and record downtime.
+        "crates/cli/src/commands/",          // Reads the clock to show times to users.
+        "crates/identity/src/lib.rs",        // Reads the clock to check when certificates expire.
+        "crates/identity/src/access.rs",     // Reads the clock to check when API tokens expire.
+        "crates/host/src/engine.rs",         // Reads the clock so a restore never reuses a revision.
     ];
     Rule::within(&["crates/"])
         .without_tests()

@@ -62,7 +62,7 @@ impl Rule {
 }
 
 fn is_refused(code: &str) -> bool {
-    let rule = Rule(vec![("crates/tenure/src/api/flows.rs".to_owned(), code.to_owned())]);
+    let rule = Rule(vec![("crates/node/src/backend/backup.rs".to_owned(), code.to_owned())]);
     !rule.violations(&[("crate::runtime", "go through the Backend")]).is_empty()
 }
 

@@ -8,8 +8,8 @@ use mongodb::{
     bson::{Document, doc},
 };
 use serde_json::{Value, json};
-use tenure::runtime::stderr;
 use tenure_fleet::feeds::FeedPlan;
+use tenure_system::stderr;
 use tenure_testbed::{mongodb::MongoDb, this_binary};
 use tokio::{
     net::TcpListener,

@@ -12,7 +12,6 @@ use std::{
 use bytes::Bytes;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
-use tenure::runtime::tokio_world::TokioWorld;
 use tenure_codec::record::{Batch, Cell, Position, Rejected};
 use tenure_core::{
     flow::{Document, OnLeaseLoss},
@@ -21,6 +20,7 @@ use tenure_core::{
     moment::Moment,
     token::{Holder, Token},
 };
+use tenure_node::runtime::tokio_world::TokioWorld;
 use tenure_pipeline::sink::{FlowSink, Written};
 use tenure_sinks::registry::Sinks;
 use tenure_testbed::{pooler::PgBouncer, server::Postgres};

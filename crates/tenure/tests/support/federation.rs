@@ -8,8 +8,8 @@ use std::{
 
 use reqwest::{Client, redirect::Policy};
 use serde_json::{Value, json};
-use tenure::identity::http;
 use tenure_fleet::{fleet::Fleet, process::NodeProcess};
+use tenure_identity::http;
 use tokio::{
     net::TcpStream,
     task::JoinSet,

@@ -10,8 +10,8 @@ use std::{
 use reqwest::Method;
 use rusqlite::{Connection, OpenFlags};
 use serde_json::{Value, json};
-use tenure::identity::http;
 use tenure_fleet::{client::Api, fleet::Fleet};
+use tenure_identity::http;
 use tokio::net::TcpListener;
 
 use super::{

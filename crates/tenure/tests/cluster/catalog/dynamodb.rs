@@ -2,9 +2,9 @@
 //! DynamoDB tables.
 
 use serde_json::json;
-use tenure::identity::http;
 use tenure_aws::{DynamoDb, Environment, Hosts, Provider};
 use tenure_fleet::feeds::FeedPlan;
+use tenure_identity::http;
 use tenure_testbed::dynamodb::DynamoDbLocal;
 
 use crate::support::{

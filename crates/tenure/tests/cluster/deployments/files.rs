@@ -16,7 +16,7 @@ use std::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use reqwest::Method;
 use serde_json::{Value, json};
-use tenure::identity::http;
+use tenure_identity::http;
 use tenure_testbed::{dynamodb::DynamoDbLocal, server::Postgres};
 
 use self::{

@@ -17,8 +17,8 @@ use axum::{
     http::{HeaderMap, StatusCode},
 };
 use serde_json::{Value, json};
-use tenure::identity::http;
 use tenure_fleet::feeds::FeedPlan;
+use tenure_identity::http;
 use tenure_testbed::{dynamodb::DynamoDbLocal, server::Postgres};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},

@@ -105,7 +105,7 @@ async fn an_advertisement_of_the_shared_name_ends_in_an_error_instead_of_a_loop(
 
     // By another name, the director cannot know. It finds out when the client follows the redirect.
     assert!(all.advertise(0, "files", &wrong).await.starts_with("200"));
-    let following = tenure::identity::http::plain().build().unwrap();
+    let following = tenure_identity::http::plain().build().unwrap();
     let response = summarise(following.get(format!("{}/data/a", all.urls[0])).send().await.unwrap()).await;
     assert!(response.starts_with("508") && response.contains("redirect_loop"), "{response}");
     figure(response);

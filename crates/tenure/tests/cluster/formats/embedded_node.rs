@@ -7,11 +7,11 @@ use std::{
     time::Duration,
 };
 
-use tenure::{
+use tenure_config::{Config, RawConfig};
+use tenure_host::hosted::{HostedNode, NodeHost};
+use tenure_node::{
     backend::{Backend, IfMatch},
-    config::{Config, RawConfig},
     documents::LoadedDocuments,
-    node::{HostedNode, NodeHost},
 };
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
@@ -43,7 +43,7 @@ async fn apply_flow(backend: &dyn Backend, feed: SocketAddr, database: &Path) {
         "codec": { "ndjson": { "position": "/seq" } },
         "sink": { "sqlite": { "path": database, "table": "t", "columns": { "seq": "/seq" } } },
     });
-    let spec = tenure::documents::from_json("flow", 1, &document.to_string()).unwrap();
+    let spec = tenure_node::documents::from_json("flow", 1, &document.to_string()).unwrap();
     backend.apply(vec![spec], IfMatch::default()).await.remove(0).result.unwrap();
 }
 

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use tenure::status::{MAX_REPORT_AGE, REPORT_INTERVAL};
 use tenure_fleet::feeds::FeedPlan;
+use tenure_node::status::{MAX_REPORT_AGE, REPORT_INTERVAL};
 use tenure_testbed::server::Postgres;
 use tokio::time::sleep;
 

@@ -1,7 +1,7 @@
 //! The HTTP API and the schemas of flows and catalogs only grow.
 
 use serde_json::{Value, json};
-use tenure::api::openapi;
+use tenure_api::openapi;
 use tenure_core::release::{LATER, Release};
 
 use super::growth::{breaks_of_api, breaks_of_schema, places};

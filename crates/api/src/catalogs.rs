@@ -1,0 +1,166 @@
+//! Routes for catalogs: lists of feeds that the cluster reads periodically and turns into flows.
+
+use axum::{Json, body::Body, extract::State, http::StatusCode};
+use serde::Deserialize;
+use tenure_core::id::CatalogName;
+use tenure_node::{
+    backend::{ApplyEffect, BackendError, CatalogChange, PruneSelection},
+    documents,
+};
+use utoipa::{IntoParams, ToSchema};
+
+use crate::{
+    Shared,
+    bulk::ApplyQuery,
+    lifecycle::NoQuery,
+    problem::{Problem, ProblemView},
+    request,
+    request::{Params, Path},
+    views::{CatalogLine, CatalogOutcomeView, CatalogPage, CatalogView, PruneView},
+};
+
+type Outcome = Result<Json<CatalogOutcomeView>, Problem>;
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct RemoveQuery {
+    /// Also remove the catalog's flows.
+    #[serde(default)]
+    with_flows: bool,
+}
+
+/// Identifies what to approve: the catalog's pending flow removals, or the continuation of a rollout after a failed
+/// wave.
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Approval {
+    /// The `digest` of the catalog's `removals`, of its `failed_wave`, or of one of its `earlier_failed_waves`.
+    digest: String,
+}
+
+/// Selects the flows to prune. Exactly one of `flows`, `label` and `all` is required.
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct PruneOptions {
+    /// Select the flows with these IDs.
+    flows: Option<Vec<String>>,
+    /// Select the flows that have all of these labels, written as `key=value` and separated by commas.
+    label: Option<String>,
+    /// Select all flows whose rows are missing.
+    #[serde(default)]
+    all: bool,
+    /// Report which flows would be removed, without removing them.
+    #[serde(default)]
+    dry_run: bool,
+}
+
+/// Lists all catalogs with their status.
+#[utoipa::path(get, path = "/v1/catalogs", tag = "catalogs", operation_id = "list_catalogs", responses((status = 200, body = CatalogPage)))]
+pub(crate) async fn list(State(app): State<Shared>) -> Json<CatalogPage> {
+    let snapshot = app.backend.read_model().snapshot();
+    Json(CatalogPage { revision: snapshot.revision().0, catalogs: CatalogLine::all(&snapshot, app.backend.now()) })
+}
+
+/// Returns one catalog, including its invalid rows and any changes that are held for approval.
+#[utoipa::path(get, path = "/v1/catalogs/{name}", tag = "catalogs", operation_id = "show_catalog", params(("name" = String, Path)),
+    responses((status = 200, body = CatalogView), (status = 404, body = ProblemView)))]
+pub(crate) async fn show(State(app): State<Shared>, Path(name): Path<String>) -> Result<Json<CatalogView>, Problem> {
+    let view = CatalogView::of(&app.backend.read_model().snapshot(), &catalog_name(&name)?, app.backend.now());
+    Ok(Json(view.ok_or(BackendError::NotFound { kind: "catalog", name })?))
+}
+
+/// Creates or replaces a catalog. Its list is read immediately afterwards. A dry run reads the list on the server that
+/// handles the request.
+#[utoipa::path(put, path = "/v1/catalogs/{name}", tag = "catalogs", operation_id = "put_catalog", params(("name" = String, Path), ApplyQuery),
+    request_body(content = ref("#/components/schemas/Catalog")),
+    responses((status = 200, body = CatalogOutcomeView), (status = 201, body = CatalogOutcomeView), (status = 409, body = ProblemView), (status = 422, body = ProblemView)))]
+pub(crate) async fn put(
+    State(app): State<Shared>,
+    Path(name): Path<String>,
+    Params(query): Params<ApplyQuery>,
+    body: Body,
+) -> Result<(StatusCode, Json<CatalogOutcomeView>), Problem> {
+    let bytes = request::body(body).await?;
+    let document = documents::catalog_from_json("body", request::text(&bytes)?);
+    let document =
+        document.map_err(|errors| Problem::bad_document(&errors).hint("`tenure schema catalog` prints the schema"))?;
+    if document.catalog != catalog_name(&name)? {
+        let detail = format!("the catalog name is {name} in the path but {} in the document", document.catalog);
+        return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "id_mismatch", detail));
+    }
+    let (effect, revision, preview) = if query.dry_run {
+        let preview = app.backend.catalogs()?.check_catalog(document).await?;
+        (preview.effect, None, Some(preview.into()))
+    } else {
+        let (effect, revision) = app.backend.catalogs()?.apply_catalog(document).await?;
+        (effect, Some(revision.0), None)
+    };
+    let status = if effect == ApplyEffect::Created && !query.dry_run { StatusCode::CREATED } else { StatusCode::OK };
+    Ok((status, Json(CatalogOutcomeView { name, outcome: effect.as_str().to_owned(), revision, preview })))
+}
+
+/// Removes a catalog. Its flows keep running, unmanaged, unless `with_flows` is set.
+#[utoipa::path(delete, path = "/v1/catalogs/{name}", tag = "catalogs", operation_id = "delete_catalog", params(("name" = String, Path), RemoveQuery),
+    responses((status = 200, body = CatalogOutcomeView), (status = 404, body = ProblemView)))]
+pub(crate) async fn delete(
+    State(app): State<Shared>,
+    Path(name): Path<String>,
+    Params(RemoveQuery { with_flows }): Params<RemoveQuery>,
+) -> Outcome {
+    change(&app, name, CatalogChange::Remove { with_flows }, if with_flows { "removing" } else { "removed" }).await
+}
+
+/// Requests an immediate read of the catalog's list. The response does not wait for the read; the catalog's
+/// `awaits_read` field is true until it has happened.
+#[utoipa::path(post, path = "/v1/catalogs/{name}/read", tag = "catalogs", operation_id = "read_catalog", params(("name" = String, Path)),
+    responses((status = 200, body = CatalogOutcomeView), (status = 404, body = ProblemView)))]
+pub(crate) async fn read(State(app): State<Shared>, Path(name): Path<String>) -> Outcome {
+    change(&app, name, CatalogChange::Read, "asked").await
+}
+
+/// Approves a catalog's flow removals that are waiting for approval, or lets the rollout of changes continue after a
+/// failed wave.
+#[utoipa::path(post, path = "/v1/catalogs/{name}/approve", tag = "catalogs", operation_id = "approve_catalog", params(("name" = String, Path)),
+    request_body = Approval,
+    responses((status = 200, body = CatalogOutcomeView), (status = 404, body = ProblemView), (status = 409, body = ProblemView), (status = 422, body = ProblemView)))]
+pub(crate) async fn approve(State(app): State<Shared>, Path(name): Path<String>, body: Body) -> Outcome {
+    let Approval { digest } = request::options(body).await?;
+    change(&app, name, CatalogChange::Approve(digest.parse().map_err(BackendError::Invalid)?), "approved").await
+}
+
+/// Removes flows whose rows are missing, without waiting for `removals.after` or for an approval. The list is read again
+/// first, and a flow whose row is present is never removed. The response is 409 if the list cannot be read, is empty,
+/// or has a row without an ID. The response does not wait for the flows to stop.
+#[utoipa::path(post, path = "/v1/catalogs/{name}/prune", tag = "catalogs", operation_id = "prune_catalog", params(("name" = String, Path)),
+    request_body = PruneOptions,
+    responses((status = 200, body = PruneView), (status = 404, body = ProblemView), (status = 409, body = ProblemView), (status = 422, body = ProblemView)))]
+pub(crate) async fn prune(
+    State(app): State<Shared>,
+    Path(name): Path<String>,
+    Params(NoQuery {}): Params<NoQuery>,
+    body: Body,
+) -> Result<Json<PruneView>, Problem> {
+    let PruneOptions { flows, label, all, dry_run } = request::options(body).await?;
+    let selection = match (flows, label, all) {
+        (Some(ids), None, false) => {
+            PruneSelection::Flows(ids.iter().map(|id| request::flow_id(id)).collect::<Result<_, _>>()?)
+        }
+        (None, Some(label), false) => PruneSelection::Labelled(label.parse().map_err(BackendError::Invalid)?),
+        (None, None, true) => PruneSelection::All,
+        _ => {
+            let detail = "body: set exactly one of `flows`, `label` and `all`";
+            return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "bad_options", detail));
+        }
+    };
+    Ok(Json(app.backend.catalogs()?.prune_catalog(catalog_name(&name)?, selection, dry_run).await?))
+}
+
+async fn change(app: &Shared, name: String, change: CatalogChange, outcome: &str) -> Outcome {
+    let revision = app.backend.catalogs()?.change_catalog(catalog_name(&name)?, change).await?;
+    Ok(Json(CatalogOutcomeView { name, outcome: outcome.to_owned(), revision: Some(revision.0), preview: None }))
+}
+
+fn catalog_name(given: &str) -> Result<CatalogName, Problem> {
+    CatalogName::new(given).map_err(|error| Problem::bad_name(&error))
+}

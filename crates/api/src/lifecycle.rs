@@ -1,0 +1,256 @@
+//! Routes to suspend, resume, terminate, restart, move and delete a flow. Suspend, terminate and delete respond only
+//! after the flow has stopped, even if it runs on another node. If stopping takes too long, they return an error, but
+//! the stop request stays in effect.
+
+use std::time::Duration;
+
+use axum::{
+    Json,
+    body::Body,
+    extract::State,
+    http::{HeaderMap, StatusCode},
+};
+use serde::Deserialize;
+use tenure_core::{
+    id::{FlowId, Revision},
+    record::Outcome,
+};
+use tenure_node::{
+    backend::{BackendError, FlowChange},
+    read_model::ClusterSnapshot,
+    stopping::{Stopped, forgotten, stopped},
+};
+use tokio::time::{Instant, timeout_at};
+use utoipa::{IntoParams, ToSchema};
+
+use crate::{
+    App, Shared,
+    condition::precondition,
+    flows::not_found,
+    problem::{Problem, ProblemView},
+    request,
+    request::{Params, Path, flow_id},
+    views::ReachedView,
+};
+
+/// Options for stopping a flow.
+#[derive(Deserialize, Default, ToSchema, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct StopOptions {
+    /// Complete the stop even if the sink does not respond and its fence cannot be raised. Records buffered on a node
+    /// that is cut off from the cluster may then still reach the sink after the response.
+    #[serde(default)]
+    force: bool,
+}
+
+/// A query type that accepts no parameters. Suspend and terminate take their options from the request body. Without
+/// this type, an option in the query string would be silently ignored.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct NoQuery {}
+
+/// Options for restarting a flow.
+#[derive(Deserialize, Default, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RestartOptions {
+    /// Discard the flow's position and read the feed from its start. Records that are already in the sink may be stored
+    /// again.
+    #[serde(default)]
+    from_start: bool,
+}
+
+/// Options for moving a flow.
+#[derive(Deserialize, Default, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct MoveOptions {
+    /// The name of the target node.
+    to: String,
+}
+
+/// Suspends a flow. Once the request succeeds, the flow writes no more records to its sink.
+#[utoipa::path(post, path = "/v1/flows/{id}/suspend", tag = "flows", operation_id = "suspend_flow", params(("id" = String, Path)),
+    request_body = StopOptions,
+    responses((status = 200, body = ReachedView), (status = 404, body = ProblemView), (status = 409, body = ProblemView), (status = 504, body = ProblemView)))]
+pub(crate) async fn suspend(
+    State(app): State<Shared>,
+    Path(id): Path<String>,
+    Params(NoQuery {}): Params<NoQuery>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Json<ReachedView>, Problem> {
+    let StopOptions { force } = request::options(body).await?;
+    stop(&app, &id, &headers, FlowChange::Suspend { force }, Outcome::Suspended, force).await
+}
+
+/// Terminates a flow. Once the request succeeds, the flow writes no more records to its sink. The flow stays listed
+/// until it is deleted.
+#[utoipa::path(post, path = "/v1/flows/{id}/terminate", tag = "flows", operation_id = "terminate_flow", params(("id" = String, Path)),
+    request_body = StopOptions,
+    responses((status = 200, body = ReachedView), (status = 404, body = ProblemView), (status = 409, body = ProblemView), (status = 504, body = ProblemView)))]
+pub(crate) async fn terminate(
+    State(app): State<Shared>,
+    Path(id): Path<String>,
+    Params(NoQuery {}): Params<NoQuery>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Json<ReachedView>, Problem> {
+    let StopOptions { force } = request::options(body).await?;
+    stop(&app, &id, &headers, FlowChange::Terminate { force }, Outcome::Terminated, force).await
+}
+
+/// Terminates a flow and deletes it. Responds once the flow has been deleted.
+#[utoipa::path(delete, path = "/v1/flows/{id}", tag = "flows", operation_id = "delete_flow",
+    params(("id" = String, Path), StopOptions),
+    responses((status = 200, body = ReachedView), (status = 404, body = ProblemView), (status = 409, body = ProblemView), (status = 504, body = ProblemView)))]
+pub(crate) async fn delete(
+    State(app): State<Shared>,
+    Path(id): Path<String>,
+    Params(StopOptions { force }): Params<StopOptions>,
+    headers: HeaderMap,
+) -> Result<Json<ReachedView>, Problem> {
+    let id = flow_id(&id)?;
+    let revision = app.backend.change(id.clone(), FlowChange::Forget { force }, precondition(&headers)?).await?;
+    match app.wait_until(|snapshot| forgotten(snapshot, &id, revision)).await {
+        Some(Stopped::ByForce) if !force => Err(by_force(&id, "forgotten")
+            .hint("to have the sink confirm the stop, apply the flow again and then remove it without force")),
+        Some(_) => Ok(reached(&id, "forgotten", revision)),
+        None => Err(app.pending(&id, "it will be deleted as soon as it has stopped")),
+    }
+}
+
+/// Resumes a suspended or terminated flow.
+#[utoipa::path(post, path = "/v1/flows/{id}/resume", tag = "flows", operation_id = "resume_flow", params(("id" = String, Path)),
+    responses((status = 200, body = ReachedView), (status = 404, body = ProblemView)))]
+pub(crate) async fn resume(
+    State(app): State<Shared>,
+    Path(id): Path<String>,
+    headers: HeaderMap,
+) -> Result<Json<ReachedView>, Problem> {
+    change(&app, &id, &headers, FlowChange::Resume).await
+}
+
+/// Restarts a flow on the same node. This cancels a replay of rejected records that has not finished.
+#[utoipa::path(post, path = "/v1/flows/{id}/restart", tag = "flows", operation_id = "restart_flow", params(("id" = String, Path)),
+    request_body = RestartOptions,
+    responses((status = 200, body = ReachedView), (status = 404, body = ProblemView), (status = 409, body = ProblemView)))]
+pub(crate) async fn restart(
+    State(app): State<Shared>,
+    Path(id): Path<String>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Json<ReachedView>, Problem> {
+    let RestartOptions { from_start } = request::options(body).await?;
+    change(&app, &id, &headers, FlowChange::Restart { from_start }).await
+}
+
+/// Requests that a flow move to another node, with a planned handover.
+#[utoipa::path(post, path = "/v1/flows/{id}/move", tag = "flows", operation_id = "move_flow", params(("id" = String, Path)),
+    request_body = MoveOptions,
+    responses((status = 200, body = ReachedView), (status = 404, body = ProblemView), (status = 422, body = ProblemView)))]
+pub(crate) async fn move_to(
+    State(app): State<Shared>,
+    Path(id): Path<String>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Json<ReachedView>, Problem> {
+    let MoveOptions { to } = request::options(body).await?;
+    if to.is_empty() {
+        return Err(Problem::new(
+            StatusCode::UNPROCESSABLE_ENTITY,
+            "bad_options",
+            "body: the target node is missing; send { \"to\": NODE }",
+        ));
+    }
+    let to = request::node_name(&to)?;
+    change(&app, &id, &headers, FlowChange::Move { to }).await
+}
+
+async fn change(app: &App, id: &str, headers: &HeaderMap, change: FlowChange) -> Result<Json<ReachedView>, Problem> {
+    let id = flow_id(id)?;
+    let revision = app.backend.change(id.clone(), change, precondition(headers)?).await?;
+    let now = app.backend.now();
+    let state = app.backend.read_model().snapshot().flow(now, &id).ok_or_else(|| not_found(&id))?.state;
+    Ok(reached(&id, state.as_str(), revision))
+}
+
+async fn stop(
+    app: &App,
+    id: &str,
+    headers: &HeaderMap,
+    change: FlowChange,
+    outcome: Outcome,
+    force: bool,
+) -> Result<Json<ReachedView>, Problem> {
+    let id = flow_id(id)?;
+    let revision = app.backend.change(id.clone(), change, precondition(headers)?).await?;
+    let state = match outcome {
+        Outcome::Suspended => "suspended",
+        Outcome::Terminated => "terminated",
+    };
+    match app.wait_until(|snapshot| stopped(snapshot, &id, outcome, revision)).await {
+        Some(Stopped::Yes) => Ok(reached(&id, state, revision)),
+        Some(Stopped::ByForce) if force => Ok(reached(&id, state, revision)),
+        Some(Stopped::ByForce) => {
+            Err(by_force(&id, state).hint("repeat the request to wait for the sink's confirmation"))
+        }
+        Some(Stopped::Superseded) => {
+            let detail = format!("another request changed the desired state of flow {id} before it had stopped");
+            let problem = Problem::new(StatusCode::CONFLICT, "overtaken", detail);
+            Err(problem.changed("the stop was accepted, and then superseded by another request"))
+        }
+        None => Err(app.pending(
+            &id,
+            "it will stop as soon as its holder responds, or another node raises the fence in the sink to \
+             block further writes",
+        )),
+    }
+}
+
+/// Returns the error for a stop request without `force`, if another request has meanwhile stopped the flow with
+/// `force`.
+fn by_force(id: &FlowId, state: &str) -> Problem {
+    let detail =
+        format!("flow {id} was stopped by another request that used force, and a sink did not confirm the stop");
+    Problem::new(StatusCode::CONFLICT, "stopped_by_force", detail)
+        .changed(format!("the flow is {state}, but some of its records may still reach that sink"))
+}
+
+fn reached(id: &FlowId, state: &str, revision: Revision) -> Json<ReachedView> {
+    Json(ReachedView { id: id.to_string(), state: state.to_owned(), revision: revision.0 })
+}
+
+impl App {
+    /// Checks that every live node knows this kind of change.
+    pub(crate) fn check_releases(&self, change: &FlowChange) -> Result<(), BackendError> {
+        change.check_releases(self.backend.read_model().snapshot().records().versions())
+    }
+
+    /// Waits until `check` returns a value for the current cluster state, for at most the stop timeout.
+    async fn wait_until<T>(&self, check: impl Fn(&ClusterSnapshot) -> Option<T>) -> Option<T> {
+        // Subscribe before the first check, so that no change is missed in between.
+        let mut revisions = self.backend.read_model().revisions();
+        let deadline = Instant::now() + self.settings.stop_timeout;
+        loop {
+            if let Some(seen) = check(&self.backend.read_model().snapshot()) {
+                return Some(seen);
+            }
+            match timeout_at(deadline, revisions.changed()).await {
+                Ok(Ok(())) => (),
+                Ok(Err(_)) | Err(_) => return check(&self.backend.read_model().snapshot()),
+            }
+        }
+    }
+
+    fn pending(&self, id: &FlowId, then: &str) -> Problem {
+        let waited: Duration = self.settings.stop_timeout;
+        let detail = format!("flow {id} has not stopped within {} s; {then}", waited.as_secs_f32());
+        Problem::new(StatusCode::GATEWAY_TIMEOUT, "stop_pending", detail)
+            .changed("the desired state was changed, and the stop is still in progress")
+            .hint(format!(
+                "`tenure flow why {id}` shows the progress; repeat the request to keep waiting. If the sink \
+                 is permanently gone, use `--force` (`force: true`) to stop the flow without raising the \
+                 sink's fence"
+            ))
+    }
+}

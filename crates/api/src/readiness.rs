@@ -1,0 +1,88 @@
+//! The readiness check. During a rolling update, a new node reports ready only when it is safe to stop the node that it
+//! replaces.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+
+use axum::{extract::Query, http::Uri};
+use serde::Deserialize;
+use tenure_core::{
+    fitness::{Failure, SelfCheck},
+    text::printable,
+};
+use tokio::sync::watch;
+use utoipa::IntoParams;
+
+use crate::problem::Problem;
+
+/// The health information that the rest of the process publishes for `/readyz`. Clones share the same state.
+#[derive(Clone, Debug, Default)]
+pub struct NodeHealth {
+    /// The reason why the node has not joined a cluster yet, or an empty string if it is unknown.
+    pub waiting: watch::Sender<String>,
+    /// The latest results of the node's self-checks.
+    pub self_check: watch::Sender<Option<SelfCheck>>,
+    has_been_ready: Arc<AtomicBool>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct ReadyQuery {
+    /// If true, a store outage does not fail the check once the node has been ready. Only a fault in the node does. Use
+    /// this on platforms that have a single health check and replace any container that fails it.
+    #[serde(default)]
+    once: bool,
+}
+
+impl ReadyQuery {
+    /// Parses the query string. Falls back to the defaults instead of failing, because health probes add parameters of
+    /// their own.
+    pub(crate) fn of(uri: &Uri) -> ReadyQuery {
+        Query::try_from_uri(uri).map_or(ReadyQuery { once: false }, |Query(query)| query)
+    }
+}
+
+impl NodeHealth {
+    /// Decides whether the node is ready, from its self-checks and its cluster membership.
+    pub(crate) fn check_ready(&self, in_cluster: Result<(), String>, query: &ReadyQuery) -> Result<(), Problem> {
+        let self_check = self.self_check.borrow().clone().unwrap_or_default();
+        if let Some(failure) = self_check.own_fault() {
+            return Err(not_ready(&format!("this node {}", own_fault(failure))));
+        }
+        let undecided =
+            self_check.failures.iter().find(|failure| failure.is_from_start).map(|Failure { flow, reason, .. }| {
+                format!(
+                    "the self-check for flow {flow} fails on this node ({reason}); waiting for other nodes \
+                     to run the same check, to find out whether the fault is in this node"
+                )
+            });
+        match in_cluster.err().or(undecided) {
+            None => self.has_been_ready.store(true, Ordering::Relaxed),
+            Some(_) if query.once && self.has_been_ready.load(Ordering::Relaxed) => (),
+            Some(why) => return Err(not_ready(&why)),
+        }
+        Ok(())
+    }
+
+    /// Returns the error that every request gets until the node has joined a cluster.
+    pub(crate) fn not_in_a_cluster(&self) -> Problem {
+        match self.waiting.borrow().as_str() {
+            "" => not_ready("this node is not in a cluster yet"),
+            why => not_ready(&format!("this node is not in a cluster yet: {why}")),
+        }
+    }
+}
+
+/// Describes a fault in a node, as a phrase to follow the node's name.
+pub(crate) fn own_fault(Failure { flow, reason, .. }: &Failure) -> String {
+    format!(
+        "cannot run flow {flow}, although other nodes can ({reason}); it releases the affected flows and accepts \
+         no new ones"
+    )
+}
+
+fn not_ready(why: &str) -> Problem {
+    Problem::retry_later("not_ready", printable(why).into_owned())
+}

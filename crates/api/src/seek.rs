@@ -1,0 +1,179 @@
+//! The route that changes the position from which a flow reads its feed.
+
+use std::cmp::Ordering;
+
+use axum::{
+    Json,
+    body::Body,
+    extract::State,
+    http::{HeaderMap, StatusCode},
+};
+use serde::Deserialize;
+use serde_json::Number;
+use tenure_codec::{
+    decoder::{Mark, PositionKind},
+    record::Position,
+};
+use tenure_core::{
+    flow::{
+        Document,
+        guarantees::sends_position,
+        spec::{self, OrderedPosition, PositionOrder},
+    },
+    record::{Desired, Flow},
+};
+use tenure_node::backend::{BackendError, FlowChange, check_seek};
+use utoipa::ToSchema;
+
+use crate::{
+    Shared,
+    condition::precondition,
+    flows::not_found,
+    lifecycle::NoQuery,
+    problem::{Problem, ProblemView},
+    request,
+    request::{Params, Path, flow_id},
+    views::{FlowView, SeekView},
+};
+
+const DUPLICATES: &str = "a rewind deletes no rows, so records that the upstream sends again can be stored twice, as \
+    duplicates";
+const SKIPPED: &str = "a forward seek skips the records in between, and they are never stored";
+const NOT_SENT: &str = "the flow does not send its position to the upstream, so the upstream decides where the feed \
+    resumes; the position only decides which records `order: increasing` drops as repeats";
+
+/// Options for changing a flow's position.
+#[derive(Deserialize, Default, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SeekOptions {
+    /// The position of the last record that counts as read. A flow with `position.session` needs a JSON array of the
+    /// session and the position, written as a string.
+    #[schema(required = true, nullable = false)]
+    position: Option<String>,
+    /// Check the request and return its warnings, without changing anything.
+    #[serde(default)]
+    dry_run: bool,
+}
+
+/// Replaces a flow's position, and restarts the flow from there. No rows are deleted, so a rewind can store records
+/// twice. For a suspended flow, the position takes effect when the flow is resumed.
+#[utoipa::path(post, path = "/v1/flows/{id}/seek", tag = "flows", operation_id = "seek_flow", params(("id" = String, Path)),
+    request_body = SeekOptions,
+    responses((status = 200, body = SeekView), (status = 404, body = ProblemView), (status = 409, body = ProblemView), (status = 422, body = ProblemView)))]
+pub(crate) async fn seek(
+    State(app): State<Shared>,
+    Path(id): Path<String>,
+    Params(NoQuery {}): Params<NoQuery>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Json<SeekView>, Problem> {
+    let (id, only_if) = (flow_id(&id)?, precondition(&headers)?);
+    let SeekOptions { position, dry_run } = request::options(body).await?;
+    let missing = r#"body: the position is missing; send { "position": "100" }"#;
+    let position = position.ok_or_else(|| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "bad_options", missing))?;
+    let mut view = {
+        let (now, read_model) = (app.backend.now(), app.backend.read_model());
+        let snapshot = read_model.snapshot();
+        let flow = snapshot.flow(now, &id).ok_or_else(|| not_found(&id))?;
+        check_seek(&flow.record.value, &position)?;
+        let reported = FlowView::of(&flow, now, read_model.events()).position;
+        let source = &flow.record.value.document.source;
+        source.check_position(&position, reported.as_deref()).map_err(BackendError::Invalid)?;
+        preview(&flow.record.value, &position, reported)
+    };
+    let change = FlowChange::Seek { position };
+    app.check_releases(&change)?;
+    if !dry_run {
+        view.revision = Some(app.backend.change(id, change, only_if).await?.0);
+    }
+    Ok(Json(view))
+}
+
+fn preview(flow: &Flow, position: &str, reported: Option<String>) -> SeekView {
+    let previous = reported.or_else(|| flow.seek.as_deref().map(str::to_owned)).filter(|it| !it.is_empty());
+    // While an earlier seek is pending, the reported position may be that seek's, which says nothing about the table.
+    let order = previous
+        .as_deref()
+        .filter(|_| flow.seek.is_none())
+        .and_then(|previous| compare(&flow.document, position, previous));
+    let (direction, warnings) = match order {
+        Some(Ordering::Less) => ("rewind", &[DUPLICATES][..]),
+        Some(Ordering::Greater) => ("forward", &[SKIPPED][..]),
+        // The flow may have advanced since it last reported its position.
+        Some(Ordering::Equal) => ("same", &[DUPLICATES][..]),
+        None => ("unknown", &[DUPLICATES, SKIPPED][..]),
+    };
+    let not_sent = (!sends_position(&flow.document)).then_some(NOT_SENT);
+    SeekView {
+        flow: flow.document.id.to_string(),
+        position: position.to_owned(),
+        previous,
+        direction: direction.to_owned(),
+        warnings: warnings.iter().copied().chain(not_sent).map(str::to_owned).collect(),
+        waits_for_resume: flow.desired != Desired::Run,
+        revision: None,
+    }
+}
+
+/// Compares two positions of a flow. Positions that are not numbers have an order only if the document says so.
+fn compare(document: &Document, position: &str, previous: &str) -> Option<Ordering> {
+    if document.source.capabilities().keeps_position {
+        return document.source.check_position(position, Some(previous)).ok()?;
+    }
+    let kind = match document.codec.position()? {
+        field if field.session().is_some() => PositionKind::Pair,
+        _ if position.parse::<Number>().is_ok() => PositionKind::Number,
+        spec::Position::Ordered(OrderedPosition { order: PositionOrder::Increasing, .. }) => PositionKind::Text,
+        _ => return None,
+    };
+    Mark { kind, text: position.into() }.compare(&Position(previous.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+    use tenure_codec::decoder::MAX_POSITION_BYTES;
+
+    use super::*;
+
+    fn flow(position: &Value, hello: &str, sink: &Value) -> Flow {
+        let source = json!({ "tcp": { "address": "h:1", "hello": hello } });
+        let document =
+            json!({ "id": "f", "source": source, "codec": { "ndjson": { "position": position } }, "sink": sink });
+        Flow::new(serde_json::from_value(document).unwrap())
+    }
+
+    fn sqlite() -> Value {
+        json!({ "sqlite": { "path": "x.db", "table": "t" } })
+    }
+
+    #[test]
+    fn a_seek_that_cannot_work_is_refused_with_its_cause() {
+        let (plain, session) = (json!("/seq"), json!({ "at": "/seq", "order": "increasing", "session": "/day" }));
+        let long = "9".repeat(MAX_POSITION_BYTES + 1);
+        for (field, sink, position, cause) in [
+            (&Value::Null, sqlite(), "1", "has no position"),
+            (&plain, json!({ "stdout": {} }), "1", "keeps no position"),
+            (&plain, sqlite(), " ", "--from-start"),
+            (&plain, sqlite(), long.as_str(), "longer than"),
+            (&plain, sqlite(), "1\nQUIT", "control character"),
+            (&session, sqlite(), "7", "JSON array"),
+        ] {
+            let error = check_seek(&flow(field, "", &sink), position).unwrap_err().to_string();
+            assert!(error.contains(cause), "{error}");
+        }
+        assert_eq!(check_seek(&flow(&plain, "", &sqlite()), "-5"), Ok(()));
+        assert_eq!(check_seek(&flow(&session, "", &sqlite()), r#"["a",7]"#), Ok(()));
+    }
+
+    #[test]
+    fn the_warnings_depend_on_the_direction_and_on_whether_the_position_is_sent() {
+        let warnings = |field: Value, hello, position, previous: &str| {
+            preview(&flow(&field, hello, &sqlite()), position, Some(previous.to_owned())).warnings
+        };
+        assert_eq!(warnings(json!("/seq"), "{position}", "9", "10"), [DUPLICATES]);
+        assert_eq!(warnings(json!("/seq"), "GO", "11", "10"), [SKIPPED, NOT_SENT]);
+        assert_eq!(warnings(json!("/seq"), "{position}", "b", "a"), [DUPLICATES, SKIPPED]);
+        assert_eq!(warnings(json!({ "at": "/seq", "order": "increasing" }), "{position}", "b", "a"), [SKIPPED]);
+    }
+}

@@ -1,0 +1,57 @@
+//! The settings that the API is started with.
+
+use std::{sync::Arc, time::Duration};
+
+use tenure_config::Config;
+use tenure_identity::Identity;
+use tenure_node::metric_labels::MetricLabels;
+use tenure_pipeline::outlets::Outlets;
+use tenure_sources::ingest::Inlets;
+use tokio::sync::watch;
+
+use crate::{archives::Archives, readiness::NodeHealth, views::DirectorsView};
+
+/// The settings and shared handles that the API is started with.
+#[derive(Clone, Debug)]
+pub struct ApiSettings {
+    /// Maximum time that suspend, terminate and delete wait for the flow to stop: twice the session TTL.
+    pub stop_timeout: Duration,
+    /// Whether the API is bound to a loopback address. If so, it serves only requests whose `Host` is a loopback host,
+    /// so that a web page cannot reach it through DNS rebinding.
+    pub loopback_only: bool,
+    /// The identity derived from the cluster secret, if there is one. Unless the API is bound to loopback, callers must
+    /// present an API token signed with that secret.
+    pub identity: Option<Arc<Identity>>,
+    /// The directors to which this node sends its advertisements.
+    pub directors: watch::Sender<DirectorsView>,
+    /// The flows with an `ingest` source that run on this node.
+    pub inlets: Inlets,
+    /// The flows with a `serve` sink that run on this node.
+    pub outlets: Outlets,
+    /// The viewers of live records on this node.
+    pub tails: tenure_node::tails::Tails,
+    /// This node's access to the gaps and rejected records in the flows' databases.
+    pub archives: Archives,
+    /// This node's health. The readiness check uses it together with the state of the node's session.
+    pub health: NodeHealth,
+    /// The flow labels that metrics are grouped by, if any.
+    pub metric_labels: Option<MetricLabels>,
+}
+
+impl ApiSettings {
+    /// Creates the settings for a node or a director, with handles that nothing else shares yet.
+    pub fn new(config: &Config, identity: Option<Arc<Identity>>) -> ApiSettings {
+        ApiSettings {
+            stop_timeout: config.timing.ttl * 2,
+            loopback_only: config.api_is_loopback(),
+            identity,
+            directors: Default::default(),
+            inlets: Default::default(),
+            outlets: Default::default(),
+            tails: Default::default(),
+            archives: Default::default(),
+            health: Default::default(),
+            metric_labels: config.metric_labels.clone(),
+        }
+    }
+}

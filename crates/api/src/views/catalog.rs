@@ -1,0 +1,256 @@
+//! API types for catalogs: summaries, details and dry-run previews.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use tenure_core::{
+    catalog::{BadRow, CatalogStatus, HeldFlows},
+    flow::spec::HasSecrets,
+    flow_status::State,
+    id::{CatalogName, FlowId},
+    moment::Moment,
+};
+use tenure_node::{backend::CatalogPreview, read_model::ClusterSnapshot, status::MAX_REPORT_AGE};
+use utoipa::ToSchema;
+
+use super::MissingRowView;
+
+/// All catalogs, at a single revision of the store.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct CatalogPage {
+    /// The store revision that this response reflects.
+    pub revision: u64,
+    /// The catalogs, ordered by name.
+    pub catalogs: Vec<CatalogLine>,
+}
+
+/// A summary of a catalog.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct CatalogLine {
+    /// The catalog's name.
+    pub name: String,
+    /// The kind of source that the list is read from: `postgres`, `mysql`, `dynamodb`, `mongodb`, `http`, `file` or
+    /// `exec`.
+    pub source: String,
+    /// The store revision at which the catalog was last changed.
+    pub generation: u64,
+    /// True while the catalog and its flows are being removed.
+    pub removing: bool,
+    /// True if the catalog is waiting for a new read of its list. This is the case after the catalog is applied or a
+    /// read is requested. Only a read that starts afterwards clears the flag.
+    pub awaits_read: bool,
+    /// Milliseconds since the last successful read of the list; null if this server knows of none.
+    pub read_age_ms: Option<u64>,
+    /// The reason why the last read failed or was ignored; null if it succeeded.
+    pub error: Option<String>,
+    /// The number of rows in the last successful read, including invalid rows.
+    pub rows: usize,
+    /// The number of rows that cannot be turned into a flow.
+    pub bad_rows: usize,
+    /// The number of flows that belong to the catalog.
+    pub flows: usize,
+    /// The number of the catalog's flows that are running.
+    pub running: usize,
+    /// The number of rows whose flows have not been created yet.
+    pub to_create: usize,
+    /// The number of flows that have not been updated to match their rows yet.
+    pub to_change: usize,
+    /// The number of flows whose rows are no longer in the catalog's list.
+    pub missing: usize,
+    /// The number of flow removals that are held until an operator approves them.
+    pub held_removals: usize,
+    /// The number of flow changes that are waiting for approval. They are held because an earlier batch of changes to
+    /// the same fields failed.
+    pub held_changes: usize,
+}
+
+/// The details of a catalog.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct CatalogView {
+    /// The catalog's summary.
+    #[serde(flatten)]
+    pub line: CatalogLine,
+    /// The catalog document as applied, with its secrets hidden.
+    pub spec: serde_json::Value,
+    /// The first 1,000 invalid rows.
+    pub bad: Vec<BadRowView>,
+    /// Warnings about the list as a whole, for example that the template uses a column that no row has.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notices: Vec<String>,
+    /// The first 1,000 flows whose rows are missing, starting with those that will be removed first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing_rows: Vec<MissingRowView>,
+    /// The flows whose removal is held until an operator approves it.
+    pub removals: Option<HeldView>,
+    /// The newest failed wave (batch of changes) that is holding back further changes. Lists the flows in that wave
+    /// that are not running.
+    pub failed_wave: Option<HeldView>,
+    /// Older failed waves (batches of changes) that are also holding back changes. Each must be approved separately.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier_failed_waves: Vec<HeldView>,
+}
+
+/// A catalog row that cannot be turned into a flow.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct BadRowView {
+    /// The ID of the row's flow; null if the ID is missing or invalid. While any row lacks an ID, the catalog removes
+    /// flows only with an operator's approval.
+    pub flow: Option<String>,
+    /// True if the row has an ID but the ID is invalid. Such a row does not block the removal of flows. A row with no
+    /// ID does, until an operator approves the removals.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub invalid_id: bool,
+    /// A description of the error in the row.
+    pub why: String,
+}
+
+/// A set of flows that an operator must review before the catalog continues.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct HeldView {
+    /// The total number of flows that need review.
+    pub count: usize,
+    /// The IDs of the first 1,000 flows.
+    pub flows: Vec<String>,
+    /// A digest that identifies exactly this set. Pass it to `approve`.
+    pub digest: String,
+    /// For a failed wave (batch of changes), the document fields that may not be changed until approval, such as
+    /// `source.tcp.address`. Absent if changes to all fields are held.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fields: Vec<String>,
+}
+
+/// The result of a request concerning a catalog.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct CatalogOutcomeView {
+    /// The catalog's name.
+    pub name: String,
+    /// One of `created`, `updated`, `unchanged`, `asked` (a read was requested), `approved`, `removing` or `removed`.
+    pub outcome: String,
+    /// The store revision at which the change took effect; null in a dry run.
+    pub revision: Option<u64>,
+    /// The changes that the catalog would make to flows. Present only in a dry run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preview: Option<PreviewView>,
+}
+
+/// A preview of the changes that a catalog would make to flows.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct PreviewView {
+    /// The number of rows in the list.
+    pub rows: usize,
+    /// The reason why the catalog would ignore the list that was read; null if it would use the list.
+    pub error: Option<String>,
+    /// The IDs of the flows that would be created.
+    pub create: Vec<String>,
+    /// The IDs of the existing flows that the catalog would change or take ownership of.
+    pub change: Vec<String>,
+    /// The IDs of the catalog's flows that have no row, and so would be removed.
+    pub remove: Vec<String>,
+    /// All invalid rows.
+    pub bad: Vec<BadRowView>,
+    /// Warnings about the list as a whole, for example that the template uses a column that no row has.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notices: Vec<String>,
+    /// The documents of the first three flows, with their secrets hidden.
+    pub samples: Vec<serde_json::Value>,
+}
+
+impl CatalogLine {
+    /// Returns the summaries of all catalogs.
+    pub(crate) fn all(snapshot: &ClusterSnapshot, now: Moment) -> Vec<CatalogLine> {
+        let records = snapshot.records();
+        let mut lines: BTreeMap<&CatalogName, CatalogLine> = BTreeMap::new();
+        for (name, catalog) in &records.catalogs {
+            let reported = snapshot.catalog_status(name);
+            let requested = records.syncs.get(name).map(|sync| sync.value.reads_requested);
+            let mut line = CatalogLine {
+                name: name.to_string(),
+                source: catalog.value.document.from.kind().to_owned(),
+                generation: catalog.modified.0,
+                removing: catalog.value.forget,
+                awaits_read: reported
+                    .is_none_or(|(it, _)| it.generation < catalog.modified || it.reads_completed < requested),
+                ..reported
+                    .map(|(status, received_at)| CatalogLine::reported(status, now, received_at))
+                    .unwrap_or_default()
+            };
+            if requested.is_none() {
+                (line.awaits_read, line.error) = (false, Some(super::IMPORT_UNFINISHED.to_owned()));
+            }
+            lines.insert(name, line);
+        }
+        for count in snapshot.counts(now) {
+            let Some(line) = count.catalog.and_then(|name| lines.get_mut(name)) else { continue };
+            line.flows += count.flows as usize;
+            line.running += if count.state == State::Running { count.flows as usize } else { 0 };
+        }
+        lines.into_values().collect()
+    }
+
+    fn reported(status: &CatalogStatus, now: Moment, received_at: Moment) -> CatalogLine {
+        let silence = (now.since(received_at) > MAX_REPORT_AGE)
+            .then(|| "no coordinator has reported this catalog's status recently".to_owned());
+        CatalogLine {
+            read_age_ms: status.read_age_ms.map(|age| age + now.since(received_at).as_millis() as u64),
+            error: silence.or_else(|| status.error.clone()),
+            rows: status.rows,
+            bad_rows: status.bad_rows,
+            to_create: status.to_create,
+            to_change: status.to_change,
+            missing: status.missing,
+            held_removals: status.held_removals.as_ref().map_or(0, |held| held.count),
+            held_changes: status.failed_wave.as_ref().map_or(0, |_| status.held_changes.unwrap_or(status.to_change)),
+            ..CatalogLine::default()
+        }
+    }
+}
+
+impl CatalogView {
+    pub(crate) fn of(snapshot: &ClusterSnapshot, name: &CatalogName, now: Moment) -> Option<CatalogView> {
+        let document = snapshot.records().catalogs.get(name)?.value.document.hidden();
+        let status = snapshot.catalog_status(name).map(|(status, _)| status);
+        Some(CatalogView {
+            line: CatalogLine::all(snapshot, now).into_iter().find(|line| line.name == name.as_str())?,
+            spec: serde_json::to_value(document).unwrap_or_default(),
+            bad: status.iter().flat_map(|status| &status.bad).map(BadRowView::from).collect(),
+            notices: status.map(|status| status.notices.clone()).unwrap_or_default(),
+            missing_rows: MissingRowView::list(snapshot, name, now, |_| true),
+            removals: status.and_then(|status| status.held_removals.as_ref()).map(HeldView::from),
+            failed_wave: status.and_then(|status| status.failed_wave.as_ref()).map(HeldView::from),
+            earlier_failed_waves: status.iter().flat_map(|it| &it.earlier_failed_waves).map(HeldView::from).collect(),
+        })
+    }
+}
+
+impl From<&BadRow> for BadRowView {
+    fn from(row: &BadRow) -> BadRowView {
+        let flow = row.flow.as_ref().map(FlowId::to_string);
+        BadRowView { flow, invalid_id: row.invalid_id.is_some(), why: row.why.clone() }
+    }
+}
+
+impl From<&HeldFlows> for HeldView {
+    fn from(held: &HeldFlows) -> HeldView {
+        let fields = held.fields.paths().map(str::to_owned).collect();
+        HeldView { count: held.count, flows: names(&held.flows), digest: held.digest.to_string(), fields }
+    }
+}
+
+impl From<CatalogPreview> for PreviewView {
+    fn from(CatalogPreview { survey, samples, .. }: CatalogPreview) -> PreviewView {
+        PreviewView {
+            rows: survey.rows,
+            error: survey.rejection(),
+            create: names(survey.new.keys()),
+            change: names(survey.changed.keys()),
+            remove: names(&survey.missing),
+            bad: survey.bad.iter().map(BadRowView::from).collect(),
+            notices: survey.notices,
+            samples: samples.iter().map(|flow| serde_json::to_value(flow).unwrap_or_default()).collect(),
+        }
+    }
+}
+
+fn names<'a>(flows: impl IntoIterator<Item = &'a FlowId>) -> Vec<String> {
+    flows.into_iter().map(FlowId::to_string).collect()
+}

@@ -1,0 +1,83 @@
+//! API types for the results of apply and lifecycle requests.
+
+use serde::{Deserialize, Serialize};
+use tenure_core::id::Revision;
+use tenure_node::backend::{ApplyEffect, ApplyOutcome};
+use utoipa::ToSchema;
+
+use super::ReasonView;
+
+/// The result of applying many flows.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct ApplyView {
+    /// The number of flows that were created or updated.
+    pub applied: u64,
+    /// The number of flows that were already identical.
+    pub unchanged: u64,
+    /// The number of flows that were rejected.
+    pub failed: u64,
+    /// One outcome per flow, in request order. Invalid documents after the first 1,000 are only counted in `failed`.
+    pub outcomes: Vec<OutcomeView>,
+}
+
+/// The result of applying one flow.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct OutcomeView {
+    /// The flow's ID, or `line N` if no ID could be read from the document.
+    pub id: String,
+    /// One of `created`, `updated`, `unchanged` or `failed`.
+    pub outcome: String,
+    /// The revision of the flow's record; null if the flow was rejected.
+    pub revision: Option<u64>,
+    /// The reason why the flow was rejected.
+    pub error: Option<ReasonView>,
+}
+
+/// The result of suspending, resuming, terminating, restarting, moving or deleting a flow.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct ReachedView {
+    /// The flow's ID.
+    pub id: String,
+    /// The flow's state after the request, or `forgotten` after a delete.
+    pub state: String,
+    /// The revision of the change.
+    pub revision: u64,
+}
+
+impl ApplyView {
+    /// Adds an outcome and counts it.
+    pub(crate) fn add(&mut self, outcome: OutcomeView) {
+        match outcome.outcome.as_str() {
+            "unchanged" => self.unchanged += 1,
+            "failed" => self.failed += 1,
+            _ => self.applied += 1,
+        }
+        self.outcomes.push(outcome);
+    }
+}
+
+impl OutcomeView {
+    /// Creates the outcome for a flow that was rejected.
+    pub(crate) fn failed(id: impl Into<String>, code: &str, detail: impl Into<String>) -> OutcomeView {
+        let error = ReasonView::plain(code, detail);
+        OutcomeView { id: id.into(), outcome: "failed".to_owned(), revision: None, error: Some(error) }
+    }
+
+    /// Creates the outcome for a flow that was applied successfully.
+    pub(crate) fn done(id: impl Into<String>, effect: ApplyEffect, revision: Revision) -> OutcomeView {
+        OutcomeView { id: id.into(), outcome: effect.as_str().to_owned(), revision: Some(revision.0), error: None }
+    }
+}
+
+impl From<ApplyOutcome> for OutcomeView {
+    fn from(outcome: ApplyOutcome) -> OutcomeView {
+        let id = outcome.flow.to_string();
+        match outcome.result {
+            Ok((effect, revision)) => OutcomeView::done(id, effect, revision),
+            Err(error) => {
+                let problem = crate::problem::Problem::from(error);
+                OutcomeView::failed(id, &problem.code, problem.detail.as_str())
+            }
+        }
+    }
+}

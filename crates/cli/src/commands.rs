@@ -1,0 +1,232 @@
+//! The command line, with one module per top-level command. Except for `up` and `demo`, commands either use only the
+//! public HTTP API or work offline. `verify` also queries the sinks.
+
+mod apply;
+mod backup;
+mod catalog;
+mod check;
+mod client;
+mod cluster;
+mod completions;
+mod confirm;
+mod credentials;
+mod director;
+mod events;
+mod explain;
+mod failure;
+mod files;
+mod flow;
+mod format;
+mod machines;
+mod man;
+mod masking;
+mod health;
+mod init;
+mod node;
+mod local_node;
+mod plan;
+mod problems;
+mod proxy;
+mod schema;
+mod show;
+mod tail;
+mod token;
+mod top;
+mod trial;
+mod up;
+mod verify;
+mod wait;
+mod wording;
+
+use std::process::ExitCode;
+
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand, builder::Resettable};
+use client::Client;
+use failure::Failure;
+use format::Format;
+
+const EXAMPLES: &str = "\
+Examples:
+  tenure demo --seconds 30           watch a failover in a demo cluster on this machine
+  tenure up                          start a single node; no other services are needed
+  tenure init URL > feeds.yaml       sample a feed and write a flow document for it
+  tenure try feeds.yaml              preview a flow's rows, without a cluster
+  tenure apply -f feeds.yaml         create or update the flows in a file
+  tenure flow ls                     list the flows and their states
+  tenure flow why acme.trades        explain where a flow runs, or why it is not running
+  tenure verify -f feeds.yaml        check the data in the sinks
+
+Exit codes: 0 success, 1 failure, 2 invalid usage, 3 not found, 4 conflict, 5 cluster unavailable.";
+
+/// Keeps every data feed running on exactly one node of a cluster, and stores its records exactly once.
+#[derive(Parser)]
+#[command(name = "tenure", version, after_help = EXAMPLES, max_term_width = 110)]
+struct Cli {
+    #[command(flatten)]
+    client_options: ClientOptions,
+    #[command(subcommand)]
+    command: Command,
+}
+
+/// Options shared by all commands that send requests to a cluster.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ClientOptions {
+    /// API address of any node in the cluster [default: the node on this machine, http://127.0.0.1:7070].
+    #[arg(long, global = true, env = "TENURE_SERVER", value_name = "URL", help_heading = "Client options")]
+    server: Option<String>,
+    /// Output format.
+    #[arg(
+        long,
+        global = true,
+        env = "TENURE_OUTPUT",
+        default_value = "table",
+        value_name = "FORMAT",
+        help_heading = "Client options"
+    )]
+    output: Format,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Start a node.
+    ///
+    /// Without options, the node forms a cluster of its own on this machine. Settings come from flags, then from
+    /// environment variables, then from `tenure.toml`. On SIGTERM or Ctrl-C, the node hands its flows over to other
+    /// nodes before it exits.
+    #[command(after_help = up::EXAMPLES)]
+    Up(Box<tenure_config::RawConfig>),
+    /// Run a demo cluster on this machine, kill a node, and check that no records were lost.
+    Demo(crate::demo::Args),
+    /// Create or update flows and catalogs from files.
+    ///
+    /// All documents are validated first. If any of them has an error, nothing is sent to the cluster.
+    #[command(after_help = apply::EXAMPLES)]
+    Apply(apply::Apply),
+    /// List, inspect, suspend, restart and move flows.
+    #[command(subcommand, visible_alias = "flows", after_help = flow::EXAMPLES)]
+    Flow(flow::Flow),
+    /// Manage catalogs, which create a flow for each row of a table or list.
+    #[command(subcommand, visible_alias = "catalogs", after_help = catalog::EXAMPLES)]
+    Catalog(catalog::Catalog),
+    /// List, cordon and drain nodes.
+    #[command(subcommand, visible_alias = "nodes", after_help = node::EXAMPLES)]
+    Node(node::Node),
+    /// Show the cluster's health, manage its members, and export or import its state.
+    #[command(subcommand)]
+    Cluster(cluster::ClusterCommand),
+    /// Run or inspect directors, which redirect clients to services and flows.
+    #[command(visible_alias = "directors", after_help = director::EXAMPLES)]
+    Director(director::Director),
+    /// Create an API token for calling the cluster from other machines.
+    #[command(after_help = token::EXAMPLES)]
+    Token(token::Token),
+    /// Serve a remote cluster's API and dashboard on this machine, adding the API token to each request.
+    #[command(after_help = proxy::EXAMPLES)]
+    Proxy(proxy::Proxy),
+    /// Check whether the node on this machine is alive or ready (for container health checks).
+    Health(health::Health),
+    /// Show which flows would move and why, without changing anything.
+    #[command(after_help = plan::EXAMPLES)]
+    Plan(plan::Compare),
+    /// Show a live overview of flows, problems, nodes and recent activity.
+    Top(top::Top),
+    /// Print cluster events as they happen, or recent events.
+    #[command(after_help = events::EXAMPLES)]
+    Events(events::Events),
+    /// Sample a feed and print a flow document for it.
+    ///
+    /// The document has a column for each common field of the sampled records, and the field that is most likely to be
+    /// the position. No cluster is needed.
+    #[command(after_help = init::EXAMPLES)]
+    Init(init::Init),
+    /// Connect to a flow's source and show what the flow would store, without writing anything.
+    ///
+    /// Shows the conversation with the upstream, the rows, the position, and the records that would be rejected,
+    /// filtered or dropped as repeats. No cluster is needed, and the sink is not opened. Secrets are read on this
+    /// machine, and are hidden in the output.
+    #[command(after_help = trial::EXAMPLES)]
+    Try(trial::Trial),
+    /// Validate flow and catalog documents without a cluster.
+    #[command(after_help = check::EXAMPLES)]
+    Check(check::Check),
+    /// Explain the delivery guarantees of a flow or catalog, or list all reason codes.
+    Explain(explain::Explain),
+    /// Check the data in the sinks for gaps, duplicates and fencing violations.
+    #[command(after_help = verify::EXAMPLES)]
+    Verify(Box<verify::Verify>),
+    /// Print the schema of flow documents, catalogs, the HTTP API or the store's table.
+    #[command(after_help = schema::EXAMPLES)]
+    Schema(schema::Schema),
+    /// Print a shell completion script.
+    #[command(after_help = completions::EXAMPLES)]
+    Completions(completions::Completions),
+    /// Print the man page.
+    #[command(after_help = man::EXAMPLES)]
+    Man,
+}
+
+/// Parses the command line, runs the command and returns the exit code.
+pub fn run() -> ExitCode {
+    let cli = match Cli::from_arg_matches(&without_empty_variables(Cli::command()).get_matches()) {
+        Ok(cli) => cli,
+        Err(error) => error.exit(),
+    };
+    let format = cli.client_options.output;
+    match perform(cli) {
+        Ok(code) => code,
+        Err(failure) => failure.report(format),
+    }
+}
+
+/// Treats empty environment variables as unset, because container platforms often define variables without a value.
+fn without_empty_variables(command: clap::Command) -> clap::Command {
+    let is_empty = |arg: &clap::Arg| arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
+    let command = command.mut_args(|arg| if is_empty(&arg) { arg.env(Resettable::Reset) } else { arg });
+    command.mut_subcommands(without_empty_variables)
+}
+
+fn perform(cli: Cli) -> Result<ExitCode, Failure> {
+    let Cli { client_options: options, command } = cli;
+    let done = |result: Result<(), Failure>| result.map(|()| ExitCode::SUCCESS);
+    match command {
+        Command::Up(raw) => up::run(*raw, options.output),
+        Command::Demo(args) => {
+            runtime()?.block_on(crate::demo::run(args)).map_err(|e| Failure::failed(format!("{e:?}")))
+        }
+        Command::Init(init) => done(runtime()?.block_on(init.run(options.output))),
+        Command::Try(trial) => done(runtime()?.block_on(trial.run(options.output))),
+        Command::Check(check) => done(check.run(options.output)),
+        Command::Explain(explain) => done(explain.run(&options)),
+        Command::Schema(schema) => done(schema.run()),
+        Command::Completions(completions) => done(completions.run()),
+        Command::Man => done(man::run()),
+        Command::Apply(apply) => done(with_client(&options, async |client| apply.run(client).await)),
+        Command::Flow(flow) => done(with_client(&options, async |client| flow.run(client).await)),
+        Command::Catalog(catalog) => done(with_client(&options, async |client| catalog.run(client).await)),
+        Command::Node(node) => done(with_client(&options, async |client| node.run(client).await)),
+        Command::Cluster(cluster) => done(with_client(&options, async |client| cluster.run(client).await)),
+        Command::Director(director) => director.run(&options),
+        Command::Token(token) => done(token.run()),
+        Command::Proxy(proxy) => done(runtime()?.block_on(proxy.run(&options))),
+        Command::Health(health) => done(with_client(&options, async |client| health.run(client).await)),
+        Command::Plan(compare) if compare.is_requested() => done(compare.run(&options)),
+        Command::Plan(_) => done(with_client(&options, async |client| plan::run(client).await)),
+        Command::Verify(verify) => done(with_client(&options, async |client| verify.run(client).await)),
+        Command::Top(top) => done(with_client(&options, async |client| top.run(client).await)),
+        Command::Events(events) => done(with_client(&options, async |client| events.run(client).await)),
+    }
+}
+
+fn with_client(options: &ClientOptions, work: impl AsyncFnOnce(&Client) -> Result<(), Failure>) -> Result<(), Failure> {
+    let client = Client::new(options)?;
+    runtime()?.block_on(work(&client))
+}
+
+fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
+    tokio::runtime::Runtime::new().map_err(|error| Failure::failed(format!("cannot start the async runtime: {error}")))
+}
+
+#[cfg(test)]
+mod manual_tests;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,232 @@
+//! `tenure apply`: creates or updates flows and catalogs. All documents are validated first, and nothing is sent if any
+//! of them has an error.
+
+use std::{collections::BTreeSet, path::Path};
+
+use clap::Args;
+use futures_util::{StreamExt, stream};
+use indicatif::{ProgressBar, ProgressStyle};
+use reqwest::{Method, header::CONTENT_TYPE};
+use serde::Serialize;
+use tenure_api::views::{ApplyView, OutcomeView, ReachedView};
+use tenure_node::documents::{LoadedDocuments, LoadedFlow};
+
+use super::{
+    catalog,
+    client::Client,
+    failure::{Failure, Failures, error, note},
+    format::Format,
+    machines, show, wording,
+};
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  tenure apply -f feeds.yaml                  create or update the flows in a file
+  tenure apply -f feeds/ --dry-run            show what would change
+  generate-feeds | tenure apply -f - --prune  apply these flows and remove all others
+
+A flow document:
+  id: acme.trades
+  source: { tcp: { address: \"127.0.0.1:9001\", hello: \"FROM {position}\\n\" } }
+  codec: { ndjson: { position: /seq } }
+  sink: { sqlite: { path: feeds.db, table: trades } }
+
+Run `tenure schema flow` for the complete schema, and `tenure explain FILE` for a flow's guarantees.";
+
+/// Maximum number of flows in one request.
+const MAX_FLOWS_PER_REQUEST: usize = 500;
+/// Maximum size, in bytes, of a skipped file that `--prune` searches for flow documents. A file is skipped if its
+/// extension is unknown.
+const MAX_SKIPPED_FILE_BYTES: u64 = 16 * 1024 * 1024;
+/// Maximum number of removal requests in flight.
+const MAX_CONCURRENT_REMOVALS: usize = 64;
+
+/// The arguments of `tenure apply`.
+#[derive(Args)]
+pub(super) struct Apply {
+    /// Files or directories with flow and catalog documents, or - for standard input. Can be repeated.
+    #[arg(short = 'f', long = "file", required = true, num_args = 1.., value_name = "FILE|DIR|-")]
+    files: Vec<String>,
+    /// Also remove every flow that is not in the files. Flows that belong to a catalog or a transfer are kept.
+    #[arg(long)]
+    prune: bool,
+    /// Show what would change, without changing anything.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// The result of `tenure apply`, as printed with `--output json`.
+#[derive(Serialize, Default)]
+struct ApplyResult {
+    #[serde(flatten)]
+    view: ApplyView,
+    removed: Vec<String>,
+    dry_run: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    catalogs: Vec<catalog::Applied>,
+}
+
+impl Apply {
+    pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
+        let all = LoadedDocuments::from_paths(&self.files)?;
+        if !all.errors.is_empty() {
+            return Err(Failure::Documents(all.errors));
+        }
+        let is_empty = all.flows.is_empty() && all.catalogs.is_empty();
+        if is_empty && self.prune {
+            return Err(Failure::Usage(
+                "no documents were found, so --prune would remove every flow; use `tenure flow rm` to remove flows"
+                    .to_owned(),
+            ));
+        }
+        if self.prune && all.catalogs.iter().any(|found| found.document.adopt) {
+            let why = "--prune could remove flows before a catalog has adopted them; apply without --prune first, \
+                then remove `adopt` from the catalog";
+            return Err(Failure::Usage(why.to_owned()));
+        }
+        if is_empty {
+            note(&format!("no flow documents found in {}", self.files.join(", ")));
+        }
+        let mut done = ApplyResult { dry_run: self.dry_run, ..ApplyResult::default() };
+        let sent = self.send(client, &all, &mut done).await;
+        let all_applied = sent.is_ok() && done.view.failed == 0 && done.catalogs.iter().all(catalog::Applied::is_ok);
+        let removed = if all_applied && self.prune { self.remove(client, &all, &mut done).await } else { Ok(()) };
+        // Report the changes that were made, even if a later step failed.
+        print_result(client.format, &done)?;
+        if self.prune && !all_applied {
+            error("no flows were pruned, because some documents could not be applied");
+        }
+        sent.and(removed)?;
+        if client.format == Format::Table {
+            wording::warn(&all.flows);
+            machines::warn_of_nodes(client, &all.flows).await;
+        }
+        if all_applied { Ok(()) } else { Err(Failure::Reported(1)) }
+    }
+
+    async fn send(&self, client: &Client, all: &LoadedDocuments, done: &mut ApplyResult) -> Result<(), Failure> {
+        let bar = bar(all.flows.len(), "applied");
+        for chunk in all.flows.chunks(MAX_FLOWS_PER_REQUEST) {
+            let view: ApplyView = client.read(self.request(client, chunk)).await?;
+            bar.inc(chunk.len() as u64);
+            done.view.applied += view.applied;
+            done.view.unchanged += view.unchanged;
+            done.view.failed += view.failed;
+            done.view.outcomes.extend(view.outcomes);
+        }
+        bar.finish_and_clear();
+        for found in &all.catalogs {
+            done.catalogs.push(catalog::apply(client, &found.document, self.dry_run).await?);
+        }
+        Ok(())
+    }
+
+    fn request(&self, client: &Client, chunk: &[LoadedFlow]) -> reqwest::RequestBuilder {
+        let query = if self.dry_run { vec![("dry_run", "true".to_owned())] } else { Vec::new() };
+        let mut body = Vec::new();
+        for found in chunk {
+            // Serialising plain data with string keys into memory cannot fail.
+            serde_json::to_writer(&mut body, found.spec.document()).unwrap_or_default();
+            body.push(b'\n');
+        }
+        client.request(Method::POST, &["v1", "flows"], &query).header(CONTENT_TYPE, "application/x-ndjson").body(body)
+    }
+
+    /// Removes the flows that are not in the files. A failed removal does not stop the others.
+    async fn remove(&self, client: &Client, all: &LoadedDocuments, done: &mut ApplyResult) -> Result<(), Failure> {
+        let kept: BTreeSet<&str> = all.flows.iter().map(|f| f.spec.id.as_str()).collect();
+        let (_, flows) = client.flows(&[]).await?;
+        let unowned =
+            flows.into_iter().filter(|flow| flow.catalog.is_none() && flow.transfer.is_none()).map(|flow| flow.id);
+        let surplus: Vec<String> = unowned.filter(|id| !kept.contains(id.as_str())).collect();
+        for file in &all.skipped {
+            let there = read_skipped_file(file);
+            let ids: BTreeSet<&str> = there.flows.iter().map(|found| found.spec.id.as_str()).collect();
+            if let Some(flow) = surplus.iter().find(|id| ids.contains(id.as_str())) {
+                return Err(Failure::Conflict(format!(
+                    "no flows were pruned: {flow} is defined in {}, which was skipped because of its \
+                     extension; pass the file with -f, or move it out of the directory",
+                    file.display()
+                )));
+            }
+        }
+        if self.dry_run {
+            done.removed = surplus;
+            return Ok(());
+        }
+        let bar = bar(surplus.len(), "removed");
+        let removals = surplus.into_iter().map(|id| async move {
+            let gone: Result<ReachedView, Failure> = client.delete(&["v1", "flows", &id], &[]).await;
+            (id, gone)
+        });
+        let mut removals = stream::iter(removals).buffer_unordered(MAX_CONCURRENT_REMOVALS);
+        let mut failures = Failures::new(client.format);
+        while let Some((id, gone)) = removals.next().await {
+            bar.inc(1);
+            match gone {
+                // If another client has already removed the flow, the outcome is the same.
+                Ok(_) | Err(Failure::NotFound(_)) => done.removed.push(id),
+                Err(failure) => failures.note(&id, failure)?,
+            }
+        }
+        bar.finish_and_clear();
+        failures.end()
+    }
+}
+
+/// Reads a file that was skipped because of its extension, so that `--prune` does not remove flows defined in it. Pipes
+/// and very large files are treated as empty.
+fn read_skipped_file(file: &Path) -> LoadedDocuments {
+    let is_short = std::fs::metadata(file).is_ok_and(|found| found.is_file() && found.len() <= MAX_SKIPPED_FILE_BYTES);
+    let text = if is_short { std::fs::read_to_string(file).unwrap_or_default() } else { String::new() };
+    LoadedDocuments::from_text(&file.display().to_string(), &text)
+}
+
+/// Returns a progress bar on standard error. It is hidden for small jobs, and if standard error is not a terminal.
+fn bar(length: usize, verb: &'static str) -> ProgressBar {
+    if length <= MAX_FLOWS_PER_REQUEST {
+        return ProgressBar::hidden();
+    }
+    let style = ProgressStyle::with_template("{bar:40} {pos}/{len} {msg}  {per_sec}, {eta} left")
+        .unwrap_or_else(|_| ProgressStyle::default_bar());
+    ProgressBar::new(length as u64).with_style(style).with_message(verb)
+}
+
+fn print_result(format: Format, done: &ApplyResult) -> Result<(), Failure> {
+    done.catalogs.iter().filter(|_| format != Format::Json).try_for_each(|applied| applied.print(format))?;
+    match format {
+        Format::Table if !done.catalogs.is_empty() && done.view.outcomes.is_empty() && done.removed.is_empty() => {
+            return Ok(());
+        }
+        Format::Json => return show::json(format, done),
+        Format::Ndjson => return show::list(format, done, &done.view.outcomes),
+        Format::Table => (),
+    }
+    let view = &done.view;
+    for failed in view.outcomes.iter().filter(|o| o.outcome == "failed") {
+        let why = failed.error.as_ref().map_or("", |e| e.detail.as_str());
+        error(&format!("{}: {why}", failed.id));
+    }
+    // List flows individually only if there are few. For thousands, the totals are more useful.
+    if view.outcomes.len() <= 20 {
+        let changed = |o: &&OutcomeView| !matches!(o.outcome.as_str(), "failed" | "unchanged");
+        view.outcomes.iter().filter(changed).try_for_each(|o| show::line(format!("{} {}", o.id, o.outcome)))?;
+    }
+    if done.removed.len() <= 20 {
+        done.removed.iter().try_for_each(|id| show::line(format!("{id} removed")))?;
+    }
+    let of = |outcome: &str| view.outcomes.iter().filter(|o| o.outcome == outcome).count();
+    let mut parts = vec![
+        format!("{} created", of("created")),
+        format!("{} updated", of("updated")),
+        format!("{} unchanged", view.unchanged),
+    ];
+    if !done.removed.is_empty() {
+        parts.push(format!("{} removed", done.removed.len()));
+    }
+    if view.failed > 0 {
+        parts.push(format!("{} failed", view.failed));
+    }
+    let dry = if done.dry_run { " (dry run: nothing was changed)" } else { "" };
+    show::line(format!("{}{dry}", parts.join(", ")))
+}

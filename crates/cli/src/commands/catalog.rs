@@ -1,0 +1,211 @@
+//! `tenure catalog`: manages catalogs, the lists of feeds that the cluster reads periodically.
+
+mod output;
+mod prune;
+
+use std::time::{Duration, Instant};
+
+use clap::Subcommand;
+use indicatif::ProgressBar;
+use reqwest::Method;
+use serde::Serialize;
+use serde_json::json;
+use tenure_api::views::{CatalogLine, CatalogOutcomeView, CatalogPage, CatalogView};
+use tenure_core::catalog::CatalogDocument;
+use tenure_node::documents::LoadedDocuments;
+
+use super::{
+    client::Client,
+    failure::{Failure, error},
+    format::Format,
+    show,
+};
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  tenure catalog check customers.yaml    preview the flows that the rows would create
+  tenure apply -f customers.yaml         create the catalog, which runs a flow for each row
+  tenure catalog show customers          show bad rows and changes that need approval
+  tenure catalog prune customers --all   remove the flows whose rows are missing, without waiting
+
+Run `tenure schema catalog` for the schema of a catalog document.";
+
+/// Maximum time to wait for a catalog read. A read takes at most a minute, and may be queued behind another one.
+const READ_TIMEOUT: Duration = Duration::from_secs(150);
+/// How long to wait for a catalog to create its next flow before giving up.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The subcommands of `tenure catalog`.
+#[derive(Subcommand)]
+pub(super) enum Catalog {
+    /// List all catalogs and their status.
+    #[command(visible_alias = "list")]
+    Ls,
+    /// Show a catalog's status, its bad rows, and any changes that are held for approval.
+    Show {
+        /// The name of the catalog.
+        name: String,
+    },
+    /// Preview a catalog: a server reads its rows and reports what would change, without changing anything.
+    Check {
+        /// Files or directories with catalog documents, or - for standard input.
+        #[arg(required = true, value_name = "FILE")]
+        files: Vec<String>,
+    },
+    /// Read a catalog's rows now, instead of waiting for the next scheduled read.
+    Read {
+        /// The name of the catalog.
+        name: String,
+    },
+    /// Approve the removals or changes that a catalog is holding back.
+    Approve {
+        /// The name of the catalog.
+        name: String,
+        /// The digest printed by `tenure catalog show`. It identifies exactly which removals or changes you approve.
+        digest: String,
+    },
+    /// Remove flows whose rows are missing now, without waiting for the catalog's delay or for an approval.
+    ///
+    /// The list is read again first. A flow whose row is present is never removed, and no flow is removed if the list
+    /// cannot be read. The flows' data stays in the sink.
+    Prune(prune::Prune),
+    /// Remove a catalog. Its flows keep running, unmanaged, unless you pass --with-flows.
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// The name of the catalog.
+        name: String,
+        /// Also remove the catalog's flows.
+        #[arg(long)]
+        with_flows: bool,
+    },
+}
+
+/// The result of applying or reading a catalog.
+#[derive(Serialize)]
+pub(super) struct Applied {
+    #[serde(flatten)]
+    outcome: CatalogOutcomeView,
+    /// The catalog's status after the read, or `None` in a dry run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    status: Option<CatalogLine>,
+}
+
+impl Catalog {
+    pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
+        let is_table = client.format == Format::Table;
+        let print_outcome = |outcome: CatalogOutcomeView, words: &str| match is_table {
+            true => show::line(format!("{}: {words}", outcome.name)),
+            false => show::json(client.format, &outcome),
+        };
+        match self {
+            Catalog::Ls => {
+                let page: CatalogPage = client.get(&["v1", "catalogs"], &[]).await?;
+                if is_table { output::list(&page.catalogs) } else { show::list(client.format, &page, &page.catalogs) }
+            }
+            Catalog::Show { name } => {
+                let view: CatalogView = client.get(&["v1", "catalogs", name], &[]).await?;
+                if is_table { output::one(&view) } else { show::json(client.format, &view) }
+            }
+            Catalog::Check { files } => check(client, files).await,
+            Catalog::Read { name } => {
+                let response: CatalogOutcomeView = client.post(&["v1", "catalogs", name, "read"], None).await?;
+                let outcome = CatalogOutcomeView { outcome: "read".to_owned(), ..response };
+                let read = Applied { outcome, status: Some(after_read(client, name).await?) };
+                read.print(client.format)?;
+                if read.is_ok() { Ok(()) } else { Err(Failure::Reported(1)) }
+            }
+            Catalog::Approve { name, digest } => {
+                let body = json!({ "digest": digest });
+                print_outcome(client.post(&["v1", "catalogs", name, "approve"], Some(&body)).await?, "approved")
+            }
+            Catalog::Prune(prune) => prune.run(client).await,
+            Catalog::Rm { name, with_flows } => {
+                let outcome =
+                    client.delete(&["v1", "catalogs", name], &[("with_flows", with_flows.to_string())]).await?;
+                print_outcome(
+                    outcome,
+                    if *with_flows { "removing the catalog and its flows" } else { "removed; its flows keep running" },
+                )
+            }
+        }
+    }
+}
+
+async fn check(client: &Client, files: &[String]) -> Result<(), Failure> {
+    let all = LoadedDocuments::from_paths(files)?;
+    if !all.errors.is_empty() {
+        return Err(Failure::Documents(all.errors));
+    }
+    if all.catalogs.is_empty() {
+        return Err(Failure::failed(format!(
+            "no catalog documents (with the key `catalog`) found in {}",
+            files.join(", ")
+        )));
+    }
+    let mut is_ok = true;
+    for found in &all.catalogs {
+        let checked = apply(client, &found.document, true).await?;
+        checked.print(client.format)?;
+        checked.outcome.preview.iter().filter(|_| client.format == Format::Table).try_for_each(output::preview)?;
+        is_ok &= checked.is_ok();
+    }
+    if is_ok { Ok(()) } else { Err(Failure::Reported(1)) }
+}
+
+/// Applies a catalog and, unless this is a dry run, waits until its rows have been read.
+pub(super) async fn apply(client: &Client, document: &CatalogDocument, dry_run: bool) -> Result<Applied, Failure> {
+    let name = document.catalog.as_str();
+    let request = client.request(Method::PUT, &["v1", "catalogs", name], &[("dry_run", dry_run.to_string())]);
+    let outcome = client.read(request.json(document)).await?;
+    let status = if dry_run { None } else { Some(after_read(client, name).await?) };
+    Ok(Applied { outcome, status })
+}
+
+/// Waits until the catalog has been read and its new flows have been created, and returns its status.
+async fn after_read(client: &Client, name: &str) -> Result<CatalogLine, Failure> {
+    let spinner = ProgressBar::new_spinner();
+    let (mut end, mut left) = (Instant::now() + READ_TIMEOUT, None);
+    loop {
+        let mut line: CatalogLine = client.get(&["v1", "catalogs", name], &[]).await?;
+        if !line.awaits_read && left.replace(line.to_create) != Some(line.to_create) {
+            end = Instant::now() + CREATE_TIMEOUT;
+        }
+        if left == Some(0) || Instant::now() > end {
+            spinner.finish_and_clear();
+            if left.is_none() {
+                line.error = Some(
+                    "timed out waiting for the read; check that `tenure cluster status` shows a coordinator".to_owned(),
+                );
+            }
+            return Ok(line);
+        }
+        spinner.set_message(left.map_or(format!("reading {name}"), |left| format!("{left} flows left to create")));
+        spinner.tick();
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+impl Applied {
+    fn error(&self) -> Option<&String> {
+        self.status.as_ref().and_then(|it| it.error.as_ref()).or_else(|| self.outcome.preview.as_ref()?.error.as_ref())
+    }
+
+    /// Whether the catalog was read successfully.
+    pub(super) fn is_ok(&self) -> bool {
+        self.error().is_none()
+    }
+
+    pub(super) fn print(&self, format: Format) -> Result<(), Failure> {
+        if format != Format::Table {
+            return show::json(format, self);
+        }
+        let CatalogOutcomeView { name, outcome, preview, .. } = &self.outcome;
+        preview.iter().try_for_each(|it| show::line(format!("{name} would be {outcome}: {}", output::forecast(it))))?;
+        self.status.iter().try_for_each(|it| show::line(format!("{name} {outcome}: {}", output::summary(it))))?;
+        if let Some(why) = self.error() {
+            error(&format!("{name}: the read failed, so no flows were changed: {}", show::printable(why)));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,425 @@
+//! `tenure explain`: prints a flow's delivery guarantees and the reasons for them. The guarantees follow from the
+//! document, so no cluster is needed. If a reachable cluster runs the flow and reports a problem that affects the
+//! delivery guarantee, that problem is printed instead of the guarantee.
+
+mod catalog;
+mod caveats;
+mod unstored;
+
+use clap::{ArgGroup, Args};
+use serde::Serialize;
+use tenure_core::{
+    flow::{
+        Fencing, FlowGuarantees, OnLeaseLoss, Replay, Spec,
+        guarantees::guarantees,
+        reason::{self, CodeDescription},
+        spec::{Position, PositionOrder, PositionStore},
+    },
+    session::Timing,
+};
+use tenure_node::documents::LoadedDocuments;
+
+use super::{ClientOptions, failure::Failure, files::Files, format::Format, show};
+
+/// Maximum width of a line of explanation, in characters.
+const WIDTH: usize = 90;
+
+/// The arguments of `tenure explain`.
+#[derive(Args)]
+#[command(group = ArgGroup::new("input").required(true).multiple(true))]
+pub(super) struct Explain {
+    #[command(flatten)]
+    files: Files,
+    /// List every reason code with its meaning and remedy, instead of explaining a flow.
+    #[arg(long, group = "input", conflicts_with_all = ["paths", "files"])]
+    reasons: bool,
+}
+
+/// The explanation of one flow, as `--output json` prints it.
+#[derive(Serialize)]
+struct Explanation {
+    /// The flow's ID, or for a catalog the `id` of its template.
+    id: String,
+    /// The catalog whose flows are explained, if the document is a catalog.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    catalog: Option<String>,
+    path: String,
+    promise: FlowGuarantees,
+    on_lease_loss: OnLeaseLoss,
+    because: Vec<(&'static str, String)>,
+    notes: Vec<String>,
+}
+
+impl Explain {
+    pub(super) fn run(&self, ask: &ClientOptions) -> Result<(), Failure> {
+        let format = ask.output;
+        if self.reasons {
+            return reasons(format);
+        }
+        let all = LoadedDocuments::from_paths(&self.files.all())?;
+        if !all.errors.is_empty() {
+            return Err(Failure::Documents(all.errors));
+        }
+        if all.flows.is_empty() && all.catalogs.is_empty() {
+            return Err(Failure::no_document(&self.files.all()));
+        }
+        let mut explained: Vec<Explanation> = all.flows.iter().map(|found| explain(&found.spec)).collect();
+        for (explained, lease_loss) in explained.iter_mut().zip(caveats::about(ask, &all.flows)) {
+            lease_loss.into_iter().for_each(|lease_loss| explained.withdraw(lease_loss));
+        }
+        for found in &all.catalogs {
+            explained.push(catalog::explain_catalog(ask, &found.document)?);
+        }
+        match format {
+            Format::Table => explained.iter().try_for_each(|one| show::line(one.text() + "\n")),
+            Format::Json | Format::Ndjson => show::list(format, &explained, &explained),
+        }
+    }
+}
+
+fn reasons(format: Format) -> Result<(), Failure> {
+    let all: Vec<CodeDescription> = reason::all().collect();
+    if format != Format::Table {
+        return show::list(format, &all, &all);
+    }
+    let mut table = show::table(&["CODE", "MEANING", "REMEDY"]);
+    table.add_rows(all.iter().map(|about| [about.code, about.meaning, about.remedy]));
+    show::print(&table)
+}
+
+fn explain(spec: &Spec) -> Explanation {
+    let promise = guarantees(spec.document());
+    let strict = spec.on_lease_loss();
+    let because = vec![
+        ("data", unstored::data(spec).unwrap_or_else(|| data(spec, promise))),
+        ("stale holder", format!("{}\nbecause {}", promise.fencing, spec.sink.settings().fencing_reason())),
+        ("readers", readers(promise.one_reader).to_owned()),
+        ("doubt", lease_loss(strict, spec, promise)),
+        ("gaps", gaps(strict)),
+    ];
+    Explanation {
+        id: spec.id.to_string(),
+        catalog: None,
+        path: path(spec),
+        promise,
+        on_lease_loss: strict,
+        because,
+        notes: unstored::notes(spec, promise).unwrap_or_else(|| notes(spec, promise)),
+    }
+}
+
+impl Explanation {
+    /// Replaces the delivery guarantee with an explanation of why it cannot be confirmed.
+    fn withdraw(&mut self, lease_loss: caveats::Caveat) {
+        let because = match lease_loss {
+            caveats::Caveat::Suspected(why) => why,
+            caveats::Caveat::Reported(why) => {
+                if self.promise.replay == Replay::Resumes {
+                    self.promise.replay = Replay::Depends;
+                }
+                format!("the running flow reports: {why}")
+            }
+        };
+        self.because[0].1 = format!("no guarantee can be confirmed\nbecause {because}");
+    }
+
+    fn text(&self) -> String {
+        let catalog = self.catalog.as_ref().map(|name| format!("catalog {name}, flows ")).unwrap_or_default();
+        let mut lines = vec![format!("{catalog}{}: {}", self.id, self.path)];
+        let notes = self.notes.iter().map(|note| ("note", note.clone()));
+        for (name, text) in self.because.iter().cloned().chain(notes) {
+            // The text output labels this entry "lease loss". The JSON output must keep the key `doubt` for
+            // compatibility.
+            let name = if name == "doubt" { "lease loss" } else { name };
+            let parts = text.split('\n').flat_map(wrapped);
+            lines.extend(parts.enumerate().map(|(n, part)| format!("  {:<13} {part}", if n == 0 { name } else { "" })));
+        }
+        lines.join("\n")
+    }
+}
+
+/// Wraps a sentence into lines of at most [`WIDTH`] characters.
+fn wrapped(text: &str) -> Vec<String> {
+    let mut lines = vec![String::new()];
+    for word in text.split(' ') {
+        match lines.last_mut() {
+            Some(line) if line.is_empty() => line.push_str(word),
+            Some(line) if line.len() + 1 + word.len() <= WIDTH => line.extend([" ", word]),
+            _ => lines.push(word.to_owned()),
+        }
+    }
+    lines
+}
+
+fn path(spec: &Spec) -> String {
+    let qualifier = spec.source.settings().and_then(|source| source.qualifier());
+    let qualifier = qualifier.map_or_else(String::new, |words| format!(" {words}"));
+    format!("{}{qualifier} -> {} -> {}", spec.source.kind(), spec.codec.kind(), spec.sink.kind())
+}
+
+fn data(spec: &Spec, promise: FlowGuarantees) -> String {
+    if !spec.source.capabilities().is_pushed {
+        return format!("{}\nbecause {}", promise.replay, replay_because(spec, promise));
+    }
+    let (how_often, repeats) = match (promise.fencing, order(spec)) {
+        (Fencing::Enforced, PositionOrder::Increasing) => (
+            "exactly once",
+            "positions increase, so the records of a body that is sent again unchanged are dropped as repeats",
+        ),
+        (Fencing::Enforced, PositionOrder::Opaque) => {
+            ("at least once", "repeated records are dropped only with `order: increasing`")
+        }
+        (Fencing::LeaseOnly, _) => {
+            ("at least once", "this sink does not store the position with the data, so it may receive a record twice")
+        }
+    };
+    format!(
+        "{how_often}, if the sender retries each POST until it gets 204\nbecause the response is sent only \
+         after the sink has the records; {repeats}"
+    )
+}
+
+fn replay_because(spec: &Spec, promise: FlowGuarantees) -> String {
+    match (spec.codec.position().map(Position::pointer), spec.sink.capabilities().position) {
+        _ if spec.source.capabilities().acknowledges => {
+            "each message is acknowledged only after the sink has its records, and the broker sends the others again"
+                .to_owned()
+        }
+        (Some(at), PositionStore::Checkpoint) => format!(
+            "each record has its position at {at:?}, and the position that the receiver has accepted is \
+             saved in the cluster's store once a second"
+        ),
+        (_, PositionStore::Nowhere) => format!(
+            "the {} sink stores no position, so a new holder cannot know where the previous one stopped",
+            spec.sink.kind()
+        ),
+        (Some(at), _) if promise.replay == Replay::Depends => format!(
+            "each record has its position at {at:?}, but {} does not use {{position}}; {}",
+            position_settings(spec),
+            match order(spec) {
+                PositionOrder::Increasing =>
+                    "positions increase, so repeated records are dropped, and each record that the feed \
+                     sends is stored exactly once",
+                PositionOrder::Opaque =>
+                    "positions are opaque, so repeated records are stored again, and each record that the \
+                     feed sends is stored at least once",
+            }
+        ),
+        (Some(at), _) => format!(
+            "each record has its position at {at:?}, and the {} sink commits it together with \
+             the data; a record without a position can be stored twice",
+            spec.sink.kind()
+        ),
+        (None, _) if spec.has_position() => {
+            format!("the {} source reports its own position, and resumes from the stored one", spec.source.kind())
+        }
+        (None, _) => {
+            "the codec defines no position; set `codec: { ndjson: { position: POINTER } }` if the feed has one"
+                .to_owned()
+        }
+    }
+}
+
+fn readers(one: bool) -> &'static str {
+    if one {
+        "the upstream accepts only one connection (`readers: one`), so the old holder must disconnect before \
+         the new one connects"
+    } else {
+        "the upstream is assumed to accept several connections; set `source.readers: one` if it does not"
+    }
+}
+
+fn lease_loss(on: OnLeaseLoss, spec: &Spec, promise: FlowGuarantees) -> String {
+    let given = spec.supervision.on_lease_loss.is_some();
+    let chosen = if given { "set in the document" } else { "by default" };
+    match on {
+        OnLeaseLoss::RideThrough => format!(
+            "{on} ({chosen}): a holder that cannot reach the cluster keeps running the flow, and the sink \
+             still checks its fencing token in every commit\ntwo holders may briefly read the feed, but only \
+             one of them can store records"
+        ),
+        OnLeaseLoss::Stop => {
+            let why = match (promise.fencing, promise.one_reader) {
+                (Fencing::LeaseOnly, _) => "the sink cannot tell a stale holder from the current one",
+                (Fencing::Enforced, true) => "the upstream accepts only one connection",
+                (Fencing::Enforced, false) => "the document requires it",
+            };
+            format!(
+                "{on} ({chosen}): a holder that cannot reach the cluster stops the flow before its session \
+                 can expire, because {why}\nan outage of the cluster's store that lasts longer than the \
+                 session TTL interrupts the feed"
+            )
+        }
+    }
+}
+
+fn gaps(on: OnLeaseLoss) -> String {
+    let timing = Timing::default();
+    let session = format!("its session expires ({} with the default --session-ttl)", show::span(timing.ttl));
+    let until = match on {
+        OnLeaseLoss::RideThrough => {
+            format!("the servers detect that its process is gone or, if they cannot, until {session}")
+        }
+        OnLeaseLoss::Stop => session,
+    };
+    format!(
+        "after a planned move, the feed has no reader for as long as a reconnect takes; after its node dies, \
+         it has none until {until}, and another node connects"
+    )
+}
+
+fn notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
+    let mut notes = Vec::new();
+    if promise.replay == Replay::Depends && !spec.source.capabilities().is_pushed {
+        notes
+            .push(format!("if the feed can resume from a position, put {{position}} into {}", position_settings(spec)));
+    }
+    if promise.replay == Replay::Resumes && spec.codec.position().map(Position::order) == Some(PositionOrder::Opaque) {
+        notes.push(
+            "positions are opaque: if the feed sends the record at {position} again, it is stored again; set \
+             `position: { at: .., order: increasing }` if positions increase"
+                .to_owned(),
+        );
+    }
+    if promise.replay == Replay::FireAndForget && !spec.source.capabilities().keeps_position {
+        notes.push(
+            "records that the upstream sends while no node is connected are lost, because the feed cannot be resumed"
+                .to_owned(),
+        );
+    }
+    notes.extend(spec.sink.settings().notes(spec));
+    if let Some(linger) =
+        spec.sink.linger().filter(|linger| !linger.is_zero() && !spec.source.capabilities().acknowledges)
+    {
+        let after_crash = match promise.replay {
+            Replay::Resumes => "the next holder reads those records again",
+            _ => "those records are lost unless the feed sends them again",
+        };
+        notes.push(format!(
+            "`linger`: records wait in the node's memory for up to {} before they are written; if the node dies, \
+             {after_crash}",
+            show::span(linger)
+        ));
+    }
+    notes.extend(source_notes(spec, promise));
+    if spec.supervision.freshness.is_none() {
+        notes.push(
+            "`supervision.freshness` is not set, so a feed that is connected but sends nothing gets no warning"
+                .to_owned(),
+        );
+    }
+    notes
+}
+
+fn order(spec: &Spec) -> PositionOrder {
+    spec.codec.position().map(Position::order).unwrap_or_default()
+}
+
+/// Returns the parts of the source where `{position}` can be used.
+fn position_settings(spec: &Spec) -> &'static str {
+    spec.source.settings().map_or("", |source| source.position_settings())
+}
+
+fn source_notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
+    spec.source.settings().map(|source| source.notes(spec, promise.replay)).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn explanation(sink: &str, codec: &str, source: &str) -> String {
+        let text = format!("id: a\nsource: {source}\ncodec: {codec}\nsink: {sink}\n");
+        let all = LoadedDocuments::from_text("f", &text);
+        assert_eq!(all.errors, []);
+        explain(&all.flows[0].spec).text()
+    }
+
+    fn single_spaced(text: &str) -> String {
+        text.split_whitespace().collect::<Vec<_>>().join(" ")
+    }
+
+    const SQLITE: &str = "{ sqlite: { path: f.db, table: t } }";
+    const SEQ: &str = "{ ndjson: { position: /seq } }";
+
+    #[test]
+    fn a_resuming_feed_into_a_database_is_promised_exactly_once() {
+        let text = explanation(SQLITE, SEQ, "{ tcp: { address: \"h:1\", hello: \"{position}\" } }");
+        assert!(text.starts_with("a: tcp -> ndjson -> sqlite\n  data          exactly once"), "{text}");
+        assert!(single_spaced(&text).contains("freezes inside a transaction blocks every other writer"), "{text}");
+        assert!(single_spaced(&text).contains("an SQLite file belongs to one machine"), "{text}");
+        assert!(text.contains("ride_through (by default)"), "{text}");
+        assert!(!single_spaced(&text).contains("does not use {position}"), "{text}");
+    }
+
+    #[test]
+    fn a_feed_that_is_not_told_its_position_is_not_promised_exactly_once() {
+        let opaque = single_spaced(&explanation(SQLITE, SEQ, "{ websocket: { url: \"ws://h/\" } }"));
+        assert!(opaque.contains("depends on the feed") && opaque.contains("stored at least once"), "{opaque}");
+        assert!(opaque.contains("put {position} into the url or the hello"), "{opaque}");
+        let rising = "{ ndjson: { position: { at: /seq, order: increasing } } }";
+        let rising = single_spaced(&explanation(SQLITE, rising, "{ exec: { name: x } }"));
+        assert!(
+            rising.contains("depends on the feed")
+                && rising.contains("each record that the feed sends is stored exactly once"),
+            "{rising}"
+        );
+    }
+
+    #[test]
+    fn a_feed_that_cannot_resume_is_promised_at_most_once() {
+        let text = explanation("{ stdout: {} }", "{ lines: {} }", "{ tcp: { address: \"h:1\" } }");
+        assert!(text.contains("at most once across a handover"), "{text}");
+        assert!(
+            text.contains("stop (by default)") && single_spaced(&text).contains("cannot tell a stale holder"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn a_postgres_sink_says_when_its_server_is_checked() {
+        let text = single_spaced(&explanation(
+            "{ postgres: { url: { env: NOT_SET_HERE }, table: t } }",
+            SEQ,
+            "{ exec: { name: x } }",
+        ));
+        assert!(text.contains("the identity is verified only if `sslrootcert` is given"), "{text}");
+    }
+
+    #[test]
+    fn a_feed_that_is_not_asked_for_its_position_is_warned_of() {
+        let text = explanation(SQLITE, SEQ, "{ tcp: { address: \"h:1\" }, readers: one }");
+        assert!(single_spaced(&text).contains("does not use {position}"), "{text}");
+        assert!(single_spaced(&text).contains("because the upstream accepts only one connection"), "{text}");
+    }
+
+    #[test]
+    fn a_copy_of_bytes_says_that_it_starts_again_from_the_first_byte() {
+        let source = "{ http: { url: \"https://h/\" }, finite: true }";
+        for sink in ["{ http: { url: \"https://r/\" } }", "{ serve: { token: { env: T } } }"] {
+            let text = single_spaced(&explanation(sink, "{ bytes: {} }", source));
+            assert!(text.contains("from the first byte") && !text.contains("{position}"), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_served_feed_resumes_only_if_the_position_reaches_the_upstream() {
+        let text = |source| single_spaced(&explanation("{ serve: { token: { env: T } } }", SEQ, source));
+        assert!(text("{ exec: { name: x, hello: \"{position}\" } }").contains("no record is lost, if the reader"));
+        assert!(text("{ exec: { name: x } }").contains("depends on the feed"));
+    }
+
+    #[test]
+    fn what_is_posted_lands_exactly_once_only_in_a_database_and_with_rising_positions() {
+        let rising = "{ ndjson: { position: { at: /seq, order: increasing } } }";
+        for (sink, codec, how_often) in [
+            (SQLITE, rising, "exactly"),
+            (SQLITE, SEQ, "at least"),
+            ("{ stdout: {} }", rising, "at least"),
+            ("{ http: { url: \"https://h/\" } }", rising, "at least"),
+        ] {
+            let text = single_spaced(&explanation(sink, codec, "{ ingest: { token: { env: T } } }"));
+            assert!(text.contains(&format!("data {how_often} once, if the sender retries")), "{text}");
+        }
+    }
+}

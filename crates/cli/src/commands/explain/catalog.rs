@@ -1,0 +1,66 @@
+//! Explains a catalog: the guarantees of the flows that its template produces, and how those flows follow the list.
+
+use tenure_core::{
+    catalog::{CatalogDocument, TemplateValue},
+    flow::spec::Value,
+};
+use tenure_node::documents::SampleFlow;
+
+use super::{super::ClientOptions, Explanation, Failure, caveats, explain, show};
+
+/// Explains a catalog from its template. The catalog's rows are not read.
+pub(super) fn explain_catalog(ask: &ClientOptions, catalog: &CatalogDocument) -> Result<Explanation, Failure> {
+    let name = catalog.catalog.as_str();
+    let sample = SampleFlow::of(catalog).map_err(|problems| {
+        let problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
+        Failure::failed(format!(
+            "cannot explain the catalog {name} without its rows, because sample values do not make a valid flow \
+             ({}); `tenure catalog check FILE` prints some of its flows, which you can save and explain",
+            problems.join("; ")
+        ))
+    })?;
+    let mut explained = explain(&sample.spec);
+    if let Some(caveat) = caveats::about_catalog(ask, name, &sample.spec) {
+        explained.withdraw(caveat);
+    }
+    if let Some(TemplateValue::Scalar(Value::Text(id))) = catalog.flow.get("id") {
+        explained.id.clone_from(id);
+    }
+    explained.catalog = Some(name.to_owned());
+    explained.because.extend([("rows", rows(catalog)), ("removals", removals(catalog))]);
+    let assumed = sample.from_rows.iter().filter(|(path, _)| affects_guarantees(path)).map(|(path, value)| {
+        format!("`{path}` comes from each row, so the guarantees can differ between flows; {value:?} is assumed here")
+    });
+    explained.notes = assumed.chain(explained.notes).collect();
+    Ok(explained)
+}
+
+/// Returns whether the explanation depends on the field at `path`. It is false for every field that can hold a secret.
+fn affects_guarantees(path: &str) -> bool {
+    matches!(
+        path.split('.').collect::<Vec<_>>().as_slice(),
+        ["codec", _, "position", ..]
+            | ["source", "readers"]
+            | ["source", _, "tls" | "events"]
+            | ["supervision", "on_lease_loss" | "freshness"]
+            | ["sink", _, "on_conflict" | "linger"]
+    )
+}
+
+fn rows(catalog: &CatalogDocument) -> String {
+    format!(
+        "each row becomes one flow, and the list is read from {} every {}\nif a read fails or a row is bad, the \
+         existing flows keep running unchanged",
+        catalog.from.kind(),
+        show::span(catalog.every.0)
+    )
+}
+
+fn removals(catalog: &CatalogDocument) -> String {
+    format!(
+        "a flow is removed once its row has been missing for {}\nremovals are held for approval if they would exceed \
+         {} of the flows within 24 hours; up to 3 are always allowed",
+        show::span(catalog.removals.after.0),
+        String::from(catalog.removals.most)
+    )
+}

@@ -1,0 +1,266 @@
+//! `tenure flow history`: shows a flow's gaps, or the availability of the flows with a label.
+
+use std::time::Duration;
+
+use comfy_table::{Cell, Color};
+use tenure_api::views::{AvailabilityView, FlowAvailabilityView, GapView, GapsView};
+use tenure_core::flow::{gap::MAX_GAPS_PER_FLOW, reason::Code, spec::Span};
+
+use crate::commands::{
+    client::Client,
+    failure::{Failure, note},
+    format::Format,
+    show,
+};
+
+/// Maximum number of flows in the table, unless `--wide` is given.
+const MAX_LISTED_FLOWS: usize = 50;
+/// Maximum number of explanations for flows whose availability is unknown.
+const MAX_LISTED_CAUSES: usize = 5;
+/// Positions in the table are truncated to this many characters.
+const MAX_POSITION_CHARS: usize = 40;
+
+/// The arguments of `tenure flow history`.
+#[derive(clap::Args)]
+pub(in crate::commands) struct History {
+    /// The ID of the flow.
+    #[arg(required_unless_present = "labels", conflicts_with = "labels")]
+    id: Option<String>,
+    /// Show the availability of the flows with this label, instead of one flow's gaps. If repeated, a flow must have
+    /// all of the labels. Write a comma in a value as `\,`.
+    #[arg(long = "label", short = 'l', value_name = "K=V")]
+    labels: Vec<String>,
+    /// The length of the period, such as 30m, 12h or 7d.
+    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = Span::period)]
+    since: Span,
+    /// Also show the details of each gap. With --label, list every flow instead of the worst 50.
+    #[arg(long)]
+    wide: bool,
+}
+
+impl History {
+    pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
+        let shown = match &self.id {
+            Some(id) => self.show_gaps(client, id).await,
+            None => self.show_availability(client).await,
+        };
+        shown.map_err(|failure| failure.if_no_route("show gaps"))
+    }
+
+    async fn show_gaps(&self, client: &Client, id: &str) -> Result<(), Failure> {
+        let view: GapsView = client.get(&["v1", "flows", id, "gaps"], &[("since", self.since.to_string())]).await?;
+        if client.format != Format::Table {
+            // This format prints only the gaps, so an empty output would look like a flow without any.
+            if let Some(why) = view.not_recorded.as_ref().filter(|_| client.format == Format::Ndjson) {
+                note(&format!("the gaps of {id} are unknown: {why}"));
+            }
+            return show::list(client.format, &view, &view.gaps);
+        }
+        if !view.gaps.is_empty() {
+            let header = ["FROM (UTC)", "TO", "LENGTH", "WHY", "POSITIONS", "RECORDS", "DETAIL"];
+            let columns = header.len() - usize::from(!self.wide);
+            let mut table = show::table(&header[..columns]);
+            for gap in &view.gaps {
+                let mut cells = gap_row(gap).map(Cell::new);
+                if gap.kind == "failure" {
+                    cells[3] = cells[3].clone().fg(Color::Red);
+                }
+                table.add_row(cells.into_iter().take(columns).collect::<Vec<_>>());
+            }
+            show::print(&table)?;
+            show::line("")?;
+        }
+        show::line(gaps_summary(&view, self.since).join("\n"))
+    }
+
+    async fn show_availability(&self, client: &Client) -> Result<(), Failure> {
+        let labels = self.labels.join(",");
+        let query = [("label", labels.clone()), ("since", self.since.to_string())];
+        let view: AvailabilityView = client.get(&["v1", "availability"], &query).await?;
+        if view.flows.is_empty() {
+            return Err(Failure::NotFound(format!(
+                "no flow matches {labels}; `tenure flow ls --wide` shows the labels of all flows"
+            )));
+        }
+        if client.format != Format::Table {
+            return show::list(client.format, &view, &view.flows);
+        }
+        let listed = if self.wide { view.flows.len() } else { view.flows.len().min(MAX_LISTED_FLOWS) };
+        let mut table = show::table(&["ID", "AVAILABILITY", "GAPS", "FAILED", "PLANNED", "MISSING", "NOW"]);
+        table.add_rows(view.flows[..listed].iter().map(|flow| flow_row(flow).to_vec()));
+        show::print(&table)?;
+        if listed < view.flows.len() {
+            show::line(format!("and {} more; --wide lists all flows", view.flows.len() - listed))?;
+        }
+        show::line(format!("\n{}", availability_summary(&view, &labels, self.since).join("\n")))
+    }
+}
+
+fn gap_row(gap: &GapView) -> [String; 7] {
+    let start = time(&gap.started_at);
+    let end = match gap.ended_at.as_deref().map(time) {
+        None => "ongoing".to_owned(),
+        Some(end) if end.get(..11) == start.get(..11) => end.get(11..).unwrap_or_default().to_owned(),
+        Some(end) => end,
+    };
+    let shown = |position: Option<&String>| show::or_dash(position.map(|it| show::shortened(it, MAX_POSITION_CHARS)));
+    let positions = match (gap.position_before.as_ref(), gap.position_after.as_ref()) {
+        (None, None) => "-".to_owned(),
+        (before, after) => format!("{} -> {}", shown(before), shown(after)),
+    };
+    let why = format!("{} ({})", gap.title, gap.reason);
+    let mark = if gap.is_start_exact { "" } else { "~" };
+    let records = gap.missing.map_or_else(|| show::or_dash(gap.records.as_ref()), |it| format!("{it} missing"));
+    let (end, length) = if is_loss(gap) { ("-".to_owned(), "-".to_owned()) } else { (end, length(gap.duration_ms)) };
+    [format!("{start}{mark}"), end, length, why, positions, records, detail(gap)]
+}
+
+/// True if the row records messages that a broker has lost. Such a row has a time, but no duration.
+fn is_loss(gap: &GapView) -> bool {
+    gap.reason == Code::Gap.as_str()
+}
+
+fn detail(gap: &GapView) -> String {
+    let label = if is_loss(gap) { "latest loss" } else { "last error" };
+    gap.last_error.as_ref().map_or_else(|| gap.detail.clone(), |last| format!("{}; {label}: {last}", gap.detail))
+}
+
+fn gaps_summary(view: &GapsView, since: Span) -> Vec<String> {
+    let recorded_since = view.recorded_since.as_deref().filter(|_| view.recorded_since_ms > Some(view.from_ms));
+    let period = recorded_since.map_or_else(|| format!("in the last {since}"), |at| format!("since {} UTC", time(at)));
+    let gaps = if view.gaps.is_empty() { "no gaps".to_owned() } else { show::count(view.gaps.len(), "gap") };
+    let mut lines = vec![match (&view.not_recorded, view.availability) {
+        (Some(why), _) => {
+            format!("{}: availability unknown, because gaps are not recorded or not readable\n  {why}", view.flow)
+        }
+        (None, None) => format!("{} was not meant to run {period}", view.flow),
+        (None, Some(share)) => {
+            let lost = lost(view.failed_ms, view.planned_ms);
+            format!("{}: availability {} {period}; {gaps}{lost}", view.flow, percent(share))
+        }
+    }];
+    if view.is_truncated {
+        lines.push(format!("older gaps are not known, because only the newest {MAX_GAPS_PER_FLOW} of a flow are kept"));
+    } else if recorded_since.is_some() {
+        lines.push(format!("the flow's history does not reach back {since}; nothing is recorded before that time"));
+    }
+    let loss = view.gaps.iter().rfind(|gap| is_loss(gap));
+    lines.extend(loss.map(|gap| format!("latest loss: {}", gap.last_error.as_ref().unwrap_or(&gap.detail))));
+    let ongoing = view.gaps.last().filter(|gap| gap.ended_at.is_none());
+    lines.extend(ongoing.map(|gap| format!("ongoing: {}", detail(gap))));
+    if view.gaps.iter().any(|gap| !gap.is_start_exact) {
+        lines.push("~ the start is an estimate, usually the time of the last commit before the gap".to_owned());
+    }
+    lines
+}
+
+fn flow_row(flow: &FlowAvailabilityView) -> [String; 7] {
+    let known = |text: String| if flow.not_recorded.is_some() { "-".to_owned() } else { text };
+    let nonzero = |ms: u64| show::or_dash((ms > 0).then(|| length(ms)));
+    [
+        flow.flow.clone(),
+        if flow.not_recorded.is_some() { "unknown".to_owned() } else { show::or_dash(flow.availability.map(percent)) },
+        known(format!("{}{}", flow.gaps, if flow.is_truncated { "+" } else { "" })),
+        nonzero(flow.failed_ms),
+        nonzero(flow.planned_ms),
+        known(flow.missing.to_string()),
+        if flow.is_down { "in a gap" } else { "" }.to_owned(),
+    ]
+}
+
+fn availability_summary(view: &AvailabilityView, labels: &str, since: Span) -> Vec<String> {
+    let recorded = show::count(view.flows.len().saturating_sub(view.flows_not_recorded), "flow");
+    let mut lines = vec![match view.availability {
+        Some(share) => {
+            let lost = lost(view.failed_ms, view.planned_ms);
+            format!("{labels}: availability {} in the last {since}, over {recorded}{lost}", percent(share))
+        }
+        None if view.flows_not_recorded > 0 => format!("{labels}: the availability is unknown"),
+        None => format!("{labels}: no flow was meant to run in the last {since}"),
+    }];
+    let partial = view.flows.iter().filter(|flow| flow.is_partial).count();
+    if partial > 0 {
+        let flows = show::count(partial, "flow");
+        lines.push(format!("the history of {flows} does not reach back {since}; only the recorded time is counted"));
+    }
+    let mut causes: Vec<(&str, &str, usize)> = Vec::new();
+    for (flow, why) in view.flows.iter().filter_map(|it| Some((it.flow.as_str(), it.not_recorded.as_deref()?))) {
+        match causes.iter().position(|(_, known, _)| *known == why) {
+            Some(at) => causes[at].2 += 1,
+            None if causes.len() < MAX_LISTED_CAUSES => causes.push((flow, why, 0)),
+            None => (),
+        }
+    }
+    if !causes.is_empty() {
+        let flows = show::count(view.flows_not_recorded, "flow");
+        lines.push(format!("not included: {flows} whose gaps are not recorded or not readable"));
+    }
+    for (flow, why, others) in causes {
+        let others = if others > 0 { format!(" and {others} more") } else { String::new() };
+        lines.push(format!("  {flow}{others}: {why}"));
+    }
+    lines
+}
+
+fn lost(failed_ms: u64, planned_ms: u64) -> String {
+    let parts = [(failed_ms, "lost to failures"), (planned_ms, "lost to moves and restarts")];
+    parts.iter().filter(|(ms, _)| *ms > 0).map(|(ms, what)| format!(", {} {what}", length(*ms))).collect()
+}
+
+/// Formats a share with three decimals. It is rounded down, so that only a period without gaps shows as 100%.
+fn percent(share: f64) -> String {
+    if share >= 1.0 { "100%".to_owned() } else { format!("{:.3}%", (share * 100_000.0).floor() / 1000.0) }
+}
+
+fn length(ms: u64) -> String {
+    match ms {
+        1_000..60_000 => format!("{}.{}s", ms / 1000, ms % 1000 / 100),
+        _ => show::span(Duration::from_millis(ms)),
+    }
+}
+
+/// Shortens a time in RFC 3339 to `2026-03-01 09:30:00`.
+pub(super) fn time(timestamp: &str) -> String {
+    timestamp.get(..19).unwrap_or(timestamp).replace('T', " ")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_gap_is_one_row_and_an_estimated_start_is_marked() {
+        let gap = json!({
+            "kind": "failure", "reason": "holder_gone", "title": "Previous node was lost", "detail": "holder n1 gone",
+            "started_at": "2026-03-01T09:30:00.250Z", "started_at_ms": 0, "is_start_exact": false,
+            "ended_at": "2026-03-01T09:30:04.550Z", "duration_ms": 4300,
+            "position_before": "63", "position_after": "168", "records": "missing", "missing": 104,
+        });
+        assert_eq!(
+            gap_row(&serde_json::from_value(gap).unwrap()).join("|"),
+            "2026-03-01 09:30:00~|09:30:04|4.3s|Previous node was lost (holder_gone)|63 -> 168|104 missing|holder n1 gone"
+        );
+    }
+
+    #[test]
+    fn a_loss_has_no_length_and_long_positions_are_shortened() {
+        let gap = json!({
+            "kind": "failure", "reason": "gap", "title": "Lost", "detail": "first", "last_error": "second",
+            "started_at": "2026-03-01T09:30:00.250Z", "started_at_ms": 0, "is_start_exact": true,
+            "ended_at": "2026-03-01T09:30:00.250Z", "duration_ms": 0,
+            "position_before": "é".repeat(30_000), "position_after": "9", "records": "missing", "missing": 4,
+        });
+        let shown = "é".repeat(MAX_POSITION_CHARS);
+        assert_eq!(
+            gap_row(&serde_json::from_value(gap).unwrap()).join("|"),
+            format!("2026-03-01 09:30:00|-|-|Lost (gap)|{shown}.. -> 9|4 missing|first; latest loss: second")
+        );
+    }
+
+    #[test]
+    fn a_short_gap_is_not_rounded_away() {
+        assert_eq!([1.0, 0.999_999_9, 0.5].map(percent), ["100%", "99.999%", "50.000%"]);
+    }
+}

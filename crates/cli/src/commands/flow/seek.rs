@@ -1,0 +1,63 @@
+//! `tenure flow seek`: changes the position from which a flow reads its feed.
+
+use serde_json::json;
+use tenure_api::views::SeekView;
+
+use crate::commands::{
+    client::Client,
+    confirm::Confirm,
+    failure::{Failure, note},
+    format::Format,
+    show,
+};
+
+/// The arguments of `tenure flow seek`.
+#[derive(clap::Args)]
+pub(in crate::commands) struct Seek {
+    /// The ID of the flow.
+    id: String,
+    /// The position of the last record that counts as read, as `tenure flow history --output json` shows positions. A
+    /// flow with `position.session` needs a JSON array of the session and the position. A `nats` source takes a stream
+    /// sequence, and a `kafka` source the next offset of each partition, as in `0:1207,1:88`. Both take `earliest` and
+    /// `latest`.
+    #[arg(allow_negative_numbers = true)]
+    position: String,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+impl Seek {
+    pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
+        let will_ask = self.confirm.will_ask();
+        let mut seek = self.send(client, will_ask).await?;
+        seek.warnings.iter().for_each(|warning| note(warning));
+        if will_ask {
+            self.confirm.ask(&format!("Move {} {}?", seek.flow, movement(&seek)))?;
+            seek = self.send(client, false).await?;
+        }
+        if client.format != Format::Table {
+            return show::json(client.format, &seek);
+        }
+        let (id, movement) = (&seek.flow, movement(&seek));
+        show::line(match seek.waits_for_resume {
+            true => format!("{id} moves {movement} when it is resumed; run `tenure flow resume {id}`"),
+            false => format!("{id} is restarting, and moves {movement}"),
+        })
+    }
+
+    async fn send(&self, client: &Client, dry_run: bool) -> Result<SeekView, Failure> {
+        let body = json!({ "position": self.position, "dry_run": dry_run });
+        let sent = client.post(&["v1", "flows", &self.id, "seek"], Some(&body)).await;
+        sent.map_err(|failure| failure.if_no_route("change a flow's position"))
+    }
+}
+
+fn movement(seek: &SeekView) -> String {
+    let direction = match seek.direction.as_str() {
+        "rewind" => "back ",
+        "forward" => "forward ",
+        _ => "",
+    };
+    let from = seek.previous.as_ref().map(|previous| format!("from position {previous} ")).unwrap_or_default();
+    format!("{direction}{from}to position {}", seek.position)
+}

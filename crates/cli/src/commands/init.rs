@@ -1,0 +1,89 @@
+//! `tenure init`: samples a feed, and prints a flow document for it.
+
+mod columns;
+mod document;
+mod origin;
+mod sample;
+mod shape;
+
+use std::time::Duration;
+
+use clap::Args;
+use indicatif::ProgressBar;
+use tenure_core::{flow::spec::Span, id::FlowId};
+use tenure_node::documents::LoadedDocuments;
+
+use self::{origin::Origin, sample::Sample, shape::Shape};
+use super::{
+    failure::{Failure, note},
+    format::Format,
+    show,
+    trial::record_count,
+};
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  tenure init https://api.example.com/v1/orders > orders.yaml
+  tenure init wss://feed.example.com/trades --hello '{\"subscribe\": \"BTC-USD\"}'
+  tenure init tcp://feed.example.com:9001 --hello 'SUBSCRIBE prices FROM {position|0}'
+
+Credentials in the URL and in headers are not printed. The document reads them from environment variables.";
+
+/// The arguments of `tenure init`.
+#[derive(Args)]
+pub(super) struct Init {
+    /// The feed's URL, starting with tcp://, tls://, ws://, wss://, http:// or https://.
+    url: String,
+    /// The flow's ID [default: the last part of the URL's path, or `feed`].
+    #[arg(long)]
+    id: Option<String>,
+    /// A message to send after connecting to a TCP or WebSocket feed, such as a subscription. May be repeated. The
+    /// message is copied into the document as written, and may contain `{position}`.
+    #[arg(long, value_name = "TEXT")]
+    hello: Vec<String>,
+    /// A request header for an HTTP or WebSocket feed. May be repeated.
+    #[arg(long, short = 'H', value_name = "NAME: VALUE")]
+    header: Vec<String>,
+    /// A PEM file with certificate authorities to trust in addition to the system's.
+    #[arg(long, value_name = "FILE")]
+    tls_ca: Option<String>,
+    /// Number of messages to sample. At most 10,000.
+    #[arg(long, default_value_t = 20, value_name = "N", value_parser = record_count())]
+    records: u32,
+    /// Stop sampling after this time, even if fewer messages have arrived.
+    #[arg(long, default_value = "15s", value_name = "DURATION")]
+    timeout: Span,
+}
+
+impl Init {
+    pub(super) async fn run(&self, format: Format) -> Result<(), Failure> {
+        let origin = Origin::of(self).map_err(Failure::Usage)?;
+        let id = self.id.clone().unwrap_or_else(|| origin.suggested_id());
+        let id = FlowId::new(&id).map_err(|error| Failure::Usage(format!("--id: {error}")))?;
+
+        let spinner = ProgressBar::new_spinner().with_message(format!("sampling the feed for up to {}", self.timeout));
+        spinner.enable_steady_tick(Duration::from_millis(100));
+        let sample = Sample::take(&origin, self.records as usize, self.timeout).await;
+        spinner.finish_and_clear();
+        let sample = sample?;
+
+        let shape = Shape::of(&sample);
+        if shape.records == 0 {
+            return Err(Failure::failed(
+                "cannot sample the feed: its list of records is empty; use a URL that returns some records",
+            ));
+        }
+        let text = document::yaml(&id, &origin, &sample, &shape);
+        let mut read = LoadedDocuments::from_text("the generated document", &text);
+        let Some(flow) = read.flows.pop() else { return Err(Failure::Documents(read.errors)) };
+        match format {
+            Format::Table => show::line(text.trim_end())?,
+            Format::Json | Format::Ndjson => show::json(format, flow.spec.document())?,
+        }
+        if !origin.secrets.is_empty() {
+            let variables: Vec<String> = origin.secrets.keys().map(|name| origin::variable(name)).collect();
+            note(&format!("the document has no credentials; set {} before you run it", variables.join(" and ")));
+        }
+        Ok(())
+    }
+}

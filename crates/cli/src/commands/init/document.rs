@@ -1,0 +1,204 @@
+//! Writes the flow document as YAML with comments. All text from the user or the upstream goes through [`scalar`] or
+//! [`quoted`], so that it cannot change the document's structure.
+
+use tenure_core::{flow::spec::placeholders, id::FlowId};
+
+use super::{
+    columns::{RAW_COLUMN, sql_name, sql_type, unique_names},
+    origin::{Origin, Protocol, variable},
+    sample::Sample,
+    shape::{Field, LikelyPosition, Shape},
+};
+use crate::commands::{credentials::is_sensitive, masking::shortened, show};
+
+/// Maximum number of fields that become columns.
+const MAX_COLUMNS: usize = 100;
+/// Maximum number of characters of a sampled value that a comment shows.
+const MAX_EXAMPLE_CHARS: usize = 40;
+/// Words that a YAML parser may read as something other than a string.
+const KEYWORDS: [&str; 12] = ["null", "true", "false", "yes", "no", "on", "off", "y", "n", "inf", "infinity", "nan"];
+
+pub(super) fn yaml(id: &FlowId, origin: &Origin, sample: &Sample, shape: &Shape<'_>) -> String {
+    let mut lines = vec![
+        format!(
+            "# Generated from a sample of {}. Review the types and the position,",
+            show::count(shape.records, "record")
+        ),
+        "# then run `tenure try FILE` and `tenure apply -f FILE`.".to_owned(),
+        format!("id: {}", scalar(id.as_str())),
+    ];
+    if !origin.secrets.is_empty() {
+        lines.push("# Set these variables for `tenure try` and on every node, without percent-encoding.".to_owned());
+        lines.push("params:".to_owned());
+        lines.extend(origin.secrets.keys().map(|name| format!("  {}: {{ env: {} }}", scalar(name), variable(name))));
+    }
+    lines.extend(source(origin, sample, shape));
+    lines.extend(codec(sample, shape));
+    lines.extend(sink(id, sample, shape));
+    lines.push("# To be warned when the feed falls silent:".to_owned());
+    lines.push("# supervision: { freshness: 5m }\n".to_owned());
+    lines.join("\n")
+}
+
+fn source(origin: &Origin, sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
+    let mut lines = Vec::new();
+    let mut templates = origin.hello.iter().chain([&origin.address]).chain(origin.headers.values());
+    let sends_position = templates.any(|text| placeholders(text).any(|name| name == "position"));
+    if shape.position.as_ref().is_some_and(|position| !sends_position && !is_event_id(position, sample, shape)) {
+        lines.push(
+            "# To resume without losing records, send the position in the form that the upstream expects,".into(),
+        );
+        lines.push(match origin.protocol {
+            Protocol::Http => "# for example with ?after={position|0} in the URL.".to_owned(),
+            Protocol::Tcp { .. } | Protocol::WebSocket => {
+                "# for example with hello: [{ send: \"FROM {position|0}\" }].".to_owned()
+            }
+        });
+    }
+    let key = if let Protocol::Tcp { .. } = origin.protocol { "address" } else { "url" };
+    lines.push(format!("{key}: {}", quoted(&origin.address)));
+    if origin.protocol == (Protocol::Tcp { tls: true }) {
+        lines.push("tls: true".to_owned());
+    }
+    lines.extend(origin.tls_ca.iter().map(|path| format!("tls_ca: {}", scalar(path))));
+    if !origin.headers.is_empty() {
+        lines.push("headers:".to_owned());
+        lines.extend(origin.headers.iter().map(|(name, value)| format!("  {}: {}", scalar(name), quoted(value))));
+    }
+    if !origin.hello.is_empty() {
+        lines.push("hello:".to_owned());
+        lines.extend(origin.hello.iter().map(|text| format!("  - send: {}", quoted(text))));
+    }
+    if sample.is_event_stream {
+        lines.push("events: true".to_owned());
+    }
+    if sample.is_polled {
+        lines.push(
+            "# The response ends, so the URL is polled. To read it only once, remove `every`, and add".to_owned(),
+        );
+        lines.push("# `finite: true` to the source.".to_owned());
+        lines.push("every: 30s".to_owned());
+    }
+    section("source", origin.kind(), lines)
+}
+
+fn is_event_id(position: &LikelyPosition, sample: &Sample, shape: &Shape<'_>) -> bool {
+    sample.is_event_stream && shape.each.is_none() && position.pointer == "/id"
+}
+
+fn codec(sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
+    if !shape.is_json {
+        let mut lines = vec![
+            "# The feed is not JSON, so each line is one record, without fields or a position.".to_owned(),
+            "codec: { lines: {} }".to_owned(),
+        ];
+        if let Some(delimiter) = csv_delimiter(&sample.messages) {
+            lines
+                .push("# The lines look like CSV. To store fields, use this codec and columns such as `a: /a`.".into());
+            lines.push("# If the first row has the names of the fields, replace `fields` with `header: true`.".into());
+            lines.push(format!("# codec: {{ csv: {{ fields: [a, b], delimiter: {delimiter:?} }} }}"));
+        }
+        return lines;
+    }
+    let mut lines = Vec::new();
+    if let Some(each) = &shape.each {
+        lines.push("# Each element of this array is a record.".to_owned());
+        lines.push(format!("each: {}", scalar(each)));
+    }
+    let Some(position) = &shape.position else {
+        let advice = [
+            "# No field looks like a position. Without one, a reconnect or a poll can lose or repeat records.",
+            "# position: { at: /seq, order: increasing }",
+        ];
+        if lines.is_empty() {
+            return advice.into_iter().chain(["codec: { ndjson: {} }"]).map(str::to_owned).collect();
+        }
+        lines.extend(advice.map(str::to_owned));
+        return section("codec", "ndjson", lines);
+    };
+    if is_event_id(position, sample, shape) {
+        lines.push("# The event ID is sent as Last-Event-ID on each reconnect.".to_owned());
+    }
+    if position.is_increasing {
+        lines.push("# The sampled values were in order. Check that the upstream guarantees this, because".to_owned());
+        lines.push("# `order: increasing` drops records at or before the stored position as repeats.".to_owned());
+        lines.push(format!("position: {{ at: {}, order: increasing }}", scalar(&position.pointer)));
+    } else {
+        lines.push("# If this value always increases, add `order: increasing` to drop repeated records.".to_owned());
+        lines.push(format!("position: {{ at: {} }}", scalar(&position.pointer)));
+    }
+    section("codec", "ndjson", lines)
+}
+
+/// Returns a delimiter that occurs equally often outside the quotes of every line.
+fn csv_delimiter(lines: &[String]) -> Option<&'static str> {
+    [",", ";", "\t", "|"].into_iter().find(|delimiter| {
+        let count =
+            |line: &String| line.split('"').step_by(2).map(|part| part.matches(delimiter).count()).sum::<usize>();
+        lines.len() > 1 && lines.iter().all(|line| count(line) > 0 && count(line) == count(&lines[0]))
+    })
+}
+
+fn sink(id: &FlowId, sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
+    let mut table = sql_name(id.as_str());
+    if table.starts_with("tenure_") || table.starts_with("sqlite_") {
+        table.insert_str(0, "feed_");
+    }
+    let mut lines = vec![
+        "# For PostgreSQL, replace `sqlite` with `postgres`, and `path` with `url: { env: PG_URL }`.".to_owned(),
+        "path: feeds.db".to_owned(),
+        format!("table: {}", scalar(&table)),
+        "columns:".to_owned(),
+    ];
+    let fields = &shape.fields[..shape.fields.len().min(MAX_COLUMNS)];
+    // The fields of an event's data are the interesting ones, so their names get no prefix.
+    let prefix = if sample.is_event_stream && shape.each.is_none() { "/data/" } else { "" };
+    let names = unique_names(fields.iter().map(|field| field.pointer.strip_prefix(prefix).unwrap_or(&field.pointer)));
+    for (name, field) in names.iter().zip(fields) {
+        let (at, sql_type) = (scalar(&field.pointer), sql_type(&field.values));
+        lines.push(format!("  {}: {{ at: {at}, type: {sql_type} }}{}", scalar(name), example(field, sample)));
+    }
+    if shape.fields.len() > fields.len() {
+        lines.push(format!("  # {} more fields have no column.", shape.fields.len() - fields.len()));
+    }
+    let (name, what) = if shape.is_json { (RAW_COLUMN, "record") } else { ("line", "line") };
+    lines.push(format!("  {name}: \"\"  # the entire {what}"));
+    section("sink", "sqlite", lines)
+}
+
+/// Returns a comment with a sampled value, unless the field's name suggests a credential.
+fn example(field: &Field<'_>, sample: &Sample) -> String {
+    let Some(json) = field.values.first().filter(|_| !is_sensitive(&field.pointer)) else { return String::new() };
+    let text = serde_json::from_str::<String>(json).unwrap_or_else(|_| (*json).to_owned());
+    let shown = shortened(&sample.masks.text(&text), MAX_EXAMPLE_CHARS);
+    let is_bare = !json.starts_with('"') && shown.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+    format!("  # {}", if is_bare { shown } else { quoted(&shown) })
+}
+
+fn section(name: &str, kind: &str, lines: Vec<String>) -> Vec<String> {
+    [format!("{name}:"), format!("  {kind}:")]
+        .into_iter()
+        .chain(lines.into_iter().map(|it| format!("    {it}")))
+        .collect()
+}
+
+/// Returns `text` as a YAML string, in quotes unless it is certainly read as the same string without them.
+fn scalar(text: &str) -> String {
+    let is_plain = text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '/')
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_./-".contains(&byte))
+        && !KEYWORDS.iter().any(|keyword| keyword.eq_ignore_ascii_case(text));
+    if is_plain { text.to_owned() } else { quoted(text) }
+}
+
+/// Returns `text` in double quotes, on one line. Everything except visible ASCII, letters and digits is escaped.
+fn quoted(text: &str) -> String {
+    let escaped = text.chars().map(|c| match c {
+        '"' | '\\' => format!("\\{c}"),
+        '\n' => "\\n".to_owned(),
+        ' '..='~' => c.to_string(),
+        _ if c.is_alphanumeric() => c.to_string(),
+        '\0'..='\u{ffff}' => format!("\\u{:04x}", u32::from(c)),
+        _ => format!("\\U{:08x}", u32::from(c)),
+    });
+    format!("\"{}\"", escaped.collect::<String>())
+}

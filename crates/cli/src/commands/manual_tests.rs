@@ -1,0 +1,162 @@
+//! Checks the manual against the code. The commands, documents and settings in the manual must be accepted by Tenure's
+//! own parsers, and the reference pages must match the text generated from the code.
+
+use clap::error::ErrorKind;
+use tenure_api::openapi;
+use tenure_config::RawConfig;
+use tenure_core::flow::reason::{self, Code};
+use tenure_identity::secret::Secrets;
+use tenure_node::documents::{LoadedDocuments, Template};
+use tenure_testbed::{
+    manual,
+    manual::{assert_generated, examples, pages, read},
+};
+
+use super::*;
+
+/// Returns every YAML example in the manual that has the top-level key `key`, together with the page that it is on.
+fn documents_with(key: &str) -> Vec<(String, String)> {
+    let all =
+        pages().into_iter().flat_map(|page| examples(&page, "yaml").into_iter().map(move |it| (page.clone(), it)));
+    all.filter(|(_, example)| example.lines().any(|line| line.starts_with(key))).collect()
+}
+
+fn built() -> clap::Command {
+    let mut root = Cli::command();
+    root.build();
+    root
+}
+
+fn parsed(command: &str) -> Result<Cli, clap::Error> {
+    Cli::try_parse_from(command.split_whitespace())
+}
+
+#[test]
+fn every_command_in_an_example_can_be_typed() {
+    for page in &pages() {
+        for example in examples(page, "sh") {
+            for line in example.replace("\\\n", " ").lines().filter(|line| line.starts_with("tenure ")) {
+                let command = [" #", " | ", " > ", " >> ", " < ", " &"]
+                    .iter()
+                    .fold(line, |line, end| line.split(end).next().unwrap());
+                // Clap reports `--help` and `--version` as errors that are printed to standard output.
+                let error = parsed(command).err().filter(clap::Error::use_stderr);
+                assert!(error.is_none(), "{page}: {line}: {}", error.unwrap());
+            }
+        }
+    }
+}
+
+#[test]
+fn every_command_in_a_sentence_is_there() {
+    let short = [
+        ErrorKind::DisplayHelp,
+        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand,
+        ErrorKind::MissingRequiredArgument,
+        ErrorKind::MissingSubcommand,
+    ];
+    for page in &pages() {
+        let text = read(page);
+        let sentences = text.split("```").step_by(2);
+        let code = sentences.flat_map(|text| text.split('`').skip(1).step_by(2));
+        for command in code.filter(|code| code.starts_with("tenure ")) {
+            let wrong = parsed(command).err().filter(|error| !short.contains(&error.kind()));
+            assert!(wrong.is_none(), "{page}: {command}: {}", wrong.unwrap());
+        }
+    }
+}
+
+#[test]
+fn every_example_of_a_flow_is_one() {
+    let all = documents_with("id:");
+    assert!(all.len() >= 3);
+    for (page, example) in all {
+        let read = LoadedDocuments::from_text(&page, &example);
+        assert!(!read.flows.is_empty() && read.errors.is_empty(), "{example}{:?}", read.errors);
+    }
+}
+
+#[test]
+fn every_example_of_a_catalog_makes_a_flow_of_a_row() {
+    let mut all = documents_with("catalog:");
+    assert!(all.len() >= 2);
+    let page = "docs/reference/catalog-sources.md";
+    let template =
+        r#"{ id: "c.${feed_id}", source: { exec: { name: x } }, codec: { lines: {} }, sink: { stdout: {} } }"#;
+    let text = read(page);
+    let sources = text.lines().filter(|line| line.starts_with("| `{")).filter_map(|line| line.split('`').nth(1));
+    all.extend(sources.map(|source| (page.to_owned(), format!("catalog: c\nfrom: {source}\nflow: {template}\n"))));
+    let row = r#"{"feed_id": 7, "customer": "acme", "host": "h", "url": "wss://h/", "api_key": "k", "enabled": true}"#;
+    for (page, example) in all {
+        let read = LoadedDocuments::from_text(&page, &example);
+        assert_eq!(read.errors, [], "{example}");
+        let flow = Template::new(&read.catalogs[0].document).unwrap().fill(1, serde_json::from_str(row).unwrap());
+        assert!(flow.unwrap().unwrap().id.as_str().ends_with(".7"), "{example}");
+    }
+}
+
+#[test]
+fn every_example_of_settings_is_taken() {
+    let mut count = 0;
+    for page in &pages() {
+        for example in examples(page, "toml") {
+            let mut settings = RawConfig::from_text(page, &example).unwrap();
+            settings.secret = Some(Secrets::parse("0123456789abcdef0123456789abcdef"));
+            assert_eq!(settings.check().err(), None, "{page}: {example}");
+            count += 1;
+        }
+    }
+    assert!(count >= 3);
+}
+
+#[test]
+fn the_table_of_settings_has_flags_that_exist_and_the_defaults_that_hold() {
+    let root = built();
+    let up = root.find_subcommand("up").unwrap();
+    assert_generated("docs/reference/settings.md", &crate::manual::commands::settings(up));
+
+    // The help texts state the defaults. Check that setting each option to its stated default changes nothing.
+    let mut defaults = String::new();
+    for arg in up.get_arguments().filter(|arg| !arg.is_global_set()) {
+        let help = arg.get_help().unwrap().to_string();
+        let Some((_, rest)) = help.split_once("[default: ") else { continue };
+        let (key, value) = (arg.get_long().unwrap(), rest.split(']').next().unwrap().split(", ").next().unwrap());
+        if value.parse::<u64>().is_ok() || value.parse::<bool>().is_ok() {
+            defaults += &format!("{key} = {value}\n");
+        } else if !value.contains(' ') && key != "config" {
+            defaults += &format!("{key} = {value:?}\n");
+        }
+    }
+    assert!(defaults.lines().count() >= 18, "{defaults}");
+    let checked = |text: &str| RawConfig::from_text("defaults", text).unwrap().check().unwrap();
+    assert_eq!(checked(&defaults), checked(""));
+}
+
+#[test]
+fn the_manual_has_every_reason() {
+    let row = |code: &str, meaning: &str, remedy: &str| [format!("`{code}`"), meaning.to_owned(), remedy.to_owned()];
+    let rows: Vec<_> = reason::all().map(|it| row(it.code, it.meaning, it.remedy)).collect();
+    let table = |rows: &[[String; 3]]| manual::table(["Code", "Meaning", "What to do"], rows.iter().cloned());
+    let (reasons, moves) = rows.split_at(Code::ALL.len());
+    let text = format!("## Reasons for a flow's state\n\n{}## Reasons for a move\n\n{}", table(reasons), table(moves));
+    assert_generated("docs/reference/reasons.md", &text);
+}
+
+#[test]
+fn the_manual_has_every_command() {
+    assert_generated("docs/reference/commands.md", &crate::manual::commands::commands(&built()));
+}
+
+#[test]
+fn the_manual_has_every_field_of_flows_and_catalogs() {
+    assert_generated("docs/reference/flow-fields.md", &crate::manual::fields::fields(&openapi::flow_schema()));
+    assert_generated("docs/reference/catalog-fields.md", &crate::manual::fields::fields(&openapi::catalog_schema()));
+}
+
+#[test]
+fn the_manual_explains_every_state() {
+    let page = read("docs/concepts/flow-states.md");
+    for state in tenure_core::flow_status::State::ALL {
+        assert!(page.contains(&format!("\n| `{}` |", state.as_str())), "{state} has no row in the table");
+    }
+}

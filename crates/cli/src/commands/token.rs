@@ -1,0 +1,79 @@
+//! `tenure token`: creates API tokens for calling the cluster from other machines.
+
+use clap::Args;
+use tenure_core::{director::Prefix, id::ServiceName};
+use tenure_identity::{
+    access::{Access, AccessRole, day, is_name},
+    authority,
+};
+
+use super::{failure::Failure, local_node::LocalNode, show};
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  Create a read-only token that is valid for 30 days:
+    tenure token ci --read-only --days 30
+
+  Create a token for a service that advertises itself to directors:
+    tenure token files-eu --serves /data/eu
+
+  Use a token with `tenure` on another machine:
+    export TENURE_SERVER=https://10.0.1.7:7070 TENURE_TOKEN=...
+
+  Use a token with curl:
+    tenure token --ca > tenure.pem
+    curl --cacert tenure.pem -H \"Authorization: Bearer $TENURE_TOKEN\" https://10.0.1.7:7070/v1/flows
+
+Tokens are signed with the cluster's secret, which this command reads from TENURE_SECRET, from the
+file in TENURE_SECRET_FILE, or as tenure.toml specifies. Tokens are not stored anywhere. To revoke
+all tokens, change the secret.";
+
+/// The arguments of `tenure token`.
+#[derive(Args)]
+pub(super) struct Token {
+    /// The name of the person or program that will use the token. It is logged with every change made with the token.
+    /// Up to 63 letters, digits, - and _.
+    #[arg(required_unless_present = "ca")]
+    name: Option<String>,
+    /// Allow the token to read, but not to change anything.
+    #[arg(long)]
+    read_only: bool,
+    /// Create a token that can only advertise the service NAME to directors, for this path and the paths below it. Can
+    /// be repeated.
+    #[arg(long, value_name = "PATH", value_parser = Prefix::new, conflicts_with_all = ["read_only", "ca"])]
+    serves: Vec<Prefix>,
+    /// Number of days for which the token is valid, from 1 to 3650.
+    #[arg(long, value_name = "N", default_value_t = 365, value_parser = clap::value_parser!(u64).range(1..=3650))]
+    days: u64,
+    /// Print the cluster's CA certificate instead of a token, for clients such as curl that need it as a file.
+    #[arg(long, conflicts_with_all = ["name", "read_only", "days"])]
+    ca: bool,
+}
+
+impl Token {
+    pub(super) fn run(&self) -> Result<(), Failure> {
+        let secrets = LocalNode::read().map_err(Failure::Usage)?.secrets.ok_or_else(|| {
+            Failure::Usage(
+                "no cluster secret found; set TENURE_SECRET or TENURE_SECRET_FILE to the same value as on the cluster's nodes"
+                    .to_owned(),
+            )
+        })?;
+        let broken = |error: authority::IdentityError| Failure::failed(error.to_string());
+        let Some(name) = self.name.as_ref().filter(|_| !self.ca) else {
+            return show::line(authority::certificates(&secrets).map_err(broken)?.trim_end());
+        };
+        if !self.serves.is_empty() {
+            let service = ServiceName::new(name).map_err(|wrong| Failure::Usage(wrong.to_string()))?;
+            return show::line(
+                Access::to_advertise(&service, &self.serves, day(self.days)).token(&secrets).map_err(broken)?,
+            );
+        }
+        if !is_name(name) {
+            let why = format!("{name:?} is not a valid token name; use up to 63 letters, digits, - and _");
+            return Err(Failure::Usage(why));
+        }
+        let role = if self.read_only { AccessRole::Read } else { AccessRole::Admin };
+        let access = Access { role, name: name.clone(), until: day(self.days) };
+        show::line(access.token(&secrets).map_err(broken)?)
+    }
+}

@@ -1,0 +1,248 @@
+//! `tenure try`: runs a flow's real pipeline on this machine, with a recorder in place of its sink.
+
+mod body;
+mod clock;
+mod messages;
+mod output;
+mod recorder;
+mod report;
+mod selection;
+mod sink;
+mod source;
+
+use std::{
+    io,
+    path::PathBuf,
+    pin::pin,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use clap::{Args, builder::RangedI64ValueParser};
+use indicatif::ProgressBar;
+use tenure_codec::record::Position;
+use tenure_config::RawConfig;
+use tenure_core::{
+    catalog::RowSource,
+    flow::{
+        Exit, OnLeaseLoss, Spec,
+        spec::{Codec, DEFAULT_MAX_MESSAGE_BYTES, Readers, Span},
+    },
+    grant::{Grant, Validity},
+    token::{Holder, Token},
+};
+use tenure_net::transcript;
+use tenure_node::documents::LoadedDocuments;
+use tenure_pipeline::{
+    pipeline,
+    pipeline::{Parts, memory::MemoryBudget},
+    source::Opener,
+};
+use tenure_sources::{exec::ExecList, opener::Sources};
+use tenure_system::bounded;
+
+use self::{
+    body::RequestBody,
+    clock::TrialClock,
+    recorder::Recorder,
+    report::{TrialEnd, TrialReport},
+    sink::RecordingSink,
+    source::RecordingOpener,
+};
+use super::{failure::Failure, format::Format, masking::Masks, show, wording};
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  tenure try prices.yaml                        show the conversation and the first 10 records
+  tenure try prices.yaml --position 1200        check that the feed resumes after a position
+  tenure try customers.yaml --id acme.prices    try one row of a catalog
+  tenure try orders.yaml --body sample.ndjson   try a flow that has an ingest source
+
+The exit code is 1 if the flow would store nothing useful.";
+
+/// Maximum value of `--records`. The records are held in memory until they are printed.
+const MAX_RECORDS: u32 = 10_000;
+
+/// Returns the parser for `--records`.
+pub(super) fn record_count() -> RangedI64ValueParser<u32> {
+    clap::value_parser!(u32).range(1..=i64::from(MAX_RECORDS))
+}
+
+/// The arguments of `tenure try`.
+#[derive(Args)]
+pub(super) struct Trial {
+    /// A file or directory with the flow or catalog document, or - for standard input.
+    #[arg(value_name = "FILE")]
+    file: String,
+    /// The ID of the flow to try, if FILE has several flows or a catalog [default for a catalog: its first valid row].
+    #[arg(long)]
+    id: Option<String>,
+    /// Stop after this many records would have been stored or rejected. At most 10,000.
+    #[arg(long, default_value_t = 10, value_name = "N", value_parser = record_count())]
+    records: u32,
+    /// Stop after this time, even if fewer records have arrived.
+    #[arg(long, default_value = "15s", value_name = "DURATION")]
+    timeout: Span,
+    /// Resume as if the sink had stored this position [default: none, as on a flow's first connection].
+    #[arg(long, allow_hyphen_values = true)]
+    position: Option<String>,
+    /// For an `ingest` source: a file with the body of one request, or - for standard input.
+    #[arg(long, value_name = "FILE")]
+    body: Option<String>,
+    /// For an `exec` source: the settings file that lists the command [default: tenure.toml, if it exists].
+    #[arg(long, env = "TENURE_CONFIG", value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Connect even if the source has `readers: one`. The upstream may then disconnect a running flow.
+    #[arg(long)]
+    force: bool,
+}
+
+impl Trial {
+    pub(super) async fn run(&self, format: Format) -> Result<(), Failure> {
+        let spec = Arc::new(without_linger(self.flow().await?)?);
+        let opener = self.opener(&spec)?;
+        let masks = match spec.source.capabilities().is_pushed {
+            // The token authenticates senders, and this command receives no request.
+            true => Masks::default(),
+            false => Masks::of(&spec).await.map_err(|reason| {
+                Failure::failed(format!("{}; `tenure try` reads the source's secrets on this machine", reason.detail))
+            })?,
+        };
+        let recorder = Arc::new(Recorder::new(Arc::clone(&spec), masks, self.records as usize, self.timeout.0));
+
+        let spinner = ProgressBar::new_spinner().with_message(format!("trying {} for up to {}", spec.id, self.timeout));
+        spinner.enable_steady_tick(Duration::from_millis(100));
+        let exit = self.record(opener, &recorder).await;
+        spinner.finish_and_clear();
+
+        let report = TrialReport::of(&recorder, exit);
+        match format {
+            Format::Table => output::print(&report)?,
+            Format::Json | Format::Ndjson => show::json(format, &report)?,
+        }
+        report.error.map_or(Ok(()), |error| Err(Failure::Failed(error)))
+    }
+
+    /// Reads the documents and returns the flow to try.
+    async fn flow(&self) -> Result<Spec, Failure> {
+        let paths = [self.file.clone()];
+        let all = LoadedDocuments::from_paths(&paths)?;
+        if !all.errors.is_empty() {
+            return Err(Failure::Documents(all.errors));
+        }
+        if all.flows.is_empty() && all.catalogs.is_empty() {
+            return Err(Failure::no_document(&paths));
+        }
+        wording::warn(&all.flows);
+        let runs_command = all.catalogs.iter().any(|catalog| matches!(catalog.document.from, RowSource::Exec(_)));
+        let commands = if runs_command { self.commands()? } else { ExecList::default() };
+        selection::select(all, self.id.as_deref(), commands).await
+    }
+
+    /// Reads the commands that the settings file allows. A document alone can never run a command.
+    fn commands(&self) -> Result<ExecList, Failure> {
+        let settings = RawConfig { config: self.config.clone(), ..RawConfig::default() }.with_file();
+        let settings = settings.map_err(|problems| Failure::failed(problems.join("\n")))?;
+        Ok(ExecList::new(settings.exec.into_iter().map(|(name, exec)| (name, exec.command))))
+    }
+
+    /// Returns the opener for the flow's source, or explains why the source cannot be tried with these arguments.
+    fn opener(&self, spec: &Spec) -> Result<Arc<dyn Opener>, Failure> {
+        let (id, source) = (&spec.id, &spec.source);
+        let usage = |message: String| Err(Failure::Usage(message));
+        if self.position.is_some() && !spec.has_position() {
+            return usage(format!("--position has no effect, because the codec of {id} has no `position`"));
+        }
+        if let Some(position) = &self.position {
+            source.check_position(position, None).map_err(Failure::Usage)?;
+        }
+        match (&self.body, source.capabilities().is_pushed) {
+            (Some(path), true) => return Ok(Arc::new(RequestBody(read_body(path)?.into()))),
+            (None, true) => {
+                return usage(format!(
+                    "{id} has an ingest source, so there is no upstream to connect to; put sample records in a file, \
+                     and pass it with --body FILE"
+                ));
+            }
+            (Some(_), false) => {
+                return usage(format!("--body requires an ingest source, but the source of {id} is {}", source.kind()));
+            }
+            (None, false) => (),
+        }
+        if source.readers == Some(Readers::One) && !self.force {
+            return usage(format!(
+                "{id} has `readers: one`, so another connection could disconnect the running flow or take its \
+                 records; make sure that the flow is not running, and pass --force"
+            ));
+        }
+        let Some(command) = source.command() else {
+            return Ok(Arc::new(Sources::new(ExecList::default()).for_preview()));
+        };
+        let commands = self.commands()?;
+        if !commands.names().any(|name| name == command) {
+            return Err(Failure::failed(format!(
+                "the command {0:?} is not configured; add [exec.{0}] to tenure.toml in this directory, or pass a \
+                 node's settings file with --config FILE",
+                command
+            )));
+        }
+        Ok(Arc::new(Sources::new(commands)))
+    }
+
+    /// Reads the feed until the recorder has enough records, the source ends, the time is up or Ctrl-C is pressed.
+    async fn record(&self, opener: Arc<dyn Opener>, recorder: &Arc<Recorder>) -> Exit {
+        let read = async {
+            match recorder.spec.codec {
+                Codec::Bytes(_) => source::download(&*opener, recorder).await,
+                _ => pipeline::run(self.parts(opener, recorder)).await,
+            }
+        };
+        let listening = Arc::clone(recorder);
+        let listener: transcript::TranscriptListener = Arc::new(move |sent| listening.transmission(sent));
+        let mut read = pin!(transcript::listen(listener, read));
+        tokio::select! {
+            exit = &mut read => return exit,
+            () = tokio::time::sleep(self.timeout.0) => recorder.end(TrialEnd::Timeout),
+            Ok(()) = tokio::signal::ctrl_c() => recorder.end(TrialEnd::Interrupted),
+        }
+        read.await
+    }
+
+    fn parts(&self, opener: Arc<dyn Opener>, recorder: &Arc<Recorder>) -> Parts {
+        let position = self.position.as_deref().map(|text| Position(text.into()));
+        // No sink checks this grant, so its token and holder have no meaning.
+        let grant = Grant {
+            flow: recorder.spec.id.clone(),
+            token: Token::first(1, 1),
+            holder: Holder(0),
+            origin: 0,
+            context: None,
+            on_lease_loss: OnLeaseLoss::RideThrough,
+            validity: Validity::default(),
+        };
+        Parts {
+            grant,
+            spec: Arc::clone(&recorder.spec),
+            sink: Arc::new(RecordingSink { recorder: Arc::clone(recorder), position }),
+            opener: Arc::new(RecordingOpener { opener, recorder: Arc::clone(recorder) }),
+            world: Arc::new(TrialClock { started: Instant::now() }),
+            memory: MemoryBudget::default(),
+            stop: recorder.stop.clone(),
+            gauge: Arc::clone(&recorder.gauge),
+            on_phase: Arc::new(|_| ()),
+        }
+    }
+}
+
+/// Removes the sink's `linger`, so that the rows of each message reach the recorder before the next message is read.
+fn without_linger(spec: Spec) -> Result<Spec, Failure> {
+    let mut document = spec.into_document();
+    document.sink.settings_mut().clear_linger();
+    document.check().map_err(|problems| Failure::failed(problems[0].to_string()))
+}
+
+fn read_body(path: &str) -> Result<Vec<u8>, Failure> {
+    let max_bytes = DEFAULT_MAX_MESSAGE_BYTES as usize;
+    let body = if path == "-" { bounded::read(io::stdin(), max_bytes) } else { bounded::read_file(path, max_bytes) };
+    body.map_err(|error| Failure::failed(format!("cannot read the body from {path}: {error}")))
+}

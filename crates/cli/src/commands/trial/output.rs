@@ -1,0 +1,98 @@
+//! Prints the result of `tenure try` for people.
+
+use comfy_table::ContentArrangement;
+use serde_json::value::RawValue;
+
+use super::{
+    recorder::{Dropped, Entry, EntryKind},
+    report::TrialReport,
+};
+use crate::commands::{failure::Failure, masking::shortened, show};
+
+/// Maximum number of characters shown of a message or a header. `--output json` has more.
+const MAX_LINE_CHARS: usize = 300;
+/// Maximum number of characters shown of a value in the table of rows.
+const MAX_CELL_CHARS: usize = 40;
+
+pub(super) fn print(report: &TrialReport) -> Result<(), Failure> {
+    let TrialReport { lists, counts, .. } = report;
+    let mut conversation: Vec<String> = lists.conversation.iter().flat_map(entry_lines).collect();
+    if lists.omitted_messages > 0 {
+        conversation.push(format!("({} not shown)", show::count(lists.omitted_messages as usize, "message")));
+    }
+    section("Conversation (> sent, < received)", &conversation)?;
+    if !lists.rows.is_empty() {
+        show::line(title("Rows", lists.rows.len() as u64, counts.rows))?;
+        print_rows(report)?;
+        show::line("")?;
+    }
+    let rejected = lists.rejected.iter().flat_map(|it| [line(&it.record), format!("  error: {}", line(&it.error))]);
+    section(&title("Rejected", lists.rejected.len() as u64, counts.rejected), &rejected.collect::<Vec<_>>())?;
+    dropped("Filtered", &lists.filtered, counts.filtered)?;
+    dropped("Repeated", &lists.repeated, counts.repeated)?;
+
+    let mut facts = vec![
+        ("flow", format!("{} ({} source, {} codec)", report.flow, report.source, report.codec)),
+        ("received", show::bytes(counts.bytes as f64)),
+    ];
+    if !report.columns.is_empty() {
+        let records = format!(
+            "{} to store, {} rejected, {} filtered, {} repeated",
+            counts.rows, counts.rejected, counts.filtered, counts.repeated
+        );
+        facts.extend([("records", records), ("position", show::or_dash(report.position.as_deref().map(line)))]);
+    }
+    facts.push(("ended", show::printable(&report.ended_detail)));
+    facts.push(("sink", format!("{} (not opened; nothing was written)", report.sink)));
+    facts.extend(report.warnings.iter().map(|warning| ("warning", show::printable(warning))));
+    show::facts(&facts)
+}
+
+fn entry_lines(Entry { kind, text, .. }: &Entry) -> Vec<String> {
+    match kind {
+        EntryKind::Request => text.lines().map(|text| format!("> {}", line(text))).collect(),
+        EntryKind::Response => text.lines().map(|text| format!("< {}", line(text))).collect(),
+        // The line ending of a sent message is shown as an escape, because a missing one is a common mistake.
+        EntryKind::Sent => vec![format!("> {}", line(text))],
+        EntryKind::Received => vec![format!("< {}", line(text))],
+    }
+}
+
+fn print_rows(report: &TrialReport) -> Result<(), Failure> {
+    let names: Vec<String> = report.columns.iter().map(|name| show::printable(name)).collect();
+    let mut table = show::table(&names.iter().map(String::as_str).collect::<Vec<_>>());
+    table.set_content_arrangement(ContentArrangement::Disabled);
+    let max_chars = if names.len() == 1 { MAX_LINE_CHARS } else { MAX_CELL_CHARS };
+    for row in &report.lists.rows {
+        table.add_row(row.iter().map(|value| show::printable(&shortened(&cell(value), max_chars))).collect::<Vec<_>>());
+    }
+    show::print(&table)
+}
+
+fn cell(value: &RawValue) -> String {
+    match value.get() {
+        "null" => "NULL".to_owned(),
+        json => serde_json::from_str(json).unwrap_or_else(|_| json.to_owned()),
+    }
+}
+
+fn dropped(name: &str, list: &[Dropped], total: u64) -> Result<(), Failure> {
+    let describe = |Dropped { message, records }: &Dropped| match records {
+        1 => line(message),
+        _ => format!("{records} records in {}", line(message)),
+    };
+    let shown = list.iter().map(|dropped| dropped.records).sum();
+    section(&title(name, shown, total), &list.iter().map(describe).collect::<Vec<_>>())
+}
+
+fn title(name: &str, shown: u64, total: u64) -> String {
+    if shown < total { format!("{name} (the first {shown} of {total})") } else { format!("{name} ({total})") }
+}
+
+fn section(title: &str, lines: &[String]) -> Result<(), Failure> {
+    if lines.is_empty() { Ok(()) } else { show::line(format!("{title}\n  {}\n", lines.join("\n  "))) }
+}
+
+fn line(text: &str) -> String {
+    show::printable(&shortened(text, MAX_LINE_CHARS))
+}

@@ -1,0 +1,195 @@
+//! The result of `tenure try`: what was recorded, why reading ended, and whether the flow would store anything useful.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use serde::Serialize;
+use tenure_core::flow::{
+    Exit, Spec,
+    guarantees::sends_position,
+    spec::{Codec, Span},
+};
+
+use super::recorder::{Lists, Recorder, Recording};
+use crate::commands::{masking::shortened, show};
+
+/// Maximum number of characters of a message that an error quotes.
+const MAX_QUOTED_CHARS: usize = 200;
+
+/// The reason why reading ended.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum TrialEnd {
+    /// The requested number of records has arrived.
+    Records,
+    /// Enough of the body has arrived for a flow with the `bytes` codec.
+    Bytes,
+    Timeout,
+    Interrupted,
+    /// The response to a poll is complete, and the next request is due after the timeout.
+    Polled,
+    /// A finite feed, a download or the file given with `--body` has ended.
+    Completed,
+    /// The source could not be opened, failed or was closed.
+    Source,
+}
+
+#[derive(Serialize)]
+pub(super) struct TrialReport {
+    pub(super) flow: String,
+    pub(super) source: &'static str,
+    pub(super) codec: &'static str,
+    pub(super) sink: &'static str,
+    pub(super) columns: Vec<Box<str>>,
+    #[serde(flatten)]
+    pub(super) lists: Lists,
+    pub(super) counts: Counts,
+    /// The position that the sink would hold.
+    pub(super) position: Option<String>,
+    pub(super) ended: TrialEnd,
+    pub(super) ended_detail: String,
+    pub(super) warnings: Vec<String>,
+    /// The reason why the flow would store nothing useful, if that is the case.
+    pub(super) error: Option<String>,
+}
+
+/// The totals, which can exceed the lengths of the lists.
+#[derive(Serialize)]
+pub(super) struct Counts {
+    pub(super) rows: u64,
+    pub(super) rejected: u64,
+    pub(super) filtered: u64,
+    pub(super) repeated: u64,
+    pub(super) bytes: u64,
+}
+
+impl TrialReport {
+    pub(super) fn of(recorder: &Recorder, exit: Exit) -> TrialReport {
+        let Recorder { spec, gauge, masks, .. } = recorder;
+        let mut recording = recorder.finish();
+        let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let (ended, ended_detail) = match (recording.end, exit) {
+            (None, Exit::Failed(reason)) if !spec.source.capabilities().is_pushed => {
+                (TrialEnd::Source, masks.text(&reason.to_string()))
+            }
+            (end, _) => {
+                let end = end.unwrap_or(TrialEnd::Completed);
+                (end, describe(end, recorder))
+            }
+        };
+        let mut report = TrialReport {
+            flow: spec.id.to_string(),
+            source: spec.source.kind(),
+            codec: spec.codec.kind(),
+            sink: spec.sink.kind(),
+            columns: if matches!(spec.codec, Codec::Bytes(_)) { Vec::new() } else { recorder.columns.clone() },
+            lists: std::mem::take(&mut recording.lists),
+            counts: Counts {
+                rows: count(&gauge.committed),
+                rejected: count(&gauge.rejected),
+                filtered: count(&gauge.filtered),
+                repeated: count(&gauge.repeated),
+                bytes: count(&gauge.bytes),
+            },
+            position: gauge.position().filter(|it| !it.0.is_empty()).map(|position| masks.text(&position.0)),
+            ended,
+            ended_detail,
+            warnings: Vec::new(),
+            error: None,
+        };
+        report.error =
+            report.problem(spec, &recording).map(|why| format!("{} would store nothing useful: {why}", spec.id));
+        if report.error.is_none() {
+            report.warnings = report.warnings(recorder, &recording);
+        }
+        report
+    }
+
+    /// Returns the reason why the flow would store nothing useful.
+    fn problem(&self, spec: &Spec, recording: &Recording) -> Option<String> {
+        let Counts { rows, rejected, filtered, repeated, bytes } = self.counts;
+        let (ended, has_failed) = (&self.ended_detail, self.ended == TrialEnd::Source);
+        let last = recording.last_message.as_ref().map(|message| shortened(message, MAX_QUOTED_CHARS));
+        let quote = last.map(|message| format!("; the last message was: {message}")).unwrap_or_default();
+        if rows > 0 {
+            let mut fields = field_columns(spec, recording).peekable();
+            let are_all_empty = fields.peek().is_some() && fields.all(|(_, _, has_value)| !has_value);
+            return are_all_empty.then(|| format!("no record has a value for any column; check the pointers{quote}"));
+        }
+        Some(match &spec.codec {
+            _ if !recording.was_open && has_failed => ended.clone(),
+            _ if !recording.was_open => format!(
+                "{ended} before the source had connected and completed its request or `hello`; the conversation \
+                 shows how far it got"
+            ),
+            Codec::Bytes(_) if !has_failed && (bytes > 0 || self.ended == TrialEnd::Completed) => return None,
+            _ if rejected > 0 => {
+                let first = self.lists.rejected.first().map_or("", |rejection| &rejection.error);
+                format!("no row would be stored, and {rejected} would be rejected; the first error is: {first}")
+            }
+            _ if repeated > 0 => "every record repeats one at or before the position given with --position".to_owned(),
+            codec if filtered > 0 => {
+                let used = [codec.each().map(|_| "each"), codec.conditions().next().map(|_| "where")];
+                let used = used.into_iter().chain([codec.settings().other_filter()]).flatten();
+                let used: Vec<String> = used.map(|setting| format!("`{setting}`")).collect();
+                let settings = if used.is_empty() { "settings".to_owned() } else { used.join(" and ") };
+                format!("every record was filtered out; check the codec's {settings}{quote}")
+            }
+            _ if has_failed => ended.clone(),
+            _ if bytes > 0 => format!("{bytes} bytes arrived, but no complete record, and then {ended}{quote}"),
+            _ if self.ended == TrialEnd::Timeout => format!(
+                "the source is open, but no data arrived, and then {ended}; check whether the upstream expects a \
+                 subscription, or raise --timeout if the feed is slow"
+            ),
+            _ => format!("no data arrived, and then {ended}"),
+        })
+    }
+
+    fn warnings(&self, recorder: &Recorder, recording: &Recording) -> Vec<String> {
+        let spec = &recorder.spec;
+        let empty = field_columns(spec, recording).filter(|(_, _, has_value)| !has_value);
+        let mut warnings: Vec<String> = empty
+            .map(|(name, at, _)| format!("the column {name} is NULL in every row; check its pointer {at}"))
+            .collect();
+        let resumes = !spec.source.capabilities().is_pushed;
+        match spec.codec.position() {
+            Some(position) if self.position.is_none() => warnings.push(format!(
+                "no record has a position at {}, so the flow could not resume; check the codec's `position`",
+                position.pointer()
+            )),
+            Some(_) if resumes && !sends_position(spec) => warnings.push(
+                "the source does not send {position} to the upstream, so a reconnect cannot ask for missed records"
+                    .to_owned(),
+            ),
+            Some(_) | None => (),
+        }
+        if recorder.gauge.is_out_of_order.load(Ordering::Relaxed) {
+            warnings.push("the positions do not always increase; check the codec's `position` and its `order`".into());
+        }
+        if self.ended == TrialEnd::Source {
+            warnings.push("the source ended, so a running flow would reconnect after a delay".to_owned());
+        }
+        warnings
+    }
+}
+
+/// Iterates over the columns that hold a field of the record: the name, the pointer, and whether any row had a value.
+fn field_columns<'a>(spec: &'a Spec, recording: &'a Recording) -> impl Iterator<Item = (&'a str, &'a str, bool)> {
+    let columns = spec.sink.table().into_iter().flat_map(|table| table.columns);
+    columns.zip(&recording.has_value).filter_map(|((name, column), has_value)| {
+        Some((name.as_str(), column.pointer().filter(|at| !matches!(*at, "" | "^"))?, *has_value))
+    })
+}
+
+fn describe(end: TrialEnd, recorder: &Recorder) -> String {
+    match end {
+        TrialEnd::Records => "the number of records given by --records was reached".to_owned(),
+        TrialEnd::Bytes => {
+            let bytes = recorder.gauge.bytes.load(Ordering::Relaxed);
+            format!("only the first {} of the body were read", show::bytes(bytes as f64))
+        }
+        TrialEnd::Timeout => format!("the timeout of {} expired", Span(recorder.timeout)),
+        TrialEnd::Interrupted => "the command was interrupted".to_owned(),
+        TrialEnd::Polled => "the response ended (the next poll is due after the timeout)".to_owned(),
+        TrialEnd::Completed | TrialEnd::Source => "the feed ended".to_owned(),
+    }
+}

@@ -1,0 +1,84 @@
+//! Chooses the flow to try: one of the flow documents, or the flow that a catalog makes from one of its rows.
+
+use std::time::Duration;
+
+use tenure_core::{
+    catalog::{BadRow, CatalogDocument},
+    flow::{Document, Spec},
+};
+use tenure_identity::http;
+use tenure_lists::RowSources;
+use tenure_node::documents::{LoadedDocuments, Template};
+use tenure_pipeline::row_reader::RowReader as _;
+use tenure_sources::exec::ExecList;
+use tenure_system::access::FlowAccess;
+
+use crate::commands::failure::{Failure, note};
+
+/// Timeout for reading all rows of a catalog, which is the same as on a server.
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
+const AWS_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of flow IDs that an error message lists.
+const MAX_LISTED_IDS: usize = 10;
+
+/// Returns the flow with the ID `wanted`. Without an ID, returns the only flow, or the first valid row of the only
+/// catalog. `commands` are the commands that a catalog may run to read its rows.
+pub(super) async fn select(all: LoadedDocuments, wanted: Option<&str>, commands: ExecList) -> Result<Spec, Failure> {
+    let mut ids: Vec<String> = all.flows.iter().map(|flow| flow.spec.id.to_string()).collect();
+    if wanted.is_none() && all.flows.len() + all.catalogs.len() > 1 {
+        ids.extend(all.catalogs.iter().map(|it| format!("a flow of the catalog {}", it.document.catalog)));
+        return Err(Failure::Usage(format!("there are several documents; choose one with --id: {}", listed(&ids))));
+    }
+    if let Some(flow) = all.flows.into_iter().find(|flow| wanted.is_none_or(|id| flow.spec.id.as_str() == id)) {
+        return Ok(flow.spec);
+    }
+
+    let sources = RowSources::new(commands, FlowAccess::default(), http::aws(AWS_CONNECT_TIMEOUT));
+    let mut first_error = None;
+    for catalog in all.catalogs.iter().map(|catalog| &catalog.document) {
+        let name = &catalog.catalog;
+        let failed = |why: String| Failure::failed(format!("cannot read the rows of the catalog {name}: {why}"));
+        for row in flows_of(catalog, &sources).await.map_err(failed)? {
+            match row {
+                Ok(flow) if wanted.is_none_or(|id| flow.id.as_str() == id) => {
+                    if wanted.is_none() {
+                        note(&format!("trying {}, the catalog's first valid row; choose another with --id", flow.id));
+                    }
+                    return flow.check().map_err(|problems| Failure::failed(problems[0].to_string()));
+                }
+                Ok(flow) => ids.push(flow.id.to_string()),
+                Err(BadRow { flow: Some(id), why, .. }) if wanted == Some(id.as_str()) => {
+                    return Err(Failure::failed(format!("the row of {id} in the catalog {name} is invalid: {why}")));
+                }
+                Err(BadRow { why, .. }) => first_error = first_error.or(Some(why)),
+            }
+        }
+    }
+    let bad_rows = first_error.map(|why| format!("; the first invalid row has this error: {why}")).unwrap_or_default();
+    Err(match wanted {
+        Some(id) if !ids.is_empty() => {
+            Failure::NotFound(format!("there is no flow {id}; the flows are {}{bad_rows}", listed(&ids)))
+        }
+        Some(_) | None => Failure::failed(format!("the catalog has no valid row that its `where` selects{bad_rows}")),
+    })
+}
+
+/// Reads a catalog's rows on this machine. The iterator converts each selected row to a flow document.
+async fn flows_of(
+    catalog: &CatalogDocument,
+    sources: &RowSources,
+) -> Result<impl Iterator<Item = Result<Document, BadRow>> + use<>, String> {
+    let template = Template::new(catalog).map_err(|problems| problems[0].to_string())?;
+    let rows = tokio::time::timeout(READ_TIMEOUT, sources.read(&catalog.from)).await;
+    let rows = rows.map_err(|_| format!("timed out after {READ_TIMEOUT:?}"))??;
+    if let Some(column) = template.unknown_column(rows.rows()) {
+        return Err(format!("no row has the column {column}, which `where` refers to"));
+    }
+    template.notices(rows.rows()).iter().for_each(|notice| note(notice));
+    Ok(rows.into_iter().zip(1..).filter_map(move |(row, number)| template.fill(number, &row)))
+}
+
+fn listed(ids: &[String]) -> String {
+    let (first, rest) = ids.split_at(ids.len().min(MAX_LISTED_IDS));
+    if rest.is_empty() { first.join(", ") } else { format!("{} and {} more", first.join(", "), rest.len()) }
+}

@@ -1,0 +1,6 @@
+//! The command line of the `tenure` program, and its demo.
+
+pub mod commands;
+pub mod demo;
+#[cfg(test)]
+mod manual;

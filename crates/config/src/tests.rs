@@ -1,0 +1,204 @@
+use clap::Parser;
+
+use super::*;
+
+#[derive(Parser)]
+struct Up {
+    #[command(flatten)]
+    raw: RawConfig,
+}
+
+fn flags(arguments: &[&str]) -> RawConfig {
+    Up::try_parse_from(std::iter::once("up").chain(arguments.iter().copied())).unwrap().raw
+}
+
+fn problems(words: &[&str]) -> Vec<String> {
+    flags(words).check_at(|| None).unwrap_err()
+}
+
+#[test]
+fn with_no_flags_it_is_one_node_on_loopback() {
+    let config = flags(&[]).check().unwrap();
+    assert_eq!(config.data, PathBuf::from("./tenure-data"));
+    assert_eq!((config.api.to_string(), config.peer.to_string()), ("127.0.0.1:7070".into(), "127.0.0.1:7071".into()));
+    assert_eq!((config.role, config.store, config.starts_per_second), (Role::All, StoreKind::Embedded, 500));
+    assert_eq!(config.timing, Timing::default());
+}
+
+#[test]
+fn every_flag_arrives() {
+    let words = "--data d --name n1 --api 127.0.0.1:0 --peer [::1]:0 --join a:1 --join b:2 --role worker --label zone=eu --label k= \
+        --capacity 9 --log debug --log-format json --starts-per-second 7 --session-ttl 10s --renew 900ms";
+    let config = flags(&words.split_whitespace().collect::<Vec<_>>()).check().unwrap();
+    assert_eq!((config.name.as_str(), config.join.join(" "), config.role), ("n1", "a:1 b:2".into(), Role::Worker));
+    assert_eq!(config.labels.into_iter().collect::<Vec<_>>(), [("k".into(), "".into()), ("zone".into(), "eu".into())]);
+    assert_eq!((config.capacity, config.flows, config.log_format), (Some(9), vec![], LogFormat::Json));
+    assert_eq!((config.timing.ttl, config.timing.renew), (Duration::from_secs(10), Duration::from_millis(900)));
+}
+
+#[test]
+fn the_bootstrap_timeout_comes_from_the_flag_then_the_file_then_the_default() {
+    let timeout = |words: &[&str], file: &str| {
+        flags(words).or(RawConfig::from_text("tenure.toml", file).unwrap()).check().unwrap().bootstrap_timeout.as_secs()
+    };
+    let file = "bootstrap-timeout = \"2m\"";
+    assert_eq!([timeout(&["--bootstrap-timeout", "30s"], file), timeout(&[], file), timeout(&[], "")], [30, 120, 600]);
+}
+
+#[test]
+fn a_longer_session_lengthens_only_the_timeouts_that_are_not_given() {
+    let millis = |words: &[&str]| {
+        let timing = flags(&[&["--session-ttl", "30s"], words].concat()).check().unwrap().timing;
+        (timing.valid.as_millis(), timing.rpc_timeout.as_millis())
+    };
+    assert_eq!(millis(&[]), (21_000, 4800));
+    assert_eq!(millis(&["--rpc-timeout", "500ms"]), (21_000, 500));
+    assert_eq!(millis(&["--session-valid", "5s"]), (5000, 2000));
+}
+
+#[test]
+fn all_complaints_come_at_once() {
+    let reported = problems(
+        &"--name N! --api 0.0.0.0:7070 --peer x --join nowhere --store etcd://h --label zone --starts-per-second 0 --log a=b=c --session-ttl 3s"
+            .split(' ')
+            .collect::<Vec<_>>(),
+    );
+    let starts = [
+        "store: etcd",
+        "peer: \"x\"",
+        "api: 0.0.0.0:7070",
+        "name: \"N!\"",
+        "T1:",
+        "label: \"zone\"",
+        "join: \"nowhere\"",
+        "advertise:",
+        "starts-per-second: 0",
+        "log:",
+    ];
+    assert_eq!(reported.len(), starts.len(), "{reported:#?}");
+    for (reported, start) in reported.iter().zip(starts) {
+        assert!(reported.starts_with(start), "{reported} / {start}");
+    }
+}
+
+#[test]
+fn an_address_that_others_reach_needs_a_word() {
+    assert!(problems(&["--api", "0.0.0.0:7070"])[0].contains("--insecure"));
+    assert!(problems(&["--peer", "10.0.0.1:7071"])[0].contains("--insecure"));
+    assert!(flags(&["--api", "10.0.0.1:7070", "--insecure"]).check().unwrap().insecure);
+    assert!(flags(&["--api", "localhost:1", "--peer", "[::1]:2"]).check().is_ok());
+}
+
+#[test]
+fn a_cluster_with_a_secret_may_be_reached_and_a_weak_one_is_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("secret");
+    let given = |text: &str| {
+        std::fs::write(&file, text).unwrap();
+        flags(&["--api", "10.0.0.1:7070", "--peer", "10.0.0.1:7071", "--secret-file", file.to_str().unwrap()])
+    };
+    let config = given("0123456789abcdef0123456789abcdef\n").check().unwrap();
+    assert_eq!(config.secret, Some(SecretSource::File(file.clone())));
+    assert!(given("hunter2").check().unwrap_err()[0].starts_with("secret-file: "));
+    let twice = RawConfig { secret: Some(Err("it is empty".to_owned())), ..given("") };
+    assert!(twice.check().unwrap_err()[0].contains("use only one of them"));
+}
+
+#[test]
+fn as_many_servers_as_are_expected_have_to_find_each_other() {
+    assert!(problems(&["--bootstrap-expect", "3"])[0].contains("--join"));
+    assert!(problems(&["--bootstrap-expect", "0"])[0].starts_with("bootstrap-expect: "));
+    let config = flags(&["--bootstrap-expect", "3", "--join", "a:1,b:1", "--ephemeral"]).check().unwrap();
+    assert_eq!((config.bootstrap_expect, config.ephemeral), (Some(3), true));
+    assert!(problems(&["--force-new-cluster", "--role", "worker", "--join", "a:1"])[0].starts_with("force-new"));
+}
+
+#[test]
+fn an_address_of_every_interface_needs_a_name_for_others() {
+    let everywhere = || flags(&["--api", "0.0.0.0:7070", "--insecure"]);
+    assert!(everywhere().check_at(|| None).unwrap_err()[0].starts_with("advertise:"));
+    let config = everywhere().check_at(|| Some([10, 0, 1, 7].into())).unwrap();
+    assert_eq!(config.advertised_address(config.api), "10.0.1.7:7070");
+    let config = flags(&["--api", "0.0.0.0:7070", "--insecure", "--advertise", "h7"]).check().unwrap();
+    assert_eq!(config.advertised_address(config.api), "h7:7070");
+    assert_eq!(flags(&[]).check().unwrap().advertised_address(([127, 0, 0, 1], 9).into()), "127.0.0.1:9");
+}
+
+#[test]
+fn what_does_not_go_with_a_store_is_refused_by_name() {
+    let alone = ["--store", "postgres://h/d", "--join", "h:7071", "--bootstrap-expect", "3", "--force-new-cluster"];
+    let refused = |arguments: &[&str]| {
+        problems(arguments).iter().filter(|why| why.contains("not used with a database store")).count()
+    };
+    assert_eq!((refused(&alone), refused(&[&alone[..], &["--role", "worker"]].concat())), (3, 2));
+    assert!(problems(&["--store", "sqlite"])[0].contains("expected embedded ("));
+    assert!(problems(&["--role", "worker"])[0].contains("--join"));
+    assert!(problems(&["--role", "worker", "--join", "h:1", "--flows", "f.yaml"])[0].starts_with("flows:"));
+}
+
+#[test]
+fn flags_go_before_the_file() {
+    let file = file::read(
+        "tenure.toml",
+        "name = \"n9\"\ncapacity = 5\nlabel = { zone = \"eu\" }\njoin = [\"h:1\"]\nsession-ttl = \"6s\"\n[exec.date]\ncommand = [\"date\", \"+%s\"]\n[connection-limits]\n\"feed.example\" = \"8/s\"\n",
+    )
+    .unwrap();
+    let config = flags(&["--name", "n1"]).or(file).check().unwrap();
+    assert_eq!((config.name.as_str(), config.capacity), ("n1", Some(5)));
+    assert_eq!(config.labels["zone"], "eu");
+    assert_eq!(config.timing.ttl, Duration::from_secs(6));
+    assert_eq!(config.exec["date"], ["date", "+%s"]);
+    assert_eq!(config.connection_limits["feed.example"].to_string(), "8/s");
+}
+
+#[test]
+fn what_is_wrong_in_the_file_has_its_place() {
+    let wrong = |text: &str| file::read("tenure.toml", text).unwrap_err().remove(0);
+    let table = [
+        (
+            "name = \"n1\"\nnmae = \"n2\"\n",
+            "tenure.toml:2:1: unknown key `nmae`; did you mean `name`? Valid names: data, name,",
+        ),
+        ("capacity = \"big\"", "tenure.toml:1:12: expected a whole number, found string \"big\""),
+        ("role = \"boss\"", "tenure.toml:1:8: unknown name `boss`; valid names: all, server, worker"),
+        ("[exec.x]\ncomand = []", "tenure.toml:2:1: unknown key `comand`; did you mean `command`?"),
+        ("renew = \"soon\"", "tenure.toml:1:9: \"soon\" is not a duration"),
+        ("name = \n", "tenure.toml:1:8: malformed TOML:"),
+        (
+            "[connection-limits]\nh = \"8\"",
+            "tenure.toml:2:5: \"8\" is not a connection limit; write one such as 8/s or 300/5m",
+        ),
+        ("label = 3", "tenure.toml:1:9: labels must be a table"),
+    ];
+    for (text, start) in table {
+        assert!(wrong(text).starts_with(start), "{}\n{start}", wrong(text));
+    }
+}
+
+#[test]
+fn a_missing_file_matters_only_if_it_was_named() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("none.toml");
+    let raw = RawConfig { config: Some(path.clone()), ..RawConfig::default() };
+    assert!(raw.with_file().unwrap_err()[0].starts_with(&path.display().to_string()));
+}
+
+#[test]
+fn settings_are_read_as_people_write_them() {
+    let config = flags(&["--label", "zone=eu, rack = r7", "--log", "WARNING,tenure=Warning", "--data", "~/t"]);
+    let config = config.check().unwrap();
+    assert_eq!(
+        config.labels.into_iter().collect::<Vec<_>>(),
+        [("rack".into(), "r7".into()), ("zone".into(), "eu".into())]
+    );
+    assert_eq!(config.log, "warn,tenure=warn");
+    assert_eq!(config.data, PathBuf::from(std::env::var("HOME").unwrap()).join("t"));
+}
+
+#[test]
+fn the_short_session_of_the_manual_is_taken() {
+    let manual = tenure_testbed::manual::read("docs/concepts/failover.md");
+    let line = manual.lines().find_map(|line| line.strip_prefix("tenure up ")).unwrap();
+    let config = flags(&line.split_whitespace().collect::<Vec<_>>()).check().unwrap();
+    assert_eq!(config.timing.ttl, Duration::from_millis(3300));
+}

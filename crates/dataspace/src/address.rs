@@ -1,0 +1,53 @@
+//! Validates the addresses in control plane messages, so that a bad address is reported immediately. The host is
+//! checked again on connecting, because a name may resolve differently by then. The port cannot change, so it is
+//! checked only here.
+
+use std::time::Duration;
+
+use axum::http::Uri;
+use tenure_net::reach::Reach;
+use tokio::{net::lookup_host, time::timeout};
+
+use crate::calls::DataPlane;
+
+/// Timeout for resolving a host name. After a timeout, the host is checked only when the data plane connects to it.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl DataPlane {
+    /// Checks that the data plane may connect to `url`. The error names `field`, and reveals only the URL's host or
+    /// port.
+    pub(crate) async fn check_address(&self, field: &str, url: &str) -> Result<(), String> {
+        let uri: Uri = url.parse().unwrap_or_default();
+        let (Some(host), Some(scheme @ ("http" | "https"))) = (uri.host(), uri.scheme_str()) else {
+            return Err(format!("{field} must be a URL that starts with https:// or http://"));
+        };
+        let (is_encrypted, reach) = (scheme == "https", Reach::public_and(&self.config.reach));
+        let port = uri.port_u16().unwrap_or(if is_encrypted { 443 } else { 80 });
+        // HTTPS on port 443 is always allowed, because nearly every receiver uses it. If the cluster's own API is on
+        // that port, it is still protected by its API token.
+        if !(is_encrypted && port == 443) && self.is_cluster_port(port) {
+            return Err(format!(
+                "{field}: port {port} is not allowed, because this cluster uses it for its own API, peer or \
+                 signaling traffic"
+            ));
+        }
+        let Ok(Ok(mut found)) = timeout(RESOLVE_TIMEOUT, lookup_host(format!("{host}:{port}"))).await else {
+            return Ok(());
+        };
+        if found.any(|address| reach.allows(address.ip(), is_encrypted)) {
+            return Ok(());
+        }
+        Err(format!(
+            "{field}: {host} is not allowed; use https with a public address, or an address in a network listed \
+             in dps.reach"
+        ))
+    }
+
+    fn is_cluster_port(&self, port: u16) -> bool {
+        let (known, end) = (self.backend.read_model().snapshot(), format!(":{port}"));
+        let mut addresses =
+            known.records().nodes.values().flat_map(|node| node.value.peer.iter().chain([&node.value.api]));
+        addresses.any(|address| address.ends_with(&end))
+            || self.config.listen.is_some_and(|listen| listen.port() == port)
+    }
+}

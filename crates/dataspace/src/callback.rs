@@ -1,0 +1,175 @@
+//! Sends transfer notifications to the control plane over HTTP.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use axum::http::{HeaderName, HeaderValue, Request, StatusCode, header::AUTHORIZATION};
+use futures_util::future::BoxFuture;
+use serde_json::Value;
+use tenure_config::FixedHeader;
+use tenure_core::{
+    control_plane::registry::{ControlPlaneRecord, ControlPlaneRegistry, NotificationTarget},
+    director::BaseUrl,
+    transfer::notifications::{Delivery, Notification},
+};
+use tenure_system::secret;
+use tracing::info;
+
+use crate::{
+    access_tokens::{AccessTokens, TokenRequest},
+    client::{BoundedClient, with_json},
+    control_planes::ControlPlanes,
+    notification::render,
+};
+
+/// Timeout for one attempt, including its token requests. It is shorter than the notifier's own timeout, so that the
+/// failure is logged.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(9);
+
+/// Returns a function that makes one attempt to deliver a notification.
+///
+/// Each set of credentials goes only to the address that came with it: `[dps.outgoing]` to `dps.control-plane`, and a
+/// registration's credentials to its endpoint. A callback address from a message gets none. An address that is not in
+/// the settings must be public, or allowed by `dps.reach`.
+pub fn sender(
+    planes: Arc<ControlPlanes>,
+) -> impl Fn(Notification) -> BoxFuture<'static, Delivery> + Send + Sync + use<> {
+    let sender = Arc::new(NotificationSender {
+        for_settings: BoundedClient::for_settings(&planes.config),
+        for_messages: BoundedClient::for_messages(&planes.config),
+        tokens: Mutex::default(),
+        planes,
+    });
+    move |notification| {
+        let sender = Arc::clone(&sender);
+        Box::pin(async move { sender.deliver(&notification).await })
+    }
+}
+
+struct NotificationSender {
+    planes: Arc<ControlPlanes>,
+    for_settings: BoundedClient,
+    for_messages: BoundedClient,
+    /// The access tokens for each registered control plane, by ID. The key `None` stands for `dps.control-plane`.
+    tokens: Mutex<BTreeMap<Option<String>, Arc<AccessTokens>>>,
+}
+
+/// The address of a control plane, with the client and the credentials for that address.
+struct Recipient<'a> {
+    base: &'a BaseUrl,
+    client: &'a BoundedClient,
+    header: Option<(HeaderName, HeaderValue)>,
+    tokens: Option<Arc<AccessTokens>>,
+}
+
+impl NotificationSender {
+    async fn deliver(&self, notification: &Notification) -> Delivery {
+        let (path, body) = render(&self.planes.config, notification);
+        let attempt = tokio::time::timeout(ATTEMPT_TIMEOUT, self.attempt(notification, &path, body.as_ref())).await;
+        let (delivery, why) = match attempt.unwrap_or_else(|_| Err(format!("no response within {ATTEMPT_TIMEOUT:?}"))) {
+            Ok(status) if status.is_success() => return Delivery::Accepted,
+            Ok(status @ StatusCode::INTERNAL_SERVER_ERROR) => (Delivery::Errored, status.to_string()),
+            Ok(status) if status.is_server_error() || matches!(status.as_u16(), 408 | 429) => {
+                (Delivery::Failed, status.to_string())
+            }
+            Ok(status) => (Delivery::Refused, status.to_string()),
+            Err(why) => (Delivery::Failed, why),
+        };
+        info!(path, why, "cannot notify the control plane; retrying");
+        delivery
+    }
+
+    async fn attempt(
+        &self,
+        notification: &Notification,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<StatusCode, String> {
+        let (caller, configured) = (notification.control_plane.as_deref(), self.planes.config.control_plane.as_ref());
+        let registry = if caller.is_none() && (configured.is_some() || notification.callback.is_some()) {
+            ControlPlaneRegistry::default()
+        } else {
+            let registry = self.planes.registry().await.map_err(|problem| problem.detail.clone())?;
+            self.tokens().retain(|id, _| id.as_ref().is_none_or(|id| registry.planes.contains_key(id)));
+            registry
+        };
+        let recipient = match registry.destination(caller, configured, notification.callback.as_ref()) {
+            Some(NotificationTarget::Registered(record)) => self.registered(record).await?,
+            Some(NotificationTarget::Configured(base)) => self.configured(base)?,
+            Some(NotificationTarget::Callback(base)) => {
+                Recipient { base, client: &self.for_messages, header: None, tokens: None }
+            }
+            None => {
+                return Err("its address is unknown; set dps.control-plane, or register the control plane".to_owned());
+            }
+        };
+        match &recipient.tokens {
+            Some(tokens) => {
+                tokens.authorised(self.planes.backend.now(), |token| recipient.post(path, body, Some(token))).await
+            }
+            None => recipient.post(path, body, None).await,
+        }
+    }
+
+    fn configured<'a>(&'a self, base: &'a BaseUrl) -> Result<Recipient<'a>, String> {
+        let (client, outgoing) = (&self.for_settings, self.planes.config.outgoing.as_ref());
+        let header = outgoing.and_then(|it| it.header.as_ref()).map(FixedHeader::resolve).transpose()?;
+        let mut recipient = Recipient { base, client, header, tokens: None };
+        if let Some(oauth2) = outgoing.and_then(|it| it.oauth2.as_ref()) {
+            let request = TokenRequest {
+                url: oauth2.token_url.clone(),
+                client_id: oauth2.client_id.clone(),
+                client_secret: secret::resolve(&oauth2.client_secret).map_err(|reason| reason.detail)?,
+                scope: oauth2.scope.clone(),
+            };
+            recipient.tokens = Some(self.tokens_for(None, request, client));
+        }
+        Ok(recipient)
+    }
+
+    async fn registered<'a>(&'a self, record: &'a ControlPlaneRecord) -> Result<Recipient<'a>, String> {
+        let Some(oauth2) = &record.oauth2 else {
+            if self.planes.config.control_plane.as_ref() == Some(&record.endpoint) {
+                return self.configured(&record.endpoint);
+            }
+            return Ok(Recipient { base: &record.endpoint, client: &self.for_messages, header: None, tokens: None });
+        };
+        let request = TokenRequest {
+            url: oauth2.token_url.clone(),
+            client_id: oauth2.client_id.clone(),
+            client_secret: self.planes.backend.open_secret(oauth2.client_secret.clone()).await?,
+            scope: None,
+        };
+        let tokens = Some(self.tokens_for(Some(record.id.clone()), request, &self.for_messages));
+        Ok(Recipient { base: &record.endpoint, client: &self.for_messages, header: None, tokens })
+    }
+
+    /// Returns a control plane's token cache. The cache starts empty again if the credentials have changed.
+    fn tokens_for(&self, id: Option<String>, request: TokenRequest, client: &BoundedClient) -> Arc<AccessTokens> {
+        let mut all = self.tokens();
+        let known = all.get(&id).filter(|tokens| tokens.request == request).cloned();
+        let tokens = known.unwrap_or_else(|| Arc::new(AccessTokens::new(request, client.clone())));
+        all.insert(id, Arc::clone(&tokens));
+        tokens
+    }
+
+    fn tokens(&self) -> MutexGuard<'_, BTreeMap<Option<String>, Arc<AccessTokens>>> {
+        self.tokens.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Recipient<'_> {
+    async fn post(&self, path: &str, body: Option<&Value>, token: Option<String>) -> Result<StatusCode, String> {
+        let mut request = Request::post(format!("{}/{}", self.base, path.trim_start_matches('/')));
+        if let Some((name, value)) = &self.header {
+            request = request.header(name, value);
+        }
+        if let Some(token) = token {
+            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+        }
+        self.client.status(with_json(request, body)?).await
+    }
+}

@@ -1,0 +1,141 @@
+//! Builds a new transfer from a request of either signalling API and the configured profile.
+
+use std::borrow::Cow;
+
+use tenure_config::HTTP_DATA_PROFILES;
+use tenure_core::{
+    director::BaseUrl,
+    flow::spec::{Secret, Sink},
+    transfer::{
+        TransferApi,
+        address::RemoteAddress,
+        profile::{AnswerWhen, OpenEnd, Profile, TransferDirection},
+        rules::NewTransfer,
+    },
+};
+
+use crate::{
+    calls::DataPlane,
+    data_address::DataAddress,
+    message::{Message, flow_id},
+};
+
+/// A request to create a transfer, in terms that both APIs share.
+pub(crate) struct TransferRequest<'m> {
+    pub(crate) api: TransferApi,
+    pub(crate) id: &'m str,
+    pub(crate) profile: String,
+    /// True if this data plane is the provider.
+    pub(crate) provides: bool,
+    pub(crate) dataset: &'m str,
+    pub(crate) agreement: &'m str,
+    pub(crate) counterparty: &'m str,
+    /// The asset's metadata, or the properties of its data address.
+    pub(crate) asset: Message,
+    /// The address to push to.
+    pub(crate) destination: Option<DataAddress>,
+    pub(crate) callback: Option<&'m str>,
+    /// True if notifications have an address even without `callback`.
+    pub(crate) has_endpoint: bool,
+}
+
+impl DataPlane {
+    pub(crate) async fn new_transfer(&self, request: TransferRequest<'_>) -> Result<NewTransfer, String> {
+        let TransferRequest { api, id, provides, dataset, agreement, counterparty, asset, destination, .. } = request;
+        if matches!(id, "." | "..") {
+            return Err("the transfer's ID cannot be used as a URL path segment".to_owned());
+        }
+        let (name, direction) = self.profile_name(&request.profile)?;
+        let profile = self.profile(&name, direction, provides, &asset).await?;
+        let end = match (direction, provides, destination) {
+            (TransferDirection::Push, true, Some(address)) => {
+                OpenEnd::PushTo(self.remote_address(address).await?.in_profile(&name)?.sink)
+            }
+            (TransferDirection::Push, true, None) => {
+                let field = if api == TransferApi::Dps { "dataAddress" } else { "destinationDataAddress" };
+                return Err(format!("{field} is missing; a push transfer requires one"));
+            }
+            (TransferDirection::Pull, true, Some(_)) => {
+                return Err("dataAddress is not allowed when a pull transfer starts".to_owned());
+            }
+            (TransferDirection::Pull, true, None) => OpenEnd::Serve(new_token()?),
+            (TransferDirection::Push, false, _) => OpenEnd::Ingest(new_token()?),
+            (TransferDirection::Pull, false, _) => OpenEnd::Pull,
+        };
+        let pulls = matches!(end, OpenEnd::Pull);
+        let own = [("dataset", dataset), ("agreement", agreement), ("counterparty", counterparty), ("transfer", id)];
+        let value = |name: &str| {
+            own.iter().find(|(it, _)| *it == name).map(|(_, it)| (*it).to_owned()).or_else(|| asset.property(name))
+        };
+        let document = profile.flow(flow_id(id), end, value)?;
+        // The older API has no asynchronous answer.
+        let answer = if api == TransferApi::Dps { profile.answer } else { AnswerWhen::Stored };
+        let notifies =
+            answer == AnswerWhen::Running || document.source.finite && !matches!(document.sink, Sink::Serve(_));
+        let callback = match request.callback {
+            _ if !notifies || self.config.control_plane.is_some() => None,
+            Some(url) if request.has_endpoint => self.callback(url).await.ok(),
+            Some(url) => Some(self.callback(url).await?),
+            None if request.has_endpoint => None,
+            None => {
+                return Err(
+                    "there is no address for the notifications about this transfer: set dps.control-plane, or \
+                            register the control plane with PUT /controlplanes"
+                        .to_owned(),
+                );
+            }
+        };
+        Ok(NewTransfer { id: id.to_owned(), profile: name, callback, document, pulls, answer })
+    }
+
+    /// Checks that the data plane may connect to an address, and returns the sink and the source for it.
+    pub(crate) async fn remote_address(&self, address: DataAddress) -> Result<RemoteAddress, String> {
+        self.check_address(&address.field, &address.url).await?;
+        address.connectors(&self.config)
+    }
+
+    /// Finds the configured name of a profile. Letter case matters only if several names differ in nothing else.
+    fn profile_name(&self, wanted: &str) -> Result<(String, TransferDirection), String> {
+        let names = self.config.profile_names();
+        let exact = names.iter().find(|name| *name == wanted);
+        let found = exact.or_else(|| names.iter().find(|name| name.eq_ignore_ascii_case(wanted)));
+        found.and_then(|name| Some((name.clone(), TransferDirection::of(name)?))).ok_or_else(|| {
+            let fix = match HTTP_DATA_PROFILES.contains(&wanted) {
+                true if self.config.http_data => "; the built-in pull profile needs dps.data and dps.url",
+                true => "; set dps.http-data = true for the built-in profile",
+                false => "",
+            };
+            format!("profile: unknown profile {wanted:?}; the configured profiles are {names:?}{fix}")
+        })
+    }
+
+    /// Returns the named profile. A built-in profile reads from the address in the asset's properties.
+    async fn profile(
+        &self,
+        name: &str,
+        direction: TransferDirection,
+        provides: bool,
+        asset: &Message,
+    ) -> Result<Cow<'_, Profile>, String> {
+        let configured = self.config.profiles.get(name);
+        if !(provides && self.config.http_data && HTTP_DATA_PROFILES.contains(&name)) {
+            return configured.map(Cow::Borrowed).ok_or_else(|| {
+                format!("the built-in profile {name} is for providers; to consume, add [dps.profile.{name}.receive]")
+            });
+        }
+        let source = self.remote_address(DataAddress::of_http_data(asset)?).await?.source;
+        let answer = configured.map(|profile| profile.answer).unwrap_or_default();
+        Ok(Cow::Owned(Profile { answer, ..Profile::copying(source, direction) }))
+    }
+
+    async fn callback(&self, url: &str) -> Result<BaseUrl, String> {
+        let url = BaseUrl::new(url).map_err(|why| format!("callbackAddress: {why}"))?;
+        self.check_address("callbackAddress", url.as_str()).await.map(|()| url)
+    }
+}
+
+fn new_token() -> Result<Secret, String> {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes).map_err(|error| error.to_string())?;
+    Ok(Secret::Value(hex::encode(bytes)))
+}

@@ -1,0 +1,243 @@
+//! Reads the two kinds of data address: an `endpoint` with an optional token, and EDC's `HttpData` address.
+
+use std::collections::BTreeMap;
+
+use axum::http::HeaderName;
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use tenure_config::DpsConfig;
+use tenure_core::{
+    flow::spec::{BodyLayout, HttpSink, HttpSource, Secret, Text},
+    transfer::address::RemoteAddress,
+};
+use tenure_system::percent;
+use url::{Position, Url};
+
+use crate::message::{EDC_NAMESPACE, Message};
+
+/// The properties of an `HttpData` address that are used. `header:NAME` is used too.
+const USED: [&str; 6] = ["baseUrl", "path", "queryParams", "method", "authKey", "authCode"];
+/// The properties that need no action. The content type is always the source's, and a request has a `Content-Length`
+/// whenever the length is known.
+const WITHOUT_EFFECT: [&str; 7] = ["type", "@type", "name", "description", "keyName", "contentType", NON_CHUNKED];
+/// The property with which a destination asks for a `Content-Length` even if the source has none.
+const NON_CHUNKED: &str = "nonChunkedTransfer";
+/// The properties with which a reader could change the request to the source. They are accepted only as `false`.
+const PROXY_OPTIONS: [&str; 4] = ["proxyPath", "proxyQueryParams", "proxyMethod", "proxyBody"];
+/// The headers that describe the connection or the framing of the body, and so cannot be chosen by a message.
+const CONNECTION_HEADERS: [&str; 6] = ["host", "connection", "upgrade", "content-length", "transfer-encoding", "te"];
+
+/// An address from a control plane's message.
+#[derive(Debug)]
+pub(crate) struct DataAddress {
+    pub(crate) url: String,
+    /// The name of the field that the URL came from, for use in errors.
+    pub(crate) field: String,
+    method: Option<String>,
+    /// The request headers, by lower-case name.
+    headers: BTreeMap<String, String>,
+}
+
+impl DataAddress {
+    /// Reads a data address of either kind, given the address object and its properties.
+    pub(crate) fn of(address: &Message, properties: &Message) -> Result<DataAddress, String> {
+        let (local, mut options) = (properties.with_local_names(), without_namespace(properties));
+        if options.property(NON_CHUNKED).is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+            return Err(format!(
+                "{}{NON_CHUNKED} = true is not supported; without it, the request has a Content-Length whenever the \
+                 source's response has one",
+                properties.place
+            ));
+        }
+        let url = match address.required(&["endpoint"]) {
+            Ok(url) => url,
+            Err(_) if local.member("baseUrl").is_some() => return DataAddress::of_http_data(properties),
+            Err(why) => local.text(&["endpoint"])?.ok_or_else(|| format!("{why}, and there is no property baseUrl"))?,
+        };
+        let field = format!("{}endpoint", address.place);
+        // An endpoint may have any other properties, but those of an `HttpData` address change the request.
+        options.members.retain(|name, _| changes_request(name));
+        let mut read = DataAddress { url: url.to_owned(), field, method: None, headers: BTreeMap::new() };
+        if !options.members.is_empty() {
+            options.members.insert("baseUrl".to_owned(), url.into());
+            read = DataAddress { field: read.field, ..DataAddress::of_http_data(&options)? };
+        }
+        let authorization = match (local.text(&["authorization"])?, local.text(&["authType"])?) {
+            (Some(token), Some(kind)) if !token.contains(' ') => {
+                Some(format!("{} {token}", if kind.eq_ignore_ascii_case("bearer") { "Bearer" } else { kind }))
+            }
+            (value, _) => value.map(str::to_owned),
+        };
+        read.headers.extend(authorization.map(|value| ("authorization".to_owned(), value)));
+        Ok(read)
+    }
+
+    /// Reads the properties of an `HttpData` address. A property that is not supported is an error, because ignoring it
+    /// could send a different request than the asset's owner intended.
+    pub(crate) fn of_http_data(properties: &Message) -> Result<DataAddress, String> {
+        let (place, properties) = (properties.place, without_namespace(properties));
+        check_supported(&properties)?;
+
+        let field = format!("{place}baseUrl");
+        let not_a_url = || format!("{field} must be a URL that starts with https:// or http://");
+        let mut url = Url::parse(properties.required(&["baseUrl"])?).map_err(|_| not_a_url())?;
+        let given = |name| Ok::<_, String>(properties.text(&[name])?.filter(|text| !text.trim().is_empty()));
+        if let Some(path) = given("path")? {
+            let segments = path.strip_prefix('/').unwrap_or(path).split('/');
+            if segments.clone().any(|segment| segment == "..") {
+                return Err(format!("{place}path must not contain the segment `..`"));
+            }
+            url.path_segments_mut().map_err(|()| not_a_url())?.pop_if_empty().extend(segments);
+        }
+        if let Some(query) = given("queryParams")? {
+            url.set_query(Some(query));
+        }
+        url.set_fragment(None);
+
+        let mut headers = Vec::new();
+        for (property, name) in properties.members.keys().filter_map(|it| Some((it, it.strip_prefix("header:")?))) {
+            headers.push((name, properties.text(&[property.as_str()])?.unwrap_or_default()));
+        }
+        match (given("authKey")?, given("authCode")?) {
+            (Some(name), Some(value)) => headers.push((name, value)),
+            (None, None) => (),
+            _ => return Err(format!("{place}authKey and authCode must be set together")),
+        }
+        let headers = headers.into_iter().map(|(name, value)| Ok((header_name(place, name)?, value.to_owned())));
+        let (headers, method) = (headers.collect::<Result<_, String>>()?, given("method")?);
+        Ok(DataAddress { url: url.into(), field, method: method.map(str::to_ascii_uppercase), headers })
+    }
+
+    /// Builds the sink and the source for this address. Any part of it except the host may contain credentials, so
+    /// those parts are marked as secrets and will be sealed.
+    pub(crate) fn connectors(self, config: &DpsConfig) -> Result<RemoteAddress, String> {
+        let DataAddress { url, field, method, headers } = self;
+        let parsed = Url::parse(&url).map_err(|error| format!("{field} is not a valid URL: {error}"))?;
+        let secret = |text: String| Text::Secret(Secret::Value(text));
+        let headers: BTreeMap<_, _> = headers.into_iter().map(|(name, value)| (name, secret(value))).collect();
+        let (tls_ca, reach) = (config.tls_ca.clone(), Some(config.reach.clone()));
+        let mut source = HttpSource {
+            url: format!("{}://{}", parsed.scheme(), &parsed[Position::BeforeHost..Position::AfterPort]),
+            path: Some(secret(parsed[Position::BeforePath..Position::AfterQuery].to_owned())),
+            method: method.clone(),
+            headers: headers.clone(),
+            tls_ca: tls_ca.clone(),
+            reach: reach.clone(),
+            ..HttpSource::default()
+        };
+        if !parsed.username().is_empty() {
+            let pair = percent::decoded(&format!("{}:{}", parsed.username(), parsed.password().unwrap_or_default()));
+            let basic = secret(format!("Basic {}", BASE64_STANDARD.encode(pair)));
+            source.headers.entry("authorization".to_owned()).or_insert(basic);
+        }
+        let sink = HttpSink { url: secret(url), method, body: BodyLayout::Lines, headers, tls_ca, reach };
+        Ok(RemoteAddress { sink, source })
+    }
+}
+
+/// Returns the properties that have a value, without EDC's namespace in their names.
+fn without_namespace(properties: &Message) -> Message {
+    let plain = |name: &str| name.strip_prefix(EDC_NAMESPACE).or(name.strip_prefix("edc:")).unwrap_or(name).to_owned();
+    let members = properties.members.iter().filter(|(_, value)| !value.is_null());
+    Message { members: members.map(|(name, it)| (plain(name), it.clone())).collect(), place: properties.place }
+}
+
+/// Whether a property of an `HttpData` address, supported or not, adds something to the request for a URL.
+fn changes_request(name: &str) -> bool {
+    let has_prefix = name.starts_with("header:") || name.starts_with("oauth2:");
+    has_prefix || name == "secretName" || name != "baseUrl" && USED.contains(&name)
+}
+
+fn check_supported(properties: &Message) -> Result<(), String> {
+    let is_off = |name: &str| properties.property(name).is_some_and(|value| value.eq_ignore_ascii_case("false"));
+    let is_supported = |name: &str| {
+        USED.contains(&name)
+            || WITHOUT_EFFECT.contains(&name)
+            || name.starts_with("header:")
+            || PROXY_OPTIONS.contains(&name) && is_off(name)
+    };
+    let others: Vec<_> = properties.members.keys().filter(|name| !is_supported(name)).collect();
+    if others.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "{}these properties are not supported: {others:?}; the supported properties are {} and header:NAME; {} have no \
+         effect; {} must be false",
+        properties.place,
+        USED.join(", "),
+        WITHOUT_EFFECT.join(", "),
+        PROXY_OPTIONS.join(", ")
+    ))
+}
+
+fn header_name(place: &str, name: &str) -> Result<String, String> {
+    match HeaderName::try_from(name) {
+        Ok(valid) if !CONNECTION_HEADERS.contains(&valid.as_str()) => Ok(valid.to_string()),
+        Ok(_) => Err(format!("{place}the header {name:?} is set by the connection itself and cannot be overridden")),
+        Err(_) => Err(format!("{place}{name:?} is not a valid header name")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn read(mut properties: Value, base: &str) -> Result<DataAddress, String> {
+        properties[format!("{EDC_NAMESPACE}baseUrl")] = base.into();
+        DataAddress::of_http_data(&Message::parse(properties.to_string().as_bytes())?)
+    }
+
+    #[test]
+    fn the_path_and_the_query_are_added_to_the_base_url() {
+        for (base, properties, url) in [
+            ("https://h/a?k=1", json!({}), "https://h/a?k=1"),
+            ("https://h/a/", json!({ "path": "/b/c" }), "https://h/a/b/c"),
+            (
+                "https://h/a?k=1",
+                json!({ "edc:path": "b c?#%", "proxyPath": "False" }),
+                "https://h/a/b%20c%3F%23%25?k=1",
+            ),
+            ("https://h", json!({ "path": "@evil", "queryParams": "x=1&y=ä" }), "https://h/@evil?x=1&y=%C3%A4"),
+        ] {
+            assert_eq!(read(properties, base).unwrap().url, url);
+        }
+    }
+
+    #[test]
+    fn headers_and_the_method_are_read() {
+        let properties = json!({ "authKey": "X-Key", "authCode": "k", "header:Accept": "text/csv", "method": "put" });
+        let address = read(properties, "https://h").unwrap();
+        assert_eq!(json!([address.method, address.headers]), json!(["PUT", { "accept": "text/csv", "x-key": "k" }]));
+    }
+
+    #[test]
+    fn an_endpoint_uses_or_refuses_the_properties_that_change_the_request() {
+        let read = |properties: Value| {
+            let address = Message::parse(br#"{"endpoint": "https://h/in"}"#).unwrap();
+            DataAddress::of(&address, &Message::parse(properties.to_string().as_bytes()).unwrap())
+        };
+        let it =
+            read(json!({ "authKey": "X-Key", "authCode": "k", "method": "PUT", "path": "a", "other": 1 })).unwrap();
+        assert_eq!(json!([it.url, it.method, it.headers]), json!(["https://h/in/a", "PUT", { "x-key": "k" }]));
+        for name in ["secretName", "oauth2:clientId", NON_CHUNKED] {
+            assert!(read(json!({ name: "true" })).unwrap_err().contains(name), "{name}");
+        }
+    }
+
+    #[test]
+    fn what_is_not_supported_is_refused_by_name() {
+        for (properties, words) in [
+            (json!({ "secretName": "s", "oauth2:tokenUrl": "https://t" }), "oauth2:tokenUrl"),
+            (json!({ "proxyPath": "true" }), "proxyPath"),
+            (json!({ "authKey": "X-Key" }), "authCode"),
+            (json!({ "header:Host": "other" }), "Host"),
+            (json!({ "header:a b": "c" }), "not a valid header name"),
+            (json!({ "header:A": "b\r\nC: d" }), "control characters"),
+            (json!({ "path": "a/../../b" }), ".."),
+        ] {
+            let why = read(properties, "https://h").unwrap_err();
+            assert!(why.contains(words), "{why}");
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Data Plane Signaling: one endpoint for dataspace control planes, and one for data from other participants.
+//!
+//! A control plane treats any response other than 2xx as final, and retries only requests that got no response. On a
+//! temporary failure, the signaling endpoint therefore closes the connection instead of returning 503.
+
+mod access_tokens;
+mod address;
+mod auth;
+pub mod callback;
+mod calls;
+mod client;
+mod control_planes;
+mod create;
+mod data_address;
+mod legacy;
+mod message;
+mod notification;
+pub mod register;
+
+use std::{future::pending, io, net::SocketAddr, sync::Arc};
+
+use axum::{Router, body::Body, http::StatusCode, middleware, response::IntoResponse, serve::Listener as _};
+use hyper::{Request, body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::TokioIo;
+use tenure_api::{ApiSettings, guard, health, ingest, listener::Listener, problem::Problem};
+use tenure_config::DpsConfig;
+use tenure_node::backend::TransferBackend;
+use tokio::net::TcpListener;
+use tower::ServiceExt as _;
+
+pub use self::control_planes::ControlPlanes;
+use self::{auth::Authenticator, calls::DataPlane};
+
+/// The configured listeners of the data plane.
+pub struct DataPlanePorts {
+    signals: Option<TcpListener>,
+    data: Option<TcpListener>,
+}
+
+impl DataPlanePorts {
+    /// Binds the ports. Connections wait in the backlog until the node has joined its cluster.
+    ///
+    /// # Errors
+    /// Returns a message that names the address that could not be bound, or the secret that could not be read.
+    pub async fn bind(config: &DpsConfig) -> Result<DataPlanePorts, String> {
+        config.check_secrets()?;
+        let bind = async |setting: &str, address: Option<SocketAddr>| match address {
+            Some(address) => TcpListener::bind(address)
+                .await
+                .map(Some)
+                .map_err(|error| format!("dps.{setting}: cannot listen on {address}: {error}")),
+            None => Ok(None),
+        };
+        Ok(DataPlanePorts { signals: bind("listen", config.listen).await?, data: bind("data", config.data).await? })
+    }
+
+    /// Serves requests until the process exits.
+    pub async fn serve(
+        self,
+        backend: Arc<dyn TransferBackend>,
+        control_planes: Arc<ControlPlanes>,
+        mut settings: ApiSettings,
+    ) {
+        let config = control_planes.config.clone();
+        let data = ingest::public(backend.clone(), &settings);
+        settings.identity = settings.identity.filter(|_| config.is_encrypted);
+        // Unless requests need a secret path or credentials, accept only requests to a loopback host name. This stops
+        // a web page from calling the endpoint through DNS rebinding.
+        let is_open = config.path.is_none() && config.incoming.is_none();
+        let pages = middleware::from_fn_with_state(is_open, guard::check_origin);
+        let plane = Arc::new(DataPlane { backend, config, stop_timeout: settings.stop_timeout, control_planes });
+        let credentials = middleware::from_fn_with_state(Arc::new(Authenticator::new(Arc::clone(&plane))), auth::admit);
+        let signals = Router::new().fallback(calls::reply).layer(credentials).layer(pages).with_state(plane);
+        tokio::select! {
+            () = listen(self.signals, signals, &settings, |status| !status.is_server_error()) => (),
+            () = listen(self.data, data, &settings, |_| true) => (),
+        }
+    }
+}
+
+/// Serves `router` on `port`. This does not use `axum::serve`, which cannot close a connection without sending a
+/// response.
+async fn listen(
+    port: Option<TcpListener>,
+    router: Router,
+    settings: &ApiSettings,
+    should_respond: fn(StatusCode) -> bool,
+) {
+    let Some(port) = port else { return pending().await };
+    let Ok(mut listener) = Listener::on(port, settings.stop_timeout, settings.identity.clone()) else { return };
+    let router = router.route("/healthz", axum::routing::get(health::alive));
+    let plain = Router::new().fallback(async || {
+        Problem::new(StatusCode::BAD_REQUEST, "https_required", "this endpoint requires HTTPS; use an https:// URL")
+            .into_response()
+    });
+    loop {
+        let (stream, way) = listener.accept().await;
+        let router = if way.protected || settings.identity.is_none() { &router } else { &plain }.clone();
+        let service = service_fn(move |request: Request<Incoming>| {
+            let response = router.clone().oneshot(request.map(Body::new));
+            async move {
+                response
+                    .await
+                    .ok()
+                    .filter(|it| should_respond(it.status()))
+                    .ok_or_else(|| io::Error::other("closing the connection without a response"))
+            }
+        });
+        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
+    }
+}

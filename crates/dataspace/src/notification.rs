@@ -1,0 +1,43 @@
+//! The wire format of notifications to a control plane, in both signalling APIs.
+
+use serde_json::{Value, json};
+use tenure_config::DpsConfig;
+use tenure_core::transfer::{
+    TransferApi,
+    notifications::{Notification, TransferEvent},
+};
+use tenure_system::percent;
+
+use crate::message::{own_address, own_endpoint, status};
+
+/// Returns the path to append to the control plane's base URL, and the body to post there.
+pub(crate) fn render(config: &DpsConfig, notification: &Notification) -> (String, Option<Value>) {
+    let Notification { transfer, message, api, event, state, profile, flow, token, .. } = notification;
+    let id = percent::component(transfer);
+    // The control plane passes this text on to the other participant. It therefore has only the reason's code, and not
+    // the details, which may name internal hosts.
+    let error = match event {
+        TransferEvent::Failed(code) => {
+            Some(format!("the data plane's flow {flow} keeps failing with {}", code.as_str()))
+        }
+        TransferEvent::Prepared | TransferEvent::Started | TransferEvent::Completed => None,
+    };
+    if *api == TransferApi::Legacy {
+        let verb = if error.is_some() { "fail" } else { "complete" };
+        return (format!("/transferprocess/{id}/{verb}"), error.map(|error| json!({ "errorMessage": error })));
+    }
+    let verb = match event {
+        TransferEvent::Prepared => "prepared",
+        TransferEvent::Started => "started",
+        TransferEvent::Failed(_) => "errored",
+        TransferEvent::Completed => "completed",
+    };
+    let mut body = status(message, transfer, *state);
+    if let Some(error) = error {
+        body["error"] = error.into();
+    }
+    if let Some(endpoint) = own_endpoint(config, flow, token.as_ref()) {
+        body["dataAddress"] = own_address(profile, endpoint);
+    }
+    (format!("/transfers/{id}/dataflow/{verb}"), Some(body))
+}

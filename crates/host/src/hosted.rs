@@ -1,0 +1,413 @@
+//! A complete node on Tokio runtimes: its data directory, store engine, connectors and HTTP API.
+
+use std::{fmt, io, net::SocketAddr, sync::Arc, time::Duration};
+
+use tenure_api::{
+    ApiSettings, Front,
+    relay::{OwnFlows, Readiness, Relay, Servers},
+};
+use tenure_config::{Config, Role, identify};
+use tenure_core::{
+    coordinator::Settings, features::Features, fitness::SelfCheck, moment::Rng, node::Setup, record::Node,
+    token::Holder,
+};
+use tenure_dataspace::{ControlPlanes, DataPlanePorts};
+use tenure_identity::{Identity, http, http::NeighbourClients};
+use tenure_lists::RowSources;
+use tenure_node::{
+    builder::{ConnectorContext, NodeBuilder, RunningNode, ServerParts},
+    calendar::Calendar,
+    documents::LoadedDocuments,
+    read_model::ReadModel,
+    records::{keys, lineage, sealing::WrappingKeys},
+    runtime::{
+        backend::ServerBackend,
+        clock, critical_task,
+        critical_task::Process,
+        failure_detector::Neighbours,
+        first_documents, losses,
+        metrics::{Metered, Metrics},
+        processors, servers, standing,
+        store_engine::StoreEngine as _,
+        tokio_world::{FatalErrorHook, TaskGroup},
+    },
+};
+use tenure_pipeline::{connectors::Setup as ConnectSetup, unsealing::Unsealing};
+use tenure_sinks::{built, registry::Sinks};
+use tenure_sources::{exec::ExecList, opener::Sources};
+use tenure_store::{Committed, Store};
+use tenure_store_embedded::{AppInbox, WaitHook};
+use tenure_system::{error::StartError, random::random_holder};
+use tokio::{
+    net::TcpListener,
+    runtime::Handle,
+    sync::{mpsc, oneshot},
+    task::JoinSet,
+    time::timeout,
+};
+use tracing::{error, info, warn};
+
+use crate::{data_dir, data_dir::DataDir, engine, engine::Engine, status_push, status_push::Neighbourhood};
+
+/// Maximum time for handing over flows at shutdown. Together with the remaining shutdown steps, this lets the process
+/// exit within 25 s. A container is killed 30 s after it is asked to stop.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(16);
+/// Maximum time for each cleanup step after the node has handed everything over.
+const FINAL_CLEANUP_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for connecting to AWS when reading a catalog.
+const AWS_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The resources that a program provides to a node.
+pub struct NodeHost {
+    /// The runtime for pipelines and API requests. The store, the session and the state machines run on the runtime
+    /// that calls [`HostedNode::start`]. Use two runtimes, so that a flood of data or requests cannot keep the node from
+    /// renewing its lease.
+    pub data: Handle,
+    /// Called when the node cannot continue. If the hook returns, the node's tasks are cancelled. A pipeline that
+    /// blocks its thread cannot be cancelled, so only a hook that exits the process is certain to stop a strict flow.
+    pub on_fatal_error: FatalErrorHook,
+}
+
+/// The reason why a running node must be stopped.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum NodeFailure {
+    /// The node is a worker, and this address of one of its servers now belongs to another cluster.
+    ClusterReplaced(String),
+    /// The API server has stopped. The node can still hand over its flows.
+    ApiStopped,
+    /// The node had this fatal error, and its tasks have been cancelled.
+    Fatal(String),
+}
+
+/// A node that has joined a cluster. Dropping it cancels the node's tasks without handing over its flows.
+pub struct HostedNode {
+    tasks: CancelOnDrop,
+    api_server: JoinSet<io::Result<()>>,
+    api_address: SocketAddr,
+    running: RunningNode,
+    engine: Engine,
+    is_ephemeral: bool,
+    _dir: DataDir,
+}
+
+struct CancelOnDrop(TaskGroup);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
+}
+
+impl HostedNode {
+    /// Starts a node, and waits until its store has started. That can take a long time if the node must wait for other
+    /// servers; drop the future to give up. `documents` are applied as soon as the cluster accepts them.
+    ///
+    /// # Errors
+    /// Fails if the node cannot start. The message includes the remedy.
+    pub async fn start(config: &Config, documents: LoadedDocuments, host: NodeHost) -> Result<HostedNode, StartError> {
+        let tasks = CancelOnDrop(TaskGroup::new(host.on_fatal_error));
+        let control: Arc<dyn Process> = Arc::new(tasks.0.world(Handle::current()));
+        let data: Arc<dyn Process> = Arc::new(tasks.0.world(host.data.clone()));
+        let dir = DataDir::take(&config.data)
+            .map_err(|error| StartError(format!("data directory {}: {error}", config.data.display())))?;
+        // Bind the port first, so that a second node on the same port fails before it opens a session.
+        let listener = TcpListener::bind(config.api).await.map_err(|error| {
+            StartError(format!("the API cannot listen on {}: {error}; choose another address with --api", config.api))
+        })?;
+        let api_address = listener.local_addr().map_err(|error| StartError(error.to_string()))?;
+        let settings = ApiSettings::new(config, identify::load(config, &*control)?);
+        let data_plane = DataPlanePorts::bind(&config.dps).await.map_err(StartError)?;
+        let (front_out, front) = oneshot::channel();
+        let mut api_server = JoinSet::new();
+        api_server.spawn_on(tenure_api::serve(listener, when_in_a_cluster(front), settings.clone()), &host.data);
+        let waiting = settings.health.waiting.clone();
+        let waiting = WaitHook::new(move |why| drop(waiting.send_replace(why.to_owned())));
+        let (engine, inbox) = Engine::start(config, settings.identity.as_ref(), waiting, &control).await?;
+
+        let metrics = Metrics::new(config.metric_labels.clone(), clock::now);
+        let startup = Startup { config, settings, engine, metrics, control, data, data_runtime: host.data };
+        let record = record(config, &dir, random_holder(), api_address, startup.engine.peer());
+        let (running, neighbourhood) = startup.start_node(record, inbox);
+        tenure_director::node::start(
+            config,
+            api_address,
+            &startup.settings,
+            running.node().clone(),
+            &*startup.control,
+        )?;
+        let front = match running.backend() {
+            Some(backend) => {
+                running.reconcile_catalogs(move |status| neighbourhood.broadcast_catalog(status));
+                startup.start_server_tasks(backend, documents);
+                startup.start_data_plane(&running, backend, data_plane);
+                Front::Server(backend.clone())
+            }
+            None => startup.relay(&running)?,
+        };
+        front_out.send(front).map_err(|_| StartError(NodeFailure::ApiStopped.to_string()))?;
+        info!(node = %config.name, api = %api_address, role = ?config.role, "node started");
+        let (engine, is_ephemeral) = (startup.engine, config.ephemeral);
+        Ok(HostedNode { tasks, api_server, api_address, running, engine, is_ephemeral, _dir: dir })
+    }
+
+    /// Returns the address on which the HTTP API listens.
+    pub fn api_address(&self) -> SocketAddr {
+        self.api_address
+    }
+
+    /// Returns the interface for reading and changing the cluster, or `None` if the node is a worker.
+    pub fn backend(&self) -> Option<&Arc<ServerBackend>> {
+        self.running.backend()
+    }
+
+    /// Waits until the node fails. The future may be dropped at any time.
+    pub async fn failure(&mut self) -> NodeFailure {
+        tokio::select! {
+            why = self.tasks.0.fatal_error() => NodeFailure::Fatal(why),
+            address = self.engine.replaced() => NodeFailure::ClusterReplaced(address),
+            Some(ended) = self.api_server.join_next() => {
+                error!(?ended, "the API server stopped unexpectedly; handing over flows and shutting down");
+                NodeFailure::ApiStopped
+            }
+        }
+    }
+
+    /// Hands over the node's flows and stops all its tasks. Afterwards another node can use its ports and its data
+    /// directory.
+    pub async fn stop(mut self) {
+        self.hand_over().await;
+        self.stop_store().await;
+        let stopped = async {
+            self.api_server.shutdown().await;
+            futures_util::future::join_all(self.tasks.0.cancel()).await;
+        };
+        if timeout(FINAL_CLEANUP_TIMEOUT, stopped).await.is_err() {
+            warn!("a task of the stopped node is blocking its thread; it will be cancelled when it yields");
+        }
+    }
+
+    /// The first step of [`HostedNode::stop`]: hands over as many flows as the shutdown timeout allows.
+    pub async fn hand_over(&self) {
+        match timeout(SHUTDOWN_TIMEOUT, self.running.hand_over(self.engine.transfer_leadership())).await {
+            Ok(()) => info!("finished handing over this node's flows"),
+            Err(_) => {
+                warn!(
+                    "handover timed out after {SHUTDOWN_TIMEOUT:?}; the remaining flows will fail over to other nodes"
+                )
+            }
+        }
+        // Leave the Raft group last, because this node's copy of the store receives no more updates afterwards.
+        if self.is_ephemeral {
+            self.engine.leave().await;
+        }
+    }
+
+    /// The second step of [`HostedNode::stop`]: stops the store. Drop the node afterwards.
+    pub async fn stop_store(&self) {
+        self.tasks.0.begin_shutdown();
+        drop(timeout(FINAL_CLEANUP_TIMEOUT, self.engine.shutdown()).await);
+    }
+
+    /// Stops the flows of a worker whose cluster is gone. No node is left to hand them over to.
+    pub async fn abandon(self) {
+        self.running.node().leave(true);
+        let mut status = self.running.node().status();
+        drop(timeout(FINAL_CLEANUP_TIMEOUT, status.wait_for(|status| status.left)).await);
+    }
+}
+
+impl fmt::Display for NodeFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            NodeFailure::ClusterReplaced(address) => write!(
+                f,
+                "the servers of this worker's cluster are gone, and {address} belongs to another cluster; \
+                 restart the worker to join that cluster"
+            ),
+            NodeFailure::ApiStopped => f.write_str("the API server stopped unexpectedly; see the log for the cause"),
+            NodeFailure::Fatal(why) => f.write_str(why),
+        }
+    }
+}
+
+/// The values that the steps of a node's startup share, once its store has started.
+struct Startup<'a> {
+    config: &'a Config,
+    settings: ApiSettings,
+    engine: Engine,
+    metrics: Metrics,
+    control: Arc<dyn Process>,
+    data: Arc<dyn Process>,
+    data_runtime: Handle,
+}
+
+impl Startup<'_> {
+    fn start_node(&self, record: Node, inbox: Option<AppInbox>) -> (RunningNode, Neighbourhood) {
+        let Startup { config, settings, engine, metrics, control, data, .. } = self;
+        let store = Metered::over(engine.store(), metrics.clone(), config.timing.rpc_timeout);
+        let read_model = (config.role != Role::Worker).then(ReadModel::default);
+        let (push, recipients, neighbourhood) =
+            status_push::start_sending(engine.clone(), control.clone(), read_model.clone());
+        let (holder, identity) = (record.holder, settings.identity.clone());
+        let setup = Setup {
+            name: config.name.clone(),
+            timing: config.timing,
+            starts_per_second: config.starts_per_second,
+            rng: Rng::from_seed(holder.0 as u64),
+        };
+        let mut builder = NodeBuilder::new(setup, record, store, Arc::clone(control), push)
+            .data_world(Arc::clone(data))
+            .report_receivers(recipients.clone())
+            .meter(processors::of_this_process(), config.swap_interval)
+            .metrics(metrics.clone())
+            .tails(settings.tails.clone())
+            .self_checks(settings.health.self_check.clone(), other_health(engine.clone(), identity.clone()))
+            .wrapping_keys(move || match &identity {
+                Some(identity) => WrappingKeys { keys: identity.sealing_keys(), in_clear: identity.is_open() },
+                None => WrappingKeys::NONE,
+            });
+        if let Some(read_model) = read_model {
+            builder = builder.server(self.server_parts(read_model, inbox, &neighbourhood));
+        }
+        let running = builder.start(|context| self.connectors(context, holder));
+        settings.archives.connect(running.connectors().clone());
+        let releases = recipients.follow(running.watcher("the servers' releases", vec![keys::NODES.into()]));
+        critical_task::spawn(control, "the watch on the servers' releases", releases);
+        (running, neighbourhood)
+    }
+
+    fn connectors(&self, context: ConnectorContext<'_>, holder: Holder) -> ConnectSetup {
+        let Startup { config, settings, .. } = self;
+        let application = format!("tenure/{}/{:08x}", config.name, holder.0 as u32);
+        let checkpoints = context.start_checkpoint_writer();
+        let sinks = {
+            // The sinks must spawn their tasks on the data path's threads.
+            let _on = self.data_runtime.enter();
+            let sinks = Sinks::new(&application, Arc::clone(&context.world))
+                .with_checkpoints(Arc::new(checkpoints))
+                .with_outlets(settings.outlets.clone())
+                .with_rejected_dir(config.data.join("rejected"))
+                .restricted(config.flow_access.clone());
+            Unsealing::wrap(sinks, context.keys.clone())
+        };
+        let sources = Sources::new(ExecList::new(config.exec.clone()))
+            .limited(config.connection_limits.clone())
+            .restricted(config.flow_access.clone())
+            .fed_by(settings.inlets.clone());
+        ConnectSetup { world: context.world, opener: Unsealing::wrap(sources, context.keys), sinks }
+    }
+
+    fn server_parts(
+        &self,
+        read_model: ReadModel,
+        inbox: Option<AppInbox>,
+        neighbourhood: &Neighbourhood,
+    ) -> ServerParts {
+        let (config, now) = (self.config, self.control.now());
+        read_model.events().start(now, Calendar::new(now).unix_ms(now));
+        let peers = inbox.map(|inbox| {
+            // A capacity of one applies backpressure, so senders wait for the listener instead of filling a queue.
+            let (events, received) = mpsc::channel(1);
+            self.control.spawn(Box::pin(status_push::listen(inbox, events)));
+            (received, Arc::new(neighbourhood.clone()) as Arc<dyn Neighbours>)
+        });
+        let commands = ExecList::new(config.exec.clone());
+        ServerParts {
+            read_model,
+            engine: Arc::new(self.engine.clone()),
+            coordinator: Settings { swap_interval: config.swap_interval, ..Settings::default() },
+            peers,
+            rows: Arc::new(RowSources::new(commands, config.flow_access.clone(), http::aws(AWS_CONNECT_TIMEOUT))),
+            is_data_plane: config.dps.listen.is_some(),
+        }
+    }
+
+    fn start_server_tasks(&self, backend: &Arc<ServerBackend>, documents: LoadedDocuments) {
+        self.control.spawn(Box::pin(bootstrap_cluster(Arc::clone(&backend.store))));
+        self.control.spawn(Box::pin(Arc::clone(&backend.keys).follow()));
+        if let Engine::Journal(_) = self.engine {
+            self.data.spawn(Box::pin(losses::watch(Arc::clone(backend))));
+        }
+        self.control.spawn(Box::pin(first_documents::apply(Arc::clone(backend), documents)));
+    }
+
+    fn start_data_plane(&self, running: &RunningNode, backend: &Arc<ServerBackend>, ports: DataPlanePorts) {
+        let control_planes = ControlPlanes::new(backend.clone(), self.config.dps.clone());
+        running.notify_control_planes(
+            self.config.dps.fail_after,
+            tenure_dataspace::callback::sender(Arc::clone(&control_planes)),
+        );
+        self.data.spawn(Box::pin(tenure_dataspace::register::keep_registered(Arc::clone(&control_planes))));
+        let signaling = ports.serve(backend.clone(), control_planes, self.settings.clone());
+        critical_task::spawn(&self.data, "the data plane server", signaling);
+    }
+
+    /// Builds a worker's API front end, which relays requests to a server.
+    fn relay(&self, running: &RunningNode) -> Result<Front, StartError> {
+        let name = &self.config.name;
+        let addresses = servers::follow(running.watcher("the node records", vec![keys::NODES.into()]), &*self.control);
+        let servers: Servers = Arc::new(move || Box::pin(std::future::ready(addresses())));
+        let neighbours = NeighbourClients::new(name.as_str(), self.settings.identity.clone())
+            .map_err(|error| StartError(format!("cannot set up relaying of API requests to the servers: {error}")))?;
+        let (registry, node, engine) = (self.metrics.registry(), running.node().clone(), self.engine.clone());
+        let ready: Readiness = Arc::new(move || standing::check(&node, &engine));
+        let node = running.node().clone();
+        let own: OwnFlows = Arc::new(move |flow| Box::pin(node.own_flow(flow)));
+        Ok(Front::Relay(Box::new(Relay::new(name.clone(), servers, registry, ready, own, neighbours))))
+    }
+}
+
+/// Waits for the backend that handles API requests. Never completes if the node shuts down before it has joined a
+/// cluster.
+async fn when_in_a_cluster(front: oneshot::Receiver<Front>) -> Front {
+    match front.await {
+        Ok(front) => front,
+        Err(_) => std::future::pending().await,
+    }
+}
+
+/// Creates the cluster record, unless it already exists.
+async fn bootstrap_cluster(store: Arc<dyn Store>) {
+    let txn = lineage::bootstrap(random_holder().to_string(), engine::clock());
+    loop {
+        match store.commit(txn.clone()).await {
+            Committed::Done(_) | Committed::Refused(_) => return,
+            Committed::Unavailable(_) | Committed::Unknown(_) => tokio::time::sleep(Duration::from_millis(300)).await,
+        }
+    }
+}
+
+fn record(config: &Config, dir: &DataDir, holder: Holder, api: SocketAddr, peer: Option<String>) -> Node {
+    Node {
+        holder,
+        boot: data_dir::boot(),
+        data_dir_id: dir.identity().to_owned(),
+        api: config.advertised_address(api),
+        peer,
+        runs_flows: config.role != Role::Server,
+        labels: config.labels.clone(),
+        capacity: config.capacity,
+        leaving: false,
+        suspected: false,
+        self_check: None,
+        features: built_features(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        lease: 0,
+    }
+}
+
+fn built_features() -> Features {
+    let all = [("kafka", cfg!(feature = "kafka")), ("mqtt", cfg!(feature = "mqtt")), ("nats", cfg!(feature = "nats"))];
+    let sources = all.into_iter().filter_map(|(name, is_built)| is_built.then_some(name));
+    Features::named(sources.chain(built::built_kinds()))
+}
+
+/// Returns a function that adds two facts to the node's self-check results: whether the node has found another cluster,
+/// and when the node's certificate expires.
+fn other_health(engine: Engine, identity: Option<Arc<Identity>>) -> impl Fn(SelfCheck) -> SelfCheck + Send + Sync {
+    move |checks| SelfCheck {
+        other_cluster: engine.other_cluster(),
+        certificate_expires: identity.as_ref().and_then(|identity| identity.now().certificate_expires),
+        ..checks
+    }
+}

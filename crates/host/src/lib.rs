@@ -1,0 +1,12 @@
+//! Runs a node on a real machine.
+//!
+//! [`hosted::HostedNode`] gives a node the store engine, connectors and HTTP API that its settings describe. It does
+//! not handle signals, set up logging or exit the process. [`up`] adds those.
+
+pub mod data_dir;
+pub mod engine;
+pub mod hosted;
+pub mod journal;
+pub mod recipients;
+pub mod status_push;
+pub mod up;

@@ -1,0 +1,239 @@
+//! API tokens. They are signed rather than stored, so every node can verify them, even without a quorum.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Mutex, PoisonError},
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use ring::hmac::{self, HMAC_SHA256, Key};
+use tenure_core::{director::Prefix, id::ServiceName};
+use time::UtcDateTime;
+
+use crate::{
+    authority::{IdentityError, derive, public_key},
+    secret::Secrets,
+};
+
+/// The prefix of every API token.
+const TOKEN_PREFIX: &str = "tenure1";
+const SECONDS_PER_DAY: u64 = 86_400;
+
+/// The permissions that an API token grants.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum AccessRole {
+    /// Read-only access.
+    Read,
+    /// Read and write access.
+    Admin,
+    /// Permission to advertise one service to directors; see [`Access::to_advertise`].
+    Advertise,
+    /// Permission to sync with directors, which lets the caller act as a director.
+    Director,
+}
+
+/// The identity and permissions of an API caller, as stated in its token.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Access {
+    /// The caller's permissions.
+    pub role: AccessRole,
+    /// The caller's name, which is logged with each change that it requests.
+    pub name: String,
+    /// The last day on which the token is valid, as `YYYYMMDD`.
+    pub until: String,
+}
+
+/// Limits warnings about expiring API tokens to one per token name and day.
+#[derive(Debug, Default)]
+pub struct ExpiryReminder(Mutex<BTreeSet<(String, String)>>);
+
+/// The number of days before a token's expiry at which warnings begin.
+const EXPIRY_WARNING_DAYS: u64 = 14;
+
+impl ExpiryReminder {
+    /// Returns whether to warn now that this API token expires soon. There is no warning for a token that expires today
+    /// or tomorrow. Nodes and commands generate such short-lived tokens automatically, and nobody needs to renew them.
+    pub fn is_due(&self, access: &Access) -> bool {
+        if access.until <= day(1) || access.until > day(EXPIRY_WARNING_DAYS) {
+            return false;
+        }
+        let (today, mut warned) = (day(0), self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        warned.retain(|(on, _)| *on == today);
+        warned.insert((today, access.name.clone()))
+    }
+}
+
+/// The reason why an API token is invalid.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum InvalidToken {
+    /// The text does not have the format of a token.
+    Malformed,
+    /// The token was not signed with any of this cluster's secrets.
+    Foreign,
+    /// The token has expired. Holds the last day on which it was valid.
+    Expired(String),
+}
+
+/// Returns the UTC date `ahead` days from now, as `YYYYMMDD`.
+pub fn day(ahead: u64) -> String {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_secs());
+    let then = i64::try_from(now.saturating_add(ahead.saturating_mul(SECONDS_PER_DAY))).unwrap_or(i64::MAX);
+    let then = UtcDateTime::from_unix_timestamp(then).unwrap_or(UtcDateTime::MAX);
+    format!("{:04}{:02}{:02}", then.year(), then.month() as u8, then.day())
+}
+
+/// Returns whether `name` is a valid token name. Dots are not allowed, because they separate the parts of a token.
+pub fn is_name(name: &str) -> bool {
+    (1..=63).contains(&name.len()) && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'))
+}
+
+impl AccessRole {
+    fn as_str(self) -> &'static str {
+        match self {
+            AccessRole::Read => "read",
+            AccessRole::Admin => "admin",
+            AccessRole::Advertise => "advertise",
+            AccessRole::Director => "director",
+        }
+    }
+}
+
+impl Access {
+    /// Returns the permission to advertise `service` for `paths` and all paths below them. The service and the paths
+    /// are encoded in the API token's name, for example `files:/a:/b`. Each dot is replaced by `+`.
+    pub fn to_advertise(service: &ServiceName, paths: &[Prefix], until: String) -> Access {
+        let name = paths.iter().fold(service.to_string(), |name, path| format!("{name}:{path}"));
+        Access { role: AccessRole::Advertise, name: name.replace('.', "+"), until }
+    }
+
+    /// Returns the service and paths that this token may advertise, or `None` if it has another role.
+    pub fn advertises(&self) -> Option<(String, Vec<Prefix>)> {
+        let name = (self.role == AccessRole::Advertise).then(|| self.name.replace('+', "."))?;
+        let mut parts = name.split(':');
+        Some((parts.next()?.to_owned(), parts.filter_map(|path| Prefix::new(path).ok()).collect()))
+    }
+
+    fn payload(&self) -> String {
+        format!("{TOKEN_PREFIX}.{}.{}.{}", self.role.as_str(), self.name, self.until)
+    }
+
+    /// Creates an API token that grants these permissions. It is signed with the first of `secrets`.
+    ///
+    /// # Errors
+    /// Fails only if key derivation fails, which is not expected.
+    pub fn token(&self, secrets: &Secrets) -> Result<String, IdentityError> {
+        let first = secrets.iter().next().ok_or("there is no cluster secret")?;
+        let (payload, authority) = (self.payload(), public_key(secrets)?);
+        let signature = hmac::sign(&key(first)?, payload.as_bytes());
+        Ok(format!("{payload}.{}.{}", hex::encode(signature), hex::encode(authority)))
+    }
+
+    /// Creates one API token per secret, and joins them with commas. Nodes send the whole list to each other, because
+    /// during a secret rotation the receiver may know only one of the secrets.
+    ///
+    /// # Errors
+    /// Fails only if key derivation fails, which is not expected.
+    pub fn tokens(&self, secrets: &Secrets) -> Result<String, IdentityError> {
+        let all: Result<Vec<String>, IdentityError> = secrets.each().map(|secret| self.token(&secret)).collect();
+        Ok(all?.join(","))
+    }
+
+    /// Verifies a comma-separated list of API tokens. Returns the access granted by the first token that is valid on
+    /// `today`.
+    ///
+    /// # Errors
+    /// If all tokens are invalid, returns the error for the first token.
+    pub fn check(tokens: &str, secrets: &Secrets, today: &str) -> Result<Access, InvalidToken> {
+        let mut checked = tokens.split(',').map(|token| Access::check_one(token, secrets, today));
+        let first = checked.next().unwrap_or(Err(InvalidToken::Malformed));
+        first.or_else(|why| checked.find_map(Result::ok).ok_or(why))
+    }
+
+    fn check_one(token: &str, secrets: &Secrets, today: &str) -> Result<Access, InvalidToken> {
+        let parts: Vec<&str> = token.trim().split('.').collect();
+        let [TOKEN_PREFIX, role, name, until, signature, _] = parts[..] else { return Err(InvalidToken::Malformed) };
+        let role = [AccessRole::Read, AccessRole::Admin, AccessRole::Advertise, AccessRole::Director]
+            .into_iter()
+            .find(|known| known.as_str() == role);
+        let (Some(role), Some(signature)) = (role, hex::decode(signature).ok()) else {
+            return Err(InvalidToken::Malformed);
+        };
+        let access = Access { role, name: name.to_owned(), until: until.to_owned() };
+        let payload = access.payload();
+        let ours = |secret| key(secret).is_ok_and(|key| hmac::verify(&key, payload.as_bytes(), &signature).is_ok());
+        if !secrets.iter().any(ours) {
+            return Err(InvalidToken::Foreign);
+        }
+        if until < today { Err(InvalidToken::Expired(until.to_owned())) } else { Ok(access) }
+    }
+}
+
+/// Extracts the public key of the cluster's certificate authority from an API token. Clients use the key to verify the
+/// server.
+pub fn cluster_of(token: &str) -> Option<[u8; 32]> {
+    let (_, authority) = token.trim().strip_prefix(TOKEN_PREFIX)?.rsplit_once('.')?;
+    hex::decode(authority).ok()?.try_into().ok()
+}
+
+fn key(secret: &[u8]) -> Result<Key, IdentityError> {
+    Ok(Key::new(HMAC_SHA256, &derive(secret, "access tokens")?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OLD: &str = "0123456789abcdef0123456789abcdef";
+    const NEW: &str = "fedcba9876543210fedcba9876543210";
+
+    fn secrets(text: &str) -> Secrets {
+        Secrets::parse(text).unwrap()
+    }
+
+    fn access() -> Access {
+        Access { role: AccessRole::Read, name: "ci".to_owned(), until: "20270131".to_owned() }
+    }
+
+    #[test]
+    fn a_token_says_what_it_was_made_for_until_its_day_is_over() {
+        let token = access().token(&secrets(OLD)).unwrap();
+        let check = |secret, today| Access::check(&token, &secrets(secret), today);
+        assert_eq!(check(OLD, "20270131"), Ok(access()));
+        let both = format!("{NEW} {OLD}");
+        assert_eq!(check(&both, "20261231"), Ok(access()));
+        assert_eq!(check(OLD, "20270201"), Err(InvalidToken::Expired("20270131".to_owned())));
+        assert_eq!(check(NEW, "20270131"), Err(InvalidToken::Foreign));
+        assert_eq!(cluster_of(&token), Some(public_key(&secrets(OLD)).unwrap()));
+
+        let of_a_node = access().tokens(&secrets(&both)).unwrap();
+        for known in [OLD, NEW] {
+            assert_eq!(Access::check(&of_a_node, &secrets(known), "20270131"), Ok(access()));
+        }
+        assert_eq!(Access::check(&of_a_node, &secrets(&OLD.replace('0', "9")), "20270131"), Err(InvalidToken::Foreign));
+    }
+
+    #[test]
+    fn whoever_changes_a_word_of_a_token_has_none() {
+        let token = access().token(&secrets(OLD)).unwrap();
+        for (part, other) in [(".read.", ".admin."), (".ci.", ".me."), ("20270131", "20990131")] {
+            let forged = token.replace(part, other);
+            assert_eq!(Access::check(&forged, &secrets(OLD), "20270101"), Err(InvalidToken::Foreign), "{forged}");
+        }
+        for text in ["", "tenure1", "tenure1.read.ci.20270131.x.y", &token[1..]] {
+            assert_eq!(Access::check(text, &secrets(OLD), "20270101"), Err(InvalidToken::Malformed), "{text}");
+        }
+    }
+
+    #[test]
+    fn that_a_token_ends_soon_is_told_once_a_day_and_not_of_those_made_for_a_day() {
+        let (reminder, until) = (ExpiryReminder::default(), |days| Access { until: day(days), ..access() });
+        let due: Vec<bool> = [300, 1, 10, 10].map(|days| reminder.is_due(&until(days))).into();
+        assert_eq!(due, [false, false, true, false]);
+    }
+
+    #[test]
+    fn days_are_written_as_they_sort() {
+        assert!(day(0) <= day(1) && day(1) < day(400) && day(0).len() == 8);
+        assert!(is_name("ci-2_b") && !is_name("a.b") && !is_name(""));
+    }
+}

@@ -1,0 +1,19 @@
+//! A node: the tasks that carry out the decisions of the state machines in [`tenure_core`], the store's records, and
+//! the view of the cluster that the API reads.
+//!
+//! [`builder::NodeBuilder`] starts a node on any store, connectors and [`World`](tenure_pipeline::world::World), so the
+//! simulator runs the same code as the program. This crate depends on no store engine, source or sink.
+
+pub mod backend;
+pub mod builder;
+pub mod calendar;
+pub mod changes;
+pub mod documents;
+pub mod events;
+pub mod metric_labels;
+pub mod read_model;
+pub mod records;
+pub mod runtime;
+pub mod status;
+pub mod stopping;
+pub mod tails;

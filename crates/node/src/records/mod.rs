@@ -1,0 +1,72 @@
+//! The only code that writes records to the store. It defines the key and encoding of each kind of record, and builds
+//! the transactions that change them. This module makes no decisions: the guards come from the state that a state
+//! machine has seen.
+//!
+//! | key | record | written by |
+//! | --- | --- | --- |
+//! | `flow/ID` | [`Flow`](tenure_core::record::Flow) | users through the API, its catalog or its control plane; the holder marks it complete, and clears a finished seek or replay; the coordinator deletes it |
+//! | `node/NAME` | [`Node`](tenure_core::record::Node), tied to the node's lease | the node |
+//! | `cordon/NAME` | [`Cordon`](tenure_core::record::Cordon) | operators |
+//! | `office` | the coordinator's name, tied to its lease | the server that wins the election |
+//! | `assign/ID` | [`Assignment`](tenure_core::record::Assignment) | the coordinator; the holder, to hand over or release the flow |
+//! | `inbox/NAME/ID` | [`InboxOrder`](tenure_core::record::InboxOrder) | the same commit that writes the assignment |
+//! | `verdict/ID` | [`StopRecord`](tenure_core::record::StopRecord) | the holder, or the coordinator if the flow has no holder |
+//! | `checkpoint/ID/` | [`Checkpoint`](tenure_core::checkpoint::Checkpoint) | the holder of a flow with an `http` sink |
+//! | `cluster` | [`ClusterRecord`](tenure_core::record::ClusterRecord) | created at bootstrap; updated by the server that raises the lineage, or records or clears a loss |
+//! | `loss/CLUSTER/LINEAGE` | a marker (see [`losses`]) | the servers that detect data loss in the store's database |
+//! | `catalog/NAME` | [`Catalog`](tenure_core::catalog::Catalog) | users |
+//! | `sync/NAME` | [`CatalogSync`](tenure_core::catalog::CatalogSync) | the catalog reconciler; users who approve a change or request a read |
+//! | `controlplanes` | [`ControlPlaneRegistry`](tenure_core::control_plane::registry::ControlPlaneRegistry) | dataspace control planes and their operators |
+//! | `sealing` | [`SealingRecord`](tenure_core::record::SealingRecord) | the first server to seal a secret; servers whose cluster secret changes |
+
+mod bytes;
+pub mod catalogs;
+pub mod control_planes;
+pub mod export;
+pub mod keys;
+pub mod handover;
+pub mod import;
+pub mod lineage;
+pub mod losses;
+pub mod plans;
+pub mod requests;
+#[cfg(test)]
+mod properties;
+pub mod restore;
+pub mod sealing;
+pub mod sessions;
+pub mod transfers;
+pub mod decode_watch;
+
+pub use bytes::{Undecodable, decode, encode};
+pub use keys::KeyKind;
+use tenure_core::id;
+use tenure_store::{Guard, Key, Revision, Txn};
+
+/// Converts the core crate's revision type to the store's. The number is the same.
+pub fn store_revision(revision: id::Revision) -> Revision {
+    Revision(revision.0)
+}
+
+/// Converts the store's revision type to the core crate's. The number is the same.
+pub fn core_revision(revision: Revision) -> id::Revision {
+    id::Revision(revision.0)
+}
+
+/// Returns a guard that holds while the key is still at revision `seen`, or still absent if `seen` is `None`.
+fn as_seen(key: Key, seen: Option<id::Revision>) -> Guard {
+    match seen {
+        None => Guard::Absent(key),
+        Some(at) => Guard::Unchanged(key, store_revision(at)),
+    }
+}
+
+/// Appends the guards and operations of `more` to `all`, skipping duplicate guards.
+pub fn join(all: &mut Txn, more: &Txn) {
+    for guard in &more.guards {
+        if !all.guards.contains(guard) {
+            all.guards.push(guard.clone());
+        }
+    }
+    all.ops.extend(more.ops.iter().cloned());
+}

@@ -1,0 +1,313 @@
+use serde_json::{Value, json};
+use tenure_core::{
+    catalog::{Catalog, CatalogSync, Owner},
+    checkpoint::Checkpoint,
+    control_plane::registry::ControlPlaneRegistry,
+    id::{CatalogName, FlowId},
+    record::{ClusterRecord, Cordon, Desired, Flow, FormerDocument, Loss},
+    token::Token,
+};
+use tenure_store::memory::Memory;
+use tokio::runtime::Handle;
+
+use super::*;
+use crate::{
+    backend::MAX_BODY_BYTES,
+    records,
+    records::{encode, requests},
+    runtime::{losses, tokio_world::TokioWorld},
+};
+
+/// Creates an empty in-memory cluster whose wrapping key is the byte `secret` repeated 32 times.
+async fn cluster(id: &str, lineage: u64, secret: u8) -> Backups {
+    let (world, store): (Arc<dyn World>, Arc<dyn Store>) =
+        (Arc::new(TokioWorld::on(Handle::current())), Arc::new(Memory::new()));
+    let wrapping = move || WrappingKeys { keys: vec![[secret; 32]], in_clear: false };
+    let cluster = Backups { keys: ClusterKeys::new(world.clone(), store.clone(), wrapping), world, store };
+    cluster.commit(lineage::bootstrap(id.to_owned(), lineage)).await.unwrap();
+    cluster
+}
+
+fn document(id: &str) -> Value {
+    json!({
+        "id": id, "params": { "key": { "value": "MARKER" } }, "source": { "tcp": { "address": "h:1" } },
+        "codec": { "lines": {} }, "sink": { "stdout": {} },
+    })
+}
+
+fn flow(id: &str) -> Flow {
+    Flow::new(serde_json::from_value(document(id)).unwrap())
+}
+
+fn suspended(id: &str) -> Flow {
+    Flow { desired: Desired::Suspended, ..flow(id) }
+}
+
+fn owner(created: Revision) -> Option<Owner> {
+    Some(Owner { catalog: CatalogName::new("c").unwrap(), created })
+}
+
+fn checkpoint() -> Checkpoint {
+    Checkpoint { token: Token::first(900, 3), seq: 4, origin: 5, about: "/seq".into(), position: "77".into() }
+}
+
+impl Backups {
+    async fn put(&self, mut flow: Flow) {
+        self.keys.for_sealing().await.unwrap().seal(&mut flow);
+        self.commit(Txn::new().put(keys::flow(&flow.document.id), encode(&flow))).await.unwrap();
+    }
+
+    async fn all(&self) -> Snapshot {
+        self.read(vec!["".into()]).await.unwrap()
+    }
+
+    async fn get<T: serde::de::DeserializeOwned>(&self, key: &str) -> Option<T> {
+        export::record(&self.all().await, key).unwrap()
+    }
+
+    /// Reads a flow and decrypts its secrets.
+    async fn flow(&self, id: &str) -> Flow {
+        let mut flow: Flow = self.get(&format!("flow/{id}")).await.unwrap();
+        self.keys.for_comparing().await.unwrap().open(&mut flow);
+        flow
+    }
+
+    async fn loss(&self) -> Option<Loss> {
+        self.get::<ClusterRecord>(keys::CLUSTER).await.unwrap().loss
+    }
+
+    async fn take(&self, export: &ExportView, old_secret: Option<u8>) -> Result<ImportView, BackendError> {
+        let old_keys = old_secret.iter().map(|byte| hex::encode([*byte; 32])).collect();
+        self.import(ImportRequest { export: export.clone(), old_keys, check_only: false }, &[]).await
+    }
+
+    /// Simulates the journal's recovery after its database table was emptied. Returns the previous store entries, which
+    /// a running server would still have a copy of.
+    async fn empty(&self) -> Arc<Snapshot> {
+        let before = self.all().await;
+        self.commit(before.entries.iter().fold(Txn::new(), |txn, it| txn.delete(it.key.clone()))).await.unwrap();
+        self.commit(lineage::bootstrap("emptied".to_owned(), 1_000)).await.unwrap();
+        Arc::new(before)
+    }
+}
+
+/// Creates a cluster with one catalog and three flows. Its wrapping key is the byte `1` repeated.
+async fn source() -> Backups {
+    let source = cluster("old", 900, 1).await;
+    let template = json!({ "catalog": "c", "from": { "file": { "path": "/rows.json" } }, "flow": document("c.${id}") });
+    let mut catalog = Catalog { document: serde_json::from_value(template).unwrap(), forget: false };
+    source.keys.for_sealing().await.unwrap().seal(&mut catalog.document);
+    let wave = json!({ "flows": ["c.1"], "since": 70 });
+    let sync: CatalogSync = serde_json::from_value(json!({ "removed": [2], "wave": wave, "parked": [wave] })).unwrap();
+    let txn = Txn::new().put("catalog/c", encode(&catalog)).put("sync/c", encode(&sync));
+    let created = source.commit(txn.put("checkpoint/dps.t/", encode(&checkpoint()))).await.unwrap();
+    source.put(Flow { owner: owner(created), ..suspended("c.1") }).await;
+    let former_documents = vec![FormerDocument { document: flow("c.2").document, until: Revision(70) }];
+    let requested_node = NodeName::new("n1").ok();
+    source.put(Flow { owner: owner(Revision(1)), requested_node, former_documents, ..flow("c.2") }).await;
+    let transfer = json!({
+        "id": "t", "profile": "p", "digest": "d", "callback": null, "reached": "STARTED", "since": 70, "notified": false,
+        "answered": [],
+    });
+    let transfer = serde_json::from_value(transfer).unwrap();
+    source.put(Flow { transfer, origin: 5, ..flow("dps.t").completed() }).await;
+    source
+}
+
+#[tokio::test]
+async fn registrations_are_imported_with_the_targets_keys_and_an_edited_one_is_rejected() {
+    let registry = |endpoint: &str| -> ControlPlaneRegistry {
+        let oauth2 = json!({
+            "token_url": "https://tokens.example", "client_id": "c", "client_secret": { "value": "MARKER" },
+            "keys": { "url": "https://keys.example" }, "issuer": null,
+        });
+        serde_json::from_value(json!({ "planes": { "a": { "id": "a", "endpoint": endpoint, "oauth2": oauth2 } } }))
+            .unwrap()
+    };
+    let (source, target, mut sealed) =
+        (cluster("old", 1, 1).await, cluster("new", 1, 2).await, registry("https://a.example"));
+    source.keys.for_sealing().await.unwrap().seal(&mut sealed);
+    source.commit(Txn::new().put(keys::CONTROL_PLANES, encode(&sealed))).await.unwrap();
+    let export = source.export().await.unwrap();
+    assert!(!json!(export).to_string().contains("MARKER"));
+
+    let redirected = edited(&export, "tokens.example", "other.example");
+    let refused = source.take(&redirected, None).await.unwrap_err().to_string();
+    assert!(refused.contains("does not match its signature"), "{refused}");
+    let older = [(NodeName::new("n1").unwrap(), "0.2.0".to_owned())];
+    let request = ImportRequest { export: export.clone(), old_keys: Vec::new(), check_only: false };
+    assert!(matches!(source.import(request, &older).await, Err(BackendError::OlderNode(_))));
+
+    assert_eq!(target.take(&export, Some(1)).await.unwrap().control_planes.created, 1);
+    assert_eq!(target.take(&export, Some(1)).await.unwrap().control_planes.unchanged, 1);
+    assert_eq!(target.take(&redirected, Some(1)).await.unwrap().conflicts[0].name, "a");
+    // The registrations are also written back after the store was emptied, even if there are no flows.
+    losses::handle(&target, target.empty().await).await.unwrap();
+    let mut stored: ControlPlaneRegistry = target.get(keys::CONTROL_PLANES).await.unwrap();
+    assert!(stored.has_secret(Secret::is_sealed));
+    target.keys.for_comparing().await.unwrap().open(&mut stored);
+    assert_eq!(stored, registry("https://a.example"));
+}
+
+fn edited(export: &ExportView, from: &str, to: &str) -> ExportView {
+    serde_json::from_str(&serde_json::to_string_pretty(export).unwrap().replace(from, to)).unwrap()
+}
+
+#[tokio::test]
+async fn an_import_keeps_every_state_but_no_revision_and_seals_with_the_targets_keys() {
+    let (export, target) = (source().await.export().await.unwrap(), cluster("new", 7, 2).await);
+    assert!(!json!(export).to_string().contains("MARKER"));
+    let imported = target.take(&export, Some(1)).await.unwrap();
+    assert_eq!((imported.catalogs.created, imported.flows.created, imported.conflicts), (1, 3, vec![]));
+
+    let all = target.all().await;
+    assert!(all.entries.iter().all(|it| !String::from_utf8_lossy(&it.value).contains("MARKER")));
+    let [cluster, catalog, first, last, position, sync] =
+        ["cluster", "catalog/c", "flow/c.1", "flow/dps.t", "checkpoint/dps.t/", "sync/c"]
+            .map(|key| records::core_revision(export::entry(&all, key).unwrap().modified));
+    assert!(cluster < catalog && catalog < first && last == position && last < sync);
+    assert_eq!(target.get::<ClusterRecord>("cluster").await.unwrap().lineage, 901);
+    assert_eq!(target.flow("c.1").await, Flow { owner: owner(catalog), ..suspended("c.1") });
+    assert_eq!(target.flow("c.2").await, flow("c.2"), "its owner was stale");
+    let transfer = target.flow("dps.t").await;
+    assert_eq!((transfer.origin, transfer.completed, transfer.transfer.unwrap().since), (5, true, Revision(0)));
+    assert_eq!(target.get("checkpoint/dps.t/").await, Some(checkpoint()));
+    let sync: CatalogSync = target.get("sync/c").await.unwrap();
+    assert_eq!((sync.removed, sync.wave.unwrap().since, sync.parked[0].since), (vec![2], Revision(0), Revision(0)));
+
+    let again = target.take(&export, Some(1)).await.unwrap();
+    assert_eq!((again.catalogs.unchanged, again.flows.unchanged, target.all().await), (1, 3, all));
+}
+
+#[tokio::test]
+async fn a_rejected_import_writes_nothing() {
+    let (export, target) = (source().await.export().await.unwrap(), cluster("new", 7, 2).await);
+    let before = target.all().await;
+    for (export, secret, words) in [
+        (export.clone(), None, "--old-secret-file FILE, or append it to TENURE_SECRET"),
+        (export.clone(), Some(3), "cannot decrypt"),
+        (edited(&export, "\"h:1\"", "\"no port\""), Some(1), "is not valid"),
+        (edited(&export, "\"lines\"", "\"avro\""), Some(1), "cannot read the flow c.1"),
+        (edited(&export, "\"c.2\"", "\"c.1\""), Some(1), "c.1 occurs twice"),
+        (ExportView { lineage: u64::MAX, ..export.clone() }, Some(1), "damaged"),
+    ] {
+        let error = target.take(&export, secret).await.unwrap_err().to_string();
+        assert!(error.contains(words), "{words}: {error}");
+    }
+    let request =
+        |check_only| ImportRequest { export: export.clone(), old_keys: vec![hex::encode([1; 32])], check_only };
+    let older = [(NodeName::new("n1").unwrap(), "0.1.0".to_owned())];
+    assert!(matches!(target.import(request(false), &older).await, Err(BackendError::OlderNode(_))));
+    assert_eq!(target.import(request(true), &[]).await, Ok(ImportView::default()));
+    assert_eq!(target.all().await, before);
+}
+
+#[tokio::test]
+async fn only_a_caller_with_the_secret_can_edit_a_record_with_sealed_secrets() {
+    let source = source().await;
+    let export = source.export().await.unwrap();
+    let reformatted = edited(&export, "\"h:1\"", "\n \"h:1\"");
+    assert_eq!(source.take(&reformatted, None).await.unwrap().flows.unchanged, 3);
+
+    let copy = edited(&export, "\"c.2\"", "\"copy\"");
+    let error = source.take(&copy, None).await.unwrap_err().to_string();
+    assert!(error.contains("copy has sealed secrets and does not match its signature"), "{error}");
+    source.take(&ExportView { sealing: None, catalogs: Vec::new(), ..copy }, None).await.unwrap();
+    assert!(source.flow("copy").await.has_secret(Secret::is_sealed), "the cluster's own keys cannot decrypt it");
+
+    source.take(&edited(&export, "\"c.2\"", "\"mine\""), Some(1)).await.unwrap();
+    assert_eq!(source.flow("mine").await, flow("mine"));
+}
+
+#[tokio::test]
+async fn a_large_export_is_imported_in_parts_by_two_callers_at_once() {
+    let (source, target) = (source().await, cluster("new", 7, 1).await);
+    for number in 0..1_100 {
+        let mut flow = flow(&format!("f{number}"));
+        flow.document.params.clear();
+        let hello = "x".repeat(if number < 300 { 4_000 } else { 1 });
+        flow.document.source = serde_json::from_value(json!({ "tcp": { "address": "h:1", "hello": hello } })).unwrap();
+        source.commit(requests::put_flow(&flow.document.id, None, &flow)).await.unwrap();
+    }
+    let parts = source.export().await.unwrap().into_parts();
+    assert!(parts.len() > 1 && parts.iter().all(|part| json!(part).to_string().len() < MAX_BODY_BYTES));
+    assert_eq!((parts[0].catalogs.len(), parts[0].syncs.len(), parts.last().unwrap().syncs.len()), (1, 0, 1));
+    let import = || async {
+        let mut total = ImportView::default();
+        for part in &parts {
+            total.add(target.take(part, None).await.unwrap());
+            tokio::task::yield_now().await;
+        }
+        total.flows
+    };
+    let (a, b) = tokio::join!(import(), import());
+    assert_eq!((a.created + b.created, a.unchanged + b.unchanged), (1_103, 1_103));
+}
+
+#[tokio::test]
+async fn an_emptied_store_is_written_back_and_counted_once() {
+    let cluster = source().await;
+    cluster.commit(Txn::new().put("cordon/n1", encode(&Cordon::Draining))).await.unwrap();
+    let lagging = Arc::new(cluster.all().await);
+    cluster.put(suspended("latest")).await;
+    let before = cluster.empty().await;
+    // The first server has an older copy of the store than the others. It records that data was lost, and then exits.
+    let plan = records::losses::plan(&lagging, &cluster.all().await).unwrap();
+    cluster.commit(plan.txn.unwrap()).await.unwrap();
+    assert_eq!(cluster.loss().await, Some(Loss { flows: 3, catalogs: 1, is_restored: false }));
+
+    let handle = || losses::handle(&cluster, Arc::clone(&before));
+    assert_eq!(tokio::join!(handle(), handle()), (Ok(()), Ok(())));
+    assert_eq!(cluster.loss().await, Some(Loss { flows: 4, catalogs: 1, is_restored: true }));
+    assert_eq!(cluster.flow("latest").await, suspended("latest"));
+    assert_eq!(cluster.get("cordon/n1").await, Some(Cordon::Draining));
+    assert!(cluster.get::<CatalogSync>("sync/c").await.is_some());
+
+    cluster.update(&[keys::CLUSTER], records::losses::acknowledge).await.unwrap();
+    cluster.commit(Txn::new().delete("flow/latest")).await.unwrap();
+    let acknowledged = cluster.all().await;
+    handle().await.unwrap();
+    assert_eq!((cluster.loss().await, cluster.all().await), (None, acknowledged), "a late server changes nothing");
+}
+
+#[tokio::test]
+async fn a_flow_that_was_applied_again_before_the_write_back_is_kept_and_reported() {
+    let cluster = source().await;
+    let before = cluster.empty().await;
+    cluster.put(flow("c.1")).await;
+    losses::handle(&cluster, before).await.unwrap();
+    assert_eq!(cluster.loss().await, Some(Loss { flows: 3, catalogs: 1, is_restored: false }));
+    assert_eq!((cluster.flow("c.1").await, cluster.flow("c.2").await), (flow("c.1"), flow("c.2")));
+}
+
+#[tokio::test]
+async fn a_partial_loss_is_only_reported() {
+    let cluster = source().await;
+    cluster.put(flow("removed")).await;
+    cluster.put(suspended("stopped")).await;
+    cluster.put(flow("new")).await;
+    let mut before = cluster.all().await;
+    before.entries.retain(|it| &*it.key != "flow/removed");
+    cluster.put(flow("stopped")).await;
+    cluster.commit(Txn::new().delete(keys::flow(&FlowId::new("new").unwrap()))).await.unwrap();
+    // Two changes must not count as lost data: a store entry that recovery has rewritten, and a flow that was applied
+    // after the data was lost.
+    cluster.put(Flow { requested_node: None, ..cluster.flow("c.2").await }).await;
+    cluster.put(flow("later")).await;
+    for _server in 0..2 {
+        losses::handle(&cluster, Arc::new(before.clone())).await.unwrap();
+        assert_eq!(cluster.loss().await, Some(Loss { flows: 3, catalogs: 0, is_restored: false }));
+    }
+    assert_eq!(cluster.get::<Flow>("flow/new").await, None);
+
+    cluster
+        .commit(
+            Txn::new()
+                .put(keys::CLUSTER, encode(&ClusterRecord { lineage: 950, ..cluster.get("cluster").await.unwrap() })),
+        )
+        .await
+        .unwrap();
+    losses::handle(&cluster, cluster.empty().await).await.unwrap();
+    let total = Loss { flows: 3 + 6, catalogs: 1, is_restored: false };
+    assert_eq!(cluster.loss().await, Some(total), "the earlier loss is still not acknowledged");
+}

@@ -1,0 +1,40 @@
+//! The runtime of a node's process: the tasks that drive the state machines and perform their I/O.
+//!
+//! ```text
+//!   engine (store) ---- node (session, inbox) ---- pipelines
+//!        |                  \__ outbox, reporter --> status_push
+//!        '-- watcher ---- read model ---- coordinator, catalogs, backend
+//! ```
+//!
+//! [`NodeBuilder`](crate::builder::NodeBuilder) starts these tasks and connects them.
+
+mod backup;
+mod calls;
+pub mod catalogs;
+pub mod checkpoints;
+pub mod clock;
+pub mod cluster_keys;
+pub mod coordinator;
+pub mod backend;
+pub mod watcher;
+pub mod store_engine;
+pub mod first_documents;
+pub mod inbox;
+pub mod inspection;
+pub mod leaving;
+pub mod lister;
+pub mod losses;
+pub mod metrics;
+pub mod failure_detector;
+pub mod node;
+pub mod notifications;
+pub mod outbox;
+pub mod pipelines;
+pub mod preview;
+pub mod processors;
+pub mod watchdog;
+pub mod tokio_world;
+pub mod reporter;
+pub mod servers;
+pub mod standing;
+pub mod critical_task;

@@ -1,0 +1,84 @@
+//! The SQL queries of `tenure verify`, written to work in both PostgreSQL and SQLite where possible.
+
+use crate::{broker::OffsetColumns, rows::Run, target::CheckedTable};
+
+/// The columns of a fence row after `flow`, in the order in which they are read.
+pub(super) const FENCE_COLUMNS: [&str; 8] =
+    ["lineage", "epoch", "attempt", "holder", "seq", "nonce", "position", "origin"];
+
+/// Returns the query for all fence rows. The result includes the table and the record field that each flow's position
+/// applies to. `age` is the database-specific SQL expression for the seconds since a row last changed.
+pub(super) fn fences(age: &str) -> String {
+    format!("SELECT flow, {}, {age}, about FROM tenure_flow_fence", FENCE_COLUMNS.join(", "))
+}
+
+/// Query that counts each flow's rejected records, the truncated ones, and those that record a loss at a broker.
+pub(super) const COUNT_REJECTED: &str = "SELECT flow, count(*), count(*) FILTER (WHERE length > length(raw)),
+    count(*) FILTER (WHERE substr(error, 1, 5) = 'gap: ') FROM tenure_rejected GROUP BY flow";
+
+/// Returns the query for the entire audit trail of fence changes. Each result row has the column `flow`, then the fence
+/// row's old values, then its new values.
+pub(super) fn trail() -> String {
+    let was = FENCE_COLUMNS.map(|column| format!("was_{column}"));
+    format!("SELECT id, op, flow, {}, {} FROM tenure_fence_audit ORDER BY id", was.join(", "), FENCE_COLUMNS.join(", "))
+}
+
+/// Quotes an arbitrary name as a SQL identifier.
+pub(super) fn quoted(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+/// Returns the query that summarises a table's rows as runs of consecutive sequence numbers. `group` is the SQL
+/// expression that identifies a row's flow, as text. `number` is the SQL expression for the row's sequence number,
+/// which may be NULL.
+///
+/// Within a run, the sequence number minus the row number is constant. Grouping by that difference therefore yields the
+/// runs. If the sequence is not declared gapless, all of a flow's numbers form one run. The database does the sorting,
+/// and the size of the result depends only on the number of gaps.
+pub(super) fn runs(table: &CheckedTable, from: &str, group: &str, number: &str) -> String {
+    let gapless = table.sequence.as_ref().is_some_and(|sequence| sequence.gapless);
+    let island = if gapless { "s - row_number() OVER (PARTITION BY g ORDER BY s)" } else { "s IS NULL" };
+    format!(
+        "SELECT g, min(s), max(s), CAST(sum(c) AS bigint), CAST(sum(c - 1) AS bigint), min(s) FILTER (WHERE c > 1)
+         FROM (SELECT g, s, c, {island} AS island
+               FROM (SELECT g, s, count(*) AS c FROM (SELECT {group} AS g, {number} AS s FROM {from}) AS r GROUP BY g, s) AS n
+              ) AS p
+         GROUP BY g, island ORDER BY g, min(s)"
+    )
+}
+
+/// Returns the query whose rows have the fields of a [`PartitionTally`](crate::broker::PartitionTally). `number`
+/// returns the SQL expression for a named column as an integer.
+pub(super) fn partitions(
+    table: &CheckedTable,
+    columns: &OffsetColumns,
+    from: &str,
+    number: impl Fn(&str) -> String,
+) -> String {
+    let [group, arrival] =
+        [table.per.as_ref(), columns.arrival()].map(|it| it.map_or_else(|| "NULL".to_owned(), |it| quoted(it)));
+    let partition = columns.partition.as_deref().map_or_else(|| "CAST(0 AS bigint)".to_owned(), &number);
+    let (offset, copies) = (number(&columns.offset), if columns.arrival().is_some() { "DISTINCT a" } else { "*" });
+    format!(
+        "SELECT g, p, max(s), count(*) FILTER (WHERE c > 1), min(s) FILTER (WHERE c > 1)
+         FROM (SELECT g, p, s, count({copies}) AS c
+               FROM (SELECT CAST({group} AS text) AS g, {partition} AS p, {offset} AS s, {arrival} AS a FROM {from}) AS r
+               GROUP BY g, p, s) AS n
+         GROUP BY g, p, s IS NULL ORDER BY g, p"
+    )
+}
+
+/// Builds a `Run` from one result row of [`runs`].
+pub(super) fn run(
+    group: Option<String>,
+    span: (Option<i64>, Option<i64>),
+    rows: i64,
+    repeated: i64,
+    first_repeated: Option<i64>,
+) -> Run {
+    match span {
+        (Some(first), Some(last)) => Run { group, span: Some((first, last)), rows, repeated, first_repeated },
+        // Rows without a sequence number never count as duplicates.
+        _ => Run { group, rows, ..Run::default() },
+    }
+}

@@ -1,0 +1,421 @@
+use super::*;
+use crate::{
+    fence::tests::fence,
+    target::{DocumentedFlow, Sequence},
+};
+
+/// An empty map, for tests in which no fence row records the table that its position refers to.
+static NO_SUBJECTS: BTreeMap<String, String> = BTreeMap::new();
+
+fn table(per: Option<&str>, flows: &[&str]) -> CheckedTable {
+    let known = |id: &&str| DocumentedFlow {
+        id: (*id).to_owned(),
+        params: vec![format!("feed-{id}"), "all".to_owned()],
+        position: Some("n".to_owned()),
+        about: "t /n".to_owned(),
+        rises: true,
+        resumes: true,
+        has_position: true,
+        skips: false,
+        has_opaque_records: false,
+        broker: None,
+    };
+    CheckedTable {
+        name: "t".into(),
+        sequence: Some(Sequence { column: "n".into(), pointer: Some("/seq".into()), gapless: true }),
+        per: per.map(str::to_owned),
+        flows: flows.iter().map(known).collect(),
+    }
+}
+
+/// Builds a `Tally` from these sequence numbers. They are first grouped into consecutive ranges, as the database query
+/// would group them.
+pub(crate) fn tally(numbers: &[i64]) -> Tally {
+    let mut tally = Tally::default();
+    let mut runs: Vec<Run> = Vec::new();
+    for n in numbers {
+        match runs.last_mut() {
+            Some(run) if run.span.is_some_and(|(_, last)| last == *n) => {
+                run.rows += 1;
+                run.repeated += 1;
+                run.first_repeated = run.first_repeated.or(Some(*n));
+            }
+            Some(Run { span: Some((_, last)), rows, .. }) if *last == n - 1 => {
+                *last = *n;
+                *rows += 1;
+            }
+            _ => runs.push(Run { span: Some((*n, *n)), rows: 1, ..Run::default() }),
+        }
+    }
+    runs.iter().for_each(|run| tally.add(run, true));
+    tally
+}
+
+/// Returns a fence for flow `f` at the given position.
+fn at(position: i64) -> Fences {
+    [("f".to_owned(), Fence { position: Some(position.to_string()), ..fence("f", 1, 3) })].into()
+}
+
+fn judged(table: &CheckedTable, numbers: &[i64], fences: &Fences, rejected: RejectedRecords) -> Vec<Finding> {
+    let tallies = [(None, tally(numbers))].into();
+    let rejected = [("f".to_owned(), rejected)].into();
+    CheckedRows { table, tallies: &tallies, fences, rejected: &rejected, has_other_writers: false, about: &NO_SUBJECTS }
+        .judge()
+}
+
+fn found(numbers: &[i64], fences: &Fences, rejected: RejectedRecords) -> Vec<(&'static str, bool, String)> {
+    let all = judged(&table(None, &["f"]), numbers, fences, rejected);
+    all.into_iter().map(|f| (f.code, f.is_violation(), f.what)).collect()
+}
+
+fn kept(count: i64, numbers: &[i64]) -> RejectedRecords {
+    RejectedRecords { count, cut: 0, losses: 0, numbers: numbers.to_vec() }
+}
+
+#[test]
+fn rows_without_holes_that_end_at_the_fence_are_whole() {
+    assert_eq!(found(&[1, 2, 3], &at(3), kept(0, &[])), []);
+    assert_eq!(found(&[901, 902], &at(902), kept(0, &[])), [], "older rows may have been deleted");
+}
+
+#[test]
+fn holes_are_named_with_their_place_and_size() {
+    let what = "missing: 2, 5..6, 9 and 1 more hole (5 numbers)".to_owned();
+    assert_eq!(found(&[1, 3, 4, 7, 8, 10, 12], &at(12), kept(0, &[])), [("hole", true, what)]);
+}
+
+#[test]
+fn the_greatest_hole_there_can_be_is_told() {
+    let findings = found(&[i64::MIN, i64::MAX], &at(i64::MAX), kept(1, &[0]));
+    assert_eq!(findings.iter().filter(|(code, violation, _)| *code == "hole" && *violation).count(), 1, "{findings:?}");
+}
+
+#[test]
+fn a_record_that_was_kept_aside_is_no_hole() {
+    let findings = found(&[1, 3, 4, 8], &at(8), kept(2, &[6, 2]));
+    assert_eq!(findings[0], ("kept_aside", false, "2 numbers are missing here".to_owned()));
+    assert_eq!(findings[1], ("hole", true, "missing: 5, 7 (2 numbers)".to_owned()));
+    assert_eq!(found(&[1, 3], &at(3), kept(1, &[2])).len(), 1, "the hole is explained");
+    let unread = found(&[1, 3], &at(3), kept(1, &[]));
+    assert_eq!((unread[0].0, unread[0].1), ("hole", false), "it may be the unreadable record");
+    assert!(found(&[1, 4], &at(4), kept(1, &[]))[0].1, "one unreadable record cannot explain two numbers");
+    assert!(!found(&[1, 4], &at(4), kept(1_000, &[]))[0].1, "older rejected records may have been deleted");
+}
+
+#[test]
+fn records_that_made_way_for_newer_ones_explain_only_what_is_older() {
+    let thousand: Vec<i64> = (6..1_006).collect();
+    let is_violation = |numbers: &[i64]| {
+        let findings = found(numbers, &at(*numbers.last().unwrap()), kept(1_000, &thousand));
+        findings.iter().any(|(code, violation, _)| *code == "hole" && *violation)
+    };
+    assert!(!is_violation(&[1, 4, 1_006]), "2, 3 and 5 may have been rejected earlier");
+    assert!(is_violation(&[1, 4, 1_006, 1_009]), "1007 and 1008 are newer than what is kept");
+}
+
+#[test]
+fn repeated_rows_are_counted_and_the_first_is_named() {
+    let what = "3 duplicate rows, the first at 2".to_owned();
+    assert_eq!(found(&[1, 2, 2, 2, 3, 3], &at(3), kept(0, &[])), [("duplicate", true, what)]);
+}
+
+#[test]
+fn a_row_past_the_fence_is_a_violation() {
+    let what = "the rows go up to 4, but the fence's position is 3".to_owned();
+    assert_eq!(found(&[1, 2, 3, 4], &at(3), kept(0, &[])), [("past_the_fence", true, what)]);
+}
+
+#[test]
+fn rows_that_end_before_the_fence_are_a_violation_unless_the_last_was_kept_aside() {
+    let what = "the rows end at 2, but the fence's position is 3".to_owned();
+    assert_eq!(found(&[1, 2], &at(3), kept(0, &[])), [("short_of_the_fence", true, what)]);
+    assert_eq!(found(&[1, 2], &at(3), kept(1, &[3])), []);
+    assert!(found(&[1, 2], &at(3), kept(1, &[]))[0].1, "an unreadable record does not advance the position");
+    assert!(
+        !found(&[1, 2], &at(3), RejectedRecords { cut: 1, ..kept(1, &[]) })[0].1,
+        "a rejected row may be truncated"
+    );
+}
+
+#[test]
+fn a_lost_tail_takes_as_many_records_aside_as_it_has_numbers() {
+    let is_violation = |end: i64, rejected: RejectedRecords| {
+        let findings = found(&[1, 2], &at(end), rejected);
+        findings.iter().any(|(code, violation, _)| *code == "short_of_the_fence" && *violation)
+    };
+    assert!(is_violation(9, kept(1, &[9])), "3 to 8 are unaccounted for");
+    assert!(is_violation(9, kept(6, &[9])), "five unreadable records cannot explain six numbers");
+    assert!(!is_violation(9, kept(7, &[9])));
+    assert!(!is_violation(5, kept(3, &[3, 4, 5])));
+    let thousand = |first: i64| kept(1_000, &(first..first + 1_000).collect::<Vec<_>>());
+    assert!(is_violation(2_000, thousand(3)), "deleted rejected records are older than these");
+    assert!(!is_violation(2_000, thousand(1_001)), "3 to 1000 may have been rejected and deleted");
+    let split = found(&[1, 3], &at(5), kept(2, &[5]));
+    assert_eq!(split.iter().filter(|(_, violation, _)| *violation).count(), 1, "one cannot be both 2 and 4");
+}
+
+#[test]
+fn where_numbers_need_not_follow_each_other_only_the_last_must_be_aside() {
+    let (mut derived, mut untold) = (table(None, &["f"]), table(None, &["f"]));
+    derived.sequence.as_mut().unwrap().gapless = false;
+    untold.flows[0].resumes = false;
+    for table in [derived, untold] {
+        assert_eq!(judged(&table, &[1, 2], &at(9), kept(1, &[9])), []);
+        assert_eq!(weights(&judged(&table, &[1, 2], &at(9), kept(1, &[7]))), [("short_of_the_fence", true)]);
+    }
+}
+
+/// Returns the findings for a table that has one row for each value in `groups`. The fence of flow `f` is at
+/// `position`.
+fn left(
+    table: &CheckedTable,
+    groups: &[&str],
+    position: &str,
+    rejected: RejectedRecords,
+    about: Option<&str>,
+) -> Vec<Finding> {
+    let tallies = groups.iter().map(|group| (Some((*group).to_owned()), tally(&[1]))).collect();
+    let mut fences = at(0);
+    fences.get_mut("f").unwrap().position = Some(position.to_owned());
+    fences.insert("g".to_owned(), Fence { position: Some("1".to_owned()), ..fence("g", 1, 1) });
+    let rejected = [("f".to_owned(), rejected)].into();
+    let about = about.map(|about| ("f".to_owned(), about.to_owned())).into_iter().collect();
+    CheckedRows {
+        table,
+        tallies: &tallies,
+        fences: &fences,
+        rejected: &rejected,
+        about: &about,
+        has_other_writers: false,
+    }
+    .judge()
+}
+
+#[test]
+fn a_position_without_a_row_is_a_violation() {
+    let table = table(Some("feed"), &["f", "g"]);
+    let findings = left(&table, &["g"], "60", kept(0, &[]), None);
+    assert_eq!(weights(&findings), [("short_of_the_fence", true)]);
+    assert_eq!(
+        (findings[0].flow.as_deref(), &*findings[0].what),
+        (Some("f"), "the flow has no rows, but the fence's position is 60")
+    );
+    let alone = CheckedTable { per: None, ..table.clone() };
+    assert_eq!(weights(&left(&alone, &[], "60", kept(0, &[]), None)), [("short_of_the_fence", true); 2]);
+    assert_eq!(weights(&left(&table, &["g"], "x", kept(0, &[]), None)), [("short_of_the_fence", true)]);
+}
+
+#[test]
+fn a_position_without_a_row_is_excused_where_there_was_none_or_nobody_knows_whose_rows_are_whose() {
+    let table = table(Some("feed"), &["f", "g"]);
+    let findings = |groups: &[&str], rejected, about| weights(&left(&table, groups, "60", rejected, about));
+    assert_eq!(
+        findings(&["g"], kept(3, &[58, 59, 60]), None),
+        [("short_of_the_fence", false)],
+        "every row was refused"
+    );
+    assert_eq!(
+        findings(&["g"], kept(2, &[59, 60]), None),
+        [("short_of_the_fence", true)],
+        "three batches had at least three records"
+    );
+    assert_eq!(findings(&["g"], kept(3, &[58]), None), [("short_of_the_fence", true)], "but not the last");
+    assert_eq!(findings(&["g"], kept(0, &[]), Some("t2 /n")), [], "it is a position in another table");
+    assert_eq!(findings(&["g"], kept(0, &[]), Some("t /time")), [], "it is a time, not a number");
+    assert_eq!(findings(&["g"], kept(0, &[]), Some("t /n")), [("short_of_the_fence", true)]);
+    let findings = left(&table, &["x", "y"], "60", kept(0, &[]), None);
+    let lost: Vec<&Finding> = findings.iter().filter(|finding| finding.code == "short_of_the_fence").collect();
+    assert!(lost.len() == 1 && !lost[0].is_violation(), "--per may be the wrong column: {findings:?}");
+}
+
+#[test]
+fn rows_that_are_not_compared_with_the_fence_are_told_once_for_each_reason() {
+    let complete = table(Some("feed"), &["f", "g"]);
+    let findings = |table: &CheckedTable, position: &str| {
+        let found = left(table, &["f", "g"], position, kept(0, &[]), None);
+        found.into_iter().map(|finding| (finding.code, finding.what, finding.remedy)).collect::<Vec<_>>()
+    };
+    let note = |flows: &str, why: &str| {
+        ("not_compared", format!("rows were not compared with the fence's position: {flows}"), why.to_owned())
+    };
+    assert_eq!(findings(&complete, "1"), []);
+    assert_eq!(findings(&complete, "x"), [note("f", "only integer positions can be compared")]);
+    let mut other = complete.clone();
+    other.sequence.as_mut().unwrap().column = "m".into();
+    assert_eq!(
+        findings(&other, "1"),
+        [note("f, g", "--sequence names a different column than the position; also run the check without it")]
+    );
+    let different = CheckedTable { sequence: None, ..complete.clone() };
+    assert_eq!(
+        findings(&different, "1"),
+        [note("f, g", "the table's flows keep their positions in different columns")]
+    );
+    let mut nowhere = complete;
+    nowhere.flows.iter_mut().for_each(|known| known.position = None);
+    assert_eq!(findings(&nowhere, "1"), [note("f, g", "no column holds the position")]);
+}
+
+#[test]
+fn a_flow_that_was_started_over_is_excused() {
+    let mut fences = at(2);
+    fences.get_mut("f").unwrap().origin = 8;
+    let findings = found(&[1, 1, 2, 2, 3], &fences, kept(0, &[]));
+    let weights: Vec<_> = findings.iter().map(|(code, violation, _)| (*code, *violation)).collect();
+    assert_eq!(weights, [("duplicate", false), ("past_the_fence", false)]);
+}
+
+/// Returns each finding's code and whether it is a violation.
+fn weights(found: &[Finding]) -> Vec<(&'static str, bool)> {
+    found.iter().map(|finding| (finding.code, finding.is_violation())).collect()
+}
+
+#[test]
+fn a_feed_that_goes_back_is_a_note_where_positions_do_not_compare() {
+    let mut table = table(None, &["f"]);
+    table.flows[0].rises = false;
+    let findings = judged(&table, &[1, 2, 2, 3, 5], &at(3), kept(0, &[]));
+    assert_eq!(weights(&findings), [("duplicate", false), ("hole", true), ("past_the_fence", false)]);
+    assert!(findings[0].remedy.contains("order: increasing"), "{}", findings[0]);
+    let lost = judged(&table, &[1, 2], &at(3), kept(0, &[]));
+    assert_eq!(weights(&lost), [("short_of_the_fence", true)], "the row of the position was there once");
+}
+
+#[test]
+fn what_a_feed_without_a_position_sent_while_nobody_read_is_a_note() {
+    let mut table = table(None, &["f"]);
+    let known = &mut table.flows[0];
+    (known.position, known.rises, known.resumes, known.has_position) = (None, false, false, false);
+    let fences = [("f".to_owned(), Fence { position: None, ..fence("f", 1, 3) })].into();
+    assert_eq!(weights(&judged(&table, &[1, 2, 5], &fences, kept(0, &[]))), [("hole", false)]);
+}
+
+#[test]
+fn rows_without_the_position_that_their_flow_names_are_a_violation() {
+    for position in [None, Some(String::new())] {
+        let fences = [("f".to_owned(), Fence { position, seq: 9, ..fence("f", 1, 3) })].into();
+        assert_eq!(weights(&judged(&table(None, &["f"]), &[1, 2], &fences, kept(0, &[]))), [("no_position", true)]);
+    }
+}
+
+#[test]
+fn without_documents_the_word_of_the_person_counts() {
+    let findings = judged(&table(None, &[]), &[1, 1, 3], &at(3), kept(0, &[]));
+    assert_eq!(weights(&findings), [("duplicate", true), ("hole", true)]);
+}
+
+#[test]
+fn rows_of_a_flow_that_writes_into_another_table_now_are_not_held_against_its_fence() {
+    let (table, rejected) = (table(Some("feed"), &["g"]), BTreeMap::new());
+    let tallies = [(Some("f".to_owned()), tally(&[1, 2, 5]))].into();
+    let rows = CheckedRows {
+        table: &table,
+        tallies: &tallies,
+        fences: &at(1000),
+        rejected: &rejected,
+        has_other_writers: true,
+        about: &NO_SUBJECTS,
+    };
+    assert_eq!(weights(&rows.judge()), [("hole", false)], "no document covers these rows");
+}
+
+#[test]
+fn rows_of_a_flow_without_a_fence_row_are_a_violation() {
+    let findings = found(&[1], &Fences::new(), kept(0, &[]));
+    assert_eq!((findings[0].0, findings[0].1), ("no_fence_row", true));
+}
+
+#[test]
+fn rows_without_a_number_are_named() {
+    let mut tallies = Tallies::new();
+    let run = Run { rows: 2, ..Run::default() };
+    tallies.entry(None).or_default().add(&run, true);
+    let (table, rejected) = (table(None, &["f"]), BTreeMap::new());
+    let rows = CheckedRows {
+        table: &table,
+        tallies: &tallies,
+        fences: &at(3),
+        rejected: &rejected,
+        has_other_writers: false,
+        about: &NO_SUBJECTS,
+    };
+    assert_eq!(rows.judge()[0].what, "2 rows without an integer value");
+    let mut derived = table.clone();
+    derived.sequence.as_mut().unwrap().gapless = false;
+    let findings = CheckedRows { table: &derived, ..rows }.judge();
+    assert_eq!(weights(&findings), [("not_compared", false)], "positions need not be numbers");
+}
+
+#[test]
+fn rows_find_their_flow_by_id_by_a_parameter_of_its_own_or_by_a_fence_row() {
+    let (table, rejected) = (table(Some("feed"), &["f", "g"]), BTreeMap::new());
+    let names = ["f", "feed-g", "h", "all", "x"].map(|name| Some(name.to_owned()));
+    let tallies: Tallies = names.into_iter().chain([None]).map(|name| (name, tally(&[1, 2, 3]))).collect();
+    let mut fences = at(3);
+    fences.extend(["g", "h"].map(|flow| (flow.to_owned(), fence(flow, 1, 1))));
+    let rows = CheckedRows {
+        table: &table,
+        tallies: &tallies,
+        fences: &fences,
+        rejected: &rejected,
+        has_other_writers: true,
+        about: &NO_SUBJECTS,
+    };
+    let of = |name| rows.flow_of(Some(name));
+    assert_eq!([of("f"), of("feed-g"), of("h"), of("all"), of("x")], [Some("f"), Some("g"), Some("h"), None, None]);
+    let nobodys = rows.judge().into_iter().filter(|f| f.code == "rows_of_no_flow").count();
+    assert_eq!(nobodys, 2, "one note for all and x, and one for the rows without a name");
+}
+
+#[test]
+fn the_rejected_records_of_another_flow_do_not_excuse_a_gap() {
+    let (table, fences) = (table(Some("feed"), &[]), at(5));
+    let tallies = [(Some("feed-g".to_owned()), tally(&[1, 3, 5]))].into();
+    let rejected = [("f".to_owned(), kept(2, &[2, 4]))].into();
+    let (table, tallies, fences, rejected) = (&table, &tallies, &fences, &rejected);
+    let rows = CheckedRows { table, tallies, fences, rejected, has_other_writers: true, about: &NO_SUBJECTS };
+    assert!(rows.judge().iter().find(|finding| finding.code == "hole").unwrap().is_violation());
+}
+
+#[test]
+fn rows_that_cannot_be_told_apart_accuse_nobody() {
+    let rejected = BTreeMap::new();
+    let tallies = [(None, tally(&[1, 1, 9]))].into();
+    let two = table(None, &["f", "g"]);
+    let rows = CheckedRows {
+        table: &two,
+        tallies: &tallies,
+        fences: &at(3),
+        rejected: &rejected,
+        has_other_writers: false,
+        about: &NO_SUBJECTS,
+    };
+    assert_eq!(rows.judge().iter().map(|f| f.code).collect::<Vec<_>>(), ["shared_table"]);
+    let mut one = table(None, &["f"]);
+    let rows = CheckedRows {
+        table: &one,
+        tallies: &tallies,
+        fences: &at(3),
+        rejected: &rejected,
+        has_other_writers: true,
+        about: &NO_SUBJECTS,
+    };
+    assert_eq!(weights(&rows.judge()), [("duplicate", false), ("hole", false), ("shared_table", false)]);
+    one.sequence.as_mut().unwrap().gapless = false;
+    let rows = CheckedRows {
+        table: &one,
+        tallies: &tallies,
+        fences: &at(3),
+        rejected: &rejected,
+        has_other_writers: true,
+        about: &NO_SUBJECTS,
+    };
+    assert_eq!(rows.judge().iter().map(|f| f.code).collect::<Vec<_>>(), ["shared_table"]);
+}
+
+#[test]
+fn the_number_of_a_record_kept_aside_is_found_by_column_or_by_pointer() {
+    let sequence = table(None, &[]).sequence.unwrap();
+    let of = |raw: &str| rejected_number(raw.as_bytes(), &sequence);
+    assert_eq!([of(r#"{"n":7}"#), of(r#"{"seq":"8"}"#), of("{\"seq\":"), of("9")], [Some(7), Some(8), None, None]);
+}

@@ -1,0 +1,351 @@
+//! Determines which sinks to check and what is known about their tables and flows, either from flow documents or from a
+//! database address.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tenure_core::flow::{
+    Spec,
+    guarantees::{Replay, guarantees},
+    spec::{Column, Database, Param, PositionOrder, RecordForm, Sink},
+};
+use tenure_pipeline::sink::position_scope;
+
+use crate::broker::{BrokerFlow, OffsetColumns};
+
+/// One sink to check.
+#[derive(Clone, PartialEq, Debug)]
+pub struct CheckedSink {
+    /// The sink's database.
+    pub database: Database,
+    /// The tables to check, as far as they are known.
+    pub tables: Vec<CheckedTable>,
+    /// Flows that have a document but write to a table that is not being checked.
+    pub elsewhere: Vec<String>,
+    /// Whether the sink's flows are known from flow documents. This is false if only the sink's address was given.
+    pub documented: bool,
+}
+
+/// A table that flows write into.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct CheckedTable {
+    /// The table's name, as `name` or `schema.name`.
+    pub name: String,
+    /// The column that holds the rows' sequence numbers, if there is one.
+    pub sequence: Option<Sequence>,
+    /// The column that identifies which flow wrote a row.
+    pub per: Option<String>,
+    /// The flows that write to the table. Empty if no documents were given.
+    pub flows: Vec<DocumentedFlow>,
+}
+
+/// A column that holds sequence numbers.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Sequence {
+    /// The column's name.
+    pub column: String,
+    /// The JSON pointer to the sequence number in a record.
+    pub pointer: Option<String>,
+    /// Whether the user has declared that the sequence numbers increase by exactly one.
+    pub gapless: bool,
+}
+
+/// A flow whose document is available.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct DocumentedFlow {
+    /// The flow's ID.
+    pub id: String,
+    /// The values of the flow's parameters that may identify its rows.
+    pub params: Vec<String>,
+    /// The column that holds each record's position in the feed, if there is one. Its values can be compared with the
+    /// position in the fence row.
+    pub position: Option<String>,
+    /// The scope of the flow's position: the table that the flow writes to, and the record field that positions are
+    /// read from. See [`position_scope`].
+    pub about: String,
+    /// Whether the feed's positions increase. If they do, the flow drops any record that the feed resends.
+    pub rises: bool,
+    /// Whether the feed is resumed from the stored position, so that no records are missed.
+    pub resumes: bool,
+    /// Whether the flow's codec defines a position.
+    pub has_position: bool,
+    /// Whether the flow's position can advance without a row being stored. This happens when a record is filtered out,
+    /// or when an event has an ID but no data.
+    pub skips: bool,
+    /// Whether a record that the codec rejected may hold its position in a form other than plain JSON.
+    pub has_opaque_records: bool,
+    /// Set if the flow reads from a message broker.
+    pub broker: Option<BrokerFlow>,
+}
+
+/// What the user has stated on the command line about the sink's rows.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Claims {
+    /// The column whose value increases by exactly one from row to row.
+    pub sequence: Option<String>,
+    /// The column that identifies which flow wrote a row.
+    pub per: Option<String>,
+    /// Restricts the check to this table.
+    pub table: Option<String>,
+}
+
+impl CheckedSink {
+    /// Creates a target for a sink that is known only by its address.
+    pub fn bare(database: Database, claims: &Claims) -> CheckedSink {
+        let sequence = |column: &String| Sequence { column: column.clone(), gapless: true, ..Sequence::default() };
+        let table = |name: &String| CheckedTable {
+            name: name.clone(),
+            sequence: claims.sequence.as_ref().map(sequence),
+            per: claims.per.clone(),
+            flows: Vec::new(),
+        };
+        CheckedSink {
+            database,
+            tables: claims.table.iter().map(table).collect(),
+            elsewhere: Vec::new(),
+            documented: false,
+        }
+    }
+
+    /// Returns the distinct sinks of the given documents. Sinks that store nothing are omitted.
+    pub fn of<'s>(specs: impl IntoIterator<Item = &'s Spec>, claims: &Claims) -> Vec<CheckedSink> {
+        CheckedSink::with_catalogs(specs, &[], claims)
+    }
+
+    /// Like [`CheckedSink::of`], but also includes `generated`, the flows of catalogs. For a table that such flows
+    /// write to, the column that identifies the flow is derived from the documents unless the user has named it.
+    pub fn with_catalogs<'s>(
+        specs: impl IntoIterator<Item = &'s Spec>,
+        generated: &'s [Spec],
+        claims: &Claims,
+    ) -> Vec<CheckedSink> {
+        let generated_ids: BTreeSet<&str> = generated.iter().map(|spec| spec.id.as_str()).collect();
+        // The cluster's document of a catalog's flow takes precedence over a flow document with the same ID.
+        let specs = specs.into_iter().filter(|spec| !generated_ids.contains(spec.id.as_str())).chain(generated);
+        let table = |(name, specs): (&String, &Vec<&Spec>)| {
+            let has_generated = specs.iter().any(|spec| generated_ids.contains(spec.id.as_str()));
+            let per = claims.per.clone().or_else(|| has_generated.then(|| identifying_column(specs)).flatten());
+            CheckedTable::of(name, specs, &Claims { per, ..claims.clone() })
+        };
+        let mut sinks: BTreeMap<Database, BTreeMap<String, Vec<&Spec>>> = BTreeMap::new();
+        for spec in specs {
+            let Some((database, table)) = spec.sink.database().zip(spec.sink.table()) else { continue };
+            sinks.entry(database).or_default().entry(table.name.to_owned()).or_default().push(spec);
+        }
+        let target = |(database, mut tables): (Database, BTreeMap<String, Vec<&Spec>>)| {
+            // The fence table covers the whole sink, so remember the flows of excluded tables. Otherwise they would be
+            // reported as unknown.
+            let others = tables.extract_if(.., |name, _| claims.table.as_ref().is_some_and(|only| only != name));
+            let elsewhere = others.flat_map(|(_, specs)| specs).map(|spec| spec.id.to_string()).collect();
+            let tables = tables.iter().map(&table).collect();
+            CheckedSink { database, tables, elsewhere, documented: true }
+        };
+        sinks.into_iter().map(target).filter(|target| !target.tables.is_empty()).collect()
+    }
+
+    /// Returns the IDs of all flows that have a document.
+    pub fn flows(&self) -> impl Iterator<Item = &str> {
+        let here = self.tables.iter().flat_map(|table| &table.flows).map(|flow| &flow.id);
+        here.chain(&self.elsewhere).map(String::as_str)
+    }
+}
+
+impl CheckedTable {
+    /// Looks up a flow among those whose documents name this table.
+    pub fn known(&self, flow: &str) -> Option<&DocumentedFlow> {
+        self.flows.iter().find(|known| known.id == flow)
+    }
+
+    /// Returns the columns by which the rows of broker flows are checked. They are those of the first flow that has any.
+    pub fn offset_columns(&self) -> Option<&OffsetColumns> {
+        self.flows.iter().find_map(|flow| flow.broker.as_ref()?.columns.as_ref().ok())
+    }
+
+    fn of(name: &str, specs: &[&Spec], claims: &Claims) -> CheckedTable {
+        let mut flows: Vec<DocumentedFlow> = specs.iter().map(|spec| DocumentedFlow::of(spec, claims)).collect();
+        flows.sort_by(|a, b| a.id.cmp(&b.id));
+        let table = CheckedTable { name: name.to_owned(), sequence: None, per: claims.per.clone(), flows };
+        // Offsets have legitimate holes and start again in each partition, so they have checks of their own.
+        let is_offset = |it: &Sequence| table.offset_columns().is_some_and(|columns| columns.offset == it.column);
+        CheckedTable { sequence: sequence(specs, claims).filter(|it| !is_offset(it)), ..table }
+    }
+}
+
+impl DocumentedFlow {
+    fn of(spec: &Spec, claims: &Claims) -> DocumentedFlow {
+        let broker = BrokerFlow::of(spec, claims.sequence.as_deref());
+        // If the `per` column is filled from a parameter, ignore the other parameters. Their values may coincide with
+        // the value that identifies another flow.
+        let params = match claims.per.as_deref().and_then(|column| param_in(spec, column)) {
+            Some(value) => vec![value.to_owned()],
+            // Leave out secret parameters, because their values never appear in a table's rows.
+            None => spec.params.values().filter_map(Param::plain).map(str::to_owned).collect(),
+        };
+        DocumentedFlow {
+            id: spec.id.to_string(),
+            params,
+            position: position_column(spec).map(str::to_owned),
+            about: position_scope(spec).into(),
+            rises: spec.codec.position().is_some_and(|position| position.order() == PositionOrder::Increasing),
+            resumes: guarantees(spec).replay == Replay::Resumes,
+            has_position: spec.codec.position().is_some(),
+            skips: spec.codec.filters() || spec.resumes_by_event_id() || broker.is_some(),
+            has_opaque_records: spec.codec.capabilities().input != RecordForm::Json
+                || !spec.codec.settings().parse_json().is_empty(),
+            broker,
+        }
+    }
+}
+
+/// Returns the value that a flow writes to `column`, if the column is filled from a parameter.
+fn param_in<'s>(spec: &'s Spec, column: &str) -> Option<&'s str> {
+    let Column::Param(column) = spec.sink.table()?.columns.get(column)? else { return None };
+    spec.params.get(&column.param)?.plain()
+}
+
+/// Returns the first column to which each flow writes a different parameter value. Any such column identifies the flow.
+fn identifying_column(specs: &[&Spec]) -> Option<String> {
+    let is_distinct = |column: &&String| {
+        specs.iter().filter_map(|spec| param_in(spec, column)).collect::<BTreeSet<_>>().len() == specs.len()
+    };
+    specs.first()?.sink.table()?.columns.keys().find(is_distinct).cloned()
+}
+
+/// Returns the column that holds the sequence numbers. This is the column that the user specified, if any. Otherwise it
+/// is the position column, provided that all flow documents use the same one.
+fn sequence(specs: &[&Spec], claims: &Claims) -> Option<Sequence> {
+    let derived = || {
+        let mut columns = specs.iter().map(|spec| position_column(spec));
+        let first = columns.next()??;
+        columns.all(|other| other == Some(first)).then(|| first.to_owned())
+    };
+    let column = claims.sequence.clone().or_else(derived)?;
+    let pointers = specs.iter().map(|spec| pointer_of(spec, &column));
+    let one = all_the_same(pointers).flatten();
+    Some(Sequence { gapless: claims.sequence.is_some(), pointer: one.map(str::to_owned), column })
+}
+
+fn all_the_same<T: PartialEq>(mut items: impl Iterator<Item = T>) -> Option<T> {
+    let first = items.next()?;
+    items.all(|other| other == first).then_some(first)
+}
+
+fn pointer_of<'s>(spec: &'s Spec, column: &str) -> Option<&'s str> {
+    spec.sink.table()?.columns.get(column).and_then(Column::verbatim_pointer)
+}
+
+/// Returns the column that holds the position. Returns `None` if the feed restarts its numbering with each feed
+/// session, or if the position is a cursor, which all rows of a page share.
+fn position_column(spec: &Spec) -> Option<&str> {
+    let at = spec.codec.position().filter(|position| position.session().is_none() && !position.is_cursor())?.pointer();
+    if matches!(&spec.sink, Sink::MongoDb(sink) if sink.fields.is_empty()) {
+        // Each record is stored as a MongoDB document, so each top-level member of the record becomes a field.
+        return at.strip_prefix('/').filter(|name| !name.is_empty() && !name.contains(['/', '~', '.', '$']));
+    }
+    spec.sink
+        .table()?
+        .columns
+        .iter()
+        .find(|(_, column)| column.verbatim_pointer() == Some(at))
+        .map(|(name, _)| name.as_str())
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use tenure_core::flow::spec::Secret;
+    use tenure_node::documents::LoadedDocuments;
+
+    use super::*;
+
+    pub(crate) fn specs(text: &str) -> Vec<Spec> {
+        let all = LoadedDocuments::from_text("f", text);
+        assert_eq!(all.errors, []);
+        all.flows.into_iter().map(|found| found.spec).collect()
+    }
+
+    fn document(id: &str, position: &str, sink: &str) -> String {
+        format!(
+            "id: {id}\nparams: {{ feed: name-of-{id} }}\nsource: {{ tcp: {{ address: \"h:1\" }} }}\n\
+             codec: {{ ndjson: {{ position: {position} }} }}\nsink: {sink}\n---\n"
+        )
+    }
+
+    const SQLITE: &str = "{ sqlite: { path: f.db, table: t, columns: { n: /seq, raw: \"\" } } }";
+    const POSTGRES: &str = "{ postgres: { url: { env: PG }, table: s.t, columns: { n: /seq } } }";
+
+    #[test]
+    fn documents_tell_where_the_sinks_are_and_which_column_holds_the_position() {
+        let rising = "{ at: /seq, order: increasing }";
+        let text = [document("b", rising, SQLITE), document("a", rising, SQLITE), document("c", "/seq", POSTGRES)];
+        let targets = CheckedSink::of(&specs(&text.concat()), &Claims::default());
+        let databases: Vec<&Database> = targets.iter().map(|t| &t.database).collect();
+        assert_eq!(databases, [&Database::Sqlite("f.db".into()), &Database::Postgres(Secret::Env("PG".into()))]);
+        let table = &targets[0].tables[0];
+        let sequence = table.sequence.as_ref().unwrap();
+        assert_eq!((sequence.column.as_str(), sequence.pointer.as_deref()), ("n", Some("/seq")));
+        assert!(!sequence.gapless);
+        let (id, params, position) = ("a".into(), vec!["name-of-a".into()], Some("n".into()));
+        let about = "t /seq".into();
+        assert_eq!(
+            table.flows[0],
+            DocumentedFlow {
+                id,
+                params,
+                position,
+                about,
+                rises: true,
+                resumes: false,
+                has_position: true,
+                skips: false,
+                has_opaque_records: false,
+                broker: None,
+            }
+        );
+        let opaque = &targets[1].tables[0].flows[0];
+        assert!(opaque.position.is_some() && !opaque.rises);
+        assert_eq!(targets[1].flows().collect::<Vec<_>>(), ["c"]);
+    }
+
+    #[test]
+    fn a_person_may_name_another_column_and_only_one_table() {
+        let text = [document("a", "/seq", SQLITE), document("b", "/seq", POSTGRES)].concat();
+        let claims = Claims { sequence: Some("k".into()), per: Some("feed".into()), table: Some("t".into()) };
+        let targets = CheckedSink::of(&specs(&text), &claims);
+        let table = &targets[0].tables[0];
+        let sequence = table.sequence.as_ref().unwrap();
+        assert_eq!((targets.len(), table.per.as_deref()), (1, Some("feed")));
+        assert!(sequence.gapless && sequence.pointer.is_none());
+    }
+
+    #[test]
+    fn flows_that_number_differently_have_no_common_column() {
+        let other = SQLITE.replace("n: /seq", "m: /seq");
+        let text = [document("a", "/seq", SQLITE), document("b", "/seq", &other)].concat();
+        assert_eq!(CheckedSink::of(&specs(&text), &Claims::default())[0].tables[0].sequence, None);
+    }
+
+    #[test]
+    fn the_column_that_identifies_a_catalogs_flows_is_found() {
+        let flow = |id: &str, feed: u8, customer: u8| {
+            format!(
+                "id: {id}\nparams: {{ feed: \"{feed}\", customer: \"{customer}\" }}\n\
+                 source: {{ tcp: {{ address: \"h:1\" }} }}\ncodec: {{ ndjson: {{}} }}\n\
+                 sink: {{ sqlite: {{ path: f.db, table: t, \
+                 columns: {{ c: {{ param: customer }}, f: {{ param: feed }}, raw: \"\" }} }} }}\n---\n"
+            )
+        };
+        let table =
+            |flows: &[Spec]| CheckedSink::with_catalogs([], flows, &Claims::default()).remove(0).tables.remove(0);
+        let one_customer = specs(&[flow("a", 1, 2), flow("b", 2, 2)].concat());
+        let found = table(&one_customer);
+        assert_eq!(found.per.as_deref(), Some("f"));
+        assert_eq!(found.flows[0].params, ["1"], "customer 2 must not be taken for feed 2");
+        assert_eq!(table(&specs(&[flow("a", 1, 1), flow("b", 2, 2)].concat())).per.as_deref(), Some("c"));
+        assert_eq!(CheckedSink::of(&one_customer, &Claims::default())[0].tables[0].per, None);
+    }
+
+    #[test]
+    fn a_sink_that_keeps_nothing_is_left_out() {
+        let text = "id: a\nsource: { tcp: { address: \"h:1\" } }\ncodec: { lines: {} }\nsink: { stdout: {} }\n";
+        assert_eq!(CheckedSink::of(&specs(text), &Claims::default()), []);
+    }
+}
