@@ -143,6 +143,7 @@ impl SimStore {
 
     fn happen(&self, txn: Txn) -> Option<Committed> {
         let written = self.assignments_in(&txn);
+        let unguarded = self.missing_guard(&txn);
         let inspected = self.0.inspector.get().and_then(|judge| {
             let keys = txn.ops.iter().map(|(Op::Put(key, ..) | Op::Delete(key))| key.clone());
             let before = self.0.memory.read(keys.chain([keys::LEADERSHIP.into(), keys::CLUSTER.into()]).collect());
@@ -152,6 +153,9 @@ impl SimStore {
         if let Some(Committed::Done(_)) = committed {
             if let Some(Err(violation)) = inspected.map(|(judge, txn, before)| judge(&txn, &before)) {
                 self.0.history.accuse(violation);
+            }
+            if let Some(detail) = unguarded {
+                self.0.history.accuse(Violation { rule: "writes_are_guarded", detail });
             }
             written.into_iter().for_each(|event| self.0.history.record(event));
         }
@@ -179,6 +183,24 @@ impl SimStore {
             Event::Written { flow, on_office, on_holder }
         };
         txn.ops.iter().filter_map(flow).map(written).collect()
+    }
+
+    /// Describes a guard that the transaction needs for writing an assignment, but lacks. The races that these guards
+    /// prevent occur in only one of hundreds of runs, so the simulator does not wait for one.
+    fn missing_guard(&self, txn: &Txn) -> Option<String> {
+        let state = lock(&self.0.state);
+        txn.ops.iter().find_map(|op| {
+            let Op::Put(key, value, _) = op else { return None };
+            let Some(KeyKind::Assignment(flow)) = keys::parse(key) else { return None };
+            if !txn.guards.iter().any(|guard| matches!(guard, Guard::Unchanged(k, _) | Guard::Absent(k) if k == key)) {
+                return Some(format!("{flow} was assigned without a guard on its previous assignment"));
+            }
+            let Assignment { node, session, .. } = decode(value).ok().filter(Assignment::is_active)?;
+            let is_open = Guard::CreatedAt(keys::node(&node), tenure_store::Revision(session.0));
+            let is_new_holder = state.holders.get(&flow).is_none_or(|(_, before)| *before != session);
+            (is_new_holder && !txn.guards.contains(&is_open))
+                .then(|| format!("{flow} was assigned to {node} without a guard on that node's session"))
+        })
     }
 
     /// Ends a lease on purpose.
