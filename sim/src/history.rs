@@ -18,6 +18,8 @@ struct Inner {
     lines: Option<Vec<(Time, Event)>>,
     events: u64,
     invariants: Vec<Box<dyn Invariant>>,
+    /// If set, violations of all other invariants are ignored.
+    only: Option<String>,
     violation: Option<(Time, Violation)>,
 }
 
@@ -29,8 +31,16 @@ impl History {
             lines: keep.then(Vec::new),
             events: 0,
             invariants: invariant::all(),
+            only: None,
             violation: None,
         })))
+    }
+
+    /// Ignores all invariants except for the named one.
+    pub fn check_only(&self, rule: &str) {
+        let mut inner = lock(&self.0);
+        inner.invariants.retain(|invariant| invariant.rule() == rule);
+        inner.only = Some(rule.to_owned());
     }
 
     /// Writes down what has just happened, and judges it.
@@ -60,7 +70,9 @@ impl History {
     pub fn accuse(&self, violation: Violation) {
         let mut inner = lock(&self.0);
         let now = inner.executor.now();
-        inner.violation.get_or_insert((now, violation));
+        if inner.only.as_ref().is_none_or(|only| only == violation.rule) {
+            inner.violation.get_or_insert((now, violation));
+        }
     }
 
     /// The first thing that must not have happened, if one did.

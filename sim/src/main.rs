@@ -32,6 +32,9 @@ enum What {
         /// Do not shrink what fails.
         #[arg(long)]
         no_shrink: bool,
+        /// Check only this invariant, so that a violation of another one does not end the run.
+        #[arg(long, requires = "no_shrink")]
+        invariant: Option<String>,
     },
     /// Run one seed and print everything that happened, a line each.
     Replay {
@@ -66,9 +69,12 @@ enum What {
 
 fn main() -> ExitCode {
     let well = match Cli::parse().what {
-        What::Run { seeds, file, jobs, all, no_shrink } => Ok(trial::run(&seeds, &file, jobs, all, !no_shrink && !all)),
+        What::Run { seeds, file, jobs, all, no_shrink, invariant } => {
+            let options = Options { invariant, ..Options::default() };
+            Ok(trial::run(&seeds, &file, &options, jobs, all, !no_shrink && !all))
+        }
         What::Replay { seed, without, flows, about } => {
-            let options = Options { keep: true, without, flows, faults: None };
+            let options = Options { keep: true, without, flows, ..Options::default() };
             trial::alone(seed, options).map(|report| {
                 print!("{}", story::tell(&report, &about));
                 report.violation.is_none()

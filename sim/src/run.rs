@@ -41,6 +41,8 @@ pub struct Options {
     pub flows: Option<usize>,
     /// These instead of what the seed draws.
     pub faults: Option<Vec<Fault>>,
+    /// Check only the invariant with this name.
+    pub invariant: Option<String>,
 }
 
 /// What came of a trial.
@@ -115,6 +117,9 @@ pub fn run(seed: u64, options: &Options) -> Report {
     // Without these faults, the times in the gap ledger can be checked for the entire run.
     faults.retain(|fault| !(is_on_call && seed.is_multiple_of(3) && on_call::distorts_times(fault)));
     let stage = Stage::build(&dice, size, seed, options.keep);
+    if let Some(rule) = &options.invariant {
+        stage.around.history.check_only(rule);
+    }
     // Who names the faults wants no other trouble.
     stage.around.neighbours.iter().filter(|_| options.faults.is_some()).for_each(NoisyNeighbours::leave);
     let (_, panic) = panics::heard(|| stage.play(&faults, options, dice.fork("scenes")));

@@ -94,7 +94,7 @@ struct Sum {
 const HANGS: &str = "hangs";
 
 /// Runs seeds and prints what came of them. True if nothing happened that must not.
-pub fn run(range: &Seeds, files: &[PathBuf], jobs: Option<usize>, all: bool, shrinks: bool) -> bool {
+pub fn run(range: &Seeds, files: &[PathBuf], options: &Options, jobs: Option<usize>, all: bool, shrinks: bool) -> bool {
     let mut list: Vec<u64> = Vec::new();
     for file in files {
         match seeds::of_file(file) {
@@ -115,7 +115,7 @@ pub fn run(range: &Seeds, files: &[PathBuf], jobs: Option<usize>, all: bool, shr
             scope.spawn(|| {
                 while !enough.load(Ordering::Relaxed) {
                     let Some(seed) = list.get(next.fetch_add(1, Ordering::Relaxed)) else { return };
-                    let report = alone(*seed, Options::default());
+                    let report = alone(*seed, options.clone());
                     if note(&mut lock(&sum), report, list.len(), began) && !all {
                         enough.store(true, Ordering::Relaxed);
                     }
