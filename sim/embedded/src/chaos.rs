@@ -4,6 +4,9 @@ use std::fmt;
 
 use crate::{clock::Time, dice::Dice};
 
+/// Each range of this many seeds has its own kind of run. The first range has the standard runs.
+pub const SEEDS_PER_KIND: u64 = 1_000_000;
+
 /// The kinds of faults of a simulation.
 pub trait Kind: Copy + PartialEq + fmt::Debug + 'static {
     /// Every kind.
@@ -43,6 +46,11 @@ impl<F: Kind> Chaos<F> {
         let mean_ms = dice.pick(&[250, 500, 1_000]).unwrap_or(500);
         let again = again.map(|faults| faults.into_iter().rev().collect());
         Chaos { kinds, next: Time::default(), mean_ms, dice, drawn: Vec::new(), again }
+    }
+
+    /// Draws only these kinds of faults from now on, at this mean interval.
+    pub fn focus_on(&mut self, kinds: &[F], mean_ms: u64) {
+        (self.kinds, self.mean_ms) = (kinds.to_vec(), mean_ms);
     }
 
     /// No fault before that.

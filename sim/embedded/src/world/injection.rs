@@ -4,7 +4,7 @@ use tenure_store_embedded::Embedded;
 
 use super::{CHAOS_MS, RATE_ERROR_PPM, SETTLES_MS, Undo, World};
 use crate::{
-    chaos::{Chaos, Kind},
+    chaos::{Chaos, Kind, SEEDS_PER_KIND},
     clock::Time,
     dice::Dice,
     disk::Target,
@@ -18,6 +18,18 @@ fn what_fails(dice: &mut Dice) -> Target {
 }
 
 impl World {
+    /// Limits the run to a few kinds of faults, if the seed asks for that. These faults matter most in a healthy cluster,
+    /// which is rare among all the other faults.
+    pub(super) fn focus(&mut self, seed: u64, chaos: &mut Chaos<Fault>) {
+        match seed / SEEDS_PER_KIND {
+            1 => chaos.focus_on(&[Fault::BitFlip], 250),
+            2 => chaos.focus_on(&[Fault::Kill, Fault::PowerLossOfReceiver], 2_000),
+            3 => chaos.focus_on(&[Fault::Isolate, Fault::OneWay, Fault::KillLeader], 2_500),
+            _ => return,
+        }
+        self.snapshot_entries = self.snapshot_entries.min(60);
+    }
+
     pub(super) fn chaos(&mut self, mut chaos: Chaos<Fault>) {
         chaos.rest_until(self.truth.now().plus_ms(300));
         let ends = self.truth.now().plus_ms(CHAOS_MS);

@@ -168,6 +168,7 @@ impl World {
 
     fn live(&mut self, seed: u64, again: Option<Vec<Drawn>>) {
         let mut chaos = Chaos::new(seed, again);
+        self.focus(seed, &mut chaos);
         if !self.found(&mut chaos) {
             self.recorder.history().faults = chaos.drawn();
             return;

@@ -17,6 +17,7 @@ use crate::{
 
 mod peace;
 mod injection;
+mod scripts;
 
 pub use peace::HEALS_MS;
 
@@ -32,6 +33,8 @@ const RATE_ERROR_PPM: u64 = 30_000;
 enum Mishap {
     /// Its process stands still.
     Stop,
+    /// Its machine is paused, including its clock.
+    Pause,
     /// It does not reach the database.
     CutOff,
     /// The database will go back to what is in it now.
@@ -66,6 +69,7 @@ pub(crate) struct World {
 pub(crate) fn run(seed: u64, again: Option<Vec<Drawn>>) -> History {
     let mut world = World::new(seed);
     let mut chaos = Chaos::new(seed, again);
+    world.plan_script(seed, &mut chaos);
     world.chaos(&mut chaos);
     world.recorder.history().faults = chaos.drawn();
     world.peace();
@@ -168,6 +172,10 @@ impl World {
                 Mishap::Stop => {
                     self.recorder.line(format!("{name} is stopped until {until}"));
                     self.servers[index].freeze(until, true);
+                }
+                Mishap::Pause => {
+                    self.recorder.line(format!("{name} is paused with its clock until {until}"));
+                    self.servers[index].freeze(until, false);
                 }
                 Mishap::CutOff => {
                     self.recorder.line(format!("{name} does not reach the database until {until}"));
