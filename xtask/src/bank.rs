@@ -1,33 +1,25 @@
-//! The bug bank: deliberate bugs, each a small patch, used to measure how quickly the simulators find them.
+//! Deliberate bugs, which test the simulators. Passing runs do not show that a simulator can detect a bug, but catching
+//! these bugs does.
 //!
-//! Each patch is applied to a scratch copy of the source tree. The simulator is built there and run until an invariant
-//! is violated. The unmodified code must pass with the same seed. Passing runs alone do not show that a simulator can
-//! detect bugs, but finding these bugs does.
+//! A hunt inserts all bugs into one copy of the source tree, each behind a run-time switch, and builds the simulators
+//! once. The product's own source contains no switches. `sim/README.md` describes the commands and the file format.
+
+mod bug;
+mod edit;
+mod scratch;
+mod search;
+mod simulator;
 
 use std::{
     collections::BTreeSet,
-    fs, io,
-    ops::Range,
-    path::{Path, PathBuf},
-    process::{Command, Output},
+    num::NonZero,
+    sync::atomic::{AtomicUsize, Ordering},
+    thread,
     time::Instant,
 };
 
-use crate::{
-    steps::{self, Failed, root},
-    tiers::PROFILE,
-};
-
-/// A bug bank: a directory of patches that each introduce a deliberate bug, and the simulator that must find those
-/// bugs.
-struct Bank {
-    dir: &'static str,
-    package: &'static str,
-    /// The simulator's arguments, except for `--seeds`.
-    run: &'static [&'static str],
-    /// The first seed to run.
-    first: u64,
-}
+use self::{bug::Bug, edit::SourceTree, scratch::Scratch, simulator::Simulator};
+use crate::steps::{self, Failed};
 
 /// In the main simulator (`tenure-sim`), runs with this seed or a higher one include a catalog.
 pub(crate) const CATALOG_SEED: u64 = 1_000_000;
@@ -41,313 +33,129 @@ pub(crate) const ON_CALL_SEED: u64 = 4_000_000;
 /// In the main simulator (`tenure-sim`), runs with this seed or a higher one include acknowledgements.
 pub(crate) const ACK_SEED: u64 = 5_000_000;
 
-const BANKS: &[Bank] = &[
-    Bank { dir: "sim/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: 0 },
-    Bank { dir: "sim/catalog/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: CATALOG_SEED },
-    Bank { dir: "sim/transfers/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: TRANSFER_SEED },
-    Bank { dir: "sim/fitness/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: FITNESS_SEED },
-    Bank { dir: "sim/on-call/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: ON_CALL_SEED },
-    Bank { dir: "sim/acknowledgements/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: ACK_SEED },
-    Bank { dir: "sim/directors/bugs", package: "tenure-sim-directors", run: &[], first: 0 },
-    Bank {
-        dir: "sim/embedded/bugs",
-        package: "tenure-sim-embedded",
-        run: &["run", "--fail-fast", "--no-shrink"],
-        first: 0,
-    },
-    Bank {
-        dir: "sim/journal/bugs",
-        package: "tenure-sim-journal",
-        run: &["run", "--fail-fast", "--no-shrink"],
-        first: 0,
-    },
-];
-
-/// Packages that are built without optimisation. An optimised build would take over a minute for each deliberate bug.
-/// It would save little time, because the simulator usually finds a bug within seconds by using a known seed.
-const UNOPTIMISED: [&str; 4] =
-    ["tenure-store-embedded", "tenure-store-journal", "tenure-sim-embedded", "tenure-sim-journal"];
-
-/// Every bug must be found within this many seeds.
+/// The number of other seeds to try when a bug's recorded seed no longer catches it.
 const MAX_SEEDS: u64 = 1_000;
 
-/// Minimum total number of bug patches for all simulators. A lower count means that a patch was deleted by accident.
-const MIN_BUGS: usize = 150;
-
-struct Bug {
-    name: String,
-    /// A description of what the bug breaks, taken from the first line of the patch.
-    breaks: String,
-    patch: PathBuf,
-    /// The first file that the patch changes.
-    file: String,
-    /// The seed that last found the bug, according to the table in the simulator's README.
-    seed: Option<u64>,
-}
-
-enum HuntResult {
-    Caught { seeds: u64, by: String },
-    Missed,
-    Broken(String),
-}
-
-/// Checks that no patch is missing and that every patch still applies. The error lists those that do not.
+/// Checks that every bug can still be inserted into the source, without building anything.
 pub(crate) fn check() -> Result<(), Failed> {
-    let mut broken = Vec::new();
-    let mut count = 0;
-    for bank in BANKS {
-        for bug in bugs(bank)? {
-            count += 1;
-            let checked = git(root()).args(["apply", "--check"]).arg(&bug.patch).output().map_err(failed)?;
-            if !checked.status.success() {
-                broken.push(format!("{}: {}", bug.patch.display(), last_line(&checked.stderr)));
-            }
-        }
-    }
-    if count < MIN_BUGS {
-        return Err(Failed(format!("found only {count} deliberate bugs; expected at least {MIN_BUGS}")));
-    }
-    if broken.is_empty() {
-        println!("figure: {count} deliberate bugs, every patch applies");
-        return Ok(());
-    }
-    Err(Failed(format!("these patches no longer apply:\n{}", broken.join("\n"))))
-}
-
-/// Runs the simulators against every bug (or those in `only`) in a scratch copy, and prints a table of results.
-pub(crate) fn hunt(only: &[String]) -> Result<(), Failed> {
-    let mut known = Vec::new();
-    for bank in BANKS {
-        known.extend(bugs(bank)?.into_iter().map(|bug| bug.name));
-    }
-    if let Some(unknown) = only.iter().find(|name| !known.contains(name)) {
-        return Err(Failed(format!("unknown bug {unknown:?}; the known bugs are: {}", known.join(", "))));
-    }
-    let scratch = Path::new(root()).join("target/bugs");
-    fs::create_dir_all(&scratch).map_err(failed)?;
-    // Take a lock, because two concurrent runs would apply their patches to the same tree.
-    let lock = fs::File::create(scratch.join("lock")).map_err(failed)?;
-    lock.try_lock().map_err(|_| {
-        Failed("another `cargo xtask bugs` is running in this checkout; wait for it to finish".to_owned())
-    })?;
-    let tree = copy(&scratch)?;
-    let (mut caught, mut all) = (0, 0);
-    println!("| bug | what it breaks | caught by | after seeds |\n| --- | --- | --- | ---: |");
-    for bank in BANKS {
-        let wanted = |bug: &Bug| only.is_empty() || only.contains(&bug.name);
-        let bugs: Vec<Bug> = bugs(bank)?.into_iter().filter(wanted).collect();
-        if bugs.is_empty() {
-            continue;
-        }
-        let clean = clean(bank, &tree, &scratch)?;
-        for bug in bugs {
-            let began = Instant::now();
-            let result = hunt_bug(bank, &tree, &scratch, &bug)?.verify_against_clean(bank, &clean)?;
-            all += 1;
-            let (by, after) = match result {
-                HuntResult::Caught { seeds, by } => {
-                    caught += 1;
-                    (format!("`{by}`"), seeds.to_string())
-                }
-                HuntResult::Missed => ("MISSED".to_owned(), format!("> {MAX_SEEDS}")),
-                HuntResult::Broken(why) => (format!("BROKEN: {why}"), "-".to_owned()),
-            };
-            println!("| {} | {} | {by} | {after} |", bug.name, bug.breaks);
-            eprintln!("{}: {} s", bug.name, began.elapsed().as_secs());
-        }
-    }
-    println!("\nfigure: {caught} of {all} caught within {MAX_SEEDS} seeds");
-    if caught == all { Ok(()) } else { Err(Failed(format!("{} bugs were not caught", all - caught))) }
-}
-
-fn bugs(bank: &Bank) -> Result<Vec<Bug>, Failed> {
-    let table = fs::read_to_string(Path::new(root()).join(bank.dir).with_file_name("README.md")).map_err(failed)?;
-    let mut found = Vec::new();
-    for item in fs::read_dir(Path::new(root()).join(bank.dir)).map_err(failed)? {
-        let patch = item.map_err(failed)?.path();
-        if patch.extension().is_none_or(|ext| ext != "patch") {
-            continue;
-        }
-        let text = fs::read_to_string(&patch).map_err(failed)?;
-        let breaks = text.lines().next().unwrap_or_default().trim_start_matches('#').trim().to_owned();
-        let name = patch.file_stem().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-        let patch = fs::canonicalize(&patch).map_err(failed)?;
-        let file = text.lines().find_map(|line| line.strip_prefix("+++ ")).unwrap_or_default().to_owned();
-        found.push(Bug { seed: known_seed(&table, &name), name, breaks, patch, file });
-    }
-    // Sort by file so that bugs in the same crate are adjacent, which minimises rebuilds.
-    found.sort_by(|one, other| (&one.file, &one.name).cmp(&(&other.file, &other.name)));
-    Ok(found)
-}
-
-/// Looks up a bug's seed in the README table. A bug that was found "after 7 seeds" was found by seed 6.
-fn known_seed(table: &str, bug: &str) -> Option<u64> {
-    let row = table.lines().find(|line| line.starts_with(&format!("| {bug} |")))?;
-    let after: u64 = row.rsplit('|').nth(1)?.trim().parse().ok()?;
-    after.checked_sub(1).filter(|seed| *seed < MAX_SEEDS)
-}
-
-/// Copies all files that git does not ignore to the scratch directory. An existing copy is updated in place, to
-/// minimise rebuilds.
-fn copy(scratch: &Path) -> Result<PathBuf, Failed> {
-    let tree = scratch.join("tree");
-    let listed = git(root()).args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]).output();
-    let listed = String::from_utf8_lossy(&listed.map_err(failed)?.stdout).into_owned();
-    let names: BTreeSet<&str> = listed.split('\0').filter(|name| !name.is_empty()).collect();
-    if tree.exists() {
-        remove_files_except(&tree, &|path| {
-            let name = path.strip_prefix(&tree).unwrap_or(path);
-            name.to_str().is_some_and(|name| names.contains(name)) && Path::new(root()).join(name).exists()
-        })?;
-    }
-    for name in names {
-        let (from, to) = (Path::new(root()).join(name), tree.join(name));
-        let Ok(bytes) = fs::read(&from) else { continue };
-        if fs::read(&to).is_ok_and(|there| there == bytes) {
-            continue;
-        }
-        if let Some(parent) = to.parent() {
-            fs::create_dir_all(parent).map_err(failed)?;
-        }
-        fs::write(&to, bytes).map_err(failed)?;
-    }
-    Ok(tree)
-}
-
-/// Recursively removes the files under `dir` for which `kept` returns false.
-fn remove_files_except(dir: &Path, kept: &dyn Fn(&Path) -> bool) -> Result<(), Failed> {
-    for item in fs::read_dir(dir).map_err(failed)? {
-        let path = item.map_err(failed)?.path();
-        if path.is_dir() {
-            remove_files_except(&path, kept)?;
-        } else if !kept(&path) {
-            fs::remove_file(&path).map_err(failed)?;
-        }
-    }
+    let bugs = bug::load()?;
+    source_with(&bugs)?;
+    println!("figure: {} deliberate bugs, every snippet matches once", bugs.len());
     Ok(())
 }
 
-fn hunt_bug(bank: &Bank, tree: &Path, scratch: &Path, bug: &Bug) -> Result<HuntResult, Failed> {
-    let applied = apply(tree, bug, &[])?;
-    if !applied.status.success() {
-        return Ok(HuntResult::Broken(last_line(&applied.stderr)));
-    }
-    let result = build_and_run(bank, tree, scratch, bug);
-    let reversed = apply(tree, bug, &["--reverse"])?;
-    if !reversed.status.success() {
-        return Err(Failed(format!("cannot revert the patch {}: {}", bug.name, last_line(&reversed.stderr))));
-    }
-    result
-}
-
-impl HuntResult {
-    /// Reruns the failing seed on the unmodified code. If that fails too, the seed found something other than this bug.
-    fn verify_against_clean(self, bank: &Bank, clean: &Path) -> Result<HuntResult, Failed> {
-        let HuntResult::Caught { seeds, .. } = &self else { return Ok(self) };
-        match parse_result(bank, &run(bank, clean, seeds - 1..*seeds)?) {
-            HuntResult::Missed => Ok(self),
-            HuntResult::Caught { by, .. } => {
-                Ok(HuntResult::Broken(format!("at seed {}, the unmodified code also violates {by}", seeds - 1)))
-            }
-            HuntResult::Broken(why) => Ok(HuntResult::Broken(why)),
+/// Checks that the simulators catch every bug. `args` may contain `--record`, `--no-search` and the names of the bugs
+/// to run.
+pub(crate) fn hunt(args: &[String]) -> Result<(), Failed> {
+    let bugs = bug::load()?;
+    let (mut records, mut max_seeds, mut selected) = (false, MAX_SEEDS, Vec::new());
+    for arg in args {
+        match (arg.as_str(), bugs.iter().find(|bug| bug.name == *arg)) {
+            ("--record", _) => records = true,
+            ("--no-search", _) => max_seeds = 0,
+            (_, Some(bug)) => selected.push(bug),
+            (_, None) => return Err(Failed(format!("{arg:?} is neither an option nor a bug in sim/**/bugs.toml"))),
         }
     }
-}
-
-/// Builds the simulator from the unmodified code, and copies the binary so that later builds do not overwrite it.
-fn clean(bank: &Bank, tree: &Path, scratch: &Path) -> Result<PathBuf, Failed> {
-    let program = build(bank, tree, scratch)?.map_err(|why| Failed(format!("cannot build {}: {why}", bank.package)))?;
-    let kept = scratch.join(format!("{}-clean", bank.package));
-    fs::copy(program, &kept).map_err(failed)?;
-    Ok(kept)
-}
-
-/// Builds the simulator. Returns the path of the binary, or the last line of the build error.
-fn build(bank: &Bank, tree: &Path, scratch: &Path) -> Result<Result<PathBuf, String>, Failed> {
-    let target = scratch.join("target");
-    let built = steps::command("cargo")
-        .current_dir(tree)
-        .env("CARGO_TARGET_DIR", &target)
-        .args(["build", "--quiet", "--locked", "--profile", PROFILE, "-p", bank.package])
-        .args(UNOPTIMISED.map(|name| format!("--config=profile.{PROFILE}.package.{name}.opt-level=0")))
-        .output()
-        .map_err(failed)?;
-    if !built.status.success() {
-        eprintln!("{}", String::from_utf8_lossy(&built.stderr));
-        return Ok(Err(last_line(&built.stderr)));
+    if selected.is_empty() {
+        selected.extend(&bugs);
     }
-    Ok(Ok(target.join(PROFILE).join(bank.package)))
-}
+    // Insert all bugs even if only some are selected, so that another selection needs no new build.
+    let scratch = Scratch::create(source_with(&bugs)?)?;
+    scratch.build(selected.iter().map(|bug| bug.simulator.package).collect())?;
 
-fn run(bank: &Bank, program: &Path, seeds: Range<u64>) -> Result<Output, Failed> {
-    let seeds = format!("{}..{}", bank.first + seeds.start, bank.first + seeds.end);
-    Command::new(program).args(bank.run).args(["--seeds", &seeds]).output().map_err(failed)
-}
-
-/// Builds and runs the patched simulator. The seed that last found the bug is tried first, which can save hundreds of
-/// runs. That seed keeps working as long as the simulator's random choices do not change.
-fn build_and_run(bank: &Bank, tree: &Path, scratch: &Path, bug: &Bug) -> Result<HuntResult, Failed> {
-    let program = match build(bank, tree, scratch)? {
-        Ok(program) => program,
-        Err(why) => return Ok(HuntResult::Broken(why)),
-    };
-    if let Some(seed) = bug.seed
-        && let caught @ HuntResult::Caught { .. } = parse_result(bank, &run(bank, &program, seed..seed + 1)?)
-    {
-        return Ok(caught);
+    let began = Instant::now();
+    let found = in_parallel(&selected, |bug| catch(&scratch, bug, max_seeds).map(|seed| (*bug, seed)));
+    let caught: Vec<(&Bug, u64)> = found.iter().flatten().copied().collect();
+    let seeds = Vec::from_iter(caught.iter().map(|(bug, seed)| (bug.simulator, *seed)).collect::<BTreeSet<_>>());
+    steps::all(in_parallel(&seeds, |(simulator, seed)| check_without_bugs(&scratch, simulator, *seed)))?;
+    for (bug, seed) in caught.iter().filter(|(bug, seed)| bug.seed != *seed) {
+        if records {
+            bug.record_seed(*seed)?;
+        } else {
+            println!("note: the recorded seed is out of date; run `cargo xtask bugs --record {}`", bug.name);
+        }
     }
-    Ok(parse_result(bank, &run(bank, &program, 0..MAX_SEEDS)?))
+    println!(
+        "figure: {} of {} deliberate bugs caught in {} s; their {} seeds pass without bugs",
+        caught.len(),
+        selected.len(),
+        began.elapsed().as_secs(),
+        seeds.len()
+    );
+    steps::all(found.into_iter().map(|result| result.map(drop)))
 }
 
-/// Parses a simulator's output. A simulator reports a violated invariant as `seed 7: rule: what is wrong`. The main
-/// simulator (`tenure-sim`) also includes the time of the violation.
-fn parse_result(bank: &Bank, run: &Output) -> HuntResult {
-    if run.status.success() {
-        return HuntResult::Missed;
+/// Returns the files of the checkout with the bugs inserted.
+fn source_with(bugs: &[Bug]) -> Result<SourceTree, Failed> {
+    let mut tree = scratch::read_checkout()?;
+    edit::apply(bugs.iter().flat_map(|bug| bug.edits.iter().map(|edit| (bug.name.as_str(), edit))), &mut tree)?;
+    Ok(tree)
+}
+
+/// Returns a seed with which the bug violates its invariant, and prints the result.
+fn catch(scratch: &Scratch, bug: &Bug, max_seeds: u64) -> Result<u64, Failed> {
+    let Bug { name, description, invariant, simulator, .. } = bug;
+    let (began, program) = (Instant::now(), scratch.program(simulator.package));
+    let run = |seed| simulator.run(&program, seed, Some((name, invariant)));
+    let found = search::catching_seed(invariant, bug.seed, max_seeds, run);
+    match &found {
+        Ok(seed) => println!("caught {name}: {invariant}, seed {seed}, {:.1} s", began.elapsed().as_secs_f64()),
+        Err(_) => println!("MISSED {name}: {description}"),
     }
-    let text = String::from_utf8_lossy(&run.stdout);
-    let Some(line) = text.lines().find_map(|line| line.strip_prefix("seed ")) else {
-        return HuntResult::Broken(format!("the simulator exited with {}: {}", run.status, last_line(&run.stderr)));
-    };
-    // A panic in the simulator itself does not count as finding the bug.
-    if [": panics: the simulation itself", ": nothing_panics: panicked at sim/"].iter().any(|it| line.contains(it)) {
-        return HuntResult::Broken(line.to_owned());
+    found.map_err(|Failed(why)| Failed(format!("{name}: {why}")))
+}
+
+/// Checks that a seed passes while all bugs are off. Otherwise, its failure with a bug would prove nothing.
+fn check_without_bugs(scratch: &Scratch, simulator: &Simulator, seed: u64) -> Result<(), Failed> {
+    let package = simulator.package;
+    match simulator.run(&scratch.program(package), seed, None)?.first() {
+        Some(invariant) => Err(Failed(format!("seed {seed} of {package} violates `{invariant}` without any bug"))),
+        None => Ok(()),
     }
-    let seed: u64 = line.split(|c: char| !c.is_ascii_digit()).next().and_then(|n| n.parse().ok()).unwrap_or(0);
-    let by = line.split(": ").nth(1).unwrap_or("?").to_owned();
-    HuntResult::Caught { seeds: seed.saturating_sub(bank.first) + 1, by }
 }
 
-/// Runs `git apply` on the copy of the source tree. `GIT_DIR` is set to hide the enclosing repository from git. Inside
-/// a repository, `git apply` skips paths outside the current directory.
-fn apply(tree: &Path, bug: &Bug, more: &[&str]) -> Result<Output, Failed> {
-    git(tree).env("GIT_DIR", "/dev/null").arg("apply").args(more).arg(&bug.patch).output().map_err(failed)
-}
-
-fn git(dir: impl AsRef<Path>) -> Command {
-    let mut git = Command::new("git");
-    git.current_dir(dir);
-    git
-}
-
-fn failed(error: io::Error) -> Failed {
-    Failed(error.to_string())
-}
-
-fn last_line(bytes: &[u8]) -> String {
-    let text = String::from_utf8_lossy(bytes);
-    text.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or_default().to_owned()
+/// Calls `work` for every item, on one thread per core. The results are in no particular order.
+fn in_parallel<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
+    let next = AtomicUsize::new(0);
+    let worker = || Vec::from_iter(std::iter::from_fn(|| items.get(next.fetch_add(1, Ordering::Relaxed))).map(&work));
+    thread::scope(|scope| {
+        let cores = thread::available_parallelism().map_or(1, NonZero::get);
+        let threads: Vec<_> = (0..cores).map(|_| scope.spawn(worker)).collect();
+        threads.into_iter().flat_map(|thread| thread.join().expect("a worker panicked")).collect()
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::{fs, path::Path};
+
+    use super::{simulator::SIMULATORS, *};
 
     #[test]
-    fn every_bug_stands_in_its_simulators_table_with_the_seed_that_finds_it() {
-        assert_eq!(known_seed("| a-b | B. | `r` | 3 |\n| a | A. | `r` | 7 |", "a"), Some(6));
-        for bug in BANKS.iter().flat_map(|bank| bugs(bank).unwrap()) {
-            assert!(bug.seed.is_some(), "{}", bug.name);
+    fn every_snippet_matches_the_source_once() {
+        check().unwrap_or_else(|Failed(why)| panic!("{why}"));
+    }
+
+    /// Returns the invariants that the README in `dir` lists.
+    fn documented_invariants(dir: &str) -> Vec<String> {
+        let readme = fs::read_to_string(Path::new(steps::root()).join(dir).join("README.md")).unwrap();
+        let section = readme.split("\n## ").find(|section| section.starts_with("Invariants")).unwrap();
+        let name = |line: &str| Some(line.strip_prefix("- `")?.split_once("`:")?.0.to_owned());
+        let names: Vec<String> = section.lines().filter_map(name).collect();
+        assert!(!names.is_empty(), "{dir}/README.md lists no invariants");
+        names
+    }
+
+    #[test]
+    fn every_invariant_has_a_bug() {
+        let bugs = bug::load().unwrap();
+        for simulator in SIMULATORS {
+            let mut uncovered: BTreeSet<_> = simulator.dirs.iter().flat_map(|dir| documented_invariants(dir)).collect();
+            for bug in bugs.iter().filter(|bug| bug.simulator.package == simulator.package) {
+                uncovered.remove(&bug.invariant);
+            }
+            assert!(uncovered.is_empty(), "no deliberate bug of {} violates {uncovered:?}", simulator.package);
         }
     }
 }

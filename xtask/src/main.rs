@@ -42,8 +42,10 @@ Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md desc
       --long           as above, and then 2,600 seeds, release packages, chaos and the deliberate bugs (hours)
   cargo xtask sim      run the simulator: determinism, the regression seeds, 500 others, and 200 each with a
                        catalog, faulty nodes and transfers; `cargo xtask sim 2000..4000` replaces the 500
-  cargo xtask bugs     apply each deliberate bug to a copy of the tree and check that a simulator finds it (hours);
-                       pass names to select bugs, or `--check` to check only that the patches apply
+  cargo xtask bugs     check that the simulators catch every deliberate bug, or those named, in a copy of the tree
+      --record         update the recorded seeds that no longer catch their bugs
+      --no-search      try only the recorded seeds
+      --check          check only that the bugs still match the source
   cargo xtask browser  run the dashboard's tests in Chromium; a prefix of a test's name selects it
   cargo xtask catalog  take a catalog of 2,000 PostgreSQL rows on three nodes through every kind of change, then again
                        with the coordinator killed at each step; prints each command and its output
