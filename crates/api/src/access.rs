@@ -8,21 +8,19 @@ use axum::{
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use tenure_identity::{
-    Identity, access,
-    access::{Access, AccessRole, InvalidToken},
+    Identity,
+    access::{Access, AccessRole, InvalidToken, day},
 };
 use tracing::{info, warn};
 
 use crate::{
     ApiSettings,
-    archives::ARCHIVES_PATH,
     director::{ADS_PATH, SYNC_PATH},
     guard::is_mutating,
-    ingest::INLETS_PATH,
+    internal_paths::{ARCHIVES_PATH, INLETS_PATH, TAILS_PATH},
     listener::ConnectionInfo,
     problem::Problem,
-    request::flow_action,
-    tail::{TAILS_PATH, is_tail},
+    request::{flow_action, is_tail},
 };
 
 /// Paths that need no API token, because load balancers and service managers call them.
@@ -82,7 +80,7 @@ fn authorize(identity: &Identity, protected: bool, request: &Request) -> Result<
         )
     };
     let token = token(request.headers()).ok_or_else(|| unauthorized("the request has no API token"))?;
-    let access = Access::check(&token, &identity.now().secrets, &access::day(0)).map_err(|invalid| match invalid {
+    let access = Access::check(&token, &identity.now().secrets, &day(0)).map_err(|invalid| match invalid {
         InvalidToken::Malformed => unauthorized("the API token is malformed"),
         InvalidToken::Foreign => unauthorized("the API token was not signed with this cluster's secret"),
         InvalidToken::Expired(day) => unauthorized(&format!("the API token has expired; it was valid until {day}")),

@@ -9,23 +9,17 @@ use std::{
     time::Duration,
 };
 
-use axum::{
-    Json, Router,
-    body::Body,
-    extract::State,
-    http::{Method, StatusCode},
-    routing::post,
-};
+use axum::{Json, body::Body, extract::State, http::StatusCode};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tenure_core::{
-    flow::{Document, Spec, spec::Sink},
+    flow::{Document, Spec},
     id::{FlowId, NodeName},
     moment::Moment,
     release::Release,
     sharing::Shared,
     token::Token,
 };
-use tenure_identity::http::{NeighbourClients, root_cause};
+use tenure_identity::http::NeighbourClients;
 use tenure_node::{
     backend::FIRST_RELEASE,
     read_model::{ClusterSnapshot, ObservedFlow},
@@ -33,26 +27,22 @@ use tenure_node::{
 use tenure_pipeline::{connectors::Connectors, sink::archive::Archive};
 use tokio::{sync::Semaphore, time::timeout};
 
-use crate::{App, gaps::GapQuery, problem::Problem, rejected::RejectedQuery, request};
+use crate::{problem::Problem, request};
 
-/// The path prefix at which a node reads a database for a server.
-pub(crate) const ARCHIVES_PATH: &str = "/internal/archives/";
 /// Maximum number of reads that one node runs at a time, so that they cannot overload the flows' databases.
 const MAX_CONCURRENT_READS: usize = 8;
 /// Maximum time for one read, including the wait for other reads.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum time for another node to respond. It is longer than [`READ_TIMEOUT`], so that the node's own error arrives.
-const RELAY_TIMEOUT: Duration = Duration::from_secs(17);
 
 /// This node's access to the databases of flows. Clones share the same state.
 #[derive(Clone)]
-pub struct Archives(Arc<ArchiveAccess>);
+pub struct Archives(pub(crate) Arc<ArchiveAccess>);
 
-struct ArchiveAccess {
+pub(crate) struct ArchiveAccess {
     connectors: OnceLock<Connectors>,
     reads: Semaphore,
     /// The clients for other nodes, created on first use.
-    neighbours: OnceLock<Option<NeighbourClients>>,
+    pub(crate) neighbours: OnceLock<Option<NeighbourClients>>,
 }
 
 /// A read of one database. It runs on the node that opens the database, so that only its result crosses the network.
@@ -67,22 +57,22 @@ pub(crate) trait ArchiveQuery: Serialize + DeserializeOwned + Send + Sync + 'sta
 
 /// A flow's database, and the node that should read it.
 pub(crate) struct ArchiveLocation {
-    document: Shared<Document>,
+    pub(crate) document: Shared<Document>,
     /// The flow's current or last holder. `None` if the flow has never been assigned.
     pub(crate) holder: Option<ArchiveHolder>,
 }
 
 pub(crate) struct ArchiveHolder {
     pub(crate) node: NodeName,
-    token: Token,
+    pub(crate) token: Token,
     /// The address of the node's API, or the reason why the node cannot be asked.
-    api: Result<String, String>,
+    pub(crate) api: Result<String, String>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct ForwardedRead<Q> {
-    document: Shared<Document>,
-    query: Q,
+pub(crate) struct ForwardedRead<Q> {
+    pub(crate) document: Shared<Document>,
+    pub(crate) query: Q,
 }
 
 impl Default for Archives {
@@ -120,7 +110,11 @@ impl Archives {
         timeout(READ_TIMEOUT, limited).await.unwrap_or_else(late)
     }
 
-    async fn read<Q: ArchiveQuery>(&self, document: &Shared<Document>, query: &Q) -> Result<Q::Reply, String> {
+    pub(crate) async fn read<Q: ArchiveQuery>(
+        &self,
+        document: &Shared<Document>,
+        query: &Q,
+    ) -> Result<Q::Reply, String> {
         let read = |connectors: Connectors, spec| async move {
             let archive = connectors.archive(spec).await.map_err(|reason| reason.detail)?;
             let archive = archive.ok_or("the flow's sink is not a database")?;
@@ -130,7 +124,7 @@ impl Archives {
     }
 
     /// Returns the token in the flow's fence, in the database that this node finds under the document's address.
-    async fn fence(&self, document: &Shared<Document>) -> Option<Token> {
+    pub(crate) async fn fence(&self, document: &Shared<Document>) -> Option<Token> {
         let read = |connectors: Connectors, spec| async move {
             let fences = connectors.read_fences(vec![(document.id.clone(), spec)]).await;
             Ok(fences.into_values().find_map(|fence| fence.ok()?))
@@ -159,74 +153,7 @@ impl ArchiveLocation {
     }
 }
 
-impl App {
-    /// Runs `query` on the flow's holder if possible, and otherwise on this node. The error describes the cause.
-    pub(crate) async fn read_archive<Q: ArchiveQuery>(
-        &self,
-        location: &ArchiveLocation,
-        query: &Q,
-    ) -> Result<Q::Reply, String> {
-        let (archives, document) = (&self.settings.archives, &location.document);
-        let is_file = matches!(document.sink, Sink::Sqlite(_));
-        let holder = match &location.holder {
-            None if is_file && archives.fence(document).await.is_none() => return Ok(Q::Reply::default()),
-            Some(holder) if holder.node != *self.backend.me() => holder,
-            None | Some(_) => return archives.read(document, query).await,
-        };
-        let unreached = match self.ask(holder, document, query).await {
-            Ok(reply) => return reply.map_err(|why| format!("{why} (on {})", holder.node)),
-            Err(why) => format!("{}, which {why}", holder.node),
-        };
-        // A file with the same path on this host may be another file. The holder's fence shows that it is the same one.
-        let is_current = |fence: Token| fence >= holder.token;
-        if is_file && !archives.fence(document).await.is_some_and(is_current) {
-            return Err(format!("the flow's SQLite file is on {unreached}"));
-        }
-        let me = self.backend.me();
-        archives.read(document, query).await.map_err(|why| format!("{why} (on {me}; the flow's node is {unreached})"))
-    }
-
-    /// Sends `query` to the holder. The outer error describes why the holder did not run the query.
-    async fn ask<Q: ArchiveQuery>(
-        &self,
-        holder: &ArchiveHolder,
-        document: &Shared<Document>,
-        query: &Q,
-    ) -> Result<Result<Q::Reply, String>, String> {
-        let api = holder.api.clone()?;
-        let create = || NeighbourClients::new(self.backend.me().as_str(), self.settings.identity.clone()).ok();
-        let neighbours = self.settings.archives.0.neighbours.get_or_init(create).as_ref().ok_or("cannot be reached")?;
-        let (path, body) = (format!("{ARCHIVES_PATH}{}", Q::NAME), ForwardedRead { document: document.clone(), query });
-        let mut why = String::new();
-        for url in neighbours.urls(&api) {
-            let Ok(call) = neighbours.call(Method::POST, &url, &path, None) else { continue };
-            let sent = call.timeout(RELAY_TIMEOUT).json(&body).send().await;
-            let error = match sent.and_then(reqwest::Response::error_for_status) {
-                Ok(response) => match response.json().await {
-                    Ok(reply) => return Ok(reply),
-                    Err(error) => error,
-                },
-                Err(error) => error,
-            };
-            why = root_cause(&error);
-            if error.is_timeout() && !error.is_connect() {
-                break;
-            }
-        }
-        Err(format!("cannot be reached: {why}"))
-    }
-}
-
-/// Returns the routes at which this node reads databases for servers. They are POST routes, so that a read-only API
-/// token cannot use them.
-pub(crate) fn between_nodes(archives: &Archives) -> Router {
-    Router::new()
-        .route(&format!("{ARCHIVES_PATH}{}", GapQuery::NAME), post(read_forwarded::<GapQuery>))
-        .route(&format!("{ARCHIVES_PATH}{}", RejectedQuery::NAME), post(read_forwarded::<RejectedQuery>))
-        .with_state(archives.clone())
-}
-
-async fn read_forwarded<Q: ArchiveQuery>(
+pub(crate) async fn read_forwarded<Q: ArchiveQuery>(
     State(archives): State<Archives>,
     body: Body,
 ) -> Result<Json<Result<Q::Reply, String>>, Problem> {

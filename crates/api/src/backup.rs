@@ -11,7 +11,7 @@ use serde::Deserialize;
 use tenure_node::backend::BackendError;
 
 use crate::{
-    Shared,
+    app::Shared,
     problem::{Problem, ProblemView},
     request,
     views::{AcknowledgedView, ExportHeader, ExportView, ImportRequest, ImportView},

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 
 use axum::{
     Json,
-    body::{Body, BodyDataStream},
+    body::Body,
     extract::State,
     http::{HeaderMap, StatusCode, header},
 };
@@ -20,16 +20,15 @@ use tenure_node::{
     documents,
     documents::MAX_DOCUMENTS,
 };
-use tokio::time::timeout;
 use utoipa::IntoParams;
 
 use crate::{
-    MAX_BULK_BYTES, Shared,
+    app::Shared,
     condition::precondition,
     flows::forecast,
     problem::{Problem, ProblemView},
     request,
-    request::Params,
+    request::{BodyReader, MAX_BULK_BYTES, Params},
     views::{ApplyView, OutcomeView},
 };
 
@@ -82,26 +81,6 @@ pub(crate) async fn apply(
 fn is_ndjson(headers: &HeaderMap) -> bool {
     let kind = headers.get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok()).unwrap_or_default();
     ["ndjson", "jsonl", "json-lines"].iter().any(|word| kind.contains(word))
-}
-
-/// A streaming request body that enforces the size limit and the read timeout.
-pub(crate) struct BodyReader {
-    stream: BodyDataStream,
-    bytes_read: usize,
-}
-
-impl BodyReader {
-    pub(crate) fn of(body: Body) -> BodyReader {
-        BodyReader { stream: body.into_data_stream(), bytes_read: 0 }
-    }
-
-    pub(crate) async fn next(&mut self) -> Result<Option<axum::body::Bytes>, Problem> {
-        let next = timeout(request::BODY_TIMEOUT, self.stream.next()).await.map_err(|_| request::too_slow())?;
-        let Some(part) = next else { return Ok(None) };
-        let part = part.map_err(|error| request::incomplete_body(&error))?;
-        self.bytes_read += part.len();
-        if self.bytes_read > MAX_BULK_BYTES { Err(Problem::too_large(MAX_BULK_BYTES)) } else { Ok(Some(part)) }
-    }
 }
 
 async fn read_lines(mut reader: BodyReader, work: &mut BulkApply<'_>) -> Result<(), Problem> {

@@ -10,7 +10,7 @@ use tenure_node::{
 use utoipa::{IntoParams, ToSchema};
 
 use crate::{
-    Shared,
+    app::Shared,
     bulk::ApplyQuery,
     lifecycle::NoQuery,
     problem::{Problem, ProblemView},

@@ -7,7 +7,7 @@ use tenure_node::backend::BackendError;
 use utoipa::{IntoParams, ToSchema};
 
 use crate::{
-    Shared,
+    app::Shared,
     problem::{Problem, ProblemView},
     request,
     request::{Params, Path, node_name},

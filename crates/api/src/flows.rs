@@ -26,7 +26,7 @@ use tenure_node::{
 use utoipa::IntoParams;
 
 use crate::{
-    Shared,
+    app::Shared,
     condition::{entity_tag, precondition},
     problem::{Problem, ProblemView},
     request,

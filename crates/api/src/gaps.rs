@@ -24,7 +24,7 @@ use utoipa::IntoParams;
 
 use self::timeline::{GapSubject, Period};
 use crate::{
-    App, Shared,
+    app::{App, Shared},
     archives::{ArchiveLocation, ArchiveQuery, timestamp},
     flows::not_found,
     problem::{Problem, ProblemView},

@@ -9,7 +9,7 @@ use axum::{
 };
 use tenure_node::backend::MAX_BODY_BYTES;
 
-use crate::{MAX_BULK_BYTES, problem::Problem, request};
+use crate::{problem::Problem, request, request::MAX_BULK_BYTES};
 
 /// Reads a small HTTP/2 request body completely, even if the request will be rejected or redirected. Responding before
 /// the body has arrived would reset the stream. Some versions of curl then show the reset instead of the response.

@@ -12,7 +12,6 @@ use axum::{
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{
-        counter::Counter,
         family::Family,
         gauge::{ConstGauge, Gauge},
     },
@@ -22,24 +21,13 @@ use serde_json::{Value, json};
 use tenure_core::flow_status::State as FlowState;
 
 use crate::{
-    Shared,
+    app::{RequestLabels, Shared},
     exposition::exposition,
     labelled_flows,
     problem::{Problem, ProblemView},
     readiness::ReadyQuery,
     views::CatalogLine,
 };
-
-/// Counts handled requests by method, route and response status.
-#[derive(Default)]
-pub(crate) struct RequestCounters(Family<RequestLabels, Counter>);
-
-#[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
-struct RequestLabels {
-    method: &'static str,
-    path: String,
-    status: u16,
-}
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
 struct StateLabels {

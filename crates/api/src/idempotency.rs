@@ -19,11 +19,10 @@ use axum::{
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::{
-    Shared,
-    bulk::BodyReader,
     guard::{is_bulk, is_mutating},
     problem::Problem,
     request,
+    request::BodyReader,
 };
 
 /// Maximum number of cached responses.
@@ -84,10 +83,10 @@ struct Ticket {
 }
 
 /// Middleware that replays the cached response to a repeated request, and caches the response to a new one.
-pub(crate) async fn remember(State(app): State<Shared>, request: Request, next: Next) -> Response {
+pub(crate) async fn remember(State(cache): State<ResponseCache>, request: Request, next: Next) -> Response {
     let key = request.headers().get("idempotency-key").cloned();
     // A stream of live records has no end, so it cannot be stored for a replay.
-    let is_replayable = is_mutating(request.method()) && !crate::tail::is_tail(request.uri().path());
+    let is_replayable = is_mutating(request.method()) && !request::is_tail(request.uri().path());
     let Some(key) = key.filter(|_| is_replayable) else { return next.run(request).await };
     let key = match key.to_str() {
         Ok(text) if (1..=MAX_KEY_BYTES).contains(&text.len()) => text.to_owned(),
@@ -100,7 +99,7 @@ pub(crate) async fn remember(State(app): State<Shared>, request: Request, next: 
         Ok(both) => both,
         Err(problem) => return problem.into_response(),
     };
-    match app.response_cache.begin(&key, request_hash) {
+    match cache.begin(&key, request_hash) {
         Lookup::First(ticket) if is_bulk(&request) => {
             let digest = Digest::default();
             let response = next.run(request.map(|body| digest.over(body))).await;

@@ -8,12 +8,9 @@ use std::{
 };
 
 use axum::{
-    Router,
     body::{Body, Bytes, HttpBody as _},
     extract::State,
     http::{HeaderMap, HeaderName, Method, StatusCode, header},
-    middleware,
-    routing::{get, post},
 };
 use tenure_core::{
     flow::{
@@ -29,22 +26,20 @@ use tenure_sources::ingest::{BodyRejection, IngestRequest, Ingested, Inlets, as_
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    ApiSettings, access, archives, guard,
+    ApiSettings,
+    internal_paths::INLETS_PATH,
     problem::{MAYBE_CHANGED, Problem},
     request,
     request::Path,
-    serve, tail,
     uploads::{MAX_UPLOAD_BYTES, Uploads},
 };
 
-/// The path prefix at which a flow's holder receives the ingest requests that servers forward to it.
-pub(crate) const INLETS_PATH: &str = "/internal/inlets/";
 /// The header that carries the sender's ingest token in a forwarded request. `Authorization` cannot be used, because it
 /// carries the forwarding server's API token.
 const INGEST_TOKEN_HEADER: &str = "tenure-ingest-token";
 /// Follows the flow's ID in the path of a forwarded request that has some of the sender's headers. Release 0.2.0 would
 /// ignore those headers, and so misread a compressed body. It does not have this path.
-const WITH_HEADERS_PATH: &str = "/with-headers";
+pub(crate) const WITH_HEADERS_PATH: &str = "/with-headers";
 /// Precedes the name of each of the sender's headers in a forwarded request.
 const SENDER_HEADER_PREFIX: &str = "tenure-sender-";
 /// Maximum size of a body that is read before its ingest token is checked. Before reading a larger body, the server
@@ -67,26 +62,12 @@ const STATUSES: [(Ingested, StatusCode); 4] = [
 pub(crate) struct Endpoint {
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) settings: ApiSettings,
-    uploads: Uploads,
+    pub(crate) uploads: Uploads,
     /// A signature can be checked only after the body has been read. Signed bodies therefore have a budget of their
     /// own, so that unauthenticated senders cannot use up the budget of the flows that have a token.
-    signed_uploads: Uploads,
+    pub(crate) signed_uploads: Uploads,
     /// The clients for other nodes, created on first use.
-    neighbours: OnceLock<Option<NeighbourClients>>,
-}
-
-/// Returns the `/data/FLOW` route. It requires the flow's own token or signature, and no API token.
-pub fn public(backend: Arc<dyn Backend>, settings: &ApiSettings) -> Router {
-    let endpoint = Endpoint {
-        backend,
-        settings: settings.clone(),
-        uploads: Uploads::new(),
-        signed_uploads: Uploads::new(),
-        neighbours: OnceLock::new(),
-    };
-    // HEAD is refused, because it would otherwise be handled as a GET and replace the flow's reader.
-    let methods = post(receive).get(serve::read).head(async || wrong_method()).fallback(async || wrong_method());
-    Router::new().route("/data/{id}", methods).with_state(Arc::new(endpoint))
+    pub(crate) neighbours: OnceLock<Option<NeighbourClients>>,
 }
 
 pub(crate) fn wrong_method() -> Problem {
@@ -95,24 +76,7 @@ pub(crate) fn wrong_method() -> Problem {
     Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", detail)
 }
 
-pub(crate) fn between_nodes(settings: &ApiSettings) -> Router {
-    // These routes return records without checking a flow's own token, so web pages must not reach them on loopback.
-    let records = archives::between_nodes(&settings.archives)
-        .route(&format!("{}{{id}}", tail::TAILS_PATH), post(tail::tail_forwarded).with_state(settings.tails.clone()))
-        .route_layer(middleware::from_fn_with_state(settings.loopback_only, guard::check_origin));
-    let inlet = post(receive_forwarded).with_state((settings.inlets.clone(), Arc::new(Uploads::new())));
-    Router::new()
-        .route(&format!("{INLETS_PATH}{{id}}"), inlet.clone())
-        .route(&format!("{INLETS_PATH}{{id}}{WITH_HEADERS_PATH}"), inlet)
-        .route(
-            &format!("{}{{id}}", serve::OUTLETS_PATH),
-            get(serve::read_forwarded).with_state(settings.outlets.clone()),
-        )
-        .merge(records)
-        .route_layer(middleware::from_fn_with_state(settings.clone(), access::require_token))
-}
-
-async fn receive_forwarded(
+pub(crate) async fn receive_forwarded(
     State((inlets, signed_uploads)): State<(Inlets, Arc<Uploads>)>,
     Path(id): Path<FlowId>,
     headers: HeaderMap,
@@ -200,7 +164,7 @@ impl RequestNeeds {
     }
 }
 
-async fn receive(
+pub(crate) async fn receive(
     State(endpoint): State<Arc<Endpoint>>,
     Path(id): Path<FlowId>,
     headers: HeaderMap,

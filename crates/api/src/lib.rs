@@ -2,6 +2,8 @@
 //! through a single [`Backend`]. A worker has no cluster state, and relays every request to a server.
 
 pub mod access;
+mod app;
+mod archive_relay;
 pub mod archives;
 mod bulk;
 mod catalogs;
@@ -11,6 +13,7 @@ mod dashboard;
 mod condition;
 mod connections;
 mod backup;
+pub mod data_routes;
 pub mod director;
 pub mod exposition;
 mod flows;
@@ -19,6 +22,7 @@ pub mod guard;
 pub mod health;
 mod idempotency;
 pub mod ingest;
+mod internal_paths;
 mod uploads;
 mod labelled_flows;
 mod lifecycle;
@@ -48,25 +52,24 @@ use std::{
 use axum::{
     Router,
     extract::{Request, State},
-    http::StatusCode,
     middleware,
     response::{IntoResponse, Response},
     routing::get,
 };
-use health::RequestCounters;
 use idempotency::ResponseCache;
 use listener::{ConnectionInfo, Listener};
-use problem::Problem;
 use readiness::NodeHealth;
 use relay::Relay;
 pub use settings::ApiSettings;
 use tenure_node::backend::Backend;
 use tokio::net::TcpListener;
 use tower::ServiceExt as _;
-use utoipa_axum::{router::OpenApiRouter, routes};
 
-/// Maximum size of the body of a bulk apply, in bytes. That body is streamed.
-pub const MAX_BULK_BYTES: usize = 64 * 1024 * 1024;
+use self::{
+    app::{App, RequestCounters},
+    openapi::documented,
+    problem::{unknown_method, unknown_path},
+};
 
 /// Determines whether this node handles requests itself or relays them to a server.
 pub enum Front {
@@ -75,19 +78,6 @@ pub enum Front {
     /// A worker relays requests, because it does not have the cluster state.
     Relay(Box<Relay>),
 }
-
-/// The state shared by all handlers.
-struct App {
-    backend: Arc<dyn Backend>,
-    settings: ApiSettings,
-    request_counters: RequestCounters,
-    response_cache: ResponseCache,
-    /// Identifies this process in the `mark` field of a flow listing. The mark is a cursor: a client sends it back to
-    /// get only later changes. Marks with another process's prefix are ignored.
-    mark_prefix: String,
-}
-
-type Shared = Arc<App>;
 
 /// Serves requests until the listener fails. A node may have to wait a long time for other nodes before `front`
 /// resolves. Until then `/healthz` succeeds and every other request gets a "not ready" error.
@@ -133,14 +123,8 @@ async fn dispatch(
 pub fn router(backend: Arc<dyn Backend>, settings: ApiSettings) -> Router {
     let (loopback_only, access_settings) = (settings.loopback_only, settings.clone());
     let mark_prefix = format!("{}:{:08x}:", backend.me(), getrandom::u32().unwrap_or_default());
-    let data = ingest::public(Arc::clone(&backend), &settings).merge(ingest::between_nodes(&settings));
-    let app = Arc::new(App {
-        backend,
-        settings,
-        request_counters: RequestCounters::default(),
-        response_cache: ResponseCache::default(),
-        mark_prefix,
-    });
+    let data = data_routes::public(Arc::clone(&backend), &settings).merge(data_routes::between_nodes(&settings));
+    let app = Arc::new(App { backend, settings, request_counters: RequestCounters::default(), mark_prefix });
     let (router, _) = documented().split_for_parts();
     router
         .merge(dashboard::router())
@@ -149,63 +133,13 @@ pub fn router(backend: Arc<dyn Backend>, settings: ApiSettings) -> Router {
         .route("/openapi.json", get(openapi::serve))
         .fallback(unknown_path)
         .method_not_allowed_fallback(unknown_method)
-        .layer(middleware::from_fn_with_state(app.clone(), idempotency::remember))
+        .layer(middleware::from_fn_with_state(ResponseCache::default(), idempotency::remember))
         .layer(middleware::from_fn_with_state(app.clone(), health::count))
         .layer(middleware::from_fn(guard::body_length))
         .layer(middleware::from_fn_with_state(access_settings, access::require_token))
         .layer(middleware::from_fn_with_state(loopback_only, guard::check_origin))
         .with_state(app)
         .merge(data)
-}
-
-/// Returns the routes that the OpenAPI document describes.
-fn documented() -> OpenApiRouter<Shared> {
-    OpenApiRouter::new()
-        .routes(routes!(flows::list, bulk::apply))
-        .routes(routes!(flows::read, flows::put, lifecycle::delete))
-        .routes(routes!(lifecycle::suspend))
-        .routes(routes!(lifecycle::resume))
-        .routes(routes!(lifecycle::terminate))
-        .routes(routes!(lifecycle::restart))
-        .routes(routes!(lifecycle::move_to))
-        .routes(routes!(flows::history))
-        .routes(routes!(tail::tail))
-        .routes(routes!(gaps::gaps))
-        .routes(routes!(gaps::availability))
-        .routes(routes!(rejected::list))
-        .routes(routes!(rejected::progress, rejected::replay))
-        .routes(routes!(seek::seek))
-        .routes(routes!(catalogs::list))
-        .routes(routes!(catalogs::show, catalogs::put, catalogs::delete))
-        .routes(routes!(catalogs::read))
-        .routes(routes!(catalogs::approve))
-        .routes(routes!(catalogs::prune))
-        .routes(routes!(nodes::list))
-        .routes(routes!(nodes::read))
-        .routes(routes!(nodes::drain))
-        .routes(routes!(nodes::cordon))
-        .routes(routes!(nodes::uncordon))
-        .routes(routes!(cluster::read))
-        .routes(routes!(cluster::remove))
-        .routes(routes!(cluster::rekey))
-        .routes(routes!(backup::export))
-        .routes(routes!(backup::import))
-        .routes(routes!(backup::acknowledge))
-        .routes(routes!(cluster::plan))
-        .routes(routes!(locate::locate))
-        .routes(routes!(stream::events))
-        .routes(routes!(health::alive))
-        .routes(routes!(health::ready))
-}
-
-async fn unknown_path(uri: axum::http::Uri) -> Problem {
-    Problem::new(StatusCode::NOT_FOUND, "path_not_found", format!("there is no route {}", uri.path()))
-        .hint("/openapi.json lists all routes")
-}
-
-async fn unknown_method(method: axum::http::Method, uri: axum::http::Uri) -> Problem {
-    let detail = format!("{} does not support the method {method}", uri.path());
-    Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", detail).hint("/openapi.json lists all routes")
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use tokio::time::{Instant, timeout_at};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::{
-    App, Shared,
+    app::{App, Shared},
     condition::precondition,
     flows::not_found,
     problem::{Problem, ProblemView},

@@ -9,7 +9,7 @@ use axum::{
 use tenure_identity::http::schemes;
 
 use crate::{
-    Shared,
+    app::Shared,
     flows::not_found,
     listener::ConnectionInfo,
     problem::{Problem, ProblemView},

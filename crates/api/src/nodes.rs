@@ -7,7 +7,7 @@ use tenure_core::{flow_status::State as FlowState, id::NodeName, record::Cordon}
 use tenure_node::backend::BackendError;
 
 use crate::{
-    Shared,
+    app::Shared,
     problem::{Problem, ProblemView},
     request::{Path, node_name},
     views::{CordonView, DeadNodeView, NodePage, NodeView, cordon_name},

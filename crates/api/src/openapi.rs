@@ -8,11 +8,17 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use serde_json::{Map, Value, json};
-use utoipa::openapi::{Ref, RefOr, schema::Schema};
+use tower::ServiceExt as _;
+use utoipa_axum::{router::OpenApiRouter, routes};
+
+use crate::{
+    app::Shared, backup, bulk, catalogs, cluster, flows, gaps, health, lifecycle, locate, nodes, rejected, seek,
+    stream, tail,
+};
 
 /// Returns the complete OpenAPI document.
 pub fn document() -> Value {
-    let (_, api) = crate::documented().split_for_parts();
+    let (_, api) = documented().split_for_parts();
     let mut document = serde_json::to_value(&api).unwrap_or_default();
     document["info"] = json!({
         "title": "Tenure",
@@ -61,11 +67,6 @@ pub fn catalog_schema() -> Value {
     serde_json::to_value(schemars::schema_for!(tenure_core::catalog::CatalogDocument)).unwrap_or_default()
 }
 
-/// Returns a reference to the flow document's schema.
-pub(crate) fn flow_ref() -> RefOr<Schema> {
-    RefOr::Ref(Ref::new("#/components/schemas/Flow"))
-}
-
 /// Serves `/openapi.json`.
 pub(crate) async fn serve() -> Response {
     static TEXT: OnceLock<String> = OnceLock::new();
@@ -97,4 +98,44 @@ fn rewrite_refs(value: &mut Value, kind: &str) {
         Value::Array(items) => items.iter_mut().for_each(|inner| rewrite_refs(inner, kind)),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => (),
     }
+}
+
+/// Returns the routes that the OpenAPI document describes.
+pub(crate) fn documented() -> OpenApiRouter<Shared> {
+    OpenApiRouter::new()
+        .routes(routes!(flows::list, bulk::apply))
+        .routes(routes!(flows::read, flows::put, lifecycle::delete))
+        .routes(routes!(lifecycle::suspend))
+        .routes(routes!(lifecycle::resume))
+        .routes(routes!(lifecycle::terminate))
+        .routes(routes!(lifecycle::restart))
+        .routes(routes!(lifecycle::move_to))
+        .routes(routes!(flows::history))
+        .routes(routes!(tail::tail))
+        .routes(routes!(gaps::gaps))
+        .routes(routes!(gaps::availability))
+        .routes(routes!(rejected::list))
+        .routes(routes!(rejected::progress, rejected::replay))
+        .routes(routes!(seek::seek))
+        .routes(routes!(catalogs::list))
+        .routes(routes!(catalogs::show, catalogs::put, catalogs::delete))
+        .routes(routes!(catalogs::read))
+        .routes(routes!(catalogs::approve))
+        .routes(routes!(catalogs::prune))
+        .routes(routes!(nodes::list))
+        .routes(routes!(nodes::read))
+        .routes(routes!(nodes::drain))
+        .routes(routes!(nodes::cordon))
+        .routes(routes!(nodes::uncordon))
+        .routes(routes!(cluster::read))
+        .routes(routes!(cluster::remove))
+        .routes(routes!(cluster::rekey))
+        .routes(routes!(backup::export))
+        .routes(routes!(backup::import))
+        .routes(routes!(backup::acknowledge))
+        .routes(routes!(cluster::plan))
+        .routes(routes!(locate::locate))
+        .routes(routes!(stream::events))
+        .routes(routes!(health::alive))
+        .routes(routes!(health::ready))
 }

@@ -198,3 +198,13 @@ impl IntoResponse for Problem {
         response
     }
 }
+
+pub(crate) async fn unknown_path(uri: axum::http::Uri) -> Problem {
+    Problem::new(StatusCode::NOT_FOUND, "path_not_found", format!("there is no route {}", uri.path()))
+        .hint("/openapi.json lists all routes")
+}
+
+pub(crate) async fn unknown_method(method: axum::http::Method, uri: axum::http::Uri) -> Problem {
+    let detail = format!("{} does not support the method {method}", uri.path());
+    Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", detail).hint("/openapi.json lists all routes")
+}

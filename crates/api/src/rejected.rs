@@ -22,7 +22,7 @@ use tenure_pipeline::sink::archive::{Archive, MAX_REJECTED_READ_BYTES, RejectedO
 use utoipa::{IntoParams, ToSchema};
 
 use crate::{
-    App, Shared,
+    app::{App, Shared},
     archives::{ArchiveLocation, ArchiveQuery, timestamp},
     condition::precondition,
     flows::not_found,

@@ -30,12 +30,13 @@ use tenure_node::{backend::MAX_BODY_BYTES, read_model::ReadModel};
 use crate::{
     ApiSettings, access,
     archives::reads_a_database,
-    dashboard, director,
+    dashboard, data_routes, director,
     exposition::exposition,
     guard, health, openapi,
-    problem::{MAYBE_CHANGED, Problem},
+    problem::{MAYBE_CHANGED, Problem, unknown_path},
     readiness::{NodeHealth, ReadyQuery},
-    request, unknown_path,
+    request,
+    request::without_hop_by_hop,
     views::{FlowView, LocateView},
 };
 
@@ -67,17 +68,6 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The header that marks a relayed request, so that it is never relayed in a loop.
 const RELAYED_HEADER: HeaderName = HeaderName::from_static("tenure-relayed");
-/// Hop-by-hop headers, which apply to a single connection and are not forwarded.
-const HOP_BY_HOP: [HeaderName; 8] = [
-    header::CONNECTION,
-    header::HOST,
-    header::PROXY_AUTHENTICATE,
-    header::PROXY_AUTHORIZATION,
-    header::TE,
-    header::TRAILER,
-    header::TRANSFER_ENCODING,
-    header::UPGRADE,
-];
 
 impl Relay {
     /// Creates a relay that calls `servers` on every request to get the current addresses.
@@ -109,7 +99,7 @@ pub fn router(relay: Relay, settings: &ApiSettings) -> Router {
         .layer(middleware::from_fn_with_state(settings.clone(), access::require_token))
         .layer(middleware::from_fn_with_state(settings.loopback_only, guard::check_origin))
         .with_state(Arc::new(relay))
-        .merge(crate::ingest::between_nodes(settings))
+        .merge(data_routes::between_nodes(settings))
 }
 
 async fn ready(State(relay): State<Arc<Relay>>, uri: Uri, node: NodeHealth) -> Response {
@@ -263,11 +253,6 @@ pub(crate) async fn forward_request(
     };
     let headers = without_hop_by_hop(response.headers());
     Ok((response.status(), headers, Body::from_stream(response.bytes_stream())).into_response())
-}
-
-pub(crate) fn without_hop_by_hop(headers: &HeaderMap) -> HeaderMap {
-    let kept = headers.iter().filter(|(name, _)| !HOP_BY_HOP.contains(name));
-    kept.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
 /// The error for a forwarded request that got no response.

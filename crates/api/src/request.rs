@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use axum::{
-    body::{Body, Bytes, HttpBody as _},
+    body::{Body, BodyDataStream, Bytes, HttpBody as _},
     extract::{self, FromRequestParts, Query},
-    http::{StatusCode, request::Parts},
+    http::{HeaderMap, HeaderName, StatusCode, header, request::Parts},
 };
 use futures_util::StreamExt as _;
 use serde::de::DeserializeOwned;
@@ -15,8 +15,24 @@ use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::timeout,
 };
+use tower::ServiceExt as _;
 
-use crate::{MAX_BULK_BYTES, problem::Problem};
+use crate::problem::Problem;
+
+/// Hop-by-hop headers, which apply to a single connection and are not forwarded.
+pub(crate) const HOP_BY_HOP: [HeaderName; 8] = [
+    header::CONNECTION,
+    header::HOST,
+    header::PROXY_AUTHENTICATE,
+    header::PROXY_AUTHORIZATION,
+    header::TE,
+    header::TRAILER,
+    header::TRANSFER_ENCODING,
+    header::UPGRADE,
+];
+
+/// Maximum size of the body of a bulk apply, in bytes. That body is streamed.
+pub const MAX_BULK_BYTES: usize = 64 * 1024 * 1024;
 
 /// Maximum time for a request body to arrive.
 pub(crate) const BODY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -164,4 +180,34 @@ pub(crate) async fn options<T: DeserializeOwned + Default>(given: Body) -> Resul
     }
     serde_json::from_slice(&bytes)
         .map_err(|error| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "bad_options", format!("body: {error}")))
+}
+
+/// A streaming request body that enforces the size limit and the read timeout.
+pub(crate) struct BodyReader {
+    stream: BodyDataStream,
+    pub(crate) bytes_read: usize,
+}
+
+impl BodyReader {
+    pub(crate) fn of(body: Body) -> BodyReader {
+        BodyReader { stream: body.into_data_stream(), bytes_read: 0 }
+    }
+
+    pub(crate) async fn next(&mut self) -> Result<Option<axum::body::Bytes>, Problem> {
+        let next = timeout(BODY_TIMEOUT, self.stream.next()).await.map_err(|_| too_slow())?;
+        let Some(part) = next else { return Ok(None) };
+        let part = part.map_err(|error| incomplete_body(&error))?;
+        self.bytes_read += part.len();
+        if self.bytes_read > MAX_BULK_BYTES { Err(Problem::too_large(MAX_BULK_BYTES)) } else { Ok(Some(part)) }
+    }
+}
+
+/// Returns whether `path` is that of [`tail`].
+pub(crate) fn is_tail(path: &str) -> bool {
+    path.strip_prefix("/v1/flows/").is_some_and(|rest| rest.ends_with("/tail"))
+}
+
+pub(crate) fn without_hop_by_hop(headers: &HeaderMap) -> HeaderMap {
+    let kept = headers.iter().filter(|(name, _)| !HOP_BY_HOP.contains(name));
+    kept.map(|(name, value)| (name.clone(), value.clone())).collect()
 }

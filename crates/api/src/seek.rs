@@ -26,7 +26,7 @@ use tenure_node::backend::{BackendError, FlowChange, check_seek};
 use utoipa::ToSchema;
 
 use crate::{
-    Shared,
+    app::Shared,
     condition::precondition,
     flows::not_found,
     lifecycle::NoQuery,

@@ -19,8 +19,7 @@ use tokio::time::{Instant, sleep};
 use crate::{
     ingest::{Endpoint, HOLDER_TIMEOUT, Holder, POLL_INTERVAL, flow_token, wrong_method, wrong_token},
     problem::Problem,
-    relay::without_hop_by_hop,
-    request::Path,
+    request::{Path, without_hop_by_hop},
 };
 
 /// The path prefix at which a flow's holder receives the GET requests that servers forward to it.

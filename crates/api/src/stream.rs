@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use utoipa::IntoParams;
 
 use crate::{
-    Shared,
+    app::Shared,
     problem::{Problem, ProblemView},
     request::Params,
     views::{EVENTS_AFTER_HEADER, EventView, ReasonView},

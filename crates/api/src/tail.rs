@@ -21,14 +21,12 @@ use tokio::time::{sleep, timeout};
 
 use self::follower::Follower;
 use crate::{
-    Shared,
+    app::Shared,
     problem::{Problem, ProblemView},
     request::{Path, flow_id},
     views::TailLine,
 };
 
-/// The path prefix at which a flow's holder streams its records to a server.
-pub(crate) const TAILS_PATH: &str = "/internal/tails/";
 /// Interval at which a viewer's queue is emptied. The pipeline therefore never has to wake a task, and copies at most
 /// one full queue per interval, however fast the feed is.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(100);
@@ -45,11 +43,6 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) async fn tail(State(app): State<Shared>, Path(id): Path<String>) -> Result<Response, Problem> {
     let follower = Follower::start(app, flow_id(&id)?).await?;
     Ok(respond(stream::unfold(follower, |mut follower| async move { Some((follower.next().await?, follower)) })))
-}
-
-/// Returns whether `path` is that of [`tail`].
-pub(crate) fn is_tail(path: &str) -> bool {
-    path.strip_prefix("/v1/flows/").is_some_and(|rest| rest.ends_with("/tail"))
 }
 
 /// Streams the records that a flow has on this node to a server, until the server disconnects.

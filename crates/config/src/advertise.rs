@@ -11,7 +11,7 @@ use tenure_core::{
 };
 use tenure_identity::access::cluster_of;
 
-use crate::{DEFAULT_DIRECTOR_ADDRESS, LogFormat, log_filter};
+use crate::{DEFAULT_DIRECTOR_ADDRESS, LogFormat, values::log_filter};
 
 /// The allowed interval and timeout of a health check.
 const HEALTH_SPAN_RANGE: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(600);

@@ -22,7 +22,7 @@ pub use self::{
     credentials::{FixedHeader, IncomingCredentials, OAuth2Client, OutgoingCredentials, TrustedIssuer},
     register::{OfferedOAuth2, RegisterConfig, SignalingApi},
 };
-use crate::address;
+use crate::values::address;
 
 const DEFAULT_ID: &str = "tenure";
 /// Minimum length of the secret path segment, so that it cannot be guessed.

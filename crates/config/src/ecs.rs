@@ -11,7 +11,7 @@ use tenure_identity::http;
 use tenure_system::disk::Disk;
 use tokio::time::sleep;
 
-use crate::{DEFAULT_DATA_DIR, RawConfig};
+use crate::{RawConfig, values::DEFAULT_DATA_DIR};
 
 /// The environment variable that holds the URL of the task metadata endpoint.
 const METADATA_URL_VARIABLE: &str = "ECS_CONTAINER_METADATA_URI_V4";

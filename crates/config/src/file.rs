@@ -1,8 +1,8 @@
 //! Parses `tenure.toml`, and reports errors with their line and column.
 
-use std::{collections::BTreeMap, ops::Range, sync::Arc};
+use std::{ops::Range, sync::Arc};
 
-use serde::{Deserialize, Deserializer};
+use serde::de::DeserializeOwned;
 use tenure_node::documents::{
     diagnosis,
     location::{Fault, LineColumn},
@@ -13,10 +13,8 @@ use toml::{
     de::{DeTable, DeValue},
 };
 
-use crate::RawConfig;
-
 /// Parses the text of a settings file. `name` identifies the file in error messages.
-pub(crate) fn read(name: &str, text: &str) -> Result<RawConfig, Vec<String>> {
+pub(crate) fn read<T: DeserializeOwned>(name: &str, text: &str) -> Result<T, Vec<String>> {
     let to_messages = |fault: Fault| vec![format!("{}: {}", fault.spot.place(&Arc::from(name)), fault.message)];
     let lines = Lines::of(text);
     let table = DeTable::parse(text).map_err(|error| {
@@ -25,20 +23,6 @@ pub(crate) fn read(name: &str, text: &str) -> Result<RawConfig, Vec<String>> {
     })?;
     let tree = Node { spot: lines.spot(0..0), value: lines.table(table.into_inner()) };
     diagnosis::read(&tree).map_err(to_messages)
-}
-
-/// Deserialises labels from either a table, `{ zone = "eu" }`, or a list, `["zone=eu"]`.
-pub(crate) fn labels<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
-    #[derive(Deserialize)]
-    #[serde(untagged, expecting = "labels must be a table such as { zone = \"eu\" }, or a list such as [\"zone=eu\"]")]
-    enum Labels {
-        List(Vec<String>),
-        Table(BTreeMap<String, String>),
-    }
-    Ok(Some(match Labels::deserialize(deserializer)? {
-        Labels::List(list) => list,
-        Labels::Table(table) => table.into_iter().map(|(key, value)| format!("{key}={value}")).collect(),
-    }))
 }
 
 /// Turns byte ranges into lines and columns.

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, env::VarError, path::PathBuf};
 
 use clap::Args;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 use tenure_core::{flow::spec::Span, upstream::Limit};
 use tenure_identity::secret::{Secrets, VARIABLE};
 use tenure_system::{access::FlowAccess, bounded, encoding};
@@ -75,7 +75,7 @@ pub struct RawConfig {
     pub store_password_file: Option<PathBuf>,
     /// A label for this node, such as zone=eu, which flows can select with `placement.require`. Can be repeated.
     #[arg(long, env = "TENURE_LABEL", value_name = LABEL_SYNTAX, num_args = 1.., value_delimiter = ',')]
-    #[serde(deserialize_with = "file::labels")]
+    #[serde(deserialize_with = "labels")]
     pub label: Option<Vec<String>>,
     /// Maximum total weight of the flows on this node. A flow has weight 1 unless it sets `placement.weight` [default:
     /// no limit].
@@ -272,4 +272,18 @@ impl RawConfig {
             connection_limits: file.connection_limits,
         }
     }
+}
+
+/// Deserialises labels from either a table, `{ zone = "eu" }`, or a list, `["zone=eu"]`.
+pub(crate) fn labels<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "labels must be a table such as { zone = \"eu\" }, or a list such as [\"zone=eu\"]")]
+    enum Labels {
+        List(Vec<String>),
+        Table(BTreeMap<String, String>),
+    }
+    Ok(Some(match Labels::deserialize(deserializer)? {
+        Labels::List(list) => list,
+        Labels::Table(table) => table.into_iter().map(|(key, value)| format!("{key}={value}")).collect(),
+    }))
 }

@@ -1,4 +1,8 @@
+use std::{path::PathBuf, time::Duration};
+
 use clap::Parser;
+use tenure_core::session::Timing;
+use tenure_identity::secret::SecretSource;
 
 use super::*;
 
@@ -138,7 +142,7 @@ fn what_does_not_go_with_a_store_is_refused_by_name() {
 
 #[test]
 fn flags_go_before_the_file() {
-    let file = file::read(
+    let file = RawConfig::from_text(
         "tenure.toml",
         "name = \"n9\"\ncapacity = 5\nlabel = { zone = \"eu\" }\njoin = [\"h:1\"]\nsession-ttl = \"6s\"\n[exec.date]\ncommand = [\"date\", \"+%s\"]\n[connection-limits]\n\"feed.example\" = \"8/s\"\n",
     )
@@ -153,7 +157,7 @@ fn flags_go_before_the_file() {
 
 #[test]
 fn what_is_wrong_in_the_file_has_its_place() {
-    let wrong = |text: &str| file::read("tenure.toml", text).unwrap_err().remove(0);
+    let wrong = |text: &str| RawConfig::from_text("tenure.toml", text).unwrap_err().remove(0);
     let table = [
         (
             "name = \"n1\"\nnmae = \"n2\"\n",

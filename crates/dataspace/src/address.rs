@@ -8,7 +8,7 @@ use axum::http::Uri;
 use tenure_net::reach::Reach;
 use tokio::{net::lookup_host, time::timeout};
 
-use crate::calls::DataPlane;
+use crate::plane::DataPlane;
 
 /// Timeout for resolving a host name. After a timeout, the host is checked only when the data plane connects to it.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,8 +1,6 @@
 //! Authenticates every request to the signalling listener before it reaches a handler.
 
-pub(crate) mod jwt;
 mod remote_keys;
-mod signatures;
 
 use std::{
     collections::BTreeMap,
@@ -27,14 +25,13 @@ use tenure_core::control_plane::registry::{ControlPlaneRegistry, Requester, Toke
 use tenure_system::{percent, secret::is_same};
 use tracing::warn;
 
-use self::{
-    jwt::{KeySet, RequiredClaims, TokenError, claimed_subject},
-    remote_keys::RemoteKeys,
-};
+use self::remote_keys::RemoteKeys;
 use crate::{
-    calls::{DataPlane, no_such_route},
     client::BoundedClient,
-    control_planes::routes,
+    jwt::{KeySet, RequiredClaims, TokenError, claimed_subject},
+    plane::DataPlane,
+    problems::{no_such_route, unauthenticated},
+    registration_routes,
 };
 
 /// The same text is used for an unknown subject and a wrong signature, so that it does not reveal who has registered.
@@ -70,8 +67,10 @@ pub(crate) async fn admit(State(auth): State<Arc<Authenticator>>, mut request: R
         Err(problem) => return auth.reject(problem),
     };
     let response = match segments[..] {
-        ["controlplanes"] => routes::put(plane, requester, request).await,
-        ["controlplanes", id] => routes::delete(plane, requester, request.method().clone(), percent::decoded(id)).await,
+        ["controlplanes"] => registration_routes::put(plane, requester, request).await,
+        ["controlplanes", id] => {
+            registration_routes::delete(plane, requester, request.method().clone(), percent::decoded(id)).await
+        }
         _ => {
             request.extensions_mut().insert(Caller(requester.control_plane().map(str::to_owned)));
             return next.run(request).await;
@@ -200,11 +199,6 @@ impl Authenticator {
 fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     let (scheme, token) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
-}
-
-pub(crate) fn unauthenticated(detail: impl Into<String>) -> Problem {
-    Problem::new(StatusCode::UNAUTHORIZED, "bad_credentials", detail)
-        .hint("send the credentials that [dps.incoming] or the control plane's registration requires")
 }
 
 fn rejected_token(error: TokenError) -> Problem {

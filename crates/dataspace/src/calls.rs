@@ -10,7 +10,6 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use tenure_api::{problem::Problem, request};
-use tenure_config::DpsConfig;
 use tenure_core::transfer::{
     TransferApi,
     address::RemoteAddress,
@@ -22,20 +21,14 @@ use tracing::info;
 
 use crate::{
     auth::Caller,
-    control_planes::ControlPlanes,
     create::TransferRequest,
     data_address::DataAddress,
     message::{Message, flow_id, hashed, own_address, own_endpoint, status},
+    plane::DataPlane,
+    problems::{bad_message, no_such_route},
 };
 
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
-
-pub(crate) struct DataPlane {
-    pub(crate) backend: Arc<dyn TransferBackend>,
-    pub(crate) config: DpsConfig,
-    pub(crate) stop_timeout: Duration,
-    pub(crate) control_planes: Arc<ControlPlanes>,
-}
 
 pub(crate) async fn reply(
     State(plane): State<Arc<DataPlane>>,
@@ -203,15 +196,4 @@ fn failure(not: SignalError, id: &str, verb: &str) -> Problem {
         SignalError::StopPending => Problem::unavailable("the stop is not confirmed yet"),
         SignalError::Unavailable => Problem::unavailable("the store cannot accept writes"),
     }
-}
-
-pub(crate) fn bad_message(detail: String) -> Problem {
-    Problem::new(StatusCode::BAD_REQUEST, "bad_message", detail)
-}
-
-pub(crate) fn no_such_route() -> Problem {
-    Problem::new(StatusCode::NOT_FOUND, "path_not_found", "this signaling endpoint has no such route").hint(
-        "register the endpoint http://HOST:PORT/SECRET/dataflows, or /SECRET/v1/dataflows for the older signalling \
-         API, where SECRET is dps.path if that is set",
-    )
 }

@@ -1,7 +1,5 @@
 //! Gives the signalling listener and the notification sender access to the registered control planes.
 
-pub(crate) mod routes;
-
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
@@ -42,7 +40,7 @@ impl ControlPlanes {
         retried(|| self.backend.control_planes()).await
     }
 
-    async fn change(
+    pub(crate) async fn change(
         &self,
         requester: &Requester,
         change: &RegistryChange,

@@ -15,9 +15,9 @@ use tenure_core::{
 };
 
 use crate::{
-    calls::DataPlane,
     data_address::DataAddress,
     message::{Message, flow_id},
+    plane::DataPlane,
 };
 
 /// A request to create a transfer, in terms that both APIs share.

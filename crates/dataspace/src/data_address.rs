@@ -177,6 +177,13 @@ fn header_name(place: &str, name: &str) -> Result<String, String> {
     }
 }
 
+impl Message {
+    pub(crate) fn data_address(&self) -> Result<Option<DataAddress>, String> {
+        let Some(address) = self.object("dataAddress", "dataAddress.")? else { return Ok(None) };
+        DataAddress::of(&address, &address.endpoint_properties("dataAddress.endpointProperties: ")?).map(Some)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};

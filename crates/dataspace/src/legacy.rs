@@ -20,10 +20,12 @@ use tenure_system::percent;
 
 use crate::{
     auth::Caller,
-    calls::{DataPlane, bad_message, no_such_route, require_method},
+    calls::require_method,
     create::TransferRequest,
     data_address::DataAddress,
     message::{EDC_NAMESPACE, Message, flow_id, hashed, local, own_endpoint},
+    plane::DataPlane,
+    problems::{bad_message, no_such_route},
 };
 
 /// The namespace of data addresses in EDC 0.15 and earlier.

@@ -12,24 +12,29 @@ mod client;
 mod control_planes;
 mod create;
 mod data_address;
+mod jwt;
 mod legacy;
 mod message;
 mod notification;
+mod plane;
+mod problems;
 pub mod register;
+mod registration_routes;
+mod signatures;
 
 use std::{future::pending, io, net::SocketAddr, sync::Arc};
 
 use axum::{Router, body::Body, http::StatusCode, middleware, response::IntoResponse, serve::Listener as _};
 use hyper::{Request, body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
-use tenure_api::{ApiSettings, guard, health, ingest, listener::Listener, problem::Problem};
+use tenure_api::{ApiSettings, data_routes, guard, health, listener::Listener, problem::Problem};
 use tenure_config::DpsConfig;
 use tenure_node::backend::TransferBackend;
 use tokio::net::TcpListener;
 use tower::ServiceExt as _;
 
 pub use self::control_planes::ControlPlanes;
-use self::{auth::Authenticator, calls::DataPlane};
+use self::{auth::Authenticator, plane::DataPlane};
 
 /// The configured listeners of the data plane.
 pub struct DataPlanePorts {
@@ -62,7 +67,7 @@ impl DataPlanePorts {
         mut settings: ApiSettings,
     ) {
         let config = control_planes.config.clone();
-        let data = ingest::public(backend.clone(), &settings);
+        let data = data_routes::public(backend.clone(), &settings);
         settings.identity = settings.identity.filter(|_| config.is_encrypted);
         // Unless requests need a secret path or credentials, accept only requests to a loopback host name. This stops
         // a web page from calling the endpoint through DNS rebinding.

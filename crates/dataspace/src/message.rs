@@ -10,8 +10,6 @@ use tenure_core::{
     transfer::{ID_PREFIX, TransferState},
 };
 
-use crate::data_address::DataAddress;
-
 const MAX_TEXT_BYTES: usize = 16 * 1024;
 /// The namespace of EDC's own names.
 pub(crate) const EDC_NAMESPACE: &str = "https://w3id.org/edc/v0.0.1/ns/";
@@ -90,11 +88,6 @@ impl Message {
             Some((field("name")?.as_str()?.to_owned(), field("value")?.clone()))
         };
         Ok(Message { members: list.iter().filter_map(pair).collect(), place })
-    }
-
-    pub(crate) fn data_address(&self) -> Result<Option<DataAddress>, String> {
-        let Some(address) = self.object("dataAddress", "dataAddress.")? else { return Ok(None) };
-        DataAddress::of(&address, &address.endpoint_properties("dataAddress.endpointProperties: ")?).map(Some)
     }
 
     /// Hashes the whole message except its ID. The hash does not depend on the order of JSON fields or of the data

@@ -13,7 +13,8 @@ use tracing::{info, warn};
 
 use crate::{
     client::{DirectorClient, DirectorError},
-    discovery, now,
+    clocks::now,
+    discovery,
 };
 
 /// Maximum delay before a failed request is repeated.

@@ -6,7 +6,7 @@ use prometheus_client::{
 };
 use tenure_core::director::{ADVERTISE_INTERVAL, Director};
 
-use crate::now;
+use crate::clocks::now;
 
 /// The metrics of a director.
 #[derive(Default)]

@@ -11,7 +11,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tenure_core::director::{Director, Downtime};
 
-use crate::{now, time_of_day};
+use crate::clocks::{now, time_of_day};
 
 const FORMAT_VERSION: u32 = 1;
 

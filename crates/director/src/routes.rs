@@ -24,14 +24,14 @@ use axum::{
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use tenure_api::{
-    ApiSettings, MAX_BULK_BYTES, access,
+    ApiSettings, access,
     director::SYNC_PATH,
     exposition::exposition,
     guard, health,
     listener::{ConnectionInfo, Listener},
     problem::Problem,
     request,
-    request::Path,
+    request::{MAX_BULK_BYTES, Path},
     views::{AdView, AdsView, DirectorsView, DowntimeRequest},
 };
 use tenure_core::{
@@ -43,7 +43,10 @@ use tenure_identity::access::Access;
 use tenure_node::backend::MAX_BODY_BYTES;
 use tokio::net::TcpListener;
 
-use crate::{LiveDirector, now, time_of_day};
+use crate::{
+    clocks::{now, time_of_day},
+    live::LiveDirector,
+};
 
 const MAX_REASON_BYTES: usize = 1024;
 

@@ -11,7 +11,8 @@ use tracing::{info, warn};
 use crate::{
     advertise::Advertiser,
     client::{DirectorClient, REQUEST_TIMEOUT},
-    health, time_of_day,
+    clocks::time_of_day,
+    health,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

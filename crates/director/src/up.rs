@@ -18,7 +18,8 @@ use tokio::{
 use tracing::{Level, error, warn};
 
 use crate::{
-    LiveDirector, client::DirectorClient, counters::Counters, discovery, downtime_file::DowntimeFile, now, routes,
+    client::DirectorClient, clocks::now, counters::Counters, discovery, downtime_file::DowntimeFile,
+    live::LiveDirector, routes,
 };
 
 const TICK_INTERVAL: Duration = Duration::from_millis(50);

@@ -1,11 +1,6 @@
 //! Starts the store engine that a node is configured to use, and reports its status.
 
-use std::{
-    collections::BTreeSet,
-    io::ErrorKind,
-    sync::Arc,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{collections::BTreeSet, io::ErrorKind, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tenure_config::{Config, Role, StoreKind};
@@ -27,7 +22,11 @@ use tenure_store_embedded::{
 use tenure_system::error::StartError;
 use tracing::{info, warn};
 
-use crate::{journal, journal::JournalServer};
+use crate::{
+    journal,
+    journal::JournalServer,
+    restore_times::{clock, longest_session},
+};
 
 /// The store engine of this process. Clones share the same engine.
 #[derive(Clone)]
@@ -333,22 +332,6 @@ async fn serve(
         }
         Err(error) => Err(StartError(error.to_string())),
     }
-}
-
-/// Returns the wall clock time in Unix seconds, for use as a cluster's lineage. The lineage is the first component of
-/// every fencing token. After a restore, the store also uses this time to start its revisions and IDs above all earlier
-/// ones.
-///
-/// These numbers must increase even when the store is restored from a backup. A counter would not work, because the
-/// restore would roll it back.
-pub(crate) fn clock() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |t| t.as_secs())
-}
-
-/// Returns the time after which every node considers an unrenewed session expired. Includes a margin for clocks that
-/// run at different rates.
-pub(crate) fn longest_session(timing: &SessionTiming) -> Duration {
-    timing.ttl * 1000 / (1000 - timing.rate_error_permille)
 }
 
 /// Returns the settings for `--force-new-cluster`. They ensure that all sessions of the old cluster have expired before

@@ -47,7 +47,7 @@ use tokio::{
 };
 use tracing::{error, info, warn};
 
-use crate::{data_dir, data_dir::DataDir, engine, engine::Engine, status_push, status_push::Neighbourhood};
+use crate::{data_dir, data_dir::DataDir, engine::Engine, restore_times, status_push, status_push::Neighbourhood};
 
 /// Maximum time for handing over flows at shutdown. Together with the remaining shutdown steps, this lets the process
 /// exit within 25 s. A container is killed 30 s after it is asked to stop.
@@ -368,7 +368,7 @@ async fn when_in_a_cluster(front: oneshot::Receiver<Front>) -> Front {
 
 /// Creates the cluster record, unless it already exists.
 async fn bootstrap_cluster(store: Arc<dyn Store>) {
-    let txn = lineage::bootstrap(random_holder().to_string(), engine::clock());
+    let txn = lineage::bootstrap(random_holder().to_string(), restore_times::clock());
     loop {
         match store.commit(txn.clone()).await {
             Committed::Done(_) | Committed::Refused(_) => return,

@@ -26,7 +26,7 @@ use tracing::warn;
 use waiting::WaitReporter;
 pub use workers::remote;
 
-use crate::engine;
+use crate::restore_times;
 
 /// How often to refresh the list of servers.
 const SERVER_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -162,8 +162,8 @@ pub fn raft_timing(timing: &Timing) -> RaftTiming {
 /// expired.
 fn recovery(timing: &Timing) -> Recovery {
     Recovery {
-        silence: engine::longest_session(timing),
-        clock: engine::clock,
+        silence: restore_times::longest_session(timing),
+        clock: restore_times::clock,
         begin: |all, clock| {
             let mut commits =
                 restore::prepare_restored_store(all, clock).map_err(|unreadable| unreadable.to_string())?;

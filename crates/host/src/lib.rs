@@ -8,5 +8,6 @@ pub mod engine;
 pub mod hosted;
 pub mod journal;
 pub mod recipients;
+mod restore_times;
 pub mod status_push;
 pub mod up;

@@ -11,7 +11,8 @@ use tenure_core::{director::Prefix, id::ServiceName};
 use time::UtcDateTime;
 
 use crate::{
-    authority::{IdentityError, derive, public_key},
+    authority::public_key,
+    derive::{IdentityError, derive},
     secret::Secrets,
 };
 

@@ -1,13 +1,12 @@
 //! Derives TLS credentials from the cluster secret: a certificate authority that is identical in every process, and a
 //! certificate for this process.
 
-use std::{error::Error, sync::Arc};
+use std::sync::Arc;
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
     PKCS_ED25519, SignatureAlgorithm,
 };
-use ring::hkdf::{HKDF_SHA256, Salt};
 use rustls::{
     ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
     client::{
@@ -20,7 +19,10 @@ use rustls::{
     version::{TLS12, TLS13},
 };
 
-use crate::secret::Secrets;
+use crate::{
+    derive::{IdentityError, derive},
+    secret::Secrets,
+};
 
 /// The DNS name in every node's peer certificate, which connecting nodes verify.
 pub const PEER_NAME: &str = "peer.tenure";
@@ -33,10 +35,6 @@ pub(crate) const MEMBER_ALPN: &[u8] = b"tenure";
 /// The PKCS#8 encoding of an Ed25519 private key, without the final 32 key bytes (RFC 8410).
 const ED25519_PKCS8_PREFIX: [u8; 16] = *b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
-/// An error in deriving keys or in building TLS configurations from them. It is not expected unless the operator's
-/// certificate files are invalid.
-pub type IdentityError = Box<dyn Error + Send + Sync>;
-
 /// A node's TLS configurations.
 #[derive(Clone, Debug)]
 pub struct TlsConfigs {
@@ -46,15 +44,6 @@ pub struct TlsConfigs {
     pub server: Arc<ServerConfig>,
     /// The configuration for API clients, which present no certificate.
     pub api: Arc<ServerConfig>,
-}
-
-/// Derives a 32-byte key for `purpose`. Keys for different purposes are independent.
-pub(crate) fn derive(secret: &[u8], purpose: &str) -> Result<[u8; 32], IdentityError> {
-    let mut key = [0; 32];
-    let secret = Salt::new(HKDF_SHA256, b"tenure 1").extract(secret);
-    let filled = secret.expand(&[purpose.as_bytes()], HKDF_SHA256).and_then(|material| material.fill(&mut key));
-    filled.map_err(|_| "cannot derive a key from the cluster secret")?;
-    Ok(key)
 }
 
 /// Derives the certificate authority, whose key and name are the same in every process that knows the secret.

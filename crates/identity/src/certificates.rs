@@ -27,7 +27,10 @@ use rustls::{
 use tenure_system::pem;
 use x509_cert::{Certificate, der::Decode as _};
 
-use crate::authority::{IdentityError, MEMBER_ALPN, PEER_NAME, TlsConfigs};
+use crate::{
+    authority::{MEMBER_ALPN, PEER_NAME, TlsConfigs},
+    derive::IdentityError,
+};
 
 const SECONDS_PER_DAY: u64 = 24 * 3600;
 /// The number of days before a certificate's expiry at which warnings begin.

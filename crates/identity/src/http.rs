@@ -15,7 +15,7 @@ use crate::{
     DerivedKeys, Identity, access,
     access::{Access, AccessRole},
     authority,
-    authority::IdentityError,
+    derive::IdentityError,
 };
 
 /// Maximum time to connect to another node before it is skipped.

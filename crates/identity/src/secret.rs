@@ -7,6 +7,8 @@ use std::{
 
 use tenure_system::{bounded, encoding, secret};
 
+use crate::derive::derive;
+
 /// The environment variable that holds the secret. There is no flag for it, because every user on a machine can read a
 /// process's arguments.
 pub const VARIABLE: &str = secret::CLUSTER_VARIABLE;
@@ -48,7 +50,7 @@ impl Secrets {
     /// Returns one key for each cluster secret. These keys encrypt the keyring. The keyring holds a second set of keys,
     /// which encrypt the secrets in stored documents.
     pub fn sealing_keys(&self) -> Vec<[u8; 32]> {
-        self.iter().filter_map(|secret| crate::authority::derive(secret, "sealing").ok()).collect()
+        self.iter().filter_map(|secret| derive(secret, "sealing").ok()).collect()
     }
 
     /// Iterates over the secrets, each as a separate `Secrets`.

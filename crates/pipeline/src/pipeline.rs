@@ -136,7 +136,7 @@ async fn begin(mut parts: Parts) -> Result<RunningPipeline, Exit> {
 
 /// Waits for the retry delay that the upstream requested during the flow's previous run.
 async fn wait_for_retry(parts: &Parts, claimed: &Claimed) -> Result<NextRequest, Exit> {
-    let Some((request, not_before)) = parts.memory.carry_overs().check(parts, claimed) else {
+    let Some((request, not_before)) = parts.memory.carry_overs().check(&parts.spec, &parts.grant, claimed) else {
         return Ok(NextRequest::default());
     };
     if parts.world.now() < not_before {

@@ -1,4 +1,4 @@
-//! Opens the source for a message broker, if this build has it.
+//! What the sources for message brokers share.
 
 #![cfg_attr(
     not(all(feature = "kafka", feature = "mqtt", feature = "nats")),
@@ -7,7 +7,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::future::BoxFuture;
 use tenure_codec::compression::max_message_bytes;
 use tenure_core::flow::{
     Reason, Spec,
@@ -36,30 +35,6 @@ pub(crate) struct BrokerOpening {
 }
 
 impl BrokerOpening {
-    /// Connects within the timeout.
-    pub(crate) fn open(self) -> BoxFuture<'static, Result<Box<dyn BrokerSource>, Reason>> {
-        let (kind, timeout) = (self.spec.source.kind(), self.timeout);
-        let late = format!(
-            "{} did not respond within {timeout:?}; the {kind} broker may be overloaded or electing a leader, or the \
-             address or the TLS setting may be wrong",
-            self.call.address()
-        );
-        let opening: BoxFuture<'static, _> = match kind {
-            #[cfg(feature = "kafka")]
-            "kafka" => Box::pin(crate::kafka::open(self)),
-            #[cfg(feature = "mqtt")]
-            "mqtt" => Box::pin(crate::mqtt::open(self)),
-            #[cfg(feature = "nats")]
-            "nats" => Box::pin(crate::nats::open(self)),
-            _ => Box::pin(std::future::ready(Err(failed(format!(
-                "this build of Tenure has no {kind} source; use a release package, or build with `--features {kind}`"
-            ))))),
-        };
-        Box::pin(async move {
-            tokio::time::timeout(timeout, opening).await.map_err(|_| Reason::new(Code::SourceUnreachable, late))?
-        })
-    }
-
     /// Returns the source's settings.
     pub(crate) fn settings<T: SourceSettings>(&self) -> &T {
         self.spec.source.get().expect("each kind of broker is opened by its own module")

@@ -2,6 +2,7 @@
 
 mod admission;
 mod broker;
+mod broker_opener;
 #[cfg(any(feature = "kafka", feature = "mqtt", feature = "nats"))]
 mod broker_socket;
 mod bytes;

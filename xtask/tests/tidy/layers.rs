@@ -174,9 +174,9 @@ fn the_time_of_day_is_read_only_where_the_architecture_says() {
         "crates/pipeline/src/world.rs",      // Reads the clock to record when a record arrived.
         "crates/node/src/calendar.rs",       // Reads the clock to show times and record downtime.
         "crates/cli/src/commands/",          // Reads the clock to show times to users.
-        "crates/identity/src/lib.rs",        // Reads the clock to check when certificates expire.
+        "crates/identity/src/process.rs",    // Reads the clock to check when certificates expire.
         "crates/identity/src/access.rs",     // Reads the clock to check when API tokens expire.
-        "crates/host/src/engine.rs",         // Reads the clock so a restore never reuses a revision.
+        "crates/host/src/restore_times.rs",  // Reads the clock so a restore never reuses a revision.
     ];
     Rule::within(&["crates/"])
         .without_tests()

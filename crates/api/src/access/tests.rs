@@ -12,7 +12,7 @@ use tenure_identity::{
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::{Front, documented, fake::*, serve};
+use crate::{Front, fake::*, openapi::documented, serve};
 
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 const OTHER: &str = "fedcba9876543210fedcba9876543210";

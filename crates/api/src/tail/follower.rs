@@ -17,10 +17,11 @@ use tenure_identity::http::{NeighbourClients, root_cause};
 use tenure_node::tails::TailViewer;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{TAILS_PATH, encode, next_lines, notice, too_many_viewers};
+use super::{encode, next_lines, notice, too_many_viewers};
 use crate::{
-    Shared,
+    app::Shared,
     flows::not_found,
+    internal_paths::TAILS_PATH,
     problem::Problem,
     views::{StateView, TailLine},
 };

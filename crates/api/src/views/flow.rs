@@ -127,7 +127,7 @@ pub struct FlowView {
     #[serde(flatten)]
     pub line: FlowLine,
     /// The flow document as applied, with its secrets hidden.
-    #[schema(schema_with = crate::openapi::flow_ref)]
+    #[schema(schema_with = super::schema::flow_ref)]
     pub spec: serde_json::Value,
     /// The node that the flow is assigned to, and the phase of that assignment.
     pub holder: Option<HolderView>,

@@ -14,6 +14,7 @@ mod node;
 mod outcome;
 mod rejected;
 mod removal;
+mod schema;
 mod seek;
 mod tail;
 

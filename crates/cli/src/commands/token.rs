@@ -5,6 +5,7 @@ use tenure_core::{director::Prefix, id::ServiceName};
 use tenure_identity::{
     access::{Access, AccessRole, day, is_name},
     authority,
+    derive::IdentityError,
 };
 
 use super::{failure::Failure, local_node::LocalNode, show};
@@ -58,7 +59,7 @@ impl Token {
                     .to_owned(),
             )
         })?;
-        let broken = |error: authority::IdentityError| Failure::failed(error.to_string());
+        let broken = |error: IdentityError| Failure::failed(error.to_string());
         let Some(name) = self.name.as_ref().filter(|_| !self.ca) else {
             return show::line(authority::certificates(&secrets).map_err(broken)?.trim_end());
         };

@@ -44,8 +44,8 @@ use tenure_system::bounded;
 use self::{
     body::RequestBody,
     clock::TrialClock,
-    recorder::Recorder,
-    report::{TrialEnd, TrialReport},
+    recorder::{Recorder, TrialEnd},
+    report::TrialReport,
     sink::RecordingSink,
     source::RecordingOpener,
 };

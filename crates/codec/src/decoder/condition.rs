@@ -5,8 +5,9 @@ use std::fmt;
 use tenure_core::flow::spec::{Condition, Values};
 
 use super::{
-    ndjson::{self, PointerTree, ValueTarget, unquoted},
-    scan::Raw,
+    ndjson::{PointerTree, ValueTarget},
+    scan,
+    scan::{Raw, unquoted},
 };
 
 /// The part of a message that matches a condition.
@@ -50,7 +51,7 @@ impl ConditionMatcher {
         }
         let whole = value(text, &PointerTree::of("", ValueTarget::Position))?;
         let (mut first, mut number) = (None, 0);
-        ndjson::elements(whole, |element| {
+        scan::elements(whole, |element| {
             number += 1;
             if first.is_none() && self.is_in(element) {
                 first = Some(element);

@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 
 use super::{
-    ndjson::{PointerTree, ValueTarget, unquoted},
-    scan::Scan,
+    ndjson::{PointerTree, ValueTarget},
+    scan::{Scan, unquoted},
 };
 
 /// The places in a JSON text at which a string may hold an object or an array.

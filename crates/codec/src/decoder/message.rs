@@ -7,7 +7,8 @@ use tenure_core::flow::spec::{Codec, Values, envelope_pointer};
 
 use super::{
     embedded::EmbeddedJson,
-    ndjson::{self, PointerTree, Read, ValueTarget},
+    ndjson::{PointerTree, Read, ValueTarget},
+    position,
     position::Mark,
 };
 use crate::record::Rows;
@@ -60,7 +61,7 @@ impl Message {
         let Some((raw, pointer)) = message.session.filter(|raw| raw.text != "false").zip(self.cursor.as_ref()) else {
             return Ok(None);
         };
-        Ok(ndjson::mark(raw, pointer)?.filter(|mark| !mark.text.is_empty()))
+        Ok(position::mark(raw, pointer)?.filter(|mark| !mark.text.is_empty()))
     }
 
     /// True if the flow has a cursor, and the message does not even have a `null` in its place.

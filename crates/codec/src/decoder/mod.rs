@@ -31,6 +31,7 @@ mod leads;
 mod message;
 mod metadata;
 mod ndjson;
+mod number_order;
 mod observer;
 mod opening;
 mod paging;
@@ -53,9 +54,11 @@ pub use condition::{ConditionMatcher, found};
 pub use framing::FrameScanner;
 pub use metadata::{BrokerFacts, HeaderVisitor, MessageMetadata};
 pub use observer::sample;
-pub use position::{MAX_POSITION_BYTES, Mark, PositionKind, compare as compare_numbers};
+pub use position::{MAX_POSITION_BYTES, Mark, PositionKind};
 pub use repeats::Repeats;
 pub use replay::{Replayer, loss_record};
+
+pub use self::number_order::compare as compare_numbers;
 
 /// Counts of what happened to the records of one line or message. Most lines contain a single record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -409,5 +412,5 @@ const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 /// Splits a position into its two parts: the ID of the upstream's session, and the position within that session.
 /// Applies only to flows that set `position.session`.
 pub fn split_session_position(position: &str) -> Option<[String; 2]> {
-    Some(ndjson::pair(position)?.map(|mark| mark.map_or_else(String::new, |mark| mark.text.into())))
+    Some(self::position::pair(position)?.map(|mark| mark.map_or_else(String::new, |mark| mark.text.into())))
 }

@@ -1,15 +1,13 @@
 //! Parses one JSON value per line in a single pass, and extracts only the values that the flow uses.
 
-use std::borrow::Cow;
-
 use serde::de::IgnoredAny;
 use tenure_core::flow::spec::{MAX_POINTER_PARTS, Values};
 
 use super::{
     BYTE_ORDER_MARK,
     leads::{Leads, Owner},
-    position::{MAX_POSITION_BYTES, Mark, PositionKind},
-    scan::{Name, Raw, Scan},
+    position::{Mark, PositionKind, mark},
+    scan::{Name, Raw, Scan, unquoted},
 };
 use crate::record::{Cell, Rows};
 
@@ -260,40 +258,11 @@ impl<'t> Found<'_, 't> {
     }
 }
 
-/// Returns the contents of a JSON string. Borrows them if the string has no escapes.
-#[inline(always)]
-pub(super) fn unquoted(raw: Raw<'_>) -> Option<Cow<'_, str>> {
-    if raw.escaped {
-        return serde_json::from_str(raw.text).ok().map(Cow::Owned);
-    }
-    raw.text.get(1..raw.text.len() - 1).map(Cow::Borrowed)
-}
-
 /// Returns the error message for a text that could not be parsed.
 fn parse_error(text: &str) -> String {
     match serde_json::from_str::<IgnoredAny>(text) {
         Err(error) => format!("not JSON: {error}"),
         Ok(_) => "unsupported JSON: it is nested too deeply, or contains an unpaired surrogate escape".to_owned(),
-    }
-}
-
-/// Calls `each` for every element of an already validated array. Any other value except `null` is treated as a single
-/// element.
-pub(super) fn elements<'t>(value: Raw<'t>, mut each: impl FnMut(&'t str)) {
-    elements_while(value, |element| {
-        each(element);
-        true
-    });
-}
-
-/// Calls `each` for the elements of an already validated array, as `elements` does, but stops when `each` returns
-/// false.
-pub(super) fn elements_while<'t>(value: Raw<'t>, mut each: impl FnMut(&'t str) -> bool) {
-    let mut scan = Scan::new(value.text);
-    match value.text.as_bytes().first() {
-        Some(b'[') => drop(scan.items(|_, scan| each(scan.raw_value()?.text).then_some(()))),
-        Some(b'n') | None => {}
-        Some(_) => drop(each(value.text)),
     }
 }
 
@@ -320,27 +289,6 @@ pub(super) fn is_complete(text: &[u8]) -> bool {
 
 const NULL: Raw<'_> = Raw { text: "null", escaped: false };
 
-/// Converts the value found at `pointer` to a position. `null` means that there is no position. An object, an array or
-/// a boolean is an error.
-#[inline(always)]
-pub(super) fn mark<'t>(raw: Raw<'t>, pointer: &str) -> Result<Option<Mark<'t>>, String> {
-    let kind = match raw.text.as_bytes().first() {
-        Some(b'n') => return Ok(None),
-        Some(b'"') => PositionKind::Text,
-        Some(b'-' | b'0'..=b'9') => PositionKind::Number,
-        _ => return Err(format!("the position at {pointer:?} is neither a string nor a number")),
-    };
-    // JSON can contain a NUL character only as an escape.
-    match if kind == PositionKind::Text { unquoted(raw) } else { Some(raw.text.into()) } {
-        Some(text) if text.len() <= MAX_POSITION_BYTES && !(raw.escaped && text.contains('\0')) => {
-            Ok(Some(Mark { kind, text }))
-        }
-        _ => Err(format!(
-            "the position at {pointer:?} is longer than {MAX_POSITION_BYTES} bytes or contains a NUL character"
-        )),
-    }
-}
-
 /// Combines a feed session and the position found at `pointer` into the JSON array `[session, position]`, which serves
 /// as the flow's position. Both values are validated as in the function `mark`.
 pub(super) fn mark_in_session<'t>(
@@ -352,13 +300,6 @@ pub(super) fn mark_in_session<'t>(
     mark(session, "the session")?;
     let text = format!("[{},{}]", session.text, raw.text);
     Ok(mark(raw, pointer)?.map(|_| Mark { kind: PositionKind::Pair, text: text.into() }))
-}
-
-/// Parses a `[session, position]` array. A `null` element becomes `None`.
-pub(super) fn pair(text: &str) -> Option<[Option<Mark<'_>>; 2]> {
-    let mut marks = Vec::new();
-    elements(Raw { text, escaped: true }, |text| marks.push(mark(Raw { text, escaped: text.contains('\\') }, "")));
-    marks.into_iter().collect::<Result<Vec<_>, _>>().ok()?.try_into().ok()
 }
 
 #[cfg(test)]

@@ -2,7 +2,11 @@
 
 use std::{borrow::Cow, cmp::Ordering};
 
-use super::{ndjson::pair, scan, text_order};
+use super::{
+    number_order::compare,
+    scan::{Raw, elements, unquoted},
+    text_order,
+};
 use crate::record::Position;
 
 /// Maximum length of a position, in bytes.
@@ -98,64 +102,32 @@ fn order(a: Option<Mark<'_>>, b: Option<Mark<'_>>, are_fields: bool) -> Option<O
     }
 }
 
-/// Compares two JSON numbers by value, without rounding.
-pub fn compare(a: &str, b: &str) -> Option<Ordering> {
-    // Consecutive positions nearly always have the same number of digits, and then need not be parsed.
-    let is_digits = |text: &str| !text.is_empty() && scan::digits(text.as_bytes()) == text.len();
-    if a.len() == b.len() && is_digits(a) && is_digits(b) {
-        return Some(a.cmp(b));
-    }
-    if let (Ok(a), Ok(b)) = (a.parse::<i64>(), b.parse::<i64>()) {
-        return Some(a.cmp(&b));
-    }
-    let (a, b) = (Decimal::read(a)?, Decimal::read(b)?);
-    Some(match (a.negative, b.negative) {
-        (false, true) => Ordering::Greater,
-        (true, false) => Ordering::Less,
-        (false, false) => a.size(&b),
-        (true, true) => b.size(&a),
-    })
-}
-
-/// A number in the form 0.DIGITS × 10^`point`. `digits` has no leading or trailing zeros, and is empty for zero.
-struct Decimal {
-    negative: bool,
-    digits: Vec<u8>,
-    point: i64,
-}
-
-impl Decimal {
-    fn read(text: &str) -> Option<Decimal> {
-        let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
-        let (negative, mantissa) = mantissa.strip_prefix('-').map_or((false, mantissa), |rest| (true, rest));
-        let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-        let digits = || integer.bytes().chain(fraction.bytes());
-        if integer.is_empty() || !digits().all(|b| b.is_ascii_digit()) {
-            return None;
+/// Converts the value found at `pointer` to a position. `null` means that there is no position. An object, an array or
+/// a boolean is an error.
+#[inline(always)]
+pub(super) fn mark<'t>(raw: Raw<'t>, pointer: &str) -> Result<Option<Mark<'t>>, String> {
+    let kind = match raw.text.as_bytes().first() {
+        Some(b'n') => return Ok(None),
+        Some(b'"') => PositionKind::Text,
+        Some(b'-' | b'0'..=b'9') => PositionKind::Number,
+        _ => return Err(format!("the position at {pointer:?} is neither a string nor a number")),
+    };
+    // JSON can contain a NUL character only as an escape.
+    match if kind == PositionKind::Text { unquoted(raw) } else { Some(raw.text.into()) } {
+        Some(text) if text.len() <= MAX_POSITION_BYTES && !(raw.escaped && text.contains('\0')) => {
+            Ok(Some(Mark { kind, text }))
         }
-        let zeros = digits().take_while(|b| *b == b'0').count();
-        let mut digits: Vec<u8> = digits().skip(zeros).collect();
-        digits.truncate(digits.iter().rposition(|b| *b != b'0').map_or(0, |at| at + 1));
-        if digits.is_empty() {
-            return Some(Decimal { negative: false, digits, point: i64::MIN });
-        }
-        let point = power(exponent)?.saturating_add(integer.len() as i64 - zeros as i64);
-        Some(Decimal { negative, digits, point })
-    }
-
-    fn size(&self, other: &Decimal) -> Ordering {
-        self.point.cmp(&other.point).then_with(|| self.digits.cmp(&other.digits))
+        _ => Err(format!(
+            "the position at {pointer:?} is longer than {MAX_POSITION_BYTES} bytes or contains a NUL character"
+        )),
     }
 }
 
-/// Parses an exponent. Extreme values are clamped to half the range of `i64`.
-fn power(text: &str) -> Option<i64> {
-    let digits = text.strip_prefix(['+', '-']).unwrap_or(text);
-    if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
-        return None;
-    }
-    let end = if text.starts_with('-') { i64::MIN / 2 } else { i64::MAX / 2 };
-    Some(text.parse().unwrap_or(end).clamp(i64::MIN / 2, i64::MAX / 2))
+/// Parses a `[session, position]` array. A `null` element becomes `None`.
+pub(super) fn pair(text: &str) -> Option<[Option<Mark<'_>>; 2]> {
+    let mut marks = Vec::new();
+    elements(Raw { text, escaped: true }, |text| marks.push(mark(Raw { text, escaped: text.contains('\\') }, "")));
+    marks.into_iter().collect::<Result<Vec<_>, _>>().ok()?.try_into().ok()
 }
 
 #[cfg(test)]

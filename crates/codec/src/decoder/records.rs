@@ -9,12 +9,13 @@ use super::{
     Decoded, Mark,
     format::{Content, Record},
     history::{Fingerprint, context_of},
-    ndjson::{self, Read},
+    ndjson::Read,
     observer::Observer,
     opening::Opening,
     paging::{MorePages, PageContent, has_array_of_records},
     repeats::{Novelty, Repeats},
     row::RowReader,
+    scan,
 };
 use crate::record::{Batch, Position, Rejected, Rows};
 
@@ -226,7 +227,7 @@ impl Records {
             Read { position: Some(records), is_wanted, .. } if records.text != "null" => {
                 self.observer.array_found();
                 reading.context = context_of(around);
-                ndjson::elements_while(records, |record| {
+                scan::elements_while(records, |record| {
                     if record.len() <= self.max_record as usize {
                         self.record(record, Some(&*around).filter(|_| is_wanted), is_wanted, reading);
                     } else {

@@ -18,6 +18,7 @@ use super::{
     format::{Content, UNREADABLE},
     ndjson::{self, PointerTree, Read, ValueTarget},
     row::RowReader,
+    scan,
 };
 use crate::record::{Batch, Cell, Rejected, Rows, SECRETS_HIDDEN};
 
@@ -179,7 +180,7 @@ impl Replayer {
         let message = each.read(&expanded, &mut envelope, MAX_REPLAYED_ROW_BYTES).map_err(ReplayError::Invalid)?;
         let mut records = Vec::new();
         if let Read { position: Some(array), .. } = message {
-            ndjson::elements(array, |record| records.push(record));
+            scan::elements(array, |record| records.push(record));
         }
         // A record that is itself an array of plain values is not a message, even if `each` selects the whole text.
         let is_message = records.iter().any(|record| record.starts_with(['{', '[']));

@@ -2,6 +2,8 @@
 //!
 //! It accepts exactly the same input as `serde_json`. A property test compares the two.
 
+use std::borrow::Cow;
+
 /// Maximum nesting depth. Deeper JSON is rejected.
 const MAX_DEPTH: u8 = 127;
 
@@ -279,6 +281,35 @@ fn bytes_before(bytes: &[u8], marks: impl Fn(u64) -> u64, is_end: impl Fn(&u8) -
     }
     let end = rest.iter().position(is_end);
     words.len() * 8 + end.unwrap_or(rest.len())
+}
+
+/// Returns the contents of a JSON string. Borrows them if the string has no escapes.
+#[inline(always)]
+pub(super) fn unquoted(raw: Raw<'_>) -> Option<Cow<'_, str>> {
+    if raw.escaped {
+        return serde_json::from_str(raw.text).ok().map(Cow::Owned);
+    }
+    raw.text.get(1..raw.text.len() - 1).map(Cow::Borrowed)
+}
+
+/// Calls `each` for every element of an already validated array. Any other value except `null` is treated as a single
+/// element.
+pub(super) fn elements<'t>(value: Raw<'t>, mut each: impl FnMut(&'t str)) {
+    elements_while(value, |element| {
+        each(element);
+        true
+    });
+}
+
+/// Calls `each` for the elements of an already validated array, as `elements` does, but stops when `each` returns
+/// false.
+pub(super) fn elements_while<'t>(value: Raw<'t>, mut each: impl FnMut(&'t str) -> bool) {
+    let mut scan = Scan::new(value.text);
+    match value.text.as_bytes().first() {
+        Some(b'[') => drop(scan.items(|_, scan| each(scan.raw_value()?.text).then_some(()))),
+        Some(b'n') | None => {}
+        Some(_) => drop(each(value.text)),
+    }
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::{cmp::Ordering, time::UNIX_EPOCH};
 
-use super::position;
+use super::number_order;
 use crate::timestamp;
 
 /// Compares two strings by the first of these methods that applies: as numbers, as timestamps, by the first embedded
@@ -10,7 +10,7 @@ use crate::timestamp;
 /// identical strings are equal.
 pub(super) fn compare(a: &str, b: &str) -> Ordering {
     let by_value = if is_decimal(a) && is_decimal(b) {
-        position::compare(a, b)
+        number_order::compare(a, b)
     } else {
         as_times(a, b).or_else(|| as_counters(a.as_bytes(), b.as_bytes()))
     };

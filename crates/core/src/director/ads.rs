@@ -6,7 +6,9 @@ use std::{
     time::Duration,
 };
 
-use super::{Ad, BaseUrl, PageEntry, Prefix, node_names::with_suffix};
+use serde::{Deserialize, Serialize};
+
+use super::{Ad, BaseUrl, Prefix, node_names::with_suffix};
 use crate::{id::ServiceName, moment::Moment};
 
 /// Minimum advance of `last_seen` that is passed on to other directors. It matters only for a `ttl` of zero.
@@ -173,3 +175,10 @@ impl Ads {
         }
     }
 }
+
+/// One advertisement in a sync response. The fields are the service's name, the advertisement's digest, the
+/// milliseconds since it was last received, and its content if that has changed.
+///
+/// These entries make up nearly all traffic between directors, so they are sent as tuples, without field names.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct PageEntry(pub ServiceName, pub u64, pub u64, pub Option<Ad>);

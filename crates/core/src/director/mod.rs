@@ -24,11 +24,12 @@ pub use ads::{AdRecord, AdRejection};
 pub use choose::{Choice, Withheld};
 pub use downtimes::{Downtime, MAX_DOWNTIME_PERIOD};
 pub use node_names::{NODE_INSTANCE_PREFIX, NODE_SUFFIX, node_name};
-pub use page::{Bookmark, DirectorSyncRequest, PageEntry, SyncPage};
+pub use page::{Bookmark, DirectorSyncRequest, SyncPage};
 pub use peers::{DirectorSet, SYNC_INTERVAL};
 pub use prefix::Prefix;
 pub use redirect::{RedirectHeaders, RequestedUrl};
 
+pub use self::ads::PageEntry;
 use self::{ads::Ads, downtimes::Downtimes};
 use crate::{id::ServiceName, moment::Moment};
 

@@ -2,8 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Ad, BaseUrl, Downtime};
-use crate::id::ServiceName;
+use super::{BaseUrl, Downtime, ads::PageEntry};
 
 /// A request for the changes that the caller has not seen yet.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -46,10 +45,3 @@ pub struct SyncPage {
     /// The directors known to the responder, each with the time since it was last seen, in milliseconds.
     pub directors: Vec<(BaseUrl, u64)>,
 }
-
-/// One advertisement in a sync response. The fields are the service's name, the advertisement's digest, the
-/// milliseconds since it was last received, and its content if that has changed.
-///
-/// These entries make up nearly all traffic between directors, so they are sent as tuples, without field names.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct PageEntry(pub ServiceName, pub u64, pub u64, pub Option<Ad>);

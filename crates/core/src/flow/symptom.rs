@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use super::{Reason, reason::Code, vitals::STALL_REPORT_DELAY};
+use super::{Reason, reason::Code};
+
+/// How long a flow's sink or feed may make no progress before the flow reports a problem.
+pub const STALL_REPORT_DELAY: Duration = Duration::from_secs(10);
 
 /// Maximum number of records at the start of a feed that may be a greeting or an error message rather than data.
 pub const MAX_GREETING_RECORDS: u64 = 3;

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use super::{Reason, reason::Code, symptom::Symptom};
-
-/// How long a flow's sink or feed may make no progress before the flow reports a problem.
-pub const STALL_REPORT_DELAY: Duration = Duration::from_secs(10);
+use super::{
+    Reason,
+    reason::Code,
+    symptom::{STALL_REPORT_DELAY, Symptom},
+};
 
 /// The holder's observations of a flow whose source is open. All durations are measured up to now.
 #[derive(Clone, Debug, Default)]

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::{condition::FlowCondition, memory::PastMoment};
+use super::{condition::FlowCondition, past_moment::PastMoment};
 use crate::{flow::reason::Code, moment::Moment};
 
 /// How long a flow must run before its outage counts as over. Many upstreams accept a connection and close it

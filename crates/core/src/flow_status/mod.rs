@@ -3,6 +3,7 @@
 pub mod condition;
 pub mod health;
 pub mod memory;
+pub mod past_moment;
 pub mod state;
 
 pub use condition::FlowCondition;

@@ -18,7 +18,6 @@
 
 mod classes;
 mod index;
-mod last_resort;
 mod layout;
 mod tables;
 mod unplaced;

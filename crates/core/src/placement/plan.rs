@@ -1,6 +1,7 @@
 //! The planner, which computes a [`Plan`] from a [`PlacementInput`].
 
 mod balance;
+mod last_resort;
 
 use std::{
     cmp::Reverse,
@@ -12,7 +13,6 @@ use super::{
     classes::Classes,
     explain::NoPlace,
     input::{FlowSlot, Location, PlacementInput},
-    last_resort,
     layout::Layout,
     policy::Policy,
     tables::{List, Tables, Unread},

@@ -8,8 +8,10 @@ use tenure_core::{
     moment::Moment,
 };
 
-use super::jwt::KeySet;
-use crate::client::{BoundedClient, with_json};
+use crate::{
+    client::{BoundedClient, with_json},
+    jwt::KeySet,
+};
 
 pub(super) struct RemoteKeys {
     url: String,

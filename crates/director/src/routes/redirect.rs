@@ -21,7 +21,7 @@ use tenure_core::{
 };
 
 use super::Live;
-use crate::now;
+use crate::clocks::now;
 
 /// The path at which Pelican's clients ask a federation for its director.
 const PELICAN_DISCOVERY_PATH: &str = "/.well-known/pelican-configuration";

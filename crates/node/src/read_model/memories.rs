@@ -3,7 +3,10 @@
 use std::{collections::HashMap, time::Duration};
 
 use tenure_core::{
-    flow_status::memory::{FlowMemory, HolderFacts, PastMoment},
+    flow_status::{
+        memory::{FlowMemory, HolderFacts},
+        past_moment::PastMoment,
+    },
     id::FlowId,
     moment::Moment,
 };

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 use tenure_core::{
     catalog::{Catalog, CatalogSync},
@@ -17,7 +17,10 @@ use tenure_core::{
 use tenure_store::{Entry, Key, Snapshot};
 use tenure_system::keyring::Keyring;
 
-use super::{KeyKind, Undecodable, control_planes, core_revision, decode, keys};
+use super::{
+    KeyKind, Undecodable, control_planes, core_revision, keys,
+    snapshot::{decoded, entry, record},
+};
 use crate::backend::backup::{EXPORT_FORMAT, EXPORT_VERSION, ExportView, ExportedKeys, ExportedRecord};
 
 /// Returns the key prefixes of all records that an export contains.
@@ -25,21 +28,6 @@ pub fn prefixes() -> Vec<Key> {
     [keys::CLUSTER, keys::SEALING, keys::CATALOGS, keys::SYNCS, keys::FLOWS, keys::CHECKPOINTS, keys::CONTROL_PLANES]
         .map(Into::into)
         .into()
-}
-
-/// Returns the snapshot's entry with exactly the given key.
-pub fn entry<'s>(snapshot: &'s Snapshot, key: &str) -> Option<&'s Entry> {
-    snapshot.entries.binary_search_by(|entry| (*entry.key).cmp(key)).ok().map(|index| &snapshot.entries[index])
-}
-
-/// Decodes the snapshot's record with exactly the given key.
-pub fn record<T: DeserializeOwned>(snapshot: &Snapshot, key: &str) -> Result<Option<T>, Undecodable> {
-    entry(snapshot, key).map(decoded).transpose()
-}
-
-/// Decodes the record in a store entry. The error message includes the key.
-pub(super) fn decoded<T: DeserializeOwned>(entry: &Entry) -> Result<T, Undecodable> {
-    decode(&entry.value).map_err(|error| Undecodable { why: format!("cannot read the record {}: {error}", entry.key) })
 }
 
 /// Builds an export from a snapshot of the keys under [`prefixes`]. Records that contain sealed secrets are signed with

@@ -20,11 +20,7 @@ use tenure_core::{
 use tenure_store::{Guard, Key, Snapshot, Txn};
 use tenure_system::keyring::Keyring;
 
-use super::{
-    Undecodable, core_revision, encode,
-    export::{self, entry},
-    handover, join, keys, requests,
-};
+use super::{Undecodable, core_revision, encode, export, handover, join, keys, requests, snapshot, snapshot::entry};
 use crate::backend::backup::{ExportView, ExportedRecord};
 
 /// Placeholder for a secret that the export's keys cannot decrypt. No key can decrypt the placeholder either.
@@ -202,7 +198,7 @@ fn insert<K: Ord + std::fmt::Display, V>(records: &mut BTreeMap<K, V>, name: K, 
 
 fn plan_catalog(target: &Snapshot, name: &CatalogName, catalog: &Catalog) -> Result<ImportAction, Undecodable> {
     let key = keys::catalog(name);
-    Ok(match export::record(target, &key)? {
+    Ok(match snapshot::record(target, &key)? {
         Some(existing) => {
             export::catalog_difference(&existing, catalog).map_or(ImportAction::Keep, ImportAction::Conflict)
         }

@@ -13,9 +13,8 @@ use tenure_core::record::{ClusterRecord, Loss};
 use tenure_store::{Entry, Guard, Key, Snapshot, Txn};
 
 use super::{
-    Undecodable, as_seen, core_revision, encode,
-    export::{self, decoded, entry},
-    keys,
+    Undecodable, as_seen, core_revision, encode, export, keys, snapshot,
+    snapshot::{decoded, entry},
 };
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -59,7 +58,7 @@ pub fn prefixes() -> Vec<Key> {
 pub fn plan(before: &Snapshot, now: &Snapshot) -> Result<LossPlan, Undecodable> {
     let ((_, former), (stored, cluster)) = (cluster_of(before)?, cluster_of(now)?);
     let key = keys::loss(&former);
-    let seen: Option<Marker> = export::record(now, &key)?;
+    let seen: Option<Marker> = snapshot::record(now, &key)?;
     let revision = documents(before).map(|it| it.modified.0).max().unwrap_or(0);
     if let Some(seen) = seen.as_ref().filter(|seen| seen.revision >= revision) {
         return Ok(LossPlan {
@@ -124,7 +123,9 @@ pub fn put_back(before: &Snapshot) -> Vec<Txn> {
 /// A cluster record or the loss marker is unreadable.
 pub fn finish(before: &Snapshot, now: &Snapshot, is_complete: bool) -> Result<Option<Txn>, Undecodable> {
     let key = keys::loss(&cluster_of(before)?.1);
-    let Some(marker) = export::record::<Marker>(now, &key)?.filter(|it| it.is_restoring) else { return Ok(None) };
+    let Some(marker) = snapshot::record::<Marker>(now, &key)?.filter(|it| it.is_restoring) else {
+        return Ok(None);
+    };
     let (stored, cluster) = cluster_of(now)?;
     let is_restored = is_complete && !marker.follows_unrestored;
     let loss = cluster.loss.map(|loss| Loss { is_restored, ..loss });

@@ -35,6 +35,7 @@ mod properties;
 pub mod restore;
 pub mod sealing;
 pub mod sessions;
+pub(crate) mod snapshot;
 pub mod transfers;
 pub mod decode_watch;
 

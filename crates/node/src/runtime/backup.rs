@@ -31,6 +31,7 @@ use crate::{
         import::{self, ImportAction, ImportRecords, ImportStage},
         join, keys, lineage,
         sealing::WrappingKeys,
+        snapshot,
     },
 };
 
@@ -58,7 +59,7 @@ impl Backups {
     }
 
     pub(super) async fn export_of(&self, snapshot: Arc<Snapshot>) -> Result<ExportView, BackendError> {
-        let keyring = export::record(&snapshot, keys::SEALING)?.and_then(|it| self.keys.open_foreign(&it));
+        let keyring = snapshot::record(&snapshot, keys::SEALING)?.and_then(|it| self.keys.open_foreign(&it));
         Ok(blocking(move || export::export(&snapshot, keyring.as_ref())).await??)
     }
 

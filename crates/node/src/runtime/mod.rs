@@ -16,6 +16,7 @@ pub mod clock;
 pub mod cluster_keys;
 pub mod coordinator;
 pub mod backend;
+mod totals;
 pub mod watcher;
 pub mod store_engine;
 pub mod first_documents;

@@ -26,7 +26,7 @@ use tenure_pipeline::{
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
-use super::{metrics::Metrics, reporter::EndedRun};
+use super::{metrics::Metrics, reporter::EndedRun, totals::Totals};
 use crate::tails::Tails;
 
 /// The channel on which pipelines report events to the node state machine.
@@ -37,31 +37,6 @@ struct Running {
     origin: u64,
     stop: StopSignal,
     gauge: Arc<Gauge>,
-}
-
-/// Totals over all pipelines that this node has run since it started.
-#[derive(Clone, Copy, Default, Debug)]
-pub struct Totals {
-    /// Records committed to a sink.
-    pub committed: u64,
-    /// Bytes received.
-    pub bytes: u64,
-    /// Bad records that were rejected.
-    pub rejected: u64,
-    /// Records dropped as duplicates of records already stored.
-    pub repeated: u64,
-    /// Records that `where` filtered out.
-    pub filtered: u64,
-}
-
-impl Totals {
-    fn add(&mut self, gauge: &Gauge) {
-        self.committed += gauge.committed.load(Ordering::Relaxed);
-        self.bytes += gauge.bytes.load(Ordering::Relaxed);
-        self.rejected += gauge.rejected.load(Ordering::Relaxed);
-        self.repeated += gauge.repeated.load(Ordering::Relaxed);
-        self.filtered += gauge.filtered.load(Ordering::Relaxed);
-    }
 }
 
 #[derive(Default)]

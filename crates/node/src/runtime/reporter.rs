@@ -29,7 +29,7 @@ use tenure_pipeline::gauge::Gauge;
 
 use self::flow::Tracked;
 pub use self::memory::EndedRun;
-use super::{metrics::Metrics, pipelines::Totals, processors::ProcessorMeter};
+use super::{metrics::Metrics, processors::ProcessorMeter, totals::Totals};
 use crate::status::{FlowReport, NodeReport, REPORT_INTERVAL};
 
 /// How long changes are batched before they are pushed.

@@ -6,7 +6,9 @@
 
 use std::ops::Range;
 
-use super::MAX_CONSECUTIVE_REJECTED;
+/// Maximum number of consecutive rejected rows before the flow fails. If a table rejects every row, the fault lies with
+/// the flow and not with individual rows. Continuing would lose data, because the feed does not send it again.
+pub const MAX_CONSECUTIVE_REJECTED: usize = 100;
 
 /// Maximum number of trial inserts (probes) before the whole batch fails. This is enough for a batch of the default
 /// size in which every third row is bad. A larger batch may hit the limit, but the flow then sends smaller batches, as

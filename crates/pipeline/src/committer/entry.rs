@@ -12,7 +12,7 @@ use tenure_core::{
 
 use super::{
     Nonce, RejectedRow, RowRejection, StoredFence, Target, Ticket,
-    bisect::{Bisection, all_but},
+    bisect::{Bisection, MAX_CONSECUTIVE_REJECTED, all_but},
 };
 use crate::sink::Written;
 
@@ -108,10 +108,6 @@ pub(super) struct Entry<P> {
     pub(super) bisection: Option<Box<Bisection>>,
     rejected_rows: Vec<RejectedRow>,
 }
-
-/// Maximum number of consecutive rejected rows before the flow fails. If a table rejects every row, the fault lies with
-/// the flow and not with individual rows. Continuing would lose data, because the feed does not send it again.
-pub const MAX_CONSECUTIVE_REJECTED: usize = 100;
 
 /// Returns true if a batch must not be committed because too many rows were rejected. That is the case if none of its
 /// rows was accepted and the flow has reached [`MAX_CONSECUTIVE_REJECTED`]. `before` is the number of consecutive

@@ -36,7 +36,7 @@ use std::{
 pub use bisect::{MAX_PROBES, RejectedRow};
 pub use deadline::Deadlines;
 use entry::Entry;
-pub use entry::{MAX_CONSECUTIVE_REJECTED, Member, Payload, Submission, all_rejected_reason, too_many_rejected};
+pub use entry::{Member, Payload, Submission, all_rejected_reason, too_many_rejected};
 use pace::Pace;
 pub use pace::{MAX_COMMIT_INTERVAL, MIN_COMMIT_INTERVAL, TABLE_ALLOWANCE_PERIOD};
 use tenure_core::{
@@ -47,6 +47,7 @@ use tenure_core::{
     token::{Holder, Token},
 };
 
+pub use self::bisect::MAX_CONSECUTIVE_REJECTED;
 use crate::sink::Written;
 
 /// Maximum number of rows in one transaction. Doubling it gains less than 10% in throughput, and at this size a

@@ -9,11 +9,11 @@ use std::{
 use tenure_codec::decoder::Repeats;
 use tenure_core::{
     flow::{Spec, supervisor::MAX_BACKOFF},
+    grant::Grant,
     id::FlowId,
     moment::Moment,
 };
 
-use super::Parts;
 use crate::sink::Claimed;
 
 /// How long a stopped flow's state is kept for reuse. A flow that has not restarted by then is assumed to have been
@@ -59,11 +59,11 @@ impl CarryOvers {
 
     /// Checks the state saved from the flow's previous run, and discards whatever no longer matches the flow or its
     /// sink. Returns the parameters of the source's next HTTP request, and the earliest time to send that request.
-    pub(super) fn check(&self, parts: &Parts, claimed: &Claimed) -> Option<(NextRequest, Moment)> {
+    pub(super) fn check(&self, spec: &Spec, grant: &Grant, claimed: &Claimed) -> Option<(NextRequest, Moment)> {
         let mut all = self.all();
-        let left = all.get_mut(&parts.spec.id)?;
-        if left.origin != parts.grant.origin || !left.spec.same_pipeline(&parts.spec) {
-            all.remove(&parts.spec.id);
+        let left = all.get_mut(&spec.id)?;
+        if left.origin != grant.origin || !left.spec.same_pipeline(spec) {
+            all.remove(&spec.id);
             return None;
         }
         if left.stored.as_ref() != Some(claimed) {

@@ -47,6 +47,9 @@ use tokio::{
     net::TcpStream,
 };
 
+/// Maximum time that the receiver may take to accept more data, or to respond once it has been sent the entire body.
+pub(super) const RECEIVER_TIMEOUT: Duration = Duration::from_secs(60);
+
 pub(super) struct Connection<B> {
     sender: SendRequest<B>,
     /// The future that drives the connection. It owns the socket.
@@ -105,7 +108,7 @@ where
             // The kernel applies this timeout to a receiver that has only paused, too. A streamed request cannot be
             // resumed, so it tolerates longer pauses.
             let timeout = match progress {
-                Some(_) => super::upload::RECEIVER_TIMEOUT,
+                Some(_) => RECEIVER_TIMEOUT,
                 None => until.get().since(world.now()).clamp(Duration::from_secs(2), Duration::from_secs(30)),
             };
             sockopt::set_tcp_user_timeout(&stream, timeout.as_millis() as u32).map_err(|error| failed(&error))?;

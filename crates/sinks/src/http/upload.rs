@@ -28,12 +28,9 @@ use tenure_pipeline::{
 };
 
 use super::{
-    connection::SendProgress,
+    connection::{RECEIVER_TIMEOUT, SendProgress},
     receiver::{HttpReceiver, judge},
 };
-
-/// Maximum time that the receiver may take to accept more data, or to respond once it has been sent the entire body.
-pub(super) const RECEIVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Copies the body of a flow's source to a receiver.
 pub(crate) struct Upload(pub(crate) HttpReceiver);

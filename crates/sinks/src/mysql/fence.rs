@@ -13,10 +13,11 @@ use tracing::{info, warn};
 
 use super::{
     error::{NO_SUCH_CONNECTION, SqlError},
-    handle::Load,
+    load::Load,
     pool::Pool,
     session::{MAX_REQUEST_BYTES, MySqlRow},
-    sql::{self, Inserts, flow_in, literal, or_null},
+    sql,
+    sql::{Inserts, flow_in, literal, or_null},
 };
 
 pub(super) const TABLE: &str = "tenure_flow_fence";

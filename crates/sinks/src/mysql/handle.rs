@@ -26,6 +26,7 @@ use super::{
     archive::MySqlArchive,
     claims::{Claim, Progress},
     error::or_empty,
+    load::Load,
     pool::Pool,
     table::Shape,
 };
@@ -47,42 +48,6 @@ pub(super) struct SinkHandle {
 pub(super) struct LockWait {
     reason: Mutex<Option<Reason>>,
     is_stopping: AtomicBool,
-}
-
-/// One flow's batch. The writer encodes it, because the column types are only certain within the transaction.
-pub(super) struct Load {
-    pub(super) batch: Batch,
-    pub(super) shape: Arc<Shape>,
-    rejected_before: u32,
-    /// The number of rows that the last attempt to commit rejected while encoding them. It is kept here, because that
-    /// attempt may get no response.
-    pub(super) invalid: AtomicU64,
-}
-
-impl Payload for Load {
-    fn rows(&self) -> usize {
-        self.batch.rows.len()
-    }
-
-    fn rejected(&self) -> usize {
-        self.batch.rejected.len()
-    }
-
-    fn weight(&self) -> usize {
-        self.batch.weight()
-    }
-
-    fn may_wait(&self) -> bool {
-        self.batch.may_wait
-    }
-
-    fn rejected_before(&self) -> u32 {
-        self.rejected_before
-    }
-
-    fn is_replay(&self) -> bool {
-        !self.batch.replayed.is_empty()
-    }
 }
 
 impl SinkHandle {

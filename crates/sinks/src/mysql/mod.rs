@@ -13,6 +13,7 @@ mod fence;
 mod gaps;
 mod handle;
 mod kind;
+mod load;
 mod pool;
 mod reader;
 mod rejected;
@@ -45,12 +46,7 @@ use tenure_pipeline::{
 use tokio::sync::mpsc;
 
 use self::{
-    address::Address,
-    claims::Claim,
-    gaps::MySqlGaps,
-    handle::{Load, SinkHandle},
-    pool::Pool,
-    table::Shapes,
+    address::Address, claims::Claim, gaps::MySqlGaps, handle::SinkHandle, load::Load, pool::Pool, table::Shapes,
 };
 pub use self::{
     reader::MySqlReader,

@@ -5,10 +5,11 @@ use tenure_codec::record::{MAX_REJECTED_PER_FLOW, Rejected};
 use tenure_pipeline::committer::{Member, RejectedRow};
 
 use super::{
-    handle::Load,
+    load::Load,
     pool::Pool,
     session::MAX_REQUEST_BYTES,
-    sql::{self, Inserts, literal},
+    sql,
+    sql::{Inserts, literal},
 };
 use crate::rejected::rejected_record;
 

@@ -13,7 +13,7 @@ use tenure_pipeline::committer::{
 use super::{
     error::{ErrorClass, NO_SUCH_TABLE, NULL_NOT_ALLOWED, SqlError},
     fence,
-    handle::Load,
+    load::Load,
     pool::Pool,
     rejected,
     session::{MAX_REQUEST_BYTES, Session},

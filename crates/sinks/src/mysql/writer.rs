@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use super::{
     error::{DUPLICATE_KEY, ErrorClass, SqlError, or_empty},
     fence,
-    handle::Load,
+    load::Load,
     pool::Pool,
     table::{OVERFLOW_MARKER, Shape},
     transaction::{Abort, Transaction},

@@ -16,6 +16,8 @@ use std::fmt::{Display, Write as _};
 
 use tenure_pipeline::committer::{Member, Nonce, Payload};
 
+use super::sql;
+
 /// The prefix of the error text that reports a fence with unexpected values. Like the check in [`shape`](super::shape),
 /// the statement raises the error by casting this text to an integer. The error aborts the transaction on the server,
 /// so the `COMMIT` in the same message is not run.
@@ -106,7 +108,7 @@ impl List {
         let mut others = values.clone();
         match others.next() {
             Some(first) if others.all(|other| other == first) => {
-                format!("{}::{sql_type}", super::fence::literal(&first.to_string()))
+                format!("{}::{sql_type}", sql::literal(&first.to_string()))
             }
             _ => self.column(sql_type, values.map(Some)),
         }

@@ -18,9 +18,10 @@ use tokio_postgres::{Row, error::SqlState, types::Type};
 
 use super::{
     PostgresHub, gaps,
-    gaps::{COLUMNS, NEWEST_FIRST, saturated, sink_time},
+    gaps::{COLUMNS, NEWEST_FIRST, saturated},
     session::{Session, Values, unreachable},
     shared::Shared,
+    sql::sink_time,
 };
 
 /// A longer window is shortened to 200 years, so that its start is a valid `timestamptz`.

@@ -52,3 +52,15 @@ pub(super) async fn check_on(session: &Session, shared: &Shared, table: &str) ->
     let obstacle: Option<String> = rows.first().and_then(|row| row.get(0));
     obstacle.map_or(Ok(()), |obstacle| Err(shared.sink_error(&obstacle)))
 }
+
+impl Shared {
+    /// Checks that `table` is writable, using the auxiliary connection. Returns `Err` if the login fails, and
+    /// `Ok(Err(_))` if the check fails.
+    async fn check(&self, table: &str) -> Result<Result<(), Reason>, Reason> {
+        let mut auxiliary = self.auxiliary.lock().await;
+        self.opened(&mut auxiliary).await?;
+        // The connection is kept only if the check passes, so that a hung connection is not reused.
+        let session = auxiliary.take().ok_or_else(|| self.reason("not connected"))?;
+        Ok(check_on(&session, self, table).await.inspect(|()| *auxiliary = Some(session)))
+    }
+}

@@ -35,11 +35,12 @@ use tokio_postgres::types::Type;
 use super::{
     CLAIMER, QUERY_TIMEOUT,
     check::{CheckRequest, check_on},
+    definition::TableSpec,
     fence,
     gap_requests::GapRequest,
     session::{Purpose, Session, unreachable},
     shared::Shared,
-    table::{Layout, TableSpec},
+    table::Layout,
 };
 
 /// Maximum number of claims in one statement. Their fence rows are locked together.

@@ -11,12 +11,7 @@ use tenure_core::{
 use tenure_pipeline::committer::{Nonce, StoredFence};
 use tokio_postgres::{Client, Row, SimpleQueryMessage};
 
-use super::gaps::sink_time;
-
-/// Key of the advisory lock that is held while tables are created, so that nodes do not race each other.
-pub(super) const SCHEMA_LOCK: i64 = 0x7465_6e75_7265;
-/// Limits how long schema changes wait for a lock, because another session may hold it indefinitely.
-pub(super) const SCHEMA_LOCK_TIMEOUT_SQL: &str = "SET LOCAL lock_timeout = '2500ms';";
+use super::sql::{SCHEMA_LOCK, SCHEMA_LOCK_TIMEOUT_SQL, sink_time};
 
 const SCHEMA_EXISTS: &str =
     "SELECT (to_regclass('tenure_flow_fence') IS NOT NULL AND to_regclass('tenure_rejected') IS NOT NULL
@@ -193,15 +188,10 @@ fn holder(hex: &str) -> Holder {
     Holder(u128::from_str_radix(hex, 16).unwrap_or(0))
 }
 
-/// Quotes `text` as an SQL literal that means the same under every server setting: an `E''` string with backslashes and
-/// quotes doubled.
-pub(super) fn literal(text: &str) -> String {
-    format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::postgres::sql::literal;
 
     #[test]
     fn a_literal_cannot_end_early() {

@@ -20,6 +20,7 @@ use super::{
     rejected::storable,
     session::{Session, Values, unreachable},
     shared::Shared,
+    sql::sink_time,
 };
 
 /// The page of the manual that has the SQL to create the table and to grant its privileges.
@@ -248,11 +249,6 @@ fn parse(row: &Row) -> Result<Option<Gap>, Error> {
 /// Converts a number to a `bigint`. A number that is too large becomes the largest `bigint`.
 pub(super) fn saturated(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
-}
-
-/// Converts a `timestamptz` to Unix milliseconds. A time before 1970 becomes 0.
-pub(super) fn sink_time(time: SystemTime) -> SinkTime {
-    time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as SinkTime)
 }
 
 fn system_time(time: SinkTime) -> SystemTime {

@@ -23,8 +23,10 @@ use super::{
     PostgresHub,
     archive::PostgresArchive,
     claims::{Claim, ClaimResult},
-    encoded::{self, Encoded},
-    table::{Layout, TableSpec},
+    definition::TableSpec,
+    encoded,
+    encoded::Encoded,
+    table::Layout,
 };
 use crate::rejections::RejectionStreaks;
 

@@ -9,8 +9,9 @@ use tenure_core::flow::{Reason, reason::Code, spec::OnConflict};
 use tokio_postgres::types::{ToSql, Type};
 
 use super::{
+    definition::{Column, TableSpec, table_error},
     session::Session,
-    table::{Column, TableSpec, quoted, table_error},
+    sql::quoted,
 };
 
 /// The columns that uniquely identify a row of a table.

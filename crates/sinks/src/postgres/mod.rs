@@ -10,6 +10,7 @@
 
 mod advance;
 mod archive;
+mod definition;
 mod rejected;
 mod check;
 mod claims;
@@ -32,6 +33,7 @@ mod rows;
 mod session;
 mod shape;
 mod shared;
+mod sql;
 mod table;
 mod text;
 mod inspect;
@@ -64,12 +66,12 @@ pub use self::inspect::Inspection;
 use self::{
     check::CheckRequest,
     claims::{Claim, Claims},
+    definition::TableSpec,
     encoded::Encoded,
     gap_requests::PostgresGapTable,
     handle::PostgresSink,
     reader::ReadConnection,
     shared::Shared,
-    table::TableSpec,
     writer::Writer,
 };
 use crate::rejections::RejectionStreaks;

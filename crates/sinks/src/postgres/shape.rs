@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use super::fence::literal;
+use super::sql::literal;
 
 /// The prefix of the error text that reports a changed table. To raise the error without installing a function in the
 /// user's database, the check casts this text to an integer. The cast fails, which aborts the transaction with an error

@@ -22,9 +22,7 @@ use tokio_postgres::types::Type;
 use tracing::{info, warn};
 
 use super::{
-    QUERY_TIMEOUT, WRITERS,
-    check::check_on,
-    fence,
+    QUERY_TIMEOUT, WRITERS, fence,
     locked::LockedTables,
     session::{Backend, OwnPids, Purpose, Session, unreachable},
     table::Layouts,
@@ -77,7 +75,7 @@ pub(super) struct Shared {
     pub(super) locked: LockedTables,
     own: Arc<OwnPids>,
     /// The auxiliary connection, which is opened on demand.
-    auxiliary: tokio::sync::Mutex<Option<Session>>,
+    pub(super) auxiliary: tokio::sync::Mutex<Option<Session>>,
     warned_about_privileges: AtomicBool,
     /// The reason why each connection's current operation is slow, or `None` if it is not slow. There is one slot for
     /// each writer, and one for the task that claims fences.
@@ -235,21 +233,11 @@ impl Shared {
         Ok(())
     }
 
-    async fn opened<'s>(&self, auxiliary: &'s mut Option<Session>) -> Result<&'s Session, Reason> {
+    pub(super) async fn opened<'s>(&self, auxiliary: &'s mut Option<Session>) -> Result<&'s Session, Reason> {
         if auxiliary.as_ref().is_none_or(Session::is_closed) {
             *auxiliary = Some(self.connect(Purpose::Auxiliary).await?);
         }
         auxiliary.as_ref().ok_or_else(|| self.reason("not connected"))
-    }
-
-    /// Checks that `table` is writable, using the auxiliary connection. Returns `Err` if the login fails, and
-    /// `Ok(Err(_))` if the check fails.
-    pub(super) async fn check(&self, table: &str) -> Result<Result<(), Reason>, Reason> {
-        let mut auxiliary = self.auxiliary.lock().await;
-        self.opened(&mut auxiliary).await?;
-        // The connection is kept only if the check passes, so that a hung connection is not reused.
-        let session = auxiliary.take().ok_or_else(|| self.reason("not connected"))?;
-        Ok(check_on(&session, self, table).await.inspect(|()| *auxiliary = Some(session)))
     }
 
     pub(super) async fn read_fences(&self, flows: &[FlowId]) -> Result<BTreeMap<FlowId, Token>, Reason> {

@@ -9,78 +9,19 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::flow::{
-    Reason,
-    reason::Code,
-    spec::{OnConflict, Postgres},
-};
+use tenure_core::flow::{Reason, reason::Code, spec::OnConflict};
 use tenure_pipeline::{committer::Target, world::World};
-use tenure_postgres::error::error_message;
 use tokio_postgres::types::Type;
 
 use super::{
-    fence::{SCHEMA_LOCK, SCHEMA_LOCK_TIMEOUT_SQL},
+    definition::{Column, TableSpec, table_error},
     insert,
     insert::Key,
     kind::{ColumnKind, Kind, SqlType},
     session::Session,
     shape,
+    sql::{SCHEMA_LOCK, SCHEMA_LOCK_TIMEOUT_SQL, quoted},
 };
-
-/// The table and columns that a flow's document asks for.
-#[derive(Debug)]
-pub(super) struct TableSpec {
-    /// The table, its columns and the write options. Used in messages and as a cache key.
-    pub(super) key: Arc<str>,
-    pub(super) name: Box<str>,
-    /// The scope of the flow's position: the table that the flow writes to, and the record field that positions are
-    /// read from. See [`tenure_pipeline::sink::position_scope`].
-    pub(super) about: Box<str>,
-    pub(super) quoted: String,
-    pub(super) columns: Vec<Box<str>>,
-    create: String,
-    pub(super) on_conflict: Option<OnConflict>,
-    empty_as_null: bool,
-}
-
-impl TableSpec {
-    pub(super) fn of(sink: &Postgres, about: Box<str>) -> TableSpec {
-        let quoted = sink.table.split('.').map(quoted).collect::<Vec<_>>().join(".");
-        let mut columns: Vec<Box<str>> = sink.columns.keys().map(|name| name.as_str().into()).collect();
-        let mut definitions: Vec<String> = sink
-            .columns
-            .iter()
-            .map(|(name, column)| format!("{} {}", self::quoted(name), column.sql_type().unwrap_or("text")))
-            .collect();
-        if columns.is_empty() {
-            columns.push("record".into());
-            definitions.push("record json".to_owned());
-        }
-        let options = match (sink.on_conflict, sink.empty_as_null) {
-            (None, false) => String::new(),
-            (on_conflict, empty_as_null) => format!(" {on_conflict:?} {empty_as_null}"),
-        };
-        TableSpec {
-            key: format!("{}({}){options}", sink.table, columns.join(", ")).into(),
-            name: sink.table.as_str().into(),
-            about,
-            create: format!("CREATE TABLE IF NOT EXISTS {quoted} ({})", definitions.join(", ")),
-            quoted,
-            columns,
-            on_conflict: sink.on_conflict,
-            empty_as_null: sink.empty_as_null,
-        }
-    }
-
-    /// Returns a text that is equal for two values only if all their fields are equal.
-    pub(super) fn identity(&self) -> String {
-        format!("{}\n{}\n{}", self.key, self.create, self.about)
-    }
-}
-
-pub(super) fn quoted(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
-}
 
 /// The method by which rows are written to a table.
 #[derive(Debug)]
@@ -231,43 +172,6 @@ impl Layouts {
     }
 }
 
-pub(super) struct Column {
-    name: String,
-    /// The column's type, for use in SQL casts. `cast` omits the length and precision, and `exact` includes them.
-    pub(super) cast: String,
-    pub(super) exact: String,
-    of: SqlType,
-    /// Whether a cast from text to the column's type simply parses the text. It does not if the role may not use the
-    /// type's schema, or if a user has defined a function for that cast.
-    has_plain_cast: bool,
-    /// Whether the type or its element type is a domain.
-    has_domain: bool,
-}
-
-impl Column {
-    /// Returns whether a cast from text gives the same value as `COPY`. A cast to a domain silently truncates a value
-    /// that is too long, and a cast parses a value without the column's modifier. Neither matters if Tenure has parsed
-    /// and validated the value itself.
-    fn casts_like_copy(&self) -> bool {
-        let is_validated = matches!(self.of.takes(), ColumnKind::One(_));
-        self.has_plain_cast && (is_validated || !self.has_domain && self.of.modifier == -1)
-    }
-
-    /// Returns an SQL expression that converts the SQL expression `text` to the type `cast`, which is one of this
-    /// column's type names.
-    pub(super) fn convert(&self, text: &str, cast: &str) -> String {
-        // The meaning of an interval's text depends on the modifier: `5` is five days in an `interval day`. A cast would
-        // read it as five seconds, and then truncate it to zero days.
-        let (interval, modifier) = (Type::INTERVAL.oid(), self.of.modifier);
-        match self.of.element.as_ref().map(|(oid, _)| *oid) {
-            _ if modifier == -1 => format!("{text}::{cast}"),
-            None if self.of.oid == interval => format!("interval_in({text}::cstring, 0, {modifier})::{cast}"),
-            Some(oid) if oid == interval => format!("array_in({text}::cstring, {interval}, {modifier})::text::{cast}"),
-            _ => format!("{text}::{cast}"),
-        }
-    }
-}
-
 /// A snapshot of a table's definition in the system catalog.
 struct TableInfo {
     /// The table's columns. An empty list means that the table does not exist. A table without columns is treated the
@@ -392,11 +296,6 @@ async fn create(session: &Session, wanted: &TableSpec) -> Result<(), Option<Reas
         session.roll_back().await;
     }
     done.map_err(|error| table_error(wanted, &error))
-}
-
-pub(super) fn table_error(wanted: &TableSpec, error: &tokio_postgres::Error) -> Option<Reason> {
-    error.as_db_error()?;
-    Some(Reason::new(Code::SinkRefuses, format!("postgres table {}: {}", wanted.name, error_message(error))))
 }
 
 fn layout(wanted: &TableSpec, found: TableInfo, key: Option<&Key>, reads: u64) -> Result<Layout, Reason> {

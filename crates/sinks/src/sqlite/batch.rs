@@ -22,11 +22,12 @@ use tenure_pipeline::{
 use super::{
     Rows,
     fault::ErrorClass,
-    fence::{self, ClaimOutcome},
+    fence,
+    fence::ClaimOutcome,
     insert::{InsertError, insert},
+    job::Claim,
     rejected::{RejectedCounts, delete_replayed},
     table::{Layout, Table, ensure_own, has_own},
-    thread::Claim,
 };
 
 /// Cached information about the tables in the database file.

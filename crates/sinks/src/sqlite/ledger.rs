@@ -29,7 +29,7 @@ use super::{
     fault::sqlite_error,
     file::{File, is_busy},
     gaps,
-    thread::Job,
+    job::{Job, LedgerWork},
     time,
 };
 
@@ -37,9 +37,6 @@ use super::{
 const LEDGER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of attempts to acquire the write lock, of about 125 ms each. The ledger repeats a failed write later.
 const MAX_LOCK_ATTEMPTS: u32 = 8;
-
-/// Work that the writer thread runs with the open file. The thread rolls back a transaction that the work leaves open.
-pub(super) type LedgerWork = Box<dyn FnOnce(rusqlite::Result<&mut File>) + Send>;
 
 /// The table `tenure_gaps` of one file. It keeps the writer thread running after the hub has been dropped.
 pub(super) struct SqliteGaps {

@@ -9,6 +9,7 @@
 //! and it may be moved, replaced or deleted at any time. A batch counts as committed only if it is in the file that is
 //! currently at the path, and the fence rows in that file decide what is written next (see `thread`).
 
+mod job;
 mod rejected;
 mod archive;
 mod batch;
@@ -51,9 +52,9 @@ use tokio::sync::{mpsc, oneshot};
 
 use self::{
     archive::SqliteArchive,
+    job::{Claim, Job},
     ledger::SqliteGaps,
     table::Table,
-    thread::{Claim, Job},
 };
 use crate::rejections::RejectionStreaks;
 

@@ -13,18 +13,15 @@ use std::{
 };
 
 use rusqlite::Connection;
-use tenure_core::{
-    flow::{Reason, reason::Code},
-    grant::Grant,
-};
+use tenure_core::flow::{Reason, reason::Code};
 use tenure_pipeline::{
     committer::{Deadlines, Work, WorkResult},
     committer_task::{ResultSender, WriterCommand},
-    sink::{ClaimError, Claimed, ledger::Ledger},
+    sink::ClaimError,
     world::World,
 };
 use tenure_system::descriptors;
-use tokio::{runtime::Handle, sync::oneshot};
+use tokio::runtime::Handle;
 use tracing::warn;
 
 use super::{
@@ -32,26 +29,8 @@ use super::{
     batch::Tables,
     fault::ErrorClass,
     file::{File, is_busy},
-    ledger::LedgerWork,
-    table::Table,
+    job::{Claim, Job, LedgerWork},
 };
-
-/// A request to the writer thread.
-pub(super) enum Job {
-    Command(WriterCommand<Rows>),
-    Claim(Claim),
-    Ledger(LedgerWork),
-}
-
-pub(super) struct Claim {
-    pub(super) grant: Grant,
-    /// The flow's table, or `None` if this claim just raises the fence and will not write rows.
-    pub(super) table: Option<Arc<Table>>,
-    /// Receives the claim if it succeeds. The thread must not keep a ledger of its own, because the ledger keeps the
-    /// thread running.
-    pub(super) ledger: Ledger,
-    pub(super) reply: oneshot::Sender<Result<Claimed, ClaimError>>,
-}
 
 /// Number of file descriptors that one SQLite database needs. It covers the database file, the write-ahead log and the
 /// log's index. It also covers short-lived descriptors, for a directory or for a batch that spills to disk.

@@ -14,7 +14,7 @@ use tenure_core::flow::Reason;
 use super::{
     batches::FetchedBatches,
     connection::KafkaConnection,
-    topic::{check, describe},
+    metadata::{check, describe},
 };
 
 /// How long a broker may hold a fetch while there are no new messages.

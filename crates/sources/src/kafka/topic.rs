@@ -4,10 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use futures_util::future::try_join_all;
-use krafka::{
-    __private::protocol::{ApiKey, MetadataBroker, MetadataRequest, MetadataResponse, MetadataTopicResponse},
-    error::ErrorCode,
-};
+use krafka::__private::protocol::{MetadataBroker, MetadataTopicResponse};
 use tenure_core::flow::{
     Reason,
     broker::kafka::{TopicState, partitions},
@@ -19,6 +16,7 @@ use tenure_net::attempts::first_success;
 use super::{
     connection::{KafkaConnection, may_need},
     leader::{LedPartition, LogEnd, PartitionLeader, TopicShape},
+    metadata::describe,
 };
 use crate::broker::{BrokerOpening, failed};
 
@@ -64,17 +62,6 @@ pub(super) async fn discover(opening: &BrokerOpening) -> Result<(TopicState, Vec
     Ok((TopicState { id, offsets: offsets.into_iter().flatten().collect() }, leaders))
 }
 
-/// Requests the cluster's brokers and the topic's partitions.
-pub(super) async fn describe(
-    connection: &mut KafkaConnection,
-    name: &str,
-) -> Result<(Vec<MetadataBroker>, MetadataTopicResponse), Reason> {
-    let request = MetadataRequest { allow_auto_topic_creation: false, ..MetadataRequest::for_topics(vec![name]) };
-    let mut response: MetadataResponse = connection.call(ApiKey::Metadata, 4..=12, &request).await?;
-    let topic = response.topics.pop().ok_or_else(|| connection.invalid("it does not describe the topic"))?;
-    check(topic.error_code, name, connection).map(|()| (response.brokers, topic))
-}
-
 /// Groups the flow's partitions by the address of their leader.
 fn by_leader(
     source: &KafkaSource,
@@ -101,17 +88,4 @@ fn by_leader(
         )));
     }
     Ok(leaders)
-}
-
-/// Turns the error code of a response about a topic into a reason.
-pub(super) fn check(code: ErrorCode, topic: &str, connection: &KafkaConnection) -> Result<(), Reason> {
-    let address = connection.address();
-    Err(failed(match code {
-        ErrorCode::None => return Ok(()),
-        ErrorCode::UnknownTopicOrPartition => format!("topic {topic} does not exist at {address}; check `topic`"),
-        ErrorCode::TopicAuthorizationFailed => {
-            format!("the user may not read topic {topic}; grant it the operation Read")
-        }
-        _ => format!("{address} reported the error {code:?} for topic {topic}"),
-    }))
 }

@@ -4,7 +4,7 @@ use std::{path::PathBuf, sync::Arc};
 
 use clap::{Args, value_parser};
 use comfy_table::Table;
-use tenure_api::views::{CompareWith, ComparisonView, MethodView, PlanView};
+use tenure_api::views::{CompareWith, ComparisonView, PlanView};
 use tenure_core::{
     cluster_state::{ClusterState, Stored},
     features::Features,
@@ -19,7 +19,7 @@ use tenure_core::{
 };
 use tenure_node::documents::LoadedDocuments;
 
-use super::plot::Plot;
+use super::plot::{Plot, ignores, title};
 use crate::commands::{ClientOptions, failure, failure::Failure, format::Format, show, with_client};
 
 #[derive(Args)]
@@ -109,19 +109,6 @@ fn equal_node(number: u64) -> NodeSlot {
         capacity: None,
         state: SlotState::Open,
     }
-}
-
-pub(super) fn title(comparison: &ComparisonView) -> String {
-    format!("{} on {}", show::count(comparison.flows, "flow"), show::count(comparison.nodes.len(), "node"))
-}
-
-pub(super) fn ignores(method: &MethodView) -> Vec<String> {
-    let all = [
-        ("labels of ", method.misplaced, "flow"),
-        ("capacity of ", method.overfull, "node"),
-        ("", method.unplaced, "unplaced flow"),
-    ];
-    all.iter().filter(|it| it.1 > 0).map(|(what, count, noun)| format!("{what}{}", show::count(*count, noun))).collect()
 }
 
 fn table(comparison: &ComparisonView) -> Table {

@@ -5,7 +5,7 @@ use std::fmt::{self, Display, Formatter};
 use tenure_api::views::{ComparisonView, MethodView};
 use tenure_core::placement::hashing::unevenness;
 
-use super::compare::{ignores, title};
+use crate::commands::show;
 
 /// The x coordinate of the first panel, in pixels.
 const LEFT: f64 = 290.0;
@@ -90,4 +90,17 @@ fn text(f: &mut Formatter<'_>, (x, y): (f64, f64), class: &str, words: &str) -> 
 
 fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;")
+}
+
+pub(super) fn title(comparison: &ComparisonView) -> String {
+    format!("{} on {}", show::count(comparison.flows, "flow"), show::count(comparison.nodes.len(), "node"))
+}
+
+pub(super) fn ignores(method: &MethodView) -> Vec<String> {
+    let all = [
+        ("labels of ", method.misplaced, "flow"),
+        ("capacity of ", method.overfull, "node"),
+        ("", method.unplaced, "unplaced flow"),
+    ];
+    all.iter().filter(|it| it.1 > 0).map(|(what, count, noun)| format!("{what}{}", show::count(*count, noun))).collect()
 }

@@ -9,7 +9,7 @@ use tenure_codec::record::Position;
 use tenure_core::flow::Reason;
 use tenure_pipeline::source::{Chunk, End, MessageSource, Source, SourceMessage};
 
-use super::{recorder::Recorder, report::TrialEnd};
+use super::recorder::{Recorder, TrialEnd};
 
 /// Delivers one message at a time, so that the recorder can attribute the codec's decisions to it.
 pub(super) struct RecordingMessages {

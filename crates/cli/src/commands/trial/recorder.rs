@@ -16,7 +16,6 @@ use tenure_pipeline::{
     stop::{Stop, StopSignal},
 };
 
-use super::report::TrialEnd;
 use crate::commands::masking::{Masks, shortened};
 
 /// Maximum number of characters that are kept of one message or value.
@@ -245,4 +244,22 @@ impl Recorder {
         let text = self.masks.text(&String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_MASKED_BYTES)]));
         shortened(&text, MAX_TEXT_CHARS)
     }
+}
+
+/// The reason why reading ended.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum TrialEnd {
+    /// The requested number of records has arrived.
+    Records,
+    /// Enough of the body has arrived for a flow with the `bytes` codec.
+    Bytes,
+    Timeout,
+    Interrupted,
+    /// The response to a poll is complete, and the next request is due after the timeout.
+    Polled,
+    /// A finite feed, a download or the file given with `--body` has ended.
+    Completed,
+    /// The source could not be opened, failed or was closed.
+    Source,
 }

@@ -9,29 +9,11 @@ use tenure_core::flow::{
     spec::{Codec, Span},
 };
 
-use super::recorder::{Lists, Recorder, Recording};
+use super::recorder::{Lists, Recorder, Recording, TrialEnd};
 use crate::commands::{masking::shortened, show};
 
 /// Maximum number of characters of a message that an error quotes.
 const MAX_QUOTED_CHARS: usize = 200;
-
-/// The reason why reading ended.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum TrialEnd {
-    /// The requested number of records has arrived.
-    Records,
-    /// Enough of the body has arrived for a flow with the `bytes` codec.
-    Bytes,
-    Timeout,
-    Interrupted,
-    /// The response to a poll is complete, and the next request is due after the timeout.
-    Polled,
-    /// A finite feed, a download or the file given with `--body` has ended.
-    Completed,
-    /// The source could not be opened, failed or was closed.
-    Source,
-}
 
 #[derive(Serialize)]
 pub(super) struct TrialReport {

@@ -12,7 +12,10 @@ use tenure_codec::record::Position;
 use tenure_core::flow::{Exit, Reason, Spec};
 use tenure_pipeline::source::{Charset, Chunk, End, Ending, Opener, Source, SourceSecrets};
 
-use super::{messages::RecordingMessages, recorder::Recorder, report::TrialEnd};
+use super::{
+    messages::RecordingMessages,
+    recorder::{Recorder, TrialEnd},
+};
 
 /// Number of bytes after which the body of a flow with the `bytes` codec is not read further.
 const MAX_DOWNLOAD_BYTES: u64 = 1024 * 1024;

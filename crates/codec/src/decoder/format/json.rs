@@ -11,6 +11,7 @@ use crate::{
         framing::Framer,
         ndjson,
         ndjson::{Fields, PointerTree, ValueTarget},
+        position,
     },
     record::Rows,
 };
@@ -66,7 +67,7 @@ impl Json {
         let pointer = self.position.as_deref().unwrap_or_default();
         let mark = match read.position {
             Some(raw) if self.has_sessions => ndjson::mark_in_session(read.session, raw, pointer),
-            Some(raw) => ndjson::mark(raw, pointer),
+            Some(raw) => position::mark(raw, pointer),
             None => Ok(None),
         };
         if !read.is_wanted {

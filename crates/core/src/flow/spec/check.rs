@@ -8,7 +8,10 @@ pub(super) use self::{
     http::{check_method, check_reach, is_header_name},
     source::{check_interval, check_own_certificate, check_tls_files, is_host_port},
 };
-use super::{Document, MAX_POINTER_PARTS, MAX_WEIGHT, MIN_FRESHNESS_THRESHOLD, Placement, Span, Spec, SpecProblem};
+use super::{
+    Document, MAX_POINTER_PARTS, MAX_WEIGHT, MIN_FRESHNESS_THRESHOLD, Placement, Span, Spec, SpecProblem,
+    problems::ProblemList,
+};
 use crate::{
     flow::guarantees::{Fencing, OnLeaseLoss, guarantees, stops_on_lease_loss},
     sharing::Shared,
@@ -90,21 +93,6 @@ impl Document {
                 "placement.spread",
                 format!("the flow has no label {label:?}; add it under labels, or remove spread"),
             );
-        }
-    }
-}
-
-/// Maximum number of problems reported for one document.
-const MAX_PROBLEMS: usize = 100;
-
-/// The problems found so far, and the number of placeholders seen.
-#[derive(Default)]
-pub struct ProblemList(Vec<SpecProblem>, usize);
-
-impl ProblemList {
-    pub(super) fn add(&mut self, path: impl Into<String>, message: impl Into<String>) {
-        if self.0.len() < MAX_PROBLEMS {
-            self.0.push(SpecProblem { path: path.into(), message: message.into() });
         }
     }
 }

@@ -7,6 +7,7 @@ mod connector;
 mod login;
 mod param;
 mod pool;
+mod problems;
 mod secret;
 mod sink;
 mod source;
@@ -17,26 +18,25 @@ mod values;
 
 use std::{collections::BTreeMap, fmt, ops::Deref, time::Duration};
 
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
-
-use super::guarantees::OnLeaseLoss;
-use crate::{id::FlowId, sharing::Shared};
-
-pub use check::ProblemList;
 pub use codec::*;
 pub use column::*;
 pub use connector::{Additions, ConnectorInfo, RowField};
 pub use login::{BinaryEncoding, ClientAuth, HmacLogin, LoginParam, OAuth2Login};
-pub use messages::{AnswerRule, Condition, ControlMessages, Hello, Keepalive, Step, Text};
+pub use messages::{AnswerRule, Condition, ControlMessages, Hello, Keepalive, Step};
 pub use param::{CLOCK_PLACEHOLDERS, Param};
 pub use pool::DocumentPool;
+use schemars::JsonSchema;
 pub use secret::{HIDDEN, HasSecrets, Sealed, Secret};
+use serde::{Deserialize, Serialize};
 pub use sink::*;
 pub use source::*;
 pub use span::Span;
 pub use template::{MessageKind, fill, fill_message, leading, placeholders};
 pub use values::{Value, Values};
+
+pub use self::{problems::ProblemList, secret::Text};
+use super::guarantees::OnLeaseLoss;
+use crate::{id::FlowId, sharing::Shared};
 
 /// Maximum size of a flow document, in bytes of JSON.
 pub const MAX_DOCUMENT_BYTES: usize = 256 * 1024;

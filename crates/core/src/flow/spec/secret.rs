@@ -7,9 +7,12 @@ use std::{
 };
 
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::{
+    Deserialize, Deserializer, Serialize,
+    de::{MapAccess, Visitor, value::MapAccessDeserializer},
+};
 
-use super::{Document, HttpSink, Sink, SinkSettings, Text};
+use super::{Document, HttpSink, Sink, SinkSettings};
 use crate::sharing::Shared;
 
 /// The text that API responses show in place of a secret.
@@ -174,5 +177,69 @@ impl Ord for Sealed {
 impl Hash for Sealed {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.nonce().hash(state);
+    }
+}
+
+/// A string, or a secret.
+#[derive(Clone, PartialEq, Debug, Serialize, JsonSchema)]
+#[serde(untagged, deny_unknown_fields)]
+pub enum Text {
+    /// A string, used as written. In a URL, characters such as `%`, `&` and `=` keep their meaning.
+    Plain(String),
+    /// Literal text, which is percent-encoded in a URL and escaped in JSON. Catalogs use this form for values from
+    /// their rows.
+    Literal {
+        /// The literal text.
+        text: String,
+    },
+    /// A secret, which is resolved on the node that runs the flow and is never shown.
+    Secret(Secret),
+}
+
+impl Text {
+    /// Returns the text, unless it is a secret.
+    pub fn plain(&self) -> Option<&str> {
+        if let Text::Plain(text) | Text::Literal { text } = self { Some(text) } else { None }
+    }
+}
+
+/// Implemented by hand, because a derived untagged enum would not report which part of the value is wrong.
+impl<'de> Deserialize<'de> for Text {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Text, D::Error> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "snake_case")]
+        enum Tagged {
+            Env(String),
+            File(String),
+            Value(String),
+            Sealed(Sealed),
+            Text(String),
+        }
+
+        struct Either;
+
+        impl<'de> Visitor<'de> for Either {
+            type Value = Text;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a string")
+            }
+
+            fn visit_str<E>(self, text: &str) -> Result<Text, E> {
+                Ok(Text::Plain(text.to_owned()))
+            }
+
+            fn visit_map<A: MapAccess<'de>>(self, tagged: A) -> Result<Text, A::Error> {
+                Ok(match Tagged::deserialize(MapAccessDeserializer::new(tagged))? {
+                    Tagged::Env(name) => Text::Secret(Secret::Env(name)),
+                    Tagged::File(path) => Text::Secret(Secret::File(path)),
+                    Tagged::Value(value) => Text::Secret(Secret::Value(value)),
+                    Tagged::Sealed(sealed) => Text::Secret(Secret::Sealed(sealed)),
+                    Tagged::Text(text) => Text::Literal { text },
+                })
+            }
+        }
+
+        deserializer.deserialize_any(Either)
     }
 }

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use super::{HolderFacts, PastMoment, earliest};
+use super::{HolderFacts, earliest};
 use crate::{
     flow::gap::GapKind,
-    flow_status::health::RECOVERY_PERIOD,
+    flow_status::{health::RECOVERY_PERIOD, past_moment::PastMoment},
     id::FlowId,
     moment::Moment,
     node::{Local, Stage},

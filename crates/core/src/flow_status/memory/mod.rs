@@ -15,41 +15,14 @@ mod server;
 #[cfg(test)]
 mod tests;
 
-use std::{num::NonZeroU64, time::Duration};
-
 use serde::{Deserialize, Serialize};
 
 pub use self::{
     holder::{HolderMemory, LedgerFacts, RunFacts},
     server::{FlowMemory, INHERITED_SILENCE_MARGIN, RunningFlow},
 };
-use crate::{id::FlowId, moment::Moment, token::Token};
-
-/// The value that represents `Moment(0)`.
-const CLOCK_START: u64 = 1 << 62;
-
-/// A point in time that, unlike a [`Moment`], may be earlier than the start of the machine's clock.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct PastMoment(NonZeroU64);
-
-impl PastMoment {
-    /// Returns the time that is `age` before `now`.
-    pub fn before(now: Moment, age: Duration) -> PastMoment {
-        let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-        PastMoment(NonZeroU64::new(now.0.saturating_add(CLOCK_START).saturating_sub(age)).unwrap_or(NonZeroU64::MIN))
-    }
-
-    /// Returns the time elapsed until `now`, or zero if `now` is earlier.
-    pub fn age(self, now: Moment) -> Duration {
-        Duration::from_millis(now.0.saturating_add(CLOCK_START).saturating_sub(self.0.get()))
-    }
-}
-
-impl From<Moment> for PastMoment {
-    fn from(moment: Moment) -> PastMoment {
-        PastMoment::before(moment, Duration::ZERO)
-    }
-}
+use super::past_moment::PastMoment;
+use crate::{id::FlowId, token::Token};
 
 /// What a holder knows about a flow's past. It accompanies the status of a flow that is not running or has just
 /// changed, and is sent once more when the flow leaves the node. All ages are measured at the time of the report.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{HolderFacts, PastMoment};
+use super::HolderFacts;
 use crate::{
     flow::{
         Document, Reason,
@@ -10,7 +10,7 @@ use crate::{
         spec::Sink,
         vitals::{quiet, with_total_silence},
     },
-    flow_status::{FlowCondition, Health, HolderStage},
+    flow_status::{FlowCondition, Health, HolderStage, past_moment::PastMoment},
     moment::Moment,
     record::{Desired, Flow},
     token::Token,

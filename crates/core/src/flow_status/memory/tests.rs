@@ -1,4 +1,4 @@
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use serde_json::json;
 
@@ -7,6 +7,7 @@ use crate::{
     flow::{Reason, gap::GapKind, reason::Code},
     flow_status::{FlowCondition, HolderStage},
     id::{NodeName, Revision, SessionId},
+    moment::Moment,
     node::{Local, Stage},
     record::{Assignment, Desired, Flow, InboxOrder, Purpose, Why},
 };

@@ -62,7 +62,7 @@ impl Backups {
     }
 
     async fn get<T: serde::de::DeserializeOwned>(&self, key: &str) -> Option<T> {
-        export::record(&self.all().await, key).unwrap()
+        snapshot::record(&self.all().await, key).unwrap()
     }
 
     /// Reads a flow and decrypts its secrets.
@@ -164,7 +164,7 @@ async fn an_import_keeps_every_state_but_no_revision_and_seals_with_the_targets_
     assert!(all.entries.iter().all(|it| !String::from_utf8_lossy(&it.value).contains("MARKER")));
     let [cluster, catalog, first, last, position, sync] =
         ["cluster", "catalog/c", "flow/c.1", "flow/dps.t", "checkpoint/dps.t/", "sync/c"]
-            .map(|key| records::core_revision(export::entry(&all, key).unwrap().modified));
+            .map(|key| records::core_revision(snapshot::entry(&all, key).unwrap().modified));
     assert!(cluster < catalog && catalog < first && last == position && last < sync);
     assert_eq!(target.get::<ClusterRecord>("cluster").await.unwrap().lineage, 901);
     assert_eq!(target.flow("c.1").await, Flow { owner: owner(catalog), ..suspended("c.1") });

@@ -3,7 +3,10 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use tenure_core::{
-    flow_status::memory::{HolderFacts, HolderMemory, LedgerFacts, PastMoment, RunFacts},
+    flow_status::{
+        memory::{HolderFacts, HolderMemory, LedgerFacts, RunFacts},
+        past_moment::PastMoment,
+    },
     id::FlowId,
     moment::Moment,
     token::Token,

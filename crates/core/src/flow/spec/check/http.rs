@@ -1,6 +1,6 @@
 //! Validates the HTTP settings that several connectors have in common.
 
-use super::ProblemList;
+use crate::flow::spec::problems::ProblemList;
 
 pub(in crate::flow::spec) fn check_method(
     path: &str,

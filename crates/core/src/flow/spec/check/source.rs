@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use super::{ProblemList, check_pointer, is_header_name};
+use super::{check_pointer, is_header_name};
 use crate::flow::spec::{
     CLOCK_PLACEHOLDERS, ControlMessages, Document, Hello, Keepalive, MIN_REPEAT_INTERVAL, Param, RecordForm, Span,
-    Step, Text, leading, placeholders,
+    Step, Text, leading, placeholders, problems::ProblemList,
 };
 
 /// Maximum number of placeholders in a flow. This limits the size of outgoing messages, because each placeholder can

@@ -19,8 +19,9 @@ use tenure_core::{
 use tracing::info;
 
 use crate::{
-    auth::{jwt::KeySet, unauthenticated},
-    calls::{DataPlane, bad_message},
+    jwt::KeySet,
+    plane::DataPlane,
+    problems::{bad_message, unauthenticated},
 };
 
 /// Maximum size of a registration. The largest number of registrations of this size fits in one store entry.

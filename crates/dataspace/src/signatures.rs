@@ -16,7 +16,7 @@ static PROVIDER: CryptoProvider = CryptoProvider {
 };
 
 /// Makes `jsonwebtoken` use `ring`. Further calls have no effect.
-pub(super) fn install() {
+pub(crate) fn install() {
     let _already_installed = PROVIDER.install_default();
 }
 

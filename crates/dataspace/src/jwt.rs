@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tenure_core::control_plane::registry::check_id;
 
-use super::signatures;
+use crate::signatures;
 
 /// Maximum size of a token, which is parsed before its sender is known.
 const MAX_TOKEN_BYTES: usize = 16 * 1024;
@@ -22,14 +22,14 @@ pub(crate) struct KeySet(Vec<(Jwk, DecodingKey)>);
 
 /// The claims that a token must have, in addition to a subject and an expiry time.
 #[derive(Clone, Copy)]
-pub(super) struct RequiredClaims<'a> {
+pub(crate) struct RequiredClaims<'a> {
     /// If this is `None`, the token must still name an issuer.
-    pub(super) issuer: Option<&'a str>,
-    pub(super) audience: &'a str,
+    pub(crate) issuer: Option<&'a str>,
+    pub(crate) audience: &'a str,
 }
 
 #[derive(PartialEq, Eq, Debug)]
-pub(super) enum TokenError {
+pub(crate) enum TokenError {
     /// No key in the set verifies the signature. A more recent key set might.
     NoKey,
     /// The token is not acceptable with any key set.
@@ -59,7 +59,7 @@ impl KeySet {
     }
 
     /// Verifies the signature and the claims of a token, and returns its subject.
-    pub(super) fn verify(&self, token: &str, required: RequiredClaims<'_>) -> Result<String, TokenError> {
+    pub(crate) fn verify(&self, token: &str, required: RequiredClaims<'_>) -> Result<String, TokenError> {
         signatures::install();
         let (algorithm, key_id) = header(token).map_err(TokenError::Invalid)?;
         let mut validation = Validation::new(algorithm);
@@ -85,7 +85,7 @@ impl KeySet {
 
 /// Checks the form of a token and returns the subject that it claims, without verifying the signature. Use the subject
 /// only to choose the keys.
-pub(super) fn claimed_subject(token: &str) -> Result<String, String> {
+pub(crate) fn claimed_subject(token: &str) -> Result<String, String> {
     header(token)?;
     subject(insecure_decode_claims(token).map_err(|_| MALFORMED)?)
 }

@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use super::{
+use super::{Plan, plan_on_open_nodes};
+use crate::placement::{
     input::{Location, PlacementInput, SlotState},
-    plan::{Plan, plan_on_open_nodes},
     policy::Policy,
 };
 

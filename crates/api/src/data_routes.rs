@@ -1,0 +1,65 @@
+//! The routes that carry a flow's data: the public ones below `/data`, and those that nodes forward to each other.
+
+use std::sync::{Arc, OnceLock};
+
+use axum::{
+    Router, middleware,
+    routing::{get, post},
+};
+use tenure_node::backend::Backend;
+
+use crate::{
+    ApiSettings, access,
+    archives::{ArchiveQuery as _, Archives, read_forwarded},
+    gaps::GapQuery,
+    guard,
+    ingest::{Endpoint, WITH_HEADERS_PATH, receive, receive_forwarded, wrong_method},
+    internal_paths,
+    internal_paths::{ARCHIVES_PATH, INLETS_PATH},
+    rejected::RejectedQuery,
+    serve, tail,
+    uploads::Uploads,
+};
+
+/// Returns the `/data/FLOW` route. It requires the flow's own token or signature, and no API token.
+pub fn public(backend: Arc<dyn Backend>, settings: &ApiSettings) -> Router {
+    let endpoint = Endpoint {
+        backend,
+        settings: settings.clone(),
+        uploads: Uploads::new(),
+        signed_uploads: Uploads::new(),
+        neighbours: OnceLock::new(),
+    };
+    // HEAD is refused, because it would otherwise be handled as a GET and replace the flow's reader.
+    let methods = post(receive).get(serve::read).head(async || wrong_method()).fallback(async || wrong_method());
+    Router::new().route("/data/{id}", methods).with_state(Arc::new(endpoint))
+}
+
+pub(crate) fn between_nodes(settings: &ApiSettings) -> Router {
+    // These routes return records without checking a flow's own token, so web pages must not reach them on loopback.
+    let records = archive_routes(&settings.archives)
+        .route(
+            &format!("{}{{id}}", internal_paths::TAILS_PATH),
+            post(tail::tail_forwarded).with_state(settings.tails.clone()),
+        )
+        .route_layer(middleware::from_fn_with_state(settings.loopback_only, guard::check_origin));
+    let inlet = post(receive_forwarded).with_state((settings.inlets.clone(), Arc::new(Uploads::new())));
+    Router::new()
+        .route(&format!("{INLETS_PATH}{{id}}"), inlet.clone())
+        .route(&format!("{INLETS_PATH}{{id}}{WITH_HEADERS_PATH}"), inlet)
+        .route(
+            &format!("{}{{id}}", serve::OUTLETS_PATH),
+            get(serve::read_forwarded).with_state(settings.outlets.clone()),
+        )
+        .merge(records)
+        .route_layer(middleware::from_fn_with_state(settings.clone(), access::require_token))
+}
+
+/// Returns the routes at which this node reads databases for servers. They are POST routes, so that a read-only API
+/// token cannot use them.
+pub(crate) fn archive_routes(archives: &Archives) -> Router {
+    Router::new()
+        .route(&format!("{ARCHIVES_PATH}{}", GapQuery::NAME), post(read_forwarded::<GapQuery>))
+        .route(&format!("{ARCHIVES_PATH}{}", RejectedQuery::NAME), post(read_forwarded::<RejectedQuery>))
+        .with_state(archives.clone())
+}

@@ -1,0 +1,10 @@
+//! The paths of the requests that nodes forward to each other.
+
+/// The path prefix at which a flow's holder streams its records to a server.
+pub(crate) const TAILS_PATH: &str = "/internal/tails/";
+
+/// The path prefix at which a node reads a database for a server.
+pub(crate) const ARCHIVES_PATH: &str = "/internal/archives/";
+
+/// The path prefix at which a flow's holder receives the ingest requests that servers forward to it.
+pub(crate) const INLETS_PATH: &str = "/internal/inlets/";
