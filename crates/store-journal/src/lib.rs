@@ -39,7 +39,9 @@
 //! from the surviving state, with revisions and lease IDs higher than any issued before (`recovery`).
 
 pub mod driver;
+#[cfg(feature = "drivers")]
 pub mod dynamodb;
+#[cfg(feature = "drivers")]
 pub mod postgres;
 pub mod table;
 

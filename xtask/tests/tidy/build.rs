@@ -35,6 +35,18 @@ fn the_default_build_has_no_heavy_optional_library() {
 }
 
 #[test]
+fn the_simulators_compile_no_command_line_of_the_product_and_no_database_driver() {
+    let simulators =
+        ["sim", "sim-directors", "sim-embedded", "sim-journal", "model"].map(|it| format!("-ptenure-{it}"));
+    let built = libraries(&simulators.each_ref().map(String::as_str));
+    assert!(built.iter().any(|it| it.starts_with("tokio ")), "{built:?}");
+    // Only the product's command line uses clap_complete, and the DynamoDB client uses reqwest.
+    for unwanted in ["clap_complete ", "axum ", "reqwest ", "rusqlite ", "tokio-postgres ", "mongodb ", "mysql"] {
+        assert_eq!(built.iter().find(|library| library.starts_with(unwanted)), None);
+    }
+}
+
+#[test]
 fn cargo_test_selects_every_product_crate() {
     let manifest: toml::Table = fs::read_to_string(root().join("Cargo.toml")).unwrap().parse().unwrap();
     let selected = manifest["workspace"]["default-members"].as_array().unwrap();
