@@ -9,16 +9,18 @@ use std::{
     cmp::Reverse,
     collections::{BTreeMap, BinaryHeap},
     fs::File,
-    io::{self, Read, Write},
+    io,
+    io::{Read, Write},
     net::Ipv4Addr,
     sync::{
-        Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     thread,
     time::{Duration, Instant},
 };
 
+use parking_lot::{Condvar, Mutex, RwLock};
 use tenure_core::moment::Rng;
 
 /// The longest packet that an interface here carries: fewer and bigger ones cost less.
@@ -94,10 +96,6 @@ struct Late {
     packet: Vec<u8>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Exchange {
     /// Nobody is connected yet.
     pub(crate) fn new(dice: Rng) -> io::Result<Exchange> {
@@ -119,7 +117,7 @@ impl Exchange {
     /// Takes in an interface; packets for these places go out there.
     pub(crate) fn connect(&self, places: &[Place], end: File) -> io::Result<()> {
         for place in places {
-            self.0.ends.write().unwrap_or_else(PoisonError::into_inner).insert(*place, end.try_clone()?);
+            self.0.ends.write().insert(*place, end.try_clone()?);
         }
         let this = self.clone();
         thread::Builder::new().name("packets".into()).spawn(move || this.forward(end))?;
@@ -129,13 +127,13 @@ impl Exchange {
     /// From now on this is done, until [`Exchange::mend`].
     pub(crate) fn spoil(&self, rule: Rule) -> u64 {
         let number = self.0.numbers.fetch_add(1, Ordering::Relaxed);
-        self.0.rules.write().unwrap_or_else(PoisonError::into_inner).insert(number, (rule, AtomicU64::new(0)));
+        self.0.rules.write().insert(number, (rule, AtomicU64::new(0)));
         number
     }
 
     /// No longer. Gives how many packets it was done to.
     pub(crate) fn mend(&self, rule: u64) -> u64 {
-        let gone = self.0.rules.write().unwrap_or_else(PoisonError::into_inner).remove(&rule);
+        let gone = self.0.rules.write().remove(&rule);
         gone.map_or(0, |(_, met)| met.into_inner())
     }
 
@@ -159,7 +157,7 @@ impl Exchange {
         let weather = self.weather(from, to);
         let Some(weather) = weather else { return self.deliver(to, packet) };
         let (copies, delays) = {
-            let mut dice = lock(&self.0.dice);
+            let mut dice = self.0.dice.lock();
             if dice.below(1000) < weather.lost {
                 self.0.lost.fetch_add(1, Ordering::Relaxed);
                 return;
@@ -170,14 +168,14 @@ impl Exchange {
         };
         for delay in delays.into_iter().take(copies) {
             let late = Late { due: Instant::now() + delay, to, packet: packet.to_vec() };
-            lock(&self.0.late).push(Reverse(late));
+            self.0.late.lock().push(Reverse(late));
         }
         self.0.later.notify_one();
     }
 
     /// All that applies to a way, together; none if the way is clear.
     fn weather(&self, from: Place, to: Place) -> Option<Weather> {
-        let rules = self.0.rules.read().unwrap_or_else(PoisonError::into_inner);
+        let rules = self.0.rules.read();
         let here = rules.values().filter(|(rule, _)| rule.from.contains(&from) && rule.to.contains(&to));
         here.map(|(rule, met)| {
             met.fetch_add(1, Ordering::Relaxed);
@@ -192,7 +190,7 @@ impl Exchange {
     }
 
     fn deliver(&self, to: Place, packet: &[u8]) {
-        let ends = self.0.ends.read().unwrap_or_else(PoisonError::into_inner);
+        let ends = self.0.ends.read();
         if let Some(mut end) = ends.get(&to) {
             self.0.passed.fetch_add(1, Ordering::Relaxed);
             // A full queue loses packets, as networks do.
@@ -201,7 +199,7 @@ impl Exchange {
     }
 
     fn deliver_late(&self) {
-        let mut late = lock(&self.0.late);
+        let mut late = self.0.late.lock();
         loop {
             let now = Instant::now();
             match late.peek() {
@@ -209,11 +207,11 @@ impl Exchange {
                     let Some(Reverse(first)) = late.pop() else { continue };
                     drop(late);
                     self.deliver(first.to, &first.packet);
-                    late = lock(&self.0.late);
+                    late = self.0.late.lock();
                 }
                 first => {
                     let wait = first.map_or(Duration::from_secs(1), |Reverse(first)| first.due.duration_since(now));
-                    late = self.0.later.wait_timeout(late, wait).unwrap_or_else(PoisonError::into_inner).0;
+                    self.0.later.wait_for(&mut late, wait);
                 }
             }
         }
@@ -265,7 +263,7 @@ mod tests {
     fn what_is_cut_is_lost_and_what_is_delayed_arrives_late() {
         let exchange = Exchange::new(Rng::from_seed(1)).unwrap();
         let file = tempfile::NamedTempFile::new().unwrap();
-        exchange.0.ends.write().unwrap().insert(12, file.reopen().unwrap());
+        exchange.0.ends.write().insert(12, file.reopen().unwrap());
         let cut = exchange.spoil(Rule { from: vec![11], to: vec![12], weather: Weather::CUT });
         exchange.pass(11, 12, &packet(11, 12));
         assert_eq!(exchange.counts(), (0, 1));

@@ -4,10 +4,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use tenure_core::moment::Rng;
 use tenure_fleet::feeds::{FeedBehaviour, FeedServer};
 use tenure_sim::{executor::Pid, time::Time};
@@ -17,7 +18,7 @@ use crate::{
     exchange::{FEEDS, Place, Rule, SINK, Weather},
     fault::{Kind, Part},
     machine::Machine,
-    record::{lock, seconds},
+    record::seconds,
     testbed::Testbed,
     trouble::Trouble,
 };
@@ -76,7 +77,7 @@ impl FaultsAtWork {
             }
         }
         while faults.join_next().await.is_some() {}
-        lock(&storm.done).clone()
+        storm.done.lock().clone()
     }
 
     /// Waits, but not beyond the end of the storm.
@@ -102,7 +103,7 @@ impl FaultsAtWork {
             Part::Process | Part::Ways | Part::Disk | Part::Clock => Some(number),
             Part::Sink | Part::Feeds | Part::All => None,
         };
-        let mut busy = lock(&self.busy);
+        let mut busy = self.busy.lock();
         if busy.contains(&(None, Part::All)) || busy.contains(&(machine, part)) {
             return None;
         }
@@ -123,7 +124,7 @@ impl FaultsAtWork {
         let whom = machine.map(|number| self.bed.machines[number].name.clone());
         record.note(format!("fault: {kind} {} {}", whom.as_deref().unwrap_or(""), seconds(span)));
         let number = {
-            let mut done = lock(&self.done);
+            let mut done = self.done.lock();
             done.push(Done { at: record.now(), kind, machine: whom.clone(), took: false });
             done.len() - 1
         };
@@ -132,10 +133,10 @@ impl FaultsAtWork {
             None => self.elsewhere(kind, span, &mut dice).await,
         };
         match took {
-            Ok(took) => lock(&self.done)[number].took = took,
+            Ok(took) => self.done.lock()[number].took = took,
             Err(error) => record.note(format!("{kind} {}: {error}", whom.unwrap_or_default())),
         }
-        lock(&self.busy).remove(&(machine, kind.part()));
+        self.busy.lock().remove(&(machine, kind.part()));
     }
 
     /// Gives whether it took effect; so do all that follow.
@@ -230,7 +231,7 @@ impl FaultsAtWork {
         }
         // A frozen one cannot end.
         if before.is_some() && machine.pid() == before && machine.is_awake() {
-            lock(&self.bed.surprises).push(format!("{} goes on after a failed sync", machine.name));
+            self.bed.surprises.lock().push(format!("{} goes on after a failed sync", machine.name));
         }
         Ok(true)
     }
@@ -240,7 +241,7 @@ impl FaultsAtWork {
         let deadline = Instant::now() + ENDS_WITHIN;
         while before.is_some() && machine.pid() == before {
             if Instant::now() > deadline {
-                lock(&self.bed.surprises).push(format!("{} has not ended {ENDS_WITHIN:?} after SIGTERM", machine.name));
+                self.bed.surprises.lock().push(format!("{} has not ended {ENDS_WITHIN:?} after SIGTERM", machine.name));
                 return;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -293,14 +294,14 @@ impl FaultsAtWork {
         self.pause(span).await;
         let met: u64 = rules.into_iter().map(|rule| exchange.mend(rule)).sum();
         if let Some(trouble) = trouble {
-            lock(&self.bed.feed_trouble)[trouble].until = Some(self.bed.record.now());
+            self.bed.feed_trouble.lock()[trouble].until = Some(self.bed.record.now());
         }
         met > 0
     }
 
     /// From now on the feed server may see late what that machine does.
     fn trouble(&self, place: Place) -> usize {
-        let mut troubles = lock(&self.bed.feed_trouble);
+        let mut troubles = self.bed.feed_trouble.lock();
         troubles.push(Trouble { place, from: self.bed.record.now(), until: None });
         troubles.len() - 1
     }
@@ -336,7 +337,7 @@ impl FaultsAtWork {
             Kind::SinkCrash => {
                 let done = bed.sink.crash().await;
                 if let Err(error) = &done {
-                    *lock(&bed.broken) = Some(format!("the database did not come back after a crash: {error}"));
+                    *bed.broken.lock() = Some(format!("the database did not come back after a crash: {error}"));
                 }
                 done.map(|()| true)
             }

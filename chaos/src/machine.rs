@@ -3,17 +3,18 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
-    io::{self, Write},
+    fs, io,
+    io::Write,
     net::SocketAddr,
     os::unix::{fs::PermissionsExt, process::ExitStatusExt},
     path::{Path, PathBuf},
     process::{Command, ExitStatus},
-    sync::{Mutex, mpsc},
+    sync::mpsc,
     thread,
     time::Instant,
 };
 
+use parking_lot::Mutex;
 use rustix::process::Signal;
 use tenure_core::{id::NodeName, token::Holder};
 use tenure_fleet::{
@@ -23,9 +24,10 @@ use tenure_fleet::{
 use tenure_sim::{event::Event, executor::Pid, time::Time};
 
 use crate::{
-    exchange::{self, Exchange, PACKET_MAX, Place},
+    exchange,
+    exchange::{Exchange, PACKET_MAX, Place},
     kernel,
-    record::{Record, lock},
+    record::Record,
     switches::Switches,
 };
 
@@ -195,7 +197,7 @@ impl Machine {
 
     /// Starts its process.
     pub(crate) fn start(&self, pid: Pid, record: &Record) -> io::Result<()> {
-        let mut life = lock(&self.life);
+        let mut life = self.life.lock();
         let plan = self.plan.clone();
         write_starter(&plan.program, life.boot_ahead)?;
         let process = self.errands.run(move || plan.start())??;
@@ -212,7 +214,7 @@ impl Machine {
     /// SIGKILL. It is started again at that moment. Gives false if there was no process, or if it had ended by
     /// itself: why is asked by [`Machine::look`], which must still find it.
     pub(crate) fn kill(&self, again: Instant, record: &Record) -> io::Result<bool> {
-        let mut life = lock(&self.life);
+        let mut life = self.life.lock();
         life.start_at = Some(again);
         let Some((pid, process)) = &mut life.process else { return Ok(false) };
         if process.exit_status()?.is_some() {
@@ -227,7 +229,7 @@ impl Machine {
     /// SIGTERM. It is started again at the earliest at that moment, after it has ended. Gives false if
     /// there was no process.
     pub(crate) fn ask_to_end(&self, again: Instant) -> io::Result<bool> {
-        let mut life = lock(&self.life);
+        let mut life = self.life.lock();
         life.start_at = Some(again);
         life.excuses.asked = life.process.is_some();
         let Some((_, process)) = life.process.as_mut() else { return Ok(false) };
@@ -237,7 +239,7 @@ impl Machine {
 
     /// SIGSTOP, or SIGCONT. Gives false if there was no process, or if it was so already.
     pub(crate) fn freeze(&self, frozen: bool, record: &Record) -> io::Result<bool> {
-        let mut life = lock(&self.life);
+        let mut life = self.life.lock();
         if life.frozen == frozen || life.process.is_none() {
             return Ok(false);
         }
@@ -257,14 +259,14 @@ impl Machine {
 
     /// From now on its disk is spoilt, so that its process may have to end.
     pub(crate) fn spoil_disk(&self, why: &'static str) {
-        let mut life = lock(&self.life);
+        let mut life = self.life.lock();
         life.spoilt = Some(why);
         life.excuses.disk = Some((None, why));
     }
 
     /// Its disk is good again; the process of now may still end for it until then.
     pub(crate) fn mend_disk(&self, until: Instant) {
-        let mut life = lock(&self.life);
+        let mut life = self.life.lock();
         if let (Some(why), Some(disk)) = (life.spoilt.take(), &mut life.excuses.disk) {
             *disk = (Some(until), why);
         }
@@ -272,12 +274,12 @@ impl Machine {
 
     /// What its boot-time clock is ahead from the next start on, in seconds.
     pub(crate) fn boot_ahead(&self, seconds: i64) {
-        lock(&self.life).boot_ahead = seconds;
+        self.life.lock().boot_ahead = seconds;
     }
 
     /// Looks at its process.
     pub(crate) fn look(&self, again: Instant) -> io::Result<MachineStatus> {
-        let mut life = lock(&self.life);
+        let mut life = self.life.lock();
         let now = Instant::now();
         let (excuses, has_served) = (life.excuses, life.started.is_none());
         let Some((pid, process)) = &mut life.process else {
@@ -294,34 +296,34 @@ impl Machine {
 
     /// The id of its process, if it runs.
     pub(crate) fn process_id(&self) -> Option<u32> {
-        lock(&self.life).process.as_ref().map(|(_, process)| process.id())
+        self.life.lock().process.as_ref().map(|(_, process)| process.id())
     }
 
     /// The process of now, as the record names it.
     pub(crate) fn pid(&self) -> Option<Pid> {
-        lock(&self.life).process.as_ref().map(|(pid, _)| *pid)
+        self.life.lock().process.as_ref().map(|(pid, _)| *pid)
     }
 
     /// True if its process runs and is not frozen.
     pub(crate) fn is_awake(&self) -> bool {
-        let life = lock(&self.life);
+        let life = self.life.lock();
         life.process.is_some() && !life.frozen
     }
 
     /// When its process was started, if it has not served since. Serving is said with
     /// [`Machine::serves`].
     pub(crate) fn coming(&self) -> Option<Instant> {
-        lock(&self.life).started
+        self.life.lock().started
     }
 
     /// It serves now.
     pub(crate) fn serves(&self) {
-        lock(&self.life).started = None;
+        self.life.lock().started = None;
     }
 
     /// Ends its process for good.
     pub(crate) fn end(&self) {
-        let mut life = lock(&self.life);
+        let mut life = self.life.lock();
         life.start_at = None;
         // Dropping a process kills it and waits.
         life.process = None;

@@ -5,10 +5,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use reqwest::Method;
 use serde_json::{Value, json};
 use tenure_core::{
@@ -19,7 +20,7 @@ use tenure_fleet::client::{Api, CallError};
 use tenure_sim::event::Event;
 use tokio::{sync::watch, task::JoinSet};
 
-use crate::{record::lock, testbed::Testbed};
+use crate::testbed::Testbed;
 
 /// How many calls may be under way at once.
 const CALLS_MAX: usize = 24;
@@ -94,18 +95,18 @@ impl Operators {
             let feed = dice.below(people.bed.size.feeds as u64) as usize;
             let wish = Operation::draw(&mut dice);
             let mut own = Rng::from_seed(dice.next_u64());
-            if *people.over.borrow() || calls.len() >= CALLS_MAX || !lock(&people.busy).insert(feed) {
+            if *people.over.borrow() || calls.len() >= CALLS_MAX || !people.busy.lock().insert(feed) {
                 while calls.try_join_next().is_some() {}
                 continue;
             }
             let people = Arc::clone(&people);
             calls.spawn(async move {
                 people.fulfil(wish, feed, &mut own).await;
-                lock(&people.busy).remove(&feed);
+                people.busy.lock().remove(&feed);
             });
         }
         while calls.join_next().await.is_some() {}
-        lock(&people.asked).clone()
+        people.asked.lock().clone()
     }
 
     async fn pause(&self, span: Duration) {
@@ -125,7 +126,7 @@ impl Operators {
 
     async fn fulfil(&self, wish: Operation, feed: usize, dice: &mut Rng) {
         let name = self.bed.feeds.name(feed).to_owned();
-        lock(&self.asked).entry(wish).or_default().0 += 1;
+        self.asked.lock().entry(wish).or_default().0 += 1;
         let machine = self.bed.machines[dice.below(self.bed.machines.len() as u64) as usize].name.clone();
         let done = match wish {
             Operation::Suspend => self.stop(dice, &name, Method::POST, "/suspend").await,
@@ -136,7 +137,7 @@ impl Operators {
             Operation::Drain => self.drain(dice, &machine).await,
         };
         if done {
-            lock(&self.asked).entry(wish).or_default().1 += 1;
+            self.asked.lock().entry(wish).or_default().1 += 1;
         }
         match wish {
             Operation::Suspend | Operation::Terminate => {
@@ -183,7 +184,7 @@ impl Operators {
 
     /// One machine at a time is drained, and not for ever.
     async fn drain(&self, dice: &mut Rng, machine: &str) -> bool {
-        if std::mem::replace(&mut *lock(&self.draining), true) {
+        if std::mem::replace(&mut *self.draining.lock(), true) {
             return false;
         }
         let path = format!("/v1/nodes/{machine}");
@@ -191,7 +192,7 @@ impl Operators {
         self.pause(Duration::from_secs(3) + dice.jitter(Duration::from_secs(8))).await;
         // If it fails, the peace does it.
         let _done = self.somebody(dice).call(Method::POST, &format!("{path}/uncordon"), None).await;
-        *lock(&self.draining) = false;
+        *self.draining.lock() = false;
         done
     }
 }

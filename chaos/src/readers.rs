@@ -9,7 +9,6 @@ use tenure_sim::{event::Event, executor::Pid, time::Time};
 use crate::{
     exchange::Place,
     machine::Lives,
-    record::lock,
     sink::Durable,
     testbed::{Class, Testbed},
     trouble::Trouble,
@@ -67,7 +66,7 @@ fn may_be_late(troubles: &[Trouble], place: Place, on: Time, off: Time) -> bool 
 /// The events of all visits.
 pub(crate) fn events(bed: &Testbed, ledger: &VisitLedger, lives: &Lives, durable: &Durable) -> Read {
     let mut read = Read::default();
-    let troubles = lock(&bed.feed_trouble).clone();
+    let troubles = bed.feed_trouble.lock().clone();
     let machines: BTreeMap<Place, &str> = bed.machines.iter().map(|m| (m.place, m.name.as_str())).collect();
     let at = |ms: u64| Time(bed.feeds_began.0 + ms * 1000);
     for (feed, name) in bed.flows() {

@@ -2,10 +2,11 @@
 //! wall clock since the run began. Faults bend the clocks of nodes, never this one.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use parking_lot::Mutex;
 use tenure_sim::{event::Event, time::Time};
 
 /// See the module's head. Clones share it.
@@ -16,11 +17,6 @@ struct Inner {
     began: u64,
     quiet: bool,
     lines: Mutex<Vec<(Time, Event)>>,
-}
-
-/// Poisoning is ignored everywhere here: what is kept is a record of facts, right up to a panic.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn wall() -> u64 {
@@ -50,7 +46,7 @@ impl Record {
 
     /// Writes down what happened then.
     pub(crate) fn put_at(&self, at: Time, event: Event) {
-        lock(&self.0.lines).push((at, event));
+        self.0.lines.lock().push((at, event));
     }
 
     /// A line for people, printed at once.
@@ -64,7 +60,7 @@ impl Record {
 
     /// Everything so far, in the order in which it was written down.
     pub(crate) fn lines(&self) -> Vec<(Time, Event)> {
-        lock(&self.0.lines).clone()
+        self.0.lines.lock().clone()
     }
 }
 

@@ -7,10 +7,10 @@ use tenure_fleet::{balance::Balance, feeds::GapStats};
 use crate::{
     excused::Share,
     fault::Kind,
-    faults_at_work, figures,
-    judge::{self, Judgement},
+    faults_at_work, figures, judge,
+    judge::Judgement,
     operators::Asked,
-    record::{lock, seconds},
+    record::seconds,
     testbed::{Size, Testbed},
 };
 
@@ -301,7 +301,7 @@ fn figures_of_stalls(stalls: &[Duration]) -> String {
 
 /// What processes did unasked.
 pub(crate) fn surprises(bed: &Testbed) -> Vec<String> {
-    lock(&bed.surprises).iter().map(|line| format!("processes_end_for_a_reason: {line}")).collect()
+    bed.surprises.lock().iter().map(|line| format!("processes_end_for_a_reason: {line}")).collect()
 }
 
 #[cfg(test)]

@@ -4,11 +4,12 @@ use std::{
     collections::BTreeMap,
     io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
+    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use tenure_core::moment::Rng;
 use tenure_fleet::balance::Balance;
 use tenure_sim::{event::Event, invariant::AT_THE_END, time::Time};
@@ -20,10 +21,12 @@ use crate::{
     faults_at_work::FaultsAtWork,
     figures, judge, logs,
     machine::Lives,
-    operators::{self, Operators},
+    operators,
+    operators::Operators,
     readers,
-    record::{lock, seconds},
-    report::{self, Report, Verdict},
+    record::seconds,
+    report,
+    report::{Report, Verdict},
     signals::Interrupts,
     sink::Account,
     testbed::{Class, Permitted, Size, Testbed},
@@ -90,7 +93,7 @@ pub(crate) async fn run(
     let lasted = bed.feeds.now().since(began);
     over.send_replace(true);
     let done = storm.await.map_err(io::Error::other)?;
-    if let Some(why) = lock(&bed.broken).take() {
+    if let Some(why) = bed.broken.lock().take() {
         return Err(io::Error::other(why));
     }
     bed.record.note("peace: every fault is mended");
@@ -116,7 +119,7 @@ pub(crate) async fn run(
     let said = logs::Found::of(&bed)?;
     accusations.extend(said.accusations);
     let mut lines = bed.record.lines();
-    lines.extend(stood_still(&lines, &lock(&stalls)));
+    lines.extend(stood_still(&lines, &stalls.lock()));
     judge::name_holders(&mut lines);
     let (lives, durable) = (Lives::of(&lines), judge::durable(&changes));
     let read = match bed.exchange {
@@ -155,11 +158,11 @@ pub(crate) async fn run(
         excused: Share::of(&history),
         blind: bed.watcher.blind(),
         seen_all,
-        stalls: lock(&stalls).iter().map(|(_, length)| *length).collect(),
-        rejoins: lock(&bed.rejoins).clone(),
+        stalls: stalls.lock().iter().map(|(_, length)| *length).collect(),
+        rejoins: bed.rejoins.lock().clone(),
         excused_ends: bed.excused_ends.load(std::sync::atomic::Ordering::Relaxed),
         errors: said.errors,
-        peaks: lock(&bed.peaks).clone(),
+        peaks: bed.peaks.lock().clone(),
         packets: bed.exchange.as_ref().map(|exchange| exchange.counts()),
     };
     bed.machines.iter().for_each(|machine| machine.end());
@@ -276,7 +279,7 @@ fn watch_for_stalls(bed: &Testbed) -> Stalls {
             thread::sleep(Duration::from_millis(20));
             let length = began.elapsed();
             if length > STALL {
-                lock(&noticed).push((from, length));
+                noticed.lock().push((from, length));
             }
         }
     });

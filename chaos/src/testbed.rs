@@ -9,13 +9,14 @@ use std::{
     path::Path,
     process::Command,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicUsize, Ordering},
     },
     thread,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 use serde_json::{Value, json};
 use tenure_core::moment::Rng;
@@ -30,12 +31,14 @@ use tenure_system::descriptors::raise_limit;
 use tenure_testbed::network;
 
 use crate::{
-    exchange::{self, Exchange, FEEDS, FIRST_MACHINE, OBSERVER, PACKET_MAX, Place, SINK},
+    exchange,
+    exchange::{Exchange, FEEDS, FIRST_MACHINE, OBSERVER, PACKET_MAX, Place, SINK},
     kernel,
     machine::{Blueprint, Errands, Machine, MachineStatus, ip, join_network},
-    record::{Record, lock, seconds},
+    record::{Record, seconds},
     sink::Sink,
-    switches::{self, Switches},
+    switches,
+    switches::Switches,
     trouble::Trouble,
     watcher::Watcher,
 };
@@ -352,7 +355,7 @@ impl Testbed {
                 if excuse.is_some() {
                     self.excused_ends.fetch_add(1, Ordering::Relaxed);
                 } else {
-                    lock(&self.surprises).push(format!(
+                    self.surprises.lock().push(format!(
                         "{} {} ended by itself: {status}",
                         self.record.now(),
                         machine.name
@@ -376,7 +379,7 @@ impl Testbed {
                 {
                     machine.serves();
                     record.note(format!("{} is back after {}", machine.name, seconds(since.elapsed())));
-                    lock(&rejoins).push(since.elapsed());
+                    rejoins.lock().push(since.elapsed());
                     return;
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -392,7 +395,7 @@ impl Testbed {
             let status = fs::read_to_string(format!("/proc/{id}/status")).unwrap_or_default();
             let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
             let kib = peak.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok()).unwrap_or(0);
-            let mut peaks = lock(&self.peaks);
+            let mut peaks = self.peaks.lock();
             let most = peaks.entry(machine.name.clone()).or_default();
             *most = (*most).max(kib * 1024);
         }

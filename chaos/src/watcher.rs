@@ -4,12 +4,13 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use tenure_core::{
     cluster_state::CoordinatorRecord,
     id::{FlowId, NodeName, Revision, SessionId},
@@ -20,7 +21,7 @@ use tenure_sim::event::{Event, Said};
 use tenure_store::{Change, Entry, Store, Watch};
 use tenure_store_embedded::Remote;
 
-use crate::record::{Record, lock};
+use crate::record::Record;
 
 /// A watch that is behind a read for so long is stalled: its server is cut off from the others.
 const STALLED: Duration = Duration::from_secs(2);
@@ -81,7 +82,7 @@ impl Watcher {
 
     /// For how long no assignment has changed.
     pub(crate) fn at_rest(&self) -> Duration {
-        lock(&self.0.changed).elapsed()
+        self.0.changed.lock().elapsed()
     }
 
     /// One watch, from where the last one ended, until it ends or is found stalled.
@@ -97,7 +98,7 @@ impl Watcher {
             () = self.mistrust(store) => (),
         }
         // A list that broke off counts for nothing.
-        lock(&self.0.known).listing = None;
+        self.0.known.lock().listing = None;
     }
 
     async fn hear(&self, number: u64, watch: &mut dyn Watch) {
@@ -124,7 +125,7 @@ impl Watcher {
     }
 
     fn take(&self, change: Change) {
-        let mut known = lock(&self.0.known);
+        let mut known = self.0.known.lock();
         match change {
             Change::Begin => known.listing = Some(Vec::new()),
             Change::Has(entry) => known.listing.iter_mut().for_each(|list| list.push(entry.clone())),
@@ -200,7 +201,7 @@ impl Watcher {
                     return;
                 }
                 let Ok(assignment) = decode::<Assignment>(&entry.value) else { return };
-                *lock(&self.0.changed) = Instant::now();
+                *self.0.changed.lock() = Instant::now();
                 Event::Assigned { flow, at, assignment: Box::new(assignment) }
             }
             Some(KeyKind::StopRecord(flow)) => match decode::<StopRecord>(&entry.value) {

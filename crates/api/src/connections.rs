@@ -4,7 +4,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex, PoisonError, Weak,
+        Arc, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::Context,
@@ -12,6 +12,7 @@ use std::{
 };
 
 use futures_util::task::AtomicWaker;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The connections of one port.
@@ -40,7 +41,7 @@ impl Connections {
     /// Returns a slot for a new connection. First evicts another connection if the port is at its limit or the process
     /// is short of file descriptors. Returns `None` if there is then no connection to evict.
     pub(crate) fn admit(&self, is_short_of_files: bool) -> Option<Arc<Slot>> {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         if open.len() >= self.limit || open.len() == open.capacity() {
             open.retain(|slot| slot.strong_count() > 0);
         }

@@ -1,12 +1,9 @@
 //! A fake backend that writes directly into its read model, for testing the API in isolation.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::registry::Registry;
 use tenure_core::{
     cluster_state::{CoordinatorRecord, Fact, Stored},
@@ -70,7 +67,7 @@ impl FakeBackend {
     }
 
     pub(crate) fn behaviour(&self) -> MutexGuard<'_, Behaviour> {
-        self.behaviour.lock().unwrap()
+        self.behaviour.lock()
     }
 
     pub(crate) fn flows(&self) -> usize {

@@ -5,7 +5,7 @@
 use std::{
     collections::{HashMap, VecDeque, hash_map::DefaultHasher},
     hash::{Hash, Hasher},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::Poll,
 };
 
@@ -17,6 +17,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use futures_util::{StreamExt, TryStreamExt, stream};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     guard::{is_bulk, is_mutating},
@@ -154,7 +155,7 @@ impl Digest {
     }
 
     fn lock(&self) -> MutexGuard<'_, Hashed> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -175,7 +176,7 @@ async fn fingerprint(request: Request) -> Result<(u64, Request), Problem> {
 
 impl ResponseCache {
     fn begin(&self, key: &str, request_hash: u64) -> Lookup {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.0.lock();
         match kept.by_key.get(key) {
             Some(entry) if entry.request_hash != request_hash => return Lookup::DifferentRequest,
             Some(Entry { response: Some(stored), bulk, .. }) => return Lookup::Repeat(stored.clone(), *bulk),
@@ -203,7 +204,7 @@ impl Ticket {
         let is_transient =
             stored.status.is_server_error() || matches!(stored.status, StatusCode::CONFLICT) || bulk == Some(None);
         if !is_transient && stored.body.len() <= MAX_RESPONSE_BYTES {
-            let mut kept = self.cache.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut kept = self.cache.0.lock();
             if let Some(entry) = kept.by_key.get_mut(&self.key) {
                 entry.response = Some(stored.clone());
                 entry.bulk = bulk.flatten();
@@ -217,7 +218,7 @@ impl Ticket {
 impl Drop for Ticket {
     fn drop(&mut self) {
         if !self.is_cached {
-            let mut kept = self.cache.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut kept = self.cache.0.lock();
             kept.by_key.remove(&self.key);
             kept.order.retain(|key| *key != self.key);
         }

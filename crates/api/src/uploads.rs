@@ -1,13 +1,10 @@
 //! Limits the memory that large `ingest` request bodies use on one port.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use axum::body::{Body, Bytes, HttpBody as _};
 use futures_util::StreamExt as _;
+use parking_lot::Mutex;
 use tenure_core::id::FlowId;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -98,7 +95,7 @@ impl Uploads {
     }
 
     fn share(&self, flow: &FlowId) -> Arc<Semaphore> {
-        let mut shares = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shares = self.shares.lock();
         shares.retain(|_, share| Arc::strong_count(share) > 1);
         Arc::clone(
             shares

@@ -1,6 +1,6 @@
 //! A mock AWS server on loopback, and test environments that can reach nothing else.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::{
     Router,
@@ -8,6 +8,7 @@ use axum::{
     extract::Request,
     http::{HeaderMap, StatusCode},
 };
+use parking_lot::Mutex;
 use reqwest::Client;
 use rustls::{ClientConfig, RootCertStore, crypto::ring};
 
@@ -44,7 +45,7 @@ impl Mock {
             let (parts, body) = request.into_parts();
             let line = format!("{} {}", parts.method, parts.uri);
             let call = Call { line, headers: parts.headers, body: to_bytes(body, 1 << 20).await.unwrap() };
-            seen.lock().unwrap().push(call.clone());
+            seen.lock().push(call.clone());
             let (status, text) = respond(&call);
             (StatusCode::from_u16(status).unwrap(), text)
         });
@@ -53,7 +54,7 @@ impl Mock {
     }
 
     pub(crate) fn calls(&self) -> Vec<Call> {
-        self.calls.lock().unwrap().clone()
+        self.calls.lock().clone()
     }
 }
 

@@ -5,7 +5,7 @@ mod role;
 use std::{
     collections::BTreeMap,
     fmt,
-    sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, LazyLock},
     time::{Duration, SystemTime},
 };
 
@@ -13,6 +13,7 @@ use futures_util::{
     FutureExt,
     future::{BoxFuture, Shared},
 };
+use parking_lot::{Mutex, MutexGuard};
 use reqwest::Client;
 use tracing::warn;
 
@@ -97,7 +98,7 @@ impl Provider {
     pub(crate) fn assuming(self, arn: &str) -> Result<Provider, Misconfigured> {
         role::check_arn(arn)?;
         let cache = {
-            let mut assumed = self.assumed.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut assumed = self.assumed.lock();
             Arc::clone(assumed.entry(arn.to_owned()).or_default())
         };
         let fresh = Provider::with_clients(self.clients.clone(), self.environment.clone());
@@ -176,7 +177,7 @@ impl Provider {
     }
 
     fn lock(&self) -> MutexGuard<'_, CredentialCache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock()
     }
 }
 

@@ -1,14 +1,12 @@
 //! Requests and caches the OAuth 2.0 access tokens for notifications (RFC 6749, section 4.4).
 
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
 use axum::http::{
     Request, StatusCode,
     header::{ACCEPT, CONTENT_TYPE},
 };
+use parking_lot::{Mutex, MutexGuard};
 use tenure_core::{control_plane::caches::AccessTokenCache, moment::Moment};
 use url::form_urlencoded;
 
@@ -80,6 +78,6 @@ impl AccessTokens {
     }
 
     fn cache(&self) -> MutexGuard<'_, AccessTokenCache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock()
     }
 }

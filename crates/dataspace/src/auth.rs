@@ -5,7 +5,7 @@ mod remote_keys;
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
 };
@@ -19,6 +19,7 @@ use axum::{
     middleware::Next,
     response::{IntoResponse, Response},
 };
+use parking_lot::Mutex;
 use tenure_api::problem::Problem;
 use tenure_config::TrustedIssuer;
 use tenure_core::control_plane::registry::{ControlPlaneRegistry, Requester, TokenKeys};
@@ -174,7 +175,7 @@ impl Authenticator {
     /// Returns the cache for a registration's key set, and drops the caches that no registration uses.
     fn keys_at(&self, url: &str, registry: &ControlPlaneRegistry) -> Arc<RemoteKeys> {
         let in_use = || registry.planes.values().filter_map(|plane| Some(&plane.oauth2.as_ref()?.keys));
-        let mut caches = self.registered_keys.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut caches = self.registered_keys.lock();
         caches.retain(|cached, _| in_use().any(|keys| matches!(keys, TokenKeys::Url(url) if url == cached)));
         let new = || Arc::new(RemoteKeys::new(url, BoundedClient::for_messages(&self.plane.config)));
         Arc::clone(caches.entry(url.to_owned()).or_insert_with(new))

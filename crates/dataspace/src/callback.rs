@@ -1,13 +1,10 @@
 //! Sends transfer notifications to the control plane over HTTP.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use axum::http::{HeaderName, HeaderValue, Request, StatusCode, header::AUTHORIZATION};
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 use tenure_config::FixedHeader;
 use tenure_core::{
@@ -157,7 +154,7 @@ impl NotificationSender {
     }
 
     fn tokens(&self) -> MutexGuard<'_, BTreeMap<Option<String>, Arc<AccessTokens>>> {
-        self.tokens.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tokens.lock()
     }
 }
 

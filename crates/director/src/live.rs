@@ -1,7 +1,6 @@
 //! The state that a director's tasks share.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
+use parking_lot::{Mutex, MutexGuard};
 use tenure_core::director::Director;
 
 use crate::{clocks::now, counters::Counters, downtime_file::DowntimeFile};
@@ -16,7 +15,7 @@ pub(crate) struct LiveDirector {
 impl LiveDirector {
     /// Locks the director's table of services. Release the guard promptly, and never hold it across an await.
     pub(crate) fn table(&self) -> MutexGuard<'_, Director> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 
     /// Saves the downtimes to disk if they have changed.

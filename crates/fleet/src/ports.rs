@@ -4,9 +4,9 @@ use std::{
     collections::VecDeque,
     io,
     net::{SocketAddr, TcpListener},
-    sync::{Mutex, PoisonError},
 };
 
+use parking_lot::Mutex;
 use tenure_core::moment::Rng;
 
 /// The lowest port to allocate. Well-known programs often use lower ones.
@@ -40,7 +40,7 @@ impl Ports {
     /// Returns a free address. Fails if none is found in 1,000 attempts.
     pub fn free(&mut self) -> io::Result<SocketAddr> {
         let span = self.ephemeral.saturating_sub(MIN_PORT).max(1);
-        let mut recent = RECENT_PORTS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = RECENT_PORTS.lock();
         for _ in 0..1_000 {
             let port = MIN_PORT + self.rng.below(span);
             let address = SocketAddr::from(([127, 0, 0, 1], port as u16));

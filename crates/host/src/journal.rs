@@ -5,13 +5,9 @@ mod reach;
 mod waiting;
 mod workers;
 
-use std::{
-    collections::BTreeSet,
-    io::ErrorKind,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeSet, io::ErrorKind, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tenure_core::session::Timing;
 use tenure_node::{
     records::{lineage, restore},
@@ -117,7 +113,7 @@ impl JournalServer {
 
     /// Closes all incoming connections from other nodes.
     pub async fn shutdown(&self) {
-        let gate = self.gate.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let gate = self.gate.lock().take();
         if let Some(gate) = gate {
             gate.close().await;
         }

@@ -4,11 +4,12 @@
 use std::{
     collections::HashMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
 };
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use tenure_core::{cluster_state::Fact, mirror::WatchEvent, release::Release};
 use tenure_node::{
@@ -40,7 +41,7 @@ impl Recipients {
     /// Opens connections to the servers that have joined, and closes those to the servers that have left.
     pub(crate) fn connect(&self, engine: &Engine) {
         let servers = engine.other_servers();
-        let mut senders = lock(&self.senders);
+        let mut senders = self.senders.lock();
         senders.retain(|address, _| servers.contains(address));
         for address in servers {
             senders.entry(address).or_insert_with_key(|address| {
@@ -58,7 +59,7 @@ impl Recipients {
                     event
                     && let Some(peer) = &node.value.peer
                 {
-                    lock(&self.releases).insert(peer.clone(), Release::of(&node.value.version));
+                    self.releases.lock().insert(peer.clone(), Release::of(&node.value.version));
                 }
             }
         }
@@ -66,11 +67,11 @@ impl Recipients {
 
     /// Sends a message to every server, without waiting for a response.
     pub(crate) fn send(&self, message: &impl Serialize) {
-        if lock(&self.senders).is_empty() {
+        if self.senders.lock().is_empty() {
             return;
         }
         match serde_json::to_vec(message) {
-            Ok(frame) => lock(&self.senders).values().for_each(|sender| sender.send(frame.clone())),
+            Ok(frame) => self.senders.lock().values().for_each(|sender| sender.send(frame.clone())),
             Err(error) => warn!(%error, "cannot encode a status report; dropping it"),
         }
     }
@@ -88,16 +89,12 @@ impl ReportReceivers for Recipients {
 
     fn needs_all_flows(&self) -> bool {
         let mut needs_all = self.has_missed.swap(false, Ordering::Relaxed);
-        let releases = lock(&self.releases);
-        for (address, sender) in lock(&self.senders).iter() {
+        let releases = self.releases.lock();
+        for (address, sender) in self.senders.lock().iter() {
             needs_all |= sender.take_gap() || releases.get(address).is_none_or(|it| *it < CONFIRMATIONS_SINCE);
         }
         needs_all
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -112,12 +109,14 @@ mod tests {
         // The listener never responds, so the sender never connects.
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (recipients, address) = (Recipients::default(), listener.local_addr().unwrap().to_string());
-        lock(&recipients.senders)
+        recipients
+            .senders
+            .lock()
             .insert(address.clone(), AppSender::connect(Arc::new(TcpTransport), &address, 1, || ()));
         assert!(recipients.needs_all_flows(), "the server's release is not known");
-        lock(&recipients.releases).insert(address.clone(), Release::of("0.2.0"));
+        recipients.releases.lock().insert(address.clone(), Release::of("0.2.0"));
         assert!(recipients.needs_all_flows());
-        lock(&recipients.releases).insert(address, Release::of(env!("CARGO_PKG_VERSION")));
+        recipients.releases.lock().insert(address, Release::of(env!("CARGO_PKG_VERSION")));
         (0..3).for_each(|_| recipients.send(&"report"));
         assert!(!recipients.needs_all_flows(), "an unreachable server has no use for a full report");
         recipients.missed_a_report();

@@ -2,10 +2,10 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Mutex, PoisonError},
     time::{SystemTime, UNIX_EPOCH},
 };
 
+use parking_lot::Mutex;
 use ring::hmac::{self, HMAC_SHA256, Key};
 use tenure_core::{director::Prefix, id::ServiceName};
 use time::UtcDateTime;
@@ -58,7 +58,7 @@ impl ExpiryReminder {
         if access.until <= day(1) || access.until > day(EXPIRY_WARNING_DAYS) {
             return false;
         }
-        let (today, mut warned) = (day(0), self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let (today, mut warned) = (day(0), self.0.lock());
         warned.retain(|(on, _)| *on == today);
         warned.insert((today, access.name.clone()))
     }

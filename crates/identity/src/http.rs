@@ -1,12 +1,8 @@
 //! HTTP clients with the TLS settings that a cluster needs.
 
-use std::{
-    error::Error,
-    net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{error::Error, net::SocketAddr, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use reqwest::{Client, ClientBuilder, Method, RequestBuilder, redirect::Policy};
 use rustls::ClientConfig;
 use tenure_aws::{Environment, Provider};
@@ -117,7 +113,7 @@ impl NeighbourClients {
     }
 
     fn client(&self, known: Arc<DerivedKeys>) -> Result<Client, IdentityError> {
-        let mut made = self.client.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut made = self.client.lock();
         if let Some((_, client)) = made.as_ref().filter(|(of, _)| Arc::ptr_eq(of, &known)) {
             return Ok(client.clone());
         }

@@ -1,10 +1,11 @@
 //! The identity of this process, which is reloaded when its files change.
 
 use std::{
-    sync::{Arc, PoisonError, RwLock},
+    sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use parking_lot::RwLock;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
@@ -90,7 +91,7 @@ impl Identity {
 
     /// Returns the keys that are currently in effect.
     pub fn now(&self) -> Arc<DerivedKeys> {
-        Arc::clone(&self.now.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.now.read())
     }
 
     /// Periodically reloads the secret and the certificate files, and warns when a certificate is about to expire.
@@ -129,7 +130,7 @@ impl Identity {
             return Ok(false);
         }
         let keys = DerivedKeys::of(&self.node, &self.names, secrets, self.own.as_ref())?;
-        *self.now.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(keys);
+        *self.now.write() = Arc::new(keys);
         if files_hash != now.files_hash {
             info!("reloaded the TLS certificates");
         }

@@ -132,8 +132,9 @@ impl Listener for TlsGate {
 
 #[cfg(test)]
 mod tests {
-    use std::{sync::RwLock, time::Duration};
+    use std::time::Duration;
 
+    use parking_lot::RwLock;
     use rustls::{
         ClientConfig, RootCertStore,
         pki_types::{CertificateDer, PrivatePkcs8KeyDer, pem::PemObject as _},

@@ -10,7 +10,6 @@ use std::{
     future::{pending, poll_fn},
     net::IpAddr,
     pin::{Pin, pin},
-    sync::{Mutex, PoisonError},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -30,6 +29,7 @@ use hyper::{
     header::{CONNECTION, CONTENT_ENCODING, HOST, HeaderName, HeaderValue, USER_AGENT},
 };
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use tenure_core::flow::{Reason, reason::Code, spec::Compression};
 use tokio::{
@@ -320,7 +320,7 @@ impl HttpBody {
     /// Returns the next chunk, or `None` at the end of the body.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, String>> {
         if let ConnectionDriver::Inline(driver) = &mut self.connection {
-            let _never_ready = driver.get_mut().unwrap_or_else(PoisonError::into_inner).poll_unpin(cx);
+            let _never_ready = driver.get_mut().poll_unpin(cx);
         }
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx)).transpose();
         let frame = frame.map_err(|error| format!("the response was cut off: {error}"))?;

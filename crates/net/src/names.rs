@@ -4,7 +4,7 @@ use std::{
     collections::{HashMap, HashSet},
     io,
     net::{Ipv6Addr, SocketAddr, ToSocketAddrs},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -12,6 +12,7 @@ use futures_util::{
     FutureExt,
     future::{BoxFuture, Shared},
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 
 /// Maximum number of concurrent DNS lookups. A lookup can block a thread until the system resolver times out, even if
@@ -59,7 +60,7 @@ pub(crate) async fn addresses(place: &str) -> io::Result<Vec<SocketAddr>> {
 }
 
 fn resolver() -> MutexGuard<'static, Option<Resolver>> {
-    RESOLVER.lock().unwrap_or_else(PoisonError::into_inner)
+    RESOLVER.lock()
 }
 
 /// A guard that removes a lookup from the in-progress map, however the lookup ends.

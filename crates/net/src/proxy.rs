@@ -5,7 +5,7 @@ use std::{
     future::ready,
     io,
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
@@ -19,6 +19,7 @@ use hyper_util::{
     client::legacy::connect::proxy::{SocksV5, Tunnel},
     rt::TokioIo,
 };
+use parking_lot::Mutex;
 use tenure_core::flow::{
     Reason,
     reason::Code,
@@ -118,7 +119,7 @@ impl Proxy {
                 socks.oneshot(target).await.map_err(|error| error.to_string())
             }
         };
-        let response = response.lock().unwrap_or_else(PoisonError::into_inner);
+        let response = response.lock();
         opened.map(|io| io.into_inner().stream).map_err(|error| self.refusal(address, &response, &error))
     }
 
@@ -191,7 +192,7 @@ impl AsyncRead for Unbuffered {
         let mut read = ReadBuf::new(&mut byte[..buf.remaining().min(1)]);
         std::task::ready!(Pin::new(&mut self.stream).poll_read(cx, &mut read))?;
         buf.put_slice(read.filled());
-        let mut start = self.start.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut start = self.start.lock();
         if start.len() < STATUS_BYTES {
             start.extend_from_slice(read.filled());
         }

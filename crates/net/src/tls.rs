@@ -1,14 +1,8 @@
 //! TLS configuration for sources: trusted certificate authorities and the client certificate.
 
-use std::{
-    collections::HashMap,
-    fmt,
-    io::ErrorKind,
-    path::Path,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::SystemTime,
-};
+use std::{collections::HashMap, fmt, io::ErrorKind, path::Path, sync::Arc, time::SystemTime};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustls::{ClientConfig, RootCertStore, crypto::ring, pki_types::ServerName};
 use tenure_core::flow::{Reason, reason::Code};
 use tenure_system::pem;
@@ -71,7 +65,7 @@ impl Trust {
     }
 
     fn known(&self) -> MutexGuard<'_, All> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the configuration for `files`. Runs on a blocking thread, because it accesses the file system.
@@ -86,7 +80,7 @@ impl Trust {
         let changed: Vec<_> = [&files.ca, &files.certificate, &files.key].into_iter().flatten().map(modified).collect();
         // Lock each entry separately, so that a slow file does not block flows that use other files.
         let known = Arc::clone(self.known().entry(files.clone()).or_default());
-        let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = known.lock();
         if let Some(same) = known.as_ref().filter(|known| known.changed == changed) {
             return Ok(same.config.clone());
         }

@@ -3,12 +3,13 @@
 use std::{
     collections::{BTreeMap, HashMap},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use tenure_core::{
     flow::{Reason, reason::Code},
     id::FlowId,
@@ -78,7 +79,7 @@ impl Upstreams {
     }
 
     fn known(&self) -> MutexGuard<'_, HashMap<String, Arc<Upstream>>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 
     fn at(&self, address: &str) -> Arc<Upstream> {
@@ -113,7 +114,7 @@ impl Upstream {
     }
 
     fn pace(&self) -> MutexGuard<'_, Pace> {
-        self.pace.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pace.lock()
     }
 
     async fn turn(&self, flow: &FlowId) -> Moment {

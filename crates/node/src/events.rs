@@ -1,12 +1,9 @@
 //! Cluster events, kept in a bounded ring buffer for any number of subscribers. Each server derives its own events from
 //! the changes that it sees. Events are informational, for operators and dashboards; no decision may depend on them.
 
-use std::{
-    collections::VecDeque,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::VecDeque, time::Duration};
 
+use parking_lot::Mutex;
 use tenure_core::{
     cluster_state::{ClusterState, Fact},
     flow::Reason,
@@ -82,7 +79,7 @@ impl Events {
     /// Numbering starts at the Unix time in microseconds, so that a restarted server does not reuse numbers. Otherwise
     /// a subscriber that resumes after an event of the previous process would skip events of this one.
     pub fn start(&self, now: Moment, unix_ms: u64) {
-        let mut ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ring = self.ring.lock();
         ring.last = unix_ms.saturating_mul(1000);
         ring.horizon = EventHorizon { number: ring.last, at: now, has_overflowed: false };
         self.latest.send_replace(ring.last);
@@ -90,7 +87,7 @@ impl Events {
 
     /// Numbers an event and appends it. If the buffer is full, the oldest event is dropped.
     pub fn publish(&self, mut event: Event) {
-        let mut ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ring = self.ring.lock();
         ring.last += 1;
         event.number = ring.last;
         if ring.events.len() == MAX_EVENTS
@@ -109,7 +106,7 @@ impl Events {
 
     /// Returns when `flow` was assigned with `epoch`, if that event is still in the buffer.
     pub fn assigned_at(&self, flow: &FlowId, epoch: u64) -> Option<Moment> {
-        let ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
+        let ring = self.ring.lock();
         let is_match = |event: &&Event| {
             event.flow.as_ref() == Some(flow) && event.assigned.as_ref().is_some_and(|(began, _)| *began == epoch)
         };
@@ -118,13 +115,13 @@ impl Events {
 
     /// Returns the point after which the buffer has every event.
     pub fn horizon(&self) -> EventHorizon {
-        self.ring.lock().unwrap_or_else(PoisonError::into_inner).horizon
+        self.ring.lock().horizon
     }
 
     /// Returns the number after which the events of the last `period` begin, or 0 if the buffer does not reach back
     /// that far.
     pub fn number_before(&self, now: Moment, period: Duration) -> u64 {
-        let ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
+        let ring = self.ring.lock();
         if now.since(ring.horizon.at) <= period {
             return 0;
         }
@@ -133,7 +130,7 @@ impl Events {
 
     /// Returns the buffered events after event `number`, oldest first.
     pub fn after(&self, number: u64) -> Vec<Event> {
-        let ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
+        let ring = self.ring.lock();
         let skip = ring.events.partition_point(|e| e.number <= number);
         ring.events.range(skip..).cloned().collect()
     }

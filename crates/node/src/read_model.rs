@@ -9,10 +9,11 @@ mod properties;
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Bound,
-    sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
+    sync::Arc,
     time::Duration,
 };
 
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tenure_core::{
     catalog::{Activity, CatalogStatus},
     cluster_state::{ClusterState, Fact, Stored},
@@ -124,7 +125,7 @@ struct Examined<'a> {
 impl ReadModel {
     /// Read-locks the current snapshot. Release the guard promptly, and never hold it across an await.
     pub fn snapshot(&self) -> RwLockReadGuard<'_, ClusterSnapshot> {
-        self.0.snapshot.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.snapshot.read()
     }
 
     /// Returns the buffer of recent events.
@@ -213,7 +214,7 @@ impl ReadModel {
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, ClusterSnapshot> {
-        self.0.snapshot.write().unwrap_or_else(PoisonError::into_inner)
+        self.0.snapshot.write()
     }
 }
 

@@ -6,9 +6,10 @@
 use std::{
     collections::{HashMap, HashSet},
     fmt,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
 };
 
+use parking_lot::Mutex;
 use tenure_codec::record::{
     Batch, Cell, Rejected, Rows,
     tap::{Redactor, Tap, TapListener},
@@ -106,20 +107,20 @@ impl Tails {
     /// Attaches the flow's viewers, if it has any, to a pipeline that is about to start. The function that was passed to
     /// [`Tails::find_gauges_with`] must already return `gauge`, or a viewer that arrives at this moment would miss it.
     pub fn starting(&self, flow: &FlowId, gauge: &Gauge) {
-        if let Some(watched) = lock(&self.flows).get(flow) {
-            lock(&watched.0).queues.iter().for_each(|queue| lock(queue).push_connecting());
+        if let Some(watched) = self.flows.lock().get(flow) {
+            watched.0.lock().queues.iter().for_each(|queue| queue.lock().push_connecting());
             gauge.set_tap(Tap::new(watched.clone()));
         }
     }
 
     /// Adds a viewer of `flow`, which need not be running yet. Returns `None` if the node has [`MAX_VIEWERS`] viewers.
     pub fn watch(&self, flow: &FlowId) -> Option<TailViewer> {
-        let mut flows = lock(&self.flows);
-        if flows.values().map(|watched| lock(&watched.0).queues.len()).sum::<usize>() >= MAX_VIEWERS {
+        let mut flows = self.flows.lock();
+        if flows.values().map(|watched| watched.0.lock().queues.len()).sum::<usize>() >= MAX_VIEWERS {
             return None;
         }
         let (watched, queue) = (flows.entry(flow.clone()).or_default(), Arc::<Mutex<Queue>>::default());
-        lock(&watched.0).queues.push(Arc::clone(&queue));
+        watched.0.lock().queues.push(Arc::clone(&queue));
         self.set_tap(flow, Tap::new(watched.clone()));
         Some(TailViewer { tails: self.clone(), flow: flow.clone(), queue })
     }
@@ -133,14 +134,14 @@ impl Tails {
 
 impl fmt::Debug for Tails {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_set().entries(lock(&self.flows).keys()).finish()
+        f.debug_set().entries(self.flows.lock().keys()).finish()
     }
 }
 
 impl TailViewer {
     /// Empties the viewer's queue and returns its contents.
     pub fn take(&self) -> Vec<TailItem> {
-        let queue = std::mem::take(&mut *lock(&self.queue));
+        let queue = std::mem::take(&mut *self.queue.lock());
         let mut items = Vec::new();
         for (entry, redactor) in queue.entries {
             let shown = |text: String| {
@@ -171,9 +172,9 @@ impl TailViewer {
 
 impl Drop for TailViewer {
     fn drop(&mut self) {
-        let mut flows = lock(&self.tails.flows);
+        let mut flows = self.tails.flows.lock();
         let is_last = flows.get(&self.flow).is_some_and(|watched| {
-            let queues = &mut lock(&watched.0).queues;
+            let queues = &mut watched.0.lock().queues;
             queues.retain(|queue| !Arc::ptr_eq(queue, &self.queue));
             queues.is_empty()
         });
@@ -186,20 +187,20 @@ impl Drop for TailViewer {
 
 impl TapListener for WatchedFlow {
     fn batch(&self, batch: &Batch, spec: &Arc<Spec>, redactor: Option<&Redactor>) {
-        let mut viewers = lock(&self.0);
+        let mut viewers = self.0.lock();
         viewers.redactor = redactor.cloned();
         viewers.rejected_rows.clear();
         for queue in &viewers.queues {
-            let mut queue = lock(queue);
+            let mut queue = queue.lock();
             queue.push_rows(&batch.rows, spec, redactor);
             batch.rejected.iter().for_each(|rejected| queue.push_rejected(rejected, redactor));
         }
     }
 
     fn rejected_row(&self, row: usize, rejected: &Rejected) {
-        let mut viewers = lock(&self.0);
+        let mut viewers = self.0.lock();
         if viewers.rejected_rows.insert(row) {
-            viewers.queues.iter().for_each(|queue| lock(queue).push_rejected(rejected, viewers.redactor.as_ref()));
+            viewers.queues.iter().for_each(|queue| queue.lock().push_rejected(rejected, viewers.redactor.as_ref()));
         }
     }
 }
@@ -265,11 +266,6 @@ fn shortened(cell: Cell<'_>) -> Cell<'_> {
 fn prefix(text: &str, bytes: usize) -> &str {
     let end = (0..=bytes.min(text.len())).rfind(|at| text.is_char_boundary(*at));
     &text[..end.unwrap_or_default()]
-}
-
-/// Locks a mutex even if a thread panicked while holding it. At worst, a viewer's counts are then wrong.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -2,12 +2,13 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering},
     },
     time::Duration,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use tenure_codec::record::{Position, tap::Tap};
 use tenure_core::{
     flow::{
@@ -192,12 +193,12 @@ impl Gauge {
 
     /// Returns the latest position that the sink has committed.
     pub fn position(&self) -> Option<Position> {
-        self.position.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.position.lock().clone()
     }
 
     /// Records a position that the sink has just committed, or already held when the flow started.
     pub fn set_position(&self, position: Position) {
-        *self.position.lock().unwrap_or_else(PoisonError::into_inner) = Some(position);
+        *self.position.lock() = Some(position);
     }
 
     /// Returns what the gap ledger knows about the flow's earlier runs. It arrives shortly after the claim, and only if
@@ -229,7 +230,7 @@ impl Gauge {
             .into_iter()
             .for_each(ConditionTimer::clear);
         self.is_out_of_order.store(false, Ordering::Relaxed);
-        *self.position.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.position.lock() = None;
         self.excerpts().iter_mut().for_each(|excerpts| excerpts.symptom = None);
     }
 
@@ -298,7 +299,7 @@ impl Gauge {
     }
 
     fn excerpts(&self) -> MutexGuard<'_, Option<Box<Excerpts>>> {
-        self.excerpts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.excerpts.lock()
     }
 
     /// Sets the sink that [`Gauge::blocked`] and [`Gauge::warning`] query.

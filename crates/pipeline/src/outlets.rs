@@ -7,7 +7,7 @@ use std::{
     fmt,
     future::pending,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -15,6 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use hyper::HeaderMap;
+use parking_lot::{Mutex, MutexGuard};
 use tenure_codec::record::Position;
 use tenure_core::{
     flow::{
@@ -166,7 +167,7 @@ impl Outlets {
     }
 
     fn all(&self) -> MutexGuard<'_, HashMap<FlowId, Arc<Outlet>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -5,11 +5,12 @@ use std::{
     collections::{BTreeMap, HashMap},
     hash::Hash,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak},
+    sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
 
 use futures_util::future::{BoxFuture, join_all};
+use parking_lot::{Mutex, MutexGuard};
 use tenure_core::{
     flow::{
         Reason, Spec,
@@ -145,7 +146,7 @@ impl Sinks {
 impl Registry {
     fn opened(&self) -> MutexGuard<'_, Open> {
         // A panic while the lock was held cannot have left these maps of weak pointers inconsistent.
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 
     fn sqlite(&self, path: &str) -> Result<Arc<SqliteHub>, Reason> {
@@ -187,7 +188,7 @@ impl Registry {
         if let Some(hub) = held() {
             return Ok(hub);
         }
-        let _starting = self.starting.lock().unwrap_or_else(PoisonError::into_inner);
+        let _starting = self.starting.lock();
         if let Some(hub) = held() {
             return Ok(hub);
         }

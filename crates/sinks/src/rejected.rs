@@ -1,10 +1,8 @@
 //! The format and the retention of rejected records.
 
-use std::{
-    collections::HashMap,
-    sync::{Mutex, PoisonError},
-};
+use std::collections::HashMap;
 
+use parking_lot::Mutex;
 use tenure_codec::record::{Rejected, Rows, tap::Tap, text::readable};
 use tenure_pipeline::committer::RejectedRow;
 
@@ -20,7 +18,7 @@ impl CleanupCounters {
     /// happens once every `RECORDS_PER_CLEANUP` records. It also happens for the flow's first record, because this
     /// process does not know how many are already stored.
     pub(crate) fn count_and_check(&self, flow: &str) -> bool {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.0.lock();
         match kept.get_mut(flow) {
             Some(count) => {
                 *count = (*count + 1) % RECORDS_PER_CLEANUP;

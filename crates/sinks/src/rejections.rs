@@ -3,11 +3,9 @@
 //! The count is kept when a flow restarts. Otherwise a flow that failed because of too many rejected rows would skip
 //! the same number of rows again after every restart.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::HashMap, sync::Arc};
 
+use parking_lot::{Mutex, MutexGuard};
 use tenure_core::id::FlowId;
 use tenure_pipeline::sink::Written;
 
@@ -19,7 +17,7 @@ pub(crate) struct RejectionStreaks(Arc<Mutex<HashMap<FlowId, u32>>>);
 impl RejectionStreaks {
     fn counts(&self) -> MutexGuard<'_, HashMap<FlowId, u32>> {
         // A panic while the lock was held cannot have left this map of counters inconsistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the flow's current number of consecutive rejected rows.

@@ -178,13 +178,13 @@ fn gone() -> Written {
 mod tests {
     use std::{
         sync::{
-            Mutex,
             atomic::{AtomicBool, AtomicU64, Ordering},
             mpsc,
         },
         time::{Duration, Instant},
     };
 
+    use parking_lot::Mutex;
     use tenure_codec::record::Cell;
     use tenure_core::{flow::OnLeaseLoss, moment::Moment, token::Holder};
 
@@ -195,7 +195,7 @@ mod tests {
 
     impl Write for Page {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-            self.0.lock().unwrap().write(bytes)
+            self.0.lock().write(bytes)
         }
         fn flush(&mut self) -> std::io::Result<()> {
             Ok(())
@@ -227,7 +227,7 @@ mod tests {
         let both = batch([Cell::Json(r#"{"a": 1}"#), Cell::Text("plain")]);
         let written = sink.write(g.permit(Moment(1)).unwrap(), 1, both).await;
         assert_eq!(written, Written::Committed { rows: 2, rejected: 0 });
-        assert_eq!(String::from_utf8(page.0.lock().unwrap().clone()).unwrap(), "{\"a\": 1}\nplain\n");
+        assert_eq!(String::from_utf8(page.0.lock().clone()).unwrap(), "{\"a\": 1}\nplain\n");
     }
 
     #[tokio::test]
@@ -237,7 +237,7 @@ mod tests {
         let g = grant(50);
         let written = sink.write(g.permit(Moment(1)).unwrap(), 1, batch([Cell::Text("late")])).await;
         assert_eq!(written, lease_unconfirmed());
-        assert!(page.0.lock().unwrap().is_empty());
+        assert!(page.0.lock().is_empty());
     }
 
     /// A writer that makes the node's session expire during each write.
@@ -261,7 +261,7 @@ mod tests {
         let written = sink.write(g.permit(Moment(1)).unwrap(), 1, batch([Cell::Text(&long); 3])).await;
         assert_eq!(written, lease_unconfirmed());
         assert_eq!(sink.claim(&g).await, Ok(Claimed { seq: 0, position: None }));
-        assert_eq!(page.0.lock().unwrap().len(), MAX_ATOMIC_WRITE_BYTES / 2 + 1, "two lines do not fit into one chunk");
+        assert_eq!(page.0.lock().len(), MAX_ATOMIC_WRITE_BYTES / 2 + 1, "two lines do not fit into one chunk");
     }
 
     /// A real-time clock that starts at 100 ms.
@@ -362,7 +362,7 @@ mod tests {
         assert!(write.await.unwrap_err().is_cancelled());
         drop(reader);
         assert_eq!(sink.claim(&g).await, Ok(Claimed { seq: 0, position: None }));
-        assert_eq!(page.0.lock().unwrap().len(), MAX_ATOMIC_WRITE_BYTES + 1, "the first line was under way");
+        assert_eq!(page.0.lock().len(), MAX_ATOMIC_WRITE_BYTES + 1, "the first line was under way");
     }
 
     #[tokio::test]
@@ -388,11 +388,11 @@ mod tests {
         assert!(futures_util::poll!(&mut claim).is_pending(), "the first is being printed");
         reader.send(()).unwrap();
         assert_eq!(claim.await, Ok(Claimed { seq: 0, position: None }));
-        let printed = page.0.lock().unwrap().clone();
+        let printed = page.0.lock().clone();
         assert_eq!(printed, b"first\n", "all output was printed before the claim returned");
         drop(reader);
         sink.hub.jobs.reserve().await.unwrap();
         sink.hub.current_flow.clone().wait_for(Option::is_none).await.unwrap();
-        assert_eq!(page.0.lock().unwrap().as_slice(), b"first\n");
+        assert_eq!(page.0.lock().as_slice(), b"first\n");
     }
 }

@@ -5,12 +5,13 @@ mod signature;
 
 use std::{
     collections::{HashMap, VecDeque},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 
 use bytes::Bytes;
 use hyper::HeaderMap;
+use parking_lot::{Mutex, MutexGuard};
 use tenure_core::{
     flow::{Reason, Spec, reason::Code, spec::Ingest},
     id::FlowId,
@@ -135,7 +136,7 @@ impl Inlets {
     }
 
     fn all(&self) -> MutexGuard<'_, HashMap<FlowId, Inlet>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

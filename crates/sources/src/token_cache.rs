@@ -1,12 +1,9 @@
 //! The node's OAuth 2.0 access tokens. Flows with the same credentials share a token, and at most one request for it
 //! is in progress.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tenure_core::flow::Reason;
 use tokio::time::Instant;
 
@@ -81,7 +78,7 @@ impl TokenCache {
         rejected: Option<&str>,
         request: impl Future<Output = Result<IssuedToken, TokenError>>,
     ) -> Result<Arc<str>, Reason> {
-        let entry = self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(key);
+        let entry = self.0.lock().entry(key);
         let mut entry = entry.lock().await;
         let now = Instant::now();
         let may_replace = entry.replaced_at.is_none_or(|at| now >= at + MIN_REPLACEMENT_INTERVAL);
@@ -251,7 +248,7 @@ mod tests {
             let token = IssuedToken { value: "t".into(), lifetime: Duration::from_secs(600) };
             cache.get(key, None, async { Ok(token) }).await.unwrap();
         }
-        let entries = cache.0.lock().unwrap().by_key.len();
+        let entries = cache.0.lock().by_key.len();
         assert!((MAX_CACHED_TOKENS / 2..=MAX_CACHED_TOKENS).contains(&entries), "{entries}");
     }
 }

@@ -4,13 +4,13 @@ pub(crate) mod members;
 mod status;
 pub(crate) mod survey;
 
-use std::{
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use openraft::async_runtime::watch::WatchReceiver as _;
-use openraft::errors::{ClientWriteError, RaftError};
+use openraft::{
+    async_runtime::watch::WatchReceiver as _,
+    errors::{ClientWriteError, RaftError},
+};
+use parking_lot::Mutex;
 use tenure_store::{
     Committed, LeaseId, Revision, Snapshot, Unavailable,
     prefixes::Prefixes,
@@ -280,7 +280,7 @@ impl Core {
     }
 
     pub(crate) fn leader_status(&self) -> Option<(Instant, EngineStatus)> {
-        self.leader_status.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.leader_status.lock().clone()
     }
 }
 

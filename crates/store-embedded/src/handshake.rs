@@ -5,10 +5,11 @@ use std::{
     collections::BTreeMap,
     fmt::Display,
     io,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::{runtime::Handle, time::Instant};
 use tracing::warn;
@@ -118,7 +119,7 @@ impl Dialer {
     }
 
     pub(crate) fn rejections(&self) -> MutexGuard<'_, LastRejections> {
-        self.rejections.lock().unwrap_or_else(PoisonError::into_inner)
+        self.rejections.lock()
     }
 
     fn note_rejection(&self, addr: &str, why: &str) {
@@ -153,7 +154,7 @@ impl Dialer {
     }
 
     fn log_rejection(&self, addr: &str, why: &dyn Display) {
-        let mut warned_at = self.last_warnings.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut warned_at = self.last_warnings.lock();
         if warned_at.get(addr).is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
             warned_at.insert(addr.to_owned(), Instant::now());
             warn!("cannot connect to {addr}: {why}");

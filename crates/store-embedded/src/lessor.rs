@@ -7,10 +7,10 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use tenure_store::{LeaseId, Renewal, state::StoreState};
 use tokio::time::Instant;
 
@@ -44,7 +44,7 @@ pub(crate) enum NotRenewed {
 
 impl Lessor {
     fn table(&self) -> MutexGuard<'_, LeaseTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Discards all deadlines. Called when this server is not the leader.

@@ -4,9 +4,10 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io, mem,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::{
@@ -56,7 +57,7 @@ impl Notifier {
     }
 
     fn servers(&self) -> MutexGuard<'_, BTreeMap<String, OneWay<PendingNotification>>> {
-        self.servers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.servers.lock()
     }
 }
 

@@ -2,11 +2,12 @@
 //! another if that server fails.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use tenure_store::{Change, Committed, Key, LeaseId, Renewal, Revision, Snapshot, Store, Txn, Unavailable, Watch};
 use tokio::{io::AsyncRead, sync::mpsc, time::Instant};
 
@@ -96,7 +97,7 @@ impl Remote {
     /// Returns the reason why the last request failed, or `None` if it succeeded. If some servers rejected the
     /// connection and the others timed out, the rejection is reported.
     pub fn last_error(&self) -> Option<String> {
-        self.0.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.last_error.lock().clone()
     }
 
     /// Returns the transport that this client uses to reach the servers.
@@ -148,7 +149,7 @@ async fn refresh_servers(inner: Weak<Inner>) {
 
 impl Inner {
     fn servers(&self) -> MutexGuard<'_, Servers> {
-        self.servers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.servers.lock()
     }
 
     fn order(&self) -> Vec<String> {
@@ -195,7 +196,7 @@ impl Inner {
             Response::Unavailable(why) | Response::Refused(why) | Response::Unknown(why) => Some(why.clone()),
             _ => None,
         };
-        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = error;
+        *self.last_error.lock() = error;
         response
     }
 

@@ -10,12 +10,13 @@ use std::{
     future::Future,
     io, mem,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{
     io::{AsyncWriteExt, ReadHalf, WriteHalf},
@@ -199,7 +200,7 @@ where
     A: DeserializeOwned + Body + Send + 'static,
 {
     fn link(&self) -> MutexGuard<'_, Link<Q, A>> {
-        self.link.lock().unwrap_or_else(PoisonError::into_inner)
+        self.link.lock()
     }
 
     async fn dial(self: Arc<Self>, pause: Duration, done: watch::Sender<bool>) {
@@ -249,11 +250,11 @@ where
 
 impl<A: DeserializeOwned + Body> Table<A> {
     fn pending(&self) -> MutexGuard<'_, HashMap<u64, PendingResponse<A>>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock()
     }
 
     fn last_received(&self) -> MutexGuard<'_, Instant> {
-        self.last_received.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last_received.lock()
     }
 
     async fn read_responses(&self, mut from: ReadHalf<Box<dyn Stream>>) -> io::Result<()> {
@@ -445,7 +446,7 @@ where
     }
 
     pub(crate) fn to(&self, addr: &str) -> Rpc<Q, A> {
-        let mut clients = self.by_addr.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = self.by_addr.lock();
         if let Some(client) = clients.get(addr) {
             return client.clone();
         }
@@ -458,7 +459,7 @@ where
 
     /// Drops the clients for all addresses for which `wanted` returns `false`.
     pub(crate) fn retain(&self, wanted: impl Fn(&str) -> bool) {
-        let mut clients = self.by_addr.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = self.by_addr.lock();
         let all = mem::take(&mut *clients);
         *clients = all.into_iter().filter(|(addr, _)| wanted(addr)).collect();
     }

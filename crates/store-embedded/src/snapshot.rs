@@ -5,15 +5,17 @@
 //! only once it is complete and durable. It is verified before it is installed, and again whenever it is loaded.
 
 use std::{
-    io::{self, Read},
+    io,
+    io::Read,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
 
 use openraft::StoredMembership;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tenure_store::state::StoreState;
 
@@ -121,11 +123,11 @@ impl Snapshots {
 
     /// Waits for any write in progress, and rejects all later writes.
     pub(crate) fn close(&self) {
-        *self.closed.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *self.closed.lock() = true;
     }
 
     fn lock_if_open(&self) -> io::Result<MutexGuard<'_, bool>> {
-        let closed = self.closed.lock().unwrap_or_else(PoisonError::into_inner);
+        let closed = self.closed.lock();
         if *closed { Err(io::Error::other("the server has shut down")) } else { Ok(closed) }
     }
 

@@ -1,16 +1,13 @@
 //! The Raft state machine: this server's copy of the store's state, and the watches on it.
 
-use std::{
-    io,
-    sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
 use futures_util::{Stream, StreamExt as _};
 use openraft::{
     EntryPayload, OptionalSend, RaftSnapshotBuilder, StoredMembership,
     storage::{EntryResponder, RaftStateMachine},
 };
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tenure_store::{Key, Revision, Watch, feed::WatchHub, state::StoreState};
 use tokio::sync::watch;
 
@@ -84,11 +81,11 @@ pub(crate) struct Builder {
 
 impl Shared {
     fn read(&self) -> RwLockReadGuard<'_, Inner> {
-        self.inner.read().unwrap_or_else(PoisonError::into_inner)
+        self.inner.read()
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, Inner> {
-        self.inner.write().unwrap_or_else(PoisonError::into_inner)
+        self.inner.write()
     }
 
     /// Calls a closure with the state as of the last applied entry. The closure holds the read lock, so keep it short.
@@ -190,7 +187,7 @@ impl StateMachine {
     /// Makes the given snapshot the current one, unless a newer snapshot was installed while it was being built. In
     /// that case the given snapshot is unusable, because the log entries that follow it have been purged.
     fn set_current(&self, meta: SnapshotMeta, file: SnapshotFile) {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock();
         if current.as_ref().is_none_or(|(known, _)| known.last_log_id <= meta.last_log_id) {
             *current = Some((meta, file));
         }
@@ -265,7 +262,7 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        let current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = self.current.lock();
         Ok(current.as_ref().map(|(meta, file)| Snapshot { meta: meta.clone(), snapshot: file.clone() }))
     }
 }

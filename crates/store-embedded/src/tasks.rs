@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, PoisonError, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -124,7 +124,7 @@ async fn poll_leader_status(core: &Core) {
     let Some(addr) = core.leader_addr().filter(|addr| *addr != core.addr) else { return };
     let envelope = RequestEnvelope { relayed: true, request: Request::Status };
     if let Ok(Response::Status(status)) = core.rpc_pool.to(&addr).call(envelope, core.timing.rpc).await {
-        *core.leader_status.lock().unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), *status));
+        *core.leader_status.lock() = Some((Instant::now(), *status));
     }
 }
 

@@ -1,12 +1,8 @@
 //! Exponential backoff with jitter for requests to the database.
 
-use std::{
-    collections::BTreeMap,
-    pin::pin,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, pin::pin, time::Duration};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::Notify,
     time::{Instant, timeout_at},
@@ -65,7 +61,7 @@ impl State {
 
 impl Backoff {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Waits until a request may be sent. Returns false if its turn does not come before the deadline.

@@ -1,10 +1,8 @@
 //! Wraps a database driver with retries, deadlines and health tracking.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
+use parking_lot::{Mutex, MutexGuard};
 use tenure_store::TimeoutScale;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -31,7 +29,7 @@ impl Database {
     }
 
     fn health(&self) -> MutexGuard<'_, Health> {
-        self.health.lock().unwrap_or_else(PoisonError::into_inner)
+        self.health.lock()
     }
 
     pub(crate) fn health_report(&self) -> DatabaseHealth {

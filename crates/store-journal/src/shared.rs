@@ -1,10 +1,8 @@
 //! State shared by the journal's tasks on one server.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
+use parking_lot::{Mutex, MutexGuard};
 use tenure_store::{LeaseId, Snapshot, Unavailable, feed::WatchHub, prefixes::Prefixes, state::Reply};
 use tokio::sync::{Notify, watch};
 use tracing::warn;
@@ -69,7 +67,7 @@ impl Shared {
     }
 
     pub(crate) fn applied(&self) -> MutexGuard<'_, AppliedState> {
-        self.applied.lock().unwrap_or_else(PoisonError::into_inner)
+        self.applied.lock()
     }
 }
 
@@ -163,10 +161,10 @@ pub(crate) struct LeaseCache {
 
 impl LeaseCache {
     pub(crate) fn tags(&self) -> MutexGuard<'_, BTreeMap<LeaseId, u64>> {
-        self.tags.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tags.lock()
     }
 
     pub(crate) fn servers(&self) -> MutexGuard<'_, BTreeSet<ServerLease>> {
-        self.servers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.servers.lock()
     }
 }

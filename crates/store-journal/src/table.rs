@@ -1,11 +1,9 @@
 //! An in-memory journal table. It is the reference implementation of [`Driver`], used by tests and the simulator.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::{BoxFuture, ready};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::driver::{Driver, DriverError, If, JournalRow, MAX_BODY_BYTES, Page, Space};
 
@@ -75,7 +73,7 @@ pub struct SharedTable(Arc<Mutex<MemoryTable>>);
 impl SharedTable {
     /// Locks the table and returns its rows.
     pub fn rows(&self) -> MutexGuard<'_, MemoryTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

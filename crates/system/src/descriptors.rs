@@ -10,12 +10,13 @@ use std::{
         unix::net::UnixDatagram,
     },
     sync::{
-        Mutex, OnceLock, PoisonError,
+        OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use rustix::{
     io::Errno,
     process::{Resource, Rlimit, getrlimit, setrlimit},
@@ -120,7 +121,7 @@ pub fn may_keep(connection: &impl AsFd) -> bool {
 
 fn warn_near_limit(limit: u64) {
     static LAST_WARNING: Mutex<Option<Instant>> = Mutex::new(None);
-    let mut last_warning = LAST_WARNING.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut last_warning = LAST_WARNING.lock();
     if last_warning.is_none_or(|last_warning| last_warning.elapsed() >= WARNING_INTERVAL) {
         *last_warning = Some(Instant::now());
         tracing::warn!(

@@ -4,9 +4,9 @@ use std::{
     fs,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
-    sync::{PoisonError, RwLock},
 };
 
+use parking_lot::RwLock;
 use tenure_core::flow::{Reason, reason::Code, spec::Secret};
 
 use crate::{bounded, encoding};
@@ -38,18 +38,18 @@ struct StorePassword {
 
 /// Stops flows and catalogs from reading the variable that holds the store's password, including through `/proc`.
 pub fn protect_store_variable(name: &'static str, value: &str) {
-    STORE.write().unwrap_or_else(PoisonError::into_inner).variable = Some((name, format!("{name}={value}\0")));
+    STORE.write().variable = Some((name, format!("{name}={value}\0")));
 }
 
 /// Stops flows and catalogs from reading the file that holds the store's password, by any path.
 pub fn protect_store_file(path: &Path) {
-    STORE.write().unwrap_or_else(PoisonError::into_inner).file = Some(path.to_owned());
+    STORE.write().file = Some(path.to_owned());
 }
 
 /// Stops flows and catalogs from reading any variable or file that contains `value`. This also covers copies, links and
 /// `/proc/self/environ`.
 pub fn protect(value: &[u8]) {
-    let values = &mut CLUSTER.write().unwrap_or_else(PoisonError::into_inner).values;
+    let values = &mut CLUSTER.write().values;
     if !values.iter().any(|known| known == value) {
         values.push(value.to_vec());
     }
@@ -58,13 +58,13 @@ pub fn protect(value: &[u8]) {
 /// Stops flows and catalogs from reading the file that holds the cluster's secret. The check identifies the file rather
 /// than its contents, so it also protects a new secret that has just been written to the file.
 pub fn protect_file(path: &Path) {
-    CLUSTER.write().unwrap_or_else(PoisonError::into_inner).file = Some(path.to_owned());
+    CLUSTER.write().file = Some(path.to_owned());
 }
 
 /// Fails if flows and catalogs may not read `file` or `content`, because that would reveal the cluster's secret or the
 /// store's password.
 pub fn check_not_protected(file: Option<&str>, content: &[u8]) -> Result<(), String> {
-    let cluster = CLUSTER.read().unwrap_or_else(PoisonError::into_inner);
+    let cluster = CLUSTER.read();
     let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
     let is_file =
         |own: Option<&Path>| file.zip(own).is_some_and(|(read, own)| identity(Path::new(read)) == identity(own));
@@ -72,7 +72,7 @@ pub fn check_not_protected(file: Option<&str>, content: &[u8]) -> Result<(), Str
     if is_file(cluster.file.as_deref()) || cluster.values.iter().any(|value| contains(value)) {
         return Err(CLUSTER_SECRET_ERROR.to_owned());
     }
-    let store = STORE.read().unwrap_or_else(PoisonError::into_inner);
+    let store = STORE.read();
     if is_file(store.file.as_deref()) || store.variable.as_ref().is_some_and(|(_, entry)| contains(entry.as_bytes())) {
         return Err(STORE_PASSWORD_ERROR.to_owned());
     }
@@ -86,7 +86,7 @@ fn read_variable(name: &str) -> Result<String, String> {
     if name == CLUSTER_VARIABLE {
         return Err(CLUSTER_SECRET_ERROR.to_owned());
     }
-    if STORE.read().unwrap_or_else(PoisonError::into_inner).variable.as_ref().is_some_and(|(own, _)| *own == name) {
+    if STORE.read().variable.as_ref().is_some_and(|(own, _)| *own == name) {
         return Err(STORE_PASSWORD_ERROR.to_owned());
     }
     let value = std::env::var(name).map_err(|_| "is not set on this node (or is not valid UTF-8)")?;

@@ -2,12 +2,10 @@
 //! transactions, and a read model that follows it. Who stops a flow is not there; its verdict comes at once,
 //! or never.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, ready};
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::registry::Registry;
 use tenure_api::ApiSettings;
 use tenure_core::{
@@ -113,7 +111,7 @@ impl FakeBackend {
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     /// What the store holds, in one number.

@@ -1,11 +1,8 @@
 //! Those who use the store: commits with guards, reads, watches, leases; every value only once.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tenure_store::{Change, Committed, Entry, Guard, Key, LeaseId, Renewal, Revision, Store, Txn, Watch};
 use tokio::{
     task::JoinHandle,
@@ -36,7 +33,7 @@ struct Remembered {
 
 impl Memory {
     fn with<T>(&self, with: impl FnOnce(&mut Remembered) -> T) -> T {
-        with(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        with(&mut self.0.lock())
     }
 
     fn number(&self) -> u64 {

@@ -2,16 +2,20 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File},
-    io::{self, BufWriter, Write as _},
+    fs,
+    fs::File,
+    io,
+    io::{BufWriter, Write as _},
     ops::{ControlFlow, Range},
     path::{Path, PathBuf},
-    process::{self, ExitCode},
-    sync::{Arc, Mutex},
+    process,
+    process::ExitCode,
+    sync::Arc,
     time::Instant,
 };
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use parking_lot::Mutex;
 
 use crate::{
     coverage::Coverage,
@@ -108,7 +112,7 @@ fn done(result: io::Result<bool>) -> ExitCode {
 fn log(simulation: Simulation, seed: u64, to: &Path) -> io::Result<bool> {
     let sink = Arc::new(Mutex::new(BufWriter::new(File::create(to)?)));
     let trial = simulation.run(seed, Some(sink.clone()));
-    sink.lock().map_err(|_| io::Error::other("the run panicked while it wrote"))?.flush()?;
+    sink.lock().flush()?;
     trial.violations.iter().for_each(|violation| println!("{violation}"));
     Ok(true)
 }
@@ -145,9 +149,9 @@ fn each(seeds: &Range<u64>, jobs: usize, work: impl Fn(u64) -> ControlFlow<()> +
         for _ in 0..jobs.max(1) {
             scope.spawn(|| {
                 loop {
-                    let Some(seed) = next.lock().expect("no panic").next() else { return };
+                    let Some(seed) = next.lock().next() else { return };
                     if work(seed).is_break() {
-                        *next.lock().expect("no panic") = 0..0;
+                        *next.lock() = 0..0;
                     }
                 }
             });
@@ -160,12 +164,12 @@ fn hash(simulation: Simulation, seeds: &Range<u64>, jobs: usize) -> ExitCode {
     each(seeds, jobs, |seed| {
         let log = Arc::new(Mutex::new(Hash::default()));
         simulation.run(seed, Some(log.clone()));
-        let log = log.lock().expect("the run did not panic while it wrote");
+        let log = log.lock();
         let line = format!("{:016x} of {} lines", log.value(), log.lines);
-        hashes.lock().expect("no panic").insert(seed, line);
+        hashes.lock().insert(seed, line);
         ControlFlow::Continue(())
     });
-    hashes.into_inner().expect("no panic").iter().for_each(|(seed, hash)| println!("seed {seed}: {hash}"));
+    hashes.into_inner().iter().for_each(|(seed, hash)| println!("seed {seed}: {hash}"));
     ExitCode::SUCCESS
 }
 
@@ -184,8 +188,8 @@ fn judge(simulation: Simulation, seeds: &Range<u64>, how: &How, jobs: usize) -> 
     let coverage: Mutex<Coverage> = Mutex::default();
     each(seeds, jobs, |seed| {
         let trial: Trial = simulation.without(seed, &how.without);
-        healing.lock().expect("no panic").extend(trial.healing_ms());
-        coverage.lock().expect("no panic").add(&trial.coverage);
+        healing.lock().extend(trial.healing_ms());
+        coverage.lock().add(&trial.coverage);
         let fails = !trial.violations.is_empty();
         if how.story || fails {
             let told = if fails && how.shrink && how.without.is_empty() { trial.shrunk() } else { trial };
@@ -194,13 +198,13 @@ fn judge(simulation: Simulation, seeds: &Range<u64>, how: &How, jobs: usize) -> 
         if !fails {
             return ControlFlow::Continue(());
         }
-        failed.lock().expect("no panic").push(seed);
+        failed.lock().push(seed);
         if how.fail_fast { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
-    let coverage = coverage.into_inner().expect("no panic");
+    let coverage = coverage.into_inner();
     let (count, took) = (coverage.seeds, begun.elapsed());
     let per_hour = count as f64 / took.as_secs_f64() * 3_600.0;
-    let mut healing = healing.into_inner().expect("no panic");
+    let mut healing = healing.into_inner();
     healing.sort_unstable();
     let median = healing.get(healing.len() / 2).copied().unwrap_or_default();
     let longest = healing.last().copied().unwrap_or_default();
@@ -208,7 +212,7 @@ fn judge(simulation: Simulation, seeds: &Range<u64>, how: &How, jobs: usize) -> 
         "{count} seeds in {took:.1?}: {per_hour:.0} seeds/h; healed within {median} ms (median), {longest} ms (worst)"
     );
     println!("{coverage}");
-    let failed = failed.into_inner().expect("no panic");
+    let failed = failed.into_inner();
     if failed.is_empty() {
         return ExitCode::SUCCESS;
     }

@@ -6,14 +6,9 @@
 //! the names, has dropped what it should have kept, and the next one knows nothing of it. When a
 //! process is killed, all it has written stays.
 
-use std::{
-    collections::BTreeMap,
-    io,
-    path::Path,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, io, path::Path, sync::Arc, time::Duration};
 
+use parking_lot::{Mutex, MutexGuard};
 use tenure_store_embedded::{DirLock, FileHandle, Filesystem, LogBackend, StorageBackend};
 
 use crate::{clock::Pulse, dice::Dice};
@@ -163,7 +158,7 @@ impl Platter {
     }
 
     fn bits(&self) -> MutexGuard<'_, Bits> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// A new process has the disk from now on.

@@ -2,10 +2,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use tenure_store::{Change, Committed, LeaseId, Renewal, Revision, Snapshot, Txn, Unavailable};
 
 use crate::{
@@ -227,7 +228,7 @@ impl Recorder {
 
     /// The history, to write to or to look at.
     pub fn history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+        self.history.lock()
     }
 
     /// A line of the story.

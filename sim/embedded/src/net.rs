@@ -11,11 +11,12 @@ use std::{
     io,
     net::SocketAddr,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll, Waker},
 };
 
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use tenure_store_embedded::{LinkPurpose, Listener, Stream, Transport};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -153,7 +154,7 @@ impl Network {
     }
 
     fn fabric(&self) -> MutexGuard<'_, Fabric> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// The network as one process sees it.

@@ -3,12 +3,13 @@
 use std::{
     fmt,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use tenure_store_embedded::{
     Embedded, EngineConfig, EngineError, EngineStatus, FatalHook, RaftTiming, WaitHook, WriterMode,
 };
@@ -126,7 +127,7 @@ impl fmt::Display for End {
 }
 
 fn lock(slot: &Mutex<Slot>) -> MutexGuard<'_, Slot> {
-    slot.lock().unwrap_or_else(PoisonError::into_inner)
+    slot.lock()
 }
 
 impl Server {

@@ -2,12 +2,15 @@
 //! put into it.
 
 use std::{
-    fmt::{self, Write as _},
+    fmt,
+    fmt::Write as _,
     hash::{DefaultHasher, Hasher as _},
-    io::{self, Write},
-    sync::{Arc, Mutex, PoisonError},
+    io,
+    io::Write,
+    sync::Arc,
 };
 
+use parking_lot::Mutex;
 use tracing::{
     Event, Level, Subscriber,
     field::{Field, Visit},
@@ -66,7 +69,7 @@ impl<S: Subscriber> Layer<S> for Lines {
         event.record(&mut fields);
         let level: &Level = event.metadata().level();
         let line = format!("{} {level} {}{}", context::here(), event.metadata().target(), mask(&fields.0));
-        let mut sink = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sink = self.0.lock();
         writeln!(sink, "{line}").expect("the log can be written");
     }
 }
@@ -140,7 +143,7 @@ mod tests {
             });
             host.step(Time(0), Time(5_000));
         });
-        let log = log.lock().expect("no panic").clone();
+        let log = log.lock().clone();
         String::from_utf8(log).expect("text")
     }
 

@@ -3,11 +3,9 @@
 //! The messages are the product's own. What is spelled out here is only their first fields; if they
 //! change, no vote is heard any more, and a test says so.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 use crate::clock::Time;
@@ -38,16 +36,16 @@ pub(crate) struct Wiretap(Arc<Mutex<Vec<Vote>>>);
 
 impl Wiretap {
     fn hear(&self, vote: Vote) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(vote);
+        self.0.lock().push(vote);
     }
 
     /// How many were heard so far.
     pub(crate) fn count(&self) -> usize {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).len()
+        self.0.lock().len()
     }
 
     pub(crate) fn votes(&self) -> Vec<Vote> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 }
 

@@ -401,12 +401,10 @@ fn desired_state_name(desired: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use std::{
-        future::IntoFuture,
-        sync::{Arc, Mutex},
-    };
+    use std::{future::IntoFuture, sync::Arc};
 
     use axum::{http::StatusCode, response::IntoResponse};
+    use parking_lot::Mutex;
     use tenure_api::problem::Problem;
 
     use super::{super::ClientOptions, *};
@@ -455,7 +453,7 @@ mod tests {
         let seen = requested.clone();
         let handler = move |uri: axum::http::Uri| {
             let id = uri.path().trim_start_matches("/v1/flows/").to_owned();
-            seen.lock().unwrap().push(id.clone());
+            seen.lock().push(id.clone());
             async move {
                 match id.as_str() {
                     "a" => Problem::new(StatusCode::CONFLICT, "not_now", "busy").into_response(),
@@ -471,6 +469,6 @@ mod tests {
         let client = Client::new(&ClientOptions { server: Some(server), output: Format::Table }).unwrap();
         let ended = send_to_each(&client, "rm", &["a", "b", "c"].map(str::to_owned), None).await;
         assert!(matches!(ended, Err(Failure::Reported(4))), "{ended:?}");
-        assert_eq!(*requested.lock().unwrap(), ["a", "b", "c"]);
+        assert_eq!(*requested.lock(), ["a", "b", "c"]);
     }
 }

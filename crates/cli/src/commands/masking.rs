@@ -1,8 +1,7 @@
 //! Hides a flow's secrets in the text that `tenure try` and `tenure init` print. A known secret is replaced by its name
 //! in braces, and any other credential by `***`.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
+use parking_lot::{Mutex, MutexGuard};
 use tenure_core::flow::{
     Reason, Spec,
     spec::{HIDDEN, HttpSource, Param, Secret, Text, leading, placeholders},
@@ -57,7 +56,7 @@ impl Masks {
     }
 
     fn secrets(&self) -> MutexGuard<'_, SourceSecrets> {
-        self.secrets.lock().unwrap_or_else(PoisonError::into_inner)
+        self.secrets.lock()
     }
 
     /// Masks text from the upstream.

@@ -6,14 +6,15 @@ mod screen;
 
 use std::{
     collections::BTreeMap,
-    io::{self, IsTerminal, Write},
+    io,
+    io::{IsTerminal, Write},
     pin::pin,
-    sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
 use anstream::{AutoStream, ColorChoice, adapter::strip_str};
 use clap::Args;
+use parking_lot::Mutex;
 use tenure_api::views::{ClusterView, FlowLine, FlowPage, NodePage};
 use terminal_size::{Height, Width};
 
@@ -64,7 +65,7 @@ impl Top {
             after,
             |_| (),
             |event| {
-                activity.lock().unwrap_or_else(PoisonError::into_inner).record(&event);
+                activity.lock().record(&event);
                 Ok(())
             },
         );
@@ -126,7 +127,7 @@ async fn fetch_screen(
     seen.read(client).await?;
     let nodes: NodePage = client.get(&["v1", "nodes"], &[]).await?;
     let cluster = fetch_status(client).await?;
-    let activity = activity.lock().unwrap_or_else(PoisonError::into_inner);
+    let activity = activity.lock();
     Ok(Screen { flows: &seen.flows, nodes: &nodes, cluster: &cluster, activity: &activity }.lines(width, height))
 }
 

@@ -3,11 +3,11 @@
 
 use std::{
     io::{IsTerminal, Write},
-    sync::Mutex,
     time::{Duration, Instant},
 };
 
 use indicatif::{ProgressBar, ProgressStyle};
+use parking_lot::Mutex;
 
 /// Interval between progress lines when standard output is not a terminal.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
@@ -67,7 +67,7 @@ impl DemoOutput {
             bar.set_message(status.to_owned());
             return;
         }
-        let mut last = self.last_line.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut last = self.last_line.lock();
         if last.elapsed() >= PROGRESS_LINE_INTERVAL {
             *last = Instant::now();
             self.event(status);

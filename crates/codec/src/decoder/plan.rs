@@ -1,8 +1,7 @@
 //! The part of a decoder that depends only on the flow's codec and columns. Flows for which both are the same share one
 //! plan.
 
-use std::sync::{Mutex, PoisonError};
-
+use parking_lot::Mutex;
 use tenure_core::{
     flow::spec::{Codec, RecordForm, Sink, Spec},
     sharing::{Pool, Shared},
@@ -41,7 +40,7 @@ impl Plan {
         let (codec, columns, dates) = (&spec.codec, columns(&spec.sink), DateColumns::of(&spec.sink));
         // The key contains all arguments of `compile`, so flows with the same key get the same result.
         let key = format!("{:?}", (codec, &columns, &dates));
-        let mut plans = PLANS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut plans = PLANS.lock();
         plans.get_or_insert_with(key, || Plan::compile(codec, columns, dates).into())
     }
 

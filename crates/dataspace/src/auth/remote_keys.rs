@@ -1,8 +1,9 @@
 //! Fetches and caches the key set at a URL.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use axum::http::Request;
+use parking_lot::{Mutex, MutexGuard};
 use tenure_core::{
     control_plane::caches::{KeySetCache, KeySetStep},
     moment::Moment,
@@ -52,6 +53,6 @@ impl RemoteKeys {
     }
 
     fn cache(&self) -> MutexGuard<'_, KeySetCache<Arc<KeySet>>> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock()
     }
 }

@@ -30,12 +30,11 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::moment::Moment;
-use tokio::net::TcpSocket;
-
 pub use behaviour::FeedBehaviour;
 pub use ledger::{GapStats, Overlap, ReaderGap, Visit, VisitLedger};
-use server::{Shared, lock};
+use server::Shared;
+use tenure_core::moment::Moment;
+use tokio::net::TcpSocket;
 
 /// Length of the listen queue. It is large because all the flows of a cluster connect at once.
 const BACKLOG: u32 = 4096;
@@ -143,17 +142,17 @@ impl FeedServer {
 
     /// Returns a copy of the log of client connections to this feed server.
     pub fn ledger(&self) -> VisitLedger {
-        lock(&self.shared.ledger).clone()
+        self.shared.ledger.lock().clone()
     }
 
     /// Returns the number of feeds that currently have a reader.
     pub fn read_now(&self) -> usize {
-        lock(&self.shared.ledger).read_now().len()
+        self.shared.ledger.lock().read_now().len()
     }
 
     /// Returns a summary up to the present or, if production has stopped, up to that time.
     pub fn report(&self) -> FeedReport {
-        let stopped = *lock(&self.shared.stopped);
+        let stopped = *self.shared.stopped.lock();
         let ledger = self.ledger();
         let end = stopped.unwrap_or_else(|| self.now());
         FeedReport {

@@ -6,12 +6,13 @@ use std::{
     io,
     net::SocketAddr,
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
+use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use tenure_core::moment::{Moment, Rng};
 use tokio::{
@@ -79,11 +80,6 @@ pub(super) struct Shared {
     pub(super) end: Notify,
 }
 
-/// Locks a mutex and ignores poisoning. The data only records past events, so it is still valid after a panic.
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
-}
-
 impl Shared {
     pub(super) fn new(plan: &FeedPlan) -> Shared {
         let mut rng = Rng::from_seed(plan.seed);
@@ -118,11 +114,11 @@ impl Shared {
 
     /// Stops all feeds from producing records. Each feed's current sequence number becomes its final one.
     pub(super) fn stop_production(&self) -> Moment {
-        let mut stopped = lock(&self.stopped);
+        let mut stopped = self.stopped.lock();
         *stopped.get_or_insert_with(|| {
             let now = self.now();
             for feed in &self.feeds {
-                let mut state = lock(&feed.state);
+                let mut state = feed.state.lock();
                 state.last = Some(feed.schedule.produced(now).max(state.flooded));
             }
             now
@@ -132,7 +128,7 @@ impl Shared {
     /// Returns the number of records that a feed has produced.
     pub(super) fn produced(&self, feed: usize) -> u64 {
         let feed = &self.feeds[feed];
-        let state = *lock(&feed.state);
+        let state = *feed.state.lock();
         state.last.unwrap_or_else(|| feed.schedule.produced(self.now()).max(state.flooded))
     }
 
@@ -140,7 +136,7 @@ impl Shared {
     /// makes the feed produce more records.
     fn served(&self, feed: usize, next: u64) -> u64 {
         let feed = &self.feeds[feed];
-        let mut state = lock(&feed.state);
+        let mut state = feed.state.lock();
         if state.behaviour == FeedBehaviour::Silent {
             return 0;
         }
@@ -151,19 +147,19 @@ impl Shared {
     }
 
     pub(super) fn set_behaviour(&self, feed: usize, behaviour: FeedBehaviour) {
-        lock(&self.feeds[feed].state).behaviour = behaviour;
+        self.feeds[feed].state.lock().behaviour = behaviour;
         self.hang_up(|reader| reader.feed == feed);
     }
 
     /// Closes the connection of every reader for which `which` returns true.
     pub(super) fn hang_up(&self, which: impl Fn(&Reader) -> bool) {
-        for reader in lock(&self.readers).values().filter(|reader| which(reader)) {
+        for reader in self.readers.lock().values().filter(|reader| which(reader)) {
             reader.gone.notify_one();
         }
     }
 
     fn behaviour(&self, feed: usize) -> FeedBehaviour {
-        lock(&self.feeds[feed].state).behaviour
+        self.feeds[feed].state.lock().behaviour
     }
 
     fn content(&self, feed: usize) -> Content<'_> {
@@ -253,18 +249,18 @@ fn open(
     let connection = shared.connections.fetch_add(1, Ordering::Relaxed);
     let reader = Reader { connection, feed, line: Mutex::new(Some((cursor, write))), gone: Notify::new() };
     let reader = Arc::new(reader);
-    lock(&shared.ledger).opened(feed, Visit { connection, peer, from: shared.now(), until: None, after });
-    lock(&shared.readers).insert(connection, reader.clone());
+    shared.ledger.lock().opened(feed, Visit { connection, peer, from: shared.now(), until: None, after });
+    shared.readers.lock().insert(connection, reader.clone());
     // Send the existing records immediately. The timer wheel schedules the later ones.
     advance(shared, &reader, &mut Scratch::default());
-    lock(&shared.fresh).push(reader.clone());
+    shared.fresh.lock().push(reader.clone());
     reader
 }
 
 fn close(shared: &Shared, reader: &Reader) {
-    lock(&shared.ledger).closed(reader.feed, reader.connection, shared.now());
-    lock(&shared.readers).remove(&reader.connection);
-    drop(lock(&reader.line).take());
+    shared.ledger.lock().closed(reader.feed, reader.connection, shared.now());
+    shared.readers.lock().remove(&reader.connection);
+    drop(reader.line.lock().take());
 }
 
 /// Returns when the connection is over: on end of stream, a reset or a protocol error, or when the server closes it.
@@ -302,7 +298,7 @@ fn handle_message(shared: &Shared, reader: &Reader, message: ReaderMessage) -> b
         ReaderMessage::Ping(body) => {
             // Skip the pong if a record is partly sent, or if other extra bytes are already queued. The client will
             // ping again.
-            if let Some((cursor, _)) = lock(&reader.line).as_mut()
+            if let Some((cursor, _)) = reader.line.lock().as_mut()
                 && !cursor.queue_extra(websocket::pong(&body))
             {
                 return true;
@@ -316,7 +312,7 @@ fn handle_message(shared: &Shared, reader: &Reader, message: ReaderMessage) -> b
 /// Sends as many pending records as the reader's socket accepts. Returns the time at which to serve the reader again,
 /// or `None` if it has disconnected.
 fn advance(shared: &Shared, reader: &Reader, scratch: &mut Scratch) -> Option<Moment> {
-    let mut line = lock(&reader.line);
+    let mut line = reader.line.lock();
     let (cursor, write) = line.as_mut()?;
     let content = shared.content(reader.feed);
     let soon = shared.now().after(shared.tick);
@@ -336,7 +332,7 @@ fn advance(shared: &Shared, reader: &Reader, scratch: &mut Scratch) -> Option<Mo
             Err(_) => {
                 // The task that reads from this socket will also notice the failure, and will clean up. Record the
                 // disconnect now anyway, so that the connection history has the earliest time.
-                lock(&shared.ledger).closed(reader.feed, reader.connection, shared.now());
+                shared.ledger.lock().closed(reader.feed, reader.connection, shared.now());
                 *line = None;
                 return None;
             }
@@ -355,7 +351,7 @@ async fn turn(shared: &Shared) {
         ticks.tick().await;
         let tick = shared.now().0 / shared.tick.as_millis() as u64;
         wheel.turn(tick, &mut due);
-        due.append(&mut lock(&shared.fresh));
+        due.append(&mut shared.fresh.lock());
         for (count, reader) in due.drain(..).enumerate() {
             if let Some(moment) = advance(shared, &reader, &mut scratch) {
                 wheel.put(shared.tick_of(moment), reader);

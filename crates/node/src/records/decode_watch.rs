@@ -1,7 +1,8 @@
 //! Decodes changes from a store watch into inputs for the state machines.
 
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock};
 
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tenure_core::{
     cluster_state::{Fact, Stored},
@@ -65,7 +66,7 @@ fn order(entry: &Entry) -> Option<(FlowId, Arc<InboxOrder>, Revision)> {
 /// Makes the flow's document share its memory with the documents that this process has already decoded.
 fn share_document(flow: &mut Flow) {
     static DOCUMENTS: LazyLock<Mutex<DocumentPool>> = LazyLock::new(Mutex::default);
-    DOCUMENTS.lock().unwrap_or_else(PoisonError::into_inner).share(&mut flow.document);
+    DOCUMENTS.lock().share(&mut flow.document);
 }
 
 /// Returns the key prefixes of all records that make up the cluster state.

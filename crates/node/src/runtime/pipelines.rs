@@ -4,11 +4,12 @@ use std::{
     collections::HashMap,
     future::poll_fn,
     panic::AssertUnwindSafe,
-    sync::{Arc, Mutex, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
     task::Poll,
 };
 
 use futures_util::{FutureExt as _, future::BoxFuture};
+use parking_lot::Mutex;
 use tenure_core::{
     flow::{Exit, Reason, Spec, reason::Code},
     grant::Grant,
@@ -85,7 +86,7 @@ impl Pipelines {
     pub fn with_tails(self, tails: Tails) -> Pipelines {
         let table = Arc::clone(&self.table);
         tails.find_gauges_with(move |flow| {
-            let table = table.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+            let table = table.lock();
             table.running.get(flow).map(|running| Arc::clone(&running.gauge))
         });
         Pipelines { tails, ..self }
@@ -231,8 +232,8 @@ impl Pipelines {
         drop(self.to_node.send(Input::Exited(flow, token, exit)));
     }
 
-    fn table(&self) -> std::sync::MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    fn table(&self) -> parking_lot::MutexGuard<'_, Table> {
+        self.table.lock()
     }
 }
 

@@ -1,10 +1,8 @@
 //! A worker's list of the servers' API addresses, taken from the node records.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
+use parking_lot::Mutex;
 use tenure_core::{cluster_state::Fact, id::NodeName, mirror::WatchEvent};
 use tenure_pipeline::world::World;
 
@@ -25,10 +23,10 @@ pub fn follow(mut watcher: Watcher, world: &dyn World) -> impl Fn() -> Vec<Strin
                     event
                     && node.value.peer.is_some()
                 {
-                    known.lock().unwrap_or_else(PoisonError::into_inner).insert(name, node.value.api.clone());
+                    known.lock().insert(name, node.value.api.clone());
                 }
             }
         }
     }));
-    move || list.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+    move || list.lock().values().cloned().collect()
 }

@@ -2,13 +2,14 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use tenure_core::moment::Moment;
 use tenure_pipeline::world::World;
 use tokio::{runtime::Handle, sync::watch, task::JoinHandle};
@@ -83,7 +84,7 @@ impl TaskGroup {
     }
 
     fn tasks(&self) -> MutexGuard<'_, Option<Vec<JoinHandle<()>>>> {
-        self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.tasks.lock()
     }
 }
 
@@ -145,7 +146,7 @@ mod tests {
     fn group() -> (TaskGroup, Arc<dyn Process>, Arc<Mutex<Vec<String>>>) {
         let errors = Arc::<Mutex<Vec<String>>>::default();
         let reported = Arc::clone(&errors);
-        let group = TaskGroup::new(Arc::new(move |why| reported.lock().unwrap().push(why.to_owned())));
+        let group = TaskGroup::new(Arc::new(move |why| reported.lock().push(why.to_owned())));
         let world = Arc::new(group.world(Handle::current()));
         (group, world, errors)
     }
@@ -169,11 +170,11 @@ mod tests {
         critical_task::spawn(&world, "a task", async {});
 
         assert_eq!(timeout(TIMEOUT, failing.fatal_error()).await.unwrap(), "a task exited unexpectedly");
-        assert_eq!(*errors.lock().unwrap(), ["a task exited unexpectedly"]);
+        assert_eq!(*errors.lock(), ["a task exited unexpectedly"]);
         timeout(TIMEOUT, own).await.unwrap().unwrap_err();
         timeout(TIMEOUT, endless_task(&world)).await.unwrap().unwrap_err();
         assert_eq!(other.try_recv(), Err(oneshot::error::TryRecvError::Empty));
-        assert!(other_errors.lock().unwrap().is_empty());
+        assert!(other_errors.lock().is_empty());
     }
 
     #[tokio::test]

@@ -8,7 +8,7 @@ fn flow() -> FlowId {
 }
 
 fn listener(tails: &Tails) -> WatchedFlow {
-    lock(&tails.flows)[&flow()].clone()
+    tails.flows.lock()[&flow()].clone()
 }
 
 /// Reports a batch of the flow `f`, as its pipeline would.

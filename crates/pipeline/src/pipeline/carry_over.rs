@@ -1,11 +1,8 @@
 //! State that is kept when a flow stops, and reused if the flow restarts on the same node.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
+use parking_lot::{Mutex, MutexGuard};
 use tenure_codec::decoder::Repeats;
 use tenure_core::{
     flow::{Spec, supervisor::MAX_BACKOFF},
@@ -81,6 +78,6 @@ impl CarryOvers {
     }
 
     fn all(&self) -> MutexGuard<'_, HashMap<FlowId, CarryOver>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -3,11 +3,12 @@
 use std::{
     collections::HashMap,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicUsize, Ordering},
     },
 };
 
+use parking_lot::Mutex;
 use tenure_core::{flow::files::BufferUse, id::FlowId};
 
 use super::carry_over::CarryOvers;
@@ -65,13 +66,13 @@ impl MemoryBudget {
     /// Sets the batch size that the flow uses when it next starts. This is called after a batch has failed, because a
     /// batch of the same size might fail on every retry.
     pub fn narrow(&self, flow: &FlowId, records: usize) {
-        self.between_attempts.narrowed.lock().unwrap_or_else(PoisonError::into_inner).insert(flow.clone(), records);
+        self.between_attempts.narrowed.lock().insert(flow.clone(), records);
     }
 
     /// Returns the batch size that the flow must start with, if [`MemoryBudget::narrow`] has set one. This call clears
     /// the saved size.
     pub fn window(&self, flow: &FlowId) -> Option<usize> {
-        self.between_attempts.narrowed.lock().unwrap_or_else(PoisonError::into_inner).remove(flow)
+        self.between_attempts.narrowed.lock().remove(flow)
     }
 
     pub(super) fn carry_overs(&self) -> &CarryOvers {

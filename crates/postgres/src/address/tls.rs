@@ -1,11 +1,8 @@
 //! TLS configuration from libpq's connection parameters.
 
-use std::{
-    path::Path,
-    sync::{Arc, Mutex, PoisonError},
-    time::SystemTime,
-};
+use std::{path::Path, sync::Arc, time::SystemTime};
 
+use parking_lot::Mutex;
 use rustls::{
     ClientConfig, RootCertStore,
     crypto::{CryptoProvider, ring},
@@ -128,7 +125,7 @@ impl Tls {
         let client_cert = self.client_cert.iter().flat_map(|(certificate, key)| [certificate, key]);
         let modified = |file: &String| Path::new(file).metadata().ok()?.modified().ok();
         let changed: Vec<Option<SystemTime>> = self.root.iter().chain(client_cert).map(modified).collect();
-        let mut ready = self.ready.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ready = self.ready.lock();
         if let Some(ready) = ready.as_ref().filter(|ready| ready.changed == changed) {
             return Ok(ready.connector.clone());
         }

@@ -1,9 +1,10 @@
 //! One flow's batch, encoded as BSON documents. Encoding happens in the flow's own task, so the sink's writer only has
 //! to send the documents.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use mongodb::bson::{RawBson, RawDocumentBuf, rawdoc};
+use parking_lot::Mutex;
 use tenure_codec::record::{Batch, Cell, Row};
 use tenure_core::flow::spec::{FieldType, MongoDbSink, OnConflict};
 use tenure_pipeline::committer::{Payload, RejectedRow, Target};
@@ -39,7 +40,7 @@ impl Shape {
     }
 
     pub(super) fn set_keys(&self, keys: &[UniqueKey]) {
-        *self.keys.lock().unwrap_or_else(PoisonError::into_inner) = keys.into();
+        *self.keys.lock() = keys.into();
     }
 
     /// Returns true if the flow has `on_conflict: update` but cannot identify the document to update. To identify it,
@@ -98,7 +99,7 @@ pub(super) struct Encoded {
 
 impl Encoded {
     pub(super) fn of(batch: Batch, shape: Arc<Shape>, rejected_before: u32) -> Encoded {
-        let keys = Arc::clone(&shape.keys.lock().unwrap_or_else(PoisonError::into_inner));
+        let keys = Arc::clone(&shape.keys.lock());
         let (mut writes, mut invalid_rows) = (Vec::with_capacity(batch.rows.len()), Vec::new());
         for (row, cells) in batch.rows.iter().enumerate() {
             let write =

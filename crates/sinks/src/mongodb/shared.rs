@@ -2,7 +2,7 @@
 //! operations.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError, Weak, atomic::AtomicBool},
+    sync::{Arc, Weak, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -10,6 +10,7 @@ use mongodb::{
     ClientSession,
     bson::{Bson, doc},
 };
+use parking_lot::Mutex;
 use tenure_core::flow::{Reason, reason::Code};
 use tenure_pipeline::world::World;
 use tokio::sync::OnceCell;
@@ -117,7 +118,7 @@ impl Shared {
                 break;
             }
             was_silent = is_silent;
-            *self.slow_reason.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(&slow);
+            *self.slow_reason.lock() = Arc::downgrade(&slow);
         }
         client.reason(Code::SinkUnreachable, "the server is not responding")
     }
@@ -138,6 +139,6 @@ impl Shared {
 
     /// Returns the reason why an operation is slow, if the watchdog is tracking one.
     pub(super) fn slow_reason(&self) -> Option<Reason> {
-        self.slow_reason.lock().unwrap_or_else(PoisonError::into_inner).upgrade().as_deref().cloned()
+        self.slow_reason.lock().upgrade().as_deref().cloned()
     }
 }

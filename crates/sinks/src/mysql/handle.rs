@@ -2,13 +2,14 @@
 
 use std::{
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use futures_util::{TryFutureExt as _, future::BoxFuture};
+use parking_lot::Mutex;
 use tenure_codec::record::Batch;
 use tenure_core::{
     flow::{Reason, reason::Code},
@@ -67,14 +68,14 @@ impl LockWait {
         let may_wait =
             || !self.is_stopping.load(Ordering::Relaxed) && until.is_none_or(|it| pool.world.now() < it.get());
         while shape.is_locked.load(Ordering::Relaxed) && may_wait() {
-            *self.reason.lock().unwrap_or_else(PoisonError::into_inner) = Some(pool.locked_reason(&shape.target));
+            *self.reason.lock() = Some(pool.locked_reason(&shape.target));
             Box::pin(shape.test_lock(pool)).await;
         }
     }
 
     /// Notes the result of a write, and returns true if the write must be repeated.
     fn continues_after(&self, written: &Written) -> bool {
-        let mut reason = self.reason.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reason = self.reason.lock();
         *reason = match written {
             Written::Failed(locked) if locked.code == Code::SinkSlow => Some(locked.clone()),
             _ => None,
@@ -146,7 +147,7 @@ impl FlowSink for SinkHandle {
     }
 
     fn blocked(&self) -> Option<Reason> {
-        self.waiting.reason.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.waiting.reason.lock().clone()
     }
 
     fn warning(&self) -> Option<Reason> {

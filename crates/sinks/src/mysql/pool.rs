@@ -2,13 +2,14 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Weak,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
 use mysql_async::prelude::Queryable as _;
+use parking_lot::{Mutex, MutexGuard};
 use tenure_core::{
     flow::{Reason, reason::Code},
     moment::Moment,
@@ -79,7 +80,7 @@ impl Pool {
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<(Session, Moment)>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        self.idle.lock()
     }
 
     /// Returns a connection to a server that accepts writes.
@@ -155,7 +156,7 @@ impl Pool {
             };
             failed_checks = 0;
             reason = Arc::new(Reason::new(Code::SinkSlow, format!("{}: the server is busy ({state})", self.address)));
-            *self.slow_reason.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(&reason);
+            *self.slow_reason.lock() = Arc::downgrade(&reason);
         }
         SqlError::unavailable("the server is not responding")
     }
@@ -177,7 +178,7 @@ impl Pool {
     }
 
     pub(super) fn slow_reason(&self) -> Option<Reason> {
-        self.slow_reason.lock().unwrap_or_else(PoisonError::into_inner).upgrade().as_deref().cloned()
+        self.slow_reason.lock().upgrade().as_deref().cloned()
     }
 
     /// Returns a notice if a crash of the server can lose committed rows.

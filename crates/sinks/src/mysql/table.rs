@@ -3,12 +3,13 @@
 use std::{
     collections::{BTreeMap, HashMap},
     sync::{
-        Arc, Mutex, PoisonError, Weak,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tenure_codec::record::Row;
 use tenure_core::flow::spec::{MySqlSink, OnConflict};
 use tenure_pipeline::committer::Target;
@@ -69,7 +70,7 @@ impl Shapes {
     pub(super) fn of(&self, sink: &MySqlSink) -> Arc<Shape> {
         let shape = Arc::new(Shape::of(sink));
         let key = (Arc::clone(&shape.target), shape.definitions.clone());
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
             all.retain(|_, shape| shape.strong_count() > 0);
             all.insert(key, Arc::downgrade(&shape));
@@ -145,13 +146,13 @@ impl Shape {
     /// Returns the layout of the locked table. `current` is the reply to the last statement of [`Shape::lock`].
     pub(super) async fn layout(&self, session: &mut Session, current: &Reply) -> Result<Arc<Layout>, SqlError> {
         let (current, next_id) = definition(&self.table, current)?;
-        let known = self.layout.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let known = self.layout.lock().clone();
         let layout =
             match known.filter(|known| known.definition == current && known.json_numbers == session.json_numbers) {
                 Some(known) => known,
                 None => Arc::new(self.read_layout(&session.run(&self.describe()).await?, session.json_numbers)?),
             };
-        *self.layout.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&layout));
+        *self.layout.lock() = Some(Arc::clone(&layout));
         // MySQL would repeat the highest value, and every row would then count as a duplicate.
         if layout.max_id.is_some_and(|max| next_id >= max) {
             let table = &self.table;

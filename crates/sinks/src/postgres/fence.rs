@@ -190,7 +190,7 @@ fn holder(hex: &str) -> Holder {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+
     use crate::postgres::sql::literal;
 
     #[test]

@@ -1,11 +1,12 @@
 //! One flow's handle to its table.
 
 use std::{
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tenure_codec::record::Batch;
 use tenure_core::{
     flow::{Reason, reason::Code},
@@ -74,11 +75,11 @@ impl State {
     }
 
     fn layout(&self) -> Option<Arc<Layout>> {
-        self.layout.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.layout.lock().clone()
     }
 
     fn set_layout(&self, layout: Option<Arc<Layout>>) {
-        *self.layout.lock().unwrap_or_else(PoisonError::into_inner) = layout;
+        *self.layout.lock() = layout;
     }
 
     async fn write_batch(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> Written {

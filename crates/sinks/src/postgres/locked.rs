@@ -1,12 +1,9 @@
 //! Tracks the tables that a writer recently failed to lock, so that their flows can report why no rows are being
 //! stored.
 
-use std::{
-    collections::HashMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::HashMap, time::Duration};
 
+use parking_lot::{Mutex, MutexGuard};
 use tenure_core::{flow::supervisor::MAX_BACKOFF, moment::Moment};
 
 /// How long a table is reported as locked after a write last failed to lock it. This is longer than the maximum
@@ -33,6 +30,6 @@ impl LockedTables {
     }
 
     fn all(&self) -> MutexGuard<'_, HashMap<Box<str>, Moment>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -41,11 +41,12 @@ mod writer;
 
 use std::{
     collections::{BTreeMap, HashSet},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tenure_codec::timestamp;
 use tenure_core::{
     flow::{Reason, spec::Postgres},
@@ -150,7 +151,7 @@ impl PostgresHub {
         rejections: RejectionStreaks,
     ) -> Arc<dyn FlowSink> {
         let wanted = TableSpec::of(sink, about);
-        let mut tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tables = self.tables.lock();
         let wanted = tables.get_or_insert_with(wanted.identity(), || wanted.into());
         Arc::new(PostgresSink::new(Arc::clone(self), wanted, rejections))
     }

@@ -8,12 +8,13 @@ use std::{
     collections::BTreeMap,
     fmt::Write as _,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicI32, Ordering},
     },
 };
 
 use futures_util::future::{join, join_all, join3};
+use parking_lot::Mutex;
 use tenure_core::flow::{Reason, reason::Code};
 use tenure_postgres::{
     address::{Access, Address},
@@ -92,7 +93,7 @@ pub(super) struct OwnPids(Mutex<BTreeMap<i32, usize>>);
 
 impl OwnPids {
     pub(super) fn all(&self) -> Vec<i32> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).keys().copied().collect()
+        self.0.lock().keys().copied().collect()
     }
 }
 
@@ -103,7 +104,7 @@ impl Backend {
     }
 
     fn set_pid(&self, pid: i32) {
-        let mut own = self.own.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut own = self.own.0.lock();
         // Process IDs are reference-counted, because two of this node's connections can briefly have the same ID. A
         // pooler may give the backend to another connection before this connection has recorded the end of its
         // transaction.

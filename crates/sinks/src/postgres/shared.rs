@@ -5,12 +5,13 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tenure_core::{
     flow::{Reason, reason::Code},
     id::FlowId,
@@ -119,12 +120,12 @@ impl Shared {
     }
 
     pub(super) fn set_slow_reason(&self, writer: usize, reason: Option<Reason>) {
-        self.slow_reasons.lock().unwrap_or_else(PoisonError::into_inner)[writer] = reason;
+        self.slow_reasons.lock()[writer] = reason;
     }
 
     /// Returns the reason why a write or a fence claim is currently slow, if any is.
     pub(super) fn slow_reason(&self) -> Option<Reason> {
-        self.slow_reasons.lock().unwrap_or_else(PoisonError::into_inner).iter().flatten().next().cloned()
+        self.slow_reasons.lock().iter().flatten().next().cloned()
     }
 
     /// Monitors a slow operation and records what its PostgreSQL backend is waiting for. Run this function in a

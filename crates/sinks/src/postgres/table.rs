@@ -3,12 +3,13 @@
 use std::{
     collections::{HashMap, HashSet},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tenure_core::flow::{Reason, reason::Code, spec::OnConflict};
 use tenure_pipeline::{committer::Target, world::World};
 use tokio_postgres::types::Type;
@@ -103,7 +104,7 @@ const RECREATE_DELAY: Duration = Duration::from_secs(1);
 
 impl Layouts {
     pub(super) fn known(&self, wanted: &TableSpec) -> Option<Arc<Layout>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).get(&wanted.key).cloned()
+        self.known.lock().get(&wanted.key).cloned()
     }
 
     pub(super) fn forget(&self, layout: &Layout) {
@@ -114,7 +115,7 @@ impl Layouts {
     /// Removes the layout from the cache. The next flow to claim its fence then reads the table's definition again, and
     /// sees any fix that the user has made.
     pub(super) fn evict(&self, layout: &Layout) {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         if known.get(&layout.key).is_some_and(|newest| newest.target == layout.target) {
             known.remove(&layout.key);
         }
@@ -129,7 +130,7 @@ impl Layouts {
         world: &dyn World,
     ) -> Result<Arc<Layout>, Option<Reason>> {
         let mut found = TableInfo::read(session, wanted).await?;
-        let was_there = !self.seen.lock().unwrap_or_else(PoisonError::into_inner).insert(wanted.quoted.clone());
+        let was_there = !self.seen.lock().insert(wanted.quoted.clone());
         if found.columns.is_empty() && was_there {
             world.sleep(RECREATE_DELAY).await;
             found = TableInfo::read(session, wanted).await?;
@@ -158,7 +159,7 @@ impl Layouts {
             if let Ok(key) = key
                 && self.remember(wanted, TableInfo::of(rows), key.as_ref()).is_ok()
             {
-                self.seen.lock().unwrap_or_else(PoisonError::into_inner).insert(wanted.quoted.clone());
+                self.seen.lock().insert(wanted.quoted.clone());
             }
         }
     }
@@ -166,7 +167,7 @@ impl Layouts {
     fn remember(&self, wanted: &TableSpec, found: TableInfo, key: Option<&Key>) -> Result<Arc<Layout>, Reason> {
         let reads = self.reads.fetch_add(1, Ordering::Relaxed);
         let layout = Arc::new(layout(wanted, found, key, reads)?);
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         known.insert(Arc::clone(&wanted.key), Arc::clone(&layout));
         Ok(layout)
     }

@@ -1,12 +1,9 @@
 //! One flow's handle to its files.
 
-use std::{
-    future::pending,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{future::pending, sync::Arc, time::Duration};
 
 use futures_util::{TryFutureExt as _, future::BoxFuture};
+use parking_lot::{Mutex, MutexGuard};
 use tenure_codec::record::{Batch, Position};
 use tenure_core::{
     flow::{
@@ -64,7 +61,7 @@ impl SinkHandle {
 
 impl FlowFiles {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn log(&self) -> FileLog<'_> {

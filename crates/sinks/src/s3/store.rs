@@ -3,12 +3,13 @@
 use std::{
     collections::BTreeMap,
     fmt::Display,
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
 use bytes::Bytes;
 use hyper::Method;
+use parking_lot::Mutex;
 use roxmltree::{Document, Node};
 use serde::{Serialize, de::DeserializeOwned};
 use tenure_aws::{
@@ -57,7 +58,7 @@ pub(super) struct HostLimits {
 impl HostLimits {
     fn of(host: &str) -> Arc<HostLimits> {
         static ALL: Mutex<BTreeMap<String, Weak<HostLimits>>> = Mutex::new(BTreeMap::new());
-        let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = ALL.lock();
         all.get(host).and_then(Weak::upgrade).unwrap_or_else(|| {
             let [requests, fence_reads] = [MAX_REQUESTS, MAX_FENCE_READS].map(Semaphore::new);
             let limits = Arc::new(HostLimits { requests, fence_reads });

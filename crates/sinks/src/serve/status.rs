@@ -1,10 +1,8 @@
 //! The reason that a running flow with a `serve` sink shows: that it has no reader, or why it failed its last reader.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
+use parking_lot::{Mutex, MutexGuard};
 use tenure_core::{
     flow::{Reason, reason::Code},
     id::FlowId,
@@ -71,7 +69,7 @@ impl Status {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -6,10 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{
-        PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
@@ -45,7 +42,7 @@ const LEAVE_RETRY_DELAY: Duration = Duration::from_millis(100);
 #[derive(Debug, Default)]
 pub(crate) struct Members {
     change_lock: Mutex<()>,
-    known: std::sync::Mutex<Known>,
+    known: parking_lot::Mutex<Known>,
     /// Set while this server is leaving the cluster. Finding that it is no longer a member is then expected, and is not
     /// an error.
     pub(crate) is_leaving: AtomicBool,
@@ -268,7 +265,7 @@ impl Core {
     /// Returns, for each member, how long ago this server first saw the member during its current term as leader. A
     /// member never counts as unreachable for longer than that. This excludes the time before the member joined.
     fn known_for(&self, members: BTreeSet<u64>) -> BTreeMap<u64, Duration> {
-        let mut known = self.members.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.members.known.lock();
         let leadership = self.leadership();
         if known.by != leadership {
             *known = Known { by: leadership, since: BTreeMap::new() };

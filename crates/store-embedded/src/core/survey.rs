@@ -7,11 +7,12 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use futures_util::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tracing::{error, info};
 
@@ -74,7 +75,7 @@ enum Sighting {
 
 impl Survey {
     fn state(&self) -> MutexGuard<'_, SurveyState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the address at which to connect to a member. This is `recorded`, unless a probe has found the member at

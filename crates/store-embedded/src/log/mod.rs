@@ -11,10 +11,14 @@ use std::{
     fmt::Debug,
     io,
     ops::{Bound, RangeBounds},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
-use openraft::{LogState, OptionalSend, RaftLogReader, storage::IOFlushed, storage::RaftLogStorage};
+use openraft::{
+    LogState, OptionalSend, RaftLogReader,
+    storage::{IOFlushed, RaftLogStorage},
+};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 pub use self::writer::WriterMode;
@@ -83,7 +87,7 @@ impl Log {
     }
 
     fn memory(&self) -> MutexGuard<'_, Memory> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+        self.memory.lock()
     }
 }
 

@@ -1,16 +1,13 @@
 //! A PostgreSQL connection that reconnects when it breaks, with backoff so that a struggling database is not
 //! overloaded.
 
-use std::{
-    pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures_util::{
     FutureExt as _,
     future::{BoxFuture, Shared},
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     task::AbortHandle,
     time::{Instant, timeout, timeout_at},
@@ -84,7 +81,7 @@ impl Reconnecting {
 
     /// Returns a connection that is believed to be healthy, logging in again if necessary.
     pub(super) async fn session(&self, login: &Login) -> Result<Arc<OpenConnection>, String> {
-        let opening = self.0.lock().unwrap_or_else(PoisonError::into_inner).opening(login)?;
+        let opening = self.0.lock().opening(login)?;
         opening.await
     }
 }
@@ -130,7 +127,7 @@ impl OpenConnection {
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        self.progress.lock()
     }
 
     fn is_good(&self) -> bool {

@@ -1,12 +1,10 @@
 //! The queue of change batches for one watch. A client can resume its watch from the end of any batch, except in the
 //! middle of a full listing of the store.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard},
-};
+use std::{collections::VecDeque, sync::Arc};
 
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::{Change, Revision, Watch, prefixes::Prefixes, state::StoreState};
@@ -70,9 +68,9 @@ impl Queue {
         self.notify.notify_one();
     }
 
-    /// Locks the queue. Poisoning is ignored, because no code can panic partway through an update.
+    /// Locks the queue.
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        self.waiting.lock()
     }
 }
 

@@ -1,11 +1,8 @@
 //! Reads the first messages of a feed through the real source.
 
-use std::{
-    future::poll_fn,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{future::poll_fn, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use serde::de::IgnoredAny;
 use tenure_core::flow::{
     Reason,
@@ -126,11 +123,11 @@ async fn open(origin: &Origin, is_event_stream: bool) -> Result<Opened, Failure>
     let latest = Arc::clone(&head);
     let listener: TranscriptListener = Arc::new(move |transmission| {
         if let Transmission::Response(text) = transmission {
-            *latest.lock().unwrap_or_else(PoisonError::into_inner) = text.to_ascii_lowercase();
+            *latest.lock() = text.to_ascii_lowercase();
         }
     });
     let source = transcript::listen(listener, Sources::new(ExecList::default()).open(&spec, None)).await;
-    let head = Head(head.lock().unwrap_or_else(PoisonError::into_inner).clone());
+    let head = Head(head.lock().clone());
     Ok((source, head, masks))
 }
 

@@ -1,10 +1,11 @@
 //! Collects what happens while a flow is tried, and decides when to stop. Text is masked before it is kept.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 use tenure_codec::record::{Cell, Row};
@@ -116,7 +117,7 @@ impl Recorder {
     }
 
     pub(super) fn recording(&self) -> MutexGuard<'_, Recording> {
-        self.recording.lock().unwrap_or_else(PoisonError::into_inner)
+        self.recording.lock()
     }
 
     /// Stops the flow. The first reason is the one that is reported.

@@ -1,11 +1,8 @@
 //! The standard `process_*` metrics, read from `/proc`. A metric is omitted if the system does not provide its value.
 
-use std::{
-    fmt, fs,
-    sync::{Mutex, OnceLock, PoisonError},
-    time::Duration,
-};
+use std::{fmt, fs, sync::OnceLock, time::Duration};
 
+use parking_lot::Mutex;
 use prometheus_client::{
     collector::Collector,
     encoding::DescriptorEncoder,
@@ -42,7 +39,7 @@ impl ProcessMetrics {
         if size > 0 {
             return Some(size);
         }
-        let (now, mut counted) = (self.clock.now(), self.counted_files.lock().unwrap_or_else(PoisonError::into_inner));
+        let (now, mut counted) = (self.clock.now(), self.counted_files.lock());
         if counted.is_none_or(|(at, _)| now.since(at) >= FILE_COUNT_TTL) {
             *counted = Some((now, fs::read_dir("/proc/self/fd").ok()?.count() as u64));
         }

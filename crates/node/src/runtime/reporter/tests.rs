@@ -1,9 +1,7 @@
-use std::sync::{
-    Mutex,
-    atomic::{AtomicBool, Ordering},
-};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use proptest::prelude::*;
 use serde_json::json;
 use tenure_codec::record::{Batch, Position};
@@ -60,7 +58,7 @@ impl Link {
     fn new(repeated_flows: usize) -> Link {
         let (servers, sent) = (Arc::<Servers>::default(), Arc::<Mutex<Vec<NodeReport>>>::default());
         let queue = Arc::clone(&sent);
-        let push: Push = Arc::new(move |report| queue.lock().unwrap().push(report));
+        let push: Push = Arc::new(move |report| queue.lock().push(report));
         let reporter = Reporter::new(name(), push, Metrics::default()).with_receivers(servers.clone());
         let reporter = Reporter { repeated_flows, ..reporter };
         Link {
@@ -165,7 +163,7 @@ impl Node {
             return;
         };
         let gauge = self.gauges.insert(id(flow), Arc::default()).unwrap();
-        self.ended.lock().unwrap().push(EndedRun::new(id(flow), *token, 0, &gauge));
+        self.ended.lock().push(EndedRun::new(id(flow), *token, 0, &gauge));
         (*token, *open_since) = (token.next_attempt(), Some(self.now));
         self.changed.insert(id(flow));
     }
@@ -192,13 +190,13 @@ impl Node {
                 is_starting: false,
                 flows: &self.flows,
                 gauge: &|flow| self.gauges.get(flow).cloned(),
-                take_ended: &|| std::mem::take(&mut *self.ended.lock().unwrap()),
+                take_ended: &|| std::mem::take(&mut *self.ended.lock()),
                 blocker: &|_| None,
                 totals: &Totals::default,
             };
             for link in links.iter_mut() {
                 link.reporter.push_due(self.now, &view, changed.clone());
-                for report in link.sent.lock().unwrap().drain(..).filter(|_| !link.is_losing) {
+                for report in link.sent.lock().drain(..).filter(|_| !link.is_losing) {
                     assert!(serde_json::to_vec(&report).unwrap().len() < tenure_store_embedded::MAX_APP_FRAME_BYTES);
                     link.flows_sent += report.flows.len();
                     link.facts.extend(link.statuses.receive(self.now, report).facts);

@@ -6,13 +6,14 @@
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use tenure_core::{
     flow::{
         Reason,
@@ -131,7 +132,7 @@ impl Ledger {
     }
 
     fn queue(&self) -> MutexGuard<'_, EventQueue> {
-        self.0.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.queue.lock()
     }
 
     fn push(&self, flow: FlowId, job: LedgerJob) {

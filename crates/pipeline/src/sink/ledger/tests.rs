@@ -20,17 +20,14 @@ struct FailingTable {
 
 impl GapTable for FailingTable {
     fn latest(&self, _: Vec<FlowId>) -> BoxFuture<'static, Result<(SinkTime, Vec<Gap>), LedgerError>> {
-        Box::pin(ready(Ok((9_000, self.gaps.lock().unwrap().values().last().cloned().into_iter().collect()))))
+        Box::pin(ready(Ok((9_000, self.gaps.lock().values().last().cloned().into_iter().collect()))))
     }
 
     fn write(&self, gaps: Vec<Gap>) -> BoxFuture<'static, Result<(), LedgerError>> {
-        let failure = self.failures.lock().unwrap().pop_front();
-        self.gaps
-            .lock()
-            .unwrap()
-            .extend(gaps.into_iter().take(failure.unwrap_or(usize::MAX)).map(|gap| (gap.key, gap)));
+        let failure = self.failures.lock().pop_front();
+        self.gaps.lock().extend(gaps.into_iter().take(failure.unwrap_or(usize::MAX)).map(|gap| (gap.key, gap)));
         if let Some(change) = failure.and(self.after_failure) {
-            change(self.gaps.lock().unwrap().values_mut().last().unwrap());
+            change(self.gaps.lock().values_mut().last().unwrap());
         }
         let error = LedgerError::Failed(Reason::new(Code::SinkUnreachable, "no response"));
         Box::pin(ready(failure.map_or(Ok(()), |_| Err(error))))
@@ -40,13 +37,13 @@ impl GapTable for FailingTable {
 impl FailingTable {
     /// Records the events in one round, and returns the reason and the number of missing records of each stored gap.
     fn record(&self, events: &[GapEvent], failures: &[usize]) -> Vec<(String, Option<u64>)> {
-        *self.failures.lock().unwrap() = failures.iter().copied().collect();
+        *self.failures.lock() = failures.iter().copied().collect();
         let ledger = Ledger::new(Box::new(self.clone()), Arc::new(StoppedClock));
         for event in events {
             ledger.push(FlowId::new("f").unwrap(), LedgerJob::Record(Token::first(1, 1), event.clone(), Moment(8_800)));
         }
         ledger.drain().now_or_never().unwrap();
-        self.gaps.lock().unwrap().values().map(|gap| (gap.reason.clone(), gap.missing)).collect()
+        self.gaps.lock().values().map(|gap| (gap.reason.clone(), gap.missing)).collect()
     }
 }
 
