@@ -15,7 +15,7 @@ use crate::{
         records::{self, Tally},
         results::Spread,
     },
-    upstream::{SPARE_DESCRIPTORS, Upstream, max_sockets},
+    upstream::{FeedProcesses, SPARE_DESCRIPTORS, max_sockets},
 };
 
 /// Number of servers. The servers run flows too.
@@ -72,7 +72,7 @@ impl Shape {
 }
 
 pub(crate) async fn run(database: &SinkDatabase, shape: &Shape, contestant: &Contestant) -> Vec<(&'static str, f64)> {
-    let upstream = Upstream::start(shape.flows);
+    let upstream = FeedProcesses::start(shape.flows);
     let roles = [vec!["all"; SERVERS], vec!["worker"; shape.workers]].concat();
     let nodes = Nodes::start(contestant, &roles, STARTS_PER_SECOND, &database.url).await;
     let mut run = Run { nodes, upstream, flows: shape.flows };
@@ -127,7 +127,7 @@ pub(crate) async fn run(database: &SinkDatabase, shape: &Shape, contestant: &Con
 
 struct Run {
     nodes: Nodes,
-    upstream: Upstream,
+    upstream: FeedProcesses,
     flows: usize,
 }
 

@@ -29,7 +29,7 @@ pub(crate) fn max_sockets() -> usize {
 }
 
 /// Idle feeds, served by as many processes as necessary.
-pub(crate) struct Upstream {
+pub(crate) struct FeedProcesses {
     servers: Vec<Server>,
     /// Number of feeds of each server except the last.
     per_process: usize,
@@ -41,11 +41,11 @@ struct Server {
     source: Value,
 }
 
-impl Upstream {
-    pub(crate) fn start(feeds: usize) -> Upstream {
+impl FeedProcesses {
+    pub(crate) fn start(feeds: usize) -> FeedProcesses {
         let per_process = max_sockets().clamp(1, MAX_FEEDS_PER_PROCESS);
         let servers = (0..feeds).step_by(per_process).map(|first| Server::start(first..feeds.min(first + per_process)));
-        Upstream { servers: servers.collect(), per_process }
+        FeedProcesses { servers: servers.collect(), per_process }
     }
 
     /// Returns the `source` of the flow that reads the given feed.

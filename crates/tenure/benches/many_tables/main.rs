@@ -16,23 +16,19 @@
 
 #[path = "../harness/mod.rs"]
 mod harness;
-mod proxy;
 
 use std::time::{Duration, Instant};
 
-use tenure_testbed::{server::Postgres, size::setting};
+use tenure_testbed::{proxy::FaultProxy, server::Postgres, size::setting};
 use tokio::time::sleep;
 
-use crate::{
-    harness::{
-        contestants::{BASELINE, Contestant, in_turn},
-        feeds::{self, Feeds, Plan},
-        nodes::Nodes,
-        postgres::{self, SinkDatabase},
-        records::{self, Tally},
-        results::{Goal, Results, Spread},
-    },
-    proxy::Proxy,
+use crate::harness::{
+    contestants::{BASELINE, Contestant, in_turn},
+    feeds::{self, Feeds, Plan},
+    nodes::Nodes,
+    postgres::{self, SinkDatabase},
+    records::{self, Tally},
+    results::{Goal, Results, Spread},
 };
 
 /// The delay between two readings of the lag. It is short enough to catch the peak just before a commit.
@@ -89,7 +85,7 @@ async fn main() {
 
 /// Returns the median time of an empty query through the proxy, in milliseconds.
 async fn measure_round_trip(database: &SinkDatabase, round_trip: Duration) -> f64 {
-    let proxy = Proxy::start(database.server.port()).await;
+    let proxy = FaultProxy::start(database.server.port());
     let client = postgres::connect(&proxy.url(&database.url)).await;
     proxy.set_round_trip(round_trip);
     let mut times = Vec::new();
@@ -104,7 +100,7 @@ async fn measure_round_trip(database: &SinkDatabase, round_trip: Duration) -> f6
 async fn run(database: &mut SinkDatabase, shape: &Shape, contestant: &Contestant, tables: usize) -> Vec<(String, f64)> {
     database.reset().await;
     let (feeds, count) = (Feeds::start(&shape.plan), shape.plan.feeds.len());
-    let proxy = Proxy::start(database.server.port()).await;
+    let proxy = FaultProxy::start(database.server.port());
     let mut nodes = Nodes::single(contestant, &proxy.url(&database.url)).await;
     let (source, table) = (feeds.source(), |feed: usize| format!("trades_{}", feed % tables));
     nodes.apply((0..count).map(|feed| feeds::flow(feed, &source, &postgres::sink(&table(feed))))).await;

@@ -13,11 +13,11 @@ use std::{
 use reqwest::Method;
 use serde_json::{Value, json};
 use tenure_fleet::{client::Api, feeds::FeedPlan};
+use tenure_testbed::upstream::Upstream;
 
 use crate::support::{
     cluster::{Bed, TIMEOUT, program},
     node::{self, Node, increasing, records},
-    upstream::Upstream,
 };
 
 /// How much younger than the truth an age may be, because of the time that a report or a commit takes.

@@ -5,12 +5,12 @@ use std::{fs, process::Stdio};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tenure_fleet::feeds::FeedPlan;
+use tenure_testbed::upstream::Upstream;
 
 use crate::support::{
     cluster::{Bed, TIMEOUT, figure, released, until},
     node::records,
     person::{command, on_terminal, says, write},
-    upstream::Upstream,
 };
 
 /// The worker that holds the flows. It alone has their SQLite file and their secret.

@@ -1,17 +1,11 @@
 //! Tests of HTTP sources against servers that cut streams short, redirect and return errors.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{thread, time::Duration};
 
 use serde_json::{Value, json};
 use tenure_fleet::feeds::FeedPlan;
-use tokio::{
-    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
-    net::TcpListener,
-    time::sleep,
-};
+use tenure_testbed::upstream::Upstream;
+use tokio::time::sleep;
 
 use crate::support::cluster::{Bed, OBSERVATION_PERIOD, TIMEOUT, figure, until};
 
@@ -21,46 +15,25 @@ const HANGS: &str = "";
 /// The terminating chunk of a chunked body.
 const END: &str = "0\r\n\r\n";
 
-/// A mock HTTP server that records the request line and headers of each request.
-struct Upstream {
-    url: String,
-    requests: Arc<Mutex<Vec<String>>>,
+/// Starts an HTTP server. `respond` returns the status and headers for a request, and the pieces of its chunked body,
+/// which are sent one at a time.
+fn chunked(respond: impl Fn(&str) -> (String, Vec<String>) + Send + Sync + 'static) -> Upstream {
+    Upstream::start(move |mut client| {
+        let (head, pieces) = respond(&client.request());
+        if head == HANGS {
+            return client.wait();
+        }
+        client.send(format!("HTTP/1.1 {head}\r\nTransfer-Encoding: chunked\r\n\r\n"));
+        for piece in pieces {
+            client.send(piece);
+            thread::sleep(Duration::from_millis(10));
+        }
+    })
 }
 
-impl Upstream {
-    /// Starts the server. `respond` returns the status and headers for a request, and the pieces of its chunked body,
-    /// which are sent one at a time.
-    async fn start(respond: impl Fn(&str) -> (String, Vec<String>) + Send + 'static) -> Upstream {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let upstream = Upstream { url: format!("http://{}", listener.local_addr().unwrap()), requests: Arc::default() };
-        let requests = Arc::clone(&upstream.requests);
-        tokio::spawn(async move {
-            while let Ok((stream, _)) = listener.accept().await {
-                let (mut stream, mut request) = (BufReader::new(stream), String::new());
-                while stream.read_line(&mut request).await.is_ok_and(|length| length > 2) {}
-                let (head, pieces) = respond(&request);
-                requests.lock().unwrap().push(request);
-                tokio::spawn(async move {
-                    if head == HANGS {
-                        sleep(TIMEOUT).await;
-                    }
-                    stream
-                        .write_all(format!("HTTP/1.1 {head}\r\nTransfer-Encoding: chunked\r\n\r\n").as_bytes())
-                        .await?;
-                    for piece in pieces {
-                        stream.write_all(piece.as_bytes()).await?;
-                        sleep(Duration::from_millis(10)).await;
-                    }
-                    stream.shutdown().await
-                });
-            }
-        });
-        upstream
-    }
-
-    fn requests(&self) -> Vec<String> {
-        self.requests.lock().unwrap().clone()
-    }
+/// Returns the server's URL without a path.
+fn origin(upstream: &Upstream) -> String {
+    format!("http://{}", upstream.address)
 }
 
 fn chunk(text: &str) -> String {
@@ -90,7 +63,7 @@ async fn counts_to(bed: &Bed, table: &str, least: usize) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cut_streams_and_a_killed_holder_leave_every_id_once() {
-    let upstream = Upstream::start(|request| {
+    let upstream = chunked(|request| {
         let is_events = request.contains("text/event-stream");
         let last = number_after(if is_events { "last-event-id: " } else { "after=" }, request);
         let record = |n| {
@@ -107,15 +80,14 @@ async fn cut_streams_and_a_killed_holder_leave_every_id_once() {
         pieces.push(chunk(&cut[..cut.len() - 2]));
         pieces.extend((last % 5 != 1).then(|| END.to_owned()));
         (if is_events { EVENTS } else { "200 OK" }.to_owned(), pieces)
-    })
-    .await;
+    });
     let mut bed = Bed::new(1, 2, &FeedPlan::new(1)).await;
     // These flows do not declare an order for their positions, so they cannot detect and drop duplicates. They avoid
     // duplicate rows only by resuming with the correct request.
-    let events = |id| flow(id, json!({ "url": upstream.url, "events": true }), json!({ "position": "/id" }), "/data/n");
-    let lines = |id| {
-        flow(id, json!({ "url": format!("{}?after={{position|0}}", upstream.url) }), json!({ "position": "/n" }), "/n")
-    };
+    let events =
+        |id| flow(id, json!({ "url": origin(&upstream), "events": true }), json!({ "position": "/id" }), "/data/n");
+    let url = origin(&upstream) + "?after={position|0}";
+    let lines = |id| flow(id, json!({ "url": url }), json!({ "position": "/n" }), "/n");
     let (api, names) = (bed.api(), ["e1", "e2", "e3", "l1", "l2", "l3"]);
     api.apply(&names.map(|id| if id.starts_with('e') { events(id) } else { lines(id) })).await.unwrap();
     for id in names {
@@ -134,19 +106,17 @@ async fn cut_streams_and_a_killed_holder_leave_every_id_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_foreign_redirect_gets_no_header_and_ones_own_gets_all() {
-    let foreign = Upstream::start(|request| {
+    let foreign = chunked(|request| {
         let n = number_after("last-event-id: ", request) + 1;
         (EVENTS.to_owned(), vec![chunk(&format!("retry: 200\nid: {n}\ndata: {n}\n\n")), END.to_owned()])
-    })
-    .await;
-    let elsewhere = foreign.url.clone();
-    let own = Upstream::start(move |request| {
+    });
+    let elsewhere = origin(&foreign);
+    let own = chunked(move |request| {
         let to = if request.starts_with("GET /v1/old") { "new" } else { &elsewhere };
         (format!("307 Temporary Redirect\r\nLocation: {to}"), Vec::new())
-    })
-    .await;
+    });
     let mut bed = Bed::new(1, 0, &FeedPlan::new(1)).await;
-    let url = own.url.replace("//", "//me:p%40@") + "/v1/old";
+    let url = origin(&own).replace("//", "//me:p%40@") + "/v1/old";
     let http = json!({ "url": url, "events": true, "headers": { "X-Key": { "value": "MARKER" } } });
     let applied = bed.api().put(&flow("moved", http, json!({ "position": "/id" }), "/data")).await.unwrap();
     assert!(!applied.to_string().contains("MARKER"));
@@ -161,7 +131,7 @@ async fn a_foreign_redirect_gets_no_header_and_ones_own_gets_all() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_polled_flow_runs_on_under_one_claim_and_stops_between_two_requests() {
-    let upstream = Upstream::start(|request| match number_after("after=", request) {
+    let upstream = chunked(|request| match number_after("after=", request) {
         6 => ("204 No Content".to_owned(), Vec::new()),
         last => {
             // The filter drops every item of the second page.
@@ -172,10 +142,9 @@ async fn a_polled_flow_runs_on_under_one_claim_and_stops_between_two_requests() 
                 vec![chunk(&page[..9]), chunk(&page[9..]), END.to_owned()],
             )
         }
-    })
-    .await;
+    });
     let mut bed = Bed::new(1, 0, &FeedPlan::new(1)).await;
-    let http = |every| json!({ "url": format!("{}/?after={{position|0}}", upstream.url), "every": every });
+    let http = |every| json!({ "url": format!("{}/?after={{position|0}}", origin(&upstream)), "every": every });
     let polled = |id, every| {
         flow(id, http(every), json!({ "each": "/items", "position": "/at", "where": { "/wanted": true } }), "/n")
     };
@@ -200,14 +169,13 @@ async fn an_answer_that_is_no_feed_is_named_and_204_is_not_asked_again() {
         (HANGS, true, "connected, but no response within 10s"),
         ("200 OK", false, "set `every` if this URL is meant to be polled"),
     ];
-    let upstream = Upstream::start(|request| {
+    let upstream = chunked(|request| {
         (RESPONSES[number_after("GET /", request) as usize].0.to_owned(), vec![chunk("no MARKER"), END.to_owned()])
-    })
-    .await;
+    });
     let mut bed = Bed::new(1, 0, &FeedPlan::new(1)).await;
     let api = bed.api();
     for (n, (_, events, expected)) in RESPONSES.into_iter().enumerate() {
-        let mut http = json!({ "url": format!("{}/{n}", upstream.url), "events": events, "headers": { "x-key": { "value": "MARKER" } } });
+        let mut http = json!({ "url": format!("{}/{n}", origin(&upstream)), "events": events, "headers": { "x-key": { "value": "MARKER" } } });
         http["every"] = json!(expected.contains("max_line").then_some("1s"));
         let id = format!("f{n}");
         api.put(&flow(&id, http, json!({ "max_line": 5 }), "/n")).await.unwrap();

@@ -4,11 +4,11 @@ use std::{process::Stdio, thread, time::Duration};
 
 use serde_json::{Value, json};
 use tenure_fleet::feeds::FeedPlan;
+use tenure_testbed::upstream::Upstream;
 
 use crate::support::{
     cluster::{Bed, TIMEOUT, figure, until},
     person::{command, json_of, says, write},
-    upstream::Upstream,
 };
 
 const REJECTED: u64 = 10_000;

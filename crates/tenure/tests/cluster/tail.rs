@@ -12,13 +12,13 @@ use std::{
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tenure_fleet::feeds::FeedPlan;
+use tenure_testbed::upstream::Upstream;
 
 use crate::support::{
     cluster::{Bed, TIMEOUT, program, released, until},
     node::{Node, TOKEN, flow, ingest, records},
     page::Page,
     person::says,
-    upstream::Upstream,
 };
 
 /// A running `tenure flow tail f --output json`. Its output is read only on demand, so it blocks in between.

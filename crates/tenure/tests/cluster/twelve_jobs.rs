@@ -6,11 +6,11 @@ use std::{fmt::Display, process::Command, thread, time::Duration};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tenure_fleet::feeds::{FeedBehaviour, FeedPlan};
+use tenure_testbed::upstream::Upstream;
 
 use crate::support::{
     cluster::{Bed, TIMEOUT, figure, until},
     person::{MARKER, assert_sealed, becomes, command, customers, json_of, rows, shows, write},
-    upstream::Upstream,
 };
 
 const FEEDS: usize = 300;

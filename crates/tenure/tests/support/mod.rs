@@ -11,4 +11,4 @@ pub(crate) mod person;
 pub(crate) mod plane;
 pub(crate) mod receiver;
 pub(crate) mod upgraded;
-pub(crate) mod upstream;
+pub(crate) mod websocket;

@@ -3,8 +3,9 @@
 use std::sync::{Arc, Mutex};
 
 use serde_json::Value;
+use tenure_testbed::upstream::Upstream;
 
-use super::{node::Node, upstream::Upstream};
+use super::node::Node;
 
 /// The bodies of the requests that a receiver has accepted, in order.
 pub(crate) type Accepted = Arc<Mutex<Vec<String>>>;

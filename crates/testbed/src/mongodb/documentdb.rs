@@ -6,7 +6,7 @@
 
 use std::{
     io::{self, Write},
-    net::{Shutdown, TcpListener, TcpStream},
+    net::{Shutdown, TcpStream},
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -19,7 +19,7 @@ use super::{
     MongoDb, TIMEOUT, exchange,
     wire::{self, ARRAY, DOCUMENT, DOUBLE, Element, INT32, STRING},
 };
-use crate::port::free_port;
+use crate::{acceptor::Acceptor, port::free_port};
 
 /// The wire version of DocumentDB 5.0.
 const WIRE_VERSION: u8 = 13;
@@ -36,7 +36,10 @@ const VARIABLES: &str = "$$DESCEND $$KEEP $$PRUNE $$ROOT";
 
 /// A proxy that makes `mongod` look like DocumentDB. It stops accepting connections when it is dropped.
 #[derive(Debug)]
-pub struct DocumentDb(Arc<ProxyState>);
+pub struct DocumentDb {
+    state: Arc<ProxyState>,
+    acceptor: Acceptor,
+}
 
 #[derive(Debug, Default)]
 struct ProxyState {
@@ -46,7 +49,6 @@ struct ProxyState {
     rejected: Mutex<Vec<String>>,
     commits: AtomicUsize,
     delays_queries: AtomicBool,
-    is_stopped: AtomicBool,
 }
 
 impl DocumentDb {
@@ -65,23 +67,17 @@ impl DocumentDb {
     /// If there is no free port.
     pub fn with_wire_version(server: &MongoDb, wire_version: u8) -> DocumentDb {
         let state = ProxyState { port: free_port(), server_port: server.port(), wire_version, ..ProxyState::default() };
-        let listener = TcpListener::bind(("127.0.0.1", state.port)).expect("a free port");
         let state = Arc::new(state);
-        let proxy = DocumentDb(Arc::clone(&state));
-        thread::spawn(move || {
-            for client in listener.incoming().flatten().take_while(|_| !state.is_stopped.load(Ordering::SeqCst)) {
-                let state = Arc::clone(&state);
-                thread::spawn(move || state.serve(&client));
-            }
-        });
-        proxy
+        let shared = Arc::clone(&state);
+        let acceptor = Acceptor::start(("127.0.0.1", state.port), move |client, _| drop(shared.serve(&client)));
+        DocumentDb { state, acceptor }
     }
 
     /// Returns the proxy's URL for `database`, in the form that the DocumentDB console prints, but without a user or
     /// TLS.
     pub fn url(&self, database: &str) -> String {
         let options = "replicaSet=rs0&readPreference=secondaryPreferred&retryWrites=false";
-        format!("mongodb://127.0.0.1:{}/{database}?{options}", self.0.port)
+        format!("mongodb://{}/{database}?{options}", self.acceptor.address)
     }
 
     /// Returns the unsupported features that clients have tried to use, in order.
@@ -90,20 +86,13 @@ impl DocumentDb {
     ///
     /// If a thread of the proxy has panicked.
     pub fn rejected(&self) -> Vec<String> {
-        self.0.rejected.lock().expect("no thread has panicked").clone()
+        self.state.rejected.lock().expect("no thread has panicked").clone()
     }
 
     /// Turns query delays on or off. While they are on, the proxy holds each `aggregate` command until another
     /// transaction has committed, so that no two queries see the same data.
     pub fn commit_between_queries(&self, is_on: bool) {
-        self.0.delays_queries.store(is_on, Ordering::SeqCst);
-    }
-}
-
-impl Drop for DocumentDb {
-    fn drop(&mut self) {
-        self.0.is_stopped.store(true, Ordering::SeqCst);
-        drop(TcpStream::connect(("127.0.0.1", self.0.port)));
+        self.state.delays_queries.store(is_on, Ordering::SeqCst);
     }
 }
 

@@ -17,7 +17,7 @@ use tenure_core::{
 use tenure_pipeline::pipeline::memory::MemoryBudget;
 use tenure_testbed::size::size;
 
-use self::feed::{Feed, Kind, Record, Shape};
+use self::feed::{Kind, Record, Shape, SimulatedFeed};
 use super::{
     model::{Log, ModelSink},
     stage::{FeedAction, Stage},
@@ -41,7 +41,7 @@ enum Ending {
 struct Case {
     rng: Rng,
     spec: Arc<Spec>,
-    feed: Feed,
+    feed: SimulatedFeed,
     sink: ModelSink,
     node: MemoryBudget,
     /// Index of the first message that is not known to be stored. A message is known to be stored if it was sent during
@@ -74,7 +74,7 @@ impl Case {
         let mut rng = Rng::from_seed(seed);
         let shape = Shape::draw(&mut rng);
         let spec = Arc::clone(specs.entry(shape).or_insert_with(|| shape.spec()));
-        let (feed, sink) = (Feed::draw(shape, &mut rng), ModelSink::new(Log::default()));
+        let (feed, sink) = (SimulatedFeed::draw(shape, &mut rng), ModelSink::new(Log::default()));
         let withheld = withholds.then(|| rng.below(feed.messages.len() as u64) as usize);
         let mut case = Case { rng, spec, feed, sink, node: MemoryBudget::default(), confirmed: 0, withheld, totals };
         let attempts = 1 + case.rng.below(5);

@@ -1,6 +1,7 @@
 //! Tests OAuth2 tokens and signed logins against servers that verify them.
 
 use std::{
+    net::SocketAddr,
     sync::{Arc, Mutex, MutexGuard},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -15,10 +16,11 @@ use tenure_core::flow::{Reason, Spec, reason::Code};
 use tenure_pipeline::source::{Opener, Source};
 use tenure_sources::opener::Sources;
 use tenure_system::{access::FlowAccess, percent};
-use tokio::{
-    io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
-    net::TcpStream,
+use tenure_testbed::{
+    proxy::{FaultProxy, Towards},
+    upstream::header,
 };
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio_rustls::TlsAcceptor;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 
@@ -71,7 +73,7 @@ impl Provider {
     async fn serve(&self, stream: impl AsyncRead + AsyncWrite + Unpin) -> std::io::Result<()> {
         let (mut stream, mut head) = (BufReader::new(stream), String::new());
         while stream.read_line(&mut head).await? > 2 {}
-        let mut body = vec![0; header(&head, "content-length").parse().unwrap_or(0)];
+        let mut body = vec![0; header(&head, "content-length").unwrap_or_default().parse().unwrap_or(0)];
         stream.read_exact(&mut body).await?;
         let response = self.respond(&head, String::from_utf8(body).unwrap());
         stream.write_all(response.as_bytes()).await?;
@@ -81,7 +83,7 @@ impl Provider {
     fn respond(&self, head: &str, form: String) -> String {
         let response =
             |status, body: &str| format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-        let (mut state, authorization) = (self.state(), header(head, "authorization"));
+        let (mut state, authorization) = (self.state(), header(head, "authorization").unwrap_or_default());
         if head.starts_with("POST ") {
             let in_header = authorization.strip_prefix("Basic ").map(|it| BASE64_STANDARD.decode(it).unwrap());
             let in_header = in_header.map(|pair| String::from_utf8(pair).unwrap());
@@ -106,7 +108,7 @@ impl Provider {
         if state.rejects_every_token || valid.as_deref() != Some(authorization) {
             return response("401 Unauthorized", &format!("unknown: {authorization}"));
         }
-        match header(head, "sec-websocket-key") {
+        match header(head, "sec-websocket-key").unwrap_or_default() {
             "" => response("200 OK", RECORD),
             key => format!(
                 "HTTP/1.1 101 OK\r\nupgrade: websocket\r\nconnection: upgrade\r\nsec-websocket-accept: {}\r\n\r\n",
@@ -134,11 +136,6 @@ impl Provider {
             json!({ "url": format!("{scheme}://{address}/"), "headers": { "Authorization": "Bearer {token}" } });
         flow(json!({ "token": { "oauth2": oauth2 } }), json!({ kind: source }))
     }
-}
-
-fn header<'h>(head: &'h str, name: &str) -> &'h str {
-    let mut fields = head.lines().filter_map(|line| line.split_once(": "));
-    fields.find(|(it, _)| it.eq_ignore_ascii_case(name)).map_or("", |(_, value)| value)
 }
 
 fn flow(params: Value, source: Value) -> Value {
@@ -277,28 +274,25 @@ async fn the_token_request_goes_through_the_proxy_and_trusts_tls_ca() {
     let ca = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(ca.path(), certified.cert.pem()).unwrap();
 
-    let ((listener, proxy), tunnels) = (listen().await, Arc::new(Mutex::new(0)));
-    let (target, count) = (provider.address.clone(), Arc::clone(&tunnels));
-    tokio::spawn(async move {
-        while let Ok((client, _)) = listener.accept().await {
-            let (mut client, mut head) = (BufReader::new(client), String::new());
-            while client.read_line(&mut head).await.unwrap() > 2 {}
-            assert!(head.starts_with(&format!("CONNECT {target} ")), "{head}");
-            *count.lock().unwrap() += 1;
-            let mut server = TcpStream::connect(&target).await.unwrap();
-            client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
-            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
+    let target: SocketAddr = provider.address.parse().unwrap();
+    let proxy = FaultProxy::scripted(target.port(), move |link| {
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            head += &String::from_utf8_lossy(&link.receive()?.1);
         }
+        assert!(head.starts_with(&format!("CONNECT {target} ")), "{head}");
+        link.send(Towards::Client, b"HTTP/1.1 200 OK\r\n\r\n")?;
+        link.forward()
     });
     let mut flow: Value = provider.flow("http").to_string().replace("http://", "https://").parse().unwrap();
-    flow["source"]["http"]["proxy"] = format!("http://{proxy}").into();
+    flow["source"]["http"]["proxy"] = format!("http://{}", proxy.address).into();
     flow["source"]["http"]["tls_ca"] = json!(ca.path());
     let sources = sources();
     let reason = failure(&sources, &flow).await;
     assert!(reason.detail.contains("/token: TLS handshake"), "{reason}");
     flow["params"]["token"]["oauth2"]["tls_ca"] = json!(ca.path());
     open(&sources, &flow).await.unwrap();
-    assert_eq!((provider.counts(), *tunnels.lock().unwrap()), ((1, 1), 3));
+    assert_eq!((provider.counts(), proxy.connections()), ((1, 1), 3));
 }
 
 fn millis_since_1970() -> u128 {

@@ -15,6 +15,7 @@ use tenure_codec::record::Position;
 use tenure_core::flow::{Reason, Spec, reason::Code};
 use tenure_pipeline::source::{End, Opener, Source};
 use tenure_sources::{exec::ExecList, opener::Sources};
+use tenure_testbed::upstream::Upstream;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -71,20 +72,18 @@ pub(crate) async fn next(source: &mut dyn Source, got: &mut Vec<u8>) -> Result<(
 
 #[tokio::test]
 async fn a_hello_carries_the_position_and_the_parameters() {
-    let (listener, address) = listen().await;
-    let server = tokio::spawn(async move {
-        let (mut stream, _) = listener.accept().await.unwrap();
-        let hello = line(&mut stream).await;
-        stream.write_all(b"{\"seq\":8}\n").await.unwrap();
-        hello
+    let upstream = Upstream::start(|mut client| {
+        client.line();
+        client.send("{\"seq\":8}\n");
     });
+    let address = upstream.address.to_string();
     let tcp = format!(r#"{{"tcp": {{"address": "{address}", "hello": "SUBSCRIBE {{channel}} FROM {{position}}\n"}}}}"#);
     let mut source = open(&sources(), &tcp, Some("7")).await.unwrap();
     let (got, reason) = drain(&mut *source).await;
     assert_eq!(got, b"{\"seq\":8}\n");
     assert_eq!(reason.code, Code::SourceClosed);
     assert!(reason.detail.contains(&address), "{reason}");
-    assert_eq!(server.await.unwrap(), "SUBSCRIBE BTC-USD FROM 7\n");
+    assert_eq!(upstream.requests(), ["SUBSCRIBE BTC-USD FROM 7\n"]);
 }
 
 #[tokio::test]

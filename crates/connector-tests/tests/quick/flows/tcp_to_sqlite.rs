@@ -1,11 +1,10 @@
 //! End-to-end tests on one machine: a TCP feed with positions is written to SQLite while the flow's holder changes.
 
 use std::{
+    io::{self, Write as _},
     path::Path,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
+    thread,
     time::Duration,
 };
 
@@ -29,55 +28,38 @@ use tenure_pipeline::{
 };
 use tenure_sinks::registry::Sinks;
 use tenure_sources::{exec::ExecList, opener::Sources};
-use tokio::{io::AsyncWriteExt, net::TcpStream, task::JoinHandle};
+use tenure_testbed::upstream::Upstream;
+use tokio::task::JoinHandle;
 
-use super::upstream::{line, listen};
 use crate::support::{self, TIMEOUT, eventually, spec, world};
 
-/// A feed of records numbered 1 to `last`, which starts at the position that each reader requests.
-struct Feed {
-    address: String,
-    readers: Arc<AtomicU64>,
-}
-
-impl Feed {
-    async fn of(last: u64, pause: Duration) -> Feed {
-        let (listener, address) = listen().await;
-        let readers = Arc::new(AtomicU64::new(0));
-        let counted = readers.clone();
-        tokio::spawn(async move {
-            while let Ok((stream, _)) = listener.accept().await {
-                counted.fetch_add(1, Ordering::SeqCst);
-                tokio::spawn(serve(stream, last, pause));
+/// Starts a feed of records numbered 1 to `last`. The feed resumes inclusively: it starts with the record at the
+/// requested position, which the client already has.
+fn feed(last: u64) -> Upstream {
+    Upstream::start(move |mut client| {
+        let from = client.line().trim_end_matches('\n').strip_prefix("FROM ").unwrap().parse().unwrap_or(1);
+        let mut stream = client.into_stream();
+        for seq in from..=last {
+            if stream.write_all(format!("{{\"seq\":{seq},\"price\":{}.5}}\n", seq * 10).as_bytes()).is_err() {
+                return;
             }
-        });
-        Feed { address, readers }
-    }
-
-    fn flow(&self, file: &Path, order: &str) -> Arc<Spec> {
-        spec(&format!(
-            r#"{{"id": "f", "source": {{"tcp": {{"address": "{}", "hello": "FROM {{position}}\n"}}}},
-                 "codec": {{"ndjson": {{"position": {{"at": "/seq", "order": "{order}"}}}}}},
-                 "sink": {{"sqlite": {{"path": {file:?}, "table": "trades",
-                            "columns": {{"seq": "/seq", "price": "/price", "raw": ""}}}}}}}}"#,
-            self.address
-        ))
-    }
+            if seq % 64 == 0 {
+                thread::sleep(Duration::from_millis(1));
+            }
+        }
+        // Keep the connection open without sending anything more.
+        drop(io::read_to_string(stream));
+    })
 }
 
-/// Serves one client. The feed resumes inclusively: it starts with the record at the requested position, which the
-/// client already has.
-async fn serve(mut stream: TcpStream, last: u64, pause: Duration) -> std::io::Result<()> {
-    let hello = line(&mut stream).await;
-    let from = hello.trim_end_matches('\n').strip_prefix("FROM ").unwrap().parse().unwrap_or(1);
-    for seq in from..=last {
-        stream.write_all(format!("{{\"seq\":{seq},\"price\":{}.5}}\n", seq * 10).as_bytes()).await?;
-        if seq % 64 == 0 {
-            tokio::time::sleep(pause).await;
-        }
-    }
-    // Keep the connection open without sending anything more.
-    std::future::pending().await
+fn flow(feed: &Upstream, file: &Path, order: &str) -> Arc<Spec> {
+    spec(&format!(
+        r#"{{"id": "f", "source": {{"tcp": {{"address": "{}", "hello": "FROM {{position}}\n"}}}},
+             "codec": {{"ndjson": {{"position": {{"at": "/seq", "order": "{order}"}}}}}},
+             "sink": {{"sqlite": {{"path": {file:?}, "table": "trades",
+                        "columns": {{"seq": "/seq", "price": "/price", "raw": ""}}}}}}}}"#,
+        feed.address
+    ))
 }
 
 struct Node {
@@ -145,8 +127,8 @@ async fn holders_that_are_killed_at_any_point_lose_and_double_nothing() {
     const LAST: u64 = 20_000;
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("feeds.db");
-    let feed = Feed::of(LAST, Duration::from_millis(1)).await;
-    let flow = feed.flow(&file, "increasing");
+    let feed = feed(LAST);
+    let flow = flow(&feed, &file, "increasing");
     let mut rng = Rng::from_seed(11);
     for epoch in 1..=12 {
         let node = Node::new(&format!("n{epoch}"));
@@ -164,7 +146,7 @@ async fn holders_that_are_killed_at_any_point_lose_and_double_nothing() {
     attempt.stop.raise(Stop::Flush);
     assert_eq!(attempt.task.await.unwrap(), Exit::Stopped);
     assert!(stored(&file).into_iter().eq(1..=LAST), "in order, once each");
-    assert_eq!(feed.readers.load(Ordering::SeqCst), 13);
+    assert_eq!(feed.connections(), 13);
 }
 
 fn fence_or_none(file: &Path) -> Option<String> {
@@ -175,8 +157,8 @@ fn fence_or_none(file: &Path) -> Option<String> {
 async fn a_holder_that_was_replaced_enters_nothing_more() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("feeds.db");
-    let feed = Feed::of(1_000_000, Duration::from_millis(1)).await;
-    let flow = feed.flow(&file, "increasing");
+    let feed = feed(1_000_000);
+    let flow = flow(&feed, &file, "increasing");
     let (old, new) = (Node::new("old"), Node::new("new"));
     let stale = old.start(&flow, grant(RideThrough, 1));
     eventually("the old holder commits rows", || stale.committed() > 100).await;
@@ -197,8 +179,8 @@ async fn a_holder_that_was_replaced_enters_nothing_more() {
 async fn closing_a_flow_stops_its_rows_whoever_still_runs_it() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("feeds.db");
-    let feed = Feed::of(1_000_000, Duration::from_millis(1)).await;
-    let flow = feed.flow(&file, "opaque");
+    let feed = feed(1_000_000);
+    let flow = flow(&feed, &file, "opaque");
     let (holder, closer) = (Node::new("holder"), Node::new("closer"));
     let attempt = holder.start(&flow, grant(RideThrough, 1));
     eventually("the attempt commits rows", || attempt.committed() > 100).await;
@@ -215,10 +197,10 @@ async fn closing_a_flow_stops_its_rows_whoever_still_runs_it() {
 async fn a_strict_flow_writes_nothing_once_its_session_may_have_expired() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("feeds.db");
-    let feed = Feed::of(1_000_000, Duration::from_millis(1)).await;
+    let feed = feed(1_000_000);
     let node = Node::new("n1");
     let grant = grant(Strict, 1);
-    let attempt = node.start(&feed.flow(&file, "opaque"), grant.clone());
+    let attempt = node.start(&flow(&feed, &file, "opaque"), grant.clone());
     eventually("the attempt commits rows", || attempt.committed() > 100).await;
     grant.validity.set(world().now());
     let exit = attempt.task.await.unwrap();

@@ -18,22 +18,22 @@ fn tcp() -> Value {
     json!({ "tcp": { "address": "h:1" } })
 }
 
-struct Feed {
+struct Decoding {
     decoder: Decoder,
     batch: Batch,
     total: Decoded,
 }
 
-impl Feed {
-    fn new(source: Value, codec: Value, pointers: &[&str]) -> Feed {
+impl Decoding {
+    fn new(source: Value, codec: Value, pointers: &[&str]) -> Decoding {
         let decoder = Decoder::new(&check(source, codec, pointers).unwrap(), None);
-        Feed { decoder, batch: Batch::default(), total: Decoded::default() }
+        Decoding { decoder, batch: Batch::default(), total: Decoded::default() }
     }
 
     /// Decodes a complete feed, and checks that the result is the same if it arrives byte by byte.
-    fn of(codec: Value, pointers: &[&str], bytes: impl AsRef<[u8]>) -> Feed {
+    fn of(codec: Value, pointers: &[&str], bytes: impl AsRef<[u8]>) -> Decoding {
         let [whole, split] = [usize::MAX, 1].map(|size| {
-            let mut feed = Feed::new(tcp(), codec.clone(), pointers);
+            let mut feed = Decoding::new(tcp(), codec.clone(), pointers);
             bytes.as_ref().chunks(size).for_each(|chunk| feed.send(chunk));
             feed.end();
             feed
@@ -97,7 +97,7 @@ fn csv_is_read_alike_however_a_program_saved_it() {
         "# fields: id, name\nname,id\nKöln,1\n,2\n",
         "id,name\n1,Köln\nid,name\n2,\n",
     ] {
-        let feed = Feed::of(with_header(), &["/id", "/name"], text);
+        let feed = Decoding::of(with_header(), &["/id", "/name"], text);
         assert_eq!(feed.rows(), ["1|Köln", "2|-"], "{text:?}");
         feed.assert_rejected(&[]);
     }
@@ -105,29 +105,30 @@ fn csv_is_read_alike_however_a_program_saved_it() {
 
 #[test]
 fn quoted_fields_keep_delimiters_quotes_and_line_breaks() {
-    let feed = Feed::of(two_fields(), &["/b", ""], "1,\"x,\"\"y\"\"\r\n\r\nz\",more\r\n2,5\" nail\n\"\",\"\"\"\"\n");
+    let feed =
+        Decoding::of(two_fields(), &["/b", ""], "1,\"x,\"\"y\"\"\r\n\r\nz\",more\r\n2,5\" nail\n\"\",\"\"\"\"\n");
     let first = concat!("x,\"y\"\r\n\r\nz|", r#"{"a":"1","b":"x,\"y\"\r\n\r\nz"}"#);
     assert_eq!(feed.rows(), [first, r#"5" nail|{"a":"2","b":"5\" nail"}"#, r#""|{"a":null,"b":"\""}"#]);
 }
 
 #[test]
 fn a_stray_quote_costs_only_its_own_line() {
-    let until_the_end = Feed::of(two_fields(), &["/a"], "1,\"open\n2,x\n3,y");
-    let until_a_quote = Feed::of(two_fields(), &["/a"], "1,\"open\n2,x\n3,\"y\nz\"\n");
+    let until_the_end = Decoding::of(two_fields(), &["/a"], "1,\"open\n2,x\n3,y");
+    let until_a_quote = Decoding::of(two_fields(), &["/a"], "1,\"open\n2,x\n3,\"y\nz\"\n");
     for feed in [until_the_end, until_a_quote] {
         assert_eq!(feed.rows(), ["2", "3"]);
         feed.assert_rejected(&[(b"1,\"open", "not closed")]);
     }
-    let mut live = Feed::new(tcp(), two_fields(), &["/a"]);
+    let mut live = Decoding::new(tcp(), two_fields(), &["/a"]);
     live.send(format!("1,\"open\n{}", "2,x\n".repeat(100)));
     assert_eq!((live.total.rows, live.total.rejected, live.decoder.unfinished()), (100, 1, 0));
-    Feed::of(two_fields(), &["/a"], "1,\"a \"b\" c\"\n").assert_rejected(&[(b"1,\"a \"b\" c\"", "closing quote")]);
-    Feed::of(two_fields(), &["/a"], "1, \"a,b\"\n").assert_rejected(&[(b"1, \"a,b\"", "a space precedes")]);
+    Decoding::of(two_fields(), &["/a"], "1,\"a \"b\" c\"\n").assert_rejected(&[(b"1,\"a \"b\" c\"", "closing quote")]);
+    Decoding::of(two_fields(), &["/a"], "1, \"a,b\"\n").assert_rejected(&[(b"1, \"a,b\"", "a space precedes")]);
 }
 
 #[test]
 fn lines_behind_an_open_quote_are_kept_if_the_connection_closes() {
-    let mut feed = Feed::new(tcp(), two_fields(), &["/a"]);
+    let mut feed = Decoding::new(tcp(), two_fields(), &["/a"]);
     feed.send("1,\"open\n2,x\n3");
     feed.total += feed.decoder.close(&mut feed.batch).unwrap();
     feed.assert_rejected(&[(b"1,\"open\n2,x\n3", "the connection ended")]);
@@ -135,31 +136,32 @@ fn lines_behind_an_open_quote_are_kept_if_the_connection_closes() {
 
 #[test]
 fn an_unexpected_header_or_delimiter_is_named() {
-    let titled = Feed::of(with_header(), &["/id"], "Report\nid\n1\n");
+    let titled = Decoding::of(with_header(), &["/id"], "Report\nid\n1\n");
     assert_eq!(titled.rows(), ["1"]);
     titled.assert_rejected(&[(b"Report", "expected a header row")]);
-    Feed::of(with_header(), &["/id"], "id;n\n1;2\n")
+    Decoding::of(with_header(), &["/id"], "id;n\n1;2\n")
         .assert_rejected(&[(b"id;n", "`delimiter`"), (b"1;2", "`delimiter`")]);
-    Feed::of(two_fields(), &["/a"], "1;2\n").assert_rejected(&[(b"1;2", "separated by ';'")]);
-    Feed::of(with_header(), &["/id"], "id,id\n1,2\n").assert_rejected(&[(b"1,2", "several fields named")]);
-    Feed::of(with_header(), &[""], b"K\xf6ln\n1\n").assert_rejected(&[(b"K\xf6ln", "`charset`"), (b"1", "header row")]);
-    assert_eq!(Feed::of(with_header(), &[""], "a,a,\n1,2,3\n").rows(), [r#"{"a":"1","a_2":"2","_3":"3"}"#]);
+    Decoding::of(two_fields(), &["/a"], "1;2\n").assert_rejected(&[(b"1;2", "separated by ';'")]);
+    Decoding::of(with_header(), &["/id"], "id,id\n1,2\n").assert_rejected(&[(b"1,2", "several fields named")]);
+    Decoding::of(with_header(), &[""], b"K\xf6ln\n1\n")
+        .assert_rejected(&[(b"K\xf6ln", "`charset`"), (b"1", "header row")]);
+    assert_eq!(Decoding::of(with_header(), &[""], "a,a,\n1,2,3\n").rows(), [r#"{"a":"1","a_2":"2","_3":"3"}"#]);
 }
 
 #[test]
 fn fields_that_the_header_does_not_name_are_not_lost() {
-    Feed::of(with_header(), &[""], "Daily report\na,b\n\"1\",2\n")
+    Decoding::of(with_header(), &[""], "Daily report\na,b\n\"1\",2\n")
         .assert_rejected(&[(b"a,b", "a title"), (b"\"1\",2", "a title")]);
-    let semicolons = Feed::of(with_header(), &[""], "sep=;\na;b;c\n1;2;3\n");
+    let semicolons = Decoding::of(with_header(), &[""], "sep=;\na;b;c\n1;2;3\n");
     semicolons.assert_rejected(&[(b"1;2;3", "separated by ';'")]);
     assert_eq!(semicolons.total.filtered, 1);
-    Feed::of(two_fields(), &["/a"], "1;\"x\"\n\"a\";\"b\"\n\"c;d\"\n")
+    Decoding::of(two_fields(), &["/a"], "1;\"x\"\n\"a\";\"b\"\n\"c;d\"\n")
         .assert_rejected(&[(b"1;\"x\"", "separated by ';'"), (b"\"a\";\"b\"", "`delimiter`")]);
 }
 
 #[test]
 fn a_skipped_header_is_counted_and_is_not_a_symptom() {
-    let feed = Feed::of(json!({ "csv": { "header": true, "fields": ["a"] } }), &["/a"], "name\n");
+    let feed = Decoding::of(json!({ "csv": { "header": true, "fields": ["a"] } }), &["/a"], "name\n");
     assert_eq!((feed.total.filtered, feed.total.records(), feed.decoder.symptom()), (1, 1, None));
 }
 
@@ -180,14 +182,14 @@ fn a_title_or_a_footer_does_not_hold_the_position() {
         if let Some(session) = session {
             position["session"] = json!(session);
         }
-        let feed = Feed::of(json!({ "csv": { "fields": ["a", "b"], "position": position } }), &["/a"], lines);
+        let feed = Decoding::of(json!({ "csv": { "fields": ["a", "b"], "position": position } }), &["/a"], lines);
         assert_eq!((feed.rows().join(" ").as_str(), feed.position()), (rows, Some(last)));
     }
 }
 
 #[test]
 fn lines_behind_a_stray_quote_are_released_one_at_a_time() {
-    let mut feed = Feed::new(tcp(), two_fields(), &["/a"]);
+    let mut feed = Decoding::new(tcp(), two_fields(), &["/a"]);
     feed.send("1,\"open\n2,x\n3,y");
     assert!(feed.decoder.release_lines());
     let counts = std::iter::from_fn(|| feed.decoder.next(&mut &b""[..], &mut feed.batch)).map(|it| it.records());
@@ -198,7 +200,7 @@ fn lines_behind_a_stray_quote_are_released_one_at_a_time() {
 #[test]
 fn every_line_after_a_utf16_byte_order_mark_is_rejected() {
     for codec in [two_fields(), with_header(), json!({ "lines": {} })] {
-        let mut feed = Feed::of(codec, &[""], b"\xfe\xff\0a\0\n\0b\0\n");
+        let mut feed = Decoding::of(codec, &[""], b"\xfe\xff\0a\0\n\0b\0\n");
         feed.assert_rejected(&[(b"\xfe\xff\0a\0", "UTF-16"), (b"\0b\0", "UTF-16")]);
         feed.decoder.reconnect(None);
         feed.send("x,y\n1,2\n");
@@ -208,14 +210,14 @@ fn every_line_after_a_utf16_byte_order_mark_is_rejected() {
 
 #[test]
 fn each_connection_and_each_posted_body_has_its_own_header() {
-    let mut feed = Feed::new(tcp(), with_header(), &["/a"]);
+    let mut feed = Decoding::new(tcp(), with_header(), &["/a"]);
     feed.send("a,b\n1,x\n");
     feed.decoder.reconnect(None);
     feed.send("b,a\nx,2\n");
     assert_eq!(feed.rows(), ["1", "2"]);
 
     let ingest = json!({ "ingest": { "token": { "env": "TOKEN" } } });
-    let mut feed = Feed::new(ingest, json!({ "csv": { "header": true, "fields": ["a"] } }), &["/a"]);
+    let mut feed = Decoding::new(ingest, json!({ "csv": { "header": true, "fields": ["a"] } }), &["/a"]);
     for body in ["name\n1", "name\n2\n"] {
         assert_eq!(feed.decoder.message(body.as_bytes(), &mut feed.batch), None);
         feed.send(body);
@@ -229,7 +231,7 @@ fn csv_positions_and_conditions_compare_numbers_by_value() {
     let position = json!({ "at": "/seq", "order": "increasing" });
     let codec =
         json!({ "csv": { "fields": ["seq", "n"], "delimiter": ";", "position": position, "where": { "/n": 3 } } });
-    let feed = Feed::of(codec, &["/seq"], "9;3\n\"10\";3.0\n9;3\n11;4\n");
+    let feed = Decoding::of(codec, &["/seq"], "9;3\n\"10\";3.0\n9;3\n11;4\n");
     assert_eq!((feed.rows(), feed.position()), (vec!["9".into(), "10".into()], Some("11")));
     assert_eq!((feed.total.repeated, feed.total.filtered), (1, 1));
 }
@@ -237,11 +239,11 @@ fn csv_positions_and_conditions_compare_numbers_by_value() {
 #[test]
 fn a_delimiter_may_overlap_itself_and_an_oversized_frame_is_kept_in_part() {
     let codec = json!({ "lines": { "framing": { "delimiter": "aab" }, "max_line": 4 } });
-    let feed = Feed::of(codec.clone(), &[""], "x\nyaaabaab12345aab1234aablast");
+    let feed = Decoding::of(codec.clone(), &[""], "x\nyaaabaab12345aab1234aablast");
     assert_eq!(feed.rows(), ["x\nya", "1234", "last"]);
     feed.assert_rejected(&[(b"12345", "exceeds max_line")]);
 
-    let mut feed = Feed::new(tcp(), codec, &[""]);
+    let mut feed = Decoding::new(tcp(), codec, &[""]);
     (0..48).for_each(|_| feed.send([b'x'; 1 << 16]));
     feed.send("aabnextaab");
     let kept = &feed.batch.rejected[0];
@@ -261,7 +263,7 @@ fn a_length_prefix_has_either_byte_order_and_a_short_frame_is_rejected() {
         let mut stream = ["{\n\"a\":1}", "", "{\"a\":\"too long\"}", "{\"a\":2}", "{\"a\":3} "].map(frame).concat();
         stream.pop();
         let framing = json!({ "length_prefix": { "bytes": bytes, "order": order } });
-        let feed = Feed::of(json!({ "ndjson": { "framing": framing, "max_line": 10 } }), &["/a"], stream);
+        let feed = Decoding::of(json!({ "ndjson": { "framing": framing, "max_line": 10 } }), &["/a"], stream);
         assert_eq!(feed.rows(), ["1", "2"]);
         feed.assert_rejected(&[(b"{\"a\":\"too long\"}", "max_line"), (b"{\"a\":3}", "in the middle")]);
     }
@@ -269,12 +271,12 @@ fn a_length_prefix_has_either_byte_order_and_a_short_frame_is_rejected() {
 
 #[test]
 fn a_charset_overrides_the_declared_one_and_invalid_bytes_are_kept() {
-    let mut mixed = Feed::new(tcp(), json!({ "lines": { "charset": "Latin1" } }), &[""]);
+    let mut mixed = Decoding::new(tcp(), json!({ "lines": { "charset": "Latin1" } }), &[""]);
     mixed.decoder.reconnect(Some(encoding_rs::WINDOWS_1251));
     mixed.send(b"K\xf6ln\nK\xc3\xb6ln\n");
     assert_eq!(mixed.rows(), ["Köln", "Köln"]);
     // The first record is valid UTF-8 by accident.
-    let chinese = Feed::of(json!({ "csv": { "fields": ["a"], "charset": "gbk" } }), &["/a"], b"\xc5\xae\n\xff\n");
+    let chinese = Decoding::of(json!({ "csv": { "fields": ["a"], "charset": "gbk" } }), &["/a"], b"\xc5\xae\n\xff\n");
     assert_eq!(chinese.rows(), ["女"]);
     chinese.assert_rejected(&[(b"\xff", "charset GBK")]);
 }
@@ -283,19 +285,22 @@ fn a_charset_overrides_the_declared_one_and_invalid_bytes_are_kept() {
 fn json_in_a_string_is_read_as_json_and_other_strings_stay() {
     let codec = json!({ "ndjson": { "parse_json": ["/p/q", "/p"], "position": "/p/id" } });
     let nested = json!({ "p": format!("\n{}", json!({ "id": 7, "q": "[1,\n2]" })) });
-    let feed = Feed::of(codec, &["/p", "/p/q/1"], format!("{nested}\n{{\"p\":\"12\"}}\n{{\"p\":\"[1\"}}\n"));
+    let feed = Decoding::of(codec, &["/p", "/p/q/1"], format!("{nested}\n{{\"p\":\"12\"}}\n{{\"p\":\"[1\"}}\n"));
     assert_eq!(feed.rows(), [r#"{"id":7,"q":[1,2]}|2"#, "12|-", "[1|-"]);
     assert_eq!(feed.position(), Some("7"));
 
     let codec = json!({ "ndjson": { "parse_json": ["^/body", ""], "each": "/body" } });
-    assert_eq!(Feed::of(codec, &["/a"], json!({ "body": json!(["{\"a\":1}"]).to_string() }).to_string()).rows(), ["1"]);
+    assert_eq!(
+        Decoding::of(codec, &["/a"], json!({ "body": json!(["{\"a\":1}"]).to_string() }).to_string()).rows(),
+        ["1"]
+    );
 }
 
 #[test]
 fn a_cursor_is_stored_with_its_page() {
     let has_more = json!({ "at": "/more", "is": true });
     let http = json!({ "http": { "url": "http://h/?after={position}", "every": "1s", "has_more": has_more } });
-    let mut feed = Feed::new(http, json!({ "ndjson": { "each": "/items", "position": "^/next" } }), &["/a"]);
+    let mut feed = Decoding::new(http, json!({ "ndjson": { "each": "/items", "position": "^/next" } }), &["/a"]);
     for (page, rows, position, has_more) in [
         (r#"{"items":[{"a":1},{"a":2}],"next":"x","more":true}"#, 2, Some("x"), Some(true)),
         (r#"{"next":"y","items":[],"more":true}"#, 0, Some("y"), Some(true)),

@@ -1,15 +1,13 @@
 //! Tests servers that accept a connection and then do not respond, or stop partway through the login.
 
 use std::{
-    io,
+    io::{self, Read as _, Write as _},
+    net::TcpStream,
     time::{Duration, Instant},
 };
 
 use futures_util::future::join_all;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpStream},
-};
+use tenure_testbed::upstream::Upstream;
 
 use super::client::connect;
 
@@ -17,34 +15,27 @@ use super::client::connect;
 /// of the next message.
 const LOGIN: &[u8] = b"NR\0\0\0\x08\0\0\0\0K\0\0";
 
-/// Starts a server that sends the given first bytes of a login and then nothing more. Returns its address.
-async fn falls_silent_after(login_prefix: &'static [u8]) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    tokio::spawn(async move {
-        while let Ok((client, _)) = listener.accept().await {
-            tokio::spawn(serve(client, login_prefix));
-        }
-    });
-    address
+/// Starts a server that sends the given first bytes of a login and then nothing more.
+fn falls_silent_after(login_prefix: &'static [u8]) -> Upstream {
+    Upstream::start(move |client| drop(serve(client.into_stream(), login_prefix)))
 }
 
-async fn serve(mut client: TcpStream, login_prefix: &[u8]) -> io::Result<()> {
-    client.read_exact(&mut [0; 8]).await?;
-    client.write_all(&login_prefix[..login_prefix.len().min(1)]).await?;
-    // Read the startup message, which the client only sends after the response to its TLS request.
-    let length = client.read_u32().await?;
-    client.read_exact(&mut vec![0; length as usize - 4]).await?;
-    client.write_all(&login_prefix[1..]).await?;
+fn serve(mut client: TcpStream, login_prefix: &[u8]) -> io::Result<()> {
+    client.read_exact(&mut [0; 8])?;
+    client.write_all(&login_prefix[..login_prefix.len().min(1)])?;
+    // Wait for the startup message, which the client only sends after the response to its TLS request.
+    client.read_exact(&mut [0; 4])?;
+    client.write_all(&login_prefix[1..])?;
     // Keep the connection open until the client gives up.
-    client.read_u8().await.map(drop)
+    client.read_to_end(&mut Vec::new()).map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_stops_in_the_middle_of_the_login_holds_nobody() {
     let start = Instant::now();
     let tries = [0, 1, 10, LOGIN.len()].map(|bytes| async move {
-        let server = falls_silent_after(&LOGIN[..bytes]).await;
+        let silent = falls_silent_after(&LOGIN[..bytes]);
+        let server = silent.address;
         let error = connect(&format!("postgres://u@{server}/d?connect_timeout=1")).await.err().unwrap().detail;
         let expected = format!("postgres {server}/d: the server accepted the connection but did not respond within 1s");
         assert_eq!(error, expected, "after {bytes} bytes");
@@ -55,7 +46,8 @@ async fn a_server_that_stops_in_the_middle_of_the_login_holds_nobody() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn several_silent_servers_take_less_than_twice_the_time_of_one() {
-    let servers = join_all([&b""[..]; 5].map(falls_silent_after)).await;
+    let silent = [&b""[..]; 5].map(falls_silent_after);
+    let servers = silent.each_ref().map(|it| it.address.to_string());
     let start = Instant::now();
     let error = connect(&format!("postgres://u@{}/d?connect_timeout=1", servers.join(","))).await.err().unwrap().detail;
     assert!(servers.iter().all(|server| error.contains(&format!("{server}: the server accepted"))), "{error}");

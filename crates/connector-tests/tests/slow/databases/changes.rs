@@ -3,17 +3,18 @@
 use std::time::Duration;
 
 use serde_json::json;
+use tenure_testbed::feed::RecordFeed;
 
-use super::harness::{Feed, Node, server, until};
+use super::harness::{Node, server, spec, until};
 use crate::support::eventually;
 
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_column_whose_type_changes_under_way_has_every_value_right() {
-    let (url, feed) = (server().database(), Feed::new().await);
+    let (url, feed) = (server().database(), RecordFeed::resuming());
     server().sql(&url, "CREATE TABLE t (seq bigint, qty bigint)");
-    let running = Node::new("types").run(&feed.flow("f", &url, "t", json!({"qty": "/qty"})));
+    let running = Node::new("types").run(&spec(&feed, "f", &url, "t", json!({"qty": "/qty"})));
     for change in ["numeric(12,2)", "text", "double precision USING qty::double precision", "bigint"] {
         for _ in 0..200 {
             feed.send(json!({"qty": 5}));
@@ -32,9 +33,9 @@ async fn a_column_whose_type_changes_under_way_has_every_value_right() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_column_that_is_renamed_is_named_and_nothing_is_lost_until_it_is_back() {
-    let (url, feed) = (server().database(), Feed::new().await);
+    let (url, feed) = (server().database(), RecordFeed::resuming());
     server().sql(&url, "CREATE TABLE t (seq bigint, qty bigint)");
-    let running = Node::new("rename").run(&feed.flow("f", &url, "t", json!({"qty": "/qty"})));
+    let running = Node::new("rename").run(&spec(&feed, "f", &url, "t", json!({"qty": "/qty"})));
     feed.send(json!({"qty": 1}));
     until(&url, "SELECT count(*) FROM t", "1", TIMEOUT).await;
     server().sql(&url, "ALTER TABLE t RENAME qty TO quantity");
@@ -50,12 +51,12 @@ async fn a_column_that_is_renamed_is_named_and_nothing_is_lost_until_it_is_back(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_partition_that_is_missing_stops_its_flow_and_loses_nothing() {
-    let (url, feed) = (server().database(), Feed::new().await);
+    let (url, feed) = (server().database(), RecordFeed::resuming());
     server().sql(
         &url,
         "CREATE TABLE t (seq bigint) PARTITION BY RANGE (seq); CREATE TABLE t1 PARTITION OF t FOR VALUES FROM (1) TO (11)",
     );
-    let running = Node::new("partition").run(&feed.flow("f", &url, "t", json!({})));
+    let running = Node::new("partition").run(&spec(&feed, "f", &url, "t", json!({})));
     for _ in 0..30 {
         feed.send(json!({}));
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -71,7 +72,7 @@ async fn a_partition_that_is_missing_stops_its_flow_and_loses_nothing() {
         &url,
         "CREATE TABLE u (LIKE t) PARTITION BY RANGE (seq); CREATE TABLE u1 PARTITION OF u FOR VALUES FROM (1) TO (11)",
     );
-    let direct = Node::new("direct").run(&feed.flow("g", &url, "u1", json!({})));
+    let direct = Node::new("direct").run(&spec(&feed, "g", &url, "u1", json!({})));
     let is_expected = |reason: &str| reason.contains("set the sink's table to the partitioned table");
     eventually("the reason suggests the partitioned table", || {
         direct.failures().iter().any(|reason| is_expected(reason))
@@ -86,9 +87,9 @@ async fn a_partition_that_is_missing_stops_its_flow_and_loses_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_that_makes_room_for_another_is_not_made_by_the_flow() {
-    let (url, feed) = (server().database(), Feed::new().await);
+    let (url, feed) = (server().database(), RecordFeed::resuming());
     server().sql(&url, "CREATE TABLE t (seq bigint PRIMARY KEY, qty numeric)");
-    let running = Node::new("rotation").run(&feed.flow("f", &url, "t", json!({"qty": "/qty"})));
+    let running = Node::new("rotation").run(&spec(&feed, "f", &url, "t", json!({"qty": "/qty"})));
     feed.send(json!({"qty": 1}));
     until(&url, "SELECT count(*) FROM t", "1", TIMEOUT).await;
     server().sql(&url, "ALTER TABLE t RENAME TO t_old");

@@ -10,9 +10,9 @@ use std::{
 };
 
 use serde_json::json;
-use tenure_testbed::server::Postgres;
+use tenure_testbed::{feed::RecordFeed, server::Postgres};
 
-use super::harness::{Feed, Node, until};
+use super::harness::{Node, spec, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn flows_that_start_while_the_standby_is_away_wait_for_it_and_leave_nothing_behind() {
@@ -24,16 +24,17 @@ async fn flows_that_start_while_the_standby_is_away_wait_for_it_and_leave_nothin
     };
     sql("CREATE TABLE t (flow text, seq bigint)").await;
     // The first flow creates Tenure's own tables in the database.
-    let first = Feed::new().await;
+    let first = RecordFeed::resuming();
     first.send(json!({"flow": "f"}));
-    let mut running = vec![node.run(&first.flow("f", &url, "t", json!({"flow": "/flow"})))];
+    let mut running = vec![node.run(&spec(&first, "f", &url, "t", json!({"flow": "/flow"})))];
     until(&url, "SELECT count(*) FROM t", "1", Duration::from_secs(20)).await;
     let primary = server.clone();
     tokio::task::spawn_blocking(move || primary.require_standbys("nobody")).await.unwrap();
-    for flow in 0..20 {
-        let (feed, id) = (Feed::new().await, format!("g{flow}"));
+    let feeds = [(); 20].map(|()| RecordFeed::resuming());
+    for (flow, feed) in feeds.iter().enumerate() {
+        let id = format!("g{flow}");
         feed.send(json!({"flow": id}));
-        running.push(node.run(&feed.flow(&id, &url, "t", json!({"flow": "/flow"}))));
+        running.push(node.run(&spec(feed, &id, &url, "t", json!({"flow": "/flow"}))));
     }
     let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
     // Wait 12 s, which is longer than the claim timeout. Exactly one claim must then be waiting on the database server.
@@ -66,7 +67,7 @@ async fn a_standby_that_takes_over_has_every_row_once() {
     let name = direct.rsplit_once('/').unwrap().1;
     let url = format!("postgres://postgres@127.0.0.1:{},127.0.0.1:{}/{name}", primary.port(), standby.port());
     let after = format!("postgres://postgres@127.0.0.1:{}/{name}", standby.port());
-    let (feed, over) = (Feed::new().await, Arc::new(AtomicBool::new(false)));
+    let (feed, over) = (Arc::new(RecordFeed::resuming()), Arc::new(AtomicBool::new(false)));
     let (producer, ended) = (feed.clone(), over.clone());
     let producing = tokio::spawn(async move {
         while !ended.load(Ordering::SeqCst) {
@@ -74,7 +75,7 @@ async fn a_standby_that_takes_over_has_every_row_once() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     });
-    let running = Node::new("failover").run(&feed.flow("f", &url, "t", json!({})));
+    let running = Node::new("failover").run(&spec(&feed, "f", &url, "t", json!({})));
     until(&direct, "SELECT count(*) FROM pg_class WHERE relname = 't'", "1", Duration::from_secs(20)).await;
     until(&direct, "SELECT count(*) > 300 FROM t", "t", Duration::from_secs(20)).await;
     let taken_over = standby.clone();

@@ -1,5 +1,4 @@
-//! The harness for the database tests: a feed that can replay its records, a node that restarts failed flows, and a
-//! PostgreSQL server.
+//! The harness for the database tests: flow documents, a node that restarts failed flows, and a PostgreSQL server.
 
 use std::{
     sync::{
@@ -24,102 +23,25 @@ use tenure_pipeline::{
 };
 use tenure_sinks::registry::Sinks;
 use tenure_sources::{exec::ExecList, opener::Sources};
-use tenure_testbed::server::Postgres;
-use tokio::{
-    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
-    net::{TcpListener, TcpStream},
-    sync::Notify,
-    task::JoinHandle,
-};
+use tenure_testbed::{feed::RecordFeed, server::Postgres};
+use tokio::task::JoinHandle;
 
 use crate::support::{self, world};
 
-/// A feed of records numbered from 1. It resumes after the position that a reader requests, and streams new records as
-/// they are added.
-#[derive(Clone)]
-pub(crate) struct Feed {
-    address: String,
-    records: Arc<Mutex<Vec<String>>>,
-    more: Arc<Notify>,
+/// Returns a flow that writes `feed` to a table with a `seq` column and the given other columns.
+pub(crate) fn spec(feed: &RecordFeed, id: &str, url: &str, table: &str, columns: Value) -> Arc<Spec> {
+    spec_with(feed, id, url, json!({"table": table, "columns": columns}))
 }
 
-impl Feed {
-    pub(crate) async fn new() -> Feed {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let feed = Feed { address, records: Arc::default(), more: Arc::default() };
-        let serving = feed.clone();
-        tokio::spawn(async move {
-            while let Ok((stream, _)) = listener.accept().await {
-                let feed = serving.clone();
-                tokio::spawn(async move { feed.serve(stream).await });
-            }
-        });
-        feed
-    }
-
-    /// Appends a record to the feed, and sets its `seq` field to its number.
-    pub(crate) fn send(&self, mut record: Value) {
-        let mut records = self.records.lock().unwrap();
-        record["seq"] = (records.len() + 1).into();
-        records.push(format!("{record}\n"));
-        drop(records);
-        self.more.notify_waiters();
-    }
-
-    /// Appends a record given as raw text. `SEQ` in the text is replaced by the record's number.
-    pub(crate) fn send_text(&self, record: &str) {
-        let mut records = self.records.lock().unwrap();
-        let record = record.replace("SEQ", &(records.len() + 1).to_string());
-        records.push(format!("{record}\n"));
-        drop(records);
-        self.more.notify_waiters();
-    }
-
-    pub(crate) fn sent(&self) -> usize {
-        self.records.lock().unwrap().len()
-    }
-
-    async fn serve(&self, stream: TcpStream) -> std::io::Result<()> {
-        let mut stream = BufReader::new(stream);
-        let mut hello = String::new();
-        stream.read_line(&mut hello).await?;
-        let mut next: usize = hello.trim().strip_prefix("FROM ").unwrap_or_default().parse().unwrap_or(0);
-        loop {
-            let more = self.more.notified();
-            tokio::pin!(more);
-            // Register for notifications before reading the records, so that no new record is missed.
-            more.as_mut().enable();
-            let records = self.records.lock().unwrap().get(next..).map(<[String]>::to_vec).unwrap_or_default();
-            if records.is_empty() {
-                more.await;
-                continue;
-            }
-            next += records.len();
-            stream.get_mut().write_all(records.concat().as_bytes()).await?;
-        }
-    }
-
-    /// Returns a flow that writes this feed to a table with a `seq` column and the given other columns.
-    pub(crate) fn flow(&self, id: &str, url: &str, table: &str, columns: Value) -> Arc<Spec> {
-        self.flow_with(id, url, json!({"table": table, "columns": columns}))
-    }
-
-    /// Returns a flow that writes this feed to a PostgreSQL sink with the options in `sink`.
-    pub(crate) fn flow_with(&self, id: &str, url: &str, mut sink: Value) -> Arc<Spec> {
-        sink["url"] = json!({"file": secret(url)});
-        let mut columns = json!({"seq": {"at": "/seq", "type": "bigint"}});
-        columns.as_object_mut().unwrap().extend(sink["columns"].as_object().cloned().unwrap_or_default());
-        sink["columns"] = columns;
-        let hello = "FROM {position}\n";
-        support::spec(
-            &json!({
-                "id": id, "source": {"tcp": {"address": self.address, "hello": hello}},
-                "codec": {"ndjson": {"position": {"at": "/seq", "order": "increasing"}}}, "sink": {"postgres": sink},
-            })
-            .to_string(),
-        )
-    }
+/// Returns a flow that writes `feed` to a PostgreSQL sink with the options in `sink`.
+pub(crate) fn spec_with(feed: &RecordFeed, id: &str, url: &str, mut sink: Value) -> Arc<Spec> {
+    sink["url"] = json!({"file": secret(url)});
+    let mut columns = json!({"seq": {"at": "/seq", "type": "bigint"}});
+    columns.as_object_mut().unwrap().extend(sink["columns"].as_object().cloned().unwrap_or_default());
+    sink["columns"] = columns;
+    let codec = json!({"ndjson": {"position": {"at": "/seq", "order": "increasing"}}});
+    let flow = json!({"id": id, "source": feed.upstream.tcp(), "codec": codec, "sink": {"postgres": sink}});
+    support::spec(&flow.to_string())
 }
 
 /// Writes a connection string to a temporary file that lasts as long as the test process, and returns its path.

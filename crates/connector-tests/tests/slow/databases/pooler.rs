@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use serde_json::json;
-use tenure_testbed::{pooler::PgBouncer, size::size};
+use tenure_testbed::{feed::RecordFeed, pooler::PgBouncer, size::size};
 
-use super::harness::{Feed, Node, server, until};
+use super::harness::{Node, server, spec, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pooler_that_has_no_server_left_for_a_look_costs_no_slow_batch() {
@@ -19,11 +19,11 @@ async fn a_pooler_that_has_no_server_left_for_a_look_costs_no_slow_batch() {
     );
     let pooler = PgBouncer::start(server(), 2);
     let (node, mut running) = (Node::new("full"), Vec::new());
+    let feed = RecordFeed::resuming();
+    // Inserting these rows takes 13 s, which is longer than the timeout for an unresponsive server.
+    (0..2_100).for_each(|_| feed.send(json!({})));
     for flow in ["f", "g"] {
-        let feed = Feed::new().await;
-        // Inserting these rows takes 13 s, which is longer than the timeout for an unresponsive server.
-        (0..2_100).for_each(|_| feed.send(json!({})));
-        running.push(node.run(&feed.flow(flow, &pooler.url(&url), "t", json!({}))));
+        running.push(node.run(&spec(&feed, flow, &pooler.url(&url), "t", json!({}))));
     }
     until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "4200|2100", Duration::from_secs(60)).await;
     for flow in running {
@@ -42,9 +42,9 @@ async fn behind_a_pooler_each_row_is_in_its_own_table_and_others_are_undisturbed
     server().sql(&url, "CREATE TABLE other (n int)");
     let (nodes, mut feeds, mut running) = ([Node::new("a"), Node::new("b")], Vec::new(), Vec::new());
     for flow in 0..FLOWS {
-        let feed = Feed::new().await;
+        let feed = RecordFeed::resuming();
         let id = format!("f{flow}");
-        running.push(nodes[flow % 2].run(&feed.flow(&id, &pooled, &id, json!({"who": "/who"}))));
+        running.push(nodes[flow % 2].run(&spec(&feed, &id, &pooled, &id, json!({"who": "/who"}))));
         feeds.push(feed);
     }
     let mut other_client_checks = 0;

@@ -3,17 +3,18 @@
 use std::time::Duration;
 
 use serde_json::json;
+use tenure_testbed::feed::RecordFeed;
 
-use super::harness::{Feed, Node, server, until};
+use super::harness::{Node, server, spec, spec_with, until};
 use crate::support::eventually;
 
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_that_refuses_record_after_record_stops_its_flow() {
-    let (url, feed) = (server().database(), Feed::new().await);
+    let (url, feed) = (server().database(), RecordFeed::resuming());
     server().sql(&url, "CREATE TABLE t (seq bigint, CONSTRAINT never CHECK (seq < 0))");
-    let running = Node::new("refuses").run(&feed.flow("f", &url, "t", json!({})));
+    let running = Node::new("refuses").run(&spec(&feed, "f", &url, "t", json!({})));
     // Send the records one at a time, so that no single batch has enough rejections to stop the flow.
     for _ in 0..400 {
         feed.send(json!({}));
@@ -40,11 +41,11 @@ async fn one_row_in_ten_that_is_refused_keeps_no_backlog_waiting() {
         "CREATE TABLE mother (seq bigint PRIMARY KEY); INSERT INTO mother SELECT n FROM generate_series(1, 1000) n WHERE n % 10 <> 3;
          CREATE TABLE checked (seq bigint CHECK (seq % 10 <> 3)); CREATE TABLE child (seq bigint REFERENCES mother)",
     );
-    let feed = Feed::new().await;
+    let feed = RecordFeed::resuming();
     (0..1000).for_each(|_| feed.send(json!({})));
     // Test both kinds of constraint. PostgreSQL's error identifies the offending row for a check constraint, but not
     // for a foreign key.
-    let running = ["checked", "child"].map(|table| node.run(&feed.flow(table, &url, table, json!({}))));
+    let running = ["checked", "child"].map(|table| node.run(&spec(&feed, table, &url, table, json!({}))));
     for table in ["checked", "child"] {
         until(&url, &format!("SELECT count(*) FROM {table}"), "900", Duration::from_secs(60)).await;
     }
@@ -56,7 +57,7 @@ async fn one_row_in_ten_that_is_refused_keeps_no_backlog_waiting() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_trigger_that_raises_a_constraints_error_refuses_a_row() {
-    let (url, feed) = (server().database(), Feed::new().await);
+    let (url, feed) = (server().database(), RecordFeed::resuming());
     server().sql(
         &url,
         "CREATE TABLE t (seq bigint);
@@ -65,7 +66,7 @@ async fn a_trigger_that_raises_a_constraints_error_refuses_a_row() {
          CREATE TRIGGER f BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION f()",
     );
     (0..40).for_each(|_| feed.send(json!({})));
-    let running = Node::new("raises").run(&feed.flow("f", &url, "t", json!({})));
+    let running = Node::new("raises").run(&spec(&feed, "f", &url, "t", json!({})));
     until(&url, "SELECT count(*) FROM t", "39", TIMEOUT).await;
     assert_eq!(server().sql(&url, "SELECT count(*) FROM tenure_rejected"), "1");
     assert_eq!(running.failures(), [""; 0]);
@@ -82,14 +83,14 @@ async fn an_error_that_nobody_knows_fails_its_flow_alone_and_loses_nothing() {
              RETURN NEW; END $$;
          CREATE TRIGGER f BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION f()",
     );
-    let (bad, good) = (Feed::new().await, Feed::new().await);
+    let (bad, good) = (RecordFeed::resuming(), RecordFeed::resuming());
     for _ in 0..3 {
         bad.send(json!({"who": "bad"}));
         good.send(json!({"who": "good"}));
     }
     let columns = json!({"who": "/who"});
-    let failing = node.run(&bad.flow("bad", &url, "t", columns.clone()));
-    let _fine = node.run(&good.flow("good", &url, "t", columns));
+    let failing = node.run(&spec(&bad, "bad", &url, "t", columns.clone()));
+    let _fine = node.run(&spec(&good, "good", &url, "t", columns));
     eventually("the reason includes the trigger's error", || {
         failing.failures().iter().any(|reason| reason.contains("not today"))
     })
@@ -104,11 +105,11 @@ async fn an_error_that_nobody_knows_fails_its_flow_alone_and_loses_nothing() {
 async fn a_number_that_the_table_would_give_itself_comes_from_the_feed() {
     let node = Node::new("identity");
     for on_conflict in [json!(null), json!("skip"), json!("update")] {
-        let (url, feed) = (server().database(), Feed::new().await);
+        let (url, feed) = (server().database(), RecordFeed::resuming());
         server().sql(&url, "CREATE TABLE t (seq bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, v text)");
         (0..3).for_each(|_| feed.send(json!({"v": "x"})));
         let sink = json!({"table": "t", "columns": {"v": "/v"}, "on_conflict": on_conflict});
-        let _running = node.run(&feed.flow_with("f", &url, sink));
+        let _running = node.run(&spec_with(&feed, "f", &url, sink));
         until(&url, "SELECT string_agg(seq::text, ',' ORDER BY seq) FROM t", "1,2,3", TIMEOUT).await;
     }
 }
@@ -117,7 +118,7 @@ async fn a_number_that_the_table_would_give_itself_comes_from_the_feed() {
 async fn a_key_that_is_there_is_left_out_or_takes_the_new_values() {
     let node = Node::new("keys");
     for (on_conflict, wanted) in [("skip", "old,old,new,first,none,none"), ("update", "new,new,new,last,none,none")] {
-        let (url, feed) = (server().database(), Feed::new().await);
+        let (url, feed) = (server().database(), RecordFeed::resuming());
         server().sql(
             &url,
             "CREATE TABLE t (seq bigint, key numeric(4,1) UNIQUE, v text); INSERT INTO t VALUES (0, 1, 'old'), (0, 2, 'old')",
@@ -131,7 +132,7 @@ async fn a_key_that_is_there_is_left_out_or_takes_the_new_values() {
         for (key, v) in keys.into_iter().zip(values) {
             feed.send(json!({"key": key, "v": v}));
         }
-        let running = node.run(&feed.flow_with("f", &url, sink));
+        let running = node.run(&spec_with(&feed, "f", &url, sink));
         until(&url, "SELECT string_agg(v, ',' ORDER BY key) FROM t", wanted, TIMEOUT).await;
         assert_eq!(server().sql(&url, "SELECT count(*) FROM tenure_rejected"), "0");
         running.stop().await;

@@ -9,17 +9,13 @@ use std::{
 };
 
 use serde_json::json;
-use tenure_testbed::size::size;
-use tokio::{
-    io::copy_bidirectional,
-    net::{TcpListener, TcpStream},
-};
+use tenure_testbed::{feed::RecordFeed, proxy::FaultProxy, size::size};
 
-use super::harness::{Feed, Node, server, until};
+use super::harness::{Node, server, spec, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_batch_that_takes_long_is_waited_for_and_the_next_ones_are_smaller() {
-    let (url, feed) = (server().database(), Feed::new().await);
+    let (url, feed) = (server().database(), RecordFeed::resuming());
     // With this trigger, a normal batch of two thousand rows takes 11 s.
     server().sql(
         &url,
@@ -28,7 +24,7 @@ async fn a_batch_that_takes_long_is_waited_for_and_the_next_ones_are_smaller() {
          CREATE TRIGGER slow BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION slow()",
     );
     (0..2_100).for_each(|_| feed.send(json!({})));
-    let running = Node::new("slow").run(&feed.flow("f", &url, "t", json!({})));
+    let running = Node::new("slow").run(&spec(&feed, "f", &url, "t", json!({})));
     until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "2100|2100", Duration::from_secs(40)).await;
     (0..600).for_each(|_| feed.send(json!({})));
     until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "2700|2700", Duration::from_secs(20)).await;
@@ -41,7 +37,7 @@ async fn a_batch_that_takes_long_is_waited_for_and_the_next_ones_are_smaller() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_batch_that_is_too_much_for_one_transaction_is_made_smaller() {
-    let (url, feed) = (server().database(), Feed::new().await);
+    let (url, feed) = (server().database(), RecordFeed::resuming());
     // Cancel any statement that runs for more than a second, as a pooler's `query_timeout` would.
     server().sql(
         &url,
@@ -54,41 +50,29 @@ async fn a_batch_that_is_too_much_for_one_transaction_is_made_smaller() {
          CREATE TRIGGER f BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION f()",
     );
     (0..2_048).for_each(|_| feed.send(json!({})));
-    let _running = Node::new("wall").run(&feed.flow("f", &url, "t", json!({})));
+    let _running = Node::new("wall").run(&spec(&feed, "f", &url, "t", json!({})));
     until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "2048|2048", Duration::from_secs(60)).await;
-}
-
-/// Starts a proxy that acts like a load balancer in front of a hung server, and returns the proxy's port. The proxy
-/// accepts every connection, but only forwards those that it accepts after `works` is set.
-async fn balancer(port: u16, works: Arc<AtomicBool>) -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let own = listener.local_addr().unwrap().port();
-    tokio::spawn(async move {
-        let mut swallowed = Vec::new();
-        while let Ok((mut client, _)) = listener.accept().await {
-            if !works.load(Ordering::SeqCst) {
-                swallowed.push(client);
-                continue;
-            }
-            tokio::spawn(async move {
-                let mut server = TcpStream::connect(("127.0.0.1", port)).await?;
-                copy_bidirectional(&mut client, &mut server).await
-            });
-        }
-    });
-    own
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_accepts_and_never_answers_is_left_and_found_again() {
     let (url, works) = (server().database(), Arc::new(AtomicBool::new(false)));
-    let port = balancer(server().port(), works.clone()).await;
-    let through = url.replace(&format!(":{}/", server().port()), &format!(":{port}/"));
+    // Like a load balancer in front of a hung server, the proxy accepts every connection. It only forwards those that
+    // it accepts after `works` is set.
+    let forwards = Arc::clone(&works);
+    let proxy = FaultProxy::scripted(server().port(), move |link| {
+        if forwards.load(Ordering::SeqCst) {
+            return link.forward();
+        }
+        loop {
+            link.receive()?;
+        }
+    });
+    let (through, feed) = (proxy.url(&url), RecordFeed::resuming());
+    feed.send(json!({}));
     let (node, mut running) = (Node::new("silent"), Vec::new());
     for flow in 0..5 {
-        let feed = Feed::new().await;
-        feed.send(json!({}));
-        running.push(node.run(&feed.flow(&format!("f{flow}"), &through, "t", json!({}))));
+        running.push(node.run(&spec(&feed, &format!("f{flow}"), &through, "t", json!({}))));
     }
     let silence = Duration::from_secs(size(7, 20) as u64);
     tokio::time::sleep(silence).await;

@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use serde_json::json;
+use tenure_testbed::feed::RecordFeed;
 
-use super::harness::{Feed, Node, server, until};
+use super::harness::{Node, server, spec_with, until};
 
 const METHODS: [&str; 4] = ["binary", "text", "insert", "shared"];
 
@@ -82,6 +83,7 @@ async fn a_value_is_what_the_database_makes_of_the_same_text() {
         ),
     );
     let (node, mut running, mut wrong) = (Node::new("values"), Vec::new(), Vec::new());
+    let mut feeds = Vec::new();
     // Test each type with binary `COPY`, with text `COPY` and with `INSERT`. A column whose values only PostgreSQL can
     // parse requires the text format. Row-level security rules out `INSERT`, and `on_conflict` always uses it. The
     // remaining tables linger, so that they share a transaction and use `INSERT` wherever it is allowed.
@@ -91,12 +93,13 @@ async fn a_value_is_what_the_database_makes_of_the_same_text() {
             let create = format!("CREATE TABLE {table} (seq bigint, v {sql_type}{beside})");
             let security = if method == "shared" { "DISABLE" } else { "ENABLE" };
             server().sql(&url, &format!("{create}; ALTER TABLE {table} {security} ROW LEVEL SECURITY"));
-            let feed = Feed::new().await;
-            feed.send_text(&format!("{{\"seq\":SEQ,\"v\":{value},\"ip\":\"::1\"}}"));
+            let feed = RecordFeed::resuming();
+            feed.append(|seq| format!("{{\"seq\":{seq},\"v\":{value},\"ip\":\"::1\"}}"));
             let columns = if beside.is_empty() { json!({"v": "/v"}) } else { json!({"v": "/v", "ip": "/ip"}) };
             let (on_conflict, linger) = ((method == "insert").then_some("skip"), (method == "shared").then_some("2s"));
             let sink = json!({"table": table, "columns": columns, "on_conflict": on_conflict, "linger": linger});
-            running.push(node.run(&feed.flow_with(&table, &url, sink)));
+            running.push(node.run(&spec_with(&feed, &table, &url, sink)));
+            feeds.push(feed);
         }
     }
     let committed = "SELECT count(*) FROM tenure_flow_fence WHERE seq > 0";
@@ -118,10 +121,10 @@ async fn a_value_is_what_the_database_makes_of_the_same_text() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_empty_text_is_null_where_the_flow_says_so() {
-    let (url, feed) = (server().database(), Feed::new().await);
+    let (url, feed) = (server().database(), RecordFeed::resuming());
     server().sql(&url, "CREATE TABLE t (seq bigint, n numeric, note text)");
     let columns = json!({"n": "/n", "note": "/note"});
-    let flow = feed.flow_with("f", &url, json!({"table": "t", "columns": columns, "empty_as_null": true}));
+    let flow = spec_with(&feed, "f", &url, json!({"table": "t", "columns": columns, "empty_as_null": true}));
     feed.send(json!({"n": "", "note": ""}));
     let _running = Node::new("empty").run(&flow);
     until(&url, "SELECT n IS NULL, note IS NULL FROM t", "t|f", Duration::from_secs(10)).await;

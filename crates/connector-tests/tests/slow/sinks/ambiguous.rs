@@ -1,32 +1,31 @@
 //! Tests commits whose response is lost, so that the sink does not know whether they succeeded.
 
 use super::{
+    commit_faults::{CommitFaults, Cut},
     database::{Db, server},
-    proxy::{Cut, Proxy},
 };
 use crate::support::{
     eventually,
     sinks::{Database, at, committed, fenced, first_claim, rows, sinks, write},
 };
 
-async fn through_a_proxy() -> (Db, Db, Proxy) {
+fn through_a_proxy() -> (Db, Db, CommitFaults) {
     let direct = Db::new();
-    let proxy = Proxy::start(server().port()).await;
-    let own = format!("127.0.0.1:{}", server().port());
-    let cut = Db::at(&direct.url.replace(&own, &proxy.address.to_string()));
+    let faults = CommitFaults::start(server().port());
+    let cut = Db::at(&faults.proxy.url(&direct.url));
     // The primary key exposes a wrong retry: if a committed batch were written again, its rows would be rejected.
     direct.sql("CREATE TABLE t (n bigint PRIMARY KEY)");
-    (direct, cut, proxy)
+    (direct, cut, faults)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_whose_answer_is_lost_is_found_and_not_repeated() {
-    let (direct, db, proxy) = through_a_proxy().await;
+    let (direct, db, faults) = through_a_proxy();
     let sinks = sinks("a/1");
     let (sink, g) = first_claim(db.handle(&sinks, "f")).await;
-    proxy.cut_once(Cut::BeforeTheResponse);
+    faults.cut_once(Cut::BeforeTheResponse);
     assert_eq!(write(&sink, &g, 1, at("p", rows(0..3))).await, committed(3, 0));
-    assert!(proxy.has_cut());
+    assert!(faults.has_cut());
     assert_eq!(direct.sql("SELECT count(*) FROM t"), "3");
     assert_eq!(direct.sql("SELECT count(*) FROM tenure_rejected"), "0");
     assert_eq!(write(&sink, &g, 2, rows(3..4)).await, committed(1, 0));
@@ -34,19 +33,19 @@ async fn a_commit_whose_answer_is_lost_is_found_and_not_repeated() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_that_never_arrived_is_repeated() {
-    let (direct, db, proxy) = through_a_proxy().await;
+    let (direct, db, faults) = through_a_proxy();
     let sinks = sinks("a/1");
     let (sink, g) = first_claim(db.handle(&sinks, "f")).await;
-    proxy.cut_once(Cut::BeforeTheLastMessage);
+    faults.cut_once(Cut::BeforeTheLastMessage);
     assert_eq!(write(&sink, &g, 1, rows(0..3)).await, committed(3, 0));
-    assert!(proxy.has_cut());
+    assert!(faults.has_cut());
     assert_eq!(direct.sql("SELECT count(*) FROM t"), "3");
     assert_eq!(direct.sql("SELECT seq FROM tenure_flow_fence"), "1");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_whose_answer_is_lost_is_found_even_after_a_takeover() {
-    let (direct, db, proxy) = through_a_proxy().await;
+    let (direct, db, faults) = through_a_proxy();
     let sinks = sinks("a/1");
     let (sink, g) = first_claim(db.handle(&sinks, "f")).await;
     // This trigger simulates a successor that claims the fence after the commit, but before the sink checks the
@@ -57,7 +56,7 @@ async fn a_commit_whose_answer_is_lost_is_found_even_after_a_takeover() {
          CREATE TRIGGER takeover BEFORE UPDATE ON tenure_flow_fence FOR EACH ROW WHEN (NEW.seq = 1 AND OLD.seq = 0)
          EXECUTE FUNCTION takeover()",
     );
-    proxy.cut_once(Cut::BeforeTheResponse);
+    faults.cut_once(Cut::BeforeTheResponse);
     assert_eq!(write(&sink, &g, 1, rows(0..3)).await, committed(3, 0));
     assert_eq!(write(&sink, &g, 2, rows(3..4)).await, fenced(2));
     assert_eq!(direct.sql("SELECT count(*) FROM t"), "3");
@@ -87,12 +86,12 @@ async fn a_backend_that_is_terminated_while_it_waits_to_commit_costs_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_zombie_of_our_own_attempt_that_commits_late_is_recognised() {
     for key in ["PRIMARY KEY", ""] {
-        let (direct, db, proxy) = through_a_proxy().await;
+        let (direct, db, faults) = through_a_proxy();
         direct.sql(&format!("DROP TABLE t; CREATE TABLE t (n bigint {key})"));
         let sinks = sinks("a/1");
         let (sink, g) = first_claim(db.handle(&sinks, "f")).await;
         let other_client = direct.fence_locked("f").await;
-        proxy.cut_once(Cut::LeavingAZombie);
+        faults.cut_once(Cut::LeavingAZombie);
         let (also, g2) = (std::sync::Arc::clone(&sink), g.clone());
         let writing = tokio::spawn(async move { write(&also, &g2, 1, rows(0..3)).await });
         let waiting = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'tenure/a/1'

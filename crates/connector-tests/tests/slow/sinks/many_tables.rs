@@ -13,10 +13,7 @@ use serde_json::json;
 use tenure_codec::record::{Batch, Cell};
 use tenure_pipeline::sink::Written;
 use tenure_sinks::registry::Sinks;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpStream},
-};
+use tenure_testbed::proxy::{FaultProxy, Towards};
 
 use super::database::{Db, server};
 use crate::support::sinks::{Claim, committed, grant, open, rows, sinks, spec, write};
@@ -42,45 +39,34 @@ fn plain_tables(db: &Db, count: usize) -> Vec<String> {
     tables
 }
 
-/// Starts a proxy that counts round trips, and returns its port. The proxy holds back the server's responses until the
-/// connection has been silent for a moment, so that a client that does not wait for them causes only one round trip.
-async fn counting_proxy(round_trips: Arc<AtomicUsize>) -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    tokio::spawn(async move {
-        while let Ok((mut client, _)) = listener.accept().await {
-            let round_trips = Arc::clone(&round_trips);
-            tokio::spawn(async move {
-                let mut server = TcpStream::connect(("127.0.0.1", server().port())).await?;
-                let (mut request, mut responses, mut has_request) = (vec![0; 1 << 16], Vec::new(), false);
-                loop {
-                    tokio::select! {
-                        read = client.read(&mut request) => match read? {
-                            0 => return std::io::Result::Ok(()),
-                            length => {
-                                has_request = true;
-                                server.write_all(&request[..length]).await?;
-                            }
-                        },
-                        read = server.read_buf(&mut responses) => if read? == 0 { return Ok(()) },
-                        () = tokio::time::sleep(Duration::from_millis(10)), if !responses.is_empty() => {
-                            round_trips.fetch_add(usize::from(std::mem::take(&mut has_request)), Ordering::SeqCst);
-                            client.write_all(&std::mem::take(&mut responses)).await?;
-                        }
-                    }
+/// Starts a proxy that counts round trips. The proxy holds back the server's responses until the connection has been
+/// silent for a moment, so that a client that does not wait for them causes only one round trip.
+fn counting_proxy(round_trips: Arc<AtomicUsize>) -> FaultProxy {
+    FaultProxy::scripted(server().port(), move |link| {
+        let (mut responses, mut has_request) = (Vec::new(), false);
+        loop {
+            match link.receive_timeout(Duration::from_millis(10))? {
+                Some((Towards::Server, request)) => {
+                    has_request = true;
+                    link.send(Towards::Server, &request)?;
                 }
-            });
+                Some((Towards::Client, response)) => responses.extend(response),
+                None if responses.is_empty() => (),
+                None => {
+                    round_trips.fetch_add(usize::from(std::mem::take(&mut has_request)), Ordering::SeqCst);
+                    link.send(Towards::Client, &std::mem::take(&mut responses))?;
+                }
+            }
         }
-    });
-    port
+    })
 }
 
 #[tokio::test]
 async fn claims_and_writes_need_far_fewer_round_trips_than_there_are_tables() {
     let (direct, round_trips) = (Db::new(), Arc::new(AtomicUsize::new(0)));
     let tables = plain_tables(&direct, 150);
-    let port = counting_proxy(Arc::clone(&round_trips)).await;
-    let db = Db::at(&direct.url.replace(&format!(":{}/", server().port()), &format!(":{port}/")));
+    let proxy = counting_proxy(Arc::clone(&round_trips));
+    let db = Db::at(&proxy.url(&direct.url));
     let sinks = sinks("a/1");
     let flows = claim_all(&db, &sinks, &tables).await;
     let for_claims = round_trips.swap(0, Ordering::SeqCst);

@@ -1,6 +1,7 @@
 //! Tests the sinks against real servers.
 
 mod ambiguous;
+mod commit_faults;
 mod database;
 #[cfg(feature = "mongodb")]
 mod mongodb;
@@ -11,7 +12,6 @@ mod postgres;
 mod postgres_gaps;
 mod postgres_replay;
 mod fences;
-mod proxy;
 #[cfg(feature = "s3")]
 mod s3;
 mod takeover;

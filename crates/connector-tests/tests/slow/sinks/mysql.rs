@@ -33,7 +33,7 @@ use tenure_pipeline::sink::FlowSink;
 use tenure_sinks::registry::Sinks;
 use tenure_testbed::mysql::{MySqlFlavour, MySqlServer};
 
-use super::proxy::Proxy;
+use super::commit_faults::CommitFaults;
 use crate::support::sinks::{Claim, Database, first_claim, open, sinks, spec};
 
 /// Defaults that would damage the data if the sink relied on them.
@@ -99,9 +99,9 @@ impl<'s> Schema<'s> {
         self.at(self.url.replace("tenure", user))
     }
 
-    async fn behind_proxy(&self) -> (Schema<'s>, Proxy) {
-        let proxy = Proxy::start(self.server.port).await;
-        (self.at(format!("mysql://tenure:secret@{}/{}?ssl-mode=DISABLED", proxy.address, self.name)), proxy)
+    fn behind_proxy(&self) -> (Schema<'s>, CommitFaults) {
+        let faults = CommitFaults::start(self.server.port);
+        (self.at(format!("mysql://tenure:secret@{}/{}?ssl-mode=DISABLED", faults.proxy.address, self.name)), faults)
     }
 
     fn sql(&self, sql: &str) -> String {

@@ -9,9 +9,11 @@ use std::sync::{Arc, LazyLock};
 use serde_json::{Value, json};
 use tenure_pipeline::sink::FlowSink;
 use tenure_sinks::registry::Sinks;
-use tenure_testbed::minio::{ACCESS_KEY, Minio, SECRET_KEY};
+use tenure_testbed::{
+    minio::{ACCESS_KEY, Minio, SECRET_KEY},
+    proxy::FaultProxy,
+};
 
-use super::proxy::Proxy;
 use crate::support::sinks::{Claim, Database, first_claim, open, sinks, spec};
 
 static SERVER: LazyLock<Minio> = LazyLock::new(Minio::start);
@@ -56,7 +58,7 @@ impl Lake<'_> {
         open(&sinks("a/1"), &spec("f", sink))
     }
 
-    fn open_through(&self, proxy: &Proxy) -> Arc<dyn FlowSink> {
+    fn open_through(&self, proxy: &FaultProxy) -> Arc<dyn FlowSink> {
         self.open(json!({ "endpoint": format!("http://{}", proxy.address) }))
     }
 

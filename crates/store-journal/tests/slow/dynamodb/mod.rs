@@ -1,6 +1,6 @@
 //! Tests of the DynamoDB driver against Amazon's DynamoDB Local.
 
-mod relay;
+mod faults;
 
 use std::{
     sync::{
@@ -10,8 +10,8 @@ use std::{
     time::Duration,
 };
 
+use faults::{Fault, FaultyDynamoDb};
 use futures_util::future::join_all;
-use relay::{Fault, Relay};
 use reqwest::Client;
 use rustls::{ClientConfig, RootCertStore, crypto::ring};
 use serde_json::json;
@@ -214,10 +214,10 @@ async fn a_table_of_somebody_else_is_refused() {
 
 #[tokio::test]
 async fn who_may_not_make_the_table_is_told_what_somebody_else_has_to_run() {
-    let relay = Relay::start(&server()).await;
+    let faulty = FaultyDynamoDb::start(&server()).await;
     let denied = json!({ "__type": "x#AccessDeniedException", "message": "User u is not authorized" });
-    relay.next("CreateTable", Fault::Reject(denied));
-    let error = DynamoDbTable::open(dynamodb(&relay.url), &name(), TIMEOUT).await.unwrap_err();
+    faulty.next("CreateTable", Fault::Reject(denied));
+    let error = DynamoDbTable::open(dynamodb(&faulty.url), &name(), TIMEOUT).await.unwrap_err();
     assert!(
         error.to_string().contains("could not be created (AccessDeniedException: User u is not authorized)"),
         "{error}"
@@ -230,39 +230,39 @@ async fn who_may_not_make_the_table_is_told_what_somebody_else_has_to_run() {
 
 #[tokio::test]
 async fn a_conflict_with_another_transaction_is_no_answer_and_is_tried_again() {
-    let relay = Relay::start(&server()).await;
-    let table = DynamoDbTable::open(dynamodb(&relay.url), &name(), TIMEOUT).await.unwrap();
+    let faulty = FaultyDynamoDb::start(&server()).await;
+    let table = DynamoDbTable::open(dynamodb(&faulty.url), &name(), TIMEOUT).await.unwrap();
     assert_eq!(table.put(Space::Log, row(0, 1), If::Absent).await, Ok(true));
     let cancelled = json!({
         "__type": "x#TransactionCanceledException", "message": "Transaction cancelled",
         "CancellationReasons": [{ "Code": "None" }, { "Code": "TransactionConflict" }],
     });
     let under_way = json!({ "__type": "x#TransactionInProgressException", "message": "in progress" });
-    relay.next("TransactWriteItems", Fault::Reject(cancelled));
-    relay.next("TransactWriteItems", Fault::Reject(under_way));
+    faulty.next("TransactWriteItems", Fault::Reject(cancelled));
+    faulty.next("TransactWriteItems", Fault::Reject(under_way));
     assert_eq!(table.put(Space::Log, row(1, 2), If::After(1)).await, Ok(true));
-    assert_eq!(relay.waiting(), 0);
+    assert_eq!(faulty.waiting(), 0);
 
     let throttled = json!({ "__type": "x#ThrottlingException", "message": "slower" });
-    relay.next("PutItem", Fault::Reject(throttled));
+    faulty.next("PutItem", Fault::Reject(throttled));
     assert_eq!(table.put(Space::Log, row(1, 2), If::Absent).await, Ok(false));
-    assert_eq!(relay.waiting(), 0);
+    assert_eq!(faulty.waiting(), 0);
 }
 
 #[tokio::test]
 async fn a_write_that_is_refused_surely_did_nothing() {
-    let relay = Relay::start(&server()).await;
-    let table = DynamoDbTable::open(dynamodb(&relay.url), &name(), TIMEOUT).await.unwrap();
-    relay.next("PutItem", Fault::Reject(json!({ "__type": "x#AccessDeniedException", "message": "not you" })));
+    let faulty = FaultyDynamoDb::start(&server()).await;
+    let table = DynamoDbTable::open(dynamodb(&faulty.url), &name(), TIMEOUT).await.unwrap();
+    faulty.next("PutItem", Fault::Reject(json!({ "__type": "x#AccessDeniedException", "message": "not you" })));
     let refused = table.put(Space::Log, row(0, 1), If::Absent).await;
     assert!(matches!(&refused, Err(DriverError::NotSent(why)) if why.contains("not you")), "{refused:?}");
 }
 
 #[tokio::test]
 async fn a_write_whose_answer_is_lost_is_in_doubt_and_is_not_repeated() {
-    let relay = Relay::start(&server()).await;
-    let table = DynamoDbTable::open(dynamodb(&relay.url), &name(), TIMEOUT).await.unwrap();
-    relay.next("PutItem", Fault::LoseResponse);
+    let faulty = FaultyDynamoDb::start(&server()).await;
+    let table = DynamoDbTable::open(dynamodb(&faulty.url), &name(), TIMEOUT).await.unwrap();
+    faulty.next("PutItem", Fault::LoseResponse);
     let lost = table.put(Space::Log, row(0, 1), If::Absent).await;
     assert!(matches!(lost, Err(DriverError::NoResponse(_))), "{lost:?}");
     assert_eq!(all(&table, Space::Log).await, [row(0, 1)]);
@@ -270,26 +270,26 @@ async fn a_write_whose_answer_is_lost_is_in_doubt_and_is_not_repeated() {
 
 #[tokio::test]
 async fn trim_goes_on_with_what_dynamodb_has_left_over() {
-    let relay = Relay::start(&server()).await;
-    let table = DynamoDbTable::open(dynamodb(&relay.url), &name(), TIMEOUT).await.unwrap();
+    let faulty = FaultyDynamoDb::start(&server()).await;
+    let table = DynamoDbTable::open(dynamodb(&faulty.url), &name(), TIMEOUT).await.unwrap();
     for at in 0..30 {
         assert_eq!(table.put(Space::Snapshot, row(at, 1), If::Absent).await, Ok(true));
     }
     for processed in [10, 0, 14] {
-        relay.next("BatchWriteItem", Fault::Process(processed));
+        faulty.next("BatchWriteItem", Fault::Process(processed));
     }
     assert_eq!(table.trim(Space::Snapshot, 30).await, Ok(()));
-    assert_eq!((all(&table, Space::Snapshot).await, relay.waiting()), (Vec::new(), 0));
+    assert_eq!((all(&table, Space::Snapshot).await, faulty.waiting()), (Vec::new(), 0));
 }
 
 #[tokio::test]
 async fn a_trim_of_the_log_that_breaks_off_leaves_no_gap() {
-    let relay = Relay::start(&server()).await;
-    let table = DynamoDbTable::open(dynamodb(&relay.url), &name(), TIMEOUT).await.unwrap();
+    let faulty = FaultyDynamoDb::start(&server()).await;
+    let table = DynamoDbTable::open(dynamodb(&faulty.url), &name(), TIMEOUT).await.unwrap();
     for at in 0..30 {
         assert_eq!(table.put(Space::Log, row(at, 1), If::Absent).await, Ok(true));
     }
-    relay.next("DeleteItem", Fault::LoseResponse);
+    faulty.next("DeleteItem", Fault::LoseResponse);
     assert!(table.trim(Space::Log, 20).await.is_err());
     assert_eq!(all(&table, Space::Log).await, (1..30).map(|at| row(at, 1)).collect::<Vec<_>>());
     assert_eq!(table.trim(Space::Log, 20).await, Ok(()));

@@ -1,19 +1,21 @@
 //! Messages that cannot be stored, and brokers that send invalid data.
 
 use std::{
-    io::{Read, Write},
-    net::{Shutdown, TcpListener, TcpStream},
+    io,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    thread,
     time::Duration,
 };
 
 use serde_json::json;
 use tenure_core::moment::Rng;
-use tenure_testbed::{mosquitto::PublishOptions, size::size};
+use tenure_testbed::{
+    mosquitto::PublishOptions,
+    proxy::{FaultProxy, ProxyLink, Towards},
+    size::size,
+};
 
 use super::{Feed, messages, reading, stores, while_suspended};
 use crate::support::{
@@ -42,70 +44,69 @@ async fn bad_and_unwanted_messages_are_counted_and_never_read_again(feed: &Feed)
     assert_eq!((filtered().await, node.select("1", "tenure_rejected").len()), (Some(5_000.0), 5_001));
 }
 
-/// Relays a connection to a real broker, and damages the broker's data. `seed` selects the place and the kind of damage.
-fn relay(mut client: TcpStream, address: &str, seed: u64) -> std::io::Result<()> {
-    let (mut broker, mut rng) = (TcpStream::connect(address)?, Rng::from_seed(seed));
-    let (mut from, mut to) = (client.try_clone()?, broker.try_clone()?);
-    thread::spawn(move || std::io::copy(&mut from, &mut to));
-    broker.set_read_timeout(Some(Duration::from_secs(1)))?;
-    client.set_write_timeout(Some(Duration::from_secs(1)))?;
+/// Forwards a connection, and damages the broker's data. The connection's number seeds the damage.
+fn damage(link: &ProxyLink, broker_port: u16) -> io::Result<()> {
+    let (mut rng, mut pieces) = (Rng::from_seed(link.number as u64), 0..20);
+    link.client.set_write_timeout(Some(Duration::from_secs(1)))?;
     let port = |port: u16| [&b"127.0.0.1"[..], &u32::from(port).to_be_bytes()].concat();
-    let (theirs, ours) = (port(broker.peer_addr()?.port()), port(client.local_addr()?.port()));
-    let mut buffer = [0; 4096];
-    for _ in 0..20 {
-        let Ok(length @ 1..) = broker.read(&mut buffer) else { break };
-        let bytes = &mut buffer[..length];
-        // Kafka sends its own address. Replace it, and leave that response intact so that it names no other server.
-        if let Some(at) = bytes.windows(theirs.len()).position(|window| window == theirs) {
-            bytes[at..at + ours.len()].copy_from_slice(&ours);
-        } else if rng.below(5) == 0 {
-            let (at, kind) = (rng.below(length as u64) as usize, rng.below(3));
-            let damaged = bytes[at..].iter_mut().take([1, 4, length][kind as usize]);
-            damaged.for_each(|byte| *byte = if kind == 1 { 0xff } else { rng.below(256) as u8 });
+    let (theirs, ours) = (port(broker_port), port(link.client.local_addr()?.port()));
+    while !pieces.is_empty() {
+        let Some((towards, mut chunk)) = link.receive_timeout(Duration::from_secs(1))? else { break };
+        if towards == Towards::Server {
+            link.send(towards, &chunk)?;
+            continue;
         }
-        if client.write_all(bytes).is_err() {
-            break;
+        for (bytes, _) in chunk.chunks_mut(4096).zip(&mut pieces) {
+            let length = bytes.len();
+            // Kafka sends its own address. Replace it, and leave that response intact so that it names no other server.
+            if let Some(at) = bytes.windows(theirs.len()).position(|window| window == theirs) {
+                bytes[at..at + ours.len()].copy_from_slice(&ours);
+            } else if rng.below(5) == 0 {
+                let (at, kind) = (rng.below(length as u64) as usize, rng.below(3));
+                let damaged = bytes[at..].iter_mut().take([1, 4, length][kind as usize]);
+                damaged.for_each(|byte| *byte = if kind == 1 { 0xff } else { rng.below(256) as u8 });
+            }
+            link.send(towards, bytes)?;
         }
     }
-    client.shutdown(Shutdown::Both)
+    Ok(())
 }
 
 /// Announces a huge frame, and sends 256 MiB unless the client disconnects.
-fn flood(mut client: TcpStream, kind: &str) -> std::io::Result<()> {
-    client.set_write_timeout(Some(Duration::from_secs(5)))?;
-    client.write_all(match kind {
+fn flood(link: &ProxyLink, kind: &str) -> io::Result<()> {
+    link.client.set_write_timeout(Some(Duration::from_secs(5)))?;
+    let header: &[u8] = match kind {
         "mqtt" => b"\x20\x03\0\0\0\x30\xff\xff\xff\x7f\0\x01t\0",
         "nats" => b"INFO {}\r\nMSG a 1 4000000000\r\n",
         _ => b"\x7f\xff\xff\xff\0\0\0\x01",
-    })?;
+    };
+    link.send(Towards::Client, header)?;
     let chunk = vec![b'x'; 1 << 20];
-    (0..256).try_for_each(|_| client.write_all(&chunk))
+    (0..256).try_for_each(|_| link.send(Towards::Client, &chunk))
 }
 
 for_brokers!(any_bytes_from_a_broker_cause_no_panic_and_use_bounded_memory: mqtt, nats, kafka);
 async fn any_bytes_from_a_broker_cause_no_panic_and_use_bounded_memory(feed: &Feed) {
-    let (listener, connections) = (TcpListener::bind("127.0.0.1:0").expect("a port"), size(40, 400) as u64);
-    let (relayed, kind, done) = (listener.local_addr().expect("an address"), feed.kind(), Arc::new(AtomicU64::new(0)));
-    let (address, settings) = match feed {
-        Feed::Mqtt(broker) => (format!("127.0.0.1:{}", broker.port()), json!({ "url": format!("mqtt://{relayed}") })),
-        Feed::Nats(server) => (format!("127.0.0.1:{}", server.port()), json!({ "url": format!("nats://{relayed}") })),
-        Feed::Kafka(cluster, _) => (cluster.brokers().remove(0), json!({ "brokers": relayed.to_string() })),
+    let (connections, kind, done) = (size(40, 400) as u64, feed.kind(), Arc::new(AtomicU64::new(0)));
+    let (port, setting, scheme) = match feed {
+        Feed::Mqtt(broker) => (broker.port(), "url", "mqtt://"),
+        Feed::Nats(server) => (server.port(), "url", "nats://"),
+        Feed::Kafka(cluster, _) => (cluster.brokers()[0].rsplit(':').next().unwrap().parse().unwrap(), "brokers", ""),
     };
+    let counter = Arc::clone(&done);
+    let proxy = FaultProxy::scripted(port, move |link| {
+        if (link.number as u64) < connections {
+            let _closed_by_tenure = if link.number == 0 { flood(link, kind) } else { damage(link, port) };
+            counter.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(())
+    });
+    let settings = json!({ setting: format!("{scheme}{}", proxy.address) });
     let node = Node::start().await;
     let documents = (0..connections / 2).map(|n| {
         let mut document = feed.flow(&settings);
         document["id"] = format!("f{n}").into();
         document
-    });
-    let counter = Arc::clone(&done);
-    thread::spawn(move || {
-        for (seed, client) in (0..connections).zip(listener.incoming().flatten()) {
-            let (address, counter) = (address.clone(), Arc::clone(&counter));
-            thread::spawn(move || {
-                let _closed_by_tenure = if seed == 0 { flood(client, kind) } else { relay(client, &address, seed) };
-                counter.fetch_add(1, Ordering::Relaxed);
-            });
-        }
     });
     match feed {
         Feed::Mqtt(broker) => {

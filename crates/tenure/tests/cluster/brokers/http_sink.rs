@@ -6,12 +6,10 @@ use std::sync::{
 };
 
 use serde_json::{Value, json};
+use tenure_testbed::upstream::Upstream;
 
 use super::{Feed, messages, reading, while_suspended};
-use crate::support::{
-    receiver::{Accepted, receiver, sequence},
-    upstream::Upstream,
-};
+use crate::support::receiver::{Accepted, receiver, sequence};
 
 const ALL: [&str; 5] = ["1", "2", "3", "4", "5"];
 

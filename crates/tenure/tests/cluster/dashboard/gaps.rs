@@ -11,13 +11,13 @@ use std::{
 
 use rusqlite::Connection;
 use serde_json::{Value, json};
+use tenure_testbed::upstream::Upstream;
 
 use super::{MARKUP, assert_no_browser_errors, assert_no_markup, click};
 use crate::support::{
     cluster::{TIMEOUT, figure},
     node::{Node, flow, increasing, records},
     page::Page,
-    upstream::Upstream,
 };
 
 fn numbered(upstream: &Upstream) -> Value {

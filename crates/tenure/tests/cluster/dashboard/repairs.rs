@@ -7,13 +7,13 @@ use std::{
 
 use serde_json::{Value, json};
 use tenure_fleet::{feeds::FeedPlan, ports::Ports, process::NodePlan};
+use tenure_testbed::upstream::Upstream;
 
 use super::{MARKUP, assert_no_browser_errors, assert_no_markup, click};
 use crate::support::{
     cluster::{Bed, TIMEOUT, figure, until},
     node::{Node, flow, increasing, records},
     page::Page,
-    upstream::Upstream,
 };
 
 /// Returns the flow `f`, which stores the field `note` in a PostgreSQL column of the given type.

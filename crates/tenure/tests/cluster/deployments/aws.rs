@@ -13,6 +13,7 @@ use tenure_fleet::{
     ports::Ports,
     process::{NodePlan, NodeProcess},
 };
+use tenure_testbed::upstream::header;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader},
     net::TcpListener,
@@ -22,7 +23,6 @@ use tokio_rustls::TlsAcceptor;
 use crate::support::{
     cluster::{TIMEOUT, program, until},
     node::{Node, flow, ingest},
-    upstream::header,
 };
 
 pub(super) const KEY_ID: &str = "MADEUPKEY";

@@ -8,12 +8,12 @@ use std::sync::{
 
 use reqwest::Method;
 use serde_json::{Value, json};
-use tenure_testbed::port::free_port;
-
-use crate::support::{
-    node::{Node, ingest},
+use tenure_testbed::{
+    port::free_port,
     upstream::{Upstream, header},
 };
+
+use crate::support::node::{Node, ingest};
 
 /// Returns a catalog whose flows are named `c.KEY` and need no upstream.
 fn catalog(name: &str, from: Value) -> Value {

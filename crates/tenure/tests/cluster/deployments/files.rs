@@ -17,16 +17,13 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use reqwest::Method;
 use serde_json::{Value, json};
 use tenure_identity::http;
-use tenure_testbed::{dynamodb::DynamoDbLocal, server::Postgres};
+use tenure_testbed::{dynamodb::DynamoDbLocal, server::Postgres, upstream::Upstream};
 
 use self::{
     cloudformation::Stack,
     containers::{Container, Deployment, image_list, isolated, read, source, stdout},
 };
-use crate::support::{
-    cluster::{TIMEOUT, program, until},
-    upstream::Upstream,
-};
+use crate::support::cluster::{TIMEOUT, program, until};
 
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 const METADATA_VARIABLE: &str = "ECS_CONTAINER_METADATA_URI_V4";

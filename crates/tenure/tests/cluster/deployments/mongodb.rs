@@ -9,12 +9,12 @@ use mongodb::{
 };
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use serde_json::{Value, json};
-use tenure_testbed::mongodb::{DocumentDb, MongoDb};
-
-use crate::support::{
-    node::{Node, increasing, ingest, records},
+use tenure_testbed::{
+    mongodb::{DocumentDb, MongoDb},
     upstream::Upstream,
 };
+
+use crate::support::node::{Node, increasing, ingest, records};
 
 /// Returns the document of the flow `f`, which writes to the collection `t`.
 fn flow(source: Value, url: &str) -> Value {

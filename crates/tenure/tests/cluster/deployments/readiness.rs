@@ -6,42 +6,13 @@ use std::{collections::BTreeSet, time::Duration};
 use rustix::process::Signal;
 use serde_json::json;
 use tenure_fleet::feeds::FeedPlan;
-use tenure_testbed::server::Postgres;
-use tokio::{
-    io::copy_bidirectional,
-    net::{TcpListener, TcpStream},
-    sync::watch,
-    time::{Instant, sleep},
-};
+use tenure_testbed::{proxy::FaultProxy, server::Postgres};
+use tokio::time::{Instant, sleep};
 
 use super::operator::{run, set_variable, shows, stalls, why_not_ready};
 use crate::support::cluster::{Bed, OBSERVATION_PERIOD, TIMEOUT, until};
 
 const FEEDS: usize = 12;
-
-/// Routes one node's sink connections through a proxy of its own. Sending `false` on the returned channel cuts the
-/// connections, and sending `true` allows them again.
-async fn own_route(bed: &mut Bed, node: usize, is_open: bool) -> watch::Sender<bool> {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let (port, own_port) = (bed.postgres.port(), listener.local_addr().expect("an address").port());
-    let url = bed.url.replace(&format!(":{port}/"), &format!(":{own_port}/"));
-    set_variable(bed, node, "PG_URL", Some(&url));
-    let (route, state) = watch::channel(is_open);
-    tokio::spawn(async move {
-        while let Ok((mut client, _)) = listener.accept().await {
-            let mut state = state.clone();
-            tokio::spawn(async move {
-                let Ok(mut server) = TcpStream::connect(("127.0.0.1", port)).await else { return };
-                tokio::select! {
-                    biased;
-                    _ = state.wait_for(|is_open| !is_open) => (),
-                    _ = copy_bidirectional(&mut client, &mut server) => (),
-                }
-            });
-        }
-    });
-    route
-}
 
 async fn running(nodes: usize) -> Bed {
     let mut bed = Bed::new(1, nodes - 1, &FeedPlan::new(FEEDS)).await;
@@ -125,11 +96,13 @@ async fn a_new_node_that_cannot_log_in_or_write_is_not_ready_while_the_old_ones_
 async fn a_node_that_loses_its_route_to_the_sink_gives_its_feeds_back_until_it_is_repaired() {
     let mut bed = running(2).await;
     let node = bed.plan("worker");
-    let route = own_route(&mut bed, node, true).await;
+    let route = FaultProxy::start(bed.postgres.port());
+    let url = route.url(&bed.url);
+    set_variable(&mut bed, node, "PG_URL", Some(&url));
     bed.start(node).await;
     bed.even().await;
 
-    route.send_replace(false);
+    route.cut();
     shows(&bed, 0, "cluster status", "node n3 cannot run").await;
     let api = bed.api();
     let run_elsewhere = || async {
@@ -140,7 +113,7 @@ async fn a_node_that_loses_its_route_to_the_sink_gives_its_feeds_back_until_it_i
     stalls(&bed, node, "although other nodes can").await;
     assert_eq!(run(&bed, node, "health --ready").0, 1);
 
-    route.send_replace(true);
+    route.restore();
     bed.fleet.ready(node, TIMEOUT).await.expect("the node is ready again");
     assert_balanced(bed).await;
 }

@@ -4,10 +4,7 @@
 use std::{
     collections::BTreeSet,
     process::Command,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
-    },
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -19,12 +16,10 @@ use axum::{
 use serde_json::{Value, json};
 use tenure_fleet::feeds::FeedPlan;
 use tenure_identity::http;
-use tenure_testbed::{dynamodb::DynamoDbLocal, server::Postgres};
+use tenure_testbed::{dynamodb::DynamoDbLocal, proxy::FaultProxy, server::Postgres};
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::{TcpListener, TcpStream},
-    sync::mpsc,
-    time::{Instant, sleep, sleep_until},
+    net::TcpListener,
+    time::{Instant, sleep},
 };
 
 use crate::support::cluster::{Bed, TIMEOUT, figure, program, until};
@@ -80,60 +75,11 @@ async fn slow_writes_within_the_rpc_timeout_keep_connections_and_start_new_flows
     assert_eq!(bed.left_since(since), BTreeSet::new(), "no feed lost its reader");
 }
 
-/// A TCP proxy that can delay every response by one second.
-#[derive(Default)]
-struct SlowLink {
-    is_slow: AtomicBool,
-    connections: AtomicUsize,
-}
-
-impl SlowLink {
-    /// Returns the proxy and its port.
-    async fn to(port: u16) -> (Arc<SlowLink>, u16) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let (link, own_port) = (Arc::new(SlowLink::default()), listener.local_addr().expect("an address").port());
-        let accepting = Arc::clone(&link);
-        tokio::spawn(async move {
-            while let Ok((client, _)) = listener.accept().await {
-                accepting.connections.fetch_add(1, Ordering::Relaxed);
-                let server = TcpStream::connect(("127.0.0.1", port)).await.expect("the database");
-                tokio::spawn(Arc::clone(&accepting).forward(client, server));
-            }
-        });
-        (link, own_port)
-    }
-
-    async fn forward(self: Arc<SlowLink>, mut client: TcpStream, mut server: TcpStream) {
-        let ((mut from_client, mut to_client), (mut from_server, mut to_server)) = (client.split(), server.split());
-        let (delay, mut delayed) = mpsc::unbounded_channel();
-        let receive = async {
-            let mut buffer = vec![0; 16 * 1024];
-            while let Ok(length @ 1..) = from_server.read(&mut buffer).await {
-                let due = Instant::now() + Duration::from_secs(self.is_slow.load(Ordering::Relaxed).into());
-                delay.send((due, buffer[..length].to_vec())).expect("the receiver outlives the sender");
-            }
-        };
-        let deliver = async {
-            while let Some((due, bytes)) = delayed.recv().await {
-                sleep_until(due).await;
-                if to_client.write_all(&bytes).await.is_err() {
-                    return;
-                }
-            }
-        };
-        tokio::select! {
-            _closed = tokio::io::copy(&mut from_client, &mut to_server) => (),
-            () = receive => (),
-            () = deliver => (),
-        }
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_longer_session_alone_is_enough_for_a_database_that_responds_slowly() {
     let store = Postgres::start();
-    let (link, port) = SlowLink::to(store.port()).await;
-    let url = store.database().replace(&format!(":{}/", store.port()), &format!(":{port}/"));
+    let link = FaultProxy::start(store.port());
+    let url = link.url(&store.database());
     let mut bed = Bed::in_database(url, &["--session-ttl", "30s"], &FeedPlan::new(FEEDS + 1));
     bed.add("all").await;
     bed.add("worker").await;
@@ -142,8 +88,8 @@ async fn a_longer_session_alone_is_enough_for_a_database_that_responds_slowly() 
     let before = bed.even().await;
     let orphaned = bed.of(&before, frozen);
 
-    let (logins, begin) = (link.connections.load(Ordering::Relaxed), Instant::now());
-    link.is_slow.store(true, Ordering::Relaxed);
+    let (logins, begin) = (link.connections(), Instant::now());
+    link.set_round_trip(Duration::from_secs(1));
     // A frozen process keeps its ports open, so its flows move only when its lease expires.
     bed.fleet.freeze(frozen).expect("the process is stopped");
     apply(&mut bed, FEEDS).await;
@@ -156,7 +102,7 @@ async fn a_longer_session_alone_is_enough_for_a_database_that_responds_slowly() 
         assert_eq!(after[id].token, flow.token, "the session that holds {id} was kept");
     }
     assert!(logins > 0);
-    assert_eq!(link.connections.load(Ordering::Relaxed), logins, "no node logged in again");
+    assert_eq!(link.connections(), logins, "no node logged in again");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

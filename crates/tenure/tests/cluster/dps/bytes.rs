@@ -12,13 +12,13 @@ use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use tenure_core::moment::Rng;
 use tenure_fleet::feeds::FeedPlan;
+use tenure_testbed::upstream::{Upstream, header};
 use tokio::net::TcpListener;
 
 use super::serve::{get, serve};
 use crate::support::{
     cluster::{TIMEOUT, until},
     plane::data_plane,
-    upstream::{Upstream, header},
 };
 
 const CONTENT_TYPE: &str = "application/x-parquet; version=2";

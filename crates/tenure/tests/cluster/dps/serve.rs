@@ -5,12 +5,12 @@ use std::time::Instant;
 use reqwest::{Method, Response, Version};
 use serde_json::{Value, json};
 use tenure_fleet::feeds::FeedPlan;
+use tenure_testbed::upstream::Upstream;
 use tokio::time::timeout;
 
 use crate::support::{
     cluster::{TIMEOUT, figure, until},
     plane::{ControlPlane, data_plane},
-    upstream::Upstream,
 };
 
 pub(super) const TOKEN: &str = "reader-token";

@@ -12,11 +12,9 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use ring::hmac;
 use serde_json::{Value, json};
 use tenure_fleet::feeds::FeedPlan;
+use tenure_testbed::upstream::{Upstream, header};
 
-use crate::support::{
-    cluster::{Bed, TIMEOUT, program, until},
-    upstream::{Upstream, header},
-};
+use crate::support::cluster::{Bed, TIMEOUT, program, until};
 
 const CLIENT_SECRET: &str = "client-MARKER-0123";
 const SIGNING_KEY: &str = "signing-MARKER-0123";

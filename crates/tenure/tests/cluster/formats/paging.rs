@@ -15,11 +15,9 @@ use std::{
 
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
+use tenure_testbed::upstream::{Upstream, header};
 
-use crate::support::{
-    node::{Node, flow, program},
-    upstream::{Upstream, header},
-};
+use crate::support::node::{Node, flow, program};
 
 const JSON: &str = "200 OK\r\ncontent-type: application/json";
 /// The number of pages of the test API. Every fourth page is empty, and the others have ten records each.

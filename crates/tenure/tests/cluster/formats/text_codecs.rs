@@ -2,11 +2,11 @@
 
 use serde_json::json;
 use tenure_fleet::feeds::FeedPlan;
+use tenure_testbed::upstream::Upstream;
 
 use crate::support::{
     cluster::{Bed, TIMEOUT, until},
     person::{says, write},
-    upstream::Upstream,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

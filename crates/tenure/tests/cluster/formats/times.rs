@@ -3,12 +3,11 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
-use tenure_testbed::server::Postgres;
+use tenure_testbed::{server::Postgres, upstream::Upstream};
 
 use crate::support::{
     cluster::TIMEOUT,
     node::{Node, TOKEN, flow, ingest},
-    upstream::Upstream,
 };
 
 const RECORD: &str = r#"{"us": 1767625445123456, "before": "-1.25", "ais": "2022-12-29 18:22:32.318353 +0000 UTC",

@@ -5,12 +5,13 @@ use std::io::Write as _;
 use flate2::write::{DeflateEncoder, GzEncoder};
 use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use serde_json::{Value, json};
+use tenure_testbed::upstream::{Upstream, header};
 use tokio_tungstenite::tungstenite::Message;
 
 use crate::support::{
     cluster::TIMEOUT,
     node::{Node, TOKEN, flow, ingest, records},
-    upstream::{Upstream, header},
+    websocket::upgrade,
 };
 
 const FORMATS: [&str; 3] = ["gzip", "deflate", "zstd"];
@@ -68,7 +69,7 @@ async fn a_bomb_in_a_websocket_message_is_rejected_and_the_next_record_is_stored
     let upstream = Upstream::start(|mut client| {
         let request = client.request();
         let at = FORMATS.iter().position(|format| request.starts_with(&format!("GET /{format} "))).unwrap();
-        let mut socket = client.upgrade(&request, "");
+        let mut socket = upgrade(client, &request, "");
         for message in [bomb(FORMATS[at]), compress(FORMATS[at], records([at as u64]).as_bytes())] {
             drop(socket.send(Message::binary(message)));
         }
@@ -135,7 +136,7 @@ async fn a_message_with_a_wrong_checksum_is_kept_with_its_secrets_hidden_and_is_
         let request = client.request();
         // The replay restarts the flow, which then connects again.
         let is_first = client.number == 0;
-        let mut socket = client.upgrade(&request, "");
+        let mut socket = upgrade(client, &request, "");
         let messages = [(records([1]), 1), (format!("bad key {TOKEN}"), 1), (records([2]), 0)];
         for (text, flipped_bits) in messages.into_iter().filter(|_| is_first) {
             let mut message = compress("gzip", text.as_bytes());

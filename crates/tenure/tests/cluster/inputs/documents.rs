@@ -1,11 +1,9 @@
 //! Tests of which flow documents `tenure check` accepts and which it rejects.
 
 use serde_json::{Value, json};
+use tenure_testbed::upstream::Upstream;
 
-use super::{
-    node::{Node, flow, ingest, records},
-    upstream::Upstream,
-};
+use super::node::{Node, flow, ingest, records};
 
 async fn check(name: &str, text: impl ToString) -> (i32, String) {
     let node = Node::start().await;

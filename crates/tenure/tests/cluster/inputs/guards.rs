@@ -2,11 +2,9 @@
 //! the log.
 
 use serde_json::{Value, json};
+use tenure_testbed::upstream::{Upstream, header};
 
-use super::{
-    node::{Node, TOKEN, flow, records},
-    upstream::{Upstream, header},
-};
+use super::node::{Node, TOKEN, flow, records};
 
 /// Returns a flow that sends `secret` to its upstream.
 fn sending(upstream: &Upstream, secret: Value) -> Value {

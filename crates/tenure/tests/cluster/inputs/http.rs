@@ -3,11 +3,9 @@
 use std::{thread::sleep, time::Duration};
 
 use serde_json::{Value, json};
+use tenure_testbed::upstream::{Upstream, header};
 
-use super::{
-    node::{Node, flow, records},
-    upstream::{Upstream, header},
-};
+use super::node::{Node, flow, records};
 
 const EVENTS: &str = "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n";
 

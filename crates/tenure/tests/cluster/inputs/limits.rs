@@ -4,12 +4,12 @@ use std::{io::Write as _, net::TcpStream};
 
 use reqwest::Method;
 use serde_json::json;
+use tenure_testbed::upstream::Upstream;
 
 use super::{
     documents::assert_refused,
     node::{Node, flow, ingest, program, records},
     rows::write_rows,
-    upstream::Upstream,
 };
 use crate::support::cluster::{TIMEOUT, released};
 

@@ -15,4 +15,4 @@ mod rows;
 mod symptoms;
 mod websocket;
 
-use crate::support::{node, upstream};
+use crate::support::node;

@@ -4,11 +4,9 @@
 use std::{thread::sleep, time::Duration};
 
 use serde_json::json;
+use tenure_testbed::upstream::Upstream;
 
-use super::{
-    node::{Node, flow, increasing, records},
-    upstream::Upstream,
-};
+use super::node::{Node, flow, increasing, records};
 
 #[tokio::test]
 async fn records_that_overtake_each_other_are_all_stored() {

@@ -2,12 +2,9 @@
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd};
 use serde_json::{Value, json};
-use tenure_testbed::server::Postgres;
+use tenure_testbed::{server::Postgres, upstream::Upstream};
 
-use super::{
-    node::{Node, flow, ingest, records},
-    upstream::Upstream,
-};
+use super::node::{Node, flow, ingest, records};
 
 fn into(url: &str, table: &str, columns: Value) -> Value {
     let mut document = flow(ingest(), json!({}), json!({}));

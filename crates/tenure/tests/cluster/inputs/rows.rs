@@ -1,11 +1,9 @@
 //! Tests of catalogs that read their rows from a file: values are used exactly as written, and errors name their cause.
 
 use serde_json::{Value, json};
+use tenure_testbed::upstream::Upstream;
 
-use super::{
-    node::{Node, ingest, program},
-    upstream::Upstream,
-};
+use super::node::{Node, ingest, program};
 use crate::support::cluster::released;
 
 pub(super) fn catalog(from: Value) -> Value {

@@ -3,11 +3,9 @@
 use std::fs;
 
 use serde_json::{Value, json};
+use tenure_testbed::upstream::Upstream;
 
-use super::{
-    node::{Node, TOKEN, flow, increasing, records},
-    upstream::Upstream,
-};
+use super::node::{Node, TOKEN, flow, increasing, records};
 
 const JSON: &str = "200 OK\r\ncontent-type: application/json";
 

@@ -3,12 +3,11 @@
 use std::net::TcpStream;
 
 use serde_json::{Value, json};
+use tenure_testbed::upstream::{Upstream, header};
 use tokio_tungstenite::tungstenite::{Message, WebSocket};
 
-use super::{
-    node::{Node, flow, increasing, records},
-    upstream::{Upstream, header},
-};
+use super::node::{Node, flow, increasing, records};
+use crate::support::websocket::upgrade;
 
 fn document(url: &str) -> Value {
     flow(json!({ "websocket": { "url": url } }), increasing(), json!({ "seq": "/seq" }))
@@ -23,7 +22,7 @@ fn send_and_wait(mut socket: WebSocket<TcpStream>, messages: impl IntoIterator<I
 async fn an_oversized_message_is_rejected_and_the_next_one_is_stored() {
     let upstream = Upstream::start(|mut client| {
         let request = client.request();
-        send_and_wait(client.upgrade(&request, ""), [records([1]), "x".repeat(17 << 20), records([2])]);
+        send_and_wait(upgrade(client, &request, ""), [records([1]), "x".repeat(17 << 20), records([2])]);
     });
     let node = Node::running(&document(&upstream.url("ws"))).await;
     assert_eq!(node.rows("seq", 2).await, ["1", "2"]);
@@ -34,7 +33,7 @@ async fn an_oversized_message_is_rejected_and_the_next_one_is_stored() {
 async fn an_end_without_a_close_frame_is_an_ordinary_close() {
     let upstream = Upstream::start(|mut client| {
         let request = client.request();
-        drop(client.upgrade(&request, ""));
+        drop(upgrade(client, &request, ""));
     });
     let node = Node::running(&document(&upstream.url("ws"))).await;
     assert_eq!(node.reports("without closing handshake").await["code"], "source_closed");
@@ -45,7 +44,7 @@ async fn the_handshake_has_an_agent_a_login_and_several_subprotocols_and_skips_e
     let upstream = Upstream::start(|mut client| {
         let request = client.request();
         client.send("HTTP/1.1 103 Early Hints\r\nlink: </a>\r\n\r\n");
-        send_and_wait(client.upgrade(&request, "sec-websocket-protocol: token\r\n"), [records([1])]);
+        send_and_wait(upgrade(client, &request, "sec-websocket-protocol: token\r\n"), [records([1])]);
     });
     let mut document = document(&format!("ws://me:secret@{}/", upstream.address));
     document["params"] = json!({ "key": "k1" });
@@ -61,7 +60,7 @@ async fn the_handshake_has_an_agent_a_login_and_several_subprotocols_and_skips_e
 async fn an_extension_that_was_not_offered_fails_the_handshake() {
     let upstream = Upstream::start(|mut client| {
         let request = client.request();
-        send_and_wait(client.upgrade(&request, "sec-websocket-extensions: permessage-deflate\r\n"), []);
+        send_and_wait(upgrade(client, &request, "sec-websocket-extensions: permessage-deflate\r\n"), []);
     });
     Node::running(&document(&upstream.url("ws"))).await.reports("permessage-deflate").await;
 }

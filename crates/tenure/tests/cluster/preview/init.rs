@@ -1,13 +1,14 @@
 //! `tenure init`. Each document that it prints is checked, and is then tried against the same upstream.
 
-use std::{io::Write as _, net::TcpListener, sync::Arc, thread};
+use std::{io::Write as _, sync::Arc};
 
 use rustls::{ServerConfig, ServerConnection, StreamOwned, crypto::ring, pki_types::PrivateKeyDer};
 use serde_json::{Value, json};
+use tenure_testbed::upstream::{Upstream, header};
 use tokio_tungstenite::tungstenite::Message;
 
 use super::{Run, Workspace, records};
-use crate::support::upstream::{Upstream, header};
+use crate::support::websocket::upgrade;
 
 /// Runs `tenure init`, and returns its output and the report of `tenure try` for the first three records.
 fn init_and_try(workspace: &Workspace, args: &[&str]) -> (Run, Value) {
@@ -100,7 +101,7 @@ fn server_sent_events_resume_by_their_id() {
 fn the_arrays_of_a_websocket_are_split_into_records() {
     let upstream = Upstream::start(|mut client| {
         let request = client.request();
-        let mut socket = client.upgrade(&request, "");
+        let mut socket = upgrade(client, &request, "");
         drop(socket.read());
         for seq in 1..=3 {
             drop(socket.send(Message::text(json!([{ "seq": seq }]).to_string())));
@@ -119,14 +120,11 @@ fn a_tls_feed_of_plain_text_gets_the_lines_codec() {
     let config = ServerConfig::builder_with_provider(ring::default_provider().into());
     let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let config = Arc::new(config.with_single_cert(vec![issued.cert.der().clone()], key).unwrap());
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("tls://{}", listener.local_addr().unwrap());
-    thread::spawn(move || {
-        for stream in listener.incoming().take(2) {
-            let mut stream = StreamOwned::new(ServerConnection::new(Arc::clone(&config)).unwrap(), stream.unwrap());
-            stream.write_all(b"one\r\ntwo\r\nthree\r\n").and_then(|()| stream.flush()).unwrap();
-        }
+    let upstream = Upstream::start(move |client| {
+        let mut stream = StreamOwned::new(ServerConnection::new(Arc::clone(&config)).unwrap(), client.into_stream());
+        stream.write_all(b"one\r\ntwo\r\nthree\r\n").and_then(|()| stream.flush()).unwrap();
     });
+    let url = format!("tls://{}", upstream.address);
     let workspace = Workspace::new();
     workspace.write("ca.pem", issued.cert.pem());
     let (init, report) = init_and_try(&workspace, &[&url, "--tls-ca", "ca.pem"]);

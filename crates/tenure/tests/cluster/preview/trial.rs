@@ -3,10 +3,11 @@
 use std::fs;
 
 use serde_json::{Value, json};
+use tenure_testbed::upstream::Upstream;
 use tokio_tungstenite::tungstenite::Message;
 
 use super::{Workspace, records};
-use crate::support::upstream::Upstream;
+use crate::support::websocket::upgrade;
 
 const KEY: &str = "k3y-0123456789abcdef";
 
@@ -134,7 +135,7 @@ fn http_requests_and_responses_are_shown_without_credentials() {
 fn a_websocket_with_a_secret_url_shows_its_handshake_but_not_its_path() {
     let upstream = Upstream::start(|mut client| {
         let request = client.request();
-        let mut socket = client.upgrade(&request, "");
+        let mut socket = upgrade(client, &request, "");
         drop(socket.read());
         drop(socket.send(Message::text(json!([{ "seq": 1 }, { "seq": 2 }, { "seq": 3 }]).to_string())));
         drop(socket.read());

@@ -1,34 +1,19 @@
 //! The commands for operators, with each destination.
 
-use serde_json::{Value, json};
-use tenure_testbed::mysql::MySqlFlavour;
-use tokio::{
-    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
-    net::TcpListener,
-};
+use std::sync::LazyLock;
+
+use serde_json::json;
+use tenure_testbed::{feed::RecordFeed, mysql::MySqlFlavour};
 
 use super::Destination;
 use crate::{support::node::Node, verify_offsets::check_two_shares};
 
-/// Starts a feed that sends the records 1 to 5 after the requested position. Record 3 has an empty price.
-async fn feed() -> Value {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("an address");
-    tokio::spawn(async move {
-        let mut readers = Vec::new();
-        while let Ok((reader, _)) = listener.accept().await {
-            let (mut reader, mut hello) = (BufReader::new(reader), String::new());
-            let Some(after) = reader.read_line(&mut hello).await.ok().and_then(|_| hello.trim().parse::<u64>().ok())
-            else {
-                continue;
-            };
-            let record = |seq| format!("{}\n", json!({ "seq": seq, "price": if seq == 3 { "" } else { "1.5" } }));
-            let _closed = reader.write_all(String::from_iter((after + 1..=5).map(record)).as_bytes()).await;
-            readers.push(reader);
-        }
-    });
-    json!({ "tcp": { "address": address.to_string(), "hello": "{position|0}\n" } })
-}
+/// A feed of the records 1 to 5. Record 3 has an empty price.
+static FEED: LazyLock<RecordFeed> = LazyLock::new(|| {
+    let feed = RecordFeed::resuming();
+    (1..=5).for_each(|seq| feed.send(json!({ "price": if seq == 3 { "" } else { "1.5" } })));
+    feed
+});
 
 #[track_caller]
 fn prints(node: &Node, line: &str, code: i32, expected: &str) {
@@ -44,7 +29,8 @@ async fn a_flow_is_tried_explained_replayed_sought_and_verified(destination: &De
     let columns =
         json!({ "seq": { "at": "/seq", "type": "bigint" }, "price": { "at": "/price", "type": "decimal(6,2)" } });
     let codec = json!({ "ndjson": { "position": { "at": "/seq", "order": "increasing" } } });
-    let mut flow = json!({ "id": "f", "source": feed().await, "codec": codec, "sink": destination.sink(&columns) });
+    let mut flow =
+        json!({ "id": "f", "source": FEED.upstream.tcp(), "codec": codec, "sink": destination.sink(&columns) });
     let node = Node::start().await;
     let stores = async |expected: &str| {
         let stored = || destination.query("SELECT seq FROM trades ORDER BY seq").replace('\n', " ");
@@ -84,7 +70,7 @@ async fn a_catalog_and_offsets_are_verified(destination: &Destination) {
     let (node, codec) = (Node::start().await, json!({ "ndjson": { "position": "/seq" } }));
     check_two_shares(&sink).await;
     sink = sink.to_string().replace("trades", "of_${customer}").parse().expect("JSON");
-    let flow = json!({ "id": "c.${customer}", "source": feed().await, "codec": codec, "sink": sink });
+    let flow = json!({ "id": "c.${customer}", "source": FEED.upstream.tcp(), "codec": codec, "sink": sink });
     node.write("rows.csv", "customer\nacme\nglobex\n");
     node.write(
         "c.json",

@@ -86,7 +86,7 @@ pub(super) struct Record {
 }
 
 /// All messages that a simulated upstream can send.
-pub(super) struct Feed {
+pub(super) struct SimulatedFeed {
     pub(super) shape: Shape,
     pub(super) messages: Vec<Vec<Record>>,
     /// Whether positions are strictly increasing.
@@ -94,8 +94,8 @@ pub(super) struct Feed {
     line_end: &'static str,
 }
 
-impl Feed {
-    pub(super) fn draw(shape: Shape, rng: &mut Rng) -> Feed {
+impl SimulatedFeed {
+    pub(super) fn draw(shape: Shape, rng: &mut Rng) -> SimulatedFeed {
         let (is_in_order, spelling) = (rng.below(3) == 0, rng.below(3));
         // Make a few feeds long, so that they overflow the history of record fingerprints that duplicate detection
         // keeps.
@@ -134,7 +134,7 @@ impl Feed {
             (0..records).map(|_| record(rng)).collect()
         };
         let messages = (0..length).map(|_| message(rng)).collect();
-        Feed { shape, messages, is_in_order, line_end: ["\n", "\r\n"][rng.below(2) as usize] }
+        SimulatedFeed { shape, messages, is_in_order, line_end: ["\n", "\r\n"][rng.below(2) as usize] }
     }
 
     /// Returns the index of the first message that the feed sends on a new connection. If the feed has positions, this

@@ -2,13 +2,10 @@
 
 use serde_json::json;
 use tenure_pipeline::source::Opener as _;
-use tokio::io::AsyncWriteExt as _;
+use tenure_testbed::upstream::Upstream;
 
 use crate::{
-    flows::{
-        sources::{drain, sources},
-        upstream::{line, listen},
-    },
+    flows::sources::{drain, sources},
     support::spec,
 };
 
@@ -22,15 +19,12 @@ async fn control_messages_are_found_and_removed_by_the_codecs_framing() {
         }),
     ];
     for (framing, frame) in framings {
-        let (listener, address) = listen().await;
-        let server = tokio::spawn(async move {
-            let (mut stream, _) = listener.accept().await.unwrap();
+        let upstream = Upstream::start(move |mut client| {
             let feed = ["{\"seq\":\n1}", "{\"ok\":\ntrue}", "{\"ping\":7}", "{\"seq\":2}"].map(frame).concat();
-            stream.write_all(&feed).await.unwrap();
-            line(&mut stream).await
+            client.send(feed).line();
         });
         let tcp = json!({
-            "address": address,
+            "address": upstream.address.to_string(),
             "hello": [{ "expect": { "at": "/ok" } }],
             "answers": [{ "to": { "at": "/ping" }, "send": "pong {/ping}" }],
         });
@@ -38,6 +32,6 @@ async fn control_messages_are_found_and_removed_by_the_codecs_framing() {
         let flow = json!({ "id": "f", "source": { "tcp": tcp }, "codec": codec, "sink": { "stdout": {} } });
         let mut source = sources().open(&spec(&flow.to_string()), None).await.unwrap();
         assert_eq!(drain(&mut *source).await.0, ["{\"seq\":\n1}", "{\"seq\":2}"].map(frame).concat());
-        assert_eq!(server.await.unwrap(), "pong 7\n");
+        assert_eq!(upstream.requests(), ["pong 7\n"]);
     }
 }

@@ -33,7 +33,7 @@ use crate::{
 const LOGIN: &str = "me:made%40up-password";
 
 /// A proxy that requires [`LOGIN`], and connects every request to one upstream.
-struct TestProxy {
+struct ForwardProxy {
     address: String,
     /// The request line of each HTTP request, or the `host:port` of each SOCKS request.
     requests: Arc<Mutex<Vec<String>>>,
@@ -48,8 +48,8 @@ struct Rules {
     requests: Arc<Mutex<Vec<String>>>,
 }
 
-impl TestProxy {
-    async fn start(upstream: &str, joins_greeting: bool) -> TestProxy {
+impl ForwardProxy {
+    async fn start(upstream: &str, joins_greeting: bool) -> ForwardProxy {
         let ((listener, address), mut task) = (listen().await, JoinSet::new());
         let rules = Rules { upstream: upstream.to_owned(), joins_greeting, requests: Arc::default() };
         let requests = rules.requests.clone();
@@ -59,7 +59,7 @@ impl TestProxy {
                 connections.spawn(rules.clone().serve(BufReader::new(client)));
             }
         });
-        TestProxy { address, requests, _task: task }
+        ForwardProxy { address, requests, _task: task }
     }
 
     fn url(&self, scheme: &str) -> String {
@@ -149,7 +149,7 @@ async fn read(source: Value) -> Result<String, Reason> {
 async fn data_that_arrives_with_the_proxys_response_is_not_lost() {
     for (scheme, request) in [("http", "CONNECT feed.test:443 HTTP/1.1"), ("socks5", "feed.test:443")] {
         let (listener, address) = listen().await;
-        let proxy = TestProxy::start(&address, true).await;
+        let proxy = ForwardProxy::start(&address, true).await;
         tokio::spawn(async move { listener.accept().await.unwrap().0.write_all(b"1\n2\n").await });
         let tcp = json!({ "tcp": { "address": "feed.test:443", "proxy": proxy.url(scheme) } });
         assert_eq!(read(tcp).await.unwrap(), "1\n2\n", "{scheme}");
@@ -161,7 +161,7 @@ async fn data_that_arrives_with_the_proxys_response_is_not_lost() {
 async fn a_websocket_is_opened_through_the_tunnel() {
     for scheme in ["http", "socks5"] {
         let (listener, address) = listen().await;
-        let proxy = TestProxy::start(&address, false).await;
+        let proxy = ForwardProxy::start(&address, false).await;
         tokio::spawn(async move {
             let mut socket = accept(&listener).await;
             socket.send(Message::text("1")).await.unwrap();
@@ -177,7 +177,7 @@ async fn tls_verifies_the_upstream_which_never_sees_the_proxys_login() {
     let authority = Authority::for_server("feed.test");
     for scheme in ["http", "socks5"] {
         let (listener, address) = listen().await;
-        let (proxy, acceptor) = (TestProxy::start(&address, false).await, authority.acceptor.clone());
+        let (proxy, acceptor) = (ForwardProxy::start(&address, false).await, authority.acceptor.clone());
         let server = tokio::spawn(async move {
             assert!(acceptor.accept(listener.accept().await.unwrap().0).await.is_err());
             let mut stream = BufReader::new(acceptor.accept(listener.accept().await.unwrap().0).await.unwrap());
@@ -199,7 +199,7 @@ async fn tls_verifies_the_upstream_which_never_sees_the_proxys_login() {
 async fn a_plain_request_needs_no_tunnel_and_its_transcript_hides_the_login() {
     for (scheme, request) in [("http", "GET http://feed.test:8080/a?b HTTP/1.1"), ("socks5", "feed.test:8080")] {
         let (listener, address) = listen().await;
-        let (proxy, shown) = (TestProxy::start(&address, false).await, Arc::new(Mutex::new(String::new())));
+        let (proxy, shown) = (ForwardProxy::start(&address, false).await, Arc::new(Mutex::new(String::new())));
         let server = tokio::spawn(async move { respond(&listener, "200 OK").await });
         let http = json!({ "http": { "url": "http://user:pw@feed.test:8080/a?b", "proxy": proxy.url(scheme) } });
         let log = shown.clone();
@@ -215,7 +215,7 @@ async fn a_plain_request_needs_no_tunnel_and_its_transcript_hides_the_login() {
 #[tokio::test]
 async fn a_refusal_names_the_proxy_and_never_its_password() {
     let (_upstream, address) = listen().await;
-    let proxy = TestProxy::start(&address, false).await;
+    let proxy = ForwardProxy::start(&address, false).await;
     let (wrong, none, right) = ("me:wrong-password@", "", &*format!("{LOGIN}@"));
     let (tcp, mail) = (("tcp", "address", "feed.test:443"), ("tcp", "address", "feed.test:25"));
     for (scheme, login, (kind, field, target), code, cause) in [
@@ -242,7 +242,7 @@ async fn a_refusal_names_the_proxy_and_never_its_password() {
 #[tokio::test]
 async fn a_named_server_cannot_redirect_to_a_private_address_through_the_proxy() {
     let (listener, address) = listen().await;
-    let proxy = TestProxy::start(&address, false).await;
+    let proxy = ForwardProxy::start(&address, false).await;
     tokio::spawn(async move { respond(&listener, &format!("302 Found\r\nlocation: http://{address}/")).await });
     let reason = read(json!({ "http": { "url": "http://feed.test/", "proxy": proxy.url("http") } })).await.unwrap_err();
     assert!(reason.detail.contains("outside the allowed networks"), "{reason}");
@@ -252,7 +252,7 @@ async fn a_named_server_cannot_redirect_to_a_private_address_through_the_proxy()
 #[tokio::test]
 async fn connection_limits_count_the_upstream_and_not_the_proxy() {
     let (_upstream, address) = listen().await;
-    let proxy = TestProxy::start(&address, false).await;
+    let proxy = ForwardProxy::start(&address, false).await;
     let limit = Limit { connections: 1, window: Duration::from_secs(3600) };
     let sources = sources().limited([("limited.test".to_owned(), limit), (proxy.address.clone(), limit)].into());
     let flow = |host: &str| {

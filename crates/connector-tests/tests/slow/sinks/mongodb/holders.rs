@@ -16,7 +16,7 @@ use tenure_testbed::mongodb::MongoDb;
 
 use super::{Mongo, SERVER};
 use crate::{
-    sinks::proxy::{Cut, Proxy},
+    sinks::commit_faults::{CommitFaults, Cut},
     support::{
         TIMEOUT, eventually,
         sinks::{
@@ -25,24 +25,24 @@ use crate::{
     },
 };
 
-async fn behind_proxy(server: &MongoDb, db: &Mongo) -> (Proxy, Mongo) {
-    let proxy = Proxy::start(server.port()).await;
-    let url = db.url.replace(&format!("127.0.0.1:{}", server.port()), &proxy.address.to_string());
-    (proxy, Mongo { url })
+fn behind_proxy(server: &MongoDb, db: &Mongo) -> (CommitFaults, Mongo) {
+    let faults = CommitFaults::start(server.port());
+    let url = faults.proxy.url(&db.url);
+    (faults, Mongo { url })
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_whose_answer_is_lost_lands_once() {
     let db = Mongo::on(&SERVER);
-    let (proxy, cut_off) = behind_proxy(&SERVER, &db).await;
+    let (faults, cut_off) = behind_proxy(&SERVER, &db);
     let (sink, g) = first_claim(cut_off.handle(&sinks("a/1"), "f")).await;
     // The driver retries a commit once automatically. If the connection is cut a second time, the committer must
     // determine the outcome itself.
     let cuts = [Cut::BeforeTheLastMessage, Cut::BeforeTheResponse].into_iter().flat_map(|cut| [(cut, 1), (cut, 2)]);
     for (seq, (cut, times)) in (1..).zip(cuts) {
-        (0..times).for_each(|_| proxy.cut_once(cut));
+        (0..times).for_each(|_| faults.cut_once(cut));
         assert_eq!(write(&sink, &g, seq, rows([seq as i64])).await, committed(1, 0));
-        assert!(proxy.has_cut());
+        assert!(faults.has_cut());
     }
     assert_eq!(db.numbers(), [1, 2, 3, 4]);
 }

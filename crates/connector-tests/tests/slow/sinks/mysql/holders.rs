@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::Schema;
 use crate::{
-    sinks::proxy::Cut,
+    sinks::commit_faults::Cut,
     support::{eventually, sinks::*},
 };
 
@@ -20,39 +20,39 @@ on_both_servers!(
 );
 
 async fn a_commit_without_a_response_is_stored_and_counted_once(schema: Schema<'_>) {
-    let (schema, proxy) = schema.behind_proxy().await;
+    let (schema, faults) = schema.behind_proxy();
     let (sink, g) = schema.claim().await;
     for (seq, cut) in (1_u64..).zip([Cut::BeforeTheLastMessage, Cut::BeforeTheResponse, Cut::LeavingAZombie]) {
-        proxy.cut_once(cut);
+        faults.cut_once(cut);
         assert_eq!(write(&sink, &g, seq, text_rows([[&*seq.to_string()], ["x"]])).await, committed(1, 1));
-        assert!(proxy.has_cut());
+        assert!(faults.has_cut());
     }
     assert_eq!((schema.numbers(), &*schema.sql("SELECT count(*) FROM tenure_rejected")), (vec![1, 2, 3], "3"));
 }
 
 async fn a_claim_kills_the_transaction_of_a_frozen_holder(schema: Schema<'_>) {
-    let (proxied, proxy) = schema.behind_proxy().await;
+    let (proxied, faults) = schema.behind_proxy();
     let old = proxied.claim().await;
     assert_eq!(write(&old.0, &old.1, 1, at("1", rows([1]))).await, committed(1, 0));
-    proxy.cut_once(Cut::Freezing);
+    faults.cut_once(Cut::Freezing);
     let frozen = start_write(&old, 2, at("2", rows([2])));
-    eventually("the holder freezes before its commit", || proxy.has_cut()).await;
+    eventually("the holder freezes before its commit", || faults.has_cut()).await;
 
     // The claim would fail long before the server ends the transaction by itself.
     let (new, g, start) = (schema.open(json!({})), grant("f", 2, 2), Instant::now());
     assert_eq!(new.claim(&g).await, claimed(1, Some("1")));
     println!("{:?}: the claim took {:.2?}", schema.server.flavour, start.elapsed());
     assert_eq!(write(&new, &g, 2, rows([2, 3])).await, committed(2, 0));
-    proxy.thaw();
+    faults.thaw();
     assert_eq!((frozen.await.unwrap(), schema.numbers()), (fenced(2), vec![1, 2, 3]));
 }
 
 async fn a_commit_that_never_arrives_is_repeated_on_another_connection(schema: Schema<'_>) {
-    let (schema, proxy) = schema.behind_proxy().await;
+    let (schema, faults) = schema.behind_proxy();
     let (sink, g) = schema.claim().await;
-    proxy.cut_once(Cut::Freezing);
+    faults.cut_once(Cut::Freezing);
     assert_eq!(write(&sink, &g, 1, rows([1])).await, committed(1, 0));
-    assert_eq!((proxy.has_cut(), schema.numbers()), (true, vec![1]));
+    assert_eq!((faults.has_cut(), schema.numbers()), (true, vec![1]));
 }
 
 async fn a_fenced_flow_and_a_deleted_fence_do_not_affect_the_other_flows(schema: Schema<'_>) {

@@ -10,7 +10,7 @@ use tenure_testbed::size::size;
 
 use super::{Lake, SERVER};
 use crate::{
-    sinks::proxy::{Cut, Proxy},
+    sinks::commit_faults::{CommitFaults, Cut},
     support::{
         self,
         archive::{rejected, rejecting, texts},
@@ -21,24 +21,24 @@ use crate::{
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_upload_without_a_response_creates_one_file() {
-    let (lake, proxy) = (Lake::on(&SERVER), Proxy::start(SERVER.port).await);
-    proxy.cut_once(Cut::BeforeTheResponse);
-    let (sink, g) = first_claim(lake.open_through(&proxy)).await;
+    let (lake, faults) = (Lake::on(&SERVER), CommitFaults::start(SERVER.port));
+    faults.cut_once(Cut::BeforeTheResponse);
+    let (sink, g) = first_claim(lake.open_through(&faults.proxy)).await;
     for (seq, cut) in (1..).zip([Cut::BeforeTheLastMessage, Cut::BeforeTheResponse, Cut::LeavingAZombie]) {
-        proxy.cut_once(cut);
+        faults.cut_once(cut);
         assert_eq!(write(&sink, &g, seq, rows([seq as i64])).await, committed(1, 0));
-        assert!(proxy.has_cut());
+        assert!(faults.has_cut());
     }
     assert_eq!((lake.numbers(), lake.files()), (vec![1, 2, 3], 4));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frozen_upload_adds_neither_rows_nor_rejected_records_after_a_claim() {
-    let (lake, proxy) = (Lake::on(&SERVER), Proxy::start(SERVER.port).await);
-    let old = first_claim(lake.open_through(&proxy)).await;
-    proxy.cut_once(Cut::Freezing);
+    let (lake, faults) = (Lake::on(&SERVER), CommitFaults::start(SERVER.port));
+    let old = first_claim(lake.open_through(&faults.proxy)).await;
+    faults.cut_once(Cut::Freezing);
     let frozen = start_write(&old, 1, at("2", rejecting(&["stale", "stale"], rows([1, 2]))));
-    eventually("the upload freezes", || proxy.has_cut()).await;
+    eventually("the upload freezes", || faults.has_cut()).await;
     // The holder itself is not frozen, so keep it from repeating the upload after a timeout.
     old.0.begin_stop();
 
@@ -48,7 +48,7 @@ async fn a_frozen_upload_adds_neither_rows_nor_rejected_records_after_a_claim() 
     }
     println!("the claim took {:.1?}", start.elapsed());
     assert_eq!(write(&new, &g, 1, rejecting(&["a", "b", "c"], rows([1, 2, 3]))).await, committed(3, 3));
-    proxy.thaw();
+    faults.thaw();
     assert!(!matches!(frozen.await.unwrap(), Written::Committed { .. }));
     assert_eq!(lake.numbers(), [1, 2, 3]);
     assert_eq!(SERVER.query(&lake.bucket, "SELECT count(DISTINCT filename) FROM 't/*/*.parquet'"), "1");

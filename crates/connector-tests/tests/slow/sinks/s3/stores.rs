@@ -5,13 +5,26 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde_json::{Map, json};
 use tenure_core::flow::reason::Code;
 use tenure_system::access::FlowAccess;
-use tenure_testbed::minio::Minio;
+use tenure_testbed::{
+    minio::Minio,
+    proxy::{FaultProxy, Towards},
+};
 
 use super::{Lake, SERVER};
-use crate::{
-    sinks::proxy::Proxy,
-    support::{eventually, sinks::*},
-};
+use crate::support::{eventually, sinks::*};
+
+/// Starts a proxy that passes each piece of a response through `rewrite`.
+fn rewriting(rewrite: fn(&mut [u8])) -> FaultProxy {
+    FaultProxy::scripted(SERVER.port, move |link| {
+        loop {
+            let (towards, mut bytes) = link.receive()?;
+            if towards == Towards::Client {
+                rewrite(&mut bytes);
+            }
+            link.send(towards, &bytes)?;
+        }
+    })
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_ignores_conditions_is_refused() {
@@ -20,7 +33,7 @@ async fn a_store_that_ignores_conditions_is_refused() {
             response[9..12].copy_from_slice(b"200");
         }
     }
-    let (lake, proxy) = (Lake::on(&SERVER), Proxy::rewriting(SERVER.port, report_success).await);
+    let (lake, proxy) = (Lake::on(&SERVER), rewriting(report_success));
     let sink = lake.open_through(&proxy);
     assert_refuses(&claim_failure(&sink, 1).await, "ignores conditional writes");
     assert_eq!(lake.files(), 0);
@@ -48,7 +61,7 @@ async fn a_batch_outlasts_a_brief_denial_of_access() {
             response[9..12].copy_from_slice(b"403");
         }
     }
-    let (lake, proxy) = (Lake::on(&SERVER), Proxy::rewriting(SERVER.port, deny).await);
+    let (lake, proxy) = (Lake::on(&SERVER), rewriting(deny));
     let flow = first_claim(lake.open_through(&proxy)).await;
     IS_DENIED.store(true, Ordering::Relaxed);
     let written = start_write(&flow, 1, rows([1]));

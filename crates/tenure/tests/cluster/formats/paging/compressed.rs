@@ -5,12 +5,10 @@ use std::io::Write as _;
 use flate2::write::{GzEncoder, ZlibEncoder};
 use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use serde_json::{Value, json};
+use tenure_testbed::upstream::{Upstream, header};
 
 use super::{completes, gzip, numbers};
-use crate::support::{
-    node::{Node, flow, records},
-    upstream::{Upstream, header},
-};
+use crate::support::node::{Node, flow, records};
 
 fn reading(source: Value) -> Value {
     flow(source, json!({ "position": { "at": "/seq", "order": "increasing" } }), json!({ "seq": "/seq" }))

@@ -3,12 +3,10 @@
 use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
+use tenure_testbed::upstream::{Upstream, header};
 
 use super::{JSON, RECORDS, completes, numbers, page, paged};
-use crate::support::{
-    node::{Node, TOKEN, flow, records},
-    upstream::{Upstream, header},
-};
+use crate::support::node::{Node, TOKEN, flow, records};
 
 fn posting(url: String, body: &str) -> Value {
     let source = json!({ "http": { "url": url, "body": body, "every": "1s" } });

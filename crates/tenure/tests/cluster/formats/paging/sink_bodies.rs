@@ -11,12 +11,12 @@ use std::{
 };
 
 use serde_json::{Value, json};
+use tenure_testbed::upstream::{Upstream, header};
 
 use super::{completes, numbers};
 use crate::support::{
     node::{Node, records},
     receiver::{receiver, sequence},
-    upstream::{Upstream, header},
 };
 
 /// Returns a flow that sends the records 1 to `last` singly, and the upstream from which it can resume.

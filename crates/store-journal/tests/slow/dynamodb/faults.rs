@@ -23,13 +23,13 @@ pub(crate) enum Fault {
 }
 
 /// A fault-injecting proxy in front of DynamoDB Local.
-pub(crate) struct Relay {
+pub(crate) struct FaultyDynamoDb {
     pub(crate) url: String,
     faults: Arc<Mutex<Vec<(&'static str, Fault)>>>,
 }
 
-impl Relay {
-    pub(crate) async fn start(server: &str) -> Relay {
+impl FaultyDynamoDb {
+    pub(crate) async fn start(server: &str) -> FaultyDynamoDb {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let faults: Arc<Mutex<Vec<(&'static str, Fault)>>> = Arc::default();
@@ -41,10 +41,10 @@ impl Relay {
                 let next = waiting.iter().position(|(operation, _)| target.ends_with(&format!(".{operation}")));
                 next.map(|next| waiting.remove(next).1)
             };
-            relay(request, fault, &server, &http).await
+            respond(request, fault, &server, &http).await
         });
         tokio::spawn(async move { axum::serve(listener, app).await });
-        Relay { url, faults }
+        FaultyDynamoDb { url, faults }
     }
 
     /// Queues a fault for a request of this operation. Faults for the same operation are injected in the order they
@@ -59,7 +59,7 @@ impl Relay {
     }
 }
 
-async fn relay(request: Request, fault: Option<Fault>, server: &str, http: &reqwest::Client) -> Response {
+async fn respond(request: Request, fault: Option<Fault>, server: &str, http: &reqwest::Client) -> Response {
     let (mut parts, body) = request.into_parts();
     // The body may be rewritten, which changes its length.
     parts.headers.remove(CONTENT_LENGTH);
