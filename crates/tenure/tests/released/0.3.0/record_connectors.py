@@ -1,0 +1,231 @@
+#!/usr/bin/env python3
+"""Records what release 0.3.0 stores in each sink and for each broker. README.md explains the archives.
+
+Usage: record_connectors.py [sqlite|postgres|mariadb|mysql|s3|mqtt|nats|kafka]...
+
+Needs that release's `tenure` in PATH, the system packages of `cargo xtask test`, mariadb-dump, an empty PostgreSQL
+database in PG_URL, and the variables that `cargo xtask mysql`, `cargo xtask minio` and `cargo xtask kafka` print.
+"""
+
+import getpass
+import json
+import os
+import re
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+FIXTURES = Path(__file__).resolve().parent
+# The port of the database or broker. The tests replace it with the port of their own server.
+PORT = 19300
+ADDRESS = f"127.0.0.1:{PORT}"
+TIMEOUT = 60
+CONFIG = """[exec.feed]
+command = ["sh", "-c", 'read -r n; exec tail -n +$((n+1)) -f feed.ndjson']
+"""
+COLUMNS = {
+    "seq": {"at": "/seq", "type": "bigint"},
+    "day": {"at": "/data/on", "type": "date", "date_order": "mdy"},
+    "price": {"at": "/data/px", "type": "numeric(6,2)"},
+}
+processes = []
+
+
+def run(command, stdin=""):
+    return subprocess.run(command, shell=True, input=stdin, text=True, stdout=subprocess.PIPE, check=True).stdout
+
+
+def wait_for(command):
+    deadline = time.monotonic() + TIMEOUT
+    while (result := subprocess.run(command, shell=True, capture_output=True)).returncode:
+        assert time.monotonic() < deadline, f"timed out: {result}\n{Path('log').read_text()}"
+        time.sleep(0.1)
+
+
+def start(command, is_ready):
+    processes.append(subprocess.Popen(f"exec timeout 600 {command} >>log 2>&1", shell=True))
+    wait_for(is_ready)
+
+
+def stop_latest():
+    process = processes.pop()
+    process.terminate()
+    process.wait()
+
+
+def line(seq):
+    """The codec rejects record 3, the table rejects record 5, and record 7 is not JSON."""
+    data = {"on": "13/01/2026" if seq == 3 else "01/01/2026", "px": "" if seq == 5 else 1.5}
+    return "garbage\n" if seq == 7 else json.dumps({"seq": seq, "data": data}) + "\n"
+
+
+def record(document, publish, while_suspended=lambda: None, can_seek=False):
+    """Runs flow `f` over records 1 to 40, with two interruptions, and leaves it suspended."""
+
+    def store(first, last):
+        wait_for("tenure flow ls --state running --output ndjson | grep -q running")
+        publish(first, "".join(map(line, range(first, last + 1))))
+        wait_for(f"tenure verify -f flow.json | grep -q ' {last - 3} rows'")
+        wait_for("tenure flow history f --output json | jq -e 'all(.gaps[]; .ended_at)'")
+
+    Path("flow.json").write_text(json.dumps({"id": "f", **document}))
+    Path("tenure.toml").write_text(CONFIG)
+    start(f"tenure up --name n1 --data n1 --api 127.0.0.1:{PORT + 2} --peer 127.0.0.1:{PORT + 3}", "tenure cluster wait")
+    run("tenure apply -f flow.json")
+    store(1, 20)
+    run("tenure flow suspend f")
+    while_suspended()
+    run("tenure flow resume f")
+    store(21, 30)
+    token = run("tenure flow show f --output json | jq .token").strip()
+    run("tenure flow seek f 30 --yes" if can_seek else "tenure flow restart f")
+    wait_for(f"tenure flow show f --output json | jq -e '.token != {token}'")
+    store(31, 40)
+    run("tenure flow history f --output json >gaps.json && tenure flow rejected f --output json >rejected.json")
+    run("tenure flow suspend f && tenure flow show f --output ndjson >flows.ndjson")
+    stop_latest()
+
+
+def record_sink(kind, **settings):
+    Path("feed.ndjson").touch()
+    document = {
+        "source": {"exec": {"name": "feed", "hello": "{position|0}\n"}},
+        "codec": {"ndjson": {"position": {"at": "/seq", "order": "increasing"}}},
+        "sink": {kind: {**settings, "columns": COLUMNS}},
+    }
+    record(document, lambda _, lines: run("cat >>feed.ndjson", lines), can_seek=True)
+
+
+def create_sqlite_table():
+    # SQLite accepts an empty string as a number, so a constraint has to reject it.
+    run("sqlite3 feeds.db", "CREATE TABLE trades (seq bigint, day date, price numeric CHECK (price <> ''), topic text)")
+    return {"path": "feeds.db", "table": "trades"}
+
+
+def record_broker(source, publish, **options):
+    sink = {**create_sqlite_table(), "columns": {**COLUMNS, "topic": {"meta": "topic"}}}
+    record({"source": source, "codec": {"ndjson": {}}, "sink": {"sqlite": sink}}, publish, **options)
+
+
+def sqlite():
+    record_sink("sqlite", **create_sqlite_table())
+    return "feeds.db"
+
+
+def postgres():
+    record_sink("postgres", url={"env": "PG_URL"}, table="trades")
+    run(r"""pg_dump --no-owner --inserts "$PG_URL" | grep -Ev '^(--|\\|$)' >database.sql""")
+    return "database.sql"
+
+
+def record_mysql(install, server, client, dump):
+    """Each argument is a command line, with `{}` in the place of the common options."""
+    options = f"--no-defaults --datadir=$PWD/data --tmpdir=$PWD --user={getpass.getuser()}"
+    login = "--no-defaults --user=root --socket=$PWD/socket"
+    run(install.format(options))
+    listen = f"{options} --bind-address=127.0.0.1 --port={PORT} --socket=$PWD/socket"
+    start(server.format(listen), client.format(f"{login} -e 'SELECT 1'"))
+    run(client.format(login), "CREATE DATABASE d0; CREATE USER tenure IDENTIFIED BY 'secret'; GRANT ALL ON d0.* TO tenure")
+    os.environ["MYSQL_URL"] = f"mysql://tenure:secret@{ADDRESS}/d0"
+    record_sink("mysql", url={"env": "MYSQL_URL"}, table="trades")
+    # Older clients do not know the command with which MariaDB starts a dump.
+    run(dump.format(login) + " --skip-comments --hex-blob d0 | grep -v 'sandbox mode' >database.sql")
+    return "database.sql"
+
+
+def mariadb():
+    install = "mariadb-install-db {} --auth-root-authentication-method=normal --skip-test-db"
+    return record_mysql(install, "mariadbd {}", "mariadb {}", "mariadb-dump {}")
+
+
+def mysql():
+    commands = "mysqld {} --initialize-insecure", "mysqld {} --mysqlx=OFF", "mysql {}", "mysqldump {} --set-gtid-purged=OFF"
+    return record_mysql(*(f'"$TENURE_MYSQL_BIN"/{command}' for command in commands))
+
+
+def s3():
+    os.environ.update(MINIO_ROOT_USER="test-access-key", MINIO_ROOT_PASSWORD="test-secret-key")
+    curl = (
+        "curl -fsS --aws-sigv4 aws:amz:us-east-1:s3 -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD' "
+        f"--user $MINIO_ROOT_USER:$MINIO_ROOT_PASSWORD http://{ADDRESS}/lake0"
+    )
+    server = f'env HOME=$PWD MINIO_UPDATE=off MINIO_BROWSER=off "$TENURE_MINIO_BIN"/minio server data --address {ADDRESS}'
+    start(server, f"{curl} -X PUT")
+    keys = {"access_key": {"env": "MINIO_ROOT_USER"}, "secret_key": {"env": "MINIO_ROOT_PASSWORD"}}
+    record_sink("s3", url="s3://lake0/trades", endpoint=f"http://{ADDRESS}", every="1s", **keys)
+    for key in re.findall("<Key>(.*?)</Key>", run(f"{curl}?list-type=2")):
+        run(f"{curl}/{key} --create-dirs -o bucket/{key} && echo {key} >>keys")
+    return "bucket keys"
+
+
+def mqtt():
+    Path("mosquitto.conf").write_text(f"allow_anonymous true\nlistener {PORT} 127.0.0.1\n")
+    start("mosquitto -c mosquitto.conf", "grep -q 'mosquitto.* running' log")
+    publish = f"mosquitto_pub -h 127.0.0.1 -p {PORT} -q 1 -t feed -l"
+    record_broker({"mqtt": {"url": f"mqtt://{ADDRESS}", "topics": ["feed"]}}, lambda _, lines: run(publish, lines))
+    return "feeds.db"
+
+
+def nats():
+    def request(subject, body):
+        with socket.create_connection(("127.0.0.1", PORT), TIMEOUT) as connection:
+            connection.sendall(f"CONNECT {{}}\r\nSUB reply 1\r\nPUB {subject} reply {len(body)}\r\n{body}\r\n".encode())
+            response = next(it for it in connection.makefile() if it.startswith("{"))
+            assert "error" not in json.loads(response), response
+
+    def publish(_, lines):
+        for message in lines.splitlines():
+            request("feed", message)
+
+    def lose_a_message():
+        request("feed", "{}")
+        request("$JS.API.STREAM.PURGE.FEED", "")
+
+    start(f"nats-server -a 127.0.0.1 -p {PORT} -js -sd $PWD", "grep -q 'Server is ready' log")
+    request("$JS.API.STREAM.CREATE.FEED", '{"name": "FEED", "subjects": ["feed"]}')
+    record_broker({"nats": {"url": f"nats://{ADDRESS}", "stream": "FEED"}}, publish, while_suspended=lose_a_message)
+    return "feeds.db jetstream"
+
+
+def kafka():
+    def publish(first, lines):
+        run(f"kcat -b {ADDRESS} -P -t feed -p {1 if first == 21 else 0}", lines)
+
+    Path("server.properties").write_text(
+        "node.id=1\nprocess.roles=broker,controller\nlog.dirs=data\nnum.partitions=2\n"
+        f"listeners=PLAINTEXT://{ADDRESS},CONTROLLER://127.0.0.1:{PORT + 1}\n"
+        f"controller.listener.names=CONTROLLER\ncontroller.quorum.voters=1@127.0.0.1:{PORT + 1}\n"
+    )
+    java = 'java -Xmx512m -XX:TieredStopAtLevel=1 -cp "$TENURE_KAFKA"'
+    run(f"{java} kafka.tools.StorageTool format -t dGVudXJlLXRlc3RiZWQtMQ -c server.properties")
+    # The request for the topic's metadata creates the topic.
+    start(f"{java} kafka.Kafka server.properties", f"kcat -b {ADDRESS} -L -t feed | grep -q 'partition 1, leader 1'")
+    record_broker({"kafka": {"brokers": [ADDRESS], "topic": "feed"}}, publish)
+    run("cp data/feed-0/partition.metadata .")
+    return "feeds.db partition.metadata"
+
+
+def main():
+    assert run("tenure --version") == "tenure 0.3.0\n", "the tenure in PATH is not release 0.3.0"
+    os.environ["TENURE_SERVER"] = f"http://127.0.0.1:{PORT + 2}"
+    os.environ["PATH"] += ":/usr/sbin"
+    recorders = {it.__name__: it for it in (sqlite, postgres, mariadb, mysql, s3, mqtt, nats, kafka)}
+    for name in sys.argv[1:] or recorders:
+        with tempfile.TemporaryDirectory() as work:
+            os.chdir(work)
+            try:
+                files = recorders[name]()
+            finally:
+                while processes:
+                    stop_latest()
+            if Path("feeds.db").exists():
+                run("sqlite3 feeds.db 'PRAGMA wal_checkpoint(TRUNCATE)'")
+            common = "n1 tenure.toml flow.json flows.ndjson gaps.json rejected.json"
+            run(f"tar --owner=0 --group=0 --sort=name -czf '{FIXTURES}/{name}.tar.gz' {common} {files}")
+
+
+if __name__ == "__main__":
+    main()
