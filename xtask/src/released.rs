@@ -12,12 +12,14 @@ use crate::steps::{self, Failed, root, run, run_with};
 pub(crate) struct Release {
     pub(crate) version: &'static str,
     commit: &'static str,
+    /// The cargo features that the tests of this release need.
+    features: &'static [&'static str],
 }
 
 /// How a release is built. Each profile has its own cached binary.
 #[derive(Clone, Copy)]
 pub(crate) enum Profile {
-    /// Without optimisation, which is the quickest to build. The tests use this profile.
+    /// Without optimisation or unused features, which is the quickest to build. The tests use this profile.
     Unoptimised,
     /// With the `release` profile and all features, like the release's packages. The benchmarks use this profile.
     Release,
@@ -25,8 +27,13 @@ pub(crate) enum Profile {
 
 /// All releases, oldest first.
 pub(crate) const RELEASES: &[Release] = &[
-    Release { version: "0.1.0", commit: "e3270f691d0a2a20f458ba33c24551dce0f9dbe9" },
-    Release { version: "0.2.0", commit: "585f7613d493905171510ac17f147198375fc1b9" },
+    Release { version: "0.1.0", commit: "e3270f691d0a2a20f458ba33c24551dce0f9dbe9", features: &[] },
+    Release { version: "0.2.0", commit: "585f7613d493905171510ac17f147198375fc1b9", features: &[] },
+    Release {
+        version: "0.3.0",
+        commit: "2b65e3eba34e293d0641df535e993578ce9ae2cc",
+        features: &["kafka", "mongodb", "mqtt", "mysql", "nats", "s3"],
+    },
 ];
 
 /// Returns the release with the given version.
@@ -38,7 +45,7 @@ pub(crate) fn named(version: &str) -> Result<&'static Release, Failed> {
 }
 
 impl Release {
-    /// Returns the name of the modules that hold the tests of this release, such as `release_0_2_0`.
+    /// Returns the name of the modules that hold the tests of this release, such as `release_0_3_0`.
     pub(crate) fn module(&self) -> String {
         format!("release_{}", self.version.replace('.', "_"))
     }
@@ -64,7 +71,7 @@ impl Release {
     /// Returns the absolute path of the binary, building it from the git history on first use.
     pub(crate) fn program(&self, profile: Profile) -> Result<String, Failed> {
         if !self.is_available(profile) {
-            let Release { version, commit } = self;
+            let Release { version, commit, .. } = self;
             return Err(Failed(format!("this clone lacks commit {commit} of release {version}; {}", self.remedy())));
         }
         let program = self.existing(profile).map_or_else(|| self.build(profile), Ok)?;
@@ -111,6 +118,7 @@ impl Release {
                 let settings =
                     ["profile.dev.opt-level=0", "profile.dev.debug=false", "profile.dev.package.'*'.opt-level=0"];
                 line.extend(settings.into_iter().flat_map(|setting| ["--config", setting]));
+                line.extend(self.features.iter().flat_map(|feature| ["--features", feature]));
                 "target/debug/tenure"
             }
             Profile::Release => {

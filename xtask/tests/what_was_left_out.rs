@@ -9,10 +9,10 @@ fn main() {
     println!(
         "`cargo test` ran the quick tier, which needs only Rust and a C compiler. It left out:
 
-  cargo xtask test        real database servers, the slower process tests, the browser, release 0.2.0,
+  cargo xtask test        real database servers, the slower process tests, the browser, release 0.3.0,
                           EDC 0.15.1, message brokers, the cargo features, the simulators and the fuzz corpus
   cargo xtask conformance the official test kit of Data Plane Signaling, and EDC 0.18
-  cargo xtask ci --long   also the full sizes, release 0.1.0, thousands of seeds and the deliberate bugs
+  cargo xtask ci --long   also the full sizes, older releases, thousands of seeds and the deliberate bugs
 "
     );
 }

@@ -132,6 +132,13 @@ impl KafkaCluster {
         block_on(self.admin().list_topics(options)).expect("Kafka lists its topics")
     }
 
+    /// Returns the ID of a topic that has a message in partition 0, as Kafka writes it.
+    pub fn topic_id(&self, topic: &str) -> String {
+        let path = self.brokers[0].daemon.dir().join(format!("data/{topic}-0/partition.metadata"));
+        let metadata = fs::read_to_string(path).expect("the partition's metadata");
+        metadata.split_whitespace().last().expect("the topic's ID").to_owned()
+    }
+
     /// Returns the ID of each partition's leader, or -1 if it has none. The list is empty if the topic does not exist.
     pub fn leaders(&self, topic: &str) -> Vec<i32> {
         self.partitions(topic).iter().map(|partition| partition.leader.unwrap_or(-1)).collect()

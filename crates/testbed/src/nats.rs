@@ -5,7 +5,10 @@
 mod client;
 mod operator;
 
-use std::path::PathBuf;
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -103,6 +106,16 @@ impl NatsServer {
     pub fn start_again(&self) {
         self.daemon.spawn();
         self.daemon.wait_for_log("Server is ready");
+    }
+
+    /// Restarts the server with the streams of another server. Moves that server's `jetstream` directory, which must be
+    /// in a temporary directory.
+    pub fn restore(&self, jetstream: &Path) {
+        self.stop();
+        let own = self.daemon.dir().join("jetstream");
+        let _may_be_absent = fs::remove_dir_all(&own);
+        fs::rename(jetstream, own).expect("the directory is moved");
+        self.start_again();
     }
 
     /// Returns the loopback port for clients.

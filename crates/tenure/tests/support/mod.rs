@@ -10,5 +10,7 @@ pub(crate) mod partner;
 pub(crate) mod person;
 pub(crate) mod plane;
 pub(crate) mod receiver;
+pub(crate) mod recorded_flow;
+pub(crate) mod recorded_metrics;
 pub(crate) mod upgraded;
 pub(crate) mod websocket;

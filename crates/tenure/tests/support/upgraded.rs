@@ -1,4 +1,4 @@
-//! Starts a node of this release on data that release 0.2.0 stored. `released/0.2.0/README.md` describes the fixtures.
+//! Starts a node of this release on data that an earlier release stored. The READMEs in `released/` describe the data.
 
 use std::{
     fs,
@@ -32,13 +32,18 @@ pub(crate) fn fixtures(version: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(version)
 }
 
-/// Unpacks an archive of a release's data into a new directory, and adds a `tenure.toml` whose feeds end at record
-/// [`NOW`].
-pub(crate) fn unpack(version: &str, archive: &str) -> tempfile::TempDir {
+/// Extracts an archive of a release's data into a new directory.
+pub(crate) fn extract(version: &str, archive: &str) -> tempfile::TempDir {
     let (files, dir) = (fixtures(version), tempfile::tempdir().expect("a directory"));
     let unpacked = Command::new("tar").arg("-xzf").arg(files.join(archive)).arg("-C").arg(dir.path()).status();
     assert!(unpacked.expect("tar is installed").success());
-    let config = fs::read_to_string(files.join("tenure.toml")).expect("the configuration");
+    dir
+}
+
+/// Like [`extract`], but adds a `tenure.toml` whose feeds end at record [`NOW`].
+pub(crate) fn unpack(version: &str, archive: &str) -> tempfile::TempDir {
+    let dir = extract(version, archive);
+    let config = fs::read_to_string(fixtures(version).join("tenure.toml")).expect("the configuration");
     let longer = config.replace(&format!("-lt {THEN} "), &format!("-lt {NOW} "));
     assert_ne!(config, longer);
     fs::write(dir.path().join("tenure.toml"), longer).expect("the configuration is written");
@@ -95,6 +100,19 @@ fn sink(dir: &Path) -> Connection {
     Connection::open_with_flags(dir.join("feeds.db"), OpenFlags::SQLITE_OPEN_READ_ONLY).expect("the sink")
 }
 
+/// Runs a command against the fleet's node and with its environment. Asserts that it succeeds, and returns its output.
+pub(crate) fn succeeds(fleet: &Fleet, line: &str) -> String {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
+    command.args(line.split_whitespace()).current_dir(fleet.dir()).envs(fleet.plan_of(0).env.clone());
+    let output = command.env("TENURE_SERVER", fleet.api(0).address().to_string()).output().expect("the command runs");
+    assert!(output.status.success(), "tenure {line}: {output:?}");
+    String::from_utf8(output.stdout).expect("UTF-8")
+}
+
+pub(crate) fn read_json(path: &Path) -> Value {
+    serde_json::from_slice(&fs::read(path).expect("a recorded file")).expect("JSON")
+}
+
 pub(crate) async fn get(api: &Api, path: &str) -> Value {
     serde_json::from_str(&api.call(Method::GET, path, None).await.expect("a response")).expect("JSON")
 }
@@ -129,10 +147,34 @@ impl Upgraded {
     /// Checks that everything in the store is intact, and that each flow continues where it stopped.
     pub(crate) async fn assert_everything_continues(&self) {
         assert_same_flows(self.fleet.api(0), self.dir.path()).await;
+        self.assert_flows_continue().await;
+    }
+
+    /// Checks that each flow continues where it stopped.
+    pub(crate) async fn assert_flows_continue(&self) {
         self.assert_stored_with_key("sealed").await;
         self.assert_posted("posted", "key-of-posted").await;
         self.assert_transfers_continue().await;
         self.assert_catalog_continues().await;
+    }
+
+    /// Checks the transfer of EDC's older API, the pull transfer and the control plane's registration.
+    pub(crate) async fn assert_additions_of_0_3_0_continue(&self) {
+        self.assert_posted("legacy", "key-of-legacy").await;
+
+        let address = self.recorded("pulled.json")["dataAddress"].take();
+        let request = self.http.get(address["endpoint"].as_str().expect("a URL")).header("Last-Event-ID", THEN);
+        let request = request.bearer_auth(address["endpointProperties"][0]["value"].as_str().expect("a token"));
+        let mut response = request.send().await.and_then(|it| it.error_for_status()).expect("the token is valid");
+        let expected: String = (THEN + 1..=NOW).map(|seq| format!("{{\"seq\":{seq},\"key\":\"pulled\"}}\n")).collect();
+        let mut body = Vec::new();
+        while body.len() < expected.len() {
+            body.extend(response.chunk().await.expect("the body is read").expect("the feed stays open"));
+        }
+        assert_eq!(String::from_utf8_lossy(&body), expected);
+
+        let removal = self.http.delete(SIGNALING.replace("dataflows", "controlplanes/edc")).send().await;
+        assert_eq!(removal.expect("a response").status(), 204, "the registration exists");
     }
 
     async fn assert_catalog_continues(&self) {
@@ -165,7 +207,7 @@ impl Upgraded {
         assert_eq!(status.json::<Value>().await.expect("JSON")["state"], "TERMINATED");
         assert_eq!(self.receiver.numbers("terminated"), [0; 0]);
 
-        // Act as the data provider: post records with the bearer token that release 0.2.0 issued. Include the last ten
+        // Act as the data provider: post records with the bearer token that the release issued. Include the last ten
         // records from before the upgrade, which must not be stored twice.
         let address = self.recorded("prepared.json")["dataAddress"].take();
         let text = |value: &Value| value.as_str().expect("a string").to_owned();
@@ -202,6 +244,6 @@ impl Upgraded {
     }
 
     fn recorded(&self, file: &str) -> Value {
-        serde_json::from_slice(&fs::read(self.dir.path().join(file)).expect("a recorded file")).expect("JSON")
+        read_json(&self.dir.path().join(file))
     }
 }

@@ -42,14 +42,14 @@ use tenure_testbed::{
 use crate::support::node::{Node, flow};
 
 /// A topic or stream of a real broker.
-enum Feed {
+pub(crate) enum Feed {
     Mqtt(Mosquitto),
     Nats(NatsServer),
     Kafka(Arc<KafkaCluster>, String),
 }
 
 /// Returns a Kafka cluster that concurrent tests share, because it is slow to start, and an unused topic name.
-fn shared_kafka() -> (Arc<KafkaCluster>, String) {
+pub(crate) fn shared_kafka() -> (Arc<KafkaCluster>, String) {
     static CLUSTER: Mutex<Weak<KafkaCluster>> = Mutex::new(Weak::new());
     static TOPICS: AtomicU32 = AtomicU32::new(0);
     let mut known = CLUSTER.lock().unwrap_or_else(PoisonError::into_inner);
@@ -59,11 +59,11 @@ fn shared_kafka() -> (Arc<KafkaCluster>, String) {
 }
 
 impl Feed {
-    fn mqtt() -> Feed {
+    pub(crate) fn mqtt() -> Feed {
         Feed::Mqtt(Mosquitto::start())
     }
 
-    fn nats() -> Feed {
+    pub(crate) fn nats() -> Feed {
         Feed::on_nats(NatsServerOptions { settings: &["max_payload: 32MB"], ..Default::default() })
     }
 
@@ -73,7 +73,7 @@ impl Feed {
         Feed::Nats(server)
     }
 
-    fn kafka() -> Feed {
+    pub(crate) fn kafka() -> Feed {
         let (cluster, topic) = shared_kafka();
         cluster.create_topic(&topic, 1, &[("max.message.bytes", "33554432")]);
         Feed::Kafka(cluster, topic)
@@ -88,7 +88,7 @@ impl Feed {
     }
 
     /// Returns the `source` section for this feed, with additional `settings`.
-    fn source(&self, settings: &Value) -> Value {
+    pub(crate) fn source(&self, settings: &Value) -> Value {
         let mut all = match self {
             Feed::Mqtt(broker) => json!({ "url": broker.url(), "topics": ["feed/#"] }),
             Feed::Nats(server) => json!({ "url": server.url(), "stream": "FEED" }),
@@ -103,7 +103,7 @@ impl Feed {
         flow(self.source(settings), json!({}), json!({ "seq": "/seq" }))
     }
 
-    fn publish(&self, payloads: impl IntoIterator<Item = impl AsRef<[u8]>>) {
+    pub(crate) fn publish(&self, payloads: impl IntoIterator<Item = impl AsRef<[u8]>>) {
         match self {
             Feed::Mqtt(broker) => broker.publish("feed/acme", payloads),
             Feed::Nats(server) => _ = server.publish("feed.acme", payloads),

@@ -15,8 +15,8 @@ use tenure_fleet::{
 
 use crate::support::cluster::{PATIENCE, released};
 
-/// Runs the released program and holds it to its exit code. Gives what it said.
-fn run(version: &str, server: &str, line: &str, code: i32) -> String {
+/// Runs the released program, asserts its exit code, and returns its output.
+pub(super) fn run(version: &str, server: &str, line: &str, code: i32) -> String {
     let words = line.split_whitespace();
     let Output { status, stdout, stderr } = Command::new(released(version))
         .args(words)

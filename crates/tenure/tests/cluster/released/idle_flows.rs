@@ -18,34 +18,48 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Waits until both servers show every flow as running, and asserts that they continue to do so.
 async fn assert_flows_stay_running(bed: &Bed) {
+    let total = bed.server.names().count();
     let running = async |server: usize| {
         let flows = bed.fleet.api(server).with_timeout(TIMEOUT).flows().await;
         flows.map(|flows| flows.values().filter(|flow| flow.state == "running").count())
     };
     for server in 0..2 {
-        until("every flow is running", TIMEOUT, async || running(server).await.is_ok_and(|count| count == FLOWS)).await;
+        until("every flow is running", TIMEOUT, async || running(server).await.is_ok_and(|count| count == total)).await;
     }
     // The node needs up to two reports to find that a flow is idle.
     let end = Instant::now() + 2 * REPORT_INTERVAL + MAX_REPORT_AGE;
     while Instant::now() < end {
         sleep(POLL_INTERVAL).await;
         for server in 0..2 {
-            assert_eq!(running(server).await.expect("the flows"), FLOWS, "running on {}", bed.fleet.name(server));
+            assert_eq!(running(server).await.expect("the flows"), total, "running on {}", bed.fleet.name(server));
         }
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_flows_are_shown_as_running_beside_release_0_2_0_and_after_its_upgrade() {
+/// Starts a node of a release in the given role, and a node of this release. Both are servers.
+async fn idle_flows_beside(version: &str, role: &str, flows: usize, store: &Postgres) -> Bed {
     // A store in PostgreSQL stays available while one of two servers restarts. Long sessions survive a busy machine.
-    let store = Postgres::start();
-    let mut bed = Bed::in_database(store.database(), &["--session-ttl", "30s"], &FeedPlan::new(FLOWS));
+    let mut bed = Bed::in_database(store.database(), &["--session-ttl", "30s"], &FeedPlan::new(flows));
     bed.server.stop_production();
-    let old = bed.plan("server");
-    bed.fleet.plan_mut(old).program = released("0.2.0");
+    let old = bed.plan(role);
+    bed.fleet.plan_mut(old).program = released(version);
     bed.start(old).await;
     bed.add("all").await;
-    bed.run_feeds(0..FLOWS).await;
+    bed.run_feeds(0..flows).await;
+    bed
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_flows_are_shown_as_running_beside_release_0_3_0() {
+    let store = Postgres::start();
+    // Each node runs half of the flows, so each release depends on the other one's confirmations.
+    assert_flows_stay_running(&idle_flows_beside("0.3.0", "all", 2 * FLOWS, &store).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_flows_are_shown_as_running_beside_release_0_2_0_and_after_its_upgrade() {
+    let (store, old) = (Postgres::start(), 0);
+    let mut bed = idle_flows_beside("0.2.0", "server", FLOWS, &store).await;
     // The node must list every flow in every report, because the old server ignores confirmations.
     assert_flows_stay_running(&bed).await;
 

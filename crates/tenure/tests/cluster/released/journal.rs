@@ -1,4 +1,4 @@
-//! This release opens a journal store and PostgreSQL sink tables that release 0.2.0 left.
+//! This release opens a journal store and PostgreSQL sink tables that earlier releases left.
 
 use std::fs;
 
@@ -6,13 +6,25 @@ use tenure_testbed::server::Postgres;
 
 use crate::support::{
     cluster::{PATIENCE, until},
+    recorded_metrics::assert_has_the_metrics_of,
     upgraded::{NOW, Upgraded, unpack},
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_journal_of_0_2_0_keeps_its_catalog_secrets_checkpoints_and_transfers() {
-    let (dir, postgres) = (unpack("0.2.0", "journal.tar.gz"), Postgres::start());
-    let url = postgres.database();
+    continue_from_journal("0.2.0", &Postgres::start()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_journal_of_0_3_0_keeps_its_flows_transfers_registrations_and_metrics() {
+    let postgres = Postgres::start();
+    let node = continue_from_journal("0.3.0", &postgres).await;
+    assert_has_the_metrics_of("0.3.0", "journal.metrics", node.fleet.api(0)).await;
+    node.assert_additions_of_0_3_0_continue().await;
+}
+
+async fn continue_from_journal(version: &str, postgres: &Postgres) -> Upgraded {
+    let (dir, url) = (unpack(version, "journal.tar.gz"), postgres.database());
     postgres.sql(&url, &fs::read_to_string(dir.path().join("database.sql")).expect("the dump"));
 
     let env = ["TENURE_STORE", "PG_URL"].map(|name| (name.to_owned(), url.clone()));
@@ -22,4 +34,5 @@ async fn a_journal_of_0_2_0_keeps_its_catalog_secrets_checkpoints_and_transfers(
     let last = || postgres.sql(&url, "SELECT max(seq) FROM trades");
     until("the PostgreSQL sink has the last record", PATIENCE, async || last() == NOW.to_string()).await;
     assert_eq!(postgres.sql(&url, "SELECT count(*), count(DISTINCT seq) FROM trades"), format!("{NOW}|{NOW}"));
+    node
 }

@@ -1,10 +1,16 @@
-//! Earlier releases beside this one: their nodes, their command line, and the journal that they left in PostgreSQL.
+//! Earlier releases beside this one: their nodes, their command line, and the data that they left in servers.
 
 mod command_line;
 mod idle_flows;
 mod journal;
 mod release_0_1_0;
 mod release_0_2_0;
+mod release_0_3_0;
+#[cfg(all(feature = "kafka", feature = "mqtt", feature = "nats"))]
+mod stored_positions;
+#[cfg(all(feature = "mysql", feature = "s3"))]
+mod stored_sinks;
+mod upgrade;
 
 use reqwest::Method;
 use serde_json::json;

@@ -1,11 +1,11 @@
-//! Processes of release 0.2.0 and of this one work together for as long as an upgrade takes.
+//! Processes of an earlier release and of this one work together for as long as an upgrade takes.
 
 use rustix::process::Signal;
 use serde_json::json;
 use tenure_fleet::feeds::FeedPlan;
 use tenure_testbed::{dynamodb::DynamoDbLocal, server::Postgres};
 
-use super::{asked_to_move, command_line::assert_command_line_works, runs_on};
+use super::{asked_to_move, runs_on};
 use crate::support::{
     cluster::{Bed, PATIENCE, released, until},
     federation::{Federation, ad},
@@ -13,17 +13,37 @@ use crate::support::{
     plane::data_plane_of,
 };
 
-const VERSION: &str = "0.2.0";
 const CURRENT: &str = env!("CARGO_BIN_EXE_tenure");
 const FEEDS: usize = 9;
 
-/// Starts three servers of 0.2.0 with a cluster secret and a catalog, and upgrades them one at a time.
-async fn upgrade_one_at_a_time(mut bed: Bed, env: &[(String, String)]) {
+/// Defines the tests that apply to every release from 0.2.0 on.
+macro_rules! upgrade_tests {
+    ($version:expr) => {
+        upgrade_tests!(
+            $version,
+            a_rolling_upgrade_on_the_embedded_store_keeps_everything,
+            a_rolling_upgrade_on_a_store_in_postgresql_keeps_everything,
+            a_rolling_upgrade_on_a_store_in_dynamodb_keeps_everything,
+            a_transfer_is_started_at_one_release_and_continued_and_ended_at_the_other,
+            directors_of_both_releases_share_services_and_downtimes
+        );
+    };
+    ($version:expr, $($test:ident),+) => {$(
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn $test() {
+            super::upgrade::$test($version).await;
+        }
+    )+};
+}
+pub(super) use upgrade_tests;
+
+/// Starts three servers of a release with a cluster secret and a catalog, and upgrades them one at a time.
+async fn upgrade_one_at_a_time(version: &str, mut bed: Bed, env: &[(String, String)]) {
     let secret = write(&bed, "secret", "s".repeat(32));
     for _ in 0..3 {
         let node = bed.plan("all");
         let plan = bed.fleet.plan_mut(node);
-        plan.program = released(VERSION);
+        plan.program = released(version);
         plan.extra.extend(["--secret-file".to_owned(), secret.clone()]);
         plan.env.extend_from_slice(env);
         bed.start(node).await;
@@ -52,7 +72,7 @@ async fn upgrade_one_at_a_time(mut bed: Bed, env: &[(String, String)]) {
         let mut sealed = bed.document(FEEDS);
         sealed["params"]["feed"] = json!({ "value": bed.server.name(FEEDS) });
         sealed["sink"]["postgres"]["table"] = json!("sealed");
-        bed.fleet.api(node).put(&sealed).await.expect("a secret is sealed beside a node of 0.2.0");
+        bed.fleet.api(node).put(&sealed).await.expect("a secret is sealed beside an older node");
         let id = bed.server.name(FEEDS).to_owned();
         bed.even().await;
         asked_to_move(&bed, node, &id, 0).await.expect("the move is accepted");
@@ -68,28 +88,24 @@ async fn upgrade_one_at_a_time(mut bed: Bed, env: &[(String, String)]) {
     bed.close(&feeds).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rolling_upgrade_on_the_embedded_store_keeps_everything() {
-    upgrade_one_at_a_time(Bed::with_roles(&[], &FeedPlan::new(FEEDS + 1)).await, &[]).await;
+pub(super) async fn a_rolling_upgrade_on_the_embedded_store_keeps_everything(version: &str) {
+    upgrade_one_at_a_time(version, Bed::with_roles(&[], &FeedPlan::new(FEEDS + 1)).await, &[]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rolling_upgrade_on_a_store_in_postgresql_keeps_everything() {
+pub(super) async fn a_rolling_upgrade_on_a_store_in_postgresql_keeps_everything(version: &str) {
     let store = Postgres::start();
-    upgrade_one_at_a_time(Bed::in_database(store.database(), &[], &FeedPlan::new(FEEDS + 1)), &[]).await;
+    upgrade_one_at_a_time(version, Bed::in_database(store.database(), &[], &FeedPlan::new(FEEDS + 1)), &[]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rolling_upgrade_on_a_store_in_dynamodb_keeps_everything() {
+pub(super) async fn a_rolling_upgrade_on_a_store_in_dynamodb_keeps_everything(version: &str) {
     let local = DynamoDbLocal::start();
     let store = format!("dynamodb://tenure?region=eu-west-1&endpoint={}", local.url());
     let keys = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name.to_owned(), "local".to_owned()));
-    upgrade_one_at_a_time(Bed::in_database(store, &[], &FeedPlan::new(FEEDS + 1)), &keys).await;
+    upgrade_one_at_a_time(version, Bed::in_database(store, &[], &FeedPlan::new(FEEDS + 1)), &keys).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transfer_is_started_at_one_release_and_continued_and_ended_at_the_other() {
-    let nodes = [("all", released(VERSION)), ("all", CURRENT.into()), ("all", CURRENT.into())];
+pub(super) async fn a_transfer_is_started_at_one_release_and_continued_and_ended_at_the_other(version: &str) {
+    let nodes = [("all", released(version)), ("all", CURRENT.into()), ("all", CURRENT.into())];
     let (mut bed, plane) = data_plane_of(&nodes, &FeedPlan::new(2), true).await;
     for (first, second) in [(0, 1), (1, 0)] {
         let id = bed.server.name(first).to_owned();
@@ -108,10 +124,9 @@ async fn a_transfer_is_started_at_one_release_and_continued_and_ended_at_the_oth
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn directors_of_both_releases_share_services_and_downtimes() {
+pub(super) async fn directors_of_both_releases_share_services_and_downtimes(version: &str) {
     let mut directors = Federation::planned(2);
-    directors.fleet.plan_mut(0).program = released(VERSION);
+    directors.fleet.plan_mut(0).program = released(version);
     let mut directors = directors.started().await;
     for at in 0..2 {
         let (name, path) = (format!("service-{at}"), format!("/data/{at}"));
@@ -131,12 +146,7 @@ async fn directors_of_both_releases_share_services_and_downtimes() {
 
     // The older release opens the downtimes that this release has saved.
     directors.processes.fill_with(|| None);
-    directors.fleet.plan_mut(1).program = released(VERSION);
+    directors.fleet.plan_mut(1).program = released(version);
     directors.restart(1).await;
     assert!(directors.ask(1, "/v1/ads").await.contains("new disks"));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn its_command_line_works_against_a_new_server() {
-    assert_command_line_works(VERSION).await;
 }

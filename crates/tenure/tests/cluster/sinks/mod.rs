@@ -14,19 +14,19 @@ use tenure_testbed::{
 };
 
 /// A server, and its database or bucket.
-enum Destination {
+pub(crate) enum Destination {
     Database(MySqlServer, String),
     Bucket(Minio, String),
 }
 
 impl Destination {
-    fn database(flavour: MySqlFlavour) -> Destination {
+    pub(crate) fn database(flavour: MySqlFlavour) -> Destination {
         let server = MySqlServer::start(flavour, &[]);
         let name = server.database();
         Destination::Database(server, name)
     }
 
-    fn bucket() -> Destination {
+    pub(crate) fn bucket() -> Destination {
         let server = Minio::start();
         let name = server.bucket();
         Destination::Bucket(server, name)
@@ -40,7 +40,7 @@ impl Destination {
     }
 
     /// Returns a sink for the table `trades`.
-    fn sink(&self, columns: &Value) -> Value {
+    pub(crate) fn sink(&self, columns: &Value) -> Value {
         match self {
             Destination::Database(server, name) => {
                 json!({ "mysql": { "url": { "value": server.url(name) }, "table": "trades", "columns": columns } })

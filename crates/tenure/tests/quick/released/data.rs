@@ -1,18 +1,20 @@
 //! This release opens the data directories that earlier releases left. The README beside each fixture describes it.
 
 use std::{
-    collections::BTreeSet,
     fs,
     time::{Duration, SystemTime},
 };
 
-use reqwest::Method;
 use serde_json::{Value, json};
-use tenure_fleet::client::Api;
 
 use crate::support::{
+    cluster::{TIMEOUT, until},
     federation::{Federation, ad},
-    upgraded::{THEN, Upgraded, assert_complete, assert_same_flows, fixtures, get, rows, start_in, unpack},
+    recorded_flow::RecordedFlow,
+    recorded_metrics::{assert_has_the_metrics_of, series},
+    upgraded::{
+        THEN, Upgraded, assert_complete, assert_same_flows, extract, get, read_json, rows, start_in, succeeds, unpack,
+    },
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -38,12 +40,68 @@ async fn a_data_directory_of_0_1_0_is_opened_intact_and_its_flows_continue() {
 async fn a_data_directory_of_0_2_0_keeps_its_catalog_secrets_checkpoints_transfers_and_metrics() {
     let node = Upgraded::start(unpack("0.2.0", "data.tar.gz"), &[]).await;
     node.assert_everything_continues().await;
-    assert_has_the_metrics_of("node.metrics", node.fleet.api(0)).await;
+    assert_has_the_metrics_of("0.2.0", "node.metrics", node.fleet.api(0)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_data_directory_of_0_3_0_keeps_its_flows_transfers_registrations_and_metrics() {
+    let node = Upgraded::start(unpack("0.3.0", "data.tar.gz"), &[]).await;
+    node.assert_everything_continues().await;
+    assert_has_the_metrics_of("0.3.0", "node.metrics", node.fleet.api(0)).await;
+    node.assert_additions_of_0_3_0_continue().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_export_of_0_3_0_is_imported_into_an_empty_cluster_and_its_flows_continue() {
+    let dir = unpack("0.3.0", "data.tar.gz");
+    fs::remove_dir_all(dir.path().join("n1")).expect("the data directory is removed");
+    let exported = read_json(&dir.path().join("export.json"))["flows"].as_array().expect("flows").len();
+    let node = Upgraded::start(dir, &[]).await;
+    succeeds(&node.fleet, "cluster import -f export.json");
+    until("all imported flows have started", TIMEOUT, async || {
+        let flows = node.fleet.api(0).flows().await.expect("the flows");
+        flows.len() == exported && flows.values().all(|flow| flow.desired != "run" || flow.state == "running")
+    })
+    .await;
+    node.assert_flows_continue().await;
+    node.assert_additions_of_0_3_0_continue().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_sqlite_sink_of_0_3_0_keeps_its_position_gaps_and_rejected_records() {
+    let flow = RecordedFlow::extract("0.3.0", "sqlite");
+    flow.assert_continues(&[], |sql| flow.query_sqlite(sql)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn misread_catalog_rows_of_0_2_0_keep_their_flows_and_a_document_beyond_a_new_limit_fails_alone() {
+    let dir = extract("0.2.0", "documents.tar.gz");
+    let fleet = start_in(dir.path(), &[("TOKEN".to_owned(), "the-token-of-these-fixtures".to_owned())]).await;
+    for (line, expected) in [
+        ("flow why deep", "at most 127 levels deep"),
+        ("catalog show c", "c.7 and 2 more"),
+        ("flow why c.7", "c.7 is running"),
+    ] {
+        let is_shown = async || succeeds(&fleet, line).contains(expected);
+        until(&format!("`{line}` shows {expected:?}"), TIMEOUT, is_shown).await;
+    }
+    let api = fleet.api(0);
+    assert_eq!(Vec::from_iter(api.flows().await.expect("the flows").into_keys()), ["c.5", "c.6", "c.7", "deep"]);
+    assert_eq!(api.flow("c.5").await.expect("the flow")["spec"]["sink"]["sqlite"]["table"], "t_1");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_director_keeps_the_downtimes_and_metrics_of_0_2_0() {
-    let (recorded, mut directors) = (unpack("0.2.0", "data.tar.gz"), Federation::planned(1));
+    assert_director_continues("0.2.0").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_director_keeps_the_downtimes_and_metrics_of_0_3_0() {
+    assert_director_continues("0.3.0").await;
+}
+
+async fn assert_director_continues(version: &str) {
+    let (recorded, mut directors) = (unpack(version, "data.tar.gz"), Federation::planned(1));
     let file = fs::read(recorded.path().join("director/downtimes-9072.json")).expect("the downtimes");
     let mut downtimes: Value = serde_json::from_slice(&file).expect("JSON");
     // The downtime lasts two hours from the time in the file, which would have passed long ago.
@@ -58,31 +116,7 @@ async fn a_director_keeps_the_downtimes_and_metrics_of_0_2_0() {
     let response = directors.ask(0, "/data/eu/a.csv").await;
     assert!(response.starts_with("503") && response.contains("replacing disks"), "{response}");
     assert!(["59 min", "60 min"].iter().any(|left| response.contains(left)), "{response}");
-    assert_has_the_metrics_of("director.metrics", directors.fleet.api(0)).await;
-}
-
-async fn assert_has_the_metrics_of(file: &str, api: &Api) {
-    let recorded = series(&fs::read_to_string(fixtures("0.2.0").join(file)).expect("the recorded metrics"));
-    let current = series(&api.call(Method::GET, "/metrics", None).await.expect("the metrics"));
-    assert!(recorded.len() > 10, "{recorded:?}");
-    let missing: Vec<_> = recorded.difference(&current).collect();
-    assert!(missing.is_empty(), "dashboards and alerts written for 0.2.0 lose these metrics: {missing:#?}");
-}
-
-/// What a query can depend on: each metric's type, each sample's name, and each of its labels. The label values of
-/// `tenure_api_calls_total` depend on the requests that a test made, so only its label names count.
-fn series(exposition: &str) -> BTreeSet<String> {
-    let mut found: BTreeSet<String> =
-        exposition.lines().filter(|it| it.starts_with("# TYPE")).map(Into::into).collect();
-    for (sample, _value) in exposition.lines().filter(|it| !it.starts_with('#')).filter_map(|it| it.rsplit_once(' ')) {
-        let (name, labels) = sample.trim_end_matches('}').split_once('{').unwrap_or((sample, ""));
-        for label in labels.split_terminator(',') {
-            let label = if name == "tenure_api_calls_total" { label.split('=').next().unwrap() } else { label };
-            found.insert(format!("{name}{{{label}}}"));
-        }
-        found.insert(name.to_owned());
-    }
-    found
+    assert_has_the_metrics_of(version, "director.metrics", directors.fleet.api(0)).await;
 }
 
 #[test]

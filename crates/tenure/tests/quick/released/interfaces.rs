@@ -1,4 +1,6 @@
-//! The HTTP API and the schemas of flows and catalogs only grow.
+//! The HTTP API, the command line and the schemas of flows and catalogs only grow.
+
+use std::process::Command;
 
 use serde_json::{Value, json};
 use tenure_api::openapi;
@@ -8,7 +10,7 @@ use super::growth::{breaks_of_api, breaks_of_schema, places};
 use crate::support::upgraded::fixtures;
 
 /// The releases whose interfaces are recorded, oldest first.
-const RELEASES: [&str; 2] = ["0.1.0", "0.2.0"];
+const RELEASES: [&str; 3] = ["0.1.0", "0.2.0", "0.3.0"];
 
 fn recorded(version: &str, file: &str) -> Value {
     serde_json::from_slice(&std::fs::read(fixtures(version).join(file)).unwrap()).unwrap()
@@ -44,6 +46,28 @@ fn a_catalog_of_any_release_is_still_valid() {
     for version in &RELEASES[1..] {
         let breaks = breaks_of_schema(&recorded(version, "catalog.schema.json"), &openapi::catalog_schema());
         assert!(breaks.is_empty(), "catalogs for release {version} lose this:\n{}", breaks.join("\n"));
+    }
+}
+
+#[test]
+fn every_command_flag_and_environment_variable_of_a_release_still_exists() {
+    // Commands are recorded from 0.3.0 on.
+    for version in &RELEASES[2..] {
+        let commands = std::fs::read_to_string(fixtures(version).join("commands.txt")).unwrap();
+        for (command, names) in commands.lines().map(|line| line.split_once(": ").unwrap()) {
+            let words = command.split(' ').skip(1);
+            let output = Command::new(env!("CARGO_BIN_EXE_tenure")).args(words).arg("--help").output().unwrap();
+            assert!(output.status.success(), "`{command}` of release {version} is gone");
+            let help = String::from_utf8(output.stdout).unwrap();
+            // Descriptions and examples can mention a flag that no longer exists.
+            let is_definition =
+                |line: &&str| line.starts_with("  -") || line.starts_with("      --") || line.contains("[env: ");
+            let defined =
+                Vec::from_iter(help.lines().filter(is_definition).flat_map(|it| it.split([' ', ',', '=', '[', ']'])));
+            for name in names.split(' ') {
+                assert!(defined.contains(&name), "`{command}` has lost {name} of release {version}");
+            }
+        }
     }
 }
 

@@ -1,0 +1,74 @@
+//! A flow moves between nodes of both releases, so each release continues from what the other one has stored. Each test
+//! pairs a broker with a sink, so that every server is started only once.
+
+use reqwest::Method;
+use serde_json::{Value, json};
+use tenure_testbed::{mongodb::MongoDb, mysql::MySqlFlavour};
+
+use super::{NEW, OLD, mixed_cluster};
+use crate::{
+    brokers::Feed,
+    sinks::Destination,
+    support::{
+        cluster::{TIMEOUT, until},
+        person::{command, move_to, says, write},
+        upgraded::get,
+    },
+};
+
+fn columns() -> Value {
+    json!({ "seq": { "at": "/seq", "type": "bigint" }, "day": { "at": "/on", "type": "date", "date_order": "mdy" } })
+}
+
+/// Each holder stores nine records and rejects one. The older release then replays the rejected records of both.
+async fn move_back_and_forth(feed: &Feed, sink: Value) {
+    let mut bed = mixed_cluster().await;
+    let document = json!({ "id": "f", "source": feed.source(&json!({})), "codec": { "ndjson": {} }, "sink": sink });
+    write(&bed, "f.json", &document);
+    says(&mut bed, "apply -f f.json", 0, "created");
+
+    for (round, (holder, other)) in [("n1", NEW), ("n2", OLD), ("n1", NEW)].into_iter().enumerate() {
+        move_to(&mut bed, "f", holder).await;
+        let record =
+            |n| json!({ "seq": round * 10 + n, "on": if n == 10 { "13/01/2026" } else { "01/01/2026" } }).to_string();
+        feed.publish((1..=10).map(record));
+        let (api, total) = (bed.fleet.api(other), format!("\"total\":{}", round + 1));
+        until(&format!("{holder} has rejected its last record"), TIMEOUT, async || {
+            api.call(Method::GET, "/v1/flows/f/rejected", None).await.is_ok_and(|page| page.contains(&total))
+        })
+        .await;
+        until("the ledger has a closed gap for each move", TIMEOUT, async || {
+            let history = get(api, "/v1/flows/f/gaps").await;
+            let gaps = history["gaps"].as_array().expect("gaps");
+            gaps.iter().filter(|gap| gap["kind"] == "planned" && !gap["ended_at"].is_null()).count() >= round
+        })
+        .await;
+    }
+
+    let corrected = document.to_string().replace("mdy", "dmy").parse().expect("JSON");
+    bed.fleet.api(NEW).put(&corrected).await.expect("the document is accepted");
+    let replay = command(&bed, NEW, "flow rejected f --replay").output().expect("the command runs");
+    assert!(String::from_utf8_lossy(&replay.stdout).contains("3 replayed, 0 rejected again"), "{replay:?}");
+    says(&mut bed, "verify -f f.json --sequence seq", 0, "30 rows: no violations");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flow_from_kafka_to_mariadb_moves_between_the_releases() {
+    let destination = Destination::database(MySqlFlavour::MariaDb);
+    move_back_and_forth(&Feed::kafka(), destination.sink(&columns())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flow_from_nats_to_s3_moves_between_the_releases() {
+    let destination = Destination::bucket();
+    move_back_and_forth(&Feed::nats(), destination.sink(&columns())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flow_from_mqtt_to_mongodb_moves_between_the_releases() {
+    let server = MongoDb::replica_set();
+    let mut fields = columns();
+    fields["seq"] = json!("/seq");
+    let sink = json!({ "url": { "value": server.url() + "/d" }, "collection": "trades", "fields": fields });
+    move_back_and_forth(&Feed::mqtt(), json!({ "mongodb": sink })).await;
+}
