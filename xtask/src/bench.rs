@@ -26,7 +26,7 @@ enum Need {
 }
 
 /// The release that the benchmarks' goals refer to.
-const REFERENCE: Need = Need::Release("0.2.0");
+const REFERENCE: Need = Need::Release("0.3.0");
 
 const BENCHMARKS: &[(&str, &[Need])] = &[
     ("slow_feeds", &[REFERENCE, Need::DatabasesIfInstalled]),

@@ -1,7 +1,7 @@
 //! Benchmarks failover. Kills a node with SIGKILL and measures the time until other nodes have reconnected to its
 //! feeds. As a baseline, a bare reconnect loop runs on the same machine at the same time. The benchmark then moves
 //! flows one at a time. Each round measures three clusters: the current build with the embedded store, the current
-//! build with its store in a durable PostgreSQL database, and release 0.2.0 with the embedded store. Only one cluster
+//! build with its store in a durable PostgreSQL database, and release 0.3.0 with the embedded store. Only one cluster
 //! runs at a time, because a cluster that uses more CPU would otherwise slow down the failover of the others.
 //!
 //! ```console

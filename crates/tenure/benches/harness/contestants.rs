@@ -9,7 +9,7 @@ pub(crate) const CURRENT: &str = "current";
 /// The name of the baseline in the results.
 pub(crate) const BASELINE: &str = "baseline";
 /// The release that the goals refer to.
-pub(crate) const RELEASE: &str = "0.2.0";
+pub(crate) const RELEASE: &str = "0.3.0";
 
 /// A `tenure` binary to measure.
 #[derive(Clone)]

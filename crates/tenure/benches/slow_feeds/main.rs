@@ -68,7 +68,8 @@ const TAIL_LATENCY: &str = "from the feed to the table, p99 (ms)";
 const GOALS: &[(&str, Goal)] = &[
     (DATABASE_CPU, Goal::MaxRatio(4.0, BASELINE)),
     (WAL, Goal::MaxRatio(2.7, BASELINE)),
-    (NODE_CPU, Goal::MaxRatio(0.4, RELEASE)),
+    (NODE_CPU, Goal::MaxRatio(1.0, RELEASE)),
+    (NODE_CPU, Goal::MaxRatio(0.4, "0.2.0")),
     (MEMORY, Goal::Max(14.0)),
     (TAIL_LATENCY, Goal::Max(250.0)),
 ];
@@ -106,9 +107,12 @@ async fn main() {
                 "mysql" if env::var_os("TENURE_MYSQL_BIN").is_none() => {
                     println!("\nMySQL is left out; install it with `cargo xtask mysql`")
                 }
-                // No release has this sink.
                 #[cfg(feature = "mysql")]
-                "mysql" => compare(mysql::MySql::start().await, &plan, &contestants[..1], &[]).await,
+                "mysql" => {
+                    let mut with_sink = contestants.clone();
+                    with_sink.retain(|it| !["0.1.0", "0.2.0"].contains(&it.name.as_str()));
+                    compare(mysql::MySql::start().await, &plan, &with_sink, &[]).await;
+                }
                 _ => println!("\n{shape} is left out, because this build lacks the cargo feature of that name"),
             }
         }
