@@ -65,7 +65,8 @@ struct CachedToken {
 
 struct Failure {
     reason: Reason,
-    backoff: Duration,
+    /// The number of consecutive failures before this one.
+    retries: u32,
     retry_at: Instant,
 }
 
@@ -110,9 +111,10 @@ impl Entry {
                 Ok(value)
             }
             Err(TokenError { reason, retry_after }) => {
-                let backoff = earlier.map_or(MIN_REQUEST_INTERVAL, |it| (it.backoff * 2).min(MAX_RETRY_DELAY));
+                let retries = earlier.map_or(0, |it| it.retries.saturating_add(1));
+                let backoff = tenure_backoff::delay(MIN_REQUEST_INTERVAL, MAX_RETRY_DELAY, retries);
                 self.failure =
-                    Some(Failure { reason: reason.clone(), backoff, retry_at: now + backoff.max(retry_after) });
+                    Some(Failure { reason: reason.clone(), retries, retry_at: now + backoff.max(retry_after) });
                 Err(reason)
             }
         }

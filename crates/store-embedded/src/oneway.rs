@@ -61,18 +61,18 @@ impl<O> Drop for OneWay<O> {
 }
 
 async fn deliver<O: Outbox>(outbox: Arc<O>, dialer: Dialer, addr: String) {
-    let mut pause = INITIAL_BACKOFF;
+    let mut retries = 0;
     loop {
         match dialer.dial(&addr, &outbox.cluster(), O::CHANNEL).await {
             Ok(stream) => {
-                pause = INITIAL_BACKOFF;
+                retries = 0;
                 outbox.opened();
                 write(&*outbox, stream).await;
             }
             Err(e) => tracing::debug!("cannot connect to {addr} to send frames: {e}; retrying"),
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(MAX_BACKOFF);
+        tokio::time::sleep(tenure_backoff::delay(INITIAL_BACKOFF, MAX_BACKOFF, retries)).await;
+        retries = retries.saturating_add(1);
     }
 }
 

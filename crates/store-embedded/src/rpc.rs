@@ -90,7 +90,7 @@ struct Inner<Q, A> {
 }
 
 enum Link<Q, A> {
-    Down { until: Option<Instant>, pause: Duration, why: String },
+    Down { until: Option<Instant>, retries: u32, why: String },
     Dialling(watch::Receiver<bool>),
     Up(mpsc::Sender<QueuedRequest<Q, A>>),
 }
@@ -118,7 +118,7 @@ where
         channel: Channel,
         silence: Duration,
     ) -> Rpc<Q, A> {
-        let link = Link::Down { until: None, pause: INITIAL_BACKOFF, why: String::new() };
+        let link = Link::Down { until: None, retries: 0, why: String::new() };
         let addr = Box::new(addr);
         Rpc(Arc::new(Inner { dialer, addr, cluster, channel, silence, link: Mutex::new(link) }))
     }
@@ -173,16 +173,16 @@ where
     /// the backoff after a failed attempt.
     fn connection_or_attempt(&self) -> Result<mpsc::Sender<QueuedRequest<Q, A>>, Option<watch::Receiver<bool>>> {
         let mut link = self.0.link();
-        let pause = match &*link {
+        let retries = match &*link {
             Link::Up(requests) if !requests.is_closed() => return Ok(requests.clone()),
-            Link::Up(_) => INITIAL_BACKOFF,
+            Link::Up(_) => 0,
             Link::Dialling(over) => return Err(Some(over.clone())),
             Link::Down { until: Some(until), .. } if Instant::now() < *until => return Err(None),
-            Link::Down { pause, .. } => *pause,
+            Link::Down { retries, .. } => *retries,
         };
         let (done, over) = watch::channel(false);
         *link = Link::Dialling(over.clone());
-        self.0.dialer.runtime.spawn(Arc::clone(&self.0).dial(pause, done));
+        self.0.dialer.runtime.spawn(Arc::clone(&self.0).dial(retries, done));
         Err(Some(over))
     }
 
@@ -203,7 +203,7 @@ where
         self.link.lock()
     }
 
-    async fn dial(self: Arc<Self>, pause: Duration, done: watch::Sender<bool>) {
+    async fn dial(self: Arc<Self>, retries: u32, done: watch::Sender<bool>) {
         let addr = (self.addr)();
         let dialled = self.dialer.dial(&addr, &self.cluster, self.channel).await;
         *self.link() = match dialled {
@@ -213,8 +213,8 @@ where
                 Link::Up(send_requests)
             }
             Err(e) => Link::Down {
-                until: Some(Instant::now() + pause),
-                pause: (pause * 2).min(MAX_BACKOFF),
+                until: Some(Instant::now() + tenure_backoff::delay(INITIAL_BACKOFF, MAX_BACKOFF, retries)),
+                retries: retries.saturating_add(1),
                 why: format!("{addr}: {e}"),
             },
         };

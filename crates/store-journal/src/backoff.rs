@@ -19,7 +19,7 @@ const MAX_BACKOFF: Duration = Duration::from_millis(500);
 /// Returns the delay before a retry. The delay starts at `first` and doubles with each retry, up to `max`. It is then
 /// randomly reduced by up to half, so that servers do not retry in lockstep.
 pub(crate) fn jittered_backoff(first: Duration, max: Duration, retries: u32) -> Duration {
-    let pause = first.saturating_mul(2u32.saturating_pow(retries)).min(max);
+    let pause = tenure_backoff::delay(first, max, retries);
     pause * (500 + (random_u64() % 500) as u32) / 1_000
 }
 

@@ -11,16 +11,17 @@ fn dependencies(of: &str) -> BTreeSet<String> {
 }
 
 /// Returns the crates of this project that a crate depends on, directly or indirectly, by their directory names.
+/// Omits `backoff`, which every crate may use.
 fn crates_below(name: &str) -> BTreeSet<String> {
     let direct = dependencies(&format!("crates/{name}"));
-    let direct = direct.iter().filter_map(|it| it.strip_prefix("tenure-"));
+    let direct = direct.iter().filter_map(|it| it.strip_prefix("tenure-")).filter(|it| *it != "backoff");
     direct.flat_map(|it| crates_below(it).into_iter().chain([it.to_owned()])).collect()
 }
 
 #[test]
 fn the_lower_crates_depend_only_on_the_crates_that_the_architecture_allows() {
     for (name, expected, why) in [
-        ("core", "", "core must not depend on any of our crates"),
+        ("core", "", "core must not depend on any of our crates except backoff"),
         ("store", "", "the store must be testable on its own"),
         ("aws", "", "connectors and the store both use the aws crate, so it must not depend on either"),
         ("store-embedded", "store", "store engines must not depend on each other"),
@@ -43,6 +44,11 @@ fn the_lower_crates_depend_only_on_the_crates_that_the_architecture_allows() {
 }
 
 #[test]
+fn the_backoff_crate_has_no_dependencies() {
+    assert_eq!(dependencies("crates/backoff"), BTreeSet::new(), "core and the store engines would inherit them");
+}
+
+#[test]
 fn a_change_to_a_sink_does_not_rebuild_the_http_servers() {
     for name in ["api", "dataspace", "director"] {
         assert!(!crates_below(name).contains("sinks"), "{name} must use the contracts in the pipeline crate");
@@ -51,10 +57,19 @@ fn a_change_to_a_sink_does_not_rebuild_the_http_servers() {
 
 #[test]
 fn core_has_no_runtime_clock_socket_or_dice_in_its_manifest() {
-    let allowed: BTreeSet<String> =
-        ["encoding_rs", "indexmap", "percent-encoding", "regex-lite", "schemars", "serde", "serde_json", "time"]
-            .map(String::from)
-            .into();
+    let allowed: BTreeSet<String> = [
+        "encoding_rs",
+        "indexmap",
+        "percent-encoding",
+        "regex-lite",
+        "schemars",
+        "serde",
+        "serde_json",
+        "tenure-backoff",
+        "time",
+    ]
+    .map(String::from)
+    .into();
     let extra: Vec<_> = dependencies("crates/core").difference(&allowed).cloned().collect();
     assert!(
         extra.is_empty(),

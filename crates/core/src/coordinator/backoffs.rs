@@ -33,7 +33,7 @@ impl Backoffs {
     pub(super) fn rejected(&mut self, now: Moment, id: &FlowId, settings: &Settings) {
         let before = self.flows.get(id).map_or(0, |rejections| rejections.count);
         self.forget(id);
-        let until = now.after(settings.retry_delay.saturating_mul(1 << before.min(16)).min(settings.sweep_interval));
+        let until = now.after(tenure_backoff::delay(settings.retry_delay, settings.sweep_interval, before));
         let forget_at = now.after(settings.sweep_interval * 2);
         self.ends.insert((until, id.clone()));
         self.expiries.insert((forget_at, id.clone()));

@@ -111,7 +111,8 @@ impl DirectorSet {
     /// Records a failed request and backs off. Returns true unless the previous request also failed.
     pub(super) fn failed(&mut self, now: Moment, url: &BaseUrl) -> bool {
         let Some(peer) = self.0.get_mut(url) else { return false };
-        (peer.sent_at, peer.due) = (None, now.after(MAX_SYNC_BACKOFF.min(SYNC_INTERVAL * (1 << peer.failures.min(8)))));
+        (peer.sent_at, peer.due) =
+            (None, now.after(tenure_backoff::delay(SYNC_INTERVAL, MAX_SYNC_BACKOFF, peer.failures)));
         peer.failures += 1;
         peer.failures == 1
     }

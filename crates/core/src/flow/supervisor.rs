@@ -187,7 +187,7 @@ pub fn after_page(flow: &Document, page: PageOutcome, has_advanced: bool) -> Opt
     let source = Some(flow.source.capabilities()).filter(|source| source.has_pages)?;
     let delay = page.empty_pages.checked_sub(MAX_PROMPT_EMPTY_PAGES + 1).map_or(Duration::ZERO, |doublings| {
         let longest = source.poll_interval.unwrap_or(MIN_REPEAT_INTERVAL);
-        EMPTY_PAGE_DELAY.saturating_mul(2_u32.saturating_pow(doublings)).min(longest)
+        tenure_backoff::delay(EMPTY_PAGE_DELAY, longest, doublings)
     });
     let failed = |detail| AfterPage::End(Exit::Failed(Reason::new(Code::SourceFailed, detail)));
     Some(match (page.has_more, flow.source.finite) {
@@ -229,15 +229,14 @@ pub fn backoff(failures: u32, rng: &mut Rng) -> Duration {
 
 /// Returns the upper bound of the delay after the nth consecutive failure, counted from 1.
 pub fn backoff_span(failures: u32) -> Duration {
-    let doublings = failures.saturating_sub(1).min(16);
-    INITIAL_BACKOFF.saturating_mul(1 << doublings).min(MAX_BACKOFF)
+    tenure_backoff::delay(INITIAL_BACKOFF, MAX_BACKOFF, failures.saturating_sub(1))
 }
 
 /// Returns the delay before retrying a failed fence operation or commit. The delay is a random 50–100% of a limit that
 /// doubles with each failure. It is short because a user is waiting. It is random so that ten thousand flows do not
 /// retry at once.
 pub fn urgent_backoff(before: u32, rng: &mut Rng) -> Duration {
-    let span = INITIAL_URGENT_BACKOFF.saturating_mul(1 << before.min(8)).min(MAX_URGENT_BACKOFF);
+    let span = tenure_backoff::delay(INITIAL_URGENT_BACKOFF, MAX_URGENT_BACKOFF, before);
     span / 2 + rng.jitter(span / 2)
 }
 

@@ -65,13 +65,13 @@ async fn find(
 /// Reads the list of servers from the database again whenever no server responds. All servers may be replaced while a
 /// worker keeps running.
 async fn find_again(remote: Remote, options: tenure_config::Config, database: tenure_config::JournalDatabase) {
-    let mut pause = RETRY_INTERVAL;
+    let mut retries = 0;
     loop {
         // Query the database as soon as the servers have been unresponsive for `UNRESPONSIVE_THRESHOLD`. Any further
         // delay risks the worker's session expiring before it finds new servers.
         let left = UNRESPONSIVE_THRESHOLD.saturating_sub(remote.silent_for());
         if !left.is_zero() {
-            pause = RETRY_INTERVAL;
+            retries = 0;
             sleep(left).await;
             continue;
         }
@@ -81,8 +81,8 @@ async fn find_again(remote: Remote, options: tenure_config::Config, database: te
                 "no server is responding, and the list of servers cannot be read from the database: {why}; retrying"
             ),
         }
-        sleep(with_jitter(pause)).await;
-        pause = (pause * 2).min(MAX_RETRY_BACKOFF);
+        sleep(with_jitter(tenure_backoff::delay(RETRY_INTERVAL, MAX_RETRY_BACKOFF, retries))).await;
+        retries = retries.saturating_add(1);
     }
 }
 

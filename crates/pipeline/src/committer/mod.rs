@@ -445,7 +445,7 @@ impl<P: Payload> Committer<P> {
 fn backoff(tries: u32) -> Duration {
     match tries {
         0 => Duration::ZERO,
-        n => Duration::from_millis(50).saturating_mul(1 << n.min(8)).min(MAX_BACKOFF),
+        n => tenure_backoff::delay(Duration::from_millis(100), MAX_BACKOFF, n - 1),
     }
 }
 

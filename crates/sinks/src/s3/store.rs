@@ -192,7 +192,7 @@ impl ObjectStore {
         timeout: Duration,
         max_bytes: usize,
     ) -> Result<Option<S3Response>, Reason> {
-        let (started, mut delay) = (Instant::now(), FIRST_RETRY_DELAY);
+        let (started, mut retries) = (Instant::now(), 0);
         loop {
             let permit = self.limits.requests.acquire().await;
             let (code, why) = match Box::pin(self.bucket.send(request.clone(), timeout, max_bytes)).await {
@@ -204,11 +204,12 @@ impl ObjectStore {
                 Err(why) => (Code::SinkUnreachable, why),
             };
             drop(permit);
+            let delay = tenure_backoff::delay(FIRST_RETRY_DELAY, RETRY_TIMEOUT, retries);
             if code != Code::SinkUnreachable || started.elapsed() + delay >= RETRY_TIMEOUT {
                 return Err(self.error(code, name, format_args!("{} failed: {why}", request.method)));
             }
             sleep(delay).await;
-            delay *= 2;
+            retries += 1;
         }
     }
 }

@@ -113,14 +113,15 @@ impl Closer {
     /// Raises the fence, retrying until the current run of the flow ends. Returns false if the run ended before the
     /// fence was raised.
     async fn close_while_running(&self, flow: &FlowId, token: Token, document: &Document) -> bool {
-        let mut wait = FORMER_SINK_MIN_BACKOFF;
+        let mut retries = 0;
         while let Closed::Failed(reason) = self.close(flow, token, document, RAISE_FENCE_TIMEOUT).await {
             info!(%flow, %token, %reason, "cannot raise the fence in a sink that the flow used earlier; retrying");
+            let wait = tenure_backoff::delay(FORMER_SINK_MIN_BACKOFF, FORMER_SINK_MAX_BACKOFF, retries);
             self.pipelines.data().sleep(wait).await;
             if self.pipelines.gauge(flow).is_none_or(|(runs, _)| runs != token) {
                 return false;
             }
-            wait = (wait * 2).min(FORMER_SINK_MAX_BACKOFF);
+            retries = retries.saturating_add(1);
         }
         true
     }
