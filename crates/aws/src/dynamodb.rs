@@ -1,6 +1,6 @@
 //! A minimal DynamoDB client.
 
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use reqwest::Client;
 use serde_json::Value;
@@ -25,13 +25,16 @@ pub struct DynamoDb {
 }
 
 /// The ways in which a DynamoDB request can fail.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Error {
     /// The request was never sent.
+    #[error("{0}")]
     NotSent(String),
     /// The outcome is unknown: the request may have taken effect, or may still do so.
+    #[error("{0}")]
     NoResponse(String),
     /// DynamoDB rejected the request, so it had no effect.
+    #[error("DynamoDB rejected the request: {0}")]
     Rejected(AwsRejection),
 }
 
@@ -129,17 +132,6 @@ impl DynamoDb {
         })
     }
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Error::NotSent(why) | Error::NoResponse(why) => f.write_str(why),
-            Error::Rejected(rejection) => write!(f, "DynamoDB rejected the request: {rejection}"),
-        }
-    }
-}
-
-impl std::error::Error for Error {}
 
 #[cfg(test)]
 mod tests;

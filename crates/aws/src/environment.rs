@@ -28,7 +28,8 @@ pub struct Hosts {
 }
 
 /// An AWS setting is missing or invalid. The message names the setting and says how to fix it.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
 pub struct Misconfigured(pub(crate) String);
 
 impl Hosts {
@@ -94,14 +95,6 @@ impl fmt::Debug for Environment {
         f.debug_struct("Environment").field("hosts", &self.hosts).finish_non_exhaustive()
     }
 }
-
-impl fmt::Display for Misconfigured {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for Misconfigured {}
 
 #[cfg(test)]
 mod tests {

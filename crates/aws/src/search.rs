@@ -5,10 +5,7 @@ mod instance;
 pub(crate) mod sts;
 mod web_identity;
 
-use std::{
-    fmt,
-    time::{Duration, SystemTime},
-};
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
 use reqwest::{RequestBuilder, StatusCode};
@@ -38,7 +35,8 @@ enum Missing {
 }
 
 /// No AWS credentials were found. The message lists the sources that were checked and the result of each.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
 pub struct NoCredentials(pub(crate) String);
 
 /// Returns the credentials from the first source that has any.
@@ -117,14 +115,6 @@ async fn send_request(request: RequestBuilder, timeout: Duration) -> Result<(Sta
     let status = response.status();
     Ok((status, response.text().await.map_err(|error| root_cause(&error))?))
 }
-
-impl fmt::Display for NoCredentials {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for NoCredentials {}
 
 #[cfg(test)]
 mod tests;

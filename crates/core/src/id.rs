@@ -37,7 +37,11 @@ pub struct SessionId(pub u64);
 pub struct Revision(pub u64);
 
 /// The error returned for a name that is not valid for its kind.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error(
+    "{given:?} is not a valid {kind}: it must start with a-z or 0-9, contain only a-z, 0-9, '.', '_' or '-', \
+     and be 1 to {longest} characters long"
+)]
 pub struct BadName {
     /// The kind of name that was expected, such as `flow ID`.
     pub kind: &'static str,
@@ -46,19 +50,6 @@ pub struct BadName {
     /// The longest allowed length in bytes.
     pub longest: usize,
 }
-
-impl fmt::Display for BadName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{:?} is not a valid {}: it must start with a-z or 0-9, contain only a-z, 0-9, '.', '_' or '-', \
-             and be 1 to {} characters long",
-            self.given, self.kind, self.longest
-        )
-    }
-}
-
-impl std::error::Error for BadName {}
 
 fn checked(kind: &'static str, longest: usize, given: &str) -> Result<Arc<str>, BadName> {
     let lower = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();

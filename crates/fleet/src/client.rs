@@ -1,7 +1,7 @@
 //! A client of the public HTTP API, for the demo and the process tests. It uses only features that are available to
 //! every user.
 
-use std::{collections::BTreeMap, fmt, net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use reqwest::{Client, ClientBuilder, Method, Response, header::CONTENT_TYPE};
 use rustls::{ClientConfig, RootCertStore, crypto::ring};
@@ -14,11 +14,13 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const PAGE_SIZE: usize = 1_000;
 
 /// The reason that an API request failed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// No response arrived. The request may or may not have taken effect.
+    #[error("no response: {0}")]
     NoResponse(String),
     /// The server responded with an error status.
+    #[error("request failed with status {status}: {body}")]
     Refused {
         /// The HTTP status.
         status: u16,
@@ -28,6 +30,7 @@ pub enum CallError {
         body: String,
     },
     /// The response could not be parsed.
+    #[error("cannot parse the response: {0}")]
     Malformed(String),
 }
 
@@ -47,18 +50,6 @@ impl CallError {
         Some(problem.get("code")?.as_str()?.to_owned())
     }
 }
-
-impl fmt::Display for CallError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            CallError::NoResponse(why) => write!(f, "no response: {why}"),
-            CallError::Refused { status, body, .. } => write!(f, "request failed with status {status}: {body}"),
-            CallError::Malformed(why) => write!(f, "cannot parse the response: {why}"),
-        }
-    }
-}
-
-impl std::error::Error for CallError {}
 
 /// One entry of the API's list of flows.
 #[derive(Clone, PartialEq, Debug, Deserialize)]

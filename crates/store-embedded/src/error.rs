@@ -3,14 +3,20 @@
 use std::{fmt, io, path::PathBuf};
 
 /// An error that prevents a server from starting. Nothing was changed on disk unless the message says so.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum EngineError {
     /// Another process has the data directory open.
+    #[error("{dir} is in use by another process; stop that process, or use a different data directory")]
     InUse {
         /// The data directory.
         dir: PathBuf,
     },
     /// A file is corrupt, or a required file is missing. The server never attempts a repair.
+    #[error(
+        "{file}: {what}. Nothing was repaired or truncated, because that could lose acknowledged commits. If the \
+         cluster has other servers, empty this server's data directory and restart it; it joins as a new member. If \
+         this is the only server, restore the directory from a backup"
+    )]
     Damaged {
         /// The affected file.
         file: PathBuf,
@@ -18,6 +24,7 @@ pub enum EngineError {
         what: String,
     },
     /// An I/O operation failed.
+    #[error("{at}: {source}")]
     Io {
         /// The file or address on which the operation failed.
         at: String,
@@ -25,16 +32,19 @@ pub enum EngineError {
         source: io::Error,
     },
     /// The cluster could not be joined.
+    #[error("cannot join the cluster: {why}")]
     Join {
         /// The error from each address that was tried.
         why: String,
     },
     /// A setting conflicts with another setting or with the contents of the data directory.
+    #[error("{why}")]
     Config {
         /// A description of the conflict and how to fix it.
         why: String,
     },
     /// Raft failed to start.
+    #[error("cannot start Raft: {why}")]
     Raft {
         /// The error that openraft reported.
         why: String,
@@ -48,42 +58,5 @@ impl EngineError {
 
     pub(crate) fn io(at: impl fmt::Display, source: io::Error) -> EngineError {
         EngineError::Io { at: at.to_string(), source }
-    }
-}
-
-impl fmt::Display for EngineError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            EngineError::InUse { dir } => write!(
-                f,
-                "{} is in use by another process; stop that process, or use a different data directory",
-                dir.display()
-            ),
-            EngineError::Damaged { file, what } => write!(
-                f,
-                "{}: {what}. Nothing was repaired or truncated, because that could lose acknowledged \
-                 commits. If the cluster has other servers, empty this server's data directory and restart \
-                 it; it joins as a new member. If this is the only server, restore the directory from a \
-                 backup",
-                file.display()
-            ),
-            EngineError::Io { at, source } => write!(f, "{at}: {source}"),
-            EngineError::Join { why } => write!(f, "cannot join the cluster: {why}"),
-            EngineError::Config { why } => f.write_str(why),
-            EngineError::Raft { why } => write!(f, "cannot start Raft: {why}"),
-        }
-    }
-}
-
-impl std::error::Error for EngineError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            EngineError::Io { source, .. } => Some(source),
-            EngineError::InUse { .. }
-            | EngineError::Damaged { .. }
-            | EngineError::Join { .. }
-            | EngineError::Config { .. }
-            | EngineError::Raft { .. } => None,
-        }
     }
 }

@@ -1,7 +1,5 @@
 //! The interface that a database must implement to hold the store: four operations on numbered rows.
 
-use std::fmt;
-
 use futures_util::future::BoxFuture;
 
 /// Maximum size of a row's body, in bytes. A body of this size fits in a DynamoDB item together with the item's
@@ -52,11 +50,13 @@ pub enum If {
 }
 
 /// The ways in which a database request can fail.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DriverError {
     /// The request definitely had no effect and will have none.
+    #[error("{0}")]
     NotSent(String),
     /// The outcome is unknown: the request may have taken effect, or may still do so.
+    #[error("{0}")]
     NoResponse(String),
 }
 
@@ -96,29 +96,13 @@ impl DriverError {
     }
 }
 
-impl fmt::Display for DriverError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.why())
-    }
-}
-
-impl std::error::Error for DriverError {}
-
 /// The reason why the journal table could not be opened.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TableOpenError {
     /// The database is unreachable or not responding properly. A retry may succeed.
+    #[error("{0}")]
     Unreachable(String),
     /// The table cannot be used until an operator intervenes. The message says what to do.
+    #[error("{0}")]
     Unusable(String),
 }
-
-impl fmt::Display for TableOpenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            TableOpenError::Unreachable(why) | TableOpenError::Unusable(why) => f.write_str(why),
-        }
-    }
-}
-
-impl std::error::Error for TableOpenError {}

@@ -1,7 +1,5 @@
 //! The entries of the log and their encoding.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tenure_store::state::Command;
 
@@ -38,14 +36,19 @@ pub(crate) enum Entry {
 }
 
 /// The reason why a row of the journal cannot be decoded.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Unreadable {
     /// The row was written by a newer release.
+    #[error(
+        "the journal was written in format {format} by a newer release of Tenure, but this release only reads \
+         formats up to {FORMAT_VERSION}; upgrade this server"
+    )]
     Newer {
         /// The format version of the row.
         format: u8,
     },
     /// The row is corrupt.
+    #[error("the journal is damaged ({why}); restore its table from a backup of the database")]
     Damaged {
         /// A description of the damage.
         why: String,
@@ -66,23 +69,6 @@ pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Unreadable> 
         Some((format, _)) => Err(Unreadable::Newer { format: *format }),
     }
 }
-
-impl fmt::Display for Unreadable {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Unreadable::Newer { format } => write!(
-                f,
-                "the journal was written in format {format} by a newer release of Tenure, but this release \
-                 only reads formats up to {FORMAT_VERSION}; upgrade this server"
-            ),
-            Unreadable::Damaged { why } => {
-                write!(f, "the journal is damaged ({why}); restore its table from a backup of the database")
-            }
-        }
-    }
-}
-
-impl std::error::Error for Unreadable {}
 
 #[cfg(test)]
 mod tests {

@@ -68,7 +68,8 @@ pub enum Committed {
 }
 
 /// An error indicating that the store cannot serve a request now, and that the request had no effect.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+#[error("{why}")]
 pub struct Unavailable {
     /// A human-readable description of the cause.
     pub why: String,
@@ -225,11 +226,3 @@ impl fmt::Display for Committed {
         }
     }
 }
-
-impl fmt::Display for Unavailable {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.why)
-    }
-}
-
-impl std::error::Error for Unavailable {}

@@ -66,6 +66,7 @@ fn core_has_no_runtime_clock_socket_or_dice_in_its_manifest() {
         "serde",
         "serde_json",
         "tenure-backoff",
+        "thiserror",
         "time",
     ]
     .map(String::from)

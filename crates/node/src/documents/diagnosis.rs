@@ -47,7 +47,8 @@ pub(super) enum ErrorCause {
 }
 
 /// A deserialisation error. Its location is set by the innermost deserialiser that it propagates through.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
 struct ReadError {
     spot: Option<LineColumn>,
     message: String,
@@ -70,14 +71,6 @@ impl ReadError {
         self
     }
 }
-
-impl fmt::Display for ReadError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for ReadError {}
 
 impl de::Error for ReadError {
     fn custom<T: fmt::Display>(message: T) -> ReadError {

@@ -1,15 +1,14 @@
 //! The byte encoding of stored records: a format version followed by JSON. JSON lets an operator read the contents of
 //! the store, and the version lets a later release recognise the format.
 
-use std::fmt;
-
 use serde::{Serialize, de::DeserializeOwned};
 use tenure_store::Value;
 
 const VERSION: &[u8] = b"1 ";
 
 /// Error returned when stored bytes are not a record that this release can decode.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{why}")]
 pub struct Undecodable {
     /// Human-readable description of the problem.
     pub why: String,
@@ -32,14 +31,6 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Undecodable> {
     };
     serde_json::from_slice(json).map_err(|error| Undecodable { why: error.to_string() })
 }
-
-impl fmt::Display for Undecodable {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.why)
-    }
-}
-
-impl std::error::Error for Undecodable {}
 
 #[cfg(test)]
 mod tests {
