@@ -8,7 +8,7 @@ use tenure_core::flow::spec::Codec;
 /// The start of the error for a record that is not UTF-8, in a flow without a `charset`.
 pub(super) const NOT_UTF8: &str = "not UTF-8: ";
 /// The start of the error for a record that is invalid in the flow's `charset`.
-pub(super) const NOT_IN_CHARSET: &str = "not valid text in the charset ";
+const NOT_IN_CHARSET: &str = "not valid text in the charset ";
 
 /// The end of the error for a record of a feed in UTF-16.
 pub(super) const SEEMS_UTF16: &str =

@@ -9,7 +9,10 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use tenure_core::flow::spec::{Column, MetaName, Sink};
 
 use super::{BrokerFacts, MessageMetadata, column_time::IsoTime};
-use crate::record::{Cell, Rejected, Rows};
+use crate::{
+    legacy_error::StoredError,
+    record::{Cell, Rejected, Rows},
+};
 
 /// The start of the note. A JSON object follows, which contains only ASCII and no semicolon.
 const NOTE: &str = "; arrived with ";
@@ -19,7 +22,7 @@ const MAX_NOTE_BYTES: usize = 2048;
 pub(super) const NOT_STORED: &str = "the document has a `meta` or `header` column whose value was not stored with \
     this record; to replay the record, remove that column from the document";
 /// Part of the error for a record whose key or header cannot be stored as text.
-pub(super) const NEEDS_BASE64: &str = "is not UTF-8 text; set `base64: true` in its column";
+const NEEDS_BASE64: &str = "is not UTF-8 text; set `base64: true` in its column";
 
 /// When and how a message arrived.
 #[derive(Clone, Copy)]
@@ -227,15 +230,15 @@ impl ArrivalColumns {
     }
 
     /// Takes the values from the note in the error of a stored record. Fails if any value is not in the note.
-    pub(super) fn restore(&mut self, error: &str) -> Result<(), &'static str> {
-        let note = error.rsplit_once(NOTE).and_then(|(_, note)| note.split(';').next()).ok_or(NOT_STORED)?;
+    pub(super) fn restore(&mut self, error: &StoredError<'_>) -> Result<(), &'static str> {
+        let note = error.arrival.ok_or(NOT_STORED)?;
         let values: BTreeMap<String, Option<String>> = serde_json::from_str(note).map_err(|_| NOT_STORED)?;
         for column in &mut self.0 {
             let stored = |is_base64| values.get(&column.origin.key(is_base64));
             (column.value, column.form) = match (stored(false), stored(true)) {
                 (Some(None), _) => (String::new(), ValueForm::Null),
                 (Some(Some(text)), _) if !column.wants_base64 => (text.clone(), ValueForm::Plain),
-                (_, Some(Some(encoded))) if column.wants_base64 || error.contains(NEEDS_BASE64) => {
+                (_, Some(Some(encoded))) if column.wants_base64 || error.needs_base64 => {
                     (encoded.clone(), ValueForm::Base64)
                 }
                 (Some(Some(text)), _) => (column.origin.to_base64(text).ok_or(NOT_STORED)?, ValueForm::Base64),
@@ -246,16 +249,12 @@ impl ArrivalColumns {
     }
 }
 
-/// Returns the error of a rejected record without its note.
-pub(super) fn without_arrival_note(error: &str) -> &str {
-    error.rsplit_once(NOTE).map_or(error, |(error, _)| error)
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::legacy_error::parse_legacy_error;
 
     #[test]
     fn a_value_that_was_noted_as_text_can_be_replayed_as_base64() {
@@ -263,7 +262,7 @@ mod tests {
         let sink = serde_json::from_value(json!({ "sqlite": { "path": "p", "table": "t", "columns": columns } }));
         let mut columns = ArrivalColumns::of(&sink.unwrap()).unwrap();
         let note = json!({ "key": "Bonn", "headers": r#"{"city":"Bonn","flag":null}"# });
-        assert_eq!(columns.restore(&format!("not a date{NOTE}{note}")), Ok(()));
+        assert_eq!(columns.restore(&parse_legacy_error(&format!("not a date{NOTE}{note}"))), Ok(()));
         let values = Vec::from_iter(columns.0.iter().filter_map(ArrivalColumn::value));
         assert_eq!(values, ["Qm9ubg==", r#"{"city":"Qm9ubg==","flag":null}"#]);
     }

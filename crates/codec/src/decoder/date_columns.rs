@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Part of every error for a value that does not fit its column's `epoch` or `format`.
-pub(super) const NOT_A_TIME: &str = "cannot be read as a time";
+const NOT_A_TIME: &str = "cannot be read as a time";
 
 /// The index and conversion of each column whose values are rewritten.
 #[derive(Debug)]

@@ -1,8 +1,8 @@
 //! Decodes stored rejected records again, with the flow's current document.
 //!
 //! A record that the codec rejected is stored as the upstream sent it. A row that the table rejected is stored as a JSON
-//! object of its columns, because the original record is gone by then. Nothing marks which of the two a stored record is,
-//! so this module decides that from the record's error and its form.
+//! object of its columns, because the original record is gone by then. The record's error shows which of the two
+//! a stored record is; see [`crate::legacy_error`].
 
 use std::borrow::Cow;
 
@@ -12,41 +12,21 @@ use tenure_core::flow::{
 };
 
 use super::{
-    charset::{NOT_IN_CHARSET, NOT_UTF8, SEEMS_UTF16},
-    column_arrival::{NEEDS_BASE64, NOT_STORED, without_arrival_note},
-    date_columns::NOT_A_TIME,
-    format::{Content, UNREADABLE},
+    column_arrival::NOT_STORED,
+    format::Content,
     ndjson::{self, PointerTree, Read, ValueTarget},
     row::RowReader,
     scan,
 };
-use crate::record::{Batch, Cell, Rejected, Rows, SECRETS_HIDDEN};
+use crate::{
+    legacy_error::{StoredForm, parse_legacy_error},
+    record::{Batch, Cell, Rejected, Rows},
+};
 
-/// Parts of the error messages of the codec, in this release and in earlier ones.
-const CODEC_ERRORS: &[&str] = &[
-    "not JSON",
-    "unsupported JSON",
-    "the position at ",
-    "the record contains none of the fields",
-    "the record is an array",
-    "the record has ",
-    "the message has no records",
-    "the rows of this message",
-    "so this record may be a duplicate",
-    "is not a valid date when read with",
-    CUT_OFF,
-    NEEDS_BASE64,
-    NOT_A_TIME,
-    NOT_IN_CHARSET,
-    NOT_UTF8,
-    UNREADABLE,
-];
 /// The error for a record that was received only in part.
 pub(super) const CUT_OFF: &str = "the connection ended in the middle of this record";
 /// Appended to the error of a line that was rejected while the codec was waiting for a header.
 pub(super) const IN_PLACE_OF_HEADER: &str = "; this line was in place of the header row";
-/// The start of the error for a message of which only a part could be decompressed.
-const NOT_DECOMPRESSED: &str = "cannot decompress";
 /// The start of the error of an entry that stands for messages which a broker has lost.
 const LOSS: &str = "gap: ";
 /// The start of an explanation that is appended to a record's error if the record cannot be replayed.
@@ -102,28 +82,26 @@ impl Replayer {
     /// Adds a stored record to `batch`, as rows or as a rejected record. Returns the number of records that the
     /// document's filter excludes. The batch's position is not changed, and records are not checked for repeats.
     pub fn replay(&mut self, stored: Rejected, batch: &mut Batch) -> usize {
-        let is_complete =
-            stored.is_complete() && ![CUT_OFF, LOSS, NOT_DECOMPRESSED].iter().any(|it| stored.error.starts_with(it));
-        let error = stored.error.split(NOT_REPLAYED).next().unwrap_or_default();
+        let facts = parse_legacy_error(&stored.error);
+        let is_complete = stored.is_complete() && facts.form != StoredForm::Fragment;
+        let error = facts.original;
         // A record is stored in the feed's charset only if it was rejected before it was converted to UTF-8.
         let text = std::str::from_utf8(&stored.raw)
             .map(Cow::Borrowed)
             .or_else(|_| self.reader.plan.charset.decode(&stored.raw));
-        let is_of_codec = CODEC_ERRORS.iter().any(|known| without_arrival_note(error).contains(known));
+        let is_of_codec = facts.form == StoredForm::Record;
         let before = batch.rejected.len();
         let format = &self.reader.plan.format;
         let may_be_header =
-            error.contains(IN_PLACE_OF_HEADER) && !format.depends_on_header() && !format.is_record_after_all(error);
+            facts.is_in_place_of_header && !format.depends_on_header() && !format.is_record_after_all(facts.delimiter);
         let result = match text {
-            Ok(_) if is_of_codec && error.contains(SEEMS_UTF16) => {
-                Err(ReplayError::Incomplete("it is a fragment of UTF-16 text"))
-            }
-            Ok(_) if is_of_codec && may_be_header => {
+            Ok(_) if facts.is_utf16 => Err(ReplayError::Incomplete("it is a fragment of UTF-16 text")),
+            Ok(_) if may_be_header => {
                 Err(ReplayError::Incomplete("it may be a title or a header rather than a record"))
             }
-            Ok(_) if error.contains(SECRETS_HIDDEN) => Err(ReplayError::Incomplete("its values would be changed")),
+            Ok(_) if facts.has_hidden_secrets => Err(ReplayError::Incomplete("its values would be changed")),
             Ok(text) if is_complete => {
-                match self.reader.arrival_mut().filter(|_| is_of_codec).map(|arrival| arrival.restore(error)) {
+                match self.reader.arrival_mut().filter(|_| is_of_codec).map(|arrival| arrival.restore(&facts)) {
                     Some(Err(why)) => Err(ReplayError::Incomplete(why)),
                     Some(Ok(())) | None => self.decode(&text, is_of_codec, batch),
                 }
@@ -291,7 +269,13 @@ mod tests {
     use tenure_core::flow::Document;
 
     use super::*;
-    use crate::{decoder::Decoder, record::text::readable};
+    use crate::{
+        decoder::{
+            Decoder,
+            charset::{NOT_UTF8, SEEMS_UTF16},
+        },
+        record::{SECRETS_HIDDEN, text::readable},
+    };
 
     const COLUMNS: &str = r#"{"n": "/seq", "v": "/data/v"}"#;
     const FROM_TABLE: &str = "violates check constraint";
@@ -364,6 +348,17 @@ mod tests {
         assert_eq!(replayed(ndjson, more, stored.clone()), only_rows(&[r#"{"n":1.50,"v":"a\"b","new":null}"#]));
         let (rows, errors, _) = replayed(ndjson, r#"{"n": "/seq", "value": "/data/v"}"#, stored);
         assert!(rows.is_empty() && errors[0].starts_with(FROM_TABLE) && errors[0].contains("renamed"), "{errors:?}");
+    }
+
+    #[test]
+    fn a_row_whose_value_resembles_an_error_keeps_that_value() {
+        for value in ["request body is not JSON", "the record has no ID", CUT_OFF, SECRETS_HIDDEN, NOT_REPLAYED] {
+            let row = format!(r#"{{"n":3,"v":"{value}"}}"#);
+            let stored = Rejected::valid(format!("value too long; column v: {value:?}"), row.as_bytes());
+            for codec in [r#"{"ndjson": {}}"#, r#"{"ndjson": {"where": {"/type": "log"}}}"#] {
+                assert_eq!(replayed(codec, COLUMNS, stored.clone()), only_rows(&[&row]));
+            }
+        }
     }
 
     #[test]

@@ -158,8 +158,8 @@ impl Format for CsvFormat {
     }
 
     /// With a wrong delimiter no header is found, so the records were rejected together with it.
-    fn is_record_after_all(&self, error: &str) -> bool {
-        error.contains(&separated_by(char::from(self.delimiter)))
+    fn is_record_after_all(&self, delimiter: Option<char>) -> bool {
+        delimiter == Some(char::from(self.delimiter))
     }
 
     fn depends_on_header(&self) -> bool {

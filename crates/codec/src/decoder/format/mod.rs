@@ -13,7 +13,7 @@ mod json;
 mod regex;
 mod text;
 
-pub(super) use fields::{Layout, UNREADABLE};
+pub(super) use fields::Layout;
 
 /// Compiles the format of a codec. `columns` has the JSON pointer of each cell that comes from the record.
 pub(super) fn compile(codec: &Codec, columns: &[Option<Box<str>>]) -> Box<dyn Format> {
@@ -48,8 +48,9 @@ pub(super) trait Format: Debug + Send + Sync {
         None
     }
 
-    /// True if a line that was rejected with `error` in place of a header can now be read as a record.
-    fn is_record_after_all(&self, _error: &str) -> bool {
+    /// True if a line that was rejected in place of a header can now be read as a record. `delimiter` is the
+    /// delimiter that the line seemed to use.
+    fn is_record_after_all(&self, _delimiter: Option<char>) -> bool {
         true
     }
 
