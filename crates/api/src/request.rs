@@ -156,7 +156,7 @@ pub(crate) fn too_slow() -> Problem {
 /// Reads a complete body of up to `limit` bytes. The caller must reserve the memory and apply a timeout.
 pub(crate) async fn unreserved_body(body: Body, limit: usize) -> Result<Bytes, Problem> {
     axum::body::to_bytes(body, limit).await.map_err(|error| {
-        let too_long = std::error::Error::source(&error).is_some_and(|e| e.to_string().contains("length limit"));
+        let too_long = std::error::Error::source(&error).is_some_and(|e| e.is::<http_body_util::LengthLimitError>());
         if too_long { Problem::too_large(limit) } else { incomplete_body(&error) }
     })
 }

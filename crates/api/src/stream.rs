@@ -177,6 +177,7 @@ impl Reader {
             node: event.node.map(|n| n.to_string()),
             detail: event.detail,
             at: self.unix_ms(event.at),
+            state: event.state.map(|state| state.to_string()),
             condition: event.condition.map(|condition| condition.as_str().to_owned()),
             reason: event.reason.as_ref().map(ReasonView::from),
             why: event.assigned.as_ref().map(|(_, why)| why.into()),

@@ -33,6 +33,14 @@ pub enum Error {
     /// The outcome is unknown: the request may have taken effect, or may still do so.
     #[error("{0}")]
     NoResponse(String),
+    /// The request did not complete in time.
+    #[error("{why}")]
+    TimedOut {
+        /// A description for the user.
+        why: String,
+        /// Whether the request may have been sent, so that its outcome is unknown.
+        maybe_sent: bool,
+    },
     /// DynamoDB rejected the request, so it had no effect.
     #[error("DynamoDB rejected the request: {0}")]
     Rejected(AwsRejection),
@@ -81,9 +89,8 @@ impl DynamoDb {
             Ok(Ok(credentials)) => credentials,
             Ok(Err(why)) => return Err(Error::NotSent(why.to_string())),
             Err(_) => {
-                return Err(Error::NotSent(
-                    "timed out while waiting for AWS credentials; the request was not sent".to_owned(),
-                ));
+                let why = "timed out while waiting for AWS credentials; the request was not sent".to_owned();
+                return Err(Error::TimedOut { why, maybe_sent: false });
             }
         };
         let result = self.send(operation, parameters.to_string(), &credentials, deadline).await;
@@ -104,13 +111,18 @@ impl DynamoDb {
         let headers = [("content-type", JSON), ("x-amz-target", &target)];
         let request = self.endpoint.post(&self.http, &headers, body, credentials);
         let request = request.timeout(deadline.saturating_duration_since(Instant::now()));
-        let describe = |error: &reqwest::Error| format!("{}: {}", self.host(), root_cause(error));
-        let response = request.send().await.map_err(|error| {
-            let was_not_sent = error.is_connect() || error.is_builder();
-            if was_not_sent { Error::NotSent(describe(&error)) } else { Error::NoResponse(describe(&error)) }
-        })?;
+        let failed = |error: &reqwest::Error, maybe_sent: bool| {
+            let why = format!("{}: {}", self.host(), root_cause(error));
+            match (error.is_timeout(), maybe_sent) {
+                (true, _) => Error::TimedOut { why, maybe_sent },
+                (false, true) => Error::NoResponse(why),
+                (false, false) => Error::NotSent(why),
+            }
+        };
+        let response =
+            request.send().await.map_err(|error| failed(&error, !error.is_connect() && !error.is_builder()))?;
         let status = response.status();
-        let bytes = response.bytes().await.map_err(|error| Error::NoResponse(describe(&error)))?;
+        let bytes = response.bytes().await.map_err(|error| failed(&error, true))?;
         let unexpected = || {
             Error::NoResponse(format!(
                 "{} responded with {status}, but the body is not a DynamoDB response",

@@ -14,7 +14,7 @@ use serde::{
 use serde_json::value::{RawValue, to_raw_value};
 use tenure_core::catalog::RowFormat;
 
-pub use self::yaml::cause_of_error as cause_of_yaml_error;
+pub use self::yaml::{SyntaxCause, cause_of_error as cause_of_yaml_error};
 
 /// Maximum number of rows in a catalog.
 pub const MAX_LIST_ROWS: usize = 100_000;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use tenure_core::director::BaseUrl;
 
-use crate::{Config, LogFormat, RawConfig};
+use crate::{Config, LogFormat, RawConfig, node::ProcessKind};
 
 /// The default listen address of a director.
 pub const DEFAULT_DIRECTOR_ADDRESS: &str = "127.0.0.1:7072";
@@ -82,12 +82,7 @@ impl RawDirector {
             log_format,
             ..RawConfig::default()
         };
-        let reword_for_director = |it: &String| {
-            it.replacen("api:", "listen:", 1)
-                .replace("control the cluster", "redirect clients anywhere")
-                .replace("all nodes", "all directors")
-        };
-        let process = raw.with_secret().check().map_err(|all| Vec::from_iter(all.iter().map(reword_for_director)))?;
+        let process = raw.with_secret().check_as(ProcessKind::Director, crate::name::address_of_host)?;
         Ok(DirectorConfig { process, url })
     }
 }

@@ -107,6 +107,13 @@ const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// Upper limit for `--starts-per-second`. Pacing has no effect beyond this rate.
 const MAX_STARTS_PER_SECOND: u32 = 1_000_000;
 
+/// The kind of process whose settings are validated. It determines the wording of errors.
+#[derive(Clone, Copy)]
+pub(crate) enum ProcessKind {
+    Node,
+    Director,
+}
+
 impl RawConfig {
     /// Fills in settings from the host's metadata (on Amazon ECS), validates them, and warns about an unsuitable data
     /// directory.
@@ -144,11 +151,19 @@ impl RawConfig {
     /// # Errors
     /// Returns all problems at once. Each one names the setting and says how to fix it.
     pub fn check(self) -> Result<Config, Vec<String>> {
-        self.check_at(name::address_of_host)
+        self.check_as(ProcessKind::Node, name::address_of_host)
     }
 
     /// Validates all settings. `host` supplies the address at which other machines reach this one.
-    pub(crate) fn check_at(mut self, host: impl FnOnce() -> Option<IpAddr>) -> Result<Config, Vec<String>> {
+    pub(crate) fn check_as(
+        mut self,
+        kind: ProcessKind,
+        host: impl FnOnce() -> Option<IpAddr>,
+    ) -> Result<Config, Vec<String>> {
+        let (api_setting, risk, peers) = match kind {
+            ProcessKind::Node => ("api", "control the cluster", "nodes"),
+            ProcessKind::Director => ("listen", "redirect clients anywhere", "directors"),
+        };
         let mut problems = Vec::new();
         let insecure = self.insecure.unwrap_or(false);
         let role = self.role.unwrap_or(Role::All);
@@ -159,13 +174,13 @@ impl RawConfig {
             &mut problems,
         );
         let secret = secret(self.secret.clone(), self.secret_file.as_deref(), &mut problems);
-        let api = address("api", self.api.as_deref(), DEFAULT_API_ADDRESS, &mut problems);
+        let api = address(api_setting, self.api.as_deref(), DEFAULT_API_ADDRESS, &mut problems);
         let peer = address("peer", self.peer.as_deref(), ([127, 0, 0, 1], 7071).into(), &mut problems);
-        for (setting, address) in [("api", api), ("peer", peer)] {
+        for (setting, address) in [(api_setting, api), ("peer", peer)] {
             if !address.ip().is_loopback() && !insecure && secret.is_none() {
                 problems.push(format!(
                     "{setting}: {address} is reachable from other machines, and anyone who can connect could \
-                     control the cluster. Give all nodes the same secret in {VARIABLE} (generate one with \
+                     {risk}. Give all {peers} the same secret in {VARIABLE} (generate one with \
                      `openssl rand -hex 32`), use a loopback address, or pass --insecure if the network \
                      itself is protected"
                 ));
@@ -174,7 +189,7 @@ impl RawConfig {
         let certificates = certificates([self.tls_cert.take(), self.tls_key.take(), self.tls_ca.take()], &mut problems);
         if certificates.is_some() && secret.is_none() {
             problems.push(format!(
-                "tls-cert: API tokens are signed with the cluster's secret, so also give all nodes the same \
+                "tls-cert: API tokens are signed with the cluster's secret, so also give all {peers} the same \
                  secret in {VARIABLE}"
             ));
         }

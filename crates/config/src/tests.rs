@@ -5,6 +5,7 @@ use tenure_core::session::Timing;
 use tenure_identity::secret::SecretSource;
 
 use super::*;
+use crate::node::ProcessKind;
 
 #[derive(Parser)]
 struct Up {
@@ -17,7 +18,7 @@ fn flags(arguments: &[&str]) -> RawConfig {
 }
 
 fn problems(words: &[&str]) -> Vec<String> {
-    flags(words).check_at(|| None).unwrap_err()
+    flags(words).check_as(ProcessKind::Node, || None).unwrap_err()
 }
 
 #[test]
@@ -120,8 +121,8 @@ fn as_many_servers_as_are_expected_have_to_find_each_other() {
 #[test]
 fn an_address_of_every_interface_needs_a_name_for_others() {
     let everywhere = || flags(&["--api", "0.0.0.0:7070", "--insecure"]);
-    assert!(everywhere().check_at(|| None).unwrap_err()[0].starts_with("advertise:"));
-    let config = everywhere().check_at(|| Some([10, 0, 1, 7].into())).unwrap();
+    assert!(everywhere().check_as(ProcessKind::Node, || None).unwrap_err()[0].starts_with("advertise:"));
+    let config = everywhere().check_as(ProcessKind::Node, || Some([10, 0, 1, 7].into())).unwrap();
     assert_eq!(config.advertised_address(config.api), "10.0.1.7:7070");
     let config = flags(&["--api", "0.0.0.0:7070", "--insecure", "--advertise", "h7"]).check().unwrap();
     assert_eq!(config.advertised_address(config.api), "h7:7070");

@@ -83,7 +83,7 @@ impl DirectorClient {
     ) -> Result<T, DirectorError> {
         let request = self.request(method, director, path)?.json(body).timeout(REQUEST_TIMEOUT);
         let response = request.send().await.map_err(|error| match root_cause(&error) {
-            why if why.starts_with("invalid peer certificate") => {
+            why if http::is_invalid_certificate(&error) => {
                 DirectorError::temporary(format!("{why}; {}", self.certificate_remedy()))
             }
             why => DirectorError::temporary(why),

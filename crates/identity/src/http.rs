@@ -47,6 +47,16 @@ pub fn root_cause(error: &reqwest::Error) -> String {
     why.to_string()
 }
 
+/// Whether a request failed because the server's certificate was not accepted.
+pub fn is_invalid_certificate(error: &(dyn Error + 'static)) -> bool {
+    // The `source` of an I/O error skips the error that it wraps.
+    if let Some(wrapped) = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref) {
+        return is_invalid_certificate(wrapped);
+    }
+    matches!(error.downcast_ref(), Some(rustls::Error::InvalidCertificate(_)))
+        || error.source().is_some_and(is_invalid_certificate)
+}
+
 /// Returns the URL schemes to try for the node API at `addr` (`host:port`), in order of preference. A loopback address
 /// uses plain HTTP.
 ///
@@ -144,5 +154,12 @@ mod tests {
         ] {
             assert_eq!(schemes(identity, addr), known, "{addr}");
         }
+    }
+
+    #[test]
+    fn an_invalid_certificate_is_found_inside_io_errors() {
+        let wrapped = |error: rustls::Error| std::io::Error::other(std::io::Error::other(error));
+        assert!(is_invalid_certificate(&wrapped(rustls::CertificateError::UnknownIssuer.into())));
+        assert!(!is_invalid_certificate(&wrapped(rustls::Error::DecryptError)));
     }
 }

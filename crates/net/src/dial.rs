@@ -29,8 +29,17 @@ pub async fn dial(address: &str) -> Result<TcpStream, Reason> {
 
 /// Connects to `host:port`, trying only the IP addresses for which `is_allowed` returns true.
 pub(crate) async fn dial_where(address: &str, is_allowed: impl Fn(IpAddr) -> bool) -> Result<TcpStream, Reason> {
+    dial_named(address, address, is_allowed).await
+}
+
+/// Connects like [`dial_where`]. Errors refer to the server as `name`.
+pub(crate) async fn dial_named(
+    address: &str,
+    name: &str,
+    is_allowed: impl Fn(IpAddr) -> bool,
+) -> Result<TcpStream, Reason> {
     let unreachable = |error: &dyn std::fmt::Display| {
-        Reason::new(Code::SourceUnreachable, format!("cannot connect to {address}: {error}"))
+        Reason::new(Code::SourceUnreachable, format!("cannot connect to {name}: {error}"))
     };
     let addresses = names::addresses(address).await.map_err(|error| unreachable(&error))?;
     let (addresses, refused): (Vec<_>, Vec<_>) = addresses.into_iter().partition(|it| is_allowed(it.ip()));

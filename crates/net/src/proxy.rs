@@ -32,7 +32,7 @@ use tokio::{
 };
 use tower::{ServiceExt as _, service_fn};
 
-use crate::dial::dial;
+use crate::dial::{dial, dial_named};
 
 /// Timeout for connecting to a proxy and opening a tunnel. It is shorter than the timeout for opening a source, so that
 /// the error names the proxy.
@@ -74,10 +74,7 @@ impl Proxy {
     pub(crate) async fn dial(&self) -> Result<TcpStream, Reason> {
         let late =
             |_| Reason::new(Code::SourceUnreachable, format!("no connection to {self} within {PROXY_TIMEOUT:?}"));
-        timeout(PROXY_TIMEOUT, dial(&self.0.address)).await.map_err(late)?.map_err(|reason| {
-            let direct = format!("connect to {}", self.0.address);
-            Reason::new(reason.code, reason.detail.replacen(&direct, &format!("connect to {self}"), 1))
-        })
+        timeout(PROXY_TIMEOUT, dial_named(&self.0.address, &self.to_string(), |_| true)).await.map_err(late)?
     }
 
     /// Opens a tunnel to `host:port`. The first byte that is read from the result is the upstream's first byte.

@@ -34,6 +34,8 @@ pub struct Event {
     pub detail: String,
     /// The time at which this server observed the event.
     pub at: Moment,
+    /// For a `flow.state` event, the flow's new state.
+    pub state: Option<State>,
     /// The flow's condition after the event.
     pub condition: Option<FlowCondition>,
     /// The reason for the flow's state after the event.
@@ -146,6 +148,7 @@ impl Event {
             node: None,
             detail: detail.into(),
             at: Moment::default(),
+            state: None,
             condition: None,
             reason: None,
             assigned: None,
@@ -257,7 +260,7 @@ impl Event {
     ) -> Event {
         let detail = reason.as_ref().map_or_else(|| state.to_string(), |r| format!("{state}: {r}"));
         let event = Event::new("flow.state", None, detail).of_flow(id).on_node(node);
-        Event { at: now, condition: Some(condition), reason, ..event }
+        Event { at: now, state: Some(state), condition: Some(condition), reason, ..event }
     }
 
     fn node_changed(name: &NodeName, before: Option<&Node>, after: Option<&Node>, at: Revision) -> Option<Event> {

@@ -488,8 +488,7 @@ impl RunningPipeline {
             let idle_since = if self.intake.is_full() { now } else { self.idle_since };
             let last = Moment(gauge.last_record.load(Ordering::Relaxed)).max(idle_since).max(self.intake.passed_at());
             if now >= last.after(timeout) {
-                let detail = format!("no record received for {} s; reconnecting", now.since(last).as_secs());
-                self.end(Exit::Failed(Reason::new(Code::Quiet, detail)));
+                self.end(Exit::Failed(tenure_core::flow::vitals::quiet_reconnect(now.since(last))));
                 return true;
             }
             let again = last.after(timeout).since(now);

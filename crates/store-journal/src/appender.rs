@@ -17,7 +17,7 @@ use tokio::{
 
 use self::recovery::RecoveryWait;
 use crate::{
-    driver::{DriverError, If, JournalRow, Space},
+    driver::{Cause, DriverError, If, JournalRow, Space},
     entry::{Entry, Unreadable, decode, encode},
     pieces,
     random::random_u64,
@@ -473,7 +473,7 @@ impl CommandFailure {
 
 impl AppenderError {
     pub(crate) fn transient(why: impl Into<String>) -> AppenderError {
-        AppenderError::Transient(DriverError::NotSent(why.into()))
+        AppenderError::Transient(DriverError::NotSent(Cause::new(why)))
     }
 }
 

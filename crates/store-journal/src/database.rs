@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{
     backoff::Backoff,
-    driver::{Driver, DriverError, If, JournalRow, Page, Space},
+    driver::{Cause, Driver, DriverError, If, JournalRow, Page, Space},
     health::{DatabaseHealth, Health, ReadOrWrite, RequestKind},
 };
 
@@ -114,8 +114,9 @@ impl Database {
             return Err(DriverError::NotSent(self.cause(kind)));
         }
         let begun = Instant::now();
-        let response =
-            timeout_at(deadline, call()).await.unwrap_or_else(|_| Err(DriverError::NoResponse(NO_RESPONSE.to_owned())));
+        let response = timeout_at(deadline, call())
+            .await
+            .unwrap_or_else(|_| Err(DriverError::NoResponse(Cause::timeout(NO_RESPONSE))));
         self.record(kind, begun, response.as_ref().err());
         response.map_err(|failed| match failed {
             DriverError::NotSent(_) if failed.is_timeout() => DriverError::NotSent(self.cause(kind)),
@@ -125,8 +126,8 @@ impl Database {
     }
 
     /// Returns the most informative recent error for this kind of request.
-    fn cause(&self, kind: RequestKind) -> String {
-        self.health().error(kind).map_or(NO_RESPONSE, DriverError::why).to_owned()
+    fn cause(&self, kind: RequestKind) -> Cause {
+        self.health().error(kind).map_or_else(|| Cause::timeout(NO_RESPONSE), |error| error.cause().clone())
     }
 
     fn record(&self, kind: RequestKind, begun: Instant, failed: Option<&DriverError>) {

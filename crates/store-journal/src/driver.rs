@@ -54,10 +54,32 @@ pub enum If {
 pub enum DriverError {
     /// The request definitely had no effect and will have none.
     #[error("{0}")]
-    NotSent(String),
+    NotSent(Cause),
     /// The outcome is unknown: the request may have taken effect, or may still do so.
     #[error("{0}")]
-    NoResponse(String),
+    NoResponse(Cause),
+}
+
+/// The cause of a failed request or login.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct Cause {
+    /// A description for the user.
+    pub message: String,
+    /// Whether the failure is just a timeout. Any other recent error is more informative, and is shown instead.
+    pub is_timeout: bool,
+}
+
+impl Cause {
+    /// Creates a cause that is not a timeout.
+    pub fn new(message: impl Into<String>) -> Cause {
+        Cause { message: message.into(), is_timeout: false }
+    }
+
+    /// Creates the cause for a timeout.
+    pub fn timeout(message: impl Into<String>) -> Cause {
+        Cause { message: message.into(), is_timeout: true }
+    }
 }
 
 /// A journal table in a database. Calls must be linearisable: each takes effect atomically at some point between
@@ -82,17 +104,17 @@ pub trait Driver: Send + Sync + 'static {
 impl DriverError {
     /// Returns the error message.
     pub fn why(&self) -> &str {
-        match self {
-            DriverError::NotSent(why) | DriverError::NoResponse(why) => why,
-        }
+        &self.cause().message
     }
 
-    /// Whether the error is just a timeout, which says nothing about the cause. This checks the message text, because
-    /// database logins and HTTP clients report their errors only as text. The result is only used to choose which error
-    /// to show.
     pub(crate) fn is_timeout(&self) -> bool {
-        const PHRASES: [&str; 4] = ["not respond", "no response", "timed out", "deadline has elapsed"];
-        PHRASES.iter().any(|phrase| self.why().contains(phrase))
+        self.cause().is_timeout
+    }
+
+    pub(crate) fn cause(&self) -> &Cause {
+        match self {
+            DriverError::NotSent(cause) | DriverError::NoResponse(cause) => cause,
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use tracing::warn;
 
 use crate::{
     backoff::jittered_backoff,
-    driver::{Driver, DriverError, If, JournalRow, Page, Space, TableOpenError},
+    driver::{Cause, Driver, DriverError, If, JournalRow, Page, Space, TableOpenError},
 };
 
 /// Maximum number of rows that one batch request deletes.
@@ -177,7 +177,7 @@ impl DynamoDbTable {
         let more = !response["LastEvaluatedKey"].is_null();
         match response["Items"].take() {
             Value::Array(items) => Ok((items, more)),
-            _ => Err(DriverError::NoResponse("DynamoDB's response to a query has no Items field".to_owned())),
+            _ => Err(DriverError::NoResponse(Cause::new("DynamoDB's response to a query has no Items field"))),
         }
     }
 
@@ -205,10 +205,10 @@ impl DynamoDbTable {
             if rest.len() < left.len() {
                 deadline = Instant::now() + self.request_timeout;
             } else if Instant::now() > deadline {
-                return Err(DriverError::NoResponse(format!(
+                return Err(DriverError::NoResponse(Cause::new(format!(
                     "cannot delete rows from the DynamoDB table {}: DynamoDB is too busy",
                     self.name
-                )));
+                ))));
             }
             left = rest;
             sleep(jittered_backoff(CONFLICT_BACKOFF, MAX_BACKOFF, retries)).await;
@@ -224,10 +224,10 @@ impl Driver for DynamoDbTable {
             let (items, more) = self.query(space, ">=", from, "n, t, b").await?;
             let rows: Option<Vec<JournalRow>> = items.iter().map(row).collect();
             let foreign_items = || {
-                DriverError::NotSent(format!(
+                DriverError::NotSent(Cause::new(format!(
                     "the DynamoDB table {} contains items that were not written by Tenure",
                     self.name
-                ))
+                )))
             };
             Ok(Page { rows: rows.ok_or_else(foreign_items)?, more })
         })
@@ -343,8 +343,10 @@ fn open_error(error: Error) -> TableOpenError {
 
 fn driver_error(error: Error) -> DriverError {
     match error {
-        Error::NoResponse(why) => DriverError::NoResponse(why),
+        Error::NoResponse(why) => DriverError::NoResponse(Cause::new(why)),
+        Error::TimedOut { why, maybe_sent: true } => DriverError::NoResponse(Cause::timeout(why)),
+        Error::TimedOut { why, maybe_sent: false } => DriverError::NotSent(Cause::timeout(why)),
         // A rejected request had no effect, just like one that was never sent.
-        error @ (Error::NotSent(_) | Error::Rejected(_)) => DriverError::NotSent(error.to_string()),
+        error @ (Error::NotSent(_) | Error::Rejected(_)) => DriverError::NotSent(Cause::new(error.to_string())),
     }
 }

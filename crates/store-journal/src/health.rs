@@ -156,13 +156,14 @@ impl Health {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::driver::Cause;
 
     fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
     }
 
     fn denied() -> DriverError {
-        DriverError::NotSent("permission denied".to_owned())
+        DriverError::NotSent(Cause::new("permission denied"))
     }
 
     /// Simulates `seconds` seconds of database requests, with five polls and one lease renewal per second. Polls always
@@ -210,11 +211,11 @@ mod tests {
             health.failed(RENEWAL, &failed, now, now);
             health.report(now).error
         };
-        let timeout = || DriverError::NoResponse("the database is not responding".to_owned());
+        let timeout = || DriverError::NoResponse(Cause::timeout("the database is not responding"));
         assert_eq!(error_after(0, timeout()), None, "a single failure is not reported");
         assert_eq!(error_after(3, denied()).as_deref(), Some("permission denied"));
         assert_eq!(error_after(4, timeout()).as_deref(), Some("permission denied"));
-        assert_eq!(error_after(5, DriverError::NoResponse("status 500".to_owned())).as_deref(), Some("status 500"));
+        assert_eq!(error_after(5, DriverError::NoResponse(Cause::new("status 500"))).as_deref(), Some("status 500"));
         health.succeeded(RENEWAL, ms(1), begin + ms(6_000));
         assert_eq!(health.report(begin + ms(6_000)).error, None);
     }
@@ -222,7 +223,7 @@ mod tests {
     #[test]
     fn fast_reads_do_not_hide_writes_that_time_out() {
         let (begin, mut health) = (Instant::now(), Health::default());
-        health.failed(RENEWAL, &DriverError::NoResponse("timed out".to_owned()), begin, begin + ms(800));
+        health.failed(RENEWAL, &DriverError::NoResponse(Cause::timeout("timed out")), begin, begin + ms(800));
         health.succeeded((Space::Lease, ReadOrWrite::Read), ms(1), begin + ms(900));
         assert_eq!(health.report(begin + ms(900)).took, ms(800));
     }

@@ -128,7 +128,8 @@ impl Postgres {
     }
 
     async fn find_or_create(&self, table: &str) -> Result<(), TableOpenError> {
-        let session = self.log.session(&self.login).await.map_err(TableOpenError::Unreachable)?;
+        let session =
+            self.log.session(&self.login).await.map_err(|cause| TableOpenError::Unreachable(cause.message))?;
         // Check for the table first, because `CREATE TABLE` requires the `CREATE` privilege even if the table already
         // exists.
         let Err(missing) = session.run(&self.statements.probe).await else { return Ok(()) };

@@ -12,7 +12,7 @@ use tenure_sim_embedded::{
     history::{Course, Recorder},
 };
 use tenure_store_journal::{
-    driver::{DriverError, If, JournalRow, Page, Space},
+    driver::{Cause, DriverError, If, JournalRow, Page, Space},
     table::MemoryTable,
 };
 use tokio::sync::oneshot;
@@ -238,7 +238,7 @@ impl Inside {
     /// A connection that is silent is given up after a while.
     fn say_nothing(&mut self, caller: Option<Caller>) {
         if let Some(caller) = caller {
-            let silent = Err(DriverError::NoResponse("the connection is silent".to_owned()));
+            let silent = Err(DriverError::NoResponse(Cause::new("the connection is silent")));
             self.post((30, 900), Parcel::Answer(caller, silent));
         }
     }
@@ -247,7 +247,7 @@ impl Inside {
         let (ordinary, from) = ((0, self.way.delay_ms), caller.place);
         if self.now() < self.away_until || self.is_cut_off(caller.place) {
             if self.dice.chance(50) {
-                let refused = Err(DriverError::NotSent("there is no connection".to_owned()));
+                let refused = Err(DriverError::NotSent(Cause::new("there is no connection")));
                 return self.post((1, 20), Parcel::Answer(caller, refused));
             }
             // It may wait somewhere until there is a way again.
@@ -318,7 +318,7 @@ impl Inside {
 
     fn happen(&mut self, from: Place, verb: Verb, caller: Option<Caller>) {
         if self.now() < self.read_only_until && !matches!(verb, Verb::Read(..)) {
-            let refused = Err(DriverError::NotSent("cannot write in a read-only transaction".to_owned()));
+            let refused = Err(DriverError::NotSent(Cause::new("cannot write in a read-only transaction")));
             if let Some(caller) = caller {
                 self.check_backoff(from);
                 self.post((0, self.way.delay_ms), Parcel::Answer(caller, refused));

@@ -1,7 +1,7 @@
 //! A server's connection to the database.
 
 use futures_util::future::BoxFuture;
-use tenure_store_journal::driver::{Driver, DriverError, If, JournalRow, Page, Space};
+use tenure_store_journal::driver::{Cause, Driver, DriverError, If, JournalRow, Page, Space};
 use tokio::sync::oneshot;
 
 use crate::database::{Caller, Database, Place, Told, Verb};
@@ -16,7 +16,7 @@ impl Connection {
     async fn ask(&self, verb: Verb) -> Result<Told, DriverError> {
         let (to, answer) = oneshot::channel();
         self.database.ask(verb, Caller { place: self.place, to });
-        answer.await.unwrap_or_else(|_| Err(DriverError::NoResponse("the connection broke".to_owned())))
+        answer.await.unwrap_or_else(|_| Err(DriverError::NoResponse(Cause::new("the connection broke"))))
     }
 
     async fn does(&self, verb: Verb) -> Result<bool, DriverError> {

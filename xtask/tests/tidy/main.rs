@@ -2,6 +2,7 @@
 
 mod build;
 mod cycles;
+mod error_text;
 mod layers;
 mod limits;
 mod names;

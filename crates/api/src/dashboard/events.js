@@ -66,7 +66,7 @@ export const eventsOf = (flow) => events.filter((event) => event.flow === flow).
  * Describes an event: the key under which it is merged (if it can be merged), its colour, a function that returns the
  * text for a number of flows, and the cause. Returns null if the event is not shown.
  */
-function describe({ kind, flow, node, detail, condition, reason, why }) {
+function describe({ kind, flow, node, detail, state, condition, reason, why }) {
   const flows = (number) => (number === 1 ? flow : count(number, "flow"));
   if (kind === "flow.assigned" && why) {
     const isNew = why.code === "new" || why.code === "resumed";
@@ -76,8 +76,7 @@ function describe({ kind, flow, node, detail, condition, reason, why }) {
   }
   if (kind === "flow.state") {
     if (condition !== "running" && (!reason || condition === "starting" || condition === "stopping")) return null;
-    // The event has no field for the state, but its detail is "STATE" or "STATE: REASON".
-    const key = summaryKey({ condition, state: detail.split(":")[0] });
+    const key = summaryKey({ condition, state: state ?? legacyState(detail) });
     const sentence = (number) => `${flows(number)} ${summaryLabel(key, number)}`;
     return { mergeKey: `${key} ${reason?.code}`, colour: condition, sentence, cause: reason?.title };
   }
@@ -115,4 +114,9 @@ export function showActivity() {
   };
   const list = lines.length ? element("ol", lines.map(item)) : element("p.muted", "No events yet.");
   show(byId("activity"), element("h2", "Recent events"), list);
+}
+
+/** Returns the state in an event of a server before release 0.4.0, whose detail is "STATE" or "STATE: REASON". */
+function legacyState(detail) {
+  return detail.split(":")[0];
 }

@@ -28,6 +28,9 @@ pub struct EventView {
     /// The time at which this server observed the event, in Unix milliseconds. For display only.
     #[serde(default)]
     pub at: u64,
+    /// The flow's new state, in a `flow.state` event. Servers before release 0.4.0 omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state: Option<String>,
     /// The flow's condition after the event. The values are those of `condition` in the list of flows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition: Option<String>,

@@ -91,7 +91,7 @@ async fn what_surely_never_left_is_told_from_what_has_no_answer() {
     let url = format!("http://{}", closed.local_addr().unwrap());
     let open = dynamodb(&url);
     let silent = open.call("PutItem", &parameters, Duration::from_millis(50)).await;
-    assert!(matches!(silent, Err(Error::NoResponse(_))), "{silent:?}");
+    assert!(matches!(silent, Err(Error::TimedOut { maybe_sent: true, .. })), "{silent:?}");
     drop(closed);
     let unreachable = dynamodb(&url).call("PutItem", &parameters, TIMEOUT).await;
     assert!(matches!(unreachable, Err(Error::NotSent(_))), "{unreachable:?}");

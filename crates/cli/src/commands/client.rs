@@ -162,7 +162,7 @@ impl Client {
 
     fn unreachable(&self, error: &reqwest::Error) -> Failure {
         let why = http::root_cause(error);
-        if why.starts_with("invalid peer certificate") {
+        if http::is_invalid_certificate(error) {
             return Failure::Unavailable(format!(
                 "{} is not the cluster that {TOKEN_VARIABLE} was created for, or the cluster's secret has changed \
                  ({why})\n  create a new API token with `tenure token NAME` on a node",

@@ -77,7 +77,7 @@ pub(super) async fn fetch_status(client: &Client) -> Result<ClusterView, Failure
     if cluster.catalog_problems.is_none() {
         // A server of release 0.2.0 has catalogs but does not report their problems. Release 0.1.0 has no catalogs.
         let catalogs = match client.get::<CatalogPage>(&["v1", "catalogs"], &[]).await {
-            Err(Failure::NotFound(_)) => Vec::new(),
+            Err(Failure::NotFound(_) | Failure::NoRoute(_)) => Vec::new(),
             page => page?.catalogs,
         };
         cluster.catalog_problems = Some(CatalogProblemView::all(&catalogs));

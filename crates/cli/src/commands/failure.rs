@@ -23,6 +23,8 @@ pub(super) enum Failure {
     Usage(String),
     /// The flow, node or other object does not exist (exit code 3).
     NotFound(String),
+    /// The server does not have the route, because it runs an older release (exit code 3).
+    NoRoute(String),
     /// The request conflicts with the cluster's current state (exit code 4).
     Conflict(String),
     /// The cluster is unreachable or does not accept writes (exit code 5).
@@ -49,7 +51,7 @@ impl Failure {
     /// added. Returns any other failure unchanged.
     pub(super) fn if_unsupported(self, option: &str) -> Failure {
         match self {
-            Failure::Usage(why) if why.contains(&format!("unknown field `{option}`")) => {
+            Failure::Usage(why) if is_legacy_unknown_parameter(&why, option) => {
                 Failure::Usage(format!("the server is too old for --{option}; upgrade it to release 0.3.0 or later"))
             }
             other => other,
@@ -60,7 +62,7 @@ impl Failure {
     /// Returns any other failure unchanged.
     pub(super) fn if_no_route(self, action: &str) -> Failure {
         match self {
-            Failure::NotFound(message) if message.contains("(path_not_found)") => Failure::Conflict(format!(
+            Failure::NoRoute(_) => Failure::Conflict(format!(
                 "the server runs a release that cannot {action}\n  upgrade it to release 0.3.0 or later, or choose an \
                  upgraded server with --server"
             )),
@@ -90,6 +92,7 @@ impl Failure {
                 Failure::Failed(m)
                 | Failure::Usage(m)
                 | Failure::NotFound(m)
+                | Failure::NoRoute(m)
                 | Failure::Conflict(m)
                 | Failure::Unavailable(m),
                 format,
@@ -110,6 +113,7 @@ impl Failure {
             Failure::Failed(m) => Failure::Failed(prefixed(m)),
             Failure::Usage(m) => Failure::Usage(prefixed(m)),
             Failure::NotFound(m) => Failure::NotFound(prefixed(m)),
+            Failure::NoRoute(m) => Failure::NoRoute(prefixed(m)),
             Failure::Conflict(m) => Failure::Conflict(prefixed(m)),
             Failure::Unavailable(m) => Failure::Unavailable(prefixed(m)),
             other @ (Failure::Documents(_) | Failure::BrokenPipe | Failure::Reported(_)) => other,
@@ -121,12 +125,20 @@ impl Failure {
             Failure::BrokenPipe => 0,
             Failure::Failed(_) | Failure::Documents(_) => 1,
             Failure::Usage(_) => 2,
-            Failure::NotFound(_) => 3,
+            Failure::NotFound(_) | Failure::NoRoute(_) => 3,
             Failure::Conflict(_) => 4,
             Failure::Unavailable(_) => 5,
             Failure::Reported(code) => *code,
         }
     }
+}
+
+/// Whether a server of release 0.1.0 or 0.2.0 rejected a query because it does not know the parameter `name`. Those
+/// releases report this only as text. The phrase does not count inside a quoted value.
+fn is_legacy_unknown_parameter(why: &str, name: &str) -> bool {
+    let mut parts = why.split('`');
+    parts.next().is_some_and(|start| start.ends_with("unknown field ") && !start.contains('"'))
+        && parts.next() == Some(name)
 }
 
 /// Collects the failures of a command that continues after an error. Each failure is printed immediately, and the
@@ -215,6 +227,7 @@ impl From<Problem> for Failure {
             message.push_str(&format!("\n  {hint}"));
         }
         match (problem.status, problem.code.as_str()) {
+            (404, "path_not_found") => Failure::NoRoute(message),
             (404, _) => Failure::NotFound(message),
             (409 | 412, _) => Failure::Conflict(message),
             (_, "bad_name" | "bad_query") => Failure::Usage(message),
@@ -248,8 +261,22 @@ mod tests {
             (StatusCode::BAD_REQUEST, "bad_query", 2),
             (StatusCode::BAD_REQUEST, "not_utf8", 1),
             (StatusCode::NOT_FOUND, "flow_not_found", 3),
+            (StatusCode::NOT_FOUND, "path_not_found", 3),
         ] {
             assert_eq!(Failure::from(Problem::new(status, name, "")).code(), code, "{name}");
         }
+    }
+
+    #[test]
+    fn a_missing_route_is_recognised_by_its_code_and_not_by_its_text() {
+        let exit_code =
+            |code| Failure::from(Problem::new(StatusCode::NOT_FOUND, code, "(path_not_found)")).if_no_route("x").code();
+        assert_eq!(["path_not_found", "flow_not_found"].map(exit_code), [4, 3]);
+    }
+
+    #[test]
+    fn an_unknown_parameter_is_not_recognised_inside_a_value() {
+        assert!(is_legacy_unknown_parameter("since: unknown field `since`, expected `after`", "since"));
+        assert!(!is_legacy_unknown_parameter(r#""unknown field `since`" is not a valid flow ID"#, "since"));
     }
 }

@@ -266,10 +266,11 @@ impl Replayer {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::flow::Document;
+    use tenure_core::flow::{Document, spec::Compression};
 
     use super::*;
     use crate::{
+        compression::decompress_message,
         decoder::{
             Decoder,
             charset::{NOT_UTF8, SEEMS_UTF16},
@@ -322,6 +323,28 @@ mod tests {
         assert_eq!(replayed(ndjson, COLUMNS, stored.clone()), only_rows(&[r#"{"n":1,"v":"a"}"#]));
         assert_eq!(replayed(ndjson, r#"{"n": "/sq"}"#, stored.clone()).1, [&*stored.error]);
         assert_eq!(replayed(r#"{"ndjson": {"where": {"/seq": 2}}}"#, COLUMNS, stored), (vec![], vec![], 1));
+    }
+
+    #[test]
+    fn the_errors_of_the_codec_keep_their_stored_format() {
+        let ndjson = r#"{"ndjson": {}}"#;
+        for (codec, columns, line) in [
+            (ndjson, COLUMNS, "text"),
+            (ndjson, COLUMNS, "[1]"),
+            (ndjson, COLUMNS, r#"{"other":1}"#),
+            (ndjson, r#"{"a": {"at": "/a", "date_order": "dmy"}}"#, r#"{"a":"12/31/2026"}"#),
+            (ndjson, r#"{"a": {"at": "/a", "epoch": "ms"}}"#, r#"{"a":"soon"}"#),
+            (r#"{"ndjson": {"position": "/seq"}}"#, COLUMNS, r#"{"seq":true}"#),
+            (r#"{"ndjson": {"max_line": 20}}"#, COLUMNS, r#"{"seq":"more than twenty bytes"}"#),
+            (r#"{"csv": {"header": true}}"#, r#"{"n": "/a", "v": "/b"}"#, "1;x"),
+        ] {
+            let error = rejected_by_codec(codec, columns, line).error;
+            assert_eq!(parse_legacy_error(&error).form, StoredForm::Record, "{error}");
+        }
+        let corrupt = decompress_message(Compression::Gzip, b"this is not gzip", 100).unwrap_err().error.to_string();
+        for error in [CUT_OFF, LOSS, &corrupt] {
+            assert_eq!(parse_legacy_error(error).form, StoredForm::Fragment, "{error}");
+        }
     }
 
     #[test]

@@ -22,7 +22,8 @@ pub(super) fn parse(text: &str) -> Result<RowList, String> {
         [b's', b'e', b'p', b'=', separator, b'\r' | b'\n', ..] => Records::new(&text[5..], char::from(*separator)),
         _ => Records::new(text, separator(text)?),
     };
-    let header = records.next().ok_or("the CSV is empty; its first line must name the columns")??;
+    let header = records.next().ok_or("the CSV is empty; its first line must name the columns")?;
+    let header = header.map_err(|error| error.to_string())?;
     let mut first_use = HashMap::new();
     for (at, name) in header.fields.iter().enumerate().filter(|(_, name)| !name.text.is_empty()) {
         if let Some(first) = first_use.insert(folded(&name.text), at) {
@@ -31,7 +32,7 @@ pub(super) fn parse(text: &str) -> Result<RowList, String> {
     }
     let (mut rows, needed) = (RowList::default(), header.filled());
     for record in records {
-        let record = record?;
+        let record = record.map_err(|error| error.to_string())?;
         if record.fields.len() < needed || record.filled() > header.fields.len() {
             let (line, has, named) = (record.line, record.fields.len(), header.fields.len());
             let hint = if rows.rows().is_empty() && has > named { TITLE_HINT } else { "" };
@@ -50,8 +51,8 @@ fn separator(text: &str) -> Result<char, String> {
     let record = |separator, nth| Records::new(text, separator).nth(nth).and_then(Result::ok);
     let count = |separator| match Records::new(text, separator).next() {
         Some(Ok(names)) => names.fields.len(),
-        Some(Err(error)) if error.ends_with(" fields") => usize::MAX,
-        Some(Err(_)) | None => 0,
+        Some(Err(RecordError::TooManyFields { .. })) => usize::MAX,
+        Some(Err(RecordError::UnclosedQuote { .. })) | None => 0,
     };
     let mut columns = SEPARATORS.map(|it| (count(it), it));
     columns.sort_unstable();
@@ -75,6 +76,17 @@ fn separator(text: &str) -> Result<char, String> {
         )),
         _ => Ok(best),
     }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum RecordError {
+    #[error("line {line} has more than {MAX_LIST_COLUMNS} fields")]
+    TooManyFields { line: usize },
+    #[error(
+        "line {line}: a quote (\") is not closed; if the value itself starts with a quote, enclose it in quotes and \
+         double the quotes inside it"
+    )]
+    UnclosedQuote { line: usize },
 }
 
 struct Field<'t> {
@@ -116,11 +128,11 @@ impl<'t> Records<'t> {
         Records { rest: text, separator, line: 1 }
     }
 
-    fn record(&mut self) -> Result<Record<'t>, String> {
+    fn record(&mut self) -> Result<Record<'t>, RecordError> {
         let mut record = Record { line: self.line, fields: vec![self.field()?] };
         while let Some(rest) = self.rest.strip_prefix(self.separator) {
             if record.fields.len() == MAX_LIST_COLUMNS {
-                return Err(format!("line {} has more than {MAX_LIST_COLUMNS} fields", record.line));
+                return Err(RecordError::TooManyFields { line: record.line });
             }
             self.rest = rest;
             record.fields.push(self.field()?);
@@ -131,7 +143,7 @@ impl<'t> Records<'t> {
     }
 
     /// Reads one field, up to the next separator or line break. A quote inside a field is an ordinary character.
-    fn field(&mut self) -> Result<Field<'t>, String> {
+    fn field(&mut self) -> Result<Field<'t>, RecordError> {
         let separator = self.separator;
         let ends = |c: char| c == separator || c == '\r' || c == '\n';
         let is_padding = |c: char| c.is_whitespace() && !ends(c);
@@ -149,11 +161,7 @@ impl<'t> Records<'t> {
                 }
                 // Only the start of the field is quoted, as in `"Best" Co`, so read it as an unquoted field.
                 Some((inner, _)) if !inner.contains(ends) => (),
-                _ => {
-                    let fix =
-                        "if the value itself starts with a quote, enclose it in quotes and double the quotes inside it";
-                    return Err(format!("line {}: a quote (\") is not closed; {fix}", self.line));
-                }
+                _ => return Err(RecordError::UnclosedQuote { line: self.line }),
             }
         }
         let (text, rest) = self.rest.split_at(self.rest.find(ends).unwrap_or(self.rest.len()));
@@ -163,7 +171,7 @@ impl<'t> Records<'t> {
 }
 
 impl<'t> Iterator for Records<'t> {
-    type Item = Result<Record<'t>, String>;
+    type Item = Result<Record<'t>, RecordError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         while !self.rest.is_empty() {

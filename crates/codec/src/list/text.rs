@@ -42,13 +42,11 @@ pub fn parse_inspecting(
             }
         }
         RowFormat::Json => {
-            let hint = |error: serde_json::Error| {
-                let cause = yaml::cause_of_error(&text, error.line()).filter(|cause| !cause.contains("tab"));
-                format!(
-                    "{}; {}",
-                    no_json(error),
-                    cause.unwrap_or("if it is in another format, set `format` to ndjson, yaml or csv")
-                )
+            let hint = |error: serde_json::Error| match yaml::cause_of_error(&text, error.line()) {
+                None | Some(yaml::SyntaxCause::Tab) => {
+                    format!("{}; if it is in another format, set `format` to ndjson, yaml or csv", no_json(error))
+                }
+                Some(cause) => format!("{}; {cause}", no_json(error)),
             };
             of_document(serde_json::from_str(&text).map_err(hint)?)
         }

@@ -37,19 +37,33 @@ pub(super) fn to_json(text: &str) -> Result<Box<RawValue>, String> {
     RawValue::from_string(json.unwrap_or_else(|| "null".to_owned())).map_err(|error| error.to_string())
 }
 
+/// A common cause of syntax errors.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum SyntaxCause {
+    /// A no-break space.
+    #[error("there is a no-break space (U+00A0) where YAML needs an ordinary space")]
+    NoBreakSpace,
+    /// A comment in the style of C.
+    #[error("neither JSON nor YAML has `//` comments; remove the comment, or use `#` in YAML")]
+    SlashComment,
+    /// Indentation with a tab, which is valid in JSON.
+    #[error("a tab is used for indentation; YAML needs spaces")]
+    Tab,
+}
+
 /// Returns the likely cause of a syntax error on or just before `line`, for common errors that the parser does not
 /// explain.
-pub fn cause_of_error(text: &str, line: usize) -> Option<&'static str> {
+pub fn cause_of_error(text: &str, line: usize) -> Option<SyntaxCause> {
     let near: Vec<&str> = text.lines().take(line).skip(line.saturating_sub(3)).collect();
     let is_comment = |line: &str| line.trim_start().starts_with("//") || line.trim_start().starts_with("/*");
     // The parser may report a misplaced tab at the value before it, so also check the line after the reported line.
     let is_tabbed = |line: &str| line.trim_start_matches([' ', '-']).starts_with('\t');
     if near.iter().any(|line| line.contains('\u{a0}')) {
-        Some("there is a no-break space (U+00A0) where YAML needs an ordinary space")
+        Some(SyntaxCause::NoBreakSpace)
     } else if text.lines().take(line).any(is_comment) {
-        Some("neither JSON nor YAML has `//` comments; remove the comment, or use `#` in YAML")
+        Some(SyntaxCause::SlashComment)
     } else if near.into_iter().chain(text.lines().nth(line)).any(is_tabbed) {
-        Some("a tab is used for indentation; YAML needs spaces")
+        Some(SyntaxCause::Tab)
     } else {
         None
     }
@@ -80,7 +94,7 @@ impl<'t> Reader<'t> {
 
     fn syntax_error(&self, error: &ScanError) -> String {
         let (line, column) = (error.marker().line(), error.marker().col() + 1);
-        let cause = cause_of_error(self.text, line).map_or_else(|| error.info(), str::to_owned);
+        let cause = cause_of_error(self.text, line).map_or_else(|| error.info(), |cause| cause.to_string());
         format!("not YAML at line {line} column {column}: {cause}")
     }
 

@@ -147,13 +147,26 @@ pub(crate) fn quiet(silent: Duration, freshness: Duration, reconnects_after: Opt
     Reason::new(Code::Quiet, detail)
 }
 
+/// Returns the reason for closing a connection that has had no record for too long.
+pub fn quiet_reconnect(silent: Duration) -> Reason {
+    Reason::new(Code::Quiet, format!("no record received for {} s; reconnecting", silent.as_secs()))
+}
+
 /// Returns a copy of a `quiet` reason that states `silent` as the length of the silence. Returns `None` if the reason
 /// states no length, or one that is at least as long.
 pub(crate) fn with_total_silence(reason: &Reason, silent: Duration) -> Option<Reason> {
-    let (subject, rest) = reason.detail.split_once(" for ").filter(|(subject, _)| subject.starts_with("no record"))?;
-    let (stated, rest) = rest.split_once(' ')?;
+    let (prefix, stated, rest) = parse_legacy_silence(&reason.detail)?;
     let seconds = silent.as_secs();
-    (stated.parse::<u64>().ok()? < seconds).then(|| Reason::new(Code::Quiet, format!("{subject} for {seconds} {rest}")))
+    (stated < seconds).then(|| Reason::new(Code::Quiet, format!("{prefix}{seconds} {rest}")))
+}
+
+/// Splits the detail of a `quiet` reason around its number of seconds. Release 0.3.0 sends and reads that number only
+/// as part of the text, so these two prefixes belong to the format of status reports and must not change.
+fn parse_legacy_silence(detail: &str) -> Option<(&'static str, u64, &str)> {
+    ["no record for ", "no record received for "].into_iter().find_map(|prefix| {
+        let (seconds, rest) = detail.strip_prefix(prefix)?.split_once(' ')?;
+        Some((prefix, seconds.parse().ok()?, rest))
+    })
 }
 
 #[cfg(test)]
@@ -196,5 +209,13 @@ mod tests {
             Vitals { remark: unlogged, ..vitals }.notice().unwrap().detail,
             "x; also, column price was empty in every record so far; check its JSON pointer"
         );
+    }
+
+    #[test]
+    fn quiet_reasons_state_the_silence_in_the_released_format() {
+        let (short, long) = (Duration::from_secs(5), Duration::from_secs(90));
+        assert_eq!(with_total_silence(&quiet(short, short, None), long), Some(quiet(long, short, None)));
+        assert_eq!(with_total_silence(&quiet_reconnect(short), long), Some(quiet_reconnect(long)));
+        assert_eq!(with_total_silence(&quiet_reconnect(long), short), None);
     }
 }

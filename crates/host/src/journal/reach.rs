@@ -6,7 +6,7 @@ use futures_util::FutureExt as _;
 use tenure_aws::DynamoDb;
 use tenure_store::TimeoutScale;
 use tenure_store_journal::{
-    driver::{Driver, TableOpenError},
+    driver::{Cause, Driver, TableOpenError},
     dynamodb,
     postgres::{Login, Postgres},
 };
@@ -75,7 +75,11 @@ fn find<'a>(
             let application: Arc<str> = format!("tenure/{}", options.name).into();
             let login: Login = Arc::new(move || {
                 let (server, application) = (Arc::clone(&server), Arc::clone(&application));
-                async move { server.log_in(&application).await }.boxed()
+                async move {
+                    let logged_in = server.log_in(&application).await;
+                    logged_in.map_err(|error| Cause { message: error.reason.detail, is_timeout: error.is_timeout })
+                }
+                .boxed()
             });
             Ok((Table::Postgres(login, &postgres.table), place))
         }

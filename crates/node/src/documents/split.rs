@@ -85,8 +85,8 @@ pub(crate) fn split_json(text: &str) -> (Vec<Piece<'_>>, Option<SplitError>) {
     (pieces, None)
 }
 
-/// Removes the location from the end of a `serde_json` message, because the location is reported separately.
-pub(super) fn without_location(error: &serde_json::Error) -> String {
+/// Removes the location from the end of a parser's message, because the location is reported separately.
+pub(super) fn without_location(error: &impl std::error::Error) -> String {
     let text = error.to_string();
     text.rsplit_once(" at line ").map_or(text.clone(), |(message, _)| message.to_owned())
 }

@@ -5,11 +5,11 @@ use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::{Location, Spanned};
-use tenure_codec::list::cause_of_yaml_error;
+use tenure_codec::list::{SyntaxCause, cause_of_yaml_error};
 
 use super::{
     location::{Fault, LineColumn},
-    split::Piece,
+    split::{Piece, without_location},
 };
 
 /// A value and its location in the text.
@@ -107,28 +107,34 @@ pub(crate) fn parse(piece: &Piece<'_>) -> Result<Node, Fault> {
         Err(error) => {
             let error = error.without_snippet();
             let spot = error.location().map_or_else(|| Shift(piece).start(), |at| Shift(piece).spot(&at, 1));
-            let message = error.to_string();
-            let cause =
-                cause_of_yaml_error(piece.text, spot.line + 1 - piece.line).filter(|_| !message.contains("duplicate"));
-            Err(Fault { spot, message: plain_words(&message, cause) })
+            let cause = cause_of_yaml_error(piece.text, spot.line + 1 - piece.line);
+            Err(Fault { spot, message: plain_words(error, cause) })
         }
     }
 }
 
 /// Rewrites the parser's message for users. Removes the hints that are meant for programmers, and the location, which
 /// is reported separately.
-fn plain_words(message: &str, cause: Option<&str>) -> String {
-    let message = message.rsplit_once(" at line ").map_or(message, |(m, _)| m);
-    match message.strip_prefix("duplicate mapping key: ") {
-        Some(rest) => format!("the key `{}` is given twice", rest.split_once(',').map_or(rest, |(key, _)| key)),
-        None if message.contains("budget breached") && !message.contains("Depth")
-            || message.contains("replay limit") =>
-        {
+fn plain_words(error: &serde_saphyr::Error, cause: Option<SyntaxCause>) -> String {
+    use serde_saphyr::{Error, budget::BudgetBreach};
+
+    let malformed = || {
+        format!(
+            "malformed document: {}{}",
+            without_location(error),
+            cause.map_or(String::new(), |cause| format!("; {cause}"))
+        )
+    };
+    match error {
+        Error::AliasError { error, .. } => plain_words(error, cause),
+        Error::DuplicateMappingKey { key: Some(key), .. } => format!("the key `{key}` is given twice"),
+        Error::Budget { breach: BudgetBreach::Depth { .. }, .. } => malformed(),
+        Error::Budget { .. } | Error::AliasReplayLimitExceeded { .. } => {
             "the document is too large, or its aliases expand to too much data; separate the flows of a long \
              list with `---`"
                 .to_owned()
         }
-        None => format!("malformed document: {message}{}", cause.map_or(String::new(), |cause| format!("; {cause}"))),
+        _ => malformed(),
     }
 }
 

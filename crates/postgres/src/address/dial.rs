@@ -50,16 +50,27 @@ pub enum Access {
 /// A logged-in client, and the future that drives its connection. Dropping both closes the socket.
 type LoggedIn = (Client, Pin<Box<dyn Future<Output = ()> + Send>>);
 
+/// The error for a login that failed on every host.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", reason.detail)]
+pub struct LoginError {
+    /// The errors of all hosts.
+    pub reason: Reason,
+    /// Whether a host did not respond in time.
+    pub is_timeout: bool,
+}
+
 /// The error for a host that cannot be used.
 struct HostError {
     why: String,
     /// Whether the host is reachable but read-only.
     is_read_only: bool,
+    is_timeout: bool,
 }
 
 impl HostError {
     fn new(why: impl ToString) -> HostError {
-        HostError { why: why.to_string(), is_read_only: false }
+        HostError { why: why.to_string(), is_read_only: false, is_timeout: false }
     }
 }
 
@@ -89,14 +100,27 @@ impl Address {
     /// standby is found and `access` allows one, a second search of the same length follows. Fetching AWS credentials
     /// for an IAM token takes additional time.
     pub async fn connect(&self, application_name: &str, access: Access) -> Result<(Client, AbortHandle), Reason> {
-        let mut login = self.login(application_name).await?;
+        self.log_in(application_name, access).await.map_err(|error| error.reason)
+    }
+
+    /// Connects like [`Address::connect`], and also reports whether a failure was a timeout.
+    pub(crate) async fn log_in(
+        &self,
+        application_name: &str,
+        access: Access,
+    ) -> Result<(Client, AbortHandle), LoginError> {
+        let mut login =
+            self.login(application_name).await.map_err(|reason| LoginError { reason, is_timeout: false })?;
         let mut found = self.search(&login).await;
         if access == Access::Read && matches!(&found, Err(errors) if errors.iter().any(|(_, error)| error.is_read_only))
         {
             login.wanted = ServerKind::Any;
             found = self.search(&login).await;
         }
-        let (client, driver) = found.map_err(|errors| self.unreachable(&errors))?;
+        let (client, driver) = found.map_err(|errors| LoginError {
+            reason: self.unreachable(&errors),
+            is_timeout: errors.iter().any(|(_, error)| error.is_timeout),
+        })?;
         Ok((client, tokio::spawn(driver).abort_handle()))
     }
 
@@ -167,7 +191,7 @@ impl Login {
             } else {
                 "no response"
             };
-            Err(HostError::new(format!("{what} within {:?}", self.connect_timeout)))
+            Err(HostError { is_timeout: true, ..HostError::new(format!("{what} within {:?}", self.connect_timeout)) })
         })
     }
 
@@ -196,7 +220,11 @@ impl Login {
         first_success(attempts, attempt_delay).await.map_err(|errors| {
             let mut messages: Vec<&str> = errors.iter().map(|error| error.why.as_str()).collect();
             messages.dedup();
-            HostError { why: messages.join("; "), is_read_only: errors.iter().any(|error| error.is_read_only) }
+            HostError {
+                why: messages.join("; "),
+                is_read_only: errors.iter().any(|error| error.is_read_only),
+                is_timeout: false,
+            }
         })
     }
 
@@ -242,14 +270,17 @@ impl Login {
     /// Describes a failed login. If authentication failed, it adds where the password came from.
     fn failure(&self, error: &tokio_postgres::Error) -> String {
         let why = error_text(error);
-        // The driver has no error code for the case where the server asks for a password and none is configured.
-        let is_authentication =
-            error.code().map_or(why.contains("password missing"), |code| code.code().starts_with("28"));
+        let is_authentication = error.code().map_or(is_password_missing(error), |code| code.code().starts_with("28"));
         match is_authentication.then(|| self.passwords.rejected()).flatten() {
             Some(origin) => format!("{why} ({origin})"),
             None => why,
         }
     }
+}
+
+/// Whether the server asked for a password and none is configured. The driver has no error code for this case.
+fn is_password_missing(error: &tokio_postgres::Error) -> bool {
+    error_text(error).contains("password missing")
 }
 
 async fn drive<S, T>(mut connection: Connection<S, T>)
@@ -290,6 +321,7 @@ async fn check_server_kind((client, mut driver): LoggedIn, wanted: ServerKind) -
         true => Err(HostError {
             why: "the server does not accept writes: it is a standby or read-only".to_owned(),
             is_read_only: true,
+            is_timeout: false,
         }),
         false => Ok((client, driver)),
     }

@@ -153,3 +153,17 @@ fn no_primary(message: &str) -> String {
     };
     format!("no primary is reachable ({}){remedy}", servers.join("; "))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_selection_error_is_summarised_by_server() {
+        let message = "Servers: [ { Address: a:1, Type: RsGhost, Average RTT: 1ms }, { Address: b:2, Type: Unknown } ]";
+        assert_eq!(
+            no_primary(message),
+            "no primary is reachable (a:1: RsGhost; b:2: no response); a new replica set needs rs.initiate()"
+        );
+    }
+}

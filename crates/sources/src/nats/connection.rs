@@ -99,8 +99,7 @@ impl NatsConnection {
             match decoded.map_err(|error| failed(format!("{address} sent data that is not valid NATS: {error}")))? {
                 Some(NatsFrame::Ping) => self.send(&ClientOp::Pong),
                 Some(NatsFrame::Error(error)) => {
-                    let is_login = ["Authorization", "Authentication"].iter().any(|word| error.contains(word));
-                    let hint = if is_login {
+                    let hint = if is_login_error(&error) {
                         "; check the flow's `token`, `user` and `password`, or `credentials`"
                     } else {
                         ""
@@ -150,4 +149,20 @@ fn sign(credentials: &str, nonce: &str) -> Result<(String, String), Reason> {
     let mut seeds = credentials.split_whitespace().filter(|word| word.starts_with("SU"));
     let key = seeds.find_map(|seed| KeyPair::from_encoded_seed(seed).ok()).ok_or_else(|| missing("valid seed"))?;
     Ok((jwt.to_owned(), key.sign(nonce.as_bytes()).to_string()))
+}
+
+/// Whether the server rejected the credentials. A NATS error has no code.
+fn is_login_error(error: &str) -> bool {
+    ["Authorization", "Authentication"].iter().any(|word| error.contains(word))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn login_errors_are_distinguished_from_other_errors() {
+        let errors = ["'Authorization Violation'", "'User Authentication Expired'", "'Stale Connection'"];
+        assert_eq!(errors.map(is_login_error), [true, true, false]);
+    }
 }

@@ -17,7 +17,10 @@ use tokio_postgres::{
     error::{Severity, SqlState},
 };
 
-use crate::{backoff::jittered_backoff, driver::DriverError};
+use crate::{
+    backoff::jittered_backoff,
+    driver::{Cause, DriverError},
+};
 
 /// Delay after the first failed login. It doubles with each further failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(125);
@@ -35,12 +38,12 @@ const SET_CONNECTION_CHECK: &str = "SET client_connection_check_interval = '1s'"
 /// A logged-in client and the task that drives its connection. Aborting the task closes the connection immediately.
 pub type LoggedIn = (Client, AbortHandle);
 
-/// A function that logs in to the primary server within a bounded time. On failure it returns a message for the user.
-pub type Login = Arc<dyn Fn() -> BoxFuture<'static, Result<LoggedIn, String>> + Send + Sync>;
+/// A function that logs in to the primary server within a bounded time.
+pub type Login = Arc<dyn Fn() -> BoxFuture<'static, Result<LoggedIn, Cause>> + Send + Sync>;
 
 /// A database login in progress, or its result. The login continues even if the caller that started it gives up.
 /// Otherwise a login that tries several hosts in turn might never reach the last host.
-type LoginAttempt = Shared<BoxFuture<'static, Result<Arc<OpenConnection>, String>>>;
+type LoginAttempt = Shared<BoxFuture<'static, Result<Arc<OpenConnection>, Cause>>>;
 
 /// A connection that is re-established, with backoff, whenever it breaks.
 pub(super) struct Reconnecting(Mutex<Logins>);
@@ -80,14 +83,14 @@ impl Reconnecting {
     }
 
     /// Returns a connection that is believed to be healthy, logging in again if necessary.
-    pub(super) async fn session(&self, login: &Login) -> Result<Arc<OpenConnection>, String> {
+    pub(super) async fn session(&self, login: &Login) -> Result<Arc<OpenConnection>, Cause> {
         let opening = self.0.lock().opening(login)?;
         opening.await
     }
 }
 
 impl Logins {
-    fn opening(&mut self, login: &Login) -> Result<LoginAttempt, String> {
+    fn opening(&mut self, login: &Login) -> Result<LoginAttempt, Cause> {
         let (why, max_backoff) = match self.last.as_ref().map(|last| (last, last.peek())) {
             Some((last, None)) => return Ok(last.clone()),
             Some((last, Some(Ok(open)))) if open.is_good() => return Ok(last.clone()),
@@ -95,7 +98,7 @@ impl Logins {
             Some((_, Some(Err(why)))) => (why.clone(), MAX_REJECTED_BACKOFF),
             Some((_, Some(Ok(_)))) | None => {
                 self.failures = 0;
-                (String::new(), Duration::ZERO)
+                (Cause::new(""), Duration::ZERO)
             }
         };
         let now = Instant::now();
@@ -169,8 +172,8 @@ impl OpenConnection {
         }
     }
 
-    fn timed_out(&self) -> String {
-        format!("the database did not respond within {:?}", self.response_timeout)
+    fn timed_out(&self) -> Cause {
+        Cause::timeout(format!("the database did not respond within {:?}", self.response_timeout))
     }
 
     /// Classifies an error. A statement that the server rejected had no effect. After any other error the outcome is
@@ -182,11 +185,10 @@ impl OpenConnection {
             self.io_task.abort();
         }
         let refused = error.as_db_error().is_some_and(|error| error.parsed_severity() == Some(Severity::Error));
-        if refused {
-            DriverError::NotSent(describe_error(error))
-        } else {
-            DriverError::NoResponse(describe_error(error))
-        }
+        let io_error = std::error::Error::source(error).and_then(|source| source.downcast_ref::<std::io::Error>());
+        let is_timeout = io_error.is_some_and(|error| error.kind() == std::io::ErrorKind::TimedOut);
+        let cause = Cause { message: describe_error(error), is_timeout };
+        if refused { DriverError::NotSent(cause) } else { DriverError::NoResponse(cause) }
     }
 }
 
@@ -218,12 +220,12 @@ mod tests {
         let counted = Arc::clone(&logins);
         let login: Login = Arc::new(move || {
             counted.fetch_add(1, Ordering::Relaxed);
-            async { Err("too many clients (53300)".to_owned()) }.boxed()
+            async { Err(Cause::new("too many clients (53300)")) }.boxed()
         });
         let begin = Instant::now();
         while begin.elapsed() < Duration::from_secs(10) {
             let refused = connection.session(&login).await.err();
-            assert_eq!(refused.as_deref(), Some("too many clients (53300)"));
+            assert_eq!(refused.map(|cause| cause.message).as_deref(), Some("too many clients (53300)"));
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         let logins = logins.load(Ordering::Relaxed);

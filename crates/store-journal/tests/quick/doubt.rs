@@ -12,7 +12,7 @@ use futures_util::future::{BoxFuture, join_all};
 use tenure_store::{Committed, Guard, Store, Txn};
 use tenure_store_journal::{
     Journal, Settings,
-    driver::{Driver, DriverError, If, JournalRow, Page, Space},
+    driver::{Cause, Driver, DriverError, If, JournalRow, Page, Space},
     table::{MemoryTable, SharedTable},
 };
 use tokio::time::sleep;
@@ -45,7 +45,7 @@ impl UnreliableLink {
             sleep(Duration::from_micros(self.random_below(3_000))).await;
             let fate = if self.is_healthy.load(Relaxed) { 100 } else { self.random_below(100) / self.fault_percent };
             let late = Duration::from_millis(self.random_below(200));
-            let (to, lost) = (self.to.clone(), Err(DriverError::NoResponse("lost".to_owned())));
+            let (to, lost) = (self.to.clone(), Err(DriverError::NoResponse(Cause::new("lost"))));
             match fate {
                 0 => lost,
                 1 => {

@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use tenure_store::{Committed, Renewal, Store, TimeoutScale, Txn};
 use tenure_store_journal::{
     Journal,
-    driver::{Driver, DriverError, If, JournalRow, Page, Space},
+    driver::{Cause, Driver, DriverError, If, JournalRow, Page, Space},
     table::{MemoryTable, SharedTable},
 };
 use tokio::time::{Instant, sleep};
@@ -44,7 +44,7 @@ impl Faulty {
             (faults.delay, faults.reject_all || (faults.reject_appends && is_append))
         };
         sleep(delay).await;
-        if is_rejected { Err(DriverError::NotSent("access denied".to_owned())) } else { Ok(()) }
+        if is_rejected { Err(DriverError::NotSent(Cause::new("access denied"))) } else { Ok(()) }
     }
 
     async fn requests_in_ten_seconds(&self) -> usize {

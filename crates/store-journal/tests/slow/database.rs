@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use futures_util::FutureExt as _;
 use tenure_store::TimeoutScale;
 use tenure_store_journal::{
-    driver::TableOpenError,
+    driver::{Cause, TableOpenError},
     postgres::{Login, Postgres, TABLE},
 };
 use tokio_postgres::{Config, NoTls, config::TargetSessionAttrs};
@@ -22,7 +22,7 @@ pub(crate) fn login(urls: &[String]) -> Login {
     Arc::new(move || {
         let configs = configs.clone();
         async move {
-            let mut why = String::new();
+            let mut why = Cause::new("no URL");
             for mut config in configs {
                 config.target_session_attrs(TargetSessionAttrs::ReadWrite);
                 match tokio::time::timeout(std::time::Duration::from_millis(800), config.connect(NoTls)).await {
@@ -30,8 +30,8 @@ pub(crate) fn login(urls: &[String]) -> Login {
                         let bytes = tokio::spawn(async move { drop(connection.await) });
                         return Ok((client, bytes.abort_handle()));
                     }
-                    Ok(Err(error)) => why = error.to_string(),
-                    Err(_) => "no response".clone_into(&mut why),
+                    Ok(Err(error)) => why = Cause::new(error.to_string()),
+                    Err(_) => why = Cause::timeout("no response"),
                 }
             }
             Err(why)

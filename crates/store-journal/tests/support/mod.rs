@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use tenure_store::{Committed, Store, Txn, contract::Bench};
 use tenure_store_journal::{
     Journal, Recovery, Settings,
-    driver::{Driver, DriverError, If, JournalRow, Page, Space},
+    driver::{Cause, Driver, DriverError, If, JournalRow, Page, Space},
 };
 use tokio::time::Instant;
 
@@ -81,7 +81,7 @@ impl DatabaseLink {
 
     fn check(&self) -> Result<(), DriverError> {
         match *self.cut_until.lock().unwrap() {
-            Some(until) if Instant::now() < until => Err(DriverError::NotSent("the link is cut".to_owned())),
+            Some(until) if Instant::now() < until => Err(DriverError::NotSent(Cause::new("the link is cut"))),
             _ => Ok(()),
         }
     }
@@ -102,7 +102,7 @@ impl Driver for DatabaseLink {
             let done = self.to.put(space, row, condition).await;
             if lost {
                 self.cut(OUTAGE_PERIOD);
-                return Err(DriverError::NoResponse("the response was lost".to_owned()));
+                return Err(DriverError::NoResponse(Cause::new("the response was lost")));
             }
             done
         })

@@ -74,7 +74,7 @@ impl Prune {
         let result = client.post(&["v1", "catalogs", &self.name, "prune"], Some(body)).await;
         spinner.finish_and_clear();
         result.map_err(|failure| match failure {
-            Failure::NotFound(why) if why.contains("(path_not_found)") => Failure::failed(
+            Failure::NoRoute(_) => Failure::failed(
                 "the server is too old for `tenure catalog prune`; upgrade it to release 0.3.0 or later",
             ),
             other => other,

@@ -67,9 +67,7 @@ fn describe(event: &EventView) -> Option<(String, String)> {
             ("starting" | "stopping" | "stopped", _) => None,
             (condition, reason) => {
                 let cause = reason.as_ref().map(|reason| reason.title.clone().unwrap_or_else(|| reason.code.clone()));
-                // A `flow.state` event has no separate field for the flow's state, so take the state from the start of
-                // `detail`.
-                let state = event.detail.split_once(':').map_or(event.detail.as_str(), |(state, _)| state);
+                let state = event.state.as_deref().unwrap_or_else(|| legacy_state(&event.detail));
                 Some((show::with_flag(state, condition), cause.unwrap_or_default()))
             }
         },
@@ -81,6 +79,12 @@ fn describe(event: &EventView) -> Option<(String, String)> {
         kind if kind.starts_with("node.") => Some((verb.to_owned(), event.detail.clone())),
         _ => None,
     }
+}
+
+/// Returns the state in a `flow.state` event of a server before release 0.4.0, whose detail is `STATE` or
+/// `STATE: REASON`.
+fn legacy_state(detail: &str) -> &str {
+    detail.split_once(':').map_or(detail, |(state, _)| state)
 }
 
 #[cfg(test)]

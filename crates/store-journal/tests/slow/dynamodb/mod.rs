@@ -255,7 +255,7 @@ async fn a_write_that_is_refused_surely_did_nothing() {
     let table = DynamoDbTable::open(dynamodb(&faulty.url), &name(), TIMEOUT).await.unwrap();
     faulty.next("PutItem", Fault::Reject(json!({ "__type": "x#AccessDeniedException", "message": "not you" })));
     let refused = table.put(Space::Log, row(0, 1), If::Absent).await;
-    assert!(matches!(&refused, Err(DriverError::NotSent(why)) if why.contains("not you")), "{refused:?}");
+    assert!(matches!(&refused, Err(DriverError::NotSent(why)) if why.message.contains("not you")), "{refused:?}");
 }
 
 #[tokio::test]

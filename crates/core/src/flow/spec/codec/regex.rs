@@ -93,7 +93,7 @@ impl RegexCodec {
                 Err(format!("has more than {MAX_GROUPS} groups; write (?:...) for a group that is not a field"))
             }
             Ok(regex) => Ok(regex),
-            Err(error) if error.to_string().contains("size limit") => {
+            Err(error) if exceeds_size_limit(&error) => {
                 Err("is too complex; replace large counted repetitions such as {1,1000} with + or *".to_owned())
             }
             Err(error) => Err(format!("is not a valid regular expression: {error}")),
@@ -163,4 +163,9 @@ impl CodecSettings for RegexCodec {
     fn framing(&self) -> Option<&RecordFraming> {
         self.framing.as_deref()
     }
+}
+
+/// Whether the compiled pattern would be too large. The library reports this only as text.
+fn exceeds_size_limit(error: &regex_lite::Error) -> bool {
+    error.to_string().contains("size limit")
 }
