@@ -17,14 +17,14 @@ use tenure_testbed::{
     size::size,
 };
 
-use super::{Feed, messages, reading, stores, while_suspended};
+use super::{Topic, messages, reading, stores, while_suspended};
 use crate::support::{
     cluster::figure,
     node::{Node, flow},
 };
 
 for_brokers!(bad_and_unwanted_messages_are_counted_and_never_read_again: mqtt, nats, kafka);
-async fn bad_and_unwanted_messages_are_counted_and_never_read_again(feed: &Feed) {
+async fn bad_and_unwanted_messages_are_counted_and_never_read_again(feed: &Topic) {
     let node =
         reading(&flow(feed.source(&json!({})), json!({ "where": { "/seq": [1, 2] } }), json!({ "seq": "/seq" }))).await;
     let filtered = async || node.api.metric("tenure_records_filtered_total").await.ok().flatten();
@@ -86,12 +86,12 @@ fn flood(link: &ProxyLink, kind: &str) -> io::Result<()> {
 }
 
 for_brokers!(any_bytes_from_a_broker_cause_no_panic_and_use_bounded_memory: mqtt, nats, kafka);
-async fn any_bytes_from_a_broker_cause_no_panic_and_use_bounded_memory(feed: &Feed) {
+async fn any_bytes_from_a_broker_cause_no_panic_and_use_bounded_memory(feed: &Topic) {
     let (connections, kind, done) = (size(40, 400) as u64, feed.kind(), Arc::new(AtomicU64::new(0)));
     let (port, setting, scheme) = match feed {
-        Feed::Mqtt(broker) => (broker.port(), "url", "mqtt://"),
-        Feed::Nats(server) => (server.port(), "url", "nats://"),
-        Feed::Kafka(cluster, _) => (cluster.brokers()[0].rsplit(':').next().unwrap().parse().unwrap(), "brokers", ""),
+        Topic::Mqtt(broker) => (broker.port(), "url", "mqtt://"),
+        Topic::Nats(server) => (server.port(), "url", "nats://"),
+        Topic::Kafka(cluster, _) => (cluster.brokers()[0].rsplit(':').next().unwrap().parse().unwrap(), "brokers", ""),
     };
     let counter = Arc::clone(&done);
     let proxy = FaultProxy::scripted(port, move |link| {
@@ -109,10 +109,10 @@ async fn any_bytes_from_a_broker_cause_no_panic_and_use_bounded_memory(feed: &Fe
         document
     });
     match feed {
-        Feed::Mqtt(broker) => {
+        Topic::Mqtt(broker) => {
             broker.publish_with("feed/a", PublishOptions { retain: true, ..Default::default() }, messages(1..=1))
         }
-        Feed::Nats(_) | Feed::Kafka(..) => feed.publish(messages(1..=1)),
+        Topic::Nats(_) | Topic::Kafka(..) => feed.publish(messages(1..=1)),
     }
     let before = node.peak_memory();
     node.api.apply(&documents.collect::<Vec<_>>()).await.expect("the flows are accepted");

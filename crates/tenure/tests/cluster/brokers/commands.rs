@@ -7,19 +7,19 @@ use std::{
 
 use serde_json::json;
 
-use super::{Feed, messages, reading, runs, stores, succeeds};
+use super::{Topic, messages, reading, runs, stores, succeeds};
 use crate::support::node::{Node, flow, program};
 
 for_brokers!(a_catalog_runs_and_can_be_explained_tried_tailed_and_verified: mqtt, nats, kafka);
-async fn a_catalog_runs_and_can_be_explained_tried_tailed_and_verified(feed: &Feed) {
+async fn a_catalog_runs_and_can_be_explained_tried_tailed_and_verified(feed: &Topic) {
     let mut columns = json!({ "seq": "/seq", "customer": { "meta": "topic", "level": 2 } });
     let (settings, row, promise) = match feed {
-        Feed::Mqtt(broker) => (
+        Topic::Mqtt(broker) => (
             json!({ "url": "${server}", "topics": "${topic}", "version": "${more}" }),
             format!("{},feed/+,5", broker.url()),
             "at least once",
         ),
-        Feed::Nats(server) => {
+        Topic::Nats(server) => {
             columns["place"] = json!({ "meta": "offset" });
             (
                 json!({ "url": "${server}", "stream": "${topic}", "subject": "${more}" }),
@@ -27,7 +27,7 @@ async fn a_catalog_runs_and_can_be_explained_tried_tailed_and_verified(feed: &Fe
                 "exactly once",
             )
         }
-        Feed::Kafka(cluster, topic) => {
+        Topic::Kafka(cluster, topic) => {
             (columns["place"], columns["part"]) = (json!({ "meta": "offset" }), json!({ "meta": "partition" }));
             (
                 json!({ "brokers": ["${server}"], "topic": "${topic}", "share": "${more}" }),
@@ -69,7 +69,7 @@ async fn a_catalog_runs_and_can_be_explained_tried_tailed_and_verified(feed: &Fe
 }
 
 for_brokers!(the_latest_position_survives_a_crash_and_a_seek_changes_it: nats, kafka);
-async fn the_latest_position_survives_a_crash_and_a_seek_changes_it(feed: &Feed) {
+async fn the_latest_position_survives_a_crash_and_a_seek_changes_it(feed: &Topic) {
     feed.publish(messages(1..=5));
     let mut node = reading(&feed.flow(&json!({ "start": "latest" }))).await;
     node.signal(rustix::process::Signal::STOP);
@@ -87,7 +87,7 @@ async fn the_latest_position_survives_a_crash_and_a_seek_changes_it(feed: &Feed)
 }
 
 for_brokers!(lag_counts_the_messages_that_are_not_committed: mqtt, nats, kafka);
-async fn lag_counts_the_messages_that_are_not_committed(feed: &Feed) {
+async fn lag_counts_the_messages_that_are_not_committed(feed: &Topic) {
     // MQTT can count only the messages that the flow has received.
     let count = if feed.kind() == "mqtt" { 20 } else { 30_000 };
     let receiver = TcpListener::bind("127.0.0.1:0").expect("a port for a receiver that never responds");

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tenure_fleet::feeds::FeedPlan;
 use tenure_testbed::{kafka::KafkaCluster, size::size};
 
-use super::{Feed, messages};
+use super::{Topic, messages};
 use crate::support::{
     cluster::{Bed, TIMEOUT, figure, until},
     node::records,
@@ -29,7 +29,7 @@ struct Load {
 }
 
 impl Load {
-    fn start(feeds: &Arc<Vec<Feed>>, burst: u64) -> Load {
+    fn start(feeds: &Arc<Vec<Topic>>, burst: u64) -> Load {
         let (published, is_over) = (Arc::new(Mutex::new(0)), Arc::new(AtomicBool::new(false)));
         let (feeds, last, ends) = (Arc::clone(feeds), Arc::clone(&published), Arc::clone(&is_over));
         let thread = thread::spawn(move || {
@@ -90,17 +90,17 @@ async fn holder(bed: &mut Bed, id: &str) -> usize {
     bed.fleet.number(&name).expect("a node")
 }
 
-fn restart(feed: &Feed) {
+fn restart(feed: &Topic) {
     match feed {
-        Feed::Mqtt(broker) => {
+        Topic::Mqtt(broker) => {
             broker.stop();
             broker.start_again();
         }
-        Feed::Nats(server) => {
+        Topic::Nats(server) => {
             server.stop();
             server.start_again();
         }
-        Feed::Kafka(cluster, _) => {
+        Topic::Kafka(cluster, _) => {
             cluster.stop_broker(1);
             cluster.start_broker(1);
         }
@@ -111,14 +111,14 @@ fn restart(feed: &Feed) {
 async fn kills_freezes_and_broker_restarts_lose_nothing_and_repeat_only_mqtt_messages() {
     let (faults, kafka) = (size(4, 50), KafkaCluster::start(1));
     kafka.create_topic("feed", 1, &[]);
-    let feeds = Arc::new(vec![Feed::mqtt(), Feed::nats(), Feed::Kafka(Arc::new(kafka), "feed".into())]);
+    let feeds = Arc::new(vec![Topic::mqtt(), Topic::nats(), Topic::Kafka(Arc::new(kafka), "feed".into())]);
     // Two workers run the flows, and take turns to fail. Every fault therefore hits all three flows.
     let bed = &mut Bed::new(1, 1, &FeedPlan::new(1)).await;
     says(bed, "node cordon n1", 0, "");
     feeds.iter().for_each(|feed| apply(bed, feed.kind(), &feed.source(&json!({}))));
     let api = bed.api();
     let run_on = async |node: &str| {
-        let runs = async |feed: &Feed| {
+        let runs = async |feed: &Topic| {
             api.flow(feed.kind()).await.is_ok_and(|it| it["state"] == "running" && it["node"] == node)
         };
         for feed in feeds.iter() {
@@ -150,7 +150,7 @@ async fn kills_freezes_and_broker_restarts_lose_nothing_and_repeat_only_mqtt_mes
         }
     }
     let last = load.finish();
-    for id in feeds.iter().map(Feed::kind) {
+    for id in feeds.iter().map(Topic::kind) {
         let repeated = repeats(bed, id, last).await;
         figure(format!(
             "{id}: {faults} kills and freezes, {restarts} broker restarts: {last} messages, none missing, {repeated} repeated"
@@ -162,7 +162,8 @@ async fn kills_freezes_and_broker_restarts_lose_nothing_and_repeat_only_mqtt_mes
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_planned_move_under_mqtt_load_repeats_nothing() {
-    let (bed, feeds, moves) = (&mut Bed::new(1, 1, &FeedPlan::new(1)).await, Arc::new(vec![Feed::mqtt()]), size(4, 20));
+    let (bed, feeds, moves) =
+        (&mut Bed::new(1, 1, &FeedPlan::new(1)).await, Arc::new(vec![Topic::mqtt()]), size(4, 20));
     let flows = [("v5", "5"), ("v311", "3.1.1")];
     flows.iter().for_each(|(id, version)| apply(bed, id, &feeds[0].source(&json!({ "version": version }))));
     let first = [holder(bed, "v5").await, holder(bed, "v311").await];
@@ -182,7 +183,7 @@ async fn a_planned_move_under_mqtt_load_repeats_nothing() {
 }
 
 for_brokers!(a_kill_within_a_message_wider_than_the_window_stores_its_records_once: mqtt, nats, kafka);
-async fn a_kill_within_a_message_wider_than_the_window_stores_its_records_once(feed: &Feed) {
+async fn a_kill_within_a_message_wider_than_the_window_stores_its_records_once(feed: &Topic) {
     const RECORDS: u64 = 20_000;
     let bed = &mut Bed::new(1, 0, &FeedPlan::new(1)).await;
     apply(bed, "wide", &feed.source(&json!({})));

@@ -8,19 +8,19 @@ use std::sync::{
 use serde_json::{Value, json};
 use tenure_testbed::upstream::Upstream;
 
-use super::{Feed, messages, reading, while_suspended};
+use super::{Topic, messages, reading, while_suspended};
 use crate::support::receiver::{Accepted, receiver, sequence};
 
 const ALL: [&str; 5] = ["1", "2", "3", "4", "5"];
 
-fn forwarding(feed: &Feed, receiver: &Upstream) -> Value {
+fn forwarding(feed: &Topic, receiver: &Upstream) -> Value {
     let mut document = feed.flow(&json!({}));
     document["sink"] = json!({ "http": { "url": receiver.url("http"), "body": "record" } });
     document
 }
 
 for_brokers!(a_refused_record_is_retried_without_the_records_before_it: mqtt, nats);
-async fn a_refused_record_is_retried_without_the_records_before_it(feed: &Feed) {
+async fn a_refused_record_is_retried_without_the_records_before_it(feed: &Topic) {
     let (receiver, accepted) = receiver(|number, _| if number == 3 { "400 Bad Request" } else { "200 OK" });
     let node = reading(&forwarding(feed, &receiver)).await;
     feed.publish([Vec::from_iter(messages(1..=5)).join("\n")]);
@@ -38,7 +38,7 @@ fn refusing(seq: u64) -> (Upstream, Accepted, Arc<AtomicBool>) {
 }
 
 for_brokers!(a_flow_that_stops_within_a_batch_resumes_after_the_last_accepted_message: nats, kafka);
-async fn a_flow_that_stops_within_a_batch_resumes_after_the_last_accepted_message(feed: &Feed) {
+async fn a_flow_that_stops_within_a_batch_resumes_after_the_last_accepted_message(feed: &Topic) {
     let (receiver, accepted, is_down) = refusing(5);
     feed.publish(messages(1..=5));
     let node = reading(&forwarding(feed, &receiver)).await;
@@ -48,7 +48,7 @@ async fn a_flow_that_stops_within_a_batch_resumes_after_the_last_accepted_messag
 }
 
 for_brokers!(a_backlog_starts_with_small_batches_so_that_a_stop_repeats_little: mqtt);
-async fn a_backlog_starts_with_small_batches_so_that_a_stop_repeats_little(feed: &Feed) {
+async fn a_backlog_starts_with_small_batches_so_that_a_stop_repeats_little(feed: &Topic) {
     let (receiver, accepted, is_down) = refusing(100);
     let node = reading(&forwarding(feed, &receiver)).await;
     while_suspended(&node, || feed.publish(messages(1..=100)));

@@ -8,7 +8,7 @@ use tenure_testbed::{
     nats::{NatsServerAuth, NatsServerOptions},
 };
 
-use super::{Feed, messages, succeeds};
+use super::{Topic, messages, succeeds};
 use crate::support::node::Node;
 
 const PASSWORD: &str = "right \"pass\" word";
@@ -16,7 +16,7 @@ const WRONG: &str = "made-up-4711";
 
 /// Asserts that `tenure try` reads a record with the settings `good`. With each of the changes in `bad`, it must fail
 /// with an error that contains the given word.
-fn check(node: &Node, feed: &Feed, good: &Value, bad: &[(Value, &str)]) {
+fn check(node: &Node, feed: &Topic, good: &Value, bad: &[(Value, &str)]) {
     node.write("flow.json", feed.flow(good).to_string());
     succeeds(node, "try flow.json --records 1 --timeout 60s");
     for (changes, expected) in bad {
@@ -48,7 +48,7 @@ async fn mqtt_logs_in_with_a_password_or_a_client_certificate() {
     let start = |options| {
         let broker = Mosquitto::start_with(options);
         broker.publish_with("feed/a", PublishOptions { retain: true, ..Default::default() }, messages(1..=1));
-        (broker.port(), Feed::Mqtt(broker))
+        (broker.port(), Topic::Mqtt(broker))
     };
     let (port, feed) =
         start(MosquittoOptions { password: Some(("acme", PASSWORD)), tls: Some(&ours), ..Default::default() });
@@ -71,7 +71,7 @@ async fn mqtt_logs_in_with_a_password_or_a_client_certificate() {
 async fn nats_logs_in_with_a_token_a_password_a_credentials_file_or_a_client_certificate() {
     let (node, ours, other) = (Node::start().await, TestCertificates::generate(), TestCertificates::generate());
     let start = |options| {
-        let feed = Feed::on_nats(options);
+        let feed = Topic::on_nats(options);
         feed.publish(messages(1..=1));
         feed
     };
@@ -87,7 +87,7 @@ async fn nats_logs_in_with_a_token_a_password_a_credentials_file_or_a_client_cer
     check(&node, &with(NatsServerAuth::Password("acme", PASSWORD)), &good, &[(bad, "`password`")]);
 
     let feed = with(NatsServerAuth::Operator);
-    let Feed::Nats(server) = &feed else { unreachable!() };
+    let Topic::Nats(server) = &feed else { unreachable!() };
     let bad = [
         (json!({ "credentials": { "file": server.wrong_credentials() } }), "`credentials`"),
         (json!({ "credentials": { "value": WRONG } }), "contains no JWT"),
@@ -100,8 +100,8 @@ async fn nats_logs_in_with_a_token_a_password_a_credentials_file_or_a_client_cer
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kafka_logs_in_with_plain_scram_or_a_client_certificate() {
-    let (node, feed, other) = (Node::start().await, Feed::kafka(), TestCertificates::generate());
-    let Feed::Kafka(cluster, _) = &feed else { unreachable!() };
+    let (node, feed, other) = (Node::start().await, Topic::kafka(), TestCertificates::generate());
+    let Topic::Kafka(cluster, _) = &feed else { unreachable!() };
     feed.publish(messages(1..=1));
     for mechanism in ["plain", "SCRAM-SHA-256", "scram-sha-512"] {
         let sasl = |password| json!({ "mechanism": mechanism, "user": kafka::USER, "password": { "value": password } });

@@ -3,31 +3,31 @@
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::{Feed, has_reason, messages, reading, stores, succeeds, while_suspended};
+use super::{Topic, has_reason, messages, reading, stores, succeeds, while_suspended};
 use crate::support::node::Node;
 
 /// Deletes the first `count` messages that the feed has ever had, as retention does.
-fn delete_first(feed: &Feed, count: i64) {
+fn delete_first(feed: &Topic, count: i64) {
     match feed {
-        Feed::Nats(server) => {
+        Topic::Nats(server) => {
             assert_eq!(server.request("$JS.API.STREAM.PURGE.FEED", &json!({ "seq": count + 1 }))["success"], true)
         }
-        Feed::Kafka(cluster, topic) => cluster.delete_records(topic, 0, count),
-        Feed::Mqtt(_) => panic!("MQTT has no retention"),
+        Topic::Kafka(cluster, topic) => cluster.delete_records(topic, 0, count),
+        Topic::Mqtt(_) => panic!("MQTT has no retention"),
     }
 }
 
-fn recreate(feed: &Feed) {
+fn recreate(feed: &Topic) {
     match feed {
-        Feed::Nats(server) => {
+        Topic::Nats(server) => {
             server.request("$JS.API.STREAM.DELETE.FEED", &Value::Null);
             server.create_stream("FEED", &["feed.>"]);
         }
-        Feed::Kafka(cluster, topic) => {
+        Topic::Kafka(cluster, topic) => {
             cluster.delete_topic(topic);
             cluster.create_topic(topic, 1, &[]);
         }
-        Feed::Mqtt(broker) => {
+        Topic::Mqtt(broker) => {
             broker.stop();
             broker.start_again_without_sessions();
         }
@@ -42,7 +42,7 @@ async fn losses(node: &Node, column: &str) -> Vec<String> {
 }
 
 for_brokers!(retention_is_recorded_as_a_gap_or_stops_the_flow: nats, kafka);
-async fn retention_is_recorded_as_a_gap_or_stops_the_flow(feed: &Feed) {
+async fn retention_is_recorded_as_a_gap_or_stops_the_flow(feed: &Topic) {
     feed.publish(messages(1..=50));
     delete_first(feed, 10);
     let node = reading(&feed.flow(&json!({ "on_gap": "stop" }))).await;
@@ -69,7 +69,7 @@ async fn retention_is_recorded_as_a_gap_or_stops_the_flow(feed: &Feed) {
 }
 
 for_brokers!(retention_that_overtakes_a_connected_flow_is_counted_exactly: nats, kafka);
-async fn retention_that_overtakes_a_connected_flow_is_counted_exactly(feed: &Feed) {
+async fn retention_that_overtakes_a_connected_flow_is_counted_exactly(feed: &Topic) {
     let mut node = reading(&feed.flow(&json!({}))).await;
     feed.publish(messages(1..=5));
     stores(&node, 1..=5).await;
@@ -83,7 +83,7 @@ async fn retention_that_overtakes_a_connected_flow_is_counted_exactly(feed: &Fee
 }
 
 for_brokers!(a_recreated_log_stops_the_flow_until_it_is_restarted_from_the_start: nats, kafka);
-async fn a_recreated_log_stops_the_flow_until_it_is_restarted_from_the_start(feed: &Feed) {
+async fn a_recreated_log_stops_the_flow_until_it_is_restarted_from_the_start(feed: &Topic) {
     let node = reading(&feed.flow(&json!({}))).await;
     feed.publish(messages(1..=10));
     stores(&node, 1..=10).await;
@@ -108,7 +108,7 @@ async fn a_recreated_log_stops_the_flow_until_it_is_restarted_from_the_start(fee
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_mqtt_session_is_recorded_even_if_the_first_attempt_to_record_it_fails() {
     for version in ["5", "3.1.1"] {
-        let feed = Feed::mqtt();
+        let feed = Topic::mqtt();
         let node = reading(&feed.flow(&json!({ "version": version }))).await;
         feed.publish(messages(1..=3));
         stores(&node, 1..=3).await;

@@ -1,13 +1,13 @@
 //! The `mqtt`, `nats` and `kafka` sources, with real brokers.
 
-/// Runs an async function that takes a [`Feed`] as one test for each of the named brokers.
+/// Runs an async function that takes a [`Topic`] as one test for each of the named brokers.
 macro_rules! for_brokers {
     ($test:ident: $($broker:ident),+) => {
         mod $test {
             $(
                 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
                 async fn $broker() {
-                    Box::pin(super::$test(&super::Feed::$broker())).await;
+                    Box::pin(super::$test(&super::Topic::$broker())).await;
                 }
             )+
         }
@@ -42,7 +42,7 @@ use tenure_testbed::{
 use crate::support::node::{Node, flow};
 
 /// A topic or stream of a real broker.
-pub(crate) enum Feed {
+pub(crate) enum Topic {
     Mqtt(Mosquitto),
     Nats(NatsServer),
     Kafka(Arc<KafkaCluster>, String),
@@ -58,41 +58,41 @@ pub(crate) fn shared_kafka() -> (Arc<KafkaCluster>, String) {
     (cluster, format!("feed.acme.{}", TOPICS.fetch_add(1, Ordering::Relaxed)))
 }
 
-impl Feed {
-    pub(crate) fn mqtt() -> Feed {
-        Feed::Mqtt(Mosquitto::start())
+impl Topic {
+    pub(crate) fn mqtt() -> Topic {
+        Topic::Mqtt(Mosquitto::start())
     }
 
-    pub(crate) fn nats() -> Feed {
-        Feed::on_nats(NatsServerOptions { settings: &["max_payload: 32MB"], ..Default::default() })
+    pub(crate) fn nats() -> Topic {
+        Topic::on_nats(NatsServerOptions { settings: &["max_payload: 32MB"], ..Default::default() })
     }
 
-    fn on_nats(options: NatsServerOptions<'_>) -> Feed {
+    fn on_nats(options: NatsServerOptions<'_>) -> Topic {
         let server = NatsServer::start_with(options);
         server.create_stream("FEED", &["feed.>"]);
-        Feed::Nats(server)
+        Topic::Nats(server)
     }
 
-    pub(crate) fn kafka() -> Feed {
+    pub(crate) fn kafka() -> Topic {
         let (cluster, topic) = shared_kafka();
         cluster.create_topic(&topic, 1, &[("max.message.bytes", "33554432")]);
-        Feed::Kafka(cluster, topic)
+        Topic::Kafka(cluster, topic)
     }
 
     fn kind(&self) -> &'static str {
         match self {
-            Feed::Mqtt(_) => "mqtt",
-            Feed::Nats(_) => "nats",
-            Feed::Kafka(..) => "kafka",
+            Topic::Mqtt(_) => "mqtt",
+            Topic::Nats(_) => "nats",
+            Topic::Kafka(..) => "kafka",
         }
     }
 
     /// Returns the `source` section for this feed, with additional `settings`.
     pub(crate) fn source(&self, settings: &Value) -> Value {
         let mut all = match self {
-            Feed::Mqtt(broker) => json!({ "url": broker.url(), "topics": ["feed/#"] }),
-            Feed::Nats(server) => json!({ "url": server.url(), "stream": "FEED" }),
-            Feed::Kafka(cluster, topic) => json!({ "brokers": cluster.brokers(), "topic": topic }),
+            Topic::Mqtt(broker) => json!({ "url": broker.url(), "topics": ["feed/#"] }),
+            Topic::Nats(server) => json!({ "url": server.url(), "stream": "FEED" }),
+            Topic::Kafka(cluster, topic) => json!({ "brokers": cluster.brokers(), "topic": topic }),
         };
         all.as_object_mut().expect("an object").extend(settings.as_object().cloned().unwrap_or_default());
         json!({ self.kind(): all })
@@ -105,9 +105,9 @@ impl Feed {
 
     pub(crate) fn publish(&self, payloads: impl IntoIterator<Item = impl AsRef<[u8]>>) {
         match self {
-            Feed::Mqtt(broker) => broker.publish("feed/acme", payloads),
-            Feed::Nats(server) => _ = server.publish("feed.acme", payloads),
-            Feed::Kafka(cluster, topic) => cluster.publish(topic, 0, payloads),
+            Topic::Mqtt(broker) => broker.publish("feed/acme", payloads),
+            Topic::Nats(server) => _ = server.publish("feed.acme", payloads),
+            Topic::Kafka(cluster, topic) => cluster.publish(topic, 0, payloads),
         }
     }
 }

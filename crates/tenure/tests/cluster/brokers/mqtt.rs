@@ -4,7 +4,7 @@ use rustix::process::Signal;
 use serde_json::json;
 use tenure_testbed::mosquitto::{Mosquitto, MosquittoOptions, PublishOptions};
 
-use super::{Feed, messages, reading, stores, succeeds, while_suspended};
+use super::{Topic, messages, reading, stores, succeeds, while_suspended};
 use crate::support::node::{Node, flow};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -12,8 +12,8 @@ async fn a_retained_message_is_stored_once_and_a_removed_filter_delivers_nothing
     for (version, start, first) in
         [("5", "earliest", 1), ("3.1.1", "earliest", 1), ("5", "latest", 2), ("3.1.1", "latest", 2)]
     {
-        let feed = Feed::mqtt();
-        let Feed::Mqtt(broker) = &feed else { unreachable!() };
+        let feed = Topic::mqtt();
+        let Topic::Mqtt(broker) = &feed else { unreachable!() };
         broker.publish_with("feed/a", PublishOptions { retain: true, ..Default::default() }, messages(1..=1));
         let document = |topics| feed.flow(&json!({ "version": version, "start": start, "topics": topics }));
         let node = reading(&document("feed/#, old/#, wide/+")).await;
@@ -36,8 +36,8 @@ async fn a_retained_message_is_stored_once_and_a_removed_filter_delivers_nothing
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn topics_and_user_properties_are_columns_and_each_csv_message_has_its_header() {
-    let feed = Feed::mqtt();
-    let Feed::Mqtt(broker) = &feed else { unreachable!() };
+    let feed = Topic::mqtt();
+    let Topic::Mqtt(broker) = &feed else { unreachable!() };
     let columns =
         json!({ "w": "/w", "topic": { "meta": "topic" }, "unit": { "header": "UNIT" }, "h": { "meta": "headers" } });
     let mut document = flow(feed.source(&json!({})), json!({}), columns);
@@ -54,8 +54,8 @@ async fn topics_and_user_properties_are_columns_and_each_csv_message_has_its_hea
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frozen_broker_is_noticed_within_its_keepalive() {
     let feed =
-        Feed::Mqtt(Mosquitto::start_with(MosquittoOptions { settings: &["max_keepalive 10"], ..Default::default() }));
-    let Feed::Mqtt(broker) = &feed else { unreachable!() };
+        Topic::Mqtt(Mosquitto::start_with(MosquittoOptions { settings: &["max_keepalive 10"], ..Default::default() }));
+    let Topic::Mqtt(broker) = &feed else { unreachable!() };
     let node = reading(&feed.flow(&json!({}))).await;
     broker.signal(Signal::STOP);
     node.reports("stopped responding to pings").await;
@@ -82,7 +82,7 @@ async fn explain_states_the_limits_of_each_sink() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shared_subscription_is_stored_but_cannot_be_tried() {
-    let feed = Feed::mqtt();
+    let feed = Topic::mqtt();
     let document = feed.flow(&json!({ "topics": "$share/group/feed/#" }));
     let node = reading(&document).await;
     feed.publish(messages(1..=3));

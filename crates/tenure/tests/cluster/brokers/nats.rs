@@ -2,13 +2,13 @@
 
 use serde_json::{Value, json};
 
-use super::{Feed, messages, reading, stores, succeeds, while_suspended};
+use super::{Topic, messages, reading, stores, succeeds, while_suspended};
 use crate::support::node::{Node, flow};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_position_passes_other_subjects_so_that_their_deletion_is_no_gap() {
-    let feed = Feed::nats();
-    let Feed::Nats(server) = &feed else { unreachable!() };
+    let feed = Topic::nats();
+    let Topic::Nats(server) = &feed else { unreachable!() };
     let node = reading(&feed.flow(&json!({ "subject": "feed.acme" }))).await;
     for seq in 1..=20 {
         feed.publish(messages(seq..=seq));
@@ -26,8 +26,8 @@ async fn the_position_passes_other_subjects_so_that_their_deletion_is_no_gap() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_header_that_is_not_text_is_rejected_and_can_be_replayed_as_base64() {
-    let feed = Feed::nats();
-    let Feed::Nats(server) = &feed else { unreachable!() };
+    let feed = Topic::nats();
+    let Topic::Nats(server) = &feed else { unreachable!() };
     let document = |base64| {
         let city = json!({ "header": "city", "base64": base64 });
         flow(
@@ -52,8 +52,8 @@ async fn a_header_that_is_not_text_is_rejected_and_can_be_replayed_as_base64() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_that_deletes_what_is_read_is_refused() {
-    let (feed, node) = (Feed::nats(), Node::start().await);
-    let Feed::Nats(server) = &feed else { unreachable!() };
+    let (feed, node) = (Topic::nats(), Node::start().await);
+    let Topic::Nats(server) = &feed else { unreachable!() };
     for policy in ["interest", "workqueue"] {
         server.request(&format!("$JS.API.STREAM.CREATE.{policy}"), &json!({ "name": policy, "retention": policy }));
         node.apply(&feed.flow(&json!({ "stream": policy }))).await;

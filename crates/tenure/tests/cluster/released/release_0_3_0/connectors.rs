@@ -7,7 +7,7 @@ use tenure_testbed::{mongodb::MongoDb, mysql::MySqlFlavour};
 
 use super::{NEW, OLD, mixed_cluster};
 use crate::{
-    brokers::Feed,
+    brokers::Topic,
     sinks::Destination,
     support::{
         cluster::{TIMEOUT, until},
@@ -21,7 +21,7 @@ fn columns() -> Value {
 }
 
 /// Each holder stores nine records and rejects one. The older release then replays the rejected records of both.
-async fn move_back_and_forth(feed: &Feed, sink: Value) {
+async fn move_back_and_forth(feed: &Topic, sink: Value) {
     let mut bed = mixed_cluster().await;
     let document = json!({ "id": "f", "source": feed.source(&json!({})), "codec": { "ndjson": {} }, "sink": sink });
     write(&bed, "f.json", &document);
@@ -55,13 +55,13 @@ async fn move_back_and_forth(feed: &Feed, sink: Value) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flow_from_kafka_to_mariadb_moves_between_the_releases() {
     let destination = Destination::database(MySqlFlavour::MariaDb);
-    move_back_and_forth(&Feed::kafka(), destination.sink(&columns())).await;
+    move_back_and_forth(&Topic::kafka(), destination.sink(&columns())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flow_from_nats_to_s3_moves_between_the_releases() {
     let destination = Destination::bucket();
-    move_back_and_forth(&Feed::nats(), destination.sink(&columns())).await;
+    move_back_and_forth(&Topic::nats(), destination.sink(&columns())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -70,5 +70,5 @@ async fn a_flow_from_mqtt_to_mongodb_moves_between_the_releases() {
     let mut fields = columns();
     fields["seq"] = json!("/seq");
     let sink = json!({ "url": { "value": server.url() + "/d" }, "collection": "trades", "fields": fields });
-    move_back_and_forth(&Feed::mqtt(), json!({ "mongodb": sink })).await;
+    move_back_and_forth(&Topic::mqtt(), json!({ "mongodb": sink })).await;
 }
