@@ -8,6 +8,7 @@ mod judge;
 pub mod on_call;
 mod scenes;
 mod stage;
+pub mod takeovers;
 mod trouble;
 
 use std::{collections::BTreeSet, time::Duration};
@@ -104,11 +105,18 @@ pub fn run(seed: u64, options: &Options) -> Report {
     if acknowledgements::SEEDS.contains(&seed) {
         size = Size { servers: 3, workers: 2, flows: 16, chaos: size.chaos / 5, faults: size.faults / 3 };
     }
+    let has_takeovers = takeovers::SEEDS.contains(&seed);
+    if has_takeovers {
+        size = Size { servers: 3, workers: 2, flows: 40, ..size };
+    }
     if let Some(flows) = options.flows {
         size.flows = flows.min(size.flows);
     }
     let start = Time::default().after(SETTLING);
-    let drawn = || fault::draw(&mut dice.fork("faults"), size.faults, start, start.after(size.chaos));
+    let drawn = || match has_takeovers {
+        true => takeovers::faults(&mut dice.fork("faults"), start),
+        false => fault::draw(&mut dice.fork("faults"), size.faults, start, start.after(size.chaos)),
+    };
     let mut faults = options.faults.clone().unwrap_or_else(drawn);
     // A clock that jumps shortens `removals.after`, and the id of a flow that is removed is free for a row.
     faults.retain(|fault| !has_catalog || !matches!(fault.what, What::Jump(..) | What::Remove(..)));

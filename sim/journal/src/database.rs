@@ -209,6 +209,11 @@ impl Database {
         inside.copies.clear();
     }
 
+    /// Whether the log has a first entry although the entries after it were trimmed.
+    pub(crate) fn has_stray_entry(&self) -> bool {
+        matches!(&self.inside().table.read(Space::Log, 0).rows[..], [first, next, ..] if first.at == 0 && next.at > 1)
+    }
+
     /// What was ever in its log.
     pub(crate) fn courses(&self) -> Vec<Course> {
         self.inside().courses.clone()

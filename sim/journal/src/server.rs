@@ -44,7 +44,7 @@ pub(crate) struct Server {
     pub(crate) name: String,
     place: Place,
     pub(crate) rate_ppm: i64,
-    wall: Wall,
+    pub(crate) wall: Wall,
     /// What its clients remember across its restarts.
     pub(crate) memories: Vec<Memory>,
     process: Option<Process>,

@@ -69,7 +69,7 @@ pub(crate) struct World {
 pub(crate) fn run(seed: u64, again: Option<Vec<Drawn>>) -> History {
     let mut world = World::new(seed);
     let mut chaos = Chaos::new(seed, again);
-    world.plan_script(seed, &mut chaos);
+    world.play_script(seed, &mut chaos);
     world.chaos(&mut chaos);
     world.recorder.history().faults = chaos.drawn();
     world.peace();

@@ -6,14 +6,17 @@ use tenure_sim_embedded::{
 };
 
 use super::{CHAOS_MS, Mishap, World};
-use crate::{fault::Fault, server::SILENCE_MS};
+use crate::{fault::Fault, server::SILENCE_MS, wall::Wall};
+
+/// The time that a server has to remove a stray entry, which takes about ten requests.
+const STRAY_TIMEOUT_MS: u64 = 400;
 
 impl World {
     /// Replaces the random faults with a script, if the seed has one.
-    pub(super) fn plan_script(&mut self, seed: u64, chaos: &mut Chaos<Fault>) {
+    pub(super) fn play_script(&mut self, seed: u64, chaos: &mut Chaos<Fault>) {
         let script = match seed / SEEDS_PER_KIND {
-            1 => World::plan_two_losses,
-            2 => World::plan_stalled_bootstrap,
+            1 => World::play_two_losses,
+            2 => World::play_stalled_bootstrap,
             _ => return,
         };
         chaos.rest_until(Time::default().plus_ms(CHAOS_MS));
@@ -23,7 +26,7 @@ impl World {
 
     /// The database loses commits, and the first server is cut off during the waiting period. The other servers resume,
     /// and the database loses their commits too before the first server reaches it again.
-    fn plan_two_losses(&mut self) {
+    fn play_two_losses(&mut self) {
         let copied = Time::default().plus_ms(self.dice.between(2_000, 4_000));
         let first_loss = copied.plus_ms(500);
         let second_loss = first_loss.plus_ms(SILENCE_MS + self.dice.between(300, 900));
@@ -39,13 +42,22 @@ impl World {
             let others = 1..self.servers.len();
             self.planned.extend(others.map(|index| (second_loss, index, Mishap::CutOff, second_loss.plus_ms(1_000))));
         }
+        // The wall clocks are corrected between the recoveries, so the second recovery cannot rely on them.
+        self.servers.iter_mut().for_each(|server| server.wall = Wall::Off(60));
+        self.step_until(second_loss.ms(), |_| false);
+        self.servers.iter_mut().for_each(|server| server.wall = Wall::Off(0));
     }
 
     /// The first server finds the log empty and then stalls, while the others bootstrap the cluster and trim the log.
-    fn plan_stalled_bootstrap(&mut self) {
+    fn play_stalled_bootstrap(&mut self) {
         self.snapshot_every = 20;
         self.servers[0].back_at = Some(Time::default());
         let stalled = Time(self.step_us * self.dice.between(2, 8));
-        self.planned.push((stalled, 0, Mishap::Pause, stalled.plus_ms(self.dice.between(6_000, 12_000))));
+        let resumed = stalled.plus_ms(self.dice.between(6_000, 12_000));
+        self.planned.push((stalled, 0, Mishap::Pause, resumed));
+        self.step_until(resumed.ms() + STRAY_TIMEOUT_MS, |_| false);
+        if self.database.has_stray_entry() {
+            self.recorder.find("strays", "a second bootstrap entry is still in the trimmed log".to_owned());
+        }
     }
 }
