@@ -109,7 +109,7 @@ impl Memory {
         self.inner().state.clone()
     }
 
-    /// Locks the store. Poisoning is ignored, because no code can panic partway through an update.
+    /// Locks the store.
     fn inner(&self) -> MutexGuard<'_, Inner> {
         self.0.lock()
     }
