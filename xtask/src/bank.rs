@@ -21,18 +21,6 @@ use std::{
 use self::{bug::Bug, edit::SourceTree, scratch::Scratch, simulator::Simulator};
 use crate::steps::{self, Failed};
 
-/// In the main simulator (`tenure-sim`), runs with this seed or a higher one include a catalog.
-pub(crate) const CATALOG_SEED: u64 = 1_000_000;
-/// In the main simulator (`tenure-sim`), runs with this seed or a higher one include transfers.
-pub(crate) const TRANSFER_SEED: u64 = 2_000_000;
-/// In the main simulator (`tenure-sim`), runs with this seed or a higher one make the nodes check whether they are fit
-/// to run flows.
-pub(crate) const FITNESS_SEED: u64 = 3_000_000;
-/// In the main simulator (`tenure-sim`), runs with this seed or a higher one include replays, seeks and the gap ledger.
-pub(crate) const ON_CALL_SEED: u64 = 4_000_000;
-/// In the main simulator (`tenure-sim`), runs with this seed or a higher one include acknowledgements.
-pub(crate) const ACK_SEED: u64 = 5_000_000;
-
 /// The number of other seeds to try when a bug's recorded seed no longer catches it.
 const MAX_SEEDS: u64 = 1_000;
 

@@ -18,6 +18,7 @@ mod notices;
 mod pelicanfs;
 mod pypi;
 mod released;
+mod sim;
 mod sinks;
 mod steps;
 mod tiers;
@@ -40,8 +41,8 @@ Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md desc
   cargo xtask ci       test and lint, check the deployment files and that the deliberate bugs still apply, and test
                        the packages; takes the same options
       --long           as above, and then 2,600 seeds, release packages, chaos and the deliberate bugs (hours)
-  cargo xtask sim      run the simulator: determinism, the regression seeds, 500 others, and 200 each with a
-                       catalog, faulty nodes and transfers; `cargo xtask sim 2000..4000` replaces the 500
+  cargo xtask sim      check determinism and the regression seeds, and run the seeds 0..200 of every simulator and
+                       scenario; pass another range, or `today` for 500 seeds that change every day
   cargo xtask bugs     check that the simulators catch every deliberate bug, or those named, in a copy of the tree
       --record         update the recorded seeds that no longer catch their bugs
       --no-search      try only the recorded seeds
@@ -129,7 +130,7 @@ fn main() -> ExitCode {
         "test" => test(tier, &mut left_out),
         "lint" => lint(0),
         "ci" => ci(tier, &mut left_out),
-        "sim" => sim(first.unwrap_or("0..500")),
+        "sim" => sim::run(first.unwrap_or("0..200")),
         "bugs" if has("--check") => bank::check(),
         "bugs" => bank::hunt(&rest),
         "browser" => browser(first.unwrap_or_default()),
@@ -197,7 +198,7 @@ fn ci(tier: Tier, left_out: &mut Vec<String>) -> Result<(), Failed> {
     if !tier.is_long {
         return dist::dist(&Program::Tested);
     }
-    sim("0..2000")?;
+    sim::run("0..2000")?;
     dist::dist(&Program::Release)?;
     install::test()?;
     chaos::build(false)?;
@@ -232,28 +233,4 @@ fn lint(niceness: u8) -> Result<(), Failed> {
     // `--test` when `--all-targets` is given.
     cargo("clippy on the slow tests", &[&["clippy"], EVERYTHING, &["--test", "*", "--", "-D", "warnings"]])?;
     cargo("documentation", &[&["doc", "--no-deps"], EVERYTHING])
-}
-
-/// Runs the simulator. Determinism is checked first, because a failing seed is useless if it cannot be reproduced.
-fn sim(seeds: &str) -> Result<(), Failed> {
-    let sim = ["run", "--quiet", "--release", "--locked", "-p", "tenure-sim", "--"];
-    let run_it = |step, args: &[&str]| run(step, "cargo", &[&sim[..], args].concat());
-    // Build the simulator and `tenure` in one command, so that both use the same build of each library.
-    run("simulator", "cargo", &["build", "--release", "--locked", "-p", "tenure", "-p", "tenure-sim"])?;
-    run_it("determinism", &["twice", "--seeds", "0..10"])?;
-    run_it("faults and recovery", &["run", "--file", "sim/seeds.txt", "--seeds", seeds])?;
-    run_it("determinism with a catalog", &["twice", "--seeds", &seeds_from(bank::CATALOG_SEED, 2)])?;
-    run_it("unreliable catalog sources", &["run", "--seeds", &seeds_from(bank::CATALOG_SEED, 200)])?;
-    run_it("determinism with faulty nodes", &["twice", "--seeds", &seeds_from(bank::FITNESS_SEED, 2)])?;
-    run_it("faulty nodes", &["run", "--seeds", &seeds_from(bank::FITNESS_SEED, 200)])?;
-    run_it("determinism with replays", &["twice", "--seeds", &seeds_from(bank::ON_CALL_SEED, 2)])?;
-    run_it("replays, seeks and gaps", &["run", "--seeds", &seeds_from(bank::ON_CALL_SEED, 200)])?;
-    run_it("determinism with acknowledgements", &["twice", "--seeds", &seeds_from(bank::ACK_SEED, 2)])?;
-    run_it("acknowledgements", &["run", "--seeds", &seeds_from(bank::ACK_SEED, 200)])?;
-    run_it("determinism with transfers", &["twice", "--seeds", &seeds_from(bank::TRANSFER_SEED, 2)])?;
-    run_it("transfers", &["run", "--seeds", &seeds_from(bank::TRANSFER_SEED, 200)])
-}
-
-fn seeds_from(first: u64, count: u64) -> String {
-    format!("{first}..{}", first + count)
 }
