@@ -7,6 +7,8 @@ on:
   workflow_call:
   workflow_dispatch:
   schedule:
+    # New simulator seeds each night, and the long tier once a week.
+    - cron: "17 1 * * *"
     - cron: "17 2 * * 0"
 
 permissions:
@@ -30,9 +32,16 @@ jobs:
           rustup toolchain install "$version" --profile minimal
           rustup default "$version"
       - run: cargo run --locked -- demo --seconds 10
-      - run: cargo test --locked
+      # The part `quick` already runs this command for every change.
+      - if: github.event_name == 'schedule'
+        run: cargo test --locked
 
   test:
+    if: github.event.schedule != '17 1 * * *'
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [quick, lint, cluster, slow, simulators]
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 90 }}
     steps:
@@ -45,20 +54,32 @@ jobs:
           version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
           rustup toolchain install "$version" --profile minimal --component clippy,rustfmt
           rustup default "$version"
+      - id: month
+        run: date +month=%Y-%m >>"$GITHUB_OUTPUT"
       - uses: actions/cache@v4
         with:
-          path: target/released/tenure-*
-          key: released-${{ runner.os }}-${{ hashFiles('xtask/src/released.rs') }}
-      - uses: actions/cache@v4
-        with:
-          path: target/maven
-          key: maven-${{ hashFiles('xtask/src/brokers.rs', 'xtask/src/edc.rs', 'xtask/src/maven.rs') }}
+          path: |
+            ~/.cache/tenure-ci
+            ~/.cargo/registry/cache
+            ~/.cargo/registry/index
+          key: ${{ matrix.part }}-${{ steps.month.outputs.month }}-${{ hashFiles('Cargo.*', 'xtask/src/*.rs') }}
+          restore-keys: ${{ matrix.part }}-
       - name: Allow the user namespaces that some tests create
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
-      - if: github.event_name != 'schedule'
-        run: .ci/run
-      - if: github.event_name == 'schedule'
-        run: .ci/run --long
+      - run: .ci/run ${{ matrix.part }} ${{ github.event_name == 'schedule' && '--long' || '' }}
+
+  new-seeds:
+    if: github.event.schedule == '17 1 * * *'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v4
+      - name: Install Rust
+        run: |
+          version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
+          rustup toolchain install "$version" --profile minimal --component clippy,rustfmt
+          rustup default "$version"
+      - run: cargo xtask sim today
 
   dependencies:
     runs-on: ubuntu-24.04

@@ -4,6 +4,7 @@ mod bank;
 mod bench;
 mod brokers;
 mod chaos;
+mod ci;
 mod conda;
 mod debian;
 mod deploy;
@@ -12,6 +13,7 @@ mod dynamodb;
 mod edc;
 mod fuzz;
 mod install;
+mod lint;
 mod maven;
 mod mongodb;
 mod notices;
@@ -27,8 +29,7 @@ use std::{process::ExitCode, time::Instant};
 
 use dist::Program;
 use released::Profile;
-use steps::{EVERYTHING, Failed, run, run_with};
-use tiers::{Selection, Tier};
+use steps::Failed;
 
 const HELP: &str = "\
 Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md describes all tiers.
@@ -36,11 +37,10 @@ Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md desc
   cargo xtask test     the quick tests, and also real servers, clusters of processes, EDC, the browser and the simulators
       --install        install missing Debian packages instead of only naming them
       --long           use the full sizes, and also test against release 0.1.0
-      --skip-quick     skip the tests that plain `cargo test` runs
   cargo xtask lint     check formatting, clippy and documentation; changes nothing
-  cargo xtask ci       test and lint, check the deployment files and that the deliberate bugs still apply, and test
-                       the packages; takes the same options
-      --long           as above, and then 2,600 seeds, release packages, chaos and the deliberate bugs (hours)
+  cargo xtask ci       everything that CI checks, or the parts named: quick, lint, cluster, slow, simulators
+      --install        as above
+      --long           as above, and then thousands of seeds, release packages, installation and chaos (hours)
   cargo xtask sim      check determinism and the regression seeds, and run the seeds 0..200 of every simulator and
                        scenario; pass another range, or `today` for 500 seeds that change every day
   cargo xtask bugs     check that the simulators catch every deliberate bug, or those named, in a copy of the tree
@@ -113,23 +113,15 @@ fn main() -> ExitCode {
     let rest: Vec<String> = std::env::args().skip(2).collect();
     let has = |option: &str| rest.iter().any(|arg| arg == option);
     let first = rest.iter().map(String::as_str).find(|arg| *arg != "--install");
-    let tier = Tier { is_long: has("--long"), is_complete: task == "ci", skips_quick: has("--skip-quick") };
     let mut left_out = Vec::new();
     let done = match task.as_str() {
         task if task != "chaos" && (has("-h") || has("--help")) => {
             print!("{HELP}");
             Ok(())
         }
-        "test" | "ci"
-            if let Some(unknown) =
-                rest.iter().find(|arg| !["--install", "--long", "--skip-quick"].contains(&arg.as_str())) =>
-        {
-            eprintln!("xtask: {task} has no option {unknown:?}\n\n{HELP}");
-            return ExitCode::from(2);
-        }
-        "test" => test(tier, &mut left_out),
-        "lint" => lint(0),
-        "ci" => ci(tier, &mut left_out),
+        "test" => ci::test(&rest, &mut left_out),
+        "lint" => lint::lint(0),
+        "ci" => ci::ci(&rest, &mut left_out),
         "sim" => sim::run(first.unwrap_or("0..200")),
         "bugs" if has("--check") => bank::check(),
         "bugs" => bank::hunt(&rest),
@@ -176,36 +168,6 @@ fn main() -> ExitCode {
     }
 }
 
-const LONG_RUN: &str = "thousands of seeds, release packages, chaos and the deliberate bugs: `cargo xtask ci --long`";
-const ON_REQUEST: &str = "benchmarks and fuzzing: `cargo xtask bench`, `cargo xtask fuzz`";
-
-fn test(tier: Tier, left_out: &mut Vec<String>) -> Result<(), Failed> {
-    let selection = Selection::prepare(tier)?;
-    left_out.clone_from(&selection.left_out);
-    left_out.extend(["lint and the package tests: `cargo xtask ci`", LONG_RUN, ON_REQUEST].map(String::from));
-    selection.run(|| Ok(()))
-}
-
-/// Runs everything that CI checks. A release build is made only with `--long`. Without that option, the packages are
-/// checked with the binary that was already built for the tests.
-fn ci(tier: Tier, left_out: &mut Vec<String>) -> Result<(), Failed> {
-    bank::check()?;
-    install::check()?;
-    let selection = Selection::prepare(tier)?;
-    left_out.clone_from(&selection.left_out);
-    left_out.extend((!tier.is_long).then_some(LONG_RUN).into_iter().chain([ON_REQUEST]).map(String::from));
-    selection.run(|| steps::all([deploy::check(), lint(tiers::BACKGROUND_NICENESS)]))?;
-    if !tier.is_long {
-        return dist::dist(&Program::Tested);
-    }
-    sim::run("0..2000")?;
-    dist::dist(&Program::Release)?;
-    install::test()?;
-    chaos::build(false)?;
-    run("chaos", "cargo", &["run", "--release", "--locked", "-p", "tenure-chaos", "--", "--minutes", "10", "--quiet"])?;
-    bank::hunt(&[])
-}
-
 fn browser(prefix: &str) -> Result<(), Failed> {
     debian::require(debian::FOR_TESTS)?;
     tiers::show("the dashboard", &format!("dashboard::{prefix}"), &[])
@@ -219,18 +181,4 @@ fn catalog() -> Result<(), Failed> {
             tiers::show(step, "catalog::fleet::", &[("TENURE_TEST_ROWS", "2000"), ("TENURE_TEST_KILLS", kills)])
         },
     )
-}
-
-fn lint(niceness: u8) -> Result<(), Failed> {
-    let niceness = niceness.to_string();
-    let cargo = |step, line: &[&[&str]]| {
-        let line = [&["-n", &niceness, "cargo"], &line.concat()[..]].concat();
-        run_with(step, "nice", &line, &[("RUSTDOCFLAGS", "-D warnings")])
-    };
-    cargo("format", &[&["fmt", "--all", "--check"]])?;
-    cargo("clippy", &[&["clippy"], EVERYTHING, &["--all-targets", "--", "-D", "warnings"]])?;
-    // The slow tests need a separate run. They have `test = false`, so `--all-targets` omits them, and cargo ignores
-    // `--test` when `--all-targets` is given.
-    cargo("clippy on the slow tests", &[&["clippy"], EVERYTHING, &["--test", "*", "--", "-D", "warnings"]])?;
-    cargo("documentation", &[&["doc", "--no-deps"], EVERYTHING])
 }

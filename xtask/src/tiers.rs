@@ -29,21 +29,9 @@ const EXHAUSTIVE: &[&str] = &["untimed::", "mutations::"];
 /// until it is reported as hung.
 pub(crate) const BACKGROUND_NICENESS: u8 = 10;
 
-/// The default workspace members whose unit tests need no cargo features. Plain `cargo test` therefore already runs all
-/// of those tests.
-const ALREADY_TESTED: &[&str] = &[
-    "tenure",
-    "tenure-aws",
-    "tenure-core",
-    "tenure-fleet",
-    "tenure-store",
-    "tenure-store-embedded",
-    "tenure-store-journal",
-    "xtask",
-];
-
-/// All cargo features of the `tenure` package.
-const TENURE_FEATURES: &str = "tenure/kafka,tenure/mongodb,tenure/mqtt,tenure/mysql,tenure/nats,tenure/s3";
+/// The default workspace members whose unit or quick tests depend on cargo features. CI runs those tests twice: with
+/// plain `cargo test`, and with all features.
+const TESTED_WITH_FEATURES: &[&str] = &["crates/lists", "crates/sinks", "crates/sources", "crates/tenure"];
 
 /// The cargo profile for these tiers. Without optimisation, cluster tests and simulators need several times the CPU
 /// time, which outweighs the cost of a second build.
@@ -56,10 +44,60 @@ pub(crate) struct Tier {
     /// one.
     pub(crate) is_long: bool,
     /// Download the servers that Debian lacks, the deployment tools and earlier releases, instead of skipping the tests
-    /// that need them. Fail if a download fails.
-    pub(crate) is_complete: bool,
-    /// Skip the tests that plain `cargo test` runs.
-    pub(crate) skips_quick: bool,
+    /// that need them. CI also runs plain `cargo test`, so [`Suite::Unit`] does not repeat those tests.
+    pub(crate) is_ci: bool,
+}
+
+/// A group of test binaries that one cargo command runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Suite {
+    /// The unit tests and [`QUICK`].
+    Unit,
+    Slow,
+    /// [`CLUSTER`], except for [`TIMED`].
+    Cluster,
+    Simulated,
+}
+
+impl Tier {
+    /// Builds the suites' test binaries.
+    pub(crate) fn build(self, suites: &[Suite]) -> Result<(), Failed> {
+        // The unit tests need a command of their own, because they may exclude packages.
+        let (unit, others): (Vec<Suite>, Vec<Suite>) = suites.iter().partition(|suite| **suite == Suite::Unit);
+        for (step, suites) in [("build", others), ("build of the unit tests", unit)] {
+            if !suites.is_empty() {
+                let options = suites.into_iter().flat_map(|suite| self.options(suite)).chain(["--no-run".to_owned()]);
+                cargo_test(step, 0, &Vec::from_iter(options), &[], &[])?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the cargo options that select a suite.
+    fn options(self, suite: Suite) -> Vec<String> {
+        let (targets, binaries): (&[&str], _) = match suite {
+            // The binary `tidy` belongs to a package that CI excludes here.
+            Suite::Unit => (&["--lib", "--bins"], if self.is_ci { &["quick"] } else { QUICK }),
+            Suite::Slow => (&[], SLOW),
+            Suite::Cluster => (&[], CLUSTER),
+            Suite::Simulated => (&[], SIMULATED),
+        };
+        let mut options = Vec::from_iter(targets.iter().map(ToString::to_string));
+        options.extend(binaries.iter().map(|name| format!("--test={name}")));
+        if suite == Suite::Unit && self.is_ci {
+            options.extend(tested_once().iter().map(|dir| format!("--exclude={}", dir.replace("crates/", "tenure-"))));
+        }
+        options
+    }
+}
+
+/// Returns the directories of the packages whose unit and quick tests plain `cargo test` runs completely.
+fn tested_once() -> Vec<String> {
+    let manifest: toml::Table = include_str!("../../Cargo.toml").parse().expect("cargo has accepted the manifest");
+    let members = manifest["workspace"]["default-members"].as_array().into_iter().flatten();
+    // Excluding workspace-hack would change the libraries' features.
+    let is_tested_once = |dir: &&str| !TESTED_WITH_FEATURES.contains(dir) && *dir != "crates/workspace-hack";
+    members.filter_map(toml::Value::as_str).filter(is_tested_once).map(str::to_owned).collect()
 }
 
 /// The tests that were requested and that can run on this machine.
@@ -73,31 +111,38 @@ pub(crate) struct Selection {
 }
 
 impl Selection {
-    /// Checks for the packages that the tests need, and finds the optional servers and earlier releases.
-    pub(crate) fn prepare(tier: Tier) -> Result<Selection, Failed> {
-        debian::require(&[debian::FOR_TESTS, debian::BROKERS, debian::MARIADB].concat())?;
-        steps::check_open_files_limit();
+    /// Selects the tests of a tier. The suites with real servers also need [`Selection::find_programs`].
+    pub(crate) fn new(tier: Tier) -> Selection {
         let mut selection = Selection { tier, env: Vec::new(), skipped: Vec::new(), left_out: Vec::new() };
         selection.set("TENURE_CHAOS_PROGRAM", &format!("{}/tenure", steps::target_dir(PROFILE)));
         selection.set("TENURE_TEST_LONG", if tier.is_long { "1" } else { "0" });
-        selection.set(pelicanfs::VARIABLE, &pelicanfs::python()?);
-        for program in [edc::control_plane(), brokers::kafka()] {
-            selection.set(program.variable, &program.class_path(None)?);
-        }
-        selection.skip(edc::CONFORMANCE_TESTS, "the official DPS test kit and EDC 0.18: `cargo xtask conformance`");
-        if tier.skips_quick {
-            selection.left_out.push("the tests that `cargo test` runs".to_owned());
-        }
         if !tier.is_long {
             selection.left_out.push(
                 "the full sizes of the largest tests, and the simulators' coverage targets: add --long".to_owned(),
             );
             selection.left_out.push("the exploration of the untimed model: add --long".to_owned());
         }
+        selection
+    }
+
+    /// Checks for the system packages that the tests with real servers need, and installs them if that is allowed.
+    pub(crate) fn require_packages() -> Result<(), Failed> {
+        steps::check_open_files_limit();
+        debian::require(&[debian::FOR_TESTS, debian::BROKERS, debian::MARIADB].concat())
+    }
+
+    /// Finds or downloads the other servers and the earlier releases.
+    pub(crate) fn find_programs(&mut self) -> Result<(), Failed> {
+        let tier = self.tier;
+        self.set(pelicanfs::VARIABLE, &pelicanfs::python()?);
+        for program in [edc::control_plane(), brokers::kafka()] {
+            self.set(program.variable, &program.class_path(None)?);
+        }
+        self.skip(edc::CONFORMANCE_TESTS, "the official DPS test kit and EDC 0.18: `cargo xtask conformance`");
 
         // DynamoDB Local and MongoDB are not free software and Debian does not package them, so they are downloaded
         // only on request.
-        if tier.is_complete {
+        if tier.is_ci {
             dynamodb::program()?;
             mongodb::program()?;
         }
@@ -106,24 +151,23 @@ impl Selection {
             ("mongodb", "MongoDB", mongodb::VARIABLE, mongodb::installed()),
         ] {
             match program {
-                Some(program) => selection.set(variable, &program),
-                None => {
-                    selection.skip(module, &format!("the tests that need {name}: run `cargo xtask {module}` first"))
-                }
+                Some(program) => self.set(variable, &program),
+                None => self.skip(module, &format!("the tests that need {name}: run `cargo xtask {module}` first")),
             }
         }
 
         for programs @ sinks::SinkPrograms { title, task, .. } in [sinks::MYSQL, sinks::MINIO] {
-            match if tier.is_complete { Some(programs.install()?) } else { programs.installed() } {
-                Some(dir) => selection.set(programs.variable, &dir),
-                None => selection
-                    .skip(programs.tests, &format!("the tests that need {title}: run `cargo xtask {task}` first")),
+            match if tier.is_ci { Some(programs.install()?) } else { programs.installed() } {
+                Some(dir) => self.set(programs.variable, &dir),
+                None => {
+                    self.skip(programs.tests, &format!("the tests that need {title}: run `cargo xtask {task}` first"))
+                }
             }
         }
 
-        match if tier.is_complete { Some(deploy::tools()?) } else { deploy::installed() } {
-            Some(tools) => selection.set(deploy::VARIABLE, &tools),
-            None => selection.skip(
+        match if tier.is_ci { Some(deploy::tools()?) } else { deploy::installed() } {
+            Some(tools) => self.set(deploy::VARIABLE, &tools),
+            None => self.skip(
                 "deploy_tools",
                 "the tests of the Compose file, the Helm chart and the monitoring files: run `cargo xtask deploy` first",
             ),
@@ -132,14 +176,14 @@ impl Selection {
         for (age, release) in RELEASES.iter().rev().enumerate() {
             let what = format!("the compatibility tests with release {}", release.version);
             if age > 0 && !tier.is_long {
-                selection.skip(&release.module(), &format!("{what}: add --long"));
-            } else if tier.is_complete || release.is_available(Profile::Unoptimised) {
-                selection.set(&release.variable(), &release.program(Profile::Unoptimised)?);
+                self.skip(&release.module(), &format!("{what}: add --long"));
+            } else if tier.is_ci || release.is_available(Profile::Unoptimised) {
+                self.set(&release.variable(), &release.program(Profile::Unoptimised)?);
             } else {
-                selection.skip(&release.module(), &format!("{what}: {}", release.remedy()));
+                self.skip(&release.module(), &format!("{what}: {}", release.remedy()));
             }
         }
-        Ok(selection)
+        Ok(())
     }
 
     fn set(&mut self, variable: &str, value: &str) {
@@ -151,88 +195,56 @@ impl Selection {
         self.left_out.push(explanation.to_owned());
     }
 
-    /// Builds and runs the tests, and calls `meanwhile` on another thread. The timing-sensitive tests start only after
-    /// `meanwhile` has returned. A failing step does not stop the other steps.
-    pub(crate) fn run(&self, meanwhile: impl FnOnce() -> Result<(), Failed> + Send) -> Result<(), Failed> {
-        let (untimed, meanwhile) = thread::scope(|scope| {
-            let meanwhile = scope.spawn(meanwhile);
-            (self.build().map(|()| self.run_untimed()), meanwhile.join().expect("a step does not panic"))
-        });
-        match untimed {
-            Ok(untimed) => {
-                let timed = self.with_servers("timed cluster tests", CLUSTER, &[TIMED, "--test-threads=1"]);
-                steps::all([untimed, meanwhile, timed])
+    /// Runs one suite.
+    pub(crate) fn run(&self, suite: Suite) -> Result<(), Failed> {
+        let options = self.tier.options(suite);
+        match suite {
+            Suite::Unit => cargo_test("unit and quick tests", 0, &options, &[], &self.env),
+            Suite::Slow => self.with_servers("slow tests", suite, &[]),
+            Suite::Cluster => {
+                // Cluster tests mostly wait for sessions and timeouts, so run more of them at once than there are cores.
+                let threads = format!("--test-threads={}", thread::available_parallelism().map_or(1, usize::from) + 1);
+                self.with_servers("cluster tests", suite, &["--skip", TIMED, &threads])
             }
-            Err(build) => steps::all([Err(build), meanwhile]),
+            Suite::Simulated => {
+                let exhaustive = if self.tier.is_long { &[] } else { EXHAUSTIVE };
+                let skips = Vec::from_iter(exhaustive.iter().flat_map(|name| ["--skip", name]));
+                steps::all([
+                    cargo_test("simulators", BACKGROUND_NICENESS, &options, &skips, &self.env),
+                    cargo_test("documentation tests", BACKGROUND_NICENESS, &["--doc".to_owned()], &[], &self.env),
+                ])
+            }
         }
     }
 
-    fn build(&self) -> Result<(), Failed> {
-        let others = binaries(&[SLOW, CLUSTER, SIMULATED].concat());
-        self.cargo_test("build", BACKGROUND_NICENESS, &[&["--no-run"], &others[..]].concat(), &[])?;
-        self.cargo_test(
-            "build of the unit tests",
-            BACKGROUND_NICENESS,
-            &[&["--no-run"], &self.quick()[..]].concat(),
-            &[],
-        )
+    /// Runs the cluster tests that measure times. Nothing else may run on the machine meanwhile.
+    pub(crate) fn run_timed(&self) -> Result<(), Failed> {
+        self.with_servers("timed cluster tests", Suite::Cluster, &[TIMED, "--test-threads=1"])
     }
 
-    /// Returns the cargo options that select the unit and quick tests.
-    fn quick(&self) -> Vec<&'static str> {
-        let mut options = vec!["--lib", "--bins"];
-        if self.tier.skips_quick {
-            options.extend(ALREADY_TESTED.iter().flat_map(|name| ["--exclude", name]));
-            // `--all-features` does not apply to the excluded `tenure` package. Enable its features explicitly, or
-            // cargo would rebuild the package without them.
-            options.extend(["--features", TENURE_FEATURES]);
-        } else {
-            options.extend(binaries(QUICK));
-        }
-        options
-    }
-
-    fn run_untimed(&self) -> Result<(), Failed> {
-        let quick = self.cargo_test("unit and quick tests", 0, &self.quick(), &[]);
-        let documentation = self.cargo_test("documentation tests", 0, &["--doc"], &[]);
-
-        // Cluster tests mostly wait for sessions and timeouts, so run more of them at once than there are cores.
-        let cores = thread::available_parallelism().map_or(1, usize::from);
-        let threads = format!("--test-threads={}", cores + 1);
-        let exhaustive = if self.tier.is_long { &[] } else { EXHAUSTIVE };
-        let exhaustive: Vec<&str> = exhaustive.iter().flat_map(|name| ["--skip", name]).collect();
-        let results = thread::scope(|scope| {
-            let lanes = [
-                scope.spawn(|| self.with_servers("cluster tests", CLUSTER, &["--skip", TIMED, &threads])),
-                scope.spawn(|| self.with_servers("slow tests", SLOW, &[])),
-                scope.spawn(|| self.cargo_test("simulators", BACKGROUND_NICENESS, &binaries(SIMULATED), &exhaustive)),
-            ];
-            lanes.map(|lane| lane.join().expect("a step does not panic"))
-        });
-        steps::all([quick, documentation].into_iter().chain(results))
-    }
-
-    fn with_servers(&self, step: &str, names: &[&str], harness: &[&str]) -> Result<(), Failed> {
+    fn with_servers(&self, step: &str, suite: Suite, harness: &[&str]) -> Result<(), Failed> {
         let skips: Vec<&str> = self.skipped.iter().flat_map(|name| ["--skip", name]).collect();
-        self.cargo_test(step, 0, &binaries(names), &[harness, &skips].concat())
-    }
-
-    fn cargo_test(&self, step: &str, niceness: u8, options: &[&str], harness: &[&str]) -> Result<(), Failed> {
-        let niceness = niceness.to_string();
-        let line = [
-            &["-n", &niceness, "cargo", "test", "--no-fail-fast", "--profile", PROFILE],
-            EVERYTHING,
-            options,
-            &["--"],
-            harness,
-        ];
-        let env: Vec<(&str, &str)> = self.env.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-        run_with(step, "nice", &line.concat(), &env)
+        cargo_test(step, 0, &self.tier.options(suite), &[harness, &skips].concat(), &self.env)
     }
 }
 
-fn binaries<'n>(names: &[&'n str]) -> Vec<&'n str> {
-    names.iter().flat_map(|name| ["--test", name]).collect()
+fn cargo_test(
+    step: &str,
+    niceness: u8,
+    options: &[String],
+    harness: &[&str],
+    env: &[(String, String)],
+) -> Result<(), Failed> {
+    let (niceness, options) = (niceness.to_string(), Vec::from_iter(options.iter().map(String::as_str)));
+    let line = [
+        &["-n", &niceness, "cargo", "test", "--no-fail-fast", "--profile", PROFILE],
+        EVERYTHING,
+        &options,
+        &["--"],
+        harness,
+    ];
+    let env: Vec<(&str, &str)> = env.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+    run_with(step, "nice", &line.concat(), &env)
 }
 
 /// Runs the cluster tests whose names contain `filter`, one at a time, and shows their output.
@@ -261,31 +273,19 @@ mod tests {
     fn a_package_whose_unit_tests_are_not_repeated_has_none_behind_a_feature() {
         // Build the search strings from two halves, so that the search below does not find them in this source file.
         let (gate, test) = (concat!("feature", " = \""), concat!("cfg(", "test)"));
-        for name in ALREADY_TESTED {
-            let dir = match *name {
-                "xtask" => "xtask/src".to_owned(),
-                name => format!("crates/{}/src", name.strip_prefix("tenure-").unwrap_or(name)),
-            };
-            for path in sources(&Path::new(root()).join(dir)) {
+        for name in tested_once() {
+            let dirs = ["src", "tests/quick"].map(|dir| Path::new(root()).join(&name).join(dir));
+            for path in dirs.iter().filter(|dir| dir.exists()).flat_map(|dir| sources(dir)) {
                 let text = fs::read_to_string(&path).unwrap();
                 let is_optional_module =
                     ["mongodb", "mysql", "s3"].iter().any(|it| path.ends_with(format!("databases/{it}.rs")));
                 assert!(
-                    !((is_optional_module || text.contains(gate)) && (text.contains(test) || text.contains("#[test]"))),
-                    "{} has tests and a feature: remove {name} from ALREADY_TESTED, or CI may skip some tests",
+                    !((is_optional_module || text.contains(gate)) && (text.contains(test) || text.contains("test]"))),
+                    "{} has tests and a feature: add {name} to TESTED_WITH_FEATURES, or CI may skip some tests",
                     path.display()
                 );
             }
         }
-    }
-
-    #[test]
-    fn the_list_of_features_is_complete() {
-        let manifest: toml::Table = include_str!("../../crates/tenure/Cargo.toml").parse().unwrap();
-        let mut features =
-            Vec::from_iter(manifest["features"].as_table().unwrap().keys().map(|it| format!("tenure/{it}")));
-        features.sort();
-        assert_eq!(features.join(","), TENURE_FEATURES);
     }
 
     /// Each tier selects test binaries by name, so a binary with an unknown name would never be run.
