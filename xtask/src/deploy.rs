@@ -1,10 +1,10 @@
 //! Checks the files in `deploy/` with each platform's own tool. No container engine, cluster or AWS account is used.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use crate::{
     conda, debian,
-    steps::{self, Failed, root, run_with},
+    steps::{self, Failed, program_dir, run_with},
 };
 
 /// The environment variable that points to the directory containing the tools. The tests read it too.
@@ -92,5 +92,5 @@ fn has(program: &str) -> bool {
 }
 
 fn prefix() -> PathBuf {
-    Path::new(root()).join("target/deploy-tools")
+    program_dir("deploy-tools")
 }

@@ -1,14 +1,11 @@
 //! Downloads DynamoDB Local. Amazon licenses it only to AWS account holders and forbids redistribution, so each
 //! checkout downloads its own copy.
 
-use std::{
-    fs, io,
-    path::{Path, PathBuf},
-};
+use std::{fs, io, path::PathBuf};
 
 use crate::{
     debian,
-    steps::{Failed, root, run_with},
+    steps::{Failed, program_dir, run_with},
 };
 
 /// The environment variable that gives the tests the path of DynamoDB Local. Set it to use an existing copy.
@@ -34,11 +31,11 @@ pub(crate) fn installed() -> Option<String> {
 }
 
 fn install_dir() -> PathBuf {
-    Path::new(root()).join("target/dynamodb").join(VERSION)
+    program_dir("dynamodb").join(VERSION)
 }
 
 fn fetch() -> Result<(), Failed> {
-    let dir = Path::new(root()).join("target/dynamodb");
+    let dir = program_dir("dynamodb");
     fs::create_dir_all(&dir).map_err(failed)?;
     let (name, archive) = (format!("{PACKAGE}@{VERSION}"), format!("{PACKAGE}-{VERSION}.tgz"));
     let (into, archive) = (dir.to_string_lossy(), dir.join(archive));

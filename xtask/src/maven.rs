@@ -1,10 +1,10 @@
-//! Downloads Java programs with Maven, into `target/maven`.
+//! Downloads Java programs with Maven, into `target/programs/maven`.
 
 use std::{env, fs, io, path::Path};
 
 use crate::{
     debian,
-    steps::{self, Failed, root, run},
+    steps::{self, Failed, program_dir, root, run},
 };
 
 const MIN_JAVA_VERSION: u32 = 17;
@@ -30,7 +30,7 @@ impl JavaProgram {
             return absolute(&given).map_err(|why| Failed(format!("the class path of {}: {why}", self.title)));
         }
         let name: String = self.title.split_whitespace().collect::<Vec<_>>().join("-").to_lowercase();
-        let dir = Path::new(root()).join("target/maven").join(name);
+        let dir = program_dir("maven").join(name);
         if !dir.join("lib").is_dir() {
             debian::require(&[("maven", &["mvn"])])?;
             self.download(&dir).map_err(|Failed(why)| {
@@ -107,7 +107,7 @@ fn major_version(text: &str) -> Option<u32> {
 }
 
 fn failed(error: io::Error) -> Failed {
-    Failed(format!("target/maven: {error}"))
+    Failed(format!("target/programs/maven: {error}"))
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
 //! Installs a MongoDB server for the tests. Debian does not package one, so each checkout installs it from conda-forge.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use crate::{
     conda,
-    steps::{Failed, root},
+    steps::{Failed, program_dir},
 };
 
 /// The environment variable that gives the tests the path of `mongod`. Set it to use an existing installation.
@@ -26,5 +26,5 @@ pub(crate) fn installed() -> Option<String> {
 }
 
 fn install_dir() -> PathBuf {
-    Path::new(root()).join("target/mongodb")
+    program_dir("mongodb")
 }

@@ -1,10 +1,8 @@
 //! Installs Python packages from PyPI, each into a virtual environment in `target/`.
 
-use std::path::Path;
-
 use crate::{
     debian,
-    steps::{self, Failed, root},
+    steps::{self, Failed, program_dir, root},
 };
 
 /// Returns a Python interpreter that can import `module`: the one that the environment variable `variable` names, or
@@ -13,7 +11,7 @@ pub(crate) fn python_with(name: &str, version: &str, module: &str, variable: &st
     if let Ok(python) = std::env::var(variable) {
         return Ok(python);
     }
-    let dir = Path::new(root()).join(format!("target/{name}-{version}")).to_string_lossy().into_owned();
+    let dir = program_dir(&format!("{name}-{version}")).to_string_lossy().into_owned();
     let python = format!("{dir}/bin/python");
     if steps::output(root(), &python, &["-c", &format!("import {module}")]).is_ok() {
         return Ok(python);

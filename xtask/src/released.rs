@@ -100,13 +100,14 @@ impl Release {
             Profile::Unoptimised => "",
             Profile::Release => "-optimised",
         };
-        Path::new(root()).join(format!("target/released/tenure-{}{suffix}", self.version))
+        Path::new(&steps::target_dir("released")).join(format!("tenure-{}{suffix}", self.version))
     }
 
     /// Builds the release in a separate directory that is removed afterwards.
     fn build(&self, profile: Profile) -> Result<PathBuf, Failed> {
         let failed = |error: io::Error| Failed(format!("release {}: {error}", self.version));
-        let (step, source) = (format!("release {}", self.version), format!("target/released/{}", self.commit));
+        let (step, source) =
+            (format!("release {}", self.version), format!("{}/{}", steps::target_dir("released"), self.commit));
         let (archive, dir) = (format!("{source}/source.tar"), Path::new(root()).join(&source));
         fs::create_dir_all(&dir).map_err(failed)?;
         run(&format!("{step}: archive"), "git", &["archive", "-o", &archive, self.commit])?;

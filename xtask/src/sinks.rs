@@ -1,10 +1,8 @@
 //! Installs the servers for the `mysql` and `s3` sinks that Debian does not package.
 
-use std::path::Path;
-
 use crate::{
     conda, debian,
-    steps::{Failed, root},
+    steps::{Failed, program_dir},
 };
 
 /// Programs from conda-forge that are installed together.
@@ -37,7 +35,7 @@ pub(crate) const MINIO: SinkPrograms = SinkPrograms {
 impl SinkPrograms {
     /// Returns the directory of the programs, if they are installed.
     pub(crate) fn installed(&self) -> Option<String> {
-        let dir = Path::new(root()).join(format!("target/{}/bin", self.task)).canonicalize().ok();
+        let dir = program_dir(&format!("{}/bin", self.task)).canonicalize().ok();
         let dir = dir.filter(|dir| dir.join(self.task).exists());
         std::env::var(self.variable).ok().or(dir.map(|dir| dir.to_string_lossy().into_owned()))
     }
@@ -45,12 +43,7 @@ impl SinkPrograms {
     /// Returns the directory of the programs, and installs them if necessary.
     pub(crate) fn install(&self) -> Result<String, Failed> {
         if self.installed().is_none() {
-            conda::install(
-                self.title,
-                self.packages,
-                &Path::new(root()).join("target").join(self.task),
-                self.variable,
-            )?;
+            conda::install(self.title, self.packages, &program_dir(self.task), self.variable)?;
         }
         self.installed().ok_or_else(|| Failed(format!("installed {}, but cannot find the programs", self.title)))
     }

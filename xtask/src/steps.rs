@@ -1,7 +1,7 @@
 //! Runs the steps of a task, reporting which one failed and how long each took.
 
 use std::{
-    path::Path,
+    path::{Path, PathBuf},
     process::Command,
     sync::{Mutex, PoisonError},
     time::{Duration, Instant},
@@ -114,4 +114,9 @@ pub(crate) fn check_open_files_limit() {
             hard.unwrap_or(0)
         );
     }
+}
+
+/// Returns the directory for a downloaded program. CI keeps these directories between runs.
+pub(crate) fn program_dir(name: &str) -> PathBuf {
+    Path::new(&target_dir("programs")).join(name)
 }

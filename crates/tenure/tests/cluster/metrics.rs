@@ -100,7 +100,7 @@ async fn a_node_exposes_every_metric_that_the_alerts_and_the_grafana_dashboard_u
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_deploy_tools_promtool_accepts_a_scrape_and_the_queries_of_the_grafana_dashboard() {
     let tools = std::env::var_os("TENURE_DEPLOY_TOOLS")
-        .expect("set TENURE_DEPLOY_TOOLS to target/deploy-tools/bin, which `cargo xtask deploy` installs");
+        .expect("set TENURE_DEPLOY_TOOLS to target/programs/deploy-tools/bin, which `cargo xtask deploy` installs");
     let promtool = || Command::new(Path::new(&tools).join("promtool"));
     let node = busy_node().await;
 

@@ -30,7 +30,7 @@ const METADATA_VARIABLE: &str = "ECS_CONTAINER_METADATA_URI_V4";
 
 fn tool(name: &str) -> Command {
     let dir = std::env::var_os("TENURE_DEPLOY_TOOLS")
-        .expect("set TENURE_DEPLOY_TOOLS to target/deploy-tools/bin, which `cargo xtask deploy` installs");
+        .expect("set TENURE_DEPLOY_TOOLS to target/programs/deploy-tools/bin, which `cargo xtask deploy` installs");
     isolated(Path::new(&dir).join(name))
 }
 
