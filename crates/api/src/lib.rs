@@ -57,7 +57,7 @@ use axum::{
     routing::get,
 };
 use idempotency::ResponseCache;
-use listener::{ConnectionInfo, Listener};
+use listener::{ApiListener, ConnectionInfo};
 use readiness::NodeHealth;
 use relay::Relay;
 pub use settings::ApiSettings;
@@ -89,7 +89,7 @@ pub async fn serve(listener: TcpListener, front: impl Future<Output = Front>, se
     // byte to detect the protocol. That wait could be long, because some clients open a connection well before they use
     // it.
     let identity = settings.identity.clone().filter(|_| !settings.loopback_only);
-    let listener = Listener::on(listener, settings.stop_timeout, identity)?;
+    let listener = ApiListener::on(listener, settings.stop_timeout, identity)?;
     let inner_router = Arc::new(OnceLock::new());
     let state = (Arc::clone(&inner_router), settings.health.clone());
     let waiting =

@@ -29,7 +29,7 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_HEAD_BYTES: usize = 128 * 1024;
 
 /// Accepts API connections, with or without TLS.
-pub struct Listener {
+pub struct ApiListener {
     gate: TlsGate,
     connections: Connections,
     idle_timeout: Duration,
@@ -43,21 +43,21 @@ pub struct ConnectionInfo {
     pub protected: bool,
 }
 
-impl Connected<serve::IncomingStream<'_, Listener>> for ConnectionInfo {
-    fn connect_info(stream: serve::IncomingStream<'_, Listener>) -> ConnectionInfo {
+impl Connected<serve::IncomingStream<'_, ApiListener>> for ConnectionInfo {
+    fn connect_info(stream: serve::IncomingStream<'_, ApiListener>) -> ConnectionInfo {
         *stream.remote_addr()
     }
 }
 
-impl Listener {
+impl ApiListener {
     /// Creates a listener on `port`. If `identity` is given, clients may use TLS.
     ///
     /// `longest` is the maximum time that a handler may take to respond. The idle timeout allows for this time, because
     /// a connection carries no traffic while its handler runs.
-    pub fn on(port: TcpListener, longest: Duration, identity: Option<Arc<Identity>>) -> io::Result<Listener> {
+    pub fn on(port: TcpListener, longest: Duration, identity: Option<Arc<Identity>>) -> io::Result<ApiListener> {
         let gate = TlsGate::start(port, move |stream| handshake(stream, identity.clone()))?;
         let connections = Connections::up_to(descriptors::connections_per_port());
-        Ok(Listener { gate, connections, idle_timeout: IDLE_TIMEOUT.max(longest * 2) })
+        Ok(ApiListener { gate, connections, idle_timeout: IDLE_TIMEOUT.max(longest * 2) })
     }
 }
 
@@ -75,7 +75,7 @@ async fn handshake(stream: TcpStream, identity: Option<Arc<Identity>>) -> io::Re
     }
 }
 
-impl serve::Listener for Listener {
+impl serve::Listener for ApiListener {
     type Io = HttpConnection<Box<dyn Stream>>;
     type Addr = ConnectionInfo;
 

@@ -5,8 +5,8 @@ use std::{ops::Range, sync::Arc};
 use serde::de::DeserializeOwned;
 use tenure_node::documents::{
     diagnosis,
-    location::{Fault, LineColumn},
-    tree::{Key, Node, Value},
+    location::{LineColumn, LocatedError},
+    tree::{TreeKey, TreeNode, Value},
 };
 use toml::{
     Spanned,
@@ -15,13 +15,13 @@ use toml::{
 
 /// Parses the text of a settings file. `name` identifies the file in error messages.
 pub(crate) fn read<T: DeserializeOwned>(name: &str, text: &str) -> Result<T, Vec<String>> {
-    let to_messages = |fault: Fault| vec![format!("{}: {}", fault.spot.place(&Arc::from(name)), fault.message)];
+    let to_messages = |fault: LocatedError| vec![format!("{}: {}", fault.spot.place(&Arc::from(name)), fault.message)];
     let lines = Lines::of(text);
     let table = DeTable::parse(text).map_err(|error| {
         let spot = lines.spot(error.span().unwrap_or(0..0));
-        to_messages(Fault { spot, message: format!("malformed TOML: {}", error.message().replace('\n', "; ")) })
+        to_messages(LocatedError { spot, message: format!("malformed TOML: {}", error.message().replace('\n', "; ")) })
     })?;
-    let tree = Node { spot: lines.spot(0..0), value: lines.table(table.into_inner()) };
+    let tree = TreeNode { spot: lines.spot(0..0), value: lines.table(table.into_inner()) };
     diagnosis::read(&tree).map_err(to_messages)
 }
 
@@ -47,12 +47,12 @@ impl<'t> Lines<'t> {
     fn table(&self, table: DeTable<'_>) -> Value {
         let entry = |(key, value): (Spanned<std::borrow::Cow<'_, str>>, Spanned<DeValue<'_>>)| {
             let spot = self.spot(key.span());
-            (Key { name: key.into_inner().into_owned(), spot }, self.node(value))
+            (TreeKey { name: key.into_inner().into_owned(), spot }, self.node(value))
         };
         Value::Map(table.into_iter().map(entry).collect())
     }
 
-    fn node(&self, value: Spanned<DeValue<'_>>) -> Node {
+    fn node(&self, value: Spanned<DeValue<'_>>) -> TreeNode {
         let spot = self.spot(value.span());
         let value = match value.into_inner() {
             DeValue::String(text) => Value::Text(text.into_owned()),
@@ -66,6 +66,6 @@ impl<'t> Lines<'t> {
             DeValue::Array(items) => Value::List(items.into_iter().map(|item| self.node(item)).collect()),
             DeValue::Table(table) => self.table(table),
         };
-        Node { spot, value }
+        TreeNode { spot, value }
     }
 }

@@ -27,7 +27,7 @@ use std::{future::pending, io, net::SocketAddr, sync::Arc};
 use axum::{Router, body::Body, http::StatusCode, middleware, response::IntoResponse, serve::Listener as _};
 use hyper::{Request, body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
-use tenure_api::{ApiSettings, data_routes, guard, health, listener::Listener, problem::Problem};
+use tenure_api::{ApiSettings, data_routes, guard, health, listener::ApiListener, problem::Problem};
 use tenure_config::DpsConfig;
 use tenure_node::backend::TransferBackend;
 use tokio::net::TcpListener;
@@ -92,7 +92,7 @@ async fn listen(
     should_respond: fn(StatusCode) -> bool,
 ) {
     let Some(port) = port else { return pending().await };
-    let Ok(mut listener) = Listener::on(port, settings.stop_timeout, settings.identity.clone()) else { return };
+    let Ok(mut listener) = ApiListener::on(port, settings.stop_timeout, settings.identity.clone()) else { return };
     let router = router.route("/healthz", axum::routing::get(health::alive));
     let plain = Router::new().fallback(async || {
         Problem::new(StatusCode::BAD_REQUEST, "https_required", "this endpoint requires HTTPS; use an https:// URL")

@@ -28,7 +28,7 @@ use tenure_api::{
     director::SYNC_PATH,
     exposition::exposition,
     guard, health,
-    listener::{ConnectionInfo, Listener},
+    listener::{ApiListener, ConnectionInfo},
     problem::Problem,
     request,
     request::{MAX_BULK_BYTES, Path},
@@ -57,7 +57,8 @@ type Live = State<Arc<LiveDirector>>;
 /// # Errors
 /// Returns the listener's I/O error.
 pub(crate) async fn serve(port: TcpListener, director: Arc<LiveDirector>, settings: ApiSettings) -> io::Result<()> {
-    let listener = Listener::on(port, Duration::ZERO, settings.identity.clone().filter(|_| !settings.loopback_only))?;
+    let listener =
+        ApiListener::on(port, Duration::ZERO, settings.identity.clone().filter(|_| !settings.loopback_only))?;
     let router = Router::new()
         .route("/v1/directors", get(directors))
         .route("/v1/ads", get(ads))

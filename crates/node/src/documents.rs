@@ -36,7 +36,7 @@ use tenure_core::{
     },
 };
 use tenure_system::{bounded, encoding, secret::CLUSTER_VARIABLE};
-use tree::Node;
+use tree::TreeNode;
 
 /// A valid flow document and its location.
 #[derive(Clone, PartialEq, Debug)]
@@ -251,7 +251,7 @@ fn read_piece(name: &Arc<str>, piece: &Piece<'_>, search: Search) -> Result<Load
         errors
     };
     let unreadable =
-        |fault: location::Fault| json_errors(name, piece).unwrap_or_else(|| with_lines(vec![fault.at(name)]));
+        |fault: location::LocatedError| json_errors(name, piece).unwrap_or_else(|| with_lines(vec![fault.at(name)]));
     let tree = tree::parse(piece).map_err(unreadable)?;
     let mut all = LoadedDocuments::default();
     let mut errors = Vec::new();
@@ -289,14 +289,14 @@ fn json_errors(name: &Arc<str>, piece: &Piece<'_>) -> Option<Vec<DocumentError>>
     }
 }
 
-fn read_node(name: &Arc<str>, node: &Node, search: Search) -> Result<LoadedFlow, Vec<DocumentError>> {
+fn read_node(name: &Arc<str>, node: &TreeNode, search: Search) -> Result<LoadedFlow, Vec<DocumentError>> {
     Ok(LoadedFlow { spec: read_checked(name, node, search, checked)?, location: node.find("id").place(name) })
 }
 
 /// Deserialises a document and validates it with `check`. Reports the errors of both steps together.
 fn read_checked<D: DeserializeOwned, T>(
     name: &Arc<str>,
-    node: &Node,
+    node: &TreeNode,
     search: Search,
     check: impl FnOnce(D) -> Result<T, Vec<SpecProblem>>,
 ) -> Result<T, Vec<DocumentError>> {
@@ -307,7 +307,9 @@ fn read_checked<D: DeserializeOwned, T>(
         result => result.and_then(Result::err).unwrap_or_default(),
     };
     let problems = problems.iter().filter(|problem| !repairs.may_explain(problem));
-    faults.extend(problems.map(|it| location::Fault { spot: repairs.tree.find(&it.path), message: it.to_string() }));
+    faults.extend(
+        problems.map(|it| location::LocatedError { spot: repairs.tree.find(&it.path), message: it.to_string() }),
+    );
     if was_repaired {
         faults.sort_by_key(|fault| (fault.spot.line, fault.spot.column));
     }

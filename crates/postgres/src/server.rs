@@ -6,7 +6,7 @@ use std::{fmt, path::Path, time::Duration};
 use tokio::task::AbortHandle;
 use tokio_postgres::Client;
 
-use crate::address::{Access, Address, LoginError};
+use crate::address::{Address, LoginError, ServerAccess};
 
 /// The address of a PostgreSQL server. Connecting skips hosts that are down, unresponsive or read-only. The password is
 /// never displayed.
@@ -34,7 +34,7 @@ impl Server {
     /// # Errors
     /// Fails if no host is usable. The message has each host's error.
     pub async fn log_in(&self, application_name: &str) -> Result<(Client, AbortHandle), LoginError> {
-        self.0.log_in(application_name, Access::Write).await
+        self.0.log_in(application_name, ServerAccess::Write).await
     }
 }
 

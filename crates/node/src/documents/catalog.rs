@@ -7,7 +7,7 @@ use tenure_core::catalog::CatalogDocument;
 use super::{
     DocumentError, Search, TextLocation, check_secrets, check_size, read_checked,
     template::Template,
-    tree::{Node, Value},
+    tree::{TreeNode, Value},
 };
 
 /// A valid catalog document and its location.
@@ -19,11 +19,11 @@ pub struct LoadedCatalog {
     pub location: TextLocation,
 }
 
-pub(super) fn is_catalog(node: &Node) -> bool {
+pub(super) fn is_catalog(node: &TreeNode) -> bool {
     matches!(&node.value, Value::Map(entries) if entries.iter().any(|(key, _)| key.name == "catalog"))
 }
 
-pub(super) fn read_node(name: &Arc<str>, node: &Node, search: Search) -> Result<LoadedCatalog, Vec<DocumentError>> {
+pub(super) fn read_node(name: &Arc<str>, node: &TreeNode, search: Search) -> Result<LoadedCatalog, Vec<DocumentError>> {
     let document = read_checked(name, node, search, |document: CatalogDocument| {
         let mut problems = document.problems();
         problems.extend([check_size(&document), check_secrets(&document)].into_iter().filter_map(Result::err));

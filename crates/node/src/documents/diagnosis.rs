@@ -8,20 +8,20 @@ use serde::de::{
 };
 
 use super::{
-    location::{Fault, LineColumn, most_similar, suggest_name},
-    tree::{Key, Node, Value},
+    location::{LineColumn, LocatedError, most_similar, suggest_name},
+    tree::{TreeKey, TreeNode, Value},
 };
 
 /// Deserialises the value in the tree, and stops at the first error.
-pub fn read<T: DeserializeOwned>(node: &Node) -> Result<T, Fault> {
+pub fn read<T: DeserializeOwned>(node: &TreeNode) -> Result<T, LocatedError> {
     attempt(node).map_err(|failure| failure.fault)
 }
 
 /// Deserialises the value in the tree. On failure, returns the first error with its cause and its path in the tree, so
 /// that the caller can repair the tree and try again.
-pub(super) fn attempt<T: DeserializeOwned>(node: &Node) -> Result<T, ReadFailure> {
+pub(super) fn attempt<T: DeserializeOwned>(node: &TreeNode) -> Result<T, ReadFailure> {
     T::deserialize(Reader(node)).map_err(|ReadError { spot, message, path, cause }| ReadFailure {
-        fault: Fault { spot: spot.unwrap_or(node.spot), message },
+        fault: LocatedError { spot: spot.unwrap_or(node.spot), message },
         path,
         cause,
     })
@@ -29,7 +29,7 @@ pub(super) fn attempt<T: DeserializeOwned>(node: &Node) -> Result<T, ReadFailure
 
 /// The first error in a tree.
 pub(super) struct ReadFailure {
-    pub(super) fault: Fault,
+    pub(super) fault: LocatedError,
     /// The path from the root of the document tree to the value with the error. Each step is an index into a mapping or
     /// a list.
     pub(super) path: Vec<usize>,
@@ -126,7 +126,7 @@ fn describe(found: &Unexpected<'_>) -> String {
 /// Maximum length of a text that an error quotes, in bytes.
 const MAX_QUOTED_BYTES: usize = 60;
 
-struct Reader<'t>(&'t Node);
+struct Reader<'t>(&'t TreeNode);
 
 /// Parses a boolean in the spellings that databases and spreadsheets use.
 pub(super) fn parse_bool(text: &str) -> Option<bool> {
@@ -182,7 +182,7 @@ impl<'t> Reader<'t> {
 }
 
 /// Returns the error for the first key that is not in `known`.
-fn unknown_key(entries: &[(Key, Node)], known: &'static [&'static str]) -> Option<ReadError> {
+fn unknown_key(entries: &[(TreeKey, TreeNode)], known: &'static [&'static str]) -> Option<ReadError> {
     let (index, (key, _)) = entries.iter().enumerate().find(|(_, (key, _))| !known.contains(&key.name.as_str()))?;
     Some(<ReadError as de::Error>::unknown_field(&key.name, known).at(key.spot).in_child(index))
 }
@@ -271,7 +271,7 @@ impl<'de> Deserializer<'de> for Reader<'_> {
     }
 }
 
-struct Items<'t>(Enumerate<Iter<'t, Node>>);
+struct Items<'t>(Enumerate<Iter<'t, TreeNode>>);
 
 impl<'de> SeqAccess<'de> for Items<'_> {
     type Error = ReadError;
@@ -285,8 +285,8 @@ impl<'de> SeqAccess<'de> for Items<'_> {
 }
 
 struct Entries<'t> {
-    entries: Enumerate<Iter<'t, (Key, Node)>>,
-    value: Option<(usize, &'t Node)>,
+    entries: Enumerate<Iter<'t, (TreeKey, TreeNode)>>,
+    value: Option<(usize, &'t TreeNode)>,
 }
 
 impl<'de> MapAccess<'de> for Entries<'_> {
@@ -310,7 +310,7 @@ impl<'de> MapAccess<'de> for Entries<'_> {
 struct Choice<'t> {
     name: &'t str,
     spot: LineColumn,
-    value: Option<&'t Node>,
+    value: Option<&'t TreeNode>,
 }
 
 impl<'de, 't> EnumAccess<'de> for Choice<'t> {

@@ -41,7 +41,7 @@ pub struct LineColumn {
 
 /// An error message with a line and column, but no file name yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Fault {
+pub struct LocatedError {
     /// Where the error is.
     pub spot: LineColumn,
     /// What is wrong.
@@ -55,7 +55,7 @@ impl LineColumn {
     }
 }
 
-impl Fault {
+impl LocatedError {
     pub(crate) fn at(self, file: &Arc<str>) -> DocumentError {
         DocumentError { location: self.spot.place(file), message: self.message, shown: None, width: self.spot.width }
     }

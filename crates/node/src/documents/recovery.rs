@@ -10,9 +10,9 @@ use tenure_core::flow::spec::SpecProblem;
 
 use super::{
     diagnosis::{self, ErrorCause, ReadFailure},
-    location::Fault,
+    location::LocatedError,
     split::Piece,
-    tree::{self, Key, Node, Value},
+    tree::{self, TreeKey, TreeNode, Value},
 };
 
 /// Maximum number of attempts to deserialise one document while looking for further errors.
@@ -22,7 +22,7 @@ const MAX_ATTEMPTS: usize = 200;
 const MAX_VISITED_NODES: usize = 500_000;
 
 /// The values that are tried for a missing key. Each required field of a flow or a catalog accepts one of them.
-static PLACEHOLDERS: LazyLock<Node> = LazyLock::new(|| {
+static PLACEHOLDERS: LazyLock<TreeNode> = LazyLock::new(|| {
     let text = "[x, 1s, {}, { env: X }, { at: /x }, { ndjson: {} }, { stdout: {} }, { file: { path: x } }]";
     tree::parse(&Piece { text, line: 1, column: 1, json: false }).expect("the placeholders are valid YAML")
 });
@@ -41,17 +41,17 @@ pub(super) struct Recovered<'t, T> {
     /// The deserialised value, or `None` if the tree could not be repaired. Unless `faults` is empty, the value
     /// includes repairs and differs from what the author wrote.
     pub(super) value: Option<T>,
-    pub(super) faults: Vec<Fault>,
+    pub(super) faults: Vec<LocatedError>,
     pub(super) repairs: Repairs<'t>,
 }
 
 /// A document tree, and the repairs that were made to it to get past errors.
 pub(super) struct Repairs<'t> {
-    pub(super) tree: Cow<'t, Node>,
+    pub(super) tree: Cow<'t, TreeNode>,
     /// The key paths of the values that were removed or invented.
     changed: Vec<Vec<String>>,
     /// The error for each unknown key, and the path of that key.
-    pub(super) unknown_keys: Vec<(Fault, Vec<String>)>,
+    pub(super) unknown_keys: Vec<(LocatedError, Vec<String>)>,
     /// The path of the latest placeholder, and its index in [`PLACEHOLDERS`].
     placeholder: Option<(Vec<usize>, usize)>,
     /// The path of the mapping or list that the latest removal left empty.
@@ -59,7 +59,7 @@ pub(super) struct Repairs<'t> {
 }
 
 /// Reads the value in the tree, and collects all errors on the way.
-pub(super) fn read<T: DeserializeOwned>(node: &Node, search: Search) -> Recovered<'_, T> {
+pub(super) fn read<T: DeserializeOwned>(node: &TreeNode, search: Search) -> Recovered<'_, T> {
     let mut repairs = Repairs {
         tree: Cow::Borrowed(node),
         changed: Vec::new(),
@@ -82,7 +82,7 @@ pub(super) fn read<T: DeserializeOwned>(node: &Node, search: Search) -> Recovere
         }
         if attempts == MAX_ATTEMPTS || attempts * size(node) > MAX_VISITED_NODES {
             let message = "stopped checking this document here; fix the errors above, and check it again".to_owned();
-            faults.push(Fault { message, ..faults.last().cloned().unwrap_or(failure.fault) });
+            faults.push(LocatedError { message, ..faults.last().cloned().unwrap_or(failure.fault) });
             break None;
         }
         if repairs.repair(&failure).is_none() {
@@ -149,7 +149,7 @@ impl Repairs<'_> {
     fn insert(&mut self, mapping: &[usize], name: &str) -> Option<()> {
         let spot = self.tree.spot;
         let entries = self.entries_without(mapping, name)?;
-        entries.push((Key { name: name.to_owned(), spot }, Node { spot, value: Value::Null }));
+        entries.push((TreeKey { name: name.to_owned(), spot }, TreeNode { spot, value: Value::Null }));
         let path = [mapping, &[entries.len() - 1]].concat();
         self.changed.push(self.keys(&path));
         self.try_placeholder(path, 0)
@@ -184,12 +184,12 @@ impl Repairs<'_> {
     }
 
     /// Returns the entries of the mapping at `path`, unless it already has the key `name`.
-    fn entries_without(&mut self, path: &[usize], name: &str) -> Option<&mut Vec<(Key, Node)>> {
+    fn entries_without(&mut self, path: &[usize], name: &str) -> Option<&mut Vec<(TreeKey, TreeNode)>> {
         let Value::Map(entries) = &mut self.node(path)?.value else { return None };
         entries.iter().all(|(key, _)| key.name != name).then_some(entries)
     }
 
-    fn node(&mut self, path: &[usize]) -> Option<&mut Node> {
+    fn node(&mut self, path: &[usize]) -> Option<&mut TreeNode> {
         path.iter().try_fold(self.tree.to_mut(), |node, index| match &mut node.value {
             Value::Map(entries) => entries.get_mut(*index).map(|(_, value)| value),
             Value::List(items) => items.get_mut(*index),
@@ -218,7 +218,7 @@ pub(super) fn are_nested(one: &str, other: &str) -> bool {
 }
 
 /// Counts the nodes of a tree.
-fn size(node: &Node) -> usize {
+fn size(node: &TreeNode) -> usize {
     1 + match &node.value {
         Value::Map(entries) => entries.iter().map(|(_, value)| size(value)).sum(),
         Value::List(items) => items.iter().map(size).sum(),

@@ -27,9 +27,9 @@ use self::{
 };
 use super::{
     checked, diagnosis,
-    location::{Fault, LineColumn},
+    location::{LineColumn, LocatedError},
     recovery::{self, Recovered, Search, are_nested},
-    tree::{Key, Node, Value},
+    tree::{TreeKey, TreeNode, Value},
 };
 
 /// Maximum length of the error message for a row, in bytes. The message may quote a long value.
@@ -108,7 +108,7 @@ impl Template {
     /// Fills the template with sample values, and returns the errors in the resulting flow: first those about unknown
     /// keys, and then all others.
     fn problems_with_samples(&self, search: Search) -> (Vec<SpecProblem>, Vec<SpecProblem>) {
-        let located = |fault: &Fault| problem(&self.parts[fault.spot.line].path, &fault.message);
+        let located = |fault: &LocatedError| problem(&self.parts[fault.spot.line].path, &fault.message);
         let tree = match self.tree(None) {
             Ok(tree) => tree,
             Err(fault) => return (Vec::new(), vec![located(&fault)]),
@@ -202,19 +202,20 @@ impl Template {
     }
 
     fn document(&self, row: &Row<'_>) -> Result<Document, SpecProblem> {
-        let located = |Fault { spot, message }| SpecProblem { path: self.parts[spot.line].path.clone(), message };
+        let located =
+            |LocatedError { spot, message }| SpecProblem { path: self.parts[spot.line].path.clone(), message };
         self.tree(Some(row)).and_then(|tree| diagnosis::read(&tree)).map_err(located)
     }
 
-    fn tree(&self, row: Option<&Row<'_>>) -> Result<Node, Fault> {
-        Ok(self.node(0, row)?.unwrap_or(Node { spot: spot(0), value: Value::Null }))
+    fn tree(&self, row: Option<&Row<'_>>) -> Result<TreeNode, LocatedError> {
+        Ok(self.node(0, row)?.unwrap_or(TreeNode { spot: spot(0), value: Value::Null }))
     }
 
     /// Builds the document tree for the template value at index `part`. Returns `None` if the value and its key must be
     /// left out of the document.
-    fn node(&self, part: usize, row: Option<&Row<'_>>) -> Result<Option<Node>, Fault> {
+    fn node(&self, part: usize, row: Option<&Row<'_>>) -> Result<Option<TreeNode>, LocatedError> {
         let here = spot(part);
-        let entry = |name: &str, node: Node| (Key { name: name.to_owned(), spot: node.spot }, node);
+        let entry = |name: &str, node: TreeNode| (TreeKey { name: name.to_owned(), spot: node.spot }, node);
         let value = match &self.parts[part].shape {
             Shape::Fixed(value) => value.clone(),
             Shape::List(items) => Value::List(
@@ -227,16 +228,16 @@ impl Template {
                 }
                 Value::Map(filled)
             }
-            Shape::Slot(slot) => match slot.fill(row).map_err(|message| Fault { spot: here, message })? {
+            Shape::Slot(slot) => match slot.fill(row).map_err(|message| LocatedError { spot: here, message })? {
                 None => return Ok(None),
                 Some(text) if slot.place == FieldKind::Param => {
                     let kind = if slot.is_secret { "value" } else { "text" };
-                    Value::Map(vec![entry(kind, Node { spot: here, value: Value::Text(text) })])
+                    Value::Map(vec![entry(kind, TreeNode { spot: here, value: Value::Text(text) })])
                 }
                 Some(text) => Value::Untyped(text),
             },
         };
-        Ok(Some(Node { spot: here, value }))
+        Ok(Some(TreeNode { spot: here, value }))
     }
 
     fn slots(&self) -> impl Iterator<Item = (&str, &Slot)> {

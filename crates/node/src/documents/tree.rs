@@ -8,13 +8,13 @@ use serde_saphyr::{Location, Spanned};
 use tenure_codec::list::{SyntaxCause, cause_of_yaml_error};
 
 use super::{
-    location::{Fault, LineColumn},
+    location::{LineColumn, LocatedError},
     split::{Piece, without_location},
 };
 
 /// A value and its location in the text.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Node {
+pub struct TreeNode {
     /// Where the value starts.
     pub spot: LineColumn,
     /// The value.
@@ -40,25 +40,25 @@ pub enum Value {
     Untyped(String),
     /// A number that is not valid in JSON, such as `007`. It is read as the original text, unless its field requires a
     /// number.
-    Spelled(String, Box<Node>),
+    Spelled(String, Box<TreeNode>),
     /// A sequence.
-    List(Vec<Node>),
+    List(Vec<TreeNode>),
     /// A mapping, with its entries in the order of the document.
-    Map(Vec<(Key, Node)>),
+    Map(Vec<(TreeKey, TreeNode)>),
 }
 
 /// A key of a mapping.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Key {
+pub struct TreeKey {
     /// The text of the key.
     pub name: String,
     /// Where the key starts.
     pub spot: LineColumn,
 }
 
-impl Node {
+impl TreeNode {
     /// Returns the documents in this tree: the items of a top-level list, or else the node itself.
-    pub(crate) fn documents(&self) -> &[Node] {
+    pub(crate) fn documents(&self) -> &[TreeNode] {
         match &self.value {
             Value::List(nodes) => nodes,
             _ => std::slice::from_ref(self),
@@ -91,7 +91,7 @@ const MIN_NODES: usize = 250_000;
 const MAX_NODES: usize = 2_000_000;
 
 /// Parses the text of one document into a tree.
-pub(crate) fn parse(piece: &Piece<'_>) -> Result<Node, Fault> {
+pub(crate) fn parse(piece: &Piece<'_>) -> Result<TreeNode, LocatedError> {
     // Limit alias expansion, so that a short text cannot exhaust the memory.
     let most = (MIN_NODES + piece.text.len() * 4).min(MAX_NODES);
     let budget = serde_saphyr::budget! {
@@ -108,7 +108,7 @@ pub(crate) fn parse(piece: &Piece<'_>) -> Result<Node, Fault> {
             let error = error.without_snippet();
             let spot = error.location().map_or_else(|| Shift(piece).start(), |at| Shift(piece).spot(&at, 1));
             let cause = cause_of_yaml_error(piece.text, spot.line + 1 - piece.line);
-            Err(Fault { spot, message: plain_words(error, cause) })
+            Err(LocatedError { spot, message: plain_words(error, cause) })
         }
     }
 }
@@ -152,13 +152,13 @@ impl Shift<'_> {
         LineColumn { line: line + self.0.line - 1, column, width }
     }
 
-    fn node(&self, raw: Spanned<Raw>) -> Node {
+    fn node(&self, raw: Spanned<Raw>) -> TreeNode {
         let width = usize::try_from(raw.referenced.span().len()).unwrap_or(1);
         let spot = self.spot(&raw.referenced, width);
         let value = match raw.value {
             Raw::Single(value @ (Value::Int(_) | Value::Uint(_) | Value::Float(_))) => {
                 match self.spelling(&raw.defined) {
-                    Some(text) => Value::Spelled(text.to_owned(), Box::new(Node { spot, value })),
+                    Some(text) => Value::Spelled(text.to_owned(), Box::new(TreeNode { spot, value })),
                     None => value,
                 }
             }
@@ -166,7 +166,7 @@ impl Shift<'_> {
             Raw::List(items) => Value::List(items.into_iter().map(|item| self.node(item)).collect()),
             Raw::Map(entries) => Value::Map(entries.into_iter().map(|(k, v)| (self.key(k), self.node(v))).collect()),
         };
-        Node { spot, value }
+        TreeNode { spot, value }
     }
 
     /// Returns the original text of the number at this location, if parsing would lose its spelling, as with `007`.
@@ -181,8 +181,8 @@ impl Shift<'_> {
         (!survives && text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c))).then_some(text)
     }
 
-    fn key(&self, key: Spanned<String>) -> Key {
-        Key { spot: self.spot(&key.referenced, key.value.chars().count()), name: key.value }
+    fn key(&self, key: Spanned<String>) -> TreeKey {
+        TreeKey { spot: self.spot(&key.referenced, key.value.chars().count()), name: key.value }
     }
 }
 

@@ -24,7 +24,7 @@ pub mod secrets;
 pub const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The text encoding that [`Source::charset`] returns.
-pub type Charset = Encoding;
+pub type SourceCharset = Encoding;
 
 /// An open feed. It is polled rather than awaited, so that an idle feed needs neither a future nor a read buffer.
 pub trait Source: Send {

@@ -40,7 +40,7 @@ const MAX_ATTEMPT_DELAY: Duration = Duration::from_secs(1);
 
 /// The kind of access that a connection needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Access {
+pub enum ServerAccess {
     /// Only a server that accepts writes will do.
     Write,
     /// A server that accepts writes is preferred, but a standby will do.
@@ -99,7 +99,7 @@ impl Address {
     /// The search for a server takes at most twice the per-host timeout, however many hosts there are. If only a
     /// standby is found and `access` allows one, a second search of the same length follows. Fetching AWS credentials
     /// for an IAM token takes additional time.
-    pub async fn connect(&self, application_name: &str, access: Access) -> Result<(Client, AbortHandle), Reason> {
+    pub async fn connect(&self, application_name: &str, access: ServerAccess) -> Result<(Client, AbortHandle), Reason> {
         self.log_in(application_name, access).await.map_err(|error| error.reason)
     }
 
@@ -107,12 +107,13 @@ impl Address {
     pub(crate) async fn log_in(
         &self,
         application_name: &str,
-        access: Access,
+        access: ServerAccess,
     ) -> Result<(Client, AbortHandle), LoginError> {
         let mut login =
             self.login(application_name).await.map_err(|reason| LoginError { reason, is_timeout: false })?;
         let mut found = self.search(&login).await;
-        if access == Access::Read && matches!(&found, Err(errors) if errors.iter().any(|(_, error)| error.is_read_only))
+        if access == ServerAccess::Read
+            && matches!(&found, Err(errors) if errors.iter().any(|(_, error)| error.is_read_only))
         {
             login.wanted = ServerKind::Any;
             found = self.search(&login).await;

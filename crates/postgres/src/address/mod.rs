@@ -23,7 +23,7 @@ use tokio_postgres::{
     config::{ChannelBinding, SslNegotiation},
 };
 
-pub use self::dial::{Access, LoginError};
+pub use self::dial::{LoginError, ServerAccess};
 use self::{conninfo::ConnectionParameters, iam::Iam, password::PasswordSource, tls::Tls};
 
 /// Timeout for connecting and logging in to one host, unless `connect_timeout` is set.

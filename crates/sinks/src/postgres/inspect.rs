@@ -3,7 +3,7 @@
 
 use tenure_core::flow::{Reason, reason::Code, spec::Secret};
 use tenure_postgres::{
-    address::{Access, Address},
+    address::{Address, ServerAccess},
     error::error_message,
 };
 use tenure_system::secret;
@@ -28,7 +28,7 @@ impl Inspection {
     /// Fails if the secret is missing on this machine, or the server is unreachable.
     pub async fn open(url: &Secret, application_name: &str) -> Result<Inspection, Reason> {
         let address = Address::parse(&secret::resolve(url)?)?;
-        let (client, driver) = address.connect(application_name, Access::Read).await?;
+        let (client, driver) = address.connect(application_name, ServerAccess::Read).await?;
         Ok(Inspection { client, address, driver })
     }
 

@@ -17,7 +17,7 @@ use futures_util::future::{join, join_all, join3};
 use parking_lot::Mutex;
 use tenure_core::flow::{Reason, reason::Code};
 use tenure_postgres::{
-    address::{Access, Address},
+    address::{Address, ServerAccess},
     error::error_message,
 };
 use tokio::task::AbortHandle;
@@ -130,7 +130,7 @@ impl Session {
         purpose: Purpose,
         own: &Arc<OwnPids>,
     ) -> Result<Session, Reason> {
-        let (client, driver) = address.connect(&name_for(application_name, purpose), Access::Write).await?;
+        let (client, driver) = address.connect(&name_for(application_name, purpose), ServerAccess::Write).await?;
         // Create the `Session` before running any query. An early return then drops the `Session`, which closes the
         // socket.
         let backend = Backend { pid: Arc::default(), own: Arc::clone(own) };

@@ -10,7 +10,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
 use tenure_core::flow::{Exit, Reason, Spec};
-use tenure_pipeline::source::{Charset, Chunk, End, Ending, Opener, Source, SourceSecrets};
+use tenure_pipeline::source::{Chunk, End, Ending, Opener, Source, SourceCharset, SourceSecrets};
 
 use super::{
     messages::RecordingMessages,
@@ -98,7 +98,7 @@ impl Source for RecordingSource {
         self.source.ending()
     }
 
-    fn charset(&self) -> Option<&'static Charset> {
+    fn charset(&self) -> Option<&'static SourceCharset> {
         self.source.charset()
     }
 
