@@ -9,7 +9,6 @@ use axum::{
     extract::State,
     http::{HeaderMap, StatusCode, header},
 };
-use futures_util::StreamExt;
 use serde::Deserialize;
 use tenure_core::{
     flow::{Spec, spec::MAX_DOCUMENT_BYTES},

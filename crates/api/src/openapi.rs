@@ -8,7 +8,6 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use serde_json::{Map, Value, json};
-use tower::ServiceExt as _;
 use utoipa_axum::{router::OpenApiRouter, routes};
 
 use crate::{

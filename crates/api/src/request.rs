@@ -15,7 +15,6 @@ use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::timeout,
 };
-use tower::ServiceExt as _;
 
 use crate::problem::Problem;
 

@@ -15,7 +15,7 @@ use tenure_core::transfer::{
     address::RemoteAddress,
     rules::{Denial, NewTransfer, Signal, Verb},
 };
-use tenure_node::backend::{SignalError, SignalOutcome, TransferBackend};
+use tenure_node::backend::{SignalError, SignalOutcome};
 use tenure_system::{percent, secret::is_same};
 use tracing::info;
 
