@@ -38,7 +38,8 @@ fn the_default_build_has_no_heavy_optional_library() {
 fn the_simulators_compile_no_command_line_of_the_product_and_no_database_driver() {
     let simulators =
         ["sim", "sim-directors", "sim-embedded", "sim-journal", "model"].map(|it| format!("-ptenure-{it}"));
-    let built = libraries(&simulators.each_ref().map(String::as_str));
+    // Dev-dependencies are left out, because a test compares the simulated database with the real sinks.
+    let built = libraries(&[&simulators.each_ref().map(String::as_str)[..], &["--edges=no-dev"]].concat());
     assert!(built.iter().any(|it| it.starts_with("tokio ")), "{built:?}");
     // Only the product's command line uses clap_complete, and the DynamoDB client uses reqwest.
     for unwanted in ["clap_complete ", "axum ", "reqwest ", "rusqlite ", "tokio-postgres ", "mongodb ", "mysql"] {
