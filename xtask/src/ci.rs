@@ -128,7 +128,7 @@ fn run(tier: Tier, parts: &[Part], left_out: &mut Vec<String>) -> Result<(), Fai
 fn hunt(niceness: &str) -> Result<(), Failed> {
     // `cargo test` may have replaced this program's file in the meantime, so the file's path is not used.
     let this_program = format!("/proc/{}/exe", std::process::id());
-    steps::run("deliberate bugs", "nice", &["-n", niceness, &this_program, "bugs"])
+    steps::run("deliberate bugs", "nice", &["-n", niceness, &this_program, "bugs", "--no-search"])
 }
 
 /// Runs the steps that `--long` adds to a part.

@@ -8,8 +8,18 @@ use std::{
 use crate::steps::{self, Failed};
 
 /// The scenarios of the cluster simulator, in the order of their seeds.
-const SCENARIOS: [&str; 6] =
-    ["faults and recovery", "catalogs", "transfers", "faulty nodes", "replays, seeks and gaps", "acknowledgements"];
+const SCENARIOS: [&str; 7] = [
+    "faults and recovery",
+    "catalogs",
+    "transfers",
+    "faulty nodes",
+    "replays, seeks and gaps",
+    "acknowledgements",
+    "takeovers",
+];
+/// The numbers of scenarios in the simulators of the stores.
+const EMBEDDED_SCENARIOS: u64 = 4;
+const JOURNAL_SCENARIOS: u64 = 3;
 /// The number of consecutive seeds that select the same scenario.
 const SEEDS_PER_SCENARIO: u64 = 1_000_000;
 /// The number of seeds in the range `today`. The ranges repeat after more than five years.
@@ -28,18 +38,21 @@ pub(crate) fn run(seeds: &str) -> Result<(), Failed> {
 
     let [cluster, embedded, journal, directors] =
         SIMULATORS.map(|name| format!("{}/{name}", steps::target_dir("release")));
+    let up_to =
+        |index: u64, end| format!("{}..{}", index * SEEDS_PER_SCENARIO + start, index * SEEDS_PER_SCENARIO + end);
     let mut results =
         vec![steps::run("regression seeds", &cluster, &["run", "--file", "sim/seeds.txt", "--seeds", "0"])];
     for (index, scenario) in (0..).zip(SCENARIOS) {
-        let up_to = |end| format!("{}..{}", index * SEEDS_PER_SCENARIO + start, index * SEEDS_PER_SCENARIO + end);
-        let first_ten = up_to(end.min(start + 10));
+        let first_ten = up_to(index, end.min(start + 10));
         results.push(steps::run(&format!("determinism of {scenario}"), &cluster, &["twice", "--seeds", &first_ten]));
-        results.push(steps::run(scenario, &cluster, &["run", "--seeds", &up_to(end)]));
+        results.push(steps::run(scenario, &cluster, &["run", "--seeds", &up_to(index, end)]));
     }
-    let seeds = format!("{start}..{end}");
-    results.push(steps::run("embedded store", &embedded, &["run", "--seeds", &seeds]));
-    results.push(steps::run("journal store", &journal, &["run", "--seeds", &seeds]));
-    results.push(steps::run("directors", &directors, &["--seeds", &seeds]));
+    for (step, program, scenarios) in
+        [("embedded store", &embedded, EMBEDDED_SCENARIOS), ("journal store", &journal, JOURNAL_SCENARIOS)]
+    {
+        results.extend((0..scenarios).map(|index| steps::run(step, program, &["run", "--seeds", &up_to(index, end)])));
+    }
+    results.push(steps::run("directors", &directors, &["--seeds", &up_to(0, end)]));
     steps::all(results)
 }
 
