@@ -3,7 +3,7 @@
 pub mod compression;
 pub mod dates;
 pub mod decoder;
-pub mod legacy_error;
+pub mod stored_error;
 pub mod list;
 pub mod record;
 pub mod timestamp;

@@ -32,7 +32,7 @@ impl CleanupCounters {
 /// Converts a row that the table rejected into a rejected record. If the row's only cell is the entire feed record,
 /// that record is stored. Otherwise the cells are stored as a JSON object. The record is also reported to `tap`.
 pub(crate) fn rejected_record(columns: &[Box<str>], rows: &Rows, rejected: &RejectedRow, tap: &Tap) -> Rejected {
-    let error = tenure_codec::legacy_error::row_error(&rejected.error);
+    let error = tenure_codec::stored_error::row_error(&rejected.error);
     let record = Rejected::valid(error, readable(columns, rows.row(rejected.row).iter()).as_bytes());
     if let Some(listener) = tap.listener() {
         listener.rejected_row(rejected.row, &record);

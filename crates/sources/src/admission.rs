@@ -39,7 +39,7 @@ pub(crate) fn admit(spec: &Spec, headers: &HeaderMap, body: &[u8]) -> Result<(),
         let all = std::mem::take(batch).rejected;
         rejected += all.len();
         if let Some(cut) = all.iter().find(|it| !it.is_complete()) {
-            let why = tenure_codec::legacy_error::parse_legacy_error(&cut.error).cause;
+            let why = tenure_codec::stored_error::parse_stored_error(&cut.error).cause;
             let fix = "send smaller records, or set `each` or a higher `max_line` in the codec";
             return Err(BodyRejection::TooLarge(format!("record {line}: {why}; {fix}")));
         }

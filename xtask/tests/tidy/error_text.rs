@@ -21,9 +21,14 @@ const METHODS: &[&str] = &[
     "match(",
 ];
 
-/// The functions that may inspect text, by file. A file or function with `legacy` in its name needs no entry: it reads
-/// a format of an earlier release.
+/// The functions that may inspect text, by file.
 const ALLOWED: &[(&str, &[&str])] = &[
+    // The text is part of a format that earlier releases store, send or read.
+    ("api/src/dashboard/events.js", &["legacyState"]),
+    ("cli/src/commands/failure.rs", &["is_legacy_unknown_parameter"]),
+    ("cli/src/commands/top/activity.rs", &["legacy_state"]),
+    ("codec/src/stored_error.rs", &["parse_stored_error", "stored_form"]),
+    ("core/src/flow/vitals.rs", &["parse_legacy_silence"]),
     // The library or the server offers no code.
     ("core/src/flow/spec/codec/regex.rs", &["exceeds_size_limit"]),
     ("node/src/documents/diagnosis.rs", &["explain_untagged"]),
@@ -59,7 +64,7 @@ fn inspecting_functions(code: &str) -> Vec<&str> {
         if let Some((_, rest)) = line.split_once("fn ").or_else(|| line.split_once("function ")) {
             function = rest.split(['(', '<']).next().unwrap();
         }
-        if inspects_text(line) && !function.contains("legacy") {
+        if inspects_text(line) {
             found.push(function);
         }
     }
@@ -75,8 +80,7 @@ fn product_code_does_not_inspect_the_text_of_errors() {
             files.push((path.strip_prefix(root()).unwrap().display().to_string(), fs::read_to_string(&path).unwrap()));
         }
     }
-    let is_exempt =
-        |path: &str| ["tests", "testbed", "properties", "transcripts", "legacy_"].iter().any(|it| path.contains(it));
+    let is_exempt = |path: &str| ["tests", "testbed", "properties", "transcripts"].iter().any(|it| path.contains(it));
     let mut found = BTreeSet::new();
     for (path, text) in files.iter().filter(|(path, _)| path.contains("/src/") && !is_exempt(path)) {
         let Some(path) = path.strip_prefix("crates/") else { continue };

@@ -10,8 +10,8 @@ use tenure_core::flow::spec::{Column, MetaName, Sink};
 
 use super::{BrokerFacts, MessageMetadata, column_time::IsoTime};
 use crate::{
-    legacy_error::StoredError,
     record::{Cell, Rejected, Rows},
+    stored_error::StoredError,
 };
 
 /// The start of the note. A JSON object follows, which contains only ASCII and no semicolon.
@@ -254,7 +254,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::legacy_error::parse_legacy_error;
+    use crate::stored_error::parse_stored_error;
 
     #[test]
     fn a_value_that_was_noted_as_text_can_be_replayed_as_base64() {
@@ -262,7 +262,7 @@ mod tests {
         let sink = serde_json::from_value(json!({ "sqlite": { "path": "p", "table": "t", "columns": columns } }));
         let mut columns = ArrivalColumns::of(&sink.unwrap()).unwrap();
         let note = json!({ "key": "Bonn", "headers": r#"{"city":"Bonn","flag":null}"# });
-        assert_eq!(columns.restore(&parse_legacy_error(&format!("not a date{NOTE}{note}"))), Ok(()));
+        assert_eq!(columns.restore(&parse_stored_error(&format!("not a date{NOTE}{note}"))), Ok(()));
         let values = Vec::from_iter(columns.0.iter().filter_map(ArrivalColumn::value));
         assert_eq!(values, ["Qm9ubg==", r#"{"city":"Qm9ubg==","flag":null}"#]);
     }

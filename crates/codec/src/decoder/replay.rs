@@ -2,7 +2,7 @@
 //!
 //! A record that the codec rejected is stored as the upstream sent it. A row that the table rejected is stored as a JSON
 //! object of its columns, because the original record is gone by then. The record's error shows which of the two
-//! a stored record is; see [`crate::legacy_error`].
+//! a stored record is; see [`crate::stored_error`].
 
 use std::borrow::Cow;
 
@@ -19,8 +19,8 @@ use super::{
     scan,
 };
 use crate::{
-    legacy_error::{StoredForm, parse_legacy_error},
     record::{Batch, Cell, Rejected, Rows},
+    stored_error::{StoredForm, parse_stored_error},
 };
 
 /// The error for a record that was received only in part.
@@ -82,7 +82,7 @@ impl Replayer {
     /// Adds a stored record to `batch`, as rows or as a rejected record. Returns the number of records that the
     /// document's filter excludes. The batch's position is not changed, and records are not checked for repeats.
     pub fn replay(&mut self, stored: Rejected, batch: &mut Batch) -> usize {
-        let facts = parse_legacy_error(&stored.error);
+        let facts = parse_stored_error(&stored.error);
         let is_complete = stored.is_complete() && facts.form != StoredForm::Fragment;
         let error = facts.original;
         // A record is stored in the feed's charset only if it was rejected before it was converted to UTF-8.
@@ -339,11 +339,11 @@ mod tests {
             (r#"{"csv": {"header": true}}"#, r#"{"n": "/a", "v": "/b"}"#, "1;x"),
         ] {
             let error = rejected_by_codec(codec, columns, line).error;
-            assert_eq!(parse_legacy_error(&error).form, StoredForm::Record, "{error}");
+            assert_eq!(parse_stored_error(&error).form, StoredForm::Record, "{error}");
         }
         let corrupt = decompress_message(Compression::Gzip, b"this is not gzip", 100).unwrap_err().error.to_string();
         for error in [CUT_OFF, LOSS, &corrupt] {
-            assert_eq!(parse_legacy_error(error).form, StoredForm::Fragment, "{error}");
+            assert_eq!(parse_stored_error(error).form, StoredForm::Fragment, "{error}");
         }
     }
 

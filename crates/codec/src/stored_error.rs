@@ -56,7 +56,7 @@ pub struct StoredError<'e> {
 }
 
 /// Parses the error of a rejected record.
-pub fn parse_legacy_error(error: &str) -> StoredError<'_> {
+pub fn parse_stored_error(error: &str) -> StoredError<'_> {
     // The notes are removed from the end. A note that is followed by a closing quote is part of a quoted value.
     let replay_note =
         error.rsplit_once("; not replayed: ").filter(|(_, why)| !why.contains('"') && !why.ends_with(SECRETS_NOTE));
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn a_codec_error_that_quotes_a_value_is_recognised() {
         for error in ERRORS_WITH_VALUES {
-            let stored = parse_legacy_error(error);
+            let stored = parse_stored_error(error);
             assert_eq!((stored.form, stored.original), (StoredForm::Record, *error));
         }
     }
@@ -146,7 +146,7 @@ mod tests {
             for error in
                 [format!("column v: {value:?} is too long"), format!("Duplicate entry '{value}'"), row_error(value)]
             {
-                assert_eq!(parse_legacy_error(&error).form, StoredForm::Row, "{error}");
+                assert_eq!(parse_stored_error(&error).form, StoredForm::Row, "{error}");
             }
         }
         assert_eq!(row_error("violates check constraint"), "violates check constraint");
