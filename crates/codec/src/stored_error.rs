@@ -93,6 +93,11 @@ pub fn row_error(error: &str) -> String {
     format!("{prefix}{error}")
 }
 
+/// In tests, checks that a replay will not mistake an error of the codec for the error of a table.
+pub(crate) fn debug_assert_codec_error(error: &str) {
+    debug_assert_ne!(stored_form(error), StoredForm::Row, "add the start of {error:?} to CODEC_PREFIXES");
+}
+
 fn stored_form(error: &str) -> StoredForm {
     let starts_with_any = |prefixes: &[&str]| prefixes.iter().any(|prefix| error.starts_with(prefix));
     let follows_value = |text: &str, phrase: &str| after_quoted(text).is_some_and(|rest| rest.starts_with(phrase));

@@ -17,7 +17,10 @@ use super::{
     row::RowReader,
     scan,
 };
-use crate::record::{Batch, Position, Rejected, Rows};
+use crate::{
+    record::{Batch, Position, Rejected, Rows},
+    stored_error::debug_assert_codec_error,
+};
 
 /// Base memory limit for the rows of one message. The limit grows by [`ROW_BYTES_PER_BYTE`] for each byte of the
 /// message.
@@ -177,6 +180,7 @@ impl Records {
     pub(super) fn unreadable(&mut self, mut rejected: Rejected, batch: &mut Batch) -> Decoded {
         self.rows.annotate(std::slice::from_mut(&mut rejected));
         self.observer.message(&rejected.raw, false, false);
+        debug_assert_codec_error(&rejected.error);
         batch.rejected.push(rejected);
         Decoded::REJECTED
     }
@@ -323,6 +327,7 @@ impl Reading<'_, '_> {
     fn reject(&mut self, rejected: Rejected) {
         self.max_weight = self.max_weight.saturating_sub(rejected.weight());
         self.is_too_heavy |= self.batch.rows.weight() > self.max_weight;
+        debug_assert_codec_error(&rejected.error);
         self.batch.rejected.push(rejected);
         self.decoded.rejected += 1;
     }
