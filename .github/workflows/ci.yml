@@ -44,6 +44,8 @@ jobs:
         part: [quick, lint, cluster, slow, simulators]
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 90 }}
+    env:
+      TIER: ${{ github.event_name == 'schedule' && 'long' || 'ordinary' }}
     steps:
       - uses: actions/checkout@v4
         with:
@@ -62,11 +64,13 @@ jobs:
             ~/.cache/tenure-ci
             ~/.cargo/registry/cache
             ~/.cargo/registry/index
-          key: ${{ matrix.part }}-${{ steps.month.outputs.month }}-${{ hashFiles('Cargo.*', 'xtask/src/*.rs') }}
-          restore-keys: ${{ matrix.part }}-
+          key: ${{ matrix.part }}-${{ env.TIER }}-${{ steps.month.outputs.month }}-${{ hashFiles('Cargo.*', 'xtask/src/*.rs') }}
+          restore-keys: ${{ matrix.part }}-${{ env.TIER }}-
       - name: Allow the user namespaces that some tests create
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run ${{ matrix.part }} ${{ github.event_name == 'schedule' && '--long' || '' }}
+      - name: Keep DynamoDB Local out of the cache, because it may not be redistributed
+        run: rm -rf ~/.cache/tenure-ci/target/programs/dynamodb
 
   new-seeds:
     if: github.event.schedule == '17 1 * * *'

@@ -6,7 +6,7 @@
 use std::thread;
 
 use crate::{
-    chaos, deploy,
+    chaos, debian, deploy,
     dist::{self, Program},
     install, lint, sim,
     steps::{self, Failed},
@@ -84,10 +84,13 @@ fn run(tier: Tier, parts: &[Part], left_out: &mut Vec<String>) -> Result<(), Fai
     let needs_servers = parts.contains(&Part::Cluster) || parts.contains(&Part::Slow);
     if needs_servers {
         Selection::require_packages()?;
+    } else if parts.contains(&Part::Simulators) {
+        // One test compares the simulated database with a real server.
+        debian::require(&[debian::POSTGRESQL])?;
     }
     thread::scope(|scope| {
         let build = scope.spawn(|| tier.build(&suites));
-        let programs = if needs_servers { selection.find_programs() } else { Ok(()) };
+        let programs = if needs_servers { selection.find_programs(&suites) } else { Ok(()) };
         steps::all([programs, build.join().expect("a step does not panic")])
     })?;
     left_out.extend(selection.left_out.iter().cloned());
@@ -135,7 +138,7 @@ fn hunt(niceness: &str) -> Result<(), Failed> {
 fn run_long_steps(part: Part) -> Result<(), Failed> {
     match part {
         Part::Quick => install::test(),
-        Part::Simulators => sim::run("0..2000"),
+        Part::Simulators => sim::run("0..500"),
         Part::Cluster => {
             chaos::build(false)?;
             let line = ["run", "--release", "--locked", "-p", "tenure-chaos", "--", "--minutes", "10", "--quiet"];

@@ -1,4 +1,4 @@
-//! Installs programs from conda-forge into a directory of this checkout. This is for programs that Debian does not
+//! Installs programs from conda-forge into the build directory. This is for programs that Debian does not
 //! package.
 
 use std::path::Path;

@@ -1,5 +1,5 @@
 //! Downloads DynamoDB Local. Amazon licenses it only to AWS account holders and forbids redistribution, so each
-//! checkout downloads its own copy.
+//! machine downloads its own copy.
 
 use std::{fs, io, path::PathBuf};
 

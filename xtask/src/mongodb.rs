@@ -1,4 +1,4 @@
-//! Installs a MongoDB server for the tests. Debian does not package one, so each checkout installs it from conda-forge.
+//! Installs a MongoDB server for the tests. Debian does not package one, so it is installed from conda-forge.
 
 use std::path::PathBuf;
 

@@ -132,13 +132,8 @@ impl Selection {
     }
 
     /// Finds or downloads the other servers and the earlier releases.
-    pub(crate) fn find_programs(&mut self) -> Result<(), Failed> {
+    pub(crate) fn find_programs(&mut self, suites: &[Suite]) -> Result<(), Failed> {
         let tier = self.tier;
-        self.set(pelicanfs::VARIABLE, &pelicanfs::python()?);
-        for program in [edc::control_plane(), brokers::kafka()] {
-            self.set(program.variable, &program.class_path(None)?);
-        }
-        self.skip(edc::CONFORMANCE_TESTS, "the official DPS test kit and EDC 0.18: `cargo xtask conformance`");
 
         // DynamoDB Local and MongoDB are not free software and Debian does not package them, so they are downloaded
         // only on request.
@@ -164,6 +159,16 @@ impl Selection {
                 }
             }
         }
+
+        // Only the cluster tests need the remaining programs.
+        if !suites.contains(&Suite::Cluster) {
+            return Ok(());
+        }
+        self.set(pelicanfs::VARIABLE, &pelicanfs::python()?);
+        for program in [edc::control_plane(), brokers::kafka()] {
+            self.set(program.variable, &program.class_path(None)?);
+        }
+        self.skip(edc::CONFORMANCE_TESTS, "the official DPS test kit and EDC 0.18: `cargo xtask conformance`");
 
         match if tier.is_ci { Some(deploy::tools()?) } else { deploy::installed() } {
             Some(tools) => self.set(deploy::VARIABLE, &tools),
