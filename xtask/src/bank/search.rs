@@ -24,6 +24,10 @@ pub(super) fn catching_seed(
         }
     }
     let others = if violated.is_empty() { String::new() } else { format!("; only {violated:?} did") };
+    if max_seeds == 0 {
+        let remedy = "run `cargo xtask bugs --record` to find another seed, and commit that seed";
+        return Err(Failed(format!("`{invariant}` did not catch it with seed {recorded}{others}; {remedy}")));
+    }
     Err(Failed(format!("`{invariant}` did not catch it with seed {recorded} or {max_seeds} more seeds{others}")))
 }
 
