@@ -2,7 +2,7 @@
 //! outlive their clients and hang with their locks, commits and claims whose answers get lost,
 //! restarts, and a failover that forgets what was not replicated.
 //!
-//! What a statement does is restated here from the product's own SQL (`connect::sink::postgres::fence`);
+//! What a statement does is restated here from the product's own SQL (`tenure_sinks::postgres::fence`);
 //! that the SQL does the same is shown against a real server by the connectors' tests.
 
 mod archive;

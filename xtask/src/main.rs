@@ -36,7 +36,7 @@ Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md desc
 
   cargo xtask test     the quick tests, and also real servers, clusters of processes, EDC, the browser and the simulators
       --install        install missing Debian packages instead of only naming them
-      --long           use the full sizes, and also test against release 0.1.0
+      --long           use the full sizes, and also test against the older releases
   cargo xtask lint     check formatting, clippy and documentation; changes nothing
   cargo xtask ci       everything that CI checks, or the parts named: quick, lint, cluster, slow, simulators
       --install        as above

@@ -12,7 +12,8 @@ fn main() {
   cargo xtask test        real database servers, the slower process tests, the browser, release 0.3.0,
                           EDC 0.15.1, message brokers, the cargo features, the simulators and the fuzz corpus
   cargo xtask conformance the official test kit of Data Plane Signaling, and EDC 0.18
-  cargo xtask ci --long   also the full sizes, older releases, thousands of seeds and the deliberate bugs
+  cargo xtask ci          also lint, the deliberate bugs and the packages
+  cargo xtask ci --long   also the full sizes, older releases, thousands of seeds and chaos
 "
     );
 }

@@ -22,8 +22,8 @@
 //!   can be hashed: `untimed::store`.
 //! * What a node does with an order (`core::node`), without its clock, pace and patience, which do not
 //!   matter where everything may take as long as it likes: `untimed::node`.
-//! * The fence row's statements (`connect::sink::postgres::fence`) and how an unanswered commit is
-//!   resolved (`connect::sink::committer`): `untimed::sink`.
+//! * The fence row's statements (`tenure_sinks::postgres::fence`) and how an unanswered commit is
+//!   resolved (`tenure_pipeline::committer`): `untimed::sink`.
 //!
 //! `sim/model/README.md` says what is claimed and what is left out.
 

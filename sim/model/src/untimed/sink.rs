@@ -1,5 +1,5 @@
 //! What happens at the sink: one fence row with a lock, as the statements in
-//! `connect::sink::postgres::fence` treat it.
+//! `tenure_sinks::postgres::fence` treat it.
 
 use super::{
     Protocol,
