@@ -1,4 +1,4 @@
-//! The parts of the directors' API that nodes use too. A director's own routes are in [`tenure_director`].
+//! The parts of the directors' API that nodes use too. A director's own routes are in the `director` crate.
 
 use axum::{
     Json,

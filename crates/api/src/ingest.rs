@@ -1,6 +1,6 @@
 //! Receives POST requests for flows with an `ingest` source. Any server accepts a request and forwards it to the flow's
 //! holder, which checks the request's token or signature. GET requests to the same path are handled in
-//! [`crate::serve`].
+//! [`mod@crate::serve`].
 
 use std::{
     sync::{Arc, OnceLock},

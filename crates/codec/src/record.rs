@@ -302,7 +302,7 @@ pub struct Batch {
     pub rejected: Vec<Rejected>,
     /// The stored rejected records that this batch replays. The sink deletes them in the batch's transaction, before it
     /// stores the batch's own rejected records. Rows of such a batch that the table rejects do not count towards
-    /// [`MAX_CONSECUTIVE_REJECTED`](tenure_pipeline::committer::MAX_CONSECUTIVE_REJECTED).
+    /// the committer's `MAX_CONSECUTIVE_REJECTED`.
     pub replayed: Box<[RejectedId]>,
     /// The position after the last record. `None` leaves the stored position unchanged.
     pub position: Option<Position>,

@@ -1,5 +1,5 @@
-//! The director process, which wraps [`Director`], and the client with which nodes, services and other directors
-//! call it. A director has no store and no session, because it must keep responding when the cluster is
+//! The director process, which wraps [`tenure_core::director::Director`], and the client with which nodes, services and
+//! other directors call it. A director has no store and no session, because it must keep responding when the cluster is
 //! unavailable.
 
 mod advertise;
