@@ -3,7 +3,10 @@
 use std::{
     io::{self, Write as _},
     path::Path,
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     thread,
     time::Duration,
 };
@@ -36,10 +39,15 @@ use crate::support::{self, TIMEOUT, eventually, spec, world};
 /// Starts a feed of records numbered 1 to `last`. The feed resumes inclusively: it starts with the record at the
 /// requested position, which the client already has.
 fn feed(last: u64) -> Upstream {
+    growing_feed(Arc::new(last.into()))
+}
+
+/// Like [`feed`], but each connection reads the current value of `last`.
+fn growing_feed(last: Arc<AtomicU64>) -> Upstream {
     Upstream::start(move |mut client| {
         let from = client.line().trim_end_matches('\n').strip_prefix("FROM ").unwrap().parse().unwrap_or(1);
         let mut stream = client.into_stream();
-        for seq in from..=last {
+        for seq in from..=last.load(Ordering::SeqCst) {
             if stream.write_all(format!("{{\"seq\":{seq},\"price\":{}.5}}\n", seq * 10).as_bytes()).is_err() {
                 return;
             }
@@ -127,19 +135,20 @@ async fn holders_that_are_killed_at_any_point_lose_and_double_nothing() {
     const LAST: u64 = 20_000;
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("feeds.db");
-    let feed = feed(LAST);
+    let available = Arc::new(AtomicU64::new(0));
+    let feed = growing_feed(available.clone());
     let flow = flow(&feed, &file, "increasing");
     let mut rng = Rng::from_seed(11);
     for epoch in 1..=12 {
+        // Each holder gets new records, however many the earlier holders stored before they were killed.
+        available.store(epoch * 1500, Ordering::SeqCst);
         let node = Node::new(&format!("n{epoch}"));
         let attempt = node.start(&flow, grant(RideThrough, epoch));
         let enough = 1 + rng.below(1500);
-        eventually("the attempt commits some rows", || {
-            attempt.committed() >= enough || stored(&file).len() as u64 == LAST
-        })
-        .await;
+        eventually("the attempt commits some rows", || attempt.committed() >= enough).await;
         attempt.kill().await;
     }
+    available.store(LAST, Ordering::SeqCst);
     let node = Node::new("last");
     let attempt = node.start(&flow, grant(RideThrough, 13));
     eventually("all records are stored", || fence_or_none(&file).as_deref() == Some("20000")).await;
