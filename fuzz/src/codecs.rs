@@ -58,7 +58,7 @@ pub(crate) fn decoded<'d>(spec: &Spec, chunks: impl IntoIterator<Item = &'d [u8]
         assert!(chunk.is_empty(), "a chunk is used up");
     }
     records.extend(decoder.end_record(&mut batch));
-    assert_eq!(decoder.unfinished(), 0);
+    assert_eq!(decoder.splitter.unfinished(), 0);
     (records, batch)
 }
 
@@ -77,7 +77,7 @@ pub(crate) fn is_bounded<'d>(spec: &Spec, chunks: impl IntoIterator<Item = &'d [
         let most = 2 * MAX_REJECTED_BYTES.max(max_line as usize + 1) + MAX_POSITION_BYTES;
         let held = memory::held() - before;
         assert!(held <= most as isize, "{held} bytes are held; at most {most} are expected");
-        let arrived = decoder.unfinished();
+        let arrived = decoder.splitter.unfinished();
         assert!(arrived > 0 || held <= REMEMBERED, "{held} bytes are held between lines");
     }
 }

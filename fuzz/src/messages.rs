@@ -26,8 +26,8 @@ pub(crate) fn messages(data: &[u8]) {
             all
         });
         assert_eq!((batch.rows.len(), batch.rejected.len()), (decoded.rows, decoded.rejected));
-        assert_eq!((batch.position.is_some(), decoder.unfinished()), (decoded.has_moved, 0));
-        let notice = decoder.symptom().and_then(|symptom| symptom.notice(std::time::Duration::MAX, true));
+        assert_eq!((batch.position.is_some(), decoder.splitter.unfinished()), (decoded.has_moved, 0));
+        let notice = decoder.frames.symptom().and_then(|symptom| symptom.notice(std::time::Duration::MAX, true));
         assert!(notice.is_none_or(|notice| !notice.detail.contains(is_unprintable)));
     }
 }

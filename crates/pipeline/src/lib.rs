@@ -16,6 +16,7 @@
 pub mod committer;
 pub mod committer_task;
 pub mod connectors;
+mod entries;
 pub mod gauge;
 pub mod latency;
 pub mod outlets;

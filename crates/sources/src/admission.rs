@@ -34,7 +34,7 @@ pub(crate) fn is_needed(spec: &Spec, body: &[u8]) -> bool {
 pub(crate) fn admit(spec: &Spec, headers: &HeaderMap, body: &[u8]) -> Result<(), BodyRejection> {
     let (mut decoder, mut batch, mut rejected) = (Decoder::new(spec, None), Batch::default(), 0);
     // Columns with headers or the time of arrival count towards the size of the rows. All times have the same length.
-    decoder.arrive(Arrival { unix_micros: 1, metadata: Some(headers) });
+    decoder.frames.arrive(Arrival { unix_micros: 1, metadata: Some(headers) });
     let mut check = |batch: &mut Batch, line: usize| {
         let all = std::mem::take(batch).rejected;
         rejected += all.len();

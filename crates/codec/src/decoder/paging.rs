@@ -6,7 +6,7 @@ use tenure_core::flow::{
 };
 
 use super::{
-    Decoder,
+    FrameDecoder,
     condition::plain,
     ndjson::{PointerTree, ValueTarget},
 };
@@ -30,7 +30,7 @@ pub(super) struct PageContent {
     pub(super) has_cursor: bool,
 }
 
-impl Decoder {
+impl FrameDecoder {
     /// Returns what the current response says about the next page.
     pub fn page(&self) -> PageOutcome {
         let empty_pages = self.records.pages.as_ref().map_or(0, |pages| pages.empty_pages);
@@ -88,7 +88,6 @@ mod tests {
     use serde_json::json;
     use tenure_core::flow::Document;
 
-    use super::*;
     use crate::record::Batch;
 
     /// Decodes one response. Returns whether there are more pages, the stored cursor, and the number of rejections.
@@ -101,9 +100,9 @@ mod tests {
         let flow =
             json!({ "id": "a", "source": { "http": http }, "codec": { "ndjson": codec }, "sink": { "stdout": {} } });
         let spec = serde_json::from_value::<Document>(flow).unwrap().check().unwrap();
-        let (mut decoder, mut batch) = (Decoder::new(&spec, None), Batch::default());
+        let (mut decoder, mut batch) = (crate::decoder::Decoder::new(&spec, None), Batch::default());
         decoder.next(&mut format!("{page}\n").as_bytes(), &mut batch).unwrap();
-        (decoder.page().has_more, batch.position.map(|position| position.0.into()), batch.rejected.len())
+        (decoder.frames.page().has_more, batch.position.map(|position| position.0.into()), batch.rejected.len())
     }
 
     fn with_cursor() -> serde_json::Value {

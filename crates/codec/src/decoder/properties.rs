@@ -127,7 +127,7 @@ proptest! {
             let all = decoded(&mut decoder, message);
             let alone = decoded(&mut Decoder::new(&spec, None), message);
             prop_assert_eq!(all, alone);
-            prop_assert_eq!(decoder.unfinished(), 0);
+            prop_assert_eq!(decoder.splitter.unfinished(), 0);
         }
     }
 

@@ -388,7 +388,7 @@ fn a_column_that_is_never_found_is_told_after_a_thousand_rows_and_until_it_is_fo
     let (mut decoder, mut batch) = (Decoder::new(&spec, None), Batch::default());
     let mut read = |mut text: &[u8]| {
         while decoder.next(&mut text, &mut batch).is_some() {}
-        decoder.empty_column()
+        decoder.frames.empty_column()
     };
     assert_eq!(read(&b"{\"a\":1,\"b\":2}\n".repeat(999)), None);
     assert_eq!(read(b"{\"a\":1,\"b\":2}\n"), Some(1));

@@ -1,7 +1,8 @@
 //! The inputs and dependencies of a pipeline.
 
-use std::{sync::Arc, time::Duration};
+use std::{future::poll_fn, sync::Arc, task::Poll, time::Duration};
 
+use futures_util::future::BoxFuture;
 use tenure_core::{
     flow::{Exit, Spec},
     grant::Grant,
@@ -47,29 +48,31 @@ impl Parts {
     pub(super) fn check_grant(&self) -> Result<(), Exit> {
         self.grant.permit(self.world.now()).map(drop).ok_or_else(lease_unconfirmed)
     }
-}
 
-/// Copies of the document's settings that are needed for every record. On a node with thousands of slow feeds, reading
-/// them from the document would miss the processor's cache each time.
-pub(super) struct Settings {
-    /// See [`Document::reconnects_after`](tenure_core::flow::Document::reconnects_after).
-    pub(super) idle_timeout: CompactSpan,
-    /// The sink option `linger`, or the sink's [period between files](FlowSink::file_period).
-    pub(super) linger: CompactSpan,
-    /// Whether the upstream waits for acknowledgements.
-    pub(super) acknowledges: bool,
-}
+    /// Awaits `work`, but abandons it as soon as the flow is asked to stop in any way. It is safe to abandon a claim or the
+    /// opening of a source: nothing has been read yet, and the next holder can repeat the claim. However, an abandoned
+    /// MQTT login can hide the loss of a session, as `docs/reference/brokers.md` describes.
+    pub(super) async fn unless_stopped<T>(&self, mut work: BoxFuture<'static, T>) -> Result<T, Exit> {
+        poll_fn(|cx| match self.stop.watch(cx) {
+            Some(_) => Poll::Ready(Err(Exit::Stopped)),
+            None => work.as_mut().poll(cx).map(Ok),
+        })
+        .await
+    }
 
-impl Settings {
-    pub(super) fn of(Parts { spec, sink, .. }: &Parts) -> Settings {
-        let linger = sink.file_period().or(spec.sink.linger());
-        let (idle_timeout, linger) = (CompactSpan::of(spec.reconnects_after()), CompactSpan::of(linger));
-        Settings { idle_timeout, linger, acknowledges: spec.source.capabilities().acknowledges }
+    /// Notes whether the latest chunk has only continued a record, without completing any.
+    pub(super) fn note_incomplete_record(&self, is_incomplete: bool) {
+        if is_incomplete {
+            self.gauge.incomplete_record.start(self.world.now());
+        } else {
+            self.gauge.incomplete_record.clear();
+        }
     }
 }
 
 /// An optional duration in a quarter of the memory, because a node has thousands of pipelines. It counts milliseconds,
-/// and a duration of 49 days or more counts as absent.
+/// and a duration of 49 days or more counts as absent. Pipelines copy the settings that they need for every record,
+/// because reading them from the document would miss the processor's cache each time.
 #[derive(Clone, Copy)]
 pub(super) struct CompactSpan(u32);
 

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use tenure_codec::record::{Batch, Position};
 use tenure_core::flow::Exit;
 
-use super::{Parts, unless_stopped};
+use super::Parts;
 use crate::sink::{Claimed, Written, driver::lease_unconfirmed};
 
 /// Puts the requested position in place of the stored one, which the claim has discarded. If the claim did return a
@@ -40,7 +40,7 @@ pub(super) async fn store_start(parts: &Parts, claimed: &mut Claimed, position: 
 async fn store(parts: &Parts, claimed: &mut Claimed) -> Result<(), Exit> {
     let permit = parts.grant.permit(parts.world.now()).ok_or_else(lease_unconfirmed)?;
     let batch = Batch { position: claimed.position.clone(), ..Batch::default() };
-    match unless_stopped(&parts.stop, parts.sink.write(permit, claimed.seq + 1, batch)).await? {
+    match parts.unless_stopped(parts.sink.write(permit, claimed.seq + 1, batch)).await? {
         Written::Committed { .. } => claimed.seq += 1,
         Written::Fenced { by } => return Err(Exit::Fenced { by }),
         Written::Failed(reason) => return Err(Exit::Failed(reason)),

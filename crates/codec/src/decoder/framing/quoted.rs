@@ -106,10 +106,6 @@ impl QuotedLines {
         self.release();
     }
 
-    pub(in crate::decoder) fn has_ready(&self) -> bool {
-        !self.ready.is_empty()
-    }
-
     pub(super) fn take_unfinished(&mut self) -> Option<Line<'static>> {
         if !self.holds_lines() {
             return self.lines.end();

@@ -121,7 +121,7 @@ fn a_stray_quote_costs_only_its_own_line() {
     }
     let mut live = Decoding::new(tcp(), two_fields(), &["/a"]);
     live.send(format!("1,\"open\n{}", "2,x\n".repeat(100)));
-    assert_eq!((live.total.rows, live.total.rejected, live.decoder.unfinished()), (100, 1, 0));
+    assert_eq!((live.total.rows, live.total.rejected, live.decoder.splitter.unfinished()), (100, 1, 0));
     Decoding::of(two_fields(), &["/a"], "1,\"a \"b\" c\"\n").assert_rejected(&[(b"1,\"a \"b\" c\"", "closing quote")]);
     Decoding::of(two_fields(), &["/a"], "1, \"a,b\"\n").assert_rejected(&[(b"1, \"a,b\"", "a space precedes")]);
 }
@@ -162,7 +162,7 @@ fn fields_that_the_header_does_not_name_are_not_lost() {
 #[test]
 fn a_skipped_header_is_counted_and_is_not_a_symptom() {
     let feed = Decoding::of(json!({ "csv": { "header": true, "fields": ["a"] } }), &["/a"], "name\n");
-    assert_eq!((feed.total.filtered, feed.total.records(), feed.decoder.symptom()), (1, 1, None));
+    assert_eq!((feed.total.filtered, feed.total.records(), feed.decoder.frames.symptom()), (1, 1, None));
 }
 
 #[test]
@@ -313,11 +313,19 @@ fn a_cursor_is_stored_with_its_page() {
         feed.batch = Batch::default();
         feed.decoder.reconnect(None);
         feed.send(format!("{page}\n"));
-        assert_eq!((feed.rows().len(), feed.position(), feed.decoder.has_more()), (rows, position, has_more), "{page}");
-        assert_eq!(feed.decoder.symptom(), None, "{page}");
+        assert_eq!(
+            (feed.rows().len(), feed.position(), feed.decoder.frames.has_more()),
+            (rows, position, has_more),
+            "{page}"
+        );
+        assert_eq!(feed.decoder.frames.symptom(), None, "{page}");
     }
     feed.send("{\"error\":\"token_revoked\"}\n");
-    assert!(feed.decoder.has_more().is_none() && feed.decoder.symptom().is_some() && !feed.total.lacks_position);
+    assert!(
+        feed.decoder.frames.has_more().is_none()
+            && feed.decoder.frames.symptom().is_some()
+            && !feed.total.lacks_position
+    );
 }
 
 #[test]

@@ -109,13 +109,13 @@ fn arrival_columns() -> Value {
 
 #[test]
 fn each_message_has_its_own_time_of_arrival_and_headers() {
-    assert!(!decoder(ndjson(), json!({ "c": { "at": "/seq", "epoch": "s" } }), false).wants_arrival());
+    assert!(!decoder(ndjson(), json!({ "c": { "at": "/seq", "epoch": "s" } }), false).frames.wants_arrival());
     let decoder = &mut decoder(ndjson(), arrival_columns(), false);
-    assert!(decoder.wants_arrival());
+    assert!(decoder.frames.wants_arrival());
     let mut headers = HeaderMap::new();
     headers.append("x-event", HeaderValue::from_static("a; b"));
     headers.append("x-event", HeaderValue::from_bytes(b"caf\xe9").unwrap());
-    decoder.arrive(Arrival { unix_micros: 1, metadata: Some(&headers) });
+    decoder.frames.arrive(Arrival { unix_micros: 1, metadata: Some(&headers) });
     assert_eq!(decode(decoder, r#"{"seq": null}"#).1, ["1970-01-01T00:00:00.000001Z|a; b, café|NULL"]);
 
     let note =
@@ -125,11 +125,11 @@ fn each_message_has_its_own_time_of_arrival_and_headers() {
         assert!(error.ends_with(note) && error.matches("arrived with").count() == 1, "{error}");
     }
 
-    decoder.arrive(Arrival { unix_micros: 2, metadata: Some(&HeaderMap::new()) });
+    decoder.frames.arrive(Arrival { unix_micros: 2, metadata: Some(&HeaderMap::new()) });
     assert_eq!(decode(decoder, r#"{"seq": null}"#).1, ["1970-01-01T00:00:00.000002Z|NULL|NULL"]);
 
     headers.insert("x-event", HeaderValue::from_str(&"x".repeat(3_000)).unwrap());
-    decoder.arrive(Arrival { unix_micros: 3, metadata: Some(&headers) });
+    decoder.frames.arrive(Arrival { unix_micros: 3, metadata: Some(&headers) });
     assert!(decode(decoder, "not JSON").1[0].ends_with("headers that are too long to keep"));
 }
 
@@ -139,7 +139,7 @@ fn a_record_that_arrives_again_later_is_still_a_repeat() {
     let decoder = &mut decoder(codec, arrival_columns(), false);
     let counts = [1, 2].map(|unix_micros| {
         decoder.reconnect(None);
-        decoder.arrive(Arrival { unix_micros, metadata: None });
+        decoder.frames.arrive(Arrival { unix_micros, metadata: None });
         let (decoded, _) = decode(decoder, r#"{"all": [{"seq": 1}, {"seq": 2}]}"#);
         (decoded.rows, decoded.repeated)
     });

@@ -1,22 +1,25 @@
-//! Decodes chunks of source data into the next batch for the sink. The batch size limit adapts to the sink's speed. The
+//! Decodes the reader's entries into the next batch for the sink. The batch size limit adapts to the sink's speed. The
 //! code calls this limit the window.
 
-use std::{collections::VecDeque, sync::atomic::Ordering, time::Duration};
+use std::{sync::atomic::Ordering, time::Duration};
 
 use tenure_codec::{
-    decoder::{Arrival, Decoded, Decoder, MessageMetadata, loss_record, sample},
+    decoder::{Arrival, Decoded, FrameDecoder, MessageMetadata, loss_record, sample},
     record::{Batch, Extent, Position},
 };
 use tenure_core::{
-    flow::{Spec, files::MAX_FILE_BATCH_BYTES, symptom::MAX_GREETING_RECORDS},
+    flow::{broker::BrokerLoss, files::MAX_FILE_BATCH_BYTES, symptom::MAX_GREETING_RECORDS},
     moment::Moment,
 };
 
-use super::{
-    memory::Share,
-    parts::{CompactSpan, Parts},
+use crate::{
+    entries::FeedEntry,
+    pipeline::{
+        memory::Share,
+        parts::{CompactSpan, Parts},
+    },
+    source::SourceSecrets,
 };
-use crate::source::{Chunk, End, MessageContent, Source, SourceMessage, SourceSecrets};
 
 /// The default batch size limit (window), in records. A flow stops reading while this many records are waiting for the
 /// sink. Another batch of the same size may be in flight, so that reading and writing overlap.
@@ -33,18 +36,14 @@ pub const MIN_WINDOW_RECORDS: usize = 32;
 /// The batch size limit can grow beyond its default if a batch is written in less than this time.
 const FAST_WRITE_THRESHOLD: Duration = Duration::from_millis(100);
 /// A sink is considered slow if a write takes at least this long.
-pub(super) const SLOW_WRITE_THRESHOLD: Duration = Duration::from_millis(400);
+pub(in crate::pipeline) const SLOW_WRITE_THRESHOLD: Duration = Duration::from_millis(400);
 /// Target for the duration of a write. If a write takes longer, the batch size limit shrinks in proportion.
 const WINDOW_SHRINK_THRESHOLD: Duration = Duration::from_secs(1);
-/// Maximum number of bytes to read and buffer while the next batch is full. A flow reads ahead like this only if its
-/// upstream expects keepalives or replies. The upstream's pings are mixed in with the data, so the flow must keep
-/// reading to see them.
-const MAX_READ_AHEAD_BYTES: usize = 8 * 1024 * 1024;
 
-pub(super) struct Intake {
-    pub(super) decoder: Decoder,
+pub(in crate::pipeline) struct Intake {
+    pub(in crate::pipeline) decoder: FrameDecoder,
     /// The next batch, which grows while the previous one is in flight.
-    pub(super) pending: Batch,
+    pub(in crate::pipeline) pending: Batch,
     /// Memory used by the rejected records and the positions of messages in `pending`, in bytes.
     other_bytes: usize,
     /// Maximum number of records in `pending`. The byte limit is proportional to this value, and equals [`BATCH_BYTES`]
@@ -55,49 +54,38 @@ pub(super) struct Intake {
     is_file_full: bool,
     /// Memory used by the batch that is being written to the sink, in bytes.
     sent: usize,
-    pub(super) sent_records: usize,
+    pub(in crate::pipeline) sent_records: usize,
     /// The size of the batch in flight, if that batch was full. The next batch will probably be full too, so its
     /// buffers get that size at once instead of being copied each time they double.
     expected: Extent,
     /// This flow's share of the node's memory budget. It covers both the batch being written and the next batch.
     share: Share,
-    /// Chunks that did not fit into the next batch, in arrival order.
-    ahead: VecDeque<Rest>,
-    /// The number of undecoded bytes in `ahead`.
-    ahead_bytes: usize,
-    pub(super) secrets: Option<SourceSecrets>,
+    /// The number of bytes that wait in the reader because they did not fit into the next batch.
+    pub(in crate::pipeline) queued_bytes: usize,
+    /// When the source was opened, or when reading last resumed after waiting for the sink.
+    pub(super) idle_since: Moment,
+    pub(in crate::pipeline) secrets: Option<SourceSecrets>,
     /// Whether the sink has stored a position, or will store one with the next batch.
     has_position: bool,
     /// True if the flow's status (`parts.gauge`) currently reports a problem with the upstream's messages.
     has_symptom: bool,
     /// Whether any records were read and then discarded without being stored.
-    pub(super) has_discarded: bool,
+    pub(in crate::pipeline) has_discarded: bool,
     /// The last position that was reached without producing a row, and the time at which it was reached.
     passed: Option<Box<(Moment, Position)>>,
     /// The flow's `supervision.freshness`.
-    pub(super) freshness: CompactSpan,
+    pub(in crate::pipeline) freshness: CompactSpan,
     /// The start and end of a silence that exceeded `freshness`, until it has been recorded in the gap ledger.
-    pub(super) silence: Option<Box<(Moment, Moment)>>,
-}
-
-/// A chunk, or its remainder, that is waiting to be decoded.
-struct Rest {
-    bytes: Vec<u8>,
-    /// The number of bytes that are already decoded.
-    done: usize,
-    end: End,
-    /// True if decoding of the chunk has started.
-    begun: bool,
-    /// The wall-clock time at which the chunk was read, in microseconds since 1970. Present only if a column needs it,
-    /// and the decoder has not received it yet.
-    arrived: Option<i64>,
+    pub(in crate::pipeline) silence: Option<Box<(Moment, Moment)>>,
 }
 
 impl Intake {
-    pub(super) fn new(spec: &Spec, committed: Option<Position>, share: Share, window: usize) -> Intake {
+    pub(in crate::pipeline) fn new(parts: &Parts, committed: Option<Position>, window: usize) -> Intake {
+        let Parts { spec, sink, memory, world, .. } = parts;
+        let share = if sink.file_period().is_some() { memory.file_share() } else { memory.share() };
         Intake {
             has_position: committed.is_some(),
-            decoder: Decoder::new(spec, committed.filter(|position| !position.0.is_empty())),
+            decoder: FrameDecoder::new(spec, committed.filter(|position| !position.0.is_empty())),
             pending: Batch::default(),
             other_bytes: 0,
             window,
@@ -106,8 +94,8 @@ impl Intake {
             sent_records: 0,
             expected: Extent::default(),
             share,
-            ahead: VecDeque::new(),
-            ahead_bytes: 0,
+            idle_since: world.now(),
+            queued_bytes: 0,
             secrets: None,
             has_symptom: false,
             has_discarded: false,
@@ -117,32 +105,30 @@ impl Intake {
         }
     }
 
-    /// Starts reading a source that was just opened.
-    pub(super) fn start(&mut self, source: &dyn Source) {
-        self.decoder.reconnect(source.charset());
-        self.secrets = source.secrets();
-    }
-
     /// Redacts the flow's secrets from text received from the upstream.
-    pub(super) fn without_secrets(&self, text: String) -> String {
+    pub(in crate::pipeline) fn without_secrets(&self, text: String) -> String {
         match &self.secrets {
             Some(secrets) => secrets.redact(text),
             None => text,
         }
     }
 
-    /// Returns the last time that the position advanced without a row being produced. That happens when a record is
-    /// filtered out, or when an event has an ID but no data.
-    pub(super) fn passed_at(&self) -> Moment {
-        self.passed.as_ref().map_or(Moment(0), |passed| passed.0)
+    /// Returns the time since which the feed counts as idle. Waiting for the sink does not count. A position that
+    /// advances without a row is activity: a record was filtered out, or an event had an ID but no data.
+    pub(in crate::pipeline) fn last_activity(&self, now: Moment, parts: &Parts) -> Moment {
+        if self.is_full() {
+            return now;
+        }
+        let passed = self.passed.as_ref().map_or(Moment(0), |passed| passed.0);
+        Moment(parts.gauge.last_record.load(Ordering::Relaxed)).max(self.idle_since).max(passed)
     }
 
     /// True if the next batch contains a new position but no records.
-    pub(super) fn has_only_a_position(&self) -> bool {
+    pub(in crate::pipeline) fn has_only_a_position(&self) -> bool {
         self.waiting() == 0 && self.pending.position.is_some()
     }
 
-    pub(super) fn is_full(&self) -> bool {
+    pub(in crate::pipeline) fn is_full(&self) -> bool {
         if self.share.is_for_files {
             return self.is_file_full;
         }
@@ -153,7 +139,7 @@ impl Intake {
             || (waiting > 0 && self.share.is_exhausted())
     }
 
-    pub(super) fn is_for_files(&self) -> bool {
+    pub(in crate::pipeline) fn is_for_files(&self) -> bool {
         self.share.is_for_files
     }
 
@@ -162,11 +148,11 @@ impl Intake {
     }
 
     /// Returns the number of records that were passed to the sink and have not been committed.
-    pub(super) fn unconfirmed(&self) -> usize {
+    pub(in crate::pipeline) fn unconfirmed(&self) -> usize {
         if self.sent > 0 { self.sent_records } else { 0 }
     }
 
-    pub(super) fn waiting(&self) -> usize {
+    pub(in crate::pipeline) fn waiting(&self) -> usize {
         self.pending.rows.len() + self.pending.rejected.len()
     }
 
@@ -176,7 +162,10 @@ impl Intake {
 
     /// Adjusts the batch size limit after the batch in flight was committed. `took` is the duration of the write.
     /// `for_rows` is the part of that duration which a smaller batch could have saved.
-    pub(super) fn committed(&mut self, took: Duration, for_rows: Duration) {
+    pub(in crate::pipeline) fn committed(&mut self, now: Moment, took: Duration, for_rows: Duration) {
+        if self.is_full() {
+            self.idle_since = now;
+        }
         if for_rows > WINDOW_SHRINK_THRESHOLD {
             let fitting = self.window as u128 * WINDOW_SHRINK_THRESHOLD.as_millis() / for_rows.as_millis();
             self.window = (fitting as usize).max(MIN_WINDOW_RECORDS);
@@ -191,23 +180,22 @@ impl Intake {
             self.window = (self.window * 2).min(BATCH_RECORDS * MAX_WINDOW_FACTOR);
         }
         (self.sent, self.expected) = (0, Extent::default());
-        self.share.set(self.weight() + self.ahead_bytes);
+        self.share.set(self.weight() + self.queued_bytes);
         self.check_file_size();
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.pending.is_empty() && self.ahead.is_empty()
+    pub(in crate::pipeline) fn is_empty(&self) -> bool {
+        self.pending.is_empty() && self.queued_bytes == 0
     }
 
-    pub(super) fn discard(&mut self) {
+    pub(in crate::pipeline) fn discard(&mut self) {
         self.has_discarded |= !self.is_empty();
         self.pending = Batch::default();
         (self.other_bytes, self.is_file_full) = (0, false);
-        self.ahead = VecDeque::new();
-        self.ahead_bytes = 0;
+        self.queued_bytes = 0;
     }
 
-    pub(super) fn take_batch(&mut self) -> Batch {
+    pub(in crate::pipeline) fn take_batch(&mut self) -> Batch {
         (self.sent, self.sent_records) = (self.weight(), self.waiting());
         // A file that was written early because memory is short must not reserve more memory.
         let is_large = if self.is_for_files() { self.sent >= MAX_FILE_BATCH_BYTES } else { self.is_full() };
@@ -216,168 +204,56 @@ impl Intake {
         std::mem::take(&mut self.pending)
     }
 
-    /// Decodes a chunk into the next batch, and buffers whatever does not fit.
-    pub(super) fn take(&mut self, chunk: Chunk<'_>, parts: &Parts) {
-        parts.gauge.bytes.fetch_add(chunk.bytes.len() as u64, Ordering::Relaxed);
-        // An empty chunk only ends a record, whose bytes arrived earlier.
-        let arrived = self.arrival_time(parts).filter(|_| !chunk.bytes.is_empty());
-        if self.is_full() || !self.ahead.is_empty() {
-            self.keep(Rest { bytes: chunk.bytes.to_vec(), done: 0, end: chunk.end, begun: false, arrived });
-        } else {
-            self.arrive(arrived, None);
-            self.take_in(chunk, true, parts);
+    /// Decodes an entry into the next batch. Pass the sum of the results to [`Intake::note`].
+    #[inline]
+    pub(in crate::pipeline) fn decode(&mut self, entry: &FeedEntry<'_>, parts: &Parts) -> Decoded {
+        match entry {
+            FeedEntry::Frame(frame) => {
+                let decoded = self.decoder.decode(frame, &mut self.pending).unwrap_or_default();
+                self.weigh(decoded);
+                return decoded;
+            }
+            FeedEntry::Position(text) => return self.decoder.position(text, &mut self.pending),
+            FeedEntry::Arrival(micros) => self.decoder.arrive(Arrival { unix_micros: *micros, metadata: None }),
+            FeedEntry::Opened(charset) => {
+                self.decoder.reconnect(*charset);
+                self.idle_since = parts.world.now();
+            }
+        }
+        Decoded::default()
+    }
+
+    pub(in crate::pipeline) fn start_message(&mut self, metadata: Option<&dyn MessageMetadata>, parts: &Parts) {
+        self.decoder.start_message();
+        if self.decoder.wants_arrival() {
+            self.decoder.arrive(Arrival { unix_micros: parts.world.unix_micros(), metadata });
         }
     }
 
-    /// True if a chunk or a message is waiting to be decoded, completely or in part.
-    pub(super) fn has_undecoded(&self) -> bool {
-        !self.ahead.is_empty()
-    }
-
-    /// True if complete lines may be left waiting for a closing quote once all chunks have been decoded.
-    pub(super) fn may_hold_lines(&self) -> bool {
-        self.ahead.back().is_none_or(|rest| rest.end == End::Open) && self.decoder.may_hold_lines(self.has_undecoded())
-    }
-
-    pub(super) fn accepts_message(&self) -> bool {
-        !self.is_full() && !self.has_undecoded()
-    }
-
-    /// Decodes a message into the next batch. If `may_split` is true, buffers whatever does not fit. Call this only if
-    /// [`Intake::accepts_message`] is true.
-    pub(super) fn take_message(&mut self, message: SourceMessage<'_>, may_split: bool, parts: &Parts) {
-        parts.gauge.bytes.fetch_add(message.bytes.len() as u64, Ordering::Relaxed);
-        self.arrive(self.arrival_time(parts), message.metadata);
-        let end = match message.content {
-            MessageContent::Records => End::Record,
-            MessageContent::Oversized(length) => End::Oversized(length),
-            MessageContent::Unwanted => return self.note(Decoded { filtered: 1, ..Decoded::default() }, parts),
-            // The gap ledger is written after the commit, so only this entry is stored atomically with the position.
-            MessageContent::Loss(loss) => {
-                self.pending.rejected.push(loss_record(loss));
-                self.weigh(Decoded::REJECTED);
-                return self.note(Decoded::REJECTED, parts);
-            }
-        };
-        self.take_in(Chunk { bytes: message.bytes, end }, may_split, parts);
+    /// Adds the notice of a loss to the rejected records. The gap ledger is written after the commit, so only this
+    /// notice is stored atomically with the position.
+    pub(in crate::pipeline) fn add_loss(&mut self, loss: &BrokerLoss, parts: &Parts) {
+        self.pending.rejected.push(loss_record(loss));
+        self.weigh(Decoded::REJECTED);
+        self.note(Decoded::REJECTED, parts);
     }
 
     /// Stores the source's own position with the next batch. `has_rows` is true if rows were read on the way to it.
-    pub(super) fn set_position(&mut self, position: Position, has_rows: bool, parts: &Parts) {
+    pub(in crate::pipeline) fn set_position(&mut self, position: Position, has_rows: bool, parts: &Parts) {
         self.pending.position = Some(position);
         self.note_position(Decoded { has_moved: true, rows: has_rows.into(), ..Decoded::default() }, parts);
     }
 
     /// Notes the source's own position after the last message, if the sink can resume within a batch.
-    pub(super) fn set_end_position(&mut self, position: impl FnOnce() -> Option<Position>) {
+    pub(in crate::pipeline) fn set_end_position(&mut self, position: impl FnOnce() -> Option<Position>) {
         if let Some(end) = self.pending.last_message_end().filter(|end| end.position.is_none()) {
             end.position = position();
             self.other_bytes += end.position.as_ref().map_or(0, |position| position.0.len());
         }
     }
 
-    fn arrival_time(&self, parts: &Parts) -> Option<i64> {
-        self.decoder.wants_arrival().then(|| parts.world.unix_micros())
-    }
-
-    fn arrive(&mut self, arrived: Option<i64>, metadata: Option<&dyn MessageMetadata>) {
-        if let Some(unix_micros) = arrived {
-            self.decoder.arrive(Arrival { unix_micros, metadata });
-        }
-    }
-
-    fn take_in(&mut self, Chunk { bytes, end }: Chunk<'_>, may_split: bool, parts: &Parts) {
-        let complete = match end {
-            End::Record => self.decoder.message(bytes, &mut self.pending),
-            End::Oversized(length) => Some(self.decoder.reject_oversized(bytes, length, &mut self.pending)),
-            End::Undecodable(error) => Some(self.decoder.reject_undecodable(bytes, error, &mut self.pending)),
-            End::Position => Some(self.decoder.position(bytes, &mut self.pending)),
-            End::Open | End::Closed | End::Broken => None,
-        };
-        if let Some(decoded) = complete {
-            self.weigh(decoded);
-            self.note(decoded, parts);
-        } else if let Some(done) = self.decode(bytes, end, may_split, parts) {
-            self.keep(Rest { bytes: bytes[done..].to_vec(), done: 0, end, begun: true, arrived: None });
-        }
-    }
-
-    pub(super) fn has_room_ahead(&self) -> bool {
-        self.ahead_bytes < MAX_READ_AHEAD_BYTES && self.share.may_read_ahead()
-    }
-
-    fn keep(&mut self, rest: Rest) {
-        self.ahead_bytes += rest.bytes.len();
-        self.ahead.push_back(rest);
-        self.share.set(self.sent + self.weight() + self.ahead_bytes);
-    }
-
-    /// Decodes the next buffered chunk if the next batch has room. Returns true if it made progress.
-    pub(super) fn decode_buffered(&mut self, parts: &Parts) -> bool {
-        if self.is_full() {
-            return false;
-        }
-        let Some(mut rest) = self.ahead.pop_front() else { return false };
-        self.ahead_bytes -= rest.bytes.len() - rest.done;
-        if rest.begun {
-            if let Some(more) = self.decode(&rest.bytes[rest.done..], rest.end, true, parts) {
-                rest.done += more;
-                self.ahead_bytes += rest.bytes.len() - rest.done;
-                self.ahead.push_front(rest);
-            }
-        } else {
-            let before = self.ahead.len();
-            self.arrive(rest.arrived, None);
-            self.take_in(Chunk { bytes: &rest.bytes, end: rest.end }, true, parts);
-            // Move the undecoded remainder of the chunk back to the front of the queue.
-            let left = self.ahead.len() - before;
-            self.ahead.rotate_right(left);
-        }
-        if self.ahead.is_empty() {
-            self.ahead = VecDeque::new();
-        }
-        true
-    }
-
-    /// Decodes `bytes`. Returns `None` if all were consumed, or the number consumed if the batch filled up first and
-    /// `may_split` is true.
-    fn decode(&mut self, bytes: &[u8], end: End, may_split: bool, parts: &Parts) -> Option<usize> {
-        let mut total = Decoded::default();
-        let done = self.records(bytes, end, may_split, &mut total);
-        self.note(total, parts);
-        done
-    }
-
-    fn records(&mut self, bytes: &[u8], end: End, may_split: bool, total: &mut Decoded) -> Option<usize> {
-        let mut input = bytes;
-        self.decoder.look_ahead(bytes);
-        loop {
-            let Some(decoded) = self.decoder.next(&mut input, &mut self.pending) else {
-                if end == End::Record && self.decoder.release_lines() {
-                    continue;
-                }
-                break;
-            };
-            *total += decoded;
-            self.weigh(decoded);
-            if self.is_full()
-                && may_split
-                && (end != End::Open || !input.is_empty() || self.decoder.has_released_lines())
-            {
-                return Some(bytes.len() - input.len());
-            }
-        }
-        let last = match end {
-            End::Open | End::Oversized(_) | End::Undecodable(_) | End::Position => None,
-            End::Broken => self.decoder.reject_unfinished(&mut self.pending),
-            End::Record => self.decoder.end_record(&mut self.pending),
-            End::Closed => self.decoder.close(&mut self.pending),
-        };
-        if let Some(decoded) = last {
-            *total += decoded;
-            self.weigh(decoded);
-        }
-        None
+    pub(in crate::pipeline) fn may_read_ahead(&self) -> bool {
+        self.share.may_read_ahead()
     }
 
     /// Redacts secrets from the records that were just rejected, and adds the size of those records to the batch's
@@ -391,10 +267,11 @@ impl Intake {
         self.check_file_size();
     }
 
-    fn note(&mut self, decoded: Decoded, parts: &Parts) {
+    /// Updates the flow's status and its share of memory after entries were decoded.
+    pub(in crate::pipeline) fn note(&mut self, decoded: Decoded, parts: &Parts) {
         let Decoded { rows, repeated, filtered: unwanted, rejected, late, behind, .. } = decoded;
         let gauge = &parts.gauge;
-        self.share.set(self.sent + self.weight() + self.ahead_bytes);
+        self.share.set(self.sent + self.weight() + self.queued_bytes);
         self.note_position(decoded, parts);
         if rows > 0 {
             self.pending.rows.reserve_like(std::mem::take(&mut self.expected));
@@ -410,11 +287,6 @@ impl Intake {
         // position. An `ingest` source is exempt, because its sender does not resume from a position.
         if late > 0 && !parts.spec.source.capabilities().is_pushed {
             gauge.is_out_of_order.store(true, Ordering::Relaxed);
-        }
-        if self.decoder.unfinished() == 0 || decoded.records() > 0 {
-            gauge.incomplete_record.clear();
-        } else {
-            gauge.incomplete_record.start(parts.world.now());
         }
         // Rejected records do not count as activity. They may be `pong` messages, which show that the upstream is alive
         // but not that it is still sending data.

@@ -1,8 +1,8 @@
-//! Replays a flow's rejected records, in batches that alternate with those of the live feed.
+//! Replays a flow's rejected records, in batches that alternate with those of the feed.
 //!
 //! Each batch is written under the flow's fence, and deletes the records that it replays in the same transaction. The
 //! next records are read only after that commit. A holder that takes over therefore finds exactly the records that
-//! remain. The live feed is written while the next records are being read.
+//! remain. The feed is written while the next records are being read.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -19,17 +19,17 @@ use tenure_core::{
 };
 use tracing::{info, warn};
 
-use super::{Parts, RunningPipeline};
+use super::{Parts, ReaderState, Writer};
 use crate::sink::archive::{Archive, RejectedOrder, StoredRejected};
 
-/// Number of rejected records that one transaction replays. It is small because the live feed waits for the transaction,
+/// Number of rejected records that one transaction replays. It is small because the feed waits for the transaction,
 /// and a sink needs a trial insert for each row that the table rejects again.
 const REPLAY_BATCH_RECORDS: usize = 64;
 /// Delay before the rejected records are read again after an error.
 const READ_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// A replay in progress.
-pub(super) struct RejectedReplay {
+pub(in crate::pipeline) struct RejectedReplay {
     archive: Arc<dyn Archive>,
     replayer: Replayer,
     /// Records that were rejected under a higher token are not replayed.
@@ -49,8 +49,7 @@ enum ReplayStep {
 }
 
 impl RejectedReplay {
-    /// Starts a replay. Call this only after the fence has been claimed.
-    pub(super) fn start(parts: &Parts, through: Token) -> Option<Box<RejectedReplay>> {
+    fn start(parts: &Parts, through: Token) -> Option<Box<RejectedReplay>> {
         let Some(archive) = parts.sink.archive() else {
             parts.gauge.is_replay_done.store(true, Ordering::Relaxed);
             return None;
@@ -76,10 +75,15 @@ fn read(archive: &dyn Archive, parts: &Parts) -> ReplayStep {
     ReplayStep::Reading(archive.rejected(&parts.grant.flow, RejectedOrder::OldestFirst, REPLAY_BATCH_RECORDS))
 }
 
-impl RunningPipeline {
+impl Writer {
+    /// Starts to replay the records that were rejected up to the token `through`, if there is one.
+    pub(in crate::pipeline) fn start_replay(&mut self, through: Option<Token>, parts: &Parts) {
+        self.replay = through.and_then(|through| RejectedReplay::start(parts, through));
+    }
+
     /// Advances the replay, and returns its next batch if that batch must be written now.
-    pub(super) fn poll_replay(&mut self, cx: &mut Context<'_>) -> Option<Batch> {
-        let (replay, parts) = (self.replay.as_mut().filter(|_| self.ending != Some(Exit::Stopped))?, &self.parts);
+    pub(in crate::pipeline) fn poll_replay(&mut self, cx: &mut Context<'_>, parts: &Parts) -> Option<Batch> {
+        let replay = self.replay.as_mut().filter(|_| self.ending != Some(Exit::Stopped))?;
         loop {
             replay.step = match &mut replay.step {
                 ReplayStep::Reading(reading) => match reading.as_mut().poll(cx) {
@@ -106,7 +110,7 @@ impl RunningPipeline {
                     Poll::Pending => return None,
                     Poll::Ready(()) => read(&*replay.archive, parts),
                 },
-                ReplayStep::Ready(..) if self.writing.is_some() => return None,
+                ReplayStep::Ready(..) if self.in_flight.is_some() => return None,
                 ReplayStep::Ready(batch, filtered) => {
                     let batch = std::mem::take(batch);
                     replay.step = ReplayStep::Writing(*filtered);
@@ -118,11 +122,11 @@ impl RunningPipeline {
     }
 
     /// Notes that a batch was committed. Returns true if it was a batch of the replay.
-    pub(super) fn replay_committed(&mut self) -> bool {
+    pub(in crate::pipeline) fn replay_committed(&mut self, parts: &Parts) -> bool {
         let Some(replay) = &mut self.replay else { return false };
         let ReplayStep::Writing(filtered) = replay.step else { return false };
-        self.parts.gauge.filtered.fetch_add(filtered as u64, Ordering::Relaxed);
-        (replay.step, replay.has_committed) = (read(&*replay.archive, &self.parts), true);
+        parts.gauge.filtered.fetch_add(filtered as u64, Ordering::Relaxed);
+        (replay.step, replay.has_committed) = (read(&*replay.archive, parts), true);
         true
     }
 
@@ -130,13 +134,13 @@ impl RunningPipeline {
     ///
     /// A stop does not wait for the replay. A feed that was delivering records reconnects after one batch, because it
     /// might not send the missed records again. A polled feed delays its next request by at most one interval.
-    pub(super) fn waits_for_replay(&mut self) -> bool {
+    pub(in crate::pipeline) fn waits_for_replay(&mut self, reader: ReaderState, parts: &Parts) -> bool {
         let (Some(replay), Some(exit)) = (&mut self.replay, &self.ending) else { return false };
-        let (Parts { spec, world, gauge, .. }, requests) = (&self.parts, &self.requests);
+        let Parts { spec, world, gauge, .. } = parts;
         match exit {
             Exit::Stopped => false,
             Exit::Failed(reason) if reason.code != Code::SourceEnded && replay.has_committed => {
-                if !requests.as_ref().is_some_and(|requests| requests.is_complete) {
+                if !reader.is_response_complete {
                     return gauge.last_record.load(Ordering::Relaxed) == 0;
                 }
                 let interval = spec.source.capabilities().poll_interval;
@@ -148,7 +152,7 @@ impl RunningPipeline {
     }
 
     /// Abandons the replay's read, so that it holds no connection while the flow waits for its next HTTP request.
-    pub(super) fn pause_replay(&mut self) {
+    pub(in crate::pipeline) fn pause_replay(&mut self) {
         if let Some(replay) = &mut self.replay {
             (replay.step, replay.alone_since) = (ReplayStep::Pausing(Box::pin(std::future::ready(()))), None);
         }

@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
 use tenure_core::{
     flow::{
+        broker::BrokerLoss,
         gap::{GapEvent, ResumeEvidence, SAMPLED_POSITIONS},
         guarantees::sends_position,
     },
@@ -15,10 +16,10 @@ use tenure_core::{
 };
 use tracing::warn;
 
-use super::RunningPipeline;
+use super::{Parts, ReaderState, Writer};
 
 /// The state of a flow that has reconnected, until the ledger has all the evidence about the gap.
-pub(super) struct Recovery {
+pub(in crate::pipeline) struct Recovery {
     opened: Moment,
     first_commit: Option<Moment>,
     /// Fires when the source has stayed open long enough to end the gap without a record.
@@ -27,39 +28,40 @@ pub(super) struct Recovery {
     reported: usize,
 }
 
-impl RunningPipeline {
+impl Writer {
     /// Starts to watch for the end of the gap, after the source was opened.
-    pub(super) fn begin_recovery(&mut self) {
-        if self.parts.sink.ledger().is_none() {
+    pub(in crate::pipeline) fn begin_recovery(&mut self, parts: &Parts) {
+        if parts.sink.ledger().is_none() {
             return;
         }
-        let (sends_position, resumed_from) = (sends_position(&self.parts.spec), text(self.started.position.clone()));
+        let (sends_position, resumed_from) = (sends_position(&parts.spec), text(self.started.position.clone()));
         self.intake.decoder.collect_evidence(Some(ResumeEvidence {
             sends_position,
             resumed_from,
             ..Default::default()
         }));
-        let timer = Some(self.parts.world.sleep(RECOVERY_PERIOD));
+        let timer = Some(parts.world.sleep(RECOVERY_PERIOD));
         self.recovery = Some(Box::new(Recovery { opened: self.since, first_commit: None, timer, reported: 0 }));
     }
 
     /// Ends the gap of a slow feed once its source has stayed open for a while.
-    pub(super) fn poll_recovery(&mut self, cx: &mut Context<'_>) {
+    pub(in crate::pipeline) fn poll_recovery(&mut self, cx: &mut Context<'_>, reader: ReaderState, parts: &Parts) {
         let timer = self.recovery.as_mut().and_then(|recovery| recovery.timer.as_mut());
         if timer.is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
-            self.confirm_connection(self.source.is_some());
+            self.confirm_connection(reader, parts);
         }
     }
 
     /// Stops waiting for the source to stay open, and ends the gap if the source is known to work.
-    pub(super) fn confirm_connection(&mut self, works: bool) {
+    pub(in crate::pipeline) fn confirm_connection(&mut self, reader: ReaderState, parts: &Parts) {
+        let works = reader.is_open || reader.is_response_complete;
         if self.recovery.as_mut().and_then(|recovery| recovery.timer.take()).is_some() && works {
-            self.report_recovery();
+            self.report_recovery(reader, parts);
         }
     }
 
     /// Ends the gap after a commit that stored rows or a position.
-    pub(super) fn note_progress(&mut self, now: Moment) {
+    pub(in crate::pipeline) fn note_progress(&mut self, now: Moment, reader: ReaderState, parts: &Parts) {
         let Some(recovery) = &mut self.recovery else { return };
         let positions = self.intake.decoder.evidence().map_or(0, |evidence| evidence.positions.len());
         if recovery.first_commit.is_some() && positions == recovery.reported {
@@ -67,65 +69,63 @@ impl RunningPipeline {
         }
         recovery.first_commit.get_or_insert(now);
         (recovery.timer, recovery.reported) = (None, positions);
-        self.report_recovery();
-        if self.parts.spec.codec.position().is_none() || positions >= SAMPLED_POSITIONS {
+        self.report_recovery(reader, parts);
+        if parts.spec.codec.position().is_none() || positions >= SAMPLED_POSITIONS {
             self.recovery = None;
             self.intake.decoder.collect_evidence(None);
         }
     }
 
-    /// Reports the losses of the batch that the sink has just confirmed.
-    pub(super) fn report_losses(&mut self, now: Moment) {
-        for loss in self.messages.iter_mut().flat_map(|progress| progress.take_committed_losses()) {
-            let reason = loss.reason();
-            warn!(flow = %self.parts.grant.flow, %reason, "messages were lost at the broker; the flow continues");
-            self.parts.gauge.set_loss(now, reason);
-            if let Some(ledger) = self.parts.sink.ledger() {
-                ledger.record(&self.parts.grant, GapEvent::Lost { seq: self.seq, at: now, loss });
-            }
+    /// Reports a loss in the batch that the sink has just confirmed.
+    pub(in crate::pipeline) fn report_loss(&self, loss: BrokerLoss, parts: &Parts) {
+        let (reason, now) = (loss.reason(), parts.world.now());
+        warn!(flow = %parts.grant.flow, %reason, "messages were lost at the broker; the flow continues");
+        parts.gauge.set_loss(now, reason);
+        if let Some(ledger) = parts.sink.ledger() {
+            ledger.record(&parts.grant, GapEvent::Lost { seq: self.seq, at: now, loss });
         }
     }
 
     /// Records a write that began at `self.since`, and that the sink has just confirmed.
-    pub(super) fn report_stall(&self, now: Moment, before: Option<Position>) {
-        let Some(ledger) = self.parts.sink.ledger() else { return };
-        let (position_before, position_after) = (text(before), text(self.parts.gauge.position()));
+    pub(in crate::pipeline) fn report_stall(&self, now: Moment, before: Option<Position>, parts: &Parts) {
+        let Some(ledger) = parts.sink.ledger() else { return };
+        let (position_before, position_after) = (text(before), text(parts.gauge.position()));
         let stall = GapEvent::Stalled { seq: self.seq, from: self.since, to: now, position_before, position_after };
-        ledger.record(&self.parts.grant, stall);
+        ledger.record(&parts.grant, stall);
     }
 
     /// Records the silence that a record has ended, if there was one. `position` was stored during the silence.
-    pub(super) fn report_ended_silence(&mut self, position: Option<Position>) {
+    pub(in crate::pipeline) fn report_ended_silence(&mut self, position: Option<Position>, parts: &Parts) {
         if let Some((from, to)) = self.intake.silence.take().map(|silence| *silence) {
-            self.report_silence(from, to, true, position);
+            self.report_silence(from, to, true, position, parts);
         }
     }
 
     /// Records a silence that lasts until the end of this run, because the flow's next run cannot see its start.
-    pub(super) fn report_lasting_silence(&mut self) {
-        self.report_ended_silence(self.parts.gauge.position());
+    pub(in crate::pipeline) fn report_lasting_silence(&mut self, parts: &Parts) {
+        self.report_ended_silence(parts.gauge.position(), parts);
         // A flow that stopped reading because its sink failed says nothing about its feed.
         if !self.intake.has_discarded {
-            let (gauge, now) = (&self.parts.gauge, self.parts.world.now());
-            self.report_silence(gauge.silent_since(), now, false, gauge.position());
+            let (gauge, now) = (&parts.gauge, parts.world.now());
+            self.report_silence(gauge.silent_since(), now, false, gauge.position(), parts);
         }
     }
 
-    fn report_silence(&self, from: Moment, to: Moment, has_recovered: bool, position: Option<Position>) {
-        let Some(ledger) = self.parts.sink.ledger() else { return };
+    fn report_silence(&self, from: Moment, to: Moment, has_recovered: bool, position: Option<Position>, parts: &Parts) {
+        let Some(ledger) = parts.sink.ledger() else { return };
         let from = from.max(self.started.at);
         if self.intake.freshness.get().is_some_and(|limit| to.since(from) >= limit) {
             let silent = GapEvent::Silent { seq: self.seq, from, to, has_recovered, position: text(position) };
-            ledger.record(&self.parts.grant, silent);
+            ledger.record(&parts.grant, silent);
         }
     }
 
-    fn report_recovery(&self) {
-        let (Some(recovery), Some(ledger)) = (&self.recovery, self.parts.sink.ledger()) else { return };
+    fn report_recovery(&self, reader: ReaderState, parts: &Parts) {
+        let (Some(recovery), Some(ledger)) = (&self.recovery, parts.sink.ledger()) else { return };
         // After a loss, the records of the gap do not count as replayed, although the flow has sent its position.
-        let evidence = self.intake.decoder.evidence().filter(|_| !self.has_losses()).cloned().unwrap_or_default();
+        let evidence = self.intake.decoder.evidence().filter(|_| !reader.has_losses).cloned().unwrap_or_default();
         let resumed = GapEvent::Resumed { opened: recovery.opened, committed: recovery.first_commit, evidence };
-        ledger.record(&self.parts.grant, resumed);
+        ledger.record(&parts.grant, resumed);
     }
 }
 

@@ -1,0 +1,187 @@
+//! The second step of decoding, which turns frames into rows and rejected records.
+
+use encoding_rs::Encoding;
+use tenure_core::flow::{gap::ResumeEvidence, spec::Spec, symptom::Symptom};
+
+use super::{
+    Arrival, Decoded, Frame, FrameDefect, MAX_POSITION_BYTES, Mark, PositionKind, Repeats, charset, ndjson, opening,
+    records::Records, replay, sample,
+};
+use crate::record::{Batch, Position, Rejected};
+
+/// Extracts the sink's column values from the frames of one flow.
+#[derive(Debug)]
+pub struct FrameDecoder {
+    /// Whether the size limit for a message is the same as that for a record.
+    is_one_record_a_message: bool,
+    /// Whether each message is a complete request or response body.
+    has_bodies: bool,
+    /// The text encoding that the source declared, if any. It is used for messages that are not valid UTF-8.
+    charset: Option<&'static Encoding>,
+    pub(super) records: Records,
+}
+
+impl FrameDecoder {
+    /// Creates the decoder for a flow. `committed` is the position stored in the sink, after which decoding resumes.
+    pub fn new(spec: &Spec, committed: Option<Position>) -> FrameDecoder {
+        FrameDecoder {
+            is_one_record_a_message: spec.codec.max_message() == spec.codec.max_record(),
+            has_bodies: spec.source.capabilities().has_independent_messages(),
+            charset: None,
+            records: Records::new(spec, committed),
+        }
+    }
+
+    /// Starts a new connection or response. `charset` is the encoding that the source declared for it.
+    pub fn reconnect(&mut self, charset: Option<&'static Encoding>) {
+        self.charset = charset;
+        self.records.repeats.iter_mut().for_each(|repeats| repeats.reconnect());
+        self.records.observer.reconnect();
+        self.records.rows.forget_header();
+        self.records.pages.iter_mut().for_each(|pages| pages.has_more = None);
+    }
+
+    /// True if a column stores the time of arrival or a header, so that [`FrameDecoder::arrive`] must precede each chunk.
+    pub fn wants_arrival(&self) -> bool {
+        self.records.rows.arrival().is_some()
+    }
+
+    /// Sets the time of arrival and the metadata of the records that are decoded next.
+    pub fn arrive(&mut self, arrival: Arrival<'_>) {
+        if let Some(columns) = self.records.rows.arrival_mut() {
+            columns.arrive(arrival);
+        }
+    }
+
+    /// Returns whether the last page of this response met the source's `has_more` condition. Returns `None` if the
+    /// source has no such condition, or if the response had no readable page.
+    pub fn has_more(&self) -> Option<bool> {
+        self.records.pages.as_ref()?.has_more
+    }
+
+    /// Removes and returns the duplicate-detection state, so that it can be reused when the flow restarts. Call this
+    /// only when all records decoded so far have been committed.
+    pub fn take_repeats(&mut self) -> Option<Box<Repeats>> {
+        self.records.repeats.take()
+    }
+
+    /// Restores the duplicate-detection state that was saved when the flow last stopped.
+    pub fn restore_repeats(&mut self, repeats: Box<Repeats>) {
+        self.records.repeats = Some(repeats);
+    }
+
+    /// Starts to add the feed's first positions to `evidence`, or stops doing so if it is `None`.
+    pub fn collect_evidence(&mut self, evidence: Option<ResumeEvidence>) {
+        let is_increasing = self.records.repeats.is_some();
+        self.records.opening = evidence.map(|evidence| Box::new(opening::Opening::new(evidence, is_increasing)));
+    }
+
+    /// Returns what has been collected since [`FrameDecoder::collect_evidence`].
+    pub fn evidence(&self) -> Option<&ResumeEvidence> {
+        self.records.opening.as_ref().map(|opening| &opening.evidence)
+    }
+
+    /// Starts a message of a broker, or a request body.
+    pub fn start_message(&mut self) {
+        if self.has_bodies {
+            self.records.repeats.iter_mut().for_each(|repeats| repeats.end_body());
+            self.records.rows.forget_header();
+        }
+    }
+
+    /// Decodes one frame into the batch. Returns `None` for a header that names the fields.
+    pub fn decode(&mut self, Frame { bytes, defect }: &Frame<'_>, batch: &mut Batch) -> Option<Decoded> {
+        if let Some(defect) = defect {
+            return Some(self.reject(bytes, defect, batch));
+        }
+        Some(match self.records.rows.plan.charset.with_declared(self.charset).decode(bytes) {
+            Ok(text) if self.records.rows.awaits_header() => return self.header(&text, batch),
+            // The count is for the line that was mistaken for the header.
+            Ok(text) if self.records.rows.replace_header(&text) => Decoded::FILTERED,
+            Ok(text) => self.records.message(&text, batch),
+            Err(error) => self.unreadable(Rejected::new(error, bytes), batch),
+        })
+    }
+
+    /// Applies a position that arrived without a record. An empty position clears the feed's position.
+    pub fn position(&mut self, text: &[u8], batch: &mut Batch) -> Decoded {
+        match std::str::from_utf8(text) {
+            Ok(text) if text.len() <= MAX_POSITION_BYTES && !text.contains('\0') => {
+                self.records.position(&Mark { kind: PositionKind::Text, text: text.into() }, batch)
+            }
+            _ => Decoded::NOTHING,
+        }
+    }
+
+    /// True if this connection has sent records, and all were below the stored position.
+    pub fn is_behind(&self) -> bool {
+        self.records.repeats.as_ref().is_some_and(|repeats| repeats.is_behind())
+    }
+
+    /// True during the first few messages of a connection. These may be a greeting or an error from the upstream,
+    /// rather than records.
+    pub fn is_in_greeting(&self) -> bool {
+        self.records.observer.is_in_greeting()
+    }
+
+    /// Returns the first column that has had no value for a long time, which suggests that its JSON pointer is wrong.
+    pub fn empty_column(&self) -> Option<usize> {
+        self.records.rows.empty_column()
+    }
+
+    /// Returns the problem, if any, that was detected in the upstream's messages since the last valid record.
+    pub fn symptom(&self) -> Option<&Symptom> {
+        self.records.observer.symptom()
+    }
+
+    /// Returns the start of this connection's last message, if it may be an error message rather than a record.
+    /// `unfinished` is the start of a frame that has not been completed.
+    pub fn last_message(&self, unfinished: &[u8]) -> Option<String> {
+        let unfinished = ndjson::trimmed(unfinished);
+        let is_cut_record =
+            unfinished.starts_with(b"{") || unfinished.starts_with(b"[") || !self.records.rows.is_json();
+        if !unfinished.is_empty() && (self.is_in_greeting() || !is_cut_record) {
+            return Some(sample(unfinished));
+        }
+        self.records.observer.last_message()
+    }
+
+    /// Returns the name of the message size limit, for use in error messages.
+    fn limit(&self) -> &'static str {
+        if self.is_one_record_a_message { "max_line" } else { "the message size limit of 16 MiB" }
+    }
+
+    #[cold]
+    fn reject(&mut self, bytes: &[u8], defect: &FrameDefect, batch: &mut Batch) -> Decoded {
+        match defect {
+            FrameDefect::Long(length) => self.unreadable(Rejected::too_long(bytes, *length, self.limit()), batch),
+            FrameDefect::Utf16 => {
+                self.unreadable(Rejected::new([charset::NOT_UTF8, charset::SEEMS_UTF16].concat(), bytes), batch)
+            }
+            FrameDefect::Oversized(length) => {
+                self.records.unreadable(Rejected::too_long(bytes, *length, "the limit for one message"), batch)
+            }
+            FrameDefect::CutOff => self.records.unreadable(Rejected::valid(replay::CUT_OFF, bytes), batch),
+            FrameDefect::Undecodable(error) => self.records.unreadable(Rejected::new(&**error, bytes), batch),
+        }
+    }
+
+    /// Reads a line in place of the header. Skipped lines bypass the observer, because they are not a symptom.
+    fn header(&mut self, text: &str, batch: &mut Batch) -> Option<Decoded> {
+        if let Err(error) = self.records.rows.read_header(Some(text)) {
+            let rejected = Rejected::valid(error + replay::IN_PLACE_OF_HEADER, text.as_bytes());
+            return Some(self.records.unreadable(rejected, batch));
+        }
+        let rows = &self.records.rows;
+        (rows.awaits_header() || !rows.plan.format.depends_on_header()).then_some(Decoded::FILTERED)
+    }
+
+    /// Rejects a line that cannot be converted to text. If the line was the header, the next must not take its place.
+    fn unreadable(&mut self, mut rejected: Rejected, batch: &mut Batch) -> Decoded {
+        if self.records.rows.awaits_header() {
+            rejected.error = format!("{}{}", rejected.error, replay::IN_PLACE_OF_HEADER).into();
+            self.records.rows.read_header(None).unwrap_or_default();
+        }
+        self.records.unreadable(rejected, batch)
+    }
+}

@@ -1,0 +1,187 @@
+//! The first step of decoding, which splits a connection's bytes into frames.
+
+use std::borrow::Cow;
+
+use encoding_rs::Encoding;
+use tenure_core::{flow::spec::Spec, sharing::Shared};
+
+use super::{
+    BYTE_ORDER_MARK, charset,
+    framing::{Framer, Line},
+    ndjson,
+    plan::Plan,
+};
+
+/// One line or message of a feed. It does not depend on the flow's columns or filters, so it can be decoded later with
+/// another document.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Frame<'a> {
+    /// The bytes that the upstream sent, without a terminator or a length prefix.
+    pub bytes: Cow<'a, [u8]>,
+    /// Why the frame must be rejected, if that is already known.
+    pub defect: Option<FrameDefect>,
+}
+
+/// Why a frame cannot contain a valid record.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum FrameDefect {
+    /// The frame is the start of a line of this length, which exceeds the codec's limit.
+    Long(u64),
+    /// The frame is the start of a message of this length, which exceeds the source's limit.
+    Oversized(u64),
+    /// The connection ended in the middle of the frame.
+    CutOff,
+    /// The frame follows a UTF-16 byte order mark.
+    Utf16,
+    /// The frame is the start of a message that could not be decompressed. Contains the error.
+    Undecodable(Box<str>),
+}
+
+/// Splits the bytes of one connection at a time into frames, and skips blank lines.
+#[derive(Debug)]
+pub struct FrameSplitter {
+    framer: Framer,
+    plan: Shared<Plan>,
+    /// The text encoding that the source declared, if any.
+    charset: Option<&'static Encoding>,
+    /// True until the first non-blank line of the connection or message has been read.
+    is_at_start: bool,
+    /// Whether that line had a UTF-16 byte order mark. The lines after it would pass for UTF-8.
+    is_utf16: bool,
+}
+
+impl FrameSplitter {
+    /// Creates the splitter for a flow.
+    pub fn new(spec: &Spec) -> FrameSplitter {
+        let plan = Plan::of(spec);
+        let framer = Framer::configured(&spec.codec).unwrap_or_else(|| plan.format.framer(spec));
+        FrameSplitter { framer, plan, charset: None, is_at_start: true, is_utf16: false }
+    }
+
+    /// Starts a new connection or response. `charset` is the encoding that the source declared for it.
+    pub fn reconnect(&mut self, charset: Option<&'static Encoding>) {
+        self.framer.reset();
+        (self.is_at_start, self.charset) = (true, charset);
+    }
+
+    /// Starts a message, and returns it if it is a single JSON value that spans several lines. Otherwise the caller
+    /// must split the message with [`FrameSplitter::next`].
+    pub fn message<'a>(&mut self, bytes: &'a [u8]) -> Option<Frame<'a>> {
+        self.is_at_start = true;
+        self.framer.lines()?.start_message(bytes);
+        let is_one = self.unfinished() == 0 && bytes.trim_ascii().contains(&b'\n') && self.is_complete_json(bytes);
+        let line = self.framer.lines().filter(|_| is_one)?.line_of(bytes);
+        self.frame(line)
+    }
+
+    /// Detects a text feed's line ending before a chunk is split. If the feed uses line feeds, carriage returns are
+    /// treated as data and do not end a line.
+    pub fn look_ahead(&mut self, bytes: &[u8]) {
+        if let Some(lines) = self.framer.lines() {
+            lines.look_ahead(bytes);
+        }
+    }
+
+    /// Removes the next frame from `input`. Returns `None`, having consumed all of `input`, if the frame is not
+    /// complete yet.
+    #[inline]
+    pub fn next<'a>(&mut self, input: &mut &'a [u8]) -> Option<Frame<'a>> {
+        loop {
+            let line = self.framer.next(input)?;
+            if let Some(frame) = self.frame(line) {
+                return Some(frame);
+            }
+        }
+    }
+
+    /// Gives up on an open quote at the end of a message. Returns true if lines were waiting for it, which
+    /// [`FrameSplitter::next`] then returns one at a time.
+    pub(super) fn release_lines(&mut self) -> bool {
+        match &mut self.framer {
+            Framer::Quoted(quoted) if quoted.holds_lines() => {
+                quoted.finish();
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// True if complete lines are waiting for a closing quote.
+    pub fn holds_lines(&self) -> bool {
+        self.framer.holds_lines()
+    }
+
+    /// Ends a message, and passes the buffered bytes to `take` as complete frames.
+    pub fn end_message(&mut self, mut take: impl FnMut(Frame<'_>)) {
+        if self.framer.lacks_bytes() {
+            self.cut_off().into_iter().for_each(&mut take);
+        }
+        while let Some(line) = self.framer.end() {
+            self.frame(line).into_iter().for_each(&mut take);
+        }
+        self.is_at_start = true;
+    }
+
+    /// Passes on the buffered partial line only if it is certainly complete, that is, a complete JSON object or array.
+    /// Lines that are waiting for a closing quote are cut off together, because they may be records or part of one.
+    pub fn close(&mut self, take: impl FnMut(Frame<'_>)) {
+        if self.holds_lines() {
+            self.cut_off().into_iter().for_each(take);
+        } else if self.is_complete_json(self.framer.head()) {
+            self.end_message(take);
+        }
+    }
+
+    /// Removes the buffered partial record after its connection has ended.
+    pub fn cut_off(&mut self) -> Option<Frame<'static>> {
+        match self.framer.take_unfinished()? {
+            Line::Complete(start) if ndjson::trimmed(&start).is_empty() => None,
+            Line::Complete(bytes) => Some(Frame { bytes, defect: Some(FrameDefect::CutOff) }),
+            long @ Line::Long { .. } => self.frame(long),
+        }
+    }
+
+    /// Returns the number of bytes received so far for the incomplete frame.
+    pub fn unfinished(&self) -> u64 {
+        self.framer.unfinished()
+    }
+
+    /// Returns the buffered start of the incomplete frame.
+    pub fn head(&self) -> &[u8] {
+        self.framer.head()
+    }
+
+    fn is_complete_json(&self, bytes: &[u8]) -> bool {
+        let charset = self.plan.charset.with_declared(self.charset);
+        self.plan.is_json && charset.decode(bytes).is_ok_and(|text| ndjson::is_complete(text.as_bytes()))
+    }
+
+    #[inline]
+    fn frame<'a>(&mut self, line: Line<'a>) -> Option<Frame<'a>> {
+        let bytes = match line {
+            Line::Complete(Cow::Borrowed(line)) => Cow::Borrowed(self.content(line)?),
+            Line::Complete(Cow::Owned(line)) => match self.content(&line)? {
+                content if content.len() < line.len() => Cow::Owned(content.to_vec()),
+                _ => Cow::Owned(line),
+            },
+            Line::Long { head, length } => {
+                return Some(Frame { bytes: head.into(), defect: Some(FrameDefect::Long(length)) });
+            }
+        };
+        Some(Frame { bytes, defect: self.is_utf16.then_some(FrameDefect::Utf16) })
+    }
+
+    /// Returns a line without its padding and byte order mark, or `None` if the line is blank.
+    #[inline]
+    fn content<'a>(&mut self, line: &'a [u8]) -> Option<&'a [u8]> {
+        let mut line = if self.plan.is_json { ndjson::trimmed(line) } else { line };
+        if line.trim_ascii().is_empty() {
+            return None;
+        }
+        if std::mem::take(&mut self.is_at_start) {
+            line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line);
+            self.is_utf16 = charset::starts_utf16(line);
+        }
+        Some(line)
+    }
+}

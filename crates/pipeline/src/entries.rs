@@ -1,0 +1,103 @@
+//! The entries that a flow's reader passes to its writer, and a compact queue of them.
+
+use encoding_rs::Encoding;
+use tenure_codec::decoder::{Frame, FrameDefect};
+
+/// One thing that a reader has received or observed.
+#[derive(Clone, PartialEq, Debug)]
+pub(crate) enum FeedEntry<'a> {
+    /// A connection or a response begins, for which the source declared this encoding.
+    Opened(Option<&'static Encoding>),
+    /// The following frames arrived at this time, in microseconds since 1970.
+    Arrival(i64),
+    Frame(Frame<'a>),
+    /// A position that arrived without a record.
+    Position(&'a [u8]),
+}
+
+/// Encoded entries in arrival order. Each has a tag, a number and a byte string.
+#[derive(Default)]
+pub(crate) struct EntryQueue {
+    bytes: Vec<u8>,
+    /// The number of bytes that have been consumed.
+    read: usize,
+}
+
+impl EntryQueue {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.bytes.is_empty()
+    }
+
+    pub(crate) fn as_bytes(&self) -> &[u8] {
+        &self.bytes[self.read..]
+    }
+
+    pub(crate) fn push(&mut self, entry: &FeedEntry<'_>) {
+        if self.read > self.bytes.len() / 2 {
+            self.bytes.drain(..std::mem::take(&mut self.read));
+        }
+        entry.encode(&mut self.bytes);
+    }
+
+    /// Returns the first entry and its encoded length.
+    pub(crate) fn peek(&self) -> Option<(FeedEntry<'_>, usize)> {
+        FeedEntry::decode(self.as_bytes())
+    }
+
+    /// Removes `length` bytes. An empty queue holds no memory.
+    pub(crate) fn consume(&mut self, length: usize) {
+        self.read += length;
+        if self.read >= self.bytes.len() {
+            *self = EntryQueue::default();
+        }
+    }
+}
+
+impl<'a> FeedEntry<'a> {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        let joined;
+        let (tag, number, bytes): (u8, u64, &[u8]) = match self {
+            FeedEntry::Frame(Frame { bytes, defect }) => match defect {
+                None => (0, 0, bytes),
+                Some(FrameDefect::Long(length)) => (1, *length, bytes),
+                Some(FrameDefect::Oversized(length)) => (2, *length, bytes),
+                Some(FrameDefect::CutOff) => (3, 0, bytes),
+                Some(FrameDefect::Utf16) => (4, 0, bytes),
+                Some(FrameDefect::Undecodable(error)) => {
+                    joined = [error.as_bytes(), bytes].concat();
+                    (5, error.len() as u64, &joined)
+                }
+            },
+            FeedEntry::Position(text) => (6, 0, text),
+            FeedEntry::Arrival(micros) => (7, *micros as u64, &[]),
+            FeedEntry::Opened(charset) => (8, 0, charset.map_or("", Encoding::name).as_bytes()),
+        };
+        let mut head = [0; 21];
+        let head = postcard::to_slice(&(tag, number, bytes.len()), &mut head).expect("a number has at most 10 bytes");
+        out.reserve(head.len() + bytes.len());
+        out.extend_from_slice(head);
+        out.extend_from_slice(bytes);
+    }
+
+    /// Returns the entry at the start of `encoded` and its length, or `None` if there is no valid entry.
+    pub(crate) fn decode(encoded: &'a [u8]) -> Option<(FeedEntry<'a>, usize)> {
+        let ((tag, number, bytes), rest) = postcard::take_from_bytes::<(u8, u64, &[u8])>(encoded).ok()?;
+        let frame = |bytes: &'a [u8], defect| FeedEntry::Frame(Frame { bytes: bytes.into(), defect });
+        let entry = match tag {
+            0 => frame(bytes, None),
+            1 => frame(bytes, Some(FrameDefect::Long(number))),
+            2 => frame(bytes, Some(FrameDefect::Oversized(number))),
+            3 => frame(bytes, Some(FrameDefect::CutOff)),
+            4 => frame(bytes, Some(FrameDefect::Utf16)),
+            5 => {
+                let (error, start) = bytes.split_at_checked(number.try_into().ok()?)?;
+                frame(start, Some(FrameDefect::Undecodable(std::str::from_utf8(error).ok()?.into())))
+            }
+            6 => FeedEntry::Position(bytes),
+            7 => FeedEntry::Arrival(number as i64),
+            8 => FeedEntry::Opened(Encoding::for_label(bytes)),
+            _ => return None,
+        };
+        Some((entry, encoded.len() - rest.len()))
+    }
+}

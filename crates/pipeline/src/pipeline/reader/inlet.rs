@@ -1,0 +1,80 @@
+//! Passes the chunks of a paced reader to the next batch, and queues whatever does not fit.
+
+use std::sync::atomic::Ordering;
+
+use tenure_codec::decoder::{Decoded, FrameSplitter};
+use tenure_core::flow::{guarantees::sends_position, spec::Sink};
+
+use super::connection::split;
+use crate::{
+    entries::{EntryQueue, FeedEntry},
+    pipeline::{Parts, writer::Intake},
+    source::{Chunk, End, MessageContent, SourceMessage},
+};
+
+pub(super) struct Inlet<'a> {
+    pub(super) splitter: &'a mut FrameSplitter,
+    pub(super) ahead: &'a mut EntryQueue,
+    pub(super) intake: &'a mut Intake,
+    pub(super) parts: &'a Parts,
+}
+
+impl Inlet<'_> {
+    pub(super) fn has_room(&self) -> bool {
+        self.ahead.is_empty() && !self.intake.is_full()
+    }
+
+    pub(super) fn take_bytes(&mut self, chunk: Chunk<'_>) {
+        self.parts.gauge.bytes.fetch_add(chunk.bytes.len() as u64, Ordering::Relaxed);
+        // An empty chunk only ends a record, whose bytes arrived earlier.
+        if self.intake.decoder.wants_arrival() && !chunk.bytes.is_empty() {
+            let arrival = FeedEntry::Arrival(self.parts.world.unix_micros());
+            if self.ahead.is_empty() {
+                self.intake.decode(&arrival, self.parts);
+            } else {
+                self.ahead.push(&arrival);
+            }
+        }
+        self.take(chunk, true);
+    }
+
+    /// Call this only if [`Inlet::has_room`] is true. Unless `may_split` is true, all records go into the next batch.
+    pub(super) fn take_message(&mut self, message: SourceMessage<'_>, may_split: bool) {
+        let (intake, parts) = (&mut *self.intake, self.parts);
+        parts.gauge.bytes.fetch_add(message.bytes.len() as u64, Ordering::Relaxed);
+        intake.start_message(message.metadata, parts);
+        let end = match message.content {
+            MessageContent::Records => End::Record,
+            MessageContent::Oversized(length) => End::Oversized(length),
+            MessageContent::Unwanted => return intake.note(Decoded { filtered: 1, ..Decoded::default() }, parts),
+            MessageContent::Loss(loss) => return intake.add_loss(loss, parts),
+        };
+        self.take(Chunk { bytes: message.bytes, end }, may_split);
+    }
+
+    /// Rejects a truncated last record, unless the upstream will send it again. A feed that resumes from a position does
+    /// so. So does a finite feed that is served, when its reader requests it again.
+    pub(super) fn reject_unfinished(&mut self) {
+        let spec = &self.parts.spec;
+        let resumes = sends_position(spec) && spec.codec.position().is_some();
+        if !(resumes || spec.source.finite && matches!(spec.sink, Sink::Serve(_))) {
+            self.take(Chunk { bytes: &[], end: End::Broken }, true);
+        }
+    }
+
+    fn take(&mut self, chunk: Chunk<'_>, may_split: bool) {
+        let Inlet { splitter, ahead, intake, parts } = self;
+        let (mut decoded, mut has_entries) = (Decoded::default(), false);
+        split(splitter, chunk, |entry| {
+            has_entries = true;
+            if may_split && (!ahead.is_empty() || intake.is_full()) {
+                ahead.push(&entry);
+            } else {
+                decoded += intake.decode(&entry, parts);
+            }
+        });
+        intake.queued_bytes = ahead.as_bytes().len();
+        intake.note(decoded, parts);
+        parts.note_incomplete_record(!has_entries && splitter.unfinished() > 0);
+    }
+}

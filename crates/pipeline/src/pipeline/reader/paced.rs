@@ -1,0 +1,183 @@
+//! The reader that applies back pressure: it opens its source after the claim, and reads only as fast as the sink writes.
+
+use std::task::{Context, Poll, ready};
+
+use tenure_core::flow::{Exit, Reason};
+
+use super::{FeedReader, connection::Connection, inlet::Inlet, messages::MessageProgress, requests::Requests};
+use crate::{
+    entries::EntryQueue,
+    gauge::PipelinePhase,
+    pipeline::{
+        Parts,
+        carry_over::NextRequest,
+        writer::{Intake, ReaderState, Start, Writer},
+    },
+    source::Source,
+};
+
+/// Maximum number of bytes to read and buffer while the next batch is full. A flow reads ahead like this only if its
+/// upstream expects keepalives or replies. The upstream's pings are mixed in with the data, so the flow must keep
+/// reading to see them.
+const MAX_READ_AHEAD_BYTES: usize = 8 * 1024 * 1024;
+
+pub(in crate::pipeline) struct PacedReader {
+    connection: Connection,
+    /// The entries that did not fit into the next batch.
+    ahead: EntryQueue,
+    /// Present if the source delivers messages.
+    messages: Option<Box<MessageProgress>>,
+    /// Present for an HTTP source, which may make many requests during one run of the flow.
+    requests: Option<Box<Requests>>,
+}
+
+impl PacedReader {
+    pub(in crate::pipeline) fn new(parts: &Parts, started: &Start, next: NextRequest) -> PacedReader {
+        let requests = parts.spec.source.capabilities().repeats_requests.then(|| Requests::new(started.clone(), next));
+        PacedReader { connection: Connection::new(&parts.spec), ahead: EntryQueue::default(), messages: None, requests }
+    }
+
+    /// Starts to read a source that was just opened.
+    pub(in crate::pipeline) fn read_from(&mut self, mut source: Box<dyn Source>, writer: &mut Writer, parts: &Parts) {
+        writer.intake.secrets = source.secrets();
+        self.messages = MessageProgress::of(&mut *source, parts);
+        writer.intake.decode(&self.connection.open(source), parts);
+    }
+
+    /// While the next batch is full, the source is not polled. The exception is a source that must respond to pings: it
+    /// is still read, and its data is buffered up to a limit.
+    fn poll_bytes(&mut self, cx: &mut Context<'_>, intake: &mut Intake, parts: &Parts) -> Poll<Result<(), Reason>> {
+        let Connection { source: Some(source), splitter, .. } = &mut self.connection else { return Poll::Pending };
+        let has_room_ahead = || self.ahead.as_bytes().len() < MAX_READ_AHEAD_BYTES && intake.may_read_ahead();
+        if intake.is_full() && !(source.needs_polling() && has_room_ahead()) {
+            return Poll::Pending;
+        }
+        let mut inlet = Inlet { splitter, ahead: &mut self.ahead, intake, parts };
+        let result = ready!(source.poll_next(cx, &mut |chunk| inlet.take_bytes(chunk)));
+        if result.is_err() {
+            self.requests.iter_mut().for_each(|requests| requests.ended(source.ending(), parts));
+            inlet.reject_unfinished();
+        }
+        Poll::Ready(result)
+    }
+
+    fn is_response_complete(&self) -> bool {
+        self.requests.as_ref().is_some_and(|requests| requests.is_complete)
+    }
+}
+
+impl FeedReader for PacedReader {
+    fn state(&self) -> ReaderState {
+        ReaderState {
+            is_open: self.connection.is_open(),
+            is_response_complete: self.is_response_complete(),
+            awaits_commit: self.messages.as_ref().is_some_and(|progress| progress.acknowledges),
+            has_losses: self.messages.as_ref().is_some_and(|progress| progress.has_losses()),
+        }
+    }
+
+    fn pass_queued(&mut self, _: &mut Context<'_>, Writer { intake, .. }: &mut Writer, parts: &Parts) -> bool {
+        if self.ahead.is_empty() || intake.is_full() {
+            return false;
+        }
+        let mut decoded = Default::default();
+        while let Some((entry, length)) = self.ahead.peek().filter(|_| !intake.is_full()) {
+            decoded += intake.decode(&entry, parts);
+            self.ahead.consume(length);
+        }
+        intake.queued_bytes = self.ahead.as_bytes().len();
+        intake.note(decoded, parts);
+        true
+    }
+
+    fn poll_read(
+        &mut self,
+        cx: &mut Context<'_>,
+        Writer { intake, .. }: &mut Writer,
+        parts: &Parts,
+    ) -> Poll<Result<(), Reason>> {
+        if !self.connection.is_open() {
+            return Poll::Pending;
+        }
+        if let Some(reason) = self.connection.poll_idle(cx, &*parts.world, |now| intake.last_activity(now, parts)) {
+            return Poll::Ready(Err(reason));
+        }
+        let Some(progress) = &mut self.messages else { return self.poll_bytes(cx, intake, parts) };
+        let Connection { source, splitter, .. } = &mut self.connection;
+        let Some(source) = source.as_mut().and_then(|source| source.messages()) else { return Poll::Pending };
+        let mut inlet = Inlet { splitter, ahead: &mut self.ahead, intake, parts };
+        progress.poll_read(cx, source, &mut inlet)
+    }
+
+    fn submitting(&mut self, _: &mut Writer, _: &Parts) {
+        self.messages.iter_mut().for_each(|progress| progress.note_submitted(&self.ahead));
+    }
+
+    fn committed(&mut self, writer: &mut Writer, parts: &Parts) {
+        for loss in self.messages.iter_mut().flat_map(|progress| progress.take_committed_losses()) {
+            writer.report_loss(loss, parts);
+        }
+    }
+
+    /// A write that does not commit ends the pipeline, so the submitted messages are committed whenever no write is in
+    /// flight.
+    fn acknowledge(&mut self, writer: &mut Writer, _: &Parts) {
+        let Some(progress) = &mut self.messages else { return };
+        if writer.intake.pending.is_empty() {
+            progress.note_submitted(&self.ahead);
+        }
+        let source = self.connection.source.as_mut().and_then(|source| source.messages());
+        if let Some(source) = source.filter(|_| !writer.is_writing()) {
+            progress.acknowledge(source);
+        }
+    }
+
+    fn stop(&mut self, Writer { intake, .. }: &mut Writer, parts: &Parts) {
+        if !self.connection.is_open() {
+            return;
+        }
+        self.connection.begin_close();
+        if self.connection.splitter.holds_lines() {
+            Inlet { splitter: &mut self.connection.splitter, ahead: &mut self.ahead, intake, parts }
+                .reject_unfinished();
+        }
+        if !self.is_response_complete() {
+            parts.enter(PipelinePhase::Stopping);
+        }
+    }
+
+    fn abandon(&mut self, writer: &mut Writer, is_urgent: bool) {
+        if let Some(progress) = self.messages.as_mut().filter(|_| !writer.intake.is_empty()) {
+            progress.forget_unsubmitted();
+        }
+        self.ahead = EntryQueue::default();
+        self.connection.source.take_if(|_| is_urgent);
+    }
+
+    fn poll_stopped(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let source = self.connection.source.as_mut().and_then(|source| source.messages());
+        if let Some((progress, source)) = self.messages.as_mut().zip(source) {
+            ready!(progress.poll_acknowledged(cx, source));
+        }
+        self.connection.poll_close(cx)
+    }
+
+    async fn finish(&mut self, mut exit: Exit, writer: &mut Writer, parts: &Parts) -> Option<Exit> {
+        if let Some(requests) = &mut self.requests {
+            exit = match requests.send_next(exit, self.connection.splitter.head(), writer, parts).await {
+                Err(exit) => exit,
+                Ok(source) => {
+                    self.read_from(source, writer, parts);
+                    return None;
+                }
+            };
+        }
+        self.connection.source = None;
+        writer.finish(self.requests.take().map(|requests| requests.next), parts).await;
+        Some(exit)
+    }
+
+    fn unfinished(&self) -> (&[u8], u64) {
+        (self.connection.splitter.head(), self.connection.splitter.unfinished())
+    }
+}

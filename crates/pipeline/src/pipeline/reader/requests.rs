@@ -1,0 +1,103 @@
+//! Sends the next request of a paced HTTP source, once the records of a response are committed.
+
+use std::sync::atomic::Ordering;
+
+use tenure_core::{
+    flow::{
+        Exit,
+        guarantees::sends_position,
+        reason::Code,
+        supervisor::{AfterPage, after_page, next_request},
+        symptom::{Symptom, SymptomKind},
+    },
+    moment::Moment,
+};
+
+use crate::{
+    pipeline::{
+        Parts,
+        carry_over::NextRequest,
+        writer::{ReaderState, Start, Writer},
+    },
+    source::{Ending, Source},
+};
+
+pub(super) struct Requests {
+    current: Start,
+    /// Whether the current response ended normally.
+    pub(super) is_complete: bool,
+    pub(super) next: NextRequest,
+}
+
+impl Requests {
+    pub(super) fn new(current: Start, next: NextRequest) -> Box<Requests> {
+        Box::new(Requests { current, is_complete: false, next })
+    }
+
+    /// Notes how the current response has ended.
+    pub(super) fn ended(&mut self, ending: Ending, parts: &Parts) {
+        self.is_complete = ending.is_complete;
+        if ending.is_unchanged && self.next.had_records {
+            parts.gauge.last_record.store(parts.world.now().0, Ordering::Relaxed);
+        }
+        self.next.retry = ending.retry.unwrap_or(self.next.retry);
+        self.next.etag = ending.etag;
+    }
+
+    /// Sends the next request if the source closed only because an HTTP response was complete. All records of that
+    /// response are committed by now, so the flow continues from the committed position without a new claim.
+    pub(super) async fn send_next(
+        &mut self,
+        exit: Exit,
+        unfinished: &[u8],
+        writer: &mut Writer,
+        parts: &Parts,
+    ) -> Result<Box<dyn Source>, Exit> {
+        writer.pause_replay();
+        if self.is_complete {
+            writer.confirm_connection(ReaderState { is_response_complete: true, ..ReaderState::default() }, parts);
+        }
+        let Parts { spec, opener, world, gauge, .. } = parts;
+        let position = gauge.position();
+        let has_advanced = position != self.current.position;
+        if has_advanced && sends_position(spec) {
+            self.next.etag = None;
+        }
+        self.next.had_records = Moment(gauge.last_record.load(Ordering::Relaxed)) >= self.current.at;
+        let has_ended = matches!(&exit, Exit::Failed(reason) if reason.code == Code::SourceClosed);
+        if !(std::mem::take(&mut self.is_complete) && has_ended) {
+            return Err(exit);
+        }
+        let outcome = writer.intake.decoder.page();
+        let page = after_page(spec, outcome, has_advanced);
+        // A response without a page, such as a 304, does not show whether paging works again.
+        if page.is_some() && outcome.has_more.is_some() {
+            report_stuck_paging(parts, page == Some(AfterPage::Stuck));
+        }
+        let lasted = world.now().since(self.current.at);
+        let pause = match page {
+            Some(AfterPage::End(exit)) => return Err(writer.explained(exit, unfinished, parts)),
+            Some(AfterPage::NextPage(delay)) => delay,
+            Some(AfterPage::Poll | AfterPage::Stuck) | None => {
+                next_request(spec, self.next.retry, has_advanced, lasted).ok_or(exit)?
+            }
+        };
+        if !writer.intake.decoder.is_behind() {
+            gauge.repeating.clear();
+        }
+        parts.unless_stopped(world.sleep(pause)).await?;
+        parts.check_grant()?;
+        let open = opener.open_if_changed(spec, position.as_ref(), self.next.etag.as_deref());
+        self.current = Start { at: world.now(), position };
+        parts.unless_stopped(open).await?.map_err(Exit::Failed)
+    }
+}
+
+/// Raises or clears the warning that the next page of a paged API cannot be requested.
+fn report_stuck_paging(Parts { gauge, world, .. }: &Parts, is_stuck: bool) {
+    let (now, kind) = (world.now(), SymptomKind::StuckPaging);
+    if is_stuck || gauge.symptom(now).is_some_and(|(symptom, _)| symptom.kind == kind) {
+        let symptom = Symptom { kind, count: 1, sample: String::new(), follows_good_records: false };
+        gauge.set_symptom(now, is_stuck.then_some(symptom));
+    }
+}

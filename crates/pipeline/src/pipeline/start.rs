@@ -1,0 +1,92 @@
+//! Starts a pipeline: claims the fence and opens the source.
+
+use tenure_core::{
+    flow::{Exit, Reason, reason::Code},
+    token::Token,
+};
+
+use super::{
+    Parts,
+    carry_over::NextRequest,
+    reader::PacedReader,
+    running::Pipeline,
+    seek,
+    writer::{Start, Writer},
+};
+use crate::{
+    gauge::PipelinePhase,
+    sink::{ClaimError, Claimed},
+};
+
+/// Claims the fence, and carries out a requested seek. Also returns the requested replay, if there is one.
+async fn claim(parts: &mut Parts) -> Result<(Claimed, Option<Token>), Exit> {
+    parts.gauge.set_sink(parts.sink.clone());
+    parts.enter(PipelinePhase::Claiming);
+    parts.check_grant()?;
+    let claim = parts.sink.claim(&parts.grant);
+    let mut claimed = parts.unless_stopped(claim).await?.map_err(claim_error_exit)?;
+    let context = parts.grant.context.take().unwrap_or_default();
+    seek::apply(parts, &mut claimed, context.seek.as_deref()).await?;
+    if let Some(position) = &claimed.position {
+        parts.gauge.set_position(position.clone());
+    }
+    if let Some(ledger) = parts.sink.ledger() {
+        ledger.recall(&parts.grant.flow, &parts.gauge);
+    }
+    parts.enter(PipelinePhase::Opening);
+    Ok((claimed, context.replay))
+}
+
+/// Claims the fence, and then opens the source at the position that the claim has returned.
+pub(super) async fn paced(mut parts: Parts) -> Result<Pipeline<PacedReader>, Exit> {
+    let (mut claimed, replay) = claim(&mut parts).await?;
+    let request = wait_for_retry(&parts, &claimed).await?;
+    parts.check_grant()?;
+    let started = Start { at: parts.world.now(), position: claimed.position.clone() };
+    let open = parts.opener.open_if_changed(&parts.spec, claimed.position.as_ref(), request.etag.as_deref());
+    // A finite feed that ends while the source is still opening has not been read completely. Report `SourceClosed`
+    // instead of `SourceEnded`, so that the flow is retried.
+    let too_early = |reason: Reason| match reason.code {
+        Code::SourceEnded if parts.spec.source.finite => Reason { code: Code::SourceClosed, ..reason },
+        _ => reason,
+    };
+    let mut source = match parts.unless_stopped(open).await?.map_err(too_early) {
+        // A replay does not need the upstream, so the pipeline runs it before it reports the failure.
+        Err(reason) if replay.is_none() => return Err(Exit::Failed(reason)),
+        source => source,
+    };
+    if let Ok(source) = &mut source {
+        let position = source.messages().and_then(|source| source.position());
+        seek::store_start(&parts, &mut claimed, position).await?;
+        parts.enter(PipelinePhase::Running);
+    }
+    let mut reader = PacedReader::new(&parts, &started, request);
+    let mut writer = Writer::new(&parts, claimed, started);
+    writer.start_replay(replay, &parts);
+    match source {
+        Ok(source) => {
+            reader.read_from(source, &mut writer, &parts);
+            writer.begin_recovery(&parts);
+        }
+        Err(reason) => writer.ending = Some(Exit::Failed(reason)),
+    }
+    Ok(Pipeline::new(parts, reader, writer))
+}
+
+/// Waits for the retry delay that the upstream requested during the flow's previous run.
+async fn wait_for_retry(parts: &Parts, claimed: &Claimed) -> Result<NextRequest, Exit> {
+    let Some((request, not_before)) = parts.memory.carry_overs().check(&parts.spec, &parts.grant, claimed) else {
+        return Ok(NextRequest::default());
+    };
+    if parts.world.now() < not_before {
+        parts.unless_stopped(parts.world.sleep(not_before.since(parts.world.now()))).await?;
+    }
+    Ok(request)
+}
+
+fn claim_error_exit(error: ClaimError) -> Exit {
+    match error {
+        ClaimError::Higher(stored) => Exit::Regressed { stored },
+        ClaimError::Failed(reason) => Exit::Failed(reason),
+    }
+}

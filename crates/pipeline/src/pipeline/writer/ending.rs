@@ -1,0 +1,70 @@
+//! Ends a writer: explains its result, and saves what the flow's next run can reuse.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use tenure_core::flow::{Exit, Reason, reason::Code, spec::Sink, supervisor::made_progress};
+
+use super::{Parts, Writer};
+use crate::{
+    pipeline::carry_over::{CarryOver, NextRequest},
+    sink::Claimed,
+};
+
+impl Writer {
+    /// Ends this run of the flow. `request` applies to the first HTTP request of the next run.
+    pub(in crate::pipeline) async fn finish(&mut self, request: Option<NextRequest>, parts: &Parts) {
+        self.report_lasting_silence(parts);
+        self.leave_for_next_attempt(request, parts);
+        self.in_flight = None;
+        if let Some(rest) = parts.sink.finish() {
+            rest.await;
+        }
+    }
+
+    /// Adds context to the pipeline's result. If the flow failed, appends the upstream's last message to the reason. If
+    /// the feed finished but some records were not delivered to an HTTP sink, turns the result into a failure.
+    pub(in crate::pipeline) fn explained(&self, exit: Exit, unfinished: &[u8], parts: &Parts) -> Exit {
+        let Parts { spec, gauge, .. } = parts;
+        let rejected = gauge.rejected.load(Ordering::Relaxed);
+        // A broker reports errors in its protocol, so its last message is only data.
+        let last_message =
+            self.intake.decoder.last_message(unfinished).filter(|_| !spec.source.capabilities().keeps_position);
+        match (exit, last_message) {
+            (Exit::Failed(Reason { code, detail }), Some(message)) => {
+                let message = self.intake.without_secrets(message);
+                Exit::Failed(Reason::new(code, format!("{detail}; its last message was: {message}")))
+            }
+            (Exit::Finished, _) if rejected > 0 && matches!(spec.sink, Sink::Http(_)) => {
+                let last = gauge.last_rejected().unwrap_or_default();
+                let detail = format!(
+                    "the feed has ended, but {rejected} of its records were not delivered; the last rejected \
+                     record was: {last}"
+                );
+                Exit::Failed(Reason::new(Code::Incomplete, detail))
+            }
+            (exit, _) => exit,
+        }
+    }
+
+    fn leave_for_next_attempt(&mut self, request: Option<NextRequest>, parts: &Parts) {
+        let Parts { spec, grant, world, gauge, memory, .. } = parts;
+        let (position, ended) = (gauge.position(), world.now());
+        let has_moved = position != self.started.position && position.as_ref().is_some_and(|it| !it.0.is_empty());
+        let progress =
+            made_progress(spec, has_moved, gauge.committed.load(Ordering::Relaxed), ended.since(self.started.at));
+        gauge.made_progress.store(progress, Ordering::Relaxed);
+
+        let repeats = self.intake.decoder.take_repeats();
+        if repeats.is_some() || request.is_some() {
+            let is_all_stored = !self.intake.has_discarded && self.is_idle();
+            memory.carry_overs().leave(CarryOver {
+                spec: Arc::clone(spec),
+                origin: grant.origin,
+                ended,
+                stored: is_all_stored.then_some(Claimed { seq: self.seq, position }),
+                request: request.unwrap_or_default(),
+                repeats,
+            });
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! Decides when a flow passes its next batch to the sink, and whether that batch may wait there for other flows.
+//!
+//! Without the sink option `linger`, a batch is passed on at once, and the committer decides how long it waits. With
+//! the option, the flow keeps adding rows to the batch until the next multiple of `linger` on the node's clock. Flows
+//! with the same value therefore write at the same time, and share their transactions. Flows that write files share
+//! nothing, so their writes are spread over the period instead.
+
+use std::{task::Context, time::Duration};
+
+use futures_util::future::{BoxFuture, maybe_done};
+use tenure_codec::record::Batch;
+use tenure_core::{flow::Exit, moment::Moment};
+
+use super::{MIN_WINDOW_RECORDS, Parts, ReaderState, Writer};
+use crate::pipeline::parts::CompactSpan;
+
+/// How long to wait after the previous batch before writing a batch that has a new position but no rows.
+const POSITION_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The timers that hold back the next batch.
+pub(super) struct Schedule {
+    /// The sink option `linger`, or the sink's [period between files](crate::sink::FlowSink::file_period).
+    pub(super) linger: CompactSpan,
+    timer: Option<BoxFuture<'static, ()>>,
+    /// Timer for writing a batch that has a new position but no rows.
+    position_due: Option<BoxFuture<'static, ()>>,
+    /// Whether `timer` was set for a file that a user is waiting for.
+    pub(super) has_short_period: bool,
+    /// Whether the sink may still delay the write in flight.
+    pub(super) write_may_wait: bool,
+}
+
+impl Schedule {
+    pub(super) fn of(Parts { spec, sink, .. }: &Parts) -> Schedule {
+        let linger = CompactSpan::of(sink.file_period().or(spec.sink.linger()));
+        Schedule { linger, timer: None, position_due: None, has_short_period: false, write_may_wait: false }
+    }
+}
+
+impl Writer {
+    /// Whether a batch can be written now. Batches grow under load, because rows accumulate while the previous batch is
+    /// written.
+    pub(in crate::pipeline) fn may_write(&mut self, cx: &mut Context<'_>, reader: ReaderState, parts: &Parts) -> bool {
+        if self.intake.pending.is_empty() || self.lingers(cx, reader, parts) || self.is_writing() {
+            return false;
+        }
+        // Delay a batch that has a new position but no rows, so that filtered records do not each cost a commit. A
+        // source is exempt if its upstream is waiting for acknowledgements.
+        let Parts { world, gauge, .. } = parts;
+        if self.intake.has_only_a_position() && reader.is_open && !reader.awaits_commit {
+            let wait = self.since.after(POSITION_INTERVAL).since(world.now());
+            if !wait.is_zero()
+                && self.schedule.position_due.get_or_insert_with(|| world.sleep(wait)).as_mut().poll(cx).is_pending()
+            {
+                return false;
+            }
+            self.intake.pending.position.take_if(|position| gauge.position().as_ref() == Some(position));
+        }
+        self.schedule.position_due = None;
+        self.schedule.timer = None;
+        !self.intake.pending.is_empty()
+    }
+
+    /// Returns true while the next batch, which is not empty, must be held back because of the option `linger`.
+    fn lingers(&mut self, cx: &mut Context<'_>, reader: ReaderState, parts: &Parts) -> bool {
+        let world = &parts.world;
+        let Some(linger) = self.schedule.linger.get().filter(|linger| !linger.is_zero()) else { return false };
+        // A broker's loss is reported only once it is committed.
+        if self.is_urgent(reader) || self.ending.is_some() || reader.has_losses {
+            return false;
+        }
+        let is_awaited = self.is_file_awaited(parts);
+        if self.schedule.timer.is_none() || is_awaited && !self.schedule.has_short_period {
+            self.schedule.has_short_period = is_awaited;
+            let (period, offset) = self.file_schedule(parts).unwrap_or((linger, Duration::ZERO));
+            let now = world.now().after(offset);
+            // Fuse the timer, because it may fire while the previous batch is still being written.
+            self.schedule.timer = Some(Box::pin(maybe_done(world.sleep(next_multiple(now, period).since(now)))));
+        }
+        self.schedule.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_pending())
+    }
+
+    /// Removes the next batch, and decides whether the sink may delay it to commit it with other flows' batches.
+    pub(in crate::pipeline) fn take_batch(&mut self, reader: ReaderState) -> Batch {
+        Batch { may_wait: self.schedule.linger.get().is_none() && !self.is_urgent(reader), ..self.intake.take_batch() }
+    }
+
+    /// Tells the sink if the write in flight was allowed to wait, but has become urgent.
+    pub(in crate::pipeline) fn hurry(&mut self, reader: ReaderState, parts: &Parts) {
+        if self.schedule.write_may_wait && self.is_writing() && self.is_urgent(reader) {
+            self.schedule.write_may_wait = false;
+            parts.sink.hurry(&parts.grant.flow);
+        }
+    }
+
+    /// Whether a delay would hold up anything other than the rows themselves: a sender that is waiting for its
+    /// acknowledgement, a feed that is not read because the next batch is full, a stop or a reconnect.
+    fn is_urgent(&self, reader: ReaderState) -> bool {
+        reader.awaits_commit || self.intake.is_full() || self.ending.is_some() && !self.is_idle_poll(reader)
+    }
+
+    /// Whether an HTTP source has received a complete response with only a few records. A larger response suggests that
+    /// the flow is catching up, in which case its next request should not be delayed.
+    fn is_idle_poll(&self, reader: ReaderState) -> bool {
+        reader.is_response_complete
+            && self.ending != Some(Exit::Stopped)
+            && self.intake.decoder.has_more() != Some(true)
+            && self.intake.pending.rows.len().max(self.intake.sent_records) < MIN_WINDOW_RECORDS
+    }
+}
+
+/// Returns the first multiple of `period` that is later than `now`.
+fn next_multiple(now: Moment, period: Duration) -> Moment {
+    let period = (period.as_millis() as u64).max(1);
+    Moment((now.0 / period + 1) * period)
+}

@@ -1,0 +1,203 @@
+//! The second half of a pipeline, which decodes entries into batches and commits them under one claim of the fence.
+//!
+//! Batches are written one at a time, and the next one grows meanwhile. A write that fails ends the writer.
+
+mod ending;
+mod files;
+mod gaps;
+mod intake;
+mod linger;
+mod replay;
+
+use std::{
+    sync::atomic::Ordering,
+    task::{Context, Poll},
+};
+
+use futures_util::future::BoxFuture;
+use tenure_codec::record::{Batch, Position};
+use tenure_core::{
+    flow::{Exit, OnLeaseLoss, guarantees::repeats_interrupted_batches},
+    moment::Moment,
+};
+
+pub(super) use self::intake::Intake;
+pub use self::intake::{BATCH_BYTES, BATCH_RECORDS, MAX_WINDOW_FACTOR, MIN_WINDOW_RECORDS};
+use self::{gaps::Recovery, intake::SLOW_WRITE_THRESHOLD, linger::Schedule, replay::RejectedReplay};
+use super::Parts;
+use crate::sink::{Claimed, Written, driver::lease_unconfirmed};
+
+/// The state of the reader, as far as it affects the writer.
+#[derive(Clone, Copy, Default)]
+pub(super) struct ReaderState {
+    pub(super) is_open: bool,
+    /// Whether an HTTP response has ended normally, and the next request waits for its records to be committed.
+    pub(super) is_response_complete: bool,
+    /// Whether the reader or its upstream waits for each commit.
+    pub(super) awaits_commit: bool,
+    /// Whether the source has reported lost messages, and that report is not committed yet.
+    pub(super) has_losses: bool,
+}
+
+/// The time and position at which a source was opened.
+#[derive(Clone)]
+pub(super) struct Start {
+    pub(super) at: Moment,
+    pub(super) position: Option<Position>,
+}
+
+pub(super) struct Writer {
+    pub(super) intake: Intake,
+    /// The result that the pipeline returns once everything that was read has been committed.
+    pub(super) ending: Option<Exit>,
+    /// The sequence number of the last durable batch.
+    pub(super) seq: u64,
+    in_flight: Option<WriteInFlight>,
+    /// When the most recent write started.
+    since: Moment,
+    schedule: Schedule,
+    started: Start,
+    /// Present until the end of the gap before this run has been recorded.
+    recovery: Option<Box<Recovery>>,
+    /// The replay of rejected records that a user has requested, until it has finished.
+    replay: Option<Box<RejectedReplay>>,
+}
+
+struct WriteInFlight {
+    result: BoxFuture<'static, Written>,
+    /// The position that the write will store, if any.
+    position: Option<Position>,
+}
+
+impl Writer {
+    pub(super) fn new(parts: &Parts, claimed: Claimed, started: Start) -> Writer {
+        // A batch that would be repeated must finish within a stop, so it stays small until the sink has proved fast.
+        let initial = if repeats_interrupted_batches(&parts.spec) { MIN_WINDOW_RECORDS } else { BATCH_RECORDS };
+        let window = parts.memory.window(&parts.grant.flow).map_or(initial, |window| window.max(MIN_WINDOW_RECORDS));
+        let mut intake = Intake::new(parts, claimed.position, window);
+        if let Some(repeats) = parts.memory.carry_overs().take_repeats(&parts.grant.flow) {
+            intake.decoder.restore_repeats(repeats);
+        }
+        Writer {
+            intake,
+            ending: None,
+            seq: claimed.seq,
+            in_flight: None,
+            since: parts.world.now(),
+            schedule: Schedule::of(parts),
+            started,
+            recovery: None,
+            replay: None,
+        }
+    }
+
+    pub(super) fn is_writing(&self) -> bool {
+        self.in_flight.is_some()
+    }
+
+    /// True if every entry that the writer has received is committed.
+    pub(super) fn is_idle(&self) -> bool {
+        !self.is_writing() && self.intake.is_empty()
+    }
+
+    /// Lets the sink encode the next batch while the current batch is being written.
+    pub(super) fn prepare(&mut self, parts: &Parts) {
+        if self.is_writing() {
+            parts.sink.prepare(&mut self.intake.pending);
+        }
+    }
+
+    pub(super) fn write(&mut self, mut batch: Batch, parts: &Parts) -> Result<(), Exit> {
+        self.since = parts.world.now();
+        let Some(permit) = parts.grant.permit(self.since) else {
+            self.intake.has_discarded = true;
+            return Err(lease_unconfirmed());
+        };
+        parts.gauge.writing.start(self.since);
+        (self.schedule.write_may_wait, batch.tap) = (batch.may_wait, parts.gauge.tap());
+        if let Some(listener) = batch.tap.listener() {
+            let redactor = self.intake.secrets.as_ref().map(|secrets| secrets.redactor());
+            listener.batch(&batch, &parts.spec, redactor.as_ref());
+        }
+        let position = batch.position.clone();
+        let result = parts.sink.write(permit, self.seq + 1, batch);
+        self.in_flight = Some(WriteInFlight { result, position });
+        Ok(())
+    }
+
+    /// Handles the result of the write in flight, if it has completed. Returns true if it committed the reader's entries.
+    pub(super) fn poll_commit(
+        &mut self,
+        cx: &mut Context<'_>,
+        reader: ReaderState,
+        parts: &Parts,
+    ) -> Result<bool, Exit> {
+        let polled = self.in_flight.as_mut().map(|write| write.result.as_mut().poll(cx));
+        let Some(Poll::Ready(written)) = polled else { return Ok(false) };
+        let position = self.in_flight.take().and_then(|write| write.position);
+        parts.gauge.writing.clear();
+        self.intake.has_discarded |= !matches!(written, Written::Committed { .. });
+        match written {
+            Written::Committed { rows, rejected } => {
+                self.seq += 1;
+                let is_of_feed = !self.replay_committed(parts);
+                if is_of_feed {
+                    self.feed_committed(rows, position, reader, parts);
+                }
+                parts.gauge.committed.fetch_add(rows, Ordering::Relaxed);
+                parts.gauge.rejected.fetch_add(rejected, Ordering::Relaxed);
+                Ok(is_of_feed)
+            }
+            Written::Fenced { by } => Err(Exit::Fenced { by }),
+            Written::Failed(reason) => {
+                // The batch may have been too large for one transaction, so halve the batch size for the flow's next
+                // run.
+                parts.memory.narrow(&parts.grant.flow, self.intake.sent_records / 2);
+                Err(Exit::Failed(reason))
+            }
+        }
+    }
+
+    fn feed_committed(&mut self, rows: u64, position: Option<Position>, reader: ReaderState, parts: &Parts) {
+        let (gauge, now) = (&parts.gauge, parts.world.now());
+        let took = now.since(self.since);
+        let is_stalled = self.is_stall(took);
+        let before = (is_stalled || self.intake.silence.is_some()).then(|| gauge.position());
+        let has_progressed = rows > 0 || position.is_some();
+        if let Some(position) = position {
+            gauge.set_position(position);
+        }
+        if let Some(latencies) = &gauge.commit_latencies {
+            latencies.observe(took);
+        }
+        if took >= SLOW_WRITE_THRESHOLD && self.outpaces_sink(took) {
+            gauge.slow.start(self.since);
+        } else if took < SLOW_WRITE_THRESHOLD / 2 || !self.outpaces_sink(took) {
+            gauge.slow.clear();
+        }
+        self.intake.committed(now, took, parts.sink.time_for_rows(took));
+        if has_progressed {
+            self.note_progress(now, reader, parts);
+        }
+        if let Some(position) = before {
+            self.report_ended_silence(position.clone(), parts);
+            if is_stalled {
+                self.report_stall(now, position, parts);
+            }
+        }
+    }
+
+    /// Discards the next batch.
+    pub(super) fn discard(&mut self, parts: &Parts) {
+        self.warn_of_dropped_records(self.intake.waiting(), parts);
+        self.intake.discard();
+    }
+
+    /// Stops waiting for the write in flight if the flow is strict, and must therefore stop immediately, or if the node's
+    /// session has expired. The next claim shows whether the abandoned batch was stored.
+    pub(super) fn abandon_write(&mut self, Parts { grant, world, .. }: &Parts) {
+        if grant.on_lease_loss == OnLeaseLoss::Stop || grant.validity.get() <= world.now() {
+            self.intake.has_discarded |= self.in_flight.take().is_some();
+        }
+    }
+}
