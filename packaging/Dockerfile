@@ -12,7 +12,7 @@ RUN tenure --version
 USER 7070:7070
 ENV TENURE_DATA=/var/lib/tenure
 # ECS copies this directory's owner to a mounted volume only if the volume is declared here. With a read-only root file
-# system, the node needs that volume to write its data.
+# system, the node needs that volume to write its data and its spool.
 VOLUME ["/var/lib/tenure"]
 WORKDIR /var/lib/tenure
 # This checks liveness, not readiness. Docker Swarm hides a container from its peers until it is healthy, but servers

@@ -44,7 +44,7 @@ pub(crate) fn files(dir: &Path, into: &Path) -> io::Result<()> {
 /// Writes down the fence rows, the account of them, and what the database logged.
 pub(crate) async fn tables(bed: &Testbed, into: &Path) -> io::Result<()> {
     fs::create_dir_all(into)?;
-    for table in ["tenure_flow_fence", "chaos_audit", "tenure_rejected"] {
+    for table in ["tenure_flow_fence", "chaos_audit", "tenure_rejected", "tenure_gaps"] {
         let text = bed.sink.csv(table).await.map_err(io::Error::other)?;
         fs::write(into.join(format!("{table}.csv")), text)?;
     }

@@ -291,6 +291,9 @@ fn word(event: &Event) -> &'static str {
         | Event::Replayed { .. }
         | Event::GapWritten { .. }
         | Event::GapsLost(_)
+        | Event::LiveFeed(_)
+        | Event::FencePollFailed(..)
+        | Event::ParcelAccepted { .. }
         | Event::GapAudit { .. }
         | Event::Rewound { .. } => "other",
     }

@@ -11,6 +11,7 @@ mod figures;
 mod signals;
 mod judge;
 mod kernel;
+mod live;
 mod logs;
 mod machine;
 mod readers;

@@ -63,13 +63,14 @@ fn may_be_late(troubles: &[Trouble], place: Place, on: Time, off: Time) -> bool 
     bad && let_go(troubles, place, on, off) == at_once(on)
 }
 
-/// The events of all visits.
+/// The events of all visits, except those of live feeds. Whether a node may read a live feed depends on its failed claims
+/// and fence polls, which cannot be seen from outside.
 pub(crate) fn events(bed: &Testbed, ledger: &VisitLedger, lives: &Lives, durable: &Durable) -> Read {
     let mut read = Read::default();
     let troubles = bed.feed_trouble.lock().clone();
     let machines: BTreeMap<Place, &str> = bed.machines.iter().map(|m| (m.place, m.name.as_str())).collect();
     let at = |ms: u64| Time(bed.feeds_began.0 + ms * 1000);
-    for (feed, name) in bed.flows() {
+    for (feed, name) in bed.flows().filter(|(feed, _)| bed.class(*feed) != Class::Live) {
         let Ok(flow) = FlowId::new(name) else { continue };
         for visit in ledger.visits(feed) {
             let IpAddr::V4(address) = visit.peer.ip() else { continue };
@@ -88,7 +89,7 @@ pub(crate) fn events(bed: &Testbed, ledger: &VisitLedger, lives: &Lives, durable
             read.late += usize::from(strict && late);
             let alone = strict && !late;
             read.events.push((on, Event::ReadOn { reader, pid, flow: flow.clone(), alone }));
-            if class != Class::Unrepeatable && visit.after > 0 {
+            if visit.after > 0 {
                 read.goes_on(&flow, pid, on, visit.after, durable);
             }
             if let Some(seen) = off {

@@ -62,7 +62,9 @@ pub(crate) struct Report {
     pub(crate) gaps: Vec<tenure_fleet::feeds::ReaderGap>,
     pub(crate) settled: Option<Duration>,
     pub(crate) resumable: Balance,
-    pub(crate) unrepeatable: Balance,
+    pub(crate) live: Balance,
+    /// The number of records of live feeds that a node has certainly read.
+    pub(crate) live_checked: usize,
     pub(crate) rejected: i64,
     pub(crate) judgement: Judgement,
     /// What only the end shows, and what processes did unasked.
@@ -192,13 +194,12 @@ impl Report {
             out,
             "## Records\n\n| feeds | sent | stored | lost | duplicated | never sent |\n|---|---:|---:|---:|---:|---:|"
         );
-        for (name, balance) in
-            [("with a position", self.resumable), ("without (measured, not promised)", self.unrepeatable)]
-        {
+        for (name, balance) in [("resumable", self.resumable), ("live", self.live)] {
             let Balance { sent, stored, lost, duplicated, unexpected: strange } = balance;
             line!(out, "| {name} | {sent} | {stored} | {lost} | {duplicated} | {strange} |");
         }
-        line!(out, "\nKept aside as bad: {}.\n", self.rejected);
+        line!(out, "\nRecords of live feeds that a node has certainly read: {}.", self.live_checked);
+        line!(out, "\nRejected as invalid or as possible duplicates: {}.\n", self.rejected);
     }
 
     fn faults(&self, out: &mut String) {

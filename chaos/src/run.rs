@@ -10,7 +10,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tenure_core::moment::Rng;
+use tenure_core::{id::FlowId, moment::Rng};
 use tenure_fleet::balance::Balance;
 use tenure_sim::{event::Event, invariant::AT_THE_END, time::Time};
 use tokio::sync::watch;
@@ -19,7 +19,7 @@ use crate::{
     evidence,
     excused::Share,
     faults_at_work::FaultsAtWork,
-    figures, judge, logs,
+    figures, judge, live, logs,
     machine::Lives,
     operators,
     operators::Operators,
@@ -102,13 +102,17 @@ pub(crate) async fn run(
     // People first hear the end of what they had asked for.
     let asked = people.await.map_err(io::Error::other)?;
     let settled = peace(&bed, &mut accusations).await;
+    bed.feeds.stop_production();
     if pace.sabotage {
         // Wait until every record is stored. A later write would make its flow claim the deleted fence again, which
         // hides that damage from `tenure verify`.
         balance(&bed, &mut accusations).await?;
         bed.sink.damage().await.map_err(io::Error::other)?;
     }
-    let (resumable, unrepeatable) = balance(&bed, &mut accusations).await?;
+    let stalled = stalls.lock().clone();
+    let (live_checked, violations) = live::check(&bed, &done, &stalled).await?;
+    accusations.extend(violations);
+    let (resumable, live) = balance(&bed, &mut accusations).await?;
     let seen_all = catch_up(&bed).await;
     let Account { changes, accusations: stale } = bed.sink.account(&bed.record).await.map_err(io::Error::other)?;
     accusations.extend(stale);
@@ -120,6 +124,8 @@ pub(crate) async fn run(
     accusations.extend(said.accusations);
     let mut lines = bed.record.lines();
     lines.extend(stood_still(&lines, &stalls.lock()));
+    let live_flows = bed.flows().filter(|(feed, _)| bed.class(*feed) == Class::Live);
+    lines.extend(live_flows.filter_map(|(_, name)| Some((Time(0), Event::LiveFeed(FlowId::new(name).ok()?)))));
     judge::name_holders(&mut lines);
     let (lives, durable) = (Lives::of(&lines), judge::durable(&changes));
     let read = match bed.exchange {
@@ -147,7 +153,8 @@ pub(crate) async fn run(
         asked,
         settled,
         resumable,
-        unrepeatable,
+        live,
+        live_checked,
         rejected,
         judgement,
         accusations,
@@ -216,16 +223,15 @@ async fn peace(bed: &Testbed, accusations: &mut Vec<String>) -> Option<Duration>
     settled
 }
 
-/// Ends production, waits until what was sent is stored, and closes the books.
+/// Waits until what was sent is stored, and closes the books.
 async fn balance(bed: &Testbed, accusations: &mut Vec<String>) -> io::Result<(Balance, Balance)> {
-    bed.feeds.stop_production();
     let mut produced = [BTreeMap::new(), BTreeMap::new()];
     let sent = bed.feeds.produced();
     for (feed, name) in bed.flows() {
-        let which = usize::from(bed.class(feed) == Class::Unrepeatable);
+        let which = usize::from(bed.class(feed) == Class::Live);
         produced[which].insert(name.to_owned(), sent.get(name).copied().unwrap_or(0));
     }
-    let [resumable, unrepeatable] = produced;
+    let [resumable, live] = produced;
     let began = Instant::now();
     let balance = loop {
         let count = bed.sink.count(&resumable).await.map_err(io::Error::other)?;
@@ -242,9 +248,9 @@ async fn balance(bed: &Testbed, accusations: &mut Vec<String>) -> io::Result<(Ba
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
     };
-    let other = bed.sink.count(&unrepeatable).await.map_err(io::Error::other)?.balance();
-    if other.duplicated > 0 || other.unexpected > 0 {
-        accusations.push(format!("exactly_once: no record that came once is stored twice: {other:?}"));
+    let other = bed.sink.count(&live).await.map_err(io::Error::other)?.balance();
+    if other.unexpected > 0 {
+        accusations.push(format!("exactly_once: live feeds have rows that were never sent: {other:?}"));
     }
     bed.record.note(format!(
         "sent {}, stored {}, lost {}, duplicated {}",

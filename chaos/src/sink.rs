@@ -1,10 +1,18 @@
 //! The database that the flows fill, with an account of its own: every change of a fence row, in the
 //! transaction that made it, and which rows came with it.
 
-use std::{collections::BTreeMap, io, net::Ipv4Addr, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::Ipv4Addr,
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::TryStreamExt;
 use tenure_core::{
+    flow::gap::reasons,
     id::FlowId,
     token::{Holder, Token},
 };
@@ -51,8 +59,8 @@ const ROWS: &str = "SELECT by::text, feed, seq FROM trades WHERE by > (SELECT by
 
 /// Damage by hand, a transaction each: a row twice; a fence that falls; a row that is taken out and put
 /// back, so that nothing is missing, but by a transaction that moves no fence; a fence row that goes.
-/// The feeds 0 to 2 can be resumed.
-const DAMAGE: [&str; 4] = [
+/// The feeds 0 to 2 can be resumed. Finally, the live feed 5 loses its rows, and the live feed 8 gets a row twice.
+const DAMAGE: [&str; 6] = [
     "INSERT INTO trades (feed, seq, at, price) SELECT feed, seq, at, price FROM trades
         WHERE feed = 'f000' ORDER BY seq LIMIT 1",
     "UPDATE tenure_flow_fence SET lineage = lineage - 1 WHERE flow = 'f000'",
@@ -60,6 +68,8 @@ const DAMAGE: [&str; 4] = [
             (SELECT ctid FROM trades WHERE feed = 'f001' ORDER BY seq LIMIT 1) RETURNING feed, seq, at, price)
         INSERT INTO trades (feed, seq, at, price) SELECT * FROM gone",
     "DELETE FROM tenure_flow_fence WHERE flow = 'f002'",
+    "DELETE FROM trades WHERE feed = 'f005'",
+    "INSERT INTO trades (feed, seq, at, price) SELECT feed, seq, at, price FROM trades WHERE feed = 'f008' LIMIT 1",
 ];
 
 /// So many rows or flows are named in an accusation.
@@ -182,6 +192,26 @@ impl Sink {
             }
         }
         Ok(count)
+    }
+
+    /// Returns a flow's records that are stored or rejected, and the number that its backlogs have dropped.
+    pub(crate) async fn kept_and_dropped(&self, flow: &str) -> Result<(BTreeSet<u64>, u64), tokio_postgres::Error> {
+        const KEPT: &str = r#"SELECT seq FROM trades WHERE feed = $1 UNION ALL
+            SELECT substring(encode(raw, 'escape') FROM '"seq":(\d+),')::bigint FROM tenure_rejected WHERE flow = $1"#;
+        const DROPPED: &str =
+            "SELECT coalesce(sum(missing), 0)::bigint FROM tenure_gaps WHERE flow = $1 AND reason = ANY($2)";
+        let client = self.client().await?;
+        let kept = client.query(KEPT, &[&flow]).await?;
+        let reasons = [reasons::BACKLOG_FULL, reasons::SPOOL_DAMAGED, reasons::BACKLOG_DISCARDED].as_slice();
+        let dropped: i64 = client.query_one(DROPPED, &[&flow, &reasons]).await?.get(0);
+        Ok((kept.iter().filter_map(|row| Some(row.get::<_, Option<i64>>(0)? as u64)).collect(), dropped as u64))
+    }
+
+    /// Returns a flow's records that have more than one row.
+    pub(crate) async fn duplicates(&self, flow: &str) -> Result<Vec<u64>, tokio_postgres::Error> {
+        const DUPLICATES: &str = "SELECT seq FROM trades WHERE feed = $1 GROUP BY seq HAVING count(*) > 1 ORDER BY seq";
+        let rows = self.client().await?.query(DUPLICATES, &[&flow]).await?;
+        Ok(rows.iter().map(|row| row.get::<_, i64>(0) as u64).collect())
     }
 
     /// A whole table, for people.

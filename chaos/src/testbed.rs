@@ -157,8 +157,8 @@ pub(crate) enum Class {
     Resumable,
     /// The same, and the feed allows one reader.
     Strict,
-    /// Has no position: what is sent while nobody reads is lost.
-    Unrepeatable,
+    /// Cannot resume, so records are lost while no node is connected.
+    Live,
 }
 
 /// See the module's head.
@@ -256,7 +256,7 @@ impl Testbed {
     pub(crate) fn class(&self, feed: usize) -> Class {
         match feed % 10 {
             3 | 7 => Class::Strict,
-            5 => Class::Unrepeatable,
+            5 | 8 | 9 => Class::Live,
             _ => Class::Resumable,
         }
     }
@@ -273,10 +273,13 @@ impl Testbed {
         match self.class(feed) {
             Class::Resumable => (),
             Class::Strict => document["source"]["readers"] = json!("one"),
-            Class::Unrepeatable => {
+            Class::Live => {
                 let source = if way == documents::Way::Tcp { "tcp" } else { "websocket" };
                 document["source"][source]["hello"] = json!("SUBSCRIBE {feed} FROM now\n");
-                document["codec"] = json!({ "ndjson": {} });
+                document["codec"]["ndjson"] = match feed % 10 {
+                    9 => json!({ "position": { "at": "/seq", "order": "increasing" } }),
+                    _ => json!({}),
+                };
             }
         }
         document

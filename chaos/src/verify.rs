@@ -19,14 +19,14 @@ pub(crate) async fn findings(bed: &Testbed, tenure: &Path, dir: &Path) -> io::Re
     let documents: Vec<String> = bed.flows().map(|(feed, _)| rising(bed.document(feed)).to_string()).collect();
     fs::write(&file, documents.join("\n"))?;
     let lines = ask(bed, tenure, &file).await?;
-    let unrepeatable = bed.flows().filter(|(feed, _)| bed.class(*feed) == Class::Unrepeatable);
-    Ok(accusations(&lines, &unrepeatable.map(|(_, name)| name).collect()))
+    let live = bed.flows().filter(|(feed, _)| bed.class(*feed) == Class::Live);
+    Ok(accusations(&lines, &live.map(|(_, name)| name).collect()))
 }
 
 /// The feeds' positions rise, so a record that is there twice is a fault. Only the check is told: the
 /// flows themselves would drop a repetition before anybody sees it.
 fn rising(mut flow: Value) -> Value {
-    if let Some(position) = flow.pointer_mut("/codec/ndjson/position") {
+    if let Some(position) = flow.pointer_mut("/codec/ndjson/position").filter(|position| position.is_string()) {
         *position = json!({ "at": position, "order": "increasing" });
     }
     flow
@@ -50,12 +50,13 @@ fn is_violation(finding: &Value) -> bool {
     finding["weight"] == "violation"
 }
 
-/// What is sent to a feed without a position while nobody reads is a hole, and rightly so.
-fn accusations(findings: &[Value], unrepeatable: &BTreeSet<&str>) -> Vec<String> {
+/// What is sent to a live feed while nobody reads is a hole, and rightly so. [`crate::live`] checks the holes
+/// and duplicates of these feeds.
+fn accusations(findings: &[Value], live: &BTreeSet<&str>) -> Vec<String> {
     let mut told: Vec<String> = Vec::new();
     for finding in findings.iter().filter(|finding| is_violation(finding)) {
         let word = |key: &str| finding[key].as_str().unwrap_or_default();
-        if word("code") == "hole" && unrepeatable.contains(word("flow")) {
+        if matches!(word("code"), "hole" | "duplicate") && live.contains(word("flow")) {
             continue;
         }
         told.push(format!("tenure_verify: {} {} {}: {}", word("code"), word("flow"), word("place"), word("what")));
@@ -74,8 +75,8 @@ mod tests {
     fn violations_are_told_but_for_holes_where_nothing_is_promised() {
         let found = |weight: &str, code: &str, flow: &str| json!({ "weight": weight, "code": code, "flow": flow, "place": "trades.seq", "what": "1" });
         let hole = |flow| found("violation", "hole", flow);
-        let found = [hole("f001"), hole("f005"), found("violation", "duplicate", "f005"), found("note", "x", "f001")];
+        let found = [hole("f001"), hole("f005"), found("violation", "duplicate", "f001"), found("note", "x", "f001")];
         let told = accusations(&found, &BTreeSet::from(["f005"]));
-        assert_eq!(told, ["tenure_verify: hole f001 trades.seq: 1", "tenure_verify: duplicate f005 trades.seq: 1"]);
+        assert_eq!(told, ["tenure_verify: hole f001 trades.seq: 1", "tenure_verify: duplicate f001 trades.seq: 1"]);
     }
 }

@@ -130,6 +130,8 @@ fn a_run_that_is_interrupted_is_judged_and_notices_each_kind_of_damage() {
     assert!(said("fence_grows", "f000"), "a fence that falls: {report}");
     assert!(said("stale_row", "f001"), "a row that no batch brought: {report}");
     assert!(said("fence_is_kept", "f002"), "a fence row that goes: {report}");
+    assert!(said("live_records_are_kept", "f005"), "rows of a live feed that are deleted: {report}");
+    assert!(said("live_records_are_unique", "f008"), "a row of a live feed twice: {report}");
     assert!(said("tenure_verify", "no_fence_row"), "and what the product's own check finds: {report}");
     for kept in ["s1.log", "s1/data/raft.redb", "tenure_flow_fence.csv", "chaos_audit.csv", "database.log"] {
         let kept = std::fs::metadata(out.path().join("seed-7").join(kept));

@@ -69,6 +69,7 @@ services:
     read_only: true
     volumes: ["./feed.py:/app/feed.py:ro"]
 
+# A node's volume holds its copy of the store, and up to 1 GiB of spool while PostgreSQL is unavailable.
 volumes:
   tenure1:
   tenure2:

@@ -43,7 +43,7 @@ Parameters:
   Memory:
     Type: String
     Default: "2048"
-    Description: The memory of each task, in MiB
+    Description: The memory of each task, in MiB, including 256 MiB for a database outage
 
 Conditions:
   HasPgUrl:
@@ -195,6 +195,7 @@ Resources:
       Memory: { Ref: Memory }
       ExecutionRoleArn: { "Fn::GetAtt": [ExecutionRole, Arn] }
       TaskRoleArn: { "Fn::GetAtt": [TaskRole, Arn] }
+      # The volume holds up to 1 GiB of spool. It shares the task's 20 GiB of ephemeral storage with the image.
       Volumes: [{ Name: data }]
       ContainerDefinitions:
         - Name: tenure
@@ -216,7 +217,8 @@ Resources:
           Secrets:
             - { Name: TENURE_SECRET, ValueFrom: { Ref: ClusterSecret } }
             - Fn::If: [HasPgUrl, { Name: PG_URL, ValueFrom: { Ref: PgUrlSecretArn } }, { Ref: "AWS::NoValue" }]
-          # The check passes once the node has become ready, and keeps passing during an outage of the store.
+          # The check passes once the node has become ready, and keeps passing during an outage of the store or
+          # of a sink. If you add a load balancer, use the equivalent path /readyz?once=true for its health check.
           HealthCheck:
             Command: [CMD, tenure, health, --ready]
             Interval: 10

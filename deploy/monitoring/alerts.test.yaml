@@ -247,3 +247,79 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, instance: a }
             exp_annotations: { summary: 'The store is slow to renew the session of a' }
+
+  - name: a long outage of a sink alerts before records are dropped, and a short one does not alert
+    interval: 1m
+    input_series:
+      - series: 'tenure_backlog_age_seconds{instance="a"}'
+        values: '0+60x20'
+      - series: 'tenure_backlog_age_seconds{instance="b"}'
+        values: '0x6 30 0x12'
+      - series: 'tenure_backlog_full_in_seconds{instance="a"}'
+        values: 'Inf 1140-60x19'
+      - series: 'tenure_backlog_full_in_seconds{instance="b"}'
+        values: 'Inf Inf Inf Inf Inf Inf Inf 600 Inf'
+      - series: 'tenure_records_dropped_total{instance="a"}'
+        values: '0x20 50x15'
+      - series: 'tenure_records_dropped_total{instance="b"}'
+        values: '0x35'
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: BacklogOld
+        exp_alerts: []
+      - eval_time: 7m
+        alertname: BacklogOld
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a }
+            exp_annotations: { summary: 'Records on a have waited 7m 0s for their sink' }
+      - eval_time: 5m
+        alertname: BacklogNearlyFull
+        exp_alerts: []
+      - eval_time: 7m
+        alertname: BacklogNearlyFull
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: a }
+            exp_annotations: { summary: 'A backlog on a will be full in 13m 0s' }
+      - eval_time: 21m
+        alertname: RecordsDropped
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: a }
+            exp_annotations: { summary: 'a has dropped records of live feeds' }
+      - eval_time: 32m
+        alertname: RecordsDropped
+        exp_alerts: []
+
+  - name: problems of the spool alert, including damage that was found before the first scrape
+    interval: 1m
+    input_series:
+      - series: 'tenure_spool_failing{instance="a"}'
+        values: '0x30'
+      - series: 'tenure_spool_failing{instance="b"}'
+        values: '1x30'
+      - series: 'process_start_time_seconds{instance="a"}'
+        values: '0x30'
+      - series: 'process_start_time_seconds{instance="b"}'
+        values: '0x30'
+      - series: 'tenure_spool_damaged_bytes_total{instance="a"}'
+        values: '4096x30'
+      - series: 'tenure_spool_damaged_bytes_total{instance="b"}'
+        values: '0x15 4096x14'
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: SpoolFailing
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: b }
+            exp_annotations: { summary: 'b cannot write its spool, and keeps backlogs only in memory' }
+      - eval_time: 2m
+        alertname: SpoolDamaged
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a }
+            exp_annotations: { summary: 'a has found damage in its spool' }
+      - eval_time: 17m
+        alertname: SpoolDamaged
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: b }
+            exp_annotations: { summary: 'b has found damage in its spool' }
+      - eval_time: 28m
+        alertname: SpoolDamaged
+        exp_alerts: []

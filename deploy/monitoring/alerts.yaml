@@ -91,6 +91,35 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: '{{ $labels.instance }} has rejected records'
+      - alert: BacklogOld
+        for: 1m
+        expr: 'tenure_backlog_age_seconds > 300'
+        labels: { severity: warning }
+        annotations:
+          summary: 'Records on {{ $labels.instance }} have waited {{ $value | humanizeDuration }} for their sink'
+      - alert: BacklogNearlyFull
+        for: 30s
+        expr: 'tenure_backlog_full_in_seconds < 900'
+        labels: { severity: critical }
+        annotations:
+          summary: 'A backlog on {{ $labels.instance }} will be full in {{ $value | humanizeDuration }}'
+      - alert: RecordsDropped
+        expr: 'increase(tenure_records_dropped_total[10m]) > 0'
+        labels: { severity: critical }
+        annotations:
+          summary: '{{ $labels.instance }} has dropped records of live feeds'
+      - alert: SpoolFailing
+        for: 1m
+        expr: 'tenure_spool_failing == 1'
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $labels.instance }} cannot write its spool, and keeps backlogs only in memory'
+      # Most damage is found at startup, so Prometheus may never see the counter at 0.
+      - alert: SpoolDamaged
+        expr: 'increase(tenure_spool_damaged_bytes_total[10m]) > 0 or (tenure_spool_damaged_bytes_total > 0 and time() - process_start_time_seconds < 600)'
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $labels.instance }} has found damage in its spool'
 
   # These rules need `--metric-labels customer` on every node. Most of them raise one alert for each customer.
   - name: tenure-customers

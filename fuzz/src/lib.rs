@@ -23,6 +23,7 @@ mod messages;
 mod placement;
 mod postgres;
 mod regex;
+mod spool;
 mod times;
 mod wire;
 
@@ -86,6 +87,7 @@ targets! {
     "a peer's later frames, of any kind": wire::peer_message, message_seeds;
     "a record of the consensus log": durable::log_record, record_seeds;
     "a snapshot's file": durable::snapshot, snapshot_seeds;
+    "a file of the spool": spool::spool, seeds;
     "a key of the store": records::store_key, key_seeds;
     "a record of the store, of any kind": records::store_record, record_seeds;
     "reports that nodes push": records::status_push, news_seeds;

@@ -160,7 +160,7 @@ pub(crate) fn record_seeds() -> Vec<Vec<u8>> {
         1,
         Purpose::Run,
         at,
-        Why::HolderGone { node: n2.clone(), timed_out: false },
+        Why::HolderGone { node: n2.clone(), timed_out: false, has_died: false },
     );
     let phase = Phase::Leaving { to: n2, to_session: session, why: Why::Requested };
     let assignment = Assignment { phase, ..first };
@@ -201,6 +201,7 @@ pub(crate) fn news_seeds() -> Vec<Vec<u8>> {
         facts: Vec::new(),
         gone: Vec::new(),
         confirms: number == 2,
+        backlogs: None,
     };
     let pushes = [
         push(1, false, vec![flow(2, HolderStage::Running)]),

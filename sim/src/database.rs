@@ -63,6 +63,8 @@ pub struct Part {
     pub records: Vec<u64>,
     /// The numbers of those that are kept aside.
     pub aside: Vec<u64>,
+    /// The records of a live feed that the pipeline has rejected, because they may be stored already.
+    pub possible_duplicates: Vec<u64>,
     /// The IDs of the rejected records that the batch replays.
     pub replayed: Vec<usize>,
     /// The position after them.
@@ -155,12 +157,16 @@ struct Inner {
 struct Table {
     /// The rows from the live feed.
     records: Vec<u64>,
+    /// The writer of each of those rows.
+    writers: Vec<(Token, Holder)>,
     /// The rows from replays.
     replayed: Vec<u64>,
     /// All records that were ever rejected.
     aside: Vec<RejectedRecord>,
     /// The IDs of the rejected records that replays have deleted.
     deleted: Vec<usize>,
+    /// See [`Part::possible_duplicates`]. This list includes the records that a failover has lost.
+    possible_duplicates: Vec<u64>,
 }
 
 /// The lengths of a table's lists. The lists only grow, so their lengths identify an earlier state of the table.
@@ -173,6 +179,7 @@ impl Table {
 
     fn truncate(&mut self, [records, replayed, aside, deleted]: Lengths) {
         self.records.truncate(records);
+        self.writers.truncate(records);
         self.replayed.truncate(replayed);
         self.aside.truncate(aside);
         self.deleted.truncate(deleted);

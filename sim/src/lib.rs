@@ -25,6 +25,7 @@ pub mod fault;
 pub mod history;
 pub mod invariant;
 pub mod lines;
+pub mod live;
 pub mod neighbours;
 pub mod net;
 pub mod panics;

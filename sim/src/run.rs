@@ -5,6 +5,7 @@ pub mod acknowledgements;
 pub mod fitness;
 mod flows;
 mod judge;
+pub mod live;
 pub mod on_call;
 mod scenes;
 mod stage;
@@ -17,7 +18,7 @@ use tenure_core::{id::FlowId, moment::Rng};
 use tenure_node::backend::FlowChange;
 
 pub use self::stage::Size;
-use self::{flows::is_to_run, stage::Stage, trouble::over};
+use self::{flows::is_to_run, live::Variant, stage::Stage, trouble::over};
 use crate::{
     catalog::{self, Scenario},
     cluster::Surroundings,
@@ -25,6 +26,7 @@ use crate::{
     executor::OUTSIDE,
     fault::{self, Fault, What},
     invariant::Violation,
+    live::LiveWorld,
     neighbours::NoisyNeighbours,
     panics,
     time::Time,
@@ -109,13 +111,18 @@ pub fn run(seed: u64, options: &Options) -> Report {
     if has_takeovers {
         size = Size { servers: 3, workers: 2, flows: 40, ..size };
     }
+    let variant = Variant::of(seed);
+    if variant.is_some() {
+        size = Size { servers: live::SERVERS, workers: live::WORKERS, flows: 8, ..size };
+    }
     if let Some(flows) = options.flows {
         size.flows = flows.min(size.flows);
     }
     let start = Time::default().after(SETTLING);
-    let drawn = || match has_takeovers {
-        true => takeovers::faults(&mut dice.fork("faults"), start),
-        false => fault::draw(&mut dice.fork("faults"), size.faults, start, start.after(size.chaos)),
+    let drawn = || match variant {
+        Some(variant) => live::faults(variant, &mut dice.fork("faults"), start),
+        None if has_takeovers => takeovers::faults(&mut dice.fork("faults"), start),
+        None => fault::draw(&mut dice.fork("faults"), size.faults, start, start.after(size.chaos)),
     };
     let mut faults = options.faults.clone().unwrap_or_else(drawn);
     // A clock that jumps shortens `removals.after`, and the id of a flow that is removed is free for a row.
@@ -130,7 +137,7 @@ pub fn run(seed: u64, options: &Options) -> Report {
     }
     // Who names the faults wants no other trouble.
     stage.around.neighbours.iter().filter(|_| options.faults.is_some()).for_each(NoisyNeighbours::leave);
-    let (_, panic) = panics::heard(|| stage.play(&faults, options, dice.fork("scenes")));
+    let (_, panic) = panics::heard(|| stage.play(&faults, options, variant, dice.fork("scenes")));
     if let Some(detail) = panic {
         stage.around.history.accuse(Violation { rule: "nothing_panics", detail });
     }
@@ -148,11 +155,12 @@ pub fn run(seed: u64, options: &Options) -> Report {
         records,
     };
     executor.end();
+    stage.around.live.iter().for_each(LiveWorld::end);
     report
 }
 
 impl Stage {
-    fn play(&self, faults: &[Fault], options: &Options, dice: Rng) {
+    fn play(&self, faults: &[Fault], options: &Options, variant: Option<Variant>, dice: Rng) {
         let Surroundings { executor, history, depot, upstream, .. } = &self.around;
         depot.found();
         (0..self.cluster.len()).for_each(|machine| self.cluster.start(machine));
@@ -172,6 +180,10 @@ impl Stage {
         let has_replays = self.around.is_on_call && options.faults.is_none();
         let replays = has_replays.then(|| self.schedule_replays(faults, peace, dice.fork("replays")));
         if !self.until(peace) {
+            return;
+        }
+        if let Some((live, variant)) = self.around.live.as_ref().zip(variant) {
+            self.finish_live(live, variant, faults);
             return;
         }
         // The bounds that follow are about a node that has just been lost.

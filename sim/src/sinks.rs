@@ -40,6 +40,7 @@ use crate::{
     executor::{Executor, Pid, lock},
     history::History,
     invariant::Violation,
+    live,
     net::{Net, Place},
     stdout::{Paper, SimStdout},
 };
@@ -97,7 +98,7 @@ impl Line {
     }
 
     /// The answer; none if it or the request was lost, which is found out late.
-    async fn ask<T: Send + 'static>(
+    pub(crate) async fn ask<T: Send + 'static>(
         &self,
         to: Place,
         request: impl FnOnce(Box<dyn FnOnce(T) + Send>) + Send + 'static,
@@ -414,9 +415,15 @@ fn part(member: &Member<Rows>) -> Part {
         seq: what.seq,
         records: records.map(number).collect(),
         aside: aside.map(number).collect(),
+        possible_duplicates: possible_duplicates(batch).collect(),
         replayed: batch.replayed.iter().map(row_id).collect(),
         position: batch.position.as_ref().map(|position| position.0.clone()),
     }
+}
+
+/// Returns the records of a live feed that the pipeline has rejected.
+fn possible_duplicates(batch: &Batch) -> impl Iterator<Item = u64> {
+    batch.rejected.iter().flat_map(|rejected| live::records::find(&rejected.raw)).map(|(_, record)| record)
 }
 
 /// The number of a record.
@@ -447,6 +454,8 @@ impl SinkOpener for SimSinks {
     }
 
     fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens> {
+        let mut poll =
+            FencePoll { line: self.line.clone(), unread: flows.iter().map(|(flow, _)| flow.clone()).collect() };
         let mut by_hub: BTreeMap<usize, (Arc<Hub>, Vec<FlowId>)> = BTreeMap::new();
         for (flow, spec) in flows {
             if let Ok(hub) = self.hub(&spec) {
@@ -464,8 +473,31 @@ impl SinkOpener for SimSinks {
                     (flow, token.ok_or_else(|| unreachable("no answer")))
                 }));
             }
+            poll.finish(&looked);
             looked
         })
+    }
+}
+
+/// Reports the flows for which a poll of the fences has failed or was abandoned.
+struct FencePoll {
+    line: Line,
+    unread: Vec<FlowId>,
+}
+
+impl FencePoll {
+    fn finish(&mut self, tokens: &FenceTokens) {
+        for (read, _) in tokens.iter().filter(|(_, token)| token.is_ok()) {
+            self.unread.retain(|flow| flow != read);
+        }
+    }
+}
+
+impl Drop for FencePoll {
+    fn drop(&mut self) {
+        if !self.unread.is_empty() {
+            self.line.history.record(Event::FencePollFailed(self.line.pid, std::mem::take(&mut self.unread)));
+        }
     }
 }
 
@@ -546,6 +578,7 @@ impl FlowSink for SinkHandle {
             let (all, database) = (batch.rows.len() as u64, &hub.shared.database);
             let is_bad = |record: &u64| database.refuses(&grant.flow, *record);
             let bad_records: Vec<u64> = batch.rows.iter().map(number).filter(is_bad).collect();
+            let by_pipeline = possible_duplicates(&batch).count() as u64;
             let permit = Permit { grant: &grant, until };
             let caller = Arc::new(());
             if !strict {
@@ -559,7 +592,9 @@ impl FlowSink for SinkHandle {
                 // The table may have been repaired during the write.
                 let (bad, still_bad) =
                     (bad_records.len() as u64, bad_records.into_iter().filter(is_bad).count() as u64);
-                if rows + rejected != all || !(still_bad..=bad).contains(&rejected) {
+                if rows + rejected != all + by_pipeline
+                    || !(still_bad + by_pipeline..=bad + by_pipeline).contains(&rejected)
+                {
                     let detail =
                         format!("{}: {rows} rows and {rejected} aside, and {bad} of {all} are bad", grant.flow);
                     hub.shared.line.history.accuse(Violation { rule: "exactly_once", detail });

@@ -33,6 +33,7 @@ use crate::{
     event::Event,
     executor::{Executor, Pid, Sleep, lock},
     history::History,
+    live::{LiveWorld, records},
     net::{Net, Place},
     time::Time,
 };
@@ -219,7 +220,7 @@ impl Upstream {
         }
         self.0.history.record(Event::ReadOn { reader, pid, flow: flow.clone(), alone: feed.alone || feed.unfenced });
         let upstream = self.clone();
-        Ok(Connection { upstream, feed, reader, machine, sent, wait: None, text: String::new() })
+        Ok(Connection { upstream, feed, reader, machine, sent, wait: None, text: String::new(), live: None })
     }
 }
 
@@ -231,6 +232,8 @@ pub struct Dialer {
     pub pid: Pid,
     /// From where.
     pub machine: Place,
+    /// Keeps an account of the records that are read, if the feeds are live.
+    pub live: Option<LiveWorld>,
 }
 
 impl Opener for Dialer {
@@ -241,6 +244,7 @@ impl Opener for Dialer {
     ) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>> {
         let (upstream, pid, machine) = (self.upstream.clone(), self.pid, self.machine);
         let (flow, position) = (spec.id.clone(), position.and_then(|p| p.0.parse().ok()));
+        let live = self.live.clone().map(|live| (live, pid, flow.clone()));
         let is_wrong = spec.source.get::<Tcp>().is_some_and(|tcp| tcp.address != "up:1")
             || spec
                 .params
@@ -257,7 +261,8 @@ impl Opener for Dialer {
                 return Err(Reason::new(Code::SourceUnreachable, "timed out"));
             };
             upstream.0.executor.sleep(there + back).await;
-            let connection = upstream.connect(&flow, pid, position, machine)?;
+            let mut connection = upstream.connect(&flow, pid, position, machine)?;
+            connection.live = live;
             if connection.feed.is_acknowledged {
                 return Ok(Box::new(BrokerConnection::new(connection, flow, position)) as Box<dyn Source>);
             }
@@ -274,6 +279,7 @@ struct Connection {
     sent: u64,
     wait: Option<Sleep>,
     text: String,
+    live: Option<(LiveWorld, Pid, FlowId)>,
 }
 
 impl Connection {
@@ -309,6 +315,11 @@ impl Source for Connection {
                 self.text.clear();
                 let last = newest.min(self.sent + CHUNK_MAX);
                 for n in self.sent + 1..=last {
+                    if let Some((live, pid, flow)) = &self.live {
+                        live.note_read(*pid, self.reader, flow, n);
+                        self.text += &records::line(flow, n);
+                        continue;
+                    }
                     // Writing to a String cannot fail.
                     let _infallible = writeln!(self.text, "{{\"n\":{n}}}");
                 }

@@ -88,7 +88,7 @@ each one in crates/tenure/benches gives the defaults:
   TENURE_TEST_PROGRAM          another binary to measure as the current build
   TENURE_BENCH_SINK_OPTIONS    fields to add to the current build's sinks, such as {\"linger\": \"1s\"}
   TENURE_BENCH_SECONDS         the length of a measurement (slow_feeds, many_tables, large_fleet, edc, brokers)
-  TENURE_BENCH_SHAPES          some of postgres,wss,sqlite,mongodb,mysql (slow_feeds) or mysql,mariadb,s3 (sinks)
+  TENURE_BENCH_SHAPES          some of postgres,live,wss,sqlite,mongodb,mysql (slow_feeds) or mysql,mariadb,s3 (sinks)
   TENURE_BENCH_PARTS           some of postgres,stdout,idle (brokers)
   TENURE_BENCH_SOURCES         some of mqtt,nats,kafka (brokers)
   TENURE_BENCH_RECORD_BYTES    the size of a record (slow_feeds)

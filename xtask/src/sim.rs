@@ -8,7 +8,7 @@ use std::{
 use crate::steps::{self, Failed};
 
 /// The scenarios of the cluster simulator, in the order of their seeds.
-const SCENARIOS: [&str; 7] = [
+const SCENARIOS: [&str; 8] = [
     "faults and recovery",
     "catalogs",
     "transfers",
@@ -16,6 +16,7 @@ const SCENARIOS: [&str; 7] = [
     "replays, seeks and gaps",
     "acknowledgements",
     "takeovers",
+    "live feeds",
 ];
 /// The numbers of scenarios in the simulators of the stores.
 const EMBEDDED_SCENARIOS: u64 = 4;

@@ -2,9 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use tenure_core::{cluster_state::ClusterState, fitness::SelfCheck, id::NodeName, record::Loss};
+use tenure_core::{
+    cluster_state::ClusterState,
+    fitness::SelfCheck,
+    id::{FlowId, NodeName},
+    record::Loss,
+};
 use tenure_identity::certificates;
-use tenure_node::backend::{ClusterStatus, Raft};
+use tenure_node::{
+    backend::{ClusterStatus, Raft},
+    read_model::{BacklogsOnNode, ClusterBacklogs},
+};
 
 use crate::readiness::own_fault;
 
@@ -60,6 +68,45 @@ pub(crate) fn warnings(cluster: &ClusterStatus, records: &ClusterState, now: u64
         Some(format!("node {name}: {}", certificates::expiry_warning(it.certificate_expires?, now)?))
     })));
     all
+}
+
+/// Returns the problems of backlogs and spools. They do not block a deployment, which may be what fixes them.
+pub(crate) fn of_backlogs(backlogs: &ClusterBacklogs) -> Vec<String> {
+    let kinds: [fn(&BacklogsOnNode) -> Option<String>; 4] = [drops, nearly_full, spool_error, spool_damage];
+    let on_nodes = kinds.map(|kind| {
+        limited(backlogs.nodes().iter().filter_map(|(name, node)| Some(format!("node {name} {}", kind(node)?))))
+    });
+    on_nodes.concat()
+}
+
+fn drops(node: &BacklogsOnNode) -> Option<String> {
+    let flows = node.flows.iter().filter(|(_, backlog)| backlog.has_recent_drop());
+    let (worst, _) = flows.clone().max_by_key(|(_, backlog)| backlog.dropped)?;
+    Some(format!("has dropped records of {} in the last ten minutes", name_flows(worst, flows.count())))
+}
+
+fn nearly_full(node: &BacklogsOnNode) -> Option<String> {
+    let flows = node.flows.iter().filter(|(_, backlog)| backlog.is_nearly_full());
+    let (first, backlog) = flows.clone().min_by_key(|(_, backlog)| backlog.full_in)?;
+    let room = match backlog.full_in?.as_secs().div_ceil(60) {
+        0 => "has no room left".to_owned(),
+        minutes => format!("will run out of room within {minutes} min"),
+    };
+    Some(format!("{room} for the backlog of {}; run `tenure flow why {first}`", name_flows(first, flows.count())))
+}
+
+fn spool_error(node: &BacklogsOnNode) -> Option<String> {
+    let error = node.spool.error.as_ref()?;
+    Some(format!("cannot write its spool, and keeps backlogs only in memory: {error}"))
+}
+
+fn spool_damage(node: &BacklogsOnNode) -> Option<String> {
+    let bytes = node.spool.damaged_bytes?;
+    Some(format!("has found {bytes} damaged bytes in its spool; any records in them are lost, so check the disk"))
+}
+
+fn name_flows(example: &FlowId, count: usize) -> String {
+    if count == 1 { format!("flow {example}") } else { format!("{count} flows (such as {example})") }
 }
 
 /// Returns the Raft voters that have no session. If the cluster has no quorum, returns the unreachable voters instead,

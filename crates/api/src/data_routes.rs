@@ -15,7 +15,8 @@ use crate::{
     guard,
     ingest::{Endpoint, WITH_HEADERS_PATH, receive, receive_forwarded, wrong_method},
     internal_paths,
-    internal_paths::{ARCHIVES_PATH, INLETS_PATH},
+    internal_paths::{ARCHIVES_PATH, INLETS_PATH, PARCELS_PATH},
+    parcels,
     rejected::RejectedQuery,
     serve, tail,
     uploads::Uploads,
@@ -36,12 +37,13 @@ pub fn public(backend: Arc<dyn Backend>, settings: &ApiSettings) -> Router {
 }
 
 pub(crate) fn between_nodes(settings: &ApiSettings) -> Router {
-    // These routes return records without checking a flow's own token, so web pages must not reach them on loopback.
+    // These routes carry records without checking a flow's own token, so web pages must not reach them on loopback.
     let records = archive_routes(&settings.archives)
         .route(
             &format!("{}{{id}}", internal_paths::TAILS_PATH),
             post(tail::tail_forwarded).with_state(settings.tails.clone()),
         )
+        .route(&format!("{PARCELS_PATH}{{holder}}"), post(parcels::receive).with_state(settings.parcels.clone()))
         .route_layer(middleware::from_fn_with_state(settings.loopback_only, guard::check_origin));
     let inlet = post(receive_forwarded).with_state((settings.inlets.clone(), Arc::new(Uploads::new())));
     Router::new()

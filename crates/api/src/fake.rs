@@ -51,6 +51,7 @@ pub(crate) fn settings() -> ApiSettings {
         inlets: Default::default(),
         outlets: Default::default(),
         tails: Default::default(),
+        parcels: Default::default(),
         archives: Default::default(),
         health: Default::default(),
         metric_labels: tenure_node::metric_labels::MetricLabels::new(&["customer".to_owned()], None).unwrap(),

@@ -189,6 +189,7 @@ fn total(mut flows: Vec<FlowAvailabilityView>, period: Period) -> AvailabilityVi
         availability: uptime.availability(),
         expected_ms: uptime.expected_ms,
         failed_ms: uptime.failed_ms,
+        delayed_ms: flows.iter().map(|flow| flow.delayed_ms).sum(),
         planned_ms: uptime.planned_ms,
         flows_not_recorded: flows.iter().filter(|flow| flow.not_recorded.is_some()).count(),
         flows,

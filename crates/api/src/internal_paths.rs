@@ -3,6 +3,9 @@
 /// The path prefix at which a flow's holder streams its records to a server.
 pub(crate) const TAILS_PATH: &str = "/internal/tails/";
 
+/// The path prefix at which a node accepts parts of backlogs from other nodes.
+pub(crate) const PARCELS_PATH: &str = "/internal/parcels/";
+
 /// The path prefix at which a node reads a database for a server.
 pub(crate) const ARCHIVES_PATH: &str = "/internal/archives/";
 

@@ -30,6 +30,7 @@ pub mod listener;
 mod locate;
 mod nodes;
 pub mod openapi;
+pub mod parcels;
 pub mod problem;
 pub mod proxy;
 pub mod readiness;

@@ -2,6 +2,8 @@
 //! after the flow has stopped, even if it runs on another node. If stopping takes too long, they return an error, but
 //! the stop request stays in effect.
 
+mod backlog;
+
 use std::time::Duration;
 
 use axum::{
@@ -13,6 +15,7 @@ use axum::{
 use serde::Deserialize;
 use tenure_core::{
     id::{FlowId, Revision},
+    leftovers::discards_backlog,
     record::Outcome,
 };
 use tenure_node::{
@@ -39,7 +42,8 @@ use crate::{
 #[into_params(parameter_in = Query)]
 pub(crate) struct StopOptions {
     /// Complete the stop even if the sink does not respond and its fence cannot be raised. Records buffered on a node
-    /// that is cut off from the cluster may then still reach the sink after the response.
+    /// that is cut off from the cluster may then still reach the sink after the response. Terminate and delete also
+    /// discard the flow's backlog. Without this option, they fail with the code `has_backlog` if the flow has one.
     #[serde(default)]
     force: bool,
 }
@@ -96,7 +100,9 @@ pub(crate) async fn terminate(
     body: Body,
 ) -> Result<Json<ReachedView>, Problem> {
     let StopOptions { force } = request::options(body).await?;
-    stop(&app, &id, &headers, FlowChange::Terminate { force }, Outcome::Terminated, force).await
+    let discarded_backlog = app.check_backlog(&flow_id(&id)?, force).await?;
+    let Json(reached) = stop(&app, &id, &headers, FlowChange::Terminate { force }, Outcome::Terminated, force).await?;
+    Ok(Json(ReachedView { discarded_backlog, ..reached }))
 }
 
 /// Terminates a flow and deletes it. Responds once the flow has been deleted.
@@ -110,11 +116,20 @@ pub(crate) async fn delete(
     headers: HeaderMap,
 ) -> Result<Json<ReachedView>, Problem> {
     let id = flow_id(&id)?;
+    let mut discarded_backlog = app.check_backlog(&id, force).await?;
     let revision = app.backend.change(id.clone(), FlowChange::Forget { force }, precondition(&headers)?).await?;
-    match app.wait_until(|snapshot| forgotten(snapshot, &id, revision)).await {
+    let mut is_kept = false;
+    let removal = app.wait_until(|snapshot| {
+        // A new backlog may be reported only after the removal has begun.
+        discarded_backlog = backlog::reported(snapshot, &id).or(discarded_backlog.take());
+        is_kept = snapshot.records().flows.get(&id).is_some_and(|flow| flow.created <= revision);
+        forgotten(snapshot, &id, revision)
+    });
+    match removal.await {
+        Some(_) if is_kept => Err(backlog::not_removed(&id)),
         Some(Stopped::ByForce) if !force => Err(by_force(&id, "forgotten")
             .hint("to have the sink confirm the stop, apply the flow again and then remove it without force")),
-        Some(_) => Ok(reached(&id, "forgotten", revision)),
+        Some(_) => Ok(Json(ReachedView { discarded_backlog, ..reached(&id, "forgotten", revision).0 })),
         None => Err(app.pending(&id, "it will be deleted as soon as it has stopped")),
     }
 }
@@ -217,7 +232,7 @@ fn by_force(id: &FlowId, state: &str) -> Problem {
 }
 
 fn reached(id: &FlowId, state: &str, revision: Revision) -> Json<ReachedView> {
-    Json(ReachedView { id: id.to_string(), state: state.to_owned(), revision: revision.0 })
+    Json(ReachedView { id: id.to_string(), state: state.to_owned(), revision: revision.0, discarded_backlog: None })
 }
 
 impl App {
@@ -227,7 +242,7 @@ impl App {
     }
 
     /// Waits until `check` returns a value for the current cluster state, for at most the stop timeout.
-    async fn wait_until<T>(&self, check: impl Fn(&ClusterSnapshot) -> Option<T>) -> Option<T> {
+    async fn wait_until<T>(&self, mut check: impl FnMut(&ClusterSnapshot) -> Option<T>) -> Option<T> {
         // Subscribe before the first check, so that no change is missed in between.
         let mut revisions = self.backend.read_model().revisions();
         let deadline = Instant::now() + self.settings.stop_timeout;
@@ -244,7 +259,12 @@ impl App {
 
     fn pending(&self, id: &FlowId, then: &str) -> Problem {
         let waited: Duration = self.settings.stop_timeout;
-        let detail = format!("flow {id} has not stopped within {} s; {then}", waited.as_secs_f32());
+        let mut detail = format!("flow {id} has not stopped within {} s; {then}", waited.as_secs_f32());
+        let snapshot = self.backend.read_model().snapshot();
+        if let Some((waiting, flow)) = backlog::reported(&snapshot, id).zip(snapshot.records().flows.get(id)) {
+            let fate = if discards_backlog(&flow.value) { "will be discarded" } else { "is kept until it is resumed" };
+            detail = format!("{detail}. Its backlog of {} {fate}", backlog::size(&waiting));
+        }
         Problem::new(StatusCode::GATEWAY_TIMEOUT, "stop_pending", detail)
             .changed("the desired state was changed, and the stop is still in progress")
             .hint(format!(

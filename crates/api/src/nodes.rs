@@ -10,7 +10,7 @@ use crate::{
     app::Shared,
     problem::{Problem, ProblemView},
     request::{Path, node_name},
-    views::{CordonView, DeadNodeView, NodePage, NodeView, cordon_name},
+    views::{BacklogView, CordonView, DeadNodeView, NodePage, NodeView, cordon_name},
 };
 
 /// Lists all nodes, at a single revision of the store.
@@ -83,6 +83,8 @@ async fn page(app: &Shared) -> NodePage {
     for (name, node) in &mut nodes {
         node.coordinator = records.is_coordinator(name);
         node.raft_leader = raft.leader.as_deref() == Some(name.as_str());
+        node.backlog =
+            BacklogView::sum(snapshot.backlogs().nodes().get(*name).and_then(|it| Some((*name, it.total()?))));
         // Ignore suspected nodes. Sessions cannot expire without a quorum, so a dead node may still have a session.
         let live_node = records.nodes.get(*name).filter(|node| !node.value.suspected);
         let processors = live_node.and_then(|live_node| snapshot.statuses().processors(name, live_node.session(), now));

@@ -9,7 +9,7 @@ use tenure_pipeline::outlets::Outlets;
 use tenure_sources::ingest::Inlets;
 use tokio::sync::watch;
 
-use crate::{archives::Archives, readiness::NodeHealth, views::DirectorsView};
+use crate::{archives::Archives, parcels::ParcelInbox, readiness::NodeHealth, views::DirectorsView};
 
 /// The settings and shared handles that the API is started with.
 #[derive(Clone, Debug)]
@@ -32,6 +32,8 @@ pub struct ApiSettings {
     pub tails: tenure_node::tails::Tails,
     /// This node's access to the gaps and rejected records in the flows' databases.
     pub archives: Archives,
+    /// Accepts the backlogs that other nodes pass to this node.
+    pub parcels: ParcelInbox,
     /// This node's health. The readiness check uses it together with the state of the node's session.
     pub health: NodeHealth,
     /// The flow labels that metrics are grouped by, if any.
@@ -50,6 +52,7 @@ impl ApiSettings {
             outlets: Default::default(),
             tails: Default::default(),
             archives: Default::default(),
+            parcels: Default::default(),
             health: Default::default(),
             metric_labels: config.metric_labels.clone(),
         }

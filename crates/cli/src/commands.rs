@@ -2,6 +2,7 @@
 //! public HTTP API or work offline. `verify` also queries the sinks.
 
 mod apply;
+mod backlog;
 mod backup;
 mod catalog;
 mod check;

@@ -10,6 +10,7 @@ pub mod identify;
 mod name;
 mod node;
 mod raw;
+mod size;
 mod store;
 mod values;
 
@@ -22,6 +23,7 @@ pub use self::{
     },
     node::{Config, LocalApiConfig},
     raw::{RawConfig, RawExec},
+    size::ByteSize,
     store::{DatabaseKind, DynamoDbStore, JournalDatabase, PostgresStore, StoreKind, schema},
     values::{LogFormat, Role},
 };

@@ -21,6 +21,7 @@ use crate::{
     dps::{DpsConfig, RawDps},
     ecs, name,
     raw::{LABEL_SYNTAX, RawConfig, RawExec},
+    size::ByteSize,
     store::StoreKind,
     values::{DEFAULT_API_ADDRESS, DEFAULT_DATA_DIR, LogFormat, Role, address, log_filter},
 };
@@ -30,6 +31,10 @@ use crate::{
 pub struct Config {
     /// The data directory.
     pub data: PathBuf,
+    /// The directory of the spool, which keeps the backlogs of live feeds.
+    pub spool: PathBuf,
+    /// Maximum size of the spool, in bytes. With 0, backlogs are kept only in memory.
+    pub spool_limit: u64,
     /// The node's name.
     pub name: NodeName,
     /// The listen address of the HTTP API. Port 0 selects any free port.
@@ -103,6 +108,10 @@ pub struct LocalApiConfig {
 /// The default of `--bootstrap-timeout`. It is long, because bootstrapping while the old cluster is still alive would
 /// create two clusters.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+
+/// The default of `--spool-limit`, and its lowest value other than 0.
+const DEFAULT_SPOOL_BYTES: u64 = 1024 * 1024 * 1024;
+const MIN_SPOOL_BYTES: u64 = 1024 * 1024;
 
 /// Upper limit for `--starts-per-second`. Pacing has no effect beyond this rate.
 const MAX_STARTS_PER_SECOND: u32 = 1_000_000;
@@ -291,12 +300,16 @@ impl RawConfig {
         }
         let dps = if role == Role::Worker { RawDps::default() } else { self.dps }
             .check(certificates.is_some(), &mut problems);
+        let spool_limit = spool_limit(self.spool_limit, &mut problems);
         let exec = commands(self.exec, &mut problems);
         if !problems.is_empty() {
             return Err(problems);
         }
+        let data = self.data.map_or_else(|| PathBuf::from(DEFAULT_DATA_DIR), |data| expand_tilde(&data));
         Ok(Config {
-            data: self.data.map_or_else(|| PathBuf::from(DEFAULT_DATA_DIR), |data| expand_tilde(&data)),
+            spool: self.spool.map_or_else(|| data.join("spool"), |spool| expand_tilde(&spool)),
+            spool_limit,
+            data,
             name,
             api,
             peer,
@@ -448,6 +461,16 @@ fn expand_tilde(path: &Path) -> PathBuf {
         (Ok(below), Some(home)) => Path::new(&home).join(below),
         _ => path.to_owned(),
     }
+}
+
+fn spool_limit(given: Option<ByteSize>, problems: &mut Vec<String>) -> u64 {
+    let limit = given.map_or(DEFAULT_SPOOL_BYTES, |size| size.0);
+    if (1..MIN_SPOOL_BYTES).contains(&limit) {
+        problems.push(format!(
+            "spool-limit: {limit} bytes is too small; use at least 1MiB, or 0 to keep backlogs only in memory"
+        ));
+    }
+    limit
 }
 
 fn labels(given: Vec<String>, problems: &mut Vec<String>) -> BTreeMap<String, String> {

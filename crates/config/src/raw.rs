@@ -8,7 +8,7 @@ use tenure_core::{flow::spec::Span, upstream::Limit};
 use tenure_identity::secret::{Secrets, VARIABLE};
 use tenure_system::{access::FlowAccess, bounded, encoding};
 
-use crate::{LogFormat, RawDps, Role, file};
+use crate::{ByteSize, LogFormat, RawDps, Role, file};
 
 /// The syntax of a label on the command line.
 pub(crate) const LABEL_SYNTAX: &str = "K=V";
@@ -27,6 +27,14 @@ pub struct RawConfig {
     /// The node's data directory. Use a local disk, and a separate directory for each node [default: ./tenure-data].
     #[arg(long, env = "TENURE_DATA", value_name = "DIR")]
     pub data: Option<PathBuf>,
+    /// The directory in which records of feeds that cannot resume wait while their sink is unavailable. Use a separate
+    /// directory for each node [default: spool in the data directory].
+    #[arg(long, env = "TENURE_SPOOL", value_name = "DIR")]
+    pub spool: Option<PathBuf>,
+    /// Maximum size of the spool, such as 500MB or 20GiB. At least 1MiB, or 0 to keep waiting records only in memory
+    /// [default: 1GiB].
+    #[arg(long, env = "TENURE_SPOOL_LIMIT", value_name = "SIZE")]
+    pub spool_limit: Option<ByteSize>,
     /// The node's name. It must be unique in the cluster, and should stay the same across restarts [default: derived
     /// from the host name].
     #[arg(long, env = "TENURE_NAME")]
@@ -230,6 +238,8 @@ impl RawConfig {
         RawConfig {
             config: self.config,
             data: self.data.or(file.data),
+            spool: self.spool.or(file.spool),
+            spool_limit: self.spool_limit.or(file.spool_limit),
             name: self.name.or(file.name),
             api: self.api.or(file.api),
             peer: self.peer.or(file.peer),

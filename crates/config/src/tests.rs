@@ -162,7 +162,7 @@ fn what_is_wrong_in_the_file_has_its_place() {
     let table = [
         (
             "name = \"n1\"\nnmae = \"n2\"\n",
-            "tenure.toml:2:1: unknown key `nmae`; did you mean `name`? Valid names: data, name,",
+            "tenure.toml:2:1: unknown key `nmae`; did you mean `name`? Valid names: data, spool,",
         ),
         ("capacity = \"big\"", "tenure.toml:1:12: expected a whole number, found string \"big\""),
         ("role = \"boss\"", "tenure.toml:1:8: unknown name `boss`; valid names: all, server, worker"),
@@ -206,4 +206,27 @@ fn the_short_session_of_the_manual_is_taken() {
     let line = manual.lines().find_map(|line| line.strip_prefix("tenure up ")).unwrap();
     let config = flags(&line.split_whitespace().collect::<Vec<_>>()).check().unwrap();
     assert_eq!(config.timing.ttl, Duration::from_millis(3300));
+}
+
+#[test]
+fn the_spool_is_below_the_data_directory_unless_a_setting_moves_it() {
+    let spool = |words: &[&str], file: &str| {
+        let config = flags(words).or(RawConfig::from_text("tenure.toml", file).unwrap()).check().unwrap();
+        (config.spool, config.spool_limit)
+    };
+    assert_eq!(spool(&["--data", "d"], ""), ("d/spool".into(), 1 << 30));
+    assert_eq!(spool(&[], "spool = 's'\nspool-limit = 0"), ("s".into(), 0));
+    assert_eq!(spool(&["--spool", "t"], "spool = 's'\nspool-limit = '1 MiB'"), ("t".into(), 1 << 20));
+    assert!(problems(&["--spool-limit", "500"])[0].contains("at least 1MiB"));
+}
+
+#[test]
+fn a_size_has_a_decimal_or_a_binary_unit() {
+    for (text, bytes) in [("7", 7), ("7 B", 7), ("2kb", 2000), ("5M", 5_000_000), ("1.5GiB", 3 << 29), ("1Ti", 1 << 40)]
+    {
+        assert_eq!(text.parse(), Ok(ByteSize(bytes)), "{text}");
+    }
+    for text in ["", "GiB", "-1", "0.2", "1iB", "1e9", "1,5G", "1.2.3M", "99999999TiB"] {
+        assert!(text.parse::<ByteSize>().is_err(), "{text}");
+    }
 }

@@ -2,12 +2,15 @@
 //! sink.
 
 use std::sync::{
-    Arc,
+    Arc, OnceLock,
     atomic::{AtomicU64, Ordering},
 };
 
 use crate::{
-    flow::{OnLeaseLoss, gap::Interruption},
+    flow::{
+        OnLeaseLoss,
+        gap::{Interruption, SinkTime},
+    },
     id::FlowId,
     moment::Moment,
     token::{Holder, Token},
@@ -70,6 +73,8 @@ pub struct ClaimContext {
     pub seek: Option<Box<str>>,
     /// See [`crate::record::Flow::replay`].
     pub replay: Option<Token>,
+    /// Present if the previous holder may still be running. The claim fills in when that holder last changed the fence.
+    pub rivals_last_write: Option<OnceLock<SinkTime>>,
 }
 
 /// Permission to make a write under a [`Grant`].

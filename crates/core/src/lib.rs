@@ -36,6 +36,7 @@ pub mod failure_detector;
 pub mod cluster_state;
 pub mod mirror;
 mod changed;
+pub mod leftovers;
 pub mod lifecycle;
 pub mod coordinator;
 pub mod placement;

@@ -216,10 +216,13 @@ impl<'p> Records<'p> {
         let node = assignment.node.clone();
         if !cluster_state.is_live(&node, assignment.session) {
             let after = Some((node.clone(), assignment.session));
-            return Lifecycle::Unassigned { why: Why::HolderGone { node, timed_out: false }, after };
+            return Lifecycle::Unassigned { why: Why::HolderGone { node, timed_out: false, has_died: false }, after };
         }
         if self.can_fail_over_on_suspicion(cluster_state, assignment) {
-            return Lifecycle::Unassigned { why: Why::HolderGone { node, timed_out: false }, after: None };
+            return Lifecycle::Unassigned {
+                why: Why::HolderGone { node, timed_out: false, has_died: true },
+                after: None,
+            };
         }
         match (&assignment.phase, assignment.purpose) {
             (Phase::Held, Purpose::Run) => Lifecycle::Running { node, stale },

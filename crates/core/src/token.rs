@@ -35,6 +35,11 @@ impl Token {
         Token { attempt: self.attempt.saturating_add(1), ..self }
     }
 
+    /// Returns true if this token belongs to the next holder after that of `earlier`.
+    pub fn directly_follows(self, earlier: Token) -> bool {
+        self.lineage == earlier.lineage && self.epoch.checked_sub(1) == Some(earlier.epoch)
+    }
+
     /// Returns true if both tokens belong to the same holder, which means that they differ at most in their attempt
     /// number.
     pub fn same_owner(self, other: Token) -> bool {

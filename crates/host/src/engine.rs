@@ -51,7 +51,7 @@ const STATUS_QUEUE_CAPACITY: usize = 64;
 /// Timeout for transferring Raft leadership. After it, the node shuts down without the transfer.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for leaving the Raft group. After it, the other servers have to detect on their own that this voter is gone.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Engine {
     /// Starts the store, or connects to it. On a server, also returns the inbox for status reports from other nodes. If

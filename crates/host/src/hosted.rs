@@ -1,9 +1,11 @@
 //! A complete node on Tokio runtimes: its data directory, store engine, connectors and HTTP API.
 
-use std::{fmt, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{fmt, io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
+use futures_util::future::maybe_done;
 use tenure_api::{
     ApiSettings, Front,
+    parcels::ParcelClient,
     relay::{OwnFlows, Readiness, Relay, Servers},
 };
 use tenure_config::{Config, Role, identify};
@@ -32,7 +34,7 @@ use tenure_node::{
         tokio_world::{FatalErrorHook, TaskGroup},
     },
 };
-use tenure_pipeline::{connectors::Setup as ConnectSetup, unsealing::Unsealing};
+use tenure_pipeline::{backlog::BacklogSettings, connectors::Setup as ConnectSetup, unsealing::Unsealing};
 use tenure_sinks::{built, registry::Sinks};
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tenure_store::{Committed, Store};
@@ -47,7 +49,15 @@ use tokio::{
 };
 use tracing::{error, info, warn};
 
-use crate::{data_dir, data_dir::DataDir, engine::Engine, restore_times, status_push, status_push::Neighbourhood};
+use crate::{
+    data_dir,
+    data_dir::DataDir,
+    engine::{Engine, LEAVE_TIMEOUT},
+    restore_times,
+    spool_dir::SpoolDir,
+    status_push,
+    status_push::Neighbourhood,
+};
 
 /// Maximum time for handing over flows at shutdown. Together with the remaining shutdown steps, this lets the process
 /// exit within 25 s. A container is killed 30 s after it is asked to stop.
@@ -87,6 +97,7 @@ pub struct HostedNode {
     running: RunningNode,
     engine: Engine,
     is_ephemeral: bool,
+    spool: Arc<SpoolDir>,
     _dir: DataDir,
 }
 
@@ -125,9 +136,10 @@ impl HostedNode {
         let (engine, inbox) = Engine::start(config, settings.identity.as_ref(), waiting, &control).await?;
 
         let metrics = Metrics::new(config.metric_labels.clone(), clock::now);
-        let startup = Startup { config, settings, engine, metrics, control, data, data_runtime: host.data };
+        let spool = Arc::new(SpoolDir::new(config.spool.clone(), config.data.clone(), host.data.clone()));
+        let startup = Startup { config, settings, engine, spool, metrics, control, data, data_runtime: host.data };
         let record = record(config, &dir, random_holder(), api_address, startup.engine.peer());
-        let (running, neighbourhood) = startup.start_node(record, inbox);
+        let (running, neighbourhood) = startup.start_node(record, inbox)?;
         tenure_director::node::start(
             config,
             api_address,
@@ -146,8 +158,8 @@ impl HostedNode {
         };
         front_out.send(front).map_err(|_| StartError(NodeFailure::ApiStopped.to_string()))?;
         info!(node = %config.name, api = %api_address, role = ?config.role, "node started");
-        let (engine, is_ephemeral) = (startup.engine, config.ephemeral);
-        Ok(HostedNode { tasks, api_server, api_address, running, engine, is_ephemeral, _dir: dir })
+        let (engine, spool, is_ephemeral) = (startup.engine, startup.spool, config.ephemeral);
+        Ok(HostedNode { tasks, api_server, api_address, running, engine, is_ephemeral, spool, _dir: dir })
     }
 
     /// Returns the address on which the HTTP API listens.
@@ -180,14 +192,16 @@ impl HostedNode {
         let stopped = async {
             self.api_server.shutdown().await;
             futures_util::future::join_all(self.tasks.0.cancel()).await;
+            self.spool.close().await;
         };
         if timeout(FINAL_CLEANUP_TIMEOUT, stopped).await.is_err() {
             warn!("a task of the stopped node is blocking its thread; it will be cancelled when it yields");
         }
     }
 
-    /// The first step of [`HostedNode::stop`]: hands over as many flows as the shutdown timeout allows.
+    /// The first step of [`HostedNode::stop`]: hands over as many flows and backlogs as the shutdown timeout allows.
     pub async fn hand_over(&self) {
+        let deadline = clock::now().after(SHUTDOWN_TIMEOUT);
         match timeout(SHUTDOWN_TIMEOUT, self.running.hand_over(self.engine.transfer_leadership())).await {
             Ok(()) => info!("finished handing over this node's flows"),
             Err(_) => {
@@ -196,10 +210,15 @@ impl HostedNode {
                 )
             }
         }
+        // Backlogs may also use the time that is reserved for leaving the Raft group.
+        let remaining = deadline.after(LEAVE_TIMEOUT).since(clock::now());
+        let mut passing = pin!(maybe_done(self.running.pass_backlogs(remaining)));
+        let _either = timeout(deadline.since(clock::now()), &mut passing).await;
         // Leave the Raft group last, because this node's copy of the store receives no more updates afterwards.
         if self.is_ephemeral {
-            self.engine.leave().await;
+            tokio::join!(self.engine.leave(), &mut passing);
         }
+        passing.await;
     }
 
     /// The second step of [`HostedNode::stop`]: stops the store. Drop the node afterwards.
@@ -213,6 +232,7 @@ impl HostedNode {
         self.running.node().leave(true);
         let mut status = self.running.node().status();
         drop(timeout(FINAL_CLEANUP_TIMEOUT, status.wait_for(|status| status.left)).await);
+        self.running.pass_backlogs(FINAL_CLEANUP_TIMEOUT).await;
     }
 }
 
@@ -235,6 +255,7 @@ struct Startup<'a> {
     config: &'a Config,
     settings: ApiSettings,
     engine: Engine,
+    spool: Arc<SpoolDir>,
     metrics: Metrics,
     control: Arc<dyn Process>,
     data: Arc<dyn Process>,
@@ -242,7 +263,7 @@ struct Startup<'a> {
 }
 
 impl Startup<'_> {
-    fn start_node(&self, record: Node, inbox: Option<AppInbox>) -> (RunningNode, Neighbourhood) {
+    fn start_node(&self, record: Node, inbox: Option<AppInbox>) -> Result<(RunningNode, Neighbourhood), StartError> {
         let Startup { config, settings, engine, metrics, control, data, .. } = self;
         let store = Metered::over(engine.store(), metrics.clone(), config.timing.rpc_timeout);
         let read_model = (config.role != Role::Worker).then(ReadModel::default);
@@ -255,12 +276,20 @@ impl Startup<'_> {
             starts_per_second: config.starts_per_second,
             rng: Rng::from_seed(holder.0 as u64),
         };
+        let neighbours = NeighbourClients::new(config.name.as_str(), identity.clone())
+            .map_err(|error| StartError(format!("cannot set up requests to other nodes: {error}")))?;
         let mut builder = NodeBuilder::new(setup, record, store, Arc::clone(control), push)
             .data_world(Arc::clone(data))
             .report_receivers(recipients.clone())
             .meter(processors::of_this_process(), config.swap_interval)
             .metrics(metrics.clone())
             .tails(settings.tails.clone())
+            .backlogs(BacklogSettings {
+                disk: Some(self.spool.clone()),
+                spool_limit: config.spool_limit,
+                ..BacklogSettings::default()
+            })
+            .parcel_transport(Arc::new(ParcelClient::new(neighbours)))
             .self_checks(settings.health.self_check.clone(), other_health(engine.clone(), identity.clone()))
             .wrapping_keys(move || match &identity {
                 Some(identity) => WrappingKeys { keys: identity.sealing_keys(), in_clear: identity.is_open() },
@@ -271,9 +300,10 @@ impl Startup<'_> {
         }
         let running = builder.start(|context| self.connectors(context, holder));
         settings.archives.connect(running.connectors().clone());
-        let releases = recipients.follow(running.watcher("the servers' releases", vec![keys::NODES.into()]));
+        settings.parcels.connect(running.parcel_receiver());
+        let releases = recipients.follow(running.known_nodes());
         critical_task::spawn(control, "the watch on the servers' releases", releases);
-        (running, neighbourhood)
+        Ok((running, neighbourhood))
     }
 
     fn connectors(&self, context: ConnectorContext<'_>, holder: Holder) -> ConnectSetup {

@@ -67,11 +67,14 @@ impl JournalServer {
         })?;
         let addr = options.advertised_address(listener.addr().map_err(|error| StartError(error.to_string()))?);
         let mut waiting = WaitReporter::new(waiting);
+        let started = world.now();
         let (driver, place) = reach::table(options, database, &mut waiting).await?;
+        let startup_wait = world.now().since(started);
         admission::wait_until_accepted(&driver, &*transport, &addr, &options.timing, &mut waiting).await;
         let notifier = Arc::new(Notifier::new(Arc::clone(&transport)));
         let hook_notifier = Arc::clone(&notifier);
         let settings = Settings {
+            startup_wait,
             hooks: Hooks {
                 appended: Arc::new(move || hook_notifier.notify()),
                 unreadable: Arc::new(move |why| world.end(&why.to_string())),

@@ -9,5 +9,6 @@ pub mod hosted;
 pub mod journal;
 pub mod recipients;
 mod restore_times;
+pub mod spool_dir;
 pub mod status_push;
 pub mod up;

@@ -11,11 +11,8 @@ use std::{
 
 use parking_lot::Mutex;
 use serde::Serialize;
-use tenure_core::{cluster_state::Fact, mirror::WatchEvent, release::Release};
-use tenure_node::{
-    records::decode_watch::watch_event,
-    runtime::{reporter::ReportReceivers, watcher::Watcher},
-};
+use tenure_core::release::Release;
+use tenure_node::runtime::{courier::KnownNodes, reporter::ReportReceivers};
 use tenure_store_embedded::AppSender;
 use tracing::warn;
 
@@ -52,13 +49,10 @@ impl Recipients {
     }
 
     /// Tracks the releases of the servers until the process exits. `watcher` must cover the node records.
-    pub(crate) async fn follow(self: Arc<Self>, mut watcher: Watcher) {
-        loop {
-            for event in watcher.next().await.into_iter().filter_map(watch_event) {
-                if let WatchEvent::Has(Fact::Node(_, Some(node))) | WatchEvent::Changed(Fact::Node(_, Some(node))) =
-                    event
-                    && let Some(peer) = &node.value.peer
-                {
+    pub(crate) async fn follow(self: Arc<Self>, mut nodes: KnownNodes) {
+        while nodes.changed().await.is_ok() {
+            for node in nodes.borrow_and_update().latest().nodes.values() {
+                if let Some(peer) = &node.value.peer {
                     self.releases.lock().insert(peer.clone(), Release::of(&node.value.version));
                 }
             }

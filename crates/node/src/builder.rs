@@ -3,21 +3,25 @@
 //! The order in which the tasks are spawned is part of every simulated history. If you change it, the recorded seeds
 //! may no longer find their bugs.
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, select};
 use tenure_core::{
     catalog::CatalogStatus,
+    cluster_state::ClusterState,
     coordinator::Settings,
     fitness::SelfCheck,
     id::NodeName,
+    mirror::Mirror,
     node::Setup,
     record::Node,
     token::Holder,
     transfer::notifications::{Delivery, Notification},
 };
 use tenure_pipeline::{
+    backlog::{BacklogSettings, Backlogs},
     connectors::{Connectors, Setup as ConnectSetup},
+    pipeline::LiveFeeds,
     row_reader::RowReader,
     world::World,
 };
@@ -25,14 +29,16 @@ use tenure_store::{Key, Store};
 use tokio::sync::{mpsc, watch};
 
 use crate::{
+    parcels::{ParcelReceiver, ParcelTransport},
     read_model::ReadModel,
-    records::{decode_watch, sealing::WrappingKeys},
+    records::{decode_watch, keys::NODES, sealing::WrappingKeys},
     runtime::{
         backend::ServerBackend,
         catalogs,
         checkpoints::CheckpointWriter,
         cluster_keys::ClusterKeys,
         coordinator::{self, CoordinatorHandle},
+        courier::{Courier, CourierParts, KnownNodes},
         critical_task::{self, Process},
         failure_detector::{Neighbours, PeerEvent, StatusListener},
         inspection::FitnessChecks,
@@ -65,6 +71,8 @@ pub struct NodeBuilder {
     meter: Option<(ProcessorMeter, Duration)>,
     metrics: Metrics,
     tails: Tails,
+    backlogs: BacklogSettings,
+    transport: Option<Arc<dyn ParcelTransport>>,
     wrapping_keys: Box<dyn Fn() -> WrappingKeys + Send + Sync>,
     self_checks: Option<(watch::Sender<Option<SelfCheck>>, CompleteSelfCheck)>,
     server: Option<ServerParts>,
@@ -120,6 +128,8 @@ impl NodeBuilder {
             meter: None,
             metrics: Metrics::default(),
             tails: Tails::default(),
+            backlogs: BacklogSettings::default(),
+            transport: None,
             wrapping_keys: Box::new(|| WrappingKeys::NONE),
             self_checks: None,
             server: None,
@@ -151,6 +161,16 @@ impl NodeBuilder {
         NodeBuilder { tails, ..self }
     }
 
+    /// Sets where the backlogs of live feeds are kept. By default they are only in memory.
+    pub fn backlogs(self, backlogs: BacklogSettings) -> NodeBuilder {
+        NodeBuilder { backlogs, ..self }
+    }
+
+    /// Lets the node pass its leftover backlogs to other nodes. Without a transport, they stay on this node.
+    pub fn parcel_transport(self, transport: Arc<dyn ParcelTransport>) -> NodeBuilder {
+        NodeBuilder { transport: Some(transport), ..self }
+    }
+
     /// Sets the source of the keys that encrypt the cluster's sealing keys.
     pub fn wrapping_keys(self, keys: impl Fn() -> WrappingKeys + Send + Sync + 'static) -> NodeBuilder {
         NodeBuilder { wrapping_keys: Box::new(keys), ..self }
@@ -178,7 +198,9 @@ impl NodeBuilder {
         let keys = ClusterKeys::new(control.clone(), Arc::clone(&store), self.wrapping_keys);
         let context =
             ConnectorContext { world: data.clone(), keys: Arc::clone(&keys), control: &control, store: &store };
-        let connectors = Connectors::new(connectors(context));
+        let (backlogs, spooler) = Backlogs::new(self.backlogs, data.clone(), &setup.rng);
+        critical_task::spawn(&data, "the spooler", spooler);
+        let connectors = Connectors::new(connectors(context)).with_live_feeds(LiveFeeds::new(backlogs.clone()));
 
         let (to_node, inputs) = mpsc::unbounded_channel();
         let pipelines =
@@ -204,8 +226,29 @@ impl NodeBuilder {
             self_check: self.self_checks.as_ref().map(|(results, _)| results.subscribe()),
         });
 
-        let mut running =
-            RunningNode { name, control, data, store, connectors, node, coordinator: None, backend: None };
+        let (members_out, members) = watch::channel(Mirror::new());
+        let receiver = ParcelReceiver::new(record.holder, backlogs.clone());
+        let courier = Courier::new(CourierParts {
+            me: name.clone(),
+            world: data.clone(),
+            store: Arc::clone(&store),
+            node: node.clone(),
+            backlogs,
+            members: members.clone(),
+        });
+        let mut running = RunningNode {
+            name,
+            control,
+            data,
+            store,
+            connectors,
+            node,
+            members,
+            courier,
+            receiver,
+            coordinator: None,
+            backend: None,
+        };
         let holder = record.holder;
         if let Some((results, complete)) = self.self_checks {
             let RunningNode { name: me, data: world, store, connectors, node, .. } = running.clone();
@@ -213,6 +256,9 @@ impl NodeBuilder {
         }
         if let Some(server) = self.server {
             running.start_server(server, holder, keys, &metrics);
+        }
+        if let Some(transport) = self.transport {
+            running.start_courier(transport, members_out);
         }
         running
     }
@@ -228,6 +274,9 @@ pub struct RunningNode {
     store: Arc<dyn Store>,
     connectors: Connectors,
     node: NodeHandle,
+    members: KnownNodes,
+    courier: Arc<Courier>,
+    receiver: ParcelReceiver,
     coordinator: Option<CoordinatorHandle>,
     backend: Option<Arc<ServerBackend>>,
 }
@@ -257,6 +306,27 @@ impl RunningNode {
         let backend =
             ServerBackend { world, me, store, read_model, engine, node, registry, keys, lister, is_data_plane };
         self.backend = Some(Arc::new(backend));
+    }
+
+    fn start_courier(&self, transport: Arc<dyn ParcelTransport>, members: watch::Sender<Mirror<ClusterState>>) {
+        let mut watcher = self.watcher("the cluster's nodes", vec![NODES.into()]);
+        critical_task::spawn(&self.control, "the watch on the cluster's nodes", async move {
+            loop {
+                let events = watcher.next().await.into_iter().filter_map(decode_watch::watch_event);
+                members.send_modify(|members| events.for_each(|event| members.apply(event)));
+            }
+        });
+        critical_task::spawn(&self.data, "the courier", Arc::clone(&self.courier).run(transport));
+    }
+
+    /// Returns the records of the cluster's nodes. Only a node with a [`ParcelTransport`] follows them.
+    pub fn known_nodes(&self) -> KnownNodes {
+        self.members.clone()
+    }
+
+    /// Returns the receiver to which the other nodes' [`ParcelTransport`]s must deliver.
+    pub fn parcel_receiver(&self) -> ParcelReceiver {
+        self.receiver.clone()
     }
 
     /// Returns the handle to the node's state machine.
@@ -303,6 +373,15 @@ impl RunningNode {
     /// first if another server can take over the store's leadership.
     pub async fn hand_over(&self, transfer_leadership: impl Future<Output = ()>) {
         let RunningNode { name: me, control: world, store, node, coordinator, .. } = self.clone();
-        Leaving { me, world, store, node, coordinator }.hand_over(transfer_leadership).await;
+        self.receiver.close();
+        let leaving = Leaving { me, world, store, node, coordinator }.hand_over(transfer_leadership);
+        select(pin!(leaving), pin!(self.courier.hurry_handover(&*self.control))).await;
+    }
+
+    /// Saves the node's backlogs, passes them to other nodes, and logs what remains, all within `timeout`. Call this
+    /// after [`RunningNode::hand_over`] has returned or timed out.
+    pub async fn pass_backlogs(&self, timeout: Duration) {
+        self.receiver.close();
+        self.courier.finish(&*self.control, timeout).await;
     }
 }

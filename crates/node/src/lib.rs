@@ -11,6 +11,7 @@ pub mod changes;
 pub mod documents;
 pub mod events;
 pub mod metric_labels;
+pub mod parcels;
 pub mod read_model;
 pub mod records;
 pub mod runtime;

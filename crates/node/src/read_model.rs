@@ -1,6 +1,7 @@
 //! A server's view of the cluster: the store's records, kept current by a watch, combined with the status reports from
 //! nodes. Every cluster-wide API response and decision reads from here.
 
+mod backlogs;
 mod census;
 mod memories;
 #[cfg(test)]
@@ -17,9 +18,9 @@ use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tenure_core::{
     catalog::{Activity, CatalogStatus},
     cluster_state::{ClusterState, Fact, Stored},
-    flow::Reason,
+    flow::{Reason, backlog::BacklogStatus},
     flow_status::{
-        FlowCondition, Health, State,
+        FlowCondition, Health, HolderStage, State,
         memory::{FlowMemory, RunningFlow},
         state::{Facts, ReportedStatus, observed},
     },
@@ -31,7 +32,10 @@ use tenure_core::{
 };
 use tokio::sync::watch;
 
-pub use self::census::FlowCount;
+pub use self::{
+    backlogs::{BacklogsOnNode, ClusterBacklogs},
+    census::FlowCount,
+};
 use self::{
     census::{Census, Member},
     memories::Memories,
@@ -62,6 +66,7 @@ struct Shared {
 pub struct ClusterSnapshot {
     mirror: Mirror<ClusterState>,
     statuses: Statuses,
+    backlogs: ClusterBacklogs,
     unplaced: BTreeMap<FlowId, Reason>,
     memories: Memories,
     /// The flows whose health may change without another report about them, by the node that last reported them. They
@@ -80,6 +85,8 @@ pub struct DeadNode {
     pub at: Moment,
     /// The node's last record.
     pub record: Arc<Node>,
+    /// The sum of the backlogs that the node last reported.
+    pub backlog: Option<BacklogStatus>,
 }
 
 /// Everything known about one flow, gathered from the records and status reports.
@@ -110,6 +117,8 @@ pub struct ObservedFlow<'a> {
     pub silent_for: Option<Duration>,
     /// The last known position, under any holder.
     pub position: Option<&'a str>,
+    /// The flow's backlog on each node that has one.
+    pub backlogs: Vec<(&'a NodeName, BacklogStatus)>,
 }
 
 /// The result of examining a flow.
@@ -126,6 +135,19 @@ impl ReadModel {
     /// Read-locks the current snapshot. Release the guard promptly, and never hold it across an await.
     pub fn snapshot(&self) -> RwLockReadGuard<'_, ClusterSnapshot> {
         self.0.snapshot.read()
+    }
+
+    /// Returns the sum of a flow's backlogs on all nodes, if records are waiting. A backlog is reported once it is about
+    /// three seconds old.
+    pub fn backlog(&self, flow: &FlowId) -> Option<BacklogStatus> {
+        self.snapshot().backlogs.total_of_flow(flow).filter(|backlog| backlog.records > 0)
+    }
+
+    /// Returns the flows for which [`ReadModel::backlog`] has a result.
+    pub fn flows_with_backlog(&self) -> BTreeSet<FlowId> {
+        let snapshot = self.snapshot();
+        let flows = snapshot.backlogs.nodes().values().flat_map(|node| &node.flows);
+        flows.filter(|(_, backlog)| backlog.records > 0).map(|(flow, _)| flow.clone()).collect()
     }
 
     /// Returns the buffer of recent events.
@@ -165,6 +187,10 @@ impl ReadModel {
         snapshot.remember(now, &node, &flows, &received);
         received.changed.iter().for_each(|id| snapshot.changes.changed(id));
         received.discarded.iter().for_each(|id| snapshot.recount(id));
+        if let Some(report) = received.backlogs.filter(|_| snapshot.records().nodes.contains_key(&node)) {
+            let changed = snapshot.backlogs.receive(&node, report);
+            snapshot.backlogs_changed(&changed);
+        }
         if covers_all_flows {
             flows.extend(snapshot.take_confirmed(now, &node));
         }
@@ -237,6 +263,11 @@ impl ClusterSnapshot {
     /// Returns the status reports from nodes.
     pub fn statuses(&self) -> &Statuses {
         &self.statuses
+    }
+
+    /// Returns the backlogs that the nodes have reported.
+    pub fn backlogs(&self) -> &ClusterBacklogs {
+        &self.backlogs
     }
 
     /// Returns the flow's stop record, which describes the last time that the flow was stopped.
@@ -318,7 +349,12 @@ impl ClusterSnapshot {
             }
             _ => (),
         }
+        let may_remove_nodes = matches!(event, WatchEvent::Changed(Fact::Node(_, None)) | WatchEvent::Ready(_));
         self.mirror.apply(event);
+        if may_remove_nodes {
+            let flows = self.backlogs.retain_nodes(|name| self.mirror.latest().nodes.contains_key(name));
+            self.backlogs_changed(&flows);
+        }
         for id in changed {
             self.examine(now, &id);
             self.schedule_recheck(&id);
@@ -327,6 +363,16 @@ impl ClusterSnapshot {
             self.changes.changed(&id);
             self.recount(&id);
             self.schedule_recheck(&id);
+        }
+    }
+
+    fn backlogs_changed(&mut self, flows: &[FlowId]) {
+        for id in flows {
+            if self.records().flows.contains_key(id) {
+                self.changes.changed(id);
+                self.recount(id);
+                self.schedule_recheck(id);
+            }
         }
     }
 
@@ -376,7 +422,8 @@ impl ClusterSnapshot {
         } else {
             self.rechecks.remove(name);
             if let Some(node) = before.filter(|node| !node.value.leaving) {
-                self.dead.insert(name.clone(), DeadNode { at: now, record: Arc::clone(&node.value) });
+                let backlog = self.backlogs.nodes().get(name).and_then(BacklogsOnNode::total);
+                self.dead.insert(name.clone(), DeadNode { at: now, record: Arc::clone(&node.value), backlog });
             }
         }
         let liveness = |node: &Stored<Arc<Node>>| (node.session(), node.value.suspected);
@@ -414,11 +461,11 @@ impl ClusterSnapshot {
             has_record: status.report.last_record_age_ms.is_some(),
             code: reason.as_ref().map(|reason| reason.code),
         });
-        let had_own_reason = remembered_reason(now, &facts, Some(memory)).is_some();
+        let had_own_reason = remembered_reason(now, &facts, Some(memory), &self.backlogs).is_some();
         let condition = FlowCondition::of(record.value.desired, state, reason.as_ref());
         let may_become_quiet = memory.observe(now, &record.value, condition, running);
 
-        let own_reason = remembered_reason(now, &facts, Some(memory));
+        let own_reason = remembered_reason(now, &facts, Some(memory), &self.backlogs);
         if had_own_reason != own_reason.is_some() {
             self.changes.changed(id);
         }
@@ -437,14 +484,15 @@ impl ClusterSnapshot {
         // The census does not depend on the current time.
         let (now, status) = (Moment(0), self.statuses.flow(id));
         let (facts, _) = gather(now, records, id, record, self.unplaced.get(id), status);
-        let own_reason = remembered_reason(now, &facts, self.memories.get(id));
+        let own_reason = remembered_reason(now, &facts, self.memories.get(id), &self.backlogs);
         self.census.set(id, Member::of(&with_reason(facts, own_reason.as_ref()), status));
     }
 
     fn observe<'a>(&'a self, now: Moment, id: &'a FlowId, record: &'a Stored<Arc<Flow>>) -> ObservedFlow<'a> {
         let (status, memory) = (self.statuses.flow(id), self.memories.get(id));
         let (facts, holder) = gather(now, self.records(), id, record, self.unplaced.get(id), status);
-        let (state, reason) = observed(&with_reason(facts, remembered_reason(now, &facts, memory).as_ref()));
+        let (state, reason) =
+            observed(&with_reason(facts, remembered_reason(now, &facts, memory, &self.backlogs).as_ref()));
         let condition = FlowCondition::of(record.value.desired, state, reason.as_ref());
         // If the holder has stopped reporting, measure the outage from its last report. No event marks the exact moment
         // at which it stopped.
@@ -463,6 +511,7 @@ impl ClusterSnapshot {
             last_record_age: memory.and_then(|memory| memory.last_record_age(now)),
             silent_for: memory.and_then(|memory| memory.silent_for(now, &record.value.document)),
             position: memory.and_then(|memory| memory.position(&record.value)),
+            backlogs: self.backlogs.of_flow(id).collect(),
         }
     }
 }
@@ -491,10 +540,20 @@ fn gather<'a>(
     (facts, holder)
 }
 
-/// Returns the reason that replaces the reported one, if this server knows of a longer silence than the holder does.
-fn remembered_reason(now: Moment, facts: &Facts<'_>, memory: Option<&FlowMemory>) -> Option<Reason> {
+/// Returns the reason that replaces the reported one, if this server knows of a longer silence than the holder does,
+/// or of records that an earlier holder has dropped.
+fn remembered_reason(
+    now: Moment,
+    facts: &Facts<'_>,
+    memory: Option<&FlowMemory>,
+    backlogs: &ClusterBacklogs,
+) -> Option<Reason> {
     let report = facts.report?;
-    memory?.reason(now, &facts.flow.document, report.stage, report.reason)
+    let silence = memory.and_then(|memory| memory.reason(now, &facts.flow.document, report.stage, report.reason));
+    if silence.is_some() || report.reason.is_some() || report.stage != HolderStage::Running {
+        return silence;
+    }
+    backlogs.total_of_flow(&facts.flow.document.id)?.drop_warning()
 }
 
 fn with_reason<'a>(facts: Facts<'a>, reason: Option<&'a Reason>) -> Facts<'a> {

@@ -5,6 +5,8 @@
 //! counters have changed, and *confirms* the status of all its other flows without listing them. A confirmation is
 //! valid only for a server that has missed no report in between, which the server detects from the sequence numbers.
 
+mod backlogs;
+
 use std::{
     collections::{BTreeMap, HashMap, HashSet, hash_map::Entry},
     sync::{
@@ -23,6 +25,8 @@ use tenure_core::{
     placement::measured::{CounterSample, ProcessorTime, Processors},
     token::Token,
 };
+
+pub use self::backlogs::{BacklogReport, ReportedBacklog, SpoolProblems};
 
 /// Interval between a node's periodic reports, which are sent even if nothing has changed.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -57,13 +61,28 @@ pub struct NodeReport {
     /// neither sends nor reads this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub confirms: bool,
+    /// The node's backlogs. A report that confirms and lacks this field means that the node has none. Release 0.3.0
+    /// neither sends nor reads this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backlogs: Option<Box<BacklogReport>>,
 }
 
 impl NodeReport {
     /// Creates a report about the given flows that implies nothing about the node's other flows.
     pub fn partial(node: NodeName, session: SessionId, number: u64, flows: Vec<FlowReport>) -> NodeReport {
         let (facts, gone) = (Vec::new(), Vec::new());
-        NodeReport { node, session, number, complete: false, time: None, flows, facts, gone, confirms: false }
+        NodeReport {
+            node,
+            session,
+            number,
+            complete: false,
+            time: None,
+            flows,
+            facts,
+            gone,
+            confirms: false,
+            backlogs: None,
+        }
     }
 }
 
@@ -152,6 +171,8 @@ pub struct Received {
     pub discarded: Vec<FlowId>,
     /// The report's facts about the past of flows, which [`Statuses`] does not store.
     pub facts: Vec<HolderFacts>,
+    /// What the report says about the node's backlogs, which [`Statuses`] does not store either.
+    pub backlogs: Option<BacklogReport>,
 }
 
 /// The latest status report for every flow. This type only stores reports; a flow's state is derived from them by
@@ -179,7 +200,7 @@ impl Statuses {
     /// Stores a node's status report. A report that arrives out of order is ignored. A flow's entry is ignored if a
     /// higher fencing token is already known for that flow.
     pub fn receive(&mut self, now: Moment, push: NodeReport) -> Received {
-        let NodeReport { node, session, number, complete, time, flows, facts, gone, confirms } = push;
+        let NodeReport { node, session, number, complete, time, flows, facts, gone, confirms, backlogs } = push;
         if self.nodes.get(&node).is_some_and(|known| (known.session, known.number) >= (session, number)) {
             return Received::default();
         }
@@ -205,7 +226,8 @@ impl Statuses {
         discarded.retain(|id| self.discard(id, &node));
         let changed = flows.into_iter().filter_map(|report| self.receive_flow(now, report, &series)).collect();
         self.nodes.insert(node, LastNodeReport { session, number, series, at: now, time: time.or(before), processors });
-        Received { changed, discarded, facts }
+        let backlogs = backlogs.map(|report| *report).or_else(|| confirms.then(BacklogReport::default));
+        Received { changed, discarded, facts, backlogs }
     }
 
     /// Discards the status of a flow if it came from `node`, and returns whether it did.

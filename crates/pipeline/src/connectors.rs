@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use futures_util::{
     FutureExt,
-    future::{BoxFuture, Either, ready},
+    future::{BoxFuture, ready},
 };
 use tenure_core::{
     flow::{
         Exit, Reason, Spec,
+        gap::GapEvent,
         spec::{Document, Sink},
     },
     grant::Grant,
@@ -17,7 +18,7 @@ use tenure_core::{
 
 use crate::{
     gauge::{Gauge, OnPhase},
-    pipeline::{self, Parts, drive, memory::MemoryBudget},
+    pipeline::{self, LiveFeeds, Parts, drive, memory::MemoryBudget},
     sink::{ClaimError, FenceTokens, SinkOpener, archive::Archive},
     source::Opener,
     stop::StopSignal,
@@ -41,17 +42,35 @@ pub struct Connectors {
     opener: Arc<dyn Opener>,
     sinks: Arc<dyn SinkOpener>,
     memory: MemoryBudget,
+    live_feeds: Option<LiveFeeds>,
 }
 
 impl Connectors {
     /// Creates the connectors from their dependencies.
     pub fn new(setup: Setup) -> Connectors {
-        Connectors { world: setup.world, opener: setup.opener, sinks: setup.sinks, memory: MemoryBudget::default() }
+        Connectors {
+            world: setup.world,
+            opener: setup.opener,
+            sinks: setup.sinks,
+            memory: MemoryBudget::default(),
+            live_feeds: None,
+        }
+    }
+
+    /// Gives live feeds a backlog. Their readers then stay connected until [`LiveFeeds::close_reader`] is called.
+    #[must_use]
+    pub fn with_live_feeds(self, live_feeds: LiveFeeds) -> Connectors {
+        Connectors { live_feeds: Some(live_feeds), ..self }
+    }
+
+    /// Returns the value that was passed to [`Connectors::with_live_feeds`].
+    pub fn live_feeds(&self) -> Option<&LiveFeeds> {
+        self.live_feeds.as_ref()
     }
 
     /// Runs a flow once: claims the fence, opens the source, then reads and writes until the flow stops or fails.
     ///
-    /// No work outlives the future. A panic in a connector propagates to the caller, which must catch it.
+    /// Only the reader of a live feed outlives the future. A panic in a connector propagates to the caller, which must catch it.
     pub fn run(
         &self,
         grant: Grant,
@@ -61,19 +80,32 @@ impl Connectors {
         on_phase: OnPhase,
     ) -> BoxFuture<'static, Exit> {
         let (opener, world, memory) = (self.opener.clone(), self.world.clone(), self.memory.clone());
+        let feed = self.live_feeds.as_ref().and_then(|feeds| feeds.prepare(&grant, &spec));
         // Use `then` to save memory. An async block would keep a second copy of the captured values for as long as the
         // flow runs.
         let flow = self.sinks.open(Arc::clone(&spec)).then(move |sink| match opener.room().and(sink) {
             Ok(sink) => {
                 let parts = Parts { grant, spec, sink, opener, world, memory, stop, gauge, on_phase };
-                match parts.sink.driver() {
-                    None => Either::Left(pipeline::run(parts)),
-                    Some(driver) => Either::Right(drive(driver, parts).boxed()),
+                match (parts.sink.driver(), feed) {
+                    (Some(driver), _) => drive(driver, parts).boxed(),
+                    (None, Some(feed)) => pipeline::run_buffered(parts, feed),
+                    (None, None) => pipeline::run(parts).boxed(),
                 }
             }
-            Err(reason) => Either::Right(ready(Exit::Failed(reason)).boxed()),
+            Err(reason) => ready(Exit::Failed(reason)).boxed(),
         });
         Box::pin(flow)
+    }
+
+    /// Queues an event for the gap ledger of a flow that is not running, if its sink has a ledger.
+    ///
+    /// # Errors
+    /// The sink cannot be opened.
+    pub async fn record_gap(&self, grant: &Grant, spec: Arc<Spec>, event: GapEvent) -> Result<(), Reason> {
+        if let Some(ledger) = self.sinks.open(spec).await?.ledger() {
+            ledger.record(grant, event);
+        }
+        Ok(())
     }
 
     /// Returns the reason why a flow's source cannot be opened yet. Returns `None` if nothing blocks it and the flow is

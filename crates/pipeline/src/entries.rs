@@ -13,6 +13,14 @@ pub(crate) enum FeedEntry<'a> {
     Frame(Frame<'a>),
     /// A position that arrived without a record.
     Position(&'a [u8]),
+    /// An HTTP response has ended normally. It is unchanged if its status was 304.
+    ResponseEnd {
+        is_unchanged: bool,
+    },
+    /// The reader was not connected for a while, for this reason.
+    Interrupted(&'a str),
+    /// This many frames were dropped, because the backlog was full.
+    Dropped(u64),
 }
 
 /// Encoded entries in arrival order. Each has a tag, a number and a byte string.
@@ -53,7 +61,19 @@ impl EntryQueue {
     }
 }
 
+impl From<Vec<u8>> for EntryQueue {
+    fn from(bytes: Vec<u8>) -> EntryQueue {
+        EntryQueue { bytes, read: 0 }
+    }
+}
+
 impl<'a> FeedEntry<'a> {
+    /// Iterates over the valid entries at the start of `encoded`, with their lengths.
+    pub(crate) fn all(mut encoded: &'a [u8]) -> impl Iterator<Item = (FeedEntry<'a>, usize)> {
+        std::iter::from_fn(move || FeedEntry::decode(encoded).inspect(|(_, length)| encoded = &encoded[*length..]))
+    }
+
+    /// Appends the entry to `out`. The encoding is part of the spool's format.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let joined;
         let (tag, number, bytes): (u8, u64, &[u8]) = match self {
@@ -71,6 +91,9 @@ impl<'a> FeedEntry<'a> {
             FeedEntry::Position(text) => (6, 0, text),
             FeedEntry::Arrival(micros) => (7, *micros as u64, &[]),
             FeedEntry::Opened(charset) => (8, 0, charset.map_or("", Encoding::name).as_bytes()),
+            FeedEntry::ResponseEnd { is_unchanged } => (9, (*is_unchanged).into(), &[]),
+            FeedEntry::Interrupted(detail) => (10, 0, detail.as_bytes()),
+            FeedEntry::Dropped(count) => (11, *count, &[]),
         };
         let mut head = [0; 21];
         let head = postcard::to_slice(&(tag, number, bytes.len()), &mut head).expect("a number has at most 10 bytes");
@@ -96,6 +119,9 @@ impl<'a> FeedEntry<'a> {
             6 => FeedEntry::Position(bytes),
             7 => FeedEntry::Arrival(number as i64),
             8 => FeedEntry::Opened(Encoding::for_label(bytes)),
+            9 => FeedEntry::ResponseEnd { is_unchanged: number != 0 },
+            10 => FeedEntry::Interrupted(std::str::from_utf8(bytes).ok()?),
+            11 => FeedEntry::Dropped(number),
             _ => return None,
         };
         Some((entry, encoded.len() - rest.len()))

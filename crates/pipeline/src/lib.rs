@@ -4,15 +4,14 @@
 //! state.
 //!
 //! ```text
-//!   Source --bytes--> Codec --records--> Projection --rows--> Window --batch--> FlowSink
-//!                                                              ^                  |
-//!                                                              '--- committed ----'
+//!   Source --bytes--> reader --frames--> backlog (live feeds only) --> writer --batch--> FlowSink
 //! ```
 //!
 //! [`pipeline`] runs each flow as one ordinary async function. It does not depend on a runtime, because it only awaits
 //! futures that are passed to it. The group committer for sinks ([`committer`]) is a pure state machine, and the
 //! database drivers around it only execute SQL.
 
+pub mod backlog;
 pub mod committer;
 pub mod committer_task;
 pub mod connectors;
@@ -25,6 +24,7 @@ pub mod push;
 pub mod row_reader;
 pub mod sink;
 pub mod source;
+pub mod spool;
 pub mod stop;
 pub mod unsealing;
 pub mod world;

@@ -1,10 +1,12 @@
-//! The pipeline of one flow: claim the fence, open the source, read, write. It does not depend on an async runtime. It
+//! The pipeline of one flow, which passes a feed from a reader to a writer. It does not depend on an async runtime. It
 //! awaits only the futures that it is given, and gets the time only from its [`World`](crate::world::World).
 //!
-//! Safety depends on the order of these steps. The fence is claimed before the source is opened, and the resume
-//! position comes only from that claim. Batches are written one at a time, and each write needs a permit, which shows
-//! that the node may still write. A record counts as committed only after the sink has confirmed it, and only
-//! then is its message acknowledged.
+//! A pipeline claims the fence once, and ends if a write fails. The node then starts another one after a backoff, which
+//! is the retry policy for all sinks. A feed that resumes is opened after the claim, at the position from that claim. A
+//! live feed stays connected between pipelines, and its records wait in a [backlog](crate::backlog).
+//!
+//! Batches are written one at a time, and each write needs a permit, which shows that the node may still write. A record
+//! is acknowledged, or released from the backlog, only after the sink has confirmed it.
 
 mod carry_over;
 mod driven;
@@ -16,15 +18,31 @@ mod seek;
 mod start;
 mod writer;
 
-use tenure_core::flow::Exit;
+use futures_util::future::BoxFuture;
+use tenure_core::{flow::Exit, grant::Grant};
 
 pub(crate) use self::driven::drive;
 pub use self::{
     parts::Parts,
+    reader::{LiveFeed, LiveFeeds},
     writer::{BATCH_BYTES, BATCH_RECORDS, MAX_WINDOW_FACTOR, MIN_WINDOW_RECORDS},
 };
 
-/// Runs a flow until it ends. Panics in a connector are not caught here.
+/// Runs a flow with back pressure until it ends. Panics in a connector are not caught here.
 pub fn run(parts: Parts) -> impl Future<Output = Exit> + Send {
     running::run(start::paced(parts))
+}
+
+/// Like [`run`], for a flow that has a backlog.
+pub fn run_buffered(parts: Parts, feed: LiveFeed) -> BoxFuture<'static, Exit> {
+    if feed.is_live() {
+        return Box::pin(running::run(start::buffered(parts, feed)));
+    }
+    // An edit has made the feed resume. Its backlog comes first, because that determines the position.
+    Box::pin(async {
+        match running::run(start::buffered(parts.clone(), feed)).await {
+            Exit::Finished => run(Parts { grant: Grant { context: None, ..parts.grant }, ..parts }).await,
+            exit => exit,
+        }
+    })
 }

@@ -16,6 +16,8 @@ pub mod registry;
 mod rejected;
 mod rejected_file;
 mod rejections;
+#[cfg(any(feature = "mysql", feature = "s3"))]
+mod retry;
 #[cfg(feature = "s3")]
 pub mod s3;
 pub mod serve;

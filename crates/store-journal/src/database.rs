@@ -3,7 +3,6 @@
 use std::{sync::Arc, time::Duration};
 
 use parking_lot::{Mutex, MutexGuard};
-use tenure_store::TimeoutScale;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{
@@ -24,8 +23,8 @@ pub(crate) struct Database {
 }
 
 impl Database {
-    pub(crate) fn new(driver: Arc<dyn Driver>, scale: TimeoutScale) -> Database {
-        Database { driver, health: Mutex::new(Health::new(scale)), backoff: Backoff::default() }
+    pub(crate) fn new(driver: Arc<dyn Driver>, health: Health) -> Database {
+        Database { driver, health: Mutex::new(health), backoff: Backoff::default() }
     }
 
     fn health(&self) -> MutexGuard<'_, Health> {
@@ -46,8 +45,7 @@ impl Database {
         self.health().needs_probe(Instant::now())
     }
 
-    /// Returns the start of the current period in which the database has accepted lease renewals without interruption.
-    /// Returns the current time if this server has not seen a renewal succeed recently.
+    /// See [`Health::renewable_since`].
     pub(crate) fn renewable_since(&self) -> Instant {
         self.health().renewable_since(Instant::now())
     }

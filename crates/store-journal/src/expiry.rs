@@ -70,8 +70,8 @@ impl Expiry {
     ///
     /// - `rows` are the lease rows, read from the database at `now`.
     /// - `leases` are the leases in the store's state. They must be read after `rows`.
-    /// - `renewable` is the time since which the database is known to accept renewals. Earlier time does not count
-    ///   towards a lease's TTL.
+    /// - `renewable` is the time from which all servers can renew leases, and may be later than `now`. Earlier time
+    ///   does not count towards a lease's TTL.
     pub(crate) fn poll(
         &mut self,
         now: Instant,

@@ -7,7 +7,10 @@ use tenure_store::TimeoutScale;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::driver::{DriverError, Space};
+use crate::{
+    driver::{DriverError, Space},
+    settings::Settings,
+};
 
 /// Requests of one kind must fail for this long before the failure is reported.
 const REPORT_THRESHOLD: Duration = Duration::from_secs(2);
@@ -75,8 +78,10 @@ pub(crate) struct Health {
     scale: TimeoutScale,
     took: Duration,
     failing: BTreeMap<RequestKind, Streak>,
-    /// The times of the first and last lease renewal in the current unbroken series of successful renewals.
+    /// The time from which leases age, and the time of the last successful lease renewal.
     renewable: Option<(Instant, Instant)>,
+    max_outage_grace: Duration,
+    startup_wait: Duration,
     /// The last error that was logged, and the time of that log line. Cleared when the recovery is logged.
     logged: Option<(String, Instant)>,
 }
@@ -84,6 +89,11 @@ pub(crate) struct Health {
 impl Health {
     pub(crate) fn new(scale: TimeoutScale) -> Health {
         Health { scale, ..Health::default() }
+    }
+
+    /// Creates the tracker for a server, which also expires leases.
+    pub(crate) fn of_server(&Settings { scale, max_outage_grace, startup_wait, .. }: &Settings) -> Health {
+        Health { max_outage_grace, startup_wait, ..Health::new(scale) }
     }
 
     pub(crate) fn succeeded(&mut self, kind: RequestKind, took: Duration, now: Instant) {
@@ -113,9 +123,15 @@ impl Health {
         self.failing.get(&kind).map(|streak| &streak.error)
     }
 
+    /// Returns the time from which every server is assumed to be able to renew leases. During an outage and its
+    /// [grace period](Settings::max_outage_grace), that time is not in the past.
     pub(crate) fn renewable_since(&self, now: Instant) -> Instant {
-        let max_gap = self.scale.apply(MAX_RENEWAL_GAP);
-        self.renewable.filter(|(_, last)| now - *last <= max_gap).map_or(now, |(first, _)| first)
+        let (since, gap) = self.renewable.map_or((now, self.startup_wait), |(since, last)| (since, now - last));
+        match gap.saturating_sub(self.scale.apply(MAX_RENEWAL_GAP)) {
+            Duration::ZERO => since,
+            // A second, shorter outage must not shorten the grace period.
+            outage => since.max(now + outage.min(self.max_outage_grace)),
+        }
     }
 
     pub(crate) fn needs_probe(&self, now: Instant) -> bool {

@@ -19,7 +19,7 @@ use crate::{
     database::Database,
     driver::Driver,
     expiry::ServerLease,
-    health::DatabaseHealth,
+    health::{DatabaseHealth, Health},
     settings::Settings,
     shared::Shared,
 };
@@ -44,7 +44,7 @@ impl Journal {
     /// Fails if the database does not respond, or if the journal can only be read by a newer release.
     pub async fn open(driver: Arc<dyn Driver>, settings: Settings) -> Result<Journal, OpenError> {
         let (requests, inbox) = mpsc::channel(MAX_QUEUED_REQUESTS);
-        let shared = Arc::new(Shared::new(Database::new(driver, settings.scale), settings));
+        let shared = Arc::new(Shared::new(Database::new(driver, Health::of_server(&settings)), settings));
         let mut appender = Appender::new(Arc::clone(&shared), inbox);
         loop {
             let before = shared.applied().replica.next();

@@ -30,7 +30,7 @@
 //!
 //! Each lease has its own row, which every renewal overwrites (`leases`). An idle cluster writes nothing else. Every
 //! server uses its own monotonic clock to decide when a lease has expired (`expiry`). The lease rows also identify the
-//! servers.
+//! servers. No lease ages during a database outage, or during the [grace period](Settings::max_outage_grace) after it.
 //!
 //! # Lost commits
 //!

@@ -26,6 +26,11 @@ pub struct Settings {
     /// The interval between polls for other servers' writes and for expired leases. Idle watches receive the latest
     /// revision at the same interval. The default is 200 ms.
     pub poll_interval: Duration,
+    /// Limits the grace period after a database outage. Servers reconnect at different times, so the leases' TTLs start
+    /// again only after a period as long as the outage, or after this limit. The default is 30 seconds.
+    pub max_outage_grace: Duration,
+    /// How long this server waited for the database before it opened the journal. That time counts as an outage.
+    pub startup_wait: Duration,
     /// The number of entries between two snapshots.
     pub entries_per_snapshot: u64,
     /// How to recover if the database loses commits.
@@ -67,6 +72,8 @@ impl Settings {
             request_timeout: REQUEST_TIMEOUT,
             scale: TimeoutScale::default(),
             poll_interval: PROGRESS_INTERVAL - MAX_TIMER_DELAY,
+            max_outage_grace: Duration::from_secs(30),
+            startup_wait: Duration::ZERO,
             entries_per_snapshot: 10_000,
             recovery,
             hooks: Hooks::default(),

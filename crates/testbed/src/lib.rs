@@ -14,6 +14,7 @@ pub mod feed;
 mod installed;
 #[cfg(feature = "kafka")]
 pub mod kafka;
+pub mod live_feeds;
 pub mod manual;
 #[cfg(feature = "s3")]
 pub mod minio;

@@ -30,6 +30,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub struct MongoDb {
     dir: tempfile::TempDir,
     port: u16,
+    launch: Command,
     guard: Child,
 }
 
@@ -93,7 +94,7 @@ impl MongoDb {
         command.stdout(Stdio::null());
         adjust(&mut command, dir.path());
         let guard = command.current_dir(&dir).process_group(0).stdin(Stdio::piped()).spawn().expect("sh runs");
-        let server = MongoDb { dir, port, guard };
+        let server = MongoDb { dir, port, launch: command, guard };
         server.wait(|| server.command("hello").is_ok());
         server
     }
@@ -119,6 +120,18 @@ impl MongoDb {
     /// If the server is not running.
     pub fn signal(&self, signal: Signal) {
         kill_process(children(Pid::from_child(&self.guard))[0], signal).expect("mongod is running");
+    }
+
+    /// Kills the server, and keeps its data.
+    pub fn kill(&mut self) {
+        self.guard.stdin.take().expect("mongod is running").write_all(b"keep\n").expect("the guard script reads");
+        self.guard.wait().expect("the guard script exits");
+    }
+
+    /// Starts the server again after [`MongoDb::kill`].
+    pub fn resume(&mut self) {
+        self.guard = self.launch.spawn().expect("sh runs");
+        self.wait(|| self.command("hello").is_ok());
     }
 
     /// Returns the server's process ID.

@@ -20,16 +20,19 @@ secret:
   # The name of your own Secret, which has the key `secret`.
   existing: ""
 
-# Each pod's data directory. Use block storage, not a network file system.
+# Each pod's data directory, which holds the embedded store and up to 1 GiB of spool. Use block storage, not a network
+# file system.
 persistence:
-  size: 1Gi
+  # Defaults to 4Gi. An upgrade keeps the installed size, because Kubernetes rejects a change.
+  size: ""
   # Defaults to the cluster's default class.
   storageClass: ""
 
-# There is no CPU limit, because a throttled node can miss the renewal of its session.
+# There is no CPU limit, because a throttled node can miss the renewal of its session. The memory includes
+# 256Mi for a database outage, during which a node keeps up to 64 MiB of backlogs in memory.
 resources:
-  requests: { cpu: 500m, memory: 1Gi }
-  limits: { memory: 1Gi }
+  requests: { cpu: 500m, memory: 1280Mi }
+  limits: { memory: 1280Mi }
 
 # Use these four values for the secrets of flows and for additional TENURE_* settings. They have the same format as a
 # container's `env`, `envFrom` and `volumeMounts`, and a pod's `volumes`.

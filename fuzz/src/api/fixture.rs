@@ -63,6 +63,7 @@ pub(super) fn settings() -> ApiSettings {
         inlets: Default::default(),
         outlets: Default::default(),
         tails: Default::default(),
+        parcels: Default::default(),
         archives: Default::default(),
         metric_labels: None,
         health: Default::default(),

@@ -99,6 +99,8 @@ impl Server {
         let (tell, noted) = (Arc::clone(&appended), Arc::clone(&slot));
         let recovery = Recovery { silence: Duration::from_millis(SILENCE_MS), clock: wall::clock, begin };
         let settings = Settings {
+            // A grace period only delays expiry, and would hide leases that expire too early.
+            max_outage_grace: Duration::ZERO,
             entries_per_snapshot: world.snapshot_every,
             hooks: Hooks {
                 appended: Arc::new(move || tell.store(true, Ordering::Relaxed)),

@@ -78,7 +78,9 @@ impl Table {
             self.replayed.extend(&part.records);
         } else {
             self.records.extend(&part.records);
+            self.writers.resize(self.records.len(), (part.token, part.holder));
         }
+        self.possible_duplicates.extend(&part.possible_duplicates);
         for &record in &part.aside {
             self.aside.push(RejectedRecord { id: self.aside.len(), record, token: part.token, at: now });
         }
@@ -101,6 +103,23 @@ impl Database {
     /// Returns the numbers of the records that replays have stored in a flow's table.
     pub fn replayed(&self, flow: &FlowId) -> Vec<u64> {
         lock(&self.inner).tables.get(flow).map(|table| table.replayed.clone()).unwrap_or_default()
+    }
+
+    /// Returns the records of a live feed that were rejected as possible duplicates.
+    pub fn possible_duplicates(&self, flow: &FlowId) -> Vec<u64> {
+        lock(&self.inner).tables.get(flow).map(|table| table.possible_duplicates.clone()).unwrap_or_default()
+    }
+
+    /// Returns the writer of each row that contains the record, oldest first.
+    pub fn writers(&self, flow: &FlowId, record: u64) -> Vec<(Token, Holder)> {
+        let inner = lock(&self.inner);
+        let rows = inner.tables.get(flow).into_iter().flat_map(|table| table.records.iter().zip(&table.writers));
+        rows.filter(|(other, _)| **other == record).map(|(_, writer)| *writer).collect()
+    }
+
+    /// Returns a flow's gaps, oldest first.
+    pub fn gaps(&self, flow: &FlowId) -> Vec<Gap> {
+        lock(&self.inner).gaps.rows.get(flow).into_iter().flat_map(BTreeMap::values).cloned().collect()
     }
 
     /// Makes a flow's table accept the records for which `is_repaired` returns true.

@@ -1,6 +1,6 @@
 //! Under which token each process last claimed each flow: who of two readers is the rightful one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_core::{
     id::FlowId,
@@ -14,12 +14,20 @@ use crate::{event::Event, executor::Pid};
 pub(super) struct Claims {
     processes: BTreeMap<Pid, Holder>,
     tokens: BTreeMap<(FlowId, Holder), Token>,
+    live: BTreeSet<FlowId>,
 }
 
 impl Claims {
     pub(super) fn see(&mut self, event: &Event) {
         match event {
             Event::Up { pid, holder, .. } => drop(self.processes.insert(*pid, *holder)),
+            Event::LiveFeed(flow) => drop(self.live.insert(flow.clone())),
+            // A live feed's reader does not wait for the claim, and stays connected through all attempts of its holder.
+            Event::ClaimSent { pid, flow, token, runs: true } if self.is_live(flow) => {
+                let (holder, token) = (self.processes.get(pid), Token { attempt: u32::MAX, ..*token });
+                self.tokens.extend(holder.map(|holder| ((flow.clone(), *holder), token)));
+            }
+            Event::Claimed { flow, .. } if self.is_live(flow) => (),
             Event::Claimed { flow, token, holder, .. } => drop(self.tokens.insert((flow.clone(), *holder), *token)),
             Event::Unfenced { pid, flow, token } => {
                 let holder = self.processes.get(pid);
@@ -27,6 +35,10 @@ impl Claims {
             }
             _ => (),
         }
+    }
+
+    pub(super) fn is_live(&self, flow: &FlowId) -> bool {
+        self.live.contains(flow)
     }
 
     /// None if it never claimed the flow.

@@ -1,4 +1,4 @@
-//! Nobody reads a feed without having raised its fence first.
+//! Nobody reads a feed without having raised its fence first. For a live feed, it is enough to have sent the claim.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use tenure_core::{id::FlowId, token::Holder};
 
 use crate::executor::Pid;
 
-use super::Invariant;
+use super::{Invariant, claims::Claims};
 use crate::{event::Event, time::Time};
 
 /// See the module's head.
@@ -15,6 +15,7 @@ pub(super) struct FenceBeforeReading {
     processes: BTreeMap<Pid, Holder>,
     /// Who has claimed a flow and not come to read it since.
     claimed: BTreeSet<(FlowId, Holder)>,
+    claims: Claims,
 }
 
 impl Invariant for FenceBeforeReading {
@@ -27,6 +28,7 @@ impl Invariant for FenceBeforeReading {
     }
 
     fn check(&mut self, _: Time, event: &Event) -> Result<(), String> {
+        self.claims.see(event);
         match event {
             Event::Up { pid, holder, .. } => drop(self.processes.insert(*pid, *holder)),
             Event::Claimed { flow, holder, .. } => {
@@ -35,6 +37,8 @@ impl Invariant for FenceBeforeReading {
             // Where there is no fence, the claim asks whether this process still prints something of the flow.
             Event::Unfenced { pid, flow, .. } => {
                 self.claimed.extend(self.processes.get(pid).map(|holder| (flow.clone(), *holder)));
+            }
+            Event::ReadOn { pid, flow, .. } if self.claims.is_live(flow) && self.claims.token(flow, *pid).is_some() => {
             }
             Event::ReadOn { pid, flow, .. } => {
                 let Some(holder) = self.processes.get(pid) else { return Ok(()) };
@@ -52,7 +56,15 @@ impl Invariant for FenceBeforeReading {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::test_events::{accuses, acquits, claimed, reads, up};
+    use crate::invariant::test_events::{accuses, acquits, claim_sent, claimed, flow, reads, token, up};
+
+    #[test]
+    fn only_a_live_feed_may_be_read_before_the_claim_has_succeeded() {
+        let (live, sent) = (|| Event::LiveFeed(flow()), || claim_sent(1, token(1)));
+        acquits::<FenceBeforeReading>([live(), up(1), sent(), reads(1, 1), reads(2, 1)]);
+        accuses::<FenceBeforeReading>([live(), up(1), reads(1, 1)]);
+        accuses::<FenceBeforeReading>([up(1), sent(), reads(1, 1)]);
+    }
 
     #[test]
     fn each_connection_needs_a_claim_of_its_own_process() {

@@ -1,6 +1,6 @@
 //! A flow's batches in a sink are numbered without a gap, and no record comes twice or out of order.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_core::id::FlowId;
 
@@ -11,6 +11,8 @@ use crate::{event::Event, time::Time};
 #[derive(Default)]
 pub(super) struct HistoryIsLinear {
     at: BTreeMap<(usize, FlowId), At>,
+    /// The records of these flows can be stored late, and have invariants of their own.
+    live: BTreeSet<FlowId>,
 }
 
 impl Invariant for HistoryIsLinear {
@@ -24,13 +26,16 @@ impl Invariant for HistoryIsLinear {
 
     fn check(&mut self, _: Time, event: &Event) -> Result<(), String> {
         match event {
+            Event::LiveFeed(flow) => drop(self.live.insert(flow.clone())),
             Event::Committed { sink, flow, token, seq, records, .. } => {
                 let at = self.at.entry((*sink, flow.clone())).or_default();
                 if *seq != at.seq + 1 {
                     return Err(format!("{flow} {token} db{sink}: batch {seq} after {}", at.seq));
                 }
                 let rising = at.last.iter().chain(records).zip(records.iter().skip(usize::from(at.last.is_none())));
-                if let Some((last, next)) = rising.into_iter().find(|(last, next)| next <= last) {
+                if let Some((last, next)) = rising.into_iter().find(|(last, next)| next <= last)
+                    && !self.live.contains(flow)
+                {
                     return Err(format!("{flow} {token} db{sink}: record {next} after {last}"));
                 }
                 at.seq = *seq;

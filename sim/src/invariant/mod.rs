@@ -80,6 +80,12 @@ pub const AT_THE_END: &[(&str, &str)] = &[
     ("shared_failures_move_nothing", "A database that is down for all nodes makes none unfit, and moves no flow."),
     ("suspend_always_fences", "A suspension raises the fence even if the flow was never placed."),
     ("everything_is_acknowledged", "Once the faults and the feeds have ended, every message is acknowledged."),
+    ("live_records_are_kept", "A record that a surviving node or disk has received is stored, rejected or counted."),
+    ("live_records_are_unique", "No record of a live feed is stored twice."),
+    ("live_records_keep_order", "The records of one connection to a live feed are stored in order."),
+    ("outages_are_harmless", "A sink outage closes no connection, rejects nothing, and drops nothing that has room."),
+    ("drops_are_exact", "The nodes and the gap ledger report exactly the records that a full backlog has dropped."),
+    ("backlogs_drain", "Once the faults and the feeds have ended, all backlogs and spools become empty."),
     ("replays_finish", "Once the faults have ended, a requested replay covers all of its records and is cleared."),
     ("seeks_are_exact", "After a seek, each record after the position is stored once more, and the seek is cleared."),
 ];

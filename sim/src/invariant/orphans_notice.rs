@@ -43,6 +43,12 @@ impl Invariant for OrphansNotice {
                 // It has its time anew.
                 self.overtaken.values_mut().filter(|other| other.pid == *pid).for_each(|other| other.since = now);
             }
+            Event::LiveFeed(flow) => drop(self.fences.insert(flow.clone(), None)),
+            // The reader of a live feed continues for as long as its node cannot read the fence.
+            Event::FencePollFailed(pid, flows) => {
+                let orphans = self.overtaken.values_mut().filter(|it| it.pid == *pid && flows.contains(&it.flow));
+                orphans.filter(|it| self.claims.is_live(&it.flow)).for_each(|it| it.since = now);
+            }
             Event::Claimed { flow, token, .. } => {
                 self.fences.insert(flow.clone(), Some(*token));
                 let readers = &self.readers;
@@ -118,7 +124,7 @@ const NOTICED_WITHIN: Duration = Duration::from_secs(12);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::test_events::{accuses_at, acquits_at, claimed, pid, reads, rewound, up};
+    use crate::invariant::test_events::{accuses_at, acquits_at, claimed, flow, pid, reads, rewound, up};
 
     const LATE: u64 = NOTICED_WITHIN.as_millis() as u64 + 1;
 
@@ -126,6 +132,14 @@ mod tests {
         let overtaken = [up(1), up(2), claimed(1, 1, 0), reads(1, 1), claimed(2, 2, 0), reads(2, 2)];
         let overtaken = overtaken.map(|event| (0, event));
         overtaken.into_iter().chain(between.iter().cloned()).chain([(ms, Event::Live(pid(3)))]).collect()
+    }
+
+    #[test]
+    fn only_a_live_feed_may_be_read_while_its_fence_cannot_be_polled() {
+        let failed = [(5, Event::LiveFeed(flow())), (100, Event::FencePollFailed(pid(1), vec![flow()]))];
+        acquits_at::<OrphansNotice>(later(LATE, &failed));
+        accuses_at::<OrphansNotice>(later(LATE + 100, &failed));
+        accuses_at::<OrphansNotice>(later(LATE, &failed[1..]));
     }
 
     #[test]

@@ -34,9 +34,10 @@ pub(super) fn flow(n: usize, dice: &mut Rng) -> (Spec, Feed) {
     let first = Duration::from_millis(1_000 + dice.below(5_000));
     // What a feed that forgets has sent is not known here.
     let poison = (class != Class::Forgets && dice.below(8) == 0).then(|| 1 + dice.below(30));
-    let hello = if class == Class::Forgets { "" } else { r#","hello":"FROM {position}""# };
+    // Even a feed that forgets is sent the position, so that no flow is live. Live feeds have runs of their own.
+    let hello = r#","hello":"FROM {position}""#;
     let readers = if alone { r#","readers":"one""# } else { "" };
-    let position = if class == Class::Forgets { "" } else { r#""position":{"at":"/n","order":"increasing"}"# };
+    let position = r#""position":{"at":"/n","order":"increasing"}"#;
     let sink = dice.below(SINKS as u64);
     let linger = if n % LINGERING_ONE_IN == 1 { r#","linger":"300ms""# } else { "" };
     let text = format!(
@@ -54,7 +55,7 @@ pub(super) fn flow(n: usize, dice: &mut Rng) -> (Spec, Feed) {
     (document(&text), feed)
 }
 
-fn document(text: &str) -> Spec {
+pub(super) fn document(text: &str) -> Spec {
     let document: Document = serde_json::from_str(text).expect("a flow document");
     document.check().expect("a good flow document")
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use tenure_core::{
-    flow::Spec,
+    flow::{Spec, backlog::is_live},
     id::{FlowId, NodeName},
     moment::Rng,
 };
@@ -15,6 +15,7 @@ use tenure_core::{
 use super::{
     acknowledgements, fitness,
     flows::{SINKS, flow},
+    live::{self, Variant},
     on_call,
 };
 use crate::{
@@ -24,8 +25,10 @@ use crate::{
     },
     cluster::{Blueprint, Cluster, Surroundings},
     database::Database,
+    event::Event,
     executor::Executor,
     history::History,
+    live::LiveWorld,
     neighbours::NoisyNeighbours,
     net::Net,
     stdout::Paper,
@@ -93,6 +96,8 @@ impl Stage {
         let database = |n| Database::new(n, executor.clone(), history.clone(), dice.fork(&format!("db{n}")));
         let databases: Vec<Database> = (0..SINKS).map(database).collect();
         let mut kinds = dice.fork("flows");
+        let variant = Variant::of(seed);
+        let flow = if variant.is_some() { live::flow } else { flow };
         let mut flows: Vec<(Spec, Feed)> = (0..size.flows).map(|n| flow(n, &mut kinds)).collect();
         let is_on_call = on_call::SEEDS.contains(&seed);
         if is_on_call {
@@ -108,6 +113,9 @@ impl Stage {
             feeds.insert(list::flow_id(n), feed);
         }
         for (spec, feed) in &flows {
+            if is_live(spec) {
+                history.record(Event::LiveFeed(spec.id.clone()));
+            }
             let named = kinds.below(2) == 0;
             if let Some(record) = feed.poison {
                 databases.iter().for_each(|database| database.poison(spec.id.clone(), record, named));
@@ -126,8 +134,9 @@ impl Stage {
             list,
             partners,
             neighbours: NoisyNeighbours::of(seed),
-            nodes_check_themselves: fitness::SEEDS.contains(&seed),
+            nodes_check_themselves: fitness::SEEDS.contains(&seed) || variant.is_some(),
             is_on_call,
+            live: variant.map(|variant| LiveWorld::new(dice.fork("live"), variant.has_small_limits())),
         };
         let mut machines = dice.fork("machines");
         let servers_run_flows = size.workers == 0 || machines.below(2) == 0;

@@ -12,10 +12,12 @@ use tenure_node::backend::FlowChange;
 
 use super::{
     flows::{SINKS, relabelled},
+    live::edited,
     stage::Stage,
 };
 use crate::{
     cluster::Surroundings,
+    database::Database,
     fault::{Fault, What},
     net::{Place, Rough},
     time::Time,
@@ -71,7 +73,7 @@ impl Stage {
     }
 
     pub(super) fn begin(&self, fault: &Fault) {
-        let Surroundings { depot, databases, upstream, .. } = &self.around;
+        let Surroundings { depot, databases, upstream, live, .. } = &self.around;
         match fault.what {
             What::Kill(n) => {
                 let machine = self.machine(n);
@@ -141,7 +143,7 @@ impl Stage {
                 self.later(fault, move |this| this.around.databases[n % SINKS].start());
             }
             What::SinkFailover(n) => {
-                databases[n % SINKS].fail_over();
+                self.fail_over(&databases[n % SINKS]);
                 let this = self.clone();
                 self.around.executor.after(Duration::from_secs(1), move || this.around.databases[n % SINKS].start());
             }
@@ -185,11 +187,33 @@ impl Stage {
                     self.mute_the_coordinator(fault.lasts + LOST_AFTER);
                 }
             }
+            What::Edit(n) => self.cluster.apply(n, self.flow(n).map(|spec| edited(spec, n)).into_iter().collect()),
+            What::Replace(n) | What::Destroy(n) => {
+                live.iter().for_each(|live| live.make_ephemeral(self.machine(n)));
+                let what = if fault.what == What::Replace(n) { What::Leave(n) } else { What::Reboot(n) };
+                self.begin(&Fault { what, ..*fault });
+            }
+            What::Disk(n, kind) => {
+                let Some(live) = live.clone() else { return };
+                live.set_fault(self.machine(n), Some(kind));
+                self.later(fault, move |this| live.set_fault(this.machine(n), None));
+            }
+            What::DamageSpool(n) => live.iter().for_each(|live| live.damage(self.machine(n))),
             What::SuspendMany(count) => {
                 for n in 0..count as usize {
                     self.change(fault, n * 7, FlowChange::Suspend { force: false }, Some(FlowChange::Resume));
                 }
             }
+        }
+    }
+
+    /// A live feed cannot send the rows again that its database loses in a failover.
+    fn fail_over(&self, database: &Database) {
+        let Some(live) = &self.around.live else { return database.fail_over() };
+        let before: Vec<_> = self.documents.iter().map(|spec| (&spec.id, database.table(&spec.id))).collect();
+        database.fail_over();
+        for (id, rows) in before {
+            live.excuse(rows.into_iter().skip(database.table(id).len()).map(|record| (id.clone(), record)));
         }
     }
 

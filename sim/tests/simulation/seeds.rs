@@ -51,3 +51,14 @@ fn seeds_with_replays_seeks_and_gaps_pass() {
 fn seeds_with_acknowledgements_pass() {
     passes(&["run", "--no-shrink", "--seeds", &sample(5_000_000, 4)]);
 }
+
+/// Ten consecutive seeds cover every variant of these runs.
+#[test]
+fn seeds_with_live_feeds_pass() {
+    passes(&["run", "--no-shrink", "--seeds", &format!("7000000..{}", 7_000_000 + size(10, 100))]);
+}
+
+#[test]
+fn a_seed_with_live_feeds_gives_the_same_run_twice() {
+    passes(&["twice", "--seeds", &sample(7_000_009, 10)]);
+}

@@ -23,7 +23,15 @@ const RUN: &[&str] = &["run", "--no-shrink"];
 pub(super) const SIMULATORS: &[Simulator] = &[
     Simulator {
         package: "tenure-sim",
-        dirs: &["sim", "sim/catalog", "sim/transfers", "sim/fitness", "sim/on-call", "sim/acknowledgements"],
+        dirs: &[
+            "sim",
+            "sim/catalog",
+            "sim/transfers",
+            "sim/fitness",
+            "sim/on-call",
+            "sim/acknowledgements",
+            "sim/live",
+        ],
         args: RUN,
         invariant_option: Some("--invariant"),
     },

@@ -101,13 +101,18 @@ fn the_pipeline_and_the_committer_are_free_of_a_runtime() {
 
 #[test]
 fn the_shells_that_the_simulator_drives_are_free_of_a_runtime() {
-    Rule::within(&["crates/node/src/runtime/", "crates/node/src/builder.rs"])
-        .except(&["crates/node/src/runtime/clock.rs", "crates/node/src/runtime/tokio_world.rs"])
-        .refuse(&[
-            ("tokio::spawn", "use the World, so that the simulator can run this code"),
-            ("tokio::time", "use the World, so that the simulator can run this code"),
-            ("clock::", "use the World, so that the simulator can run this code"),
-        ]);
+    Rule::within(&[
+        "crates/node/src/runtime/",
+        "crates/node/src/builder.rs",
+        "crates/pipeline/src/backlog/",
+        "crates/pipeline/src/spool/",
+    ])
+    .except(&["crates/node/src/runtime/clock.rs", "crates/node/src/runtime/tokio_world.rs"])
+    .refuse(&[
+        ("tokio::spawn", "use the World, so that the simulator can run this code"),
+        ("tokio::time", "use the World, so that the simulator can run this code"),
+        ("clock::", "use the World, so that the simulator can run this code"),
+    ]);
 }
 
 #[test]

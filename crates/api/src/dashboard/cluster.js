@@ -81,6 +81,8 @@ const FLAG_TERMS = { needs_you: "needs_attention", notable: "warning" };
 function searchText(flow) {
   const labels = Object.entries(flow.labels).map(([key, value]) => `${key}=${searchable(value)}`);
   const facts = [`is=${flow.condition}`, `is=${FLAG_TERMS[flow.condition] ?? "unflagged"}`, `state=${flow.state}`, `node=${flow.node ?? "none"}`, `reason=${flow.reason?.code ?? "none"}`];
+  if (flow.backlog?.records) facts.push("has=backlog");
+  if (flow.backlog?.dropped) facts.push("has=drops");
   if (flow.catalog) facts.push(`catalog=${flow.catalog}`);
   return ` ${[flow.id, ...facts, ...labels].join(" ")} `.toLowerCase();
 }
@@ -98,8 +100,8 @@ async function read() {
   const startedAt = performance.now();
   try {
     const [{ nodes, dead = [] }, status] = await Promise.all([request("/v1/nodes"), request("/v1/cluster"), readFlows()]);
-    for (const { name, labels } of dead) {
-      if (!nodes.some((node) => node.name === name)) nodes.push({ name, labels, state: "gone", flows: 0, weight: 0 });
+    for (const { name, labels, backlog } of dead) {
+      if (!nodes.some((node) => node.name === name)) nodes.push({ name, labels, backlog, state: "gone", flows: 0, weight: 0 });
     }
     Object.assign(cluster, { nodes: nodes.map(upgradeNode), status, readAt: Date.now(), error: null });
   } catch (error) {

@@ -83,6 +83,12 @@ export function exactTime(at) {
   return date.toLocaleString("en-GB", { ...day, hour: "2-digit", minute: "2-digit", second: "2-digit" });
 }
 
+/** Describes the records that wait in a backlog. */
+export function backlogText(backlog) {
+  const room = backlog.full_in_ms === 0 ? "full" : backlog.full_in_ms && `full in about ${duration(backlog.full_in_ms)}`;
+  return [`${count(backlog.records, "record")} (${bytes(backlog.bytes)})`, `${duration(backlog.age_ms)} old`, room].filter(Boolean).join(", ");
+}
+
 /** Returns the total record rate and byte rate of `flows`, as two strings. */
 export function throughput(flows) {
   const total = (field) => flows.reduce((sum, flow) => sum + (flow[field] ?? 0), 0);

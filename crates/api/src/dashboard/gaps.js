@@ -47,16 +47,17 @@ function report(history) {
 }
 
 const isOngoing = (gap) => gap.ended_at == null;
-/** A loss of messages at a broker has a time, but no duration. */
-const isLoss = (gap) => gap.reason === "gap";
+const isLoss = (gap) => ["gap", "backlog_full", "backlog_discarded", "spool_damaged"].includes(gap.reason);
+/** An event, such as a loss, has a time but no duration. */
+const isInstant = (gap) => gap.kind === "failure" && !isOngoing(gap) && gap.duration_ms === 0;
 const hasMissing = (gap) => gap.records === "missing";
 
 /** Returns the flag for a number of missing records, which is null or 0 if the number is not known. */
 export const missingFlag = (missing) => element("em.needs_you", `${missing ? count(missing, "record") : "records"} missing`);
 
-/** Returns the phrases that say how long flows were interrupted, by failures and by planned operations. They do not wrap. */
-export const downtime = ({ failed_ms: failed, planned_ms: planned }) =>
-  [failed > 0 && `${exactDuration(failed)} of failures`, planned > 0 && `${exactDuration(planned)} planned`].filter(Boolean).map((phrase) => phrase.replaceAll(" ", "\u00a0"));
+/** Returns the phrases that say how long flows were interrupted, by failures, delays and planned operations. They do not wrap. */
+export const downtime = ({ failed_ms: failed, delayed_ms: delayed = 0, planned_ms: planned }) =>
+  [failed > delayed && `${exactDuration(failed - delayed)} of failures`, delayed > 0 && `${exactDuration(delayed)} delayed`, planned > 0 && `${exactDuration(planned)} planned`].filter(Boolean).map((phrase) => phrase.replaceAll(" ", "\u00a0"));
 
 function summary(history) {
   const { availability, gaps } = history;
@@ -83,7 +84,7 @@ function timeline(history) {
   // The style sheet gives each mark a minimum width, so that a gap of one second is visible in a week.
   const span = (start, end) => ({ left: `min(${share(start).toFixed(3)}%, 100% - var(--mark))`, width: `${(share(end) - share(start)).toFixed(3)}%` });
   const mark = (gap) => {
-    const title = `${exactTime(gap.started_at_ms)}: ${gap.title}${isLoss(gap) ? "" : `, ${exactDuration(gap.duration_ms)}`}`;
+    const title = `${exactTime(gap.started_at_ms)}: ${gap.title}${isInstant(gap) ? "" : `, ${exactDuration(gap.duration_ms)}`}`;
     const classes = [`span.${shape(gap)}`, isOngoing(gap) && "ongoing", hasMissing(gap) && "missing"].filter(Boolean).join(".");
     return element(classes, { ...span(gap.started_at_ms, gap.ended_at_ms ?? to), title });
   };
@@ -104,7 +105,7 @@ function timeline(history) {
 }
 
 /** Returns the class that gives a gap its colour and shape. A kind that this page does not know is drawn as a failure. */
-const shape = ({ kind }) => ({ planned: "planned", stopped: "idle" })[kind] ?? "failure";
+const shape = ({ kind, records }) => ({ planned: "planned", stopped: "idle" })[kind] ?? (records === "delayed" ? "delayed" : "failure");
 
 function item(gap) {
   const fact = (name, ...value) => element("p.fact", element("span", `${name} `), element("span", ...value));
@@ -113,12 +114,12 @@ function item(gap) {
   const end = isOngoing(gap) ? "now" : exactTime(gap.ended_at_ms);
   return element(
     `li.${shape(gap)}${isAlarming ? ".alarming" : ""}`,
-    element("h4", element("span", gap.title, isOngoing(gap) && [" ", element(isAlarming ? "em.needs_you" : "em.stopped", "ongoing")]), " ", element("span", !gap.is_start_exact && "about ", !isLoss(gap) && exactDuration(gap.duration_ms))),
-    element("time", `${gap.is_start_exact ? "" : "About "}${exactTime(gap.started_at_ms)}${isLoss(gap) ? "" : ` to ${end}`} · ${gap.kind}`),
+    element("h4", element("span", gap.title, isOngoing(gap) && [" ", element(isAlarming ? "em.needs_you" : "em.stopped", "ongoing")]), " ", element("span", !gap.is_start_exact && "about ", !isInstant(gap) && exactDuration(gap.duration_ms))),
+    element("time", `${gap.is_start_exact ? "" : "About "}${exactTime(gap.started_at_ms)}${isInstant(gap) ? "" : ` to ${end}`} · ${gap.kind}`),
     element("p.detail", gap.detail),
-    gap.last_error && fact(isLoss(gap) ? "Latest loss" : "Last error", gap.last_error),
+    gap.last_error && gap.last_error !== gap.detail && fact(isLoss(gap) ? "Latest loss" : "Last error", gap.last_error),
     (gap.position_before || gap.position_after) && fact("Position", position(gap.position_before), gap.position_after && [" → ", position(gap.position_after)]),
-    gap.records && fact("Records", hasMissing(gap) ? missingFlag(gap.missing) : (RECORDS[gap.records] ?? gap.records)),
+    gap.records && fact("Records", hasMissing(gap) ? missingFlag(gap.missing) : isOngoing(gap) ? "Kept in the backlog" : (RECORDS[gap.records] ?? gap.records)),
   );
 }
 

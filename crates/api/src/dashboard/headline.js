@@ -4,14 +4,14 @@
 import { catalogLink, searchLink } from "./address.js";
 import { catalogProblems, cluster } from "./cluster.js";
 import { byId, element, show, withCode } from "./dom.js";
-import { capitalised, catalogCondition, clock, count, summaryLabel, summaryText, throughput } from "./format.js";
+import { age, backlogText, capitalised, catalogCondition, clock, count, summaryLabel, summaryText, throughput } from "./format.js";
 
 /** Maximum number of catalog problems below the headline. The Problems section lists all of them. */
 const MAX_CATALOG_PROBLEMS = 3;
 
 /** Shows the headline for `summary`, the result of `summarise` for all flows. */
 export function showHeadline(summary) {
-  const { quorum, complaints } = cluster.status;
+  const { quorum, complaints, backlog } = cluster.status;
   const worst = summary.find(({ condition }) => ["needs_you", "retrying", "starting", "stopping"].includes(condition));
   const { condition, sentence, catalogProblem, isAboutFlows } = mainMessage(worst);
   const live = cluster.nodes.filter((node) => node.state === "live").length;
@@ -24,6 +24,8 @@ export function showHeadline(summary) {
     element(`h1.${condition}`, { "aria-live": quorum ? "polite" : "assertive" }, sentence),
     element("p", details),
     element("ul", facts.map((fact) => element("li", fact))),
+    backlog?.records > 0 && element("p.backlog", searchLink("has=backlog", `Backlog: ${backlogText(backlog)}`)),
+    backlog?.dropped > 0 && element("p.backlog", searchLink("has=drops", `Dropped: ${count(backlog.dropped, "record")}, ${age(backlog.last_drop_age_ms)}`)),
     complaints.map((problem) => element("p.cluster-problem", withCode(problem))),
     others.map((problem) => element(`p.catalog-problem.${catalogCondition(problem)}`, catalogSentence(problem))),
   );

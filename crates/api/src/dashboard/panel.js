@@ -12,7 +12,7 @@ import { rejectedRecords } from "./rejected.js";
 import { seekButton } from "./seek.js";
 import { liveRecords } from "./tail.js";
 import { upgradeFlow } from "./compat.js";
-import { FLAGS, age, clock, count, duration, number, throughput } from "./format.js";
+import { FLAGS, age, backlogText, clock, count, duration, number, throughput } from "./format.js";
 
 const fact = (name, ...value) => element("div", element("dt", name), element("dd", ...value));
 const panelHeader = (title, kind) =>
@@ -69,6 +69,8 @@ function flowDetails(flow) {
       rates && fact("Stored", `${number(rates.settled)} on this node`, rates.rejected > 0 && `, ${number(rates.rejected)} rejected`, rates.repeated > 0 && `, ${number(rates.repeated)} repeated`),
       flow.position != null && fact("Position", element("span.id.position", flow.position)),
       flow.lag != null && fact("Lag", count(flow.lag, "message")),
+      backlogFacts(flow.backlog),
+      flow.backlog?.nodes.some((node) => node !== flow.node) && fact("Backlog is on", flow.backlog.nodes.map((node) => [nodeLink(node), " "])),
       flow.catalog && fact("Catalog", catalogLink(flow.catalog, flow.catalog)),
       flow.token && fact("Fencing token", element("span.id", flow.token)),
       flow.holder?.leaving_to && fact("Moving to", nodeLink(flow.holder.leaving_to)),
@@ -85,6 +87,11 @@ function flowDetails(flow) {
     element("details", element("summary", "Document"), element("pre", JSON.stringify(flow.spec, null, 2))),
   ];
 }
+
+const backlogFacts = (backlog) => [
+  backlog?.records > 0 && fact("Backlog", backlogText(backlog)),
+  backlog?.dropped > 0 && fact("Dropped", element("span.bad", count(backlog.dropped, "record")), `, ${age(backlog.last_drop_age_ms)}`),
+];
 
 const missingRow = ({ catalog, missing_row: { detail } }) =>
   element(
@@ -125,6 +132,7 @@ function nodeDetails(name) {
       meter(node),
       summarise(flows).map((group) => fact(FLAGS[group.key] ?? group.key, searchLink(`node=${name} ${group.query}`, number(group.flows)))),
       fact("Rate", throughput(flows).join(", ")),
+      backlogFacts(node.backlog),
       node.role && fact("Role", roles.filter(Boolean).join(", ")),
       node.api && fact("API", element("span.id", node.api)),
       node.version && fact("Version", node.version),

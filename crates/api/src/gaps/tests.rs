@@ -40,6 +40,7 @@ fn subject(down_for_ms: Option<u64>) -> GapSubject {
         detail: String::new(),
         lasted_ms,
         position: None,
+        is_buffered: true,
     });
     GapSubject { flow: FlowId::new("f").unwrap(), outage }
 }
@@ -59,6 +60,18 @@ fn availability_begins_with_the_records_and_the_first_start_is_not_listed() {
         ("1970-01-01T00:00:17.000Z", "Connected, but no records")
     );
     assert!(summary(&view).is_partial && !summary(&view).is_down);
+}
+
+#[test]
+fn an_ongoing_outage_is_a_delay_only_if_the_sink_fails_and_a_backlog_has_the_records() {
+    for (reason, is_buffered, delayed_ms) in
+        [("sink_refuses", true, 4_000), ("sink_refuses", false, 0), ("no_node", true, 0)]
+    {
+        let mut subject = subject(Some(4_000));
+        subject.outage = subject.outage.map(|outage| LiveOutage { reason: reason.to_owned(), is_buffered, ..outage });
+        let view = subject.recorded(PERIOD, 0, Vec::new());
+        assert_eq!((view.failed_ms, view.delayed_ms), (4_000, delayed_ms), "{reason}");
+    }
 }
 
 #[test]

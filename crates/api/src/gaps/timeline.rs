@@ -1,9 +1,11 @@
 //! Combines a flow's stored gaps with its live state.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 use tenure_core::{
     flow::{
-        gap::{Gap, GapKey, GapKind, MAX_GAPS_PER_FLOW, SinkTime, availability::Uptime, reasons},
+        gap::{Gap, GapKey, GapKind, GapRecords, MAX_GAPS_PER_FLOW, SinkTime, availability::Uptime, reasons},
         reason::{self, Cause, Code},
     },
     flow_status::FlowCondition,
@@ -45,6 +47,9 @@ pub(super) struct LiveOutage {
     pub(super) detail: String,
     pub(super) lasted_ms: u64,
     pub(super) position: Option<String>,
+    /// Whether a backlog has records of the flow, and none were dropped recently.
+    #[serde(default)]
+    pub(super) is_buffered: bool,
 }
 
 impl Period {
@@ -57,33 +62,50 @@ impl GapSubject {
     /// Takes a flow's live state. Long texts are left out unless `is_listed` is set.
     pub(super) fn of(flow: &ObservedFlow<'_>, is_listed: bool) -> GapSubject {
         let is_quiet = flow.reason.as_ref().is_some_and(|reason| reason.code == Code::Quiet);
-        let lasted = flow.down_for.or(flow.silent_for.filter(|_| is_quiet));
+        let lasted = flow.down_for.or(flow.silent_for.filter(|_| is_quiet)).or_else(|| stalled_for(flow));
         let outage = lasted.filter(|_| flow.record.value.desired == Desired::Run).map(|lasted| LiveOutage {
             kind: if flow.condition == FlowCondition::Starting { GapKind::Planned } else { GapKind::Failure },
             reason: flow.reason.as_ref().map_or(Code::Starting, |reason| reason.code).as_str().to_owned(),
             detail: flow.reason.as_ref().filter(|_| is_listed).map(|reason| reason.detail.clone()).unwrap_or_default(),
             lasted_ms: lasted.as_millis() as u64,
             position: flow.position.filter(|_| is_listed).map(str::to_owned),
+            is_buffered: flow.backlogs.iter().any(|(_, backlog)| backlog.records > 0)
+                && !flow.backlogs.iter().any(|(_, backlog)| backlog.has_recent_drop()),
         });
         GapSubject { flow: flow.id.clone(), outage }
     }
 
     /// Describes a flow that has no ledger, for the reason `why`.
     pub(super) fn unrecorded(&self, period: Period, why: &str) -> GapsView {
-        let gaps = Vec::from_iter(self.ongoing(None, period.to));
+        let mut gaps = Vec::new();
+        self.add_outage(&mut gaps, period.to);
         GapsView { not_recorded: Some(why.to_owned()), ..self.view(period, &gaps, Uptime::default()) }
     }
 
     /// Describes a flow whose ledger begins at `recorded_since`, and has `gaps` in the period.
     pub(super) fn recorded(&self, period: Period, recorded_since: SinkTime, mut gaps: Vec<Gap>) -> GapsView {
         let is_truncated = gaps.len() >= MAX_GAPS_PER_FLOW && recorded_since > period.from;
-        gaps.extend(self.ongoing(gaps.last(), period.to));
+        self.add_outage(&mut gaps, period.to);
         let uptime = Uptime::of(&gaps, period.from.max(recorded_since), period.to);
+        let delayed = Vec::from_iter(gaps.iter().filter(|gap| gap.records == Some(GapRecords::Delayed)).cloned());
+        let delayed_ms = Uptime::of(&delayed, period.from.max(recorded_since), period.to).failed_ms;
         GapsView {
+            delayed_ms: delayed_ms.min(uptime.failed_ms),
             recorded_since: Some(timestamp(recorded_since)),
             recorded_since_ms: Some(recorded_since),
             is_truncated,
             ..self.view(period, &gaps, uptime)
+        }
+    }
+
+    /// Completes the ledger's gaps with what is known about the live outage.
+    fn add_outage(&self, gaps: &mut Vec<Gap>, now: SinkTime) {
+        gaps.extend(self.ongoing(gaps.last(), now));
+        if let Some((outage, gap)) = self.outage.as_ref().zip(gaps.last_mut())
+            && outage.is_buffered
+            && [&outage.reason, &gap.reason].iter().all(|code| Code::named(code).is_some_and(Code::is_of_sink))
+        {
+            gap.records = Some(GapRecords::Delayed);
         }
     }
 
@@ -131,12 +153,21 @@ impl GapSubject {
             availability: uptime.availability(),
             expected_ms: uptime.expected_ms,
             failed_ms: uptime.failed_ms,
+            delayed_ms: 0,
             planned_ms: uptime.planned_ms,
             is_truncated: false,
             not_recorded: None,
             gaps: listed.collect(),
         }
     }
+}
+
+/// Returns the age of the backlog of a running flow whose sink commits nothing.
+fn stalled_for(flow: &ObservedFlow<'_>) -> Option<Duration> {
+    let status = flow.holder_status()?;
+    let (_, backlog) = flow.backlogs.iter().find(|(node, _)| **node == status.series.node)?;
+    let is_stalled = flow.reason.as_ref()?.code.is_of_sink() && status.report.rates.records_per_second == 0.0;
+    (is_stalled && backlog.records > 0).then_some(backlog.age)
 }
 
 fn gap_view(gap: &Gap, end: Option<SinkTime>, now: SinkTime) -> GapView {
@@ -169,6 +200,10 @@ fn title(code: &str) -> &str {
         reasons::UPDATED => "Document was changed",
         reasons::SEEK => "Position was changed",
         reasons::SINK_STALLED => "Sink stalled",
+        reasons::BACKLOG_FULL => "Backlog was full",
+        reasons::BACKLOG_DISCARDED => "Backlog was discarded",
+        reasons::SPOOL_DAMAGED => "Spool was damaged",
+        reasons::STORED_LATE => "Earlier records were stored late",
         _ if code == Cause::New.as_str() => "Flow was created again",
         _ => reason::all().find(|it| it.code == code).map_or(code, |it| it.title),
     }
@@ -182,6 +217,7 @@ pub(super) fn summary(view: &GapsView) -> FlowAvailabilityView {
         gaps: view.gaps.len(),
         expected_ms: view.expected_ms,
         failed_ms: view.failed_ms,
+        delayed_ms: view.delayed_ms,
         planned_ms: view.planned_ms,
         missing: view.gaps.iter().filter_map(|gap| gap.missing).fold(0, u64::saturating_add),
         is_down: view.gaps.last().is_some_and(is_outage),

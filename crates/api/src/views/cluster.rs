@@ -9,7 +9,7 @@ use tenure_node::{
 };
 use utoipa::ToSchema;
 
-use super::{CatalogLine, CatalogProblemView, ComparisonView, DeadNodeView, ReasonView};
+use super::{BacklogView, CatalogLine, CatalogProblemView, ComparisonView, DeadNodeView, ReasonView};
 use crate::cluster_problems;
 
 /// The status of the cluster: its store, coordinator and health.
@@ -53,6 +53,9 @@ pub struct ClusterView {
     /// True if the keys that seal secrets are stored unencrypted, because `TENURE_SECRET` is not set.
     #[serde(default)]
     pub keys_in_clear: bool,
+    /// The waiting and dropped records on all nodes that have a session. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backlog: Option<BacklogView>,
 }
 
 /// The result of rotating the key that seals secrets.
@@ -147,6 +150,8 @@ impl ClusterView {
         let mut problems = cluster_problems::failures(&cluster, records, me, coordinator.is_some());
         let stable = problems.is_empty();
         problems.extend(cluster_problems::warnings(&cluster, records, Calendar::new(now).unix_ms(now) / 1000));
+        problems.extend(cluster_problems::of_backlogs(snapshot.backlogs()));
+        let backlogs = snapshot.backlogs().nodes().iter().filter_map(|(name, node)| Some((name, node.total()?)));
         let health = match (cluster.quorum, problems.is_empty()) {
             (false, _) => "no_quorum",
             (true, false) => "degraded",
@@ -178,6 +183,7 @@ impl ClusterView {
             stable,
             catalog_problems: Some(CatalogProblemView::all(&CatalogLine::all(snapshot, now))),
             dead_nodes,
+            backlog: BacklogView::sum(backlogs),
             answered_by: me.to_string(),
         }
     }

@@ -13,7 +13,7 @@ use tenure_core::{
 use tenure_node::{calendar::Calendar, events::Events, read_model::ObservedFlow, status::FlowStatus};
 use utoipa::ToSchema;
 
-use super::MissingRowView;
+use super::{BacklogView, MissingRowView};
 
 /// A page of flows, at a single revision of the store.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
@@ -75,6 +75,9 @@ pub struct FlowLine {
     /// Bytes received per second.
     #[serde(default)]
     pub bytes_per_second: Option<f64>,
+    /// The flow's waiting and dropped records on all nodes. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backlog: Option<BacklogView>,
 }
 
 /// The observed state of a flow.
@@ -268,6 +271,7 @@ impl FlowLine {
             last_record_age_ms: flow.last_record_age.map(milliseconds),
             records_per_second: rates.map(|rates| rates.records_per_second),
             bytes_per_second: rates.map(|rates| rates.bytes_per_second),
+            backlog: BacklogView::sum(flow.backlogs.iter().copied()),
         }
     }
 }

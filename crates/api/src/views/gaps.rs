@@ -28,6 +28,9 @@ pub struct GapsView {
     pub expected_ms: u64,
     /// The part of `expected_ms` that was lost to failures.
     pub failed_ms: u64,
+    /// The part of `failed_ms` during which the feed stayed connected, so that records were delayed.
+    #[serde(default)]
+    pub delayed_ms: u64,
     /// The part of `expected_ms` that was lost to moves, updates and restarts.
     pub planned_ms: u64,
     /// True if the period had more gaps than the ledger keeps for one flow, so that the oldest ones are not listed.
@@ -68,7 +71,7 @@ pub struct GapView {
     /// The position of the first new record after the gap.
     pub position_after: Option<String>,
     /// What happened to the records of the gap: `replayed`, `missing`, `unknown` or `delayed`. Null if the gap is
-    /// ongoing, or is directly followed by another one.
+    /// directly followed by another one. An ongoing gap has `delayed` while a backlog keeps its records, and else null.
     pub records: Option<String>,
     /// The number of missing records, if `records` is `missing`.
     pub missing: Option<u64>,
@@ -92,6 +95,9 @@ pub struct AvailabilityView {
     pub expected_ms: u64,
     /// The part of `expected_ms` that was lost to failures.
     pub failed_ms: u64,
+    /// The part of `failed_ms` during which the feed stayed connected, so that records were delayed.
+    #[serde(default)]
+    pub delayed_ms: u64,
     /// The part of `expected_ms` that was lost to moves, updates and restarts.
     pub planned_ms: u64,
     /// The number of flows whose availability is unknown.
@@ -114,6 +120,9 @@ pub struct FlowAvailabilityView {
     pub expected_ms: u64,
     /// The part of `expected_ms` that was lost to failures.
     pub failed_ms: u64,
+    /// The part of `failed_ms` during which the feed stayed connected, so that records were delayed.
+    #[serde(default)]
+    pub delayed_ms: u64,
     /// The part of `expected_ms` that was lost to moves, updates and restarts.
     pub planned_ms: u64,
     /// The number of records that are known to be missing.

@@ -1,6 +1,7 @@
 //! The JSON types of the API. They are separate from the internal types, which may be renamed while these must stay
 //! stable. The command line uses the same types.
 
+mod backlog;
 mod backup;
 mod catalog;
 mod catalog_problem;
@@ -18,6 +19,7 @@ mod schema;
 mod seek;
 mod tail;
 
+pub use backlog::*;
 pub use backup::*;
 pub use catalog::*;
 pub use catalog_problem::*;

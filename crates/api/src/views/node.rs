@@ -12,6 +12,7 @@ use tenure_core::{
 use tenure_node::{backend::ClusterStatus, read_model::ClusterSnapshot};
 use utoipa::ToSchema;
 
+use super::BacklogView;
 use crate::{cluster_problems::dead_voters, readiness::own_fault};
 
 /// All nodes, at a single revision of the store.
@@ -35,6 +36,9 @@ pub struct DeadNodeView {
     pub for_ms: Option<u64>,
     /// The labels that the node had.
     pub labels: BTreeMap<String, String>,
+    /// The backlogs that the node last reported. Absent if it had none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backlog: Option<BacklogView>,
 }
 
 /// The status of a node.
@@ -83,6 +87,9 @@ pub struct NodeView {
     /// Which of the features `kafka`, `mqtt` and `nats` the node was built with.
     #[serde(default)]
     pub features: Vec<String>,
+    /// The node's waiting and dropped records, including those of flows that it no longer holds. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backlog: Option<BacklogView>,
 }
 
 /// The result of cordoning, draining or uncordoning a node.
@@ -112,11 +119,17 @@ impl DeadNodeView {
         now: Moment,
     ) -> Vec<DeadNodeView> {
         let voters = cluster.raft.iter().flat_map(|raft| dead_voters(raft, cluster.quorum, snapshot.records(), me));
-        let mut all: BTreeMap<&str, _> = voters.map(|name| (name, (None, BTreeMap::new()))).collect();
+        let mut all: BTreeMap<&str, _> = voters.map(|name| (name, (None, BTreeMap::new(), None))).collect();
         for (name, node) in snapshot.dead(now) {
-            all.insert(name.as_str(), (Some(now.since(node.at).as_millis() as u64), node.record.labels.clone()));
+            let backlog = BacklogView::sum(node.backlog.map(|backlog| (name, backlog)));
+            all.insert(
+                name.as_str(),
+                (Some(now.since(node.at).as_millis() as u64), node.record.labels.clone(), backlog),
+            );
         }
-        all.into_iter().map(|(name, (for_ms, labels))| DeadNodeView { name: name.to_owned(), for_ms, labels }).collect()
+        all.into_iter()
+            .map(|(name, (for_ms, labels, backlog))| DeadNodeView { name: name.to_owned(), for_ms, labels, backlog })
+            .collect()
     }
 }
 
@@ -142,6 +155,7 @@ impl NodeView {
             capacity: None,
             version: None,
             features: Vec::new(),
+            backlog: None,
         }
     }
 

@@ -5,7 +5,7 @@ use tenure_core::id::Revision;
 use tenure_node::backend::{ApplyEffect, ApplyOutcome};
 use utoipa::ToSchema;
 
-use super::ReasonView;
+use super::{BacklogView, ReasonView};
 
 /// The result of applying many flows.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
@@ -42,6 +42,10 @@ pub struct ReachedView {
     pub state: String,
     /// The revision of the change.
     pub revision: u64,
+    /// The flow's backlog as it was last reported, if this request has discarded what remained of it. The gap ledger and
+    /// the node's log have the exact number of records.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub discarded_backlog: Option<BacklogView>,
 }
 
 impl ApplyView {

@@ -6,7 +6,7 @@ use clap::Subcommand;
 use serde_json::json;
 use tenure_api::views::{CatalogPage, CatalogProblemView, ClusterView, MemberGoneView, NodePage, RekeyView};
 
-use super::{backup, client::Client, failure::Failure, format::Format, show};
+use super::{backlog, backup, client::Client, failure::Failure, format::Format, show};
 
 /// The subcommands of `tenure cluster`.
 #[derive(Subcommand)]
@@ -121,6 +121,12 @@ async fn status(client: &Client) -> Result<(), Failure> {
         let dead = cluster.dead_nodes.iter().map(|node| format!("{} {}", node.name, super::node::dead_for(node)));
         facts.push(("gone nodes", dead.map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join(", ")));
     }
+    for node in &cluster.dead_nodes {
+        if let Some(backlog) = node.backlog.as_ref().filter(|backlog| backlog.records > 0) {
+            let (name, records) = (&node.name, show::count(backlog.records as usize, "record"));
+            facts.push(("", format!("{name} had a backlog of {records}; start it with the same spool to store them")));
+        }
+    }
     if cluster.keys_in_clear {
         facts.push((
             "secrets",
@@ -130,7 +136,7 @@ async fn status(client: &Client) -> Result<(), Failure> {
     let catalogs = cluster.catalog_problems.iter().flatten().map(|problem| {
         ("warning", format!("{}: {}\n{}", problem.title, show::printable(&problem.detail), problem.remedy))
     });
-    facts.splice(1..1, catalogs);
+    facts.splice(1..1, backlog::facts(cluster.backlog.as_ref()).into_iter().chain(catalogs));
     if !cluster.complaints.is_empty() {
         facts.insert(1, ("", cluster.complaints.join("\n")));
     }

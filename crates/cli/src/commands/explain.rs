@@ -4,6 +4,7 @@
 
 mod catalog;
 mod caveats;
+mod survival;
 mod unstored;
 
 use clap::{ArgGroup, Args};
@@ -90,13 +91,14 @@ fn reasons(format: Format) -> Result<(), Failure> {
 fn explain(spec: &Spec) -> Explanation {
     let promise = guarantees(spec.document());
     let strict = spec.on_lease_loss();
-    let because = vec![
+    let mut because = vec![
         ("data", unstored::data(spec).unwrap_or_else(|| data(spec, promise))),
         ("stale holder", format!("{}\nbecause {}", promise.fencing, spec.sink.settings().fencing_reason())),
         ("readers", readers(promise.one_reader).to_owned()),
         ("doubt", lease_loss(strict, spec, promise)),
         ("gaps", gaps(strict)),
     ];
+    because.extend(survival::entries(spec, promise.replay));
     Explanation {
         id: spec.id.to_string(),
         catalog: None,
@@ -111,6 +113,9 @@ fn explain(spec: &Spec) -> Explanation {
 impl Explanation {
     /// Replaces the delivery guarantee with an explanation of why it cannot be confirmed.
     fn withdraw(&mut self, lease_loss: caveats::Caveat) {
+        if matches!(self.promise.replay, Replay::Resumes | Replay::Repeats) {
+            self.because.retain(|(name, _)| *name != survival::SURVIVES);
+        }
         let because = match lease_loss {
             caveats::Caveat::Suspected(why) => why,
             caveats::Caveat::Reported(why) => {
@@ -374,6 +379,23 @@ mod tests {
             text.contains("stop (by default)") && single_spaced(&text).contains("cannot tell a stale holder"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn a_live_feed_survives_an_outage_of_the_store_unless_it_is_strict() {
+        for (readers, is_strict) in [("", false), (", readers: one", true)] {
+            let text = single_spaced(&explanation(SQLITE, SEQ, &format!("{{ tcp: {{ address: \"h:1\" }}{readers} }}")));
+            let (survives, loses) = text.split_once(" survives ").unwrap().1.split_once(" loses ").unwrap();
+            assert!(
+                survives.contains("a sink that is down") && loses.contains("during a move, a deployment"),
+                "{text}"
+            );
+            assert_eq!(
+                (survives.contains("outage of"), loses.contains("outage of")),
+                (!is_strict, is_strict),
+                "{text}"
+            );
+        }
     }
 
     #[test]

@@ -18,6 +18,7 @@ use tenure_core::flow::reason::Code;
 pub(super) use self::control::MAX_CONCURRENT_REQUESTS;
 use self::control::{Action, Selection};
 use super::{
+    backlog,
     client::Client,
     confirm::Confirm,
     failure::{Failure, Failures},
@@ -142,7 +143,8 @@ pub(super) struct Stop {
 #[derive(clap::Args)]
 pub(super) struct Force {
     /// Stop the flow even if its sink does not confirm the stop. In that case the fence might not be raised, and a node
-    /// that is cut off from the cluster could still write buffered records later.
+    /// that is cut off from the cluster could still write buffered records later. For terminate and rm, also discard the
+    /// flow's backlog: the records that it has read but could not store yet.
     #[arg(long)]
     force: bool,
 }
@@ -216,6 +218,10 @@ fn print_outcome(format: Format, verb: &str, reached: &ReachedView) -> Result<()
 
 fn outcome_line(verb: &str, reached: &ReachedView) -> String {
     let ReachedView { id, state, .. } = reached;
+    if let Some(backlog) = &reached.discarded_backlog {
+        let (records, bytes) = (show::count(backlog.records as usize, "record"), show::bytes(backlog.bytes as f64));
+        return format!("{id} {state}; discarded its remaining backlog ({records}, {bytes} at the last report)");
+    }
     match verb {
         "restart" => format!("{id} is restarting ({state})"),
         "move" => format!("move of {id} requested ({state}); run `tenure flow why {id}` to see where it is"),
@@ -253,7 +259,9 @@ async fn ls(client: &Client, filter: &[(&str, String)], wide: bool) -> Result<()
         }
         let flag = show::flag(&flow.condition).map(|flag| format!("[{flag}] ")).unwrap_or_default();
         let reason = flow.reason.as_ref().map(|r| format!("{flag}{}: {}", r.code, r.detail));
-        row.push(Cell::new(reason.unwrap_or_default()));
+        let waiting = flow.backlog.as_ref().filter(|backlog| backlog.records > 0);
+        let waiting = waiting.map(|backlog| format!("({} waiting)", show::count(backlog.records as usize, "record")));
+        row.push(Cell::new(Vec::from_iter(reason.into_iter().chain(waiting)).join(" ")));
         table.add_row(row);
     }
     show::print(&table)?;
@@ -292,6 +300,7 @@ async fn show_one(client: &Client, id: &str) -> Result<(), Failure> {
     }
     facts.extend(flow.position.as_ref().map(|position| ("position", position_line(position))));
     facts.extend(flow.lag.map(|lag| ("lag", show::count(lag as usize, "message"))));
+    facts.extend(backlog::facts(flow.line.backlog.as_ref()));
     facts.extend(flow.line.down_for_ms.map(|ms| ("down for", ms_span(ms))));
     if let Some(error) = &flow.last_error {
         facts.push(("last error", format!("{}: {}", error.code, error.detail)));
@@ -338,7 +347,7 @@ async fn why(client: &Client, id: &str) -> Result<(), Failure> {
                 client.format,
                 &json!({ "id": line.id, "desired": line.desired, "state": line.state, "reason": line.reason, "holder": holder,
                          "token": line.token, "why": why, "past": past, "last_error": last_error, "state_for_ms": state_for_ms,
-                         "missing_row": missing_row }),
+                         "missing_row": missing_row, "backlog": line.backlog }),
             )
         }
     }
@@ -352,6 +361,7 @@ fn explanation(flow: &FlowView) -> String {
         lines.push(format!("  reason      {} ({})", reason.detail, reason.code));
         lines.extend(Code::named(&reason.code).map(|code| format!("  remedy      {}", code.about().remedy)));
     }
+    lines.extend(backlog::facts(line.backlog.as_ref()).iter().map(|(name, text)| format!("  {name:<11} {text}")));
     if let Some(error) = flow.last_error.as_ref().filter(|e| line.reason.as_ref() != Some(*e)) {
         lines.push(format!("  last error  {} ({})", error.detail, error.code));
     }

@@ -17,7 +17,7 @@ pub struct FrameDecoder {
     /// Whether each message is a complete request or response body.
     has_bodies: bool,
     /// The text encoding that the source declared, if any. It is used for messages that are not valid UTF-8.
-    charset: Option<&'static Encoding>,
+    pub(super) charset: Option<&'static Encoding>,
     pub(super) records: Records,
 }
 
@@ -167,7 +167,7 @@ impl FrameDecoder {
     }
 
     /// Reads a line in place of the header. Skipped lines bypass the observer, because they are not a symptom.
-    fn header(&mut self, text: &str, batch: &mut Batch) -> Option<Decoded> {
+    pub(super) fn header(&mut self, text: &str, batch: &mut Batch) -> Option<Decoded> {
         if let Err(error) = self.records.rows.read_header(Some(text)) {
             let rejected = Rejected::valid(error + replay::IN_PLACE_OF_HEADER, text.as_bytes());
             return Some(self.records.unreadable(rejected, batch));

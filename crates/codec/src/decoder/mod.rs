@@ -39,6 +39,7 @@ mod properties;
 mod records;
 mod repeats;
 mod replay;
+mod resumption;
 mod row;
 mod scan;
 mod splitter;
@@ -56,6 +57,7 @@ pub use observer::sample;
 pub use position::{MAX_POSITION_BYTES, Mark, PositionKind};
 pub use repeats::Repeats;
 pub use replay::{Replayer, loss_record};
+pub use resumption::{ColumnParams, ConnectionContext};
 pub use splitter::{Frame, FrameDefect, FrameSplitter};
 
 pub use self::number_order::compare as compare_numbers;

@@ -46,6 +46,7 @@ pub(super) struct Records {
     pub(super) observer: Observer,
     /// Present until the first positions after a gap have been recorded.
     pub(super) opening: Option<Box<Opening>>,
+    pub(super) doubt: Option<Box<Doubt>>,
     /// Maximum size in bytes of one record in a message that contains an array of records.
     max_record: u32,
     /// Whether the source is `ingest`. If so, a message that contains no records is stored as a rejected record instead
@@ -57,6 +58,20 @@ pub(super) struct Records {
     takes_repeats: bool,
     /// Whether the sink needs to know where each message ends, because it can store a position within a batch.
     notes_message_ends: bool,
+}
+
+/// Selects the records of a backlog that another holder may have stored.
+#[derive(Debug, Default)]
+pub(super) struct Doubt {
+    pub(super) applies_to_all: bool,
+    pub(super) from: Option<Position>,
+}
+
+impl Doubt {
+    fn applies_to(&self, mark: Option<&Mark<'_>>) -> bool {
+        let order = || mark?.compare(self.from.as_ref()?);
+        self.applies_to_all || order().is_some_and(|order| order.is_ge())
+    }
 }
 
 /// The state of a flow whose messages contain several records.
@@ -105,6 +120,7 @@ impl Records {
             repeats,
             observer: Observer::default(),
             opening: None,
+            doubt: None,
             max_record: spec.codec.max_record(),
             is_ingest: spec.source.capabilities().is_pushed,
             takes_repeats: spec.sink.database().is_none(),
@@ -299,6 +315,11 @@ impl Records {
                 return reading.batch.rows.pop();
             }
             (_, Content::Invalid(error)) => error,
+            _ if !self.takes_repeats && self.doubt.as_ref().is_some_and(|doubt| doubt.applies_to(mark)) => {
+                "the record has waited in a backlog and may be a duplicate; Tenure cannot determine whether another \
+                 node has stored it"
+                    .to_owned()
+            }
             (Novelty::Unknown, _) if !self.takes_repeats => format!(
                 "position {} is not higher than earlier positions, so this record may be a duplicate; Tenure \
                  cannot determine whether it is already stored",

@@ -68,6 +68,8 @@ pub struct Repeats {
     /// For a polled source, the lowest position in the current response and the lowest position in the previous
     /// response. Both are cleared when `history` starts a new set of record fingerprints.
     lowest: [Option<Position>; 2],
+    /// The lowest position of the first message that had new records, and whether that message has ended.
+    first_new: (Option<Position>, bool),
     is_ingest: bool,
     is_polled: bool,
     /// Whether the flow sends its resume position to the upstream. If so, the upstream is not expected to replay
@@ -154,6 +156,7 @@ impl Repeats {
             before_message: Connection::default(),
             shares_positions: false,
             lowest: [None, None],
+            first_new: (None, false),
             is_ingest: spec.source.capabilities().is_pushed,
             is_polled: spec.source.capabilities().poll_interval.is_some(),
             sends_position: sends_position(spec),
@@ -167,6 +170,19 @@ impl Repeats {
         if let Some(lowest) = self.lowest[0].take() {
             self.lowest[1] = Some(lowest);
         }
+    }
+
+    /// Continues a connection. If it has already delivered new records, an unknown record cannot be part of a replay.
+    pub(super) fn resume(&mut self, has_moved_on: bool) {
+        (self.connection.has_moved_on, self.before_message.has_moved_on) = (has_moved_on, has_moved_on);
+    }
+
+    pub(super) fn has_moved_on(&self) -> bool {
+        self.connection.has_moved_on
+    }
+
+    pub(super) fn first_new(&self) -> Option<&Position> {
+        self.first_new.0.as_ref()
     }
 
     /// Classifies a record that passed the `where` filter, and adds it to the history.
@@ -197,6 +213,11 @@ impl Repeats {
         if order == Ordering::Greater {
             self.history.add(print, false);
             self.kept.rise(mark);
+            if let (first, false) = &mut self.first_new
+                && first.as_ref().is_none_or(|first| !mark.is_above(first))
+            {
+                first.get_or_insert_default().set(&mark.text);
+            }
             return Novelty::Rising;
         }
         let (found, is_highest) = (self.history.find(print), order == Ordering::Equal);
@@ -284,6 +305,7 @@ impl Repeats {
     /// Ends a message. Returns the resume position if it has advanced.
     pub(super) fn end_message(&mut self) -> Option<&Position> {
         let kept_rose = self.kept.commit();
+        self.first_new.1 |= kept_rose;
         let passed_rose = self.passed.as_mut().map(Highest::commit);
         self.connection.has_moved_on |= kept_rose || passed_rose == Some(true);
         self.connection.has_caught_up = self.connection.has_met_start;

@@ -1,5 +1,7 @@
 //! Converts a record to a row.
 
+use std::sync::Arc;
+
 use tenure_core::{flow::spec::Spec, sharing::Shared};
 
 use super::{
@@ -31,6 +33,8 @@ struct RowExtras {
     arrival: Option<Box<ArrivalColumns>>,
     /// The header of the current connection or body, once it has been read.
     header: Option<Box<Layout>>,
+    /// The line from which `header` was read.
+    header_text: Option<Arc<str>>,
 }
 
 impl RowReader {
@@ -42,7 +46,7 @@ impl RowReader {
         let of_arrival = arrival.iter().flat_map(|arrival| arrival.columns()).filter(|column| *column < 64);
         let empty = of_arrival.fold(empty, |empty, column| empty & !(1 << column));
         let has_extras = !params.is_empty() || arrival.is_some() || plan.format.has_header();
-        let extras = has_extras.then(|| Box::new(RowExtras { params, arrival, header: None }));
+        let extras = has_extras.then(|| Box::new(RowExtras { params, arrival, header: None, header_text: None }));
         RowReader { plan, extras, empty, rows: 0 }
     }
 
@@ -72,7 +76,7 @@ impl RowReader {
     pub(super) fn read_header(&mut self, text: Option<&str>) -> Result<(), String> {
         let header = self.plan.format.header(text)?;
         if let Some(extras) = &mut self.extras {
-            extras.header = header.map(Box::new);
+            (extras.header, extras.header_text) = (header.map(Box::new), text.map(Arc::from));
         }
         Ok(())
     }
@@ -85,9 +89,20 @@ impl RowReader {
             && let Some(better) = self.plan.format.better_header(text, header)
         {
             *header = better;
+            self.extras.iter_mut().for_each(|extras| extras.header_text = Some(text.into()));
             return true;
         }
         false
+    }
+
+    /// Replaces the value of a column that stores a parameter.
+    pub(super) fn set_param(&mut self, column: usize, value: &str) {
+        let params = self.extras.iter_mut().flat_map(|extras| &mut extras.params);
+        params.filter(|(at, _)| *at == column).for_each(|(_, known)| *known = value.into());
+    }
+
+    pub(super) fn header_text(&self) -> Option<Arc<str>> {
+        self.extras.as_ref().filter(|extras| extras.header.is_some())?.header_text.clone()
     }
 
     /// Starts a connection or a body, which has a header of its own.

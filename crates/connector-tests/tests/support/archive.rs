@@ -119,6 +119,8 @@ pub(crate) fn replaying(records: &[StoredRejected], batch: Batch) -> Batch {
 
 fn resume(sink: &Arc<dyn FlowSink>, grant: &Grant, from: Option<&str>, positions: &[&str]) {
     let evidence = ResumeEvidence {
+        has_stayed_connected: false,
+        follows_backlog: false,
         resumed_from: from.map(str::to_owned),
         positions: positions.iter().map(|position| (*position).to_owned()).collect(),
         ..ResumeEvidence::default()

@@ -27,6 +27,13 @@ pub(crate) fn spec(flow: &str, sink: Value) -> Arc<Spec> {
     super::spec(&document(flow, sink, json!({"ndjson": {}})).to_string())
 }
 
+/// Like [`spec`], for a flow that has no backlog and cannot resume.
+pub(crate) fn finite_spec(flow: &str, sink: Value) -> Arc<Spec> {
+    let mut document = document(flow, sink, json!({"ndjson": {}}));
+    document["source"] = json!({"http": {"url": "http://127.0.0.1:1/"}, "finite": true});
+    super::spec(&document.to_string())
+}
+
 pub(crate) fn document(flow: &str, sink: Value, codec: Value) -> Value {
     json!({"id": flow, "source": {"tcp": {"address": "127.0.0.1:1"}}, "codec": codec, "sink": sink})
 }

@@ -114,11 +114,14 @@ impl Removals {
         &self,
         sync: &mut CatalogSync,
         policy: RemovalPolicy,
+        must_wait: impl Fn(&FlowId) -> bool,
         fitting: impl FnOnce(&[FlowId]) -> usize,
     ) -> Vec<FlowId> {
         let mut due = self.due();
         let ruling = self.rule(&due, sync, policy);
-        let rest = due.split_off(fitting(&due));
+        let mut rest = Vec::from_iter(due.extract_if(.., |id| must_wait(id)));
+        rest.extend(due.split_off(fitting(&due)));
+        rest.sort();
         match ruling {
             RemovalDecision::Approved => sync.approved = (!rest.is_empty()).then(|| ListDigest::of(&rest)),
             // The operator approved the removal of a different set of flows than the set that is missing now. Discard

@@ -1,5 +1,7 @@
 //! The inputs of a planning pass, and the state of a single flow that is derived from them.
 
+use std::collections::BTreeSet;
+
 use super::{
     backlog::{Deferred, Queue},
     backoffs::Backoffs,
@@ -34,6 +36,8 @@ pub(super) struct Inputs<'a> {
     pub(super) holder_timeouts: &'a HolderTimeouts,
     /// The flows that are skipped for now, because the store recently rejected a write for them.
     pub(super) backoffs: &'a Backoffs,
+    /// See [`super::Input::Backlogged`].
+    pub(super) backlogged: &'a BTreeSet<FlowId>,
 }
 
 /// One flow, with everything needed to decide its next write.
@@ -47,6 +51,7 @@ pub(super) struct FlowCase<'a> {
     /// The write that an earlier pass decided on, if it is not complete yet.
     outstanding: Option<&'a RecordChange>,
     is_deferred: bool,
+    has_backlog: bool,
 }
 
 impl<'a> Inputs<'a> {
@@ -55,7 +60,8 @@ impl<'a> Inputs<'a> {
         let overdue = self.holder_timeouts.has_expired(self.now, records.id);
         let (outstanding, is_deferred) = (self.outstanding(records.id), self.deferred.get(records.id).is_some());
         let is_skipped = outstanding.is_some() || self.backoffs.is_backing_off(records.id);
-        FlowCase { records, lifecycle, overdue, is_skipped, outstanding, is_deferred }
+        let has_backlog = self.backlogged.contains(records.id);
+        FlowCase { records, lifecycle, overdue, is_skipped, outstanding, is_deferred, has_backlog }
     }
 
     /// Looks up a flow and derives its state. Returns `None` if the flow does not exist.
@@ -121,10 +127,11 @@ impl<'a> FlowCase<'a> {
             // The holder is not responding and its successor is gone, so the flow needs a new node. No operator has
             // requested that node, so the flow must not be pinned there.
             Lifecycle::Moving { to_live: false, why: Why::Requested, from, .. } if self.may_override() => {
-                Override::Unassigned(Why::HolderGone { node: from.clone(), timed_out: true })
+                Override::Unassigned(Why::HolderGone { node: from.clone(), timed_out: true, has_died: false })
             }
             Lifecycle::Moving { to_live: false, why, .. } if self.may_override() => Override::Unassigned(why.clone()),
             Lifecycle::Moving { .. } | Lifecycle::Halting { .. } if self.overdue => Override::Stuck,
+            _ if self.has_backlog => Override::Pinned,
             _ => Override::AsRecorded,
         }
     }

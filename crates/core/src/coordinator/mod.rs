@@ -32,7 +32,11 @@ mod settings;
 mod tests;
 mod write;
 
-use std::{collections::BTreeMap, fmt, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    time::Duration,
+};
 
 pub use leadership::Leadership;
 pub use settings::{MAX_WRITES_PER_COMMIT, Settings};
@@ -67,6 +71,9 @@ pub enum Input {
     /// The load measured during the latest measurement period (the `swap_interval` setting). The coordinator uses it
     /// for at most one placement plan, and only if the cluster is in a steady state.
     Measured(Measured),
+    /// All flows that have a [backlog](crate::flow::backlog) now. They are not moved or swapped for balance. Only the
+    /// leader keeps this input, so it must be repeated.
+    Backlogged(BTreeSet<FlowId>),
     /// Give up leadership and never campaign again, because this process is about to shut down.
     Resign,
     /// Time has passed. Must be sent no later than [`Coordinator::wake_at`].
@@ -197,6 +204,11 @@ impl Coordinator {
                 let works = matches!(&self.role, Term::Leader(workload) if self.may_work(workload));
                 if let (Term::Leader(workload), true) = (&mut self.role, works) {
                     workload.measured(measured);
+                }
+            }
+            Input::Backlogged(flows) => {
+                if let Term::Leader(workload) = &mut self.role {
+                    workload.set_backlogged(flows);
                 }
             }
             Input::Resign => effects.extend(self.resign(now)),

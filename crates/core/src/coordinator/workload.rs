@@ -1,7 +1,7 @@
 //! The in-memory state of the active coordinator: writes that it has sent but not yet seen, holders that it is waiting
 //! for, and writes that are still queued. All of it can safely be lost at any time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     BatchNumber, BatchResult, Leadership,
@@ -45,6 +45,8 @@ pub(super) struct Workload {
     holder_timeouts: HolderTimeouts,
     membership: Membership,
     backoffs: Backoffs,
+    /// See [`super::Input::Backlogged`].
+    backlogged: BTreeSet<FlowId>,
     /// Load measurements that have not been used yet. The next plan uses and then discards them.
     measured: Option<Measured>,
     /// The time at which the store was last found to be unavailable. The next commit is not sent until `retry_delay`
@@ -115,6 +117,7 @@ impl Workload {
             holder_timeouts: HolderTimeouts::default(),
             membership: Membership::Changed { first: None },
             backoffs: Backoffs::default(),
+            backlogged: BTreeSet::new(),
             measured: None,
             unavailable_at: Moment(0),
         }
@@ -128,6 +131,17 @@ impl Workload {
 
     pub(super) fn measured(&mut self, measured: Measured) {
         (self.measured, self.dirty) = (Some(measured), true);
+    }
+
+    pub(super) fn set_backlogged(&mut self, flows: BTreeSet<FlowId>) {
+        for id in flows.symmetric_difference(&self.backlogged) {
+            // An unsent write may be a move for balance, so decide it again.
+            self.queue.remove(id);
+            self.deferred.remove(id);
+            self.changed.add(id);
+            self.dirty = true;
+        }
+        self.backlogged = flows;
     }
 
     pub(super) fn on_watch_event(&mut self, event: &WatchEvent<Fact>, settings: &Settings) {
@@ -298,6 +312,7 @@ impl Workload {
             is_stable: matches!(self.membership, Membership::Stable),
             holder_timeouts: &self.holder_timeouts,
             backoffs: &self.backoffs,
+            backlogged: &self.backlogged,
         };
         let (decision, examined) = self.indexes.decide(&inputs, changed);
         let Some(mut decision) = decision else {

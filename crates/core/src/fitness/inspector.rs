@@ -20,6 +20,9 @@ use crate::{
 /// node repeated the check and passed the stage that failed here. One failure is not enough, because a cluster-wide
 /// outage could have ended between the two nodes' checks.
 const MIN_CONFIRMATIONS: u32 = 2;
+/// How long a sink must fail on a node that holds live feeds, while it works on another node, before the node is
+/// considered at fault.
+const LIVE_FEED_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// If a witness (another node that repeats the check) has not published a result within this time, the check is assumed
 /// to fail there too.
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(20);
@@ -52,6 +55,15 @@ pub enum CheckResult {
     Obsolete,
 }
 
+/// The facts about a node that affect whether a failed check is its own fault.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct InspectedNode {
+    /// Whether the node has no live session. The results of other nodes may then date from before an outage.
+    pub is_cut_off: bool,
+    /// Whether the node holds a flow that [is live](crate::flow::backlog::is_live).
+    pub has_live_feeds: bool,
+}
+
 /// The state of one node's fitness checks. See the module documentation.
 #[derive(Debug)]
 pub struct Inspector {
@@ -75,6 +87,9 @@ struct Case {
     /// [`Inspector::begin_round`].
     is_contradicted: bool,
     confirmations: u32,
+    /// The time of the last failure that did not count as a confirmation.
+    unconfirmed_at: Moment,
+    is_own_fault: bool,
     is_from_start: bool,
 }
 
@@ -102,6 +117,8 @@ impl Inspector {
             witnesses: Vec::new(),
             is_contradicted: false,
             confirmations: 0,
+            unconfirmed_at: now,
+            is_own_fault: false,
             is_from_start,
         };
         self.cases.insert(needs, case);
@@ -126,7 +143,13 @@ impl Inspector {
 
     /// Records the results of the checks that [`Inspector::begin_round`] returned. If a check's flow document could not
     /// be read, the check has no result and its state stays unchanged.
-    pub fn end_round(&mut self, now: Moment, cluster: &ClusterState, results: Vec<(Needs, CheckResult)>) {
+    pub fn end_round(
+        &mut self,
+        now: Moment,
+        node: InspectedNode,
+        cluster: &ClusterState,
+        results: Vec<(Needs, CheckResult)>,
+    ) {
         let requested: BTreeSet<Needs> = self.requests(cluster).into_keys().collect();
         for (needs, result) in results {
             match &result {
@@ -139,7 +162,8 @@ impl Inspector {
                 CheckResult::Passed if case.is_from_start => Duration::ZERO,
                 CheckResult::Passed | CheckResult::Obsolete => PASSED_RECHECK_DELAY,
                 CheckResult::Failed(error) => {
-                    if case.stays_open(now, needs, error, cluster, &self.me) {
+                    case.record_failure(now, needs, error, cluster, node);
+                    if case.stays_open(now, needs, cluster, &self.me) {
                         self.cases.insert(needs, case);
                         continue;
                     }
@@ -160,7 +184,7 @@ impl Inspector {
                 reason: case.error.clone()?,
                 witnesses: case.witnesses.clone(),
                 is_from_start: case.is_from_start,
-                is_own_fault: case.is_own_fault(),
+                is_own_fault: case.is_own_fault,
             })
         };
         let testimony = |(needs, progress): (&Needs, &CheckStage)| Testimony { needs: *needs, progress: *progress };
@@ -180,30 +204,45 @@ impl Inspector {
 }
 
 impl Case {
-    fn is_own_fault(&self) -> bool {
-        self.confirmations >= MIN_CONFIRMATIONS
-    }
-
-    /// Records a failed fitness check. Returns false if other nodes fail the check too, in which case this node is not
-    /// at fault.
-    fn stays_open(&mut self, now: Moment, needs: Needs, error: Reason, cluster: &ClusterState, me: &NodeName) -> bool {
+    /// Records a failed fitness check, and decides whether this node is at fault.
+    fn record_failure(
+        &mut self,
+        now: Moment,
+        needs: Needs,
+        error: Reason,
+        cluster: &ClusterState,
+        node: InspectedNode,
+    ) {
+        let stage = CheckStage::of(&error);
         // Keep the first error message unless the check now fails at a different stage. The text of a timeout or
         // rejection varies between attempts, and each new message would cost a write to the store.
-        if self.error.as_ref().is_none_or(|before| CheckStage::of(before) != CheckStage::of(&error)) {
-            (self.error, self.since, self.confirmations, self.is_contradicted) = (Some(error), now, 0, false);
+        if self.error.as_ref().is_none_or(|before| CheckStage::of(before) != stage) {
+            (self.error, self.since, self.is_own_fault, self.is_contradicted) = (Some(error), now, false, false);
         }
         // Once this node is known to be at fault, stop comparing its result with those of other nodes. Otherwise a
         // rolling deployment that replaced those nodes would clear the fault.
-        if self.is_own_fault() {
-            return true;
+        if self.is_own_fault {
+            return;
         }
-        let is_contradicted = self.is_contradicted_by(needs, cluster);
-        self.confirmations = if self.is_contradicted && is_contradicted { self.confirmations + 1 } else { 0 };
-        if self.is_own_fault() {
+        if self.is_contradicted && self.is_contradicted_by(needs, cluster) && !node.is_cut_off {
+            self.confirmations += 1;
+        } else {
+            (self.confirmations, self.unconfirmed_at) = (0, now);
+        }
+        let is_in_grace_period = node.has_live_feeds
+            && stage == CheckStage::NoSink
+            && now.since(self.unconfirmed_at) < LIVE_FEED_GRACE_PERIOD;
+        self.is_own_fault = self.confirmations >= MIN_CONFIRMATIONS && !is_in_grace_period;
+    }
+
+    /// Chooses the witnesses after a failed check. Returns false if other nodes fail the check too, in which case this
+    /// node is not at fault.
+    fn stays_open(&mut self, now: Moment, needs: Needs, cluster: &ClusterState, me: &NodeName) -> bool {
+        if self.is_own_fault {
             self.witnesses.clear();
             return true;
         }
-        if is_contradicted {
+        if self.is_contradicted_by(needs, cluster) {
             return true;
         }
         self.witnesses = witnesses(cluster, me, &self.require, self.features);

@@ -13,6 +13,10 @@
 //!
 //! Until the check passes, an unfit node reports that it is not ready, accepts no new flows, and gives up its failing
 //! flows so that they can run elsewhere.
+//!
+//! Nodes notice the start and the end of an outage at different times. A node that holds live feeds therefore becomes
+//! unfit because of a sink only after a grace period. Its backlogs keep the records meanwhile, whereas a move would
+//! close the feeds' connections.
 
 mod failing;
 mod inspector;
@@ -23,7 +27,7 @@ use std::collections::BTreeMap;
 
 pub use self::{
     failing::FailingFlows,
-    inspector::{CheckResult, Inspector, Subject},
+    inspector::{CheckResult, InspectedNode, Inspector, Subject},
 };
 use crate::flow::{Document, reason::Code};
 pub use crate::record::self_check::{CheckStage, Failure, MAX_FAILURES, Needs, SelfCheck, Testimony};

@@ -32,12 +32,14 @@ struct Cluster {
     state: ClusterState,
     inspectors: Vec<Inspector>,
     now: Moment,
+    each_node: InspectedNode,
 }
 
 impl Cluster {
     fn of(nodes: usize) -> Cluster {
         let inspectors = (0..nodes).map(|node| Inspector::new(name(node))).collect();
-        let mut cluster = Cluster { state: ClusterState::default(), inspectors, now: Moment(0) };
+        let mut cluster =
+            Cluster { state: ClusterState::default(), inspectors, now: Moment(0), each_node: InspectedNode::default() };
         (0..nodes).for_each(|node| cluster.publish(node));
         cluster
     }
@@ -73,7 +75,7 @@ impl Cluster {
             for (node, result) in results.iter().enumerate() {
                 let due = self.inspectors[node].begin_round(&self.state);
                 let results = due.into_iter().map(|subject| (subject.needs, result.clone())).collect();
-                self.inspectors[node].end_round(self.now, &self.state, results);
+                self.inspectors[node].end_round(self.now, self.each_node, &self.state, results);
                 self.publish(node);
             }
         }
@@ -132,6 +134,48 @@ fn a_shared_failure_and_its_end_make_no_node_unfit() {
 }
 
 #[test]
+fn a_node_with_live_feeds_stays_fit_if_an_outage_starts_earlier_and_ends_later_for_it() {
+    const LAG: usize = 25;
+    for outage in 2..60 {
+        let mut cluster = Cluster::of(3);
+        cluster.each_node.has_live_feeds = true;
+        for second in 0..outage + 3 * LAG {
+            (0..3).for_each(|node| _ = cluster.examine(node, &document("a", "A"), false));
+            let result = |lag| match (LAG - lag..LAG + outage + lag).contains(&second) {
+                true => failed(Code::SinkUnreachable),
+                false => CheckResult::Passed,
+            };
+            cluster.run(1, &[result(LAG), result(LAG / 2), result(0)]);
+            assert!((0..3).all(|node| cluster.report(node).takes_flows()), "second {second} of {outage}");
+        }
+    }
+}
+
+#[test]
+fn a_node_with_live_feeds_has_a_grace_period_for_its_sink_but_not_for_a_secret() {
+    for (code, rounds) in [(Code::SinkUnreachable, 30), (Code::SecretMissing, 2)] {
+        let mut cluster = Cluster::of(2);
+        cluster.each_node.has_live_feeds = true;
+        cluster.add_flow(document("a", "A"), Some(0));
+        cluster.examine(0, &document("a", "A"), false);
+        cluster.run(rounds, &[failed(code), CheckResult::Passed]);
+        assert_eq!(cluster.moves(), [""; 0]);
+        cluster.run(1, &[failed(code), CheckResult::Passed]);
+        assert_eq!(cluster.moves(), ["a n1"]);
+    }
+}
+
+#[test]
+fn a_result_from_before_an_outage_of_the_store_makes_no_node_unfit() {
+    let mut cluster = Cluster::of(2);
+    cluster.examine(0, &document("a", "A"), false);
+    cluster.run(1, &[failed(Code::SinkUnreachable), CheckResult::Passed]);
+    cluster.each_node.is_cut_off = true;
+    cluster.run(600, &[failed(Code::SinkUnreachable)]);
+    assert!(cluster.report(0).takes_flows());
+}
+
+#[test]
 fn a_missing_secret_is_the_nodes_fault_even_while_the_database_is_down() {
     let mut cluster = Cluster::of(2);
     cluster.examine(0, &document("a", "A"), true);
@@ -162,6 +206,7 @@ fn the_timeout_for_witnesses_starts_when_they_can_see_the_failure() {
         cluster.now.0 += 1000;
         cluster.inspectors[0].end_round(
             cluster.now,
+            cluster.each_node,
             &cluster.state,
             vec![(Needs::of(&flow), failed(Code::SecretMissing))],
         );
@@ -182,7 +227,12 @@ fn when_every_node_is_unfit_new_flows_still_get_a_node() {
         let due = cluster.inspectors[node].begin_round(&cluster.state);
         let result =
             |needs| (needs, if lacks(node, needs) { failed(Code::SecretMissing) } else { CheckResult::Passed });
-        cluster.inspectors[node].end_round(Moment(0), &cluster.state, due.iter().map(|it| result(it.needs)).collect());
+        cluster.inspectors[node].end_round(
+            Moment(0),
+            cluster.each_node,
+            &cluster.state,
+            due.iter().map(|it| result(it.needs)).collect(),
+        );
         cluster.publish(node);
     }
     assert!((0..2).all(|node| cluster.report(node).own_fault().is_some()));

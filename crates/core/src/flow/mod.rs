@@ -1,5 +1,6 @@
 //! Flows: their documents, the guarantees of their connectors, and what happens when a pipeline exits.
 
+pub mod backlog;
 pub mod broker;
 pub mod files;
 pub mod gap;

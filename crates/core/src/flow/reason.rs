@@ -126,7 +126,7 @@ codes! {
             "The flow's node has not sent a status report recently, or its session has ended."
             "Run `tenure cluster status`. If the node is down, the flow moves to another node, provided that the cluster has quorum."
         SinkSlow "sink_slow" "Sink is slower than the feed"
-            "The sink accepts records more slowly than the feed delivers them, so reading is being held back."
+            "The sink accepts records more slowly than the feed delivers them. A feed that cannot resume is read into a backlog while there is room. Any other feed is read more slowly."
             "Check the database's load and locks."
         RepeatsOnly "repeats_only" "Only duplicate records"
             "Every incoming record is at or below the stored position, and is dropped as a duplicate."
@@ -146,6 +146,9 @@ codes! {
         Gap "gap" "Messages were lost at the broker"
             "The broker deleted messages before the flow read them, or lost the flow's MQTT session. The flow keeps running, and shows this warning for ten minutes."
             "Run `tenure flow history ID` to see what is missing. Increase the broker's retention or the flow's `session_expiry`, or find out why the flow fell behind."
+        RecordsDropped "records_dropped" "Records were dropped from the backlog"
+            "Records of a feed that cannot resume were lost, because the flow's backlog was full, damaged or discarded. The flow shows this warning for ten minutes."
+            "Run `tenure flow history ID` to see how many records are missing, and why. If the backlog was full, raise `--spool-limit`. If the spool was damaged, check the disk; more records may be missing than were counted."
         PositionLost "position_lost" "Broker no longer has the flow's position"
             "The topic or stream was recreated or truncated, or the broker deleted unread messages and the flow has `on_gap: stop`. The flow does not retry."
             "Check that the flow connects to the right broker. Then run `tenure flow seek ID earliest` to read everything that the broker has, or seek to another position."
@@ -194,6 +197,11 @@ impl Code {
         Code::ALL.iter().copied().find(|code| code.as_str().eq_ignore_ascii_case(name))
     }
 
+    /// Whether the code describes a problem of the flow's sink.
+    pub fn is_of_sink(self) -> bool {
+        matches!(self, Code::SinkUnreachable | Code::SinkRefuses | Code::SinkSlow)
+    }
+
     /// Whether the problem persists until an operator acts.
     pub fn needs_person(self) -> bool {
         match self {
@@ -226,6 +234,7 @@ impl Code {
             | Code::RepeatsOnly
             | Code::NoReader
             | Code::Gap
+            | Code::RecordsDropped
             | Code::Notice => false,
         }
     }
@@ -236,7 +245,7 @@ impl Code {
             Code::SourceEnded | Code::Completed => Code::SourceClosed,
             Code::SinkSlow => Code::SinkUnreachable,
             Code::RepeatsOnly | Code::CountsAnew | Code::NoReader => Code::Quiet,
-            Code::Notice | Code::Incomplete | Code::Gap => Code::BadRecords,
+            Code::Notice | Code::Incomplete | Code::Gap | Code::RecordsDropped => Code::BadRecords,
             Code::PositionLost => Code::SourceFailed,
             known => known,
         }

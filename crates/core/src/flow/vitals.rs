@@ -19,7 +19,7 @@ pub struct Vitals {
     pub reconnects_after: Option<Duration>,
     /// How long the current write to the sink has been in flight.
     pub writing: Option<Duration>,
-    /// How long the feed has been throttled because the sink is slow.
+    /// How long the sink has been slower than the feed.
     pub slow: Option<Duration>,
     /// How long the feed has been sending only duplicates, measured up to the last record received. A duplicate is a
     /// record whose position is at or below the highest position seen so far.
@@ -46,7 +46,7 @@ pub struct Vitals {
 
 impl Vitals {
     /// Returns the reason why the flow is storing nothing or is storing slowly. Sink problems take precedence over feed
-    /// problems, because the feed is not read while the sink is blocked.
+    /// problems, because the feed is not decoded while the sink is blocked.
     pub fn problem(&self) -> Option<Reason> {
         if self.blocked.is_some() {
             return self.blocked.clone();
@@ -66,8 +66,7 @@ impl Vitals {
             return self.loss.clone();
         }
         if let Some(seconds) = long(self.slow) {
-            let detail =
-                format!("the sink has been slower than the feed for {seconds} s, so reading is throttled{}", because());
+            let detail = format!("the sink has been slower than the feed for {seconds} s{}", because());
             return Some(Reason::new(Code::SinkSlow, detail));
         }
         if let Some(seconds) = long(self.repeating).filter(|_| self.went_back) {

@@ -1,5 +1,6 @@
 //! The state and health of a flow as users see them, derived from the flow's records and its holder's reports.
 
+pub mod backlog;
 pub mod condition;
 pub mod health;
 pub mod memory;

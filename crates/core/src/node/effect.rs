@@ -37,6 +37,14 @@ pub enum Effect {
         /// The deadline at which the pipeline is aborted.
         by: Moment,
     },
+    /// Close the connection of a live feed, which outlives the flow's pipelines. If the flow has no pipeline, the
+    /// connection must be closed before the next effect is performed. The backlog remains.
+    CloseReader {
+        /// The flow whose feed is no longer read.
+        flow: FlowId,
+        /// False if another node may have started to read the feed.
+        is_only_reader: bool,
+    },
     /// Exit the process immediately. This flow's pipeline is blocking its thread and cannot be stopped. Exiting is the
     /// only way to keep two nodes from reading the feed at once, which this flow does not allow.
     Abort(FlowId),
@@ -99,6 +107,9 @@ impl fmt::Display for Effect {
             Effect::Start(flow, token, ..) => write!(f, "start {flow} {token}"),
             Effect::Halt { flow, token, flush, by } => {
                 write!(f, "halt {flow} {token} {} by {by}", if *flush { "flush" } else { "drop" })
+            }
+            Effect::CloseReader { flow, is_only_reader } => {
+                write!(f, "close the reader of {flow}{}", if *is_only_reader { "" } else { ", which may have another" })
             }
             Effect::Abort(flow) => write!(f, "abort the process: the pipeline of strict flow {flow} is stuck"),
             Effect::CloseFence(flow, token, order, fenced_before) => {

@@ -22,6 +22,7 @@
 //! - `in_flight_writes`: tracks which writes may still be in flight to a sink.
 //! - `results`: handles the results of pipelines, fence updates and commits.
 //! - `orphans`: polls the fences of flows that keep running while the session is unconfirmed.
+//! - `readers`: closes the connections of live feeds, which outlive their pipelines.
 //! - `leaving`: hands over, releases or stops all flows during shutdown.
 //!
 //! The runtime must deliver exactly one result for each [`Effect::OpenSession`], [`Effect::Renew`] and
@@ -35,6 +36,7 @@ mod leaving;
 mod session;
 mod orphans;
 mod rate_limit;
+mod readers;
 mod stage;
 mod reconcile;
 mod in_flight_writes;
@@ -74,8 +76,8 @@ pub const STRICT_STUCK_TIMEOUT: Duration = Duration::from_millis(250);
 pub const STUCK_CHECK_DELAY: Duration = Duration::from_millis(150);
 /// How often the node reads the fences of its running flows while it cannot confirm that its session is still valid.
 pub const FENCE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum time that a flow keeps reading while its node can neither confirm its session nor read the fence from the
-/// sink.
+/// Maximum time that a pipeline keeps running while its node can neither confirm its session nor read the fence from
+/// the sink. The reader of a live feed continues.
 pub const FENCE_POLL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time to wait for the result of a commit or a fence update. After that, the request is treated as failed and
 /// retried.

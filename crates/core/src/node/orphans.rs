@@ -41,14 +41,15 @@ impl NodeMachine {
             | Stage::Backoff { .. }
             | Stage::Closing { .. }
             | Stage::Committing { .. }
-            | Stage::Resting { .. } => None,
+            | Stage::Resting { .. } => local.reader.as_ref().map(|order| (flow, order, local)),
         })
     }
 
-    /// Stops each flow whose sink has not responded to a fence poll in time. This applies only to flows that keep
+    /// Stops each pipeline whose sink has not responded to a fence poll in time. This applies only to flows that keep
     /// running while the node's session is unconfirmed.
     fn stop_timed_out_orphans(&mut self, now: Moment) {
         let silent = self.orphans().filter(|(_, _, local)| now.since(local.last_fence_response) >= FENCE_POLL_TIMEOUT);
+        let silent = silent.filter(|(_, _, local)| matches!(local.stage, Stage::Running { .. }));
         let silent: Vec<FlowId> = silent.map(|(flow, ..)| flow.clone()).collect();
         let why = "neither the store nor the sink is responding, so this node cannot determine whether another node \
             has taken over the flow";
@@ -59,7 +60,8 @@ impl NodeMachine {
 
     pub(super) fn on_fence_read(&mut self, now: Moment, flow: FlowId, reading: FenceReading) {
         let Some(local) = self.flows.get_mut(&flow) else { return };
-        let Stage::Running { token, .. } = local.stage else { return };
+        let is_reading = matches!(local.stage, Stage::Running { .. }) || local.reader.is_some();
+        let Some(token) = local.token().filter(|_| is_reading) else { return };
         match reading {
             FenceReading::Fence(Some(stored)) if stored > token => {
                 if self.standing == Standing::Unconfirmed {
@@ -73,6 +75,9 @@ impl NodeMachine {
 
     fn end_orphan(&mut self, now: Moment, flow: FlowId, reason: Reason) {
         let Some(mut local) = self.flows.remove(&flow) else { return };
+        if reason.code == Code::Fenced {
+            self.close_reader(&flow, &mut local, false);
+        }
         local.reason = Some(reason);
         self.halt(now, &flow, &mut local, false);
         self.flows.insert(flow.clone(), local);

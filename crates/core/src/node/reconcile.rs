@@ -9,7 +9,7 @@ use super::{
     stage::Fenced,
 };
 use crate::{
-    flow::{Reason, reason::Code, supervisor::HEALTHY_THRESHOLD},
+    flow::{Reason, backlog::is_live, reason::Code, supervisor::HEALTHY_THRESHOLD},
     id::{FlowId, Revision},
     moment::Moment,
     record::InboxOrder,
@@ -38,6 +38,7 @@ impl NodeMachine {
     /// Takes the next step towards the stage `want`. Returns false if the flow no longer belongs on this node and has
     /// no pipeline left, so that its local state can be removed.
     fn steer(&mut self, now: Moment, flow: &FlowId, local: &mut Local, want: DesiredStage) -> bool {
+        self.review_reader(flow, local, &want);
         self.expedite_stop(now, flow, local);
         match want {
             DesiredStage::Nothing { flush } => return self.wind_down(now, flow, local, flush),
@@ -165,8 +166,12 @@ impl NodeMachine {
 
     /// Returns true if a handover should be postponed until the store responds again. The handover cannot be committed
     /// now, so stopping the flow would leave the feed without a reader.
-    fn defers_handover(&self, local: &Local, order: &InboxOrder) -> bool {
-        let Stage::Running { token, order: runs, .. } = &local.stage else { return false };
+    pub(super) fn defers_handover(&self, local: &Local, order: &InboxOrder) -> bool {
+        let (token, runs) = match (&local.stage, &local.reader) {
+            (Stage::Running { token, order, .. }, _) => (*token, order),
+            (_, Some(reader)) => (reader.assignment.token, reader),
+            (_, None) => return false,
+        };
         self.standing == Standing::Unconfirmed && !is_strict(runs) && token.same_owner(order.assignment.token)
     }
 
@@ -326,6 +331,7 @@ impl NodeMachine {
             }
             Stage::Running { order: runs, .. } if !same_content(runs, &order) => {
                 local.has_turn = true;
+                self.close_outdated_reader(flow, &mut local, &order);
                 self.halt(now, flow, &mut local, true);
                 true
             }
@@ -346,6 +352,8 @@ impl NodeMachine {
 
     fn start(&mut self, now: Moment, flow: &FlowId, local: &mut Local, order: Arc<InboxOrder>) {
         self.rate_limit.started();
+        self.close_outdated_reader(flow, local, &order);
+        local.reader = is_live(&order.flow.document).then(|| Arc::clone(&order));
         let token = local.claim(&order);
         let fenced_before = local.in_flight.starts(&order);
         local.stage = Stage::Running { token, order: Arc::clone(&order), open_since: None };

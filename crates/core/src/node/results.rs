@@ -10,9 +10,11 @@ use super::{
 use crate::{
     flow::{
         Exit, Reason,
+        backlog::MAX_WRITER_BACKOFF,
         reason::Code,
         supervisor::{
-            Circumstances, Next, SUCCESSOR_TIMEOUT, after, backoff, fenced, regressed, urgent_backoff, was_healthy,
+            Circumstances, MAX_BACKOFF, Next, SUCCESSOR_TIMEOUT, after, backoff_span, fenced, regressed,
+            urgent_backoff, was_healthy,
         },
     },
     id::{FlowId, Revision},
@@ -144,9 +146,11 @@ impl NodeMachine {
     fn failed(&mut self, now: Moment, flow: &FlowId, order: Arc<InboxOrder>, reason: Reason) {
         let Some(local) = self.flows.get_mut(flow) else { return };
         local.failures = local.failures.saturating_add(1);
+        let is_of_sink = matches!(reason.code, Code::SinkUnreachable | Code::SinkRefuses | Code::SinkSlow);
+        let longest = if is_of_sink && local.reader.is_some() { MAX_WRITER_BACKOFF } else { MAX_BACKOFF };
         local.reason = Some(reason.clone());
         local.last_error = Some(reason);
-        let span = backoff(local.failures, &mut self.setup.rng);
+        let span = self.setup.rng.jitter(backoff_span(local.failures).min(longest));
         self.back_off(flow, now.after(span), order, None);
     }
 

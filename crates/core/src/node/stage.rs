@@ -97,6 +97,8 @@ pub struct Local {
     pub last_fence_response: Moment,
     /// Why the flow is not reading its feed, for the gap ledger.
     pub continuity: Continuity,
+    /// Present while the flow's feed is live and has a reader. Holds the instruction that the reader follows.
+    pub(super) reader: Option<Arc<InboxOrder>>,
     /// Whether the flow may restart without queueing for the start rate limit. This is set if the flow already waited
     /// in that queue before its old pipeline was stopped.
     pub(super) has_turn: bool,

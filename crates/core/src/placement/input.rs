@@ -108,8 +108,8 @@ pub enum Location {
     On {
         /// The index of the holder.
         node: u32,
-        /// Whether the flow must not be moved for balance: an operator moved it to this node, or it copies bytes and
-        /// would have to start again from the first one.
+        /// Whether the flow must not be moved for balance: an operator moved it to this node, it has a backlog, or it
+        /// copies bytes and would have to start again from the first one.
         pinned: bool,
     },
     /// The flow is already moving to this node, so the planner must not touch it.
@@ -122,9 +122,10 @@ impl PlacementInput {
         PlacementInput::with(cluster_state, |_| Override::AsRecorded)
     }
 
-    /// Builds the planner's view, with overrides for some flows. The coordinator overrides a flow in two cases:
+    /// Builds the planner's view, with overrides for some flows. The coordinator overrides a flow in these cases:
     /// - The cluster state does not yet show the coordinator's latest write for the flow.
     /// - The flow's holder has timed out.
+    /// - The flow has a backlog.
     pub(crate) fn with<'p>(
         cluster_state: &ClusterState,
         override_for: impl Fn(&FlowId) -> Override<'p>,
@@ -188,6 +189,8 @@ impl Location {
 pub(crate) enum Override<'p> {
     /// Use the flow's entries in the store as they are.
     AsRecorded,
+    /// Use the flow's entries in the store, but do not move the flow for balance.
+    Pinned,
     /// Use the flow's entries in the store, but assume that the holder may never release the flow. The capacity that
     /// the flow uses on the holder is not offered to other flows.
     Stuck,
@@ -258,14 +261,18 @@ impl Builder {
         treatment: Override<'_>,
     ) -> Described {
         let is_stuck = matches!(treatment, Override::Stuck);
-        let place = match treatment {
-            Override::AsRecorded | Override::Stuck => {
+        let is_pinned = matches!(treatment, Override::Pinned);
+        let mut place = match treatment {
+            Override::AsRecorded | Override::Pinned | Override::Stuck => {
                 self.place(records.lifecycle(cluster_state), records.assignment.map(|a| a.value.as_ref()))
             }
             Override::Given(assignment) => self.given(assignment),
             Override::Unassigned(why) => Some(Location::Nowhere(why)),
             Override::Ignored => None,
         };
+        if let Some(Location::On { pinned, .. }) = &mut place {
+            *pinned |= is_pinned;
+        }
         let holder = records.assignment.filter(|a| is_stuck && a.value.is_active());
         let holder = holder.and_then(|a| self.nodes.get(&a.value.node)).copied();
         Described {

@@ -76,7 +76,7 @@ pub struct Testimony {
 pub enum CheckStage {
     /// A secret, file or command is missing.
     NotConfigured,
-    /// The sink is unreachable, or rejects the node.
+    /// The sink is unreachable or too slow, or rejects the node.
     NoSink,
     /// The check passed.
     Passed,
@@ -85,7 +85,7 @@ pub enum CheckStage {
 impl CheckStage {
     pub(crate) fn of(error: &Reason) -> CheckStage {
         match error.code {
-            Code::SinkUnreachable | Code::SinkRefuses => CheckStage::NoSink,
+            Code::SinkUnreachable | Code::SinkRefuses | Code::SinkSlow => CheckStage::NoSink,
             _ => CheckStage::NotConfigured,
         }
     }

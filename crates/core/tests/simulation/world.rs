@@ -215,6 +215,7 @@ impl World {
             }
             Effect::Validity(until) => self.rules.session = self.rules.session.map(|(id, _)| (id, until)),
             Effect::Abort(_)
+            | Effect::CloseReader { .. }
             | Effect::RecordFenced(..)
             | Effect::Complete(..)
             | Effect::MarkLeaving(_)

@@ -3,7 +3,7 @@
 use tenure_core::{
     checkpoint::Checkpoint,
     id::{FlowId, NodeName, Revision, SessionId},
-    record::{Assignment, FencedBefore, InboxOrder, Outcome, Phase, Purpose, StopRecord},
+    record::{Assignment, FencedBefore, Flow, InboxOrder, Outcome, Phase, Purpose, StopRecord},
     token::Token,
 };
 use tenure_store::{Guard, Key, Txn};
@@ -58,10 +58,19 @@ pub fn release(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_bef
 /// Terminates the flow because its feed is complete. The transaction commits only if the stored flow is still at the
 /// revision that the holder was running.
 pub fn complete(flow: &FlowId, order: &InboxOrder, revision: Revision) -> Txn {
+    replace_flow(flow, order, revision, &order.flow.completed())
+}
+
+/// Turns the removal of a flow into a termination, under the same condition as [`complete`].
+pub fn cancel_removal(flow: &FlowId, order: &InboxOrder, revision: Revision) -> Txn {
+    replace_flow(flow, order, revision, &Flow { forget: false, ..order.flow.clone() })
+}
+
+fn replace_flow(flow: &FlowId, order: &InboxOrder, revision: Revision, new: &Flow) -> Txn {
     let mine = &order.assignment;
     holder_txn(flow, &mine.node, mine.session, revision)
         .guard(as_seen(keys::flow(flow), Some(mine.generation)))
-        .put(keys::flow(flow), encode(&order.flow.completed()))
+        .put(keys::flow(flow), encode(new))
 }
 
 /// Writes a flow's checkpoint, provided that the stored checkpoint is still at revision `seen`.

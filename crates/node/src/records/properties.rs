@@ -36,7 +36,11 @@ fn a_token() -> impl Strategy<Value = Token> {
 fn a_why() -> impl Strategy<Value = Why> {
     prop_oneof![
         select(vec![Why::New, Why::Resumed, Why::Released, Why::Requested, Why::Close]),
-        (a_node_name(), any::<bool>()).prop_map(|(node, timed_out)| Why::HolderGone { node, timed_out }),
+        (a_node_name(), any::<[bool; 2]>()).prop_map(|(node, [timed_out, has_died])| Why::HolderGone {
+            node,
+            timed_out,
+            has_died
+        }),
         a_node_name().prop_map(|node| Why::Draining { node }),
         (a_node_name(), proptest::option::of(a_node_name())).prop_map(|(node, busy)| Why::Balance { node, busy }),
         a_node_name().prop_map(|node| Why::Requirement { node }),

@@ -42,7 +42,14 @@ pub async fn reconcile(server: Arc<ServerBackend>, broadcast: impl Fn(&CatalogSt
         let (now, session, mut to_broadcast) = (server.world.now(), status.borrow().session, Vec::new());
         let snapshot = server.read_model.snapshot();
         let activity = |id: &FlowId| snapshot.activity(now, id);
-        let known = Knowledge { state: snapshot.records(), at: snapshot.revision(), session, activity: &activity };
+        let has_backlog = |id: &FlowId| snapshot.backlogs().of_flow(id).any(|(_, backlog)| backlog.records > 0);
+        let known = Knowledge {
+            state: snapshot.records(),
+            at: snapshot.revision(),
+            session,
+            activity: &activity,
+            has_backlog: &has_backlog,
+        };
         for effect in machine.step(now, known, input) {
             match effect {
                 Effect::Read(reader, catalog) => in_flight.push(Box::pin(read(&server, reader, catalog))),

@@ -31,6 +31,9 @@ const MIN_TICK_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// How often to refresh the reasons why flows cannot be placed.
 const UNPLACED_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the active coordinator looks up the flows that have a backlog. This is shorter than the time for which a new
+/// coordinator defers rebalancing.
+const BACKLOG_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Handle to a running coordinator task, whether it is active or on standby.
 #[derive(Clone)]
@@ -81,6 +84,7 @@ pub fn start(
         results: inputs.clone(),
         role: role_out,
         unplaced_refreshed_at: Moment(0),
+        backlogs_refreshed_at: Moment(0),
         round: None,
     };
     critical_task::spawn(&world, "the coordinator task", shell.run(inputs_in, events));
@@ -97,6 +101,7 @@ struct Shell {
     results: mpsc::UnboundedSender<Input>,
     role: watch::Sender<CoordinatorRole>,
     unplaced_refreshed_at: Moment,
+    backlogs_refreshed_at: Moment,
     swap_interval: Duration,
     /// When the current period of load measurement began, and the counter values at that time.
     round: Option<(Moment, CounterSample)>,
@@ -133,11 +138,21 @@ impl Shell {
             let now = *status.borrow_and_update();
             let session = now.session.filter(|_| now.standing == Standing::Live);
             self.step(Input::Session(session));
+            self.refresh_backlogs();
             if let Some(input) = input {
                 self.step(input);
             }
             self.measure();
             self.publish_state();
+        }
+    }
+
+    fn refresh_backlogs(&mut self) {
+        let now = self.world.now();
+        let is_due = now >= self.backlogs_refreshed_at.after(BACKLOG_REFRESH_INTERVAL);
+        if is_due && self.machine.role() == CoordinatorRole::Active {
+            self.backlogs_refreshed_at = now;
+            self.step(Input::Backlogged(self.read_model.flows_with_backlog()));
         }
     }
 

@@ -5,12 +5,13 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use tenure_core::{
     cluster_state::ClusterState,
-    fitness::{CheckResult, FailingFlows, Inspector, Needs, SelfCheck, Subject, representatives},
+    fitness::{CheckResult, FailingFlows, InspectedNode, Inspector, Needs, SelfCheck, Subject, representatives},
     flow::{Document, Reason, reason::Code},
     id::{FlowId, NodeName},
     mirror::{Absorb as _, Mirror},
     moment::Moment,
     record::{Desired, Flow, InboxOrder, Node},
+    session::Standing,
 };
 use tenure_pipeline::{connectors::Connectors, world::World};
 use tenure_store::Store;
@@ -196,7 +197,8 @@ impl Rounds {
         let results = join_all(subjects.iter().map(|subject| self.check(subject))).await;
         let mut results = results.into_iter().flatten().collect();
         self.replace_obsolete(&mut results, &cluster()).await;
-        self.inspector.end_round(self.parts.world.now(), &cluster(), results);
+        let node = self.inspected_node().await;
+        self.inspector.end_round(self.parts.world.now(), node, &cluster(), results);
 
         let report = (self.parts.complete)(self.inspector.report());
         let fault = report.own_fault().cloned();
@@ -210,6 +212,13 @@ impl Rounds {
             (Some(_), None) => info!("this node passes its self-checks again and is accepting flows"),
             _ => (),
         }
+    }
+
+    async fn inspected_node(&self) -> InspectedNode {
+        let node = &self.parts.node;
+        // The query visits every flow, and its result matters only for a check that has failed before.
+        let has_live_feeds = !self.inspector.report().failures.is_empty() && node.has_live_feeds().await;
+        InspectedNode { is_cut_off: node.status().borrow().standing != Standing::Live, has_live_feeds }
     }
 
     /// Reloads outdated flow documents. While the store is unavailable, the cached ones stay in use.

@@ -1,5 +1,6 @@
 //! The node's Prometheus metrics.
 
+mod backlogs;
 mod labelled;
 mod process;
 mod store;
@@ -25,6 +26,7 @@ use tenure_pipeline::{gauge::Gauge as PipelineGauge, latency::Latencies};
 
 pub use self::labelled::LabelledFlows;
 use self::{
+    backlogs::BacklogMetrics,
     process::ProcessMetrics,
     store::{Operation, StoreRequests},
 };
@@ -61,6 +63,7 @@ pub struct Metrics {
     pub commits: Counter<u64, AtomicU64>,
     /// The metrics by flow label, if `--metric-labels` is set.
     pub labelled: Option<Arc<LabelledFlows>>,
+    pub(super) backlogs: BacklogMetrics,
     commit_durations: LatencyHistogram,
     store_requests: StoreRequests,
     clock: Clock,
@@ -142,6 +145,7 @@ impl Metrics {
             self.commit_durations.clone(),
         );
         self.store_requests.register(registry);
+        self.backlogs.register(registry);
         let build = Family::<[(&str, &str); 1], Gauge>::default();
         build.get_or_create(&[("version", env!("CARGO_PKG_VERSION"))]).set(1);
         registry.register("build_info", "Always 1. The label gives the node's version of Tenure", build);

@@ -15,6 +15,7 @@ pub mod checkpoints;
 pub mod clock;
 pub mod cluster_keys;
 pub mod coordinator;
+pub mod courier;
 pub mod backend;
 mod totals;
 pub mod watcher;

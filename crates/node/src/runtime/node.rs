@@ -1,5 +1,6 @@
 //! The task that drives the node state machine. It performs the machine's effects and feeds the results back as inputs.
 
+mod backlogs;
 mod fences;
 mod queries;
 mod requests;
@@ -11,6 +12,7 @@ use tenure_core::{
     flow::{Reason, Spec, reason::Code},
     grant::{ClaimContext, Grant, Validity},
     id::{FlowId, NodeName, Revision, SessionId},
+    leftovers::discards_backlog,
     node::{CommitResult, Effect, Input, NodeMachine, STRICT_STUCK_TIMEOUT, Setup},
     record::{FencedBefore, InboxOrder, Node},
     session::{ABORT_TIMEOUT, Standing, Timing},
@@ -19,7 +21,7 @@ use tenure_core::{
 use tenure_pipeline::world::World;
 use tenure_store::{Committed, LeaseId, Renewal, Store, Unavailable};
 use tenure_system::stderr;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tracing::{debug, error, info, warn};
 
 use super::{
@@ -95,6 +97,7 @@ pub struct NodeHandle {
     lease: watch::Receiver<Option<LeaseId>>,
     committed: watch::Receiver<Revision>,
     queries: mpsc::UnboundedSender<queries::Query>,
+    released: Arc<Notify>,
 }
 
 impl NodeHandle {
@@ -139,8 +142,14 @@ pub fn start(parts: NodeParts) -> NodeHandle {
     let inbox = inbox::start(&world, Arc::clone(&parts.store), &parts.name, parts.to_node.clone());
     let (committed_out, committed) = watch::channel(Revision(0));
     let (queries, queries_in) = mpsc::unbounded_channel();
-    let handle =
-        NodeHandle { to_node: parts.to_node.clone(), status, lease: inbox.lease.subscribe(), committed, queries };
+    let handle = NodeHandle {
+        to_node: parts.to_node.clone(),
+        status,
+        lease: inbox.lease.subscribe(),
+        committed,
+        queries,
+        released: Arc::default(),
+    };
     let watchdog = Watchdog::start(parts.pipelines.data());
     let shell = Shell {
         world: Arc::clone(&world),
@@ -161,6 +170,7 @@ pub fn start(parts: NodeParts) -> NodeHandle {
         changed_flows: BTreeSet::new(),
         status: status_out,
         committed: committed_out,
+        released: Arc::clone(&handle.released),
     };
     critical_task::spawn(&world, "the node task", shell.run(parts.inputs, queries_in));
     handle
@@ -185,6 +195,8 @@ struct Shell {
     changed_flows: BTreeSet<FlowId>,
     status: watch::Sender<NodeStatus>,
     committed: watch::Sender<Revision>,
+    /// See [`NodeHandle::backlog_released`].
+    released: Arc<Notify>,
 }
 
 impl Shell {
@@ -237,6 +249,7 @@ impl Shell {
             take_ended: &|| pipelines.take_ended(),
             blocker: &|document| pipelines.connectors().blocker(document),
             totals: &|| pipelines.totals(),
+            backlogs: &|| Some(pipelines.connectors().live_feeds()?.backlogs().status()),
         };
         report(reporter, &node)
     }
@@ -268,6 +281,11 @@ impl Shell {
             Effect::Validity(until) => self.validity.set(until),
             Effect::Start(flow, token, order, fenced_before) => self.start_flow(flow, token, &order, fenced_before),
             Effect::Halt { flow, token, flush, by } => self.pipelines.halt(flow, token, flush, by),
+            Effect::CloseReader { flow, is_only_reader } => {
+                if let Some(feeds) = self.pipelines.connectors().live_feeds() {
+                    feeds.close_reader(&flow, is_only_reader);
+                }
+            }
             Effect::Abort(flow) => self.world.end(&format!(
                 "the pipeline of {flow} is blocking its thread and cannot be stopped, which keeps every \
                  other node from running that flow"
@@ -296,7 +314,15 @@ impl Shell {
                 let txn = handover::complete(&flow, &order, revision);
                 self.queue_write(FlowWrite { flow, revision, txn, target: None });
             }
+            Effect::Conclude { flow, order, revision, .. } if self.cancels_removal(&flow, &order.flow) => {
+                warn!(%flow, "the flow has a backlog, so it is terminated but not removed; resume it, or remove it with --force");
+                let txn = handover::cancel_removal(&flow, &order, revision);
+                self.queue_write(FlowWrite { flow, revision, txn, target: None });
+            }
             Effect::Conclude { flow, outcome, token, forced, order, revision } => {
+                if discards_backlog(&order.flow) {
+                    self.discard_backlog(&flow, Some(&order.flow), token);
+                }
                 let txn = handover::record_stop(&flow, &order, revision, outcome, token, forced);
                 self.queue_write(FlowWrite { flow, revision, txn, target: None });
             }
@@ -304,6 +330,9 @@ impl Shell {
             Effect::MarkLeaving(session) => self.mark_leaving(session),
             Effect::CloseSession(session) => self.close_session(session),
             Effect::Report(flow) => {
+                if !self.machine.flows().contains_key(&flow) {
+                    self.release_backlog(&flow);
+                }
                 self.changed_flows.insert(flow);
             }
         }
@@ -487,6 +516,7 @@ impl Shell {
             interruptions: local.map(|local| local.continuity.before_start(order)).unwrap_or_default(),
             seek: order.flow.seek.clone(),
             replay: order.flow.replay.as_deref().copied(),
+            rivals_last_write: order.assignment.why.leaves_a_rival(&self.name).then(Default::default),
         };
         Grant {
             flow,

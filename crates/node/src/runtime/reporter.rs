@@ -6,6 +6,7 @@
 //! | Periodic | Every [`REPORT_INTERVAL`] | Those that are active or have a problem, and some idle ones. The rest are confirmed. |
 //! | Full | For a new session or server, and instead of a periodic report if a server needs it | All |
 
+mod backlogs;
 mod flow;
 mod memory;
 #[cfg(test)]
@@ -25,10 +26,10 @@ use tenure_core::{
     node::Local,
     placement::measured::ProcessorTime,
 };
-use tenure_pipeline::gauge::Gauge;
+use tenure_pipeline::{backlog::NodeBacklogs, gauge::Gauge};
 
-use self::flow::Tracked;
 pub use self::memory::EndedRun;
+use self::{backlogs::BacklogWatch, flow::Tracked};
 use super::{metrics::Metrics, processors::ProcessorMeter, totals::Totals};
 use crate::status::{FlowReport, NodeReport, REPORT_INTERVAL};
 
@@ -78,6 +79,8 @@ pub struct ReportInput<'a> {
     pub blocker: &'a dyn Fn(&Document) -> Option<Reason>,
     /// Returns the totals over all of the node's pipelines.
     pub totals: &'a dyn Fn() -> Totals,
+    /// Returns the latest measurement of the node's backlogs.
+    pub backlogs: &'a dyn Fn() -> Option<Arc<NodeBacklogs>>,
 }
 
 /// Builds and pushes a node's status reports. Each node has one.
@@ -96,6 +99,7 @@ pub struct Reporter {
     periodic_report_at: Moment,
     swept_at: Moment,
     flows: BTreeMap<FlowId, Tracked>,
+    backlogs: BacklogWatch,
     /// The flows to include in the next report of changes.
     dirty: BTreeSet<FlowId>,
     /// The flows that the node has stopped holding since the last periodic report.
@@ -135,6 +139,7 @@ impl Reporter {
             periodic_report_at: Moment(0),
             swept_at: Moment(0),
             flows: BTreeMap::new(),
+            backlogs: BacklogWatch::default(),
             dirty: BTreeSet::new(),
             gone: BTreeSet::new(),
             final_facts: Vec::new(),
@@ -180,12 +185,12 @@ impl Reporter {
             if let Some(labelled) = &self.metrics.labelled {
                 labelled.refresh(now, node.flows);
             }
-        } else if can_push && !(self.dirty.is_empty() && self.final_facts.is_empty()) {
+        } else if can_push && (!self.dirty.is_empty() || !self.final_facts.is_empty() || self.backlogs.has_changed) {
             self.pushed_at = now;
             let dirty = std::mem::take(&mut self.dirty).into_iter();
             let reports =
                 dirty.filter_map(|flow| self.flows.get_mut(&flow)?.entry_to_send(now, &flow, node, false)).collect();
-            self.send(node, reports, Summary::default());
+            self.send(now, node, reports, Summary::default());
         }
     }
 
@@ -199,8 +204,9 @@ impl Reporter {
     ) -> NodeReport {
         let mut report = NodeReport::partial(self.node.clone(), session, 1, Vec::new());
         if let Some(tracked) = self.flows.get_mut(flow) {
-            report.flows.extend(tracked.report(now, flow, node));
+            report.flows.extend(tracked.report(now, flow, node).map(|it| self.backlogs.amend(now, it)));
             report.facts.extend(tracked.facts(now, flow));
+            report.backlogs = self.backlogs.report_of(flow).map(Box::new);
         }
         report
     }
@@ -228,6 +234,7 @@ impl Reporter {
     }
 
     fn push_periodic(&mut self, now: Moment, node: &ReportInput<'_>, is_full: bool) {
+        self.dirty.extend(self.backlogs.shown().map(|(flow, _)| flow.clone()));
         let (dirty, count) = (std::mem::take(&mut self.dirty), self.flows.len().max(1));
         let first = self.next_repeated % count;
         self.next_repeated = first + self.repeated_flows;
@@ -241,21 +248,22 @@ impl Reporter {
         }
         let gone = std::mem::take(&mut self.gone).into_iter().collect();
         let time = (self.meter)(now);
-        self.send(node, reports, Summary { time, gone, confirms: true, is_full });
+        self.send(now, node, reports, Summary { time, gone, confirms: true, is_full });
     }
 
-    fn send(&mut self, node: &ReportInput<'_>, mut flows: Vec<FlowEntry>, mut summary: Summary) {
+    fn send(&mut self, now: Moment, node: &ReportInput<'_>, mut flows: Vec<FlowEntry>, mut summary: Summary) {
         flows.extend(std::mem::take(&mut self.final_facts).into_iter().map(|facts| (None, Some(facts))));
+        let mut backlogs = self.backlogs.take_reports(summary.confirms);
         let Some(session) = node.session else { return };
         let counts = flows_per_push(&flows);
-        let pushes = counts.len().max(summary.gone.len().div_ceil(MAX_FLOWS_PER_PUSH));
+        let pushes = counts.len().max(summary.gone.len().div_ceil(MAX_FLOWS_PER_PUSH)).max(backlogs.len());
         let (mut flows, mut gone) = (flows.into_iter(), summary.gone.into_iter());
         for push in 1..=pushes {
             self.number += 1;
             let count = counts.get(push - 1).copied().unwrap_or(0);
             let (mut reports, mut facts) = (Vec::with_capacity(count), Vec::new());
             for (report, of_flow) in flows.by_ref().take(count) {
-                reports.extend(report);
+                reports.extend(report.map(|it| self.backlogs.amend(now, it)));
                 facts.extend(of_flow);
             }
             (self.push)(NodeReport {
@@ -270,6 +278,8 @@ impl Reporter {
                 gone: gone.by_ref().take(MAX_FLOWS_PER_PUSH).collect(),
                 // The earlier statuses are all accurate only once the last changed flow has been sent.
                 confirms: summary.confirms && push == pushes,
+                // The backlogs go into the last pushes, because a confirmation without any means that there are none.
+                backlogs: if pushes - push < backlogs.len() { backlogs.pop().map(Box::new) } else { None },
             });
         }
     }
@@ -283,6 +293,10 @@ impl Reporter {
             if tracked.check(now, flow, node) {
                 self.dirty.insert(flow.clone());
             }
+        }
+        if let Some(measured) = (node.backlogs)() {
+            self.dirty.extend(self.backlogs.observe(now, &measured));
+            self.metrics.backlogs.set(&measured, self.backlogs.far_behind());
         }
         self.metrics.flows.set(node.flows.len() as i64);
         self.metrics.running.set(running);

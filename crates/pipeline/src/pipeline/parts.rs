@@ -18,6 +18,7 @@ use crate::{
 };
 
 /// Everything that a pipeline needs to run.
+#[derive(Clone)]
 pub struct Parts {
     /// The grant that entitles this node to run the flow.
     pub grant: Grant,

@@ -15,7 +15,7 @@ use crate::{sink::driver::lease_unconfirmed, stop::Stop};
 /// Maximum number of steps that a pipeline takes before it yields to other tasks.
 const MAX_STEPS_PER_POLL: usize = 16;
 
-pub(super) struct Pipeline<R> {
+pub(super) struct Pipeline<R: FeedReader> {
     parts: Parts,
     reader: R,
     writer: Writer,
@@ -108,7 +108,7 @@ impl<R: FeedReader> Pipeline<R> {
             reader.acknowledge(writer, parts);
             return Ok(false);
         };
-        writer.write(batch, parts)?;
+        writer.write(batch, reader.before_write(), parts)?;
         Ok(true)
     }
 
@@ -117,7 +117,8 @@ impl<R: FeedReader> Pipeline<R> {
         self.end(Exit::Stopped);
         if self.parts.sink.begin_stop() || stop == Stop::Drop {
             self.reader.abandon(&mut self.writer, stop == Stop::Drop);
-            self.writer.discard(&self.parts);
+            self.reader.warn_of_loss(self.writer.intake.waiting(), &self.writer, &self.parts);
+            self.writer.intake.discard();
         }
         if stop == Stop::Drop {
             self.writer.abandon_write(&self.parts);
@@ -128,8 +129,8 @@ impl<R: FeedReader> Pipeline<R> {
     /// takes precedence over any other reason for exiting.
     fn end(&mut self, exit: Exit) {
         self.reader.stop(&mut self.writer, &self.parts);
-        if self.writer.ending != Some(Exit::Stopped) {
-            self.writer.ending = Some(exit);
+        if !self.writer.is_stopping() {
+            self.writer.ending = Some(Box::new(exit));
         }
     }
 
@@ -139,7 +140,7 @@ impl<R: FeedReader> Pipeline<R> {
         if reader.poll_stopped(cx).is_pending() || !writer.is_idle() || writer.waits_for_replay(reader.state(), parts) {
             return None;
         }
-        let (exit, (unfinished, length)) = (writer.ending.take()?, reader.unfinished());
+        let (exit, (unfinished, length)) = (*writer.ending.take()?, reader.unfinished());
         parts.gauge.unfinished.fetch_add(length, Ordering::Relaxed);
         Some(writer.explained(exit, unfinished, parts))
     }
@@ -165,9 +166,9 @@ impl<R: FeedReader> Pipeline<R> {
     }
 }
 
-impl<R> Drop for Pipeline<R> {
+impl<R: FeedReader> Drop for Pipeline<R> {
     fn drop(&mut self) {
         let intake = &self.writer.intake;
-        self.writer.warn_of_dropped_records(intake.waiting() + intake.unconfirmed(), &self.parts);
+        self.reader.warn_of_loss(intake.waiting() + intake.unconfirmed(), &self.writer, &self.parts);
     }
 }

@@ -8,7 +8,7 @@ use tenure_core::{
 use super::{
     Parts,
     carry_over::NextRequest,
-    reader::PacedReader,
+    reader::{BufferedReader, LiveFeed, PacedReader, UnclaimedReader},
     running::Pipeline,
     seek,
     writer::{Start, Writer},
@@ -66,10 +66,36 @@ pub(super) async fn paced(mut parts: Parts) -> Result<Pipeline<PacedReader>, Exi
     match source {
         Ok(source) => {
             reader.read_from(source, &mut writer, &parts);
-            writer.begin_recovery(&parts);
+            writer.begin_recovery(false, &parts);
         }
-        Err(reason) => writer.ending = Some(Exit::Failed(reason)),
+        Err(reason) => writer.ending = Some(Box::new(Exit::Failed(reason))),
     }
+    Ok(Pipeline::new(parts, reader, writer))
+}
+
+/// Claims the fence while the reader of a live feed keeps reading. If the feed is no longer live, the pipeline only stores
+/// the backlog, and then finishes.
+pub(super) async fn buffered(mut parts: Parts, feed: LiveFeed) -> Result<Pipeline<BufferedReader>, Exit> {
+    let finished = (!feed.is_live()).then_some(Exit::Finished);
+    let (backlog, mut reader) = (feed.backlog.clone(), UnclaimedReader::new(feed, &parts));
+    let context = parts.grant.context.clone();
+    let (claimed, replay) = reader.during(claim(&mut parts)).await?;
+    if let Some(last_write) = context.and_then(|context| context.rivals_last_write.as_ref()?.get().copied()) {
+        backlog.note_rival(last_write);
+    }
+    parts.memory.carry_overs().check(&parts.spec, &parts.grant, &claimed);
+    let started = Start { at: parts.world.now(), position: claimed.position.clone() };
+    let (reader, failure) = match reader.open(&claimed, &parts).await? {
+        (_, Some(reason)) if replay.is_none() => return Err(Exit::Failed(reason)),
+        opened => opened,
+    };
+    let mut writer = Writer::new(&parts, claimed, started);
+    writer.start_replay(replay, &parts);
+    if failure.is_none() {
+        parts.enter(PipelinePhase::Running);
+        writer.begin_recovery(reader.has_stayed_connected(), &parts);
+    }
+    writer.ending = failure.map(Exit::Failed).or(finished).map(Box::new);
     Ok(Pipeline::new(parts, reader, writer))
 }
 

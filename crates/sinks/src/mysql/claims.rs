@@ -148,8 +148,10 @@ async fn prepare_tables(pool: &Pool, claims: &mut Vec<Claim>) -> Result<(), SqlE
     // Checking a locked table takes a second, which delays every claim, so do that only once.
     let mut has_waited = false;
     for (target, shape) in shapes {
-        let result = if has_waited { shape.prepare_without_lock(pool).await } else { shape.prepare(pool).await };
-        has_waited |= shape.is_locked.load(Ordering::Relaxed);
+        let was_locked = shape.is_locked.load(Ordering::Relaxed);
+        let result =
+            if has_waited || was_locked { shape.prepare_without_lock(pool).await } else { shape.prepare(pool).await };
+        has_waited |= !was_locked && shape.is_locked.load(Ordering::Relaxed);
         match result {
             Err(error) if error.class != ErrorClass::Unavailable => {
                 fail(pool, claims, &error, |claim| claim.table.as_ref().is_some_and(|(it, _)| it.target == target));

@@ -17,7 +17,7 @@ use tenure_core::{
     id::FlowId,
 };
 use tenure_pipeline::{
-    committer::Payload,
+    committer::{Payload, RETRY_TIMEOUT},
     sink::{ClaimError, Claimed, FlowSink, Written, archive::Archive, ledger::Ledger},
 };
 use tokio::sync::oneshot;
@@ -42,9 +42,11 @@ pub(super) struct SinkHandle {
     pub(super) waiting: Arc<LockWait>,
     /// Whether the flow reads its records again if the server loses a commit.
     pub(super) resumes: bool,
+    /// Whether a write waits for a lock without a timeout. See [`must_keep_batch`](crate::retry::must_keep_batch).
+    pub(super) keeps_batch: bool,
 }
 
-/// A flow keeps its batch while its table is locked, because the feed may not be able to send the records again.
+/// A write waits for a locked table here, because each retry in the committer would delay other tables by a second.
 #[derive(Default)]
 pub(super) struct LockWait {
     reason: Mutex<Option<Reason>>,
@@ -63,14 +65,24 @@ impl SinkHandle {
 }
 
 impl LockWait {
-    /// Waits until the table is no longer known to be locked, or until the flow must stop.
-    async fn wait_for_table(&self, pool: &Pool, shape: &Shape, until: Option<&Validity>) {
+    /// Waits until the table is no longer known to be locked, or until the flow must stop. Fails once `is_late`.
+    async fn wait_for_table(
+        &self,
+        pool: &Pool,
+        shape: &Shape,
+        until: Option<&Validity>,
+        is_late: impl Fn() -> bool,
+    ) -> Result<(), Reason> {
         let may_wait =
             || !self.is_stopping.load(Ordering::Relaxed) && until.is_none_or(|it| pool.world.now() < it.get());
         while shape.is_locked.load(Ordering::Relaxed) && may_wait() {
+            if is_late() {
+                return Err(pool.locked_reason(&shape.target));
+            }
             *self.reason.lock() = Some(pool.locked_reason(&shape.target));
             Box::pin(shape.test_lock(pool)).await;
         }
+        Ok(())
     }
 
     /// Notes the result of a write, and returns true if the write must be repeated.
@@ -94,16 +106,20 @@ impl FlowSink for SinkHandle {
     }
 
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
-        let SinkHandle { hub, shape, rejections, waiting, .. } = self.clone();
+        let SinkHandle { hub, shape, rejections, waiting, keeps_batch, .. } = self.clone();
         let (grant, until) = (permit.grant.clone(), permit.until.cloned());
         Box::pin(async move {
             let rejected_before = if batch.replayed.is_empty() { rejections.of(&grant.flow) } else { 0 };
             let load = Arc::new(Load { batch, shape, rejected_before, invalid: AtomicU64::new(0) });
+            let deadline = (!keeps_batch).then(|| hub.pool.world.now().after(RETRY_TIMEOUT));
+            let is_late = || deadline.is_some_and(|deadline| hub.pool.world.now() >= deadline);
             let mut written = loop {
-                waiting.wait_for_table(&hub.pool, &load.shape, until.as_ref()).await;
+                if let Err(locked) = waiting.wait_for_table(&hub.pool, &load.shape, until.as_ref(), is_late).await {
+                    break Written::Failed(locked);
+                }
                 let permit = Permit { grant: &grant, until: until.as_ref() };
                 let written = hub.group.write(permit, seq, Arc::clone(&load.shape.target), Arc::clone(&load)).await;
-                if !waiting.continues_after(&written) {
+                if !waiting.continues_after(&written) || is_late() {
                     break written;
                 }
             };

@@ -56,6 +56,7 @@ pub use self::{
 use crate::{
     optional::{OptionalHub, OptionalSink},
     rejections::RejectionStreaks,
+    retry::must_keep_batch,
 };
 
 /// Number of transactions that a node runs at the same time in one database.
@@ -120,7 +121,8 @@ impl OptionalHub for MySqlHub {
         let Sink::MySql(sink) = &spec.sink else { unreachable!("the hub was chosen by the sink's kind") };
         let (shape, about) = (self.shapes.of(sink), position_scope(spec).into());
         let resumes = guarantees(spec).replay == Replay::Resumes;
-        Arc::new(SinkHandle { hub: self, shape, about, rejections, waiting: Arc::default(), resumes })
+        let keeps_batch = must_keep_batch(spec);
+        Arc::new(SinkHandle { hub: self, shape, about, rejections, waiting: Arc::default(), resumes, keeps_batch })
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, HashMap},
     sync::{
-        Arc, Weak,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -64,16 +64,17 @@ pub(super) struct Layout {
 
 /// Lets flows with the same table and columns share one [`Shape`].
 #[derive(Default)]
-pub(super) struct Shapes(Mutex<HashMap<(Target, String), Weak<Shape>>>);
+pub(super) struct Shapes(Mutex<HashMap<(Target, String), Arc<Shape>>>);
 
 impl Shapes {
     pub(super) fn of(&self, sink: &MySqlSink) -> Arc<Shape> {
         let shape = Arc::new(Shape::of(sink));
         let key = (Arc::clone(&shape.target), shape.definitions.clone());
         let mut all = self.0.lock();
-        all.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            all.retain(|_, shape| shape.strong_count() > 0);
-            all.insert(key, Arc::downgrade(&shape));
+        all.get(&key).cloned().unwrap_or_else(|| {
+            // A lock is remembered between a flow's attempts, so that it delays the other tables only once.
+            all.retain(|_, shape| Arc::strong_count(shape) > 1 || shape.is_locked.load(Ordering::Relaxed));
+            all.insert(key, Arc::clone(&shape));
             shape
         })
     }

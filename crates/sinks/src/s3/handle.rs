@@ -21,7 +21,7 @@ use tenure_pipeline::sink::{
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
 use super::{S3Hub, archive::S3Archive, file::Schema, log::FileLog, upload::Upload};
-use crate::rejections::RejectionStreaks;
+use crate::{rejections::RejectionStreaks, retry::must_keep_batch};
 
 /// Limits the number of batches that are encoded at the same time. Each needs a thread and a copy of its values.
 static ENCODERS: Semaphore = Semaphore::const_new(4);
@@ -49,13 +49,15 @@ struct State {
     newest: Option<FileCommit>,
     /// The last error of the write that is being retried.
     error: Option<Reason>,
-    is_stopping: bool,
+    /// Whether a failed upload is repeated. See [`must_keep_batch`]. A stop ends the retries.
+    keeps_batch: bool,
 }
 
 impl SinkHandle {
     pub(super) fn new(hub: Arc<S3Hub>, spec: &Spec, sink: &S3Sink, rejections: RejectionStreaks) -> SinkHandle {
         let (flow, about, schema, period) = (spec.id.clone(), position_scope(spec), Schema::of(sink), sink.period());
-        SinkHandle(Arc::new(FlowFiles { hub, flow, about, schema, period, rejections, state: Mutex::default() }))
+        let state = Mutex::new(State { keeps_batch: must_keep_batch(spec), ..State::default() });
+        SinkHandle(Arc::new(FlowFiles { hub, flow, about, schema, period, rejections, state }))
     }
 }
 
@@ -108,7 +110,6 @@ impl FlowFiles {
             return Ok(Written::Fenced { by: self.log().newest().await?.map_or(grant.token, |newest| newest.token) });
         };
         let mut upload = self.encode(batch, &previous).await?;
-        // The batch holds minutes of records that the feed may not send again, so it is kept throughout an outage.
         let mut refusals = 0;
         let written = loop {
             let error = match Box::pin(upload.send(self.log(), &previous)).await {
@@ -116,7 +117,7 @@ impl FlowFiles {
                 Err(error) => error,
             };
             refusals += u32::from(error.code != Code::SinkUnreachable);
-            if refusals > MAX_REFUSALS || self.state().is_stopping {
+            if refusals > MAX_REFUSALS || !self.state().keeps_batch {
                 return Err(error);
             }
             self.state().error = Some(error);
@@ -194,7 +195,7 @@ impl FlowSink for SinkHandle {
     }
 
     fn begin_stop(&self) -> bool {
-        self.0.state().is_stopping = true;
+        self.0.state().keeps_batch = false;
         false
     }
 

@@ -16,6 +16,7 @@ use crate::{
     driver::{Driver, DriverError, If, JournalRow, Space},
     entry::{decode, encode},
     expiry::{LeaseRow, LeaseRowStatus, ServerLease},
+    health::Health,
     random::random_u64,
     settings::REQUEST_TIMEOUT,
 };
@@ -45,7 +46,7 @@ pub async fn lease_tags(
     driver: Arc<dyn Driver>,
     scale: TimeoutScale,
 ) -> Result<BTreeMap<ServerLease, BTreeSet<u64>>, DriverError> {
-    let rows = rows(&Database::new(driver, scale), Instant::now() + scale.apply(REQUEST_TIMEOUT)).await?;
+    let rows = rows(&Database::new(driver, Health::new(scale)), Instant::now() + scale.apply(REQUEST_TIMEOUT)).await?;
     let mut tags: BTreeMap<ServerLease, BTreeSet<u64>> = BTreeMap::new();
     for row in rows.into_values() {
         let tag = row.tag;

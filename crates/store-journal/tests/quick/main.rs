@@ -9,3 +9,4 @@ mod doubt;
 mod failing;
 mod forgotten;
 mod formats;
+mod outage;

@@ -40,6 +40,8 @@ const MAX_BACKLOG: u32 = 4096;
 /// Size of a connection's read buffer. A reader sends only its handshake and its subscription.
 const READ_BUFFER_BYTES: usize = 256;
 const HELLO: &str = "SUBSCRIBE {feed} FROM {position}\n";
+/// The subscription of a flow that cannot resume. A reconnect would repeat the feed from its first record.
+const LIVE_HELLO: &str = "SUBSCRIBE {feed} FROM 0\n";
 
 /// The configuration of a feed server.
 #[derive(Clone)]
@@ -52,12 +54,14 @@ pub(crate) struct Plan {
     pub(crate) record_bytes: usize,
     /// Whether to serve WebSockets over TLS instead of plain TCP.
     pub(crate) is_wss: bool,
+    /// Whether the flows subscribe without their position, which makes their feeds live.
+    pub(crate) is_live: bool,
 }
 
 impl Plan {
     /// Configures TCP feeds with records of about 100 bytes.
     pub(crate) fn tcp(feeds: Range<usize>, rate: usize) -> Plan {
-        Plan { feeds, rate, record_bytes: records::MIN_RECORD_BYTES, is_wss: false }
+        Plan { feeds, rate, record_bytes: records::MIN_RECORD_BYTES, is_wss: false, is_live: false }
     }
 
     /// Returns the records per second of all feeds together.
@@ -133,11 +137,12 @@ impl Feeds {
 
     /// Returns the `source` of the flows that read from this server.
     pub(crate) fn source(&self) -> Value {
+        let hello = if self.plan().is_live { LIVE_HELLO } else { HELLO };
         if self.plan().is_wss {
             let url = format!("wss://{}/", self.address);
-            json!({ "websocket": { "url": url, "hello": HELLO, "tls_ca": self.certificate.path() } })
+            json!({ "websocket": { "url": url, "hello": hello, "tls_ca": self.certificate.path() } })
         } else {
-            json!({ "tcp": { "address": self.address.to_string(), "hello": HELLO } })
+            json!({ "tcp": { "address": self.address.to_string(), "hello": hello } })
         }
     }
 

@@ -7,10 +7,11 @@
 //!
 //! In addition to the variables in `harness/mod.rs`, these environment variables apply:
 //!
-//! - `TENURE_BENCH_SHAPES`: the shapes to measure, separated by commas. The default is all of them: `postgres`, `wss`
-//!   (WebSockets over TLS with 300-byte records, into PostgreSQL), `sqlite`, `mongodb` and `mysql`.
-//! - `TENURE_BENCH_FEEDS`: the numbers of feeds, separated by commas. The default is `10000,1000` for `postgres` and
-//!   `mysql`, and `1000` for the other shapes.
+//! - `TENURE_BENCH_SHAPES`: the shapes to measure, separated by commas. The default is all of them: `postgres`, `live`
+//!   (the same, but the flows cannot resume), `wss` (WebSockets over TLS with 300-byte records, into PostgreSQL),
+//!   `sqlite`, `mongodb` and `mysql`.
+//! - `TENURE_BENCH_FEEDS`: the numbers of feeds, separated by commas. The default is `10000,1000` for `postgres`,
+//!   `live` and `mysql`, and `1000` for the other shapes.
 //! - `TENURE_BENCH_SECONDS`: how long costs are measured in each run. The default is 5. Latency is measured afterwards,
 //!   for half as long.
 //! - `TENURE_BENCH_RECORD_BYTES`: the approximate size of a record, at least 100. The default is 300 for `wss`, and 100
@@ -45,7 +46,7 @@ use crate::{
     },
 };
 
-const SHAPES: [&str; 5] = ["postgres", "wss", "sqlite", "mongodb", "mysql"];
+const SHAPES: [&str; 6] = ["postgres", "live", "wss", "sqlite", "mongodb", "mysql"];
 /// Time for which records flow before the measurement. It is long enough for every feed to send its first record, and
 /// for the node to write the start of every flow to the gap ledger, which is a cost that does not recur.
 const WARM_UP_PERIOD: Duration = Duration::from_secs(15);
@@ -74,6 +75,15 @@ const GOALS: &[(&str, Goal)] = &[
     (TAIL_LATENCY, Goal::Max(250.0)),
 ];
 
+/// The goals for live feeds, whose backlogs should cost almost nothing while the sink keeps up.
+const LIVE_GOALS: &[(&str, Goal)] = &[
+    (DATABASE_CPU, Goal::MaxRatio(1.05, RELEASE)),
+    (WAL, Goal::MaxRatio(1.05, RELEASE)),
+    (NODE_CPU, Goal::MaxRatio(1.05, RELEASE)),
+    (MEMORY, Goal::MaxRatio(1.05, RELEASE)),
+    (TAIL_LATENCY, Goal::Max(250.0)),
+];
+
 type Figures = Vec<(&'static str, f64)>;
 
 #[tokio::main(flavor = "current_thread")]
@@ -88,15 +98,17 @@ async fn main() {
     }
     let contestants = Contestant::all(&[]);
     for shape in selected {
-        let default: &[usize] = if ["postgres", "mysql"].contains(&shape) { &[10_000, 1_000] } else { &[1_000] };
+        let default: &[usize] =
+            if ["postgres", "live", "mysql"].contains(&shape) { &[10_000, 1_000] } else { &[1_000] };
         for feeds in harness::sizes("TENURE_BENCH_FEEDS", default) {
             let is_wss = shape == "wss";
             let record_bytes =
                 harness::positive("TENURE_BENCH_RECORD_BYTES", if is_wss { 300 } else { MIN_RECORD_BYTES });
             assert!(record_bytes >= MIN_RECORD_BYTES, "TENURE_BENCH_RECORD_BYTES must be at least {MIN_RECORD_BYTES}");
-            let plan = Plan { feeds: 0..feeds, rate: 1, record_bytes, is_wss };
+            let plan = Plan { feeds: 0..feeds, rate: 1, record_bytes, is_wss, is_live: shape == "live" };
             match shape {
                 "postgres" => compare(postgres::start().await, &plan, &contestants, GOALS).await,
+                "live" => compare(postgres::start().await, &plan, &contestants, LIVE_GOALS).await,
                 "wss" => compare(postgres::start().await, &plan, &contestants, &[]).await,
                 "sqlite" => compare(sqlite::Sqlite::new(), &plan, &contestants, &[]).await,
                 #[cfg(feature = "mongodb")]
@@ -122,8 +134,9 @@ async fn main() {
 /// Measures the baseline and every contestant in each round, and prints the results.
 async fn compare<D: Database>(mut database: D, plan: &Plan, contestants: &[Contestant], goals: &[(&str, Goal)]) {
     let transport = if plan.is_wss { "WebSockets over TLS" } else { "TCP feeds" };
+    let kind = if plan.is_live { "live " } else { "" };
     let title = format!(
-        "{} {transport}, one {}-byte record per second each, into {}",
+        "{} {kind}{transport}, one {}-byte record per second each, into {}",
         plan.feeds.len(),
         plan.record_bytes,
         D::NAME

@@ -28,6 +28,7 @@ mod http_source;
 mod inputs;
 mod journal;
 mod ledger_privileges;
+mod live;
 mod manual;
 mod metrics;
 mod power_loss;

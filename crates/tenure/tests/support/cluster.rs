@@ -74,7 +74,7 @@ pub(crate) struct Bed {
     /// Additional arguments for every node.
     arguments: &'static [&'static str],
     /// The URL of the database that holds the store, or `None` for the embedded store.
-    store: Option<String>,
+    pub(crate) store: Option<String>,
 }
 
 impl Bed {

@@ -1,5 +1,9 @@
 {{- $name := include "tenure.name" . }}
 {{- $peers := printf "%s-peers.%s.svc" $name .Release.Namespace }}
+{{- $size := "4Gi" }}
+{{- range lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "volumeClaimTemplates" list }}
+{{- $size = .spec.resources.requests.storage }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -84,12 +88,13 @@ spec:
           {{- with .Values.extraEnvFrom }}
           envFrom: {{- toYaml . | nindent 12 }}
           {{- end }}
-          # Never use /readyz here: a cluster that has lost its quorum would have all of its containers killed.
+          # Never use /readyz here: an outage of the store would kill all containers, and disconnect their feeds.
           livenessProbe:
             httpGet: { path: /healthz, port: api }
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+          # While the store is unavailable, no pod is ready, so the disruption budget allows no eviction.
           readinessProbe:
             httpGet: { path: /readyz, port: api }
             periodSeconds: 5
@@ -116,4 +121,4 @@ spec:
         storageClassName: {{ . | quote }}
         {{- end }}
         resources:
-          requests: { storage: {{ .Values.persistence.size | quote }} }
+          requests: { storage: {{ .Values.persistence.size | default $size | quote }} }

@@ -4,7 +4,11 @@ use std::time::Duration;
 
 use comfy_table::{Cell, Color};
 use tenure_api::views::{AvailabilityView, FlowAvailabilityView, GapView, GapsView};
-use tenure_core::flow::{gap::MAX_GAPS_PER_FLOW, reason::Code, spec::Span};
+use tenure_core::flow::{
+    gap::{GapRecords, MAX_GAPS_PER_FLOW, reasons},
+    reason::Code,
+    spec::Span,
+};
 
 use crate::commands::{
     client::Client,
@@ -63,7 +67,8 @@ impl History {
             for gap in &view.gaps {
                 let mut cells = gap_row(gap).map(Cell::new);
                 if gap.kind == "failure" {
-                    cells[3] = cells[3].clone().fg(Color::Red);
+                    let is_delayed = gap.records.as_deref() == Some(GapRecords::Delayed.as_str());
+                    cells[3] = cells[3].clone().fg(if is_delayed { Color::Yellow } else { Color::Red });
                 }
                 table.add_row(cells.into_iter().take(columns).collect::<Vec<_>>());
             }
@@ -111,18 +116,25 @@ fn gap_row(gap: &GapView) -> [String; 7] {
     let why = format!("{} ({})", gap.title, gap.reason);
     let mark = if gap.is_start_exact { "" } else { "~" };
     let records = gap.missing.map_or_else(|| show::or_dash(gap.records.as_ref()), |it| format!("{it} missing"));
-    let (end, length) = if is_loss(gap) { ("-".to_owned(), "-".to_owned()) } else { (end, length(gap.duration_ms)) };
+    let (end, length) = if is_instant(gap) { ("-".to_owned(), "-".to_owned()) } else { (end, length(gap.duration_ms)) };
     [format!("{start}{mark}"), end, length, why, positions, records, detail(gap)]
 }
 
-/// True if the row records messages that a broker has lost. Such a row has a time, but no duration.
+/// True if the row records messages that a broker has lost, or records that were lost from a backlog.
 fn is_loss(gap: &GapView) -> bool {
-    gap.reason == Code::Gap.as_str()
+    [Code::Gap.as_str(), reasons::BACKLOG_FULL, reasons::BACKLOG_DISCARDED, reasons::SPOOL_DAMAGED]
+        .contains(&gap.reason.as_str())
+}
+
+/// True if the row records an event, which has a time but no duration.
+fn is_instant(gap: &GapView) -> bool {
+    gap.kind == "failure" && gap.ended_at.is_some() && gap.duration_ms == 0
 }
 
 fn detail(gap: &GapView) -> String {
     let label = if is_loss(gap) { "latest loss" } else { "last error" };
-    gap.last_error.as_ref().map_or_else(|| gap.detail.clone(), |last| format!("{}; {label}: {last}", gap.detail))
+    let last = gap.last_error.as_ref().filter(|last| **last != gap.detail);
+    last.map_or_else(|| gap.detail.clone(), |last| format!("{}; {label}: {last}", gap.detail))
 }
 
 fn gaps_summary(view: &GapsView, since: Span) -> Vec<String> {
@@ -135,7 +147,7 @@ fn gaps_summary(view: &GapsView, since: Span) -> Vec<String> {
         }
         (None, None) => format!("{} was not meant to run {period}", view.flow),
         (None, Some(share)) => {
-            let lost = lost(view.failed_ms, view.planned_ms);
+            let lost = lost(view.failed_ms, view.delayed_ms, view.planned_ms);
             format!("{}: availability {} {period}; {gaps}{lost}", view.flow, percent(share))
         }
     }];
@@ -172,7 +184,7 @@ fn availability_summary(view: &AvailabilityView, labels: &str, since: Span) -> V
     let recorded = show::count(view.flows.len().saturating_sub(view.flows_not_recorded), "flow");
     let mut lines = vec![match view.availability {
         Some(share) => {
-            let lost = lost(view.failed_ms, view.planned_ms);
+            let lost = lost(view.failed_ms, view.delayed_ms, view.planned_ms);
             format!("{labels}: availability {} in the last {since}, over {recorded}{lost}", percent(share))
         }
         None if view.flows_not_recorded > 0 => format!("{labels}: the availability is unknown"),
@@ -202,8 +214,12 @@ fn availability_summary(view: &AvailabilityView, labels: &str, since: Span) -> V
     lines
 }
 
-fn lost(failed_ms: u64, planned_ms: u64) -> String {
-    let parts = [(failed_ms, "lost to failures"), (planned_ms, "lost to moves and restarts")];
+fn lost(failed_ms: u64, delayed_ms: u64, planned_ms: u64) -> String {
+    let parts = [
+        (failed_ms.saturating_sub(delayed_ms), "lost to failures"),
+        (delayed_ms, "with records delayed"),
+        (planned_ms, "spent on moves and restarts"),
+    ];
     parts.iter().filter(|(ms, _)| *ms > 0).map(|(ms, what)| format!(", {} {what}", length(*ms))).collect()
 }
 
@@ -257,6 +273,12 @@ mod tests {
             gap_row(&serde_json::from_value(gap).unwrap()).join("|"),
             format!("2026-03-01 09:30:00|-|-|Lost (gap)|{shown}.. -> 9|4 missing|first; latest loss: second")
         );
+    }
+
+    #[test]
+    fn a_delay_is_not_described_as_lost_time() {
+        assert_eq!(lost(30_000, 30_000, 0), ", 30.0s with records delayed");
+        assert_eq!(lost(32_000, 30_000, 0), ", 2.0s lost to failures, 30.0s with records delayed");
     }
 
     #[test]

@@ -25,6 +25,7 @@ use super::{
 use crate::support::grant;
 
 mod feed;
+mod live;
 
 /// How an attempt ends.
 #[derive(Clone, Copy, PartialEq, Debug)]

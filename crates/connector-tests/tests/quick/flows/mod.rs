@@ -2,11 +2,13 @@
 
 mod accounting;
 mod acks;
+mod backlogs;
 mod connectors;
 mod conversation;
 mod http_data;
 mod interruptions;
 mod linger;
+mod live_stage;
 mod logins;
 mod model;
 mod pipeline;

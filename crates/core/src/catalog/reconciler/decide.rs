@@ -25,7 +25,7 @@ impl Reader {
     /// Returns the next commit, or `None` if there is nothing to write now.
     pub(super) fn decide(&mut self, case: CatalogCase<'_>) -> Option<CatalogCommit> {
         if case.catalog.value.forget {
-            return Some(self.tear_down(case));
+            return self.tear_down(case);
         }
         // Write nothing unless the latest read of the catalog succeeded. Changes computed from an earlier read may be
         // out of date.
@@ -44,7 +44,8 @@ impl Reader {
         if put.is_empty() && !are_claims_unknown(case) {
             self.shift_hours(case, &mut sync);
             let policy = case.catalog.value.document.removals;
-            remove = self.removals.next(&mut sync, policy, |due| removable(state, due.iter()).len());
+            remove =
+                self.removals.next(&mut sync, policy, case.known.has_backlog, |due| removable(state, due.iter()).len());
         }
         let is_at_rest = put.is_empty() && remove.is_empty() && sync == *case.sync;
         (!is_at_rest).then(|| self.commit(put, remove, Some(sync)))
@@ -55,11 +56,14 @@ impl Reader {
     }
 
     /// Handles a catalog that the user removed together with its flows: removes the flows, and then the catalog.
-    fn tear_down(&self, CatalogCase { known, sync, .. }: CatalogCase<'_>) -> CatalogCommit {
-        let left = known.state.flows.iter().filter(|(_, flow)| is_kept_by(&flow.value, &self.owner));
-        let remove = removable(known.state, left.map(|(id, _)| id));
+    fn tear_down(&self, CatalogCase { known, sync, .. }: CatalogCase<'_>) -> Option<CatalogCommit> {
+        let mut left = known.state.flows.iter().filter(|(_, flow)| is_kept_by(&flow.value, &self.owner));
+        let remove = removable(known.state, left.clone().map(|(id, _)| id).filter(|id| !(known.has_backlog)(id)));
+        if remove.is_empty() && left.next().is_some() {
+            return None;
+        }
         let sync = (!remove.is_empty()).then(|| sync.clone());
-        self.commit(Vec::new(), remove, sync)
+        Some(self.commit(Vec::new(), remove, sync))
     }
 
     fn creations(&mut self, state: &ClusterState) -> Vec<Document> {

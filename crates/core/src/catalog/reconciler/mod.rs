@@ -33,6 +33,8 @@ pub struct Knowledge<'a> {
     pub session: Option<SessionId>,
     /// Returns the activity of a flow, as reported by its holder.
     pub activity: &'a dyn Fn(&FlowId) -> Activity,
+    /// Returns whether a flow has a backlog. Its removal then waits, because a removal would discard the backlog.
+    pub has_backlog: &'a dyn Fn(&FlowId) -> bool,
 }
 
 /// Identifies a `Reader`, which holds the in-memory reconciliation state of one catalog. Inputs carry this ID so that

@@ -15,6 +15,11 @@ pub struct ResumeEvidence {
     pub resumed_from: Option<String>,
     /// Whether the upstream sent the record at `resumed_from` again.
     pub has_overlap: bool,
+    /// Whether a live feed was read into its backlog throughout the gap.
+    pub has_stayed_connected: bool,
+    /// Whether `resumed_from` is the last position of an earlier connection whose records waited in a backlog. The
+    /// evidence then covers only part of the gap, so it can prove a loss but not its absence.
+    pub follows_backlog: bool,
     /// The positions of the first new records, at most [`SAMPLED_POSITIONS`].
     pub positions: Vec<String>,
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Gap, GapKey, GapKind, GapRecords, Interruption, ResumeEvidence, SinkTime, reasons};
+use super::{BacklogEvent, Gap, GapKey, GapKind, GapRecords, Interruption, ResumeEvidence, SinkTime, reasons};
 use crate::{
     flow::{
         Reason,
@@ -18,7 +18,7 @@ use crate::{
 pub const STALL_THRESHOLD: Duration = Duration::from_secs(3);
 /// Stalls that are less than this far apart are recorded as one gap.
 const STALL_MERGE_WINDOW: Duration = Duration::from_secs(1);
-/// Losses at a broker that are less than this far apart are recorded as one gap.
+/// Losses of the same kind that are less than this far apart are recorded as one gap.
 const LOSS_MERGE_WINDOW: Duration = Duration::from_secs(60);
 
 /// The contents of a fence row before a claim changed it.
@@ -88,6 +88,17 @@ pub enum GapEvent {
         /// The messages that are missing.
         loss: BrokerLoss,
     },
+    /// The flow's writer has reached an event in the backlog.
+    Backlog {
+        /// The sequence number of the last batch.
+        seq: u64,
+        /// When the writer reached the event.
+        at: Moment,
+        /// How long before `at` the affected records arrived.
+        age: Duration,
+        /// What happened.
+        event: BacklogEvent,
+    },
 }
 
 /// One instant, read on the node's clock and on the sink's clock. The ledger uses the sink's clock for all times, so
@@ -128,6 +139,7 @@ pub fn record(gaps: &mut Vec<Gap>, flow: &FlowId, token: Token, event: &GapEvent
             ledger.silence(*seq, (*from, *to), *has_recovered, position)
         }
         GapEvent::Lost { seq, at, loss } => ledger.lose(*seq, *at, loss),
+        GapEvent::Backlog { seq, at, age, event } => ledger.note_backlog(*seq, *at, *age, event),
     }
 }
 
@@ -237,8 +249,20 @@ impl FlowGaps<'_> {
         } else if gap.position_after.is_some() && gap.position_after.as_ref() != first {
             return;
         }
+        if evidence.follows_backlog {
+            if gap.reason != reasons::FIRST_START
+                && *gap.records.get_or_insert(GapRecords::Unknown) == GapRecords::Unknown
+                && let (GapRecords::Missing, missing) = evidence.judge(evidence.resumed_from.as_deref())
+            {
+                (gap.position_before, gap.position_after) = (evidence.resumed_from.clone(), first.cloned());
+                (gap.records, gap.missing) = (Some(GapRecords::Missing), missing);
+            }
+            return;
+        }
         gap.position_after = first.cloned();
-        if gap.reason != reasons::FIRST_START {
+        if evidence.has_stayed_connected && gap.kind != GapKind::Stopped && gap.reason != Code::Quiet.as_str() {
+            gap.records.get_or_insert(GapRecords::Delayed);
+        } else if gap.reason != reasons::FIRST_START {
             let (records, missing) = evidence.judge(gap.position_before.as_deref());
             (gap.records, gap.missing) = (Some(records), missing);
         }
@@ -265,14 +289,38 @@ impl FlowGaps<'_> {
         self.gaps.push(gap);
     }
 
-    /// Records a loss as a gap without a duration, because any time without a reader has a gap of its own.
     fn lose(&mut self, seq: u64, at: Moment, loss: &BrokerLoss) {
+        let records = if loss.count.is_some() { GapRecords::Missing } else { GapRecords::Unknown };
+        self.add_instant(seq, at, (Code::Gap.as_str(), records), loss);
+    }
+
+    fn note_backlog(&mut self, seq: u64, at: Moment, age: Duration, event: &BacklogEvent) {
+        let detail = match age.as_secs() {
+            0 => event.detail().to_owned(),
+            seconds => format!("{}; this concerns the feed from about {seconds} s earlier", event.detail()),
+        };
+        let stop = self.open_gap().filter(|_| matches!(event, BacklogEvent::Discarded(_))).cloned();
+        let loss = BrokerLoss { detail, count: event.missing(), position_before: None, position_after: None };
+        self.add_instant(seq, at, event.classify(), &loss);
+        // The flow is still stopped, and only the latest gap can be open.
+        if let Some((stop, loss)) = stop.zip(self.gaps.last()) {
+            self.gaps.push(Gap {
+                key: GapKey { part: loss.key.part + 1, ..loss.key },
+                started_at: loss.started_at,
+                ..stop
+            });
+        }
+    }
+
+    /// Records a loss as a gap without a duration, because any time without a writer has a gap of its own.
+    fn add_instant(&mut self, seq: u64, at: Moment, (reason, records): (&'static str, GapRecords), loss: &BrokerLoss) {
         let (time, token) = (self.clock.at(at), self.token);
         if let Some(open) = self.open_gap() {
             (open.ended_at, open.records) = (Some(time.max(open.started_at)), Some(GapRecords::Unknown));
         }
         let is_recent_loss = |gap: &&mut Gap| {
-            gap.reason == Code::Gap.as_str()
+            gap.reason == reason
+                && reason != Code::SourceClosed.as_str()
                 && gap.key.token == token
                 && gap.started_at >= time - LOSS_MERGE_WINDOW.as_millis() as i64
         };
@@ -281,13 +329,13 @@ impl FlowGaps<'_> {
             (gap.last_error, gap.position_after) = (Some(loss.detail.clone()), loss.position_after.clone());
             return;
         }
-        let gap = self.next_gap(seq, &Interruption::failure(&loss.reason(), Some(at)), time);
+        let gap = self.next_gap(seq, &Interruption { reason, ..Interruption::failure(&loss.reason(), Some(at)) }, time);
         self.gaps.push(Gap {
             ended_at: Some(gap.started_at),
             last_commit_at: Some(time),
             position_before: loss.position_before.clone(),
             position_after: loss.position_after.clone(),
-            records: Some(if loss.count.is_some() { GapRecords::Missing } else { GapRecords::Unknown }),
+            records: Some(records),
             missing: loss.count,
             ..gap
         });

@@ -5,6 +5,7 @@
 //! from the flow's rows, so a problem with the ledger can never fail a commit.
 
 pub mod availability;
+mod backlog_event;
 mod evidence;
 mod ledger;
 #[cfg(test)]
@@ -14,6 +15,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use self::{
+    backlog_event::BacklogEvent,
     evidence::{ResumeEvidence, SAMPLED_POSITIONS},
     ledger::{FenceBefore, GapEvent, STALL_THRESHOLD, SinkClock, record},
 };
@@ -44,6 +46,14 @@ pub mod reasons {
     pub const SEEK: &str = "seek";
     /// The flow stayed connected, but its sink took a long time to confirm a write.
     pub const SINK_STALLED: &str = "sink_stalled";
+    /// The flow's backlog was full.
+    pub const BACKLOG_FULL: &str = "backlog_full";
+    /// The flow was terminated or removed while it had a backlog.
+    pub const BACKLOG_DISCARDED: &str = "backlog_discarded";
+    /// Part of the flow's backlog could not be read from the spool.
+    pub const SPOOL_DAMAGED: &str = "spool_damaged";
+    /// The backlog of an earlier holder was stored after newer records.
+    pub const STORED_LATE: &str = "stored_late";
 }
 
 /// One interruption of a flow, which is one row of the table `tenure_gaps`. An object store keeps it as JSON.
@@ -108,7 +118,8 @@ pub enum GapKind {
 pub enum GapRecords {
     /// The feed resumed at or before the stored position.
     Replayed,
-    /// The feed numbers its records consecutively and skipped some numbers, or a broker deleted unread messages.
+    /// The feed numbers its records consecutively and skipped some numbers, a broker deleted unread messages, or records
+    /// were dropped from a backlog.
     Missing,
     /// Tenure cannot determine whether records are missing.
     Unknown,

@@ -49,7 +49,7 @@ impl Course {
 
 fn evidence(sends_position: bool, from: &str, positions: &[&str]) -> ResumeEvidence {
     let positions = positions.iter().map(|it| it.to_string()).collect();
-    ResumeEvidence { sends_position, resumed_from: Some(from.to_owned()), has_overlap: false, positions }
+    ResumeEvidence { sends_position, resumed_from: Some(from.to_owned()), positions, ..Default::default() }
 }
 
 #[test]
@@ -257,4 +257,21 @@ fn a_loss_of_unknown_size_has_no_count() {
     let mut course = Course::default();
     course.apply(token(0), lost(1, 1_000, None));
     assert_eq!((course.gaps[0].records, course.gaps[0].missing), (Some(Unknown), None));
+}
+
+#[test]
+fn the_positions_after_a_backlog_can_prove_a_loss_but_not_its_absence() {
+    for (positions, expected) in [
+        (["31", "32", "33"], (Some(GapRecords::Unknown), None)),
+        (["41", "42", "43"], (Some(GapRecords::Missing), Some(10))),
+    ] {
+        let mut course = Course::default();
+        course.claim((5, 1_000), GapKind::Failure, "sink_unreachable", None);
+        for evidence in
+            [ResumeEvidence::default(), ResumeEvidence { follows_backlog: true, ..evidence(false, "30", &positions) }]
+        {
+            course.apply(token(1), GapEvent::Resumed { opened: Moment(9_000), committed: None, evidence });
+        }
+        assert_eq!((course.gaps[0].records, course.gaps[0].missing), expected);
+    }
 }

@@ -504,7 +504,7 @@ proptest! {
         view.nodes.remove(lost as usize);
         for flow in &mut view.flows {
             flow.location = match flow.location {
-                Location::On { node, .. } if node == lost => Location::Nowhere(Why::HolderGone { node: gone.clone(), timed_out: false }),
+                Location::On { node, .. } if node == lost => Location::Nowhere(Why::HolderGone { node: gone.clone(), timed_out: false, has_died: false }),
                 Location::On { node, .. } if node > lost => on(node - 1),
                 ref place => place.clone(),
             };
@@ -592,7 +592,7 @@ proptest! {
                 let after = if node > lost { node - 1 } else { node };
                 let gone = node == lost;
                 orphans += usize::from(gone);
-                flow.location = if gone { Location::Nowhere(Why::HolderGone { node: name.clone(), timed_out: false }) } else { on(after) };
+                flow.location = if gone { Location::Nowhere(Why::HolderGone { node: name.clone(), timed_out: false, has_died: false }) } else { on(after) };
             }
         }
         let plan = planned(&view);

@@ -32,6 +32,7 @@ pub(crate) struct World {
     /// Whether the reconciler crashes right after its next commit.
     crashes_after_commit: bool,
     statuses: BTreeMap<CatalogName, CatalogStatus>,
+    with_backlog: Vec<FlowId>,
     output: Vec<String>,
 }
 
@@ -90,6 +91,7 @@ impl World {
             sources: BTreeMap::new(),
             crashes_after_commit: false,
             statuses: BTreeMap::new(),
+            with_backlog: Vec::new(),
             output: Vec::new(),
         }
     }
@@ -119,6 +121,8 @@ impl World {
                     ..Flow::clone(&self.state.flows[&id(number)].value)
                 });
             }),
+            ["backlogs", "stored"] => self.with_backlog.clear(),
+            ["backlogs", which] => self.with_backlog.extend(numbers(which).map(id)),
             ["approve"] => self.sync().approved = Some(self.status().held_removals.unwrap().digest),
             ["approve", "wave", number] => {
                 let digest = failed_waves(&self.status())[number.parse::<usize>().unwrap() - 1].digest;
@@ -177,7 +181,14 @@ impl World {
             Some(flow) if runs(&flow.value) => Activity::Steady,
             _ => Activity::Idle,
         };
-        let known = Knowledge { state: &self.state, at: self.at, session: Some(SessionId(1)), activity: &activity };
+        let has_backlog = |id: &FlowId| self.with_backlog.contains(id);
+        let known = Knowledge {
+            state: &self.state,
+            at: self.at,
+            session: Some(SessionId(1)),
+            activity: &activity,
+            has_backlog: &has_backlog,
+        };
         let mut results = Vec::new();
         for effect in self.machine.step(self.now, known, input) {
             match effect {

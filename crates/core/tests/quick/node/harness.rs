@@ -175,6 +175,7 @@ impl Harness {
             | Effect::Validity(_)
             | Effect::Start(..)
             | Effect::Halt { .. }
+            | Effect::CloseReader { .. }
             | Effect::Abort(_)
             | Effect::CloseFence(..)
             | Effect::HandOver(..)
@@ -207,6 +208,7 @@ impl Harness {
             Effect::ReopenInbox
             | Effect::Validity(_)
             | Effect::Halt { .. }
+            | Effect::CloseReader { .. }
             | Effect::Abort(_)
             | Effect::RecordFenced(..)
             | Effect::Complete(..)
@@ -246,6 +248,7 @@ impl Harness {
             | Effect::Renew(_)
             | Effect::ReopenInbox
             | Effect::Validity(_)
+            | Effect::CloseReader { .. }
             | Effect::Abort(_)
             | Effect::RecordFenced(..)
             | Effect::Complete(..)
@@ -474,11 +477,11 @@ fn shown(flow: &FlowId, local: &Local) -> String {
 
 // --- parsing and test data ---------------------------------------------------------------------
 
-fn id(name: &str) -> FlowId {
+pub(super) fn id(name: &str) -> FlowId {
     FlowId::new(name).unwrap()
 }
 
-fn node(name: &str) -> NodeName {
+pub(super) fn node(name: &str) -> NodeName {
     NodeName::new(name).unwrap()
 }
 
@@ -497,11 +500,13 @@ fn each(flows: &str) -> impl Iterator<Item = String> + use<> {
 }
 
 /// Builds a flow that writes to a database. If `strict` is true, the flow writes to standard output instead, which has
-/// no fence.
-fn record(flow: &str, strict: bool) -> Flow {
+/// no fence. The feed resumes, unless the flow's name starts with `live`.
+pub(super) fn record(flow: &str, strict: bool) -> Flow {
     let sink = if strict { r#"{"stdout": {}}"# } else { r#"{"sqlite": {"path": "x.db", "table": "t"}}"# };
+    let hello = if flow.starts_with("live") { "SUBSCRIBE" } else { "FROM {position}" };
     let text = format!(
-        r#"{{"id": "{flow}", "source": {{"tcp": {{"address": "h:1"}}}}, "codec": {{"lines": {{}}}}, "sink": {sink}}}"#
+        r#"{{"id": "{flow}", "source": {{"tcp": {{"address": "h:1", "hello": "{hello}"}}}},
+             "codec": {{"ndjson": {{"position": "/seq"}}}}, "sink": {sink}}}"#
     );
     let document: Document = serde_json::from_str(&text).unwrap();
     Flow::new(document)

@@ -3,6 +3,7 @@
 //! comments. `UPDATE=1 cargo test` writes the actual output into the files instead of comparing it.
 
 mod harness;
+mod leftovers;
 
 use harness::Harness;
 

@@ -170,6 +170,9 @@ impl<'a> Evidence<'a> {
                 Some("another catalog lists the flow, and will take it over")
             }
             Some(row) if row.reads < MIN_MISSING_READS => Some("its row was in the list a moment ago; try again"),
+            Some(_) if self.snapshot.backlogs().of_flow(id).any(|(_, backlog)| backlog.records > 0) => Some(
+                "it has a backlog; wait until the sink has stored it, or discard it with `tenure flow terminate --force`",
+            ),
             Some(_) => None,
             None if self.unlisted > 0 => Some("its row is in the list, or is not among the missing rows examined"),
             None => Some("its row is in the list; delete the row first"),

@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use tenure_core::{
     cluster_state::{Fact, Stored},
     fitness::may_be_local,
+    flow::backlog::is_live,
     id::{FlowId, Revision},
     mirror::WatchEvent,
     moment::Moment,
@@ -44,13 +45,24 @@ impl NodeHandle {
         failing.await.unwrap_or_default()
     }
 
+    /// Returns true if this node holds a flow whose feed cannot resume.
+    pub async fn has_live_feeds(&self) -> bool {
+        let found = self.query(|Shell { machine, .. }| {
+            machine.flows().keys().filter_map(|flow| machine.held(flow)).any(|order| is_live(&order.flow.document))
+        });
+        found.await.unwrap_or_default()
+    }
+
     /// Returns a read model that contains only the given flow, if the node holds it.
     pub fn own_flow(&self, flow: FlowId) -> impl Future<Output = Option<(Moment, ReadModel)>> + use<> {
         let known = self.query(move |shell| shell.read_model_of(flow));
         async { known.await.ok()? }
     }
 
-    fn query<T: Send + 'static>(&self, run: impl FnOnce(&mut Shell) -> T + Send + 'static) -> oneshot::Receiver<T> {
+    pub(super) fn query<T: Send + 'static>(
+        &self,
+        run: impl FnOnce(&mut Shell) -> T + Send + 'static,
+    ) -> oneshot::Receiver<T> {
         let (sender, receiver) = oneshot::channel();
         drop(self.queries.send(Box::new(move |shell| drop(sender.send(run(shell))))));
         receiver

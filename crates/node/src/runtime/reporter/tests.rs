@@ -7,6 +7,7 @@ use serde_json::json;
 use tenure_codec::record::{Batch, Position};
 use tenure_core::{
     flow::{
+        backlog::BacklogStatus,
         gap::GapKind,
         reason::Code,
         symptom::{Symptom, SymptomKind},
@@ -23,7 +24,7 @@ use tenure_pipeline::{
 };
 
 use super::*;
-use crate::status::{MAX_REPORT_AGE, Statuses};
+use crate::status::{BacklogReport, MAX_REPORT_AGE, Statuses};
 
 const SESSION: SessionId = SessionId(1);
 
@@ -52,6 +53,7 @@ struct Link {
     is_losing: bool,
     flows_sent: usize,
     facts: Vec<HolderFacts>,
+    backlogs: Vec<BacklogReport>,
 }
 
 impl Link {
@@ -69,6 +71,7 @@ impl Link {
             is_losing: false,
             flows_sent: 0,
             facts: Vec::new(),
+            backlogs: Vec::new(),
         }
     }
 
@@ -123,6 +126,7 @@ struct Node {
     changed: BTreeSet<FlowId>,
     ended: Mutex<Vec<EndedRun>>,
     epoch: u64,
+    backlogs: Arc<NodeBacklogs>,
 }
 
 fn name() -> NodeName {
@@ -193,13 +197,16 @@ impl Node {
                 take_ended: &|| std::mem::take(&mut *self.ended.lock()),
                 blocker: &|_| None,
                 totals: &Totals::default,
+                backlogs: &|| Some(Arc::clone(&self.backlogs)),
             };
             for link in links.iter_mut() {
                 link.reporter.push_due(self.now, &view, changed.clone());
                 for report in link.sent.lock().drain(..).filter(|_| !link.is_losing) {
                     assert!(serde_json::to_vec(&report).unwrap().len() < tenure_store_embedded::MAX_APP_FRAME_BYTES);
                     link.flows_sent += report.flows.len();
-                    link.facts.extend(link.statuses.receive(self.now, report).facts);
+                    let received = link.statuses.receive(self.now, report);
+                    link.facts.extend(received.facts);
+                    link.backlogs.extend(received.backlogs);
                 }
             }
         }
@@ -214,6 +221,25 @@ fn idle_flows_stay_fresh_without_being_sent() {
     node.run(REPORT_INTERVAL * 6, &mut [&mut link]);
     assert_eq!((link.flows_sent, link.fresh_flows(&node)), (6 * 10, 2500));
     assert_eq!(link.reporter.metrics.running.get(), 2500);
+}
+
+#[test]
+fn backlogs_are_reported_in_ranges_even_for_flows_that_the_node_does_not_hold() {
+    let (mut node, mut link) = (Node::with_idle_flows(1), Link::new(0));
+    let backlog = BacklogStatus { records: 7, age: Duration::from_secs(60), ..BacklogStatus::default() };
+    Arc::make_mut(&mut node.backlogs).flows = (0..2500).map(|flow| (id(flow), backlog)).collect();
+    node.run(REPORT_INTERVAL * 3, &mut [&mut link]);
+    link.backlogs.clear();
+    node.run(REPORT_INTERVAL, &mut [&mut link]);
+    link.backlogs.sort_by_key(|report| report.from.clone());
+    assert_eq!(Vec::from_iter(link.backlogs.iter().map(|report| report.flows.len())), [1000, 1000, 500]);
+    assert!((0..3).all(|part| link.backlogs[part].until == link.backlogs[(part + 1) % 3].from));
+    assert_eq!(link.status(node.now, 0).unwrap().0.reason.unwrap().code, Code::SinkSlow);
+
+    node.backlogs = Arc::default();
+    node.run(Duration::from_secs(3), &mut [&mut link]);
+    assert_eq!(link.backlogs.last(), Some(&BacklogReport::default()));
+    assert_eq!(link.status(node.now, 0).unwrap().0.reason, None);
 }
 
 #[test]

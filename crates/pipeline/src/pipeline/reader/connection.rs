@@ -43,6 +43,10 @@ impl Connection {
         FeedEntry::Opened(charset)
     }
 
+    pub(super) fn set_idle_timeout(&mut self, spec: &Spec) {
+        (self.idle_timeout, self.idle_timer) = (CompactSpan::of(spec.reconnects_after()), None);
+    }
+
     pub(super) fn is_open(&self) -> bool {
         self.source.is_some() && !self.is_closing
     }

@@ -33,7 +33,7 @@ pub(super) struct MessageProgress {
     /// Whether the source has reported that its feed has ended.
     has_ended: bool,
     /// Whether the upstream waits for acknowledgements.
-    pub(super) acknowledges: bool,
+    acknowledges: bool,
 }
 
 impl MessageProgress {

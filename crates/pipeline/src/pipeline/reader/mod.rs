@@ -1,16 +1,28 @@
 //! The first half of a pipeline, which reads the feed and splits it into entries for the writer.
+//!
+//! A feed that can send its records again has a [`PacedReader`], which ends with the writer. A live feed has a reader that
+//! outlives its writers and fills a backlog, from which a [`BufferedReader`] supplies each of them.
 
+mod buffered;
 mod connection;
+mod feeder;
 mod inlet;
+mod live;
 mod messages;
 mod paced;
 mod requests;
+mod slots;
 
 use std::task::{Context, Poll};
 
+use futures_util::future::BoxFuture;
 use tenure_core::flow::{Exit, Reason};
 
-pub(super) use self::paced::PacedReader;
+pub use self::slots::{LiveFeed, LiveFeeds};
+pub(super) use self::{
+    buffered::{BufferedReader, UnclaimedReader},
+    paced::PacedReader,
+};
 use super::{
     Parts,
     writer::{ReaderState, Writer},
@@ -30,6 +42,11 @@ pub(super) trait FeedReader: Send {
     /// Notes that the writer is about to write all the entries that it has received.
     fn submitting(&mut self, writer: &mut Writer, parts: &Parts);
 
+    /// Returns what must be done before the next batch may reach the sink.
+    fn before_write(&self) -> Option<BoxFuture<'static, ()>> {
+        None
+    }
+
     /// Notes that the write after the last call of [`FeedReader::submitting`] is committed.
     fn committed(&mut self, writer: &mut Writer, parts: &Parts);
 
@@ -48,6 +65,9 @@ pub(super) trait FeedReader: Send {
 
     /// Decides how the pipeline continues after `exit`. Returns the final result, or `None` if there is more to read.
     fn finish(&mut self, exit: Exit, writer: &mut Writer, parts: &Parts) -> impl Future<Output = Option<Exit>> + Send;
+
+    /// Notes that the writer gives up on this many records. That is no loss if they are still in a backlog.
+    fn warn_of_loss(&self, _records: usize, _writer: &Writer, _parts: &Parts) {}
 
     /// Returns the start of the record that has not arrived completely, and the number of its bytes that have.
     fn unfinished(&self) -> (&[u8], u64);

@@ -25,6 +25,8 @@ pub(in crate::pipeline) struct PacedReader {
     connection: Connection,
     /// The entries that did not fit into the next batch.
     ahead: EntryQueue,
+    /// Whether the upstream waits for acknowledgements.
+    acknowledges: bool,
     /// Present if the source delivers messages.
     messages: Option<Box<MessageProgress>>,
     /// Present for an HTTP source, which may make many requests during one run of the flow.
@@ -34,7 +36,13 @@ pub(in crate::pipeline) struct PacedReader {
 impl PacedReader {
     pub(in crate::pipeline) fn new(parts: &Parts, started: &Start, next: NextRequest) -> PacedReader {
         let requests = parts.spec.source.capabilities().repeats_requests.then(|| Requests::new(started.clone(), next));
-        PacedReader { connection: Connection::new(&parts.spec), ahead: EntryQueue::default(), messages: None, requests }
+        PacedReader {
+            connection: Connection::new(&parts.spec),
+            ahead: EntryQueue::default(),
+            acknowledges: parts.spec.source.capabilities().acknowledges,
+            messages: None,
+            requests,
+        }
     }
 
     /// Starts to read a source that was just opened.
@@ -71,7 +79,7 @@ impl FeedReader for PacedReader {
         ReaderState {
             is_open: self.connection.is_open(),
             is_response_complete: self.is_response_complete(),
-            awaits_commit: self.messages.as_ref().is_some_and(|progress| progress.acknowledges),
+            awaits_commit: self.acknowledges,
             has_losses: self.messages.as_ref().is_some_and(|progress| progress.has_losses()),
         }
     }
@@ -175,6 +183,10 @@ impl FeedReader for PacedReader {
         self.connection.source = None;
         writer.finish(self.requests.take().map(|requests| requests.next), parts).await;
         Some(exit)
+    }
+
+    fn warn_of_loss(&self, records: usize, writer: &Writer, parts: &Parts) {
+        writer.warn_of_dropped_records(records, parts);
     }
 
     fn unfinished(&self) -> (&[u8], u64) {

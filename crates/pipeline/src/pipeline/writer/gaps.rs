@@ -1,14 +1,14 @@
 //! Reports to the gap ledger when a flow is reading its feed again, when its sink has stalled, when its feed has been
 //! silent, and when its broker has lost messages.
 
-use std::task::Context;
+use std::{task::Context, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
 use tenure_core::{
     flow::{
         broker::BrokerLoss,
-        gap::{GapEvent, ResumeEvidence, SAMPLED_POSITIONS},
+        gap::{BacklogEvent, GapEvent, ResumeEvidence, SAMPLED_POSITIONS},
         guarantees::sends_position,
     },
     flow_status::health::RECOVERY_PERIOD,
@@ -26,11 +26,13 @@ pub(in crate::pipeline) struct Recovery {
     timer: Option<BoxFuture<'static, ()>>,
     /// The number of positions that the ledger has received.
     reported: usize,
+    /// See [`ResumeEvidence::has_stayed_connected`].
+    has_stayed_connected: bool,
 }
 
 impl Writer {
     /// Starts to watch for the end of the gap, after the source was opened.
-    pub(in crate::pipeline) fn begin_recovery(&mut self, parts: &Parts) {
+    pub(in crate::pipeline) fn begin_recovery(&mut self, has_stayed_connected: bool, parts: &Parts) {
         if parts.sink.ledger().is_none() {
             return;
         }
@@ -41,7 +43,13 @@ impl Writer {
             ..Default::default()
         }));
         let timer = Some(parts.world.sleep(RECOVERY_PERIOD));
-        self.recovery = Some(Box::new(Recovery { opened: self.since, first_commit: None, timer, reported: 0 }));
+        self.recovery = Some(Box::new(Recovery {
+            opened: self.since,
+            first_commit: None,
+            timer,
+            reported: 0,
+            has_stayed_connected,
+        }));
     }
 
     /// Ends the gap of a slow feed once its source has stayed open for a while.
@@ -73,6 +81,38 @@ impl Writer {
         if parts.spec.codec.position().is_none() || positions >= SAMPLED_POSITIONS {
             self.recovery = None;
             self.intake.decoder.collect_evidence(None);
+        }
+    }
+
+    /// Compares the next positions, which start a new connection within a backlog, with the position `before` them.
+    pub(in crate::pipeline) fn count_skipped_records(&mut self, before: Option<&str>, parts: &Parts) {
+        let Some(before) = before.filter(|before| !before.is_empty() && parts.sink.ledger().is_some()) else { return };
+        let evidence =
+            ResumeEvidence { resumed_from: Some(before.to_owned()), follows_backlog: true, ..Default::default() };
+        self.intake.decoder.collect_evidence(Some(evidence));
+        let timer = self.recovery.take().and_then(|recovery| recovery.timer);
+        let recovery =
+            Recovery { opened: self.since, first_commit: None, timer, reported: 0, has_stayed_connected: false };
+        self.recovery = Some(Box::new(recovery));
+    }
+
+    /// True once the ledger has been told that the gap before this run has ended.
+    pub(in crate::pipeline) fn has_recovered(&self) -> bool {
+        self.recovery.as_ref().is_none_or(|recovery| recovery.timer.is_none())
+    }
+
+    /// Reports an event that the writer has reached in the backlog, among entries that `arrived` at this time.
+    pub(in crate::pipeline) fn report_backlog_event(&mut self, event: BacklogEvent, arrived: i64, parts: &Parts) {
+        if let Some(records) = event.missing() {
+            warn!(flow = %parts.grant.flow, records, cause = event.detail(), "records of a live feed are missing");
+        }
+        // Further evidence about the earlier gap would be applied to the event's own row.
+        self.confirm_connection(ReaderState { is_open: true, ..ReaderState::default() }, parts);
+        self.recovery = None;
+        self.intake.decoder.collect_evidence(None);
+        if let Some(ledger) = parts.sink.ledger() {
+            let age = Duration::from_micros(parts.world.unix_micros().saturating_sub(arrived).max(0) as u64);
+            ledger.record(&parts.grant, GapEvent::Backlog { seq: self.seq, at: parts.world.now(), age, event });
         }
     }
 
@@ -124,6 +164,7 @@ impl Writer {
         let (Some(recovery), Some(ledger)) = (&self.recovery, parts.sink.ledger()) else { return };
         // After a loss, the records of the gap do not count as replayed, although the flow has sent its position.
         let evidence = self.intake.decoder.evidence().filter(|_| !reader.has_losses).cloned().unwrap_or_default();
+        let evidence = ResumeEvidence { has_stayed_connected: recovery.has_stayed_connected, ..evidence };
         let resumed = GapEvent::Resumed { opened: recovery.opened, committed: recovery.first_commit, evidence };
         ledger.record(&parts.grant, resumed);
     }

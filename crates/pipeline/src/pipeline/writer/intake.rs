@@ -215,6 +215,7 @@ impl Intake {
             }
             FeedEntry::Position(text) => return self.decoder.position(text, &mut self.pending),
             FeedEntry::Arrival(micros) => self.decoder.arrive(Arrival { unix_micros: *micros, metadata: None }),
+            FeedEntry::ResponseEnd { .. } | FeedEntry::Interrupted(_) | FeedEntry::Dropped(_) => (),
             FeedEntry::Opened(charset) => {
                 self.decoder.reconnect(*charset);
                 self.idle_since = parts.world.now();
@@ -267,9 +268,16 @@ impl Intake {
         self.check_file_size();
     }
 
-    /// Updates the flow's status and its share of memory after entries were decoded.
+    /// Counts the records that need no write, and updates the flow's status.
     pub(in crate::pipeline) fn note(&mut self, decoded: Decoded, parts: &Parts) {
-        let Decoded { rows, repeated, filtered: unwanted, rejected, late, behind, .. } = decoded;
+        self.observe(decoded, parts);
+        parts.gauge.repeated.fetch_add(decoded.repeated as u64, Ordering::Relaxed);
+        parts.gauge.filtered.fetch_add(decoded.filtered as u64, Ordering::Relaxed);
+    }
+
+    /// Updates the flow's status and its share of memory after entries were decoded.
+    pub(in crate::pipeline) fn observe(&mut self, decoded: Decoded, parts: &Parts) {
+        let Decoded { rows, repeated, rejected, late, behind, .. } = decoded;
         let gauge = &parts.gauge;
         self.share.set(self.sent + self.weight() + self.queued_bytes);
         self.note_position(decoded, parts);
@@ -297,8 +305,6 @@ impl Intake {
                 self.silence = Some(Box::new((last, now)));
             }
         }
-        gauge.repeated.fetch_add(repeated as u64, Ordering::Relaxed);
-        gauge.filtered.fetch_add(unwanted as u64, Ordering::Relaxed);
         if let Some(last) = self.pending.rejected.last().filter(|_| rejected > 0) {
             gauge.set_last_rejected(format!("{} ({})", sample(&last.raw), last.error));
         }

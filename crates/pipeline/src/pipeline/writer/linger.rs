@@ -9,7 +9,7 @@ use std::{task::Context, time::Duration};
 
 use futures_util::future::{BoxFuture, maybe_done};
 use tenure_codec::record::Batch;
-use tenure_core::{flow::Exit, moment::Moment};
+use tenure_core::moment::Moment;
 
 use super::{MIN_WINDOW_RECORDS, Parts, ReaderState, Writer};
 use crate::pipeline::parts::CompactSpan;
@@ -38,6 +38,10 @@ impl Schedule {
 }
 
 impl Writer {
+    pub(in crate::pipeline) fn may_linger(&self) -> bool {
+        self.schedule.linger.get().is_some()
+    }
+
     /// Whether a batch can be written now. Batches grow under load, because rows accumulate while the previous batch is
     /// written.
     pub(in crate::pipeline) fn may_write(&mut self, cx: &mut Context<'_>, reader: ReaderState, parts: &Parts) -> bool {
@@ -103,7 +107,7 @@ impl Writer {
     /// the flow is catching up, in which case its next request should not be delayed.
     fn is_idle_poll(&self, reader: ReaderState) -> bool {
         reader.is_response_complete
-            && self.ending != Some(Exit::Stopped)
+            && !self.is_stopping()
             && self.intake.decoder.has_more() != Some(true)
             && self.intake.pending.rows.len().max(self.intake.sent_records) < MIN_WINDOW_RECORDS
     }

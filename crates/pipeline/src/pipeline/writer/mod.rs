@@ -17,7 +17,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use tenure_codec::record::{Batch, Position};
 use tenure_core::{
-    flow::{Exit, OnLeaseLoss, guarantees::repeats_interrupted_batches},
+    flow::{Exit, OnLeaseLoss, Reason, guarantees::repeats_interrupted_batches, reason::Code},
     moment::Moment,
 };
 
@@ -49,7 +49,7 @@ pub(super) struct Start {
 pub(super) struct Writer {
     pub(super) intake: Intake,
     /// The result that the pipeline returns once everything that was read has been committed.
-    pub(super) ending: Option<Exit>,
+    pub(super) ending: Option<Box<Exit>>,
     /// The sequence number of the last durable batch.
     pub(super) seq: u64,
     in_flight: Option<WriteInFlight>,
@@ -91,6 +91,11 @@ impl Writer {
         }
     }
 
+    /// True if the pipeline is ending because it was asked to.
+    pub(super) fn is_stopping(&self) -> bool {
+        self.ending.as_deref() == Some(&Exit::Stopped)
+    }
+
     pub(super) fn is_writing(&self) -> bool {
         self.in_flight.is_some()
     }
@@ -107,7 +112,13 @@ impl Writer {
         }
     }
 
-    pub(super) fn write(&mut self, mut batch: Batch, parts: &Parts) -> Result<(), Exit> {
+    /// Starts to write a batch, after `before` has completed.
+    pub(super) fn write(
+        &mut self,
+        mut batch: Batch,
+        before: Option<BoxFuture<'static, ()>>,
+        parts: &Parts,
+    ) -> Result<(), Exit> {
         self.since = parts.world.now();
         let Some(permit) = parts.grant.permit(self.since) else {
             self.intake.has_discarded = true;
@@ -120,7 +131,22 @@ impl Writer {
             listener.batch(&batch, &parts.spec, redactor.as_ref());
         }
         let position = batch.position.clone();
-        let result = parts.sink.write(permit, self.seq + 1, batch);
+        let result = match before {
+            None => parts.sink.write(permit, self.seq + 1, batch),
+            Some(before) => {
+                let (parts, seq) = (parts.clone(), self.seq + 1);
+                Box::pin(async move {
+                    before.await;
+                    match parts.grant.permit(parts.world.now()) {
+                        Some(permit) => parts.sink.write(permit, seq, batch).await,
+                        None => Written::Failed(Reason::new(
+                            Code::LeaseDoubtful,
+                            "the node could not renew its session in time",
+                        )),
+                    }
+                })
+            }
+        };
         self.in_flight = Some(WriteInFlight { result, position });
         Ok(())
     }
@@ -185,12 +211,6 @@ impl Writer {
                 self.report_stall(now, position, parts);
             }
         }
-    }
-
-    /// Discards the next batch.
-    pub(super) fn discard(&mut self, parts: &Parts) {
-        self.warn_of_dropped_records(self.intake.waiting(), parts);
-        self.intake.discard();
     }
 
     /// Stops waiting for the write in flight if the flow is strict, and must therefore stop immediately, or if the node's

@@ -83,7 +83,8 @@ impl Writer {
 
     /// Advances the replay, and returns its next batch if that batch must be written now.
     pub(in crate::pipeline) fn poll_replay(&mut self, cx: &mut Context<'_>, parts: &Parts) -> Option<Batch> {
-        let replay = self.replay.as_mut().filter(|_| self.ending != Some(Exit::Stopped))?;
+        let is_stopping = self.is_stopping();
+        let replay = self.replay.as_mut().filter(|_| !is_stopping)?;
         loop {
             replay.step = match &mut replay.step {
                 ReplayStep::Reading(reading) => match reading.as_mut().poll(cx) {
@@ -135,7 +136,7 @@ impl Writer {
     /// A stop does not wait for the replay. A feed that was delivering records reconnects after one batch, because it
     /// might not send the missed records again. A polled feed delays its next request by at most one interval.
     pub(in crate::pipeline) fn waits_for_replay(&mut self, reader: ReaderState, parts: &Parts) -> bool {
-        let (Some(replay), Some(exit)) = (&mut self.replay, &self.ending) else { return false };
+        let (Some(replay), Some(exit)) = (&mut self.replay, self.ending.as_deref()) else { return false };
         let Parts { spec, world, gauge, .. } = parts;
         match exit {
             Exit::Stopped => false,

@@ -107,6 +107,11 @@ impl Ledger {
     /// Records the interruptions in the grant's context. A sink calls this after each successful claim, and before it
     /// returns the claim's result. `before` is the fence row as the claim found it.
     pub fn claimed(&self, grant: &Grant, before: Option<FenceBefore>) {
+        if let Some(last_write) = grant.context.as_ref().and_then(|context| context.rivals_last_write.as_ref())
+            && let Some(before) = before.as_ref().filter(|before| !before.token.same_owner(grant.token))
+        {
+            last_write.get_or_init(|| before.at);
+        }
         if let Some(context) = grant.context.as_ref().filter(|context| !context.interruptions.is_empty()) {
             self.record(grant, GapEvent::Claimed { before, interruptions: context.interruptions.clone() });
         }

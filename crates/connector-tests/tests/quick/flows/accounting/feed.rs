@@ -62,9 +62,13 @@ impl Shape {
         matches!(self.source, "websocket" | "ingest")
     }
 
+    pub(super) fn is_increasing(self) -> bool {
+        self.order == "increasing"
+    }
+
     /// Returns true if a replay must never store a row twice.
     pub(super) fn stores_once(self) -> bool {
-        self.order == "increasing" && matches!(self.sink, "sqlite" | "postgres")
+        self.is_increasing() && matches!(self.sink, "sqlite" | "postgres")
     }
 }
 

@@ -21,7 +21,8 @@ on_both_servers!(
     on_conflict_skips_or_updates_and_never_overwrites_another_key
     a_changed_column_applies_to_the_next_batch
     tables_without_transactions_are_refused
-    a_batch_waits_for_a_locked_table_while_other_tables_are_written
+    a_batch_without_a_backlog_waits_for_a_locked_table_while_other_tables_are_written
+    a_lock_fails_the_write_of_a_live_flow_and_the_next_attempt_stores_it
     claims_do_not_wait_for_each_locked_table
     keys_that_differ_in_case_or_trailing_spaces_are_distinct
     large_batches_are_split_and_an_oversized_row_is_rejected
@@ -112,11 +113,11 @@ async fn tables_without_transactions_are_refused(schema: Schema<'_>) {
     assert_eq!(schema.numbers(), [1]);
 }
 
-async fn a_batch_waits_for_a_locked_table_while_other_tables_are_written(schema: Schema<'_>) {
+async fn a_batch_without_a_backlog_waits_for_a_locked_table_while_other_tables_are_written(schema: Schema<'_>) {
     let sinks = sinks("a/1");
     let claim = async |n| {
         let name = format!("t{n}");
-        let flow = (open(&sinks, &spec(&name, schema.other_table(&name, json!({})))), grant(&name, 1, 1));
+        let flow = (open(&sinks, &finite_spec(&name, schema.other_table(&name, json!({})))), grant(&name, 1, 1));
         flow.0.claim(&flow.1).await.map(|_| flow).unwrap()
     };
     let (locked, (other, g)) = (join_all((1..=8).map(claim)).await, claim(0).await);
@@ -135,6 +136,17 @@ async fn a_batch_waits_for_a_locked_table_while_other_tables_are_written(schema:
     for (written, flow) in join_all(writes).await.into_iter().zip(&locked) {
         assert_eq!((written.unwrap(), flow.0.blocked()), (committed(1, 0), None));
     }
+}
+
+async fn a_lock_fails_the_write_of_a_live_flow_and_the_next_attempt_stores_it(schema: Schema<'_>) {
+    let (sink, g) = schema.claim().await;
+    let locks = schema.lock("LOCK TABLES t WRITE");
+    let reason = failure(write(&sink, &g, 1, rows([1])).await);
+    assert!(reason.code == Code::SinkSlow && reason.detail.contains("is locked by another transaction"), "{reason}");
+    let next = grant("f", 2, 1);
+    sink.claim(&next).await.unwrap();
+    drop(locks);
+    assert_eq!((write(&sink, &next, 1, rows([1])).await, schema.numbers()), (committed(1, 0), vec![1]));
 }
 
 async fn claims_do_not_wait_for_each_locked_table(schema: Schema<'_>) {

@@ -39,8 +39,6 @@ async fn a_frozen_upload_adds_neither_rows_nor_rejected_records_after_a_claim() 
     faults.cut_once(Cut::Freezing);
     let frozen = start_write(&old, 1, at("2", rejecting(&["stale", "stale"], rows([1, 2]))));
     eventually("the upload freezes", || faults.has_cut()).await;
-    // The holder itself is not frozen, so keep it from repeating the upload after a timeout.
-    old.0.begin_stop();
 
     let (new, g, start) = (lake.open(json!({})), grant("f", 2, 2), Instant::now());
     while let Err(error) = new.claim(&g).await {

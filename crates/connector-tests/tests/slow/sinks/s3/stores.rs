@@ -54,7 +54,7 @@ async fn a_wrong_setting_or_a_foreign_file_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_batch_outlasts_a_brief_denial_of_access() {
+async fn a_batch_without_a_backlog_outlasts_a_brief_denial_of_access() {
     static IS_DENIED: AtomicBool = AtomicBool::new(false);
     fn deny(response: &mut [u8]) {
         if response.starts_with(b"HTTP/1.1 ") && IS_DENIED.load(Ordering::Relaxed) {
@@ -62,7 +62,9 @@ async fn a_batch_outlasts_a_brief_denial_of_access() {
         }
     }
     let (lake, proxy) = (Lake::on(&SERVER), rewriting(deny));
-    let flow = first_claim(lake.open_through(&proxy)).await;
+    let mut sink = lake.sink(json!({ "n": { "at": "/n", "type": "bigint" } }));
+    sink["s3"]["endpoint"] = json!(format!("http://{}", proxy.address));
+    let flow = first_claim(open(&sinks("a/1"), &finite_spec("f", sink))).await;
     IS_DENIED.store(true, Ordering::Relaxed);
     let written = start_write(&flow, 1, rows([1]));
     eventually("the error is reported", || flow.0.blocked().is_some_and(|it| it.code == Code::SinkRefuses)).await;
@@ -83,16 +85,22 @@ async fn a_restricted_node_lends_its_credentials_only_if_they_are_listed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_batch_outlasts_an_outage_unless_its_flow_stops() {
+async fn a_batch_outlasts_an_outage_unless_its_flow_stops_or_has_a_backlog() {
     let server = Minio::start();
     let lake = Lake::on(&server);
-    let flows = first_claims(&lake, &sinks("a/1"), 2).await;
+    let (sinks, sink) = (sinks("a/1"), lake.sink(json!({ "n": { "at": "/n", "type": "bigint" } })));
+    let specs = [finite_spec("f0", sink.clone()), finite_spec("f1", sink.clone()), spec("f2", sink)];
+    let flows = specs.map(|spec| (open(&sinks, &spec), grant(&spec.id.to_string(), 1, 1)));
+    for (sink, grant) in &flows {
+        sink.claim(grant).await.unwrap();
+    }
     server.kill();
-    let [kept, stopped] = [0, 1].map(|n| start_write(&flows[n], 1, rows([n as i64])));
+    let [kept, stopped, live] = [0, 1, 2].map(|n| start_write(&flows[n], 1, rows([n as i64])));
     eventually("the outage is reported", || flows[0].0.blocked().is_some_and(|it| it.code == Code::SinkUnreachable))
         .await;
     flows[1].0.begin_stop();
     assert_eq!(failure(stopped.await.unwrap()).code, Code::SinkUnreachable);
+    assert_eq!(failure(live.await.unwrap()).code, Code::SinkUnreachable);
     server.resume();
     assert_eq!((kept.await.unwrap(), flows[0].0.blocked(), lake.numbers()), (committed(1, 0), None, vec![0]));
 }

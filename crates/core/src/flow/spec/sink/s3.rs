@@ -267,7 +267,7 @@ impl SinkSettings for S3Sink {
 
     fn fencing_reason(&self) -> &'static str {
         "the store creates each file name only once, and a new holder takes the flow's next name \
-         before it reads the feed"
+         before it writes"
     }
 
     fn notes(&self, document: &Document) -> Vec<String> {

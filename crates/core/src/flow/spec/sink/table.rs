@@ -8,7 +8,7 @@ use crate::flow::spec::{Column, Document, ProblemList, check::sql_type};
 
 /// The reason why a database sink rejects the writes of a former holder.
 pub(super) const FENCE_ROW_REASON: &str = "every transaction checks and advances this flow's row in \
-    tenure_flow_fence, and a new holder raises the token in that row before it reads the feed";
+    tenure_flow_fence, and a new holder raises the token in that row before it writes";
 
 /// The table or collection that a sink writes to.
 #[derive(Clone, Copy, Debug)]

@@ -1,0 +1,153 @@
+//! The route at which a node accepts parcels of backlogs from other nodes, and the client that sends them.
+
+use std::{
+    fmt,
+    sync::{Arc, OnceLock},
+};
+
+use axum::{
+    body::{Body, Bytes},
+    extract::State,
+    http::{Method, StatusCode},
+};
+use futures_util::future::BoxFuture;
+use reqwest::Response;
+use tenure_core::{id::NodeName, record::Node, token::Holder};
+use tenure_identity::http::{NeighbourClients, root_cause};
+use tenure_node::parcels::{ParcelOutcome, ParcelReceiver, ParcelTransport};
+
+use crate::{internal_paths::PARCELS_PATH, problem::Problem, request, request::Path};
+
+/// A parcel can end with a record of 64 MiB, and also carries its connection's state, such as a CSV header.
+const MAX_PARCEL_BYTES: usize = 132 * 1024 * 1024;
+
+/// Connects the route to the node's backlogs. Clones share the same state.
+#[derive(Clone, Default)]
+pub struct ParcelInbox(Arc<OnceLock<ParcelReceiver>>);
+
+impl ParcelInbox {
+    /// Makes the route pass its parcels to `receiver`. Until then, it refuses them.
+    pub fn connect(&self, receiver: ParcelReceiver) {
+        self.0.get_or_init(|| receiver);
+    }
+}
+
+impl fmt::Debug for ParcelInbox {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ParcelInbox").finish_non_exhaustive()
+    }
+}
+
+/// Accepts a parcel for the process that the path names. Every error means that the parcel was not accepted.
+pub(crate) async fn receive(
+    State(inbox): State<ParcelInbox>,
+    Path(holder): Path<String>,
+    body: Body,
+) -> Result<StatusCode, Problem> {
+    // Read the body first. An earlier response could reach the sender as a broken connection, which proves nothing.
+    let parcel = request::body_up_to(body, MAX_PARCEL_BYTES).await?;
+    let to = u128::from_str_radix(&holder, 16)
+        .map_err(|_| Problem::new(StatusCode::BAD_REQUEST, "bad_path", "the path does not name a process"))?;
+    let refused = |why: &str| Problem::new(StatusCode::CONFLICT, "not_now", why);
+    let receiver = inbox.0.get().ok_or_else(|| refused("the node is still starting"))?;
+    receiver.receive(Holder(to), &parcel).await.map_err(|rejection| refused(&rejection.to_string()))?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Sends parcels to the APIs of other nodes.
+pub struct ParcelClient(Arc<NeighbourClients>);
+
+impl ParcelClient {
+    /// Creates a transport that authenticates as the node of `neighbours`.
+    pub fn new(neighbours: NeighbourClients) -> ParcelClient {
+        ParcelClient(Arc::new(neighbours))
+    }
+}
+
+impl ParcelTransport for ParcelClient {
+    fn send(&self, _: &NodeName, node: &Node, parcel: Vec<u8>) -> BoxFuture<'static, ParcelOutcome> {
+        let (neighbours, api, to) = (Arc::clone(&self.0), node.api.clone(), node.holder);
+        Box::pin(async move { post(&neighbours, &api, to, parcel.into()).await })
+    }
+}
+
+async fn post(neighbours: &NeighbourClients, api: &str, to: Holder, parcel: Bytes) -> ParcelOutcome {
+    let (path, mut why) = (format!("{PARCELS_PATH}{to}"), String::new());
+    for url in neighbours.urls(api) {
+        why = match neighbours.call(Method::POST, &url, &path, None) {
+            Err(error) => error.to_string(),
+            Ok(call) => match call.body(parcel.clone()).send().await {
+                Ok(response) => return outcome(response).await,
+                Err(error) if error.is_connect() => root_cause(&error),
+                Err(error) => return ParcelOutcome::Unknown(root_cause(&error)),
+            },
+        };
+    }
+    ParcelOutcome::Refused(format!("cannot connect to {api}: {why}"))
+}
+
+async fn outcome(response: Response) -> ParcelOutcome {
+    match response.status() {
+        StatusCode::NO_CONTENT => ParcelOutcome::Accepted,
+        StatusCode::NOT_FOUND => ParcelOutcome::Refused("the node runs a release before 0.4.0; upgrade it".to_owned()),
+        // Only the node's own error is a certain refusal. A proxy may fail after it has forwarded the request.
+        status => match response.json::<Problem>().await {
+            Ok(problem) => ParcelOutcome::Refused(problem.detail.clone()),
+            Err(_) => ParcelOutcome::Unknown(format!("unexpected response with status {status}")),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::Router;
+    use tenure_core::moment::Rng;
+    use tenure_node::{parcels::ParcelRejection, runtime::tokio_world::TokioWorld};
+    use tenure_pipeline::backlog::{BacklogSettings, Backlogs, ParcelRefusal};
+    use tokio::{
+        io::AsyncReadExt as _,
+        net::{TcpListener, TcpSocket},
+        runtime::Handle,
+    };
+
+    use super::*;
+    use crate::{data_routes::between_nodes, fake::settings, problem::unknown_path};
+
+    async fn send(address: std::net::SocketAddr, to: u128, bytes: usize) -> ParcelOutcome {
+        post(&NeighbourClients::new("n1", None).unwrap(), &address.to_string(), Holder(to), vec![0; bytes].into()).await
+    }
+
+    async fn serve(router: Router) -> std::net::SocketAddr {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        tokio::spawn(axum::serve(listener, router).into_future());
+        address
+    }
+
+    #[tokio::test]
+    async fn only_the_named_process_reads_a_parcel() {
+        let (settings, world) = (settings(), Arc::new(TokioWorld::on(Handle::current())));
+        let (backlogs, _) = Backlogs::new(BacklogSettings::default(), world, &Rng::from_seed(1));
+        settings.parcels.connect(ParcelReceiver::new(Holder(77), backlogs));
+        let node = serve(between_nodes(&settings)).await;
+        assert_eq!(send(node, 77, 0).await, ParcelOutcome::Accepted);
+        assert_eq!(send(node, 78, 9).await, ParcelOutcome::Refused(ParcelRejection::OtherProcess.to_string()));
+        assert_eq!(send(node, 77, 65 << 20).await, ParcelOutcome::Refused(ParcelRefusal::Unreadable.to_string()));
+    }
+
+    #[tokio::test]
+    async fn the_outcome_is_unknown_only_if_the_parcel_may_have_arrived() {
+        let older = serve(Router::new().fallback(unknown_path)).await;
+        assert!(matches!(send(older, 1, 9).await, ParcelOutcome::Refused(_)));
+        let proxy = serve(Router::new().fallback(async || StatusCode::BAD_GATEWAY)).await;
+        assert!(matches!(send(proxy, 1, 9).await, ParcelOutcome::Unknown(_)));
+
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = socket.local_addr().unwrap();
+        assert!(matches!(send(address, 1, 9).await, ParcelOutcome::Refused(_)));
+        let listener = socket.listen(1).unwrap();
+        tokio::spawn(async move { listener.accept().await.unwrap().0.read_u8().await });
+        assert!(matches!(send(address, 1, 9).await, ParcelOutcome::Unknown(_)));
+    }
+}

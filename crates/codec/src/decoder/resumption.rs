@@ -1,0 +1,86 @@
+//! Lets a new decoder continue in the middle of a connection, and handles records that may be stored already.
+
+use std::sync::Arc;
+
+use encoding_rs::Encoding;
+use tenure_core::flow::Spec;
+
+use super::{FrameDecoder, records::Doubt};
+use crate::record::{Batch, Position};
+
+/// What a decoder has learned from the earlier frames of a connection.
+#[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
+pub struct ConnectionContext {
+    /// The name of the encoding that the source declared.
+    charset: Option<Box<str>>,
+    /// The header row.
+    header: Option<Arc<str>>,
+    /// Whether the upstream has finished replaying old records.
+    has_moved_on: bool,
+}
+
+/// The names and values of the parameters that a flow's columns store. They describe the connection, for example by naming
+/// its customer, so they must stay with its records when the document changes.
+#[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
+pub struct ColumnParams(Box<[(Box<str>, Box<str>)]>);
+
+impl ColumnParams {
+    /// Returns the current values.
+    pub fn of(spec: &Spec) -> ColumnParams {
+        let value = |name: &str| Some((name.into(), spec.params.get(name)?.plain()?.into()));
+        ColumnParams(param_columns(spec).filter_map(|(_, name)| value(name)).collect())
+    }
+}
+
+fn param_columns(spec: &Spec) -> impl Iterator<Item = (usize, &str)> {
+    let columns = spec.sink.table().into_iter().flat_map(|table| table.columns.values().enumerate());
+    columns.filter_map(|(at, column)| Some((at, column.param()?)))
+}
+
+impl FrameDecoder {
+    /// Stores `params` in place of the values in `spec`, which is the decoder's document.
+    pub fn use_params(&mut self, spec: &Spec, params: &ColumnParams) {
+        for (column, name) in param_columns(spec) {
+            let given = params.0.iter().find(|(known, _)| **known == *name).map(|(_, value)| &**value);
+            if let Some(value) = given.or_else(|| spec.params.get(name)?.plain()) {
+                self.records.rows.set_param(column, value);
+            }
+        }
+    }
+
+    /// Returns what another decoder needs to decode the connection's next frame.
+    pub fn context(&self) -> ConnectionContext {
+        ConnectionContext {
+            charset: self.charset.map(|charset| charset.name().into()),
+            header: self.records.rows.header_text(),
+            has_moved_on: self.records.repeats.as_ref().is_some_and(|repeats| repeats.has_moved_on()),
+        }
+    }
+
+    /// Continues a connection of which another decoder has decoded the start.
+    pub fn resume(&mut self, context: &ConnectionContext) {
+        self.reconnect(context.charset.as_ref().and_then(|name| Encoding::for_label(name.as_bytes())));
+        if let Some(header) = context.header.as_ref().filter(|_| self.records.rows.awaits_header()) {
+            // If the header does not suit this document, each following line is rejected with the cause.
+            self.header(header, &mut Batch::default());
+        }
+        self.records.repeats.iter_mut().for_each(|repeats| repeats.resume(context.has_moved_on));
+    }
+
+    /// Sets whether another holder may have stored the following records. A database sink then gets them as rejected.
+    pub fn doubt_all(&mut self, is_doubtful: bool) {
+        if is_doubtful || self.records.doubt.is_some() {
+            self.records.doubt.get_or_insert_default().applies_to_all = is_doubtful;
+        }
+    }
+
+    /// Like [`FrameDecoder::doubt_all`], for the records at or above a position.
+    pub fn doubt_from(&mut self, position: Position) {
+        self.records.doubt = Some(Box::new(Doubt { applies_to_all: false, from: Some(position) }));
+    }
+
+    /// Returns the lowest position of the first message that had new records, if the flow has `order: increasing`.
+    pub fn first_new_position(&self) -> Option<&Position> {
+        self.records.repeats.as_ref()?.first_new()
+    }
+}

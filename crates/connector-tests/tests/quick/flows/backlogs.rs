@@ -1,0 +1,275 @@
+//! Tests of a live feed's backlog and of the spool.
+
+use std::{ops::RangeInclusive, sync::Arc};
+
+use serde_json::{Value, json};
+use tenure_core::flow::Spec;
+use tenure_pipeline::spool::SegmentId;
+
+use super::{
+    live_stage::{AMPLE, LiveStage, advance},
+    stage::{FeedAction, positioned},
+};
+use crate::support::spec;
+
+fn flow(id: &str, codec: Value, columns: Value) -> Arc<Spec> {
+    let sink = json!({"sqlite": {"path": "x", "table": "t", "columns": columns}});
+    spec(&json!({"id": id, "source": {"tcp": {"address": "feed:1"}}, "codec": codec, "sink": sink}).to_string())
+}
+
+fn plain(id: &str) -> Arc<Spec> {
+    flow(id, json!({"ndjson": {}}), json!({"seq": "/seq"}))
+}
+
+fn csv(columns: Value) -> Arc<Spec> {
+    flow("f", json!({"csv": {"header": true}}), columns)
+}
+
+fn records(seqs: RangeInclusive<u64>) -> String {
+    seqs.map(|seq| format!("{{\"seq\":{seq}}}\n")).collect()
+}
+
+fn stored(stage: &LiveStage) -> Vec<u64> {
+    stage.sink.rows().iter().map(|row| row.parse().unwrap()).collect()
+}
+
+/// Returns a flow that has stored record 1, and whose write of record 2 has failed.
+async fn in_outage(spec: Arc<Spec>, is_stored: bool) -> LiveStage {
+    let mut stage = LiveStage::new(spec, AMPLE);
+    stage.run().await;
+    stage.send(&records(1..=1)).await;
+    stage.fail_write(&records(2..=2), is_stored).await;
+    stage
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_write_keeps_the_connection_and_is_repeated_only_if_it_was_not_stored() {
+    for is_stored in [false, true] {
+        let mut stage = in_outage(plain("f"), is_stored).await;
+        stage.send(&records(3..=4)).await;
+        advance(60_000).await;
+        let status = stage.node.backlogs().status();
+        assert_eq!((status.total().records, status.memory_bytes), (3, 0));
+        assert!((59..=60).contains(&status.total().age.as_secs()), "{status:?}");
+        stage.run().await;
+        advance(2000).await;
+        assert_eq!((stored(&stage), stage.counts()[0], stage.connections.take().len()), (vec![1, 2, 3, 4], 4, 1));
+        assert_eq!((stage.node.spool_bytes(), stage.node.backlogs().status().flows.len()), (0, 0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_healthy_flow_never_uses_the_disk() {
+    let mut stage = LiveStage::new(plain("f"), AMPLE);
+    stage.run().await;
+    stage.sink.hold(true);
+    for seq in 1..=50 {
+        stage.send(&records(seq..=seq)).await;
+        advance(300).await;
+        assert!(stage.sink.reply());
+        assert_eq!(stage.node.spool_bytes(), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_corrected_document_decodes_the_backlog_with_each_connections_header_and_the_true_arrival_times() {
+    let mut stage = LiveStage::new(csv(json!({"a": "/a"})), AMPLE);
+    stage.run().await;
+    stage.send("a,b\n1,x\n").await;
+    stage.fail_write("2,y\n3,", false).await;
+    stage.script.then(FeedAction::Breaks);
+    advance(60_000).await;
+    stage.send("b,a\nz,4\n").await;
+    advance(600_000).await;
+    stage.kill().await;
+    stage.spec = csv(json!({"b": "/b", "t": {"meta": "received_at"}}));
+    stage.run().await;
+    let rows = Vec::from_iter(stage.sink.rows().iter().map(|row| row[..row.len().min(21)].to_owned()));
+    assert_eq!(rows, ["1", "y,2027-01-15T08:00:00", "z,2027-01-15T08:01:00"]);
+    assert_eq!(stage.sink.rejected(), ["3,"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_keep_the_parameters_of_their_own_connection() {
+    let of_customer = |name: &str| {
+        let mut document = serde_json::to_value(plain("f").document()).unwrap();
+        document["params"] = json!({"c": name});
+        document["sink"]["sqlite"]["columns"] = json!({"c": {"param": "c"}, "seq": "/seq"});
+        spec(&document.to_string())
+    };
+    let mut stage = in_outage(of_customer("a"), false).await;
+    stage.close_reader(true);
+    stage.spec = of_customer("b");
+    stage.run().await;
+    stage.send(&records(3..=3)).await;
+    assert_eq!(stage.sink.rows(), ["a,1", "a,2", "b,3"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flow_that_is_edited_to_resume_stores_its_backlog_before_it_connects() {
+    let mut stage = in_outage(positioned("increasing"), false).await;
+    stage.close_reader(true);
+    let mut document = serde_json::to_value(stage.spec.document()).unwrap();
+    document["source"]["tcp"]["hello"] = json!("FROM {position}\n");
+    stage.spec = spec(&document.to_string());
+    stage.run().await;
+    assert_eq!(stage.connections.take(), ["open from the start", "open from 2"]);
+    assert_eq!(stored(&stage), [1, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_records_are_not_taken_for_repeats_and_do_not_move_the_position_back() {
+    for is_stored in [false, true] {
+        let mut stage = in_outage(positioned("increasing"), is_stored).await;
+        stage.send(&records(3..=5)).await;
+        let old = stage.hand_over().await;
+        stage.run().await;
+        // The upstream starts each connection with its latest record.
+        stage.send(&records(5..=6)).await;
+        stage.receive_from(&old, true).await;
+        assert_eq!(&*stage.sink.position(&stage.spec.id).unwrap().0, "6");
+        stage.send(&records(7..=7)).await;
+        assert_eq!(stored(&stage), if is_stored { [1, 2, 5, 6, 3, 4, 7] } else { [1, 5, 6, 2, 3, 4, 7] });
+        assert_eq!(stage.sink.rejected(), [r#"{"seq":5}"#]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_that_a_cut_off_node_read_beside_its_successor_are_rejected() {
+    let mut stage = in_outage(plain("f"), false).await;
+    let (old_connection, old) = (stage.script.clone(), stage.take_over(Arc::default()).await);
+    stage.run().await;
+    old_connection.sends(&records(3..=3));
+    stage.send(&records(3..=3)).await;
+    stage.receive_from(&old, true).await;
+    assert_eq!(stored(&stage), [1, 3, 2]);
+    assert_eq!(stage.sink.rejected(), [r#"{"seq":3}"#]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_parcel_without_a_response_is_never_stored_twice() {
+    for has_moved_again in [false, true] {
+        let mut stage = in_outage(plain("f"), true).await;
+        stage.send(&records(3..=3)).await;
+        let old = stage.hand_over().await;
+        stage.run().await;
+        stage.receive_from(&old, false).await;
+        if has_moved_again {
+            stage.hand_over().await;
+            stage.run().await;
+        }
+        stage.receive_from(&old, true).await;
+        assert_eq!((stored(&stage), stage.sink.rejected().len()), (vec![1, 2, 3], if has_moved_again { 2 } else { 0 }));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_backlog_moves_in_several_parcels_and_survives_a_kill_while_it_is_stored() {
+    let mut stage = in_outage(plain("f"), true).await;
+    for seq in 3..=300 {
+        stage.send(&format!("{{\"seq\":{seq},\"padding\":\"{}\"}}\n", "x".repeat(5000))).await;
+    }
+    let old = stage.hand_over().await;
+    stage.receive_from(&old, true).await;
+    stage.sink.hold(true);
+    stage.run().await;
+    assert!(stage.sink.reply());
+    advance(0).await;
+    stage.kill().await;
+    assert!(!stage.sink.reply() && stored(&stage).len() < 300, "a write of the killed process is committed");
+    stage.sink.hold(false);
+    stage.run().await;
+    assert_eq!(stored(&stage), Vec::from_iter(1..=300));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_largest_backlog_drops_first_and_a_waiting_one_does_not_keep_the_spool_full() {
+    const LIMIT: u64 = 256 * 1024;
+    let mut fast = LiveStage::new(plain("fast"), (32 * 1024, LIMIT));
+    let mut slow = fast.neighbour(plain("slow"));
+    fast.run().await;
+    slow.run().await;
+    slow.fail_write(&records(0..=0), false).await;
+    for round in 0..3 {
+        let before = (stored(&fast).len() as u64, fast.node.backlogs().status().dropped);
+        fast.fail_write(&records(0..=0), false).await;
+        for step in 1..=50 {
+            fast.send(&format!("{{\"seq\":1,\"padding\":\"{}\"}}\n", "x".repeat(8000))).await;
+            slow.send(&records(round * 50 + step..=round * 50 + step)).await;
+            advance(1000).await;
+            assert!(fast.node.spool_bytes() as u64 <= LIMIT);
+        }
+        fast.run().await;
+        advance(30_000).await;
+        let (rows, dropped) = (stored(&fast).len() as u64 - before.0, fast.node.backlogs().status().dropped - before.1);
+        assert!(rows + dropped == 51 && rows > 22 && dropped > 0, "round {round}: {rows} rows, {dropped} dropped");
+    }
+    slow.kill().await;
+    slow.run().await;
+    assert_eq!(stored(&slow), Vec::from_iter(0..=150));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_header_that_arrives_while_the_backlog_is_full_is_kept() {
+    let mut stage = LiveStage::new(csv(json!({"a": "/a"})), (100, 0));
+    stage.run().await;
+    stage.fail_write(&format!("a,b\n1,{}\n", "x".repeat(100)), false).await;
+    stage.script.then(FeedAction::Breaks);
+    stage.send("b,a\nx,2\n").await;
+    advance(10_000).await;
+    stage.run().await;
+    stage.send("x,3\n").await;
+    assert_eq!((stored(&stage), stage.node.backlogs().status().dropped), (vec![1, 3], 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_feed_that_outpaces_a_working_sink_is_slowed_down_and_loses_nothing() {
+    let mut stage = LiveStage::new(plain("f"), (1000, 0));
+    stage.run().await;
+    stage.send(&records(1..=1)).await;
+    stage.sink.hold(true);
+    stage.send(&records(2..=2)).await;
+    advance(1000).await;
+    (3..=500).for_each(|seq| stage.script.sends(&records(seq..=seq)));
+    advance(1000).await;
+    assert!(stage.script.unread() > 400);
+    while stage.sink.waiting() > 0 {
+        assert!(stage.sink.reply());
+        advance(1000).await;
+    }
+    assert_eq!(stored(&stage), Vec::from_iter(1..=500));
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_damaged_byte_costs_at_most_one_block_and_is_reported() {
+    for at in (0..).step_by(7) {
+        let mut stage = in_outage(plain("f"), true).await;
+        for seq in 3..=8 {
+            stage.send(&records(seq..=seq)).await;
+            advance(1000).await;
+        }
+        stage.kill().await;
+        match stage.node.disk.0.lock().values_mut().next().unwrap().get_mut(at) {
+            Some(byte) => *byte ^= 0x10,
+            None => return assert!(at > 300),
+        }
+        stage.run().await;
+        advance(1000).await;
+        let (rows, status) = (stored(&stage), stage.node.backlogs().status());
+        assert!(rows.len() >= 7 && rows.is_sorted_by(|a, b| a < b) && status.damaged_bytes > 0, "byte {at}: {rows:?}");
+        // No later record of the spool shows how many records its last block had.
+        assert_eq!(rows.len() as u64 + status.dropped, rows[rows.len() - 1], "byte {at}: {rows:?}");
+    }
+}
+
+/// The file has a block with the lines `x,1` to `x,3`, and a state in which the first is stored and the second was
+/// submitted. Never change it.
+#[tokio::test(start_paused = true)]
+async fn a_spool_of_format_version_1_is_stored() {
+    let mut stage = LiveStage::new(csv(json!({"a": "/a"})), AMPLE);
+    stage.kill().await;
+    stage.node.disk.0.lock().insert(SegmentId(1 << 32), include_bytes!("backlogs/version-1.spool").to_vec());
+    stage.run().await;
+    advance(1000).await;
+    assert_eq!((stored(&stage), stage.node.backlogs().status().damaged_bytes), (vec![2, 3], 0));
+}

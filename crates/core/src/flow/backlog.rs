@@ -1,0 +1,59 @@
+//! The decisions about backlogs. A backlog holds what a live feed has sent until the sink has stored it. A feed is live
+//! if it cannot resume, so that Tenure has the only copy of the records that it has read.
+
+mod handover;
+mod room;
+
+use std::{mem::discriminant, time::Duration};
+
+pub use self::{
+    handover::{FirstClaim, ReaderOverlap, UnconfirmedWrite, WriteOutcome, doubtful_until},
+    room::{BacklogAdmission, BacklogPressure, Growth, has_room, time_until_full},
+};
+use super::{
+    Document,
+    guarantees::{sends_position, stops_on_lease_loss},
+    spec::{Codec, RecordForm, Sink},
+};
+
+/// A flow's records count as delayed, and go to the spool, once a write has been in flight for this long.
+pub const DELAY_THRESHOLD: Duration = Duration::from_millis(500);
+/// Maximum delay before a flow whose reader is filling a backlog tries its sink again.
+pub const MAX_WRITER_BACKOFF: Duration = Duration::from_secs(10);
+
+/// True if the flow keeps reading into a backlog while its sink fails. Any other flow applies back pressure.
+pub fn is_live(flow: &Document) -> bool {
+    let source = flow.source.capabilities();
+    let is_sent_again = source.is_pushed || source.acknowledges || flow.source.finite || sends_position(flow);
+    let can_fail = flow.sink.capabilities().is_fenced() || matches!(flow.sink, Sink::Http(_));
+    !is_sent_again && !source.has_pages && can_fail && flow.codec.capabilities().records != RecordForm::Bytes
+}
+
+/// True if the connection of the live flow `old` can stay open when its document is replaced by `new`.
+pub fn keeps_connection(old: &Document, new: &Document) -> bool {
+    let (a, b) = (&old.codec, &new.codec);
+    let splitting = |codec: &Codec| {
+        let csv = if let Codec::Csv(csv) = codec { Some((csv.delimiter(), csv.header)) } else { None };
+        (discriminant(codec), codec.max_message(), codec.max_record(), codec.each().is_some(), csv)
+    };
+    is_live(new)
+        && (&old.params, &old.source, stops_on_lease_loss(old)) == (&new.params, &new.source, stops_on_lease_loss(new))
+        && (splitting(a), a.framing(), a.charset()) == (splitting(b), b.framing(), b.charset())
+}
+
+/// The size of one flow's backlog on one node, or the sum for several flows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct BacklogStatus {
+    /// The number of lines or messages that are waiting.
+    pub records: u64,
+    /// Their size.
+    pub bytes: u64,
+    /// How long the oldest one has been waiting.
+    pub age: Duration,
+    /// The time until records are dropped, at the current rate of growth. `None` if the backlog is not growing.
+    pub full_in: Option<Duration>,
+    /// The number of lines or messages that were dropped.
+    pub dropped: u64,
+    /// The time since the latest drop.
+    pub since_drop: Option<Duration>,
+}

@@ -1,0 +1,66 @@
+//! Tests of the decisions about leftover backlogs.
+
+use std::sync::Arc;
+
+use serde_json::json;
+use tenure_core::{
+    cluster_state::{ClusterState, Stored},
+    id::{Revision, SessionId},
+    leftovers::{LeftoverRouting, discarding_stop},
+    record::{Assignment, Desired, Flow, Outcome, Phase, Purpose, StopRecord, Why},
+    token::{Holder, Token},
+};
+
+use super::harness::{id, node, record};
+
+/// Returns the receivers that n1 chooses for a flow that is assigned to n2, while n4 is leaving.
+fn receivers(phase: Phase, unconfirmed: Option<u128>, is_exiting: bool) -> Vec<u128> {
+    let mut state = ClusterState::default();
+    for n in 1..=4 {
+        let record = json!({"holder": n, "boot": "", "home": "", "api": "", "runs_flows": true, "leaving": n == 4,
+            "version": "0.4.0", "lease": n});
+        let record = Arc::new(serde_json::from_value(record).unwrap());
+        state.nodes.insert(node(&format!("n{n}")), Stored::fresh(record, Revision(n)));
+    }
+    let first = Assignment::first(node("n2"), SessionId(2), 1, Purpose::Run, Revision(5), Why::New);
+    state.assignments.insert(id("a"), Stored::fresh(Arc::new(Assignment { phase, ..first }), Revision(6)));
+    let routing = LeftoverRouting { me: &node("n1"), records: &state, members: &state, is_exiting };
+    routing.receivers(&id("a"), unconfirmed.map(Holder)).iter().map(|(_, node)| node.holder.0).collect()
+}
+
+#[test]
+fn a_leftover_goes_only_to_the_holder_unless_its_node_exits() {
+    assert_eq!(receivers(Phase::Held, None, false), [2]);
+    assert!(receivers(Phase::Released, None, false).is_empty());
+    assert_eq!(receivers(Phase::Held, None, true), [2, 3]);
+    assert_eq!(receivers(Phase::Released, None, true), [3, 2]);
+}
+
+#[test]
+fn an_unconfirmed_parcel_goes_to_the_same_process_while_that_process_lives() {
+    assert_eq!(receivers(Phase::Held, Some(3), false), [3]);
+    assert_eq!(receivers(Phase::Held, Some(3), true), [3, 2]);
+    assert_eq!(receivers(Phase::Held, Some(9), false), [2]);
+}
+
+#[test]
+fn a_leftover_is_discarded_only_after_a_forced_termination_or_a_removal() {
+    let discards = |flow: Option<(Desired, bool)>, stop: Option<(Outcome, u64)>| {
+        let mut state = ClusterState::default();
+        state.flows.extend(flow.map(|(desired, force)| {
+            (id("a"), Stored::fresh(Arc::new(Flow { desired, force, ..record("a", false) }), Revision(5)))
+        }));
+        state.stop_records.extend(stop.map(|(outcome, at)| {
+            let stop = StopRecord { outcome, generation: Revision(at), token: Token::first(1, 1), forced: false };
+            (id("a"), Stored::fresh(stop, Revision(at + 1)))
+        }));
+        discarding_stop(&state, &id("a")).is_some()
+    };
+    let terminated = Some((Outcome::Terminated, 5));
+    assert!(discards(Some((Desired::Terminated, true)), terminated));
+    assert!(discards(None, terminated));
+    assert!(!discards(None, None), "a new cluster does not know the flow yet");
+    assert!(!discards(Some((Desired::Terminated, false)), terminated));
+    assert!(!discards(Some((Desired::Terminated, true)), Some((Outcome::Terminated, 3))), "the stop is in progress");
+    assert!(!discards(Some((Desired::Suspended, true)), Some((Outcome::Suspended, 5))));
+}

@@ -1,0 +1,78 @@
+//! The two ends of the connection over which nodes pass parcels.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+
+use futures_util::future::BoxFuture;
+use tenure_core::{id::NodeName, record::Node, token::Holder};
+use tenure_pipeline::backlog::{Backlogs, ParcelRefusal};
+
+/// Carries parcels to other nodes.
+pub trait ParcelTransport: Send + Sync {
+    /// Calls [`ParcelReceiver::receive`] on the node `name`, with `node.holder` and `parcel`. The caller drops the future
+    /// after a timeout.
+    fn send(&self, name: &NodeName, node: &Node, parcel: Vec<u8>) -> BoxFuture<'static, ParcelOutcome>;
+}
+
+/// The result of sending a parcel.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ParcelOutcome {
+    /// The receiver has the parcel.
+    Accepted,
+    /// This attempt has certainly not delivered the parcel, for this reason.
+    Refused(String),
+    /// The receiver may have the parcel, despite this error.
+    Unknown(String),
+}
+
+/// Why a [`ParcelReceiver`] has not accepted a parcel.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum ParcelRejection {
+    /// The parcel is addressed to another process, such as this node before its restart.
+    #[error("another process now has the node's address")]
+    OtherProcess,
+    /// The node is passing on its own backlogs.
+    #[error("the node is shutting down")]
+    Leaving,
+    /// The node's backlogs have refused the parcel.
+    #[error(transparent)]
+    Backlogs(#[from] ParcelRefusal),
+}
+
+/// Accepts the parcels that are addressed to this process. Clones share the same state.
+#[derive(Clone)]
+pub struct ParcelReceiver {
+    holder: Holder,
+    backlogs: Backlogs,
+    is_closed: Arc<AtomicBool>,
+}
+
+impl ParcelReceiver {
+    /// Creates the receiver of the process `holder`.
+    pub fn new(holder: Holder, backlogs: Backlogs) -> ParcelReceiver {
+        ParcelReceiver { holder, backlogs, is_closed: Arc::default() }
+    }
+
+    /// Adds a parcel for the process `to` to the backlogs. An empty parcel is a probe, which adds nothing.
+    ///
+    /// # Errors
+    /// The parcel was not added, and remains the sender's.
+    pub async fn receive(&self, to: Holder, parcel: &[u8]) -> Result<(), ParcelRejection> {
+        if to != self.holder {
+            return Err(ParcelRejection::OtherProcess);
+        }
+        if self.is_closed.load(Ordering::Relaxed) {
+            return Err(ParcelRejection::Leaving);
+        }
+        if !parcel.is_empty() {
+            self.backlogs.accept(parcel).await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn close(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,98 @@
+//! Releases and discards backlogs. This runs in the node's loop, so that no pipeline can start at the same time.
+
+use std::sync::Arc;
+
+use tenure_core::{
+    flow::gap::{BacklogEvent, GapEvent},
+    grant::Grant,
+    id::FlowId,
+    leftovers::backlog_cancels_removal,
+    node::Stage,
+    record::Flow,
+    token::Token,
+};
+use tenure_pipeline::{backlog::Backlogs, pipeline::LiveFeeds};
+use tracing::warn;
+
+use super::{NodeHandle, Shell};
+
+impl NodeHandle {
+    /// Completes when the node has given up a flow that has a backlog.
+    pub(crate) async fn backlog_released(&self) {
+        self.released.notified().await;
+    }
+
+    /// Discards a backlog after the stop under `token`. Returns false if the flow is assigned to this node instead.
+    pub(crate) async fn discard_leftover(&self, flow: FlowId, record: Option<Arc<Flow>>, token: Token) -> bool {
+        let discarded = self.query(move |shell| {
+            let is_leftover = !shell.machine.flows().contains_key(&flow);
+            if is_leftover {
+                shell.discard_backlog(&flow, record.as_deref(), token);
+            }
+            is_leftover
+        });
+        discarded.await.unwrap_or(false)
+    }
+
+    /// Releases the backlogs of the flows that only wait for the sink or the store to confirm their stop.
+    pub(crate) async fn release_stopped_backlogs(&self) {
+        let released = self.query(|shell| {
+            for (flow, local) in shell.machine.flows() {
+                let has_pipeline = matches!(local.stage, Stage::Running { .. } | Stage::Halting { .. });
+                if !has_pipeline && shell.machine.held(flow).is_none() {
+                    shell.release_backlog(flow);
+                }
+            }
+        });
+        released.await.unwrap_or_default();
+    }
+}
+
+impl Shell {
+    fn backlogs(&self) -> Option<&Backlogs> {
+        self.pipelines.connectors().live_feeds().map(LiveFeeds::backlogs)
+    }
+
+    pub(super) fn cancels_removal(&self, flow: &FlowId, record: &Flow) -> bool {
+        let waiting = || self.backlogs()?.waiting(flow);
+        backlog_cancels_removal(record) && waiting().is_some_and(|backlog| backlog.records > 0)
+    }
+
+    /// Turns what remains of the flow's backlog into a leftover.
+    pub(super) fn release_backlog(&self, flow: &FlowId) {
+        let Some(backlogs) = self.backlogs() else { return };
+        backlogs.release(flow);
+        if backlogs.waiting(flow).is_some() {
+            self.released.notify_one();
+        }
+    }
+
+    /// Discards the backlog of a flow that was stopped under `token`, and adds the loss to the ledger in `record`'s sink.
+    pub(super) fn discard_backlog(&self, flow: &FlowId, record: Option<&Flow>, token: Token) {
+        let Some(records @ 1..) = self.backlogs().map(|backlogs| backlogs.discard(flow)) else { return };
+        warn!(%flow, records, "discarded the backlog of a flow that was terminated or removed");
+        let Some(record) = record else { return };
+        let spec = Arc::new(record.document.clone().into_fence_spec());
+        let grant = Grant {
+            flow: flow.clone(),
+            token,
+            holder: self.record.holder,
+            origin: record.origin,
+            on_lease_loss: spec.on_lease_loss(),
+            validity: self.validity.clone(),
+            context: None,
+        };
+        let event = GapEvent::Backlog {
+            seq: 0,
+            age: Default::default(),
+            at: self.world.now(),
+            event: BacklogEvent::Discarded(records),
+        };
+        let connectors = self.pipelines.connectors().clone();
+        self.pipelines.spawn(Box::pin(async move {
+            if let Err(reason) = connectors.record_gap(&grant, spec, event).await {
+                warn!(flow = %grant.flow, %reason, "cannot add the discarded backlog to the gap ledger");
+            }
+        }));
+    }
+}

@@ -1,0 +1,166 @@
+//! The reader's end of a backlog.
+
+use tenure_codec::decoder::ColumnParams;
+use tenure_core::{
+    flow::{
+        OnLeaseLoss, Spec,
+        backlog::{BacklogAdmission, BacklogPressure, ReaderOverlap, has_room},
+        spec::Codec,
+    },
+    grant::{Grant, Validity},
+    moment::Moment,
+};
+use tracing::warn;
+
+use super::{
+    flow::FlowBacklog,
+    node::HeldBacklog,
+    stored::{Offset, StretchKey, StretchState},
+    stretch::Stretch,
+};
+use crate::entries::FeedEntry;
+
+/// How long before a node notices the loss of a flow another holder may have started to read, in microseconds.
+const TAKEOVER_MARGIN_MICROS: i64 = 10_000_000;
+
+/// Adds the entries of one reader to a stretch of their own.
+pub(crate) struct Appender {
+    backlog: HeldBacklog,
+    key: StretchKey,
+    validity: Validity,
+    /// The entries that the current connection's frames depend on, if the connection began while the backlog was full.
+    withheld: Option<Box<Appending>>,
+    has_header: bool,
+}
+
+/// Entries that arrived together.
+#[derive(Default)]
+pub(crate) struct Appending {
+    entries: Vec<u8>,
+    pub(crate) records: u64,
+    arrived: i64,
+}
+
+impl Appending {
+    /// Adds an entry. `arrived` is called for the first one.
+    pub(crate) fn push(&mut self, entry: &FeedEntry<'_>, arrived: impl FnOnce() -> i64) {
+        if self.entries.is_empty() {
+            self.arrived = arrived();
+            FeedEntry::Arrival(self.arrived).encode(&mut self.entries);
+        }
+        entry.encode(&mut self.entries);
+        self.records += u64::from(matches!(entry, FeedEntry::Frame(_)));
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// Makes room for the entries of a chunk of this size.
+    pub(crate) fn reserve(&mut self, bytes: usize) {
+        self.entries.reserve(bytes + bytes / 16 + 24);
+    }
+}
+
+impl Appender {
+    pub(crate) fn new(backlog: HeldBacklog, grant: &Grant, spec: &Spec) -> Appender {
+        let is_strict = grant.on_lease_loss == OnLeaseLoss::Stop;
+        let overlap = if is_strict { ReaderOverlap::Excluded } else { ReaderOverlap::Unlikely };
+        let key = StretchKey { reader: grant.token, start: 0 };
+        let state = StretchState {
+            params: ColumnParams::of(spec),
+            ..StretchState::new(Offset::default(), overlap, grant.origin)
+        };
+        backlog.flow.lock().insert(Stretch::new(key, state, &backlog.node.0.memory).opened());
+        let has_header = matches!(&spec.codec, Codec::Csv(csv) if csv.header);
+        Appender { backlog, key, validity: grant.validity.clone(), withheld: None, has_header }
+    }
+
+    /// Notes that a connection, which was started at this wall-clock time, has opened.
+    pub(crate) fn connected(&self, started: i64) {
+        if let Some(holding) = &mut self.backlog.flow.lock().holding {
+            holding.reading_since.get_or_insert(started);
+        }
+    }
+
+    pub(crate) fn is_delayed(&self, now: Moment) -> bool {
+        self.backlog.flow.lock().is_delayed(now)
+    }
+
+    pub(crate) fn must_pause(&self, now: Moment) -> bool {
+        self.admission(&self.backlog.flow.lock(), now) == BacklogAdmission::Pause
+    }
+
+    fn admission(&self, flow: &FlowBacklog, now: Moment) -> BacklogAdmission {
+        let node = &self.backlog.node;
+        let pressure = BacklogPressure {
+            has_room: has_room(flow.bytes(), node.free_bytes()),
+            is_memory_full: node.memory_used() >= node.0.memory_limit,
+            is_delayed: flow.is_delayed(now),
+            since_commit: flow.last_commit.map(|at| now.since(at)),
+        };
+        pressure.admission()
+    }
+
+    /// Adds the entries, unless the result is [`BacklogAdmission::Drop`].
+    pub(crate) fn append(&mut self, new: Appending, now: Moment) -> BacklogAdmission {
+        if new.entries.is_empty() {
+            return BacklogAdmission::Keep;
+        }
+        let mut flow = self.backlog.flow.lock();
+        let admission = self.admission(&flow, now);
+        let Some(stretch) = flow.stretch(self.key) else { return admission };
+        match (stretch.state.overlap, now < self.validity.get()) {
+            (ReaderOverlap::Unlikely, false) => stretch.change().overlap = possible_overlap(new.arrived),
+            (ReaderOverlap::PossibleFrom(_), true) => stretch.change().overlap = ReaderOverlap::Unlikely,
+            _ => (),
+        }
+        if admission != BacklogAdmission::Drop {
+            if stretch.is_empty() {
+                stretch.state.head.arrived = new.arrived;
+            }
+            for Appending { entries, records, .. } in self.withheld.take().map(|it| *it).into_iter().chain([new]) {
+                stretch.push(entries, records);
+            }
+        } else if let dropped @ 1.. = withhold(&mut self.withheld, &new, self.has_header) {
+            stretch.change().dropped += dropped;
+            if !flow.has_recent_drop(now) {
+                warn!(flow = %flow.id, "the backlog is full; dropping new records until the sink accepts writes again");
+            }
+            self.backlog.node.count_drops(&mut flow, dropped);
+        }
+        admission
+    }
+
+    /// Ends the stretch. `is_only_reader` is false if another node may have taken over the flow.
+    pub(crate) fn close(&self, is_only_reader: bool) {
+        if let Some(stretch) = self.backlog.flow.lock().stretch(self.key) {
+            stretch.is_open = false;
+            stretch.change().overlap = match stretch.state.overlap {
+                _ if is_only_reader => ReaderOverlap::Excluded,
+                ReaderOverlap::Unlikely => possible_overlap(self.backlog.node.0.world.unix_micros()),
+                known @ (ReaderOverlap::Excluded | ReaderOverlap::PossibleFrom(_)) => known,
+            };
+        }
+    }
+}
+
+fn possible_overlap(noticed: i64) -> ReaderOverlap {
+    ReaderOverlap::PossibleFrom(noticed - TAKEOVER_MARGIN_MICROS)
+}
+
+/// Saves the start of a connection and its header row from entries that are dropped. Returns the number of other frames.
+fn withhold(withheld: &mut Option<Box<Appending>>, new: &Appending, has_header: bool) -> u64 {
+    let mut dropped = new.records;
+    for (entry, _) in FeedEntry::all(&new.entries) {
+        match (&entry, &mut *withheld) {
+            (FeedEntry::Opened(_), _) => withheld.insert(Box::default()).push(&entry, || new.arrived),
+            (FeedEntry::Frame(_), Some(start)) if has_header && start.records == 0 => {
+                start.push(&entry, || new.arrived);
+                dropped -= 1;
+            }
+            _ => (),
+        }
+    }
+    dropped
+}

@@ -1,0 +1,276 @@
+//! The writer's end of a backlog.
+
+use std::{ops::Range, sync::atomic::Ordering, task::Context};
+
+use crc32c::crc32c;
+use futures_util::future::BoxFuture;
+use tenure_codec::{decoder::ColumnParams, record::Position};
+use tenure_core::{
+    flow::{
+        Spec,
+        backlog::{FirstClaim, UnconfirmedWrite, WriteOutcome, has_room},
+        spec::DatabaseAddress,
+    },
+    grant::Grant,
+    moment::Moment,
+};
+
+use super::{
+    flow::{FlowBacklog, Holding, WriterState},
+    node::{HeldBacklog, SaveScope},
+    stored::{BatchCounts, Bookmark, Offset, ScopedPosition, StretchKey, Submitted},
+    stretch::{DiskBlock, Found, Stretch},
+};
+use crate::{
+    gauge::Gauge,
+    sink::{Claimed, position_scope},
+};
+
+/// Takes entries from a backlog under one claim. Once a later writer has replaced it, its methods do nothing.
+pub(crate) struct Drain {
+    backlog: HeldBacklog,
+    claim: FirstClaim,
+    /// False for a sink that stores records at least once, and therefore simply gets an unconfirmed batch again.
+    is_fenced: bool,
+    scope: u32,
+    origin: u64,
+}
+
+/// How a writer must decode one stretch.
+pub(crate) struct Pass {
+    pub(crate) key: StretchKey,
+    /// The next entry to decode. The context and the position are those at the latest batch.
+    pub(crate) at: Bookmark,
+    /// Whether this holder has read the entries, under the flow's current origin.
+    pub(crate) is_own: bool,
+    /// Whether the flow's current reader is adding to the stretch.
+    pub(crate) is_open: bool,
+    pub(crate) params: ColumnParams,
+    /// Whether the sink has moved on, so that the entries must neither be compared with its position nor change it.
+    pub(crate) is_late: bool,
+    /// The entries before this offset may be stored already.
+    pub(crate) doubtful_before: Offset,
+    /// The entries that arrived during this time may be stored already.
+    pub(crate) doubtful_arrivals: Option<Range<i64>>,
+    /// The records at this position or above may be stored already.
+    pub(crate) doubtful_position: Option<Position>,
+}
+
+impl Drain {
+    /// Becomes the backlog's writer, and determines what became of the previous writer's last batch.
+    pub(crate) fn new(backlog: HeldBacklog, grant: &Grant, spec: &Spec, claimed: &Claimed, gauge: &Gauge) -> Drain {
+        let database = spec.sink.database().map(|database| match database.address() {
+            DatabaseAddress::Plain(address) => crc32c(address.as_bytes()),
+            DatabaseAddress::Secret(url) => crc32c(url.origin().to_string().as_bytes()),
+        });
+        let claim = FirstClaim { token: grant.token, seq: claimed.seq, database: database.unwrap_or_default() };
+        let scope = crc32c(format!("{} {}", grant.origin, position_scope(spec)).as_bytes());
+        let drain = Drain { backlog, claim, is_fenced: database.is_some(), scope, origin: grant.origin };
+        let mut flow = drain.backlog.flow.lock();
+        let FlowBacklog { holding, writer, stretches, .. } = &mut *flow;
+        if let Some(holding) = holding.as_mut().filter(|holding| holding.token.same_owner(claim.token))
+            && writer.as_ref().is_none_or(|writer| writer.token <= claim.token)
+        {
+            *writer = Some(WriterState { token: claim.token, writing_since: None, fetched: 0, waker: None });
+            holding.first_claim.get_or_insert_with(|| (claim, drain.scoped(claimed.position.clone())));
+            stretches.iter_mut().filter(|it| drain.may_store(it)).for_each(|it| drain.take_over(it, holding, gauge));
+        }
+        drop(flow);
+        drain
+    }
+
+    fn with<T>(&self, work: impl FnOnce(&mut FlowBacklog) -> Option<T>) -> Option<T> {
+        let mut flow = self.backlog.flow.lock();
+        flow.writer.as_ref().filter(|writer| writer.token == self.claim.token)?;
+        work(&mut flow)
+    }
+
+    fn scoped(&self, position: Option<Position>) -> ScopedPosition {
+        ScopedPosition { scope: self.scope, text: position.unwrap_or_default().0 }
+    }
+
+    /// False for a stretch that a later holder has read or written. This writer is then about to be fenced off.
+    fn may_store(&self, stretch: &Stretch) -> bool {
+        let latest = stretch.state.submitted.as_ref().map_or(stretch.key.reader, |submitted| submitted.write.token);
+        latest <= self.claim.token || latest.lineage != self.claim.token.lineage
+    }
+
+    fn take_over(&self, stretch: &mut Stretch, holding: &mut Holding, gauge: &Gauge) {
+        stretch.withdraw_offer();
+        let Some(Submitted { write, through, counts }) = stretch.state.submitted.take() else { return };
+        let outcome = match &holding.first_claim {
+            _ if !self.is_fenced => WriteOutcome::NotStored,
+            _ if write.token.same_owner(self.claim.token) => write.outcome(self.claim),
+            // An earlier attempt of this holder ran without a backlog, and may have written.
+            Some((first, _)) if holding.token.attempt == 0 || first.seq < write.seq => write.outcome(*first),
+            _ => WriteOutcome::Unknown,
+        };
+        let state = stretch.change();
+        match outcome {
+            WriteOutcome::NotStored => (),
+            WriteOutcome::Unknown => state.doubtful_before = state.doubtful_before.max(through.offset),
+            WriteOutcome::Outdated => state.doubtful_before = state.end,
+            WriteOutcome::Stored => {
+                if state.head.offset < through.offset && through.offset <= state.end {
+                    counts.add_to(gauge);
+                }
+                stretch.advance(through);
+                holding.note_end(stretch);
+            }
+        }
+    }
+
+    fn oldest(&self, flow: &FlowBacklog) -> Option<usize> {
+        flow.stretches.iter().position(|stretch| !stretch.is_empty() && self.may_store(stretch))
+    }
+
+    /// True if there is nothing that this writer could store.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.with(|flow| self.oldest(flow)).is_none()
+    }
+
+    /// Starts on the oldest stretch that has entries. Call this only if all fetched entries are released.
+    pub(crate) fn begin_pass(&self, gauge: &Gauge) -> Option<Pass> {
+        self.with(|flow| {
+            let index = self.oldest(flow)?;
+            let (stretch, holding) = (&mut flow.stretches[index], flow.holding.as_mut()?);
+            self.take_over(stretch, holding, gauge);
+            let (key, state, stored) = (stretch.key, &mut stretch.state, self.scoped(gauge.position()));
+            let is_own = key.reader.same_owner(self.claim.token) && state.origin == self.origin;
+            let earlier = holding
+                .inherited
+                .as_deref()
+                .filter(|(reader, end)| (*reader, end.offset) <= (key.reader, state.head.offset));
+            if let Some((_, end)) =
+                earlier.filter(|(reader, end)| (*reader, end.offset) == (key.reader, state.head.offset))
+            {
+                state.head = end.clone();
+            }
+            // Find the position that was stored before these entries were read. Only records below it are repeats.
+            let is_next_holder = holding.token.directly_follows(key.reader) && holding.token.attempt == 0;
+            // A sink without a fence may have stored the position of a batch that it gets again.
+            let is_current = is_own && (self.is_fenced || state.head.position.is_none());
+            let candidates = [
+                Some(&stored).filter(|stored| is_current || stored.text.is_empty()),
+                state.head.position.as_ref(),
+                earlier.and_then(|(_, end)| end.position.as_ref()),
+                holding.first_claim.as_ref().filter(|_| is_next_holder).map(|(_, position)| position),
+            ];
+            let before =
+                candidates.into_iter().flatten().find(|it| it.scope == self.scope && state.origin == self.origin);
+            let is_late = !is_own && before != Some(&stored);
+            state.head.position = Some(before.cloned().unwrap_or_else(|| self.scoped(None)));
+            let from = state.overlap.doubtful_from(key.reader, self.claim.token, holding.reading_since);
+            let until = holding.doubtful_until.filter(|_| is_own);
+            Some(Pass {
+                key,
+                at: state.head.clone(),
+                is_own,
+                is_open: stretch.is_open,
+                params: state.params.clone(),
+                is_late,
+                doubtful_before: state.doubtful_before,
+                doubtful_arrivals: from.map(|from| from..i64::MAX).or(until.map(|until| i64::MIN..until)),
+                doubtful_position: holding.first_position.clone().filter(|_| is_late && state.origin == self.origin),
+            })
+        })
+    }
+
+    /// Returns what follows in the current pass, or `None` if another stretch is next. Wakes the task of `cx` when a
+    /// stretch is added.
+    pub(crate) fn fetch(&self, pass: Option<&Pass>, cx: &Context<'_>) -> Option<Found> {
+        let found = self.with(|flow| {
+            let (oldest, writer) = (self.oldest(flow), flow.writer.as_mut()?);
+            writer.waker.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
+            let index = oldest.filter(|_| !self.backlog.node.0.is_recovering.load(Ordering::Relaxed))?;
+            let stretch = &mut flow.stretches[index];
+            let Some(pass) = pass.filter(|pass| pass.key == stretch.key) else { return Some(None) };
+            writer.fetched = pass.at.offset.since(stretch.state.head.offset).bytes;
+            Some(match stretch.find(pass.at.offset) {
+                Found::End if !stretch.is_open => None,
+                found => Some(found),
+            })
+        });
+        found.unwrap_or(Some(Found::End))
+    }
+
+    pub(crate) fn load(&self, pass: &Pass, blocks: Vec<DiskBlock>) -> BoxFuture<'static, Vec<u8>> {
+        let HeldBacklog { node, flow } = self.backlog.clone();
+        Box::pin(node.load(flow, pass.key, pass.at.offset, blocks))
+    }
+
+    /// True if the writer should not let its batch linger, because the batch's entries use up the room.
+    pub(crate) fn is_crowded(&self) -> bool {
+        !has_room(self.backlog.flow.lock().bytes().saturating_mul(2), self.backlog.node.free_bytes())
+    }
+
+    /// Notes that the entries before `pass.at` are about to be written as the batch `seq`.
+    pub(crate) fn submit(&self, pass: &Pass, seq: u64, counts: BatchCounts, first: Option<&Position>, now: Moment) {
+        self.with(|flow| {
+            let write = UnconfirmedWrite { token: self.claim.token, seq, database: self.claim.database };
+            flow.stretch(pass.key)?.change().submitted = Some(Submitted { write, through: pass.at.clone(), counts });
+            flow.writer.as_mut()?.writing_since = Some(now);
+            flow.holding.as_mut().filter(|it| pass.is_own && it.first_position.is_none())?.first_position =
+                first.cloned();
+            Some(())
+        });
+    }
+
+    /// Returns what the next write must wait for, if the spool lacks a change. Otherwise, a restarted node could mistake
+    /// that write for an earlier one, or store its entries again.
+    pub(crate) fn saved(&self) -> Option<BoxFuture<'static, ()>> {
+        let HeldBacklog { node, flow } = &self.backlog;
+        let is_unsaved = flow.lock().stretches.iter().any(Stretch::is_unsaved);
+        is_unsaved.then(|| node.save(vec![flow.clone()], SaveScope::States))
+    }
+
+    /// Releases the submitted entries, and returns their counts.
+    pub(crate) fn committed(&self, pass: &Pass, now: Moment) -> Option<BatchCounts> {
+        self.with(|flow| {
+            let Submitted { through, counts, .. } = flow.stretch(pass.key)?.change().submitted.take()?;
+            (flow.last_commit, flow.writer.as_mut()?.writing_since) = (Some(now), None);
+            release(flow, pass, through);
+            Some(counts)
+        })
+    }
+
+    /// Releases the entries before `pass.at`, which need no write. `lost` of their frames were in a hole.
+    pub(crate) fn release(&self, pass: &Pass, lost: u64) {
+        self.with(|flow| {
+            self.backlog.node.count_drops(flow, lost);
+            release(flow, pass, pass.at.clone())
+        });
+    }
+}
+
+fn release(flow: &mut FlowBacklog, pass: &Pass, through: Bookmark) -> Option<()> {
+    flow.writer.as_mut()?.fetched = pass.at.offset.since(through.offset).bytes;
+    let stretch = flow.stretches.iter_mut().find(|stretch| stretch.key == pass.key)?;
+    stretch.advance(through);
+    flow.holding.as_mut().map(|holding| holding.note_end(stretch))
+}
+
+impl Holding {
+    fn note_end(&mut self, stretch: &Stretch) {
+        if !stretch.key.reader.same_owner(self.token) && stretch.is_empty() {
+            self.inherited = Some(Box::new((stretch.key.reader, stretch.state.head.clone())));
+        }
+    }
+}
+
+impl BatchCounts {
+    pub(crate) fn add_to(self, gauge: &Gauge) {
+        let counters = [&gauge.committed, &gauge.rejected, &gauge.repeated, &gauge.filtered];
+        for (counter, count) in counters.into_iter().zip([self.rows, self.rejected, self.repeated, self.filtered]) {
+            if count > 0 {
+                counter.fetch_add(count, Ordering::Relaxed);
+            }
+        }
+    }
+}
+
+impl Drop for Drain {
+    fn drop(&mut self) {
+        self.with(|flow| flow.writer.take());
+    }
+}

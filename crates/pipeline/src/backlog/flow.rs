@@ -1,0 +1,136 @@
+//! The backlog of one flow on one node, which consists of stretches.
+
+use std::{sync::Arc, task::Waker, time::Duration};
+
+use parking_lot::Mutex;
+use tenure_codec::record::Position;
+use tenure_core::{
+    flow::backlog::{BacklogStatus, DELAY_THRESHOLD, FirstClaim, Growth},
+    id::FlowId,
+    moment::Moment,
+    token::Token,
+};
+
+use super::{
+    stored::{Bookmark, ScopedPosition, StretchKey},
+    stretch::{BLOCK_BYTES, Stretch},
+};
+
+/// A writer is behind if more than this many bytes wait to be decoded.
+const MAX_WRITER_LAG_BYTES: u64 = 4 * BLOCK_BYTES as u64;
+/// How long a node reports a flow's drops.
+const DROP_REPORT_PERIOD: Duration = Duration::from_secs(3600);
+
+pub(super) type SharedBacklog = Arc<Mutex<FlowBacklog>>;
+
+pub(super) struct FlowBacklog {
+    pub(super) id: FlowId,
+    /// Oldest first.
+    pub(super) stretches: Vec<Stretch>,
+    /// Present while this node holds the flow.
+    pub(super) holding: Option<Holding>,
+    pub(super) writer: Option<WriterState>,
+    pub(super) last_commit: Option<Moment>,
+    pub(super) dropped: u64,
+    pub(super) last_drop: Option<Moment>,
+    pub(super) growth: Growth,
+    /// The parcels that this process has accepted.
+    pub(super) parcels: Vec<u64>,
+}
+
+/// What this node knows about its time as the flow's holder. It decides how the stretches of earlier holders are stored.
+pub(super) struct Holding {
+    /// The token of the first pipeline that used the backlog.
+    pub(super) token: Token,
+    /// When the first successful connection was started, in microseconds since 1970.
+    pub(super) reading_since: Option<i64>,
+    /// The previous holder may have stored the records that arrived here before this time.
+    pub(super) doubtful_until: Option<i64>,
+    pub(super) first_claim: Option<(FirstClaim, ScopedPosition)>,
+    /// The lowest position among the first records that this holder has read and submitted.
+    pub(super) first_position: Option<Position>,
+    /// The end of the latest stretch of an earlier holder that was stored.
+    pub(super) inherited: Option<Box<(Token, Bookmark)>>,
+}
+
+pub(super) struct WriterState {
+    pub(super) token: Token,
+    /// When the write in flight started.
+    pub(super) writing_since: Option<Moment>,
+    /// The size of the entries that the writer has fetched and not released.
+    pub(super) fetched: u64,
+    /// Wakes the writer when a stretch has been added.
+    pub(super) waker: Option<Waker>,
+}
+
+impl FlowBacklog {
+    pub(super) fn new(id: FlowId) -> SharedBacklog {
+        Arc::new(Mutex::new(FlowBacklog {
+            id,
+            stretches: Vec::with_capacity(1),
+            holding: None,
+            writer: None,
+            last_commit: None,
+            dropped: 0,
+            last_drop: None,
+            growth: Growth::default(),
+            parcels: Vec::new(),
+        }))
+    }
+
+    pub(super) fn stretch(&mut self, key: StretchKey) -> Option<&mut Stretch> {
+        self.stretches.iter_mut().find(|stretch| stretch.key == key)
+    }
+
+    pub(super) fn insert(&mut self, stretch: Stretch) {
+        self.stretches.insert(self.stretches.partition_point(|known| known.key < stretch.key), stretch);
+        self.wake_writer();
+    }
+
+    pub(super) fn wake_writer(&self) {
+        self.writer.iter().flat_map(|writer| &writer.waker).for_each(Waker::wake_by_ref);
+    }
+
+    pub(super) fn remove_finished(&mut self) {
+        self.stretches.retain(|stretch| stretch.is_open || !stretch.is_empty() || stretch.spooled.is_some());
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.stretches.iter().fold(0, |sum, stretch| sum.saturating_add(stretch.size().bytes))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.stretches.iter().all(Stretch::is_empty)
+    }
+
+    /// True if the writer is absent, behind, or waiting for a slow write.
+    pub(super) fn is_delayed(&self, now: Moment) -> bool {
+        self.writer.as_ref().is_none_or(|writer| {
+            writer.writing_since.is_some_and(|since| now.since(since) >= DELAY_THRESHOLD)
+                || self.bytes().saturating_sub(writer.fetched) > MAX_WRITER_LAG_BYTES
+        })
+    }
+
+    pub(super) fn has_recent_drop(&self, now: Moment) -> bool {
+        self.last_drop.is_some_and(|at| now.since(at) < DROP_REPORT_PERIOD)
+    }
+
+    /// True if the node has no reason to remember the flow.
+    pub(super) fn is_unused(&self, now: Moment) -> bool {
+        self.holding.is_none() && self.stretches.is_empty() && self.parcels.is_empty() && !self.has_recent_drop(now)
+    }
+
+    /// Returns the status without the time until the backlog is full.
+    pub(super) fn status(&self, now: Moment, unix_micros: i64) -> BacklogStatus {
+        let waiting = || self.stretches.iter().filter(|stretch| stretch.size().records > 0);
+        let oldest = waiting().map(|stretch| stretch.state.head.arrived).min().unwrap_or(unix_micros);
+        BacklogStatus {
+            records: waiting().fold(0, |sum, stretch| sum.saturating_add(stretch.size().records)),
+            bytes: self.bytes(),
+            age: Duration::from_micros(unix_micros.saturating_sub(oldest).max(0) as u64),
+            full_in: None,
+            dropped: self.dropped,
+            since_drop: self.last_drop.map(|at| now.since(at)),
+        }
+    }
+}

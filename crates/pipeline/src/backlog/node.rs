@@ -1,0 +1,251 @@
+//! The state that all backlogs of a node share.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+};
+
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use tenure_core::{
+    flow::{
+        backlog::{BacklogStatus, doubtful_until},
+        gap::SinkTime,
+    },
+    grant::Grant,
+    id::FlowId,
+    moment::Rng,
+};
+use tokio::sync::{mpsc, oneshot};
+
+use super::{
+    flow::{FlowBacklog, Holding, SharedBacklog},
+    status::NodeBacklogs,
+    stored::{Offset, RecordHead, StretchKey},
+    stretch::DiskBlock,
+};
+use crate::{
+    spool::{
+        SpoolDisk, format,
+        log::{in_time, read_with_retries},
+    },
+    world::World,
+};
+
+/// The backlogs of one node. Clones share the same state.
+#[derive(Clone)]
+pub struct Backlogs(pub(super) Arc<NodeState>);
+
+pub(super) struct NodeState {
+    pub(super) world: Arc<dyn World>,
+    pub(super) flows: Mutex<BTreeMap<FlowId, SharedBacklog>>,
+    pub(super) memory: Arc<AtomicU64>,
+    pub(super) memory_limit: u64,
+    /// How many more bytes the spool takes.
+    pub(super) spool_room: AtomicU64,
+    pub(super) is_recovering: AtomicBool,
+    pub(super) dropped: AtomicU64,
+    pub(super) damaged_bytes: AtomicU64,
+    pub(super) status: Mutex<Arc<NodeBacklogs>>,
+    pub(super) rng: Mutex<Rng>,
+    disk: Option<Arc<dyn SpoolDisk>>,
+    requests: mpsc::UnboundedSender<SaveRequest>,
+}
+
+/// Asks the spooler to save flows at once. Dropping the request completes it.
+pub(super) struct SaveRequest {
+    pub(super) flows: Vec<SharedBacklog>,
+    pub(super) scope: SaveScope,
+    _done: oneshot::Sender<()>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum SaveScope {
+    States,
+    StatesAndEntries,
+    /// The process may be about to exit, so also remove finished segments, even if the disk has just failed. A full disk
+    /// has no other way to record that their entries are stored.
+    BeforeExit,
+}
+
+/// The backlog of a flow that this node holds.
+#[derive(Clone)]
+pub(crate) struct HeldBacklog {
+    pub(super) node: Backlogs,
+    pub(super) flow: SharedBacklog,
+}
+
+impl HeldBacklog {
+    /// Notes when the previous holder, which may have been running until this holder's claim, last wrote to the sink.
+    pub(crate) fn note_rival(&self, last_write: SinkTime) {
+        if let Some(holding) = &mut self.flow.lock().holding {
+            let last_write = last_write.saturating_mul(1000);
+            holding.doubtful_until = holding.reading_since.and_then(|since| doubtful_until(since, last_write));
+        }
+    }
+}
+
+impl Backlogs {
+    pub(super) fn empty(
+        world: Arc<dyn World>,
+        memory_limit: u64,
+        disk: Option<Arc<dyn SpoolDisk>>,
+        rng: Rng,
+    ) -> (Backlogs, mpsc::UnboundedReceiver<SaveRequest>) {
+        let (requests, receiver) = mpsc::unbounded_channel();
+        let state = NodeState {
+            world,
+            flows: Mutex::default(),
+            memory: Arc::default(),
+            memory_limit,
+            spool_room: AtomicU64::new(0),
+            is_recovering: AtomicBool::new(disk.is_some()),
+            dropped: AtomicU64::new(0),
+            damaged_bytes: AtomicU64::new(0),
+            status: Mutex::default(),
+            rng: Mutex::new(rng),
+            disk,
+            requests,
+        };
+        (Backlogs(Arc::new(state)), receiver)
+    }
+
+    /// Returns the state of the backlogs, which is measured several times per second.
+    pub fn status(&self) -> Arc<NodeBacklogs> {
+        Arc::clone(&self.0.status.lock())
+    }
+
+    /// Returns the current size of everything that this node has read for a flow and not stored, if there is anything.
+    pub fn waiting(&self, flow: &FlowId) -> Option<BacklogStatus> {
+        let (flow, world) = (self.known(flow)?, &self.0.world);
+        let flow = flow.lock();
+        (!flow.is_empty()).then(|| flow.status(world.now(), world.unix_micros()))
+    }
+
+    /// Drops a flow's backlog for good, and returns the number of records that it had or had already dropped. Call this
+    /// only if the flow has no pipeline and no reader on this node.
+    pub fn discard(&self, flow: &FlowId) -> u64 {
+        let Some(flow) = self.known(flow) else { return 0 };
+        let (mut flow, mut records, mut dropped_before) = (flow.lock(), 0_u64, 0_u64);
+        for stretch in &mut flow.stretches {
+            records = records.saturating_add(stretch.size().records);
+            dropped_before = dropped_before.saturating_add(std::mem::take(&mut stretch.state.dropped));
+            stretch.skip_to(stretch.state.end);
+        }
+        self.count_drops(&mut flow, records);
+        records.saturating_add(dropped_before)
+    }
+
+    /// Writes all backlogs to the spool, as far as it has room. Returns the number of records that remain only in memory.
+    pub async fn save_all(&self) -> u64 {
+        self.save(self.all(), SaveScope::BeforeExit).await;
+        let in_memory = |flow: SharedBacklog| {
+            let flow = flow.lock();
+            let blocks = flow.stretches.iter().flat_map(|stretch| &stretch.in_memory);
+            blocks.map(|block| block.end.since(block.start).records).sum::<u64>()
+        };
+        self.all().into_iter().map(in_memory).sum()
+    }
+
+    /// Notes that a pipeline is about to run the flow on this node.
+    pub(crate) fn hold(&self, grant: &Grant) -> HeldBacklog {
+        let (flow, token) = (self.flow(&grant.flow), grant.token);
+        let mut state = flow.lock();
+        if !state.holding.as_ref().is_some_and(|holding| holding.token.same_owner(token)) {
+            state.holding = Some(Holding {
+                token,
+                reading_since: None,
+                doubtful_until: None,
+                first_claim: None,
+                first_position: None,
+                inherited: None,
+            });
+        }
+        drop(state);
+        HeldBacklog { node: self.clone(), flow }
+    }
+
+    /// Notes that this node no longer holds the flow. What remains of its backlog is a leftover.
+    pub fn release(&self, flow: &FlowId) {
+        self.known(flow).into_iter().for_each(|flow| flow.lock().holding = None);
+    }
+
+    pub(super) fn known(&self, id: &FlowId) -> Option<SharedBacklog> {
+        self.0.flows.lock().get(id).cloned()
+    }
+
+    pub(super) fn flow(&self, id: &FlowId) -> SharedBacklog {
+        Arc::clone(self.0.flows.lock().entry(id.clone()).or_insert_with(|| FlowBacklog::new(id.clone())))
+    }
+
+    pub(super) fn all(&self) -> Vec<SharedBacklog> {
+        self.0.flows.lock().values().cloned().collect()
+    }
+
+    pub(super) fn memory_used(&self) -> u64 {
+        self.0.memory.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn free_bytes(&self) -> u64 {
+        self.0.memory_limit.saturating_add(self.0.spool_room.load(Ordering::Relaxed)).saturating_sub(self.memory_used())
+    }
+
+    pub(super) fn count_drops(&self, flow: &mut FlowBacklog, records: u64) {
+        if records > 0 {
+            (flow.dropped, flow.last_drop) = (flow.dropped.saturating_add(records), Some(self.0.world.now()));
+            self.0.dropped.fetch_add(records, Ordering::Relaxed);
+        }
+    }
+
+    /// Completes when the spool has the current state of the flows, or has failed to write it.
+    pub(super) fn save(&self, flows: Vec<SharedBacklog>, scope: SaveScope) -> BoxFuture<'static, ()> {
+        let (_done, done) = oneshot::channel();
+        drop(self.0.requests.send(SaveRequest { flows, scope, _done }));
+        Box::pin(async { drop(done.await) })
+    }
+
+    /// Reads consecutive blocks, and returns their entries from `from` up to the first damaged block.
+    pub(super) async fn load(
+        self,
+        flow: SharedBacklog,
+        key: StretchKey,
+        from: Offset,
+        mut blocks: Vec<DiskBlock>,
+    ) -> Vec<u8> {
+        let (Some(disk), world) = (&self.0.disk, &*self.0.world) else { return Vec::new() };
+        let records = match in_time(world, disk.read(blocks.iter().map(|block| block.range).collect())).await {
+            Ok(records) => records,
+            // The error may concern only one of the blocks.
+            Err(_) => {
+                blocks.truncate(1);
+                Vec::from_iter(read_with_retries(world, &**disk, blocks[0].range).await)
+            }
+        };
+        let mut entries = Vec::new();
+        for (index, block) in blocks.iter().enumerate() {
+            let payload = records.get(index).and_then(|record| format::read(block.range.segment, record));
+            let skipped = from.since(block.start).bytes as usize;
+            match payload.and_then(|(_, payload)| RecordHead::parse(payload)?.1.get(skipped..)) {
+                Some(more) => entries.extend_from_slice(more),
+                None => {
+                    self.forget_damaged(&flow, key, block);
+                    break;
+                }
+            }
+        }
+        entries
+    }
+
+    /// Turns an unreadable block into a hole, unless the block has been moved or released meanwhile.
+    pub(super) fn forget_damaged(&self, flow: &SharedBacklog, key: StretchKey, block: &DiskBlock) {
+        if let Some(stretch) = flow.lock().stretch(key)
+            && let Some(index) = stretch.on_disk.iter().position(|known| known == block)
+        {
+            stretch.on_disk.remove(index);
+            self.0.damaged_bytes.fetch_add(block.range.length.into(), Ordering::Relaxed);
+        }
+    }
+}

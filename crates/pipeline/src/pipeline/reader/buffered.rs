@@ -1,0 +1,241 @@
+//! Supplies a writer from a backlog, while the flow's live reader adds to that backlog.
+
+use std::{
+    future::poll_fn,
+    pin::pin,
+    sync::atomic::Ordering,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use tenure_core::{
+    flow::{Exit, Reason},
+    moment::Moment,
+    node::FLUSH_TIMEOUT,
+};
+
+use super::{
+    FeedReader,
+    feeder::Feeder,
+    slots::{LiveFeed, TakenReader},
+};
+use crate::{
+    backlog::{Drain, HeldBacklog},
+    gauge::PipelinePhase,
+    pipeline::{
+        Parts,
+        writer::{ReaderState, Writer},
+    },
+    sink::{Claimed, driver::lease_unconfirmed},
+    world::validity_ended,
+};
+
+/// A stopping pipeline takes no more entries this long before it would be aborted, so that its last write can finish.
+const LAST_WRITE_ALLOWANCE: Duration = Duration::from_millis(1500);
+
+/// A live reader whose pipeline has not claimed the fence yet.
+pub(in crate::pipeline) struct UnclaimedReader(TakenReader, HeldBacklog);
+
+impl UnclaimedReader {
+    pub(in crate::pipeline) fn new(feed: LiveFeed, parts: &Parts) -> UnclaimedReader {
+        UnclaimedReader(feed.take_reader(parts), feed.backlog)
+    }
+
+    /// Keeps reading until `work` is done. Fails if the flow is strict and the node's session may have expired.
+    pub(in crate::pipeline) async fn during<T>(
+        &mut self,
+        work: impl Future<Output = Result<T, Exit>>,
+    ) -> Result<T, Exit> {
+        let mut work = pin!(work);
+        self.read_until(|cx, _| work.as_mut().poll(cx)).await
+    }
+
+    async fn read_until<T>(
+        &mut self,
+        mut done: impl FnMut(&mut Context<'_>, &mut Self) -> Poll<Result<T, Exit>>,
+    ) -> Result<T, Exit> {
+        let strict = self.0.reader.as_ref().filter(|it| it.is_strict).map(|it| (it.world.clone(), it.validity.clone()));
+        let mut expired = pin!(async {
+            let Some((world, validity)) = strict else { return std::future::pending().await };
+            validity_ended(&*world, Some(&validity)).await;
+        });
+        poll_fn(|cx| {
+            if expired.as_mut().poll(cx).is_ready() {
+                return Poll::Ready(Err(lease_unconfirmed()));
+            }
+            let result = done(cx, self);
+            if result.is_pending() && self.0.poll(cx, |_| None).is_ready() {
+                cx.waker().wake_by_ref();
+            }
+            result
+        })
+        .await
+    }
+
+    /// Waits until there is a connection or a backlog. Also returns the reason if the reader has failed instead.
+    pub(in crate::pipeline) async fn open(
+        mut self,
+        claimed: &Claimed,
+        parts: &Parts,
+    ) -> Result<(BufferedReader, Option<Reason>), Exit> {
+        let drain = Drain::new(self.1.clone(), &parts.grant, &parts.spec, claimed, &parts.gauge);
+        self.0.reader.iter_mut().for_each(|reader| reader.claimed(claimed.position.clone()));
+        let opened = self.read_until(|cx, this| match &mut this.0.reader {
+            _ if parts.stop.watch(cx).is_some() => Poll::Ready(Err(Exit::Stopped)),
+            Some(reader) if !reader.is_working() && drain.is_empty() => {
+                reader.report_failure().map_or(Poll::Pending, |reason| Poll::Ready(Ok(Some(reason))))
+            }
+            _ => Poll::Ready(Ok(None)),
+        });
+        let failure = opened.await?;
+        let feeding = if failure.is_some() { Feeding::Stopped } else { Feeding::Yes };
+        Ok((BufferedReader { feeder: Feeder::new(drain), live: self.0, feeding, is_crowded: false }, failure))
+    }
+}
+
+pub(in crate::pipeline) struct BufferedReader {
+    feeder: Feeder,
+    live: TakenReader,
+    feeding: Feeding,
+    /// See [`Drain::is_crowded`].
+    is_crowded: bool,
+}
+
+/// Whether the writer gets further entries.
+#[derive(Clone, Copy, PartialEq)]
+enum Feeding {
+    Yes,
+    /// The flow is stopping, and stores as much of its backlog as it can until this time.
+    Until(Moment),
+    /// The remaining entries are left to the next writer.
+    Stopped,
+    /// So are the entries of the writer's next batch.
+    Abandoned,
+}
+
+impl BufferedReader {
+    /// True if the backlog has everything that the feed has sent since the flow last stored records.
+    pub(in crate::pipeline) fn has_stayed_connected(&self) -> bool {
+        self.live.reader.as_ref().is_some_and(|reader| reader.is_continuous && reader.is_working())
+    }
+
+    fn is_feeding(&self) -> bool {
+        matches!(self.feeding, Feeding::Yes | Feeding::Until(_))
+    }
+
+    fn poll_live(&mut self, cx: &mut Context<'_>, writer: &mut Writer, parts: &Parts) -> Poll<()> {
+        let is_at_end = self.feeder.is_at_end;
+        let polled = self.live.poll(cx, |now| is_at_end.then(|| writer.intake.last_activity(now, parts)));
+        let Some(reader) = &mut self.live.reader else { return polled };
+        reader.is_continuous |= writer.has_recovered() && reader.is_working();
+        if polled.is_ready() || reader.bytes > 0 {
+            self.feeder.is_at_end = false;
+            parts.gauge.bytes.fetch_add(std::mem::take(&mut reader.bytes), Ordering::Relaxed);
+            parts.note_incomplete_record(reader.is_within_record);
+            return Poll::Ready(());
+        }
+        Poll::Pending
+    }
+}
+
+impl FeedReader for BufferedReader {
+    fn state(&self) -> ReaderState {
+        let is_open = self.feeding == Feeding::Yes && self.live.reader.as_ref().is_some_and(|it| it.is_working());
+        ReaderState {
+            is_open,
+            awaits_commit: !is_open || self.feeder.awaits_commit || self.is_crowded,
+            ..ReaderState::default()
+        }
+    }
+
+    fn pass_queued(&mut self, cx: &mut Context<'_>, writer: &mut Writer, parts: &Parts) -> bool {
+        if let Some(reader) = self.live.reader.as_ref().filter(|reader| reader.secrets.is_some()) {
+            writer.intake.secrets.clone_from(&reader.secrets);
+        }
+        let has_fed = self.is_feeding() && self.feeder.feed(cx, writer, parts);
+        if has_fed {
+            self.is_crowded = writer.may_linger() && self.feeder.drain.is_crowded();
+        }
+        has_fed
+    }
+
+    fn poll_read(&mut self, cx: &mut Context<'_>, writer: &mut Writer, parts: &Parts) -> Poll<Result<(), Reason>> {
+        // A failure of the feed ends the pipeline only once everything is stored. Until then the reader retries.
+        if self.feeding == Feeding::Yes
+            && self.feeder.is_at_end
+            && writer.is_idle()
+            && let Some(reason) = self.live.reader.as_mut().and_then(|reader| reader.report_failure())
+        {
+            return Poll::Ready(Err(reason));
+        }
+        self.poll_live(cx, writer, parts).map(Ok)
+    }
+
+    fn submitting(&mut self, writer: &mut Writer, parts: &Parts) {
+        self.feeder.submit(writer, parts);
+    }
+
+    fn before_write(&self) -> Option<BoxFuture<'static, ()>> {
+        self.feeder.drain.saved()
+    }
+
+    fn committed(&mut self, writer: &mut Writer, parts: &Parts) {
+        self.feeder.committed(writer, parts);
+    }
+
+    fn acknowledge(&mut self, writer: &mut Writer, parts: &Parts) {
+        if self.feeding != Feeding::Abandoned {
+            self.feeder.release(writer, parts);
+        }
+    }
+
+    fn stop(&mut self, _: &mut Writer, parts: &Parts) {
+        let (now, closed) = (parts.world.now(), self.live.closed());
+        if self.feeding == Feeding::Yes {
+            parts.enter(PipelinePhase::Stopping);
+            let allowed = FLUSH_TIMEOUT + parts.spec.sink.extra_flush_time() - LAST_WRITE_ALLOWANCE;
+            self.feeding = if closed.is_some() { Feeding::Until(now.after(allowed)) } else { Feeding::Stopped };
+        }
+        if matches!(self.feeding, Feeding::Until(end) if end <= now) {
+            self.feeding = Feeding::Stopped;
+        }
+        // While the sink delays the stop, no other node can read the feed, so the reader continues until the end.
+        if let Some((reader, is_only_reader)) = self.live.reader.as_mut().zip(closed)
+            && !(is_only_reader && reader.appender.is_delayed(now))
+        {
+            reader.close();
+        }
+    }
+
+    fn abandon(&mut self, _: &mut Writer, is_urgent: bool) {
+        self.feeding = Feeding::Abandoned;
+        let is_closed = self.live.closed().is_some();
+        if let Some(reader) = self.live.reader.as_mut().filter(|_| is_urgent && is_closed) {
+            reader.close();
+            reader.connection.source = None;
+        }
+    }
+
+    fn poll_stopped(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        match &mut self.live.reader {
+            _ if matches!(self.feeding, Feeding::Yes | Feeding::Until(_)) && !self.feeder.is_at_end => Poll::Pending,
+            Some(reader) if !reader.connection.is_open() => reader.connection.poll_close(cx),
+            _ => Poll::Ready(()),
+        }
+    }
+
+    async fn finish(&mut self, exit: Exit, writer: &mut Writer, parts: &Parts) -> Option<Exit> {
+        if !self.feeder.is_in_own_stretch() {
+            drop(writer.intake.decoder.take_repeats());
+        }
+        self.live.put_back();
+        writer.finish(None, parts).await;
+        Some(exit)
+    }
+
+    fn unfinished(&self) -> (&[u8], u64) {
+        let closed = self.live.reader.as_ref().map(|reader| &reader.connection).filter(|it| !it.is_open());
+        closed.map_or((&[], 0), |connection| (connection.splitter.head(), connection.splitter.unfinished()))
+    }
+}

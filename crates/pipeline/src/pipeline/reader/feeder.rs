@@ -1,0 +1,226 @@
+//! Passes a backlog's entries to the writer, and releases them once they are committed.
+
+use std::{
+    sync::atomic::Ordering,
+    task::{Context, Poll},
+};
+
+use futures_util::future::BoxFuture;
+use tenure_codec::{
+    decoder::{Decoded, FrameDecoder},
+    record::Position,
+};
+use tenure_core::flow::{backlog::DELAY_THRESHOLD, gap::BacklogEvent};
+
+use crate::{
+    backlog::{BatchCounts, Drain, Found, Offset, Pass},
+    entries::{EntryQueue, FeedEntry},
+    pipeline::{
+        Parts,
+        writer::{ReaderState, Writer},
+    },
+};
+
+pub(super) struct Feeder {
+    pub(super) drain: Drain,
+    pass: Option<Pass>,
+    /// The entries that follow `pass.at`.
+    queue: EntryQueue,
+    loading: Option<BoxFuture<'static, Vec<u8>>>,
+    /// The end of the entries that are submitted or released.
+    handled: Offset,
+    /// The repeated and filtered records since then. They count once their entries cannot be decoded again.
+    counts: BatchCounts,
+    /// Whether the next step needs all earlier entries to be committed.
+    pub(super) awaits_commit: bool,
+    /// Whether the writer has received all entries.
+    pub(super) is_at_end: bool,
+    /// Whether the current and the previous HTTP response had records.
+    had_records: [bool; 2],
+    /// Whether records were counted as missing after the latest row. The feed's positions must not count them again.
+    follows_loss: bool,
+}
+
+impl Feeder {
+    pub(super) fn new(drain: Drain) -> Feeder {
+        let (queue, handled, counts, had_records) = Default::default();
+        Feeder {
+            drain,
+            pass: None,
+            queue,
+            loading: None,
+            handled,
+            counts,
+            awaits_commit: false,
+            is_at_end: false,
+            had_records,
+            follows_loss: false,
+        }
+    }
+
+    /// True unless the writer's decoder is in a stretch of an earlier holder.
+    pub(super) fn is_in_own_stretch(&self) -> bool {
+        self.pass.as_ref().is_none_or(|pass| pass.is_own)
+    }
+
+    /// Takes one step, and returns false if none is possible.
+    pub(super) fn feed(&mut self, cx: &mut Context<'_>, writer: &mut Writer, parts: &Parts) -> bool {
+        self.is_at_end = false;
+        if writer.intake.is_full() || self.awaits_commit && !writer.is_idle() {
+            return false;
+        }
+        self.awaits_commit = false;
+        if let Some(loading) = &mut self.loading {
+            let Poll::Ready(entries) = loading.as_mut().poll(cx) else { return false };
+            (self.queue, self.loading) = (entries.into(), None);
+        } else if self.queue.is_empty() {
+            match (self.drain.fetch(self.pass.as_ref(), cx), &self.pass) {
+                (Some(Found::Entries(entries)), _) => self.queue = entries.into(),
+                (Some(Found::OnDisk(blocks)), Some(pass)) => self.loading = Some(self.drain.load(pass, blocks)),
+                (Some(Found::End | Found::OnDisk(_)), _) => {
+                    self.is_at_end = true;
+                    return false;
+                }
+                (Some(Found::Hole(_)) | None, _) if !writer.is_idle() => self.awaits_commit = true,
+                (Some(Found::Hole(end)), _) => self.skip_hole(end, writer, parts),
+                (None, _) => return self.begin_pass(writer, parts),
+            }
+        }
+        self.decode(writer, parts);
+        true
+    }
+
+    fn begin_pass(&mut self, writer: &mut Writer, parts: &Parts) -> bool {
+        let Some(mut pass) = self.drain.begin_pass(&parts.gauge) else { return false };
+        let intake = &mut writer.intake;
+        let before = pass.at.position.as_ref().filter(|it| !it.text.is_empty()).map(|it| Position(it.text.clone()));
+        if !(pass.is_own && self.is_in_own_stretch() && before == parts.gauge.position()) {
+            intake.decoder = FrameDecoder::new(&parts.spec, before);
+        }
+        intake.decoder.use_params(&parts.spec, &std::mem::take(&mut pass.params));
+        intake.decoder.resume(&pass.at.context);
+        pass.doubtful_position.take().into_iter().for_each(|position| intake.decoder.doubt_from(position));
+        intake.decode(&FeedEntry::Arrival(pass.at.arrived), parts);
+        // An earlier reader's entries follow the stored position, and say nothing about the gap after that reader.
+        if !pass.is_open {
+            intake.decoder.collect_evidence(None);
+        } else if self.pass.is_some() && pass.at.offset == Offset::default() && !self.follows_loss {
+            writer.count_skipped_records(pass.at.position.as_ref().map(|it| &*it.text), parts);
+        }
+        (self.handled, self.pass) = (pass.at.offset, Some(pass));
+        true
+    }
+
+    fn skip_hole(&mut self, end: Offset, writer: &mut Writer, parts: &Parts) {
+        let Some(pass) = &mut self.pass else { return };
+        let lost = end.since(std::mem::replace(&mut pass.at.offset, end)).records;
+        self.drain.release(pass, lost);
+        if lost > 0 {
+            self.follows_loss = true;
+            writer.report_backlog_event(BacklogEvent::Damaged(lost), pass.at.arrived, parts);
+        }
+    }
+
+    fn decode(&mut self, writer: &mut Writer, parts: &Parts) {
+        let Some(pass) = self.pass.as_mut().filter(|_| !self.queue.is_empty()) else { return };
+        let mut total = Decoded::default();
+        while !self.queue.is_empty() && !writer.intake.is_full() {
+            let unreadable =
+                || (FeedEntry::Interrupted("the spool has unreadable entries"), self.queue.as_bytes().len());
+            let (entry, length) = self.queue.peek().unwrap_or_else(unreadable);
+            let event = match entry {
+                FeedEntry::Dropped(count) => Some(BacklogEvent::Dropped(count)),
+                FeedEntry::Interrupted(detail) => Some(BacklogEvent::Interrupted(detail.to_owned())),
+                _ => None,
+            };
+            // An event is reported and released by itself, so that a failed write neither repeats nor hides it.
+            self.awaits_commit = event.is_some() && !writer.is_idle();
+            if self.awaits_commit {
+                break;
+            }
+            match entry {
+                FeedEntry::Arrival(time) => pass.at.arrived = time,
+                FeedEntry::ResponseEnd { is_unchanged } => {
+                    writer.intake.observe(std::mem::take(&mut total), parts);
+                    self.had_records = [false, self.had_records[usize::from(is_unchanged)]];
+                    end_response(is_unchanged && self.had_records[1], writer, parts);
+                }
+                _ => (),
+            }
+            let is_contested = pass.doubtful_arrivals.as_ref().is_some_and(|time| time.contains(&pass.at.arrived));
+            // If these records moved the position, the holder's own records of the same time would count as repeats.
+            pass.is_late |= is_contested && !pass.is_own;
+            writer.intake.decoder.doubt_all(is_contested || pass.at.offset < pass.doubtful_before);
+            let decoded = writer.intake.decode(&entry, parts);
+            self.had_records[0] |= decoded.rows + decoded.repeated > 0;
+            self.counts.repeated += decoded.repeated as u64;
+            self.counts.filtered += decoded.filtered as u64;
+            self.follows_loss &= decoded.rows == 0;
+            total += decoded;
+            pass.at.offset = pass.at.offset.after(&entry, length);
+            self.queue.consume(length);
+            if let Some(event) = event {
+                self.follows_loss |= event.missing().is_some();
+                writer.report_backlog_event(event, pass.at.arrived, parts);
+                if !self.follows_loss {
+                    writer.count_skipped_records(pass.at.position.as_ref().map(|it| &*it.text), parts);
+                }
+                break;
+            }
+        }
+        writer.intake.observe(total, parts);
+        // A pause between decoded records is not a silence of the feed if the records have been waiting here.
+        writer
+            .intake
+            .silence
+            .take_if(|_| parts.world.unix_micros().abs_diff(pass.at.arrived) > DELAY_THRESHOLD.as_micros() as u64);
+        if pass.is_late {
+            note_position(pass, writer.intake.pending.position.take());
+        }
+    }
+
+    pub(super) fn submit(&mut self, Writer { intake, seq, .. }: &Writer, parts: &Parts) {
+        let Some(pass) = &mut self.pass else { return };
+        (self.handled, pass.at.context) = (pass.at.offset, intake.decoder.context());
+        note_position(pass, intake.pending.position.clone());
+        let (rows, rejected) = (intake.pending.rows.len() as u64, intake.pending.rejected.len() as u64);
+        let counts = BatchCounts { rows, rejected, ..std::mem::take(&mut self.counts) };
+        self.drain.submit(pass, seq + 1, counts, intake.decoder.first_new_position(), parts.world.now());
+    }
+
+    pub(super) fn committed(&self, writer: &mut Writer, parts: &Parts) {
+        let Some(pass) = &self.pass else { return };
+        let Some(counts) = self.drain.committed(pass, parts.world.now()) else { return };
+        // The writer has counted the rows and the rejected records, as the sink reported them.
+        BatchCounts { rows: 0, rejected: 0, ..counts }.add_to(&parts.gauge);
+        if pass.is_late && counts.rows > 0 {
+            writer.report_backlog_event(BacklogEvent::StoredLate, pass.at.arrived, parts);
+        }
+    }
+
+    /// Releases the entries that have left nothing to write.
+    pub(super) fn release(&mut self, writer: &Writer, parts: &Parts) {
+        if let Some(pass) = self.pass.as_mut().filter(|pass| pass.at.offset != self.handled && writer.is_idle()) {
+            (self.handled, pass.at.context) = (pass.at.offset, writer.intake.decoder.context());
+            self.drain.release(pass, 0);
+            std::mem::take(&mut self.counts).add_to(&parts.gauge);
+        }
+    }
+}
+
+fn note_position(pass: &mut Pass, position: Option<Position>) {
+    if let Some((known, position)) = pass.at.position.as_mut().zip(position) {
+        known.text = position.0;
+    }
+}
+
+/// Handles the end of a complete response. `confirms_records` is true if it said that earlier records are still current.
+fn end_response(confirms_records: bool, writer: &mut Writer, parts: &Parts) {
+    writer.confirm_connection(ReaderState { is_response_complete: true, ..ReaderState::default() }, parts);
+    if confirms_records {
+        parts.gauge.last_record.store(parts.world.now().0, Ordering::Relaxed);
+    }
+    if !writer.intake.decoder.is_behind() {
+        parts.gauge.repeating.clear();
+    }
+}

@@ -1,0 +1,328 @@
+//! Reads a live feed into its backlog. This reader reconnects by itself, and needs neither a claim nor a writer.
+
+use std::{
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use tenure_codec::record::Position;
+use tenure_core::{
+    flow::{
+        OnLeaseLoss, Reason, Spec,
+        backlog::BacklogAdmission,
+        reason::Code,
+        supervisor::{INITIAL_BACKOFF, MAX_BACKOFF, backoff, made_progress, next_request, was_healthy},
+    },
+    grant::Validity,
+    moment::{Moment, Rng},
+};
+use tracing::info;
+
+use super::connection::{Connection, split};
+use crate::{
+    backlog::{Appender, Appending, HeldBacklog},
+    entries::FeedEntry,
+    pipeline::Parts,
+    source::{Ending, Opener, Source, SourceSecrets},
+    world::World,
+};
+
+/// How often a paused reader checks whether its backlog has room.
+const PAUSE_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a reader gives a working writer to commit its records and report the end of the connection to the node.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(in crate::pipeline) struct LiveReader {
+    spec: Arc<Spec>,
+    opener: Arc<dyn Opener>,
+    pub(super) world: Arc<dyn World>,
+    pub(super) validity: Validity,
+    pub(super) is_strict: bool,
+    pub(super) appender: Appender,
+    pub(super) connection: Connection,
+    step: Step,
+    /// The stored position, for control messages that mention it.
+    position: Option<Position>,
+    pub(super) secrets: Option<SourceSecrets>,
+    outage: Option<Box<Outage>>,
+    failures: u32,
+    rng: Rng,
+    /// The `ETag` of the previous response.
+    etag: Option<Box<str>>,
+    /// The delay that the upstream has asked for before each reconnect.
+    retry: Duration,
+    /// When the current connection opened, or else when the previous one ended.
+    changed_at: Moment,
+    frames: u64,
+    last_frame: Moment,
+    /// The wall-clock time of the latest bytes.
+    arrived: i64,
+    /// The number of bytes that no gauge has counted yet.
+    pub(super) bytes: u64,
+    /// Whether the latest bytes have only continued a record.
+    pub(super) is_within_record: bool,
+    /// Whether the backlog has everything since a time at which the gap ledger showed the flow as running.
+    pub(super) is_continuous: bool,
+}
+
+enum Step {
+    /// The reader connects when the timer fires.
+    Waiting(BoxFuture<'static, ()>),
+    /// The reader has been connecting since this wall-clock time.
+    Opening(i64, BoxFuture<'static, Result<Box<dyn Source>, Reason>>),
+    Reading,
+    /// The backlog has no room at the moment.
+    Paused(BoxFuture<'static, ()>),
+    /// The reader does not connect again.
+    Ended,
+}
+
+/// A time without a connection.
+struct Outage {
+    since: Moment,
+    reason: Reason,
+    /// Whether a pipeline has ended with this failure. The node then decides when to retry, and records the gap.
+    is_reported: bool,
+    /// Whether the ledger has a gap for this outage anyway.
+    is_recorded: bool,
+}
+
+impl LiveReader {
+    /// Creates a reader that connects after `delay`, or when a writer is ready.
+    pub(super) fn new(
+        backlog: HeldBacklog,
+        Parts { spec, grant, opener, world, .. }: &Parts,
+        delay: Duration,
+    ) -> LiveReader {
+        LiveReader {
+            spec: Arc::clone(spec),
+            opener: Arc::clone(opener),
+            world: Arc::clone(world),
+            validity: grant.validity.clone(),
+            is_strict: grant.on_lease_loss == OnLeaseLoss::Stop,
+            appender: Appender::new(backlog, grant, spec),
+            connection: Connection::new(spec),
+            step: Step::Waiting(world.sleep(delay)),
+            position: None,
+            secrets: None,
+            outage: None,
+            failures: 0,
+            rng: Rng::from_seed(grant.holder.0 as u64).fork(grant.flow.as_str()),
+            etag: None,
+            retry: Duration::ZERO,
+            changed_at: Moment(0),
+            frames: 0,
+            last_frame: Moment(0),
+            arrived: 0,
+            bytes: 0,
+            is_within_record: false,
+            is_continuous: false,
+        }
+    }
+
+    /// Continues under a new pipeline. If the previous one has reported a failure, this one is the retry.
+    pub(super) fn adopt(&mut self, spec: &Arc<Spec>) {
+        if !self.spec.same_pipeline(spec) {
+            self.etag = None;
+        }
+        self.spec = Arc::clone(spec);
+        self.connection.set_idle_timeout(spec);
+        if self.outage.as_mut().is_some_and(|outage| std::mem::take(&mut outage.is_reported)) && self.is_waiting() {
+            self.connect();
+        }
+    }
+
+    /// Notes the result of a claim. A new reader then connects at once.
+    pub(super) fn claimed(&mut self, position: Option<Position>) {
+        self.position = position;
+        if self.arrived == 0 && self.outage.is_none() && self.is_waiting() {
+            self.connect();
+        }
+    }
+
+    fn is_waiting(&self) -> bool {
+        matches!(self.step, Step::Waiting(_))
+    }
+
+    /// True if the reader is connected, or is between two requests.
+    pub(super) fn is_working(&self) -> bool {
+        self.outage.is_none() && self.arrived != 0 && !matches!(self.step, Step::Ended)
+    }
+
+    /// Returns why the reader is not connected, unless it is trying again after a failure that the node knows.
+    pub(super) fn failure(&self) -> Option<&Reason> {
+        let is_retrying = matches!(self.step, Step::Opening(..));
+        self.outage.as_ref().filter(|outage| !(is_retrying && outage.is_recorded)).map(|outage| &outage.reason)
+    }
+
+    /// Leaves the next attempt to the node, which the pipeline is about to tell of the failure.
+    pub(super) fn report_failure(&mut self) -> Option<Reason> {
+        let reason = self.failure()?.clone();
+        let outage = self.outage.as_mut()?;
+        (outage.is_reported, outage.is_recorded, self.is_continuous) = (true, true, false);
+        Some(reason)
+    }
+
+    /// Stops reading for good.
+    pub(super) fn close(&mut self) {
+        if self.connection.is_open() && self.connection.splitter.holds_lines() {
+            self.append_cut_off();
+        }
+        self.connection.begin_close();
+        self.step = Step::Ended;
+    }
+
+    /// Takes one step. `activity` returns the time since which the writer regards the feed as idle, if the writer has
+    /// decoded all entries.
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>, activity: impl Fn(Moment) -> Option<Moment>) -> Poll<()> {
+        let is_closed = self.connection.poll_close(cx).is_ready();
+        if self.is_strict && self.world.now() >= self.validity.get() {
+            return Poll::Pending;
+        }
+        match &mut self.step {
+            Step::Reading => ready!(self.poll_read(cx, activity)),
+            Step::Waiting(timer) if is_closed => {
+                ready!(timer.as_mut().poll(cx));
+                // A node starts no pipeline while its session is unconfirmed, so the reader must then retry by itself.
+                if self.outage.as_ref().is_some_and(|it| it.is_reported) && self.world.now() < self.validity.get() {
+                    self.step = Step::Waiting(self.world.sleep(REPORT_TIMEOUT));
+                } else {
+                    self.connect();
+                }
+            }
+            Step::Opening(started, opening) if is_closed => match (*started, ready!(opening.as_mut().poll(cx))) {
+                (started, Ok(source)) => self.opened(started, source),
+                (_, Err(reason)) => self.failed(reason),
+            },
+            Step::Paused(timer) => {
+                ready!(timer.as_mut().poll(cx));
+                self.last_frame = self.world.now();
+                self.step = if self.appender.must_pause(self.last_frame) { self.pause() } else { Step::Reading };
+            }
+            Step::Waiting(_) | Step::Opening(..) | Step::Ended => return Poll::Pending,
+        }
+        Poll::Ready(())
+    }
+
+    fn pause(&self) -> Step {
+        Step::Paused(self.world.sleep(PAUSE_INTERVAL))
+    }
+
+    fn connect(&mut self) {
+        let wait = self.changed_at.after(self.retry.min(MAX_BACKOFF)).since(self.world.now());
+        let (world, opener, spec) = (Arc::clone(&self.world), Arc::clone(&self.opener), Arc::clone(&self.spec));
+        let (position, etag) = (self.position.clone(), self.etag.clone());
+        let opening = async move {
+            if !wait.is_zero() {
+                world.sleep(wait).await;
+            }
+            opener.open_if_changed(&spec, position.as_ref(), etag.as_deref()).await
+        };
+        self.step = Step::Opening(self.world.unix_micros(), Box::pin(opening));
+    }
+
+    fn opened(&mut self, started: i64, source: Box<dyn Source>) {
+        let now = self.world.now();
+        self.appender.connected(started);
+        (self.changed_at, self.last_frame, self.frames, self.step) = (now, now, 0, Step::Reading);
+        (self.arrived, self.secrets) = (self.world.unix_micros().max(1), source.secrets());
+        if let Some(outage) = self.outage.take().filter(|outage| !outage.is_recorded) {
+            let detail =
+                format!("{}; reconnected after {:.1} s", outage.reason.detail, now.since(outage.since).as_secs_f64());
+            info!(flow = %self.spec.id, detail, "the feed was interrupted while its records were waiting for the sink");
+            self.append(&FeedEntry::Interrupted(&detail));
+        }
+        let first = self.connection.open(source);
+        self.append(&first);
+    }
+
+    fn poll_read(&mut self, cx: &mut Context<'_>, activity: impl Fn(Moment) -> Option<Moment>) -> Poll<()> {
+        let last_activity = |now| activity(now).map_or(self.last_frame, |at: Moment| at.max(self.changed_at));
+        if let Some(reason) = self.connection.poll_idle(cx, &*self.world, last_activity) {
+            self.ended(reason, Ending::default());
+            return Poll::Ready(());
+        }
+        let Connection { source: Some(source), splitter, .. } = &mut self.connection else { return Poll::Pending };
+        let mut new = Appending::default();
+        let polled = source.poll_next(cx, &mut |chunk| {
+            // An empty chunk only ends a record, whose bytes arrived earlier.
+            if !chunk.bytes.is_empty() {
+                (self.bytes, self.arrived) = (self.bytes + chunk.bytes.len() as u64, self.world.unix_micros().max(1));
+            }
+            new.reserve(chunk.bytes.len());
+            split(splitter, chunk, |entry| new.push(&entry, || self.arrived));
+        });
+        if polled.is_pending() && new.is_empty() {
+            return Poll::Pending;
+        }
+        let now = self.world.now();
+        self.is_within_record = new.records == 0 && splitter.unfinished() > 0;
+        if new.records > 0 {
+            (self.frames, self.last_frame) = (self.frames + new.records, now);
+        }
+        let admission = self.appender.append(new, now);
+        if let Poll::Ready(Err(reason)) = polled {
+            let ending = source.ending();
+            self.ended(reason, ending);
+        } else if admission == BacklogAdmission::Pause {
+            self.step = self.pause();
+        }
+        Poll::Ready(())
+    }
+
+    fn ended(&mut self, reason: Reason, ending: Ending) {
+        let now = self.world.now();
+        let lasted = now.since(std::mem::replace(&mut self.changed_at, now));
+        self.append_cut_off();
+        self.connection.begin_close();
+        (self.retry, self.etag, self.is_within_record) = (ending.retry.unwrap_or(self.retry), ending.etag, false);
+        if was_healthy(&self.spec, lasted)
+            || made_progress(&self.spec, lasted >= INITIAL_BACKOFF && self.frames > 0, self.frames, lasted)
+        {
+            self.failures = 0;
+        }
+        if ending.is_complete {
+            self.append(&FeedEntry::ResponseEnd { is_unchanged: ending.is_unchanged });
+        }
+        match next_request(&self.spec, self.retry, false, lasted) {
+            Some(pause) if ending.is_complete && reason.code == Code::SourceClosed => {
+                (self.step, self.failures) = (Step::Waiting(self.world.sleep(pause)), 0);
+            }
+            _ => self.failed(reason),
+        }
+    }
+
+    fn failed(&mut self, reason: Reason) {
+        let now = self.world.now();
+        self.failures = self.failures.saturating_add(1);
+        let minimum = if self.appender.is_delayed(now) { Duration::ZERO } else { REPORT_TIMEOUT };
+        self.step = match reason.code {
+            Code::SourceEnded => Step::Ended,
+            _ => Step::Waiting(self.world.sleep(backoff(self.failures, &mut self.rng).max(minimum))),
+        };
+        match &mut self.outage {
+            Some(outage) => outage.reason = reason,
+            None => {
+                self.outage =
+                    Some(Box::new(Outage { since: now, reason, is_reported: false, is_recorded: self.arrived == 0 }))
+            }
+        }
+    }
+
+    fn append_cut_off(&mut self) {
+        if let Some(frame) = self.connection.splitter.cut_off() {
+            self.append(&FeedEntry::Frame(frame));
+        }
+    }
+
+    fn append(&mut self, entry: &FeedEntry<'_>) {
+        let mut new = Appending::default();
+        new.push(entry, || self.arrived);
+        if self.appender.append(new, self.world.now()) == BacklogAdmission::Drop {
+            // The next poll must fetch the dropped response again.
+            self.etag = None;
+        }
+    }
+}

@@ -1,0 +1,292 @@
+//! Backlogs whose node exits or whose flow is stopped.
+//!
+//! The feeds pause before a reader ends, because nobody can count the records that are in a socket when it closes.
+
+use std::{
+    fs,
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use rustix::process::Signal;
+use tokio::time::sleep;
+
+use super::{LiveBed, LivePlan, Tally};
+use crate::support::cluster::{TIMEOUT, figure, program, until};
+
+/// The node that holds all flows at first.
+const WORKER: usize = 1;
+const FEEDS: usize = 3;
+const RATE: f64 = 20.0;
+/// Makes each backlog larger than a parcel.
+const PADDING: usize = 20_000;
+
+fn plan() -> LivePlan {
+    LivePlan { roles: &["server", "worker"], feeds: FEEDS, rate: RATE, ..LivePlan::default() }
+}
+
+fn sent(live: &LiveBed) -> u64 {
+    live.feeds.counts().iter().map(|feed| feed.sent).sum()
+}
+
+/// Lets each feed send at least 40 records, and pauses the feeds again.
+async fn produce(live: &LiveBed) {
+    (0..FEEDS).for_each(|feed| live.feeds.set_pace(feed, RATE, PADDING));
+    live.wait_for_records(40).await;
+    live.feeds.stop_production();
+}
+
+/// Stops PostgreSQL, and returns the number of records that are then written to the worker's spool.
+async fn fill_backlogs(live: &mut LiveBed) -> u64 {
+    live.feeds.stop_production();
+    wait_for_rows(live, sent(live)).await;
+    let stored = sent(live);
+    live.bed.postgres.stop();
+    produce(live).await;
+    let waiting = sent(live) - stored;
+    wait_for_metric(live, WORKER, "tenure_backlog_records", |records| records == waiting).await;
+    until("the spool has every record", TIMEOUT, || async {
+        let files = spool_files(live).into_iter().filter_map(|path| fs::read(path).ok());
+        files.map(|bytes| String::from_utf8_lossy(&bytes).matches("\"pad\":").count() as u64).sum::<u64>() >= waiting
+    })
+    .await;
+    waiting
+}
+
+fn spool_files(live: &LiveBed) -> Vec<std::path::PathBuf> {
+    let entries = fs::read_dir(live.bed.fleet.plan_of(WORKER).data.join("spool")).unwrap();
+    entries.map(|entry| entry.unwrap().path()).filter(|path| path.extension().is_some_and(|it| it == "spool")).collect()
+}
+
+async fn wait_for_rows(live: &LiveBed, rows: u64) {
+    until(&format!("{rows} rows are stored"), TIMEOUT, || async { live.number("SELECT count(*) FROM trades") == rows })
+        .await;
+}
+
+async fn wait_for_metric(live: &LiveBed, node: usize, name: &str, is_expected: impl Fn(u64) -> bool) {
+    let start = Instant::now();
+    loop {
+        let value = live.bed.fleet.api(node).metric(name).await.ok().flatten();
+        if value.is_some_and(|value| is_expected(value as u64)) {
+            return;
+        }
+        assert!(start.elapsed() < TIMEOUT, "{name} is {value:?}:\n{}", log(live, node));
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
+async fn wait_for_report(live: &LiveBed, flow: &str, has_backlog: bool) {
+    until(&format!("the backlog of {flow} is reported: {has_backlog}"), TIMEOUT, || async {
+        live.bed.fleet.api(0).flow(flow).await.is_ok_and(|view| view["backlog"].is_object() == has_backlog)
+    })
+    .await;
+}
+
+fn log(live: &LiveBed, node: usize) -> String {
+    live.bed.fleet.plan_of(node).last_words(200)
+}
+
+/// Runs `tenure flow` with these arguments, and returns its output as an error if it fails.
+fn flow_command(live: &LiveBed, arguments: &str) -> Result<String, String> {
+    let mut command = Command::new(program());
+    command.arg("flow").args(arguments.split(' ')).env("TENURE_SERVER", live.bed.fleet.api(0).address().to_string());
+    let output = command.output().expect("the command runs");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    if output.status.success() { Ok(text) } else { Err(text) }
+}
+
+/// Stops the worker with SIGTERM, and deletes its disk.
+async fn retire_worker(live: &mut LiveBed) {
+    let start = Instant::now();
+    live.bed.end(WORKER, Signal::TERM).await;
+    figure(format!("a node with backlogs exited {:.1?} after SIGTERM", start.elapsed()));
+    assert!(start.elapsed() < Duration::from_secs(25), "{}", log(live, WORKER));
+    live.bed.discard(WORKER);
+}
+
+#[track_caller]
+fn assert_stored_in_order(tally: Tally) {
+    Tally { unsent: 0, reconnects: 0, ..tally }.assert_intact();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sigterm_passes_the_backlogs_to_the_next_holder() {
+    let mut live = LiveBed::start(plan()).await;
+    let waiting = fill_backlogs(&mut live).await;
+    let next = live.bed.add("worker").await;
+    retire_worker(&mut live).await;
+    wait_for_metric(&live, next, "tenure_backlog_records", |records| records == waiting).await;
+    produce(&live).await;
+    live.bed.postgres.start_again();
+    assert_stored_in_order(live.finish("SIGTERM and a new empty disk").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sigterm_without_the_store_passes_the_backlogs_to_any_node() {
+    let mut live = LiveBed::start(LivePlan { is_store_in_database: true, ..plan() }).await;
+    let waiting = fill_backlogs(&mut live).await;
+    retire_worker(&mut live).await;
+    wait_for_metric(&live, 0, "tenure_backlog_records", |records| records == waiting).await;
+    live.bed.postgres.start_again();
+    live.bed.add("worker").await;
+    assert_stored_in_order(live.finish("SIGTERM and a new empty disk, with the store down").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sigterm_passes_on_the_backlog_of_a_flow_whose_suspend_is_pending() {
+    let mut live = LiveBed::start(plan()).await;
+    let waiting = fill_backlogs(&mut live).await;
+    let error = flow_command(&live, "suspend f000").unwrap_err();
+    assert!(error.contains("is kept until it is resumed"), "{error}");
+    retire_worker(&mut live).await;
+    wait_for_metric(&live, 0, "tenure_backlog_records", |records| records == waiting).await;
+    live.bed.postgres.start_again();
+    live.bed.add("worker").await;
+    flow_command(&live, "resume f000").unwrap();
+    assert_stored_in_order(live.finish("SIGTERM during a suspend").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sigterm_passes_on_many_backlogs_although_their_writes_hang() {
+    let mut live = LiveBed::start(LivePlan { feeds: 300, rate: 1.0, ..plan() }).await;
+    let database = live.bed.database().await;
+    database.batch_execute("BEGIN; LOCK TABLE trades").await.unwrap();
+    live.wait_for_records(5).await;
+    live.feeds.stop_production();
+    wait_for_report(&live, "f299", true).await;
+    live.bed.add("worker").await;
+    retire_worker(&mut live).await;
+    database.batch_execute("COMMIT").await.unwrap();
+    assert_stored_in_order(live.finish("SIGTERM with 300 flows and a locked table").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_node_reports_what_remains_in_its_spool() {
+    let mut live = LiveBed::start(plan()).await;
+    let waiting = fill_backlogs(&mut live).await;
+    live.bed.end(0, Signal::TERM).await;
+    live.bed.end(WORKER, Signal::TERM).await;
+    let (log, count) = (log(&live, WORKER), format!("records={waiting}"));
+    assert!(log.lines().any(|line| line.contains("remain in the spool") && line.contains(&count)), "{log}");
+    live.bed.postgres.start_again();
+    live.bed.start(0).await;
+    live.bed.start(WORKER).await;
+    assert_stored_in_order(live.finish("SIGTERM to all nodes, and the same disks").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_killed_node_stores_its_spool_after_a_restart() {
+    let mut live = LiveBed::start(plan()).await;
+    fill_backlogs(&mut live).await;
+    live.bed.kill(WORKER);
+    live.bed.start(WORKER).await;
+    produce(&live).await;
+    live.bed.postgres.start_again();
+    assert_stored_in_order(live.finish("SIGKILL and the same disk").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_killed_nodes_spool_is_stored_after_the_newer_rows_of_another_holder() {
+    let mut live = LiveBed::start(plan()).await;
+    let waiting = fill_backlogs(&mut live).await;
+    live.bed.kill(WORKER);
+    live.bed.postgres.start_again();
+    live.bed.add("worker").await;
+    produce(&live).await;
+    wait_for_rows(&live, sent(&live) - waiting).await;
+    live.bed.start(WORKER).await;
+    let tally = live.finish("SIGKILL and the same disk, after another holder has written").await;
+    assert_eq!((tally.stored, tally.doubled, tally.out_of_order), (tally.sent, 0, waiting), "{tally}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_spool_loses_only_the_damaged_records_and_counts_them() {
+    let mut live = LiveBed::start(plan()).await;
+    let waiting = fill_backlogs(&mut live).await;
+    live.bed.kill(WORKER);
+    let path = spool_files(&live).into_iter().max_by_key(|path| path.metadata().unwrap().len()).unwrap();
+    let mut bytes = fs::read(&path).unwrap();
+    let record = (bytes.len() / 2..bytes.len()).find(|at| bytes[*at..].starts_with(b"\"pad\":")).unwrap();
+    bytes[record] ^= 1;
+    fs::write(path, bytes).unwrap();
+    live.bed.start(WORKER).await;
+    wait_for_metric(&live, WORKER, "tenure_spool_damaged_bytes_total", |bytes| bytes > 0).await;
+    live.bed.postgres.start_again();
+    let tally = live.finish("a damaged spool").await;
+    assert!((1..waiting / 4).contains(&tally.dropped), "{tally}");
+    assert_eq!((tally.stored + tally.dropped, tally.doubled, tally.out_of_order), (tally.sent, 0, 0), "{tally}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_suspended_flow_keeps_its_backlog_until_it_is_resumed() {
+    let mut live = LiveBed::start(plan()).await;
+    let waiting = fill_backlogs(&mut live).await;
+    flow_command(&live, "suspend f000 f001 f002 --force").unwrap();
+    live.bed.postgres.start_again();
+    flow_command(&live, "suspend f000 f001 f002").unwrap();
+    assert_eq!(live.tally().stored, sent(&live) - waiting);
+    flow_command(&live, "resume f000 f001 f002").unwrap();
+    produce(&live).await;
+    assert_stored_in_order(live.finish("suspend and resume").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn terminate_and_rm_discard_a_backlog_only_with_force() {
+    let mut live = LiveBed::start(plan()).await;
+    fill_backlogs(&mut live).await;
+    for (verb, flow) in [("terminate", "f000"), ("rm", "f001"), ("terminate", "f002")] {
+        wait_for_report(&live, flow, true).await;
+        let error = flow_command(&live, &format!("{verb} {flow}")).unwrap_err();
+        assert!(error.contains("has a backlog of") && error.contains("--force"), "{error}");
+    }
+    for command in ["terminate f000 --force", "rm f001 --force"] {
+        let output = flow_command(&live, command).unwrap();
+        assert!(output.contains("discarded its remaining backlog"), "{output}");
+    }
+    live.bed.postgres.start_again();
+    let tally = live.finish("terminate and rm, with and without force").await;
+    assert!(tally.dropped >= 80 && tally.lost() == 0 && tally.doubled == 0, "{tally}");
+    assert_eq!(live.number("SELECT count(*) FROM trades WHERE feed = 2"), live.feeds.counts()[2].sent);
+    wait_for_metric(&live, WORKER, "tenure_records_dropped_total", |dropped| dropped == tally.dropped).await;
+    assert_eq!(flow_command(&live, "terminate f002").unwrap().trim(), "f002 terminated");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unreported_backlog_is_kept_by_terminate_and_counted_if_it_is_discarded() {
+    let mut live = LiveBed::start(plan()).await;
+    fill_backlogs(&mut live).await;
+    wait_for_report(&live, "f000", true).await;
+    live.bed.kill(WORKER);
+    live.bed.postgres.start_again();
+    wait_for_report(&live, "f000", false).await;
+    for command in ["terminate f000", "terminate f001 --force", "rm f002"] {
+        flow_command(&live, command).unwrap();
+    }
+    let [kept, terminated, removed] = [0, 1, 2].map(|feed| {
+        live.feeds.counts()[feed].sent - live.number(&format!("SELECT count(*) FROM trades WHERE feed = {feed}"))
+    });
+    live.bed.start(WORKER).await;
+    wait_for_metric(&live, WORKER, "tenure_records_dropped_total", |dropped| dropped == terminated + removed).await;
+    wait_for_metric(&live, WORKER, "tenure_backlog_records", |records| records == kept).await;
+    assert_eq!(log(&live, WORKER).matches("discarded the backlog").count(), 2);
+    flow_command(&live, "resume f000").unwrap();
+    // No document names the sink of the removed flow any more, so its records are not in the ledger.
+    let situation = format!("stops while the backlogs' node is down ({removed} counted only in the metric)");
+    let tally = live.finish_when(&situation, |tally| tally.lost() <= removed as i64).await;
+    assert_eq!((tally.dropped, tally.rejected, tally.doubled), (terminated, 0, 0), "{tally}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rm_keeps_a_backlog_that_is_too_young_to_be_reported() {
+    let live = LiveBed::start(plan()).await;
+    let database = live.bed.database().await;
+    database.batch_execute("BEGIN; LOCK TABLE trades").await.unwrap();
+    live.wait_for_records(2).await;
+    live.feeds.stop_production();
+    let error = flow_command(&live, "rm f000").unwrap_err();
+    assert!(error.contains("has a backlog") && error.contains("--force"), "{error}");
+    database.batch_execute("COMMIT").await.unwrap();
+    flow_command(&live, "resume f000").unwrap();
+    let tally = live.finish("rm just after the table was locked").await;
+    assert_eq!((tally.lost(), tally.dropped, tally.rejected, tally.doubled), (0, 0, 0, 0), "{tally}");
+}

@@ -1,0 +1,17 @@
+//! Tests live feeds, which cannot resume, while their sink fails.
+
+mod bed;
+mod handover;
+mod large;
+mod readers;
+#[cfg(all(feature = "mongodb", feature = "mysql", feature = "s3"))]
+mod sinks;
+mod spool;
+mod status;
+mod store;
+mod tally;
+
+use self::{
+    bed::{LiveBed, LivePlan},
+    tally::Tally,
+};

@@ -1,0 +1,64 @@
+//! Carries the parcels of backlogs between nodes. Requests and responses can be late or lost.
+
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tenure_core::{id::NodeName, record::Node, token::Holder};
+use tenure_node::parcels::{ParcelOutcome, ParcelTransport};
+
+use super::{LiveWorld, records};
+use crate::{event::Event, executor::lock, net::Place, sinks::Line};
+
+/// Even on a healthy network, the connection is reset during one in this many requests, and as many responses.
+const RESET_ONE_IN: u64 = 10;
+const RESET_DELAY: Duration = Duration::from_millis(20);
+
+#[derive(Clone)]
+pub(super) struct Transport {
+    pub(super) live: LiveWorld,
+    pub(super) line: Line,
+}
+
+impl ParcelTransport for Transport {
+    fn send(&self, name: &NodeName, node: &Node, parcel: Vec<u8>) -> BoxFuture<'static, ParcelOutcome> {
+        let machine = name.as_str()[1..].parse().expect("a node's name ends with the number of its machine");
+        let (this, line, holder) = (self.clone(), self.line.clone(), node.holder);
+        let luck = lock(&self.live.0).rng.below(RESET_ONE_IN);
+        let (loses_request, loses_response) = (luck == 0, luck == 1);
+        Box::pin(async move {
+            let deliver = move |respond| this.deliver(machine, holder, parcel, respond);
+            if !loses_request
+                && let Some(outcome) = line.ask(Place::Machine(machine), deliver).await
+                && !loses_response
+            {
+                return outcome;
+            }
+            line.executor.sleep(RESET_DELAY).await;
+            ParcelOutcome::Unknown("the connection was reset".to_owned())
+        })
+    }
+}
+
+impl Transport {
+    fn deliver(self, machine: usize, holder: Holder, parcel: Vec<u8>, respond: Box<dyn FnOnce(ParcelOutcome) + Send>) {
+        let Transport { live, line: Line { executor, history, pid: from, .. } } = self;
+        let listener = (lock(&live.0).processes.iter())
+            .find(|(_, process)| process.machine == machine && process.disk.is_some() && !process.has_exited)
+            .map(|(pid, process)| (*pid, process.node.parcel_receiver()));
+        let Some((to, receiver)) = listener else {
+            return respond(ParcelOutcome::Refused("connection refused".to_owned()));
+        };
+        let receive = async move {
+            if let Err(rejection) = receiver.receive(holder, &parcel).await {
+                return respond(ParcelOutcome::Refused(rejection.to_string()));
+            }
+            let records: Vec<_> = records::find(&parcel).collect();
+            if let Some(((flow, first), (_, last))) = records.first().zip(records.last()) {
+                history.record(Event::ParcelAccepted { flow: flow.clone(), from, to, records: *first..=*last });
+            }
+            live.note_parcel(to, records);
+            respond(ParcelOutcome::Accepted);
+        };
+        executor.spawn(to, Box::pin(receive));
+    }
+}

@@ -1,0 +1,132 @@
+//! Ends a run with live feeds, and compares the records that were read with those in the sinks.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+};
+
+use tenure_core::{flow::gap::reasons, id::FlowId};
+
+use super::Variant;
+use crate::{
+    event::Event,
+    executor::Pid,
+    fault::{Fault, What},
+    live::LiveWorld,
+    run::{FLUSHING, PEACE, PLACED, stage::Stage},
+    time::Time,
+};
+
+/// What became of one feed's records.
+struct Account {
+    /// The records that each connection has delivered.
+    connections: Vec<RangeInclusive<u64>>,
+    /// The rows, in the order of their commits.
+    stored: Vec<u64>,
+    /// The records that were rejected as possible duplicates.
+    rejected: Vec<u64>,
+    /// The records that were read, and are neither stored nor rejected.
+    missing: BTreeSet<u64>,
+    /// The number of records that the nodes have reported as dropped.
+    dropped: u64,
+}
+
+impl Stage {
+    /// Lets the cluster recover from the faults, which have ended, and checks the invariants of live feeds.
+    pub(in crate::run) fn finish_live(&self, live: &LiveWorld, variant: Variant, faults: &[Fault]) -> Option<()> {
+        let (executor, history) = (&self.around.executor, &self.around.history);
+        self.heal();
+        let upstream = self.around.upstream.clone();
+        executor.after(PLACED, move || upstream.run_dry());
+        self.until(executor.now().after(PEACE)).then_some(())?;
+        self.judge_running();
+        self.eventually("backlogs_drain", "all backlogs and spools are empty", || live.is_drained())?;
+        self.until(executor.now().after(FLUSHING)).then_some(())?;
+        for id in self.documents.iter().map(|spec| &spec.id) {
+            let account = self.account(live, id);
+            let Account { stored, rejected, missing, dropped, .. } = &account;
+            let (stored, rejected, missing) = (stored.len(), rejected.len(), missing.len());
+            history.note(format!("{id}: {stored} stored, {rejected} rejected, {missing} missing, {dropped} dropped"));
+            let is_excused = |record| variant.has_crashes() && live.is_excused(id, record);
+            let may_be_repeated = |record| {
+                let writers: Vec<_> = self.around.databases.iter().flat_map(|it| it.writers(id, record)).collect();
+                variant.has_crashes() && live.may_be_repeated(id, record, &writers)
+            };
+            let mut findings = vec![
+                ("live_records_are_kept", account.uncounted_loss(is_excused)),
+                ("live_records_are_unique", account.duplicate(may_be_repeated)),
+                ("live_records_keep_order", account.disorder(|record| live.route(id, record))),
+            ];
+            if matches!(variant, Variant::OutagesOnly | Variant::SmallLimits) {
+                findings.push(("outages_are_harmless", self.harm(id, &account, variant, faults)));
+                findings.push(("drops_are_exact", self.miscount(id, &account)));
+            }
+            for (rule, detail) in findings.into_iter().filter_map(|(rule, detail)| Some((rule, detail?))) {
+                self.fail(rule, format!("{id}: {detail}"));
+            }
+        }
+        history.record(Event::GapAudit { exact_since: executor.now() });
+        Some(())
+    }
+
+    fn account(&self, live: &LiveWorld, id: &FlowId) -> Account {
+        let (databases, connections) = (&self.around.databases, live.connections(id));
+        let stored: Vec<u64> = databases.iter().flat_map(|database| database.table(id)).collect();
+        let rejected: Vec<u64> = databases.iter().flat_map(|database| database.possible_duplicates(id)).collect();
+        let kept: BTreeSet<&u64> = stored.iter().chain(&rejected).collect();
+        let missing = connections.iter().cloned().flatten().filter(|record| !kept.contains(record)).collect();
+        Account { connections, stored, rejected, missing, dropped: live.dropped(id) }
+    }
+
+    fn harm(&self, id: &FlowId, account: &Account, variant: Variant, faults: &[Fault]) -> Option<String> {
+        let Account { connections, rejected, dropped, .. } = account;
+        if !rejected.is_empty() || *dropped > 0 && !variant.has_small_limits() {
+            return Some(format!("{} records were rejected and {dropped} dropped", rejected.len()));
+        }
+        let feed = self.around.upstream.feed(id)?;
+        let loses_lease = feed.alone && faults.iter().any(|fault| fault.what == What::StoreDown);
+        let start: Time = faults.first()?.at;
+        let (first, last) = (feed.newest(start) + 1, self.around.upstream.newest(id));
+        let has_stayed = connections.iter().any(|records| records.contains(&first) && records.contains(&last));
+        (!has_stayed && !loses_lease).then(|| format!("the records {first} to {last} were read as {connections:?}"))
+    }
+
+    fn miscount(&self, id: &FlowId, Account { missing, dropped, .. }: &Account) -> Option<String> {
+        let gaps = self.around.databases.iter().flat_map(|database| database.gaps(id));
+        let recorded: u64 = gaps.filter(|gap| gap.reason == reasons::BACKLOG_FULL).filter_map(|gap| gap.missing).sum();
+        let missing = missing.len() as u64;
+        (missing != *dropped || missing != recorded)
+            .then(|| format!("{missing} records are missing; the nodes report {dropped}, and the ledger {recorded}"))
+    }
+}
+
+impl Account {
+    fn uncounted_loss(&self, is_excused: impl Fn(u64) -> bool) -> Option<String> {
+        let lost: Vec<u64> = self.missing.iter().copied().filter(|record| !is_excused(*record)).collect();
+        let (count, first, last, dropped) = (lost.len() as u64, lost.first()?, lost.last()?, self.dropped);
+        (count > dropped).then(|| format!("{count} records from {first} to {last} are lost, and {dropped} are counted"))
+    }
+
+    fn readers_of(&self, record: u64) -> usize {
+        self.connections.iter().filter(|records| records.contains(&record)).count()
+    }
+
+    fn duplicate(&self, is_excused: impl Fn(u64) -> bool) -> Option<String> {
+        let mut seen = BTreeSet::new();
+        let record = self.stored.iter().find(|record| !seen.insert(**record) && !is_excused(**record))?;
+        Some(format!("record {record} is stored twice; {} connections delivered it", self.readers_of(*record)))
+    }
+
+    /// Compares the records that took the same route from the same connection. A row does not show its connection, so
+    /// this ignores the records that several connections have delivered.
+    fn disorder(&self, route: impl Fn(u64) -> Vec<Pid>) -> Option<String> {
+        self.connections.iter().find_map(|records| {
+            let rows = self.stored.iter().filter(|record| records.contains(record) && self.readers_of(**record) == 1);
+            let (mut seen, mut latest) = (BTreeSet::new(), BTreeMap::new());
+            let mut pairs =
+                rows.filter(|row| seen.insert(**row)).filter_map(|row| Some((latest.insert(route(*row), row)?, row)));
+            let (earlier, later) = pairs.find(|(earlier, later)| earlier > later)?;
+            Some(format!("record {later} is stored after record {earlier} of the same connection"))
+        })
+    }
+}

@@ -1,0 +1,84 @@
+//! Runs with live feeds, which cannot resume, and with long outages of their sinks.
+
+mod faults;
+mod judge;
+
+use std::{ops::Range, time::Duration};
+
+use serde_json::json;
+use tenure_core::{flow::Spec, moment::Rng};
+
+pub(super) use self::faults::faults;
+use super::flows::{SINKS, document};
+use crate::upstream::{Class, Feed};
+
+/// The seeds of these runs.
+pub const SEEDS: Range<u64> = 7_000_000..8_000_000;
+
+pub(super) const SERVERS: usize = 3;
+pub(super) const WORKERS: usize = 2;
+
+/// What happens in a run besides the outages. The fewer faults a variant has, the more it promises.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Variant {
+    /// Users make edits that keep the connection.
+    OutagesOnly,
+    /// The same, with limits that the backlogs reach.
+    SmallLimits,
+    /// Nodes are shut down and replaced, users move and suspend flows, and feeds close their connections.
+    Handovers,
+    /// The faults of the standard runs, and more crashes.
+    Crashes,
+    /// The same, with faults of the disks.
+    BadDisks { has_small_limits: bool },
+}
+
+impl Variant {
+    pub(super) fn of(seed: u64) -> Option<Variant> {
+        SEEDS.contains(&seed).then_some(match seed % 10 {
+            0 => Variant::OutagesOnly,
+            1 => Variant::SmallLimits,
+            2 | 3 => Variant::Handovers,
+            4..=7 => Variant::Crashes,
+            digit => Variant::BadDisks { has_small_limits: digit == 9 },
+        })
+    }
+
+    pub(super) fn has_small_limits(self) -> bool {
+        matches!(self, Variant::SmallLimits | Variant::BadDisks { has_small_limits: true })
+    }
+
+    fn has_crashes(self) -> bool {
+        matches!(self, Variant::Crashes | Variant::BadDisks { .. })
+    }
+}
+
+/// Returns a live flow and its feed.
+pub(super) fn flow(n: usize, rng: &mut Rng) -> (Spec, Feed) {
+    let alone = rng.below(4) == 0;
+    let mut flow = json!({
+        "id": format!("f{n:03}"),
+        "source": { "tcp": { "address": "up:1" } },
+        "codec": { "ndjson": {} },
+        "sink": { "postgres": {
+            "url": { "env": format!("DB{}", rng.below(SINKS as u64)) }, "table": "t", "columns": { "n": "/n" },
+        } },
+    });
+    if alone {
+        flow["source"]["readers"] = json!("one");
+    }
+    if n % 2 == 1 {
+        flow["codec"]["ndjson"]["position"] = json!({ "at": "/n", "order": "increasing" });
+    }
+    let every = Duration::from_millis(250 + rng.below(if n < 3 { 150 } else { 2_500 }));
+    let (class, first) = (Class::Forgets, Duration::from_secs(1));
+    let feed = Feed { class, alone, unfenced: false, every, first, poison: None, is_acknowledged: false };
+    (document(&flow.to_string()), feed)
+}
+
+/// Returns the flow with a change that needs a new pipeline, but no new connection.
+pub(super) fn edited(spec: &Spec, n: usize) -> Spec {
+    let mut flow = serde_json::to_value(spec.document()).expect("a document is JSON");
+    flow["sink"]["postgres"]["columns"][format!("n{n}")] = json!("/n");
+    document(&flow.to_string())
+}
