@@ -1,6 +1,6 @@
 //! The writer's end of a backlog.
 
-use std::{ops::Range, sync::atomic::Ordering, task::Context};
+use std::{ops::Range, sync::atomic::Ordering, task::Context, time::Duration};
 
 use crc32c::crc32c;
 use futures_util::future::BoxFuture;
@@ -71,7 +71,8 @@ impl Drain {
         if let Some(holding) = holding.as_mut().filter(|holding| holding.token.same_owner(claim.token))
             && writer.as_ref().is_none_or(|writer| writer.token <= claim.token)
         {
-            *writer = Some(WriterState { token: claim.token, writing_since: None, fetched: 0, waker: None });
+            let (token, queued_for) = (claim.token, Duration::ZERO);
+            *writer = Some(WriterState { token, writing_since: None, queued_for, fetched: 0, waker: None });
             holding.first_claim.get_or_insert_with(|| (claim, drain.scoped(claimed.position.clone())));
             stretches.iter_mut().filter(|it| drain.may_store(it)).for_each(|it| drain.take_over(it, holding, gauge));
         }
@@ -228,8 +229,10 @@ impl Drain {
     pub(crate) fn committed(&self, pass: &Pass, now: Moment) -> Option<BatchCounts> {
         self.with(|flow| {
             let Submitted { through, counts, .. } = flow.stretch(pass.key)?.change().submitted.take()?;
-            (flow.last_commit, flow.writer.as_mut()?.writing_since) = (Some(now), None);
+            let took = now.since(flow.writer.as_mut()?.writing_since.take().unwrap_or(now));
+            flow.last_commit = Some(now);
             release(flow, pass, through);
+            flow.writer.as_mut()?.queued_for = if flow.is_empty() { Duration::ZERO } else { took };
             Some(counts)
         })
     }

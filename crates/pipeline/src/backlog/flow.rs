@@ -57,6 +57,8 @@ pub(super) struct WriterState {
     pub(super) token: Token,
     /// When the write in flight started.
     pub(super) writing_since: Option<Moment>,
+    /// How long the records that follow the latest commit may have waited for that commit.
+    pub(super) queued_for: Duration,
     /// The size of the entries that the writer has fetched and not released.
     pub(super) fetched: u64,
     /// Wakes the writer when a stretch has been added.
@@ -109,6 +111,12 @@ impl FlowBacklog {
             writer.writing_since.is_some_and(|since| now.since(since) >= DELAY_THRESHOLD)
                 || self.bytes().saturating_sub(writer.fetched) > MAX_WRITER_LAG_BYTES
         })
+    }
+
+    /// True if the entries belong in the spool. A record waits for up to two writes, and neither needs to be slow.
+    pub(super) fn is_overdue(&self, now: Moment) -> bool {
+        let waited = |writer: &WriterState| Some(now.since(writer.writing_since?) + writer.queued_for);
+        self.is_delayed(now) || self.writer.as_ref().and_then(waited).is_some_and(|time| time >= DELAY_THRESHOLD)
     }
 
     pub(super) fn has_recent_drop(&self, now: Moment) -> bool {

@@ -105,8 +105,9 @@ impl Spooler {
             let mut flow = shared.lock();
             flow.remove_finished();
             let is_delayed = !flow.is_empty() && flow.is_delayed(now);
-            if is_delayed || is_memory_short || flow.stretches.iter().any(|stretch| stretch.spooled.is_some()) {
-                selection.insert(id.clone(), (Arc::clone(shared), is_delayed || is_memory_short));
+            let with_entries = is_memory_short || flow.is_overdue(now) && !flow.is_empty();
+            if with_entries || flow.stretches.iter().any(|stretch| stretch.spooled.is_some()) {
+                selection.insert(id.clone(), (Arc::clone(shared), with_entries));
             }
             if is_delayed {
                 let own = flow.status(now, unix_micros);

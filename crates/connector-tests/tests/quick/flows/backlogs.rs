@@ -72,6 +72,22 @@ async fn a_healthy_flow_never_uses_the_disk() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_record_that_waits_for_two_writes_reaches_the_spool_within_a_second() {
+    for start in (0..400).step_by(50) {
+        let mut stage = LiveStage::new(plain("f"), AMPLE);
+        stage.run().await;
+        advance(start).await;
+        stage.sink.hold(true);
+        stage.send(&records(1..=1)).await;
+        stage.send(&records(2..=2)).await;
+        advance(480).await;
+        assert!(stage.sink.reply());
+        advance(500).await;
+        assert!(stage.node.spool_bytes() > 0, "the first write started after {start} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_corrected_document_decodes_the_backlog_with_each_connections_header_and_the_true_arrival_times() {
     let mut stage = LiveStage::new(csv(json!({"a": "/a"})), AMPLE);
     stage.run().await;
