@@ -163,6 +163,20 @@ async fn records_that_a_cut_off_node_read_beside_its_successor_are_rejected() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_cut_off_nodes_rejected_records_do_not_turn_the_successors_copies_into_repeats() {
+    let mut stage = in_outage(positioned("increasing"), false).await;
+    let (old_connection, old) = (stage.script.clone(), stage.take_over(Arc::default()).await);
+    stage.run().await;
+    stage.stop().await;
+    old_connection.sends(&records(3..=4));
+    stage.send(&records(3..=4)).await;
+    stage.receive_from(&old, true).await;
+    stage.run().await;
+    assert_eq!(stored(&stage), [1, 2, 3, 4]);
+    assert_eq!(stage.sink.rejected(), [r#"{"seq":3}"#, r#"{"seq":4}"#]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_parcel_without_a_response_is_never_stored_twice() {
     for has_moved_again in [false, true] {
         let mut stage = in_outage(plain("f"), true).await;

@@ -1,6 +1,7 @@
 //! Backlogs whose node exits or whose flow is stopped.
 //!
-//! The feeds pause before a reader ends, because nobody can count the records that are in a socket when it closes.
+//! In most tests the feeds pause before a reader ends, because nobody can count the records that are in a socket when it
+//! closes.
 
 use std::{
     fs,
@@ -12,7 +13,7 @@ use rustix::process::Signal;
 use tokio::time::sleep;
 
 use super::{LiveBed, LivePlan, Tally};
-use crate::support::cluster::{TIMEOUT, figure, program, until};
+use crate::support::cluster::{TIMEOUT, figure, program, released, until};
 
 /// The node that holds all flows at first.
 const WORKER: usize = 1;
@@ -119,6 +120,78 @@ async fn sigterm_passes_the_backlogs_to_the_next_holder() {
     produce(&live).await;
     live.bed.postgres.start_again();
     assert_stored_in_order(live.finish("SIGTERM and a new empty disk").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sigterm_passes_the_backlogs_between_nodes_that_have_a_secret() {
+    let mut live = LiveBed::without_flows(LivePlan { roles: &[], ..plan() }).await;
+    for role in ["server", "worker", "worker"] {
+        let node = live.bed.plan(role);
+        live.bed.fleet.plan_mut(node).env.push(("TENURE_SECRET".to_owned(), "0123456789abcdef".repeat(2)));
+    }
+    live.bed.start(0).await;
+    live.bed.start(WORKER).await;
+    live.run(0..FEEDS).await;
+    let waiting = fill_backlogs(&mut live).await;
+    live.bed.start(2).await;
+    retire_worker(&mut live).await;
+    wait_for_metric(&live, 2, "tenure_backlog_records", |records| records == waiting).await;
+    live.bed.postgres.start_again();
+    assert_stored_in_order(live.finish("SIGTERM with a cluster secret").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backlogs_wait_on_a_new_node_while_their_flows_run_on_release_0_3_0() {
+    let mut live = LiveBed::start(plan()).await;
+    let waiting = fill_backlogs(&mut live).await;
+    let old = live.bed.plan("worker");
+    live.bed.fleet.plan_mut(old).program = released("0.3.0");
+    live.bed.start(old).await;
+    retire_worker(&mut live).await;
+    wait_for_metric(&live, 0, "tenure_backlog_records", |records| records == waiting).await;
+    live.bed.postgres.start_again();
+    live.bed.even().await;
+    produce(&live).await;
+    wait_for_rows(&live, sent(&live) - waiting).await;
+
+    live.bed.end(old, Signal::TERM).await;
+    live.bed.fleet.plan_mut(old).program = program();
+    live.bed.start(old).await;
+    let tally = live.finish("SIGTERM beside release 0.3.0").await;
+    // The old node has used the sequence number of each flow's failed write, so those batches may be duplicates.
+    assert!(tally.rejected < waiting / 4, "{tally}");
+    assert_eq!((tally.stored + tally.rejected, tally.doubled), (tally.sent, 0), "{tally}");
+}
+
+/// The feeds keep sending, so each loses what it produces between two readers, and perhaps one record in the old socket.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_exits_while_its_feeds_send_loses_only_the_last_moment() {
+    for (signal, situation, max_lost) in [
+        (Signal::TERM, "SIGTERM and a new empty disk, while the feeds send", FEEDS as i64),
+        (Signal::KILL, "SIGKILL and the same disk, while the feeds send", FEEDS as i64 * RATE as i64),
+    ] {
+        let mut live = LiveBed::start(plan()).await;
+        live.bed.postgres.stop();
+        live.wait_for_records(60).await;
+        if signal == Signal::TERM {
+            live.bed.add("worker").await;
+            retire_worker(&mut live).await;
+        } else {
+            live.bed.kill(WORKER);
+            live.bed.start(WORKER).await;
+        }
+        live.wait_for_records(60).await;
+        live.bed.postgres.start_again();
+        live.feeds.stop_production();
+        let counts = live.feeds.counts();
+        let newest = Vec::from_iter(counts.iter().map(|feed| feed.sent + feed.unsent));
+        let stored_newest =
+            || live.number("SELECT sum(seq) FROM (SELECT max(seq) seq FROM trades GROUP BY feed) feeds");
+        until("the newest records are stored", TIMEOUT, || async { stored_newest() == newest.iter().sum::<u64>() })
+            .await;
+        let tally = live.finish_when(situation, |tally| tally.lost() <= max_lost).await;
+        assert_eq!((tally.doubled, tally.rejected), (0, 0), "{tally}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
