@@ -30,7 +30,9 @@ impl NodeMachine {
     pub(super) fn close_outdated_reader(&mut self, flow: &FlowId, local: &mut Local, order: &InboxOrder) {
         let is_outdated = |reader: &Arc<InboxOrder>| {
             let (old, new) = (&reader.flow, &order.flow);
-            (old.restarts, old.origin) != (new.restarts, new.origin) || !keeps_connection(&old.document, &new.document)
+            // A replay of rejected records needs only a new writer.
+            let is_restarted = old.restarts != new.restarts && new.replay.is_none();
+            is_restarted || old.origin != new.origin || !keeps_connection(&old.document, &new.document)
         };
         if local.reader.as_ref().is_some_and(is_outdated) {
             self.close_reader(flow, local, true);

@@ -98,6 +98,18 @@ async fn readers_start_reconnect_poll_and_answer_pings_during_an_outage() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replay_of_rejected_records_keeps_the_connection() {
+    let mut live = LiveBed::start(LivePlan { feeds: 1, ..LivePlan::default() }).await;
+    live.sql("ALTER TABLE trades ADD CONSTRAINT is_odd CHECK (seq % 2 = 1) NOT VALID");
+    until("records are rejected", TIMEOUT, || async { live.tally().rejected >= 5 }).await;
+    live.sql("ALTER TABLE trades DROP CONSTRAINT is_odd");
+    crate::support::person::says(&mut live.bed, "flow rejected f000 --replay", 0, "");
+    live.wait_for_records(20).await;
+    let tally = live.finish_when("a replay", |tally| tally.stored == tally.sent).await;
+    assert_eq!((tally.reconnects, tally.unsent, tally.doubled, tally.rejected), (0, 0, 0, 0), "{tally}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_edit_of_the_columns_the_filter_or_the_table_keeps_the_connection() {
     let mut live = LiveBed::start(LivePlan::default()).await;
     // A query of `trades` also returns the rows of the tables that inherit from it.
