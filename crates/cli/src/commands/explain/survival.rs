@@ -5,16 +5,20 @@ use tenure_core::flow::{OnLeaseLoss, Replay, Spec, backlog::is_live};
 /// The name of the entry that lists the harmless events.
 pub(super) const SURVIVES: &str = "survives";
 
-/// Returns the entries `survives` and `loses`. A flow whose guarantee depends on a sender or a reader has neither.
+/// Returns the entries `survives` and `loses`. A flow without a backlog has neither if its guarantee depends on its
+/// upstream, a sender or a reader.
 pub(super) fn entries(spec: &Spec, replay: Replay) -> Vec<(&'static str, String)> {
     if is_live(spec.document()) {
         return of_live_feed(spec.on_lease_loss());
     }
     let resumes = "outages of the sink or the store, moves, deployments, dead nodes and reconnects, as long as the \
         upstream keeps the records until the flow returns";
+    let without_backlog = "the records that are not yet written when the flow is interrupted, because it has neither \
+        a position to resume from nor a backlog";
     match replay {
         Replay::Resumes | Replay::Repeats => vec![(SURVIVES, resumes.to_owned())],
-        Replay::Depends | Replay::FireAndForget => Vec::new(),
+        Replay::Depends => Vec::new(),
+        Replay::FireAndForget => vec![("loses", without_backlog.to_owned())],
     }
 }
 
