@@ -43,7 +43,7 @@ impl Courier {
                 }
                 DeliveryStep::Failed(error) => {
                     if failures == FAILURES_BEFORE_WARNING {
-                        warn!(%flow, error, "cannot pass on a backlog; keeping it on this node and retrying");
+                        warn!(%flow, error, "cannot pass on a backlog to the other node's --api address; keeping it and retrying");
                     }
                     self.parts.world.sleep(tenure_backoff::delay(MIN_RETRY_DELAY, MAX_RETRY_DELAY, failures)).await;
                     failures = failures.saturating_add(1);
