@@ -16,10 +16,11 @@ use tenure_core::{
 };
 
 use super::{
+    block_index::DiskBlock,
     flow::{FlowBacklog, Holding, WriterState},
     node::{HeldBacklog, SaveScope},
     stored::{BatchCounts, Bookmark, Offset, ScopedPosition, StretchKey, Submitted},
-    stretch::{DiskBlock, Found, Stretch},
+    stretch::{Found, Stretch},
 };
 use crate::{
     gauge::Gauge,

@@ -12,6 +12,7 @@
 //! until that note is durable. The next claim then shows whether the batch was stored, without help from the sink.
 
 mod appender;
+mod block_index;
 mod drain;
 mod flow;
 mod node;

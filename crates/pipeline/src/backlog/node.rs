@@ -22,10 +22,10 @@ use tenure_core::{
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
+    block_index::DiskBlock,
     flow::{FlowBacklog, Holding, SharedBacklog},
     status::NodeBacklogs,
     stored::{Offset, RecordHead, StretchKey},
-    stretch::DiskBlock,
 };
 use crate::{
     spool::{
@@ -241,10 +241,7 @@ impl Backlogs {
 
     /// Turns an unreadable block into a hole, unless the block has been moved or released meanwhile.
     pub(super) fn forget_damaged(&self, flow: &SharedBacklog, key: StretchKey, block: &DiskBlock) {
-        if let Some(stretch) = flow.lock().stretch(key)
-            && let Some(index) = stretch.on_disk.iter().position(|known| known == block)
-        {
-            stretch.on_disk.remove(index);
+        if flow.lock().stretch(key).is_some_and(|stretch| stretch.on_disk.remove(*block)) {
             self.0.damaged_bytes.fetch_add(block.range.length.into(), Ordering::Relaxed);
         }
     }

@@ -6,9 +6,10 @@ use tenure_core::{flow::backlog::ReaderOverlap, id::FlowId};
 use tracing::{info, warn};
 
 use super::{
+    block_index::{BlockIndex, DiskBlock},
     node::Backlogs,
     stored::{RecordHead, RecordKind, StretchKey, StretchState},
-    stretch::{DiskBlock, Spooled, Stretch},
+    stretch::{Spooled, Stretch},
 };
 use crate::spool::{
     SegmentId, SpoolRange,
@@ -22,7 +23,8 @@ const MAX_SEGMENT_READ_BYTES: u64 = 256 * 1024 * 1024;
 #[derive(Default)]
 struct Recovered {
     state: Option<(Box<StretchState>, SegmentId)>,
-    blocks: Vec<DiskBlock>,
+    /// In the order of the spool.
+    blocks: BlockIndex,
 }
 
 type RecoveredStretches = BTreeMap<(FlowId, StretchKey), Recovered>;
@@ -100,7 +102,8 @@ fn read_segment(segment: SegmentId, bytes: &[u8], found: &mut RecoveredStretches
     Ok(intact)
 }
 
-fn restore(backlogs: &Backlogs, key: StretchKey, Recovered { state, mut blocks }: Recovered) -> Stretch {
+fn restore(backlogs: &Backlogs, key: StretchKey, Recovered { state, blocks }: Recovered) -> Stretch {
+    let mut blocks = Vec::from_iter(blocks.iter());
     // A block occurs twice if it was copied from an older segment, or written again after an error.
     blocks.sort_by_key(|block| block.start);
     blocks.dedup_by(|later, earlier| later.end().bytes <= earlier.end().bytes);
@@ -119,7 +122,8 @@ fn restore(backlogs: &Backlogs, key: StretchKey, Recovered { state, mut blocks }
     );
     state.end = state.end.max(end).max(state.head.offset);
     let mut stretch = Stretch::new(key, state, &backlogs.0.memory);
-    (stretch.on_disk, stretch.spooled) = (blocks.into(), Some(Spooled { segment, ..Spooled::default() }));
+    (stretch.on_disk, stretch.spooled) =
+        (BlockIndex::from_iter(blocks), Some(Spooled { segment, ..Spooled::default() }));
     stretch.skip_to(stretch.state.head.offset);
     stretch
 }

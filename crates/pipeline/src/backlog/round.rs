@@ -5,9 +5,10 @@ use std::{io, sync::Arc};
 use tenure_core::id::FlowId;
 
 use super::{
+    block_index::DiskBlock,
     flow::{FlowBacklog, SharedBacklog},
     stored::{Offset, RecordHead, RecordKind, StretchKey},
-    stretch::{DiskBlock, Spooled, Stretch},
+    stretch::{Spooled, Stretch},
 };
 use crate::spool::{format::HEADER_BYTES, log::SpoolLog};
 

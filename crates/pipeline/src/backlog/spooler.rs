@@ -184,9 +184,9 @@ async fn clean(backlogs: &Backlogs, log: &mut SpoolLog, selection: &Selection) -
     let (mut oldest, mut needed_bytes) = (None::<SegmentId>, 0);
     for (flow, _) in selection.values() {
         for stretch in flow.lock().stretches.iter().filter(|stretch| stretch.needs_spool()) {
-            let segments = stretch.on_disk.iter().map(|block| block.range.segment);
+            let segments = stretch.on_disk.usage().map(|(segment, _)| segment);
             oldest = segments.chain(stretch.spooled.and_then(|spooled| spooled.segment)).chain(oldest).min();
-            needed_bytes += stretch.on_disk.iter().map(|block| u64::from(block.range.length)).sum::<u64>();
+            needed_bytes += stretch.on_disk.usage().map(|(_, bytes)| bytes).sum::<u64>();
         }
     }
     log.remove_before(oldest).await?;
@@ -212,8 +212,8 @@ async fn evacuate(
     let mut blocks = Vec::new();
     for (flow, _) in selection.values() {
         for stretch in &mut flow.lock().stretches {
-            let inside = stretch.on_disk.iter().filter(|block| block.range.segment == segment);
-            blocks.extend(inside.map(|block| (Arc::clone(flow), stretch.key, *block)));
+            let inside = stretch.on_disk.in_segment(segment);
+            blocks.extend(inside.map(|block| (Arc::clone(flow), stretch.key, block)));
             if stretch.spooled.is_some_and(|spooled| spooled.segment == Some(segment)) {
                 stretch.change();
             }

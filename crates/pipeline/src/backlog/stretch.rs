@@ -8,11 +8,11 @@ use std::{
     },
 };
 
-use super::stored::{Bookmark, Offset, StretchKey, StretchState};
-use crate::{
-    entries::FeedEntry,
-    spool::{SegmentId, SpoolRange},
+use super::{
+    block_index::{BlockIndex, DiskBlock},
+    stored::{Bookmark, Offset, StretchKey, StretchState},
 };
+use crate::{entries::FeedEntry, spool::SegmentId};
 
 /// A block takes no further entries once it has this size. Damage to the spool costs entire blocks.
 pub(super) const BLOCK_BYTES: usize = 64 * 1024;
@@ -20,7 +20,7 @@ pub(super) const BLOCK_BYTES: usize = 64 * 1024;
 pub(super) struct Stretch {
     pub(super) key: StretchKey,
     pub(super) state: StretchState,
-    pub(super) on_disk: VecDeque<DiskBlock>,
+    pub(super) on_disk: BlockIndex,
     pub(super) in_memory: VecDeque<MemoryBlock>,
     /// Whether a reader is still adding entries.
     pub(super) is_open: bool,
@@ -38,14 +38,6 @@ pub(super) struct Spooled {
     pub(super) blocks: u32,
     /// The segment with that copy.
     pub(super) segment: Option<SegmentId>,
-}
-
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) struct DiskBlock {
-    pub(super) start: Offset,
-    pub(super) bytes: u32,
-    pub(super) records: u32,
-    pub(super) range: SpoolRange,
 }
 
 pub(super) struct MemoryBlock {
@@ -66,15 +58,9 @@ pub(crate) enum Found {
     End,
 }
 
-impl DiskBlock {
-    pub(super) fn end(&self) -> Offset {
-        self.start.plus(self.bytes as usize, self.records.into())
-    }
-}
-
 impl Stretch {
     pub(super) fn new(key: StretchKey, state: StretchState, memory: &Arc<AtomicU64>) -> Stretch {
-        let (on_disk, in_memory, memory) = (VecDeque::new(), VecDeque::new(), Arc::clone(memory));
+        let (on_disk, in_memory, memory) = (BlockIndex::default(), VecDeque::new(), Arc::clone(memory));
         Stretch { key, state, on_disk, in_memory, is_open: false, spooled: None, memory }
     }
 
@@ -138,17 +124,16 @@ impl Stretch {
         if from.bytes >= self.state.end.bytes {
             self.end_drops();
         }
-        let first = self.on_disk.partition_point(|block| block.end().bytes <= from.bytes);
-        if let Some(block) = self.on_disk.get(first) {
+        if let Some(block) = self.on_disk.after(from).next() {
             if block.start.bytes > from.bytes {
                 return Found::Hole(block.start);
             }
             let mut next = block.start;
-            let is_wanted = |block: &&DiskBlock| {
+            let is_wanted = |block: &DiskBlock| {
                 std::mem::replace(&mut next, block.end()) == block.start
                     && block.start.since(from).bytes < BLOCK_BYTES as u64
             };
-            return Found::OnDisk(self.on_disk.range(first..).take_while(is_wanted).copied().collect());
+            return Found::OnDisk(self.on_disk.after(from).take_while(is_wanted).collect());
         }
         match self.in_memory.get(self.in_memory.partition_point(|block| block.end.bytes <= from.bytes)) {
             Some(block) if block.start.bytes > from.bytes => Found::Hole(block.start),
@@ -165,10 +150,7 @@ impl Stretch {
             return;
         }
         self.change().head = Bookmark { offset: to, ..head };
-        self.on_disk.drain(..self.on_disk.partition_point(|block| block.end().bytes <= to.bytes));
-        if self.on_disk.is_empty() {
-            self.on_disk = VecDeque::new();
-        }
+        self.on_disk.release(to);
         while self.in_memory.front().is_some_and(|block| block.end.bytes <= to.bytes) {
             self.pop_memory_block();
         }
@@ -195,9 +177,9 @@ impl Stretch {
     pub(super) fn stored(&mut self, block: DiskBlock) {
         if self.in_memory.front().is_some_and(|first| first.is_sealed && first.start == block.start) {
             self.pop_memory_block();
-            self.on_disk.push_back(block);
-        } else if let Ok(index) = self.on_disk.binary_search_by_key(&block.start, |known| known.start) {
-            self.on_disk[index] = block;
+            self.on_disk.push(block);
+        } else {
+            self.on_disk.relocate(block);
         }
     }
 
