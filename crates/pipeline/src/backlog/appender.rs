@@ -78,9 +78,11 @@ impl Appender {
 
     /// Notes that a connection, which was started at this wall-clock time, has opened.
     pub(crate) fn connected(&self, started: i64) {
-        if let Some(holding) = &mut self.backlog.flow.lock().holding {
+        let mut flow = self.backlog.flow.lock();
+        if let Some(holding) = &mut flow.holding {
             holding.reading_since.get_or_insert(started);
         }
+        flow.save_holders_knowledge();
     }
 
     pub(crate) fn is_delayed(&self, now: Moment) -> bool {

@@ -76,6 +76,7 @@ impl Drain {
             *writer = Some(WriterState { token, writing_since: None, queued_for, fetched: 0, waker: None });
             holding.first_claim.get_or_insert_with(|| (claim, drain.scoped(claimed.position.clone())));
             stretches.iter_mut().filter(|it| drain.may_store(it)).for_each(|it| drain.take_over(it, holding, gauge));
+            flow.save_holders_knowledge();
         }
         drop(flow);
         drain
@@ -135,19 +136,15 @@ impl Drain {
     pub(crate) fn begin_pass(&self, gauge: &Gauge) -> Option<Pass> {
         self.with(|flow| {
             let index = self.oldest(flow)?;
-            let (stretch, holding) = (&mut flow.stretches[index], flow.holding.as_mut()?);
-            self.take_over(stretch, holding, gauge);
+            self.take_over(&mut flow.stretches[index], flow.holding.as_mut()?, gauge);
+            flow.save_holders_knowledge();
+            let (stretch, holding) = (&mut flow.stretches[index], flow.holding.as_ref()?);
             let (key, state, stored) = (stretch.key, &mut stretch.state, self.scoped(gauge.position()));
             let is_own = key.reader.same_owner(self.claim.token) && state.origin == self.origin;
             let earlier = holding
                 .inherited
                 .as_deref()
                 .filter(|(reader, end)| (*reader, end.offset) <= (key.reader, state.head.offset));
-            if let Some((_, end)) =
-                earlier.filter(|(reader, end)| (*reader, end.offset) == (key.reader, state.head.offset))
-            {
-                state.head = end.clone();
-            }
             // Find the position that was stored before these entries were read. Only records below it are repeats.
             let is_next_holder = holding.token.directly_follows(key.reader) && holding.token.attempt == 0;
             // A sink without a fence may have stored the position of a batch that it gets again.
@@ -251,7 +248,9 @@ fn release(flow: &mut FlowBacklog, pass: &Pass, through: Bookmark) -> Option<()>
     flow.writer.as_mut()?.fetched = pass.at.offset.since(through.offset).bytes;
     let stretch = flow.stretches.iter_mut().find(|stretch| stretch.key == pass.key)?;
     stretch.advance(through);
-    flow.holding.as_mut().map(|holding| holding.note_end(stretch))
+    flow.holding.as_mut()?.note_end(stretch);
+    flow.save_holders_knowledge();
+    Some(())
 }
 
 impl Holding {

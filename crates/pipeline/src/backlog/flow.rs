@@ -86,7 +86,27 @@ impl FlowBacklog {
 
     pub(super) fn insert(&mut self, stretch: Stretch) {
         self.stretches.insert(self.stretches.partition_point(|known| known.key < stretch.key), stretch);
+        self.save_holders_knowledge();
         self.wake_writer();
+    }
+
+    /// Copies what only this holder knows about earlier holders' stretches into those stretches, because the flow may
+    /// move again before they are stored.
+    pub(super) fn save_holders_knowledge(&mut self) {
+        let Some(Holding { token, reading_since, inherited, .. }) = &self.holding else { return };
+        for stretch in self.stretches.iter_mut().filter(|it| !it.key.reader.same_owner(*token) && !it.is_empty()) {
+            let overlap = stretch.state.overlap.seen_by(stretch.key.reader, *token, *reading_since);
+            if overlap != stretch.state.overlap {
+                stretch.change().overlap = overlap;
+            }
+            // A parcel's sender does not know the header and the position at which the previous parcel ends.
+            if let Some((reader, end)) = inherited.as_deref()
+                && (*reader, end.offset) == (stretch.key.reader, stretch.state.head.offset)
+                && *end != stretch.state.head
+            {
+                stretch.change().head = end.clone();
+            }
+        }
     }
 
     pub(super) fn wake_writer(&self) {

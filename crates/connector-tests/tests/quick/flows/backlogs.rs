@@ -213,6 +213,40 @@ async fn a_large_backlog_moves_in_several_parcels_and_survives_a_kill_while_it_i
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_backlog_that_moves_again_between_two_parcels_keeps_its_header() {
+    let mut stage = LiveStage::new(csv(json!({"a": "/a"})), AMPLE);
+    stage.run().await;
+    stage.fail_write("padding,a\nx,1\n", false).await;
+    for seq in 2..=300 {
+        stage.send(&format!("{},{seq}\n", "x".repeat(5000))).await;
+    }
+    let first = stage.hand_over().await;
+    stage.run().await;
+    stage.receive_from(&first, false).await;
+    assert!((2..300).contains(&stored(&stage).len()), "the first parcel is stored");
+    stage.stop().await;
+    stage.receive_from(&first, true).await;
+    let second = stage.hand_over().await;
+    stage.receive_from(&second, true).await;
+    stage.run().await;
+    assert_eq!((stored(&stage), stage.sink.rejected()), (Vec::from_iter(1..=300), Vec::new()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cut_off_nodes_backlog_is_stored_although_the_flow_moves_twice() {
+    let mut stage = in_outage(plain("f"), false).await;
+    stage.send(&records(3..=3)).await;
+    let first = stage.take_over(Arc::default()).await;
+    stage.run().await;
+    stage.stop().await;
+    stage.receive_from(&first, true).await;
+    let second = stage.hand_over().await;
+    stage.receive_from(&second, true).await;
+    stage.run().await;
+    assert_eq!((stored(&stage), stage.sink.rejected()), (vec![1, 2, 3], Vec::new()));
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_largest_backlog_drops_first_and_a_waiting_one_does_not_keep_the_spool_full() {
     const LIMIT: u64 = 256 * 1024;
     let mut fast = LiveStage::new(plain("fast"), (32 * 1024, LIMIT));

@@ -70,6 +70,17 @@ pub enum ReaderOverlap {
 }
 
 impl ReaderOverlap {
+    /// Replaces the estimate of `reader` with the true time, if `holder` is its successor and has started to read.
+    #[must_use]
+    pub fn seen_by(self, reader: Token, holder: Token, reading_since: Option<i64>) -> ReaderOverlap {
+        match (self, reading_since) {
+            (ReaderOverlap::PossibleFrom(_), Some(since)) if holder.directly_follows(reader) => {
+                ReaderOverlap::PossibleFrom(since)
+            }
+            _ => self,
+        }
+    }
+
     /// Returns the time of arrival from which the records of `reader` may also have reached a later holder. `holder` is
     /// the current one, which has been reading since `reading_since`.
     pub fn doubtful_from(self, reader: Token, holder: Token, reading_since: Option<i64>) -> Option<i64> {
