@@ -94,12 +94,13 @@ impl Appender {
     }
 
     fn admission(&self, flow: &FlowBacklog, now: Moment) -> BacklogAdmission {
-        let node = &self.backlog.node;
+        let (node, writer) = (&self.backlog.node, flow.writer.as_ref().filter(|_| !flow.has_failed_write));
         let pressure = BacklogPressure {
             has_room: has_room(flow.bytes(), node.free_bytes()),
             is_memory_full: node.memory_used() >= node.0.memory_limit,
             is_delayed: flow.is_delayed(now),
             since_commit: flow.last_commit.map(|at| now.since(at)),
+            writing_for: writer.map(|writer| now.since(writer.writing_since.unwrap_or(now))),
         };
         pressure.admission()
     }

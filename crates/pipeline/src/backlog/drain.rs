@@ -228,7 +228,7 @@ impl Drain {
         self.with(|flow| {
             let Submitted { through, counts, .. } = flow.stretch(pass.key)?.change().submitted.take()?;
             let took = now.since(flow.writer.as_mut()?.writing_since.take().unwrap_or(now));
-            flow.last_commit = Some(now);
+            (flow.last_commit, flow.has_failed_write) = (Some(now), false);
             release(flow, pass, through);
             flow.writer.as_mut()?.queued_for = if flow.is_empty() { Duration::ZERO } else { took };
             Some(counts)
@@ -274,6 +274,9 @@ impl BatchCounts {
 
 impl Drop for Drain {
     fn drop(&mut self) {
-        self.with(|flow| flow.writer.take());
+        self.with(|flow| {
+            flow.has_failed_write |= flow.writer.take()?.writing_since.is_some();
+            Some(())
+        });
     }
 }

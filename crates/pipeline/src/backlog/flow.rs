@@ -31,6 +31,8 @@ pub(super) struct FlowBacklog {
     pub(super) holding: Option<Holding>,
     pub(super) writer: Option<WriterState>,
     pub(super) last_commit: Option<Moment>,
+    /// Whether a writer has ended during a write since the last commit.
+    pub(super) has_failed_write: bool,
     pub(super) dropped: u64,
     pub(super) last_drop: Option<Moment>,
     pub(super) growth: Growth,
@@ -73,6 +75,7 @@ impl FlowBacklog {
             holding: None,
             writer: None,
             last_commit: None,
+            has_failed_write: false,
             dropped: 0,
             last_drop: None,
             growth: Growth::default(),

@@ -247,6 +247,23 @@ async fn a_cut_off_nodes_backlog_is_stored_although_the_flow_moves_twice() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_slow_write_after_a_long_pause_drops_nothing() {
+    let mut stage = LiveStage::new(plain("f"), (1000, 0));
+    stage.run().await;
+    stage.send(&records(1..=1)).await;
+    advance(300_000).await;
+    stage.sink.hold(true);
+    stage.send(&records(2..=2)).await;
+    advance(1000).await;
+    (3..=500).for_each(|seq| stage.script.sends(&records(seq..=seq)));
+    advance(1000).await;
+    stage.sink.hold(false);
+    assert!(stage.sink.reply());
+    advance(1000).await;
+    assert_eq!(stored(&stage), Vec::from_iter(1..=500));
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_largest_backlog_drops_first_and_a_waiting_one_does_not_keep_the_spool_full() {
     const LIMIT: u64 = 256 * 1024;
     let mut fast = LiveStage::new(plain("fast"), (32 * 1024, LIMIT));

@@ -7,7 +7,7 @@ use crate::moment::Moment;
 /// A backlog may grow to this multiple of the room that is still free. The largest backlog therefore stops growing
 /// first, and leaves room for the others, although nothing that was accepted is ever evicted.
 const MAX_SHARE_OF_FREE_ROOM: u64 = 8;
-/// A sink counts as working for this long after it has committed a batch of the flow.
+/// A sink counts as working for this long after it has committed a batch of the flow, or has begun another.
 const WORKING_SINK_PERIOD: Duration = Duration::from_secs(5);
 /// Minimum time over which growth is measured.
 const GROWTH_WINDOW: Duration = Duration::from_secs(3);
@@ -47,6 +47,9 @@ pub struct BacklogPressure {
     pub is_delayed: bool,
     /// The time since the flow's last commit.
     pub since_commit: Option<Duration>,
+    /// How long the write in flight has taken, which is zero between writes. `None` if the flow has no writer, or if its
+    /// latest write has failed.
+    pub writing_for: Option<Duration>,
 }
 
 impl BacklogPressure {
@@ -55,7 +58,9 @@ impl BacklogPressure {
     pub fn admission(self) -> BacklogAdmission {
         if !self.is_delayed || self.has_room && !self.is_memory_full {
             BacklogAdmission::Keep
-        } else if self.has_room || self.since_commit.is_some_and(|since| since < WORKING_SINK_PERIOD) {
+        } else if self.has_room
+            || [self.since_commit, self.writing_for].into_iter().flatten().any(|it| it < WORKING_SINK_PERIOD)
+        {
             BacklogAdmission::Pause
         } else {
             BacklogAdmission::Drop
@@ -99,7 +104,13 @@ mod tests {
 
     #[test]
     fn records_are_dropped_only_if_the_flows_own_sink_has_stopped() {
-        let full = BacklogPressure { has_room: false, is_memory_full: true, is_delayed: true, since_commit: None };
+        let full = BacklogPressure {
+            has_room: false,
+            is_memory_full: true,
+            is_delayed: true,
+            since_commit: None,
+            writing_for: None,
+        };
         assert_eq!(full.admission(), BacklogAdmission::Drop);
         assert_eq!(BacklogPressure { is_delayed: false, ..full }.admission(), BacklogAdmission::Keep);
         assert_eq!(BacklogPressure { has_room: true, ..full }.admission(), BacklogAdmission::Pause);
