@@ -14,19 +14,23 @@ use super::{
     writer::{Start, Writer},
 };
 use crate::{
+    backlog::Drain,
     gauge::PipelinePhase,
     sink::{ClaimError, Claimed},
 };
 
-/// Claims the fence, and carries out a requested seek. Also returns the requested replay, if there is one.
-async fn claim(parts: &mut Parts) -> Result<(Claimed, Option<Token>), Exit> {
+async fn claim(parts: &Parts) -> Result<Claimed, Exit> {
     parts.gauge.set_sink(parts.sink.clone());
     parts.enter(PipelinePhase::Claiming);
     parts.check_grant()?;
     let claim = parts.sink.claim(&parts.grant);
-    let mut claimed = parts.unless_stopped(claim).await?.map_err(claim_error_exit)?;
+    parts.unless_stopped(claim).await?.map_err(claim_error_exit)
+}
+
+/// Carries out a requested seek, and returns the requested replay, if there is one.
+async fn after_claim(parts: &mut Parts, claimed: &mut Claimed) -> Result<Option<Token>, Exit> {
     let context = parts.grant.context.take().unwrap_or_default();
-    seek::apply(parts, &mut claimed, context.seek.as_deref()).await?;
+    seek::apply(parts, claimed, context.seek.as_deref()).await?;
     if let Some(position) = &claimed.position {
         parts.gauge.set_position(position.clone());
     }
@@ -34,12 +38,13 @@ async fn claim(parts: &mut Parts) -> Result<(Claimed, Option<Token>), Exit> {
         ledger.recall(&parts.grant.flow, &parts.gauge);
     }
     parts.enter(PipelinePhase::Opening);
-    Ok((claimed, context.replay))
+    Ok(context.replay)
 }
 
 /// Claims the fence, and then opens the source at the position that the claim has returned.
 pub(super) async fn paced(mut parts: Parts) -> Result<Pipeline<PacedReader>, Exit> {
-    let (mut claimed, replay) = claim(&mut parts).await?;
+    let mut claimed = claim(&parts).await?;
+    let replay = after_claim(&mut parts, &mut claimed).await?;
     let request = wait_for_retry(&parts, &claimed).await?;
     parts.check_grant()?;
     let started = Start { at: parts.world.now(), position: claimed.position.clone() };
@@ -77,15 +82,21 @@ pub(super) async fn paced(mut parts: Parts) -> Result<Pipeline<PacedReader>, Exi
 /// the backlog, and then finishes.
 pub(super) async fn buffered(mut parts: Parts, feed: LiveFeed) -> Result<Pipeline<BufferedReader>, Exit> {
     let finished = (!feed.is_live()).then_some(Exit::Finished);
-    let (backlog, mut reader) = (feed.backlog.clone(), UnclaimedReader::new(feed, &parts));
-    let context = parts.grant.context.clone();
-    let (claimed, replay) = reader.during(claim(&mut parts)).await?;
-    if let Some(last_write) = context.and_then(|context| context.rivals_last_write.as_ref()?.get().copied()) {
-        backlog.note_rival(last_write);
+    let (backlog, mut reader) = (feed.backlog.clone(), UnclaimedReader::new(&feed, &parts));
+    let context = parts.grant.context.clone().unwrap_or_default();
+    let mut claimed = reader.during(claim(&parts)).await?;
+    if let Some(last_write) = context.rivals_last_write.as_ref().and_then(|time| time.get()) {
+        backlog.note_rival(*last_write);
     }
+    let drain = Drain::new(backlog, &parts.grant, &parts.spec, &claimed, &parts.gauge);
+    // A seek commits a batch of its own, which must not be mistaken for the backlog's unconfirmed batch.
+    if let Some(saved) = context.seek.as_ref().and_then(|_| drain.saved()) {
+        reader.during(parts.unless_stopped(saved)).await?;
+    }
+    let replay = reader.during(after_claim(&mut parts, &mut claimed)).await?;
     parts.memory.carry_overs().check(&parts.spec, &parts.grant, &claimed);
     let started = Start { at: parts.world.now(), position: claimed.position.clone() };
-    let (reader, failure) = match reader.open(&claimed, &parts).await? {
+    let (reader, failure) = match reader.open(drain, &claimed, &parts).await? {
         (_, Some(reason)) if replay.is_none() => return Err(Exit::Failed(reason)),
         opened => opened,
     };

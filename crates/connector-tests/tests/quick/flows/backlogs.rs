@@ -264,6 +264,18 @@ async fn a_slow_write_after_a_long_pause_drops_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_seek_during_an_outage_keeps_the_batch_whose_write_has_failed() {
+    for is_stored in [false, true] {
+        let mut stage = in_outage(positioned("increasing"), is_stored).await;
+        stage.send(&records(3..=3)).await;
+        stage.close_reader(true);
+        stage.seek = Some((u64::MAX, "0"));
+        stage.run().await;
+        assert_eq!((stored(&stage), stage.sink.rejected()), (vec![1, 2, 3], Vec::new()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_largest_backlog_drops_first_and_a_waiting_one_does_not_keep_the_spool_full() {
     const LIMIT: u64 = 256 * 1024;
     let mut fast = LiveStage::new(plain("fast"), (32 * 1024, LIMIT));

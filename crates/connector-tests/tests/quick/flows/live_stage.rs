@@ -9,7 +9,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use tenure_core::{
     flow::{Exit, OnLeaseLoss::RideThrough, Spec},
-    grant::{Grant, Validity},
+    grant::{ClaimContext, Grant, Validity},
     moment::{Moment, Rng},
     token::{Holder, Token},
 };
@@ -101,6 +101,8 @@ pub(crate) struct LiveStage {
     pub(crate) node: Arc<LiveNode>,
     /// Has one line for each connection.
     pub(crate) connections: Log,
+    /// The origin and the position of a seek that a user has requested.
+    pub(crate) seek: Option<(u64, &'static str)>,
     world: Arc<dyn World>,
     limits: Limits,
     token: Token,
@@ -122,7 +124,7 @@ impl LiveStage {
     fn on(spec: Arc<Spec>, node: Arc<LiveNode>, world: Arc<dyn World>, limits: Limits) -> LiveStage {
         let (sink, script, connections, gauges) = Default::default();
         let token = Token::first(1, 1);
-        LiveStage { spec, sink, script, node, connections, world, limits, token, gauges, pipeline: None }
+        LiveStage { spec, sink, script, node, connections, world, limits, token, gauges, seek: None, pipeline: None }
     }
 
     /// Starts the next pipeline, unless one is running.
@@ -133,7 +135,11 @@ impl LiveStage {
         }
         self.abort().await;
         let (flow, validity) = (self.spec.id.clone(), Validity::until(Moment(u64::MAX)));
-        let grant = Grant { flow, token: self.token, holder: self.node.holder, validity, ..grant(RideThrough, 0) };
+        let mut grant = Grant { flow, token: self.token, holder: self.node.holder, validity, ..grant(RideThrough, 0) };
+        if let Some((origin, position)) = self.seek {
+            let context = ClaimContext { seek: Some(position.into()), ..ClaimContext::default() };
+            (grant.origin, grant.context) = (origin, Some(Arc::new(context)));
+        }
         let (log, script, (never, other)) = (self.connections.clone(), self.script.clone(), Default::default());
         let feed = self.node.feeds.prepare(&grant, &self.spec).expect("the flow has a backlog");
         let parts = Parts {

@@ -21,7 +21,7 @@ use super::{
     slots::{LiveFeed, TakenReader},
 };
 use crate::{
-    backlog::{Drain, HeldBacklog},
+    backlog::Drain,
     gauge::PipelinePhase,
     pipeline::{
         Parts,
@@ -35,11 +35,11 @@ use crate::{
 const LAST_WRITE_ALLOWANCE: Duration = Duration::from_millis(1500);
 
 /// A live reader whose pipeline has not claimed the fence yet.
-pub(in crate::pipeline) struct UnclaimedReader(TakenReader, HeldBacklog);
+pub(in crate::pipeline) struct UnclaimedReader(TakenReader);
 
 impl UnclaimedReader {
-    pub(in crate::pipeline) fn new(feed: LiveFeed, parts: &Parts) -> UnclaimedReader {
-        UnclaimedReader(feed.take_reader(parts), feed.backlog)
+    pub(in crate::pipeline) fn new(feed: &LiveFeed, parts: &Parts) -> UnclaimedReader {
+        UnclaimedReader(feed.take_reader(parts))
     }
 
     /// Keeps reading until `work` is done. Fails if the flow is strict and the node's session may have expired.
@@ -76,10 +76,10 @@ impl UnclaimedReader {
     /// Waits until there is a connection or a backlog. Also returns the reason if the reader has failed instead.
     pub(in crate::pipeline) async fn open(
         mut self,
+        drain: Drain,
         claimed: &Claimed,
         parts: &Parts,
     ) -> Result<(BufferedReader, Option<Reason>), Exit> {
-        let drain = Drain::new(self.1.clone(), &parts.grant, &parts.spec, claimed, &parts.gauge);
         self.0.reader.iter_mut().for_each(|reader| reader.claimed(claimed.position.clone()));
         let opened = self.read_until(|cx, this| match &mut this.0.reader {
             _ if parts.stop.watch(cx).is_some() => Poll::Ready(Err(Exit::Stopped)),
