@@ -8,7 +8,7 @@ use tenure_codec::{decoder::ColumnParams, record::Position};
 use tenure_core::{
     flow::{
         Spec,
-        backlog::{FirstClaim, UnconfirmedWrite, WriteOutcome, has_room},
+        backlog::{FirstClaim, UnconfirmedWrite, WriteOutcome, has_room, is_live},
         spec::DatabaseAddress,
     },
     grant::Grant,
@@ -33,6 +33,8 @@ pub(crate) struct Drain {
     claim: FirstClaim,
     /// False for a sink that stores records at least once, and therefore simply gets an unconfirmed batch again.
     is_fenced: bool,
+    /// False once an edit has made the feed resume, so that the upstream may send the backlog's records again.
+    is_live: bool,
     scope: u32,
     origin: u64,
 }
@@ -66,7 +68,8 @@ impl Drain {
         });
         let claim = FirstClaim { token: grant.token, seq: claimed.seq, database: database.unwrap_or_default() };
         let scope = crc32c(format!("{} {}", grant.origin, position_scope(spec)).as_bytes());
-        let drain = Drain { backlog, claim, is_fenced: database.is_some(), scope, origin: grant.origin };
+        let (is_fenced, is_live) = (database.is_some(), is_live(spec.document()));
+        let drain = Drain { backlog, claim, is_fenced, is_live, scope, origin: grant.origin };
         let mut flow = drain.backlog.flow.lock();
         let FlowBacklog { holding, writer, stretches, .. } = &mut *flow;
         if let Some(holding) = holding.as_mut().filter(|holding| holding.token.same_owner(claim.token))
@@ -160,6 +163,7 @@ impl Drain {
             let is_late = !is_own && before != Some(&stored);
             state.head.position = Some(before.cloned().unwrap_or_else(|| self.scoped(None)));
             let from = state.overlap.doubtful_from(key.reader, self.claim.token, holding.reading_since);
+            let may_be_resent = is_late && !self.is_live && !stored.text.is_empty();
             let until = holding.doubtful_until.filter(|_| is_own);
             Some(Pass {
                 key,
@@ -168,7 +172,7 @@ impl Drain {
                 is_open: stretch.is_open,
                 params: state.params.clone(),
                 is_late,
-                doubtful_before: state.doubtful_before,
+                doubtful_before: if may_be_resent { state.end } else { state.doubtful_before },
                 doubtful_arrivals: from.map(|from| from..i64::MAX).or(until.map(|until| i64::MIN..until)),
                 doubtful_position: holding.first_position.clone().filter(|_| is_late && state.origin == self.origin),
             })

@@ -25,6 +25,12 @@ fn csv(columns: Value) -> Arc<Spec> {
     flow("f", json!({"csv": {"header": true}}), columns)
 }
 
+fn resuming(live: &Spec) -> Arc<Spec> {
+    let mut document = serde_json::to_value(live.document()).unwrap();
+    document["source"]["tcp"]["hello"] = json!("FROM {position}\n");
+    spec(&document.to_string())
+}
+
 fn records(seqs: RangeInclusive<u64>) -> String {
     seqs.map(|seq| format!("{{\"seq\":{seq}}}\n")).collect()
 }
@@ -125,9 +131,7 @@ async fn records_keep_the_parameters_of_their_own_connection() {
 async fn a_flow_that_is_edited_to_resume_stores_its_backlog_before_it_connects() {
     let mut stage = in_outage(positioned("increasing"), false).await;
     stage.close_reader(true);
-    let mut document = serde_json::to_value(stage.spec.document()).unwrap();
-    document["source"]["tcp"]["hello"] = json!("FROM {position}\n");
-    stage.spec = spec(&document.to_string());
+    stage.spec = resuming(&stage.spec);
     stage.run().await;
     assert_eq!(stage.connections.take(), ["open from the start", "open from 2"]);
     assert_eq!(stored(&stage), [1, 2]);
@@ -273,6 +277,20 @@ async fn a_seek_during_an_outage_keeps_the_batch_whose_write_has_failed() {
         stage.run().await;
         assert_eq!((stored(&stage), stage.sink.rejected()), (vec![1, 2, 3], Vec::new()));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_that_arrives_after_its_feed_has_resumed_is_not_stored_twice() {
+    let mut stage = in_outage(positioned("increasing"), false).await;
+    stage.send(&records(3..=3)).await;
+    let old = stage.hand_over().await;
+    stage.run().await;
+    stage.send(&records(2..=3)).await;
+    stage.spec = resuming(&stage.spec);
+    stage.hand_over().await;
+    stage.receive_from(&old, true).await;
+    stage.run().await;
+    assert_eq!((stored(&stage), stage.sink.rejected().len()), (vec![1, 2, 3], 2));
 }
 
 #[tokio::test(start_paused = true)]
