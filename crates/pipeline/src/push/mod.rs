@@ -21,6 +21,7 @@ use futures_util::{FutureExt as _, future::BoxFuture};
 use tenure_codec::record::{Batch, Position};
 use tenure_core::{
     checkpoint::Checkpoint,
+    flow::backlog::is_live,
     flow::{
         Reason, Spec,
         guarantees::{Replay, guarantees},
@@ -94,6 +95,8 @@ struct Push {
     /// A flow that resumes does not read single records again, because a smaller batch would not change their requests.
     is_redelivered: bool,
     is_finite: bool,
+    /// Whether a failed batch stays in a backlog, from which smaller batches can be made.
+    has_backlog: bool,
     /// True until a source that chooses its own start has a checkpoint. Without one, the next holder of a flow with
     /// `start: latest` would skip messages, so the first write waits for its checkpoint.
     awaits_start: AtomicBool,
@@ -127,6 +130,7 @@ impl PushSink {
             layout,
             resumes,
             is_redelivered: resumes && layout != BodyLayout::Record || spec.source.capabilities().is_pushed,
+            has_backlog: is_live(spec.document()) && layout != BodyLayout::Record,
             is_finite: spec.source.finite,
             awaits_start: AtomicBool::new(spec.source.capabilities().keeps_position),
             has_gap: AtomicBool::new(false),
@@ -249,7 +253,8 @@ impl Push {
             let Err(NotAccepted { reason, wait }) = response.unwrap_or_else(timed_out) else { break };
             // The batch was rejected or may be too large, so fail the flow. When the flow restarts, it reads these
             // records again and sends them in batches of half the size.
-            if (reason.code == Code::SinkRefuses || may_be_too_large && wait.is_zero()) && self.is_redelivered {
+            let is_redelivered = self.is_redelivered || self.has_backlog && body.len() > MAX_SMALL_BODY_BYTES;
+            if (reason.code == Code::SinkRefuses || may_be_too_large && wait.is_zero()) && is_redelivered {
                 return Err(reason);
             }
             self.last_error.send_replace(Some(reason.clone()));

@@ -53,7 +53,9 @@ impl Checkpoints for Silent {
 
 #[test]
 fn a_batch_without_an_answer_is_given_up_only_if_it_is_large_and_can_be_read_again() {
-    for (hello, bytes, is_given_up) in [("{position}", 5000, true), ("{position}", 50, false), ("now", 5000, false)] {
+    // A feed that cannot resume reads the batch again from its backlog.
+    let cases = [("{position}", 5000, true), ("{position}", 50, false), ("now", 5000, true), ("now", 50, false)];
+    for (hello, bytes, is_given_up) in cases {
         let flow = spec(&format!(
             r#"{{"id": "f", "source": {{"tcp": {{"address": "feed:1", "hello": "{hello}"}}}},
                  "codec": {{"ndjson": {{"position": "/seq"}}}}, "sink": {{"http": {{"url": "http://receiver"}}}}}}"#

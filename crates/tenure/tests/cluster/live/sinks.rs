@@ -212,11 +212,16 @@ fn s3(flow: Flow<'_>) {
 }
 
 fn http(flow: Flow<'_>) {
+    /// Less than the backlog after the receiver has hung.
+    const MAX_BODY_BYTES: usize = 6000;
     let (address, accepted) = (format!("127.0.0.1:{}", free_port()), Arc::new(Mutex::new(Vec::new())));
     let listen = || {
         let accepted = Arc::clone(&accepted);
         Upstream::start_at(&address, move |mut client| {
             let (_, body) = client.request_with_body();
+            if body.len() > MAX_BODY_BYTES {
+                return client.respond("413 Content Too Large", "");
+            }
             let records = body.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
             let rows = records.map(|record| (record["feed"].as_u64().unwrap(), record["seq"].as_u64().unwrap()));
             accepted.lock().unwrap().extend(rows);
