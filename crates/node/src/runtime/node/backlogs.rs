@@ -34,6 +34,19 @@ impl NodeHandle {
         discarded.await.unwrap_or(false)
     }
 
+    /// Aborts the pipelines of these flows if they are stopping. Their next holders find out what the last writes stored.
+    pub(crate) async fn abort_stopping(&self, flows: Vec<FlowId>) {
+        let aborted = self.query(move |shell| {
+            for flow in flows {
+                if let Some(&Stage::Halting { token, flush, .. }) = shell.machine.flows().get(&flow).map(|it| &it.stage)
+                {
+                    shell.pipelines.halt(flow, token, flush, shell.world.now());
+                }
+            }
+        });
+        aborted.await.unwrap_or_default();
+    }
+
     /// Releases the backlogs of the flows that only wait for the sink or the store to confirm their stop.
     pub(crate) async fn release_stopped_backlogs(&self) {
         let released = self.query(|shell| {

@@ -23,7 +23,7 @@ use tenure_testbed::{
 use tokio::runtime::Handle;
 
 use super::{LiveBed, LivePlan, Tally, tally::parse_rows};
-use crate::support::cluster::{TIMEOUT, figure};
+use crate::support::cluster::{TIMEOUT, figure, until};
 
 /// Exceeds the time after which a database sink gives up on a server that does not respond.
 const DATABASE_HANG_SECONDS: usize = 16;
@@ -42,6 +42,28 @@ async fn no_sink_loses_a_record_while_it_is_stopped_hung_or_locked() {
             scope.spawn(move || test(Flow { live, feed, runtime }));
         }
     });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sigterm_passes_on_a_backlog_while_its_upload_to_s3_hangs() {
+    let plan = LivePlan { roles: &["server", "worker"], feeds: 1, ..LivePlan::default() };
+    let (mut live, server) = (LiveBed::without_flows(plan).await, Minio::start());
+    let bucket = server.bucket();
+    let mut document = live.document(0);
+    document["sink"] = json!({ "s3": s3_sink(&server, &bucket) });
+    live.apply(&[document]).await;
+    live.bed.even().await;
+    live.wait_for_records(40).await;
+    server.set_frozen(true);
+    live.wait_for_records(40).await;
+    live.feeds.stop_production();
+    live.bed.add("worker").await;
+    live.bed.end(1, Signal::TERM).await;
+    live.bed.discard(1);
+    server.set_frozen(false);
+    let tally = || Tally::of(&live.feeds.counts(), s3_rows(&server, &bucket));
+    until("the backlog is stored", TIMEOUT, || async { tally().lost() == 0 }).await;
+    Tally { reconnects: 0, ..tally() }.assert_intact();
 }
 
 struct Flow<'l> {
@@ -196,15 +218,21 @@ fn sqlite(flow: Flow<'_>) {
     flow.survives("locked", DATABASE_HANG_SECONDS, || file.execute_batch("COMMIT").unwrap());
 }
 
+fn s3_sink(server: &Minio, bucket: &str) -> Value {
+    json!({
+        "url": format!("s3://{bucket}/trades"), "endpoint": server.endpoint(), "every": "1s", "columns": columns("bigint"),
+        "access_key": { "value": ACCESS_KEY }, "secret_key": { "value": SECRET_KEY },
+    })
+}
+
+fn s3_rows(server: &Minio, bucket: &str) -> Vec<(u64, u64)> {
+    parse_rows(&server.query(bucket, "SELECT feed, seq FROM 'trades/*/*.parquet'"))
+}
+
 fn s3(flow: Flow<'_>) {
     let server = Minio::start();
     let bucket = server.bucket();
-    let sink = json!({
-        "url": format!("s3://{bucket}/trades"), "endpoint": server.endpoint(), "every": "1s", "columns": columns("bigint"),
-        "access_key": { "value": ACCESS_KEY }, "secret_key": { "value": SECRET_KEY },
-    });
-    let flow =
-        flow.start("s3", sink, || parse_rows(&server.query(&bucket, "SELECT feed, seq FROM 'trades/*/*.parquet'")));
+    let flow = flow.start("s3", s3_sink(&server, &bucket), || s3_rows(&server, &bucket));
     server.kill();
     flow.survives("stopped", FAILURE_SECONDS, || server.resume());
     server.set_frozen(true);
