@@ -294,6 +294,21 @@ async fn a_backlog_that_arrives_after_its_feed_has_resumed_is_not_stored_twice()
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_cut_off_nodes_rejected_records_do_not_hide_those_of_a_holder_in_between() {
+    let mut stage = in_outage(positioned("increasing"), false).await;
+    let (first_connection, first) = (stage.script.clone(), stage.take_over(Arc::default()).await);
+    stage.run().await;
+    stage.stop().await;
+    first_connection.sends(&records(4..=4));
+    stage.send(&records(3..=4)).await;
+    let second = stage.hand_over().await;
+    stage.receive_from(&first, true).await;
+    stage.receive_from(&second, true).await;
+    stage.run().await;
+    assert!(stored(&stage).ends_with(&[3, 4]), "{:?}", stored(&stage));
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_largest_backlog_drops_first_and_a_waiting_one_does_not_keep_the_spool_full() {
     const LIMIT: u64 = 256 * 1024;
     let mut fast = LiveStage::new(plain("fast"), (32 * 1024, LIMIT));

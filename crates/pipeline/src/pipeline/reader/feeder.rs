@@ -148,10 +148,13 @@ impl Feeder {
                 _ => (),
             }
             let is_contested = pass.doubtful_arrivals.as_ref().is_some_and(|time| time.contains(&pass.at.arrived));
-            // If these records moved the position, the holder's own records of the same time would count as repeats.
-            pass.is_late |= is_contested && !pass.is_own;
+            // If these records moved the position, a later reader's records of the same time would count as repeats.
+            let position = (is_contested && !pass.is_own).then(|| writer.intake.pending.position.clone());
             writer.intake.decoder.doubt_all(is_contested || pass.at.offset < pass.doubtful_before);
             let decoded = writer.intake.decode(&entry, parts);
+            if let Some(position) = position {
+                writer.intake.pending.position = position;
+            }
             self.had_records[0] |= decoded.rows + decoded.repeated > 0;
             self.counts.repeated += decoded.repeated as u64;
             self.counts.filtered += decoded.filtered as u64;
