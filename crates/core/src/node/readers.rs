@@ -41,7 +41,8 @@ impl NodeMachine {
 
     pub(super) fn close_reader(&mut self, flow: &FlowId, local: &mut Local, is_held: bool) {
         if local.reader.take().is_some() {
-            let is_only_reader = is_held && self.standing == Standing::Live;
+            // The coordinator may have given the flow to another node, in an order that a stalled watch has not delivered.
+            let is_only_reader = is_held && self.standing == Standing::Live && !self.stall_detector.is_stalled();
             self.out.push(Effect::CloseReader { flow: flow.clone(), is_only_reader });
         }
     }
