@@ -89,6 +89,11 @@ impl Appender {
         self.backlog.flow.lock().is_delayed(now)
     }
 
+    /// True if the flow has a newer reader on this node.
+    pub(crate) fn is_replaced(&self) -> bool {
+        self.backlog.flow.lock().stretches.iter().any(|stretch| stretch.is_open && stretch.key > self.key)
+    }
+
     pub(crate) fn must_pause(&self, now: Moment) -> bool {
         self.admission(&self.backlog.flow.lock(), now) == BacklogAdmission::Pause
     }

@@ -202,7 +202,7 @@ impl FeedReader for BufferedReader {
         }
         // While the sink delays the stop, no other node can read the feed, so the reader continues until the end.
         if let Some((reader, is_only_reader)) = self.live.reader.as_mut().zip(closed)
-            && !(is_only_reader && reader.appender.is_delayed(now))
+            && !(is_only_reader && reader.appender.is_delayed(now) && !reader.appender.is_replaced())
         {
             reader.close();
         }
