@@ -348,6 +348,15 @@ impl Stage {
                 for flow in stopped.unwrap_or_default() {
                     this.cluster.ask(0, flow, FlowChange::Resume);
                 }
+                // A removal that a frozen server has delayed can follow the first request to apply the flow.
+                let removed = this.cluster.look(|backend| {
+                    let snapshot = backend.read_model.snapshot();
+                    let is_removed = |spec: &&Spec| !snapshot.records().flows.contains_key(&spec.id);
+                    Vec::from_iter(this.documents.iter().filter(is_removed).cloned())
+                });
+                if let Some(removed) = removed.filter(|removed| time > 0 && !removed.is_empty()) {
+                    this.cluster.apply(0, removed);
+                }
             });
         }
     }
