@@ -142,6 +142,8 @@ impl Appender {
 
     /// Ends the stretch. `is_only_reader` is false if another node may have taken over the flow.
     pub(crate) fn close(&self, is_only_reader: bool) {
+        // A stopping reader continues for a while, so the node may have been frozen since it decided to close the reader.
+        let is_only_reader = is_only_reader && self.backlog.node.0.world.now() < self.validity.get();
         if let Some(stretch) = self.backlog.flow.lock().stretch(self.key) {
             stretch.is_open = false;
             stretch.change().overlap = match stretch.state.overlap {
