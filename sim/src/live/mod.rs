@@ -53,6 +53,10 @@ struct State {
     outdated: BTreeSet<RecordId>,
     /// The processes that have accepted each record in a parcel, in order.
     routes: BTreeMap<RecordId, Vec<Pid>>,
+    /// The records that each machine has sent in a parcel.
+    sent: BTreeSet<(usize, RecordId)>,
+    /// Those that have come back. A copy on the machine's disk may be the earlier one, which no longer applies.
+    returned: BTreeSet<(usize, RecordId)>,
     /// The connections that were open when their running process was suspected of having died.
     suspected: BTreeSet<u64>,
 }
@@ -95,7 +99,7 @@ impl State {
 
 impl LiveWorld {
     pub(crate) fn new(rng: Rng, has_small_limits: bool) -> LiveWorld {
-        let (disks, processes, read, excused, outdated, routes, suspected) = Default::default();
+        let (disks, processes, read, excused, outdated, routes, sent, returned, suspected) = Default::default();
         LiveWorld(Arc::new(Mutex::new(State {
             rng,
             has_small_limits,
@@ -105,6 +109,8 @@ impl LiveWorld {
             excused,
             outdated,
             routes,
+            sent,
+            returned,
             suspected,
         })))
     }
@@ -160,10 +166,15 @@ impl LiveWorld {
         *range = *range.start()..=record;
     }
 
-    fn note_parcel(&self, pid: Pid, records: Vec<RecordId>) {
+    fn note_parcel(&self, from: Pid, pid: Pid, records: Vec<RecordId>) {
         for record in records {
             self.with_process(pid, |process| process.received.push((record.clone(), None)));
             let mut state = lock(&self.0);
+            let [sender, receiver] = [from, pid].map(|pid| (state.processes[&pid].machine, record.clone()));
+            state.sent.insert(sender);
+            if state.sent.contains(&receiver) {
+                state.returned.insert(receiver);
+            }
             let route = state.routes.entry(record).or_default();
             route.push(pid);
             route.dedup();
@@ -178,7 +189,7 @@ impl LiveWorld {
 
     /// Excuses the records that may be lost with a process.
     pub(crate) fn exited(&self, pid: Pid, exit: Exit) {
-        let State { processes, excused, has_small_limits, disks, .. } = &mut *lock(&self.0);
+        let State { processes, excused, has_small_limits, disks, returned, .. } = &mut *lock(&self.0);
         let process = processes.get_mut(&pid).expect("the process has started");
         process.has_exited = true;
         let on_disk = process.disk.as_ref().map(Disk::records).unwrap_or_default();
@@ -192,7 +203,7 @@ impl LiveWorld {
                 true => is_recent && exit == Exit::Killed,
                 false => is_recent || process.backlogs().waiting(&record.0).is_some(),
             };
-            if may_be_lost && !on_disk.contains(&record) {
+            if may_be_lost && (!on_disk.contains(&record) || returned.contains(&(process.machine, record.clone()))) {
                 excused.insert(record);
             }
         }

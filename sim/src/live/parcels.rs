@@ -56,7 +56,7 @@ impl Transport {
             if let Some(((flow, first), (_, last))) = records.first().zip(records.last()) {
                 history.record(Event::ParcelAccepted { flow: flow.clone(), from, to, records: *first..=*last });
             }
-            live.note_parcel(to, records);
+            live.note_parcel(from, to, records);
             respond(ParcelOutcome::Accepted);
         };
         executor.spawn(to, Box::pin(receive));
