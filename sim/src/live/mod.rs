@@ -30,7 +30,7 @@ use crate::{
 /// The resolution of a process's running time.
 const TICK: Duration = Duration::from_millis(100);
 /// A killed process may lose the records that it has read during this much running time.
-const MAX_UNSAVED_TIME: Duration = Duration::from_millis(1500);
+const MAX_UNSAVED_TIME: Duration = Duration::from_secs(1);
 /// How long a node may take to use its disk again after a fault.
 const DISK_RECOVERY_TIME: Duration = Duration::from_secs(7);
 const KIB: u64 = 1024;
