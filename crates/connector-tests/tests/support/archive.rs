@@ -74,7 +74,7 @@ pub(crate) fn id(flow: &str) -> FlowId {
 
 /// Returns the grant with a context that has one interruption, whose start the node does not know.
 pub(crate) fn after(kind: GapKind, reason: &'static str, detail: &str, grant: Grant) -> Grant {
-    let interruptions = vec![Interruption { kind, reason, detail: detail.to_owned(), since: None }];
+    let interruptions = vec![Interruption::new(kind, reason, detail, None)];
     Grant { context: Some(Arc::new(ClaimContext { interruptions, ..ClaimContext::default() })), ..grant }
 }
 

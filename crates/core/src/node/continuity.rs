@@ -3,7 +3,7 @@
 use crate::{
     flow::{
         Exit, Reason,
-        gap::{GapKind, Interruption, reasons},
+        gap::{GapKind, Interruption, SinkTime, reasons},
         reason::Code,
     },
     moment::Moment,
@@ -56,7 +56,9 @@ impl Continuity {
                 (GapKind::Stopped, GapKind::Failure) => Interruption { since: Some(now), ..new },
                 // The sink may also have kept the previous holder from writing, so its last commit is the safer start.
                 (GapKind::Planned, GapKind::Failure) if new.since.is_none() => new,
-                (_, GapKind::Failure) => Interruption { since: earlier.since, ..new },
+                (_, GapKind::Failure) => {
+                    Interruption { since: earlier.since, unread_since: earlier.unread_since, ..new }
+                }
                 (_, GapKind::Planned | GapKind::Stopped) => earlier,
             },
         };
@@ -77,6 +79,13 @@ impl Continuity {
         }
     }
 
+    /// Returns the value of [`Assignment::unread_since`](crate::record::Assignment::unread_since) for a handover.
+    /// `wall_clock` is the time `now` on this node's wall clock.
+    pub fn unread_since(&self, now: Moment, wall_clock: SinkTime, order: &InboxOrder) -> Option<SinkTime> {
+        let Interruption { since, unread_since, .. } = self.pending(order)?;
+        since.map(|since| unread_since.unwrap_or(wall_clock - now.since(since).as_millis() as SinkTime))
+    }
+
     fn pending(&self, order: &InboxOrder) -> Option<Interruption> {
         match &self.0 {
             Reading::NotYet(arrived) => Some(assigned(*arrived, order)),
@@ -93,17 +102,18 @@ fn is_noticed_late(code: Code) -> bool {
 /// Describes the interruption that ended with the flow's assignment to this node.
 fn assigned(arrived: Moment, order: &InboxOrder) -> Interruption {
     let why = &order.assignment.why;
-    let of = |kind, detail, since| Interruption { kind, reason: why.cause().0.as_str(), detail, since };
+    let of = |kind, detail: String, since| Interruption::new(kind, why.cause().0.as_str(), detail, since);
     match why {
         Why::New => of(GapKind::Failure, "the flow was created again".to_owned(), None),
         Why::HolderGone { .. } => of(GapKind::Failure, why.to_string(), None),
         Why::Close => of(GapKind::Failure, "the flow's holder was lost or unresponsive".to_owned(), None),
         Why::Released => of(GapKind::Planned, "the previous holder shut down or released the flow".to_owned(), None),
         Why::Resumed => Interruption { reason: reasons::SUSPENDED, ..of(GapKind::Stopped, SUSPENDED.to_owned(), None) },
-        // The previous holder read the feed until just before it handed the flow over, unless its last write failed.
+        // If the previous holder's last write failed, the flow stopped storing records before it stopped reading.
         Why::Draining { .. } | Why::Balance { .. } | Why::Requirement { .. } | Why::Requested => {
-            let since = Some(arrived).filter(|_| order.assignment.fenced_before.alone);
-            of(GapKind::Planned, format!("the flow was moved: {why}"), since)
+            let unread_since = order.assignment.unread_since.filter(|_| order.assignment.fenced_before.alone);
+            let moved = of(GapKind::Planned, format!("the flow was moved: {why}"), unread_since.and(Some(arrived)));
+            Interruption { unread_since, ..moved }
         }
     }
 }
@@ -112,12 +122,7 @@ const SUSPENDED: &str = "the flow was suspended";
 
 /// Describes why the node stopped a pipeline.
 fn requested(now: Moment, ran: &InboxOrder, wanted: Option<&InboxOrder>) -> Interruption {
-    let planned = |reason, detail: &str| Interruption {
-        kind: GapKind::Planned,
-        reason,
-        detail: detail.to_owned(),
-        since: Some(now),
-    };
+    let planned = |reason, detail: &str| Interruption::new(GapKind::Planned, reason, detail, Some(now));
     let unconfirmed = || {
         Interruption::failure(&Reason::new(Code::LeaseDoubtful, "the node could not confirm its session"), Some(now))
     };
@@ -144,12 +149,12 @@ fn stopped(now: Moment, order: &InboxOrder) -> Interruption {
         Desired::Terminated => (reasons::TERMINATED, "the flow was terminated"),
         Desired::Suspended | Desired::Run => (reasons::SUSPENDED, SUSPENDED),
     };
-    Interruption { kind: GapKind::Stopped, reason, detail: detail.to_owned(), since: Some(now) }
+    Interruption::new(GapKind::Stopped, reason, detail, Some(now))
 }
 
 fn completed(now: Moment) -> Interruption {
-    let detail = "the flow reached the end of its finite feed".to_owned();
-    Interruption { kind: GapKind::Stopped, reason: Code::Completed.as_str(), detail, since: Some(now) }
+    let detail = "the flow reached the end of its finite feed";
+    Interruption::new(GapKind::Stopped, Code::Completed.as_str(), detail, Some(now))
 }
 
 #[cfg(test)]
@@ -187,9 +192,24 @@ mod tests {
     }
 
     #[test]
-    fn a_handover_is_dated_from_its_arrival_unless_the_sink_is_down() {
-        let (mut continuity, order) = (Continuity::arrived(Moment(5)), order(Why::Requested));
+    fn a_handover_passes_on_when_the_feed_was_last_read() {
+        let (mut continuity, mut order) = (Continuity(Reading::Open), order(Why::Requested));
+        continuity.exited(Moment(1_000), &Exit::Stopped, &order, Some(&order));
+        assert_eq!(continuity.unread_since(Moment(3_000), 50_000, &order), Some(48_000));
+
+        let never_started = Continuity::arrived(Moment(5));
+        assert_eq!(never_started.unread_since(Moment(3_000), 50_000, &order), None);
+        order.assignment.unread_since = Some(48_000);
+        assert_eq!(never_started.unread_since(Moment(3_000), 90_000, &order), Some(48_000));
+    }
+
+    #[test]
+    fn a_handover_has_a_known_start_unless_the_sink_is_down_or_the_time_is_missing() {
+        let (mut continuity, mut order) = (Continuity::arrived(Moment(5)), order(Why::Requested));
+        assert_eq!(summary(continuity.before_start(&order)), [("asked", None)]);
+        order.assignment.unread_since = Some(48_000);
         assert_eq!(summary(continuity.before_start(&order)), [("asked", Some(5))]);
+        assert_eq!(continuity.before_start(&order)[0].unread_since, Some(48_000));
         let mut after_failed_write = order.clone();
         after_failed_write.assignment.fenced_before.alone = false;
         assert_eq!(summary(continuity.before_start(&after_failed_write)), [("asked", None)]);

@@ -2,6 +2,7 @@
 
 use tenure_core::{
     checkpoint::Checkpoint,
+    flow::gap::SinkTime,
     id::{FlowId, NodeName, Revision, SessionId},
     record::{Assignment, FencedBefore, Flow, InboxOrder, Outcome, Phase, Purpose, StopRecord},
     token::Token,
@@ -23,11 +24,17 @@ fn holder_txn(flow: &FlowId, node: &NodeName, session: SessionId, order: Revisio
 
 /// Hands the flow over to the target node named in `order`, in a single commit. The target gets a fencing token with
 /// the next epoch. Returns `None` if `order` does not name a target node.
-pub fn hand_over(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_before: FencedBefore) -> Option<Txn> {
+pub fn hand_over(
+    flow: &FlowId,
+    order: &InboxOrder,
+    revision: Revision,
+    fenced_before: FencedBefore,
+    unread_since: Option<SinkTime>,
+) -> Option<Txn> {
     let mine = order.assignment.released(fenced_before);
     let Phase::Leaving { to, to_session, why } = &order.assignment.phase else { return None };
     let next = mine.next(to.clone(), *to_session, mine.token.lineage, Purpose::Run, mine.generation, why.clone());
-    let next_order = InboxOrder { assignment: next, flow: order.flow.clone() };
+    let next_order = InboxOrder { assignment: Assignment { unread_since, ..next }, flow: order.flow.clone() };
     Some(
         holder_txn(flow, &mine.node, mine.session, revision)
             .guard(Guard::CreatedAt(keys::node(to), tenure_store::Revision(to_session.0)))

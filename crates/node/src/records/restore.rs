@@ -92,6 +92,7 @@ fn placeholder_assignment(flow: &FlowId) -> Txn {
         generation: Revision(0),
         why: Why::Released,
         fenced_before: FencedBefore::default(),
+        unread_since: None,
         past: Vec::new(),
     };
     Txn::new().guard(Guard::Absent(key.clone())).put(key, encode(&nobody))

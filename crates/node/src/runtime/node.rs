@@ -294,7 +294,10 @@ impl Shell {
                 self.close_fence(flow, token, &order, fenced_before)
             }
             Effect::HandOver(flow, order, revision, fenced_before) => {
-                let txn = handover::hand_over(&flow, &order, revision, fenced_before);
+                let (now, wall_clock) = (self.world.now(), self.world.unix_micros() / 1000);
+                let local = self.machine.flows().get(&flow);
+                let unread_since = local.and_then(|local| local.continuity.unread_since(now, wall_clock, &order));
+                let txn = handover::hand_over(&flow, &order, revision, fenced_before, unread_since);
                 let txn = txn.unwrap_or_else(|| handover::release(&flow, &order, revision, fenced_before));
                 self.queue_write(FlowWrite { flow, revision, txn, target: handover::target_key(&order) });
             }

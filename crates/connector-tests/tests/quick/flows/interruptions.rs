@@ -169,7 +169,7 @@ fn grant(epoch: u64, context: ClaimContext) -> Grant {
 }
 
 fn because(kind: GapKind, reason: &'static str) -> ClaimContext {
-    let interruption = Interruption { kind, reason, detail: String::new(), since: Some(world().now()) };
+    let interruption = Interruption::new(kind, reason, "", Some(world().now()));
     ClaimContext { interruptions: vec![interruption], ..ClaimContext::default() }
 }
 

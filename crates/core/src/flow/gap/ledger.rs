@@ -20,6 +20,8 @@ pub const STALL_THRESHOLD: Duration = Duration::from_secs(3);
 const STALL_MERGE_WINDOW: Duration = Duration::from_secs(1);
 /// Losses of the same kind that are less than this far apart are recorded as one gap.
 const LOSS_MERGE_WINDOW: Duration = Duration::from_secs(60);
+/// How far a node's wall clock may be ahead of the sink's before its times are ignored.
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// The contents of a fence row before a claim changed it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -193,8 +195,17 @@ impl FlowGaps<'_> {
         }
     }
 
+    /// Returns when the interruption began, unless that is unknown or comes from a clock that is evidently wrong.
+    fn known_start(&self, before: Option<&FenceBefore>, interruption: &Interruption) -> Option<SinkTime> {
+        let observed = self.clock.at(interruption.since?);
+        let Some(unread_since) = interruption.unread_since else { return Some(observed) };
+        let is_plausible = before.is_none_or(|before| before.at <= unread_since)
+            && unread_since <= observed + CLOCK_TOLERANCE.as_millis() as i64;
+        is_plausible.then(|| unread_since.min(observed))
+    }
+
     fn interrupt(&mut self, before: Option<&FenceBefore>, interruption: &Interruption) {
-        let known_start = interruption.since.map(|since| self.clock.at(since));
+        let known_start = self.known_start(before, interruption);
         let start = known_start.or(before.map(|before| before.at)).unwrap_or(self.clock.sink);
         let mut continued = None;
         if let Some(open) = self.open_gap() {
@@ -219,6 +230,7 @@ impl FlowGaps<'_> {
             let at = unchanged.map_or(before.map(|before| before.at), |previous| previous.last_commit_at);
             (at.filter(|_| seq > 0), before.and_then(|before| before.position.clone()))
         });
+        gap.is_start_exact = known_start.is_some();
         if interruption.reason == Cause::New.as_str() {
             self.explain_new_flow(&mut gap, before);
         }
@@ -355,9 +367,8 @@ impl FlowGaps<'_> {
                 (gap.ended_at, gap.position_after) = (Some(end), after.clone());
             }
             _ => {
-                let detail = "the sink was unreachable or slow, and did not confirm a write".to_owned();
-                let stall =
-                    Interruption { kind: GapKind::Failure, reason: reasons::SINK_STALLED, detail, since: Some(from) };
+                let detail = "the sink was unreachable or slow, and did not confirm a write";
+                let stall = Interruption::new(GapKind::Failure, reasons::SINK_STALLED, detail, Some(from));
                 let gap = Gap {
                     ended_at: Some(end),
                     last_commit_at: Some(end),

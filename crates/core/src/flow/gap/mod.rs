@@ -138,12 +138,20 @@ pub struct Interruption {
     pub detail: String,
     /// When the interruption began. If the node does not know, the time of the flow's last commit is used.
     pub since: Option<Moment>,
+    /// If the interruption began on another node, the time on that node's wall clock. `since` is then the time at which
+    /// the flow arrived here. The ledger ignores a time that is not between the last commit and the arrival.
+    pub unread_since: Option<SinkTime>,
 }
 
 impl Interruption {
+    /// Describes an interruption that this node has observed, or whose start is unknown.
+    pub fn new(kind: GapKind, reason: &'static str, detail: impl Into<String>, since: Option<Moment>) -> Interruption {
+        Interruption { kind, reason, detail: detail.into(), since, unread_since: None }
+    }
+
     /// Describes a failure.
     pub fn failure(reason: &Reason, since: Option<Moment>) -> Interruption {
-        Interruption { kind: GapKind::Failure, reason: reason.code.as_str(), detail: reason.detail.clone(), since }
+        Interruption::new(GapKind::Failure, reason.code.as_str(), &reason.detail, since)
     }
 }
 

@@ -22,7 +22,7 @@ impl Course {
     /// Claims a fence row that was last changed at `at`, and holds batch number `seq` with the position `seq`.
     fn claim(&mut self, (seq, at): (u64, i64), kind: GapKind, reason: &'static str, since: Option<u64>) {
         let before = FenceBefore { token: token(self.attempt), seq, at: at + AHEAD, position: Some(seq.to_string()) };
-        let interruption = Interruption { kind, reason, detail: reason.to_owned(), since: since.map(Moment) };
+        let interruption = Interruption::new(kind, reason, reason, since.map(Moment));
         self.attempt += 1;
         self.apply(token(self.attempt), GapEvent::Claimed { before: Some(before), interruptions: vec![interruption] });
     }
@@ -69,6 +69,21 @@ fn retries_and_a_lost_holder_extend_one_gap() {
 }
 
 #[test]
+fn a_handover_is_dated_by_the_previous_holder_unless_its_clock_is_evidently_wrong() {
+    for (unread_since, expected) in [(1_000, 1_000), (-60_000, 900), (21_500, 21_000), (60_000, 900)] {
+        let before = FenceBefore { token: token(0), seq: 7, at: 900 + AHEAD, position: None };
+        let moved = Interruption {
+            unread_since: Some(unread_since + AHEAD),
+            ..Interruption::new(Planned, "balance", "", Some(Moment(21_000)))
+        };
+        let mut course = Course::default();
+        course.apply(token(1), GapEvent::Claimed { before: Some(before), interruptions: vec![moved] });
+        assert_eq!(course.spans(), [("balance", expected, None)]);
+        assert_eq!(course.gaps[0].is_start_exact, expected != 900);
+    }
+}
+
+#[test]
 fn a_lost_holder_is_dated_from_its_last_commit() {
     let mut course = Course::default();
     course.claim((7, 900), Failure, "holder_gone", None);
@@ -98,7 +113,7 @@ fn suspended_time_has_its_own_row_and_does_not_count_against_availability() {
 #[test]
 fn a_failure_right_after_a_first_start_or_a_resume_is_not_stopped_time() {
     let mut course = Course::default();
-    let new = vec![Interruption { kind: Failure, reason: "new", detail: String::new(), since: None }];
+    let new = vec![Interruption::new(Failure, "new", "", None)];
     course.apply(token(0), GapEvent::Claimed { before: None, interruptions: new });
     course.claim((0, 500_000), Failure, "source_unreachable", None);
     assert_eq!(course.spans(), [("first_start", 500_000, Some(500_000)), ("source_unreachable", 500_000, None)]);
@@ -188,7 +203,7 @@ fn consecutive_stalls_are_one_gap() {
 
 #[test]
 fn a_first_start_is_distinguished_from_a_replaced_cluster() {
-    let new = || vec![Interruption { kind: Failure, reason: "new", detail: String::new(), since: None }];
+    let new = || vec![Interruption::new(Failure, "new", "", None)];
     let mut course = Course::default();
     course.apply(token(0), GapEvent::Claimed { before: None, interruptions: new() });
     course.resume(500_100, Some(500_100), "", &["1"]);

@@ -68,8 +68,7 @@ fn lost(count: u64) -> GapEvent {
 
 #[test]
 fn each_gap_is_recorded_once_wherever_writes_fail() {
-    let closed =
-        Interruption { kind: GapKind::Failure, reason: "source_closed", detail: String::new(), since: Some(Moment(1)) };
+    let closed = Interruption::new(GapKind::Failure, "source_closed", "", Some(Moment(1)));
     let events = [
         GapEvent::Claimed { before: None, interruptions: vec![closed] },
         GapEvent::Resumed { opened: Moment(8_900), committed: None, evidence: ResumeEvidence::default() },
