@@ -258,6 +258,10 @@ impl NodeMachine {
         let Some(local) = self.flows.get_mut(flow) else { return };
         let Stage::Halting { token, order, by, .. } = &local.stage else { return };
         let (token, order, by) = (*token, Arc::clone(order), *by);
+        // The runtime's timers stand still while the machine is suspended, so the pipeline may not be aborted yet.
+        if local.suspected.is_none() {
+            self.out.push(Effect::Halt { flow: flow.clone(), token, flush: false, by });
+        }
         // If the process was frozen, the deadline may have passed without the pipeline getting a chance to run. Allow a
         // grace period so that a healthy pipeline can report its exit.
         let suspected = *local.suspected.get_or_insert(now);
