@@ -7,7 +7,11 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::{id::FlowId, record::Flow, token::Token};
+use tenure_core::{
+    id::FlowId,
+    record::{Desired, Flow},
+    token::Token,
+};
 use tenure_pipeline::world::World;
 use tenure_store::Store;
 use tracing::debug;
@@ -42,7 +46,8 @@ impl Shell {
                     continue;
                 }
                 match clear(&*world, &*store, &flow, origin, replayed).await {
-                    Ok(()) => (seek, replay) = (seek.xor(origin), replay.xor(replayed)),
+                    Ok(true) => (seek, replay) = (seek.xor(origin), replay.xor(replayed)),
+                    Ok(false) => (),
                     Err(error) => debug!(%flow, %error, "cannot clear a finished seek or replay; retrying"),
                 }
             }
@@ -50,14 +55,42 @@ impl Shell {
     }
 }
 
+/// Returns false if the flow is being stopped. The pipeline may continue nevertheless, if the flow is resumed before
+/// this node receives the order to stop it.
 async fn clear(
     world: &dyn World,
     store: &dyn Store,
     flow: &FlowId,
     origin: Option<u64>,
     replayed: Option<Token>,
-) -> Result<(), BackendError> {
-    let Some(stored) = calls::read::<Flow>(world, store, keys::flow(flow)).await? else { return Ok(()) };
-    let Some(cleared) = stored.value.without_finished_requests(origin, replayed) else { return Ok(()) };
-    calls::commit(world, store, requests::put_flow(flow, Some(stored.modified), &cleared)).await.map(drop)
+) -> Result<bool, BackendError> {
+    let Some(stored) = calls::read::<Flow>(world, store, keys::flow(flow)).await? else { return Ok(true) };
+    let Some(cleared) = stored.value.without_finished_requests(origin, replayed) else {
+        return Ok(stored.value.desired == Desired::Run);
+    };
+    calls::commit(world, store, requests::put_flow(flow, Some(stored.modified), &cleared)).await.map(|_| true)
+}
+
+#[cfg(test)]
+mod tests {
+    use tenure_store::memory::Memory;
+    use tokio::runtime::Handle;
+
+    use super::*;
+    use crate::runtime::tokio_world::TokioWorld;
+
+    #[tokio::test]
+    async fn a_finished_replay_is_cleared_only_once_the_flow_is_no_longer_suspended() {
+        let (world, store, through) = (TokioWorld::on(Handle::current()), Memory::new(), Token::first(1, 1));
+        let document = r#"{"id":"a","source":{"tcp":{"address":"h:1"}},"codec":{"lines":{}},"sink":{"stdout":{}}}"#;
+        let flow = Flow { replay: Some(Box::new(through)), ..Flow::new(serde_json::from_str(document).unwrap()) };
+        let (id, mut seen) = (flow.document.id.clone(), None);
+        for (desired, is_cleared) in [(Desired::Suspended, false), (Desired::Run, true)] {
+            let put = requests::put_flow(&id, seen, &Flow { desired, ..flow.clone() });
+            seen = Some(calls::commit(&world, &store, put).await.unwrap());
+            assert_eq!(clear(&world, &store, &id, None, Some(through)).await.unwrap(), is_cleared);
+            let stored = calls::read::<Flow>(&world, &store, keys::flow(&id)).await.unwrap().unwrap();
+            assert_eq!(stored.value.replay.is_none(), is_cleared);
+        }
+    }
 }
