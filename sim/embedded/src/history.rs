@@ -131,8 +131,8 @@ pub struct Council {
     pub heard: BTreeSet<u64>,
     /// Those that had a process, whatever it did.
     pub alive: BTreeSet<u64>,
-    /// Somebody was giving its vote back, or was being put out.
-    pub asked: bool,
+    /// When a server was last leaving or being removed. There may have been no leader to sample at that time.
+    pub last_asked: Option<Time>,
 }
 
 /// A state as one server had it.

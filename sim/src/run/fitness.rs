@@ -7,7 +7,7 @@ use std::{ops::Range, time::Duration};
 
 use tenure_core::{
     fitness::SelfCheck,
-    flow::Spec,
+    flow::{Reason, Spec, reason::Code},
     flow_status::State,
     id::{FlowId, NodeName},
     moment::Rng,
@@ -131,12 +131,14 @@ impl Stage {
     }
 
     fn all_run(&self) -> bool {
+        // Some feeds have an invalid record, which their flows report for a minute.
+        let is_harmless = |reason: &Reason| reason.code == Code::BadRecords;
         let all_run = self.cluster.look(|backend| {
             let snapshot = backend.read_model.snapshot();
             let runs = |spec: &Spec| {
                 snapshot
                     .flow(backend.now(), &spec.id)
-                    .is_some_and(|it| it.state == State::Running && it.reason.is_none())
+                    .is_some_and(|it| it.state == State::Running && it.reason.as_ref().is_none_or(is_harmless))
             };
             self.documents.iter().all(runs)
         });

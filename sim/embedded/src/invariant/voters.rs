@@ -1,7 +1,7 @@
 //! Unasked, only who was silent for the time of relief loses its vote, and three are left.
 
 use super::Case;
-use crate::{clock::Time, history::Council, server::RELIEF_MS};
+use crate::{history::Council, server::RELIEF_MS};
 
 pub(super) const SENTENCE: &str = "Unasked, nobody loses its vote before a voter was silent for the time of relief, and then at least three are left.";
 
@@ -18,15 +18,13 @@ const SLACK_MS: u64 = 250;
 
 pub(super) fn check(case: &mut Case<'_>) {
     let mut found = Vec::new();
-    let mut asked: Option<Time> = None;
     // Since when one leader has had a quorum of the same voters, and whether it has heard all of them.
     let mut since: Option<(&Council, bool)> = None;
     // What was so last.
     let mut steady: Option<&Council> = None;
     let mut well: Option<&Council> = None;
     for now in &case.history.councils {
-        asked = if now.asked { Some(now.at) } else { asked };
-        if asked.is_some_and(|asked| now.at < asked.plus_ms(ASKED_MS)) {
+        if now.last_asked.is_some_and(|asked| now.at < asked.plus_ms(ASKED_MS)) {
             (since, steady, well) = (None, None, None);
             continue;
         }

@@ -28,7 +28,7 @@ impl World {
             voters: ids(&mut status.voters()),
             heard: ids(&mut status.members.iter().filter(|member| member.reachable == Some(true))),
             alive: running.filter_map(|server| self.member_of(server)).collect(),
-            asked: self.is_somebody_asked() || self.last_asked.is_some_and(|at| at.plus_ms(100) > self.truth.now()),
+            last_asked: self.is_somebody_asked().then(|| self.truth.now()).or(self.last_asked),
         };
         self.recorder.history().councils.push(council);
     }
