@@ -3,12 +3,14 @@
 
 mod handover;
 mod room;
+mod shutdown;
 
 use std::{mem::discriminant, time::Duration};
 
 pub use self::{
     handover::{FirstClaim, ReaderOverlap, UnconfirmedWrite, WriteOutcome, doubtful_until},
     room::{BacklogAdmission, BacklogPressure, Growth, has_room, time_until_full},
+    shutdown::{HandoverStep, HandoverWatch},
 };
 use super::{
     Document,

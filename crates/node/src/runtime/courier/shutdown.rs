@@ -3,18 +3,15 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::future::join;
-use tenure_core::{id::FlowId, moment::Moment};
+use tenure_core::{
+    flow::backlog::{HandoverStep, HandoverWatch},
+    id::FlowId,
+};
 use tenure_pipeline::world::World;
 use tracing::{error, warn};
 
 use super::{Courier, CourierStage, POLL_INTERVAL};
 
-/// After this time, a node with backlogs releases its remaining flows, so that there is time to pass the backlogs on.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(4);
-/// A shorter delay is only a slow write, which is no reason to shorten the handover.
-const MIN_DELAY_PERIOD: Duration = Duration::from_secs(3);
-/// After this time, a delayed flow gives up its last write, because an upload could outlast the process.
-const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(9);
 /// How long the leftovers wait for their flows' next holders before any node may receive them.
 const HOLDER_TIMEOUT: Duration = Duration::from_millis(500);
 /// The node gives up once no other node has accepted a parcel for this long.
@@ -25,21 +22,17 @@ const FINAL_SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 impl Courier {
     /// Runs beside the handover of the node's flows, and shortens it if backlogs are waiting. Never completes.
     pub(crate) async fn hurry_handover(&self, clock: &dyn World) {
-        let (started, mut delayed_since) = (clock.now(), BTreeMap::<FlowId, Moment>::new());
+        let mut watch = HandoverWatch::new(clock.now());
         loop {
             let (now, status) = (clock.now(), self.parts.backlogs.status());
-            let waiting = status.flows.iter().filter(|(_, backlog)| backlog.records > 0);
-            delayed_since =
-                waiting.map(|(id, _)| (id.clone(), delayed_since.get(id).copied().unwrap_or(now))).collect();
-            let delayed = delayed_since.iter().filter(|(_, since)| now.since(**since) >= MIN_DELAY_PERIOD);
-            let mut delayed = Vec::from_iter(delayed.map(|(id, _)| id.clone()));
-            if !delayed.is_empty() && now.since(started) >= HANDOVER_TIMEOUT {
+            let waiting = status.flows.iter().filter(|(_, backlog)| backlog.records > 0).map(|(flow, _)| flow);
+            if let HandoverStep::Release { mut overdue } = watch.observe(now, waiting) {
                 self.parts.node.leave(true);
                 self.parts.node.release_stopped_backlogs().await;
                 self.state.lock().stage = CourierStage::Exiting;
-                if now.since(started) >= LAST_WRITE_TIMEOUT {
-                    delayed.retain(|flow| !self.receivers(flow).is_empty());
-                    self.parts.node.abort_stopping(delayed).await;
+                if !overdue.is_empty() {
+                    overdue.retain(|flow| !self.receivers(flow).is_empty());
+                    self.parts.node.abort_stopping(overdue).await;
                 }
             }
             clock.sleep(POLL_INTERVAL).await;
