@@ -82,7 +82,7 @@ impl Appender {
         if let Some(holding) = &mut flow.holding {
             holding.reading_since.get_or_insert(started);
         }
-        flow.save_holders_knowledge();
+        flow.update_inherited_stretches();
     }
 
     pub(crate) fn is_delayed(&self, now: Moment) -> bool {

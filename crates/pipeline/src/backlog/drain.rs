@@ -79,7 +79,7 @@ impl Drain {
             *writer = Some(WriterState { token, writing_since: None, queued_for, fetched: 0, waker: None });
             holding.first_claim.get_or_insert_with(|| (claim, drain.scoped(claimed.position.clone())));
             stretches.iter_mut().filter(|it| drain.may_store(it)).for_each(|it| drain.take_over(it, holding, gauge));
-            flow.save_holders_knowledge();
+            flow.update_inherited_stretches();
         }
         drop(flow);
         drain
@@ -140,7 +140,7 @@ impl Drain {
         self.with(|flow| {
             let index = self.oldest(flow)?;
             self.take_over(&mut flow.stretches[index], flow.holding.as_mut()?, gauge);
-            flow.save_holders_knowledge();
+            flow.update_inherited_stretches();
             let (stretch, holding) = (&mut flow.stretches[index], flow.holding.as_ref()?);
             let (key, state, stored) = (stretch.key, &mut stretch.state, self.scoped(gauge.position()));
             let is_own = key.reader.same_owner(self.claim.token) && state.origin == self.origin;
@@ -253,7 +253,7 @@ fn release(flow: &mut FlowBacklog, pass: &Pass, through: Bookmark) -> Option<()>
     let stretch = flow.stretches.iter_mut().find(|stretch| stretch.key == pass.key)?;
     stretch.advance(through);
     flow.holding.as_mut()?.note_end(stretch);
-    flow.save_holders_knowledge();
+    flow.update_inherited_stretches();
     Some(())
 }
 

@@ -89,16 +89,16 @@ impl FlowBacklog {
 
     pub(super) fn insert(&mut self, stretch: Stretch) {
         self.stretches.insert(self.stretches.partition_point(|known| known.key < stretch.key), stretch);
-        self.save_holders_knowledge();
+        self.update_inherited_stretches();
         self.wake_writer();
     }
 
-    /// Copies what only this holder knows about earlier holders' stretches into those stretches, because the flow may
-    /// move again before they are stored.
-    pub(super) fn save_holders_knowledge(&mut self) {
+    /// Copies the facts about earlier holders' stretches from [`Holding`] into those stretches, because the flow may move
+    /// again before they are stored.
+    pub(super) fn update_inherited_stretches(&mut self) {
         let Some(Holding { token, reading_since, inherited, .. }) = &self.holding else { return };
         for stretch in self.stretches.iter_mut().filter(|it| !it.key.reader.same_owner(*token) && !it.is_empty()) {
-            let overlap = stretch.state.overlap.seen_by(stretch.key.reader, *token, *reading_since);
+            let overlap = stretch.state.overlap.with_successor_start(stretch.key.reader, *token, *reading_since);
             if overlap != stretch.state.overlap {
                 stretch.change().overlap = overlap;
             }

@@ -72,7 +72,7 @@ pub enum ReaderOverlap {
 impl ReaderOverlap {
     /// Replaces the estimate of `reader` with the true time, if `holder` is its successor and has started to read.
     #[must_use]
-    pub fn seen_by(self, reader: Token, holder: Token, reading_since: Option<i64>) -> ReaderOverlap {
+    pub fn with_successor_start(self, reader: Token, holder: Token, reading_since: Option<i64>) -> ReaderOverlap {
         match (self, reading_since) {
             (ReaderOverlap::PossibleFrom(_), Some(since)) if holder.directly_follows(reader) => {
                 ReaderOverlap::PossibleFrom(since)

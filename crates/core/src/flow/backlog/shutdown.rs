@@ -8,7 +8,7 @@ use crate::{id::FlowId, moment::Moment};
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(4);
 /// A shorter delay is only a slow write, which is no reason to shorten the handover.
 const MIN_DELAY_PERIOD: Duration = Duration::from_secs(3);
-/// After this time, a delayed flow gives up its last write, because an upload could outlast the process.
+/// After this time, the last write of a delayed flow is aborted, because an upload could outlast the process.
 const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// Follows the backlogs of a node while it hands its flows over.
