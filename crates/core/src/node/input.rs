@@ -68,6 +68,8 @@ pub enum Input {
         /// True if there is no other node to hand flows over to.
         alone: bool,
     },
+    /// Abort the flow's pipeline now if it is stopping, because the process cannot wait for its last write.
+    AbortStop(FlowId),
     /// Time has passed.
     Tick,
 }

@@ -1,8 +1,11 @@
 //! Graceful shutdown. The node hands each flow over to another node, or else releases it. As a last resort, it just
 //! stops the flow and closes its session.
 
-use super::{DRAIN_TIMEOUT, Effect, NodeMachine, RELEASE_TIMEOUT, UNCONFIRMED_RELEASE_TIMEOUT, session::SessionState};
-use crate::{moment::Moment, session::Standing};
+use super::{
+    DRAIN_TIMEOUT, Effect, NodeMachine, RELEASE_TIMEOUT, STUCK_CHECK_DELAY, Stage, UNCONFIRMED_RELEASE_TIMEOUT,
+    session::SessionState,
+};
+use crate::{id::FlowId, moment::Moment, session::Standing};
 
 /// The progress of a node's shutdown. Every stage is limited in time, so the process always exits.
 ///
@@ -40,6 +43,17 @@ impl NodeMachine {
             false => Leaving::HandingOver { by: now.after(DRAIN_TIMEOUT) },
         };
         self.enter(now, next);
+    }
+
+    /// Moves the deadline of a stopping pipeline to now. Its exit then does not prove that its last write has ended.
+    pub(super) fn abort_stop(&mut self, now: Moment, flow: FlowId) {
+        if let Some(Stage::Halting { token, flush, by, .. }) = self.flows.get_mut(&flow).map(|local| &mut local.stage)
+            && now < *by
+        {
+            *by = now;
+            self.timers.insert((now.after(STUCK_CHECK_DELAY), flow.clone()));
+            self.out.push(Effect::Halt { flow, token: *token, flush: *flush, by: now });
+        }
     }
 
     pub(super) fn mark_leaving(&mut self) {

@@ -169,6 +169,7 @@ impl NodeMachine {
             Input::Committed(flow, revision, result) => self.committed(now, flow, revision, result),
             Input::FenceRead(flow, reading) => self.on_fence_read(now, flow, reading),
             Input::Leave { alone } => self.leave(now, alone),
+            Input::AbortStop(flow) => self.abort_stop(now, flow),
             Input::Tick => (),
         }
         self.pass_time(now);

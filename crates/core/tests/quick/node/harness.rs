@@ -149,6 +149,7 @@ impl Harness {
             }
             // Commands for shutdown.
             ["leave"] => self.send(Input::Leave { alone: false }),
+            ["abort", flow] => self.send(Input::AbortStop(id(flow))),
             ["leave", "alone"] => self.send(Input::Leave { alone: true }),
             // Prints the node's state.
             ["show"] => self.show(),

@@ -30,10 +30,8 @@ impl Courier {
                 self.parts.node.leave(true);
                 self.parts.node.release_stopped_backlogs().await;
                 self.state.lock().stage = CourierStage::Exiting;
-                if !overdue.is_empty() {
-                    overdue.retain(|flow| !self.receivers(flow).is_empty());
-                    self.parts.node.abort_stopping(overdue).await;
-                }
+                overdue.retain(|flow| !self.receivers(flow).is_empty());
+                self.parts.node.abort_stopping(overdue);
             }
             clock.sleep(POLL_INTERVAL).await;
         }

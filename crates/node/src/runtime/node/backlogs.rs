@@ -7,7 +7,7 @@ use tenure_core::{
     grant::Grant,
     id::FlowId,
     leftovers::backlog_cancels_removal,
-    node::Stage,
+    node::{Input, Stage},
     record::Flow,
     token::Token,
 };
@@ -35,16 +35,9 @@ impl NodeHandle {
     }
 
     /// Aborts the pipelines of these flows if they are stopping. Their next holders find out what the last writes stored.
-    pub(crate) async fn abort_stopping(&self, flows: Vec<FlowId>) {
-        let aborted = self.query(move |shell| {
-            for flow in flows {
-                if let Some(&Stage::Halting { token, flush, .. }) = shell.machine.flows().get(&flow).map(|it| &it.stage)
-                {
-                    shell.pipelines.halt(flow, token, flush, shell.world.now());
-                }
-            }
-        });
-        aborted.await.unwrap_or_default();
+    pub(crate) fn abort_stopping(&self, flows: Vec<FlowId>) {
+        // The send only fails if the node has already shut down.
+        flows.into_iter().for_each(|flow| drop(self.to_node.send(Input::AbortStop(flow))));
     }
 
     /// Releases the backlogs of the flows that only wait for the sink or the store to confirm their stop.
