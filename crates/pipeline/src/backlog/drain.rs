@@ -219,6 +219,11 @@ impl Drain {
         });
     }
 
+    /// Notes the start or the end of a write that has none of the backlog's entries, but makes them wait.
+    pub(crate) fn set_other_write(&self, since: Option<Moment>) {
+        self.with(|flow| flow.writer.as_mut().map(|writer| writer.writing_since = since));
+    }
+
     /// Returns what the next write must wait for, if the spool lacks a change. Otherwise, a restarted node could mistake
     /// that write for an earlier one, or store its entries again.
     pub(crate) fn saved(&self) -> Option<BoxFuture<'static, ()>> {

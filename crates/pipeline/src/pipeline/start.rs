@@ -93,7 +93,9 @@ pub(super) async fn buffered(mut parts: Parts, feed: LiveFeed) -> Result<Pipelin
     if let Some(saved) = context.seek.as_ref().and_then(|_| drain.saved()) {
         reader.during(parts.unless_stopped(saved)).await?;
     }
+    drain.set_other_write(context.seek.is_some().then(|| parts.world.now()));
     let replay = reader.during(after_claim(&mut parts, &mut claimed)).await?;
+    drain.set_other_write(None);
     parts.memory.carry_overs().check(&parts.spec, &parts.grant, &claimed);
     let started = Start { at: parts.world.now(), position: claimed.position.clone() };
     let (reader, failure) = match reader.open(drain, &claimed, &parts).await? {

@@ -280,6 +280,19 @@ async fn a_seek_during_an_outage_keeps_the_batch_whose_write_has_failed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn records_that_wait_behind_the_write_of_a_seek_reach_the_spool() {
+    let mut stage = LiveStage::new(positioned("increasing"), AMPLE);
+    stage.seek = Some((1, "0"));
+    stage.sink.hold(true);
+    stage.run().await;
+    advance(1000).await;
+    stage.send(&records(1..=3)).await;
+    advance(1000).await;
+    let status = stage.node.backlogs().status();
+    assert!(status.total().records == 3 && stage.node.spool_bytes() > 0, "{status:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_backlog_that_arrives_after_its_feed_has_resumed_is_not_stored_twice() {
     let mut stage = in_outage(positioned("increasing"), false).await;
     stage.send(&records(3..=3)).await;

@@ -90,7 +90,16 @@ impl UnclaimedReader {
         });
         let failure = opened.await?;
         let feeding = if failure.is_some() { Feeding::Stopped } else { Feeding::Yes };
-        Ok((BufferedReader { feeder: Feeder::new(drain), live: self.0, feeding, is_crowded: false }, failure))
+        Ok((
+            BufferedReader {
+                feeder: Feeder::new(drain),
+                live: self.0,
+                feeding,
+                is_crowded: false,
+                waits_for_replay: false,
+            },
+            failure,
+        ))
     }
 }
 
@@ -100,6 +109,8 @@ pub(in crate::pipeline) struct BufferedReader {
     feeding: Feeding,
     /// See [`Drain::is_crowded`].
     is_crowded: bool,
+    /// Whether a replay's write is recorded in the backlog.
+    waits_for_replay: bool,
 }
 
 /// Whether the writer gets further entries.
@@ -185,6 +196,10 @@ impl FeedReader for BufferedReader {
     }
 
     fn acknowledge(&mut self, writer: &mut Writer, parts: &Parts) {
+        if self.waits_for_replay != writer.is_writing_replay() {
+            self.waits_for_replay = writer.is_writing_replay();
+            self.feeder.drain.set_other_write(self.waits_for_replay.then(|| parts.world.now()));
+        }
         if self.feeding != Feeding::Abandoned {
             self.feeder.release(writer, parts);
         }

@@ -122,6 +122,11 @@ impl Writer {
         }
     }
 
+    /// True if the write in flight is a batch of the replay.
+    pub(in crate::pipeline) fn is_writing_replay(&self) -> bool {
+        self.replay.as_ref().is_some_and(|replay| matches!(replay.step, ReplayStep::Writing(_)))
+    }
+
     /// Notes that a batch was committed. Returns true if it was a batch of the replay.
     pub(in crate::pipeline) fn replay_committed(&mut self, parts: &Parts) -> bool {
         let Some(replay) = &mut self.replay else { return false };
