@@ -349,6 +349,23 @@ async fn the_largest_backlog_drops_first_and_a_waiting_one_does_not_keep_the_spo
 }
 
 #[tokio::test(start_paused = true)]
+async fn batches_stay_small_for_a_while_after_an_http_receiver_has_failed_one() {
+    let mut document = serde_json::to_value(plain("f").document()).unwrap();
+    document["sink"] = json!({"http": {"url": "http://receiver"}});
+    let mut stage = in_outage(spec(&document.to_string()), false).await;
+    stage.send(&records(3..=10_000)).await;
+    stage.sink.hold(true);
+    stage.run().await;
+    let mut sizes = Vec::new();
+    for _ in 0..120 {
+        sizes.push(stage.sink.waiting_rows());
+        assert!(stage.sink.reply());
+        advance(85).await;
+    }
+    assert!(sizes[1..110].iter().all(|size| *size == sizes[1]) && sizes[119] > sizes[1], "{sizes:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_header_that_arrives_while_the_backlog_is_full_is_kept() {
     let mut stage = LiveStage::new(csv(json!({"a": "/a"})), (100, 0));
     stage.run().await;

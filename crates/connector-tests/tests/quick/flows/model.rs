@@ -117,6 +117,11 @@ impl ModelSink {
         self.0.lock().unwrap().fences.get(flow)?.position.clone()
     }
 
+    /// Returns the number of rows in the oldest pending write.
+    pub(crate) fn waiting_rows(&self) -> usize {
+        self.0.lock().unwrap().waiting.front().expect("a write is pending").batch.rows.len()
+    }
+
     pub(crate) fn waiting(&self) -> usize {
         self.0.lock().unwrap().waiting.len()
     }

@@ -49,6 +49,8 @@ pub(in crate::pipeline) struct Intake {
     /// Maximum number of records in `pending`. The byte limit is proportional to this value, and equals [`BATCH_BYTES`]
     /// when this value is [`BATCH_RECORDS`].
     window: usize,
+    /// Whether `window` must not grow.
+    pub(super) is_window_held: bool,
     /// Whether `pending` is full, for a flow whose batches become files. The result depends on other flows' memory, so
     /// it is stored. Otherwise the flow could stop reading because the batch is full, and then not write the batch.
     is_file_full: bool,
@@ -89,6 +91,7 @@ impl Intake {
             pending: Batch::default(),
             other_bytes: 0,
             window,
+            is_window_held: false,
             is_file_full: false,
             sent: 0,
             sent_records: 0,
@@ -172,6 +175,7 @@ impl Intake {
         } else if took > SLOW_WRITE_THRESHOLD && self.window > BATCH_RECORDS {
             self.window = (self.window / 2).max(BATCH_RECORDS);
         } else if (took < FAST_WRITE_THRESHOLD || self.window < BATCH_RECORDS && for_rows < SLOW_WRITE_THRESHOLD)
+            && !self.is_window_held
             && self.is_full()
             && self.sent_records >= self.window / 2
         {

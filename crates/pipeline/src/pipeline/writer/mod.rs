@@ -12,12 +12,13 @@ mod replay;
 use std::{
     sync::atomic::Ordering,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::{Batch, Position};
 use tenure_core::{
-    flow::{Exit, OnLeaseLoss, Reason, guarantees::repeats_interrupted_batches, reason::Code},
+    flow::{Exit, OnLeaseLoss, Reason, guarantees::repeats_interrupted_batches, reason::Code, spec::Sink},
     moment::Moment,
 };
 
@@ -26,6 +27,10 @@ pub use self::intake::{BATCH_BYTES, BATCH_RECORDS, MAX_WINDOW_FACTOR, MIN_WINDOW
 use self::{gaps::Recovery, intake::SLOW_WRITE_THRESHOLD, linger::Schedule, replay::RejectedReplay};
 use super::Parts;
 use crate::sink::{Claimed, Written, driver::lease_unconfirmed};
+
+/// How long a flow keeps its smaller batches after an HTTP receiver has failed one. If the receiver limits the size of
+/// a body, a flow that is catching up would otherwise fail again after two requests.
+const WINDOW_HOLD_PERIOD: Duration = Duration::from_secs(10);
 
 /// The state of the reader, as far as it affects the writer.
 #[derive(Clone, Copy, Default)]
@@ -73,8 +78,10 @@ impl Writer {
     pub(super) fn new(parts: &Parts, claimed: Claimed, started: Start) -> Writer {
         // A batch that would be repeated must finish within a stop, so it stays small until the sink has proved fast.
         let initial = if repeats_interrupted_batches(&parts.spec) { MIN_WINDOW_RECORDS } else { BATCH_RECORDS };
-        let window = parts.memory.window(&parts.grant.flow).map_or(initial, |window| window.max(MIN_WINDOW_RECORDS));
-        let mut intake = Intake::new(parts, claimed.position, window);
+        let narrowed = parts.memory.window(&parts.grant.flow).map(|window| window.max(MIN_WINDOW_RECORDS));
+        let mut intake = Intake::new(parts, claimed.position, narrowed.unwrap_or(initial));
+        intake.is_window_held =
+            narrowed.is_some() && matches!(&parts.spec.sink, Sink::Http(http) if !http.sends_single_records());
         if let Some(repeats) = parts.memory.carry_overs().take_repeats(&parts.grant.flow) {
             intake.decoder.restore_repeats(repeats);
         }
@@ -201,6 +208,7 @@ impl Writer {
         } else if took < SLOW_WRITE_THRESHOLD / 2 || !self.outpaces_sink(took) {
             gauge.slow.clear();
         }
+        self.intake.is_window_held &= now.since(self.started.at) < WINDOW_HOLD_PERIOD;
         self.intake.committed(now, took, parts.sink.time_for_rows(took));
         if has_progressed {
             self.note_progress(now, reader, parts);
