@@ -22,6 +22,8 @@ pub(super) struct Round {
     effects: Vec<(SharedBacklog, StretchKey, Saved)>,
     /// How many more bytes of entries the spool takes.
     room: u64,
+    /// Whether the process may be about to exit, so that the spool must show the records that it has no room for.
+    is_last: bool,
     /// Whether a block did not fit.
     pub(super) is_full: bool,
 }
@@ -38,8 +40,8 @@ enum Saved {
 }
 
 impl Round {
-    pub(super) fn new(room: u64) -> Round {
-        Round { room, ..Round::default() }
+    pub(super) fn new(room: u64, is_last: bool) -> Round {
+        Round { room, is_last, ..Round::default() }
     }
 
     /// Adds the unsaved states of a flow, and optionally the entries that it has in memory. A flow must be added only once.
@@ -54,6 +56,10 @@ impl Round {
             let is_new = blocks > 0 && stretch.spooled.is_none();
             if is_new {
                 stretch.spooled = Some(Spooled { unsaved: 1, ..Spooled::default() });
+            }
+            if self.is_last && stretch.in_memory.len() > blocks as usize {
+                stretch.spooled.get_or_insert_default().counts_memory = true;
+                stretch.change();
             }
             let is_needed = blocks > 0 || stretch.needs_spool();
             let Some(spooled) = &mut stretch.spooled else { continue };

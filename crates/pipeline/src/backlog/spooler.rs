@@ -72,7 +72,7 @@ pub(super) async fn run(backlogs: Backlogs, log: Option<SpoolLog>, mut incoming:
             }
         }
         if is_exiting || spooler.failure.as_ref().is_none_or(|(at, _)| world.now().since(*at) >= DISK_RETRY_DELAY) {
-            spooler.save(selection, is_due).await;
+            spooler.save(selection, is_due, is_exiting).await;
         }
         requests.clear();
         world.timeout(due.since(world.now()), incoming.recv_many(&mut requests, usize::MAX)).await;
@@ -81,6 +81,11 @@ pub(super) async fn run(backlogs: Backlogs, log: Option<SpoolLog>, mut incoming:
 
 fn room(log: &SpoolLog) -> u64 {
     (log.capacity - log.capacity / RESERVE_DIVISOR).saturating_sub(log.bytes())
+}
+
+/// An exiting process also uses three quarters of the reserve. With the default limits, the backlogs in memory fit.
+fn room_at_exit(log: &SpoolLog) -> u64 {
+    (log.capacity - log.capacity / RESERVE_DIVISOR / 4).saturating_sub(log.bytes())
 }
 
 impl Spooler {
@@ -137,9 +142,9 @@ impl Spooler {
         selection
     }
 
-    async fn save(&mut self, selection: Selection, is_due: bool) {
+    async fn save(&mut self, selection: Selection, is_due: bool, is_exiting: bool) {
         let node = Arc::clone(&self.backlogs.0);
-        let failure = self.write(selection, is_due).await.err();
+        let failure = self.write(selection, is_due, is_exiting).await.err();
         match (&self.failure, &failure) {
             (None, Some(error)) => warn!(%error, "cannot use the spool; keeping backlogs in memory and retrying"),
             (Some(_), None) => info!("the spool can be used again"),
@@ -153,7 +158,7 @@ impl Spooler {
         }
     }
 
-    async fn write(&mut self, selection: Selection, is_due: bool) -> io::Result<()> {
+    async fn write(&mut self, selection: Selection, is_due: bool, is_exiting: bool) -> io::Result<()> {
         let (Some(log), now) = (&mut self.log, self.backlogs.0.world.now()) else { return Ok(()) };
         // Only a survey after the recovery knows which segments are needed.
         let may_clean = is_due && self.is_recovered;
@@ -171,7 +176,7 @@ impl Spooler {
             log.measure().await?;
             self.next_measurement = now.after(IDLE_MEASURE_INTERVAL);
         }
-        let mut round = Round::new(room(log));
+        let mut round = Round::new(if is_exiting { room_at_exit(log) } else { room(log) }, is_exiting);
         selection.values().for_each(|(flow, with_entries)| round.add(flow, *with_entries));
         self.is_full = round.is_full || self.is_full && !is_due;
         round.write(log).await

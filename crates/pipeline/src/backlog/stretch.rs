@@ -38,6 +38,8 @@ pub(super) struct Spooled {
     pub(super) blocks: u32,
     /// The segment with that copy.
     pub(super) segment: Option<SegmentId>,
+    /// Whether that copy lets the next process count the entries that did not fit into the spool.
+    pub(super) counts_memory: bool,
 }
 
 pub(super) struct MemoryBlock {
@@ -71,7 +73,9 @@ impl Stretch {
     /// True if the spool has blocks of the stretch, or the only evidence of records that it has lost.
     pub(super) fn needs_spool(&self) -> bool {
         let in_memory_from = self.in_memory.front().map_or(self.state.end, |block| block.start);
-        self.state.head.offset.bytes < in_memory_from.bytes || self.state.dropped > 0
+        self.state.head.offset.bytes < in_memory_from.bytes
+            || self.state.dropped > 0
+            || !self.in_memory.is_empty() && self.spooled.is_some_and(|spooled| spooled.counts_memory)
     }
 
     pub(super) fn size(&self) -> Offset {

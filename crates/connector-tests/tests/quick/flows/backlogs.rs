@@ -349,6 +349,31 @@ async fn the_largest_backlog_drops_first_and_a_waiting_one_does_not_keep_the_spo
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_restart_with_a_full_spool_keeps_or_counts_the_records_in_memory() {
+    for (memory_limit, fits) in [(32 * 1024, true), (256 * 1024, false)] {
+        let mut first = LiveStage::new(plain("first"), (memory_limit, 512 * 1024));
+        let mut late = first.neighbour(plain("late"));
+        let padded = |seq| format!("{{\"seq\":{seq},\"padding\":\"{}\"}}\n", "x".repeat(4000));
+        for (stage, count) in [(&mut first, 120), (&mut late, 40)] {
+            stage.run().await;
+            stage.fail_write(&padded(1), false).await;
+            for seq in 2..=count {
+                stage.send(&padded(seq)).await;
+                advance(1000).await;
+            }
+        }
+        let accepted = late.node.backlogs().waiting(&late.spec.id).unwrap().records;
+        assert_eq!(late.node.backlogs().save_all().await == 0, fits);
+        advance(1000).await;
+        late.kill().await;
+        late.run().await;
+        advance(1000).await;
+        let (rows, counted) = (stored(&late).len() as u64, late.node.backlogs().status().dropped);
+        assert_eq!((rows + counted, counted == 0), (accepted, fits), "{rows} rows");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn batches_stay_small_for_a_while_after_an_http_receiver_has_failed_one() {
     let mut document = serde_json::to_value(plain("f").document()).unwrap();
     document["sink"] = json!({"http": {"url": "http://receiver"}});
