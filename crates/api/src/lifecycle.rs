@@ -117,6 +117,7 @@ pub(crate) async fn delete(
 ) -> Result<Json<ReachedView>, Problem> {
     let id = flow_id(&id)?;
     let mut discarded_backlog = app.check_backlog(&id, force).await?;
+    app.check_stranded_backlog(&id, force)?;
     let revision = app.backend.change(id.clone(), FlowChange::Forget { force }, precondition(&headers)?).await?;
     let mut is_kept = false;
     let removal = app.wait_until(|snapshot| {

@@ -25,6 +25,7 @@ use tenure_core::{
         state::{Facts, ReportedStatus, observed},
     },
     id::{CatalogName, FlowId, NodeName, Revision},
+    leftovers::discarding_stop,
     mirror::{Mirror, WatchEvent},
     moment::Moment,
     record::{Assignment, Flow, Node, StopRecord},
@@ -67,6 +68,7 @@ pub struct ClusterSnapshot {
     mirror: Mirror<ClusterState>,
     statuses: Statuses,
     backlogs: ClusterBacklogs,
+    stranded: backlogs::StrandedBacklogs,
     unplaced: BTreeMap<FlowId, Reason>,
     memories: Memories,
     /// The flows whose health may change without another report about them, by the node that last reported them. They
@@ -328,6 +330,16 @@ impl ClusterSnapshot {
         self.dead.iter().filter(move |(name, dead)| is_recent(dead) && !self.records().nodes.contains_key(*name))
     }
 
+    /// Returns a node that died recently with a backlog of the flow, and the number of records in that backlog.
+    pub fn stranded_backlog(&self, now: Moment, id: &FlowId) -> Option<(&NodeName, u64)> {
+        self.stranded.of_flow(now, id).filter(|_| discarding_stop(self.records(), id).is_none())
+    }
+
+    /// True if removing the flow would discard a backlog, as far as this server knows.
+    pub fn has_backlog(&self, now: Moment, id: &FlowId) -> bool {
+        self.backlogs.of_flow(id).any(|(_, backlog)| backlog.records > 0) || self.stranded_backlog(now, id).is_some()
+    }
+
     fn absorb(&mut self, now: Moment, event: WatchEvent<Fact>) {
         let (mut changed, mut affected) = (Vec::new(), Vec::new());
         match &event {
@@ -390,6 +402,7 @@ impl ClusterSnapshot {
 
     /// Discards what is known about a deleted flow.
     fn forget(&mut self, id: &FlowId) {
+        self.stranded.forget(id);
         for rechecks in self.rechecks.values_mut() {
             rechecks.remove(id);
         }
@@ -419,10 +432,13 @@ impl ClusterSnapshot {
         let before = records.nodes.get(name);
         if record.is_some() {
             self.dead.remove(name);
+            self.stranded.node_returned(now, name);
         } else {
             self.rechecks.remove(name);
             if let Some(node) = before.filter(|node| !node.value.leaving) {
-                let backlog = self.backlogs.nodes().get(name).and_then(BacklogsOnNode::total);
+                let last = self.backlogs.nodes().get(name);
+                self.stranded.node_died(now, name, last, now.after(DEAD_NODE_TTL));
+                let backlog = last.and_then(BacklogsOnNode::total);
                 self.dead.insert(name.clone(), DeadNode { at: now, record: Arc::clone(&node.value), backlog });
             }
         }

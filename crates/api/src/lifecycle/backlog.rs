@@ -39,6 +39,21 @@ impl App {
         }
     }
 
+    /// Returns an error if deleting the flow requires `force`, because a dead node may return with a backlog of the flow.
+    pub(super) fn check_stranded_backlog(&self, id: &FlowId, force: bool) -> Result<(), Problem> {
+        let snapshot = self.backend.read_model().snapshot();
+        let can_keep = !force && snapshot.records().flows.get(id).is_some_and(|flow| !flow.value.forget);
+        let Some((node, records)) = snapshot.stranded_backlog(self.backend.now(), id).filter(|_| can_keep) else {
+            return Ok(());
+        };
+        let plural = if records == 1 { "" } else { "s" };
+        let detail = format!("flow {id} had a backlog of {records} record{plural} on node {node} when that node died");
+        Err(Problem::new(StatusCode::CONFLICT, "has_backlog", detail).hint(format!(
+            "start {node} with the same spool and wait until the backlog is stored, or use `--force` (`force: true`) to \
+             discard it"
+        )))
+    }
+
     /// True if the flow's sink has only just failed, or if the flow may be about to catch up.
     fn expects_backlog_report(&self, id: &FlowId) -> bool {
         let snapshot = self.backend.read_model().snapshot();

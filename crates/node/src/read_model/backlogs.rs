@@ -1,13 +1,17 @@
 //! Keeps the backlogs that the nodes have reported.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use tenure_core::{
     flow::backlog::BacklogStatus,
     id::{FlowId, NodeName},
+    moment::Moment,
 };
 
 use crate::status::{BacklogReport, SpoolProblems};
+
+/// The time in which a node that has returned reads its spool and reports its backlogs.
+const RECOVERY_PERIOD: Duration = Duration::from_secs(15);
 
 /// The backlogs on the nodes that have a session, as of each node's latest report. It is empty in a healthy cluster.
 #[derive(Debug, Default)]
@@ -76,11 +80,58 @@ impl ClusterBacklogs {
     }
 }
 
+/// The number of records that each flow had on the nodes that have died. They may still be in those nodes' spools.
+#[derive(Debug, Default)]
+pub(super) struct StrandedBacklogs(BTreeMap<NodeName, (Moment, BTreeMap<FlowId, u64>)>);
+
+impl StrandedBacklogs {
+    /// Remembers a dead node's last report until the given time.
+    pub(super) fn node_died(&mut self, now: Moment, name: &NodeName, last: Option<&BacklogsOnNode>, until: Moment) {
+        self.0.retain(|_, (until, _)| now < *until);
+        let (_, mut flows) = self.0.remove(name).unwrap_or_default();
+        let waiting = last.into_iter().flat_map(|node| &node.flows).filter(|(_, backlog)| backlog.records > 0);
+        flows.extend(waiting.map(|(flow, backlog)| (flow.clone(), backlog.records)));
+        if !flows.is_empty() {
+            self.0.insert(name.clone(), (until, flows));
+        }
+    }
+
+    pub(super) fn node_returned(&mut self, now: Moment, name: &NodeName) {
+        if let Some((until, _)) = self.0.get_mut(name) {
+            *until = now.after(RECOVERY_PERIOD).min(*until);
+        }
+    }
+
+    pub(super) fn forget(&mut self, flow: &FlowId) {
+        for (_, flows) in self.0.values_mut() {
+            flows.remove(flow);
+        }
+    }
+
+    pub(super) fn of_flow(&self, now: Moment, flow: &FlowId) -> Option<(&NodeName, u64)> {
+        let mut recent = self.0.iter().filter(|(_, (until, _))| now < *until);
+        recent.find_map(|(name, (_, flows))| Some((name, *flows.get(flow)?)))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+
+    #[test]
+    fn a_dead_nodes_backlog_is_remembered_until_the_node_has_had_time_to_report_it() {
+        let (name, flow) = (NodeName::new("n1").unwrap(), FlowId::new("a").unwrap());
+        let flows = BTreeMap::from([(flow.clone(), BacklogStatus { records: 7, ..BacklogStatus::default() })]);
+        let mut stranded = StrandedBacklogs::default();
+        stranded.node_died(Moment(0), &name, Some(&BacklogsOnNode { flows, ..Default::default() }), Moment(100_000));
+        assert_eq!([99_999, 100_000].map(|now| stranded.of_flow(Moment(now), &flow)), [Some((&name, 7)), None]);
+        stranded.node_returned(Moment(1_000), &name);
+        stranded.node_died(Moment(2_000), &name, None, Moment(102_000));
+        stranded.node_returned(Moment(50_000), &name);
+        assert_eq!([64_999, 65_000].map(|now| stranded.of_flow(Moment(now), &flow)), [Some((&name, 7)), None]);
+    }
 
     #[test]
     fn a_report_replaces_only_its_own_range_on_its_own_node() {

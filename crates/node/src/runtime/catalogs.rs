@@ -42,7 +42,7 @@ pub async fn reconcile(server: Arc<ServerBackend>, broadcast: impl Fn(&CatalogSt
         let (now, session, mut to_broadcast) = (server.world.now(), status.borrow().session, Vec::new());
         let snapshot = server.read_model.snapshot();
         let activity = |id: &FlowId| snapshot.activity(now, id);
-        let has_backlog = |id: &FlowId| snapshot.backlogs().of_flow(id).any(|(_, backlog)| backlog.records > 0);
+        let has_backlog = |id: &FlowId| snapshot.has_backlog(now, id);
         let known = Knowledge {
             state: snapshot.records(),
             at: snapshot.revision(),

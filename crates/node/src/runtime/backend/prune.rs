@@ -40,16 +40,17 @@ impl ServerBackend {
         }
         let deadline = self.world.now().after(READ_TIMEOUT);
         let mut read = self.read_again(name, deadline).await?;
-        let is_confirmed = Evidence::of(&self.read_model.snapshot(), name, read)?.is_confirmed();
+        let is_confirmed = Evidence::of(&self.read_model.snapshot(), self.world.now(), name, read)?.is_confirmed();
         if !is_confirmed {
             read = self.read_again(name, deadline).await?;
         }
         let (mut removable, mut view) = {
             let snapshot = self.read_model.snapshot();
-            Evidence::of(&snapshot, name, read)?.select(selection, dry_run)
+            Evidence::of(&snapshot, self.world.now(), name, read)?.select(selection, dry_run)
         };
         while !removable.is_empty() {
-            match self.write(|snapshot| Evidence::of(snapshot, name, read)?.removal(&removable)).await {
+            match self.write(|snapshot| Evidence::of(snapshot, self.world.now(), name, read)?.removal(&removable)).await
+            {
                 Ok((count, _)) => {
                     let flows: Vec<String> = removable.drain(..count).map(|id| id.to_string()).collect();
                     info!(catalog = %name, ?flows, "removing flows whose rows are missing, at a user's request");
@@ -82,7 +83,8 @@ impl ServerBackend {
             MissingRow { flow, reads: MIN_MISSING_READS, due_in_ms: 0, plan }
         }));
         let missing = rows.iter().map(|row| (&row.flow, row)).collect();
-        let (removable, view) = Evidence { snapshot: &snapshot, name, missing, unlisted: 0 }.select(selection, true);
+        let (removable, view) =
+            Evidence { snapshot: &snapshot, now: self.world.now(), name, missing, unlisted: 0 }.select(selection, true);
         Ok(PruneView { flows: removable.iter().map(FlowId::to_string).collect(), ..view })
     }
 
@@ -113,6 +115,7 @@ fn status_after<'a>(snapshot: &'a ClusterSnapshot, name: &CatalogName, read: u64
 /// The result of a read that is trustworthy enough to remove flows.
 struct Evidence<'a> {
     snapshot: &'a ClusterSnapshot,
+    now: Moment,
     name: &'a CatalogName,
     missing: BTreeMap<&'a FlowId, &'a MissingRow>,
     /// The number of missing rows that the status counts but does not list.
@@ -120,7 +123,12 @@ struct Evidence<'a> {
 }
 
 impl<'a> Evidence<'a> {
-    fn of(snapshot: &'a ClusterSnapshot, name: &'a CatalogName, read: u64) -> Result<Evidence<'a>, BackendError> {
+    fn of(
+        snapshot: &'a ClusterSnapshot,
+        now: Moment,
+        name: &'a CatalogName,
+        read: u64,
+    ) -> Result<Evidence<'a>, BackendError> {
         let refuse = |why: &str| Err(refusal(name, why));
         let Some(status) = status_after(snapshot, name, read) else {
             return refuse("the catalog or the coordinator changed during the request; try again");
@@ -148,7 +156,7 @@ impl<'a> Evidence<'a> {
             return refuse(&format!("the catalog {other} may list them, and has not been read yet; try again shortly"));
         }
         let missing = rows.flows.iter().map(|row| (&row.flow, row)).collect();
-        Ok(Evidence { snapshot, name, missing, unlisted: status.missing.saturating_sub(rows.flows.len()) })
+        Ok(Evidence { snapshot, now, name, missing, unlisted: status.missing.saturating_sub(rows.flows.len()) })
     }
 
     fn is_confirmed(&self) -> bool {
@@ -170,7 +178,7 @@ impl<'a> Evidence<'a> {
                 Some("another catalog lists the flow, and will take it over")
             }
             Some(row) if row.reads < MIN_MISSING_READS => Some("its row was in the list a moment ago; try again"),
-            Some(_) if self.snapshot.backlogs().of_flow(id).any(|(_, backlog)| backlog.records > 0) => Some(
+            Some(_) if self.snapshot.has_backlog(self.now, id) => Some(
                 "it has a backlog; wait until the sink has stored it, or discard it with `tenure flow terminate --force`",
             ),
             Some(_) => None,

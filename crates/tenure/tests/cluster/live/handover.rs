@@ -325,14 +325,16 @@ async fn terminate_and_rm_discard_a_backlog_only_with_force() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_unreported_backlog_is_kept_by_terminate_and_counted_if_it_is_discarded() {
+async fn a_dead_nodes_backlog_is_discarded_only_with_force_and_is_then_counted() {
     let mut live = LiveBed::start(plan()).await;
     fill_backlogs(&mut live).await;
-    wait_for_report(&live, "f000", true).await;
+    wait_for_report(&live, "f002", true).await;
     live.bed.kill(WORKER);
     live.bed.postgres.start_again();
-    wait_for_report(&live, "f000", false).await;
-    for command in ["terminate f000", "terminate f001 --force", "rm f002"] {
+    wait_for_report(&live, "f002", false).await;
+    let error = flow_command(&live, "rm f002").unwrap_err();
+    assert!(error.contains("when that node died") && error.contains("--force"), "{error}");
+    for command in ["terminate f000", "terminate f001 --force", "rm f002 --force"] {
         flow_command(&live, command).unwrap();
     }
     let [kept, terminated, removed] = [0, 1, 2].map(|feed| {
