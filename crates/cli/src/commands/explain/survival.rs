@@ -31,6 +31,7 @@ fn of_live_feed(on_lease_loss: OnLeaseLoss) -> Vec<(&'static str, String)> {
         "what the upstream sends only while no node is connected: during a move, a deployment, a restart or a \
          reconnect, and after a node dies",
         "new records while the backlog is full (see --spool-limit); these are counted",
+        "what the upstream drops for a slow reader, because a flow with a full backlog and a slow sink pauses",
         "a killed node's records that are only in memory, and its backlog unless it returns with the same spool",
     ];
     match on_lease_loss {
