@@ -85,6 +85,8 @@ async fn backlogs_and_drops_are_shown_while_the_sink_and_the_store_are_down_and_
         api.flow("f000").await.is_ok_and(|view| view["condition"] == "running" && view["backlog"].is_null())
     })
     .await;
-    let history = shows(&api, "flow history f000", &["Sink is unreachable", "with records delayed"]).await;
+    let history = shows(&api, "flow history f000", &["with records delayed"]).await;
+    // The sink and the store fail together, so either timeout can be the one that ends the pipeline.
+    assert!(["(sink_unreachable)", "(lease_doubtful)"].iter().any(|code| history.contains(code)), "{history}");
     assert!(!history.contains("lost"), "{history}");
 }
