@@ -149,6 +149,26 @@ impl ProxyLink {
         }
     }
 
+    /// Like [`ProxyLink::forward`], but passes each complete frame of a protocol to `edit` first, which may change the
+    /// frame, empty it, or fail. `length` returns the length of the first frame in its argument, once it is known.
+    pub fn forward_frames(
+        &self,
+        length: fn(&[u8]) -> Option<usize>,
+        mut edit: impl FnMut(Towards, &mut Vec<u8>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let (mut requests, mut responses) = (Vec::<u8>::new(), Vec::<u8>::new());
+        loop {
+            let (towards, bytes) = self.receive()?;
+            let input = if towards == Towards::Server { &mut requests } else { &mut responses };
+            input.extend_from_slice(&bytes);
+            while let Some(end) = length(input.as_slice()).filter(|end| *end <= input.len()) {
+                let mut frame: Vec<u8> = input.drain(..end).collect();
+                edit(towards, &mut frame)?;
+                self.send(towards, &frame)?;
+            }
+        }
+    }
+
     /// Disconnects the client, and keeps the server's connection open until the server closes it.
     pub fn disconnect_client(&self) -> io::Result<()> {
         self.client.shutdown(Shutdown::Both).map(|()| self.chunks.iter().for_each(drop))

@@ -86,11 +86,15 @@ impl MqttReader {
                     self.connection.socket.send(&self.connection.codec.unsubscribe(obsolete).map_err(failed)?);
                 }
             }
-            MqttPacket::Unsubscribed => self.subscription.unsubscribed(),
+            MqttPacket::Unsubscribed => {
+                self.subscription.unsubscribed();
+                // The broker may have queued messages for the removed filters since the latest ping.
+                self.is_probing = false;
+            }
             MqttPacket::Pong => {
                 self.unanswered_pings = self.unanswered_pings.saturating_sub(1);
                 if self.is_probing && self.unanswered_pings == 0 {
-                    self.subscription.end_retained();
+                    self.subscription.end_queue();
                 }
             }
             MqttPacket::Accepted { .. } | MqttPacket::Refused(_) | MqttPacket::Disconnected(_) => {
@@ -119,7 +123,7 @@ impl MqttReader {
         if self.connection.socket.input.len() != buffered {
             self.silent_intervals = 0;
         }
-        if self.subscription.awaits_retained() && self.unacknowledged.is_empty() && !self.is_probing {
+        if self.subscription.awaits_end_of_queue() && self.unacknowledged.is_empty() && !self.is_probing {
             self.is_probing = true;
             self.ping();
         }

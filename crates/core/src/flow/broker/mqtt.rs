@@ -20,6 +20,10 @@ struct SessionPosition {
     /// For version 3.1.1: the topic filters whose retained messages have all been read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     retained: Vec<String>,
+    /// Whether the session was created together with this position, so that it has no filter besides `topics`. A session
+    /// outlives a position that a new table has discarded.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    complete: bool,
 }
 
 /// The state of a flow's subscription on one connection.
@@ -27,6 +31,8 @@ struct SessionPosition {
 pub struct MqttSubscription {
     position: SessionPosition,
     filters: Vec<String>,
+    /// The filters that the broker has removed on this connection, while its queue may still have messages for them.
+    removed: Vec<String>,
     /// The filters whose retained messages are unwanted. Version 3.1.1 sends them again for every `SUBSCRIBE`.
     skipped_retained: Vec<String>,
     awaits_retained: bool,
@@ -55,8 +61,11 @@ impl MqttSubscription {
             return Err(BrokerLoss { detail, count: None, position_before: None, position_after: None });
         }
         let filters: Vec<String> = source.topics.items().into_iter().map(str::to_owned).collect();
-        let mut position =
-            stored.unwrap_or_else(|| SessionPosition { session: client_id.to_owned(), ..Default::default() });
+        let mut position = stored.unwrap_or_else(|| SessionPosition {
+            session: client_id.to_owned(),
+            complete: !is_present,
+            ..Default::default()
+        });
         position.topics.extend(filters.iter().cloned());
         let (skipped_retained, awaits_retained) = match (source.version, source.start) {
             // With version 5, the subscription's options make the broker omit the unwanted retained messages.
@@ -64,7 +73,7 @@ impl MqttSubscription {
             (MqttVersion::V311, BrokerStart::Latest) => (filters.clone(), false),
             (MqttVersion::V311, BrokerStart::Earliest) => (position.retained.clone(), position.retained != filters),
         };
-        Ok(MqttSubscription { position, filters, skipped_retained, awaits_retained })
+        Ok(MqttSubscription { position, filters, removed: Vec::new(), skipped_retained, awaits_retained })
     }
 
     /// Returns the topic filters to subscribe to.
@@ -80,18 +89,34 @@ impl MqttSubscription {
 
     /// Notes that the broker has removed the obsolete filters.
     pub fn unsubscribed(&mut self) {
+        self.removed = self.obsolete_filters();
         self.position.topics.retain(|filter| self.filters.contains(filter));
     }
 
-    /// True if the flow stores a message. The broker may have queued it for a filter that the flow no longer has.
+    /// True if the flow stores a message. The broker decides what matches a subscription, and may rewrite topics, so a
+    /// message is unwanted only if it may belong to a removed filter, or is a retained message that the flow skips.
     pub fn wants(&self, topic: &str, is_retained: bool) -> bool {
-        let is_in = |filters: &[String]| filters.iter().any(|filter| matches(filter, topic));
-        is_in(&self.filters) && !(is_retained && is_in(&self.skipped_retained))
+        if is_retained && self.skips_retained(topic) {
+            return false;
+        }
+        self.filters.iter().any(|filter| may_match(filter, topic))
+            || self.position.complete
+                && !self.position.topics.iter().chain(&self.removed).any(|filter| matches(filter, topic))
     }
 
-    /// True until [`MqttSubscription::end_retained`] has been called, if the position depends on that.
-    pub fn awaits_retained(&self) -> bool {
-        self.awaits_retained
+    fn skips_retained(&self, topic: &str) -> bool {
+        self.skipped_retained == self.filters || self.skipped_retained.iter().any(|filter| matches(filter, topic))
+    }
+
+    /// True if the subscription is waiting for a call of [`MqttSubscription::end_queue`].
+    pub fn awaits_end_of_queue(&self) -> bool {
+        self.awaits_retained || !self.removed.is_empty()
+    }
+
+    /// Notes that the broker's queue is empty, so that every later message belongs to a filter of the session.
+    pub fn end_queue(&mut self) {
+        self.removed = Vec::new();
+        self.end_retained();
     }
 
     /// Notes that the broker has sent all retained messages, so that later connections skip them.
@@ -107,15 +132,23 @@ impl MqttSubscription {
     }
 }
 
-/// True if `topic` may have been sent because of `filter`.
+/// True if a broker may have sent `topic` because of `filter`.
+fn may_match(filter: &str, topic: &str) -> bool {
+    let filter = MqttSource::unshared(filter);
+    // Brokers define further prefixes, such as `$exclusive/`, that are not part of the topics.
+    let has_unknown_prefix = filter.starts_with('$') && !filter.starts_with("$SYS/");
+    // RabbitMQ delivers each dot in a topic as a slash.
+    has_unknown_prefix || levels_match(filter.split('/'), topic) || levels_match(filter.split(['/', '.']), topic)
+}
+
+/// True if `topic` matches `filter` by the rules of the standard.
 fn matches(filter: &str, topic: &str) -> bool {
-    let shared = MqttSource::strip_share_group(filter);
-    // Brokers define further prefixes, such as `$queue/`, that are not part of the topics.
-    if shared.is_none() && filter.starts_with('$') && !filter.starts_with("$SYS/") {
-        return true;
-    }
+    levels_match(MqttSource::unshared(filter).split('/'), topic)
+}
+
+fn levels_match<'a>(patterns: impl Iterator<Item = &'a str>, topic: &str) -> bool {
     let mut levels = topic.split('/');
-    for pattern in shared.unwrap_or(filter).split('/') {
+    for pattern in patterns {
         if pattern == "#" {
             return true;
         }

@@ -145,9 +145,54 @@ fn retained_messages_are_skipped_only_for_filters_that_have_had_all_of_them() {
     assert!(resume("a/+", &first.position()).wants("a/1", true));
     first.end_retained();
     let second = resume("a/+, $share/g/b/#", &first.position());
-    let messages = [("a/1", true), ("a/1", false), ("b", true), ("a/1/2", false), ("", false)];
-    assert_eq!(
-        messages.map(|(topic, is_retained)| second.wants(topic, is_retained)),
-        [false, true, true, false, false]
-    );
+    let messages = [("a/1", true), ("a/1", false), ("b", true)];
+    assert_eq!(messages.map(|(topic, is_retained)| second.wants(topic, is_retained)), [false, true, true]);
+    assert!(!resume("a/+", &first.position()).wants("rewritten", true));
+
+    let mut prefixed = resume("$aws/things/#", NO_SESSION);
+    prefixed.end_retained();
+    assert!(resume("$aws/things/#, b", &prefixed.position()).wants("b", true));
+}
+
+/// Returns the subscription of a flow whose filters have changed.
+fn resubscribed(before: &str, after: &str) -> MqttSubscription {
+    let stored = MqttSubscription::resume(&mqtt(before), "c", None, false).unwrap().position();
+    MqttSubscription::resume(&mqtt(after), "c", Some(&stored), true).unwrap()
+}
+
+#[test]
+fn a_message_is_unwanted_only_if_it_matches_a_removed_filter_and_no_current_one() {
+    for (before, after, topic, is_wanted) in [
+        ("a/+", "a/+", "rewritten/1", true),
+        ("a/+, b/+", "a/+", "rewritten/1", true),
+        ("a/+, b/+", "a/+", "b/1", false),
+        ("a/+", "a/#", "a/1", true),
+        ("#", "api/v1.0/#", "api/v1/0/meter", true),
+        ("#", "api/v1.0/#", "api/v2/0/meter", false),
+        ("a/+", "$exclusive/a/+", "a/1", true),
+        ("$exclusive/b/+", "a/+", "rewritten/1", true),
+        ("$share/g/b/+", "$queue/a/+", "b/1", false),
+    ] {
+        assert_eq!(resubscribed(before, after).wants(topic, false), is_wanted, "{topic}: {before} to {after}");
+    }
+}
+
+#[test]
+fn a_session_that_is_older_than_the_position_delivers_only_the_current_filters() {
+    let first = MqttSubscription::resume(&mqtt("api/v1.0/#"), "c", None, true).unwrap();
+    let second = MqttSubscription::resume(&mqtt("api/v1.0/#"), "c", Some(&first.position()), true).unwrap();
+    for subscription in [first, second] {
+        assert_eq!(["api/v1/0/meter", "other/1"].map(|topic| subscription.wants(topic, false)), [true, false]);
+    }
+}
+
+#[test]
+fn a_removed_filter_discards_messages_only_until_the_queue_has_ended_after_its_removal() {
+    let mut subscription = resubscribed("#", "a/+");
+    subscription.end_queue();
+    assert!(!subscription.wants("b", false) && !subscription.awaits_end_of_queue());
+    subscription.unsubscribed();
+    assert!(!subscription.wants("b", false) && subscription.awaits_end_of_queue());
+    subscription.end_queue();
+    assert!(subscription.wants("b", false) && !subscription.awaits_end_of_queue());
 }

@@ -22,6 +22,7 @@ mod kafka;
 mod logins;
 mod losses;
 mod mqtt;
+mod mqtt_relays;
 mod nats;
 
 use std::{

@@ -93,9 +93,10 @@ impl<'de> Deserialize<'de> for MqttVersion {
 }
 
 impl MqttSource {
-    /// Returns the part of `filter` after `$share/GROUP/`, or `None` if the filter has no such prefix.
-    pub(crate) fn strip_share_group(filter: &str) -> Option<&str> {
-        Some(filter.strip_prefix("$share/")?.split_once('/')?.1)
+    /// Removes the prefix of a shared subscription, which is not part of the topics that the filter matches.
+    pub(crate) fn unshared(filter: &str) -> &str {
+        let after_group = filter.strip_prefix("$share/").and_then(|rest| rest.split_once('/')).map(|(_, rest)| rest);
+        after_group.or(filter.strip_prefix("$queue/")).unwrap_or(filter)
     }
 
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
@@ -154,14 +155,9 @@ impl MqttSource {
     }
 }
 
-/// Removes the prefix of a shared subscription, which is not part of the topics that it matches.
-fn unshared(filter: &str) -> &str {
-    MqttSource::strip_share_group(filter).or(filter.strip_prefix("$queue/")).unwrap_or(filter)
-}
-
 /// True if some topic matches both filters.
 fn overlap(a: &str, b: &str) -> bool {
-    let (a, b) = (unshared(a), unshared(b));
+    let (a, b) = (MqttSource::unshared(a), MqttSource::unshared(b));
     // A leading wildcard does not match a topic that starts with `$`.
     if a.starts_with('$') != b.starts_with('$') {
         return false;
