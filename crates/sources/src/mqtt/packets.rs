@@ -15,9 +15,9 @@ use tenure_core::flow::spec::{BrokerStart, MqttVersion};
 const RECEIVE_MAXIMUM: u16 = 16_384;
 /// The room for a message's topic and properties, and the maximum size of any other packet, in bytes.
 const MAX_HEAD_BYTES: usize = 256 * 1024;
-/// The ID of the only `SUBSCRIBE` packet of a connection.
-const SUBSCRIBE_ID: u16 = 1;
-const UNSUBSCRIBE_ID: u16 = 2;
+/// Maximum number of topic filters in a `SUBSCRIBE` or `UNSUBSCRIBE` packet. AWS IoT Core disconnects a client that
+/// sends more.
+pub(super) const MAX_FILTERS_PER_PACKET: usize = 8;
 const WRONG_LOGIN: &str =
     "the user name or password is wrong, or the client is not authorised; check `user` and `password`";
 const WRONG_CLIENT_ID: &str = "the client ID is not allowed; set `client_id`";
@@ -36,8 +36,8 @@ pub enum MqttPacket {
     },
     /// The broker has refused the connection, for this reason.
     Refused(String),
-    /// The result for each topic filter.
-    Subscribed(Vec<Result<(), String>>),
+    /// The ID of a `SUBSCRIBE` packet, and the result for each of its topic filters.
+    Subscribed(u16, Vec<Result<(), String>>),
     /// The response to the removal of topic filters.
     Unsubscribed,
     /// A published message.
@@ -123,14 +123,12 @@ impl MqttCodec {
         Ok(out)
     }
 
-    pub(super) fn subscribe(&self, filters: &[String], start: BrokerStart) -> Result<BytesMut, String> {
+    pub(super) fn subscribe(&self, pkid: u16, filters: &[String], start: BrokerStart) -> Result<BytesMut, String> {
         let mut out = BytesMut::new();
         match self.version {
             MqttVersion::V311 => {
                 let filter = |path: &String| v4::SubscribeFilter::new(path.clone(), mqttbytes::QoS::AtLeastOnce);
-                v4::Subscribe { pkid: SUBSCRIBE_ID, filters: filters.iter().map(filter).collect() }
-                    .write(&mut out)
-                    .map_err(text)?;
+                v4::Subscribe { pkid, filters: filters.iter().map(filter).collect() }.write(&mut out).map_err(text)?;
             }
             MqttVersion::V5 => {
                 let filter = |path| v5::Filter {
@@ -141,14 +139,14 @@ impl MqttCodec {
                     ..v5::Filter::new(path, QoS::AtLeastOnce)
                 };
                 let filters = filters.iter().map(filter).collect();
-                v5::Subscribe { pkid: SUBSCRIBE_ID, filters, properties: None }.write(&mut out).map_err(text)?;
+                v5::Subscribe { pkid, filters, properties: None }.write(&mut out).map_err(text)?;
             }
         }
         Ok(out)
     }
 
-    pub(super) fn unsubscribe(&self, filters: Vec<String>) -> Result<BytesMut, String> {
-        let (mut out, pkid) = (BytesMut::new(), UNSUBSCRIBE_ID);
+    pub(super) fn unsubscribe(&self, pkid: u16, filters: Vec<String>) -> Result<BytesMut, String> {
+        let mut out = BytesMut::new();
         match self.version {
             MqttVersion::V311 => v4::Unsubscribe { pkid, topics: filters }.write(&mut out).map_err(text)?,
             MqttVersion::V5 => v5::Unsubscribe { pkid, filters, properties: None }.write(&mut out).map_err(text)?,
@@ -201,12 +199,12 @@ impl MqttCodec {
             // A broker that lacks version 5 refuses it in the format of 3.1.1.
             (PacketType::ConnAck, _) => accepted_311(&v4::ConnAck::read(header, frame).map_err(text)?),
             (PacketType::SubAck, MqttVersion::V5) => {
-                let codes = v5::SubAck::read(header_5, frame).map_err(text)?.return_codes;
-                MqttPacket::Subscribed(codes.into_iter().map(subscribed_5).collect())
+                let it = v5::SubAck::read(header_5, frame).map_err(text)?;
+                MqttPacket::Subscribed(it.pkid, it.return_codes.into_iter().map(subscribed_5).collect())
             }
             (PacketType::SubAck, MqttVersion::V311) => {
-                let codes = v4::SubAck::read(header, frame).map_err(text)?.return_codes;
-                MqttPacket::Subscribed(codes.into_iter().map(subscribed_311).collect())
+                let it = v4::SubAck::read(header, frame).map_err(text)?;
+                MqttPacket::Subscribed(it.pkid, it.return_codes.into_iter().map(subscribed_311).collect())
             }
             (PacketType::UnsubAck, _) => MqttPacket::Unsubscribed,
             (PacketType::PingResp, _) => MqttPacket::Pong,
@@ -230,6 +228,11 @@ impl MqttCodec {
         let length = payload.len() + self.skipping;
         MqttPacket::Message(MqttMessage { topic, payload, length, packet_id, is_retained, properties })
     }
+}
+
+/// Divides topic filters among packets. Returns the ID and the filters of each packet.
+pub(super) fn divide(filters: &[String]) -> impl Iterator<Item = (u16, &[String])> {
+    (1..=u16::MAX).zip(filters.chunks(MAX_FILTERS_PER_PACKET))
 }
 
 fn text(error: impl ToString) -> String {

@@ -15,7 +15,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::{
     MqttConnection,
-    packets::{self, MqttMessage, MqttPacket},
+    packets::{self, MAX_FILTERS_PER_PACKET, MqttMessage, MqttPacket},
 };
 use crate::broker::failed;
 
@@ -27,6 +27,10 @@ const MAX_SILENT_INTERVALS: u32 = 2;
 pub(super) struct MqttReader {
     connection: MqttConnection,
     subscription: MqttSubscription,
+    /// The IDs of the `SUBSCRIBE` packets that have no response yet.
+    subscribing: Vec<u16>,
+    /// The number of `UNSUBSCRIBE` packets that have no response yet.
+    unsubscribing: usize,
     /// A message that arrived while the source was being opened.
     early: Option<MqttMessage>,
     current: Option<MqttMessage>,
@@ -43,21 +47,24 @@ pub(super) struct MqttReader {
 }
 
 impl MqttReader {
-    /// Subscribes, and waits for the response. A resumed session may send its backlog first, which also ends the wait.
+    /// Subscribes, and waits for the responses. A resumed session may send its backlog first, which also ends the wait.
     pub(super) async fn subscribe(
         mut connection: MqttConnection,
         subscription: MqttSubscription,
         start: BrokerStart,
     ) -> Result<MqttReader, Reason> {
-        connection.socket.send(&connection.codec.subscribe(subscription.filters(), start).map_err(failed)?);
-        report(Transmission::Sent(&format!("SUBSCRIBE {}", subscription.filters().join(", "))));
-        let first = poll_fn(|cx| connection.poll_packet(cx)).await.map_err(|Reason { code, detail }| {
-            Reason::new(code, format!("{detail}; check that the flow may subscribe to its `topics`"))
-        })?;
+        let mut subscribing = Vec::new();
+        for (id, filters) in packets::divide(subscription.filters()) {
+            connection.socket.send(&connection.codec.subscribe(id, filters, start).map_err(failed)?);
+            report(Transmission::Sent(&format!("SUBSCRIBE {}", filters.join(", "))));
+            subscribing.push(id);
+        }
         let mut reader = MqttReader {
             ping_timer: Box::pin(sleep(connection.keepalive / 2)),
             connection,
             subscription,
+            subscribing,
+            unsubscribing: 0,
             early: None,
             current: None,
             unacknowledged: VecDeque::new(),
@@ -66,31 +73,23 @@ impl MqttReader {
             is_probing: false,
             has_had_retained: false,
         };
-        reader.early = reader.handle(first)?;
+        while reader.early.is_none() && !reader.subscribing.is_empty() {
+            let packet = poll_fn(|cx| reader.connection.poll_packet(cx)).await.map_err(|Reason { code, detail }| {
+                let hint = "check that the flow may subscribe to its `topics`, and that the broker allows so many";
+                Reason::new(code, format!("{detail}; {hint}"))
+            })?;
+            reader.early = reader.handle(packet)?;
+        }
         Ok(reader)
     }
 
     /// Handles a control packet, or returns the message in a packet.
     fn handle(&mut self, packet: MqttPacket) -> Result<Option<MqttMessage>, Reason> {
         self.silent_intervals = 0;
-        let address = &self.connection.socket.address;
         match packet {
             MqttPacket::Message(message) => return Ok(Some(message)),
-            MqttPacket::Subscribed(results) => {
-                for (filter, result) in self.subscription.filters().iter().zip(results) {
-                    result.map_err(|why| failed(format!("{address} refused the topic {filter:?}: {why}")))?;
-                }
-                // Remove the old filters only now, so that the broker keeps queueing if it has refused a new one.
-                let obsolete = self.subscription.obsolete_filters();
-                if !obsolete.is_empty() {
-                    self.connection.socket.send(&self.connection.codec.unsubscribe(obsolete).map_err(failed)?);
-                }
-            }
-            MqttPacket::Unsubscribed => {
-                self.subscription.unsubscribed();
-                // The broker may have queued messages for the removed filters since the latest ping.
-                self.is_probing = false;
-            }
+            MqttPacket::Subscribed(id, results) => self.confirm_subscribe(id, results)?,
+            MqttPacket::Unsubscribed => self.confirm_unsubscribe()?,
             MqttPacket::Pong => {
                 self.unanswered_pings = self.unanswered_pings.saturating_sub(1);
                 if self.is_probing && self.unanswered_pings == 0 {
@@ -98,10 +97,47 @@ impl MqttReader {
                 }
             }
             MqttPacket::Accepted { .. } | MqttPacket::Refused(_) | MqttPacket::Disconnected(_) => {
-                return Err(failed(format!("{address} responded to the login a second time")));
+                return Err(self.unexpected("responded to the login a second time"));
             }
         }
         Ok(None)
+    }
+
+    fn confirm_subscribe(&mut self, id: u16, results: Vec<Result<(), String>>) -> Result<(), Reason> {
+        let sent = packets::divide(self.subscription.filters()).find(|(sent_id, _)| *sent_id == id);
+        let Some((_, filters)) = sent.filter(|_| self.subscribing.contains(&id)) else {
+            return Err(self.unexpected("confirmed a subscription that the flow has not requested"));
+        };
+        for (filter, result) in filters.iter().zip(results) {
+            result.map_err(|why| self.unexpected(&format!("refused the topic {filter:?}: {why}")))?;
+        }
+        self.subscribing.retain(|pending| *pending != id);
+        // Remove the old filters only now, so that the broker keeps queueing if it has refused a new one.
+        if self.subscribing.is_empty() {
+            let obsolete = self.subscription.obsolete_filters();
+            for (id, filters) in packets::divide(&obsolete) {
+                self.connection.socket.send(&self.connection.codec.unsubscribe(id, filters.to_vec()).map_err(failed)?);
+                self.unsubscribing += 1;
+            }
+        }
+        Ok(())
+    }
+
+    fn confirm_unsubscribe(&mut self) -> Result<(), Reason> {
+        if self.unsubscribing == 0 {
+            return Err(self.unexpected("confirmed a removal of topic filters that the flow has not requested"));
+        }
+        self.unsubscribing -= 1;
+        if self.unsubscribing == 0 {
+            self.subscription.unsubscribed();
+            // The broker may have queued messages for the removed filters since the latest ping.
+            self.is_probing = false;
+        }
+        Ok(())
+    }
+
+    fn unexpected(&self, action: &str) -> Reason {
+        failed(format!("{} {action}", self.connection.socket.address))
     }
 
     fn ping(&mut self) {
@@ -123,7 +159,8 @@ impl MqttReader {
         if self.connection.socket.input.len() != buffered {
             self.silent_intervals = 0;
         }
-        if self.subscription.awaits_end_of_queue() && self.unacknowledged.is_empty() && !self.is_probing {
+        let is_idle = self.subscribing.is_empty() && self.unacknowledged.is_empty();
+        if self.subscription.awaits_end_of_queue() && is_idle && !self.is_probing {
             self.is_probing = true;
             self.ping();
         }
@@ -171,7 +208,9 @@ impl MessageSource for MqttReader {
         };
         self.is_probing = false;
         self.has_had_retained |= message.is_retained;
-        if self.has_had_retained && !message.is_retained && message.packet_id.is_some() {
+        // A new message can be queued between the retained messages of two `SUBSCRIBE` packets.
+        let is_one_packet = self.subscription.filters().len() <= MAX_FILTERS_PER_PACKET;
+        if self.has_had_retained && is_one_packet && !message.is_retained && message.packet_id.is_some() {
             self.subscription.end_retained();
         }
         self.unacknowledged.push_back(message.packet_id);

@@ -1,6 +1,6 @@
 //! MQTT brokers that the tests cannot run. A relay in front of Mosquitto imitates the behaviour in which each differs.
 
-use std::io;
+use std::{io, ops::RangeInclusive};
 
 use serde_json::json;
 use tenure_testbed::{
@@ -12,6 +12,8 @@ use super::{Topic, messages, reading, stores};
 
 /// The packet types, which are in the upper half of a packet's first byte.
 const PUBLISH: u8 = 3;
+const SUBSCRIBE: u8 = 8;
+const UNSUBSCRIBE: u8 = 10;
 
 /// Returns the lengths of a packet's fixed header and of its body.
 fn lengths(packet: &[u8]) -> Option<(usize, usize)> {
@@ -54,5 +56,40 @@ async fn messages_whose_topic_the_broker_rewrites_are_stored() {
         broker.publish("api/v1.0/meter", messages(1..=20));
         stores(&node, 1..=20).await;
         assert_eq!(node.select("topic", "t"), ["api/v1/0/meter"; 20]);
+    }
+}
+
+/// Disconnects a client that sends more than eight filters in a packet, as AWS IoT Core does.
+fn limit_filters(_: Towards, kind: u8, body: &mut [u8]) -> io::Result<()> {
+    let filters = body.windows(5).filter(|window| window.starts_with(b"feed/")).count();
+    if matches!(kind, SUBSCRIBE | UNSUBSCRIBE) && filters > 8 {
+        return Err(io::Error::other("too many filters"));
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn twelve_filters_are_added_and_removed_at_a_broker_that_allows_eight_per_packet() {
+    for version in ["5", "3.1.1"] {
+        let feed = Topic::mqtt();
+        let Topic::Mqtt(broker) = &feed else { unreachable!() };
+        let proxy = relay(broker, limit_filters);
+        let document = |numbers: RangeInclusive<u64>| {
+            let topics: Vec<String> = numbers.map(|number| format!("feed/{number}")).collect();
+            feed.flow(&json!({ "url": proxy.url(&broker.url()), "topics": topics, "version": version }))
+        };
+        let publish =
+            || (1..=24).for_each(|number| broker.publish(&format!("feed/{number}"), messages(number..=number)));
+        let node = reading(&document(1..=12)).await;
+        publish();
+        stores(&node, 1..=12).await;
+
+        node.apply(&document(13..=24)).await;
+        node.until("the old filters are removed", async || {
+            node.view().await["position"].as_str().is_some_and(|it| it.contains(r#""topics":["feed/13","#))
+        })
+        .await;
+        publish();
+        stores(&node, 1..=24).await;
     }
 }
