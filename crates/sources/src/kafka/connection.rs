@@ -80,7 +80,7 @@ impl KafkaConnection {
             supported.and_then(|it| versions.rev().find(|version| (it.min_version..=it.max_version).contains(version)));
         let version = version.ok_or_else(|| {
             failed(format!(
-                "{} supports no usable version of the {api:?} request; Tenure needs Kafka 2.1 or later",
+                "{} supports no usable version of the {api:?} request; Tenure needs Kafka 1.0 or later",
                 self.address()
             ))
         })?;

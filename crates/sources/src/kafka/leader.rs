@@ -46,7 +46,8 @@ impl TopicShape {
 
 pub(super) struct LedPartition {
     pub(super) number: i32,
-    /// The leader's epoch. A broker that is no longer the leader rejects it, instead of responding from a stale log.
+    /// The leader's epoch, which is sent from Kafka 2.1. A broker that is no longer the leader rejects it, instead of
+    /// responding from a stale log.
     pub(super) epoch: i32,
     /// The offset of the next fetch.
     pub(super) next: i64,
@@ -133,7 +134,7 @@ impl PartitionLeader {
         }
         // From version 13, a fetch names the topic by its ID, so it cannot read a recreated topic.
         let (request, newest) = (self.fetch_request(max_bytes), if self.topic.id.is_some() { 13 } else { 12 });
-        let response: FetchResponse = self.connection.call(ApiKey::Fetch, 10..=newest, &request).await?;
+        let response: FetchResponse = self.connection.call(ApiKey::Fetch, 4..=newest, &request).await?;
         check(response.error_code, &self.topic.name, &self.connection)?;
         self.throttle = Duration::from_millis(response.throttle_time_ms.max(0) as u64).min(MAX_THROTTLE_DELAY);
         let mut found: BTreeMap<_, _> =

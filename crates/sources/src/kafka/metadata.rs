@@ -29,6 +29,10 @@ pub(super) fn check(code: ErrorCode, topic: &str, connection: &KafkaConnection) 
         ErrorCode::TopicAuthorizationFailed => {
             format!("the user may not read topic {topic}; grant it the operation Read")
         }
+        ErrorCode::UnsupportedCompressionType => format!(
+            "{address} cannot send the zstd batches of topic {topic}, because it lacks version 10 of the Fetch \
+             request; use another compression for the topic"
+        ),
         _ => format!("{address} reported the error {code:?} for topic {topic}"),
     }))
 }
