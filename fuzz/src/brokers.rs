@@ -61,6 +61,13 @@ fn kafka_batch(body: &[u8]) -> Vec<u8> {
     [&[0; 8][..], &length, &[0, 0, 0, 0, 2], &checksum, body].concat()
 }
 
+/// Like [`kafka_batch`], for the formats 0 and 1. The first byte of `body` is the format.
+fn old_kafka_batch(body: &[u8]) -> Vec<u8> {
+    let mut checksum = flate2::Crc::new();
+    checksum.update(body);
+    [&[0; 8][..], &(body.len() as u32 + 4).to_be_bytes(), &checksum.sum().to_be_bytes(), body].concat()
+}
+
 /// Returns the number of committed messages, or `None` after an error.
 fn kafka_messages(bytes: Vec<u8>) -> Option<usize> {
     let (mut batches, mut count) = (FetchedBatches::new(0, bytes.into(), [(0, 0)].into()).ok()?, 0);
@@ -74,6 +81,7 @@ fn kafka_messages(bytes: Vec<u8>) -> Option<usize> {
 
 pub(crate) fn kafka_batches(data: &[u8]) {
     kafka_messages(data.to_vec());
+    kafka_messages(old_kafka_batch(data));
     let batch = kafka_batch(data);
     let with_partial = [&batch[..], &batch[..batch.len() - 1]].concat();
     assert_eq!(kafka_messages(batch), kafka_messages(with_partial), "a partial batch at the end changes nothing");

@@ -8,7 +8,10 @@ use krafka::{
     ProtocolErrorKind, TimestampType,
 };
 
-use super::decompress::decompress;
+use super::{
+    decompress::decompress,
+    legacy::{self, LegacyBatch},
+};
 
 /// The number of bytes at the start of a batch that its checksum does not cover.
 const UNCHECKED_BYTES: usize = 21;
@@ -37,6 +40,8 @@ pub struct FetchedBatches {
     aborted_producers: BTreeSet<i64>,
     /// The current batch and its remaining messages. The header's `records_count` counts those messages.
     current: Option<(RecordBatchHeader, Bytes)>,
+    /// Takes the place of `current` if the batch is in an old format.
+    legacy: Option<LegacyBatch>,
 }
 
 impl FetchedBatches {
@@ -48,11 +53,11 @@ impl FetchedBatches {
     pub fn new(partition: i32, mut bytes: Bytes, aborted: BTreeSet<(i64, i64)>) -> Result<FetchedBatches, String> {
         let (mut size, mut end) = (0, 0);
         loop {
-            match RecordBatchHeader::peek(&bytes[size..]) {
-                Ok(header) if header.total_size() <= bytes.len() - size => {
-                    (size, end) = (size + header.total_size(), header.last_offset().saturating_add(1));
+            match extent(&bytes[size..]) {
+                Ok(Some((length, last))) if length <= bytes.len() - size => {
+                    (size, end) = (size + length, last.saturating_add(1));
                 }
-                Err(error) if size == 0 && error.protocol_error_kind() != Some(ProtocolErrorKind::TruncatedFrame) => {
+                Err(error) if size == 0 => {
                     return Err(format!("partition {partition} has an unreadable batch: {error}"));
                 }
                 Ok(_) | Err(_) => break,
@@ -67,6 +72,7 @@ impl FetchedBatches {
             upcoming_aborts: aborted,
             aborted_producers: BTreeSet::new(),
             current: None,
+            legacy: None,
         })
     }
 
@@ -75,6 +81,9 @@ impl FetchedBatches {
     /// # Errors
     /// Describes an invalid message.
     pub fn next_record(&mut self) -> Result<Option<KafkaRecord>, String> {
+        if let Some(batch) = &mut self.legacy {
+            return Ok(batch.next_record());
+        }
         let Some((header, records)) = self.current.as_mut().filter(|it| it.0.records_count > 0) else {
             return Ok(None);
         };
@@ -96,7 +105,16 @@ impl FetchedBatches {
     /// # Errors
     /// Describes a batch that is damaged, or that has more than `max_bytes` after decompression.
     pub fn next_batch(&mut self, max_bytes: usize) -> Result<bool, String> {
-        self.current = None;
+        (self.current, self.legacy) = (None, None);
+        if legacy::may_start(&self.rest)
+            && let Some((length, last)) = legacy::extent(&self.rest)?
+        {
+            let (batch, partition) = (LegacyBatch::open(self.rest.split_to(length), max_bytes), self.partition);
+            self.legacy = Some(batch.map_err(|why| {
+                format!("the old-format batch that ends at offset {last} of partition {partition} is unreadable: {why}")
+            })?);
+            return Ok(true);
+        }
         let Ok(header) = RecordBatchHeader::peek(&self.rest) else { return Ok(false) };
         while self.upcoming_aborts.first().is_some_and(|(first, _)| *first <= header.last_offset()) {
             self.aborted_producers.extend(self.upcoming_aborts.pop_first().map(|(_, producer)| producer));
@@ -113,10 +131,8 @@ impl FetchedBatches {
         if header.records_count == 0 {
             return Ok(true);
         }
-        let records =
-            decompress(attributes.compression, batch.slice(RecordBatchHeader::SIZE..), max_bytes).map_err(|why| {
-                unreadable(self.partition, &header, &format!("{why}; if it is too large, raise the codec's `max_line`"))
-            })?;
+        let records = decompress(attributes.compression, batch.slice(RecordBatchHeader::SIZE..), max_bytes)
+            .map_err(|why| unreadable(self.partition, &header, &why))?;
         self.current = Some((header, records));
         if attributes.is_control_batch {
             if self
@@ -129,6 +145,18 @@ impl FetchedBatches {
             self.current = None;
         }
         Ok(true)
+    }
+}
+
+/// Returns the size and the last offset of the batch that `bytes` start with, or `None` if its header is incomplete.
+fn extent(bytes: &[u8]) -> Result<Option<(usize, i64)>, String> {
+    if legacy::may_start(bytes) {
+        return legacy::extent(bytes);
+    }
+    match RecordBatchHeader::peek(bytes) {
+        Ok(header) => Ok(Some((header.total_size(), header.last_offset()))),
+        Err(error) if error.protocol_error_kind() == Some(ProtocolErrorKind::TruncatedFrame) => Ok(None),
+        Err(error) => Err(error.to_string()),
     }
 }
 

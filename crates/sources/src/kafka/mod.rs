@@ -5,6 +5,7 @@ pub mod batches;
 mod connection;
 mod decompress;
 mod leader;
+mod legacy;
 mod metadata;
 mod reader;
 mod topic;

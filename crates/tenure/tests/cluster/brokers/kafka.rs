@@ -112,6 +112,16 @@ async fn batches_that_the_broker_compressed_are_read_in_all_four_formats() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_small_zstd_batch_that_declares_a_large_window_is_read() {
+    let (cluster, topic) = shared_kafka();
+    cluster.create_topic(&topic, 1, &[("compression.type", "zstd"), ("compression.zstd.level", "20")]);
+    cluster.publish(&topic, 0, messages(1..=10));
+    assert_eq!(cluster.stored_compressions(&topic, 0)[0], "zstd");
+    let node = reading(&document("f", &json!({ "brokers": cluster.brokers(), "topic": topic }))).await;
+    equals_kcat(&node, &cluster, &topic, 10, "zstd at level 20").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_batch_that_decompresses_beyond_the_limit_is_reported_and_uses_bounded_memory() {
     let (cluster, topic) = shared_kafka();
     cluster.create_topic(&topic, 1, &[]);

@@ -1,5 +1,8 @@
 //! Kafka brokers that the tests cannot run. A relay in front of Kafka imitates the behaviour in which each differs.
 
+use std::io::Write;
+
+use flate2::{Compression, Crc, write::GzEncoder};
 use serde_json::json;
 use tenure_testbed::{
     kafka::KafkaCluster,
@@ -23,7 +26,12 @@ fn advertised(port: u16) -> Vec<u8> {
 }
 
 /// Starts a relay for a single broker. `newest` has the key and the newest version of each request that it limits.
-fn relay(cluster: &KafkaCluster, newest: Vec<(u8, u8)>) -> FaultProxy {
+/// `edit_fetch` may change each response to `Fetch`.
+fn relay(
+    cluster: &KafkaCluster,
+    newest: Vec<(u8, u8)>,
+    edit_fetch: impl Fn(&mut Vec<u8>) + Send + Sync + 'static,
+) -> FaultProxy {
     let port: u16 = cluster.brokers()[0].rsplit(':').next().and_then(|port| port.parse().ok()).expect("a port");
     FaultProxy::scripted(port, move |link| {
         let (theirs, ours) = (advertised(port), advertised(link.client.local_addr()?.port()));
@@ -45,6 +53,7 @@ fn relay(cluster: &KafkaCluster, newest: Vec<(u8, u8)>) -> FaultProxy {
                         let at = frame.windows(theirs.len()).position(|it| it == theirs).expect("the broker's address");
                         frame[at..at + ours.len()].copy_from_slice(&ours);
                     }
+                    (Towards::Client, FETCH) => edit_fetch(frame),
                     (Towards::Client, _) => (),
                 }
                 Ok(())
@@ -59,7 +68,7 @@ async fn a_broker_with_only_old_request_versions_is_read_and_resumed() {
     for fetch in [6, 4] {
         let feed = Topic::kafka();
         let Topic::Kafka(cluster, _) = &feed else { unreachable!() };
-        let proxy = relay(cluster, vec![(FETCH, fetch), (LIST_OFFSETS, 2), (METADATA, 5)]);
+        let proxy = relay(cluster, vec![(FETCH, fetch), (LIST_OFFSETS, 2), (METADATA, 5)], |_| ());
         feed.publish(messages(1..=50));
         let node = reading(&feed.flow(&json!({ "brokers": proxy.address.to_string() }))).await;
         stores(&node, 1..=50).await;
@@ -67,4 +76,53 @@ async fn a_broker_with_only_old_request_versions_is_read_and_resumed() {
         stores(&node, 1..=60).await;
         assert_eq!(node.select("position", "tenure_flow_fence"), [r#"{"next":{"0":60}}"#]);
     }
+}
+
+/// Returns `bytes` after their length.
+fn sized(bytes: &[u8]) -> Vec<u8> {
+    [&(bytes.len() as u32).to_be_bytes()[..], bytes].concat()
+}
+
+/// Returns a message in format 0 or 1 with the key `k`. Only format 1 has a timestamp.
+fn old_message(format: u8, compression: u8, offset: u64, value: &[u8]) -> Vec<u8> {
+    let time = 1_700_000_000_123_u64.to_be_bytes().repeat(format.into());
+    let body = [vec![format, compression], time, sized(b"k"), sized(value)].concat();
+    let mut checksum = Crc::new();
+    checksum.update(&body);
+    [offset.to_be_bytes().to_vec(), sized(&[checksum.sum().to_be_bytes().to_vec(), body].concat())].concat()
+}
+
+/// Returns the offsets 0 to 3 as an old broker stored them: one message in each format, and two in a gzip batch.
+fn old_segment() -> Vec<u8> {
+    let plain = |format: u8, offset: u64, seq: u64| {
+        old_message(format, 0, offset, json!({ "seq": seq }).to_string().as_bytes())
+    };
+    let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
+    gzip.write_all(&[plain(1, 0, 3), plain(1, 1, 4)].concat()).expect("memory");
+    [plain(0, 0, 1), plain(1, 1, 2), old_message(1, 1, 3, &gzip.finish().expect("memory"))].concat()
+}
+
+/// Kafka 4 cannot write the old formats, so the relay replaces the start of the log.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_log_that_starts_in_the_old_message_formats_is_read() {
+    let feed = Topic::kafka();
+    let Topic::Kafka(cluster, topic) = &feed else { unreachable!() };
+    // A response in version 10 for one partition has 62 bytes besides the topic's name, and then the sized batches.
+    let at = 62 + topic.len();
+    let proxy = relay(cluster, vec![(FETCH, 10)], move |response| {
+        let is_from_offset_0 = response.get(at + 4..).is_some_and(|batches| batches.starts_with(&[0; 8]));
+        if is_from_offset_0 {
+            *response = sized(&[&response[4..at], &sized(&old_segment())[..]].concat());
+        }
+    });
+    feed.publish(messages(101..=104));
+    feed.publish(messages(5..=6));
+    let mut document = feed.flow(&json!({ "brokers": proxy.address.to_string() }));
+    document["sink"]["sqlite"]["columns"] =
+        json!({ "seq": "/seq", "o": { "meta": "offset" }, "k": { "meta": "key" }, "time": { "meta": "time" } });
+    let node = reading(&document).await;
+    stores(&node, 1..=6).await;
+    assert_eq!(node.select("o", "t"), ["0", "1", "2", "3", "4", "5"]);
+    let dated = "k|2023-11-14T22:13:20.123000Z";
+    assert_eq!(node.select("concat_ws('|', k, time)", "t WHERE o < 4"), ["k", dated, dated, dated]);
 }
