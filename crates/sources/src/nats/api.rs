@@ -79,7 +79,7 @@ struct ErrorDescription {
 /// Parses the response to a request about `stream`.
 pub(super) fn parse<T: DeserializeOwned>(response: &NatsMessage, stream: &str) -> Result<T, Reason> {
     let failure = |why: &str| failed(format!("cannot read stream {stream}: {why:.300}"));
-    if response.status().starts_with("503") {
+    if response.has_no_responders() {
         return Err(failure("JetStream is not enabled for this server or account, or is not ready"));
     }
     if let Ok(ErrorResponse { error }) = serde_json::from_slice(&response.payload) {

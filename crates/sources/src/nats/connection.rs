@@ -10,6 +10,7 @@ use tenure_core::flow::{Reason, spec::NatsSource};
 use watermelon_nkeys::KeyPair;
 use watermelon_proto::{
     Connect, MessageBase, NonStandardConnect, Subject,
+    error::ServerError,
     headers::HeaderMap,
     proto::{ClientOp, FramedEncoder},
 };
@@ -24,12 +25,31 @@ use crate::{
 pub(super) const RESPONSES: u64 = 1;
 /// The subscription that receives the consumer's messages.
 pub(super) const DELIVERIES: u64 = 2;
+const DEFAULT_INBOX_PREFIX: &str = "_INBOX";
+
+/// The server's reaction to a request.
+pub(super) enum NatsResponse {
+    Message(NatsMessage),
+    /// The user may not publish to the request's subject. The connection stays usable.
+    Denied(Reason),
+}
+
+impl NatsResponse {
+    pub(super) fn into_message(self) -> Result<NatsMessage, Reason> {
+        match self {
+            NatsResponse::Message(message) => Ok(message),
+            NatsResponse::Denied(reason) => Err(reason),
+        }
+    }
+}
 
 pub(super) struct NatsConnection {
     pub(super) socket: BrokerSocket,
     pub(super) decoder: NatsDecoder,
     /// The prefix of the subjects of both subscriptions.
     inbox: String,
+    /// Whether the server accepts a consumer's name and filter in the subject of the request that creates it.
+    pub(super) has_named_consumers: bool,
 }
 
 impl NatsConnection {
@@ -37,8 +57,9 @@ impl NatsConnection {
         let source: &NatsSource = opening.settings();
         let server = source.server().map_err(failed)?;
         let (address, decoder) = (&server.address, NatsDecoder::new(opening.max_message_bytes()));
-        let inbox = format!("_INBOX.{}", random_name()?);
-        let mut connection = NatsConnection { socket: BrokerSocket::connect(address).await?, decoder, inbox };
+        let inbox = format!("{}.{}", source.inbox_prefix.as_deref().unwrap_or(DEFAULT_INBOX_PREFIX), random_name()?);
+        let socket = BrokerSocket::connect(address).await?;
+        let mut connection = NatsConnection { socket, decoder, inbox, has_named_consumers: false };
         let greeting = poll_fn(|cx| connection.poll_frame(cx)).await.inspect_err(|_| opening.call.was_closed())?;
         let NatsFrame::Info(greeting) = greeting else {
             return Err(failed(format!("{address} is not a NATS server, because it did not start with INFO")));
@@ -46,6 +67,7 @@ impl NatsConnection {
         if server.is_tls && !greeting.tls_required && !greeting.tls_available {
             return Err(failed(format!("{address} does not offer TLS; to connect without it, use a nats:// URL")));
         }
+        connection.has_named_consumers = greeting.has_named_consumers();
         let is_tls = server.is_tls || greeting.tls_required;
         if is_tls {
             let files = [&source.tls_ca, &source.tls_cert, &source.tls_key];
@@ -85,31 +107,49 @@ impl NatsConnection {
     }
 
     pub(super) fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Result<NatsMessage, Reason>> {
+        Poll::Ready(ready!(self.poll_response(cx))?.into_message())
+    }
+
+    pub(super) fn poll_response(&mut self, cx: &mut Context<'_>) -> Poll<Result<NatsResponse, Reason>> {
         loop {
-            if let NatsFrame::Message(message) = ready!(self.poll_frame(cx))? {
-                return Poll::Ready(Ok(message));
+            match ready!(self.poll_frame(cx))? {
+                NatsFrame::Message(message) => return Poll::Ready(Ok(NatsResponse::Message(message))),
+                NatsFrame::Error(kind, text) => {
+                    return Poll::Ready(Ok(NatsResponse::Denied(self.explain(&kind, &text))));
+                }
+                NatsFrame::Info(_) | NatsFrame::Ping | NatsFrame::Pong | NatsFrame::Confirmation => (),
             }
         }
     }
 
-    /// Returns the next frame other than a ping or an error.
+    /// Returns the next frame other than a ping. The only error that it returns as a frame is the denial of a request.
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<NatsFrame, Reason>> {
         loop {
             let (decoded, address) = (self.decoder.decode(&mut self.socket.input), &self.socket.address);
             match decoded.map_err(|error| failed(format!("{address} sent data that is not valid NATS: {error}")))? {
                 Some(NatsFrame::Ping) => self.send(&ClientOp::Pong),
-                Some(NatsFrame::Error(error)) => {
-                    let hint = if is_login_error(&error) {
-                        "; check the flow's `token`, `user` and `password`, or `credentials`"
-                    } else {
-                        ""
-                    };
-                    return Poll::Ready(Err(failed(format!("{address} reported the error {error}{hint}"))));
+                Some(NatsFrame::Error(kind, text)) if kind != ServerError::PublishPermissionViolation => {
+                    return Poll::Ready(Err(self.explain(&kind, &text)));
                 }
                 Some(frame) => return Poll::Ready(Ok(frame)),
                 None => ready!(self.socket.poll_fill(cx))?,
             }
         }
+    }
+
+    /// Turns a server's error into a reason that names the remedy.
+    fn explain(&self, kind: &ServerError, text: &str) -> Reason {
+        let hint = match kind {
+            ServerError::PublishPermissionViolation => {
+                "; allow the user to publish to that subject, or check the flow's `stream` and `subject`"
+            }
+            ServerError::SubscribePermissionViolation => {
+                "; set `inbox_prefix` to a prefix of the subjects that the user may subscribe to"
+            }
+            _ if is_login_error(text) => "; check the flow's `token`, `user` and `password`, or `credentials`",
+            _ => "",
+        };
+        failed(format!("{} reported the error {text}{hint}", self.socket.address))
     }
 }
 

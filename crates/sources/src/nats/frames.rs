@@ -9,6 +9,7 @@ use tenure_codec::decoder::{BrokerFacts, HeaderVisitor, MessageMetadata, sample}
 use tenure_core::flow::broker::nats::StreamMessageId;
 use watermelon_proto::{
     Subject,
+    error::ServerError,
     proto::{ServerOp, decode_frame},
 };
 
@@ -22,8 +23,8 @@ pub enum NatsFrame {
     Info(NatsGreeting),
     /// A message of a stream, a response, or a status.
     Message(NatsMessage),
-    /// An error, in the server's words.
-    Error(String),
+    /// An error's kind, and the error in the server's words.
+    Error(ServerError, String),
     /// A ping, which needs a response.
     Ping,
     /// The response to a ping.
@@ -39,6 +40,15 @@ pub struct NatsGreeting {
     pub(super) tls_required: bool,
     pub(super) tls_available: bool,
     pub(super) nonce: String,
+    version: String,
+}
+
+impl NatsGreeting {
+    /// False for a server before version 2.9, which ignores a request that names a consumer in its subject.
+    pub(super) fn has_named_consumers(&self) -> bool {
+        let mut numbers = self.version.split('.').map(|number| number.parse::<u32>().ok());
+        numbers.next().flatten().zip(numbers.next().flatten()).is_none_or(|version| version >= (2, 9))
+    }
 }
 
 /// A message of a stream, a response, or a status.
@@ -86,6 +96,11 @@ impl NatsMessage {
     /// Returns the status code and its description, such as `408 Request Timeout`, or an empty string.
     pub(super) fn status(&self) -> String {
         sample(self.header_lines().next().and_then(|line| line.strip_prefix(b"NATS/1.0 ")).unwrap_or_default())
+    }
+
+    /// True if this is the status which says that nothing has subscribed to the subject of a request.
+    pub(super) fn has_no_responders(&self) -> bool {
+        self.status().starts_with("503")
     }
 
     /// Returns the value of a header that holds a number.
@@ -155,7 +170,7 @@ impl NatsDecoder {
             Ok(ServerOp::Pong) => NatsFrame::Pong,
             Ok(ServerOp::Success) => NatsFrame::Confirmation,
             // The library's error omits the subject of a permissions violation.
-            Ok(ServerOp::Error { .. }) => NatsFrame::Error(sample(line["-ERR".len()..].trim_ascii())),
+            Ok(ServerOp::Error { error }) => NatsFrame::Error(error, sample(line["-ERR".len()..].trim_ascii())),
             Ok(ServerOp::Info { .. } | ServerOp::Message { .. }) | Err(_) => return Err(sample(&line)),
         }))
     }
@@ -205,6 +220,12 @@ mod tests {
         {
             assert_eq!(StreamDelivery::parse(reply), Some(StreamDelivery { id, consumer_sequence: 3, pending: 5 }));
         }
+    }
+
+    #[test]
+    fn only_a_server_before_version_2_9_lacks_named_consumers() {
+        let has = |version: &str| NatsGreeting { version: version.into(), ..Default::default() }.has_named_consumers();
+        assert_eq!(["2.8.4", "2.9.0", "2.10.1-RC.2", "3.0.0", ""].map(has), [false, true, true, true, true]);
     }
 
     #[test]

@@ -8,17 +8,16 @@ mod reader;
 
 use std::{future::poll_fn, time::Duration};
 
-use serde::de::DeserializeOwned;
 use serde_json::json;
 use tenure_core::flow::{Reason, broker::nats::StreamPosition, spec::NatsSource};
 use tenure_net::transcript::{Transmission, report};
 
 use self::{
-    api::StreamInfo,
-    connection::{NatsConnection, RESPONSES},
+    api::{ConsumerInfo, StreamInfo},
+    connection::{NatsConnection, NatsResponse, RESPONSES},
     reader::NatsReader,
 };
-use crate::broker::{BrokerOpening, BrokerSource, failed};
+use crate::broker::{BrokerOpening, BrokerSource, failed, random_name};
 
 /// How long the server keeps the consumer of a holder that has died.
 const CONSUMER_TTL: Duration = Duration::from_secs(30);
@@ -29,7 +28,8 @@ pub(crate) async fn open(mut opening: BrokerOpening) -> Result<Box<dyn BrokerSou
     opening.call.received_data();
     let source: &NatsSource = opening.settings();
     let stream = &source.stream;
-    let info: StreamInfo = call(&mut connection, "STREAM.INFO", stream, String::new()).await?;
+    let response = call(&mut connection, &format!("STREAM.INFO.{stream}"), String::new()).await?;
+    let info: StreamInfo = api::parse(&response.into_message()?, stream)?;
     if info.config.retention != "limits" {
         return Err(failed(format!(
             "stream {stream} has the retention policy {:.20}, which deletes messages as they are read; use a stream \
@@ -58,17 +58,34 @@ pub(crate) async fn open(mut opening: BrokerOpening) -> Result<Box<dyn BrokerSou
         "num_replicas": 1,
     });
     let body = json!({ "stream_name": stream, "config": config }).to_string();
-    let consumer = call(&mut connection, "CONSUMER.CREATE", stream, body).await?;
+    let consumer = create_consumer(&mut connection, source, body).await?;
     Ok(Box::new(NatsReader::new(connection, source.clone(), consumer, position, state.first.sequence)))
 }
 
-async fn call<T: DeserializeOwned>(
+/// Creates the consumer that `body` describes. The request's subject has the consumer's name and filter if possible,
+/// because permissions can then restrict a user to its own subjects.
+async fn create_consumer(
     connection: &mut NatsConnection,
-    action: &str,
-    stream: &str,
+    source: &NatsSource,
     body: String,
-) -> Result<T, Reason> {
-    report(Transmission::Sent(&format!("$JS.API.{action}.{stream} {body}")));
-    connection.request(&format!("{action}.{stream}"), body, RESPONSES)?;
-    api::parse(&poll_fn(|cx| connection.poll_message(cx)).await?, stream)
+) -> Result<ConsumerInfo, Reason> {
+    let (unnamed, mut denial) = (format!("CONSUMER.CREATE.{}", source.stream), None);
+    if connection.has_named_consumers {
+        let filter = source.subject.as_ref().map(|subject| format!(".{subject}")).unwrap_or_default();
+        let named = format!("{unnamed}.tenure-{}{filter}", random_name()?);
+        // A user's permissions, or an account's imports, may cover only the older subject.
+        match call(connection, &named, body.clone()).await? {
+            NatsResponse::Denied(reason) => denial = Some(reason),
+            NatsResponse::Message(response) if response.has_no_responders() => (),
+            NatsResponse::Message(response) => return api::parse(&response, &source.stream),
+        }
+    }
+    let response = call(connection, &unnamed, body).await?.into_message();
+    api::parse(&response.map_err(|reason| denial.unwrap_or(reason))?, &source.stream)
+}
+
+async fn call(connection: &mut NatsConnection, api: &str, body: String) -> Result<NatsResponse, Reason> {
+    report(Transmission::Sent(&format!("$JS.API.{api} {body}")));
+    connection.request(api, body, RESPONSES)?;
+    poll_fn(|cx| connection.poll_response(cx)).await
 }

@@ -8,7 +8,7 @@ use tenure_testbed::{
     nats::{NatsServerAuth, NatsServerOptions},
 };
 
-use super::{Topic, messages, succeeds};
+use super::{Topic, messages, stores, succeeds};
 use crate::support::node::Node;
 
 const PASSWORD: &str = "right \"pass\" word";
@@ -96,6 +96,48 @@ async fn nats_logs_in_with_a_token_a_password_a_credentials_file_or_a_client_cer
     check(&node, &feed, &json!({ "credentials": { "file": server.credentials() } }), &bad);
     let feed = start(NatsServerOptions { tls: Some(&ours), requires_client_certificate: true, ..Default::default() });
     check(&node, &feed, &client_of(&ours), &wrong_certificates(&other));
+}
+
+/// Returns the configuration of a NATS user who may create consumers only by publishing to `create`.
+fn nats_user(name: &str, create: &str, inbox: &str) -> String {
+    let publish = ["STREAM.INFO.FEED", create, "CONSUMER.MSG.NEXT.FEED.*", "CONSUMER.DELETE.FEED.*"]
+        .map(|api| format!("$JS.API.{api}"));
+    format!(
+        "{{ user: {name:?}, password: \"secret\", permissions: {{ publish: {publish:?}, subscribe: [{inbox:?}] }} }}"
+    )
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_nats_user_who_is_restricted_to_its_subjects_reads_them_and_no_others() {
+    let users = [
+        r#"{ user: "testbed", password: "secret" }"#.to_owned(),
+        nats_user("tenant", "CONSUMER.CREATE.FEED.*.feed.acme.>", "_INBOX.>"),
+        nats_user("private", "CONSUMER.CREATE.FEED.*.feed.acme.>", "_INBOX_acme.>"),
+        nats_user("unfiltered", "CONSUMER.CREATE.FEED.*", "_INBOX.>"),
+        nats_user("unnamed", "CONSUMER.CREATE.FEED", "_INBOX.>"),
+    ];
+    let authorization = format!("authorization {{\ntimeout: 30\nusers: [\n{}\n]\n}}", users.join("\n"));
+    let settings = [authorization.as_str(), "no_auth_user: testbed"];
+    let feed = Topic::on_nats(NatsServerOptions { settings: &settings, ..Default::default() });
+    let Topic::Nats(server) = &feed else { unreachable!() };
+    server.publish("feed.globex.orders", messages(101..=103));
+    server.publish("feed.acme.orders", messages(1..=3));
+    let login = |user: &str| json!({ "user": user, "password": { "value": "secret" }, "subject": "feed.acme.>" });
+    let node = Node::running(&feed.flow(&login("tenant"))).await;
+    stores(&node, 1..=3).await;
+
+    let mut private = login("private");
+    private["inbox_prefix"] = "_INBOX_acme".into();
+    let bad = [
+        (json!({ "inbox_prefix": null }), "`inbox_prefix`"),
+        (json!({ "subject": "feed.globex.>" }), "`subject`"),
+        (json!({ "subject": null }), "`subject`"),
+    ];
+    check(&node, &feed, &private, &bad);
+    let mut unfiltered = login("unfiltered");
+    unfiltered["subject"] = Value::Null;
+    check(&node, &feed, &unfiltered, &[]);
+    check(&node, &feed, &login("unnamed"), &[]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -44,6 +44,10 @@ pub struct NatsSource {
     /// Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<Secret>,
+    /// The prefix of the subjects on which the flow receives messages, for a user who may not subscribe to `_INBOX.>`.
+    /// Default: `_INBOX`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inbox_prefix: Option<String>,
     /// Where to start if the flow has no stored position. Default: `earliest`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub start: BrokerStart,
@@ -64,7 +68,7 @@ pub struct NatsSource {
 impl NatsSource {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "nats",
-        added: &[("source.nats", Release(0, 3, 0))],
+        added: &[("source.nats", Release(0, 3, 0)), ("source.nats.inbox_prefix", Release(0, 4, 0))],
         secret_fields: &["credentials", "password", "token"],
         row_fields: &[
             ("url", RowField::Plain("tls://host")),
@@ -74,6 +78,7 @@ impl NatsSource {
             ("user", RowField::TEXT),
             ("password.value", RowField::Secret),
             ("credentials.value", RowField::Secret),
+            ("inbox_prefix", RowField::TEXT),
             ("start", RowField::Plain("earliest")),
             ("on_gap", RowField::Plain("continue")),
         ],
@@ -86,6 +91,11 @@ impl NatsSource {
     pub fn server(&self) -> Result<BrokerAddress, String> {
         BrokerAddress::parse(&self.url, SCHEMES)
     }
+}
+
+/// True if `token` is a part of a subject, and not a wildcard.
+fn is_literal(token: &str) -> bool {
+    !token.is_empty() && !token.contains(|c: char| c.is_whitespace() || "*>".contains(c))
 }
 
 impl SourceSettings for NatsSource {
@@ -106,13 +116,18 @@ impl SourceSettings for NatsSource {
         }
         if let Some(subject) = &self.subject {
             check_name("source.nats.subject", subject, problems);
-            let is_valid = |(from_end, token): (usize, &str)| {
-                let is_literal = !token.is_empty() && !token.contains(|c: char| c.is_whitespace() || "*>".contains(c));
-                is_literal || token == "*" || token == ">" && from_end == 0
-            };
+            let is_valid =
+                |(from_end, token): (usize, &str)| is_literal(token) || token == "*" || token == ">" && from_end == 0;
             if !subject.rsplit('.').enumerate().all(is_valid) {
                 let message = format!("{subject:?} is not a subject filter such as orders.*.paid or orders.>");
                 problems.add("source.nats.subject", message);
+            }
+        }
+        if let Some(prefix) = &self.inbox_prefix {
+            check_name("source.nats.inbox_prefix", prefix, problems);
+            if !prefix.split('.').all(is_literal) {
+                let message = format!("{prefix:?} is not a subject without wildcards, such as _INBOX_acme");
+                problems.add("source.nats.inbox_prefix", message);
             }
         }
         self.user.iter().for_each(|user| check_name("source.nats.user", user, problems));

@@ -23,6 +23,7 @@ fn the_usual_spellings_of_a_server_are_accepted() {
         ("mqtt", json!({ "url": "MQTTS://[::1]/", "version": "3.1.1" }), "[::1]:8883", Replay::Repeats),
         ("mqtt", json!({ "url": "ssl://h:1" }), "h:1", Replay::Repeats),
         ("nats", json!({ "url": "tls://h", "subject": "a.*.>" }), "h:4222", Replay::Resumes),
+        ("nats", json!({ "inbox_prefix": "_INBOX.acme" }), "h:4222", Replay::Resumes),
         ("kafka", json!({ "brokers": "a, b:1,", "share": "2 / 4" }), "a:9092", Replay::Resumes),
     ] {
         let spec = flow(kind, &settings, &json!("/a")).unwrap();
@@ -49,6 +50,8 @@ fn a_mistake_in_a_source_is_named() {
         ("nats", json!({ "stream": "a 0\r\nPUB x" }), "stream: must have"),
         ("nats", json!({ "stream": "orders.>" }), "use `subject`"),
         ("nats", json!({ "subject": "a.>.b" }), "is not a subject filter"),
+        ("nats", json!({ "inbox_prefix": "_INBOX_a.>" }), "is not a subject without wildcards"),
+        ("nats", json!({ "inbox_prefix": "_INBOX_a." }), "is not a subject without wildcards"),
         ("nats", json!({ "token": secret, "credentials": secret }), "set only one"),
         ("kafka", json!({ "brokers": ["SSL://h:1"] }), "without a scheme"),
         ("kafka", json!({ "topic": "^a.*" }), "one topic's name"),
