@@ -1,8 +1,9 @@
-//! A NATS server with JetStream.
+//! A NATS server with JetStream, or a cluster of them.
 //!
 //! Every method blocks, and panics if the server fails. The client shares no code with the `nats` source.
 
 mod client;
+mod cluster;
 mod operator;
 
 use std::{
@@ -13,6 +14,7 @@ use std::{
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
+pub use self::cluster::{NatsCluster, NatsConsumer};
 use self::{client::Connector, operator::Operator};
 use crate::{certificates::TestCertificates, daemon::Daemon, port::free_port};
 

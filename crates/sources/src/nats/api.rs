@@ -24,6 +24,14 @@ pub(super) struct StreamInfo {
 struct StreamCluster {
     #[serde(default)]
     leader: String,
+    /// The replicas other than the one that has responded.
+    replicas: Option<Vec<StreamReplica>>,
+}
+
+#[derive(Deserialize)]
+struct StreamReplica {
+    #[serde(default)]
+    name: String,
 }
 
 #[derive(Deserialize, Default)]
@@ -89,10 +97,16 @@ pub(super) fn parse<T: DeserializeOwned>(response: &NatsMessage, stream: &str) -
 }
 
 impl StreamInfo {
-    /// Fails while the stream has no leader. Any replica may respond then, and its state can be far behind.
+    /// Fails unless the stream's leader has responded. During an election another replica may respond, and its state
+    /// can be far behind.
     pub(super) fn state(&self) -> Result<StreamState, Reason> {
-        if self.cluster.as_ref().is_some_and(|cluster| cluster.leader.is_empty()) {
-            return Err(Reason::new(Code::SourceUnreachable, "the stream's replicas have no leader"));
+        if let Some(StreamCluster { leader, replicas }) = &self.cluster {
+            if leader.is_empty() {
+                return Err(Reason::new(Code::SourceUnreachable, "the stream's replicas have no leader"));
+            }
+            if replicas.iter().flatten().any(|replica| replica.name == *leader) {
+                return Err(Reason::new(Code::SourceUnreachable, "a replica responded instead of the stream's leader"));
+            }
         }
         // An empty stream has times in the year 1.
         let nanos = |text: &str| {
@@ -134,13 +148,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_state_of_a_replica_without_a_leader_is_not_used() {
+    fn the_state_of_a_replica_that_is_not_the_leader_is_not_used() {
         let state = json!({ "first_seq": 1, "first_ts": "", "last_seq": 10, "last_ts": "" });
-        let usable = [json!(null), json!({ "leader": "a" }), json!({ "name": "c" })].map(|cluster| {
+        let led_by_a = |other: &str| json!({ "leader": "a", "replicas": [{ "name": other }] });
+        let clusters = [json!(null), json!({ "leader": "a" }), led_by_a("b"), json!({ "name": "c" }), led_by_a("a")];
+        let usable = clusters.map(|cluster| {
             let info =
                 json!({ "config": { "retention": "limits" }, "created": "", "state": state, "cluster": cluster });
             serde_json::from_value::<StreamInfo>(info).unwrap().state().is_ok()
         });
-        assert_eq!(usable, [true, true, false]);
+        assert_eq!(usable, [true, true, true, false, false]);
     }
 }

@@ -4,6 +4,7 @@ use std::{
     io::{self, BufRead, BufReader, Read, Write},
     net::{Ipv4Addr, TcpStream},
     sync::Arc,
+    time::Duration,
 };
 
 use rustls::{
@@ -31,10 +32,15 @@ pub(super) struct Connector {
 
 impl Connector {
     pub(super) fn connect(&self) -> io::Result<Client> {
+        self.connect_with_timeout(TIMEOUT)
+    }
+
+    /// Returns a client whose reads and writes fail after `timeout`.
+    pub(super) fn connect_with_timeout(&self, timeout: Duration) -> io::Result<Client> {
         let socket = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port))?;
         socket.set_nodelay(true)?;
-        socket.set_read_timeout(Some(TIMEOUT))?;
-        socket.set_write_timeout(Some(TIMEOUT))?;
+        socket.set_read_timeout(Some(timeout))?;
+        socket.set_write_timeout(Some(timeout))?;
         let mut line = String::new();
         BufReader::new(&socket).read_line(&mut line)?;
         let info: Value = serde_json::from_str(line.trim_start_matches("INFO"))?;

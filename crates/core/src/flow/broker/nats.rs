@@ -146,9 +146,10 @@ impl StreamPosition {
             *self = StreamPosition::Read(message);
             return Ok(true);
         }
-        // A message that the flow has skipped is delivered if the flow's `subject` has changed.
-        let is_known = self.message().is_some_and(|known| known == message || known.sequence < message.sequence);
-        if is_known { Ok(false) } else { Err(other_history(source, message)) }
+        // Older servers start a consumer too early if they put it on a replica that is behind. A message that the flow
+        // has skipped is also delivered if the flow's `subject` has changed.
+        let is_replaced = self.message().is_some_and(|known| known.sequence == message.sequence && known != message);
+        if is_replaced { Err(other_history(source, message)) } else { Ok(false) }
     }
 }
 

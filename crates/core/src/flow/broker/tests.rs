@@ -85,6 +85,19 @@ fn a_recreated_stream_is_detected_however_long_it_has_become() {
 }
 
 #[test]
+fn messages_that_a_lagging_replica_delivers_again_are_skipped() {
+    for (stored, first_new) in [("10", 11), ("[10,10]", 11), ("[10,10,12]", 13)] {
+        let mut position = StreamPosition::parse(stored).unwrap();
+        assert_eq!(position.skip(&nats(), 3, 1), Ok(None));
+        for sequence in 4..first_new {
+            assert_eq!(position.read(&nats(), StreamMessageId { sequence, time: sequence }), Ok(false));
+        }
+        assert_eq!(position.to_string(), stored);
+        assert_eq!(position.read(&nats(), StreamMessageId { sequence: first_new, time: first_new }), Ok(true));
+    }
+}
+
+#[test]
 fn a_jump_in_a_stream_is_a_loss_only_below_its_first_sequence() {
     let filtered = NatsSource { subject: Some("a".into()), ..nats() };
     let mut position = StreamPosition::parse("[10,7]").unwrap();

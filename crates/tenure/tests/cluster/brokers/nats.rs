@@ -1,8 +1,9 @@
-//! Subject filters, headers and retention policies in NATS JetStream.
+//! Subject filters, headers, retention policies and replicas in NATS JetStream.
 
 use serde_json::{Value, json};
+use tenure_testbed::nats::{NatsCluster, NatsConsumer};
 
-use super::{Topic, messages, reading, stores, succeeds, while_suspended};
+use super::{Topic, messages, reading, runs, stores, succeeds, while_suspended};
 use crate::support::node::{Node, flow};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -59,4 +60,53 @@ async fn a_stream_that_deletes_what_is_read_is_refused() {
         node.apply(&feed.flow(&json!({ "stream": policy }))).await;
         node.reports(&format!("retention policy {policy}")).await;
     }
+}
+
+/// Waits until the flow runs with a consumer whose name is not in `known`, and adds that name.
+async fn new_consumer(node: &Node, cluster: &NatsCluster, known: &mut Vec<String>) -> NatsConsumer {
+    runs(node).await;
+    let mut found = None;
+    node.until("the flow has a new consumer", async || {
+        found = cluster.consumers("FEED").into_iter().find(|consumer| !known.contains(&consumer.name));
+        found.is_some()
+    })
+    .await;
+    let consumer = found.expect("a consumer");
+    known.push(consumer.name.clone());
+    consumer
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flow_that_resumes_on_a_lagging_replica_stores_each_message_once() {
+    /// Each restart has a chance of one in three, so all of them fail in one run out of ten million.
+    const MAX_RESTARTS: usize = 40;
+
+    let (cluster, node) = (NatsCluster::start(), Node::start().await);
+    let server = cluster.server();
+    cluster.create_stream("FEED", &["feed.>"]);
+    server.publish("feed.acme", messages(1..=10));
+    let source = json!({ "nats": { "url": server.url(), "stream": "FEED" } });
+    node.apply(&flow(source, json!({}), json!({ "seq": "/seq" }))).await;
+    stores(&node, 1..=10).await;
+    let mut known = Vec::new();
+    let mut consumer = new_consumer(&node, &cluster, &mut known).await;
+    let lagging = cluster.followers("FEED").into_iter().find(|name| *name != consumer.server).expect("two followers");
+    cluster.hold_back(&lagging);
+    server.publish("feed.acme", messages(11..=100));
+    stores(&node, 1..=100).await;
+
+    // The cluster puts each consumer on a random replica.
+    while consumer.server != lagging {
+        assert!(known.len() <= MAX_RESTARTS, "the cluster has put no consumer on the lagging replica");
+        while_suspended(&node, || ());
+        consumer = new_consumer(&node, &cluster, &mut known).await;
+    }
+    assert!(consumer.sequence <= 10, "this nats-server has not moved the start back, as 2.9.10 does: {consumer:?}");
+
+    server.publish("feed.acme", messages(101..=110));
+    cluster.release();
+    stores(&node, 1..=110).await;
+    assert_eq!(node.rejected(), [""; 0]);
+    let has_read_all = |it: &NatsConsumer| it.name == consumer.name && it.sequence == 110;
+    assert!(cluster.consumers("FEED").iter().any(has_read_all), "the flow has left the lagging replica");
 }
