@@ -101,6 +101,12 @@ fn is_of_another_partition(db: &DbError) -> bool {
     db.routine() == Some("ExecPartitionCheckEmitError")
 }
 
+/// Returns whether a row-level security policy does not allow a row. The SQLSTATE does not show this, because a missing
+/// privilege has the same code.
+pub fn violates_policy(db: &DbError) -> bool {
+    db.code().code() == "42501" && db.routine() == Some("ExecWithCheckOptions")
+}
+
 fn class_of_code(code: &str) -> ErrorClass {
     let line = ERROR_CLASSES.iter().find(|(prefix, _)| code.starts_with(prefix));
     line.map_or(ErrorClass::Flow, |(_, error_class)| *error_class)
@@ -131,6 +137,7 @@ pub(crate) fn remedy(db: &DbError) -> Option<&'static str> {
         "23514" if is_of_another_partition(db) => {
             "set the sink's table to the partitioned table, not to one of its partitions"
         }
+        "42501" if violates_policy(db) => "if the row is valid, add a policy that lets the sink's role write it",
         "42501" => {
             "grant the sink's role INSERT on its table, and SELECT, INSERT, UPDATE, DELETE on tenure_flow_fence and \
              tenure_rejected"

@@ -1,5 +1,5 @@
-//! Writes rows with `INSERT` instead of `COPY`. This is used for `on_conflict`, and for transactions that write a few
-//! rows to each of several tables.
+//! Writes rows with `INSERT` instead of `COPY`. This is used for `on_conflict`, for tables on which the server refuses
+//! `COPY`, and for transactions that write a few rows to each of several tables.
 //!
 //! The values are sent as one text array per column, and the server casts each value to its column's type.
 

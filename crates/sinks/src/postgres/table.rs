@@ -31,7 +31,8 @@ pub(super) enum LoadMethod {
     Binary(Vec<Kind>),
     /// `COPY` in text format, because the table has a column that only the server can parse.
     Text,
-    /// An `INSERT` statement, because the flow sets `on_conflict`. Contains the statement's SQL.
+    /// An `INSERT` statement, because the flow sets `on_conflict` or the server may refuse `COPY`. Contains the
+    /// statement's SQL.
     Insert(String),
 }
 
@@ -183,9 +184,13 @@ struct TableInfo {
     /// empties unlogged tables after a crash.
     unlogged: Option<String>,
     is_foreign: bool,
-    /// Whether this is an ordinary or partitioned table without rules and row-level security. `INSERT` and `COPY` behave
-    /// differently on other tables, and on views.
+    /// Whether this is an ordinary, partitioned or foreign table without rules and row-level security. `INSERT` and
+    /// `COPY` behave differently on other tables, and on views.
     is_plain: bool,
+    /// Whether the server refuses `COPY`: row-level security applies to the sink's role, or this is a view without an
+    /// `INSTEAD OF INSERT` trigger. If that becomes true later, the refusal is a table error, after which the
+    /// definition is read again.
+    refuses_copy: bool,
     has_statement_trigger: bool,
 }
 
@@ -199,7 +204,7 @@ impl TableInfo {
     fn query() -> String {
         // If a column's type is a PostgreSQL domain, use the domain's base type. This resolves only one level, so the
         // server has to parse the values of nested domains. Objects that users create have OIDs of 16384 and above.
-        // The lowest bit of `tgtype` is set for a row-level trigger.
+        // The bits 1, 4 and 64 of `tgtype` mean `FOR EACH ROW`, `INSERT` and `INSTEAD OF`.
         format!(
             "SELECT a.attname::text, format_type(a.atttypid, -1), format_type(a.atttypid, a.atttypmod), b.oid,
                     CASE WHEN t.typtype = 'd' THEN t.typtypmod ELSE a.atttypmod END, coalesce(r.proname::text, ''),
@@ -207,11 +212,13 @@ impl TableInfo {
                     OR coalesce(e.typtype, b.typtype) = 'd', c.relkind = 'f',
                     (SELECT min(p.oid::regclass::text) FROM pg_class p WHERE p.relpersistence = 'u' AND (p.oid = c.oid
                      OR p.oid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = c.oid))), {},
-                    c.relkind IN ('r', 'p') AND NOT c.relhasrules AND NOT c.relrowsecurity,
+                    c.relkind IN ('r', 'p', 'f') AND NOT c.relhasrules AND NOT c.relrowsecurity,
                     has_schema_privilege(t.typnamespace, 'USAGE') AND NOT EXISTS (SELECT FROM pg_cast k
                         WHERE k.castsource = 'text'::regtype AND k.casttarget = b.oid AND k.castfunc >= 16384),
                     t.typtype = 'd' OR coalesce(e.typtype = 'd', false),
-                    EXISTS (SELECT FROM pg_trigger g WHERE g.tgrelid = c.oid AND g.tgtype & 1 = 0)
+                    EXISTS (SELECT FROM pg_trigger g WHERE g.tgrelid = c.oid AND g.tgtype & 1 = 0),
+                    row_security_active(c.oid) OR c.relkind = 'v'
+                    AND NOT EXISTS (SELECT FROM pg_trigger g WHERE g.tgrelid = c.oid AND g.tgtype & 69 = 69)
                FROM pg_attribute a
                JOIN pg_class c ON c.oid = a.attrelid
                JOIN pg_type t ON t.oid = a.atttypid
@@ -247,6 +254,7 @@ impl TableInfo {
             is_foreign: first.is_some_and(|row| row.get(9)),
             is_plain: first.is_some_and(|row| row.get(12)),
             has_statement_trigger: first.is_some_and(|row| row.get(15)),
+            refuses_copy: first.is_some_and(|row| row.get(16)),
         }
     }
 
@@ -315,14 +323,15 @@ fn layout(wanted: &TableSpec, found: TableInfo, key: Option<&Key>, reads: u64) -
     let columns = wanted.columns.iter().map(|name| of_name(name)).collect::<Result<Vec<&Column>, Reason>>()?;
     let takes: Vec<ColumnKind> = columns.iter().map(|column| column.of.takes()).collect();
     let kind = |takes: &ColumnKind| if let ColumnKind::One(kind) = takes { Some(*kind) } else { None };
-    let method = match (wanted.on_conflict, takes.iter().map(kind).collect::<Option<Vec<Kind>>>()) {
-        (Some(_), _) => LoadMethod::Insert(insert::statement(wanted, &columns, key)),
-        (None, Some(kinds)) => LoadMethod::Binary(kinds),
-        (None, None) => LoadMethod::Text,
-    };
     let is_like_copy = found.is_plain && columns.iter().all(|column| column.casts_like_copy());
-    let plain_insert =
-        (is_like_copy && wanted.on_conflict.is_none()).then(|| insert::statement(wanted, &columns, None));
+    // Some foreign-data wrappers refuse `COPY`, and the system catalog does not show which.
+    let needs_insert = wanted.on_conflict.is_some() || found.refuses_copy || (found.is_foreign && is_like_copy);
+    let method = if needs_insert {
+        LoadMethod::Insert(insert::statement(wanted, &columns, key))
+    } else {
+        takes.iter().map(kind).collect::<Option<Vec<Kind>>>().map_or(LoadMethod::Text, LoadMethod::Binary)
+    };
+    let plain_insert = (is_like_copy && !needs_insert).then(|| insert::statement(wanted, &columns, None));
     let names = wanted.columns.iter().map(|name| quoted(name)).collect::<Vec<_>>().join(", ");
     let may_contain_time = columns.iter().any(|column| column.of.may_contain_time);
     let (target, stale): (Target, _) = (format!("{} #{reads}", wanted.key).into(), Arc::new(AtomicBool::new(false)));
@@ -346,7 +355,7 @@ fn layout(wanted: &TableSpec, found: TableInfo, key: Option<&Key>, reads: u64) -
             empty_as_null: wanted.empty_as_null,
             warning: found.warning(wanted),
             stale: Arc::clone(&stale),
-            has_statement_cost: found.has_statement_trigger || !found.is_plain,
+            has_statement_cost: found.has_statement_trigger || found.is_foreign || !found.is_plain,
             row_time_ms: Arc::clone(&row_time_ms),
         }
     };

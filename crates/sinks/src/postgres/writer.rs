@@ -24,7 +24,7 @@ use tenure_pipeline::{
 };
 use tenure_postgres::{
     error::error_message,
-    sqlstate::{ErrorClass, error_class, is_locked, named_line},
+    sqlstate::{ErrorClass, error_class, is_locked, named_line, violates_policy},
 };
 use tokio::sync::mpsc;
 use tokio_postgres::{error::SqlState, types::Type};
@@ -361,7 +361,10 @@ async fn finish(
         }
         Err(failure) => failure,
     };
-    let class = error_class(&failure.error);
+    // A policy of the flow's table rejects single rows, as a constraint does. A policy of one of Tenure's own tables is
+    // not the fault of any row.
+    let is_rejected_by_policy = failure.at.is_some() && failure.error.as_db_error().is_some_and(violates_policy);
+    let class = if is_rejected_by_policy { ErrorClass::Row } else { error_class(&failure.error) };
     if class == ErrorClass::Lost {
         session.mark_broken();
         return error_result(shared, class, failure);

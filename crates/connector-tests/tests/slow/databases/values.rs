@@ -85,8 +85,9 @@ async fn a_value_is_what_the_database_makes_of_the_same_text() {
     let (node, mut running, mut wrong) = (Node::new("values"), Vec::new(), Vec::new());
     let mut feeds = Vec::new();
     // Test each type with binary `COPY`, with text `COPY` and with `INSERT`. A column whose values only PostgreSQL can
-    // parse requires the text format. Row-level security rules out `INSERT`, and `on_conflict` always uses it. The
-    // remaining tables linger, so that they share a transaction and use `INSERT` wherever it is allowed.
+    // parse requires the text format. Row-level security that the role bypasses rules out `INSERT`, and `on_conflict`
+    // always uses it. The remaining tables linger, so that they share a transaction and use `INSERT` wherever it is
+    // allowed.
     for (number, (sql_type, value, _)) in VALUES.iter().enumerate() {
         for method in METHODS {
             let (table, beside) = (format!("t{number}_{method}"), if method == "text" { ", ip inet" } else { "" });

@@ -10,6 +10,7 @@ mod many_tables;
 mod mysql;
 mod postgres;
 mod postgres_gaps;
+mod postgres_without_copy;
 mod postgres_replay;
 mod fences;
 #[cfg(feature = "s3")]

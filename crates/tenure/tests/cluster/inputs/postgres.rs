@@ -1,4 +1,4 @@
-//! Tests of how PostgreSQL sinks handle dates, column types, locked tables and certificate authorities.
+//! Tests of how PostgreSQL sinks handle dates, column types, locked tables, policies and certificate authorities.
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd};
 use serde_json::{Value, json};
@@ -92,6 +92,23 @@ async fn a_locked_table_is_named_and_the_other_tables_go_on() {
     client.batch_execute("COMMIT").await.unwrap();
     node.until("the flow catches up", async || count("locked") > before).await;
     assert_eq!(postgres.sql(&url, "SELECT count(*) = max(seq::int) FROM locked"), "t");
+}
+
+#[tokio::test]
+async fn a_table_with_row_level_security_stores_the_allowed_rows_and_rejects_the_others() {
+    let postgres = Postgres::start();
+    let url = postgres.database();
+    postgres.sql(
+        &url,
+        "CREATE ROLE writer LOGIN; GRANT CREATE ON SCHEMA public TO writer;
+         CREATE TABLE t (seq bigint); GRANT INSERT ON t TO writer;
+         CREATE POLICY lucky ON t FOR INSERT WITH CHECK (seq <> 13); ALTER TABLE t ENABLE ROW LEVEL SECURITY",
+    );
+    let node = Node::running(&into(&url.replace("//postgres@", "//writer@"), "t", json!({ "seq": "/seq" }))).await;
+    assert_eq!(node.post(records([12, 13, 14])).await.0, 204);
+    assert_eq!(postgres.sql(&url, "SELECT seq FROM t ORDER BY seq"), "12\n14");
+    let rejected = "SELECT convert_from(raw, 'UTF8'), error LIKE '%row-level security%' FROM tenure_rejected";
+    assert_eq!(postgres.sql(&url, rejected), r#"{"seq":13}|t"#);
 }
 
 /// Starts a PostgreSQL server with TLS. Returns the server and the PEM certificate of its certificate authority, which

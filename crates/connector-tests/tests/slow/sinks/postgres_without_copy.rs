@@ -1,0 +1,88 @@
+//! Tests the PostgreSQL tables and views on which the server may refuse `COPY`.
+
+use super::database::{Db, server};
+use crate::support::sinks::{Database, assert_refuses, committed, failure, first_claim, rows, sinks, write};
+
+/// Creates a database and an ordinary role. Returns the database as the superuser and as that role. Each test needs its
+/// own name for the role, because the tests share a server.
+fn with_role(role: &str) -> (Db, Db) {
+    let admin = Db::new();
+    admin.sql(&format!("CREATE ROLE {role} LOGIN; GRANT CREATE ON SCHEMA public TO {role}"));
+    let ordinary = Db::at(&admin.url.replace("//postgres@", &format!("//{role}@")));
+    (admin, ordinary)
+}
+
+#[tokio::test]
+async fn a_policy_that_starts_to_apply_to_a_running_flow_rejects_only_the_rows_that_violate_it() {
+    let (enable, force) = ("ALTER TABLE t ENABLE ROW LEVEL SECURITY", "ALTER TABLE t FORCE ROW LEVEL SECURITY");
+    let disown = "ALTER TABLE t OWNER TO postgres; GRANT INSERT ON t TO PUBLIC";
+    let bypass = format!("{disown}; {enable}; ALTER ROLE policy_bypassed BYPASSRLS");
+    for (role, before, change) in [
+        ("policy_enabled", disown, enable),
+        ("policy_forced", enable, force),
+        ("policy_disowned", enable, disown),
+        ("policy_bypassed", bypass.as_str(), "ALTER ROLE policy_bypassed NOBYPASSRLS"),
+    ] {
+        let ((admin, db), sinks) = (with_role(role), sinks("a/1"));
+        db.sql("CREATE TABLE t (n bigint); CREATE POLICY positive ON t FOR INSERT WITH CHECK (n > 0)");
+        admin.sql(before);
+        let (sink, g) = first_claim(db.handle(&sinks, "f")).await;
+        assert_eq!(write(&sink, &g, 1, rows([-1, 1])).await, committed(2, 0), "{role}");
+        admin.sql(change);
+        assert_eq!(write(&sink, &g, 2, rows([2, -2, 3])).await, committed(2, 1), "{role}");
+        assert_eq!(admin.numbers(), [-1, 1, 2, 3], "{role}");
+        assert_eq!(admin.sql("SELECT convert_from(raw, 'UTF8') FROM tenure_rejected"), r#"{"n":-2}"#, "{role}");
+    }
+}
+
+#[tokio::test]
+async fn a_table_without_any_policy_stops_its_flow_and_names_the_remedy() {
+    let ((admin, db), sinks) = (with_role("policy_missing"), sinks("a/1"));
+    admin.sql("CREATE TABLE t (n bigint); GRANT INSERT ON t TO PUBLIC; ALTER TABLE t ENABLE ROW LEVEL SECURITY");
+    let (sink, g) = first_claim(db.handle(&sinks, "f")).await;
+    assert_refuses(&failure(write(&sink, &g, 1, rows(0..2000)).await), "add a policy");
+    assert_eq!(admin.sql("SELECT seq FROM tenure_flow_fence"), "0");
+}
+
+#[tokio::test]
+async fn views_and_partitioned_tables_store_their_valid_rows_and_reject_the_others() {
+    let checked = "CREATE TABLE base (n bigint CHECK (n > 0)); CREATE VIEW t AS SELECT DISTINCT n FROM base";
+    let cases = [
+        "CREATE TABLE base (n bigint); CREATE VIEW t AS SELECT n FROM base WHERE n > 0 WITH CHECK OPTION".to_owned(),
+        format!("{checked}; CREATE RULE store AS ON INSERT TO t DO INSTEAD INSERT INTO base VALUES (NEW.n)"),
+        format!(
+            "{checked}; CREATE FUNCTION store() RETURNS trigger LANGUAGE plpgsql
+                 AS $$ BEGIN INSERT INTO base VALUES (NEW.n); RETURN NEW; END $$;
+             CREATE TRIGGER store INSTEAD OF INSERT ON t FOR EACH ROW EXECUTE FUNCTION store()"
+        ),
+        "CREATE TABLE t (n bigint) PARTITION BY LIST (n); CREATE TABLE base PARTITION OF t DEFAULT;
+         CREATE POLICY positive ON t USING (n > 0); ALTER TABLE t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY"
+            .to_owned(),
+    ];
+    for (number, create) in cases.iter().enumerate() {
+        let ((admin, db), sinks) = (with_role(&format!("relation_{number}")), sinks("a/1"));
+        db.sql(create);
+        let (sink, g) = first_claim(db.handle(&sinks, "f")).await;
+        assert_eq!(write(&sink, &g, 1, rows([1, -1, 2])).await, committed(2, 1), "{create}");
+        assert_eq!(admin.numbers(), [1, 2], "{create}");
+    }
+}
+
+#[tokio::test]
+async fn a_foreign_table_is_written_without_copy() {
+    let (db, sinks) = (Db::new(), sinks("a/1"));
+    let (port, name) = (server().port(), db.sql("SELECT current_database()"));
+    // The trigger stands in for a wrapper that refuses `COPY`.
+    db.sql(&format!(
+        "CREATE EXTENSION postgres_fdw; CREATE TABLE base (n bigint);
+         CREATE SERVER own FOREIGN DATA WRAPPER postgres_fdw OPTIONS (host '127.0.0.1', port '{port}', dbname '{name}');
+         CREATE USER MAPPING FOR postgres SERVER own;
+         CREATE FOREIGN TABLE t (n bigint) SERVER own OPTIONS (table_name 'base');
+         CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql
+             AS $$ BEGIN IF current_query() LIKE 'COPY%' THEN RAISE feature_not_supported; END IF; RETURN NULL; END $$;
+         CREATE TRIGGER refuse BEFORE INSERT ON t FOR EACH STATEMENT EXECUTE FUNCTION refuse()"
+    ));
+    let (sink, g) = first_claim(db.handle(&sinks, "f")).await;
+    assert_eq!(write(&sink, &g, 1, rows([1, 2])).await, committed(2, 0));
+    assert_eq!(db.numbers(), [1, 2]);
+}
