@@ -77,6 +77,8 @@ pub(super) struct Column {
     pub(super) has_plain_cast: bool,
     /// Whether the type or its element type is a domain.
     pub(super) has_domain: bool,
+    /// Whether the type itself is a domain.
+    pub(super) is_domain: bool,
 }
 
 impl Column {
@@ -84,13 +86,21 @@ impl Column {
     /// that is too long, and a cast parses a value without the column's modifier. Neither matters if Tenure has parsed
     /// and validated the value itself.
     pub(super) fn casts_like_copy(&self) -> bool {
-        let is_validated = matches!(self.of.takes(), ColumnKind::One(_));
-        self.has_plain_cast && (is_validated || !self.has_domain && self.of.modifier == -1)
+        self.has_plain_cast && (self.is_validated() || !self.has_domain && self.of.modifier == -1)
+    }
+
+    fn is_validated(&self) -> bool {
+        matches!(self.of.takes(), ColumnKind::One(_))
     }
 
     /// Returns an SQL expression that converts the SQL expression `text` to the type `cast`, which is one of this
     /// column's type names.
     pub(super) fn convert(&self, text: &str, cast: &str) -> String {
+        // A cast to a domain would truncate a value that is too long. The element of an array is parsed by the domain's
+        // input function, which raises an error instead.
+        if self.is_domain && !self.is_validated() {
+            return format!("(ARRAY[{text}]::text::{cast}[])[1]");
+        }
         // The meaning of an interval's text depends on the modifier: `5` is five days in an `interval day`. A cast would
         // read it as five seconds, and then truncate it to zero days.
         let (interval, modifier) = (Type::INTERVAL.oid(), self.of.modifier);

@@ -218,7 +218,8 @@ impl TableInfo {
                     t.typtype = 'd' OR coalesce(e.typtype = 'd', false),
                     EXISTS (SELECT FROM pg_trigger g WHERE g.tgrelid = c.oid AND g.tgtype & 1 = 0),
                     row_security_active(c.oid) OR c.relkind = 'v'
-                    AND NOT EXISTS (SELECT FROM pg_trigger g WHERE g.tgrelid = c.oid AND g.tgtype & 69 = 69)
+                    AND NOT EXISTS (SELECT FROM pg_trigger g WHERE g.tgrelid = c.oid AND g.tgtype & 69 = 69),
+                    t.typtype = 'd'
                FROM pg_attribute a
                JOIN pg_class c ON c.oid = a.attrelid
                JOIN pg_type t ON t.oid = a.atttypid
@@ -245,6 +246,7 @@ impl TableInfo {
             },
             has_plain_cast: row.get(13),
             has_domain: row.get(14),
+            is_domain: row.get(17),
         };
         let first = rows.first();
         TableInfo {

@@ -1,7 +1,11 @@
 //! Tests the PostgreSQL tables and views on which the server may refuse `COPY`.
 
+use serde_json::json;
+
 use super::database::{Db, server};
-use crate::support::sinks::{Database, assert_refuses, committed, failure, first_claim, rows, sinks, write};
+use crate::support::sinks::{
+    Database, assert_refuses, committed, failure, first_claim, open, rows, sinks, spec, text_rows, write,
+};
 
 /// Creates a database and an ordinary role. Returns the database as the superuser and as that role. Each test needs its
 /// own name for the role, because the tests share a server.
@@ -85,4 +89,20 @@ async fn a_foreign_table_is_written_without_copy() {
     let (sink, g) = first_claim(db.handle(&sinks, "f")).await;
     assert_eq!(write(&sink, &g, 1, rows([1, 2])).await, committed(2, 0));
     assert_eq!(db.numbers(), [1, 2]);
+}
+
+#[tokio::test]
+async fn a_value_that_is_too_long_for_its_domain_is_rejected_by_insert() {
+    for (base, fits, too_long) in
+        [("short", "a b", "abcd"), ("varchar(3)[]", "{a,bcd}", "{abcd}"), ("bit(2)", "10", "101")]
+    {
+        let (db, sinks) = (Db::new(), sinks("a/1"));
+        db.sql(&format!(
+            "CREATE DOMAIN short AS varchar(3); CREATE DOMAIN code AS {base};
+             CREATE TABLE base (n code); CREATE VIEW t AS SELECT n FROM base"
+        ));
+        let (sink, g) = first_claim(open(&sinks, &spec("f", db.table("t", json!({"n": "/n"}))))).await;
+        assert_eq!(write(&sink, &g, 1, text_rows([[fits], [too_long]])).await, committed(1, 1), "{base}");
+        assert_eq!(db.sql("SELECT n FROM t"), fits);
+    }
 }
