@@ -12,6 +12,12 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// The error for a malformed string. It quotes no part of the string, because any part could belong to the password.
 const EXPECTED: &str = "the connection string must have the form mysql://USER:PASSWORD@HOST:PORT/DATABASE, and special \
     characters in the password must be percent-encoded";
+/// The name that the server's certificate is compared with if the host name is not to be checked.
+///
+/// `mysql_async` 0.37.1 ignores a wrong name only if the text of the TLS error contains this word. rustls no longer
+/// uses the word, but its error quotes the expected name. rustls verifies the chain first, so no other error is
+/// ignored. This name can be removed once the driver matches on the error's type.
+const UNCHECKED_NAME: &str = "NotValidForName";
 
 /// A parsed connection string.
 pub(super) struct Address {
@@ -35,7 +41,9 @@ pub(super) enum TlsMode {
     #[default]
     Preferred,
     Required,
-    Verified,
+    /// The server's certificate must come from an authority in `ssl-ca`, and may have any name.
+    VerifyCa,
+    VerifyIdentity,
 }
 
 impl Address {
@@ -101,9 +109,10 @@ impl Tls {
         if tls.key.is_some() && tls.certificate.is_none() {
             return Err("ssl-key needs ssl-cert".to_owned());
         }
-        if tls.ca.is_some() && tls.mode != TlsMode::Disabled {
-            tls.mode = TlsMode::Verified;
-        }
+        tls.mode = match (tls.mode, &tls.ca) {
+            (TlsMode::VerifyCa, None) | (TlsMode::Preferred | TlsMode::Required, Some(_)) => TlsMode::VerifyIdentity,
+            (mode, _) => mode,
+        };
         Ok(tls)
     }
 
@@ -112,10 +121,11 @@ impl Tls {
         let options = match self.mode {
             TlsMode::Disabled => return Ok(None),
             TlsMode::Preferred | TlsMode::Required => SslOpts::default().with_danger_accept_invalid_certs(true),
-            TlsMode::Verified => {
-                let roots = self.authorities()?.iter().map(|root| root.to_vec().into()).collect();
-                SslOpts::default().with_disable_built_in_roots(true).with_root_certs(roots)
-            }
+            TlsMode::VerifyCa if !self.has_public_authority()? => self
+                .verifying()?
+                .with_danger_skip_domain_validation(true)
+                .with_danger_tls_hostname_override(Some(UNCHECKED_NAME)),
+            TlsMode::VerifyCa | TlsMode::VerifyIdentity => self.verifying()?,
         };
         let Some(certificate) = &self.certificate else { return Ok(Some(options)) };
         let key = self.key.as_ref().unwrap_or(certificate);
@@ -123,6 +133,18 @@ impl Tls {
         pem::own(("ssl-cert", certificate), ("ssl-key", key), &ring::default_provider())?;
         let [certificate, key] = [certificate, key].map(|path| std::path::PathBuf::from(path).into());
         Ok(Some(options.with_client_identity(Some(ClientIdentity::new(certificate, key)))))
+    }
+
+    /// True if the operating system trusts one of the authorities too. Anyone can get a certificate from a public
+    /// authority, so only the name then proves anything about the server.
+    fn has_public_authority(&self) -> Result<bool, String> {
+        let system = rustls_native_certs::load_native_certs().certs;
+        Ok(self.authorities()?.iter().any(|root| system.contains(root)))
+    }
+
+    fn verifying(&self) -> Result<SslOpts, String> {
+        let roots = self.authorities()?.iter().map(|root| root.to_vec().into()).collect();
+        Ok(SslOpts::default().with_disable_built_in_roots(true).with_root_certs(roots))
     }
 
     fn authorities(&self) -> Result<Vec<CertificateDer<'static>>, String> {
@@ -142,9 +164,9 @@ impl TlsMode {
             "disabled" | "disable" => Ok(TlsMode::Disabled),
             "preferred" | "prefer" => Ok(TlsMode::Preferred),
             "required" | "require" => Ok(TlsMode::Required),
-            // The driver cannot verify the issuer without also verifying the name.
-            "verify_ca" | "verify_identity" | "verify_full" => Ok(TlsMode::Verified),
-            _ => Err(format!("ssl-mode is {text:?}; use DISABLED, PREFERRED, REQUIRED or VERIFY_IDENTITY")),
+            "verify_ca" => Ok(TlsMode::VerifyCa),
+            "verify_identity" | "verify_full" => Ok(TlsMode::VerifyIdentity),
+            _ => Err(format!("ssl-mode is {text:?}; use DISABLED, PREFERRED, REQUIRED, VERIFY_CA or VERIFY_IDENTITY")),
         }
     }
 }
@@ -158,8 +180,22 @@ mod tests {
     #[test]
     fn a_connection_string_may_list_several_hosts() {
         let address = Address::parse("MariaDB://me:p%2Fw@d@a,[::1]:3307/crm?ssl-ca=/ca.pem", "").unwrap();
-        assert_eq!((&*address.to_string(), address.tls.mode), ("mysql a:3306,::1:3307/crm", TlsMode::Verified));
+        assert_eq!((&*address.to_string(), address.tls.mode), ("mysql a:3306,::1:3307/crm", TlsMode::VerifyIdentity));
         assert_eq!(Opts::from(address.options(1)).pass(), Some("p/w@d"));
+    }
+
+    #[test]
+    fn the_host_name_is_ignored_only_for_verify_ca_with_its_own_authority() {
+        for (options, mode) in [
+            ("ssl-mode=VERIFY_CA&ssl-ca=/ca.pem", TlsMode::VerifyCa),
+            ("ssl-ca=/ca.pem&sslmode=verify-ca", TlsMode::VerifyCa),
+            ("ssl-mode=VERIFY_CA", TlsMode::VerifyIdentity),
+            ("ssl-mode=REQUIRED&ssl-ca=/ca.pem", TlsMode::VerifyIdentity),
+            ("ssl-mode=VERIFY_IDENTITY&ssl-ca=/ca.pem", TlsMode::VerifyIdentity),
+            ("ssl-mode=DISABLED&ssl-ca=/ca.pem", TlsMode::Disabled),
+        ] {
+            assert_eq!(Tls::parse(options).unwrap().mode, mode, "{options}");
+        }
     }
 
     #[test]

@@ -63,7 +63,7 @@ impl From<Error> for SqlError {
             Error::Io(IoError::Io(error)) => match error.get_ref().and_then(|inner| inner.downcast_ref()) {
                 Some(rustls::Error::InvalidCertificate(_)) => SqlError::refused(format!(
                     "TLS: {error}; set ssl-ca to the file with the server's certificate authority, and connect with a \
-                     name that the certificate lists"
+                     name that the certificate lists, or with ssl-mode=VERIFY_CA"
                 )),
                 _ => SqlError::unavailable(error.to_string()),
             },

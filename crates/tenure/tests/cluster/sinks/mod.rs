@@ -2,6 +2,7 @@
 
 mod commands;
 mod failover;
+mod mysql_tls;
 #[cfg(feature = "nats")]
 mod s3_broker;
 mod s3_memory;
