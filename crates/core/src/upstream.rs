@@ -57,8 +57,9 @@ const MAX_SHARED_DELAY: Duration = Duration::from_secs(60);
 pub struct Pace {
     /// The limit configured by the operator.
     limit: Option<Limit>,
-    /// The times at which recent connections were opened. Each time is kept until it falls outside the longest rate
-    /// limit window.
+    /// When the connections in the configured limit's window were opened, including those for readers.
+    counted: VecDeque<Moment>,
+    /// When recent connections of feeds were opened.
     opened: VecDeque<Moment>,
     /// When recent connections were closed immediately after opening.
     closed: VecDeque<Moment>,
@@ -94,30 +95,37 @@ impl Pace {
         Pace { limit, ..Pace::default() }
     }
 
-    /// Registers a new connection if one may be opened now.
+    /// Registers a new connection of a feed if one may be opened now.
     ///
     /// # Errors
     /// Returns the time at which to try again.
     pub fn open(&mut self, now: Moment) -> Result<(), Moment> {
-        let kept = self.limit.map_or(RATE_WINDOW, |limit| limit.window.max(RATE_WINDOW));
-        while self.opened.front().is_some_and(|first| *first <= now && now.since(*first) >= kept) {
-            self.opened.pop_front();
-        }
-        let set = self.limit.and_then(|limit| {
-            let last = self.opened.len().checked_sub(limit.connections as usize)?;
-            Some(self.opened[last].after(limit.window))
-        });
         // Space the connections evenly, so that a refusal can arrive before further connections are opened.
         let next = self
             .learned(now)
             .or_else(|| self.ramp_limit(now))
             .and_then(|Limit { connections, window: within }| Some(self.opened.back()?.after(within / connections)));
-        let at = set.into_iter().chain(next).fold(self.silent_until, Moment::max);
+        let at = next.unwrap_or_default().max(self.silent_until).max(self.limited_until());
         if at > now {
             return Err(at);
         }
-        self.opened.push_back(now);
+        note(&mut self.opened, now);
+        self.count(now);
         Ok(())
+    }
+
+    /// Returns the time from which the configured limit allows another connection.
+    pub fn limited_until(&self) -> Moment {
+        let reached = self.limit.filter(|limit| self.counted.len() >= limit.connections as usize);
+        reached.zip(self.counted.front()).map(|(limit, first)| first.after(limit.window)).unwrap_or_default()
+    }
+
+    /// Counts a new connection against the configured limit only. The caller has waited for [`Pace::limited_until`].
+    pub fn count(&mut self, now: Moment) {
+        let Some(limit) = self.limit else { return };
+        let expired = self.counted.len() - count_within(&self.counted, now, limit.window);
+        self.counted.drain(..expired);
+        self.counted.push_back(now);
     }
 
     /// Records that the upstream refused a connection as overloaded, and asked clients to wait for `wait`.

@@ -11,7 +11,11 @@ use std::{
 
 use parking_lot::{Mutex, MutexGuard};
 use tenure_core::{
-    flow::{Reason, reason::Code},
+    flow::{
+        Reason,
+        reason::Code,
+        spec::{Document, PositionStore},
+    },
     id::FlowId,
     moment::Moment,
     upstream::{Limit, Pace, Throttle},
@@ -33,6 +37,8 @@ struct Upstream {
     pace: Mutex<Pace>,
     /// The queue of waiting flows. The flow that holds this lock connects next.
     queue: tokio::sync::Mutex<()>,
+    /// The queue for the configured limit, in which readers and the first of the waiting flows take turns.
+    limit_queue: tokio::sync::Mutex<()>,
     waiting: AtomicUsize,
 }
 
@@ -43,11 +49,27 @@ impl Upstreams {
         Upstreams { start: Instant::now(), limits, known: Mutex::default() }
     }
 
-    /// Waits until another connection to `host:port` may be opened.
+    /// Waits until the flow with this document may open another connection to `host:port`.
+    pub async fn call_for(&self, address: &str, document: &Document) -> ConnectionAttempt {
+        if document.sink.capabilities().position == PositionStore::Reader {
+            self.call_for_reader(address).await
+        } else {
+            self.call(address, &document.id).await
+        }
+    }
+
+    /// Waits until a feed may open another connection to `host:port`.
     pub async fn call(&self, address: &str, flow: &FlowId) -> ConnectionAttempt {
         let upstream = self.at(&address.to_ascii_lowercase());
         let begun = upstream.turn(flow).await;
-        ConnectionAttempt { upstream, opened: begun, has_data: false }
+        ConnectionAttempt { upstream, opened: begun, has_data: false, is_for_reader: false }
+    }
+
+    /// Waits only for the configured limit. A reader expects a response at once, and decides by itself when to retry.
+    async fn call_for_reader(&self, address: &str) -> ConnectionAttempt {
+        let upstream = self.at(&address.to_ascii_lowercase());
+        let begun = upstream.reader_turn().await;
+        ConnectionAttempt { upstream, opened: begun, has_data: false, is_for_reader: true }
     }
 
     /// Returns the reason why a new connection to `host:port` is being delayed, if it is.
@@ -101,6 +123,7 @@ impl Upstreams {
             start: self.start,
             pace: Mutex::new(Pace::new(limit)),
             queue: tokio::sync::Mutex::default(),
+            limit_queue: tokio::sync::Mutex::default(),
             waiting: AtomicUsize::new(0),
         });
         known.insert(address.to_owned(), Arc::clone(&upstream));
@@ -125,13 +148,32 @@ impl Upstream {
         let _waits = WaitGuard::on(&self.waiting);
         let _next = self.queue.lock().await;
         loop {
+            let within_limit = self.wait_for_limit().await;
             let now = self.now();
             let opened = self.pace().open(now);
+            drop(within_limit);
             match opened {
                 Ok(()) => return now,
                 Err(at) => sleep(at.since(now)).await,
             }
         }
+    }
+
+    async fn reader_turn(&self) -> Moment {
+        let _within_limit = self.wait_for_limit().await;
+        let now = self.now();
+        self.pace().count(now);
+        now
+    }
+
+    /// Waits until the configured limit allows another connection. Only the holder of the guard may open it.
+    async fn wait_for_limit(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        let next = self.limit_queue.lock().await;
+        let wait = self.pace().limited_until().since(self.now());
+        if !wait.is_zero() {
+            sleep(wait).await;
+        }
+        next
     }
 }
 
@@ -158,6 +200,8 @@ pub struct ConnectionAttempt {
     opened: Moment,
     /// True once any data has been received.
     has_data: bool,
+    /// Whether the connection serves a reader's request. Its outcome then has no effect on the pacing.
+    is_for_reader: bool,
 }
 
 impl ConnectionAttempt {
@@ -174,30 +218,36 @@ impl ConnectionAttempt {
     /// Records that the upstream refused the connection because it is overloaded, and asked clients to wait for the
     /// duration `wait`.
     pub fn was_refused(&self, wait: Duration) {
-        self.upstream.pace().refused(self.upstream.now(), wait);
+        self.learn(|pace, now| pace.refused(now, wait));
     }
 
     /// Records that the upstream refused the connection with a rate limit (429), and asked for a delay of `wait`.
     /// Unlike an overload, the limit may apply to this flow only.
     pub(crate) fn was_rate_limited(&self, flow: &FlowId, wait: Duration) {
-        self.upstream.pace().refused_one(self.upstream.now(), flow, wait);
+        self.learn(|pace, now| pace.refused_one(now, flow, wait));
     }
 
     /// Records that the upstream closed the connection because of something that the client did. If that happens soon
     /// after connecting, the client has usually opened too many connections. This is assumed even if the upstream sent
     /// a message before closing.
     pub fn was_rejected(&self) {
-        self.upstream.pace().closed(Some(self.opened), self.upstream.now());
+        self.learn(|pace, now| pace.closed(Some(self.opened), now));
     }
 
     /// Records that the upstream closed the connection without giving a reason.
     pub fn was_closed(&self) {
-        self.upstream.pace().closed((!self.has_data).then_some(self.opened), self.upstream.now());
+        self.learn(|pace, now| pace.closed((!self.has_data).then_some(self.opened), now));
     }
 
     /// Records that the upstream closed the connection for its own reasons, such as a shutdown.
     pub fn was_lost(&self) {
-        self.upstream.pace().lost(self.upstream.now());
+        self.learn(Pace::lost);
+    }
+
+    fn learn(&self, record: impl FnOnce(&mut Pace, Moment)) {
+        if !self.is_for_reader {
+            record(&mut self.upstream.pace(), self.upstream.now());
+        }
     }
 }
 
@@ -247,6 +297,42 @@ mod tests {
         let start = Instant::now();
         upstreams.call("feed.example:443", &flow("f")).await;
         assert_eq!(start.elapsed().as_secs(), 50);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_request_of_a_reader_delays_no_feed() {
+        let (upstreams, start) = (Upstreams::new(BTreeMap::new()), Instant::now());
+        for _ in 0..5 {
+            let call = upstreams.call_for_reader("h:1").await;
+            call.was_refused(Duration::from_secs(20));
+            call.was_rejected();
+            call.was_closed();
+            call.was_lost();
+        }
+        for _ in 0..100 {
+            upstreams.call("h:1", &flow("f")).await;
+        }
+        assert_eq!(start.elapsed(), Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_reader_passes_waiting_feeds_but_shares_the_configured_limit_with_them() {
+        let upstreams = Upstreams::new([("h".to_owned(), "2/10s".parse().unwrap())].into());
+        let (f, start) = (flow("f"), Instant::now());
+        upstreams.call("h:1", &f).await.was_refused(Duration::from_secs(15));
+        let feed = async {
+            upstreams.call("h:1", &f).await;
+            start.elapsed().as_secs()
+        };
+        let readers = async {
+            let mut seconds = Vec::new();
+            for _ in 0..3 {
+                upstreams.call_for_reader("h:1").await;
+                seconds.push(start.elapsed().as_secs());
+            }
+            seconds
+        };
+        assert_eq!(tokio::join!(feed, readers), (20, vec![0, 10, 10]));
     }
 
     #[tokio::test(start_paused = true)]

@@ -204,7 +204,7 @@ impl Sources {
             let mut values = fixed_values(document, secrets, position)?;
             // The wait for a turn can outlast a token or a signature, so these are filled in afterwards.
             let call = match upstream_address(document, |name| values.value(name)) {
-                Some(address) => Some(self.upstreams.call(&address, &document.id).await),
+                Some(address) => Some(self.upstreams.call_for(&address, document).await),
                 None => None,
             };
             let mut tokens = Vec::new();
@@ -300,7 +300,7 @@ impl Sources {
     async fn turn(&self, call: Option<ConnectionAttempt>, address: &str, document: &Document) -> ConnectionAttempt {
         match call {
             Some(call) => call,
-            None => self.upstreams.call(address, &document.id).await,
+            None => self.upstreams.call_for(address, document).await,
         }
     }
 

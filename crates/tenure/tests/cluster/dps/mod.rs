@@ -6,6 +6,7 @@ mod cases;
 mod connectors;
 mod example;
 mod legacy;
+mod pacing;
 mod reach;
 mod restart;
 mod serve;
