@@ -48,9 +48,9 @@ const MAX_DOUBLINGS: u64 = 8;
 const MIN_CLOSED_CONNECTIONS: usize = 3;
 const RATE_WINDOW: Duration = Duration::from_secs(1);
 
-/// When an upstream rate-limits one flow, its other flows also wait, but for at most this long. The wait is capped
-/// because the limit may apply only to the first flow's customer.
-const MAX_SHARED_DELAY: Duration = Duration::from_secs(60);
+/// When an upstream tells only one flow to wait, its other flows wait for at most this long. The response to the next
+/// flow then shows whether the delay applies to all clients.
+const MAX_UNCONFIRMED_DELAY: Duration = Duration::from_secs(1);
 
 /// Decides when new connections to one upstream may be opened.
 #[derive(Clone, Debug, Default)]
@@ -70,6 +70,8 @@ pub struct Pace {
     ramp_started: Option<Moment>,
     /// When a connection was last refused.
     refused: Option<Moment>,
+    /// The flow that was refused last, unless the upstream has accepted a connection since then.
+    refused_flow: Option<FlowId>,
     /// The upstream asked for no new connections before this time.
     silent_until: Moment,
     /// The flows that were individually told to wait, and until when.
@@ -134,17 +136,29 @@ impl Pace {
         self.silent_until = self.silent_until.max(now.after(wait));
     }
 
-    /// Records that the upstream rate-limited `flow` and asked it to wait for `wait`. The limit may apply to that flow
-    /// alone, so the other flows wait for at most `MAX_SHARED_DELAY`.
-    pub fn refused_one(&mut self, now: Moment, flow: &FlowId, wait: Duration) {
+    /// Records that the upstream refused `flow` and asked it to wait for `wait`.
+    ///
+    /// The refusal may concern only that flow's account or path. The other flows therefore wait for `shared` only if
+    /// the upstream has refused two different flows in a row.
+    pub fn refused_one(&mut self, now: Moment, flow: &FlowId, wait: Duration, shared: Duration) {
         if now.since(self.pruned_at) >= RATE_WINDOW {
             self.pruned_at = now;
             self.flow_delays.retain(|_, until| *until > now);
         }
-        if wait > MAX_SHARED_DELAY {
+        let is_confirmed = self.refused_flow.replace(flow.clone()).is_some_and(|previous| previous != *flow);
+        let shared = if is_confirmed { shared } else { shared.min(MAX_UNCONFIRMED_DELAY) };
+        if wait > shared {
             self.flow_delays.insert(flow.clone(), now.after(wait));
         }
-        self.refused(now, wait.min(MAX_SHARED_DELAY));
+        self.refused(now, shared);
+    }
+
+    /// Records that a connection that was opened at `opened` has received its first data.
+    pub fn accepted(&mut self, opened: Moment) {
+        // An older connection does not show whether the upstream still accepts new ones.
+        if self.refused.is_none_or(|refused| opened > refused) {
+            self.refused_flow = None;
+        }
     }
 
     /// Returns how much longer `flow` has been asked to wait, if at all.
@@ -360,6 +374,24 @@ mod tests {
         assert_eq!(pace.throttle(Moment(2000)), Some(Throttle::Requested(Duration::from_secs(59))));
         assert_eq!(pace.open(Moment(2000)), Err(Moment(61_000)));
         assert_eq!(pace.open(Moment(61_000)), Ok(()));
+    }
+
+    #[test]
+    fn all_flows_wait_only_after_two_different_flows_were_refused_in_a_row() {
+        let wait = Duration::from_secs(30);
+        let [a, b] = ["a", "b"].map(|id| FlowId::new(id).unwrap());
+        for (second, accepted, others_wait_until) in
+            [(&b, None, 35_000), (&b, Some(500), 35_000), (&b, Some(3000), 6000), (&a, None, 6000)]
+        {
+            let mut pace = Pace::default();
+            pace.refused_one(Moment(1000), &a, wait, wait);
+            assert_eq!((pace.open(Moment(1000)), pace.delay_for(Moment(1000), &a)), (Err(Moment(2000)), Some(wait)));
+            if let Some(opened) = accepted {
+                pace.accepted(Moment(opened));
+            }
+            pace.refused_one(Moment(5000), second, wait, wait);
+            assert_eq!(pace.open(Moment(5000)), Err(Moment(others_wait_until)), "{second} after {accepted:?}");
+        }
     }
 
     #[test]

@@ -15,6 +15,8 @@ pub const ERROR_BODY_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_RETRY_AFTER_DELAY: Duration = Duration::from_secs(24 * 3600);
 /// Upper limit for the `Retry-After` delay of a 503 response. The server may recover sooner than it estimated.
 const MAX_OUTAGE_DELAY: Duration = Duration::from_secs(60);
+/// Upper limit for the time that other flows wait. A refusal may apply only to the customer whose flows received it.
+const MAX_SHARED_DELAY: Duration = Duration::from_secs(60);
 
 /// The status and relevant headers of an error response.
 pub struct HttpErrorResponse<'a> {
@@ -33,7 +35,9 @@ impl HttpErrorResponse<'_> {
     pub fn apply_backoff(&self, call: &ConnectionAttempt, flow: &FlowId) {
         crate::unauthorized::report_status(self.status);
         if let Some(wait) = self.wait() {
-            if self.status == 429 { call.was_rate_limited(flow, wait) } else { call.was_refused(wait) }
+            // Exchanges ban a client's address with status 418, and extend the ban after each further request.
+            let shared = if self.status == 418 { wait } else { wait.min(MAX_SHARED_DELAY) };
+            call.was_told_to_wait(flow, wait, shared);
         }
     }
 

@@ -212,7 +212,9 @@ impl ConnectionAttempt {
 
     /// Records that data was received.
     pub fn received_data(&mut self) {
-        self.has_data = true;
+        if !std::mem::replace(&mut self.has_data, true) {
+            self.learn(|pace, _| pace.accepted(self.opened));
+        }
     }
 
     /// Records that the upstream refused the connection because it is overloaded, and asked clients to wait for the
@@ -221,10 +223,10 @@ impl ConnectionAttempt {
         self.learn(|pace, now| pace.refused(now, wait));
     }
 
-    /// Records that the upstream refused the connection with a rate limit (429), and asked for a delay of `wait`.
-    /// Unlike an overload, the limit may apply to this flow only.
-    pub(crate) fn was_rate_limited(&self, flow: &FlowId, wait: Duration) {
-        self.learn(|pace, now| pace.refused_one(now, flow, wait));
+    /// Records that the upstream's response asked `flow` for a delay of `wait`. If the upstream turns out to refuse
+    /// other flows too, all flows wait for `shared`.
+    pub(crate) fn was_told_to_wait(&self, flow: &FlowId, wait: Duration, shared: Duration) {
+        self.learn(|pace, now| pace.refused_one(now, flow, wait, shared));
     }
 
     /// Records that the upstream closed the connection because of something that the client did. If that happens soon
@@ -254,22 +256,45 @@ impl ConnectionAttempt {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error_response::HttpErrorResponse;
 
     fn flow(id: &str) -> FlowId {
         FlowId::new(id).unwrap()
     }
 
+    /// Waits for the flow's turn, and responds with an error and a `Retry-After` of one hour.
+    async fn refuse(upstreams: &Upstreams, id: &str, status: u16) {
+        let call = upstreams.call("h:1", &flow(id)).await;
+        let response = HttpErrorResponse { status, phrase: "", retry_after: Some("3600"), location: None };
+        response.apply_backoff(&call, &flow(id));
+    }
+
     #[tokio::test(start_paused = true)]
-    async fn what_one_customer_is_refused_others_get_after_a_minute() {
-        let upstreams = Upstreams::new(BTreeMap::new());
-        upstreams.call("h:1", &flow("bad")).await.was_rate_limited(&flow("bad"), Duration::from_secs(3600));
-        let start = Instant::now();
-        upstreams.call("h:1", &flow("good")).await;
-        assert_eq!(start.elapsed().as_secs(), 60);
-        let detail = upstreams.blocker("h:1", &flow("bad")).unwrap().detail;
-        assert_eq!(detail, "h:1 refused this flow and asked it to wait; retrying in 3540 s");
-        upstreams.call("h:1", &flow("bad")).await;
-        assert_eq!(start.elapsed().as_secs(), 3600);
+    async fn a_long_delay_for_one_flow_holds_up_the_others_for_a_second() {
+        for (status, seconds) in [(429, 3600), (503, 60), (403, 3600)] {
+            let (upstreams, start) = (Upstreams::new(BTreeMap::new()), Instant::now());
+            refuse(&upstreams, "bad", status).await;
+            upstreams.call("h:1", &flow("good")).await.received_data();
+            assert_eq!(start.elapsed().as_secs(), 1, "{status}");
+            let detail = upstreams.blocker("h:1", &flow("bad")).unwrap().detail;
+            assert_eq!(detail, format!("h:1 refused this flow and asked it to wait; retrying in {} s", seconds - 1));
+            refuse(&upstreams, "also-bad", status).await;
+            upstreams.call("h:1", &flow("good")).await;
+            assert_eq!(start.elapsed().as_secs(), 2, "{status}");
+            upstreams.call("h:1", &flow("bad")).await;
+            assert_eq!(start.elapsed().as_secs(), seconds, "{status}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_host_that_refuses_two_flows_in_a_row_is_left_alone_by_all() {
+        for (status, seconds) in [(429, 61), (503, 61), (418, 3601)] {
+            let (upstreams, start) = (Upstreams::new(BTreeMap::new()), Instant::now());
+            refuse(&upstreams, "a", status).await;
+            refuse(&upstreams, "b", status).await;
+            upstreams.call("h:1", &flow("c")).await;
+            assert_eq!(start.elapsed().as_secs(), seconds, "{status}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,6 +1,6 @@
 //! Tests that the readers of `serve` sinks and the feeds of the same host do not delay each other.
 
-use serde_json::json;
+use serde_json::{Value, json};
 use tenure_testbed::upstream::Upstream;
 
 use super::serve::{TOKEN, serve};
@@ -31,8 +31,13 @@ async fn a_reader_neither_causes_nor_waits_for_the_backoff_of_a_host() {
     }
     assert_eq!([read("a").await, read("b").await, read("a").await, read("c").await], [502, 502, 502, 200]);
 
-    // The readers' errors have not delayed this feed, but the feed's own error pauses the host for all feeds.
-    node.apply(&flow(json!({ "http": http("busy") }), json!({}), json!({}))).await;
-    node.reports("403 Forbidden").await;
+    // The readers' errors have not delayed these feeds, but the feeds' own errors pause the host for all feeds.
+    for id in ["f", "g"] {
+        let mut feed = flow(json!({ "http": http("busy") }), json!({}), json!({}));
+        feed["id"] = json!(id);
+        node.apply(&feed).await;
+        let is_refused = |flow: Value| flow.to_string().contains("403 Forbidden");
+        node.until("the feed is refused", async || node.api.flow(id).await.is_ok_and(is_refused)).await;
+    }
     assert_eq!(read("c").await, 200);
 }

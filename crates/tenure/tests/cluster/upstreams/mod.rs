@@ -5,5 +5,6 @@ mod examples;
 mod hang;
 mod host;
 mod public;
+mod retry_after;
 mod rules;
 mod told;

@@ -1,0 +1,31 @@
+//! Tests a host that tells one of its flows to wait.
+
+use std::time::Duration;
+
+use serde_json::json;
+use tenure_testbed::upstream::Upstream;
+
+use crate::support::node::{Node, flow, records};
+
+#[tokio::test]
+async fn a_long_retry_after_delays_only_the_flow_that_received_it() {
+    let upstream = Upstream::start(|mut client| match client.request().starts_with("GET /limited ") {
+        true => client.respond("429 Too Many Requests\r\nretry-after: 3600", ""),
+        false => client.respond("200 OK", records([1])),
+    });
+    let reading = |id: &str, path: &str| {
+        let source = json!({ "http": { "url": upstream.url("http") + path }, "finite": true });
+        let mut document = flow(source, json!({}), json!({ "seq": "/seq" }));
+        document["id"] = json!(id);
+        document
+    };
+    let node = Node::running(&reading("f", "limited")).await;
+    node.reports("429 Too Many Requests").await;
+    node.apply(&reading("g", "free")).await;
+    assert_eq!(node.rows("seq", 1).await, ["1"]);
+    let times = upstream.times();
+    assert!(times[1] - times[0] < Duration::from_secs(45), "the other flow waited for {:?}", times[1] - times[0]);
+
+    assert_eq!(node.reports("refused this flow and asked it to wait").await["code"], "paced");
+    assert_eq!(upstream.requests().len(), 2);
+}
