@@ -60,7 +60,7 @@ pub type Fences = BTreeMap<String, Fence>;
 
 /// Returns the finding for a sink that has no fence table.
 pub fn no_table() -> Finding {
-    Finding::note("no_fence_table", TABLE, "the table does not exist", "no flow has ever claimed this sink")
+    Finding::unchecked("no_fence_table", TABLE, "the table does not exist", "no flow has ever claimed this sink")
 }
 
 impl Fence {

@@ -30,13 +30,16 @@ pub struct Finding {
     pub what: String,
     /// The suggested action, or a likely explanation.
     pub remedy: String,
+    /// True for a note about something that the check skipped or could not decide. The note may hide a violation.
+    #[serde(rename = "unchecked", skip_serializing_if = "std::ops::Not::not")]
+    pub is_unchecked: bool,
 }
 
 impl Finding {
     /// Creates a finding for a violated guarantee.
     pub fn violation(code: &'static str, place: &str, what: impl Into<String>, remedy: &str) -> Finding {
         let (what, remedy, place) = (what.into(), remedy.to_owned(), place.to_owned());
-        Finding { weight: Weight::Violation, code, flow: None, place, what, remedy }
+        Finding { weight: Weight::Violation, code, flow: None, place, what, remedy, is_unchecked: false }
     }
 
     /// Creates an informational finding.
@@ -44,15 +47,21 @@ impl Finding {
         Finding { weight: Weight::Note, ..Finding::violation(code, place, what, remedy) }
     }
 
+    /// Creates a note about something that the check skipped or could not decide.
+    pub fn unchecked(code: &'static str, place: &str, what: impl Into<String>, remedy: &str) -> Finding {
+        Finding { is_unchecked: true, ..Finding::note(code, place, what, remedy) }
+    }
+
     /// Attributes the finding to a flow.
     pub fn of(self, flow: &str) -> Finding {
         Finding { flow: Some(flow.to_owned()), ..self }
     }
 
-    /// Downgrades the finding to a note if `excuse` gives a possible explanation, which then replaces the remedy.
+    /// Downgrades the finding to a note if `excuse` gives a possible explanation, which then replaces the remedy. The
+    /// note counts as unchecked, because nothing proves that explanation.
     pub fn unless(self, excuse: Option<&str>) -> Finding {
         match excuse {
-            Some(excuse) => Finding { weight: Weight::Note, remedy: excuse.to_owned(), ..self },
+            Some(excuse) => Finding { weight: Weight::Note, is_unchecked: true, remedy: excuse.to_owned(), ..self },
             None => self,
         }
     }
@@ -101,7 +110,7 @@ mod tests {
         assert_eq!(finding.to_string(), "f: t.n: 17 is missing; ask the feed");
         let noted = finding.unless(Some("it was rejected"));
         assert_eq!((noted.weight, noted.remedy.as_str()), (Weight::Note, "it was rejected"));
-        assert!(!noted.is_violation());
+        assert!(!noted.is_violation() && noted.is_unchecked);
     }
 
     #[test]

@@ -84,7 +84,7 @@ pub fn judge(target: &CheckedSink, facts: &SinkFacts, cluster: Option<&KnownClus
     for (table, tallies) in target.tables.iter().zip(&facts.tables) {
         if tallies.is_none() {
             let what = "the table does not exist";
-            findings.push(Finding::note(
+            findings.push(Finding::unchecked(
                 "no_table",
                 &table.name,
                 what,
@@ -107,7 +107,7 @@ pub fn judge(target: &CheckedSink, facts: &SinkFacts, cluster: Option<&KnownClus
         findings.extend(roster::compare_with_documents(&documented, &begun, fences));
     } else if fences.values().any(|fence| fence.position.is_some()) {
         let what = "rows were not compared with the fences' positions";
-        findings.push(Finding::note(
+        findings.push(Finding::unchecked(
             "not_compared",
             fence::TABLE,
             what,
@@ -118,7 +118,7 @@ pub fn judge(target: &CheckedSink, facts: &SinkFacts, cluster: Option<&KnownClus
     if let Some(moved) = &facts.moved {
         allow_for_writes(moved, &mut findings);
     }
-    findings.sort_by_key(|finding| finding.weight);
+    findings.sort_by_key(|finding| (finding.weight, !finding.is_unchecked));
     Report { flows: lines.lines, findings }
 }
 
@@ -148,12 +148,9 @@ fn allow_for_writes(moved: &BTreeSet<String>, findings: &mut Vec<Finding>) {
             "suspend a flow to check its last row too",
         )
     };
-    findings.push(Finding::note(
-        "no_snapshot",
-        fence::TABLE,
-        format!("the server does not support snapshot reads; {what}"),
-        remedy,
-    ));
+    let what = format!("the server does not support snapshot reads; {what}");
+    findings
+        .push(Finding { is_unchecked: !moved.is_empty(), ..Finding::note("no_snapshot", fence::TABLE, what, remedy) });
 }
 
 /// Returns the flows whose rejected records the caller must read before calling [`judge`]. Each flow is paired with the
@@ -289,7 +286,7 @@ mod tests {
             [&kept[..], &[found("short_of_the_fence", "busy"), found("past_the_fence", "busy")]].concat();
         allow_for_writes(&["busy".to_owned()].into(), &mut findings);
         let note = findings.pop().unwrap();
-        assert!(note.code == "no_snapshot" && !note.is_violation() && note.what.ends_with(": busy"), "{note}");
+        assert!(note.code == "no_snapshot" && note.is_unchecked && note.what.ends_with(": busy"), "{note}");
         assert_eq!(findings, kept);
     }
 

@@ -104,7 +104,7 @@ impl<'a> CheckedRows<'a> {
     fn unattributed(&self) -> Vec<Finding> {
         let Some(per) = &self.table.per else { return Vec::new() };
         let place = format!("{}.{per}", self.table.name);
-        let note = |what: String, remedy: &str| Finding::note("rows_of_no_flow", &place, what, remedy);
+        let note = |what: String, remedy: &str| Finding::unchecked("rows_of_no_flow", &place, what, remedy);
         let named = self.tallies.iter().filter_map(|(group, tally)| Some((group.as_deref()?, tally.rows)));
         let unknown: Vec<(&str, i64)> = named.filter(|(group, _)| self.flow_of(Some(group)).is_none()).collect();
         let mut notes = Vec::new();
@@ -115,7 +115,9 @@ impl<'a> CheckedRows<'a> {
                 true => {
                     "if the column holds a parameter and not the flow's ID, pass the flow or catalog documents with -f"
                 }
-                false => "they belong to a removed flow, or were not written by Tenure",
+                false => {
+                    "they belong to a removed flow or were not written by Tenure, or --per must name another column"
+                }
             };
             notes.push(note(format!("{rows} could not be matched to a flow: {values}"), remedy));
         }
@@ -142,7 +144,8 @@ impl<'a> CheckedRows<'a> {
             }
             _ => return None,
         };
-        Some(Finding::note("shared_table", name, what, "specify the column that identifies the flow with --per COLUMN"))
+        let remedy = "pass --per COLUMN, where the column holds each flow's ID or the value of one of its params";
+        Some(Finding::unchecked("shared_table", name, what, remedy))
     }
 
     fn unfenced(&self, fence: Option<&Fence>, tally: &Tally) -> Option<Finding> {

@@ -35,6 +35,7 @@ Examples:
   tenure verify -f feeds.yaml --sequence seq --per feed
                                                also check each feed for gaps and duplicates
   tenure verify -f catalog.yaml --sequence seq check the flows that the cluster has for a catalog
+  tenure verify -f feeds.yaml --strict         also fail if something could not be checked
   tenure verify -f feeds.yaml --cluster        also compare the fences with the cluster's assignments
   tenure verify -f feeds.yaml --watch 60s      check for a minute that no fence or position moves backwards
   tenure verify -f feeds.yaml --install-audit  print the SQL for an audit trail; add --apply to run it
@@ -47,16 +48,20 @@ A fence row is Tenure's own record of a flow in the sink: it holds the fencing t
 The command always checks that fence rows are well-formed. With flow documents, it also checks that no
 flow has rows without a fence row or a position without rows, and that the last row matches the fence's
 position, because one transaction writes both. That comparison needs a column that holds the position as
-an integer; a note tells you if it was skipped.
+an integer.
 
 All data is read in one snapshot, which locks no rows and does not block writers. No check can detect
 records that are missing before the first row or after the last one.
 
-A violation cannot occur in a sink that only Tenure writes to. A note can have a harmless explanation.
+A violation cannot occur in a sink that only Tenure writes to. A note has a known or harmless cause.
+An unchecked item is something that the command skipped or could not decide, so it may hide a violation.
 
 Exit codes: 0 no violations; 1 a violation, or a sink rejected a query; 2 invalid usage; 3 a file, table,
 column, secret or catalog was not found; 4 a catalog's flows do not have its document's kind of sink;
-5 a sink or the cluster cannot be reached.";
+5 a sink or the cluster cannot be reached; 6 something could not be checked, and --strict was given.";
+
+/// The exit code of an incomplete check with `--strict`.
+const INCOMPLETE_EXIT_CODE: u8 = 6;
 
 /// The arguments of `tenure verify`.
 #[derive(Args)]
@@ -93,6 +98,9 @@ pub(super) struct Verify {
     /// Also compare each fence with the flow's current holder, as reported by the cluster (see --server).
     #[arg(long, conflicts_with = "mode", help_heading = "Checks")]
     cluster: bool,
+    /// Exit with code 6 if no violation was found, but something could not be checked.
+    #[arg(long, conflicts_with_all = ["install_audit", "remove_audit"], help_heading = "Checks")]
+    strict: bool,
     /// Poll the sinks for this long, such as 60s, and check that fences and positions never move backwards.
     #[arg(long, value_name = "SPAN", help_heading = "Checks")]
     watch: Option<Span>,
@@ -192,7 +200,17 @@ impl Verify {
             }
         }
         output::reports(client.format, &reports, self.all)?;
-        failures.end()
+        self.conclude(reports.iter().flat_map(|it| &it.report.findings), failures)
+    }
+
+    /// Chooses the exit code. A violation comes first, then a sink that failed, and then an incomplete check.
+    fn conclude<'f>(&self, findings: impl IntoIterator<Item = &'f Finding>, failures: Failures) -> Result<(), Failure> {
+        let counts = FindingCounts::of(findings);
+        if counts.violations > 0 {
+            return Err(Failure::Reported(1));
+        }
+        failures.end()?;
+        if self.strict && counts.unchecked > 0 { Err(Failure::Reported(INCOMPLETE_EXIT_CODE)) } else { Ok(()) }
     }
 
     async fn report(&self, client: &Client, target: &CheckedSink) -> Result<output::SinkReport, Failure> {
@@ -255,15 +273,40 @@ impl From<VerifyError> for Failure {
     }
 }
 
-/// Returns a failure with exit code 1 if any finding is a violation.
-fn fail_on_violation<'f>(findings: impl IntoIterator<Item = &'f Finding>) -> Result<(), Failure> {
-    if findings.into_iter().any(Finding::is_violation) { Err(Failure::Reported(1)) } else { Ok(()) }
+/// The number of findings of each kind. `notes` does not include the unchecked ones.
+#[derive(Default)]
+struct FindingCounts {
+    violations: usize,
+    unchecked: usize,
+    notes: usize,
 }
 
-/// Summarises findings, such as `no violations`, `1 violation` or `2 violations and 1 note`.
+impl FindingCounts {
+    fn of<'f>(findings: impl IntoIterator<Item = &'f Finding>) -> FindingCounts {
+        let mut counts = FindingCounts::default();
+        for finding in findings {
+            if finding.is_violation() {
+                counts.violations += 1;
+            } else if finding.is_unchecked {
+                counts.unchecked += 1;
+            } else {
+                counts.notes += 1;
+            }
+        }
+        counts
+    }
+}
+
+/// Summarises findings, such as `no violations`, `2 violations and 1 note` or `incomplete check (1 unchecked item)`.
+/// Only a complete check reports `no violations`.
 fn summarise<'f>(findings: impl IntoIterator<Item = &'f Finding>) -> String {
-    let (violations, notes): (Vec<&Finding>, Vec<&Finding>) = findings.into_iter().partition(|f| f.is_violation());
-    match (violations.len(), notes.len()) {
+    let FindingCounts { violations, unchecked, notes } = FindingCounts::of(findings);
+    if unchecked > 0 {
+        let found = if violations > 0 { format!("{}; ", show::count(violations, "violation")) } else { String::new() };
+        let notes = if notes > 0 { format!(", {}", show::count(notes, "note")) } else { String::new() };
+        return format!("{found}incomplete check ({}{notes})", show::count(unchecked, "unchecked item"));
+    }
+    match (violations, notes) {
         (0, 0) => "no violations".to_owned(),
         (0, n) => format!("no violations, {}", show::count(n, "note")),
         (n, 0) => show::count(n, "violation"),

@@ -49,5 +49,6 @@ mod twelve_jobs;
 mod upstreams;
 mod verify;
 mod verify_bed;
+mod verify_excuses;
 mod verify_live;
 mod verify_offsets;

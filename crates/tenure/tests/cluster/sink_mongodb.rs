@@ -57,7 +57,7 @@ async fn feeds_outlive_a_killed_node_and_verify_finds_what_somebody_does_to_them
     says(bed, "verify -f flows.json --sequence number --per feed", 3, "has a usable value in the field number");
     says(bed, "verify -f flows.json --install-audit", 1, "requires triggers");
     trades.update_one(doc! { "seq": 4 }, doc! { "$set": { "seq": 7 } }).await.unwrap();
-    says(bed, verify, 1, "1 violation and 1 note");
+    says(bed, verify, 1, "1 violation; incomplete check (1 unchecked item)");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

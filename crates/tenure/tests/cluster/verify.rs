@@ -328,7 +328,7 @@ fn a_watch_says_what_it_does_not_look_at() {
         let watch = |args: &[&str]| check_text(&[&bed.address()[..], &["--watch", "10ms"], args].concat());
         let (code, output) = watch(&["--table", "t"]);
         assert!(code == 0 && output.contains("no flow has ever claimed this sink"), "{output}");
-        assert!(output.contains("no violations, 1 note"), "the note is printed once, not on every poll: {output}");
+        assert!(output.contains("(1 unchecked item)"), "the note is printed once, not on every poll: {output}");
         assert_eq!(watch(&["--table", "nosuch"]).0, 3);
         assert_eq!(watch(&["--table", "t", "--sequence", "n"]).0, 2, "--watch does not read rows");
         assert_eq!(watch(&["--table", "t", "--per", "n"]).0, 2);

@@ -127,7 +127,7 @@ impl<'a> CheckedRows<'a> {
         if has_unattributed_rows && !gone.is_empty() {
             let what = format!("no rows were found for {}", some_of(gone.iter().map(|known| &known.id), "flow"));
             let remedy = "some rows match no flow and may be the missing ones; check that --per names the right column";
-            return vec![Finding::note("short_of_the_fence", &self.table.name, what, remedy)];
+            return vec![Finding::unchecked("short_of_the_fence", &self.table.name, what, remedy)];
         }
         let lost = |known: &DocumentedFlow| {
             let what = format!("the flow has no rows, but the fence's position is {}", self.position(known)?);
@@ -168,7 +168,7 @@ impl<'a> CheckedRows<'a> {
         }
         let note = |(why, flows): (&str, Vec<&str>)| {
             let what = format!("rows were not compared with the fence's position: {}", some_of(flows, "flow"));
-            Finding::note("not_compared", &self.table.name, what, why)
+            Finding::unchecked("not_compared", &self.table.name, what, why)
         };
         flows.into_iter().map(note).collect()
     }

@@ -50,7 +50,7 @@ impl<'a> CheckedRows<'a> {
             findings.extend(found.map(|it| it.unless(self.excuse(known, partition, &next)).of(&known.id)));
         }
         findings.extend(skipped.into_iter().map(|((what, why), flows)| {
-            Finding::note("not_compared", &self.table.name, format!("{what}: {}", some_of(flows, "flow")), why)
+            Finding::unchecked("not_compared", &self.table.name, format!("{what}: {}", some_of(flows, "flow")), why)
         }));
         findings
     }

@@ -11,7 +11,7 @@ use super::{
         format::Format,
         show,
     },
-    Verify, about, batches_of, fail_on_violation, output, summarise,
+    Verify, about, batches_of, output, summarise,
 };
 
 /// The result of checking one sink's audit trail.
@@ -35,8 +35,7 @@ pub(super) async fn check(args: &Verify, format: Format, targets: &[CheckedSink]
         Format::Table => all.iter().try_for_each(print_result)?,
         Format::Json | Format::Ndjson => show::list(format, &all, &all)?,
     }
-    fail_on_violation(all.iter().flat_map(|judged| &judged.findings))?;
-    failures.end()
+    args.conclude(all.iter().flat_map(|judged| &judged.findings), failures)
 }
 
 async fn judge(args: &Verify, target: &CheckedSink) -> Result<AuditResult, Failure> {

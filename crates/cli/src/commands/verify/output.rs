@@ -13,7 +13,7 @@ use tenure_verify::{
 
 use super::{
     super::{failure::Failure, format::Format, show},
-    fail_on_violation, summarise,
+    FindingCounts, summarise,
 };
 
 /// Maximum number of flows to list per sink without `--all`. Flows with findings come first.
@@ -32,17 +32,20 @@ pub(super) struct SinkReport {
 }
 
 pub(super) fn reports(format: Format, reports: &[SinkReport], all: bool) -> Result<(), Failure> {
-    let findings = || reports.iter().flat_map(|output| &output.report.findings);
     match format {
         Format::Json => {
-            let violations = findings().filter(|finding| finding.is_violation()).count();
-            let notes = findings().count() - violations;
-            show::json(format, &json!({ "sinks": reports, "violations": violations, "notes": notes }))?;
+            let FindingCounts { violations, unchecked, notes } =
+                FindingCounts::of(reports.iter().flat_map(|output| &output.report.findings));
+            // An unchecked finding has the weight `note`, so the field `notes` counts it too.
+            let notes = notes + unchecked;
+            show::json(
+                format,
+                &json!({ "sinks": reports, "violations": violations, "notes": notes, "unchecked": unchecked }),
+            )
         }
-        Format::Ndjson => show::list(format, &(), &of_sinks(reports))?,
-        Format::Table => reports.iter().try_for_each(|output| report(output, all))?,
+        Format::Ndjson => show::list(format, &(), &of_sinks(reports)),
+        Format::Table => reports.iter().try_for_each(|output| report(output, all)),
     }
-    fail_on_violation(findings())
 }
 
 /// A finding with the name of its sink, for NDJSON output.
@@ -79,6 +82,7 @@ pub(super) fn findings(findings: &[Finding]) -> Result<(), Failure> {
     for finding in findings.iter().take(MAX_LISTED_FINDINGS) {
         let text = match finding.is_violation() {
             true => format!("{} {finding}", "violation:".red().bold()),
+            false if finding.is_unchecked => format!("{} {finding}", "unchecked:".yellow().bold()),
             false => format!("{} {finding}", "note:".yellow()),
         };
         show::styled(&text)?;

@@ -23,7 +23,7 @@ use super::{
         format::Format,
         show,
     },
-    Verify, about, batches_of, fail_on_violation, output, summarise,
+    Verify, about, batches_of, output, summarise,
 };
 
 /// A sink that is being watched, with its fence rows from the last successful poll.
@@ -97,8 +97,7 @@ pub(super) async fn watch(
             )?;
         }
     }
-    fail_on_violation(&sum.findings)?;
-    failures.end()
+    args.conclude(&sum.findings, failures)
 }
 
 async fn poll(args: &Verify, all: &mut [Watched<'_>], start: Instant) -> Sample {

@@ -65,7 +65,9 @@ async fn a_catalog_runs_and_can_be_explained_tried_tailed_and_verified(feed: &To
     }
     stores(&node, 1..=last).await;
     assert!(!node.log().contains("uses the flow's client ID"), "`tenure try` has not taken over the flow's session");
-    assert!(succeeds(&node, "verify -f c.json").contains("no violations"));
+    // MQTT messages have no offsets to check.
+    let summary = if matches!(feed, Topic::Mqtt(_)) { "rows: incomplete check" } else { "rows: no violations" };
+    assert!(succeeds(&node, "verify -f c.json").contains(summary));
 }
 
 for_brokers!(the_latest_position_survives_a_crash_and_a_seek_changes_it: nats, kafka);

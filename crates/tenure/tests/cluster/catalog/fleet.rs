@@ -88,7 +88,7 @@ async fn flows_follow_a_table_and_no_wrong_answer_stops_them() {
     manual_changes_are_respected(bed, all).await;
     let feeds = bed.all_feeds();
     bed.close(&feeds).await;
-    says(bed, "verify --url-env PG_URL --table trades --sequence seq --per feed", 0, "no violations");
+    says(bed, "verify --url-env PG_URL --table trades --sequence seq --per feed", 0, "rows: incomplete check (");
     an_empty_table(bed, all).await;
 }
 

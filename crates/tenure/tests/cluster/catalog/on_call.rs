@@ -128,7 +128,7 @@ async fn verify_takes_a_catalog_document_and_finds_only_real_damage() {
     let (code, text) = tenure(bed, "verify -f customers.json --sequence seq --cluster");
     assert!(code == 0 && text.ends_with(" rows: no violations\n") && text.contains("by the column feed"), "{text}");
     let bare = "verify --url-env PG_URL --table trades --sequence seq --per feed";
-    says(bed, bare, 0, "no violations, 2 notes");
+    says(bed, bare, 0, "rows: incomplete check (2 unchecked items)");
     says(bed, "explain customers.json", 0, "exactly once");
 
     let feed = bed.server.name(6).to_owned();

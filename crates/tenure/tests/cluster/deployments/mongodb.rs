@@ -175,7 +175,7 @@ async fn the_driver_prints_no_panic_at_shutdown() {
     // command.
     node.write("url", format!("{}/feeds?maxIdleTimeMS=1", server.url()));
     for _ in 0..100 {
-        let output = prints(&node, "verify --url-file url", 0, "no violations");
+        let output = prints(&node, "verify --url-file url", 0, "no flow has ever claimed this sink");
         assert!(!output.contains("panicked"), "{output}");
     }
 }

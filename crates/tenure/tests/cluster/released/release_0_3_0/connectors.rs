@@ -49,7 +49,8 @@ async fn move_back_and_forth(feed: &Topic, sink: Value) {
     bed.fleet.api(NEW).put(&corrected).await.expect("the document is accepted");
     let replay = command(&bed, NEW, "flow rejected f --replay").output().expect("the command runs");
     assert!(String::from_utf8_lossy(&replay.stdout).contains("3 replayed, 0 rejected again"), "{replay:?}");
-    says(&mut bed, "verify -f f.json --sequence seq", 0, "30 rows: no violations");
+    // The table has no column for offsets, so only the sequence is checked.
+    says(&mut bed, "verify -f f.json --sequence seq", 0, "30 rows: incomplete check (1 unchecked item)");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,0 +1,49 @@
+//! Tests that `tenure verify` excuses only the damage that it can explain, and reports what it could not check.
+
+use serde_json::{Value, json};
+use tenure_testbed::upstream::Upstream;
+
+use crate::support::node::{Node, flow, increasing, records};
+
+/// Runs a command, and asserts that it exits with `code` and prints each of `expected`. Returns its output.
+#[track_caller]
+fn prints(node: &Node, line: &str, code: i32, expected: &[&str]) -> String {
+    let (exit_code, output) = node.cli(line);
+    let is_expected = exit_code == code && expected.iter().all(|part| output.contains(part));
+    assert!(is_expected, "tenure {line}: exit code {exit_code}\n{output}");
+    output
+}
+
+fn run_sql(node: &Node, sql: &str) {
+    let database = rusqlite::Connection::open(node.path("feeds.db")).expect("the sink");
+    database.execute_batch(sql).expect("the statement runs");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_check_that_skips_a_shared_table_is_incomplete_and_fails_with_strict() {
+    let (upstream, node) = (Upstream::sending(records(1..=5)), Node::start().await);
+    let documents = ["f", "g"].map(|id| {
+        let mut document = flow(upstream.tcp(), increasing(), json!({ "seq": "/seq", "feed": { "param": "feed" } }));
+        (document["id"], document["params"]) = (json!(id), json!({ "feed": id }));
+        document
+    });
+    for document in &documents {
+        node.apply(document).await;
+    }
+    node.write("flows.ndjson", documents.each_ref().map(Value::to_string).join("\n"));
+    node.rows("seq", 10).await;
+
+    let verify = "verify -f flows.ndjson --sequence seq";
+    let expected = ["unchecked: t: 2 flows share", "pass --per", "10 rows: incomplete check (1 unchecked item)"];
+    assert!(!prints(&node, verify, 0, &expected).contains("no violations"));
+    prints(&node, &format!("{verify} --strict"), 6, &expected);
+    let report = prints(&node, &format!("{verify} --strict --output json"), 6, &[]);
+    let report: Value = serde_json::from_str(&report).expect("JSON");
+    assert_eq!(["violations", "notes", "unchecked"].map(|name| report[name].as_u64()), [Some(0), Some(1), Some(1)]);
+    let finding = &report["sinks"][0]["findings"][0];
+    assert_eq!((&finding["weight"], &finding["unchecked"]), (&json!("note"), &json!(true)));
+    prints(&node, &format!("{verify} --strict --per feed"), 0, &["10 rows: no violations\n"]);
+
+    run_sql(&node, "UPDATE tenure_flow_fence SET holder = 'me' WHERE flow = 'g'");
+    prints(&node, &format!("{verify} --strict"), 1, &["1 violation; incomplete check (1 unchecked item)"]);
+}
