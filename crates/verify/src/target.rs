@@ -12,6 +12,9 @@ use tenure_pipeline::sink::position_scope;
 
 use crate::broker::{BrokerFlow, OffsetColumns};
 
+/// An additional column of an `s3` sink, for `--per`. It holds the name of each file's folder, which is the flow's ID.
+pub(crate) const S3_FLOW_COLUMN: &str = "_flow";
+
 /// One sink to check.
 #[derive(Clone, PartialEq, Debug)]
 pub struct CheckedSink {
@@ -202,12 +205,33 @@ fn param_in<'s>(spec: &'s Spec, column: &str) -> Option<&'s str> {
     spec.params.get(&column.param)?.plain()
 }
 
-/// Returns the first column to which each flow writes a different parameter value. Any such column identifies the flow.
+/// Returns the value of the parameter that has the same name as `column`, or as the record field that fills the column.
+/// A number and the name `id` are excluded, because a record's own ID could be mistaken for them.
+fn param_named_like<'s>(spec: &'s Spec, column: &str) -> Option<&'s str> {
+    let field = pointer_of(spec, column)?.rsplit('/').next()?;
+    let named = |name: &str| spec.params.get(name).filter(|_| !name.eq_ignore_ascii_case("id"));
+    named(column).or_else(|| named(field))?.plain().filter(|value| value.parse::<i64>().is_err())
+}
+
+/// Returns a column that identifies the flow, preferably one to which each flow writes a different parameter value.
+///
+/// A column that is filled from the records is only likely to hold the parameter of the same name. If it does not, the
+/// check reports that its rows match no flow.
 fn identifying_column(specs: &[&Spec]) -> Option<String> {
-    let is_distinct = |column: &&String| {
-        specs.iter().filter_map(|spec| param_in(spec, column)).collect::<BTreeSet<_>>().len() == specs.len()
+    let first = specs.first()?;
+    let columns = first.sink.table()?.columns;
+    let distinct = |value: for<'s> fn(&'s Spec, &str) -> Option<&'s str>| {
+        let is_distinct = |column: &&String| {
+            specs.iter().filter_map(|spec| value(spec, column)).collect::<BTreeSet<_>>().len() == specs.len()
+        };
+        columns.keys().find(is_distinct).cloned()
     };
-    specs.first()?.sink.table()?.columns.keys().find(is_distinct).cloned()
+    match distinct(param_in) {
+        None if specs.len() == 1 => None,
+        None if matches!(first.sink.database(), Some(Database::S3(_))) => Some(S3_FLOW_COLUMN.to_owned()),
+        None => distinct(param_named_like),
+        found => found,
+    }
 }
 
 /// Returns the column that holds the sequence numbers. This is the column that the user specified, if any. Otherwise it
@@ -341,6 +365,24 @@ pub(crate) mod tests {
         assert_eq!(found.flows[0].params, ["1"], "customer 2 must not be taken for feed 2");
         assert_eq!(table(&specs(&[flow("a", 1, 1), flow("b", 2, 2)].concat())).per.as_deref(), Some("c"));
         assert_eq!(CheckedSink::of(&one_customer, &Claims::default())[0].tables[0].per, None);
+    }
+
+    #[test]
+    fn a_column_or_field_that_is_named_like_a_parameter_identifies_a_catalogs_flows() {
+        let per = |column: &str, ids: &[&str]| {
+            let sink = SQLITE.replace("raw: \"\"", column);
+            let text: String = ids.iter().map(|id| document(id, "/seq", &sink)).collect();
+            CheckedSink::with_catalogs([], &specs(&text), &Claims::default()).remove(0).tables.remove(0).per
+        };
+        assert_eq!(per("feed: /symbol", &["a", "b"]).as_deref(), Some("feed"));
+        assert_eq!(per("name: /data/feed", &["a", "b"]).as_deref(), Some("name"));
+        assert_eq!(per("feed: /symbol, z: { param: feed }", &["a", "b"]).as_deref(), Some("z"));
+        assert_eq!(per("name: /symbol", &["a", "b"]), None);
+        assert_eq!(per("feed: /symbol", &["a"]), None, "a single flow needs no such column");
+        let sink = SQLITE.replace("raw: \"\"", "feed: /symbol");
+        let numbered = ["a", "b"].map(|id| document(id, "/seq", &sink)).concat();
+        let numbered = specs(&numbered.replace("name-of-a", "'1'").replace("name-of-b", "'2'"));
+        assert_eq!(identifying_column(&numbered.iter().collect::<Vec<_>>()), None, "a number may be a record's own ID");
     }
 
     #[test]

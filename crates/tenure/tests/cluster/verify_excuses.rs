@@ -47,3 +47,28 @@ async fn a_check_that_skips_a_shared_table_is_incomplete_and_fails_with_strict()
     run_sql(&node, "UPDATE tenure_flow_fence SET holder = 'me' WHERE flow = 'g'");
     prints(&node, &format!("{verify} --strict"), 1, &["1 violation; incomplete check (1 unchecked item)"]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_catalog_whose_records_name_the_customer_is_checked_for_each_flow() {
+    let upstream = Upstream::start(|mut client| {
+        let symbol = client.line();
+        for seq in 1..=5 {
+            client.send(format!("{}\n", json!({ "symbol": symbol.trim(), "seq": seq })));
+        }
+        client.wait();
+    });
+    let source = json!({ "tcp": { "address": upstream.address.to_string(), "hello": "{customer}\n" } });
+    let mut template = flow(source, increasing(), json!({ "customer": "/symbol", "seq": "/seq" }));
+    (template["id"], template["params"]) = (json!("trades.${customer}"), json!({ "customer": "${customer}" }));
+    let catalog = json!({ "catalog": "customers", "from": { "file": { "path": "feeds.csv" } }, "flow": template });
+    let node = Node::start().await;
+    node.write("feeds.csv", "customer\nacme\nglobex\n");
+    node.write("catalog.json", catalog.to_string());
+    prints(&node, "apply -f catalog.json", 0, &["2 rows"]);
+    node.rows("seq", 10).await;
+
+    let verify = "verify -f catalog.json --sequence seq";
+    prints(&node, verify, 0, &["by the column customer", "10 rows: no violations\n"]);
+    run_sql(&node, "INSERT INTO t (customer, seq) VALUES ('globex', 3)");
+    prints(&node, verify, 1, &["violation: trades.globex: t.seq: 1 duplicate row, the first at 3"]);
+}

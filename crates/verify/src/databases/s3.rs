@@ -20,11 +20,9 @@ use crate::{
     broker::OffsetColumns,
     fence::Fences,
     moment::SinkFacts,
-    target::{CheckedSink, CheckedTable},
+    target::{CheckedSink, CheckedTable, S3_FLOW_COLUMN},
 };
 
-/// An additional column for `--per`. It holds the name of each file's folder, which is the flow's ID.
-const FLOW_COLUMN: &str = "_flow";
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const SETUP: &str = "PRAGMA journal_mode = off; PRAGMA synchronous = off; BEGIN;
     CREATE TABLE tenure_flow_fence (flow, lineage, epoch, attempt, holder, seq, nonce, position, origin, about, at);
@@ -83,7 +81,7 @@ impl OpenS3 {
         table: &CheckedTable,
         flows: &[(FlowId, FileCommit)],
     ) -> Result<(), VerifyError> {
-        let mut columns = vec![FLOW_COLUMN];
+        let mut columns = vec![S3_FLOW_COLUMN];
         let offsets = table.offset_columns().into_iter().flat_map(OffsetColumns::names);
         for name in table.per.iter().chain(offsets).chain(table.sequence.as_ref().map(|it| &it.column)) {
             if !columns.iter().any(|known| known.eq_ignore_ascii_case(name)) {
@@ -112,7 +110,7 @@ impl OpenS3 {
         }
         match columns[1..].iter().find(|wanted| !found.iter().any(|name: &String| name.eq_ignore_ascii_case(wanted))) {
             Some(missing) => Err(VerifyError::Missing(format!(
-                "{} has no column {missing} (it has {} and {FLOW_COLUMN})",
+                "{} has no column {missing} (it has {} and {S3_FLOW_COLUMN})",
                 self.name(),
                 Vec::from_iter(found).join(", ")
             ))),
