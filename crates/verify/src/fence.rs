@@ -10,6 +10,10 @@ use crate::finding::Finding;
 /// The name of the fence table.
 pub const TABLE: &str = "tenure_flow_fence";
 
+/// A seek or a restart from the start sets the `origin` to at least the cluster's lineage, which is a Unix time. A
+/// change of the flow's table or position field only adds one.
+const MIN_REQUESTED_ORIGIN: i64 = 1_000_000_000;
+
 /// A fencing token as it is stored in the sink. Its three parts (lineage, epoch and attempt) are compared in that
 /// order. [`tenure_core::token::Token`] is not used here, because a damaged row may hold values that are invalid for a
 /// token.
@@ -67,6 +71,11 @@ impl Fence {
     /// The position as a number, if it is one.
     pub fn number(&self) -> Option<i64> {
         self.position.as_deref()?.parse().ok()
+    }
+
+    /// Returns whether a user has ever requested a seek, or a restart from the start of the feed.
+    pub(crate) fn has_requested_origin(&self) -> bool {
+        self.origin >= MIN_REQUESTED_ORIGIN
     }
 
     /// Reports any values in the row that no claim or batch could have written.

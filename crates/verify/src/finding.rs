@@ -33,13 +33,25 @@ pub struct Finding {
     /// True for a note about something that the check skipped or could not decide. The note may hide a violation.
     #[serde(rename = "unchecked", skip_serializing_if = "std::ops::Not::not")]
     pub is_unchecked: bool,
+    /// The missing or duplicate sequence numbers that the finding is about, as inclusive ranges in ascending order.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ranges: Vec<(i64, i64)>,
 }
 
 impl Finding {
     /// Creates a finding for a violated guarantee.
     pub fn violation(code: &'static str, place: &str, what: impl Into<String>, remedy: &str) -> Finding {
         let (what, remedy, place) = (what.into(), remedy.to_owned(), place.to_owned());
-        Finding { weight: Weight::Violation, code, flow: None, place, what, remedy, is_unchecked: false }
+        Finding {
+            weight: Weight::Violation,
+            code,
+            flow: None,
+            place,
+            what,
+            remedy,
+            is_unchecked: false,
+            ranges: Vec::new(),
+        }
     }
 
     /// Creates an informational finding.
@@ -55,6 +67,11 @@ impl Finding {
     /// Attributes the finding to a flow.
     pub fn of(self, flow: &str) -> Finding {
         Finding { flow: Some(flow.to_owned()), ..self }
+    }
+
+    /// Sets the sequence numbers that the finding is about.
+    pub fn at(self, ranges: &[(i64, i64)]) -> Finding {
+        Finding { ranges: ranges.to_vec(), ..self }
     }
 
     /// Downgrades the finding to a note if `excuse` gives a possible explanation, which then replaces the remedy. The

@@ -12,9 +12,9 @@
 //!   findings
 //! ```
 //!
-//! Everything except `databases` is a pure function of the facts. A *violation* is a finding that cannot occur in a
-//! sink that only Tenure writes to. Anything that may have a legitimate explanation is a *note*. A note is *unchecked*
-//! if it is about something that the checks skipped or could not decide.
+//! Everything except `databases` is a pure function of the facts. A *violation* is damage that nothing explains. Any
+//! other finding is a *note*. A note is *unchecked* if it is about something that the checks skipped or could not
+//! decide.
 
 pub mod broker;
 pub mod fence;

@@ -11,7 +11,7 @@ use crate::{
     finding::{Finding, some_of},
     roster,
     roster::KnownCluster,
-    rows::{CheckedRows, RejectedRecords, Tallies, Tally},
+    rows::{CheckedRows, RecordedGap, RejectedRecords, Tallies, Tally},
     target::{CheckedSink, CheckedTable},
 };
 
@@ -27,6 +27,9 @@ pub struct SinkFacts {
     pub idle: BTreeMap<String, i64>,
     /// The rejected records, by flow.
     pub rejected: BTreeMap<String, RejectedRecords>,
+    /// The gaps of the flows that [`gaps_to_read`] returns, oldest first. A flow has no entry if the ledger cannot be
+    /// read.
+    pub gaps: BTreeMap<String, Vec<RecordedGap>>,
     /// The row statistics for each checked table, in the order of `CheckedSink::tables`. An entry is `None` if that
     /// table does not exist.
     pub tables: Vec<Option<Tallies>>,
@@ -166,6 +169,19 @@ pub fn rejected_to_read<'t>(target: &'t CheckedSink, facts: &SinkFacts) -> Vec<(
     wanted
 }
 
+/// Returns the flows whose gaps the caller must read before calling [`judge`].
+///
+/// A sink works without a gap ledger, so the caller ignores an error in reading it. Whatever a seek may explain is then
+/// reported as unchecked.
+pub fn gaps_to_read(target: &CheckedSink, facts: &SinkFacts) -> BTreeSet<String> {
+    let mut wanted = BTreeSet::new();
+    for (table, tallies) in target.tables.iter().zip(&facts.tables) {
+        let Some((fences, tallies)) = facts.fences.as_ref().zip(tallies.as_ref()) else { continue };
+        wanted.extend(rows(target, facts, fences, table, tallies).gaps_to_read().into_iter().map(str::to_owned));
+    }
+    wanted
+}
+
 fn rows<'a>(
     target: &CheckedSink,
     facts: &'a SinkFacts,
@@ -181,7 +197,15 @@ fn rows<'a>(
     let may_have_written =
         |fence: &Fence| fence.origin > 0 || was_here(&fence.flow) || !documented.contains(fence.flow.as_str());
     let has_other_writers = fences.values().any(|fence| may_have_written(fence) && table.known(&fence.flow).is_none());
-    CheckedRows { table, tallies, fences, rejected: &facts.rejected, about: &facts.about, has_other_writers }
+    CheckedRows {
+        table,
+        tallies,
+        fences,
+        rejected: &facts.rejected,
+        gaps: &facts.gaps,
+        about: &facts.about,
+        has_other_writers,
+    }
 }
 
 struct Lines<'a> {

@@ -1,18 +1,24 @@
 //! Checks the rows of one table for each flow: holes in the sequence, duplicates, and agreement with the fence.
 
+mod duplicates;
 mod rejected;
 mod end;
+mod holes;
+mod number_set;
 mod offsets;
+mod seeks;
 mod tally;
 
 use std::collections::BTreeMap;
 
-pub use rejected::{RejectedRecords, rejected_number};
+pub use rejected::RejectedRecords;
+pub use seeks::RecordedGap;
+use seeks::Seeks;
 pub use tally::{Run, Tallies, Tally};
 
 use crate::{
     fence::{Fence, Fences},
-    finding::{Finding, first_of, some_of},
+    finding::{Finding, some_of},
     target::{CheckedTable, DocumentedFlow},
 };
 
@@ -26,6 +32,8 @@ pub struct CheckedRows<'a> {
     pub fences: &'a Fences,
     /// The rejected records, by flow.
     pub rejected: &'a BTreeMap<String, RejectedRecords>,
+    /// The gaps of the flows that [`CheckedRows::gaps_to_read`] returns, oldest first.
+    pub gaps: &'a BTreeMap<String, Vec<RecordedGap>>,
     /// Maps each flow to the table and the record field that the flow's stored position refers to. See
     /// [`crate::moment::SinkFacts::about`].
     pub about: &'a BTreeMap<String, String>,
@@ -66,9 +74,21 @@ impl<'a> CheckedRows<'a> {
             return Vec::new();
         }
         let all = self.tallies.iter().filter_map(|(group, tally)| Some((self.flow_of(group.as_deref())?, tally)));
-        let missing = all.filter(|(flow, tally)| tally.missing > 0 || self.is_short(flow, tally)).map(|(flow, _)| flow);
+        let missing =
+            all.filter(|(flow, tally)| !tally.holes.is_empty() || self.is_short(flow, tally)).map(|(flow, _)| flow);
         let gone = self.gone().into_iter().map(|known| known.id.as_str());
         missing.chain(gone).filter(|flow| self.rejected.get(*flow).is_some_and(|rejected| rejected.count > 0)).collect()
+    }
+
+    /// Returns the flows whose seeks may explain holes, duplicates, or a last row that differs from the position.
+    pub fn gaps_to_read(&self) -> Vec<&'a str> {
+        let wanted = |(group, tally): (&Option<String>, &Tally)| {
+            let flow = self.flow_of(group.as_deref())?;
+            let (fence, (_, last)) = self.fences.get(flow).zip(tally.span)?;
+            let is_intact = tally.holes.is_empty() && tally.repeats.is_empty() && fence.number() == Some(last);
+            (fence.origin > 0 && !is_intact).then_some(flow)
+        };
+        self.tallies.iter().filter_map(wanted).collect()
     }
 
     /// Runs all checks on the rows and returns the findings.
@@ -83,7 +103,7 @@ impl<'a> CheckedRows<'a> {
 
     fn judge_group(&self, group: Option<&str>, tally: &Tally) -> Vec<Finding> {
         let Some(flow) = self.flow_of(group) else {
-            let found = self.numbers(None, None, tally, &RejectedRecords::default());
+            let found = self.numbers(None, tally, &RejectedRecords::default(), &Seeks::default());
             let named = |finding: Finding| match group {
                 Some(group) => finding.of(group),
                 None => finding,
@@ -93,10 +113,24 @@ impl<'a> CheckedRows<'a> {
         let none = RejectedRecords::default();
         let rejected = self.rejected.get(flow).unwrap_or(&none);
         let fence = self.fences.get(flow);
-        let mut findings = self.numbers(self.table.known(flow), fence, tally, rejected);
+        let seeks = fence.map(|fence| self.seeks(flow, fence, tally)).unwrap_or_default();
+        let mut findings = self.numbers(self.table.known(flow), tally, rejected, &seeks);
         findings.extend(self.unfenced(fence, tally));
-        findings.extend(self.compare_with_fence(flow, tally, rejected));
+        findings.extend(self.compare_with_fence(flow, tally, rejected, &seeks));
         findings.into_iter().map(|finding| finding.of(flow)).collect()
+    }
+
+    /// Returns what a flow's seeks explain. The ledger records positions, so it explains a number only if the sequence
+    /// column holds the position. Without a document, a position within the range of the rows is taken to show that.
+    fn seeks(&self, flow: &str, fence: &Fence, tally: &Tally) -> Seeks {
+        let is_within_rows = |position: &i64| {
+            tally.span.is_some_and(|(first, last)| (first.saturating_sub(1)..=last).contains(position))
+        };
+        let position = match self.table.known(flow) {
+            Some(known) => self.end(known).and_then(Result::ok).map(|(_, position)| position),
+            None => fence.number().filter(is_within_rows),
+        };
+        Seeks::of(fence, self.gaps.get(flow).map_or(&[][..], Vec::as_slice), position)
     }
 
     /// Reports rows that belong to no known flow: one note for all unknown values of the `--per` column, and one for
@@ -166,9 +200,9 @@ impl<'a> CheckedRows<'a> {
     fn numbers(
         &self,
         known: Option<&DocumentedFlow>,
-        fence: Option<&Fence>,
         tally: &Tally,
         rejected: &RejectedRecords,
+        seeks: &Seeks,
     ) -> Vec<Finding> {
         let CheckedTable { name, sequence: Some(sequence), per, flows } = self.table else { return Vec::new() };
         // Sequence numbers cannot be checked if the rows of several flows are mixed together.
@@ -205,66 +239,10 @@ impl<'a> CheckedRows<'a> {
                 ),
             );
         }
-        found.extend(repetitions(&place, fence, tally, unknown.or(repeated)));
-        found.extend(holes(&place, fence, tally, rejected, unknown.or(missed)));
+        found.extend(duplicates::duplicates(&place, tally, seeks, unknown.or(repeated)));
+        found.extend(holes::holes(&place, tally, rejected, seeks, unknown.or(missed)));
         found
     }
-}
-
-fn repetitions(place: &str, fence: Option<&Fence>, tally: &Tally, excuse: Option<&str>) -> Option<Finding> {
-    let first = tally.first_repeated?;
-    let what = format!("{}, the first at {first}", count(tally.repeated, "duplicate row"));
-    let again = fence.is_some_and(|fence| fence.origin > 0);
-    let again = again.then_some(
-        "the flow was rewound or started again from scratch (see docs/how-to/verify-a-sink.md), which may store \
-         records again",
-    );
-    let remedy = "the feed sent a record twice or gave two records the same number, a writer bypassed the fence, or \
-        another application writes to this table";
-    Some(Finding::violation("duplicate", place, what, remedy).unless(again.or(excuse)))
-}
-
-fn holes(
-    place: &str,
-    fence: Option<&Fence>,
-    tally: &Tally,
-    rejected: &RejectedRecords,
-    excuse: Option<&str>,
-) -> Vec<Finding> {
-    if tally.missing == 0 {
-        return Vec::new();
-    }
-    let left = tally.explained_by(&rejected.numbers);
-    let mut found = Vec::new();
-    if left.missing < tally.missing {
-        let what = format!("{} missing here", is_are(tally.missing - left.missing, "number"));
-        found.push(Finding::note(
-            "kept_aside",
-            place,
-            what,
-            "their records were rejected and are in tenure_rejected; `tenure flow rejected` lists and replays them",
-        ));
-    }
-    if left.missing > 0 {
-        let first: Vec<String> = left.holes.iter().take(3).map(|hole| span(*hole.start(), *hole.end())).collect();
-        let more = left.holes.len() - first.len() + left.more_holes;
-        let what = format!("missing: {} ({})", first_of(first, more, "hole"), count(left.missing, "number"));
-        let remedy = match fence.is_some_and(|fence| fence.origin > 0) {
-            true => {
-                "`tenure flow history` shows whether a seek skipped them; otherwise the feed never sent them, or the \
-                 rows were deleted or lost"
-            }
-            false => {
-                "check with the feed's provider: either the feed never sent them, or the rows were deleted or lost"
-            }
-        };
-        let unread = rejected.may_explain(&[&left]).then_some(
-            "these may be among the flow's rejected records whose sequence number cannot be read; see \
-             tenure_rejected",
-        );
-        found.push(Finding::violation("hole", place, what, remedy).unless(unread.or(excuse)));
-    }
-    found
 }
 
 /// Formats a range as `17..19`, or as `17` if it contains a single number.
@@ -274,10 +252,6 @@ pub fn span(first: i64, last: i64) -> String {
 
 fn count(number: i64, noun: &str) -> String {
     if number == 1 { format!("1 {noun}") } else { format!("{number} {noun}s") }
-}
-
-fn is_are(number: i64, noun: &str) -> String {
-    if number == 1 { format!("1 {noun} is") } else { format!("{number} {noun}s are") }
 }
 
 #[cfg(test)]

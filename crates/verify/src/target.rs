@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tenure_core::flow::{
     Spec,
     guarantees::{Replay, guarantees},
-    spec::{Column, Database, Param, PositionOrder, RecordForm, Sink},
+    spec::{Column, Database, Param, PositionOrder, Sink},
 };
 use tenure_pipeline::sink::position_scope;
 
@@ -74,8 +74,6 @@ pub struct DocumentedFlow {
     /// Whether the flow's position can advance without a row being stored. This happens when a record is filtered out,
     /// or when an event has an ID but no data.
     pub skips: bool,
-    /// Whether a record that the codec rejected may hold its position in a form other than plain JSON.
-    pub has_opaque_records: bool,
     /// Set if the flow reads from a message broker.
     pub broker: Option<BrokerFlow>,
 }
@@ -192,8 +190,6 @@ impl DocumentedFlow {
             resumes: guarantees(spec).replay == Replay::Resumes,
             has_position: spec.codec.position().is_some(),
             skips: spec.codec.filters() || spec.resumes_by_event_id() || broker.is_some(),
-            has_opaque_records: spec.codec.capabilities().input != RecordForm::Json
-                || !spec.codec.settings().parse_json().is_empty(),
             broker,
         }
     }
@@ -320,7 +316,6 @@ pub(crate) mod tests {
                 resumes: false,
                 has_position: true,
                 skips: false,
-                has_opaque_records: false,
                 broker: None,
             }
         );

@@ -53,7 +53,7 @@ an integer.
 All data is read in one snapshot, which locks no rows and does not block writers. No check can detect
 records that are missing before the first row or after the last one.
 
-A violation cannot occur in a sink that only Tenure writes to. A note has a known or harmless cause.
+A violation is damage that nothing explains. A note has a known or harmless cause.
 An unchecked item is something that the command skipped or could not decide, so it may hide a violation.
 
 Exit codes: 0 no violations; 1 a violation, or a sink rejected a query; 2 invalid usage; 3 a file, table,

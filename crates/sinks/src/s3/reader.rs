@@ -12,7 +12,7 @@ use parquet::{
 };
 use tenure_codec::record::Rejected;
 use tenure_core::{
-    flow::{Reason, files::FileCommit, reason::Code, spec::S3Location},
+    flow::{Reason, files::FileCommit, gap::Gap, reason::Code, spec::S3Location},
     id::FlowId,
 };
 
@@ -79,6 +79,15 @@ impl S3Reader {
             read.map_err(|error| self.store.error(Code::SinkRefuses, &name, error))?;
         }
         Ok(found)
+    }
+
+    /// Returns a flow's gaps, oldest first.
+    ///
+    /// # Errors
+    /// Fails if the ledger's object cannot be read.
+    pub async fn gaps(&self, flow: &FlowId) -> Result<Vec<Gap>, Reason> {
+        let name = FileLog { store: &self.store, flow }.own("gaps.json");
+        Ok(self.store.read::<Vec<Gap>>(&name).await?.unwrap_or_default())
     }
 
     /// Calls `take` with each rejected record up to the file `newest`.

@@ -143,6 +143,36 @@ async fn the_fence_alone_tells_of_rows_past_it_when_positions_rise() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn duplicates_after_a_seek_are_unchecked_until_the_ledger_shows_its_range() {
+    for bed in each() {
+        let bed = &*bed;
+        let documents = bed.documents(&["a"]);
+        let a = held(bed, "a", 1).await;
+        a.write(1, 1..=10).await;
+        a.write(2, 6..=20).await;
+        // This table cannot be read as a ledger yet.
+        bed.run(
+            "UPDATE tenure_flow_fence SET origin = 1800000000000; DROP TABLE IF EXISTS tenure_gaps;
+             CREATE TABLE tenure_gaps (flow text, lineage int, epoch int, attempt int, seq int, part int, reason text,
+                 position_before text, position_after text)",
+        );
+        let strict = ["-f", documents.path().to_str().unwrap(), "--strict"];
+        assert_eq!(check(&strict).0, 6);
+        bed.run(
+            "ALTER TABLE tenure_gaps ADD COLUMN records text; INSERT INTO tenure_gaps VALUES
+             ('a', 7, 1, 1, 1, 0, 'seek', '10', '6', 'replayed'), ('a', 7, 1, 0, 0, 0, 'first_start', NULL, '1', NULL)",
+        );
+        assert_eq!(check(&strict).0, 0);
+        bed.run("INSERT INTO t (feed, n) VALUES ('a', 7), ('a', 11), ('a', 12)");
+        for rows in [&ROWS[..], &ROWS[2..]] {
+            let (code, report) = check(&[&strict[..], rows].concat());
+            assert_eq!((code, violations(&report)), (1, pairs(&[("a", "duplicate")])), "{report:#}");
+            assert_eq!(report["sinks"][0]["findings"][0]["ranges"], serde_json::json!([[7, 7], [11, 12]]));
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn numbers_may_be_texts() {
     for bed in each() {
         let bed = &*bed;

@@ -72,3 +72,64 @@ async fn a_catalog_whose_records_name_the_customer_is_checked_for_each_flow() {
     run_sql(&node, "INSERT INTO t (customer, seq) VALUES ('globex', 3)");
     prints(&node, verify, 1, &["violation: trades.globex: t.seq: 1 duplicate row, the first at 3"]);
 }
+
+/// Waits until the gap ledger has a gap with this reason and position, which it records in the background.
+async fn ledger_shows(node: &Node, reason_and_position: &str) {
+    let gaps = || node.select("reason || ' ' || position_after", "tenure_gaps");
+    node.until("the ledger has the gap", async || gaps().iter().any(|gap| gap == reason_and_position)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_seek_excuses_only_one_more_copy_of_the_rewound_range() {
+    let upstream = Upstream::start(|mut client| {
+        let position = client.position();
+        client.send(records(position + 1..=if position == 0 { 155 } else { 600 })).wait();
+    });
+    let document = flow(upstream.tcp(), increasing(), json!({ "seq": "/seq" }));
+    let node = Node::running(&document).await;
+    node.write("flow.json", document.to_string());
+    node.rows("seq", 155).await;
+    prints(&node, "flow seek f 50 --yes", 0, &[]);
+    node.rows("seq", 705).await;
+    ledger_shows(&node, "seek 51").await;
+
+    let verify = "verify -f flow.json --sequence seq";
+    let rewound = "note: f: t.seq: 105 duplicate rows, the first at 51";
+    prints(&node, verify, 0, &[rewound, "705 rows: no violations, 1 note"]);
+    run_sql(&node, "INSERT INTO t (seq) SELECT seq FROM t WHERE seq BETWEEN 500 AND 520");
+    prints(&node, verify, 1, &[rewound, "violation: f: t.seq: 21 duplicate rows, the first at 500"]);
+    run_sql(&node, "INSERT INTO t (seq) VALUES (60)");
+    prints(&node, "verify -f flow.json", 1, &[rewound, "violation: f: t.seq: 22 duplicate rows, the first at 60"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rejected_error_messages_do_not_excuse_a_hole() {
+    let upstream = Upstream::sending("invalid api key\n".repeat(40) + &records(1..=100));
+    let document = flow(upstream.tcp(), increasing(), json!({ "seq": "/seq" }));
+    let node = Node::running(&document).await;
+    node.write("flow.json", document.to_string());
+    node.rows("seq", 100).await;
+    assert_eq!(node.rejected().len(), 40);
+
+    let verify = "verify -f flow.json --sequence seq";
+    prints(&node, verify, 0, &["100 rows: no violations\n"]);
+    run_sql(&node, "DELETE FROM t WHERE seq BETWEEN 30 AND 40");
+    prints(&node, verify, 1, &["violation: f: t.seq: missing: 30..40 (11 numbers)"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn duplicates_after_a_new_document_discarded_the_position_are_a_violation() {
+    let upstream = Upstream::sending(String::from_iter((1..=20).map(|n| format!("{}\n", json!({ "a": n, "b": n })))));
+    let document = |field: &str| {
+        flow(upstream.tcp(), json!({ "position": { "at": field, "order": "increasing" } }), json!({ "seq": field }))
+    };
+    let node = Node::running(&document("/a")).await;
+    node.rows("seq", 20).await;
+    node.apply(&document("/b")).await;
+    node.rows("seq", 40).await;
+    ledger_shows(&node, "updated 1").await;
+
+    node.write("flow.json", document("/b").to_string());
+    let expected = ["violation: f: t.seq: 20 duplicate rows, the first at 1", "40 rows: 1 violation"];
+    prints(&node, "verify -f flow.json --sequence seq", 1, &expected);
+}

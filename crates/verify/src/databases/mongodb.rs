@@ -15,12 +15,12 @@ use mongodb::{
 use tenure_core::flow::{reason::Code, spec::Secret};
 use tenure_sinks::mongodb::{MongoDbClient, REJECTED};
 
-use super::{VerifyError, queries};
+use super::VerifyError;
 use crate::{
     broker::{OffsetColumns, PartitionTally},
     fence::{Fence, Fences, Rank, TABLE},
-    moment::{SinkFacts, rejected_to_read},
-    rows::{RejectedRecords, Run, Tallies, rejected_number},
+    moment::{SinkFacts, gaps_to_read, rejected_to_read},
+    rows::{RecordedGap, RejectedRecords, Run, Tallies},
     target::{CheckedSink, CheckedTable},
 };
 
@@ -81,6 +81,10 @@ impl OpenMongoDb {
         // Read the rejected records after the rows. If a row is missing because its record was rejected, this later
         // read is sure to find that record.
         reader.rejected(target, &mut facts).await?;
+        for flow in gaps_to_read(target, &facts) {
+            let Ok(gaps) = reader.gaps(&flow).await else { break };
+            facts.gaps.insert(flow, gaps);
+        }
         Ok(facts)
     }
 
@@ -168,7 +172,7 @@ impl SessionReader<'_> {
     /// Counts the rejected records of each flow, and reads those that may explain missing rows.
     async fn rejected(&mut self, target: &CheckedSink, facts: &mut SinkFacts) -> Result<(), VerifyError> {
         let counted = |it: Document| {
-            let records = RejectedRecords { count: integer(&it, "count"), ..RejectedRecords::default() };
+            let records = RejectedRecords::counted(integer(&it, "count"), 0);
             facts.rejected.insert(text(&it, "_id").unwrap_or_default(), records);
         };
         let by_flow = doc! { "$group": { "_id": "$flow", "count": { "$sum": 1 } } };
@@ -186,21 +190,32 @@ impl SessionReader<'_> {
             let records = facts.rejected.entry(flow).or_default();
             // Recount the rejected records while reading them. Without a snapshot, more may have been added since the
             // first count.
-            (records.count, records.cut) = (0, 0);
+            records.count = 0;
             let read = |it: Document| {
                 let raw =
                     it.get_str("raw").map(str::as_bytes).or_else(|_| it.get_binary_generic("raw").map(Vec::as_slice));
                 let raw = raw.unwrap_or_default();
                 records.count += 1;
-                records.cut += i64::from(integer(&it, "length") > raw.len() as i64);
-                records.numbers.extend(rejected_number(raw, sequence));
+                records.read(raw, integer(&it, "length"), sequence);
             };
             self.each(REJECTED, vec![of_flow], read).await?;
         }
         Ok(())
     }
 
-    /// Summarises the offsets in a collection's documents, like [`queries::partitions`].
+    /// Reads a flow's gaps, oldest first.
+    async fn gaps(&mut self, flow: &str) -> Result<Vec<RecordedGap>, VerifyError> {
+        let stages = vec![
+            doc! { "$match": { "flow": flow } },
+            doc! { "$sort": { "lineage": 1, "epoch": 1, "attempt": 1, "seq": 1, "part": 1 } },
+        ];
+        let mut gaps = Vec::new();
+        let read = |it: Document| gaps.push(RecordedGap::new(RecordedGap::COLUMNS.map(|name| text(&it, name))));
+        self.each("tenure_gaps", stages, read).await?;
+        Ok(gaps)
+    }
+
+    /// Summarises the offsets in a collection's documents, like [`super::queries::partitions`].
     async fn partitions(
         &mut self,
         table: &CheckedTable,
@@ -239,7 +254,7 @@ impl SessionReader<'_> {
     }
 
     /// Summarises the sequence numbers in a collection's documents. The MongoDB server counts and sorts the numbers,
-    /// and this function merges consecutive numbers into ranges.
+    /// and each number becomes a run of its own.
     async fn tallies(&mut self, table: &CheckedTable) -> Result<Option<Tallies>, VerifyError> {
         if !self.of.has(&table.name).await? {
             return Ok(None);
@@ -258,10 +273,8 @@ impl SessionReader<'_> {
         let mut tallies = Tallies::new();
         let count = |it: Document| {
             let (at, rows) = (number(&it, "number"), integer(&it, "rows"));
-            let run: Run = queries::run(text(&it, "group"), (at, at), rows, rows - 1, at.filter(|_| rows > 1));
-            let tally = tallies.entry(run.group.clone()).or_default();
-            let follows = tally.span.is_some_and(|(_, last)| last.checked_add(1) == at);
-            tally.add(&run, gapless && !follows);
+            let run = Run { group: text(&it, "group"), span: at.zip(at), rows, copies: rows };
+            tallies.entry(run.group.clone()).or_default().add(&run, gapless);
         };
         self.each(&table.name, stages, count).await?;
         // A collection has no schema to check the field name against. Treat the name as wrong if no document has that

@@ -10,13 +10,12 @@ use crate::{
     broker::{OffsetColumns, PartitionTally},
     fence,
     fence::{Fence, Fences, Rank},
-    moment::{SinkFacts, rejected_to_read},
-    rows::{RejectedRecords, Tallies, rejected_number},
+    moment::{SinkFacts, gaps_to_read, rejected_to_read},
+    rows::{RecordedGap, RejectedRecords, Run, Tallies},
     target::{CheckedSink, CheckedTable},
 };
 
-const COUNT_REJECTED: &str =
-    "SELECT flow, count(*), sum(length > length(raw)), sum(error LIKE 'gap: %') FROM tenure_rejected GROUP BY flow";
+const COUNT_REJECTED: &str = "SELECT flow, count(*), sum(error LIKE 'gap: %') FROM tenure_rejected GROUP BY flow";
 
 /// A MySQL database that is known to accept connections.
 pub struct OpenMySql {
@@ -56,6 +55,11 @@ impl OpenMySql {
         }
         if snapshot.has("tenure_rejected").await? {
             snapshot.rejected(target, &mut facts).await?;
+        }
+        // The ledger is read last, because the connection cannot be used after an error.
+        for flow in gaps_to_read(target, &facts) {
+            let Ok(gaps) = snapshot.gaps(&flow).await else { break };
+            facts.gaps.insert(flow, gaps);
         }
         Ok(facts)
     }
@@ -97,18 +101,25 @@ impl Snapshot {
 
     async fn rejected(&mut self, target: &CheckedSink, facts: &mut SinkFacts) -> Result<(), VerifyError> {
         let counted = |row: MySqlRow| {
-            let [count, cut, losses] = integers(&row, [1, 2, 3]);
-            facts.rejected.extend(row.text(0).zip(Some(RejectedRecords { count, cut, losses, numbers: Vec::new() })));
+            let [count, losses] = integers(&row, [1, 2]);
+            facts.rejected.extend(row.text(0).zip(Some(RejectedRecords::counted(count, losses))));
         };
         self.each(COUNT_REJECTED, counted).await?;
         for (table, flow) in rejected_to_read(target, facts) {
             let Some(sequence) = &table.sequence else { continue };
-            let query = format!("SELECT raw FROM tenure_rejected WHERE flow = {}", literal(&flow));
-            let numbers = &mut facts.rejected.entry(flow).or_default().numbers;
-            self.each(&query, |row| numbers.extend(row.bytes(0).and_then(|raw| rejected_number(raw, sequence))))
-                .await?;
+            let query = format!("SELECT raw, length FROM tenure_rejected WHERE flow = {}", literal(&flow));
+            let records = facts.rejected.entry(flow).or_default();
+            let read =
+                |row: MySqlRow| records.read(row.bytes(0).unwrap_or_default(), row.integer(1).unwrap_or(0), sequence);
+            self.each(&query, read).await?;
         }
         Ok(())
+    }
+
+    async fn gaps(&mut self, flow: &str) -> Result<Vec<RecordedGap>, VerifyError> {
+        let (query, mut gaps) = (queries::gaps(&literal(flow)), Vec::new());
+        self.each(&query, |row| gaps.push(RecordedGap::new([0, 1, 2, 3].map(|column| row.text(column))))).await?;
+        Ok(gaps)
     }
 
     /// Summarises a table's rows like [`queries::runs`].
@@ -124,23 +135,23 @@ impl Snapshot {
         }
         let gapless = sequence.is_some_and(|it| it.gapless);
         let island = if gapless {
-            "CAST(s AS DECIMAL(20)) - row_number() OVER (PARTITION BY g ORDER BY s)"
+            "CAST(s AS DECIMAL(20)) - row_number() OVER (PARTITION BY g, c ORDER BY s)"
         } else {
-            "s IS NULL"
+            queries::DUPLICATE_NUMBER
         };
         let query = format!(
-            "SELECT g, min(s), max(s), sum(c), sum(c - 1), min(IF(c > 1, s, NULL))
+            "SELECT g, min(s), max(s), sum(c), c
              FROM (SELECT g, s, c, {island} AS island
                    FROM (SELECT g, s, count(*) AS c FROM (SELECT {} AS g, {} AS s FROM {}) r GROUP BY g, s) n) p
-             GROUP BY g, island ORDER BY g, min(s)",
+             GROUP BY g, c, island, s IS NULL ORDER BY g, min(s)",
             text(table.per.as_ref()),
             sequence.map_or_else(|| "NULL".to_owned(), |it| number(&it.column)),
             table_name(&table.name)
         );
         let mut tallies = Tallies::new();
         let add = |row: MySqlRow| {
-            let [rows, repeated] = integers(&row, [3, 4]);
-            let run = queries::run(row.text(0), (row.integer(1), row.integer(2)), rows, repeated, row.integer(5));
+            let [rows, copies] = integers(&row, [3, 4]);
+            let run = Run { group: row.text(0), span: row.integer(1).zip(row.integer(2)), rows, copies };
             tallies.entry(run.group.clone()).or_default().add(&run, gapless);
         };
         self.each(&query, add).await?;

@@ -17,8 +17,8 @@ use crate::{
     broker::{OffsetColumns, PartitionTally},
     fence::{Fence, Fences, Rank, TABLE},
     finding::Finding,
-    moment::{SinkFacts, rejected_to_read},
-    rows::{RejectedRecords, Tallies, rejected_number},
+    moment::{SinkFacts, gaps_to_read, rejected_to_read},
+    rows::{RecordedGap, RejectedRecords, Run, Tallies},
     target::{CheckedSink, CheckedTable},
     trail::{AUDIT_TABLE, Trail, TrailEntry, TrailSummary},
 };
@@ -78,8 +78,12 @@ impl OpenServer {
             facts.tables.push(tallies);
         }
         for (table, flow) in rejected_to_read(target, &facts) {
-            let numbers = self.rejected_numbers(table, &flow).await?;
-            facts.rejected.entry(flow).or_default().numbers = numbers;
+            self.read_rejected(table, &flow, facts.rejected.entry(flow.clone()).or_default()).await?;
+        }
+        // The ledger is read last, because an error aborts the transaction.
+        for flow in gaps_to_read(target, &facts) {
+            let Ok(gaps) = self.gaps(&flow).await else { break };
+            facts.gaps.insert(flow, gaps);
         }
         Ok(facts)
     }
@@ -106,22 +110,31 @@ impl OpenServer {
         }
         let mut counts = BTreeMap::new();
         for row in self.query(queries::COUNT_REJECTED, &[]).await? {
-            let counted = RejectedRecords {
-                count: self.cell(&row, 1)?,
-                cut: self.cell(&row, 2)?,
-                losses: self.cell(&row, 3)?,
-                numbers: Vec::new(),
-            };
-            counts.insert(self.cell(&row, 0)?, counted);
+            counts.insert(self.cell(&row, 0)?, RejectedRecords::counted(self.cell(&row, 1)?, self.cell(&row, 2)?));
         }
         Ok(counts)
     }
 
-    async fn rejected_numbers(&self, table: &CheckedTable, flow: &str) -> Result<Vec<i64>, VerifyError> {
-        let Some(sequence) = &table.sequence else { return Ok(Vec::new()) };
-        let rows = self.query("SELECT raw FROM tenure_rejected WHERE flow = $1", &[flow]).await?;
-        let raws = rows.iter().map(|row| self.cell::<&[u8]>(row, 0)).collect::<Result<Vec<_>, _>>()?;
-        Ok(raws.into_iter().filter_map(|raw| rejected_number(raw, sequence)).collect())
+    async fn read_rejected(
+        &self,
+        table: &CheckedTable,
+        flow: &str,
+        records: &mut RejectedRecords,
+    ) -> Result<(), VerifyError> {
+        let Some(sequence) = &table.sequence else { return Ok(()) };
+        for row in self.query("SELECT raw, length FROM tenure_rejected WHERE flow = $1", &[flow]).await? {
+            records.read(self.cell::<&[u8]>(&row, 0)?, self.cell(&row, 1)?, sequence);
+        }
+        Ok(())
+    }
+
+    async fn gaps(&self, flow: &str) -> Result<Vec<RecordedGap>, VerifyError> {
+        let mut gaps = Vec::new();
+        for row in self.query(&queries::gaps("$1"), &[flow]).await? {
+            let text = |at: usize| self.cell::<Option<String>>(&row, at);
+            gaps.push(RecordedGap::new([text(0)?, text(1)?, text(2)?, text(3)?]));
+        }
+        Ok(gaps)
     }
 
     async fn tallies(&self, table: &CheckedTable) -> Result<Option<Tallies>, VerifyError> {
@@ -175,9 +188,8 @@ impl OpenServer {
         let rows = self.rows(sql, &[]).await?;
         pin_mut!(rows);
         while let Some(row) = rows.try_next().await.map_err(|error| self.blame(&error))? {
-            let span = (self.cell(&row, 1)?, self.cell(&row, 2)?);
-            let (group, rows, repeated) = (self.cell(&row, 0)?, self.cell(&row, 3)?, self.cell(&row, 4)?);
-            let run = queries::run(group, span, rows, repeated, self.cell(&row, 5)?);
+            let span = self.cell::<Option<i64>>(&row, 1)?.zip(self.cell::<Option<i64>>(&row, 2)?);
+            let run = Run { group: self.cell(&row, 0)?, span, rows: self.cell(&row, 3)?, copies: self.cell(&row, 4)? };
             tallies.entry(run.group.clone()).or_default().add(&run, gapless);
         }
         Ok(tallies)

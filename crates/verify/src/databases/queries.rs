@@ -1,10 +1,13 @@
 //! The SQL queries of `tenure verify`, written to work in both PostgreSQL and SQLite where possible.
 
-use crate::{broker::OffsetColumns, rows::Run, target::CheckedTable};
+use crate::{broker::OffsetColumns, rows::RecordedGap, target::CheckedTable};
 
 /// The columns of a fence row after `flow`, in the order in which they are read.
 pub(super) const FENCE_COLUMNS: [&str; 8] =
     ["lineage", "epoch", "attempt", "holder", "seq", "nonce", "position", "origin"];
+
+/// The expression that identifies a run in [`runs`], if the sequence is not declared gapless.
+pub(super) const DUPLICATE_NUMBER: &str = "CASE WHEN c > 1 THEN s END";
 
 /// Returns the query for all fence rows. The result includes the table and the record field that each flow's position
 /// applies to. `age` is the database-specific SQL expression for the seconds since a row last changed.
@@ -12,9 +15,15 @@ pub(super) fn fences(age: &str) -> String {
     format!("SELECT flow, {}, {age}, about FROM tenure_flow_fence", FENCE_COLUMNS.join(", "))
 }
 
-/// Query that counts each flow's rejected records, the truncated ones, and those that record a loss at a broker.
-pub(super) const COUNT_REJECTED: &str = "SELECT flow, count(*), count(*) FILTER (WHERE length > length(raw)),
-    count(*) FILTER (WHERE substr(error, 1, 5) = 'gap: ') FROM tenure_rejected GROUP BY flow";
+/// Query that counts each flow's rejected records, and those of them that record a loss at a broker.
+pub(super) const COUNT_REJECTED: &str =
+    "SELECT flow, count(*), count(*) FILTER (WHERE substr(error, 1, 5) = 'gap: ') FROM tenure_rejected GROUP BY flow";
+
+/// Returns the query for one flow's gaps, oldest first. `flow` is the SQL expression for the flow's ID.
+pub(super) fn gaps(flow: &str) -> String {
+    let columns = RecordedGap::COLUMNS.join(", ");
+    format!("SELECT {columns} FROM tenure_gaps WHERE flow = {flow} ORDER BY lineage, epoch, attempt, seq, part")
+}
 
 /// Returns the query for the entire audit trail of fence changes. Each result row has the column `flow`, then the fence
 /// row's old values, then its new values.
@@ -28,22 +37,22 @@ pub(super) fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// Returns the query that summarises a table's rows as runs of consecutive sequence numbers. `group` is the SQL
-/// expression that identifies a row's flow, as text. `number` is the SQL expression for the row's sequence number,
-/// which may be NULL.
+/// Returns the query whose rows have the fields of a [`Run`](crate::rows::Run). `group` is the SQL expression that
+/// identifies a row's flow, as text. `number` is the SQL expression for the row's sequence number, which may be NULL.
 ///
-/// Within a run, the sequence number minus the row number is constant. Grouping by that difference therefore yields the
-/// runs. If the sequence is not declared gapless, all of a flow's numbers form one run. The database does the sorting,
-/// and the size of the result depends only on the number of gaps.
+/// Among the numbers that have equally many rows, the sequence number minus the row number is constant within a run.
+/// Grouping by that difference therefore yields the runs. If the sequence is not declared gapless, each duplicate
+/// number is a run, and all other numbers form one run. The database does the sorting, and the size of the result
+/// depends only on the gaps and duplicates.
 pub(super) fn runs(table: &CheckedTable, from: &str, group: &str, number: &str) -> String {
     let gapless = table.sequence.as_ref().is_some_and(|sequence| sequence.gapless);
-    let island = if gapless { "s - row_number() OVER (PARTITION BY g ORDER BY s)" } else { "s IS NULL" };
+    let island = if gapless { "s - row_number() OVER (PARTITION BY g, c ORDER BY s)" } else { DUPLICATE_NUMBER };
     format!(
-        "SELECT g, min(s), max(s), CAST(sum(c) AS bigint), CAST(sum(c - 1) AS bigint), min(s) FILTER (WHERE c > 1)
+        "SELECT g, min(s), max(s), CAST(sum(c) AS bigint), c
          FROM (SELECT g, s, c, {island} AS island
                FROM (SELECT g, s, count(*) AS c FROM (SELECT {group} AS g, {number} AS s FROM {from}) AS r GROUP BY g, s) AS n
               ) AS p
-         GROUP BY g, island ORDER BY g, min(s)"
+         GROUP BY g, c, island, s IS NULL ORDER BY g, min(s)"
     )
 }
 
@@ -66,19 +75,4 @@ pub(super) fn partitions(
                GROUP BY g, p, s) AS n
          GROUP BY g, p, s IS NULL ORDER BY g, p"
     )
-}
-
-/// Builds a `Run` from one result row of [`runs`].
-pub(super) fn run(
-    group: Option<String>,
-    span: (Option<i64>, Option<i64>),
-    rows: i64,
-    repeated: i64,
-    first_repeated: Option<i64>,
-) -> Run {
-    match span {
-        (Some(first), Some(last)) => Run { group, span: Some((first, last)), rows, repeated, first_repeated },
-        // Rows without a sequence number never count as duplicates.
-        _ => Run { group, rows, ..Run::default() },
-    }
 }

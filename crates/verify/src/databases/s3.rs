@@ -10,7 +10,7 @@ use std::{
 use rusqlite::{Connection, params, params_from_iter};
 use tenure_codec::record::Rejected;
 use tenure_core::{
-    flow::{files::FileCommit, spec::S3Location},
+    flow::{files::FileCommit, gap::Gap, spec::S3Location},
     id::FlowId,
 };
 use tenure_sinks::s3::S3Reader;
@@ -19,7 +19,8 @@ use super::{VerifyError, queries::quoted, sqlite};
 use crate::{
     broker::OffsetColumns,
     fence::Fences,
-    moment::SinkFacts,
+    moment::{SinkFacts, gaps_to_read},
+    rows::RecordedGap,
     target::{CheckedSink, CheckedTable, S3_FLOW_COLUMN},
 };
 
@@ -54,7 +55,13 @@ impl OpenS3 {
     }
 
     pub(super) async fn read_facts(&self, target: &CheckedSink) -> Result<SinkFacts, VerifyError> {
-        self.with_copy(target.tables.first(), |copy| copy.read_facts(target)).await
+        let mut facts = self.with_copy(target.tables.first(), |copy| copy.read_facts(target)).await?;
+        for flow in gaps_to_read(target, &facts) {
+            let Ok(id) = FlowId::new(&flow) else { continue };
+            let Ok(gaps) = self.reader.gaps(&id).await else { break };
+            facts.gaps.insert(flow, gaps.into_iter().map(recorded_gap).collect());
+        }
+        Ok(facts)
     }
 
     async fn with_copy<T>(
@@ -155,6 +162,11 @@ fn copy_fences(copy: &Connection, flows: &[(FlowId, FileCommit)]) -> rusqlite::R
         ])?;
     }
     Ok(())
+}
+
+fn recorded_gap(gap: Gap) -> RecordedGap {
+    let records = gap.records.map(|records| records.as_str().to_owned());
+    RecordedGap::new([Some(gap.reason), gap.position_before, gap.position_after, records])
 }
 
 fn cannot_copy(error: impl Display) -> VerifyError {

@@ -10,8 +10,8 @@ use crate::{
     broker::{OffsetColumns, PartitionTally},
     fence::{Fence, Fences, Rank},
     finding::Finding,
-    moment::{SinkFacts, rejected_to_read},
-    rows::{RejectedRecords, Tallies, rejected_number},
+    moment::{SinkFacts, gaps_to_read, rejected_to_read},
+    rows::{RecordedGap, RejectedRecords, Run, Tallies},
     target::{CheckedSink, CheckedTable},
     trail::{AUDIT_TABLE, Trail, TrailEntry, TrailSummary},
 };
@@ -63,8 +63,12 @@ impl File {
             facts.tables.push(tallies);
         }
         for (table, flow) in rejected_to_read(target, &facts) {
-            let numbers = rejected_numbers(db, table, &flow).map_err(|error| self.blame(&error))?;
-            facts.rejected.entry(flow).or_default().numbers = numbers;
+            let records = facts.rejected.entry(flow.clone()).or_default();
+            read_rejected(db, table, &flow, records).map_err(|error| self.blame(&error))?;
+        }
+        for flow in gaps_to_read(target, &facts) {
+            let Ok(found) = gaps(db, &flow) else { break };
+            facts.gaps.insert(flow, found);
         }
         Ok(facts)
     }
@@ -217,26 +221,31 @@ fn count_rejected(db: &Connection) -> rusqlite::Result<BTreeMap<String, Rejected
         return Ok(BTreeMap::new());
     }
     let mut query = db.prepare(queries::COUNT_REJECTED)?;
-    let one = |row: &Row<'_>| {
-        Ok((
-            row.get(0)?,
-            RejectedRecords { count: row.get(1)?, cut: row.get(2)?, losses: row.get(3)?, numbers: Vec::new() },
-        ))
-    };
+    let one = |row: &Row<'_>| Ok((row.get(0)?, RejectedRecords::counted(row.get(1)?, row.get(2)?)));
     query.query_map([], one)?.collect()
 }
 
-fn rejected_numbers(db: &Connection, table: &CheckedTable, flow: &str) -> rusqlite::Result<Vec<i64>> {
-    let Some(sequence) = &table.sequence else { return Ok(Vec::new()) };
-    let mut query = db.prepare("SELECT raw FROM tenure_rejected WHERE flow = ?")?;
+fn read_rejected(
+    db: &Connection,
+    table: &CheckedTable,
+    flow: &str,
+    records: &mut RejectedRecords,
+) -> rusqlite::Result<()> {
+    let Some(sequence) = &table.sequence else { return Ok(()) };
+    let mut query = db.prepare("SELECT raw, length FROM tenure_rejected WHERE flow = ?")?;
     let mut rows = query.query([flow])?;
-    let mut numbers = Vec::new();
     while let Some(row) = rows.next()? {
         if let ValueRef::Text(raw) | ValueRef::Blob(raw) = row.get_ref(0)? {
-            numbers.extend(rejected_number(raw, sequence));
+            records.read(raw, row.get(1)?, sequence);
         }
     }
-    Ok(numbers)
+    Ok(())
+}
+
+fn gaps(db: &Connection, flow: &str) -> rusqlite::Result<Vec<RecordedGap>> {
+    let mut query = db.prepare(&queries::gaps("?"))?;
+    let one = |row: &Row<'_>| Ok(RecordedGap::new([row.get(0)?, row.get(1)?, row.get(2)?, row.get(3)?]));
+    query.query_map([flow], one)?.collect()
 }
 
 fn tallies(db: &Connection, table: &CheckedTable) -> rusqlite::Result<Tallies> {
@@ -248,8 +257,8 @@ fn tallies(db: &Connection, table: &CheckedTable) -> rusqlite::Result<Tallies> {
     let mut rows = query.query([])?;
     let mut tallies = Tallies::new();
     while let Some(row) = rows.next()? {
-        let span = (row.get(1)?, row.get(2)?);
-        let run = queries::run(row.get(0)?, span, row.get(3)?, row.get(4)?, row.get(5)?);
+        let span = row.get::<_, Option<i64>>(1)?.zip(row.get::<_, Option<i64>>(2)?);
+        let run = Run { group: row.get(0)?, span, rows: row.get(3)?, copies: row.get(4)? };
         tallies.entry(run.group.clone()).or_default().add(&run, gapless);
     }
     Ok(tallies)

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_core::flow::symptom::MAX_GREETING_RECORDS;
 
-use super::{CheckedRows, RejectedRecords, Tally};
+use super::{CheckedRows, RejectedRecords, Tally, holes::MissingNumbers, number_set::NumberSet, seeks::Seeks};
 use crate::{
     finding::{Finding, some_of},
     target::{DocumentedFlow, Sequence},
@@ -46,7 +46,7 @@ impl<'a> CheckedRows<'a> {
     }
 
     /// Returns the flow's position as a number to compare with its rows, or the reason why it cannot be compared.
-    fn end(&self, known: &DocumentedFlow) -> Option<Result<(&'a Sequence, i64), &'static str>> {
+    pub(super) fn end(&self, known: &DocumentedFlow) -> Option<Result<(&'a Sequence, i64), &'static str>> {
         let position = self.position(known)?;
         let sequence = self.table.sequence.as_ref();
         let same = sequence.filter(|sequence| known.position.as_ref() == Some(&sequence.column));
@@ -70,17 +70,28 @@ impl<'a> CheckedRows<'a> {
 
     /// Checks that the sequence number of the flow's last row equals the position in the flow's fence. A flow is
     /// skipped if no flow document shows that it writes to this table, because its position may refer to another table.
-    pub(super) fn compare_with_fence(&self, flow: &str, tally: &Tally, rejected: &RejectedRecords) -> Option<Finding> {
+    pub(super) fn compare_with_fence(
+        &self,
+        flow: &str,
+        tally: &Tally,
+        rejected: &RejectedRecords,
+        seeks: &Seeks,
+    ) -> Option<Finding> {
         let known = self.table.known(flow)?;
         let ((sequence, end), (_, last)) = self.end(known)?.ok().zip(tally.span)?;
         let place = format!("{}.{}", self.table.name, sequence.column);
         if last > end {
             let what = format!("the rows go up to {last}, but the fence's position is {end}");
             let remedy = "a writer bypassed the fence, or the fence row was rolled back";
-            let over = self.fences.get(flow).is_some_and(|fence| fence.origin > 0);
-            let over = over.then_some(
-                "the flow was rewound or started again from scratch (see docs/how-to/verify-a-sink.md), and these rows \
-                 are from before that",
+            if seeks.highest.is_some_and(|highest| last <= highest) {
+                let cause = "the flow was rewound, and these rows are from before that";
+                return Some(Finding::note("past_the_fence", &place, what, cause));
+            }
+            // `highest` is unknown if only a change of the document has discarded the position.
+            let is_unknown = seeks.was_reset && seeks.highest.is_none()
+                || seeks.unrecorded_through.is_some_and(|through| last <= through);
+            let over = is_unknown.then_some(
+                "the flow's position was discarded, and these rows may be from before that; see `tenure flow history`",
             );
             let opaque = (!known.rises).then_some(
                 "the feed may have gone back to an earlier position; if its positions increase, set `order: \
@@ -91,19 +102,17 @@ impl<'a> CheckedRows<'a> {
         if last == end || known.skips {
             return None;
         }
-        let mut tail = Tally::default();
         // If the sequence has no gaps and the flow resumes from its position, count every record after the last row as
         // missing. Otherwise count only the record at the fence's position, because the flow may never have received
         // the others.
-        tail.hole(if sequence.gapless && known.resumes { last + 1 } else { end }..=end);
-        let tail = tail.explained_by(&rejected.numbers);
+        let tail = NumberSet::range(if sequence.gapless && known.resumes { last + 1 } else { end }, end);
+        let MissingNumbers { possible, unexplained, .. } = MissingNumbers::of(tail, rejected, seeks);
         let what = format!("the rows end at {last}, but the fence's position is {end}");
-        let excused = rejected.may_hold(end, known.has_opaque_records)
-            && rejected.may_explain(&[&tail, &tally.explained_by(&rejected.numbers)]);
-        (tail.missing > 0).then(|| {
-            Finding::violation("short_of_the_fence", &place, what, LOST_ROWS_REMEDY)
-                .unless(excused.then_some(REJECTED_EXPLANATION))
-        })
+        let finding = Finding::violation("short_of_the_fence", &place, what, LOST_ROWS_REMEDY);
+        if !unexplained.is_empty() {
+            return Some(finding.at(unexplained.ranges()));
+        }
+        possible.first().map(|(_, cause)| finding.unless(Some(*cause)))
     }
 
     /// Returns the flows that have a position for this table but no rows in the table. The result is empty if the table
@@ -138,10 +147,7 @@ impl<'a> CheckedRows<'a> {
                 // restarted from the start of its feed (`origin` is above 0), because earlier batches may have gone to
                 // another table.
                 let ever_refused = fence.origin > 0 || rejected.may_be_all(fence.seq);
-                ever_refused
-                    && self
-                        .end(known)
-                        .is_none_or(|end| end.map_or(true, |(_, end)| rejected.may_hold(end, known.has_opaque_records)))
+                ever_refused && self.end(known).is_none_or(|end| end.map_or(true, |(_, end)| rejected.may_hold(end)))
             });
             let finding = Finding::violation("short_of_the_fence", &self.table.name, what, LOST_ROWS_REMEDY);
             Some(finding.unless(excused.then_some(REJECTED_EXPLANATION)).of(&known.id))

@@ -97,7 +97,9 @@ impl<'a> CheckedRows<'a> {
     fn excuse(&self, known: &DocumentedFlow, partition: i64, next: &NextOffsets<'_>) -> Option<&'static str> {
         let was_rewound = |flow: &str| self.fences.get(flow).is_some_and(|fence| fence.origin > 0);
         if was_rewound(&known.id) {
-            return Some("the flow was rewound or started again from scratch (see docs/how-to/verify-a-sink.md)");
+            return Some(
+                "the flow was rewound or started again from scratch, and tenure_gaps does not show to which offset",
+            );
         }
         // A position keeps the partitions of a former `share`, until the position is discarded.
         let mut others = next.iter().filter(|(flow, _)| self.table.per.is_none() && **flow != known.id);

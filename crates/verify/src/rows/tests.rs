@@ -7,6 +7,11 @@ use crate::{
 /// An empty map, for tests in which no fence row records the table that its position refers to.
 static NO_SUBJECTS: BTreeMap<String, String> = BTreeMap::new();
 
+static NO_GAPS: BTreeMap<String, Vec<RecordedGap>> = BTreeMap::new();
+
+/// An `origin` that a seek has set.
+const AFTER_SEEK: i64 = 1_800_000_000_000;
+
 fn table(per: Option<&str>, flows: &[&str]) -> CheckedTable {
     let known = |id: &&str| DocumentedFlow {
         id: (*id).to_owned(),
@@ -17,7 +22,6 @@ fn table(per: Option<&str>, flows: &[&str]) -> CheckedTable {
         resumes: true,
         has_position: true,
         skips: false,
-        has_opaque_records: false,
         broker: None,
     };
     CheckedTable {
@@ -28,26 +32,13 @@ fn table(per: Option<&str>, flows: &[&str]) -> CheckedTable {
     }
 }
 
-/// Builds a `Tally` from these sequence numbers. They are first grouped into consecutive ranges, as the database query
-/// would group them.
+/// Builds a `Tally` from sequence numbers in ascending order.
 pub(crate) fn tally(numbers: &[i64]) -> Tally {
     let mut tally = Tally::default();
-    let mut runs: Vec<Run> = Vec::new();
-    for n in numbers {
-        match runs.last_mut() {
-            Some(run) if run.span.is_some_and(|(_, last)| last == *n) => {
-                run.rows += 1;
-                run.repeated += 1;
-                run.first_repeated = run.first_repeated.or(Some(*n));
-            }
-            Some(Run { span: Some((_, last)), rows, .. }) if *last == n - 1 => {
-                *last = *n;
-                *rows += 1;
-            }
-            _ => runs.push(Run { span: Some((*n, *n)), rows: 1, ..Run::default() }),
-        }
+    for same in numbers.chunk_by(|a, b| a == b) {
+        let copies = same.len() as i64;
+        tally.add(&Run { group: None, span: Some((same[0], same[0])), rows: copies, copies }, true);
     }
-    runs.iter().for_each(|run| tally.add(run, true));
     tally
 }
 
@@ -59,8 +50,16 @@ fn at(position: i64) -> Fences {
 fn judged(table: &CheckedTable, numbers: &[i64], fences: &Fences, rejected: RejectedRecords) -> Vec<Finding> {
     let tallies = [(None, tally(numbers))].into();
     let rejected = [("f".to_owned(), rejected)].into();
-    CheckedRows { table, tallies: &tallies, fences, rejected: &rejected, has_other_writers: false, about: &NO_SUBJECTS }
-        .judge()
+    CheckedRows {
+        table,
+        tallies: &tallies,
+        fences,
+        rejected: &rejected,
+        has_other_writers: false,
+        gaps: &NO_GAPS,
+        about: &NO_SUBJECTS,
+    }
+    .judge()
 }
 
 fn found(numbers: &[i64], fences: &Fences, rejected: RejectedRecords) -> Vec<(&'static str, bool, String)> {
@@ -69,7 +68,56 @@ fn found(numbers: &[i64], fences: &Fences, rejected: RejectedRecords) -> Vec<(&'
 }
 
 fn kept(count: i64, numbers: &[i64]) -> RejectedRecords {
-    RejectedRecords { count, cut: 0, losses: 0, numbers: numbers.to_vec() }
+    RejectedRecords { numbers: numbers.to_vec(), ..RejectedRecords::counted(count, 0) }
+}
+
+/// Returns the rejected records that have these complete texts.
+fn rejected_texts(texts: &[&str]) -> RejectedRecords {
+    let (mut records, sequence) = (RejectedRecords::counted(texts.len() as i64, 0), table(None, &[]).sequence.unwrap());
+    for text in texts {
+        records.read(text.as_bytes(), text.len() as i64, &sequence);
+    }
+    records
+}
+
+/// Describes each finding by its kind, its code and its ranges.
+fn outline(findings: &[Finding]) -> Vec<String> {
+    let describe = |it: &Finding| {
+        let note = if it.is_unchecked { "unchecked" } else { "note" };
+        let kind = if it.is_violation() { "violation" } else { note };
+        let ranges = it.ranges.iter().map(|&(first, last)| span(first, last));
+        Vec::from_iter([kind.to_owned(), it.code.to_owned()].into_iter().chain(ranges)).join(" ")
+    };
+    findings.iter().map(describe).collect()
+}
+
+/// Checks a table that has one row for each number of each range in `stored`. The ledger has the flow's first start,
+/// and then `gaps`, each written as `REASON BEFORE AFTER RECORDS` with `-` for NULL.
+fn after_gaps(
+    table: &CheckedTable,
+    stored: &[(i64, i64)],
+    (position, origin): (i64, i64),
+    gaps: &[&str],
+) -> Vec<String> {
+    let mut numbers: Vec<i64> = stored.iter().flat_map(|&(first, last)| first..=last).collect();
+    numbers.sort_unstable();
+    let parse = |gap: &&str| {
+        let mut words = gap.split(' ');
+        RecordedGap::new(std::array::from_fn(|_| words.next().filter(|word| *word != "-").map(str::to_owned)))
+    };
+    let ledger: Vec<RecordedGap> = ["first_start - 1 -"].iter().chain(gaps).map(parse).collect();
+    let mut fences = at(position);
+    fences.get_mut("f").unwrap().origin = origin;
+    let rows = CheckedRows {
+        table,
+        tallies: &[(None, tally(&numbers))].into(),
+        fences: &fences,
+        rejected: &BTreeMap::new(),
+        gaps: &[("f".to_owned(), ledger)].into(),
+        about: &NO_SUBJECTS,
+        has_other_writers: false,
+    };
+    outline(&rows.judge())
 }
 
 #[test]
@@ -96,10 +144,21 @@ fn a_record_that_was_kept_aside_is_no_hole() {
     assert_eq!(findings[0], ("kept_aside", false, "2 numbers are missing here".to_owned()));
     assert_eq!(findings[1], ("hole", true, "missing: 5, 7 (2 numbers)".to_owned()));
     assert_eq!(found(&[1, 3], &at(3), kept(1, &[2])).len(), 1, "the hole is explained");
-    let unread = found(&[1, 3], &at(3), kept(1, &[]));
-    assert_eq!((unread[0].0, unread[0].1), ("hole", false), "it may be the unreadable record");
-    assert!(found(&[1, 4], &at(4), kept(1, &[]))[0].1, "one unreadable record cannot explain two numbers");
-    assert!(!found(&[1, 4], &at(4), kept(1_000, &[]))[0].1, "older rejected records may have been deleted");
+    assert!(found(&[1, 4], &at(4), kept(1_000, &[]))[0].1, "error messages explain nothing");
+    assert!(!found(&[1, 4], &at(4), kept(100_000, &[]))[0].1, "older rejected records may have been deleted");
+}
+
+#[test]
+fn a_record_that_cannot_be_parsed_accounts_only_for_the_numbers_in_its_text() {
+    let holes = |rejected| outline(&judged(&table(None, &["f"]), &[1, 6], &at(6), rejected));
+    assert_eq!(holes(rejected_texts(&["invalid api key"; 40])), ["violation hole 2..5"]);
+    assert_eq!(holes(rejected_texts(&[r#"{"error":"invalid api key"}"#; 40])), ["violation hole 2..5"]);
+    assert_eq!(
+        holes(rejected_texts(&[r#"{"seq":2,"pri"#, "3,acme,4.5"])),
+        ["unchecked hole 2..3", "violation hole 4..5"]
+    );
+    assert_eq!(holes(RejectedRecords { cut: 4, ..kept(4, &[]) }), ["unchecked hole 2..5"]);
+    assert_eq!(holes(RejectedRecords { cut: 3, ..kept(3, &[]) }), ["violation hole 2..5"]);
 }
 
 #[test]
@@ -138,20 +197,18 @@ fn rows_that_end_before_the_fence_are_a_violation_unless_the_last_was_kept_aside
 }
 
 #[test]
-fn a_lost_tail_takes_as_many_records_aside_as_it_has_numbers() {
+fn each_number_of_a_lost_tail_needs_a_rejected_record() {
     let is_violation = |end: i64, rejected: RejectedRecords| {
         let findings = found(&[1, 2], &at(end), rejected);
         findings.iter().any(|(code, violation, _)| *code == "short_of_the_fence" && *violation)
     };
     assert!(is_violation(9, kept(1, &[9])), "3 to 8 are unaccounted for");
-    assert!(is_violation(9, kept(6, &[9])), "five unreadable records cannot explain six numbers");
-    assert!(!is_violation(9, kept(7, &[9])));
+    assert!(is_violation(9, kept(7, &[9])), "records without a number explain nothing");
+    assert!(!is_violation(4, rejected_texts(&["3,acme", "4,acme"])));
     assert!(!is_violation(5, kept(3, &[3, 4, 5])));
     let thousand = |first: i64| kept(1_000, &(first..first + 1_000).collect::<Vec<_>>());
     assert!(is_violation(2_000, thousand(3)), "deleted rejected records are older than these");
     assert!(!is_violation(2_000, thousand(1_001)), "3 to 1000 may have been rejected and deleted");
-    let split = found(&[1, 3], &at(5), kept(2, &[5]));
-    assert_eq!(split.iter().filter(|(_, violation, _)| *violation).count(), 1, "one cannot be both 2 and 4");
 }
 
 #[test]
@@ -187,6 +244,7 @@ fn left(
         rejected: &rejected,
         about: &about,
         has_other_writers: false,
+        gaps: &NO_GAPS,
     }
     .judge()
 }
@@ -257,12 +315,63 @@ fn rows_that_are_not_compared_with_the_fence_are_told_once_for_each_reason() {
 }
 
 #[test]
-fn a_flow_that_was_started_over_is_excused() {
+fn without_a_ledger_the_effects_of_a_discarded_position_are_unchecked() {
     let mut fences = at(2);
     fences.get_mut("f").unwrap().origin = 8;
-    let findings = found(&[1, 1, 2, 2, 3], &fences, kept(0, &[]));
-    let weights: Vec<_> = findings.iter().map(|(code, violation, _)| (*code, *violation)).collect();
-    assert_eq!(weights, [("duplicate", false), ("past_the_fence", false)]);
+    let findings = judged(&table(None, &["f"]), &[1, 1, 2, 2, 3], &fences, kept(0, &[]));
+    assert_eq!(outline(&findings), ["unchecked duplicate 1..2", "unchecked past_the_fence"]);
+}
+
+#[test]
+fn a_rewind_explains_one_more_copy_of_the_numbers_that_were_read_again() {
+    let table = table(None, &["f"]);
+    for gap in ["seek 155 51 replayed", "seek 155 51 unknown"] {
+        let check = |stored: &[(i64, i64)], position: i64| after_gaps(&table, stored, (position, AFTER_SEEK), &[gap]);
+        assert_eq!(check(&[(1, 155), (51, 600)], 600), ["note duplicate 51..155"]);
+        assert_eq!(
+            check(&[(1, 155), (51, 600), (50, 50), (60, 61), (500, 520)], 600),
+            ["violation duplicate 50 60..61 500..520", "note duplicate 51..155"]
+        );
+        assert_eq!(check(&[(1, 155), (51, 70)], 70), ["note duplicate 51..70", "note past_the_fence"]);
+        assert_eq!(
+            check(&[(1, 156), (51, 71)], 70),
+            ["violation duplicate 71", "note duplicate 51..70", "violation past_the_fence"]
+        );
+    }
+}
+
+#[test]
+fn a_seek_forward_explains_a_hole_until_the_flow_reads_its_numbers() {
+    let table = table(None, &["f"]);
+    let check = |stored: &[(i64, i64)], gaps: &[&str]| after_gaps(&table, stored, (30, AFTER_SEEK), gaps);
+    assert_eq!(check(&[(1, 9), (21, 30)], &["seek 10 21 missing"]), ["note hole 11..20", "violation hole 10"]);
+    assert_eq!(check(&[(1, 10), (21, 30)], &["source_closed 10 21 missing"]), ["violation hole 11..20"]);
+    assert_eq!(
+        check(&[(1, 10), (21, 25), (17, 30), (18, 18)], &["seek 10 21 missing", "seek 25 16 replayed"]),
+        ["violation duplicate 18", "note duplicate 21..25", "note hole 11..15", "violation hole 16"]
+    );
+    assert_eq!(check(&[(1, 10)], &["seek 10 - -"]), ["unchecked short_of_the_fence"]);
+}
+
+#[test]
+fn a_position_that_a_new_document_discarded_explains_no_duplicates() {
+    let table = table(None, &["f"]);
+    let check = |origin: i64, gap: &str| after_gaps(&table, &[(1, 20), (1, 30)], (30, origin), &[gap]);
+    assert_eq!(check(1, "updated 20 1 replayed"), ["violation duplicate 1..20"]);
+    assert_eq!(check(1, "suspended 20 1 replayed"), ["violation duplicate 1..20"]);
+    for gap in ["updated 20 1 replayed", "suspended 20 1 replayed", "source_closed 20 1 replayed"] {
+        assert_eq!(check(AFTER_SEEK, gap), ["unchecked duplicate 1..20"], "a seek may be in the gap {gap}");
+    }
+}
+
+#[test]
+fn a_seek_whose_range_is_unknown_leaves_duplicates_unchecked() {
+    let mut table = table(None, &["f"]);
+    let check = |table: &CheckedTable, gaps: &[&str]| after_gaps(table, &[(1, 30), (11, 21)], (30, AFTER_SEEK), gaps);
+    assert_eq!(check(&table, &["seek 20 - unknown"]), ["violation duplicate 21", "unchecked duplicate 11..20"]);
+    assert_eq!(check(&table, &[]), ["unchecked duplicate 11..21"], "the ledger has lost the seek");
+    table.flows[0].position = Some("time".to_owned());
+    assert_eq!(check(&table, &["seek 20 11 replayed"]), ["unchecked duplicate 11..21", "unchecked not_compared"]);
 }
 
 /// Returns each finding's code and whether it is a violation.
@@ -314,6 +423,7 @@ fn rows_of_a_flow_that_writes_into_another_table_now_are_not_held_against_its_fe
         fences: &at(1000),
         rejected: &rejected,
         has_other_writers: true,
+        gaps: &NO_GAPS,
         about: &NO_SUBJECTS,
     };
     assert_eq!(weights(&rows.judge()), [("hole", false)], "no document covers these rows");
@@ -337,6 +447,7 @@ fn rows_without_a_number_are_named() {
         fences: &at(3),
         rejected: &rejected,
         has_other_writers: false,
+        gaps: &NO_GAPS,
         about: &NO_SUBJECTS,
     };
     assert_eq!(rows.judge()[0].what, "2 rows without an integer value");
@@ -359,6 +470,7 @@ fn rows_find_their_flow_by_id_by_a_parameter_of_its_own_or_by_a_fence_row() {
         fences: &fences,
         rejected: &rejected,
         has_other_writers: true,
+        gaps: &NO_GAPS,
         about: &NO_SUBJECTS,
     };
     let of = |name| rows.flow_of(Some(name));
@@ -373,7 +485,8 @@ fn the_rejected_records_of_another_flow_do_not_excuse_a_gap() {
     let tallies = [(Some("feed-g".to_owned()), tally(&[1, 3, 5]))].into();
     let rejected = [("f".to_owned(), kept(2, &[2, 4]))].into();
     let (table, tallies, fences, rejected) = (&table, &tallies, &fences, &rejected);
-    let rows = CheckedRows { table, tallies, fences, rejected, has_other_writers: true, about: &NO_SUBJECTS };
+    let rows =
+        CheckedRows { table, tallies, fences, rejected, has_other_writers: true, gaps: &NO_GAPS, about: &NO_SUBJECTS };
     assert!(rows.judge().iter().find(|finding| finding.code == "hole").unwrap().is_violation());
 }
 
@@ -388,6 +501,7 @@ fn rows_that_cannot_be_told_apart_accuse_nobody() {
         fences: &at(3),
         rejected: &rejected,
         has_other_writers: false,
+        gaps: &NO_GAPS,
         about: &NO_SUBJECTS,
     };
     assert_eq!(rows.judge().iter().map(|f| f.code).collect::<Vec<_>>(), ["shared_table"]);
@@ -398,6 +512,7 @@ fn rows_that_cannot_be_told_apart_accuse_nobody() {
         fences: &at(3),
         rejected: &rejected,
         has_other_writers: true,
+        gaps: &NO_GAPS,
         about: &NO_SUBJECTS,
     };
     assert_eq!(weights(&rows.judge()), [("duplicate", false), ("hole", false), ("shared_table", false)]);
@@ -408,6 +523,7 @@ fn rows_that_cannot_be_told_apart_accuse_nobody() {
         fences: &at(3),
         rejected: &rejected,
         has_other_writers: true,
+        gaps: &NO_GAPS,
         about: &NO_SUBJECTS,
     };
     assert_eq!(rows.judge().iter().map(|f| f.code).collect::<Vec<_>>(), ["shared_table"]);
@@ -415,7 +531,5 @@ fn rows_that_cannot_be_told_apart_accuse_nobody() {
 
 #[test]
 fn the_number_of_a_record_kept_aside_is_found_by_column_or_by_pointer() {
-    let sequence = table(None, &[]).sequence.unwrap();
-    let of = |raw: &str| rejected_number(raw.as_bytes(), &sequence);
-    assert_eq!([of(r#"{"n":7}"#), of(r#"{"seq":"8"}"#), of("{\"seq\":"), of("9")], [Some(7), Some(8), None, None]);
+    assert_eq!(rejected_texts(&[r#"{"n":7}"#, r#"{"seq":"8"}"#, "{\"seq\":", "9"]).numbers, [7, 8]);
 }
