@@ -287,3 +287,6 @@ fn number(column: &str) -> String {
               THEN CAST({column} AS INTEGER) END END"
     )
 }
+
+#[cfg(test)]
+mod tests;
