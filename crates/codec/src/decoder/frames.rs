@@ -36,6 +36,7 @@ impl FrameDecoder {
     pub fn reconnect(&mut self, charset: Option<&'static Encoding>) {
         self.charset = charset;
         self.records.repeats.iter_mut().for_each(|repeats| repeats.reconnect());
+        self.records.positions.iter_mut().for_each(|seen| seen.strays.reconnect());
         self.records.observer.reconnect();
         self.records.rows.forget_header();
         self.records.pages.iter_mut().for_each(|pages| pages.has_more = None);

@@ -43,6 +43,7 @@ mod resumption;
 mod row;
 mod scan;
 mod splitter;
+mod strays;
 #[cfg(test)]
 mod tests;
 mod text_order;

@@ -59,20 +59,6 @@ impl Mark<'_> {
         }
     }
 
-    /// True if this is a field that cannot continue the numbers or timestamps that led to `last`, such as the `Total`
-    /// of a footer. It must not replace `last`, because all later records would then look like repeats.
-    #[inline]
-    pub(super) fn is_stray(&self, last: &Position) -> bool {
-        match self.kind {
-            PositionKind::Field => text_order::is_stray_field(&self.text, &last.0),
-            PositionKind::FieldPair => pair(&self.text).zip(pair(&last.0)).is_some_and(|(own, last)| {
-                let mut parts = own.into_iter().zip(last).filter_map(|(own, last)| own.zip(last));
-                parts.any(|(own, last)| text_order::is_stray_field(&own.text, &last.text))
-            }),
-            PositionKind::Number | PositionKind::Text | PositionKind::Pair => false,
-        }
-    }
-
     /// True if this position comes after `last`. Also true if the two cannot be compared, because storing a record
     /// twice is better than losing it.
     pub fn is_above(&self, last: &Position) -> bool {

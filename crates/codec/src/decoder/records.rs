@@ -16,6 +16,7 @@ use super::{
     repeats::{Novelty, Repeats},
     row::RowReader,
     scan,
+    strays::StrayDetector,
 };
 use crate::{
     record::{Batch, Position, Rejected, Rows},
@@ -30,6 +31,15 @@ use crate::{
 const MAX_MESSAGE_ROW_BYTES: usize = 32 * 1024 * 1024;
 const ROW_BYTES_PER_BYTE: usize = 3;
 
+/// What the positions of a flow's earlier records say about the next one.
+#[derive(Debug)]
+pub(super) struct SeenPositions {
+    pub(super) strays: StrayDetector,
+    /// The latest position, or an empty position if none has been seen yet. It is only tracked if the codec has a
+    /// `where` filter and the positions have no declared order.
+    latest: Option<Position>,
+}
+
 /// Classifies the records of one flow.
 #[derive(Debug)]
 pub(super) struct Records {
@@ -40,9 +50,8 @@ pub(super) struct Records {
     pub(super) pages: Option<Box<MorePages>>,
     /// Detects duplicate records. `None` if the flow document does not declare how positions are ordered.
     pub(super) repeats: Option<Box<Repeats>>,
-    /// The latest position, or an empty position if none has been seen yet. It is only tracked if the codec has a
-    /// `where` filter and the positions have no declared order.
-    latest: Option<Box<Position>>,
+    /// Present only if each record is expected to have a position.
+    pub(super) positions: Option<Box<SeenPositions>>,
     pub(super) observer: Observer,
     /// Present until the first positions after a gap have been recorded.
     pub(super) opening: Option<Box<Opening>>,
@@ -108,6 +117,13 @@ impl Records {
         let rows = RowReader::new(spec);
         let repeats = Repeats::above(spec, stored.clone());
         let filters = spec.codec.filters();
+        let has_sessions = spec.codec.position().is_some_and(|position| position.session().is_some());
+        let positions = rows.has_positions().then(|| {
+            Box::new(SeenPositions {
+                strays: StrayDetector::new(stored.as_ref(), has_sessions, repeats.is_some()),
+                latest: (filters && repeats.is_none()).then(|| stored.clone().unwrap_or_default()),
+            })
+        });
         Records {
             envelope: rows
                 .plan
@@ -116,8 +132,8 @@ impl Records {
                 .map(|_| Box::new(Envelope { values: Rows::default(), has_had_cursor: stored.is_some() })),
             pages: MorePages::of(spec),
             rows,
-            latest: (filters && repeats.is_none()).then(|| Box::new(stored.unwrap_or_default())),
             repeats,
+            positions,
             observer: Observer::default(),
             opening: None,
             doubt: None,
@@ -275,36 +291,50 @@ impl Records {
 
     /// Decodes one record. `is_wanted` is false if the codec's `where` filter excludes the record's whole message.
     fn record<'t>(&mut self, text: &'t str, around: Option<&Rows>, is_wanted: bool, reading: &mut Reading<'_, 't>) {
-        let Record { mark, content } = self.rows.read(text, around, &mut reading.batch.rows, reading.max_weight);
+        let Record { mut mark, content } = self.rows.read(text, around, &mut reading.batch.rows, reading.max_weight);
         if reading.batch.rows.weight() > reading.max_weight {
             reading.is_too_heavy = true;
             return;
         }
+        let is_kept = is_wanted && !matches!(content, Content::Filtered);
+        let stray =
+            mark.take_if(|mark| self.positions.as_mut().is_some_and(|seen| seen.strays.is_stray(mark, is_kept)));
         if let (Some(opening), Some(mark)) = (&mut self.opening, &mark) {
             opening.note(mark);
         }
-        if !is_wanted || matches!(content, Content::Filtered) {
+        if !is_kept {
             self.repeats.iter_mut().zip(&mark).for_each(|(repeats, mark)| repeats.pass(mark));
             self.observer.note_symptom(SymptomKind::Filtered, text.as_bytes());
             reading.decoded.filtered += 1;
             reading.batch.rows.pop();
-            if self.latest.as_ref().zip(mark.as_ref()).is_some_and(|(latest, mark)| !mark.may_follow(latest)) {
+            let latest = self.positions.as_ref().and_then(|seen| seen.latest.as_ref());
+            if latest.zip(mark.as_ref()).is_some_and(|(latest, mark)| !mark.may_follow(latest)) {
                 return;
             }
         } else {
-            self.wanted(text, mark.as_ref(), content, reading);
+            self.wanted(text, mark.as_ref(), stray.as_ref(), content, reading);
         }
         if let Some(mark) = mark {
-            self.latest.iter_mut().for_each(|latest| latest.set(&mark.text));
+            self.positions.iter_mut().flat_map(|seen| &mut seen.latest).for_each(|latest| latest.set(&mark.text));
             reading.last_mark = Some(mark);
         }
     }
 
-    fn wanted(&mut self, text: &str, mark: Option<&Mark<'_>>, content: Content, reading: &mut Reading<'_, '_>) {
+    /// Classifies a record that passed the filter. `stray` is a value that the record has in place of a position.
+    fn wanted(
+        &mut self,
+        text: &str,
+        mark: Option<&Mark<'_>>,
+        stray: Option<&Mark<'_>>,
+        content: Content,
+        reading: &mut Reading<'_, '_>,
+    ) {
         let mut novelty = Novelty::Rising;
         if let (Some(repeats), Some(mark)) = (&mut self.repeats, mark) {
             novelty = repeats.classify(mark, Fingerprint::of(mark, text.as_bytes(), reading.context));
             reading.decoded.behind += usize::from(repeats.is_going_back());
+        } else if let (Some(repeats), Some(stray)) = (&mut self.repeats, stray) {
+            novelty = repeats.classify_stray(Fingerprint::of(stray, text.as_bytes(), reading.context));
         }
         let error = match (novelty, content) {
             (Novelty::Repeat, content) => {
@@ -315,7 +345,7 @@ impl Records {
                 return reading.batch.rows.pop();
             }
             (_, Content::Invalid(error)) => error,
-            _ if !self.takes_repeats && self.doubt.as_ref().is_some_and(|doubt| doubt.applies_to(mark)) => {
+            _ if !self.takes_repeats && self.doubt.as_ref().is_some_and(|doubt| doubt.applies_to(mark.or(stray))) => {
                 "the record has waited in a backlog and may be a duplicate; Tenure cannot determine whether another \
                  node has stored it"
                     .to_owned()

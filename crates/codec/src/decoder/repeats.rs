@@ -121,10 +121,6 @@ impl Highest {
         self.committed.as_ref().and_then(|committed| mark.compare(committed)).unwrap_or(Ordering::Greater)
     }
 
-    fn is_stray(&self, mark: &Mark<'_>) -> bool {
-        self.committed.as_ref().is_some_and(|committed| mark.is_stray(committed))
-    }
-
     /// Records a position that is higher than those of all finished messages. A message's records may be in any order,
     /// so the `next` field keeps only the highest such position.
     fn rise(&mut self, mark: &Mark<'_>) {
@@ -185,13 +181,15 @@ impl Repeats {
         self.first_new.0.as_ref()
     }
 
+    /// Classifies a record whose position is [stray](super::strays) by its contents, and adds it to the history.
+    pub(super) fn classify_stray(&mut self, print: Fingerprint) -> Novelty {
+        let is_known = self.history.find(print) == Match::Record;
+        self.history.add(print, self.is_polled && is_known);
+        if is_known { Novelty::Repeat } else { Novelty::Rising }
+    }
+
     /// Classifies a record that passed the `where` filter, and adds it to the history.
     pub(super) fn classify(&mut self, mark: &Mark<'_>, print: Fingerprint) -> Novelty {
-        if self.kept.is_stray(mark) {
-            let is_known = self.history.find(print) == Match::Record;
-            self.history.add(print, self.is_polled && is_known);
-            return if is_known { Novelty::Repeat } else { Novelty::Rising };
-        }
         let order = self.kept.compare(mark);
         let is_live = self.connection.has_moved_on || self.is_ingest;
         self.connection.has_positions = true;
@@ -285,7 +283,7 @@ impl Repeats {
 
     /// Records the position of a filtered record, or of an event without data.
     pub(super) fn pass(&mut self, mark: &Mark<'_>) {
-        if self.foreign.is_some() || self.passed.as_ref().unwrap_or(&self.kept).is_stray(mark) {
+        if self.foreign.is_some() {
             return;
         }
         let kept = &self.kept;

@@ -43,14 +43,13 @@ pub(super) fn compare_fields(a: &str, b: &str) -> Option<Ordering> {
     are_alike(a, b).then(|| compare(a, b))
 }
 
-/// True if `last` is a number or a timestamp, and `field` is something else.
-pub(super) fn is_stray_field(field: &str, last: &str) -> bool {
-    let (field, last) = (field.trim_ascii(), last.trim_ascii());
-    !are_alike(field, last) && TextForm::of(last) != TextForm::Other
+/// Whether `text` is an ISO 8601 date or timestamp.
+pub(super) fn is_timestamp(text: &str) -> bool {
+    instant(text).is_some()
 }
 
 /// Whether `text` is a decimal number. Exponents are not accepted, because `12e4` may be hexadecimal.
-fn is_decimal(text: &str) -> bool {
+pub(super) fn is_decimal(text: &str) -> bool {
     let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
     let text = text.strip_prefix('-').unwrap_or(text);
     text.split_once('.').map_or(is_digits(text), |(whole, fraction)| is_digits(whole) && is_digits(fraction))
