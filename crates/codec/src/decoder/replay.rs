@@ -96,6 +96,7 @@ impl Replayer {
             facts.is_in_place_of_header && !format.depends_on_header() && !format.is_record_after_all(facts.delimiter);
         let result = match text {
             Ok(_) if facts.is_utf16 => Err(ReplayError::Incomplete("it is a fragment of UTF-16 text")),
+            Ok(text) if is_of_codec && is_complete && format.ignores(&text) => Ok(1),
             Ok(_) if may_be_header => {
                 Err(ReplayError::Incomplete("it may be a title or a header rather than a record"))
             }
@@ -418,6 +419,22 @@ mod tests {
         assert_eq!(replayed(fields, columns, stored.clone()), only_rows(&[r#"{"n":"1","v":"x"}"#]));
         assert!(replayed(header, columns, stored).1[0].ends_with("set `fields` in the codec"));
         assert_eq!(replayed(fields, columns, rejected_by_codec(header, columns, "a;b")), (vec![], vec![], 1));
+    }
+
+    #[test]
+    fn a_csv_line_is_replayed_with_the_setting_that_its_error_names() {
+        let columns = r#"{"n": "/a", "v": "/b"}"#;
+        for (line, setting, row) in [
+            (r#"1, "x""#, r#""trim": true"#, r#"{"n":"1","v":"x"}"#),
+            (r#"1,"x" y"#, r#""quotes": false"#, r#"{"n":"1","v":"\"x\" y"}"#),
+        ] {
+            let stored = rejected_by_codec(r#"{"csv": {"fields": ["a", "b"]}}"#, columns, line);
+            assert!(stored.error.contains(&setting.replace('"', "")), "{}", stored.error);
+            let corrected = format!(r#"{{"csv": {{"fields": ["a", "b"], {setting}}}}}"#);
+            assert_eq!(replayed(&corrected, columns, stored), only_rows(&[row]));
+        }
+        let comment = rejected_by_codec(r#"{"csv": {"header": true}}"#, columns, "# exported today");
+        assert_eq!(replayed(r#"{"csv": {"header": true, "ignore": "^#"}}"#, columns, comment), (vec![], vec![], 1));
     }
 
     #[test]

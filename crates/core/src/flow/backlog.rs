@@ -35,7 +35,11 @@ pub fn is_live(flow: &Document) -> bool {
 pub fn keeps_connection(old: &Document, new: &Document) -> bool {
     let (a, b) = (&old.codec, &new.codec);
     let splitting = |codec: &Codec| {
-        let csv = if let Codec::Csv(csv) = codec { Some((csv.delimiter(), csv.header)) } else { None };
+        let csv = if let Codec::Csv(csv) = codec {
+            Some((csv.delimiter(), csv.header, csv.quotes, csv.trim, csv.ignore.clone()))
+        } else {
+            None
+        };
         (discriminant(codec), codec.max_message(), codec.max_record(), codec.each().is_some(), csv)
     };
     is_live(new)

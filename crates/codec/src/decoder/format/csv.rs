@@ -1,6 +1,6 @@
 //! The format of the `csv` codec.
 
-use std::cell::RefCell;
+use std::{cell::RefCell, sync::Arc};
 
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder, Terminator};
 use memchr::{memchr, memchr_iter};
@@ -11,7 +11,7 @@ use super::{
     fields::{FieldUses, Layout, UNREADABLE},
 };
 use crate::{
-    decoder::framing::{Framer, Quoting, quoting},
+    decoder::framing::{CsvDialect, Framer, Quoting},
     record::Rows,
 };
 
@@ -36,7 +36,7 @@ pub(super) struct CsvFormat {
     /// The layout that the `fields` setting describes.
     fixed: Option<Layout>,
     has_header: bool,
-    delimiter: u8,
+    dialect: Arc<CsvDialect>,
 }
 
 #[derive(Default)]
@@ -63,7 +63,36 @@ impl CsvFormat {
     pub(super) fn new(codec: &Codec, settings: &CsvCodec, columns: &[Option<Box<str>>]) -> CsvFormat {
         let uses = FieldUses::new(codec, columns);
         let fixed = (!settings.fields.is_empty()).then(|| uses.layout(settings.fields.clone()));
-        CsvFormat { uses, fixed, has_header: settings.header, delimiter: settings.delimiter() }
+        CsvFormat { uses, fixed, has_header: settings.header, dialect: Arc::new(CsvDialect::new(settings)) }
+    }
+
+    /// True if a line has no values, or matches `ignore`.
+    #[inline]
+    fn is_skipped(&self, text: &str) -> bool {
+        is_blank(text.as_bytes(), self.dialect.delimiter) && (self.dialect.has_quotes || !text.contains('"'))
+            || self.dialect.ignores(text.as_bytes())
+    }
+
+    /// Reads a record whose fields have no padding.
+    #[inline]
+    fn read_fields<'t>(
+        &self,
+        text: &'t str,
+        layout: &Layout,
+        rows: &mut Rows,
+        max_weight: usize,
+    ) -> Result<Record<'t>, String> {
+        let (dialect, limit) = (&*self.dialect, layout.names.len().max(1));
+        SPLITTER.with_borrow_mut(|splitter| {
+            if !dialect.has_quotes || memchr(b'"', text.as_bytes()).is_none() {
+                return self.fill(layout, splitter.split(text, dialect.delimiter, limit), false, rows, max_weight);
+            }
+            let record = splitter.unquote(text, dialect, limit).map_err(|why| format!("{UNREADABLE}{why}"))?;
+            let result = self.fill(layout, record, text.starts_with('"'), rows, max_weight).map(Record::into_owned);
+            splitter.unquoted.clear();
+            splitter.unquoted.shrink_to(MAX_SPARE_BYTES);
+            result
+        })
     }
 
     #[inline]
@@ -98,7 +127,7 @@ impl CsvFormat {
 
     /// Returns the delimiter that a line seems to use, if the line lacks the configured one.
     fn other_delimiter(&self, text: &str) -> Option<char> {
-        let is_one_field = !text.starts_with('"') && !text.as_bytes().contains(&self.delimiter);
+        let is_one_field = !text.starts_with('"') && !text.as_bytes().contains(&self.dialect.delimiter);
         let used = COMMON_DELIMITERS.into_iter().filter(|other| is_one_field && text.contains(*other));
         used.max_by_key(|other| text.matches(*other).count())
     }
@@ -107,8 +136,14 @@ impl CsvFormat {
         if text.len() > MAX_HEADER_BYTES {
             return Err(format!("it is longer than {MAX_HEADER_BYTES} bytes"));
         }
+        let trimmed = self.dialect.trims.then(|| self.dialect.trimmed(text));
+        let text = trimmed.as_deref().unwrap_or(text);
         SPLITTER.with_borrow_mut(|splitter| {
-            let record = splitter.unquote(text, self.delimiter, MAX_COLUMNS + 1)?;
+            let record = if self.dialect.has_quotes {
+                splitter.unquote(text, &self.dialect, MAX_COLUMNS + 1)?
+            } else {
+                splitter.split(text, self.dialect.delimiter, MAX_COLUMNS + 1)
+            };
             if record.ends.len() > MAX_COLUMNS {
                 return Err(format!("it has more than {MAX_COLUMNS} fields"));
             }
@@ -121,7 +156,7 @@ impl Format for CsvFormat {
     fn framer(&self, spec: &Spec) -> Framer {
         let source = spec.source.capabilities();
         let has_end = spec.source.finite || source.has_independent_messages() || source.poll_interval.is_some();
-        Framer::of_quoted(spec.codec.max_message(), self.delimiter, !has_end)
+        Framer::of_quoted(spec.codec.max_message(), Arc::clone(&self.dialect), !has_end)
     }
 
     fn has_header(&self) -> bool {
@@ -130,7 +165,7 @@ impl Format for CsvFormat {
 
     fn header(&self, text: Option<&str>) -> Result<Option<Layout>, String> {
         let text = text.map(chomp);
-        if text.is_some_and(|text| is_blank(text.as_bytes(), self.delimiter) || is_delimiter_hint(text)) {
+        if text.is_some_and(|text| self.is_skipped(text) || is_delimiter_hint(text)) {
             return Ok(None);
         }
         if let Some(fixed) = &self.fixed {
@@ -153,13 +188,17 @@ impl Format for CsvFormat {
     }
 
     fn better_header(&self, text: &str, current: &Layout) -> Option<Layout> {
-        let names = self.names(chomp(text)).ok().filter(|_| self.fixed.is_none())?;
+        let names = self.names(chomp(text)).ok().filter(|_| self.fixed.is_none() && !self.ignores(text))?;
         Some(self.uses.layout(names)).filter(|header| header.found() > current.found())
     }
 
     /// With a wrong delimiter no header is found, so the records were rejected together with it.
     fn is_record_after_all(&self, delimiter: Option<char>) -> bool {
-        delimiter == Some(char::from(self.delimiter))
+        delimiter == Some(char::from(self.dialect.delimiter))
+    }
+
+    fn ignores(&self, text: &str) -> bool {
+        self.dialect.ignores(chomp(text).as_bytes())
     }
 
     fn depends_on_header(&self) -> bool {
@@ -174,20 +213,15 @@ impl Format for CsvFormat {
         max_weight: usize,
     ) -> Result<Record<'t>, String> {
         let layout = self.fixed.as_ref().or(header).ok_or_else(|| format!("{UNREADABLE}there is no header row"))?;
-        let (text, limit) = (chomp(text), layout.names.len().max(1));
-        if is_blank(text.as_bytes(), self.delimiter) || limit > 1 && is_delimiter_hint(text) {
+        let text = chomp(text);
+        if self.is_skipped(text) || layout.names.len() > 1 && is_delimiter_hint(text) {
             return Ok(Record::FILTERED);
         }
-        SPLITTER.with_borrow_mut(|splitter| {
-            if memchr(b'"', text.as_bytes()).is_none() {
-                return self.fill(layout, splitter.split(text, self.delimiter, limit), false, rows, max_weight);
-            }
-            let record = splitter.unquote(text, self.delimiter, limit).map_err(|why| format!("{UNREADABLE}{why}"))?;
-            let result = self.fill(layout, record, text.starts_with('"'), rows, max_weight).map(Record::into_owned);
-            splitter.unquoted.clear();
-            splitter.unquoted.shrink_to(MAX_SPARE_BYTES);
-            result
-        })
+        if self.dialect.trims {
+            let trimmed = self.dialect.trimmed(text);
+            return self.read_fields(&trimmed, layout, rows, max_weight).map(Record::into_owned);
+        }
+        self.read_fields(text, layout, rows, max_weight)
     }
 }
 
@@ -201,17 +235,10 @@ impl Splitter {
     }
 
     /// Parses the first `limit` fields of any record.
-    fn unquote(&mut self, text: &str, delimiter: u8, limit: usize) -> Result<SplitRecord<'_, '_>, String> {
+    fn unquote(&mut self, text: &str, dialect: &CsvDialect, limit: usize) -> Result<SplitRecord<'_, '_>, String> {
         // The parser accepts any input, and would silently drop or keep misplaced quotes.
-        match quoting(text.as_bytes(), delimiter, false) {
-            Quoting::Closed => (),
-            Quoting::Open => return Err("a quoted field is not closed, or has too many lines or bytes".to_owned()),
-            Quoting::Malformed => {
-                return Err("a space precedes an opening quote, or text follows a closing quote; check the codec's \
-                            `delimiter`, and write a quote inside a quoted field as two quotes"
-                    .to_owned());
-            }
-        }
+        check_quotes(text.as_bytes(), dialect)?;
+        let delimiter = dialect.delimiter;
         let at = self.parsers.iter().position(|(known, _)| *known == delimiter).unwrap_or_else(|| {
             let parser = ReaderBuilder::new().delimiter(delimiter).terminator(Terminator::Any(TERMINATOR)).build();
             self.parsers.push((delimiter, parser));
@@ -239,6 +266,23 @@ impl<'t> SplitRecord<'t, '_> {
     fn field(self, at: usize) -> &'t str {
         let Some(end) = self.ends.get(at) else { return "" };
         &self.text[at.checked_sub(1).map_or(0, |before| self.ends[before] + self.gap)..*end]
+    }
+}
+
+/// Fails if a record has a misplaced quote. The error names the setting that would help.
+fn check_quotes(text: &[u8], dialect: &CsvDialect) -> Result<(), String> {
+    const NO_QUOTES: &str = "if the feed does not quote its fields, set `quotes: false` in the codec";
+    match dialect.quoting(text, false) {
+        Quoting::Closed => Ok(()),
+        Quoting::Open => Err(format!("a quoted field is not closed, or has too many lines or bytes; {NO_QUOTES}")),
+        Quoting::Malformed if dialect.quoting_if_trimmed(text, false) != Quoting::Malformed => {
+            Err("a space precedes an opening quote or follows a closing quote; set `trim: true` in the codec"
+                .to_owned())
+        }
+        Quoting::Malformed => Err(format!(
+            "text follows a closing quote; check the codec's `delimiter`, and write a quote inside a quoted field as \
+             two quotes; {NO_QUOTES}"
+        )),
     }
 }
 

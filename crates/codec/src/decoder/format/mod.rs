@@ -54,6 +54,11 @@ pub(super) trait Format: Debug + Send + Sync {
         true
     }
 
+    /// True if a line is a comment, which is neither a header nor a record.
+    fn ignores(&self, _text: &str) -> bool {
+        false
+    }
+
     /// True if a record cannot be read without the header that preceded it.
     fn depends_on_header(&self) -> bool {
         false

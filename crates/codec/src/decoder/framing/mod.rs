@@ -1,17 +1,20 @@
 //! Splits a stream of chunks into frames, each of which holds one record or message. Memory use is bounded, and the
 //! result does not depend on chunk boundaries.
 
+use std::sync::Arc;
+
 use tenure_core::flow::spec::Codec;
 
 use self::{frames::Frames, lines::LineFramer, quoted::QuotedLines};
 
+mod dialect;
 mod frames;
 mod lines;
 mod quoted;
 mod scanner;
 
+pub(super) use dialect::{CsvDialect, Quoting};
 pub(super) use lines::Line;
-pub(super) use quoted::{Quoting, quoting};
 pub use scanner::FrameScanner;
 
 /// The framing of one flow.
@@ -38,9 +41,9 @@ impl Framer {
         Framer::Lines(LineFramer::of_json(max))
     }
 
-    /// Creates a framer for fields that are separated by `delimiter`. `is_live` is true if the stream has no end.
-    pub(super) fn of_quoted(max: u32, delimiter: u8, is_live: bool) -> Framer {
-        Framer::Quoted(Box::new(QuotedLines::new(max, delimiter, is_live)))
+    /// Creates a framer for CSV. `is_live` is true if the stream has no end.
+    pub(super) fn of_quoted(max: u32, dialect: Arc<CsvDialect>, is_live: bool) -> Framer {
+        Framer::Quoted(Box::new(QuotedLines::new(max, dialect, is_live)))
     }
 
     /// Starts a new stream.

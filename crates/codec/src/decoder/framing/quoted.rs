@@ -4,47 +4,19 @@
 //! only while they remain valid CSV. Otherwise each held line becomes a frame of its own, so that the format rejects
 //! the line with the stray quote and reads the others. No line is held twice, which keeps the work linear.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, sync::Arc};
 
-use memchr::memchr;
-
-use super::{frames::Frames, lines::Line, scanner::FrameScanner};
+use super::{
+    dialect::{CsvDialect, Quoting},
+    frames::Frames,
+    lines::Line,
+    scanner::FrameScanner,
+};
 
 /// Maximum number of lines in one record of a live stream. Records behind a stray quote wait for this many lines.
 const MAX_STREAM_RECORD_LINES: usize = 100;
 /// Maximum number of lines in one record of a polled response, an `ingest` body or a finite feed.
 const MAX_BODY_RECORD_LINES: usize = 10_000;
-
-/// The state of the quotes at the end of a text.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::decoder) enum Quoting {
-    Closed,
-    Open,
-    /// Spaces precede an opening quote, or something other than a delimiter follows a closing quote.
-    Malformed,
-}
-
-/// Checks the quotes of `text`, which starts inside a quoted field if `is_open` is true. A quote is ordinary text
-/// inside a field that does not start with one.
-pub(in crate::decoder) fn quoting(text: &[u8], delimiter: u8, mut is_open: bool) -> Quoting {
-    let text = text.strip_prefix("\u{feff}".as_bytes()).filter(|_| !is_open).unwrap_or(text);
-    let mut from = 0;
-    while let Some(at) = memchr(b'"', &text[from..]).map(|at| from + at) {
-        from = at + 1;
-        match text.get(from) {
-            _ if !is_open && (at == 0 || text[at - 1] == delimiter) => is_open = true,
-            // In `a, "b,c"`, the sender most likely means two fields, whereas the rules make three.
-            _ if !is_open && text[..at].iter().rfind(|byte| **byte != b' ') == Some(&delimiter) => {
-                return Quoting::Malformed;
-            }
-            _ if !is_open => (),
-            Some(b'"') => from += 1,
-            Some(next) if *next != delimiter => return Quoting::Malformed,
-            Some(_) | None => is_open = false,
-        }
-    }
-    if is_open { Quoting::Open } else { Quoting::Closed }
-}
 
 /// Splits a stream into CSV records. A carriage return or a line feed outside quotes ends a record.
 #[derive(Debug)]
@@ -56,19 +28,19 @@ pub(in crate::decoder) struct QuotedLines {
     held_lines: usize,
     /// Frames to return before any more input is read.
     ready: VecDeque<Line<'static>>,
-    delimiter: u8,
+    dialect: Arc<CsvDialect>,
     max: usize,
     max_lines: usize,
 }
 
 impl QuotedLines {
-    pub(super) fn new(max: u32, delimiter: u8, is_live: bool) -> QuotedLines {
+    pub(super) fn new(max: u32, dialect: Arc<CsvDialect>, is_live: bool) -> QuotedLines {
         QuotedLines {
             lines: Frames::new(FrameScanner::of_line_breaks(), max),
             held: Vec::new(),
             held_lines: 0,
             ready: VecDeque::new(),
-            delimiter,
+            dialect,
             max: max as usize,
             max_lines: if is_live { MAX_STREAM_RECORD_LINES } else { MAX_BODY_RECORD_LINES },
         }
@@ -143,7 +115,7 @@ impl QuotedLines {
                 && self.held.len() + text.len() <= self.max
                 && self.held_lines < self.max_lines
             {
-                match quoting(text, self.delimiter, true) {
+                match self.dialect.quoting(text, true) {
                     Quoting::Closed => {
                         self.held.extend_from_slice(text);
                         self.held_lines = 0;
@@ -159,7 +131,9 @@ impl QuotedLines {
             self.release();
         }
         match line {
-            Line::Complete(text) if quoting(&text, self.delimiter, false) == Quoting::Open => {
+            Line::Complete(text)
+                if self.dialect.quoting(&text, false) == Quoting::Open && !self.dialect.ignores(&text) =>
+            {
                 self.hold(&text, line_break)
             }
             line if self.ready.is_empty() => return Some(line),

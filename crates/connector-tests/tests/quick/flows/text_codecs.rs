@@ -338,6 +338,8 @@ fn check_names_the_fix_for_a_wrong_setting() {
         (json!({ "csv": { "fields": ["a"], "where": { "": 1 } } }), "", "name a field"),
         (json!({ "csv": { "fields": ["a", "a"] } }), "", "repeated"),
         (json!({ "csv": { "header": true, "delimiter": "\\t" } }), "", "double quotes"),
+        (json!({ "csv": { "header": true, "ignore": "" } }), "", "every line"),
+        (json!({ "csv": { "header": true, "ignore": "(" } }), "", "not a valid regular expression"),
         (json!({ "lines": { "charset": "utf-16" } }), "", "iconv"),
         (json!({ "lines": { "charset": "klingon" } }), "", "not a known charset"),
         (json!({ "lines": { "framing": { "delimiter": "" } } }), "", "1 to 32 bytes"),

@@ -26,3 +26,13 @@ async fn a_footer_or_an_error_page_does_not_replace_a_numeric_position() {
     assert_eq!(node.rows("n", 6).await, ["1", "2", "# 2 rows", "<html>", "</html>", "3"]);
     assert_eq!(upstream.requests(), ["FROM 0\n", "FROM 2\n", "FROM 2\n"]);
 }
+
+#[tokio::test]
+async fn tsv_with_literal_quotes_padding_and_comments_is_stored_line_by_line() {
+    let upstream =
+        Upstream::sending("# export\nn\tv\n1\t\"Heroes\" (live)\n2\t\"open\n# heartbeat\n 3 \t plain \n4\tdisk 5\"\n");
+    let csv = json!({ "header": true, "delimiter": "\t", "quotes": false, "trim": true, "ignore": "^#" });
+    let node = Node::running(&csv_flow(upstream.tcp(), csv, json!({ "n": "/n", "v": "/v" }))).await;
+    assert_eq!(node.rows("n || '|' || v", 4).await, ["1|\"Heroes\" (live)", "2|\"open", "3|plain", "4|disk 5\""]);
+    assert_eq!(node.rejected(), [""; 0]);
+}

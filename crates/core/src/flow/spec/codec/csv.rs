@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{CodecCapabilities, CodecSettings, Position, RecordForm, RecordFraming, fields};
+use super::{CodecCapabilities, CodecSettings, Position, RecordForm, RecordFraming, RegexCodec, fields};
 use crate::{
     flow::spec::{ConnectorInfo, Document, MAX_COLUMNS, ProblemList, RowField, Values},
     version::Release,
@@ -13,7 +13,7 @@ use crate::{
 
 /// Options of the `csv` codec. Set `fields`, `header` or both. The pointer `/NAME` selects a field, and `""` is the
 /// record as a JSON object. An empty or missing field is NULL.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CsvCodec {
     /// The names of the fields, in the order in which the feed sends them. Further fields of a record are ignored. At
@@ -27,6 +27,18 @@ pub struct CsvCodec {
     /// The ASCII character between fields, such as `";"` or `"\t"`. Default: a comma.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delimiter: Option<Box<str>>,
+    /// Whether a field that starts with a double quote is a quoted field. Set it to `false` for a feed that never
+    /// quotes its fields, as is usual for TSV. Quotes are then ordinary characters. Default: `true`.
+    #[serde(default = "enabled", skip_serializing_if = "is_enabled")]
+    pub quotes: bool,
+    /// Whether spaces and tabs around each field are removed, as in `1, "x"`. Those inside quotes are kept. Default:
+    /// `false`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub trim: bool,
+    /// A regular expression for lines that are not records, such as `^#`. These lines are counted as filtered, also
+    /// before the header. A line of more than 16 KiB never matches. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ignore: Option<Box<str>>,
     /// The field that holds each record's position in the feed: a pointer such as `/seq`, or `{ at: /seq, order:
     /// increasing }`. Tenure stores the position with the data, and sends it as `{position}` when it reconnects.
     /// Default: none, so the flow cannot resume where it left off.
@@ -53,18 +65,38 @@ pub struct CsvCodec {
     pub framing: Option<Box<RecordFraming>>,
 }
 
+fn enabled() -> bool {
+    true
+}
+
+fn is_enabled(setting: &bool) -> bool {
+    *setting
+}
+
 impl CsvCodec {
+    // A catalog's row cannot set `ignore`, because a pattern determines how much processor time a line takes.
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "csv",
-        added: &[("codec.csv", Release(0, 3, 0))],
+        added: &[
+            ("codec.csv", Release(0, 3, 0)),
+            ("codec.csv.ignore", Release(0, 4, 0)),
+            ("codec.csv.quotes", Release(0, 4, 0)),
+            ("codec.csv.trim", Release(0, 4, 0)),
+        ],
         secret_fields: &[],
         row_fields: &[
+            ("fields.**", RowField::TEXT),
             ("header", RowField::Plain("true")),
             ("delimiter", RowField::Plain(",")),
+            ("quotes", RowField::Plain("true")),
+            ("trim", RowField::Plain("true")),
             ("position.order", RowField::Plain("increasing")),
+            ("position.**", RowField::TEXT),
+            ("where.**", RowField::TEXT),
+            ("max_line", RowField::TEXT),
             ("charset", RowField::Plain("utf-8")),
             ("framing.length_prefix.order", RowField::Plain("big")),
-            ("**", RowField::TEXT),
+            ("framing.**", RowField::TEXT),
         ],
     };
 
@@ -97,11 +129,16 @@ impl CodecSettings for CsvCodec {
                 format!("must be one ASCII character other than a quote or a line break; {fix}"),
             );
         }
+        RegexCodec::check_ignore("codec.csv.ignore", self.ignore.as_deref(), problems);
         fields::check_single_fields(&document.codec, problems);
     }
 
     fn missing_field(&self, pointer: &str) -> Option<String> {
         fields::missing_field(pointer, &self.fields)
+    }
+
+    fn other_filter(&self) -> Option<&'static str> {
+        self.ignore.as_ref().map(|_| "ignore")
     }
 
     fn max_line(&self) -> Option<u32> {

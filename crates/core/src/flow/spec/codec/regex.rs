@@ -100,6 +100,17 @@ impl RegexCodec {
         }
     }
 
+    /// Validates the `ignore` setting of a codec.
+    pub(super) fn check_ignore(path: &str, pattern: Option<&str>, problems: &mut ProblemList) {
+        match pattern.map(RegexCodec::compile) {
+            Some(Ok(ignore)) if ignore.as_str().is_empty() => {
+                problems.add(path, "is empty, so it would match every line; remove it");
+            }
+            Some(Err(problem)) => problems.add(path, problem),
+            Some(Ok(_)) | None => (),
+        }
+    }
+
     /// Returns the maximum length of a line, in bytes.
     pub fn line_limit(&self) -> u32 {
         self.max_line.unwrap_or(DEFAULT_LINE_BYTES)
@@ -123,13 +134,7 @@ impl CodecSettings for RegexCodec {
             Ok(_) => (),
             Err(problem) => problems.add("codec.regex.pattern", problem),
         }
-        match self.ignore.as_deref().map(RegexCodec::compile) {
-            Some(Ok(ignore)) if ignore.as_str().is_empty() => {
-                problems.add("codec.regex.ignore", "is empty, so it would match every line; remove it");
-            }
-            Some(Err(problem)) => problems.add("codec.regex.ignore", problem),
-            Some(Ok(_)) | None => (),
-        }
+        RegexCodec::check_ignore("codec.regex.ignore", self.ignore.as_deref(), problems);
         if self.line_limit() > MAX_LINE_BYTES {
             problems.add("codec.regex.max_line", format!("must be at most {MAX_LINE_BYTES} bytes for this codec"));
         }
