@@ -97,7 +97,7 @@ impl FrameDecoder {
         }
         Some(match self.records.rows.plan.charset.with_declared(self.charset).decode(bytes) {
             Ok(text) if self.records.rows.awaits_header() => return self.header(&text, batch),
-            // The count is for the line that was mistaken for the header.
+            // The count is for this line, or for the line that was mistaken for the header.
             Ok(text) if self.records.rows.replace_header(&text) => Decoded::FILTERED,
             Ok(text) => self.records.message(&text, batch),
             Err(error) => self.unreadable(Rejected::new(error, bytes), batch),

@@ -64,6 +64,9 @@ impl FrameDecoder {
             // If the header does not suit this document, each following line is rejected with the cause.
             self.header(header, &mut Batch::default());
         }
+        if let Some(header) = &context.header {
+            self.records.rows.restore_later_header(header);
+        }
         self.records.repeats.iter_mut().for_each(|repeats| repeats.resume(context.has_moved_on));
     }
 

@@ -13,6 +13,10 @@ use crate::record::{Cell, Rejected, Row, Rows};
 
 /// Number of rows for which a column must stay empty before its JSON pointer is suspected to be wrong.
 const EMPTY_COLUMN_THRESHOLD: u32 = 1_000;
+/// Precedes the text of a header that replaced an earlier layout. Unlike the first row, such a header also takes the
+/// place of the codec's `fields`. The mark is a byte order mark, which every release skips when it reads a stored
+/// header.
+const LATER_HEADER_MARK: char = '\u{feff}';
 
 /// Builds the rows of one flow.
 #[derive(Debug)]
@@ -26,7 +30,7 @@ pub(super) struct RowReader {
 }
 
 /// The parts of a [`RowReader`] that many flows do not need.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct RowExtras {
     /// The columns that store a flow parameter, as pairs of column index and parameter value.
     params: Box<[(usize, Box<str>)]>,
@@ -81,18 +85,27 @@ impl RowReader {
         Ok(())
     }
 
-    /// Reads a line as the header if that shows the current header to be a preamble. Returns true if it did.
+    /// Reads a line as the header if it names the fields in another order, or shows the current header to be a
+    /// preamble. Returns true if the line is such a header.
     #[inline]
     pub(super) fn replace_header(&mut self, text: &str) -> bool {
-        let Some(header) = self.extras.as_mut().and_then(|extras| extras.header.as_deref_mut()) else { return false };
-        if header.may_be_replaced()
-            && let Some(better) = self.plan.format.better_header(text, header)
-        {
-            *header = better;
-            self.extras.iter_mut().for_each(|extras| extras.header_text = Some(text.into()));
-            return true;
+        let mut current = self.extras.as_mut().and_then(|extras| extras.header.as_deref_mut());
+        let is_in_preamble = current.as_mut().is_some_and(|header| header.may_be_replaced());
+        let Some(later) = self.plan.format.later_header(text, current.as_deref(), is_in_preamble) else { return false };
+        let extras = self.extras.get_or_insert_default();
+        // If `fields` overrides the first row, it overrides the repetitions of that row too.
+        if extras.header.is_none() || extras.header_text.as_deref() != Some(text.trim_start_matches('\u{feff}')) {
+            extras.header = Some(Box::new(later));
+            extras.header_text = Some(format!("{LATER_HEADER_MARK}{text}").into());
         }
-        false
+        true
+    }
+
+    /// Applies a result of [`RowReader::header_text`] if it was not the first header of its connection.
+    pub(super) fn restore_later_header(&mut self, header_text: &str) {
+        if let Some(text) = header_text.strip_prefix(LATER_HEADER_MARK) {
+            self.replace_header(text);
+        }
     }
 
     /// Replaces the value of a column that stores a parameter.

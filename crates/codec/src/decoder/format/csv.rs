@@ -187,9 +187,20 @@ impl Format for CsvFormat {
         }
     }
 
-    fn better_header(&self, text: &str, current: &Layout) -> Option<Layout> {
-        let names = self.names(chomp(text)).ok().filter(|_| self.fixed.is_none() && !self.ignores(text))?;
-        Some(self.uses.layout(names)).filter(|header| header.found() > current.found())
+    fn later_header(&self, text: &str, current: Option<&Layout>, is_in_preamble: bool) -> Option<Layout> {
+        let (current, is_fixed) = (current.or(self.fixed.as_ref())?, self.fixed.is_some());
+        let may_be_better = is_in_preamble && !is_fixed;
+        if !(may_be_better || current.may_be_named_by(text)) || self.ignores(text) {
+            return None;
+        }
+        let names = self.names(chomp(text)).ok()?;
+        // With `fields`, further names are ignored like further values.
+        let is_unchanged = (names.len() == current.names.len() || is_fixed && names.len() > current.names.len())
+            && names.iter().zip(&current.names).all(|(name, known)| name.eq_ignore_ascii_case(known));
+        let is_rearranged = !is_unchanged && current.is_named_by(&names);
+        Some(self.uses.layout(names))
+            .filter(|header| !is_fixed || header.is_usable())
+            .filter(|header| is_rearranged || may_be_better && header.found() > current.found())
     }
 
     /// With a wrong delimiter no header is found, so the records were rejected together with it.
@@ -212,7 +223,7 @@ impl Format for CsvFormat {
         rows: &mut Rows,
         max_weight: usize,
     ) -> Result<Record<'t>, String> {
-        let layout = self.fixed.as_ref().or(header).ok_or_else(|| format!("{UNREADABLE}there is no header row"))?;
+        let layout = header.or(self.fixed.as_ref()).ok_or_else(|| format!("{UNREADABLE}there is no header row"))?;
         let text = chomp(text);
         if self.is_skipped(text) || layout.names.len() > 1 && is_delimiter_hint(text) {
             return Ok(Record::FILTERED);

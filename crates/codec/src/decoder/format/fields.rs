@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 
+use memchr::memchr2_iter;
 use tenure_core::flow::spec::{Codec, Values, field_name};
 
 use super::{Content, Record};
@@ -9,6 +10,7 @@ use crate::{
     decoder::{
         ndjson::ValueTarget,
         position::{MAX_POSITION_BYTES, Mark, PositionKind},
+        text_order::is_decimal,
     },
     record::{Cell, Rows},
 };
@@ -18,6 +20,10 @@ pub(super) const UNREADABLE: &str = "cannot read the record: ";
 
 /// Number of rows that may replace a header which lacks some of the flow's fields.
 const MAX_PREAMBLE_ROWS: u8 = 100;
+/// Maximum number of names that each row is searched for, to find out whether it may be a header.
+const MAX_SEARCHED_NAMES: usize = 4;
+/// Maximum number of bytes of a name that the search compares.
+const MAX_SEARCHED_NAME_BYTES: usize = 16;
 
 /// What a flow does with the fields of a record.
 #[derive(Debug)]
@@ -62,6 +68,51 @@ impl Layout {
     pub(super) fn found(&self) -> usize {
         self.indices.iter().filter(|at| **at != usize::MAX).count()
     }
+
+    /// Returns the names that the flow uses, or all names if it uses only the entire record.
+    fn used_names(&self) -> impl Iterator<Item = &String> {
+        let all = self.names.iter().filter(move |name| self.indices.is_empty() && !name.is_empty());
+        self.indices.iter().filter_map(move |at| self.names.get(*at)).chain(all)
+    }
+
+    /// A quick test that rules out nearly all rows for [`Layout::is_named_by`], without splitting them.
+    #[inline]
+    pub(super) fn may_be_named_by(&self, text: &str) -> bool {
+        self.names.len() > 1 && self.used_names().take(MAX_SEARCHED_NAMES).all(|name| mentions(text.as_bytes(), name))
+    }
+
+    /// True if records can be read with this layout.
+    pub(super) fn is_usable(&self) -> bool {
+        self.problem.is_none()
+    }
+
+    /// True if a row with these values is a header of the same feed. It must have all names that the flow uses. Values
+    /// may equal names by chance, so it also needs at least two known names, and no new name that is a number. If it has
+    /// new names, it must keep more than half of the known ones.
+    pub(super) fn is_named_by(&self, values: &[String]) -> bool {
+        let folded = |names: &[String]| -> HashSet<String> {
+            names.iter().filter(|name| !name.is_empty()).map(|name| name.to_ascii_lowercase()).collect()
+        };
+        let (values, known) = (folded(values), folded(&self.names));
+        let kept = values.intersection(&known).count();
+        self.used_names().all(|name| values.contains(&name.to_ascii_lowercase()))
+            && kept > 1
+            && (kept == values.len() || kept * 2 > known.len())
+            && !values.difference(&known).any(|value| is_decimal(value))
+    }
+}
+
+/// True if `text` has `name` as a word, in either letter case. Of a long name, only the start is compared.
+fn mentions(text: &[u8], name: &str) -> bool {
+    let start = &name.as_bytes()[..name.len().min(MAX_SEARCHED_NAME_BYTES)];
+    let is_boundary = |byte: Option<&u8>| byte.is_none_or(|byte| !byte.is_ascii_alphanumeric());
+    let is_at = |at: usize| {
+        text.get(at..at + start.len()).is_some_and(|found| found.eq_ignore_ascii_case(start))
+            && is_boundary(text[..at].last())
+            && (start.len() < name.len() || is_boundary(text.get(at + start.len())))
+    };
+    let Some(first) = start.first() else { return true };
+    memchr2_iter(first.to_ascii_lowercase(), first.to_ascii_uppercase(), text).any(is_at)
 }
 
 impl FieldUses {

@@ -43,8 +43,9 @@ pub(super) trait Format: Debug + Send + Sync {
         Ok(None)
     }
 
-    /// Parses a line as a header, if it has more of the flow's fields than the current header.
-    fn better_header(&self, _text: &str, _current: &Layout) -> Option<Layout> {
+    /// Parses a line as a header if it is to replace the current one: it has the flow's fields in other places, or,
+    /// while the current header may be part of a preamble, it has more of them.
+    fn later_header(&self, _text: &str, _current: Option<&Layout>, _is_in_preamble: bool) -> Option<Layout> {
         None
     }
 

@@ -160,6 +160,33 @@ fn fields_that_the_header_does_not_name_are_not_lost() {
 }
 
 #[test]
+fn a_header_in_another_order_applies_until_the_connection_ends_and_survives_a_backlog() {
+    let both = json!({ "csv": { "header": true, "fields": ["a", "b"] } });
+    for codec in [with_header(), two_fields(), both] {
+        let mut first = Decoding::new(tcp(), codec.clone(), &["/a", "/b"]);
+        first.send("a,b\n1,x\nb,a\ny,2\n");
+        assert_eq!(first.rows(), ["1|x", "2|y"], "{codec}");
+
+        let mut second = Decoding::new(tcp(), codec.clone(), &["/a", "/b"]);
+        second.decoder.frames.resume(&first.decoder.frames.context());
+        assert_eq!(second.decoder.frames.context(), first.decoder.frames.context(), "{codec}");
+        second.send("z,3\n");
+        second.decoder.reconnect(None);
+        second.send("a,b\n4,w\n");
+        assert_eq!(second.rows(), ["3|z", "4|w"], "{codec}");
+    }
+}
+
+#[test]
+fn a_value_that_equals_a_name_is_not_a_header_and_fields_override_the_first_row() {
+    assert_eq!(Decoding::of(with_header(), &["/b"], "a,b\nb,1\n2,x\n").rows(), ["1", "x"]);
+    let both = json!({ "csv": { "header": true, "fields": ["a", "b"] } });
+    assert_eq!(Decoding::of(both, &["/a"], "b,a\n1,x\nb,a\n2,y\n").rows(), ["1", "2"]);
+    let whole = Decoding::of(with_header(), &[""], "a,b\n1,x\nb,a\ny,2\n");
+    assert_eq!(whole.rows(), [r#"{"a":"1","b":"x"}"#, r#"{"b":"y","a":"2"}"#]);
+}
+
+#[test]
 fn a_skipped_header_is_counted_and_is_not_a_symptom() {
     let feed = Decoding::of(json!({ "csv": { "header": true, "fields": ["a"] } }), &["/a"], "name\n");
     assert_eq!((feed.total.filtered, feed.total.records(), feed.decoder.frames.symptom()), (1, 1, None));

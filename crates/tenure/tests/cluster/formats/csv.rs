@@ -36,3 +36,11 @@ async fn tsv_with_literal_quotes_padding_and_comments_is_stored_line_by_line() {
     assert_eq!(node.rows("n || '|' || v", 4).await, ["1|\"Heroes\" (live)", "2|\"open", "3|plain", "4|disk 5\""]);
     assert_eq!(node.rejected(), [""; 0]);
 }
+
+#[tokio::test]
+async fn a_repeated_header_in_another_order_does_not_swap_values() {
+    let upstream = Upstream::sending("a,b\n1,x\nb,a\ny,2\n");
+    let node =
+        Node::running(&csv_flow(upstream.tcp(), json!({ "header": true }), json!({ "a": "/a", "b": "/b" }))).await;
+    assert_eq!(node.rows("a || b", 2).await, ["1x", "2y"]);
+}
