@@ -23,16 +23,23 @@ pub(super) fn parse(text: &str) -> Result<RowList, String> {
         _ => Records::new(text, separator(text)?),
     };
     let header = records.next().ok_or("the CSV is empty; its first line must name the columns")?;
-    let header = header.map_err(|error| error.to_string())?;
+    let mut header = header.map_err(|error| error.to_string())?;
     let mut first_use = HashMap::new();
     for (at, name) in header.fields.iter().enumerate().filter(|(_, name)| !name.text.is_empty()) {
         if let Some(first) = first_use.insert(folded(&name.text), at) {
             return Err(format!("columns {} and {} have the same name", first + 1, at + 1));
         }
     }
-    let (mut rows, needed) = (RowList::default(), header.filled());
+    let (mut rows, mut needed) = (RowList::default(), header.filled());
     for record in records {
         let record = record.map_err(|error| error.to_string())?;
+        // Files that were concatenated each have a header. A single column's name may just as well be a value.
+        let is_name = |field: &Field<'_>| field.text.is_empty() || first_use.contains_key(&folded(&field.text));
+        if first_use.len() > 1 && record.fields.iter().all(is_name) && record.names() == header.names() {
+            needed = record.filled();
+            header = record;
+            continue;
+        }
         if record.fields.len() < needed || record.filled() > header.fields.len() {
             let (line, has, named) = (record.line, record.fields.len(), header.fields.len());
             let hint = if rows.rows().is_empty() && has > named { TITLE_HINT } else { "" };
@@ -114,6 +121,14 @@ impl Record<'_> {
     fn filled(&self) -> usize {
         self.fields.len() - self.fields.iter().rev().take_while(|field| field.text.is_empty()).count()
     }
+
+    /// Returns the fields that are not empty, folded and sorted.
+    fn names(&self) -> Vec<String> {
+        let mut names: Vec<String> =
+            self.fields.iter().filter(|field| !field.text.is_empty()).map(|field| folded(&field.text)).collect();
+        names.sort_unstable();
+        names
+    }
 }
 
 /// An iterator over the non-empty records of a CSV text. It stops after the first error.
@@ -152,7 +167,13 @@ impl<'t> Records<'t> {
                 closing_quote(opened).map(|at| (&opened[..at], opened[at + 1..].trim_start_matches(is_padding)));
             // A space before an opening quote means that the field was typed by hand, because CSV writers never put one
             // there. If that field would span several lines, assume that its closing quote is missing.
-            let is_stray = |inner: &str| !self.rest.starts_with('"') && inner.contains(['\r', '\n']);
+            let is_typed = !self.rest.starts_with('"');
+            // TSV often has no quoting, so a value whose further lines all have tabs is most likely several rows.
+            let has_rows = |inner: &str| {
+                let mut further = inner.split(['\r', '\n']).skip(1).filter(|line| !line.is_empty()).peekable();
+                separator == '\t' && further.peek().is_some() && further.all(|line| line.contains('\t'))
+            };
+            let is_stray = |inner: &str| is_typed && inner.contains(['\r', '\n']) || has_rows(inner);
             match closed {
                 Some((inner, rest)) if rest.chars().next().is_none_or(ends) && !is_stray(inner) => {
                     self.line += line_breaks(inner);

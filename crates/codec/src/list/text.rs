@@ -162,6 +162,7 @@ mod tests {
             ("id,key\r\n1,a\r\n2,\"b\r\nb\"\r\n3,MARKER,c\r\n", RowFormat::Csv, "line 5 has 3 fields"),
             ("id,key\n1,a\n2,\"MARKER\n", RowFormat::Csv, "line 3: a quote"),
             ("id,key\n1, \"MARKER\n2,x\n3,5\"\n", RowFormat::Csv, "line 2: a quote"),
+            ("id\tkey\n1\t\"MARKER\n2\tx\n3\t5\"\n", RowFormat::Csv, "line 2: a quote"),
             ("Feeds of 2026\nid,key\n1,MARKER", RowFormat::Csv, "title"),
             ("Feeds of 2026;\nid;key\n1;MARKER", RowFormat::Csv, "title"),
             ("id,key\n1,MARKER\0", RowFormat::Csv, "line 2 contains a NUL"),
@@ -208,6 +209,18 @@ mod tests {
         ] {
             assert_eq!(rows(text, RowFormat::Csv).unwrap(), [serde_json::json!({ "id": 1, "name": name }).to_string()]);
         }
+    }
+
+    #[test]
+    fn a_repeated_header_is_not_a_row_and_sets_the_order_of_the_columns() {
+        let all = rows(b"id,name\n1,a\nid,name\n2,b\nname,id\nc,3\nid,id\n", RowFormat::Csv).unwrap();
+        let expected = [
+            r#"{"id":1,"name":"a"}"#,
+            r#"{"id":2,"name":"b"}"#,
+            r#"{"id":3,"name":"c"}"#,
+            r#"{"id":"id","name":"id"}"#,
+        ];
+        assert_eq!(all, expected);
     }
 
     #[test]
