@@ -5,5 +5,6 @@ pub mod dates;
 pub mod decoder;
 pub mod stored_error;
 pub mod list;
+pub mod numbers;
 pub mod record;
 pub mod timestamp;

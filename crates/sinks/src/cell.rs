@@ -2,12 +2,17 @@
 
 use std::fmt::Display;
 
-use tenure_codec::record::{Cell, text::json};
+use tenure_codec::{
+    numbers::settings_for_number,
+    record::{Cell, text::json},
+};
 
 /// Returns the error for a cell that is not the `expected` kind of value.
 pub(crate) fn is_not(cell: Cell<'_>, expected: &dyn Display) -> String {
     let remedy = if is_empty(cell) { "; set `empty_as_null: true` in the sink to store NULL instead" } else { "" };
-    format!("{} is not {expected}{remedy}", shown(cell))
+    let settings = trimmed_text(cell).and_then(settings_for_number);
+    let notation = settings.map(|it| format!("; to read it as a number, give the column {it}")).unwrap_or_default();
+    format!("{} is not {expected}{remedy}{notation}", shown(cell))
 }
 
 /// Returns whether the cell is a string that is empty or only whitespace.

@@ -28,6 +28,7 @@ mod leads;
 mod message;
 mod metadata;
 mod ndjson;
+mod number_columns;
 mod number_order;
 mod observer;
 mod opening;

@@ -12,6 +12,7 @@ use super::{
     date_columns::DateColumns,
     format::{self, Format},
     message::Message,
+    number_columns::NumberColumns,
 };
 
 /// Describes how to turn a flow's messages into rows.
@@ -31,6 +32,7 @@ pub(super) struct Plan {
     /// value does not come from the record.
     pub(super) columns: Box<[Option<Box<str>>]>,
     pub(super) dates: DateColumns,
+    pub(super) numbers: NumberColumns,
 }
 
 impl Plan {
@@ -38,13 +40,14 @@ impl Plan {
     pub(super) fn of(spec: &Spec) -> Shared<Plan> {
         static PLANS: Mutex<Pool<String, Plan>> = Mutex::new(Pool::new());
         let (codec, columns, dates) = (&spec.codec, columns(&spec.sink), DateColumns::of(&spec.sink));
+        let numbers = NumberColumns::of(&spec.sink);
         // The key contains all arguments of `compile`, so flows with the same key get the same result.
-        let key = format!("{:?}", (codec, &columns, &dates));
+        let key = format!("{:?}", (codec, &columns, &dates, &numbers));
         let mut plans = PLANS.lock();
-        plans.get_or_insert_with(key, || Plan::compile(codec, columns, dates).into())
+        plans.get_or_insert_with(key, || Plan::compile(codec, columns, dates, numbers).into())
     }
 
-    fn compile(codec: &Codec, columns: Box<[Option<Box<str>>]>, dates: DateColumns) -> Plan {
+    fn compile(codec: &Codec, columns: Box<[Option<Box<str>>]>, dates: DateColumns, numbers: NumberColumns) -> Plan {
         let forms = codec.capabilities();
         let extra = dates.extra_pointers().map(|pointer| Some(Box::from(pointer)));
         let cells: Vec<_> = columns.iter().cloned().chain(extra).collect();
@@ -57,6 +60,7 @@ impl Plan {
             each: Message::new(codec, &cells),
             columns,
             dates,
+            numbers,
         }
     }
 }
@@ -93,6 +97,7 @@ mod tests {
             (r#"{"where": {"/k": 2}}"#, columns),
             (codec, r#"{"b": "/b", "a": "/a"}"#),
             (codec, r#"{"a": {"at": "/a", "date_order": "dmy"}, "b": "/b"}"#),
+            (codec, r#"{"a": {"at": "/a", "decimal": ","}, "b": "/b"}"#),
         ] {
             assert!(!Shared::ptr_eq(&first, &plan("t", codec, columns)), "{codec} {columns}");
         }

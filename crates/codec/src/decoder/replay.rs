@@ -245,10 +245,12 @@ impl Replayer {
         rows.add(self.columns.len());
         self.reader.set_params(rows, MAX_REPLAYED_ROW_BYTES);
         let read = self.stored_row.read(text, &[], rows, MAX_REPLAYED_ROW_BYTES);
-        if read.and_then(|_| self.reader.plan.dates.rewrite_stored(rows)).is_err() {
+        let read = read.and_then(|_| self.reader.plan.dates.rewrite_stored(rows));
+        if read.and_then(|()| self.reader.plan.numbers.rewrite(rows)).is_err() {
             rows.pop();
             return Err(ReplayError::Incomplete(
-                "the row does not fit the document's `date_order`, `epoch` or `format`, or is too large",
+                "the row does not fit the document's `date_order`, `epoch`, `format`, `decimal` or `thousands`, or is \
+                 too large",
             ));
         }
         // Other keys belong to columns that were removed, or show that the text is a whole record.
@@ -335,6 +337,7 @@ mod tests {
             (ndjson, COLUMNS, r#"{"other":1}"#),
             (ndjson, r#"{"a": {"at": "/a", "date_order": "dmy"}}"#, r#"{"a":"12/31/2026"}"#),
             (ndjson, r#"{"a": {"at": "/a", "epoch": "ms"}}"#, r#"{"a":"soon"}"#),
+            (ndjson, r#"{"a": {"at": "/a", "decimal": ","}}"#, r#"{"a":"1.5"}"#),
             (r#"{"ndjson": {"position": "/seq"}}"#, COLUMNS, r#"{"seq":true}"#),
             (r#"{"ndjson": {"max_line": 20}}"#, COLUMNS, r#"{"seq":"more than twenty bytes"}"#),
             (r#"{"csv": {"header": true}}"#, r#"{"n": "/a", "v": "/b"}"#, "1;x"),
@@ -372,6 +375,18 @@ mod tests {
         assert_eq!(replayed(ndjson, more, stored.clone()), only_rows(&[r#"{"n":1.50,"v":"a\"b","new":null}"#]));
         let (rows, errors, _) = replayed(ndjson, r#"{"n": "/seq", "value": "/data/v"}"#, stored);
         assert!(rows.is_empty() && errors[0].starts_with(FROM_TABLE) && errors[0].contains("renamed"), "{errors:?}");
+    }
+
+    #[test]
+    fn a_number_in_a_row_that_the_table_rejected_is_converted_exactly_once() {
+        let csv = r#"{"csv": {"header": true}}"#;
+        let columns = r#"{"n": "/n", "v": {"at": "/v", "decimal": ",", "thousands": "."}}"#;
+        for row in [r#"{"n":"1","v":"1,234"}"#, r#"{"n":"1","v":1.234}"#] {
+            let stored = Rejected::valid(FROM_TABLE, row.as_bytes());
+            assert_eq!(replayed(csv, columns, stored), only_rows(&[r#"{"n":"1","v":1.234}"#]));
+        }
+        let (rows, errors, _) = replayed(csv, columns, Rejected::valid(FROM_TABLE, br#"{"n":"1","v":"1.5"}"#));
+        assert!(rows.is_empty() && errors[0].contains("`thousands`"), "{errors:?}");
     }
 
     #[test]

@@ -163,6 +163,7 @@ impl RowReader {
             Ok(record @ Record { content: Content::Filtered, .. }) => record,
             Ok(Record { mark, content }) => {
                 let filled = arrival.and_then(|()| self.plan.dates.rewrite(rows));
+                let filled = filled.and_then(|()| self.plan.numbers.rewrite(rows));
                 Record { mark, content: filled.map_or_else(Content::Invalid, |()| content) }
             }
             Err(error) => Record { mark: None, content: Content::Invalid(error) },

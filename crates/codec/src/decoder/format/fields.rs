@@ -15,8 +15,9 @@ use crate::{
     record::{Cell, Rows},
 };
 
-/// The start of every error of a format with named fields. Replay recognises the codec's errors by it.
-pub(super) const UNREADABLE: &str = "cannot read the record: ";
+/// The start of every error of a format with named fields, and of a number's conversion. Replay recognises the codec's
+/// errors by it.
+pub(in crate::decoder) const UNREADABLE: &str = "cannot read the record: ";
 
 /// Number of rows that may replace a header which lacks some of the flow's fields.
 const MAX_PREAMBLE_ROWS: u8 = 100;

@@ -13,7 +13,7 @@ mod json;
 mod regex;
 mod text;
 
-pub(super) use fields::Layout;
+pub(super) use fields::{Layout, UNREADABLE};
 
 /// Compiles the format of a codec. `columns` has the JSON pointer of each cell that comes from the record.
 pub(super) fn compile(codec: &Codec, columns: &[Option<Box<str>>]) -> Box<dyn Format> {

@@ -30,7 +30,7 @@ pub enum Column {
     /// A JSON pointer into the record, such as `/price`. If Tenure creates the table, the column is `text` in
     /// PostgreSQL and untyped in SQLite.
     At(String),
-    /// A JSON pointer with a column type or a date order.
+    /// A JSON pointer with a column type, a date order or the separators of a number.
     Typed(TypedColumn),
     /// A parameter of the flow, which has the same value in every row.
     Param(ParamColumn),
@@ -56,7 +56,7 @@ pub struct ParamColumn {
     pub sql_type: Option<String>,
 }
 
-/// A column that takes its value from the record, with a type or a date order.
+/// A column that takes its value from the record, with a type, a date order or the separators of a number.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TypedColumn {
@@ -74,6 +74,30 @@ pub struct TypedColumn {
     /// ambiguous date by its `DateStyle`, MongoDB rejects it, and SQLite stores the text unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub date_order: Option<DateOrder>,
+    /// The decimal separator in the feed's numbers: `","` or `"."`. With `decimal` or `thousands`, a text such as
+    /// `1234,50` is converted to a number, and a record with any other text is rejected. Default: `"."` if `thousands`
+    /// is set, and otherwise no conversion.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub decimal: Option<Box<str>>,
+    /// The separator between groups of digits in the feed's numbers: `","`, `"."`, `" "` or `"'"`. It must differ from
+    /// `decimal`. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub thousands: Option<Box<str>>,
+}
+
+impl TypedColumn {
+    fn check(&self, path: &str, problems: &mut ProblemList) {
+        let (decimal, thousands) = (self.decimal.as_deref().unwrap_or("."), self.thousands.as_deref());
+        if !matches!(decimal, "," | ".") {
+            problems.add(format!("{path}.decimal"), r#"must be "," or ".""#);
+        }
+        if !matches!(thousands, None | Some("," | "." | " " | "'")) {
+            problems.add(format!("{path}.thousands"), r#"must be ",", ".", " " or "'""#);
+        } else if thousands == Some(decimal) {
+            let fix = r#"for 1.234,50, set `decimal: ","` and `thousands: "."`"#;
+            problems.add(format!("{path}.thousands"), format!("is also the decimal separator; {fix}"));
+        }
+    }
 }
 
 /// The order of day, month and year in a feed's dates.
@@ -118,6 +142,16 @@ impl Column {
         ("sink.sqlite.columns.*.header", Release(0, 3, 0)),
         ("sink.sqlite.columns.*.meta", Release(0, 3, 0)),
         ("sink.sqlite.columns.*.time_at", Release(0, 3, 0)),
+        ("sink.mongodb.fields.*.decimal", Release(0, 4, 0)),
+        ("sink.mongodb.fields.*.thousands", Release(0, 4, 0)),
+        ("sink.mysql.columns.*.decimal", Release(0, 4, 0)),
+        ("sink.mysql.columns.*.thousands", Release(0, 4, 0)),
+        ("sink.postgres.columns.*.decimal", Release(0, 4, 0)),
+        ("sink.postgres.columns.*.thousands", Release(0, 4, 0)),
+        ("sink.s3.columns.*.decimal", Release(0, 4, 0)),
+        ("sink.s3.columns.*.thousands", Release(0, 4, 0)),
+        ("sink.sqlite.columns.*.decimal", Release(0, 4, 0)),
+        ("sink.sqlite.columns.*.thousands", Release(0, 4, 0)),
     ];
 
     /// Returns how the setting at `path`, relative to a column, may be filled from a catalog's row.
@@ -125,6 +159,8 @@ impl Column {
         match path {
             [] | ["at" | "time_at"] => Some(RowField::TEXT),
             ["date_order"] => Some(RowField::Plain("dmy")),
+            ["decimal"] => Some(RowField::Plain(",")),
+            ["thousands"] => Some(RowField::Plain(" ")),
             ["epoch"] => Some(RowField::Plain("s")),
             ["format"] => Some(RowField::Plain("%F %T")),
             _ => None,
@@ -141,7 +177,8 @@ impl Column {
             Column::Format(column) => column.check(path, problems),
             Column::Header(column) => column.check(document, path, problems),
             Column::Meta(column) => column.check(document, path, problems),
-            Column::At(_) | Column::Typed(_) | Column::Param(_) | Column::Epoch(_) => (),
+            Column::Typed(column) => column.check(path, problems),
+            Column::At(_) | Column::Param(_) | Column::Epoch(_) => (),
         }
         if self.is_time() && self.sql_type().is_some_and(time::is_numeric) {
             let message = "is a numeric type, but this column holds a timestamp; remove `type`, or use timestamptz";
@@ -171,9 +208,10 @@ impl Column {
         if let Column::Format(column) = self { column.time_at.as_deref() } else { None }
     }
 
-    /// Returns the JSON pointer, unless the column stores a timestamp in place of the value that it points to.
+    /// Returns the JSON pointer, unless the column stores a converted time or number in place of the value that it
+    /// points to.
     pub fn verbatim_pointer(&self) -> Option<&str> {
-        self.pointer().filter(|_| !self.is_time())
+        self.pointer().filter(|_| !self.is_time() && self.number_separators().is_none())
     }
 
     /// Returns the header's name as it is written in the document, if the value comes from a header.
@@ -198,6 +236,13 @@ impl Column {
     /// Returns the order of day and month, if one was given.
     pub fn date_order(&self) -> Option<DateOrder> {
         if let Column::Typed(column) = self { column.date_order } else { None }
+    }
+
+    /// Returns the decimal separator and the separator of thousands, if the column converts texts to numbers.
+    pub fn number_separators(&self) -> Option<(char, Option<char>)> {
+        let Column::Typed(column) = self else { return None };
+        let [decimal, thousands] = [&column.decimal, &column.thousands].map(|text| text.as_deref()?.chars().next());
+        decimal.or(thousands).map(|_| (decimal.unwrap_or('.'), thousands))
     }
 
     /// Returns the SQL type, if one was given or the column has a default type.

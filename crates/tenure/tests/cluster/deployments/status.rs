@@ -94,6 +94,12 @@ async fn a_first_document_is_applied_when_the_last_node_of_release_0_2_0_has_lef
         .await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_first_document_is_applied_when_the_last_node_of_release_0_3_0_has_left() {
+    first_document_waits_for("0.3.0", |sink| sink["columns"]["price"] = json!({ "at": "/price", "decimal": "," }))
+        .await;
+}
+
 /// Checks that a document from `--flows` is not applied until the last node that runs `release` has left.
 /// `use_later_field` edits a PostgreSQL sink to use a field that `release` cannot read.
 async fn first_document_waits_for(release: &str, use_later_field: fn(&mut Value)) {

@@ -44,3 +44,14 @@ async fn a_repeated_header_in_another_order_does_not_swap_values() {
         Node::running(&csv_flow(upstream.tcp(), json!({ "header": true }), json!({ "a": "/a", "b": "/b" }))).await;
     assert_eq!(node.rows("a || b", 2).await, ["1x", "2y"]);
 }
+
+#[tokio::test]
+async fn numbers_with_a_decimal_comma_are_converted_and_another_notation_is_rejected() {
+    let upstream = Upstream::sending("1;1234,5\n2;1.5\n3;-1.234.567,25\n");
+    let columns = json!({ "n": "/n", "v": { "at": "/v", "type": "real", "decimal": ",", "thousands": "." } });
+    let csv = json!({ "fields": ["n", "v"], "delimiter": ";" });
+    let node = Node::running(&csv_flow(upstream.tcp(), csv, columns)).await;
+    assert_eq!(node.rows("typeof(v) || ' ' || v", 2).await, ["real 1234.5", "real -1234567.25"]);
+    let rejected = node.rejected();
+    assert!(matches!(&rejected[..], [only] if only.ends_with("`thousands`: 2;1.5")), "{rejected:?}");
+}

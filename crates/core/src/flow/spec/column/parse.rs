@@ -29,11 +29,27 @@ struct Keys {
     level: Option<u8>,
     #[serde(default)]
     base64: bool,
+    decimal: Option<Box<str>>,
+    thousands: Option<Box<str>>,
 }
 
 impl Keys {
     fn into_column<E: de::Error>(self) -> Result<Column, E> {
-        let Keys { at, sql_type, param, date_order, epoch, format, time_at, meta, header, level, base64 } = self;
+        let Keys {
+            at,
+            sql_type,
+            param,
+            date_order,
+            epoch,
+            format,
+            time_at,
+            meta,
+            header,
+            level,
+            base64,
+            decimal,
+            thousands,
+        } = self;
         let origin = at_most_one([
             ("at", at.is_some()),
             ("param", param.is_some()),
@@ -44,6 +60,7 @@ impl Keys {
             ("date_order", date_order.is_some()),
             ("epoch", epoch.is_some()),
             ("format", format.is_some()),
+            (if decimal.is_some() { "decimal" } else { "thousands" }, decimal.is_some() || thousands.is_some()),
         ])?;
         if let (Some(origin), Some(conversion), None) = (origin, conversion, &at) {
             return Err(E::custom(format!("`{conversion}` requires `at`, and cannot be used in a `{origin}` column")));
@@ -61,7 +78,7 @@ impl Keys {
             (Some(at), ..) => match (epoch, format) {
                 (Some(epoch), _) => Column::Epoch(Box::new(EpochColumn { at, sql_type, epoch })),
                 (_, Some(format)) => Column::Format(Box::new(FormatColumn { at, time_at, sql_type, format })),
-                (None, None) => Column::Typed(TypedColumn { at, sql_type, date_order }),
+                (None, None) => Column::Typed(TypedColumn { at, sql_type, date_order, decimal, thousands }),
             },
             (_, Some(param), ..) => Column::Param(ParamColumn { param, sql_type }),
             (_, _, Some(meta), _) => Column::Meta(MetaColumn { meta, level, base64, sql_type }),

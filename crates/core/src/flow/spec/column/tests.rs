@@ -34,6 +34,20 @@ fn every_new_form_survives_a_round_trip_and_needs_release_0_3_0() {
 }
 
 #[test]
+fn the_separators_of_a_number_survive_a_round_trip_and_need_release_0_4_0() {
+    for (column, separators) in [
+        (json!({ "at": "/n", "decimal": "," }), (',', None)),
+        (json!({ "at": "/n", "thousands": "," }), ('.', Some(','))),
+        (json!({ "at": "/n", "decimal": ",", "thousands": "." }), (',', Some('.'))),
+    ] {
+        let spec = document(&ingest(), &column).unwrap().check().unwrap();
+        let parsed = &spec.sink.table().unwrap().columns["c"];
+        assert_eq!((serde_json::to_value(parsed).unwrap(), parsed.number_separators()), (column, Some(separators)));
+        assert_eq!(release::needed(&spec, Release(0, 3, 0)), Release(0, 4, 0));
+    }
+}
+
+#[test]
 fn a_mistake_in_a_column_is_named() {
     for (column, expected) in [
         (json!({ "at": "/t", "epoc": "s" }), "unknown field `epoc`"),
@@ -49,6 +63,11 @@ fn a_mistake_in_a_column_is_named() {
         (json!({ "at": "/d", "time_at": "/t", "format": "%F" }), "columns.c.format: has no time of day"),
         (json!({ "at": "/d", "time_at": "t", "format": "%F %T" }), "columns.c.time_at: "),
         (json!({ "at": "/t", "type": "BIGINT not null", "epoch": "s" }), "columns.c.type: is a numeric type"),
+        (json!({ "at": "/n", "decimal": "comma" }), "columns.c.decimal: must be"),
+        (json!({ "at": "/n", "thousands": "" }), "columns.c.thousands: must be"),
+        (json!({ "at": "/n", "thousands": "." }), "columns.c.thousands: is also the decimal separator"),
+        (json!({ "at": "/n", "decimal": ",", "epoch": "s" }), "give `epoch` or `decimal`, not both"),
+        (json!({ "header": "X-Size", "thousands": "," }), "`thousands` requires `at`"),
         (json!({ "header": "X Event" }), "columns.c.header: is not a header name"),
     ] {
         let problem = problem(&ingest(), &column).unwrap_or_default();
