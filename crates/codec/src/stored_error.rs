@@ -21,7 +21,8 @@ const CODEC_PREFIXES: &[&str] = &[
     "unsupported JSON",
 ];
 /// The starts of the errors of entries that do not contain a complete record.
-const FRAGMENT_PREFIXES: &[&str] = &["cannot decompress", "gap: ", "the connection ended in the middle of this record"];
+const FRAGMENT_PREFIXES: &[&str] =
+    &["cannot decompress", "gap: ", "part of a quoted CSV value", "the connection ended in the middle of this record"];
 const SECRETS_NOTE: &str = "; secrets are hidden in the stored record";
 
 /// The form in which a rejected record is stored.

@@ -486,6 +486,18 @@ mod tests {
     }
 
     #[test]
+    fn the_end_of_a_quoted_value_that_was_too_long_is_not_replayed_as_a_row() {
+        let (csv, columns) = (r#"{"csv": {"fields": ["a", "b"], "max_line": 10}}"#, r#"{"n": "/a", "v": "/b"}"#);
+        let (mut decoder, mut batch) = (Decoder::new(&spec(csv, columns), None), Batch::default());
+        let mut feed = &b"1,\"first\nlast,x\"\n"[..];
+        while decoder.next(&mut feed, &mut batch).is_some() {}
+        assert_eq!((batch.rows.len(), batch.rejected.len()), (0, 2));
+        for stored in batch.rejected {
+            assert_eq!(replayed(csv, columns, stored.clone()), (vec![], vec![stored.error.to_string()], 0));
+        }
+    }
+
+    #[test]
     fn part_of_a_record_never_becomes_a_row() {
         for stored in [Rejected::valid(CUT_OFF, b"half a li"), Rejected::too_long(b"the start", 1 << 30, "max_line")] {
             let (rows, errors, _) = replayed(r#"{"lines": {}}"#, r#"{"record": ""}"#, stored.clone());

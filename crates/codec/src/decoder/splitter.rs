@@ -12,6 +12,10 @@ use super::{
     plan::Plan,
 };
 
+/// The error for a [`Line::Fragment`].
+const PART_OF_QUOTED_VALUE: &str = "part of a quoted CSV value that is not closed, or has too many lines or bytes; \
+    raise `max_line` for a large value, or set `quotes: false` in the codec if the feed does not quote its fields";
+
 /// One line or message of a feed. It does not depend on the flow's columns or filters, so it can be decoded later with
 /// another document.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -33,7 +37,8 @@ pub enum FrameDefect {
     CutOff,
     /// The frame follows a UTF-16 byte order mark.
     Utf16,
-    /// The frame is the start of a message that could not be decompressed. Contains the error.
+    /// The frame is the start of a message that could not be decompressed, or part of a quoted value that could not be
+    /// read. Contains the error.
     Undecodable(Box<str>),
 }
 
@@ -137,7 +142,7 @@ impl FrameSplitter {
         match self.framer.take_unfinished()? {
             Line::Complete(start) if ndjson::trimmed(&start).is_empty() => None,
             Line::Complete(bytes) => Some(Frame { bytes, defect: Some(FrameDefect::CutOff) }),
-            long @ Line::Long { .. } => self.frame(long),
+            defective @ (Line::Long { .. } | Line::Fragment(_)) => self.frame(defective),
         }
     }
 
@@ -166,6 +171,11 @@ impl FrameSplitter {
             },
             Line::Long { head, length } => {
                 return Some(Frame { bytes: head.into(), defect: Some(FrameDefect::Long(length)) });
+            }
+            Line::Fragment(text) if text.trim_ascii().is_empty() => return None,
+            Line::Fragment(text) => {
+                let defect = Some(FrameDefect::Undecodable(PART_OF_QUOTED_VALUE.into()));
+                return Some(Frame { bytes: text.into(), defect });
             }
         };
         Some(Frame { bytes, defect: self.is_utf16.then_some(FrameDefect::Utf16) })

@@ -23,6 +23,8 @@ pub(in crate::decoder) struct CsvDialect {
     pub(in crate::decoder) has_quotes: bool,
     /// Whether white space around a field is padding.
     pub(in crate::decoder) trims: bool,
+    /// The number of names in the codec's `fields`.
+    pub(super) named_fields: usize,
     ignore: Option<Regex>,
 }
 
@@ -32,6 +34,7 @@ impl CsvDialect {
             delimiter: settings.delimiter(),
             has_quotes: settings.quotes,
             trims: settings.trim,
+            named_fields: settings.fields.len(),
             ignore: settings.ignore.as_deref().and_then(|ignore| RegexCodec::compile(ignore).ok()),
         }
     }
@@ -65,6 +68,13 @@ impl CsvDialect {
     /// Returns a record without the white space around its fields.
     pub(in crate::decoder) fn trimmed(&self, text: &str) -> String {
         String::from_utf8(self.without_padding(text.as_bytes(), false)).expect("only ASCII characters are removed")
+    }
+
+    /// Returns the number of complete fields in a line.
+    pub(super) fn count_fields(&self, line: &[u8]) -> usize {
+        let mut count = 0;
+        self.visit_parts(line, false, |_, is_open| count += usize::from(!is_open));
+        count
     }
 
     fn without_padding(&self, text: &[u8], is_open: bool) -> Vec<u8> {

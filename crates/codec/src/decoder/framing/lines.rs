@@ -21,6 +21,8 @@ pub(in crate::decoder) enum Line<'a> {
         /// The full length of the line in bytes, including a trailing carriage return.
         length: u64,
     },
+    /// Text that belongs to a quoted CSV value, or may do so, and therefore must not be read as a record.
+    Fragment(Vec<u8>),
 }
 
 impl Line<'_> {
@@ -33,6 +35,7 @@ impl Line<'_> {
         match self {
             Line::Complete(line) => Line::Complete(line.into_owned().into()),
             Line::Long { head, length } => Line::Long { head, length },
+            Line::Fragment(text) => Line::Fragment(text),
         }
     }
 }

@@ -12,6 +12,7 @@ mod frames;
 mod lines;
 mod quoted;
 mod scanner;
+mod widths;
 
 pub(super) use dialect::{CsvDialect, Quoting};
 pub(super) use lines::Line;

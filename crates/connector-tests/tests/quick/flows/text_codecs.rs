@@ -127,6 +127,44 @@ fn a_stray_quote_costs_only_its_own_line() {
 }
 
 #[test]
+fn a_quoted_value_beyond_the_limits_is_kept_as_rejected_and_produces_no_row() {
+    // Every third line has as many fields as a record.
+    let line = |n: usize| if n.is_multiple_of(3) { format!("at {n},x") } else { format!("at \"\"{n}\"\"") };
+    for (lines, max_line, line_break, pieces) in
+        [(101, 10_000, "\n", 1), (101, 10_000, "\r\n", 1), (450, 10_000, "\n", 5), (20, 100, "\n", 2)]
+    {
+        let record = format!("2,\"{}\"", (1..=lines).map(line).collect::<Vec<_>>().join(line_break));
+        let text = ["a,b", "1,x", record.as_str(), "3,y", ""].join(line_break);
+        let feed = Decoding::of(json!({ "csv": { "header": true, "max_line": max_line } }), &["/a"], text);
+        assert_eq!(feed.rows(), ["1", "3"], "{lines} lines");
+        let kept: Vec<&[u8]> = feed.batch.rejected.iter().map(|rejected| &*rejected.raw).collect();
+        assert_eq!((kept.len(), kept.concat()), (pieces, record.into_bytes()), "{lines} lines");
+    }
+    let longest = Decoding::of(two_fields(), &["/a"], format!("1,\"{}end\"\r\n", "line\r\n".repeat(99)));
+    assert_eq!(longest.rows(), ["1"]);
+}
+
+#[test]
+fn a_line_that_exceeds_max_line_does_not_end_its_quoted_value() {
+    let (codec, long) = (json!({ "csv": { "fields": ["a", "b"], "max_line": 20 } }), "x".repeat(30));
+    for value in [format!("{long}\nmore\nend"), format!("start\n{long}\nend"), format!("start\n{long}")] {
+        let feed = Decoding::of(codec.clone(), &["/a"], format!("1,\"{value}\"\n2,x\n"));
+        assert_eq!(feed.rows(), ["2"], "{value}");
+    }
+}
+
+#[test]
+fn behind_a_stray_quote_only_lines_with_the_fields_of_a_record_become_rows() {
+    let feed = Decoding::of(with_header(), &["/a"], "a,b\n1,\"open\ntext\n2,x\nsay \"hi\",y\n");
+    assert_eq!(feed.rows(), ["2", "say \"hi\""]);
+    feed.assert_rejected(&[(b"1,\"open", "not closed"), (b"text", "part of a quoted CSV value")]);
+
+    let mut live = Decoding::new(tcp(), two_fields(), &["/a"]);
+    live.send(format!("1,\"open\n{}{}", "text\n".repeat(99), "2,x\n".repeat(101)));
+    assert_eq!((live.total.rows, live.total.rejected, live.decoder.splitter.unfinished()), (101, 1, 0));
+}
+
+#[test]
 fn lines_behind_an_open_quote_are_kept_if_the_connection_closes() {
     let mut feed = Decoding::new(tcp(), two_fields(), &["/a"]);
     feed.send("1,\"open\n2,x\n3");

@@ -55,3 +55,13 @@ async fn numbers_with_a_decimal_comma_are_converted_and_another_notation_is_reje
     let rejected = node.rejected();
     assert!(matches!(&rejected[..], [only] if only.ends_with("`thousands`: 2;1.5")), "{rejected:?}");
 }
+
+#[tokio::test]
+async fn a_quoted_value_with_too_many_lines_is_rejected_and_produces_no_rows() {
+    let record = format!("2,\"{}end\"", "at Main.run\nat Main.call(a, b)\n".repeat(75));
+    let upstream = Upstream::sending(format!("n,v\n1,x\n{record}\n3,y\n"));
+    let node = Node::running(&csv_flow(upstream.tcp(), json!({ "header": true }), json!({ "n": "/n" }))).await;
+    node.until("the last record is stored", async || node.select("n", "t").iter().any(|n| n == "3")).await;
+    assert_eq!(node.select("n", "t"), ["1", "3"]);
+    assert_eq!(node.select("raw", "tenure_rejected ORDER BY rowid").concat(), record);
+}
