@@ -1,5 +1,8 @@
 //! The format of the `csv` codec.
 
+#[cfg(test)]
+mod tests;
+
 use std::{cell::RefCell, sync::Arc};
 
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder, Terminator};
