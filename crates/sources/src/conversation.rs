@@ -8,11 +8,16 @@ use std::{
     time::Duration,
 };
 
-use tenure_codec::decoder::{ConditionMatcher, found};
+use serde_json::value::RawValue;
+use tenure_codec::{
+    decoder::{ConditionMatcher, split_session_position},
+    list::at_pointer,
+    record::Position,
+};
 use tenure_core::flow::{
     Reason,
     reason::Code,
-    spec::{Codec, Compression, ControlMessages, Document, Hello, MessageKind, Step, fill_message},
+    spec::{Codec, Compression, ControlMessages, Document, Hello, MessageKind, MessageValue, Step, fill_message},
 };
 use tenure_net::transcript::{Transmission, report};
 use tenure_pipeline::source::{Chunk, End, Source};
@@ -36,8 +41,32 @@ pub(crate) struct PlaceholderValues {
 }
 
 impl PlaceholderValues {
-    fn is_opaque(&self, name: &str) -> bool {
-        self.opaque.iter().any(|opaque| opaque == name)
+    /// Replaces the position, and the session if the flow has one.
+    pub(crate) fn set_position(&mut self, position: Option<&Position>) {
+        let text = position.map_or("", |position| &*position.0);
+        if self.session.is_some() {
+            let [session, number] = split_session_position(text).unwrap_or_default();
+            (self.session, self.position) = (Some(session), number);
+        } else {
+            text.clone_into(&mut self.position);
+        }
+    }
+
+    fn message_value(&self, name: &str) -> Option<MessageValue> {
+        let text = self.value(name)?;
+        Some(if name == "position" || !self.params.contains_key(name) {
+            MessageValue::Upstream(text)
+        } else if self.opaque.iter().any(|opaque| opaque == name) {
+            MessageValue::Opaque(text)
+        } else {
+            MessageValue::Plain(text)
+        })
+    }
+
+    /// Fills in a `hello` step or a keepalive, and appends `ending` if it is missing.
+    fn step(&self, template: &str, ending: &str) -> Result<String, Reason> {
+        let text = fill_message(template, MessageKind::Step, !ending.is_empty(), |name| self.message_value(name))?;
+        Ok(ended(text, ending))
     }
 
     pub(crate) fn value(&self, name: &str) -> Option<String> {
@@ -49,7 +78,8 @@ impl PlaceholderValues {
 /// The messages that a flow sends and expects on its connection.
 pub(crate) struct Script {
     steps: Vec<Turn>,
-    keepalive: Option<(Duration, Outgoing)>,
+    /// The interval and the template of the keepalive.
+    keepalive: Option<(Duration, Option<String>)>,
     replies: Vec<Reply>,
     names: PlaceholderValues,
     /// The terminator appended to each message.
@@ -75,30 +105,33 @@ struct Reply {
 impl Script {
     /// Prepares the messages that a flow sends and expects. `ending` is a terminator that is appended to outgoing
     /// messages if it is missing. The exception is a `hello` given as a single string, which gets no terminator.
-    pub(crate) fn of(document: &Document, names: PlaceholderValues, ending: &'static str, deadline: Instant) -> Script {
+    pub(crate) fn of(
+        document: &Document,
+        names: PlaceholderValues,
+        ending: &'static str,
+        deadline: Instant,
+    ) -> Result<Script, Reason> {
         let ControlMessages { hello, keepalive, answers } = document.source.control_messages();
-        let fill =
-            |template: &str, kind| fill_message(template, kind, |name| names.value(name), |name| names.is_opaque(name));
-        let message = |template: &String| ended(fill(template, MessageKind::Step), ending);
         let steps = match hello {
             None => Vec::new(),
-            Some(Hello::Text(text)) => vec![Turn::Send(fill(text, MessageKind::Hello))],
+            Some(Hello::Text(text)) => {
+                let value = |name: &str| names.message_value(name);
+                vec![Turn::Send(fill_message(text, MessageKind::Hello, !ending.is_empty(), value)?)]
+            }
             Some(Hello::Steps(steps)) => {
                 let turn = |step: &Step| match step {
-                    Step::Send(template) => Turn::Send(message(template)),
-                    Step::Expect(condition) => Turn::Expect(ConditionMatcher::new(condition)),
+                    Step::Send(template) => names.step(template, ending).map(Turn::Send),
+                    Step::Expect(condition) => Ok(Turn::Expect(ConditionMatcher::new(condition))),
                 };
-                steps.iter().map(turn).collect()
+                steps.iter().map(turn).collect::<Result<Vec<_>, _>>()?
             }
         };
-        let outgoing =
-            |send: &Option<String>| send.as_ref().map_or(Outgoing::Ping, |template| Outgoing::Text(message(template)));
-        let keepalive = keepalive.map(|keepalive| (keepalive.every.0, outgoing(&keepalive.send)));
+        let keepalive = keepalive.map(|keepalive| (keepalive.every.0, keepalive.send.clone()));
         let replies = answers
             .iter()
             .map(|auto_reply| Reply { to: ConditionMatcher::new(&auto_reply.to), template: auto_reply.send.clone() })
             .collect();
-        Script {
+        Ok(Script {
             steps,
             keepalive,
             replies,
@@ -107,7 +140,7 @@ impl Script {
             read_ahead: ReadAhead::new(&document.codec),
             compression: document.source.compression().map(|format| (format, Box::new(Codec::clone(&document.codec)))),
             deadline,
-        }
+        })
     }
 }
 
@@ -161,7 +194,7 @@ async fn run_hello<L: DuplexSource + 'static>(line: L, script: Script) -> Result
         return Ok(Box::new(talk.line));
     }
     talk.keepalive_timer =
-        keepalive.map(|(every, outgoing)| KeepaliveTimer { every, outgoing, next: Box::pin(sleep(every)) });
+        keepalive.map(|(every, template)| KeepaliveTimer { every, template, next: Box::pin(sleep(every)) });
     Ok(Box::new(talk))
 }
 
@@ -203,7 +236,8 @@ impl EarlyMessage {
 
 struct KeepaliveTimer {
     every: Duration,
-    outgoing: Outgoing,
+    /// The message, which is filled in each time it is sent. `None` stands for a ping frame.
+    template: Option<String>,
     next: Pin<Box<Sleep>>,
 }
 
@@ -231,7 +265,7 @@ impl<L: DuplexSource> Conversation<L> {
             let received = poll_fn(|cx| line.poll_next(cx, &mut |chunk| read_ahead.push(chunk, &mut keep)));
             let error = match timeout_at(deadline, received).await {
                 Ok(Ok(())) if came <= MAX_EARLY_BYTES => {
-                    self.reply_from(seen, &mut test);
+                    self.reply_from(seen, &mut test)?;
                     continue;
                 }
                 Ok(Ok(())) => Reason::new(
@@ -252,13 +286,13 @@ impl<L: DuplexSource> Conversation<L> {
 
     /// Replies to the messages that arrived during a `hello` step, because the upstream may wait for a reply before it
     /// continues.
-    fn reply_from(&mut self, mut at: usize, awaited: &mut ConditionMatcher) {
+    fn reply_from(&mut self, mut at: usize, awaited: &mut ConditionMatcher) -> Result<(), Reason> {
         while let Some(message) = self.early.get(at) {
             let text = message.text.as_deref().filter(|text| awaited.find(text).is_none());
-            let auto_reply = text.and_then(|text| auto_reply(&mut self.replies, text, &self.names));
+            let auto_reply = text.and_then(|text| auto_reply(&mut self.replies, text, &self.names, self.ending));
             let is_alone = auto_reply.as_ref().is_some_and(|auto_reply| auto_reply.is_alone);
             if let Some(text) = auto_reply.and_then(|auto_reply| auto_reply.text) {
-                send(&mut self.line, Outgoing::Text(ended(text, self.ending)));
+                send(&mut self.line, Outgoing::Text(text?));
             }
             if is_alone {
                 self.early.remove(at);
@@ -266,6 +300,40 @@ impl<L: DuplexSource> Conversation<L> {
                 at += 1;
             }
         }
+        Ok(())
+    }
+
+    /// Sends the keepalives that are due, reads from the connection, and replies to the messages that arrived.
+    fn poll_line(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
+        let Conversation { line, read_ahead, keepalive_timer, replies, names, ending, .. } = self;
+        if let Some(KeepaliveTimer { every, template, next }) = keepalive_timer {
+            while next.as_mut().poll(cx).is_ready() {
+                let text = template.as_deref().map(|template| names.step(template, ending)).transpose()?;
+                send(line, text.map_or(Outgoing::Ping, Outgoing::Text));
+                next.as_mut().reset(Instant::now() + *every);
+            }
+        }
+        if replies.is_empty() {
+            return line.poll_next(cx, take);
+        }
+        let mut answers = Vec::new();
+        let read = line.poll_next(cx, &mut |chunk| {
+            read_ahead.push(chunk, &mut |Received { bytes, text, end }| {
+                let auto_reply = text.and_then(|text| auto_reply(replies, text, names, ending));
+                if auto_reply.as_ref().is_none_or(|auto_reply| !auto_reply.is_alone) {
+                    take(Chunk { bytes, end });
+                } else {
+                    report(Transmission::Received(text.unwrap_or(bytes)));
+                }
+                answers.extend(auto_reply.and_then(|auto_reply| auto_reply.text));
+            });
+        });
+        // This only queues the replies, and the next poll sends them. The caller polls again immediately, because more
+        // data may be ready.
+        for text in answers {
+            send(line, Outgoing::Text(text?));
+        }
+        read
     }
 }
 
@@ -275,35 +343,15 @@ impl<L: DuplexSource> Source for Conversation<L> {
             take(Chunk { bytes: &bytes, end });
             return Poll::Ready(Ok(()));
         }
-        let Conversation { line, read_ahead, keepalive_timer, replies, names, ending, .. } = self;
-        if let Some(keepalive_timer) = keepalive_timer {
-            while keepalive_timer.next.as_mut().poll(cx).is_ready() {
-                send(line, keepalive_timer.outgoing.clone());
-                keepalive_timer.next.as_mut().reset(Instant::now() + keepalive_timer.every);
-            }
-        }
-        if replies.is_empty() {
-            return line.poll_next(cx, take);
-        }
-        let mut answers = Vec::new();
-        let read = line.poll_next(cx, &mut |chunk| {
-            read_ahead.push(chunk, &mut |Received { bytes, text, end }| {
-                let auto_reply = text.and_then(|text| auto_reply(replies, text, names));
-                if auto_reply.as_ref().is_none_or(|auto_reply| !auto_reply.is_alone) {
-                    take(Chunk { bytes, end });
-                } else {
-                    report(Transmission::Received(text.unwrap_or(bytes)));
-                }
-                answers.extend(auto_reply.and_then(|auto_reply| auto_reply.text).map(|text| ended(text, ending)));
-            });
-        });
+        let read = self.poll_line(cx, take);
         if let Poll::Ready(Err(_)) = read {
-            read_ahead.rest().into_iter().for_each(|rest| take(Chunk { bytes: &rest, end: End::Open }));
+            self.read_ahead.rest().into_iter().for_each(|rest| take(Chunk { bytes: &rest, end: End::Open }));
         }
-        // This only queues the replies, and the next poll sends them. The caller polls again immediately, because more
-        // data may be ready.
-        answers.into_iter().for_each(|auto_reply| send(line, Outgoing::Text(auto_reply)));
         read
+    }
+
+    fn position_committed(&mut self, position: Option<&Position>) {
+        self.names.set_position(position);
     }
 
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -317,19 +365,28 @@ impl<L: DuplexSource> Source for Conversation<L> {
 
 /// The automatic reply to a message.
 struct AutoReply {
-    text: Option<String>,
+    /// The reply, or the reason why it cannot be sent. `None` if the rule has no reply.
+    text: Option<Result<String, Reason>>,
     /// Whether the triggering message arrived on its own, and can therefore be dropped. False if it arrived in a JSON
     /// array that also contains feed data.
     is_alone: bool,
 }
 
-fn auto_reply(replies: &mut [Reply], message: &[u8], names: &PlaceholderValues) -> Option<AutoReply> {
+fn auto_reply(replies: &mut [Reply], message: &[u8], names: &PlaceholderValues, ending: &str) -> Option<AutoReply> {
     replies.iter_mut().find_map(|Reply { to, template }| {
         let request = to.find(message)?;
-        let value = |name: &str| if name.starts_with('/') { found(request.text, name) } else { names.value(name) };
-        let text = template
-            .as_ref()
-            .map(|template| fill_message(template, MessageKind::Reply, value, |name| names.is_opaque(name)));
+        let value = |name: &str| {
+            if name.starts_with('/') { Some(echoed(request.text, name)) } else { names.message_value(name) }
+        };
+        let text = template.as_deref().map(|template| {
+            fill_message(template, MessageKind::Reply, !ending.is_empty(), value).map(|text| ended(text, ending))
+        });
         Some(AutoReply { text, is_alone: request.is_alone })
     })
+}
+
+/// Returns the value at `pointer` in a message as it was written, or `null` if the message has no such value.
+fn echoed(message: &str, pointer: &str) -> MessageValue {
+    let value = serde_json::from_str::<&RawValue>(message).ok().and_then(|root| at_pointer(root, pointer));
+    MessageValue::Json(value.map_or("null", RawValue::get).to_owned())
 }

@@ -249,12 +249,12 @@ impl Sources {
             Some(SourceKind::Tcp(tcp)) => {
                 let proxy = secrets.proxy(document)?;
                 let call = self.turn(call, &tcp.address, document).await;
-                self.with_timeout(tcp::open(tcp, proxy, script(values, "\n"), self.trust.clone(), call)).await
+                self.with_timeout(tcp::open(tcp, proxy, script(values, "\n")?, self.trust.clone(), call)).await
             }
             Some(SourceKind::WebSocket(ws)) => {
                 let target = WebSocketTarget::new(document, ws, &values, &secrets)?;
                 let call = self.turn(call, &target.address, document).await;
-                self.with_timeout(websocket::open(target, script(values, ""), self.trust.clone(), call)).await
+                self.with_timeout(websocket::open(target, script(values, "")?, self.trust.clone(), call)).await
             }
             Some(SourceKind::Http(http)) => {
                 let get = Get::new(document, http, &values, &secrets, etag)?;
@@ -263,7 +263,7 @@ impl Sources {
             }
             Some(SourceKind::Ingest(ingest)) => Ok(self.inlets.open(spec, ingest)),
             Some(SourceKind::Exec(command)) => {
-                self.with_timeout(exec::open(self.exec.clone(), &command.name, script(values, "\n"), &secrets)).await
+                self.with_timeout(exec::open(self.exec.clone(), &command.name, script(values, "\n")?, &secrets)).await
             }
             Some(SourceKind::Mqtt(_) | SourceKind::Nats(_) | SourceKind::Kafka(_)) => {
                 let address = upstream_address(document, |_| None).unwrap_or_default();

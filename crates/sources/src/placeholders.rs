@@ -10,7 +10,7 @@ use base64::{
     prelude::{BASE64_STANDARD, BASE64_STANDARD_NO_PAD},
 };
 use ring::hmac;
-use tenure_codec::{decoder::split_session_position, record::Position};
+use tenure_codec::record::Position;
 use tenure_core::flow::{
     Reason,
     reason::Code,
@@ -26,12 +26,6 @@ pub(crate) fn fixed_values(
     secrets: &SourceSecrets,
     position: Option<&Position>,
 ) -> Result<PlaceholderValues, Reason> {
-    let mut position = position.map_or_else(String::new, |position| position.0.to_string());
-    let mut session = None;
-    if document.codec.position().is_some_and(|it| it.session().is_some()) {
-        let [feed_session, number] = split_session_position(&position).unwrap_or_default();
-        (session, position) = (Some(feed_session), number);
-    }
     let (mut params, mut opaque) = (BTreeMap::new(), Vec::new());
     for (name, param) in &document.params {
         if let Some(text) = param.text() {
@@ -41,7 +35,10 @@ pub(crate) fn fixed_values(
             opaque.push(name.clone());
         }
     }
-    Ok(PlaceholderValues { position, session, params, opaque })
+    let session = document.codec.position().is_some_and(|it| it.session().is_some()).then(String::new);
+    let mut values = PlaceholderValues { position: String::new(), session, params, opaque };
+    values.set_position(position);
+    Ok(values)
 }
 
 /// Adds `{now}`, `{now_ms}` and the signatures of the `hmac` parameters, all for the same instant.

@@ -18,16 +18,38 @@ use crate::conversation::PlaceholderValues;
 const FORBIDDEN: &AsciiSet =
     &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'\\').add(b'^').add(b'`').add(b'{').add(b'|').add(b'}');
 
+const DOT_SEGMENT: &str = "the position or a parameter makes a segment of the path `.` or `..`, which would request \
+    another path; correct the parameter, or set another position with `tenure flow seek`";
+
 /// Fills in the placeholders of a URL. Values are percent-encoded, except in two cases where they may contain URL
 /// syntax such as `/`:
 ///
 /// - The value is a parameter that is not a secret.
 /// - The placeholder is at the very start of the URL.
-pub(crate) fn uri(document: &Document, url: &str, value: impl Fn(&str) -> Option<String>) -> Result<Uri, InvalidUri> {
+///
+/// Fails if an encoded value makes a segment of the path `.` or `..`. Servers resolve such a segment even if its dots
+/// are percent-encoded.
+pub(crate) fn uri(document: &Document, url: &str, value: impl Fn(&str) -> Option<String>) -> Result<Uri, String> {
+    let dot_segments = |uri: &Uri| uri.path().split('/').filter(|segment| matches!(*segment, "." | "..")).count();
+    let uri = filled(document, url, &value, percent::component).map_err(|error| error.to_string())?;
+    let without_dots = || filled(document, url, &value, |text| percent::component(text).replace('.', "-"));
+    let found = dot_segments(&uri);
+    if found > 0 && without_dots().is_ok_and(|written| dot_segments(&written) < found) {
+        return Err(DOT_SEGMENT.to_owned());
+    }
+    Ok(uri)
+}
+
+fn filled(
+    document: &Document,
+    url: &str,
+    value: &impl Fn(&str) -> Option<String>,
+    encode: fn(&str) -> String,
+) -> Result<Uri, InvalidUri> {
     let encode_value = |name: &str| {
         let is_part = !matches!(name, "position" | "session")
             && matches!(document.params.get(name), Some(Param::Text(Text::Plain(_))));
-        value(name).map(|value| if is_part { value } else { percent::component(&value) })
+        value(name).map(|value| if is_part { value } else { encode(&value) })
     };
     let begun = leading(url).and_then(|(name, rest)| Some((value(name)?, rest)));
     let (beginning, rest) = begun.unwrap_or((String::new(), url));
@@ -103,6 +125,24 @@ mod tests {
             ("http://h", ".other:81", "http://h/.other:81"),
         ] {
             assert_eq!(with_path(&url.parse().unwrap(), path).unwrap().to_string(), joined);
+        }
+    }
+
+    #[test]
+    fn a_position_cannot_leave_its_segment_of_the_path() {
+        let flow = serde_json::json!({ "id": "a", "source": { "http": { "url": "http://h/" } },
+                                       "codec": { "lines": {} }, "sink": { "stdout": {} } });
+        let document: Document = serde_json::from_value(flow).unwrap();
+        for (url, position, expected) in [
+            ("http://h/d/{position}/x", "..", None),
+            ("ws://h/d/{position}", ".", None),
+            ("http://h/d/.{position}/x", ".", None),
+            ("http://h/d/{position}/x", "../a", Some("http://h/d/..%2Fa/x")),
+            ("http://h/d/{position}.json", "..", Some("http://h/d/...json")),
+            ("http://h/d/../x?after={position}", "..", Some("http://h/d/../x?after=..")),
+        ] {
+            let requested = uri(&document, url, |_| Some(position.to_owned())).ok().map(|uri| uri.to_string());
+            assert_eq!(requested.as_deref(), expected, "{url}");
         }
     }
 

@@ -77,11 +77,6 @@ impl fmt::Display for ConditionMatcher {
     }
 }
 
-/// Returns the value at `pointer` in `message` as text, or `None` if the value is missing or `null`.
-pub fn found(message: &str, pointer: &str) -> Option<String> {
-    plain(value(message, &PointerTree::of(pointer, ValueTarget::Position))?)
-}
-
 fn value<'t>(text: &'t str, place: &PointerTree) -> Option<Raw<'t>> {
     place.value(text).ok()?
 }
@@ -128,14 +123,5 @@ mod tests {
         }
         assert!(holds(r#"{"at": "", "is": "+OK"}"#, "+OK\r\n") && !holds(r#"{"at": "", "is": "+OK"}"#, "-ERR\r\n"));
         assert!(holds(r#"{"at": "/ping"}"#, r#"{"ping": 0}"#) && !holds(r#"{"at": "/ping"}"#, r#"{"ping": null}"#));
-    }
-
-    #[test]
-    fn what_is_found_is_text() {
-        let message = r#"{"ping": 17, "id": "a\"b", "more": {"x": 1}}"#;
-        assert_eq!(found(message, "/ping").as_deref(), Some("17"));
-        assert_eq!(found(message, "/id").as_deref(), Some("a\"b"));
-        assert_eq!(found(message, "/more").as_deref(), Some("{\"x\": 1}"));
-        assert_eq!(found(message, "/none"), None);
     }
 }

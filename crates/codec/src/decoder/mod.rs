@@ -51,7 +51,7 @@ mod text_order;
 
 pub use charset::Charset;
 pub use column_arrival::Arrival;
-pub use condition::{ConditionMatcher, found};
+pub use condition::ConditionMatcher;
 pub use frames::FrameDecoder;
 pub use framing::FrameScanner;
 pub use metadata::{BrokerFacts, HeaderVisitor, MessageMetadata};

@@ -47,6 +47,10 @@ pub trait Source: Send {
         None
     }
 
+    /// Receives the position that the sink now holds, for keepalives and replies that contain it. A type that wraps
+    /// another source must forward this method.
+    fn position_committed(&mut self, _position: Option<&Position>) {}
+
     /// Returns how the response ended, which affects the next request. Call this after the source has ended.
     fn ending(&self) -> Ending {
         Ending::default()

@@ -10,7 +10,7 @@ use base64::{
     engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig},
 };
 use encoding_rs::Encoding;
-use tenure_codec::record::{Rejected, tap::Redactor};
+use tenure_codec::record::{Position, Rejected, tap::Redactor};
 use tenure_core::flow::{
     Document, Reason, Spec,
     reason::Code,
@@ -228,6 +228,10 @@ impl Source for Guarded {
 
     fn messages(&mut self) -> Option<&mut dyn MessageSource> {
         self.source.messages()
+    }
+
+    fn position_committed(&mut self, position: Option<&Position>) {
+        self.source.position_committed(position);
     }
 
     fn ending(&self) -> Ending {

@@ -1,22 +1,29 @@
 //! Fills in the template of a request body, so that no inserted value can change the body's structure.
 
-use tenure_core::flow::spec::{MessageKind, fill, fill_message};
+use tenure_core::flow::{
+    Reason,
+    spec::{MessageKind, MessageValue, fill, fill_message},
+};
 use tenure_pipeline::source::secrets::xml_escaped;
 use tenure_system::percent;
 
 /// Fills in `template`, and escapes the values as `content_type` requires.
-pub(super) fn filled(template: &str, content_type: &str, value: impl Fn(&str) -> Option<String>) -> String {
+pub(super) fn filled(
+    template: &str,
+    content_type: &str,
+    value: impl Fn(&str) -> Option<String>,
+) -> Result<String, Reason> {
     let media_type = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
     if media_type == "application/x-www-form-urlencoded" {
-        return fill(template, |name| value(name).map(|value| percent::component(&value)));
+        return Ok(fill(template, |name| value(name).map(|value| percent::component(&value))));
     }
     if media_type.ends_with("/xml") || media_type.ends_with("+xml") {
-        return fill(template, |name| value(name).map(|value| xml_escaped(&value)));
+        return Ok(fill(template, |name| value(name).map(|value| xml_escaped(&value))));
     }
-    // A default other than a number would become a JSON string, but many APIs expect `null` for the first page.
-    let is_first = value("position").is_none_or(|position| position.is_empty());
-    let template = if is_first { &template.replace("{position|null}", "null") } else { template };
-    fill_message(template, MessageKind::Hello, value, |_| true)
+    fill_message(template, MessageKind::Hello, false, |name| match name {
+        "position" | "session" => value(name).map(MessageValue::Upstream),
+        _ => value(name).map(MessageValue::Opaque),
+    })
 }
 
 #[cfg(test)]
@@ -33,13 +40,14 @@ mod tests {
             ("<a>{position}</a>", "application/soap+xml", "<a>a&quot;&amp;&lt;b=\n</a>"),
             ("FROM {n}", "text/plain", "FROM 7"),
         ] {
-            assert_eq!(filled(template, content_type, value), expected);
+            assert_eq!(filled(template, content_type, value).unwrap(), expected);
         }
+        assert!(filled("from: {position}\nlimit: 10\n", "text/plain", value).is_err());
     }
 
     #[test]
     fn the_default_null_is_not_a_string() {
-        let body = |position: &str| filled("[{position|null}]", "application/json", |_| Some(position.to_owned()));
+        let body = |at: &str| filled("[{position|null}]", "application/json", |_| Some(at.to_owned())).unwrap();
         assert_eq!([body(""), body("null")], ["[null]", r#"["null"]"#]);
     }
 }

@@ -94,6 +94,14 @@ impl Source for RecordingSource {
         self.source.poll_close(cx)
     }
 
+    fn position_committed(&mut self, position: Option<&Position>) {
+        self.source.position_committed(position);
+    }
+
+    fn needs_polling(&self) -> bool {
+        self.source.needs_polling()
+    }
+
     fn ending(&self) -> Ending {
         self.source.ending()
     }

@@ -5,6 +5,8 @@ use std::{borrow::Cow, ops::Range};
 
 use serde::de::IgnoredAny;
 
+use crate::flow::{Reason, reason::Code};
+
 /// Returns the names of the placeholders, in order. Braces around anything other than a name are literal text, so that
 /// a `hello` can be JSON.
 pub fn placeholders(template: &str) -> impl Iterator<Item = &str> {
@@ -76,18 +78,47 @@ pub enum MessageKind {
     Reply,
 }
 
-/// Fills in the template of an outgoing message, escaping the inserted values as `kind` requires.
+/// The value of a placeholder in an outgoing message. Its origin determines how it is escaped.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum MessageValue {
+    /// Text that the author of the flow controls. It is escaped only if the [`MessageKind`] requires that.
+    Plain(String),
+    /// Text that may come from an external party. It is escaped inside double quotes and inside JSON.
+    Opaque(String),
+    /// Text from the upstream, such as a position. It is escaped inside double quotes and inside JSON, and must not end
+    /// a line anywhere else.
+    Upstream(String),
+    /// A JSON value from the upstream. It keeps its type where JSON expects a value, and is text anywhere else.
+    Json(String),
+}
+
+impl MessageValue {
+    fn text(&self) -> &str {
+        match self {
+            MessageValue::Plain(text)
+            | MessageValue::Opaque(text)
+            | MessageValue::Upstream(text)
+            | MessageValue::Json(text) => text,
+        }
+    }
+}
+
+/// Fills in the template of an outgoing message, and escapes each value as its origin and `kind` require.
 ///
-/// `is_opaque` returns true for a placeholder whose value may come from an external party. If such a placeholder is
-/// inside double quotes or JSON, its value is escaped regardless of `kind`. This prevents injection.
+/// `is_line_based` is true if the connection separates messages by line breaks. A template that contains a line break
+/// or another control character, such as a STOMP frame, is line-based on any connection.
+///
+/// # Errors
+/// Fails if a value from the upstream would put an unescaped control character into a line-based message.
 pub fn fill_message(
     template: &str,
     kind: MessageKind,
-    value: impl Fn(&str) -> Option<String>,
-    is_opaque: impl Fn(&str) -> bool,
-) -> String {
-    let template = &*with_alternatives_chosen(template, &value);
-    let pointers = kind == MessageKind::Reply;
+    is_line_based: bool,
+    value: impl Fn(&str) -> Option<MessageValue>,
+) -> Result<String, Reason> {
+    let text_of = |name: &str| value(name).map(|value| value.text().to_owned());
+    let template = &*with_alternatives_chosen(template, &text_of);
+    let (pointers, is_line_based) = (kind == MessageKind::Reply, is_line_based || template.contains(is_separator));
     let any = |piece| if let Piece::Text(text) = piece { text } else { "0" };
     let shape: String = pieces(template, pointers).map(any).collect();
     let (makes_json, json) = (kind != MessageKind::Hello && is_json(&shape), json_ranges(&shape));
@@ -96,27 +127,64 @@ pub fn fill_message(
     for piece in pieces(template, pointers) {
         let is_in_json = json.iter().any(|range| range.contains(&at));
         at += any(piece).len();
-        let (name, raw) = match piece {
+        let (name, default, raw) = match piece {
             Piece::Text(text) => {
                 quoted = is_quoted_after(text, quoted);
                 filled.push_str(text);
                 continue;
             }
-            Piece::Name { name, raw, .. } => (name, raw),
+            Piece::Name { name, default, raw } => (name, default, raw),
         };
-        let is_escaped = if is_opaque(name) { quoted || is_in_json } else { makes_json };
-        match piece.filled(&value) {
-            None => filled.push_str(raw),
-            Some(text) if !is_escaped => filled.push_str(&text),
-            // Keep a number unquoted.
-            Some(text) if !quoted && is_number(&text) => filled.push_str(&text),
-            Some(text) => {
-                let text = serde_json::Value::from(text).to_string();
-                filled.push_str(if quoted { &text[1..text.len() - 1] } else { &text });
+        let known = value(name).filter(|value| default.is_none() || !value.text().is_empty());
+        let Some(inserted) = known.or_else(|| default.map(default_value)) else {
+            filled.push_str(raw);
+            continue;
+        };
+        let is_structured = quoted || is_in_json || makes_json;
+        let may_be_refused = is_line_based && matches!(inserted, MessageValue::Upstream(_) | MessageValue::Json(_));
+        let (text, is_escaped) = match inserted {
+            MessageValue::Plain(text) => (text, makes_json),
+            MessageValue::Opaque(text) => (text, quoted || is_in_json),
+            MessageValue::Upstream(text) => (text, is_structured),
+            MessageValue::Json(text) => {
+                // JSON has line breaks only between its tokens.
+                let text = text.replace(['\r', '\n'], " ");
+                if is_structured && !quoted {
+                    (text, false)
+                } else {
+                    (serde_json::from_str::<String>(&text).unwrap_or(text), is_structured)
+                }
             }
+        };
+        if is_escaped && (quoted || !is_number(&text)) {
+            let text = serde_json::Value::from(text).to_string();
+            filled.push_str(if quoted { &text[1..text.len() - 1] } else { &text });
+        } else if may_be_refused && text.contains(is_separator) {
+            return Err(unsendable(name));
+        } else {
+            filled.push_str(&text);
         }
     }
-    filled
+    Ok(filled)
+}
+
+/// Returns the value of the default in `{position|DEFAULT}`. A default such as `null` keeps its JSON type.
+fn default_value(text: &str) -> MessageValue {
+    if is_json(text) { MessageValue::Json(text.to_owned()) } else { MessageValue::Upstream(text.to_owned()) }
+}
+
+/// True for the characters with which text protocols end a message or a field.
+fn is_separator(character: char) -> bool {
+    character < ' ' && character != '\t'
+}
+
+fn unsendable(name: &str) -> Reason {
+    let remedy = if name.starts_with('/') { "" } else { ", or set another position with `tenure flow seek`" };
+    let detail = format!(
+        "cannot send {{{name}}}, because the upstream's value contains a line break or another control character, \
+         which would split the message; put the placeholder in double quotes to escape the value{remedy}"
+    );
+    Reason::new(Code::SourceFailed, detail)
 }
 
 /// Returns the ranges of the JSON objects and arrays in a text such as `SUB {"feed": 0}`.
@@ -131,7 +199,7 @@ fn json_ranges(text: &str) -> Vec<Range<usize>> {
 }
 
 fn is_number(text: &str) -> bool {
-    text.starts_with(|c: char| c == '-' || c.is_ascii_digit()) && is_json(text)
+    text.starts_with(|c: char| c == '-' || c.is_ascii_digit()) && text.trim_end() == text && is_json(text)
 }
 
 fn is_json(text: &str) -> bool {
@@ -210,12 +278,20 @@ mod tests {
     use super::*;
 
     fn value(name: &str) -> Option<String> {
-        let known = [("position", ""), ("n", "7"), ("text", "a\"b\n"), ("/id", "x"), ("seven", "\"7\"")];
+        let known = [("position", ""), ("n", "7"), ("text", "a\"b\n"), ("seven", "\"7\"")];
         known.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned())
     }
 
     fn sent(template: &str, kind: MessageKind) -> String {
-        fill_message(template, kind, value, |name| name == "seven")
+        let with_origin = |name: &str| match name {
+            "seven" => value(name).map(MessageValue::Opaque),
+            _ => value(name).map(MessageValue::Plain),
+        };
+        fill_message(template, kind, true, with_origin).unwrap()
+    }
+
+    fn with_position(template: &str, kind: MessageKind, is_line_based: bool, position: &str) -> Option<String> {
+        fill_message(template, kind, is_line_based, |_| Some(MessageValue::Upstream(position.to_owned()))).ok()
     }
 
     #[test]
@@ -247,7 +323,7 @@ mod tests {
             ("/filings{position??from=$&$}", "/filings", "/filings?from=a\"b&$"),
             (r#"{"op":1{position?,"from":"$"}}"#, r#"{"op":1}"#, r#"{"op":1,"from":"a\"b"}"#),
         ] {
-            let filled = |at: &str| fill_message(template, MessageKind::Step, |_| Some(at.to_owned()), |_| false);
+            let filled = |at: &str| with_position(template, MessageKind::Step, true, at).unwrap();
             assert_eq!([filled(""), filled("a\"b")], [first, later]);
             assert_eq!(fill(template, value), first);
             assert_eq!(fill(template, |_| None), template);
@@ -268,8 +344,44 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_may_name_a_place_in_the_question() {
-        assert_eq!(sent(r#"{"pong": {/id}}"#, MessageKind::Reply), r#"{"pong": "x"}"#);
-        assert_eq!(sent("{/id}", MessageKind::Step), "{/id}");
+    fn an_echoed_value_keeps_its_type_in_json_and_is_text_elsewhere() {
+        for (template, json, expected) in [
+            (r#"{"pong": {/id}}"#, r#""x""#, Some(r#"{"pong": "x"}"#)),
+            (r#"{"pong": {/id}}"#, r#""17""#, Some(r#"{"pong": "17"}"#)),
+            (r#"{"pong": {/id}}"#, "true", Some(r#"{"pong": true}"#)),
+            (r#"{"pong": {/id}}"#, "{\"t\":\n1.50}", Some(r#"{"pong": {"t": 1.50}}"#)),
+            ("42[{/id}]", "[null]", Some("42[[null]]")),
+            (r#"{"pong": "{/id}"}"#, "17", Some(r#"{"pong": "17"}"#)),
+            (r#"PONG "{/id}""#, r#""a\nb""#, Some(r#"PONG "a\nb""#)),
+            ("PONG {/id}", r#""x""#, Some("PONG x")),
+            ("PONG {/id}", r#""x\nQUIT""#, None),
+        ] {
+            let reply = fill_message(template, MessageKind::Reply, true, |_| Some(MessageValue::Json(json.to_owned())));
+            assert_eq!(reply.ok().as_deref(), expected, "{template} with {json}");
+        }
+        assert_eq!(sent("{/id}", MessageKind::Step), "{/id}", "only a reply has pointers");
+    }
+
+    #[test]
+    fn a_position_is_escaped_or_refused_in_every_kind_of_message() {
+        for kind in [MessageKind::Hello, MessageKind::Step, MessageKind::Reply] {
+            for (template, is_line_based, position, expected) in [
+                ("FROM {position}", true, "7\nQUIT", None),
+                ("FROM {position}", true, "7\r", None),
+                ("FROM {position}", true, "a\"b\tc", Some("FROM a\"b\tc")),
+                ("FROM {position}", false, "7\n8", Some("FROM 7\n8")),
+                ("SUBSCRIBE\nfrom:{position}\n\n\0", false, "7\nack:auto", None),
+                (r#"FROM "{position}""#, true, "7\"\n", Some(r#"FROM "7\"\n""#)),
+                ("SUB [{position}]", true, "7\n", Some(r#"SUB ["7\n"]"#)),
+                ("SUB [{position}]", true, "7", Some("SUB [7]")),
+                ("[{position|null}]", true, "", Some("[null]")),
+                ("[{position|null}]", true, "null", Some(r#"["null"]"#)),
+                ("[{position|latest}]", true, "", Some(r#"["latest"]"#)),
+                ("FROM {position|null}", true, "", Some("FROM null")),
+            ] {
+                let filled = with_position(template, kind, is_line_based, position);
+                assert_eq!(filled.as_deref(), expected, "{template:?} with {position:?} in a {kind:?}");
+            }
+        }
     }
 }

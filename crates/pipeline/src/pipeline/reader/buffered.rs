@@ -193,6 +193,9 @@ impl FeedReader for BufferedReader {
 
     fn committed(&mut self, writer: &mut Writer, parts: &Parts) {
         self.feeder.committed(writer, parts);
+        if let Some(reader) = &mut self.live.reader {
+            reader.set_position(parts.gauge.position());
+        }
     }
 
     fn acknowledge(&mut self, writer: &mut Writer, parts: &Parts) {

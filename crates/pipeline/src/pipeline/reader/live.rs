@@ -136,10 +136,18 @@ impl LiveReader {
 
     /// Notes the result of a claim. A new reader then connects at once.
     pub(super) fn claimed(&mut self, position: Option<Position>) {
-        self.position = position;
+        self.set_position(position);
         if self.arrived == 0 && self.outage.is_none() && self.is_waiting() {
             self.connect();
         }
+    }
+
+    /// Notes the position that the sink holds.
+    pub(super) fn set_position(&mut self, position: Option<Position>) {
+        if let Some(source) = &mut self.connection.source {
+            source.position_committed(position.as_ref());
+        }
+        self.position = position;
     }
 
     fn is_waiting(&self) -> bool {
@@ -223,7 +231,9 @@ impl LiveReader {
         self.step = Step::Opening(self.world.unix_micros(), Box::pin(opening));
     }
 
-    fn opened(&mut self, started: i64, source: Box<dyn Source>) {
+    fn opened(&mut self, started: i64, mut source: Box<dyn Source>) {
+        // A claim or a commit may have finished while the source was opening.
+        source.position_committed(self.position.as_ref());
         let now = self.world.now();
         self.appender.connected(started);
         (self.changed_at, self.last_frame, self.frames, self.step) = (now, now, 0, Step::Reading);

@@ -122,6 +122,9 @@ impl FeedReader for PacedReader {
     }
 
     fn committed(&mut self, writer: &mut Writer, parts: &Parts) {
+        if let Some(source) = self.connection.source.as_mut().filter(|source| source.needs_polling()) {
+            source.position_committed(parts.gauge.position().as_ref());
+        }
         for loss in self.messages.iter_mut().flat_map(|progress| progress.take_committed_losses()) {
             writer.report_loss(loss, parts);
         }

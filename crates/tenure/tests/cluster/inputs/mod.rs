@@ -9,6 +9,7 @@ mod guards;
 mod http;
 mod ingest;
 mod limits;
+mod outgoing;
 mod positions;
 mod postgres;
 mod rows;

@@ -1,0 +1,44 @@
+//! Tests of the messages that a flow sends to its upstream.
+
+use serde_json::json;
+use tenure_testbed::upstream::Upstream;
+
+use super::node::{Node, flow, records};
+
+#[tokio::test]
+async fn a_position_with_a_line_break_is_not_sent_as_a_second_command() {
+    let upstream = Upstream::start(|mut client| {
+        client.line();
+        client.send("{\"seq\":\"7\\nUNSUBSCRIBE all\"}\n");
+    });
+    let node = Node::running(&flow(upstream.tcp(), json!({ "position": "/seq" }), json!({ "seq": "/seq" }))).await;
+    let is_refused = async || node.view().await["reason"].to_string().contains("cannot send {position}");
+    node.until("the flow reconnects or fails", async || upstream.requests().len() > 1 || is_refused().await).await;
+    assert_eq!(upstream.requests(), ["FROM 0\n"]);
+    assert_eq!(node.reports("contains a line break").await["code"], "source_failed");
+}
+
+#[tokio::test]
+async fn a_reply_keeps_the_json_types_and_a_keepalive_has_the_committed_position() {
+    // The first flow resumes. The second is a live feed, because its hello has no position.
+    for (hello, expected) in [(r#"{"after":{position|null}}"#, "{\"after\":null}\n"), ("LIVE", "LIVE\n")] {
+        let upstream = Upstream::start(|mut client| {
+            client.line();
+            client.send("{\"ping\":{\"t\":1},\"id\":\"17\"}\n").send(records([7]));
+            while !client.line().is_empty() {}
+        });
+        let tcp = json!({
+            "address": upstream.address.to_string(),
+            "hello": [{ "send": hello }],
+            "keepalive": { "every": "1s", "send": r#"{"seen":{position|null}}"# },
+            "answers": [{ "to": { "at": "/ping" }, "send": r#"{"pong":{/ping},"id":{/id}}"# }],
+        });
+        let document = flow(json!({ "tcp": tcp }), json!({ "position": "/seq" }), json!({ "seq": "/seq" }));
+        let node = Node::running(&document).await;
+        let has_sent = |text: &str| upstream.requests().iter().any(|line| line.starts_with(text));
+        node.until("the reply", async || has_sent("{\"pong\"")).await;
+        assert_eq!(upstream.requests()[0], expected);
+        assert!(has_sent("{\"pong\":{\"t\":1},\"id\":\"17\"}\n"), "{:?}", upstream.requests());
+        node.until("a keepalive has the position", async || has_sent("{\"seen\":7}\n")).await;
+    }
+}
