@@ -3,6 +3,7 @@
 mod body;
 mod error_body;
 mod request_body;
+mod sniff;
 
 use std::time::Duration;
 
@@ -318,23 +319,31 @@ impl<'d> Get<'d> {
         let is_json_file =
             self.http.compression.is_some() && content_coding(headers).is_none() && codec.each().is_some();
         let is_json = is_json_file || kind.ends_with("/json") || kind.ends_with("+json");
-        match (self.http.events, kind == EVENT_STREAM) {
+        let framing = match (self.http.events, kind == EVENT_STREAM) {
             (true, true) => {
                 let rises = codec.position().is_some_and(|it| it.order() == PositionOrder::Increasing);
                 let inherited = Some(self.last_id).filter(|_| !(rises && self.document.resumes_by_event_id()));
                 let mut events = Events::new(max_bytes, inherited);
                 events.resumes_by_id = self.document.resumes_by_event_id();
-                Ok(Framing::Events(events))
+                Framing::Events(events)
             }
-            (true, false) => Err(self.failed(&format!("responded with {kind}, but `events` requires {EVENT_STREAM}"))),
+            (true, false) => {
+                return Err(self.failed(&format!("responded with {kind}, but `events` requires {EVENT_STREAM}")));
+            }
             (false, true) if wants_json => {
-                Err(self.failed("responded with an event stream; set `events: true` in the source"))
+                return Err(self.failed("responded with an event stream; set `events: true` in the source"));
             }
             (false, _) if wants_json && ends && is_json && codec.framing().is_none() => {
-                Ok(Framing::Message { gathered: Vec::new(), max_bytes })
+                Framing::Message { gathered: Vec::new(), max_bytes }
             }
-            (false, _) => Ok(Framing::Lines),
+            (false, _) => Framing::Lines,
+        };
+        // Many servers label their data as HTML, and the other codecs may read a page on purpose.
+        let is_html = matches!(kind.as_str(), "text/html" | "application/xhtml+xml");
+        if is_html && matches!(codec, Codec::Ndjson(_) | Codec::Csv(_)) {
+            return Ok(Framing::MaybeHtml { start: Vec::new(), wants_json, of_data: Box::new(framing) });
         }
+        Ok(framing)
     }
 
     fn failed(&self, what: &str) -> Reason {

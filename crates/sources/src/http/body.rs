@@ -9,7 +9,11 @@ use tenure_core::flow::{Reason, reason::Code};
 use tenure_net::{http::HttpBody, upstreams::ConnectionAttempt};
 use tenure_pipeline::source::{Chunk, End, Ending, Source};
 
+use super::sniff::is_html_page;
 use crate::events::Events;
+
+const HTML_PAGE: &str = "responded with an HTML page (text/html) instead of data; the upstream may be under \
+    maintenance, or the URL or the credentials may be wrong";
 
 pub(super) struct ResponseBody {
     pub(super) body: HttpBody,
@@ -53,16 +57,23 @@ pub(super) enum Framing {
         gathered: Vec<u8>,
         max_bytes: usize,
     },
+    /// The body is labelled as HTML. Its start is buffered until it shows whether the body is a page or data.
+    MaybeHtml {
+        start: Vec<u8>,
+        wants_json: bool,
+        of_data: Box<Framing>,
+    },
 }
 
 impl Source for ResponseBody {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
         let ResponseBody { decompressor, transcoder, framing, place, .. } = self;
         let corrupt = |error: DecompressError| Reason::new(Code::SourceFailed, format!("{place}: {error}"));
+        let unusable = |why: String| Reason::new(Code::SourceFailed, format!("{place} {why}"));
         let mut read = |bytes: &[u8]| {
             let text = transcoder.as_mut().map(|decoder| transcoded(decoder, bytes));
             let read = framing.read(text.as_ref().map_or(bytes, String::as_bytes), take);
-            Poll::Ready(read.map_err(|why| Reason::new(Code::SourceFailed, format!("{place} {why}"))))
+            Poll::Ready(read.map_err(unusable))
         };
         if let Some(decompressor) = decompressor
             && let Some(bytes) = ready!(decompressor.poll_step(cx)).map_err(corrupt)?
@@ -80,6 +91,7 @@ impl Source for ResponseBody {
                 if let Some(decompressor) = decompressor {
                     decompressor.finish().map_err(corrupt)?;
                 }
+                self.framing.accept_as_data(take).map_err(unusable)?;
                 self.has_ended = self.meaning != BodyEnd::Unproven;
                 if let (Framing::Events(events), BodyEnd::Feed) = (&mut self.framing, self.meaning) {
                     // The last event counts even without its blank line.
@@ -87,7 +99,9 @@ impl Source for ResponseBody {
                 }
                 take(match &self.framing {
                     Framing::Message { gathered, .. } => Chunk { bytes: gathered, end: End::Record },
-                    Framing::Lines | Framing::Events(_) => Chunk { bytes: &[], end: self.end },
+                    Framing::Lines | Framing::Events(_) | Framing::MaybeHtml { .. } => {
+                        Chunk { bytes: &[], end: self.end }
+                    }
                 });
                 match self.meaning {
                     BodyEnd::Response => {
@@ -151,7 +165,23 @@ impl Framing {
                     *self = Framing::Lines;
                 }
             }
+            Framing::MaybeHtml { start, wants_json, .. } => {
+                start.extend(bytes);
+                match is_html_page(start, *wants_json) {
+                    Some(true) => return Err(HTML_PAGE.to_owned()),
+                    Some(false) => return self.accept_as_data(take),
+                    None => (),
+                }
+            }
         }
         Ok(())
+    }
+
+    /// Reads the buffered start of a body that is labelled as HTML, but is not a page.
+    fn accept_as_data(&mut self, take: &mut dyn FnMut(Chunk<'_>)) -> Result<(), String> {
+        let Framing::MaybeHtml { start, of_data, .. } = self else { return Ok(()) };
+        let (start, framing) = (std::mem::take(start), std::mem::replace(&mut **of_data, Framing::Lines));
+        *self = framing;
+        self.read(&start, take)
     }
 }

@@ -90,3 +90,25 @@ async fn an_unsupported_encoding_is_refused_by_its_name() {
     node.reports("the encoding br").await;
     assert_eq!(node.rejected(), [""; 0]);
 }
+
+#[tokio::test]
+async fn a_maintenance_page_is_an_error_and_data_labelled_as_html_is_stored() {
+    let upstream = Upstream::start(|mut client| {
+        client.request();
+        let body = match client.number {
+            0 => "1,a\n",
+            1 => "<!DOCTYPE html>\n<html>\n<p>Sorry, back soon</p>\n</html>\n",
+            2 => "2,b\n",
+            _ => "",
+        };
+        client.respond("200 OK\r\ncontent-type: text/html; charset=UTF-8", body);
+    });
+    let source = json!({ "http": { "url": upstream.url("http") + "?after={position|0}", "every": "1s" } });
+    let mut document = flow(source, json!({}), json!({ "n": "/n" }));
+    document["codec"] = json!({ "csv": { "fields": ["n", "v"], "position": "/n" } });
+    let node = Node::running(&document).await;
+    assert_eq!(node.rows("n", 2).await, ["1", "2"]);
+    assert_eq!(node.rejected(), [""; 0]);
+    assert!(upstream.requests()[2].starts_with("GET /?after=1 "), "{:?}", upstream.requests());
+    assert_eq!(node.reports("responded with an HTML page").await["code"], "source_failed");
+}

@@ -1,0 +1,53 @@
+//! Recognises the format of a response body from its start, where the content type is not reliable.
+
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+/// Maximum number of bytes to buffer while waiting for the first tag. Pages from templates begin with many blank lines.
+const MAX_PAGE_START_BYTES: usize = 4096;
+/// The tags with which an HTML page or a fragment of one begins. Other tags may be CSV, such as the header
+/// `<TICKER>,<DATE>`.
+const PAGE_TAGS: &str =
+    "html head body title meta link style script header main section div center h1 h2 h3 p pre table img br";
+
+/// Returns whether a body that is labelled as HTML is a page, or `None` if more bytes are needed to decide.
+/// `wants_json` is true if the codec reads JSON.
+pub(super) fn is_html_page(start: &[u8], wants_json: bool) -> Option<bool> {
+    let undecided = (start.len() > MAX_PAGE_START_BYTES).then_some(false);
+    let text = start.strip_prefix(BYTE_ORDER_MARK).unwrap_or(start).trim_ascii_start();
+    match text {
+        _ if text.is_empty() || BYTE_ORDER_MARK.starts_with(start) => undecided,
+        [b'<', b'!' | b'?', ..] => Some(true),
+        [b'<', rest @ ..] => {
+            let Some(end) = rest.iter().position(|byte| !byte.is_ascii_alphanumeric()) else { return undecided };
+            let is_tag = |tag: &str| rest[..end].eq_ignore_ascii_case(tag.as_bytes());
+            // PHP prints its warnings before the data, starting with `<br />`. A JSON codec rejects just those lines.
+            Some(if wants_json { !is_tag("br") } else { PAGE_TAGS.split(' ').any(is_tag) })
+        }
+        _ => Some(false),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_page_is_told_from_data_however_its_start_is_split() {
+        for (body, for_json, for_csv) in [
+            ("<!DOCTYPE html>\n<html>", true, true),
+            ("\u{feff}\r\n\n <HTML lang=en>", true, true),
+            ("<?xml version=\"1.0\"?>", true, true),
+            ("<h1>Back soon</h1>", true, true),
+            ("<br />\n<b>Warning</b>", false, true),
+            ("<TICKER>,<DATE>\n", true, false),
+            ("<5,low\n", true, false),
+            ("\u{feff}1,<html>\n", false, false),
+            ("\n{\"page\": \"<html>\"}", false, false),
+        ] {
+            for (wants_json, expected) in [(true, for_json), (false, for_csv)] {
+                let first = (0..=body.len()).find_map(|end| is_html_page(&body.as_bytes()[..end], wants_json));
+                assert_eq!([first, is_html_page(body.as_bytes(), wants_json)], [Some(expected); 2], "{body:?}");
+            }
+        }
+        assert_eq!(is_html_page(&[b'\n'; MAX_PAGE_START_BYTES + 1], true), Some(false));
+    }
+}
