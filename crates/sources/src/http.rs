@@ -336,6 +336,9 @@ impl<'d> Get<'d> {
             (false, _) if wants_json && ends && is_json && codec.framing().is_none() => {
                 Framing::Message { gathered: Vec::new(), max_bytes }
             }
+            (false, _) if wants_json && ends && codec.each().is_some() && codec.framing().is_none() => {
+                Framing::MaybeMessage { gathered: Vec::new(), max_bytes }
+            }
             (false, _) => Framing::Lines,
         };
         // Many servers label their data as HTML, and the other codecs may read a page on purpose.

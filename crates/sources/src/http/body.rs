@@ -9,7 +9,7 @@ use tenure_core::flow::{Reason, reason::Code};
 use tenure_net::{http::HttpBody, upstreams::ConnectionAttempt};
 use tenure_pipeline::source::{Chunk, End, Ending, Source};
 
-use super::sniff::is_html_page;
+use super::sniff::{is_html_page, is_indented_json, is_line_ending};
 use crate::events::Events;
 
 const HTML_PAGE: &str = "responded with an HTML page (text/html) instead of data; the upstream may be under \
@@ -57,6 +57,12 @@ pub(super) enum Framing {
         gathered: Vec<u8>,
         max_bytes: usize,
     },
+    /// The body is not labelled as JSON. Its first lines are buffered until they show whether the body is a single JSON
+    /// value or has one value in each line.
+    MaybeMessage {
+        gathered: Vec<u8>,
+        max_bytes: usize,
+    },
     /// The body is labelled as HTML. Its start is buffered until it shows whether the body is a page or data.
     MaybeHtml {
         start: Vec<u8>,
@@ -98,7 +104,9 @@ impl Source for ResponseBody {
                     events.read(b"\n\n", take);
                 }
                 take(match &self.framing {
-                    Framing::Message { gathered, .. } => Chunk { bytes: gathered, end: End::Record },
+                    Framing::Message { gathered, .. } | Framing::MaybeMessage { gathered, .. } => {
+                        Chunk { bytes: gathered, end: End::Record }
+                    }
                     Framing::Lines | Framing::Events(_) | Framing::MaybeHtml { .. } => {
                         Chunk { bytes: &[], end: self.end }
                     }
@@ -120,6 +128,9 @@ impl Source for ResponseBody {
             }
             Err(why) => {
                 self.call.was_closed();
+                if let Framing::MaybeMessage { gathered, .. } = &self.framing {
+                    take(Chunk { bytes: gathered, end: End::Open });
+                }
                 format!("{}: {why}", self.place)
             }
         };
@@ -161,6 +172,18 @@ impl Framing {
                             "responded with a message of more than {max_bytes} bytes; raise the codec's max_line"
                         ));
                     }
+                    take(Chunk { bytes: gathered, end: End::Open });
+                    *self = Framing::Lines;
+                }
+            }
+            Framing::MaybeMessage { gathered, max_bytes } => {
+                // A stream may send blank lines as heartbeats before its first record.
+                let bytes = if gathered.is_empty() { bytes.trim_ascii_start() } else { bytes };
+                gathered.extend(bytes);
+                let is_message = if bytes.iter().any(is_line_ending) { is_indented_json(gathered) } else { None };
+                if is_message == Some(true) {
+                    *self = Framing::Message { gathered: std::mem::take(gathered), max_bytes: *max_bytes };
+                } else if is_message == Some(false) || gathered.len() > *max_bytes {
                     take(Chunk { bytes: gathered, end: End::Open });
                     *self = Framing::Lines;
                 }

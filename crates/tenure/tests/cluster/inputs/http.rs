@@ -112,3 +112,21 @@ async fn a_maintenance_page_is_an_error_and_data_labelled_as_html_is_stored() {
     assert!(upstream.requests()[2].starts_with("GET /?after=1 "), "{:?}", upstream.requests());
     assert_eq!(node.reports("responded with an HTML page").await["code"], "source_failed");
 }
+
+#[tokio::test]
+async fn indented_json_and_endless_ndjson_are_both_read_from_plain_text() {
+    let upstream = Upstream::start(|mut client| {
+        client.request();
+        if client.number == 0 {
+            let page = format!("{:#}", json!({ "items": [{ "seq": 1 }, { "seq": 2 }] }));
+            return client.respond("200 OK\r\ncontent-type: text/plain", page);
+        }
+        client.send("HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\n\r\n{\"items\":[{\"seq\":3}]}\n").wait();
+    });
+    let mut document = polled(&upstream, json!({ "seq": "/seq" }));
+    document["codec"]["ndjson"]["each"] = json!("/items");
+    let node = Node::running(&document).await;
+    assert_eq!(node.rows("seq", 1).await[0], "1");
+    assert_eq!(node.rows("seq", 3).await, ["1", "2", "3"]);
+    assert_eq!((node.rejected(), upstream.connections()), (Vec::new(), 2));
+}
