@@ -15,6 +15,7 @@ use tenure_core::{
         Reason,
         broker::LOSS_WARNING_PERIOD,
         gap::{Gap, GapKind, SinkClock},
+        reason::Code,
         symptom::Symptom,
     },
     moment::Moment,
@@ -34,7 +35,7 @@ pub struct Gauge {
     pub rejected: AtomicU64,
     /// Records dropped as duplicates of records that are already stored.
     pub repeated: AtomicU64,
-    /// Records dropped by the codec's `where` filter.
+    /// Records dropped by the codec's `where` filter, and messages that matched a rule in the source's `answers`.
     pub filtered: AtomicU64,
     /// Total bytes of partial records that were cut off when a connection closed. The feed will send those records
     /// again.
@@ -71,6 +72,8 @@ pub struct Gauge {
     is_tapped: AtomicBool,
     /// Whether `excerpts` holds a loss. Status reports read this for every flow, instead of taking the lock.
     has_loss: AtomicBool,
+    /// Whether `excerpts` holds a notice of the source. It is read instead of taking the lock, like `has_loss`.
+    has_source_notice: AtomicBool,
     /// One more than the value of [`Gauge::lag`], or 0 if there is none.
     lag: AtomicU64,
     /// The node's histogram of commit latencies, if this flow contributes to it.
@@ -123,6 +126,7 @@ struct Excerpts {
     symptom: Option<(Symptom, Moment)>,
     rejected: Option<String>,
     loss: Option<(Reason, Moment)>,
+    source_notice: Option<Box<str>>,
     tap: Tap,
 }
 
@@ -275,6 +279,20 @@ impl Gauge {
         self.has_loss.store(true, Ordering::Relaxed);
     }
 
+    pub(crate) fn set_source_notice(&self, detail: Option<Box<str>>) {
+        if detail.is_some() || self.has_source_notice.load(Ordering::Relaxed) {
+            self.has_source_notice.store(detail.is_some(), Ordering::Relaxed);
+            self.excerpts().get_or_insert_default().source_notice = detail;
+        }
+    }
+
+    fn source_notice(&self) -> Option<Box<str>> {
+        if !self.has_source_notice.load(Ordering::Relaxed) {
+            return None;
+        }
+        self.excerpts().as_ref()?.source_notice.clone()
+    }
+
     /// Returns the latest record that the codec rejected, with its error.
     pub fn last_rejected(&self) -> Option<String> {
         self.excerpts().as_ref()?.rejected.clone()
@@ -314,8 +332,15 @@ impl Gauge {
         self.sink.get().and_then(|sink| sink.current_blocker())
     }
 
-    /// Returns the sink's current warning, if any. See [`FlowSink::warning`](crate::sink::FlowSink::warning).
+    /// Returns the sink's current warning, or else the source's notice. See
+    /// [`FlowSink::warning`](crate::sink::FlowSink::warning).
     pub fn warning(&self) -> Option<Reason> {
-        self.sink.get().and_then(|sink| sink.current_warning())
+        match (self.sink.get().and_then(|sink| sink.current_warning()), self.source_notice()) {
+            // A sink's notice can last for as long as the flow runs, so it must not hide that of the source.
+            (Some(sink), Some(source)) if sink.code == Code::Notice => {
+                Some(Reason::new(Code::Notice, format!("{}; also, {source}", sink.detail)))
+            }
+            (sink, source) => sink.or_else(|| source.map(|detail| Reason::new(Code::Notice, detail))),
+        }
     }
 }

@@ -20,10 +20,11 @@ use tenure_core::flow::{
     spec::{Codec, Compression, ControlMessages, Document, Hello, MessageKind, MessageValue, Step, fill_message},
 };
 use tenure_net::transcript::{Transmission, report};
-use tenure_pipeline::source::{Chunk, End, Source};
+use tenure_pipeline::source::{Chunk, End, Source, SourceReport};
 use tokio::time::{Instant, Sleep, sleep, timeout_at};
 
 use crate::{
+    answered::{AnsweredMessages, ReplyKind},
     decompressed::Decompressed,
     duplex::{DuplexSource, Outgoing},
     read_ahead::{ReadAhead, Received},
@@ -100,6 +101,7 @@ struct Reply {
     to: ConditionMatcher,
     /// The reply template. With `None`, the matching message is dropped without a reply.
     template: Option<String>,
+    kind: ReplyKind,
 }
 
 impl Script {
@@ -129,7 +131,11 @@ impl Script {
         let keepalive = keepalive.map(|keepalive| (keepalive.every.0, keepalive.send.clone()));
         let replies = answers
             .iter()
-            .map(|auto_reply| Reply { to: ConditionMatcher::new(&auto_reply.to), template: auto_reply.send.clone() })
+            .map(|rule| Reply {
+                to: ConditionMatcher::new(&rule.to),
+                template: rule.send.clone(),
+                kind: ReplyKind::of(rule),
+            })
             .collect();
         Ok(Script {
             steps,
@@ -171,8 +177,16 @@ pub(crate) async fn begin<L: DuplexSource + 'static>(line: L, mut script: Script
 
 async fn run_hello<L: DuplexSource + 'static>(line: L, script: Script) -> Result<Box<dyn Source>, Reason> {
     let Script { steps, keepalive, replies, names, ending, read_ahead, compression: _, deadline } = script;
-    let mut talk =
-        Conversation { line, early: VecDeque::new(), read_ahead, keepalive_timer: None, replies, names, ending };
+    let mut talk = Conversation {
+        line,
+        early: VecDeque::new(),
+        read_ahead,
+        keepalive_timer: None,
+        replies,
+        answered: AnsweredMessages::default(),
+        names,
+        ending,
+    };
     // Look for an expected response only among the messages received after the last send.
     let mut from = 0;
     for step in steps {
@@ -212,6 +226,7 @@ struct Conversation<L> {
     read_ahead: ReadAhead,
     keepalive_timer: Option<KeepaliveTimer>,
     replies: Vec<Reply>,
+    answered: AnsweredMessages,
     names: PlaceholderValues,
     ending: &'static str,
 }
@@ -291,6 +306,9 @@ impl<L: DuplexSource> Conversation<L> {
             let text = message.text.as_deref().filter(|text| awaited.find(text).is_none());
             let auto_reply = text.and_then(|text| auto_reply(&mut self.replies, text, &self.names, self.ending));
             let is_alone = auto_reply.as_ref().is_some_and(|auto_reply| auto_reply.is_alone);
+            if let Some(AutoReply { is_alone: true, acknowledges_data, .. }) = &auto_reply {
+                self.answered.dropped(&message.bytes, *acknowledges_data);
+            }
             if let Some(text) = auto_reply.and_then(|auto_reply| auto_reply.text) {
                 send(&mut self.line, Outgoing::Text(text?));
             }
@@ -305,7 +323,7 @@ impl<L: DuplexSource> Conversation<L> {
 
     /// Sends the keepalives that are due, reads from the connection, and replies to the messages that arrived.
     fn poll_line(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
-        let Conversation { line, read_ahead, keepalive_timer, replies, names, ending, .. } = self;
+        let Conversation { line, read_ahead, keepalive_timer, replies, answered, names, ending, .. } = self;
         if let Some(KeepaliveTimer { every, template, next }) = keepalive_timer {
             while next.as_mut().poll(cx).is_ready() {
                 let text = template.as_deref().map(|template| names.step(template, ending)).transpose()?;
@@ -320,10 +338,12 @@ impl<L: DuplexSource> Conversation<L> {
         let read = line.poll_next(cx, &mut |chunk| {
             read_ahead.push(chunk, &mut |Received { bytes, text, end }| {
                 let auto_reply = text.and_then(|text| auto_reply(replies, text, names, ending));
-                if auto_reply.as_ref().is_none_or(|auto_reply| !auto_reply.is_alone) {
-                    take(Chunk { bytes, end });
-                } else {
+                if let Some(AutoReply { is_alone: true, acknowledges_data, .. }) = &auto_reply {
+                    answered.dropped(bytes, *acknowledges_data);
                     report(Transmission::Received(text.unwrap_or(bytes)));
+                } else {
+                    answered.passed_on(bytes);
+                    take(Chunk { bytes, end });
                 }
                 answers.extend(auto_reply.and_then(|auto_reply| auto_reply.text));
             });
@@ -354,6 +374,10 @@ impl<L: DuplexSource> Source for Conversation<L> {
         self.names.set_position(position);
     }
 
+    fn take_report(&mut self) -> SourceReport {
+        self.answered.take_report()
+    }
+
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.line.poll_close(cx)
     }
@@ -370,10 +394,12 @@ struct AutoReply {
     /// Whether the triggering message arrived on its own, and can therefore be dropped. False if it arrived in a JSON
     /// array that also contains feed data.
     is_alone: bool,
+    /// Whether the triggering message seems to be data rather than a ping.
+    acknowledges_data: bool,
 }
 
 fn auto_reply(replies: &mut [Reply], message: &[u8], names: &PlaceholderValues, ending: &str) -> Option<AutoReply> {
-    replies.iter_mut().find_map(|Reply { to, template }| {
+    replies.iter_mut().find_map(|Reply { to, template, kind }| {
         let request = to.find(message)?;
         let value = |name: &str| {
             if name.starts_with('/') { Some(echoed(request.text, name)) } else { names.message_value(name) }
@@ -381,7 +407,8 @@ fn auto_reply(replies: &mut [Reply], message: &[u8], names: &PlaceholderValues, 
         let text = template.as_deref().map(|template| {
             fill_message(template, MessageKind::Reply, !ending.is_empty(), value).map(|text| ended(text, ending))
         });
-        Some(AutoReply { text, is_alone: request.is_alone })
+        let acknowledges_data = matches!(&text, Some(Ok(reply)) if kind.acknowledges_data(request.text, reply));
+        Some(AutoReply { text, is_alone: request.is_alone, acknowledges_data })
     })
 }
 

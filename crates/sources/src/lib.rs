@@ -1,6 +1,7 @@
 //! The sources, which read the bytes of a feed from its upstream. [`opener`] opens the source that a flow names.
 
 mod admission;
+mod answered;
 mod broker;
 mod broker_opener;
 #[cfg(any(feature = "kafka", feature = "mqtt", feature = "nats"))]

@@ -231,7 +231,8 @@ pub struct RatesView {
     pub rejected: u64,
     /// Records dropped as duplicates since the flow was assigned to this node.
     pub repeated: u64,
-    /// Records filtered out by the codec's `where` since the flow was assigned to this node.
+    /// Records filtered out by the codec's `where`, and messages that matched a rule in `answers`, since the flow was
+    /// assigned to this node.
     #[serde(default)]
     pub unwanted: u64,
     /// Milliseconds since the last record arrived; null before the first record.

@@ -14,10 +14,12 @@ use tenure_net::download::Download;
 
 pub use self::{
     messages::{MessageContent, MessageSource, SourceMessage},
+    report::{SourceNotice, SourceReport},
     secrets::SourceSecrets,
 };
 
 mod messages;
+mod report;
 pub mod secrets;
 
 /// Timeout for opening a source, including name resolution, handshakes and the `hello` steps.
@@ -50,6 +52,12 @@ pub trait Source: Send {
     /// Receives the position that the sink now holds, for keepalives and replies that contain it. A type that wraps
     /// another source must forward this method.
     fn position_committed(&mut self, _position: Option<&Position>) {}
+
+    /// Returns what the source has observed since the previous call. A type that wraps another source must forward this
+    /// method.
+    fn take_report(&mut self) -> SourceReport {
+        SourceReport::default()
+    }
 
     /// Returns how the response ended, which affects the next request. Call this after the source has ended.
     fn ending(&self) -> Ending {

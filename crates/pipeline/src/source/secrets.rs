@@ -19,7 +19,7 @@ use tenure_core::flow::{
 use tenure_net::proxy::Proxy;
 use tenure_system::{percent, secret};
 
-use super::{Chunk, Ending, MessageSource, Source};
+use super::{Chunk, Ending, MessageSource, Source, SourceNotice, SourceReport};
 
 /// Minimum length at which a prefix of a secret is redacted, in bytes.
 const MIN_SECRET_PREFIX_BYTES: usize = 8;
@@ -232,6 +232,14 @@ impl Source for Guarded {
 
     fn position_committed(&mut self, position: Option<&Position>) {
         self.source.position_committed(position);
+    }
+
+    fn take_report(&mut self) -> SourceReport {
+        let mut report = self.source.take_report();
+        if let SourceNotice::Raised(detail) = &mut report.notice {
+            *detail = self.secrets.redact(detail.to_string()).into();
+        }
+        report
     }
 
     fn ending(&self) -> Ending {

@@ -140,6 +140,7 @@ impl BufferedReader {
         let polled = self.live.poll(cx, |now| is_at_end.then(|| writer.intake.last_activity(now, parts)));
         let Some(reader) = &mut self.live.reader else { return polled };
         reader.is_continuous |= writer.has_recovered() && reader.is_working();
+        std::mem::take(&mut reader.report).add_to(&parts.gauge);
         if polled.is_ready() || reader.bytes > 0 {
             self.feeder.is_at_end = false;
             parts.gauge.bytes.fetch_add(std::mem::take(&mut reader.bytes), Ordering::Relaxed);

@@ -25,7 +25,7 @@ use crate::{
     backlog::{Appender, Appending, HeldBacklog},
     entries::FeedEntry,
     pipeline::Parts,
-    source::{Ending, Opener, Source, SourceSecrets},
+    source::{Ending, Opener, Source, SourceReport, SourceSecrets},
     world::World,
 };
 
@@ -61,6 +61,8 @@ pub(in crate::pipeline) struct LiveReader {
     arrived: i64,
     /// The number of bytes that no gauge has counted yet.
     pub(super) bytes: u64,
+    /// What the sources have reported, and no gauge has received yet.
+    pub(super) report: SourceReport,
     /// Whether the latest bytes have only continued a record.
     pub(super) is_within_record: bool,
     /// Whether the backlog has everything since a time at which the gap ledger showed the flow as running.
@@ -117,6 +119,7 @@ impl LiveReader {
             last_frame: Moment(0),
             arrived: 0,
             bytes: 0,
+            report: SourceReport::default(),
             is_within_record: false,
             is_continuous: false,
         }
@@ -264,6 +267,7 @@ impl LiveReader {
             new.reserve(chunk.bytes.len());
             split(splitter, chunk, |entry| new.push(&entry, || self.arrived));
         });
+        self.report.merge(source.take_report());
         if polled.is_pending() && new.is_empty() {
             return Poll::Pending;
         }

@@ -61,7 +61,9 @@ impl PacedReader {
             return Poll::Pending;
         }
         let mut inlet = Inlet { splitter, ahead: &mut self.ahead, intake, parts };
-        let result = ready!(source.poll_next(cx, &mut |chunk| inlet.take_bytes(chunk)));
+        let polled = source.poll_next(cx, &mut |chunk| inlet.take_bytes(chunk));
+        source.take_report().add_to(&parts.gauge);
+        let result = ready!(polled);
         if result.is_err() {
             self.requests.iter_mut().for_each(|requests| requests.ended(source.ending(), parts));
             inlet.reject_unfinished();

@@ -1,6 +1,6 @@
 //! Tests of the messages that a flow sends to its upstream.
 
-use serde_json::json;
+use serde_json::{Value, json};
 use tenure_testbed::upstream::Upstream;
 
 use super::node::{Node, flow, records};
@@ -40,5 +40,32 @@ async fn a_reply_keeps_the_json_types_and_a_keepalive_has_the_committed_position
         assert_eq!(upstream.requests()[0], expected);
         assert!(has_sent("{\"pong\":{\"t\":1},\"id\":\"17\"}\n"), "{:?}", upstream.requests());
         node.until("a keepalive has the position", async || has_sent("{\"seen\":7}\n")).await;
+    }
+}
+
+#[tokio::test]
+async fn answered_messages_are_counted_and_only_acknowledged_data_raises_a_notice() {
+    const PING: &str = "{\"ping\":1,\"time\":1700000000}\n";
+    const EVENT: &str = "{\"envelope_id\":\"e\",\"payload\":{\"seq\":1}}\n";
+    // The flows without a position in their hello are live feeds.
+    for (hello, sent, is_data) in [("LIVE\n", PING, false), ("LIVE\n", EVENT, true), ("{position|0}\n", EVENT, true)] {
+        let upstream = Upstream::sending(sent.repeat(200));
+        let answers = json!([
+            { "to": { "at": "/ping" }, "send": r#"{"pong":{/ping}}"# },
+            { "to": { "at": "/envelope_id" }, "send": r#"{"envelope_id":{/envelope_id}}"# },
+        ]);
+        let source = json!({ "tcp": { "address": upstream.address.to_string(), "hello": hello, "answers": answers } });
+        let document = flow(source, json!({ "position": "/payload/seq" }), json!({ "seq": "/payload/seq" }));
+        let node = Node::running(&document).await;
+        node.until("every message is counted", async || {
+            let view = node.view().await;
+            view["rates"]["unwanted"] == 200 && view["rates"]["bytes"] == 200 * sent.len()
+        })
+        .await;
+        if is_data {
+            assert_eq!(node.reports("were acknowledged and not stored").await["code"], "notice");
+        } else {
+            assert_eq!(node.view().await["reason"], Value::Null);
+        }
     }
 }
