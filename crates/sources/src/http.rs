@@ -2,6 +2,7 @@
 
 mod body;
 mod error_body;
+mod next_link;
 mod request_body;
 mod sniff;
 
@@ -33,7 +34,7 @@ use tenure_net::{
     transcript::ShownBody,
     upstreams::ConnectionAttempt,
 };
-use tenure_pipeline::source::{End, Source, SourceSecrets};
+use tenure_pipeline::source::{End, Source, SourceNotice, SourceSecrets};
 use url::Url;
 
 use self::body::{BodyEnd, Framing, ResponseBody};
@@ -152,12 +153,20 @@ impl<'d> Get<'d> {
         let transcoder = charset.filter(|it| !it.is_ascii_compatible() && !self.document.codec.reads_raw_bytes());
         let transcoder = transcoder.map(|it| Box::new(it.new_decoder()));
         let charset = charset.filter(|it| it.is_ascii_compatible());
+        let unread_page = next_link::unfollowed(self.document, self.http, &self.uri, &head.headers);
+        let notice = match &unread_page {
+            Some(detail) => SourceNotice::Raised(detail.as_str().into()),
+            None if is_unchanged => SourceNotice::Unchanged,
+            None => SourceNotice::Cleared,
+        };
         Ok(Box::new(ResponseBody {
             body,
             decompressor,
             framing,
             end,
             meaning,
+            unread_page,
+            notice,
             place,
             call,
             has_ended: false,

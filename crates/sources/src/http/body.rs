@@ -7,7 +7,7 @@ use serde::de::IgnoredAny;
 use tenure_codec::compression::{DecompressError, Decompressor};
 use tenure_core::flow::{Reason, reason::Code};
 use tenure_net::{http::HttpBody, upstreams::ConnectionAttempt};
-use tenure_pipeline::source::{Chunk, End, Ending, Source};
+use tenure_pipeline::source::{Chunk, End, Ending, Source, SourceNotice, SourceReport};
 
 use super::sniff::{is_html_page, is_indented_json, is_line_ending};
 use crate::events::Events;
@@ -23,6 +23,10 @@ pub(super) struct ResponseBody {
     /// How to treat the last line if the body ends normally but has no final line break.
     pub(super) end: End,
     pub(super) meaning: BodyEnd,
+    /// Describes the next page that the response links to, if the flow will not request that page.
+    pub(super) unread_page: Option<String>,
+    /// The effect of this response on the flow's notice, until it has been reported.
+    pub(super) notice: SourceNotice,
     /// The URL as shown in messages, without credentials or query.
     pub(super) place: String,
     pub(super) call: ConnectionAttempt,
@@ -116,8 +120,12 @@ impl Source for ResponseBody {
                         format!("{} ended its response; set `every` if this URL is meant to be polled", self.place)
                     }
                     BodyEnd::Feed => {
-                        let detail = format!("{} sent its complete response", self.place);
-                        return Poll::Ready(Err(Reason::new(Code::SourceEnded, detail)));
+                        return Poll::Ready(Err(match self.unread_page.take() {
+                            Some(detail) => Reason::new(Code::Incomplete, detail),
+                            None => {
+                                Reason::new(Code::SourceEnded, format!("{} sent its complete response", self.place))
+                            }
+                        }));
                     }
                     BodyEnd::Unproven => format!(
                         "{} closed the connection, but the response may be incomplete; a finite source requires a \
@@ -135,6 +143,10 @@ impl Source for ResponseBody {
             }
         };
         Poll::Ready(Err(Reason::new(Code::SourceClosed, detail)))
+    }
+
+    fn take_report(&mut self) -> SourceReport {
+        SourceReport { notice: std::mem::take(&mut self.notice), ..SourceReport::default() }
     }
 
     fn ending(&self) -> Ending {

@@ -83,6 +83,7 @@ impl TrialReport {
         if report.error.is_none() {
             report.warnings = report.warnings(recorder, &recording);
         }
+        report.warnings.extend(gauge.warning().map(|warning| masks.text(&warning.detail)));
         report
     }
 

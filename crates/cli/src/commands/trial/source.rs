@@ -10,7 +10,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
 use tenure_core::flow::{Exit, Reason, Spec};
-use tenure_pipeline::source::{Chunk, End, Ending, Opener, Source, SourceCharset, SourceSecrets};
+use tenure_pipeline::source::{Chunk, End, Ending, Opener, Source, SourceCharset, SourceReport, SourceSecrets};
 
 use super::{
     messages::RecordingMessages,
@@ -96,6 +96,11 @@ impl Source for RecordingSource {
 
     fn position_committed(&mut self, position: Option<&Position>) {
         self.source.position_committed(position);
+    }
+
+    /// Omits the counts. Answered messages are in the conversation, and must not be attributed to the codec.
+    fn take_report(&mut self) -> SourceReport {
+        SourceReport { notice: self.source.take_report().notice, ..SourceReport::default() }
     }
 
     fn needs_polling(&self) -> bool {

@@ -130,3 +130,25 @@ async fn indented_json_and_endless_ndjson_are_both_read_from_plain_text() {
     assert_eq!(node.rows("seq", 3).await, ["1", "2", "3"]);
     assert_eq!((node.rejected(), upstream.connections()), (Vec::new(), 2));
 }
+
+#[tokio::test]
+async fn a_flow_that_does_not_follow_a_next_link_is_neither_complete_nor_healthy() {
+    let upstream = Upstream::start(|mut client| {
+        client.request();
+        client.respond("200 OK\r\nlink: </items?page=2&token=made-up>; rel=\"next\"", records(1..=2));
+    });
+    let link = format!("<{}items?page=2&token=...>", upstream.url("http"));
+    let mut document = polled(&upstream, json!({ "seq": "/seq" }));
+    let polling = Node::running(&document).await;
+    document["source"] = json!({ "http": { "url": upstream.url("http") }, "finite": true });
+    let finite = Node::running(&document).await;
+    finite
+        .until("the feed has ended", async || {
+            matches!(finite.view().await["reason"]["code"].as_str(), Some("completed" | "incomplete"))
+        })
+        .await;
+    assert_eq!(finite.view().await["reason"]["code"], "incomplete");
+    finite.reports(&link).await;
+    assert_eq!(finite.select("seq", "t"), ["1", "2"]);
+    assert_eq!(polling.reports(&link).await["code"], "notice");
+}

@@ -1,0 +1,102 @@
+//! Finds the link to a next page (RFC 8288) that a flow does not follow.
+
+use hyper::{HeaderMap, Uri, header::LINK};
+use tenure_core::flow::{
+    guarantees::sends_position,
+    spec::{Document, HttpSource, Text},
+};
+use url::Url;
+
+/// Maximum size of a header that is parsed. The parser copies all attributes of a link for each of its relations.
+const MAX_LINK_HEADER_BYTES: usize = 4096;
+/// Maximum number of characters that a reason quotes from a link.
+const MAX_QUOTED_CHARS: usize = 300;
+/// A value in a link's query is shown only if it is a number with at most this many digits, such as a page number.
+const MAX_SHOWN_DIGITS: usize = 3;
+
+/// Returns the detail of a reason if the response to `uri` has a next page, and the flow will not request that page.
+pub(super) fn unfollowed(document: &Document, http: &HttpSource, uri: &Uri, headers: &HeaderMap) -> Option<String> {
+    // Without `has_more`, a finite flow ends after one response, even if it sends its position.
+    let continues = !document.source.finite && document.codec.position().is_some() && sends_position(document);
+    if http.has_more.is_some() || continues || !headers.contains_key(LINK) {
+        return None;
+    }
+    let base = Url::parse(&uri.to_string()).ok()?;
+    let mut values = headers.get_all(LINK).iter();
+    let link = values.find_map(|value| next_link(&String::from_utf8_lossy(value.as_bytes()), &base))?;
+    // A link usually repeats the path, in spellings that redaction would not recognise.
+    let may_quote = !matches!(http.path, Some(Text::Secret(_)));
+    let link = if may_quote { link } else { String::new() };
+    Some(format!(
+        "the response has a next page that is not read, because Tenure does not follow the header `Link: {link}\
+         rel=\"next\"`; request the pages with {{position}} and `has_more`, or request a larger page"
+    ))
+}
+
+/// If a `Link` header has a next page, returns the text to show before its relation. The text is empty if the header
+/// cannot be parsed.
+fn next_link(header: &str, base: &Url) -> Option<String> {
+    let parsed = (header.len() <= MAX_LINK_HEADER_BYTES).then(|| http_link::parse_link_header(header, base));
+    let Some(Ok(links)) = parsed else {
+        return header.to_ascii_lowercase().replace([' ', '"', '\''], "").contains("rel=next").then(String::new);
+    };
+    let next = links.iter().find(|link| link.rel.trim_matches('\'') == "next")?;
+    Some(format!("<{}>; ", shown(&next.target)))
+}
+
+/// Returns a link without its credentials, and without the values that may be tokens.
+fn shown(link: &Url) -> String {
+    let is_shown = |value: &str| value.len() <= MAX_SHOWN_DIGITS && value.bytes().all(|byte| byte.is_ascii_digit());
+    let mut text = link.origin().ascii_serialization();
+    text.push_str(link.path().split(';').next().unwrap_or_default());
+    for (at, pair) in link.query().into_iter().flat_map(|query| query.split('&')).enumerate() {
+        text.push(if at == 0 { '?' } else { '&' });
+        // A token without a name may end with the padding of Base64.
+        match pair.trim_end_matches('=').split_once('=') {
+            Some((name, value)) => text.extend([name, "=", if is_shown(value) { value } else { "..." }]),
+            None => text.push_str("..."),
+        }
+    }
+    text.chars().take(MAX_QUOTED_CHARS).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper::header::HeaderValue;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_next_link_is_found_and_shown_without_secrets() {
+        let base = Url::parse("https://me:secret@h/v1/items?key=secret").unwrap();
+        for (header, expected) in [
+            (r#"<?page=2&key=secret&c2VjcmV0>; rel="next""#, Some("<https://h/v1/items?page=2&key=...&...>; ")),
+            ("</a>; rel=prev, <http://u:secret@o:81/b;sid=secret#secret>; REL=Next", Some("<http://o:81/b>; ")),
+            (r#"</b?c2VjcmV0cw==>; rel="last next""#, Some("<https://h/b?...>; ")),
+            (r#"/b?key=secret; rel="next""#, Some("")),
+            (r#"</next>; rel="prev"; title="next""#, None),
+            ("</_next/a.js>; rel=preload; crossorigin", None),
+        ] {
+            assert_eq!(next_link(header, &base).as_deref(), expected, "{header}");
+        }
+    }
+
+    #[test]
+    fn a_link_is_reported_unless_the_flow_pages_by_its_position() {
+        let headers: HeaderMap = [(LINK, HeaderValue::from_static("</2>; rel=next"))].into_iter().collect();
+        for (source, expected) in [
+            (json!({ "http": { "url": "http://h/", "every": "1s" } }), true),
+            (json!({ "http": { "url": "http://h/{position}", "every": "1s" } }), false),
+            (json!({ "http": { "url": "http://h/{position}" }, "finite": true }), true),
+            (json!({ "http": { "url": "http://h/{position}", "has_more": { "at": "/id" } }, "finite": true }), false),
+        ] {
+            let flow = json!({ "id": "a", "source": source, "codec": { "ndjson": { "position": "/id" } },
+                               "sink": { "stdout": {} } });
+            let document: Document = serde_json::from_value(flow).unwrap();
+            let http = document.source.get::<HttpSource>().unwrap();
+            let detail = unfollowed(&document, http, &Uri::from_static("http://h/"), &headers);
+            assert_eq!(detail.is_some(), expected, "{source}");
+        }
+    }
+}
