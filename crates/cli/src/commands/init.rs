@@ -80,6 +80,9 @@ impl Init {
             Format::Table => show::line(text.trim_end())?,
             Format::Json | Format::Ndjson => show::json(format, flow.spec.document())?,
         }
+        if let Some(advice) = document::order_advice(&origin, &sample, &shape) {
+            note(&advice);
+        }
         if !origin.secrets.is_empty() {
             let variables: Vec<String> = origin.secrets.keys().map(|name| origin::variable(name)).collect();
             note(&format!("the document has no credentials; set {} before you run it", variables.join(" and ")));

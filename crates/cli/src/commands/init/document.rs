@@ -1,7 +1,7 @@
 //! Writes the flow document as YAML with comments. All text from the user or the upstream goes through [`scalar`] or
 //! [`quoted`], so that it cannot change the document's structure.
 
-use tenure_core::{flow::spec::placeholders, id::FlowId};
+use tenure_core::id::FlowId;
 
 use super::{
     columns::{RAW_COLUMN, sql_name, sql_type, unique_names},
@@ -33,7 +33,7 @@ pub(super) fn yaml(id: &FlowId, origin: &Origin, sample: &Sample, shape: &Shape<
         lines.extend(origin.secrets.keys().map(|name| format!("  {}: {{ env: {} }}", scalar(name), variable(name))));
     }
     lines.extend(source(origin, sample, shape));
-    lines.extend(codec(sample, shape));
+    lines.extend(codec(origin, sample, shape));
     lines.extend(sink(id, sample, shape));
     lines.push("# To be warned when the feed falls silent:".to_owned());
     lines.push("# supervision: { freshness: 5m }\n".to_owned());
@@ -42,8 +42,7 @@ pub(super) fn yaml(id: &FlowId, origin: &Origin, sample: &Sample, shape: &Shape<
 
 fn source(origin: &Origin, sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
     let mut lines = Vec::new();
-    let mut templates = origin.hello.iter().chain([&origin.address]).chain(origin.headers.values());
-    let sends_position = templates.any(|text| placeholders(text).any(|name| name == "position"));
+    let sends_position = origin.has_position_placeholder();
     if shape.position.as_ref().is_some_and(|position| !sends_position && !is_event_id(position, sample, shape)) {
         lines.push(
             "# To resume without losing records, send the position in the form that the upstream expects,".into(),
@@ -86,7 +85,29 @@ fn is_event_id(position: &LikelyPosition, sample: &Sample, shape: &Shape<'_>) ->
     sample.is_event_stream && shape.each.is_none() && position.pointer == "/id"
 }
 
-fn codec(sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
+/// Whether the document gets `order: increasing`. A sample comes from one connection, and many feeds number each
+/// connection's messages from the start. Only `{position}` from the user shows that the values outlast a connection.
+fn declares_order(position: &LikelyPosition, origin: &Origin) -> bool {
+    position.is_increasing && origin.has_position_placeholder()
+}
+
+/// Returns advice about `order` if the document has a position without it. The advice is printed apart from the
+/// document, because JSON has no comments.
+pub(super) fn order_advice(origin: &Origin, sample: &Sample, shape: &Shape<'_>) -> Option<String> {
+    let position = shape.position.as_ref().filter(|position| !declares_order(position, origin))?;
+    let repeats = match sample.is_polled && !origin.has_position_placeholder() {
+        true => "each poll stores all records of the response again",
+        false => "records that the upstream sends again are stored twice",
+    };
+    Some(format!(
+        "the position has no order, so {repeats}. If {} always increases, also from one connection or response to the \
+         next, add `order: increasing` to the codec's `position`. If it can start again, that setting drops new \
+         records",
+        scalar(&position.pointer)
+    ))
+}
+
+fn codec(origin: &Origin, sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
     if !shape.is_json {
         let mut lines = vec![
             "# The feed is not JSON, so each line is one record, without fields or a position.".to_owned(),
@@ -119,12 +140,13 @@ fn codec(sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
     if is_event_id(position, sample, shape) {
         lines.push("# The event ID is sent as Last-Event-ID on each reconnect.".to_owned());
     }
-    if position.is_increasing {
+    if declares_order(position, origin) {
         lines.push("# The sampled values were in order. Check that the upstream guarantees this, because".to_owned());
         lines.push("# `order: increasing` drops records at or before the stored position as repeats.".to_owned());
         lines.push(format!("position: {{ at: {}, order: increasing }}", scalar(&position.pointer)));
     } else {
-        lines.push("# If this value always increases, add `order: increasing` to drop repeated records.".to_owned());
+        lines.push("# If this value always increases, also from one connection or response to the next,".to_owned());
+        lines.push("# add `order: increasing` to drop repeated records.".to_owned());
         lines.push(format!("position: {{ at: {} }}", scalar(&position.pointer)));
     }
     section("codec", "ndjson", lines)

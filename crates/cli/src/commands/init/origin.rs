@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
-use tenure_core::flow::{Document, Spec};
+use tenure_core::flow::{Document, Spec, spec::placeholders};
 
 use super::Init;
 use crate::commands::credentials;
@@ -83,6 +83,12 @@ impl Origin {
             Protocol::WebSocket => "websocket",
             Protocol::Http => "http",
         }
+    }
+
+    /// Whether the URL, a header or a `--hello` message contains `{position}`.
+    pub(super) fn has_position_placeholder(&self) -> bool {
+        let mut templates = self.hello.iter().chain([&self.address]).chain(self.headers.values());
+        templates.any(|text| placeholders(text).any(|name| name == "position"))
     }
 
     /// Returns the last part of the URL's path that can be a flow ID, without a file extension.

@@ -19,7 +19,7 @@ const MAX_FIELDS: usize = 500;
 const MAX_DEPTH: usize = 3;
 /// Maximum length of a field's JSON pointer, in bytes.
 const MAX_POINTER_BYTES: usize = 200;
-/// Minimum number of values that must be in order before a position is declared as increasing.
+/// Minimum number of values that must be in order before a position counts as increasing.
 const MIN_ORDERED_VALUES: usize = 3;
 /// Names of the members that hold the records in the messages of a stream. Any other array, such as the items of an
 /// order, is more likely to be a part of one record.

@@ -8,7 +8,7 @@ use tenure_testbed::upstream::{Upstream, header};
 use tokio_tungstenite::tungstenite::Message;
 
 use super::{Run, Workspace, records};
-use crate::support::websocket::upgrade;
+use crate::support::{node::Node, websocket::upgrade};
 
 /// Runs `tenure init`, and returns its output and the report of `tenure try` for the first three records.
 fn init_and_try(workspace: &Workspace, args: &[&str]) -> (Run, Value) {
@@ -33,13 +33,35 @@ fn a_tcp_feed_gets_typed_columns_and_a_position() {
     let (workspace, url) = (Workspace::new(), upstream.url("tcp"));
     let (init, report) = init_and_try(&workspace, &[&url, "--hello", "FROM {position|0}"]);
     init.expect(0, &["position: { at: /seq, order: increasing }", "price: { at: /price, type: numeric }  # 1.5"]);
-    init.expect(0, &["type: bigint", "type: timestamptz", "type: boolean"]);
+    init.expect(0, &["type: bigint", "type: timestamptz", "type: boolean"]).expect_none_of(&["note:"]);
     assert_eq!(report["columns"], json!(["price", "seq", "at", "buyer_is_maker", "raw"]));
     assert_eq!((&report["position"], &report["warnings"]), (&json!("3"), &json!([])));
     assert_eq!(upstream.requests(), ["FROM 0\n"; 2]);
 
     let json = workspace.run(&["init", &url, "--hello", "x", "--records", "3", "--id", "123", "--output", "json"]);
     workspace.try_flow(json.json(), &["--records", "3"]).expect(0, &["123 (tcp source", "Rows (3)"]);
+}
+
+#[tokio::test]
+async fn a_feed_that_is_not_sent_its_position_gets_no_order_and_loses_nothing_when_it_counts_from_the_start() {
+    // The first connection is the sample. The second one closes, and the third one uses the same numbers again.
+    let upstream = Upstream::start(|mut client| {
+        let connection = client.number;
+        let lines = (0..5).map(|id| format!("{}\n", json!({ "message_id": id, "trade": connection * 10 + id })));
+        client.send(lines.collect::<String>());
+        if connection != 1 {
+            client.wait();
+        }
+    });
+    let init = Workspace::new().run(&["init", &upstream.url("tcp"), "--records", "5", "--output", "json"]);
+    let mut document = init.expect(0, &[]).json();
+    assert_eq!(document["codec"]["ndjson"]["position"], json!({ "at": "/message_id", "order": "opaque" }));
+    init.expect(0, &["If /message_id always increases", "add `order: increasing`"]);
+
+    document["id"] = json!("f");
+    document["sink"]["sqlite"]["table"] = json!("t");
+    let node = Node::running(&document).await;
+    assert_eq!(node.rows("trade", 10).await, ["10", "11", "12", "13", "14", "20", "21", "22", "23", "24"]);
 }
 
 #[test]
@@ -77,7 +99,8 @@ fn a_json_array_is_polled_and_credentials_move_to_variables() {
 
     let (init, report) = init_and_try(&workspace, &[&url, "-H", "X-Api-Key: header-secret"]);
     init.expect(0, &["id: orders", "each: /result/orders", "every: 30s", "set FEED_"]).expect_none_of(&secrets);
-    assert_eq!((&report["position"], &report["counts"]["rows"]), (&json!("3"), &json!(3)));
+    init.expect(0, &["position: { at: /id }", "each poll stores all records of the response again"]);
+    assert_eq!((&report["position"], &report["counts"]["rows"]), (&json!("1"), &json!(3)));
     workspace.run(&["try", "flow.yaml"]).expect(0, &["the next poll is due after the timeout"]);
     workspace.run(&["init", &url]).expect(1, &["403"]).expect_none_of(&secrets);
 }
@@ -93,7 +116,7 @@ fn server_sent_events_resume_by_their_id() {
         client.wait();
     });
     let (init, report) = init_and_try(&Workspace::new(), &[&upstream.url("http")]);
-    init.expect(0, &["events: true", "position: { at: /id, order: increasing }"]);
+    init.expect(0, &["events: true", "position: { at: /id }", "If /id always increases"]);
     assert_eq!((&report["columns"], &report["position"]), (&json!(["id", "event", "title", "raw"]), &json!("9")));
 }
 

@@ -8,6 +8,8 @@ use std::{fs, process::Command};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::support::cluster::program;
+
 /// A directory in which commands run, and the environment variables that they get.
 struct Workspace {
     directory: TempDir,
@@ -36,7 +38,7 @@ impl Workspace {
     }
 
     fn run(&self, args: &[&str]) -> Run {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
+        let mut command = Command::new(program());
         command.args(args).current_dir(self.directory.path()).env_remove("TENURE_OUTPUT").env_remove("TENURE_CONFIG");
         let output = command.envs(self.variables.iter().cloned()).output().unwrap();
         let stdout = String::from_utf8(output.stdout).unwrap();
