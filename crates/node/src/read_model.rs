@@ -476,6 +476,8 @@ impl ClusterSnapshot {
             lasted: now.since(status.since),
             has_record: status.report.last_record_age_ms.is_some(),
             code: reason.as_ref().map(|reason| reason.code),
+            rejected: status.report.rates.rejected,
+            filtered: status.report.rates.filtered,
         });
         let had_own_reason = remembered_reason(now, &facts, Some(memory), &self.backlogs).is_some();
         let condition = FlowCondition::of(record.value.desired, state, reason.as_ref());

@@ -13,7 +13,7 @@ use tenure_core::{
     record::Desired,
     token::Token,
 };
-use tenure_node::read_model::ObservedFlow;
+use tenure_node::{read_model::ObservedFlow, status::MAX_REPORT_AGE};
 
 use crate::{
     archives::timestamp,
@@ -61,8 +61,7 @@ impl Period {
 impl GapSubject {
     /// Takes a flow's live state. Long texts are left out unless `is_listed` is set.
     pub(super) fn of(flow: &ObservedFlow<'_>, is_listed: bool) -> GapSubject {
-        let is_quiet = flow.reason.as_ref().is_some_and(|reason| reason.code == Code::Quiet);
-        let lasted = flow.down_for.or(flow.silent_for.filter(|_| is_quiet)).or_else(|| stalled_for(flow));
+        let lasted = flow.down_for.or_else(|| overdue_for(flow)).or_else(|| stalled_for(flow));
         let outage = lasted.filter(|_| flow.record.value.desired == Desired::Run).map(|lasted| LiveOutage {
             kind: if flow.condition == FlowCondition::Starting { GapKind::Planned } else { GapKind::Failure },
             reason: flow.reason.as_ref().map_or(Code::Starting, |reason| reason.code).as_str().to_owned(),
@@ -159,6 +158,20 @@ impl GapSubject {
             not_recorded: None,
             gaps: listed.collect(),
         }
+    }
+}
+
+/// Returns the length of the silence of a flow that misses its `freshness`, also if its records are all rejected or
+/// filtered out.
+fn overdue_for(flow: &ObservedFlow<'_>) -> Option<Duration> {
+    match flow.reason.as_ref()?.code {
+        Code::Quiet => flow.silent_for,
+        Code::BadRecords | Code::Notice => {
+            // The holder may have received records since its last report.
+            let limit = flow.record.value.document.supervision.freshness?.0.saturating_add(MAX_REPORT_AGE);
+            flow.silent_for.filter(|silent| *silent >= limit)
+        }
+        _ => None,
     }
 }
 

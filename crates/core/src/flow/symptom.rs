@@ -53,7 +53,7 @@ impl Symptom {
     /// A polled API and a stream have different thresholds for warning. An API responds to each request with data or an
     /// error, whereas a healthy stream may send only heartbeats for hours.
     pub fn notice(&self, lasted: Duration, is_polled: bool) -> Option<Reason> {
-        let Symptom { kind, count, sample, follows_good_records } = self;
+        let Symptom { kind, count, follows_good_records, .. } = self;
         let (is_long, is_many) = (lasted >= STALL_REPORT_DELAY, *count >= IMMEDIATE_NOTICE_COUNT);
         let is_due = match (kind, follows_good_records) {
             (SymptomKind::StuckPaging, _) => true,
@@ -65,8 +65,13 @@ impl Symptom {
                 is_long && *count >= if is_polled { 2 } else { MIN_CONSECUTIVE_BAD_RECORDS }
             }
         };
-        let what = match kind {
-            SymptomKind::StuckPaging => return Some(Reason::new(Code::Notice, STUCK_PAGING)),
+        is_due.then(|| self.warning())
+    }
+
+    /// Returns the warning about this symptom, even if it is not due yet.
+    pub(super) fn warning(&self) -> Reason {
+        let what = match self.kind {
+            SymptomKind::StuckPaging => return Reason::new(Code::Notice, STUCK_PAGING),
             SymptomKind::NoPosition => {
                 "records have no value at the codec's `position`, so each reconnect can store them again"
             }
@@ -74,7 +79,7 @@ impl Symptom {
             SymptomKind::NoArray => "messages have no array at the codec's `each`, so nothing is stored",
             SymptomKind::Filtered => "`where` has filtered out every record so far; check its pointers and values",
         };
-        is_due.then(|| Reason::new(Code::Notice, format!("{what}; the upstream sent: {sample}")))
+        Reason::new(Code::Notice, format!("{what}; the upstream sent: {}", self.sample))
     }
 }
 

@@ -8,6 +8,18 @@ use super::{
     symptom::{STALL_REPORT_DELAY, Symptom},
 };
 
+/// Minimum number of rejected or filtered records which show that a feed is sending. A single one may be a greeting.
+pub(crate) const MIN_UNSTORED_RECORDS: u64 = 2;
+
+/// The records that a flow's current run has rejected, or those that it has filtered out.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct UnstoredRecords {
+    /// The number of records.
+    pub count: u64,
+    /// The time since the latest one was counted.
+    pub age: Duration,
+}
+
 /// The holder's observations of a flow whose source is open. All durations are measured up to now.
 #[derive(Clone, Debug, Default)]
 pub struct Vitals {
@@ -15,6 +27,12 @@ pub struct Vitals {
     pub silent: Duration,
     /// The flow's `freshness` threshold, if it has one.
     pub freshness: Option<Duration>,
+    /// Whether the holder has ever received a record that it has neither rejected nor filtered out.
+    pub has_record: bool,
+    /// The rejected records. They do not end a silence.
+    pub rejected: UnstoredRecords,
+    /// The filtered records. They do not end a silence either.
+    pub filtered: UnstoredRecords,
     /// The idle time after which the connection is reopened, if any.
     pub reconnects_after: Option<Duration>,
     /// How long the current write to the sink has been in flight.
@@ -92,12 +110,43 @@ impl Vitals {
             );
             return Some(Reason::new(Code::Quiet, detail));
         }
-        let expected = self.freshness.filter(|expected| self.silent >= *expected)?;
+        let expected = self.missed_freshness()?;
+        if self.rejects_all_records() || self.has_filtered_all_records() {
+            return None;
+        }
         let mut reason = quiet(self.silent, expected, self.reconnects_after);
+        // Filtered records that follow good ones are usually heartbeats, which must not hide that the data has stopped.
+        if self.fills_silence(self.filtered) {
+            reason.detail.push_str("; messages are arriving, but all of them are filtered out or match `answers`");
+        }
         if let Some((symptom, _)) = &self.symptom {
             reason.detail.push_str(&format!("; the upstream sent: {}", symptom.sample));
         }
         Some(reason)
+    }
+
+    /// Returns the flow's `freshness`, if the silence has lasted at least that long.
+    fn missed_freshness(&self) -> Option<Duration> {
+        self.freshness.filter(|expected| self.silent >= *expected)
+    }
+
+    /// Returns true if the flow misses its `freshness` only because `records` do not count.
+    fn fills_silence(&self, records: UnstoredRecords) -> bool {
+        records.count >= MIN_UNSTORED_RECORDS && self.missed_freshness().is_some_and(|expected| records.age < expected)
+    }
+
+    /// Returns true if the flow misses its `freshness` because the records that arrive are rejected. Its reason is then
+    /// `bad_records` instead of `quiet`.
+    pub fn rejects_all_records(&self) -> bool {
+        self.fills_silence(self.rejected)
+    }
+
+    /// Returns true if the flow misses its `freshness` because its codec has never let a record pass. Its reason is
+    /// then the notice about the symptom instead of `quiet`.
+    fn has_filtered_all_records(&self) -> bool {
+        // The count of filtered records includes answered pings, whereas that of the symptom does not.
+        let is_repeated = self.symptom.as_ref().is_some_and(|(symptom, _)| symptom.count >= MIN_UNSTORED_RECORDS);
+        !self.has_record && is_repeated && self.fills_silence(self.filtered)
     }
 
     /// Returns true if there is a warning that the upstream is sending unusable messages.
@@ -106,7 +155,8 @@ impl Vitals {
     }
 
     fn symptom_notice(&self) -> Option<Reason> {
-        self.symptom.as_ref().and_then(|(symptom, lasted)| symptom.notice(*lasted, self.is_polled))
+        let (symptom, lasted) = self.symptom.as_ref()?;
+        if self.has_filtered_all_records() { Some(symptom.warning()) } else { symptom.notice(*lasted, self.is_polled) }
     }
 
     /// Returns a notice for the user about a flow that is otherwise working.
@@ -171,6 +221,7 @@ fn parse_legacy_silence(detail: &str) -> Option<(&'static str, u64, &str)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::flow::symptom::SymptomKind;
 
     fn code(vitals: &Vitals) -> Option<Code> {
         vitals.problem().map(|reason| reason.code)
@@ -194,6 +245,39 @@ mod tests {
             "sink_slow: the sink has been writing one batch for 12 s: busy"
         );
         assert_eq!(code(&Vitals { writing: seconds(9), slow: seconds(9), ..Vitals::default() }), None);
+    }
+
+    fn overdue() -> Vitals {
+        Vitals { silent: Duration::from_secs(40), freshness: seconds(30), ..Vitals::default() }
+    }
+
+    fn unstored(count: u64, age: u64) -> UnstoredRecords {
+        UnstoredRecords { count, age: Duration::from_secs(age) }
+    }
+
+    #[test]
+    fn a_feed_is_not_quiet_while_its_rejected_records_meet_the_freshness() {
+        for (count, age, is_rejecting) in [(2, 29, true), (2, 30, false), (1, 0, false)] {
+            let vitals = Vitals { rejected: unstored(count, age), ..overdue() };
+            assert_eq!(vitals.rejects_all_records(), is_rejecting, "{vitals:?}");
+            assert_eq!(code(&vitals), (!is_rejecting).then_some(Code::Quiet), "{vitals:?}");
+        }
+        assert!(!Vitals { rejected: unstored(9, 0), silent: Duration::ZERO, ..overdue() }.rejects_all_records());
+    }
+
+    #[test]
+    fn filtered_records_cause_a_notice_unless_they_follow_good_records_or_have_stopped() {
+        let symptom =
+            Symptom { kind: SymptomKind::Filtered, count: 5, sample: "{}".to_owned(), follows_good_records: false };
+        let notice = symptom.warning();
+        let mistyped = Vitals { filtered: unstored(5, 1), symptom: Some((symptom, Duration::ZERO)), ..overdue() };
+        assert_eq!((code(&mistyped), mistyped.notice()), (None, Some(notice)));
+        assert_eq!(code(&Vitals { filtered: unstored(5, 30), ..mistyped.clone() }), Some(Code::Quiet));
+        assert_eq!(
+            Vitals { has_record: true, ..mistyped }.problem().unwrap().to_string(),
+            "quiet: no record for 40 s (expected within 30 s); the connection is open; messages are arriving, but all \
+             of them are filtered out or match `answers`; the upstream sent: {}"
+        );
     }
 
     #[test]

@@ -8,7 +8,7 @@ use crate::{
         Document, Reason,
         reason::Code,
         spec::Sink,
-        vitals::{quiet, with_total_silence},
+        vitals::{MIN_UNSTORED_RECORDS, quiet, with_total_silence},
     },
     flow_status::{FlowCondition, Health, HolderStage, past_moment::PastMoment},
     moment::Moment,
@@ -65,6 +65,10 @@ pub struct RunningFlow {
     pub has_record: bool,
     /// The code of the flow's warning.
     pub code: Option<Code>,
+    /// The number of records that the current run has rejected.
+    pub rejected: u64,
+    /// The number of records that the current run has filtered out.
+    pub filtered: u64,
 }
 
 impl FlowMemory {
@@ -159,7 +163,13 @@ impl FlowMemory {
             return false;
         };
         let margin = if self.is_quiet { Duration::ZERO } else { INHERITED_SILENCE_MARGIN };
-        let is_overdue = !running.has_record && silent >= freshness.saturating_add(margin);
+        // The holder's warning explains why no record counts. The holder reports `quiet` itself if the feed stops.
+        let is_explained = match running.code {
+            Some(Code::BadRecords) => running.rejected >= MIN_UNSTORED_RECORDS,
+            Some(Code::Notice) => running.filtered >= MIN_UNSTORED_RECORDS && self.last_record.is_none(),
+            _ => false,
+        };
+        let is_overdue = !running.has_record && !is_explained && silent >= freshness.saturating_add(margin);
         self.is_quiet = is_overdue || running.code == Some(Code::Quiet);
         !self.is_quiet && !running.has_record && silent > running.lasted + INHERITED_SILENCE_MARGIN
     }
@@ -177,7 +187,10 @@ impl FlowMemory {
             Some(Code::Quiet) => with_total_silence(reported?, self.silent_for(now, document)?),
             None | Some(Code::BadRecords | Code::Notice) if self.is_quiet && stage == HolderStage::Running => {
                 let freshness = document.supervision.freshness?.0;
-                Some(quiet(self.silent_for(now, document).unwrap_or_default(), freshness, document.reconnects_after()))
+                let silent = self.silent_for(now, document).unwrap_or_default();
+                let mut reason = quiet(silent, freshness, document.reconnects_after());
+                reason.detail.extend(reported.map(|reported| format!("; also, {}", reported.detail)));
+                Some(reason)
             }
             _ => None,
         }

@@ -54,10 +54,13 @@ fn facts(memory: &HolderMemory, now: u64) -> HolderFacts {
     memory.facts(at(now), &FlowId::new("a").unwrap()).unwrap()
 }
 
+/// A flow that has just opened its source, and has received nothing.
+const OPENED: RunningFlow =
+    RunningFlow { lasted: Duration::ZERO, has_record: false, code: None, rejected: 0, filtered: 0 };
+
 /// Observes a flow that has just opened its source, without a record on its holder. Returns the detail of its warning.
 fn warning(memory: &mut FlowMemory, now: u64) -> Option<String> {
-    let running = RunningFlow { lasted: Duration::ZERO, has_record: false, code: None };
-    memory.observe(at(now), &flow(), FlowCondition::Running, Some(running));
+    memory.observe(at(now), &flow(), FlowCondition::Running, Some(OPENED));
     memory.reason(at(now), &flow().document, HolderStage::Running, None).map(|reason| reason.detail)
 }
 
@@ -167,10 +170,27 @@ fn a_silence_continues_under_the_next_holder_until_a_record_arrives() {
 #[test]
 fn a_quiet_flow_stays_quiet_when_it_moves_at_once() {
     let mut memory = with_record_at(10);
-    let quiet = RunningFlow { lasted: DAY, has_record: true, code: Some(Code::Quiet) };
+    let quiet = RunningFlow { lasted: DAY, has_record: true, code: Some(Code::Quiet), ..OPENED };
     memory.observe(at(40), &flow(), FlowCondition::Notable, Some(quiet));
     memory.observe(at(40), &flow(), FlowCondition::Starting, None);
     assert!(warning(&mut memory, 41).is_some());
+}
+
+#[test]
+fn a_server_keeps_a_warning_that_explains_the_silence() {
+    let shown = |mut memory: FlowMemory, code: Code, rejected: u64, filtered: u64| {
+        memory.observe(at(0), &flow(), FlowCondition::Running, Some(OPENED));
+        let running = RunningFlow { code: Some(code), rejected, filtered, ..OPENED };
+        memory.observe(at(60), &flow(), FlowCondition::Notable, Some(running));
+        let reported = Reason::new(code, "x");
+        memory.reason(at(60), &flow().document, HolderStage::Running, Some(&reported)).map(|reason| reason.to_string())
+    };
+    let quiet = Some("quiet: no record for 60 s (expected within 30 s); the connection is open; also, x");
+    assert_eq!(shown(with_record_at(0), Code::BadRecords, 2, 0), None);
+    assert_eq!(shown(with_record_at(0), Code::BadRecords, 1, 0).as_deref(), quiet);
+    assert_eq!(shown(FlowMemory::default(), Code::Notice, 0, 2), None);
+    assert_eq!(shown(FlowMemory::default(), Code::Notice, 0, 0).as_deref(), quiet);
+    assert_eq!(shown(with_record_at(0), Code::Notice, 0, 2).as_deref(), quiet);
 }
 
 #[test]

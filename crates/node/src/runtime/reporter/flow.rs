@@ -7,7 +7,7 @@ use std::{
 
 use tenure_codec::record::MAX_REJECTED_PER_FLOW;
 use tenure_core::{
-    flow::{Document, Reason, Vitals, reason::Code, spec::Sink},
+    flow::{Document, Reason, Vitals, reason::Code, spec::Sink, vitals::UnstoredRecords},
     flow_status::{HolderStage, memory::HolderFacts},
     id::FlowId,
     moment::Moment,
@@ -37,9 +37,9 @@ pub(super) struct Tracked {
     remembered: Option<Box<Remembered>>,
     /// The problem that the latest check found.
     problem: Option<Code>,
-    /// The number of records that the flow has rejected in its current attempt, and when that number last changed.
-    rejected: u64,
-    rejected_at: Moment,
+    /// The records that the flow has rejected in its current attempt, and those that it has filtered out.
+    rejected: WatchedCount,
+    filtered: WatchedCount,
     sample: Sample,
     /// Set if the latest report stays accurate for as long as nothing happens to the flow. Holds the flow's
     /// [`activity`] at the time of that report.
@@ -51,6 +51,28 @@ struct OpenSource {
     /// The time from which silence counts, unless the current run has received a record.
     silent_since: Moment,
     freshness: Option<Duration>,
+}
+
+/// A counter of a gauge, and when it was last seen to change.
+#[derive(Clone, Copy, Default)]
+struct WatchedCount {
+    count: u64,
+    changed_at: Moment,
+}
+
+impl WatchedCount {
+    /// Notes the counter's current value. Returns true if it has changed.
+    fn update(&mut self, now: Moment, count: u64) -> bool {
+        let has_changed = self.count != count;
+        if has_changed {
+            *self = WatchedCount { count, changed_at: now };
+        }
+        has_changed
+    }
+
+    fn records(self, now: Moment) -> UnstoredRecords {
+        UnstoredRecords { count: self.count, age: now.since(self.changed_at) }
+    }
 }
 
 /// A flow's counters at the last periodic report, and the rates since the periodic report before that.
@@ -112,10 +134,9 @@ impl Tracked {
     /// blocked, the next periodic report shows it.
     pub(super) fn check(&mut self, now: Moment, flow: &FlowId, node: &ReportInput<'_>) -> bool {
         let rejected = self.gauge.as_ref().map_or(0, |gauge| gauge.rejected.load(Ordering::Relaxed));
-        let has_rejected = std::mem::replace(&mut self.rejected, rejected) != rejected;
-        if has_rejected {
-            self.rejected_at = now;
-        }
+        let filtered = self.gauge.as_ref().map_or(0, |gauge| gauge.filtered.load(Ordering::Relaxed));
+        let has_rejected = self.rejected.update(now, rejected);
+        self.filtered.update(now, filtered);
         let has_new_facts = self.check_memory(now);
         let gauge = self.gauge.as_deref().filter(|_| self.problem.is_some() || !self.is_running_normally(now));
         let problem = gauge.and_then(|_| {
@@ -214,9 +235,12 @@ impl Tracked {
                 let vitals = self.vitals(now, local);
                 let problem = vitals.as_ref().and_then(Vitals::problem);
                 // A flow reports only one problem. If the upstream is sending unusable messages, that takes priority
-                // over rejected records.
+                // over rejected records, unless the rejections are why the flow misses its `freshness`.
                 let is_symptom = || vitals.as_ref().is_some_and(Vitals::has_symptom);
-                let bad_records = || self.bad_records(now, flow, local).filter(|_| !is_symptom());
+                let is_recent = now.since(self.rejected.changed_at) < REJECTED_REASON_TTL;
+                let rejects_all = vitals.as_ref().is_some_and(Vitals::rejects_all_records);
+                let bad_records =
+                    || if rejects_all || is_recent && !is_symptom() { self.bad_records(flow, local) } else { None };
                 problem.or_else(bad_records).or_else(|| vitals.as_ref().and_then(Vitals::notice))
             }
             HolderStage::Starting if matches!(local.stage, Stage::Queued) => Some(queued_reason(node, local)),
@@ -249,11 +273,18 @@ impl Tracked {
             None if gauge.phase() == PipelinePhase::Running => self.remembered.as_ref()?.memory.silent_since()?,
             None => return None,
         };
-        Some(vitals(now, &order.flow.document, gauge, silent_since))
+        let earlier_record = self.remembered.as_ref().and_then(|remembered| remembered.memory.last_record());
+        Some(Vitals {
+            has_record: last_record(gauge).or(earlier_record).is_some(),
+            rejected: self.rejected.records(now),
+            filtered: self.filtered.records(now),
+            ..vitals(now, &order.flow.document, gauge, silent_since)
+        })
     }
 
-    fn bad_records(&self, now: Moment, flow: &FlowId, local: &Local) -> Option<Reason> {
-        if self.rejected == 0 || now.since(self.rejected_at) >= REJECTED_REASON_TTL {
+    fn bad_records(&self, flow: &FlowId, local: &Local) -> Option<Reason> {
+        let rejected = self.rejected.count;
+        if rejected == 0 {
             return None;
         }
         let latest = self
@@ -263,17 +294,16 @@ impl Tracked {
             .map_or(String::new(), |it| format!("; latest error: {it}"));
         if matches!(&local.stage, Stage::Running { order, .. } if order.flow.document.sink.table().is_none()) {
             let detail = format!(
-                "{} bad records were not delivered; they are in rejected/{flow}.ndjson in the node's data directory{latest}",
-                self.rejected
+                "{rejected} bad records were not delivered; they are in rejected/{flow}.ndjson in the node's data \
+                 directory{latest}"
             );
             return Some(Reason::new(Code::BadRecords, detail));
         }
         if matches!(&local.stage, Stage::Running { order, .. } if order.flow.document.sink.settings().writes_files()) {
-            let detail =
-                format!("{} bad records were rejected; `tenure flow rejected` lists them{latest}", self.rejected);
+            let detail = format!("{rejected} bad records were rejected; `tenure flow rejected` lists them{latest}");
             return Some(Reason::new(Code::BadRecords, detail));
         }
-        let kept = match self.rejected {
+        let kept = match rejected {
             count if count > MAX_REJECTED_PER_FLOW as u64 => {
                 format!("{count} bad records were rejected; the newest {MAX_REJECTED_PER_FLOW} are kept")
             }
@@ -338,6 +368,7 @@ fn holder_stage(local: &Local, gauge: Option<&Gauge>) -> HolderStage {
     }
 }
 
+/// Returns the measurements that the gauge alone provides.
 fn vitals(now: Moment, document: &Document, gauge: &Gauge, silent_since: Moment) -> Vitals {
     let last = gauge.silent_since().max(silent_since);
     let columns = document.sink.table().map(|table| table.columns);
@@ -360,5 +391,6 @@ fn vitals(now: Moment, document: &Document, gauge: &Gauge, silent_since: Moment)
         remark: gauge.warning(),
         loss: gauge.loss(now),
         empty_column: empty.and_then(|at| columns?.keys().nth(at as usize).cloned()),
+        ..Vitals::default()
     }
 }

@@ -310,6 +310,20 @@ fn an_idle_flow_is_reported_as_quiet_within_a_second() {
 }
 
 #[test]
+fn a_flow_that_rejects_all_records_is_quiet_only_once_they_stop_arriving() {
+    let (mut node, mut link) = (Node::default(), Link::new(0));
+    node.start(0, true, true);
+    let code = |link: &Link| link.status(Moment(0), 0).unwrap().0.reason.map(|reason| reason.code);
+    for _ in 0..10 {
+        node.gauges[&id(0)].rejected.fetch_add(1, Ordering::Relaxed);
+        node.run(Duration::from_secs(2), &mut [&mut link]);
+        assert_eq!(code(&link), Some(Code::BadRecords));
+    }
+    node.run(Duration::from_secs(8), &mut [&mut link]);
+    assert_eq!(code(&link), Some(Code::Quiet));
+}
+
+#[test]
 fn a_position_that_is_set_just_after_a_report_is_sent_with_the_next_one() {
     let (mut node, mut link) = (Node::with_idle_flows(1), Link::new(0));
     node.run(REPORT_INTERVAL + SWEEP_INTERVAL, &mut [&mut link]);

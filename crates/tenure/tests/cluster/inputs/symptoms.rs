@@ -1,6 +1,6 @@
 //! A flow that stores nothing useful reports the problem, and quotes what the upstream sent.
 
-use std::fs;
+use std::{fs, io::Write as _, thread::sleep, time::Duration};
 
 use serde_json::{Value, json};
 use tenure_testbed::upstream::Upstream;
@@ -35,6 +35,40 @@ async fn rows_that_are_all_null_are_reported() {
     let upstream = Upstream::sending("{\"price\": null}\n".repeat(200));
     let node = Node::running(&flow(upstream.tcp(), json!({}), json!({ "price": "/price" }))).await;
     assert_eq!(node.reports(r#"the upstream sent: {"price": null}"#).await["code"], "notice");
+}
+
+#[tokio::test]
+async fn a_feed_whose_records_are_all_rejected_filtered_or_repeated_is_not_quiet() {
+    let feeds = [
+        ("rejected", "<html>maintenance</html>\n", "rejected", json!("bad_records")),
+        ("filtered", "{\"seq\":1,\"type\":\"Trade\"}\n", "unwanted", json!("notice")),
+        ("repeated", "{\"seq\":1,\"type\":\"trade\"}\n", "repeated", json!("repeats_only")),
+    ];
+    let (node, mut upstreams) = (Node::start().await, Vec::new());
+    for &(id, line, ..) in &feeds {
+        let upstream = Upstream::start(move |client| {
+            let mut stream = client.into_stream();
+            while stream.write_all(line.as_bytes()).is_ok() {
+                sleep(Duration::from_millis(100));
+            }
+        });
+        let mut document = flow(upstream.tcp(), increasing(), json!({ "seq": "/seq" }));
+        document["id"] = json!(id);
+        document["codec"]["ndjson"]["where"] = json!({ "/type": "trade" });
+        document["supervision"] = json!({ "freshness": "3s" });
+        node.apply(&document).await;
+        upstreams.push(upstream);
+    }
+    // 90 records take longer than `freshness` plus the margin after which a server reports a silence itself.
+    for (id, _, counter, code) in feeds {
+        node.until(&format!("the flow {id} has the reason {code}"), async || {
+            let view = node.api.flow(id).await.unwrap_or_default();
+            view["rates"][counter].as_u64() >= Some(90) && view["reason"]["code"] == code
+        })
+        .await;
+    }
+    let (_, why) = node.cli("flow why rejected");
+    assert!(why.contains("<html>maintenance</html>") && !why.contains("freshness"), "{why}");
 }
 
 #[tokio::test]
