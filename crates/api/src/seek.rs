@@ -1,5 +1,7 @@
 //! The route that changes the position from which a flow reads its feed.
 
+mod position_type;
+
 use std::cmp::Ordering;
 
 use axum::{
@@ -25,6 +27,7 @@ use tenure_core::{
 use tenure_node::backend::{BackendError, FlowChange, check_seek};
 use utoipa::ToSchema;
 
+use self::position_type::type_mismatch;
 use crate::{
     app::Shared,
     condition::precondition,
@@ -53,6 +56,10 @@ pub(crate) struct SeekOptions {
     /// Check the request and return its warnings, without changing anything.
     #[serde(default)]
     dry_run: bool,
+    /// Accept a position of another type than the stored one, such as a date in place of a number. Without this option,
+    /// such a request fails with the code `wrong_position_type`.
+    #[serde(default)]
+    force: bool,
 }
 
 /// Replaces a flow's position, and restarts the flow from there. No rows are deleted, so a rewind can store records
@@ -68,7 +75,7 @@ pub(crate) async fn seek(
     body: Body,
 ) -> Result<Json<SeekView>, Problem> {
     let (id, only_if) = (flow_id(&id)?, precondition(&headers)?);
-    let SeekOptions { position, dry_run } = request::options(body).await?;
+    let SeekOptions { position, dry_run, force } = request::options(body).await?;
     let missing = r#"body: the position is missing; send { "position": "100" }"#;
     let position = position.ok_or_else(|| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "bad_options", missing))?;
     let mut view = {
@@ -79,6 +86,12 @@ pub(crate) async fn seek(
         let reported = FlowView::of(&flow, now, read_model.events()).position;
         let source = &flow.record.value.document.source;
         source.check_position(&position, reported.as_deref()).map_err(BackendError::Invalid)?;
+        let stored = reported.as_deref().filter(|_| !force);
+        if let Some(detail) = stored.and_then(|it| type_mismatch(&flow.record.value.document, &position, it)) {
+            return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "wrong_position_type", detail).hint(
+                "if the feed's positions have changed their type, run `tenure flow seek` with `--force` (`force: true`)",
+            ));
+        }
         preview(&flow.record.value, &position, reported)
     };
     let change = FlowChange::Seek { position };

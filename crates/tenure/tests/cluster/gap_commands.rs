@@ -9,7 +9,7 @@ use tenure_testbed::upstream::Upstream;
 
 use crate::support::{
     cluster::{Bed, TIMEOUT, figure, released, until},
-    node::records,
+    node::{Node, flow, increasing, records},
     person::{command, on_terminal, says, write},
 };
 
@@ -278,4 +278,24 @@ async fn seek_and_replay_are_refused_beside_a_node_of_release_0_2_0_whose_flow_c
         says(&mut bed, &format!("{line} --server {old_api}"), 4, "upgrade it to release 0.3.0");
     }
     assert_eq!(upstream.requests().len(), 1, "the flow has not restarted");
+}
+
+#[tokio::test]
+async fn a_seek_to_a_position_of_another_type_needs_force() {
+    let upstream = Upstream::start(|mut client| {
+        let last = if client.line() == "FROM 0\n" { 3 } else { 0 };
+        client.send(records(1..=last)).wait();
+    });
+    let node = Node::running(&flow(upstream.tcp(), increasing(), json!({ "seq": "/seq" }))).await;
+    node.until("the position is reported", async || node.view().await["position"] == "3").await;
+    let generation = node.view().await["generation"].clone();
+
+    let (code, output) = node.cli("flow seek f 2026-03-01");
+    let expected = "the position 2026-03-01 is a date or time, but the flow's stored position 3 is a number";
+    assert!(code == 1 && output.contains(expected) && output.contains("--force"), "{output}");
+    assert_eq!(node.view().await["generation"], generation);
+
+    assert_eq!(node.cli("flow seek f 2026-03-01 --force").0, 0);
+    node.until("the flow has reconnected", async || upstream.requests().len() == 2).await;
+    assert_eq!(upstream.requests(), ["FROM 0\n", "FROM 2026-03-01\n"]);
 }

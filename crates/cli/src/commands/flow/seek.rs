@@ -22,6 +22,10 @@ pub(in crate::commands) struct Seek {
     /// `latest`.
     #[arg(allow_negative_numbers = true)]
     position: String,
+    /// Accept a position of another type than the stored one, such as a date in place of a number. Use this option if
+    /// the feed's positions have changed their type.
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     confirm: Confirm,
 }
@@ -46,7 +50,11 @@ impl Seek {
     }
 
     async fn send(&self, client: &Client, dry_run: bool) -> Result<SeekView, Failure> {
-        let body = json!({ "position": self.position, "dry_run": dry_run });
+        let mut body = json!({ "position": self.position, "dry_run": dry_run });
+        // A server of release 0.3.0 rejects a request that has this field.
+        if self.force {
+            body["force"] = json!(true);
+        }
         let sent = client.post(&["v1", "flows", &self.id, "seek"], Some(&body)).await;
         sent.map_err(|failure| failure.if_no_route("change a flow's position"))
     }

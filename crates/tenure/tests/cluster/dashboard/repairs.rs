@@ -81,7 +81,7 @@ async fn rejected_records_are_paged_as_text_and_replayed_after_a_confirmation() 
 async fn a_seek_warns_and_needs_a_position_and_a_confirmation() {
     let upstream = Upstream::start(|mut client| {
         if client.line() == "FROM 0\n" {
-            client.send(records(1..4));
+            client.send("{\"seq\":\"c3\"}\n");
         } else {
             client.send(format!("{}\n", json!({ "seq": format!("after {MARKUP}") })));
         }
@@ -89,10 +89,10 @@ async fn a_seek_warns_and_needs_a_position_and_a_confirmation() {
     });
     let node = Node::running(&flow(upstream.tcp(), json!({ "position": "/seq" }), json!({ "seq": "/seq" }))).await;
     let mut page = Page::open(&format!("http://{}/#flow=f", node.plan.api)).await;
-    page.shows("panel", &["Position 3"], TIMEOUT).await;
+    page.shows("panel", &["Position c3"], TIMEOUT).await;
     page.tab_to("Seek").await;
     page.press("Enter").await;
-    page.shows("dialog", &["Change the position of f?", "is now 3", "duplicates", "skips records"], TIMEOUT).await;
+    page.shows("dialog", &["Change the position of f?", "is now c3", "duplicates", "skips records"], TIMEOUT).await;
     let generation = node.view().await["generation"].clone();
     click(&mut page, "dialog .go").await;
     assert_eq!(
