@@ -2,7 +2,7 @@
 
 mod position_type;
 
-use std::cmp::Ordering;
+use std::{cmp::Ordering, sync::Arc, time::Duration};
 
 use axum::{
     Json,
@@ -22,14 +22,18 @@ use tenure_core::{
         guarantees::sends_position,
         spec::{self, OrderedPosition, PositionOrder},
     },
+    flow_status::State as FlowState,
+    id::{FlowId, Revision},
     record::{Desired, Flow},
+    release::Release,
 };
 use tenure_node::backend::{BackendError, FlowChange, check_seek};
+use tokio::time::{Instant, sleep};
 use utoipa::ToSchema;
 
 use self::position_type::type_mismatch;
 use crate::{
-    app::Shared,
+    app::{App, Shared},
     condition::precondition,
     flows::not_found,
     lifecycle::NoQuery,
@@ -38,6 +42,13 @@ use crate::{
     request::{Params, Path, flow_id},
     views::{FlowView, SeekView},
 };
+
+/// Maximum time to wait for the holder to stop the flow's current run, and to report the position at which it ended.
+const REPLACED_POSITION_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often the status reports are checked for that position.
+const REPLACED_POSITION_INTERVAL: Duration = Duration::from_millis(20);
+/// The first release whose nodes report that position.
+const REPLACED_POSITION_RELEASE: Release = Release(0, 4, 0);
 
 const DUPLICATES: &str = "a rewind deletes no rows, so records that the upstream sends again can be stored twice, as \
     duplicates";
@@ -63,7 +74,8 @@ pub(crate) struct SeekOptions {
 }
 
 /// Replaces a flow's position, and restarts the flow from there. No rows are deleted, so a rewind can store records
-/// twice. For a suspended flow, the position takes effect when the flow is resumed.
+/// twice. For a suspended flow, the position takes effect when the flow is resumed. For any other flow, the response
+/// waits up to ten seconds for the position that the seek has replaced.
 #[utoipa::path(post, path = "/v1/flows/{id}/seek", tag = "flows", operation_id = "seek_flow", params(("id" = String, Path)),
     request_body = SeekOptions,
     responses((status = 200, body = SeekView), (status = 404, body = ProblemView), (status = 409, body = ProblemView), (status = 422, body = ProblemView)))]
@@ -78,7 +90,7 @@ pub(crate) async fn seek(
     let SeekOptions { position, dry_run, force } = request::options(body).await?;
     let missing = r#"body: the position is missing; send { "position": "100" }"#;
     let position = position.ok_or_else(|| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "bad_options", missing))?;
-    let mut view = {
+    let (before, reported) = {
         let (now, read_model) = (app.backend.now(), app.backend.read_model());
         let snapshot = read_model.snapshot();
         let flow = snapshot.flow(now, &id).ok_or_else(|| not_found(&id))?;
@@ -89,17 +101,42 @@ pub(crate) async fn seek(
         let stored = reported.as_deref().filter(|_| !force);
         if let Some(detail) = stored.and_then(|it| type_mismatch(&flow.record.value.document, &position, it)) {
             return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "wrong_position_type", detail).hint(
-                "if the feed's positions have changed their type, run `tenure flow seek` with `--force` (`force: true`)",
+                "if the feed's positions have a new type, run `tenure flow seek` with `--force` (`force: true`)",
             ));
         }
-        preview(&flow.record.value, &position, reported)
+        (Arc::clone(&flow.record.value), reported)
     };
-    let change = FlowChange::Seek { position };
+    let change = FlowChange::Seek { position: position.clone() };
     app.check_releases(&change)?;
-    if !dry_run {
-        view.revision = Some(app.backend.change(id, change, only_if).await?.0);
+    if dry_run {
+        return Ok(Json(preview(&before, &position, reported)));
     }
-    Ok(Json(view))
+    let revision = app.backend.change(id.clone(), change, only_if).await?;
+    let replaced = replaced_position(&app, &id, revision).await;
+    let is_previous_exact = replaced.is_some();
+    let view = preview(&before, &position, replaced.or(reported));
+    Ok(Json(SeekView { is_previous_exact, revision: Some(revision.0), ..view }))
+}
+
+/// Waits for the position that the seek at `revision` has replaced. Returns `None` if the holder cannot report it.
+async fn replaced_position(app: &App, id: &FlowId, revision: Revision) -> Option<String> {
+    let deadline = Instant::now() + REPLACED_POSITION_TIMEOUT.min(app.settings.stop_timeout);
+    while Instant::now() < deadline {
+        {
+            let (now, snapshot) = (app.backend.now(), app.backend.read_model().snapshot());
+            let flow = snapshot.flow(now, id)?;
+            if let Some(replaced) = snapshot.replaced_position(id).filter(|_| flow.record.modified >= revision) {
+                return replaced.position.as_deref().filter(|it| !it.is_empty()).map(str::to_owned);
+            }
+            let is_held = flow.record.value.desired == Desired::Run && flow.held().is_some();
+            let holder = flow.holder.filter(|_| is_held && flow.state != FlowState::Unknown)?;
+            if Release::of(&holder.version) < REPLACED_POSITION_RELEASE {
+                return None;
+            }
+        }
+        sleep(REPLACED_POSITION_INTERVAL).await;
+    }
+    None
 }
 
 fn preview(flow: &Flow, position: &str, reported: Option<String>) -> SeekView {
@@ -121,6 +158,7 @@ fn preview(flow: &Flow, position: &str, reported: Option<String>) -> SeekView {
         flow: flow.document.id.to_string(),
         position: position.to_owned(),
         previous,
+        is_previous_exact: false,
         direction: direction.to_owned(),
         warnings: warnings.iter().copied().chain(not_sent).map(str::to_owned).collect(),
         waits_for_resume: flow.desired != Desired::Run,

@@ -21,7 +21,7 @@ use tenure_core::{
     flow::{Reason, backlog::BacklogStatus},
     flow_status::{
         FlowCondition, Health, HolderStage, State,
-        memory::{FlowMemory, RunningFlow},
+        memory::{FlowMemory, ReplacedPosition, RunningFlow},
         state::{Facts, ReportedStatus, observed},
     },
     id::{CatalogName, FlowId, NodeName, Revision},
@@ -288,6 +288,11 @@ impl ClusterSnapshot {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let flows = self.records().flows.range::<FlowId, _>((from, Bound::Unbounded));
         flows.map(move |(id, record)| self.observe(now, id, record))
+    }
+
+    /// Returns the position that the flow's latest seek has replaced, once the flow's holder has reported it.
+    pub fn replaced_position(&self, id: &FlowId) -> Option<&ReplacedPosition> {
+        self.memories.get(id)?.replaced_position(&self.records().flows.get(id)?.value)
     }
 
     /// Counts the flows by state, reason, holder and catalog. Several counts may agree in all of these, and

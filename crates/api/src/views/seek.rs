@@ -10,8 +10,13 @@ pub struct SeekView {
     pub flow: String,
     /// The position from which the flow resumes.
     pub position: String,
-    /// The position that the flow's node last reported; null if it is unknown. It may be a few seconds old.
+    /// The position that the flow's node last reported; null if it is unknown. It may be a few seconds old, unless
+    /// `is_previous_exact` is true.
     pub previous: Option<String>,
+    /// True if `previous` is the last position that the sink committed before the seek took effect. A seek back to it
+    /// then stores no earlier record twice.
+    #[serde(default)]
+    pub is_previous_exact: bool,
     /// How `position` compares with `previous`: `rewind`, `forward`, `same` or `unknown`.
     pub direction: String,
     /// What the seek may do to the flow's data.

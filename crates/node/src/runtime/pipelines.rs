@@ -50,9 +50,9 @@ struct Table {
 
 impl Table {
     /// Keeps the counters and the facts of a pipeline that was removed from the table.
-    fn retire(&mut self, flow: &FlowId, pipeline: &Running) {
+    fn retire(&mut self, flow: &FlowId, pipeline: &Running, exit: Option<&Exit>) {
         self.ended.add(&pipeline.gauge);
-        self.ended_runs.push(EndedRun::new(flow.clone(), pipeline.token, pipeline.origin, &pipeline.gauge));
+        self.ended_runs.push(EndedRun::new(flow.clone(), pipeline.token, pipeline.origin, &pipeline.gauge, exit));
     }
 }
 
@@ -106,7 +106,7 @@ impl Pipelines {
             // If the flow already has an entry, that pipeline was abandoned because it was blocking its thread. Keep
             // its counters in the totals.
             if let Some(stuck) = table.running.insert(flow.clone(), running) {
-                table.retire(&flow, &stuck);
+                table.retire(&flow, &stuck, None);
             }
         }
         self.tails.starting(&flow, &gauge);
@@ -195,7 +195,7 @@ impl Pipelines {
             if table.running.get(&flow).is_some_and(|r| r.token == token)
                 && let Some(running) = table.running.remove(&flow)
             {
-                table.retire(&flow, &running);
+                table.retire(&flow, &running, Some(&exit));
                 if let Some(labelled) = &self.metrics.labelled {
                     labelled.ended(self.control.now(), &flow);
                 }

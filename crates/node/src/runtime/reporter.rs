@@ -322,6 +322,7 @@ fn flows_per_push(flows: &[FlowEntry]) -> Vec<usize> {
         let positions = [
             report.as_ref().and_then(|it| it.position.as_deref()),
             facts.as_ref().and_then(|it| it.position.as_deref()),
+            facts.as_ref().and_then(|it| it.replaced.as_ref()?.position.as_deref()),
         ];
         let size: usize = positions.into_iter().flatten().map(str::len).sum();
         if count == MAX_FLOWS_PER_PUSH || count > 0 && bytes + size > MAX_POSITION_BYTES_PER_PUSH {

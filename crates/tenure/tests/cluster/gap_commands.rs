@@ -1,6 +1,12 @@
 //! Tests `tenure flow history`, `rejected` and `seek` through nodes that do not hold the flow.
 
-use std::{fs, process::Stdio};
+use std::{
+    fs,
+    io::{Read as _, Write as _},
+    process::Stdio,
+    thread::sleep,
+    time::Duration,
+};
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -298,4 +304,37 @@ async fn a_seek_to_a_position_of_another_type_needs_force() {
     assert_eq!(node.cli("flow seek f 2026-03-01 --force").0, 0);
     node.until("the flow has reconnected", async || upstream.requests().len() == 2).await;
     assert_eq!(upstream.requests(), ["FROM 0\n", "FROM 2026-03-01\n"]);
+}
+
+#[tokio::test]
+async fn a_seek_prints_the_committed_position_so_that_undoing_it_stores_no_record_twice() {
+    const BEYOND_THE_FEED: u64 = 1_000_000;
+    let upstream = Upstream::start(|mut client| {
+        let first = client.position() + 1;
+        let mut stream = client.into_stream();
+        for seq in first..BEYOND_THE_FEED {
+            if stream.write_all(records([seq]).as_bytes()).is_err() {
+                return;
+            }
+            sleep(Duration::from_millis(10));
+        }
+        drop(stream.read_to_end(&mut Vec::new()));
+    });
+    let node = Node::running(&flow(upstream.tcp(), increasing(), json!({ "seq": "/seq" }))).await;
+    let stored = || node.select("seq", "t").len();
+    node.until("the sink is ahead of the reported position", async || {
+        let reported = node.view().await["position"].as_str().and_then(|it| it.parse::<usize>().ok());
+        reported.is_some_and(|reported| stored() > reported + 10)
+    })
+    .await;
+
+    let (_, output) = node.cli(&format!("flow seek f {BEYOND_THE_FEED}"));
+    node.until("the flow has reconnected", async || upstream.requests().len() == 2).await;
+    let last = stored();
+    assert!(output.contains(&format!("forward from position {last} to position {BEYOND_THE_FEED}")), "{output}");
+    assert!(!output.contains("has reported"), "{output}");
+
+    assert_eq!(node.cli(&format!("flow seek f {last}")).0, 0);
+    let rows = node.rows("seq", last + 10).await;
+    assert_eq!(rows, Vec::from_iter((1..=rows.len()).map(|seq| seq.to_string())));
 }

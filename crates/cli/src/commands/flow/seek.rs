@@ -37,7 +37,16 @@ impl Seek {
         seek.warnings.iter().for_each(|warning| note(warning));
         if will_ask {
             self.confirm.ask(&format!("Move {} {}?", seek.flow, movement(&seek)))?;
-            seek = self.send(client, false).await?;
+            let preview = std::mem::replace(&mut seek, self.send(client, false).await?);
+            // A seek that was forward becomes a rewind if the flow has passed the position in the meantime.
+            seek.warnings.iter().filter(|it| !preview.warnings.contains(it)).for_each(|warning| note(warning));
+        }
+        if let Some(previous) = seek.previous.as_ref().filter(|_| !seek.is_previous_exact) {
+            note(&format!(
+                "{previous} is the last position that the flow's node has reported, and the sink may have committed a \
+                 later one; check `tenure flow history {}` before you undo the seek",
+                seek.flow
+            ));
         }
         if client.format != Format::Table {
             return show::json(client.format, &seek);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{HolderFacts, earliest};
+use super::{HolderFacts, ReplacedPosition, earliest};
 use crate::{
     flow::gap::GapKind,
     flow_status::{health::RECOVERY_PERIOD, past_moment::PastMoment},
@@ -22,6 +22,8 @@ pub struct RunFacts {
     pub has_claimed: bool,
     /// The position that the sink has stored.
     pub position: Option<Box<str>>,
+    /// Whether the run has ended, and has left no write whose outcome is unknown.
+    pub is_final: bool,
 }
 
 /// What the gap ledger knew about a flow when its holder claimed the fence.
@@ -50,6 +52,9 @@ pub struct HolderMemory {
     origin: u64,
     is_position_known: bool,
     position: Option<Box<str>>,
+    /// Whether `position` comes from a run that was [final](RunFacts::is_final).
+    is_position_final: bool,
+    replaced: Option<Box<ReplacedPosition>>,
 }
 
 impl HolderMemory {
@@ -100,6 +105,7 @@ impl HolderMemory {
         self.started.get_or_insert(now.into());
         // A memory that was recreated has not seen the source being opened.
         self.first_opened = self.first_opened.or(run.last_record);
+        self.is_position_final &= !run.has_claimed;
         self.note_run(RunFacts { has_claimed: run.has_claimed && origin == self.origin, ..run });
     }
 
@@ -107,6 +113,8 @@ impl HolderMemory {
     pub fn note_run(&mut self, run: RunFacts) {
         self.last_record = self.last_record.max(run.last_record);
         if run.has_claimed {
+            // The gauge of a run may be read once more after the run has ended.
+            self.is_position_final = run.is_final || self.is_position_final && self.position == run.position;
             (self.is_position_known, self.position) = (true, run.position);
         }
     }
@@ -170,6 +178,7 @@ impl HolderMemory {
             down_ms: age(self.down_since.filter(|_| !self.has_recovered(now))),
             origin: self.is_position_known.then_some(self.origin),
             position: self.position.clone(),
+            replaced: self.replaced.clone(),
         })
     }
 
@@ -179,7 +188,7 @@ impl HolderMemory {
 
     fn end_outage_if_recovered(&mut self, now: Moment) {
         if self.has_recovered(now) {
-            (self.down_since, self.is_past_known) = (None, true);
+            (self.down_since, self.replaced, self.is_past_known) = (None, None, true);
         }
     }
 
@@ -191,10 +200,12 @@ impl HolderMemory {
         self.token = self.token.max(Some(token));
     }
 
-    /// Forgets a position that `--from-start` or a seek has discarded.
+    /// Moves a position that `--from-start` or a seek has discarded to `replaced`.
     fn adopt_origin(&mut self, origin: u64) {
         if origin > self.origin {
-            (self.origin, self.is_position_known, self.position) = (origin, false, None);
+            let position = self.position.take().filter(|_| self.is_position_final);
+            self.replaced = Some(Box::new(ReplacedPosition { origin, position }));
+            (self.origin, self.is_position_known, self.is_position_final) = (origin, false, false);
         }
     }
 }

@@ -54,6 +54,18 @@ pub struct HolderFacts {
     /// The position that the sink has stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub position: Option<Box<str>>,
+    /// The position that the latest seek has replaced. Release 0.3.0 neither sends nor reads this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaced: Option<Box<ReplacedPosition>>,
+}
+
+/// The position that a seek or `--from-start` has replaced. It is known once the flow's previous run has ended.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ReplacedPosition {
+    /// The [origin](crate::record::Flow::origin) that has replaced the position.
+    pub origin: u64,
+    /// The last position that the sink has committed. `None` if there was none, or if the holder is not certain of it.
+    pub position: Option<Box<str>>,
 }
 
 /// Returns the earlier of two times, or the only one that is known.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::HolderFacts;
+use super::{HolderFacts, ReplacedPosition};
 use crate::{
     flow::{
         Document, Reason,
@@ -30,6 +30,7 @@ pub struct FlowMemory {
     /// Whether the flow was silent for longer than its `freshness` when it was last seen running.
     is_quiet: bool,
     position: Option<KnownPosition>,
+    replaced: Option<Box<ReplacedPosition>>,
     /// The start of the outage according to the latest report, until the flow is next observed.
     reported_outage: Option<PastMoment>,
 }
@@ -93,6 +94,10 @@ impl FlowMemory {
         self.last_record = self.last_record.max(time(facts.last_record_ms));
         if facts.origin.is_some() {
             self.note_position(facts.token, facts.origin, facts.position.as_deref());
+        }
+        // The first report about an origin comes from the holder that has carried out the seek.
+        if facts.replaced.as_ref().map(|it| it.origin) > self.replaced.as_ref().map(|it| it.origin) {
+            self.replaced.clone_from(&facts.replaced);
         }
         if !is_latest {
             return;
@@ -218,5 +223,10 @@ impl FlowMemory {
     pub fn position<'a>(&'a self, flow: &'a Flow) -> Option<&'a str> {
         let current = self.position.as_ref().filter(|known| known.origin.is_none_or(|origin| origin >= flow.origin));
         current.and_then(|known| known.text.as_deref()).or(flow.seek.as_deref())
+    }
+
+    /// Returns the position that the flow's latest seek has replaced, once the holder has reported it.
+    pub fn replaced_position(&self, flow: &Flow) -> Option<&ReplacedPosition> {
+        self.replaced.as_deref().filter(|replaced| replaced.origin == flow.origin)
     }
 }

@@ -47,7 +47,12 @@ fn running(why: Why, origin: u64, open_since: Option<u64>) -> Stage {
 }
 
 fn run(last_record: Option<u64>, position: Option<&str>) -> RunFacts {
-    RunFacts { last_record: last_record.map(at), has_claimed: position.is_some(), position: position.map(Box::from) }
+    RunFacts {
+        last_record: last_record.map(at),
+        has_claimed: position.is_some(),
+        position: position.map(Box::from),
+        is_final: false,
+    }
 }
 
 fn facts(memory: &HolderMemory, now: u64) -> HolderFacts {
@@ -111,6 +116,24 @@ fn a_holder_forgets_a_position_that_was_discarded() {
     enter(&mut memory, 2, running(Why::New, 7, None));
     memory.run_ended(at(3), token(1), 0, run(Some(1), Some("63")));
     assert_eq!((memory.position(), facts(&memory, 3).origin), (None, None));
+}
+
+#[test]
+fn a_server_learns_which_position_a_seek_has_replaced_unless_a_write_was_unconfirmed() {
+    for (is_final, expected) in [(true, Some("157")), (false, None)] {
+        let (mut holder, mut server) = (HolderMemory::default(), with_record_at(0));
+        holder.run_ended(at(1), token(1), 0, RunFacts { is_final: true, ..run(Some(1), Some("157")) });
+        holder.run_ended(at(2), token(1), 0, RunFacts { is_final, ..run(None, Some("157")) });
+        holder.note_run(run(None, Some("157")));
+        let sought = Flow { origin: 7, ..flow() };
+        server.note_facts(at(2), &facts(&holder, 2), true);
+        assert_eq!(server.replaced_position(&sought), None);
+
+        enter(&mut holder, 3, running(Why::New, 7, None));
+        server.note_facts(at(3), &facts(&holder, 3), true);
+        assert_eq!(server.replaced_position(&sought).unwrap().position.as_deref(), expected);
+        assert_eq!(server.replaced_position(&Flow { origin: 8, ..flow() }), None);
+    }
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use tenure_core::{
+    flow::{Exit, reason::Code},
     flow_status::{
         memory::{HolderFacts, HolderMemory, LedgerFacts, RunFacts},
         past_moment::PastMoment,
@@ -23,9 +24,19 @@ pub struct EndedRun {
 }
 
 impl EndedRun {
-    /// Reads the final values of a pipeline's gauge.
-    pub fn new(flow: FlowId, token: Token, origin: u64, gauge: &Gauge) -> EndedRun {
-        EndedRun { flow, token, origin, facts: run_facts(gauge), recall: Arc::clone(gauge.recall_slot()) }
+    /// Reads the final values of a pipeline's gauge. `exit` is `None` if the pipeline was abandoned.
+    pub fn new(flow: FlowId, token: Token, origin: u64, gauge: &Gauge, exit: Option<&Exit>) -> EndedRun {
+        // A write that has failed or was aborted may have been committed nevertheless.
+        let are_writes_confirmed = match exit {
+            Some(Exit::Stopped | Exit::Finished) => true,
+            Some(Exit::Failed(reason)) => {
+                !reason.code.is_of_sink() && !matches!(reason.code, Code::Panicked | Code::LeaseDoubtful)
+            }
+            Some(Exit::Fenced { .. } | Exit::Regressed { .. } | Exit::OrphanEnded) | None => false,
+        };
+        let is_final = are_writes_confirmed && gauge.writing.elapsed(Moment(0)).is_none();
+        let facts = RunFacts { is_final, ..run_facts(gauge) };
+        EndedRun { flow, token, origin, facts, recall: Arc::clone(gauge.recall_slot()) }
     }
 }
 
@@ -95,7 +106,8 @@ pub(super) fn run_facts(gauge: &Gauge) -> RunFacts {
     // Read the phase first. A pipeline sets the claimed position before it leaves that phase.
     let is_past_claim = gauge.phase() != PipelinePhase::Claiming;
     let position = gauge.position().map(|position| position.0);
-    RunFacts { last_record: last_record(gauge), has_claimed: is_past_claim || position.is_some(), position }
+    let has_claimed = is_past_claim || position.is_some();
+    RunFacts { last_record: last_record(gauge), has_claimed, position, is_final: false }
 }
 
 fn ledger_facts(recalled: Recalled) -> LedgerFacts {

@@ -167,7 +167,7 @@ impl Node {
             return;
         };
         let gauge = self.gauges.insert(id(flow), Arc::default()).unwrap();
-        self.ended.lock().push(EndedRun::new(id(flow), *token, 0, &gauge));
+        self.ended.lock().push(EndedRun::new(id(flow), *token, 0, &gauge, None));
         (*token, *open_since) = (token.next_attempt(), Some(self.now));
         self.changed.insert(id(flow));
     }
