@@ -177,7 +177,7 @@ async fn a_flow_that_does_not_run_has_a_reason() {
     backend.assign("a", "n1", Phase::Held);
     report_status(&backend, "a", HolderStage::Waiting, Some(Reason::new(Code::SourceUnreachable, "h:1 refused")));
     let why = Reason::new(Code::NoNode, "no node has zone=eu");
-    backend.read_model().set_unplaced(BTreeMap::from([(FlowId::new("b").unwrap(), why)]));
+    backend.read_model().set_unplaced(Moment(900), BTreeMap::from([(FlowId::new("b").unwrap(), why)]));
     let (_, page) = call(&router, "GET", "/v1/flows", "").await;
     let actual: Vec<_> = page["flows"]
         .as_array()

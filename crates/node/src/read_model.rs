@@ -18,7 +18,7 @@ use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tenure_core::{
     catalog::{Activity, CatalogStatus},
     cluster_state::{ClusterState, Fact, Stored},
-    flow::{Reason, backlog::BacklogStatus},
+    flow::{Reason, backlog::BacklogStatus, reason::Code},
     flow_status::{
         FlowCondition, Health, HolderStage, State,
         memory::{FlowMemory, ReplacedPosition, RunningFlow},
@@ -109,6 +109,8 @@ pub struct ObservedFlow<'a> {
     pub state: State,
     /// The reason why the flow is not running, or a warning about a running flow.
     pub reason: Option<Reason>,
+    /// How long the flow has had that reason, if it is a failure or a warning.
+    pub reason_for: Option<Duration>,
     /// The flow's condition, which includes whether it needs attention.
     pub condition: FlowCondition,
     /// If the flow is not running, the time since it last ran normally.
@@ -228,7 +230,7 @@ impl ReadModel {
     }
 
     /// Sets the flows that the planner could not place, with the reasons.
-    pub fn set_unplaced(&self, unplaced: BTreeMap<FlowId, Reason>) {
+    pub fn set_unplaced(&self, now: Moment, unplaced: BTreeMap<FlowId, Reason>) {
         let snapshot = &mut *self.write();
         let is_new = |(id, reason): &(&FlowId, &Reason)| snapshot.unplaced.get(*id) != Some(*reason);
         let mut changed: Vec<FlowId> = unplaced.iter().filter(is_new).map(|(id, _)| id.clone()).collect();
@@ -238,6 +240,10 @@ impl ReadModel {
         for id in changed {
             snapshot.changes.changed(&id);
             snapshot.recount(&id);
+            let shown = snapshot.flow(now, &id).map(|flow| (flow.condition, flow.reason.map(|reason| reason.code)));
+            if let Some((condition, code)) = shown {
+                snapshot.memories.entry(&id).note_reason(now, condition, code);
+            }
         }
     }
 
@@ -495,6 +501,7 @@ impl ClusterSnapshot {
         let facts = with_reason(facts, own_reason.as_ref());
         let (state, reason) = if own_reason.is_some() { observed(&facts) } else { (state, reason) };
         let condition = FlowCondition::of(record.value.desired, state, reason.as_ref());
+        memory.note_reason(now, condition, reason.as_ref().map(|reason| reason.code));
         self.census.set(id, Member::of(&facts, status));
         let needs_recheck = may_become_quiet || memory.health.is_recovering();
         Some(Examined { health: &mut memory.health, condition, state, reason, needs_recheck })
@@ -520,6 +527,10 @@ impl ClusterSnapshot {
         // If the holder has stopped reporting, measure the outage from its last report. No event marks the exact moment
         // at which it stopped.
         let unreported_for = || status.filter(|_| condition.is_failing()).map(|status| now.since(status.accurate_at()));
+        let reason_for = reason.as_ref().and_then(|reason| match reason.code {
+            Code::NoNews => status.map(|status| now.since(status.accurate_at())),
+            code => memory?.reason_age(now, code),
+        });
         ObservedFlow {
             id,
             record,
@@ -529,6 +540,7 @@ impl ClusterSnapshot {
             status,
             state,
             reason,
+            reason_for,
             condition,
             down_for: memory.and_then(|memory| memory.health.down_for(now)).or_else(unreported_for),
             last_record_age: memory.and_then(|memory| memory.last_record_age(now)),

@@ -29,7 +29,7 @@ const catalogCard = (problem) =>
 function card(flows) {
   const { condition, reason } = flows[0];
   const details = [...new Set(flows.map((flow) => flow.reason.detail))];
-  const longest = Math.max(...flows.map((flow) => flow.down_for_ms ?? 0));
+  const longest = Math.max(...flows.map((flow) => flow.reason_for_ms ?? 0));
   return element(
     `li.${condition}`,
     element("h3", searchLink(`reason=${reason.code}`, element("b", number(flows.length)), " ", reason.title), longest > 1000 && element("time", duration(longest))),

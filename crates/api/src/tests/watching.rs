@@ -49,6 +49,7 @@ async fn a_list_says_how_flows_are_doing_and_what_helps() {
     let flow = &page["flows"][0];
     assert_eq!((&flow["condition"], &flow["records_per_second"]), (&"needs_you".into(), &5.0.into()));
     assert_eq!((&flow["last_record_age_ms"], &flow["down_for_ms"]), (&110.into(), &1000.into()));
+    assert_eq!(flow["reason_for_ms"], 100);
     let reason = &flow["reason"];
     assert_eq!((&reason["title"], &reason["needs_person"]), (&"Secret is missing".into(), &true.into()));
     assert!(reason["remedy"].as_str().unwrap().starts_with("Provide the secret on every node"), "{reason}");

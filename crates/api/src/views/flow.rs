@@ -66,6 +66,10 @@ pub struct FlowLine {
     /// Null if the flow is running.
     #[serde(default)]
     pub down_for_ms: Option<u64>,
+    /// Milliseconds for which the flow has had the failure or the warning in `reason`. Retries and moves do not reset
+    /// this time, but another reason does. Null if the flow has no problem, or if the time is unknown.
+    #[serde(default)]
+    pub reason_for_ms: Option<u64>,
     /// Milliseconds since the last record arrived, on any node; null if no record is known.
     #[serde(default)]
     pub last_record_age_ms: Option<u64>,
@@ -269,6 +273,7 @@ impl FlowLine {
             transfer: flow.record.value.transfer.as_ref().map(|transfer| transfer.id.clone()),
             condition: flow.condition.as_str().to_owned(),
             down_for_ms: flow.down_for.map(milliseconds),
+            reason_for_ms: flow.reason_for.map(milliseconds),
             last_record_age_ms: flow.last_record_age.map(milliseconds),
             records_per_second: rates.map(|rates| rates.records_per_second),
             bytes_per_second: rates.map(|rates| rates.bytes_per_second),

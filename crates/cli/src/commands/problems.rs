@@ -14,8 +14,8 @@ pub(super) struct Problem<'a> {
     pub(super) condition: &'a str,
     reason: &'a ReasonView,
     flows: usize,
-    /// The longest current outage among these flows.
-    down_for: Duration,
+    /// The longest time for which one of these flows has had the reason. Zero if the server does not report it.
+    age: Duration,
 }
 
 /// Returns the sort key of a flow's condition, worst first. Flows from a server that is too old to report a condition
@@ -32,10 +32,10 @@ pub(super) fn problems<'a>(flows: impl IntoIterator<Item = &'a FlowLine>) -> Vec
         let is_stuck = |reason: &ReasonView| flow.condition == "stopping" && reason.code != "stopping";
         let is_problem = |reason: &&ReasonView| rank(flow) <= FlowCondition::Notable as usize || is_stuck(reason);
         let Some(reason) = flow.reason.as_ref().filter(is_problem) else { continue };
-        let new = || Problem { condition: &flow.condition, reason, flows: 0, down_for: Duration::ZERO };
+        let new = || Problem { condition: &flow.condition, reason, flows: 0, age: Duration::ZERO };
         let problem = found.entry((rank(flow), &reason.code)).or_insert_with(new);
         problem.flows += 1;
-        problem.down_for = problem.down_for.max(Duration::from_millis(flow.down_for_ms.unwrap_or(0)));
+        problem.age = problem.age.max(Duration::from_millis(flow.reason_for_ms.unwrap_or(0)));
     }
     let mut sorted: Vec<((usize, &str), Problem<'a>)> = found.into_iter().collect();
     sorted.sort_by_key(|((rank, _), problem)| (*rank, std::cmp::Reverse(problem.flows)));
@@ -46,7 +46,7 @@ impl Problem<'_> {
     /// Returns one line with the number of flows, the reason's title, the duration and an example detail.
     pub(super) fn headline(&self) -> String {
         let title = self.reason.title.as_deref().unwrap_or(&self.reason.code);
-        let since = if self.down_for.is_zero() { String::new() } else { format!(" for {}", show::span(self.down_for)) };
+        let since = if self.age.is_zero() { String::new() } else { format!(" for {}", show::span(self.age)) };
         format!("{:>6}  {title}{since}: {}", self.flows, self.reason.detail)
     }
 

@@ -5,6 +5,7 @@ pub mod condition;
 pub mod health;
 pub mod memory;
 pub mod past_moment;
+mod reason_age;
 pub mod state;
 
 pub use condition::FlowCondition;

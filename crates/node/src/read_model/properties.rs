@@ -137,7 +137,7 @@ impl Server {
             }
             Step::Unplaced(flows) => {
                 let unplaced = |flow| (flow_id(flow), Reason::new(Code::Paced, "no node"));
-                return self.model.set_unplaced(flows.into_iter().map(unplaced).collect());
+                return self.model.set_unplaced(self.now, flows.into_iter().map(unplaced).collect());
             }
             Step::Wait(milliseconds) => return self.now = Moment(self.now.0 + milliseconds),
             Step::ListAgain { without } => return self.list_again(at, &flow_id(without)),
@@ -262,6 +262,27 @@ fn a_flow_keeps_its_facts_without_a_holder_until_it_is_deleted() {
     assert_eq!(facts(&server), (Some(Duration::from_secs(3)), Some("63".to_owned())));
     [DELETE, CREATE].into_iter().for_each(|step| server.perform(step));
     assert_eq!(facts(&server), (None, None));
+}
+
+#[test]
+fn each_reason_of_one_outage_has_its_own_age() {
+    let mut server = server_with_a_running_flow();
+    let ages = |server: &Server| {
+        let snapshot = server.model.snapshot();
+        let flow = snapshot.flow(server.now, &flow_id(0)).unwrap();
+        (flow.reason.unwrap().code, flow.reason_for.unwrap().as_secs(), flow.down_for.unwrap().as_secs())
+    };
+    for stage in [HolderStage::Waiting, HolderStage::Starting, HolderStage::Waiting] {
+        server.perform(Step::Wait(10_000));
+        server.report(vec![(0, 1, stage)], true);
+    }
+    assert_eq!(ages(&server), (Code::SourceClosed, 20, 30));
+    server.perform(Step::Node { node: 0, session: None, suspected: false });
+    server.perform(Step::Wait(3000));
+    assert_eq!(ages(&server), (Code::NoNews, 3, 33));
+    server.model.set_unplaced(server.now, BTreeMap::from([(flow_id(0), Reason::new(Code::NoNode, "x"))]));
+    server.perform(Step::Wait(2000));
+    assert_eq!(ages(&server), (Code::NoNode, 2, 35));
 }
 
 type Totals<'a> = BTreeMap<(State, Option<Code>, Option<&'a NodeName>, Option<&'a CatalogName>), (u64, u64)>;

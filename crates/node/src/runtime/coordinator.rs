@@ -247,15 +247,15 @@ impl Shell {
         let now = self.world.now();
         if now >= self.unplaced_refreshed_at.after(UNPLACED_REFRESH_INTERVAL) {
             self.unplaced_refreshed_at = now;
-            self.publish_unplaced();
+            self.publish_unplaced(now);
         }
     }
 
     /// Publishes why each unplaced flow has no node. Every server can compute this, because the planner is a pure
     /// function of the cluster state.
-    fn publish_unplaced(&mut self) {
+    fn publish_unplaced(&mut self, now: Moment) {
         if let Some(reasons) = self.machine.refresh_unplaced() {
-            self.read_model.set_unplaced(reasons);
+            self.read_model.set_unplaced(now, reasons);
         }
     }
 }

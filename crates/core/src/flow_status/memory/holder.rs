@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use super::{HolderFacts, ReplacedPosition, earliest};
 use crate::{
-    flow::gap::GapKind,
-    flow_status::{health::RECOVERY_PERIOD, past_moment::PastMoment},
+    flow::{gap::GapKind, reason::Code},
+    flow_status::{FlowCondition, State, health::RECOVERY_PERIOD, past_moment::PastMoment},
     id::FlowId,
     moment::Moment,
     node::{Local, Stage},
-    record::Why,
+    record::{Desired, Why},
     token::Token,
 };
 
@@ -47,6 +47,8 @@ pub struct HolderMemory {
     last_record: Option<Moment>,
     last_commit: Option<PastMoment>,
     down_since: Option<PastMoment>,
+    /// The code of the outage's latest failure, and when the flow began to fail with that code.
+    failure: Option<(Code, Moment)>,
     /// Whether the ledger has nothing more to add, because it was consulted or because the flow has run normally.
     is_past_known: bool,
     origin: u64,
@@ -80,15 +82,17 @@ impl HolderMemory {
             // The flow is being stopped. It may be resumed before it leaves this node.
             Stage::Closing { .. } => {
                 (self.started, self.first_opened, self.open_since, self.down_since) = (None, None, None, None);
-                (self.is_resumed, self.is_past_known) = (true, true);
+                (self.is_resumed, self.is_past_known, self.failure) = (true, true, None);
                 return;
             }
-            Stage::Idle
-            | Stage::Queued
-            | Stage::Halting { .. }
-            | Stage::Backoff { .. }
-            | Stage::Committing { .. }
-            | Stage::Resting { .. } => self.open_since = None,
+            Stage::Backoff { .. } | Stage::Resting { .. } => {
+                self.open_since = None;
+                let is_failing = FlowCondition::of(Desired::Run, State::Waiting, local.reason.as_ref()).is_failing();
+                if let Some(code) = local.reason.as_ref().map(|reason| reason.code).filter(|_| is_failing) {
+                    self.failure = self.failure.filter(|(known, _)| *known == code).or(Some((code, now)));
+                }
+            }
+            Stage::Idle | Stage::Queued | Stage::Halting { .. } | Stage::Committing { .. } => self.open_since = None,
         }
         if self.open_since.is_none() && self.started.is_some() {
             self.down_since.get_or_insert(now.into());
@@ -168,6 +172,7 @@ impl HolderMemory {
     pub fn facts(&self, now: Moment, flow: &FlowId) -> Option<HolderFacts> {
         let milliseconds = |age: Duration| age.as_millis() as u64;
         let age = |time: Option<PastMoment>| time.map(|time| milliseconds(time.age(now)));
+        let failure = self.failure.filter(|_| !self.has_recovered(now));
         Some(HolderFacts {
             flow: flow.clone(),
             token: self.token?,
@@ -176,6 +181,7 @@ impl HolderMemory {
             last_record_ms: self.last_record.map(|at| milliseconds(now.since(at))),
             last_commit_ms: age(self.last_commit),
             down_ms: age(self.down_since.filter(|_| !self.has_recovered(now))),
+            failure: failure.map(|(code, since)| (code.as_str().into(), milliseconds(now.since(since)))),
             origin: self.is_position_known.then_some(self.origin),
             position: self.position.clone(),
             replaced: self.replaced.clone(),
@@ -188,7 +194,7 @@ impl HolderMemory {
 
     fn end_outage_if_recovered(&mut self, now: Moment) {
         if self.has_recovered(now) {
-            (self.down_since, self.replaced, self.is_past_known) = (None, None, true);
+            (self.down_since, self.failure, self.replaced, self.is_past_known) = (None, None, None, true);
         }
     }
 

@@ -47,6 +47,10 @@ pub struct HolderFacts {
     /// Milliseconds since the current outage began.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub down_ms: Option<u64>,
+    /// The code of the outage's latest failure, and the milliseconds since the flow began to fail with that code.
+    /// Release 0.3.0 neither sends nor reads this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<(Box<str>, u64)>,
     /// The [origin](crate::record::Flow::origin) that `position` belongs to. `None` if the holder has not read the
     /// position from the sink yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -10,7 +10,7 @@ use crate::{
         spec::Sink,
         vitals::{MIN_UNSTORED_RECORDS, quiet, with_total_silence},
     },
-    flow_status::{FlowCondition, Health, HolderStage, past_moment::PastMoment},
+    flow_status::{FlowCondition, Health, HolderStage, past_moment::PastMoment, reason_age::ReasonAges},
     moment::Moment,
     record::{Desired, Flow},
     token::Token,
@@ -25,6 +25,7 @@ pub const INHERITED_SILENCE_MARGIN: Duration = Duration::from_secs(5);
 pub struct FlowMemory {
     /// The flow's outage, and the last event about it.
     pub health: Health,
+    reasons: ReasonAges,
     last_record: Option<PastMoment>,
     expected: RecordsExpected,
     /// Whether the flow was silent for longer than its `freshness` when it was last seen running.
@@ -107,6 +108,12 @@ impl FlowMemory {
             self.last_record = time(facts.last_commit_ms);
         }
         self.reported_outage = time(facts.down_ms);
+        if let Some((name, age)) = &facts.failure
+            && let Some(code) = Code::named(name)
+            && !matches!(self.expected, RecordsExpected::Stopped)
+        {
+            self.reasons.backdate(code, PastMoment::before(now, Duration::from_millis(*age)));
+        }
         let Some(started) = time(facts.started_ms) else { return };
         use RecordsExpected::{AtLeastSince, SinceResume, Stopped, Unknown};
         self.expected = match (self.expected, facts.is_resumed) {
@@ -199,6 +206,16 @@ impl FlowMemory {
             }
             _ => None,
         }
+    }
+
+    /// Records the condition and the reason that users see, including the effect of [`FlowMemory::reason`].
+    pub fn note_reason(&mut self, now: Moment, condition: FlowCondition, code: Option<Code>) {
+        self.reasons.observe(now, condition, code, self.health.is_recovering());
+    }
+
+    /// Returns how long the flow has had the failure or the warning `code`. Retries and moves do not reset this time.
+    pub fn reason_age(&self, now: Moment, code: Code) -> Option<Duration> {
+        self.reasons.age(now, code)
     }
 
     /// Returns the time since the flow's last record, under any holder.

@@ -165,6 +165,24 @@ fn a_new_server_takes_the_silence_and_the_outage_from_the_ledger_unless_the_flow
 }
 
 #[test]
+fn a_new_server_takes_the_age_of_a_failure_from_the_holder() {
+    let (mut holder, mut local) = (HolderMemory::default(), Local::default());
+    enter(&mut holder, 0, running(Why::New, 0, None));
+    local.stage = Stage::Backoff { until: at(1000), order: order(Why::New, 0), retry_of: None };
+    for (now, code) in [(1, Code::SourceClosed), (40, Code::SourceUnreachable), (70, Code::SourceUnreachable)] {
+        local.reason = Some(Reason::new(code, "x"));
+        holder.observe(at(now), &local);
+    }
+    let of_release_0_3_0 = HolderFacts { failure: None, ..facts(&holder, 100) };
+    for (reported, seconds) in [(facts(&holder, 100), 61), (of_release_0_3_0, 1)] {
+        let mut server = FlowMemory::default();
+        server.note_facts(at(100), &reported, true);
+        server.note_reason(at(100), FlowCondition::Retrying, Some(Code::SourceUnreachable));
+        assert_eq!(server.reason_age(at(101), Code::SourceUnreachable), Some(Duration::from_secs(seconds)));
+    }
+}
+
+#[test]
 fn the_ledger_does_not_override_what_a_server_has_seen() {
     let mut server = with_record_at(0);
     server.observe(at(100), &flow(), FlowCondition::Running, None);

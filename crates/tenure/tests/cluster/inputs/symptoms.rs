@@ -1,6 +1,11 @@
 //! A flow that stores nothing useful reports the problem, and quotes what the upstream sent.
 
-use std::{fs, io::Write as _, thread::sleep, time::Duration};
+use std::{
+    fs,
+    io::Write as _,
+    thread::sleep,
+    time::{Duration, Instant},
+};
 
 use serde_json::{Value, json};
 use tenure_testbed::upstream::Upstream;
@@ -132,4 +137,28 @@ async fn a_finite_feed_with_a_record_that_no_receiver_got_is_not_complete() {
     document["source"] = super::node::ingest();
     let node = Node::running(&document).await;
     assert_eq!(node.post_with(TOKEN, "{}\nnot json\n").await.0, 422);
+}
+
+#[tokio::test]
+async fn a_problem_has_the_age_of_its_reason_and_not_of_the_outage() {
+    let (closing, healthy) = (Upstream::start(|mut client| drop(client.line())), Upstream::sending(records([1])));
+    let mut document = flow(closing.tcp(), increasing(), json!({ "seq": "/seq" }));
+    let node = Node::running(&document).await;
+    // `flow ls` lists problems only if there are several flows.
+    (document["id"], document["source"]) = (json!("healthy"), healthy.tcp());
+    node.apply(&document).await;
+    node.until("the outage has lasted 5 s", async || node.view().await["down_for_ms"].as_u64() >= Some(5000)).await;
+
+    let changed = Instant::now();
+    drop(closing);
+    assert_eq!(node.cli("flow restart f").0, 0);
+    let mut age = None;
+    node.until("the new problem is listed with an age in seconds", async || {
+        let (_, listed) = node.cli("flow ls");
+        let rest = listed.split_once("Upstream is unreachable for ").map(|(_, rest)| rest);
+        age = rest.and_then(|rest| rest.split_once("s:")?.0.parse::<u64>().ok());
+        age.is_some()
+    })
+    .await;
+    assert!(age <= Some(changed.elapsed().as_secs()), "{age:?} s after {:?}", changed.elapsed());
 }
