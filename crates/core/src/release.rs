@@ -75,23 +75,29 @@ pub fn unread_catalog<'n>(
     document: &CatalogDocument,
     nodes: impl Iterator<Item = (&'n NodeName, &'n str)>,
 ) -> Option<Unread> {
+    let nodes: Vec<_> = nodes.collect();
+    let oldest = nodes.iter().map(|(_, version)| Release::of(version)).min()?;
+    unread_catalogs(nodes.iter().copied()).or_else(|| {
+        let (place, since) = catalog_addition(document, oldest)?;
+        unread_since(place, since, nodes.iter().copied())
+    })
+}
+
+/// Returns the first part of a catalog that is newer than the release `known`.
+fn catalog_addition(document: &CatalogDocument, known: Release) -> Option<(&'static str, Release)> {
     let since = Release(0, 3, 0);
-    let older: Vec<_> = nodes.filter(|(_, version)| Release::of(version) < since).collect();
-    if older.is_empty() {
-        return None;
-    }
-    unread_catalogs(older.iter().copied()).or_else(|| {
-        let place = match &document.from {
-            RowSource::DynamoDb(from) if from.role_arn.is_some() => "from.dynamodb.role_arn",
-            RowSource::MySql(_) => "from.mysql",
-            RowSource::Http(from) if from.paged.is_some() => "from.http.paged",
-            _ if document.flow.uses_lower() => "`lower` in a template",
-            _ => {
-                let template = serde_json::to_value(&document.flow).ok()?;
-                LATER.iter().find(|(place, added)| *added >= since && is_used(&template, place))?.0
-            }
-        };
-        unread_since(place, since, older.iter().copied())
+    let place = match &document.from {
+        _ if known >= since => None,
+        RowSource::DynamoDb(from) if from.role_arn.is_some() => Some("from.dynamodb.role_arn"),
+        RowSource::MySql(_) => Some("from.mysql"),
+        RowSource::Http(from) if from.paged.is_some() => Some("from.http.paged"),
+        _ => document.flow.uses_lower().then_some("`lower` in a template"),
+    };
+    place.map(|place| (place, since)).or_else(|| {
+        let mut later = LATER.iter().copied().filter(|(_, added)| *added > known).peekable();
+        later.peek()?;
+        let template = serde_json::to_value(&document.flow).ok()?;
+        later.find(|(place, _)| is_used(&template, place))
     })
 }
 
@@ -241,13 +247,19 @@ mod tests {
     #[test]
     fn a_catalog_whose_template_has_a_new_field_waits_for_its_release() {
         let node = NodeName::new("n1").unwrap();
-        let unread = |codec: &str, version: &str| {
-            let catalog =
-                json!({ "catalog": "c", "from": { "file": { "path": "f" } }, "flow": { "codec": { codec: {} } } });
+        let unread = |codec: Value, version: &str| {
+            let catalog = json!({ "catalog": "c", "from": { "file": { "path": "f" } }, "flow": { "codec": codec } });
             unread_catalog(&serde_json::from_value(catalog).unwrap(), [(&node, version)].into_iter()).map(|it| it.place)
         };
-        assert_eq!([unread("csv", "0.2.0"), unread("csv", "0.3.0")], [Some("codec.csv"), None]);
-        assert_eq!(unread("ndjson", "0.2.0"), None);
+        for (codec, version, expected) in [
+            (json!({ "ndjson": {} }), "0.2.0", None),
+            (json!({ "csv": {} }), "0.2.0", Some("codec.csv")),
+            (json!({ "csv": {} }), "0.3.0", None),
+            (json!({ "csv": { "trim": true } }), "0.3.0", Some("codec.csv.trim")),
+            (json!({ "csv": { "trim": true } }), "0.4.0", None),
+        ] {
+            assert_eq!(unread(codec.clone(), version), expected, "{codec} on {version}");
+        }
     }
 
     #[test]
