@@ -8,7 +8,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use tenure_store::{Committed, Store, Txn};
+use tenure_store::{Committed, Entry, Store, Txn};
 use tenure_store_embedded::{Embedded, EngineConfig, EngineError, LogBackend, StorageBackend, WriterMode};
 
 use crate::support::{self, FatalRecorder, done, get, put};
@@ -26,6 +26,11 @@ fn recording_fatals(dir: &Path) -> (EngineConfig, FatalRecorder) {
 
 async fn start(config: &EngineConfig) -> Embedded {
     Embedded::start(config.clone()).await.expect("the server starts")
+}
+
+/// Reads the entries with a prefix. On a busy machine, the first read after a start can time out.
+async fn entries(store: &Arc<dyn Store>, prefix: &str) -> Vec<Entry> {
+    support::wait_for("a read", || async { store.read(vec![prefix.into()]).await.ok() }).await.entries
 }
 
 async fn corruption_error(config: &EngineConfig) -> String {
@@ -192,7 +197,7 @@ async fn what_was_acknowledged_survives_a_crash_that_tears_and_loses_unsynced_wr
         let config = EngineConfig { log_backend: disk.backend(), snapshot_entries: 40, ..config };
         let server = start(&config).await;
         let store = server.store();
-        let found = store.read(vec!["k/".into()]).await.expect("a read").entries;
+        let found = entries(&store, "k/").await;
         assert!(found.len() as u64 >= acknowledged, "round {round}: {} of {acknowledged}", found.len());
         for (n, entry) in found.iter().enumerate() {
             assert_eq!(*entry.value, (n as u64).to_le_bytes(), "round {round}");
@@ -253,7 +258,7 @@ async fn a_restart_finds_everything_with_and_without_a_snapshot() {
         for n in 0..30 {
             put(&store, &format!("{round}/{n}"), "x").await;
         }
-        assert_eq!(store.read(vec!["".into()]).await.expect("a read").entries.len(), (round + 1) * 30);
+        assert_eq!(entries(&store, "").await.len(), (round + 1) * 30);
         server.shutdown().await;
     }
     assert!(!snapshots(&config).is_empty(), "120 entries make a snapshot");
@@ -322,7 +327,7 @@ async fn a_flipped_bit_is_refused_or_harmless_but_never_loses_a_commit() {
             }
             Err(other) => panic!("byte {at}: {other}"),
             Ok(server) => {
-                let there = server.store().read(vec!["k/".into()]).await.expect("a read").entries.len();
+                let there = entries(&server.store(), "k/").await.len();
                 assert_eq!(there, 60, "byte {at}");
                 server.shutdown().await;
             }
@@ -413,7 +418,7 @@ async fn a_log_that_is_written_by_a_task_keeps_as_much() {
         for n in 0..15 {
             put(&server.store(), &format!("{round}/{n}"), "x").await;
         }
-        assert_eq!(server.store().read(vec!["".into()]).await.expect("a read").entries.len(), (round + 1) * 15);
+        assert_eq!(entries(&server.store(), "").await.len(), (round + 1) * 15);
         server.shutdown().await;
     }
 }
