@@ -99,13 +99,14 @@ fn run(tier: Tier, parts: &[Part], left_out: &mut Vec<String>) -> Result<(), Fai
     let suite = |suite| if suites.contains(&suite) { selection.run(suite) } else { Ok(()) };
     let niceness = BACKGROUND_NICENESS.to_string();
     let build_quick = ["-n", &niceness, "cargo", "test", "--locked", "--no-run"];
+    let run_quick = ["test", "--locked", "--no-fail-fast"];
     let lanes: [&(dyn Fn() -> Result<(), Failed> + Sync); 4] = [
         &|| suite(Suite::Cluster),
         &|| {
             steps::all([
                 suite(Suite::Unit),
                 suite(Suite::Slow),
-                step(Part::Quick, &|| steps::run("cargo test", "cargo", &["test", "--locked", "--no-fail-fast"])),
+                step(Part::Quick, &|| steps::run_tests("cargo test", "cargo", &run_quick, &[])),
             ])
         },
         &|| {

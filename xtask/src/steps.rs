@@ -1,8 +1,9 @@
 //! Runs the steps of a task, reporting which one failed and how long each took.
 
 use std::{
+    io::{self, BufRead, BufReader, Write},
     path::{Path, PathBuf},
-    process::Command,
+    process::{Child, Command, Stdio},
     sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
@@ -24,21 +25,56 @@ pub(crate) fn run(step: &str, program: &str, args: &[&str]) -> Result<(), Failed
 
 /// Runs a program in the workspace root, with additional environment variables.
 pub(crate) fn run_with(step: &str, program: &str, args: &[&str], env: &[(&str, &str)]) -> Result<(), Failed> {
+    run_to(Stdio::inherit(), step, program, args, env)
+}
+
+/// Like [`run_with`], for a program that runs tests. The error names the tests that failed, because their output is hard
+/// to find among that of the other steps.
+pub(crate) fn run_tests(step: &str, program: &str, args: &[&str], env: &[(&str, &str)]) -> Result<(), Failed> {
+    run_to(Stdio::piped(), step, program, args, env)
+}
+
+fn run_to(stdout: Stdio, step: &str, program: &str, args: &[&str], env: &[(&str, &str)]) -> Result<(), Failed> {
     println!("\n--- {step}: {program} {}", args.join(" "));
     let began = Instant::now();
-    let status = command(program)
+    let wait = |mut child: Child| {
+        let failed_tests = child.stdout.take().map(|output| copy_test_output(BufReader::new(output), io::stdout()));
+        Ok((child.wait()?, failed_tests.unwrap_or_default()))
+    };
+    let (status, failed_tests) = command(program)
         .args(args)
         .envs(env.iter().copied())
         .current_dir(root())
-        .status()
+        .stdout(stdout)
+        .spawn()
+        .and_then(wait)
         .map_err(|error| Failed(format!("{step}: cannot start {program}: {error}")))?;
     let seconds = record_time(step, began.elapsed());
     if status.success() {
         println!("--- {step}: done in {seconds} s");
         Ok(())
     } else {
-        Err(Failed(format!("{step} failed after {seconds} s: {program} {}", args.join(" "))))
+        Err(Failed(format!("{step} failed after {seconds} s: {program} {}{failed_tests}", args.join(" "))))
     }
+}
+
+/// Copies the output of test binaries, and returns the names of the tests that failed, each on a new line.
+fn copy_test_output(output: impl BufRead, mut copy: impl Write) -> String {
+    let (mut names, mut latest_list) = (String::new(), String::new());
+    for mut line in output.split(b'\n').map_while(Result::ok) {
+        // A binary lists its failed tests between its last line `failures:` and its result.
+        if line == b"failures:" {
+            latest_list.clear();
+        } else if line.starts_with(b"test result: FAILED") {
+            names.push_str(&latest_list);
+        } else if line.starts_with(b"    ") {
+            latest_list.extend(["\n", &*String::from_utf8_lossy(&line)]);
+        }
+        line.push(b'\n');
+        // The tests must run to their end even if nobody reads their output.
+        let _unread = copy.write_all(&line);
+    }
+    names
 }
 
 /// Runs a program in a directory and returns its standard output, without the last line break.
@@ -119,4 +155,19 @@ pub(crate) fn check_open_files_limit() {
 /// Returns the directory for a downloaded program. CI keeps these directories between runs.
 pub(crate) fn program_dir(name: &str) -> PathBuf {
     Path::new(&target_dir("programs")).join(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_failed_tests_of_every_binary_are_named_and_the_output_is_copied() {
+        let output = "test a ... FAILED\nfailures:\n\n---- a stdout ----\n    at x.rs\nfailures:\n    a\n\n\
+            test result: FAILED. 0 passed\n    figure\ntest result: ok. 1 passed\n\
+            failures:\n    b::c\n    d\n\ntest result: FAILED. 3 passed\n";
+        let mut copy = Vec::new();
+        assert_eq!(copy_test_output(output.as_bytes(), &mut copy), "\n    a\n    b::c\n    d");
+        assert_eq!(copy, output.as_bytes());
+    }
 }

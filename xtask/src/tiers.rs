@@ -9,7 +9,7 @@ use crate::{
     brokers, debian, deploy, dynamodb, edc, mongodb, pelicanfs,
     released::{Profile, RELEASES},
     sinks,
-    steps::{self, EVERYTHING, Failed, run_with},
+    steps::{self, EVERYTHING, Failed, run_tests, run_with},
 };
 
 /// Test binaries that need no server. With the unit tests, they are what plain `cargo test` runs.
@@ -249,7 +249,7 @@ fn cargo_test(
         harness,
     ];
     let env: Vec<(&str, &str)> = env.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-    run_with(step, "nice", &line.concat(), &env)
+    run_tests(step, "nice", &line.concat(), &env)
 }
 
 /// Runs the cluster tests whose names contain `filter`, one at a time, and shows their output.
