@@ -11,10 +11,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal};
 
 use crate::{
-    processes::{children, is_gone, wait_until_frozen},
+    processes::{children, is_gone, send_signal},
     server::GUARD_SCRIPT,
 };
 
@@ -95,10 +95,7 @@ impl Daemon {
 
     pub(crate) fn signal(&self, signal: Signal) {
         let pid = self.pid().unwrap_or_else(|| panic!("{} is not running; its log:\n{}", self.name, self.log()));
-        kill_process(pid, signal).expect("sending a signal");
-        if signal == Signal::STOP {
-            wait_until_frozen(pid.as_raw_pid().cast_unsigned());
-        }
+        send_signal(pid, signal);
     }
 
     /// Returns the server's process ID, if the server is running.

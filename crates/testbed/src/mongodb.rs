@@ -14,11 +14,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal};
 
 pub use self::documentdb::DocumentDb;
 use self::wire::{BOOLEAN, STRING};
-use crate::{port::free_port, processes::children, server::GUARD_SCRIPT};
+use crate::{
+    port::free_port,
+    processes::{children, send_signal},
+    server::GUARD_SCRIPT,
+};
 
 /// The environment variable that holds the path of `mongod`.
 const VARIABLE: &str = "TENURE_MONGOD";
@@ -119,7 +123,7 @@ impl MongoDb {
     ///
     /// If the server is not running.
     pub fn signal(&self, signal: Signal) {
-        kill_process(children(Pid::from_child(&self.guard))[0], signal).expect("mongod is running");
+        send_signal(children(Pid::from_child(&self.guard))[0], signal);
     }
 
     /// Kills the server, and keeps its data.

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::process::Pid;
+use rustix::process::{Pid, Signal, kill_process};
 
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -31,6 +31,14 @@ fn stat(pid: i32) -> Option<(char, i32)> {
 /// Whether the process has exited. A zombie counts as exited.
 pub(crate) fn is_gone(pid: Pid) -> bool {
     stat(pid.as_raw_nonzero().get()).is_none_or(|(state, _)| state == 'Z')
+}
+
+/// Sends a signal to a process. After `SIGSTOP`, waits until the process has stopped. Panics if there is no such process.
+pub fn send_signal(pid: Pid, signal: Signal) {
+    kill_process(pid, signal).expect("the process is running");
+    if signal == Signal::STOP {
+        wait_until_frozen(pid.as_raw_pid().cast_unsigned());
+    }
 }
 
 /// Waits until a process that was sent `SIGSTOP` has stopped or exited. Its other threads keep running until one

@@ -10,7 +10,7 @@ use mongodb::{
     Client,
     bson::{Document, doc},
 };
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal};
 use tenure_pipeline::sink::Written;
 use tenure_testbed::mongodb::MongoDb;
 
@@ -94,7 +94,7 @@ impl Drop for Victim {
 
 impl Victim {
     fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.0), signal).unwrap();
+        tenure_testbed::processes::send_signal(Pid::from_child(&self.0), signal);
     }
 
     /// Starts the child process, then repeatedly freezes it until it is caught inside a transaction.
