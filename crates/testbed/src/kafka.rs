@@ -56,10 +56,20 @@ pub struct KafkaCluster {
 impl KafkaCluster {
     /// Starts one or two brokers, and waits until they accept requests.
     pub fn start(brokers: i32) -> KafkaCluster {
+        KafkaCluster::start_with(brokers, false)
+    }
+
+    /// Starts two brokers that replicate through proxies, for [`KafkaCluster::cut_replication`].
+    pub fn start_with_replication_proxies() -> KafkaCluster {
+        KafkaCluster::start_with(2, true)
+    }
+
+    fn start_with(brokers: i32, has_proxies: bool) -> KafkaCluster {
         assert!((1..=2).contains(&brokers), "a cluster has one or two brokers");
         let (certificates, controller_port) = (TestCertificates::generate(), free_port());
-        let brokers =
-            Vec::from_iter((1..=brokers).map(|id| Broker::spawn(id, brokers, controller_port, &certificates)));
+        let brokers = Vec::from_iter(
+            (1..=brokers).map(|id| Broker::spawn(id, brokers, controller_port, &certificates, has_proxies)),
+        );
         brokers.iter().for_each(Broker::wait_until_started);
         KafkaCluster { brokers, certificates, producer: Mutex::default() }
     }
@@ -87,6 +97,22 @@ impl KafkaCluster {
     /// Shuts a broker down. Stopping broker 2 makes broker 1 the leader of all partitions.
     pub fn stop_broker(&self, id: usize) {
         self.brokers[id - 1].daemon.stop(Signal::TERM);
+    }
+
+    /// Waits until all replicas of the topics are in sync, and then stops replication for good. The next message for a
+    /// partition is confirmed after about three seconds, when its follower no longer counts as in sync.
+    pub fn cut_replication(&self, topics: &[&str]) {
+        self.brokers[0].daemon.wait("bring all replicas in sync", || {
+            topics.iter().flat_map(|topic| self.partitions(topic)).all(|it| it.isr.len() == it.replicas.len())
+        });
+        self.brokers.iter().for_each(|broker| broker.replication.as_ref().expect("a cluster with proxies").cut());
+    }
+
+    /// Waits until the partitions of a topic have these leaders, and can be read. Later messages come from a new
+    /// producer, because a leader that has lost messages rejects the old producer's sequence numbers.
+    pub fn wait_for_leaders(&self, topic: &str, leaders: &[i32]) {
+        self.brokers[0].daemon.wait(&format!("elect the leaders of {topic}"), || self.leaders(topic) == leaders);
+        self.wait_for_partitions(topic, leaders.len());
     }
 
     /// Starts a stopped broker with the same ports and data. It leads no replicated partition until

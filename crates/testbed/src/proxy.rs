@@ -19,6 +19,7 @@ const MAX_CHUNK_BYTES: usize = 1 << 20;
 const MAX_CHUNKS_IN_FLIGHT: usize = 8192;
 
 /// A proxy in front of a loopback port. It stops accepting connections when it is dropped.
+#[derive(Debug)]
 pub struct FaultProxy {
     /// The address that clients connect to.
     pub address: SocketAddr,
@@ -27,7 +28,7 @@ pub struct FaultProxy {
     acceptor: Acceptor,
 }
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct RouteState {
     round_trip: Duration,
     is_cut: bool,

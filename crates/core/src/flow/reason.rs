@@ -144,13 +144,13 @@ codes! {
             "The flow has a `serve` sink and is ready, but no reader is connected. The source is opened when a reader connects."
             "No action is needed. To read the feed, send a GET request to `/data/FLOW` with the flow's token."
         Gap "gap" "Messages were lost at the broker"
-            "The broker deleted messages before the flow read them, or lost the flow's MQTT session. The flow keeps running, and shows this warning for ten minutes."
+            "The broker deleted messages before the flow read them, truncated a Kafka partition in a leader election, or lost the flow's MQTT session. The flow keeps running, and shows this warning for ten minutes."
             "Run `tenure flow history ID` to see what is missing. Increase the broker's retention or the flow's `session_expiry`, or find out why the flow fell behind."
         RecordsDropped "records_dropped" "Records were dropped from the backlog"
             "Records of a feed that cannot resume were lost, because the flow's backlog was full, damaged or discarded. The flow shows this warning for ten minutes."
             "Run `tenure flow history ID` to see how many records are missing, and why. If the backlog was full, raise `--spool-limit`. If the spool was damaged, check the disk; more records may be missing than were counted."
         PositionLost "position_lost" "Broker no longer has the flow's position"
-            "The topic or stream was recreated or truncated, or the broker deleted unread messages and the flow has `on_gap: stop`. The flow does not retry."
+            "The topic or stream was recreated or ends before the flow's position, or the broker lost messages and the flow has `on_gap: stop`. The flow does not retry."
             "Check that the flow connects to the right broker. Then run `tenure flow seek ID earliest` to read everything that the broker has, or seek to another position."
     }
 }

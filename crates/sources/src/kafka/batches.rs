@@ -17,6 +17,8 @@ use super::{
 const UNCHECKED_BYTES: usize = 21;
 /// The type in the key of the marker that ends an aborted transaction.
 const ABORT_MARKER: &[u8] = &[0, 0];
+/// Kafka's value for an unknown leader epoch.
+const NO_EPOCH: i32 = -1;
 
 /// A committed message.
 pub struct KafkaRecord {
@@ -33,6 +35,8 @@ pub struct FetchedBatches {
     pub(super) end: i64,
     /// The size of the batches, in bytes.
     pub(super) size: usize,
+    /// The leader epoch of the current batch, or -1 if it has none, and the batch's last offset.
+    pub(super) epoch_and_last: (i32, i64),
     rest: Bytes,
     /// The first offset and the producer of each aborted transaction that has not been reached yet.
     upcoming_aborts: BTreeSet<(i64, i64)>,
@@ -68,6 +72,7 @@ impl FetchedBatches {
             partition,
             end,
             size,
+            epoch_and_last: (NO_EPOCH, -1),
             rest: bytes,
             upcoming_aborts: aborted,
             aborted_producers: BTreeSet::new(),
@@ -113,9 +118,11 @@ impl FetchedBatches {
             self.legacy = Some(batch.map_err(|why| {
                 format!("the old-format batch that ends at offset {last} of partition {partition} is unreadable: {why}")
             })?);
+            self.epoch_and_last = (NO_EPOCH, last);
             return Ok(true);
         }
         let Ok(header) = RecordBatchHeader::peek(&self.rest) else { return Ok(false) };
+        self.epoch_and_last = (header.partition_leader_epoch, header.last_offset());
         while self.upcoming_aborts.first().is_some_and(|(first, _)| *first <= header.last_offset()) {
             self.aborted_producers.extend(self.upcoming_aborts.pop_first().map(|(_, producer)| producer));
         }

@@ -68,6 +68,12 @@ impl KafkaConnection {
         failed(format!("{} sent an invalid Kafka response: {:.300}", self.address(), error.to_string()))
     }
 
+    /// Returns the highest of `versions` that the broker supports.
+    pub(super) fn version(&self, api: ApiKey, versions: RangeInclusive<i16>) -> Option<i16> {
+        let supported = self.versions.iter().find(|range| range.api_key == api)?;
+        versions.rev().find(|version| (supported.min_version..=supported.max_version).contains(version))
+    }
+
     /// Sends a request in the highest of `versions` that the broker supports.
     pub(super) async fn call<R: VersionedDecode>(
         &mut self,
@@ -75,10 +81,7 @@ impl KafkaConnection {
         versions: RangeInclusive<i16>,
         request: &impl VersionedEncode,
     ) -> Result<R, Reason> {
-        let supported = self.versions.iter().find(|range| range.api_key == api);
-        let version =
-            supported.and_then(|it| versions.rev().find(|version| (it.min_version..=it.max_version).contains(version)));
-        let version = version.ok_or_else(|| {
+        let version = self.version(api, versions).ok_or_else(|| {
             failed(format!(
                 "{} supports no usable version of the {api:?} request; Tenure needs Kafka 1.0 or later",
                 self.address()

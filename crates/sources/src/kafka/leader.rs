@@ -1,15 +1,20 @@
 //! The requests that a flow sends to the leader of some of its partitions.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
 use krafka::{
     __private::protocol::{
         ApiKey, FetchPartitionRequest, FetchRequest, FetchResponse, FetchTopicRequest, ListOffsetsRequest,
         ListOffsetsRequestPartition, ListOffsetsRequestTopic, ListOffsetsResponse, MetadataTopicResponse,
+        OffsetForLeaderEpochPartition, OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse,
+        OffsetForLeaderEpochTopic,
     },
     error::ErrorCode,
 };
-use tenure_core::flow::Reason;
+use tenure_core::flow::{
+    Reason,
+    broker::kafka::{EpochEnd, LeaderEpochs, TopicPosition},
+};
 
 use super::{
     batches::FetchedBatches,
@@ -25,6 +30,8 @@ const MAX_THROTTLE_DELAY: Duration = Duration::from_secs(60);
 const CONSUMER: i32 = -1;
 const READ_UNCOMMITTED: i8 = 0;
 const READ_COMMITTED: i8 = 1;
+/// The versions of `OffsetForLeaderEpoch` that a consumer may send. They exist from Kafka 2.3.
+const EPOCH_VERSIONS: RangeInclusive<i16> = 3..=4;
 
 /// The facts about a topic whose change requires new connections.
 #[derive(Clone, PartialEq)]
@@ -47,7 +54,7 @@ impl TopicShape {
 pub(super) struct LedPartition {
     pub(super) number: i32,
     /// The leader's epoch, which is sent from Kafka 2.1. A broker that is no longer the leader rejects it, instead of
-    /// responding from a stale log.
+    /// responding from a stale log. So does a broker that has been elected again, and may have lost messages.
     pub(super) epoch: i32,
     /// The offset of the next fetch.
     pub(super) next: i64,
@@ -119,6 +126,48 @@ impl PartitionLeader {
             if found.offset < 0 { Err(missing()) } else { Ok((partition.number, found.offset)) }
         };
         self.partitions.iter().map(offset).collect()
+    }
+
+    /// Returns the epochs that `position` is checked against, or nothing if the broker does not support that check.
+    pub(super) async fn epochs(
+        &mut self,
+        position: Option<&TopicPosition>,
+    ) -> Result<BTreeMap<i32, LeaderEpochs>, Reason> {
+        let (mut epochs, mut wanted) = (BTreeMap::new(), Vec::new());
+        if self.connection.version(ApiKey::OffsetForLeaderEpoch, EPOCH_VERSIONS).is_none() {
+            return Ok(epochs);
+        }
+        for &LedPartition { number: partition, epoch: current, .. } in self.partitions.iter().filter(|it| it.epoch >= 0)
+        {
+            epochs.insert(partition, LeaderEpochs { current, checked: None });
+            if let Some(leader_epoch) = position.and_then(|it| it.epoch_to_check(partition, current)) {
+                wanted.push(OffsetForLeaderEpochPartition { partition, current_leader_epoch: current, leader_epoch });
+            }
+        }
+        if wanted.is_empty() {
+            return Ok(epochs);
+        }
+        let topic = OffsetForLeaderEpochTopic { topic: self.topic.name.clone(), partitions: wanted };
+        let request = OffsetForLeaderEpochRequest { replica_id: CONSUMER, topics: vec![topic] };
+        let response: OffsetForLeaderEpochResponse =
+            self.connection.call(ApiKey::OffsetForLeaderEpoch, EPOCH_VERSIONS, &request).await?;
+        for found in response.topics.iter().flat_map(|it| &it.partitions) {
+            match found.error_code {
+                // A service may list the request without offering it to consumers.
+                ErrorCode::UnsupportedVersion
+                | ErrorCode::UnsupportedForMessageFormat
+                | ErrorCode::ClusterAuthorizationFailed => continue,
+                code => check(code, &self.topic.name, &self.connection)?,
+            }
+            // Both values are -1 if the log has no epochs, as in the old message formats.
+            if let Some(leader) = epochs.get_mut(&found.partition)
+                && found.leader_epoch >= 0
+                && found.end_offset >= 0
+            {
+                leader.checked = Some(EpochEnd { epoch: found.leader_epoch, offset: found.end_offset });
+            }
+        }
+        Ok(epochs)
     }
 
     /// True if the topic has new partitions, or was recreated.

@@ -23,7 +23,8 @@ const MAX_BATCH_FACTOR: usize = 2;
 
 /// Connects to the leaders of the flow's partitions, and checks the position against the topic.
 pub(crate) async fn open(mut opening: BrokerOpening) -> Result<Box<dyn BrokerSource>, Reason> {
-    let (topic, leaders) = topic::discover(&opening).await?;
+    let stored = opening.position.as_deref().and_then(TopicPosition::parse);
+    let (topic, leaders) = topic::discover(&opening, stored.as_ref()).await?;
     opening.call.received_data();
     let source: &KafkaSource = opening.settings();
     let position = TopicPosition::resume(source, opening.position.as_deref(), &topic)?;

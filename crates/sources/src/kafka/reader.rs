@@ -50,11 +50,12 @@ type Discovery = BoxFuture<'static, Result<(TopicState, Vec<PartitionLeader>), R
 type Round = BoxFuture<'static, Result<(PartitionLeader, LeaderUpdate), Reason>>;
 
 enum ReaderState {
-    /// The leaders are connected, but the position may still be before the oldest messages.
+    /// The leaders are connected, but the position may still be before the oldest messages or after a truncation.
     Discovered,
     Fetching,
-    /// The topic is discovered again once the queue is empty. Contains the partition whose offset was rejected, if any.
-    Changed(Discovery, Option<i32>),
+    /// The topic is discovered again once the queue is empty, because the position is final only then. Also contains the
+    /// partition whose offset was rejected, if any.
+    Changed(Option<Discovery>, Option<i32>),
 }
 
 pub(super) struct KafkaReader {
@@ -166,16 +167,9 @@ impl KafkaReader {
                 None
             }
         };
-        let opening = Arc::clone(&self.opening);
-        let discovery = async move {
-            sleep(REDISCOVERY_DELAY).await;
-            let late =
-                |_| Reason::new(Code::SourceUnreachable, "the topic has changed, and its brokers do not respond");
-            timeout(opening.timeout, discover(&opening)).await.map_err(late)?
-        };
         self.idle.clear();
         self.busy.clear();
-        self.state = ReaderState::Changed(Box::pin(discovery), rejected);
+        self.state = ReaderState::Changed(None, rejected);
         Ok(())
     }
 
@@ -185,6 +179,8 @@ impl KafkaReader {
             let source = self.opening.settings();
             match &mut self.state {
                 ReaderState::Changed(discovery, rejected) => {
+                    let discovery = discovery
+                        .get_or_insert_with(|| discover_again(Arc::clone(&self.opening), self.position.clone()));
                     (self.topic, self.idle) = ready!(discovery.as_mut().poll(cx))?;
                     self.position.update(source, &self.topic)?;
                     rejected
@@ -193,7 +189,7 @@ impl KafkaReader {
                     self.state = ReaderState::Discovered;
                 }
                 ReaderState::Discovered => {
-                    if let Some(loss) = self.position.skip_deleted(source, &self.topic)? {
+                    if let Some(loss) = self.position.reconcile(source, &self.topic)? {
                         return Poll::Ready(Ok(Some(loss)));
                     }
                     for partition in self.idle.iter_mut().flat_map(|leader| &mut leader.partitions) {
@@ -211,6 +207,14 @@ impl KafkaReader {
         }
         Poll::Ready(Ok(None))
     }
+}
+
+fn discover_again(opening: Arc<BrokerOpening>, position: TopicPosition) -> Discovery {
+    Box::pin(async move {
+        sleep(REDISCOVERY_DELAY).await;
+        let late = |_| Reason::new(Code::SourceUnreachable, "the topic has changed, and its brokers do not respond");
+        timeout(opening.timeout, discover(&opening, Some(&position))).await.map_err(late)?
+    })
 }
 
 /// Fetches `max_bytes` from a leader, or else only requests the ends of its partitions.
@@ -263,7 +267,10 @@ impl MessageSource for KafkaReader {
                     )));
                 }
             }
-            if !batches.next_batch(self.max_message_bytes * MAX_BATCH_FACTOR).map_err(unreadable)? {
+            if batches.next_batch(self.max_message_bytes * MAX_BATCH_FACTOR).map_err(unreadable)? {
+                let (epoch, last) = batches.epoch_and_last;
+                self.position.enter_batch(batches.partition, epoch, last);
+            } else {
                 self.position.advance(batches.partition, batches.end);
                 self.queue.pop_front();
             }

@@ -1,4 +1,4 @@
-//! Finds a topic's partitions, connects to their leaders, and requests their offsets.
+//! Finds a topic's partitions, connects to their leaders, and requests their offsets and epochs.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,7 +7,7 @@ use futures_util::future::try_join_all;
 use krafka::__private::protocol::{MetadataBroker, MetadataTopicResponse};
 use tenure_core::flow::{
     Reason,
-    broker::kafka::{TopicState, partitions},
+    broker::kafka::{TopicPosition, TopicState, partitions},
     reason::Code,
     spec::KafkaSource,
 };
@@ -25,8 +25,12 @@ const NEXT_SERVER_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of brokers that one flow connects to.
 const MAX_LEADERS: usize = 64;
 
-/// Returns the topic's state, and a connection to each leader of the flow's partitions.
-pub(super) async fn discover(opening: &BrokerOpening) -> Result<(TopicState, Vec<PartitionLeader>), Reason> {
+/// Returns the topic's state, and a connection to each leader of the flow's partitions. The state can show a truncation
+/// only for `position`.
+pub(super) async fn discover(
+    opening: &BrokerOpening,
+    position: Option<&TopicPosition>,
+) -> Result<(TopicState, Vec<PartitionLeader>), Reason> {
     let source: &KafkaSource = opening.settings();
     let attempts = source.servers().into_iter().map(|address| async move {
         let mut connection = KafkaConnection::open(opening, &address).await?;
@@ -53,13 +57,16 @@ pub(super) async fn discover(opening: &BrokerOpening) -> Result<(TopicState, Vec
             };
             let mut leader = PartitionLeader { connection, topic: shape, partitions, throttle: Duration::ZERO };
             let (starts, ends) = (leader.offsets(LogEnd::Start).await?, leader.offsets(LogEnd::Committed).await?);
+            let epochs = leader.epochs(position).await?;
             let ranges = starts.into_iter().zip(ends).map(|((partition, start), (_, end))| (partition, start..end));
-            Ok::<_, Reason>((leader, ranges.collect::<Vec<_>>()))
+            Ok::<_, Reason>((leader, (ranges.collect::<Vec<_>>(), epochs)))
         }
     });
-    let (leaders, offsets): (Vec<_>, Vec<_>) = try_join_all(connecting.collect::<Vec<_>>()).await?.into_iter().unzip();
+    let (leaders, logs): (Vec<_>, Vec<_>) = try_join_all(connecting.collect::<Vec<_>>()).await?.into_iter().unzip();
+    let (offsets, epochs): (Vec<_>, Vec<_>) = logs.into_iter().unzip();
     let id = shape.id.map(|id| URL_SAFE_NO_PAD.encode(id));
-    Ok((TopicState { id, offsets: offsets.into_iter().flatten().collect() }, leaders))
+    let (offsets, epochs) = (offsets.into_iter().flatten().collect(), epochs.into_iter().flatten().collect());
+    Ok((TopicState { id, offsets, epochs }, leaders))
 }
 
 /// Groups the flow's partitions by the address of their leader.

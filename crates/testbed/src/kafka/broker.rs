@@ -3,7 +3,7 @@
 use std::{env, fs, process::Command};
 
 use super::{PASSWORD, USER};
-use crate::{certificates::TestCertificates, daemon::Daemon, port::free_port};
+use crate::{certificates::TestCertificates, daemon::Daemon, port::free_port, proxy::FaultProxy};
 
 /// The environment variable that holds Kafka's class path.
 const VARIABLE: &str = "TENURE_KAFKA";
@@ -27,7 +27,7 @@ const JVM_OPTIONS: &[&str] = &[
 const SETTINGS: &str = "\
 log.dirs=data
 controller.listener.names=CONTROLLER
-listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,SASL_SSL:SASL_SSL,SSL:SSL
+listener.security.protocol.map=CONTROLLER:PLAINTEXT,REPLICATION:PLAINTEXT,PLAINTEXT:PLAINTEXT,SASL_SSL:SASL_SSL,SSL:SSL
 ssl.keystore.type=PEM
 ssl.keystore.location=keystore.pem
 ssl.truststore.type=PEM
@@ -50,6 +50,11 @@ num.network.threads=1
 num.io.threads=2
 background.threads=2
 ";
+/// The settings of a broker whose replication can be cut. A follower that is behind soon stops counting as in sync.
+const PROXIED_SETTINGS: &str = "\
+inter.broker.listener.name=REPLICATION
+replica.lag.time.max.ms=2000
+";
 
 #[derive(Debug)]
 pub(super) struct Broker {
@@ -57,12 +62,20 @@ pub(super) struct Broker {
     pub(super) plain_port: u16,
     pub(super) sasl_port: u16,
     pub(super) ssl_port: u16,
+    /// The proxy through which the other broker replicates this broker's partitions, if there is one.
+    pub(super) replication: Option<FaultProxy>,
 }
 
 impl Broker {
     /// Formats the storage of broker `id` out of `brokers`, and starts the broker without waiting for it. Broker 1 is
     /// also the controller.
-    pub(super) fn spawn(id: i32, brokers: i32, controller_port: u16, tls: &TestCertificates) -> Broker {
+    pub(super) fn spawn(
+        id: i32,
+        brokers: i32,
+        controller_port: u16,
+        tls: &TestCertificates,
+        has_proxy: bool,
+    ) -> Broker {
         let class_path = env::var(VARIABLE).unwrap_or_else(|_| {
             panic!("set {VARIABLE} to Kafka's class path; `cargo xtask kafka` downloads Kafka and prints the path")
         });
@@ -73,10 +86,18 @@ impl Broker {
             1 => ("broker,controller", format!(",CONTROLLER://127.0.0.1:{controller_port}")),
             _ => ("broker", String::new()),
         };
+        let mut listeners =
+            format!("PLAINTEXT://127.0.0.1:{plain_port},SASL_SSL://127.0.0.1:{sasl_port},SSL://127.0.0.1:{ssl_port}");
+        let (mut replication, mut proxied) = (None, String::new());
+        if has_proxy {
+            let port = free_port();
+            let address = replication.insert(FaultProxy::start(port)).address;
+            proxied = format!("{PROXIED_SETTINGS}advertised.listeners={listeners},REPLICATION://{address}\n");
+            listeners = format!("{listeners},REPLICATION://127.0.0.1:{port}");
+        }
         let settings = format!(
             "{SETTINGS}node.id={id}\nprocess.roles={roles}\ncontroller.quorum.voters=1@127.0.0.1:{controller_port}\n\
-             listeners=PLAINTEXT://127.0.0.1:{plain_port},SASL_SSL://127.0.0.1:{sasl_port},\
-             SSL://127.0.0.1:{ssl_port}{controller}\n\
+             listeners={listeners}{controller}\n{proxied}\
              offsets.topic.replication.factor={brokers}\ntransaction.state.log.replication.factor={brokers}\n\
              listener.name.sasl_ssl.plain.sasl.jaas.config=\
              org.apache.kafka.common.security.plain.PlainLoginModule required user_{USER}=\"{PASSWORD}\";\n\
@@ -95,7 +116,7 @@ impl Broker {
         let output = format.current_dir(daemon.dir()).output().expect("Java is installed");
         assert!(output.status.success(), "cannot format Kafka's storage: {output:?}");
         daemon.spawn();
-        Broker { daemon, plain_port, sasl_port, ssl_port }
+        Broker { daemon, plain_port, sasl_port, ssl_port, replication }
     }
 
     pub(super) fn wait_until_started(&self) {

@@ -1,10 +1,14 @@
 //! Tracks a flow's offsets in the partitions of a Kafka topic.
+//!
+//! An offset alone does not identify a message, because a replica that becomes the leader with a shorter log reuses
+//! offsets. Each election starts a new *leader epoch*, and each batch names the epoch in which it was written. The flow
+//! stores that epoch, and asks a later leader where the epoch ends in its log (KIP-320).
 
 use std::{cmp::Ordering, collections::BTreeMap, fmt, ops::Range};
 
 use serde::{Deserialize, Serialize};
 
-use super::{BrokerLoss, direction, named_start, position_lost};
+use super::{BrokerLoss, MAX_BROKER_POSITION_BYTES, direction, named_start, position_lost};
 use crate::flow::{
     Reason,
     reason::Code,
@@ -25,6 +29,26 @@ pub struct TopicState {
     pub id: Option<String>,
     /// The offsets that can be read in each of the flow's partitions.
     pub offsets: BTreeMap<i32, Range<i64>>,
+    /// The epochs of each partition whose leader reports them.
+    pub epochs: BTreeMap<i32, LeaderEpochs>,
+}
+
+/// What the leader of a partition reports about its epochs.
+#[derive(Clone, Copy, Debug)]
+pub struct LeaderEpochs {
+    /// The leader's own epoch.
+    pub current: i32,
+    /// The response for [`TopicPosition::epoch_to_check`], if there is such an epoch and the leader can locate it.
+    pub checked: Option<EpochEnd>,
+}
+
+/// The end of an epoch in a leader's log.
+#[derive(Clone, Copy, Debug)]
+pub struct EpochEnd {
+    /// The requested epoch, or the latest earlier one if the log has nothing from the requested epoch.
+    pub epoch: i32,
+    /// The offset after the epoch's last message.
+    pub offset: i64,
 }
 
 /// A position in a topic. It is stored as JSON.
@@ -35,7 +59,14 @@ pub struct TopicPosition {
     /// See [`TopicState::id`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     id: Option<String>,
+    /// The latest known leader epoch of a partition, and the offset at which the flow entered that epoch. The offsets
+    /// from there to `next` were written in that epoch. Release 0.3.0 ignores this field, and does not write it back.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    epochs: BTreeMap<i32, (i32, i64)>,
 }
+
+/// The position after a loss, with the loss's [`BrokerLoss::detail`] and [`BrokerLoss::count`].
+type Correction = (TopicPosition, String, Option<u64>);
 
 /// Returns the partitions that a flow reads, in a topic that has `count` of them.
 ///
@@ -52,6 +83,10 @@ pub fn partitions(source: &KafkaSource, count: i32) -> Result<Vec<i32>, Reason> 
 }
 
 impl TopicPosition {
+    fn without_epochs(next: BTreeMap<i32, i64>, id: Option<String>) -> TopicPosition {
+        TopicPosition { next, id, epochs: BTreeMap::new() }
+    }
+
     /// Parses the stored form, or a list such as `0:1207,1:88`.
     pub fn parse(text: &str) -> Option<TopicPosition> {
         let pair = |pair: &str| {
@@ -59,10 +94,12 @@ impl TopicPosition {
             Some((partition.trim().parse().ok()?, offset.trim().parse().ok()?))
         };
         let position = match is_list(text) {
-            true => TopicPosition { next: text.split(',').map(pair).collect::<Option<_>>()?, id: None },
+            true => TopicPosition::without_epochs(text.split(',').map(pair).collect::<Option<_>>()?, None),
             false => serde_json::from_str(text).ok()?,
         };
-        position.next.iter().all(|(partition, offset)| *partition >= 0 && *offset >= 0).then_some(position)
+        let is_valid = position.next.iter().all(|(partition, offset)| *partition >= 0 && *offset >= 0)
+            && position.epochs.values().all(|(epoch, entered)| *epoch >= 0 && *entered >= 0);
+        is_valid.then_some(position)
     }
 
     /// Returns the position from which a flow continues in the topic.
@@ -73,7 +110,7 @@ impl TopicPosition {
         if let Some(start) = stored.map_or(Some(source.start), named_start) {
             let first = |offsets: &Range<i64>| if start == BrokerStart::Latest { offsets.end } else { offsets.start };
             let next = topic.offsets.iter().map(|(partition, offsets)| (*partition, first(offsets))).collect();
-            return Ok(TopicPosition { next, id: topic.id.clone() });
+            return Ok(TopicPosition::without_epochs(next, topic.id.clone()));
         }
         let parsed = TopicPosition::covering(stored.unwrap_or_default(), topic.offsets.keys().copied());
         let mut position = parsed.map_err(|problem| position_lost(format!("the position {problem}")))?;
@@ -111,39 +148,95 @@ impl TopicPosition {
         Ok(())
     }
 
-    /// Moves over the offsets that retention has deleted. Call this only when no fetched message is waiting.
+    /// Returns the epoch whose end must be requested from a leader with the epoch `current`, if an election has taken
+    /// place since then.
+    pub fn epoch_to_check(&self, partition: i32, current: i32) -> Option<i32> {
+        self.epochs.get(&partition).map(|(epoch, _)| *epoch).filter(|epoch| *epoch < current)
+    }
+
+    /// Moves to offsets from which the leaders' logs can be read, and returns the loss that has made this necessary.
+    /// Call this until it returns `None`, and only when no fetched message is waiting.
     ///
     /// # Errors
-    /// Fails without moving if there are such offsets, and the source has `on_gap: stop`.
-    pub fn skip_deleted(&mut self, source: &KafkaSource, topic: &TopicState) -> Result<Option<BrokerLoss>, Reason> {
+    /// Fails without moving if there is a loss, and the source has `on_gap: stop`.
+    pub fn reconcile(&mut self, source: &KafkaSource, topic: &TopicState) -> Result<Option<BrokerLoss>, Reason> {
+        let Some((after, detail, count)) =
+            self.rewind_truncated(source, topic).or_else(|| self.skip_deleted(source, topic))
+        else {
+            self.adopt_current_epochs(topic);
+            return Ok(None);
+        };
+        let (position_before, position_after) = (Some(self.to_string()), Some(after.to_string()));
+        let loss = BrokerLoss { detail, count, position_before, position_after }.allowed_by(source.on_gap)?;
+        *self = after;
+        Ok(Some(loss))
+    }
+
+    /// Returns the offset from which the leader's log differs from what the flow has passed, if there is one.
+    fn divergence(&self, partition: i32, leader: &LeaderEpochs) -> Option<i64> {
+        let (epoch, end) = (self.epoch_to_check(partition, leader.current)?, leader.checked?);
+        let (next, (_, entered)) = (*self.next.get(&partition)?, *self.epochs.get(&partition)?);
+        // A leader that has missed the entire epoch may have older messages at its offsets, which the flow has not read.
+        let common = if end.epoch < epoch { end.offset.min(entered) } else { end.offset };
+        (common < next).then_some(common)
+    }
+
+    fn rewind_truncated(&self, source: &KafkaSource, topic: &TopicState) -> Option<Correction> {
+        let (mut after, mut ranges) = (self.clone(), Vec::new());
+        for (partition, leader) in &topic.epochs {
+            if let Some(common) = self.divergence(*partition, leader) {
+                ranges.push(format!("{common} to {} of partition {partition}", self.next[partition] - 1));
+                after.next.insert(*partition, common);
+                after.epochs.insert(*partition, (leader.current, common));
+            }
+        }
+        let detail = format!(
+            "topic {} was truncated in a leader election, and has lost the offsets {}, which the flow had passed, and \
+             any later ones; other messages now use these offsets",
+            source.topic,
+            listed(ranges)?
+        );
+        // Only the former leader knew how many messages the flow had not read yet.
+        Some((after, detail, None))
+    }
+
+    fn skip_deleted(&self, source: &KafkaSource, topic: &TopicState) -> Option<Correction> {
         let (mut after, mut ranges, mut count) = (self.clone(), Vec::new(), 0_u64);
         for (partition, offsets) in &topic.offsets {
             if let Some(next) = after.next.get_mut(partition).filter(|next| **next < offsets.start) {
                 ranges.push(format!("{next} to {} of partition {partition}", offsets.start - 1));
                 count = count.saturating_add(offsets.start.abs_diff(*next));
                 *next = offsets.start;
+                // The epoch may end before the new offset, which would look like a truncation.
+                after.epochs.remove(partition);
             }
         }
-        if ranges.is_empty() {
-            return Ok(None);
+        let detail =
+            format!("topic {} deleted the offsets {} before the flow read them", source.topic, listed(ranges)?);
+        Some((after, detail, Some(count)))
+    }
+
+    /// Gives an epoch to each offset that the flow has not reached by reading, for example after a seek. The current
+    /// epoch cannot end before an offset that the log already has.
+    fn adopt_current_epochs(&mut self, topic: &TopicState) {
+        for (partition, leader) in &topic.epochs {
+            if let Some((next, offsets)) = self.next.get(partition).zip(topic.offsets.get(partition))
+                && (1..=offsets.end).contains(next)
+            {
+                self.epochs.entry(*partition).or_insert((leader.current, *next));
+            }
         }
-        if ranges.len() > MAX_LISTED_PARTITIONS {
-            let more = ranges.split_off(MAX_LISTED_PARTITIONS).len();
-            ranges.push(format!("and those of {more} more partitions"));
+    }
+
+    /// Notes the leader epoch of a batch that ends at the offset `last`, before the flow advances over its messages. A
+    /// negative epoch means that the batch has none.
+    pub fn enter_batch(&mut self, partition: i32, epoch: i32, last: i64) {
+        let Some(next) = self.next.get(&partition).copied().filter(|next| *next <= last) else { return };
+        if epoch < 0 {
+            self.epochs.remove(&partition);
+        } else if self.epochs.get(&partition).is_none_or(|(known, _)| *known != epoch) {
+            self.epochs.insert(partition, (epoch, next));
         }
-        let loss = BrokerLoss {
-            detail: format!(
-                "topic {} deleted the offsets {} before the flow read them",
-                source.topic,
-                ranges.join(", ")
-            ),
-            count: Some(count),
-            position_before: Some(self.to_string()),
-            position_after: Some(after.to_string()),
-        };
-        let loss = loss.allowed_by(source.on_gap)?;
-        *self = after;
-        Ok(Some(loss))
     }
 
     /// Moves a partition forward to `next`. Returns false if it was there already.
@@ -151,15 +244,16 @@ impl TopicPosition {
         self.next.get_mut(&partition).filter(|known| **known < next).map(|known| *known = next).is_some()
     }
 
-    /// Checks that retention explains why a broker has rejected the offset of a partition. `topic` must be newer than
-    /// that rejection.
+    /// Checks that retention or an election explains why a broker has rejected the offset of a partition. `topic` must
+    /// be newer than that rejection.
     ///
     /// # Errors
     /// Fails with `position_lost` if the offset was beyond the partition's end.
     pub fn check_rejected(&self, source: &KafkaSource, partition: i32, topic: &TopicState) -> Result<(), Reason> {
         let (name, next) = (&source.topic, self.next.get(&partition).copied().unwrap_or(0));
         let offsets = topic.offsets.get(&partition).cloned().unwrap_or_default();
-        if next < offsets.start {
+        let divergence = topic.epochs.get(&partition).and_then(|leader| self.divergence(partition, leader));
+        if next < offsets.start || divergence.is_some() {
             return Ok(());
         }
         Err(position_lost(format!(
@@ -178,13 +272,27 @@ impl TopicPosition {
     }
 }
 
+/// Joins the descriptions of ranges of offsets. Returns `None` if there are none.
+fn listed(mut ranges: Vec<String>) -> Option<String> {
+    if ranges.len() > MAX_LISTED_PARTITIONS {
+        let more = ranges.split_off(MAX_LISTED_PARTITIONS).len();
+        ranges.push(format!("and those of {more} more partitions"));
+    }
+    (!ranges.is_empty()).then(|| ranges.join(", "))
+}
+
 fn is_list(text: &str) -> bool {
     !text.trim_start().starts_with('{')
 }
 
 impl fmt::Display for TopicPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&serde_json::to_string(self).map_err(|_| fmt::Error)?)
+        let mut text = serde_json::to_string(self);
+        // Checkpoints and seeks rely on this limit. The offsets alone always fit.
+        if text.as_ref().is_ok_and(|text| text.len() > MAX_BROKER_POSITION_BYTES) {
+            text = serde_json::to_string(&TopicPosition::without_epochs(self.next.clone(), self.id.clone()));
+        }
+        f.write_str(&text.map_err(|_| fmt::Error)?)
     }
 }
 

@@ -19,7 +19,7 @@ pub const LOSS_WARNING_PERIOD: Duration = Duration::from_secs(600);
 /// Maximum size of a position that a user can give for a broker, in bytes.
 pub const MAX_BROKER_POSITION_BYTES: usize = 64 * 1024;
 
-/// Messages that a broker no longer has, and that the flow has not read.
+/// Messages that a broker no longer has, and that the flow may not have read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BrokerLoss {
     /// Describes which messages are missing, and why.

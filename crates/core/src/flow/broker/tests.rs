@@ -3,7 +3,7 @@ use std::cmp::Ordering;
 use proptest::prelude::*;
 use serde_json::{from_value, json};
 
-use super::{kafka::*, mqtt::*, nats::*};
+use super::{MAX_BROKER_POSITION_BYTES, kafka::*, mqtt::*, nats::*};
 use crate::flow::{
     reason::Code,
     spec::{BrokerStart, KafkaSource, MqttSource, NatsSource, OnGap, SourceSettings},
@@ -28,7 +28,27 @@ fn stream(created: u64, first: u64, last: u64) -> StreamState {
 }
 
 fn topic(id: &str, offsets: &[(i64, i64)]) -> TopicState {
-    TopicState { id: Some(id.to_owned()), offsets: (0..).zip(offsets.iter().map(|(from, to)| *from..*to)).collect() }
+    let offsets = (0..).zip(offsets.iter().map(|(from, to)| *from..*to)).collect();
+    TopicState { id: Some(id.to_owned()), offsets, epochs: [].into() }
+}
+
+/// Returns a topic with one partition, whose leader has the epoch `current` and reports the end of an earlier epoch.
+fn elected(offsets: (i64, i64), current: i32, checked: Option<(i32, i64)>) -> TopicState {
+    let checked = checked.map(|(epoch, offset)| EpochEnd { epoch, offset });
+    TopicState { epochs: [(0, LeaderEpochs { current, checked })].into(), ..topic("a", &[offsets]) }
+}
+
+/// Returns the stored form of a position in one partition.
+fn in_epoch(next: i64, epoch: i32, entered: i64) -> String {
+    format!(r#"{{"next":{{"0":{next}}},"id":"a","epochs":{{"0":[{epoch},{entered}]}}}}"#)
+}
+
+/// Returns the position from which a flow continues, and the count of each loss on the way there.
+fn reconciled(stored: &str, state: &TopicState) -> (String, Vec<Option<u64>>) {
+    let mut position = TopicPosition::resume(&kafka(), Some(stored), state).unwrap();
+    let losses = std::iter::from_fn(|| position.reconcile(&kafka(), state).unwrap());
+    let counts = losses.take(9).map(|loss| loss.count).collect();
+    (position.to_string(), counts)
 }
 
 proptest! {
@@ -53,7 +73,7 @@ proptest! {
 
             let state = topic("a", &[(deleted as i64, published as i64)]);
             let mut at = TopicPosition::resume(&kafka(), Some(&of_kafka.0), &state).unwrap();
-            of_kafka.2 += at.skip_deleted(&kafka(), &state).unwrap().map_or(0, |loss| loss.count.unwrap());
+            of_kafka.2 += at.reconcile(&kafka(), &state).unwrap().map_or(0, |loss| loss.count.unwrap());
             let delivered = at.next[&0] as u64 + 1..=published;
             of_kafka.1.extend(delivered.filter(|next| at.advance(0, *next as i64)).take(reads));
             of_kafka.0 = at.to_string();
@@ -120,6 +140,92 @@ fn a_new_partition_is_read_from_its_start_and_another_topic_is_refused() {
     assert_eq!(position.check_rejected(&source, 0, &topic("a", &[(10, 30)])), Ok(()));
     let error = TopicPosition::resume(&source, Some(&stored), &topic("b", &[(0, 99)])).unwrap_err();
     assert_eq!(error.code, Code::PositionLost);
+}
+
+#[test]
+fn a_truncated_partition_is_read_again_from_the_point_of_divergence() {
+    for (end, checked, common) in [
+        (250, (3, 70), 70),
+        // The new log is still shorter than the position.
+        (70, (3, 70), 70),
+        // The new leader has missed all of epoch 3, and perhaps the end of epoch 2.
+        (250, (2, 50), 50),
+        (250, (2, 20), 20),
+        // The new leader has messages from epoch 2 that the former leader never had.
+        (250, (2, 55), 50),
+        (250, (2, 200), 50),
+    ] {
+        let found = reconciled(&in_epoch(100, 3, 50), &elected((0, end), 4, Some(checked)));
+        assert_eq!(found, (in_epoch(common, 4, common), vec![None]), "{checked:?}");
+    }
+    let also_deleted = reconciled(&in_epoch(100, 3, 50), &elected((60, 250), 4, Some((2, 65))));
+    assert_eq!(also_deleted, (in_epoch(60, 4, 60), vec![None, Some(10)]));
+}
+
+#[test]
+fn a_truncation_stops_a_flow_with_on_gap_stop_and_keeps_its_position() {
+    let (source, state) = (KafkaSource { on_gap: OnGap::Stop, ..kafka() }, elected((0, 70), 4, Some((3, 70))));
+    let mut position = TopicPosition::parse(&in_epoch(100, 3, 50)).unwrap();
+    assert_eq!(position.check_rejected(&source, 0, &state), Ok(()));
+    let error = position.reconcile(&source, &state).unwrap_err();
+    assert!(error.code == Code::PositionLost && error.detail.contains("70 to 99 of partition 0"), "{error:?}");
+    assert_eq!(position.to_string(), in_epoch(100, 3, 50));
+}
+
+#[test]
+fn an_election_is_no_loss_unless_the_leader_reports_one() {
+    for (entered, state) in [
+        (50, elected((0, 250), 4, Some((3, 100)))),
+        (50, elected((0, 250), 4, Some((3, 180)))),
+        // No message was written in epoch 3, so the leader does not know it.
+        (100, elected((0, 250), 4, Some((1, 100)))),
+        (50, elected((0, 250), 4, None)),
+        (50, topic("a", &[(0, 250)])),
+    ] {
+        let stored = in_epoch(100, 3, entered);
+        assert_eq!(reconciled(&stored, &state), (stored, vec![]), "{state:?}");
+    }
+    let position = TopicPosition::parse(&in_epoch(100, 3, 50)).unwrap();
+    assert_eq!([-1, 3, 4].map(|current| position.epoch_to_check(0, current)), [None, None, Some(3)]);
+}
+
+#[test]
+fn an_offset_that_was_not_reached_by_reading_gets_the_current_epoch() {
+    let state = elected((0, 100), 4, None);
+    for stored in ["latest", "0:100", r#"{"next":{"0":100},"id":"a"}"#] {
+        assert_eq!(reconciled(stored, &state), (in_epoch(100, 4, 100), vec![]), "{stored}");
+    }
+    assert_eq!(reconciled("0:101", &state).0, r#"{"next":{"0":101},"id":"a"}"#);
+    let after_retention = reconciled(&in_epoch(10, 3, 0), &elected((80, 100), 4, Some((3, 80))));
+    assert_eq!(after_retention, (in_epoch(80, 4, 80), vec![Some(70)]));
+}
+
+#[test]
+fn the_position_has_the_epoch_of_the_last_batch() {
+    let mut position = TopicPosition::parse(&in_epoch(10, 4, 10)).unwrap();
+    let mut read = |epoch, last| {
+        position.enter_batch(0, epoch, last);
+        position.advance(0, last + 1);
+        position.to_string()
+    };
+    assert_eq!(read(1, 9), in_epoch(10, 4, 10));
+    assert_eq!(read(2, 19), in_epoch(20, 2, 10));
+    assert_eq!(read(2, 29), in_epoch(30, 2, 10));
+    assert_eq!(read(4, 30), in_epoch(31, 4, 30));
+    assert_eq!(read(-1, 39), r#"{"next":{"0":40},"id":"a"}"#);
+}
+
+#[test]
+fn a_position_omits_its_epochs_if_they_would_make_it_too_long() {
+    const OFFSET: i64 = 1_000_000_000_000;
+    for (count, has_epochs) in [(1_200, true), (2_000, false)] {
+        let state = topic("a", &vec![(OFFSET, OFFSET); count]);
+        let mut position = TopicPosition::resume(&kafka(), None, &state).unwrap();
+        state.offsets.keys().for_each(|partition| position.enter_batch(*partition, 1_000, OFFSET));
+        let text = position.to_string();
+        assert!(text.len() <= MAX_BROKER_POSITION_BYTES);
+        assert_eq!((text.contains("epochs"), TopicPosition::parse(&text).unwrap().next), (has_epochs, position.next));
+    }
 }
 
 #[test]

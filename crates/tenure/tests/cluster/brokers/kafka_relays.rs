@@ -25,9 +25,9 @@ fn advertised(port: u16) -> Vec<u8> {
     [&b"127.0.0.1"[..], &u32::from(port).to_be_bytes()].concat()
 }
 
-/// Starts a relay for a single broker. `newest` has the key and the newest version of each request that it limits.
+/// Starts a relay for broker 1. `newest` has the key and the newest version of each request that it limits.
 /// `edit_fetch` may change each response to `Fetch`.
-fn relay(
+pub(super) fn relay(
     cluster: &KafkaCluster,
     newest: Vec<(u8, u8)>,
     edit_fetch: impl Fn(&mut Vec<u8>) + Send + Sync + 'static,
@@ -74,7 +74,7 @@ async fn a_broker_with_only_old_request_versions_is_read_and_resumed() {
         stores(&node, 1..=50).await;
         while_suspended(&node, || feed.publish(messages(51..=60)));
         stores(&node, 1..=60).await;
-        assert_eq!(node.select("position", "tenure_flow_fence"), [r#"{"next":{"0":60}}"#]);
+        assert_eq!(node.select("position", "tenure_flow_fence"), [r#"{"next":{"0":60},"epochs":{"0":[0,0]}}"#]);
     }
 }
 

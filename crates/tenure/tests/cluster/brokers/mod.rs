@@ -19,6 +19,7 @@ mod commands;
 mod failover;
 mod http_sink;
 mod kafka;
+mod kafka_elections;
 mod kafka_relays;
 mod logins;
 mod losses;

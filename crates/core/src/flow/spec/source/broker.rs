@@ -26,7 +26,7 @@ pub enum BrokerStart {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OnGap {
-    /// Record the gap, report the reason `gap`, and continue with the oldest remaining message.
+    /// Record the gap, report the reason `gap`, and continue with the oldest message that the flow has not read.
     #[default]
     Continue,
     /// Stop with the reason `position_lost`, and wait for an operator.

@@ -43,7 +43,8 @@ pub struct KafkaSource {
     /// Where to start if the flow has no stored position. Default: `earliest`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub start: BrokerStart,
-    /// What to do if the broker has deleted messages that the flow has not read. Default: `continue`.
+    /// What to do if the broker has deleted messages that the flow has not read, or has truncated a partition in a
+    /// leader election. Default: `continue`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub on_gap: OnGap,
     /// Whether to encrypt the connections with TLS, and verify the brokers' certificates. Default: `false`.

@@ -1,0 +1,79 @@
+//! Clean and unclean leader elections in a real Kafka cluster.
+
+use serde_json::{Value, json};
+use tenure_testbed::kafka::KafkaCluster;
+
+use super::{has_reason, kafka_relays::relay, messages, reading, stores, succeeds};
+use crate::support::node::{Node, flow};
+
+/// The key of the request, and its newest version that consumers may not send.
+const OLD_OFFSET_FOR_LEADER_EPOCH: (u8, u8) = (23, 2);
+const TRUNCATED: &str = "has lost the offsets 50 to 99 of partition 0";
+
+fn document(brokers: &[String], topic: &str, on_gap: &str) -> Value {
+    let source = json!({ "kafka": { "brokers": brokers, "topic": topic, "on_gap": on_gap } });
+    flow(source, json!({}), json!({ "seq": "/seq" }))
+}
+
+/// Asserts that the flow stores the messages of both leaders, and records the truncation once.
+async fn continues_after_truncation(node: &Node) {
+    node.until("the last message is stored", async || node.select("max(seq)", "t") == ["300"]).await;
+    stores(node, 1..=300).await;
+    let rejected = node.rejected();
+    assert!(matches!(&rejected[..], [it] if it.starts_with("gap: ") && it.contains(TRUNCATED)), "{rejected:?}");
+    let losses = || node.select("records", "tenure_gaps WHERE reason = 'gap'");
+    node.until("the ledger has the loss", async || !losses().is_empty()).await;
+    assert_eq!(losses(), ["unknown"]);
+    let history = succeeds(node, "flow history f");
+    assert!(!history.contains("replayed"), "{history}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unclean_election_follows_on_gap_and_a_clean_election_is_no_gap() {
+    let cluster = KafkaCluster::start_with_replication_proxies();
+    cluster.create_topic("unclean", 1, &[("unclean.leader.election.enable", "true")]);
+    cluster.create_topic("clean", 1, &[]);
+    cluster.publish("unclean", 0, messages(1..=50));
+    cluster.publish("clean", 0, messages(1..=50));
+    cluster.cut_replication(&["unclean", "clean"]);
+    // Only broker 2 gets these messages. The other topic gets none, so its follower stays in sync.
+    cluster.publish("unclean", 0, messages(51..=100));
+
+    let (brokers, old_broker) = (cluster.brokers(), relay(&cluster, vec![OLD_OFFSET_FOR_LEADER_EPOCH], |_| ()));
+    let continuing = reading(&document(&brokers, "unclean", "continue")).await;
+    let stopping = reading(&document(&brokers, "unclean", "stop")).await;
+    let connected = reading(&document(&brokers, "unclean", "continue")).await;
+    let clean = reading(&document(&brokers, "clean", "stop")).await;
+    let unchecked = reading(&document(&[old_broker.address.to_string()], "clean", "stop")).await;
+    for (node, last) in [(&continuing, 100), (&stopping, 100), (&connected, 100), (&clean, 50), (&unchecked, 50)] {
+        stores(node, 1..=last).await;
+    }
+
+    // When these two flows resume, the new log is longer than the old one, so their offset alone looks valid.
+    for node in [&continuing, &stopping] {
+        succeeds(node, "flow suspend f");
+    }
+    cluster.stop_broker(2);
+    cluster.wait_for_leaders("unclean", &[1]);
+    cluster.wait_for_leaders("clean", &[1]);
+    cluster.publish("unclean", 0, messages(101..=300));
+    cluster.publish("clean", 0, messages(51..=60));
+    for node in [&continuing, &stopping] {
+        succeeds(node, "flow resume f");
+    }
+
+    continues_after_truncation(&continuing).await;
+    assert!(has_reason(&continuing, "gap").await.contains(TRUNCATED));
+    continues_after_truncation(&connected).await;
+
+    let detail = has_reason(&stopping, "position_lost").await;
+    assert!(detail.contains(TRUNCATED) && detail.contains("on_gap: continue"), "{detail}");
+    stores(&stopping, 1..=100).await;
+    stopping.apply(&document(&brokers, "unclean", "continue")).await;
+    continues_after_truncation(&stopping).await;
+
+    for node in [&clean, &unchecked] {
+        stores(node, 1..=60).await;
+        assert_eq!(node.rejected(), [""; 0]);
+    }
+}
