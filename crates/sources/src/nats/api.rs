@@ -66,6 +66,8 @@ pub(super) struct ConsumerInfo {
     pub(super) name: String,
     pub(super) num_pending: u64,
     pub(super) config: ConsumerLimits,
+    /// The leader in here is the server that the consumer is on.
+    cluster: Option<StreamCluster>,
 }
 
 #[derive(Deserialize)]
@@ -97,6 +99,14 @@ pub(super) fn parse<T: DeserializeOwned>(response: &NatsMessage, stream: &str) -
 }
 
 impl StreamInfo {
+    /// True if the stream has several replicas, and the consumer is not known to be on their leader.
+    pub(super) fn may_be_ahead_of(&self, consumer: &ConsumerInfo) -> bool {
+        self.cluster.as_ref().is_some_and(|stream| {
+            stream.replicas.as_ref().is_some_and(|others| !others.is_empty())
+                && consumer.cluster.as_ref().is_none_or(|it| it.leader != stream.leader)
+        })
+    }
+
     /// Fails unless the stream's leader has responded. During an election another replica may respond, and its state
     /// can be far behind.
     pub(super) fn state(&self) -> Result<StreamState, Reason> {

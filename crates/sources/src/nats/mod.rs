@@ -9,7 +9,11 @@ mod reader;
 use std::{future::poll_fn, time::Duration};
 
 use serde_json::json;
-use tenure_core::flow::{Reason, broker::nats::StreamPosition, spec::NatsSource};
+use tenure_core::flow::{
+    Reason,
+    broker::nats::{ReplicaProgress, StreamPosition},
+    spec::NatsSource,
+};
 use tenure_net::transcript::{Transmission, report};
 
 use self::{
@@ -59,7 +63,8 @@ pub(crate) async fn open(mut opening: BrokerOpening) -> Result<Box<dyn BrokerSou
     });
     let body = json!({ "stream_name": stream, "config": config }).to_string();
     let consumer = create_consumer(&mut connection, source, body).await?;
-    Ok(Box::new(NatsReader::new(connection, source.clone(), consumer, position, state.first.sequence)))
+    let replica = info.may_be_ahead_of(&consumer).then_some(ReplicaProgress::new(state.last.sequence));
+    Ok(Box::new(NatsReader::new(connection, source.clone(), consumer, replica, position, state.first.sequence)))
 }
 
 /// Creates the consumer that `body` describes. The request's subject has the consumer's name and filter if possible,

@@ -13,7 +13,7 @@ use tenure_core::flow::{
     Reason,
     broker::{
         BrokerLoss,
-        nats::{StreamMessageId, StreamPosition},
+        nats::{ReplicaProgress, StreamMessageId, StreamPosition},
     },
     reason::Code,
     spec::NatsSource,
@@ -52,6 +52,8 @@ pub(super) struct NatsReader {
     connection: NatsConnection,
     source: NatsSource,
     consumer: ConsumerInfo,
+    /// Present if the consumer's replica may be behind the stream's leader.
+    replica: Option<ReplicaProgress>,
     position: StreamPosition,
     queue: VecDeque<Queued>,
     queued_bytes: usize,
@@ -79,6 +81,7 @@ impl NatsReader {
         connection: NatsConnection,
         source: NatsSource,
         consumer: ConsumerInfo,
+        replica: Option<ReplicaProgress>,
         position: StreamPosition,
         first_sequence: u64,
     ) -> NatsReader {
@@ -86,6 +89,7 @@ impl NatsReader {
             connection,
             source,
             consumer,
+            replica,
             position,
             // This entry reports deleted messages even if no message follows them.
             queue: [Queued::Passed(first_sequence.saturating_sub(1))].into(),
@@ -184,6 +188,11 @@ impl NatsReader {
                     message.number("Nats-Last-Consumer").zip(message.number("Nats-Last-Stream"))
                 {
                     self.check_count(count)?;
+                    if self.replica.as_mut().is_some_and(|replica| replica.is_stalled_at(passed)) {
+                        let what =
+                            "is on a replica that is behind and does not catch up; the flow creates a new consumer";
+                        return Err(self.ended(Code::SourceClosed, what));
+                    }
                     self.consumer.num_pending = 0;
                     if self.queue.is_empty() {
                         self.queue.push_back(Queued::Passed(passed));

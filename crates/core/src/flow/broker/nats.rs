@@ -153,6 +153,28 @@ impl StreamPosition {
     }
 }
 
+/// Detects a consumer whose replica is behind the stream's leader and does not catch up.
+#[derive(Clone, Copy, Debug)]
+pub struct ReplicaProgress {
+    /// A sequence that the leader is known to have.
+    expected: u64,
+    /// The sequence in the consumer's previous heartbeat.
+    previous: Option<u64>,
+}
+
+impl ReplicaProgress {
+    /// Starts to watch a consumer that was created when the stream's leader had the sequence `expected`.
+    pub fn new(expected: u64) -> ReplicaProgress {
+        ReplicaProgress { expected, previous: None }
+    }
+
+    /// Notes the heartbeat of a consumer that has nothing to deliver after the sequence `passed`. Returns true if the
+    /// replica lacks messages, and has received none since the previous heartbeat.
+    pub fn is_stalled_at(&mut self, passed: u64) -> bool {
+        self.previous.replace(passed) == Some(passed) && passed < self.expected
+    }
+}
+
 fn other_history(source: &NatsSource, message: StreamMessageId) -> Reason {
     position_lost(format!(
         "sequence {} of stream {} is not the message that the flow read; the stream was recreated or has lost messages",

@@ -118,6 +118,17 @@ fn messages_that_a_lagging_replica_delivers_again_are_skipped() {
 }
 
 #[test]
+fn a_replica_is_stalled_only_if_it_is_behind_and_makes_no_progress() {
+    let stalls = |heartbeats: [u64; 3]| {
+        let mut progress = ReplicaProgress::new(100);
+        heartbeats.map(|passed| progress.is_stalled_at(passed))
+    };
+    assert_eq!(stalls([10, 20, 20]), [false, false, true]);
+    assert_eq!(stalls([10, 100, 100]), [false; 3]);
+    assert_eq!(stalls([120, 120, 120]), [false; 3]);
+}
+
+#[test]
 fn a_jump_in_a_stream_is_a_loss_only_below_its_first_sequence() {
     let filtered = NatsSource { subject: Some("a".into()), ..nats() };
     let mut position = StreamPosition::parse("[10,7]").unwrap();

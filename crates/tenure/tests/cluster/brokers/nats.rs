@@ -76,34 +76,52 @@ async fn new_consumer(node: &Node, cluster: &NatsCluster, known: &mut Vec<String
     consumer
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flow_that_resumes_on_a_lagging_replica_stores_each_message_once() {
+/// Lets a flow store 100 messages, and restarts it until its consumer is on a replica that has only 10 of them.
+async fn resume_on_lagging_replica(node: &Node, cluster: &NatsCluster) -> NatsConsumer {
     /// Each restart has a chance of one in three, so all of them fail in one run out of ten million.
     const MAX_RESTARTS: usize = 40;
 
-    let (cluster, node) = (NatsCluster::start(), Node::start().await);
     let server = cluster.server();
     cluster.create_stream("FEED", &["feed.>"]);
     server.publish("feed.acme", messages(1..=10));
     let source = json!({ "nats": { "url": server.url(), "stream": "FEED" } });
     node.apply(&flow(source, json!({}), json!({ "seq": "/seq" }))).await;
-    stores(&node, 1..=10).await;
+    stores(node, 1..=10).await;
     let mut known = Vec::new();
-    let mut consumer = new_consumer(&node, &cluster, &mut known).await;
+    let mut consumer = new_consumer(node, cluster, &mut known).await;
     let lagging = cluster.followers("FEED").into_iter().find(|name| *name != consumer.server).expect("two followers");
     cluster.hold_back(&lagging);
     server.publish("feed.acme", messages(11..=100));
-    stores(&node, 1..=100).await;
+    stores(node, 1..=100).await;
 
     // The cluster puts each consumer on a random replica.
     while consumer.server != lagging {
         assert!(known.len() <= MAX_RESTARTS, "the cluster has put no consumer on the lagging replica");
-        while_suspended(&node, || ());
-        consumer = new_consumer(&node, &cluster, &mut known).await;
+        while_suspended(node, || ());
+        consumer = new_consumer(node, cluster, &mut known).await;
     }
+    consumer
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flow_leaves_a_replica_that_does_not_catch_up() {
+    let (cluster, node) = (NatsCluster::start(), Node::start().await);
+    resume_on_lagging_replica(&node, &cluster).await;
+    cluster.server().publish("feed.acme", messages(101..=110));
+    node.reports("does not catch up").await;
+    // The new consumer can be on the same replica.
+    cluster.release();
+    stores(&node, 1..=110).await;
+    assert_eq!(node.rejected(), [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flow_that_resumes_on_a_lagging_replica_stores_each_message_once() {
+    let (cluster, node) = (NatsCluster::start(), Node::start().await);
+    let consumer = resume_on_lagging_replica(&node, &cluster).await;
     assert!(consumer.sequence <= 10, "this nats-server has not moved the start back, as 2.9.10 does: {consumer:?}");
 
-    server.publish("feed.acme", messages(101..=110));
+    cluster.server().publish("feed.acme", messages(101..=110));
     cluster.release();
     stores(&node, 1..=110).await;
     assert_eq!(node.rejected(), [""; 0]);
