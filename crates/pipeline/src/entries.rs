@@ -21,6 +21,9 @@ pub(crate) enum FeedEntry<'a> {
     Interrupted(&'a str),
     /// This many frames were dropped, because the backlog was full.
     Dropped(u64),
+    /// The next frame is a CSV header, with this text. Only a backlog has these entries. They let a node find the
+    /// header without the flow's document. The writer ignores them, because it may have a later document.
+    Header(&'a str),
 }
 
 /// Encoded entries in arrival order. Each has a tag, a number and a byte string.
@@ -94,6 +97,7 @@ impl<'a> FeedEntry<'a> {
             FeedEntry::ResponseEnd { is_unchanged } => (9, (*is_unchanged).into(), &[]),
             FeedEntry::Interrupted(detail) => (10, 0, detail.as_bytes()),
             FeedEntry::Dropped(count) => (11, *count, &[]),
+            FeedEntry::Header(text) => (12, 0, text.as_bytes()),
         };
         let mut head = [0; 21];
         let head = postcard::to_slice(&(tag, number, bytes.len()), &mut head).expect("a number has at most 10 bytes");
@@ -122,6 +126,7 @@ impl<'a> FeedEntry<'a> {
             9 => FeedEntry::ResponseEnd { is_unchanged: number != 0 },
             10 => FeedEntry::Interrupted(std::str::from_utf8(bytes).ok()?),
             11 => FeedEntry::Dropped(number),
+            12 => FeedEntry::Header(std::str::from_utf8(bytes).ok()?),
             _ => return None,
         };
         Some((entry, encoded.len() - rest.len()))

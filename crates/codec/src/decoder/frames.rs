@@ -1,5 +1,7 @@
 //! The second step of decoding, which turns frames into rows and rejected records.
 
+use std::sync::Arc;
+
 use encoding_rs::Encoding;
 use tenure_core::flow::{gap::ResumeEvidence, spec::Spec, symptom::Symptom};
 
@@ -102,6 +104,16 @@ impl FrameDecoder {
             Ok(text) => self.records.message(&text, batch),
             Err(error) => self.unreadable(Rejected::new(error, bytes), batch),
         })
+    }
+
+    /// Checks only whether a frame is a header, for a caller that does not need the records. If so, returns the text
+    /// that [`FrameDecoder::context`] has for that header.
+    pub fn follow_header(&mut self, Frame { bytes, defect }: &Frame<'_>) -> Option<Arc<str>> {
+        let rows = &mut self.records.rows;
+        let text = rows.plan.charset.with_declared(self.charset).decode(bytes).ok().filter(|_| defect.is_none())?;
+        let is_header =
+            if rows.awaits_header() { rows.read_header(Some(&text)).is_ok() } else { rows.replace_header(&text) };
+        if is_header { rows.header_text() } else { None }
     }
 
     /// Applies a position that arrived without a record. An empty position clears the feed's position.

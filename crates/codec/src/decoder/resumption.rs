@@ -19,6 +19,18 @@ pub struct ConnectionContext {
     has_moved_on: bool,
 }
 
+impl ConnectionContext {
+    /// Returns the context before a connection's first frame. `charset` is the encoding that the source declared.
+    pub fn at_start(charset: Option<&'static Encoding>) -> ConnectionContext {
+        ConnectionContext { charset: charset.map(|charset| charset.name().into()), ..ConnectionContext::default() }
+    }
+
+    /// Replaces the header with a result of [`FrameDecoder::follow_header`].
+    pub fn set_header(&mut self, text: &str) {
+        self.header = Some(text.into());
+    }
+}
+
 /// The names and values of the parameters that a flow's columns store. They describe the connection, for example by naming
 /// its customer, so they must stay with its records when the document changes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]

@@ -1,6 +1,6 @@
 //! The reader's end of a backlog.
 
-use tenure_codec::decoder::ColumnParams;
+use tenure_codec::decoder::{ColumnParams, FrameDecoder};
 use tenure_core::{
     flow::{
         OnLeaseLoss, Spec,
@@ -28,9 +28,20 @@ pub(crate) struct Appender {
     backlog: HeldBacklog,
     key: StretchKey,
     validity: Validity,
-    /// The entries that the current connection's frames depend on, if the connection began while the backlog was full.
-    withheld: Option<Box<Appending>>,
+    withheld: Option<Box<Withheld>>,
     has_header: bool,
+    /// Recognises the headers of a CSV feed.
+    headers: Option<Box<FrameDecoder>>,
+}
+
+/// Entries that arrived while the backlog was full, and that the current connection's later frames depend on.
+#[derive(Default)]
+struct Withheld {
+    /// The start of the connection, and the first header that was withheld.
+    start: Appending,
+    has_seen_header: bool,
+    /// The latest of the further headers.
+    latest_header: Appending,
 }
 
 /// Entries that arrived together.
@@ -42,10 +53,10 @@ pub(crate) struct Appending {
 }
 
 impl Appending {
-    /// Adds an entry. `arrived` is called for the first one.
-    pub(crate) fn push(&mut self, entry: &FeedEntry<'_>, arrived: impl FnOnce() -> i64) {
+    /// Adds an entry. All entries get the time of arrival of the first one.
+    fn push(&mut self, entry: &FeedEntry<'_>, arrived: i64) {
         if self.entries.is_empty() {
-            self.arrived = arrived();
+            self.arrived = arrived;
             FeedEntry::Arrival(self.arrived).encode(&mut self.entries);
         }
         entry.encode(&mut self.entries);
@@ -73,7 +84,32 @@ impl Appender {
         };
         backlog.flow.lock().insert(Stretch::new(key, state, &backlog.node.0.memory).opened());
         let has_header = matches!(&spec.codec, Codec::Csv(csv) if csv.header);
-        Appender { backlog, key, validity: grant.validity.clone(), withheld: None, has_header }
+        let headers = matches!(spec.codec, Codec::Csv(_)).then(|| Box::new(FrameDecoder::new(spec, None)));
+        Appender { backlog, key, validity: grant.validity.clone(), withheld: None, has_header, headers }
+    }
+
+    /// Recognises further headers by the names that an edited document uses.
+    pub(crate) fn use_document(&mut self, spec: &Spec) {
+        if let Some(headers) = self.headers.as_deref_mut() {
+            let context = headers.context();
+            *headers = FrameDecoder::new(spec, None);
+            headers.resume(&context);
+        }
+    }
+
+    /// Adds the reader's next entry to `new`, and marks it if it is a header.
+    #[inline]
+    pub(crate) fn collect(&mut self, new: &mut Appending, entry: &FeedEntry<'_>, arrived: i64) {
+        match (&mut self.headers, entry) {
+            (Some(headers), FeedEntry::Opened(charset)) => headers.reconnect(*charset),
+            (Some(headers), FeedEntry::Frame(frame)) => {
+                if let Some(text) = headers.follow_header(frame) {
+                    new.push(&FeedEntry::Header(&text), arrived);
+                }
+            }
+            _ => (),
+        }
+        new.push(entry, arrived);
     }
 
     /// Notes that a connection, which was started at this wall-clock time, has opened.
@@ -127,9 +163,13 @@ impl Appender {
             if stretch.is_empty() {
                 stretch.state.head.arrived = new.arrived;
             }
-            for Appending { entries, records, .. } in self.withheld.take().map(|it| *it).into_iter().chain([new]) {
-                stretch.push(entries, records);
+            if let Some(withheld) = self.withheld.take() {
+                let Withheld { start, latest_header, .. } = *withheld;
+                for kept in [start, latest_header].into_iter().filter(|kept| !kept.is_empty()) {
+                    stretch.push(kept.entries, kept.records);
+                }
             }
+            stretch.push(new.entries, new.records);
         } else if let dropped @ 1.. = withhold(&mut self.withheld, &new, self.has_header) {
             stretch.change().dropped += dropped;
             if !flow.has_recent_drop(now) {
@@ -159,15 +199,31 @@ fn possible_overlap(noticed: i64) -> ReaderOverlap {
     ReaderOverlap::PossibleFrom(noticed - TAKEOVER_MARGIN_MICROS)
 }
 
-/// Saves the start of a connection and its header row from entries that are dropped. Returns the number of other frames.
-fn withhold(withheld: &mut Option<Box<Appending>>, new: &Appending, has_header: bool) -> u64 {
-    let mut dropped = new.records;
+/// Saves the start of a connection and its header rows from entries that are dropped. Returns the number of frames that
+/// are lost.
+fn withhold(withheld: &mut Option<Box<Withheld>>, new: &Appending, has_header: bool) -> u64 {
+    let (mut dropped, mut header) = (new.records, None);
     for (entry, _) in FeedEntry::all(&new.entries) {
-        match (&entry, &mut *withheld) {
-            (FeedEntry::Opened(_), _) => withheld.insert(Box::default()).push(&entry, || new.arrived),
-            (FeedEntry::Frame(_), Some(start)) if has_header && start.records == 0 => {
-                start.push(&entry, || new.arrived);
-                dropped -= 1;
+        match entry {
+            FeedEntry::Opened(_) => withheld.insert(Box::default()).start.push(&entry, new.arrived),
+            FeedEntry::Header(text) => header = Some(text),
+            FeedEntry::Frame(_) => {
+                if let Some(text) = header.take() {
+                    let withheld = withheld.get_or_insert_default();
+                    let kept = if std::mem::replace(&mut withheld.has_seen_header, true) {
+                        dropped += std::mem::take(&mut withheld.latest_header).records;
+                        &mut withheld.latest_header
+                    } else {
+                        &mut withheld.start
+                    };
+                    kept.push(&FeedEntry::Header(text), new.arrived);
+                    kept.push(&entry, new.arrived);
+                    dropped -= 1;
+                } else if let Some(withheld) = withheld.as_mut().filter(|it| has_header && it.start.records == 0) {
+                    // A corrected document may recognise the first line as the header.
+                    withheld.start.push(&entry, new.arrived);
+                    dropped -= 1;
+                }
             }
             _ => (),
         }

@@ -102,7 +102,7 @@ impl FlowBacklog {
             if overlap != stretch.state.overlap {
                 stretch.change().overlap = overlap;
             }
-            // A parcel's sender does not know the header and the position at which the previous parcel ends.
+            // A parcel's sender does not know the position at which the previous parcel ends.
             if let Some((reader, end)) = inherited.as_deref()
                 && (*reader, end.offset) == (stretch.key.reader, stretch.state.head.offset)
                 && *end != stretch.state.head

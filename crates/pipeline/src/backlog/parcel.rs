@@ -5,6 +5,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
+use tenure_codec::decoder::ConnectionContext;
 use tenure_core::{flow::backlog::has_room, id::FlowId, token::Holder};
 
 use super::{
@@ -37,6 +38,8 @@ pub struct Parcel {
     offered: Offered,
     /// The latest time of arrival in the parcel.
     arrived: i64,
+    /// The header and the encoding at the end of the parcel. The next parcel may go to another node.
+    context: ConnectionContext,
     /// Whether an earlier attempt may have delivered this parcel.
     is_repeat: bool,
 }
@@ -84,6 +87,7 @@ impl Backlogs {
             (stretch.key, stretch.state.head.clone(), stretch.state.offered.as_deref().copied())
         };
         let (mut entries, mut through, mut arrived) = (Vec::new(), head.offset, head.arrived);
+        let mut context = head.context.clone();
         while earlier.map_or(entries.len() < PARCEL_BYTES, |earlier| through < earlier.through) {
             let found = flow.lock().stretch(key)?.find(through);
             let mut more = match found {
@@ -99,7 +103,12 @@ impl Backlogs {
             more.truncate(earlier.map_or(usize::MAX, |earlier| earlier.through.since(through).bytes as usize));
             for (entry, _) in FeedEntry::all(&more) {
                 through = through.after(&entry, 0);
-                arrived = if let FeedEntry::Arrival(time) = entry { time } else { arrived };
+                match entry {
+                    FeedEntry::Arrival(time) => arrived = time,
+                    FeedEntry::Opened(charset) => context = ConnectionContext::at_start(charset),
+                    FeedEntry::Header(text) => context.set_header(text),
+                    _ => (),
+                }
             }
             through = through.plus(more.len(), 0);
             entries.extend(more);
@@ -116,7 +125,7 @@ impl Backlogs {
             (RecordHead { flow: id.clone(), key, kind: RecordKind::Parcel(offered.parcel, state) }, Vec::new());
         format::write(PARCEL_SEGMENT, &record.payload(&entries), &mut bytes);
         let records = offered.through.since(head.offset).records;
-        Some(Parcel { bytes, records, flow: record.flow, key, offered, arrived, is_repeat: earlier.is_some() })
+        Some(Parcel { bytes, records, flow: record.flow, key, offered, arrived, context, is_repeat: earlier.is_some() })
     }
 
     /// Releases the entries of a parcel that its receiver has accepted.
@@ -124,6 +133,7 @@ impl Backlogs {
         self.end_offer(parcel, |stretch| {
             stretch.skip_to(parcel.offered.through);
             stretch.state.head.arrived = parcel.arrived;
+            stretch.state.head.context.clone_from(&parcel.context);
         });
     }
 
@@ -189,7 +199,8 @@ impl Backlogs {
         let (mut rest, mut length, mut records) = (entries, 0, 0);
         for (entry, more) in FeedEntry::all(entries) {
             (length, records) = (length + more, records + u64::from(matches!(entry, FeedEntry::Frame(_))));
-            if length >= BLOCK_BYTES || length == rest.len() {
+            // A parcel ends where a block ends, and must not separate a header from its mark.
+            if length >= BLOCK_BYTES && !matches!(entry, FeedEntry::Header(_)) || length == rest.len() {
                 stretch.push(rest[..length].to_vec(), records);
                 (rest, length, records) = (&rest[length..], 0, 0);
             }

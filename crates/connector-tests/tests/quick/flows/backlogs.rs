@@ -404,6 +404,47 @@ async fn a_header_that_arrives_while_the_backlog_is_full_is_kept() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_header_that_reorders_the_fields_while_the_backlog_is_full_is_kept() {
+    for (settings, header) in [(json!({"header": true}), "a,b\n"), (json!({"fields": ["a", "b"]}), "")] {
+        for (while_full, later, dropped) in
+            [("b,a\nx,2\n", "x,3\n", 1), ("b,a\nx,2\na,b\n2,x\n", "3,x\n", 2), ("b,a\na,b\nb,a\n", "x,3\n", 1)]
+        {
+            let mut stage = LiveStage::new(flow("f", json!({"csv": settings}), json!({"a": "/a"})), (100, 0));
+            stage.run().await;
+            stage.fail_write(&format!("{header}1,{}\n", "x".repeat(100)), false).await;
+            stage.send(while_full).await;
+            advance(10_000).await;
+            stage.run().await;
+            stage.send(later).await;
+            let result = (stored(&stage), stage.node.backlogs().status().dropped);
+            assert_eq!(result, (vec![1, 3], dropped), "{settings} {while_full:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_that_is_split_between_two_holders_keeps_its_latest_header() {
+    let mut stage = LiveStage::new(csv(json!({"a": "/a"})), AMPLE);
+    stage.run().await;
+    stage.fail_write("a,padding\n1,x\n", false).await;
+    stage.send("padding,a\n").await;
+    for seq in 2..=300 {
+        stage.send(&format!("{},{seq}\n", "x".repeat(5000))).await;
+    }
+    let first = stage.hand_over().await;
+    stage.run().await;
+    stage.receive_from(&first, false).await;
+    let receiver = first.backlogs().unconfirmed_receiver(&stage.spec.id).unwrap();
+    let parcel = first.backlogs().pack(&stage.spec.id, receiver).await.unwrap();
+    first.backlogs().delivered(&parcel);
+    assert!((2..300).contains(&stored(&stage).len()), "the first parcel is stored");
+    let _second = stage.hand_over().await;
+    stage.receive_from(&first, true).await;
+    stage.run().await;
+    assert_eq!((stored(&stage), stage.sink.rejected()), (Vec::from_iter(1..=300), Vec::new()));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_feed_that_outpaces_a_working_sink_is_slowed_down_and_loses_nothing() {
     let mut stage = LiveStage::new(plain("f"), (1000, 0));
     stage.run().await;

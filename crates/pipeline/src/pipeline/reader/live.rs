@@ -129,6 +129,7 @@ impl LiveReader {
     pub(super) fn adopt(&mut self, spec: &Arc<Spec>) {
         if !self.spec.same_pipeline(spec) {
             self.etag = None;
+            self.appender.use_document(spec);
         }
         self.spec = Arc::clone(spec);
         self.connection.set_idle_timeout(spec);
@@ -265,7 +266,7 @@ impl LiveReader {
                 (self.bytes, self.arrived) = (self.bytes + chunk.bytes.len() as u64, self.world.unix_micros().max(1));
             }
             new.reserve(chunk.bytes.len());
-            split(splitter, chunk, |entry| new.push(&entry, || self.arrived));
+            split(splitter, chunk, |entry| self.appender.collect(&mut new, &entry, self.arrived));
         });
         self.report.merge(source.take_report());
         if polled.is_pending() && new.is_empty() {
@@ -333,7 +334,7 @@ impl LiveReader {
 
     fn append(&mut self, entry: &FeedEntry<'_>) {
         let mut new = Appending::default();
-        new.push(entry, || self.arrived);
+        self.appender.collect(&mut new, entry, self.arrived);
         if self.appender.append(new, self.world.now()) == BacklogAdmission::Drop {
             // The next poll must fetch the dropped response again.
             self.etag = None;

@@ -219,7 +219,10 @@ impl Intake {
             }
             FeedEntry::Position(text) => return self.decoder.position(text, &mut self.pending),
             FeedEntry::Arrival(micros) => self.decoder.arrive(Arrival { unix_micros: *micros, metadata: None }),
-            FeedEntry::ResponseEnd { .. } | FeedEntry::Interrupted(_) | FeedEntry::Dropped(_) => (),
+            FeedEntry::ResponseEnd { .. }
+            | FeedEntry::Interrupted(_)
+            | FeedEntry::Dropped(_)
+            | FeedEntry::Header(_) => (),
             FeedEntry::Opened(charset) => {
                 self.decoder.reconnect(*charset);
                 self.idle_since = parts.world.now();
