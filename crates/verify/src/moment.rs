@@ -31,8 +31,10 @@ pub struct SinkFacts {
     /// read.
     pub gaps: BTreeMap<String, Vec<RecordedGap>>,
     /// The row statistics for each checked table, in the order of `CheckedSink::tables`. An entry is `None` if that
-    /// table does not exist.
+    /// table does not exist, or is in `hidden`.
     pub tables: Vec<Option<Tallies>>,
+    /// The names of the tables that were not read, because row-level security may hide some of their rows.
+    pub hidden: BTreeSet<String>,
     /// The statistics on offsets, by the name of each table that has [offset columns](CheckedTable::offset_columns).
     pub partitions: BTreeMap<String, Vec<PartitionTally>>,
     /// The flows whose fence changed while the rows were being read, or `None` if everything was read in one snapshot.
@@ -85,6 +87,10 @@ pub fn judge(target: &CheckedSink, facts: &SinkFacts, cluster: Option<&KnownClus
     // because their rows were not read.
     let mut begun: BTreeSet<&str> = target.elsewhere.iter().map(String::as_str).collect();
     for (table, tallies) in target.tables.iter().zip(&facts.tables) {
+        if facts.hidden.contains(&table.name) {
+            findings.push(rows_hidden(&table.name));
+            continue;
+        }
         if tallies.is_none() {
             let what = "the table does not exist";
             findings.push(Finding::unchecked(
@@ -123,6 +129,12 @@ pub fn judge(target: &CheckedSink, facts: &SinkFacts, cluster: Option<&KnownClus
     }
     findings.sort_by_key(|finding| (finding.weight, !finding.is_unchecked));
     Report { flows: lines.lines, findings }
+}
+
+/// Returns the finding for a table that was not read because of row-level security.
+pub(crate) fn rows_hidden(table: &str) -> Finding {
+    let what = "row-level security may hide rows from this role, so the rows were not checked";
+    Finding::unchecked("rows_hidden", table, what, "connect as a role that has BYPASSRLS")
 }
 
 /// Returns a note for each checked flow whose broker has lost messages.

@@ -1,7 +1,7 @@
 //! Tests that `tenure verify` excuses only the damage that it can explain, and reports what it could not check.
 
 use serde_json::{Value, json};
-use tenure_testbed::upstream::Upstream;
+use tenure_testbed::{server::Postgres, upstream::Upstream};
 
 use crate::support::node::{Node, flow, increasing, records};
 
@@ -132,4 +132,34 @@ async fn duplicates_after_a_new_document_discarded_the_position_are_a_violation(
     node.write("flow.json", document("/b").to_string());
     let expected = ["violation: f: t.seq: 20 duplicate rows, the first at 1", "40 rows: 1 violation"];
     prints(&node, "verify -f flow.json --sequence seq", 1, &expected);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_table_whose_rows_a_policy_hides_is_reported_as_unchecked() {
+    let (upstream, postgres) = (Upstream::sending(records(1..=5)), Postgres::start());
+    let url = postgres.database();
+    postgres.sql(&url, "CREATE TABLE t (seq bigint); CREATE ROLE auditor LOGIN");
+    let connecting_as = |role: &str| {
+        let url = url.replace("//postgres@", &format!("//{role}@"));
+        let mut document = flow(upstream.tcp(), increasing(), json!({}));
+        document["sink"] =
+            json!({ "postgres": { "url": { "value": url }, "table": "t", "columns": { "seq": "/seq" } } });
+        document
+    };
+    let node = Node::running(&connecting_as("postgres")).await;
+    node.until("all rows are stored", async || postgres.sql(&url, "SELECT count(*) FROM t") == "5").await;
+    node.write("flow.json", connecting_as("auditor").to_string());
+    postgres.sql(
+        &url,
+        "GRANT SELECT ON ALL TABLES IN SCHEMA public TO auditor; INSERT INTO t VALUES (1);
+         CREATE POLICY recent ON t USING (seq > 1); ALTER TABLE t ENABLE ROW LEVEL SECURITY",
+    );
+
+    let (verify, hidden) = ("verify -f flow.json --sequence seq", "unchecked: t: row-level security may hide rows");
+    prints(&node, verify, 0, &[hidden, "incomplete check (1 unchecked item)"]);
+    prints(&node, &format!("{verify} --strict"), 6, &[hidden]);
+    postgres.sql(&url, "REVOKE SELECT ON t FROM auditor");
+    assert!(!node.cli(verify).1.contains(hidden), "a missing privilege is a different problem");
+    postgres.sql(&url, "GRANT SELECT ON t TO auditor; ALTER ROLE auditor BYPASSRLS");
+    prints(&node, verify, 1, &["1 violation"]);
 }

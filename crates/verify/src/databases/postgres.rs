@@ -9,6 +9,7 @@ use tenure_core::flow::spec::Secret;
 use tenure_sinks::postgres::Inspection;
 use tokio_postgres::{
     Row, RowStream,
+    error::SqlState,
     types::{FromSql, Type},
 };
 
@@ -17,7 +18,7 @@ use crate::{
     broker::{OffsetColumns, PartitionTally},
     fence::{Fence, Fences, Rank, TABLE},
     finding::Finding,
-    moment::{SinkFacts, gaps_to_read, rejected_to_read},
+    moment::{SinkFacts, gaps_to_read, rejected_to_read, rows_hidden},
     rows::{RecordedGap, RejectedRecords, Run, Tallies},
     target::{CheckedSink, CheckedTable},
     trail::{AUDIT_TABLE, Trail, TrailEntry, TrailSummary},
@@ -35,9 +36,11 @@ pub struct OpenServer {
 
 impl OpenServer {
     pub(super) async fn open(url: &Secret, limit: Duration) -> Result<OpenServer, VerifyError> {
+        // Without row security, a query fails instead of silently omitting the rows that a policy hides.
         let snapshot = format!(
             "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL statement_timeout = {};
-             SET LOCAL lock_timeout = '2s'; SET LOCAL idle_in_transaction_session_timeout = '60s'",
+             SET LOCAL lock_timeout = '2s'; SET LOCAL idle_in_transaction_session_timeout = '60s';
+             SET LOCAL row_security = off",
             limit.as_millis().max(1)
         );
         Ok(OpenServer { connection: Inspection::open(url, APPLICATION_NAME).await?, snapshot })
@@ -71,6 +74,11 @@ impl OpenServer {
     async fn facts(&self, target: &CheckedSink) -> Result<SinkFacts, VerifyError> {
         let mut facts = SinkFacts { rejected: self.count_rejected().await?, ..self.read_fences().await? };
         for table in &target.tables {
+            if self.may_hide_rows(table).await? {
+                facts.hidden.insert(table.name.clone());
+                facts.tables.push(None);
+                continue;
+            }
             let tallies = self.tallies(table).await?;
             if let Some(columns) = table.offset_columns().filter(|_| tallies.is_some()) {
                 facts.partitions.insert(table.name.clone(), self.partitions(table, columns).await?);
@@ -135,6 +143,25 @@ impl OpenServer {
             gaps.push(RecordedGap::new([text(0)?, text(1)?, text(2)?, text(3)?]));
         }
         Ok(gaps)
+    }
+
+    /// True if row-level security applies when this role reads the table, or a table behind a view.
+    async fn may_hide_rows(&self, table: &CheckedTable) -> Result<bool, VerifyError> {
+        let from = quoted_table(&table.name);
+        if self.columns(&from).await?.is_empty() {
+            return Ok(false);
+        }
+        let probe = format!("SELECT FROM {from} LIMIT 0");
+        let sql = format!("SAVEPOINT probe; {probe}; RELEASE probe");
+        match self.connection.client.batch_execute(&sql).await {
+            Ok(()) => Ok(false),
+            // A missing privilege has the same code, but is also an error when row security is on.
+            Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {
+                let sql = format!("ROLLBACK TO probe; SET LOCAL row_security = on; {probe}; ROLLBACK TO probe");
+                self.batch(&sql).await.map(|()| true)
+            }
+            Err(error) => Err(self.blame(&error)),
+        }
     }
 
     async fn tallies(&self, table: &CheckedTable) -> Result<Option<Tallies>, VerifyError> {
@@ -217,7 +244,11 @@ impl OpenServer {
              not recorded",
         );
         for table in &target.tables {
-            findings.extend(self.strays(table).await?.map(|finding| finding.unless(excuse)));
+            if self.may_hide_rows(table).await? {
+                findings.push(rows_hidden(&table.name));
+            } else {
+                findings.extend(self.strays(table).await?.map(|finding| finding.unless(excuse)));
+            }
         }
         Ok((summary, findings))
     }
