@@ -23,8 +23,6 @@ pub(super) struct ResponseBody {
     /// How to treat the last line if the body ends normally but has no final line break.
     pub(super) end: End,
     pub(super) meaning: BodyEnd,
-    /// Describes the next page that the response links to, if the flow will not request that page.
-    pub(super) unread_page: Option<String>,
     /// The effect of this response on the flow's notice, until it has been reported.
     pub(super) notice: SourceNotice,
     /// The URL as shown in messages, without credentials or query.
@@ -120,12 +118,8 @@ impl Source for ResponseBody {
                         format!("{} ended its response; set `every` if this URL is meant to be polled", self.place)
                     }
                     BodyEnd::Feed => {
-                        return Poll::Ready(Err(match self.unread_page.take() {
-                            Some(detail) => Reason::new(Code::Incomplete, detail),
-                            None => {
-                                Reason::new(Code::SourceEnded, format!("{} sent its complete response", self.place))
-                            }
-                        }));
+                        let detail = format!("{} sent its complete response", self.place);
+                        return Poll::Ready(Err(Reason::new(Code::SourceEnded, detail)));
                     }
                     BodyEnd::Unproven => format!(
                         "{} closed the connection, but the response may be incomplete; a finite source requires a \

@@ -18,7 +18,7 @@ const MAX_SHOWN_DIGITS: usize = 3;
 pub(super) fn unfollowed(document: &Document, http: &HttpSource, uri: &Uri, headers: &HeaderMap) -> Option<String> {
     // Without `has_more`, a finite flow ends after one response, even if it sends its position.
     let continues = !document.source.finite && document.codec.position().is_some() && sends_position(document);
-    if http.has_more.is_some() || continues || !headers.contains_key(LINK) {
+    if http.ignore_next_link || http.has_more.is_some() || continues || !headers.contains_key(LINK) {
         return None;
     }
     let base = Url::parse(&uri.to_string()).ok()?;
@@ -29,7 +29,8 @@ pub(super) fn unfollowed(document: &Document, http: &HttpSource, uri: &Uri, head
     let link = if may_quote { link } else { String::new() };
     Some(format!(
         "the response has a next page that is not read, because Tenure does not follow the header `Link: {link}\
-         rel=\"next\"`; request the pages with {{position}} and `has_more`, or request a larger page"
+         rel=\"next\"`; request the pages with {{position}} and `has_more`, request a larger page, or set \
+         `ignore_next_link: true` to read only this page"
     ))
 }
 
@@ -88,6 +89,7 @@ mod tests {
         for (source, expected) in [
             (json!({ "http": { "url": "http://h/", "every": "1s" } }), true),
             (json!({ "http": { "url": "http://h/{position}", "every": "1s" } }), false),
+            (json!({ "http": { "url": "http://h/", "every": "1s", "ignore_next_link": true } }), false),
             (json!({ "http": { "url": "http://h/{position}" }, "finite": true }), true),
             (json!({ "http": { "url": "http://h/{position}", "has_more": { "at": "/id" } }, "finite": true }), false),
         ] {

@@ -64,6 +64,11 @@ pub struct HttpSource {
     /// or completes if the source is `finite`. Default: each response is the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub has_more: Option<Box<Condition>>,
+    /// Whether to read only the first page on purpose, although the response has a `Link` header with a next page.
+    /// Default: `false`, with which a `finite` flow stores nothing from such a response, and any other flow shows a
+    /// notice.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub ignore_next_link: bool,
     /// Timeout for the response headers once the connection is made, from `1s` to `1h`. Raise it for a long poll, for
     /// example to `90s`. Default: `10s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -105,6 +110,7 @@ impl HttpSource {
             ("source.http.body", Release(0, 3, 0)),
             ("source.http.compression", Release(0, 3, 0)),
             ("source.http.has_more", Release(0, 3, 0)),
+            ("source.http.ignore_next_link", Release(0, 4, 0)),
             ("source.http.method", Release(0, 3, 0)),
             ("source.http.path", Release(0, 3, 0)),
             ("source.http.proxy", Release(0, 3, 0)),
