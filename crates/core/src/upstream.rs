@@ -2,7 +2,7 @@
 //! exceed the upstream's rate limit.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     fmt,
     str::FromStr,
     time::Duration,
@@ -49,8 +49,10 @@ const MIN_CLOSED_CONNECTIONS: usize = 3;
 const RATE_WINDOW: Duration = Duration::from_secs(1);
 
 /// When an upstream tells only one flow to wait, its other flows wait for at most this long. The response to the next
-/// flow then shows whether the delay applies to all clients.
+/// flow then shows whether the delay applies to all clients. The time doubles with each further flow that is refused.
 const MAX_UNCONFIRMED_DELAY: Duration = Duration::from_secs(1);
+/// Maximum number of refused flows that are counted. With this many, the doubled delay exceeds a minute.
+const MAX_REFUSED_FLOWS: usize = 7;
 
 /// Decides when new connections to one upstream may be opened.
 #[derive(Clone, Debug, Default)]
@@ -70,8 +72,8 @@ pub struct Pace {
     ramp_started: Option<Moment>,
     /// When a connection was last refused.
     refused: Option<Moment>,
-    /// The flow that was refused last, unless the upstream has accepted a connection since then.
-    refused_flow: Option<FlowId>,
+    /// The flows that were refused one after another since the upstream last accepted a connection.
+    refused_flows: BTreeSet<FlowId>,
     /// The upstream asked for no new connections before this time.
     silent_until: Moment,
     /// The flows that were individually told to wait, and until when.
@@ -136,29 +138,45 @@ impl Pace {
         self.silent_until = self.silent_until.max(now.after(wait));
     }
 
-    /// Records that the upstream refused `flow` and asked it to wait for `wait`.
+    /// Records that the upstream refused the connection that `flow` opened at `opened`, and asked it to wait for `wait`.
     ///
-    /// The refusal may concern only that flow's account or path. The other flows therefore wait for `shared` only if
-    /// the upstream has refused two different flows in a row.
-    pub fn refused_one(&mut self, now: Moment, flow: &FlowId, wait: Duration, shared: Duration) {
+    /// The refusal may concern only one customer, who may have several flows. The delay of the other flows therefore
+    /// starts short, and grows towards `shared` only while the upstream refuses one flow after another.
+    pub fn refused_one(&mut self, now: Moment, opened: Moment, flow: &FlowId, wait: Duration, shared: Duration) {
         if now.since(self.pruned_at) >= RATE_WINDOW {
             self.pruned_at = now;
             self.flow_delays.retain(|_, until| *until > now);
         }
-        let is_confirmed = self.refused_flow.replace(flow.clone()).is_some_and(|previous| previous != *flow);
-        let shared = if is_confirmed { shared } else { shared.min(MAX_UNCONFIRMED_DELAY) };
+        if self.refused_flows.is_empty() || self.follows_refusal(opened) && self.refused_flows.len() < MAX_REFUSED_FLOWS
+        {
+            self.refused_flows.insert(flow.clone());
+        }
+        let shared = shared.min(MAX_UNCONFIRMED_DELAY * (1_u32 << (self.refused_flows.len() - 1)));
         if wait > shared {
             self.flow_delays.insert(flow.clone(), now.after(wait));
         }
         self.refused(now, shared);
     }
 
-    /// Records that a connection that was opened at `opened` has received its first data.
-    pub fn accepted(&mut self, opened: Moment) {
-        // An older connection does not show whether the upstream still accepts new ones.
-        if self.refused.is_none_or(|refused| opened > refused) {
-            self.refused_flow = None;
+    /// Records that the upstream told `flow` that this node's address is banned for `wait`. Each further request may
+    /// extend the ban, so all flows wait if another flow was refused too.
+    pub fn banned(&mut self, now: Moment, flow: &FlowId, wait: Duration) {
+        if self.refused_flows.iter().any(|other| other != flow) {
+            self.refused(now, wait);
         }
+    }
+
+    /// Records that a connection that was opened at `opened` has received a successful response or its first data.
+    pub fn accepted(&mut self, opened: Moment) {
+        if self.follows_refusal(opened) {
+            self.refused_flows.clear();
+        }
+    }
+
+    /// True if a connection was opened after the latest refusal. An older connection does not show whether the upstream
+    /// accepts new ones.
+    fn follows_refusal(&self, opened: Moment) -> bool {
+        self.refused.is_none_or(|refused| opened > refused)
     }
 
     /// Returns how much longer `flow` has been asked to wait, if at all.
@@ -377,20 +395,24 @@ mod tests {
     }
 
     #[test]
-    fn all_flows_wait_only_after_two_different_flows_were_refused_in_a_row() {
+    fn the_delay_of_other_flows_doubles_only_if_another_flow_is_refused_in_a_row() {
         let wait = Duration::from_secs(30);
         let [a, b] = ["a", "b"].map(|id| FlowId::new(id).unwrap());
-        for (second, accepted, others_wait_until) in
-            [(&b, None, 35_000), (&b, Some(500), 35_000), (&b, Some(3000), 6000), (&a, None, 6000)]
-        {
+        for (second, opened, accepted, others_wait_until) in [
+            (&b, 4000, None, 7000),
+            (&b, 4000, Some(500), 7000),
+            (&b, 4000, Some(3000), 6000),
+            (&b, 900, None, 6000),
+            (&a, 4000, None, 6000),
+        ] {
             let mut pace = Pace::default();
-            pace.refused_one(Moment(1000), &a, wait, wait);
+            pace.refused_one(Moment(1000), Moment(900), &a, wait, wait);
             assert_eq!((pace.open(Moment(1000)), pace.delay_for(Moment(1000), &a)), (Err(Moment(2000)), Some(wait)));
             if let Some(opened) = accepted {
                 pace.accepted(Moment(opened));
             }
-            pace.refused_one(Moment(5000), second, wait, wait);
-            assert_eq!(pace.open(Moment(5000)), Err(Moment(others_wait_until)), "{second} after {accepted:?}");
+            pace.refused_one(Moment(5000), Moment(opened), second, wait, wait);
+            assert_eq!(pace.open(Moment(5000)), Err(Moment(others_wait_until)), "{second} {opened} {accepted:?}");
         }
     }
 

@@ -35,9 +35,11 @@ impl HttpErrorResponse<'_> {
     pub fn apply_backoff(&self, call: &ConnectionAttempt, flow: &FlowId) {
         crate::unauthorized::report_status(self.status);
         if let Some(wait) = self.wait() {
-            // Exchanges ban a client's address with status 418, and extend the ban after each further request.
-            let shared = if self.status == 418 { wait } else { wait.min(MAX_SHARED_DELAY) };
-            call.was_told_to_wait(flow, wait, shared);
+            call.was_told_to_wait(flow, wait, wait.min(MAX_SHARED_DELAY));
+            // Exchanges ban a client's address with status 418.
+            if self.status == 418 {
+                call.was_banned(flow, wait);
+            }
         }
     }
 

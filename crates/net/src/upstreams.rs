@@ -213,8 +213,13 @@ impl ConnectionAttempt {
     /// Records that data was received.
     pub fn received_data(&mut self) {
         if !std::mem::replace(&mut self.has_data, true) {
-            self.learn(|pace, _| pace.accepted(self.opened));
+            self.was_accepted();
         }
+    }
+
+    /// Records that the upstream responded with success. Data may follow much later, or not at all.
+    pub fn was_accepted(&self) {
+        self.learn(|pace, _| pace.accepted(self.opened));
     }
 
     /// Records that the upstream refused the connection because it is overloaded, and asked clients to wait for the
@@ -224,9 +229,14 @@ impl ConnectionAttempt {
     }
 
     /// Records that the upstream's response asked `flow` for a delay of `wait`. If the upstream turns out to refuse
-    /// other flows too, all flows wait for `shared`.
+    /// other flows too, all flows wait for up to `shared`.
     pub(crate) fn was_told_to_wait(&self, flow: &FlowId, wait: Duration, shared: Duration) {
-        self.learn(|pace, now| pace.refused_one(now, flow, wait, shared));
+        self.learn(|pace, now| pace.refused_one(now, self.opened, flow, wait, shared));
+    }
+
+    /// Records that the upstream's response to `flow` banned this node's address for `wait`.
+    pub(crate) fn was_banned(&self, flow: &FlowId, wait: Duration) {
+        self.learn(|pace, now| pace.banned(now, flow, wait));
     }
 
     /// Records that the upstream closed the connection because of something that the client did. If that happens soon
@@ -287,14 +297,28 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_host_that_refuses_two_flows_in_a_row_is_left_alone_by_all() {
-        for (status, seconds) in [(429, 61), (503, 61), (418, 3601)] {
-            let (upstreams, start) = (Upstreams::new(BTreeMap::new()), Instant::now());
-            refuse(&upstreams, "a", status).await;
-            refuse(&upstreams, "b", status).await;
-            upstreams.call("h:1", &flow("c")).await;
-            assert_eq!(start.elapsed().as_secs(), seconds, "{status}");
+    async fn a_host_that_refuses_every_flow_gets_longer_and_longer_pauses() {
+        for (status, pauses) in [(429, &[1, 2, 4, 8, 16, 32, 60, 60][..]), (503, &[1, 2, 4][..]), (418, &[1, 3600][..])]
+        {
+            let upstreams = Upstreams::new(BTreeMap::new());
+            refuse(&upstreams, "first", status).await;
+            for (number, seconds) in pauses.iter().enumerate() {
+                let start = Instant::now();
+                refuse(&upstreams, &format!("f{number}"), status).await;
+                assert_eq!(start.elapsed().as_secs(), *seconds, "{status}");
+            }
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_response_without_data_shows_that_the_host_accepts_other_flows() {
+        let (upstreams, start) = (Upstreams::new(BTreeMap::new()), Instant::now());
+        for number in 1..=10 {
+            refuse(&upstreams, &format!("bad{number}"), 429).await;
+            upstreams.call("h:1", &flow("good")).await.was_accepted();
+        }
+        // Each round has a pause of one second, and the interval of the learned rate.
+        assert_eq!(start.elapsed().as_secs(), 11);
     }
 
     #[tokio::test(start_paused = true)]

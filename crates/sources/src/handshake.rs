@@ -91,6 +91,7 @@ where
             format!("{place} responded with {description} instead of opening a WebSocket"),
         ));
     }
+    call.was_accepted();
     response.check(&key, request.subprotocols).map_err(|error| failed(&error))?;
     Ok(rest)
 }

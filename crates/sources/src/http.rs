@@ -213,6 +213,7 @@ impl<'d> Get<'d> {
         }
         let reply = reply?;
         if is_accepted(reply.status()) {
+            call.was_accepted();
             return Ok(reply);
         }
         let (head, body) = reply.into_parts();

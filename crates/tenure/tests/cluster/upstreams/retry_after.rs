@@ -1,4 +1,4 @@
-//! Tests a host that tells one of its flows to wait.
+//! Tests a host that tells some of its flows to wait.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tenure_testbed::upstream::Upstream;
 use crate::support::node::{Node, flow, records};
 
 #[tokio::test]
-async fn a_long_retry_after_delays_only_the_flow_that_received_it() {
+async fn a_long_retry_after_delays_only_the_flows_that_received_it() {
     let upstream = Upstream::start(|mut client| match client.request().starts_with("GET /limited ") {
         true => client.respond("429 Too Many Requests\r\nretry-after: 3600", ""),
         false => client.respond("200 OK", records([1])),
@@ -21,11 +21,13 @@ async fn a_long_retry_after_delays_only_the_flow_that_received_it() {
     };
     let node = Node::running(&reading("f", "limited")).await;
     node.reports("429 Too Many Requests").await;
+    node.apply(&reading("f2", "limited")).await;
+    node.until("the second flow has sent its request", async || upstream.requests().len() == 2).await;
     node.apply(&reading("g", "free")).await;
     assert_eq!(node.rows("seq", 1).await, ["1"]);
     let times = upstream.times();
-    assert!(times[1] - times[0] < Duration::from_secs(45), "the other flow waited for {:?}", times[1] - times[0]);
+    assert!(times[2] - times[0] < Duration::from_secs(45), "the other flow waited for {:?}", times[2] - times[0]);
 
     assert_eq!(node.reports("refused this flow and asked it to wait").await["code"], "paced");
-    assert_eq!(upstream.requests().len(), 2);
+    assert_eq!(upstream.requests().len(), 3);
 }
