@@ -28,7 +28,7 @@ pub(super) fn print(report: &TrialReport) -> Result<(), Failure> {
     }
     let rejected = lists.rejected.iter().flat_map(|it| [line(&it.record), format!("  error: {}", line(&it.error))]);
     section(&title("Rejected", lists.rejected.len() as u64, counts.rejected), &rejected.collect::<Vec<_>>())?;
-    dropped("Filtered", &lists.filtered, counts.filtered)?;
+    dropped("Filtered", &lists.filtered, counts.filtered - counts.answered)?;
     dropped("Repeated", &lists.repeated, counts.repeated)?;
 
     let mut facts = vec![
@@ -41,6 +41,9 @@ pub(super) fn print(report: &TrialReport) -> Result<(), Failure> {
             counts.rows, counts.rejected, counts.filtered, counts.repeated
         );
         facts.extend([("records", records), ("position", show::or_dash(report.position.as_deref().map(line)))]);
+    }
+    if counts.answered > 0 {
+        facts.push(("answered", format!("{} (counted as filtered)", show::count(counts.answered as usize, "message"))));
     }
     facts.push(("ended", show::printable(&report.ended_detail)));
     facts.push(("sink", format!("{} (not opened; nothing was written)", report.sink)));

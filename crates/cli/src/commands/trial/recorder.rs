@@ -53,6 +53,9 @@ pub(super) struct Recording {
     pub(super) has_value: Vec<bool>,
     /// The start of the latest data message.
     pub(super) last_message: Option<String>,
+    /// The number of messages that matched a rule in `answers`, and their size in bytes.
+    pub(super) answered: u64,
+    pub(super) answered_bytes: u64,
     /// The start of the message that is being delivered to the codec, and whether its end has been delivered.
     message: Vec<u8>,
     is_message_complete: bool,

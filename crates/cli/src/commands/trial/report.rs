@@ -40,6 +40,8 @@ pub(super) struct Counts {
     pub(super) rows: u64,
     pub(super) rejected: u64,
     pub(super) filtered: u64,
+    /// The part of `filtered` that matched a rule in `answers`.
+    pub(super) answered: u64,
     pub(super) repeated: u64,
     pub(super) bytes: u64,
 }
@@ -68,9 +70,10 @@ impl TrialReport {
             counts: Counts {
                 rows: count(&gauge.committed),
                 rejected: count(&gauge.rejected),
-                filtered: count(&gauge.filtered),
+                filtered: count(&gauge.filtered) + recording.answered,
+                answered: recording.answered,
                 repeated: count(&gauge.repeated),
-                bytes: count(&gauge.bytes),
+                bytes: count(&gauge.bytes) + recording.answered_bytes,
             },
             position: gauge.position().filter(|it| !it.0.is_empty()).map(|position| masks.text(&position.0)),
             ended,
@@ -89,7 +92,7 @@ impl TrialReport {
 
     /// Returns the reason why the flow would store nothing useful.
     fn problem(&self, spec: &Spec, recording: &Recording) -> Option<String> {
-        let Counts { rows, rejected, filtered, repeated, bytes } = self.counts;
+        let Counts { rows, rejected, filtered, answered, repeated, bytes } = self.counts;
         let (ended, has_failed) = (&self.ended_detail, self.ended == TrialEnd::Source);
         let last = recording.last_message.as_ref().map(|message| shortened(message, MAX_QUOTED_CHARS));
         let quote = last.map(|message| format!("; the last message was: {message}")).unwrap_or_default();
@@ -110,7 +113,7 @@ impl TrialReport {
                 format!("no row would be stored, and {rejected} would be rejected; the first error is: {first}")
             }
             _ if repeated > 0 => "every record repeats one at or before the position given with --position".to_owned(),
-            codec if filtered > 0 => {
+            codec if filtered > answered => {
                 let used = [codec.each().map(|_| "each"), codec.conditions().next().map(|_| "where")];
                 let used = used.into_iter().chain([codec.settings().other_filter()]).flatten();
                 let used: Vec<String> = used.map(|setting| format!("`{setting}`")).collect();
@@ -118,6 +121,9 @@ impl TrialReport {
                 format!("every record was filtered out; check the codec's {settings}{quote}")
             }
             _ if has_failed => ended.clone(),
+            _ if answered > 0 => format!(
+                "every complete message matched a rule in `answers`, and then {ended}; such messages are never stored"
+            ),
             _ if bytes > 0 => format!("{bytes} bytes arrived, but no complete record, and then {ended}{quote}"),
             _ if self.ended == TrialEnd::Timeout => format!(
                 "the source is open, but no data arrived, and then {ended}; check whether the upstream expects a \

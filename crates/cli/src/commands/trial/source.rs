@@ -98,9 +98,13 @@ impl Source for RecordingSource {
         self.source.position_committed(position);
     }
 
-    /// Omits the counts. Answered messages are in the conversation, and must not be attributed to the codec.
+    /// Counts answered messages in the recording instead of the gauge, whose counts are attributed to the codec.
     fn take_report(&mut self) -> SourceReport {
-        SourceReport { notice: self.source.take_report().notice, ..SourceReport::default() }
+        let SourceReport { filtered, filtered_bytes, notice } = self.source.take_report();
+        let mut recording = self.recorder.recording();
+        recording.answered += filtered;
+        recording.answered_bytes += filtered_bytes;
+        SourceReport { notice, ..SourceReport::default() }
     }
 
     fn needs_polling(&self) -> bool {

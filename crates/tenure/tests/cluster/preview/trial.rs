@@ -217,3 +217,15 @@ fn the_bytes_codec_reads_the_start_of_the_body_and_uploads_nothing() {
     Workspace::new().try_flow(document, &[]).expect(0, &["< content-type: text/csv", "< a,b\\n", "only the first 1."]);
     assert_eq!(receiver.requests(), Vec::<String>::new());
 }
+
+#[test]
+fn messages_that_match_answers_are_counted_as_filtered() {
+    const PING: &str = "{\"ping\":1}\n";
+    let upstream = Upstream::sending(PING.repeat(3));
+    let answers = json!([{ "to": { "at": "/ping" }, "send": "PONG" }]);
+    let document = flow(json!({ "tcp": { "address": upstream.address.to_string(), "answers": answers } }));
+    let run = Workspace::new().try_flow(document, &["--timeout", "2s", "--output", "json"]);
+    let counts =
+        json!({ "rows": 0, "rejected": 0, "filtered": 3, "answered": 3, "repeated": 0, "bytes": 3 * PING.len() });
+    assert_eq!(run.expect(1, &["every complete message matched a rule in `answers`"]).json()["counts"], counts);
+}
