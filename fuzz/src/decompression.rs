@@ -50,7 +50,8 @@ fn compare(format: Compression, input: &[u8], sizes: &[usize]) -> Option<Vec<u8>
 }
 
 fn stream(format: Compression, mut input: &[u8], sizes: &[usize]) -> (Vec<u8>, Result<(), DecompressError>) {
-    let (mut decompressor, mut output, mut sizes) = (Decompressor::new(format), Vec::new(), sizes.iter().cycle());
+    let (mut decompressor, mut output, mut sizes) =
+        (Decompressor::for_limited_output(format), Vec::new(), sizes.iter().cycle());
     let end = loop {
         match decompressor.step() {
             Ok(Some(_)) if output.len() > MAX_OUTPUT_BYTES => break Ok(()),

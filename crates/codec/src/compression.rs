@@ -115,10 +115,20 @@ pub struct Decompressor {
 impl Decompressor {
     /// Creates a decompressor whose output may have any length.
     pub fn new(format: Compression) -> Decompressor {
+        Decompressor::with_max_window(format, zstd::MAX_WINDOW_BYTES)
+    }
+
+    /// Creates a decompressor for a caller that limits the output. It accepts a zstd window of any size, because a
+    /// window never holds more than the output so far.
+    pub fn for_limited_output(format: Compression) -> Decompressor {
+        Decompressor::with_max_window(format, u64::MAX)
+    }
+
+    fn with_max_window(format: Compression, max_window: u64) -> Decompressor {
         let decoder: Box<dyn FormatDecoder> = match format {
             Compression::Gzip => Box::<gzip::Members>::default(),
             Compression::Deflate => Box::<deflate::Streams>::default(),
-            Compression::Zstd => Box::<zstd::Frames>::default(),
+            Compression::Zstd => Box::new(zstd::Frames::new(max_window)),
         };
         let (input, output) = (Vec::new(), Vec::new());
         Decompressor { format, decoder, input, consumed: 0, output, failure: None, record_limit: None, steps: 0 }
@@ -220,7 +230,7 @@ pub struct MessageDecompressor {
 impl MessageDecompressor {
     /// Starts to decompress one message.
     pub fn new(format: Compression, message: &[u8], limit: u32) -> MessageDecompressor {
-        let mut stream = Decompressor::new(format);
+        let mut stream = Decompressor::for_limited_output(format);
         stream.push(message);
         MessageDecompressor { stream, output: Vec::new(), limit }
     }

@@ -152,6 +152,20 @@ fn a_message_may_reach_its_limit_and_the_start_of_a_longer_one_is_kept() {
 }
 
 #[test]
+fn a_zstd_message_is_limited_by_its_output_and_not_by_its_window() {
+    const BLOCK_BYTES: u32 = 128 * 1024;
+    // The frames declare windows of 128 MiB and 1 TiB.
+    for window in [0x88, 0xf0] {
+        let frame = |blocks| [&ZSTD_HEADER[..5], &[window], &zstd_run(b'x').repeat(blocks), b"\x01\0\0"].concat();
+        let message = decompress_message(Compression::Zstd, &[frame(1), frame(2)].concat(), 3 * BLOCK_BYTES);
+        assert!(message == Ok(vec![b'x'; 3 * BLOCK_BYTES as usize]));
+        let rejected = decompress_message(Compression::Zstd, &frame(100_000), BLOCK_BYTES).unwrap_err();
+        assert_eq!(rejected.error.cause, Cause::TooLarge(BLOCK_BYTES));
+        assert_eq!(stream(Compression::Zstd, &frame(1), 100), Err(Cause::WindowTooLarge));
+    }
+}
+
+#[test]
 fn a_feed_fails_only_if_it_goes_on_without_records() {
     let outcome = |settings, round: &[[u8; 4]]| {
         let codec = serde_json::from_value(json!({ "ndjson": settings })).unwrap();

@@ -13,8 +13,8 @@ use twox_hash::XxHash64;
 
 use super::{Cause, FormatDecoder};
 
-/// Maximum size of a frame's window. This is the limit that RFC 9659 sets for HTTP, and it admits all compression
-/// levels up to 19.
+/// Maximum size of a frame's window in a stream. This is the limit that RFC 9659 sets for HTTP, and it admits all
+/// compression levels up to 19.
 pub(super) const MAX_WINDOW_BYTES: u64 = 8 * 1024 * 1024;
 /// Maximum size of a block, both compressed and decompressed.
 const MAX_BLOCK_BYTES: usize = 128 * 1024;
@@ -32,8 +32,9 @@ const RUN_LENGTH_BLOCK: u32 = 1;
 const CHECKSUM_BYTES: usize = 4;
 
 /// Decodes a series of frames, and ignores skippable frames.
-#[derive(Default)]
 pub(super) struct Frames {
+    /// Maximum size of a window, in bytes.
+    max_window: u64,
     expected: Part,
     /// The bytes of the expected part that have arrived so far.
     buffer: Vec<u8>,
@@ -49,6 +50,12 @@ enum Part {
     Block(Box<Frame>),
     /// The checksum of a frame, with the value that it must have.
     Checksum(u32),
+}
+
+impl Frames {
+    pub(super) fn new(max_window: u64) -> Frames {
+        Frames { max_window, expected: Part::Header, buffer: Vec::new() }
+    }
 }
 
 impl FormatDecoder for Frames {
@@ -67,7 +74,8 @@ impl FormatDecoder for Frames {
             self.buffer.extend_from_slice(more);
             *input = rest;
         }
-        self.expected = std::mem::take(&mut self.expected).decode(std::mem::take(&mut self.buffer), output)?;
+        self.expected =
+            std::mem::take(&mut self.expected).decode(std::mem::take(&mut self.buffer), self.max_window, output)?;
         Ok(())
     }
 
@@ -104,12 +112,12 @@ impl Part {
     }
 
     /// Decodes the complete `bytes` of this part, and returns the part that follows.
-    fn decode(self, bytes: Vec<u8>, output: &mut Vec<u8>) -> Result<Part, Cause> {
+    fn decode(self, bytes: Vec<u8>, max_window: u64, output: &mut Vec<u8>) -> Result<Part, Cause> {
         match (self, &bytes[..]) {
             (Part::Header, &[0x50..=0x5f, _, _, _, a, b, c, d]) => {
                 Ok(Part::skip(u32::from_le_bytes([a, b, c, d]) as usize))
             }
-            (Part::Header, _) => Ok(Part::Block(Box::new(Frame::new(bytes)?))),
+            (Part::Header, _) => Ok(Part::Block(Box::new(Frame::new(bytes, max_window)?))),
             (Part::Block(mut frame), _) => {
                 let is_last = bytes[0] & LAST_BLOCK_FLAG != 0;
                 frame.read_block(bytes, output)?;
@@ -138,12 +146,13 @@ struct Frame {
 }
 
 impl Frame {
-    fn new(mut header: Vec<u8>) -> Result<Frame, Cause> {
+    fn new(mut header: Vec<u8>, max_window: u64) -> Result<Frame, Cause> {
         let descriptor = header[DESCRIPTOR_OFFSET];
         // The library would expect a checksum after each block that is marked as the last.
         header[DESCRIPTOR_OFFSET] &= !CHECKSUM_FLAG;
+        // A new decoder allocates memory as its output grows. A reused one would allocate the entire window at once.
         let mut decoder = FrameDecoder::new();
-        decoder.set_max_window_size(MAX_WINDOW_BYTES);
+        decoder.set_max_window_size(max_window);
         decoder.init(&header[..]).map_err(|error| match error {
             FrameDecoderError::WindowSizeTooBig { .. } => Cause::WindowTooLarge,
             FrameDecoderError::DictNotProvided { .. } => Cause::NeedsDictionary,

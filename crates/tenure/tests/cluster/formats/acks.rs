@@ -159,6 +159,16 @@ async fn a_renewed_signing_secret_replaces_the_old_one() {
 }
 
 #[tokio::test]
+async fn a_small_zstd_body_that_declares_a_large_window_is_stored() {
+    let node = Node::start().await;
+    running(&node, &flow(ingest(), json!({}), json!({ "seq": "/seq" }))).await;
+    // A frame with a window of 128 MiB, and one uncompressed block of 10 bytes.
+    let body = b"\x28\xb5\x2f\xfd\0\x88\x51\0\0{\"seq\":1}\n".to_vec();
+    assert_eq!(post(node.plan.api, &[("Authorization", TOKEN), ("Content-Encoding", "zstd")], body).await, 204);
+    assert_eq!(node.select("seq", "t"), ["1"]);
+}
+
+#[tokio::test]
 async fn a_compressed_body_is_stored_completely_or_refused_completely() {
     let node = Node::start().await;
     running(&node, &flow(ingest(), json!({}), json!({ "seq": "/seq" }))).await;
