@@ -177,6 +177,7 @@ impl<'d> Get<'d> {
             etag,
             charset,
             transcoder,
+            checks_byte_order_mark: !self.http.events && !self.document.codec.reads_raw_bytes(),
         }))
     }
 

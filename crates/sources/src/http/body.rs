@@ -36,6 +36,8 @@ pub(super) struct ResponseBody {
     pub(super) charset: Option<&'static Encoding>,
     /// A converter to UTF-8 for an encoding that is not ASCII-compatible, such as UTF-16.
     pub(super) transcoder: Option<Box<encoding_rs::Decoder>>,
+    /// True until the first bytes have shown whether the body needs a `transcoder` that its headers did not declare.
+    pub(super) checks_byte_order_mark: bool,
 }
 
 /// What the normal end of a body means for the flow.
@@ -75,10 +77,17 @@ pub(super) enum Framing {
 
 impl Source for ResponseBody {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
-        let ResponseBody { decompressor, transcoder, framing, place, .. } = self;
+        let ResponseBody { decompressor, transcoder, checks_byte_order_mark, framing, place, .. } = self;
         let corrupt = |error: DecompressError| Reason::new(Code::SourceFailed, format!("{place}: {error}"));
         let unusable = |why: String| Reason::new(Code::SourceFailed, format!("{place} {why}"));
         let mut read = |bytes: &[u8]| {
+            if !bytes.is_empty()
+                && std::mem::take(checks_byte_order_mark)
+                && let Some((encoding, _)) = Encoding::for_bom(bytes)
+                && !encoding.is_ascii_compatible()
+            {
+                *transcoder = Some(Box::new(encoding.new_decoder()));
+            }
             let text = transcoder.as_mut().map(|decoder| transcoded(decoder, bytes));
             let read = framing.read(text.as_ref().map_or(bytes, String::as_bytes), take);
             Poll::Ready(read.map_err(unusable))

@@ -65,3 +65,19 @@ async fn a_quoted_value_with_too_many_lines_is_rejected_and_produces_no_rows() {
     assert_eq!(node.select("n", "t"), ["1", "3"]);
     assert_eq!(node.select("raw", "tenure_rejected ORDER BY rowid").concat(), record);
 }
+
+#[tokio::test]
+async fn a_response_in_utf16_is_recognised_by_its_byte_order_mark() {
+    let upstream = Upstream::start(|mut client| {
+        let order = if client.number == 0 { u16::to_le_bytes } else { u16::to_be_bytes };
+        let text =
+            if client.number < 2 { format!("\u{feff}n\tv\r\n{}\tKöln\r\n", client.number) } else { String::new() };
+        client.request();
+        client.respond("200 OK\r\ncontent-type: text/plain", text.encode_utf16().flat_map(order).collect::<Vec<u8>>());
+    });
+    let source = json!({ "http": { "url": upstream.url("http"), "every": "1s" } });
+    let csv = json!({ "header": true, "delimiter": "\t" });
+    let node = Node::running(&csv_flow(source, csv, json!({ "n": "/n", "v": "/v" }))).await;
+    assert_eq!(node.rows("n || v", 2).await, ["0Köln", "1Köln"]);
+    assert_eq!(node.rejected(), [""; 0]);
+}
