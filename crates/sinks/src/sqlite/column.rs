@@ -115,6 +115,16 @@ impl Affinity {
                 Cell::Text(text) | Cell::Json(text) => is_number(text) && !is_plain(text),
             }
     }
+
+    /// Returns a value that has digits, but that this numeric column stores as text, such as `1234,50`. SQL functions
+    /// would read only the digits at its start. Words such as `true` and `n/a` are not mistaken for other numbers.
+    #[inline]
+    pub(super) fn unconverted_number(self, cell: Cell<'_>) -> Option<&str> {
+        let (Affinity::Numbers, Cell::Text(text)) = (self, cell) else { return None };
+        let is_digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
+        let is_simple = text.splitn(2, '.').all(is_digits);
+        (!is_simple && !is_number(text) && text.contains(char::is_numeric)).then_some(text)
+    }
 }
 
 /// Returns the type to declare for a new column, which is normally the requested type. SQLite would wrongly treat some
@@ -410,5 +420,20 @@ mod tests {
         assert!(!Affinity::Numbers.changes(Cell::Text("0012")), "the column is meant to be numeric");
         assert!(!Affinity::NumbersByAccident.changes(Cell::Number("1.50")));
         assert!(Affinity::NumbersByAccident.changes(Cell::Number("123456789012345678901234567890")));
+    }
+
+    #[test]
+    fn a_number_that_a_numeric_column_stores_as_text_is_recognised() {
+        let unconverted =
+            ["1234,50", "1,500", "1.234.567", "(7.25)", "7.25-", "\u{2212}7", "$5", "\u{ff11}", "#DIV/0!"];
+        for value in unconverted.into_iter().chain(["12", "1.50", "-7.25", " 7 ", "+1e3", ".5", "5."]) {
+            let is_text = stored("real", &value) == text(value);
+            assert_eq!(is_text, unconverted.contains(&value), "{value:?}");
+            assert_eq!(Affinity::Numbers.unconverted_number(Cell::Text(value)), is_text.then_some(value));
+            assert_eq!(Affinity::Text.unconverted_number(Cell::Text(value)), None);
+        }
+        for word in ["", "true", "n/a"] {
+            assert_eq!(Affinity::Numbers.unconverted_number(Cell::Text(word)), None);
+        }
     }
 }

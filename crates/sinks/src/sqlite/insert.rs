@@ -76,15 +76,24 @@ fn insert_rows(
             let all = batch.rows.row(row).iter().zip(&layout.affinity);
             all.map(|(cell, keeps)| (if is_null(cell, *keeps) { Cell::Null } else { cell }, keeps))
         };
-        if let Some(at) = cells().position(|(cell, keeps)| keeps.changes(cell)) {
-            return Err(InsertError::Flow(RejectedRow {
-                row,
-                error: numeric_affinity_error(&table.columns[at]).into(),
-            }));
+        let mut unconverted = None;
+        for (at, (cell, keeps)) in cells().enumerate() {
+            if keeps.changes(cell) {
+                let error = numeric_affinity_error(&table.columns[at]).into();
+                return Err(InsertError::Flow(RejectedRow { row, error }));
+            }
+            if let Some(value) = keeps.unconverted_number(cell) {
+                unconverted = Some((at, value));
+            }
         }
         let values = params_from_iter(cells().map(|(cell, keeps)| keeps.value(cell)));
         let done = if alone { insert_checked(db, &mut insert, values) } else { insert.execute(values).map(drop) };
-        let Err(error) = done else { continue };
+        let Err(error) = done else {
+            if let Some((at, value)) = unconverted {
+                table.note_unconverted_number(at, value);
+            }
+            continue;
+        };
         let rejected_row = RejectedRow { row, error: error.to_string().into() };
         match ErrorClass::of_row(&error, db, &layout.insert) {
             ErrorClass::Row if db.is_autocommit() => return Err(InsertError::Row(rejected_row)),

@@ -219,6 +219,10 @@ impl FlowSink for SqliteSink {
         })
     }
 
+    fn warning(&self) -> Option<Reason> {
+        self.table.notice.get().map(|detail| Reason::new(Code::Notice, detail.to_string()))
+    }
+
     fn ledger(&self) -> Option<&Ledger> {
         Some(&self.hub.ledger)
     }

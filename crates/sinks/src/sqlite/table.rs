@@ -1,8 +1,9 @@
 //! The user's table and Tenure's own tables in an SQLite file.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use rusqlite::{Connection, OptionalExtension, ffi};
+use tenure_codec::numbers::settings_for_number;
 use tenure_core::flow::spec::{OnConflict, Sqlite};
 use tracing::warn;
 
@@ -26,6 +27,8 @@ pub(super) struct Table {
     on_conflict: Option<OnConflict>,
     /// Whether an empty string becomes NULL in numeric columns.
     pub(super) empty_as_null: bool,
+    /// Describes the first number that this run of the flow has stored as text.
+    pub(super) notice: OnceLock<Box<str>>,
 }
 
 /// A table's actual definition in the file, and the statement that inserts a row.
@@ -81,7 +84,25 @@ impl Table {
             about,
             on_conflict,
             empty_as_null: sink.empty_as_null,
+            notice: OnceLock::new(),
         }
+    }
+
+    /// Notes that the numeric column at this index has stored `value` as text.
+    pub(super) fn note_unconverted_number(&self, column: usize, value: &str) {
+        self.notice.get_or_init(|| {
+            let fix = match settings_for_number(value) {
+                Some(settings) => format!("set {settings} on the column"),
+                None => "correct the feed, or use a text column".to_owned(),
+            };
+            let detail = format!(
+                "the numeric column {} of {} has stored a value as text, because SQLite cannot read it as a number; \
+                 sums and comparisons will be wrong; {fix}",
+                self.columns[column], self.name
+            );
+            warn!("{detail}");
+            detail.into()
+        });
     }
 
     /// Creates the table if it is missing, and checks that rows can be inserted. Must be called inside a transaction.

@@ -81,3 +81,12 @@ async fn a_response_in_utf16_is_recognised_by_its_byte_order_mark() {
     assert_eq!(node.rows("n || v", 2).await, ["0Köln", "1Köln"]);
     assert_eq!(node.rejected(), [""; 0]);
 }
+
+#[tokio::test]
+async fn a_decimal_comma_that_a_numeric_column_stores_as_text_raises_a_notice() {
+    let upstream = Upstream::sending("n;v\n1;1234,50\n");
+    let (csv, columns) = (json!({ "header": true, "delimiter": ";" }), json!({ "v": { "at": "/v", "type": "real" } }));
+    let node = Node::running(&csv_flow(upstream.tcp(), csv, columns)).await;
+    assert_eq!(node.rows("v", 1).await, ["1234,50"]);
+    assert_eq!(node.reports("set `decimal: \",\"` on the column").await["code"], "notice");
+}
