@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tenure_core::{
     cluster_state::ClusterState,
-    fitness::SelfCheck,
+    fitness::{Failure, SelfCheck},
     id::{FlowId, NodeName},
     record::Loss,
 };
@@ -66,6 +66,13 @@ pub(crate) fn warnings(cluster: &ClusterStatus, records: &ClusterState, now: u64
     ));
     all.extend(limited(self_checks(records).filter_map(|(name, it)| {
         Some(format!("node {name}: {}", certificates::expiry_warning(it.certificate_expires?, now)?))
+    })));
+    all.extend(limited(self_checks(records).filter_map(|(name, it)| {
+        let Failure { flow, reason, .. } = it.minor_fault()?;
+        Some(format!(
+            "node {name} cannot run flow {flow}, although other nodes can ({reason}); it leaves the affected flows to \
+             other nodes and accepts all other flows"
+        ))
     })));
     all
 }

@@ -51,13 +51,12 @@ impl NodeHealth {
         if let Some(failure) = self_check.own_fault() {
             return Err(not_ready(&format!("this node {}", own_fault(failure))));
         }
-        let undecided =
-            self_check.failures.iter().find(|failure| failure.is_from_start).map(|Failure { flow, reason, .. }| {
-                format!(
-                    "the self-check for flow {flow} fails on this node ({reason}); waiting for other nodes \
+        let undecided = self_check.blocker().map(|Failure { flow, reason, .. }| {
+            format!(
+                "the self-check for flow {flow} fails on this node ({reason}); waiting for other nodes \
                      to run the same check, to find out whether the fault is in this node"
-                )
-            });
+            )
+        });
         match in_cluster.err().or(undecided) {
             None => self.has_been_ready.store(true, Ordering::Relaxed),
             Some(_) if query.once && self.has_been_ready.load(Ordering::Relaxed) => (),

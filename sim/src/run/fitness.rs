@@ -48,7 +48,7 @@ impl Stage {
             let holders = self.holders();
             self.flows_of(sink).all(|flow| holders.get(flow) != Some(&name))
         };
-        let what = format!("{name} is unfit and its flows run elsewhere");
+        let what = format!("{name} is at fault and its flows run elsewhere");
         self.eventually("faulty_nodes_give_back", &what, || {
             self.is_at_fault(&name) && has_given_back() && self.all_run()
         })?;
@@ -73,8 +73,15 @@ impl Stage {
         })?;
         self.around.net.cut(link);
         self.cluster.start(machine);
-        self.constantly("faulty_nodes_take_nothing", &format!("{name} has no flow"), WATCH, has_nothing)?;
-        self.eventually("faulty_nodes_give_back", &format!("{name} is unfit"), || self.is_at_fault(&name))?;
+        // A node whose fault affects only a small share of the sampled flows may take the other flows.
+        let has_only_others = || {
+            let holders = self.holders();
+            self.self_check(&name).is_some_and(|it| it.excluded().next().is_some())
+                && self.flows_of(sink).all(|flow| holders.get(flow) != Some(&name))
+        };
+        let takes_nothing = || has_nothing() || has_only_others();
+        self.constantly("faulty_nodes_take_nothing", &format!("{name} has no flow"), WATCH, takes_nothing)?;
+        self.eventually("faulty_nodes_give_back", &format!("{name} is at fault"), || self.is_at_fault(&name))?;
         self.around.net.join(link);
         self.await_recovery()
     }
@@ -151,8 +158,12 @@ impl Stage {
     }
 
     fn is_at_fault(&self, name: &NodeName) -> bool {
+        self.self_check(name).is_some_and(|it| it.failures.iter().any(|failure| failure.is_own_fault))
+    }
+
+    fn self_check(&self, name: &NodeName) -> Option<SelfCheck> {
         let self_check =
             self.cluster.look(|it| it.read_model.snapshot().records().nodes.get(name)?.value.self_check.clone());
-        self_check.flatten().is_some_and(|it| it.own_fault().is_some())
+        self_check.flatten()
     }
 }

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use super::{CheckStage, Failure, MAX_FAILURES, Needs, SelfCheck, Testimony};
+use super::{CheckStage, Failure, MAX_FAILURES, Needs, SelfCheck, Testimony, share::GroupSizes};
 use crate::{
     cluster_state::ClusterState,
     features::Features,
@@ -31,6 +31,8 @@ const WITNESS_TIMEOUT: Duration = Duration::from_secs(20);
 const SHARED_FAILURE_RECHECK_DELAY: Duration = Duration::from_secs(20);
 /// Delay before repeating a fitness check that passed while the node's flows were failing.
 const PASSED_RECHECK_DELAY: Duration = Duration::from_secs(3);
+/// How often the flows are counted again while a check keeps failing on this node alone.
+const RECOUNT_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of fitness checks that a node repeats for other nodes at one time.
 const MAX_TESTIMONIES: usize = 4 * MAX_FAILURES;
 
@@ -71,6 +73,9 @@ pub struct Inspector {
     cases: BTreeMap<Needs, Case>,
     paused: BTreeMap<Needs, Moment>,
     testimonies: BTreeMap<Needs, CheckStage>,
+    group_sizes: GroupSizes,
+    /// When the flows were counted, or `None` if a check has started since then.
+    counted_at: Option<Moment>,
 }
 
 /// A fitness check that this node runs for one of its own flows, not at another node's request.
@@ -96,7 +101,14 @@ struct Case {
 impl Inspector {
     /// Creates the inspector for node `me`.
     pub fn new(me: NodeName) -> Inspector {
-        Inspector { me, cases: BTreeMap::new(), paused: BTreeMap::new(), testimonies: BTreeMap::new() }
+        Inspector {
+            me,
+            cases: BTreeMap::new(),
+            paused: BTreeMap::new(),
+            testimonies: BTreeMap::new(),
+            group_sizes: GroupSizes::default(),
+            counted_at: None,
+        }
     }
 
     /// Starts a fitness check for a flow. Returns false and does nothing in these cases:
@@ -122,6 +134,7 @@ impl Inspector {
             is_from_start,
         };
         self.cases.insert(needs, case);
+        self.counted_at = None;
         true
     }
 
@@ -175,8 +188,28 @@ impl Inspector {
         self.testimonies.retain(|needs, _| requested.contains(needs));
     }
 
+    /// Returns true if [`Inspector::count_flows`] should be called, because a failure may keep flows off this node.
+    pub fn needs_count(&self, now: Moment) -> bool {
+        self.cases.values().any(|case| case.is_contradicted || case.keeps_flows_away())
+            && self.counted_at.is_none_or(|at| now.since(at) >= RECOUNT_INTERVAL)
+    }
+
+    /// Records a sample of the flows that this node could be assigned, which decides whether its failures are minor.
+    /// Without a sample, no failure is minor.
+    pub fn count_flows<'d>(&mut self, now: Moment, documents: impl Iterator<Item = &'d Document>) {
+        (self.group_sizes, self.counted_at) = (GroupSizes::of(documents.map(Needs::of)), Some(now));
+    }
+
+    fn are_minor(&self, which: impl Fn(&Case) -> bool) -> bool {
+        let cases = self.cases.iter().filter(|(_, case)| which(case));
+        self.group_sizes.are_minor(cases.map(|(needs, case)| (*needs, case.is_from_start)))
+    }
+
     /// Returns the results of this node's fitness checks, for the node to publish in its store entry.
     pub fn report(&self) -> SelfCheck {
+        // A failure that may yet turn out to be shared must not make the node's own faults count as major.
+        let (are_faults_minor, are_all_minor) =
+            (self.are_minor(|case| case.is_own_fault), self.are_minor(Case::keeps_flows_away));
         let failure = |(needs, case): (&Needs, &Case)| {
             Some(Failure {
                 flow: case.flow.clone(),
@@ -185,6 +218,7 @@ impl Inspector {
                 witnesses: case.witnesses.clone(),
                 is_from_start: case.is_from_start,
                 is_own_fault: case.is_own_fault,
+                is_minor: if case.is_own_fault { are_faults_minor } else { case.is_from_start && are_all_minor },
             })
         };
         let testimony = |(needs, progress): (&Needs, &CheckStage)| Testimony { needs: *needs, progress: *progress };
@@ -204,6 +238,11 @@ impl Inspector {
 }
 
 impl Case {
+    /// Returns true if the check fails through this node's fault, or has failed since startup and is still undecided.
+    fn keeps_flows_away(&self) -> bool {
+        self.error.is_some() && (self.is_own_fault || self.is_from_start)
+    }
+
     /// Records a failed fitness check, and decides whether this node is at fault.
     fn record_failure(
         &mut self,

@@ -14,12 +14,16 @@
 //! Until the check passes, an unfit node reports that it is not ready, accepts no new flows, and gives up its failing
 //! flows so that they can run elsewhere.
 //!
+//! Failures that together affect at most a quarter of the flows are *minor*. The node then stays fit and ready, and
+//! only the affected flows are placed elsewhere. One customer's secret or database therefore cannot stop a deployment.
+//!
 //! Nodes notice the start and the end of an outage at different times. A node that holds live feeds therefore becomes
 //! unfit because of a sink only after a grace period. Its backlogs keep the records meanwhile, whereas a move would
 //! close the feeds' connections.
 
 mod failing;
 mod inspector;
+mod share;
 #[cfg(test)]
 mod tests;
 

@@ -8,7 +8,7 @@ use crate::{
     flow::Reason,
     id::{NodeName, Revision, SessionId},
     moment::Moment,
-    placement::{Policy, preview},
+    placement::{Policy, plan::can_have, preview},
     record::{Assignment, Flow, Node, Purpose, Why},
     token::Holder,
 };
@@ -92,6 +92,12 @@ impl Cluster {
             self.state.assignments.insert(id.clone(), Stored::fresh(Arc::new(assignment), at));
         }
         self.state.flows.insert(id, Stored::fresh(Arc::new(Flow::new(document)), at));
+    }
+
+    /// Gives the node a sample with `count` flows for each variable.
+    fn count(&mut self, node: usize, groups: &[(&str, usize)]) {
+        let flows = groups.iter().flat_map(|(variable, count)| vec![document("a", variable); *count]);
+        self.inspectors[node].count_flows(self.now, Vec::from_iter(flows).iter());
     }
 
     fn moves(&self) -> Vec<String> {
@@ -255,4 +261,84 @@ fn the_most_common_needs_are_checked_first() {
     let documents = [document("a", "A"), document("b", "B"), document("b1", "B")];
     let chosen: Vec<&str> = representatives(documents.iter()).iter().map(|(_, it)| it.id.as_str()).collect();
     assert_eq!(chosen, ["b1", "a"]);
+}
+
+/// Returns two nodes, of which the first fails the check for the variable `A`. One flow in ten uses that variable.
+fn with_minor_fault() -> Cluster {
+    let mut cluster = Cluster::of(2);
+    cluster.examine(0, &document("a", "A"), false);
+    cluster.count(0, &[("A", 1), ("B", 9)]);
+    cluster.run(3, &[failed(Code::SinkUnreachable), CheckResult::Passed]);
+    cluster
+}
+
+#[test]
+fn a_minor_fault_excludes_only_the_affected_flows() {
+    let mut cluster = with_minor_fault();
+    let report = cluster.report(0);
+    assert!(report.takes_flows() && report.own_fault().is_none() && report.minor_fault().is_some());
+    cluster.add_flow(document("a", "A"), Some(0));
+    cluster.add_flow(document("a2", "A"), None);
+    cluster.add_flow(document("b", "B"), Some(0));
+    cluster.add_flow(document("c", "B"), None);
+    assert_eq!(cluster.moves(), ["a2 n1", "c n0", "a n1"]);
+    let request = |flow: &str| can_have(&cluster.state, &document(flow, "A").id, &name(0)).map_err(|it| it.to_string());
+    assert_eq!(request("b"), Ok(()));
+    assert_eq!(request("a2"), Err("no eligible node is accepting flows: n0 is failing its checks".to_owned()));
+}
+
+#[test]
+fn a_flow_that_every_node_excludes_gets_a_node_and_stays_there() {
+    let mut cluster = with_minor_fault();
+    cluster.state.nodes.remove(&name(1));
+    cluster.add_flow(document("a", "A"), Some(0));
+    cluster.add_flow(document("a2", "A"), None);
+    assert_eq!(cluster.moves(), ["a2 n0"]);
+}
+
+#[test]
+fn faults_that_together_affect_more_than_a_quarter_of_the_flows_make_a_node_unfit() {
+    for (healthy, is_fit) in [(100, true), (6, true), (5, false), (0, false)] {
+        let mut cluster = Cluster::of(2);
+        cluster.examine(0, &document("a", "A"), false);
+        cluster.examine(0, &document("b", "B"), false);
+        cluster.count(0, &[("A", 1), ("B", 1), ("C", healthy)]);
+        cluster.run(3, &[failed(Code::SecretMissing), CheckResult::Passed]);
+        assert_eq!(cluster.report(0).own_fault().is_none(), is_fit, "{healthy} healthy flows");
+    }
+}
+
+#[test]
+fn a_new_node_judges_its_failures_by_the_flows_that_it_has_checked() {
+    let variables = Vec::from_iter((0..1000).map(|n| format!("V{n}")));
+    let groups = Vec::from_iter(variables.iter().map(|variable| (variable.as_str(), 1)));
+    for (failures, takes_flows) in [(1, true), (4, true), (5, false)] {
+        let mut cluster = Cluster::of(2);
+        variables[..failures].iter().for_each(|it| _ = cluster.examine(0, &document("a", it), true));
+        // The witness has not responded yet.
+        cluster.run(1, &[failed(Code::SinkUnreachable)]);
+        assert!(cluster.inspectors[0].needs_count(cluster.now));
+        cluster.count(0, &groups);
+        assert!(!cluster.inspectors[0].needs_count(cluster.now));
+        let report = cluster.report(0);
+        assert_eq!((report.takes_flows(), report.excludes(&document("z", "V0"))), (takes_flows, takes_flows));
+    }
+}
+
+#[test]
+fn a_node_with_the_maximum_number_of_faults_is_unfit_however_few_flows_they_affect() {
+    let mut cluster = Cluster::of(2);
+    (0..MAX_FAILURES).for_each(|n| _ = cluster.examine(0, &document("a", &format!("V{n}")), false));
+    cluster.count(0, &[("V0", 1), ("B", 1000)]);
+    cluster.run(3, &[failed(Code::SinkUnreachable), CheckResult::Passed]);
+    assert!(cluster.report(0).own_fault().is_some());
+}
+
+#[test]
+fn a_failure_without_the_minor_flag_makes_the_node_unfit_as_in_release_0_3() {
+    let mut stored = serde_json::to_value(with_minor_fault().report(0)).unwrap();
+    assert_eq!(stored["failures"][0].as_object_mut().unwrap().remove("is_minor"), Some(json!(true)));
+    let read: SelfCheck = serde_json::from_value(stored.clone()).unwrap();
+    assert!(read.own_fault().is_some());
+    assert_eq!(serde_json::to_value(read).unwrap(), stored);
 }

@@ -80,6 +80,10 @@ impl NoPlace {
             let nodes = eligible().take(MAX_NAMED_NODES).map(|node| (node.name.clone(), node.state)).collect();
             return NoPlace::Closed { nodes, count };
         }
+        // This happens only for an operator's request, where the view contains just the requested node.
+        if let Some(node) = view.nodes.iter().find(|node| require.excluded.contains(&node.name)) {
+            return NoPlace::Closed { nodes: vec![(node.name.clone(), SlotState::Unfit)], count: 1 };
+        }
         if view.nodes.iter().any(|node| node.is_labelled(&require.labels) && node.release >= require.release) {
             return NoPlace::NotBuilt { needs: require.features };
         }

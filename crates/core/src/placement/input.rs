@@ -8,7 +8,7 @@ use crate::{
     flow::spec::Codec,
     id::{FlowId, NodeName, SessionId},
     lifecycle::{Lifecycle, Records},
-    record::{Assignment, Cordon, Flow, Phase, Purpose, Why},
+    record::{Assignment, Cordon, Flow, Phase, Purpose, Why, self_check::Needs},
     release::Release,
 };
 
@@ -24,6 +24,8 @@ pub struct Require {
     pub release: Release,
     /// The features that the node must be built with.
     pub features: Features,
+    /// The nodes on which the flow's health check fails, although they can run most other flows.
+    pub excluded: Vec<NodeName>,
 }
 
 /// The parts of the cluster state at one revision that matter for placement.
@@ -220,7 +222,9 @@ pub(super) struct Builder {
     /// The oldest release among the nodes that the planner considers.
     oldest: Release,
     nodes: HashMap<NodeName, u32>,
-    requires: HashMap<(Release, Features), HashMap<Labels, u32>>,
+    /// The nodes that exclude the flows with certain needs, sorted by name.
+    exclusions: BTreeMap<Needs, Vec<NodeName>>,
+    requires: HashMap<(Release, Features, Vec<NodeName>), HashMap<Labels, u32>>,
     /// The spread groups, by the label's name and then by its value.
     spreads: HashMap<String, HashMap<String, u32>>,
 }
@@ -229,10 +233,14 @@ impl Builder {
     pub(super) fn new(cluster_state: &ClusterState) -> Builder {
         let mut view = PlacementInput { requires: vec![Require::default()], ..PlacementInput::default() };
         let mut nodes = HashMap::new();
+        let mut exclusions: BTreeMap<Needs, Vec<NodeName>> = BTreeMap::new();
         for (name, node) in
             cluster_state.nodes.iter().filter(|(_, node)| node.value.runs_flows && !node.value.suspected)
         {
             nodes.insert(name.clone(), view.nodes.len() as u32);
+            for needs in node.value.self_check.iter().flat_map(|it| it.excluded()) {
+                exclusions.entry(needs).or_default().push(name.clone());
+            }
             let state = match cluster_state.cordon(name) {
                 _ if node.value.leaving => SlotState::Leaving,
                 Some(Cordon::Draining) => SlotState::Draining,
@@ -251,7 +259,7 @@ impl Builder {
             });
         }
         let oldest = view.nodes.iter().map(|node| node.release).min().unwrap_or_default();
-        Builder { view, oldest, nodes, requires: HashMap::new(), spreads: HashMap::new() }
+        Builder { view, oldest, nodes, exclusions, requires: HashMap::new(), spreads: HashMap::new() }
     }
 
     pub(super) fn describe(
@@ -341,16 +349,30 @@ impl Builder {
         let labels = &flow.document.placement.require;
         let release = flow.needs(self.oldest);
         let features = Features::of_flow(&flow.document);
-        if labels.is_empty() && release == Release::default() && features.is_empty() {
+        let excluded = self.excluded_nodes(flow, release, features);
+        if labels.is_empty() && release == Release::default() && features.is_empty() && excluded.is_empty() {
             return 0;
         }
-        let known = self.requires.entry((release, features)).or_default();
+        let known = self.requires.entry((release, features, excluded.clone())).or_default();
         known.get(labels).copied().unwrap_or_else(|| {
             let require = self.view.requires.len() as u32;
-            self.view.requires.push(Require { labels: labels.clone(), release, features });
+            self.view.requires.push(Require { labels: labels.clone(), release, features, excluded });
             known.insert(labels.clone(), require);
             require
         })
+    }
+
+    /// Returns the nodes that exclude the flow. If every eligible node does, returns none of them, so that the flow
+    /// still gets a node and reports its error.
+    fn excluded_nodes(&self, flow: &Flow, release: Release, features: Features) -> Vec<NodeName> {
+        // Hashing a document is slow, and usually no node excludes anything.
+        if self.exclusions.is_empty() {
+            return Vec::new();
+        }
+        let Some(excluded) = self.exclusions.get(&Needs::of(&flow.document)) else { return Vec::new() };
+        let labels = flow.document.placement.require.clone();
+        let require = Require { labels, release, features, excluded: excluded.clone() };
+        if self.view.nodes.iter().any(|node| node.has(&require)) { require.excluded } else { Vec::new() }
     }
 
     fn spread(&mut self, flow: &Flow) -> Option<u32> {
@@ -380,7 +402,10 @@ impl SlotState {
 impl NodeSlot {
     /// Returns true if the node meets all of the requirements.
     pub fn has(&self, require: &Require) -> bool {
-        self.release >= require.release && self.features.contains(require.features) && self.is_labelled(&require.labels)
+        self.release >= require.release
+            && self.features.contains(require.features)
+            && self.is_labelled(&require.labels)
+            && !require.excluded.contains(&self.name)
     }
 
     /// Returns true if the node has all of these labels.

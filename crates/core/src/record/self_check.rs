@@ -58,6 +58,10 @@ pub struct Failure {
     /// Whether the failure is this node's fault. True if another node ran the same health check and reached a later
     /// stage.
     pub is_own_fault: bool,
+    /// Whether the failure keeps only the flows with these needs off the node, because they are a small share of all
+    /// flows. Release 0.3.0 ignores this field, and treats the node as unfit.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_minor: bool,
 }
 
 /// The result of repeating, on this node, a health check that failed on another node.
@@ -112,20 +116,44 @@ impl Needs {
 }
 
 impl SelfCheck {
-    /// Returns the first failure for which the node is at fault.
+    /// Returns the first failure that makes the node unfit: the node is at fault, and the failure is not minor.
     pub fn own_fault(&self) -> Option<&Failure> {
-        self.failures.iter().find(|failure| failure.is_own_fault)
+        self.major().find(|failure| failure.is_own_fault)
     }
 
-    /// Returns true if the node may be assigned flows. Returns false while a health check fails through the node's own
-    /// fault. Also returns false if a check failed at startup and it is not yet known whether the node is at fault.
+    /// Returns the first minor failure for which the node is at fault.
+    pub fn minor_fault(&self) -> Option<&Failure> {
+        self.failures.iter().find(|failure| failure.is_minor && failure.is_own_fault)
+    }
+
+    /// Returns the first failure that keeps all new flows off the node. Either the node is at fault, or the check
+    /// failed at startup and it is not yet known whether the node is at fault.
+    pub fn blocker(&self) -> Option<&Failure> {
+        self.major().find(|failure| failure.is_own_fault || failure.is_from_start)
+    }
+
+    /// Returns true if the node may be assigned flows, except for those that are [excluded](SelfCheck::excluded).
     pub fn takes_flows(&self) -> bool {
-        !self.failures.iter().any(|failure| failure.is_own_fault || failure.is_from_start)
+        self.blocker().is_none()
     }
 
-    /// Returns true if the node should give up this flow so that it runs elsewhere.
+    /// Returns the needs of the flows that should run on other nodes because of a minor failure.
+    pub fn excluded(&self) -> impl Iterator<Item = Needs> {
+        self.failures.iter().filter(|failure| failure.is_minor).map(|failure| failure.needs)
+    }
+
+    /// Returns true if this flow is [excluded](SelfCheck::excluded).
+    pub fn excludes(&self, document: &Document) -> bool {
+        self.excluded().any(|needs| needs == Needs::of(document))
+    }
+
+    /// Returns true if the node is unfit, and should give up this flow so that it runs elsewhere.
     pub fn gives_back(&self, document: &Document) -> bool {
-        let faults: Vec<Needs> = self.failures.iter().filter(|it| it.is_own_fault).map(|it| it.needs).collect();
+        let faults: Vec<Needs> = self.major().filter(|it| it.is_own_fault).map(|it| it.needs).collect();
         !faults.is_empty() && (faults.len() >= MAX_FAILURES || faults.contains(&Needs::of(document)))
+    }
+
+    fn major(&self) -> impl Iterator<Item = &Failure> {
+        self.failures.iter().filter(|failure| !failure.is_minor)
     }
 }

@@ -16,7 +16,7 @@ use tenure_core::{
 use tenure_pipeline::{connectors::Connectors, world::World};
 use tenure_store::Store;
 use tokio::sync::watch;
-use tracing::{debug, error, info};
+use tracing::{debug, error, info, warn};
 
 use super::{
     calls,
@@ -132,19 +132,24 @@ impl Rounds {
         }
         let nodes = calls::read_all(&**world, &**store, vec![keys::NODES.into()]).await?;
         nodes.entries.iter().filter_map(decode_watch::fact).for_each(|fact| cluster.absorb(fact));
-        let orders = self.sample(&cluster).await?;
+        let orders = self.sample(&cluster, None).await?;
         self.examine(&orders, true);
         Ok(cluster)
     }
 
     /// Returns a sample of flows for this node's self-checks. The flows come from a few other nodes, preferably
-    /// long-running ones. Only flows that could also be assigned to this node are included.
-    async fn sample(&self, cluster: &ClusterState) -> Result<Vec<Arc<InboxOrder>>, BackendError> {
+    /// long-running ones, and from the node `also`. Only flows that could be assigned to this node are included.
+    async fn sample(
+        &self,
+        cluster: &ClusterState,
+        also: Option<&NodeName>,
+    ) -> Result<Vec<Arc<InboxOrder>>, BackendError> {
         let FitnessChecks { me, record, world, store, .. } = &self.parts;
         let mut peers: Vec<_> =
             cluster.nodes.iter().filter(|(name, node)| *name != me && node.value.can_witness()).collect();
         peers.sort_by_key(|(_, node)| (!node.value.is_fit(), node.value.labels != record.labels, node.session()));
-        let inboxes: Vec<_> = peers.iter().take(SAMPLED_NODES).map(|(name, _)| keys::inbox(name)).collect();
+        let sampled = peers.iter().take(SAMPLED_NODES).map(|(name, _)| keys::inbox(name));
+        let inboxes: Vec<_> = sampled.chain(also.map(keys::inbox)).collect();
         if inboxes.is_empty() {
             return Ok(Vec::new());
         }
@@ -168,7 +173,7 @@ impl Rounds {
         if failures.is_empty() {
             return;
         }
-        let sample = self.sample(cluster).await;
+        let sample = self.sample(cluster, None).await;
         let documents = sample.iter().flatten().map(|order| &*order.flow.document);
         let others = representatives(documents.filter(|document| failures.iter().all(|it| it.flow != document.id)));
         for failure in &failures {
@@ -199,10 +204,19 @@ impl Rounds {
         self.replace_obsolete(&mut results, &cluster()).await;
         let node = self.inspected_node().await;
         self.inspector.end_round(self.parts.world.now(), node, &cluster(), results);
+        if self.inspector.needs_count(self.parts.world.now()) {
+            self.count_flows(&cluster()).await;
+        }
 
         let report = (self.parts.complete)(self.inspector.report());
-        let fault = report.own_fault().cloned();
+        let (fault, minor_fault) = (report.own_fault().cloned(), report.minor_fault().cloned());
         let before = self.parts.results.send_replace(Some(report));
+        if let (None, Some(failure)) = (before.as_ref().and_then(SelfCheck::minor_fault), minor_fault) {
+            warn!(
+                flow = %failure.flow, reason = %failure.reason,
+                "this node cannot run a few flows that other nodes can run; leaving those flows to other nodes"
+            );
+        }
         match (before.as_ref().and_then(SelfCheck::own_fault), fault) {
             (None, Some(failure)) => error!(
                 flow = %failure.flow, reason = %failure.reason,
@@ -212,6 +226,13 @@ impl Rounds {
             (Some(_), None) => info!("this node passes its self-checks again and is accepting flows"),
             _ => (),
         }
+    }
+
+    /// Counts the flows, so that the inspector knows which share of them its failures affect. If the store cannot be
+    /// read, the next round tries again.
+    async fn count_flows(&mut self, cluster: &ClusterState) {
+        let Ok(orders) = self.sample(cluster, Some(&self.parts.me)).await else { return };
+        self.inspector.count_flows(self.parts.world.now(), orders.iter().map(|order| &*order.flow.document));
     }
 
     async fn inspected_node(&self) -> InspectedNode {

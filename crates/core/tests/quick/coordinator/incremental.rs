@@ -37,7 +37,7 @@ fn sometimes(probability: f64, choices: &'static [&'static str]) -> impl Strateg
 
 fn node_options() -> impl Strategy<Value = String> {
     let capacity = sometimes(0.35, &["capacity=2", "capacity=6", "capacity=12", "capacity=25"]);
-    let unfit = sometimes(0.1, &["unfit=from-start", "unfit=own-fault"]);
+    let unfit = sometimes(0.1, &["unfit=from-start", "unfit=own-fault", "unfit=minor"]);
     [capacity, unfit, sometimes(0.6, &["zone=eu", "zone=us"]), sometimes(0.1, &["version=0.1.0"])]
         .prop_map(|options| options.join(" "))
 }

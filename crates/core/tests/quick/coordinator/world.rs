@@ -471,7 +471,7 @@ impl World {
             match key {
                 "capacity" => record.capacity = Some(value.parse().unwrap()),
                 "version" => record.version = value.to_owned(),
-                "unfit" => record.self_check = Some(failed_check(value == "own-fault")),
+                "unfit" => record.self_check = Some(failed_check(value != "from-start", value == "minor")),
                 _ => drop(record.labels.insert(key.to_owned(), value.to_owned())),
             }
         }
@@ -767,11 +767,11 @@ fn each(names: &str) -> Vec<FlowId> {
 
 /// Returns the self-check of a node on which the default sink fails. A node that is at fault gives back the flows that
 /// use this sink.
-fn failed_check(is_own_fault: bool) -> SelfCheck {
+fn failed_check(is_own_fault: bool, is_minor: bool) -> SelfCheck {
     let flow = FlowId::new("checked").unwrap();
     let (needs, reason) =
         (Needs::of(&document(&flow, &[]).document), Reason::new(Code::SinkUnreachable, "no such file"));
-    let failure = Failure { flow, needs, reason, witnesses: Vec::new(), is_from_start: true, is_own_fault };
+    let failure = Failure { flow, needs, reason, witnesses: Vec::new(), is_from_start: true, is_own_fault, is_minor };
     SelfCheck { failures: vec![failure], ..SelfCheck::default() }
 }
 

@@ -9,6 +9,7 @@ mod catalogs;
 mod clusters;
 mod credentials;
 mod files;
+mod isolation;
 #[cfg(feature = "mongodb")]
 mod mongodb;
 mod operator;
