@@ -1,6 +1,7 @@
 //! The sinks, which store records and check the fence as they do so. [`registry`] opens the sink that a flow names.
 
 mod blocking;
+mod budget;
 pub mod built;
 mod cell;
 #[cfg(any(feature = "mysql", feature = "s3"))]

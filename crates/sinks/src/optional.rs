@@ -13,7 +13,7 @@ use tenure_pipeline::{
 };
 use tenure_system::secret;
 
-use crate::rejections::RejectionStreaks;
+use crate::{budget::Budgets, rejections::RejectionStreaks};
 
 /// One kind of optional sink.
 pub(crate) trait OptionalSink: Sync {
@@ -34,6 +34,7 @@ pub(crate) trait OptionalSink: Sync {
         &self,
         address: &str,
         application_name: &str,
+        budgets: &Budgets,
         world: Arc<dyn World>,
     ) -> Result<Arc<dyn OptionalHub>, Reason>;
 

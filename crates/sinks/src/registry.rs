@@ -31,6 +31,7 @@ use tokio::runtime::Handle;
 
 use crate::{
     blocking::BlockingPool,
+    budget::Budgets,
     built,
     http::{HttpReceiver, Upload},
     optional::OptionalHub,
@@ -54,6 +55,7 @@ struct Registry {
     world: Arc<dyn World>,
     runtime: Handle,
     blocking: BlockingPool,
+    budgets: Budgets,
     rejections: RejectionStreaks,
     trust: Trust,
     checkpoints: OnceLock<Arc<dyn Checkpoints>>,
@@ -94,6 +96,7 @@ impl Sinks {
             world,
             runtime: Handle::current(),
             blocking: BlockingPool::default(),
+            budgets: Budgets::default(),
             rejections: RejectionStreaks::default(),
             trust: Trust::default(),
             checkpoints: OnceLock::new(),
@@ -159,7 +162,8 @@ impl Registry {
 
     fn postgres(&self, sink: &Postgres) -> Result<Arc<PostgresHub>, Reason> {
         let url = PostgresHub::address(sink)?;
-        let start = || PostgresHub::start(&url, &self.application_name, Arc::clone(&self.world)).map(Arc::new);
+        let start =
+            || PostgresHub::start(&url, &self.application_name, &self.budgets, Arc::clone(&self.world)).map(Arc::new);
         let hub = self.shared(|open| &mut open.postgres, &url, start)?;
         self.remember(Database::Postgres(sink.url.clone()), hub.clone());
         Ok(hub)
@@ -170,7 +174,7 @@ impl Registry {
         let (kind, database) = found.ok_or_else(|| built::not_built(sink.kind()))?;
         let labelled = |reason| SinkLabel(sink).annotate(&reason);
         let key = (kind.kind(), kind.address(&database).map_err(labelled)?);
-        let start = || kind.start(&key.1, &self.application_name, Arc::clone(&self.world));
+        let start = || kind.start(&key.1, &self.application_name, &self.budgets, Arc::clone(&self.world));
         let hub = self.shared(|open| &mut open.optional, &key, start).map_err(labelled)?;
         self.remember(database, hub.clone());
         Ok(hub)

@@ -94,6 +94,18 @@ impl Postgres {
         server
     }
 
+    /// Starts a server with `max_connections = 60`, like a small hosted database.
+    ///
+    /// # Panics
+    ///
+    /// See [`Postgres::start`].
+    pub fn start_small() -> Postgres {
+        let mut server = Postgres::initialised();
+        server.settings = &["max_connections=60", "fsync=off"];
+        server.start_again();
+        server
+    }
+
     /// Starts a server that listens on `address`, in a network that the test created, instead of on loopback. Any
     /// client in the same `/24` may connect.
     ///

@@ -58,6 +58,14 @@ pub struct LoginError {
     pub reason: Reason,
     /// Whether a host did not respond in time.
     pub is_timeout: bool,
+    /// Whether a host has no connection left for any role.
+    pub is_full: bool,
+}
+
+impl From<Reason> for LoginError {
+    fn from(reason: Reason) -> LoginError {
+        LoginError { reason, is_timeout: false, is_full: false }
+    }
 }
 
 /// The error for a host that cannot be used.
@@ -66,11 +74,12 @@ struct HostError {
     /// Whether the host is reachable but read-only.
     is_read_only: bool,
     is_timeout: bool,
+    is_full: bool,
 }
 
 impl HostError {
     fn new(why: impl ToString) -> HostError {
-        HostError { why: why.to_string(), is_read_only: false, is_timeout: false }
+        HostError { why: why.to_string(), is_read_only: false, is_timeout: false, is_full: false }
     }
 }
 
@@ -103,14 +112,13 @@ impl Address {
         self.log_in(application_name, access).await.map_err(|error| error.reason)
     }
 
-    /// Connects like [`Address::connect`], and also reports whether a failure was a timeout.
-    pub(crate) async fn log_in(
+    /// Connects like [`Address::connect`], and also reports the kind of a failure.
+    pub async fn log_in(
         &self,
         application_name: &str,
         access: ServerAccess,
     ) -> Result<(Client, AbortHandle), LoginError> {
-        let mut login =
-            self.login(application_name).await.map_err(|reason| LoginError { reason, is_timeout: false })?;
+        let mut login = self.login(application_name).await?;
         let mut found = self.search(&login).await;
         if access == ServerAccess::Read
             && matches!(&found, Err(errors) if errors.iter().any(|(_, error)| error.is_read_only))
@@ -121,8 +129,14 @@ impl Address {
         let (client, driver) = found.map_err(|errors| LoginError {
             reason: self.unreachable(&errors),
             is_timeout: errors.iter().any(|(_, error)| error.is_timeout),
+            is_full: errors.iter().any(|(_, error)| error.is_full),
         })?;
         Ok((client, tokio::spawn(driver).abort_handle()))
+    }
+
+    /// Returns each host as `HOST:PORT`.
+    pub fn host_names(&self) -> impl Iterator<Item = String> {
+        self.hosts.iter().map(Host::to_string)
     }
 
     /// Returns whether the most recently used host still accepts logins. This does not prove that the database is up: a
@@ -206,7 +220,10 @@ impl Login {
                 // A Unix socket cannot be intercepted, and PostgreSQL does not support TLS on one.
                 let logged_in = self.over(stream, target, SslMode::Disable).await;
                 return check_server_kind(
-                    logged_in.map_err(|error| HostError::new(self.failure(&error)))?,
+                    logged_in.map_err(|error| HostError {
+                        is_full: is_server_full(&error),
+                        ..HostError::new(self.failure(&error))
+                    })?,
                     self.wanted,
                 )
                 .await;
@@ -225,6 +242,7 @@ impl Login {
                 why: messages.join("; "),
                 is_read_only: errors.iter().any(|error| error.is_read_only),
                 is_timeout: false,
+                is_full: errors.iter().any(|error| error.is_full),
             }
         })
     }
@@ -236,6 +254,7 @@ impl Login {
         accepted: &AtomicBool,
     ) -> Result<LoggedIn, HostError> {
         let mut messages: Vec<String> = Vec::new();
+        let mut is_full = false;
         for ssl_mode in self.ssl_modes {
             let stream = TcpStream::connect(address).await.map_err(HostError::new)?;
             accepted.store(true, Ordering::Relaxed);
@@ -244,6 +263,7 @@ impl Login {
                 Ok(logged_in) => return Ok(logged_in),
                 Err(error) => {
                     messages.push(self.failure(&error));
+                    is_full |= is_server_full(&error);
                     if !is_about_encryption(&error) {
                         break;
                     }
@@ -251,7 +271,7 @@ impl Login {
             }
         }
         messages.dedup();
-        Err(HostError::new(messages.join("; ")))
+        Err(HostError { is_full, ..HostError::new(messages.join("; ")) })
     }
 
     async fn over<S>(&self, stream: S, target: Target<'_>, ssl_mode: SslMode) -> Result<LoggedIn, tokio_postgres::Error>
@@ -277,6 +297,14 @@ impl Login {
             None => why,
         }
     }
+}
+
+/// Whether the server has reached `max_connections`. The SQLSTATE does not show this, because the connection limits of
+/// a role and of a database have the same code.
+fn is_server_full(error: &tokio_postgres::Error) -> bool {
+    error.as_db_error().is_some_and(|db| {
+        db.code().code() == "53300" && !matches!(db.routine(), Some("InitializeSessionUserId" | "CheckMyDatabase"))
+    })
 }
 
 /// Whether the server asked for a password and none is configured. The driver has no error code for this case.
@@ -323,6 +351,7 @@ async fn check_server_kind((client, mut driver): LoggedIn, wanted: ServerKind) -
             why: "the server does not accept writes: it is a standby or read-only".to_owned(),
             is_read_only: true,
             is_timeout: false,
+            is_full: false,
         }),
         false => Ok((client, driver)),
     }

@@ -18,6 +18,9 @@ use super::error::{ErrorClass, error_class, error_message};
 /// Timeout for selecting a server, and for small requests such as a ping.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_millis(2500);
 
+/// How long a pooled connection may be idle, unless `maxIdleTimeMS` is set. By default the driver never closes one.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Compression options, which are removed from the connection string. The driver is built without compression and would
 /// reject them, and the server never requires compression.
 const IGNORED_OPTIONS: [&str; 3] = ["compressors", "zlibCompressionLevel", "zstdCompressionLevel"];
@@ -59,6 +62,7 @@ impl MongoDbClient {
         // The server limits the application name to 128 bytes.
         options.app_name = Some(application_name[..application_name.floor_char_boundary(128)].to_owned());
         options.server_selection_timeout.get_or_insert(RESPONSE_TIMEOUT);
+        options.max_idle_time.get_or_insert(IDLE_TIMEOUT);
         // These settings override the connection string. Majority reads and writes are required, because a write that
         // has reached only a minority of the replica set can be rolled back. The driver's write retries are disabled,
         // because Tenure retries failed commits itself.

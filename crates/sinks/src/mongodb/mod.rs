@@ -61,6 +61,7 @@ pub use self::{
     rejected::REJECTED,
 };
 use crate::{
+    budget::Budgets,
     optional::{OptionalHub, OptionalSink},
     rejections::RejectionStreaks,
 };
@@ -72,7 +73,13 @@ impl OptionalSink for MongoDbSinks {
         "mongodb"
     }
 
-    fn start(&self, url: &str, application_name: &str, world: Arc<dyn World>) -> Result<Arc<dyn OptionalHub>, Reason> {
+    fn start(
+        &self,
+        url: &str,
+        application_name: &str,
+        _: &Budgets,
+        world: Arc<dyn World>,
+    ) -> Result<Arc<dyn OptionalHub>, Reason> {
         Ok(Arc::new(MongoDbHub::start(url, application_name, world)))
     }
 

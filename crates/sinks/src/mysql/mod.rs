@@ -54,6 +54,7 @@ pub use self::{
     sql::{identifier, literal, table_name},
 };
 use crate::{
+    budget::Budgets,
     optional::{OptionalHub, OptionalSink},
     rejections::RejectionStreaks,
     retry::must_keep_batch,
@@ -69,9 +70,15 @@ impl OptionalSink for MySqlSinks {
         "mysql"
     }
 
-    fn start(&self, url: &str, application_name: &str, world: Arc<dyn World>) -> Result<Arc<dyn OptionalHub>, Reason> {
+    fn start(
+        &self,
+        url: &str,
+        application_name: &str,
+        budgets: &Budgets,
+        world: Arc<dyn World>,
+    ) -> Result<Arc<dyn OptionalHub>, Reason> {
         let address = Address::parse(url, application_name).map_err(|why| Reason::new(Code::SinkRefuses, why))?;
-        let pool = Pool::start(address, Arc::clone(&world));
+        let pool = Pool::new(address, budgets, Arc::clone(&world));
         let (result_sender, results) = mpsc::unbounded_channel();
         let start_writer = |_| -> ToWriter<Load> {
             let (to_writer, commands) = mpsc::unbounded_channel();

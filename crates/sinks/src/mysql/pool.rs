@@ -9,20 +9,20 @@ use std::{
 };
 
 use mysql_async::prelude::Queryable as _;
-use parking_lot::{Mutex, MutexGuard};
-use tenure_core::{
-    flow::{Reason, reason::Code},
-    moment::Moment,
-};
+use parking_lot::Mutex;
+use tenure_core::flow::{Reason, reason::Code};
 use tenure_pipeline::world::World;
 use tokio::sync::Semaphore;
 
 use super::{
     address::Address,
     error::{ErrorClass, SqlError, TOO_MANY_CONNECTIONS},
-    session::{MySqlRow, Reply, Session, SessionId},
+    session::{MySqlRow, Reply, SERVER_FULL, Session, SessionId},
 };
-use crate::rejected::CleanupCounters;
+use crate::{
+    budget::{Account, Budgets, Lease, NO_SLOT, Usage},
+    rejected::CleanupCounters,
+};
 
 /// How long an unused connection is kept. It must be shorter than the connection's `wait_timeout`.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(6);
@@ -39,11 +39,17 @@ const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of connections for gaps and rejected records.
 const MAX_BACKGROUND_CONNECTIONS: usize = 2;
 
+/// All connections are of one kind, because any of them can do any work.
+const KIND: usize = 0;
+const FOR_TRANSACTIONS: Usage = Usage { kind: Some(KIND), is_urgent: false, idle_timeout: IDLE_TIMEOUT };
+/// Single statements are short, and a claim consists of them.
+const FOR_STATEMENTS: Usage = Usage { is_urgent: true, ..FOR_TRANSACTIONS };
+
 pub(super) struct Pool {
     pub(super) address: Address,
     pub(super) world: Arc<dyn World>,
     pub(super) rejected_counts: CleanupCounters,
-    idle: Mutex<Vec<(Session, Moment)>>,
+    account: Account,
     /// The index of the host that accepted the last connection.
     host: AtomicUsize,
     /// [`Session::may_lose_commits`] of that connection.
@@ -56,43 +62,42 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    pub(super) fn start(address: Address, world: Arc<dyn World>) -> Arc<Pool> {
-        let pool = Arc::new(Pool {
+    pub(super) fn new(address: Address, budgets: &Budgets, world: Arc<dyn World>) -> Arc<Pool> {
+        let hosts = address.hosts.iter().map(|(name, port)| format!("{name}:{port}"));
+        let account = budgets.account(hosts, Arc::clone(&world));
+        Arc::new(Pool {
             address,
-            world: Arc::clone(&world),
+            world,
             rejected_counts: CleanupCounters::default(),
-            idle: Mutex::default(),
+            account,
             host: AtomicUsize::new(0),
             may_lose_commits: AtomicBool::new(false),
             background: Semaphore::new(MAX_BACKGROUND_CONNECTIONS),
             lock_tests: Semaphore::new(1),
             slow_reason: Mutex::default(),
-        });
-        let weak = Arc::downgrade(&pool);
-        tokio::spawn(async move {
-            loop {
-                world.sleep(IDLE_TIMEOUT / 3).await;
-                let Some(pool) = weak.upgrade() else { return };
-                pool.idle().retain(|(_, since)| world.now().since(*since) < IDLE_TIMEOUT);
-            }
-        });
-        pool
+        })
     }
 
-    fn idle(&self) -> MutexGuard<'_, Vec<(Session, Moment)>> {
-        self.idle.lock()
+    /// Returns a connection to a server that accepts writes, for a transaction.
+    pub(super) async fn take(&self) -> Result<Lease<Session>, SqlError> {
+        self.lease(FOR_TRANSACTIONS).await
     }
 
-    /// Returns a connection to a server that accepts writes.
-    pub(super) async fn take(&self) -> Result<Session, SqlError> {
-        let idle = self.idle().pop();
-        if let Some((mut session, since)) = idle {
-            let is_fresh = self.world.now().since(since) < PING_THRESHOLD;
+    async fn lease(&self, usage: Usage) -> Result<Lease<Session>, SqlError> {
+        loop {
+            let is_full = |error: &SqlError| error.code == SERVER_FULL;
+            let leased = self.account.lease(usage, || self.log_in(), is_full).await;
+            let mut session = leased.ok_or_else(|| SqlError::unavailable(NO_SLOT))??;
+            let is_fresh = session.idle_for().is_none_or(|idle_for| idle_for < PING_THRESHOLD);
             if is_fresh || matches!(self.world.timeout(CHECK_TIMEOUT, session.connection.ping()).await, Some(Ok(()))) {
                 return Ok(session);
             }
+            // The next lease gets a fresh connection.
             self.disconnect();
         }
+    }
+
+    async fn log_in(&self) -> Result<Session, SqlError> {
         let session = Session::connect(&self.address, self.host.load(Ordering::Relaxed), true).await?;
         self.may_lose_commits.store(session.may_lose_commits, Ordering::Relaxed);
         self.host.store(session.id.host, Ordering::Relaxed);
@@ -100,20 +105,20 @@ impl Pool {
     }
 
     /// Keeps a connection that has no open transaction for later use.
-    pub(super) fn put(&self, session: Session) {
+    pub(super) fn put(&self, session: Lease<Session>) {
         if session.id.host == self.host.load(Ordering::Relaxed) {
-            self.idle().push((session, self.world.now()));
+            session.release();
         }
     }
 
     /// Closes the unused connections, because their server has failed or is no longer the primary.
     pub(super) fn disconnect(&self) {
-        self.idle().clear();
+        self.account.close_idle(KIND);
     }
 
     /// Runs each statement in a transaction of its own, so that a frozen process holds no lock.
     pub(super) async fn run(&self, statements: &[String]) -> Result<Vec<Reply>, SqlError> {
-        let mut session = self.take().await?;
+        let mut session = self.lease(FOR_STATEMENTS).await?;
         let watchdog = self.watch(session.id);
         let result = tokio::select! {
             result = session.run(statements) => result,

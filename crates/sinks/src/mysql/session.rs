@@ -11,9 +11,12 @@ use super::{
     error::SqlError,
     kind::JsonNumbers,
 };
+use crate::budget::Connection;
 
 /// Timeout for connecting and logging in to one host.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The error of a server that has reached `max_connections`. The limits of a single user have other numbers.
+pub(super) const SERVER_FULL: u16 = 1040;
 /// The size up to which rows and statements are combined in one request. The server parses larger ones more slowly.
 pub(super) const MAX_REQUEST_BYTES: usize = 256 * 1024;
 /// The smallest `max_allowed_packet` that leaves room for Tenure's own statements.
@@ -29,7 +32,7 @@ const SETUP: [&str; 4] = [
      NO_AUTO_VALUE_ON_ZERO,NO_ENGINE_SUBSTITUTION,ERROR_FOR_DIVISION_BY_ZERO'",
     "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
     "SELECT CONNECTION_ID(), @@max_allowed_packet, @@read_only, @@innodb_read_only, VERSION(), \
-     @@innodb_flush_log_at_trx_commit, JSON_EXTRACT('[985.6941275159799]', '$[0]')",
+     @@innodb_flush_log_at_trx_commit, JSON_EXTRACT('[985.6941275159799]', '$[0]'), @@max_connections",
 ];
 
 pub(super) struct Session {
@@ -42,6 +45,13 @@ pub(super) struct Session {
     /// Whether the server confirms a commit before it is on disk. A session cannot change that.
     pub(super) may_lose_commits: bool,
     is_read_only: bool,
+    max_connections: Option<usize>,
+}
+
+impl Connection for Session {
+    fn server_limit(&self) -> Option<usize> {
+        self.max_connections
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -101,7 +111,8 @@ impl Session {
         }
         let message = Vec::from_iter(errors.iter().map(|error| &*error.message)).join("; ");
         Err(if errors.iter().any(SqlError::is_transient) {
-            SqlError::unavailable(message)
+            let is_full = errors.iter().any(|error| error.code == SERVER_FULL);
+            SqlError { code: if is_full { SERVER_FULL } else { 0 }, ..SqlError::unavailable(message) }
         } else {
             SqlError::refused(message)
         })
@@ -131,6 +142,7 @@ impl Session {
             json_numbers: JsonNumbers::Approximate,
             may_lose_commits: false,
             is_read_only: false,
+            max_connections: None,
         };
         let facts = session.run(&SETUP.map(str::to_owned)).await?.pop().and_then(|mut reply| reply.rows.pop());
         let facts = facts.ok_or_else(|| SqlError::refused("the server did not report its settings"))?;
@@ -139,6 +151,7 @@ impl Session {
         session.max_packet = facts.integer(1).unwrap_or_default() as usize;
         session.is_read_only = [2, 3].into_iter().any(|column| !matches!(facts.bytes(column), Some(b"0" | b"OFF")));
         session.may_lose_commits = matches!(facts.integer(5), Some(0 | 2));
+        session.max_connections = facts.integer(7).filter(|limit| *limit > 0).map(|limit| limit as usize);
         // MySQL 8 changes the last digit of this number.
         if facts.bytes(6) == Some(b"985.6941275159799") {
             session.json_numbers = JsonNumbers::Nearest;

@@ -33,15 +33,15 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_postgres::types::Type;
 
 use super::{
-    CLAIMER, QUERY_TIMEOUT,
-    check::{CheckRequest, check_on},
+    CLAIMER,
     definition::TableSpec,
     fence,
     gap_requests::GapRequest,
     session::{Purpose, Session, unreachable},
-    shared::Shared,
+    shared::{FOR_CLAIMS, FOR_LEDGER, Shared},
     table::Layout,
 };
+use crate::budget::{Lease, Usage};
 
 /// Maximum number of claims in one statement. Their fence rows are locked together.
 const MAX_CLAIMS: usize = 500;
@@ -49,8 +49,6 @@ const MAX_CLAIMS: usize = 500;
 /// While claims keep arriving, one request of the gap ledger is served at this interval, so that the ledger cannot
 /// starve.
 const LEDGER_TURN_INTERVAL: Duration = Duration::from_millis(500);
-/// How long the connection stays open without a request once only the gap ledger needs it.
-const LEDGER_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 
 const SHORT_LOCK_TIMEOUT_SQL: &str = "SET LOCAL lock_timeout = '300ms';";
 
@@ -87,23 +85,20 @@ impl Claim {
 pub(super) struct Claims {
     pub(super) shared: Arc<Shared>,
     pub(super) claims: mpsc::UnboundedReceiver<Claim>,
-    pub(super) checks: mpsc::UnboundedReceiver<CheckRequest>,
     pub(super) gap_requests: mpsc::UnboundedReceiver<GapRequest>,
-    pub(super) session: Option<Session>,
+    /// The connection, for as long as claims are waiting.
+    pub(super) session: Option<Lease<Session>>,
     /// Flows whose fence row stayed locked for too long. They are claimed one at a time, so that they do not delay
     /// other flows.
     pub(super) slow: HashSet<FlowId>,
 }
 
 impl Claims {
-    /// Processes claims, checks and the requests of the gap ledger, until the hub and the ledger have been dropped.
+    /// Processes claims and the requests of the gap ledger, until the hub and the ledger have been dropped.
     pub(super) async fn run(mut self) {
         while let Some(first) = self.next_claim().await {
             let (mut waiting, mut ledger_turn) = (vec![first], self.shared.world.now());
             while !waiting.is_empty() {
-                while let Ok(request) = self.checks.try_recv() {
-                    self.check(request).await;
-                }
                 self.take_claims(&mut waiting);
                 waiting = self.serve(waiting).await;
                 if self.shared.world.now().since(ledger_turn) >= LEDGER_TURN_INTERVAL
@@ -115,8 +110,11 @@ impl Claims {
                 }
                 self.take_claims(&mut waiting);
             }
+            if let Some(session) = self.session.take() {
+                session.release();
+            }
         }
-        while let Some(request) = self.next_gap_request().await {
+        while let Some(request) = self.gap_requests.recv().await {
             self.serve_ledger(request).await;
         }
     }
@@ -127,13 +125,12 @@ impl Claims {
         }
     }
 
-    /// Serves other requests until a claim arrives. Returns `None` once the hub has been dropped.
+    /// Serves the gap ledger until a claim arrives. Returns `None` once the hub has been dropped.
     async fn next_claim(&mut self) -> Option<Claim> {
         loop {
             tokio::select! {
                 biased;
                 claim = self.claims.recv() => return claim,
-                Some(request) = self.checks.recv() => self.check(request).await,
                 Some(request) = self.gap_requests.recv() => {
                     if let Some(claim) = self.serve_ledger(request).await {
                         return Some(claim);
@@ -143,45 +140,25 @@ impl Claims {
         }
     }
 
-    /// Waits for a request of a ledger that has outlived its hub, and closes the connection if that takes long.
-    async fn next_gap_request(&mut self) -> Option<GapRequest> {
-        tokio::select! {
-            request = self.gap_requests.recv() => return request,
-            () = self.shared.world.sleep(LEDGER_IDLE_TIMEOUT) => self.session = None,
-        }
-        self.gap_requests.recv().await
-    }
-
     /// Runs a request of the gap ledger. If a claim arrives while the connection is being opened, the request fails and
     /// the claim is returned. An unresponsive server would otherwise make the claim wait for two timeouts.
     async fn serve_ledger(&mut self, request: GapRequest) -> Option<Claim> {
-        let session = match self.session.take().filter(|session| !session.is_closed()) {
-            Some(session) => Ok(session),
-            None => tokio::select! {
-                opened = open(&self.shared) => opened,
-                Some(claim) = self.claims.recv() => {
-                    request.fail(self.shared.reason("not connected"));
-                    return Some(claim);
-                }
-            },
+        let session = tokio::select! {
+            biased;
+            opened = open(&self.shared, FOR_LEDGER) => opened,
+            Some(claim) = self.claims.recv() => {
+                request.fail(self.shared.reason("not connected"));
+                return Some(claim);
+            }
         };
         match session {
             Ok(session) => {
                 request.run(&self.shared, &session).await;
-                self.session = Some(session).filter(|session| !session.is_closed());
+                session.release();
             }
             Err(reason) => request.fail(reason),
         }
         None
-    }
-
-    async fn check(&mut self, CheckRequest { table, reply }: CheckRequest) {
-        let Some(session) = self.session.as_ref().filter(|it| !it.is_closed() && !reply.is_closed()) else { return };
-        let world: &dyn World = &*self.shared.world;
-        match world.timeout(QUERY_TIMEOUT, check_on(session, &self.shared, &table)).await {
-            Some(result) => drop(reply.send(result)),
-            None => self.session = None,
-        }
     }
 
     /// Processes one batch of claims, and returns the claims that must wait for the next batch.
@@ -208,7 +185,7 @@ impl Claims {
             return Ok(());
         }
         self.session = None;
-        self.session = Some(open(&self.shared).await?);
+        self.session = Some(open(&self.shared, FOR_CLAIMS).await?);
         Ok(())
     }
 
@@ -378,9 +355,12 @@ impl Claims {
     }
 }
 
-/// Opens a connection for claims, and creates the tables that claims and writes need.
-async fn open(shared: &Shared) -> Result<Session, Reason> {
-    let session = shared.connect(Purpose::Claim).await?;
+/// Leases the connection for claims. If the connection is new, creates the tables that claims and writes need.
+async fn open(shared: &Shared, usage: Usage) -> Result<Lease<Session>, Reason> {
+    let session = shared.connect(Purpose::Claim, usage).await?;
+    if session.idle_for().is_some() {
+        return Ok(session);
+    }
     let ensured = tokio::select! {
         ensured = fence::ensure(&session.client) => ensured,
         () = shared.world.sleep(RETRY_TIMEOUT) => return Err(shared.reason(

@@ -1,10 +1,12 @@
-//! The PostgreSQL sink. The flows of a node share a few connections to each database server:
+//! The PostgreSQL sink. The flows of a node that use the same URL share a few connections:
 //!
 //! - Two writer connections write batches. The group committer builds these batches from the rows of many flows.
 //! - One connection, the claimer, claims fences. Between claims, it writes the gap ledger.
-//! - An auxiliary connection is opened on demand. It runs queries while the other connections are busy, and terminates
-//!   transactions that block those connections.
-//! - A connection that reads gaps and rejected records is opened on demand, and closed when it is idle.
+//! - An auxiliary connection runs queries while the other connections are busy, and terminates transactions that block
+//!   those connections.
+//! - One connection reads gaps and rejected records.
+//!
+//! Each connection is leased from the server's budget when it is needed, and closed when it is idle. See `budget`.
 //!
 //! See `fence` for Tenure's own tables, and `advance` for the SQL that checks the fences and commits a batch.
 
@@ -65,7 +67,6 @@ use tokio::sync::mpsc;
 
 pub use self::inspect::Inspection;
 use self::{
-    check::CheckRequest,
     claims::{Claim, Claims},
     definition::TableSpec,
     encoded::Encoded,
@@ -75,7 +76,7 @@ use self::{
     shared::Shared,
     writer::Writer,
 };
-use crate::rejections::RejectionStreaks;
+use crate::{budget::Budgets, rejections::RejectionStreaks};
 
 /// Number of writer connections, which is also the maximum number of batches in flight. With two writers, the database
 /// can process one batch while the other batch waits for the disk. More writers would only lock more rows.
@@ -90,7 +91,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(2500);
 pub struct PostgresHub {
     shared: Arc<Shared>,
     claims: mpsc::UnboundedSender<Claim>,
-    checks: mpsc::UnboundedSender<CheckRequest>,
+    /// Lets one check at a time log in.
+    checking: tokio::sync::Mutex<()>,
     group: Group<Encoded>,
     ledger: Ledger,
     reader: ReadConnection,
@@ -111,13 +113,17 @@ impl PostgresHub {
     ///
     /// # Errors
     /// Fails if the connection string is invalid.
-    pub(crate) fn start(url: &str, application_name: &str, world: Arc<dyn World>) -> Result<PostgresHub, Reason> {
-        let shared = Arc::new(Shared::new(url, application_name, Arc::clone(&world))?);
+    pub(crate) fn start(
+        url: &str,
+        application_name: &str,
+        budgets: &Budgets,
+        world: Arc<dyn World>,
+    ) -> Result<PostgresHub, Reason> {
+        let shared = Arc::new(Shared::new(url, application_name, budgets, Arc::clone(&world))?);
         let (result_sender, results) = mpsc::unbounded_channel();
         let writer = |number| -> ToWriter<Encoded> {
             let (to_writer, commands) = mpsc::unbounded_channel();
-            let writer =
-                Writer { shared: Arc::clone(&shared), number, commands, results: result_sender.clone(), session: None };
+            let writer = Writer { shared: Arc::clone(&shared), number, commands, results: result_sender.clone() };
             tokio::spawn(writer.run());
             // The result of the send can be ignored, because the writer task runs for as long as the group committer
             // sends commands to it.
@@ -125,22 +131,23 @@ impl PostgresHub {
         };
         let writers = (0..WRITERS).map(writer).collect();
         let (claims, waiting) = mpsc::unbounded_channel();
-        let (checks, requests) = mpsc::unbounded_channel();
         let (to_claimer, gap_requests) = mpsc::unbounded_channel();
-        let claimer = Claims {
-            shared: Arc::clone(&shared),
-            claims: waiting,
-            checks: requests,
-            gap_requests,
-            session: None,
-            slow: HashSet::new(),
-        };
+        let claimer =
+            Claims { shared: Arc::clone(&shared), claims: waiting, gap_requests, session: None, slow: HashSet::new() };
         tokio::spawn(claimer.run());
         let gap_table = PostgresGapTable { shared: Arc::clone(&shared), requests: to_claimer };
         let ledger = Ledger::new(Box::new(gap_table), Arc::clone(&world));
         let reader = ReadConnection::new(Arc::clone(&shared));
         let group = Group::start(world, tenure_pipeline::sink::nonce_rng(), writers, results);
-        Ok(PostgresHub { shared, claims, checks, group, ledger, reader, tables: Mutex::default() })
+        Ok(PostgresHub {
+            shared,
+            claims,
+            checking: tokio::sync::Mutex::new(()),
+            group,
+            ledger,
+            reader,
+            tables: Mutex::default(),
+        })
     }
 
     /// Creates the sink handle for one flow.

@@ -16,7 +16,7 @@ use futures_util::future::{join, join_all, join3};
 use parking_lot::Mutex;
 use tenure_core::flow::{Reason, reason::Code};
 use tenure_postgres::{
-    address::{Address, ServerAccess},
+    address::{Address, LoginError, ServerAccess},
     error::error_message,
 };
 use tokio::task::AbortHandle;
@@ -25,6 +25,8 @@ use tokio_postgres::{
     types::{ToSql, Type},
 };
 use tracing::debug;
+
+use crate::budget::Connection;
 
 /// The purpose of a connection, which determines its timeouts and its application name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -70,12 +72,13 @@ const OPTIONAL_SETTINGS: [&str; 2] =
 pub(super) struct Session {
     pub(super) client: Client,
     pub(super) backend: Backend,
-    driver: AbortHandle,
+    driver: Option<AbortHandle>,
     broken: AtomicBool,
     /// Whether the database's encoding is UTF-8, so that it can store any text.
     pub(super) holds_unicode: bool,
     /// The SQL that begins each transaction, without the final query for the backend's process ID.
     begin: String,
+    max_connections: Option<usize>,
 }
 
 /// The PostgreSQL server process that runs a connection's current transaction.
@@ -128,17 +131,31 @@ impl Session {
         application_name: &str,
         purpose: Purpose,
         own: &Arc<OwnPids>,
-    ) -> Result<Session, Reason> {
-        let (client, driver) = address.connect(&name_for(application_name, purpose), ServerAccess::Write).await?;
+    ) -> Result<Session, LoginError> {
+        let (client, driver) = address.log_in(&name_for(application_name, purpose), ServerAccess::Write).await?;
         // Create the `Session` before running any query. An early return then drops the `Session`, which closes the
         // socket.
         let backend = Backend { pid: Arc::default(), own: Arc::clone(own) };
         let (broken, begin) = (AtomicBool::new(false), BEGIN.to_owned());
-        let mut session = Session { client, backend, driver, broken, holds_unicode: true, begin };
+        let mut session = Session {
+            client,
+            backend,
+            driver: Some(driver),
+            broken,
+            holds_unicode: true,
+            begin,
+            max_connections: None,
+        };
         let encoding = session.client.simple_query("SHOW server_encoding").await;
         let encoding = encoding.map_err(|error| unreachable(address, &error))?;
         session.holds_unicode =
             encoding.iter().any(|m| matches!(m, SimpleQueryMessage::Row(row) if row.get(0) == Some("UTF8")));
+        // Some compatible servers lack this setting.
+        let limit = session.client.simple_query("SHOW max_connections").await.unwrap_or_default();
+        session.max_connections = limit.iter().find_map(|message| match message {
+            SimpleQueryMessage::Row(row) => row.get(0)?.parse().ok(),
+            _ => None,
+        });
         session.begin.push_str(match purpose {
             Purpose::Write => WRITER_TIMEOUTS_SQL,
             Purpose::Claim => CLAIMER_TIMEOUTS_SQL,
@@ -241,7 +258,24 @@ pub(super) type Values<'v> = [(&'v (dyn ToSql + Sync), Type)];
 impl Drop for Session {
     fn drop(&mut self) {
         self.backend.clear();
-        self.driver.abort();
+        if let Some(driver) = &self.driver {
+            driver.abort();
+        }
+    }
+}
+
+impl Connection for Session {
+    fn server_limit(&self) -> Option<usize> {
+        self.max_connections
+    }
+
+    fn is_usable(&self) -> bool {
+        !self.is_closed()
+    }
+
+    /// Lets the driver end the session properly once the client is dropped, so that the server logs no error.
+    fn close(mut self: Box<Self>) {
+        drop(self.driver.take());
     }
 }
 

@@ -18,17 +18,20 @@ use tenure_core::{
     token::Token,
 };
 use tenure_pipeline::world::World;
-use tenure_postgres::{address::Address, error::error_message};
-use tokio_postgres::types::Type;
+use tenure_postgres::address::{Address, LoginError};
+use tokio_postgres::{Row, types::Type};
 use tracing::{info, warn};
 
 use super::{
-    QUERY_TIMEOUT, WRITERS, fence,
+    CLAIMER, QUERY_TIMEOUT, WRITERS, fence,
     locked::LockedTables,
-    session::{Backend, OwnPids, Purpose, Session, unreachable},
+    session::{Backend, OwnPids, Purpose, Session, Values, unreachable},
     table::Layouts,
 };
-use crate::rejected::CleanupCounters;
+use crate::{
+    budget::{Account, Budgets, Lease, NO_SLOT, Usage},
+    rejected::CleanupCounters,
+};
 
 /// How long a claim or batch waits for a lock before the blocking transactions are terminated.
 const BLOCKED_THRESHOLD: Duration = Duration::from_millis(500);
@@ -40,6 +43,19 @@ const WATCHDOG_INTERVAL: Duration = Duration::from_secs(2);
 /// Overall timeout for opening a database connection, including the login and the queries that follow it. The login
 /// also has a separate timeout for each host.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a writer's connection stays open without work, unless another URL needs its slot.
+const WRITER_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long any other connection stays open without work.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) const FOR_CLAIMS: Usage = Usage { kind: Some(CLAIMER), is_urgent: true, idle_timeout: IDLE_TIMEOUT };
+pub(super) const FOR_LEDGER: Usage = Usage { is_urgent: false, ..FOR_CLAIMS };
+const FOR_AUXILIARY: Usage = Usage { kind: Some(CLAIMER + 1), ..FOR_CLAIMS };
+pub(super) const FOR_READS: Usage = Usage { kind: Some(CLAIMER + 2), ..FOR_LEDGER };
+
+pub(super) fn for_writer(number: usize) -> Usage {
+    Usage { kind: Some(number), is_urgent: false, idle_timeout: WRITER_IDLE_TIMEOUT }
+}
 
 /// SQL statement that terminates the stalled PostgreSQL backends that block a given backend. It affects only backends
 /// that belong to other Tenure processes.
@@ -75,8 +91,9 @@ pub(super) struct Shared {
     pub(super) layouts: Layouts,
     pub(super) locked: LockedTables,
     own: Arc<OwnPids>,
-    /// The auxiliary connection, which is opened on demand.
-    pub(super) auxiliary: tokio::sync::Mutex<Option<Session>>,
+    pub(super) account: Account,
+    /// Lets one query at a time use the auxiliary connection.
+    auxiliary: tokio::sync::Mutex<()>,
     warned_about_privileges: AtomicBool,
     /// The reason why each connection's current operation is slow, or `None` if it is not slow. There is one slot for
     /// each writer, and one for the task that claims fences.
@@ -85,15 +102,23 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    pub(super) fn new(url: &str, application_name: &str, world: Arc<dyn World>) -> Result<Shared, Reason> {
+    pub(super) fn new(
+        url: &str,
+        application_name: &str,
+        budgets: &Budgets,
+        world: Arc<dyn World>,
+    ) -> Result<Shared, Reason> {
+        let address = Address::parse(url)?;
+        let account = budgets.account(address.host_names(), Arc::clone(&world));
         Ok(Shared {
-            address: Address::parse(url)?,
+            address,
+            account,
             application_name: application_name.into(),
             world,
             layouts: Layouts::default(),
             locked: LockedTables::default(),
             own: Arc::default(),
-            auxiliary: tokio::sync::Mutex::new(None),
+            auxiliary: tokio::sync::Mutex::new(()),
             warned_about_privileges: AtomicBool::new(false),
             slow_reasons: Mutex::default(),
             rejected_counts: CleanupCounters::default(),
@@ -109,13 +134,19 @@ impl Shared {
         Reason::new(Code::SinkRefuses, format!("postgres {}: {detail}", self.address))
     }
 
-    pub(super) async fn connect(&self, purpose: Purpose) -> Result<Session, Reason> {
+    /// Leases a connection from the server's budget, and opens it if none is idle.
+    pub(super) async fn connect(&self, purpose: Purpose, usage: Usage) -> Result<Lease<Session>, Reason> {
+        let leased = self.account.lease(usage, || self.log_in(purpose), |error: &LoginError| error.is_full).await;
+        leased.ok_or_else(|| self.reason(NO_SLOT))?.map_err(|error| error.reason)
+    }
+
+    async fn log_in(&self, purpose: Purpose) -> Result<Session, LoginError> {
         let opening = Session::open(&self.address, &self.application_name, purpose, &self.own);
         tokio::select! {
             opened = opening => opened,
             () = self.world.sleep(OPEN_TIMEOUT) => Err(self.reason(
                 "the server accepted the login but does not respond to queries",
-            )),
+            ).into()),
         }
     }
 
@@ -183,10 +214,7 @@ impl Shared {
     /// Queries the state of a backend over the auxiliary connection.
     async fn backend_activity(&self, pid: i32) -> Activity {
         let query = async {
-            let mut auxiliary = self.auxiliary.lock().await;
-            let Ok(session) = self.opened(&mut auxiliary).await else { return Activity::Unknown };
-            let Ok(rows) = session.query(SELECT_ACTIVITY, &[(&pid, Type::INT4)]).await else {
-                *auxiliary = None;
+            let Ok(rows) = self.query(SELECT_ACTIVITY, &[(&pid, Type::INT4)]).await else {
                 return Activity::Unknown;
             };
             let Some(row) = rows.first() else { return Activity::Gone };
@@ -222,10 +250,12 @@ impl Shared {
     }
 
     async fn terminate_blockers_once(&self, pid: i32) -> Result<(), Reason> {
-        let mut auxiliary = self.auxiliary.lock().await;
-        let session = self.opened(&mut auxiliary).await?;
+        let _exclusive = self.auxiliary.lock().await;
+        let session = self.connect(Purpose::Auxiliary, FOR_AUXILIARY).await?;
+        // List this node's backends only now, because the list may change during the wait for the connection.
         let ended = session.query(TERMINATE_BLOCKERS, &[(&pid, Type::INT4), (&self.own.all(), Type::INT4_ARRAY)]).await;
-        let ended = ended.map_err(|error| self.reason(&error_message(&error)))?;
+        session.release();
+        let ended = ended.map_err(|error| unreachable(&self.address, &error))?;
         for row in &ended {
             let (whose, pid): (String, i32) = (row.get(1), row.get(0));
             info!(sink = %self.address, whose, pid, "terminated another Tenure process's stalled transaction, because \
@@ -234,24 +264,18 @@ impl Shared {
         Ok(())
     }
 
-    pub(super) async fn opened<'s>(&self, auxiliary: &'s mut Option<Session>) -> Result<&'s Session, Reason> {
-        if auxiliary.as_ref().is_none_or(Session::is_closed) {
-            *auxiliary = Some(self.connect(Purpose::Auxiliary).await?);
-        }
-        auxiliary.as_ref().ok_or_else(|| self.reason("not connected"))
+    /// Runs one statement on the auxiliary connection. An error closes the connection.
+    async fn query(&self, sql: &str, values: &Values<'_>) -> Result<Vec<Row>, Reason> {
+        let _exclusive = self.auxiliary.lock().await;
+        let session = self.connect(Purpose::Auxiliary, FOR_AUXILIARY).await?;
+        let rows = session.query(sql, values).await.map_err(|error| unreachable(&self.address, &error))?;
+        session.release();
+        Ok(rows)
     }
 
     pub(super) async fn read_fences(&self, flows: &[FlowId]) -> Result<BTreeMap<FlowId, Token>, Reason> {
-        let mut auxiliary = self.auxiliary.lock().await;
-        let session = self.opened(&mut auxiliary).await?;
         let ids: Vec<&str> = flows.iter().map(FlowId::as_str).collect();
-        match session.query(fence::READ_FENCES, &[(&ids, Type::TEXT_ARRAY)]).await {
-            Ok(rows) => Ok(fence::stored(&rows).into_iter().map(|(flow, stored)| (flow, stored.token)).collect()),
-            Err(error) => {
-                // Drop the connection after any error, so that the next query opens a new one.
-                *auxiliary = None;
-                Err(unreachable(&self.address, &error))
-            }
-        }
+        let rows = self.query(fence::READ_FENCES, &[(&ids, Type::TEXT_ARRAY)]).await?;
+        Ok(fence::stored(&rows).into_iter().map(|(flow, stored)| (flow, stored.token)).collect())
     }
 }

@@ -39,7 +39,7 @@ use super::{
     rows::Route,
     session::{Purpose, Session, unreachable},
     shape,
-    shared::Shared,
+    shared::{Shared, for_writer},
     table::Layout,
 };
 
@@ -59,7 +59,6 @@ pub(super) struct Writer {
     pub(super) number: usize,
     pub(super) commands: mpsc::UnboundedReceiver<WriterCommand<Encoded>>,
     pub(super) results: ResultSender,
-    pub(super) session: Option<Session>,
 }
 
 /// The rows that were sent to one table, in order.
@@ -101,13 +100,14 @@ impl Writer {
                     let result = self.execute(batch, work).await;
                     self.shared.set_slow_reason(self.number, None);
                     if self.results.send((batch, result)).is_err() {
-                        return;
+                        break;
                     }
                 }
                 // The batch completed before its cancellation arrived.
                 WriterCommand::Cancel(_) => {}
             }
         }
+        self.shared.account.close_idle(self.number);
     }
 
     /// Runs `work` until it completes or is cancelled, or until its transaction disappears from the database server.
@@ -115,40 +115,30 @@ impl Writer {
     async fn execute(&mut self, batch: BatchId, work: Work<Encoded>) -> WorkResult {
         let shared = Arc::clone(&self.shared);
         let is_read = matches!(work, Work::ReadFences(_));
-        if let Err(reason) = self.connect().await {
-            return WorkResult::Retry { target: None, reason };
-        }
-        let Some(session) = &self.session else {
-            return WorkResult::Retry { target: None, reason: shared.reason("not connected") };
+        let session = match shared.connect(Purpose::Write, for_writer(self.number)).await {
+            Ok(session) => session,
+            Err(reason) => return WorkResult::Retry { target: None, reason },
         };
-        let lost = tokio::select! {
-            result = work_on(&shared, session, work) => {
-                if session.is_closed() {
-                    self.session = None;
-                }
-                return result;
-            }
-            () = cancelled(&mut self.commands, batch) => shared.reason(
+        let outcome = tokio::select! {
+            result = work_on(&shared, &session, work) => Ok(result),
+            () = cancelled(&mut self.commands, batch) => Err(shared.reason(
                 "the write was cancelled because the node could not renew its session in time",
-            ),
-            () = shared.terminate_blockers(&session.backend) => shared.reason(
+            )),
+            () = shared.terminate_blockers(&session.backend) => Err(shared.reason(
                 "cannot terminate the transactions that block the write",
-            ),
-            why = shared.watch(self.number, &session.backend) => why,
+            )),
+            why = shared.watch(self.number, &session.backend) => Err(why),
         };
-        // The work was interrupted, so close the connection. If it was a write, a later query of the fence row shows
-        // whether the transaction committed.
-        self.session = None;
-        if is_read { WorkResult::Retry { target: None, reason: lost } } else { WorkResult::Ambiguous(lost) }
-    }
-
-    async fn connect(&mut self) -> Result<(), Reason> {
-        if self.session.as_ref().is_some_and(|session| !session.is_closed()) {
-            return Ok(());
+        // If the work was interrupted, the connection is closed. If it was a write, a later query of the fence row
+        // shows whether the transaction committed.
+        match outcome {
+            Ok(result) => {
+                session.release();
+                result
+            }
+            Err(reason) if is_read => WorkResult::Retry { target: None, reason },
+            Err(reason) => WorkResult::Ambiguous(reason),
         }
-        self.session = None;
-        self.session = Some(self.shared.connect(Purpose::Write).await?);
-        Ok(())
     }
 }
 

@@ -33,6 +33,7 @@ use tokio::sync::OnceCell;
 pub use self::reader::S3Reader;
 use self::{archive::S3Archive, column::ColumnValues, handle::SinkHandle, log::FileLog, store::ObjectStore};
 use crate::{
+    budget::Budgets,
     optional::{OptionalHub, OptionalSink},
     rejections::RejectionStreaks,
 };
@@ -52,7 +53,13 @@ impl OptionalSink for S3Sinks {
         Ok(serde_json::to_string(&location).expect("a location consists of strings"))
     }
 
-    fn start(&self, address: &str, _: &str, world: Arc<dyn World>) -> Result<Arc<dyn OptionalHub>, Reason> {
+    fn start(
+        &self,
+        address: &str,
+        _: &str,
+        _: &Budgets,
+        world: Arc<dyn World>,
+    ) -> Result<Arc<dyn OptionalHub>, Reason> {
         let store = Arc::new(ObjectStore::new(&serde_json::from_str(address).expect("the address is a location"))?);
         let archive = S3Archive { store: Arc::clone(&store), world: Arc::clone(&world) };
         let ledger = Ledger::new(Box::new(archive), Arc::clone(&world));

@@ -7,7 +7,7 @@ use tenure_fleet::feeds::FeedPlan;
 use tenure_testbed::server::Postgres;
 
 use super::operator::{run, set_variable, shows};
-use crate::support::cluster::{Bed, TIMEOUT};
+use crate::support::cluster::{Bed, TIMEOUT, until};
 
 const CUSTOMER_URL: &str = "CUSTOMER_URL";
 
@@ -53,4 +53,48 @@ async fn a_new_node_that_lacks_one_customers_url_is_ready_and_takes_the_other_fl
     let (taken, customers) = (bed.of(&flows, new), bed.all_feeds().into_iter().take(1).collect::<BTreeSet<_>>());
     assert!(taken.len() == 5 && taken.is_disjoint(&customers), "{taken:?}");
     assert_eq!(run(&bed, new, "health --ready").0, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_node_is_ready_after_a_customer_has_changed_a_password() {
+    // With half of the flows, the node is ready only if the old node fails the check too.
+    let (mut bed, url) = with_customer(5).await;
+    bed.postgres.sql(&bed.url, "ALTER ROLE customer PASSWORD 'second'");
+    let new = bed.plan("worker");
+    set_variable(&mut bed, new, CUSTOMER_URL, Some(&url));
+    bed.start(new).await;
+    assert_eq!(run(&bed, new, "health --ready").0, 0);
+    let (_, status) = run(&bed, 0, "cluster status");
+    assert!(!status.contains("cannot run"), "{status}");
+    let api = bed.api();
+    let has_flows = || async { api.flows().await.expect("flows").values().any(|it| it.node.as_deref() == Some("n2")) };
+    until("the new node has flows", TIMEOUT, has_flows).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn thirty_databases_on_a_small_server_all_run_and_leave_connections_for_applications() {
+    const CUSTOMERS: usize = 30;
+    const CONNECTIONS: &str = "SELECT count(*) FROM pg_stat_activity WHERE usename LIKE 'customer%'";
+    let server = Postgres::start_small();
+    let urls = Vec::from_iter((0..CUSTOMERS).map(|n| add_customer(&server, &format!("customer{n}"))));
+    let mut bed = Bed::new(1, 0, &FeedPlan { rate: 0.5, ..FeedPlan::new(CUSTOMERS) }).await;
+    let flows =
+        Vec::from_iter(urls.iter().enumerate().map(|(feed, url)| document(&bed, feed, json!({ "value": url }))));
+    assert_eq!(bed.api().apply(&flows).await.expect("the flows are applied").failed, 0);
+
+    // An application's query fails if the server is full. The table is missing until the flow has started.
+    let rows = |url: &str| server.psql(url, "SELECT count(*) FROM trades").map_or(0, |n| n.parse::<u64>().unwrap());
+    for nodes in [1, 3] {
+        while bed.fleet.all().len() < nodes {
+            bed.add("worker").await;
+        }
+        bed.even().await;
+        let before = Vec::from_iter(urls.iter().map(|url| rows(url)));
+        for (url, before) in urls.iter().zip(before) {
+            until("the database gets another row", TIMEOUT, || async { rows(url) > before }).await;
+            let used: usize = server.sql(&server.url(), CONNECTIONS).parse().unwrap();
+            // A node has 15 slots. The server also lists the connections that are just closing.
+            assert!(used <= 15 * nodes + 10, "{nodes} nodes use {used} connections");
+        }
+    }
 }

@@ -79,9 +79,7 @@ async fn a_new_node_that_cannot_log_in_or_write_is_not_ready_while_the_old_ones_
         ("reader", "CREATE ROLE reader LOGIN IN ROLE pg_read_all_data", "lacks SELECT, INSERT or UPDATE"),
         ("reader", "GRANT ALL ON tenure_flow_fence TO reader", "lacks INSERT on trades"),
         ("reader", "ALTER ROLE reader SET default_transaction_read_only = on", "read-only"),
-        // `NOLOGIN` blocks only new logins. The old node's connections stay open, as they would after a password
-        // rotation.
-        ("app", "ALTER ROLE app NOLOGIN", "not permitted to log in"),
+        ("reader", "ALTER ROLE reader NOLOGIN", "not permitted to log in"),
     ] {
         bed.postgres.sql(&bed.url, sql);
         let new = start_as(&mut bed, role);

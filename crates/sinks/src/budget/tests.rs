@@ -1,0 +1,172 @@
+use std::{
+    future::{pending, ready},
+    sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+};
+
+use futures_util::{FutureExt as _, future::BoxFuture};
+
+use super::*;
+
+const WRITE: Usage = Usage { kind: Some(0), is_urgent: false, idle_timeout: Duration::from_secs(60) };
+const CLAIM: Usage = Usage { kind: Some(1), is_urgent: true, idle_timeout: Duration::from_secs(5) };
+
+/// A clock that only the test advances. No timeout ever expires.
+#[derive(Default)]
+struct ManualClock(AtomicU64);
+
+impl World for ManualClock {
+    fn now(&self) -> Moment {
+        Moment(self.0.load(Relaxed))
+    }
+
+    fn sleep(&self, span: Duration) -> BoxFuture<'static, ()> {
+        if span == LOGIN_RETRY_DELAY { ready(()).boxed() } else { pending().boxed() }
+    }
+
+    fn spawn(&self, _: BoxFuture<'static, ()>) {}
+}
+
+/// A server with `max_connections = 60`, which gives a node 15 slots.
+#[derive(Default)]
+struct FakeServer {
+    clock: Arc<ManualClock>,
+    budgets: Budgets,
+    /// Each open connection holds a clone.
+    open: Arc<()>,
+    logins: AtomicUsize,
+    used_by_applications: usize,
+}
+
+struct FakeConnection {
+    _open: Arc<()>,
+}
+
+impl Connection for FakeConnection {
+    fn server_limit(&self) -> Option<usize> {
+        Some(60)
+    }
+}
+
+#[derive(Debug)]
+struct Full;
+
+type Leasing<'a> = BoxFuture<'a, Option<Result<Lease<FakeConnection>, Full>>>;
+
+impl FakeServer {
+    fn accounts(&self, count: usize) -> Vec<Account> {
+        let account = |_| self.budgets.account(std::iter::once("db:5432".to_owned()), self.clock.clone());
+        (0..count).map(account).collect()
+    }
+
+    fn open(&self) -> usize {
+        Arc::strong_count(&self.open) - 1
+    }
+
+    fn log_in(&self) -> Result<FakeConnection, Full> {
+        self.logins.fetch_add(1, Relaxed);
+        let has_room = self.open() + self.used_by_applications < 60;
+        if has_room { Ok(FakeConnection { _open: Arc::clone(&self.open) }) } else { Err(Full) }
+    }
+
+    fn request<'a>(&'a self, account: &'a Account, usage: Usage) -> Leasing<'a> {
+        Box::pin(account.lease(usage, move || ready(self.log_in()), |_| true))
+    }
+
+    fn lease(&self, account: &Account, usage: Usage) -> Lease<FakeConnection> {
+        granted(&mut self.request(account, usage)).expect("a free slot")
+    }
+
+    fn lease_each(&self, accounts: &[Account]) -> Vec<Lease<FakeConnection>> {
+        accounts.iter().map(|account| self.lease(account, WRITE)).collect()
+    }
+
+    fn queue<'a>(&'a self, account: &'a Account, usage: Usage) -> Leasing<'a> {
+        let mut request = self.request(account, usage);
+        assert!(granted(&mut request).is_none());
+        request
+    }
+
+    fn advance(&self, span: Duration, account: &Account) {
+        self.clock.0.fetch_add(span.as_millis() as u64, Relaxed);
+        account.budget.sweep();
+    }
+}
+
+fn granted(request: &mut Leasing<'_>) -> Option<Lease<FakeConnection>> {
+    request.now_or_never().map(|result| result.expect("no timeout").expect("a login"))
+}
+
+#[test]
+fn a_connection_is_reused_until_it_has_been_idle_for_its_timeout() {
+    let server = FakeServer::default();
+    let accounts = server.accounts(1);
+    [WRITE, CLAIM, WRITE, CLAIM].into_iter().for_each(|usage| server.lease(&accounts[0], usage).release());
+    assert_eq!((server.open(), server.logins.load(Relaxed)), (2, 2));
+    server.advance(CLAIM.idle_timeout, &accounts[0]);
+    assert_eq!(server.open(), 1);
+    assert_eq!(server.lease(&accounts[0], WRITE).idle_for(), Some(CLAIM.idle_timeout));
+    assert_eq!(server.open(), 0, "a lease that is dropped closes its connection");
+}
+
+#[test]
+fn a_check_logs_in_although_a_connection_is_idle() {
+    let server = FakeServer::default();
+    let accounts = server.accounts(1);
+    [WRITE, Usage::CHECK, Usage::CHECK].into_iter().for_each(|usage| server.lease(&accounts[0], usage).release());
+    assert_eq!((server.open(), server.logins.load(Relaxed)), (1, 3));
+}
+
+#[test]
+fn idle_connections_give_way_to_other_databases() {
+    let server = FakeServer::default();
+    let accounts = server.accounts(30);
+    for (done, account) in accounts.iter().cycle().take(90).enumerate() {
+        server.lease(account, WRITE).release();
+        assert_eq!(server.open(), (done + 1).min(15));
+    }
+    drop(accounts);
+    assert_eq!(server.open(), 0);
+}
+
+#[test]
+fn leases_wait_in_order_after_claims_and_a_cancelled_one_loses_its_place() {
+    let server = FakeServer::default();
+    let accounts = server.accounts(19);
+    let mut held = server.lease_each(&accounts[..15]);
+    let cancelled = server.queue(&accounts[15], WRITE);
+    let (first, second) = (server.queue(&accounts[16], WRITE), server.queue(&accounts[17], WRITE));
+    let claim = server.queue(&accounts[18], CLAIM);
+    drop(cancelled);
+    for mut next in [claim, first, second] {
+        assert!(granted(&mut next).is_none());
+        held.remove(0).release();
+        held.push(granted(&mut next).expect("the released slot"));
+        assert_eq!(server.open(), 15);
+    }
+}
+
+#[test]
+fn hung_databases_delay_writes_only_briefly_and_never_block_a_claim() {
+    let server = FakeServer::default();
+    let accounts = server.accounts(31);
+    let _hung = server.lease_each(&accounts[..15]);
+    let mut write = server.queue(&accounts[30], WRITE);
+    server.advance(STALL_THRESHOLD, &accounts[0]);
+    granted(&mut write).expect("a slot").release();
+
+    let _also_hung = server.lease_each(&accounts[15..30]);
+    server.advance(STALL_THRESHOLD, &accounts[0]);
+    let _beyond_twice_the_budget = server.queue(&accounts[30], WRITE);
+    server.lease(&accounts[30], CLAIM).release();
+}
+
+#[test]
+fn a_full_server_gets_connections_back_and_every_database_gets_its_turn() {
+    let server = FakeServer { used_by_applications: 50, ..FakeServer::default() };
+    let accounts = server.accounts(30);
+    accounts[..10].iter().for_each(|account| server.lease(account, WRITE).release());
+    assert!(matches!(server.request(&accounts[10], Usage::CHECK).now_or_never(), Some(Some(Err(Full)))));
+    assert_eq!(server.open(), 10, "a check closes nothing");
+    accounts[10..].iter().for_each(|account| server.lease(account, WRITE).release());
+    assert_eq!(server.open(), 7);
+}
