@@ -1,6 +1,7 @@
 //! Decides whether flows fail because of their node, or for a reason that affects all nodes.
 //!
 //! A *check* of a flow reads its secrets and queries its sink. It writes nothing and does not connect to the upstream.
+//! It always makes a new login, because a sink that rejects all new logins is not the fault of a new node.
 //! A node checks a sample of the cluster's flows before it opens its first session. After that, it checks any of its
 //! own flows that fail. A *witness* is another node that repeats a failed check for comparison.
 //!

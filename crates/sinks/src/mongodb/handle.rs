@@ -83,6 +83,11 @@ impl FlowSink for SinkHandle {
         took.saturating_sub(self.hub.group.table_allowance())
     }
 
+    fn check(&self) -> Option<BoxFuture<'static, Result<(), Reason>>> {
+        let shared = Arc::clone(&self.hub.shared);
+        Some(Box::pin(async move { shared.check().await }))
+    }
+
     fn warning(&self) -> Option<Reason> {
         self.hub.shared.slow_reason()
     }

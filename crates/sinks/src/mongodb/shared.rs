@@ -15,7 +15,10 @@ use tenure_core::flow::{Reason, reason::Code};
 use tenure_pipeline::world::World;
 use tokio::sync::OnceCell;
 
-use super::address::{MongoDbClient, RESPONSE_TIMEOUT};
+use super::{
+    address::{MongoDbClient, RESPONSE_TIMEOUT},
+    fence,
+};
 use crate::rejected::CleanupCounters;
 
 /// How long an operation may be pending before the watchdog pings MongoDB to check that it is alive. A batch normally
@@ -94,6 +97,14 @@ impl Shared {
         let session = session.await.map_err(|error| client.error_reason(&error))?;
         let session_id = session.id().get("id").cloned().unwrap_or_default();
         Ok(Connected { client, session: session.into(), session_id })
+    }
+
+    /// Checks that a new client can log in and read the fences. The shared client's open connections do not show
+    /// whether the server still accepts the login.
+    pub(super) async fn check(&self) -> Result<(), Reason> {
+        let client = Box::pin(self.connect()).await?.client;
+        let fences = self.in_time(&client, fence::read(&client.database, &[])).await?;
+        fences.map(drop).map_err(|error| client.error_reason(&error))
     }
 
     /// Monitors a pending operation by pinging MongoDB, and reports the sink as slow in the meantime. Run it in a

@@ -152,9 +152,10 @@ impl FlowSink for SinkHandle {
 
     fn check(&self) -> Option<BoxFuture<'static, Result<(), Reason>>> {
         let (pool, shape) = (Arc::clone(&self.hub.pool), Arc::clone(&self.shape));
-        Some(Box::pin(
-            async move { or_empty(pool.in_background(shape.check(&pool)).await).map_err(|it| pool.reason(&it)) },
-        ))
+        Some(Box::pin(async move {
+            pool.in_background(pool.check_login()).await.map_err(|it| pool.reason(&it))?;
+            or_empty(pool.in_background(shape.check(&pool)).await).map_err(|it| pool.reason(&it))
+        }))
     }
 
     fn begin_stop(&self) -> bool {

@@ -83,6 +83,11 @@ impl Pool {
         self.lease(FOR_TRANSACTIONS).await
     }
 
+    /// Checks that the server accepts a new login, which an open connection does not show.
+    pub(super) async fn check_login(&self) -> Result<(), SqlError> {
+        self.lease(Usage::CHECK).await.map(Lease::release)
+    }
+
     async fn lease(&self, usage: Usage) -> Result<Lease<Session>, SqlError> {
         loop {
             let is_full = |error: &SqlError| error.code == SERVER_FULL;
