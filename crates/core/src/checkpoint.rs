@@ -2,7 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{grant::Grant, token::Token};
+use crate::{
+    flow::scope::{FormerPosition, ScopeSwitch, Switched},
+    grant::Grant,
+    token::Token,
+};
 
 /// The position up to which the sink has accepted a feed's records. A checkpoint may lag behind the sink but is never
 /// ahead of it. Records that are in flight when a node fails are therefore sent again.
@@ -19,6 +23,9 @@ pub struct Checkpoint {
     pub about: String,
     /// The position at which the feed resumes.
     pub position: String,
+    /// The positions in the record fields that the flow has used before. Release 0.3.0 drops them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former: Vec<FormerPosition>,
 }
 
 impl Checkpoint {
@@ -27,15 +34,17 @@ impl Checkpoint {
         (self.token, self.seq) > (other.token, other.seq)
     }
 
-    /// Returns the position at which the holder of `grant` resumes, or `None` if the flow must start from the
-    /// beginning.
+    /// Returns the position at which the holder of `grant` resumes in the scope `about`, and the former positions that
+    /// belong in its checkpoints.
     ///
     /// # Errors
     /// Returns the checkpoint's fencing token if a later holder wrote the checkpoint.
-    pub fn position_for(&self, grant: &Grant, about: &str) -> Result<Option<&str>, Token> {
+    pub fn position_for(&self, grant: &Grant, about: &str) -> Result<Switched, Token> {
         if self.token > grant.token {
             return Err(self.token);
         }
-        Ok((self.origin >= grant.origin && self.about == about).then_some(&self.position))
+        let (position, is_reset) = (Some(self.position.as_str()), self.origin < grant.origin);
+        let switch = ScopeSwitch { from: &self.about, position, to: about, carried: grant.carried(), is_reset };
+        Ok(switch.decide(self.former.clone()))
     }
 }

@@ -10,6 +10,7 @@ use crate::{
     flow::{
         OnLeaseLoss,
         gap::{Interruption, SinkTime},
+        scope::TableSwitch,
     },
     id::FlowId,
     moment::Moment,
@@ -73,6 +74,8 @@ pub struct ClaimContext {
     pub seek: Option<Box<str>>,
     /// See [`crate::record::Flow::replay`].
     pub replay: Option<Token>,
+    /// See [`crate::flow::scope::ScopeHistory::carried`].
+    pub carried: Vec<String>,
     /// Present if the previous holder may still be running. The claim fills in when that holder last changed the fence.
     pub rivals_last_write: Option<OnceLock<SinkTime>>,
 }
@@ -92,6 +95,23 @@ pub struct Permit<'g> {
 }
 
 impl Grant {
+    /// Returns the scopes whose position this grant's claim takes over.
+    pub fn carried(&self) -> &[String] {
+        self.context.as_ref().map(|context| context.carried.as_slice()).unwrap_or_default()
+    }
+
+    /// Describes the change to the scope `to`, given the scope, the position and the `origin` in the claimed fence.
+    pub fn table_switch<'s>(
+        &'s self,
+        to: &'s str,
+        from: &'s str,
+        position: Option<&'s str>,
+        origin: u64,
+    ) -> TableSwitch<'s> {
+        let (flow, token, carried) = (&self.flow, self.token, self.carried());
+        TableSwitch { flow, token, requested_origin: self.origin, carried, to, from, position, origin }
+    }
+
     /// Returns a permit to write to the sink. Returns `None` if the session may have expired and the flow is configured
     /// to stop in that case.
     pub fn permit(&self, now: Moment) -> Option<Permit<'_>> {

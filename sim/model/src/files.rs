@@ -96,7 +96,7 @@ impl FileProtocol {
 
     fn request(self, world: &mut FileWorld, holder: usize) -> Option<HolderStage> {
         let token = Token::first(1, holder as u64 + 1);
-        let claim = FileClaim { token, holder: Holder(holder as u128), origin: 0, about: Some("") };
+        let claim = FileClaim { token, holder: Holder(holder as u128), origin: 0, about: Some(""), carried: &[] };
         let claim_after =
             |newest| claim.after(newest, 0).map_or(HolderStage::Stopped, |it| HolderStage::Uploading((it, None)));
         let file = match world.stages[holder].clone() {

@@ -3,7 +3,11 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use tenure_core::{flow::reason::Code, grant::Grant, token::Token};
+use tenure_core::{
+    flow::reason::Code,
+    grant::{ClaimContext, Grant},
+    token::Token,
+};
 use tenure_pipeline::sink::{ClaimError, FlowSink};
 
 use super::sinks::{
@@ -24,6 +28,9 @@ macro_rules! fence_contract {
             a_fence_is_raised_anew_where_somebody_removed_the_tables
             a_table_that_does_not_fit_keeps_no_flow_from_being_fenced_off
             a_position_counts_for_the_rows_that_it_is_about_and_for_no_others
+            a_flow_resumes_under_another_spelling_and_in_each_earlier_table
+            a_position_field_resumes_where_it_ended_unless_the_flow_is_reset
+            flows_that_return_to_a_dropped_table_all_start_again
         );
     };
     ($database:expr; $($promise:ident)+) => {
@@ -158,4 +165,69 @@ pub(crate) async fn a_position_counts_for_the_rows_that_it_is_about_and_for_no_o
     // readers of the row can detect the reset.
     database.store_origin();
     assert_eq!(database.numbers(), [0, 2]);
+}
+
+fn columns() -> Value {
+    json!({"n": {"at": "/n", "type": "bigint"}})
+}
+
+/// Claims the fence in a new process, for a flow that reads its position at `pointer`, and then stores a row at the position
+/// `next`. Returns the position that the claim has returned, or `none`.
+async fn run(sink: Value, pointer: &str, grant: &Grant, next: &str) -> String {
+    let (sinks, codec) = (sinks("a/1"), json!({"ndjson": {"position": pointer}}));
+    let sink = open(&sinks, &super::spec(&document(grant.flow.as_str(), sink, codec).to_string()));
+    let claimed = sink.claim(grant).await.unwrap();
+    assert_eq!(write(&sink, grant, claimed.seq + 1, at(next, rows(0..1))).await, committed(1, 0));
+    claimed.position.map_or("none".to_owned(), |position| position.0.to_string())
+}
+
+pub(crate) async fn a_flow_resumes_under_another_spelling_and_in_each_earlier_table(database: &dyn Database) {
+    let table = |name: &str| database.other_table(name, columns());
+    let steps = [
+        (table("t"), "none", "10"),
+        (database.respelled_table(columns()), "10", "11"),
+        (table("u"), "none", "20"),
+        (table("t"), "11", "12"),
+        (table("u"), "20", "21"),
+        (table("v"), "none", "30"),
+        (database.respelled_table(columns()), "12", "13"),
+        (table("t"), "13", "14"),
+    ];
+    for (epoch, (sink, expected, next)) in (1_u64..).zip(steps) {
+        assert_eq!(run(sink, "/n", &grant("f", epoch, epoch.into()), next).await, expected, "epoch {epoch}");
+    }
+}
+
+pub(crate) async fn a_position_field_resumes_where_it_ended_unless_the_flow_is_reset(database: &dyn Database) {
+    let sink = || database.sink(columns());
+    let at_origin = |origin: u64, epoch: u64| Grant { origin, ..grant("f", epoch, 1) };
+    assert_eq!(run(sink(), "/a", &at_origin(0, 1), "10").await, "none");
+    assert_eq!(run(sink(), "/b", &at_origin(0, 2), "20").await, "none");
+    assert_eq!(run(sink(), "/a", &at_origin(0, 3), "11").await, "10");
+    assert_eq!(run(sink(), "/b", &at_origin(100, 4), "1").await, "none", "the reset arrives with the change");
+
+    assert_eq!(run(sink(), "/c", &at_origin(100, 5), "30").await, "none");
+    let sinks = sinks("b/2");
+    assert_eq!(database.handle(&sinks, "f").fence(&at_origin(200, 6)).await, Ok(()));
+    assert_eq!(run(sink(), "/b", &at_origin(200, 7), "2").await, "none", "a stop has passed the reset to the sink");
+
+    let context = ClaimContext { carried: vec![format!("{} /b", table_of(sink()))], ..ClaimContext::default() };
+    let carrying = Grant { context: Some(Arc::new(context)), ..at_origin(200, 8) };
+    assert_eq!(run(sink(), "/d", &carrying, "3").await, "2");
+}
+
+fn table_of(sink: Value) -> String {
+    spec("f", sink).sink.table().unwrap().name.to_owned()
+}
+
+pub(crate) async fn flows_that_return_to_a_dropped_table_all_start_again(database: &dyn Database) {
+    for (epoch, table) in [(1, "t"), (2, "u"), (3, "t")] {
+        if epoch == 3 {
+            database.drop_table("t");
+        }
+        for flow in ["f", "g"] {
+            let sink = database.other_table(table, columns());
+            assert_eq!(run(sink, "/n", &grant(flow, epoch, 1), "10").await, "none", "{flow} in epoch {epoch}");
+        }
+    }
 }

@@ -156,14 +156,30 @@ pub(crate) trait Database {
         self.run("CREATE UNIQUE INDEX unique_n ON t (n)");
     }
 
-    /// Copies the `origin` column of the only fence row into `t`, so that `numbers` can read it.
+    /// Copies the `origin` column of the fence row of the flow `f` into `t`, so that `numbers` can read it.
     fn store_origin(&self) {
-        self.run("INSERT INTO t (n) SELECT origin FROM tenure_flow_fence");
+        self.run("INSERT INTO t (n) SELECT origin FROM tenure_flow_fence WHERE flow = 'f'");
     }
 
     /// Returns a `sink` section that names a column which the table does not have, so that no rows can be written.
     fn unfit(&self) -> Value {
         self.sink(json!({"missing": "/n"}))
+    }
+
+    /// Returns the `sink` section for the table `t` under another name, or under the same one if it has no other.
+    fn respelled_table(&self, columns: Value) -> Value {
+        let sink = self.sink(columns.clone());
+        let (kind, settings) = sink.as_object().unwrap().iter().next().unwrap();
+        let name = match kind.as_str() {
+            "postgres" => "public.t".to_owned(),
+            "sqlite" => "T".to_owned(),
+            "mysql" => {
+                let url = settings["url"]["value"].as_str().unwrap().split('?').next().unwrap();
+                format!("{}.t", url.rsplit('/').next().unwrap())
+            }
+            _ => "t".to_owned(),
+        };
+        self.other_table(&name, columns)
     }
 
     /// Returns the `sink` section of a flow document for the given table and columns.

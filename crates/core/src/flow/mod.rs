@@ -6,6 +6,7 @@ pub mod files;
 pub mod gap;
 pub mod guarantees;
 pub mod reason;
+pub mod scope;
 pub mod spec;
 pub mod supervisor;
 pub mod symptom;

@@ -167,7 +167,7 @@ mod tests {
     async fn positions_that_exceed_one_commit_are_all_saved() {
         let writer = CheckpointWriter::new(Arc::new(TokioWorld::on(Handle::current())), Arc::new(Memory::new()));
         let (token, position) = (Token { lineage: 1, epoch: 1, attempt: 0 }, "\"".repeat(MAX_BROKER_POSITION_BYTES));
-        let checkpoint = Checkpoint { token, seq: 1, origin: 0, about: String::new(), position };
+        let checkpoint = Checkpoint { token, seq: 1, origin: 0, about: String::new(), position, former: Vec::new() };
         let flows = (0..MAX_CHECKPOINTS_PER_COMMIT).map(|n| FlowId::new(&format!("f{n}")).unwrap());
         let all = Vec::from_iter(flows.map(|flow| (flow, checkpoint.clone())));
         writer.write(&all).await.unwrap();

@@ -519,6 +519,7 @@ impl Shell {
             interruptions: local.map(|local| local.continuity.before_start(order)).unwrap_or_default(),
             seek: order.flow.seek.clone(),
             replay: order.flow.replay.as_deref().copied(),
+            carried: order.flow.carried().to_vec(),
             rivals_last_write: order.assignment.why.leaves_a_rival(&self.name).then(Default::default),
         };
         Grant {

@@ -10,7 +10,7 @@ mod single_records;
 
 use std::{
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -26,6 +26,7 @@ use tenure_core::{
         Reason, Spec,
         guarantees::{Replay, guarantees},
         reason::Code,
+        scope::{FormerPosition, Switched},
         spec::{BodyLayout, Sink},
         supervisor::backoff,
     },
@@ -86,6 +87,8 @@ pub struct PushSink(Arc<Push>);
 struct Push {
     flow: FlowId,
     about: Box<str>,
+    /// The former positions that the claim has found, which every checkpoint repeats.
+    former: OnceLock<Vec<FormerPosition>>,
     layout: BodyLayout,
     /// Whether records that were not accepted can be read from the upstream again.
     resumes: bool,
@@ -127,6 +130,7 @@ impl PushSink {
         PushSink(Arc::new(Push {
             flow,
             about: position_scope(spec),
+            former: OnceLock::new(),
             layout,
             resumes,
             is_redelivered: resumes && layout != BodyLayout::Record || spec.source.capabilities().is_pushed,
@@ -145,8 +149,8 @@ impl PushSink {
 }
 
 impl FlowSink for PushSink {
-    /// Reads the flow's checkpoint and writes nothing. No fence is needed, because it is harmless if a former holder
-    /// writes a checkpoint late: the receiver has accepted every record up to that checkpoint.
+    /// Reads the flow's checkpoint. No fence is needed, because it is harmless if a former holder writes a checkpoint
+    /// late: the receiver has accepted every record up to that checkpoint.
     fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
         let (push, grant) = (Arc::clone(&self.0), grant.clone());
         Box::pin(async move {
@@ -156,9 +160,16 @@ impl FlowSink for PushSink {
             }
             let latest = push.checkpoints.latest(grant.flow.clone()).await.map_err(ClaimError::Failed)?;
             let Some(latest) = latest else { return Ok(Claimed { seq: 0, position: None }) };
-            let position = latest.position_for(&grant, &push.about).map_err(ClaimError::Higher)?;
+            let Switched { position, former } = latest.position_for(&grant, &push.about).map_err(ClaimError::Higher)?;
+            let position = position.map(|text| Position(text.into()));
+            push.former.get_or_init(|| former);
             push.awaits_start.fetch_and(position.is_none(), Ordering::Relaxed);
-            Ok(Claimed { seq: latest.seq, position: position.map(|text| Position(text.into())) })
+            // A request to carry the position over is cleared after the claim, so its result must be in the store.
+            if let Some(position) = position.clone().filter(|_| latest.about != *push.about) {
+                push.checkpoint(&grant, latest.seq, position);
+                push.save_start().await;
+            }
+            Ok(Claimed { seq: latest.seq, position })
         })
     }
 
@@ -231,8 +242,9 @@ impl Push {
         }
         let seq = seq + self.partial_checkpoints.load(Ordering::Relaxed);
         let (about, position) = (self.about.to_string(), position.into());
+        let former = self.former.get().cloned().unwrap_or_default();
         self.checkpoints
-            .committed(grant, Checkpoint { token: grant.token, seq, origin: grant.origin, about, position });
+            .committed(grant, Checkpoint { token: grant.token, seq, origin: grant.origin, about, position, former });
     }
 
     /// Sends one request, with retries. A request that the receiver has rejected is retried only if the source does not

@@ -12,6 +12,7 @@ use tenure_codec::record::{Batch, Position};
 use tenure_core::{
     flow::{
         Reason, Spec,
+        scope::scope_of,
         spec::{Database, Secret},
     },
     grant::{Grant, Permit},
@@ -28,14 +29,7 @@ use crate::gauge::SinkStatus;
 /// A position is meaningless for a different table or field, so the sink stores the scope next to the position. The
 /// sink keeps both after the flow is removed.
 pub fn position_scope(spec: &Spec) -> Box<str> {
-    let table = spec.sink.table().map_or("", |table| table.name);
-    if let Some(scope) = spec.source.settings().and_then(|source| source.position_scope()) {
-        return format!("{table} {scope}").into();
-    }
-    let pointer = spec.codec.position().map_or("", |position| position.pointer());
-    let session = spec.codec.position().and_then(|position| position.session()).unwrap_or_default();
-    let each = spec.codec.each().filter(|_| !pointer.is_empty()).unwrap_or_default();
-    format!("{table} {each}{session}{pointer}").trim_end().into()
+    scope_of(spec).into()
 }
 
 /// Determines the type of database from the scheme of a connection string. If the secret that holds the string cannot
@@ -127,8 +121,8 @@ pub trait FlowSink: SinkStatus {
     /// holder.
     ///
     /// The stored position is discarded after `restart --from-start`, which makes the grant's `origin` counter higher
-    /// than the stored one. The position is also discarded if the flow now uses a different table, or reads positions
-    /// from a different record field.
+    /// than the stored one. If the flow now uses a different table, or reads positions from a different record field,
+    /// [`tenure_core::flow::scope`] decides where it resumes.
     fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>>;
 
     /// Raises the fence to the grant's token, for a node that will not run the flow. This does not read or create the

@@ -2,7 +2,7 @@
 //! claims that are complete, and writes the fences for the remaining claims.
 
 use std::{
-    collections::{BTreeSet, HashSet},
+    collections::{BTreeMap, BTreeSet, HashSet},
     sync::Arc,
     time::Duration,
 };
@@ -133,7 +133,10 @@ async fn round(shared: &Shared, connected: &Connected, claims: &mut Vec<Claim>) 
     let client = &connected.client;
     make_collections(connected, claims).await?;
     let flows: Vec<FlowId> = claims.iter().map(|claim| claim.grant.flow.clone()).collect();
-    let found = fence::read(&client.database, &flows).await?;
+    let mut found = fence::read(&client.database, &flows).await?;
+    if Box::pin(switch_scopes(connected, claims, &found)).await? {
+        found = fence::read(&client.database, &flows).await?;
+    }
     // MongoDB stops processing a batch of statements at the first locked fence, so claims that are being retried go
     // last. Their order is rotated, so that one locked fence cannot block the other retried claims forever.
     let (mut ahead, mut again) = (Vec::new(), Vec::new());
@@ -173,6 +176,29 @@ async fn round(shared: &Shared, connected: &Connected, claims: &mut Vec<Claim>) 
     let outcome = write(connected, statements).await?;
     claims.iter_mut().for_each(|claim| claim.progress.last_write = Some(outcome));
     Ok(())
+}
+
+/// Gives the claimed fences the scopes of their flows. Returns whether any of them had another scope.
+async fn switch_scopes(
+    connected: &Connected,
+    claims: &mut [Claim],
+    found: &BTreeMap<FlowId, Fence>,
+) -> Result<bool, Error> {
+    let mut has_switched = false;
+    for claim in claims {
+        let Some(fence) = found.get(&claim.grant.flow) else { continue };
+        let about = claim.shape.as_ref().map(|shape| &*shape.about);
+        let Some(switch) = fence.switch_to(&claim.grant, about) else { continue };
+        let (switched, statements) = fence::switch_scope(&connected.client.database, fence, switch).await?;
+        for statement in statements {
+            if write(connected, vec![statement]).await? == Outcome::Blocked {
+                break;
+            }
+        }
+        switched.correct(claim.progress.before.as_mut().and_then(Option::as_mut));
+        has_switched = true;
+    }
+    Ok(has_switched)
 }
 
 fn stuck(connected: &Connected, outcome: Outcome) -> Reason {

@@ -6,6 +6,7 @@
 //! - `seq`, `nonce`, `position`: the sequence number, nonce and position of the last durable batch.
 //! - `origin`: a counter that increases when the stored position is discarded.
 //! - `about`: the collection and the field that the position refers to.
+//! - `former`: the note with the flow's former positions, if it has any. It is here so that one write changes both.
 //! - `at`: the time of the last update.
 //! - `session`: the writer's MongoDB session. A later claim may abort this session's transaction.
 
@@ -19,7 +20,10 @@ use mongodb::{
 };
 use tenure_codec::record::Position;
 use tenure_core::{
-    flow::gap::{FenceBefore, SinkTime},
+    flow::{
+        gap::{FenceBefore, SinkTime},
+        scope::{NOTE_HOLDER, NOTE_TOKEN, TableFacts, TableSwitch, TableSwitched},
+    },
     grant::Grant,
     id::FlowId,
     token::{Holder, Token},
@@ -29,7 +33,12 @@ use tenure_pipeline::{
     sink::{ClaimError, Claimed},
 };
 
-use super::{encoded::Encoded, fields};
+use super::{
+    collections::first_batch,
+    encoded::Encoded,
+    error::{UNAUTHORIZED, code},
+    fields,
+};
 
 pub(super) const FENCES: &str = "tenure_flow_fence";
 
@@ -39,6 +48,7 @@ pub(super) struct Fence {
     pub(super) session: Bson,
     origin: u64,
     about: Option<String>,
+    former: Option<String>,
     position: Option<String>,
     at: SinkTime,
 }
@@ -46,6 +56,13 @@ pub(super) struct Fence {
 impl Fence {
     pub(super) fn is_held_by(&self, grant: &Grant) -> bool {
         (self.stored.token, self.stored.holder) == (grant.token, grant.holder)
+    }
+
+    /// Returns the change of scope that must follow, if `grant` has claimed this fence and has another scope.
+    pub(super) fn switch_to<'s>(&'s self, grant: &'s Grant, to: Option<&'s str>) -> Option<TableSwitch<'s>> {
+        let is_claimed = self.is_held_by(grant) && self.origin >= grant.origin;
+        let (to, from) = to.zip(self.about.as_deref()).filter(|(to, from)| to != from && is_claimed)?;
+        Some(grant.table_switch(to, from, self.position.as_deref(), self.origin))
     }
 
     /// Returns what the gap ledger needs to know about a fence that is about to be claimed.
@@ -80,6 +97,7 @@ fn parsed(document: &Document) -> Option<(FlowId, Fence)> {
         session: document.get("session").cloned().unwrap_or_default(),
         origin: number("origin")?,
         about: text("about"),
+        former: text("former"),
         position: text("position"),
         at: document.get_datetime("at").copied().unwrap_or_else(|_| DateTime::now()).timestamp_millis(),
     };
@@ -98,15 +116,14 @@ pub(super) enum Step {
 /// Decides the next step of a claim from the current fence. The caller repeats this until the claim is done, so lost
 /// responses and races need no special handling.
 ///
-/// The stored position is discarded in two cases:
-///
-/// - `grant.origin` is higher than the fence's `origin` counter. This happens after `restart --from-start`.
-/// - `about` differs from the value in the fence. `about` names the collection and the field that the position refers
-///   to.
+/// The stored position is discarded if `grant.origin` is higher than the fence's `origin` counter, as it is after
+/// `restart --from-start`. A fence with another scope than `about` is only raised, and the claim is not done until
+/// [`switch_scope`] has changed it.
 pub(super) fn claim(found: Option<&Fence>, grant: &Grant, about: Option<&str>, session: &Bson) -> Step {
     let mut set = held_by(grant.token, grant.holder);
     set.extend(doc! { "session": session, "origin": grant.origin as i64 });
-    set.extend(about.map(|about| ("about".to_owned(), Bson::from(about))));
+    let first_scope = about.filter(|_| found.is_none_or(|found| found.about.is_none()));
+    set.extend(first_scope.map(|about| ("about".to_owned(), Bson::from(about))));
     let Some(found) = found else {
         set.extend(doc! { "seq": 0_i64, "nonce": 0_i64 });
         let mut create = statement(&grant.flow, doc! { "lineage": { "$exists": false } }, set);
@@ -119,7 +136,7 @@ pub(super) fn claim(found: Option<&Fence>, grant: &Grant, about: Option<&str>, s
         return Step::Done(Err(ClaimError::Higher(token)));
     }
     let scope_changed = about.is_some() && about != found.about.as_deref();
-    let origin = grant.origin.max(found.origin + u64::from(scope_changed && found.about.is_some()));
+    let origin = grant.origin.max(found.origin);
     if origin > found.origin {
         set.insert("position", Bson::Null);
     } else if is_ours && !scope_changed && found.session == *session {
@@ -129,6 +146,45 @@ pub(super) fn claim(found: Option<&Fence>, grant: &Grant, about: Option<&str>, s
     let mut as_found = held_by(token, holder);
     as_found.insert("origin", found.origin as i64);
     Step::Write(statement(&grant.flow, as_found, set))
+}
+
+/// Decides how `fence` gets the scope of its flow. Also returns the statements that do so, which must be run in order.
+pub(super) async fn switch_scope(
+    database: &Database,
+    fence: &Fence,
+    switch: TableSwitch<'_>,
+) -> Result<(TableSwitched, Vec<Document>), Error> {
+    let first = doc! { "find": switch.table(), "projection": { "_id": 1 }, "limit": 1, "singleBatch": true };
+    let is_empty = match database.run_command(first).await {
+        Ok(reply) => first_batch(&reply).next().is_none(),
+        // A collection that the user may not read is assumed to have documents.
+        Err(error) if code(&error) == Some(UNAUTHORIZED) => false,
+        Err(error) => return Err(error),
+    };
+    let mut facts = TableFacts { is_empty, ..TableFacts::default() };
+    let (keys, flow_key) = (switch.note_keys(&facts), switch.flow_key());
+    for (key, note) in read(database, &keys).await? {
+        facts.notes.extend(note.about.map(|text| (key, text)));
+    }
+    facts.notes.extend(fence.former.clone().map(|text| (flow_key.clone(), text)));
+    let switched = switch.decide(&facts);
+    let mut set = doc! { "about": switch.to, "position": switched.position.clone(), "origin": switched.origin as i64 };
+    let mut statements = Vec::new();
+    for (key, text) in &switched.notes {
+        if *key == flow_key {
+            set.insert("former", text.as_str());
+        } else {
+            let mut note = held_by(NOTE_TOKEN, NOTE_HOLDER);
+            note.extend(doc! { "seq": 0_i64, "nonce": 0_i64, "origin": 0_i64, "about": text.as_str() });
+            let mut upsert = statement(key, Document::new(), note);
+            upsert.insert("upsert", true);
+            statements.push(upsert);
+        }
+    }
+    let mut as_found = held_by(fence.stored.token, fence.stored.holder);
+    as_found.extend(doc! { "origin": fence.origin as i64, "about": switch.from });
+    statements.push(statement(switch.flow, as_found, set));
+    Ok((switched, statements))
 }
 
 /// Builds the statement that advances a flow's fence by one batch, provided that the fence has the values that the

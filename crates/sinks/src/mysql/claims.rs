@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{
     error::{ErrorClass, SqlError},
-    fence::{self, Fence},
+    fence::{self, Fence, Fences},
     pool::Pool,
     rejected,
     table::{Shape, ensure},
@@ -47,6 +47,10 @@ pub(super) struct Progress {
 }
 
 impl Claim {
+    fn about(&self) -> Option<&str> {
+        self.table.as_ref().map(|(_, about)| &**about)
+    }
+
     /// Sends the result that follows from the flow's current `fence`.
     fn finish(self, fence: &Fence) {
         if !fence.is_held_by(&self.grant) {
@@ -113,9 +117,7 @@ async fn round(pool: &Pool, claims: &mut Vec<Claim>) -> Result<(), SqlError> {
     let blocked = flows_of(claims, |claim| claim.progress.was_blocked);
     let locked = if blocked.is_empty() { blocked } else { fence::unlock(pool, &blocked).await? };
     let is_ready = |claim: &Claim| !locked.contains(&claim.grant.flow);
-    let ready = Vec::from_iter(
-        claims.iter().filter(|it| is_ready(it)).map(|it| (&it.grant, it.table.as_ref().map(|(_, about)| &**about))),
-    );
+    let ready = Vec::from_iter(claims.iter().filter(|it| is_ready(it)).map(|it| (&it.grant, it.about())));
     if ready.is_empty() && !locked.is_empty() {
         pool.world.sleep(RETRY_DELAY).await;
     }
@@ -126,15 +128,34 @@ async fn round(pool: &Pool, claims: &mut Vec<Claim>) -> Result<(), SqlError> {
         }
         result => drop(result?),
     }
-    let found = fence::read(pool, &flows_of(claims, is_ready)).await?;
+    let flows = flows_of(claims, is_ready);
+    let mut found = fence::read(pool, &flows).await?;
+    if Box::pin(switch_scopes(pool, claims, &found)).await? {
+        found = fence::read(pool, &flows).await?;
+    }
     for claim in std::mem::take(claims) {
         // The token is lower if the database has failed over in the meantime.
         match found.get(&claim.grant.flow).filter(|fence| fence.stored.token >= claim.grant.token) {
-            Some(fence) => claim.finish(fence),
-            None => claims.push(claim),
+            Some(fence) if fence.switch_to(&claim.grant, claim.about()).is_none() => claim.finish(fence),
+            _ => claims.push(claim),
         }
     }
     Ok(())
+}
+
+/// Gives the claimed fences the scopes of their flows. Returns whether any of them had another scope.
+async fn switch_scopes(pool: &Pool, claims: &mut [Claim], found: &Fences) -> Result<bool, SqlError> {
+    let mut has_switched = false;
+    for claim in claims {
+        let Some(fence) = found.get(&claim.grant.flow) else { continue };
+        let Some(switch) = fence.switch_to(&claim.grant, claim.about()) else { continue };
+        let switched = fence::switch_scope(pool, switch, claim.grant.holder).await?;
+        if let Some(switched) = switched {
+            switched.correct(claim.progress.before.as_mut().and_then(Option::as_mut));
+        }
+        has_switched = true;
+    }
+    Ok(has_switched)
 }
 
 /// Creates the missing tables. An unusable table fails only the claims that need it.

@@ -3,7 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_core::{
-    flow::gap::{FenceBefore, SinkTime},
+    flow::{
+        gap::{FenceBefore, SinkTime},
+        scope::{NOTE_HOLDER, NOTE_TOKEN, TableFacts, TableSwitch, TableSwitched},
+    },
     grant::Grant,
     id::FlowId,
     token::Holder,
@@ -12,12 +15,12 @@ use tenure_pipeline::committer::{Member, Nonce, StoredFence};
 use tracing::{info, warn};
 
 use super::{
-    error::{NO_SUCH_CONNECTION, SqlError},
+    error::{ErrorClass, NO_SUCH_CONNECTION, NO_SUCH_TABLE, NULL_NOT_ALLOWED, SqlError},
     load::Load,
     pool::Pool,
     session::{MAX_REQUEST_BYTES, MySqlRow},
     sql,
-    sql::{Inserts, flow_in, literal, or_null},
+    sql::{Inserts, flow_in, literal, or_null, table_name},
 };
 
 pub(super) const TABLE: &str = "tenure_flow_fence";
@@ -33,6 +36,8 @@ const MAX_FLOWS_PER_QUERY: usize = 2_000;
 pub(super) struct Fence {
     pub(super) stored: StoredFence,
     pub(super) position: Option<String>,
+    about: Option<String>,
+    origin: u64,
     at: SinkTime,
     /// The ID of the connection that wrote the last batch.
     session: i64,
@@ -45,6 +50,12 @@ impl Fence {
         (self.stored.token, self.stored.holder) == (grant.token, grant.holder)
     }
 
+    /// Returns the change of scope that must follow, if `grant` has claimed this fence and has another scope.
+    pub(super) fn switch_to<'s>(&'s self, grant: &'s Grant, to: Option<&'s str>) -> Option<TableSwitch<'s>> {
+        let (to, from) = to.zip(self.about.as_deref()).filter(|(to, from)| to != from && self.is_held_by(grant))?;
+        Some(grant.table_switch(to, from, self.position.as_deref(), self.origin))
+    }
+
     pub(super) fn before_claim(&self) -> FenceBefore {
         FenceBefore { token: self.stored.token, seq: self.stored.seq, at: self.at, position: self.position.clone() }
     }
@@ -53,7 +64,8 @@ impl Fence {
 fn select(flows: &[FlowId]) -> String {
     let (at, flows) = (sql::to_millis("at"), flow_in(flows));
     format!(
-        "SELECT flow, lineage, epoch, attempt, holder, seq, nonce, position, {at}, session FROM {TABLE} WHERE {flows}"
+        "SELECT flow, lineage, epoch, attempt, holder, seq, nonce, position, {at}, session, about, origin \
+         FROM {TABLE} WHERE {flows}"
     )
 }
 
@@ -61,7 +73,8 @@ fn parsed(row: &MySqlRow) -> Option<(FlowId, Fence)> {
     let holder = Holder(u128::from_str_radix(&row.text(4)?, 16).unwrap_or_default());
     let stored =
         StoredFence { token: row.token(1)?, holder, seq: row.integer(5)? as u64, nonce: Nonce(row.integer(6)? as u64) };
-    let fence = Fence { stored, position: row.text(7), at: row.integer(8)?, session: row.integer(9)? };
+    let (about, origin) = (row.text(10), row.integer(11)? as u64);
+    let fence = Fence { stored, position: row.text(7), about, origin, at: row.integer(8)?, session: row.integer(9)? };
     Some((FlowId::new(&row.text(0)?).ok()?, fence))
 }
 
@@ -71,14 +84,14 @@ pub(super) async fn read(pool: &Pool, flows: &[FlowId]) -> Result<Fences, SqlErr
 }
 
 /// Returns the statements that raise each fence unless it is higher. Each grant comes with the scope of its flow's
-/// position, unless the flow is being stopped.
+/// position, unless the flow is being stopped. A fence keeps the scope that it has; see [`switch_scope`].
 pub(super) fn claim(claims: &[(&Grant, Option<&str>)]) -> Vec<String> {
     // An assignment sees the results of the earlier ones. In this order, none of them changes the condition.
     let (new, old) = ("(VALUES(lineage), VALUES(epoch), VALUES(attempt))", "(lineage, epoch, attempt)");
     let assignments = [
-        ("position", "IF(VALUES(origin) > origin OR VALUES(about) <> about, NULL, position)"),
-        ("origin", "GREATEST(VALUES(origin), origin + IFNULL(VALUES(about) <> about, 0))"),
-        ("about", "IFNULL(VALUES(about), about)"),
+        ("position", "IF(VALUES(origin) > origin, NULL, position)"),
+        ("origin", "GREATEST(VALUES(origin), origin)"),
+        ("about", "IFNULL(about, VALUES(about))"),
         ("at", "NOW(3)"),
         ("holder", "VALUES(holder)"),
         ("attempt", "VALUES(attempt)"),
@@ -96,6 +109,58 @@ pub(super) fn claim(claims: &[(&Grant, Option<&str>)]) -> Vec<String> {
         inserts.push(&format!("{flow},{token},'{holder}',{},{about}", *origin as i64));
     }
     inserts.finish()
+}
+
+/// Gives a fence that `holder` has claimed the scope of its flow. Returns `None` if the fence has changed since it was read.
+pub(super) async fn switch_scope(
+    pool: &Pool,
+    switch: TableSwitch<'_>,
+    holder: Holder,
+) -> Result<Option<TableSwitched>, SqlError> {
+    let switched = switch.decide(&table_facts(pool, switch).await?);
+    let (flow, token) = (literal(switch.flow.as_str()), sql::token(switch.token));
+    let (to, position) = (literal(switch.to), or_null(switched.position.as_deref().map(literal)));
+    let mut rows = vec![format!("({flow},{token},'{holder}',{},{to},{position})", switched.origin as i64)];
+    for (key, text) in &switched.notes {
+        let (key, token, text) = (literal(key.as_str()), sql::token(NOTE_TOKEN), literal(text));
+        rows.push(format!("({key},{token},'{NOTE_HOLDER}',0,{text},NULL)"));
+    }
+    // This is one statement, so that a fence with unexpected values leaves the notes unchanged too.
+    let statement = format!(
+        "INSERT INTO {TABLE} (flow, lineage, epoch, attempt, holder, origin, about, position) VALUES {} \
+         ON DUPLICATE KEY UPDATE seq = IF(flow <> {flow} OR (lineage, epoch, attempt, holder, about) = \
+         ({token}, '{holder}', {}), seq, NULL), origin = VALUES(origin), about = VALUES(about), \
+         position = VALUES(position), at = NOW(3)",
+        rows.join(","),
+        literal(switch.from)
+    );
+    match pool.query(statement).await {
+        Ok(_) => Ok(Some(switched)),
+        Err(error) if error.code == NULL_NOT_ALLOWED => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+async fn table_facts(pool: &Pool, switch: TableSwitch<'_>) -> Result<TableFacts, SqlError> {
+    let is_empty = match pool.query(format!("SELECT 1 FROM {} LIMIT 1", table_name(switch.table()))).await {
+        Ok(rows) => rows.is_empty(),
+        Err(error) if error.class == ErrorClass::Unavailable => return Err(error),
+        // A table that is locked, or that the user may not read, is assumed to have rows.
+        Err(error) => error.code == NO_SUCH_TABLE,
+    };
+    let mut facts = TableFacts { is_empty, ..TableFacts::default() };
+    let settings = pool.query("SELECT DATABASE(), @@lower_case_table_names".to_owned()).await?;
+    let database = settings.first().and_then(|row| row.text(0)).unwrap_or_default();
+    let ignores_case = settings.first().and_then(|row| row.integer(1)).is_some_and(|setting| setting != 0);
+    for name in switch.tables() {
+        let unique = if name.contains('.') { name.to_owned() } else { format!("{database}.{name}") };
+        facts.names.insert(name.to_owned(), if ignores_case { unique.to_lowercase() } else { unique });
+    }
+    let keys = switch.note_keys(&facts);
+    for (key, note) in read(pool, &keys).await? {
+        facts.notes.extend(note.about.map(|text| (key, text)));
+    }
+    Ok(facts)
 }
 
 /// Returns the statements that advance each fence by one batch. They are upserts, which are much faster than an

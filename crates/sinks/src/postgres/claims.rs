@@ -414,6 +414,8 @@ async fn raise(session: &Session, batch: &[Ready], slow: bool) -> Result<Outcome
             claimed.insert(flow, (here, fence::before(row)));
         }
     }
+    let scopes: Vec<_> = batch.iter().map(|(claim, _)| (&claim.grant, claim.about())).collect();
+    fence::switch_scopes(session, &scopes, &rows, &mut claimed).await?;
     let all = batch.iter().map(|(claim, _)| &claim.grant.flow);
     let refused: Vec<&str> = all.filter(|flow| !claimed.contains_key(*flow)).map(FlowId::as_str).collect();
     let higher = match refused.is_empty() {

@@ -1,5 +1,7 @@
 //! Fence rows in PostgreSQL. This module has the SQL that creates Tenure's tables, and that claims and reads fences.
 
+mod switch;
+
 use std::collections::BTreeMap;
 
 use tenure_core::{
@@ -11,6 +13,7 @@ use tenure_core::{
 use tenure_pipeline::committer::{Nonce, StoredFence};
 use tokio_postgres::{Client, Row, SimpleQueryMessage};
 
+pub(super) use self::switch::switch_scopes;
 use super::sql::{SCHEMA_LOCK, SCHEMA_LOCK_TIMEOUT_SQL, sink_time};
 
 const SCHEMA_EXISTS: &str =
@@ -79,8 +82,8 @@ END $tenure$;
 /// Statement that claims fences in flow ID order. It returns only the rows whose claim succeeded.
 ///
 /// The `origin` column counts how often the flow was restarted from the beginning. If the claim has a higher origin
-/// than the row, the stored position is discarded. The `about` column says what the position refers to. If the claim
-/// changes `about`, the position is also discarded, and the origin is incremented. The last batch's sequence number and
+/// than the row, the stored position is discarded. The `about` column says what the position refers to. If the row has
+/// another `about` than the claim, the caller must continue with [`switch_scopes`]. The last batch's sequence number and
 /// nonce are always kept, because they prove that the batch was committed.
 ///
 /// The outer query does not see the changes of the claim, so it returns each row as it was before. See [`before`].
@@ -93,14 +96,14 @@ SELECT w.flow, w.lineage, w.epoch, w.attempt, w.holder, 0, 0, w.origin, w.about
  ORDER BY w.flow COLLATE \"C\"
 ON CONFLICT (flow) DO UPDATE
    SET lineage = excluded.lineage, epoch = excluded.epoch, attempt = excluded.attempt,
-       holder = excluded.holder, at = clock_timestamp(), about = coalesce(excluded.about, x.about),
-       origin = greatest(excluded.origin, CASE WHEN excluded.about <> x.about THEN x.origin + 1 ELSE x.origin END),
-       position = CASE WHEN excluded.origin > x.origin OR excluded.about <> x.about THEN NULL ELSE x.position END
+       holder = excluded.holder, at = clock_timestamp(), about = coalesce(x.about, excluded.about),
+       origin = greatest(excluded.origin, x.origin),
+       position = CASE WHEN excluded.origin > x.origin THEN NULL ELSE x.position END
  WHERE (x.lineage, x.epoch, x.attempt) < (excluded.lineage, excluded.epoch, excluded.attempt)
     OR ((x.lineage, x.epoch, x.attempt) = (excluded.lineage, excluded.epoch, excluded.attempt)
         AND x.holder = excluded.holder)
-RETURNING flow, seq, position, at)
-SELECT c.flow, c.seq, c.position, c.at, was.* FROM claimed c LEFT JOIN LATERAL (
+RETURNING flow, seq, position, at, about, origin)
+SELECT c.flow, c.seq, c.position, c.at, was.*, c.about, c.origin FROM claimed c LEFT JOIN LATERAL (
     SELECT lineage, epoch, attempt, seq, position, at FROM tenure_flow_fence f WHERE f.flow = c.flow LIMIT 1) was ON true";
 
 /// Query that takes a list of flow IDs and returns the IDs whose fence rows are not locked.

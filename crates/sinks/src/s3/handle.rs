@@ -9,6 +9,7 @@ use tenure_core::{
     flow::{
         Reason, Spec,
         files::{FileClaim, FileCommit, FileRefusal},
+        gap::FenceBefore,
         reason::Code,
         spec::S3Sink,
     },
@@ -79,7 +80,13 @@ impl FlowFiles {
             hub.probed.get_or_try_init(|| hub.store.probe()).await.map_err(ClaimError::Failed)?;
         }
         let about = will_write.then_some(&*self.about);
-        let claim = FileClaim { token: grant.token, holder: grant.holder, origin: grant.origin, about };
+        let claim = FileClaim {
+            token: grant.token,
+            holder: grant.holder,
+            origin: grant.origin,
+            about,
+            carried: grant.carried(),
+        };
         let commit = loop {
             let commit =
                 claim.after(newest.as_ref(), hub.world.unix_micros() / 1000).map_err(|refusal| match refusal {
@@ -95,7 +102,10 @@ impl FlowFiles {
             }
             newest = Some(found);
         };
-        hub.ledger.claimed(&grant, newest.as_ref().map(FileCommit::before_claim));
+        // After a change of scope, the gap begins at the position from which the flow resumes.
+        let before = newest.as_ref().map(FileCommit::before_claim);
+        let before = before.map(|it| FenceBefore { position: commit.position.clone().or(it.position), ..it });
+        hub.ledger.claimed(&grant, before);
         log.save_hint(&commit).await;
         let claimed =
             Claimed { seq: commit.seq, position: commit.position.as_deref().map(|text| Position(text.into())) };

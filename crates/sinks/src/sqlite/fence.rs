@@ -4,7 +4,10 @@
 use rusqlite::{Connection, OptionalExtension, Row, params};
 use tenure_codec::record::Position;
 use tenure_core::{
-    flow::gap::FenceBefore,
+    flow::{
+        gap::FenceBefore,
+        scope::{NOTE_HOLDER, NOTE_TOKEN, TableFacts, TableSwitch, TableSwitched},
+    },
     grant::Grant,
     id::FlowId,
     token::{Holder, Token},
@@ -39,10 +42,9 @@ fn stored(row: &Row<'_>) -> rusqlite::Result<StoredFence> {
 
 /// Raises the fence to the fencing token in `grant`.
 ///
-/// The fence row's `origin` counts how often the flow's position was reset. The stored position is discarded in two
-/// cases:
-/// - `grant` has a higher `origin`, which means that the flow was restarted from the beginning.
-/// - The position now applies to a different table or record field (`about`). This also increments `origin`.
+/// The fence row's `origin` counts how often the flow's position was reset. The stored position is discarded if `grant`
+/// has a higher `origin`, which means that the flow was restarted from the beginning. If the row has another scope than
+/// `about`, [`TableSwitch`] decides where the flow resumes.
 pub(super) fn claim(db: &Connection, grant: &Grant, about: Option<&str>) -> rusqlite::Result<ClaimOutcome> {
     let Token { lineage, epoch, attempt } = grant.token;
     let (flow, holder, origin) = (grant.flow.as_str(), grant.holder.to_string(), grant.origin as i64);
@@ -56,8 +58,8 @@ pub(super) fn claim(db: &Connection, grant: &Grant, about: Option<&str>) -> rusq
         before = Some(read_before(db, &grant.flow, stored)?);
         let sql = format!(
             "UPDATE tenure_flow_fence SET lineage = ?2, epoch = ?3, attempt = ?4, holder = ?5, at = {NOW},
-             position = CASE WHEN ?6 > origin OR ?7 <> about THEN NULL ELSE position END,
-             origin = max(?6, CASE WHEN ?7 <> about THEN origin + 1 ELSE origin END), about = coalesce(?7, about)
+             position = CASE WHEN ?6 > origin THEN NULL ELSE position END,
+             origin = max(?6, origin), about = coalesce(about, ?7)
              WHERE flow = ?1"
         );
         db.prepare_cached(&sql)?.execute(values)?;
@@ -68,12 +70,44 @@ pub(super) fn claim(db: &Connection, grant: &Grant, about: Option<&str>) -> rusq
         );
         db.prepare_cached(&sql)?.execute(values)?;
     }
-    let sql = "SELECT seq, position FROM tenure_flow_fence WHERE flow = ?";
-    let claimed = db.prepare_cached(sql)?.query_row([grant.flow.as_str()], |row| {
-        let position: Option<String> = row.get(1)?;
-        Ok(Claimed { seq: row.get::<_, i64>(0)? as u64, position: position.map(|p| Position(p.into())) })
-    })?;
-    Ok(Ok((claimed, before)))
+    let sql = "SELECT seq, position, about, origin FROM tenure_flow_fence WHERE flow = ?";
+    let (seq, mut position, scope, origin): (i64, Option<String>, Option<String>, i64) =
+        db.prepare_cached(sql)?.query_row([flow], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?, row.get(3)?)))?;
+    if let Some((to, from)) = about.zip(scope.as_deref()).filter(|(to, from)| to != from) {
+        let switched = switch_scope(db, grant.table_switch(to, from, position.as_deref(), origin as u64))?;
+        switched.correct(before.as_mut());
+        position = switched.position;
+    }
+    Ok(Ok((Claimed { seq: seq as u64, position: position.map(|text| Position(text.into())) }, before)))
+}
+
+/// Gives a claimed fence the scope of its flow, whose table must exist.
+fn switch_scope(db: &Connection, switch: TableSwitch<'_>) -> rusqlite::Result<TableSwitched> {
+    let names = switch.tables().into_iter().map(|name| (name.to_owned(), name.to_ascii_lowercase())).collect();
+    // A valid table name contains no quote.
+    let is_empty = format!(r#"SELECT NOT EXISTS (SELECT 1 FROM "{}")"#, switch.table());
+    let is_empty = db.query_row(&is_empty, [], |row| row.get(0))?;
+    let mut facts = TableFacts { names, is_empty, ..TableFacts::default() };
+    for key in switch.note_keys(&facts) {
+        let sql = "SELECT about FROM tenure_flow_fence WHERE flow = ? AND about IS NOT NULL";
+        let text: Option<String> = db.query_row(sql, [key.as_str()], |row| row.get(0)).optional()?;
+        facts.notes.extend(text.map(|text| (key, text)));
+    }
+    let switched = switch.decide(&facts);
+    db.execute(
+        "UPDATE tenure_flow_fence SET about = ?2, position = ?3, origin = ?4 WHERE flow = ?1",
+        params![switch.flow.as_str(), switch.to, switched.position, switched.origin as i64],
+    )?;
+    let Token { lineage, epoch, attempt } = NOTE_TOKEN;
+    let sql = format!(
+        "INSERT INTO tenure_flow_fence (flow, lineage, epoch, attempt, holder, seq, nonce, origin, about, at)
+         VALUES (?1, {lineage}, {epoch}, {attempt}, '{NOTE_HOLDER}', 0, 0, 0, ?2, {NOW})
+         ON CONFLICT (flow) DO UPDATE SET about = excluded.about, at = excluded.at"
+    );
+    for (key, text) in &switched.notes {
+        db.execute(&sql, [key.as_str(), text.as_str()])?;
+    }
+    Ok(switched)
 }
 
 /// Reads what the gap ledger needs from an existing fence row. An unreadable value does not fail the claim.

@@ -27,6 +27,7 @@ mod hosts;
 mod http_source;
 mod inputs;
 mod journal;
+mod kept_positions;
 mod ledger_privileges;
 mod live;
 mod manual;

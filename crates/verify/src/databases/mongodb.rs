@@ -153,6 +153,9 @@ impl SessionReader<'_> {
         let server = self.of.with_timeout(self.of.client.database.run_command(doc! { "isMaster": 1 })).await?;
         let read = |it: Document| {
             let flow = text(&it, "_id").unwrap_or_default();
+            if flow.starts_with(tenure_core::flow::scope::NOTE_PREFIX) {
+                return;
+            }
             if let (Ok(now), Ok(at)) = (server.get_datetime("localTime"), it.get_datetime("at")) {
                 facts.idle.insert(flow.clone(), now.saturating_duration_since(*at).as_secs() as i64);
             }

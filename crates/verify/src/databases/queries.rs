@@ -12,7 +12,13 @@ pub(super) const DUPLICATE_NUMBER: &str = "CASE WHEN c > 1 THEN s END";
 /// Returns the query for all fence rows. The result includes the table and the record field that each flow's position
 /// applies to. `age` is the database-specific SQL expression for the seconds since a row last changed.
 pub(super) fn fences(age: &str) -> String {
-    format!("SELECT flow, {}, {age}, about FROM tenure_flow_fence", FENCE_COLUMNS.join(", "))
+    format!("SELECT flow, {}, {age}, about FROM tenure_flow_fence WHERE {}", FENCE_COLUMNS.join(", "), is_fence())
+}
+
+/// Returns the condition that a row is a flow's fence, rather than a note about former positions.
+fn is_fence() -> String {
+    let prefix = tenure_core::flow::scope::NOTE_PREFIX;
+    format!("substr(flow, 1, {}) <> '{prefix}'", prefix.len())
 }
 
 /// Query that counts each flow's rejected records, and those of them that record a loss at a broker.
@@ -29,7 +35,8 @@ pub(super) fn gaps(flow: &str) -> String {
 /// row's old values, then its new values.
 pub(super) fn trail() -> String {
     let was = FENCE_COLUMNS.map(|column| format!("was_{column}"));
-    format!("SELECT id, op, flow, {}, {} FROM tenure_fence_audit ORDER BY id", was.join(", "), FENCE_COLUMNS.join(", "))
+    let (was, columns) = (was.join(", "), FENCE_COLUMNS.join(", "));
+    format!("SELECT id, op, flow, {was}, {columns} FROM tenure_fence_audit WHERE {} ORDER BY id", is_fence())
 }
 
 /// Quotes an arbitrary name as a SQL identifier.

@@ -24,6 +24,8 @@ crate::fence_contract!(super::Lake::on(&super::SERVER);
     a_stale_token_and_a_stale_sequence_write_nothing
     a_fence_never_goes_back
     a_fence_keeps_what_the_next_claim_goes_on_from
+    a_flow_resumes_under_another_spelling_and_in_each_earlier_table
+    a_position_field_resumes_where_it_ended_unless_the_flow_is_reset
 );
 crate::archive_contract!(super::Lake::on(&super::SERVER);
     a_claim_opens_a_gap_at_the_last_commit_and_a_later_event_closes_it
@@ -105,5 +107,15 @@ impl Database for Lake<'_> {
 
     fn break_table(&self) {
         self.delete_file(self.files());
+    }
+
+    fn respelled_table(&self, columns: Value) -> Value {
+        self.other_table("t/", columns)
+    }
+
+    fn other_table(&self, prefix: &str, columns: Value) -> Value {
+        let mut sink = self.sink(columns);
+        sink["s3"]["url"] = json!(format!("s3://{}/{prefix}", self.bucket));
+        sink
     }
 }

@@ -3,7 +3,10 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    flow::gap::{FenceBefore, SinkTime},
+    flow::{
+        gap::{FenceBefore, SinkTime},
+        scope::{FormerPosition, ScopeSwitch, Switched},
+    },
     token::{Holder, Token},
 };
 
@@ -39,6 +42,9 @@ pub struct FileCommit {
     pub replayed: u64,
     /// The number of a file that was deleted while it was the newest. It is kept until the user chooses a position.
     pub lost_file: Option<u64>,
+    /// The positions in the record fields that the flow has used before. Release 0.3.0 drops them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former: Vec<FormerPosition>,
 }
 
 /// A request to raise a flow's fence.
@@ -52,6 +58,8 @@ pub struct FileClaim<'c> {
     pub origin: u64,
     /// What the flow's position refers to, or `None` if the flow is being stopped.
     pub about: Option<&'c str>,
+    /// See [`ScopeHistory::carried`](crate::flow::scope::ScopeHistory::carried).
+    pub carried: &'c [String],
 }
 
 /// The reason why a claim must not create a file.
@@ -69,7 +77,7 @@ impl FileClaim<'_> {
     /// # Errors
     /// Fails if the flow has a newer holder, or if it would resume from a position that may be wrong.
     pub fn after(self, newest: Option<&FileCommit>, at: SinkTime) -> Result<FileCommit, FileRefusal> {
-        let FileClaim { token, holder, origin, about } = self;
+        let FileClaim { token, holder, origin, about, carried } = self;
         let first = FileCommit {
             version: FILE_FORMAT_VERSION,
             file: 1,
@@ -84,15 +92,26 @@ impl FileClaim<'_> {
             rejected: 0,
             replayed: 0,
             lost_file: None,
+            former: Vec::new(),
         };
         let Some(newest) = newest else { return Ok(first) };
         if newest.token >= token && !newest.is_held_by(token, holder) {
             return Err(FileRefusal::Higher(newest.token));
         }
-        let has_new_scope = about.zip(newest.about.as_deref()).is_some_and(|(new, old)| new != old);
-        let origin = origin.max(newest.origin + u64::from(has_new_scope));
-        let keeps_position = origin == newest.origin;
-        let lost_file = newest.lost_file.filter(|_| keeps_position);
+        let (mut position, mut lost_file) = (newest.position.clone(), newest.lost_file);
+        if origin > newest.origin {
+            (position, lost_file) = (None, None);
+        }
+        let is_reset = position.is_none() && origin > 0 && origin >= newest.origin;
+        let (mut origin, mut former) = (origin.max(newest.origin), newest.former.clone());
+        if let Some((to, from)) = about.zip(newest.about.as_deref()).filter(|(to, from)| to != from) {
+            // The position of a lost file may be wrong, so it is neither remembered nor carried over.
+            let stored = position.as_deref().filter(|_| lost_file.is_none());
+            let switched = ScopeSwitch { from, position: stored, to, carried, is_reset }.decide(former);
+            Switched { position, former } = switched;
+            lost_file = lost_file.filter(|_| !carried.is_empty());
+            origin += u64::from(!is_reset);
+        }
         if let (Some(file), Some(_)) = (lost_file, about) {
             return Err(FileRefusal::Lost(file));
         }
@@ -100,11 +119,12 @@ impl FileClaim<'_> {
             file: newest.file + 1,
             token,
             holder: first.holder,
-            position: newest.position.clone().filter(|_| keeps_position),
+            position,
             origin,
             about: first.about.or_else(|| newest.about.clone()),
             at,
             lost_file,
+            former,
             ..*newest
         })
     }
@@ -150,7 +170,13 @@ mod tests {
     use super::*;
 
     fn claim(epoch: u64) -> FileClaim<'static> {
-        FileClaim { token: Token::first(1, epoch), holder: Holder(epoch.into()), origin: 0, about: Some("parquet /n") }
+        FileClaim {
+            token: Token::first(1, epoch),
+            holder: Holder(epoch.into()),
+            origin: 0,
+            about: Some("parquet /n"),
+            carried: &[],
+        }
     }
 
     #[test]

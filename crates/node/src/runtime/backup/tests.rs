@@ -48,7 +48,14 @@ fn owner(created: Revision) -> Option<Owner> {
 }
 
 fn checkpoint() -> Checkpoint {
-    Checkpoint { token: Token::first(900, 3), seq: 4, origin: 5, about: "/seq".into(), position: "77".into() }
+    Checkpoint {
+        token: Token::first(900, 3),
+        seq: 4,
+        origin: 5,
+        about: "/seq".into(),
+        position: "77".into(),
+        former: Vec::new(),
+    }
 }
 
 impl Backups {

@@ -1,0 +1,214 @@
+//! A change of scope in a database.
+//!
+//! A claim that finds another scope only raises the fence, so that the position no longer changes. The sink then collects
+//! the [`TableFacts`], and stores the [`TableSwitched`] in one atomic write, provided that it still holds the fence.
+//!
+//! What must be remembered is stored in *notes*: additional rows of the fence table, with their text in `about`. Notes
+//! need no other privileges than fences do, and earlier releases take them for the fences of unknown flows.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{FormerPosition, ScopeSwitch, Switched, split};
+use crate::{
+    flow::gap::FenceBefore,
+    id::FlowId,
+    moment::Rng,
+    token::{Holder, Token},
+};
+
+/// The start of the key of every note.
+pub const NOTE_PREFIX: &str = "tenure_former.";
+/// The fencing token in every note.
+pub const NOTE_TOKEN: Token = Token { lineage: 0, epoch: 1, attempt: 0 };
+/// The holder in every note.
+pub const NOTE_HOLDER: Holder = Holder(0);
+/// Maximum number of characters of a flow's ID in the key of its note, which must itself be a valid flow ID.
+const MAX_KEY_ID_CHARS: usize = 80;
+
+/// A fence that was just claimed, and whose position has another scope than the flow.
+#[derive(Clone, Copy, Debug)]
+pub struct TableSwitch<'s> {
+    /// The flow that has claimed the fence.
+    pub flow: &'s FlowId,
+    /// The token of the claim.
+    pub token: Token,
+    /// The `origin` in the flow's record.
+    pub requested_origin: u64,
+    /// See [`ScopeHistory::carried`](super::ScopeHistory::carried).
+    pub carried: &'s [String],
+    /// The flow's scope.
+    pub to: &'s str,
+    /// The scope in the fence.
+    pub from: &'s str,
+    /// The position in the fence.
+    pub position: Option<&'s str>,
+    /// The `origin` in the fence.
+    pub origin: u64,
+}
+
+/// What the database knows about a [`TableSwitch`]. `is_empty` must be read before `notes`.
+#[derive(Debug, Default)]
+pub struct TableFacts {
+    /// Maps the names in [`TableSwitch::tables`] to a spelling that is unique for the table. A name that is absent has
+    /// no other spelling.
+    pub names: BTreeMap<String, String>,
+    /// Whether the flow's table is known to be missing or to have no rows.
+    pub is_empty: bool,
+    /// The existing notes among [`TableSwitch::note_keys`].
+    pub notes: BTreeMap<FlowId, String>,
+}
+
+/// The values that a [`TableSwitch`] stores, together with the new scope.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TableSwitched {
+    /// The fence's new position.
+    pub position: Option<String>,
+    /// The fence's new `origin`.
+    pub origin: u64,
+    /// The notes to create or replace, by key.
+    pub notes: BTreeMap<FlowId, String>,
+}
+
+/// The text of a flow's note.
+#[derive(Serialize, Deserialize)]
+struct FlowNote {
+    /// The fence's `origin` when the note was written.
+    origin: u64,
+    positions: Vec<FormerPosition>,
+}
+
+impl<'s> TableSwitch<'s> {
+    /// Returns the flow's table.
+    pub fn table(self) -> &'s str {
+        split(self.to).0
+    }
+
+    /// Returns the tables whose names the database must resolve.
+    pub fn tables(self) -> Vec<&'s str> {
+        let scopes = [self.from, self.to].into_iter().chain(self.carried.iter().map(String::as_str));
+        scopes.map(|scope| split(scope).0).collect()
+    }
+
+    /// Returns the key of the note with the flow's former positions.
+    pub fn flow_key(self) -> FlowId {
+        let start: String = self.flow.as_str().chars().take(MAX_KEY_ID_CHARS).collect();
+        note_key(&format!("flow.{start}"), self.flow.as_str())
+    }
+
+    /// Returns the keys of the notes to read. Needs only [`TableFacts::names`].
+    pub fn note_keys(self, facts: &TableFacts) -> Vec<FlowId> {
+        vec![self.flow_key(), facts.table_key(self.from), facts.table_key(self.to)]
+    }
+
+    /// Decides where the flow resumes.
+    pub fn decide(self, facts: &TableFacts) -> TableSwitched {
+        let (from, to) = (facts.unique(self.from), facts.unique(self.to));
+        let carried: Vec<String> = self.carried.iter().map(|scope| facts.unique(scope)).collect();
+        let (flow_key, table_key, mut notes) = (self.flow_key(), facts.table_key(self.to), BTreeMap::new());
+        // The first flow that returns to an emptied table fills it again. The table's note tells the other flows.
+        if facts.is_empty && from != to {
+            notes.insert(table_key.clone(), format!("{} was empty for {} at {}", split(&to).0, self.flow, self.token));
+        }
+        let emptied = notes.get(&table_key).or_else(|| facts.notes.get(&table_key));
+        let mut former = facts.notes.get(&flow_key).map(|text| self.trusted(text)).unwrap_or_default();
+        former.retain(|it| it.about != to || it.emptied.as_ref() == emptied);
+
+        let is_reset = self.position.is_none() && self.origin > 0 && self.origin == self.requested_origin;
+        let switch = ScopeSwitch { from: &from, position: self.position, to: &to, carried: &carried, is_reset };
+        let Switched { position, mut former } = switch.decide(former);
+        if let Some(left) = former.iter_mut().find(|it| it.about == from) {
+            let key = facts.table_key(self.from);
+            left.emptied = notes.get(&key).or_else(|| facts.notes.get(&key)).cloned();
+        }
+        let origin = self.origin + u64::from(from != to && !is_reset);
+        if !former.is_empty() || facts.notes.contains_key(&flow_key) {
+            notes.insert(flow_key, serde_json::to_string(&FlowNote { origin, positions: former }).unwrap_or_default());
+        }
+        TableSwitched { position, origin, notes }
+    }
+
+    /// Returns the positions in the flow's note, unless they may be out of date. That is the case if the fence was
+    /// deleted, which lowers its `origin`, or if an earlier release has changed the scope, which raises it.
+    fn trusted(self, text: &str) -> Vec<FormerPosition> {
+        let is_current = |note: &FlowNote| {
+            note.origin == self.origin || (note.origin < self.origin && self.origin <= self.requested_origin)
+        };
+        serde_json::from_str::<FlowNote>(text).ok().filter(is_current).map(|note| note.positions).unwrap_or_default()
+    }
+}
+
+impl TableSwitched {
+    /// Makes the gap that this claim ends begin at the position from which the flow resumes, because the position of
+    /// another table says nothing about missing records.
+    pub fn correct(&self, before: Option<&mut FenceBefore>) {
+        if let Some(before) = before.filter(|_| self.position.is_some()) {
+            before.position.clone_from(&self.position);
+        }
+    }
+}
+
+impl TableFacts {
+    /// Returns `scope` with the unique spelling of its table.
+    fn unique(&self, scope: &str) -> String {
+        let (table, field) = split(scope);
+        format!("{} {field}", self.names.get(table).map_or(table, String::as_str))
+    }
+
+    /// Returns the key of the note that changes whenever the table of `scope` is found empty.
+    fn table_key(&self, scope: &str) -> FlowId {
+        note_key("table", split(&self.unique(scope)).0)
+    }
+}
+
+fn note_key(label: &str, subject: &str) -> FlowId {
+    let hash = Rng::from_seed(1).fork(subject).next_u64();
+    FlowId::new(&format!("{NOTE_PREFIX}{label}.{hash:016x}")).expect("the parts are valid in a flow ID, and short")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Lets `flow`, whose fence has `origin` and the position 10, change its table. Stores the notes in `facts`.
+    fn switch(facts: &mut TableFacts, flow: &str, (from, to): (&str, &str), origin: u64) -> (Option<String>, u64) {
+        let (flow, token) = (&FlowId::new(flow).unwrap(), Token::first(1, origin + 1));
+        let position = Some("10");
+        let switched =
+            TableSwitch { flow, token, requested_origin: 0, carried: &[], to, from, position, origin }.decide(facts);
+        facts.notes.extend(switched.notes);
+        (switched.position, switched.origin)
+    }
+
+    #[test]
+    fn another_spelling_keeps_the_position_and_the_origin_and_writes_no_note() {
+        let names = [("a".to_owned(), "public.a".to_owned())].into();
+        let facts = &mut TableFacts { names, is_empty: true, ..TableFacts::default() };
+        assert_eq!(switch(facts, "f", ("a /n", "public.a /n"), 0), (Some("10".to_owned()), 0));
+        assert!(facts.notes.is_empty());
+    }
+
+    #[test]
+    fn every_flow_starts_again_in_a_shared_table_that_one_of_them_found_empty() {
+        let facts = &mut TableFacts::default();
+        for flow in ["f", "g"] {
+            assert_eq!(switch(facts, flow, ("a /n", "b /n"), 0), (None, 1));
+        }
+        for (flow, is_empty) in [("f", true), ("g", false)] {
+            facts.is_empty = is_empty;
+            assert_eq!(switch(facts, flow, ("b /n", "a /n"), 1), (None, 2));
+        }
+        assert_eq!(switch(facts, "g", ("a /n", "b /n"), 2), (Some("10".to_owned()), 3));
+        assert_eq!(switch(facts, "g", ("b /n", "a /n"), 3), (Some("10".to_owned()), 4));
+    }
+
+    #[test]
+    fn a_note_is_ignored_after_the_fence_was_deleted_or_an_earlier_release_changed_the_scope() {
+        for origin in [0, 3] {
+            let (facts, flow) = (&mut TableFacts::default(), "f".repeat(128));
+            switch(facts, &flow, ("a /n", "b /n"), 0);
+            assert_eq!(switch(facts, &flow, ("b /n", "a /n"), origin), (None, origin + 1));
+        }
+    }
+}

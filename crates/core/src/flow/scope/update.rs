@@ -1,0 +1,315 @@
+//! Predicts what an update of a flow's document does to the flow's position.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::{MAX_FORMER_POSITIONS, MQTT_FIELD, scope_of, split};
+use crate::flow::{
+    Document,
+    spec::{Database, DatabaseAddress, PositionStore, Sink},
+};
+
+/// What a flow's record keeps about the earlier scopes of the flow's position.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ScopeHistory {
+    /// The sinks and scopes that the flow has left, newest first. They serve only for predictions, because the sink has
+    /// the positions. Release 0.3.0 may therefore drop them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub left: Vec<String>,
+    /// The scopes whose position the next claim takes over, as requested with `apply --keep-positions`. The holder
+    /// clears them after that claim.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub carried: Vec<String>,
+}
+
+/// What an update does to a flow's position.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PositionEffect {
+    /// The flow starts without a position.
+    StartsAgain,
+    /// The documents do not show whether the flow keeps its position.
+    MayStartAgain,
+    /// The flow returns to a position that it has left.
+    ResumesEarlier,
+    /// The flow keeps its position, on request or because only a spelling changes.
+    Kept,
+}
+
+/// An update that concerns a flow's position. It is displayed as its cause.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PositionChange {
+    /// What happens to the position.
+    pub effect: PositionEffect,
+    /// Each part of the document that changes, such as "the table changes from a to b".
+    causes: Vec<String>,
+    /// Whether the stored scope is spelled differently from the new one.
+    has_new_scope: bool,
+    /// Whether the position is carried over on request.
+    is_carried: bool,
+    /// Whether the flow certainly leaves its database or its scope.
+    leaves: bool,
+    /// Whether the flow may leave its database, although the documents do not show that.
+    is_database_unsure: bool,
+}
+
+/// Whether two documents name the same thing.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Likeness {
+    Same,
+    Respelled,
+    Unsure,
+    Different,
+}
+
+impl PositionEffect {
+    /// Returns the name that the API uses for this effect.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            PositionEffect::StartsAgain => "starts_again",
+            PositionEffect::MayStartAgain => "may_start_again",
+            PositionEffect::ResumesEarlier => "resumes_earlier",
+            PositionEffect::Kept => "kept",
+        }
+    }
+}
+
+impl PositionChange {
+    /// Compares the documents. `left` is [`ScopeHistory::left`], and `keep` says whether the user asks to carry the
+    /// position over. Returns `None` if the flow has no position, or if the update does not concern it.
+    pub fn between(old: &Document, new: &Document, left: &[String], keep: bool) -> Option<PositionChange> {
+        if !stores_position(old) {
+            return None;
+        }
+        let (old_scope, new_scope) = (scope_of(old), scope_of(new));
+        let ((old_table, old_field), (new_table, new_field)) = (split(&old_scope), split(&new_scope));
+        if old_field == MQTT_FIELD && new_field == MQTT_FIELD {
+            return None;
+        }
+        let mut causes = Vec::new();
+        let (database, cause) = compare_databases(&old.sink, &new.sink);
+        causes.extend((database != Likeness::Same).then_some(cause));
+        let table = match database {
+            Likeness::Different => Likeness::Same,
+            Likeness::Same | Likeness::Respelled | Likeness::Unsure => compare_tables(&new.sink, old_table, new_table),
+        };
+        if table != Likeness::Same {
+            let doubt = if table == Likeness::Unsure { ", and only the database can tell if they differ" } else { "" };
+            causes.push(format!("the table changes from {old_table} to {new_table}{doubt}"));
+        }
+        let field = if old_field == new_field { Likeness::Same } else { Likeness::Different };
+        if field != Likeness::Same {
+            let new_field = if new_field.is_empty() { "none" } else { new_field };
+            causes.push(format!("the source of the position changes from {old_field} to {new_field}"));
+        }
+        let can_carry = database != Likeness::Different && (field == Likeness::Same || has_same_form(old, new));
+        let has_new_scope = old_scope != new_scope;
+        let is_carried = keep && can_carry && has_new_scope;
+        let likeness = database.max(table).max(field);
+        let is_database_unsure = database == Likeness::Unsure;
+        let effect = match likeness {
+            Likeness::Same => return None,
+            _ if is_carried && is_database_unsure => PositionEffect::MayStartAgain,
+            _ if is_carried => PositionEffect::Kept,
+            Likeness::Respelled => PositionEffect::Kept,
+            Likeness::Unsure => PositionEffect::MayStartAgain,
+            Likeness::Different if !is_database_unsure && left.contains(&place(new)) => PositionEffect::ResumesEarlier,
+            Likeness::Different => PositionEffect::StartsAgain,
+        };
+        let leaves = likeness == Likeness::Different;
+        Some(PositionChange { effect, causes, has_new_scope, is_carried, leaves, is_database_unsure })
+    }
+
+    /// Returns whether a position of the old document may still be valid under the new one.
+    pub fn may_keep_position(&self) -> bool {
+        self.is_carried || !self.leaves
+    }
+
+    /// Returns the prediction for a cluster with nodes of release 0.3.0 or earlier, which discard the position whenever
+    /// the scope is spelled differently.
+    #[must_use]
+    pub fn with_older_nodes(mut self) -> PositionChange {
+        if self.has_new_scope && self.effect != PositionEffect::StartsAgain {
+            self.effect = PositionEffect::MayStartAgain;
+            self.causes.push("nodes of release 0.3.0 and earlier discard the position after such a change".into());
+        }
+        self
+    }
+}
+
+impl fmt::Display for PositionChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.causes.join("; "))
+    }
+}
+
+impl ScopeHistory {
+    /// Returns the history after `change`, which is the result of replacing the document `old` with `new`.
+    #[must_use]
+    pub fn after(mut self, old: &Document, new: &Document, change: &PositionChange) -> ScopeHistory {
+        if change.is_database_unsure {
+            self.left.clear();
+        } else if change.leaves {
+            let (from, to) = (place(old), place(new));
+            self.left.retain(|it| *it != from && *it != to);
+            self.left.insert(0, from);
+            self.left.truncate(MAX_FORMER_POSITIONS);
+        }
+        if change.is_carried {
+            // The flow may not have claimed its fence since an earlier request.
+            self.carried.insert(0, scope_of(old));
+            self.carried.truncate(MAX_FORMER_POSITIONS);
+        } else if change.leaves {
+            self.carried.clear();
+        }
+        self
+    }
+}
+
+fn stores_position(document: &Document) -> bool {
+    let store = document.sink.capabilities().position;
+    document.has_position() && matches!(store, PositionStore::Fenced | PositionStore::Checkpoint)
+}
+
+/// Returns whether the codecs of both documents read positions, and either both or neither of them include a session.
+fn has_same_form(old: &Document, new: &Document) -> bool {
+    let form = |document: &Document| {
+        let position = document.codec.position().filter(|_| !document.source.capabilities().keeps_position);
+        position.map(|position| (position.session().is_some(), position.is_cursor()))
+    };
+    form(old).is_some() && form(old) == form(new)
+}
+
+/// Identifies a document's sink and scope without revealing a secret.
+fn place(document: &Document) -> String {
+    let database = document.sink.database();
+    let address = match database.as_ref().map(Database::address) {
+        Some(DatabaseAddress::Plain(address)) => address,
+        Some(DatabaseAddress::Secret(_)) | None => "",
+    };
+    format!("{} {address} {}", document.sink.kind(), scope_of(document))
+}
+
+/// Returns whether the sinks keep their positions in the same place, and a description of the difference.
+fn compare_databases(old: &Sink, new: &Sink) -> (Likeness, String) {
+    if old.kind() != new.kind() {
+        return (Likeness::Different, format!("the sink changes from {} to {}", old.kind(), new.kind()));
+    }
+    let unsure = |what: &str| (Likeness::Unsure, format!("the {what} changes, and may lead to another database"));
+    match (old.database(), new.database()) {
+        (Some(Database::Sqlite(from)), Some(Database::Sqlite(to))) => {
+            let (old_path, new_path) = (from.trim_start_matches("./"), to.trim_start_matches("./"));
+            let ends_with = |long: &str, short: &str| long.ends_with(&format!("/{short}"));
+            if old_path == new_path {
+                (Likeness::Same, String::new())
+            } else if ends_with(old_path, new_path) || ends_with(new_path, old_path) {
+                unsure("path")
+            } else {
+                (Likeness::Different, format!("the file changes from {from} to {to}"))
+            }
+        }
+        (Some(Database::S3(from)), Some(Database::S3(to))) => {
+            if from.bucket_and_prefix() != to.bucket_and_prefix() {
+                (Likeness::Different, format!("the prefix changes from {} to {}", from.url, to.url))
+            } else if from.endpoint != to.endpoint {
+                unsure("endpoint")
+            } else {
+                (Likeness::Same, String::new())
+            }
+        }
+        (from, to) if from == to => (Likeness::Same, String::new()),
+        _ => unsure("connection string"),
+    }
+}
+
+fn compare_tables(sink: &Sink, old: &str, new: &str) -> Likeness {
+    // A name without a schema or a database may mean the table of that name in any of them.
+    let (old_name, new_name) = match (old.split_once('.'), new.split_once('.')) {
+        (Some((_, name)), None) => (name, new),
+        (None, Some((_, name))) => (old, name),
+        _ => (old, new),
+    };
+    match sink {
+        _ if old == new => Likeness::Same,
+        Sink::Sqlite(_) if old.eq_ignore_ascii_case(new) => Likeness::Respelled,
+        Sink::Postgres(_) if old_name == new_name => Likeness::Unsure,
+        Sink::MySql(_) if old_name.eq_ignore_ascii_case(new_name) => Likeness::Unsure,
+        _ => Likeness::Different,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::{
+        PositionEffect::{Kept, MayStartAgain, ResumesEarlier, StartsAgain},
+        *,
+    };
+
+    fn document(sink: &Value, position: &Value) -> Document {
+        let (source, codec) = (json!({ "tcp": { "address": "h:1" } }), json!({ "ndjson": { "position": position } }));
+        serde_json::from_value(json!({ "id": "a", "source": source, "codec": codec, "sink": sink })).unwrap()
+    }
+
+    fn table(kind: &str, name: &str) -> Value {
+        json!({ kind: { "url": { "env": "URL" }, "table": name } })
+    }
+
+    /// Returns the effect without and with the request to keep the position.
+    fn effects(old: &Document, new: &Document) -> [Option<PositionEffect>; 2] {
+        [false, true].map(|keep| PositionChange::between(old, new, &[], keep).map(|change| change.effect))
+    }
+
+    #[test]
+    fn each_change_of_a_sink_has_its_effect() {
+        let sqlite = |path: &str, table: &str| json!({ "sqlite": { "path": path, "table": table } });
+        let s3 = |url: &str| json!({ "s3": { "url": url } });
+        let http = |url: &str| json!({ "http": { "url": url } });
+        let elsewhere = json!({ "postgres": { "url": { "env": "OTHER" }, "table": "t" } });
+        for (old, new, expected) in [
+            (table("postgres", "t"), table("postgres", "u"), [Some(StartsAgain), Some(Kept)]),
+            (table("postgres", "t"), table("postgres", "T"), [Some(StartsAgain), Some(Kept)]),
+            (table("postgres", "t"), table("postgres", "public.t"), [Some(MayStartAgain), Some(Kept)]),
+            (table("postgres", "a.t"), table("postgres", "b.t"), [Some(StartsAgain), Some(Kept)]),
+            (table("postgres", "t"), elsewhere, [Some(MayStartAgain); 2]),
+            (table("postgres", "t"), table("mysql", "t"), [Some(StartsAgain); 2]),
+            (table("mysql", "db.t"), table("mysql", "T"), [Some(MayStartAgain), Some(Kept)]),
+            (sqlite("x.db", "t"), sqlite("./x.db", "T"), [Some(Kept); 2]),
+            (sqlite("x.db", "t"), sqlite("y.db", "t"), [Some(StartsAgain); 2]),
+            (s3("s3://lake/a"), s3("S3://lake/a/"), [None; 2]),
+            (s3("s3://lake/a"), s3("s3://lake/b"), [Some(StartsAgain); 2]),
+            (http("http://a/"), http("http://b/"), [None; 2]),
+            (json!({ "stdout": {} }), table("postgres", "t"), [None; 2]),
+        ] {
+            let position = json!("/seq");
+            assert_eq!(effects(&document(&old, &position), &document(&new, &position)), expected, "{old} to {new}");
+        }
+    }
+
+    #[test]
+    fn a_position_is_carried_to_another_field_only_if_it_has_the_same_form() {
+        let with = |position: Value| document(&table("postgres", "t"), &position);
+        let old = with(json!("/seq"));
+        assert_eq!(effects(&old, &with(json!("/id"))), [Some(StartsAgain), Some(Kept)]);
+        assert_eq!(effects(&old, &with(json!({ "at": "/seq", "session": "/day" }))), [Some(StartsAgain); 2]);
+        assert_eq!(effects(&old, &with(Value::Null)), [Some(StartsAgain); 2]);
+        assert_eq!(effects(&with(Value::Null), &old), [None; 2]);
+    }
+
+    #[test]
+    fn the_history_predicts_a_return_and_collects_requests_until_a_table_is_left_without_one() {
+        let mut history = ScopeHistory::default();
+        let mut step = |from: &str, to: &str, keep: bool| {
+            let [old, new] = [from, to].map(|name| document(&table("postgres", name), &json!("/seq")));
+            let change = PositionChange::between(&old, &new, &history.left, keep).unwrap();
+            history = history.clone().after(&old, &new, &change);
+            (change.effect, history.carried.join(", "))
+        };
+        assert_eq!(step("a", "b", true), (Kept, "a /seq".to_owned()));
+        assert_eq!(step("b", "c", true), (Kept, "b /seq, a /seq".to_owned()));
+        assert_eq!(step("c", "d", false), (StartsAgain, String::new()));
+        assert_eq!(step("d", "c", false), (ResumesEarlier, String::new()));
+    }
+}
