@@ -50,6 +50,10 @@ pub(crate) struct ApplyQuery {
     /// Report what would be done, without changing anything.
     #[serde(default)]
     pub(crate) dry_run: bool,
+    /// Carry the position of each updated flow over to its new table or position field. A flow whose position cannot be
+    /// carried over is not updated.
+    #[serde(default)]
+    pub(crate) keep_positions: bool,
 }
 
 /// Creates or replaces many flows. The body is a JSON array or NDJSON (`application/x-ndjson`) of up to 64 MiB. If one
@@ -64,7 +68,7 @@ pub(crate) async fn apply(
     body: Body,
 ) -> Result<Json<ApplyView>, Problem> {
     let only_if = precondition(&headers)?;
-    let mut work = BulkApply::new(&app, query.dry_run, only_if);
+    let mut work = BulkApply::new(&app, query, only_if);
     let done = if is_ndjson(&headers) {
         read_lines(BodyReader::of(body), &mut work).await
     } else {
@@ -118,7 +122,7 @@ async fn read_array(body: Body, work: &mut BulkApply<'_>) -> Result<(), Problem>
 /// The state of a bulk apply: the flows waiting to be passed to the backend, and the outcomes so far.
 struct BulkApply<'a> {
     app: &'a Shared,
-    dry_run: bool,
+    query: ApplyQuery,
     only_if: IfMatch,
     seen: HashSet<FlowId>,
     chunk: Vec<Spec>,
@@ -130,11 +134,11 @@ struct BulkApply<'a> {
 }
 
 impl<'a> BulkApply<'a> {
-    fn new(app: &'a Shared, dry_run: bool, only_if: IfMatch) -> BulkApply<'a> {
+    fn new(app: &'a Shared, query: ApplyQuery, only_if: IfMatch) -> BulkApply<'a> {
         let done = ApplyView::default();
         BulkApply {
             app,
-            dry_run,
+            query,
             only_if,
             seen: HashSet::new(),
             chunk: Vec::new(),
@@ -202,15 +206,19 @@ impl<'a> BulkApply<'a> {
         if chunk.is_empty() {
             return;
         }
-        if self.dry_run {
+        let keep = self.query.keep_positions;
+        if self.query.dry_run {
             if let Ok(backend) = self.app.backend.catalogs() {
                 backend.seal_for_comparing(&mut chunk).await;
             }
             let snapshot = self.app.backend.read_model().snapshot();
-            chunk.iter().for_each(|spec| self.done.add(forecast(&snapshot, spec)));
+            chunk.iter().for_each(|spec| self.done.add(forecast(&snapshot, spec, keep)));
             return;
         }
-        for outcome in self.app.backend.apply(chunk, self.only_if.clone()).await {
+        let (backend, only_if) = (&self.app.backend, self.only_if.clone());
+        let applied =
+            if keep { backend.apply_keeping_positions(chunk, only_if) } else { backend.apply(chunk, only_if) };
+        for outcome in applied.await {
             let view = OutcomeView::from(outcome);
             if let Some(error) = view.error.as_ref().filter(|e| e.code == "cluster_unavailable") {
                 self.unavailable.get_or_insert_with(|| error.detail.clone());

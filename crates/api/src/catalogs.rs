@@ -16,7 +16,7 @@ use crate::{
     problem::{Problem, ProblemView},
     request,
     request::{Params, Path},
-    views::{CatalogLine, CatalogOutcomeView, CatalogPage, CatalogView, PruneView},
+    views::{CatalogLine, CatalogOutcomeView, CatalogPage, CatalogView, PositionChangeView, PruneView},
 };
 
 type Outcome = Result<Json<CatalogOutcomeView>, Problem>;
@@ -89,15 +89,17 @@ pub(crate) async fn put(
         let detail = format!("the catalog name is {name} in the path but {} in the document", document.catalog);
         return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "id_mismatch", detail));
     }
-    let (effect, revision, preview) = if query.dry_run {
-        let preview = app.backend.catalogs()?.check_catalog(document).await?;
-        (preview.effect, None, Some(preview.into()))
+    let (catalogs, keep) = (app.backend.catalogs()?, query.keep_positions);
+    let (effect, revision, positions, preview) = if query.dry_run {
+        let mut preview = catalogs.check_catalog(document, keep).await?;
+        (preview.effect, None, std::mem::take(&mut preview.positions), Some(preview.into()))
     } else {
-        let (effect, revision) = app.backend.catalogs()?.apply_catalog(document).await?;
-        (effect, Some(revision.0), None)
+        let applied = catalogs.apply_catalog_checked(document, keep).await?;
+        (applied.effect, Some(applied.revision.0), applied.positions, None)
     };
+    let positions = positions.iter().map(|(flow, change)| PositionChangeView::of(flow, change)).collect();
     let status = if effect == ApplyEffect::Created && !query.dry_run { StatusCode::CREATED } else { StatusCode::OK };
-    Ok((status, Json(CatalogOutcomeView { name, outcome: effect.as_str().to_owned(), revision, preview })))
+    Ok((status, Json(CatalogOutcomeView { name, outcome: effect.as_str().to_owned(), revision, preview, positions })))
 }
 
 /// Removes a catalog. Its flows keep running, unmanaged, unless `with_flows` is set.
@@ -158,7 +160,13 @@ pub(crate) async fn prune(
 
 async fn change(app: &Shared, name: String, change: CatalogChange, outcome: &str) -> Outcome {
     let revision = app.backend.catalogs()?.change_catalog(catalog_name(&name)?, change).await?;
-    Ok(Json(CatalogOutcomeView { name, outcome: outcome.to_owned(), revision: Some(revision.0), preview: None }))
+    Ok(Json(CatalogOutcomeView {
+        name,
+        outcome: outcome.to_owned(),
+        revision: Some(revision.0),
+        preview: None,
+        positions: Vec::new(),
+    }))
 }
 
 fn catalog_name(given: &str) -> Result<CatalogName, Problem> {

@@ -192,7 +192,7 @@ impl Backend for FakeBackend {
     }
 
     fn apply(&self, specs: Vec<Spec>, only_if: IfMatch) -> BoxFuture<'_, Vec<ApplyOutcome>> {
-        let one = |spec: &Spec| ApplyOutcome { flow: spec.id.clone(), result: self.apply_one(spec, &only_if) };
+        let one = |spec: &Spec| ApplyOutcome::of(spec, self.apply_one(spec, &only_if));
         let outcomes = specs.iter().map(one).collect();
         Box::pin(async move { outcomes })
     }

@@ -19,6 +19,7 @@ use tenure_node::{
     backend::{
         ApplyEffect, ApplyOutcome, BackendError,
         labels::{LabelSelector, list_items},
+        position_change,
     },
     documents,
     read_model::{ClusterSnapshot, ObservedFlow},
@@ -180,8 +181,10 @@ pub(crate) async fn put(
     }
     let outcome = app.backend.apply(vec![spec], only_if).await.pop();
     let outcome = outcome.ok_or_else(|| Problem::unavailable("the server returned no outcome for the flow"))?;
-    let (effect, revision) = outcome.result?;
-    let view = OutcomeView::done(id.as_str(), effect, revision);
+    if let Err(error) = outcome.result {
+        return Err(error.into());
+    }
+    let view = OutcomeView::from(outcome);
     let status = if view.outcome == "created" { StatusCode::CREATED } else { StatusCode::OK };
     Ok((status, Json(view)))
 }
@@ -213,7 +216,7 @@ pub(crate) fn not_found(id: &FlowId) -> Problem {
 }
 
 /// Predicts the outcome of applying this document, for a dry run.
-pub(crate) fn forecast(snapshot: &ClusterSnapshot, spec: &Spec) -> OutcomeView {
+pub(crate) fn forecast(snapshot: &ClusterSnapshot, spec: &Spec, keep: bool) -> OutcomeView {
     let (effect, at) = match snapshot.records().flows.get(&spec.id) {
         Some(flow) if flow.value.document == *spec.document() => (ApplyEffect::Unchanged, flow.modified),
         Some(flow) => (ApplyEffect::Updated, flow.modified),
@@ -232,5 +235,10 @@ pub(crate) fn forecast(snapshot: &ClusterSnapshot, spec: &Spec) -> OutcomeView {
         }
         _ => Ok((effect, at)),
     };
-    ApplyOutcome { flow: spec.id.clone(), result }.into()
+    let existing = snapshot.records().flows.get(&spec.id).filter(|_| result.is_ok());
+    let change = existing.map(|flow| position_change(snapshot.records(), &flow.value, spec.document(), keep));
+    match change.transpose() {
+        Ok(position) => ApplyOutcome { position: position.flatten(), ..ApplyOutcome::of(spec, result) }.into(),
+        Err(error) => ApplyOutcome::of(spec, Err(error)).into(),
+    }
 }

@@ -23,7 +23,7 @@ use tenure_core::{
     catalog::{CatalogDocument, ListDigest, Survey},
     control_plane::registry::{ControlPlaneRegistry, RegistryChange, RegistryDenial, Requester},
     features::Features,
-    flow::{Document, Reason, Spec, spec::Secret},
+    flow::{Document, Reason, Spec, scope::PositionChange, spec::Secret},
     id::{CatalogName, FlowId, NodeName, Revision},
     moment::Moment,
     record::Cordon,
@@ -38,7 +38,7 @@ use tenure_core::{
 use self::{backup::BackupBackend, labels::LabelSelector};
 pub use self::{
     condition::{IfMatch, Tags},
-    position::{check_replay, check_seek},
+    position::{check_nodes_keep_positions, check_replay, check_seek, position_change},
     prune::{KeptFlowView, PruneView},
 };
 use crate::read_model::ReadModel;
@@ -63,6 +63,12 @@ pub trait Backend: Send + Sync + 'static {
     ///
     /// The precondition `only_if` applies to each flow separately.
     fn apply(&self, specs: Vec<Spec>, only_if: IfMatch) -> BoxFuture<'_, Vec<ApplyOutcome>>;
+
+    /// Like [`Backend::apply`], but each flow carries its position over to its new table, and fails if it cannot. A backend
+    /// that runs no flows has no positions to keep.
+    fn apply_keeping_positions(&self, specs: Vec<Spec>, only_if: IfMatch) -> BoxFuture<'_, Vec<ApplyOutcome>> {
+        self.apply(specs, only_if)
+    }
 
     /// Applies `change` to a flow. Returns the revision of the flow record afterwards, which is its current revision if
     /// the change had no effect.
@@ -109,8 +115,20 @@ pub trait CatalogBackend: Send + Sync {
     /// Creates or replaces a catalog. Returns the revision of its record.
     fn apply_catalog(&self, document: CatalogDocument) -> BoxFuture<'_, Result<(ApplyEffect, Revision), BackendError>>;
 
+    /// Like [`CatalogBackend::apply_catalog`], but first reads the rows to find the flows whose positions are concerned.
+    /// With `keep`, the flows carry their positions over, and the request fails if one of them cannot.
+    fn apply_catalog_checked(
+        &self,
+        document: CatalogDocument,
+        keep: bool,
+    ) -> BoxFuture<'_, Result<AppliedCatalog, BackendError>>;
+
     /// Reads a catalog's rows on this server and previews the changes that they would cause, without changing anything.
-    fn check_catalog(&self, document: CatalogDocument) -> BoxFuture<'_, Result<CatalogPreview, BackendError>>;
+    fn check_catalog(
+        &self,
+        document: CatalogDocument,
+        keep: bool,
+    ) -> BoxFuture<'_, Result<CatalogPreview, BackendError>>;
 
     /// Applies `change` to an existing catalog. Returns the revision of the change.
     fn change_catalog(&self, name: CatalogName, change: CatalogChange)
@@ -224,6 +242,19 @@ pub struct CatalogPreview {
     pub survey: Survey,
     /// The documents of the first few flows, with their secrets hidden.
     pub samples: Vec<Document>,
+    /// The flows whose positions the changes concern.
+    pub positions: Vec<(FlowId, PositionChange)>,
+}
+
+/// The result of applying a catalog.
+#[derive(Debug)]
+pub struct AppliedCatalog {
+    /// The effect on the catalog's own record.
+    pub effect: ApplyEffect,
+    /// The revision of that record.
+    pub revision: Revision,
+    /// The flows whose positions the changes concern. Empty if the rows could not be read in time.
+    pub positions: Vec<(FlowId, PositionChange)>,
 }
 
 /// An operator's request to change a flow's desired state or placement.
@@ -297,6 +328,15 @@ pub struct ApplyOutcome {
     pub flow: FlowId,
     /// The effect of the apply and the revision of the flow record, or the error.
     pub result: Result<(ApplyEffect, Revision), BackendError>,
+    /// What the update does to the flow's position, if it concerns the position.
+    pub position: Option<PositionChange>,
+}
+
+impl ApplyOutcome {
+    /// Creates an outcome that does not concern the flow's position.
+    pub fn of(spec: &Spec, result: Result<(ApplyEffect, Revision), BackendError>) -> ApplyOutcome {
+        ApplyOutcome { flow: spec.id.clone(), result, position: None }
+    }
 }
 
 /// The effect of applying a document.

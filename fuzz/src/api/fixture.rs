@@ -180,7 +180,7 @@ impl FakeBackend {
                 return Err(BackendError::Stale { now: at.unwrap_or_default() });
             }
             let seen = there.map(|there| seen(snapshot.records(), &spec.id, there));
-            (requests::applied(seen, spec.document())?, at)
+            (requests::applied(seen, spec.document(), false)?, at)
         };
         match planned {
             None => Ok((ApplyEffect::Unchanged, at.unwrap_or_default())),
@@ -234,7 +234,7 @@ impl Backend for FakeBackend {
     }
 
     fn apply(&self, specs: Vec<Spec>, only_if: IfMatch) -> BoxFuture<'_, Vec<ApplyOutcome>> {
-        let one = |spec: &Spec| ApplyOutcome { flow: spec.id.clone(), result: self.apply_one(spec, &only_if) };
+        let one = |spec: &Spec| ApplyOutcome::of(spec, self.apply_one(spec, &only_if));
         Box::pin(ready(specs.iter().map(one).collect()))
     }
 

@@ -13,7 +13,7 @@ use tenure_core::{
 use tenure_node::{backend::CatalogPreview, read_model::ClusterSnapshot, status::MAX_REPORT_AGE};
 use utoipa::ToSchema;
 
-use super::MissingRowView;
+use super::{MissingRowView, PositionChangeView};
 
 /// All catalogs, at a single revision of the store.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
@@ -131,6 +131,10 @@ pub struct CatalogOutcomeView {
     /// The changes that the catalog would make to flows. Present only in a dry run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preview: Option<PreviewView>,
+    /// The flows whose positions the catalog's changes concern. Outside a dry run, the list is absent if the server cannot
+    /// read the rows within 15 seconds.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub positions: Vec<PositionChangeView>,
 }
 
 /// A preview of the changes that a catalog would make to flows.

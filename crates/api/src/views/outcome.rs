@@ -1,7 +1,10 @@
 //! API types for the results of apply and lifecycle requests.
 
 use serde::{Deserialize, Serialize};
-use tenure_core::id::Revision;
+use tenure_core::{
+    flow::scope::PositionChange,
+    id::{FlowId, Revision},
+};
 use tenure_node::backend::{ApplyEffect, ApplyOutcome};
 use utoipa::ToSchema;
 
@@ -31,6 +34,31 @@ pub struct OutcomeView {
     pub revision: Option<u64>,
     /// The reason why the flow was rejected.
     pub error: Option<ReasonView>,
+    /// What the update does to the flow's position. Absent if the update does not concern the position.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub position: Option<PositionChangeView>,
+}
+
+/// What an update does to a flow's position.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct PositionChangeView {
+    /// The flow's ID.
+    pub flow: String,
+    /// One of `starts_again` (without a position), `may_start_again` (the documents do not show whether it does),
+    /// `resumes_earlier` (where it ended in a table that it has left, unless that table is now empty) or `kept`.
+    pub effect: String,
+    /// The cause, such as `the table changes from trades to trade`.
+    pub detail: String,
+}
+
+impl PositionChangeView {
+    pub(crate) fn of(flow: &FlowId, change: &PositionChange) -> PositionChangeView {
+        PositionChangeView {
+            flow: flow.to_string(),
+            effect: change.effect.as_str().to_owned(),
+            detail: change.to_string(),
+        }
+    }
 }
 
 /// The result of suspending, resuming, terminating, restarting, moving or deleting a flow.
@@ -64,12 +92,18 @@ impl OutcomeView {
     /// Creates the outcome for a flow that was rejected.
     pub(crate) fn failed(id: impl Into<String>, code: &str, detail: impl Into<String>) -> OutcomeView {
         let error = ReasonView::plain(code, detail);
-        OutcomeView { id: id.into(), outcome: "failed".to_owned(), revision: None, error: Some(error) }
+        OutcomeView { id: id.into(), outcome: "failed".to_owned(), revision: None, error: Some(error), position: None }
     }
 
     /// Creates the outcome for a flow that was applied successfully.
     pub(crate) fn done(id: impl Into<String>, effect: ApplyEffect, revision: Revision) -> OutcomeView {
-        OutcomeView { id: id.into(), outcome: effect.as_str().to_owned(), revision: Some(revision.0), error: None }
+        OutcomeView {
+            id: id.into(),
+            outcome: effect.as_str().to_owned(),
+            revision: Some(revision.0),
+            error: None,
+            position: None,
+        }
     }
 }
 
@@ -77,7 +111,10 @@ impl From<ApplyOutcome> for OutcomeView {
     fn from(outcome: ApplyOutcome) -> OutcomeView {
         let id = outcome.flow.to_string();
         match outcome.result {
-            Ok((effect, revision)) => OutcomeView::done(id, effect, revision),
+            Ok((effect, revision)) => {
+                let position = outcome.position.as_ref().map(|change| PositionChangeView::of(&outcome.flow, change));
+                OutcomeView { position, ..OutcomeView::done(id, effect, revision) }
+            }
             Err(error) => {
                 let problem = crate::problem::Problem::from(error);
                 OutcomeView::failed(id, &problem.code, problem.detail.as_str())

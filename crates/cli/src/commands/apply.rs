@@ -1,6 +1,8 @@
 //! `tenure apply`: creates or updates flows and catalogs. All documents are validated first, and nothing is sent if any
 //! of them has an error.
 
+pub(super) mod positions;
+
 use std::{collections::BTreeSet, path::Path};
 
 use clap::Args;
@@ -8,12 +10,13 @@ use futures_util::{StreamExt, stream};
 use indicatif::{ProgressBar, ProgressStyle};
 use reqwest::{Method, header::CONTENT_TYPE};
 use serde::Serialize;
-use tenure_api::views::{ApplyView, OutcomeView, ReachedView};
+use tenure_api::views::{ApplyView, OutcomeView, PositionChangeView, ReachedView};
 use tenure_node::documents::{LoadedDocuments, LoadedFlow};
 
 use super::{
     catalog,
     client::Client,
+    confirm::Confirm,
     failure::{Failure, Failures, error, note},
     format::Format,
     machines, show, wording,
@@ -23,6 +26,7 @@ pub(super) const EXAMPLES: &str = "\
 Examples:
   tenure apply -f feeds.yaml                  create or update the flows in a file
   tenure apply -f feeds/ --dry-run            show what would change
+  tenure apply -f feeds/ --keep-positions     continue in a table that was renamed
   generate-feeds | tenure apply -f - --prune  apply these flows and remove all others
 
 A flow document:
@@ -53,6 +57,12 @@ pub(super) struct Apply {
     /// Show what would change, without changing anything.
     #[arg(long)]
     dry_run: bool,
+    /// Carry the position of each flow over to its new table or position field, for example after renaming the table.
+    /// Without this option, such a flow reads its feed again from the start.
+    #[arg(long)]
+    keep_positions: bool,
+    #[command(flatten)]
+    confirm: Confirm,
 }
 
 /// The result of `tenure apply`, as printed with `--output json`.
@@ -64,6 +74,13 @@ struct ApplyResult {
     dry_run: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     catalogs: Vec<catalog::Applied>,
+}
+
+impl ApplyResult {
+    fn positions(&self) -> Vec<&PositionChangeView> {
+        let of_flows = self.view.outcomes.iter().filter_map(|outcome| outcome.position.as_ref());
+        of_flows.chain(self.catalogs.iter().flat_map(catalog::Applied::positions)).collect()
+    }
 }
 
 impl Apply {
@@ -87,11 +104,17 @@ impl Apply {
         if is_empty {
             note(&format!("no flow documents found in {}", self.files.join(", ")));
         }
+        let has_asked = self.ask_about_positions(client, &all).await?;
         let mut done = ApplyResult { dry_run: self.dry_run, ..ApplyResult::default() };
         let sent = self.send(client, &all, &mut done).await;
         let all_applied = sent.is_ok() && done.view.failed == 0 && done.catalogs.iter().all(catalog::Applied::is_ok);
         let removed = if all_applied && self.prune { self.remove(client, &all, &mut done).await } else { Ok(()) };
         // Report the changes that were made, even if a later step failed.
+        if !self.dry_run && !has_asked {
+            positions::warn(&done.positions());
+        } else if self.dry_run && client.format == Format::Table {
+            positions::print(&done.positions())?;
+        }
         print_result(client.format, &done)?;
         if self.prune && !all_applied {
             error("no flows were pruned, because some documents could not be applied");
@@ -104,10 +127,35 @@ impl Apply {
         if all_applied { Ok(()) } else { Err(Failure::Reported(1)) }
     }
 
+    /// On a terminal, makes a dry run, and asks for confirmation if a flow may start again. Returns whether it has asked.
+    async fn ask_about_positions(&self, client: &Client, all: &LoadedDocuments) -> Result<bool, Failure> {
+        if self.dry_run || !self.confirm.will_ask() {
+            return Ok(false);
+        }
+        let mut forecast = ApplyResult::default();
+        for chunk in all.flows.chunks(MAX_FLOWS_PER_REQUEST) {
+            let view: ApplyView = client.read(self.request(client, chunk, true)).await?;
+            forecast.view.outcomes.extend(view.outcomes);
+        }
+        for found in &all.catalogs {
+            // A catalog can be applied although its rows cannot be read. Applying it reports any other error.
+            forecast.catalogs.extend(catalog::apply(client, &found.document, true, self.keep_positions).await.ok());
+        }
+        let changes = forecast.positions();
+        if !changes.iter().copied().any(positions::may_start_again) {
+            return Ok(false);
+        }
+        positions::warn(&changes);
+        if !self.keep_positions {
+            note("to continue from the current positions, for example in a renamed table, add --keep-positions");
+        }
+        self.confirm.ask("Apply the documents?").map(|()| true)
+    }
+
     async fn send(&self, client: &Client, all: &LoadedDocuments, done: &mut ApplyResult) -> Result<(), Failure> {
         let bar = bar(all.flows.len(), "applied");
         for chunk in all.flows.chunks(MAX_FLOWS_PER_REQUEST) {
-            let view: ApplyView = client.read(self.request(client, chunk)).await?;
+            let view: ApplyView = client.read(self.request(client, chunk, self.dry_run)).await?;
             bar.inc(chunk.len() as u64);
             done.view.applied += view.applied;
             done.view.unchanged += view.unchanged;
@@ -116,13 +164,13 @@ impl Apply {
         }
         bar.finish_and_clear();
         for found in &all.catalogs {
-            done.catalogs.push(catalog::apply(client, &found.document, self.dry_run).await?);
+            done.catalogs.push(catalog::apply(client, &found.document, self.dry_run, self.keep_positions).await?);
         }
         Ok(())
     }
 
-    fn request(&self, client: &Client, chunk: &[LoadedFlow]) -> reqwest::RequestBuilder {
-        let query = if self.dry_run { vec![("dry_run", "true".to_owned())] } else { Vec::new() };
+    fn request(&self, client: &Client, chunk: &[LoadedFlow], dry_run: bool) -> reqwest::RequestBuilder {
+        let query = catalog::apply_query(dry_run, self.keep_positions);
         let mut body = Vec::new();
         for found in chunk {
             // Serialising plain data with string keys into memory cannot fail.

@@ -10,11 +10,12 @@ use indicatif::ProgressBar;
 use reqwest::Method;
 use serde::Serialize;
 use serde_json::json;
-use tenure_api::views::{CatalogLine, CatalogOutcomeView, CatalogPage, CatalogView};
+use tenure_api::views::{CatalogLine, CatalogOutcomeView, CatalogPage, CatalogView, PositionChangeView};
 use tenure_core::catalog::CatalogDocument;
 use tenure_node::documents::LoadedDocuments;
 
 use super::{
+    apply::positions,
     client::Client,
     failure::{Failure, error},
     format::Format,
@@ -145,18 +146,33 @@ async fn check(client: &Client, files: &[String]) -> Result<(), Failure> {
     }
     let mut is_ok = true;
     for found in &all.catalogs {
-        let checked = apply(client, &found.document, true).await?;
+        let checked = apply(client, &found.document, true, false).await?;
         checked.print(client.format)?;
         checked.outcome.preview.iter().filter(|_| client.format == Format::Table).try_for_each(output::preview)?;
+        if client.format == Format::Table {
+            positions::print(&Vec::from_iter(checked.positions()))?;
+        }
         is_ok &= checked.is_ok();
     }
     if is_ok { Ok(()) } else { Err(Failure::Reported(1)) }
 }
 
+/// Returns the query of a request that applies flows or a catalog. An option that is off is omitted, because earlier
+/// releases reject unknown parameters.
+pub(super) fn apply_query(dry_run: bool, keep_positions: bool) -> Vec<(&'static str, String)> {
+    let options = [("dry_run", dry_run), ("keep_positions", keep_positions)];
+    options.into_iter().filter(|(_, is_on)| *is_on).map(|(name, _)| (name, "true".to_owned())).collect()
+}
+
 /// Applies a catalog and, unless this is a dry run, waits until its rows have been read.
-pub(super) async fn apply(client: &Client, document: &CatalogDocument, dry_run: bool) -> Result<Applied, Failure> {
+pub(super) async fn apply(
+    client: &Client,
+    document: &CatalogDocument,
+    dry_run: bool,
+    keep_positions: bool,
+) -> Result<Applied, Failure> {
     let name = document.catalog.as_str();
-    let request = client.request(Method::PUT, &["v1", "catalogs", name], &[("dry_run", dry_run.to_string())]);
+    let request = client.request(Method::PUT, &["v1", "catalogs", name], &apply_query(dry_run, keep_positions));
     let outcome = client.read(request.json(document)).await?;
     let status = if dry_run { None } else { Some(after_read(client, name).await?) };
     Ok(Applied { outcome, status })
@@ -189,6 +205,11 @@ async fn after_read(client: &Client, name: &str) -> Result<CatalogLine, Failure>
 impl Applied {
     fn error(&self) -> Option<&String> {
         self.status.as_ref().and_then(|it| it.error.as_ref()).or_else(|| self.outcome.preview.as_ref()?.error.as_ref())
+    }
+
+    /// Returns what the catalog's changes do to the positions of its flows.
+    pub(super) fn positions(&self) -> &[PositionChangeView] {
+        &self.outcome.positions
     }
 
     /// Whether the catalog was read successfully.

@@ -193,6 +193,11 @@ pub(super) fn note(message: &str) {
     line(format_args!("{} {}", "note:".bold(), printable_lines(message)));
 }
 
+/// Prints a warning to standard error.
+pub(super) fn warning(message: &str) {
+    line(format_args!("{} {}", "warning:".yellow().bold(), printable_lines(message)));
+}
+
 fn documents(mistakes: &[DocumentError]) {
     let terminal = io::IsTerminal::is_terminal(&io::stderr());
     for mistake in mistakes {

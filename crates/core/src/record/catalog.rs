@@ -50,6 +50,10 @@ pub struct CatalogSync {
     /// together. A failed wave blocks further changes to the document fields that it changed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub parked: Vec<Wave>,
+    /// Whether the flows that the catalog changes carry their positions over. `apply --keep-positions` sets it, and it is
+    /// cleared once no change remains.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_positions: bool,
 }
 
 impl CatalogSync {

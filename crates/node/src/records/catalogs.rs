@@ -15,7 +15,7 @@ use super::{
     as_seen, encode, join, keys, plans,
     requests::{self, FlowAsRead},
 };
-use crate::backend::{ApplyEffect, BackendError};
+use crate::backend::{ApplyEffect, BackendError, check_nodes_keep_positions};
 
 /// Returns the effect of applying a catalog document to the current state, and the transaction that applies it.
 pub fn applied(state: &ClusterState, document: &CatalogDocument) -> Result<(ApplyEffect, Txn), BackendError> {
@@ -44,6 +44,33 @@ pub fn applied(state: &ClusterState, document: &CatalogDocument) -> Result<(Appl
         Some(existing) if existing.document == *document => Ok((ApplyEffect::Unchanged, txn)),
         Some(_) => Ok((ApplyEffect::Updated, txn.put(keys::catalog(name), record))),
     }
+}
+
+/// Like [`applied`], and also records whether the catalog's changes carry the flows' positions over. Applying an unchanged
+/// document without `keep` leaves an earlier request in effect.
+pub fn applied_keeping(
+    state: &ClusterState,
+    document: &CatalogDocument,
+    keep: bool,
+) -> Result<(ApplyEffect, Txn), BackendError> {
+    let ((effect, txn), name) = (applied(state, document)?, &document.catalog);
+    let sync = state.syncs.get(name).map(|sync| sync.value.clone());
+    let was_kept = sync.as_ref().is_some_and(|sync| sync.keeps_positions);
+    if keep {
+        check_nodes_keep_positions(state)?;
+    } else if !was_kept || effect == ApplyEffect::Unchanged {
+        return Ok((effect, txn));
+    }
+    // Writing the catalog's record makes the reconciler read the list again before it can clear the request.
+    let mut txn = put_catalog(state, &Catalog { document: document.clone(), forget: false });
+    // An existing catalog has no sync record during an import, and must stay paused.
+    if sync.is_some() || effect == ApplyEffect::Created {
+        join(
+            &mut txn,
+            &put_sync(state, name, Some(&CatalogSync { keeps_positions: keep, ..sync.unwrap_or_default() })),
+        );
+    }
+    Ok((effect, txn))
 }
 
 /// Writes a catalog's record, provided that the stored record is still the one in `state`.
@@ -78,9 +105,10 @@ pub fn commit(state: &ClusterState, commit: &CatalogCommit) -> Result<Txn, BadRo
     let mut txn = put_sync(state, &owner.catalog, sync.as_ref()).guard(plans::leadership_guard(leadership));
     let seen = |id: &FlowId| state.flows.get(id).map(|existing| FlowAsRead::from_state(state, id, existing));
     let mut write = |id: &FlowId, flow: Flow| join(&mut txn, &requests::put_flow(id, seen(id).map(|it| it.at), &flow));
+    let keep = state.syncs.get(&owner.catalog).is_some_and(|sync| sync.value.keeps_positions);
     for document in put {
         let bad = |error: BackendError| BadRow::of(document.id.clone(), error.to_string());
-        let flow = with_document(state, seen(&document.id), document).map_err(bad)?;
+        let flow = with_document(state, seen(&document.id), document, keep).map_err(bad)?;
         write(&document.id, Flow { owner: Some(owner.clone()), ..flow });
     }
     for (id, existing) in remove.iter().filter_map(|id| state.flows.get_key_value(id)) {
@@ -95,11 +123,15 @@ fn with_document(
     state: &ClusterState,
     seen: Option<FlowAsRead<'_>>,
     document: &Document,
+    keep: bool,
 ) -> Result<Flow, BackendError> {
     if let Some(unread) = unread(document, state.versions()) {
         return Err(BackendError::OlderNode(unread));
     }
     let Some(seen) = seen else { return Ok(Flow::new(document.clone())) };
-    let changed = requests::applied(Some(seen), document)?;
+    if keep {
+        check_nodes_keep_positions(state)?;
+    }
+    let changed = requests::applied(Some(seen), document, keep)?;
     Ok(changed.map_or_else(|| Flow { requested_node: None, ..seen.flow.clone() }, |(_, flow)| flow))
 }

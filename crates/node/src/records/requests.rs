@@ -10,7 +10,6 @@ use tenure_core::{
     id::{FlowId, NodeName, Revision},
     record::{Assignment, Cordon, Desired, FencedBefore, Flow, FormerDocument, MAX_FORMER_DOCUMENTS, StopRecord},
 };
-use tenure_pipeline::sink::position_scope;
 use tenure_store::{MAX_VALUE_BYTES, Txn, state::MAX_IDS_PER_SECOND};
 
 use super::{encode, keys};
@@ -65,7 +64,12 @@ impl<'a> FlowAsRead<'a> {
 }
 
 /// Returns the effect of applying a document and the flow record to write, or `None` if the document is unchanged.
-pub fn applied(seen: Option<FlowAsRead<'_>>, document: &Document) -> Result<Option<(ApplyEffect, Flow)>, BackendError> {
+/// With `keep`, the flow carries its position over to the new document if it can.
+pub fn applied(
+    seen: Option<FlowAsRead<'_>>,
+    document: &Document,
+    keep: bool,
+) -> Result<Option<(ApplyEffect, Flow)>, BackendError> {
     let Some(seen @ FlowAsRead { flow: existing, is_stopped, .. }) = seen else {
         return Ok(Some((ApplyEffect::Created, Flow::new(document.clone()))));
     };
@@ -83,11 +87,13 @@ pub fn applied(seen: Option<FlowAsRead<'_>>, document: &Document) -> Result<Opti
     }
     let former_documents = if is_stopped { Vec::new() } else { former_documents(seen, document)? };
     let is_same_database = existing.document.sink.database() == document.sink.database();
+    let keeps_seek = existing.position_change(document, keep).is_none_or(|change| change.may_keep_position());
     let flow = Flow {
         document: document.clone().into(),
+        scopes: existing.scopes_after(document, keep),
         former_documents,
         requested_node: None,
-        seek: existing.seek.clone().filter(|_| is_same_database && has_same_positions(&existing.document, document)),
+        seek: existing.seek.clone().filter(|_| is_same_database && keeps_seek),
         replay: existing.replay.clone().filter(|_| is_same_database),
         ..existing.clone()
     };
@@ -99,12 +105,6 @@ pub fn applied(seen: Option<FlowAsRead<'_>>, document: &Document) -> Result<Opti
         )));
     }
     Ok(Some((ApplyEffect::Updated, flow)))
-}
-
-/// Returns whether a position means the same under both documents.
-fn has_same_positions(a: &Document, b: &Document) -> bool {
-    let scope = |document: &Document| document.clone().check().ok().map(|spec| position_scope(&spec));
-    a.sink.kind() == b.sink.kind() && scope(a) == scope(b)
 }
 
 /// Returns the flow's earlier documents that must be remembered when its document changes to `next`. A holder may still
@@ -281,7 +281,7 @@ mod tests {
     }
 
     fn apply(existing: &Flow, sink: &str) -> Flow {
-        applied(Some(running(existing)), &flow(sink).document).unwrap().unwrap().1
+        applied(Some(running(existing)), &flow(sink).document, false).unwrap().unwrap().1
     }
 
     fn change(existing: &Flow, change: &FlowChange) -> Result<Option<Flow>, BackendError> {
@@ -290,14 +290,14 @@ mod tests {
 
     #[test]
     fn applying_the_same_document_writes_nothing() {
-        assert_eq!(applied(Some(running(&flow(ONE))), &flow(ONE).document), Ok(None));
+        assert_eq!(applied(Some(running(&flow(ONE))), &flow(ONE).document, false), Ok(None));
     }
 
     #[test]
     fn labels_are_nothing_to_remember() {
         let mut relabelled = flow(ONE).document;
         relabelled.labels.insert("a".into(), "b".into());
-        let (effect, kept) = applied(Some(running(&flow(ONE))), &relabelled).unwrap().unwrap();
+        let (effect, kept) = applied(Some(running(&flow(ONE))), &relabelled, false).unwrap().unwrap();
         assert_eq!((effect, kept.former_documents), (ApplyEffect::Updated, vec![]));
     }
 
@@ -334,7 +334,7 @@ mod tests {
     fn a_flow_that_becomes_strict_is_remembered_as_it_was() {
         let mut strict = flow(ONE).document;
         strict.supervision.on_lease_loss = Some(tenure_core::flow::OnLeaseLoss::Stop);
-        let (_, strict) = applied(Some(running(&flow(ONE))), &strict).unwrap().unwrap();
+        let (_, strict) = applied(Some(running(&flow(ONE))), &strict, false).unwrap().unwrap();
         assert_eq!((strict.origin, strict.former_documents.len()), (4, 1));
     }
 
@@ -342,12 +342,12 @@ mod tests {
     fn sinks_that_were_left_are_not_collected_without_end() {
         let place = |n: usize| ONE.replace("x.db", &format!("{n}.db"));
         let many = (0..MAX_FORMER_DOCUMENTS).fold(flow(ONE), |existing, n| apply(&existing, &place(n)));
-        let refused = applied(Some(running(&many)), &flow(OTHER).document);
+        let refused = applied(Some(running(&many)), &flow(OTHER).document, false);
         assert!(
             matches!(&refused, Err(BackendError::WrongState(why)) if why.contains("suspend and resume it first")),
             "{refused:?}"
         );
-        assert!(applied(Some(FlowAsRead { is_stopped: true, ..running(&many) }), &flow(OTHER).document).is_ok());
+        assert!(applied(Some(FlowAsRead { is_stopped: true, ..running(&many) }), &flow(OTHER).document, false).is_ok());
     }
 
     #[test]
@@ -396,7 +396,7 @@ mod tests {
         let fenced_before = FencedBefore { before: Revision(8), alone: true };
         let seen = FlowAsRead { at: Revision(9), fenced_before, ..running(&moved) };
         let third = ONE.replace("x.db", "z.db");
-        let (_, third) = applied(Some(seen), &flow(&third).document).unwrap().unwrap();
+        let (_, third) = applied(Some(seen), &flow(&third).document, false).unwrap().unwrap();
         assert_eq!(third.former_documents, [FormerDocument { document: flow(OTHER).document, until: Revision(9) }]);
     }
 
@@ -404,7 +404,7 @@ mod tests {
     fn a_record_stays_within_what_the_store_takes() {
         let mut long = flow(ONE);
         long.document.labels.insert("a".into(), "b".repeat(MAX_RECORD_BYTES));
-        let refused = applied(Some(running(&long)), &flow(OTHER).document);
+        let refused = applied(Some(running(&long)), &flow(OTHER).document, false);
         assert!(matches!(refused, Err(BackendError::WrongState(_))), "{refused:?}");
     }
 
@@ -453,12 +453,13 @@ mod tests {
         let kept = |from: &str, to: &str| {
             let document = serde_json::to_string(&existing.document).unwrap().replace(from, to);
             let (_, flow) =
-                applied(Some(running(&existing)), &serde_json::from_str(&document).unwrap()).unwrap().unwrap();
+                applied(Some(running(&existing)), &serde_json::from_str(&document).unwrap(), false).unwrap().unwrap();
             (flow.seek.is_some(), flow.replay.is_some())
         };
         assert_eq!(kept("h:1", "h:2"), (true, true));
         assert_eq!(kept("/seq", "/id"), (false, true));
         assert_eq!(kept(r#""t""#, r#""u""#), (false, true));
+        assert_eq!(kept(r#""t""#, r#""T""#), (true, true));
         assert_eq!(kept("x.db", "y.db"), (false, false));
     }
 

@@ -15,6 +15,7 @@ use tenure_core::{
     features::Features,
     flow::{
         Spec,
+        scope::PositionChange,
         spec::{HasSecrets, Secret},
     },
     id::{FlowId, NodeName, Revision},
@@ -38,7 +39,7 @@ use super::{
 use crate::{
     backend::{
         ApplyEffect, ApplyOutcome, Backend, BackendError, CatalogBackend, ClusterStatus, FlowChange, IfMatch,
-        PlanPreview, backup::BackupBackend,
+        PlanPreview, backup::BackupBackend, position_change,
     },
     read_model::{ClusterSnapshot, ReadModel},
     records::{encode, join, keys, requests},
@@ -92,25 +93,12 @@ impl Backend for ServerBackend {
         &self.read_model
     }
 
-    fn apply(&self, mut specs: Vec<Spec>, only_if: IfMatch) -> BoxFuture<'_, Vec<ApplyOutcome>> {
-        Box::pin(async move {
-            if let Err(error) = self.seal(&mut specs).await {
-                let refused = |spec: &Spec| ApplyOutcome { flow: spec.id.clone(), result: Err(error.clone()) };
-                return specs.iter().map(refused).collect();
-            }
-            let chunks = chunks(specs);
-            let outcomes: Vec<Vec<ApplyOutcome>> = stream::iter(chunks)
-                .map(|chunk| self.apply_chunk(chunk, &only_if))
-                .buffered(MAX_CONCURRENT_COMMITS)
-                .collect()
-                .await;
-            let outcomes: Vec<ApplyOutcome> = outcomes.into_iter().flatten().collect();
-            let last = outcomes.iter().filter_map(|o| o.result.as_ref().ok()).map(|(_, at)| *at).max();
-            if let Some(at) = last {
-                self.wait_for_revision(at).await;
-            }
-            outcomes
-        })
+    fn apply(&self, specs: Vec<Spec>, only_if: IfMatch) -> BoxFuture<'_, Vec<ApplyOutcome>> {
+        Box::pin(self.apply_all(specs, only_if, false))
+    }
+
+    fn apply_keeping_positions(&self, specs: Vec<Spec>, only_if: IfMatch) -> BoxFuture<'_, Vec<ApplyOutcome>> {
+        Box::pin(self.apply_all(specs, only_if, true))
     }
 
     fn change(
@@ -207,14 +195,34 @@ impl ServerBackend {
         drop(self.world.timeout(CATCH_UP_TIMEOUT, revisions.wait_for(|now| *now >= at)).await);
     }
 
+    /// Applies flows. With `keep`, they carry their positions over.
+    async fn apply_all(&self, mut specs: Vec<Spec>, only_if: IfMatch, keep: bool) -> Vec<ApplyOutcome> {
+        if let Err(error) = self.seal(&mut specs).await {
+            let refused = |spec: &Spec| ApplyOutcome::of(spec, Err(error.clone()));
+            return specs.iter().map(refused).collect();
+        }
+        let chunks = chunks(specs);
+        let outcomes: Vec<Vec<ApplyOutcome>> = stream::iter(chunks)
+            .map(|chunk| self.apply_chunk(chunk, &only_if, keep))
+            .buffered(MAX_CONCURRENT_COMMITS)
+            .collect()
+            .await;
+        let outcomes: Vec<ApplyOutcome> = outcomes.into_iter().flatten().collect();
+        let last = outcomes.iter().filter_map(|o| o.result.as_ref().ok()).map(|(_, at)| *at).max();
+        if let Some(at) = last {
+            self.wait_for_revision(at).await;
+        }
+        outcomes
+    }
+
     /// Applies a chunk of flows in one commit. If that commit conflicts or is too large, applies them one by one.
-    async fn apply_chunk(&self, specs: Vec<Spec>, only_if: &IfMatch) -> Vec<ApplyOutcome> {
-        let planned: Vec<Result<Planned, ApplyOutcome>> = {
+    async fn apply_chunk(&self, specs: Vec<Spec>, only_if: &IfMatch, keep: bool) -> Vec<ApplyOutcome> {
+        let planned: Vec<Result<Planned, BackendError>> = {
             let snapshot = self.read_model.snapshot();
             let cluster_state = snapshot.records();
             let plan = |spec: &Spec| {
                 let existing = cluster_state.flows.get(&spec.id);
-                plan_apply(&snapshot, spec, existing, only_if, self.is_data_plane)
+                plan_apply(&snapshot, spec, existing, only_if, keep, self.is_data_plane)
             };
             specs.iter().map(plan).collect()
         };
@@ -230,10 +238,10 @@ impl ServerBackend {
         let mut outcomes = Vec::with_capacity(specs.len());
         for (spec, planned) in specs.iter().zip(planned) {
             outcomes.push(match (planned, &shared) {
-                (Err(finished), _) => finished,
+                (Err(error), _) => ApplyOutcome::of(spec, Err(error)),
                 (Ok(planned), Some(Ok(at))) => planned.outcome(spec, *at),
-                (Ok(_), None | Some(Err(BackendError::Raced))) => self.apply_one(spec, only_if).await,
-                (Ok(_), Some(Err(error))) => ApplyOutcome { flow: spec.id.clone(), result: Err(error.clone()) },
+                (Ok(_), None | Some(Err(BackendError::Raced))) => self.apply_one(spec, only_if, keep).await,
+                (Ok(_), Some(Err(error))) => ApplyOutcome::of(spec, Err(error.clone())),
             });
         }
         outcomes
@@ -241,27 +249,27 @@ impl ServerBackend {
 
     /// Creates or updates one flow. Reads the existing flow directly from the store, because this server's cached copy
     /// may be stale.
-    async fn apply_one(&self, spec: &Spec, only_if: &IfMatch) -> ApplyOutcome {
+    async fn apply_one(&self, spec: &Spec, only_if: &IfMatch, keep: bool) -> ApplyOutcome {
         for _ in 0..MAX_ATTEMPTS {
             let existing = match self.read_flow(&spec.id).await {
                 Ok(existing) => existing,
-                Err(error) => return ApplyOutcome { flow: spec.id.clone(), result: Err(error) },
+                Err(error) => return ApplyOutcome::of(spec, Err(error)),
             };
             let planned = {
                 let snapshot = self.read_model.snapshot();
-                plan_apply(&snapshot, spec, existing.as_ref(), only_if, self.is_data_plane)
+                plan_apply(&snapshot, spec, existing.as_ref(), only_if, keep, self.is_data_plane)
             };
             let planned = match planned {
                 Ok(planned) => planned,
-                Err(finished) => return finished,
+                Err(error) => return ApplyOutcome::of(spec, Err(error)),
             };
             match self.commit(planned.txn.clone()).await {
                 Ok(at) => return planned.outcome(spec, at),
                 Err(BackendError::Raced) => (),
-                Err(error) => return ApplyOutcome { flow: spec.id.clone(), result: Err(error) },
+                Err(error) => return ApplyOutcome::of(spec, Err(error)),
             }
         }
-        ApplyOutcome { flow: spec.id.clone(), result: Err(BackendError::Raced) }
+        ApplyOutcome::of(spec, Err(BackendError::Raced))
     }
 
     async fn change_flow(&self, id: &FlowId, change: &FlowChange, only_if: &IfMatch) -> Result<Revision, BackendError> {
@@ -317,11 +325,13 @@ struct Planned {
     txn: Txn,
     /// The revision of the stored flow, if applying the document changes nothing.
     unchanged: Option<Revision>,
+    position: Option<PositionChange>,
 }
 
 impl Planned {
     fn outcome(&self, spec: &Spec, committed: Revision) -> ApplyOutcome {
-        ApplyOutcome { flow: spec.id.clone(), result: Ok((self.effect, self.unchanged.unwrap_or(committed))) }
+        let result = Ok((self.effect, self.unchanged.unwrap_or(committed)));
+        ApplyOutcome { position: self.position.clone(), ..ApplyOutcome::of(spec, result) }
     }
 }
 
@@ -349,45 +359,50 @@ fn chunks(specs: Vec<Spec>) -> Vec<Vec<Spec>> {
     chunks
 }
 
-/// Plans the transaction that applies one spec. Returns `Err` with the final outcome if the spec is rejected.
+/// Plans the transaction that applies one spec. Fails if the spec is rejected.
 fn plan_apply(
     snapshot: &ClusterSnapshot,
     spec: &Spec,
     existing: Option<&Stored<Arc<Flow>>>,
     only_if: &IfMatch,
+    keep: bool,
     is_data_plane: bool,
-) -> Result<Planned, ApplyOutcome> {
-    let finished = |result| Err(ApplyOutcome { flow: spec.id.clone(), result });
+) -> Result<Planned, BackendError> {
     let has = existing.map_or(Revision(0), |s| s.modified);
     if !only_if.allows(has) {
-        return finished(Err(BackendError::Stale { now: has }));
+        return Err(BackendError::Stale { now: has });
     }
     if let Some(catalog) = existing.and_then(|existing| snapshot.owner_of(&existing.value)) {
-        return finished(Err(BackendError::Owned(catalog.clone())));
+        return Err(BackendError::Owned(catalog.clone()));
     }
     if is_data_plane && existing.is_none() && spec.id.as_str().starts_with(ID_PREFIX) {
-        return finished(Err(BackendError::Transfer));
+        return Err(BackendError::Transfer);
     }
     let cluster_state = snapshot.records();
     let seen = existing.map(|existing| requests::FlowAsRead::from_state(cluster_state, &spec.id, existing));
-    match requests::applied(seen, spec.document()) {
-        Err(error) => finished(Err(error)),
+    match requests::applied(seen, spec.document(), keep)? {
         // The flow looks unchanged, but this server's cached copy may be stale. Make the commit check that the stored
         // flow is still at the cached revision.
-        Ok(None) => {
+        None => {
             let unchanged = existing.map(|s| s.modified);
-            Ok(Planned { effect: ApplyEffect::Unchanged, txn: requests::as_seen(&spec.id, unchanged), unchanged })
+            Ok(Planned {
+                effect: ApplyEffect::Unchanged,
+                txn: requests::as_seen(&spec.id, unchanged),
+                unchanged,
+                position: None,
+            })
         }
-        Ok(Some((effect, flow))) => {
+        Some((effect, flow)) => {
             if let Some(unread) = unread(spec.document(), cluster_state.versions()) {
-                return finished(Err(BackendError::OlderNode(unread)));
+                return Err(BackendError::OlderNode(unread));
             }
             let needs = Features::of_flow(spec.document());
             if cluster_state.lacks(needs) {
-                return finished(Err(BackendError::MissingFeature(needs)));
+                return Err(BackendError::MissingFeature(needs));
             }
             let txn = requests::put_flow(&spec.id, existing.map(|s| s.modified), &flow);
-            Ok(Planned { effect, txn, unchanged: None })
+            let position = existing.map(|it| position_change(cluster_state, &it.value, spec.document(), keep));
+            Ok(Planned { effect, txn, unchanged: None, position: position.transpose()?.flatten() })
         }
     }
 }

@@ -5,7 +5,7 @@ use tenure_fleet::feeds::FeedPlan;
 
 use crate::support::{
     cluster::{Bed, TIMEOUT, until},
-    person::{says, write},
+    person::{customers, json_of, on_terminal, rows, says, shows, write},
 };
 
 /// Waits until the feed has ten more rows in `table`, and asserts that its rows start at 1, without holes or duplicates.
@@ -44,4 +44,62 @@ async fn a_flow_stores_each_record_once_under_another_spelling_and_after_a_retur
         says(bed, &format!("flow resume {id}"), 0, "");
         assert_continues(bed, 0, table).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn apply_names_a_flow_that_starts_again_asks_on_a_terminal_and_can_keep_its_position() {
+    let bed = &mut Bed::new(1, 0, &FeedPlan::new(1)).await;
+    let id = bed.server.name(0).to_owned();
+    write_flow(bed, "deals");
+    says(bed, "apply -f flow.json", 0, "1 created");
+    assert_continues(bed, 0, "deals").await;
+
+    let (path, detail) = (write_flow(bed, "sales"), "the table changes from deals to sales");
+    says(bed, "apply -f flow.json --dry-run", 0, &format!("would start again without a position ({detail}): {id}"));
+    let forecast = json_of(bed, "apply -f flow.json --dry-run");
+    assert_eq!(forecast["outcomes"][0]["position"], json!({ "flow": id, "effect": "starts_again", "detail": detail }));
+    let (code, text) = on_terminal(bed, &format!("apply -f {path}"), "n\n");
+    assert!(code == 1 && text.contains("--keep-positions") && text.contains("nothing was changed"), "{text}");
+
+    says(bed, &format!("flow suspend {id}"), 0, "suspended");
+    bed.database().await.batch_execute("ALTER TABLE deals RENAME TO sales").await.expect("the table is renamed");
+    says(bed, "apply -f flow.json --keep-positions", 0, "1 flow will continue from the current position");
+    says(bed, &format!("flow resume {id}"), 0, "");
+    assert_continues(bed, 0, "sales").await;
+
+    write_flow(bed, "fresh");
+    says(bed, "apply -f flow.json", 0, "warning: 1 flow will start again without a position");
+    assert_continues(bed, 0, "fresh").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_template_that_is_rolled_back_or_follows_a_renamed_table_stores_each_record_once() {
+    let bed = &mut Bed::new(1, 0, &FeedPlan::new(2)).await;
+    let path = write(bed, "rows.json", json!(rows(bed, 2)));
+    let write_catalog = |bed: &Bed, table: &str| {
+        let mut catalog = customers(bed, json!({ "file": { "path": path } }));
+        catalog["flow"]["sink"]["postgres"]["table"] = json!(table);
+        write(bed, "catalog.json", catalog);
+    };
+    let apply = async |bed: &mut Bed, table: &str, options: &str, expected: &str| {
+        write_catalog(bed, table);
+        says(bed, &format!("apply -f catalog.json {options}"), 0, expected);
+        shows(bed, json!({ "to_change": 0 })).await;
+        says(bed, "flow resume c.1 c.2", 0, "");
+        for feed in 0..2 {
+            assert_continues(bed, feed, table).await;
+        }
+        // Suspended flows change without waiting for a wave.
+        says(bed, "flow suspend c.1 c.2", 0, "");
+    };
+    apply(bed, "deals", "", "customers created").await;
+    apply(bed, "deal", "", "customers updated").await;
+    apply(bed, "deals", "", "customers updated").await;
+
+    write_catalog(bed, "sales");
+    let named = "2 flows would start again without a position (the table changes from deals to sales): c.1, c.2";
+    says(bed, "catalog check catalog.json", 0, named);
+    assert_eq!(json_of(bed, "apply -f catalog.json --dry-run")["catalogs"][0]["positions"][1]["flow"], "c.2");
+    bed.database().await.batch_execute("ALTER TABLE deals RENAME TO sales").await.expect("the table is renamed");
+    apply(bed, "sales", "--keep-positions", "2 flows will continue from the current position").await;
 }

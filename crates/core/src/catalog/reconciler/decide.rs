@@ -39,6 +39,7 @@ impl Reader {
         }
         if put.is_empty() {
             put = self.changes(case, &mut sync);
+            sync.keeps_positions &= !self.survey.changed.is_empty();
         }
         let mut remove = Vec::new();
         if put.is_empty() && !are_claims_unknown(case) {

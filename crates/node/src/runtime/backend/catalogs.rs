@@ -1,6 +1,6 @@
 //! Handles the API requests for catalogs and sealed secrets.
 
-use std::ops::Bound;
+use std::{ops::Bound, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tenure_core::{
@@ -20,8 +20,8 @@ use tenure_system::keyring::Keyring;
 use super::{MAX_FLOWS_PER_COMMIT, ServerBackend, has_clear_secret};
 use crate::{
     backend::{
-        ApplyEffect, BackendError, CatalogBackend, CatalogChange, CatalogPreview, PruneSelection, PruneView,
-        backup::IMPORT_UNFINISHED,
+        AppliedCatalog, ApplyEffect, BackendError, CatalogBackend, CatalogChange, CatalogPreview, PruneSelection,
+        PruneView, backup::IMPORT_UNFINISHED, position_change,
     },
     read_model::ClusterSnapshot,
     records::{catalogs, core_revision, join, requests},
@@ -30,41 +30,59 @@ use crate::{
 
 /// Number of flows that a catalog preview shows in full.
 const MAX_PREVIEW_SAMPLES: usize = 3;
+/// Maximum time for which applying a catalog waits for the rows that show which flows start again.
+const POSITION_CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl CatalogBackend for ServerBackend {
-    fn apply_catalog(
+    fn apply_catalog(&self, document: CatalogDocument) -> BoxFuture<'_, Result<(ApplyEffect, Revision), BackendError>> {
+        Box::pin(self.store_catalog(document, false))
+    }
+
+    fn apply_catalog_checked(
         &self,
-        mut document: CatalogDocument,
-    ) -> BoxFuture<'_, Result<(ApplyEffect, Revision), BackendError>> {
+        document: CatalogDocument,
+        keep: bool,
+    ) -> BoxFuture<'_, Result<AppliedCatalog, BackendError>> {
         Box::pin(async move {
-            self.check_nodes_can_read(&document)?;
-            self.seal(std::slice::from_mut(&mut document)).await?;
-            let plan = |snapshot: &ClusterSnapshot| {
-                let (effect, txn) = catalogs::applied(snapshot.records(), &document)?;
-                let same = snapshot.records().catalogs.get(&document.catalog).filter(|_| txn.ops.is_empty());
-                Ok(((effect, same.map(|existing| existing.modified)), txn))
-            };
-            let ((effect, unchanged), at) = self.write(plan).await?;
-            Ok((effect, unchanged.unwrap_or(at)))
+            let mut positions = Vec::new();
+            if keep || self.may_change_flows(document.clone()).await {
+                match self.world.timeout(POSITION_CHECK_TIMEOUT, self.check_catalog(document.clone(), keep)).await {
+                    Some(Ok(preview)) => positions = preview.positions,
+                    // A catalog can be applied while its source is down, or out of this server's reach.
+                    Some(Err(BackendError::Unreadable(_))) | None => (),
+                    Some(Err(error)) => return Err(error),
+                }
+            }
+            let (effect, revision) = self.store_catalog(document, keep).await?;
+            Ok(AppliedCatalog { effect, revision, positions })
         })
     }
 
-    fn check_catalog(&self, mut document: CatalogDocument) -> BoxFuture<'_, Result<CatalogPreview, BackendError>> {
+    fn check_catalog(
+        &self,
+        mut document: CatalogDocument,
+        keep: bool,
+    ) -> BoxFuture<'_, Result<CatalogPreview, BackendError>> {
         Box::pin(async move {
             self.check_nodes_can_read(&document)?;
             let keyring = self.keys.for_comparing().await?;
             keyring.seal(&mut document);
-            let (effect, _) = catalogs::applied(self.read_model.snapshot().records(), &document)?;
+            let (effect, _) = catalogs::applied_keeping(self.read_model.snapshot().records(), &document, keep)?;
             let listing = self.lister.list(document.clone(), &keyring).await.map_err(BackendError::Unreadable)?;
             let samples = listing.documents().take(MAX_PREVIEW_SAMPLES).map(HasSecrets::hidden).collect();
             let snapshot = self.read_model.snapshot();
             let created = snapshot.records().catalogs.get(&document.catalog).map_or(Revision(0), |it| it.created);
+            let state = snapshot.records();
+            let was_kept = state.syncs.get(&document.catalog).is_some_and(|sync| sync.value.keeps_positions);
+            let keep = keep || (was_kept && effect == ApplyEffect::Unchanged);
             let owner = Owner { catalog: document.catalog, created };
-            Ok(CatalogPreview {
-                effect,
-                survey: Survey::of(listing, &owner, document.adopt, snapshot.records()),
-                samples,
-            })
+            let survey = Survey::of(listing, &owner, document.adopt, state);
+            let mut positions = Vec::new();
+            for (id, new) in &survey.changed {
+                let change = position_change(state, &state.flows[id].value, new, keep)?;
+                positions.extend(change.map(|change| (id.clone(), change)));
+            }
+            Ok(CatalogPreview { effect, survey, samples, positions })
         })
     }
 
@@ -114,6 +132,33 @@ impl CatalogBackend for ServerBackend {
 }
 
 impl ServerBackend {
+    async fn store_catalog(
+        &self,
+        mut document: CatalogDocument,
+        keep: bool,
+    ) -> Result<(ApplyEffect, Revision), BackendError> {
+        self.check_nodes_can_read(&document)?;
+        self.seal(std::slice::from_mut(&mut document)).await?;
+        let plan = |snapshot: &ClusterSnapshot| {
+            let (effect, txn) = catalogs::applied_keeping(snapshot.records(), &document, keep)?;
+            let same = snapshot.records().catalogs.get(&document.catalog).filter(|_| txn.ops.is_empty());
+            Ok(((effect, same.map(|existing| existing.modified)), txn))
+        };
+        let ((effect, unchanged), at) = self.write(plan).await?;
+        Ok((effect, unchanged.unwrap_or(at)))
+    }
+
+    /// Returns whether applying the catalog can change existing flows in a way that the stored catalog would not.
+    async fn may_change_flows(&self, mut new: CatalogDocument) -> bool {
+        let Ok(keyring) = self.keys.for_comparing().await else { return false };
+        keyring.seal(&mut new);
+        let snapshot = self.read_model.snapshot();
+        match snapshot.records().catalogs.get(&new.catalog).map(|stored| &stored.value.document) {
+            Some(old) => *old != CatalogDocument { every: old.every, removals: old.removals, ..new },
+            None => new.adopt,
+        }
+    }
+
     /// Rejects a catalog if any live node runs a release that is too old to read the catalog. Call this before the
     /// catalog's secrets are encrypted, because the check must read any placeholders in them.
     pub(in crate::runtime) fn check_nodes_can_read(&self, document: &CatalogDocument) -> Result<(), BackendError> {

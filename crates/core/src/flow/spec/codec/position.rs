@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The field of each record that holds its position: a JSON pointer, or `{ at: POINTER, order: increasing }`. If you
-/// change the pointer or the sink's table, the stored position no longer applies and the feed is read from the start.
+/// change the pointer or the sink's table, the feed is read from the start, unless you apply with `--keep-positions`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Position {
