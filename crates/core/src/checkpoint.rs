@@ -48,3 +48,37 @@ impl Checkpoint {
         Ok(switch.decide(self.former.clone()))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{flow::OnLeaseLoss, grant::Validity, id::FlowId, token::Holder};
+
+    #[test]
+    fn a_checkpoint_remembers_an_earlier_field_until_a_reset() {
+        let token = Token::first(1, 1);
+        let grant = |origin| Grant {
+            flow: FlowId::new("a").unwrap(),
+            token,
+            holder: Holder(1),
+            origin,
+            on_lease_loss: OnLeaseLoss::Stop,
+            validity: Validity::default(),
+            context: None,
+        };
+        let checkpoint = |about: &str, position: &str, former| Checkpoint {
+            token,
+            seq: 1,
+            origin: 0,
+            about: about.to_owned(),
+            position: position.to_owned(),
+            former,
+        };
+        let Switched { position, former } = checkpoint(" /a", "10", Vec::new()).position_for(&grant(0), " /b").unwrap();
+        assert_eq!(position, None);
+        let second = checkpoint(" /b", "20", former);
+        let resumed = |origin, about: &str| second.position_for(&grant(origin), about).unwrap().position;
+        assert_eq!([resumed(0, " /a"), resumed(0, " /b")], [Some("10".to_owned()), Some("20".to_owned())]);
+        assert_eq!([resumed(5, " /a"), resumed(5, " /b")], [None, None]);
+    }
+}
