@@ -152,6 +152,21 @@ codes! {
         PositionLost "position_lost" "Broker no longer has the flow's position"
             "The topic or stream was recreated or ends before the flow's position, or the broker lost messages and the flow has `on_gap: stop`. The flow does not retry."
             "Check that the flow connects to the right broker. Then run `tenure flow seek ID earliest` to read everything that the broker has, or seek to another position."
+        RecordsMissing "records_missing" "Records are missing"
+            "Records went missing in the last 24 hours: the upstream skipped them, a broker deleted them, or they were dropped from a backlog. The flow keeps running."
+            "Run `tenure flow history ID` to see which records are missing, and why. If the upstream still has them, fetch them with a second flow. The warning ends 24 hours after the loss."
+        RejectedWaiting "rejected_waiting" "Rejected records wait for a replay"
+            "The flow has rejected records that have been neither replayed nor deleted. The flow keeps running."
+            "Run `tenure flow rejected ID` to see the records and their errors. After fixing the flow or its table, add `--replay` to store them. Delete the records that you do not need from the table `tenure_rejected`. For `http`, `serve` and `stdout` sinks, the records are under `rejected/` in the node's data directory, and the warning ends after 24 hours."
+        ColumnEmpty "column_empty" "A column has become empty"
+            "A column has had no value in the flow's recent records. The upstream may have renamed or removed a field. The flow keeps running."
+            "Compare the column's pointer with the records that `tenure flow tail ID` shows, and correct the flow document."
+        NumbersSkipped "numbers_skipped" "Feed skipped numbers"
+            "The flow's position has `order: consecutive`, but the feed has recently skipped some numbers. The flow keeps running."
+            "Run `tenure flow history ID` to see which numbers are missing, and contact the upstream's operator. If the feed does not use every number, set `order: increasing`."
+        Lagging "lagging" "Feed is behind"
+            "The times in the flow's latest records are older than `supervision.lag` allows. The flow keeps running."
+            "Wait if the flow is catching up after an interruption. Otherwise, check the upstream, the load of the sink and the node's clock."
     }
 }
 
@@ -192,6 +207,10 @@ codes! {
 }
 
 impl Code {
+    /// The codes of the problems with a flow's data, in the order in which they are listed.
+    pub const DATA_PROBLEMS: [Code; 5] =
+        [Code::RecordsMissing, Code::RejectedWaiting, Code::ColumnEmpty, Code::NumbersSkipped, Code::Lagging];
+
     /// Looks up a code by name, ignoring case: some programs write `COORD_STORE_REGRESSED` in lower case.
     pub fn named(name: &str) -> Option<Code> {
         Code::ALL.iter().copied().find(|code| code.as_str().eq_ignore_ascii_case(name))
@@ -235,6 +254,11 @@ impl Code {
             | Code::NoReader
             | Code::Gap
             | Code::RecordsDropped
+            | Code::RecordsMissing
+            | Code::RejectedWaiting
+            | Code::ColumnEmpty
+            | Code::NumbersSkipped
+            | Code::Lagging
             | Code::Notice => false,
         }
     }
@@ -246,6 +270,8 @@ impl Code {
             Code::SinkSlow => Code::SinkUnreachable,
             Code::RepeatsOnly | Code::CountsAnew | Code::NoReader => Code::Quiet,
             Code::Notice | Code::Incomplete | Code::Gap | Code::RecordsDropped => Code::BadRecords,
+            Code::RecordsMissing | Code::RejectedWaiting | Code::ColumnEmpty | Code::NumbersSkipped => Code::BadRecords,
+            Code::Lagging => Code::Quiet,
             Code::PositionLost => Code::SourceFailed,
             known => known,
         }

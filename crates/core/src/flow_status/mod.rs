@@ -2,10 +2,12 @@
 
 pub mod backlog;
 pub mod condition;
+pub mod data_health;
 pub mod health;
 pub mod memory;
 pub mod past_moment;
 mod reason_age;
+pub mod sink_watch;
 pub mod state;
 
 pub use condition::FlowCondition;
