@@ -21,7 +21,7 @@ const CODEC_PREFIXES: &[&str] = &[
     "unsupported JSON",
 ];
 /// The starts of the errors of entries that do not contain a complete record.
-const FRAGMENT_PREFIXES: &[&str] =
+pub const FRAGMENT_PREFIXES: &[&str] =
     &["cannot decompress", "gap: ", "part of a quoted CSV value", "the connection ended in the middle of this record"];
 const SECRETS_NOTE: &str = "; secrets are hidden in the stored record";
 
@@ -54,6 +54,13 @@ pub struct StoredError<'e> {
     pub(crate) needs_base64: bool,
     /// The delimiter that a CSV line seemed to use instead of the configured one.
     pub(crate) delimiter: Option<char>,
+}
+
+impl StoredError<'_> {
+    /// True if the entry contains part of a record, or stands for lost records.
+    pub fn is_fragment(&self) -> bool {
+        self.form == StoredForm::Fragment
+    }
 }
 
 /// Parses the error of a rejected record.

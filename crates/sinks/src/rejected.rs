@@ -3,7 +3,10 @@
 use std::collections::HashMap;
 
 use parking_lot::Mutex;
-use tenure_codec::record::{Rejected, Rows, tap::Tap, text::readable};
+use tenure_codec::{
+    record::{Rejected, Rows, tap::Tap, text::readable},
+    stored_error::FRAGMENT_PREFIXES,
+};
 use tenure_pipeline::committer::RejectedRow;
 
 /// Number of records that a flow rejects between two cleanups. A cleanup deletes the flow's oldest rejected records.
@@ -38,4 +41,10 @@ pub(crate) fn rejected_record(columns: &[Box<str>], rows: &Rows, rejected: &Reje
         listener.rejected_row(rejected.row, &record);
     }
     record
+}
+
+/// Returns the SQL condition for the rows of `tenure_rejected` that await a replay.
+pub(crate) fn awaits_replay() -> String {
+    let differs = |prefix: &&str| format!("substr(error, 1, {}) <> '{prefix}'", prefix.len());
+    Vec::from_iter(FRAGMENT_PREFIXES.iter().map(differs)).join(" AND ")
 }

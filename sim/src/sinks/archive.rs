@@ -1,6 +1,6 @@
 //! Reads rejected records and writes the gap ledger, through the simulated network.
 
-use std::{future::ready, sync::Arc};
+use std::{collections::BTreeMap, future::ready, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::{Rejected, RejectedId};
@@ -83,6 +83,13 @@ impl Archive for SimArchive {
         let flow = flow.clone();
         let is_counted = move |row: &RejectedRecord| through.is_none_or(|through| row.token <= through);
         request(&self.0, move |database| database.rejected(&flow).into_iter().filter(is_counted).count() as u64)
+    }
+
+    fn rejected_counts(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, u64>, Reason>> {
+        request(&self.0, move |database| {
+            let counts = flows.iter().map(|flow| (flow.clone(), database.rejected(flow).len() as u64));
+            counts.filter(|(_, count)| *count > 0).collect()
+        })
     }
 }
 

@@ -131,6 +131,10 @@ impl Archive for FullLedger {
     fn count_rejected(&self, _: &FlowId, _: Option<Token>) -> BoxFuture<'static, Result<u64, Reason>> {
         unreachable!("the test reads only gaps")
     }
+
+    fn rejected_counts(&self, _: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, u64>, Reason>> {
+        unreachable!("the test reads only gaps")
+    }
 }
 
 #[tokio::test]

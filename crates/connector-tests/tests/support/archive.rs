@@ -46,6 +46,7 @@ macro_rules! archive_contract {
             a_users_table_named_tenure_gaps_fails_no_claim_and_no_commit
             reads_of_missing_tables_are_empty_and_create_nothing
             rejected_records_are_paged_and_counted
+            records_that_await_a_replay_are_counted_by_flow
             one_read_of_rejected_records_has_a_limited_size
             a_replay_deletes_and_stores_in_one_transaction
             a_fenced_replay_deletes_nothing
@@ -419,6 +420,20 @@ pub(crate) async fn rows_that_are_rejected_again_neither_fail_the_flow_nor_count
     sink.claim(&g).await.unwrap();
     assert_eq!(write(&sink, &g, 6, replaying(&stored[7..8], duplicates(many))).await, committed(0, many as u64));
     assert_eq!(database.numbers(), [1, 2]);
+}
+
+pub(crate) async fn records_that_await_a_replay_are_counted_by_flow(database: &dyn Database) {
+    let (sink, g) = first_claim(database.handle(&sinks("a/1"), "f")).await;
+    let counts = async |flows: &[&str]| {
+        let flows = flows.iter().copied().map(id).collect();
+        Vec::from_iter(sink.archive().unwrap().rejected_counts(flows).await.unwrap())
+    };
+    let loss = Rejected::new("gap: deleted", b"{}");
+    assert_eq!(write(&sink, &g, 1, Batch { rejected: vec![loss], ..rows([1]) }).await, committed(1, 1));
+    assert_eq!(counts(&["f"]).await, []);
+    assert_eq!(write(&sink, &g, 2, rejecting(&["a", "b"], rows([2]))).await, committed(1, 2));
+    assert_eq!(counts(&["f", "other"]).await, [(id("f"), 2)]);
+    assert_eq!(counts(&["other"]).await, []);
 }
 
 pub(crate) async fn any_text_stays_text(database: &dyn Database) {

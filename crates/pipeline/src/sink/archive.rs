@@ -45,6 +45,10 @@ pub trait Archive: Send + Sync {
 
     /// Counts a flow's rejected records. With `through`, counts only those with that fencing token or a lower one.
     fn count_rejected(&self, flow: &FlowId, through: Option<Token>) -> BoxFuture<'static, Result<u64, Reason>>;
+
+    /// Counts the rejected records of `flows` that await a replay, and omits the flows that have none. Notices of loss
+    /// and fragments of records are not counted, because no replay can store them.
+    fn rejected_counts(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, u64>, Reason>>;
 }
 
 /// The result of [`Archive::gaps`].

@@ -3,7 +3,7 @@
 //! Rejected records are ordered by fencing token and batch. Their IDs alone would not do, because each node generates
 //! them from its own clock.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, future::BoxFuture};
@@ -13,7 +13,10 @@ use mongodb::{
     error::Error,
     options::ReadConcern,
 };
-use tenure_codec::record::{Rejected, RejectedId};
+use tenure_codec::{
+    record::{Rejected, RejectedId},
+    stored_error::FRAGMENT_PREFIXES,
+};
 use tenure_core::{
     flow::{Reason, reason::Code},
     id::FlowId,
@@ -98,6 +101,26 @@ impl Archive for MongoDbArchive {
             collection.count_documents(filter).max_time(COMMAND_TIMEOUT).await
         })
     }
+
+    fn rejected_counts(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, u64>, Reason>> {
+        let ids: Vec<&str> = flows.iter().map(FlowId::as_str).collect();
+        let is_fragment = doc! { "$regex": format!("^({})", FRAGMENT_PREFIXES.join("|")) };
+        let pipeline = [
+            doc! { "$match": { "flow": { "$in": ids }, "error": { "$not": is_fragment } } },
+            doc! { "$group": { "_id": "$flow", "count": { "$sum": 1 } } },
+        ];
+        self.read_rejected(move |collection| count_by_flow(collection, pipeline))
+    }
+}
+
+async fn count_by_flow(
+    collection: Collection<Document>,
+    pipeline: [Document; 2],
+) -> Result<BTreeMap<FlowId, u64>, Error> {
+    let groups = collection.aggregate(pipeline).max_time(COMMAND_TIMEOUT).await?;
+    let groups: Vec<Document> = groups.try_collect().await?;
+    let count = |group: &Document| Some((FlowId::new(group.get_str("_id").ok()?).ok()?, number(group, "count")?));
+    Ok(groups.iter().filter_map(count).collect())
 }
 
 async fn page(

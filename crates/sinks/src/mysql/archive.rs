@@ -1,6 +1,6 @@
 //! Reads gaps and rejected records for the API and for replays.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::{Rejected, RejectedId};
@@ -17,6 +17,7 @@ use super::{
     session::MySqlRow,
     sql::{self, literal, to_millis},
 };
+use crate::rejected::awaits_replay;
 
 pub(super) struct MySqlArchive(pub(super) Arc<Pool>);
 
@@ -55,6 +56,20 @@ impl Archive for MySqlArchive {
             Ok(rows.first().and_then(|row| row.integer(0)).unwrap_or(0) as u64)
         })
     }
+
+    fn rejected_counts(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, u64>, Reason>> {
+        let pool = Arc::clone(&self.0);
+        Box::pin(async move {
+            or_empty(pool.in_background(count_waiting(&pool, &flows)).await).map_err(|error| pool.reason(&error))
+        })
+    }
+}
+
+async fn count_waiting(pool: &Pool, flows: &[FlowId]) -> Result<BTreeMap<FlowId, u64>, SqlError> {
+    let (flows, waiting) = (sql::flow_in(flows), awaits_replay());
+    let query = format!("SELECT flow, count(*) FROM tenure_rejected WHERE {flows} AND {waiting} GROUP BY flow");
+    let count = |row: &MySqlRow| Some((FlowId::new(&row.text(0)?).ok()?, row.integer(1)? as u64));
+    Ok(pool.query(query).await?.iter().filter_map(count).collect())
 }
 
 /// Reads the sizes of the records first, so that the server sends only those that are within the limit.

@@ -23,6 +23,7 @@ use super::{
     shared::Shared,
     sql::sink_time,
 };
+use crate::rejected::awaits_replay;
 
 /// A longer window is shortened to 200 years, so that its start is a valid `timestamptz`.
 const MAX_WINDOW_MS: u64 = 200 * 365 * 24 * 60 * 60 * 1000;
@@ -80,6 +81,16 @@ impl Archive for PostgresArchive {
             let read = hub
                 .reader
                 .read(move |session| Box::pin(async move { count_rejected(&shared, session, &flow, through).await }));
+            read.await?
+        })
+    }
+
+    fn rejected_counts(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, u64>, Reason>> {
+        let hub = Arc::clone(&self.0);
+        Box::pin(async move {
+            let shared = Arc::clone(&hub.shared);
+            let read =
+                hub.reader.read(move |session| Box::pin(async move { count_waiting(&shared, session, &flows).await }));
             read.await?
         })
     }
@@ -181,6 +192,16 @@ async fn count_rejected(
         }
     };
     Ok(rows.first().map_or(0, |row| row.get::<_, i64>(0) as u64))
+}
+
+async fn count_waiting(shared: &Shared, session: &Session, flows: &[FlowId]) -> Result<BTreeMap<FlowId, u64>, Reason> {
+    let waiting = awaits_replay();
+    let sql =
+        format!("SELECT flow, count(*) FROM tenure_rejected WHERE flow = ANY ($1::text[]) AND {waiting} GROUP BY flow");
+    let ids: Vec<&str> = flows.iter().map(FlowId::as_str).collect();
+    let rows = query_rejected(shared, session, &sql, &[(&ids, Type::TEXT_ARRAY)]).await?;
+    let count = |row: &Row| Some((FlowId::new(row.try_get::<_, &str>(0).ok()?).ok()?, row.get::<_, i64>(1) as u64));
+    Ok(rows.iter().filter_map(count).collect())
 }
 
 /// Runs a query on `tenure_rejected`. Returns no rows if the table does not exist.

@@ -1,8 +1,9 @@
 //! Reads gaps and rejected records for the API and for replays.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
-use futures_util::future::BoxFuture;
+use futures_util::{StreamExt as _, future::BoxFuture, stream};
+use tenure_codec::stored_error::parse_stored_error;
 use tenure_core::{flow::Reason, id::FlowId, token::Token};
 use tenure_pipeline::{
     sink::{
@@ -13,6 +14,11 @@ use tenure_pipeline::{
 };
 
 use super::{log::FileLog, rejected, store::ObjectStore};
+
+/// Maximum number of flows whose rejected records are counted at a time.
+const MAX_CONCURRENT_COUNTS: usize = 32;
+/// Number of a flow's newest objects that are read for a count. In older objects, every entry counts as a record.
+const MAX_COUNTED_PARTS: usize = 16;
 
 #[derive(Clone)]
 pub(super) struct S3Archive {
@@ -50,6 +56,34 @@ impl Archive for S3Archive {
             Ok(counted.map(|part| part.records.end.saturating_sub(part.records.start.max(newest.replayed))).sum())
         })
     }
+
+    fn rejected_counts(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, u64>, Reason>> {
+        let reads = Vec::from_iter(flows.into_iter().map(|flow| count_waiting(Arc::clone(&self.store), flow)));
+        Box::pin(async move {
+            let (mut reads, mut counts) =
+                (stream::iter(reads).buffer_unordered(MAX_CONCURRENT_COUNTS), BTreeMap::new());
+            while let Some(read) = reads.next().await {
+                counts.extend(read?);
+            }
+            Ok(counts)
+        })
+    }
+}
+
+/// Returns the flow with the number of its records that await a replay, unless that number is 0.
+async fn count_waiting(store: Arc<ObjectStore>, flow: FlowId) -> Result<Option<(FlowId, u64)>, Reason> {
+    let log = FileLog { store: &store, flow: &flow };
+    let Some(newest) = log.newest().await? else { return Ok(None) };
+    let mut count = 0;
+    for (age, part) in rejected::parts(log, &newest).await?.into_iter().rev().enumerate() {
+        count += if age < MAX_COUNTED_PARTS {
+            let records = rejected::read(log, &part, newest.replayed..newest.rejected).await?;
+            records.iter().filter(|stored| !parse_stored_error(&stored.record.error).is_fragment()).count() as u64
+        } else {
+            part.records.end.saturating_sub(part.records.start.max(newest.replayed))
+        };
+    }
+    Ok((count > 0).then_some((flow, count)))
 }
 
 async fn page(log: FileLog<'_>, order: RejectedOrder, limit: usize) -> Result<Vec<StoredRejected>, Reason> {

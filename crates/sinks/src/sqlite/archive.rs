@@ -1,6 +1,7 @@
 //! Reads gaps and rejected records. Each read opens a read-only connection, so it does not wait for the writer thread.
 
 use std::{
+    collections::BTreeMap,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -24,6 +25,7 @@ use tenure_pipeline::{
 };
 
 use super::{gaps, time};
+use crate::rejected::awaits_replay;
 
 /// Maximum duration of one read.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
@@ -136,6 +138,22 @@ impl Archive for SqliteArchive {
             };
             let values = params![flow.as_str(), lineage as i64, epoch as i64, attempt];
             db.query_row(&format!("{all} AND (lineage, epoch, attempt) <= (?, ?, ?)"), values, count)
+        })
+    }
+
+    fn rejected_counts(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, u64>, Reason>> {
+        self.read_rejected(move |db| {
+            let waiting = awaits_replay();
+            let mut query =
+                db.prepare(&format!("SELECT count(*) FROM tenure_rejected WHERE flow = ? AND {waiting}"))?;
+            let mut counts = BTreeMap::new();
+            for flow in flows {
+                let count: i64 = query.query_row([flow.as_str()], |row| row.get(0))?;
+                if count > 0 {
+                    counts.insert(flow, count.cast_unsigned());
+                }
+            }
+            Ok(counts)
         })
     }
 }
