@@ -196,6 +196,12 @@ impl Rows {
         self.cells.truncate(self.cells.len().saturating_sub(self.width));
     }
 
+    /// Returns whether each cell of the last row is [`Cell::Null`].
+    #[inline]
+    pub(crate) fn last_nulls(&self) -> impl Iterator<Item = bool> + Clone {
+        self.cells[self.cells.len() - self.width..].iter().map(|cell| matches!(cell.kind, CellKind::Null))
+    }
+
     /// Returns the current size, for a later call to [`Rows::truncate`].
     pub fn extent(&self) -> Extent {
         Extent { text: self.text.len(), cells: self.cells.len() }

@@ -17,6 +17,7 @@ use tenure_core::{
         gap::{Gap, GapKind, SinkClock},
         reason::Code,
         symptom::Symptom,
+        vitals::DataFindings,
     },
     moment::Moment,
 };
@@ -61,9 +62,6 @@ pub struct Gauge {
     pub made_progress: AtomicBool,
     /// How long the flow has been waiting for the rest of a partly received record.
     pub incomplete_record: ConditionTimer,
-    /// The number of the first column that has been empty in every record so far, counting from 1. The value is 0 if
-    /// there is no such column, or if too few records have arrived to decide.
-    pub empty_column: AtomicU64,
     /// Whether the sink has a position, so that a requested seek is no longer needed.
     pub is_seek_done: AtomicBool,
     /// Whether the requested replay of rejected records has finished.
@@ -74,6 +72,8 @@ pub struct Gauge {
     has_loss: AtomicBool,
     /// Whether `excerpts` holds a notice of the source. It is read instead of taking the lock, like `has_loss`.
     has_source_notice: AtomicBool,
+    /// See [`Gauge::has_findings`].
+    has_findings: AtomicBool,
     /// One more than the value of [`Gauge::lag`], or 0 if there is none.
     lag: AtomicU64,
     /// The node's histogram of commit latencies, if this flow contributes to it.
@@ -127,6 +127,7 @@ struct Excerpts {
     rejected: Option<String>,
     loss: Option<(Reason, Moment)>,
     source_notice: Option<Box<str>>,
+    findings: Option<Box<DataFindings>>,
     tap: Tap,
 }
 
@@ -291,6 +292,26 @@ impl Gauge {
             return None;
         }
         self.excerpts().as_ref()?.source_notice.clone()
+    }
+
+    /// Returns true if [`Gauge::findings`] has a result. The flow's reasons can then change without any activity.
+    pub fn has_findings(&self) -> bool {
+        self.has_findings.load(Ordering::Relaxed)
+    }
+
+    /// Returns what is wrong with the flow's data, if anything.
+    pub fn findings(&self) -> Option<DataFindings> {
+        if !self.has_findings() {
+            return None;
+        }
+        self.excerpts().as_ref()?.findings.as_deref().cloned()
+    }
+
+    pub(crate) fn set_findings(&self, findings: Option<DataFindings>) {
+        if findings.is_some() || self.has_findings() {
+            self.has_findings.store(findings.is_some(), Ordering::Relaxed);
+            self.excerpts().get_or_insert_default().findings = findings.map(Box::new);
+        }
     }
 
     /// Returns the latest record that the codec rejected, with its error.

@@ -137,11 +137,6 @@ impl FrameDecoder {
         self.records.observer.is_in_greeting()
     }
 
-    /// Returns the first column that has had no value for a long time, which suggests that its JSON pointer is wrong.
-    pub fn empty_column(&self) -> Option<usize> {
-        self.records.rows.empty_column()
-    }
-
     /// Returns the problem, if any, that was detected in the upstream's messages since the last valid record.
     pub fn symptom(&self) -> Option<&Symptom> {
         self.records.observer.symptom()

@@ -27,6 +27,7 @@ mod history;
 mod leads;
 mod message;
 mod metadata;
+mod monitors;
 mod ndjson;
 mod number_columns;
 mod number_order;

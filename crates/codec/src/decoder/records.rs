@@ -9,6 +9,7 @@ use super::{
     Decoded, Mark,
     format::{Content, Record},
     history::{Fingerprint, context_of},
+    monitors::Monitors,
     ndjson::Read,
     observer::Observer,
     opening::Opening,
@@ -53,6 +54,7 @@ pub(super) struct Records {
     /// Present only if each record is expected to have a position.
     pub(super) positions: Option<Box<SeenPositions>>,
     pub(super) observer: Observer,
+    pub(super) monitors: Box<Monitors>,
     /// Present until the first positions after a gap have been recorded.
     pub(super) opening: Option<Box<Opening>>,
     pub(super) doubt: Option<Box<Doubt>>,
@@ -131,6 +133,7 @@ impl Records {
                 .as_ref()
                 .map(|_| Box::new(Envelope { values: Rows::default(), has_had_cursor: stored.is_some() })),
             pages: MorePages::of(spec),
+            monitors: Monitors::new(&rows),
             rows,
             repeats,
             positions,
@@ -363,7 +366,7 @@ impl Records {
                     (_, Content::NullRow) => self.observer.note_symptom(SymptomKind::NullRow, text.as_bytes()),
                     _ => self.observer.good_record(),
                 }
-                self.rows.track_empty_columns(&reading.batch.rows);
+                self.monitors.note_row(&self.rows, text, &reading.batch.rows);
                 reading.decoded.rows += 1;
                 reading.decoded.late += usize::from(novelty != Novelty::Rising);
                 return;

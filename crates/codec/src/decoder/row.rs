@@ -11,8 +11,6 @@ use super::{
 };
 use crate::record::{Cell, Rejected, Row, Rows};
 
-/// Number of rows for which a column must stay empty before its JSON pointer is suspected to be wrong.
-const EMPTY_COLUMN_THRESHOLD: u32 = 1_000;
 /// Precedes the text of a header that replaced an earlier layout. Unlike the first row, such a header also takes the
 /// place of the codec's `fields`. The mark is a byte order mark, which every release skips when it reads a stored
 /// header.
@@ -23,10 +21,6 @@ const LATER_HEADER_MARK: char = '\u{feff}';
 pub(super) struct RowReader {
     pub(super) plan: Shared<Plan>,
     extras: Option<Box<RowExtras>>,
-    /// A bit set of the columns that have been empty in every row so far. Only the first 64 columns are tracked. The
-    /// field `rows` counts the rows checked so far.
-    empty: u64,
-    rows: u32,
 }
 
 /// The parts of a [`RowReader`] that many flows do not need.
@@ -44,14 +38,10 @@ struct RowExtras {
 impl RowReader {
     pub(super) fn new(spec: &Spec) -> RowReader {
         let plan = Plan::of(spec);
-        let empty = u64::MAX.checked_shr(64_u32.saturating_sub(plan.columns.len() as u32)).unwrap_or(0);
         let (params, arrival) = (params(spec), ArrivalColumns::of(&spec.sink));
-        // A message header may rightly be missing from every message.
-        let of_arrival = arrival.iter().flat_map(|arrival| arrival.columns()).filter(|column| *column < 64);
-        let empty = of_arrival.fold(empty, |empty, column| empty & !(1 << column));
         let has_extras = !params.is_empty() || arrival.is_some() || plan.format.has_header();
         let extras = has_extras.then(|| Box::new(RowExtras { params, arrival, header: None, header_text: None }));
-        RowReader { plan, extras, empty, rows: 0 }
+        RowReader { plan, extras }
     }
 
     /// Returns the columns that store the time of arrival or a header of the message, if there are any.
@@ -183,18 +173,14 @@ impl RowReader {
         }
     }
 
-    /// Notes which columns have a value in the last row. Does nothing once every column has had a value.
-    pub(super) fn track_empty_columns(&mut self, rows: &Rows) {
-        if self.empty != 0 {
-            let cells = rows.row(rows.len() - 1).iter().take(64).enumerate();
-            cells.filter(|(_, cell)| *cell != Cell::Null).for_each(|(column, _)| self.empty &= !(1 << column));
-            self.rows = self.rows.saturating_add(1);
+    /// Returns the names of a record's fields, without parsing it. The result can include a few other words.
+    pub(super) fn field_names<'t>(&'t self, text: &'t str) -> Vec<&'t str> {
+        if self.is_json() {
+            let pairs = text.split('"').zip(text.split('"').skip(1));
+            return pairs.filter(|(_, next)| next.trim_start().starts_with(':')).map(|(name, _)| name).collect();
         }
-    }
-
-    /// Returns the first column that has been empty in so many rows that its JSON pointer may be wrong.
-    pub(super) fn empty_column(&self) -> Option<usize> {
-        (self.empty != 0 && self.rows >= EMPTY_COLUMN_THRESHOLD).then(|| self.empty.trailing_zeros() as usize)
+        let header = self.extras.as_ref().and_then(|extras| extras.header_text.as_deref()).unwrap_or_default();
+        header.split(|it: char| !it.is_alphanumeric() && it != '_').collect()
     }
 }
 

@@ -381,21 +381,6 @@ fn numbers_may_be_texts() {
 }
 
 #[test]
-fn a_column_that_is_never_found_is_told_after_a_thousand_rows_and_until_it_is_found() {
-    let json = r#"{"id": "a", "source": {"tcp": {"address": "x:1"}}, "codec": {"ndjson": {}},
-        "sink": {"sqlite": {"path": "x", "table": "t", "columns": {"a": "/a", "b": "/B"}}}}"#;
-    let spec = serde_json::from_str::<Document>(json).unwrap().check().unwrap();
-    let (mut decoder, mut batch) = (Decoder::new(&spec, None), Batch::default());
-    let mut read = |mut text: &[u8]| {
-        while decoder.next(&mut text, &mut batch).is_some() {}
-        decoder.frames.empty_column()
-    };
-    assert_eq!(read(&b"{\"a\":1,\"b\":2}\n".repeat(999)), None);
-    assert_eq!(read(b"{\"a\":1,\"b\":2}\n"), Some(1));
-    assert_eq!(read(b"{\"B\":0}\n"), None);
-}
-
-#[test]
 fn a_feed_that_sends_again_has_not_gone_back_until_it_had_gone_on() {
     let spec = spec(INCREASING);
     let mut decoder = Decoder::new(&spec, Some(Position("9".into())));

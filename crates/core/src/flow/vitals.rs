@@ -1,7 +1,14 @@
 //! Diagnoses a running flow: whether it is storing rows and, if not, whether the sink or the feed is the cause.
 
+mod columns;
+mod findings;
+
 use std::time::Duration;
 
+pub use self::{
+    columns::ColumnFill,
+    findings::{DataFindings, DataMonitor},
+};
 use super::{
     Reason,
     reason::Code,
@@ -58,8 +65,11 @@ pub struct Vitals {
     pub remark: Option<Reason>,
     /// The warning about messages that the broker has lost recently.
     pub loss: Option<Reason>,
-    /// A column that was empty in every record so far.
-    pub empty_column: Option<String>,
+    /// The warnings about the data that the flow stores, at most one for each code. [`Vitals::problem`] and
+    /// [`Vitals::notice`] do not return them.
+    pub data_problems: Vec<Reason>,
+    /// Describes a setting that does not fit the records, such as a column that was empty in every record so far.
+    pub data_notice: Option<String>,
 }
 
 impl Vitals {
@@ -167,14 +177,10 @@ impl Vitals {
                 increases, if the feed has one";
             self.is_out_of_order.then(|| Reason::new(Code::Notice, detail))
         };
-        let column = || {
-            let column = self.empty_column.as_ref()?;
-            let detail = format!("column {column} was empty in every record so far; check its JSON pointer");
-            Some(Reason::new(Code::Notice, detail))
-        };
+        let data = || self.data_notice.as_deref().map(|detail| Reason::new(Code::Notice, detail));
         let remark = self.remark.clone().filter(|remark| remark.code == Code::Notice);
         // A sink's notice can last for as long as the flow runs, so it must not hide a notice about the records.
-        self.symptom_notice().or_else(|| match (remark, order().or_else(column)) {
+        self.symptom_notice().or_else(|| match (remark, order().or_else(data)) {
             (Some(sink), Some(feed)) => {
                 Some(Reason::new(Code::Notice, format!("{}; also, {}", sink.detail, feed.detail)))
             }
@@ -282,16 +288,13 @@ mod tests {
 
     #[test]
     fn what_is_only_worth_knowing_is_no_trouble() {
-        let vitals = Vitals { empty_column: Some("price".to_owned()), ..Vitals::default() };
+        let vitals = Vitals { data_notice: Some("y".to_owned()), ..Vitals::default() };
         assert_eq!((code(&vitals), vitals.notice().unwrap().code), (None, Code::Notice));
         let repeats = Vitals { is_out_of_order: true, ..vitals.clone() }.notice().unwrap();
         assert!(repeats.detail.contains("differs for each record"), "{repeats}");
         let unlogged = Some(Reason::new(Code::Notice, "x"));
         assert_eq!(Vitals { remark: unlogged.clone(), ..Vitals::default() }.notice(), unlogged);
-        assert_eq!(
-            Vitals { remark: unlogged, ..vitals }.notice().unwrap().detail,
-            "x; also, column price was empty in every record so far; check its JSON pointer"
-        );
+        assert_eq!(Vitals { remark: unlogged, ..vitals }.notice().unwrap().detail, "x; also, y");
     }
 
     #[test]

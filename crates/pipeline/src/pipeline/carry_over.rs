@@ -5,7 +5,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use parking_lot::{Mutex, MutexGuard};
 use tenure_codec::decoder::Repeats;
 use tenure_core::{
-    flow::{Spec, supervisor::MAX_BACKOFF},
+    flow::{Spec, supervisor::MAX_BACKOFF, vitals::DataMonitor},
     grant::Grant,
     id::FlowId,
     moment::Moment,
@@ -39,6 +39,8 @@ pub(super) struct CarryOver {
     pub(super) stored: Option<Claimed>,
     pub(super) request: NextRequest,
     pub(super) repeats: Option<Box<Repeats>>,
+    /// Present if the flow has read any rows.
+    pub(super) monitor: Option<Box<DataMonitor>>,
 }
 
 /// The state that is kept between a flow's stop and its restart, for all flows on a node.
@@ -71,10 +73,10 @@ impl CarryOvers {
         Some((left.request.clone(), left.ended.after(left.request.retry.min(MAX_BACKOFF))))
     }
 
-    /// Removes the flow's entry and returns its duplicate-detection state. Call this only after the source has been
-    /// opened. Otherwise the state would be lost if opening the source failed.
-    pub(super) fn take_repeats(&self, flow: &FlowId) -> Option<Box<Repeats>> {
-        self.all().remove(flow)?.repeats
+    /// Removes the flow's entry and returns it. Call this only after the source has been opened. Otherwise the state
+    /// would be lost if opening the source failed.
+    pub(super) fn take(&self, flow: &FlowId) -> Option<CarryOver> {
+        self.all().remove(flow)
     }
 
     fn all(&self) -> MutexGuard<'_, HashMap<FlowId, CarryOver>> {

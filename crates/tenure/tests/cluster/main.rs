@@ -10,6 +10,7 @@ mod brokers;
 mod catalog;
 mod containers;
 mod customer;
+mod damaged_data;
 mod dashboard;
 mod deployment;
 mod deployments;

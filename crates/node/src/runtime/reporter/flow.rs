@@ -371,8 +371,7 @@ fn holder_stage(local: &Local, gauge: Option<&Gauge>) -> HolderStage {
 /// Returns the measurements that the gauge alone provides.
 fn vitals(now: Moment, document: &Document, gauge: &Gauge, silent_since: Moment) -> Vitals {
     let last = gauge.silent_since().max(silent_since);
-    let columns = document.sink.table().map(|table| table.columns);
-    let empty = gauge.empty_column.load(Ordering::Relaxed).checked_sub(1);
+    let findings = gauge.findings().unwrap_or_default();
     Vitals {
         silent: now.since(last),
         freshness: document.supervision.freshness.map(|span| span.0),
@@ -390,7 +389,8 @@ fn vitals(now: Moment, document: &Document, gauge: &Gauge, silent_since: Moment)
         blocked: gauge.blocked(),
         remark: gauge.warning(),
         loss: gauge.loss(now),
-        empty_column: empty.and_then(|at| columns?.keys().nth(at as usize).cloned()),
+        data_problems: findings.problems(now, document),
+        data_notice: findings.notice(now, document),
         ..Vitals::default()
     }
 }

@@ -6,10 +6,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use tenure_codec::{
-    decoder::{Decoded, FrameDecoder},
-    record::Position,
-};
+use tenure_codec::{decoder::Decoded, record::Position};
 use tenure_core::flow::{backlog::DELAY_THRESHOLD, gap::BacklogEvent};
 
 use crate::{
@@ -92,11 +89,11 @@ impl Feeder {
 
     fn begin_pass(&mut self, writer: &mut Writer, parts: &Parts) -> bool {
         let Some(mut pass) = self.drain.begin_pass(&parts.gauge) else { return false };
-        let intake = &mut writer.intake;
         let before = pass.at.position.as_ref().filter(|it| !it.text.is_empty()).map(|it| Position(it.text.clone()));
         if !(pass.is_own && self.is_in_own_stretch() && before == parts.gauge.position()) {
-            intake.decoder = FrameDecoder::new(&parts.spec, before);
+            writer.replace_decoder(before, parts);
         }
+        let intake = &mut writer.intake;
         intake.decoder.use_params(&parts.spec, &std::mem::take(&mut pass.params));
         intake.decoder.resume(&pass.at.context);
         pass.doubtful_position.take().into_iter().for_each(|position| intake.decoder.doubt_from(position));

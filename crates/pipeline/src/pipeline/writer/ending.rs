@@ -55,7 +55,9 @@ impl Writer {
         gauge.made_progress.store(progress, Ordering::Relaxed);
 
         let repeats = self.intake.decoder.take_repeats();
-        if repeats.is_some() || request.is_some() {
+        let monitor = self.intake.decoder.monitor();
+        let monitor = monitor.columns.has_rows().then(|| Box::new(std::mem::take(monitor)));
+        if repeats.is_some() || request.is_some() || monitor.is_some() {
             let is_all_stored = !self.intake.has_discarded && self.is_idle();
             memory.carry_overs().leave(CarryOver {
                 spec: Arc::clone(spec),
@@ -64,6 +66,7 @@ impl Writer {
                 stored: is_all_stored.then_some(Claimed { seq: self.seq, position }),
                 request: request.unwrap_or_default(),
                 repeats,
+                monitor,
             });
         }
     }

@@ -290,7 +290,6 @@ impl Intake {
         self.note_position(decoded, parts);
         if rows > 0 {
             self.pending.rows.reserve_like(std::mem::take(&mut self.expected));
-            gauge.empty_column.store(self.decoder.empty_column().map_or(0, |at| at as u64 + 1), Ordering::Relaxed);
         }
         if rows > late || rows > 0 && behind == 0 {
             gauge.repeating.clear();
@@ -308,6 +307,10 @@ impl Intake {
         if rows + repeated + behind > 0 {
             let (last, now) = (Moment(gauge.last_record.load(Ordering::Relaxed)), parts.world.now());
             gauge.last_record.store(now.0, Ordering::Relaxed);
+            if rows > 0 {
+                self.decoder.monitor().columns.check(now);
+                gauge.set_findings(self.decoder.findings());
+            }
             if self.freshness.get().is_some_and(|limit| now.since(last) >= limit) {
                 self.silence = Some(Box::new((last, now)));
             }

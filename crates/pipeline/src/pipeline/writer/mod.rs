@@ -16,7 +16,10 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use tenure_codec::record::{Batch, Position};
+use tenure_codec::{
+    decoder::FrameDecoder,
+    record::{Batch, Position},
+};
 use tenure_core::{
     flow::{Exit, OnLeaseLoss, Reason, guarantees::repeats_interrupted_batches, reason::Code, spec::Sink},
     moment::Moment,
@@ -82,8 +85,14 @@ impl Writer {
         let mut intake = Intake::new(parts, claimed.position, narrowed.unwrap_or(initial));
         intake.is_window_held =
             narrowed.is_some() && matches!(&parts.spec.sink, Sink::Http(http) if !http.sends_single_records());
-        if let Some(repeats) = parts.memory.carry_overs().take_repeats(&parts.grant.flow) {
-            intake.decoder.restore_repeats(repeats);
+        if let Some(left) = parts.memory.carry_overs().take(&parts.grant.flow) {
+            if let Some(repeats) = left.repeats {
+                intake.decoder.restore_repeats(repeats);
+            }
+            if let Some(monitor) = left.monitor {
+                *intake.decoder.monitor() = *monitor;
+                parts.gauge.set_findings(intake.decoder.findings());
+            }
         }
         Writer {
             intake,
@@ -96,6 +105,13 @@ impl Writer {
             recovery: None,
             replay: None,
         }
+    }
+
+    /// Starts to decode entries that follow the position `before`, instead of the entries decoded so far.
+    pub(super) fn replace_decoder(&mut self, before: Option<Position>, parts: &Parts) {
+        let mut decoder = FrameDecoder::new(&parts.spec, before);
+        std::mem::swap(decoder.monitor(), self.intake.decoder.monitor());
+        self.intake.decoder = decoder;
     }
 
     /// True if the pipeline is ending because it was asked to.

@@ -1,0 +1,113 @@
+//! Collects what is wrong with the data of a flow that is storing rows, and describes it.
+
+use super::ColumnFill;
+use crate::{
+    flow::{Document, Reason, reason::Code},
+    moment::Moment,
+};
+
+/// Maximum number of columns that a reason names.
+const MAX_LISTED_COLUMNS: usize = 10;
+
+/// What a holder has learned about a flow's data. It is kept across reconnects, until the flow's pipeline or position
+/// is changed.
+#[derive(Debug, Default)]
+pub struct DataMonitor {
+    /// Receives every row.
+    pub columns: ColumnFill,
+}
+
+/// The state of a [`DataMonitor`], from which the reasons at any later time can be derived.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct DataFindings {
+    emptied: Vec<(usize, Moment)>,
+    never_filled: Option<usize>,
+}
+
+impl DataMonitor {
+    /// Creates a monitor that has seen no records.
+    pub fn new(columns: ColumnFill) -> DataMonitor {
+        DataMonitor { columns }
+    }
+
+    /// Returns `None` if there is nothing to report until further records arrive.
+    pub fn findings(&self) -> Option<DataFindings> {
+        let findings = DataFindings { emptied: self.columns.emptied(), never_filled: self.columns.never_filled() };
+        (findings != DataFindings::default()).then_some(findings)
+    }
+}
+
+impl DataFindings {
+    /// Returns the value of [`Vitals::data_problems`](super::Vitals::data_problems).
+    pub fn problems(&self, now: Moment, document: &Document) -> Vec<Reason> {
+        self.column_empty(now, document).into_iter().collect()
+    }
+
+    /// Returns the value of [`Vitals::data_notice`](super::Vitals::data_notice).
+    pub fn notice(&self, document: &Document) -> Option<String> {
+        let column = self.never_filled.and_then(|at| column_name(document, at));
+        column.map(|column| format!("column {column} was empty in every record so far; check its JSON pointer"))
+    }
+
+    fn column_empty(&self, now: Moment, document: &Document) -> Option<Reason> {
+        let due = self.emptied.iter().filter(|(_, due)| *due <= now);
+        let names: Vec<&str> = due.filter_map(|(at, _)| column_name(document, *at)).collect();
+        let (subject, fields) = match names.len() {
+            0 => return None,
+            1 => (format!("column {} was always filled, but is", names[0]), "its field"),
+            count => {
+                let listed = names[..count.min(MAX_LISTED_COLUMNS)].join(", ");
+                let more = if count > MAX_LISTED_COLUMNS { " and others" } else { "" };
+                (format!("columns {listed}{more} were always filled, but are"), "their fields")
+            }
+        };
+        let detail =
+            format!("{subject} now empty in every record; check whether the upstream has renamed or removed {fields}");
+        Some(Reason::new(Code::ColumnEmpty, detail))
+    }
+}
+
+fn column_name(document: &Document, at: usize) -> Option<&str> {
+    Some(document.sink.table()?.columns.get_index(at)?.0.as_str())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn document() -> Document {
+        serde_json::from_value(json!({
+            "id": "a", "source": { "tcp": { "address": "h:1" } }, "codec": { "ndjson": { "position": "/seq" } },
+            "sink": { "sqlite": { "path": "x", "table": "t", "columns": { "price": "/price", "size": "/size" } } },
+        }))
+        .unwrap()
+    }
+
+    fn problems(findings: &DataFindings, now: u64) -> Vec<String> {
+        findings.problems(Moment(now), &document()).iter().map(Reason::to_string).collect()
+    }
+
+    #[test]
+    fn each_empty_column_is_named_once_it_is_due() {
+        let findings = DataFindings { emptied: vec![(0, Moment(10)), (1, Moment(20))], ..DataFindings::default() };
+        assert!(problems(&findings, 9).is_empty());
+        assert_eq!(
+            problems(&findings, 10),
+            ["column_empty: column price was always filled, but is now empty in every record; check whether the \
+              upstream has renamed or removed its field"]
+        );
+        assert!(problems(&findings, 20)[0].starts_with("column_empty: columns price, size were always filled"));
+    }
+
+    #[test]
+    fn a_column_that_was_never_filled_is_only_a_notice() {
+        let findings = DataFindings { never_filled: Some(1), ..DataFindings::default() };
+        assert!(problems(&findings, 0).is_empty());
+        assert_eq!(
+            findings.notice(&document()).unwrap(),
+            "column size was empty in every record so far; check its JSON pointer"
+        );
+    }
+}

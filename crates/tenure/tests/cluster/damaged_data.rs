@@ -1,0 +1,93 @@
+//! A flow warns if the data that it stores is damaged.
+
+use std::{
+    io::Write as _,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread::sleep,
+    time::Duration,
+};
+
+use serde_json::{Value, json};
+use tenure_testbed::upstream::{Upstream, UpstreamClient};
+
+use crate::support::node::{Node, flow, increasing};
+
+/// Sends 50 records a second, numbered from `first`, until the node closes the connection.
+fn stream(client: UpstreamClient, first: u64, record: impl Fn(u64) -> String) {
+    let (mut stream, mut seq) = (client.into_stream(), first);
+    while stream.write_all(record(seq).as_bytes()).is_ok() {
+        seq += 1;
+        sleep(Duration::from_millis(20));
+    }
+}
+
+async fn data_problem(node: &Node, code: &str) -> Option<Value> {
+    let view = node.view().await;
+    view["data_problems"].as_array()?.iter().find(|reason| reason["code"] == code).map(|it| it["detail"].clone())
+}
+
+/// Waits until the flow has a data problem with this code, and returns its detail.
+async fn warns(node: &Node, code: &str) -> Value {
+    let mut detail = None;
+    node.until(&format!("the flow reports {code}"), async || {
+        detail = data_problem(node, code).await;
+        detail.is_some()
+    })
+    .await;
+    detail.unwrap_or_default()
+}
+
+async fn recovers(node: &Node) {
+    node.until("the flow runs without a reason", async || {
+        let view = node.view().await;
+        view["state"] == "running" && view["reason"].is_null()
+    })
+    .await;
+}
+
+const PRICE_IS_EMPTY: &str = "column price was always filled, but is now empty in every record; check whether the \
+    upstream has renamed or removed its field";
+
+#[tokio::test]
+async fn a_field_that_is_renamed_within_a_connection_is_reported_until_it_returns() {
+    let is_fixed = Arc::new(AtomicBool::new(false));
+    let has_price = Arc::clone(&is_fixed);
+    let upstream = Upstream::start(move |mut client| {
+        let record = |seq: u64| {
+            let mut record = json!({ "seq": seq });
+            record[if seq <= 1_000 || has_price.load(Ordering::Relaxed) { "price" } else { "px" }] = json!(9.5);
+            if seq.is_multiple_of(100) {
+                record["note"] = json!("optional");
+            }
+            format!("{record}\n")
+        };
+        client.send((1..=1_000).map(record).collect::<String>());
+        stream(client, 1_001, record);
+    });
+    let columns = json!({ "seq": "/seq", "price": "/price", "note": "/note" });
+    let node = Node::running(&flow(upstream.tcp(), increasing(), columns)).await;
+    assert_eq!(warns(&node, "column_empty").await, PRICE_IS_EMPTY);
+    is_fixed.store(true, Ordering::Relaxed);
+    recovers(&node).await;
+    assert_eq!(upstream.connections(), 1);
+}
+
+#[tokio::test]
+async fn a_csv_field_that_is_renamed_after_a_reconnect_is_reported() {
+    let upstream = Upstream::start(|mut client| {
+        let (position, record) = (client.position(), |seq: u64| format!("{seq},9.5\n"));
+        if position == 0 {
+            client.send("seq,price\n").send((1..=100).map(record).collect::<String>());
+        } else {
+            client.send("seq,px\n");
+            stream(client, position + 1, record);
+        }
+    });
+    let mut document = flow(upstream.tcp(), json!({}), json!({ "seq": "/seq", "price": "/price" }));
+    document["codec"] = json!({ "csv": { "header": true, "position": "/seq" } });
+    let node = Node::running(&document).await;
+    assert_eq!(warns(&node, "column_empty").await, PRICE_IS_EMPTY);
+}
