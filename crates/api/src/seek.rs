@@ -17,11 +17,7 @@ use tenure_codec::{
     record::Position,
 };
 use tenure_core::{
-    flow::{
-        Document,
-        guarantees::sends_position,
-        spec::{self, OrderedPosition, PositionOrder},
-    },
+    flow::{Document, guarantees::sends_position},
     flow_status::State as FlowState,
     id::{FlowId, Revision},
     record::{Desired, Flow},
@@ -174,7 +170,7 @@ fn compare(document: &Document, position: &str, previous: &str) -> Option<Orderi
     let kind = match document.codec.position()? {
         field if field.session().is_some() => PositionKind::Pair,
         _ if position.parse::<Number>().is_ok() => PositionKind::Number,
-        spec::Position::Ordered(OrderedPosition { order: PositionOrder::Increasing, .. }) => PositionKind::Text,
+        field if field.increases() => PositionKind::Text,
         _ => return None,
     };
     Mark { kind, text: position.into() }.compare(&Position(previous.into()))

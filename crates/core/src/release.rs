@@ -20,6 +20,9 @@ use crate::{
 
 /// The additions to flow documents that do not belong to one source, codec, sink or column.
 const ADDED: Additions = &[
+    ("codec.csv.position.order.consecutive", Release(0, 4, 0)),
+    ("codec.ndjson.position.order.consecutive", Release(0, 4, 0)),
+    ("codec.regex.position.order.consecutive", Release(0, 4, 0)),
     ("params.*.env", Release(0, 2, 0)),
     ("params.*.file", Release(0, 2, 0)),
     ("params.*.hmac", Release(0, 3, 0)),
@@ -213,6 +216,16 @@ mod tests {
             assert!(refused(&document, &["0.2.0"]).is_some() && refused(&document, &["0.3.0"]).is_none(), "{column}");
         }
         assert_eq!(refused(&sqlite(json!({ "columns": { "d": { "at": "/d", "type": "text" } } })), &["0.2.0"]), None);
+    }
+
+    #[test]
+    fn consecutive_numbers_wait_for_release_0_4_0() {
+        for (kind, mut settings) in [("ndjson", json!({})), ("csv", json!({})), ("regex", json!({ "pattern": "." }))] {
+            settings["position"] = json!({ "at": "/n", "order": "consecutive" });
+            let mut flow = sqlite(json!({}));
+            flow.codec = serde_json::from_value(json!({ kind: settings })).unwrap();
+            assert!(refused(&flow, &["0.3.0"]).is_some() && refused(&flow, &["0.4.0"]).is_none(), "{kind}");
+        }
     }
 
     #[test]

@@ -74,6 +74,8 @@ pub struct Gauge {
     has_source_notice: AtomicBool,
     /// See [`Gauge::has_findings`].
     has_findings: AtomicBool,
+    /// See [`Gauge::losses_recorded`].
+    losses_recorded: AtomicU64,
     /// One more than the value of [`Gauge::lag`], or 0 if there is none.
     lag: AtomicU64,
     /// The node's histogram of commit latencies, if this flow contributes to it.
@@ -278,6 +280,15 @@ impl Gauge {
     pub(crate) fn set_loss(&self, now: Moment, reason: Reason) {
         self.excerpts().get_or_insert_default().loss = Some((reason, now));
         self.has_loss.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns a counter that rises after the gap ledger has stored a gap with missing records for this run.
+    pub fn losses_recorded(&self) -> u64 {
+        self.losses_recorded.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn note_recorded_loss(&self) {
+        self.losses_recorded.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn set_source_notice(&self, detail: Option<Box<str>>) {

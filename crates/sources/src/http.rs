@@ -20,7 +20,7 @@ use tenure_codec::compression::Decompressor;
 use tenure_core::flow::{
     Reason,
     reason::Code,
-    spec::{Codec, Compression, Document, HttpSource, PositionOrder, RecordForm, Text},
+    spec::{Codec, Compression, Document, HttpSource, RecordForm, Text},
 };
 use tenure_net::{
     download::Download,
@@ -335,7 +335,7 @@ impl<'d> Get<'d> {
         let is_json = is_json_file || kind.ends_with("/json") || kind.ends_with("+json");
         let framing = match (self.http.events, kind == EVENT_STREAM) {
             (true, true) => {
-                let rises = codec.position().is_some_and(|it| it.order() == PositionOrder::Increasing);
+                let rises = codec.position().is_some_and(|it| it.increases());
                 let inherited = Some(self.last_id).filter(|_| !(rises && self.document.resumes_by_event_id()));
                 let mut events = Events::new(max_bytes, inherited);
                 events.resumes_by_id = self.document.resumes_by_event_id();

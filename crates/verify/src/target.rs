@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tenure_core::flow::{
     Spec,
     guarantees::{Replay, guarantees},
-    spec::{Column, Database, Param, PositionOrder, Sink},
+    spec::{Column, Database, Param, Sink},
 };
 use tenure_pipeline::sink::position_scope;
 
@@ -186,7 +186,7 @@ impl DocumentedFlow {
             params,
             position: position_column(spec).map(str::to_owned),
             about: position_scope(spec).into(),
-            rises: spec.codec.position().is_some_and(|position| position.order() == PositionOrder::Increasing),
+            rises: spec.codec.position().is_some_and(|position| position.increases()),
             resumes: guarantees(spec).replay == Replay::Resumes,
             has_position: spec.codec.position().is_some(),
             skips: spec.codec.filters() || spec.resumes_by_event_id() || broker.is_some(),

@@ -167,7 +167,7 @@ fn data(spec: &Spec, promise: FlowGuarantees) -> String {
         return format!("{}\nbecause {}", promise.replay, replay_because(spec, promise));
     }
     let (how_often, repeats) = match (promise.fencing, order(spec)) {
-        (Fencing::Enforced, PositionOrder::Increasing) => (
+        (Fencing::Enforced, PositionOrder::Increasing | PositionOrder::Consecutive) => (
             "exactly once",
             "positions increase, so the records of a body that is sent again unchanged are dropped as repeats",
         ),
@@ -202,7 +202,7 @@ fn replay_because(spec: &Spec, promise: FlowGuarantees) -> String {
             "each record has its position at {at:?}, but {} does not use {{position}}; {}",
             position_settings(spec),
             match order(spec) {
-                PositionOrder::Increasing =>
+                PositionOrder::Increasing | PositionOrder::Consecutive =>
                     "positions increase, so repeated records are dropped, and each record that the feed \
                      sends is stored exactly once",
                 PositionOrder::Opaque =>

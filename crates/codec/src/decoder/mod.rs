@@ -31,6 +31,7 @@ mod monitors;
 mod ndjson;
 mod number_columns;
 mod number_order;
+mod numbering;
 mod observer;
 mod opening;
 mod paging;

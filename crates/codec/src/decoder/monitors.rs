@@ -1,20 +1,44 @@
 //! Passes a flow's records to the detectors of damaged data, which are in [`tenure_core::flow::vitals`].
 
-use tenure_core::flow::vitals::{ColumnFill, DataFindings, DataMonitor};
+use tenure_core::flow::{
+    Spec,
+    vitals::{ColumnFill, DataFindings, DataMonitor, NumberSequence},
+};
 
-use super::{FrameDecoder, row::RowReader};
-use crate::record::Rows;
+use super::{FrameDecoder, Mark, numbering::Numbering, row::RowReader};
+use crate::record::{Position, Rows};
 
 /// The detectors of one flow.
 #[derive(Debug)]
 pub(super) struct Monitors {
     data: DataMonitor,
+    numbering: Option<Box<Numbering>>,
 }
 
 impl Monitors {
-    pub(super) fn new(reader: &RowReader) -> Box<Monitors> {
+    pub(super) fn new(spec: &Spec, reader: &RowReader, stored: Option<&Position>) -> Box<Monitors> {
         let mapped = reader.plan.columns.iter().flatten().flat_map(|pointer| pointer.split('/'));
-        Box::new(Monitors { data: DataMonitor::new(ColumnFill::new(mapped)) })
+        Box::new(Monitors { data: DataMonitor::new(ColumnFill::new(mapped)), numbering: Numbering::of(spec, stored) })
+    }
+
+    /// Notes the position of a record. `is_kept` is false if the record is filtered out.
+    #[inline]
+    pub(super) fn note_position(&mut self, mark: &Mark<'_>, is_kept: bool) {
+        if let Some(numbering) = &mut self.numbering {
+            numbering.note(mark, is_kept);
+        }
+    }
+
+    /// Notes records whose positions could not be read.
+    pub(super) fn note_unnumbered(&mut self, records: u64) {
+        if let Some(numbering) = &mut self.numbering {
+            numbering.sequence.note_unnumbered(records);
+        }
+    }
+
+    /// Notes messages that could not be read. With `each`, they can contain any number of records.
+    pub(super) fn note_unread(&mut self, reader: &RowReader, messages: u64) {
+        self.note_unnumbered(if reader.plan.each.is_some() { u64::MAX } else { messages });
     }
 
     /// Notes the last of `rows`, which `reader` has read from `text`.
@@ -34,7 +58,18 @@ impl FrameDecoder {
 
     /// Returns what is wrong with the flow's data, if anything.
     pub fn findings(&self) -> Option<DataFindings> {
-        self.records.monitors.data.findings()
+        let monitors = &self.records.monitors;
+        monitors.data.findings(monitors.numbering.as_ref().is_some_and(|numbering| numbering.has_other_positions()))
+    }
+
+    /// Returns the numbers that the flow has received, if it declares `order: consecutive`.
+    pub fn numbers(&mut self) -> Option<&mut NumberSequence> {
+        Some(&mut self.records.monitors.numbering.as_mut()?.sequence)
+    }
+
+    /// Notes that frames were lost on their way to the decoder, so that their numbers do not count as skipped.
+    pub fn note_lost_frames(&mut self, frames: u64) {
+        self.records.monitors.note_unread(&self.records.rows, frames);
     }
 }
 
@@ -42,11 +77,14 @@ impl FrameDecoder {
 mod tests {
     use serde_json::{Value, json};
     use tenure_core::{
-        flow::{Document, Spec},
+        flow::{Document, Spec, gap::ResumeEvidence},
         moment::Moment,
     };
 
-    use crate::{decoder::Decoder, record::Batch};
+    use crate::{
+        decoder::Decoder,
+        record::{Batch, Position},
+    };
 
     fn spec(codec: &Value, columns: &Value) -> Spec {
         let sink = json!({ "sqlite": { "path": "x", "table": "t", "columns": columns } });
@@ -89,6 +127,63 @@ mod tests {
             assert!(matches!(&found[..], [only] if only.starts_with("column price was")), "{feed:?}: {found:?}");
             read(&mut decoder, 25, &before);
             assert_eq!(decoder.frames.findings(), None, "{feed:?}");
+        }
+    }
+
+    fn consecutive(kind: &str, mut settings: Value) -> Spec {
+        (settings["position"]["at"], settings["position"]["order"]) = (json!("/n"), json!("consecutive"));
+        spec(&json!({ kind: settings }), &json!({ "n": "/n" }))
+    }
+
+    /// Returns the number of skipped numbers in a feed whose lines are separated by spaces.
+    fn skipped(spec: &Spec, feed: &str) -> u64 {
+        let mut decoder = Decoder::new(spec, None);
+        read(&mut decoder, 0, &format!("{}\n", feed.replace(' ', "\n")));
+        let numbers = decoder.frames.numbers().unwrap();
+        numbers.submit();
+        numbers.commit();
+        numbers.take_committed().map_or(0, |skipped| skipped.loss(false).count.unwrap())
+    }
+
+    #[test]
+    fn only_numbers_that_never_arrived_count_as_skipped() {
+        let json = consecutive("ndjson", json!({ "where": { "/k": null } }));
+        let each = consecutive("ndjson", json!({ "each": "" }));
+        let csv = consecutive("csv", json!({ "fields": ["d", "n"], "position": { "session": "/d" } }));
+        let regex = consecutive("regex", json!({ "pattern": r"^#(?<n>\d+)$" }));
+        for (spec, feed, expected) in [
+            (&json, r#"{"n":1} {"n":"2"} {"n":6.0}"#, 3),
+            (&json, r#"{"n":1} {"n":2,"k":1} {"n":3} {"n":3} {"n":1} {"n":5} {"n":4}"#, 0),
+            (&json, r#"{"n":1} {"n":9000,"k":1} {"n":2} {"k":1} {"n":4}"#, 1),
+            (&json, r#"{"n":1} {"n":2,} {"n":3} oops {"n":4} {"n":6}"#, 1),
+            (&each, r#"[{"n":3},{"n":1},{"n":2}] [{"n":7},{"n":4},{"n":6}]"#, 1),
+            (&each, r#"[{"n":1}] [{"n":2},{"n":3},] [{"n":4}]"#, 0),
+            (&csv, "1,7 1,9 2,50 1,8 2,51 2,54 3,1", 2),
+            (&regex, "#8 #9 10 #11 #13", 1),
+        ] {
+            assert_eq!(skipped(spec, feed), expected, "{feed}");
+        }
+    }
+
+    #[test]
+    fn the_evidence_about_a_reconnect_has_the_lowest_new_numbers() {
+        let spec = consecutive("ndjson", json!({ "each": "" }));
+        let mut decoder = Decoder::new(&spec, Some(Position("5".into())));
+        let resumed_from = Some("5".to_owned());
+        let evidence = ResumeEvidence { is_declared_consecutive: true, resumed_from, ..ResumeEvidence::default() };
+        decoder.frames.collect_evidence(Some(evidence));
+        read(&mut decoder, 0, &format!("{}\n", Value::from_iter([11, 10, 9, 8, 8, 4].map(|n| json!({ "n": n })))));
+        assert_eq!(decoder.frames.evidence().unwrap().positions, ["8", "9", "10"]);
+    }
+
+    #[test]
+    fn consecutive_positions_that_are_not_integers_cause_a_notice() {
+        let spec = consecutive("ndjson", json!({}));
+        for position in [json!("2026-01-05T15:04:05Z"), json!("a7"), json!(1.5)] {
+            let mut decoder = Decoder::new(&spec, None);
+            read(&mut decoder, 0, &format!("{}\n", json!({ "n": position })));
+            let notice = decoder.frames.findings().unwrap().notice(&spec).unwrap();
+            assert!(notice.starts_with(r#"the positions at "/n" are not integers"#), "{notice}");
         }
     }
 

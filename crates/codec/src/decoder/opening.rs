@@ -24,7 +24,7 @@ impl Opening {
     /// Notes the position of a record, whether it is stored, filtered out or rejected.
     #[cold]
     pub(super) fn note(&mut self, mark: &Mark<'_>) {
-        let ResumeEvidence { positions, has_overlap, .. } = &mut self.evidence;
+        let ResumeEvidence { positions, has_overlap, is_declared_consecutive, .. } = &mut self.evidence;
         match self.resumed_from.as_ref().and_then(|from| mark.compare(from)) {
             Some(Ordering::Equal) => {
                 *has_overlap = true;
@@ -33,6 +33,15 @@ impl Opening {
                 }
             }
             Some(Ordering::Less) if self.is_increasing => (),
+            // The records of a message may be in any order, so keep the lowest numbers.
+            _ if *is_declared_consecutive => {
+                let order = |known: &String| mark.compare(&Position(known.as_str().into()));
+                let at = positions.iter().take_while(|known| order(known).is_none_or(Ordering::is_gt)).count();
+                if positions.get(at).is_none_or(|known| order(known) != Some(Ordering::Equal)) {
+                    positions.insert(at, mark.text.to_string());
+                    positions.truncate(SAMPLED_POSITIONS);
+                }
+            }
             _ if positions.len() < SAMPLED_POSITIONS => positions.push(mark.text.to_string()),
             _ => (),
         }

@@ -133,7 +133,7 @@ impl Records {
                 .as_ref()
                 .map(|_| Box::new(Envelope { values: Rows::default(), has_had_cursor: stored.is_some() })),
             pages: MorePages::of(spec),
-            monitors: Monitors::new(&rows),
+            monitors: Monitors::new(spec, &rows, stored.as_ref()),
             rows,
             repeats,
             positions,
@@ -215,6 +215,7 @@ impl Records {
     pub(super) fn unreadable(&mut self, mut rejected: Rejected, batch: &mut Batch) -> Decoded {
         self.rows.annotate(std::slice::from_mut(&mut rejected));
         self.observer.message(&rejected.raw, false, false);
+        self.monitors.note_unread(&self.rows, 1);
         debug_assert_codec_error(&rejected.error);
         batch.rejected.push(rejected);
         Decoded::REJECTED
@@ -243,6 +244,7 @@ impl Records {
             Ok((cursor, message)) => (message, cursor),
             Err(error) => {
                 reading.is_too_heavy = around.weight() > limit;
+                self.monitors.note_unread(&self.rows, 1);
                 return reading.reject(Rejected::new(error, text.as_bytes()));
             }
         };
@@ -270,6 +272,7 @@ impl Records {
                     if record.len() <= self.max_record as usize {
                         self.record(record, Some(&*around).filter(|_| is_wanted), is_wanted, reading);
                     } else {
+                        self.monitors.note_unnumbered(1);
                         reading.reject(Rejected::too_long(record.as_bytes(), record.len() as u64, "max_line"));
                     }
                     !reading.is_too_heavy
@@ -304,6 +307,11 @@ impl Records {
             mark.take_if(|mark| self.positions.as_mut().is_some_and(|seen| seen.strays.is_stray(mark, is_kept)));
         if let (Some(opening), Some(mark)) = (&mut self.opening, &mark) {
             opening.note(mark);
+        }
+        match (&mark, &content) {
+            (Some(mark), _) => self.monitors.note_position(mark, is_kept),
+            (None, Content::Invalid(_)) => self.monitors.note_unnumbered(1),
+            (None, _) => (),
         }
         if !is_kept {
             self.repeats.iter_mut().zip(&mark).for_each(|(repeats, mark)| repeats.pass(mark));

@@ -10,10 +10,7 @@
 
 use std::cmp::Ordering;
 
-use tenure_core::flow::{
-    guarantees::sends_position,
-    spec::{PositionOrder, Spec},
-};
+use tenure_core::flow::{guarantees::sends_position, spec::Spec};
 
 use super::{
     Mark,
@@ -142,7 +139,7 @@ impl Repeats {
     /// Creates the duplicate-detection state for a flow. `stored` is the position in the flow's sink. Returns `None`
     /// unless the flow document declares `order: increasing`.
     pub(super) fn above(spec: &Spec, stored: Option<Position>) -> Option<Box<Repeats>> {
-        spec.codec.position().filter(|position| position.order() == PositionOrder::Increasing)?;
+        spec.codec.position().filter(|position| position.increases())?;
         Some(Box::new(Repeats {
             history: History::above(stored.clone()),
             kept: Highest::at(stored),

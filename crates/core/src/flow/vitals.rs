@@ -2,12 +2,14 @@
 
 mod columns;
 mod findings;
+mod numbers;
 
 use std::time::Duration;
 
 pub use self::{
     columns::ColumnFill,
     findings::{DataFindings, DataMonitor},
+    numbers::{NumberSequence, SkippedNumbers},
 };
 use super::{
     Reason,

@@ -174,7 +174,7 @@ impl<'t> Reader<'t> {
         match (wrong, entries.iter().find(|(key, _)| key.name == "order")) {
             (Some((key, value)), _) => ReadError::new(format!("expected a string for `{}`", key.name)).at(value.spot),
             (None, Some((_, order))) if entries.iter().any(|(key, _)| key.name == "at") => {
-                ReadError::new("expected opaque or increasing").at(order.spot)
+                ReadError::new("expected opaque, increasing or consecutive").at(order.spot)
             }
             (None, _) => ReadError::new("the key `at` is missing"),
         }

@@ -89,7 +89,10 @@ fn every_mistake_has_its_place_and_its_remedy() {
             ("position: /seq", "position: { at: /seq, odrer: increasing }"),
             "f.yaml:6:42: unknown key `odrer`; did you mean `order`? Valid names: at, order, session",
         ),
-        (("position: /seq", "position: { at: /seq, order: rising }"), "f.yaml:6:49: expected opaque or increasing"),
+        (
+            ("position: /seq", "position: { at: /seq, order: rising }"),
+            "f.yaml:6:49: expected opaque, increasing or consecutive",
+        ),
         (
             ("seq: /seq, price", "seq: { at: /seq, typ: bigint }, price"),
             "f.yaml:8:80: unknown key `typ`; did you mean `type`? Valid names: at, type, param, date_order, epoch, format, time_at, meta, header, level, base64, decimal, thousands",

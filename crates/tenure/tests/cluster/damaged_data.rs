@@ -13,7 +13,7 @@ use std::{
 use serde_json::{Value, json};
 use tenure_testbed::upstream::{Upstream, UpstreamClient};
 
-use crate::support::node::{Node, flow, increasing};
+use crate::support::node::{Node, flow, increasing, records};
 
 /// Sends 50 records a second, numbered from `first`, until the node closes the connection.
 fn stream(client: UpstreamClient, first: u64, record: impl Fn(u64) -> String) {
@@ -90,4 +90,28 @@ async fn a_csv_field_that_is_renamed_after_a_reconnect_is_reported() {
     document["codec"] = json!({ "csv": { "header": true, "position": "/seq" } });
     let node = Node::running(&document).await;
     assert_eq!(warns(&node, "column_empty").await, PRICE_IS_EMPTY);
+}
+
+#[tokio::test]
+async fn skipped_numbers_are_reported_and_each_is_in_the_history_once() {
+    let upstream = Upstream::start(|mut client| {
+        if client.position() == 0 {
+            // 4 is filtered, 5 is rejected, 6 is late and repeated, and 11 to 23 are skipped.
+            client.send(records(1..=3)).send("{\"seq\":4,\"test\":true}\n{\"seq\":5,}\n");
+            client.send(records([7, 6, 6, 8, 9, 10, 24, 25]));
+        } else {
+            // 26 to 29 are lost during the reconnect, and 32 is skipped before the feed goes quiet.
+            client.send(records([25, 30, 31, 33])).wait();
+        }
+    });
+    let codec = json!({ "position": { "at": "/seq", "order": "consecutive" }, "where": { "/test": null } });
+    let node = Node::running(&flow(upstream.tcp(), codec, json!({ "seq": "/seq" }))).await;
+    let detail = "the feed skipped 14 numbers in 2 places, most recently 32";
+    node.until("both skips are reported", async || data_problem(&node, "numbers_skipped").await == Some(json!(detail)))
+        .await;
+    let losses = || node.select("reason || ' ' || missing", "tenure_gaps WHERE missing > 0 ORDER BY missing");
+    node.until("the ledger has three losses", async || losses().len() >= 3).await;
+    assert_eq!(losses(), ["numbers_skipped 1", "source_closed 4", "numbers_skipped 13"]);
+    let (code, history) = node.cli("flow history f");
+    assert!(code == 0 && history.contains("10 -> 24"), "{history}");
 }

@@ -11,6 +11,8 @@ pub const SAMPLED_POSITIONS: usize = 3;
 pub struct ResumeEvidence {
     /// Whether the flow sends its position to the upstream.
     pub sends_position: bool,
+    /// Whether the flow's document declares that the feed numbers its records consecutively.
+    pub is_declared_consecutive: bool,
     /// The position that the flow resumed from. After a seek, it differs from the position before the gap.
     pub resumed_from: Option<String>,
     /// Whether the upstream sent the record at `resumed_from` again.
@@ -44,6 +46,7 @@ impl ResumeEvidence {
             ..=0 if is_rewound => (GapRecords::Replayed, None),
             // The feed may have restarted its numbering.
             ..=0 => (GapRecords::Unknown, None),
+            _ if self.is_declared_consecutive => (GapRecords::Missing, u64::try_from(jump - 1).ok()),
             _ if !is_consecutive => (by_request, None),
             _ if self.positions.len() < SAMPLED_POSITIONS => (GapRecords::Unknown, None),
             _ => (GapRecords::Missing, u64::try_from(jump - 1).ok()),

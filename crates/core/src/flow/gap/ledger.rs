@@ -20,6 +20,9 @@ pub const STALL_THRESHOLD: Duration = Duration::from_secs(3);
 const STALL_MERGE_WINDOW: Duration = Duration::from_secs(1);
 /// Losses of the same kind that are less than this far apart are recorded as one gap.
 const LOSS_MERGE_WINDOW: Duration = Duration::from_secs(60);
+/// Skipped numbers that are less than this far apart are recorded as one gap. A feed may skip numbers for months, which
+/// must not push the flow's other gaps out of the ledger.
+const SKIP_MERGE_WINDOW: Duration = Duration::from_secs(3_600);
 /// How far a node's wall clock may be ahead of the sink's before its times are ignored.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
@@ -90,6 +93,15 @@ pub enum GapEvent {
         /// The messages that are missing.
         loss: BrokerLoss,
     },
+    /// The flow has committed a position beyond numbers that its feed has skipped.
+    Skipped {
+        /// The sequence number of the last batch.
+        seq: u64,
+        /// When the latest record arrived.
+        at: Moment,
+        /// The numbers that are missing.
+        loss: BrokerLoss,
+    },
     /// The flow's writer has reached an event in the backlog.
     Backlog {
         /// The sequence number of the last batch.
@@ -141,6 +153,9 @@ pub fn record(gaps: &mut Vec<Gap>, flow: &FlowId, token: Token, event: &GapEvent
             ledger.silence(*seq, (*from, *to), *has_recovered, position)
         }
         GapEvent::Lost { seq, at, loss } => ledger.lose(*seq, *at, loss),
+        GapEvent::Skipped { seq, at, loss } => {
+            ledger.add_instant(*seq, *at, (Code::NumbersSkipped.as_str(), GapRecords::Missing), loss)
+        }
         GapEvent::Backlog { seq, at, age, event } => ledger.note_backlog(*seq, *at, *age, event),
     }
 }
@@ -251,14 +266,18 @@ impl FlowGaps<'_> {
     }
 
     fn resume(&mut self, opened: Moment, committed: Option<Moment>, evidence: &ResumeEvidence) {
-        let Some(gap) = self.gaps.last_mut().filter(|gap| gap.reason != reasons::SINK_STALLED) else { return };
+        let is_within_a_run =
+            |gap: &Gap| [reasons::SINK_STALLED, Code::NumbersSkipped.as_str()].contains(&gap.reason.as_str());
+        let Some(gap) = self.gaps.last_mut().filter(|gap| !is_within_a_run(gap)) else { return };
         let first = evidence.positions.first();
+        // A late record can lower the first of a feed's consecutive numbers.
+        let may_correct = evidence.is_declared_consecutive && gap.position_before == evidence.resumed_from;
         if gap.ended_at.is_none() {
             // A silent feed accepts connections, so only a record shows that it has recovered.
             let end = if gap.reason == Code::Quiet.as_str() { committed } else { Some(opened) };
             let Some(end) = end else { return };
             gap.ended_at = Some(self.clock.at(end).max(gap.started_at));
-        } else if gap.position_after.is_some() && gap.position_after.as_ref() != first {
+        } else if gap.position_after.is_some() && gap.position_after.as_ref() != first && !may_correct {
             return;
         }
         if evidence.follows_backlog {
@@ -330,15 +349,21 @@ impl FlowGaps<'_> {
         if let Some(open) = self.open_gap() {
             (open.ended_at, open.records) = (Some(time.max(open.started_at)), Some(GapRecords::Unknown));
         }
+        let is_skip = reason == Code::NumbersSkipped.as_str();
+        let window = if is_skip { SKIP_MERGE_WINDOW } else { LOSS_MERGE_WINDOW };
         let is_recent_loss = |gap: &&mut Gap| {
             gap.reason == reason
                 && reason != Code::SourceClosed.as_str()
                 && gap.key.token == token
-                && gap.started_at >= time - LOSS_MERGE_WINDOW.as_millis() as i64
+                && gap.started_at >= time - window.as_millis() as i64
         };
         if let Some(gap) = self.gaps.last_mut().filter(is_recent_loss) {
             gap.missing = gap.missing.zip(loss.count).map(|(earlier, count)| earlier.saturating_add(count));
             (gap.last_error, gap.position_after) = (Some(loss.detail.clone()), loss.position_after.clone());
+            if is_skip {
+                // The records between the skipped ranges are stored.
+                (gap.position_before, gap.position_after) = (None, None);
+            }
             return;
         }
         let gap = self.next_gap(seq, &Interruption { reason, ..Interruption::failure(&loss.reason(), Some(at)) }, time);
@@ -401,5 +426,62 @@ fn extend(open: &mut Gap, interruption: &Interruption) {
             open.last_error = Some(interruption.detail.clone());
         }
         _ => (),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn apply(gaps: &mut Vec<Gap>, event: GapEvent) {
+        let clock = SinkClock { node: Moment(0), sink: 0 };
+        record(gaps, &FlowId::new("f").unwrap(), Token::first(1, 1), &event, clock);
+    }
+
+    /// Claims a fence row that holds the position 10.
+    fn claim(gaps: &mut Vec<Gap>, kind: GapKind, reason: &'static str, since: u64) {
+        let before = FenceBefore { token: Token::first(1, 1), seq: 1, at: 0, position: Some("10".to_owned()) };
+        let interruptions = vec![Interruption::new(kind, reason, reason, Some(Moment(since)))];
+        apply(gaps, GapEvent::Claimed { before: Some(before), interruptions });
+    }
+
+    fn resume(gaps: &mut Vec<Gap>, from: &str, positions: &[&str]) {
+        let evidence = ResumeEvidence {
+            is_declared_consecutive: true,
+            resumed_from: Some(from.to_owned()),
+            positions: positions.iter().map(|it| it.to_string()).collect(),
+            ..ResumeEvidence::default()
+        };
+        apply(gaps, GapEvent::Resumed { opened: Moment(9_000), committed: Some(Moment(9_000)), evidence });
+    }
+
+    fn skip(gaps: &mut Vec<Gap>, at: u64) {
+        let (position_before, position_after) = (Some("20".to_owned()), Some("23".to_owned()));
+        let loss = BrokerLoss { detail: String::new(), count: Some(2), position_before, position_after };
+        apply(gaps, GapEvent::Skipped { seq: 2, at: Moment(at), loss });
+    }
+
+    fn missing(gaps: &[Gap]) -> Vec<(&str, Option<u64>)> {
+        gaps.iter().map(|gap| (gap.reason.as_str(), gap.missing)).collect()
+    }
+
+    #[test]
+    fn a_feed_that_skips_constantly_gets_one_row_an_hour() {
+        let mut gaps = Vec::new();
+        (0..=361).for_each(|period| skip(&mut gaps, period * 10_000));
+        assert_eq!(missing(&gaps), [("numbers_skipped", Some(722)), ("numbers_skipped", Some(2))]);
+        assert_eq!((gaps[0].position_after.as_deref(), gaps[1].position_after.as_deref()), (None, Some("23")));
+    }
+
+    #[test]
+    fn a_late_number_corrects_the_count_of_a_reconnect_but_not_of_a_later_skip() {
+        let mut gaps = Vec::new();
+        claim(&mut gaps, GapKind::Failure, "source_closed", 1_000);
+        resume(&mut gaps, "10", &["20"]);
+        resume(&mut gaps, "10", &["19", "20"]);
+        skip(&mut gaps, 20_000);
+        skip(&mut gaps, 30_000);
+        resume(&mut gaps, "10", &["19", "20", "23"]);
+        assert_eq!(missing(&gaps), [("source_closed", Some(8)), ("numbers_skipped", Some(4))]);
     }
 }

@@ -1,8 +1,8 @@
 //! Collects what is wrong with the data of a flow that is storing rows, and describes it.
 
-use super::ColumnFill;
+use super::{ColumnFill, SkippedNumbers};
 use crate::{
-    flow::{Document, Reason, reason::Code},
+    flow::{Document, Reason, broker::LOSS_WARNING_PERIOD, reason::Code},
     moment::Moment,
 };
 
@@ -15,6 +15,8 @@ const MAX_LISTED_COLUMNS: usize = 10;
 pub struct DataMonitor {
     /// Receives every row.
     pub columns: ColumnFill,
+    /// The recently skipped numbers, and the time until which they are reported.
+    skipped: Option<Box<(SkippedNumbers, Moment)>>,
 }
 
 /// The state of a [`DataMonitor`], from which the reasons at any later time can be derived.
@@ -22,17 +24,32 @@ pub struct DataMonitor {
 pub struct DataFindings {
     emptied: Vec<(usize, Moment)>,
     never_filled: Option<usize>,
+    skipped: Option<(SkippedNumbers, Moment)>,
+    has_other_positions: bool,
 }
 
 impl DataMonitor {
     /// Creates a monitor that has seen no records.
     pub fn new(columns: ColumnFill) -> DataMonitor {
-        DataMonitor { columns }
+        DataMonitor { columns, ..DataMonitor::default() }
     }
 
-    /// Returns `None` if there is nothing to report until further records arrive.
-    pub fn findings(&self) -> Option<DataFindings> {
-        let findings = DataFindings { emptied: self.columns.emptied(), never_filled: self.columns.never_filled() };
+    /// Adds skipped numbers to the current warning, or starts a new one.
+    pub fn note_skipped(&mut self, now: Moment, skipped: SkippedNumbers) {
+        let earlier = self.skipped.take().filter(|earlier| now < earlier.1);
+        let all = earlier.map_or(skipped, |earlier| earlier.0.and(skipped));
+        self.skipped = Some(Box::new((all, now.after(LOSS_WARNING_PERIOD))));
+    }
+
+    /// Returns `None` if there is nothing to report until further records arrive. `has_other_positions` is true if the
+    /// flow declares consecutive numbers, but its positions are not integers.
+    pub fn findings(&self, has_other_positions: bool) -> Option<DataFindings> {
+        let findings = DataFindings {
+            emptied: self.columns.emptied(),
+            never_filled: self.columns.never_filled(),
+            skipped: self.skipped.as_deref().copied(),
+            has_other_positions,
+        };
         (findings != DataFindings::default()).then_some(findings)
     }
 }
@@ -40,13 +57,24 @@ impl DataMonitor {
 impl DataFindings {
     /// Returns the value of [`Vitals::data_problems`](super::Vitals::data_problems).
     pub fn problems(&self, now: Moment, document: &Document) -> Vec<Reason> {
-        self.column_empty(now, document).into_iter().collect()
+        let skipped = self.skipped.filter(|(_, until)| now < *until);
+        let skipped = skipped.map(|(skipped, _)| Reason::new(Code::NumbersSkipped, skipped.to_string()));
+        [self.column_empty(now, document), skipped].into_iter().flatten().collect()
     }
 
     /// Returns the value of [`Vitals::data_notice`](super::Vitals::data_notice).
     pub fn notice(&self, document: &Document) -> Option<String> {
         let column = self.never_filled.and_then(|at| column_name(document, at));
-        column.map(|column| format!("column {column} was empty in every record so far; check its JSON pointer"))
+        let column =
+            column.map(|column| format!("column {column} was empty in every record so far; check its JSON pointer"));
+        let position = document.codec.position().filter(|_| self.has_other_positions).map(|position| {
+            format!(
+                "the positions at {:?} are not integers, so skipped numbers cannot be detected; correct the pointer, \
+                 or use `order: increasing`",
+                position.pointer()
+            )
+        });
+        [column, position].into_iter().flatten().reduce(|first, next| format!("{first}; also, {next}"))
     }
 
     fn column_empty(&self, now: Moment, document: &Document) -> Option<Reason> {
@@ -99,6 +127,22 @@ mod tests {
               upstream has renamed or removed its field"]
         );
         assert!(problems(&findings, 20)[0].starts_with("column_empty: columns price, size were always filled"));
+    }
+
+    #[test]
+    fn skipped_numbers_add_up_until_the_warning_has_expired() {
+        let mut monitor = DataMonitor::default();
+        monitor.note_skipped(Moment(0), SkippedNumbers::range(3, 4));
+        monitor.note_skipped(Moment(1_000), SkippedNumbers::range(7, 7));
+        let findings = monitor.findings(false).unwrap();
+        assert_eq!(
+            problems(&findings, 600_999),
+            ["numbers_skipped: the feed skipped 3 numbers in 2 places, most recently 7"]
+        );
+        assert!(problems(&findings, 601_000).is_empty());
+        monitor.note_skipped(Moment(601_000), SkippedNumbers::range(9, 9));
+        let findings = monitor.findings(false).unwrap();
+        assert_eq!(problems(&findings, 601_000), ["numbers_skipped: the feed skipped the number 9"]);
     }
 
     #[test]

@@ -10,6 +10,7 @@ use tenure_core::{
         broker::BrokerLoss,
         gap::{BacklogEvent, GapEvent, ResumeEvidence, SAMPLED_POSITIONS},
         guarantees::sends_position,
+        spec::Sink,
     },
     flow_status::health::RECOVERY_PERIOD,
     moment::Moment,
@@ -33,6 +34,14 @@ pub(in crate::pipeline) struct Recovery {
 impl Writer {
     /// Starts to watch for the end of the gap, after the source was opened.
     pub(in crate::pipeline) fn begin_recovery(&mut self, has_stayed_connected: bool, parts: &Parts) {
+        // The ledger does not compare the positions around such a gap. A seek discards the monitor, and may cause a jump.
+        let is_unchecked = has_stayed_connected || matches!(parts.spec.sink, Sink::Http(_));
+        if is_unchecked
+            && self.intake.decoder.monitor().columns.has_rows()
+            && let Some(numbers) = self.intake.decoder.numbers()
+        {
+            numbers.count_first_jump();
+        }
         if parts.sink.ledger().is_none() {
             return;
         }
@@ -40,6 +49,7 @@ impl Writer {
         self.intake.decoder.collect_evidence(Some(ResumeEvidence {
             sends_position,
             resumed_from,
+            is_declared_consecutive: parts.spec.codec.position().is_some_and(|position| position.is_consecutive()),
             ..Default::default()
         }));
         let timer = Some(parts.world.sleep(RECOVERY_PERIOD));
@@ -52,8 +62,9 @@ impl Writer {
         }));
     }
 
-    /// Ends the gap of a slow feed once its source has stayed open for a while.
+    /// Ends the gap of a slow feed once its source has stayed open for a while, and reports skipped numbers that are due.
     pub(in crate::pipeline) fn poll_recovery(&mut self, cx: &mut Context<'_>, reader: ReaderState, parts: &Parts) {
+        self.poll_skips(cx, parts);
         let timer = self.recovery.as_mut().and_then(|recovery| recovery.timer.as_mut());
         if timer.is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
             self.confirm_connection(reader, parts);
@@ -65,6 +76,9 @@ impl Writer {
         let works = reader.is_open || reader.is_response_complete;
         if self.recovery.as_mut().and_then(|recovery| recovery.timer.take()).is_some() && works {
             self.report_recovery(reader, parts);
+        }
+        if reader.is_response_complete {
+            self.report_due_skips(parts);
         }
     }
 
@@ -86,6 +100,9 @@ impl Writer {
 
     /// Compares the next positions, which start a new connection within a backlog, with the position `before` them.
     pub(in crate::pipeline) fn count_skipped_records(&mut self, before: Option<&str>, parts: &Parts) {
+        if let Some(numbers) = self.intake.decoder.numbers() {
+            return numbers.count_first_jump();
+        }
         let Some(before) = before.filter(|before| !before.is_empty() && parts.sink.ledger().is_some()) else { return };
         let evidence =
             ResumeEvidence { resumed_from: Some(before.to_owned()), follows_backlog: true, ..Default::default() };
@@ -105,6 +122,7 @@ impl Writer {
     pub(in crate::pipeline) fn report_backlog_event(&mut self, event: BacklogEvent, arrived: i64, parts: &Parts) {
         if let Some(records) = event.missing() {
             warn!(flow = %parts.grant.flow, records, cause = event.detail(), "records of a live feed are missing");
+            self.intake.decoder.note_lost_frames(records);
         }
         // Further evidence about the earlier gap would be applied to the event's own row.
         self.confirm_connection(ReaderState { is_open: true, ..ReaderState::default() }, parts);
@@ -112,7 +130,8 @@ impl Writer {
         self.intake.decoder.collect_evidence(None);
         if let Some(ledger) = parts.sink.ledger() {
             let age = Duration::from_micros(parts.world.unix_micros().saturating_sub(arrived).max(0) as u64);
-            ledger.record(&parts.grant, GapEvent::Backlog { seq: self.seq, at: parts.world.now(), age, event });
+            let event = GapEvent::Backlog { seq: self.seq, at: parts.world.now(), age, event };
+            ledger.record_loss(&parts.grant, event, &parts.gauge);
         }
     }
 
@@ -122,7 +141,7 @@ impl Writer {
         warn!(flow = %parts.grant.flow, %reason, "messages were lost at the broker; the flow continues");
         parts.gauge.set_loss(now, reason);
         if let Some(ledger) = parts.sink.ledger() {
-            ledger.record(&parts.grant, GapEvent::Lost { seq: self.seq, at: now, loss });
+            ledger.record_loss(&parts.grant, GapEvent::Lost { seq: self.seq, at: now, loss }, &parts.gauge);
         }
     }
 
@@ -166,7 +185,7 @@ impl Writer {
         let evidence = self.intake.decoder.evidence().filter(|_| !reader.has_losses).cloned().unwrap_or_default();
         let evidence = ResumeEvidence { has_stayed_connected: recovery.has_stayed_connected, ..evidence };
         let resumed = GapEvent::Resumed { opened: recovery.opened, committed: recovery.first_commit, evidence };
-        ledger.record(&parts.grant, resumed);
+        ledger.record_loss(&parts.grant, resumed, &parts.gauge);
     }
 }
 

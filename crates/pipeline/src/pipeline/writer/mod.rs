@@ -8,6 +8,7 @@ mod gaps;
 mod intake;
 mod linger;
 mod replay;
+mod skips;
 
 use std::{
     sync::atomic::Ordering,
@@ -27,7 +28,7 @@ use tenure_core::{
 
 pub(super) use self::intake::Intake;
 pub use self::intake::{BATCH_BYTES, BATCH_RECORDS, MAX_WINDOW_FACTOR, MIN_WINDOW_RECORDS};
-use self::{gaps::Recovery, intake::SLOW_WRITE_THRESHOLD, linger::Schedule, replay::RejectedReplay};
+use self::{gaps::Recovery, intake::SLOW_WRITE_THRESHOLD, linger::Schedule, replay::RejectedReplay, skips::SkipTimer};
 use super::Parts;
 use crate::sink::{Claimed, Written, driver::lease_unconfirmed};
 
@@ -69,6 +70,7 @@ pub(super) struct Writer {
     recovery: Option<Box<Recovery>>,
     /// The replay of rejected records that a user has requested, until it has finished.
     replay: Option<Box<RejectedReplay>>,
+    skip_timer: Option<Box<SkipTimer>>,
 }
 
 struct WriteInFlight {
@@ -104,11 +106,13 @@ impl Writer {
             started,
             recovery: None,
             replay: None,
+            skip_timer: None,
         }
     }
 
     /// Starts to decode entries that follow the position `before`, instead of the entries decoded so far.
     pub(super) fn replace_decoder(&mut self, before: Option<Position>, parts: &Parts) {
+        self.report_remaining_skips(parts);
         let mut decoder = FrameDecoder::new(&parts.spec, before);
         std::mem::swap(decoder.monitor(), self.intake.decoder.monitor());
         self.intake.decoder = decoder;
@@ -234,6 +238,10 @@ impl Writer {
             if is_stalled {
                 self.report_stall(now, position, parts);
             }
+        }
+        if let Some(numbers) = self.intake.decoder.numbers().filter(|_| has_progressed) {
+            numbers.commit();
+            self.report_due_skips(parts);
         }
     }
 

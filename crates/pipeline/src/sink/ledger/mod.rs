@@ -17,7 +17,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tenure_core::{
     flow::{
         Reason,
-        gap::{self, FenceBefore, Gap, GapEvent, SinkClock, SinkTime},
+        gap::{self, FenceBefore, Gap, GapEvent, GapRecords, SinkClock, SinkTime},
         reason::Code,
     },
     grant::Grant,
@@ -93,8 +93,8 @@ struct EventQueue {
 }
 
 enum LedgerJob {
-    /// Records an event that was queued at the given time.
-    Record(Token, GapEvent, Moment),
+    /// Records an event that was queued at the given time. The gauge is notified if records are missing.
+    Record(Token, GapEvent, Moment, Weak<Gauge>),
     Recall(Weak<RecallSlot>),
 }
 
@@ -119,7 +119,12 @@ impl Ledger {
 
     /// Records an event of the flow that runs under `grant`.
     pub fn record(&self, grant: &Grant, event: GapEvent) {
-        self.push(grant.flow.clone(), LedgerJob::Record(grant.token, event, self.0.world.now()));
+        self.push(grant.flow.clone(), LedgerJob::Record(grant.token, event, self.0.world.now(), Weak::new()));
+    }
+
+    /// Like [`Ledger::record`], for an event that may show a loss. See [`Gauge::losses_recorded`].
+    pub(crate) fn record_loss(&self, grant: &Grant, event: GapEvent, gauge: &Arc<Gauge>) {
+        self.push(grant.flow.clone(), LedgerJob::Record(grant.token, event, self.0.world.now(), Arc::downgrade(gauge)));
     }
 
     /// Copies what the ledger knows about the flow's earlier runs to `gauge`, once the queued events are written.
@@ -180,6 +185,7 @@ impl Ledger {
                 }
                 world.sleep(RETRY_DELAY).await;
             }
+            notify_of_losses(&jobs, &attempted);
             world.sleep(ROUND_INTERVAL).await;
         }
     }
@@ -246,8 +252,8 @@ impl Ledger {
             let gaps = all.entry(flow).or_insert_with(|| known.cloned().collect());
             match job {
                 LedgerJob::Record(..) if remainder.is_some() => (),
-                LedgerJob::Record(_, GapEvent::Claimed { .. }, at) if has_resumed_since(gaps, *at, clock) => (),
-                LedgerJob::Record(token, event, _) => gap::record(gaps, flow, *token, event, clock),
+                LedgerJob::Record(_, GapEvent::Claimed { .. }, at, _) if has_resumed_since(gaps, *at, clock) => (),
+                LedgerJob::Record(token, event, ..) => gap::record(gaps, flow, *token, event, clock),
                 LedgerJob::Recall(slot) => {
                     if let Some((slot, gap)) = slot.upgrade().zip(gaps.last()) {
                         slot.get_or_init(|| Recalled::of(gap, clock));
@@ -288,6 +294,19 @@ impl AttemptedWrite {
             None => true,
         };
         is_stored.then(|| &self.gaps[index + 1..])
+    }
+}
+
+/// Notifies the gauges of the flows for which a round has stored missing records.
+fn notify_of_losses(jobs: &[(FlowId, LedgerJob)], written: &BTreeMap<FlowId, AttemptedWrite>) {
+    let has_loss = |write: &AttemptedWrite| write.gaps.iter().any(|gap| gap.records == Some(GapRecords::Missing));
+    for (flow, job) in jobs {
+        if let LedgerJob::Record(.., gauge) = job
+            && written.get(flow).is_some_and(has_loss)
+            && let Some(gauge) = gauge.upgrade()
+        {
+            gauge.note_recorded_loss();
+        }
     }
 }
 

@@ -16,6 +16,7 @@ struct FailingTable {
     failures: Arc<Mutex<VecDeque<usize>>>,
     /// Changes the latest gap after a failed write, as the database or another node would.
     after_failure: Option<fn(&mut Gap)>,
+    gauge: Arc<Gauge>,
 }
 
 impl GapTable for FailingTable {
@@ -40,7 +41,8 @@ impl FailingTable {
         *self.failures.lock() = failures.iter().copied().collect();
         let ledger = Ledger::new(Box::new(self.clone()), Arc::new(StoppedClock));
         for event in events {
-            ledger.push(FlowId::new("f").unwrap(), LedgerJob::Record(Token::first(1, 1), event.clone(), Moment(8_800)));
+            let job = LedgerJob::Record(Token::first(1, 1), event.clone(), Moment(8_800), Arc::downgrade(&self.gauge));
+            ledger.push(FlowId::new("f").unwrap(), job);
         }
         ledger.drain().now_or_never().unwrap();
         self.gaps.lock().values().map(|gap| (gap.reason.clone(), gap.missing)).collect()
@@ -93,6 +95,17 @@ fn a_further_loss_is_counted_once_whether_or_not_the_failed_write_was_stored() {
         let table = FailingTable::default();
         table.record(&[lost(5)], &[]);
         assert_eq!(table.record(&[lost(7)], &failures), [("gap".into(), Some(12))], "{failures:?}");
+    }
+}
+
+#[test]
+fn the_gauge_is_notified_once_missing_records_are_stored() {
+    for failures in [[0, 0], [1, 0]] {
+        let table = FailingTable::default();
+        table.record(&[lasting_silence()], &[]);
+        assert_eq!(table.gauge.losses_recorded(), 0);
+        table.record(&[lost(5)], &failures);
+        assert_eq!(table.gauge.losses_recorded(), 1, "{failures:?}");
     }
 }
 

@@ -22,8 +22,8 @@ pub struct OrderedPosition {
     /// A JSON pointer (RFC 6901) to the position within each record, for example `/seq`.
     pub at: String,
     /// How positions compare. With `increasing`, records that the feed sends again are dropped and counted as repeats.
-    /// If you point such a flow at another feed, whose positions may be lower, run `tenure flow restart ID
-    /// --from-start`. Default: `opaque`.
+    /// `consecutive` also reports skipped numbers. If you point such a flow at another feed, whose positions may be
+    /// lower, run `tenure flow restart ID --from-start`. Default: `opaque`.
     #[serde(default)]
     pub order: PositionOrder,
     /// For feeds that restart their numbering each day or on each start: a JSON pointer to the field that identifies
@@ -45,6 +45,9 @@ pub enum PositionOrder {
     /// by value, also inside strings (`9-a` is before `10-a`), ISO 8601 times chronologically, and other strings byte
     /// by byte. Records within one message may be in any order.
     Increasing,
+    /// Like `increasing`, for a feed that numbers its records with consecutive integers. If the feed skips numbers, the
+    /// flow reports the reason `numbers_skipped`, and its history shows how many records are missing.
+    Consecutive,
 }
 
 impl Position {
@@ -75,6 +78,16 @@ impl Position {
             Position::At(_) => PositionOrder::Opaque,
             Position::Ordered(p) => p.order,
         }
+    }
+
+    /// True if positions increase from message to message, which consecutive numbers do too.
+    pub fn increases(&self) -> bool {
+        self.order() != PositionOrder::Opaque
+    }
+
+    /// True if the positions are consecutive integers.
+    pub fn is_consecutive(&self) -> bool {
+        self.order() == PositionOrder::Consecutive
     }
 }
 

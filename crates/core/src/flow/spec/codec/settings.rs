@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Codec, Position, PositionOrder, RecordFraming, envelope_pointer};
+use super::{Codec, Position, RecordFraming, envelope_pointer};
 use crate::flow::spec::{
     DEFAULT_MAX_LINE_BYTES, DEFAULT_MAX_MESSAGE_BYTES, Document, MAX_WHERE_CONDITIONS, ProblemList, Values,
     check::check_pointer,
@@ -142,7 +142,7 @@ impl Codec {
     fn check_position(&self, path: &str, position: &Position, problems: &mut ProblemList) {
         if position.is_cursor() {
             self.check_place(path, position.pointer(), problems);
-            if position.order() == PositionOrder::Increasing || position.session().is_some() {
+            if position.increases() || position.session().is_some() {
                 let why = "a cursor belongs to a page rather than to a record, so it cannot identify repeated records";
                 problems.add(path, format!("{why}; remove `order` and `session`"));
             }
