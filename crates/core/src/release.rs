@@ -31,6 +31,7 @@ const ADDED: Additions = &[
     ("params.*.text", Release(0, 2, 0)),
     ("params.*.value", Release(0, 2, 0)),
     ("source.finite", Release(0, 2, 0)),
+    ("supervision.lag", Release(0, 4, 0)),
     ("supervision.reconnect", Release(0, 2, 0)),
 ];
 
@@ -226,6 +227,13 @@ mod tests {
             flow.codec = serde_json::from_value(json!({ kind: settings })).unwrap();
             assert!(refused(&flow, &["0.3.0"]).is_some() && refused(&flow, &["0.4.0"]).is_none(), "{kind}");
         }
+    }
+
+    #[test]
+    fn a_lag_limit_waits_for_release_0_4_0() {
+        let mut flow = sqlite(json!({}));
+        flow.supervision = serde_json::from_value(json!({ "lag": { "at": "/ts", "max": "1m" } })).unwrap();
+        assert!(refused(&flow, &["0.3.0"]).is_some() && refused(&flow, &["0.4.0"]).is_none());
     }
 
     #[test]

@@ -21,6 +21,13 @@ pub(super) fn convert(text: &str, unit: EpochUnit) -> Result<IsoTime, String> {
     })
 }
 
+/// Reads a number since 1970 in the unit that gives a plausible time, and returns it in milliseconds.
+pub(super) fn plausible_millis(text: &str) -> Option<i64> {
+    let number = Decimal::parse(text)?;
+    let mut times = EpochUnit::ALL.into_iter().filter_map(|unit| number.micros(unit));
+    times.find(|micros| PLAUSIBLE_MICROS.contains(micros)).map(|micros| micros / 1_000)
+}
+
 /// A number as it was written.
 struct Decimal<'t> {
     is_negative: bool,

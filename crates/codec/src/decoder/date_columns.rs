@@ -19,7 +19,7 @@ use crate::{
 const NOT_A_TIME: &str = "cannot be read as a time";
 
 /// The index and conversion of each column whose values are rewritten.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct DateColumns {
     columns: Box<[(usize, Conversion)]>,
     /// The `time_at` pointers. Their values are read into extra cells, which follow the cells of the table's columns.
@@ -139,7 +139,7 @@ impl TimeColumn {
 }
 
 /// Returns a cell's value without the whitespace around it, or `None` for NULL.
-fn text_of(cell: Cell<'_>) -> Option<&str> {
+pub(super) fn text_of(cell: Cell<'_>) -> Option<&str> {
     match cell {
         Cell::Null | Cell::Json("null") => None,
         Cell::Bool(value) => Some(if value { "true" } else { "false" }),

@@ -39,6 +39,7 @@ mod plan;
 mod position;
 #[cfg(test)]
 mod properties;
+mod record_times;
 mod records;
 mod repeats;
 mod replay;

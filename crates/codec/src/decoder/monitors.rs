@@ -2,10 +2,10 @@
 
 use tenure_core::flow::{
     Spec,
-    vitals::{ColumnFill, DataFindings, DataMonitor, NumberSequence},
+    vitals::{BatchTimes, ColumnFill, DataFindings, DataMonitor, NumberSequence},
 };
 
-use super::{FrameDecoder, Mark, numbering::Numbering, row::RowReader};
+use super::{FrameDecoder, Mark, numbering::Numbering, record_times::RecordTimes, row::RowReader};
 use crate::record::{Position, Rows};
 
 /// The detectors of one flow.
@@ -13,12 +13,17 @@ use crate::record::{Position, Rows};
 pub(super) struct Monitors {
     data: DataMonitor,
     numbering: Option<Box<Numbering>>,
+    times: Option<Box<RecordTimes>>,
 }
 
 impl Monitors {
     pub(super) fn new(spec: &Spec, reader: &RowReader, stored: Option<&Position>) -> Box<Monitors> {
         let mapped = reader.plan.columns.iter().flatten().flat_map(|pointer| pointer.split('/'));
-        Box::new(Monitors { data: DataMonitor::new(ColumnFill::new(mapped)), numbering: Numbering::of(spec, stored) })
+        Box::new(Monitors {
+            data: DataMonitor::new(ColumnFill::new(mapped)),
+            numbering: Numbering::of(spec, stored),
+            times: RecordTimes::of(spec),
+        })
     }
 
     /// Notes the position of a record. `is_kept` is false if the record is filtered out.
@@ -47,6 +52,16 @@ impl Monitors {
         // A column without a pointer stores a message header, for example, which may rightly be missing.
         let nulls = rows.last_nulls().zip(reader.plan.columns.iter()).map(|(is_null, at)| is_null && at.is_some());
         self.data.columns.note_row(nulls, || reader.field_names(text));
+        if let Some(times) = &mut self.times {
+            times.note_row(reader, text, rows);
+        }
+    }
+
+    /// Notes a message with several records, of which some have become rows.
+    pub(super) fn note_message(&mut self, text: &str) {
+        if let Some(times) = &mut self.times {
+            times.note_message(text);
+        }
     }
 }
 
@@ -65,6 +80,22 @@ impl FrameDecoder {
     /// Returns the numbers that the flow has received, if it declares `order: consecutive`.
     pub fn numbers(&mut self) -> Option<&mut NumberSequence> {
         Some(&mut self.records.monitors.numbering.as_mut()?.sequence)
+    }
+
+    /// Notes that all records so far are in the batch that is about to be written.
+    pub fn submit(&mut self) {
+        let monitors = &mut *self.records.monitors;
+        if let Some(numbering) = &mut monitors.numbering {
+            numbering.sequence.submit();
+        }
+        if let Some(times) = &mut monitors.times {
+            times.submitted = std::mem::take(&mut times.pending);
+        }
+    }
+
+    /// Returns the times of that batch's rows, if the flow has `supervision.lag`.
+    pub fn submitted_times(&self) -> Option<BatchTimes> {
+        Some(self.records.monitors.times.as_ref()?.submitted)
     }
 
     /// Notes that frames were lost on their way to the decoder, so that their numbers do not count as skipped.
@@ -182,8 +213,57 @@ mod tests {
         for position in [json!("2026-01-05T15:04:05Z"), json!("a7"), json!(1.5)] {
             let mut decoder = Decoder::new(&spec, None);
             read(&mut decoder, 0, &format!("{}\n", json!({ "n": position })));
-            let notice = decoder.frames.findings().unwrap().notice(&spec).unwrap();
+            let notice = decoder.frames.findings().unwrap().notice(Moment(0), &spec).unwrap();
             assert!(notice.starts_with(r#"the positions at "/n" are not integers"#), "{notice}");
+        }
+    }
+
+    /// Returns the newest time in a feed, in seconds since 1970.
+    fn newest(codec: &Value, columns: &Value, at: &str, feed: &str) -> Option<i64> {
+        let mut document = spec(codec, columns).into_document();
+        document.supervision = serde_json::from_value(json!({ "lag": { "at": at, "max": "1m" } })).unwrap();
+        let mut decoder = Decoder::new(&document.check().unwrap(), None);
+        read(&mut decoder, 0, &format!("{feed}\n"));
+        decoder.frames.submit();
+        Some(decoder.frames.submitted_times()?.newest? / 1_000)
+    }
+
+    #[test]
+    fn a_time_is_read_in_every_spelling_whether_or_not_a_column_stores_it() {
+        for (time, expected) in [
+            (json!("2026-01-05T16:04:05+01:00"), Some(1_767_625_445)),
+            (json!(1_767_625_445.5), Some(1_767_625_445)),
+            (json!("1767625445000"), Some(1_767_625_445)),
+            (json!(1_767_625_445_000_000_u64), Some(1_767_625_445)),
+            (json!(1_767_625_445_000_000_000_u64), Some(1_767_625_445)),
+            (json!(17), None),
+            (json!("soon"), None),
+            (Value::Null, None),
+        ] {
+            for columns in [json!({ "n": "/n" }), json!({ "n": "/n", "t": "/t" })] {
+                let feed = json!({ "n": 1, "t": time }).to_string();
+                assert_eq!(newest(&json!({ "ndjson": {} }), &columns, "/t", &feed), expected, "{feed} {columns}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_newest_time_of_the_stored_rows_is_found_with_every_codec_that_has_fields() {
+        let plain = json!({ "n": "/n" });
+        let formatted = json!({ "a": { "at": "/t", "format": "%d %b %Y %H:%M:%S" }, "b": "/t" });
+        let csv = json!({ "csv": { "header": true } });
+        let regex = json!({ "regex": { "pattern": r"(?<n>\d) (?<t>.*)" } });
+        let each = json!({ "ndjson": { "each": "/d" } });
+        for (codec, columns, at, feed) in [
+            (&csv, &plain, "/t", "n,t\n1,1767625445\n2,1767625000"),
+            (&csv, &plain, "/t", "n,t\n1,1767625000\nt,n\n1767625445,2"),
+            (&regex, &plain, "/t", "1 2026-01-05 15:04:05"),
+            (&regex, &formatted, "/t", "1 05 Jan 2026 15:04:05"),
+            (&each, &plain, "^/t", r#"{"t":1767625445,"d":[{"n":1}]}"#),
+            // The second record is rejected, because it has no field that a column stores.
+            (&each, &plain, "/t", r#"{"d":[{"n":1,"t":1767625445},{"t":1767629999}]}"#),
+        ] {
+            assert_eq!(newest(codec, columns, at, feed), Some(1_767_625_445), "{feed}");
         }
     }
 
@@ -193,7 +273,7 @@ mod tests {
         let spec = spec(&json!({ "ndjson": {} }), &columns);
         let mut decoder = Decoder::new(&spec, None);
         read(&mut decoder, 0, &format!("{:?}\n", [1; 99]).repeat(1_000));
-        let notice = decoder.frames.findings().unwrap().notice(&spec).unwrap();
+        let notice = decoder.frames.findings().unwrap().notice(Moment(0), &spec).unwrap();
         assert_eq!(notice, "column c99 was empty in every record so far; check its JSON pointer");
     }
 }

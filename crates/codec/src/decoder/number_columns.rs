@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// The index, name and notation of each column whose values are converted.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct NumberColumns(Box<[(usize, Box<str>, NumberNotation)]>);
 
 impl NumberColumns {

@@ -38,9 +38,21 @@ pub(super) struct Plan {
 impl Plan {
     /// Returns the plan for a flow, which is compiled only if no running flow has the same one.
     pub(super) fn of(spec: &Spec) -> Shared<Plan> {
+        Plan::shared(&spec.codec, columns(&spec.sink), DateColumns::of(&spec.sink), NumberColumns::of(&spec.sink))
+    }
+
+    /// Returns a plan for rows whose only cell is the unconverted value at `pointer`.
+    pub(super) fn of_field(codec: &Codec, pointer: &str) -> Shared<Plan> {
+        Plan::shared(codec, [Some(Box::<str>::from(pointer))].into(), DateColumns::default(), NumberColumns::default())
+    }
+
+    fn shared(
+        codec: &Codec,
+        columns: Box<[Option<Box<str>>]>,
+        dates: DateColumns,
+        numbers: NumberColumns,
+    ) -> Shared<Plan> {
         static PLANS: Mutex<Pool<String, Plan>> = Mutex::new(Pool::new());
-        let (codec, columns, dates) = (&spec.codec, columns(&spec.sink), DateColumns::of(&spec.sink));
-        let numbers = NumberColumns::of(&spec.sink);
         // The key contains all arguments of `compile`, so flows with the same key get the same result.
         let key = format!("{:?}", (codec, &columns, &dates, &numbers));
         let mut plans = PLANS.lock();

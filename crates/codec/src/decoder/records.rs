@@ -170,6 +170,9 @@ impl Records {
             Some(mut envelope) => {
                 self.elements(&mut envelope, json, limit, &mut reading);
                 self.envelope = Some(envelope);
+                if reading.decoded.rows > 0 {
+                    self.monitors.note_message(json);
+                }
             }
             None => self.record(text, None, true, &mut reading),
         }

@@ -44,6 +44,11 @@ impl RowReader {
         RowReader { plan, extras }
     }
 
+    /// Creates a reader whose rows have only the value at `pointer`.
+    pub(super) fn of_field(spec: &Spec, pointer: &str) -> RowReader {
+        RowReader { plan: Plan::of_field(&spec.codec, pointer), extras: Some(Box::default()) }
+    }
+
     /// Returns the columns that store the time of arrival or a header of the message, if there are any.
     pub(super) fn arrival(&self) -> Option<&ArrivalColumns> {
         self.extras.as_ref()?.arrival.as_deref()

@@ -2,6 +2,7 @@
 
 mod columns;
 mod findings;
+mod lag;
 mod numbers;
 
 use std::time::Duration;
@@ -9,6 +10,7 @@ use std::time::Duration;
 pub use self::{
     columns::ColumnFill,
     findings::{DataFindings, DataMonitor},
+    lag::BatchTimes,
     numbers::{NumberSequence, SkippedNumbers},
 };
 use super::{

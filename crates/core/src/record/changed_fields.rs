@@ -29,6 +29,7 @@ impl ChangedFields {
         fields.compare("codec", &old.codec, &new.codec);
         fields.compare("sink", &old.sink, &new.sink);
         fields.compare("placement.require", &old.placement.require, &new.placement.require);
+        fields.compare("supervision.lag", &old.supervision.lag, &new.supervision.lag);
         fields.compare("supervision.on_lease_loss", &old.supervision.on_lease_loss, &new.supervision.on_lease_loss);
         fields
     }

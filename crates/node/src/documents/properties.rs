@@ -183,7 +183,12 @@ fn a_supervision() -> BoxedStrategy<Supervision> {
     let span = prop_oneof![0..100_000u64, any::<u64>()].prop_map(|ms| Span(std::time::Duration::from_millis(ms)));
     let lost = select(vec![OnLeaseLoss::RideThrough, OnLeaseLoss::Stop]);
     (option::of(span.clone()), option::weighted(0.3, span), option::weighted(0.3, lost))
-        .prop_map(|(freshness, reconnect, on_lease_loss)| Supervision { freshness, reconnect, on_lease_loss })
+        .prop_map(|(freshness, reconnect, on_lease_loss)| Supervision {
+            freshness,
+            reconnect,
+            on_lease_loss,
+            lag: None,
+        })
         .boxed()
 }
 

@@ -7,7 +7,7 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     thread::sleep,
-    time::Duration,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use serde_json::{Value, json};
@@ -114,4 +114,34 @@ async fn skipped_numbers_are_reported_and_each_is_in_the_history_once() {
     assert_eq!(losses(), ["numbers_skipped 1", "source_closed 4", "numbers_skipped 13"]);
     let (code, history) = node.cli("flow history f");
     assert!(code == 0 && history.contains("10 -> 24"), "{history}");
+}
+
+#[tokio::test]
+async fn old_records_are_reported_until_the_feed_catches_up_and_a_wrong_pointer_is_named() {
+    let has_caught_up = Arc::new(AtomicBool::new(false));
+    let is_current = Arc::clone(&has_caught_up);
+    let upstream = Upstream::start(move |client| {
+        stream(client, 1, |seq| {
+            let lag = if is_current.load(Ordering::Relaxed) { 0 } else { 360 };
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("the year is after 1970").as_secs();
+            format!("{}\n", json!({ "seq": seq, "ts": now - lag }))
+        });
+    });
+    let mut document = flow(upstream.tcp(), increasing(), json!({ "seq": "/seq" }));
+    document["supervision"] = json!({ "lag": { "at": "/ts", "max": "1m" } });
+    let node = Node::running(&document).await;
+    (document["id"], document["supervision"]["lag"]["at"]) = (json!("mistyped"), json!("/time"));
+    node.apply(&document).await;
+
+    let detail = warns(&node, "lagging").await;
+    assert!(detail.as_str().is_some_and(|it| it.starts_with("the newest records were 36")), "{detail}");
+    has_caught_up.store(true, Ordering::Relaxed);
+    recovers(&node).await;
+    node.until("the wrong pointer is reported", async || {
+        let view = node.api.flow("mistyped").await.unwrap_or_default();
+        let is_named =
+            view["reason"]["detail"].as_str().is_some_and(|it| it.contains(r#"no readable time at "/time""#));
+        is_named && view["reason"]["code"] == "notice"
+    })
+    .await;
 }

@@ -9,7 +9,7 @@ pub(super) use self::{
     source::{check_interval, check_own_certificate, check_tls_files, is_host_port},
 };
 use super::{
-    Document, MAX_POINTER_PARTS, MAX_WEIGHT, MIN_FRESHNESS_THRESHOLD, Placement, Span, Spec, SpecProblem,
+    Document, MAX_POINTER_PARTS, MAX_WEIGHT, MIN_FRESHNESS_THRESHOLD, Placement, RecordForm, Span, Spec, SpecProblem,
     problems::ProblemList,
 };
 use crate::{
@@ -27,6 +27,7 @@ impl Shared<Document> {
         self.sink.check(&self, &mut problems);
         self.check_placement(&mut problems);
         self.check_freshness(&mut problems);
+        self.check_lag(&mut problems);
         let flow_guarantees = guarantees(&self);
         let on_lease_loss = match (self.supervision.on_lease_loss, flow_guarantees.fencing) {
             (Some(OnLeaseLoss::RideThrough), Fencing::LeaseOnly) => {
@@ -78,6 +79,22 @@ impl Document {
                 "{reconnect} is too short; it must be at least as long as freshness (and 1s), or 0s to never reconnect"
             );
             problems.add("supervision.reconnect", message);
+        }
+    }
+
+    fn check_lag(&self, problems: &mut ProblemList) {
+        let Some(lag) = &self.supervision.lag else { return };
+        let path = "supervision.lag.at";
+        if self.codec.capabilities().records != RecordForm::Json {
+            problems.add(path, "requires records with fields; use the codec ndjson, csv or regex");
+        } else if matches!(lag.at.as_str(), "" | "^") {
+            problems.add(path, format!("{:?} is not a field; name the field that holds the time, as in /ts", lag.at));
+        } else {
+            self.codec.check_place(path, &lag.at, problems);
+        }
+        if lag.max.0 < MIN_FRESHNESS_THRESHOLD {
+            let message = format!("{} is too short; it must be at least {}", lag.max, Span(MIN_FRESHNESS_THRESHOLD));
+            problems.add("supervision.lag.max", message);
         }
     }
 

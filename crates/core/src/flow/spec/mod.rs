@@ -151,14 +151,31 @@ pub struct Supervision {
     /// one`; otherwise `stop`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_lease_loss: Option<OnLeaseLoss>,
+    /// If the records' own times are too old when the sink stores them, the flow reports the reason `lagging`. For
+    /// example `{ at: /ts, max: 1m }`. Changing this setting restarts the flow. Default: lag is not reported.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lag: Option<Box<LagLimit>>,
+}
+
+/// The field that holds a record's own time, and how old that time may be.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct LagLimit {
+    /// A JSON pointer to the time, such as `/ts`. The value is in ISO 8601, or is a number of seconds, milliseconds,
+    /// microseconds or nanoseconds since 1970. If a column has the same pointer, its `epoch`, `format` or `date_order`
+    /// applies.
+    pub at: String,
+    /// The maximum age of a record when the sink has stored it, for example `1m`; at least `1s`.
+    pub max: Span,
 }
 
 impl Document {
     /// True if both documents result in the same pipeline, so that a change between them needs no restart.
     pub fn same_pipeline(&self, other: &Document) -> bool {
         // Destructure every field, so that a new field does not compile until it is handled here.
-        let Document { id, labels: _, params, source, codec, sink, placement: _, supervision: _ } = self;
+        let Document { id, labels: _, params, source, codec, sink, placement: _, supervision } = self;
         (id, params, source, codec, sink) == (&other.id, &other.params, &other.source, &other.codec, &other.sink)
+            && supervision.lag == other.supervision.lag
     }
 
     /// True if the flow has a position, which either its codec or its source supplies.
@@ -427,6 +444,23 @@ mod tests {
             assert_eq!(found.len(), if is_refused { 4 } else { 0 }, "{parts}");
             assert!(found.iter().all(|problem| problem.ends_with("at most 127 levels deep")));
         }
+    }
+
+    #[test]
+    fn a_lag_limit_needs_a_field_and_is_part_of_the_pipeline() {
+        let with = |codec: &str, at: &str, max: &str| {
+            document(&format!(
+                r#"{{"id": "a", "source": {{"tcp": {{"address": "h:1"}}}}, "codec": {codec}, "sink": {{"stdout": {{}}}},
+                     "supervision": {{"lag": {{"at": "{at}", "max": "{max}"}}}}}}"#
+            ))
+        };
+        let (json, csv) = (r#"{"ndjson": {}}"#, r#"{"csv": {"fields": ["t"]}}"#);
+        assert!(with(json, "/ts", "1s").check().is_ok() && with(csv, "/t", "1m").check().is_ok());
+        for (codec, at) in [(json, ""), (json, "ts"), (json, "^/ts"), (csv, "/ts"), (r#"{"lines": {}}"#, "/ts")] {
+            assert_eq!(with(codec, at, "1m").check().unwrap_err()[0].path, "supervision.lag.at", "{codec} {at}");
+        }
+        assert_eq!(with(json, "/ts", "0s").check().unwrap_err()[0].path, "supervision.lag.max");
+        assert!(!with(json, "/ts", "1m").same_pipeline(&with(json, "/t", "1m")));
     }
 
     #[test]

@@ -1,6 +1,8 @@
 //! Collects what is wrong with the data of a flow that is storing rows, and describes it.
 
-use super::{ColumnFill, SkippedNumbers};
+use std::time::Duration;
+
+use super::{BatchTimes, ColumnFill, SkippedNumbers, lag::LagWatch};
 use crate::{
     flow::{Document, Reason, broker::LOSS_WARNING_PERIOD, reason::Code},
     moment::Moment,
@@ -17,6 +19,7 @@ pub struct DataMonitor {
     pub columns: ColumnFill,
     /// The recently skipped numbers, and the time until which they are reported.
     skipped: Option<Box<(SkippedNumbers, Moment)>>,
+    lag: Option<Box<LagWatch>>,
 }
 
 /// The state of a [`DataMonitor`], from which the reasons at any later time can be derived.
@@ -26,6 +29,8 @@ pub struct DataFindings {
     never_filled: Option<usize>,
     skipped: Option<(SkippedNumbers, Moment)>,
     has_other_positions: bool,
+    lag: Option<(Duration, Moment)>,
+    timeless_from: Option<Moment>,
 }
 
 impl DataMonitor {
@@ -41,6 +46,11 @@ impl DataMonitor {
         self.skipped = Some(Box::new((all, now.after(LOSS_WARNING_PERIOD))));
     }
 
+    /// Notes a batch that was committed at `now`, which is `unix_millis` on the wall clock. `max` is the allowed lag.
+    pub fn note_times(&mut self, now: Moment, unix_millis: i64, max: Duration, times: BatchTimes) {
+        self.lag.get_or_insert_default().note(now, unix_millis, max, times);
+    }
+
     /// Returns `None` if there is nothing to report until further records arrive. `has_other_positions` is true if the
     /// flow declares consecutive numbers, but its positions are not integers.
     pub fn findings(&self, has_other_positions: bool) -> Option<DataFindings> {
@@ -49,6 +59,8 @@ impl DataMonitor {
             never_filled: self.columns.never_filled(),
             skipped: self.skipped.as_deref().copied(),
             has_other_positions,
+            lag: self.lag.as_deref().and_then(LagWatch::lag),
+            timeless_from: self.lag.as_deref().and_then(LagWatch::timeless_from),
         };
         (findings != DataFindings::default()).then_some(findings)
     }
@@ -59,11 +71,11 @@ impl DataFindings {
     pub fn problems(&self, now: Moment, document: &Document) -> Vec<Reason> {
         let skipped = self.skipped.filter(|(_, until)| now < *until);
         let skipped = skipped.map(|(skipped, _)| Reason::new(Code::NumbersSkipped, skipped.to_string()));
-        [self.column_empty(now, document), skipped].into_iter().flatten().collect()
+        [self.column_empty(now, document), skipped, self.lagging(now, document)].into_iter().flatten().collect()
     }
 
     /// Returns the value of [`Vitals::data_notice`](super::Vitals::data_notice).
-    pub fn notice(&self, document: &Document) -> Option<String> {
+    pub fn notice(&self, now: Moment, document: &Document) -> Option<String> {
         let column = self.never_filled.and_then(|at| column_name(document, at));
         let column =
             column.map(|column| format!("column {column} was empty in every record so far; check its JSON pointer"));
@@ -74,7 +86,27 @@ impl DataFindings {
                 position.pointer()
             )
         });
-        [column, position].into_iter().flatten().reduce(|first, next| format!("{first}; also, {next}"))
+        let is_timeless = self.timeless_from.is_some_and(|from| from <= now);
+        let time = document.supervision.lag.as_ref().filter(|_| is_timeless).map(|limit| {
+            format!(
+                "records have no readable time at {:?}, so their lag is unknown; correct `supervision.lag.at`, or \
+                 store the field in a column that has its `format`",
+                limit.at
+            )
+        });
+        [column, position, time].into_iter().flatten().reduce(|first, next| format!("{first}; also, {next}"))
+    }
+
+    fn lagging(&self, now: Moment, document: &Document) -> Option<Reason> {
+        let (lag, _) = self.lag.filter(|(_, until)| now < *until)?;
+        let limit = document.supervision.lag.as_ref()?;
+        let detail = format!(
+            "the newest records were {} s old when they were stored (expected at most {}), according to {:?}",
+            lag.as_secs(),
+            limit.max,
+            limit.at
+        );
+        Some(Reason::new(Code::Lagging, detail))
     }
 
     fn column_empty(&self, now: Moment, document: &Document) -> Option<Reason> {
@@ -109,6 +141,7 @@ mod tests {
         serde_json::from_value(json!({
             "id": "a", "source": { "tcp": { "address": "h:1" } }, "codec": { "ndjson": { "position": "/seq" } },
             "sink": { "sqlite": { "path": "x", "table": "t", "columns": { "price": "/price", "size": "/size" } } },
+            "supervision": { "lag": { "at": "/ts", "max": "1m" } },
         }))
         .unwrap()
     }
@@ -146,11 +179,18 @@ mod tests {
     }
 
     #[test]
+    fn the_lag_of_a_feed_that_went_quiet_is_no_longer_reported() {
+        let findings = DataFindings { lag: Some((Duration::from_secs(360), Moment(70))), ..DataFindings::default() };
+        assert!(problems(&findings, 69)[0].starts_with("lagging: the newest records were 360 s old"));
+        assert!(problems(&findings, 70).is_empty());
+    }
+
+    #[test]
     fn a_column_that_was_never_filled_is_only_a_notice() {
         let findings = DataFindings { never_filled: Some(1), ..DataFindings::default() };
         assert!(problems(&findings, 0).is_empty());
         assert_eq!(
-            findings.notice(&document()).unwrap(),
+            findings.notice(Moment(0), &document()).unwrap(),
             "column size was empty in every record so far; check its JSON pointer"
         );
     }

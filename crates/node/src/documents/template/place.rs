@@ -44,7 +44,8 @@ fn row_field(path: &[&str]) -> Option<RowField> {
     let of = |all: &[&ConnectorInfo], key: &str, rest| all.iter().find(|info| info.key == key)?.row_field(rest);
     match path {
         ["params", _, "value"] => Some(RowField::Secret),
-        ["supervision", "freshness" | "reconnect"] => Some(RowField::SPAN),
+        ["supervision", "freshness" | "reconnect"] | ["supervision", "lag", "max"] => Some(RowField::SPAN),
+        ["supervision", "lag", "at"] => Some(RowField::Plain("/ts")),
         ["supervision", "on_lease_loss"] => Some(RowField::Plain("stop")),
         ["labels" | "placement" | "supervision", ..] | ["params", _, "text"] => Some(RowField::TEXT),
         ["params", _, rest @ ..] => LoginParam::row_field(rest),

@@ -205,9 +205,7 @@ impl Intake {
         let is_large = if self.is_for_files() { self.sent >= MAX_FILE_BATCH_BYTES } else { self.is_full() };
         self.expected = if is_large { self.pending.rows.extent() } else { Extent::default() };
         (self.other_bytes, self.is_file_full) = (0, false);
-        if let Some(numbers) = self.decoder.numbers() {
-            numbers.submit();
-        }
+        self.decoder.submit();
         std::mem::take(&mut self.pending)
     }
 

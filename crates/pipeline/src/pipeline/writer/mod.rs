@@ -239,6 +239,12 @@ impl Writer {
                 self.report_stall(now, position, parts);
             }
         }
+        if let Some(times) = self.intake.decoder.submitted_times()
+            && let Some(limit) = &parts.spec.supervision.lag
+        {
+            self.intake.decoder.monitor().note_times(now, parts.world.unix_micros() / 1_000, limit.max.0, times);
+            gauge.set_findings(self.intake.decoder.findings());
+        }
         if let Some(numbers) = self.intake.decoder.numbers().filter(|_| has_progressed) {
             numbers.commit();
             self.report_due_skips(parts);
