@@ -145,3 +145,19 @@ async fn old_records_are_reported_until_the_feed_catches_up_and_a_wrong_pointer_
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_seek_of_a_suspended_flow_is_in_the_ledger_with_its_positions() {
+    let upstream = Upstream::start(|mut client| {
+        let position = client.position();
+        client.send(records(position + 1..=10)).wait();
+    });
+    let node = Node::running(&flow(upstream.tcp(), increasing(), json!({ "seq": "/seq" }))).await;
+    node.rows("seq", 10).await;
+    for command in ["flow suspend f", "flow seek f 4 --yes", "flow resume f"] {
+        let (code, output) = node.cli(command);
+        assert_eq!(code, 0, "{command}: {output}");
+    }
+    let seeks = || node.select("position_before || ' ' || position_after", "tenure_gaps WHERE reason = 'seek'");
+    node.until("the ledger shows the rewind", async || seeks() == ["10 5"]).await;
+}

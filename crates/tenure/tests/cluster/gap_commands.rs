@@ -154,7 +154,8 @@ async fn every_command(bed: &mut Bed, sink: Value, fix: impl FnOnce() -> Value, 
     run(bed, "flow rejected f --replay", 4, &["resume it first"]);
     run(bed, "flow seek f 9", 0, &["when it is resumed"]);
     run(bed, "flow resume f", 0, &[]);
-    json_when(bed, "flow history f", |history| has_gap(history, "suspended", false)).await;
+    let has_resumed = |history: &Value| has_gap(history, "suspended", false) && !history.to_string().contains(ONGOING);
+    json_when(bed, "flow history f", has_resumed).await;
     assert_eq!(upstream.requests().last().map(String::as_str), Some("FROM 9\n"));
     run(bed, "flow history f --since 1h", 0, &["Position was changed", "10 -> 8", "Suspended", "availability"]);
     let all = json_when(bed, "flow history --label customer=acme", Value::is_object).await;

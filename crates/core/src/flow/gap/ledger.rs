@@ -224,8 +224,10 @@ impl FlowGaps<'_> {
         let start = known_start.or(before.map(|before| before.at)).unwrap_or(self.clock.sink);
         let mut continued = None;
         if let Some(open) = self.open_gap() {
-            // Time during which the flow was not meant to run gets a row of its own.
+            // Time during which the flow was not meant to run gets a row of its own. So does a seek, because its row
+            // explains the jump of the position.
             let is_split = match (open.kind, interruption.kind) {
+                _ if interruption.reason == reasons::SEEK => open.reason != reasons::SEEK,
                 (GapKind::Stopped, GapKind::Failure) => known_start.is_some() || has_run(open, before, interruption),
                 (GapKind::Failure | GapKind::Planned, GapKind::Stopped) => true,
                 _ => false,
@@ -415,9 +417,13 @@ fn has_run(open: &Gap, before: Option<&FenceBefore>, failure: &Interruption) -> 
     is_of_a_run && (open.reason == reasons::FIRST_START || before.is_some_and(|before| before.token > open.key.token))
 }
 
-/// Adds a further failure to an open gap. A planned interruption that runs into a failure becomes that failure.
+/// Adds a further failure to an open gap. A planned interruption that runs into a failure becomes that failure, except
+/// that a seek keeps its reason.
 fn extend(open: &mut Gap, interruption: &Interruption) {
     match (open.kind, interruption.kind) {
+        (GapKind::Planned, GapKind::Failure) if open.reason == reasons::SEEK => {
+            (open.kind, open.last_error) = (GapKind::Failure, Some(interruption.detail.clone()));
+        }
         (GapKind::Planned, GapKind::Failure) => {
             (open.kind, open.reason) = (GapKind::Failure, interruption.reason.to_owned());
             open.detail.clone_from(&interruption.detail);
@@ -463,6 +469,24 @@ mod tests {
 
     fn missing(gaps: &[Gap]) -> Vec<(&str, Option<u64>)> {
         gaps.iter().map(|gap| (gap.reason.as_str(), gap.missing)).collect()
+    }
+
+    #[test]
+    fn a_seek_of_a_flow_that_is_not_running_gets_the_row_with_both_positions() {
+        for (kind, reason) in [(GapKind::Stopped, "suspended"), (GapKind::Failure, "source_closed")] {
+            let mut gaps = Vec::new();
+            claim(&mut gaps, kind, reason, 1_000);
+            claim(&mut gaps, GapKind::Planned, reasons::SEEK, 2_000);
+            claim(&mut gaps, GapKind::Failure, "source_unreachable", 2_000);
+            claim(&mut gaps, GapKind::Planned, reasons::SEEK, 3_000);
+            resume(&mut gaps, "4", &["5"]);
+            assert_eq!(missing(&gaps), [(reason, None), ("seek", None)]);
+            assert_eq!((gaps[0].ended_at, gaps[1].kind), (Some(2_000), GapKind::Failure));
+            assert_eq!(
+                (gaps[1].position_before.as_deref(), gaps[1].position_after.as_deref()),
+                (Some("10"), Some("5"))
+            );
+        }
     }
 
     #[test]

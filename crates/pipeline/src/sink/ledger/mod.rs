@@ -17,7 +17,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tenure_core::{
     flow::{
         Reason,
-        gap::{self, FenceBefore, Gap, GapEvent, GapRecords, SinkClock, SinkTime},
+        gap::{self, FenceBefore, Gap, GapEvent, GapKind, GapRecords, Interruption, SinkClock, SinkTime, reasons},
         reason::Code,
     },
     grant::Grant,
@@ -113,7 +113,16 @@ impl Ledger {
             last_write.get_or_init(|| before.at);
         }
         if let Some(context) = grant.context.as_ref().filter(|context| !context.interruptions.is_empty()) {
-            self.record(grant, GapEvent::Claimed { before, interruptions: context.interruptions.clone() });
+            let mut interruptions = context.interruptions.clone();
+            // The interruptions mention a seek only if it stopped a running pipeline.
+            let stored = before.as_ref().and_then(|before| before.position.as_deref());
+            if context.seek.as_deref().is_some_and(|target| stored != Some(target))
+                && interruptions.iter().all(|it| it.reason != reasons::SEEK)
+            {
+                let (detail, now) = ("a user changed the flow's position", self.0.world.now());
+                interruptions.push(Interruption::new(GapKind::Planned, reasons::SEEK, detail, Some(now)));
+            }
+            self.record(grant, GapEvent::Claimed { before, interruptions });
         }
     }
 

@@ -3,7 +3,7 @@
 use futures_util::{FutureExt as _, future::ready};
 use tenure_core::flow::{
     broker::BrokerLoss,
-    gap::{GapKey, GapKind, Interruption, ResumeEvidence},
+    gap::{GapKey, ResumeEvidence},
 };
 
 use super::*;
