@@ -12,6 +12,7 @@ mod containers;
 mod customer;
 mod damaged_data;
 mod dashboard;
+mod data_loss;
 mod deployment;
 mod deployments;
 mod directors;

@@ -212,7 +212,7 @@ async fn the_gap_of_a_silent_feed_ends_when_it_connected_and_is_judged_by_its_ne
     let bed = Bed::new().await;
     let run = bed.start(bed.flow(), grant(2, bed.first_run(1..=10).await));
     let mut stream = bed.accept(10).await;
-    let silent = bed.gap_with(GapRecords::Replayed, None).await;
+    let silent = bed.gap_with(GapRecords::Unknown, None).await;
     send(&mut stream, 13..=15).await;
     let gap = bed.gap_with(GapRecords::Missing, Some("13")).await;
     assert_eq!((gap.missing, gap.ended_at), (Some(2), silent.ended_at));

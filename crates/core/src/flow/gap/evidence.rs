@@ -9,10 +9,13 @@ pub const SAMPLED_POSITIONS: usize = 3;
 /// What a flow observed after it reconnected.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ResumeEvidence {
-    /// Whether the flow sends its position to the upstream.
-    pub sends_position: bool,
+    /// Whether a broker has shown that its log continues at `resumed_from`. Sending the position to an upstream is no
+    /// such evidence, because the upstream may ignore it.
+    pub is_confirmed_by_broker: bool,
     /// Whether the flow's document declares that the feed numbers its records consecutively.
     pub is_declared_consecutive: bool,
+    /// Whether the positions are cursors. A cursor belongs to a message, which can contain any number of records.
+    pub has_cursors: bool,
     /// The position that the flow resumed from. After a seek, it differs from the position before the gap.
     pub resumed_from: Option<String>,
     /// Whether the upstream sent the record at `resumed_from` again.
@@ -29,28 +32,37 @@ pub struct ResumeEvidence {
 impl ResumeEvidence {
     /// Returns what happened to the records after the position `before`, and the number of missing records.
     pub(super) fn judge(&self, before: Option<&str>) -> (GapRecords, Option<u64>) {
-        let Some(before) = before.filter(|before| !before.is_empty()) else { return (GapRecords::Unknown, None) };
-        let resumed_from = self.resumed_from.as_deref();
-        let is_rewound = resumed_from.is_none_or(|from| distance(before, from).is_some_and(|by| by < 0));
-        let is_unmoved = resumed_from == Some(before);
-        let by_request = if self.sends_position && is_unmoved { GapRecords::Replayed } else { GapRecords::Unknown };
-        if self.has_overlap && is_unmoved {
-            return (GapRecords::Replayed, None);
-        }
-        let Some(jump) = self.positions.first().and_then(|first| distance(before, first)) else {
-            return (by_request, None);
+        const REPLAYED: (GapRecords, Option<u64>) = (GapRecords::Replayed, None);
+        const UNKNOWN: (GapRecords, Option<u64>) = (GapRecords::Unknown, None);
+        // A flow whose position was discarded may be reading another feed.
+        let Some((before, from)) = before.filter(|it| !it.is_empty()).zip(self.resumed_from.as_deref()) else {
+            return UNKNOWN;
         };
-        let is_consecutive = self.positions.windows(2).all(|pair| distance(&pair[0], &pair[1]) == Some(1));
+        let is_continued = from == before && (self.has_overlap || self.is_confirmed_by_broker);
+        let Some(jump) = self.positions.first().and_then(|first| distance(before, first)) else {
+            return if is_continued { REPLAYED } else { UNKNOWN };
+        };
+        let seek = distance(before, from);
         match jump {
-            1 => (GapRecords::Replayed, None),
-            ..=0 if is_rewound => (GapRecords::Replayed, None),
-            // The feed may have restarted its numbering.
-            ..=0 => (GapRecords::Unknown, None),
-            _ if self.is_declared_consecutive => (GapRecords::Missing, u64::try_from(jump - 1).ok()),
-            _ if !is_consecutive => (by_request, None),
-            _ if self.positions.len() < SAMPLED_POSITIONS => (GapRecords::Unknown, None),
-            _ => (GapRecords::Missing, u64::try_from(jump - 1).ok()),
+            // A seek forward may only undo a rewind, in which case the skipped records are stored.
+            2.. if seek.is_none_or(|by| by > 0) => UNKNOWN,
+            2.. if self.is_declared_consecutive || !is_continued && self.looks_consecutive() => {
+                (GapRecords::Missing, u64::try_from(jump - 1).ok())
+            }
+            _ if is_continued => REPLAYED,
+            // Records that share a position, such as a time in seconds, can be lost without a jump.
+            1 if self.is_declared_consecutive || self.positions.windows(2).all(|pair| pair[0] != pair[1]) => REPLAYED,
+            // Unless a rewind has requested the lower number, the feed may have restarted its numbering.
+            ..=0 if seek.is_some_and(|by| by < 0 && by <= jump) => REPLAYED,
+            _ => UNKNOWN,
         }
+    }
+
+    /// True if enough positions have arrived to assume that the feed numbers its records consecutively.
+    fn looks_consecutive(&self) -> bool {
+        !self.has_cursors
+            && self.positions.len() >= SAMPLED_POSITIONS
+            && self.positions.windows(2).all(|pair| distance(&pair[0], &pair[1]) == Some(1))
     }
 }
 

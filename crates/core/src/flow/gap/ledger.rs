@@ -274,12 +274,15 @@ impl FlowGaps<'_> {
         let first = evidence.positions.first();
         // A late record can lower the first of a feed's consecutive numbers.
         let may_correct = evidence.is_declared_consecutive && gap.position_before == evidence.resumed_from;
+        let is_later_silence = gap.reason == Code::Quiet.as_str() && gap.position_before != evidence.resumed_from;
         if gap.ended_at.is_none() {
             // A silent feed accepts connections, so only a record shows that it has recovered.
             let end = if gap.reason == Code::Quiet.as_str() { committed } else { Some(opened) };
             let Some(end) = end else { return };
             gap.ended_at = Some(self.clock.at(end).max(gap.started_at));
-        } else if gap.position_after.is_some() && gap.position_after.as_ref() != first && !may_correct {
+        } else if is_later_silence
+            || gap.position_after.is_some() && gap.position_after.as_ref() != first && !may_correct
+        {
             return;
         }
         if evidence.follows_backlog {

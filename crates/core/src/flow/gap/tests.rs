@@ -28,7 +28,7 @@ impl Course {
     }
 
     fn resume(&mut self, opened: u64, committed: Option<u64>, from: &str, positions: &[&str]) {
-        let evidence = evidence(true, from, positions);
+        let evidence = evidence(from, positions);
         let event = GapEvent::Resumed { opened: Moment(opened), committed: committed.map(Moment), evidence };
         self.apply(token(self.attempt), event);
     }
@@ -47,9 +47,9 @@ impl Course {
     }
 }
 
-fn evidence(sends_position: bool, from: &str, positions: &[&str]) -> ResumeEvidence {
+fn evidence(from: &str, positions: &[&str]) -> ResumeEvidence {
     let positions = positions.iter().map(|it| it.to_string()).collect();
-    ResumeEvidence { sends_position, resumed_from: Some(from.to_owned()), positions, ..Default::default() }
+    ResumeEvidence { resumed_from: Some(from.to_owned()), positions, ..Default::default() }
 }
 
 #[test]
@@ -215,25 +215,83 @@ fn a_first_start_is_distinguished_from_a_replaced_cluster() {
 
 #[test]
 fn positions_show_what_happened_to_the_records() {
-    for (sends, before, from, after, expected) in [
-        (false, "7", "7", &["8"][..], (Replayed, None)),
-        (false, "7", "7", &["20", "21", "22"], (Missing, Some(12))),
-        (true, "7", "7", &["20", "21", "22"], (Missing, Some(12))),
-        (true, "1000", "1000", &["1250", "1700"], (Replayed, None)),
-        (false, "1000", "1000", &["1250", "1700"], (Unknown, None)),
-        (true, "a7", "a7", &["c1"], (Replayed, None)),
-        (true, "a7", "b9", &["c1"], (Unknown, None)),
-        (true, "100", "500", &["501", "502", "503"], (Missing, Some(400))),
-        (true, "100", "50", &["51"], (Replayed, None)),
-        (true, "100", "100", &["1", "2", "3"], (Unknown, None)),
-        (true, r#"["a,b",7]"#, r#"["a,b",7]"#, &[r#"["a,b",9]"#, r#"["a,b",10]"#, r#"["a,b",11]"#], (Missing, Some(1))),
-        (false, r#"["a",7]"#, r#"["a",7]"#, &[r#"["b",8]"#], (Unknown, None)),
-        (false, "", "", &[], (Unknown, None)),
+    for (before, from, after, expected) in [
+        ("7", "7", &["8"][..], (Replayed, None)),
+        ("7", "7", &["8", "12", "15"], (Replayed, None)),
+        ("7", "7", &["8", "8", "8"], (Unknown, None)),
+        ("7", "7", &[], (Unknown, None)),
+        ("7", "7", &["20", "21"], (Unknown, None)),
+        ("7", "7", &["20", "21", "22"], (Missing, Some(12))),
+        ("7", "7", &["20", "21", "25"], (Unknown, None)),
+        ("1000", "1000", &["1250", "1700"], (Unknown, None)),
+        ("2026-03-01T09:30:00Z", "2026-03-01T09:30:00Z", &["2026-03-01T09:30:27Z"], (Unknown, None)),
+        ("a7", "a7", &["c1"], (Unknown, None)),
+        ("100", "100", &["1", "2", "3"], (Unknown, None)),
+        (r#"["a,b",7]"#, r#"["a,b",7]"#, &[r#"["a,b",9]"#, r#"["a,b",10]"#, r#"["a,b",11]"#], (Missing, Some(1))),
+        (r#"["a",7]"#, r#"["a",7]"#, &[r#"["b",8]"#], (Unknown, None)),
+        ("", "", &[], (Unknown, None)),
     ] {
-        assert_eq!(evidence(sends, from, after).judge(Some(before)), expected, "{before} {from} {after:?}");
+        assert_eq!(evidence(from, after).judge(Some(before)), expected, "{before} {from} {after:?}");
     }
-    let overlap = ResumeEvidence { has_overlap: true, ..evidence(false, "b", &["x"]) };
-    assert_eq!(overlap.judge(Some("b")), (Replayed, None));
+}
+
+#[test]
+fn a_changed_position_proves_only_what_the_next_positions_show() {
+    for (from, after, expected) in [
+        (Some("50"), &["51"][..], (Replayed, None)),
+        (Some("50"), &["1", "2", "3"], (Unknown, None)),
+        (Some("50"), &["120", "121", "122"], (Missing, Some(19))),
+        (Some("500"), &["501", "502", "503"], (Unknown, None)),
+        (Some("500"), &["101"], (Replayed, None)),
+        (Some("yesterday"), &["501", "502", "503"], (Unknown, None)),
+        (None, &["1", "2", "3"], (Unknown, None)),
+        (None, &["501", "502", "503"], (Unknown, None)),
+    ] {
+        let evidence = ResumeEvidence { resumed_from: from.map(str::to_owned), ..evidence("", after) };
+        assert_eq!(evidence.judge(Some("100")), expected, "{from:?} {after:?}");
+    }
+}
+
+#[test]
+fn an_overlap_or_a_broker_proves_a_replay_only_at_the_stored_position() {
+    let overlap = ResumeEvidence { has_overlap: true, ..evidence("7", &["20", "21", "22"]) };
+    let broker = ResumeEvidence { is_confirmed_by_broker: true, ..evidence("7", &[]) };
+    for evidence in [overlap, broker] {
+        assert_eq!(evidence.judge(Some("7")), (Replayed, None), "{evidence:?}");
+        assert_eq!(evidence.judge(Some("3")), (Unknown, None), "{evidence:?}");
+    }
+}
+
+#[test]
+fn one_position_gives_an_exact_count_if_the_feed_is_declared_consecutive() {
+    for (from, first, has_overlap, expected) in [
+        ("7", "20", false, (Missing, Some(12))),
+        ("7", "20", true, (Missing, Some(12))),
+        ("7", "8", false, (Replayed, None)),
+        ("7", "1", false, (Unknown, None)),
+        ("19", "20", false, (Unknown, None)),
+    ] {
+        let evidence = ResumeEvidence { is_declared_consecutive: true, has_overlap, ..evidence(from, &[first]) };
+        assert_eq!(evidence.judge(Some("7")), expected, "{evidence:?}");
+    }
+}
+
+#[test]
+fn a_long_page_that_is_followed_by_pages_of_one_record_is_no_loss() {
+    let cursors = ResumeEvidence { has_cursors: true, ..evidence("100", &["110", "111", "112"]) };
+    assert_eq!(cursors.judge(Some("100")), (Unknown, None));
+}
+
+#[test]
+fn the_positions_after_a_reconnect_say_nothing_about_a_later_silence() {
+    let mut course = Course::default();
+    course.claim((7, 900), Failure, "source_closed", Some(1_000));
+    course.resume(2_000, Some(2_100), "7", &["8"]);
+    let (from, to, position) = (Moment(2_100), Moment(90_000), Some("8".to_owned()));
+    course.apply(token(1), GapEvent::Silent { seq: 9, from, to, has_recovered: true, position });
+    course.resume(2_000, Some(2_100), "7", &["8", "9", "10"]);
+    let outcomes = Vec::from_iter(course.gaps.iter().map(|gap| (gap.records, gap.position_after.as_deref())));
+    assert_eq!(outcomes, [(Some(Replayed), Some("8")), (Some(Unknown), None)]);
 }
 
 fn lost(seq: u64, at: u64, count: Option<u64>) -> GapEvent {
@@ -283,7 +341,7 @@ fn the_positions_after_a_backlog_can_prove_a_loss_but_not_its_absence() {
         let mut course = Course::default();
         course.claim((5, 1_000), GapKind::Failure, "sink_unreachable", None);
         for evidence in
-            [ResumeEvidence::default(), ResumeEvidence { follows_backlog: true, ..evidence(false, "30", &positions) }]
+            [ResumeEvidence::default(), ResumeEvidence { follows_backlog: true, ..evidence("30", &positions) }]
         {
             course.apply(token(1), GapEvent::Resumed { opened: Moment(9_000), committed: None, evidence });
         }

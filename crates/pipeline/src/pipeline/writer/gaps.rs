@@ -9,7 +9,6 @@ use tenure_core::{
     flow::{
         broker::BrokerLoss,
         gap::{BacklogEvent, GapEvent, ResumeEvidence, SAMPLED_POSITIONS},
-        guarantees::sends_position,
         spec::Sink,
     },
     flow_status::health::RECOVERY_PERIOD,
@@ -45,9 +44,8 @@ impl Writer {
         if parts.sink.ledger().is_none() {
             return;
         }
-        let (sends_position, resumed_from) = (sends_position(&parts.spec), text(self.started.position.clone()));
+        let resumed_from = text(self.started.position.clone());
         self.intake.decoder.collect_evidence(Some(ResumeEvidence {
-            sends_position,
             resumed_from,
             is_declared_consecutive: parts.spec.codec.position().is_some_and(|position| position.is_consecutive()),
             ..Default::default()
@@ -181,9 +179,21 @@ impl Writer {
 
     fn report_recovery(&self, reader: ReaderState, parts: &Parts) {
         let (Some(recovery), Some(ledger)) = (&self.recovery, parts.sink.ledger()) else { return };
-        // After a loss, the records of the gap do not count as replayed, although the flow has sent its position.
+        // After a loss, the records of the gap do not count as replayed.
         let evidence = self.intake.decoder.evidence().filter(|_| !reader.has_losses).cloned().unwrap_or_default();
-        let evidence = ResumeEvidence { has_stayed_connected: recovery.has_stayed_connected, ..evidence };
+        // A source that reads a log checks its position before it delivers a message. A broker that waits for
+        // acknowledgements has no such position, and does not report the messages that it has dropped.
+        let source = parts.spec.source.capabilities();
+        let has_continued = recovery.first_commit.is_some() || parts.gauge.lag() == Some(0);
+        let evidence = ResumeEvidence {
+            is_confirmed_by_broker: source.keeps_position
+                && !source.acknowledges
+                && has_continued
+                && !reader.has_losses,
+            has_cursors: parts.spec.codec.position().is_some_and(|position| position.is_cursor()),
+            has_stayed_connected: recovery.has_stayed_connected,
+            ..evidence
+        };
         let resumed = GapEvent::Resumed { opened: recovery.opened, committed: recovery.first_commit, evidence };
         ledger.record_loss(&parts.grant, resumed, &parts.gauge);
     }
