@@ -65,6 +65,8 @@ pub(crate) struct ArchiveLocation {
 pub(crate) struct ArchiveHolder {
     pub(crate) node: NodeName,
     pub(crate) token: Token,
+    /// The node's release, if the node is running.
+    pub(crate) release: Option<Release>,
     /// The address of the node's API, or the reason why the node cannot be asked.
     pub(crate) api: Result<String, String>,
 }
@@ -147,7 +149,8 @@ impl ArchiveLocation {
                 }
                 Some(it) => Ok(it.value.api.clone()),
             };
-            ArchiveHolder { node: node.clone(), token: assignment.token, api }
+            let release = snapshot.records().nodes.get(node).map(|it| Release::of(&it.value.version));
+            ArchiveHolder { node: node.clone(), token: assignment.token, release, api }
         });
         ArchiveLocation { document: flow.record.value.document.clone(), holder }
     }

@@ -15,6 +15,7 @@ use tenure_core::{
     flow::{Reason, spec::Sink},
     id::FlowId,
     record::Flow,
+    release::Release,
     token::Token,
 };
 use tenure_node::backend::{FlowChange, check_replay};
@@ -37,6 +38,8 @@ use crate::{
 const DEFAULT_PAGE_SIZE: usize = 20;
 /// Maximum number of records in a page.
 const MAX_PAGE_SIZE: usize = 1_000;
+/// The first release that replays a record from its original.
+const ORIGINALS_RELEASE: Release = Release(0, 4, 0);
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -138,6 +141,7 @@ pub(crate) async fn replay(
     let (flow, location) = app.locate_rejected(&id)?;
     check_replay(&flow)?;
     app.check_releases(&FlowChange::Replay { through: Token::first(0, 0) })?;
+    app.check_replaying_node(&id, &location).await?;
     let reply = app.read_rejected(&id, &location, &RejectedQuery { limit: 1, ..RejectedQuery::default() }).await?;
     if let Some(through) = reply.newest.filter(|_| !dry_run) {
         app.backend.change(id.clone(), FlowChange::Replay { through }, only_if).await?;
@@ -200,6 +204,28 @@ impl App {
         )))
     }
 
+    /// Fails if the flow's holder would discard the originals of records. Such a node does not report them, so this node
+    /// looks at the newest records itself, if it can reach the database.
+    async fn check_replaying_node(&self, id: &FlowId, location: &ArchiveLocation) -> Result<(), Problem> {
+        let holder = location.holder.as_ref().filter(|it| it.release.is_some_and(|it| it < ORIGINALS_RELEASE));
+        let Some(holder) = holder else { return Ok(()) };
+        let query = RejectedQuery { limit: MAX_PAGE_SIZE, ..RejectedQuery::default() };
+        let reply = self.settings.archives.read(&location.document, &query).await.unwrap_or_default();
+        let would_lose_data = |record: &RejectedView| {
+            let has = |key: &str| record.context.as_ref().is_some_and(|context| context.get(key).is_some());
+            record.original.is_some() || has("header") || has("message")
+        };
+        if !reply.records.iter().any(would_lose_data) {
+            return Ok(());
+        }
+        let node = &holder.node;
+        let detail =
+            format!("flow {id} runs on {node}, whose release would discard the originals of the rejected records");
+        Err(Problem::new(StatusCode::CONFLICT, "not_now", detail).hint(format!(
+            "upgrade {node} to release {ORIGINALS_RELEASE} or later, or move the flow with `tenure flow move`"
+        )))
+    }
+
     async fn read_rejected(
         &self,
         id: &FlowId,
@@ -223,7 +249,7 @@ impl ArchiveQuery for RejectedQuery {
             let limit = self.limit.min(MAX_PAGE_SIZE);
             let order = RejectedOrder::NewestFirst { before: self.before.as_deref().map(|id| RejectedId(id.into())) };
             let mut stored = archive.rejected(flow, order, limit + 1).await.map_err(detail)?;
-            let bytes: usize = stored.iter().map(|it| it.record.raw.len() + it.record.error.len()).sum();
+            let bytes: usize = stored.iter().map(|it| it.record.stored_size()).sum();
             reply.has_more = stored.len() > limit || bytes >= MAX_REJECTED_READ_BYTES;
             stored.truncate(limit);
             reply.newest = stored.iter().map(|it| it.token).max();
@@ -238,14 +264,18 @@ impl ArchiveQuery for RejectedQuery {
 }
 
 fn view(StoredRejected { id, at, record, .. }: StoredRejected) -> RejectedView {
+    let details = record.details(usize::MAX);
     RejectedView {
         id: id.0.into(),
         at: timestamp(at),
         at_ms: at,
-        error: record.error.into(),
+        error: record.error.to_string(),
         record: text(&record.raw),
         length: record.length,
-        is_complete: record.raw.len() as u64 >= record.length,
+        is_complete: record.is_complete(),
+        stage: details.stage.map(str::to_owned),
+        original: details.original.map(text),
+        context: details.context.as_deref().and_then(|json| serde_json::from_str(json).ok()),
     }
 }
 

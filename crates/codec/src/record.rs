@@ -1,5 +1,7 @@
 //! The data that passes from a source to a sink: rows, rejected records, positions and batches.
 
+pub(crate) mod context;
+pub(crate) mod originals;
 pub mod tap;
 pub mod text;
 
@@ -8,7 +10,8 @@ use std::{any::Any, fmt};
 use bytes::Bytes;
 use tenure_core::flow::spec::DEFAULT_MAX_LINE_BYTES;
 
-use self::tap::Tap;
+pub use self::context::{RejectedContext, RejectionStage, StoredDetails};
+use self::{originals::Originals, tap::Tap};
 
 /// The point from which a feed resumes. It is opaque text defined by the feed: a JSON string without its quotes, or a
 /// JSON number as it was written.
@@ -50,9 +53,11 @@ pub enum Cell<'a> {
 pub struct Rows {
     text: String,
     cells: Vec<StoredCell>,
-    width: usize,
-    /// The offset in `text` at which the last row begins.
-    last: usize,
+    width: u32,
+    /// The offset in `text` at which the last row begins. The limits on a batch keep it far below 4 GiB.
+    last: u32,
+    /// The records from which the rows were made. They are kept only for a sink that can reject rows.
+    originals: Option<Box<Originals>>,
 }
 
 /// A cell as stored in [`Rows`]: its type, and the range of its value in the shared text.
@@ -108,7 +113,7 @@ pub struct Row<'a> {
 impl Rows {
     /// Returns the number of rows.
     pub fn len(&self) -> usize {
-        self.cells.len() / self.width.max(1)
+        self.cells.len() / self.width.max(1) as usize
     }
 
     /// Returns true if there are no rows.
@@ -118,7 +123,8 @@ impl Rows {
 
     /// Returns the row at index `at`.
     pub fn row(&self, at: usize) -> Row<'_> {
-        Row { text: &self.text, cells: &self.cells[at * self.width..(at + 1) * self.width] }
+        let width = self.width as usize;
+        Row { text: &self.text, cells: &self.cells[at * width..(at + 1) * width] }
     }
 
     /// Iterates over the rows in order.
@@ -144,14 +150,16 @@ impl Rows {
 
     /// Returns the number of rows, and the bytes of values, that fit without another allocation.
     pub fn capacity(&self) -> (usize, usize) {
-        (self.cells.capacity() / self.width.max(1), self.text.capacity())
+        let copied = self.originals.as_ref().map_or(0, |originals| originals.copied.min(self.text.len()));
+        let for_originals = self.text.capacity().saturating_mul(copied) / self.text.len().max(1);
+        (self.cells.capacity() / self.width.max(1) as usize, self.text.capacity() - for_originals)
     }
 
     /// Appends a row of `width` cells, which are [`Cell::Null`] until they are [`set`](Rows::set).
     #[inline]
     pub fn add(&mut self, width: usize) {
-        debug_assert!(self.is_empty() || self.width == width, "all rows have the same number of columns");
-        (self.width, self.last) = (width, self.text.len());
+        debug_assert!(self.is_empty() || self.width as usize == width, "all rows have the same number of columns");
+        (self.width, self.last) = (width as u32, self.text.len() as u32);
         self.cells.resize(self.cells.len() + width, StoredCell::NULL);
     }
 
@@ -167,7 +175,7 @@ impl Rows {
             Cell::Json(value) => (CellKind::Json, value),
         };
         let length = u32::try_from(value.len()).expect("a record has at most 64 MiB");
-        let (start, last) = (self.text.len(), self.cells.len() - self.width);
+        let (start, last) = (self.text.len(), self.cells.len() - self.width as usize);
         self.text.push_str(value);
         self.cells[last + column] = StoredCell { kind, start, length };
     }
@@ -176,30 +184,31 @@ impl Rows {
     /// [`Rows::last_cell`] and [`Rows::weight`] may be used.
     pub(crate) fn widen(&mut self, extra: usize) {
         self.cells.resize(self.cells.len() + extra, StoredCell::NULL);
-        self.width += extra;
+        self.width += extra as u32;
     }
 
     /// Removes the cells that [`Rows::widen`] added.
     pub(crate) fn narrow(&mut self, extra: usize) {
         self.cells.truncate(self.cells.len() - extra);
-        self.width -= extra;
+        self.width -= extra as u32;
     }
 
     /// Returns a cell of the last row.
     pub(crate) fn last_cell(&self, column: usize) -> Cell<'_> {
-        self.cells[self.cells.len() - self.width + column].in_text(&self.text)
+        self.cells[self.cells.len() - self.width as usize + column].in_text(&self.text)
     }
 
     /// Removes the row that was just added, including its values.
     pub fn pop(&mut self) {
-        self.text.truncate(self.last);
-        self.cells.truncate(self.cells.len().saturating_sub(self.width));
+        self.text.truncate(self.last as usize);
+        self.cells.truncate(self.cells.len().saturating_sub(self.width as usize));
+        self.forget_originals(self.extent());
     }
 
     /// Returns whether each cell of the last row is [`Cell::Null`].
     #[inline]
     pub(crate) fn last_nulls(&self) -> impl Iterator<Item = bool> + Clone {
-        self.cells[self.cells.len() - self.width..].iter().map(|cell| matches!(cell.kind, CellKind::Null))
+        self.cells[self.cells.len() - self.width as usize..].iter().map(|cell| matches!(cell.kind, CellKind::Null))
     }
 
     /// Returns the current size, for a later call to [`Rows::truncate`].
@@ -214,11 +223,13 @@ impl Rows {
         self.text.shrink_to(MAX_SPARE_BYTES);
         self.cells.truncate(extent.cells);
         self.cells.shrink_to(MAX_SPARE_BYTES / size_of::<StoredCell>());
+        self.forget_originals(extent);
     }
 
-    /// Removes the rows for which `keep` returns false.
+    /// Removes the rows for which `keep` returns false, and forgets the originals of all rows.
     pub fn retain(&mut self, mut keep: impl FnMut(Row<'_>) -> bool) {
-        let (width, mut kept) = (self.width, 0);
+        self.originals = None;
+        let (width, mut kept) = (self.width as usize, 0);
         for at in 0..self.len() {
             if keep(self.row(at)) {
                 self.cells.copy_within(at * width..(at + 1) * width, kept * width);
@@ -228,7 +239,7 @@ impl Rows {
         self.cells.truncate(kept * width);
     }
 
-    /// Returns the approximate memory usage of the rows, in bytes.
+    /// Returns the approximate memory usage of the rows and the text of their originals, in bytes.
     pub fn weight(&self) -> usize {
         self.text.len() + size_of_val(self.cells.as_slice())
     }
@@ -274,10 +285,15 @@ impl fmt::Debug for Rows {
 pub struct Rejected {
     /// A human-readable description of what is wrong with the record.
     pub error: Box<str>,
-    /// The start of the record, normally up to [`MAX_REJECTED_BYTES`] bytes.
+    /// The start of the record, normally up to [`MAX_REJECTED_BYTES`] bytes. If the table rejected the record, this is
+    /// its row.
     pub raw: Bytes,
     /// The full length of the record in bytes.
     pub length: u64,
+    /// The part of the flow that rejected the record.
+    pub stage: RejectionStage,
+    /// What a replay needs besides `raw`, if anything.
+    pub context: Option<Box<RejectedContext>>,
 }
 
 /// Appended to the error of a rejected record in which secrets were replaced by their names.
@@ -386,8 +402,8 @@ impl Batch {
 }
 
 impl Rejected {
-    /// Creates a rejected record that keeps the error, the first [`MAX_REJECTED_BYTES`] bytes of `raw`, and its full
-    /// length.
+    /// Rejects a record on behalf of the codec. Keeps the error, the first [`MAX_REJECTED_BYTES`] bytes of `raw`, and its
+    /// full length.
     pub fn new(error: impl Into<Box<str>>, raw: &[u8]) -> Rejected {
         Rejected::keeping(MAX_REJECTED_BYTES, error, raw)
     }
@@ -410,6 +426,11 @@ impl Rejected {
         }
     }
 
+    /// Sets the stage that rejected the record.
+    pub fn at_stage(self, stage: RejectionStage) -> Rejected {
+        Rejected { stage, ..self }
+    }
+
     /// Returns true if the record was kept in full.
     pub fn is_complete(&self) -> bool {
         self.raw.len() as u64 >= self.length
@@ -417,19 +438,26 @@ impl Rejected {
 
     /// Returns the approximate memory usage of the rejected record, in bytes.
     pub fn weight(&self) -> usize {
-        size_of::<Rejected>() + self.raw.len() + self.error.len()
+        size_of::<Rejected>() + self.raw.len() + self.error.len() + self.context_weight()
     }
 
     fn keeping(max_bytes: usize, error: impl Into<Box<str>>, raw: &[u8]) -> Rejected {
         let kept = &raw[..raw.len().min(max_bytes)];
-        Rejected { error: error.into(), raw: Bytes::copy_from_slice(kept), length: raw.len() as u64 }
+        Rejected {
+            error: error.into(),
+            raw: Bytes::copy_from_slice(kept),
+            length: raw.len() as u64,
+            stage: RejectionStage::Codec,
+            context: None,
+        }
     }
 }
 
 impl Batch {
     /// Returns the approximate size of the batch in memory and on the wire, in bytes.
     pub fn weight(&self) -> usize {
-        self.rows.weight() + self.rejected.iter().map(|r| r.raw.len() + r.error.len()).sum::<usize>()
+        self.rows.total_weight()
+            + self.rejected.iter().map(|r| r.raw.len() + r.error.len() + r.context_weight()).sum::<usize>()
     }
 }
 
@@ -457,6 +485,23 @@ mod tests {
             rows.pop();
         }
         assert_eq!((rows.weight(), rows), (weight, [[Cell::Text("kept")]].into_iter().collect()));
+    }
+
+    #[test]
+    fn an_original_is_copied_only_if_no_cell_holds_it() {
+        let mut rows = Rows::default();
+        for (cell, record, copied) in [(Cell::Json("[1]"), "[1]", 0), (Cell::Text("abc"), "[2]", 3)] {
+            rows.add(1);
+            rows.set(0, cell);
+            assert_eq!(rows.keep_original(record, None), copied);
+        }
+        let original = |rows: &Rows, row| Rejected::of_row("bad", b"", rows, row).context.and_then(|it| it.original);
+        assert_eq!([0, 1].map(|row| original(&rows, row)), [Some("[1]".into()), Some("[2]".into())]);
+        rows.pop();
+        rows.add(1);
+        assert_eq!(original(&rows, 1), None);
+        rows.guard_originals(|| Some(std::sync::Arc::new(|text: String| text.replace('1', "{key}"))));
+        assert_eq!(original(&rows, 0), None, "an original with a secret is not stored");
     }
 
     #[test]

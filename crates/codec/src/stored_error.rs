@@ -1,9 +1,13 @@
-//! Reads the error text of a rejected record as a stored format.
+//! Reads stored rejected records, including those that have no stage.
 //!
-//! The tables of rejected records, as releases up to 0.3.0 created them, have no column for the stage that rejected a
-//! record, and a sink's role may not be allowed to add one. The start of the error therefore identifies the stage, and
-//! notes at its end carry the other facts that a replay needs. The phrases here are frozen copies: add to them, but
-//! never change them. Errors quote values from the feed, so a phrase counts only in its own position.
+//! Releases up to 0.3.0 store no stage and no context, and neither does a sink whose role may not add those columns. For
+//! such a record, the start of the error identifies the stage, and notes at its end carry the context. The phrases here
+//! are frozen copies: add to them, but never change them. Errors quote values from the feed, so a phrase counts only in
+//! its own position.
+
+use bytes::Bytes;
+
+use crate::record::{Rejected, RejectedContext, RejectionStage, StoredDetails};
 
 /// The starts of the codec's errors.
 const CODEC_PREFIXES: &[&str] = &[
@@ -25,54 +29,66 @@ pub const FRAGMENT_PREFIXES: &[&str] =
     &["cannot decompress", "gap: ", "part of a quoted CSV value", "the connection ended in the middle of this record"];
 const SECRETS_NOTE: &str = "; secrets are hidden in the stored record";
 
-/// The form in which a rejected record is stored.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum StoredForm {
-    /// The codec rejected the record, which is stored as the upstream sent it.
-    Record,
-    /// The table rejected the row, which is stored as a JSON object of its columns.
-    Row,
-    /// The entry contains part of a record, or stands for lost records.
-    Fragment,
-}
+/// Release 0.3.0 takes a row for a record if its error contains one of these phrases anywhere.
+const MISREAD_PHRASES: &[&str] = &[
+    "cannot be read as a time",
+    "cannot read the record: ",
+    "is not UTF-8 text; set `base64: true` in its column",
+    "is not a valid date when read with",
+    "not JSON",
+    "not UTF-8: ",
+    "not valid text in the charset ",
+    "so this record may be a duplicate",
+    "the connection ended in the middle of this record",
+    "the message has no records",
+    "the position at ",
+    "the record contains none of the fields",
+    "the record has ",
+    "the record is an array",
+    "the rows of this message",
+    "unsupported JSON",
+];
 
 /// The facts that the error of a rejected record carries.
 #[derive(Debug)]
 pub struct StoredError<'e> {
-    /// The error without the explanation that an earlier replay appended.
-    pub(crate) original: &'e str,
     /// The error without the remark that only the start of the record is kept.
     pub cause: &'e str,
-    pub(crate) form: StoredForm,
-    pub(crate) has_hidden_secrets: bool,
-    /// The values of the `meta` and `header` columns, as JSON.
-    pub(crate) arrival: Option<&'e str>,
-    /// Whether the codec was waiting for a header row.
-    pub(crate) is_in_place_of_header: bool,
-    pub(crate) is_utf16: bool,
-    /// Whether the record was rejected because a key or a header is not text.
-    pub(crate) needs_base64: bool,
-    /// The delimiter that a CSV line seemed to use instead of the configured one.
-    pub(crate) delimiter: Option<char>,
+    pub(crate) stage: RejectionStage,
+    context: RejectedContext,
 }
 
-impl StoredError<'_> {
-    /// True if the entry contains part of a record, or stands for lost records.
-    pub fn is_fragment(&self) -> bool {
-        self.form == StoredForm::Fragment
+impl Rejected {
+    /// Restores a record from the values in a sink.
+    pub fn from_stored(error: &str, raw: Bytes, length: u64, details: StoredDetails<'_>) -> Rejected {
+        let (stage, context) = parse_details(&details).unwrap_or_else(|| {
+            let StoredError { stage, context, .. } = parse_stored_error(error);
+            (stage, context)
+        });
+        let context = (context != RejectedContext::default()).then(|| Box::new(context));
+        Rejected { error: error.into(), raw, length, stage, context }
     }
 }
 
-/// Parses the error of a rejected record.
+fn parse_details(details: &StoredDetails<'_>) -> Option<(RejectionStage, RejectedContext)> {
+    let stage = RejectionStage::named(details.stage?)?;
+    let context: RejectedContext = serde_json::from_str(details.context.as_deref().unwrap_or("{}")).ok()?;
+    let original = details.original.map(std::str::from_utf8).transpose().ok()?.map(Box::from);
+    Some((stage, RejectedContext { original, ..context }))
+}
+
+/// Parses the error of a record that was stored without a stage.
 pub fn parse_stored_error(error: &str) -> StoredError<'_> {
     // The notes are removed from the end. A note that is followed by a closing quote is part of a quoted value.
     let replay_note =
         error.rsplit_once("; not replayed: ").filter(|(_, why)| !why.contains('"') && !why.ends_with(SECRETS_NOTE));
+    let stage = stored_form(error);
+    // Only the codec's errors have other notes.
     let original = replay_note.map_or(error, |(original, _)| original);
-    let without_secrets_note = original.strip_suffix(SECRETS_NOTE);
-    let rest = without_secrets_note.unwrap_or(original);
-    let (message, arrival) = rest.rsplit_once("; arrived with ").map_or((rest, None), |(it, note)| (it, Some(note)));
-    let form = stored_form(error);
+    let noted = if stage == RejectionStage::Codec { original } else { "" };
+    let without_secrets_note = noted.strip_suffix(SECRETS_NOTE);
+    let rest = without_secrets_note.unwrap_or(noted);
+    let (message, arrival) = rest.rsplit_once("; arrived with ").unwrap_or((rest, ""));
     // The errors with these three starts quote no value from the feed.
     let too_long = error.starts_with("the record has ").then_some(error);
     let not_utf8 = message.strip_prefix("not UTF-8: ");
@@ -80,46 +96,48 @@ pub fn parse_stored_error(error: &str) -> StoredError<'_> {
     let is_separated_by = |delimiter: &char| {
         unreadable.is_some_and(|it| it.contains(&format!("its fields seem to be separated by {delimiter:?};")))
     };
-    StoredError {
-        original,
-        cause: too_long.and_then(|it| it.split("; only the first").next()).unwrap_or(error),
-        form,
+    let context = RejectedContext {
+        arrival: serde_json::from_str(arrival).unwrap_or_default(),
         has_hidden_secrets: without_secrets_note.is_some(),
-        arrival,
-        is_in_place_of_header: form == StoredForm::Record
-            && message.ends_with("; this line was in place of the header row"),
         is_utf16: not_utf8.is_some_and(|it| it.contains("the feed seems to be UTF-16")),
-        needs_base64: error.starts_with("the value of the message's "),
+        is_in_place_of_header: message.ends_with("; this line was in place of the header row"),
         delimiter: [',', ';', '\t', '|'].into_iter().find(is_separated_by),
-    }
+        error_bytes: replay_note.map(|_| original.len()),
+        ..RejectedContext::default()
+    };
+    StoredError { cause: too_long.and_then(|it| it.split("; only the first").next()).unwrap_or(error), stage, context }
 }
 
-/// Returns the error to store for a row that the table rejected. A trigger can raise any text, so an error that would be
-/// read as the codec's gets a prefix.
+/// Returns the error to store for a row that the table rejected, for readers that have no stage to go by. The error may
+/// quote any text. If it starts like an error of the codec, it gets a prefix. In each of the [`MISREAD_PHRASES`], one space
+/// becomes a no-break space.
 pub fn row_error(error: &str) -> String {
-    let prefix = if stored_form(error) == StoredForm::Row { "" } else { "the table rejected the row: " };
-    format!("{prefix}{error}")
+    let prefix = if stored_form(error) == RejectionStage::Table { "" } else { "the table rejected the row: " };
+    let disguise = |text: String, phrase: &&str| text.replace(*phrase, &phrase.replacen(' ', "\u{a0}", 1));
+    MISREAD_PHRASES.iter().fold(format!("{prefix}{error}"), disguise)
 }
 
-/// In tests, checks that a replay will not mistake an error of the codec for the error of a table.
+/// In tests, checks that an error of the codec is recognised even if it is stored without its stage.
 pub(crate) fn debug_assert_codec_error(error: &str) {
-    debug_assert_ne!(stored_form(error), StoredForm::Row, "add the start of {error:?} to CODEC_PREFIXES");
+    debug_assert_ne!(stored_form(error), RejectionStage::Table, "add the start of {error:?} to CODEC_PREFIXES");
 }
 
-fn stored_form(error: &str) -> StoredForm {
+fn stored_form(error: &str) -> RejectionStage {
     let starts_with_any = |prefixes: &[&str]| prefixes.iter().any(|prefix| error.starts_with(prefix));
     let follows_value = |text: &str, phrase: &str| after_quoted(text).is_some_and(|rest| rest.starts_with(phrase));
     let of_column = error.strip_prefix("column ").and_then(|rest| rest.split_once(": "));
-    if starts_with_any(FRAGMENT_PREFIXES) {
-        StoredForm::Fragment
+    if error.starts_with("gap: ") {
+        RejectionStage::Loss
+    } else if starts_with_any(FRAGMENT_PREFIXES) {
+        RejectionStage::Source
     } else if starts_with_any(CODEC_PREFIXES)
         || follows_value(error, " is not a valid date when read with")
         || of_column.is_some_and(|(_, why)| follows_value(why, " cannot be read as a time"))
         || error.starts_with("position ") && error.contains("so this record may be a duplicate")
     {
-        StoredForm::Record
+        RejectionStage::Codec
     } else {
-        StoredForm::Row
+        RejectionStage::Table
     }
 }
 
@@ -149,7 +167,7 @@ mod tests {
     fn a_codec_error_that_quotes_a_value_is_recognised() {
         for error in ERRORS_WITH_VALUES {
             let stored = parse_stored_error(error);
-            assert_eq!((stored.form, stored.original), (StoredForm::Record, *error));
+            assert_eq!((stored.stage, stored.context.error_bytes), (RejectionStage::Codec, None));
         }
     }
 
@@ -159,9 +177,23 @@ mod tests {
             for error in
                 [format!("column v: {value:?} is too long"), format!("Duplicate entry '{value}'"), row_error(value)]
             {
-                assert_eq!(parse_stored_error(&error).form, StoredForm::Row, "{error}");
+                assert_eq!(parse_stored_error(&error).stage, RejectionStage::Table, "{error}");
             }
         }
         assert_eq!(row_error("violates check constraint"), "violates check constraint");
+    }
+
+    #[test]
+    fn the_error_of_a_table_has_no_phrase_that_release_0_3_0_would_misread() {
+        let error = row_error(&format!("value too long: {:?}", MISREAD_PHRASES.concat()));
+        assert!(MISREAD_PHRASES.iter().all(|phrase| !error.contains(phrase)), "{error}");
+    }
+
+    #[test]
+    fn a_stored_stage_counts_whatever_the_error_says() {
+        let details = StoredDetails { stage: Some("table"), original: Some(b"[1]"), context: None };
+        let stored = Rejected::from_stored("not JSON", Bytes::new(), 0, details);
+        assert_eq!((stored.stage, stored.details(3).original), (RejectionStage::Table, Some(&b"[1]"[..])));
+        assert_eq!(stored.details(2).original, None);
     }
 }

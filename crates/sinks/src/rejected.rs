@@ -4,8 +4,8 @@ use std::collections::HashMap;
 
 use parking_lot::Mutex;
 use tenure_codec::{
-    record::{Rejected, Rows, tap::Tap, text::readable},
-    stored_error::FRAGMENT_PREFIXES,
+    record::{Rejected, RejectionStage, Rows, tap::Tap, text::readable},
+    stored_error::{FRAGMENT_PREFIXES, row_error},
 };
 use tenure_pipeline::committer::RejectedRow;
 
@@ -32,19 +32,27 @@ impl CleanupCounters {
     }
 }
 
-/// Converts a row that the table rejected into a rejected record. If the row's only cell is the entire feed record,
-/// that record is stored. Otherwise the cells are stored as a JSON object. The record is also reported to `tap`.
+/// Converts a row that the table rejected into a rejected record, which keeps the row's original. Its `raw` is a JSON
+/// object of the cells, or the only cell if that is the entire record. The record is also reported to `tap`.
 pub(crate) fn rejected_record(columns: &[Box<str>], rows: &Rows, rejected: &RejectedRow, tap: &Tap) -> Rejected {
-    let error = tenure_codec::stored_error::row_error(&rejected.error);
-    let record = Rejected::valid(error, readable(columns, rows.row(rejected.row).iter()).as_bytes());
+    let (error, raw) = (row_error(&rejected.error), readable(columns, rows.row(rejected.row).iter()));
+    let record = Rejected::of_row(error, raw.as_bytes(), rows, rejected.row);
     if let Some(listener) = tap.listener() {
         listener.rejected_row(rejected.row, &record);
     }
     record
 }
 
+/// Returns the SQL for the columns `stage`, `original` and `context`. `has_details` is false for a table that still has
+/// the columns of release 0.3.0.
+pub(crate) fn detail_columns(has_details: bool) -> &'static str {
+    if has_details { "stage, original, context" } else { "NULL AS stage, NULL AS original, NULL AS context" }
+}
+
 /// Returns the SQL condition for the rows of `tenure_rejected` that await a replay.
-pub(crate) fn awaits_replay() -> String {
+pub(crate) fn awaits_replay(has_details: bool) -> String {
     let differs = |prefix: &&str| format!("substr(error, 1, {}) <> '{prefix}'", prefix.len());
-    Vec::from_iter(FRAGMENT_PREFIXES.iter().map(differs)).join(" AND ")
+    let without_stage = Vec::from_iter(FRAGMENT_PREFIXES.iter().map(differs)).join(" AND ");
+    let stages = RejectionStage::REPLAYABLE.map(RejectionStage::as_str).join("', '");
+    if has_details { format!("coalesce(stage IN ('{stages}'), {without_stage})") } else { without_stage }
 }

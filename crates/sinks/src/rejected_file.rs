@@ -81,11 +81,16 @@ fn append(path: &Path, records: &[Rejected]) -> io::Result<()> {
     }
     let mut file = BufWriter::new(OpenOptions::new().create(true).append(true).mode(0o600).open(path)?);
     let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    for Rejected { error, raw, length } in records {
-        let line = match std::str::from_utf8(raw) {
+    for record in records {
+        let Rejected { error, raw, length, stage, .. } = record;
+        let mut line = match std::str::from_utf8(raw) {
             Ok(text) => json!({ "at": at, "error": error, "length": length, "raw": text }),
             Err(_) => json!({ "at": at, "error": error, "length": length, "raw_base64": BASE64_STANDARD.encode(raw) }),
         };
+        line["stage"] = stage.as_str().into();
+        if let Some(context) = record.details(usize::MAX).context {
+            line["context"] = serde_json::from_str(&context)?;
+        }
         writeln!(file, "{line}")?;
     }
     file.into_inner()?.sync_data()

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, future::ready, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use tenure_codec::record::{Rejected, RejectedId};
+use tenure_codec::record::{Rejected, RejectedId, RejectionStage};
 use tenure_core::{
     flow::{
         Reason,
@@ -99,7 +99,8 @@ fn stored(row: RejectedRecord) -> StoredRejected {
         id: RejectedId(row.id.to_string().into()),
         token: row.token,
         at: row.at.on_sink_clock(),
-        record: Rejected::valid(REJECTION, format!(r#"{{"n":{}}}"#, row.record).as_bytes()),
+        record: Rejected::valid(REJECTION, format!(r#"{{"n":{}}}"#, row.record).as_bytes())
+            .at_stage(RejectionStage::Table),
     }
 }
 

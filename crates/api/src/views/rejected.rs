@@ -1,6 +1,7 @@
 //! API types for a flow's rejected records and their replay.
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use utoipa::ToSchema;
 
 /// A page of a flow's rejected records.
@@ -36,12 +37,22 @@ pub struct RejectedView {
     pub at_ms: i64,
     /// The reason why the record was rejected.
     pub error: String,
-    /// The record as text. A byte that is not valid UTF-8 is written as `\xNN`.
+    /// The record as text, or its row if the table rejected it. A byte that is not valid UTF-8 is written as `\xNN`.
     pub record: String,
     /// The full length of the record in bytes.
     pub length: u64,
     /// False if the sink kept only the start of a long record.
     pub is_complete: bool,
+    /// The part of the flow that rejected the record: `source`, `codec` or `table`. The value `loss` marks a notice of
+    /// messages that a broker has lost. Missing if the flow's node runs release 0.3.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stage: Option<String>,
+    /// The record from which a row that the table rejected was made, if it was stored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub original: Option<String>,
+    /// What a replay needs besides the record, such as its CSV `header` or its `index` in an `each` array.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub context: Option<Value>,
 }
 
 /// A replay that was requested.

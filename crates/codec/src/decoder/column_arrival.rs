@@ -1,7 +1,7 @@
 //! Columns whose values come from the arrival of a message and not from its contents: `meta` and `header`.
 //!
-//! A rejected record is stored without its message. So that it can be replayed with the same values, those values are
-//! appended to its error as a note.
+//! A rejected record keeps these values in its context, so that it can be replayed with them. They are also appended to
+//! its error as a note, for tables that have no column for the context.
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
@@ -9,16 +9,17 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use tenure_core::flow::spec::{Column, MetaName, Sink};
 
 use super::{BrokerFacts, MessageMetadata, column_time::IsoTime};
-use crate::{
-    record::{Cell, Rejected, Rows},
-    stored_error::StoredError,
+use crate::record::{
+    Cell, Rejected, Rows,
+    context::{ArrivalValues, ascii_json},
+    originals::ArrivalKeys,
 };
 
 /// The start of the note. A JSON object follows, which contains only ASCII and no semicolon.
 const NOTE: &str = "; arrived with ";
 /// Maximum size of the values in a note, in bytes of JSON. MongoDB sinks keep only the first 4 KiB of an error.
 const MAX_NOTE_BYTES: usize = 2048;
-/// The reason why a record is not replayed if its note lacks a value.
+/// The reason why a record is not replayed if its context lacks a value.
 pub(super) const NOT_STORED: &str = "the document has a `meta` or `header` column whose value was not stored with \
     this record; to replay the record, remove that column from the document";
 /// Part of the error for a record whose key or header cannot be stored as text.
@@ -35,7 +36,7 @@ pub struct Arrival<'a> {
 
 /// The `meta` and `header` columns of one flow, with their values for the current message.
 #[derive(Clone, Debug)]
-pub(super) struct ArrivalColumns(Box<[ArrivalColumn]>);
+pub(super) struct ArrivalColumns(Box<[ArrivalColumn]>, ArrivalKeys);
 
 #[derive(Clone, Debug)]
 struct ArrivalColumn {
@@ -51,7 +52,7 @@ struct ArrivalColumn {
 enum ValueForm {
     Null,
     Plain,
-    /// The column asks for Base64, or the value is not text. In the latter case the record is rejected, and its note
+    /// The column asks for Base64, or the value is not text. In the latter case the record is rejected, and its context
     /// allows a replay once the column has `base64: true`.
     Base64,
 }
@@ -76,7 +77,7 @@ impl Origin {
         serde_json::to_string(&headers).ok()
     }
 
-    /// Returns the key in a note. It does not depend on the column's name, which may change before a replay.
+    /// Returns the key of a stored value. It does not depend on the column's name, which may change before a replay.
     fn key(&self, is_base64: bool) -> String {
         let form = if is_base64 { "base64 " } else { "" };
         match self {
@@ -171,7 +172,16 @@ impl ArrivalColumns {
             Some(ArrivalColumn { index, origin, wants_base64, value: String::new(), form: ValueForm::Null })
         });
         let columns: Box<[_]> = columns.collect();
-        (!columns.is_empty()).then(|| Box::new(ArrivalColumns(columns)))
+        if columns.is_empty() {
+            return None;
+        }
+        let keys = columns.iter().map(|column| (column.index, column.origin.key(column.wants_base64))).collect();
+        Some(Box::new(ArrivalColumns(columns, keys)))
+    }
+
+    /// Returns the keys under which the columns' values are stored if the table rejects their row.
+    pub(super) fn keys(&self) -> &ArrivalKeys {
+        &self.1
     }
 
     /// Returns the index of each column.
@@ -205,44 +215,45 @@ impl ArrivalColumns {
         Ok(())
     }
 
-    /// Appends the current values to the error of a rejected record.
+    /// Adds the current values to a rejected record, unless they are too long.
     pub(super) fn annotate(&self, rejected: &mut Rejected) {
-        let note = self.note().unwrap_or_else(|| "headers that are too long to keep".to_owned());
+        let note = match self.values() {
+            Some((values, note)) => {
+                rejected.context_mut().arrival.extend(values);
+                note
+            }
+            None => "headers that are too long to keep".to_owned(),
+        };
         rejected.error = format!("{}{NOTE}{note}", rejected.error).into();
     }
 
-    /// Returns the current values as JSON, or `None` if they are too long.
-    fn note(&self) -> Option<String> {
-        let values = self.0.iter().map(|column| (column.origin.key(column.form == ValueForm::Base64), column.value()));
-        let values: BTreeMap<_, _> = values.collect();
-        if values.values().flatten().any(|value| value.len() > MAX_NOTE_BYTES) {
+    /// Returns the current values and their JSON form, or `None` if they are too long.
+    fn values(&self) -> Option<(ArrivalValues, String)> {
+        if self.0.iter().filter_map(ArrivalColumn::value).any(|value| value.len() > MAX_NOTE_BYTES) {
             return None;
         }
-        let mut note = String::new();
-        // A semicolon separates the parts of an error, and a database's encoding may lack other characters than ASCII.
-        for unit in serde_json::to_string(&values).ok()?.encode_utf16() {
-            match u8::try_from(unit) {
-                Ok(byte) if byte.is_ascii() && byte != b';' => note.push(byte.into()),
-                _ => write!(note, "\\u{unit:04x}").ok()?,
-            }
-        }
-        (note.len() <= MAX_NOTE_BYTES).then_some(note)
+        let entry = |it: &ArrivalColumn| (it.origin.key(it.form == ValueForm::Base64), it.value().map(str::to_owned));
+        let values: ArrivalValues = self.0.iter().map(entry).collect();
+        let note = ascii_json(&values).filter(|note| note.len() <= MAX_NOTE_BYTES)?;
+        Some((values, note))
     }
 
-    /// Takes the values from the note in the error of a stored record. Fails if any value is not in the note.
-    pub(super) fn restore(&mut self, error: &StoredError<'_>) -> Result<(), &'static str> {
-        let note = error.arrival.ok_or(NOT_STORED)?;
-        let values: BTreeMap<String, Option<String>> = serde_json::from_str(note).map_err(|_| NOT_STORED)?;
+    /// Takes the values that were stored with a record. Fails if any value is missing.
+    pub(super) fn restore(&mut self, values: &ArrivalValues) -> Result<(), &'static str> {
         for column in &mut self.0 {
             let stored = |is_base64| values.get(&column.origin.key(is_base64));
             (column.value, column.form) = match (stored(false), stored(true)) {
-                (Some(None), _) => (String::new(), ValueForm::Null),
+                (Some(None), _) | (_, Some(None)) => (String::new(), ValueForm::Null),
                 (Some(Some(text)), _) if !column.wants_base64 => (text.clone(), ValueForm::Plain),
-                (_, Some(Some(encoded))) if column.wants_base64 || error.needs_base64 => {
-                    (encoded.clone(), ValueForm::Base64)
+                (_, Some(Some(encoded))) => {
+                    let decoded = STANDARD.decode(encoded).ok().filter(|_| !column.wants_base64);
+                    match decoded.as_deref().and_then(as_text) {
+                        Some(text) => (text.to_owned(), ValueForm::Plain),
+                        None => (encoded.clone(), ValueForm::Base64),
+                    }
                 }
-                (Some(Some(text)), _) => (column.origin.to_base64(text).ok_or(NOT_STORED)?, ValueForm::Base64),
-                _ => return Err(NOT_STORED),
+                (Some(Some(text)), None) => (column.origin.to_base64(text).ok_or(NOT_STORED)?, ValueForm::Base64),
+                (None, None) => return Err(NOT_STORED),
             };
         }
         Ok(())
@@ -254,7 +265,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::stored_error::parse_stored_error;
 
     #[test]
     fn a_value_that_was_noted_as_text_can_be_replayed_as_base64() {
@@ -262,7 +272,7 @@ mod tests {
         let sink = serde_json::from_value(json!({ "sqlite": { "path": "p", "table": "t", "columns": columns } }));
         let mut columns = ArrivalColumns::of(&sink.unwrap()).unwrap();
         let note = json!({ "key": "Bonn", "headers": r#"{"city":"Bonn","flag":null}"# });
-        assert_eq!(columns.restore(&parse_stored_error(&format!("not a date{NOTE}{note}"))), Ok(()));
+        assert_eq!(columns.restore(&serde_json::from_value(note).unwrap()), Ok(()));
         let values = Vec::from_iter(columns.0.iter().filter_map(ArrivalColumn::value));
         assert_eq!(values, ["Qm9ubg==", r#"{"city":"Qm9ubg==","flag":null}"#]);
     }

@@ -9,7 +9,7 @@ use super::{
     Arrival, Decoded, Frame, FrameDefect, MAX_POSITION_BYTES, Mark, PositionKind, Repeats, charset, ndjson, opening,
     records::Records, replay, sample,
 };
-use crate::record::{Batch, Position, Rejected};
+use crate::record::{Batch, Position, Rejected, RejectionStage};
 
 /// Extracts the sink's column values from the frames of one flow.
 #[derive(Debug)]
@@ -164,20 +164,28 @@ impl FrameDecoder {
         match defect {
             FrameDefect::Long(length) => self.unreadable(Rejected::too_long(bytes, *length, self.limit()), batch),
             FrameDefect::Utf16 => {
-                self.unreadable(Rejected::new([charset::NOT_UTF8, charset::SEEMS_UTF16].concat(), bytes), batch)
+                let mut rejected = Rejected::new([charset::NOT_UTF8, charset::SEEMS_UTF16].concat(), bytes);
+                rejected.context_mut().is_utf16 = true;
+                self.unreadable(rejected, batch)
             }
             FrameDefect::Oversized(length) => {
                 self.records.unreadable(Rejected::too_long(bytes, *length, "the limit for one message"), batch)
             }
-            FrameDefect::CutOff => self.records.unreadable(Rejected::valid(replay::CUT_OFF, bytes), batch),
-            FrameDefect::Undecodable(error) => self.records.unreadable(Rejected::new(&**error, bytes), batch),
+            FrameDefect::CutOff => {
+                self.records.unreadable(Rejected::valid(replay::CUT_OFF, bytes).at_stage(RejectionStage::Source), batch)
+            }
+            FrameDefect::Undecodable(error) => {
+                self.records.unreadable(Rejected::new(&**error, bytes).at_stage(RejectionStage::Source), batch)
+            }
         }
     }
 
     /// Reads a line in place of the header. Skipped lines bypass the observer, because they are not a symptom.
     pub(super) fn header(&mut self, text: &str, batch: &mut Batch) -> Option<Decoded> {
         if let Err(error) = self.records.rows.read_header(Some(text)) {
-            let rejected = Rejected::valid(error + replay::IN_PLACE_OF_HEADER, text.as_bytes());
+            let mut rejected = Rejected::valid(error + replay::IN_PLACE_OF_HEADER, text.as_bytes());
+            rejected.context_mut().is_in_place_of_header = true;
+            rejected.context_mut().delimiter = self.records.rows.plan.format.apparent_delimiter(text);
             return Some(self.records.unreadable(rejected, batch));
         }
         let rows = &self.records.rows;
@@ -188,6 +196,7 @@ impl FrameDecoder {
     fn unreadable(&mut self, mut rejected: Rejected, batch: &mut Batch) -> Decoded {
         if self.records.rows.awaits_header() {
             rejected.error = format!("{}{}", rejected.error, replay::IN_PLACE_OF_HEADER).into();
+            rejected.context_mut().is_in_place_of_header = true;
             self.records.rows.read_header(None).unwrap_or_default();
         }
         self.records.unreadable(rejected, batch)

@@ -16,6 +16,12 @@ use crate::record::Rows;
 /// The target of the cursor. A message has no session, and its array of records occupies [`ValueTarget::Position`].
 const CURSOR: ValueTarget = ValueTarget::Session;
 
+/// The text around a message's records is stored with each record that is rejected. It is kept only if all these copies
+/// together would be at most this many times as large as the message.
+const MAX_ENCLOSING_FACTOR: usize = 32;
+/// Maximum size of all these copies, in bytes.
+const MAX_ENCLOSING_BYTES: usize = 32 * 1024 * 1024;
+
 /// Splits messages into records, for a codec whose `each` setting points to an array of records.
 #[derive(Debug)]
 pub(super) struct Message {
@@ -26,6 +32,8 @@ pub(super) struct Message {
     /// The pointer to the position, if it is a cursor beside the records.
     cursor: Option<Box<str>>,
     embedded: EmbeddedJson,
+    /// Whether a `^` pointer selects the array of records, a part of it, or a value that contains it.
+    pub(super) reads_records: bool,
 }
 
 impl Message {
@@ -35,20 +43,32 @@ impl Message {
         let mut places = PointerTree::of(codec.each()?, ValueTarget::Position);
         let shared =
             columns.iter().enumerate().filter_map(|(column, place)| Some((column, envelope_pointer(place.as_ref()?)?)));
-        let mut width = 0;
+        let is_within = |inner: &str, outer: &str| {
+            inner.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        };
+        let array = codec.each()?;
+        let overlaps = |pointer: &str| is_within(pointer, array) || is_within(array, pointer);
+        let (mut width, mut reads_records) = (0, false);
         for (column, pointer) in shared {
             places.add_column(pointer, column);
             width = columns.len();
+            reads_records |= overlaps(pointer);
         }
         let only = codec.conditions().filter_map(|(place, values)| Some((envelope_pointer(place)?, values)));
         for (at, (pointer, _)) in only.clone().enumerate() {
             places.add(pointer, ValueTarget::Condition(at));
+            reads_records |= overlaps(pointer);
         }
         let conditions = only.map(|(_, values)| values.clone()).collect();
         let cursor = codec.position().and_then(|position| envelope_pointer(position.pointer()));
         cursor.into_iter().for_each(|pointer| places.add(pointer, CURSOR));
         let embedded = EmbeddedJson::new(codec.settings().parse_json().iter().filter_map(|at| envelope_pointer(at)));
-        Some(Message { places, conditions, width, cursor: cursor.map(Box::from), embedded })
+        Some(Message { places, conditions, width, cursor: cursor.map(Box::from), embedded, reads_records })
+    }
+
+    /// True if a column or a filter takes a value from the message that contains a record.
+    pub(super) fn uses_message(&self) -> bool {
+        self.width > 0 || !self.conditions.is_empty()
     }
 
     /// Applies the `parse_json` pointers that refer to the message.
@@ -76,4 +96,14 @@ impl Message {
         envelope.add(self.width);
         self.places.read(text, &self.conditions, envelope, max_weight)
     }
+}
+
+/// Returns the text of `message` before and after its `count` records, unless that text is too large to keep. `records`
+/// is the part of `message` that `each` selects: an array, or a single record.
+pub(super) fn enclosing_text<'t>(message: &'t str, records: &str, count: usize) -> Option<[&'t str; 2]> {
+    let (start, bracket) =
+        (records.as_ptr().addr().checked_sub(message.as_ptr().addr())?, usize::from(records.starts_with('[')));
+    let (before, after) = (message.get(..start + bracket)?, message.get(start + records.len() - bracket..)?);
+    let limit = (message.len() * MAX_ENCLOSING_FACTOR).min(MAX_ENCLOSING_BYTES);
+    ((before.len() + after.len()).saturating_mul(count) <= limit).then_some([before, after])
 }

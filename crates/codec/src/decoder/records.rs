@@ -9,6 +9,7 @@ use super::{
     Decoded, Mark,
     format::{Content, Record},
     history::{Fingerprint, context_of},
+    message::enclosing_text,
     monitors::Monitors,
     ndjson::Read,
     observer::Observer,
@@ -112,6 +113,8 @@ struct Reading<'b, 't> {
     /// Whether the message has an array of records. `None` if it must not count as a page at all.
     is_page: Option<bool>,
     has_cursor: bool,
+    /// The part of the message that `each` selects, and the index of the current record in it.
+    element: Option<(&'t str, u32)>,
 }
 
 impl Records {
@@ -165,6 +168,7 @@ impl Records {
             expects_position: self.rows.has_positions(),
             is_page: Some(false),
             has_cursor: false,
+            element: None,
         };
         match self.envelope.take() {
             Some(mut envelope) => {
@@ -176,6 +180,7 @@ impl Records {
             }
             None => self.record(text, None, true, &mut reading),
         }
+        let enclosing = reading.element.and_then(|(array, last)| enclosing_text(json, array, last as usize + 1));
         let Reading { batch, mut decoded, is_too_heavy, last_mark, expects_position, is_page, has_cursor, .. } =
             reading;
         let must_read_again = self.repeats.as_ref().is_some_and(|repeats| repeats.must_read_again());
@@ -197,6 +202,7 @@ impl Records {
             return self.unreadable(Rejected::new(error, text.as_bytes()), batch);
         }
         self.rows.annotate(&mut batch.rejected[rejected..]);
+        self.rows.note_message(batch, (extent, rejected), enclosing);
         if let (Some(pages), Some(is_page)) = (&mut self.pages, is_page) {
             let has_records = decoded.records() > decoded.repeated;
             pages.note(json, PageContent { is_page: is_page || last_mark.is_some(), has_records, has_cursor });
@@ -272,6 +278,7 @@ impl Records {
                 self.observer.array_found();
                 reading.context = context_of(around);
                 scan::elements_while(records, |record| {
+                    reading.element = Some((records.text, reading.index().map_or(0, |index| index + 1)));
                     if record.len() <= self.max_record as usize {
                         self.record(record, Some(&*around).filter(|_| is_wanted), is_wanted, reading);
                     } else {
@@ -378,6 +385,11 @@ impl Records {
                     _ => self.observer.good_record(),
                 }
                 self.monitors.note_row(&self.rows, text, &reading.batch.rows);
+                // Only a database can reject a row.
+                if !self.takes_repeats {
+                    let index = reading.index();
+                    reading.max_weight += reading.batch.rows.keep_original(text, index);
+                }
                 reading.decoded.rows += 1;
                 reading.decoded.late += usize::from(novelty != Novelty::Rising);
                 return;
@@ -389,7 +401,12 @@ impl Records {
 }
 
 impl Reading<'_, '_> {
+    fn index(&self) -> Option<u32> {
+        self.element.map(|(_, index)| index)
+    }
+
     fn reject(&mut self, rejected: Rejected) {
+        let rejected = rejected.at_index(self.index());
         self.max_weight = self.max_weight.saturating_sub(rejected.weight());
         self.is_too_heavy |= self.batch.rows.weight() > self.max_weight;
         debug_assert_codec_error(&rejected.error);

@@ -1,27 +1,25 @@
 //! Decodes stored rejected records again, with the flow's current document.
 //!
-//! A record that the codec rejected is stored as the upstream sent it. A row that the table rejected is stored as a JSON
-//! object of its columns, because the original record is gone by then. The record's error shows which of the two
-//! a stored record is; see [`crate::stored_error`].
+//! A replay starts from the record as the upstream sent it. A row that the table rejected may have been stored without
+//! that record, for example by release 0.3.0. Such a row is restored from the JSON object of its columns.
 
 use std::borrow::Cow;
 
 use tenure_core::flow::{
     broker::BrokerLoss,
-    spec::{RecordForm, Spec, envelope_pointer},
+    spec::{RecordForm, Spec},
 };
 
 use super::{
-    column_arrival::NOT_STORED,
+    charset::starts_utf16,
+    column_arrival::{ArrivalColumns, NOT_STORED},
     format::Content,
-    ndjson::{self, PointerTree, Read, ValueTarget},
+    message::{Message, enclosing_text},
+    ndjson::{self, PointerTree, ValueTarget},
     row::RowReader,
     scan,
 };
-use crate::{
-    record::{Batch, Cell, Rejected, Rows},
-    stored_error::{StoredForm, parse_stored_error},
-};
+use crate::record::{Batch, Cell, Extent, Rejected, RejectedContext, RejectionStage, Rows, context::EnclosingMessage};
 
 /// The error for a record that was received only in part.
 pub(super) const CUT_OFF: &str = "the connection ended in the middle of this record";
@@ -29,8 +27,7 @@ pub(super) const CUT_OFF: &str = "the connection ended in the middle of this rec
 pub(super) const IN_PLACE_OF_HEADER: &str = "; this line was in place of the header row";
 /// The start of the error of an entry that stands for messages which a broker has lost.
 const LOSS: &str = "gap: ";
-/// The start of an explanation that is appended to a record's error if the record cannot be replayed.
-const NOT_REPLAYED: &str = "; not replayed: ";
+const NO_MESSAGE: &str = "the document takes values from the enclosing message, which was not stored with this record";
 const AMBIGUOUS: &str = "Tenure cannot determine whether this text is a whole record, a row or one value of a row";
 /// Maximum memory for the rows of one replayed message.
 const MAX_REPLAYED_ROW_BYTES: usize = 96 * 1024 * 1024;
@@ -38,7 +35,28 @@ const MAX_REPLAYED_ROW_BYTES: usize = 96 * 1024 * 1024;
 /// Returns the entry that records a loss among the rejected records. A replay leaves it unchanged.
 pub fn loss_record(loss: &BrokerLoss) -> Rejected {
     let range = serde_json::json!({ "missing": loss.count, "from": loss.position_before, "to": loss.position_after });
-    Rejected::new(format!("{LOSS}{}", loss.detail), range.to_string().as_bytes())
+    Rejected::new(format!("{LOSS}{}", loss.detail), range.to_string().as_bytes()).at_stage(RejectionStage::Loss)
+}
+
+impl RowReader {
+    /// Notes what a replay needs to know about a message, for the rows and rejected records that the message has added to
+    /// `batch`. `since` has the batch's rows and its number of rejected records before the message. `enclosing` is the text
+    /// around the message's `each` array.
+    #[inline]
+    pub(super) fn note_message(&self, batch: &mut Batch, since: (Extent, usize), enclosing: Option<[&str; 2]>) {
+        if let Some([before, after]) = enclosing {
+            for rejected in &mut batch.rejected[since.1..] {
+                rejected.context_mut().message = Some(EnclosingMessage { before: before.into(), after: after.into() });
+            }
+        }
+        // If an original could not be decoded again, a rejected row is stored without it and replayed from its values.
+        if self.plan.each.as_ref().is_some_and(|each| each.reads_records || each.uses_message() && enclosing.is_none())
+        {
+            batch.rows.forget_originals(since.0);
+        } else {
+            batch.rows.surround(since.0, self.header_line(), enclosing, self.arrival().map(ArrivalColumns::keys));
+        }
+    }
 }
 
 /// Turns the rejected records of one flow into rows.
@@ -48,8 +66,6 @@ pub struct Replayer {
     columns: Vec<String>,
     /// Reads a row that was stored as a JSON object of its columns.
     stored_row: PointerTree,
-    /// Whether a column or a filter takes a value from the message that contains a record.
-    uses_envelope: bool,
     /// Whether the codec turns lines of text into JSON objects, so that a stored row is never in the feed's format.
     converts_records: bool,
 }
@@ -60,6 +76,29 @@ enum ReplayError {
     Invalid(String),
     /// The stored record lacks something that the current document needs.
     Incomplete(&'static str),
+    /// The entry is not a complete record in text form, as its error already says.
+    Unusable,
+}
+
+/// A message that has been split at its `each` array.
+struct SplitMessage<'t> {
+    records: Vec<&'t str>,
+    /// The column values that the records share.
+    values: Rows,
+    enclosing: Option<[&'t str; 2]>,
+    is_wanted: bool,
+}
+
+impl<'t> SplitMessage<'t> {
+    fn of(each: &Message, text: &'t str) -> Result<SplitMessage<'t>, ReplayError> {
+        let (mut values, mut records) = (Rows::default(), Vec::new());
+        let read = each.read(text, &mut values, MAX_REPLAYED_ROW_BYTES).map_err(ReplayError::Invalid)?;
+        if let Some(array) = read.position {
+            scan::elements(array, |record| records.push(record));
+        }
+        let enclosing = read.position.and_then(|array| enclosing_text(text, array.text, records.len()));
+        Ok(SplitMessage { records, values, enclosing, is_wanted: read.is_wanted })
+    }
 }
 
 impl Replayer {
@@ -71,129 +110,196 @@ impl Replayer {
         for (at, name) in columns.iter().enumerate() {
             stored_row.add(&format!("/{}", name.replace('~', "~0").replace('/', "~1")), ValueTarget::Column(at));
         }
-        let is_of_envelope = |pointer: &str| envelope_pointer(pointer).is_some();
-        let uses_envelope = reader.plan.columns.iter().flatten().any(|pointer| is_of_envelope(pointer))
-            || reader.plan.dates.extra_pointers().any(is_of_envelope)
-            || spec.codec.conditions().any(|(at, _)| is_of_envelope(at));
         let converts_records = !reader.is_json() && spec.codec.capabilities().records == RecordForm::Json;
-        Replayer { reader, columns, stored_row, uses_envelope, converts_records }
+        Replayer { reader, columns, stored_row, converts_records }
     }
 
     /// Adds a stored record to `batch`, as rows or as a rejected record. Returns the number of records that the
     /// document's filter excludes. The batch's position is not changed, and records are not checked for repeats.
-    pub fn replay(&mut self, stored: Rejected, batch: &mut Batch) -> usize {
-        let facts = parse_stored_error(&stored.error);
-        let is_complete = stored.is_complete() && facts.form != StoredForm::Fragment;
-        let error = facts.original;
-        // A record is stored in the feed's charset only if it was rejected before it was converted to UTF-8.
-        let text = std::str::from_utf8(&stored.raw)
-            .map(Cow::Borrowed)
-            .or_else(|_| self.reader.plan.charset.decode(&stored.raw));
-        let is_of_codec = facts.form == StoredForm::Record;
-        let before = batch.rejected.len();
-        let format = &self.reader.plan.format;
-        let may_be_header =
-            facts.is_in_place_of_header && !format.depends_on_header() && !format.is_record_after_all(facts.delimiter);
-        let result = match text {
-            Ok(_) if facts.is_utf16 => Err(ReplayError::Incomplete("it is a fragment of UTF-16 text")),
-            Ok(text) if is_of_codec && is_complete && format.ignores(&text) => Ok(1),
-            Ok(_) if may_be_header => {
-                Err(ReplayError::Incomplete("it may be a title or a header rather than a record"))
+    pub fn replay(&mut self, mut stored: Rejected, batch: &mut Batch) -> usize {
+        stored.remove_replay_note();
+        let (extent, before) = (batch.rows.extent(), batch.rejected.len());
+        let error = match self.try_replay(&stored, batch) {
+            Ok(filtered) => {
+                self.reader.annotate(&mut batch.rejected[before..]);
+                return filtered;
             }
-            Ok(_) if facts.has_hidden_secrets => Err(ReplayError::Incomplete("its values would be changed")),
-            Ok(text) if is_complete => {
-                match self.reader.arrival_mut().filter(|_| is_of_codec).map(|arrival| arrival.restore(&facts)) {
-                    Some(Err(why)) => Err(ReplayError::Incomplete(why)),
-                    Some(Ok(())) | None => self.decode(&text, is_of_codec, batch),
-                }
-            }
-            _ => {
-                batch.rejected.push(Rejected { error: error.into(), ..stored });
-                return 0;
-            }
+            Err(error) => error,
         };
-        let filtered = match result {
-            Ok(filtered) => filtered,
-            Err(ReplayError::Invalid(error)) => {
-                batch.rejected.push(Rejected { error: error.into(), ..stored });
-                0
+        batch.rows.truncate(extent);
+        batch.rejected.truncate(before);
+        match error {
+            ReplayError::Invalid(error) => {
+                stored = stored.rejected_by_codec(error);
+                self.reader.annotate(std::slice::from_mut(&mut stored));
             }
-            Err(ReplayError::Incomplete(why)) => {
-                batch.rejected.push(Rejected { error: format!("{error}{NOT_REPLAYED}{why}").into(), ..stored });
-                return 0;
-            }
-        };
-        self.reader.annotate(&mut batch.rejected[before..]);
-        filtered
+            ReplayError::Incomplete(why) => stored.add_replay_note(why),
+            ReplayError::Unusable => (),
+        }
+        batch.rejected.push(stored);
+        0
     }
 
-    fn decode(&self, text: &str, is_of_codec: bool, batch: &mut Batch) -> Result<usize, ReplayError> {
-        if !is_of_codec {
-            if self.converts_records && self.stores_only_the_record() {
-                return self.converted_record(text, &mut batch.rows).map(|()| 0);
-            }
-            let stored = self.stored_columns(text);
-            // A row whose only cell is a JSON object or array is stored as that value, which can look like anything.
-            let has_one_field = matches!(&*self.reader.plan.columns, [Some(pointer)] if !pointer.is_empty());
-            if has_one_field && stored.as_ref().is_none_or(|stored| stored.len() > 1) {
-                return Err(ReplayError::Incomplete(AMBIGUOUS));
-            }
-            if let Some(stored) = stored {
-                return self.row(text, &stored, &mut batch.rows).map(|()| 0);
-            }
-            if self.converts_records {
-                return Err(ReplayError::Incomplete(AMBIGUOUS));
-            }
-            if self.reader.arrival().is_some() {
-                return Err(ReplayError::Incomplete(NOT_STORED));
-            }
+    fn try_replay(&mut self, stored: &Rejected, batch: &mut Batch) -> Result<usize, ReplayError> {
+        let no_context = RejectedContext::default();
+        let context = stored.context.as_deref().unwrap_or(&no_context);
+        // A record is stored in the feed's charset only if it was rejected before it was converted to UTF-8.
+        let text = match (context.original.as_deref(), std::str::from_utf8(&stored.raw)) {
+            (Some(text), _) | (None, Ok(text)) => Cow::Borrowed(text),
+            (None, Err(_)) => self.reader.plan.charset.decode(&stored.raw).map_err(|_| ReplayError::Unusable)?,
+        };
+        if context.is_utf16 || starts_utf16(&stored.raw) {
+            return Err(ReplayError::Incomplete("it is a fragment of UTF-16 text"));
         }
-        if self.reader.plan.format.depends_on_header() {
+        if !stored.stage.is_replayable() || context.original.is_none() && !stored.is_complete() {
+            return Err(ReplayError::Unusable);
+        }
+        self.reader.forget_header();
+        if stored.stage == RejectionStage::Table && context.original.is_none() {
+            return self.row_without_original(&text, batch);
+        }
+        let format = &self.reader.plan.format;
+        if format.ignores(&text) {
+            return Ok(1);
+        }
+        if context.is_in_place_of_header
+            && !format.depends_on_header()
+            && !format.is_record_after_all(context.delimiter)
+        {
+            return Err(ReplayError::Incomplete("it may be a title or a header rather than a record"));
+        }
+        if context.has_hidden_secrets {
+            return Err(ReplayError::Incomplete("its values would be changed"));
+        }
+        if let Some(arrival) = self.reader.arrival_mut() {
+            arrival.restore(&context.arrival).map_err(ReplayError::Incomplete)?;
+        }
+        if let Some(header) = context.header.as_deref() {
+            if self.reader.awaits_header() {
+                self.reader.read_header(Some(header)).map_err(ReplayError::Invalid)?;
+            }
+            self.reader.restore_later_header(header);
+        }
+        match (&self.reader.plan.each, context.index) {
+            (Some(each), Some(index)) => self.element(each, &text, index, context.message.as_ref(), batch),
+            (None, _) | (_, None) => self.decode(&text, batch),
+        }
+    }
+
+    /// Replays a row of which only the values were stored.
+    fn row_without_original(&self, text: &str, batch: &mut Batch) -> Result<usize, ReplayError> {
+        if self.converts_records && self.stores_only_the_record() {
+            return self.converted_record(text, &mut batch.rows).map(|()| 0);
+        }
+        let stored = self.stored_columns(text);
+        // A row whose only cell is a JSON object or array is stored as that value, which can look like anything.
+        let has_one_field = matches!(&*self.reader.plan.columns, [Some(pointer)] if !pointer.is_empty());
+        if has_one_field && stored.as_ref().is_none_or(|stored| stored.len() > 1) {
+            return Err(ReplayError::Incomplete(AMBIGUOUS));
+        }
+        if let Some(stored) = stored {
+            return self.row(text, &stored, &mut batch.rows).map(|()| 0);
+        }
+        if self.converts_records {
+            return Err(ReplayError::Incomplete(AMBIGUOUS));
+        }
+        if self.reader.arrival().is_some() {
+            return Err(ReplayError::Incomplete(NOT_STORED));
+        }
+        // The row's only cell may have been the entire record. If the document has no use for that record, the text may
+        // instead be a row whose columns have all been renamed.
+        match self.decode(text, batch) {
+            Ok(1..) if !self.stores_only_the_record() => Err(ReplayError::Incomplete(AMBIGUOUS)),
+            Err(ReplayError::Invalid(_)) => Err(ReplayError::Incomplete(AMBIGUOUS)),
+            result => result,
+        }
+    }
+
+    /// Decodes a line or a message.
+    fn decode(&self, text: &str, batch: &mut Batch) -> Result<usize, ReplayError> {
+        if self.reader.plan.format.depends_on_header() && self.reader.header_line().is_none() {
             return Err(ReplayError::Incomplete(
                 "the header row was not stored with this record; set `fields` in the codec",
             ));
         }
-        let Some(each) = &self.reader.plan.each else { return self.record(text, None, &mut batch.rows) };
+        let Some(each) = &self.reader.plan.each else { return self.single_record(text, None, batch) };
         let expanded = each.expand(text);
-        let mut envelope = Rows::default();
-        let message = each.read(&expanded, &mut envelope, MAX_REPLAYED_ROW_BYTES).map_err(ReplayError::Invalid)?;
-        let mut records = Vec::new();
-        if let Read { position: Some(array), .. } = message {
-            scan::elements(array, |record| records.push(record));
-        }
+        let message = SplitMessage::of(each, &expanded)?;
         // A record that is itself an array of plain values is not a message, even if `each` selects the whole text.
-        let is_message = records.iter().any(|record| record.starts_with(['{', '[']));
-        match (is_message, message.is_wanted) {
-            (true, true) => self.message(&records, &envelope, batch),
-            (true, false) => Ok(records.len()),
-            (false, _) if self.uses_envelope => Err(ReplayError::Incomplete(
-                "the document takes values from the enclosing message, which was not stored with this record",
-            )),
-            (false, _) => self.record(text, None, &mut batch.rows),
+        if message.records.iter().any(|record| record.starts_with(['{', '['])) {
+            self.message(&message, 0, batch)
+        } else if each.uses_message() {
+            Err(ReplayError::Incomplete(NO_MESSAGE))
+        } else {
+            self.single_record(text, None, batch)
         }
     }
 
-    fn message(&self, records: &[&str], envelope: &Rows, batch: &mut Batch) -> Result<usize, ReplayError> {
-        let (extent, rejected) = (batch.rows.extent(), batch.rejected.len());
-        let mut filtered = 0;
-        for record in records {
-            match self.record(record, Some(envelope), &mut batch.rows) {
-                Ok(count) => filtered += count,
-                Err(ReplayError::Invalid(error)) => batch.rejected.push(Rejected::valid(error, record.as_bytes())),
-                Err(incomplete @ ReplayError::Incomplete(_)) => {
-                    batch.rows.truncate(extent);
-                    batch.rejected.truncate(rejected);
-                    return Err(incomplete);
+    /// Decodes an element of an `each` array, as the only record of its message.
+    fn element(
+        &self,
+        each: &Message,
+        text: &str,
+        index: u32,
+        enclosing: Option<&EnclosingMessage>,
+        batch: &mut Batch,
+    ) -> Result<usize, ReplayError> {
+        let Some(EnclosingMessage { before, after }) = enclosing.filter(|_| !each.reads_records) else {
+            if each.uses_message() {
+                return Err(ReplayError::Incomplete(NO_MESSAGE));
+            }
+            return self.single_record(text, Some(index), batch);
+        };
+        let whole = format!("{before}{text}{after}");
+        let expanded = each.expand(&whole);
+        let message = SplitMessage::of(each, &expanded)?;
+        // Records elsewhere in the message would be stored once for each of its rejected elements.
+        let own = whole.as_bytes()[before.len()..][..text.len()].as_ptr_range();
+        let is_own = |record: &&str| *record == text || own.contains(&record.as_ptr());
+        if message.records.is_empty() || !message.records.iter().all(is_own) {
+            return Err(ReplayError::Incomplete("the codec's `each` no longer selects this record in its message"));
+        }
+        self.message(&message, index, batch)
+    }
+
+    fn message(&self, message: &SplitMessage<'_>, first_index: u32, batch: &mut Batch) -> Result<usize, ReplayError> {
+        if !message.is_wanted {
+            return Ok(message.records.len());
+        }
+        let (since, mut filtered) = ((batch.rows.extent(), batch.rejected.len()), 0);
+        for (at, record) in message.records.iter().enumerate() {
+            let index = Some(first_index.saturating_add(at as u32));
+            match self.record(record, index, Some(&message.values), &mut batch.rows) {
+                Err(ReplayError::Invalid(error)) => {
+                    batch.rejected.push(Rejected::valid(error, record.as_bytes()).at_index(index))
                 }
+                result => filtered += result?,
             }
         }
+        self.reader.note_message(batch, since, message.enclosing);
         Ok(filtered)
     }
 
-    fn record(&self, text: &str, envelope: Option<&Rows>, rows: &mut Rows) -> Result<usize, ReplayError> {
-        let result = match self.reader.read(text, envelope, rows, MAX_REPLAYED_ROW_BYTES).content {
+    fn single_record(&self, text: &str, index: Option<u32>, batch: &mut Batch) -> Result<usize, ReplayError> {
+        let since = (batch.rows.extent(), batch.rejected.len());
+        let filtered = self.record(text, index, None, &mut batch.rows)?;
+        self.reader.note_message(batch, since, None);
+        Ok(filtered)
+    }
+
+    fn record(
+        &self,
+        text: &str,
+        index: Option<u32>,
+        shared: Option<&Rows>,
+        rows: &mut Rows,
+    ) -> Result<usize, ReplayError> {
+        let result = match self.reader.read(text, shared, rows, MAX_REPLAYED_ROW_BYTES).content {
             _ if rows.weight() > MAX_REPLAYED_ROW_BYTES => Err(ReplayError::Incomplete("its rows are too large")),
-            Content::Row | Content::NullRow => return Ok(0),
+            Content::Row | Content::NullRow => {
+                rows.keep_original(text, index);
+                return Ok(0);
+            }
             Content::Filtered => Ok(1),
             Content::Invalid(error) => Err(ReplayError::Invalid(error)),
         };
@@ -257,7 +363,7 @@ impl Replayer {
         let mut as_record = Rows::default();
         if has_other_keys
             && !self.converts_records
-            && matches!(self.record(text, None, &mut as_record), Ok(0))
+            && matches!(self.record(text, None, None, &mut as_record), Ok(0))
             && !as_record.row(0).iter().eq(rows.row(rows.len() - 1).iter())
         {
             rows.pop();
@@ -275,14 +381,35 @@ mod tests {
     use crate::{
         compression::decompress_message,
         decoder::{
-            Decoder,
+            Arrival, Decoder,
             charset::{NOT_UTF8, SEEMS_UTF16},
         },
-        record::{SECRETS_HIDDEN, text::readable},
+        record::{SECRETS_HIDDEN, StoredDetails, text::readable},
+        stored_error::parse_stored_error,
     };
 
     const COLUMNS: &str = r#"{"n": "/seq", "v": "/data/v"}"#;
     const FROM_TABLE: &str = "violates check constraint";
+    const NOT_REPLAYED: &str = "; not replayed: ";
+
+    /// Returns a record as release 0.3.0 stores it.
+    fn without_stage(error: impl AsRef<str>, raw: &[u8]) -> Rejected {
+        Rejected::from_stored(error.as_ref(), raw.to_vec().into(), raw.len() as u64, StoredDetails::default())
+    }
+
+    /// Rejects a row of `batch`, and returns the record as it is read from a sink.
+    fn rejected_row(batch: &Batch, row: usize) -> Rejected {
+        let rejected = Rejected::of_row(FROM_TABLE, br#"{"n":0,"v":0}"#, &batch.rows, row);
+        Rejected::from_stored(FROM_TABLE, rejected.raw.clone(), rejected.length, rejected.details(usize::MAX))
+    }
+
+    fn decoded(codec: &str, columns: &str, feed: &str) -> Batch {
+        let (mut decoder, mut batch) = (Decoder::new(&spec(codec, columns), None), Batch::default());
+        decoder.frames.arrive(Arrival { unix_micros: 1, metadata: None });
+        let mut feed = feed.as_bytes();
+        while decoder.next(&mut feed, &mut batch).is_some() {}
+        batch
+    }
 
     fn spec(codec: &str, columns: &str) -> Spec {
         let json = format!(
@@ -343,11 +470,11 @@ mod tests {
             (r#"{"csv": {"header": true}}"#, r#"{"n": "/a", "v": "/b"}"#, "1;x"),
         ] {
             let error = rejected_by_codec(codec, columns, line).error;
-            assert_eq!(parse_stored_error(&error).form, StoredForm::Record, "{error}");
+            assert_eq!(parse_stored_error(&error).stage, RejectionStage::Codec, "{error}");
         }
         let corrupt = decompress_message(Compression::Gzip, b"this is not gzip", 100).unwrap_err().error.to_string();
         for error in [CUT_OFF, LOSS, &corrupt] {
-            assert_eq!(parse_stored_error(error).form, StoredForm::Fragment, "{error}");
+            assert!(!parse_stored_error(error).stage.is_replayable(), "{error}");
         }
     }
 
@@ -359,17 +486,81 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_lost_its_message_stays_rejected() {
+    fn an_element_takes_values_from_its_message_unless_that_was_not_stored() {
         let (each, columns) = (r#"{"ndjson": {"each": "/items"}}"#, r#"{"n": "/seq", "v": "^/v"}"#);
         let stored = rejected_by_codec(each, r#"{"n": "/sq"}"#, r#"{"v":1,"items":[{"seq":1}]}"#);
         assert_eq!(replayed(each, r#"{"n": "/seq"}"#, stored.clone()), only_rows(&[r#"{"n":1}"#]));
-        let (rows, errors, _) = replayed(each, columns, stored);
+        assert_eq!(replayed(each, columns, stored.clone()), only_rows(&[r#"{"n":1,"v":1}"#]));
+        let (rows, errors, _) = replayed(each, columns, without_stage(&stored.error, &stored.raw));
         assert!(rows.is_empty() && errors[0].contains("enclosing message"), "{errors:?}");
     }
 
     #[test]
+    fn a_rejected_row_is_decoded_from_its_original_with_the_corrected_document() {
+        let ndjson = r#"{"ndjson": {}}"#;
+        let batch =
+            decoded(ndjson, r#"{"n": "/seq", "v": "/typo"}"#, "{\"seq\":1}\n{\"seq\":2,\"data\":{\"v\":\"a\"}}\n");
+        assert_eq!(replayed(ndjson, COLUMNS, rejected_row(&batch, 1)), only_rows(&[r#"{"n":2,"v":"a"}"#]));
+
+        // A document that cannot read the original keeps it for a later replay.
+        let mut again = Batch::default();
+        Replayer::new(&spec(ndjson, r#"{"n": "/other"}"#)).replay(rejected_row(&batch, 1), &mut again);
+        assert_eq!((again.rows.len(), again.rejected[0].stage), (0, RejectionStage::Codec));
+        assert_eq!(replayed(ndjson, COLUMNS, again.rejected.remove(0)), only_rows(&[r#"{"n":2,"v":"a"}"#]));
+    }
+
+    #[test]
+    fn a_rejected_row_keeps_the_header_that_applied_to_it() {
+        let csv = r#"{"csv": {"header": true}}"#;
+        let batch = decoded(csv, r#"{"n": "/a", "v": "/b"}"#, "a,b,c\n1,2,3\nc,b,a\n4,5,6\n");
+        let columns = r#"{"n": "/a", "v": "/c"}"#;
+        assert_eq!(replayed(csv, columns, rejected_row(&batch, 0)), only_rows(&[r#"{"n":"1","v":"3"}"#]));
+        assert_eq!(replayed(csv, columns, rejected_row(&batch, 1)), only_rows(&[r#"{"n":"6","v":"4"}"#]));
+    }
+
+    #[test]
+    fn an_element_that_is_rejected_twice_keeps_its_message_its_index_and_its_arrival() {
+        let (each, columns) = (r#"{"ndjson": {"each": "/items"}}"#, r#"{"n": "/seq", "t": {"meta": "received_at"}}"#);
+        let feed = "{\"v\":1,\"items\":[{\"seq\":1}]}\n{\"items\":[{\"seq\":2},{\"seq\":3}],\"v\":2}\n";
+        let mut again = Batch::default();
+        Replayer::new(&spec(each, columns)).replay(rejected_row(&decoded(each, columns, feed), 2), &mut again);
+        let stored = rejected_row(&again, 0);
+        assert_eq!((again.rows.len(), stored.context.as_ref().unwrap().index), (1, Some(1)));
+        let more = r#"{"n": "/seq", "v": "^/v", "t": {"meta": "received_at"}}"#;
+        assert_eq!(replayed(each, more, stored), only_rows(&[r#"{"n":3,"v":2,"t":"1970-01-01T00:00:00.000001Z"}"#]));
+    }
+
+    #[test]
+    fn an_element_stays_rejected_if_the_document_needs_other_records_of_its_message() {
+        let (each, columns) = (r#"{"ndjson": {"each": "/items"}}"#, r#"{"n": "/seq", "v": "/v"}"#);
+        let feed = "{\"items\":[{\"seq\":1},{\"seq\":2}],\"other\":[{\"seq\":9}]}\n";
+        let (stored, whole) = (rejected_row(&decoded(each, columns, feed), 0), r#"{"n": "/seq", "v": "^"}"#);
+        for (codec, columns) in [(each, whole), (r#"{"ndjson": {"each": "/other"}}"#, columns)] {
+            let (rows, errors, _) = replayed(codec, columns, stored.clone());
+            assert!(rows.is_empty() && errors[0].contains(NOT_REPLAYED), "{rows:?} {errors:?}");
+        }
+        // A row that already had the entire message is replayed from its values.
+        assert_eq!(
+            replayed(each, whole, rejected_row(&decoded(each, whole, feed), 0)),
+            only_rows(&[r#"{"n":0,"v":0}"#])
+        );
+    }
+
+    #[test]
+    fn a_row_whose_columns_were_all_renamed_is_not_filtered_out_as_a_record() {
+        let (codec, mut stored) =
+            (r#"{"ndjson": {"where": {"/type": "log"}}}"#, without_stage(FROM_TABLE, br#"{"a":1,"b":2}"#));
+        for _ in 0..2 {
+            let mut batch = Batch::default();
+            assert_eq!(Replayer::new(&spec(codec, COLUMNS)).replay(stored, &mut batch), 0);
+            stored = batch.rejected.remove(0);
+            assert_eq!(&*stored.error, format!("{FROM_TABLE}{NOT_REPLAYED}{AMBIGUOUS}"));
+        }
+    }
+
+    #[test]
     fn a_row_that_the_table_rejected_is_stored_by_column_name() {
-        let (ndjson, stored) = (r#"{"ndjson": {}}"#, Rejected::valid(FROM_TABLE, br#"{"n":1.50,"v":"a\"b"}"#));
+        let (ndjson, stored) = (r#"{"ndjson": {}}"#, without_stage(FROM_TABLE, br#"{"n":1.50,"v":"a\"b"}"#));
         assert_eq!(replayed(ndjson, COLUMNS, stored.clone()), only_rows(&[r#"{"n":1.50,"v":"a\"b"}"#]));
         let more = r#"{"n": "/seq", "v": "/data/v", "new": "/new"}"#;
         assert_eq!(replayed(ndjson, more, stored.clone()), only_rows(&[r#"{"n":1.50,"v":"a\"b","new":null}"#]));
@@ -382,10 +573,10 @@ mod tests {
         let csv = r#"{"csv": {"header": true}}"#;
         let columns = r#"{"n": "/n", "v": {"at": "/v", "decimal": ",", "thousands": "."}}"#;
         for row in [r#"{"n":"1","v":"1,234"}"#, r#"{"n":"1","v":1.234}"#] {
-            let stored = Rejected::valid(FROM_TABLE, row.as_bytes());
+            let stored = without_stage(FROM_TABLE, row.as_bytes());
             assert_eq!(replayed(csv, columns, stored), only_rows(&[r#"{"n":"1","v":1.234}"#]));
         }
-        let (rows, errors, _) = replayed(csv, columns, Rejected::valid(FROM_TABLE, br#"{"n":"1","v":"1.5"}"#));
+        let (rows, errors, _) = replayed(csv, columns, without_stage(FROM_TABLE, br#"{"n":"1","v":"1.5"}"#));
         assert!(rows.is_empty() && errors[0].contains("`thousands`"), "{errors:?}");
     }
 
@@ -393,7 +584,7 @@ mod tests {
     fn a_row_whose_value_resembles_an_error_keeps_that_value() {
         for value in ["request body is not JSON", "the record has no ID", CUT_OFF, SECRETS_HIDDEN, NOT_REPLAYED] {
             let row = format!(r#"{{"n":3,"v":"{value}"}}"#);
-            let stored = Rejected::valid(format!("value too long; column v: {value:?}"), row.as_bytes());
+            let stored = without_stage(format!("value too long; column v: {value:?}"), row.as_bytes());
             for codec in [r#"{"ndjson": {}}"#, r#"{"ndjson": {"where": {"/type": "log"}}}"#] {
                 assert_eq!(replayed(codec, COLUMNS, stored.clone()), only_rows(&[&row]));
             }
@@ -402,7 +593,7 @@ mod tests {
 
     #[test]
     fn a_row_with_only_the_record_is_decoded_as_that_record() {
-        let stored = Rejected::valid(FROM_TABLE, br#"{"raw":1,"seq":2}"#);
+        let stored = without_stage(FROM_TABLE, br#"{"raw":1,"seq":2}"#);
         assert_eq!(replayed(r#"{"ndjson": {}}"#, r#"{"raw": ""}"#, stored), only_rows(&[r#"{"raw":1,"seq":2}"#]));
     }
 
@@ -413,15 +604,14 @@ mod tests {
             (r#"{"value": "/data/v"}"#, r#"{"v":"abc"}"#),
             (r#"{"id": "/data/id", "v": "/v"}"#, r#"{"id":1,"v":2,"data":{"id":3}}"#),
         ] {
-            let (rows, errors, _) =
-                replayed(r#"{"ndjson": {}}"#, columns, Rejected::valid(FROM_TABLE, text.as_bytes()));
+            let (rows, errors, _) = replayed(r#"{"ndjson": {}}"#, columns, without_stage(FROM_TABLE, text.as_bytes()));
             assert!(rows.is_empty() && errors[0].ends_with(AMBIGUOUS), "{text}: {rows:?} {errors:?}");
         }
     }
 
     #[test]
     fn a_record_whose_secrets_were_hidden_stays_rejected() {
-        let stored = Rejected::valid(format!("the record is an array{SECRETS_HIDDEN}"), br#"{"seq":"{account}"}"#);
+        let stored = without_stage(format!("the record is an array{SECRETS_HIDDEN}"), br#"{"seq":"{account}"}"#);
         let (rows, errors, _) = replayed(r#"{"ndjson": {}}"#, COLUMNS, stored);
         assert_eq!((rows.len(), errors.len()), (0, 1));
     }
@@ -459,8 +649,8 @@ mod tests {
         for stored in [
             rejected_by_codec(header, columns, "Daily report"),
             rejected_by_codec(header, columns, "Report; daily"),
-            Rejected::new(format!("{NOT_UTF8}invalid{IN_PLACE_OF_HEADER}"), b"H\xf6he,b"),
-            Rejected::new(format!("{NOT_UTF8}{SEEMS_UTF16}"), b"\0x\0,\0y\0"),
+            without_stage(format!("{NOT_UTF8}invalid{IN_PLACE_OF_HEADER}"), b"H\xf6he,b"),
+            without_stage(format!("{NOT_UTF8}{SEEMS_UTF16}"), b"\0x\0,\0y\0"),
         ] {
             let (rows, errors, _) = replayed(fields, columns, stored);
             assert!(rows.is_empty() && errors[0].contains(NOT_REPLAYED), "{rows:?} {errors:?}");
@@ -471,15 +661,15 @@ mod tests {
     fn a_row_from_csv_that_the_table_rejected_is_not_read_as_csv() {
         let (csv, row) = (r#"{"csv": {"header": true}}"#, r#"{"n":"1","v":"x"}"#);
         for columns in [r#"{"n": "/a", "v": "/b"}"#, r#"{"raw": ""}"#] {
-            assert_eq!(replayed(csv, columns, Rejected::valid(FROM_TABLE, row.as_bytes())), only_rows(&[row]));
+            assert_eq!(replayed(csv, columns, without_stage(FROM_TABLE, row.as_bytes())), only_rows(&[row]));
         }
         let (csv, columns) = (r#"{"csv": {"fields": ["a", "b"]}}"#, r#"{"x": "/a", "y": "/b"}"#);
-        assert!(replayed(csv, columns, Rejected::valid(FROM_TABLE, row.as_bytes())).1[0].ends_with(AMBIGUOUS));
+        assert!(replayed(csv, columns, without_stage(FROM_TABLE, row.as_bytes())).1[0].ends_with(AMBIGUOUS));
     }
 
     #[test]
     fn a_record_is_replayed_once_the_document_has_its_charset() {
-        let stored = Rejected::new(format!("{NOT_UTF8}invalid"), b"{\"seq\":\"K\xf6ln\"}");
+        let stored = without_stage(format!("{NOT_UTF8}invalid"), b"{\"seq\":\"K\xf6ln\"}");
         assert_eq!(replayed(r#"{"ndjson": {}}"#, COLUMNS, stored.clone()).1, [&*stored.error]);
         let latin = r#"{"ndjson": {"charset": "latin1"}}"#;
         assert_eq!(replayed(latin, COLUMNS, stored), only_rows(&[r#"{"n":"Köln","v":null}"#]));
@@ -499,7 +689,7 @@ mod tests {
 
     #[test]
     fn part_of_a_record_never_becomes_a_row() {
-        for stored in [Rejected::valid(CUT_OFF, b"half a li"), Rejected::too_long(b"the start", 1 << 30, "max_line")] {
+        for stored in [without_stage(CUT_OFF, b"half a li"), Rejected::too_long(b"the start", 1 << 30, "max_line")] {
             let (rows, errors, _) = replayed(r#"{"lines": {}}"#, r#"{"record": ""}"#, stored.clone());
             assert_eq!((rows, errors), (vec![], vec![stored.error.to_string()]));
         }

@@ -58,11 +58,20 @@ impl RowReader {
         self.extras.as_mut()?.arrival.as_deref_mut()
     }
 
-    /// Adds the values of the arrival columns to the errors of rejected records, so that a replay can restore them.
+    /// Adds the header and the values of the arrival columns to rejected records, so that a replay can restore them.
     pub(super) fn annotate(&self, rejected: &mut [Rejected]) {
         if let Some(arrival) = self.arrival() {
             rejected.iter_mut().for_each(|rejected| arrival.annotate(rejected));
         }
+        if let Some(header) = self.header_line() {
+            rejected.iter_mut().for_each(|rejected| rejected.context_mut().header = Some(Box::from(&**header)));
+        }
+    }
+
+    /// Returns the line from which the current header was read.
+    #[inline]
+    pub(super) fn header_line(&self) -> Option<&Arc<str>> {
+        self.extras.as_ref().filter(|extras| extras.header.is_some())?.header_text.as_ref()
     }
 
     /// True if the next line is a header rather than a record.
@@ -110,7 +119,7 @@ impl RowReader {
     }
 
     pub(super) fn header_text(&self) -> Option<Arc<str>> {
-        self.extras.as_ref().filter(|extras| extras.header.is_some())?.header_text.clone()
+        self.header_line().cloned()
     }
 
     /// Starts a connection or a body, which has a header of its own.

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tenure_codec::record::{Batch, Rejected, RejectedId};
+use tenure_codec::record::{Batch, Rejected, RejectedId, RejectionStage, StoredDetails};
 use tenure_core::{
     flow::gap::{Gap, GapEvent, GapKey, GapKind, GapRecords, Interruption, MAX_GAPS_PER_FLOW, ResumeEvidence},
     grant::{ClaimContext, Grant},
@@ -51,6 +51,7 @@ macro_rules! archive_contract {
             a_replay_deletes_and_stores_in_one_transaction
             a_fenced_replay_deletes_nothing
             rows_that_are_rejected_again_neither_fail_the_flow_nor_count_against_it
+            a_rejected_record_keeps_its_stage_original_and_context
             any_text_stays_text
         );
     };
@@ -428,12 +429,26 @@ pub(crate) async fn records_that_await_a_replay_are_counted_by_flow(database: &d
         let flows = flows.iter().copied().map(id).collect();
         Vec::from_iter(sink.archive().unwrap().rejected_counts(flows).await.unwrap())
     };
-    let loss = Rejected::new("gap: deleted", b"{}");
+    let loss = Rejected::new("deleted", b"{}").at_stage(RejectionStage::Loss);
     assert_eq!(write(&sink, &g, 1, Batch { rejected: vec![loss], ..rows([1]) }).await, committed(1, 1));
     assert_eq!(counts(&["f"]).await, []);
     assert_eq!(write(&sink, &g, 2, rejecting(&["a", "b"], rows([2]))).await, committed(1, 2));
     assert_eq!(counts(&["f", "other"]).await, [(id("f"), 2)]);
     assert_eq!(counts(&["other"]).await, []);
+}
+
+pub(crate) async fn a_rejected_record_keeps_its_stage_original_and_context(database: &dyn Database) {
+    let (sink, g) = first_claim(database.handle(&sinks("a/1"), "f")).await;
+    let (original, context) = ("é\0'\\".as_bytes(), r#"{"header":"a;\"ö'","index":3}"#);
+    let details = StoredDetails { stage: Some("table"), original: Some(original), context: Some(context.into()) };
+    let records = vec![
+        Rejected::from_stored("not JSON", "{}".into(), 2, details),
+        Rejected::new("bad", b"half").at_stage(RejectionStage::Source),
+    ];
+    assert_eq!(records[0].details(usize::MAX).original, Some(original));
+    assert_eq!(write(&sink, &g, 1, Batch { rejected: records.clone(), ..rows([1]) }).await, committed(1, 2));
+    let stored = rejected(&sink, "f", RejectedOrder::OldestFirst).await;
+    assert_eq!(Vec::from_iter(stored.into_iter().map(|stored| stored.record)), records);
 }
 
 pub(crate) async fn any_text_stays_text(database: &dyn Database) {

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tenure_codec::record::{Batch, Cell, Position, Rejected};
@@ -84,13 +83,12 @@ pub(crate) fn at(position: &str, batch: Batch) -> Batch {
 
 /// Returns a batch that contains only `count` rejected records.
 pub(crate) fn unreadable(count: usize) -> Batch {
-    let rejected = Rejected { error: "bad".into(), raw: Bytes::from_static(b"x"), length: 1 };
+    let rejected = Rejected::new("bad", b"x");
     Batch { rejected: vec![rejected; count], ..Batch::default() }
 }
 
 pub(crate) fn with_rejected(batch: Batch, raw: &str) -> Batch {
-    let rejected =
-        Rejected { error: "bad".into(), raw: Bytes::copy_from_slice(raw.as_bytes()), length: raw.len() as u64 };
+    let rejected = Rejected::valid("bad", raw.as_bytes());
     Batch { rejected: vec![rejected], ..batch }
 }
 

@@ -102,7 +102,9 @@ impl SourceSecrets {
             raw.extend(self.without(chunk.valid().to_owned(), credentials).as_bytes());
             raw.extend(chunk.invalid());
         }
-        let notice = if raw == rejected.raw { "" } else { tenure_codec::record::SECRETS_HIDDEN };
+        let is_changed = raw != rejected.raw;
+        rejected.hide_secrets(is_changed, |text| self.without(text.to_owned(), credentials) != text);
+        let notice = if is_changed { tenure_codec::record::SECRETS_HIDDEN } else { "" };
         rejected.length = rejected.length - rejected.raw.len() as u64 + raw.len() as u64;
         rejected.raw = raw.into();
         rejected.error = (self.redact(std::mem::take(&mut rejected.error).into()) + notice).into();
@@ -119,6 +121,12 @@ impl SourceSecrets {
     pub(crate) fn redactor(&self) -> Redactor {
         let secrets = self.clone();
         Arc::new(move |text| secrets.redact(text))
+    }
+
+    /// Returns a function that redacts the same parts of secrets as [`SourceSecrets::redact_rejected`].
+    pub(crate) fn record_redactor(&self) -> Redactor {
+        let secrets = self.clone();
+        Arc::new(move |text| secrets.without(text, credentials))
     }
 
     /// Replaces each secret in `text` with its name in braces.
@@ -289,7 +297,9 @@ mod tests {
         let mut rejected = Rejected::new("not JSON", b"ERR \xff bad login: AUTH hunter2-secret");
         secrets.redact_rejected(&mut rejected);
         let error = "not JSON; secrets are hidden in the stored record";
-        assert_eq!(rejected, Rejected::new(error, b"ERR \xff bad login: AUTH {pw}"));
+        let mut expected = Rejected::new(error, b"ERR \xff bad login: AUTH {pw}");
+        expected.hide_secrets(true, |_| false);
+        assert_eq!(rejected, expected);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! Rejected records are ordered by fencing token and batch. Their IDs alone would not do, because each node generates
 //! them from its own clock.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, future::BoxFuture};
@@ -14,7 +14,7 @@ use mongodb::{
     options::ReadConcern,
 };
 use tenure_codec::{
-    record::{Rejected, RejectedId},
+    record::{Rejected, RejectedId, RejectionStage, StoredDetails},
     stored_error::FRAGMENT_PREFIXES,
 };
 use tenure_core::{
@@ -105,8 +105,13 @@ impl Archive for MongoDbArchive {
     fn rejected_counts(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, u64>, Reason>> {
         let ids: Vec<&str> = flows.iter().map(FlowId::as_str).collect();
         let is_fragment = doc! { "$regex": format!("^({})", FRAGMENT_PREFIXES.join("|")) };
+        let stages = RejectionStage::REPLAYABLE.map(RejectionStage::as_str).to_vec();
+        let waiting = vec![
+            doc! { "stage": { "$in": stages } },
+            doc! { "stage": { "$exists": false }, "error": { "$not": is_fragment } },
+        ];
         let pipeline = [
-            doc! { "$match": { "flow": { "$in": ids }, "error": { "$not": is_fragment } } },
+            doc! { "$match": { "flow": { "$in": ids }, "$or": waiting } },
             doc! { "$group": { "_id": "$flow", "count": { "$sum": 1 } } },
         ];
         self.read_rejected(move |collection| count_by_flow(collection, pipeline))
@@ -145,7 +150,7 @@ async fn page(
             let id = document.get("_id").unwrap_or(&Bson::Null);
             Error::custom(format!("the document {id} in {REJECTED} is not a rejected record; correct or delete it"))
         })?;
-        bytes += stored.record.raw.len() + stored.record.error.len();
+        bytes += stored.record.stored_size();
         records.push(stored);
     }
     Ok(records)
@@ -180,10 +185,15 @@ fn parsed(document: &Document) -> Option<StoredRejected> {
         Bson::Binary(binary) => Bytes::copy_from_slice(&binary.bytes),
         _ => return None,
     };
+    let details = StoredDetails {
+        stage: document.get_str("stage").ok(),
+        original: document.get_str("original").ok().map(str::as_bytes),
+        context: document.get_str("context").ok().map(Cow::Borrowed),
+    };
     Some(StoredRejected {
         id: RejectedId(document.get_object_id("_id").ok()?.to_hex().into()),
         token: token(document)?,
         at: document.get_datetime("at").map_or(0, |at| at.timestamp_millis()),
-        record: Rejected { error: document.get_str("error").ok()?.into(), raw, length: number(document, "length")? },
+        record: Rejected::from_stored(document.get_str("error").ok()?, raw, number(document, "length")?, details),
     })
 }

@@ -7,7 +7,7 @@ use mongodb::{
     bson::{Binary, Bson, DateTime, Document, doc, oid::ObjectId, spec::BinarySubtype},
     error::Error,
 };
-use tenure_codec::record::{MAX_REJECTED_PER_FLOW, Rejected};
+use tenure_codec::record::{MAX_REJECTED_PER_FLOW, MAX_VALID_REJECTED_BYTES, Rejected};
 use tenure_core::{id::FlowId, token::Token};
 use tenure_pipeline::committer::{Member, Submission};
 use tracing::warn;
@@ -72,14 +72,27 @@ pub(super) async fn store(
     Ok(())
 }
 
-fn document(batch: &Submission<Encoded>, Rejected { error, raw, length }: &Rejected) -> Document {
-    let binary = |_| Binary { subtype: BinarySubtype::Generic, bytes: raw.to_vec() }.into();
-    let Token { lineage, epoch, attempt } = batch.token;
-    doc! {
+fn document(batch: &Submission<Encoded>, record: &Rejected) -> Document {
+    let (Rejected { error, raw, length, stage, .. }, Token { lineage, epoch, attempt }) = (record, batch.token);
+    let mut document = doc! {
         "flow": batch.flow.as_str(), "lineage": lineage as i64, "epoch": epoch as i64, "attempt": i64::from(attempt),
         "seq": batch.seq as i64, "at": DateTime::now(), "error": &error[..error.floor_char_boundary(MAX_ERROR_BYTES)],
-        "raw": std::str::from_utf8(raw).map_or_else(binary, Bson::from), "length": *length as i64,
+        "raw": content(raw), "length": *length as i64, "stage": stage.as_str(),
+    };
+    let details = record.details(MAX_VALID_REJECTED_BYTES);
+    if let Some(original) = details.original {
+        document.insert("original", content(original));
     }
+    if let Some(context) = details.context {
+        document.insert("context", context.into_owned());
+    }
+    document
+}
+
+/// Returns `bytes` as a string if they are UTF-8, and as binary data otherwise.
+fn content(bytes: &[u8]) -> Bson {
+    let binary = |_| Binary { subtype: BinarySubtype::Generic, bytes: bytes.to_vec() }.into();
+    std::str::from_utf8(bytes).map_or_else(binary, Bson::from)
 }
 
 /// Occasionally deletes the oldest rejected records of these flows, in a background task.

@@ -1,9 +1,9 @@
 //! Reads gaps and rejected records for the API and for replays.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use tenure_codec::record::{Rejected, RejectedId};
+use tenure_codec::record::{Rejected, RejectedId, StoredDetails};
 use tenure_core::{flow::Reason, id::FlowId, token::Token};
 use tenure_pipeline::sink::{
     archive::{Archive, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredGaps, StoredRejected},
@@ -14,10 +14,11 @@ use super::{
     error::{SqlError, or_empty},
     gaps,
     pool::Pool,
+    rejected::has_details,
     session::MySqlRow,
     sql::{self, literal, to_millis},
 };
-use crate::rejected::awaits_replay;
+use crate::rejected::{awaits_replay, detail_columns};
 
 pub(super) struct MySqlArchive(pub(super) Arc<Pool>);
 
@@ -66,7 +67,7 @@ impl Archive for MySqlArchive {
 }
 
 async fn count_waiting(pool: &Pool, flows: &[FlowId]) -> Result<BTreeMap<FlowId, u64>, SqlError> {
-    let (flows, waiting) = (sql::flow_in(flows), awaits_replay());
+    let (flows, waiting) = (sql::flow_in(flows), awaits_replay(has_details(pool).await?));
     let query = format!("SELECT flow, count(*) FROM tenure_rejected WHERE {flows} AND {waiting} GROUP BY flow");
     let count = |row: &MySqlRow| Some((FlowId::new(&row.text(0)?).ok()?, row.integer(1)? as u64));
     Ok(pool.query(query).await?.iter().filter_map(count).collect())
@@ -86,18 +87,22 @@ async fn rejected(
         }
     };
     let rest = format!("FROM tenure_rejected WHERE flow = {} {order}", literal(flow.as_str()));
+    let has_details = has_details(pool).await?;
+    let details_size = if has_details { "coalesce(length(original), 0) + coalesce(length(context), 0)" } else { "0" };
     let (mut count, mut bytes) = (0, 0);
-    for row in pool.query(format!("SELECT length(raw) {rest} LIMIT {limit}")).await? {
+    for row in pool.query(format!("SELECT length(raw) + {details_size} {rest} LIMIT {limit}")).await? {
         count += usize::from(bytes < MAX_REJECTED_READ_BYTES);
         bytes += row.integer(0).unwrap_or(0) as usize;
     }
-    let query =
-        format!("SELECT id, lineage, epoch, attempt, {}, error, raw, length {rest} LIMIT {count}", to_millis("at"));
+    let (at, details) = (to_millis("at"), detail_columns(has_details));
+    let query = format!("SELECT id, lineage, epoch, attempt, {at}, error, raw, length, {details} {rest} LIMIT {count}");
     Ok(pool.query(query).await?.iter().filter_map(parsed).collect())
 }
 
 fn parsed(row: &MySqlRow) -> Option<StoredRejected> {
-    let record =
-        Rejected { error: row.text(5)?.into(), raw: row.bytes(6)?.to_vec().into(), length: row.integer(7)? as u64 };
+    let stage = row.text(8);
+    let details =
+        StoredDetails { stage: stage.as_deref(), original: row.bytes(9), context: row.text(10).map(Cow::Owned) };
+    let record = Rejected::from_stored(&row.text(5)?, row.bytes(6)?.to_vec().into(), row.integer(7)? as u64, details);
     Some(StoredRejected { id: RejectedId(row.text(0)?.into()), token: row.token(1)?, at: row.integer(4)?, record })
 }

@@ -162,6 +162,7 @@ async fn switch_scopes(pool: &Pool, claims: &mut [Claim], found: &Fences) -> Res
 async fn prepare_tables(pool: &Pool, claims: &mut Vec<Claim>) -> Result<(), SqlError> {
     ensure(pool, fence::TABLE, fence::COLUMNS).await?;
     ensure(pool, rejected::TABLE, rejected::COLUMNS).await?;
+    rejected::add_details(pool).await;
     let shapes = BTreeMap::from_iter(
         (claims.iter().filter(|claim| claim.progress.before.is_none()).filter_map(|claim| claim.table.clone()))
             .map(|(shape, _)| (Arc::clone(&shape.target), shape)),

@@ -65,8 +65,9 @@ impl Transaction<'_> {
         let Some(until) = until else { return Ok(()) };
 
         self.members.iter().zip(&invalid).try_for_each(|(member, invalid)| note_invalid(member, invalid))?;
-        let statements = rejected::statements(self.pool, self.members, &invalid, self.session.max_packet);
-        self.session.run(&statements).await.map_err(|error| Abort::Statement(None, error))?;
+        rejected::store(self.pool, self.session, self.members, &invalid)
+            .await
+            .map_err(|error| Abort::Statement(None, error))?;
         if until.first().is_some_and(|end| self.pool.world.now() >= end) {
             let why = "the node could not renew its session in time, so the transaction was not committed";
             return Err(Abort::Statement(None, SqlError::unavailable(why)));

@@ -1,10 +1,10 @@
 //! Reads gaps and rejected records.
 
-use std::{collections::BTreeMap, sync::Arc, time::SystemTime};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc, time::SystemTime};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use tenure_codec::record::{Rejected, RejectedId};
+use tenure_codec::record::{Rejected, RejectedId, StoredDetails};
 use tenure_core::{flow::Reason, id::FlowId, token::Token};
 use tenure_pipeline::sink::{
     archive::{Archive, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredGaps, StoredRejected},
@@ -19,11 +19,12 @@ use tokio_postgres::{Row, error::SqlState, types::Type};
 use super::{
     PostgresHub, gaps,
     gaps::{COLUMNS, NEWEST_FIRST, saturated},
+    rejected::FIND_DETAILS,
     session::{Session, Values, unreachable},
     shared::Shared,
     sql::sink_time,
 };
-use crate::rejected::awaits_replay;
+use crate::rejected::{awaits_replay, detail_columns};
 
 /// A longer window is shortened to 200 years, so that its start is a valid `timestamptz`.
 const MAX_WINDOW_MS: u64 = 200 * 365 * 24 * 60 * 60 * 1000;
@@ -146,13 +147,17 @@ async fn read_rejected(
             ("DESC", id.0.parse().map_err(invalid)?)
         }
     };
+    let has_details = has_details(shared, session).await?;
+    let details = detail_columns(has_details);
+    let details_size =
+        if has_details { "coalesce(octet_length(original), 0) + coalesce(octet_length(context), 0)" } else { "0" };
     // With `flow = $1`, the planner could walk the primary key through the records of all other flows. The range leaves
     // it only the index on `(flow, id)`. `octet_length` does not read a large value.
     let sql = format!(
-        "SELECT id, lineage, epoch, attempt, at, error, raw, length FROM (
+        "SELECT id, lineage, epoch, attempt, at, error, raw, length, stage::text, original::bytea, context::text FROM (
             SELECT *, sum(size) OVER (ORDER BY id {direction} ROWS UNBOUNDED PRECEDING) - size AS size_before FROM (
-                SELECT id, lineage, epoch, attempt, at, error, raw, length,
-                       octet_length(raw)::bigint + octet_length(error) AS size
+                SELECT id, lineage, epoch, attempt, at, error, raw, length, {details},
+                       octet_length(raw)::bigint + octet_length(error) + {details_size} AS size
                   FROM tenure_rejected WHERE flow >= $1 AND (flow, id) < ($1, $2)
                  ORDER BY flow {direction}, id {direction} LIMIT $3) AS page) AS sized
           WHERE size_before < {MAX_REJECTED_READ_BYTES} ORDER BY id {direction}"
@@ -167,11 +172,14 @@ async fn read_rejected(
 fn parse_rejected(row: &Row) -> Result<StoredRejected, tokio_postgres::Error> {
     let number = |at: usize| row.try_get::<_, i64>(at).map(|number| number as u64);
     let (error, raw): (&str, &[u8]) = (row.try_get(5)?, row.try_get(6)?);
+    let context: Option<&str> = row.try_get(10)?;
+    let details =
+        StoredDetails { stage: row.try_get(8)?, original: row.try_get(9)?, context: context.map(Cow::Borrowed) };
     Ok(StoredRejected {
         id: RejectedId(row.try_get::<_, i64>(0)?.to_string().into()),
         token: Token { lineage: number(1)?, epoch: number(2)?, attempt: number(3)? as u32 },
         at: sink_time(row.try_get(4)?),
-        record: Rejected { error: error.into(), raw: Bytes::copy_from_slice(raw), length: number(7)? },
+        record: Rejected::from_stored(error, Bytes::copy_from_slice(raw), number(7)?, details),
     })
 }
 
@@ -195,13 +203,17 @@ async fn count_rejected(
 }
 
 async fn count_waiting(shared: &Shared, session: &Session, flows: &[FlowId]) -> Result<BTreeMap<FlowId, u64>, Reason> {
-    let waiting = awaits_replay();
+    let waiting = awaits_replay(has_details(shared, session).await?);
     let sql =
         format!("SELECT flow, count(*) FROM tenure_rejected WHERE flow = ANY ($1::text[]) AND {waiting} GROUP BY flow");
     let ids: Vec<&str> = flows.iter().map(FlowId::as_str).collect();
     let rows = query_rejected(shared, session, &sql, &[(&ids, Type::TEXT_ARRAY)]).await?;
     let count = |row: &Row| Some((FlowId::new(row.try_get::<_, &str>(0).ok()?).ok()?, row.get::<_, i64>(1) as u64));
     Ok(rows.iter().filter_map(count).collect())
+}
+
+async fn has_details(shared: &Shared, session: &Session) -> Result<bool, Reason> {
+    Ok(query_rejected(shared, session, FIND_DETAILS, &[]).await?.first().is_some_and(|row| row.get(0)))
 }
 
 /// Runs a query on `tenure_rejected`. Returns no rows if the table does not exist.

@@ -192,7 +192,8 @@ impl Payload for Encoded {
         self.rejected.len()
     }
     fn weight(&self) -> usize {
-        self.encoding.bytes.len() + self.rejected.iter().map(|rejected| rejected.raw.len()).sum::<usize>()
+        self.encoding.bytes.len()
+            + self.rejected.iter().map(|rejected| rejected.raw.len() + rejected.context_weight()).sum::<usize>()
     }
     fn may_wait(&self) -> bool {
         self.may_wait

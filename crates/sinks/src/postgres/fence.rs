@@ -36,7 +36,7 @@ CREATE TABLE IF NOT EXISTS tenure_rejected (
     flow text COLLATE "C" NOT NULL,
     lineage bigint NOT NULL, epoch bigint NOT NULL, attempt bigint NOT NULL,
     seq bigint NOT NULL, error text NOT NULL, raw bytea NOT NULL, length bigint NOT NULL,
-    at timestamptz NOT NULL DEFAULT clock_timestamp()
+    at timestamptz NOT NULL DEFAULT clock_timestamp(), stage text, original bytea, context text
 );
 CREATE INDEX IF NOT EXISTS tenure_rejected_flow ON tenure_rejected (flow, id);
 COMMENT ON TABLE tenure_flow_fence IS 'One row per Tenure flow: who may write (lineage, epoch, attempt, holder), and the last durable batch and position. Safe to read.';

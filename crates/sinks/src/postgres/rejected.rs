@@ -1,15 +1,34 @@
 //! Stores rejected records, in the same transaction as the batch that they came with, and deletes the records that
 //! a batch replays.
 
-use tenure_codec::record::{MAX_REJECTED_PER_FLOW, Rejected};
+use tenure_codec::record::{MAX_REJECTED_PER_FLOW, MAX_VALID_REJECTED_BYTES, Rejected};
 use tenure_pipeline::committer::Member;
 use tokio_postgres::types::Type;
 
-use super::{encoded::Encoded, session::Session, shared::Shared};
+use super::{
+    encoded::Encoded,
+    session::{Session, Values},
+    shared::Shared,
+};
 use crate::rejected::rejected_record;
 
 const INSERT_REJECTED: &str = "INSERT INTO tenure_rejected (flow, lineage, epoch, attempt, seq, error, raw, length)
     SELECT * FROM unnest($1::text[], $2::bigint[], $3::bigint[], $4::bigint[], $5::bigint[], $6::text[], $7::bytea[], $8::bigint[])";
+const INSERT_WITH_DETAILS: &str = "INSERT INTO tenure_rejected (flow, lineage, epoch, attempt, seq, error, raw, length, stage, original, context)
+    SELECT * FROM unnest($1::text[], $2::bigint[], $3::bigint[], $4::bigint[], $5::bigint[], $6::text[], $7::bytea[], $8::bigint[],
+                         $9::text[], $10::bytea[], $11::text[])";
+/// Query for whether the table has the columns that release 0.4.0 added, and whether the role may add them.
+pub(super) const FIND_DETAILS: &str = "SELECT
+    (SELECT count(*) = 3 FROM pg_attribute WHERE attrelid = c.oid AND attname IN ('stage', 'original', 'context')),
+    pg_has_role(c.relowner, 'USAGE') FROM pg_class c WHERE c.oid = to_regclass('tenure_rejected')";
+/// Statement that adds those columns. If it fails, for example because a backup has locked the table, the transaction
+/// continues without them.
+const ADD_DETAILS: &str = "DO $$ DECLARE previous text := current_setting('lock_timeout'); BEGIN
+    PERFORM set_config('lock_timeout', '200ms', true);
+    ALTER TABLE tenure_rejected ADD COLUMN IF NOT EXISTS stage text, ADD COLUMN IF NOT EXISTS original bytea,
+        ADD COLUMN IF NOT EXISTS context text;
+    PERFORM set_config('lock_timeout', previous, true);
+EXCEPTION WHEN OTHERS THEN NULL; END $$";
 /// Statement that deletes each flow's oldest rejected records. It skips locked rows instead of waiting, and leaves them
 /// for the next cleanup.
 const DELETE_OLDEST: &str = "DELETE FROM tenure_rejected WHERE id IN (
@@ -46,18 +65,27 @@ pub(super) async fn store(
     let errors: Vec<String> = all.iter().map(|(_, r)| storable(&r.error, session.holds_unicode)).collect();
     let raws: Vec<&[u8]> = all.iter().map(|(_, r)| r.raw.as_ref()).collect();
     let lengths: Vec<i64> = all.iter().map(|(_, r)| r.length as i64).collect();
+    let details = Vec::from_iter(all.iter().map(|(_, r)| r.details(MAX_VALID_REJECTED_BYTES)));
+    let stages: Vec<Option<&str>> = details.iter().map(|details| details.stage).collect();
+    let originals: Vec<Option<&[u8]>> = details.iter().map(|details| details.original).collect();
+    let contexts: Vec<Option<&str>> = details.iter().map(|details| details.context.as_deref()).collect();
     let (text, number) = (Type::TEXT_ARRAY, Type::INT8_ARRAY);
-    let values: [_; 8] = [
-        (&flows as _, text.clone()),
-        (&lineages as _, number.clone()),
-        (&epochs as _, number.clone()),
-        (&attempts as _, number.clone()),
-        (&seqs as _, number.clone()),
-        (&errors as _, text.clone()),
-        (&raws as _, Type::BYTEA_ARRAY),
-        (&lengths as _, number),
+    let values: &Values<'_> = &[
+        (&flows, text.clone()),
+        (&lineages, number.clone()),
+        (&epochs, number.clone()),
+        (&attempts, number.clone()),
+        (&seqs, number.clone()),
+        (&errors, text.clone()),
+        (&raws, Type::BYTEA_ARRAY),
+        (&lengths, number),
+        (&stages, text.clone()),
+        (&originals, Type::BYTEA_ARRAY),
+        (&contexts, text.clone()),
     ];
-    session.client.execute_typed(INSERT_REJECTED, &values).await?;
+    let (insert, values) =
+        if ensure_details(session).await? { (INSERT_WITH_DETAILS, values) } else { (INSERT_REJECTED, &values[..8]) };
+    session.client.execute_typed(insert, values).await?;
     // Delete a flow's old rejected records only occasionally. Deleting requires counting them, which costs more than
     // storing new ones.
     flows.retain(|flow| shared.rejected_counts.count_and_check(flow));
@@ -67,6 +95,22 @@ pub(super) async fn store(
     }
     let most = MAX_REJECTED_PER_FLOW as i64;
     session.client.execute_typed(DELETE_OLDEST, &[(&flows, text), (&most, Type::INT8)]).await.map(drop)
+}
+
+/// Adds the columns `stage`, `original` and `context` to a table of an earlier release, if that is possible. Returns true
+/// if the table has them.
+async fn ensure_details(session: &Session) -> Result<bool, tokio_postgres::Error> {
+    let (has_details, may_add) = find_details(session).await?;
+    if has_details || !may_add {
+        return Ok(has_details);
+    }
+    session.client.batch_execute(ADD_DETAILS).await?;
+    Ok(find_details(session).await?.0)
+}
+
+async fn find_details(session: &Session) -> Result<(bool, bool), tokio_postgres::Error> {
+    let rows = session.client.query_typed(FIND_DETAILS, &[]).await?;
+    Ok(rows.first().map_or((false, false), |row| (row.get(0), row.get(1))))
 }
 
 /// Escapes any characters that the database cannot store. An error message can contain them, because it may quote a

@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::{StreamExt as _, future::BoxFuture, stream};
-use tenure_codec::stored_error::parse_stored_error;
 use tenure_core::{flow::Reason, id::FlowId, token::Token};
 use tenure_pipeline::{
     sink::{
@@ -78,7 +77,7 @@ async fn count_waiting(store: Arc<ObjectStore>, flow: FlowId) -> Result<Option<(
     for (age, part) in rejected::parts(log, &newest).await?.into_iter().rev().enumerate() {
         count += if age < MAX_COUNTED_PARTS {
             let records = rejected::read(log, &part, newest.replayed..newest.rejected).await?;
-            records.iter().filter(|stored| !parse_stored_error(&stored.record.error).is_fragment()).count() as u64
+            records.iter().filter(|stored| stored.record.stage.is_replayable()).count() as u64
         } else {
             part.records.end.saturating_sub(part.records.start.max(newest.replayed))
         };
@@ -98,7 +97,7 @@ async fn page(log: FileLog<'_>, order: RejectedOrder, limit: usize) -> Result<Ve
     let (mut page, mut bytes) = (Vec::new(), 0);
     while page.len() < limit && bytes < MAX_REJECTED_READ_BYTES {
         if let Some(stored) = records.next() {
-            bytes += stored.record.raw.len();
+            bytes += stored.record.stored_size();
             page.push(stored);
         } else {
             let Some(part) = parts.next() else { break };

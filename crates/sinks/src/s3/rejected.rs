@@ -1,9 +1,11 @@
 //! Stores a flow's rejected records as JSON arrays below `_tenure/FLOW/rejected/`, and reads them back.
 
+use std::borrow::Cow;
+
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tenure_codec::record::{Rejected, RejectedId};
+use tenure_codec::record::{MAX_VALID_REJECTED_BYTES, Rejected, RejectedId, StoredDetails};
 use tenure_core::{
     flow::{
         Reason,
@@ -27,6 +29,12 @@ struct Entry {
     length: u64,
     #[serde(flatten)]
     content: Content,
+    /// This field and the next two are missing from the objects of release 0.3.0.
+    stage: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    original: Option<Content>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    context: Option<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -35,6 +43,22 @@ enum Content {
     Raw(String),
     /// Used for bytes that are not UTF-8, and for long records, which JSON's escapes could make six times as large.
     RawBase64(String),
+}
+
+impl Content {
+    fn of(bytes: &[u8]) -> Content {
+        match str::from_utf8(bytes) {
+            Ok(text) if text.len() <= PART_BYTES => Content::Raw(text.to_owned()),
+            _ => Content::RawBase64(BASE64_STANDARD.encode(bytes)),
+        }
+    }
+
+    fn into_bytes(self) -> Option<Vec<u8>> {
+        match self {
+            Content::Raw(text) => Some(text.into_bytes()),
+            Content::RawBase64(text) => BASE64_STANDARD.decode(text).ok(),
+        }
+    }
 }
 
 /// The name starts with the end of the records, so that a listing can skip those that have been replayed.
@@ -52,11 +76,16 @@ fn parse_name(name: &str) -> Option<RejectedPart> {
 pub(super) fn encode(records: &[Rejected], commit: &FileCommit) -> Vec<(String, Bytes)> {
     let (mut objects, mut entries, mut bytes) = (Vec::new(), Vec::new(), 0);
     for (end, record) in (commit.rejected + 1..).zip(records) {
-        let content = match str::from_utf8(&record.raw) {
-            Ok(text) if text.len() <= PART_BYTES => Content::Raw(text.to_owned()),
-            _ => Content::RawBase64(BASE64_STANDARD.encode(&record.raw)),
-        };
-        entries.push(Entry { at: commit.at, error: record.error.clone(), length: record.length, content });
+        let details = record.details(MAX_VALID_REJECTED_BYTES);
+        entries.push(Entry {
+            at: commit.at,
+            error: record.error.clone(),
+            length: record.length,
+            content: Content::of(&record.raw),
+            stage: details.stage.map(str::to_owned),
+            original: details.original.map(Content::of),
+            context: details.context.map(Cow::into_owned),
+        });
         bytes += record.weight();
         if bytes >= PART_BYTES || end == commit.rejected + records.len() as u64 {
             let part =
@@ -84,17 +113,16 @@ pub(super) async fn read(
     wanted: std::ops::Range<u64>,
 ) -> Result<Vec<StoredRejected>, Reason> {
     let entries: Vec<Entry> = log.store.read(&log.own(&name(part))).await?.unwrap_or_default();
-    let stored = |(id, Entry { at, error, length, content }): (u64, Entry)| {
-        let raw = match content {
-            Content::Raw(text) => text.into_bytes(),
-            // A damaged record then counts as truncated, and is not replayed as a row.
-            Content::RawBase64(text) => BASE64_STANDARD.decode(text).unwrap_or_default(),
-        };
+    let stored = |(id, Entry { at, error, length, content, stage, original, context }): (u64, Entry)| {
+        // A damaged record then counts as truncated, and is not replayed as a row.
+        let (raw, original) = (content.into_bytes().unwrap_or_default(), original.and_then(Content::into_bytes));
+        let details =
+            StoredDetails { stage: stage.as_deref(), original: original.as_deref(), context: context.map(Cow::Owned) };
         StoredRejected {
             id: RejectedId(id.to_string().into()),
             token: part.token,
             at,
-            record: Rejected { error, raw: raw.into(), length },
+            record: Rejected::from_stored(&error, raw.into(), length, details),
         }
     };
     Ok(part.records.clone().zip(entries).filter(|(id, _)| wanted.contains(id)).map(stored).collect())

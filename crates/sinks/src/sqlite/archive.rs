@@ -1,6 +1,7 @@
 //! Reads gaps and rejected records. Each read opens a read-only connection, so it does not wait for the writer thread.
 
 use std::{
+    borrow::Cow,
     collections::BTreeMap,
     path::{Path, PathBuf},
     sync::Arc,
@@ -10,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use rusqlite::{Connection, OpenFlags, Row, params};
-use tenure_codec::record::{Rejected, RejectedId};
+use tenure_codec::record::{Rejected, RejectedId, StoredDetails};
 use tenure_core::{
     flow::{Reason, reason::Code},
     id::FlowId,
@@ -24,8 +25,8 @@ use tenure_pipeline::{
     world::World,
 };
 
-use super::{gaps, time};
-use crate::rejected::awaits_replay;
+use super::{gaps, rejected::has_details, time};
+use crate::rejected::{awaits_replay, detail_columns};
 
 /// Maximum duration of one read.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
@@ -112,13 +113,14 @@ impl Archive for SqliteArchive {
             let ids = format!("SELECT id FROM tenure_rejected WHERE flow = ? {older} ORDER BY {order} LIMIT ?");
             let mut ids = db.prepare(&ids)?;
             let mut record = db.prepare(&format!(
-                "SELECT id, lineage, epoch, attempt, {}, error, raw, length FROM tenure_rejected WHERE id = ?",
-                time::to_millis("at")
+                "SELECT id, lineage, epoch, attempt, {}, error, raw, length, {} FROM tenure_rejected WHERE id = ?",
+                time::to_millis("at"),
+                detail_columns(has_details(db)?)
             ))?;
             let (mut records, mut bytes) = (Vec::new(), 0);
             for id in ids.query_map(params![flow.as_str(), limit], |row| row.get::<_, i64>(0))? {
                 let stored = record.query_row([id?], parsed)?;
-                bytes += stored.record.raw.len() + stored.record.error.len();
+                bytes += stored.record.stored_size();
                 records.push(stored);
                 if bytes >= MAX_REJECTED_READ_BYTES {
                     break;
@@ -143,7 +145,7 @@ impl Archive for SqliteArchive {
 
     fn rejected_counts(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, u64>, Reason>> {
         self.read_rejected(move |db| {
-            let waiting = awaits_replay();
+            let waiting = awaits_replay(has_details(db)?);
             let mut query =
                 db.prepare(&format!("SELECT count(*) FROM tenure_rejected WHERE flow = ? AND {waiting}"))?;
             let mut counts = BTreeMap::new();
@@ -180,12 +182,17 @@ fn has_table(db: &Connection, name: &str) -> rusqlite::Result<bool> {
 fn parsed(row: &Row<'_>) -> rusqlite::Result<StoredRejected> {
     let number = |at: usize| row.get(at).map(i64::cast_unsigned);
     let raw = Bytes::copy_from_slice(row.get_ref(6)?.as_bytes()?);
-    let error = String::from_utf8_lossy(row.get_ref(5)?.as_bytes()?).into();
+    let error = String::from_utf8_lossy(row.get_ref(5)?.as_bytes()?);
+    let details = StoredDetails {
+        stage: row.get_ref(8)?.as_str_or_null()?,
+        original: row.get_ref(9)?.as_bytes_or_null()?,
+        context: row.get_ref(10)?.as_str_or_null()?.map(Cow::Borrowed),
+    };
     Ok(StoredRejected {
         id: RejectedId(row.get::<_, i64>(0)?.to_string().into()),
         token: Token { lineage: number(1)?, epoch: number(2)?, attempt: number(3)? as u32 },
         at: row.get::<_, Option<i64>>(4)?.unwrap_or_default(),
-        record: Rejected { error, raw, length: number(7)? },
+        record: Rejected::from_stored(&error, raw, number(7)?, details),
     })
 }
 

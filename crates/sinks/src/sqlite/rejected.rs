@@ -6,7 +6,7 @@ use rusqlite::{
     Connection, ToSql, params,
     types::{ToSqlOutput, ValueRef},
 };
-use tenure_codec::record::{MAX_REJECTED_PER_FLOW, Rejected};
+use tenure_codec::record::{MAX_REJECTED_PER_FLOW, MAX_VALID_REJECTED_BYTES, Rejected, StoredDetails};
 use tenure_core::{id::FlowId, token::Token};
 use tenure_pipeline::committer::{Member, RejectedRow};
 
@@ -17,6 +17,11 @@ use crate::rejected::rejected_record;
 /// deleted. Finding the oldest records requires a scan of all the flow's rejected records, which is too slow to do for
 /// every batch.
 const MAX_EXCESS: usize = MAX_REJECTED_PER_FLOW / 10;
+
+/// SQL that adds the columns of release 0.4.0 to a table of an earlier release.
+const ADD_DETAILS: &str = "ALTER TABLE tenure_rejected ADD COLUMN stage TEXT;
+    ALTER TABLE tenure_rejected ADD COLUMN original BLOB;
+    ALTER TABLE tenure_rejected ADD COLUMN context TEXT";
 
 /// For each flow, the number of records rejected since the last cleanup of that flow's old rejected records.
 #[derive(Default)]
@@ -42,15 +47,22 @@ impl RejectedCounts {
         }
         let Token { lineage, epoch, attempt } = member.submission.token;
         let flow = member.submission.flow.as_str();
+        if !has_details(db)? {
+            db.execute_batch(ADD_DETAILS)?;
+        }
         let mut insert = db.prepare_cached(
-            "INSERT INTO tenure_rejected (flow, lineage, epoch, attempt, seq, error, raw, length, at)
-             VALUES (?, ?, ?, ?, ?, ?, ?, ?, strftime('%Y-%m-%dT%H:%M:%fZ', 'now'))",
+            "INSERT INTO tenure_rejected (flow, lineage, epoch, attempt, seq, error, raw, length, stage, original, context, at)
+             VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, strftime('%Y-%m-%dT%H:%M:%fZ', 'now'))",
         )?;
         // Skip the oldest records of an oversized batch, because they would be deleted immediately.
         for rejected in &all[all.len().saturating_sub(MAX_REJECTED_PER_FLOW)..] {
             let (seq, length) = (member.submission.seq as i64, rejected.length as i64);
-            let raw = Raw(&rejected.raw);
-            insert.execute(params![flow, lineage as i64, epoch as i64, attempt, seq, rejected.error, raw, length])?;
+            let StoredDetails { stage, original, context } = rejected.details(MAX_VALID_REJECTED_BYTES);
+            let (error, raw, original, context) =
+                (&*rejected.error, Raw(&rejected.raw), original.map(Raw), context.as_deref());
+            let (lineage, epoch) = (lineage as i64, epoch as i64);
+            insert
+                .execute(params![flow, lineage, epoch, attempt, seq, error, raw, length, stage, original, context])?;
         }
         // On a flow's first batch, it is not known how many rejected records the flow has already stored. Start the
         // counter at `MAX_EXCESS` to force a cleanup.
@@ -62,6 +74,11 @@ impl RejectedCounts {
         }
         Ok(())
     }
+}
+
+/// Returns true if the table has the columns `stage`, `original` and `context`.
+pub(super) fn has_details(db: &Connection) -> rusqlite::Result<bool> {
+    db.prepare_cached("SELECT 1 FROM pragma_table_info('tenure_rejected') WHERE name = 'context'")?.exists([])
 }
 
 /// Deletes the rejected records that the batch replays.

@@ -53,7 +53,8 @@ CREATE TABLE IF NOT EXISTS tenure_flow_fence (
 CREATE TABLE IF NOT EXISTS tenure_rejected (
     id INTEGER PRIMARY KEY AUTOINCREMENT, flow TEXT NOT NULL,
     lineage INTEGER NOT NULL, epoch INTEGER NOT NULL, attempt INTEGER NOT NULL,
-    seq INTEGER NOT NULL, error TEXT NOT NULL, raw BLOB NOT NULL, length INTEGER NOT NULL, at TEXT NOT NULL
+    seq INTEGER NOT NULL, error TEXT NOT NULL, raw BLOB NOT NULL, length INTEGER NOT NULL, at TEXT NOT NULL,
+    stage TEXT, original BLOB, context TEXT
 );
 CREATE INDEX IF NOT EXISTS tenure_rejected_flow ON tenure_rejected (flow, id);
 ";

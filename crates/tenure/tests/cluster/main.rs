@@ -37,6 +37,7 @@ mod metrics;
 mod power_loss;
 mod preview;
 mod quorum_loss;
+mod rejected_records;
 mod released;
 mod replay_failover;
 mod secret;

@@ -9,7 +9,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use tenure_codec::record::{Batch, Cell, Position, Rejected};
@@ -242,7 +241,7 @@ impl Held {
     async fn store(&self, seq: u64, numbers: RangeInclusive<i64>, refused: Option<i64>) {
         let rejected = |n: i64| {
             let raw = json!({ "feed": self.flow, "n": n }).to_string();
-            Rejected { error: "bad".into(), length: raw.len() as u64, raw: Bytes::from(raw) }
+            Rejected::new("bad", raw.as_bytes())
         };
         let kept: Vec<String> = numbers.clone().filter(|n| Some(*n) != refused).map(|n| n.to_string()).collect();
         let batch = Batch {

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
-use tenure_codec::record::{Batch, Cell, Position, Rejected};
+use tenure_codec::record::{Batch, Cell, Position, Rejected, RejectionStage};
 
 use crate::verify_bed::{Bed, File, check, each, held_with};
 
@@ -59,7 +59,7 @@ pub(crate) async fn check_two_shares(sink: &Value) {
 }
 
 fn with_loss(batch: Batch) -> Batch {
-    Batch { rejected: vec![Rejected { error: "gap: deleted".into(), length: 2, raw: "{}".into() }], ..batch }
+    Batch { rejected: vec![Rejected::new("gap: deleted", b"{}").at_stage(RejectionStage::Loss)], ..batch }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -129,7 +129,7 @@ impl OpenS3 {
         let mut insert = copy.prepare("INSERT INTO tenure_rejected VALUES (?, ?, ?, ?)").map_err(cannot_copy)?;
         let mut failure = None;
         for (flow, newest) in flows {
-            let add = |Rejected { error, raw, length }| {
+            let add = |Rejected { error, raw, length, .. }| {
                 failure = failure
                     .take()
                     .or_else(|| insert.execute(params![flow.as_str(), error, &*raw, length as i64]).err());

@@ -58,13 +58,25 @@ impl Rejections {
 }
 
 fn entry(rejected: &RejectedView) -> String {
-    let RejectedView { id, at, error, record, length, is_complete, .. } = rejected;
-    let shown = record.char_indices().nth(MAX_SHOWN_CHARS).map_or(&record[..], |(end, _)| &record[..end]);
-    let end = match (is_complete, shown.len() < record.len()) {
-        (false, _) => format!(" [{length} bytes; the sink kept only the start]"),
-        (true, true) => format!(" [{length} bytes; --output json shows all]"),
-        (true, false) => String::new(),
+    let RejectedView { id, at, error, record, length, is_complete, stage, original, .. } = rejected;
+    let stage = stage.as_ref().map(|stage| format!("[{stage}] ")).unwrap_or_default();
+    let shown = match is_complete {
+        true => excerpt(record, *length),
+        false => format!("{} [{length} bytes; the sink kept only the start]", show::printable(start(record))),
     };
-    // Escape line feeds too, so that a record cannot look like several.
-    format!("{} UTC  #{id}  {}\n  {}{end}", time(at), show::printable(error), show::printable(shown))
+    let original = original.as_ref().filter(|original| *original != record);
+    let original = original.map(|it| format!("\n  original: {}", excerpt(it, it.len() as u64))).unwrap_or_default();
+    format!("{} UTC  #{id}  {stage}{}\n  {shown}{original}", time(at), show::printable(error))
+}
+
+fn start(record: &str) -> &str {
+    record.char_indices().nth(MAX_SHOWN_CHARS).map_or(record, |(end, _)| &record[..end])
+}
+
+/// Returns the start of a record. Line feeds are escaped too, so that a record cannot look like several.
+fn excerpt(record: &str, length: u64) -> String {
+    let shown = start(record);
+    let rest =
+        if shown.len() < record.len() { format!(" [{length} bytes; --output json shows all]") } else { String::new() };
+    format!("{}{rest}", show::printable(shown))
 }

@@ -206,6 +206,10 @@ impl Format for CsvFormat {
             .filter(|header| is_rearranged || may_be_better && header.found() > current.found())
     }
 
+    fn apparent_delimiter(&self, text: &str) -> Option<char> {
+        self.other_delimiter(chomp(text))
+    }
+
     /// With a wrong delimiter no header is found, so the records were rejected together with it.
     fn is_record_after_all(&self, delimiter: Option<char>) -> bool {
         delimiter == Some(char::from(self.dialect.delimiter))

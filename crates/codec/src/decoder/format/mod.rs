@@ -49,6 +49,11 @@ pub(super) trait Format: Debug + Send + Sync {
         None
     }
 
+    /// Returns the delimiter that a line seems to use instead of the configured one.
+    fn apparent_delimiter(&self, _text: &str) -> Option<char> {
+        None
+    }
+
     /// True if a line that was rejected in place of a header can now be read as a record. `delimiter` is the
     /// delimiter that the line seemed to use.
     fn is_record_after_all(&self, _delimiter: Option<char>) -> bool {

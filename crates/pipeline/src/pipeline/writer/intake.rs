@@ -160,7 +160,7 @@ impl Intake {
     }
 
     fn weight(&self) -> usize {
-        self.pending.rows.weight() + self.other_bytes
+        self.pending.rows.total_weight() + self.other_bytes
     }
 
     /// Adjusts the batch size limit after the batch in flight was committed. `took` is the duration of the write.
@@ -206,6 +206,7 @@ impl Intake {
         self.expected = if is_large { self.pending.rows.extent() } else { Extent::default() };
         (self.other_bytes, self.is_file_full) = (0, false);
         self.decoder.submit();
+        self.pending.rows.guard_originals(|| self.secrets.as_ref().map(SourceSecrets::record_redactor));
         std::mem::take(&mut self.pending)
     }
 
@@ -271,7 +272,11 @@ impl Intake {
         for rejected in self.pending.rejected.iter_mut().rev().take(rejected) {
             self.secrets.iter().for_each(|secrets| secrets.redact_rejected(rejected));
             // A file has no limit on its number of records, so the overhead of each record counts.
-            self.other_bytes += if self.share.is_for_files { rejected.weight() } else { rejected.raw.len() };
+            self.other_bytes += if self.share.is_for_files {
+                rejected.weight()
+            } else {
+                rejected.raw.len() + rejected.context_weight()
+            };
         }
         self.check_file_size();
     }

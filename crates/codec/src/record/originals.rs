@@ -1,0 +1,159 @@
+//! Keeps the record from which each row was made, in case the table rejects the row.
+//!
+//! A record is appended to the buffer that holds the rows' values, unless one of the values is the entire record.
+
+use std::{ops::Range, sync::Arc};
+
+use super::{
+    Cell, Extent, Rejected, Rows,
+    context::{EnclosingMessage, RejectedContext, RejectionStage},
+    tap::Redactor,
+};
+
+/// The index of each `meta` and `header` column, with its key in the context of a rejected record.
+pub(crate) type ArrivalKeys = Arc<[(usize, String)]>;
+
+/// Stands for a missing offset or index in an [`OriginalSpan`].
+const ABSENT: u32 = u32::MAX;
+
+#[derive(Clone, Default)]
+pub(super) struct Originals {
+    /// The original of each row. The list is shorter than the rows if the last rows have none.
+    spans: Vec<OriginalSpan>,
+    sections: Vec<RowSection>,
+    arrival: Option<ArrivalKeys>,
+    redactor: Option<Redactor>,
+    /// The number of bytes that were appended to the rows' buffer.
+    pub(super) copied: usize,
+}
+
+/// The place of a record in the rows' buffer, and its index in an `each` array.
+#[derive(Clone, Copy)]
+struct OriginalSpan {
+    start: u32,
+    length: u32,
+    index: u32,
+}
+
+/// What the rows from `first_row` up to the next section have in common.
+#[derive(Clone)]
+struct RowSection {
+    first_row: usize,
+    header: Option<Arc<str>>,
+    /// The places of the two parts of an [`EnclosingMessage`] in the rows' buffer.
+    message: Option<[Range<usize>; 2]>,
+}
+
+impl Rows {
+    /// Keeps `record` as the original of the last row. Returns the number of bytes that were copied.
+    #[inline]
+    pub(crate) fn keep_original(&mut self, record: &str, index: Option<u32>) -> usize {
+        let (row, text) = (self.len() - 1, &mut self.text);
+        let cells = &self.cells[self.cells.len() - self.width as usize..];
+        let is_record = |start: usize| text.as_bytes()[start..].starts_with(record.as_bytes());
+        let shared = cells.iter().find(|cell| cell.length as usize == record.len() && is_record(cell.start));
+        let (start, copied) = shared.map_or((text.len(), record), |cell| (cell.start, ""));
+        text.push_str(copied);
+        let originals = self.originals.get_or_insert_default();
+        originals.copied += copied.len();
+        originals.spans.resize(row, OriginalSpan { start: ABSENT, length: 0, index: ABSENT });
+        let (start, index) = (u32::try_from(start).unwrap_or(ABSENT), index.unwrap_or(ABSENT));
+        originals.spans.push(OriginalSpan { start, length: record.len() as u32, index });
+        copied.len()
+    }
+
+    /// Notes what surrounded the originals of the rows that were added after `since`. `message` has the text before and
+    /// after their `each` array.
+    #[inline]
+    pub(crate) fn surround(
+        &mut self,
+        since: Extent,
+        header: Option<&Arc<str>>,
+        message: Option<[&str; 2]>,
+        arrival: Option<&ArrivalKeys>,
+    ) {
+        let Some(originals) = self.originals.as_deref_mut().filter(|_| self.cells.len() > since.cells) else { return };
+        if originals.arrival.is_none() {
+            originals.arrival = arrival.cloned();
+        }
+        let last = originals.sections.last();
+        let is_same_header =
+            last.and_then(|last| last.header.as_ref()).map(|it| it.as_ptr()) == header.map(|it| it.as_ptr());
+        if is_same_header && message.is_none() && last.is_none_or(|last| last.message.is_none()) {
+            return;
+        }
+        let (text, size) = (&mut self.text, message.map_or(0, |[before, after]| before.len() + after.len()));
+        let mut append = |part: &str| {
+            text.push_str(part);
+            text.len() - part.len()..text.len()
+        };
+        let message = message.map(|[before, after]| [append(before), append(after)]);
+        originals.copied += size;
+        originals.sections.push(RowSection {
+            first_row: since.cells / self.width as usize,
+            header: header.cloned(),
+            message,
+        });
+    }
+
+    /// Forgets the originals of the rows that were added after `since`.
+    #[inline]
+    pub(crate) fn forget_originals(&mut self, since: Extent) {
+        if let Some(originals) = &mut self.originals {
+            let rows = since.cells / self.width.max(1) as usize;
+            originals.spans.truncate(rows);
+            let sections = originals.sections.partition_point(|section| section.first_row < rows);
+            originals.sections.truncate(sections);
+        }
+    }
+
+    /// Prevents an original from being stored if the function that `redactor` returns would change it.
+    pub fn guard_originals(&mut self, redactor: impl FnOnce() -> Option<Redactor>) {
+        if let Some(originals) = &mut self.originals {
+            originals.redactor = redactor();
+        }
+    }
+
+    /// Like [`Rows::weight`], but includes the index of the originals.
+    pub fn total_weight(&self) -> usize {
+        let index = |it: &Originals| size_of_val(it.spans.as_slice()) + size_of_val(it.sections.as_slice());
+        self.weight() + self.originals.as_deref().map_or(0, index)
+    }
+
+    fn context(&self, row: usize) -> Option<RejectedContext> {
+        let originals = self.originals.as_deref()?;
+        let span = originals.spans.get(row).filter(|span| span.start != ABSENT)?;
+        let original = &self.text[span.start as usize..][..span.length as usize];
+        let section = originals.sections[..originals.sections.partition_point(|it| it.first_row <= row)].last();
+        let header = section.and_then(|section| section.header.as_deref());
+        let message = section.and_then(|section| section.message.clone()).map(|parts| parts.map(|at| &self.text[at]));
+        let mut texts = [original].into_iter().chain(header).chain(message.into_iter().flatten());
+        if originals.redactor.as_ref().is_some_and(|redact| texts.any(|text| redact(text.to_owned()) != text)) {
+            return None;
+        }
+        let value = |column: usize| match self.row(row).cell(column) {
+            Cell::Number(value) | Cell::Text(value) | Cell::Json(value) => Some(value.to_owned()),
+            Cell::Null | Cell::Bool(_) => None,
+        };
+        let keys = originals.arrival.as_deref().unwrap_or_default();
+        Some(RejectedContext {
+            original: Some(original.into()),
+            header: header.map(Box::from),
+            index: (span.index != ABSENT).then_some(span.index),
+            message: message.map(|[before, after]| EnclosingMessage { before: before.into(), after: after.into() }),
+            arrival: keys.iter().map(|(column, key)| (key.clone(), value(*column))).collect(),
+            ..RejectedContext::default()
+        })
+    }
+}
+
+impl Rejected {
+    /// Rejects the row at index `row` on behalf of the table. `raw` is the row as text.
+    pub fn of_row(error: impl Into<Box<str>>, raw: &[u8], rows: &Rows, row: usize) -> Rejected {
+        Rejected {
+            stage: RejectionStage::Table,
+            context: rows.context(row).map(Box::new),
+            ..Rejected::valid(error, raw)
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Tests what a rejected record keeps, and how it is listed and replayed.
+
+use rusqlite::Connection;
+use serde_json::{Value, json};
+use tenure_testbed::server::Postgres;
+
+use crate::support::{
+    cluster::{program, released},
+    node::{Node, flow, ingest},
+};
+
+/// A record whose value reads like an error of the codec.
+const LOG_LINE: &str = r#"{"id":3,"type":"log","data":{"msg":"request body is not JSON"},"host":"a"}"#;
+const NARROW_TABLE: &str = "CREATE TABLE t (id int, msg varchar(10), host text)";
+const WIDEN: &str = "ALTER TABLE t ALTER msg TYPE text";
+
+fn postgres_flow(url: &str, columns: Value) -> Value {
+    let mut document = flow(ingest(), json!({ "where": { "/type": "log" } }), json!({}));
+    document["sink"] = json!({ "postgres": { "url": { "value": url }, "table": "t", "columns": columns } });
+    document
+}
+
+fn log_columns() -> Value {
+    json!({ "id": "/id", "msg": "/data/msg" })
+}
+
+fn succeeds(node: &Node, line: &str) -> String {
+    let (code, output) = node.cli(line);
+    assert_eq!(code, 0, "tenure {line}: {output}");
+    output
+}
+
+fn json_of(node: &Node, line: &str) -> Value {
+    serde_json::from_str(&succeeds(node, &format!("{line} --output json"))).expect("JSON")
+}
+
+async fn post(node: &Node, body: &str) {
+    let (status, response) = node.post(body).await;
+    assert_eq!(status, 204, "{response}");
+}
+
+fn replay(node: &Node, expected: &str) {
+    let output = succeeds(node, "flow rejected f --replay");
+    assert!(output.contains(expected), "{output}");
+}
+
+#[tokio::test]
+async fn a_row_whose_value_resembles_an_error_is_replayed_with_that_value() {
+    let postgres = Postgres::start();
+    let url = postgres.database();
+    postgres.sql(&url, NARROW_TABLE);
+    let node = Node::running(&postgres_flow(&url, log_columns())).await;
+    post(&node, LOG_LINE).await;
+
+    postgres.sql(&url, WIDEN);
+    replay(&node, "1 replayed, 0 rejected again");
+    assert_eq!(postgres.sql(&url, "SELECT id, msg FROM t"), "3|request body is not JSON");
+    assert_eq!(postgres.sql(&url, "SELECT count(*) FROM tenure_rejected"), "0");
+}
+
+#[tokio::test]
+async fn a_rejected_row_is_replayed_from_its_original_with_a_corrected_pointer_and_a_new_column() {
+    let node = Node::start().await;
+    let database = Connection::open(node.path("feeds.db")).expect("a database");
+    database.execute_batch("CREATE TABLE t (n INTEGER, price INTEGER NOT NULL, symbol TEXT)").expect("a table");
+    let document = |columns: Value| flow(ingest(), json!({ "each": "/trades" }), columns);
+    node.apply(&document(json!({ "n": "/n", "price": "/price" }))).await;
+    post(&node, r#"{"trades":[{"n":1,"price":5},{"n":2, "px":7}],"symbol":"ACME"}"#).await;
+
+    node.apply(&document(json!({ "n": "/n", "price": "/px", "symbol": "^/symbol" }))).await;
+    let page = json_of(&node, "flow rejected f");
+    let listed = succeeds(&node, "flow rejected f");
+    replay(&node, "1 replayed, 0 rejected again");
+    assert_eq!(node.select("n || ' ' || price || ' ' || coalesce(symbol, '-')", "t ORDER BY n"), ["1 5 -", "2 7 ACME"]);
+
+    let record = &page["records"][0];
+    assert_eq!(record["stage"], "table");
+    assert_eq!(record["record"], r#"{"n":2,"price":null}"#);
+    assert_eq!(record["original"], r#"{"n":2, "px":7}"#);
+    assert_eq!(record["context"]["index"], 1);
+    assert!(listed.contains("[table] NOT NULL") && listed.contains(r#"original: {"n":2, "px":7}"#), "{listed}");
+}
+
+#[tokio::test]
+async fn records_that_release_0_3_0_rejected_are_replayed_and_its_table_gets_the_new_columns() {
+    let (postgres, mut node) = (Postgres::start(), Node::start().await);
+    let url = postgres.database();
+    postgres.sql(&url, NARROW_TABLE);
+    node.restart_as(released("0.3.0")).await;
+    node.apply(&postgres_flow(&url, log_columns())).await;
+    post(&node, r#"{"type":"log","host":"b"}"#).await;
+    post(&node, LOG_LINE).await;
+
+    node.restart_as(program()).await;
+    let page = json_of(&node, "flow rejected f");
+    assert_eq!([&page["records"][0]["stage"], &page["records"][1]["stage"]], ["table", "codec"]);
+    post(&node, &LOG_LINE.replace(":3,", ":4,")).await;
+    let stored = postgres.sql(&url, "SELECT coalesce(stage, '-'), original IS NULL FROM tenure_rejected ORDER BY id");
+    assert_eq!(stored, "-|t\n-|t\ntable|f");
+
+    postgres.sql(&url, WIDEN);
+    node.apply(&postgres_flow(&url, json!({ "id": "/id", "msg": "/data/msg", "host": "/host" }))).await;
+    replay(&node, "3 replayed, 0 rejected again");
+    let rows = postgres.sql(&url, "SELECT id, msg, host FROM t ORDER BY id");
+    assert_eq!(rows, "3|request body is not JSON|\n4|request body is not JSON|a\n||b");
+}
+
+#[tokio::test]
+async fn a_row_that_this_release_rejected_is_replayed_by_release_0_3_0_with_its_values() {
+    let postgres = Postgres::start();
+    let url = postgres.database();
+    postgres.sql(&url, NARROW_TABLE);
+    let mut node = Node::start().await;
+    node.apply(&postgres_flow(&url, log_columns())).await;
+    post(&node, LOG_LINE).await;
+
+    node.restart_as(released("0.3.0")).await;
+    postgres.sql(&url, WIDEN);
+    replay(&node, "1 replayed, 0 rejected again");
+    assert_eq!(postgres.sql(&url, "SELECT id, msg FROM t"), "3|request body is not JSON");
+}
+
+#[tokio::test]
+async fn a_role_that_may_not_add_columns_rejects_and_replays_with_the_old_table() {
+    let postgres = Postgres::start();
+    let url = postgres.database();
+    postgres.sql(&url, NARROW_TABLE);
+    let node = Node::running(&postgres_flow(&url, log_columns())).await;
+    post(&node, r#"{"id":1,"type":"log"}"#).await;
+    succeeds(&node, "flow suspend f");
+    postgres.sql(
+        &url,
+        "ALTER TABLE tenure_rejected DROP stage, DROP original, DROP context;
+         CREATE ROLE writer LOGIN; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO writer",
+    );
+    let (_, address) = url.split_once('@').expect("a URL with a user");
+    node.apply(&postgres_flow(&format!("postgres://writer@{address}"), log_columns())).await;
+    succeeds(&node, "flow resume f");
+    post(&node, LOG_LINE).await;
+
+    let page = json_of(&node, "flow rejected f");
+    assert_eq!((&page["records"][0]["stage"], &page["records"][0]["original"]), (&json!("table"), &Value::Null));
+    postgres.sql(&url, WIDEN);
+    replay(&node, "1 replayed, 0 rejected again");
+    assert_eq!(postgres.sql(&url, "SELECT id, msg FROM t ORDER BY id"), "1|\n3|request body is not JSON");
+}
