@@ -167,7 +167,8 @@ pub(crate) async fn read_forwarded<Q: ArchiveQuery>(
 
 /// Returns whether a GET request for `path` reads a database, and may therefore take longer than other reads.
 pub(crate) fn reads_a_database(path: &str) -> bool {
-    path == "/v1/availability" || matches!(request::flow_action(path), Some("gaps" | "rejected" | "replay"))
+    matches!(path, "/v1/availability" | "/v1/rejected")
+        || matches!(request::flow_action(path), Some("gaps" | "rejected" | "replay"))
 }
 
 /// Formats a time in Unix milliseconds as in RFC 3339, in UTC and with milliseconds.

@@ -18,6 +18,7 @@ use crate::{
     internal_paths::{ARCHIVES_PATH, INLETS_PATH, PARCELS_PATH},
     parcels,
     rejected::RejectedQuery,
+    rejected_flows::RejectedCountQuery,
     serve, tail,
     uploads::Uploads,
 };
@@ -63,5 +64,6 @@ pub(crate) fn archive_routes(archives: &Archives) -> Router {
     Router::new()
         .route(&format!("{ARCHIVES_PATH}{}", GapQuery::NAME), post(read_forwarded::<GapQuery>))
         .route(&format!("{ARCHIVES_PATH}{}", RejectedQuery::NAME), post(read_forwarded::<RejectedQuery>))
+        .route(&format!("{ARCHIVES_PATH}{}", RejectedCountQuery::NAME), post(read_forwarded::<RejectedCountQuery>))
         .with_state(archives.clone())
 }

@@ -35,6 +35,7 @@ pub mod problem;
 pub mod proxy;
 pub mod readiness;
 mod rejected;
+mod rejected_flows;
 pub mod relay;
 pub mod request;
 mod seek;

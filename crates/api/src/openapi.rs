@@ -11,8 +11,8 @@ use serde_json::{Map, Value, json};
 use utoipa_axum::{router::OpenApiRouter, routes};
 
 use crate::{
-    app::Shared, backup, bulk, catalogs, cluster, flows, gaps, health, lifecycle, locate, nodes, rejected, seek,
-    stream, tail,
+    app::Shared, backup, bulk, catalogs, cluster, flows, gaps, health, lifecycle, locate, nodes, rejected,
+    rejected_flows, seek, stream, tail,
 };
 
 /// Returns the complete OpenAPI document.
@@ -114,6 +114,7 @@ pub(crate) fn documented() -> OpenApiRouter<Shared> {
         .routes(routes!(gaps::gaps))
         .routes(routes!(gaps::availability))
         .routes(routes!(rejected::list))
+        .routes(routes!(rejected_flows::list))
         .routes(routes!(rejected::progress, rejected::replay))
         .routes(routes!(seek::seek))
         .routes(routes!(catalogs::list))

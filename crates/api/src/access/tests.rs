@@ -139,6 +139,7 @@ async fn a_read_only_token_sees_gaps_but_no_rejected_records_and_cannot_seek_or_
     for (method, path, for_reader, for_admin) in [
         (Method::GET, "/v1/flows/f/gaps", 404, 404),
         (Method::GET, "/v1/availability", 200, 200),
+        (Method::GET, "/v1/rejected", 200, 200),
         (Method::GET, "/v1/flows/f/replay", 404, 404),
         (Method::GET, "/v1/flows/rejected", 404, 404),
         (Method::GET, "/v1/flows/f/rejected?limit=1", 403, 404),

@@ -1,8 +1,47 @@
 //! API types for a flow's rejected records and their replay.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
+
+/// The flows whose rejected records await a replay.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct RejectedFlowsView {
+    /// The flows that have such records, starting with the flow that has the most.
+    pub flows: Vec<RejectedFlowView>,
+    /// The total number of records in `flows`.
+    pub records: u64,
+    /// The sinks that could not be read. Their flows may have rejected records too.
+    pub unread: Vec<UnreadSinkView>,
+    /// The number of flows that have the requested labels.
+    pub flows_selected: usize,
+    /// The number of selected flows that keep their rejected records in a file, which is not read.
+    pub flows_without_database: usize,
+}
+
+/// A flow whose rejected records await a replay.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct RejectedFlowView {
+    /// The flow's ID.
+    pub flow: String,
+    /// The number of records that await a replay.
+    pub records: u64,
+    /// The flow's labels.
+    pub labels: BTreeMap<String, String>,
+}
+
+/// A sink whose rejected records could not be counted. It may be listed once for each node that writes to it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct UnreadSinkView {
+    /// The type of the sink, such as `postgres`.
+    pub sink: String,
+    /// The IDs of the affected flows.
+    pub flows: Vec<String>,
+    /// The reason why the sink could not be read.
+    pub error: String,
+}
 
 /// A page of a flow's rejected records.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]

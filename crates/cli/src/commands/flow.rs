@@ -36,6 +36,7 @@ Examples:
   tenure flow tail acme.trades --records 10        print the next ten records of a flow
   tenure flow history acme.trades --since 12h      list a flow's gaps in the last 12 hours
   tenure flow history -l customer=acme             show the availability of one customer's flows
+  tenure flow rejected -l customer=acme            list one customer's flows that have rejected records
   tenure flow rejected acme.trades                 list the newest rejected records and their errors
   tenure flow rejected acme.trades --replay        store the rejected records, after fixing their cause
   tenure flow seek acme.trades 100                 read the feed again from position 100
@@ -81,7 +82,7 @@ pub(super) enum Flow {
     Tail(super::tail::Tail),
     /// Show a flow's gaps and availability, or the availability of all flows with a label.
     History(history::History),
-    /// List a flow's rejected records with their errors, or replay them.
+    /// List the flows that have rejected records, list one flow's records with their errors, or replay them.
     Rejected(rejected::Rejections),
     /// Rewind a flow, or skip ahead, by changing its position.
     ///

@@ -2,7 +2,7 @@
 
 use rusqlite::Connection;
 use serde_json::{Value, json};
-use tenure_testbed::server::Postgres;
+use tenure_testbed::{server::Postgres, upstream::Upstream};
 
 use crate::support::{
     cluster::{program, released},
@@ -143,4 +143,53 @@ async fn a_role_that_may_not_add_columns_rejects_and_replays_with_the_old_table(
     postgres.sql(&url, WIDEN);
     replay(&node, "1 replayed, 0 rejected again");
     assert_eq!(postgres.sql(&url, "SELECT id, msg FROM t ORDER BY id"), "1|\n3|request body is not JSON");
+}
+
+#[tokio::test]
+async fn the_flows_with_rejected_records_are_listed_and_replayed_by_label() {
+    let node = Node::start().await;
+    // Each feed sends its records on its first connection only.
+    let feed = |lines: &'static str| {
+        let is_first = std::sync::atomic::AtomicBool::new(true);
+        Upstream::start(move |mut client| {
+            if is_first.swap(false, std::sync::atomic::Ordering::Relaxed) {
+                client.send(lines);
+            }
+            client.wait();
+        })
+    };
+    let feeds = [feed("{\"m\":1}\n"), feed("{\"m\":2}\n{\"m\":3}\n"), feed("{\"n\":4}\n"), feed("{\"m\":5}\n")];
+    let flows = [("a", "acme"), ("b", "acme"), ("c", "acme"), ("d", "other")];
+    let document = |at: usize, pointer: &str| {
+        let source = json!({ "tcp": { "address": feeds[at].tcp()["tcp"]["address"] } });
+        let mut document = flow(source, json!({}), json!({ "n": pointer }));
+        (document["id"], document["labels"]) = (json!(flows[at].0), json!({ "customer": flows[at].1 }));
+        document
+    };
+    for at in 0..flows.len() {
+        node.apply(&document(at, "/n")).await;
+    }
+    node.until("all records have arrived", async || node.rejected().len() == 4 && node.select("n", "t") == ["4"]).await;
+
+    let entry = |flow: &str, records: u64, customer: &str| json!({ "flow": flow, "records": records, "labels": { "customer": customer } });
+    let all = json_of(&node, "flow rejected");
+    assert_eq!(all["flows"], json!([entry("b", 2, "acme"), entry("a", 1, "acme"), entry("d", 1, "other")]));
+    assert_eq!((&all["records"], &all["unread"]), (&json!(4), &json!([])));
+    let table = succeeds(&node, "flow rejected -l customer=acme");
+    assert!(table.contains("3 rejected records in 2 flows") && !table.contains("other"), "{table}");
+    assert_eq!(node.cli("flow rejected -l customer=nobody").0, 3);
+    assert_eq!(node.cli("flow rejected --replay").0, 2);
+
+    for at in [0, 1] {
+        node.apply(&document(at, "/m")).await;
+    }
+    succeeds(&node, "flow rejected -l customer=acme --replay");
+    assert_eq!(node.select("n", "t ORDER BY n"), ["1", "2", "3", "4"]);
+    assert_eq!(json_of(&node, "flow rejected")["flows"], json!([entry("d", 1, "other")]));
+
+    let mut unreadable = postgres_flow("", log_columns());
+    unreadable["sink"]["postgres"]["url"] = json!({ "env": "UNSET_URL" });
+    node.apply(&unreadable).await;
+    let (code, output) = node.cli("flow rejected");
+    assert!(code == 5 && output.contains("customer=other") && output.contains("the postgres sink of f:"), "{output}");
 }

@@ -1,27 +1,42 @@
-//! `tenure flow rejected`: lists a flow's rejected records.
+//! `tenure flow rejected`: lists a flow's rejected records, or the flows that have any.
 
-use tenure_api::views::{RejectedPage, RejectedView};
+use clap::ArgGroup;
+use tenure_api::views::{RejectedFlowsView, RejectedPage, RejectedView, UnreadSinkView};
 
 use super::{history::time, replay};
-use crate::commands::{client::Client, confirm::Confirm, failure::Failure, format::Format, show};
+use crate::commands::{
+    client::Client,
+    confirm::Confirm,
+    failure::{Failure, Failures},
+    format::Format,
+    show,
+};
 
 /// Maximum number of characters of a record in the text output.
 const MAX_SHOWN_CHARS: usize = 2_000;
+/// Maximum number of unreadable sinks that the error describes.
+const MAX_SHOWN_SINKS: usize = 10;
 
 /// The arguments of `tenure flow rejected`.
 #[derive(clap::Args)]
+#[command(group = ArgGroup::new("flows").args(["id", "labels"]))]
 pub(in crate::commands) struct Rejections {
-    /// The ID of the flow.
-    id: String,
-    /// Show at most this many records, up to 1000.
+    /// The ID of the flow. Without it, the command lists the flows whose rejected records await a replay.
+    id: Option<String>,
+    /// List or replay the flows with this label. If repeated, a flow must have all of the labels. Write a comma in a value
+    /// as `\,`.
+    #[arg(long = "label", short = 'l', value_name = "K=V")]
+    labels: Vec<String>,
+    /// Show at most this many records, or flows in the table, up to 1000.
     #[arg(long, short = 'n', value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=1000))]
     limit: u64,
     /// Show only records that are older than the record with this ID.
-    #[arg(long, value_name = "RECORD")]
+    #[arg(long, value_name = "RECORD", requires = "id", conflicts_with = "labels")]
     before: Option<String>,
     /// Pass all of the flow's rejected records through its current document again, and wait for the result. Records
-    /// that still fail stay rejected. On a terminal, the command asks for confirmation.
-    #[arg(long, conflicts_with_all = ["limit", "before"])]
+    /// that still fail stay rejected. With --label, the flows are replayed one after another. On a terminal, the command
+    /// asks for confirmation.
+    #[arg(long, requires = "flows", conflicts_with_all = ["limit", "before"])]
     replay: bool,
     #[command(flatten)]
     confirm: Confirm,
@@ -29,15 +44,74 @@ pub(in crate::commands) struct Rejections {
 
 impl Rejections {
     pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
-        let done =
-            if self.replay { replay::run(client, &self.id, &self.confirm).await } else { self.list(client).await };
+        let Some(id) = &self.id else { return self.run_for_flows(client).await };
+        let done = if self.replay { replay::run(client, id, &self.confirm).await } else { self.list(client, id).await };
         done.map_err(|failure| failure.if_no_route("read rejected records"))
     }
 
-    async fn list(&self, client: &Client) -> Result<(), Failure> {
+    async fn run_for_flows(&self, client: &Client) -> Result<(), Failure> {
+        let labels = self.labels.join(",");
+        let query = Vec::from_iter((!labels.is_empty()).then(|| ("label", labels.clone())));
+        let view: RejectedFlowsView =
+            client.get(&["v1", "rejected"], &query).await.map_err(|failure| {
+                match failure {
+            Failure::NoRoute(_) => Failure::Conflict(
+                "the server runs a release that cannot list the flows with rejected records\n  upgrade it to release \
+                 0.4.0 or later, or give the ID of a flow"
+                    .to_owned(),
+            ),
+            other => other,
+        }
+            })?;
+        if view.flows_selected == 0 && !labels.is_empty() {
+            return Err(Failure::NotFound(format!(
+                "no flow matches {labels}; `tenure flow ls --wide` shows the labels of all flows"
+            )));
+        }
+        let mut failures = Failures::new(client.format);
+        if self.replay && !view.flows.is_empty() {
+            replay::run_for_flows(client, &view, &self.confirm, &mut failures).await?;
+        } else if client.format == Format::Table {
+            self.print_flows(&view)?;
+        } else {
+            show::list(client.format, &view, &view.flows)?;
+        }
+        if !view.unread.is_empty() {
+            failures.note("the result is incomplete", Failure::Unavailable(unread_sinks(&view.unread)))?;
+        }
+        failures.end()
+    }
+
+    fn print_flows(&self, view: &RejectedFlowsView) -> Result<(), Failure> {
+        let mut lines = Vec::new();
+        if view.flows.is_empty() {
+            let scope = if view.unread.is_empty() { "" } else { " in the sinks that could be read" };
+            lines.push(format!("no rejected records await a replay{scope}"));
+        } else {
+            let mut table = show::table(&["FLOW", "RECORDS", "LABELS"]);
+            for flow in view.flows.iter().take(self.limit as usize) {
+                table.add_row(vec![flow.flow.clone(), flow.records.to_string(), show::labels(&flow.labels)]);
+            }
+            show::print(&table)?;
+            let (records, flows) =
+                (show::count(view.records as usize, "rejected record"), show::count(view.flows.len(), "flow"));
+            lines.push(format!("\n{records} in {flows}; `tenure flow rejected ID` shows a flow's records"));
+        }
+        if view.flows.len() as u64 > self.limit {
+            lines
+                .push(format!("the table has the {} flows with the most records; --output json lists all", self.limit));
+        }
+        if view.flows_without_database > 0 {
+            lines
+                .push(format!("not included: {} without a database", show::count(view.flows_without_database, "flow")));
+        }
+        show::line(lines.join("\n"))
+    }
+
+    async fn list(&self, client: &Client, id: &str) -> Result<(), Failure> {
         let mut query = vec![("limit", self.limit.to_string())];
         query.extend(self.before.clone().map(|before| ("before", before)));
-        let page: RejectedPage = client.get(&["v1", "flows", &self.id, "rejected"], &query).await?;
+        let page: RejectedPage = client.get(&["v1", "flows", id, "rejected"], &query).await?;
         if client.format != Format::Table {
             return show::list(client.format, &page, &page.records);
         }
@@ -55,6 +129,19 @@ impl Rejections {
         });
         show::line(lines.join("\n"))
     }
+}
+
+fn unread_sinks(unread: &[UnreadSinkView]) -> String {
+    let flows = unread.iter().map(|sink| sink.flows.len()).sum();
+    let mut lines = vec![format!("cannot read the rejected records of {}", show::count(flows, "flow"))];
+    for UnreadSinkView { sink, flows, error } in unread.iter().take(MAX_SHOWN_SINKS) {
+        let others = if flows.len() > 1 { format!(" and {} more", flows.len() - 1) } else { String::new() };
+        lines.push(format!("  the {sink} sink of {}{others}: {error}", show::or_dash(flows.first())));
+    }
+    if unread.len() > MAX_SHOWN_SINKS {
+        lines.push("  --output json lists all sinks that could not be read".to_owned());
+    }
+    lines.join("\n")
 }
 
 fn entry(rejected: &RejectedView) -> String {

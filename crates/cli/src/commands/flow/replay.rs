@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use indicatif::ProgressBar;
 use serde_json::json;
-use tenure_api::views::{FlowView, ReplayProgressView, ReplayView};
+use tenure_api::views::{FlowView, RejectedFlowsView, ReplayProgressView, ReplayView};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::commands::{
     client::Client,
     confirm::Confirm,
-    failure::{Failure, note},
+    failure::{Failure, Failures, note},
     format::Format,
     show,
 };
@@ -24,32 +24,60 @@ const STALL_PERIOD: Duration = Duration::from_secs(5);
 /// Time without progress after which the command stops waiting. It is long enough for a failover or a node's restart.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// Shown before a replay starts.
+const SIDE_EFFECTS: &str = "the flow reconnects to its upstream once. Records that were rejected as possible duplicates \
+    are stored too, so they may be stored twice";
+
 pub(super) async fn run(client: &Client, id: &str, confirm: &Confirm) -> Result<(), Failure> {
-    let request = async |dry_run: bool| -> Result<ReplayView, Failure> {
-        client.post(&["v1", "flows", id, "replay"], Some(&json!({ "dry_run": dry_run }))).await
-    };
-    let mut replay = request(confirm.will_ask()).await?;
+    let mut replay = request(client, id, confirm.will_ask()).await?;
     if replay.records > 0 {
-        note(
-            "the flow reconnects to its upstream once. Records that were rejected as possible duplicates are stored \
-             too, so they may be stored twice",
-        );
+        note(SIDE_EFFECTS);
     }
     if replay.records > 0 && confirm.will_ask() {
         confirm.ask(&format!("Replay {} of {id}?", show::count(replay.records as usize, "rejected record")))?;
-        replay = request(false).await?;
+        replay = request(client, id, false).await?;
     }
+    finish(client, id, &replay, client.format).await
+}
+
+/// Replays the listed flows one after another. A failure is added to `failures`, and does not stop the remaining flows.
+pub(super) async fn run_for_flows(
+    client: &Client,
+    listed: &RejectedFlowsView,
+    confirm: &Confirm,
+    failures: &mut Failures,
+) -> Result<(), Failure> {
+    note(SIDE_EFFECTS);
+    let records = show::count(listed.records as usize, "rejected record");
+    confirm.ask(&format!("Replay {records} of {}?", show::count(listed.flows.len(), "flow")))?;
+    let format = if client.format == Format::Table { Format::Table } else { Format::Ndjson };
+    for flow in &listed.flows {
+        let done = match request(client, &flow.flow, false).await {
+            Ok(replay) => finish(client, &flow.flow, &replay, format).await,
+            Err(failure) => Err(failure),
+        };
+        done.or_else(|failure| failures.note(&flow.flow, failure))?;
+    }
+    Ok(())
+}
+
+async fn request(client: &Client, id: &str, dry_run: bool) -> Result<ReplayView, Failure> {
+    client.post(&["v1", "flows", id, "replay"], Some(&json!({ "dry_run": dry_run }))).await
+}
+
+/// Waits for a requested replay, and prints its result.
+async fn finish(client: &Client, id: &str, replay: &ReplayView, format: Format) -> Result<(), Failure> {
     let mut rejected_again = 0;
     if let Some(through) = &replay.through {
-        let bar = if client.format == Format::Table { ProgressBar::new(replay.records) } else { ProgressBar::hidden() };
+        let bar = if format == Format::Table { ProgressBar::new(replay.records) } else { ProgressBar::hidden() };
         let left = follow(client, id, through, &bar).await;
         bar.finish_and_clear();
         rejected_again = left?.min(replay.records);
     }
     let (records, replayed) = (replay.records, replay.records - rejected_again);
-    if client.format != Format::Table {
+    if format != Format::Table {
         let outcome = json!({ "flow": id, "records": records, "replayed": replayed, "rejected_again": rejected_again });
-        return show::json(client.format, &outcome);
+        return show::json(format, &outcome);
     }
     if records == 0 {
         return show::line(format!("{id} has no rejected records; nothing to replay"));
