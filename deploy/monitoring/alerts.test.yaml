@@ -323,3 +323,50 @@ tests:
       - eval_time: 28m
         alertname: SpoolDamaged
         exp_alerts: []
+
+  - name: each data problem has its own alert, is counted once although two servers report it, and ends when it clears
+    interval: 1m
+    input_series:
+      - series: 'tenure_cluster_data_problems{instance="a", reason="records_missing"}'
+        values: '0 2x19'
+      - series: 'tenure_cluster_data_problems{instance="b", reason="records_missing"}'
+        values: '0 2x19'
+      - series: 'tenure_cluster_data_problems{instance="a", reason="rejected_waiting"}'
+        values: '1x9 0x10'
+      - series: 'tenure_cluster_data_problems{instance="a", reason="lagging"}'
+        values: '0x4 1 1 1 0x12'
+      - series: 'tenure_cluster_labelled_data_problems{instance="a", customer="acme", reason="records_missing"}'
+        values: '_ 2x19'
+      - series: 'tenure_cluster_labelled_data_problems{instance="b", customer="acme", reason="records_missing"}'
+        values: '_ 2x19'
+      - series: 'tenure_cluster_labelled_data_problems{instance="a", customer="acme", reason="rejected_waiting"}'
+        values: '1x9 stale'
+    alert_rule_test:
+      - eval_time: 0m
+        alertname: RecordsMissing
+        exp_alerts: []
+      - eval_time: 1m
+        alertname: RecordsMissing
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations: { summary: 'Flows have lost records in the last 24 hours: 2' }
+      - eval_time: 7m
+        alertname: DataProblem
+        exp_alerts:
+          - exp_labels: { severity: warning, reason: rejected_waiting }
+            exp_annotations: { summary: 'Flows have the data problem rejected_waiting: 1' }
+      - eval_time: 11m
+        alertname: DataProblem
+        exp_alerts: []
+      - eval_time: 3m
+        alertname: CustomerDataProblem
+        exp_alerts:
+          - exp_labels: { severity: warning, customer: acme, reason: records_missing }
+            exp_annotations: { summary: 'Flows of customer acme have the data problem records_missing: 2' }
+          - exp_labels: { severity: warning, customer: acme, reason: rejected_waiting }
+            exp_annotations: { summary: 'Flows of customer acme have the data problem rejected_waiting: 1' }
+      - eval_time: 11m
+        alertname: CustomerDataProblem
+        exp_alerts:
+          - exp_labels: { severity: warning, customer: acme, reason: records_missing }
+            exp_annotations: { summary: 'Flows of customer acme have the data problem records_missing: 2' }

@@ -91,6 +91,17 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: '{{ $labels.instance }} has rejected records'
+      - alert: RecordsMissing
+        expr: 'max(tenure_cluster_data_problems{reason="records_missing"}) > 0'
+        labels: { severity: warning }
+        annotations:
+          summary: 'Flows have lost records in the last 24 hours: {{ $value }}'
+      - alert: DataProblem
+        for: 5m
+        expr: 'max by (reason) (tenure_cluster_data_problems{reason!="records_missing"}) > 0'
+        labels: { severity: warning }
+        annotations:
+          summary: 'Flows have the data problem {{ $labels.reason }}: {{ $value }}'
       - alert: BacklogOld
         for: 1m
         expr: 'tenure_backlog_age_seconds > 300'
@@ -143,6 +154,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: 'Records of {{ if $labels.customer }}customer {{ $labels.customer }}{{ else if $labels.overflow }}customers above the label limit{{ else }}no customer{{ end }} were rejected'
+      - alert: CustomerDataProblem
+        for: 1m
+        expr: 'max by (customer, overflow, reason) (tenure_cluster_labelled_data_problems) > 0'
+        labels: { severity: warning }
+        annotations:
+          summary: 'Flows of {{ if $labels.customer }}customer {{ $labels.customer }}{{ else if $labels.overflow }}customers above the label limit{{ else }}no customer{{ end }} have the data problem {{ $labels.reason }}: {{ $value }}'
       - alert: MetricLabelsOverflow
         for: 15m
         expr: 'count(tenure_cluster_labelled_flows{overflow="true"} or tenure_labelled_stalest_feed_age_seconds{overflow="true"}) > 0'

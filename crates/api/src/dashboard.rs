@@ -90,7 +90,8 @@ mod tests {
         let kinds = |text: &'static str| -> BTreeSet<&str> {
             let quoted = text.split('"').skip(1).step_by(2);
             let is_kind = |word: &&str| {
-                let about = word.split_once('.').map(|(about, rest)| (about, rest.chars().all(char::is_lowercase)));
+                let is_name = |rest: &str| rest.chars().all(|c| c.is_lowercase() || c == '_');
+                let about = word.split_once('.').map(|(about, rest)| (about, is_name(rest)));
                 matches!(about, Some(("flow" | "node" | "coordinator", true))) && !word.ends_with('.')
             };
             quoted.filter(is_kind).collect()

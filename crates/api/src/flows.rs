@@ -53,7 +53,8 @@ pub(crate) struct ListQuery {
     since: Option<String>,
     /// Return only flows in one of these states, separated by commas.
     state: Option<String>,
-    /// Return only flows whose reason has one of these codes, separated by commas, such as `source_unreachable`.
+    /// Return only flows whose reason, or one of whose data problems, has one of these codes, separated by commas, such
+    /// as `source_unreachable`.
     reason: Option<String>,
     /// Return only flows that are assigned to this node.
     node: Option<String>,
@@ -86,9 +87,10 @@ impl Filter {
     }
 
     fn matches(&self, flow: &ObservedFlow<'_>) -> bool {
+        let mut reasons = flow.reason.iter().chain(flow.data.into_iter().flat_map(|data| &data.problems));
         self.admits(flow.state, flow.held().map(|held| &held.node))
             && self.labels.matches(&flow.record.value.document.labels)
-            && (self.reasons.is_empty() || flow.reason.as_ref().is_some_and(|it| self.reasons.contains(&it.code)))
+            && (self.reasons.is_empty() || reasons.any(|it| self.reasons.contains(&it.code)))
     }
 
     /// Returns whether a flow with this state and holder matches, provided that its labels and reason do.

@@ -18,7 +18,7 @@ use prometheus_client::{
     registry::Registry,
 };
 use serde_json::{Value, json};
-use tenure_core::flow_status::State as FlowState;
+use tenure_core::{flow::reason::Code, flow_status::State as FlowState};
 
 use crate::{
     app::{RequestLabels, Shared},
@@ -74,6 +74,7 @@ pub(crate) async fn metrics(State(app): State<Shared>, headers: HeaderMap) -> Re
         app.request_counters.0.clone(),
     );
     cluster_state(&app, &mut own);
+    data_problems(&app, &mut own);
     nodes(&app, &mut own);
     catalogs(&app, &mut own);
     if let Some(labels) = &app.settings.metric_labels {
@@ -136,6 +137,33 @@ fn cluster_state(app: &Shared, registry: &mut Registry) {
     );
     let coordinator = snapshot.records().is_coordinator(app.backend.me());
     registry.register("coordinator", "1 if this node is the coordinator, otherwise 0", single(i64::from(coordinator)));
+}
+
+/// Registers gauges for the data problems of flows. A flow counts once for each of its problems, whatever its reason.
+fn data_problems(app: &Shared, registry: &mut Registry) {
+    let flows = Family::<[(&str, &str); 1], Gauge>::default();
+    for code in Code::DATA_PROBLEMS {
+        flows.get_or_create(&[("reason", code.as_str())]).set(0);
+    }
+    let (mut missing, mut waiting) = (0_i64, 0_i64);
+    for data in app.backend.read_model().snapshot().data_problems() {
+        for problem in &data.problems {
+            flows.get_or_create(&[("reason", problem.code.as_str())]).inc();
+        }
+        missing = missing.saturating_add_unsigned(data.missing.unwrap_or(0));
+        waiting = waiting.saturating_add_unsigned(data.waiting.unwrap_or(0));
+    }
+    registry.register("cluster_data_problems", "Number of flows in the cluster that have each data problem", flows);
+    registry.register(
+        "cluster_records_missing",
+        "Records that the cluster's flows are known to have lost in the last 24 hours",
+        ConstGauge::new(missing),
+    );
+    registry.register(
+        "cluster_rejected_waiting",
+        "Rejected records of the cluster's flows that have been neither replayed nor deleted",
+        ConstGauge::new(waiting),
+    );
 }
 
 /// Registers gauges for the health checks that nodes publish.

@@ -1,4 +1,5 @@
-//! Counts the cluster's flows by state and reason, and finds the stalest feed, for each label set of `--metric-labels`.
+//! Counts the cluster's flows by state, reason and data problem, and finds the stalest feed, for each label set of
+//! `--metric-labels`.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -29,12 +30,18 @@ use tenure_node::{
 const MAX_FLOWS_PER_LOCK: usize = 500;
 
 /// The flows of one label set.
+#[derive(Default)]
 struct Tally {
     /// The revision at which the oldest of the flows was created.
     oldest: Revision,
     flows: BTreeMap<(State, Option<Code>), i64>,
     /// The age of the stalest feed.
     stalest: Option<Duration>,
+    /// The number of flows that have each data problem.
+    data_problems: BTreeMap<Code, i64>,
+    /// The numbers of missing records, and of rejected records that wait for a replay.
+    missing: i64,
+    waiting: i64,
 }
 
 /// Registers the gauges. If there are too many label sets, those with the oldest flows keep their series. All servers
@@ -42,7 +49,7 @@ struct Tally {
 pub(crate) async fn register(read_model: &ReadModel, now: Moment, labels: &MetricLabels, registry: &mut Registry) {
     let mut tallies = Vec::from_iter(count(read_model, now, labels).await);
     tallies.sort_unstable_by(|(a, of_a), (b, of_b)| (a.is_none(), of_a.oldest, a).cmp(&(b.is_none(), of_b.oldest, b)));
-    let flows = Family::<Vec<(String, String)>, Gauge>::default();
+    let [flows, problems, missing, waiting] = [(); 4].map(|()| Family::<Vec<(String, String)>, Gauge>::default());
     let ages = Family::<Vec<(String, String)>, Gauge<f64, AtomicU64>>::default();
     for (rank, (set, tally)) in tallies.iter().enumerate() {
         let set = set.as_ref().filter(|_| rank < labels.limit);
@@ -56,11 +63,37 @@ pub(crate) async fn register(read_model: &ReadModel, now: Moment, labels: &Metri
             pairs.push(("reason".to_owned(), reason.map_or("", Code::as_str).to_owned()));
             flows.get_or_create(&pairs).inc_by(*number);
         }
+        for (code, number) in &tally.data_problems {
+            let mut pairs = labels.pairs(set);
+            pairs.push(("reason".to_owned(), code.as_str().to_owned()));
+            problems.get_or_create(&pairs).inc_by(*number);
+        }
+        for (family, records) in [(&missing, tally.missing), (&waiting, tally.waiting)] {
+            if records > 0 {
+                let sum = family.get_or_create(&labels.pairs(set));
+                sum.set(sum.get().saturating_add(records));
+            }
+        }
     }
     registry.register(
         "cluster_labelled_flows",
         "Number of flows in the cluster, by --metric-labels, observed state and reason",
         flows,
+    );
+    registry.register(
+        "cluster_labelled_data_problems",
+        "Number of flows in the cluster that have each data problem, by --metric-labels",
+        problems,
+    );
+    registry.register(
+        "cluster_labelled_records_missing",
+        "Records that are known to have been lost in the last 24 hours, by --metric-labels",
+        missing,
+    );
+    registry.register(
+        "cluster_labelled_rejected_waiting",
+        "Rejected records that have been neither replayed nor deleted, by --metric-labels",
+        waiting,
     );
     registry.register(
         "labelled_stalest_feed_age_seconds",
@@ -82,14 +115,17 @@ async fn count(read_model: &ReadModel, now: Moment, labels: &MetricLabels) -> Ha
             let (snapshot, mut last) = (read_model.snapshot(), None);
             for flow in snapshot.flows(now, after.as_ref()).take(MAX_FLOWS_PER_LOCK) {
                 let set = labels.label_set(&flow.record.value.document.labels);
-                let tally = tallies.entry(set).or_insert(Tally {
-                    oldest: flow.record.created,
-                    flows: BTreeMap::new(),
-                    stalest: None,
-                });
+                let tally = tallies.entry(set).or_insert(Tally { oldest: flow.record.created, ..Tally::default() });
                 tally.oldest = tally.oldest.min(flow.record.created);
                 tally.stalest = tally.stalest.max(feed_age(&flow));
                 *tally.flows.entry((flow.state, flow.reason.map(|reason| reason.code))).or_default() += 1;
+                if let Some(data) = flow.data {
+                    for problem in &data.problems {
+                        *tally.data_problems.entry(problem.code).or_default() += 1;
+                    }
+                    tally.missing = tally.missing.saturating_add_unsigned(data.missing.unwrap_or(0));
+                    tally.waiting = tally.waiting.saturating_add_unsigned(data.waiting.unwrap_or(0));
+                }
                 last = Some(flow.id);
             }
             last.cloned()

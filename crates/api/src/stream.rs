@@ -180,6 +180,7 @@ impl Reader {
             state: event.state.map(|state| state.to_string()),
             condition: event.condition.map(|condition| condition.as_str().to_owned()),
             reason: event.reason.as_ref().map(ReasonView::from),
+            labels: event.labels,
             why: event.assigned.as_ref().map(|(_, why)| why.into()),
         }
     }

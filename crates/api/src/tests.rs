@@ -13,7 +13,7 @@ use serde_json::Value;
 use tenure_core::{
     cluster_state::Fact,
     flow::{Reason, reason::Code},
-    flow_status::HolderStage,
+    flow_status::{HolderStage, data_health::DataHealth},
     id::{FlowId, NodeName, SessionId},
     moment::Moment,
     record::Phase,
@@ -81,7 +81,11 @@ async fn applied(router: &Router, ids: &[&str]) {
 }
 
 fn report_status(backend: &FakeBackend, flow: &str, stage: HolderStage, reason: Option<Reason>) {
-    let report = FlowReport {
+    send_status(backend, flow_report(flow, stage, reason));
+}
+
+fn flow_report(flow: &str, stage: HolderStage, reason: Option<Reason>) -> FlowReport {
+    FlowReport {
         flow: FlowId::new(flow).unwrap(),
         token: Token { lineage: 1, epoch: 1, attempt: 2 },
         stage,
@@ -91,7 +95,11 @@ fn report_status(backend: &FakeBackend, flow: &str, stage: HolderStage, reason: 
         last_record_age_ms: Some(10),
         lag: Some(7),
         position: None,
-    };
+        data: None,
+    }
+}
+
+fn send_status(backend: &FakeBackend, report: FlowReport) {
     let node = NodeName::new("n1").unwrap();
     let push = NodeReport::partial(node, SessionId(7), 1, vec![report]);
     backend.read_model().reported(Moment(900), push);
@@ -523,8 +531,11 @@ async fn the_manual_names_no_metric_that_is_not_there() {
     use tenure_testbed::manual;
 
     let (backend, router) = fixture();
-    // A metric with labels appears only once it has a sample, so add a flow, a catalog and a certificate.
+    // A metric with labels appears only once it has a sample, so add a damaged flow, a catalog and a certificate.
     applied(&router, &["a"]).await;
+    let problems = [Code::RecordsMissing, Code::RejectedWaiting].map(|code| Reason::new(code, "x")).to_vec();
+    let data = Some(Box::new(DataHealth { problems, missing: Some(1), waiting: Some(1) }));
+    send_status(&backend, FlowReport { data, ..flow_report("a", HolderStage::Running, None) });
     let catalog = r#"{"document": {"catalog": "c", "from": {"exec": {"name": "x"}}, "flow": {}}}"#;
     let stored = |at| tenure_core::cluster_state::Stored::fresh(serde_json::from_str(catalog).unwrap(), at);
     backend.write(|at| Fact::Catalog("c".parse().unwrap(), Some(stored(at))));

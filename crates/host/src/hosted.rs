@@ -283,6 +283,7 @@ impl Startup<'_> {
             .report_receivers(recipients.clone())
             .meter(processors::of_this_process(), config.swap_interval)
             .metrics(metrics.clone())
+            .read_sinks()
             .tails(settings.tails.clone())
             .backlogs(BacklogSettings {
                 disk: Some(self.spool.clone()),

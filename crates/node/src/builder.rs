@@ -50,6 +50,7 @@ use crate::{
         pipelines::Pipelines,
         processors::ProcessorMeter,
         reporter::{Push, ReportReceivers, Reporter},
+        sink_reads,
         store_engine::StoreEngine,
         watcher::Watcher,
     },
@@ -70,6 +71,7 @@ pub struct NodeBuilder {
     receivers: Option<Arc<dyn ReportReceivers>>,
     meter: Option<(ProcessorMeter, Duration)>,
     metrics: Metrics,
+    reads_sinks: bool,
     tails: Tails,
     backlogs: BacklogSettings,
     transport: Option<Arc<dyn ParcelTransport>>,
@@ -127,6 +129,7 @@ impl NodeBuilder {
             receivers: None,
             meter: None,
             metrics: Metrics::default(),
+            reads_sinks: false,
             tails: Tails::default(),
             backlogs: BacklogSettings::default(),
             transport: None,
@@ -154,6 +157,11 @@ impl NodeBuilder {
     /// Counts the node's activity in `metrics`.
     pub fn metrics(self, metrics: Metrics) -> NodeBuilder {
         NodeBuilder { metrics, ..self }
+    }
+
+    /// Makes the node read its flows' gaps and rejected records from their sinks, and report them as data problems.
+    pub fn read_sinks(self) -> NodeBuilder {
+        NodeBuilder { reads_sinks: true, ..self }
     }
 
     /// Lets the viewers in `tails` watch the node's records.
@@ -211,6 +219,9 @@ impl NodeBuilder {
         }
         if let Some((meter, swap_interval)) = self.meter {
             reporter = reporter.with_meter(meter, swap_interval);
+        }
+        if self.reads_sinks {
+            reporter = reporter.with_sink_reader(sink_reads::reader(connectors.clone(), data.clone()));
         }
         let node = node::start(NodeParts {
             world: Arc::clone(&control),

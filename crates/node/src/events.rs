@@ -1,13 +1,16 @@
 //! Cluster events, kept in a bounded ring buffer for any number of subscribers. Each server derives its own events from
 //! the changes that it sees. Events are informational, for operators and dashboards; no decision may depend on them.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use tenure_core::{
     cluster_state::{ClusterState, Fact},
-    flow::Reason,
-    flow_status::{FlowCondition, State},
+    flow::{Document, Reason},
+    flow_status::{FlowCondition, State, data_health::DataProblemChange},
     id::{FlowId, NodeName, Revision},
     moment::Moment,
     record::{Assignment, Cordon, Flow, Node, Phase, Purpose, StopRecord, Why},
@@ -38,8 +41,10 @@ pub struct Event {
     pub state: Option<State>,
     /// The flow's condition after the event.
     pub condition: Option<FlowCondition>,
-    /// The reason for the flow's state after the event.
+    /// The reason for the flow's state after the event, or the data problem that has appeared or cleared.
     pub reason: Option<Reason>,
+    /// For an event about a data problem, the flow's labels.
+    pub labels: BTreeMap<String, String>,
     /// For an assignment, the flow's new epoch and the reason why the flow was placed on the node.
     pub assigned: Option<(u64, Why)>,
 }
@@ -151,6 +156,7 @@ impl Event {
             state: None,
             condition: None,
             reason: None,
+            labels: BTreeMap::new(),
             assigned: None,
         }
     }
@@ -261,6 +267,18 @@ impl Event {
         let detail = reason.as_ref().map_or_else(|| state.to_string(), |r| format!("{state}: {r}"));
         let event = Event::new("flow.state", None, detail).of_flow(id).on_node(node);
         Event { at: now, state: Some(state), condition: Some(condition), reason, ..event }
+    }
+
+    /// Creates the event for a data problem that has appeared or cleared, according to the flow's holder `node`.
+    pub fn data_problem(now: Moment, document: &Document, node: &NodeName, change: DataProblemChange) -> Event {
+        let (kind, detail, problem) = match change {
+            DataProblemChange::Raised(problem) => ("flow.data_problem", problem.to_string(), problem),
+            DataProblemChange::Cleared(problem) => {
+                ("flow.data_cleared", format!("{} has cleared", problem.code.as_str()), problem)
+            }
+        };
+        let event = Event::new(kind, None, detail).of_flow(&document.id).on_node(node);
+        Event { at: now, reason: Some(problem), labels: document.labels.clone(), ..event }
     }
 
     fn node_changed(name: &NodeName, before: Option<&Node>, after: Option<&Node>, at: Revision) -> Option<Event> {

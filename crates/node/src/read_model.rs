@@ -3,6 +3,7 @@
 
 mod backlogs;
 mod census;
+mod data_health;
 mod memories;
 #[cfg(test)]
 mod properties;
@@ -21,6 +22,7 @@ use tenure_core::{
     flow::{Reason, backlog::BacklogStatus, reason::Code},
     flow_status::{
         FlowCondition, Health, HolderStage, State,
+        data_health::DataHealth,
         memory::{FlowMemory, ReplacedPosition, RunningFlow},
         state::{Facts, ReportedStatus, observed},
     },
@@ -39,6 +41,7 @@ pub use self::{
 };
 use self::{
     census::{Census, Member},
+    data_health::FlowsWithDataProblems,
     memories::Memories,
 };
 use crate::{
@@ -71,6 +74,7 @@ pub struct ClusterSnapshot {
     stranded: backlogs::StrandedBacklogs,
     unplaced: BTreeMap<FlowId, Reason>,
     memories: Memories,
+    data: FlowsWithDataProblems,
     /// The flows whose health may change without another report about them, by the node that last reported them. They
     /// are examined when that node next confirms its statuses.
     rechecks: BTreeMap<NodeName, BTreeSet<FlowId>>,
@@ -111,6 +115,8 @@ pub struct ObservedFlow<'a> {
     pub reason: Option<Reason>,
     /// How long the flow has had that reason, if it is a failure or a warning.
     pub reason_for: Option<Duration>,
+    /// The flow's data problems, if it has any. The first one is also the `reason` of a running flow that has no other.
+    pub data: Option<&'a DataHealth>,
     /// The flow's condition, which includes whether it needs attention.
     pub condition: FlowCondition,
     /// If the flow is not running, the time since it last ran normally.
@@ -199,6 +205,7 @@ impl ReadModel {
             flows.extend(snapshot.take_confirmed(now, &node));
         }
         for id in flows {
+            snapshot.note_data_health(now, &id).into_iter().for_each(|event| self.0.events.publish(event));
             let Some(Examined { health, condition, state, reason, needs_recheck }) = snapshot.examine(now, &id) else {
                 continue;
             };
@@ -307,6 +314,11 @@ impl ClusterSnapshot {
         self.census.counts(now, self.records())
     }
 
+    /// Iterates over the data problems of the flows that have any. Healthy flows cost nothing.
+    pub fn data_problems(&self) -> impl Iterator<Item = &DataHealth> {
+        self.data.ids().filter_map(|id| self.data.of(&self.records().flows.get(id)?.value))
+    }
+
     /// Returns a catalog's latest status report and the time at which it arrived.
     pub fn catalog_status(&self, name: &CatalogName) -> Option<(&CatalogStatus, Moment)> {
         let (status, received_at) = self.catalogs.get(name)?;
@@ -411,8 +423,20 @@ impl ClusterSnapshot {
         deleted.for_each(|id| self.memories.forget(id));
     }
 
+    /// Keeps the data problems in a flow's latest status, and returns an event for each that has appeared or cleared.
+    fn note_data_health(&mut self, now: Moment, id: &FlowId) -> Vec<Event> {
+        let Some((status, record)) = self.statuses.flow(id).zip(self.mirror.latest().flows.get(id)) else {
+            return Vec::new();
+        };
+        let Some(changes) = self.data.note(&status.report) else { return Vec::new() };
+        self.changes.changed(id);
+        let event = |change| Event::data_problem(now, &record.value.document, &status.series.node, change);
+        changes.into_iter().map(event).collect()
+    }
+
     /// Discards what is known about a deleted flow.
     fn forget(&mut self, id: &FlowId) {
+        self.data.forget(id);
         self.stranded.forget(id);
         for rechecks in self.rechecks.values_mut() {
             rechecks.remove(id);
@@ -490,11 +514,11 @@ impl ClusterSnapshot {
             rejected: status.report.rates.rejected,
             filtered: status.report.rates.filtered,
         });
-        let had_own_reason = remembered_reason(now, &facts, Some(memory), &self.backlogs).is_some();
+        let had_own_reason = remembered_reason(now, &facts, Some(memory), &self.backlogs, &self.data).is_some();
         let condition = FlowCondition::of(record.value.desired, state, reason.as_ref());
         let may_become_quiet = memory.observe(now, &record.value, condition, running);
 
-        let own_reason = remembered_reason(now, &facts, Some(memory), &self.backlogs);
+        let own_reason = remembered_reason(now, &facts, Some(memory), &self.backlogs, &self.data);
         if had_own_reason != own_reason.is_some() {
             self.changes.changed(id);
         }
@@ -514,7 +538,7 @@ impl ClusterSnapshot {
         // The census does not depend on the current time.
         let (now, status) = (Moment(0), self.statuses.flow(id));
         let (facts, _) = gather(now, records, id, record, self.unplaced.get(id), status);
-        let own_reason = remembered_reason(now, &facts, self.memories.get(id), &self.backlogs);
+        let own_reason = remembered_reason(now, &facts, self.memories.get(id), &self.backlogs, &self.data);
         self.census.set(id, Member::of(&with_reason(facts, own_reason.as_ref()), status));
     }
 
@@ -522,7 +546,7 @@ impl ClusterSnapshot {
         let (status, memory) = (self.statuses.flow(id), self.memories.get(id));
         let (facts, holder) = gather(now, self.records(), id, record, self.unplaced.get(id), status);
         let (state, reason) =
-            observed(&with_reason(facts, remembered_reason(now, &facts, memory, &self.backlogs).as_ref()));
+            observed(&with_reason(facts, remembered_reason(now, &facts, memory, &self.backlogs, &self.data).as_ref()));
         let condition = FlowCondition::of(record.value.desired, state, reason.as_ref());
         // If the holder has stopped reporting, measure the outage from its last report. No event marks the exact moment
         // at which it stopped.
@@ -541,6 +565,7 @@ impl ClusterSnapshot {
             state,
             reason,
             reason_for,
+            data: self.data.of(&record.value),
             condition,
             down_for: memory.and_then(|memory| memory.health.down_for(now)).or_else(unreported_for),
             last_record_age: memory.and_then(|memory| memory.last_record_age(now)),
@@ -576,19 +601,21 @@ fn gather<'a>(
 }
 
 /// Returns the reason that replaces the reported one, if this server knows of a longer silence than the holder does,
-/// or of records that an earlier holder has dropped.
+/// of records that an earlier holder has dropped, or of a data problem.
 fn remembered_reason(
     now: Moment,
     facts: &Facts<'_>,
     memory: Option<&FlowMemory>,
     backlogs: &ClusterBacklogs,
+    data: &FlowsWithDataProblems,
 ) -> Option<Reason> {
     let report = facts.report?;
     let silence = memory.and_then(|memory| memory.reason(now, &facts.flow.document, report.stage, report.reason));
     if silence.is_some() || report.reason.is_some() || report.stage != HolderStage::Running {
         return silence;
     }
-    backlogs.total_of_flow(&facts.flow.document.id)?.drop_warning()
+    let dropped = backlogs.total_of_flow(&facts.flow.document.id).and_then(|backlog| backlog.drop_warning());
+    dropped.or_else(|| data.of(facts.flow)?.problems.first().cloned())
 }
 
 fn with_reason<'a>(facts: Facts<'a>, reason: Option<&'a Reason>) -> Facts<'a> {

@@ -19,7 +19,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tenure_core::{
     flow::Reason,
-    flow_status::{HolderStage, memory::HolderFacts, state::ReportedStatus},
+    flow_status::{HolderStage, data_health::DataHealth, memory::HolderFacts, state::ReportedStatus},
     id::{FlowId, NodeName, SessionId},
     moment::Moment,
     placement::measured::{CounterSample, ProcessorTime, Processors},
@@ -111,6 +111,10 @@ pub struct FlowReport {
     /// neither sends nor reads this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag: Option<u64>,
+    /// The flow's data problems. `None` stands for [`DataHealth::GOOD`]. They never appear in `reason`, because release
+    /// 0.3.0, which neither sends nor reads this field, would take them for `bad_records` and could fail a wave.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data: Option<Box<DataHealth>>,
 }
 
 /// A flow's throughput and counters. The counters restart from zero when the flow moves to another node.
@@ -341,6 +345,7 @@ mod tests {
             last_record_age_ms: Some(5),
             position: None,
             lag: None,
+            data: None,
         }
     }
 
@@ -358,6 +363,19 @@ mod tests {
 
     fn stage(statuses: &Statuses, id: &str) -> Option<HolderStage> {
         statuses.flow(&FlowId::new(id).unwrap()).map(|t| t.report.stage)
+    }
+
+    #[test]
+    fn data_problems_travel_in_an_optional_field_of_their_own() {
+        let healthy = flow("a", 1, HolderStage::Running);
+        let problems = vec![Reason::new(tenure_core::flow::reason::Code::RecordsMissing, "x")];
+        let data = Some(Box::new(DataHealth { problems, missing: Some(3), waiting: None }));
+        let damaged = FlowReport { data, ..healthy.clone() };
+        let mut sent = serde_json::to_value(&damaged).unwrap();
+        assert_eq!(serde_json::from_value::<FlowReport>(sent.clone()).unwrap(), damaged);
+        sent.as_object_mut().unwrap().remove("data");
+        assert_eq!(serde_json::to_value(&healthy).unwrap(), sent);
+        assert_eq!(serde_json::from_value::<FlowReport>(sent).unwrap(), healthy);
     }
 
     #[test]

@@ -12,7 +12,7 @@ import { clock, count, summaryKey, summaryLabel } from "./format.js";
  */
 const KINDS = [
   "flow.created", "flow.removed", "flow.desired", "flow.restarted", "flow.wished", "flow.updated", "flow.assigned", "flow.closing",
-  "flow.leaving", "flow.released", "flow.suspended", "flow.terminated", "flow.state",
+  "flow.leaving", "flow.released", "flow.suspended", "flow.terminated", "flow.state", "flow.data_problem", "flow.data_cleared",
   "node.joined", "node.gone", "node.suspected", "node.heard", "node.leaving", "node.cordoned", "node.draining", "node.uncordoned",
   "coordinator.elected", "coordinator.vacant", "events.lost",
 ];
@@ -79,6 +79,10 @@ function describe({ kind, flow, node, detail, state, condition, reason, why }) {
     const key = summaryKey({ condition, state: state ?? legacyState(detail) });
     const sentence = (number) => `${flows(number)} ${summaryLabel(key, number)}`;
     return { mergeKey: `${key} ${reason?.code}`, colour: condition, sentence, cause: reason?.title };
+  }
+  if (kind === "flow.data_problem" || kind === "flow.data_cleared") {
+    const [text, colour] = kind === "flow.data_problem" ? ["with a data problem", "notable"] : ["no longer affected", "running"];
+    return { mergeKey: `${kind} ${reason.code}`, colour, sentence: (number) => `${flows(number)} ${text}`, cause: reason.title };
   }
   if (kind === "events.lost") return { colour: "stopped", sentence: () => "Earlier events are missing", cause: detail };
   if (kind.startsWith("node.")) {

@@ -1,5 +1,7 @@
 //! The API type for events.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -34,9 +36,13 @@ pub struct EventView {
     /// The flow's condition after the event. The values are those of `condition` in the list of flows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition: Option<String>,
-    /// The reason for the flow's state after the event.
+    /// The reason for the flow's state after the event. In a `flow.data_problem` event, the data problem that has
+    /// appeared, and in a `flow.data_cleared` event, the one that has cleared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<ReasonView>,
+    /// The flow's labels, in a `flow.data_problem` or `flow.data_cleared` event.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
     /// The reason why the flow was assigned to the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<WhyView>,

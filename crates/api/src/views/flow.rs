@@ -44,6 +44,10 @@ pub struct FlowLine {
     pub state: StateView,
     /// The reason why the flow is not running, or a warning about a running flow.
     pub reason: Option<ReasonView>,
+    /// All problems with the flow's data: `records_missing`, `rejected_waiting`, `column_empty`, `numbers_skipped` and
+    /// `lagging`. The first one is also the `reason` of a running flow that has no other. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub data_problems: Vec<ReasonView>,
     /// The node that the flow is assigned to.
     pub node: Option<String>,
     /// The flow's current fencing token, as `LINEAGE.EPOCH.ATTEMPT`.
@@ -265,6 +269,7 @@ impl FlowLine {
             desired: desired_name(flow.record.value.desired).to_owned(),
             state: flow.state.into(),
             reason: flow.reason.as_ref().map(ReasonView::from),
+            data_problems: flow.data.into_iter().flat_map(|data| &data.problems).map(ReasonView::from).collect(),
             node: held.map(|assignment| assignment.node.to_string()),
             token: flow.token().map(|token| token.to_string()),
             generation: flow.record.modified.0,

@@ -143,6 +143,7 @@ fn show(format: Format, event: &EventView) -> Result<(), Failure> {
     let time = show::or_dash((event.at > 0).then(|| utc(event.at)));
     let revision = event.revision.map_or_else(String::new, |r| format!("r{r}"));
     let detail = show::with_flag(&event.detail, event.condition.as_deref().unwrap_or_default());
+    let labels = if event.labels.is_empty() { String::new() } else { format!(" ({})", show::labels(&event.labels)) };
     let about = event.flow.as_deref().or(event.node.as_deref()).unwrap_or("-");
-    show::line(format!("{time:<20}  {revision:<10} {:<20} {about:<28} {detail}", event.kind))
+    show::line(format!("{time:<20}  {revision:<10} {:<20} {about:<28} {detail}{labels}", event.kind))
 }

@@ -262,7 +262,9 @@ async fn ls(client: &Client, filter: &[(&str, String)], wide: bool) -> Result<()
         let reason = flow.reason.as_ref().map(|r| format!("{flag}{}: {}", r.code, r.detail));
         let waiting = flow.backlog.as_ref().filter(|backlog| backlog.records > 0);
         let waiting = waiting.map(|backlog| format!("({} waiting)", show::count(backlog.records as usize, "record")));
-        row.push(Cell::new(Vec::from_iter(reason.into_iter().chain(waiting)).join(" ")));
+        let others = Vec::from_iter(other_data_problems(flow).map(|problem| problem.code.as_str()));
+        let others = (!others.is_empty()).then(|| format!("(also {})", others.join(", ")));
+        row.push(Cell::new(Vec::from_iter(reason.into_iter().chain(others).chain(waiting)).join(" ")));
         table.add_row(row);
     }
     show::print(&table)?;
@@ -291,6 +293,7 @@ async fn show_one(client: &Client, id: &str) -> Result<(), Failure> {
         ("generation", flow.line.generation.to_string()),
         ("labels", show::labels(&flow.line.labels)),
     ];
+    facts.extend(other_data_problems(&flow.line).map(|it| ("also", format!("{}: {}", it.code, it.detail))));
     if let Some(rates) = &flow.rates {
         facts.push(("rates", rates_line(rates)));
         facts.push(("totals", totals_line(rates)));
@@ -310,6 +313,11 @@ async fn show_one(client: &Client, id: &str) -> Result<(), Failure> {
     facts.extend(flow.missing_row.iter().map(|row| ("row missing", format!("the flow {}", row.detail))));
     facts.push(("document", serde_json::to_string_pretty(&flow.spec).unwrap_or_default()));
     show::facts(&facts)
+}
+
+/// Returns the flow's data problems, except for the one that is already shown as its reason.
+fn other_data_problems(line: &FlowLine) -> impl Iterator<Item = &tenure_api::views::ReasonView> {
+    line.data_problems.iter().filter(move |problem| line.reason.as_ref() != Some(*problem))
 }
 
 fn position_line(position: &str) -> String {
@@ -348,7 +356,7 @@ async fn why(client: &Client, id: &str) -> Result<(), Failure> {
                 client.format,
                 &json!({ "id": line.id, "desired": line.desired, "state": line.state, "reason": line.reason, "holder": holder,
                          "token": line.token, "why": why, "past": past, "last_error": last_error, "state_for_ms": state_for_ms,
-                         "missing_row": missing_row, "backlog": line.backlog }),
+                         "missing_row": missing_row, "backlog": line.backlog, "data_problems": line.data_problems }),
             )
         }
     }
@@ -358,8 +366,9 @@ async fn why(client: &Client, id: &str) -> Result<(), Failure> {
 fn explanation(flow: &FlowView) -> String {
     let line = &flow.line;
     let mut lines = vec![show::with_flag(headline(flow), &line.condition)];
-    if let Some(reason) = &line.reason {
-        lines.push(format!("  reason      {} ({})", reason.detail, reason.code));
+    let others = other_data_problems(line).map(|problem| ("also", problem));
+    for (label, reason) in line.reason.iter().map(|reason| ("reason", reason)).chain(others) {
+        lines.push(format!("  {label:<11} {} ({})", reason.detail, reason.code));
         lines.extend(Code::named(&reason.code).map(|code| format!("  remedy      {}", code.about().remedy)));
     }
     lines.extend(backlog::facts(line.backlog.as_ref()).iter().map(|(name, text)| format!("  {name:<11} {text}")));

@@ -72,6 +72,7 @@ fn flow_report(flow: u8, epoch: u64, stage: HolderStage) -> FlowReport {
         last_record_age_ms: None,
         position: None,
         lag: None,
+        data: None,
     }
 }
 
@@ -283,6 +284,49 @@ fn each_reason_of_one_outage_has_its_own_age() {
     server.model.set_unplaced(server.now, BTreeMap::from([(flow_id(0), Reason::new(Code::NoNode, "x"))]));
     server.perform(Step::Wait(2000));
     assert_eq!(ages(&server), (Code::NoNode, 2, 35));
+}
+
+fn report_data(server: &mut Server, epoch: u64, reason: Option<Code>, data: Option<DataHealth>) {
+    let (reason, data) = (reason.map(|code| Reason::new(code, "x")), data.map(Box::new));
+    let flow = FlowReport { reason, data, ..flow_report(0, epoch, HolderStage::Running) };
+    server.numbers[0] += 1;
+    server.model.reported(server.now, NodeReport::partial(node_name(0), SessionId(1), server.numbers[0], vec![flow]));
+}
+
+#[test]
+fn data_problems_outlast_other_reasons_and_a_move_and_do_not_hold_back_a_wave() {
+    let mut server = server_with_a_running_flow();
+    let problems = [Code::RecordsMissing, Code::RejectedWaiting].map(|code| Reason::new(code, "x")).to_vec();
+    let damaged = DataHealth { problems, missing: Some(231), waiting: Some(28) };
+    let shown = |server: &Server| {
+        let snapshot = server.model.snapshot();
+        let flow = snapshot.flow(server.now, &flow_id(0)).unwrap();
+        let code = flow.reason.map(|reason| reason.code);
+        assert_eq!(snapshot.counts(server.now).next().unwrap().reason, code);
+        assert_eq!(snapshot.data_problems().next(), flow.data);
+        (code, flow.data.map_or(0, |data| data.problems.len()))
+    };
+    report_data(&mut server, 1, Some(Code::BadRecords), Some(damaged.clone()));
+    assert_eq!(shown(&server), (Some(Code::BadRecords), 2));
+    server.perform(Step::Wait(6000));
+    report_data(&mut server, 1, None, Some(damaged));
+    assert_eq!(shown(&server), (Some(Code::RecordsMissing), 2));
+    assert_eq!(server.model.snapshot().activity(server.now, &flow_id(0)), Activity::Steady);
+
+    server.perform(assign(2));
+    report_data(&mut server, 2, None, Some(DataHealth::UNREAD));
+    assert_eq!(shown(&server), (Some(Code::RecordsMissing), 2));
+    server.perform(Step::Flow { flow: 0, desired: Some(Desired::Suspended), weight: 1, owner: None });
+    assert_eq!(shown(&server), (Some(Code::Stopping), 0));
+    server.perform(CREATE);
+    report_data(&mut server, 2, None, None);
+    assert_eq!(shown(&server), (None, 0));
+
+    let events = server.model.events().after(0).into_iter().filter(|event| event.kind.starts_with("flow.data_"));
+    assert_eq!(
+        Vec::from_iter(events.map(|event| event.detail)),
+        ["records_missing: x", "rejected_waiting: x", "records_missing has cleared", "rejected_waiting has cleared"]
+    );
 }
 
 type Totals<'a> = BTreeMap<(State, Option<Code>, Option<&'a NodeName>, Option<&'a CatalogName>), (u64, u64)>;

@@ -38,5 +38,6 @@ pub mod watchdog;
 pub mod tokio_world;
 pub mod reporter;
 pub mod servers;
+pub mod sink_reads;
 pub mod standing;
 pub mod critical_task;

@@ -9,6 +9,7 @@
 mod backlogs;
 mod flow;
 mod memory;
+mod sinks;
 #[cfg(test)]
 mod tests;
 
@@ -29,8 +30,8 @@ use tenure_core::{
 use tenure_pipeline::{backlog::NodeBacklogs, gauge::Gauge};
 
 pub use self::memory::EndedRun;
-use self::{backlogs::BacklogWatch, flow::Tracked};
-use super::{metrics::Metrics, processors::ProcessorMeter, totals::Totals};
+use self::{backlogs::BacklogWatch, flow::Tracked, sinks::WatchedSinks};
+use super::{metrics::Metrics, processors::ProcessorMeter, sink_reads::SinkReader, totals::Totals};
 use crate::status::{FlowReport, NodeReport, REPORT_INTERVAL};
 
 /// How long changes are batched before they are pushed.
@@ -100,6 +101,7 @@ pub struct Reporter {
     swept_at: Moment,
     flows: BTreeMap<FlowId, Tracked>,
     backlogs: BacklogWatch,
+    sinks: Option<WatchedSinks>,
     /// The flows to include in the next report of changes.
     dirty: BTreeSet<FlowId>,
     /// The flows that the node has stopped holding since the last periodic report.
@@ -140,6 +142,7 @@ impl Reporter {
             swept_at: Moment(0),
             flows: BTreeMap::new(),
             backlogs: BacklogWatch::default(),
+            sinks: None,
             dirty: BTreeSet::new(),
             gone: BTreeSet::new(),
             final_facts: Vec::new(),
@@ -161,6 +164,12 @@ impl Reporter {
         Reporter { meter, interval: REPORT_INTERVAL.min(round / 2), ..self }
     }
 
+    /// Makes the reporter include the flows' missing and rejected records, which `reader` reads from their sinks.
+    #[must_use]
+    pub fn with_sink_reader(self, reader: SinkReader) -> Reporter {
+        Reporter { sinks: Some(WatchedSinks::new(reader)), ..self }
+    }
+
     /// Pushes any reports that are due. `changed` holds the flows for which the node state machine has reported a
     /// change since the last call.
     ///
@@ -169,6 +178,9 @@ impl Reporter {
     pub fn push_due(&mut self, now: Moment, node: &ReportInput<'_>, changed: BTreeSet<FlowId>) {
         if !changed.is_empty() {
             self.update_all(now, changed, node);
+        }
+        if let Some(sinks) = &mut self.sinks {
+            self.dirty.extend(sinks.finish_reads(now));
         }
         if now >= self.swept_at.after(SWEEP_INTERVAL) {
             self.swept_at = now;
@@ -204,9 +216,19 @@ impl Reporter {
     ) -> NodeReport {
         let mut report = NodeReport::partial(self.node.clone(), session, 1, Vec::new());
         if let Some(tracked) = self.flows.get_mut(flow) {
-            report.flows.extend(tracked.report(now, flow, node).map(|it| self.backlogs.amend(now, it)));
+            let status = tracked.report(now, flow, node);
             report.facts.extend(tracked.facts(now, flow));
+            report.flows.extend(status.map(|it| self.amend(now, it)));
             report.backlogs = self.backlogs.report_of(flow).map(Box::new);
+        }
+        report
+    }
+
+    /// Adds what the backlogs and the sinks show about a flow to a report that was built from the flow's pipeline.
+    fn amend(&self, now: Moment, report: FlowReport) -> FlowReport {
+        let mut report = self.backlogs.amend(now, report);
+        if let Some((sinks, tracked)) = self.sinks.as_ref().zip(self.flows.get(&report.flow)) {
+            sinks.amend(&tracked.noted, &mut report);
         }
         report
     }
@@ -224,11 +246,18 @@ impl Reporter {
 
     fn update(&mut self, now: Moment, flow: FlowId, gauge: Option<Arc<Gauge>>, node: &ReportInput<'_>) {
         if let Some(local) = node.flows.get(&flow) {
-            self.flows.entry(flow.clone()).or_insert_with(Tracked::newly_assigned).update(now, local, gauge);
+            let tracked = self.flows.entry(flow.clone()).or_insert_with(Tracked::newly_assigned);
+            let ended = tracked.update(now, local, gauge);
+            if let Some(sinks) = &mut self.sinks {
+                sinks.update(now, &mut tracked.noted, local, ended.as_deref());
+            }
             self.gone.remove(&flow);
             self.dirty.insert(flow);
         } else if let Some(mut tracked) = self.flows.remove(&flow) {
             self.final_facts.extend(tracked.facts(now, &flow));
+            if let Some(sinks) = &mut self.sinks {
+                sinks.watch.forget(&flow);
+            }
             self.gone.insert(flow);
         }
     }
@@ -263,7 +292,7 @@ impl Reporter {
             let count = counts.get(push - 1).copied().unwrap_or(0);
             let (mut reports, mut facts) = (Vec::with_capacity(count), Vec::new());
             for (report, of_flow) in flows.by_ref().take(count) {
-                reports.extend(report.map(|it| self.backlogs.amend(now, it)));
+                reports.extend(report.map(|it| self.amend(now, it)));
                 facts.extend(of_flow);
             }
             (self.push)(NodeReport {
@@ -290,13 +319,24 @@ impl Reporter {
         for (flow, tracked) in &mut self.flows {
             running += i64::from(tracked.is_open());
             lag = lag.saturating_add_unsigned(tracked.lag().unwrap_or(0));
-            if tracked.check(now, flow, node) {
+            let has_changed = tracked.check(now, flow, node);
+            let has_new_loss = self.sinks.as_mut().is_some_and(|sinks| tracked.check_sink(now, sinks));
+            if has_changed || has_new_loss {
                 self.dirty.insert(flow.clone());
             }
         }
         if let Some(measured) = (node.backlogs)() {
             self.dirty.extend(self.backlogs.observe(now, &measured));
             self.metrics.backlogs.set(&measured, self.backlogs.far_behind());
+        }
+        if let Some(sinks) = &mut self.sinks {
+            for (flow, backlog) in self.backlogs.shown().filter(|(_, backlog)| backlog.has_recent_drop()) {
+                if self.flows.get(flow).is_some_and(|tracked| sinks.lost(now, &tracked.noted, backlog.dropped)) {
+                    self.dirty.insert(flow.clone());
+                }
+            }
+            self.dirty.extend(sinks.watch.expire(now));
+            sinks.start_reads(now, node.is_starting);
         }
         self.metrics.flows.set(node.flows.len() as i64);
         self.metrics.running.set(running);

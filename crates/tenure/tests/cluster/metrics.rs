@@ -57,6 +57,7 @@ async fn busy_node() -> Node {
     node.api.call(Method::PUT, "/v1/catalogs/c", body).await.expect("the catalog is accepted");
     let expected = [
         "tenure_catalog_held{",
+        "tenure_cluster_labelled_data_problems{",
         "tenure_cluster_flow_reasons{state=\"running\",reason=\"bad_records\"} 1",
         "tenure_cluster_labelled_flows{customer=\"globex\",state=\"waiting\",reason=\"",
     ];

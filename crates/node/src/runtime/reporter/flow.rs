@@ -8,7 +8,7 @@ use std::{
 use tenure_codec::record::MAX_REJECTED_PER_FLOW;
 use tenure_core::{
     flow::{Document, Reason, Vitals, reason::Code, spec::Sink, vitals::UnstoredRecords},
-    flow_status::{HolderStage, memory::HolderFacts},
+    flow_status::{HolderStage, data_health::DataHealth, memory::HolderFacts},
     id::FlowId,
     moment::Moment,
     node::{Local, Stage},
@@ -18,6 +18,7 @@ use tenure_pipeline::gauge::{Gauge, PipelinePhase};
 use super::{
     FlowEntry, ReportInput,
     memory::{EndedRun, Remembered, last_record, run_facts},
+    sinks::{NotedFlow, WatchedSinks},
 };
 use crate::status::{FlowReport, Rates};
 
@@ -37,6 +38,9 @@ pub(super) struct Tracked {
     remembered: Option<Box<Remembered>>,
     /// The problem that the latest check found.
     problem: Option<Code>,
+    /// The data problems that the latest check found in the flow's pipeline.
+    data_problems: Box<[Code]>,
+    pub(super) noted: NotedFlow,
     /// The records that the flow has rejected in its current attempt, and those that it has filtered out.
     rejected: WatchedCount,
     filtered: WatchedCount,
@@ -106,7 +110,8 @@ impl Tracked {
     }
 
     /// Notes the flow's current stage and pipeline. Call this whenever the node state machine reports a change.
-    pub(super) fn update(&mut self, now: Moment, local: &Local, gauge: Option<Arc<Gauge>>) {
+    /// Returns the gauge of the previous pipeline, if that pipeline has ended.
+    pub(super) fn update(&mut self, now: Moment, local: &Local, gauge: Option<Arc<Gauge>>) -> Option<Arc<Gauge>> {
         self.idle_at = None;
         let remembered = self.remembered.get_or_insert_with(Remembered::recovered);
         remembered.memory.observe(now, local);
@@ -121,10 +126,12 @@ impl Tracked {
             }
             _ => None,
         };
-        if self.gauge.as_ref().map(Arc::as_ptr) != gauge.as_ref().map(Arc::as_ptr) {
-            let (bytes, committed) = gauge.as_deref().map(totals).unwrap_or_default();
-            (self.gauge, self.sample) = (gauge, Sample { at: now, bytes, committed, rates: (0.0, 0.0) });
+        if self.gauge.as_ref().map(Arc::as_ptr) == gauge.as_ref().map(Arc::as_ptr) {
+            return None;
         }
+        let (bytes, committed) = gauge.as_deref().map(totals).unwrap_or_default();
+        self.sample = Sample { at: now, bytes, committed, rates: (0.0, 0.0) };
+        std::mem::replace(&mut self.gauge, gauge)
     }
 
     /// Checks for changes that raise no event: a problem that has appeared or cleared, newly rejected records, or new
@@ -137,7 +144,7 @@ impl Tracked {
         let filtered = self.gauge.as_ref().map_or(0, |gauge| gauge.filtered.load(Ordering::Relaxed));
         let has_rejected = self.rejected.update(now, rejected);
         self.filtered.update(now, filtered);
-        let has_new_facts = self.check_memory(now);
+        let has_new_facts = self.check_memory(now) | self.check_data(now, flow, node);
         let gauge = self.gauge.as_deref().filter(|_| self.problem.is_some() || !self.is_running_normally(now));
         let problem = gauge.and_then(|_| {
             let local = node.flows.get(flow)?;
@@ -145,6 +152,28 @@ impl Tracked {
         });
         let problem = problem.map(|reason| reason.code);
         std::mem::replace(&mut self.problem, problem) != problem || has_rejected || has_new_facts
+    }
+
+    /// Returns true if the pipeline's data problems have changed.
+    fn check_data(&mut self, now: Moment, flow: &FlowId, node: &ReportInput<'_>) -> bool {
+        if !self.has_data_findings() && self.data_problems.is_empty() {
+            return false;
+        }
+        let vitals = node.flows.get(flow).and_then(|local| self.vitals(now, local));
+        let codes = vitals.into_iter().flat_map(|vitals| vitals.data_problems).map(|problem| problem.code).collect();
+        std::mem::replace(&mut self.data_problems, codes) != self.data_problems
+    }
+
+    fn has_data_findings(&self) -> bool {
+        self.gauge.as_ref().is_some_and(|gauge| gauge.has_findings())
+    }
+
+    /// Passes the pipeline's losses and rejections to `sinks`. Returns true if the flow needs a new report.
+    pub(super) fn check_sink(&mut self, now: Moment, sinks: &mut WatchedSinks) -> bool {
+        let Some(gauge) = self.gauge.as_deref() else { return false };
+        sinks.check(now, &mut self.noted, gauge);
+        let has_loss = gauge.loss(now).is_some() || self.data_problems.contains(&Code::NumbersSkipped);
+        has_loss && sinks.lost(now, &self.noted, 0)
     }
 
     /// Returns true if there are new facts to report. Drops the memory once the flow is healthy.
@@ -171,6 +200,7 @@ impl Tracked {
     pub(super) fn is_unchanged(&self, now: Moment) -> bool {
         let (Some(gauge), Some(idle_at)) = (&self.gauge, self.idle_at) else { return false };
         activity(gauge) == idle_at
+            && !gauge.has_findings()
             && self.is_running_normally(now)
             && gauge.blocked().is_none()
             && gauge.warning().is_none()
@@ -230,9 +260,9 @@ impl Tracked {
         let local = node.flows.get(flow)?;
         let (token, gauge) = (local.token()?, self.gauge.as_deref());
         let stage = holder_stage(local, gauge);
+        let vitals = self.vitals(now, local);
         let reason = match stage {
             HolderStage::Running => {
-                let vitals = self.vitals(now, local);
                 let problem = vitals.as_ref().and_then(Vitals::problem);
                 // A flow reports only one problem. If the upstream is sending unusable messages, that takes priority
                 // over rejected records, unless the rejections are why the flow misses its `freshness`.
@@ -251,6 +281,7 @@ impl Tracked {
         let memory = self.remembered.as_ref().map(|remembered| &remembered.memory);
         let last = run.last_record.or_else(|| memory?.last_record());
         let position = if run.has_claimed { run.position } else { memory.and_then(|it| it.position()).map(Box::from) };
+        let problems = vitals.map(|vitals| vitals.data_problems).filter(|problems| !problems.is_empty());
         Some(FlowReport {
             flow: flow.clone(),
             token,
@@ -261,6 +292,7 @@ impl Tracked {
             last_record_age_ms: last.map(|at| now.since(at).as_millis() as u64),
             position: position.map(String::from),
             lag: self.lag(),
+            data: problems.map(|problems| Box::new(DataHealth { problems, ..DataHealth::GOOD })),
         })
     }
 

@@ -12,6 +12,7 @@ use tenure_core::{
         reason::Code,
         symptom::{Symptom, SymptomKind},
     },
+    flow_status::sink_watch::SinkFindings,
     grant::{Grant, Permit},
     id::Revision,
     node::Stage,
@@ -378,6 +379,41 @@ fn the_ledger_is_read_even_if_the_run_ends_before_it_responds() {
     slot.upgrade().unwrap().set(recalled).unwrap();
     node.run(SWEEP_INTERVAL, &mut [&mut link]);
     assert_eq!(link.facts.last().unwrap().last_commit_ms, Some(3_601_000));
+}
+
+#[test]
+fn the_sink_is_read_after_a_start_a_rejection_a_replay_and_a_run_that_stored_records() {
+    let (stored, reads) = (Arc::new(Mutex::new(2_u64)), Arc::new(Mutex::new(0)));
+    let (in_sink, count) = (Arc::clone(&stored), Arc::clone(&reads));
+    let reader: SinkReader = Box::new(move |_| {
+        *count.lock() += 1;
+        let waiting = BTreeMap::from([(id(0), *in_sink.lock())]);
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        sender.send(SinkFindings { losses: Some(BTreeMap::new()), waiting: Some(waiting) }).unwrap();
+        receiver
+    });
+    let (mut node, mut link) = (Node::with_idle_flows(1), Link::new(0));
+    link.reporter = link.reporter.with_sink_reader(reader);
+    let Stage::Running { order, .. } = &mut node.flows.get_mut(&id(0)).unwrap().stage else { unreachable!() };
+    let sink = json!({"sqlite": {"path": "x.db", "table": "t"}});
+    Arc::make_mut(order).flow.document.sink = serde_json::from_value(sink).unwrap();
+    let mut after = |node: &mut Node, seconds| {
+        node.run(Duration::from_secs(seconds), &mut [&mut link]);
+        (*reads.lock(), link.status(node.now, 0).unwrap().0.data.map(|data| data.waiting))
+    };
+    assert_eq!(after(&mut node, 1), (0, Some(None)));
+    assert_eq!(after(&mut node, 10), (1, Some(Some(2))));
+    *stored.lock() = 3;
+    node.gauges[&id(0)].rejected.fetch_add(1, Ordering::Relaxed);
+    assert_eq!(after(&mut node, 10), (2, Some(Some(3))));
+    *stored.lock() = 0;
+    node.gauges[&id(0)].is_replay_done.store(true, Ordering::Relaxed);
+    assert_eq!(after(&mut node, 3), (3, None));
+    node.reconnect(0);
+    assert_eq!(after(&mut node, 300), (3, None));
+    node.gauges[&id(0)].committed.fetch_add(1, Ordering::Relaxed);
+    node.reconnect(0);
+    assert_eq!(after(&mut node, 300), (4, None));
 }
 
 #[derive(Clone, Copy, Debug)]
