@@ -11,6 +11,7 @@ mod catalog;
 mod containers;
 mod customer;
 mod damaged_data;
+mod data_health;
 mod dashboard;
 mod data_loss;
 mod deployment;
