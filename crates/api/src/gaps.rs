@@ -172,6 +172,7 @@ async fn select(
 }
 
 fn total(mut flows: Vec<FlowAvailabilityView>, period: Period) -> AvailabilityView {
+    flows.iter_mut().for_each(|flow| flow.unknown_gaps = Some(flow.unknown_gaps()));
     let rank =
         |it: &FlowAvailabilityView| if it.not_recorded.is_some() { -1.0 } else { it.availability.unwrap_or(2.0) };
     flows.sort_by(|a, b| rank(a).total_cmp(&rank(b)).then_with(|| a.flow.cmp(&b.flow)));
@@ -192,6 +193,8 @@ fn total(mut flows: Vec<FlowAvailabilityView>, period: Period) -> AvailabilityVi
         delayed_ms: flows.iter().map(|flow| flow.delayed_ms).sum(),
         planned_ms: uptime.planned_ms,
         flows_not_recorded: flows.iter().filter(|flow| flow.not_recorded.is_some()).count(),
+        missing: flows.iter().map(|flow| flow.missing).fold(0, u64::saturating_add),
+        unknown_gaps: flows.iter().map(FlowAvailabilityView::unknown_gaps).sum(),
         flows,
     }
 }

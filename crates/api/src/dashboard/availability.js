@@ -5,7 +5,7 @@ import { flowLink, searchable } from "./address.js";
 import { cluster } from "./cluster.js";
 import { byId, element, errorText, show, withCode } from "./dom.js";
 import { capitalised, count, exactDuration, number, percentage } from "./format.js";
-import { downtime, missingFlag } from "./gaps.js";
+import { downtime, missingFlag, unknownFlag } from "./gaps.js";
 import { SlowQuery, period, periodChoice, periodText, querySink } from "./query.js";
 
 /** The number of flows that are listed, worst first. */
@@ -22,7 +22,12 @@ let labels = [];
 let groups = null;
 
 const pathFor = (selected) => `/v1/availability?label=${encodeURIComponent(selected.map((label) => label.replaceAll(",", "\\,")).join(","))}&since=${period()}`;
-const totalMissing = (flows) => flows.reduce((sum, flow) => sum + (flow.missing ?? 0), 0);
+
+/** Returns the flags for the records that `flows` have lost or may have lost. Release 0.3.0 has no `unknown_gaps`. */
+function lossFlags(flows) {
+  const missing = flows.reduce((sum, flow) => sum + (flow.missing ?? 0), 0);
+  return [missing > 0 && [" ", missingFlag(missing)], unknownFlag(flows.reduce((sum, flow) => sum + (flow.unknown_gaps ?? flow.gaps), 0))];
+}
 
 /** Returns the label that a search term stands for, if any. The search ignores case, but the API does not. */
 function labelFor(term) {
@@ -72,7 +77,7 @@ function report(result) {
         "p",
         availability == null ? "No availability is known for this period" : [element("b", percentage(availability)), " available"],
         down.length > 0 && [" ", element("em.needs_you", count(down.length, "ongoing gap"))],
-        totalMissing(flows) > 0 && [" ", missingFlag(totalMissing(flows))],
+        lossFlags(flows),
       ),
       recorded.length > 0 && element("small", facts.filter(Boolean).join(" · ")),
     ),
@@ -88,7 +93,7 @@ function table(flows) {
   const row = (flow) =>
     element(
       "tr",
-      element("th", { scope: "row" }, flowLink(flow.flow), flow.is_down && [" ", element("em.needs_you", "ongoing gap")], flow.missing > 0 && [" ", missingFlag(flow.missing)]),
+      element("th", { scope: "row" }, flowLink(flow.flow), flow.is_down && [" ", element("em.needs_you", "ongoing gap")], lossFlags([flow])),
       [percentage(flow.availability), number(flow.gaps), time(flow.failed_ms), time(flow.planned_ms)].map((cell) => element("td.number", cell)),
     );
   const headings = ["Flow", "Available", "Gaps", "Failures", "Planned"].map((name) => element("th", { scope: "col" }, name));
@@ -113,7 +118,7 @@ export function groupAvailability(name) {
     "p.group-uptime",
     availability == null ? "Availability unknown" : [element("b", percentage(availability)), " available"],
     unrecorded > 0 && `, ${count(unrecorded, "flow")} not recorded`,
-    totalMissing(flows) > 0 && [" ", missingFlag(totalMissing(flows))],
+    lossFlags(flows),
   );
 }
 

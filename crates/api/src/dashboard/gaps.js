@@ -55,6 +55,16 @@ const hasMissing = (gap) => gap.records === "missing";
 /** Returns the flag for a number of missing records, which is null or 0 if the number is not known. */
 export const missingFlag = (missing) => element("em.needs_you", `${missing ? count(missing, "record") : "records"} missing`);
 
+/** Returns the flag for a number of gaps that may have lost records which are not counted. */
+export const unknownFlag = (gaps) => gaps > 0 && [" ", element("em.notable", `${count(gaps, "gap")} may have lost records`)];
+
+/** Counts the gaps whose missing records are not known, including an outage that has no outcome yet. */
+function unknownGaps(gaps) {
+  const uncounted = gaps.filter((gap) => gap.records && gap.missing == null && !["replayed", "delayed"].includes(gap.records));
+  const undecided = gaps.slice(gaps.findLastIndex((gap) => gap.records) + 1);
+  return uncounted.length + undecided.some((gap) => gap.kind !== "stopped");
+}
+
 /** Returns the phrases that say how long flows were interrupted, by failures, delays and planned operations. They do not wrap. */
 export const downtime = ({ failed_ms: failed, delayed_ms: delayed = 0, planned_ms: planned }) =>
   [failed > delayed && `${exactDuration(failed - delayed)} of failures`, delayed > 0 && `${exactDuration(delayed)} delayed`, planned > 0 && `${exactDuration(planned)} planned`].filter(Boolean).map((phrase) => phrase.replaceAll(" ", "\u00a0"));
@@ -70,6 +80,7 @@ function summary(history) {
       availability == null ? "Not meant to run" : [element("b", percentage(availability)), " available"],
       gaps.some((gap) => isOngoing(gap) && gap.kind !== "stopped") && [" ", element("em.needs_you", "ongoing gap")],
       withMissing.length > 0 && [" ", missingFlag(withMissing.reduce((sum, gap) => sum + (gap.missing ?? 0), 0))],
+      unknownFlag(unknownGaps(gaps)),
     ),
     element("small", [`${gaps.length ? count(gaps.length, "gap") : "No gaps"} ${since}`, ...downtime(history)].join(" · ")),
   );

@@ -4,7 +4,7 @@ use futures_util::future::{BoxFuture, ready};
 use tenure_core::{
     flow::{
         Reason,
-        gap::{GapKey, GapKind, GapKind::*, MAX_GAPS_PER_FLOW},
+        gap::{GapKey, GapKind, GapKind::*, GapRecords, MAX_GAPS_PER_FLOW},
     },
     token::Token,
 };
@@ -99,6 +99,27 @@ fn a_flow_without_a_ledger_has_no_availability_and_comes_first() {
     assert_eq!(Vec::from_iter(view.flows.iter().map(|it| it.availability)), [None, Some(0.5), Some(1.0), None]);
     assert_eq!((view.availability, view.flows_not_recorded), (Some(0.75), 1));
     assert!(view.flows[0].is_down && !view.flows[3].is_down);
+}
+
+#[test]
+fn a_gap_without_a_count_is_not_counted_as_zero_missing_records() {
+    let closed = |at, records, missing| Gap { records: Some(records), missing, ..gap(Failure, "x", at, Some(at + 1)) };
+    let gaps = vec![
+        closed(11_000, GapRecords::Missing, Some(43)),
+        gap(Failure, "x", 11_500, Some(12_000)),
+        closed(12_000, GapRecords::Unknown, None),
+        closed(13_000, GapRecords::Missing, None),
+        closed(14_000, GapRecords::Replayed, None),
+        closed(15_000, GapRecords::Delayed, None),
+    ];
+    let running = summary(&subject(None).recorded(PERIOD, 0, gaps.clone()));
+    let down = summary(&subject(Some(1_000)).recorded(PERIOD, 0, gaps));
+    let suspended = summary(&subject(None).recorded(PERIOD, 0, vec![gap(Stopped, "suspended", 11_000, None)]));
+    let of_old_node = FlowAvailabilityView { unknown_gaps: None, ..running.clone() };
+    let flows = [running, down, suspended, of_old_node];
+    assert_eq!(flows.each_ref().map(|it| (it.missing, it.unknown_gaps())), [(43, 2), (43, 3), (0, 0), (43, 6)]);
+    let view = total(flows.into(), PERIOD);
+    assert_eq!((view.missing, view.unknown_gaps), (129, 11));
 }
 
 /// A ledger in which every flow has the maximum number of gaps, of 1 ms each.

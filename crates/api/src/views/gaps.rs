@@ -1,6 +1,7 @@
 //! API types for the gaps in a flow's feed, and for availability.
 
 use serde::{Deserialize, Serialize};
+use tenure_core::flow::gap::{GapKind, GapRecords};
 use utoipa::ToSchema;
 
 /// A flow's gaps and availability in a period of time. Times are on the sink's clock.
@@ -102,6 +103,12 @@ pub struct AvailabilityView {
     pub planned_ms: u64,
     /// The number of flows whose availability is unknown.
     pub flows_not_recorded: usize,
+    /// The number of records that are known to be missing, summed over all flows.
+    #[serde(default)]
+    pub missing: u64,
+    /// The number of gaps that may have lost further records, summed over all flows.
+    #[serde(default)]
+    pub unknown_gaps: usize,
     /// The flows: first those whose availability is unknown, then the others from the lowest availability upwards.
     pub flows: Vec<FlowAvailabilityView>,
 }
@@ -127,6 +134,9 @@ pub struct FlowAvailabilityView {
     pub planned_ms: u64,
     /// The number of records that are known to be missing.
     pub missing: u64,
+    /// The number of gaps that may have lost further records. It includes an ongoing outage.
+    #[serde(default)]
+    pub unknown_gaps: Option<usize>,
     /// Whether the flow has an ongoing gap although it should be running.
     pub is_down: bool,
     /// True if the flow's gaps are known for only a part of the period.
@@ -135,4 +145,31 @@ pub struct FlowAvailabilityView {
     pub is_truncated: bool,
     /// Why no gaps are recorded or why they cannot be read, and what to do. Null if the ledger was read.
     pub not_recorded: Option<String>,
+}
+
+impl GapsView {
+    /// Returns the number of records that are known to be missing.
+    pub fn missing(&self) -> u64 {
+        self.gaps.iter().filter_map(|gap| gap.missing).fold(0, u64::saturating_add)
+    }
+
+    /// Returns the number of gaps that may have lost records which [`GapsView::missing`] does not count.
+    pub fn unknown_gaps(&self) -> usize {
+        let is_uncounted = |gap: &&GapView| {
+            let records = gap.records.as_deref().map(GapRecords::parse);
+            matches!(records, Some(GapRecords::Unknown | GapRecords::Missing)) && gap.missing.is_none()
+        };
+        // Gaps that follow one another directly get one outcome, when the last of them ends.
+        let mut undecided = self.gaps.iter().rev().take_while(|gap| gap.records.is_none());
+        let has_outage = undecided.any(|gap| gap.kind != GapKind::Stopped.as_str());
+        self.gaps.iter().filter(is_uncounted).count() + usize::from(has_outage)
+    }
+}
+
+impl FlowAvailabilityView {
+    /// Returns the number of gaps that may have lost further records. A node of release 0.3.0 does not report that
+    /// number, so any of its gaps may have.
+    pub fn unknown_gaps(&self) -> usize {
+        self.unknown_gaps.unwrap_or(self.gaps)
+    }
 }

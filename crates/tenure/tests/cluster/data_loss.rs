@@ -71,4 +71,15 @@ async fn a_gap_is_unknown_if_the_upstream_may_have_ignored_the_position() {
     assert_eq!(ignores.requests(), ["FROM 0\n", "FROM 1200\n"]);
     assert_eq!(json!([gap["position_after"], gap["records"], gap["missing"]]), json!(["3900", "unknown", null]));
     assert_eq!(resumed_gap(&node, "g").await["records"], "replayed");
+
+    let mut all = Value::Null;
+    node.until("both flows are reported as running", async || {
+        all = json_of(&node, "flow history -l customer=acme");
+        all["flows"].as_array().is_some_and(|flows| flows.iter().all(|flow| flow["is_down"] == false))
+    })
+    .await;
+    let (_, table) = node.cli("flow history -l customer=acme");
+    let row = table.lines().find(|line| line.starts_with("f ")).unwrap_or_default();
+    assert!(row.contains(" 1 unknown gap") && table.contains("\n1 gap may have lost records\n"), "{table}");
+    assert_eq!(json!([all["missing"], all["unknown_gaps"]]), json!([0, 1]));
 }

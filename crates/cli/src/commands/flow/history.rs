@@ -151,6 +151,7 @@ fn gaps_summary(view: &GapsView, since: Span) -> Vec<String> {
             format!("{}: availability {} {period}; {gaps}{lost}", view.flow, percent(share))
         }
     }];
+    lines.extend(loss_summary(view.missing(), view.unknown_gaps()));
     if view.is_truncated {
         lines.push(format!("older gaps are not known, because only the newest {MAX_GAPS_PER_FLOW} of a flow are kept"));
     } else if recorded_since.is_some() {
@@ -175,9 +176,28 @@ fn flow_row(flow: &FlowAvailabilityView) -> [String; 7] {
         known(format!("{}{}", flow.gaps, if flow.is_truncated { "+" } else { "" })),
         nonzero(flow.failed_ms),
         nonzero(flow.planned_ms),
-        known(flow.missing.to_string()),
+        known(missing_cell(flow)),
         if flow.is_down { "in a gap" } else { "" }.to_owned(),
     ]
+}
+
+fn missing_cell(flow: &FlowAvailabilityView) -> String {
+    match (flow.missing, flow.unknown_gaps()) {
+        (missing, 0) => missing.to_string(),
+        (0, gaps) => show::count(gaps, "unknown gap"),
+        (missing, gaps) => format!("{missing} + {}", show::count(gaps, "unknown gap")),
+    }
+}
+
+/// Returns the line about missing records, unless none can be missing.
+fn loss_summary(missing: u64, unknown_gaps: usize) -> Option<String> {
+    let (records, gaps) = (show::count(missing as usize, "record"), show::count(unknown_gaps, "gap"));
+    match (missing, unknown_gaps) {
+        (0, 0) => None,
+        (_, 0) => Some(format!("{records} missing")),
+        (0, _) => Some(format!("{gaps} may have lost records")),
+        _ => Some(format!("{records} missing, and {gaps} may have lost more")),
+    }
 }
 
 fn availability_summary(view: &AvailabilityView, labels: &str, since: Span) -> Vec<String> {
@@ -190,6 +210,8 @@ fn availability_summary(view: &AvailabilityView, labels: &str, since: Span) -> V
         None if view.flows_not_recorded > 0 => format!("{labels}: the availability is unknown"),
         None => format!("{labels}: no flow was meant to run in the last {since}"),
     }];
+    let missing = view.flows.iter().map(|flow| flow.missing).fold(0, u64::saturating_add);
+    lines.extend(loss_summary(missing, view.flows.iter().map(FlowAvailabilityView::unknown_gaps).sum()));
     let partial = view.flows.iter().filter(|flow| flow.is_partial).count();
     if partial > 0 {
         let flows = show::count(partial, "flow");
