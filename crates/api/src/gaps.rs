@@ -7,7 +7,7 @@ mod timeline;
 use std::{collections::BTreeMap, time::Duration};
 
 use axum::{Json, extract::State, http::StatusCode};
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, future::join_all, stream};
 use serde::{Deserialize, Serialize};
 use tenure_core::{
     flow::{
@@ -15,7 +15,7 @@ use tenure_core::{
         gap::{Gap, SinkTime, availability::Uptime},
         spec::Span,
     },
-    id::FlowId,
+    id::{FlowId, NodeName},
 };
 use tenure_node::{backend::labels::LabelSelector, calendar::Calendar};
 use tenure_pipeline::sink::{archive::Archive, ledger::LedgerError};
@@ -40,7 +40,8 @@ const MAX_PERIOD: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 const MAX_FLOWS_PER_QUERY: usize = 1_000;
 /// Maximum number of gaps that one query returns. If the flows have more, they are read in smaller groups.
 const MAX_GAPS_PER_QUERY: usize = 20_000;
-/// Maximum number of concurrent queries for one request.
+/// Maximum number of concurrent queries that one request sends to one node. The limit is per node, because a database
+/// that does not respond occupies one query on each node, and must leave room for the other databases.
 const MAX_CONCURRENT_QUERIES: usize = 6;
 /// Maximum time for all queries of one request. Flows that have not been read by then are reported as such.
 const AVAILABILITY_TIMEOUT: Duration = Duration::from_secs(50);
@@ -81,6 +82,20 @@ pub(crate) struct GapReply {
     summed: Vec<FlowAvailabilityView>,
 }
 
+/// The flows of a request for availability.
+#[derive(Default)]
+struct SelectedFlows {
+    /// The labels of each flow, by its ID.
+    labels: BTreeMap<String, BTreeMap<String, String>>,
+    /// The flows that have no database.
+    unrecorded: Vec<FlowAvailabilityView>,
+    /// The other flows, by their node.
+    groups: BTreeMap<Option<NodeName>, Vec<QueryGroup>>,
+}
+
+/// Flows that share a node and a database, and are read in one query.
+type QueryGroup = (ArchiveLocation, Vec<GapSubject>);
+
 /// Returns the interruptions of a flow in a recent period, and the flow's availability. The gaps are read from the table
 /// `tenure_gaps` in the flow's database. If that is not possible, `not_recorded` explains why, and only an ongoing gap
 /// is listed.
@@ -97,7 +112,7 @@ pub(crate) async fn gaps(
         let flow = snapshot.flow(now, &id).ok_or_else(|| not_found(&id))?;
         let document = &flow.record.value.document;
         let location = document.sink.database().map(|_| ArchiveLocation::of(&snapshot, &flow, now));
-        (GapSubject::of(&flow, true), location.ok_or_else(|| no_database(document)))
+        (GapSubject::of(&flow, true), location.ok_or_else(|| no_database(document, id.as_str())))
     };
     let query = GapQuery { flows: vec![subject], window_ms, lists_gaps: true };
     let mut reply = match location {
@@ -107,7 +122,8 @@ pub(crate) async fn gaps(
     reply.listed.pop().map(Json).ok_or_else(|| Problem::unavailable("the flow's node returned no gaps"))
 }
 
-/// Returns the availability of all flows that have the given labels, in total and for each flow.
+/// Returns the availability and the missing records of all flows, or of those that have the given labels, in total and
+/// for each flow.
 #[utoipa::path(get, path = "/v1/availability", tag = "flows", operation_id = "availability", params(AvailabilityQuery),
     responses((status = 200, body = AvailabilityView), (status = 400, body = ProblemView)))]
 pub(crate) async fn availability(
@@ -117,31 +133,33 @@ pub(crate) async fn availability(
     let window_ms = window_ms(query.since.as_deref())?;
     let labels = query.label.as_deref().map(str::parse).transpose().map_err(bad_query)?.unwrap_or_default();
     let (deadline, period) = (Instant::now() + AVAILABILITY_TIMEOUT, Period::ending(app.unix_ms(), window_ms));
-    let (mut flows, groups) = select(&app, &labels, period).await;
-    let mut reads = Vec::new();
-    for (location, subjects) in groups {
-        let (app, query) = (Shared::clone(&app), GapQuery { flows: subjects, window_ms, lists_gaps: false });
-        reads.push(async move {
-            let late = format!("the flow's gaps were not read within {AVAILABILITY_TIMEOUT:?}; select fewer flows");
-            let read = match Instant::now() < deadline {
-                true => timeout_at(deadline, app.read_gaps(&location, &query)).await.ok(),
-                false => None,
-            };
-            read.unwrap_or_else(|| query.unrecorded(period.to, &late)).summed
-        });
+    let SelectedFlows { labels: mut labels_by_flow, unrecorded: mut flows, groups } =
+        select(&app, &labels, period).await;
+    let mut nodes = Vec::new();
+    for groups_of_node in groups.into_values() {
+        let mut reads = Vec::new();
+        for (location, subjects) in groups_of_node {
+            let (app, query) = (Shared::clone(&app), GapQuery { flows: subjects, window_ms, lists_gaps: false });
+            reads.push(async move {
+                let late = format!("the flow's gaps were not read within {AVAILABILITY_TIMEOUT:?}; select fewer flows");
+                let read = match Instant::now() < deadline {
+                    true => timeout_at(deadline, app.read_gaps(&location, &query)).await.ok(),
+                    false => None,
+                };
+                read.unwrap_or_else(|| query.unrecorded(period.to, &late)).summed
+            });
+        }
+        nodes.push(stream::iter(reads).buffer_unordered(MAX_CONCURRENT_QUERIES).concat());
     }
-    flows.extend(stream::iter(reads).buffer_unordered(MAX_CONCURRENT_QUERIES).concat().await);
+    let summed = join_all(nodes).await;
+    flows.extend(summed.into_iter().flatten());
+    flows.iter_mut().for_each(|flow| flow.labels = labels_by_flow.remove(&flow.flow).unwrap_or_default());
     Ok(Json(total(flows, period)))
 }
 
-/// Returns the selected flows that have no database, and the other selected flows in groups for one query each.
-async fn select(
-    app: &App,
-    labels: &LabelSelector,
-    period: Period,
-) -> (Vec<FlowAvailabilityView>, Vec<(ArchiveLocation, Vec<GapSubject>)>) {
-    let (mut unrecorded, mut after) = (Vec::new(), None);
-    let mut groups = BTreeMap::<_, Vec<(ArchiveLocation, Vec<GapSubject>)>>::new();
+async fn select(app: &App, labels: &LabelSelector, period: Period) -> SelectedFlows {
+    let (mut selected, mut after) = (SelectedFlows::default(), None);
+    let mut groups = BTreeMap::<_, Vec<QueryGroup>>::new();
     loop {
         after = {
             let (now, snapshot, mut last) = (app.backend.now(), app.backend.read_model().snapshot(), None);
@@ -151,9 +169,12 @@ async fn select(
                 if !labels.matches(&document.labels) {
                     continue;
                 }
+                selected.labels.insert(flow.id.to_string(), document.labels.clone());
                 let subject = GapSubject::of(&flow, false);
                 let Some(database) = document.sink.database() else {
-                    unrecorded.push(timeline::summary(&subject.unrecorded(period, &no_database(document))));
+                    // Flows with the same type of sink get the same text, so that clients can group them.
+                    let view = subject.unrecorded(period, &no_database(document, "ID"));
+                    selected.unrecorded.push(timeline::summary(&view));
                     continue;
                 };
                 let group = groups.entry((flow.assignment.map(|it| it.node.clone()), database)).or_default();
@@ -165,7 +186,10 @@ async fn select(
             last.cloned()
         };
         if after.is_none() {
-            return (unrecorded, groups.into_values().flatten().collect());
+            for ((node, _), of_database) in groups {
+                selected.groups.entry(node).or_default().extend(of_database);
+            }
+            return selected;
         }
         tokio::task::yield_now().await;
     }
@@ -208,12 +232,12 @@ fn window_ms(since: Option<&str>) -> Result<u64, Problem> {
     Ok(since.map_or(DEFAULT_PERIOD, |since| since.0).min(MAX_PERIOD).as_millis() as u64)
 }
 
-fn no_database(document: &Document) -> String {
+/// Explains why a flow has no ledger. `id` is the ID to use in the suggested command.
+fn no_database(document: &Document, id: &str) -> String {
     format!(
-        "gaps are recorded in the flow's database, and a sink of the type `{}` has none; `tenure events --flow {} \
+        "gaps are recorded in the flow's database, and a sink of the type `{}` has none; `tenure events --flow {id} \
          --since 12h` shows the flow's recent events",
-        document.sink.kind(),
-        document.id
+        document.sink.kind()
     )
 }
 

@@ -1,6 +1,6 @@
 //! Combines a flow's stored gaps with its live state.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use tenure_core::{
@@ -222,10 +222,12 @@ fn title(code: &str) -> &str {
     }
 }
 
+/// Sums up a flow's gaps. The server adds the labels afterwards, so that they are not sent to the flow's node and back.
 pub(super) fn summary(view: &GapsView) -> FlowAvailabilityView {
     let is_outage = |gap: &GapView| gap.ended_at.is_none() && gap.kind != GapKind::Stopped.as_str();
     FlowAvailabilityView {
         flow: view.flow.clone(),
+        labels: BTreeMap::new(),
         availability: view.availability,
         gaps: view.gaps.len(),
         expected_ms: view.expected_ms,

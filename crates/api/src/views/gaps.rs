@@ -1,5 +1,7 @@
 //! API types for the gaps in a flow's feed, and for availability.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use tenure_core::flow::gap::{GapKind, GapRecords};
 use utoipa::ToSchema;
@@ -118,6 +120,9 @@ pub struct AvailabilityView {
 pub struct FlowAvailabilityView {
     /// The flow's ID.
     pub flow: String,
+    /// The flow's labels.
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
     /// The share of `expected_ms` during which the flow was reading its feed, from 0 to 1. Null if nothing is recorded,
     /// or if the flow was not meant to run at all.
     pub availability: Option<f64>,

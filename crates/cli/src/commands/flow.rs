@@ -35,6 +35,7 @@ Examples:
   tenure flow why acme.trades                      explain where a flow runs, or why it is not running
   tenure flow tail acme.trades --records 10        print the next ten records of a flow
   tenure flow history acme.trades --since 12h      list a flow's gaps in the last 12 hours
+  tenure flow history --since 12h                  show which flows lost records in the last 12 hours
   tenure flow history -l customer=acme             show the availability of one customer's flows
   tenure flow rejected -l customer=acme            list one customer's flows that have rejected records
   tenure flow rejected acme.trades                 list the newest rejected records and their errors
@@ -80,7 +81,7 @@ pub(super) enum Flow {
     },
     /// Print a flow's records as they arrive, including rejected records and their errors.
     Tail(super::tail::Tail),
-    /// Show a flow's gaps and availability, or the availability of all flows with a label.
+    /// Show a flow's gaps, or the availability and the missing records of all flows.
     History(history::History),
     /// List the flows that have rejected records, list one flow's records with their errors, or replay them.
     Rejected(rejected::Rejections),

@@ -83,3 +83,34 @@ async fn a_gap_is_unknown_if_the_upstream_may_have_ignored_the_position() {
     assert!(row.contains(" 1 unknown gap") && table.contains("\n1 gap may have lost records\n"), "{table}");
     assert_eq!(json!([all["missing"], all["unknown_gaps"]]), json!([0, 1]));
 }
+
+#[tokio::test]
+async fn history_without_an_id_shows_who_lost_records_and_which_flows_it_cannot_read() {
+    let node = Node::start().await;
+    assert_eq!(node.cli("flow history"), (0, "no flows; create some with `tenure apply -f FILE`\n".to_owned()));
+
+    let (few, many) = (interrupted(&[1, 2, 3], &[6, 7, 8]), interrupted(&[1, 2, 3], &[44, 45, 46]));
+    let steady = Upstream::sending(records(1..=3));
+    let mut unreadable = document("d", "umbrella", &steady);
+    unreadable["sink"] = json!({ "postgres": { "url": { "env": "UNSET_SINK_URL" }, "table": "t" } });
+    let readable = [document("a", "acme", &steady), document("b", "globex", &few), document("c", "initech", &many)];
+    for document in readable.iter().chain([&unreadable]) {
+        node.apply(document).await;
+    }
+    node.until("both losses are counted, and three ledgers are read", async || {
+        let all = json_of(&node, "flow history");
+        all["missing"] == 42 && all["unknown_gaps"] == 1 && all["flows_not_recorded"] == 1
+    })
+    .await;
+
+    let (code, output) = node.cli("flow history --since 12h");
+    let rows = Vec::from_iter(output.lines().skip(1).take(4).map(|row| Vec::from_iter(row.split_whitespace())));
+    assert_eq!(
+        Vec::from_iter(rows.iter().map(|row| [row[0], row[5], row[row.len() - 1]].join(" "))),
+        ["c 40 customer=initech", "b 2 customer=globex", "d - customer=umbrella", "a 0 customer=acme"],
+        "{output}"
+    );
+    let cause = output.lines().find(|line| line.starts_with("  d: ")).unwrap_or_default();
+    assert!(code == 0 && cause.contains("UNSET_SINK_URL"), "{output}");
+    assert!(output.contains("\n42 records missing, and 1 gap may have lost more\n"), "{output}");
+}

@@ -1,6 +1,6 @@
-//! `tenure flow history`: shows a flow's gaps, or the availability of the flows with a label.
+//! `tenure flow history`: shows a flow's gaps, or the availability and the missing records of many flows.
 
-use std::time::Duration;
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use comfy_table::{Cell, Color};
 use tenure_api::views::{AvailabilityView, FlowAvailabilityView, GapView, GapsView};
@@ -19,7 +19,7 @@ use crate::commands::{
 
 /// Maximum number of flows in the table, unless `--wide` is given.
 const MAX_LISTED_FLOWS: usize = 50;
-/// Maximum number of explanations for flows whose availability is unknown.
+/// Maximum number of explanations for flows whose availability is unknown, unless `--wide` is given.
 const MAX_LISTED_CAUSES: usize = 5;
 /// Positions in the table are truncated to this many characters.
 const MAX_POSITION_CHARS: usize = 40;
@@ -27,17 +27,18 @@ const MAX_POSITION_CHARS: usize = 40;
 /// The arguments of `tenure flow history`.
 #[derive(clap::Args)]
 pub(in crate::commands) struct History {
-    /// The ID of the flow.
-    #[arg(required_unless_present = "labels", conflicts_with = "labels")]
+    /// The ID of the flow whose gaps to list. Without an ID, the command shows the availability and the missing records
+    /// of all flows, worst first.
+    #[arg(conflicts_with = "labels")]
     id: Option<String>,
-    /// Show the availability of the flows with this label, instead of one flow's gaps. If repeated, a flow must have
-    /// all of the labels. Write a comma in a value as `\,`.
+    /// Show only the flows with this label. If repeated, a flow must have all of the labels. Write a comma in a value
+    /// as `\,`.
     #[arg(long = "label", short = 'l', value_name = "K=V")]
     labels: Vec<String>,
     /// The length of the period, such as 30m, 12h or 7d.
     #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = Span::period)]
     since: Span,
-    /// Also show the details of each gap. With --label, list every flow instead of the worst 50.
+    /// Also show the details of each gap. Without an ID, list every flow instead of the worst 50.
     #[arg(long)]
     wide: bool,
 }
@@ -80,9 +81,10 @@ impl History {
 
     async fn show_availability(&self, client: &Client) -> Result<(), Failure> {
         let labels = self.labels.join(",");
-        let query = [("label", labels.clone()), ("since", self.since.to_string())];
+        let mut query = vec![("since", self.since.to_string())];
+        query.extend((!self.labels.is_empty()).then(|| ("label", labels.clone())));
         let view: AvailabilityView = client.get(&["v1", "availability"], &query).await?;
-        if view.flows.is_empty() {
+        if view.flows.is_empty() && !self.labels.is_empty() {
             return Err(Failure::NotFound(format!(
                 "no flow matches {labels}; `tenure flow ls --wide` shows the labels of all flows"
             )));
@@ -90,14 +92,20 @@ impl History {
         if client.format != Format::Table {
             return show::list(client.format, &view, &view.flows);
         }
+        if view.flows.is_empty() {
+            return show::line("no flows; create some with `tenure apply -f FILE`");
+        }
         let listed = if self.wide { view.flows.len() } else { view.flows.len().min(MAX_LISTED_FLOWS) };
-        let mut table = show::table(&["ID", "AVAILABILITY", "GAPS", "FAILED", "PLANNED", "MISSING", "NOW"]);
-        table.add_rows(view.flows[..listed].iter().map(|flow| flow_row(flow).to_vec()));
+        let mut table = show::table(&["ID", "AVAILABILITY", "GAPS", "FAILED", "PLANNED", "MISSING", "NOW", "LABELS"]);
+        table.add_rows(worst_first(&view.flows).into_iter().take(listed).map(|flow| flow_row(flow).to_vec()));
         show::print(&table)?;
         if listed < view.flows.len() {
             show::line(format!("and {} more; --wide lists all flows", view.flows.len() - listed))?;
         }
-        show::line(format!("\n{}", availability_summary(&view, &labels, self.since).join("\n")))
+        let subject = if self.labels.is_empty() { "all flows" } else { labels.as_str() };
+        let mut lines = availability_summary(&view, subject, self.since);
+        lines.extend(unread_flows(&view.flows, self.wide));
+        show::line(format!("\n{}", lines.join("\n")))
     }
 }
 
@@ -167,7 +175,18 @@ fn gaps_summary(view: &GapsView, since: Span) -> Vec<String> {
     lines
 }
 
-fn flow_row(flow: &FlowAvailabilityView) -> [String; 7] {
+/// Sorts flows by their missing records. The flows that may have lost some come next, and then those whose gaps cannot
+/// be read. Otherwise, the flows keep the API's order, which is by availability.
+fn worst_first(flows: &[FlowAvailabilityView]) -> Vec<&FlowAvailabilityView> {
+    let mut sorted = Vec::from_iter(flows);
+    sorted.sort_by_key(|flow| {
+        let is_unread = flow.not_recorded.is_some();
+        Reverse((flow.missing, !is_unread && flow.unknown_gaps() > 0, is_unread))
+    });
+    sorted
+}
+
+fn flow_row(flow: &FlowAvailabilityView) -> [String; 8] {
     let known = |text: String| if flow.not_recorded.is_some() { "-".to_owned() } else { text };
     let nonzero = |ms: u64| show::or_dash((ms > 0).then(|| length(ms)));
     [
@@ -178,6 +197,7 @@ fn flow_row(flow: &FlowAvailabilityView) -> [String; 7] {
         nonzero(flow.planned_ms),
         known(missing_cell(flow)),
         if flow.is_down { "in a gap" } else { "" }.to_owned(),
+        show::labels(&flow.labels),
     ]
 }
 
@@ -200,15 +220,15 @@ fn loss_summary(missing: u64, unknown_gaps: usize) -> Option<String> {
     }
 }
 
-fn availability_summary(view: &AvailabilityView, labels: &str, since: Span) -> Vec<String> {
+fn availability_summary(view: &AvailabilityView, subject: &str, since: Span) -> Vec<String> {
     let recorded = show::count(view.flows.len().saturating_sub(view.flows_not_recorded), "flow");
     let mut lines = vec![match view.availability {
         Some(share) => {
             let lost = lost(view.failed_ms, view.delayed_ms, view.planned_ms);
-            format!("{labels}: availability {} in the last {since}, over {recorded}{lost}", percent(share))
+            format!("{subject}: availability {} in the last {since}, over {recorded}{lost}", percent(share))
         }
-        None if view.flows_not_recorded > 0 => format!("{labels}: the availability is unknown"),
-        None => format!("{labels}: no flow was meant to run in the last {since}"),
+        None if view.flows_not_recorded > 0 => format!("{subject}: the availability is unknown"),
+        None => format!("{subject}: no flow was meant to run in the last {since}"),
     }];
     let missing = view.flows.iter().map(|flow| flow.missing).fold(0, u64::saturating_add);
     lines.extend(loss_summary(missing, view.flows.iter().map(FlowAvailabilityView::unknown_gaps).sum()));
@@ -217,21 +237,29 @@ fn availability_summary(view: &AvailabilityView, labels: &str, since: Span) -> V
         let flows = show::count(partial, "flow");
         lines.push(format!("the history of {flows} does not reach back {since}; only the recorded time is counted"));
     }
-    let mut causes: Vec<(&str, &str, usize)> = Vec::new();
-    for (flow, why) in view.flows.iter().filter_map(|it| Some((it.flow.as_str(), it.not_recorded.as_deref()?))) {
-        match causes.iter().position(|(_, known, _)| *known == why) {
-            Some(at) => causes[at].2 += 1,
-            None if causes.len() < MAX_LISTED_CAUSES => causes.push((flow, why, 0)),
-            None => (),
-        }
+    lines
+}
+
+/// Returns the lines that name the flows whose gaps could not be read, grouped by the cause.
+fn unread_flows(flows: &[FlowAvailabilityView], lists_all: bool) -> Vec<String> {
+    let mut by_cause = BTreeMap::<&str, (&str, usize)>::new();
+    for (id, why) in flows.iter().filter_map(|it| Some((it.flow.as_str(), it.not_recorded.as_deref()?))) {
+        by_cause.entry(why).or_insert((id, 0)).1 += 1;
     }
-    if !causes.is_empty() {
-        let flows = show::count(view.flows_not_recorded, "flow");
-        lines.push(format!("not included: {flows} whose gaps are not recorded or not readable"));
+    if by_cause.is_empty() {
+        return Vec::new();
     }
-    for (flow, why, others) in causes {
-        let others = if others > 0 { format!(" and {others} more") } else { String::new() };
-        lines.push(format!("  {flow}{others}: {why}"));
+    let unread = show::count(by_cause.values().map(|(_, flows)| flows).sum(), "flow");
+    let mut lines = vec![format!("not included: {unread} whose gaps are not recorded or not readable")];
+    let mut causes = Vec::from_iter(by_cause);
+    causes.sort_by_key(|(_, (_, flows))| Reverse(*flows));
+    let listed = if lists_all { causes.len() } else { causes.len().min(MAX_LISTED_CAUSES) };
+    for (why, (first, flows)) in &causes[..listed] {
+        let others = if *flows > 1 { format!(" and {} more", flows - 1) } else { String::new() };
+        lines.push(format!("  {first}{others}: {why}"));
+    }
+    if listed < causes.len() {
+        lines.push(format!("  and {}; --wide lists all causes", show::count(causes.len() - listed, "other cause")));
     }
     lines
 }
@@ -295,6 +323,42 @@ mod tests {
             gap_row(&serde_json::from_value(gap).unwrap()).join("|"),
             format!("2026-03-01 09:30:00|-|-|Lost (gap)|{shown}.. -> 9|4 missing|first; latest loss: second")
         );
+    }
+
+    fn flow(id: &str, missing: u64, unknown_gaps: usize, not_recorded: Option<&str>) -> FlowAvailabilityView {
+        let flow = json!({
+            "flow": id, "labels": { "customer": "acme" }, "availability": 0.5, "gaps": 3, "expected_ms": 0,
+            "failed_ms": 0, "planned_ms": 0, "missing": missing, "unknown_gaps": unknown_gaps, "is_down": false,
+            "is_partial": false, "is_truncated": false, "not_recorded": not_recorded,
+        });
+        serde_json::from_value(flow).unwrap()
+    }
+
+    #[test]
+    fn flows_that_lost_records_come_before_any_number_of_unreadable_flows() {
+        let mut flows = vec![flow("unread", 0, 1, Some("timeout")); 10_000];
+        flows.extend([flow("a", 0, 0, None), flow("b", 0, 1, None), flow("c", 43, 2, None), flow("d", 50, 0, None)]);
+        let sorted = worst_first(&flows);
+        assert_eq!(
+            [0, 1, 2, 3, 10_003].map(|at| flow_row(sorted[at]).join("|")),
+            [
+                "d|50.000%|3|-|-|50||customer=acme",
+                "c|50.000%|3|-|-|43 + 2 unknown gaps||customer=acme",
+                "b|50.000%|3|-|-|1 unknown gap||customer=acme",
+                "unread|unknown|-|-|-|-||customer=acme",
+                "a|50.000%|3|-|-|0||customer=acme",
+            ]
+        );
+    }
+
+    #[test]
+    fn the_causes_that_affect_the_most_flows_are_listed_and_the_others_are_counted() {
+        let causes = ["a", "b", "c", "d", "e", "f", "z", "z"];
+        let flows = causes.map(|why| flow(&format!("flow.{why}"), 0, 0, Some(why)));
+        let lines = unread_flows(&flows, false);
+        assert_eq!(lines[1..3], ["  flow.z and 1 more: z", "  flow.a: a"]);
+        assert_eq!(lines[6..], ["  and 2 other causes; --wide lists all causes"]);
+        assert_eq!(unread_flows(&flows, true).len(), 8);
     }
 
     #[test]
