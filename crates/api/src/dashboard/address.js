@@ -20,6 +20,7 @@ export const withoutPanel = (changes) => withParams({ flow: null, node: null, ..
 export const searchable = (text) => String(text).replace(/\s+/g, "_");
 
 export const searchLink = (query, ...content) => element("a", { href: withoutPanel({ q: query, page: null, catalog: null }) }, ...content);
+export const labelLink = (key, value) => searchLink(`${key}=${searchable(value)}`, `${key}=${value}`);
 export const catalogLink = (name, ...content) => element("a", { href: withoutPanel({ page: "catalogs", catalog: name }) }, ...content);
 export const flowLink = (id, ...content) => element("a.id", { href: withoutPanel({ flow: id }) }, ...(content.length ? content : [id]));
 export const nodeLink = (name) => (name ? element("a.id", { href: withoutPanel({ node: name }) }, name) : "–");

@@ -81,6 +81,7 @@ const FLAG_TERMS = { needs_you: "needs_attention", notable: "warning" };
 function searchText(flow) {
   const labels = Object.entries(flow.labels).map(([key, value]) => `${key}=${searchable(value)}`);
   const facts = [`is=${flow.condition}`, `is=${FLAG_TERMS[flow.condition] ?? "unflagged"}`, `state=${flow.state}`, `node=${flow.node ?? "none"}`, `reason=${flow.reason?.code ?? "none"}`];
+  facts.push(...otherDataProblems(flow, flow.reason).map((problem) => `reason=${problem.code}`));
   if (flow.backlog?.records) facts.push("has=backlog");
   if (flow.backlog?.dropped) facts.push("has=drops");
   if (flow.catalog) facts.push(`catalog=${flow.catalog}`);
@@ -161,6 +162,8 @@ export function summarise(flows) {
 }
 
 export const conditionRank = (flow) => CONDITIONS.indexOf(flow.condition);
+/** Returns a flow's data problems, except the one that is `shown` already as the flow's reason. */
+export const otherDataProblems = (flow, shown) => (flow.data_problems ?? []).filter((problem) => problem.code !== shown?.code);
 /** Returns the problems of catalogs, most serious first. Servers before release 0.3.0 do not report them. */
 export const catalogProblems = () => cluster.status?.catalog_problems ?? [];
 export const nodeNamed = (name) => cluster.nodes.find((node) => node.name === name);

@@ -1,8 +1,8 @@
 // The side panel, which shows the details of one flow or one node.
 
-import { catalogLink, withoutPanel, nodeLink, searchLink, searchable } from "./address.js";
+import { catalogLink, labelLink, withoutPanel, nodeLink, searchLink } from "./address.js";
 import { actionButton } from "./actions.js";
-import { request, cluster, nodeNamed, summarise } from "./cluster.js";
+import { request, cluster, nodeNamed, otherDataProblems, summarise } from "./cluster.js";
 import { byId, element, errorText, show, withCode } from "./dom.js";
 import { eventsOf } from "./events.js";
 import { followGaps, gapSection } from "./gaps.js";
@@ -58,7 +58,8 @@ function flowDetails(flow) {
     // The boxes have a parent of their own, so that the sections below keep their focus when a box appears.
     element(
       "div",
-      reason && element(`div.box.${condition}`, element("b", reason.title), element("p.detail", reason.detail), element("p.remedy", withCode(reason.remedy))),
+      reason && reasonBox(reason, condition),
+      otherDataProblems(flow, reason).map((problem) => reasonBox(problem, "notable")),
       flow.missing_row && missingRow(flow),
     ),
     element("div.buttons", actionButton(runs ? "suspend" : "resume"), runs && [actionButton("restart"), actionButton("move")], seekButton(flow)),
@@ -75,7 +76,7 @@ function flowDetails(flow) {
       flow.token && fact("Fencing token", element("span.id", flow.token)),
       flow.holder?.leaving_to && fact("Moving to", nodeLink(flow.holder.leaving_to)),
       flow.last_error && flow.last_error.detail !== reason?.detail && fact("Last error", flow.last_error.detail),
-      labelsFact(flow.labels, (key, value) => searchLink(`${key}=${searchable(value)}`, `${key}=${value}`)),
+      labelsFact(flow.labels, labelLink),
     ),
     element("div", rateChart(flow.id)),
     gapSection(),
@@ -87,6 +88,9 @@ function flowDetails(flow) {
     element("details", element("summary", "Document"), element("pre", JSON.stringify(flow.spec, null, 2))),
   ];
 }
+
+const reasonBox = (reason, condition) =>
+  element(`div.box.${condition}`, element("b", reason.title), element("p.detail", reason.detail), element("p.remedy", withCode(reason.remedy)));
 
 const backlogFacts = (backlog) => [
   backlog?.records > 0 && fact("Backlog", backlogText(backlog)),

@@ -273,7 +273,7 @@ async fn ls(client: &Client, filter: &[(&str, String)], wide: bool) -> Result<()
         show::line(format!("\n{}: {}", show::count(flows.len(), "flow"), tally(&flows)))?;
     }
     for problem in problems(&flows).iter().filter(|_| flows.len() > 1) {
-        show::line(format!("{}\n{}", problem.headline(), problem.remedy()))?;
+        show::line([problem.headline(), problem.affected(), problem.remedy()].join("\n"))?;
     }
     Ok(())
 }

@@ -8,12 +8,17 @@ use tenure_core::flow_status::FlowCondition;
 
 use super::show;
 
+/// Maximum number of different label sets that a problem names.
+const MAX_LISTED_LABELS: usize = 8;
+/// Maximum number of flows that a problem names for each label set.
+const MAX_LISTED_IDS: usize = 3;
+
 /// A group of flows that have the same reason code.
 pub(super) struct Problem<'a> {
-    /// The flows' condition; see [`tenure_core::flow_status::FlowCondition`].
+    /// The flows' condition; see [`tenure_core::flow_status::FlowCondition`]. A data problem is always a warning.
     pub(super) condition: &'a str,
     reason: &'a ReasonView,
-    flows: usize,
+    flows: Vec<&'a FlowLine>,
     /// The longest time for which one of these flows has had the reason. Zero if the server does not report it.
     age: Duration,
 }
@@ -25,20 +30,29 @@ fn rank(flow: &FlowLine) -> usize {
     known.unwrap_or(FlowCondition::ALL.len())
 }
 
-/// Groups flows by reason. The groups are sorted by condition, worst first, and then by number of flows.
+/// Groups flows by their reason and by each of their data problems. The groups are sorted by condition, worst first, and
+/// then by number of flows.
 pub(super) fn problems<'a>(flows: impl IntoIterator<Item = &'a FlowLine>) -> Vec<Problem<'a>> {
     let mut found: BTreeMap<(usize, &str), Problem<'a>> = BTreeMap::new();
     for flow in flows {
+        let mut add = |rank: usize, condition: &'a str, reason: &'a ReasonView, age_ms: Option<u64>| {
+            let new = || Problem { condition, reason, flows: Vec::new(), age: Duration::ZERO };
+            let problem = found.entry((rank, reason.code.as_str())).or_insert_with(new);
+            problem.flows.push(flow);
+            problem.age = problem.age.max(Duration::from_millis(age_ms.unwrap_or(0)));
+        };
         let is_stuck = |reason: &ReasonView| flow.condition == "stopping" && reason.code != "stopping";
         let is_problem = |reason: &&ReasonView| rank(flow) <= FlowCondition::Notable as usize || is_stuck(reason);
-        let Some(reason) = flow.reason.as_ref().filter(is_problem) else { continue };
-        let new = || Problem { condition: &flow.condition, reason, flows: 0, age: Duration::ZERO };
-        let problem = found.entry((rank(flow), &reason.code)).or_insert_with(new);
-        problem.flows += 1;
-        problem.age = problem.age.max(Duration::from_millis(flow.reason_for_ms.unwrap_or(0)));
+        let main = flow.reason.as_ref().filter(is_problem);
+        if let Some(reason) = main {
+            add(rank(flow), flow.condition.as_str(), reason, flow.reason_for_ms);
+        }
+        for reason in flow.data_problems.iter().filter(|it| main.is_none_or(|main| main.code != it.code)) {
+            add(FlowCondition::Notable as usize, FlowCondition::Notable.as_str(), reason, None);
+        }
     }
     let mut sorted: Vec<((usize, &str), Problem<'a>)> = found.into_iter().collect();
-    sorted.sort_by_key(|((rank, _), problem)| (*rank, std::cmp::Reverse(problem.flows)));
+    sorted.sort_by_key(|((rank, _), problem)| (*rank, std::cmp::Reverse(problem.flows.len())));
     sorted.into_iter().map(|(_, problem)| problem).collect()
 }
 
@@ -47,7 +61,28 @@ impl Problem<'_> {
     pub(super) fn headline(&self) -> String {
         let title = self.reason.title.as_deref().unwrap_or(&self.reason.code);
         let since = if self.age.is_zero() { String::new() } else { format!(" for {}", show::span(self.age)) };
-        format!("{:>6}  {title}{since}: {}", self.flows, self.reason.detail)
+        format!("{:>6}  {title}{since}: {}", self.flows.len(), self.reason.detail)
+    }
+
+    /// Returns the flows' IDs and labels, indented to go below the headline. Flows with the same labels are named
+    /// together.
+    pub(super) fn affected(&self) -> String {
+        let mut by_labels = BTreeMap::<&BTreeMap<String, String>, Vec<&str>>::new();
+        for flow in &self.flows {
+            by_labels.entry(&flow.labels).or_default().push(flow.id.as_str());
+        }
+        let (mut parts, mut unlisted) = (Vec::new(), self.flows.len());
+        for (labels, ids) in by_labels.into_iter().take(MAX_LISTED_LABELS) {
+            let (named, others) = ids.split_at(ids.len().min(MAX_LISTED_IDS));
+            let others = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+            let labels = if labels.is_empty() { String::new() } else { format!(" ({})", show::labels(labels)) };
+            parts.push(format!("{}{others}{labels}", named.join(", ")));
+            unlisted -= ids.len();
+        }
+        if unlisted > 0 {
+            parts.push(format!("and {} with other labels", show::count(unlisted, "flow")));
+        }
+        format!("        {}", parts.join("; "))
     }
 
     /// Returns the remedy, indented to go below the headline.
@@ -97,6 +132,42 @@ mod tests {
             line["condition"] = json!(condition);
         }
         serde_json::from_value(line).unwrap()
+    }
+
+    fn with_problems(id: &str, customer: usize, condition: &str, reason: &str, data_problems: &[&str]) -> FlowLine {
+        let view = |code: &str| serde_json::from_value::<ReasonView>(json!({ "code": code, "detail": "x" })).unwrap();
+        FlowLine {
+            id: id.to_owned(),
+            labels: BTreeMap::from([("customer".to_owned(), customer.to_string())]),
+            reason: Some(view(reason)),
+            data_problems: data_problems.iter().copied().map(view).collect(),
+            ..flow("running", condition)
+        }
+    }
+
+    #[test]
+    fn each_data_problem_is_listed_once_with_the_labels_of_its_flows() {
+        let flows = [
+            with_problems("a", 1, "notable", "records_missing", &["records_missing", "lagging"]),
+            with_problems("b", 2, "retrying", "source_closed", &["records_missing"]),
+        ];
+        let line = |it: &Problem<'_>| format!("{}|{}|{}", it.condition, it.headline().trim(), it.affected().trim());
+        assert_eq!(
+            Vec::from_iter(problems(&flows).iter().map(line)),
+            [
+                "retrying|1  source_closed: x|b (customer=2)",
+                "notable|2  records_missing: x|a (customer=1); b (customer=2)",
+                "notable|1  lagging: x|a (customer=1)",
+            ]
+        );
+    }
+
+    #[test]
+    fn a_problem_of_many_flows_names_only_some_and_counts_the_others() {
+        let flows = Vec::from_iter((0..10_000).map(|n| with_problems(&format!("f{n}"), n % 10, "notable", "x", &[])));
+        let affected = problems(&flows)[0].affected();
+        assert!(affected.starts_with("        f0, f10, f20 and 997 more (customer=0); f1, "), "{affected}");
+        assert!(affected.ends_with("(customer=7); and 2000 flows with other labels"), "{affected}");
     }
 
     #[test]

@@ -3,7 +3,11 @@
 use serde_json::{Value, json};
 use tenure_testbed::upstream::Upstream;
 
-use crate::support::node::{Node, flow, increasing, records};
+use crate::support::{
+    cluster::TIMEOUT,
+    node::{Node, flow, increasing, records},
+    page::Page,
+};
 
 /// Starts an upstream that sends `first`, and closes the connection. It sends `second` on the next connection, whichever
 /// position the flow requests.
@@ -113,4 +117,61 @@ async fn history_without_an_id_shows_who_lost_records_and_which_flows_it_cannot_
     let cause = output.lines().find(|line| line.starts_with("  d: ")).unwrap_or_default();
     assert!(code == 0 && cause.contains("UNSET_SINK_URL"), "{output}");
     assert!(output.contains("\n42 records missing, and 1 gap may have lost more\n"), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn problems_name_the_customer_list_every_data_problem_and_follow_the_search() {
+    const CUSTOMER: &str = "<u>acme</u>`x`";
+    // The flow loses six records, and rejects a line.
+    let damaged = Upstream::start(|mut client| {
+        if client.position() == 0 {
+            client.send(records(1..=3));
+        } else {
+            client.send("not JSON\n").send(records(10..=12)).wait();
+        }
+    });
+    let node = Node::running(&document("f", CUSTOMER, &damaged)).await;
+    let mut failing = document("g", "globex", &damaged);
+    failing["source"] = json!({ "ingest": { "token": { "env": "UNSET_TOKEN" } } });
+    node.apply(&failing).await;
+    let mut titles = Vec::new();
+    node.until("the loss and the rejection are reported", async || {
+        let view = node.view().await;
+        let loss = view["data_problems"].as_array().into_iter().flatten().find(|it| it["code"] == "records_missing");
+        let rejection = Some(&view["reason"]).filter(|reason| reason["code"] == "bad_records");
+        titles = loss.into_iter().chain(rejection).filter_map(|it| it["title"].as_str().map(str::to_owned)).collect();
+        titles.len() == 2
+    })
+    .await;
+    let titles = Vec::from_iter(titles.iter().map(String::as_str));
+
+    let affected = format!("f (customer={CUSTOMER})");
+    for command in ["top", "flow ls"] {
+        node.until(&format!("`{command}` names the customer below each problem"), async || {
+            let (_, output) = node.cli(command);
+            let names_customer = |title: &&str| {
+                let mut problem = output.lines().skip_while(|line| !line.starts_with(&format!("     1  {title}")));
+                problem.next().is_some() && problem.take(3).any(|line| line.trim() == affected)
+            };
+            titles.iter().all(names_customer) && output.contains("g (customer=globex)")
+        })
+        .await;
+    }
+
+    let mut page = Page::open(&format!("http://{}/#flow=f", node.plan.api)).await;
+    page.shows("panel", &titles, TIMEOUT).await;
+    page.shows("problems", &titles, TIMEOUT).await;
+    page.shows("problems", &[&format!("customer={CUSTOMER} f"), "customer=globex g"], TIMEOUT).await;
+    assert_eq!(page.eval("document.querySelectorAll('u').length").await, 0);
+    for (search, shown, hidden) in
+        [("customer%3Dglobex", "globex", "acme"), ("reason%3Drecords_missing", "acme", "globex")]
+    {
+        page.eval(&format!("location.hash = 'q={search}'")).await;
+        node.until("the search applies to the problems", async || {
+            let text = page.text("problems").await;
+            text.contains(shown) && !text.contains(hidden)
+        })
+        .await;
+    }
+    assert!(page.complaints.is_empty(), "{:?}", page.complaints);
 }

@@ -85,7 +85,7 @@ impl Screen<'_> {
     fn problems(&self) -> Vec<Line> {
         let problem_lines = |problem: &Problem<'_>| {
             let tone = if problem.condition == "notable" { Tone::Warning } else { Tone::Bad };
-            [(tone, problem.headline()), (Tone::Dim, problem.remedy())]
+            [(tone, problem.headline()), (Tone::Plain, problem.affected()), (Tone::Dim, problem.remedy())]
         };
         let catalog_lines = |problem: &CatalogProblemView| {
             let tone = if problem.code == "bad_rows" { Tone::Warning } else { Tone::Bad };
@@ -221,6 +221,7 @@ mod tests {
 voter n2 is gone
 
      2  Secret is missing: PG_URL\\u{1b}[2J is not set
+        b, c
         Set it.
 
 NODE  STATE      FLOWS  RUNNING  RECORDS/S  FULL
