@@ -128,10 +128,12 @@ fn gap_row(gap: &GapView) -> [String; 7] {
     [format!("{start}{mark}"), end, length, why, positions, records, detail(gap)]
 }
 
-/// True if the row records messages that a broker has lost, or records that were lost from a backlog.
+/// True if the row records messages that a broker has lost, numbers that a feed has skipped, or records that were lost
+/// from a backlog.
 fn is_loss(gap: &GapView) -> bool {
-    [Code::Gap.as_str(), reasons::BACKLOG_FULL, reasons::BACKLOG_DISCARDED, reasons::SPOOL_DAMAGED]
-        .contains(&gap.reason.as_str())
+    let reason = gap.reason.as_str();
+    [Code::Gap.as_str(), Code::NumbersSkipped.as_str()].contains(&reason)
+        || [reasons::BACKLOG_FULL, reasons::BACKLOG_DISCARDED, reasons::SPOOL_DAMAGED].contains(&reason)
 }
 
 /// True if the row records an event, which has a time but no duration.
