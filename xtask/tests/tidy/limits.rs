@@ -30,6 +30,7 @@ fn quantity(cell: &str) -> u64 {
         Some("KiB") => number << 10,
         Some("MiB") => number << 20,
         Some("minute" | "minutes") => number * 60,
+        Some("hour" | "hours") => number * 3600,
         _ => number,
     }
 }
