@@ -245,16 +245,19 @@ impl Sources {
         // the more specific `hello` error.
         let script =
             |values, ending| Script::of(document, values, ending, Instant::now() + self.timeout_after * 9 / 10);
+        // Each source's future is boxed, so that a flow which waits for its turn reserves no memory for any of them.
         let source = match document.source.given().next() {
             Some(SourceKind::Tcp(tcp)) => {
                 let proxy = secrets.proxy(document)?;
                 let call = self.turn(call, &tcp.address, document).await;
-                self.with_timeout(tcp::open(tcp, proxy, script(values, "\n")?, self.trust.clone(), call)).await
+                let opening = Box::pin(tcp::open(tcp, proxy, script(values, "\n")?, self.trust.clone(), call));
+                self.with_timeout(opening).await
             }
             Some(SourceKind::WebSocket(ws)) => {
                 let target = WebSocketTarget::new(document, ws, &values, &secrets)?;
                 let call = self.turn(call, &target.address, document).await;
-                self.with_timeout(websocket::open(target, script(values, "")?, self.trust.clone(), call)).await
+                let opening = Box::pin(websocket::open(target, script(values, "")?, self.trust.clone(), call));
+                self.with_timeout(opening).await
             }
             Some(SourceKind::Http(http)) => {
                 let get = Get::new(document, http, &values, &secrets, etag)?;
@@ -263,7 +266,8 @@ impl Sources {
             }
             Some(SourceKind::Ingest(ingest)) => Ok(self.inlets.open(spec, ingest)),
             Some(SourceKind::Exec(command)) => {
-                self.with_timeout(exec::open(self.exec.clone(), &command.name, script(values, "\n")?, &secrets)).await
+                let opening = Box::pin(exec::open(self.exec.clone(), &command.name, script(values, "\n")?, &secrets));
+                self.with_timeout(opening).await
             }
             Some(SourceKind::Mqtt(_) | SourceKind::Nats(_) | SourceKind::Kafka(_)) => {
                 let address = upstream_address(document, |_| None).unwrap_or_default();
@@ -276,7 +280,7 @@ impl Sources {
                     timeout: self.timeout_after,
                     is_preview: self.is_preview,
                 };
-                opening.open().await.map(|source| source as Box<dyn Source>)
+                Box::pin(opening.open()).await.map(|source| source as Box<dyn Source>)
             }
             // A validated spec always has a source, so this can only happen with a spec that was written by a different
             // build of Tenure.

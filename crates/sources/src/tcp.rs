@@ -34,8 +34,12 @@ pub(crate) async fn open(
         return begin(Connection { stream, call, close: End::Closed, out: Vec::new() }, script).await;
     }
     let files = Files { ca: tcp.tls_ca.clone(), certificate: tcp.tls_cert.clone(), key: tcp.tls_key.clone() };
-    let stream = trust.encrypt(files, &tcp.address, stream, || call.was_closed()).await?;
-    begin(Connection { stream, call, close: End::Record, out: Vec::new() }, script).await
+    // A TLS session is large, and plain connections should not reserve memory for one.
+    Box::pin(async move {
+        let stream = trust.encrypt(files, &tcp.address, stream, || call.was_closed()).await?;
+        begin(Connection { stream, call, close: End::Record, out: Vec::new() }, script).await
+    })
+    .await
 }
 
 struct Connection<S> {
