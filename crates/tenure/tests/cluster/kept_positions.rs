@@ -103,3 +103,21 @@ async fn a_template_that_is_rolled_back_or_follows_a_renamed_table_stores_each_r
     bed.database().await.batch_execute("ALTER TABLE deals RENAME TO sales").await.expect("the table is renamed");
     apply(bed, "sales", "--keep-positions", "2 flows will continue from the current position").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flow_resumes_in_an_earlier_table_whose_rows_are_all_in_a_child_table() {
+    let bed = &mut Bed::new(1, 0, &FeedPlan::new(1)).await;
+    let id = bed.server.name(0).to_owned();
+    for table in ["deals", "deal"] {
+        write_flow(bed, table);
+        says(bed, "apply -f flow.json", 0, " 0 unchanged");
+        assert_continues(bed, 0, table).await;
+    }
+    says(bed, &format!("flow suspend {id}"), 0, "suspended");
+    let sql = "CREATE TABLE chunk () INHERITS (deals); INSERT INTO chunk SELECT * FROM ONLY deals; TRUNCATE ONLY deals";
+    bed.database().await.batch_execute(sql).await.expect("the rows are moved");
+    write_flow(bed, "deals");
+    says(bed, "apply -f flow.json", 0, "will resume from an earlier position");
+    says(bed, &format!("flow resume {id}"), 0, "");
+    assert_continues(bed, 0, "deals").await;
+}

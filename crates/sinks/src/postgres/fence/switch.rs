@@ -20,10 +20,11 @@ use crate::postgres::{
     sql::quoted,
 };
 
-/// Query for whether the role can see all rows of the table `$1`, and whether the table's file is empty. The second needs
-/// no privilege. There is no result if the table is missing.
+/// Query for whether the role can see all rows of the table `$1`, and whether the table has an empty file and no child
+/// tables. The second needs no privilege. There is no result if the table is missing.
 const SELECT_READABLE: &str = "SELECT c.relkind IN ('r', 'p') AND has_any_column_privilege(c.oid, 'SELECT')
-        AND NOT row_security_active(c.oid), coalesce(c.relkind = 'r' AND pg_relation_size(c.oid) = 0, false)
+        AND NOT row_security_active(c.oid),
+        coalesce(c.relkind = 'r' AND NOT c.relhassubclass AND pg_relation_size(c.oid) = 0, false)
     FROM pg_class c WHERE c.oid = to_regclass($1)";
 
 /// Query that adds the schema to each of the table names `$1`. `$2` is the flow's table, and `$3` its quoted name if it is
@@ -137,7 +138,7 @@ async fn is_empty(session: &Session, name: &str) -> Result<bool, Error> {
         Some(row) => (row.get(0), row.get(1)),
         None => return Ok(true),
     };
-    if has_empty_file || !is_readable {
+    if !is_readable {
         return Ok(has_empty_file);
     }
     Ok(session.query(&format!("SELECT 1 FROM {name} LIMIT 1"), &[]).await?.is_empty())
