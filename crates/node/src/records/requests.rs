@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tenure_core::{
     cluster_state::{ClusterState, Stored},
-    flow::{Document, guarantees::stops_on_lease_loss},
+    flow::{Document, guarantees::stops_on_lease_loss, scope::ScopeHistory},
     flow_status::state::is_stop_confirmed,
     id::{FlowId, NodeName, Revision},
     record::{Assignment, Cordon, Desired, FencedBefore, Flow, FormerDocument, MAX_FORMER_DOCUMENTS, StopRecord},
@@ -184,15 +184,11 @@ pub fn changed(
         FlowChange::Restart { .. } | FlowChange::Move { .. } if existing.desired != Desired::Run => {
             not_now("is suspended or terminated; resume it first")
         }
-        FlowChange::Restart { from_start } => {
-            let origin = if *from_start { fresh_origin(existing, lineage, now) } else { existing.origin };
-            let seek = existing.seek.clone().filter(|_| !from_start);
-            Ok(Some(Flow { origin, seek, replay: None, ..restarted(existing) }))
-        }
+        FlowChange::Restart { from_start: false } => Ok(Some(Flow { replay: None, ..restarted(existing) })),
+        FlowChange::Restart { from_start: true } => Ok(Some(Flow { replay: None, ..reset(existing, lineage, now) })),
         FlowChange::Seek { position } => {
             check_seek(existing, position)?;
-            let (origin, seek) = (fresh_origin(existing, lineage, now), Some(position.as_str().into()));
-            Ok(Some(Flow { origin, seek, ..restarted(existing) }))
+            Ok(Some(Flow { seek: Some(position.as_str().into()), ..reset(existing, lineage, now) }))
         }
         FlowChange::Replay { through } => {
             check_replay(existing)?;
@@ -208,6 +204,12 @@ pub fn changed(
 
 fn restarted(existing: &Flow) -> Flow {
     Flow { restarts: existing.restarts + 1, requested_node: None, ..existing.clone() }
+}
+
+/// Returns the entry of a flow that restarts without its position.
+fn reset(existing: &Flow, lineage: u64, now: Revision) -> Flow {
+    let (origin, scopes) = (fresh_origin(existing, lineage, now), existing.scopes_with(ScopeHistory::after_reset));
+    Flow { origin, scopes, seek: None, ..restarted(existing) }
 }
 
 /// Returns whether users may make this change to a flow that belongs to a transfer. They may move the flow, restart it,
@@ -263,6 +265,8 @@ pub fn put_cordon(node: &NodeName, cordon: Option<Cordon>) -> Txn {
 
 #[cfg(test)]
 mod tests {
+    use tenure_core::flow::scope::PositionEffect;
+
     use super::*;
 
     fn flow(sink: &str) -> Flow {
@@ -469,5 +473,35 @@ mod tests {
         assert!(change(&ended, &FlowChange::Suspend { force: false }).is_err());
         assert!(change(&ended, &FlowChange::Restart { from_start: false }).is_err());
         assert_eq!(change(&ended, &FlowChange::Terminate { force: false }), Ok(None));
+    }
+
+    /// Returns a document with a position.
+    fn in_table(table: &str) -> Document {
+        let mut document = flow(&ONE.replace(r#""t""#, &format!("{table:?}"))).document.into_inner();
+        document.codec = serde_json::from_str(r#"{"ndjson": {"position": "/seq"}}"#).unwrap();
+        document
+    }
+
+    fn moved_to(existing: &Flow, table: &str, keep: bool) -> Flow {
+        applied(Some(running(existing)), &in_table(table), keep).unwrap().unwrap().1
+    }
+
+    fn effect(flow: &Flow, table: &str, keep: bool) -> Option<PositionEffect> {
+        flow.position_change(&in_table(table), keep).map(|change| change.effect)
+    }
+
+    #[test]
+    fn a_return_to_a_table_is_in_doubt_after_a_seek_or_a_restart_from_the_start() {
+        let (first, seek) = (Flow::new(in_table("a")), FlowChange::Seek { position: "7".to_owned() });
+        let second = moved_to(&first, "b", false);
+        assert_eq!(effect(&second, "a", false), Some(PositionEffect::ResumesEarlier));
+        for request in [&seek, &FlowChange::Restart { from_start: true }] {
+            let finished = Flow { seek: None, ..change(&second, request).unwrap().unwrap() };
+            assert_eq!(effect(&finished, "a", false), Some(PositionEffect::MayStartAgain));
+            let left_again = moved_to(&moved_to(&finished, "a", false), "b", false);
+            assert_eq!(effect(&left_again, "a", false), Some(PositionEffect::ResumesEarlier));
+        }
+        let left_during_seek = moved_to(&change(&first, &seek).unwrap().unwrap(), "b", false);
+        assert_eq!(effect(&left_during_seek, "a", false), Some(PositionEffect::MayStartAgain));
     }
 }

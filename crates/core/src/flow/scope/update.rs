@@ -18,6 +18,10 @@ pub struct ScopeHistory {
     /// the positions. Release 0.3.0 may therefore drop them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub left: Vec<String>,
+    /// The entries of `left` that are older than a seek or a restart from the start. Such a request discards their
+    /// positions if it reaches the sink together with a change of scope, and only the sink knows whether it did.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub left_before_reset: Vec<String>,
     /// The scopes whose position the next claim takes over, as requested with `apply --keep-positions`. The holder
     /// clears them after that claim.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -76,9 +80,9 @@ impl PositionEffect {
 }
 
 impl PositionChange {
-    /// Compares the documents. `left` is [`ScopeHistory::left`], and `keep` says whether the user asks to carry the
-    /// position over. Returns `None` if the flow has no position, or if the update does not concern it.
-    pub fn between(old: &Document, new: &Document, left: &[String], keep: bool) -> Option<PositionChange> {
+    /// Compares the documents. `keep` says whether the user asks to carry the position over. Returns `None` if the flow
+    /// has no position, or if the update does not concern it.
+    pub fn between(old: &Document, new: &Document, history: &ScopeHistory, keep: bool) -> Option<PositionChange> {
         if !stores_position(old) {
             return None;
         }
@@ -108,16 +112,21 @@ impl PositionChange {
         let is_carried = keep && can_carry && has_new_scope;
         let likeness = database.max(table).max(field);
         let is_database_unsure = database == Likeness::Unsure;
+        let (leaves, to) = (likeness == Likeness::Different, place(new));
+        let is_return = leaves && !is_database_unsure && history.left.contains(&to);
         let effect = match likeness {
             Likeness::Same => return None,
             _ if is_carried && is_database_unsure => PositionEffect::MayStartAgain,
             _ if is_carried => PositionEffect::Kept,
             Likeness::Respelled => PositionEffect::Kept,
             Likeness::Unsure => PositionEffect::MayStartAgain,
-            Likeness::Different if !is_database_unsure && left.contains(&place(new)) => PositionEffect::ResumesEarlier,
+            Likeness::Different if is_return && history.left_before_reset.contains(&to) => {
+                causes.push("a seek or a restart from the start may have discarded the earlier position there".into());
+                PositionEffect::MayStartAgain
+            }
+            Likeness::Different if is_return => PositionEffect::ResumesEarlier,
             Likeness::Different => PositionEffect::StartsAgain,
         };
-        let leaves = likeness == Likeness::Different;
         Some(PositionChange { effect, causes, has_new_scope, is_carried, leaves, is_database_unsure })
     }
 
@@ -156,6 +165,7 @@ impl ScopeHistory {
             self.left.insert(0, from);
             self.left.truncate(MAX_FORMER_POSITIONS);
         }
+        self.left_before_reset.retain(|it| self.left.contains(it));
         if change.is_carried {
             // The flow may not have claimed its fence since an earlier request.
             self.carried.insert(0, scope_of(old));
@@ -164,6 +174,12 @@ impl ScopeHistory {
             self.carried.clear();
         }
         self
+    }
+
+    /// Returns the history after a seek or a restart from the start.
+    #[must_use]
+    pub fn after_reset(self) -> ScopeHistory {
+        ScopeHistory { left_before_reset: self.left.clone(), ..self }
     }
 }
 
@@ -259,7 +275,8 @@ mod tests {
 
     /// Returns the effect without and with the request to keep the position.
     fn effects(old: &Document, new: &Document) -> [Option<PositionEffect>; 2] {
-        [false, true].map(|keep| PositionChange::between(old, new, &[], keep).map(|change| change.effect))
+        [false, true]
+            .map(|keep| PositionChange::between(old, new, &ScopeHistory::default(), keep).map(|change| change.effect))
     }
 
     #[test]
@@ -303,7 +320,7 @@ mod tests {
         let mut history = ScopeHistory::default();
         let mut step = |from: &str, to: &str, keep: bool| {
             let [old, new] = [from, to].map(|name| document(&table("postgres", name), &json!("/seq")));
-            let change = PositionChange::between(&old, &new, &history.left, keep).unwrap();
+            let change = PositionChange::between(&old, &new, &history, keep).unwrap();
             history = history.clone().after(&old, &new, &change);
             (change.effect, history.carried.join(", "))
         };
