@@ -504,4 +504,12 @@ mod tests {
         let left_during_seek = moved_to(&change(&first, &seek).unwrap().unwrap(), "b", false);
         assert_eq!(effect(&left_during_seek, "a", false), Some(PositionEffect::MayStartAgain));
     }
+
+    #[test]
+    fn a_position_that_is_carried_back_to_an_earlier_table_is_in_doubt() {
+        let mistyped = moved_to(&Flow::new(in_table("a")), "typo", false);
+        assert_eq!(effect(&mistyped, "a", true), Some(PositionEffect::MayStartAgain));
+        assert_eq!(effect(&mistyped, "b", true), Some(PositionEffect::Kept));
+        assert_eq!(moved_to(&mistyped, "a", true).carried(), ["typo /seq"]);
+    }
 }

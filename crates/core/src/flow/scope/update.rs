@@ -117,6 +117,14 @@ impl PositionChange {
         let effect = match likeness {
             Likeness::Same => return None,
             _ if is_carried && is_database_unsure => PositionEffect::MayStartAgain,
+            _ if is_carried && is_return => {
+                causes.push(
+                    "the current position replaces the one at which the flow left there; to resume from that one, omit \
+                     --keep-positions"
+                        .into(),
+                );
+                PositionEffect::MayStartAgain
+            }
             _ if is_carried => PositionEffect::Kept,
             Likeness::Respelled => PositionEffect::Kept,
             Likeness::Unsure => PositionEffect::MayStartAgain,
