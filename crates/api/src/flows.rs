@@ -220,7 +220,7 @@ pub(crate) fn not_found(id: &FlowId) -> Problem {
 /// Predicts the outcome of applying this document, for a dry run.
 pub(crate) fn forecast(snapshot: &ClusterSnapshot, spec: &Spec, keep: bool) -> OutcomeView {
     let (effect, at) = match snapshot.records().flows.get(&spec.id) {
-        Some(flow) if flow.value.document == *spec.document() => (ApplyEffect::Unchanged, flow.modified),
+        Some(flow) if !flow.value.is_changed_by(spec.document(), keep) => (ApplyEffect::Unchanged, flow.modified),
         Some(flow) => (ApplyEffect::Updated, flow.modified),
         None => (ApplyEffect::Created, snapshot.revision()),
     };

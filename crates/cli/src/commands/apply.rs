@@ -115,6 +115,12 @@ impl Apply {
         } else if self.dry_run && client.format == Format::Table {
             positions::print(&done.positions())?;
         }
+        if self.keep_positions && all_applied && done.positions().is_empty() && client.format == Format::Table {
+            note(
+                "--keep-positions has found no position to carry over; if a flow has already run in its new table, set \
+                 its position with `tenure flow seek`",
+            );
+        }
         print_result(client.format, &done)?;
         if self.prune && !all_applied {
             error("no flows were pruned, because some documents could not be applied");

@@ -63,7 +63,7 @@ impl<'a> FlowAsRead<'a> {
     }
 }
 
-/// Returns the effect of applying a document and the flow record to write, or `None` if the document is unchanged.
+/// Returns the effect of applying a document and the flow record to write, or `None` if nothing changes.
 /// With `keep`, the flow carries its position over to the new document if it can.
 pub fn applied(
     seen: Option<FlowAsRead<'_>>,
@@ -82,7 +82,7 @@ pub fn applied(
             document.id
         )));
     }
-    if existing.document == *document {
+    if !existing.is_changed_by(document, keep) {
         return Ok(None);
     }
     let former_documents = if is_stopped { Vec::new() } else { former_documents(seen, document)? };
@@ -176,6 +176,7 @@ pub fn changed(
                 desired: Desired::Run,
                 force: false,
                 completed: false,
+                scopes: existing.scopes_with(ScopeHistory::after_resume),
                 former_documents,
                 requested_node: None,
                 ..existing.clone()
@@ -511,5 +512,24 @@ mod tests {
         assert_eq!(effect(&mistyped, "a", true), Some(PositionEffect::MayStartAgain));
         assert_eq!(effect(&mistyped, "b", true), Some(PositionEffect::Kept));
         assert_eq!(moved_to(&mistyped, "a", true).carried(), ["typo /seq"]);
+    }
+
+    #[test]
+    fn a_stopped_flow_can_carry_its_position_over_until_it_is_resumed() {
+        let renamed = moved_to(&Flow { desired: Desired::Suspended, ..Flow::new(in_table("a")) }, "b", false);
+        assert_eq!(effect(&renamed, "b", true), Some(PositionEffect::Kept));
+        let kept = moved_to(&renamed, "b", true);
+        assert_eq!(kept.carried(), ["b /seq", "a /seq"]);
+        assert_eq!(moved_to(&renamed, "c", true).carried(), ["b /seq", "a /seq"]);
+
+        let mistyped = moved_to(&renamed, "typo", false);
+        assert_eq!(effect(&mistyped, "b", false), Some(PositionEffect::StartsAgain), "the flow has never run in b");
+        assert_eq!(moved_to(&mistyped, "b", true).carried(), ["typo /seq", "b /seq", "a /seq"]);
+
+        let resumed = change(&renamed, &FlowChange::Resume).unwrap().unwrap();
+        let sought = change(&renamed, &FlowChange::Seek { position: "7".to_owned() }).unwrap().unwrap();
+        for flow in [kept, resumed, sought, moved_to(&renamed, "a", false)] {
+            assert_eq!(applied(Some(running(&flow)), &flow.document, true), Ok(None));
+        }
     }
 }

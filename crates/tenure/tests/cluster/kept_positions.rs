@@ -67,6 +67,17 @@ async fn apply_names_a_flow_that_starts_again_asks_on_a_terminal_and_can_keep_it
     says(bed, &format!("flow resume {id}"), 0, "");
     assert_continues(bed, 0, "sales").await;
 
+    // The option also works on a second attempt, until the flow is resumed.
+    says(bed, &format!("flow suspend {id}"), 0, "suspended");
+    bed.database().await.batch_execute("ALTER TABLE sales RENAME TO orders").await.expect("the table is renamed");
+    write_flow(bed, "orders");
+    says(bed, "apply -f flow.json", 0, "warning: 1 flow will start again without a position");
+    says(bed, "apply -f flow.json --keep-positions --dry-run", 0, "1 flow would continue from the current position");
+    says(bed, "apply -f flow.json --keep-positions", 0, "1 flow will continue from the current position");
+    says(bed, &format!("flow resume {id}"), 0, "");
+    assert_continues(bed, 0, "orders").await;
+    says(bed, "apply -f flow.json --keep-positions", 0, "no position to carry over");
+
     write_flow(bed, "fresh");
     says(bed, "apply -f flow.json", 0, "warning: 1 flow will start again without a position");
     assert_continues(bed, 0, "fresh").await;
@@ -102,6 +113,12 @@ async fn a_template_that_is_rolled_back_or_follows_a_renamed_table_stores_each_r
     assert_eq!(json_of(bed, "apply -f catalog.json --dry-run")["catalogs"][0]["positions"][1]["flow"], "c.2");
     bed.database().await.batch_execute("ALTER TABLE deals RENAME TO sales").await.expect("the table is renamed");
     apply(bed, "sales", "--keep-positions", "2 flows will continue from the current position").await;
+
+    bed.database().await.batch_execute("ALTER TABLE sales RENAME TO orders").await.expect("the table is renamed");
+    write_catalog(bed, "orders");
+    says(bed, "apply -f catalog.json", 0, "2 flows will start again without a position");
+    shows(bed, json!({ "to_change": 0 })).await;
+    apply(bed, "orders", "--keep-positions", "2 flows will continue from the current position").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -26,6 +26,10 @@ pub struct ScopeHistory {
     /// clears them after that claim.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub carried: Vec<String>,
+    /// The scopes that a stopped flow has left without `--keep-positions`, newest first. The sink still has the flow's
+    /// position in the last of them, so a request can carry it over until the flow is resumed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub uncarried: Vec<String>,
 }
 
 /// What an update does to a flow's position.
@@ -50,6 +54,10 @@ pub struct PositionChange {
     causes: Vec<String>,
     /// Whether the stored scope is spelled differently from the new one.
     has_new_scope: bool,
+    /// Whether a request could carry the position over.
+    can_carry: bool,
+    /// Whether the flow returns to a scope in which it has run.
+    is_return: bool,
     /// Whether the position is carried over on request.
     is_carried: bool,
     /// Whether the flow certainly leaves its database or its scope.
@@ -109,12 +117,17 @@ impl PositionChange {
         }
         let can_carry = database != Likeness::Different && (field == Likeness::Same || has_same_form(old, new));
         let has_new_scope = old_scope != new_scope;
-        let is_carried = keep && can_carry && has_new_scope;
+        let is_carried = keep && can_carry && (has_new_scope || !history.uncarried.is_empty());
         let likeness = database.max(table).max(field);
         let is_database_unsure = database == Likeness::Unsure;
         let (leaves, to) = (likeness == Likeness::Different, place(new));
-        let is_return = leaves && !is_database_unsure && history.left.contains(&to);
+        let has_never_run_there = history.uncarried.iter().rev().skip(1).any(|scope| *scope == new_scope);
+        let is_return = leaves && !is_database_unsure && !has_never_run_there && history.left.contains(&to);
         let effect = match likeness {
+            Likeness::Same if is_carried => {
+                causes.push("the flow has not run since its table or its source of positions changed".into());
+                PositionEffect::Kept
+            }
             Likeness::Same => return None,
             _ if is_carried && is_database_unsure => PositionEffect::MayStartAgain,
             _ if is_carried && is_return => {
@@ -135,7 +148,16 @@ impl PositionChange {
             Likeness::Different if is_return => PositionEffect::ResumesEarlier,
             Likeness::Different => PositionEffect::StartsAgain,
         };
-        Some(PositionChange { effect, causes, has_new_scope, is_carried, leaves, is_database_unsure })
+        Some(PositionChange {
+            effect,
+            causes,
+            has_new_scope,
+            can_carry,
+            is_return,
+            is_carried,
+            leaves,
+            is_database_unsure,
+        })
     }
 
     /// Returns whether a position of the old document may still be valid under the new one.
@@ -163,8 +185,9 @@ impl fmt::Display for PositionChange {
 
 impl ScopeHistory {
     /// Returns the history after `change`, which is the result of replacing the document `old` with `new`.
+    /// `is_stopped` says whether the flow is suspended or terminated.
     #[must_use]
-    pub fn after(mut self, old: &Document, new: &Document, change: &PositionChange) -> ScopeHistory {
+    pub fn after(mut self, old: &Document, new: &Document, change: &PositionChange, is_stopped: bool) -> ScopeHistory {
         if change.is_database_unsure {
             self.left.clear();
         } else if change.leaves {
@@ -174,20 +197,36 @@ impl ScopeHistory {
             self.left.truncate(MAX_FORMER_POSITIONS);
         }
         self.left_before_reset.retain(|it| self.left.contains(it));
+        // The flow may not have claimed its fence since an earlier change, so the sink may have any of these scopes.
+        let mut passed = vec![scope_of(old)];
+        passed.append(&mut self.uncarried);
+        if change.is_carried || change.leaves {
+            passed.append(&mut self.carried);
+        }
+        passed.truncate(MAX_FORMER_POSITIONS);
         if change.is_carried {
-            // The flow may not have claimed its fence since an earlier request.
-            self.carried.insert(0, scope_of(old));
-            self.carried.truncate(MAX_FORMER_POSITIONS);
-        } else if change.leaves {
-            self.carried.clear();
+            self.carried = passed;
+        } else if is_stopped && change.can_carry && !change.is_database_unsure {
+            let to = scope_of(new);
+            self.uncarried = match passed.iter().position(|scope| *scope == to) {
+                Some(index) => passed.split_off(index + 1),
+                None if change.is_return => Vec::new(),
+                None => passed,
+            };
         }
         self
+    }
+
+    /// Returns the history after the flow is resumed.
+    #[must_use]
+    pub fn after_resume(self) -> ScopeHistory {
+        ScopeHistory { uncarried: Vec::new(), ..self }
     }
 
     /// Returns the history after a seek or a restart from the start.
     #[must_use]
     pub fn after_reset(self) -> ScopeHistory {
-        ScopeHistory { left_before_reset: self.left.clone(), ..self }
+        ScopeHistory { left_before_reset: self.left.clone(), uncarried: Vec::new(), ..self }
     }
 }
 
@@ -329,7 +368,7 @@ mod tests {
         let mut step = |from: &str, to: &str, keep: bool| {
             let [old, new] = [from, to].map(|name| document(&table("postgres", name), &json!("/seq")));
             let change = PositionChange::between(&old, &new, &history, keep).unwrap();
-            history = history.clone().after(&old, &new, &change);
+            history = history.clone().after(&old, &new, &change, false);
             (change.effect, history.carried.join(", "))
         };
         assert_eq!(step("a", "b", true), (Kept, "a /seq".to_owned()));

@@ -53,7 +53,11 @@ impl CatalogBackend for ServerBackend {
                     Some(Err(error)) => return Err(error),
                 }
             }
+            let name = document.catalog.clone();
             let (effect, revision) = self.store_catalog(document, keep).await?;
+            if keep {
+                self.carry_positions(&name).await?;
+            }
             Ok(AppliedCatalog { effect, revision, positions })
         })
     }
@@ -74,12 +78,15 @@ impl CatalogBackend for ServerBackend {
             let created = snapshot.records().catalogs.get(&document.catalog).map_or(Revision(0), |it| it.created);
             let state = snapshot.records();
             let was_kept = state.syncs.get(&document.catalog).is_some_and(|sync| sync.value.keeps_positions);
-            let keep = keep || (was_kept && effect == ApplyEffect::Unchanged);
+            let is_kept = keep || (was_kept && effect == ApplyEffect::Unchanged);
             let owner = Owner { catalog: document.catalog, created };
             let survey = Survey::of(listing, &owner, document.adopt, state);
             let mut positions = Vec::new();
-            for (id, new) in &survey.changed {
-                let change = position_change(state, &state.flows[id].value, new, keep)?;
+            let uncarried =
+                uncarried_flows(state, &owner.catalog).filter(|id| keep && !survey.changed.contains_key(*id));
+            let unchanged = uncarried.map(|id| (id, &*state.flows[id].value.document));
+            for (id, new) in survey.changed.iter().map(|(id, new)| (id, &**new)).chain(unchanged) {
+                let change = position_change(state, &state.flows[id].value, new, is_kept)?;
                 positions.extend(change.map(|change| (id.clone(), change)));
             }
             Ok(CatalogPreview { effect, survey, samples, positions })
@@ -148,6 +155,27 @@ impl ServerBackend {
         Ok((effect, unchanged.unwrap_or(at)))
     }
 
+    /// Carries over the positions of the catalog's stopped flows that are already in their new table. The reconciler
+    /// would not write them, because their documents are up to date.
+    async fn carry_positions(&self, name: &CatalogName) -> Result<(), BackendError> {
+        let plan = |snapshot: &ClusterSnapshot| {
+            let (state, mut txn) = (snapshot.records(), Txn::new());
+            for id in uncarried_flows(state, name).take(MAX_FLOWS_PER_COMMIT) {
+                let existing = &state.flows[id];
+                let scopes = existing.value.scopes_after(&existing.value.document, true);
+                let one =
+                    requests::put_flow(id, Some(existing.modified), &Flow { scopes, ..Flow::clone(&existing.value) });
+                if !txn.has_room_for(&one) {
+                    break;
+                }
+                join(&mut txn, &one);
+            }
+            Ok((txn.ops.len(), txn))
+        };
+        while self.write(plan).await?.0 > 0 {}
+        Ok(())
+    }
+
     /// Returns whether applying the catalog can change existing flows in a way that the stored catalog would not.
     async fn may_change_flows(&self, mut new: CatalogDocument) -> bool {
         let Ok(keyring) = self.keys.for_comparing().await else { return false };
@@ -188,6 +216,15 @@ impl ServerBackend {
         }
         Err(BackendError::Raced)
     }
+}
+
+/// Returns the catalog's flows that would carry their positions over if their own documents were applied again.
+fn uncarried_flows<'s>(state: &'s ClusterState, name: &'s CatalogName) -> impl Iterator<Item = &'s FlowId> {
+    state.flows.iter().filter_map(move |(id, stored)| {
+        let flow: &Flow = &stored.value;
+        let is_own = !flow.forget && state.owner_of(flow).is_some_and(|owner| owner.catalog == *name);
+        (is_own && flow.can_still_carry() && flow.position_change(&flow.document, true).is_some()).then_some(id)
+    })
 }
 
 fn changed(snapshot: &ClusterSnapshot, name: &CatalogName, change: CatalogChange) -> Result<Txn, BackendError> {
