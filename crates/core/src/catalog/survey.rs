@@ -87,6 +87,15 @@ impl Survey {
         (are_too_many && !are_flows_intact).then(|| format!("{bad} of {rows} rows are bad, more than a fifth"))
     }
 
+    /// Returns true if a flow may not match the catalog's template yet, because its change is pending, or because its row
+    /// is bad or missing.
+    pub(super) fn has_outdated_flows(&self, owner: &Owner, adopt: bool, state: &ClusterState) -> bool {
+        let mut of_bad_rows = self.bad.iter().filter_map(|row| state.flows.get(row.flow.as_ref()?));
+        !self.changed.is_empty()
+            || self.intact < self.owned
+            || of_bad_rows.any(|flow| ownership_conflict(&flow.value, owner, adopt, state).is_none())
+    }
+
     /// Accepts the catalog rows whose flows another catalog has now handed over to the catalog `owner`. Removes those
     /// rows from `claimed` and from `bad`.
     pub(super) fn accept_handed_over(&mut self, owner: &Owner, state: &ClusterState) {

@@ -51,7 +51,7 @@ pub struct CatalogSync {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub parked: Vec<Wave>,
     /// Whether the flows that the catalog changes carry their positions over. `apply --keep-positions` sets it, and it is
-    /// cleared once no change remains.
+    /// cleared once every flow matches a valid row.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_positions: bool,
 }

@@ -46,8 +46,8 @@ pub fn applied(state: &ClusterState, document: &CatalogDocument) -> Result<(Appl
     }
 }
 
-/// Like [`applied`], and also records whether the catalog's changes carry the flows' positions over. Applying an unchanged
-/// document without `keep` leaves an earlier request in effect.
+/// Like [`applied`], and also records whether the catalog's changes carry the flows' positions over. Without `keep`, an
+/// earlier request stays in effect unless the document [changes the flows](changes_flows).
 pub fn applied_keeping(
     state: &ClusterState,
     document: &CatalogDocument,
@@ -58,7 +58,7 @@ pub fn applied_keeping(
     let was_kept = sync.as_ref().is_some_and(|sync| sync.keeps_positions);
     if keep {
         check_nodes_keep_positions(state)?;
-    } else if !was_kept || effect == ApplyEffect::Unchanged {
+    } else if !was_kept || !changes_flows(state, document) {
         return Ok((effect, txn));
     }
     // Writing the catalog's record makes the reconciler read the list again before it can clear the request.
@@ -71,6 +71,15 @@ pub fn applied_keeping(
         );
     }
     Ok((effect, txn))
+}
+
+/// Returns whether the catalog `new`, whose secrets are sealed, can change existing flows in a way that the stored catalog
+/// would not.
+pub fn changes_flows(state: &ClusterState, new: &CatalogDocument) -> bool {
+    match state.catalogs.get(&new.catalog).map(|stored| &stored.value.document) {
+        Some(old) => *old != CatalogDocument { every: old.every, removals: old.removals, ..new.clone() },
+        None => new.adopt,
+    }
 }
 
 /// Writes a catalog's record, provided that the stored record is still the one in `state`.

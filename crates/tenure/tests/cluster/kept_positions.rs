@@ -138,3 +138,32 @@ async fn a_flow_resumes_in_an_earlier_table_whose_rows_are_all_in_a_child_table(
     says(bed, &format!("flow resume {id}"), 0, "");
     assert_continues(bed, 0, "deals").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flow_whose_row_is_bad_during_a_rename_keeps_its_position_after_another_edit_of_the_catalog() {
+    let bed = &mut Bed::new(1, 0, &FeedPlan::new(2)).await;
+    let good = json!(rows(bed, 2));
+    let path = write(bed, "rows.json", &good);
+    let mut catalog = customers(bed, json!({ "file": { "path": path } }));
+    catalog["flow"]["sink"]["postgres"]["table"] = json!("deals");
+    write(bed, "catalog.json", &catalog);
+    says(bed, "apply -f catalog.json", 0, "customers created");
+    assert_continues(bed, 1, "deals").await;
+    says(bed, "flow suspend c.1 c.2", 0, "");
+
+    write(bed, "rows.json", json!([good[0], good[1], good[1]]));
+    bed.database().await.batch_execute("ALTER TABLE deals RENAME TO sales").await.expect("the table is renamed");
+    catalog["flow"]["sink"]["postgres"]["table"] = json!("sales");
+    write(bed, "catalog.json", &catalog);
+    says(bed, "apply -f catalog.json --keep-positions", 0, "1 flow will continue from the current position");
+    shows(bed, json!({ "to_change": 0 })).await;
+    catalog["every"] = json!("3s");
+    write(bed, "catalog.json", catalog);
+    says(bed, "apply -f catalog.json", 0, "customers updated");
+
+    write(bed, "rows.json", good);
+    says(bed, "catalog read customers", 0, "2 rows");
+    shows(bed, json!({ "to_change": 0 })).await;
+    says(bed, "flow resume c.2", 0, "");
+    assert_continues(bed, 1, "sales").await;
+}

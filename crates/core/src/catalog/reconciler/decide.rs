@@ -39,7 +39,8 @@ impl Reader {
         }
         if put.is_empty() {
             put = self.changes(case, &mut sync);
-            sync.keeps_positions &= !self.survey.changed.is_empty();
+            let adopt = case.catalog.value.document.adopt;
+            sync.keeps_positions = sync.keeps_positions && self.survey.has_outdated_flows(&self.owner, adopt, state);
         }
         let mut remove = Vec::new();
         if put.is_empty() && !are_claims_unknown(case) {

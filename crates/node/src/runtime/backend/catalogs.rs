@@ -78,7 +78,7 @@ impl CatalogBackend for ServerBackend {
             let created = snapshot.records().catalogs.get(&document.catalog).map_or(Revision(0), |it| it.created);
             let state = snapshot.records();
             let was_kept = state.syncs.get(&document.catalog).is_some_and(|sync| sync.value.keeps_positions);
-            let is_kept = keep || (was_kept && effect == ApplyEffect::Unchanged);
+            let is_kept = keep || (was_kept && !catalogs::changes_flows(state, &document));
             let owner = Owner { catalog: document.catalog, created };
             let survey = Survey::of(listing, &owner, document.adopt, state);
             let mut positions = Vec::new();
@@ -180,11 +180,7 @@ impl ServerBackend {
     async fn may_change_flows(&self, mut new: CatalogDocument) -> bool {
         let Ok(keyring) = self.keys.for_comparing().await else { return false };
         keyring.seal(&mut new);
-        let snapshot = self.read_model.snapshot();
-        match snapshot.records().catalogs.get(&new.catalog).map(|stored| &stored.value.document) {
-            Some(old) => *old != CatalogDocument { every: old.every, removals: old.removals, ..new },
-            None => new.adopt,
-        }
+        catalogs::changes_flows(self.read_model.snapshot().records(), &new)
     }
 
     /// Rejects a catalog if any live node runs a release that is too old to read the catalog. Call this before the
