@@ -90,16 +90,26 @@ pub(crate) async fn put(
         return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "id_mismatch", detail));
     }
     let (catalogs, keep) = (app.backend.catalogs()?, query.keep_positions);
-    let (effect, revision, positions, preview) = if query.dry_run {
+    let (effect, revision, positions, positions_error, preview) = if query.dry_run {
         let mut preview = catalogs.check_catalog(document, keep).await?;
-        (preview.effect, None, std::mem::take(&mut preview.positions), Some(preview.into()))
+        (preview.effect, None, std::mem::take(&mut preview.positions), None, Some(preview.into()))
     } else {
         let applied = catalogs.apply_catalog_checked(document, keep).await?;
-        (applied.effect, Some(applied.revision.0), applied.positions, None)
+        (applied.effect, Some(applied.revision.0), applied.positions, applied.positions_error, None)
     };
     let positions = positions.iter().map(|(flow, change)| PositionChangeView::of(flow, change)).collect();
     let status = if effect == ApplyEffect::Created && !query.dry_run { StatusCode::CREATED } else { StatusCode::OK };
-    Ok((status, Json(CatalogOutcomeView { name, outcome: effect.as_str().to_owned(), revision, preview, positions })))
+    Ok((
+        status,
+        Json(CatalogOutcomeView {
+            name,
+            outcome: effect.as_str().to_owned(),
+            revision,
+            preview,
+            positions,
+            positions_error,
+        }),
+    ))
 }
 
 /// Removes a catalog. Its flows keep running, unmanaged, unless `with_flows` is set.
@@ -166,6 +176,7 @@ async fn change(app: &Shared, name: String, change: CatalogChange, outcome: &str
         revision: Some(revision.0),
         preview: None,
         positions: Vec::new(),
+        positions_error: None,
     }))
 }
 

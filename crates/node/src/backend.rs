@@ -253,8 +253,10 @@ pub struct AppliedCatalog {
     pub effect: ApplyEffect,
     /// The revision of that record.
     pub revision: Revision,
-    /// The flows whose positions the changes concern. Empty if the rows could not be read in time.
+    /// The flows whose positions the changes concern.
     pub positions: Vec<(FlowId, PositionChange)>,
+    /// The reason why those flows could not be determined.
+    pub positions_error: Option<String>,
 }
 
 /// An operator's request to change a flow's desired state or placement.

@@ -131,10 +131,13 @@ pub struct CatalogOutcomeView {
     /// The changes that the catalog would make to flows. Present only in a dry run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preview: Option<PreviewView>,
-    /// The flows whose positions the catalog's changes concern. Outside a dry run, the list is absent if the server cannot
-    /// read the rows within 15 seconds.
+    /// The flows whose positions the catalog's changes concern.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub positions: Vec<PositionChangeView>,
+    /// The reason why the positions could not be checked, for example because the server could not read the rows within
+    /// 15 seconds. The catalog was applied nevertheless, and its flows may start again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub positions_error: Option<String>,
 }
 
 /// A preview of the changes that a catalog would make to flows.

@@ -10,7 +10,7 @@ use futures_util::{StreamExt, stream};
 use indicatif::{ProgressBar, ProgressStyle};
 use reqwest::{Method, header::CONTENT_TYPE};
 use serde::Serialize;
-use tenure_api::views::{ApplyView, OutcomeView, PositionChangeView, ReachedView};
+use tenure_api::views::{ApplyView, CatalogLine, OutcomeView, PositionChangeView, ReachedView};
 use tenure_node::documents::{LoadedDocuments, LoadedFlow};
 
 use super::{
@@ -112,10 +112,14 @@ impl Apply {
         // Report the changes that were made, even if a later step failed.
         if !self.dry_run && !has_asked {
             positions::warn(&done.positions());
+            for (name, why) in done.catalogs.iter().filter_map(catalog::Applied::positions_error) {
+                positions::warn_unchecked(name, why);
+            }
         } else if self.dry_run && client.format == Format::Table {
             positions::print(&done.positions())?;
         }
-        if self.keep_positions && all_applied && done.positions().is_empty() && client.format == Format::Table {
+        let is_checked = all_applied && done.catalogs.iter().all(|applied| applied.positions_error().is_none());
+        if self.keep_positions && is_checked && done.positions().is_empty() && client.format == Format::Table {
             note(
                 "--keep-positions has found no position to carry over; if a flow has already run in its new table, set \
                  its position with `tenure flow seek`",
@@ -133,7 +137,8 @@ impl Apply {
         if all_applied { Ok(()) } else { Err(Failure::Reported(1)) }
     }
 
-    /// On a terminal, makes a dry run, and asks for confirmation if a flow may start again. Returns whether it has asked.
+    /// On a terminal, makes a dry run, and asks for confirmation if a flow may start again, or if the dry run cannot
+    /// tell. Returns whether it has asked.
     async fn ask_about_positions(&self, client: &Client, all: &LoadedDocuments) -> Result<bool, Failure> {
         if self.dry_run || !self.confirm.will_ask() {
             return Ok(false);
@@ -143,12 +148,25 @@ impl Apply {
             let view: ApplyView = client.read(self.request(client, chunk, true)).await?;
             forecast.view.outcomes.extend(view.outcomes);
         }
+        let mut is_unchecked = false;
         for found in &all.catalogs {
-            // A catalog can be applied although its rows cannot be read. Applying it reports any other error.
-            forecast.catalogs.extend(catalog::apply(client, &found.document, true, self.keep_positions).await.ok());
+            let name = found.document.catalog.as_str();
+            match catalog::apply(client, &found.document, true, self.keep_positions).await {
+                Ok(checked) => forecast.catalogs.push(checked),
+                // A catalog can be applied although its rows cannot be read. A new one has no positions to lose.
+                Err(Failure::Failed(why) | Failure::Unavailable(why)) => {
+                    let stored: Result<CatalogLine, Failure> = client.get(&["v1", "catalogs", name], &[]).await;
+                    if found.document.adopt || !matches!(stored, Err(Failure::NotFound(_))) {
+                        positions::warn_unchecked(name, &why);
+                        is_unchecked = true;
+                    }
+                }
+                // Applying the catalog reports this error.
+                Err(_) => (),
+            }
         }
         let changes = forecast.positions();
-        if !changes.iter().copied().any(positions::may_start_again) {
+        if !is_unchecked && !changes.iter().copied().any(positions::may_start_again) {
             return Ok(false);
         }
         positions::warn(&changes);

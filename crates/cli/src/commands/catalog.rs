@@ -212,6 +212,11 @@ impl Applied {
         &self.outcome.positions
     }
 
+    /// Returns the catalog's name and the cause, if the server could not check the positions of its flows.
+    pub(super) fn positions_error(&self) -> Option<(&str, &str)> {
+        Some((self.outcome.name.as_str(), self.outcome.positions_error.as_deref()?))
+    }
+
     /// Whether the catalog was read successfully.
     pub(super) fn is_ok(&self) -> bool {
         self.error().is_none()

@@ -167,3 +167,20 @@ async fn a_flow_whose_row_is_bad_during_a_rename_keeps_its_position_after_anothe
     says(bed, "flow resume c.2", 0, "");
     assert_continues(bed, 1, "sales").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn apply_warns_and_asks_on_a_terminal_if_it_cannot_read_the_rows_of_a_changed_catalog() {
+    let bed = &mut Bed::new(1, 0, &FeedPlan::new(1)).await;
+    let rows_path = write(bed, "rows.json", json!(rows(bed, 1)));
+    let mut catalog = customers(bed, json!({ "file": { "path": rows_path } }));
+    write(bed, "catalog.json", &catalog);
+    says(bed, "apply -f catalog.json", 0, "customers created");
+
+    std::fs::remove_file(&rows_path).expect("the rows are removed");
+    catalog["flow"]["sink"]["postgres"]["table"] = json!("sales");
+    let path = write(bed, "catalog.json", catalog);
+    let warning = "cannot check whether the flows of customers keep their positions";
+    let (code, text) = on_terminal(bed, &format!("apply -f {path}"), "n\n");
+    assert!(code == 1 && text.contains(warning) && text.contains("Apply the documents?"), "{text}");
+    says(bed, "apply -f catalog.json", 1, warning);
+}

@@ -28,6 +28,12 @@ pub(super) fn warn(changes: &[&PositionChangeView]) {
     }
 }
 
+/// Prints to standard error that the positions of a catalog's flows could not be checked.
+pub(super) fn warn_unchecked(catalog: &str, why: &str) {
+    let (catalog, why) = (printable(catalog), printable(why));
+    warning(&format!("cannot check whether the flows of {catalog} keep their positions: {why}"));
+}
+
 /// Returns one line for each effect and cause, which names all flows that have them, and whether that line is a warning.
 fn lines(changes: &[&PositionChangeView], will: &str) -> Vec<(bool, String)> {
     let mut groups: BTreeMap<(&str, &str), Vec<&PositionChangeView>> = BTreeMap::new();

@@ -44,13 +44,21 @@ impl CatalogBackend for ServerBackend {
         keep: bool,
     ) -> BoxFuture<'_, Result<AppliedCatalog, BackendError>> {
         Box::pin(async move {
-            let mut positions = Vec::new();
-            if keep || self.may_change_flows(document.clone()).await {
-                match self.world.timeout(POSITION_CHECK_TIMEOUT, self.check_catalog(document.clone(), keep)).await {
-                    Some(Ok(preview)) => positions = preview.positions,
-                    // A catalog can be applied while its source is down, or out of this server's reach.
-                    Some(Err(BackendError::Unreadable(_))) | None => (),
-                    Some(Err(error)) => return Err(error),
+            let (mut positions, mut positions_error) = (Vec::new(), None);
+            match self.may_change_flows(document.clone()).await {
+                Ok(false) if !keep => (),
+                Err(error) if !keep => positions_error = Some(error.to_string()),
+                Ok(_) | Err(_) => {
+                    match self.world.timeout(POSITION_CHECK_TIMEOUT, self.check_catalog(document.clone(), keep)).await {
+                        Some(Ok(preview)) => positions = preview.positions,
+                        // A catalog can be applied while its source is down, or out of this server's reach.
+                        Some(Err(BackendError::Unreadable(why))) => positions_error = Some(why),
+                        Some(Err(error)) => return Err(error),
+                        None => {
+                            positions_error =
+                                Some(format!("reading the rows took more than {POSITION_CHECK_TIMEOUT:?}"))
+                        }
+                    }
                 }
             }
             let name = document.catalog.clone();
@@ -58,7 +66,7 @@ impl CatalogBackend for ServerBackend {
             if keep {
                 self.carry_positions(&name).await?;
             }
-            Ok(AppliedCatalog { effect, revision, positions })
+            Ok(AppliedCatalog { effect, revision, positions, positions_error })
         })
     }
 
@@ -177,10 +185,9 @@ impl ServerBackend {
     }
 
     /// Returns whether applying the catalog can change existing flows in a way that the stored catalog would not.
-    async fn may_change_flows(&self, mut new: CatalogDocument) -> bool {
-        let Ok(keyring) = self.keys.for_comparing().await else { return false };
-        keyring.seal(&mut new);
-        catalogs::changes_flows(self.read_model.snapshot().records(), &new)
+    async fn may_change_flows(&self, mut new: CatalogDocument) -> Result<bool, BackendError> {
+        self.keys.for_comparing().await?.seal(&mut new);
+        Ok(catalogs::changes_flows(self.read_model.snapshot().records(), &new))
     }
 
     /// Rejects a catalog if any live node runs a release that is too old to read the catalog. Call this before the
