@@ -17,6 +17,7 @@ use crate::{
     backlog::Drain,
     gauge::PipelinePhase,
     sink::{ClaimError, Claimed},
+    source::SourceSecrets,
 };
 
 async fn claim(parts: &Parts) -> Result<Claimed, Exit> {
@@ -102,7 +103,12 @@ pub(super) async fn buffered(mut parts: Parts, feed: LiveFeed) -> Result<Pipelin
         (_, Some(reason)) if replay.is_none() => return Err(Exit::Failed(reason)),
         opened => opened,
     };
+    // A backlog is stored without waiting for the source, which otherwise provides the secrets.
+    let needs_secrets = failure.is_none() && !reader.has_secrets() && !parts.spec.source_secrets().is_empty();
+    let secrets = if needs_secrets { read_secrets(&parts).await? } else { None };
     let mut writer = Writer::new(&parts, claimed, started);
+    writer.intake.has_unknown_secrets = needs_secrets && secrets.is_none();
+    writer.intake.secrets = secrets;
     writer.start_replay(replay, &parts);
     if failure.is_none() {
         parts.enter(PipelinePhase::Running);
@@ -110,6 +116,16 @@ pub(super) async fn buffered(mut parts: Parts, feed: LiveFeed) -> Result<Pipelin
     }
     writer.ending = failure.map(Exit::Failed).or(finished).map(Box::new);
     Ok(Pipeline::new(parts, reader, writer))
+}
+
+/// Returns the secrets of the flow's source, or `None` if they are missing or the flow may not use them.
+async fn read_secrets(parts: &Parts) -> Result<Option<SourceSecrets>, Exit> {
+    let (check, spec) = (parts.opener.check(&parts.spec), parts.spec.clone());
+    let read = async move {
+        check.await.ok()?;
+        SourceSecrets::of(&spec).await.ok()
+    };
+    parts.unless_stopped(Box::pin(read)).await
 }
 
 /// Waits for the retry delay that the upstream requested during the flow's previous run.

@@ -495,3 +495,17 @@ async fn a_spool_of_format_version_1_is_stored() {
     advance(1000).await;
     assert_eq!((stored(&stage), stage.node.backlogs().status().damaged_bytes), (vec![2, 3], 0));
 }
+
+#[tokio::test(start_paused = true)]
+async fn secrets_are_redacted_from_a_backlog_although_no_source_has_provided_them() {
+    let mut document = serde_json::to_value(plain("f").document()).unwrap();
+    document["params"] = json!({"key": {"value": "open-sesame"}});
+    document["source"]["tcp"]["hello"] = json!("AUTH {key}\n");
+    let mut stage = in_outage(spec(&document.to_string()), false).await;
+    stage.send("denied: open-sesame\n").await;
+    advance(60_000).await;
+    stage.kill().await;
+    stage.run().await;
+    advance(2000).await;
+    assert_eq!(stage.sink.rejected(), ["denied: {key}"]);
+}

@@ -131,6 +131,11 @@ impl BufferedReader {
         self.live.reader.as_ref().is_some_and(|reader| reader.is_continuous && reader.is_working())
     }
 
+    /// True if a source has opened and has provided the flow's secrets.
+    pub(in crate::pipeline) fn has_secrets(&self) -> bool {
+        self.live.reader.as_ref().is_some_and(|reader| reader.secrets.is_some())
+    }
+
     fn is_feeding(&self) -> bool {
         matches!(self.feeding, Feeding::Yes | Feeding::Until(_))
     }

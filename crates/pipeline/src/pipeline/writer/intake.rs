@@ -1,11 +1,14 @@
 //! Decodes the reader's entries into the next batch for the sink. The batch size limit adapts to the sink's speed. The
 //! code calls this limit the window.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use tenure_codec::{
     decoder::{Arrival, Decoded, FrameDecoder, MessageMetadata, loss_record, sample},
-    record::{Batch, Extent, Position},
+    record::{Batch, Extent, Position, tap::Redactor},
 };
 use tenure_core::{
     flow::{broker::BrokerLoss, files::MAX_FILE_BATCH_BYTES, symptom::MAX_GREETING_RECORDS},
@@ -67,6 +70,8 @@ pub(in crate::pipeline) struct Intake {
     /// When the source was opened, or when reading last resumed after waiting for the sink.
     pub(super) idle_since: Moment,
     pub(in crate::pipeline) secrets: Option<SourceSecrets>,
+    /// Whether the flow's secrets could not be read. Rows then have no originals for as long as `secrets` is `None`.
+    pub(in crate::pipeline) has_unknown_secrets: bool,
     /// Whether the sink has stored a position, or will store one with the next batch.
     has_position: bool,
     /// True if the flow's status (`parts.gauge`) currently reports a problem with the upstream's messages.
@@ -100,6 +105,7 @@ impl Intake {
             idle_since: world.now(),
             queued_bytes: 0,
             secrets: None,
+            has_unknown_secrets: false,
             has_symptom: false,
             has_discarded: false,
             passed: None,
@@ -206,7 +212,10 @@ impl Intake {
         self.expected = if is_large { self.pending.rows.extent() } else { Extent::default() };
         (self.other_bytes, self.is_file_full) = (0, false);
         self.decoder.submit();
-        self.pending.rows.guard_originals(|| self.secrets.as_ref().map(SourceSecrets::record_redactor));
+        self.pending.rows.guard_originals(|| match &self.secrets {
+            Some(secrets) => Some(secrets.record_redactor()),
+            None => self.has_unknown_secrets.then(redact_everything),
+        });
         std::mem::take(&mut self.pending)
     }
 
@@ -347,4 +356,8 @@ impl Intake {
             self.passed = Some(Box::new((parts.world.now(), position.clone())));
         }
     }
+}
+
+fn redact_everything() -> Redactor {
+    Arc::new(|_: String| String::new())
 }
