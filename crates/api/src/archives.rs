@@ -65,8 +65,6 @@ pub(crate) struct ArchiveLocation {
 pub(crate) struct ArchiveHolder {
     pub(crate) node: NodeName,
     pub(crate) token: Token,
-    /// The node's release, if the node is running.
-    pub(crate) release: Option<Release>,
     /// The address of the node's API, or the reason why the node cannot be asked.
     pub(crate) api: Result<String, String>,
 }
@@ -149,8 +147,7 @@ impl ArchiveLocation {
                 }
                 Some(it) => Ok(it.value.api.clone()),
             };
-            let release = snapshot.records().nodes.get(node).map(|it| Release::of(&it.value.version));
-            ArchiveHolder { node: node.clone(), token: assignment.token, release, api }
+            ArchiveHolder { node: node.clone(), token: assignment.token, api }
         });
         ArchiveLocation { document: flow.record.value.document.clone(), holder }
     }
