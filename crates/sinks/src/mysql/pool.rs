@@ -49,6 +49,8 @@ pub(super) struct Pool {
     pub(super) address: Address,
     pub(super) world: Arc<dyn World>,
     pub(super) rejected_counts: CleanupCounters,
+    /// Whether it was logged that `tenure_rejected` has no column for originals.
+    pub(super) warned_about_originals: AtomicBool,
     account: Account,
     /// The index of the host that accepted the last connection.
     host: AtomicUsize,
@@ -69,6 +71,7 @@ impl Pool {
             address,
             world,
             rejected_counts: CleanupCounters::default(),
+            warned_about_originals: AtomicBool::new(false),
             account,
             host: AtomicUsize::new(0),
             may_lose_commits: AtomicBool::new(false),

@@ -1,8 +1,11 @@
 //! Stores rejected records and deletes replayed ones, in the transaction of their batch.
 
+use std::sync::atomic::Ordering;
+
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use tenure_codec::record::{MAX_REJECTED_PER_FLOW, MAX_VALID_REJECTED_BYTES, Rejected};
 use tenure_pipeline::committer::{Member, RejectedRow};
+use tracing::warn;
 
 use super::{
     error::SqlError,
@@ -23,9 +26,9 @@ pub(super) const COLUMNS: &str = "id bigint NOT NULL AUTO_INCREMENT PRIMARY KEY,
 
 /// Query for the columns that release 0.4.0 added.
 const FIND_DETAILS: &str = "SHOW COLUMNS FROM tenure_rejected WHERE Field IN ('stage', 'original', 'context')";
-/// Statement that adds those columns, unless the server would have to copy the table.
-const ADD_DETAILS: &str = "ALTER TABLE tenure_rejected ADD COLUMN stage varchar(16), ADD COLUMN original longblob,
-    ADD COLUMN context longtext, ALGORITHM=INSTANT";
+/// Statement that adds those columns.
+const ADD_DETAILS: &str = "ALTER TABLE tenure_rejected ADD COLUMN stage varchar(16), ADD COLUMN original longblob, \
+    ADD COLUMN context longtext";
 const DETAIL_COLUMNS: usize = 3;
 
 /// Maximum size of a stored error.
@@ -36,11 +39,11 @@ pub(super) async fn has_details(pool: &Pool) -> Result<bool, SqlError> {
     Ok(pool.query(FIND_DETAILS.to_owned()).await?.len() == DETAIL_COLUMNS)
 }
 
-/// Adds those columns to a table of an earlier release. If the user may not do that, or if the table is locked, records
-/// are stored without them.
+/// Adds those columns to a table of an earlier release. If the user may not do that, if the table is locked, or if the
+/// server would have to copy it, records are stored without them.
 pub(super) async fn add_details(pool: &Pool) {
     if matches!(has_details(pool).await, Ok(false)) {
-        drop(pool.query(ADD_DETAILS.to_owned()).await);
+        drop(pool.query(format!("{ADD_DETAILS}, ALGORITHM=INSTANT")).await);
     }
 }
 
@@ -55,6 +58,13 @@ pub(super) async fn store(
         || members.iter().any(|it| !it.rejected_rows.is_empty() || !it.submission.load.batch.rejected.is_empty());
     let has_details = has_records
         && session.run(&[FIND_DETAILS.to_owned()]).await?.iter().any(|reply| reply.rows.len() == DETAIL_COLUMNS);
+    if has_records && !has_details && !pool.warned_about_originals.swap(true, Ordering::Relaxed) {
+        warn!(
+            sink = %pool.address,
+            "cannot add three columns to tenure_rejected, so rejected records are stored without their originals; as \
+             a user with the ALTER privilege, run: {ADD_DETAILS}"
+        );
+    }
     let statements = statements(pool, members, invalid, session.max_packet, has_details);
     session.run(&statements).await.map(drop)
 }

@@ -1,9 +1,12 @@
 //! Stores rejected records, in the same transaction as the batch that they came with, and deletes the records that
 //! a batch replays.
 
+use std::sync::atomic::Ordering;
+
 use tenure_codec::record::{MAX_REJECTED_PER_FLOW, MAX_VALID_REJECTED_BYTES, Rejected};
 use tenure_pipeline::committer::Member;
 use tokio_postgres::types::Type;
+use tracing::warn;
 
 use super::{
     encoded::Encoded,
@@ -83,8 +86,16 @@ pub(super) async fn store(
         (&originals, Type::BYTEA_ARRAY),
         (&contexts, text.clone()),
     ];
-    let (insert, values) =
-        if ensure_details(session).await? { (INSERT_WITH_DETAILS, values) } else { (INSERT_REJECTED, &values[..8]) };
+    let has_details = ensure_details(session).await?;
+    if !has_details && !shared.warned_about_originals.swap(true, Ordering::Relaxed) {
+        warn!(
+            sink = %shared.address,
+            "cannot add three columns to tenure_rejected, so rejected records are stored without their originals; as \
+             the table's owner, run: ALTER TABLE tenure_rejected ADD COLUMN IF NOT EXISTS stage text, \
+             ADD COLUMN IF NOT EXISTS original bytea, ADD COLUMN IF NOT EXISTS context text"
+        );
+    }
+    let (insert, values) = if has_details { (INSERT_WITH_DETAILS, values) } else { (INSERT_REJECTED, &values[..8]) };
     session.client.execute_typed(insert, values).await?;
     // Delete a flow's old rejected records only occasionally. Deleting requires counting them, which costs more than
     // storing new ones.

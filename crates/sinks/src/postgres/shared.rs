@@ -95,6 +95,8 @@ pub(super) struct Shared {
     /// Lets one query at a time use the auxiliary connection.
     auxiliary: tokio::sync::Mutex<()>,
     warned_about_privileges: AtomicBool,
+    /// Whether it was logged that `tenure_rejected` has no column for originals.
+    pub(super) warned_about_originals: AtomicBool,
     /// The reason why each connection's current operation is slow, or `None` if it is not slow. There is one slot for
     /// each writer, and one for the task that claims fences.
     slow_reasons: Mutex<[Option<Reason>; WRITERS + 1]>,
@@ -120,6 +122,7 @@ impl Shared {
             own: Arc::default(),
             auxiliary: tokio::sync::Mutex::new(()),
             warned_about_privileges: AtomicBool::new(false),
+            warned_about_originals: AtomicBool::new(false),
             slow_reasons: Mutex::default(),
             rejected_counts: CleanupCounters::default(),
         })
