@@ -208,6 +208,31 @@ mod tests {
     }
 
     #[test]
+    fn the_evidence_tells_a_stored_record_from_others_with_its_position() {
+        let spec =
+            spec(&json!({ "ndjson": { "position": { "at": "/n", "order": "increasing" } } }), &json!({ "n": "/n" }));
+        let record = |text: &str| format!("{{\"n\":{},\"v\":{:?}}}\n", &text[..1], &text[1..]);
+        // Each case has the responses after the gap, and whether they have an earlier record and a shared position.
+        for (responses, expected, positions) in [
+            (&["5b 6c"][..], (true, false), &["6"][..]),
+            (&["4x 5y"], (true, false), &[]),
+            (&["5y 5z 6c 6d"], (false, true), &["6", "6"]),
+            (&["5y", "5y 6c", "6c 7d"], (false, false), &["6", "7"]),
+        ] {
+            let mut decoder = Decoder::new(&spec, None);
+            read(&mut decoder, 0, &record("5b"));
+            let resumed_from = Some("5".to_owned());
+            decoder.frames.collect_evidence(Some(ResumeEvidence { resumed_from, ..ResumeEvidence::default() }));
+            for response in responses {
+                read(&mut decoder, 1, &String::from_iter(response.split(' ').map(record)));
+            }
+            let evidence = decoder.frames.evidence().unwrap();
+            assert_eq!((evidence.has_earlier_record, evidence.has_shared_position), expected, "{responses:?}");
+            assert_eq!(evidence.positions, positions, "{responses:?}");
+        }
+    }
+
+    #[test]
     fn consecutive_positions_that_are_not_integers_cause_a_notice() {
         let spec = consecutive("ndjson", json!({}));
         for position in [json!("2026-01-05T15:04:05Z"), json!("a7"), json!(1.5)] {

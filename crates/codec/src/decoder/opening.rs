@@ -12,22 +12,27 @@ pub(super) struct Opening {
     resumed_from: Option<Position>,
     /// Whether a position below `resumed_from` belongs to a repeated record.
     is_increasing: bool,
+    /// Whether a record that is not known to be stored has had the position `resumed_from`.
+    has_unknown_record: bool,
+    /// Whether the latest position was appended to the evidence.
+    has_appended: bool,
     pub(super) evidence: ResumeEvidence,
 }
 
 impl Opening {
     pub(super) fn new(evidence: ResumeEvidence, is_increasing: bool) -> Opening {
         let resumed_from = evidence.resumed_from.as_deref().map(|position| Position(position.into()));
-        Opening { resumed_from, is_increasing, evidence }
+        Opening { resumed_from, is_increasing, has_unknown_record: false, has_appended: false, evidence }
     }
 
     /// Notes the position of a record, whether it is stored, filtered out or rejected.
     #[cold]
     pub(super) fn note(&mut self, mark: &Mark<'_>) {
-        let ResumeEvidence { positions, has_overlap, is_declared_consecutive, .. } = &mut self.evidence;
+        self.has_appended = false;
+        let ResumeEvidence { positions, has_same_position, is_declared_consecutive, .. } = &mut self.evidence;
         match self.resumed_from.as_ref().and_then(|from| mark.compare(from)) {
             Some(Ordering::Equal) => {
-                *has_overlap = true;
+                *has_same_position = true;
                 if !self.is_increasing {
                     positions.clear();
                 }
@@ -42,7 +47,27 @@ impl Opening {
                     positions.truncate(SAMPLED_POSITIONS);
                 }
             }
-            _ if positions.len() < SAMPLED_POSITIONS => positions.push(mark.text.to_string()),
+            _ if positions.len() < SAMPLED_POSITIONS => {
+                positions.push(mark.text.to_string());
+                self.has_appended = true;
+            }
+            _ => (),
+        }
+    }
+
+    /// Notes that the latest position belongs to a record that has passed the filter. `is_copy` is true if the flow has
+    /// already read a record with the same position and contents.
+    #[cold]
+    pub(super) fn note_record(&mut self, mark: &Mark<'_>, is_copy: bool) {
+        let evidence = &mut self.evidence;
+        match self.resumed_from.as_ref().and_then(|from| mark.compare(from)) {
+            // After an unknown record, a copy may be that same record in the next response of a polled source.
+            Some(Ordering::Equal) if is_copy => evidence.has_earlier_record |= !self.has_unknown_record,
+            Some(Ordering::Equal) => {
+                evidence.has_shared_position |= std::mem::replace(&mut self.has_unknown_record, true);
+            }
+            Some(Ordering::Less) if self.is_increasing => evidence.has_earlier_record = true,
+            _ if is_copy && self.has_appended => _ = evidence.positions.pop(),
             _ => (),
         }
     }

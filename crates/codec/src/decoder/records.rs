@@ -357,6 +357,9 @@ impl Records {
         } else if let (Some(repeats), Some(stray)) = (&mut self.repeats, stray) {
             novelty = repeats.classify_stray(Fingerprint::of(stray, text.as_bytes(), reading.context));
         }
+        if let (Some(opening), Some(mark)) = (&mut self.opening, mark) {
+            opening.note_record(mark, self.repeats.as_ref().is_some_and(|repeats| repeats.is_exact_copy()));
+        }
         let error = match (novelty, content) {
             (Novelty::Repeat, content) => {
                 if matches!(content, Content::Row) {

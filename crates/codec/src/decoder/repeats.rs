@@ -272,6 +272,11 @@ impl Repeats {
         }
     }
 
+    /// True if the record that was classified last is an exact copy of a remembered record.
+    pub(super) fn is_exact_copy(&self) -> bool {
+        self.connection.replayed.is_some() && self.connection.replayed == self.connection.latest
+    }
+
     /// True if the current message must be decoded again. This happens when one of its records shows that an earlier
     /// record was wrongly dropped as a duplicate.
     pub(super) fn must_read_again(&self) -> bool {

@@ -18,8 +18,13 @@ pub struct ResumeEvidence {
     pub has_cursors: bool,
     /// The position that the flow resumed from. After a seek, it differs from the position before the gap.
     pub resumed_from: Option<String>,
-    /// Whether the upstream sent the record at `resumed_from` again.
-    pub has_overlap: bool,
+    /// Whether the upstream sent the position `resumed_from` again. If records can share a position, such as a time in
+    /// minutes, an upstream that ignores the position does that too.
+    pub has_same_position: bool,
+    /// Whether the upstream sent a record with a lower position, or one that is known to be stored at `resumed_from`.
+    pub has_earlier_record: bool,
+    /// Whether several different records had the position `resumed_from`.
+    pub has_shared_position: bool,
     /// Whether a live feed was read into its backlog throughout the gap.
     pub has_stayed_connected: bool,
     /// Whether `resumed_from` is the last position of an earlier connection whose records waited in a backlog. The
@@ -38,7 +43,7 @@ impl ResumeEvidence {
         let Some((before, from)) = before.filter(|it| !it.is_empty()).zip(self.resumed_from.as_deref()) else {
             return UNKNOWN;
         };
-        let is_continued = from == before && (self.has_overlap || self.is_confirmed_by_broker);
+        let is_continued = from == before && (self.has_overlap() || self.is_confirmed_by_broker);
         let Some(jump) = self.positions.first().and_then(|first| distance(before, first)) else {
             return if is_continued { REPLAYED } else { UNKNOWN };
         };
@@ -51,16 +56,29 @@ impl ResumeEvidence {
             }
             _ if is_continued => REPLAYED,
             // Records that share a position, such as a time in seconds, can be lost without a jump.
-            1 if self.is_declared_consecutive || self.positions.windows(2).all(|pair| pair[0] != pair[1]) => REPLAYED,
+            1 if self.is_declared_consecutive || self.has_distinct_positions() => REPLAYED,
             // Unless a rewind has requested the lower number, the feed may have restarted its numbering.
             ..=0 if seek.is_some_and(|by| by < 0 && by <= jump) => REPLAYED,
             _ => UNKNOWN,
         }
     }
 
+    /// True if the upstream went back at least to the last record before the gap.
+    fn has_overlap(&self) -> bool {
+        let looks_unique = self.positions.len() >= SAMPLED_POSITIONS && self.has_distinct_positions();
+        let is_unique = self.is_declared_consecutive || self.has_cursors || looks_unique;
+        self.has_same_position && (self.has_earlier_record || is_unique)
+    }
+
+    /// True unless two records were seen to share a position.
+    fn has_distinct_positions(&self) -> bool {
+        !self.has_shared_position && self.positions.windows(2).all(|pair| pair[0] != pair[1])
+    }
+
     /// True if enough positions have arrived to assume that the feed numbers its records consecutively.
     fn looks_consecutive(&self) -> bool {
         !self.has_cursors
+            && !self.has_shared_position
             && self.positions.len() >= SAMPLED_POSITIONS
             && self.positions.windows(2).all(|pair| distance(&pair[0], &pair[1]) == Some(1))
     }

@@ -254,7 +254,7 @@ fn a_changed_position_proves_only_what_the_next_positions_show() {
 
 #[test]
 fn an_overlap_or_a_broker_proves_a_replay_only_at_the_stored_position() {
-    let overlap = ResumeEvidence { has_overlap: true, ..evidence("7", &["20", "21", "22"]) };
+    let overlap = ResumeEvidence { has_same_position: true, ..evidence("7", &["20", "21", "22"]) };
     let broker = ResumeEvidence { is_confirmed_by_broker: true, ..evidence("7", &[]) };
     for evidence in [overlap, broker] {
         assert_eq!(evidence.judge(Some("7")), (Replayed, None), "{evidence:?}");
@@ -263,15 +263,34 @@ fn an_overlap_or_a_broker_proves_a_replay_only_at_the_stored_position() {
 }
 
 #[test]
+fn the_same_position_proves_a_replay_only_with_an_earlier_record_or_unique_positions() {
+    for (after, has_earlier_record, has_shared_position, expected) in [
+        (&[""; 0][..], false, false, Unknown),
+        (&["60"], false, false, Unknown),
+        (&["60", "60", "60"], false, false, Unknown),
+        (&["60", "120", "180"], false, true, Unknown),
+        (&["8"], false, true, Unknown),
+        (&["9", "10", "11"], false, true, Unknown),
+        (&["60", "120", "180"], false, false, Replayed),
+        (&["60", "60", "60"], true, true, Replayed),
+        (&[], true, false, Replayed),
+    ] {
+        let evidence =
+            ResumeEvidence { has_same_position: true, has_earlier_record, has_shared_position, ..evidence("7", after) };
+        assert_eq!(evidence.judge(Some("7")), (expected, None), "{evidence:?}");
+    }
+}
+
+#[test]
 fn one_position_gives_an_exact_count_if_the_feed_is_declared_consecutive() {
-    for (from, first, has_overlap, expected) in [
+    for (from, first, has_same_position, expected) in [
         ("7", "20", false, (Missing, Some(12))),
         ("7", "20", true, (Missing, Some(12))),
         ("7", "8", false, (Replayed, None)),
         ("7", "1", false, (Unknown, None)),
         ("19", "20", false, (Unknown, None)),
     ] {
-        let evidence = ResumeEvidence { is_declared_consecutive: true, has_overlap, ..evidence(from, &[first]) };
+        let evidence = ResumeEvidence { is_declared_consecutive: true, has_same_position, ..evidence(from, &[first]) };
         assert_eq!(evidence.judge(Some("7")), expected, "{evidence:?}");
     }
 }
