@@ -13,7 +13,7 @@ use super::data_health::DataHealth;
 use crate::{
     flow::{
         Document, Reason,
-        gap::{Gap, GapRecords, reasons},
+        gap::{Gap, reasons},
         reason::Code,
         spec::Database,
     },
@@ -50,9 +50,7 @@ pub struct KnownLoss {
 impl KnownLoss {
     /// Adds the records that are missing in a gap, unless a user has skipped them with a seek.
     pub fn add(&mut self, gap: &Gap) {
-        // A broker that has lost a session cannot report how many messages it had.
-        let is_loss = gap.records == Some(GapRecords::Missing) || gap.reason == Code::Gap.as_str();
-        if is_loss && gap.reason != reasons::SEEK {
+        if gap.is_loss() && gap.reason != reasons::SEEK {
             self.records = self.records.saturating_add(gap.missing.unwrap_or(0));
             self.has_uncounted |= gap.missing.is_none();
         }

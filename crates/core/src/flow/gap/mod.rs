@@ -19,7 +19,7 @@ pub use self::{
     evidence::{ResumeEvidence, SAMPLED_POSITIONS},
     ledger::{FenceBefore, GapEvent, STALL_THRESHOLD, SinkClock, record},
 };
-use super::Reason;
+use super::{Reason, reason::Code};
 use crate::{id::FlowId, moment::Moment, token::Token};
 
 /// Number of gaps that the ledger keeps for each flow. Older gaps are deleted.
@@ -152,6 +152,14 @@ impl Interruption {
     /// Describes a failure.
     pub fn failure(reason: &Reason, since: Option<Moment>) -> Interruption {
         Interruption::new(GapKind::Failure, reason.code.as_str(), &reason.detail, since)
+    }
+}
+
+impl Gap {
+    /// True if records are known to be lost, even if their number is unknown.
+    pub fn is_loss(&self) -> bool {
+        // A broker that has lost a session cannot report how many messages it had.
+        self.records == Some(GapRecords::Missing) || self.reason == Code::Gap.as_str()
     }
 }
 

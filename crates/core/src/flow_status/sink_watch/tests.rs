@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::{
-    flow::gap::{GapKey, GapKind},
+    flow::gap::{GapKey, GapKind, GapRecords},
     token::Token,
 };
 

@@ -17,7 +17,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tenure_core::{
     flow::{
         Reason,
-        gap::{self, FenceBefore, Gap, GapEvent, GapKind, GapRecords, Interruption, SinkClock, SinkTime, reasons},
+        gap::{self, FenceBefore, Gap, GapEvent, GapKind, Interruption, SinkClock, SinkTime, reasons},
         reason::Code,
     },
     grant::Grant,
@@ -308,7 +308,7 @@ impl AttemptedWrite {
 
 /// Notifies the gauges of the flows for which a round has stored missing records.
 fn notify_of_losses(jobs: &[(FlowId, LedgerJob)], written: &BTreeMap<FlowId, AttemptedWrite>) {
-    let has_loss = |write: &AttemptedWrite| write.gaps.iter().any(|gap| gap.records == Some(GapRecords::Missing));
+    let has_loss = |write: &AttemptedWrite| write.gaps.iter().any(Gap::is_loss);
     for (flow, job) in jobs {
         if let LedgerJob::Record(.., gauge) = job
             && written.get(flow).is_some_and(has_loss)

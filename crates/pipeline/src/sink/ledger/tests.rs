@@ -109,6 +109,14 @@ fn the_gauge_is_notified_once_missing_records_are_stored() {
     }
 }
 
+#[test]
+fn the_gauge_is_notified_of_a_loss_of_unknown_size() {
+    let table = FailingTable::default();
+    let loss = BrokerLoss { detail: String::new(), count: None, position_before: None, position_after: None };
+    table.record(&[GapEvent::Lost { seq: 1, at: Moment(8_950), loss }], &[]);
+    assert_eq!(table.gauge.losses_recorded(), 1);
+}
+
 fn lasting_silence() -> GapEvent {
     GapEvent::Silent { seq: 2, from: Moment(8_960), to: Moment(60_000), has_recovered: false, position: None }
 }
