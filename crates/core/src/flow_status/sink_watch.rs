@@ -11,12 +11,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::data_health::DataHealth;
 use crate::{
-    flow::{
-        Document, Reason,
-        gap::{Gap, reasons},
-        reason::Code,
-        spec::Database,
-    },
+    flow::{Document, Reason, gap::Gap, reason::Code, spec::Database},
     id::FlowId,
     moment::Moment,
     sharing::Shared,
@@ -48,9 +43,9 @@ pub struct KnownLoss {
 }
 
 impl KnownLoss {
-    /// Adds the records that are missing in a gap, unless a user has skipped them with a seek.
+    /// Adds the records that are missing in a gap.
     pub fn add(&mut self, gap: &Gap) {
-        if gap.is_loss() && gap.reason != reasons::SEEK {
+        if gap.is_loss() {
             self.records = self.records.saturating_add(gap.missing.unwrap_or(0));
             self.has_uncounted |= gap.missing.is_none();
         }

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::{
-    flow::gap::{GapKey, GapKind, GapRecords},
+    flow::gap::{GapKey, GapKind, GapRecords, reasons},
     token::Token,
 };
 
@@ -151,7 +151,7 @@ fn a_sink_without_a_database_is_never_read_and_its_counts_expire() {
 }
 
 #[test]
-fn only_missing_records_that_no_user_has_skipped_are_a_loss() {
+fn only_records_that_are_known_to_be_missing_are_a_loss() {
     let detail = |gaps: &[(&str, GapRecords, Option<u64>)]| {
         let mut loss = KnownLoss::default();
         for &(reason, records, missing) in gaps {
@@ -175,7 +175,7 @@ fn only_missing_records_that_no_user_has_skipped_are_a_loss() {
         loss.problem().map(|problem| problem.detail)
     };
     let harmless = [
-        (reasons::SEEK, GapRecords::Missing, Some(100)),
+        (reasons::SEEK, GapRecords::Unknown, None),
         ("source_closed", GapRecords::Unknown, None),
         ("holder_gone", GapRecords::Replayed, None),
         (reasons::SINK_STALLED, GapRecords::Delayed, None),
@@ -184,6 +184,8 @@ fn only_missing_records_that_no_user_has_skipped_are_a_loss() {
     let counted =
         [("source_closed", GapRecords::Missing, Some(200)), (reasons::BACKLOG_FULL, GapRecords::Missing, Some(31))];
     assert_eq!(detail(&counted).unwrap(), "231 records went missing in the last 24 hours");
+    let rewind = [(reasons::SEEK, GapRecords::Missing, Some(19))];
+    assert_eq!(detail(&rewind).unwrap(), "19 records went missing in the last 24 hours");
     let session = [("gap", GapRecords::Unknown, None)];
     assert_eq!(detail(&session).unwrap(), "an unknown number of records went missing in the last 24 hours");
 }
