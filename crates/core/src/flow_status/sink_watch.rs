@@ -267,7 +267,7 @@ impl SinkWatch {
         let pause = self.pauses.entry(read.database).or_default();
         pause.failures = if has_failed { pause.failures.saturating_add(1) } else { 0 };
         let backoff = tenure_backoff::delay(MIN_READ_INTERVAL, REFRESH_INTERVAL, pause.failures);
-        let rest = now.since(read.started).saturating_mul(PAUSE_FACTOR).min(REFRESH_INTERVAL);
+        let rest = now.since(read.started).saturating_mul(PAUSE_FACTOR);
         pause.until = Some(now.after(backoff.max(rest)));
         changed
     }

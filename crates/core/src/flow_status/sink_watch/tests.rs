@@ -115,6 +115,14 @@ fn a_change_during_a_slow_read_is_read_again_after_a_longer_pause() {
 }
 
 #[test]
+fn the_pause_after_a_very_slow_read_exceeds_the_refresh_interval() {
+    let mut node = Node { second: 102, ..Node::with_flows(1, 1) };
+    let read = node.watch.due_reads(Moment(2000), false).remove(0);
+    node.watch.finished(Moment(102_000), read, &waiting(&[(0, 1)]));
+    assert_eq!(node.run(1010, &waiting(&[(0, 1)])), [(1102, 1)]);
+}
+
+#[test]
 fn a_failed_query_clears_nothing_hides_nothing_and_is_retried_with_a_backoff() {
     let mut node = Node::with_flows(1, 1);
     node.run(2, &SinkFindings { losses: None, ..waiting(&[(0, 7)]) });
