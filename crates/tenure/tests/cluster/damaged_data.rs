@@ -10,6 +10,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use reqwest::Method;
 use serde_json::{Value, json};
 use tenure_testbed::upstream::{Upstream, UpstreamClient};
 
@@ -29,7 +30,25 @@ async fn data_problem(node: &Node, code: &str) -> Option<Value> {
     view["data_problems"].as_array()?.iter().find(|reason| reason["code"] == code).map(|it| it["detail"].clone())
 }
 
-/// Waits until the flow has a data problem with this code, and returns its detail.
+/// Returns the reason codes in the events of this kind.
+async fn event_codes(node: &Node, kind: &str) -> Vec<Value> {
+    let text = node.api.call(Method::GET, "/v1/events?follow=false&after=n1:0", None).await.expect("the events");
+    let data = text.lines().filter_map(|line| line.strip_prefix("data:"));
+    let events = data.map(|event| serde_json::from_str::<Value>(event).expect("JSON"));
+    events.filter(|event| event["kind"] == kind).map(|event| event["reason"]["code"].clone()).collect()
+}
+
+/// Waits until there is an event of this kind about the data problem, and the metric counts this many flows with it.
+async fn is_published(node: &Node, kind: &str, code: &str, flows: u64) {
+    let sample = format!("tenure_cluster_data_problems{{reason=\"{code}\"}} {flows}");
+    node.until(&format!("there is an event {kind} and the sample {sample}"), async || {
+        let metrics = node.api.call(Method::GET, "/metrics", None).await.expect("the metrics");
+        event_codes(node, kind).await.contains(&json!(code)) && metrics.lines().any(|line| line == sample)
+    })
+    .await;
+}
+
+/// Waits until the flow's view, an event and the metric show a data problem with this code. Returns its detail.
 async fn warns(node: &Node, code: &str) -> Value {
     let mut detail = None;
     node.until(&format!("the flow reports {code}"), async || {
@@ -37,10 +56,12 @@ async fn warns(node: &Node, code: &str) -> Value {
         detail.is_some()
     })
     .await;
+    is_published(node, "flow.data_problem", code, 1).await;
     detail.unwrap_or_default()
 }
 
-async fn recovers(node: &Node) {
+async fn recovers(node: &Node, code: &str) {
+    is_published(node, "flow.data_cleared", code, 0).await;
     node.until("the flow runs without a reason", async || {
         let view = node.view().await;
         view["state"] == "running" && view["reason"].is_null()
@@ -71,7 +92,7 @@ async fn a_field_that_is_renamed_within_a_connection_is_reported_until_it_return
     let node = Node::running(&flow(upstream.tcp(), increasing(), columns)).await;
     assert_eq!(warns(&node, "column_empty").await, PRICE_IS_EMPTY);
     is_fixed.store(true, Ordering::Relaxed);
-    recovers(&node).await;
+    recovers(&node, "column_empty").await;
     assert_eq!(upstream.connections(), 1);
 }
 
@@ -109,6 +130,7 @@ async fn skipped_numbers_are_reported_and_each_is_in_the_history_once() {
     let detail = "the feed skipped 14 numbers in 2 places, most recently 32";
     node.until("both skips are reported", async || data_problem(&node, "numbers_skipped").await == Some(json!(detail)))
         .await;
+    assert_eq!(warns(&node, "numbers_skipped").await, detail);
     let losses = || node.select("reason || ' ' || missing", "tenure_gaps WHERE missing > 0 ORDER BY missing");
     node.until("the ledger has three losses", async || losses().len() >= 3).await;
     assert_eq!(losses(), ["numbers_skipped 1", "source_closed 4", "numbers_skipped 13"]);
@@ -136,7 +158,7 @@ async fn old_records_are_reported_until_the_feed_catches_up_and_a_wrong_pointer_
     let detail = warns(&node, "lagging").await;
     assert!(detail.as_str().is_some_and(|it| it.starts_with("the newest records were 36")), "{detail}");
     has_caught_up.store(true, Ordering::Relaxed);
-    recovers(&node).await;
+    recovers(&node, "lagging").await;
     node.until("the wrong pointer is reported", async || {
         let view = node.api.flow("mistyped").await.unwrap_or_default();
         let is_named =

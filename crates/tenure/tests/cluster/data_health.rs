@@ -22,12 +22,17 @@ use crate::support::{
 const FEEDS: usize = 150;
 /// The number of records that a feed sends at once when a flow connects.
 const SNAPSHOT_RECORDS: u64 = 50;
-const RECORDS_PER_SECOND: u64 = 5;
 /// A quiet feed sends one record this often, which is longer than the flows' maximum lag.
 const QUIET_FEED_INTERVAL: Duration = Duration::from_secs(100);
 /// Each optional field, and the percentage of the records that have it.
 const OPTIONAL_FIELDS: [(&str, u64); 5] = [("p1", 1), ("p10", 10), ("p50", 50), ("p90", 90), ("p99", 99)];
 const FIELDS: [&str; 11] = ["feed", "seq", "ts", "type", "p1", "p10", "p50", "p90", "p99", "burst", "snapshot"];
+
+/// Returns the rate of a feed that is not quiet. The short test needs a higher rate, because a column is reported within
+/// 30 seconds only after 200 rows with a value and 200 rows without one.
+fn records_per_second() -> u64 {
+    size(30, 5) as u64
+}
 
 async fn get(node: &Node, path: &str) -> String {
     node.api.call(Method::GET, path, None).await.expect("a response")
@@ -194,7 +199,7 @@ impl Feed {
             if !send(text) {
                 return;
             }
-            count = if self.is_quiet() { 1 } else { RECORDS_PER_SECOND };
+            count = if self.is_quiet() { 1 } else { records_per_second() };
             thread::sleep(if self.is_quiet() { QUIET_FEED_INTERVAL } else { Duration::from_secs(1) });
         }
     }
@@ -269,7 +274,8 @@ async fn a_fleet_of_150_healthy_feeds_with_optional_fields_raises_no_warning() {
     assert_eq!(tcp.connections() + websocket.connections(), FEEDS, "no flow has reconnected");
     let count = |what: &str, rows: &str| node.select(what, rows)[0].parse::<u64>().expect("a number");
     // `where` drops a fifth of the records, so each feed that is not quiet stores well over half of them.
-    let enough = period.as_secs() * RECORDS_PER_SECOND / 2;
+    let enough = period.as_secs() * records_per_second() / 2;
+    assert!(enough > 400, "the feeds store too few rows for a column to be reported");
     let busy =
         count("count(*)", &format!("(SELECT 1 FROM t GROUP BY cast(feed AS integer) HAVING count(*) > {enough})"));
     assert_eq!(busy, (0..FEEDS).filter(|feed| !Feed(*feed).is_quiet()).count() as u64);
