@@ -534,7 +534,7 @@ async fn the_manual_names_no_metric_that_is_not_there() {
     // A metric with labels appears only once it has a sample, so add a damaged flow, a catalog and a certificate.
     applied(&router, &["a"]).await;
     let problems = [Code::RecordsMissing, Code::RejectedWaiting].map(|code| Reason::new(code, "x")).to_vec();
-    let data = Some(Box::new(DataHealth { problems, missing: Some(1), waiting: Some(1) }));
+    let data = Some(Box::new(DataHealth { problems, missing: Some(1), waiting: Some(1), ..DataHealth::GOOD }));
     send_status(&backend, FlowReport { data, ..flow_report("a", HolderStage::Running, None) });
     let catalog = r#"{"document": {"catalog": "c", "from": {"exec": {"name": "x"}}, "flow": {}}}"#;
     let stored = |at| tenure_core::cluster_state::Stored::fresh(serde_json::from_str(catalog).unwrap(), at);

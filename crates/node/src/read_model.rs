@@ -428,7 +428,7 @@ impl ClusterSnapshot {
         let Some((status, record)) = self.statuses.flow(id).zip(self.mirror.latest().flows.get(id)) else {
             return Vec::new();
         };
-        let Some(changes) = self.data.note(&status.report) else { return Vec::new() };
+        let Some(changes) = self.data.note(&status.report, &record.value.document) else { return Vec::new() };
         self.changes.changed(id);
         let event = |change| Event::data_problem(now, &record.value.document, &status.series.node, change);
         changes.into_iter().map(event).collect()

@@ -369,7 +369,7 @@ mod tests {
     fn data_problems_travel_in_an_optional_field_of_their_own() {
         let healthy = flow("a", 1, HolderStage::Running);
         let problems = vec![Reason::new(tenure_core::flow::reason::Code::RecordsMissing, "x")];
-        let data = Some(Box::new(DataHealth { problems, missing: Some(3), waiting: None }));
+        let data = Some(Box::new(DataHealth { problems, missing: Some(3), waiting: None, ..DataHealth::GOOD }));
         let damaged = FlowReport { data, ..healthy.clone() };
         let mut sent = serde_json::to_value(&damaged).unwrap();
         assert_eq!(serde_json::from_value::<FlowReport>(sent.clone()).unwrap(), damaged);

@@ -62,6 +62,9 @@ pub struct Gauge {
     pub made_progress: AtomicBool,
     /// How long the flow has been waiting for the rest of a partly received record.
     pub incomplete_record: ConditionTimer,
+    /// The bits of the [`ColumnSet`](tenure_core::flow::vitals::ColumnSet) of the columns that have had no
+    /// value on this node. It is set before `committed` grows.
+    pub unfilled_columns: AtomicU64,
     /// Whether the sink has a position, so that a requested seek is no longer needed.
     pub is_seek_done: AtomicBool,
     /// Whether the requested replay of rejected records has finished.

@@ -1,5 +1,6 @@
 //! Diagnoses a running flow: whether it is storing rows and, if not, whether the sink or the feed is the cause.
 
+mod column_set;
 mod columns;
 mod findings;
 mod lag;
@@ -8,6 +9,7 @@ mod numbers;
 use std::time::Duration;
 
 pub use self::{
+    column_set::ColumnSet,
     columns::ColumnFill,
     findings::{DataFindings, DataMonitor},
     lag::BatchTimes,

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::HolderStage;
-use crate::flow::{Reason, reason::Code};
+use crate::flow::{Reason, reason::Code, vitals::ColumnSet};
 
 /// What is known about a flow's data. Holders send it in their status reports, and each server keeps the latest value.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -16,6 +16,12 @@ pub struct DataHealth {
     pub missing: Option<u64>,
     /// The number of records that `rejected_waiting` refers to. `None` if the holder has not counted them yet.
     pub waiting: Option<u64>,
+    /// The columns that `column_empty` refers to.
+    #[serde(default, skip_serializing_if = "ColumnSet::is_empty")]
+    pub empty_columns: ColumnSet,
+    /// The columns that have had no value on this holder. It cannot judge whether they used to be filled.
+    #[serde(default, skip_serializing_if = "ColumnSet::is_empty")]
+    pub unfilled_columns: ColumnSet,
 }
 
 /// A data problem that has appeared or cleared.
@@ -29,20 +35,37 @@ pub enum DataProblemChange {
 
 impl DataHealth {
     /// The value for a flow without a data problem. Status reports omit it.
-    pub const GOOD: DataHealth = DataHealth { problems: Vec::new(), missing: Some(0), waiting: Some(0) };
+    pub const GOOD: DataHealth = DataHealth {
+        problems: Vec::new(),
+        missing: Some(0),
+        waiting: Some(0),
+        empty_columns: ColumnSet::NONE,
+        unfilled_columns: ColumnSet::NONE,
+    };
     /// The value for a flow whose sink has not been read yet.
-    pub const UNREAD: DataHealth = DataHealth { problems: Vec::new(), missing: None, waiting: None };
+    pub const UNREAD: DataHealth = DataHealth {
+        problems: Vec::new(),
+        missing: None,
+        waiting: None,
+        empty_columns: ColumnSet::NONE,
+        unfilled_columns: ColumnSet::NONE,
+    };
 
     /// Returns the result of applying a holder's report, with the problems in the order of [`Code::DATA_PROBLEMS`].
     ///
     /// A problem that the holder cannot judge yet is kept. A move or a retry therefore does not clear a problem only to
-    /// raise it again.
+    /// raise it again. `has_rows` is false until the holder's current run has stored a row.
     #[must_use]
-    pub fn updated(&self, reported: &DataHealth, stage: HolderStage) -> DataHealth {
+    pub fn updated(&self, reported: &DataHealth, stage: HolderStage, has_rows: bool) -> DataHealth {
+        let unfilled = if has_rows { reported.unfilled_columns } else { ColumnSet::ALL };
+        let may_still_be_empty = self.empty_columns.0 & unfilled.0 != 0;
+        let are_columns_judged =
+            stage == HolderStage::Running && (!may_still_be_empty || reported.problem(Code::ColumnEmpty).is_some());
         let latest = |code: Code| {
             let is_judged = match code {
                 Code::RecordsMissing => reported.missing.is_some(),
                 Code::RejectedWaiting => reported.waiting.is_some(),
+                Code::ColumnEmpty => are_columns_judged,
                 _ => stage == HolderStage::Running,
             };
             let source = if is_judged { reported } else { self };
@@ -52,6 +75,8 @@ impl DataHealth {
             problems: Code::DATA_PROBLEMS.into_iter().filter_map(latest).collect(),
             missing: reported.missing.or(self.missing),
             waiting: reported.waiting.or(self.waiting),
+            empty_columns: if are_columns_judged { reported.empty_columns } else { self.empty_columns },
+            unfilled_columns: ColumnSet::NONE,
         }
     }
 
@@ -76,7 +101,12 @@ mod tests {
     }
 
     fn damaged() -> DataHealth {
-        DataHealth { problems: Code::DATA_PROBLEMS.map(problem).to_vec(), missing: Some(231), waiting: Some(28) }
+        DataHealth {
+            problems: Code::DATA_PROBLEMS.map(problem).to_vec(),
+            missing: Some(231),
+            waiting: Some(28),
+            ..DataHealth::GOOD
+        }
     }
 
     #[test]
@@ -84,18 +114,29 @@ mod tests {
         let mut reported = damaged();
         reported.problems.reverse();
         reported.problems.push(problem(Code::BadRecords));
-        assert_eq!(DataHealth::GOOD.updated(&reported, HolderStage::Running), damaged());
+        assert_eq!(DataHealth::GOOD.updated(&reported, HolderStage::Running, true), damaged());
         let raised = Code::DATA_PROBLEMS.map(|code| DataProblemChange::Raised(problem(code)));
         assert_eq!(damaged().changes_since(&DataHealth::GOOD), raised);
     }
 
     #[test]
     fn a_problem_clears_only_when_the_holder_can_judge_it() {
-        assert_eq!(damaged().updated(&DataHealth::UNREAD, HolderStage::Starting), damaged());
-        let counted = damaged().updated(&DataHealth { waiting: Some(0), ..DataHealth::UNREAD }, HolderStage::Waiting);
+        assert_eq!(damaged().updated(&DataHealth::UNREAD, HolderStage::Starting, false), damaged());
+        let counted =
+            damaged().updated(&DataHealth { waiting: Some(0), ..DataHealth::UNREAD }, HolderStage::Waiting, false);
         assert_eq!(counted.changes_since(&damaged()), [DataProblemChange::Cleared(problem(Code::RejectedWaiting))]);
         assert_eq!((counted.missing, counted.waiting), (Some(231), Some(0)));
-        assert_eq!(damaged().updated(&DataHealth::GOOD, HolderStage::Running), DataHealth::GOOD);
+        assert_eq!(damaged().updated(&DataHealth::GOOD, HolderStage::Running, true), DataHealth::GOOD);
+    }
+
+    #[test]
+    fn an_empty_column_stays_a_problem_until_a_new_holder_has_seen_a_value_in_it() {
+        let problems = vec![problem(Code::ColumnEmpty)];
+        let known = DataHealth { problems, empty_columns: ColumnSet::of([1]), ..DataHealth::GOOD };
+        let unfilled = |index| DataHealth { unfilled_columns: ColumnSet::of([index]), ..DataHealth::GOOD };
+        assert_eq!(known.updated(&DataHealth::GOOD, HolderStage::Running, false), known);
+        assert_eq!(known.updated(&unfilled(1), HolderStage::Running, true), known);
+        assert_eq!(known.updated(&unfilled(2), HolderStage::Running, true), DataHealth::GOOD);
     }
 
     #[test]

@@ -288,6 +288,6 @@ impl SinkWatch {
             Reason::new(Code::RejectedWaiting, format!("{count} rejected {subject} {place}"))
         });
         let problems = loss.and_then(KnownLoss::problem).into_iter().chain(rejected).collect();
-        DataHealth { problems, missing: loss.map(|loss| loss.records), waiting }
+        DataHealth { problems, missing: loss.map(|loss| loss.records), waiting, ..DataHealth::GOOD }
     }
 }

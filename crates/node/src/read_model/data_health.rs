@@ -3,20 +3,23 @@
 use std::collections::BTreeMap;
 
 use tenure_core::{
+    flow::{Document, vitals::ColumnSet},
     flow_status::data_health::{DataHealth, DataProblemChange},
     id::FlowId,
     record::{Desired, Flow},
+    sharing::Shared,
 };
 
 use crate::status::FlowReport;
 
+/// Each entry has the document that the flow had when its problems were last reported.
 #[derive(Debug, Default)]
-pub(super) struct FlowsWithDataProblems(BTreeMap<FlowId, DataHealth>);
+pub(super) struct FlowsWithDataProblems(BTreeMap<FlowId, (DataHealth, Shared<Document>)>);
 
 impl FlowsWithDataProblems {
     /// Returns a flow's data problems. A stopped flow shows none, because it has no holder that could clear them.
     pub(super) fn of(&self, flow: &Flow) -> Option<&DataHealth> {
-        self.0.get(&flow.document.id).filter(|_| flow.desired == Desired::Run)
+        self.0.get(&flow.document.id).filter(|_| flow.desired == Desired::Run).map(|(health, _)| health)
     }
 
     pub(super) fn ids(&self) -> impl Iterator<Item = &FlowId> {
@@ -24,18 +27,24 @@ impl FlowsWithDataProblems {
     }
 
     /// Applies a flow's latest status. Returns `None` if nothing has changed, not even a count.
-    pub(super) fn note(&mut self, report: &FlowReport) -> Option<Vec<DataProblemChange>> {
-        let (known, good) = (self.0.get(&report.flow), DataHealth::GOOD);
+    pub(super) fn note(&mut self, report: &FlowReport, document: &Shared<Document>) -> Option<Vec<DataProblemChange>> {
+        let (mut known, good) = (self.0.get_mut(&report.flow), DataHealth::GOOD);
         if known.is_none() && report.data.is_none() {
             return None;
         }
-        let before = known.unwrap_or(&good);
-        let after = before.updated(report.data.as_deref().unwrap_or(&good), report.stage);
+        if let Some((health, former)) = known.as_deref_mut().filter(|(_, former)| !Shared::ptr_eq(former, document)) {
+            if !has_same_columns(former, document) {
+                health.empty_columns = ColumnSet::NONE;
+            }
+            *former = document.clone();
+        }
+        let before = known.as_deref().map_or(&good, |(health, _)| health);
+        let after = before.updated(report.data.as_deref().unwrap_or(&good), report.stage, report.rates.committed > 0);
         let changes = (after != *before).then(|| after.changes_since(before))?;
         if after.problems.is_empty() {
             self.0.remove(&report.flow);
         } else {
-            self.0.insert(report.flow.clone(), after);
+            self.0.insert(report.flow.clone(), (after, document.clone()));
         }
         Some(changes)
     }
@@ -43,4 +52,9 @@ impl FlowsWithDataProblems {
     pub(super) fn forget(&mut self, id: &FlowId) {
         self.0.remove(id);
     }
+}
+
+/// Compares the columns in their order, because a [`ColumnSet`] refers to their indexes.
+fn has_same_columns(one: &Document, other: &Document) -> bool {
+    one.sink.table().zip(other.sink.table()).is_some_and(|(one, other)| one.columns.iter().eq(other.columns.iter()))
 }

@@ -297,7 +297,7 @@ fn report_data(server: &mut Server, epoch: u64, reason: Option<Code>, data: Opti
 fn data_problems_outlast_other_reasons_and_a_move_and_do_not_hold_back_a_wave() {
     let mut server = server_with_a_running_flow();
     let problems = [Code::RecordsMissing, Code::RejectedWaiting].map(|code| Reason::new(code, "x")).to_vec();
-    let damaged = DataHealth { problems, missing: Some(231), waiting: Some(28) };
+    let damaged = DataHealth { problems, missing: Some(231), waiting: Some(28), ..DataHealth::GOOD };
     let shown = |server: &Server| {
         let snapshot = server.model.snapshot();
         let flow = snapshot.flow(server.now, &flow_id(0)).unwrap();

@@ -97,7 +97,7 @@ async fn a_field_that_is_renamed_within_a_connection_is_reported_until_it_return
 }
 
 #[tokio::test]
-async fn a_csv_field_that_is_renamed_after_a_reconnect_is_reported() {
+async fn a_csv_field_that_is_renamed_after_a_reconnect_is_reported_until_the_columns_change() {
     let upstream = Upstream::start(|mut client| {
         let (position, record) = (client.position(), |seq: u64| format!("{seq},9.5\n"));
         if position == 0 {
@@ -111,6 +111,18 @@ async fn a_csv_field_that_is_renamed_after_a_reconnect_is_reported() {
     document["codec"] = json!({ "csv": { "header": true, "position": "/seq" } });
     let node = Node::running(&document).await;
     assert_eq!(warns(&node, "column_empty").await, PRICE_IS_EMPTY);
+
+    // After a seek, as after a move, the holder does not know that the column was ever filled.
+    let (code, output) = node.cli("flow seek f 90000 --yes");
+    assert_eq!(code, 0, "{output}");
+    let has_rows = async || node.select("seq", "t WHERE cast(seq AS integer) > 90000").len() >= 200;
+    node.until("the flow has stored rows after the seek", has_rows).await;
+    assert_eq!(data_problem(&node, "column_empty").await, Some(json!(PRICE_IS_EMPTY)));
+    assert!(!event_codes(&node, "flow.data_cleared").await.contains(&json!("column_empty")));
+
+    document["sink"]["sqlite"]["columns"]["price"] = json!("/cost");
+    node.apply(&document).await;
+    is_published(&node, "flow.data_cleared", "column_empty", 0).await;
 }
 
 #[tokio::test]

@@ -11,6 +11,7 @@
 
 use std::time::Duration;
 
+use super::ColumnSet;
 use crate::{
     flow::symptom::{MAX_GREETING_RECORDS, STALL_REPORT_DELAY},
     moment::Moment,
@@ -139,6 +140,12 @@ impl ColumnFill {
         for column in self.columns.iter_mut().filter(|column| column.run > 0) {
             column.since.get_or_insert(now);
         }
+    }
+
+    /// Returns the columns that have not had a value yet.
+    pub fn unfilled(&self) -> ColumnSet {
+        let unfilled = self.columns.iter().enumerate().filter(|(_, column)| column.run == self.rows);
+        if self.has_rows() { ColumnSet::of(unfilled.map(|(at, _)| at)) } else { ColumnSet::ALL }
     }
 
     /// Returns the index of each column that went empty, and the time from which it is to be reported.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{BatchTimes, ColumnFill, SkippedNumbers, lag::LagWatch};
+use super::{BatchTimes, ColumnFill, ColumnSet, SkippedNumbers, lag::LagWatch};
 use crate::{
     flow::{Document, Reason, broker::LOSS_WARNING_PERIOD, reason::Code},
     moment::Moment,
@@ -97,6 +97,15 @@ impl DataFindings {
         [column, position, time].into_iter().flatten().reduce(|first, next| format!("{first}; also, {next}"))
     }
 
+    /// Returns the columns that the problem `column_empty` refers to.
+    pub fn empty_columns(&self, now: Moment) -> ColumnSet {
+        ColumnSet::of(self.emptied_by(now))
+    }
+
+    fn emptied_by(&self, now: Moment) -> impl Iterator<Item = usize> {
+        self.emptied.iter().filter(move |(_, due)| *due <= now).map(|(at, _)| *at)
+    }
+
     fn lagging(&self, now: Moment, document: &Document) -> Option<Reason> {
         let (lag, _) = self.lag.filter(|(_, until)| now < *until)?;
         let limit = document.supervision.lag.as_ref()?;
@@ -110,8 +119,7 @@ impl DataFindings {
     }
 
     fn column_empty(&self, now: Moment, document: &Document) -> Option<Reason> {
-        let due = self.emptied.iter().filter(|(_, due)| *due <= now);
-        let names: Vec<&str> = due.filter_map(|(at, _)| column_name(document, *at)).collect();
+        let names: Vec<&str> = self.emptied_by(now).filter_map(|at| column_name(document, at)).collect();
         let (subject, fields) = match names.len() {
             0 => return None,
             1 => (format!("column {} was always filled, but is", names[0]), "its field"),

@@ -7,7 +7,12 @@ use std::{
 
 use tenure_codec::record::MAX_REJECTED_PER_FLOW;
 use tenure_core::{
-    flow::{Document, Reason, Vitals, reason::Code, spec::Sink, vitals::UnstoredRecords},
+    flow::{
+        Document, Reason, Vitals,
+        reason::Code,
+        spec::Sink,
+        vitals::{ColumnSet, UnstoredRecords},
+    },
     flow_status::{HolderStage, data_health::DataHealth, memory::HolderFacts},
     id::FlowId,
     moment::Moment,
@@ -281,18 +286,25 @@ impl Tracked {
         let memory = self.remembered.as_ref().map(|remembered| &remembered.memory);
         let last = run.last_record.or_else(|| memory?.last_record());
         let position = if run.has_claimed { run.position } else { memory.and_then(|it| it.position()).map(Box::from) };
-        let problems = vitals.map(|vitals| vitals.data_problems).filter(|problems| !problems.is_empty());
+        // Read the counters first, so that the unfilled columns cover every row that the report counts.
+        let rates = gauge.map(|gauge| self.rates(gauge)).unwrap_or_default();
+        let data = DataHealth {
+            problems: vitals.map(|vitals| vitals.data_problems).unwrap_or_default(),
+            empty_columns: gauge.and_then(Gauge::findings).map_or(ColumnSet::NONE, |it| it.empty_columns(now)),
+            unfilled_columns: ColumnSet(gauge.map_or(0, |gauge| gauge.unfilled_columns.load(Ordering::Relaxed))),
+            ..DataHealth::GOOD
+        };
         Some(FlowReport {
             flow: flow.clone(),
             token,
             stage,
             reason,
             last_error: local.last_error.clone(),
-            rates: gauge.map(|gauge| self.rates(gauge)).unwrap_or_default(),
+            rates,
             last_record_age_ms: last.map(|at| now.since(at).as_millis() as u64),
             position: position.map(String::from),
             lag: self.lag(),
-            data: problems.map(|problems| Box::new(DataHealth { problems, ..DataHealth::GOOD })),
+            data: (data != DataHealth::GOOD).then(|| Box::new(data)),
         })
     }
 

@@ -98,7 +98,10 @@ impl WatchedSinks {
     pub(super) fn amend(&self, noted: &NotedFlow, report: &mut FlowReport) {
         let mut health = if noted.document.is_some() { self.watch.health(&report.flow) } else { DataHealth::UNREAD };
         if health != DataHealth::GOOD {
-            health.problems.extend(report.data.take().into_iter().flat_map(|own| own.problems));
+            if let Some(own) = report.data.take() {
+                (health.empty_columns, health.unfilled_columns) = (own.empty_columns, own.unfilled_columns);
+                health.problems.extend(own.problems);
+            }
             report.data = Some(Box::new(health));
         }
     }

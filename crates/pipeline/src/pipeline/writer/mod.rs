@@ -197,6 +197,10 @@ impl Writer {
                 if is_of_feed {
                     self.feed_committed(rows, position, reader, parts);
                 }
+                if rows > 0 {
+                    let unfilled = self.intake.decoder.monitor().columns.unfilled();
+                    parts.gauge.unfilled_columns.store(unfilled.0, Ordering::Relaxed);
+                }
                 parts.gauge.committed.fetch_add(rows, Ordering::Relaxed);
                 parts.gauge.rejected.fetch_add(rejected, Ordering::Relaxed);
                 Ok(is_of_feed)
