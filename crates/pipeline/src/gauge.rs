@@ -67,6 +67,8 @@ pub struct Gauge {
     pub unfilled_columns: AtomicU64,
     /// Whether the sink has a position, so that a requested seek is no longer needed.
     pub is_seek_done: AtomicBool,
+    /// Whether this run started from the position that a seek has requested.
+    pub is_after_seek: AtomicBool,
     /// Whether the requested replay of rejected records has finished.
     pub is_replay_done: AtomicBool,
     /// Whether `excerpts` holds a tap. The pipeline reads this for each batch, instead of taking the lock.

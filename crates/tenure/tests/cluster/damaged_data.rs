@@ -14,7 +14,11 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tenure_testbed::upstream::{Upstream, UpstreamClient};
 
-use crate::support::node::{Node, flow, increasing, records};
+use crate::support::{
+    cluster::program,
+    node::{Node, flow, increasing, records},
+    receiver::{receiver, sequence},
+};
 
 /// Sends 50 records a second, numbered from `first`, until the node closes the connection.
 fn stream(client: UpstreamClient, first: u64, record: impl Fn(u64) -> String) {
@@ -148,6 +152,24 @@ async fn skipped_numbers_are_reported_and_each_is_in_the_history_once() {
     assert_eq!(losses(), ["numbers_skipped 1", "source_closed 4", "numbers_skipped 13"]);
     let (code, history) = node.cli("flow history f");
     assert!(code == 0 && history.contains("10 -> 24"), "{history}");
+}
+
+#[tokio::test]
+async fn numbers_that_an_http_sink_misses_while_its_node_restarts_are_reported() {
+    let upstream = Upstream::start(|mut client| {
+        let numbers = if client.position() == 0 { 1..=3 } else { 10..=12 };
+        client.send(records(numbers)).wait();
+    });
+    let (receiver, accepted) = receiver(|_, _| "200 OK");
+    let mut document = flow(upstream.tcp(), json!({ "position": { "at": "/seq", "order": "consecutive" } }), json!({}));
+    document["sink"] = json!({ "http": { "url": receiver.url("http"), "body": "record" } });
+    let mut node = Node::running(&document).await;
+    assert_eq!(sequence(&node, &accepted, 3).await, ["1", "2", "3"]);
+    assert_eq!(node.cli("flow suspend f").0, 0);
+    node.restart_as(program()).await;
+    assert_eq!(node.cli("flow resume f").0, 0);
+    assert_eq!(warns(&node, "numbers_skipped").await, "the feed skipped 6 numbers, 4 to 9");
+    warns(&node, "records_missing").await;
 }
 
 #[tokio::test]

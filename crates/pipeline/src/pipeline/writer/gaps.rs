@@ -1,7 +1,7 @@
 //! Reports to the gap ledger when a flow is reading its feed again, when its sink has stalled, when its feed has been
 //! silent, and when its broker has lost messages.
 
-use std::{task::Context, time::Duration};
+use std::{sync::atomic::Ordering, task::Context, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
@@ -33,10 +33,10 @@ pub(in crate::pipeline) struct Recovery {
 impl Writer {
     /// Starts to watch for the end of the gap, after the source was opened.
     pub(in crate::pipeline) fn begin_recovery(&mut self, has_stayed_connected: bool, parts: &Parts) {
-        // The ledger does not compare the positions around such a gap. A seek discards the monitor, and may cause a jump.
+        // The ledger does not compare the positions around such a gap. A jump after a seek is no loss.
         let is_unchecked = has_stayed_connected || matches!(parts.spec.sink, Sink::Http(_));
         if is_unchecked
-            && self.intake.decoder.monitor().columns.has_rows()
+            && !parts.gauge.is_after_seek.load(Ordering::Relaxed)
             && let Some(numbers) = self.intake.decoder.numbers()
         {
             numbers.count_first_jump();
