@@ -50,7 +50,7 @@ struct FlowGroup {
 }
 
 /// Lists the flows that have rejected records awaiting a replay, with the number of those records. Notices of loss and
-/// fragments of records are not counted, because no replay can store them.
+/// records that a disconnect has cut off are not counted, because the flow's gaps account for them.
 #[utoipa::path(get, path = "/v1/rejected", tag = "flows", operation_id = "list_flows_with_rejected", params(RejectedFlowsQuery),
     responses((status = 200, body = RejectedFlowsView), (status = 400, body = ProblemView)))]
 pub(crate) async fn list(

@@ -24,9 +24,11 @@ const CODEC_PREFIXES: &[&str] = &[
     "the value of the message's ",
     "unsupported JSON",
 ];
-/// The starts of the errors of entries that do not contain a complete record.
-pub const FRAGMENT_PREFIXES: &[&str] =
-    &["cannot decompress", "gap: ", "part of a quoted CSV value", "the connection ended in the middle of this record"];
+const SOURCE_PREFIXES: &[&str] = &["cannot decompress", "part of a quoted CSV value"];
+const CUT_OFF_PREFIX: &str = "the connection ended in the middle of this record";
+const LOSS_PREFIX: &str = "gap: ";
+/// The starts of the errors of the stages that are not in [`RejectionStage::WAITING`].
+pub const NOT_WAITING_PREFIXES: &[&str] = &[CUT_OFF_PREFIX, LOSS_PREFIX];
 const SECRETS_NOTE: &str = "; secrets are hidden in the stored record";
 
 /// Release 0.3.0 takes a row for a record if its error contains one of these phrases anywhere.
@@ -126,9 +128,11 @@ fn stored_form(error: &str) -> RejectionStage {
     let starts_with_any = |prefixes: &[&str]| prefixes.iter().any(|prefix| error.starts_with(prefix));
     let follows_value = |text: &str, phrase: &str| after_quoted(text).is_some_and(|rest| rest.starts_with(phrase));
     let of_column = error.strip_prefix("column ").and_then(|rest| rest.split_once(": "));
-    if error.starts_with("gap: ") {
+    if error.starts_with(LOSS_PREFIX) {
         RejectionStage::Loss
-    } else if starts_with_any(FRAGMENT_PREFIXES) {
+    } else if error.starts_with(CUT_OFF_PREFIX) {
+        RejectionStage::CutOff
+    } else if starts_with_any(SOURCE_PREFIXES) {
         RejectionStage::Source
     } else if starts_with_any(CODEC_PREFIXES)
         || follows_value(error, " is not a valid date when read with")
@@ -173,7 +177,7 @@ mod tests {
 
     #[test]
     fn a_value_in_the_error_of_a_table_does_not_change_the_form() {
-        for value in [CODEC_PREFIXES, FRAGMENT_PREFIXES, ERRORS_WITH_VALUES].concat() {
+        for value in [CODEC_PREFIXES, SOURCE_PREFIXES, NOT_WAITING_PREFIXES, ERRORS_WITH_VALUES].concat() {
             for error in
                 [format!("column v: {value:?} is too long"), format!("Duplicate entry '{value}'"), row_error(value)]
             {

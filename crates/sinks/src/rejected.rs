@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use parking_lot::Mutex;
 use tenure_codec::{
     record::{Rejected, RejectionStage, Rows, tap::Tap, text::readable},
-    stored_error::{FRAGMENT_PREFIXES, row_error},
+    stored_error::{NOT_WAITING_PREFIXES, row_error},
 };
 use tenure_pipeline::committer::RejectedRow;
 
@@ -52,7 +52,7 @@ pub(crate) fn detail_columns(has_details: bool) -> &'static str {
 /// Returns the SQL condition for the rows of `tenure_rejected` that await a replay.
 pub(crate) fn awaits_replay(has_details: bool) -> String {
     let differs = |prefix: &&str| format!("substr(error, 1, {}) <> '{prefix}'", prefix.len());
-    let without_stage = Vec::from_iter(FRAGMENT_PREFIXES.iter().map(differs)).join(" AND ");
-    let stages = RejectionStage::REPLAYABLE.map(RejectionStage::as_str).join("', '");
+    let without_stage = Vec::from_iter(NOT_WAITING_PREFIXES.iter().map(differs)).join(" AND ");
+    let stages = RejectionStage::WAITING.map(RejectionStage::as_str).join("', '");
     if has_details { format!("coalesce(stage IN ('{stages}'), {without_stage})") } else { without_stage }
 }

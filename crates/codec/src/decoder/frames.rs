@@ -172,7 +172,7 @@ impl FrameDecoder {
                 self.records.unreadable(Rejected::too_long(bytes, *length, "the limit for one message"), batch)
             }
             FrameDefect::CutOff => {
-                self.records.unreadable(Rejected::valid(replay::CUT_OFF, bytes).at_stage(RejectionStage::Source), batch)
+                self.records.unreadable(Rejected::valid(replay::CUT_OFF, bytes).at_stage(RejectionStage::CutOff), batch)
             }
             FrameDefect::Undecodable(error) => {
                 self.records.unreadable(Rejected::new(&**error, bytes).at_stage(RejectionStage::Source), batch)

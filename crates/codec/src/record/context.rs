@@ -13,8 +13,10 @@ const REPLAY_NOTE: &str = "; not replayed: ";
 /// The part of a flow that rejected a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RejectionStage {
-    /// The source delivered only a fragment of the record.
+    /// The source delivered data that cannot be decompressed or split into records.
     Source,
+    /// The connection ended in the middle of the record.
+    CutOff,
     /// The codec could not turn the record into a row.
     Codec,
     /// The table rejected the record's row.
@@ -24,26 +26,33 @@ pub enum RejectionStage {
 }
 
 impl RejectionStage {
-    /// The stages whose records a replay may be able to store.
-    pub const REPLAYABLE: [RejectionStage; 2] = [RejectionStage::Codec, RejectionStage::Table];
+    /// The stages whose records cause the warning `rejected_waiting`. The gap ledger accounts for the other stages.
+    pub const WAITING: [RejectionStage; 3] = [RejectionStage::Source, RejectionStage::Codec, RejectionStage::Table];
 
     /// Returns the name under which the stage is stored and shown.
     pub fn as_str(self) -> &'static str {
         match self {
             RejectionStage::Source => "source",
+            RejectionStage::CutOff => "cut_off",
             RejectionStage::Codec => "codec",
             RejectionStage::Table => "table",
             RejectionStage::Loss => "loss",
         }
     }
 
-    /// True for the stages in [`RejectionStage::REPLAYABLE`].
+    /// True if a replay may be able to store a record of this stage.
     pub fn is_replayable(self) -> bool {
-        RejectionStage::REPLAYABLE.contains(&self)
+        matches!(self, RejectionStage::Codec | RejectionStage::Table)
     }
 
     pub(crate) fn named(name: &str) -> Option<RejectionStage> {
-        let all = [RejectionStage::Source, RejectionStage::Codec, RejectionStage::Table, RejectionStage::Loss];
+        let all = [
+            RejectionStage::Source,
+            RejectionStage::CutOff,
+            RejectionStage::Codec,
+            RejectionStage::Table,
+            RejectionStage::Loss,
+        ];
         all.into_iter().find(|stage| stage.as_str() == name)
     }
 }

@@ -430,11 +430,15 @@ pub(crate) async fn records_that_await_a_replay_are_counted_by_flow(database: &d
         Vec::from_iter(sink.archive().unwrap().rejected_counts(flows).await.unwrap())
     };
     let loss = Rejected::new("deleted", b"{}").at_stage(RejectionStage::Loss);
-    assert_eq!(write(&sink, &g, 1, Batch { rejected: vec![loss], ..rows([1]) }).await, committed(1, 1));
+    let cut_off = Rejected::new("half", b"{").at_stage(RejectionStage::CutOff);
+    assert_eq!(write(&sink, &g, 1, Batch { rejected: vec![loss, cut_off], ..rows([1]) }).await, committed(1, 2));
     assert_eq!(counts(&["f"]).await, []);
     assert_eq!(write(&sink, &g, 2, rejecting(&["a", "b"], rows([2]))).await, committed(1, 2));
     assert_eq!(counts(&["f", "other"]).await, [(id("f"), 2)]);
     assert_eq!(counts(&["other"]).await, []);
+    let corrupt = Rejected::new("cannot decompress the gzip data", b"x").at_stage(RejectionStage::Source);
+    assert_eq!(write(&sink, &g, 3, Batch { rejected: vec![corrupt], ..rows([3]) }).await, committed(1, 1));
+    assert_eq!(counts(&["f"]).await, [(id("f"), 3)]);
 }
 
 pub(crate) async fn a_rejected_record_keeps_its_stage_original_and_context(database: &dyn Database) {

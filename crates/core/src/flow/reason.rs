@@ -157,7 +157,7 @@ codes! {
             "Run `tenure flow history ID` to see which records are missing, and why. If the upstream still has them, fetch them with a second flow. The warning ends 24 hours after the loss."
         RejectedWaiting "rejected_waiting" "Rejected records wait for a replay"
             "The flow has rejected records that have been neither replayed nor deleted. The flow keeps running."
-            "Run `tenure flow rejected ID` to see the records and their errors. After fixing the flow or its table, add `--replay` to store them. Delete the records that you do not need from the table `tenure_rejected`. For `http`, `serve` and `stdout` sinks, the records are under `rejected/` in the node's data directory, and the warning ends after 24 hours."
+            "Run `tenure flow rejected ID` to see the records and their errors. After fixing the flow or its table, add `--replay` to store them. Delete the records that you do not need, or that no replay can store, from `tenure_rejected`. With an `s3` sink, delete the objects under `_tenure/FLOW/rejected/`. For `http`, `serve` and `stdout` sinks, the records are under `rejected/` in the node's data directory, and the warning ends after 24 hours."
         ColumnEmpty "column_empty" "A column has become empty"
             "A column has had no value in the flow's recent records. The upstream may have renamed or removed a field. The flow keeps running."
             "Compare the column's pointer with the records that `tenure flow tail ID` shows, and correct the flow document."

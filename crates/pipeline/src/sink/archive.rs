@@ -47,7 +47,7 @@ pub trait Archive: Send + Sync {
     fn count_rejected(&self, flow: &FlowId, through: Option<Token>) -> BoxFuture<'static, Result<u64, Reason>>;
 
     /// Counts the rejected records of `flows` that await a replay, and omits the flows that have none. Notices of loss
-    /// and fragments of records are not counted, because no replay can store them.
+    /// and records that a disconnect has cut off are not counted, because the gap ledger accounts for them.
     fn rejected_counts(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, u64>, Reason>>;
 }
 

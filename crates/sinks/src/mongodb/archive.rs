@@ -15,7 +15,7 @@ use mongodb::{
 };
 use tenure_codec::{
     record::{Rejected, RejectedId, RejectionStage, StoredDetails},
-    stored_error::FRAGMENT_PREFIXES,
+    stored_error::NOT_WAITING_PREFIXES,
 };
 use tenure_core::{
     flow::{Reason, reason::Code},
@@ -104,11 +104,11 @@ impl Archive for MongoDbArchive {
 
     fn rejected_counts(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, u64>, Reason>> {
         let ids: Vec<&str> = flows.iter().map(FlowId::as_str).collect();
-        let is_fragment = doc! { "$regex": format!("^({})", FRAGMENT_PREFIXES.join("|")) };
-        let stages = RejectionStage::REPLAYABLE.map(RejectionStage::as_str).to_vec();
+        let is_left_out = doc! { "$regex": format!("^({})", NOT_WAITING_PREFIXES.join("|")) };
+        let stages = RejectionStage::WAITING.map(RejectionStage::as_str).to_vec();
         let waiting = vec![
             doc! { "stage": { "$in": stages } },
-            doc! { "stage": { "$exists": false }, "error": { "$not": is_fragment } },
+            doc! { "stage": { "$exists": false }, "error": { "$not": is_left_out } },
         ];
         let pipeline = [
             doc! { "$match": { "flow": { "$in": ids }, "$or": waiting } },

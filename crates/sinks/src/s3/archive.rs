@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::{StreamExt as _, future::BoxFuture, stream};
+use tenure_codec::record::RejectionStage;
 use tenure_core::{flow::Reason, id::FlowId, token::Token};
 use tenure_pipeline::{
     sink::{
@@ -77,7 +78,7 @@ async fn count_waiting(store: Arc<ObjectStore>, flow: FlowId) -> Result<Option<(
     for (age, part) in rejected::parts(log, &newest).await?.into_iter().rev().enumerate() {
         count += if age < MAX_COUNTED_PARTS {
             let records = rejected::read(log, &part, newest.replayed..newest.rejected).await?;
-            records.iter().filter(|stored| stored.record.stage.is_replayable()).count() as u64
+            records.iter().filter(|stored| RejectionStage::WAITING.contains(&stored.record.stage)).count() as u64
         } else {
             part.records.end.saturating_sub(part.records.start.max(newest.replayed))
         };
