@@ -1,6 +1,7 @@
 //! The counters and the phase of a running flow. They are for reporting only, and no decision depends on them.
 
 use std::{
+    num::NonZeroU32,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering},
@@ -135,6 +136,7 @@ struct Excerpts {
     loss: Option<(Reason, Moment)>,
     source_notice: Option<Box<str>>,
     findings: Option<Box<DataFindings>>,
+    left_rejected: Option<NonZeroU32>,
     tap: Tap,
 }
 
@@ -327,6 +329,17 @@ impl Gauge {
         if findings.is_some() || self.has_findings() {
             self.has_findings.store(findings.is_some(), Ordering::Relaxed);
             self.excerpts().get_or_insert_default().findings = findings.map(Box::new);
+        }
+    }
+
+    /// Returns the number of rejected records that the flow had when it reached the end of its finite feed.
+    pub fn left_rejected(&self) -> Option<NonZeroU32> {
+        self.excerpts().as_ref()?.left_rejected
+    }
+
+    pub(crate) fn set_left_rejected(&self, count: u64) {
+        if let Some(count) = NonZeroU32::new(count.try_into().unwrap_or(u32::MAX)) {
+            self.excerpts().get_or_insert_default().left_rejected = Some(count);
         }
     }
 

@@ -114,12 +114,27 @@ fn stopping(facts: &Facts<'_>, outcome: Outcome, in_progress: State, finished: S
         let forced = facts.stop_record.filter(|stop_record| stop_record.forced);
         let why = "the stop was forced, and a sink did not confirm it; repeat the command without --force when the \
             sink is reachable again";
-        let completed = facts.flow.completed.then(|| Reason::new(Code::Completed, "the feed is complete"));
+        let completed = facts.flow.completed.then(|| completed_reason(facts.flow));
         let failure = || facts.flow.transfer.as_ref()?.failure.clone();
         return (finished, forced.map(|_| Reason::new(Code::Forced, why)).or(completed).or_else(failure));
     }
     let active_assignment = facts.assignment.filter(|a| a.is_active());
     (in_progress, active_assignment.map(|assignment| not_stopped_because(facts, assignment)))
+}
+
+/// A completed flow has no holder that could report `rejected_waiting`, so its reason names the rejected records.
+fn completed_reason(flow: &Flow) -> Reason {
+    let Some(count) = flow.left_rejected else { return Reason::new(Code::Completed, "the feed is complete") };
+    let (id, records) = (&flow.document.id, if count.get() == 1 { "record" } else { "records" });
+    let place = if flow.document.sink.database().is_some() {
+        format!("run `tenure flow rejected {id}`")
+    } else {
+        format!("see rejected/{id}.ndjson in the data directory of the node that ran the flow")
+    };
+    Reason::new(
+        Code::Completed,
+        format!("the feed is complete, but the flow ended with {count} rejected {records}; {place}"),
+    )
 }
 
 /// Returns the reason why a stop has not completed. Uses the holder's reported reason if there is one. Otherwise, the

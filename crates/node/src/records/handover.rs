@@ -1,5 +1,7 @@
 //! Transactions made by a flow's holder: handing the flow over, releasing it, and recording that it has stopped.
 
+use std::num::NonZeroU32;
+
 use tenure_core::{
     checkpoint::Checkpoint,
     flow::gap::SinkTime,
@@ -64,8 +66,8 @@ pub fn release(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_bef
 
 /// Terminates the flow because its feed is complete. The transaction commits only if the stored flow is still at the
 /// revision that the holder was running.
-pub fn complete(flow: &FlowId, order: &InboxOrder, revision: Revision) -> Txn {
-    replace_flow(flow, order, revision, &order.flow.completed())
+pub fn complete(flow: &FlowId, order: &InboxOrder, revision: Revision, left_rejected: Option<NonZeroU32>) -> Txn {
+    replace_flow(flow, order, revision, &Flow { left_rejected, ..order.flow.completed() })
 }
 
 /// Turns the removal of a flow into a termination, under the same condition as [`complete`].

@@ -176,6 +176,7 @@ pub fn changed(
                 desired: Desired::Run,
                 force: false,
                 completed: false,
+                left_rejected: None,
                 scopes: existing.scopes_with(ScopeHistory::after_resume),
                 former_documents,
                 requested_node: None,

@@ -3,6 +3,7 @@
 use std::{
     collections::HashMap,
     future::poll_fn,
+    num::NonZeroU32,
     panic::AssertUnwindSafe,
     sync::{Arc, atomic::Ordering},
     task::Poll,
@@ -46,12 +47,18 @@ struct Table {
     ended: Totals,
     /// The runs that have ended since the reporter last took them.
     ended_runs: Vec<EndedRun>,
+    /// See [`Pipelines::left_rejected`].
+    left_rejected: HashMap<FlowId, NonZeroU32>,
 }
 
 impl Table {
     /// Keeps the counters and the facts of a pipeline that was removed from the table.
     fn retire(&mut self, flow: &FlowId, pipeline: &Running, exit: Option<&Exit>) {
         self.ended.add(&pipeline.gauge);
+        match pipeline.gauge.left_rejected() {
+            Some(count) => self.left_rejected.insert(flow.clone(), count),
+            None => self.left_rejected.remove(flow),
+        };
         self.ended_runs.push(EndedRun::new(flow.clone(), pipeline.token, pipeline.origin, &pipeline.gauge, exit));
     }
 }
@@ -187,6 +194,16 @@ impl Pipelines {
                 drop(to_node.send(Input::Running(flow.clone(), token)));
             }
         })
+    }
+
+    /// Returns the number of rejected records with which the flow's last run completed its feed.
+    pub(super) fn left_rejected(&self, flow: &FlowId) -> Option<NonZeroU32> {
+        self.table().left_rejected.get(flow).copied()
+    }
+
+    /// Discards that number, once the flow has stopped.
+    pub(super) fn forget_left_rejected(&self, flow: &FlowId) {
+        self.table().left_rejected.remove(flow);
     }
 
     fn ended(&self, flow: FlowId, token: Token, exit: Exit) {

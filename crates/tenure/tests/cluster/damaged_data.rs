@@ -173,6 +173,20 @@ async fn numbers_that_an_http_sink_misses_while_its_node_restarts_are_reported()
 }
 
 #[tokio::test]
+async fn the_reason_of_a_completed_import_names_its_rejected_records() {
+    let upstream = Upstream::start(|mut client| {
+        client.request();
+        client.respond("200 OK", format!("{}oops\n{{\"seq\":4,}}\n{}", records(1..=2), records(5..=6)));
+    });
+    let source = json!({ "http": { "url": upstream.url("http") }, "finite": true });
+    let node = Node::start().await;
+    node.apply(&flow(source, json!({}), json!({ "seq": "/seq" }))).await;
+    let reason = node.reports("the feed is complete").await;
+    let detail = "the feed is complete, but the flow ended with 2 rejected records; run `tenure flow rejected f`";
+    assert_eq!([&reason["code"], &reason["detail"]], ["completed", detail]);
+}
+
+#[tokio::test]
 async fn old_records_are_reported_until_the_feed_catches_up_and_a_wrong_pointer_is_named() {
     let has_caught_up = Arc::new(AtomicBool::new(false));
     let is_current = Arc::clone(&has_caught_up);

@@ -187,6 +187,9 @@ impl FeedReader for PacedReader {
         }
         self.connection.source = None;
         writer.finish(self.requests.take().map(|requests| requests.next), parts).await;
+        if exit == Exit::Finished {
+            Writer::count_left_rejected(parts).await;
+        }
         Some(exit)
     }
 

@@ -22,6 +22,18 @@ impl Writer {
         }
     }
 
+    /// Counts the rejected records of a flow that has completed. The sink also has those of earlier runs. If it cannot
+    /// be read, only this run counts.
+    pub(in crate::pipeline) async fn count_left_rejected(parts: &Parts) {
+        let (flow, mut count) = (&parts.grant.flow, parts.gauge.rejected.load(Ordering::Relaxed));
+        if let Some(archive) = parts.sink.archive()
+            && let Ok(Ok(counts)) = parts.unless_stopped(archive.rejected_counts(vec![flow.clone()])).await
+        {
+            count = counts.get(flow).copied().unwrap_or(0);
+        }
+        parts.gauge.set_left_rejected(count);
+    }
+
     /// Adds context to the pipeline's result. If the flow failed, appends the upstream's last message to the reason. If
     /// the feed finished but some records were not delivered to an HTTP sink, turns the result into a failure.
     pub(in crate::pipeline) fn explained(&self, exit: Exit, unfinished: &[u8], parts: &Parts) -> Exit {
