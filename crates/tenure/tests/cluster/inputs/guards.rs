@@ -126,7 +126,8 @@ async fn control_characters_reach_neither_the_terminal_nor_the_log() {
     node.apply(&document).await;
     node.reports("TITLE").await;
     node.until("the log has the error", async || node.log().contains("TITLE")).await;
-    let outputs = ["flow ls", "flow why f", "flow show f", "flow show f --output json"].map(|line| node.cli(line).1);
+    let outputs = ["flow ls", "flow history", "flow why f", "flow show f", "flow show f --output json"]
+        .map(|line| node.cli(line).1);
     for output in outputs.into_iter().chain([node.log()]) {
         assert!(!output.contains("\x1b]") && !output.contains(['\x07', '\u{9b}']), "{output:?}");
     }
