@@ -15,6 +15,11 @@ use crate::{
     target::{CheckedSink, CheckedTable},
 };
 
+/// The name of the table of rejected records.
+pub(crate) const REJECTED_TABLE: &str = "tenure_rejected";
+/// The explanation for a finding that hidden rows may have caused.
+pub(crate) const HIDDEN_ROWS_EXCUSE: &str = "row-level security may hide the rows that explain this";
+
 /// The contents of a sink at one point in time.
 #[derive(Clone, Debug, Default)]
 pub struct SinkFacts {
@@ -31,9 +36,9 @@ pub struct SinkFacts {
     /// read.
     pub gaps: BTreeMap<String, Vec<RecordedGap>>,
     /// The row statistics for each checked table, in the order of `CheckedSink::tables`. An entry is `None` if that
-    /// table does not exist, or is in `hidden`.
+    /// table does not exist.
     pub tables: Vec<Option<Tallies>>,
-    /// The names of the tables that were not read, because row-level security may hide some of their rows.
+    /// The names of the tables, including Tenure's own, in which row-level security may have hidden some rows.
     pub hidden: BTreeSet<String>,
     /// The statistics on offsets, by the name of each table that has [offset columns](CheckedTable::offset_columns).
     pub partitions: BTreeMap<String, Vec<PartitionTally>>,
@@ -87,10 +92,7 @@ pub fn judge(target: &CheckedSink, facts: &SinkFacts, cluster: Option<&KnownClus
     // because their rows were not read.
     let mut begun: BTreeSet<&str> = target.elsewhere.iter().map(String::as_str).collect();
     for (table, tallies) in target.tables.iter().zip(&facts.tables) {
-        if facts.hidden.contains(&table.name) {
-            findings.push(rows_hidden(&table.name));
-            continue;
-        }
+        let first = findings.len();
         if tallies.is_none() {
             let what = "the table does not exist";
             findings.push(Finding::unchecked(
@@ -105,6 +107,9 @@ pub fn judge(target: &CheckedSink, facts: &SinkFacts, cluster: Option<&KnownClus
         let is_split = rows.is_split_by_partition(partitions);
         findings.extend(rows.judge().into_iter().filter(|finding| !(is_split && finding.code == "shared_table")));
         findings.extend(rows.judge_offsets(partitions));
+        if facts.hidden.contains(&table.name) {
+            allow_for_hidden_rows(&["hole", "short_of_the_fence"], &mut findings[first..]);
+        }
         begun.extend(rows.tallies.keys().filter_map(|group| rows.flow_of(group.as_deref())));
         lines.of_table(&rows);
     }
@@ -124,6 +129,13 @@ pub fn judge(target: &CheckedSink, facts: &SinkFacts, cluster: Option<&KnownClus
         ));
     }
     findings.extend(cluster.iter().flat_map(|cluster| roster::compare_with_cluster(cluster, &documented, fences)));
+    if facts.hidden.contains(REJECTED_TABLE) {
+        allow_for_hidden_rows(&["hole", "short_of_the_fence", "no_position"], &mut findings);
+    }
+    if facts.hidden.contains(fence::TABLE) {
+        allow_for_hidden_rows(&["no_fence_row"], &mut findings);
+    }
+    findings.extend(facts.hidden.iter().map(|table| rows_hidden(table)));
     if let Some(moved) = &facts.moved {
         allow_for_writes(moved, &mut findings);
     }
@@ -131,9 +143,16 @@ pub fn judge(target: &CheckedSink, facts: &SinkFacts, cluster: Option<&KnownClus
     Report { flows: lines.lines, findings }
 }
 
-/// Returns the finding for a table that was not read because of row-level security.
+/// Turns the violations with these codes, which hidden rows could explain, into unchecked items.
+fn allow_for_hidden_rows(codes: &[&str], findings: &mut [Finding]) {
+    for finding in findings.iter_mut().filter(|finding| finding.is_violation() && codes.contains(&finding.code)) {
+        *finding = finding.clone().unless(Some(HIDDEN_ROWS_EXCUSE));
+    }
+}
+
+/// Returns the finding for a table to which row-level security applies.
 pub(crate) fn rows_hidden(table: &str) -> Finding {
-    let what = "row-level security may hide rows from this role, so the rows were not checked";
+    let what = "row-level security may hide rows from this role, so only the visible rows were checked";
     Finding::unchecked("rows_hidden", table, what, "connect as a role that has BYPASSRLS")
 }
 
@@ -142,8 +161,7 @@ fn broker_losses(target: &CheckedSink, facts: &SinkFacts) -> impl Iterator<Item 
     let is_checked = |flow: &str| !target.documented || target.tables.iter().any(|table| table.known(flow).is_some());
     facts.rejected.iter().filter(move |(flow, it)| it.losses > 0 && is_checked(flow)).map(|(flow, rejected)| {
         let what = format!("the broker lost messages before the flow read them (recorded losses: {})", rejected.losses);
-        Finding::note("lost_at_broker", "tenure_rejected", what, "`tenure flow rejected` lists what is missing")
-            .of(flow)
+        Finding::note("lost_at_broker", REJECTED_TABLE, what, "`tenure flow rejected` lists what is missing").of(flow)
     })
 }
 

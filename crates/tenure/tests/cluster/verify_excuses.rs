@@ -135,7 +135,7 @@ async fn duplicates_after_a_new_document_discarded_the_position_are_a_violation(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_table_whose_rows_a_policy_hides_is_reported_as_unchecked() {
+async fn row_level_security_excuses_missing_rows_but_not_visible_duplicates() {
     let (upstream, postgres) = (Upstream::sending(records(1..=5)), Postgres::start());
     let url = postgres.database();
     postgres.sql(&url, "CREATE TABLE t (seq bigint); CREATE ROLE auditor LOGIN");
@@ -151,15 +151,22 @@ async fn a_table_whose_rows_a_policy_hides_is_reported_as_unchecked() {
     node.write("flow.json", connecting_as("auditor").to_string());
     postgres.sql(
         &url,
-        "GRANT SELECT ON ALL TABLES IN SCHEMA public TO auditor; INSERT INTO t VALUES (1);
-         CREATE POLICY recent ON t USING (seq > 1); ALTER TABLE t ENABLE ROW LEVEL SECURITY",
+        "GRANT SELECT ON ALL TABLES IN SCHEMA public TO auditor; INSERT INTO t VALUES (3);
+         CREATE POLICY partial ON t USING (seq NOT IN (3, 5)); ALTER TABLE t ENABLE ROW LEVEL SECURITY",
     );
 
     let (verify, hidden) = ("verify -f flow.json --sequence seq", "unchecked: t: row-level security may hide rows");
-    prints(&node, verify, 0, &[hidden, "incomplete check (1 unchecked item)"]);
+    prints(&node, verify, 0, &[hidden, "incomplete check"]);
     prints(&node, &format!("{verify} --strict"), 6, &[hidden]);
+    postgres.sql(&url, "ALTER POLICY partial ON t USING (true)");
+    prints(&node, verify, 1, &[hidden, "1 duplicate row, the first at 3", "1 violation"]);
+    // Without a policy, no row of these tables is visible.
+    for table in ["tenure_rejected", "tenure_flow_fence"] {
+        postgres.sql(&url, &format!("ALTER TABLE {table} ENABLE ROW LEVEL SECURITY"));
+        prints(&node, verify, 1, &[&format!("unchecked: {table}: row-level security"), "1 violation"]);
+    }
     postgres.sql(&url, "REVOKE SELECT ON t FROM auditor");
     assert!(!node.cli(verify).1.contains(hidden), "a missing privilege is a different problem");
     postgres.sql(&url, "GRANT SELECT ON t TO auditor; ALTER ROLE auditor BYPASSRLS");
-    prints(&node, verify, 1, &["1 violation"]);
+    assert!(!prints(&node, verify, 1, &["1 violation"]).contains("row-level security"));
 }

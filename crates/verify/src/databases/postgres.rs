@@ -18,7 +18,7 @@ use crate::{
     broker::{OffsetColumns, PartitionTally},
     fence::{Fence, Fences, Rank, TABLE},
     finding::Finding,
-    moment::{SinkFacts, gaps_to_read, rejected_to_read, rows_hidden},
+    moment::{HIDDEN_ROWS_EXCUSE, REJECTED_TABLE, SinkFacts, gaps_to_read, rejected_to_read, rows_hidden},
     rows::{RecordedGap, RejectedRecords, Run, Tallies},
     target::{CheckedSink, CheckedTable},
     trail::{AUDIT_TABLE, Trail, TrailEntry, TrailSummary},
@@ -36,11 +36,9 @@ pub struct OpenServer {
 
 impl OpenServer {
     pub(super) async fn open(url: &Secret, limit: Duration) -> Result<OpenServer, VerifyError> {
-        // Without row security, a query fails instead of silently omitting the rows that a policy hides.
         let snapshot = format!(
             "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL statement_timeout = {};
-             SET LOCAL lock_timeout = '2s'; SET LOCAL idle_in_transaction_session_timeout = '60s';
-             SET LOCAL row_security = off",
+             SET LOCAL lock_timeout = '2s'; SET LOCAL idle_in_transaction_session_timeout = '60s'",
             limit.as_millis().max(1)
         );
         Ok(OpenServer { connection: Inspection::open(url, APPLICATION_NAME).await?, snapshot })
@@ -73,12 +71,14 @@ impl OpenServer {
 
     async fn facts(&self, target: &CheckedSink) -> Result<SinkFacts, VerifyError> {
         let mut facts = SinkFacts { rejected: self.count_rejected().await?, ..self.read_fences().await? };
-        for table in &target.tables {
-            if self.may_hide_rows(table).await? {
-                facts.hidden.insert(table.name.clone());
-                facts.tables.push(None);
-                continue;
+        let mut names = vec![TABLE.to_owned(), REJECTED_TABLE.to_owned()];
+        names.extend(target.tables.iter().map(|table| table.name.clone()));
+        for name in names {
+            if self.may_hide_rows(&name).await? {
+                facts.hidden.insert(name);
             }
+        }
+        for table in &target.tables {
             let tallies = self.tallies(table).await?;
             if let Some(columns) = table.offset_columns().filter(|_| tallies.is_some()) {
                 facts.partitions.insert(table.name.clone(), self.partitions(table, columns).await?);
@@ -89,7 +89,12 @@ impl OpenServer {
             self.read_rejected(table, &flow, facts.rejected.entry(flow.clone()).or_default()).await?;
         }
         // The ledger is read last, because an error aborts the transaction.
-        for flow in gaps_to_read(target, &facts) {
+        let flows = gaps_to_read(target, &facts);
+        // An incomplete ledger could omit a seek, so it counts as unreadable.
+        if flows.is_empty() || self.may_hide_rows("tenure_gaps").await.unwrap_or(true) {
+            return Ok(facts);
+        }
+        for flow in flows {
             let Ok(gaps) = self.gaps(&flow).await else { break };
             facts.gaps.insert(flow, gaps);
         }
@@ -113,7 +118,7 @@ impl OpenServer {
     }
 
     async fn count_rejected(&self) -> Result<BTreeMap<String, RejectedRecords>, VerifyError> {
-        if self.columns("tenure_rejected").await?.is_empty() {
+        if self.columns(REJECTED_TABLE).await?.is_empty() {
             return Ok(BTreeMap::new());
         }
         let mut counts = BTreeMap::new();
@@ -146,19 +151,19 @@ impl OpenServer {
     }
 
     /// True if row-level security applies when this role reads the table, or a table behind a view.
-    async fn may_hide_rows(&self, table: &CheckedTable) -> Result<bool, VerifyError> {
-        let from = quoted_table(&table.name);
+    async fn may_hide_rows(&self, table: &str) -> Result<bool, VerifyError> {
+        let from = quoted_table(table);
         if self.columns(&from).await?.is_empty() {
             return Ok(false);
         }
-        let probe = format!("SELECT FROM {from} LIMIT 0");
-        let sql = format!("SAVEPOINT probe; {probe}; RELEASE probe");
+        // With row security off, a query fails instead of silently omitting the rows that a policy hides.
+        let (probe, undo) = (format!("SELECT FROM {from} LIMIT 0"), "ROLLBACK TO probe; RELEASE probe");
+        let sql = format!("SAVEPOINT probe; SET LOCAL row_security = off; {probe}; {undo}");
         match self.connection.client.batch_execute(&sql).await {
             Ok(()) => Ok(false),
             // A missing privilege has the same code, but is also an error when row security is on.
             Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {
-                let sql = format!("ROLLBACK TO probe; SET LOCAL row_security = on; {probe}; ROLLBACK TO probe");
-                self.batch(&sql).await.map(|()| true)
+                self.batch(&format!("{undo}; {probe}")).await.map(|()| true)
             }
             Err(error) => Err(self.blame(&error)),
         }
@@ -239,16 +244,22 @@ impl OpenServer {
         }
         let (summary, mut findings) = trail.end(&self.read_fences().await?.fences.unwrap_or_default());
         let broken = findings.iter().any(|finding| finding.code == "trail_broken");
-        let excuse = broken.then_some(
+        let is_trail_hidden = self.may_hide_rows(AUDIT_TABLE).await?;
+        let are_fences_hidden = self.may_hide_rows(TABLE).await?;
+        for finding in findings.iter_mut().filter(|finding| finding.code == "trail_broken") {
+            *finding = finding.clone().unless((is_trail_hidden || are_fences_hidden).then_some(HIDDEN_ROWS_EXCUSE));
+        }
+        findings.extend(is_trail_hidden.then(|| rows_hidden(AUDIT_TABLE)));
+        findings.extend(are_fences_hidden.then(|| rows_hidden(TABLE)));
+        let excuse = (broken || is_trail_hidden).then_some(
             "the audit trail is incomplete, so these rows may have been written with a fence update that was \
              not recorded",
         );
         for table in &target.tables {
-            if self.may_hide_rows(table).await? {
+            if self.may_hide_rows(&table.name).await? {
                 findings.push(rows_hidden(&table.name));
-            } else {
-                findings.extend(self.strays(table).await?.map(|finding| finding.unless(excuse)));
             }
+            findings.extend(self.strays(table).await?.map(|finding| finding.unless(excuse)));
         }
         Ok((summary, findings))
     }
