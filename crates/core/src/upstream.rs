@@ -53,6 +53,8 @@ const RATE_WINDOW: Duration = Duration::from_secs(1);
 const MAX_UNCONFIRMED_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of refused flows that are counted. With this many, the doubled delay exceeds a minute.
 const MAX_REFUSED_FLOWS: usize = 7;
+/// How long a refusal is remembered after its delay has ended.
+const REFUSAL_MEMORY_PERIOD: Duration = Duration::from_secs(300);
 
 /// Decides when new connections to one upstream may be opened.
 #[derive(Clone, Debug, Default)]
@@ -74,9 +76,17 @@ pub struct Pace {
     refused: Option<Moment>,
     /// The flows that were refused one after another since the upstream last accepted a connection.
     refused_flows: BTreeSet<FlowId>,
+    /// The last flow that was told of a ban since the upstream last accepted a connection.
+    banned: Option<FlowId>,
     /// The upstream asked for no new connections before this time.
     silent_until: Moment,
-    /// The flows that were individually told to wait, and until when.
+    /// The number of connections that have received data and are still open.
+    established: usize,
+    /// When a flow that had been refused before was last refused again.
+    refused_again: Option<Moment>,
+    /// The time from which the next of the flows that were refused may retry.
+    next_retry: Moment,
+    /// The flows that were refused and have not retried yet, and until when each must wait.
     flow_delays: BTreeMap<FlowId, Moment>,
     /// When the expired entries were last removed from `flow_delays`.
     pruned_at: Moment,
@@ -141,27 +151,60 @@ impl Pace {
     /// Records that the upstream refused the connection that `flow` opened at `opened`, and asked it to wait for `wait`.
     ///
     /// The refusal may concern only one customer, who may have several flows. The delay of the other flows therefore
-    /// starts short, and grows towards `shared` only while the upstream refuses one flow after another.
+    /// starts short, and grows towards `shared` only while the upstream refuses one flow after another and serves none.
     pub fn refused_one(&mut self, now: Moment, opened: Moment, flow: &FlowId, wait: Duration, shared: Duration) {
-        if now.since(self.pruned_at) >= RATE_WINDOW {
-            self.pruned_at = now;
-            self.flow_delays.retain(|_, until| *until > now);
+        if self.established > 0 || now.since(self.silent_until) >= REFUSAL_MEMORY_PERIOD {
+            self.refused_flows.clear();
         }
         if self.refused_flows.is_empty() || self.follows_refusal(opened) && self.refused_flows.len() < MAX_REFUSED_FLOWS
         {
             self.refused_flows.insert(flow.clone());
         }
         let shared = shared.min(MAX_UNCONFIRMED_DELAY * (1_u32 << (self.refused_flows.len() - 1)));
-        if wait > shared {
-            self.flow_delays.insert(flow.clone(), now.after(wait));
-        }
+        self.delay(now, flow, if wait > shared { wait } else { Duration::ZERO });
         self.refused(now, shared);
     }
 
+    /// Records that the upstream refused a [retry](Pace::retry) of `flow`, and asked it to wait for `wait`. This shows
+    /// nothing new about the upstream, so it slows down only the flows that were refused.
+    pub fn refused_retry(&mut self, now: Moment, flow: &FlowId, wait: Duration) {
+        self.delay(now, flow, wait);
+        self.refused_again = Some(now);
+        self.next_retry = self.next_retry.max(now.after(wait.min(MAX_UNCONFIRMED_DELAY)));
+    }
+
+    fn delay(&mut self, now: Moment, flow: &FlowId, wait: Duration) {
+        if now.since(self.pruned_at) >= RATE_WINDOW {
+            self.pruned_at = now;
+            self.flow_delays.retain(|_, until| now.since(*until) < REFUSAL_MEMORY_PERIOD);
+        }
+        self.flow_delays.insert(flow.clone(), now.after(wait));
+    }
+
+    /// Returns true if the last connection of `flow` was refused. It must then pass [`Pace::retry`] before it connects.
+    pub fn was_refused(&self, flow: &FlowId) -> bool {
+        self.flow_delays.contains_key(flow)
+    }
+
+    /// Lets a flow whose delay has ended continue to [`Pace::open`], if the rate of retries allows it now.
+    ///
+    /// # Errors
+    /// Returns the time at which to try again.
+    pub fn retry(&mut self, now: Moment, flow: &FlowId) -> Result<(), Moment> {
+        if self.next_retry > now {
+            return Err(self.next_retry);
+        }
+        if let Some(limit) = learned_from(self.refused_again, now) {
+            self.next_retry = now.after(limit.window / limit.connections);
+        }
+        self.flow_delays.remove(flow);
+        Ok(())
+    }
+
     /// Records that the upstream told `flow` that this node's address is banned for `wait`. Each further request may
-    /// extend the ban, so all flows wait if another flow was refused too.
+    /// extend the ban, so all flows wait if another flow was banned too.
     pub fn banned(&mut self, now: Moment, flow: &FlowId, wait: Duration) {
-        if self.refused_flows.iter().any(|other| other != flow) {
+        if self.banned.replace(flow.clone()).is_some_and(|other| other != *flow) {
             self.refused(now, wait);
         }
     }
@@ -170,7 +213,18 @@ impl Pace {
     pub fn accepted(&mut self, opened: Moment) {
         if self.follows_refusal(opened) {
             self.refused_flows.clear();
+            self.banned = None;
         }
+    }
+
+    /// Records that a connection has received its first data. Call [`Pace::ended`] when it closes.
+    pub fn established(&mut self) {
+        self.established += 1;
+    }
+
+    /// Records that an [established](Pace::established) connection is no longer open, for any reason.
+    pub fn ended(&mut self) {
+        self.established = self.established.saturating_sub(1);
     }
 
     /// True if a connection was opened after the latest refusal. An older connection does not show whether the upstream
@@ -222,9 +276,7 @@ impl Pace {
     }
 
     fn learned(&self, now: Moment) -> Option<Limit> {
-        let doublings = now.since(self.refused?).as_secs() / DOUBLING_INTERVAL.as_secs();
-        (doublings < MAX_DOUBLINGS)
-            .then(|| Limit { connections: INITIAL_LEARNED_RATE << doublings, window: RATE_WINDOW })
+        learned_from(self.refused, now)
     }
 
     fn ramp_limit(&self, now: Moment) -> Option<Limit> {
@@ -233,6 +285,12 @@ impl Pace {
         let before = within(RAMP_STEP_INTERVAL * 2).saturating_sub(within(RAMP_STEP_INTERVAL));
         Some(Limit { connections: INITIAL_RAMP_CONNECTIONS.max(before as u32 * 2), window: RAMP_STEP_INTERVAL })
     }
+}
+
+/// Returns the rate that an upstream is estimated to accept, if its last refusal was at `refused`.
+fn learned_from(refused: Option<Moment>, now: Moment) -> Option<Limit> {
+    let doublings = now.since(refused?).as_secs() / DOUBLING_INTERVAL.as_secs();
+    (doublings < MAX_DOUBLINGS).then(|| Limit { connections: INITIAL_LEARNED_RATE << doublings, window: RATE_WINDOW })
 }
 
 /// Appends `now` to a list of event times, and drops the times that are older than [`RATE_WINDOW`].

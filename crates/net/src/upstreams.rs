@@ -37,6 +37,8 @@ struct Upstream {
     pace: Mutex<Pace>,
     /// The queue of waiting flows. The flow that holds this lock connects next.
     queue: tokio::sync::Mutex<()>,
+    /// The queue of the flows that were refused. Only its first flow is in `queue`, so that the others delay no flow.
+    retry_queue: tokio::sync::Mutex<()>,
     /// The queue for the configured limit, in which readers and the first of the waiting flows take turns.
     limit_queue: tokio::sync::Mutex<()>,
     waiting: AtomicUsize,
@@ -61,15 +63,17 @@ impl Upstreams {
     /// Waits until a feed may open another connection to `host:port`.
     pub async fn call(&self, address: &str, flow: &FlowId) -> ConnectionAttempt {
         let upstream = self.at(&address.to_ascii_lowercase());
-        let begun = upstream.turn(flow).await;
-        ConnectionAttempt { upstream, opened: begun, has_data: false, is_for_reader: false }
+        let is_retry = upstream.pace().was_refused(flow);
+        // Few flows are refused, so their larger future is boxed.
+        let begun = if is_retry { Box::pin(upstream.retry_turn(flow)).await } else { upstream.turn().await };
+        ConnectionAttempt { upstream, opened: begun, has_data: false, is_for_reader: false, is_retry }
     }
 
     /// Waits only for the configured limit. A reader expects a response at once, and decides by itself when to retry.
     async fn call_for_reader(&self, address: &str) -> ConnectionAttempt {
         let upstream = self.at(&address.to_ascii_lowercase());
         let begun = upstream.reader_turn().await;
-        ConnectionAttempt { upstream, opened: begun, has_data: false, is_for_reader: true }
+        ConnectionAttempt { upstream, opened: begun, has_data: false, is_for_reader: true, is_retry: false }
     }
 
     /// Returns the reason why a new connection to `host:port` is being delayed, if it is.
@@ -77,6 +81,10 @@ impl Upstreams {
         let upstream = self.known().get(&address.to_ascii_lowercase()).cloned()?;
         if let Some(wait) = upstream.pace().delay_for(upstream.now(), flow) {
             let detail = format!("{address} refused this flow and asked it to wait; retrying in {} s", wait.as_secs());
+            return Some(Reason::new(Code::Paced, detail));
+        }
+        if upstream.pace().was_refused(flow) && upstream.retry_queue.try_lock().is_err() {
+            let detail = format!("{address} refused this flow; retrying in turn with the other refused flows");
             return Some(Reason::new(Code::Paced, detail));
         }
         let waiting = upstream.waiting.load(Ordering::Relaxed);
@@ -123,6 +131,7 @@ impl Upstreams {
             start: self.start,
             pace: Mutex::new(Pace::new(limit)),
             queue: tokio::sync::Mutex::default(),
+            retry_queue: tokio::sync::Mutex::default(),
             limit_queue: tokio::sync::Mutex::default(),
             waiting: AtomicUsize::new(0),
         });
@@ -140,11 +149,23 @@ impl Upstream {
         self.pace.lock()
     }
 
-    async fn turn(&self, flow: &FlowId) -> Moment {
+    async fn retry_turn(&self, flow: &FlowId) -> Moment {
         let requested_delay = self.pace().delay_for(self.now(), flow);
         if let Some(wait) = requested_delay {
             sleep(wait).await;
         }
+        let _next = self.retry_queue.lock().await;
+        loop {
+            let now = self.now();
+            let allowed = self.pace().retry(now, flow);
+            match allowed {
+                Ok(()) => return self.turn().await,
+                Err(at) => sleep(at.since(now)).await,
+            }
+        }
+    }
+
+    async fn turn(&self) -> Moment {
         let _waits = WaitGuard::on(&self.waiting);
         let _next = self.queue.lock().await;
         loop {
@@ -202,6 +223,16 @@ pub struct ConnectionAttempt {
     has_data: bool,
     /// Whether the connection serves a reader's request. Its outcome then has no effect on the pacing.
     is_for_reader: bool,
+    /// Whether the upstream refused the flow's previous connection.
+    is_retry: bool,
+}
+
+impl Drop for ConnectionAttempt {
+    fn drop(&mut self) {
+        if self.has_data {
+            self.learn(|pace, _| pace.ended());
+        }
+    }
 }
 
 impl ConnectionAttempt {
@@ -214,6 +245,7 @@ impl ConnectionAttempt {
     pub fn received_data(&mut self) {
         if !std::mem::replace(&mut self.has_data, true) {
             self.was_accepted();
+            self.learn(|pace, _| pace.established());
         }
     }
 
@@ -231,7 +263,10 @@ impl ConnectionAttempt {
     /// Records that the upstream's response asked `flow` for a delay of `wait`. If the upstream turns out to refuse
     /// other flows too, all flows wait for up to `shared`.
     pub(crate) fn was_told_to_wait(&self, flow: &FlowId, wait: Duration, shared: Duration) {
-        self.learn(|pace, now| pace.refused_one(now, self.opened, flow, wait, shared));
+        self.learn(|pace, now| match self.is_retry {
+            true => pace.refused_retry(now, flow, wait),
+            false => pace.refused_one(now, self.opened, flow, wait, shared),
+        });
     }
 
     /// Records that the upstream's response to `flow` banned this node's address for `wait`.
@@ -306,6 +341,42 @@ mod tests {
                 let start = Instant::now();
                 refuse(&upstreams, &format!("f{number}"), status).await;
                 assert_eq!(start.elapsed().as_secs(), *seconds, "{status}");
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_customer_whose_twenty_flows_are_always_refused_does_not_delay_a_healthy_flow() {
+        // The flows connect together and are refused after a round trip, or each is refused before the next connects.
+        for round_trip in [Duration::from_millis(40), Duration::ZERO] {
+            let (upstreams, healthy) = (Upstreams::new(BTreeMap::new()), flow("healthy"));
+            let mut open_stream = upstreams.call("h:1", &flow("streaming")).await;
+            open_stream.received_data();
+            let upstreams = &upstreams;
+            let refused = futures_util::future::join_all((0..20).map(|number| async move {
+                let id = flow(&format!("bad{number}"));
+                for _ in 0..100 {
+                    let call = upstreams.call("h:1", &id).await;
+                    if !round_trip.is_zero() {
+                        sleep(round_trip).await;
+                    }
+                    let response =
+                        HttpErrorResponse { status: 429, phrase: "", retry_after: Some("30"), location: None };
+                    response.apply_backoff(&call, &id);
+                }
+            }));
+            let reconnects = async {
+                // In the first round, the healthy flow can wait a second for each flow that is not yet known.
+                for (after, max_seconds) in [(1, 20), (120, 0), (600, 0), (600, 0)] {
+                    sleep(Duration::from_secs(after)).await;
+                    let start = Instant::now();
+                    upstreams.call("h:1", &healthy).await;
+                    assert!(start.elapsed().as_secs() <= max_seconds, "waited for {:?}", start.elapsed());
+                }
+            };
+            tokio::select! {
+                _ = refused => panic!("the refused flows did not wait for their delays"),
+                () = reconnects => (),
             }
         }
     }
