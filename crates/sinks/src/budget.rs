@@ -69,15 +69,16 @@ pub(crate) struct Usage {
     /// Leases of one URL and the same kind reuse each other's connections. With `None`, the lease only tests the login:
     /// it opens a new connection, and closes no other connection to make a full server accept it.
     pub(crate) kind: Option<usize>,
-    /// Whether a failover may be waiting for this lease.
+    /// Whether a failover or a deployment may be waiting for this lease.
     pub(crate) is_urgent: bool,
     /// How long the connection stays open after the lease.
     pub(crate) idle_timeout: Duration,
 }
 
 impl Usage {
-    /// A new login for a [fitness check](tenure_core::fitness).
-    pub(crate) const CHECK: Usage = Usage { kind: None, is_urgent: false, idle_timeout: Duration::ZERO };
+    /// A new login for a [fitness check](tenure_core::fitness). It is urgent, because the node would be blamed for a
+    /// check that waits behind writes.
+    pub(crate) const CHECK: Usage = Usage { kind: None, is_urgent: true, idle_timeout: Duration::ZERO };
 }
 
 /// The budgets of one node, by server.
@@ -289,8 +290,8 @@ struct BudgetState {
     server_limit: usize,
     /// When the server last reported that it has no connection left.
     full_at: Option<Moment>,
-    /// The time at which each lease got its slot.
-    leased: BTreeMap<Turn, Moment>,
+    /// The account of each lease, and the time at which the lease got its slot.
+    leased: BTreeMap<Turn, (u64, Moment)>,
     waiting: BTreeMap<Turn, Waiter>,
     /// The idle connections, in the order of their release.
     idle: Vec<Idle>,
@@ -317,14 +318,17 @@ impl BudgetState {
     /// Grants slots to waiting leases, and closes the idle connections for which no slot is left.
     fn dispatch(&mut self, now: Moment) {
         let slots = self.slots(now);
-        let stalled = self.leased.values().filter(|since| now.since(**since) >= STALL_THRESHOLD).count();
+        let stalled = self.leased.values().filter(|(_, since)| now.since(*since) >= STALL_THRESHOLD).count();
         while self.leased.len() - stalled < slots {
-            // If so many leases are stalled, the whole server is slow, and more writers would make it slower.
-            let only_urgent = self.leased.len() >= 2 * slots;
-            let mut next = self.waiting.extract_if(.., |_, waiter| waiter.usage.is_urgent || !only_urgent);
-            let Some((turn, Waiter { account, usage, grant })) = next.next() else { break };
+            // If so many leases are stalled, a further writer would only make a slow database slower. A URL without a
+            // lease still gets one, because its database may be healthy.
+            let is_crowded = self.leased.len() >= 2 * slots;
+            let is_busy = |account: u64| self.leased.values().any(|(other, _)| *other == account);
+            let may_start = |waiter: &Waiter| !is_crowded || waiter.usage.is_urgent || !is_busy(waiter.account);
+            let next = self.waiting.extract_if(.., |_, waiter| may_start(waiter)).next();
+            let Some((turn, Waiter { account, usage, grant })) = next else { break };
             let own = self.idle.iter().rposition(|idle| idle.account == account && Some(idle.kind) == usage.kind);
-            self.leased.insert(turn, now);
+            self.leased.insert(turn, (account, now));
             // If the lease was cancelled, dropping its `Slot` frees the slot again.
             drop(grant.send(own.map(|at| self.idle.remove(at))));
         }

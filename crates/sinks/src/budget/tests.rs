@@ -146,18 +146,19 @@ fn leases_wait_in_order_after_claims_and_a_cancelled_one_loses_its_place() {
 }
 
 #[test]
-fn hung_databases_delay_writes_only_briefly_and_never_block_a_claim() {
+fn hung_databases_delay_writes_only_briefly_and_never_block_a_claim_or_a_check() {
     let server = FakeServer::default();
-    let accounts = server.accounts(31);
+    let accounts = server.accounts(16);
     let _hung = server.lease_each(&accounts[..15]);
-    let mut write = server.queue(&accounts[30], WRITE);
+    let mut write = server.queue(&accounts[15], WRITE);
     server.advance(STALL_THRESHOLD, &accounts[0]);
     granted(&mut write).expect("a slot").release();
 
-    let _also_hung = server.lease_each(&accounts[15..30]);
+    let _second_writers = server.lease_each(&accounts[..15]);
     server.advance(STALL_THRESHOLD, &accounts[0]);
-    let _beyond_twice_the_budget = server.queue(&accounts[30], WRITE);
-    server.lease(&accounts[30], CLAIM).release();
+    let _third_writer = server.queue(&accounts[0], WRITE);
+    server.lease(&accounts[15], WRITE).release();
+    [CLAIM, Usage::CHECK].into_iter().for_each(|usage| server.lease(&accounts[0], usage).release());
 }
 
 #[test]
