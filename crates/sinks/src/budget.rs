@@ -136,7 +136,7 @@ impl Account {
             };
             let has_made_room = usage.kind.is_some()
                 && is_full(&error)
-                && self.budget.update(|state, now| state.make_room(now, self.id));
+                && self.budget.update(|state, now| state.make_room(now, self.id, usage));
             if !has_made_room || logins == MAX_LOGINS {
                 return Some(Err(error));
             }
@@ -335,10 +335,12 @@ impl BudgetState {
         while self.leased.len() + self.idle.len() > slots && self.close_next_to_expire(|_| true) {}
     }
 
-    /// Records that the server is full, and closes an idle connection of another URL. Returns false if there is none.
-    fn make_room(&mut self, now: Moment, account: u64) -> bool {
+    /// Records that the server is full, and closes an idle connection of another URL. An urgent lease can also take the
+    /// place of one of its own URL. Returns false if there is no such connection.
+    fn make_room(&mut self, now: Moment, account: u64, usage: Usage) -> bool {
         self.full_at = Some(now);
         self.close_next_to_expire(|idle| idle.account != account)
+            || usage.is_urgent && self.close_next_to_expire(|_| true)
     }
 
     fn close_next_to_expire(&mut self, which: impl Fn(&Idle) -> bool) -> bool {

@@ -171,3 +171,14 @@ fn a_full_server_gets_connections_back_and_every_database_gets_its_turn() {
     accounts[10..].iter().for_each(|account| server.lease(account, WRITE).release());
     assert_eq!(server.open(), 7);
 }
+
+#[test]
+fn a_claim_on_a_full_server_replaces_an_idle_writer_of_its_own_database() {
+    let server = FakeServer { used_by_applications: 59, ..FakeServer::default() };
+    let accounts = server.accounts(1);
+    server.lease(&accounts[0], WRITE).release();
+    let second_writer = Usage { kind: Some(2), ..WRITE };
+    assert!(matches!(server.request(&accounts[0], second_writer).now_or_never(), Some(Some(Err(Full)))));
+    let claim = server.lease(&accounts[0], CLAIM);
+    assert_eq!((claim.idle_for(), server.open()), (None, 1));
+}
