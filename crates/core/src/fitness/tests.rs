@@ -326,6 +326,19 @@ fn a_new_node_judges_its_failures_by_the_flows_that_it_has_checked() {
 }
 
 #[test]
+fn a_new_node_that_fails_only_the_largest_group_is_judged_by_its_share_of_all_flows() {
+    let variables = Vec::from_iter((0..990).map(|n| format!("V{n}")));
+    for (largest, takes_flows) in [(10, true), (1000, false)] {
+        let groups = Vec::from_iter(variables.iter().map(|it| (it.as_str(), 1)).chain([("A", largest)]));
+        let mut cluster = Cluster::of(2);
+        cluster.examine(0, &document("a", "A"), true);
+        cluster.run(1, &[failed(Code::SinkUnreachable)]);
+        cluster.count(0, &groups);
+        assert_eq!(cluster.report(0).takes_flows(), takes_flows, "{largest} flows");
+    }
+}
+
+#[test]
 fn a_node_with_the_maximum_number_of_faults_is_unfit_however_few_flows_they_affect() {
     let mut cluster = Cluster::of(2);
     (0..MAX_FAILURES).for_each(|n| _ = cluster.examine(0, &document("a", &format!("V{n}")), false));
