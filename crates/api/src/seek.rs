@@ -102,6 +102,7 @@ pub(crate) async fn seek(
         }
         (Arc::clone(&flow.record.value), reported)
     };
+    let position = before.document.source.requested_position(&position);
     let change = FlowChange::Seek { position: position.clone() };
     app.check_releases(&change)?;
     if dry_run {

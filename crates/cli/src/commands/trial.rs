@@ -209,7 +209,8 @@ impl Trial {
     }
 
     fn parts(&self, opener: Arc<dyn Opener>, recorder: &Arc<Recorder>) -> Parts {
-        let position = self.position.as_deref().map(|text| Position(text.into()));
+        let position =
+            self.position.as_deref().map(|text| Position(recorder.spec.source.requested_position(text).into()));
         // No sink checks this grant, so its token and holder have no meaning.
         let grant = Grant {
             flow: recorder.spec.id.clone(),

@@ -296,6 +296,15 @@ impl fmt::Display for TopicPosition {
     }
 }
 
+/// Removes the epochs from a user's position. They belong to the offsets that the flow reported, so with edited offsets
+/// they would look like a truncation.
+pub(crate) fn seek_position(text: &str) -> String {
+    match TopicPosition::parse(text).filter(|position| !position.epochs.is_empty()) {
+        Some(position) => TopicPosition::without_epochs(position.next, position.id).to_string(),
+        None => text.to_owned(),
+    }
+}
+
 /// See [`SourceSettings::check_position`](crate::flow::spec::SourceSettings::check_position).
 pub(crate) fn check_seek(source: &KafkaSource, text: &str, current: Option<&str>) -> Result<Option<Ordering>, String> {
     if let Some(start) = named_start(text) {

@@ -260,6 +260,15 @@ fn a_seek_is_checked_and_has_a_direction() {
 }
 
 #[test]
+fn a_seek_drops_the_epochs_of_a_reported_position() {
+    let edited = r#"{"next":{"0":900},"id":"a","epochs":{"0":[3,50]}}"#;
+    assert_eq!(kafka().requested_position(edited), r#"{"next":{"0":900},"id":"a"}"#);
+    for position in ["0:1, 1=5", "latest", r#"{ "next": {"0": 5} }"#] {
+        assert_eq!(kafka().requested_position(position), position);
+    }
+}
+
+#[test]
 fn a_missing_session_is_a_loss_only_if_the_flow_had_one() {
     let resume = |id, stored, is_present| MqttSubscription::resume(&mqtt("a"), id, stored, is_present);
     let stored = resume("c", None, false).unwrap().position();

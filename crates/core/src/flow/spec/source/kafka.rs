@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     flow::{
-        broker::kafka::check_seek,
+        broker::kafka::{check_seek, seek_position},
         guarantees::Replay,
         spec::{ConnectorInfo, Document, MetaName, ProblemList, RowField, Secret, check::check_tls_files, is_default},
     },
@@ -189,6 +189,10 @@ impl SourceSettings for KafkaSource {
 
     fn check_position(&self, position: &str, current: Option<&str>) -> Result<Option<Ordering>, String> {
         check_seek(self, position, current)
+    }
+
+    fn requested_position(&self, position: &str) -> String {
+        seek_position(position)
     }
 
     fn qualifier(&self) -> Option<&'static str> {

@@ -151,6 +151,11 @@ impl Source {
         checked.map_err(|problem| format!("the position {problem}"))
     }
 
+    /// See [`SourceSettings::requested_position`].
+    pub fn requested_position(&self, position: &str) -> String {
+        self.settings().map_or_else(|| position.to_owned(), |source| source.requested_position(position))
+    }
+
     /// Returns the source's URL, if it makes an HTTP request.
     pub fn url(&self) -> Option<&str> {
         self.settings()?.request().map(|(url, _)| url)

@@ -80,6 +80,11 @@ pub trait SourceSettings: Any {
         Ok(None)
     }
 
+    /// Returns a user's position without the parts that only the source itself can know.
+    fn requested_position(&self, position: &str) -> String {
+        position.to_owned()
+    }
+
     /// Names the settings in which `{position}` can be used, for `tenure explain`.
     fn position_settings(&self) -> &'static str {
         "the hello"
