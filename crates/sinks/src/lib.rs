@@ -4,6 +4,7 @@ mod blocking;
 mod budget;
 pub mod built;
 mod cell;
+mod check_login;
 #[cfg(any(feature = "mysql", feature = "s3"))]
 mod exact;
 mod http;

@@ -19,7 +19,7 @@ use super::{
     address::{MongoDbClient, RESPONSE_TIMEOUT},
     fence,
 };
-use crate::rejected::CleanupCounters;
+use crate::{check_login::CheckLogin, rejected::CleanupCounters};
 
 /// How long an operation may be pending before the watchdog pings MongoDB to check that it is alive. A batch normally
 /// takes milliseconds.
@@ -43,6 +43,7 @@ pub(super) struct Shared {
     /// Whether the index for replays has been requested from the server.
     pub(super) has_requested_index: AtomicBool,
     connected: OnceCell<Connected>,
+    check_login: CheckLogin<()>,
     /// The reason why the current operation is slow. It is set only while `Shared::watch` is monitoring that operation.
     slow_reason: Mutex<Weak<Reason>>,
 }
@@ -67,6 +68,7 @@ impl Shared {
             rejected_counts: CleanupCounters::default(),
             has_requested_index: AtomicBool::new(false),
             connected: OnceCell::new(),
+            check_login: CheckLogin::new(),
             slow_reason: Mutex::default(),
         }
     }
@@ -101,7 +103,12 @@ impl Shared {
 
     /// Checks that a new client can log in and read the fences. The shared client's open connections do not show
     /// whether the server still accepts the login.
-    pub(super) async fn check(&self) -> Result<(), Reason> {
+    pub(super) async fn check(self: Arc<Self>) -> Result<(), Reason> {
+        let shared = Arc::clone(&self);
+        self.check_login.join_or(Box::pin(async move { shared.check_new_client().await })).await
+    }
+
+    async fn check_new_client(&self) -> Result<(), Reason> {
         let client = Box::pin(self.connect()).await?.client;
         let fences = self.in_time(&client, fence::read(&client.database, &[])).await?;
         fences.map(drop).map_err(|error| client.error_reason(&error))

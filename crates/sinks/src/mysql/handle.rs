@@ -151,9 +151,13 @@ impl FlowSink for SinkHandle {
     }
 
     fn check(&self) -> Option<BoxFuture<'static, Result<(), Reason>>> {
+        let pool = Arc::clone(&self.hub.pool);
+        let login =
+            Box::pin(async move { pool.in_background(pool.check_login()).await.map_err(|it| pool.reason(&it)) });
+        let login = self.hub.check_login.join_or(login);
         let (pool, shape) = (Arc::clone(&self.hub.pool), Arc::clone(&self.shape));
         Some(Box::pin(async move {
-            pool.in_background(pool.check_login()).await.map_err(|it| pool.reason(&it))?;
+            login.await?;
             or_empty(pool.in_background(shape.check(&pool)).await).map_err(|it| pool.reason(&it))
         }))
     }

@@ -55,6 +55,7 @@ pub use self::{
 };
 use crate::{
     budget::Budgets,
+    check_login::CheckLogin,
     optional::{OptionalHub, OptionalSink},
     rejections::RejectionStreaks,
     retry::must_keep_batch,
@@ -94,7 +95,14 @@ impl OptionalSink for MySqlSinks {
         let (claims, waiting) = mpsc::unbounded_channel();
         tokio::spawn(claims::run(Arc::clone(&pool), waiting));
         let ledger = Ledger::new(Box::new(MySqlGaps(Arc::clone(&pool))), world);
-        Ok(Arc::new(MySqlHub { pool, claims, group, ledger, shapes: Shapes::default() }))
+        Ok(Arc::new(MySqlHub {
+            pool,
+            claims,
+            group,
+            ledger,
+            shapes: Shapes::default(),
+            check_login: CheckLogin::new(),
+        }))
     }
 
     fn check_value(
@@ -121,6 +129,7 @@ struct MySqlHub {
     group: Group<Load>,
     ledger: Ledger,
     shapes: Shapes,
+    check_login: CheckLogin<()>,
 }
 
 impl OptionalHub for MySqlHub {

@@ -1,13 +1,19 @@
 //! Checks that this node could write a flow's table, without writing anything.
 
+use std::sync::Arc;
+
 use tenure_core::flow::Reason;
+use tokio::sync::Mutex;
 use tokio_postgres::types::Type;
 
 use super::{
     PostgresHub,
-    session::{Purpose, unreachable},
+    session::{Purpose, Session, unreachable},
 };
-use crate::budget::Usage;
+use crate::budget::{Lease, Usage};
+
+/// A new connection, on which concurrent checks take turns.
+pub(super) type CheckSession = Arc<Mutex<Lease<Session>>>;
 
 /// Query that returns the reason why the table cannot be written, or NULL. A table that does not exist yet passes,
 /// because the claim creates it.
@@ -24,10 +30,15 @@ impl PostgresHub {
     /// Checks that this node could write `table`. The check logs in again, because an open connection does not show
     /// whether the server still accepts the login.
     pub(super) async fn check(&self, table: &str) -> Result<(), Reason> {
-        let _exclusive = self.checking.lock().await;
-        let session = self.shared.connect(Purpose::Auxiliary, Usage::CHECK).await?;
-        let rows = session.query(OBSTACLE, &[(&table, Type::TEXT)]).await;
-        session.release();
+        let shared = Arc::clone(&self.shared);
+        let login = Box::pin(async move {
+            shared.connect(Purpose::Auxiliary, Usage::CHECK).await.map(|session| Arc::new(Mutex::new(session)))
+        });
+        let session = self.check_login.join_or(login).await?;
+        let rows = session.lock().await.query(OBSTACLE, &[(&table, Type::TEXT)]).await;
+        if let Some(last) = Arc::into_inner(session) {
+            last.into_inner().release();
+        }
         let rows = rows.map_err(|error| unreachable(&self.shared.address, &error))?;
         let obstacle: Option<String> = rows.first().and_then(|row| row.get(0));
         obstacle.map_or(Ok(()), |obstacle| Err(self.shared.sink_error(&obstacle)))

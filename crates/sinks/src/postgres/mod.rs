@@ -67,6 +67,7 @@ use tokio::sync::mpsc;
 
 pub use self::inspect::Inspection;
 use self::{
+    check::CheckSession,
     claims::{Claim, Claims},
     definition::TableSpec,
     encoded::Encoded,
@@ -76,7 +77,7 @@ use self::{
     shared::Shared,
     writer::Writer,
 };
-use crate::{budget::Budgets, rejections::RejectionStreaks};
+use crate::{budget::Budgets, check_login::CheckLogin, rejections::RejectionStreaks};
 
 /// Number of writer connections, which is also the maximum number of batches in flight. With two writers, the database
 /// can process one batch while the other batch waits for the disk. More writers would only lock more rows.
@@ -91,8 +92,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(2500);
 pub struct PostgresHub {
     shared: Arc<Shared>,
     claims: mpsc::UnboundedSender<Claim>,
-    /// Lets one check at a time log in.
-    checking: tokio::sync::Mutex<()>,
+    check_login: CheckLogin<CheckSession>,
     group: Group<Encoded>,
     ledger: Ledger,
     reader: ReadConnection,
@@ -142,7 +142,7 @@ impl PostgresHub {
         Ok(PostgresHub {
             shared,
             claims,
-            checking: tokio::sync::Mutex::new(()),
+            check_login: CheckLogin::new(),
             group,
             ledger,
             reader,

@@ -417,3 +417,20 @@ async fn a_server_that_demands_encryption_is_used_under_a_checked_certificate() 
     assert!(plain.contains("no encryption"), "{plain}");
     assert!(unknown.contains("certificate"), "{unknown}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_checks_share_one_login() {
+    let (db, node) = (Db::new(), sinks("a/1"));
+    let (sink, _) = first_claim(db.handle(&node, "f")).await;
+    // This function records the connection that it runs on. The check calls it in place of the built-in one.
+    db.sql(
+        "CREATE TABLE backends (pid int);
+         CREATE FUNCTION has_any_column_privilege(regclass, text) RETURNS boolean LANGUAGE sql
+             AS 'INSERT INTO backends VALUES (pg_backend_pid()) RETURNING true'",
+    );
+    for logins in ["1", "2"] {
+        let results = join_all((0..64).map(|_| sink.check().unwrap())).await;
+        assert!(results.iter().all(Result::is_ok), "{results:?}");
+        assert_eq!(db.sql("SELECT count(DISTINCT pid) FROM backends"), logins);
+    }
+}
