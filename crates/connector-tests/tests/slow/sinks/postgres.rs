@@ -296,7 +296,8 @@ async fn a_thousand_flows_share_transactions_and_connections() {
     assert!(transactions < 100, "{transactions} transactions for five batches of a thousand flows");
     let ours =
         "SELECT count(*) FROM pg_stat_activity WHERE application_name LIKE 'tenure%' AND datname = current_database()";
-    assert!(db.sql(ours).parse::<usize>().unwrap() <= 3, "at most two writers and the claimer");
+    let connections: usize = db.sql(ours).parse().unwrap();
+    assert!((2..=3).contains(&connections), "{connections} connections; expected two writers and perhaps the claimer");
     drop(handles);
     eventually("the hub to close", || db.sql(ours) == "0").await;
 }

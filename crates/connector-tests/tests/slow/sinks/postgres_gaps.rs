@@ -127,7 +127,9 @@ async fn nodes_race_to_create_the_table_and_record_many_flows_on_one_connection_
     until(&db, "SELECT count(*), count(DISTINCT flow) FROM tenure_gaps", &format!("{flows}|{flows}")).await;
     let transactions: usize = db.sql("SELECT count(DISTINCT xmin::text) FROM tenure_gaps").parse().unwrap();
     assert!(transactions < flows / 10, "{transactions} transactions");
-    assert!(db.sql(CONNECTIONS).parse::<usize>().unwrap() <= nodes.len());
+    // A node that finished early may have closed its idle connection.
+    let connections: usize = db.sql(CONNECTIONS).parse().unwrap();
+    assert!((1..=nodes.len()).contains(&connections), "{connections} connections");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,6 +1,6 @@
 //! Tests that one customer's login or database affects neither the nodes nor the other customers.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::mpsc, thread, time::Duration};
 
 use serde_json::{Value, json};
 use tenure_fleet::feeds::FeedPlan;
@@ -77,12 +77,21 @@ async fn thirty_databases_on_a_small_server_all_run_and_leave_connections_for_ap
     const CONNECTIONS: &str = "SELECT count(*) FROM pg_stat_activity WHERE usename LIKE 'customer%'";
     let server = Postgres::start_small();
     let urls = Vec::from_iter((0..CUSTOMERS).map(|n| add_customer(&server, &format!("customer{n}"))));
+    // An application logs in throughout the test. Its role cannot use the connections that are reserved for superusers.
+    let mut login = server.psql_command(&add_customer(&server, "application"), "SELECT 1");
+    let (stop, stopped) = mpsc::channel::<()>();
+    let application = thread::spawn(move || {
+        while stopped.recv_timeout(Duration::from_millis(50)) == Err(mpsc::RecvTimeoutError::Timeout) {
+            let output = login.output().expect("psql runs");
+            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        }
+    });
     let mut bed = Bed::new(1, 0, &FeedPlan { rate: 0.5, ..FeedPlan::new(CUSTOMERS) }).await;
     let flows =
         Vec::from_iter(urls.iter().enumerate().map(|(feed, url)| document(&bed, feed, json!({ "value": url }))));
     assert_eq!(bed.api().apply(&flows).await.expect("the flows are applied").failed, 0);
 
-    // An application's query fails if the server is full. The table is missing until the flow has started.
+    // The table is missing until the flow has started.
     let rows = |url: &str| server.psql(url, "SELECT count(*) FROM trades").map_or(0, |n| n.parse::<u64>().unwrap());
     for nodes in [1, 3] {
         while bed.fleet.all().len() < nodes {
@@ -92,9 +101,11 @@ async fn thirty_databases_on_a_small_server_all_run_and_leave_connections_for_ap
         let before = Vec::from_iter(urls.iter().map(|url| rows(url)));
         for (url, before) in urls.iter().zip(before) {
             until("the database gets another row", TIMEOUT, || async { rows(url) > before }).await;
-            let used: usize = server.sql(&server.url(), CONNECTIONS).parse().unwrap();
-            // A node has 15 slots. The server also lists the connections that are just closing.
-            assert!(used <= 15 * nodes + 10, "{nodes} nodes use {used} connections");
+            // A node has 15 slots. The count is briefly higher while a connection is closing or a write is stalled.
+            let used = || server.sql(&server.url(), CONNECTIONS).parse::<usize>().unwrap();
+            until("each node is within its budget", TIMEOUT, || async { (1..=15 * nodes).contains(&used()) }).await;
         }
     }
+    drop(stop);
+    application.join().expect("every login of the application succeeds");
 }

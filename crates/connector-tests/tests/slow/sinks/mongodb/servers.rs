@@ -131,3 +131,16 @@ async fn what_was_settled_outlives_the_primary_whatever_the_url_says() {
     assert!(is_killed);
     assert_eq!(db.numbers(), Vec::from_iter(0..40));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_check_fails_after_a_password_change_although_a_connection_is_open() {
+    // A server without access control still rejects a wrong password.
+    let database = Mongo::on(&SERVER);
+    database.run(r#"{"createUser": "me", "pwd": "first", "roles": ["readWrite"]}"#);
+    let user = Mongo { url: database.url.replace("//", "//me:first@") };
+    let (sink, _) = first_claim(user.handle(&sinks("a/1"), "f")).await;
+    sink.check().unwrap().await.unwrap();
+    database.run(r#"{"updateUser": "me", "pwd": "second"}"#);
+    let reason = sink.check().unwrap().await.unwrap_err();
+    assert!(reason.code == Code::SinkRefuses && reason.detail.contains("authSource"), "{reason}");
+}

@@ -12,10 +12,39 @@ use super::{MARIADB, Schema};
 use crate::support::{TIMEOUT, eventually, sinks::*};
 
 on_both_servers!(
+    a_check_fails_after_a_password_change_although_a_connection_is_open
+    many_databases_share_a_quarter_of_the_servers_connections
     a_slow_statement_is_reported_and_not_cancelled
     a_hung_server_fails_the_write_and_a_restarted_one_keeps_the_position
     a_flow_follows_a_failover_and_notices_the_batches_that_the_new_primary_lacks
 );
+
+async fn a_check_fails_after_a_password_change_although_a_connection_is_open(schema: Schema<'_>) {
+    schema.claim().await;
+    let (sink, _) = schema.with_least_privileges().claim().await;
+    sink.check().unwrap().await.unwrap();
+    schema.sql(&format!("ALTER USER {} IDENTIFIED BY 'changed'", schema.name));
+    assert_refuses(&sink.check().unwrap().await.unwrap_err(), "Access denied");
+}
+
+async fn many_databases_share_a_quarter_of_the_servers_connections(shared: Schema<'_>) {
+    let (server, node) = (MySqlServer::start(shared.server.flavour, &["--max-connections=40"]), sinks("a/1"));
+    let status = |name: &str| {
+        let row = server.sql("mysql", &format!("SHOW GLOBAL STATUS LIKE '{name}'"));
+        row.split_whitespace().last().unwrap().parse::<usize>().unwrap()
+    };
+    let (schemas, mut flows) = (Vec::from_iter((0..30).map(|_| Schema::on(&server))), Vec::new());
+    for schema in &schemas {
+        flows.push(first_claim(schema.handle(&node, "f")).await);
+    }
+    for (sink, g) in &flows {
+        assert_eq!(write(sink, g, 1, rows([1])).await, committed(1, 0));
+    }
+    // The node has 10 slots. The server also counts connections that are just closing, and those of the watchdog.
+    let peak = status("Max_used_connections");
+    assert!((2..=15).contains(&peak), "{peak} connections");
+    assert!(schemas.iter().all(|schema| schema.numbers() == [1]));
+}
 
 async fn a_slow_statement_is_reported_and_not_cancelled(schema: Schema<'_>) {
     let flow = schema.claim().await;
