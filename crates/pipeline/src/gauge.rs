@@ -305,7 +305,8 @@ impl Gauge {
         }
     }
 
-    fn source_notice(&self) -> Option<Box<str>> {
+    /// Returns the notice that the source has raised, if there is one.
+    pub fn source_notice(&self) -> Option<Box<str>> {
         if !self.has_source_notice.load(Ordering::Relaxed) {
             return None;
         }

@@ -155,10 +155,6 @@ impl<'d> Get<'d> {
         let charset = charset.filter(|it| it.is_ascii_compatible());
         let unread_page = next_link::unfollowed(self.document, self.http, &self.uri, &head.headers);
         let notice = match unread_page {
-            // The flow cannot complete, so it would store the page again after each restart or move.
-            Some(detail) if is_finite => {
-                return Err(Reason::new(Code::Incomplete, format!("nothing is stored from this response: {detail}")));
-            }
             Some(detail) => SourceNotice::Raised(detail.into()),
             None if is_unchanged => SourceNotice::Unchanged,
             None => SourceNotice::Cleared,

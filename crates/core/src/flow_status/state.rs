@@ -124,17 +124,17 @@ fn stopping(facts: &Facts<'_>, outcome: Outcome, in_progress: State, finished: S
 
 /// A completed flow has no holder that could report `rejected_waiting`, so its reason names the rejected records.
 fn completed_reason(flow: &Flow) -> Reason {
-    let Some(count) = flow.left_rejected else { return Reason::new(Code::Completed, "the feed is complete") };
+    let reason = flow.left_unread.as_deref().cloned();
+    let reason = reason.unwrap_or_else(|| Reason::new(Code::Completed, "the feed is complete"));
+    let Some(count) = flow.left_rejected else { return reason };
     let (id, records) = (&flow.document.id, if count.get() == 1 { "record" } else { "records" });
     let place = if flow.document.sink.database().is_some() {
         format!("run `tenure flow rejected {id}`")
     } else {
         format!("see rejected/{id}.ndjson in the data directory of the node that ran the flow")
     };
-    Reason::new(
-        Code::Completed,
-        format!("the feed is complete, but the flow ended with {count} rejected {records}; {place}"),
-    )
+    let link = if flow.left_unread.is_some() { "; also," } else { ", but" };
+    Reason::new(reason.code, format!("{}{link} the flow ended with {count} rejected {records}; {place}", reason.detail))
 }
 
 /// Returns the reason why a stop has not completed. Uses the holder's reported reason if there is one. Otherwise, the

@@ -4,7 +4,7 @@ use std::num::NonZeroU32;
 
 use tenure_core::{
     checkpoint::Checkpoint,
-    flow::gap::SinkTime,
+    flow::{Reason, gap::SinkTime, reason::Code, spec::HttpSource},
     id::{FlowId, NodeName, Revision, SessionId},
     record::{Assignment, FencedBefore, Flow, InboxOrder, Outcome, Phase, Purpose, StopRecord},
     token::Token,
@@ -64,10 +64,28 @@ pub fn release(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_bef
         .delete(keys::order(&mine.node, flow))
 }
 
+/// What a flow had not stored when it reached the end of its feed.
+#[derive(Clone, Default)]
+pub struct Leftovers {
+    rejected: Option<NonZeroU32>,
+    /// The source's last notice. That of an `http` source describes a next page that was not read.
+    notice: Option<Box<str>>,
+}
+
+impl Leftovers {
+    /// Returns `None` if nothing was left.
+    pub fn new(rejected: Option<NonZeroU32>, notice: Option<Box<str>>) -> Option<Leftovers> {
+        (rejected.is_some() || notice.is_some()).then_some(Leftovers { rejected, notice })
+    }
+}
+
 /// Terminates the flow because its feed is complete. The transaction commits only if the stored flow is still at the
 /// revision that the holder was running.
-pub fn complete(flow: &FlowId, order: &InboxOrder, revision: Revision, left_rejected: Option<NonZeroU32>) -> Txn {
-    replace_flow(flow, order, revision, &Flow { left_rejected, ..order.flow.completed() })
+pub fn complete(flow: &FlowId, order: &InboxOrder, revision: Revision, left: Leftovers) -> Txn {
+    let is_http = order.flow.document.source.get::<HttpSource>().is_some();
+    let detail = left.notice.filter(|_| is_http).map(|notice| format!("only the first page was stored: {notice}"));
+    let left_unread = detail.map(|detail| Box::new(Reason::new(Code::Incomplete, detail)));
+    replace_flow(flow, order, revision, &Flow { left_rejected: left.rejected, left_unread, ..order.flow.completed() })
 }
 
 /// Turns the removal of a flow into a termination, under the same condition as [`complete`].

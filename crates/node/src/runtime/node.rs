@@ -314,7 +314,7 @@ impl Shell {
                 self.queue_write(FlowWrite { flow, revision, txn, target: None });
             }
             Effect::Complete(flow, order, revision) => {
-                let txn = handover::complete(&flow, &order, revision, self.pipelines.left_rejected(&flow));
+                let txn = handover::complete(&flow, &order, revision, self.pipelines.leftovers(&flow));
                 self.queue_write(FlowWrite { flow, revision, txn, target: None });
             }
             Effect::Conclude { flow, order, revision, .. } if self.cancels_removal(&flow, &order.flow) => {
@@ -326,7 +326,7 @@ impl Shell {
                 if discards_backlog(&order.flow) {
                     self.discard_backlog(&flow, Some(&order.flow), token);
                 }
-                self.pipelines.forget_left_rejected(&flow);
+                self.pipelines.forget_leftovers(&flow);
                 let txn = handover::record_stop(&flow, &order, revision, outcome, token, forced);
                 self.queue_write(FlowWrite { flow, revision, txn, target: None });
             }

@@ -3,7 +3,6 @@
 use std::{
     collections::HashMap,
     future::poll_fn,
-    num::NonZeroU32,
     panic::AssertUnwindSafe,
     sync::{Arc, atomic::Ordering},
     task::Poll,
@@ -29,7 +28,7 @@ use tokio::sync::mpsc;
 use tracing::{info, warn};
 
 use super::{metrics::Metrics, reporter::EndedRun, totals::Totals};
-use crate::tails::Tails;
+use crate::{records::handover::Leftovers, tails::Tails};
 
 /// The channel on which pipelines report events to the node state machine.
 pub type ToNode = mpsc::UnboundedSender<Input>;
@@ -47,17 +46,18 @@ struct Table {
     ended: Totals,
     /// The runs that have ended since the reporter last took them.
     ended_runs: Vec<EndedRun>,
-    /// See [`Pipelines::left_rejected`].
-    left_rejected: HashMap<FlowId, NonZeroU32>,
+    /// See [`Pipelines::leftovers`].
+    leftovers: HashMap<FlowId, Leftovers>,
 }
 
 impl Table {
     /// Keeps the counters and the facts of a pipeline that was removed from the table.
     fn retire(&mut self, flow: &FlowId, pipeline: &Running, exit: Option<&Exit>) {
         self.ended.add(&pipeline.gauge);
-        match pipeline.gauge.left_rejected() {
-            Some(count) => self.left_rejected.insert(flow.clone(), count),
-            None => self.left_rejected.remove(flow),
+        let notice = pipeline.gauge.source_notice().filter(|_| matches!(exit, Some(Exit::Finished)));
+        match Leftovers::new(pipeline.gauge.left_rejected(), notice) {
+            Some(leftovers) => self.leftovers.insert(flow.clone(), leftovers),
+            None => self.leftovers.remove(flow),
         };
         self.ended_runs.push(EndedRun::new(flow.clone(), pipeline.token, pipeline.origin, &pipeline.gauge, exit));
     }
@@ -196,14 +196,14 @@ impl Pipelines {
         })
     }
 
-    /// Returns the number of rejected records with which the flow's last run completed its feed.
-    pub(super) fn left_rejected(&self, flow: &FlowId) -> Option<NonZeroU32> {
-        self.table().left_rejected.get(flow).copied()
+    /// Returns what the flow's last run had not stored when it completed its feed.
+    pub(super) fn leftovers(&self, flow: &FlowId) -> Leftovers {
+        self.table().leftovers.get(flow).cloned().unwrap_or_default()
     }
 
-    /// Discards that number, once the flow has stopped.
-    pub(super) fn forget_left_rejected(&self, flow: &FlowId) {
-        self.table().left_rejected.remove(flow);
+    /// Discards those leftovers, once the flow has stopped.
+    pub(super) fn forget_leftovers(&self, flow: &FlowId) {
+        self.table().leftovers.remove(flow);
     }
 
     fn ended(&self, flow: FlowId, token: Token, exit: Exit) {

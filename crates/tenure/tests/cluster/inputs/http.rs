@@ -149,11 +149,12 @@ async fn a_flow_that_does_not_follow_a_next_link_is_neither_complete_nor_healthy
         .await;
     assert_eq!(finite.view().await["reason"]["code"], "incomplete");
     finite.reports(&link).await;
-    assert_eq!(finite.select("seq", "t"), [""; 0], "each further run would store the page again");
+    assert_eq!(finite.select("seq", "t"), ["1", "2"]);
+    assert_eq!(finite.view().await["state"], "terminated", "a flow that still runs would store the page again");
     assert_eq!(polling.reports(&link).await["code"], "notice");
 
     document["source"]["http"]["ignore_next_link"] = json!(true);
-    finite.apply(&document).await;
+    let finite = Node::running(&document).await;
     finite.until("the flow completes", async || finite.view().await["reason"]["code"] == "completed").await;
     assert_eq!(finite.select("seq", "t"), ["1", "2"]);
 }

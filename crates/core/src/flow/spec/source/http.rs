@@ -65,7 +65,7 @@ pub struct HttpSource {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub has_more: Option<Box<Condition>>,
     /// Whether to read only the first page on purpose, although the response has a `Link` header with a next page.
-    /// Default: `false`, with which a `finite` flow stores nothing from such a response, and any other flow shows a
+    /// Default: `false`, with which a `finite` flow ends with the reason `incomplete`, and any other flow shows a
     /// notice.
     #[serde(default, skip_serializing_if = "is_default")]
     pub ignore_next_link: bool,
