@@ -104,12 +104,13 @@ impl Archive for MongoDbArchive {
 
     fn rejected_counts(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, u64>, Reason>> {
         let ids: Vec<&str> = flows.iter().map(FlowId::as_str).collect();
-        let is_left_out = doc! { "$regex": format!("^({})", NOT_WAITING_PREFIXES.join("|")) };
+        let lacks_prefix = |prefix: &&str| {
+            doc! { "$or": [{ "error": { "$lt": *prefix } }, { "error": { "$gt": format!("{prefix}{}", char::MAX) } }] }
+        };
+        let lacks_prefixes = Vec::from_iter(NOT_WAITING_PREFIXES.iter().map(lacks_prefix));
         let stages = RejectionStage::WAITING.map(RejectionStage::as_str).to_vec();
-        let waiting = vec![
-            doc! { "stage": { "$in": stages } },
-            doc! { "stage": { "$exists": false }, "error": { "$not": is_left_out } },
-        ];
+        let waiting =
+            vec![doc! { "stage": { "$in": stages } }, doc! { "stage": { "$exists": false }, "$and": lacks_prefixes }];
         let pipeline = [
             doc! { "$match": { "flow": { "$in": ids }, "$or": waiting } },
             doc! { "$group": { "_id": "$flow", "count": { "$sum": 1 } } },
