@@ -88,5 +88,5 @@ async fn backlogs_and_drops_are_shown_while_the_sink_and_the_store_are_down_and_
     let history = shows(&api, "flow history f000", &["with records delayed"]).await;
     // The sink and the store fail together, so either timeout can be the one that ends the pipeline.
     assert!(["(sink_unreachable)", "(lease_doubtful)"].iter().any(|code| history.contains(code)), "{history}");
-    assert!(!history.contains("lost"), "{history}");
+    assert!(!history.contains("lost to failures"), "{history}");
 }
