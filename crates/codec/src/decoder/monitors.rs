@@ -17,10 +17,9 @@ pub(super) struct Monitors {
 }
 
 impl Monitors {
-    pub(super) fn new(spec: &Spec, reader: &RowReader, stored: Option<&Position>) -> Box<Monitors> {
-        let mapped = reader.plan.columns.iter().flatten().flat_map(|pointer| pointer.split('/'));
+    pub(super) fn new(spec: &Spec, stored: Option<&Position>) -> Box<Monitors> {
         Box::new(Monitors {
-            data: DataMonitor::new(ColumnFill::new(mapped)),
+            data: DataMonitor::default(),
             numbering: Numbering::of(spec, stored),
             times: RecordTimes::of(spec),
         })
@@ -49,6 +48,10 @@ impl Monitors {
     /// Notes the last of `rows`, which `reader` has read from `text`.
     #[inline]
     pub(super) fn note_row(&mut self, reader: &RowReader, text: &str, rows: &Rows) {
+        if !self.data.columns.has_rows() {
+            let mapped = reader.plan.columns.iter().flatten().flat_map(|pointer| pointer.split('/'));
+            self.data.columns = ColumnFill::new(mapped);
+        }
         // A column without a pointer stores a message header, for example, which may rightly be missing.
         let nulls = rows.last_nulls().zip(reader.plan.columns.iter()).map(|(is_null, at)| is_null && at.is_some());
         self.data.columns.note_row(nulls, || reader.field_names(text));

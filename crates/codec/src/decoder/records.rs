@@ -136,7 +136,7 @@ impl Records {
                 .as_ref()
                 .map(|_| Box::new(Envelope { values: Rows::default(), has_had_cursor: stored.is_some() })),
             pages: MorePages::of(spec),
-            monitors: Monitors::new(spec, &rows, stored.as_ref()),
+            monitors: Monitors::new(spec, stored.as_ref()),
             rows,
             repeats,
             positions,

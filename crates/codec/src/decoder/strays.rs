@@ -29,8 +29,8 @@ pub(super) struct StrayDetector {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum PositionForm {
-    /// A number with this many characters.
-    Number(usize),
+    /// A number with this many characters, or with more if the value is the maximum.
+    Number(u8),
     /// An ISO 8601 time.
     Timestamp,
     /// A text with a date or a time of day in another notation.
@@ -66,11 +66,8 @@ impl StrayDetector {
         let is_ordered_field = self.is_ordered && matches!(mark.kind, PositionKind::Field | PositionKind::FieldPair);
         let mut check = |at: usize, part: &Mark<'_>| {
             let text = part.text.trim_ascii();
-            let form = if part.kind == PositionKind::Number {
-                PositionForm::Number(text.len())
-            } else {
-                PositionForm::of(text)
-            };
+            let form =
+                if part.kind == PositionKind::Number { PositionForm::number(text) } else { PositionForm::of(text) };
             if !last[at].is_continued_by(form, text) {
                 is_stray = true;
                 let is_fixed =
@@ -112,10 +109,14 @@ impl StrayDetector {
 }
 
 impl PositionForm {
+    fn number(text: &str) -> PositionForm {
+        PositionForm::Number(text.len().try_into().unwrap_or(u8::MAX))
+    }
+
     fn of(text: &str) -> PositionForm {
         let is_of_id = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.,:+/=~|@%".contains(&byte);
         if is_decimal(text) {
-            PositionForm::Number(text.len())
+            PositionForm::number(text)
         } else if is_timestamp(text) {
             PositionForm::Timestamp
         } else if has_time_of_day(text) && !text.starts_with('#') || starts_with_date(text) {
@@ -130,7 +131,9 @@ impl PositionForm {
     /// True if `text`, whose form is `next`, can follow a position of this form.
     fn is_continued_by(self, next: PositionForm, text: &str) -> bool {
         match self {
-            PositionForm::Number(length) => matches!(next, PositionForm::Number(_)) || is_id_of_length(text, length),
+            PositionForm::Number(length) => {
+                matches!(next, PositionForm::Number(_)) || is_id_of_length(text, length.into())
+            }
             PositionForm::Timestamp => next == PositionForm::Timestamp,
             PositionForm::OtherTime => matches!(next, PositionForm::OtherTime | PositionForm::Timestamp),
             PositionForm::Id | PositionForm::Other => true,

@@ -35,14 +35,16 @@ const MAX_FIELD_NAMES: usize = 1_024;
 #[derive(Debug, Default)]
 pub struct ColumnFill {
     rows: u64,
-    first_check: Option<Moment>,
+    /// Whether `first_check` and `last_check` are set.
+    is_checked: bool,
+    first_check: Moment,
     last_check: Moment,
     /// Whether the rows so far are a long run.
     is_established: bool,
     /// The hashes of the names in the columns' pointers and in the first records, until `is_established` is set.
     known_names: Vec<u16>,
     /// Empty until a row has had a NULL.
-    columns: Vec<ColumnNulls>,
+    columns: Box<[ColumnNulls]>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -97,7 +99,7 @@ impl ColumnFill {
             if !nulls.clone().any(|is_null| is_null) {
                 return;
             }
-            self.columns = vec![ColumnNulls::default(); nulls.clone().count()];
+            self.columns = vec![ColumnNulls::default(); nulls.clone().count()].into();
         }
         for (column, is_null) in self.columns.iter_mut().zip(nulls) {
             if !is_null {
@@ -133,7 +135,10 @@ impl ColumnFill {
     /// Dates the rows that were noted since the previous call. Call this only if there are such rows.
     pub fn check(&mut self, now: Moment) {
         self.last_check = now;
-        let lasted = now.since(*self.first_check.get_or_insert(now));
+        if !self.is_checked {
+            (self.is_checked, self.first_check) = (true, now);
+        }
+        let lasted = now.since(self.first_check);
         if !self.is_established && min_period(self.rows).is_some_and(|period| lasted >= period) {
             (self.is_established, self.known_names) = (true, Vec::new());
         }

@@ -34,11 +34,6 @@ pub struct DataFindings {
 }
 
 impl DataMonitor {
-    /// Creates a monitor that has seen no records.
-    pub fn new(columns: ColumnFill) -> DataMonitor {
-        DataMonitor { columns, ..DataMonitor::default() }
-    }
-
     /// Adds skipped numbers to the current warning, or starts a new one.
     pub fn note_skipped(&mut self, now: Moment, skipped: SkippedNumbers) {
         let earlier = self.skipped.take().filter(|earlier| now < earlier.1);
