@@ -2,8 +2,11 @@
 //!
 //! A replay starts from the record as the upstream sent it. A row that the table rejected may have been stored without
 //! that record, for example by release 0.3.0. Such a row is restored from the JSON object of its columns.
+//!
+//! The upstream may have changed its fields since a row was rejected, and the document with it. A row therefore keeps
+//! the stored values that the current document does not find in the original.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, sync::Arc};
 
 use tenure_core::flow::{
     broker::BrokerLoss,
@@ -29,6 +32,10 @@ pub(super) const IN_PLACE_OF_HEADER: &str = "; this line was in place of the hea
 const LOSS: &str = "gap: ";
 const NO_MESSAGE: &str = "the document takes values from the enclosing message, which was not stored with this record";
 const AMBIGUOUS: &str = "Tenure cannot determine whether this text is a whole record, a row or one value of a row";
+const RENAMED_COLUMN: &str =
+    "a column seems to have been renamed since the row was rejected, so its value would be lost";
+const UNFIT_ROW: &str =
+    "the row does not fit the document's `date_order`, `epoch`, `format`, `decimal` or `thousands`, or is too large";
 /// Maximum memory for the rows of one replayed message.
 const MAX_REPLAYED_ROW_BYTES: usize = 96 * 1024 * 1024;
 
@@ -119,7 +126,17 @@ impl Replayer {
     pub fn replay(&mut self, mut stored: Rejected, batch: &mut Batch) -> usize {
         stored.remove_replay_note();
         let (extent, before) = (batch.rows.extent(), batch.rejected.len());
-        let error = match self.try_replay(&stored, batch) {
+        let original = stored.context.as_deref().and_then(|context| Some((context, context.original.as_deref()?)));
+        // If the row's only cell is the original, the row has no values of its own. However, a row also equals its
+        // original if the columns are named after the record's fields.
+        let is_row = |text: &str| self.stored_columns(text).is_some();
+        let row = original.filter(|(_, original)| original.as_bytes() != &stored.raw[..] || is_row(original));
+        let has_row = row.is_some();
+        let result = match row {
+            Some((context, original)) => self.row_with_original(&stored, context, original, batch).map(|()| 0),
+            None => self.try_replay(&stored, batch),
+        };
+        let error = match result {
             Ok(filtered) => {
                 self.reader.annotate(&mut batch.rejected[before..]);
                 return filtered;
@@ -129,6 +146,7 @@ impl Replayer {
         batch.rows.truncate(extent);
         batch.rejected.truncate(before);
         match error {
+            ReplayError::Invalid(error) if has_row => stored.add_replay_note(&error),
             ReplayError::Invalid(error) => {
                 stored = stored.rejected_by_codec(error);
                 self.reader.annotate(std::slice::from_mut(&mut stored));
@@ -184,6 +202,88 @@ impl Replayer {
             (Some(each), Some(index)) => self.element(each, &text, index, context.message.as_ref(), batch),
             (None, _) | (_, None) => self.decode(&text, batch),
         }
+    }
+
+    /// Replays a row that was stored together with its original. The row is never filtered out, because it has already
+    /// passed the filter that applied to it.
+    fn row_with_original(
+        &mut self,
+        stored: &Rejected,
+        context: &RejectedContext,
+        original: &str,
+        batch: &mut Batch,
+    ) -> Result<(), ReplayError> {
+        let (extent, first, before) = (batch.rows.extent(), batch.rows.len(), batch.rejected.len());
+        let text = String::from_utf8_lossy(&stored.raw);
+        let error = match self.try_replay(stored, batch) {
+            Ok(_) if batch.rows.len() > first => return self.restore_values(&text, first, &mut batch.rows),
+            Ok(_) => batch.rejected.drain(before..).next().map(|rejected| String::from(rejected.error)),
+            Err(ReplayError::Invalid(error)) => Some(error),
+            Err(error) => return Err(error),
+        };
+        batch.rows.truncate(extent);
+        batch.rejected.truncate(before);
+        // The original has a value that the document cannot convert, and that the stored row may lack.
+        let is_unconvertible = error.is_some() && self.finds_a_value(original);
+        let Some(values) = self.stored_columns(&text).filter(|_| !is_unconvertible) else {
+            let excluded =
+                "the codec now excludes this record, and its stored row does not have the document's columns";
+            return Err(error.map_or(ReplayError::Incomplete(excluded), ReplayError::Invalid));
+        };
+        self.row(&text, &values, &mut batch.rows)?;
+        batch.rows.keep_original(original, context.index);
+        let header: Option<Arc<str>> = context.header.as_deref().map(Arc::from);
+        let message = context.message.as_ref().map(|message| [&*message.before, &*message.after]);
+        batch.rows.surround(extent, header.as_ref(), message, self.reader.arrival().map(ArrivalColumns::keys));
+        Ok(())
+    }
+
+    /// Returns the index of each column that takes its value from the record.
+    fn mapped_columns(&self) -> impl Iterator<Item = usize> {
+        self.reader.plan.columns.iter().enumerate().filter(|(_, pointer)| pointer.is_some()).map(|(at, _)| at)
+    }
+
+    /// Returns whether the pointer of any column finds a value in `record`.
+    fn finds_a_value(&self, record: &str) -> bool {
+        let mut probe = Rows::default();
+        self.reader.read(record, None, &mut probe, MAX_REPLAYED_ROW_BYTES);
+        self.mapped_columns().any(|at| probe.last_cell(at) != Cell::Null)
+    }
+
+    /// Fills the columns for which the original had no value from the stored row `text`. The rows from `first` on were
+    /// decoded from the original.
+    fn restore_values(&self, text: &str, first: usize, rows: &mut Rows) -> Result<(), ReplayError> {
+        let is_null = |at: &usize| (first..rows.len()).all(|row| rows.row(row).cell(*at) == Cell::Null);
+        let mut lost: Vec<usize> = self.mapped_columns().filter(is_null).collect();
+        let Ok(stored) = serde_json::from_str::<serde_json::Map<String, serde_json::Value>>(text) else {
+            return Ok(());
+        };
+        let has_value =
+            |value: &serde_json::Value| !value.is_null() && value.as_str().is_none_or(|text| !text.trim().is_empty());
+        if lost.iter().any(|at| !stored.contains_key(&self.columns[*at]))
+            && stored.iter().any(|(name, value)| has_value(value) && !self.columns.contains(name))
+        {
+            return Err(ReplayError::Incomplete(RENAMED_COLUMN));
+        }
+        lost.retain(|at| stored.get(&self.columns[*at]).is_some_and(has_value));
+        if lost.is_empty() {
+            return Ok(());
+        }
+        if rows.len() > first + 1 {
+            return Err(ReplayError::Incomplete("it now becomes several rows, which lack a value of the stored row"));
+        }
+        let (mut values, unfit) = (Rows::default(), |_: String| ReplayError::Incomplete(UNFIT_ROW));
+        values.add(self.columns.len());
+        self.stored_row.read(text, &[], &mut values, MAX_REPLAYED_ROW_BYTES).map_err(unfit)?;
+        for at in (0..self.columns.len()).filter(|at| !lost.contains(at)) {
+            values.set(at, Cell::Null);
+        }
+        self.reader.plan.dates.rewrite_stored(&mut values).map_err(unfit)?;
+        self.reader.plan.numbers.rewrite(&mut values).map_err(unfit)?;
+        for at in lost {
+            rows.set(at, values.last_cell(at));
+        }
+        Ok(())
     }
 
     /// Replays a row of which only the values were stored.
@@ -341,9 +441,7 @@ impl Replayer {
         let lacks_column = mapped.any(|(name, _)| !stored.contains_key(name));
         let has_other_keys = stored.keys().any(|key| !self.columns.contains(key));
         if lacks_column && has_other_keys {
-            return Err(ReplayError::Incomplete(
-                "only the row was stored, and a column seems to have been renamed since, so its value would be lost",
-            ));
+            return Err(ReplayError::Incomplete(RENAMED_COLUMN));
         }
         if self.reader.arrival().is_some_and(|it| it.columns().any(|at| !stored.contains_key(&self.columns[at]))) {
             return Err(ReplayError::Incomplete(NOT_STORED));
@@ -354,10 +452,7 @@ impl Replayer {
         let read = read.and_then(|_| self.reader.plan.dates.rewrite_stored(rows));
         if read.and_then(|()| self.reader.plan.numbers.rewrite(rows)).is_err() {
             rows.pop();
-            return Err(ReplayError::Incomplete(
-                "the row does not fit the document's `date_order`, `epoch`, `format`, `decimal` or `thousands`, or is \
-                 too large",
-            ));
+            return Err(ReplayError::Incomplete(UNFIT_ROW));
         }
         // Other keys belong to columns that were removed, or show that the text is a whole record.
         let mut as_record = Rows::default();
@@ -502,11 +597,47 @@ mod tests {
             decoded(ndjson, r#"{"n": "/seq", "v": "/typo"}"#, "{\"seq\":1}\n{\"seq\":2,\"data\":{\"v\":\"a\"}}\n");
         assert_eq!(replayed(ndjson, COLUMNS, rejected_row(&batch, 1)), only_rows(&[r#"{"n":2,"v":"a"}"#]));
 
-        // A document that cannot read the original keeps it for a later replay.
-        let mut again = Batch::default();
-        Replayer::new(&spec(ndjson, r#"{"n": "/other"}"#)).replay(rejected_row(&batch, 1), &mut again);
-        assert_eq!((again.rows.len(), again.rejected[0].stage), (0, RejectionStage::Codec));
+        // A document that cannot convert a value of the original keeps the original and the row for a later replay.
+        let (mut again, unfit) = (Batch::default(), r#"{"n": "/seq", "v": {"at": "/data/v", "epoch": "ms"}}"#);
+        Replayer::new(&spec(ndjson, unfit)).replay(rejected_row(&batch, 1), &mut again);
+        assert_eq!((again.rows.len(), again.rejected[0].stage), (0, RejectionStage::Table));
         assert_eq!(replayed(ndjson, COLUMNS, again.rejected.remove(0)), only_rows(&[r#"{"n":2,"v":"a"}"#]));
+    }
+
+    #[test]
+    fn a_rejected_row_keeps_the_values_that_the_document_no_longer_finds_in_its_original() {
+        let (ndjson, csv) = (r#"{"ndjson": {}}"#, r#"{"csv": {"header": true}}"#);
+        let (each, filter) = (r#"{"ndjson": {"each": "/d"}}"#, r#"{"ndjson": {"where": {"/kind": "trade"}}}"#);
+        let (record, row) = ("{\"seq\":1,\"price\":3.5}\n", r#"{"n":1,"v":3.5}"#);
+        let columns = r#"{"n": "/seq", "v": "/price"}"#;
+        let (one_renamed, all_renamed) = (r#"{"n": "/seq", "v": "/px"}"#, r#"{"n": "/id", "v": "/px"}"#);
+        for (old_codec, feed, new_codec, row) in [
+            (ndjson, record, ndjson, row),
+            (ndjson, record, filter, row),
+            (each, "{\"d\":[{\"seq\":1,\"price\":3.5}]}\n", each, row),
+            (csv, "seq,price\n1,3.5\n", csv, r#"{"n":"1","v":"3.5"}"#),
+        ] {
+            let stored = Rejected::of_row(FROM_TABLE, row.as_bytes(), &decoded(old_codec, columns, feed).rows, 0);
+            for renamed in [one_renamed, all_renamed] {
+                assert_eq!(replayed(new_codec, renamed, stored.clone()), only_rows(&[row]), "{new_codec} {renamed}");
+                // The original is still there if the table rejects the row again.
+                let mut again = Batch::default();
+                Replayer::new(&spec(new_codec, renamed)).replay(stored.clone(), &mut again);
+                assert_eq!(Rejected::of_row(FROM_TABLE, row.as_bytes(), &again.rows, 0), stored);
+            }
+            let (rows, errors, _) = replayed(new_codec, r#"{"n": "/seq", "px": "/px"}"#, stored);
+            assert!(rows.is_empty() && errors[0].ends_with(RENAMED_COLUMN), "{rows:?} {errors:?}");
+        }
+    }
+
+    #[test]
+    fn a_rejected_row_that_equals_its_original_keeps_its_values() {
+        let (ndjson, row) = (r#"{"ndjson": {}}"#, r#"{"n":1,"v":3.5}"#);
+        let batch = decoded(ndjson, r#"{"n": "/n", "v": "/v"}"#, &format!("{row}\n"));
+        let stored = Rejected::of_row(FROM_TABLE, row.as_bytes(), &batch.rows, 0);
+        assert_eq!(replayed(ndjson, r#"{"n": "/n", "v": "/px"}"#, stored.clone()), only_rows(&[row]));
+        let (rows, errors, _) = replayed(ndjson, r#"{"n": "/n", "px": "/px"}"#, stored);
+        assert!(rows.is_empty() && errors[0].ends_with(RENAMED_COLUMN), "{rows:?} {errors:?}");
     }
 
     #[test]

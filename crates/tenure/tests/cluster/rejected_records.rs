@@ -82,6 +82,21 @@ async fn a_rejected_row_is_replayed_from_its_original_with_a_corrected_pointer_a
 }
 
 #[tokio::test]
+async fn a_rejected_row_keeps_its_value_after_its_field_and_its_pointer_were_renamed() {
+    let node = Node::start().await;
+    let database = Connection::open(node.path("feeds.db")).expect("a database");
+    database.execute_batch("CREATE TABLE t (n INTEGER, price REAL CHECK (price < 3))").expect("a table");
+    let document = |price: &str| flow(ingest(), json!({}), json!({ "n": "/n", "price": price }));
+    node.apply(&document("/price")).await;
+    post(&node, r#"{"n":1,"price":3.5}"#).await;
+
+    database.execute_batch("DROP TABLE t; CREATE TABLE t (n INTEGER, price REAL)").expect("a table without the check");
+    node.apply(&document("/px")).await;
+    replay(&node, "1 replayed, 0 rejected again");
+    assert_eq!(node.select("n || ' ' || coalesce(price, '-')", "t"), ["1 3.5"]);
+}
+
+#[tokio::test]
 async fn records_that_release_0_3_0_rejected_are_replayed_and_its_table_gets_the_new_columns() {
     let (postgres, mut node) = (Postgres::start(), Node::start().await);
     let url = postgres.database();
