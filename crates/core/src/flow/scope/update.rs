@@ -56,7 +56,7 @@ pub struct PositionChange {
     has_new_scope: bool,
     /// Whether a request could carry the position over.
     can_carry: bool,
-    /// Whether the flow returns to a scope in which it has run.
+    /// Whether the flow may return to a scope in which it has run.
     is_return: bool,
     /// Whether the position is carried over on request.
     is_carried: bool,
@@ -120,9 +120,10 @@ impl PositionChange {
         let is_carried = keep && can_carry && (has_new_scope || !history.uncarried.is_empty());
         let likeness = database.max(table).max(field);
         let is_database_unsure = database == Likeness::Unsure;
-        let (leaves, to) = (likeness == Likeness::Different, place(new));
-        let has_never_run_there = history.uncarried.iter().rev().skip(1).any(|scope| *scope == new_scope);
-        let is_return = leaves && !is_database_unsure && !has_never_run_there && history.left.contains(&to);
+        let leaves = likeness == Likeness::Different;
+        let earlier = history.earlier_place(new).filter(|_| leaves && !is_database_unsure);
+        let is_return = earlier.is_some();
+        let is_return_unsure = earlier.is_some_and(|(likeness, _)| likeness == Likeness::Unsure);
         let effect = match likeness {
             Likeness::Same if is_carried => {
                 causes.push("the flow has not run since its table or its source of positions changed".into());
@@ -131,18 +132,26 @@ impl PositionChange {
             Likeness::Same => return None,
             _ if is_carried && is_database_unsure => PositionEffect::MayStartAgain,
             _ if is_carried && is_return => {
-                causes.push(
-                    "the current position replaces the one at which the flow left there; to resume from that one, omit \
-                     --keep-positions"
-                        .into(),
-                );
+                let has_run = if is_return_unsure { "may have run" } else { "has run" };
+                causes.push(format!(
+                    "the flow {has_run} there before, and --keep-positions would skip the records that it has read \
+                     since; omit the option to resume from the earlier position"
+                ));
                 PositionEffect::MayStartAgain
             }
             _ if is_carried => PositionEffect::Kept,
             Likeness::Respelled => PositionEffect::Kept,
             Likeness::Unsure => PositionEffect::MayStartAgain,
-            Likeness::Different if is_return && history.left_before_reset.contains(&to) => {
+            Likeness::Different if earlier.is_some_and(|(_, place)| history.left_before_reset.contains(place)) => {
                 causes.push("a seek or a restart from the start may have discarded the earlier position there".into());
+                PositionEffect::MayStartAgain
+            }
+            Likeness::Different if is_return_unsure => {
+                causes.push(
+                    "the flow has left a table with a similar name, and resumes from its position there if both names \
+                     are the same table"
+                        .into(),
+                );
                 PositionEffect::MayStartAgain
             }
             Likeness::Different if is_return => PositionEffect::ResumesEarlier,
@@ -217,6 +226,21 @@ impl ScopeHistory {
         self
     }
 
+    /// Returns the entry of `left` that is most like the sink and scope of `document`, unless all of them differ.
+    fn earlier_place(&self, document: &Document) -> Option<(Likeness, &String)> {
+        let (database, scope) = (place_of_database(document), scope_of(document));
+        let (table, field) = split(&scope);
+        let candidates = self.left.iter().filter_map(|place| {
+            let earlier = place.strip_prefix(database.as_str())?;
+            let has_never_run_there = self.uncarried.iter().rev().skip(1).any(|scope| scope == earlier);
+            let (earlier_table, earlier_field) = split(earlier);
+            let likeness = compare_tables(&document.sink, earlier_table, table);
+            let is_candidate = likeness != Likeness::Different && earlier_field == field && !has_never_run_there;
+            is_candidate.then_some((likeness, place))
+        });
+        candidates.min_by_key(|(likeness, _)| *likeness)
+    }
+
     /// Returns the history after the flow is resumed.
     #[must_use]
     pub fn after_resume(self) -> ScopeHistory {
@@ -246,12 +270,17 @@ fn has_same_form(old: &Document, new: &Document) -> bool {
 
 /// Identifies a document's sink and scope without revealing a secret.
 fn place(document: &Document) -> String {
+    place_of_database(document) + &scope_of(document)
+}
+
+/// Returns the part of a [`place`] that precedes the scope.
+fn place_of_database(document: &Document) -> String {
     let database = document.sink.database();
     let address = match database.as_ref().map(Database::address) {
         Some(DatabaseAddress::Plain(address)) => address,
         Some(DatabaseAddress::Secret(_)) | None => "",
     };
-    format!("{} {address} {}", document.sink.kind(), scope_of(document))
+    format!("{} {address} ", document.sink.kind())
 }
 
 /// Returns whether the sinks keep their positions in the same place, and a description of the difference.
@@ -375,5 +404,20 @@ mod tests {
         assert_eq!(step("b", "c", true), (Kept, "b /seq, a /seq".to_owned()));
         assert_eq!(step("c", "d", false), (StartsAgain, String::new()));
         assert_eq!(step("d", "c", false), (ResumesEarlier, String::new()));
+    }
+
+    /// Predicts the change from the table `typo` to `to`, for a flow that has run in the table `t` before.
+    fn after_a_typo(to: &str, keep: bool) -> PositionChange {
+        let [first, typo, new] = ["t", "typo", to].map(|name| document(&table("postgres", name), &json!("/seq")));
+        let mistake = PositionChange::between(&first, &typo, &ScopeHistory::default(), false).unwrap();
+        let history = ScopeHistory::default().after(&first, &typo, &mistake, false);
+        PositionChange::between(&typo, &new, &history, keep).unwrap()
+    }
+
+    #[test]
+    fn a_return_under_another_spelling_is_in_doubt() {
+        assert_eq!([false, true].map(|keep| after_a_typo("public.t", keep).effect), [MayStartAgain; 2]);
+        assert!(after_a_typo("public.t", true).to_string().contains("would skip the records"));
+        assert_eq!([false, true].map(|keep| after_a_typo("public.u", keep).effect), [StartsAgain, Kept]);
     }
 }
