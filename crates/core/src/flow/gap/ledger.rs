@@ -142,6 +142,7 @@ pub fn record(gaps: &mut Vec<Gap>, flow: &FlowId, token: Token, event: &GapEvent
         GapEvent::Claimed { before, interruptions } => {
             if let Some(before) = before {
                 ledger.close_if_outdated(before);
+                ledger.follow_return(before);
             }
             interruptions.iter().for_each(|interruption| ledger.interrupt(before.as_ref(), interruption));
         }
@@ -207,6 +208,16 @@ impl FlowGaps<'_> {
         };
         if let Some(gap) = self.open_gap().filter(has_moved) {
             (gap.ended_at, gap.records) = (Some(before.at.max(gap.started_at)), Some(GapRecords::Unknown));
+        }
+    }
+
+    /// Moves the start of the open gap back if the flow has returned to a table with a lower position, for example
+    /// while it was suspended. Only a change of scope can lower the position without a batch.
+    fn follow_return(&mut self, before: &FenceBefore) {
+        let Some(gap) = self.open_gap().filter(|gap| gap.key.seq == before.seq) else { return };
+        let positions = before.position.as_deref().zip(gap.position_before.as_deref());
+        if positions.and_then(|(earlier, known)| super::evidence::distance(earlier, known)).is_some_and(|by| by > 0) {
+            gap.position_before.clone_from(&before.position);
         }
     }
 

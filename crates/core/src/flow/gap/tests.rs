@@ -84,6 +84,18 @@ fn a_handover_is_dated_by_the_previous_holder_unless_its_clock_is_evidently_wron
 }
 
 #[test]
+fn a_suspended_flow_that_carries_its_position_back_to_a_table_has_not_replayed_the_records_in_between() {
+    let mut course = Course::default();
+    course.claim((501, 900), Stopped, "suspended", Some(1_000));
+    let before = FenceBefore { token: token(1), seq: 501, at: 1_000 + AHEAD, position: Some("475".to_owned()) };
+    course.apply(token(1), GapEvent::Claimed { before: Some(before), interruptions: Vec::new() });
+    course.claim((501, 2_000), Failure, "new", None);
+    course.resume(3_000, Some(3_000), "501", &["502", "503", "504"]);
+    let gap = course.gaps.last().unwrap();
+    assert_eq!((gap.position_before.as_deref(), gap.records), (Some("475"), Some(Unknown)));
+}
+
+#[test]
 fn a_lost_holder_is_dated_from_its_last_commit() {
     let mut course = Course::default();
     course.claim((7, 900), Failure, "holder_gone", None);

@@ -69,6 +69,8 @@ pub struct TableSwitched {
     pub origin: u64,
     /// The notes to create or replace, by key.
     pub notes: BTreeMap<FlowId, String>,
+    /// The position at which the flow left the table to which it returns. A carried position can differ from it.
+    left_at: Option<String>,
 }
 
 /// The text of a flow's note.
@@ -116,6 +118,8 @@ impl<'s> TableSwitch<'s> {
         former.retain(|it| it.about != to || it.emptied.as_ref() == emptied);
 
         let is_reset = self.position.is_none() && self.origin > 0 && self.origin == self.requested_origin;
+        let is_other_table = split(&from).0 != split(&to).0;
+        let left_at = former.iter().find(|it| is_other_table && it.about == to).map(|it| it.position.clone());
         let switch = ScopeSwitch { from: &from, position: self.position, to: &to, carried: &carried, is_reset };
         let Switched { position, mut former } = switch.decide(former);
         if let Some(left) = former.iter_mut().find(|it| it.about == from) {
@@ -126,7 +130,7 @@ impl<'s> TableSwitch<'s> {
         if !former.is_empty() || facts.notes.contains_key(&flow_key) {
             notes.insert(flow_key, serde_json::to_string(&FlowNote { origin, positions: former }).unwrap_or_default());
         }
-        TableSwitched { position, origin, notes }
+        TableSwitched { position, origin, notes, left_at }
     }
 
     /// Returns the positions in the flow's note, unless they may be out of date. That is the case if the fence was
@@ -140,11 +144,11 @@ impl<'s> TableSwitch<'s> {
 }
 
 impl TableSwitched {
-    /// Makes the gap that this claim ends begin at the position from which the flow resumes, because the position of
-    /// another table says nothing about missing records.
+    /// Makes the gap that this claim ends begin at the flow's last position in its table, or else at the position from
+    /// which the flow resumes. The position of another table says nothing about missing records.
     pub fn correct(&self, before: Option<&mut FenceBefore>) {
         if let Some(before) = before.filter(|_| self.position.is_some()) {
-            before.position.clone_from(&self.position);
+            before.position = self.left_at.clone().or_else(|| self.position.clone());
         }
     }
 }
@@ -210,5 +214,18 @@ mod tests {
             switch(facts, &flow, ("a /n", "b /n"), 0);
             assert_eq!(switch(facts, &flow, ("b /n", "a /n"), origin), (None, origin + 1));
         }
+    }
+
+    #[test]
+    fn the_gap_of_a_return_with_a_carried_position_begins_where_the_flow_left_the_table() {
+        let facts = &mut TableFacts::default();
+        switch(facts, "f", ("a /n", "b /n"), 0);
+        let (flow, token, carried) = (&FlowId::new("f").unwrap(), Token::first(1, 2), ["b /n".to_owned()]);
+        let (from, to, position) = ("b /n", "a /n", Some("20"));
+        let back = TableSwitch { flow, token, requested_origin: 0, carried: &carried, to, from, position, origin: 1 };
+        let mut before = FenceBefore { token, seq: 5, at: 0, position: Some("20".to_owned()) };
+        let switched = back.decide(facts);
+        switched.correct(Some(&mut before));
+        assert_eq!((switched.position.as_deref(), before.position.as_deref()), (Some("20"), Some("10")));
     }
 }
