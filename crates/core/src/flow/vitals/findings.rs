@@ -71,9 +71,7 @@ impl DataFindings {
 
     /// Returns the value of [`Vitals::data_notice`](super::Vitals::data_notice).
     pub fn notice(&self, now: Moment, document: &Document) -> Option<String> {
-        let column = self.never_filled.and_then(|at| column_name(document, at));
-        let column =
-            column.map(|column| format!("column {column} was empty in every record so far; check its JSON pointer"));
+        let column = self.describe_never_filled(document);
         let position = document.codec.position().filter(|_| self.has_other_positions).map(|position| {
             format!(
                 "the positions at {:?} are not integers, so skipped numbers cannot be detected; correct the pointer, \
@@ -94,7 +92,7 @@ impl DataFindings {
 
     /// Returns the columns that the problem `column_empty` refers to.
     pub fn empty_columns(&self, now: Moment) -> ColumnSet {
-        ColumnSet::of(self.emptied_by(now))
+        ColumnSet::of(self.emptied_by(now).chain(self.never_filled))
     }
 
     fn emptied_by(&self, now: Moment) -> impl Iterator<Item = usize> {
@@ -114,6 +112,17 @@ impl DataFindings {
     }
 
     fn column_empty(&self, now: Moment, document: &Document) -> Option<Reason> {
+        let details = [self.describe_emptied(now, document), self.describe_never_filled(document)];
+        let detail = details.into_iter().flatten().reduce(|first, next| format!("{first}; also, {next}"))?;
+        Some(Reason::new(Code::ColumnEmpty, detail))
+    }
+
+    fn describe_never_filled(&self, document: &Document) -> Option<String> {
+        let column = column_name(document, self.never_filled?)?;
+        Some(format!("column {column} was empty in every record so far; check its JSON pointer"))
+    }
+
+    fn describe_emptied(&self, now: Moment, document: &Document) -> Option<String> {
         let names: Vec<&str> = self.emptied_by(now).filter_map(|at| column_name(document, at)).collect();
         let (subject, fields) = match names.len() {
             0 => return None,
@@ -124,9 +133,7 @@ impl DataFindings {
                 (format!("columns {listed}{more} were always filled, but are"), "their fields")
             }
         };
-        let detail =
-            format!("{subject} now empty in every record; check whether the upstream has renamed or removed {fields}");
-        Some(Reason::new(Code::ColumnEmpty, detail))
+        Some(format!("{subject} now empty in every record; check whether the upstream has renamed or removed {fields}"))
     }
 }
 
@@ -189,12 +196,11 @@ mod tests {
     }
 
     #[test]
-    fn a_column_that_was_never_filled_is_only_a_notice() {
+    fn a_column_that_was_never_filled_is_a_notice_and_a_data_problem() {
         let findings = DataFindings { never_filled: Some(1), ..DataFindings::default() };
-        assert!(problems(&findings, 0).is_empty());
-        assert_eq!(
-            findings.notice(Moment(0), &document()).unwrap(),
-            "column size was empty in every record so far; check its JSON pointer"
-        );
+        let detail = "column size was empty in every record so far; check its JSON pointer";
+        assert_eq!(findings.notice(Moment(0), &document()).unwrap(), detail);
+        assert_eq!(problems(&findings, 0), [format!("column_empty: {detail}")]);
+        assert_eq!(findings.empty_columns(Moment(0)), ColumnSet::of([1]));
     }
 }
