@@ -205,10 +205,11 @@ impl Rows {
         self.forget_originals(self.extent());
     }
 
-    /// Returns whether each cell of the last row is [`Cell::Null`].
+    /// Returns whether each cell of the last row is [`Cell::Null`] or an empty text.
     #[inline]
-    pub(crate) fn last_nulls(&self) -> impl Iterator<Item = bool> + Clone {
-        self.cells[self.cells.len() - self.width as usize..].iter().map(|cell| matches!(cell.kind, CellKind::Null))
+    pub(crate) fn last_empty_cells(&self) -> impl Iterator<Item = bool> + Clone {
+        let cells = self.cells[self.cells.len() - self.width as usize..].iter();
+        cells.map(|cell| cell.length == 0 && matches!(cell.kind, CellKind::Null | CellKind::Text))
     }
 
     /// Returns the current size, for a later call to [`Rows::truncate`].

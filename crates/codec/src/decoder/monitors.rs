@@ -53,7 +53,8 @@ impl Monitors {
             self.data.columns = ColumnFill::new(mapped);
         }
         // A column without a pointer stores a message header, for example, which may rightly be missing.
-        let nulls = rows.last_nulls().zip(reader.plan.columns.iter()).map(|(is_null, at)| is_null && at.is_some());
+        let nulls =
+            rows.last_empty_cells().zip(reader.plan.columns.iter()).map(|(is_empty, at)| is_empty && at.is_some());
         self.data.columns.note_row(nulls, || reader.field_names(text));
         if let Some(times) = &mut self.times {
             times.note_row(reader, text, rows);
@@ -147,6 +148,7 @@ mod tests {
         for (codec, filled_for, feed) in [
             (&json, 0, [("", "{\"n\":1,\"price\":2}\n"), ("", "{\"n\":1, \"px\" : 2}\n")]),
             (&json, 10, [("", "{\"n\":1,\"price\":2}\n"), ("", "{\"n\":1,\"price\":null}\n")]),
+            (&json, 10, [("", "{\"n\":1,\"price\":false}\n"), ("", "{\"n\":1,\"price\":\"\"}\n")]),
             (&csv, 0, [("n,price\n", "1,2\n"), ("n,px\n", "1,2\n")]),
             (&csv, 10, [("n,price\n", "1,2\n"), ("n,price\n", "1,\n")]),
             (&regex, 10, [("", "1 2\n"), ("", "1\n")]),
