@@ -10,6 +10,8 @@ import { search } from "./search.js";
 /** The number of different label sets that a card names, and the number of flows that it names for each. */
 const MAX_LISTED_LABELS = 8;
 const MAX_LISTED_IDS = 3;
+/** The number of flows whose details a card's tooltip shows. */
+const MAX_LISTED_DETAILS = 20;
 
 const PROBLEM_CONDITIONS = ["needs_you", "retrying", "notable"];
 /** Whether a flow's reason is a problem. That includes a suspending or terminating flow whose stop is blocked. */
@@ -41,12 +43,13 @@ const catalogCard = (problem) =>
 
 function card(flows) {
   const { condition, reason } = flows[0];
-  const details = [...new Set(flows.map((flow) => flow.reason.detail))];
+  // A detail can have a count of its own, so it must not look like a statement about the whole group.
+  const details = flows.slice(0, MAX_LISTED_DETAILS).map((flow) => (flows.length > 1 ? `${flow.id}: ` : "") + flow.reason.detail);
   const longest = Math.max(...flows.map((flow) => flow.reason_for_ms ?? 0));
   return element(
     `li.${condition}`,
     element("h3", searchLink(`reason=${reason.code}`, element("b", number(flows.length)), " ", reason.title), longest > 1000 && element("time", duration(longest))),
-    element("p.detail", { title: details.slice(0, 20).join("\n") }, details[0], details.length > 1 && ` and ${count(details.length - 1, "other")}`),
+    element("p.detail", { title: details.join("\n") }, details[0]),
     affected(flows),
     element("p.remedy", withCode(reason.remedy)),
   );

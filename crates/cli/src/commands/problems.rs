@@ -57,11 +57,13 @@ pub(super) fn problems<'a>(flows: impl IntoIterator<Item = &'a FlowLine>) -> Vec
 }
 
 impl Problem<'_> {
-    /// Returns one line with the number of flows, the reason's title, the duration and an example detail.
+    /// Returns one line with the number of flows, the reason's title, the duration and the first flow's detail. If
+    /// there are several flows, the line names that flow, because the detail can have a count of its own.
     pub(super) fn headline(&self) -> String {
         let title = self.reason.title.as_deref().unwrap_or(&self.reason.code);
         let since = if self.age.is_zero() { String::new() } else { format!(" for {}", show::span(self.age)) };
-        format!("{:>6}  {title}{since}: {}", self.flows.len(), self.reason.detail)
+        let example = if let [first, _, ..] = &self.flows[..] { format!("; flow {}", first.id) } else { String::new() };
+        format!("{:>6}  {title}{since}{example}: {}", self.flows.len(), self.reason.detail)
     }
 
     /// Returns the flows' IDs and labels, indented to go below the headline. Flows with the same labels are named
@@ -156,7 +158,7 @@ mod tests {
             Vec::from_iter(problems(&flows).iter().map(line)),
             [
                 "retrying|1  source_closed: x|b (customer=2)",
-                "notable|2  records_missing: x|a (customer=1); b (customer=2)",
+                "notable|2  records_missing; flow a: x|a (customer=1); b (customer=2)",
                 "notable|1  lagging: x|a (customer=1)",
             ]
         );

@@ -220,14 +220,14 @@ mod tests {
 8 records/s, 300 B/s; reported by n1
 voter n2 is gone
 
-     2  Secret is missing: PG_URL\\u{1b}[2J is not set
+     2  Secret is missing; flow b: PG_URL\\u{1b}[2J is not set
         b, c
         Set it.
 
 NODE  STATE      FLOWS  RUNNING  RECORDS/S  FULL
 n2    gone
 n1    live           3        1          8  50 %";
-        assert_eq!(shown(40, 40)[5], "        not set");
+        assert_eq!(shown(40, 40)[5], "        PG_URL\\u{1b}[2J is not set");
         assert_eq!(shown(100, 40).join("\n"), expected);
     }
 
