@@ -49,6 +49,9 @@ pub struct PositionChangeView {
     pub effect: String,
     /// The cause, such as `the table changes from trades to trade`.
     pub detail: String,
+    /// Whether `keep_positions` would prevent the flow from starting again. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub can_keep: bool,
 }
 
 impl PositionChangeView {
@@ -57,6 +60,7 @@ impl PositionChangeView {
             flow: flow.to_string(),
             effect: change.effect.as_str().to_owned(),
             detail: change.to_string(),
+            can_keep: change.can_keep,
         }
     }
 }

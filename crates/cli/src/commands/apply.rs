@@ -37,6 +37,9 @@ A flow document:
 
 Run `tenure schema flow` for the complete schema, and `tenure explain FILE` for a flow's guarantees.";
 
+const KEEP_POSITIONS_HINT: &str =
+    "to continue from the current positions, for example in a renamed table, add --keep-positions";
+
 /// Maximum number of flows in one request.
 const MAX_FLOWS_PER_REQUEST: usize = 500;
 /// Maximum size, in bytes, of a skipped file that `--prune` searches for flow documents. A file is skipped if its
@@ -115,8 +118,17 @@ impl Apply {
             for (name, why) in done.catalogs.iter().filter_map(catalog::Applied::positions_error) {
                 positions::warn_unchecked(name, why);
             }
+            if positions::can_keep(&done.positions()) {
+                note(
+                    "to continue from the former positions, for example in a renamed table, apply again with \
+                     --keep-positions before you resume the flows; a running flow needs `tenure flow seek`",
+                );
+            }
         } else if self.dry_run && client.format == Format::Table {
             positions::print(&done.positions())?;
+            if positions::can_keep(&done.positions()) {
+                note(KEEP_POSITIONS_HINT);
+            }
         }
         let is_checked = all_applied && done.catalogs.iter().all(|applied| applied.positions_error().is_none());
         if self.keep_positions && is_checked && done.positions().is_empty() && client.format == Format::Table {
@@ -170,8 +182,8 @@ impl Apply {
             return Ok(false);
         }
         positions::warn(&changes);
-        if !self.keep_positions {
-            note("to continue from the current positions, for example in a renamed table, add --keep-positions");
+        if positions::can_keep(&changes) || is_unchecked && !self.keep_positions {
+            note(KEEP_POSITIONS_HINT);
         }
         self.confirm.ask("Apply the documents?").map(|()| true)
     }

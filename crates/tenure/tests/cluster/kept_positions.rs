@@ -57,7 +57,11 @@ async fn apply_names_a_flow_that_starts_again_asks_on_a_terminal_and_can_keep_it
     let (path, detail) = (write_flow(bed, "sales"), "the table changes from deals to sales");
     says(bed, "apply -f flow.json --dry-run", 0, &format!("would start again without a position ({detail}): {id}"));
     let forecast = json_of(bed, "apply -f flow.json --dry-run");
-    assert_eq!(forecast["outcomes"][0]["position"], json!({ "flow": id, "effect": "starts_again", "detail": detail }));
+    assert_eq!(
+        forecast["outcomes"][0]["position"],
+        json!({ "flow": id, "effect": "starts_again", "detail": detail, "can_keep": true })
+    );
+    says(bed, "apply -f flow.json --dry-run", 0, "add --keep-positions");
     let (code, text) = on_terminal(bed, &format!("apply -f {path}"), "n\n");
     assert!(code == 1 && text.contains("--keep-positions") && text.contains("nothing was changed"), "{text}");
 
@@ -78,6 +82,8 @@ async fn apply_names_a_flow_that_starts_again_asks_on_a_terminal_and_can_keep_it
     assert_continues(bed, 0, "orders").await;
     says(bed, "apply -f flow.json --keep-positions", 0, "no position to carry over");
 
+    write_flow(bed, "other");
+    says(bed, "apply -f flow.json", 0, "apply again with --keep-positions");
     write_flow(bed, "fresh");
     says(bed, "apply -f flow.json", 0, "warning: 1 flow will start again without a position");
     assert_continues(bed, 0, "fresh").await;

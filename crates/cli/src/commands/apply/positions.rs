@@ -16,6 +16,11 @@ pub(super) fn may_start_again(change: &PositionChangeView) -> bool {
     ![PositionEffect::Kept, PositionEffect::ResumesEarlier].map(PositionEffect::as_str).contains(&&*change.effect)
 }
 
+/// Returns whether `--keep-positions` would prevent any flow from starting again.
+pub(super) fn can_keep(changes: &[&PositionChangeView]) -> bool {
+    changes.iter().any(|change| change.can_keep)
+}
+
 /// Prints the changes to standard output, as part of a dry run's result.
 pub(in crate::commands) fn print(changes: &[&PositionChangeView]) -> Result<(), Failure> {
     lines(changes, "would").into_iter().try_for_each(|(_, line)| show::line(line))

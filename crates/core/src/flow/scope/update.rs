@@ -50,6 +50,8 @@ pub enum PositionEffect {
 pub struct PositionChange {
     /// What happens to the position.
     pub effect: PositionEffect,
+    /// Whether the flow starts again, but would keep its position with `apply --keep-positions`.
+    pub can_keep: bool,
     /// Each part of the document that changes, such as "the table changes from a to b".
     causes: Vec<String>,
     /// Whether the stored scope is spelled differently from the new one.
@@ -159,6 +161,7 @@ impl PositionChange {
         };
         Some(PositionChange {
             effect,
+            can_keep: effect == PositionEffect::StartsAgain && can_carry && !is_database_unsure,
             causes,
             has_new_scope,
             can_carry,
@@ -178,6 +181,7 @@ impl PositionChange {
     /// the scope is spelled differently.
     #[must_use]
     pub fn with_older_nodes(mut self) -> PositionChange {
+        self.can_keep = false;
         if self.has_new_scope && self.effect != PositionEffect::StartsAgain {
             self.effect = PositionEffect::MayStartAgain;
             self.causes.push("nodes of release 0.3.0 and earlier discard the position after such a change".into());
@@ -419,5 +423,12 @@ mod tests {
         assert_eq!([false, true].map(|keep| after_a_typo("public.t", keep).effect), [MayStartAgain; 2]);
         assert!(after_a_typo("public.t", true).to_string().contains("would skip the records"));
         assert_eq!([false, true].map(|keep| after_a_typo("public.u", keep).effect), [StartsAgain, Kept]);
+    }
+
+    #[test]
+    fn keeping_the_position_is_offered_only_for_a_new_table_in_the_same_database() {
+        assert_eq!(["u", "t", "public.t"].map(|to| after_a_typo(to, false).can_keep), [true, false, false]);
+        let [old, new] = ["postgres", "mysql"].map(|kind| document(&table(kind, "t"), &json!("/seq")));
+        assert!(!PositionChange::between(&old, &new, &ScopeHistory::default(), false).unwrap().can_keep);
     }
 }
