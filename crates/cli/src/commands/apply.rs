@@ -133,8 +133,9 @@ impl Apply {
         let is_checked = all_applied && done.catalogs.iter().all(|applied| applied.positions_error().is_none());
         if self.keep_positions && is_checked && done.positions().is_empty() && client.format == Format::Table {
             note(
-                "--keep-positions has found no position to carry over; if a flow has already run in its new table, set \
-                 its position with `tenure flow seek`",
+                "--keep-positions has found no position to carry over; the option needs an existing flow, so it does \
+                 nothing after `tenure flow rm`; if a flow has already run in its new table, set its position with \
+                 `tenure flow seek`",
             );
         }
         print_result(client.format, &done)?;

@@ -109,8 +109,7 @@ impl PositionChange {
             Likeness::Same | Likeness::Respelled | Likeness::Unsure => compare_tables(&new.sink, old_table, new_table),
         };
         if table != Likeness::Same {
-            let doubt = if table == Likeness::Unsure { ", and only the database can tell if they differ" } else { "" };
-            causes.push(format!("the table changes from {old_table} to {new_table}{doubt}"));
+            causes.push(format!("the table changes from {old_table} to {new_table}"));
         }
         let field = if old_field == new_field { Likeness::Same } else { Likeness::Different };
         if field != Likeness::Same {
@@ -143,7 +142,11 @@ impl PositionChange {
             }
             _ if is_carried => PositionEffect::Kept,
             Likeness::Respelled => PositionEffect::Kept,
-            Likeness::Unsure => PositionEffect::MayStartAgain,
+            Likeness::Unsure if is_database_unsure => PositionEffect::MayStartAgain,
+            Likeness::Unsure => {
+                causes.push("the flow keeps its position if both names are the same table".into());
+                PositionEffect::MayStartAgain
+            }
             Likeness::Different if earlier.is_some_and(|(_, place)| history.left_before_reset.contains(place)) => {
                 causes.push("a seek or a restart from the start may have discarded the earlier position there".into());
                 PositionEffect::MayStartAgain
@@ -297,9 +300,12 @@ fn compare_databases(old: &Sink, new: &Sink) -> (Likeness, String) {
         (Some(Database::Sqlite(from)), Some(Database::Sqlite(to))) => {
             let (old_path, new_path) = (from.trim_start_matches("./"), to.trim_start_matches("./"));
             let ends_with = |long: &str, short: &str| long.ends_with(&format!("/{short}"));
+            let has_parent_step = [old_path, new_path].iter().any(|path| path.split('/').any(|part| part == ".."));
+            let has_same_name = old_path.rsplit('/').next() == new_path.rsplit('/').next();
             if old_path == new_path {
                 (Likeness::Same, String::new())
-            } else if ends_with(old_path, new_path) || ends_with(new_path, old_path) {
+            } else if ends_with(old_path, new_path) || ends_with(new_path, old_path) || has_parent_step && has_same_name
+            {
                 unsure("path")
             } else {
                 (Likeness::Different, format!("the file changes from {from} to {to}"))
@@ -375,6 +381,8 @@ mod tests {
             (table("mysql", "db.t"), table("mysql", "T"), [Some(MayStartAgain), Some(Kept)]),
             (sqlite("x.db", "t"), sqlite("./x.db", "T"), [Some(Kept); 2]),
             (sqlite("x.db", "t"), sqlite("y.db", "t"), [Some(StartsAgain); 2]),
+            (sqlite("/d/x.db", "t"), sqlite("/d/e/../x.db", "t"), [Some(MayStartAgain); 2]),
+            (sqlite("/d/x.db", "t"), sqlite("/d/e/../y.db", "t"), [Some(StartsAgain); 2]),
             (s3("s3://lake/a"), s3("S3://lake/a/"), [None; 2]),
             (s3("s3://lake/a"), s3("s3://lake/b"), [Some(StartsAgain); 2]),
             (http("http://a/"), http("http://b/"), [None; 2]),
