@@ -1,5 +1,5 @@
-//! Decrypts sealed secrets as late as possible, when a source or sink is opened. Pipelines and status reports never
-//! hold the plaintext.
+//! Decrypts sealed secrets as late as possible, when a source or sink is opened. Status reports never hold the
+//! plaintext, and a pipeline holds it only to redact it.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use tenure_system::{keyring, keyring::KeySource};
 
 use crate::{
     sink::{FenceTokens, FlowSink, SinkOpener},
-    source::{Opener, Source},
+    source::{Opener, Source, SourceSecrets},
 };
 
 /// Wraps a source or sink opener, and decrypts each flow's sealed secrets before passing the flow to that opener.
@@ -54,6 +54,11 @@ impl<T: Opener + 'static> Opener for Unsealing<T> {
     fn check(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<(), Reason>> {
         let (inner, keys, spec) = (self.inner.clone(), self.keys.clone(), spec.clone());
         Box::pin(async move { inner.check(&opened(spec, &*keys).await?).await })
+    }
+
+    fn secrets(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<SourceSecrets, Reason>> {
+        let (inner, keys, spec) = (self.inner.clone(), self.keys.clone(), spec.clone());
+        Box::pin(async move { inner.secrets(&opened(spec, &*keys).await?).await })
     }
 
     fn blocker(&self, document: &Document) -> Option<Reason> {

@@ -21,7 +21,7 @@ use tenure_pipeline::{
     connectors::Setup,
     push::{NotAccepted, PushSink, Receiver},
     sink::{FenceTokens, FlowSink, SinkOpener},
-    source::{Chunk, End, Opener, Source},
+    source::{Chunk, End, Opener, Source, SourceSecrets},
 };
 
 use super::partners::{LENGTH, Partners};
@@ -49,6 +49,10 @@ impl TransferConnectors {
 }
 
 impl Opener for TransferConnectors {
+    fn secrets(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<SourceSecrets, Reason>> {
+        self.others.opener.secrets(spec)
+    }
+
     fn open(
         &self,
         spec: &Arc<Spec>,

@@ -120,12 +120,7 @@ pub(super) async fn buffered(mut parts: Parts, feed: LiveFeed) -> Result<Pipelin
 
 /// Returns the secrets of the flow's source, or `None` if they are missing or the flow may not use them.
 async fn read_secrets(parts: &Parts) -> Result<Option<SourceSecrets>, Exit> {
-    let (check, spec) = (parts.opener.check(&parts.spec), parts.spec.clone());
-    let read = async move {
-        check.await.ok()?;
-        SourceSecrets::of(&spec).await.ok()
-    };
-    parts.unless_stopped(Box::pin(read)).await
+    parts.unless_stopped(parts.opener.secrets(&parts.spec)).await.map(Result::ok)
 }
 
 /// Waits for the retry delay that the upstream requested during the flow's previous run.

@@ -138,6 +138,15 @@ pub trait Opener: Send + Sync {
         Box::pin(std::future::ready(Ok(())))
     }
 
+    /// Returns the secrets of the flow's source without opening it. Fails if [`Opener::check`] does.
+    fn secrets(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<SourceSecrets, Reason>> {
+        let (check, spec) = (self.check(spec), Arc::clone(spec));
+        Box::pin(async move {
+            check.await?;
+            SourceSecrets::of(&spec).await
+        })
+    }
+
     /// Returns the reason why opening the flow's source is delayed, such as a connection rate limit. Waiting for the
     /// upstream's response does not count as a delay.
     fn blocker(&self, _document: &Document) -> Option<Reason> {

@@ -28,6 +28,10 @@ pub(super) struct RecordingOpener {
 }
 
 impl Opener for RecordingOpener {
+    fn secrets(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<SourceSecrets, Reason>> {
+        self.opener.secrets(spec)
+    }
+
     fn open(&self, spec: &Arc<Spec>, position: Option<&Position>) -> Opening {
         self.open_if_changed(spec, position, None)
     }

@@ -7,7 +7,7 @@ use tenure_core::flow::Spec;
 use tenure_pipeline::spool::SegmentId;
 
 use super::{
-    live_stage::{AMPLE, LiveStage, advance},
+    live_stage::{AMPLE, KEYRING, LiveStage, advance},
     stage::{FeedAction, positioned},
 };
 use crate::support::spec;
@@ -497,11 +497,13 @@ async fn a_spool_of_format_version_1_is_stored() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn secrets_are_redacted_from_a_backlog_although_no_source_has_provided_them() {
+async fn sealed_secrets_are_redacted_from_a_backlog_although_no_source_has_provided_them() {
     let mut document = serde_json::to_value(plain("f").document()).unwrap();
     document["params"] = json!({"key": {"value": "open-sesame"}});
     document["source"]["tcp"]["hello"] = json!("AUTH {key}\n");
-    let mut stage = in_outage(spec(&document.to_string()), false).await;
+    let mut sealed = Spec::clone(&spec(&document.to_string()));
+    KEYRING.seal(&mut sealed);
+    let mut stage = in_outage(Arc::new(sealed), false).await;
     stage.send("denied: open-sesame\n").await;
     advance(60_000).await;
     stage.kill().await;

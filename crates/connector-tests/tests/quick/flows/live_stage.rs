@@ -2,7 +2,7 @@
 //! Tokio runtime whose clock is paused.
 
 use std::{
-    sync::{Arc, atomic::Ordering},
+    sync::{Arc, LazyLock, atomic::Ordering},
     time::Duration,
 };
 
@@ -19,8 +19,10 @@ use tenure_pipeline::{
     pipeline::{self, LiveFeeds, Parts, memory::MemoryBudget},
     spool::memory::InMemorySpool,
     stop::{Stop, StopSignal},
+    unsealing::Unsealing,
     world::World,
 };
+use tenure_system::keyring::{KeySource, Keyring};
 use tokio::{
     task::JoinHandle,
     time::{Instant, sleep},
@@ -49,6 +51,17 @@ impl World for PausedClock {
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
         drop(tokio::spawn(task));
+    }
+}
+
+/// The keys with which every node decrypts sealed secrets.
+pub(crate) static KEYRING: LazyLock<Keyring> = LazyLock::new(Keyring::random);
+
+struct TestKeys;
+
+impl KeySource for TestKeys {
+    fn keyring_with<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Arc<Keyring>, String>> {
+        Box::pin(std::future::ready(Ok(Arc::new(Keyring::clone(&KEYRING)))))
     }
 }
 
@@ -146,7 +159,7 @@ impl LiveStage {
             grant,
             spec: self.spec.clone(),
             sink: Arc::new(self.sink.clone()),
-            opener: Arc::new(ScriptedOpener { log, script, never, other }),
+            opener: Unsealing::wrap(ScriptedOpener { log, script, never, other }, Arc::new(TestKeys)),
             world: self.world.clone(),
             memory: self.node.memory.clone(),
             stop: StopSignal::new(),
