@@ -191,7 +191,7 @@ fn done(found: &FoundTransfer<'_>, event: TransferEvent) -> Flow {
         TransferEvent::Prepared | TransferEvent::Started => transfer.is_start_unreported = false,
         TransferEvent::Failed(_) => {
             transfer.is_failure_unreported = false;
-            transfer.notified |= transfer.api == TransferApi::Legacy;
+            transfer.notified |= found.desired().is_final();
         }
         TransferEvent::Completed => transfer.notified = true,
     })

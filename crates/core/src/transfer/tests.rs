@@ -163,6 +163,19 @@ fn a_transfer_that_completes_between_two_reports_is_first_reported_as_started() 
 }
 
 #[test]
+fn a_transfer_that_leaves_a_page_unread_is_terminated_and_reported_as_failed() {
+    for api in [TransferApi::Dps, TransferApi::Legacy] {
+        let mut plane = Plane::new(api);
+        plane.push(AnswerWhen::Running).unwrap();
+        plane.store(plane.flow().ended_incomplete(Reason::new(Code::Incomplete, "a page is unread")));
+        plane.observe(0, 0, "", None);
+        assert_eq!(plane.notifications(), [TransferEvent::Started, TransferEvent::Failed(Code::Incomplete)]);
+        assert_eq!(plane.call(Verb::Status), Ok(TransferState::Terminated));
+        assert!(plane.flow().transfer.as_ref().unwrap().notified);
+    }
+}
+
+#[test]
 fn a_transfer_that_is_terminated_while_it_starts_is_not_reported() {
     let mut plane = Plane::new(TransferApi::Dps);
     plane.push(AnswerWhen::Running).unwrap();

@@ -84,8 +84,11 @@ impl Leftovers {
 pub fn complete(flow: &FlowId, order: &InboxOrder, revision: Revision, left: Leftovers) -> Txn {
     let is_http = order.flow.document.source.get::<HttpSource>().is_some();
     let detail = left.notice.filter(|_| is_http).map(|notice| format!("only the first page was stored: {notice}"));
-    let left_unread = detail.map(|detail| Box::new(Reason::new(Code::Incomplete, detail)));
-    replace_flow(flow, order, revision, &Flow { left_rejected: left.rejected, left_unread, ..order.flow.completed() })
+    let ended = match detail {
+        Some(detail) => order.flow.ended_incomplete(Reason::new(Code::Incomplete, detail)),
+        None => order.flow.completed(),
+    };
+    replace_flow(flow, order, revision, &Flow { left_rejected: left.rejected, ..ended })
 }
 
 /// Turns the removal of a flow into a termination, under the same condition as [`complete`].

@@ -12,7 +12,11 @@ use hyper::{
 };
 use tenure_codec::record::{Batch, Position, text::readable};
 use tenure_core::{
-    flow::{Exit, Reason, reason::Code, spec::RecordForm},
+    flow::{
+        Exit, Reason,
+        reason::Code,
+        spec::{HttpSource, RecordForm},
+    },
     grant::{Grant, Permit},
 };
 use tenure_pipeline::{
@@ -50,7 +54,14 @@ impl ServeSink {
         }
         let exit = run_pipeline(sink, Arc::new(on_phase));
         match exit.await {
-            Exit::Finished => Ok(()),
+            // The notice of an `http` source describes a next page that was not read.
+            Exit::Finished => match gauge.source_notice().filter(|_| spec.source.get::<HttpSource>().is_some()) {
+                Some(notice) => Err(Reason::new(
+                    Code::Incomplete,
+                    format!("the reader's response was aborted after the first page: {notice}"),
+                )),
+                None => Ok(()),
+            },
             Exit::Failed(reason) => Err(reason),
             Exit::Stopped | Exit::Fenced { .. } | Exit::Regressed { .. } | Exit::OrphanEnded => {
                 Err(Reason::new(Code::SourceClosed, "the pipeline stopped unexpectedly, without being asked to"))

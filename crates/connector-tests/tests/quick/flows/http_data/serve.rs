@@ -118,6 +118,17 @@ async fn a_rejected_record_aborts_a_finite_feed_there_and_is_skipped_in_an_endle
 }
 
 #[tokio::test]
+async fn an_unread_next_page_aborts_a_finite_feed_after_the_first_page() {
+    let page = "{\"seq\":1}\n";
+    let first_of_two = response("200 OK\r\nlink: </?page=2>; rel=\"next\"", page);
+    let (url, _server) = responding(vec![first_of_two, response("200 OK", page)]).await;
+    let run = Run::serving(finite(&url), numbered()).await;
+    assert_eq!(rest(run.read("").await.unwrap()).await, (page.to_owned(), false));
+    assert_eq!(run.reason().code, Code::Incomplete);
+    assert_eq!(rest(run.read("").await.unwrap()).await, (page.to_owned(), true));
+}
+
+#[tokio::test]
 async fn a_finite_feed_can_be_read_again_after_a_failure_or_its_end() {
     let good = response("200 OK", "{\"seq\":1}\n");
     let (url, _server) = responding(vec![response("500 Internal Server Error", ""), good.clone(), good]).await;
