@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{BadRow, ChangedFields, Listing, MIN_TOLERATED, Owner, waves::interrupts};
+use super::{BadRow, CatalogSync, ChangedFields, Listing, MIN_TOLERATED, Owner, waves::interrupts};
 use crate::{cluster_state::ClusterState, flow::Document, id::FlowId, record::Flow};
 
 /// If more than one in this many catalog rows is bad, the fault probably lies in the catalog's template or source
@@ -11,6 +11,8 @@ const BAD_ONE_IN: usize = 5;
 /// A catalog's template and source are assumed to be correct if at most one in this many existing flows lacks a valid
 /// catalog row.
 const LOST_ONE_IN: usize = 10;
+/// Maximum number of flows in [`CatalogSync::keeps_positions_of`].
+const MAX_UNREACHED_FLOWS: usize = 256;
 
 /// The changes needed to make the flows match one read of a catalog. Rows whose flows are already up to date are
 /// counted but not listed.
@@ -36,8 +38,8 @@ pub struct Survey {
     /// The rows whose flows belong to another catalog. These rows count as bad until the flow is handed over. The value
     /// is the row's flow document, or `None` if the row is also invalid.
     pub(super) claimed: BTreeMap<FlowId, Option<Box<Document>>>,
-    /// The number of the catalog's existing flows that still have a valid row.
-    intact: usize,
+    /// The catalog's existing flows that have no valid row.
+    lost: Vec<FlowId>,
 }
 
 impl Survey {
@@ -55,7 +57,7 @@ impl Survey {
             rows: listing.good.len() + listing.bad.len(),
             missing: owned().filter(|id| !is_listed(id)).cloned().collect(),
             owned: owned().count(),
-            intact: owned().filter(|id| listing.good.contains_key(*id)).count(),
+            lost: owned().filter(|id| !listing.good.contains_key(*id)).cloned().collect(),
             claimed: listing.bad_ids.into_iter().filter(is_of_another).map(|id| (id, None)).collect(),
             bad: listing.bad,
             notices: listing.notices,
@@ -81,19 +83,38 @@ impl Survey {
     pub fn rejection(&self) -> Option<String> {
         let is_claimed = |row: &BadRow| row.flow.as_ref().is_some_and(|id| self.claimed.contains_key(id));
         let (bad, rows) = (self.bad.iter().filter(|row| !is_claimed(row)).count(), self.rows);
-        let lost = self.owned - self.intact;
-        let are_flows_intact = lost < self.intact && lost <= MIN_TOLERATED.max(self.owned / LOST_ONE_IN);
+        let (lost, intact) = (self.lost.len(), self.owned - self.lost.len());
+        let are_flows_intact = lost < intact && lost <= MIN_TOLERATED.max(self.owned / LOST_ONE_IN);
         let are_too_many = bad > MIN_TOLERATED && bad * BAD_ONE_IN > rows;
         (are_too_many && !are_flows_intact).then(|| format!("{bad} of {rows} rows are bad, more than a fifth"))
     }
 
-    /// Returns true if a flow may not match the catalog's template yet, because its change is pending, or because its row
-    /// is bad or missing.
-    pub(super) fn has_outdated_flows(&self, owner: &Owner, adopt: bool, state: &ClusterState) -> bool {
-        let mut of_bad_rows = self.bad.iter().filter_map(|row| state.flows.get(row.flow.as_ref()?));
-        !self.changed.is_empty()
-            || self.intact < self.owned
-            || of_bad_rows.any(|flow| ownership_conflict(&flow.value, owner, adopt, state).is_none())
+    /// Limits a request to carry positions over to the flows that may not match the catalog's template yet, because their
+    /// change is pending, or because their row is bad or missing. If those are too many to list, it applies to all flows.
+    pub(super) fn narrow_kept_positions(
+        &self,
+        sync: &mut CatalogSync,
+        owner: &Owner,
+        adopt: bool,
+        state: &ClusterState,
+    ) {
+        if !sync.keeps_any_position() {
+            return;
+        }
+        let may_change = |id: &FlowId| {
+            let flow = state.flows.get(id).filter(|flow| !flow.value.forget);
+            flow.is_some_and(|flow| ownership_conflict(&flow.value, owner, adopt, state).is_none())
+        };
+        let outdated = self.changed.keys().chain(&self.lost).chain(self.bad.iter().filter_map(|row| row.flow.as_ref()));
+        let mut unreached = BTreeSet::new();
+        for id in outdated.filter(|id| sync.keeps_position(id) && may_change(id)) {
+            unreached.insert(id);
+            if unreached.len() > MAX_UNREACHED_FLOWS {
+                return;
+            }
+        }
+        sync.keeps_positions = false;
+        sync.keeps_positions_of = unreached.into_iter().cloned().collect();
     }
 
     /// Accepts the catalog rows whose flows another catalog has now handed over to the catalog `owner`. Removes those
@@ -141,5 +162,51 @@ pub(super) fn ownership_conflict(flow: &Flow, owner: &Owner, adopt: bool, state:
         ),
         None if !adopt => Some("a flow with this ID already exists; set `adopt: true` to take it over".to_owned()),
         Some(_) | None => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::{
+        cluster_state::Stored,
+        id::{CatalogName, Revision},
+    };
+
+    fn document(number: usize, port: u16) -> Document {
+        let (id, source) = (format!("f{number}"), json!({ "tcp": { "address": format!("h:{port}") } }));
+        let flow = json!({ "id": id, "source": source, "codec": { "lines": {} }, "sink": { "stdout": {} } });
+        serde_json::from_value(flow).unwrap()
+    }
+
+    /// Narrows `sync` for a catalog of 300 flows, whose first `missing` rows are missing and whose row `changed` differs.
+    fn narrow(sync: &mut CatalogSync, missing: usize, changed: Option<usize>) -> Vec<String> {
+        let owner = Owner { catalog: CatalogName::new("c").unwrap(), created: Revision(1) };
+        let (mut state, mut listing) = (ClusterState::default(), Listing::default());
+        for number in 0..300 {
+            let flow = Flow { owner: Some(owner.clone()), ..Flow::new(document(number, 1)) };
+            state.flows.insert(flow.document.id.clone(), Stored::fresh(Arc::new(flow), Revision(1)));
+            if number >= missing {
+                listing.add(Ok(document(number, if changed == Some(number) { 2 } else { 1 })));
+            }
+        }
+        Survey::of(listing, &owner, true, &state).narrow_kept_positions(sync, &owner, true, &state);
+        sync.keeps_positions_of.iter().map(|id| id.as_str().to_owned()).collect()
+    }
+
+    #[test]
+    fn a_request_to_keep_positions_lasts_only_for_the_flows_that_it_has_not_reached() {
+        let mut sync = CatalogSync { keeps_positions: true, ..CatalogSync::default() };
+        assert!(narrow(&mut sync, MAX_UNREACHED_FLOWS + 1, None).is_empty() && sync.keeps_positions);
+        assert_eq!(narrow(&mut sync, 1, Some(5)), ["f0", "f5"]);
+        assert_eq!(narrow(&mut sync, 1, Some(7)), ["f0"], "a later change of another row is not included");
+        assert!(!sync.keeps_position(&FlowId::new("f7").unwrap()));
+        assert_eq!(narrow(&mut sync, 0, Some(0)), ["f0"], "the row is back, and its change is pending");
+        narrow(&mut sync, 0, None);
+        assert_eq!(sync, CatalogSync::default());
     }
 }

@@ -1,6 +1,6 @@
 //! The records that the store keeps for a catalog.
 
-use std::{fmt, str::FromStr};
+use std::{collections::BTreeSet, fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
@@ -50,13 +50,26 @@ pub struct CatalogSync {
     /// together. A failed wave blocks further changes to the document fields that it changed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub parked: Vec<Wave>,
-    /// Whether the flows that the catalog changes carry their positions over. `apply --keep-positions` sets it, and it is
-    /// cleared once every flow matches a valid row.
+    /// Whether all flows that the catalog changes carry their positions over. `apply --keep-positions` sets it, and it is
+    /// cleared once the flows that the change has not reached fit into `keeps_positions_of`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_positions: bool,
+    /// The flows that `apply --keep-positions` has not reached yet. Release 0.3.0 ignores this field.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub keeps_positions_of: BTreeSet<FlowId>,
 }
 
 impl CatalogSync {
+    /// Returns whether the catalog's next change of `flow` carries the flow's position over.
+    pub fn keeps_position(&self, flow: &FlowId) -> bool {
+        self.keeps_positions || self.keeps_positions_of.contains(flow)
+    }
+
+    /// Returns whether a request to carry positions over still applies to any flow.
+    pub fn keeps_any_position(&self) -> bool {
+        self.keeps_positions || !self.keeps_positions_of.is_empty()
+    }
+
     /// Approves the wave that has the given digest, which unblocks the catalog's later changes. A wave is a group of
     /// flows that are changed together. Returns false if no wave has that digest.
     pub fn approve_wave(&mut self, digest: ListDigest) -> bool {

@@ -1,5 +1,7 @@
 //! Transactions on a catalog's records, made by API requests and by the catalog reconciler.
 
+use std::collections::BTreeSet;
+
 use tenure_core::{
     catalog::{BadRow, Catalog, CatalogDocument, CatalogSync, reconciler::CatalogCommit},
     cluster_state::ClusterState,
@@ -55,7 +57,7 @@ pub fn applied_keeping(
 ) -> Result<(ApplyEffect, Txn), BackendError> {
     let ((effect, txn), name) = (applied(state, document)?, &document.catalog);
     let sync = state.syncs.get(name).map(|sync| sync.value.clone());
-    let was_kept = sync.as_ref().is_some_and(|sync| sync.keeps_positions);
+    let was_kept = sync.as_ref().is_some_and(CatalogSync::keeps_any_position);
     if keep {
         check_nodes_keep_positions(state)?;
     } else if !was_kept || !changes_flows(state, document) {
@@ -65,10 +67,9 @@ pub fn applied_keeping(
     let mut txn = put_catalog(state, &Catalog { document: document.clone(), forget: false });
     // An existing catalog has no sync record during an import, and must stay paused.
     if sync.is_some() || effect == ApplyEffect::Created {
-        join(
-            &mut txn,
-            &put_sync(state, name, Some(&CatalogSync { keeps_positions: keep, ..sync.unwrap_or_default() })),
-        );
+        let sync =
+            CatalogSync { keeps_positions: keep, keeps_positions_of: BTreeSet::new(), ..sync.unwrap_or_default() };
+        join(&mut txn, &put_sync(state, name, Some(&sync)));
     }
     Ok((effect, txn))
 }
@@ -114,8 +115,8 @@ pub fn commit(state: &ClusterState, commit: &CatalogCommit) -> Result<Txn, BadRo
     let mut txn = put_sync(state, &owner.catalog, sync.as_ref()).guard(plans::leadership_guard(leadership));
     let seen = |id: &FlowId| state.flows.get(id).map(|existing| FlowAsRead::from_state(state, id, existing));
     let mut write = |id: &FlowId, flow: Flow| join(&mut txn, &requests::put_flow(id, seen(id).map(|it| it.at), &flow));
-    let keep = state.syncs.get(&owner.catalog).is_some_and(|sync| sync.value.keeps_positions);
     for document in put {
+        let keep = state.syncs.get(&owner.catalog).is_some_and(|sync| sync.value.keeps_position(&document.id));
         let bad = |error: BackendError| BadRow::of(document.id.clone(), error.to_string());
         let flow = with_document(state, seen(&document.id), document, keep).map_err(bad)?;
         write(&document.id, Flow { owner: Some(owner.clone()), ..flow });

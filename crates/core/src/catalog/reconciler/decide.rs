@@ -40,7 +40,7 @@ impl Reader {
         if put.is_empty() {
             put = self.changes(case, &mut sync);
             let adopt = case.catalog.value.document.adopt;
-            sync.keeps_positions = sync.keeps_positions && self.survey.has_outdated_flows(&self.owner, adopt, state);
+            self.survey.narrow_kept_positions(&mut sync, &self.owner, adopt, state);
         }
         let mut remove = Vec::new();
         if put.is_empty() && !are_claims_unknown(case) {

@@ -85,8 +85,7 @@ impl CatalogBackend for ServerBackend {
             let snapshot = self.read_model.snapshot();
             let created = snapshot.records().catalogs.get(&document.catalog).map_or(Revision(0), |it| it.created);
             let state = snapshot.records();
-            let was_kept = state.syncs.get(&document.catalog).is_some_and(|sync| sync.value.keeps_positions);
-            let is_kept = keep || (was_kept && !catalogs::changes_flows(state, &document));
+            let earlier = state.syncs.get(&document.catalog).filter(|_| !catalogs::changes_flows(state, &document));
             let owner = Owner { catalog: document.catalog, created };
             let survey = Survey::of(listing, &owner, document.adopt, state);
             let mut positions = Vec::new();
@@ -94,6 +93,7 @@ impl CatalogBackend for ServerBackend {
                 uncarried_flows(state, &owner.catalog).filter(|id| keep && !survey.changed.contains_key(*id));
             let unchanged = uncarried.map(|id| (id, &*state.flows[id].value.document));
             for (id, new) in survey.changed.iter().map(|(id, new)| (id, &**new)).chain(unchanged) {
+                let is_kept = keep || earlier.is_some_and(|sync| sync.value.keeps_position(id));
                 let change = position_change(state, &state.flows[id].value, new, is_kept)?;
                 positions.extend(change.map(|change| (id.clone(), change)));
             }
