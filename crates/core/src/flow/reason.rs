@@ -139,7 +139,7 @@ codes! {
             "Read the reason's detail. If the behaviour is not intended, change the flow document or the table."
         Incomplete "incomplete" "Feed ended with undelivered records"
             "A finite feed has ended, but some of its records could not be read and were not sent to the receiver, or the response links to a next page that the flow does not request."
-            "Fix the feed, the source or the codec and run `tenure flow restart ID`, or accept the gap with `tenure flow terminate ID`. A flow that has stored only its first page is already terminated: correct its source and run `tenure flow resume ID`, which may store that page again."
+            "Fix the feed, the source or the codec and run `tenure flow restart ID`, or accept the gap with `tenure flow terminate ID`. A flow that has stored only its first page is already terminated: correct its source and run `tenure flow resume ID`, which may store that page again, or accept that page with `tenure flow terminate ID` or by applying `ignore_next_link: true`."
         NoReader "no_reader" "Waiting for a reader"
             "The flow has a `serve` sink and is ready, but no reader is connected. The source is opened when a reader connects."
             "No action is needed. To read the feed, send a GET request to `/data/FLOW` with the flow's token."

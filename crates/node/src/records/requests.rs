@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tenure_core::{
     cluster_state::{ClusterState, Stored},
-    flow::{Document, guarantees::stops_on_lease_loss, scope::ScopeHistory},
+    flow::{Document, guarantees::stops_on_lease_loss, scope::ScopeHistory, spec::HttpSource},
     flow_status::state::is_stop_confirmed,
     id::{FlowId, NodeName, Revision},
     record::{Assignment, Cordon, Desired, FencedBefore, Flow, FormerDocument, MAX_FORMER_DOCUMENTS, StopRecord},
@@ -88,6 +88,7 @@ pub fn applied(
     let former_documents = if is_stopped { Vec::new() } else { former_documents(seen, document)? };
     let is_same_database = existing.document.sink.database() == document.sink.database();
     let keeps_seek = existing.position_change(document, keep).is_none_or(|change| change.may_keep_position());
+    let ignores_next_link = document.source.get::<HttpSource>().is_some_and(|http| http.ignore_next_link);
     let flow = Flow {
         document: document.clone().into(),
         scopes: existing.scopes_after(document, keep),
@@ -95,6 +96,7 @@ pub fn applied(
         requested_node: None,
         seek: existing.seek.clone().filter(|_| is_same_database && keeps_seek),
         replay: existing.replay.clone().filter(|_| is_same_database),
+        left_unread: existing.left_unread.clone().filter(|_| !ignores_next_link),
         ..existing.clone()
     };
     if encode(&flow).len() > MAX_RECORD_BYTES {
@@ -168,6 +170,11 @@ pub fn changed(
             not_now("has been terminated; resume it first if it should run again")
         }
         FlowChange::Suspend { force } => Ok(stopped(seen, Desired::Suspended, *force)),
+        // The user accepts the unread page, which does not make the feed complete.
+        FlowChange::Terminate { force } if existing.left_unread.is_some() => {
+            let flow = stopped(seen, Desired::Terminated, *force).unwrap_or_else(|| existing.clone());
+            Ok(Some(Flow { completed: false, left_unread: None, ..flow }))
+        }
         FlowChange::Terminate { force } => Ok(stopped(seen, Desired::Terminated, *force)),
         FlowChange::Resume if existing.desired == Desired::Run => Ok(None),
         FlowChange::Resume => {
@@ -177,6 +184,7 @@ pub fn changed(
                 force: false,
                 completed: false,
                 left_rejected: None,
+                left_unread: None,
                 scopes: existing.scopes_with(ScopeHistory::after_resume),
                 former_documents,
                 requested_node: None,
@@ -267,7 +275,7 @@ pub fn put_cordon(node: &NodeName, cordon: Option<Cordon>) -> Txn {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::flow::scope::PositionEffect;
+    use tenure_core::flow::{Reason, reason::Code, scope::PositionEffect};
 
     use super::*;
 
@@ -297,6 +305,24 @@ mod tests {
     #[test]
     fn applying_the_same_document_writes_nothing() {
         assert_eq!(applied(Some(running(&flow(ONE))), &flow(ONE).document, false), Ok(None));
+    }
+
+    #[test]
+    fn an_unread_page_is_cleared_by_terminate_by_resume_and_by_ignore_next_link() {
+        let document = |url: &str, ignores: bool| -> Document {
+            let source = serde_json::json!({ "http": { "url": url, "ignore_next_link": ignores }, "finite": true });
+            let json = format!(r#"{{"id": "a", "source": {source}, "codec": {{"lines": {{}}}}, "sink": {ONE}}}"#);
+            serde_json::from_str(&json).unwrap()
+        };
+        let ended = Flow::new(document("http://h/", false)).ended_incomplete(Reason::new(Code::Incomplete, "unread"));
+        for request in [FlowChange::Terminate { force: false }, FlowChange::Resume] {
+            let flow = change(&ended, &request).unwrap().unwrap();
+            assert_eq!((flow.completed, flow.left_unread), (false, None));
+        }
+        for ignores in [false, true] {
+            let (_, flow) = applied(Some(running(&ended)), &document("http://h/a", ignores), false).unwrap().unwrap();
+            assert_eq!((flow.desired, flow.left_unread.is_none()), (Desired::Terminated, ignores));
+        }
     }
 
     #[test]
