@@ -84,12 +84,20 @@ pub struct Pace {
     established: usize,
     /// When a flow that had been refused before was last refused again.
     refused_again: Option<Moment>,
-    /// The time from which the next of the flows that were refused may retry.
+    /// The time from which the next of the flows that were refused twice in a row may retry.
     next_retry: Moment,
-    /// The flows that were refused and have not retried yet, and until when each must wait.
-    flow_delays: BTreeMap<FlowId, Moment>,
+    /// The flows that were refused and have not retried yet.
+    flow_delays: BTreeMap<FlowId, FlowDelay>,
     /// When the expired entries were last removed from `flow_delays`.
     pruned_at: Moment,
+}
+
+/// The delay of a flow whose last connection was refused.
+#[derive(Clone, Copy, Debug)]
+struct FlowDelay {
+    until: Moment,
+    /// Whether the connection before that one was refused too.
+    is_repeated: bool,
 }
 
 /// The cause of a delay to new connections.
@@ -161,29 +169,41 @@ impl Pace {
             self.refused_flows.insert(flow.clone());
         }
         let shared = shared.min(MAX_UNCONFIRMED_DELAY * (1_u32 << (self.refused_flows.len() - 1)));
-        self.delay(now, flow, if wait > shared { wait } else { Duration::ZERO });
+        let until = if wait > shared { now.after(wait) } else { now };
+        self.delay(now, flow, FlowDelay { until, is_repeated: false });
         self.refused(now, shared);
     }
 
-    /// Records that the upstream refused a [retry](Pace::retry) of `flow`, and asked it to wait for `wait`. This shows
-    /// nothing new about the upstream, so it slows down only the flows that were refused.
+    /// Records that the upstream refused `flow` again, and asked it to wait for `wait`. This shows nothing new about the
+    /// upstream, so it slows down only the flows that were refused twice in a row.
     pub fn refused_retry(&mut self, now: Moment, flow: &FlowId, wait: Duration) {
-        self.delay(now, flow, wait);
+        self.delay(now, flow, FlowDelay { until: now.after(wait), is_repeated: true });
         self.refused_again = Some(now);
         self.next_retry = self.next_retry.max(now.after(wait.min(MAX_UNCONFIRMED_DELAY)));
     }
 
-    fn delay(&mut self, now: Moment, flow: &FlowId, wait: Duration) {
+    fn delay(&mut self, now: Moment, flow: &FlowId, delay: FlowDelay) {
         if now.since(self.pruned_at) >= RATE_WINDOW {
             self.pruned_at = now;
-            self.flow_delays.retain(|_, until| now.since(*until) < REFUSAL_MEMORY_PERIOD);
+            self.flow_delays.retain(|_, delay| now.since(delay.until) < REFUSAL_MEMORY_PERIOD);
         }
-        self.flow_delays.insert(flow.clone(), now.after(wait));
+        self.flow_delays.insert(flow.clone(), delay);
     }
 
-    /// Returns true if the last connection of `flow` was refused. It must then pass [`Pace::retry`] before it connects.
+    /// Returns true if the last connection of `flow` was refused.
     pub fn was_refused(&self, flow: &FlowId) -> bool {
         self.flow_delays.contains_key(flow)
+    }
+
+    /// Returns true if the last two connections of `flow` were refused. It must then pass [`Pace::retry`] before it
+    /// connects.
+    pub fn was_refused_twice(&self, flow: &FlowId) -> bool {
+        self.flow_delays.get(flow).is_some_and(|delay| delay.is_repeated)
+    }
+
+    /// Records that `flow` has waited for its delay, and continues to [`Pace::open`].
+    pub fn end_delay(&mut self, flow: &FlowId) {
+        self.flow_delays.remove(flow);
     }
 
     /// Lets a flow whose delay has ended continue to [`Pace::open`], if the rate of retries allows it now.
@@ -197,7 +217,7 @@ impl Pace {
         if let Some(limit) = learned_from(self.refused_again, now) {
             self.next_retry = now.after(limit.window / limit.connections);
         }
-        self.flow_delays.remove(flow);
+        self.end_delay(flow);
         Ok(())
     }
 
@@ -235,12 +255,12 @@ impl Pace {
 
     /// Returns how much longer `flow` has been asked to wait, if at all.
     pub fn delay_for(&self, now: Moment, flow: &FlowId) -> Option<Duration> {
-        self.flow_delays.get(flow).map(|until| until.since(now)).filter(|wait| !wait.is_zero())
+        self.flow_delays.get(flow).map(|delay| delay.until.since(now)).filter(|wait| !wait.is_zero())
     }
 
     /// Returns true if this state can be dropped, because it no longer affects when the next connection may be opened.
     pub fn is_forgettable(&self, now: Moment) -> bool {
-        self.throttle(now).is_none() && self.flow_delays.values().all(|until| *until <= now)
+        self.throttle(now).is_none() && self.flow_delays.values().all(|delay| delay.until <= now)
     }
 
     /// Records that the upstream closed an established connection.

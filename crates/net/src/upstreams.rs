@@ -37,7 +37,8 @@ struct Upstream {
     pace: Mutex<Pace>,
     /// The queue of waiting flows. The flow that holds this lock connects next.
     queue: tokio::sync::Mutex<()>,
-    /// The queue of the flows that were refused. Only its first flow is in `queue`, so that the others delay no flow.
+    /// The queue of the flows that were refused twice in a row. Only its first flow is in `queue`, so that the others
+    /// delay no flow.
     retry_queue: tokio::sync::Mutex<()>,
     /// The queue for the configured limit, in which readers and the first of the waiting flows take turns.
     limit_queue: tokio::sync::Mutex<()>,
@@ -83,7 +84,7 @@ impl Upstreams {
             let detail = format!("{address} refused this flow and asked it to wait; retrying in {} s", wait.as_secs());
             return Some(Reason::new(Code::Paced, detail));
         }
-        if upstream.pace().was_refused(flow) && upstream.retry_queue.try_lock().is_err() {
+        if upstream.pace().was_refused_twice(flow) && upstream.retry_queue.try_lock().is_err() {
             let detail = format!("{address} refused this flow; retrying in turn with the other refused flows");
             return Some(Reason::new(Code::Paced, detail));
         }
@@ -151,8 +152,13 @@ impl Upstream {
 
     async fn retry_turn(&self, flow: &FlowId) -> Moment {
         let requested_delay = self.pace().delay_for(self.now(), flow);
+        let must_queue = self.pace().was_refused_twice(flow);
         if let Some(wait) = requested_delay {
             sleep(wait).await;
+        }
+        if !must_queue {
+            self.pace().end_delay(flow);
+            return self.turn().await;
         }
         let _next = self.retry_queue.lock().await;
         loop {
@@ -378,6 +384,33 @@ mod tests {
                 _ = refused => panic!("the refused flows did not wait for their delays"),
                 () = reconnects => (),
             }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flow_that_is_refused_once_does_not_wait_behind_flows_that_are_always_refused() {
+        let upstreams = &Upstreams::new(BTreeMap::new());
+        let mut open_stream = upstreams.call("h:1", &flow("streaming")).await;
+        open_stream.received_data();
+        let respond = |id: FlowId, status: u16, retry_after: Option<&'static str>| async move {
+            let call = upstreams.call("h:1", &id).await;
+            HttpErrorResponse { status, phrase: "", retry_after, location: None }.apply_backoff(&call, &id);
+        };
+        let refused = futures_util::future::join_all((0..300).map(|number| async move {
+            for _ in 0..100 {
+                respond(flow(&format!("bad{number}")), 429, Some("30")).await;
+            }
+        }));
+        let healthy = async {
+            sleep(Duration::from_secs(1500)).await;
+            respond(flow("healthy"), 503, None).await;
+            let start = Instant::now();
+            upstreams.call("h:1", &flow("healthy")).await;
+            start.elapsed()
+        };
+        tokio::select! {
+            _ = refused => panic!("the refused flows did not wait for their delays"),
+            waited = healthy => assert!(waited < Duration::from_secs(1), "waited for {waited:?}"),
         }
     }
 
