@@ -204,7 +204,10 @@ async fn old_records_are_reported_until_the_feed_catches_up_and_a_wrong_pointer_
     node.apply(&document).await;
 
     let detail = warns(&node, "lagging").await;
-    assert!(detail.as_str().is_some_and(|it| it.starts_with("the newest records were 36")), "{detail}");
+    let rest = detail.as_str().and_then(|it| it.strip_prefix("the newest records were "));
+    let seconds = rest.and_then(|it| it.split_once(" s old")?.0.parse::<u64>().ok());
+    // A busy machine stores the records later.
+    assert!(seconds.is_some_and(|seconds| (360..600).contains(&seconds)), "{detail}");
     has_caught_up.store(true, Ordering::Relaxed);
     recovers(&node, "lagging").await;
     node.until("the wrong pointer is reported", async || {

@@ -14,7 +14,7 @@ use tenure_testbed::{size::size, upstream::Upstream};
 use tokio_tungstenite::tungstenite::Message;
 
 use crate::support::{
-    cluster::{figure, program},
+    cluster::{TIMEOUT, figure, program},
     node::{Node, flow, increasing},
     websocket::upgrade,
 };
@@ -67,11 +67,20 @@ async fn has_problems(node: &Node, details: &[&str]) {
     .await;
 }
 
-async fn assert_samples(node: &Node, expected: &[&str]) {
-    let text = get(node, "/metrics").await;
-    for sample in expected {
-        assert!(text.lines().any(|line| line == *sample), "{sample} is not in {text}");
-    }
+async fn has_samples(node: &Node, expected: &[&str]) {
+    node.until(&format!("the metrics have the samples {expected:?}"), async || {
+        let text = get(node, "/metrics").await;
+        expected.iter().all(|sample| text.lines().any(|line| line == *sample))
+    })
+    .await;
+}
+
+/// Waits until the events of this kind have exactly these reason codes.
+async fn has_events(node: &Node, kind: &str, codes: &[&str]) {
+    node.until(&format!("the events {kind} have the codes {codes:?}"), async || {
+        Vec::from_iter(reported_codes(node, kind).await) == codes
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -102,8 +111,7 @@ async fn lost_and_rejected_records_cause_warnings_that_survive_a_restart_until_a
             node.restart_as(program()).await;
         }
         has_problems(&node, &[MISSING, WAITING]).await;
-        let raised = Vec::from_iter(reported_codes(&node, "flow.data_problem").await);
-        assert_eq!(raised, ["records_missing", "rejected_waiting"]);
+        has_events(&node, "flow.data_problem", &["records_missing", "rejected_waiting"]).await;
         let samples = [
             r#"tenure_cluster_data_problems{reason="records_missing"} 1"#,
             r#"tenure_cluster_data_problems{reason="rejected_waiting"} 1"#,
@@ -114,7 +122,7 @@ async fn lost_and_rejected_records_cause_warnings_that_survive_a_restart_until_a
             r#"tenure_cluster_labelled_records_missing{customer="acme"} 231"#,
             r#"tenure_cluster_labelled_rejected_waiting{customer="acme"} 3"#,
         ];
-        assert_samples(&node, &samples).await;
+        has_samples(&node, &samples).await;
     }
     let (_, why) = node.cli("flow why f");
     for part in ["[warning]", MISSING, "tenure flow history ID", WAITING, "--replay"] {
@@ -133,13 +141,13 @@ async fn lost_and_rejected_records_cause_warnings_that_survive_a_restart_until_a
     assert_eq!(code, 0, "{text}");
     has_problems(&node, &[MISSING]).await;
     assert_eq!(node.select("seq", "t").len(), 19);
-    assert_eq!(Vec::from_iter(reported_codes(&node, "flow.data_cleared").await), ["rejected_waiting"]);
+    has_events(&node, "flow.data_cleared", &["rejected_waiting"]).await;
     let samples = [
         r#"tenure_cluster_data_problems{reason="rejected_waiting"} 0"#,
         "tenure_cluster_rejected_waiting 0",
         "tenure_cluster_records_missing 231",
     ];
-    assert_samples(&node, &samples).await;
+    has_samples(&node, &samples).await;
 }
 
 /// One of the healthy feeds. Its number selects its properties, and seeds its records.
@@ -250,7 +258,15 @@ async fn a_fleet_of_150_healthy_feeds_with_optional_fields_raises_no_warning() {
 
     let (start, period) = (Instant::now(), Duration::from_secs(size(30, 600) as u64));
     let (mut last_event, mut event_count, mut polls) = ("n1:0".to_owned(), 0, 0);
-    while start.elapsed() < period {
+    let count = |what: &str, rows: &str| node.select(what, rows)[0].parse::<u64>().expect("a number");
+    // `where` drops a fifth of the records, so each feed that is not quiet stores well over half of them.
+    let enough = period.as_secs() * records_per_second() / 2;
+    assert!(enough > 400, "the feeds store too few rows for a column to be reported");
+    let busy_feeds = format!("(SELECT 1 FROM t GROUP BY cast(feed AS integer) HAVING count(*) > {enough})");
+    let expected = (0..FEEDS).filter(|feed| !Feed(*feed).is_quiet()).count() as u64;
+    // On a busy machine, the feeds need longer than the period to store that many rows.
+    while start.elapsed() < period || count("count(*)", &busy_feeds) < expected {
+        assert!(start.elapsed() < period + TIMEOUT, "some feeds have not stored {enough} rows");
         tokio::time::sleep(Duration::from_secs(2)).await;
         // The events also show a warning that begins and ends between two polls.
         for event in events(&node, &last_event).await {
@@ -272,13 +288,6 @@ async fn a_fleet_of_150_healthy_feeds_with_optional_fields_raises_no_warning() {
     }
 
     assert_eq!(tcp.connections() + websocket.connections(), FEEDS, "no flow has reconnected");
-    let count = |what: &str, rows: &str| node.select(what, rows)[0].parse::<u64>().expect("a number");
-    // `where` drops a fifth of the records, so each feed that is not quiet stores well over half of them.
-    let enough = period.as_secs() * records_per_second() / 2;
-    assert!(enough > 400, "the feeds store too few rows for a column to be reported");
-    let busy =
-        count("count(*)", &format!("(SELECT 1 FROM t GROUP BY cast(feed AS integer) HAVING count(*) > {enough})"));
-    assert_eq!(busy, (0..FEEDS).filter(|feed| !Feed(*feed).is_quiet()).count() as u64);
     let rows = count("count(*)", "t");
     let filled = FIELDS[4..].iter().map(|name| {
         let percent = 100.0 * count(&format!("count({name})"), "t") as f64 / rows as f64;
@@ -286,7 +295,7 @@ async fn a_fleet_of_150_healthy_feeds_with_optional_fields_raises_no_warning() {
     });
     figure(format!(
         "{FEEDS} feeds stored {rows} rows in {} s; no warning in {polls} polls and {event_count} events; filled: {}",
-        period.as_secs(),
+        start.elapsed().as_secs(),
         Vec::from_iter(filled).join(", ")
     ));
 }

@@ -25,8 +25,9 @@ use crate::support::{
     world,
 };
 
-const CONNECTIONS: &str =
-    "SELECT count(*) FROM pg_stat_activity WHERE application_name LIKE 'tenure%' AND datname = current_database()";
+/// Counts the connections of all clients except `psql`, whatever their names are.
+const CONNECTIONS: &str = "SELECT count(*) FROM pg_stat_activity
+    WHERE backend_type = 'client backend' AND application_name <> 'psql' AND datname = current_database()";
 
 /// Returns a grant whose claim opens a gap.
 fn after_failure(flow: &str, epoch: u64, detail: &str) -> Grant {
@@ -127,9 +128,10 @@ async fn nodes_race_to_create_the_table_and_record_many_flows_on_one_connection_
     until(&db, "SELECT count(*), count(DISTINCT flow) FROM tenure_gaps", &format!("{flows}|{flows}")).await;
     let transactions: usize = db.sql("SELECT count(DISTINCT xmin::text) FROM tenure_gaps").parse().unwrap();
     assert!(transactions < flows / 10, "{transactions} transactions");
-    // A node that finished early may have closed its idle connection.
+    // Every node may have closed its idle connection. The probe stays open, and shows that the query matches.
+    let _probe = db.session("probe").await;
     let connections: usize = db.sql(CONNECTIONS).parse().unwrap();
-    assert!((1..=nodes.len()).contains(&connections), "{connections} connections");
+    assert!((1..=nodes.len() + 1).contains(&connections), "{connections} connections, including the probe");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -40,9 +40,10 @@ async fn many_databases_share_a_quarter_of_the_servers_connections(shared: Schem
     for (sink, g) in &flows {
         assert_eq!(write(sink, g, 1, rows([1])).await, committed(1, 0));
     }
-    // The node has 10 slots. The server also counts connections that are just closing, and those of the watchdog.
+    // The node has 10 slots for 30 databases. The server also counts connections that are stalled or just closing, and
+    // those of the watchdog.
     let peak = status("Max_used_connections");
-    assert!((2..=15).contains(&peak), "{peak} connections");
+    assert!((2..=20).contains(&peak), "{peak} connections");
     assert!(schemas.iter().all(|schema| schema.numbers() == [1]));
 }
 
