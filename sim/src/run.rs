@@ -109,7 +109,7 @@ pub fn run(seed: u64, options: &Options) -> Report {
     }
     let has_takeovers = takeovers::SEEDS.contains(&seed);
     if has_takeovers {
-        size = Size { servers: 3, workers: 2, flows: 40, ..size };
+        size = Size { servers: 3, workers: 2, flows: takeovers::FLOWS, ..size };
     }
     let variant = Variant::of(seed);
     if variant.is_some() {

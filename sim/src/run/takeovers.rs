@@ -1,5 +1,5 @@
-//! Runs in which flows are taken over or stopped while their holders are still reading and writing. Random faults
-//! rarely coincide in this way.
+//! Runs in which flows are taken over or stopped while their holders are still reading and writing, and in which
+//! handovers get no response from the store. Random faults rarely coincide in this way.
 
 use std::{ops::Range, time::Duration};
 
@@ -13,8 +13,15 @@ use crate::{
 /// The seeds of these runs.
 pub const SEEDS: Range<u64> = 6_000_000..7_000_000;
 
+/// The number of flows in these runs.
+pub(super) const FLOWS: usize = 40;
+
 const ROUNDS: u32 = 3;
 const ROUND_PERIOD: Duration = Duration::from_secs(50);
+/// The machines that run the flows. Neither can be the coordinator.
+const WORKERS: [usize; 2] = [3, 4];
+/// How long the store is unreachable during the moves. The sessions outlast it.
+const BRIEF_OUTAGE: Duration = Duration::from_millis(1_500);
 
 /// In each round, a node is cut off from the cluster but not from its feeds and sinks. Later, users suspend many flows
 /// while transactions hang.
@@ -35,5 +42,13 @@ pub(super) fn faults(rng: &mut Rng, start: Time) -> Vec<Fault> {
             fault(26, 20, What::SuspendMany(30)),
         ]
     };
-    (0..ROUNDS).flat_map(round).collect()
+    (0..ROUNDS).flat_map(round).chain(lost_handovers(start.after(ROUND_PERIOD * ROUNDS))).collect()
+}
+
+/// Users move every flow to the other worker, while the workers receive the store's changes but their requests are lost.
+/// The coordinator can finish the move of a fenced flow, but a strict flow moves only if its holder tries again.
+fn lost_handovers(at: Time) -> impl Iterator<Item = Fault> {
+    let cuts = WORKERS.into_iter().map(|worker| What::CutStore(worker, 1));
+    let moves = (0..FLOWS).flat_map(|flow| WORKERS.map(|worker| What::Move(flow, worker)));
+    cuts.chain(moves).map(move |what| Fault { at, lasts: BRIEF_OUTAGE, what })
 }
