@@ -111,7 +111,7 @@ pub fn parse_stored_error(error: &str) -> StoredError<'_> {
 }
 
 /// Returns the error to store for a row that the table rejected, for readers that have no stage to go by. The error may
-/// quote any text. If it starts like an error of the codec, it gets a prefix. In each of the [`MISREAD_PHRASES`], one space
+/// quote any text. If it starts like an error of the codec, it gets a prefix. In each of the `MISREAD_PHRASES`, one space
 /// becomes a no-break space.
 pub fn row_error(error: &str) -> String {
     let prefix = if stored_form(error) == RejectionStage::Table { "" } else { "the table rejected the row: " };
