@@ -9,6 +9,7 @@ use std::sync::{
 use crate::{
     flow::{
         OnLeaseLoss,
+        continuity::ReaderId,
         gap::{Interruption, SinkTime},
         scope::TableSwitch,
     },
@@ -78,6 +79,8 @@ pub struct ClaimContext {
     pub carried: Vec<String>,
     /// Present if the previous holder may still be running. The claim fills in when that holder last changed the fence.
     pub rivals_last_write: Option<OnceLock<SinkTime>>,
+    /// The ID under which the reader of a flow with `continuity` reports its events.
+    pub reader: Option<ReaderId>,
 }
 
 /// Permission to make a write under a [`Grant`].

@@ -2,6 +2,7 @@
 
 pub mod backlog;
 pub mod broker;
+pub mod continuity;
 pub mod files;
 pub mod gap;
 pub mod guarantees;

@@ -200,7 +200,7 @@ prop_compose! {
         supervision in a_supervision(),
     ) -> Document {
         let placement = Placement { weight, require, spread };
-        Document { id: tenure_core::id::FlowId::new(&id).unwrap(), labels, params, source, codec, sink, placement, supervision }
+        Document { id: tenure_core::id::FlowId::new(&id).unwrap(), labels, params, source, codec, sink, placement, continuity: None, supervision }
     }
 }
 

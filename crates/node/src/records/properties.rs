@@ -71,6 +71,7 @@ prop_compose! {
             generation: Revision(generation),
             fenced_before: FencedBefore { before: Revision(before), alone },
             unread_since: alone.then_some(before as i64),
+            connections: None,
             past: past.into_iter().map(|(epoch, node, why)| Past { epoch, node, why }).collect(),
         }
     }

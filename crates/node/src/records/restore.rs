@@ -93,6 +93,7 @@ fn placeholder_assignment(flow: &FlowId) -> Txn {
         why: Why::Released,
         fenced_before: FencedBefore::default(),
         unread_since: None,
+        connections: None,
         past: Vec::new(),
     };
     Txn::new().guard(Guard::Absent(key.clone())).put(key, encode(&nobody))

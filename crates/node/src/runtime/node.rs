@@ -522,6 +522,7 @@ impl Shell {
             replay: order.flow.replay.as_deref().copied(),
             carried: order.flow.carried().to_vec(),
             rivals_last_write: order.assignment.why.leaves_a_rival(&self.name).then(Default::default),
+            reader: None,
         };
         Grant {
             flow,

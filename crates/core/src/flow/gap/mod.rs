@@ -42,6 +42,8 @@ pub mod reasons {
     pub const RESTARTED: &str = "restarted";
     /// The flow restarted with a new document.
     pub const UPDATED: &str = "updated";
+    /// The flow replaced its connection because of `renew_every` or `renew_on`.
+    pub const RENEWED: &str = "renewed";
     /// A user changed the flow's position, with `flow seek` or `--from-start`.
     pub const SEEK: &str = "seek";
     /// The flow stayed connected, but its sink took a long time to confirm a write.

@@ -4,6 +4,7 @@ mod check;
 mod codec;
 mod column;
 mod connector;
+mod continuity;
 mod login;
 mod param;
 mod pool;
@@ -21,6 +22,7 @@ use std::{collections::BTreeMap, fmt, ops::Deref, time::Duration};
 pub use codec::*;
 pub use column::*;
 pub use connector::{Additions, ConnectorInfo, RowField};
+pub use continuity::{ContinuityMode, ContinuitySettings, DEFAULT_STANDBY_WINDOW};
 pub use login::{BinaryEncoding, ClientAuth, HmacLogin, LoginParam, OAuth2Login};
 pub use messages::{AnswerRule, Condition, ControlMessages, Hello, Keepalive, Step};
 pub use param::{CLOCK_PLACEHOLDERS, Param};
@@ -96,6 +98,10 @@ pub struct Document {
     /// Timeouts for an idle feed, and the behaviour when the node loses contact with the cluster.
     #[serde(default, skip_serializing_if = "is_default")]
     pub supervision: Supervision,
+    /// A second connection, for a feed that cannot resume. Default: the flow has one connection, and misses what the
+    /// upstream sends while the flow moves or reconnects.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub continuity: Option<Box<ContinuitySettings>>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -173,9 +179,10 @@ impl Document {
     /// True if both documents result in the same pipeline, so that a change between them needs no restart.
     pub fn same_pipeline(&self, other: &Document) -> bool {
         // Destructure every field, so that a new field does not compile until it is handled here.
-        let Document { id, labels: _, params, source, codec, sink, placement: _, supervision } = self;
+        let Document { id, labels: _, params, source, codec, sink, placement: _, supervision, continuity } = self;
         (id, params, source, codec, sink) == (&other.id, &other.params, &other.source, &other.codec, &other.sink)
             && supervision.lag == other.supervision.lag
+            && *continuity == other.continuity
     }
 
     /// True if the flow has a position, which either its codec or its source supplies.

@@ -1,0 +1,85 @@
+//! What the readers of a flow with `continuity` report to their node, and when.
+//!
+//! A *warm reader* is a second connection to a live feed. It keeps what it reads in memory and writes nothing, until its
+//! node adopts it as the flow's reader. `node::connections` decides when warm readers open, close and are adopted.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::Reason;
+use crate::moment::Moment;
+
+/// How much later one connection may deliver a record than another. This also covers the time between an upstream's
+/// greeting and the start of the subscription.
+pub const DELIVERY_ALLOWANCE: Duration = Duration::from_millis(1500);
+/// A connection that has delivered nothing counts as subscribed after this time.
+pub const QUIET_SUBSCRIPTION_PERIOD: Duration = Duration::from_secs(2);
+/// Records that arrive this soon after a connection opens may be a snapshot that only this connection receives.
+pub const SNAPSHOT_PERIOD: Duration = Duration::from_secs(1);
+
+/// Returns the time from which a connection can replace an older one: the older one has then delivered every record that
+/// this one has missed. `first_frame` is when the connection delivered its first line or message.
+pub fn established_at(opened: Moment, first_frame: Option<Moment>) -> Moment {
+    let quiet = opened.after(QUIET_SUBSCRIPTION_PERIOD);
+    first_frame.map_or(quiet, |first| first.min(quiet)).after(DELIVERY_ALLOWANCE)
+}
+
+/// Identifies a reader within one process. It stays the same when the reader reconnects or is adopted.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct ReaderId(pub u64);
+
+/// An event that a reader of a flow with `continuity` reports at once, whatever the state of the flow's sink.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ReaderEvent {
+    /// A connection has opened.
+    Opened,
+    /// The connection has reached [`established_at`].
+    Established,
+    /// The connection has ended, or an attempt to connect has failed.
+    Ended(Reason),
+    /// The connection has delivered a message that matches `renew_on`. This is reported once per connection.
+    RenewalAnnounced,
+    /// A standby that must keep all its records has one that would become a row. The record arrived after
+    /// [`SNAPSHOT_PERIOD`] and at least [`DELIVERY_ALLOWANCE`] ago. This is reported once per connection.
+    HasRecords,
+    /// The writer has compared an adopted reader's records with the sink. The value is `None` if that showed nothing.
+    Compared(Option<Delivery>),
+}
+
+/// How an upstream delivers its records to two connections.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Delivery {
+    /// Each connection receives every record.
+    Mirrored,
+    /// Each record goes to only one connection.
+    Split,
+}
+
+/// What a node knows about the time before an adopted reader took over.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Coverage {
+    /// Only the records can show whether the two connections overlapped.
+    #[default]
+    Unknown,
+    /// The previous holder was lost, and the connection was established while that holder was certainly alive.
+    Outlived,
+    /// The connection was established while the previous one was still open.
+    Overlapped,
+    /// Like `Overlapped`. In addition, the previous connection stayed open until after [`ReaderEvent::HasRecords`], and
+    /// its records are stored. If none of the adopted reader's records is a repeat, the upstream splits its records.
+    Trial,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_connection_is_established_after_its_first_frame_or_a_quiet_period() {
+        let at = |first_frame: Option<u64>| established_at(Moment(1_000), first_frame.map(Moment)).0;
+        assert_eq!([at(Some(1_200)), at(None), at(Some(4_000))], [2_700, 4_500, 4_500]);
+    }
+}

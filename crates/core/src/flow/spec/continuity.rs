@@ -1,0 +1,50 @@
+//! The document's `continuity` section, which lets a feed that cannot resume have a second connection.
+
+use std::time::Duration;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{Condition, Span};
+
+/// Default for `continuity.window`.
+pub const DEFAULT_STANDBY_WINDOW: Duration = Duration::from_secs(60);
+
+/// A second connection that keeps a feed which cannot resume from losing records. Both connections deliver the same
+/// records for a while, so the flow needs a `position` with `order: increasing`, or a table with a unique key and
+/// `on_conflict: skip`.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(rename = "Continuity")]
+pub struct ContinuitySettings {
+    /// When the flow has a second connection.
+    pub mode: ContinuityMode,
+    /// How much of the feed the standby keeps, for example `2m`. Only for the mode `standby`. Default: `60s`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub window: Option<Span>,
+    /// Replaces each connection before it reaches this age, for example `23h` if the upstream ends connections after a
+    /// day. The replacement comes up to a tenth earlier, so that flows do not all reconnect at once. Default: never.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub renew_every: Option<Span>,
+    /// Replaces a connection when it delivers a matching message, such as `{ at: /type, is: disconnect }`. Default: never.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub renew_on: Option<Condition>,
+}
+
+/// When a flow has a second connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ContinuityMode {
+    /// The new connection opens before the old one closes, in every move, restart, edit and renewal.
+    Overlap,
+    /// In addition, another node reads the feed all the time. It takes over if the holder dies, freezes or loses its
+    /// connection.
+    Standby,
+}
+
+impl ContinuitySettings {
+    /// Returns how much of the feed a standby keeps, or `None` if the flow has no standby.
+    pub fn standby_window(&self) -> Option<Duration> {
+        (self.mode == ContinuityMode::Standby).then(|| self.window.map_or(DEFAULT_STANDBY_WINDOW, |window| window.0))
+    }
+}

@@ -1,0 +1,179 @@
+//! The part of an assignment that describes the connections of a flow with `continuity`.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Assignment, Flow, Phase, Purpose, Why};
+use crate::{
+    flow::{
+        Reason,
+        continuity::{Coverage, Delivery},
+    },
+    id::{NodeName, SessionId},
+    moment::Rng,
+};
+
+/// The second connection of a flow, and what is known about its upstream.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Connections {
+    /// The other node that reads the feed: the target of a move, or else the standby. It gets a copy of every order.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub second: Option<SecondReader>,
+    /// Set by the holder once its own connection is established. The coordinator then places a standby.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub wants_standby: bool,
+    /// Set by the holder for a while after it has called off a move, so that the flow is not moved for balance.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_pinned: bool,
+    /// What the previous holder knew when it handed the flow over.
+    pub coverage: Coverage,
+    /// What the flow's holders have observed.
+    pub upstream: UpstreamFacts,
+}
+
+/// A node that reads a flow's feed without holding the flow.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SecondReader {
+    /// The node's name.
+    pub node: NodeName,
+    /// The node's session.
+    pub session: SessionId,
+    /// The state of the connection, which that node keeps up to date.
+    pub state: SecondState,
+}
+
+/// The state of a second connection.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SecondState {
+    /// The connection is not established yet.
+    Connecting,
+    /// The connection can replace the holder's.
+    Ready,
+    /// Like `Ready`. The standby also has records that it may not discard, because the upstream might split its records
+    /// between the connections. It must take over to find out.
+    HasRecords,
+    /// Several attempts to connect have failed, the latest with this error. The node keeps trying.
+    Failed(Reason),
+}
+
+/// What a flow's holders have found out about the way its upstream treats a second connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UpstreamFacts {
+    /// A checksum of the source and the parameters to which the facts apply.
+    pub source: u64,
+    /// The value of [`Flow::restarts`] to which the facts apply.
+    pub restarts: u64,
+    /// How the upstream delivers its records, if that is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub delivery: Option<Delivery>,
+    /// Set if the upstream allows only one connection. The flow then opens no second one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub limit: Option<ConnectionLimit>,
+    /// Grows each time that the holder's connection ends while a second one is opening.
+    pub suspicion: u8,
+}
+
+/// How an upstream enforces a single connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ConnectionLimit {
+    /// The upstream refuses or closes the second connection.
+    RefusesSecond,
+    /// The upstream closes the first connection when a second one opens.
+    DropsFirst,
+}
+
+impl SecondReader {
+    /// Describes a node that has just been ordered to connect.
+    pub fn new(node: NodeName, session: SessionId) -> SecondReader {
+        SecondReader { node, session, state: SecondState::Connecting }
+    }
+
+    /// True if the connection can replace the holder's.
+    pub fn is_ready(&self) -> bool {
+        matches!(self.state, SecondState::Ready | SecondState::HasRecords)
+    }
+}
+
+impl UpstreamFacts {
+    /// True if the upstream is known to send every record to each connection, so that a standby may discard old ones.
+    pub fn is_mirrored(self) -> bool {
+        self.delivery == Some(Delivery::Mirrored)
+    }
+
+    /// True unless a standby would be refused, disconnect the holder, or take records away from it.
+    pub fn allows_standby(self) -> bool {
+        self.limit.is_none() && self.delivery != Some(Delivery::Split)
+    }
+
+    /// True if both values describe the same source, and the flow was not restarted in between.
+    pub fn has_subject_of(self, other: UpstreamFacts) -> bool {
+        (self.source, self.restarts) == (other.source, other.restarts)
+    }
+
+    /// Returns the facts that still apply to `flow`. A restart discards the ones that restrict the flow.
+    fn of(self, flow: &Flow) -> UpstreamFacts {
+        let text = serde_json::to_string(&(&flow.document.source, &flow.document.params)).unwrap_or_default();
+        let (source, restarts) = (Rng::from_seed(1).fork(&text).next_u64(), flow.restarts);
+        let delivery = self.delivery.filter(|_| self.source == source && self.is_mirrored());
+        let reset = UpstreamFacts { source, restarts, delivery, limit: None, suspicion: 0 };
+        if self.has_subject_of(reset) { self } else { reset }
+    }
+}
+
+impl Connections {
+    /// Returns the value for the flow's next assignment, which goes to `node`.
+    pub(super) fn next(&self, node: &NodeName, purpose: Purpose) -> Connections {
+        // A node that raises the fence also waits for the standby to disconnect.
+        let second = self.second.clone().filter(|second| purpose == Purpose::Close && second.node != *node);
+        Connections { second, upstream: self.upstream, ..Connections::default() }
+    }
+}
+
+impl Assignment {
+    /// Returns the other node that reads the flow's feed.
+    pub fn second(&self) -> Option<&SecondReader> {
+        self.connections.as_ref()?.second.as_ref()
+    }
+
+    /// Returns the flow's standby. The target of a move is not a standby.
+    pub fn standby(&self) -> Option<&SecondReader> {
+        let is_standby = self.purpose == Purpose::Run && matches!(self.phase, Phase::Held | Phase::Released);
+        self.second().filter(|_| is_standby)
+    }
+
+    /// Replaces the second reader. This has no effect on a flow without `continuity`.
+    #[must_use]
+    pub fn with_second(mut self, second: Option<SecondReader>) -> Assignment {
+        if let Some(connections) = &mut self.connections {
+            connections.second = second;
+        }
+        self
+    }
+
+    /// Adapts the assignment to the flow record that is sent with it. The coordinator does this in every write, so
+    /// [`Assignment::connections`] is present exactly if the flow has `continuity`.
+    #[must_use]
+    pub fn for_flow(mut self, flow: &Flow) -> Assignment {
+        let Some(settings) = &flow.document.continuity else {
+            // Release 0.3.0 can read the flow again, so it must also be able to read the assignment.
+            for why in self.past.iter_mut().map(|past| &mut past.why).chain([&mut self.why]) {
+                if let Why::Standby { node, .. } = why {
+                    *why = Why::Requirement { node: node.clone() };
+                }
+            }
+            return Assignment { connections: None, ..self };
+        };
+        let connections = self.connections.get_or_insert_default();
+        let upstream = connections.upstream.of(flow);
+        if upstream.source != connections.upstream.source {
+            connections.second.iter_mut().for_each(|second| second.state = SecondState::Connecting);
+        }
+        connections.is_pinned &= upstream.has_subject_of(connections.upstream);
+        connections.wants_standby &= settings.standby_window().is_some();
+        connections.upstream = upstream;
+        self
+    }
+}
