@@ -99,6 +99,10 @@ impl SinkSettings for MongoDbSink {
         Some(Table { name: &self.collection, columns: &self.fields, empty_as_null: true })
     }
 
+    fn on_conflict(&self) -> Option<OnConflict> {
+        self.on_conflict
+    }
+
     fn columns_mut(&mut self) -> Option<&mut Shared<IndexMap<String, Column>>> {
         Some(&mut self.fields)
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use indexmap::IndexMap;
 
-use super::{Database, Sink, Table};
+use super::{Database, OnConflict, Sink, Table};
 use crate::{
     flow::spec::{Column, Document, MAX_COLUMNS, ProblemList, Secret, Span},
     sharing::Shared,
@@ -49,6 +49,11 @@ pub trait SinkSettings {
 
     /// Returns the sink's table or collection, if it has one.
     fn table(&self) -> Option<Table<'_>> {
+        None
+    }
+
+    /// Returns how the sink handles a row whose key is already stored, if the document sets that.
+    fn on_conflict(&self) -> Option<OnConflict> {
         None
     }
 
@@ -123,6 +128,11 @@ impl Sink {
     /// Returns the sink's table or collection, if it has one.
     pub fn table(&self) -> Option<Table<'_>> {
         self.settings().table()
+    }
+
+    /// True if the sink has `on_conflict: skip`.
+    pub fn skips_conflicts(&self) -> bool {
+        self.settings().on_conflict() == Some(OnConflict::Skip)
     }
 
     /// Returns how much longer than usual a stopping flow may take to store the records that it has read.

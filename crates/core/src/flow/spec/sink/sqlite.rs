@@ -95,6 +95,10 @@ impl SinkSettings for Sqlite {
         Some(Table { name: &self.table, columns: &self.columns, empty_as_null: self.empty_as_null })
     }
 
+    fn on_conflict(&self) -> Option<OnConflict> {
+        self.on_conflict
+    }
+
     fn columns_mut(&mut self) -> Option<&mut Shared<IndexMap<String, Column>>> {
         Some(&mut self.columns)
     }
