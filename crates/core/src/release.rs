@@ -23,6 +23,7 @@ const ADDED: Additions = &[
     ("codec.csv.position.order.consecutive", Release(0, 4, 0)),
     ("codec.ndjson.position.order.consecutive", Release(0, 4, 0)),
     ("codec.regex.position.order.consecutive", Release(0, 4, 0)),
+    ("continuity", Release(0, 4, 0)),
     ("params.*.env", Release(0, 2, 0)),
     ("params.*.file", Release(0, 2, 0)),
     ("params.*.hmac", Release(0, 3, 0)),
@@ -234,6 +235,22 @@ mod tests {
         let mut flow = sqlite(json!({}));
         flow.supervision = serde_json::from_value(json!({ "lag": { "at": "/ts", "max": "1m" } })).unwrap();
         assert!(refused(&flow, &["0.3.0"]).is_some() && refused(&flow, &["0.4.0"]).is_none());
+    }
+
+    #[test]
+    fn a_second_connection_waits_for_release_0_4_0_in_a_flow_and_in_a_catalog() {
+        let mut flow = sqlite(json!({}));
+        flow.continuity = serde_json::from_value(json!({ "mode": "overlap" })).unwrap();
+        let message = refused(&flow, &["0.4.0", "0.3.0"]).unwrap();
+        assert_eq!(message, "n2 (release 0.3.0) cannot read continuity, which was added in release 0.4.0");
+        assert_eq!(refused(&flow, &["0.4.0"]), None);
+
+        let template = json!({ "continuity": { "mode": "${mode}" } });
+        let catalog = json!({ "catalog": "c", "from": { "file": { "path": "f" } }, "flow": template });
+        let catalog: CatalogDocument = serde_json::from_value(catalog).unwrap();
+        let node = NodeName::new("n1").unwrap();
+        let place = |version: &str| unread_catalog(&catalog, [(&node, version)].into_iter()).map(|it| it.place);
+        assert_eq!((place("0.3.0"), place("0.4.0")), (Some("continuity"), None));
     }
 
     #[test]

@@ -31,6 +31,7 @@ impl ChangedFields {
         fields.compare("placement.require", &old.placement.require, &new.placement.require);
         fields.compare("supervision.lag", &old.supervision.lag, &new.supervision.lag);
         fields.compare("supervision.on_lease_loss", &old.supervision.on_lease_loss, &new.supervision.on_lease_loss);
+        fields.compare("continuity", &old.continuity, &new.continuity);
         fields
     }
 
@@ -113,6 +114,11 @@ mod tests {
         assert!(!port.overlaps(&key) && port.overlaps(&port));
         assert!(port.overlaps(&protocol) && protocol.overlaps(&port));
         assert!(!key.overlaps(&changed(json!({ "params": { "key": "k", "key2": "new" } }))));
+    }
+
+    #[test]
+    fn a_second_connection_is_a_field_of_its_own() {
+        assert_eq!(json!(changed(json!({ "continuity": { "mode": "overlap" } }))), json!(["continuity"]));
     }
 
     #[test]

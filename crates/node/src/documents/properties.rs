@@ -10,11 +10,13 @@ use proptest::{
 };
 use serde_json::json;
 use tenure_core::flow::{
+    backlog::is_live,
     guarantees::OnLeaseLoss,
     spec::{
-        self, AnswerRule, BytesCodec, Codec, Column, Condition, Exec, Hello, Keepalive, Lines, Ndjson, OnConflict,
-        OrderedPosition, Placement, Position, PositionOrder, Postgres, Readers, Secret, Serve, Sink, Source, Span,
-        Sqlite, Stdout, Step, Subprotocols, Supervision, Tcp, Text, TypedColumn, Values, WebSocket,
+        self, AnswerRule, BytesCodec, Codec, Column, Condition, ContinuityMode, ContinuitySettings, Exec, Hello,
+        Keepalive, Lines, Ndjson, OnConflict, OrderedPosition, Placement, Position, PositionOrder, Postgres, Readers,
+        Secret, Serve, Sink, Source, Span, Sqlite, Stdout, Step, Subprotocols, Supervision, Tcp, Text, TypedColumn,
+        Values, WebSocket,
     },
 };
 
@@ -192,15 +194,25 @@ fn a_supervision() -> BoxedStrategy<Supervision> {
         .boxed()
 }
 
+fn a_continuity() -> BoxedStrategy<Box<ContinuitySettings>> {
+    let span = || option::of(prop_oneof![0..100_000u64, any::<u64>()].prop_map(|ms| Span(Duration::from_millis(ms))));
+    let mode = select(vec![ContinuityMode::Overlap, ContinuityMode::Standby]);
+    (mode, span(), span(), option::weighted(0.3, a_condition()))
+        .prop_map(|(mode, window, renew_every, renew_on)| {
+            Box::new(ContinuitySettings { mode, window, renew_every, renew_on })
+        })
+        .boxed()
+}
+
 prop_compose! {
     pub(crate) fn any_document()(
         id in "[a-z0-9][a-z0-9._-]{0,9}",
         labels in a_map(), params in btree_map(a_text(), a_secret().prop_map(spec::Param::from), 0..3), source in a_source(), codec in a_codec(), sink in a_sink(),
         weight in prop_oneof![3 => 1..9i64, 1 => any::<i64>()], require in a_map(), spread in option::weighted(0.2, a_text()),
-        supervision in a_supervision(),
+        (supervision, continuity) in (a_supervision(), option::weighted(0.2, a_continuity())),
     ) -> Document {
         let placement = Placement { weight, require, spread };
-        Document { id: tenure_core::id::FlowId::new(&id).unwrap(), labels, params, source, codec, sink, placement, continuity: None, supervision }
+        Document { id: tenure_core::id::FlowId::new(&id).unwrap(), labels, params, source, codec, sink, placement, supervision, continuity }
     }
 }
 
@@ -261,7 +273,7 @@ fn yaml_holds(text: &str) -> bool {
     text.chars().all(printable)
 }
 
-const KEYS: [&str; 8] = ["id", "labels", "params", "source", "codec", "sink", "placement", "supervision"];
+const KEYS: [&str; 9] = ["id", "labels", "params", "source", "codec", "sink", "placement", "supervision", "continuity"];
 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
@@ -280,6 +292,16 @@ proptest! {
                     prop_assert!(KEYS.contains(&key) && !problem.message.is_empty(), "{}", problem);
                 }
             }
+        }
+    }
+
+    #[test]
+    fn a_flow_that_may_have_a_second_connection_is_live_and_not_strict(document in any_document()) {
+        if document.continuity_obstacles().is_empty() {
+            prop_assert!(is_live(&document));
+            prop_assert_eq!(document.into_fence_spec().on_lease_loss(), OnLeaseLoss::RideThrough);
+        } else {
+            prop_assert!(document.continuity.is_none() || document.check().is_err());
         }
     }
 

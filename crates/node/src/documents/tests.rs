@@ -56,7 +56,7 @@ fn every_mistake_has_its_place_and_its_remedy() {
         ),
         (
             ("source:", "sorce:"),
-            "f.yaml:4:1: unknown key `sorce`; did you mean `source`? Valid names: id, labels, params, source, codec, sink, placement, supervision",
+            "f.yaml:4:1: unknown key `sorce`; did you mean `source`? Valid names: id, labels, params, source, codec, sink, placement, supervision, continuity",
         ),
         (
             ("tcp:", "tpc:"),
@@ -379,4 +379,30 @@ fn a_misspelt_key_with_a_column_is_reported_as_misspelt() {
     let flow = format!("{{ id: \"c.${{id}}\", {source}, codec: {{ lines: {{}} }}, sink: {{ stdout: {{}} }} }}");
     let error = only(&format!("catalog: c\nfrom: {{ file: {{ path: f.csv }} }}\nflow: {flow}\n"));
     assert!(error.contains("did you mean `address`?"), "{error}");
+}
+
+#[test]
+fn a_typo_in_a_flow_with_a_second_connection_causes_one_error() {
+    let text = "\
+id: a
+source: { tcp: { address: \"h:1\" } }
+codec: { ndjson: {} }
+sink: { sqlite: { path: f.db, table: t, on_conflict: skip } }
+continuity: { mode: standby, window: 2m, renew_on: { at: /type } }
+";
+    assert_eq!(errors(text), [""; 0]);
+    for (from, to, expected) in [
+        ("continuity:", "continuty:", "did you mean `continuity`?"),
+        ("standby", "standbye", "did you mean `standby`?"),
+        ("mode: standby, ", "", "the key `mode` is missing"),
+        ("window:", "windw:", "did you mean `window`?"),
+        ("2m", "120", "120 has no unit"),
+        ("/type", "type", "5:58: continuity.renew_on.at: \"type\" is not a JSON pointer"),
+        ("skip", "skp", "did you mean `skip`?"),
+        (", on_conflict: skip", "", "5:1: continuity: records that both connections deliver would be stored twice"),
+    ] {
+        let error = only(&text.replace(from, to));
+        assert!(error.contains(expected), "{error}");
+    }
+    assert_eq!(errors(&text.replace("mode: standby, ", "").replace("/type", "type")).len(), 2);
 }

@@ -1,9 +1,11 @@
 //! Validates a flow document and collects all of its problems in one pass.
 
+mod continuity;
 mod http;
 mod source;
 pub(super) mod sql_type;
 
+pub use self::continuity::ContinuityObstacle;
 pub(super) use self::{
     http::{check_method, check_reach, is_header_name},
     source::{check_interval, check_own_certificate, check_tls_files, is_host_port},
@@ -28,6 +30,7 @@ impl Shared<Document> {
         self.check_placement(&mut problems);
         self.check_freshness(&mut problems);
         self.check_lag(&mut problems);
+        self.check_continuity(&mut problems);
         let flow_guarantees = guarantees(&self);
         let on_lease_loss = match (self.supervision.on_lease_loss, flow_guarantees.fencing) {
             (Some(OnLeaseLoss::RideThrough), Fencing::LeaseOnly) => {

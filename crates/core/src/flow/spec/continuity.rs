@@ -19,11 +19,13 @@ pub const DEFAULT_STANDBY_WINDOW: Duration = Duration::from_secs(60);
 pub struct ContinuitySettings {
     /// When the flow has a second connection.
     pub mode: ContinuityMode,
-    /// How much of the feed the standby keeps, for example `2m`. Only for the mode `standby`. Default: `60s`.
+    /// How much of the feed the standby keeps, for example `2m`. Only for the mode `standby`. It must be at least `15s`
+    /// longer than the sink's `linger` or the `every` of an `s3` sink, and at most `2h`. Default: `60s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub window: Option<Span>,
     /// Replaces each connection before it reaches this age, for example `23h` if the upstream ends connections after a
-    /// day. The replacement comes up to a tenth earlier, so that flows do not all reconnect at once. Default: never.
+    /// day. At least `5s`. The replacement comes up to a tenth earlier, so that flows do not all reconnect at once.
+    /// Default: never.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub renew_every: Option<Span>,
     /// Replaces a connection when it delivers a matching message, such as `{ at: /type, is: disconnect }`. Default: never.

@@ -19,6 +19,7 @@ mod values;
 
 use std::{collections::BTreeMap, fmt, ops::Deref, time::Duration};
 
+pub use check::ContinuityObstacle;
 pub use codec::*;
 pub use column::*;
 pub use connector::{Additions, ConnectorInfo, RowField};

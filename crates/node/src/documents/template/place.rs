@@ -48,6 +48,12 @@ fn row_field(path: &[&str]) -> Option<RowField> {
         ["supervision", "lag", "at"] => Some(RowField::Plain("/ts")),
         ["supervision", "on_lease_loss"] => Some(RowField::Plain("stop")),
         ["labels" | "placement" | "supervision", ..] | ["params", _, "text"] => Some(RowField::TEXT),
+        // The longest window is valid with every sink.
+        ["continuity", "window"] => Some(RowField::Plain("2h")),
+        ["continuity", "mode"] => Some(RowField::Plain("standby")),
+        ["continuity", "renew_every"] => Some(RowField::Plain("1h")),
+        ["continuity", "renew_on", "at"] => Some(RowField::Plain("/type")),
+        ["continuity", "renew_on", "is", ..] => Some(RowField::TEXT),
         ["params", _, rest @ ..] => LoginParam::row_field(rest),
         ["source", "readers"] => Some(RowField::Plain("many")),
         ["source", key, rest @ ..] => of(Source::ALL, key, rest),

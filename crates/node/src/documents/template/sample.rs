@@ -28,9 +28,13 @@ impl SampleFlow {
         for part in &mut template.parts {
             let Shape::Slot(slot) = &part.shape else { continue };
             let mut value = slot.fill(None).ok().flatten().unwrap_or_default();
-            if rejected.iter().any(|it| are_nested(&it.path, &format!("flow.{}", part.path)))
-                && let Some(valid) = stand_in(&part.path, slot.place)
-            {
+            let is_rejected = rejected.iter().any(|it| are_nested(&it.path, &format!("flow.{}", part.path)));
+            // No window is valid if the mode is `overlap` by default.
+            if is_rejected && part.path == "continuity.window" {
+                part.shape = Shape::Fixed(Value::Null);
+                continue;
+            }
+            if is_rejected && let Some(valid) = stand_in(&part.path, slot.place) {
                 valid.clone_into(&mut value);
                 part.shape = Shape::Fixed(Value::Text(value.clone()));
             }
@@ -54,6 +58,7 @@ fn stand_in(path: &str, place: FieldKind) -> Option<&'static str> {
         (["sink", "mongodb", ..], FieldKind::Connection) => Some("mongodb://host/database"),
         (_, FieldKind::Connection) => Some("postgres://host/database"),
         (["source", _, "address"], _) => Some("host:1"),
+        (["supervision", "on_lease_loss"], _) => Some("ride_through"),
         (["sink", _, "table" | "collection"], _) => Some("records"),
         (["codec", _, "position" | "each"] | ["codec", _, "position", "at" | "session"], _)
         | (["sink", _, "columns" | "fields", _] | ["sink", _, "columns" | "fields", _, "at"], _) => Some("/field"),

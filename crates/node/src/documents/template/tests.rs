@@ -180,3 +180,33 @@ fn the_id_that_release_0_2_0_made_of_a_row_is_known() {
         assert_eq!(flow.as_ref().map(|flow| flow.id.as_str()), former, "{text}");
     }
 }
+
+/// Returns the keys of a template that may have the given `continuity` section.
+fn with_continuity(continuity: Value) -> Value {
+    json!({ "sink": { "sqlite": { "path": "f", "table": "t", "on_conflict": "skip" } }, "continuity": continuity })
+}
+
+#[test]
+fn a_row_may_fill_every_setting_of_a_second_connection() {
+    let mut keys = with_continuity(json!({
+        "mode": "${mode}", "window": "${window}", "renew_every": "${age}",
+        "renew_on": { "at": "${field}", "is": "${notice}" },
+    }));
+    keys["codec"] = json!({ "ndjson": {} });
+    let row = r#"{"id": 1, "mode": "standby", "window": "2m", "age": "23h", "field": "/op", "notice": "bye"}"#;
+    let expected = json!({
+        "mode": "standby", "window": "2m", "renew_every": "23h", "renew_on": { "at": "/op", "is": "bye" },
+    });
+    assert_eq!(flow(keys.clone(), row)["continuity"], expected);
+    let bad = filled(&catalog(keys), &row.replace("2m", "2s")).unwrap().unwrap_err();
+    assert!(bad.why.starts_with("continuity.window: 2s is too short"), "{}", bad.why);
+}
+
+#[test]
+fn a_template_in_which_only_some_rows_have_a_standby_has_a_sample_flow() {
+    let mut keys = with_continuity(json!({ "mode": "${mode|overlap}", "window": "${window|null}" }));
+    keys["supervision"] = json!({ "on_lease_loss": "${lease|null}" });
+    assert_eq!(flow(keys.clone(), r#"{"id": 1}"#)["continuity"], json!({ "mode": "overlap" }));
+    let sample = SampleFlow::of(&serde_json::from_value(catalog(keys)).unwrap()).unwrap();
+    assert_eq!(json!(sample.spec.continuity), json!({ "mode": "overlap" }));
+}
