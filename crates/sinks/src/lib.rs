@@ -23,5 +23,6 @@ mod retry;
 #[cfg(feature = "s3")]
 pub mod s3;
 pub mod serve;
+mod skipped;
 pub mod sqlite;
 pub mod stdout;

@@ -1,4 +1,4 @@
-//! Counts each flow's consecutive rejected rows since its last stored row.
+//! Counts each flow's consecutive rejected rows since the last row that its table accepted.
 //!
 //! The count is kept when a flow restarts. Otherwise a flow that failed because of too many rejected rows would skip
 //! the same number of rows again after every restart.
@@ -25,12 +25,13 @@ impl RejectionStreaks {
         self.counts().get(flow).copied().unwrap_or(0)
     }
 
-    /// Updates the flow's count of consecutive rejected rows after a batch. `unreadable` is the number of the batch's
-    /// records that were rejected before they reached the table. Those records are not counted.
-    pub(crate) fn note(&self, flow: &FlowId, written: &Written, unreadable: u64) {
-        let Written::Committed { rows, rejected } = written else { return };
+    /// Updates the flow's count of consecutive rejected rows after a batch with `rows` rows. A row that was skipped as
+    /// a repeat ends the streak, as a stored row does. `unreadable` is the number of the batch's records that were
+    /// rejected before they reached the table. Those records are not counted.
+    pub(crate) fn note(&self, flow: &FlowId, written: &Written, rows: u64, unreadable: u64) {
+        let Written::Committed { rejected, .. } = written else { return };
         let refused = rejected.saturating_sub(unreadable);
-        if *rows > 0 {
+        if rows > refused {
             // The map is almost always empty, and checking that is cheaper than hashing the flow's ID.
             let mut counts = self.counts();
             if !counts.is_empty() {
@@ -53,12 +54,21 @@ mod tests {
     fn refusals_add_up_until_a_row_is_stored() {
         let (rejections, flow) = (RejectionStreaks::default(), FlowId::new("f").unwrap());
         let committed = |rows, rejected| Written::Committed { rows, rejected };
-        rejections.note(&flow, &committed(0, 3), 0);
-        rejections.note(&flow, &committed(0, 4), 2);
+        rejections.note(&flow, &committed(0, 3), 3, 0);
+        rejections.note(&flow, &committed(0, 4), 2, 2);
         assert_eq!(rejections.of(&flow), 5);
-        rejections.note(&flow, &committed(0, 1), 1);
+        rejections.note(&flow, &committed(0, 1), 0, 1);
         assert_eq!(rejections.of(&flow), 5, "records that could not be parsed do not count against the table");
-        rejections.note(&flow, &committed(1, 9), 0);
+        rejections.note(&flow, &committed(1, 9), 10, 0);
+        assert_eq!(rejections.of(&flow), 0);
+    }
+
+    #[test]
+    fn a_skipped_row_ends_a_streak_of_rejections() {
+        let (rejections, flow) = (RejectionStreaks::default(), FlowId::new("f").unwrap());
+        let written = Written::Committed { rows: 0, rejected: 3 };
+        rejections.note(&flow, &written, 3, 0);
+        rejections.note(&flow, &written, 4, 0);
         assert_eq!(rejections.of(&flow), 0);
     }
 }

@@ -41,6 +41,11 @@ pub trait Payload: Send + Sync + 'static {
     fn is_replay(&self) -> bool {
         false
     }
+    /// Returns the number of rows that `on_conflict: skip` left out in the commit attempt with this nonce, or 0 if the
+    /// flow does not count them.
+    fn skipped(&self, _nonce: Nonce) -> u64 {
+        0
+    }
 }
 
 /// One flow's batch, as submitted by a call to `write`.
@@ -204,9 +209,10 @@ impl<P: Payload> Entry<P> {
     pub(super) fn committed(&self, nonce: Nonce, by_writer: u64) -> Written {
         let rejected_rows =
             self.attempts().find(|(sent, _)| *sent == nonce).map_or(0, |(_, rejected_rows)| *rejected_rows) + by_writer;
+        let load = &self.submission.load;
         Written::Committed {
-            rows: (self.submission.load.rows() as u64).saturating_sub(rejected_rows),
-            rejected: self.submission.load.rejected() as u64 + rejected_rows,
+            rows: (load.rows() as u64).saturating_sub(rejected_rows + load.skipped(nonce)),
+            rejected: load.rejected() as u64 + rejected_rows,
         }
     }
 

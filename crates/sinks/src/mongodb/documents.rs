@@ -2,7 +2,7 @@
 
 use mongodb::{
     ClientSession, Database,
-    bson::{Bson, RawArrayBuf, RawBson, RawDocumentBuf, rawdoc},
+    bson::{Bson, Document, RawArrayBuf, RawBson, RawDocumentBuf, rawdoc},
     error::Error,
 };
 use tenure_core::flow::spec::OnConflict;
@@ -30,36 +30,40 @@ pub(super) struct CollectionWriter<'w> {
 }
 
 impl CollectionWriter<'_> {
-    pub(super) async fn write(&mut self, writes: &[&DocumentWrite]) -> Result<(), FailedCommand> {
-        let mut offset = 0;
-        while offset < writes.len() {
-            offset += self.write_some(&writes[offset..]).await.map_err(|error| FailedCommand { offset, error })?;
+    /// Returns, for each write, whether it added a document. If it did not, its key was already stored.
+    pub(super) async fn write(&mut self, writes: &[&DocumentWrite]) -> Result<Vec<bool>, FailedCommand> {
+        let mut added = Vec::new();
+        while added.len() < writes.len() {
+            let offset = added.len();
+            added.extend(self.write_some(&writes[offset..]).await.map_err(|error| FailedCommand { offset, error })?);
         }
-        Ok(())
+        Ok(added)
     }
 
-    /// Sends as many writes from the start of `writes` as fit into one command, and at least one. Returns the number
-    /// sent.
-    async fn write_some(&mut self, writes: &[&DocumentWrite]) -> Result<usize, Error> {
+    /// Sends as many writes from the start of `writes` as fit into one command, and at least one. Returns, for each
+    /// write that was sent, whether it added a document.
+    async fn write_some(&mut self, writes: &[&DocumentWrite]) -> Result<Vec<bool>, Error> {
         match writes[0] {
             DocumentWrite::Insert(_) => {
                 let documents = leading_inserts(writes);
                 self.insert(&documents).await?;
-                Ok(documents.len())
+                Ok(vec![true; documents.len()])
             }
             DocumentWrite::Upsert(_) => {
                 let statements = leading_upserts(writes);
                 let updates: RawArrayBuf = statements.iter().copied().collect();
-                self.run(rawdoc! { "update": self.collection, "updates": updates }).await?;
-                Ok(statements.len())
+                let response = self.run(rawdoc! { "update": self.collection, "updates": updates }).await?;
+                Ok(upserted(&response, statements.len()))
             }
             DocumentWrite::AfterQuery { filter, document, on_conflict } => {
-                match (self.stored_id(filter).await?, on_conflict) {
+                let stored = self.stored_id(filter).await?;
+                let is_new = stored.is_none();
+                match (stored, on_conflict) {
                     (None, _) => self.insert(&[document]).await?,
                     (Some(_), OnConflict::Skip) => (),
                     (Some(id), OnConflict::Update) => self.replace(id, document).await?,
                 }
-                Ok(1)
+                Ok(vec![is_new])
             }
         }
     }
@@ -92,10 +96,23 @@ impl CollectionWriter<'_> {
         self.insert(&[&replacement]).await
     }
 
-    async fn run(&mut self, command: RawDocumentBuf) -> Result<(), Error> {
+    async fn run(&mut self, command: RawDocumentBuf) -> Result<Document, Error> {
         let response = self.database.run_raw_command(command).session(&mut *self.session).await?;
-        statement_errors(&response).next().map_or(Ok(()), Err)
+        let error = statement_errors(&response).next();
+        error.map_or(Ok(response), Err)
     }
+}
+
+/// Returns, for each statement of an `update` command, whether it inserted a document.
+fn upserted(response: &Document, statements: usize) -> Vec<bool> {
+    let mut inserted = vec![false; statements];
+    for upsert in response.get_array("upserted").into_iter().flatten().filter_map(Bson::as_document) {
+        let index = upsert.get_i32("index").map(i64::from).or_else(|_| upsert.get_i64("index"));
+        if let Some(is_inserted) = index.ok().and_then(|index| inserted.get_mut(index as usize)) {
+            *is_inserted = true;
+        }
+    }
+    inserted
 }
 
 fn leading_inserts<'w>(writes: &[&'w DocumentWrite]) -> Vec<&'w RawDocumentBuf> {

@@ -7,13 +7,14 @@ use mongodb::bson::{RawBson, RawDocumentBuf, rawdoc};
 use parking_lot::Mutex;
 use tenure_codec::record::{Batch, Cell, Row};
 use tenure_core::flow::spec::{FieldType, MongoDbSink, OnConflict};
-use tenure_pipeline::committer::{Payload, RejectedRow, Target};
+use tenure_pipeline::committer::{Nonce, Payload, RejectedRow, Target};
 
 use super::{
     collections::UniqueKey,
     conflict::{ConflictRule, DocumentWrite},
     value::{key, value},
 };
+use crate::skipped::SkippedRows;
 
 /// Maximum size of a document in bytes: MongoDB's limit minus the size of the `_id` that it adds.
 const MAX_DOCUMENT_BYTES: usize = 16 * 1024 * 1024 - 17;
@@ -95,10 +96,11 @@ pub(super) struct Encoded {
     invalid_rows: Vec<RejectedRow>,
     weight: usize,
     rejected_before: u32,
+    pub(super) skipped: SkippedRows,
 }
 
 impl Encoded {
-    pub(super) fn of(batch: Batch, shape: Arc<Shape>, rejected_before: u32) -> Encoded {
+    pub(super) fn of(batch: Batch, shape: Arc<Shape>, rejected_before: u32, skipped: SkippedRows) -> Encoded {
         let keys = Arc::clone(&shape.keys.lock());
         let (mut writes, mut invalid_rows) = (Vec::with_capacity(batch.rows.len()), Vec::new());
         for (row, cells) in batch.rows.iter().enumerate() {
@@ -107,7 +109,7 @@ impl Encoded {
             writes.push(write.unwrap_or_else(|()| DocumentWrite::Insert(RawDocumentBuf::new())));
         }
         let weight = batch.weight().max(writes.iter().map(DocumentWrite::size).sum());
-        Encoded { batch, shape, writes, invalid_rows, weight, rejected_before }
+        Encoded { batch, shape, writes, invalid_rows, weight, rejected_before, skipped }
     }
 }
 
@@ -133,5 +135,9 @@ impl Payload for Encoded {
 
     fn is_replay(&self) -> bool {
         !self.batch.replayed.is_empty()
+    }
+
+    fn skipped(&self, nonce: Nonce) -> u64 {
+        self.skipped.of(nonce)
     }
 }

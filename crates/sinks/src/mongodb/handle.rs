@@ -18,12 +18,14 @@ use super::{
     claims::{Claim, Progress},
     encoded::{Encoded, Shape},
 };
-use crate::rejections::RejectionStreaks;
+use crate::{rejections::RejectionStreaks, skipped::SkippedRows};
 
 #[derive(Clone)]
 pub(super) struct SinkHandle {
     pub(super) hub: Arc<MongoDbHub>,
     pub(super) shape: Arc<Shape>,
+    /// See [`counts_skipped`](crate::skipped::counts_skipped).
+    pub(super) counts_skipped: bool,
     pub(super) rejections: RejectionStreaks,
 }
 
@@ -53,15 +55,16 @@ impl FlowSink for SinkHandle {
     }
 
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
-        let (SinkHandle { hub, shape, rejections }, grant, until) =
+        let (SinkHandle { hub, shape, counts_skipped, rejections }, grant, until) =
             (self.clone(), permit.grant.clone(), permit.until.cloned());
         Box::pin(async move {
             let (collection, unreadable) = (Arc::clone(&shape.collection), batch.rejected.len() as u64);
-            let is_replay = !batch.replayed.is_empty();
-            let load = Encoded::of(batch, shape, if is_replay { 0 } else { rejections.of(&grant.flow) });
+            let (is_replay, rows) = (!batch.replayed.is_empty(), batch.rows.len() as u64);
+            let rejected_before = if is_replay { 0 } else { rejections.of(&grant.flow) };
+            let load = Encoded::of(batch, shape, rejected_before, SkippedRows::new(counts_skipped));
             let written = hub.group.write(Permit { grant: &grant, until: until.as_ref() }, seq, collection, load).await;
             if !is_replay {
-                rejections.note(&grant.flow, &written, unreadable);
+                rejections.note(&grant.flow, &written, rows, unreadable);
             }
             written
         })

@@ -9,7 +9,7 @@ use mongodb::{
 };
 use tenure_core::{flow::reason::Code, id::FlowId};
 use tenure_pipeline::{
-    committer::{Deadlines, Fault, Member, Nonce, RowRejection, Target, Work, WorkResult},
+    committer::{Deadlines, Fault, Member, Nonce, RowRejection, Target, Ticket, Work, WorkResult},
     committer_task::{ResultSender, WriterCommand, cancelled},
 };
 use tokio::sync::mpsc;
@@ -108,7 +108,12 @@ impl Writer<'_> {
             Err(error) if error_class(&error) == ErrorClass::Conflict => return Err(self.find_locked(members).await?),
             Err(error) => return Err(self.error_result(&error, None)),
         }
-        self.insert(members).await?;
+        let conflicts = self.insert(members).await?;
+        for Member { submission, .. } in members {
+            if submission.load.skipped.is_counted() {
+                submission.load.skipped.note(nonce, conflicts.get(&submission.ticket).copied().unwrap_or(0));
+            }
+        }
         rejected::store(&self.client.database, self.session, members)
             .await
             .map_err(|error| self.error_result(&error, None))?;
@@ -192,7 +197,8 @@ impl Writer<'_> {
         Ok(WorkResult::FenceLocked { flows, reason: self.client.reason(Code::SinkRefuses, detail) })
     }
 
-    async fn insert(&mut self, members: &[Member<Encoded>]) -> Step {
+    /// Writes the documents. Returns, for each submission, the number of documents whose key was already stored.
+    async fn insert(&mut self, members: &[Member<Encoded>]) -> Step<BTreeMap<Ticket, u64>> {
         // Group the writes by collection and by whether the flow sets `on_conflict`, which needs a different MongoDB
         // command.
         let mut groups: BTreeMap<(&Target, bool), (Vec<_>, Vec<&DocumentWrite>)> = BTreeMap::new();
@@ -201,10 +207,19 @@ impl Writer<'_> {
                 rows.iter().cloned().flatten().map(|row| ((submission.ticket, row), &submission.load.writes[row]));
             groups.entry((&submission.target, submission.load.shape.on_conflict.is_some())).or_default().extend(rows);
         }
+        let mut conflicts = BTreeMap::<Ticket, u64>::new();
         for ((name, has_on_conflict), (sent, writes)) in groups {
             let mut writer =
                 CollectionWriter { database: &self.client.database, collection: name, session: self.session };
-            let Err(FailedCommand { offset, error }) = writer.write(&writes).await else { continue };
+            let FailedCommand { offset, error } = match writer.write(&writes).await {
+                Ok(added) => {
+                    for (&(ticket, _), _) in sent.iter().zip(added).filter(|(_, is_added)| !*is_added) {
+                        *conflicts.entry(ticket).or_default() += 1;
+                    }
+                    continue;
+                }
+                Err(failed) => failed,
+            };
             let ErrorClass::Row(index) = error_class(&error) else { return Err(self.error_result(&error, Some(name))) };
             let remedy = match (code(&error), has_on_conflict) {
                 (Some(DUPLICATE_KEY), false) => ADD_ON_CONFLICT,
@@ -215,7 +230,7 @@ impl Writer<'_> {
             let row = sent.get(offset + index).copied();
             return Err(WorkResult::Rejected(RowRejection { error, target, row, fault: Fault::Row }));
         }
-        Ok(())
+        Ok(conflicts)
     }
 
     /// Converts an error into a [`WorkResult`]. Use this only for errors that occurred before the commit and were not

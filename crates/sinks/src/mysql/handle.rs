@@ -31,13 +31,15 @@ use super::{
     pool::Pool,
     table::Shape,
 };
-use crate::rejections::RejectionStreaks;
+use crate::{rejections::RejectionStreaks, skipped::SkippedRows};
 
 #[derive(Clone)]
 pub(super) struct SinkHandle {
     pub(super) hub: Arc<MySqlHub>,
     pub(super) shape: Arc<Shape>,
     pub(super) about: Arc<str>,
+    /// See [`counts_skipped`](crate::skipped::counts_skipped).
+    pub(super) counts_skipped: bool,
     pub(super) rejections: RejectionStreaks,
     pub(super) waiting: Arc<LockWait>,
     /// Whether the flow reads its records again if the server loses a commit.
@@ -106,11 +108,12 @@ impl FlowSink for SinkHandle {
     }
 
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
-        let SinkHandle { hub, shape, rejections, waiting, keeps_batch, .. } = self.clone();
+        let SinkHandle { hub, shape, counts_skipped, rejections, waiting, keeps_batch, .. } = self.clone();
         let (grant, until) = (permit.grant.clone(), permit.until.cloned());
         Box::pin(async move {
             let rejected_before = if batch.replayed.is_empty() { rejections.of(&grant.flow) } else { 0 };
-            let load = Arc::new(Load { batch, shape, rejected_before, invalid: AtomicU64::new(0) });
+            let (invalid, skipped) = (AtomicU64::new(0), SkippedRows::new(counts_skipped));
+            let load = Arc::new(Load { batch, shape, rejected_before, invalid, skipped });
             let deadline = (!keeps_batch).then(|| hub.pool.world.now().after(RETRY_TIMEOUT));
             let is_late = || deadline.is_some_and(|deadline| hub.pool.world.now() >= deadline);
             let mut written = loop {
@@ -128,7 +131,7 @@ impl FlowSink for SinkHandle {
                 (*rows, *rejected) = (*rows - invalid, *rejected + invalid);
             }
             if !load.is_replay() {
-                rejections.note(&grant.flow, &written, load.rejected() as u64);
+                rejections.note(&grant.flow, &written, load.rows() as u64, load.rejected() as u64);
             }
             written
         })

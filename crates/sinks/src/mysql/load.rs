@@ -3,9 +3,10 @@
 use std::sync::{Arc, atomic::AtomicU64};
 
 use tenure_codec::record::Batch;
-use tenure_pipeline::committer::Payload;
+use tenure_pipeline::committer::{Nonce, Payload};
 
 use super::table::Shape;
+use crate::skipped::SkippedRows;
 
 /// One flow's batch. The writer encodes it, because the column types are only certain within the transaction.
 pub(super) struct Load {
@@ -15,6 +16,7 @@ pub(super) struct Load {
     /// The number of rows that the last attempt to commit rejected while encoding them. It is kept here, because that
     /// attempt may get no response.
     pub(super) invalid: AtomicU64,
+    pub(super) skipped: SkippedRows,
 }
 
 impl Payload for Load {
@@ -40,5 +42,9 @@ impl Payload for Load {
 
     fn is_replay(&self) -> bool {
         !self.batch.replayed.is_empty()
+    }
+
+    fn skipped(&self, nonce: Nonce) -> u64 {
+        self.skipped.of(nonce)
     }
 }

@@ -59,6 +59,7 @@ use crate::{
     optional::{OptionalHub, OptionalSink},
     rejections::RejectionStreaks,
     retry::must_keep_batch,
+    skipped::counts_skipped,
 };
 
 /// Number of transactions that a node runs at the same time in one database.
@@ -137,8 +138,17 @@ impl OptionalHub for MySqlHub {
         let Sink::MySql(sink) = &spec.sink else { unreachable!("the hub was chosen by the sink's kind") };
         let (shape, about) = (self.shapes.of(sink), position_scope(spec).into());
         let resumes = guarantees(spec).replay == Replay::Resumes;
-        let keeps_batch = must_keep_batch(spec);
-        Arc::new(SinkHandle { hub: self, shape, about, rejections, waiting: Arc::default(), resumes, keeps_batch })
+        let (keeps_batch, counts_skipped) = (must_keep_batch(spec), counts_skipped(spec));
+        Arc::new(SinkHandle {
+            hub: self,
+            shape,
+            about,
+            counts_skipped,
+            rejections,
+            waiting: Arc::default(),
+            resumes,
+            keeps_batch,
+        })
     }
 }
 

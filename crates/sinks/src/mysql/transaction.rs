@@ -55,7 +55,7 @@ impl Transaction<'_> {
     pub(super) async fn run(mut self, nonce: Nonce, until: Option<&Deadlines>) -> Result<(), Abort> {
         let tables = by_table(self.members);
         let layouts = self.begin(&tables, nonce).await?;
-        let invalid = self.insert(&tables, &layouts).await?;
+        let invalid = self.insert(&tables, &layouts, nonce).await?;
         for ((shape, _), layout) in tables.iter().zip(&layouts) {
             shape
                 .check_ids(self.session, layout)
@@ -101,11 +101,12 @@ impl Transaction<'_> {
         Ok(layouts)
     }
 
-    /// Inserts the rows that fit their tables, and returns the other rows of each member.
+    /// Inserts the rows that fit their tables, and returns the other rows of each member. Notes the skipped rows.
     async fn insert(
         &mut self,
         tables: &[TableRows<'_>],
         layouts: &[Arc<Layout>],
+        nonce: Nonce,
     ) -> Result<Vec<Vec<RejectedRow>>, Abort> {
         let (members, max_packet, mut places) = (self.members, self.session.max_packet, Vec::new());
         for (table, (_, indexes)) in tables.iter().enumerate() {
@@ -119,13 +120,25 @@ impl Transaction<'_> {
         }
         let mut encoder = Encoder { members, layouts, max_packet, invalid: vec![Vec::new(); members.len()] };
         let (mut statements, mut owners) = (Vec::new(), Vec::<usize>::new());
+        let mut affected = vec![0_u64; members.len()];
         for chunk in places.chunks(CHUNK_ROWS).chain([&[][..]]) {
             let (inserted, next) =
                 join(self.session.run_indexed(&statements), async { encoder.statements(chunk) }).await;
-            inserted.map_err(|(index, error)| {
-                Abort::Statement(owners.get(index).map(|it| Arc::clone(tables[*it].0)), error)
+            let replies = inserted.map_err(|(index, error)| {
+                Abort::Statement(owners.get(index).map(|it| Arc::clone(&members[*it].submission.load.shape)), error)
             })?;
+            for (owner, reply) in owners.iter().zip(replies) {
+                affected[*owner] += reply.affected;
+            }
             (statements, owners) = next;
+        }
+        for ((member, invalid), affected) in members.iter().zip(&encoder.invalid).zip(affected) {
+            let load = &member.submission.load;
+            // The server does not count a row that `ON DUPLICATE KEY UPDATE` leaves unchanged.
+            if load.skipped.is_counted() {
+                let sent = member.rows.iter().map(|rows| rows.len()).sum::<usize>() - invalid.len();
+                load.skipped.note(nonce, (sent as u64).saturating_sub(affected));
+            }
         }
         Ok(encoder.invalid)
     }
@@ -147,10 +160,16 @@ struct Encoder<'t> {
 }
 
 impl Encoder<'_> {
-    /// Returns the statements for some rows, and the index of each statement's table.
+    /// Returns the statements for some rows, and the index of each statement's first member. Flows that count their
+    /// skipped rows do not share a statement, because the server reports only one row count for each statement.
     fn statements(&mut self, places: &[RowPlace]) -> (Vec<String>, Vec<usize>) {
         let (mut statements, mut owners, mut values, limit) = (Vec::new(), Vec::new(), String::new(), self.max_packet);
-        for places in places.chunk_by(|a, b| a.table == b.table) {
+        let members = self.members;
+        let is_counted = |place: &RowPlace| members[place.member].submission.load.skipped.is_counted();
+        let share_statement = |a: &RowPlace, b: &RowPlace| {
+            a.member == b.member || (a.table == b.table && !is_counted(a) && !is_counted(b))
+        };
+        for places in places.chunk_by(share_statement) {
             let (shape, layout) =
                 (&self.members[places[0].member].submission.load.shape, &self.layouts[places[0].table]);
             let mut inserts = Inserts::new(&shape.insert, &layout.on_duplicate, MAX_REQUEST_BYTES);
@@ -164,16 +183,20 @@ impl Encoder<'_> {
                 }
             }
             statements.extend(inserts.finish());
-            owners.resize(statements.len(), places[0].table);
+            owners.resize(statements.len(), places[0].member);
         }
         (statements, owners)
     }
 }
 
+/// Groups the members by table. Flows that count their skipped rows come last, so the others can share a statement.
 fn by_table(members: &[Member<Load>]) -> Vec<TableRows<'_>> {
-    let mut tables = BTreeMap::new();
+    let mut tables = BTreeMap::<_, TableRows<'_>>::new();
     for (index, Member { submission, .. }) in members.iter().enumerate().filter(|(_, it)| !it.rows.is_empty()) {
         tables.entry(&submission.target).or_insert_with(|| (&submission.load.shape, Vec::new())).1.push(index);
+    }
+    for (_, indexes) in tables.values_mut() {
+        indexes.sort_by_key(|index| members[*index].submission.load.skipped.is_counted());
     }
     tables.into_values().collect()
 }

@@ -6,14 +6,14 @@ use std::{ops::Range, sync::Arc};
 use bytes::Bytes;
 use tenure_codec::record::{Batch, Cell, Rejected, RejectedId, Row, Rows, tap::Tap};
 use tenure_core::flow::{Reason, reason::Code};
-use tenure_pipeline::committer::{Payload, RejectedRow};
+use tenure_pipeline::committer::{Nonce, Payload, RejectedRow};
 
 use super::{
     encode,
     table::{Layout, LoadMethod},
     text,
 };
-use crate::cell;
+use crate::{cell, skipped::SkippedRows};
 
 /// An estimate of how many more bytes a cell has in its encoded form than in its text.
 const USUAL_CELL_OVERHEAD_BYTES: usize = 10;
@@ -30,6 +30,7 @@ pub(super) struct Encoded {
     rejected_before: u32,
     may_wait: bool,
     pub(super) tap: Tap,
+    pub(super) skipped: SkippedRows,
 }
 
 /// Rows encoded for one table layout.
@@ -56,7 +57,12 @@ pub(super) fn prepare(batch: &mut Batch, layout: &Arc<Layout>) {
 }
 
 impl Encoded {
-    pub(super) fn of(batch: Batch, layout: Arc<Layout>, rejected_before: u32) -> Result<Encoded, &'static str> {
+    pub(super) fn of(
+        batch: Batch,
+        layout: Arc<Layout>,
+        rejected_before: u32,
+        skipped: SkippedRows,
+    ) -> Result<Encoded, &'static str> {
         let Batch { rows, rejected, position, ahead, may_wait, message_ends: _, replayed, tap } = batch;
         let position = position.map(|position| position.0);
         if position.as_ref().is_some_and(|position| position.contains('\0')) {
@@ -69,7 +75,7 @@ impl Encoded {
         });
         let mut encoding = begun.map_or_else(|| Encoding::new(layout), |encoding| *encoding);
         encoding.encode_new_rows(&rows);
-        Ok(Encoded { rows, encoding, rejected, replayed, position, rejected_before, may_wait, tap })
+        Ok(Encoded { rows, encoding, rejected, replayed, position, rejected_before, may_wait, tap, skipped })
     }
 
     /// Encodes the same batch again for a new table layout.
@@ -85,6 +91,7 @@ impl Encoded {
             rejected_before: self.rejected_before,
             may_wait: false,
             tap: self.tap.clone(),
+            skipped: SkippedRows::new(self.skipped.is_counted()),
         }
     }
 
@@ -207,5 +214,9 @@ impl Payload for Encoded {
 
     fn is_replay(&self) -> bool {
         !self.replayed.is_empty()
+    }
+
+    fn skipped(&self, nonce: Nonce) -> u64 {
+        self.skipped.of(nonce)
     }
 }

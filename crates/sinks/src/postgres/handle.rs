@@ -29,7 +29,7 @@ use super::{
     encoded::Encoded,
     table::Layout,
 };
-use crate::rejections::RejectionStreaks;
+use crate::{rejections::RejectionStreaks, skipped::SkippedRows};
 
 /// Maximum number of times that a batch is retried because its table was altered. A small limit is enough, because a
 /// migration alters a table only once or twice.
@@ -41,6 +41,8 @@ pub(super) struct PostgresSink(Arc<State>);
 struct State {
     hub: Arc<PostgresHub>,
     wanted: Shared<TableSpec>,
+    /// See [`counts_skipped`](crate::skipped::counts_skipped).
+    counts_skipped: bool,
     /// The table's layout as it was last read.
     layout: Mutex<Option<Arc<Layout>>>,
     rejections: RejectionStreaks,
@@ -49,8 +51,20 @@ struct State {
 }
 
 impl PostgresSink {
-    pub(super) fn new(hub: Arc<PostgresHub>, wanted: Shared<TableSpec>, rejections: RejectionStreaks) -> Self {
-        PostgresSink(Arc::new(State { hub, wanted, layout: Mutex::default(), rejections, notice: OnceLock::new() }))
+    pub(super) fn new(
+        hub: Arc<PostgresHub>,
+        wanted: Shared<TableSpec>,
+        counts_skipped: bool,
+        rejections: RejectionStreaks,
+    ) -> Self {
+        PostgresSink(Arc::new(State {
+            hub,
+            wanted,
+            counts_skipped,
+            layout: Mutex::default(),
+            rejections,
+            notice: OnceLock::new(),
+        }))
     }
 }
 
@@ -92,7 +106,7 @@ impl State {
         let (flow, already_rejected) = (&permit.grant.flow, batch.rejected.len() as u64);
         let is_replay = !batch.replayed.is_empty();
         let rejected_before = if is_replay { 0 } else { self.rejections.of(flow) };
-        let mut load = match Encoded::of(batch, layout, rejected_before) {
+        let mut load = match Encoded::of(batch, layout, rejected_before, SkippedRows::new(self.counts_skipped)) {
             Ok(load) => Arc::new(load),
             Err(detail) => return Written::Failed(self.hub.shared.sink_error(detail)),
         };
@@ -105,7 +119,7 @@ impl State {
             let again = Permit { grant: permit.grant, until: permit.until };
             let written = self.hub.group.write(again, seq, target, Arc::clone(&load)).await;
             if !is_replay {
-                self.rejections.note(flow, &written, already_rejected);
+                self.rejections.note(flow, &written, load.rows() as u64, already_rejected);
             }
             let failed = matches!(written, Written::Failed(_));
             if failed && !load.invalid_rows().is_empty() {

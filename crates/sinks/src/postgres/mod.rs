@@ -155,12 +155,13 @@ impl PostgresHub {
         self: &Arc<Self>,
         sink: &Postgres,
         about: Box<str>,
+        counts_skipped: bool,
         rejections: RejectionStreaks,
     ) -> Arc<dyn FlowSink> {
         let wanted = TableSpec::of(sink, about);
         let mut tables = self.tables.lock();
         let wanted = tables.get_or_insert_with(wanted.identity(), || wanted.into());
-        Arc::new(PostgresSink::new(Arc::clone(self), wanted, rejections))
+        Arc::new(PostgresSink::new(Arc::clone(self), wanted, counts_skipped, rejections))
     }
 }
 

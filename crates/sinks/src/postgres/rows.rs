@@ -3,8 +3,11 @@
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::{SinkExt, future::join3};
-use tenure_pipeline::committer::Member;
+use futures_util::{
+    SinkExt,
+    future::{join3, poll_immediate},
+};
+use tenure_pipeline::committer::{Member, Nonce};
 use tokio_postgres::Statement;
 
 use super::{
@@ -57,14 +60,16 @@ pub(super) fn count(members: &[&Member<Encoded>]) -> usize {
     members.iter().flat_map(|member| &member.rows).map(Range::len).sum()
 }
 
-/// Sends the rows in the open transaction. The prepared COPY statement is closed before the transaction ends.
+/// Sends the rows in the open transaction. The prepared COPY statement is closed before the transaction ends. `nonce`
+/// identifies the commit attempt for which skipped rows are counted, and is `None` for a probe.
 pub(super) async fn send(
     session: &Session,
     layout: &Layout,
     route: Route<'_>,
     members: &[&Member<Encoded>],
+    nonce: Option<Nonce>,
 ) -> Result<(), tokio_postgres::Error> {
-    let rows = send_rows(session, layout, route, members);
+    let rows = send_rows(session, layout, route, members, nonce);
     if !layout.in_utc {
         return rows.await;
     }
@@ -81,9 +86,10 @@ async fn send_rows(
     layout: &Layout,
     route: Route<'_>,
     members: &[&Member<Encoded>],
+    nonce: Option<Nonce>,
 ) -> Result<(), tokio_postgres::Error> {
     match route {
-        Route::Insert(statement) => insert(session, layout, statement, members).await,
+        Route::Insert(statement) => insert(session, layout, statement, members, nonce).await,
         Route::Copy(statement) => copy(session, layout, &statement, members).await,
     }
 }
@@ -128,12 +134,47 @@ async fn copy(
     copy.as_mut().finish().await.map(drop)
 }
 
+/// Sends one statement for each flow that counts its skipped rows, and one for all other flows.
 async fn insert(
     session: &Session,
     layout: &Layout,
     statement: &str,
     members: &[&Member<Encoded>],
+    nonce: Option<Nonce>,
 ) -> Result<(), tokio_postgres::Error> {
+    let Some(nonce) = nonce.filter(|_| members.iter().any(|member| member.submission.load.skipped.is_counted())) else {
+        return insert_together(session, layout, statement, members).await.map(drop);
+    };
+    let (counting, others): (Vec<&Member<Encoded>>, Vec<_>) =
+        members.iter().copied().partition(|member| member.submission.load.skipped.is_counted());
+    let mut requests = Vec::new();
+    for group in std::iter::once(&others[..]).chain(counting.chunks(1)) {
+        if count(group) > 0 {
+            // The first poll sends the request. `join_all` may yield before it has polled every future, which would
+            // let `send` reset the time zone too early.
+            let mut request = Box::pin(insert_together(session, layout, statement, group));
+            let result = poll_immediate(&mut request).await;
+            requests.push((group, request, result));
+        }
+    }
+    for (group, request, result) in requests {
+        let inserted = match result {
+            Some(result) => result?,
+            None => request.await?,
+        };
+        // This has no effect on the flows that share a statement.
+        group[0].submission.load.skipped.note(nonce, (count(group) as u64).saturating_sub(inserted));
+    }
+    Ok(())
+}
+
+/// Sends the rows in one statement, and returns the number of rows that it wrote.
+async fn insert_together(
+    session: &Session,
+    layout: &Layout,
+    statement: &str,
+    members: &[&Member<Encoded>],
+) -> Result<u64, tokio_postgres::Error> {
     let mut columns = Columns::new(layout.columns.len());
     for member in members {
         let load = &member.submission.load;
@@ -145,5 +186,5 @@ async fn insert(
             }
         }
     }
-    session.client.execute_typed(statement, &columns.values()).await.map(drop)
+    session.client.execute_typed(statement, &columns.values()).await
 }

@@ -203,7 +203,7 @@ async fn commit(
     tables: &[TableMembers<'_>],
     until: &Deadlines,
 ) -> Result<Outcome, StepError> {
-    send_data(shared, session, tables).await?;
+    send_data(shared, session, tables, Some(nonce)).await?;
     store(shared, session, members).await.map_err(StepError::before)?;
     let (now, until) = (shared.world.now(), until.first());
     if until.is_some_and(|until| now >= until) {
@@ -223,7 +223,7 @@ async fn commit(
 }
 
 async fn probe(shared: &Shared, session: &Session, tables: &[TableMembers<'_>]) -> Result<(), StepError> {
-    send_data(shared, session, tables).await?;
+    send_data(shared, session, tables, None).await?;
     session.client.batch_execute("SET CONSTRAINTS ALL IMMEDIATE").await.map_err(StepError::before)
 }
 
@@ -231,7 +231,12 @@ async fn probe(shared: &Shared, session: &Session, tables: &[TableMembers<'_>]) 
 /// transaction they would be committed immediately.
 ///
 /// All `INSERT` statements are sent together, in one round trip. Each `COPY` takes two round trips of its own.
-async fn send_data(shared: &Shared, session: &Session, tables: &[TableMembers<'_>]) -> Result<(), StepError> {
+async fn send_data(
+    shared: &Shared,
+    session: &Session,
+    tables: &[TableMembers<'_>],
+    nonce: Option<Nonce>,
+) -> Result<(), StepError> {
     let with_rows: Vec<_> = tables.iter().filter(|(_, members)| rows::count(members) > 0).collect();
     let Some((first, _)) = with_rows.first() else { return session.begin().await.map_err(StepError::before) };
     let is_shared = tables.iter().any(|(layout, _)| layout.quoted != first.quoted);
@@ -248,10 +253,10 @@ async fn send_data(shared: &Shared, session: &Session, tables: &[TableMembers<'_
     let (inserts, copies): (Vec<_>, Vec<_>) = all_ok(routes)?.into_iter().partition(|(_, route)| route.is_insert());
     let mut since = shared.world.now();
     let (round_trip, insert_count) = (since.since(start), inserts.len());
-    let inserts = inserts.into_iter().map(|(table, route)| send_table(shared, session, table, route));
+    let inserts = inserts.into_iter().map(|(table, route)| send_table(shared, session, table, route, nonce));
     let mut sent = all_ok(join_all(inserts).await)?;
     for (table, route) in copies {
-        sent.push(send_table(shared, session, table, route).await?);
+        sent.push(send_table(shared, session, table, route, nonce).await?);
     }
     // The server runs the statements one after another, so each statement started when the previous one had finished.
     let mut statements = Vec::with_capacity(sent.len());
@@ -272,8 +277,9 @@ async fn send_table<'t>(
     session: &Session,
     table: &'t TableMembers<'_>,
     route: Route<'_>,
+    nonce: Option<Nonce>,
 ) -> Result<(&'t Layout, Moment), StepError> {
-    rows::send(session, &table.0, route, &table.1).await.map_err(|error| StepError::at(table, error))?;
+    rows::send(session, &table.0, route, &table.1, nonce).await.map_err(|error| StepError::at(table, error))?;
     Ok((&table.0, shared.world.now()))
 }
 

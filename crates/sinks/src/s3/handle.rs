@@ -174,6 +174,7 @@ impl FlowSink for SinkHandle {
         let (files, grant, until) = (Arc::clone(&self.0), permit.grant.clone(), permit.until.cloned());
         Box::pin(async move {
             let (unreadable, is_replay) = (batch.rejected.len() as u64, !batch.replayed.is_empty());
+            let rows = batch.rows.len() as u64;
             let written = tokio::select! {
                 biased;
                 reason = files.expired(until) => Written::Failed(reason),
@@ -181,7 +182,7 @@ impl FlowSink for SinkHandle {
             };
             files.state().error = None;
             if !is_replay {
-                files.rejections.note(&grant.flow, &written, unreadable);
+                files.rejections.note(&grant.flow, &written, rows, unreadable);
             }
             written
         })

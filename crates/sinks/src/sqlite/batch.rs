@@ -24,7 +24,7 @@ use super::{
     fault::ErrorClass,
     fence,
     fence::ClaimOutcome,
-    insert::{InsertError, insert},
+    insert::{InsertError, LeftOut, insert},
     job::Claim,
     rejected::{RejectedCounts, delete_replayed},
     table::{Layout, Table, ensure_own, has_own},
@@ -141,13 +141,14 @@ impl Tables {
         }
         let mut rejected_counts = Vec::new();
         for member in members {
-            let refused = match self.insert(db, member) {
-                Ok(refused) => refused,
+            let LeftOut { rejected: refused, skipped } = match self.insert(db, member) {
+                Ok(left_out) => left_out,
                 Err(halt) => return self.error_result(halt, member, members.len() == 1),
             };
             if let Some(halt) = check_rejected_limit(member, &refused) {
                 return self.error_result(halt, member, members.len() == 1);
             }
+            member.submission.load.skipped.note(nonce, skipped);
             delete_replayed(db, member)?;
             self.rejected_counts.store(db, member, &refused)?;
             rejected_counts.push((member.submission.ticket, refused.len() as u64));
@@ -175,7 +176,7 @@ impl Tables {
         Ok(WorkResult::FencesRead(rows))
     }
 
-    fn insert(&mut self, db: &Connection, member: &Member<Rows>) -> Result<Vec<RejectedRow>, InsertError> {
+    fn insert(&mut self, db: &Connection, member: &Member<Rows>) -> Result<LeftOut, InsertError> {
         let table = &member.submission.load.table;
         let layout = self.layout(table, || table.layout(db)).map_err(InsertError::of_table)?;
         insert(db, &layout, member)

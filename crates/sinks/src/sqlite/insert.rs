@@ -36,9 +36,16 @@ impl InsertError {
     }
 }
 
-/// Inserts one flow's rows and returns those that the table rejected. A row that violates a constraint aborts only its
-/// own statement, so the other rows are kept.
-pub(super) fn insert(db: &Connection, layout: &Layout, member: &Member<Rows>) -> Result<Vec<RejectedRow>, InsertError> {
+/// The rows of one flow that were not inserted.
+#[derive(Default)]
+pub(super) struct LeftOut {
+    pub(super) rejected: Vec<RejectedRow>,
+    /// The number of rows that changed nothing, as with a conflict under `on_conflict: skip`.
+    pub(super) skipped: u64,
+}
+
+/// Inserts one flow's rows. A row that violates a constraint aborts only its own statement, so the other rows are kept.
+pub(super) fn insert(db: &Connection, layout: &Layout, member: &Member<Rows>) -> Result<LeftOut, InsertError> {
     if !layout.has_foreign_keys {
         return insert_rows(db, layout, member, false);
     }
@@ -48,24 +55,19 @@ pub(super) fn insert(db: &Connection, layout: &Layout, member: &Member<Rows>) ->
         db.prepare_cached(sql).and_then(|mut execute| execute.execute([])).map(drop).map_err(InsertError::File)
     };
     execute("SAVEPOINT tenure_rows")?;
-    let rejected = insert_rows(db, layout, member, false)?;
+    let left_out = insert_rows(db, layout, member, false)?;
     let broken = has_foreign_key_violation(db);
     if broken {
         execute("ROLLBACK TO tenure_rows")?;
     }
     execute("RELEASE tenure_rows")?;
-    if broken { insert_rows(db, layout, member, true) } else { Ok(rejected) }
+    if broken { insert_rows(db, layout, member, true) } else { Ok(left_out) }
 }
 
-fn insert_rows(
-    db: &Connection,
-    layout: &Layout,
-    member: &Member<Rows>,
-    alone: bool,
-) -> Result<Vec<RejectedRow>, InsertError> {
+fn insert_rows(db: &Connection, layout: &Layout, member: &Member<Rows>, alone: bool) -> Result<LeftOut, InsertError> {
     let Rows { batch, table, .. } = member.submission.load.as_ref();
     let mut insert = db.prepare_cached(&layout.insert).map_err(InsertError::of_table)?;
-    let mut rejected = Vec::new();
+    let mut left_out = LeftOut::default();
     for row in member.rows.iter().cloned().flatten() {
         let is_null = |cell: Cell<'_>, keeps: Affinity| {
             table.empty_as_null
@@ -87,7 +89,8 @@ fn insert_rows(
             }
         }
         let values = params_from_iter(cells().map(|(cell, keeps)| keeps.value(cell)));
-        let done = if alone { insert_checked(db, &mut insert, values) } else { insert.execute(values).map(drop) };
+        let done = if alone { insert_checked(db, &mut insert, values) } else { insert.execute(values) };
+        left_out.skipped += u64::from(matches!(done, Ok(0)));
         let Err(error) = done else {
             if let Some((at, value)) = unconverted {
                 table.note_unconverted_number(at, value);
@@ -97,13 +100,13 @@ fn insert_rows(
         let rejected_row = RejectedRow { row, error: error.to_string().into() };
         match ErrorClass::of_row(&error, db, &layout.insert) {
             ErrorClass::Row if db.is_autocommit() => return Err(InsertError::Row(rejected_row)),
-            ErrorClass::Row => rejected.push(rejected_row),
+            ErrorClass::Row => left_out.rejected.push(rejected_row),
             ErrorClass::Table => return Err(InsertError::Table(error)),
             ErrorClass::Transient | ErrorClass::Ambiguous => return Err(InsertError::File(error)),
             ErrorClass::Other => return Err(InsertError::Flow(rejected_row)),
         }
     }
-    Ok(rejected)
+    Ok(left_out)
 }
 
 fn numeric_affinity_error(column: &str) -> String {
@@ -116,10 +119,10 @@ fn numeric_affinity_error(column: &str) -> String {
 /// Inserts one row, and undoes the insert if it violates a foreign key. SQLite may defer foreign key checks until the
 /// commit, and a failure there does not identify the row. Checking immediately means that a referenced row must be
 /// inserted before the rows that refer to it.
-fn insert_checked(db: &Connection, insert: &mut Statement<'_>, values: impl Params) -> rusqlite::Result<()> {
+fn insert_checked(db: &Connection, insert: &mut Statement<'_>, values: impl Params) -> rusqlite::Result<usize> {
     let execute = |sql: &str| db.prepare_cached(sql)?.execute([]).map(drop);
     execute("SAVEPOINT tenure_row")?;
-    let mut done = insert.execute(values).map(drop);
+    let mut done = insert.execute(values);
     if done.is_ok() && has_foreign_key_violation(db) {
         done = Err(sqlite_error(ffi::SQLITE_CONSTRAINT_FOREIGNKEY, "FOREIGN KEY constraint failed".to_owned()));
     }

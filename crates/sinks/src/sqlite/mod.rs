@@ -43,7 +43,7 @@ use tenure_core::{
     token::Token,
 };
 use tenure_pipeline::{
-    committer::Payload,
+    committer::{Nonce, Payload},
     committer_task::{Group, WriterCommand},
     sink::{ClaimError, Claimed, FlowSink, Hub, Written, archive::Archive, ledger::Ledger},
     world::World,
@@ -56,7 +56,7 @@ use self::{
     ledger::SqliteGaps,
     table::Table,
 };
-use crate::rejections::RejectionStreaks;
+use crate::{rejections::RejectionStreaks, skipped::SkippedRows};
 
 /// The writer thread and other state shared by all flows that write to one database file.
 pub struct SqliteHub {
@@ -74,6 +74,7 @@ struct Rows {
     batch: Batch,
     table: Arc<Table>,
     rejected_before: u32,
+    skipped: SkippedRows,
 }
 
 impl Payload for Rows {
@@ -95,6 +96,10 @@ impl Payload for Rows {
 
     fn is_replay(&self) -> bool {
         !self.batch.replayed.is_empty()
+    }
+
+    fn skipped(&self, nonce: Nonce) -> u64 {
+        self.skipped.of(nonce)
     }
 }
 
@@ -134,8 +139,14 @@ impl SqliteHub {
     }
 
     /// Creates the sink handle for one flow.
-    pub(crate) fn handle(self: &Arc<Self>, sink: &Sqlite, about: Box<str>, rejections: RejectionStreaks) -> SqliteSink {
-        SqliteSink { hub: Arc::clone(self), table: Arc::new(Table::of(sink, about)), rejections }
+    pub(crate) fn handle(
+        self: &Arc<Self>,
+        sink: &Sqlite,
+        about: Box<str>,
+        counts_skipped: bool,
+        rejections: RejectionStreaks,
+    ) -> SqliteSink {
+        SqliteSink { hub: Arc::clone(self), table: Arc::new(Table::of(sink, about)), counts_skipped, rejections }
     }
 }
 
@@ -162,6 +173,8 @@ impl Hub for SqliteHub {
 pub struct SqliteSink {
     hub: Arc<SqliteHub>,
     table: Arc<Table>,
+    /// See [`counts_skipped`](crate::skipped::counts_skipped).
+    counts_skipped: bool,
     rejections: RejectionStreaks,
 }
 
@@ -206,14 +219,16 @@ impl FlowSink for SqliteSink {
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
         let (hub, table) = (Arc::clone(&self.hub), Arc::clone(&self.table));
         let (grant, until, rejections) = (permit.grant.clone(), permit.until.cloned(), self.rejections.clone());
+        let skipped = SkippedRows::new(self.counts_skipped);
         Box::pin(async move {
             let (already_rejected, is_replay) = (batch.rejected.len() as u64, !batch.replayed.is_empty());
             let rejected_before = if is_replay { 0 } else { rejections.of(&grant.flow) };
-            let load = Rows { batch, table: Arc::clone(&table), rejected_before };
+            let rows = batch.rows.len() as u64;
+            let load = Rows { batch, table: Arc::clone(&table), rejected_before, skipped };
             let permit = Permit { grant: &grant, until: until.as_ref() };
             let written = hub.group.write(permit, seq, Arc::clone(&table.target), load).await;
             if !is_replay {
-                rejections.note(&grant.flow, &written, already_rejected);
+                rejections.note(&grant.flow, &written, rows, already_rejected);
             }
             written
         })

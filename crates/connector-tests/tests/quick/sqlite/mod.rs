@@ -31,6 +31,7 @@ use crate::support::{
 
 crate::fence_contract!(super::File::new());
 crate::archive_contract!(super::File::new());
+crate::conflict_contract!(super::File::new());
 
 /// A temporary database file for one test.
 pub(crate) struct File {

@@ -34,6 +34,7 @@ struct Mongo {
 
 crate::fence_contract!(super::Mongo::on(&super::SERVER));
 crate::archive_contract!(super::Mongo::on(&super::SERVER));
+crate::conflict_contract!(super::Mongo::on(&super::SERVER));
 
 impl Mongo {
     fn on(server: &MongoDb) -> Mongo {

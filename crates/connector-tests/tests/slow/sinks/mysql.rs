@@ -52,6 +52,7 @@ mod on_mysql {
 
     crate::fence_contract!(super::Schema::on(&super::MYSQL));
     crate::archive_contract!(super::Schema::on(&super::MYSQL));
+    crate::conflict_contract!(super::Schema::on(&super::MYSQL));
 }
 
 mod on_mariadb {
@@ -59,6 +60,7 @@ mod on_mariadb {
 
     crate::fence_contract!(super::Schema::on(&super::MARIADB));
     crate::archive_contract!(super::Schema::on(&super::MARIADB));
+    crate::conflict_contract!(super::Schema::on(&super::MARIADB));
 }
 
 /// One test's database.

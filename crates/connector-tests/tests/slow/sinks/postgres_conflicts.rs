@@ -1,0 +1,50 @@
+//! Tests `on_conflict: skip` in PostgreSQL.
+
+use futures_util::future::join_all;
+
+use super::{
+    commit_faults::{CommitFaults, Cut},
+    database::{Db, server},
+};
+use crate::support::{
+    conflicts::{counting_handle, create_keyed_table, skipping_handle},
+    eventually,
+    sinks::{Database, committed, first_claim, grant, rows, sinks, start_write, write},
+};
+
+crate::conflict_contract!(super::Db::new());
+
+#[tokio::test]
+async fn flows_without_continuity_share_one_insert_beside_a_flow_that_has_it() {
+    let (db, sinks, mut flows) = (Db::new(), sinks("a/1"), Vec::new());
+    create_keyed_table(&db).await;
+    for flow in ["a", "b", "c"] {
+        let handle = if flow == "b" { counting_handle } else { skipping_handle };
+        let (sink, g) = (handle(&db, &sinks, flow), grant(flow, 1, 1));
+        sink.claim(&g).await.unwrap();
+        flows.push((sink, g));
+    }
+    // The test has one thread, so all three batches are submitted before the committer runs.
+    let writes = flows.iter().zip([3, 4, 5]).map(|((sink, g), number)| write(sink, g, 1, rows([1, number])));
+    assert_eq!(join_all(writes).await, [2, 1, 2].map(|stored| committed(stored, 0)));
+    // `xmin` identifies the transaction that inserted a row, and `cmin` the statement within it.
+    let statements = "SELECT count(DISTINCT (xmin::text, cmin::text)) FROM t WHERE n IN";
+    assert_eq!(["(3, 5)", "(3, 4, 5)"].map(|numbers| db.sql(&format!("{statements} {numbers}"))), ["1", "2"]);
+}
+
+/// The retry waits for the first attempt's rows, and then skips all of them.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_attempt_that_commits_late_reports_its_own_inserted_rows() {
+    let (direct, faults) = (Db::new(), CommitFaults::start(server().port()));
+    let db = Db::at(&faults.proxy.url(&direct.url));
+    create_keyed_table(&direct).await;
+    let claim = first_claim(counting_handle(&db, &sinks("a/1"), "f")).await;
+    let other_client = direct.fence_locked("f").await;
+    faults.cut_once(Cut::LeavingAZombie);
+    let writing = start_write(&claim, 1, rows(2..=4));
+    let waiting = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'tenure/a/1'
+        AND wait_event_type = 'Lock' AND datname = current_database()";
+    eventually("both attempts to wait", || direct.sql(waiting) == "2").await;
+    other_client.batch_execute("ROLLBACK").await.unwrap();
+    assert_eq!((writing.await.unwrap(), direct.numbers()), (committed(2, 0), vec![1, 2, 3, 4]));
+}
