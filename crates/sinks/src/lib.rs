@@ -18,6 +18,7 @@ pub mod registry;
 mod rejected;
 mod rejected_file;
 mod rejections;
+mod repeat_key;
 #[cfg(any(feature = "mysql", feature = "s3"))]
 mod retry;
 #[cfg(feature = "s3")]

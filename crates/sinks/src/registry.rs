@@ -38,6 +38,7 @@ use crate::{
     postgres::PostgresHub,
     rejected_file::WithRejectedFile,
     rejections::RejectionStreaks,
+    repeat_key::RepeatKey,
     serve::ServeSink,
     skipped::counts_skipped,
     sqlite::SqliteHub,
@@ -234,12 +235,16 @@ impl Registry {
     fn bare_handle(&self, spec: &Spec) -> Result<Arc<dyn FlowSink>, Reason> {
         let _guard = self.runtime.enter();
         Ok(match &spec.sink {
-            Sink::Sqlite(sqlite) => Arc::new(self.sqlite(&sqlite.path)?.handle(
-                sqlite,
-                position_scope(spec),
-                counts_skipped(spec),
-                self.rejections.clone(),
-            )),
+            Sink::Sqlite(sqlite) => {
+                let hub = self.sqlite(&sqlite.path)?;
+                Arc::new(hub.handle(
+                    sqlite,
+                    position_scope(spec),
+                    counts_skipped(spec),
+                    RepeatKey::of(spec),
+                    self.rejections.clone(),
+                ))
+            }
             Sink::Serve(sink) => {
                 let (outlets, dir) = (self.outlets.get_or_init(Outlets::default), self.rejected_dir.get().cloned());
                 Arc::new(Driven(Arc::new(ServeSink::new(sink, outlets.clone(), dir, Arc::clone(&self.world))?)))
@@ -263,7 +268,13 @@ impl Registry {
             Sink::Stdout(_) => Arc::new(self.stdout().handle()),
             Sink::Postgres(postgres) => {
                 let hub = self.postgres(postgres).map_err(|reason| SinkLabel(&spec.sink).annotate(&reason))?;
-                hub.handle(postgres, position_scope(spec), counts_skipped(spec), self.rejections.clone())
+                hub.handle(
+                    postgres,
+                    position_scope(spec),
+                    counts_skipped(spec),
+                    RepeatKey::of(spec),
+                    self.rejections.clone(),
+                )
             }
             optional => self.optional(optional)?.handle(spec, self.rejections.clone()),
         })

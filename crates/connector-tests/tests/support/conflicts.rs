@@ -4,10 +4,14 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use serde_json::{Value, json};
+use tenure_codec::record::{Batch, Cell};
 use tenure_pipeline::sink::FlowSink;
 use tenure_sinks::registry::Sinks;
 
-use super::sinks::{Database, at, claimed, committed, document, first_claim, grant, open, rows, sinks, write};
+use super::sinks::{
+    Database, assert_refuses, at, claim_failure, claimed, committed, document, first_claim, grant, open, rows, sinks,
+    write,
+};
 
 /// Defines a module `skipping` with one test for each guarantee below. The expression must create an empty database for
 /// each test.
@@ -18,6 +22,9 @@ macro_rules! conflict_contract {
             a_batch_of_repeats_commits_its_position_and_counts_no_row
             a_flow_without_continuity_counts_skipped_rows_as_stored
             in_a_shared_commit_only_flows_with_continuity_count_skipped_rows
+            continuity_is_refused_until_the_table_has_a_key_but_the_fence_can_be_raised
+            continuity_is_refused_if_the_key_does_not_come_from_the_record
+            continuity_rejects_a_row_with_null_in_its_key
         );
     };
     ($database:expr; $($promise:ident)+) => {
@@ -32,9 +39,13 @@ macro_rules! conflict_contract {
     };
 }
 
-/// Returns the document of a flow that writes the column `n` of the table `t`, and skips conflicts.
-fn skipping_document(database: &dyn Database, flow: &str) -> Value {
-    let mut sink = database.sink(json!({"n": {"at": "/n", "type": "bigint"}}));
+pub(crate) fn number_column() -> Value {
+    json!({"n": {"at": "/n", "type": "bigint"}})
+}
+
+/// Returns the document of a flow that writes to the table `t`, and skips conflicts.
+fn skipping_document(database: &dyn Database, flow: &str, columns: Value) -> Value {
+    let mut sink = database.sink(columns);
     for settings in sink.as_object_mut().unwrap().values_mut() {
         settings["on_conflict"] = json!("skip");
     }
@@ -47,13 +58,20 @@ fn open_document(sinks: &Sinks, document: &Value) -> Arc<dyn FlowSink> {
 
 /// Like [`skipping_handle`], but the flow has `continuity`.
 pub(crate) fn counting_handle(database: &dyn Database, sinks: &Sinks, flow: &str) -> Arc<dyn FlowSink> {
-    let mut document = skipping_document(database, flow);
+    let mut document = skipping_document(database, flow, number_column());
     document["continuity"] = json!({"mode": "overlap"});
     open_document(sinks, &document)
 }
 
 pub(crate) fn skipping_handle(database: &dyn Database, sinks: &Sinks, flow: &str) -> Arc<dyn FlowSink> {
-    open_document(sinks, &skipping_document(database, flow))
+    open_document(sinks, &skipping_document(database, flow, number_column()))
+}
+
+/// Opens the flow `f` with `continuity` and the given columns. It has the parameter `feed`.
+pub(crate) fn overlapping_handle(database: &dyn Database, sinks: &Sinks, columns: Value) -> Arc<dyn FlowSink> {
+    let mut document = skipping_document(database, "f", columns);
+    (document["continuity"], document["params"]) = (json!({"mode": "overlap"}), json!({"feed": "1"}));
+    open_document(sinks, &document)
 }
 
 /// Creates the table `t` with a unique key on `n`, and stores the numbers 1 and 2.
@@ -94,4 +112,53 @@ pub(crate) async fn in_a_shared_commit_only_flows_with_continuity_count_skipped_
     let writes = flows.iter().zip(batches).map(|((sink, g), numbers)| write(sink, g, 1, rows(numbers)));
     assert_eq!(join_all(writes).await, [2, 3, 0, 1, 2].map(|stored| committed(stored, 0)));
     assert_eq!(database.numbers(), [1, 2, 10, 11, 20, 21, 22, 30]);
+}
+
+pub(crate) async fn continuity_is_refused_until_the_table_has_a_key_but_the_fence_can_be_raised(
+    database: &dyn Database,
+) {
+    let sink = overlapping_handle(database, &sinks("a/1"), number_column());
+    assert_refuses(&claim_failure(&sink, 1).await, "t has no unique key that recognises the repeats of `continuity`");
+    assert_eq!(sink.fence(&grant("f", 2, 2)).await, Ok(()));
+
+    database.reject_duplicates();
+    let g = grant("f", 3, 3);
+    assert_eq!(sink.claim(&g).await, claimed(0, None));
+    assert_eq!((write(&sink, &g, 1, rows([1, 1, 2])).await, database.numbers()), (committed(2, 0), vec![1, 2]));
+}
+
+pub(crate) async fn continuity_is_refused_if_the_key_does_not_come_from_the_record(database: &dyn Database) {
+    create_keyed_table(database).await;
+    for (column, cause) in [
+        (json!({"param": "feed"}), "the key (n) has only parameters"),
+        (json!({"meta": "received_at"}), "the key (n) includes the arrival time n"),
+    ] {
+        let sink = overlapping_handle(database, &sinks("a/1"), json!({"n": column}));
+        assert_refuses(&claim_failure(&sink, 1).await, cause);
+    }
+}
+
+pub(crate) async fn continuity_rejects_a_row_with_null_in_its_key(database: &dyn Database) {
+    create_keyed_table(database).await;
+    let (sink, g) = first_claim(overlapping_handle(database, &sinks("a/1"), number_column())).await;
+    let cells = [[Cell::Number("2")], [Cell::Null], [Cell::Number("3")]];
+    assert_eq!(
+        write(&sink, &g, 1, Batch { rows: cells.into_iter().collect(), ..Batch::default() }).await,
+        committed(1, 1)
+    );
+    assert_eq!(database.numbers(), [1, 2, 3]);
+}
+
+/// Creates the table `t` with each of the statements, and checks whether a flow with `continuity` may write its column
+/// `n`. Each case has the expected part of the error, or `None` if the claim must succeed.
+pub(crate) async fn assert_keys(database: &dyn Database, cases: &[(&str, Option<&str>)]) {
+    let sink = overlapping_handle(database, &sinks("a/1"), number_column());
+    for (create, error) in cases {
+        database.run(create);
+        match error {
+            Some(error) => assert_refuses(&claim_failure(&sink, 1).await, error),
+            None => assert_eq!(sink.claim(&grant("f", 1, 1)).await, claimed(0, None), "{create}"),
+        }
+        database.drop_table("t");
+    }
 }

@@ -240,8 +240,9 @@ async fn prepare_collection(connected: &Connected, name: &str, claims: &mut Vec<
     if !claims.iter().any(|claim| needs_keys(claim).is_some()) {
         return Ok(());
     }
-    match collections::unique_keys(&client.database, name).await {
-        Ok(keys) => {
+    match collections::unique_indexes(&client.database, name).await {
+        Ok(indexes) => {
+            let keys = collections::unique_keys(&indexes);
             claims.iter().filter_map(needs_keys).for_each(|shape| shape.set_keys(&keys));
             let detail = format!(
                 "collection {name} has no unique index on the flow's fields, so `on_conflict: update` cannot find the \
@@ -249,6 +250,13 @@ async fn prepare_collection(connected: &Connected, name: &str, claims: &mut Vec<
             );
             let lacks_key = |claim: &mut Claim| needs_keys(claim).is_some_and(|shape| shape.lacks_key(&keys));
             fail(claims, &client.reason(Code::SinkRefuses, detail), lacks_key);
+            for claim in std::mem::take(claims) {
+                let repeat_key = needs_keys(&claim).and_then(|shape| shape.repeat_key.clone());
+                match repeat_key.map_or(Ok(()), |key| key.choose(&indexes)) {
+                    Ok(()) => claims.push(claim),
+                    Err(why) => claim.reply(Err(ClaimError::Failed(client.reason(Code::SinkRefuses, why)))),
+                }
+            }
         }
         Err(error) if error_class(&error) == ErrorClass::Permanent => {
             fail(claims, &client.error_reason(&error), |claim| needs_keys(claim).is_some());

@@ -8,6 +8,7 @@ use mongodb::{
 };
 
 use super::error::{NAMESPACE_EXISTS, UNAUTHORIZED, code};
+use crate::repeat_key::{IndexFlaw, UniqueIndex};
 
 /// The fields of a unique index, as paths such as `data.id`.
 pub(super) type UniqueKey = Vec<String>;
@@ -40,26 +41,37 @@ pub(super) async fn ensure(database: &Database, name: &str, indexes: &[Document]
     }
 }
 
-/// Returns the unique indexes, other than `_id`, whose conflicts can be found with an equality query. This excludes
-/// partial indexes and indexes whose collation differs from the collection's.
-pub(super) async fn unique_keys(database: &Database, name: &str) -> Result<Vec<UniqueKey>, Error> {
+/// Returns the unique indexes, starting with `_id`. An index has a flaw if an equality query cannot find its conflicts.
+/// Other indexes that include `_id` are left out, because they add no constraint.
+pub(super) async fn unique_indexes(database: &Database, name: &str) -> Result<Vec<UniqueIndex>, Error> {
     // A collection has at most 64 indexes, so the first batch has all of them.
     let listed = database.run_command(doc! { "listIndexes": name }).await?;
     let indexes: Vec<_> = first_batch(&listed).filter_map(|it| Some((it, it.get_document("key").ok()?))).collect();
     // Read the collection's collation from the `_id` index, which always uses that collation.
     let of_id = indexes.iter().find(|(_, fields)| fields.keys().eq(["_id"]));
     let collation = of_id.and_then(|(index, _)| index.get("collation"));
-    let mut keys = Vec::new();
+    let mut unique = vec![UniqueIndex { columns: vec!["_id".to_owned()], flaw: None }];
     for (index, fields) in &indexes {
         let is_unique = matches!(index.get("unique"), Some(Bson::Boolean(true) | Bson::Int32(1) | Bson::Double(1.0)));
-        let is_plain = !index.contains_key("partialFilterExpression")
-            && index.get("collation") == collation
-            && fields.values().all(|direction| direction.as_str().is_none());
-        if is_unique && is_plain && !fields.contains_key("_id") {
-            keys.push(fields.keys().cloned().collect());
+        let flaw = if index.contains_key("partialFilterExpression") {
+            Some(IndexFlaw::Partial)
+        } else if index.get("collation") != collation {
+            Some(IndexFlaw::Unused("has another collation than the collection"))
+        } else {
+            let is_special = fields.values().any(|direction| direction.as_str().is_some());
+            is_special.then_some(IndexFlaw::Unused("is not an ascending or descending index"))
+        };
+        if is_unique && !fields.contains_key("_id") {
+            unique.push(UniqueIndex { columns: fields.keys().cloned().collect(), flaw });
         }
     }
-    Ok(keys)
+    Ok(unique)
+}
+
+/// Returns the keys other than `_id` in which `on_conflict` looks for conflicts.
+pub(super) fn unique_keys(indexes: &[UniqueIndex]) -> Vec<UniqueKey> {
+    let usable = indexes.iter().filter(|index| index.flaw.is_none() && index.columns != ["_id"]);
+    usable.map(|index| index.columns.clone()).collect()
 }
 
 /// The documents in the response to a command that opens a cursor.

@@ -82,12 +82,16 @@ impl ConflictRule<'_> {
 fn by_key(document: &RawDocument, paths: &UniqueKey) -> Option<RawDocumentBuf> {
     let mut filter = RawDocumentBuf::new();
     for path in paths {
-        let value =
-            path.split('.').try_fold(RawBsonRef::Document(document), |it, name| it.as_document()?.get(name).ok()?);
-        let value = value.filter(|it| !matches!(it, RawBsonRef::Null | RawBsonRef::Array(_)))?;
-        filter.append(key(path).ok()?, equal_to(value));
+        filter.append(key(path).ok()?, equal_to(key_value(document, path)?));
     }
     Some(filter)
+}
+
+/// Returns the value at `path`, unless it is missing, null or an array.
+pub(super) fn key_value<'d>(document: &'d RawDocument, path: &str) -> Option<RawBsonRef<'d>> {
+    let value =
+        path.split('.').try_fold(RawBsonRef::Document(document), |it, name| it.as_document()?.get(name).ok()?);
+    value.filter(|it| !matches!(it, RawBsonRef::Null | RawBsonRef::Array(_)))
 }
 
 /// Builds an `$eq` comparison. Without `$eq`, a value such as `{"$gt": 0}` would be interpreted as an operator.

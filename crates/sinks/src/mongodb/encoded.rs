@@ -11,10 +11,10 @@ use tenure_pipeline::committer::{Nonce, Payload, RejectedRow, Target};
 
 use super::{
     collections::UniqueKey,
-    conflict::{ConflictRule, DocumentWrite},
+    conflict::{ConflictRule, DocumentWrite, key_value},
     value::{key, value},
 };
-use crate::skipped::SkippedRows;
+use crate::{repeat_key::RepeatKey, skipped::SkippedRows};
 
 /// Maximum size of a document in bytes: MongoDB's limit minus the size of the `_id` that it adds.
 const MAX_DOCUMENT_BYTES: usize = 16 * 1024 * 1024 - 17;
@@ -30,14 +30,15 @@ pub(super) struct Shape {
     /// The collection's unique indexes, as read during the latest claim. They are read only if the flow has
     /// `on_conflict`.
     keys: Mutex<Arc<[UniqueKey]>>,
+    pub(super) repeat_key: Option<Arc<RepeatKey>>,
 }
 
 impl Shape {
-    pub(super) fn of(sink: &MongoDbSink, about: Box<str>) -> Shape {
+    pub(super) fn of(sink: &MongoDbSink, about: Box<str>, repeat_key: Option<Arc<RepeatKey>>) -> Shape {
         let fields = sink.fields.keys().map(|name| name.as_str().into()).collect();
         let types = sink.fields.values().map(|field| field.sql_type().and_then(FieldType::named)).collect();
         let (collection, on_conflict) = (sink.collection.as_str().into(), sink.on_conflict);
-        Shape { collection, about, fields, types, on_conflict, keys: Mutex::default() }
+        Shape { collection, about, fields, types, on_conflict, keys: Mutex::default(), repeat_key }
     }
 
     pub(super) fn set_keys(&self, keys: &[UniqueKey]) {
@@ -55,6 +56,9 @@ impl Shape {
     fn write(&self, row: Row<'_>, keys: &[UniqueKey]) -> Result<DocumentWrite, String> {
         let is_whole_record = self.fields.is_empty();
         let document = if is_whole_record { record_document(row) } else { self.mapped_document(row) }?;
+        if let Some(repeat_key) = &self.repeat_key {
+            repeat_key.check_row(|field| key_value(&document, &field.name).is_none())?;
+        }
         let write = match self.on_conflict {
             Some(on_conflict) => ConflictRule { on_conflict, is_whole_record, keys }.write(document),
             None => DocumentWrite::Insert(document),

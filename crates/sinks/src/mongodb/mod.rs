@@ -64,6 +64,7 @@ use crate::{
     budget::Budgets,
     optional::{OptionalHub, OptionalSink},
     rejections::RejectionStreaks,
+    repeat_key::RepeatKey,
     skipped::counts_skipped,
 };
 
@@ -121,12 +122,8 @@ impl MongoDbHub {
 impl OptionalHub for MongoDbHub {
     fn handle(self: Arc<Self>, spec: &Spec, rejections: RejectionStreaks) -> Arc<dyn FlowSink> {
         let Sink::MongoDb(sink) = &spec.sink else { unreachable!("the hub was chosen by the sink's kind") };
-        Arc::new(SinkHandle {
-            hub: self,
-            shape: Arc::new(Shape::of(sink, position_scope(spec))),
-            counts_skipped: counts_skipped(spec),
-            rejections,
-        })
+        let shape = Arc::new(Shape::of(sink, position_scope(spec), RepeatKey::of(spec)));
+        Arc::new(SinkHandle { hub: self, shape, counts_skipped: counts_skipped(spec), rejections })
     }
 }
 

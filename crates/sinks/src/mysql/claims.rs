@@ -21,6 +21,7 @@ use super::{
     rejected,
     table::{Shape, ensure},
 };
+use crate::repeat_key::RepeatKey;
 
 /// Maximum number of claims in one round.
 const MAX_CLAIMS: usize = 500;
@@ -32,6 +33,8 @@ pub(super) struct Claim {
     pub(super) grant: Grant,
     /// The flow's table and the scope of its position. `None` if the claim only raises the fence.
     pub(super) table: Option<(Arc<Shape>, Arc<str>)>,
+    /// Set if the claim must check the unique keys of the table.
+    pub(super) repeat_key: Option<Arc<RepeatKey>>,
     pub(super) ledger: Ledger,
     pub(super) reply: oneshot::Sender<Result<Claimed, ClaimError>>,
     pub(super) progress: Progress,
@@ -49,6 +52,11 @@ pub(super) struct Progress {
 impl Claim {
     fn about(&self) -> Option<&str> {
         self.table.as_ref().map(|(_, about)| &**about)
+    }
+
+    /// Returns the flow's need for a unique key, if it has one and writes to this table.
+    fn key_for(&self, shape: &Shape) -> Option<&RepeatKey> {
+        self.repeat_key.as_deref().filter(|_| self.table.as_ref().is_some_and(|(own, _)| own.target == shape.target))
     }
 
     /// Sends the result that follows from the flow's current `fence`.
@@ -174,11 +182,27 @@ async fn prepare_tables(pool: &Pool, claims: &mut Vec<Claim>) -> Result<(), SqlE
         let result =
             if has_waited || was_locked { shape.prepare_without_lock(pool).await } else { shape.prepare(pool).await };
         has_waited |= !was_locked && shape.is_locked.load(Ordering::Relaxed);
+        let result = if result.is_ok() { check_keys(pool, &shape, claims).await } else { result };
         match result {
             Err(error) if error.class != ErrorClass::Unavailable => {
                 fail(pool, claims, &error, |claim| claim.table.as_ref().is_some_and(|(it, _)| it.target == target));
             }
             result => result?,
+        }
+    }
+    Ok(())
+}
+
+/// Fails the claims for this table whose flow needs a unique key that the table lacks.
+async fn check_keys(pool: &Pool, shape: &Shape, claims: &mut Vec<Claim>) -> Result<(), SqlError> {
+    if !claims.iter().any(|claim| claim.key_for(shape).is_some()) {
+        return Ok(());
+    }
+    let indexes = shape.unique_indexes(pool).await?;
+    for claim in std::mem::take(claims) {
+        match claim.key_for(shape).map_or(Ok(()), |key| key.choose(&indexes)) {
+            Ok(()) => claims.push(claim),
+            Err(why) => drop(claim.reply.send(Err(ClaimError::Failed(pool.reason(&SqlError::refused(why)))))),
         }
     }
     Ok(())

@@ -31,7 +31,7 @@ use super::{
     pool::Pool,
     table::Shape,
 };
-use crate::{rejections::RejectionStreaks, skipped::SkippedRows};
+use crate::{rejections::RejectionStreaks, repeat_key::RepeatKey, skipped::SkippedRows};
 
 #[derive(Clone)]
 pub(super) struct SinkHandle {
@@ -40,6 +40,7 @@ pub(super) struct SinkHandle {
     pub(super) about: Arc<str>,
     /// See [`counts_skipped`](crate::skipped::counts_skipped).
     pub(super) counts_skipped: bool,
+    pub(super) repeat_key: Option<Arc<RepeatKey>>,
     pub(super) rejections: RejectionStreaks,
     pub(super) waiting: Arc<LockWait>,
     /// Whether the flow reads its records again if the server loses a commit.
@@ -60,7 +61,8 @@ impl SinkHandle {
     fn raise(&self, grant: &Grant, will_write: bool) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
         let ((reply, receiver), ledger) = (oneshot::channel(), self.hub.ledger.clone());
         let table = will_write.then(|| (Arc::clone(&self.shape), Arc::clone(&self.about)));
-        drop(self.hub.claims.send(Claim { grant: grant.clone(), table, ledger, reply, progress: Progress::default() }));
+        let (repeat_key, progress) = (self.repeat_key.clone().filter(|_| will_write), Progress::default());
+        drop(self.hub.claims.send(Claim { grant: grant.clone(), table, repeat_key, ledger, reply, progress }));
         let gone = || Reason::new(Code::SinkUnreachable, "mysql: the sink's background task has exited");
         Box::pin(receiver.unwrap_or_else(move |_| Err(ClaimError::Failed(gone()))))
     }
@@ -108,12 +110,12 @@ impl FlowSink for SinkHandle {
     }
 
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
-        let SinkHandle { hub, shape, counts_skipped, rejections, waiting, keeps_batch, .. } = self.clone();
+        let SinkHandle { hub, shape, counts_skipped, repeat_key, rejections, waiting, keeps_batch, .. } = self.clone();
         let (grant, until) = (permit.grant.clone(), permit.until.cloned());
         Box::pin(async move {
             let rejected_before = if batch.replayed.is_empty() { rejections.of(&grant.flow) } else { 0 };
             let (invalid, skipped) = (AtomicU64::new(0), SkippedRows::new(counts_skipped));
-            let load = Arc::new(Load { batch, shape, rejected_before, invalid, skipped });
+            let load = Arc::new(Load { batch, shape, repeat_key, rejected_before, invalid, skipped });
             let deadline = (!keeps_batch).then(|| hub.pool.world.now().after(RETRY_TIMEOUT));
             let is_late = || deadline.is_some_and(|deadline| hub.pool.world.now() >= deadline);
             let mut written = loop {

@@ -6,12 +6,13 @@ use tenure_codec::record::Batch;
 use tenure_pipeline::committer::{Nonce, Payload};
 
 use super::table::Shape;
-use crate::skipped::SkippedRows;
+use crate::{repeat_key::RepeatKey, skipped::SkippedRows};
 
 /// One flow's batch. The writer encodes it, because the column types are only certain within the transaction.
 pub(super) struct Load {
     pub(super) batch: Batch,
     pub(super) shape: Arc<Shape>,
+    pub(super) repeat_key: Option<Arc<RepeatKey>>,
     pub(super) rejected_before: u32,
     /// The number of rows that the last attempt to commit rejected while encoding them. It is kept here, because that
     /// attempt may get no response.

@@ -58,6 +58,7 @@ use crate::{
     check_login::CheckLogin,
     optional::{OptionalHub, OptionalSink},
     rejections::RejectionStreaks,
+    repeat_key::RepeatKey,
     retry::must_keep_batch,
     skipped::counts_skipped,
 };
@@ -139,13 +140,15 @@ impl OptionalHub for MySqlHub {
         let (shape, about) = (self.shapes.of(sink), position_scope(spec).into());
         let resumes = guarantees(spec).replay == Replay::Resumes;
         let (keeps_batch, counts_skipped) = (must_keep_batch(spec), counts_skipped(spec));
+        let (repeat_key, waiting) = (RepeatKey::of(spec), Arc::default());
         Arc::new(SinkHandle {
             hub: self,
             shape,
             about,
             counts_skipped,
+            repeat_key,
             rejections,
-            waiting: Arc::default(),
+            waiting,
             resumes,
             keeps_batch,
         })

@@ -10,7 +10,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tenure_codec::record::Row;
+use tenure_codec::record::{Cell, Row};
 use tenure_core::flow::spec::{MySqlSink, OnConflict};
 use tenure_pipeline::committer::Target;
 
@@ -21,6 +21,10 @@ use super::{
     pool::Pool,
     session::{Reply, Session},
     sql::{TABLE_OPTIONS, identifier, table_name},
+};
+use crate::{
+    cell::is_empty,
+    repeat_key::{IndexFlaw, RepeatKey, UniqueIndex},
 };
 
 /// The highest unsigned integer. Adding 1 to it is the only way to raise an error from an expression.
@@ -124,6 +128,20 @@ impl Shape {
         let is_locked = result.as_ref().is_err_and(|error| error.class == ErrorClass::Locked);
         self.is_locked.store(is_locked, Ordering::Relaxed);
         if is_locked { Ok(()) } else { result.map(drop) }
+    }
+
+    /// Reads the table's primary key and unique indexes.
+    pub(super) async fn unique_indexes(&self, pool: &Pool) -> Result<Vec<UniqueIndex>, SqlError> {
+        let rows = pool.query(format!("SHOW INDEX FROM {}", table_name(&self.table))).await?;
+        let mut indexes = BTreeMap::new();
+        for row in rows.iter().filter(|row| row.integer(1) == Some(0)) {
+            let index = indexes.entry(row.text(2)).or_insert(UniqueIndex { columns: Vec::new(), flaw: None });
+            match row.text(4) {
+                Some(column) => index.columns.push(column),
+                None => index.flaw = Some(IndexFlaw::Expression),
+            }
+        }
+        Ok(indexes.into_values().collect())
     }
 
     /// Waits briefly for the table's lock and updates `is_locked`. If another flow is doing so, only waits.
@@ -232,6 +250,14 @@ impl Shape {
         let others = self.columns.iter().map(|name| &**name).filter(|name| !name.eq_ignore_ascii_case(&key[0]));
         let assignments = [&*key[0]].into_iter().chain(others).map(identifier).enumerate().map(assignment);
         Ok(format!("ON DUPLICATE KEY UPDATE {}", Vec::from_iter(assignments).join(", ")))
+    }
+
+    /// Applies [`RepeatKey::check_row`] to the values that `row` would store.
+    pub(super) fn check_key(&self, layout: &Layout, row: Row<'_>, key: &RepeatKey) -> Result<(), String> {
+        key.check_row(|column| {
+            let cell = row.cell(column.cell);
+            cell == Cell::Null || self.empty_as_null && !layout.columns[column.cell].kind.is_text() && is_empty(cell)
+        })
     }
 
     /// Replaces the contents of `out` with the comma-separated values of `row`.

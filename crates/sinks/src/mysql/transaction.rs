@@ -176,7 +176,10 @@ impl Encoder<'_> {
             let overhead = shape.insert.len() + layout.on_duplicate.len() + REQUEST_OVERHEAD_BYTES;
             for &RowPlace { member, row, .. } in places {
                 let mut reject = |error: String| self.invalid[member].push(RejectedRow { row, error: error.into() });
-                match shape.encode(layout, self.members[member].submission.load.batch.rows.row(row), &mut values) {
+                let load = &members[member].submission.load;
+                let cells = load.batch.rows.row(row);
+                let has_key = load.repeat_key.as_deref().map_or(Ok(()), |key| shape.check_key(layout, cells, key));
+                match has_key.and_then(|()| shape.encode(layout, cells, &mut values)) {
                     Ok(()) if values.len() + overhead <= limit => inserts.push(&values),
                     Ok(()) => reject(format!("the row exceeds the server's max_allowed_packet of {limit} bytes")),
                     Err(error) => reject(error),

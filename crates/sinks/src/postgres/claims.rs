@@ -7,14 +7,14 @@
 //! Between claims, the task runs the statements of the gap ledger on the same connection.
 
 use std::{
-    collections::{BTreeMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashSet},
     sync::Arc,
     time::Duration,
 };
 
 use tenure_codec::record::Position;
 use tenure_core::{
-    flow::{Reason, gap::FenceBefore},
+    flow::{Reason, gap::FenceBefore, reason::Code},
     grant::Grant,
     id::FlowId,
     moment::Moment,
@@ -37,11 +37,15 @@ use super::{
     definition::TableSpec,
     fence,
     gap_requests::GapRequest,
+    indexes,
     session::{Purpose, Session, unreachable},
     shared::{FOR_CLAIMS, FOR_LEDGER, Shared},
     table::Layout,
 };
-use crate::budget::{Lease, Usage};
+use crate::{
+    budget::{Lease, Usage},
+    repeat_key::{RepeatKey, UniqueIndex},
+};
 
 /// Maximum number of claims in one statement. Their fence rows are locked together.
 const MAX_CLAIMS: usize = 500;
@@ -63,6 +67,8 @@ pub(super) struct Claim {
     pub(super) grant: Grant,
     /// The flow's table. `None` if this claim just raises the fence and will not write rows.
     pub(super) wanted: Option<sharing::Shared<TableSpec>>,
+    /// Set if the claim must check the unique keys of the table.
+    pub(super) repeat_key: Option<Arc<RepeatKey>>,
     pub(super) since: Moment,
     /// The ledger that records the claim. The task has no handle of its own, because the ledger keeps the task running.
     pub(super) ledger: Ledger,
@@ -169,7 +175,8 @@ impl Claims {
             self.shared.world.sleep(Duration::from_millis(100)).await;
             return left;
         }
-        let (ready, left) = self.with_tables(waiting).await;
+        let (ready, mut left) = self.with_tables(waiting).await;
+        let ready = self.with_keys(ready, &mut left).await;
         let mut left =
             self.fail_expired(left, &self.shared.reason("no response to the query for the table's definition"));
         let (batch, later) = self.first_batch(ready);
@@ -228,6 +235,54 @@ impl Claims {
             }
         }
         (ready, left)
+    }
+
+    /// Fails the claims whose table lacks the unique key that their flow needs, and returns the others. The indexes are
+    /// not cached, because no write notices that one was dropped. If they cannot be read, the claims that need them are
+    /// moved to `left`.
+    async fn with_keys(&mut self, ready: Vec<Ready>, left: &mut Vec<Claim>) -> Vec<Ready> {
+        let mut tables = BTreeSet::new();
+        for (claim, layout) in &ready {
+            if let (Some(_), Some(layout)) = (&claim.repeat_key, layout) {
+                tables.insert(layout.quoted.clone());
+            }
+        }
+        if tables.is_empty() {
+            return ready;
+        }
+        let (indexes, mut accepted) = (self.read_indexes(tables).await, Vec::new());
+        for (claim, layout) in ready {
+            let (Some(key), Some(table)) = (claim.repeat_key.clone(), &layout) else {
+                accepted.push((claim, layout));
+                continue;
+            };
+            match indexes.get(&table.quoted).map(|indexes| key.choose(indexes)) {
+                Some(Ok(())) => accepted.push((claim, layout)),
+                Some(Err(why)) => {
+                    // The user may replace the table, so the next claim reads its definition again.
+                    self.shared.layouts.evict(table);
+                    claim.reply(Err(ClaimError::Failed(Reason::new(Code::SinkRefuses, format!("postgres {why}")))));
+                }
+                None => {
+                    // If one table caused the error, reading the definitions again fails only that table's claims.
+                    self.shared.layouts.evict(table);
+                    left.push(claim);
+                }
+            }
+        }
+        accepted
+    }
+
+    /// Returns the unique indexes of each table. After an error, closes the connection and returns no table.
+    async fn read_indexes(&mut self, tables: BTreeSet<String>) -> BTreeMap<String, Vec<UniqueIndex>> {
+        let Some(session) = &self.session else { return BTreeMap::new() };
+        let names: Vec<&str> = tables.iter().map(String::as_str).collect();
+        let world: &dyn World = &*self.shared.world;
+        let Some(Ok(found)) = world.timeout(RETRY_TIMEOUT, indexes::read(session, &names)).await else {
+            self.session = None;
+            return BTreeMap::new();
+        };
+        tables.into_iter().zip(found).collect()
     }
 
     /// Reads the layouts of the claims' unknown tables together, which saves a round trip for each table.

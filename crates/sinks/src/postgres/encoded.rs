@@ -13,7 +13,7 @@ use super::{
     table::{Layout, LoadMethod},
     text,
 };
-use crate::{cell, skipped::SkippedRows};
+use crate::{cell, repeat_key::RepeatKey, skipped::SkippedRows};
 
 /// An estimate of how many more bytes a cell has in its encoded form than in its text.
 const USUAL_CELL_OVERHEAD_BYTES: usize = 10;
@@ -93,6 +93,22 @@ impl Encoded {
             tap: self.tap.clone(),
             skipped: SkippedRows::new(self.skipped.is_counted()),
         }
+    }
+
+    /// Marks the rows that fail [`RepeatKey::check_row`] as invalid.
+    pub(super) fn rejecting_null_keys(mut self, key: Option<&RepeatKey>) -> Encoded {
+        let Some(key) = key else { return self };
+        let mut rejected = Vec::new();
+        for row in 0..self.rows.len() {
+            if let Err(error) = key.check_row(|column| self.cells(row).nth(column.cell) == Some(Cell::Null)) {
+                rejected.push(RejectedRow { row, error: error.into() });
+            }
+        }
+        let invalid_rows = &mut self.encoding.invalid_rows;
+        invalid_rows.append(&mut rejected);
+        invalid_rows.sort_by_key(|invalid| invalid.row);
+        invalid_rows.dedup_by_key(|invalid| invalid.row);
+        self
     }
 
     pub(super) fn layout(&self) -> &Arc<Layout> {

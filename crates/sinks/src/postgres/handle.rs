@@ -29,7 +29,7 @@ use super::{
     encoded::Encoded,
     table::Layout,
 };
-use crate::{rejections::RejectionStreaks, skipped::SkippedRows};
+use crate::{rejections::RejectionStreaks, repeat_key::RepeatKey, skipped::SkippedRows};
 
 /// Maximum number of times that a batch is retried because its table was altered. A small limit is enough, because a
 /// migration alters a table only once or twice.
@@ -43,6 +43,7 @@ struct State {
     wanted: Shared<TableSpec>,
     /// See [`counts_skipped`](crate::skipped::counts_skipped).
     counts_skipped: bool,
+    repeat_key: Option<Arc<RepeatKey>>,
     /// The table's layout as it was last read.
     layout: Mutex<Option<Arc<Layout>>>,
     rejections: RejectionStreaks,
@@ -55,16 +56,11 @@ impl PostgresSink {
         hub: Arc<PostgresHub>,
         wanted: Shared<TableSpec>,
         counts_skipped: bool,
+        repeat_key: Option<Arc<RepeatKey>>,
         rejections: RejectionStreaks,
     ) -> Self {
-        PostgresSink(Arc::new(State {
-            hub,
-            wanted,
-            counts_skipped,
-            layout: Mutex::default(),
-            rejections,
-            notice: OnceLock::new(),
-        }))
+        let (layout, notice) = (Mutex::default(), OnceLock::new());
+        PostgresSink(Arc::new(State { hub, wanted, counts_skipped, repeat_key, layout, rejections, notice }))
     }
 }
 
@@ -75,7 +71,8 @@ impl State {
         let (reply, receiver) = oneshot::channel::<ClaimResult>();
         let since = self.hub.shared.world.now();
         let ledger = self.hub.ledger.clone();
-        let sent = self.hub.claims.send(Claim { grant: grant.clone(), wanted, since, ledger, reply });
+        let repeat_key = self.repeat_key.clone().filter(|_| wanted.is_some());
+        let sent = self.hub.claims.send(Claim { grant: grant.clone(), wanted, repeat_key, since, ledger, reply });
         let hub = Arc::clone(&self.hub);
         async move {
             let gone = || {
@@ -107,7 +104,7 @@ impl State {
         let is_replay = !batch.replayed.is_empty();
         let rejected_before = if is_replay { 0 } else { self.rejections.of(flow) };
         let mut load = match Encoded::of(batch, layout, rejected_before, SkippedRows::new(self.counts_skipped)) {
-            Ok(load) => Arc::new(load),
+            Ok(load) => Arc::new(load.rejecting_null_keys(self.repeat_key.as_deref())),
             Err(detail) => return Written::Failed(self.hub.shared.sink_error(detail)),
         };
         if let Some(notice) = load.notice() {
@@ -136,7 +133,7 @@ impl State {
                 // batch was committed and its response was lost. The flow detects that when it next starts.
                 Ok((claimed, Some(layout))) if claimed.seq + 1 == seq => {
                     self.set_layout(Some(Arc::clone(&layout)));
-                    load = Arc::new(load.reencode(layout));
+                    load = Arc::new(load.reencode(layout).rejecting_null_keys(self.repeat_key.as_deref()));
                 }
                 Ok(_) => return written,
                 Err(ClaimError::Higher(by)) => return Written::Fenced { by },

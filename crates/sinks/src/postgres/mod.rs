@@ -25,6 +25,7 @@ mod fence;
 pub mod fuzz;
 mod gap_requests;
 mod gaps;
+mod indexes;
 mod insert;
 mod kind;
 mod locked;
@@ -77,7 +78,7 @@ use self::{
     shared::Shared,
     writer::Writer,
 };
-use crate::{budget::Budgets, check_login::CheckLogin, rejections::RejectionStreaks};
+use crate::{budget::Budgets, check_login::CheckLogin, rejections::RejectionStreaks, repeat_key::RepeatKey};
 
 /// Number of writer connections, which is also the maximum number of batches in flight. With two writers, the database
 /// can process one batch while the other batch waits for the disk. More writers would only lock more rows.
@@ -156,12 +157,13 @@ impl PostgresHub {
         sink: &Postgres,
         about: Box<str>,
         counts_skipped: bool,
+        repeat_key: Option<Arc<RepeatKey>>,
         rejections: RejectionStreaks,
     ) -> Arc<dyn FlowSink> {
         let wanted = TableSpec::of(sink, about);
         let mut tables = self.tables.lock();
         let wanted = tables.get_or_insert_with(wanted.identity(), || wanted.into());
-        Arc::new(PostgresSink::new(Arc::clone(self), wanted, counts_skipped, rejections))
+        Arc::new(PostgresSink::new(Arc::clone(self), wanted, counts_skipped, repeat_key, rejections))
     }
 }
 

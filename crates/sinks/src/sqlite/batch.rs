@@ -101,7 +101,7 @@ impl Tables {
         }
         let one = |claim: &Claim| {
             if let Some(table) = &claim.table
-                && let Err(error) = self.layout(table, || table.ensure(db))
+                && let Err(error) = table.check_repeat_key(db).and_then(|()| self.layout(table, || table.ensure(db)))
             {
                 if db.is_autocommit() {
                     // The error has rolled back the transaction, so it affects all the claims.

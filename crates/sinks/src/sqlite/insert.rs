@@ -78,6 +78,12 @@ fn insert_rows(db: &Connection, layout: &Layout, member: &Member<Rows>, alone: b
             let all = batch.rows.row(row).iter().zip(&layout.affinity);
             all.map(|(cell, keeps)| (if is_null(cell, *keeps) { Cell::Null } else { cell }, keeps))
         };
+        if let Some(key) = &table.repeat_key
+            && let Err(error) = key.check_row(|column| matches!(cells().nth(column.cell), Some((Cell::Null, _))))
+        {
+            left_out.rejected.push(RejectedRow { row, error: error.into() });
+            continue;
+        }
         let mut unconverted = None;
         for (at, (cell, keeps)) in cells().enumerate() {
             if keeps.changes(cell) {

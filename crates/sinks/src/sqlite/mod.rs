@@ -56,7 +56,7 @@ use self::{
     ledger::SqliteGaps,
     table::Table,
 };
-use crate::{rejections::RejectionStreaks, skipped::SkippedRows};
+use crate::{rejections::RejectionStreaks, repeat_key::RepeatKey, skipped::SkippedRows};
 
 /// The writer thread and other state shared by all flows that write to one database file.
 pub struct SqliteHub {
@@ -144,9 +144,15 @@ impl SqliteHub {
         sink: &Sqlite,
         about: Box<str>,
         counts_skipped: bool,
+        repeat_key: Option<Arc<RepeatKey>>,
         rejections: RejectionStreaks,
     ) -> SqliteSink {
-        SqliteSink { hub: Arc::clone(self), table: Arc::new(Table::of(sink, about)), counts_skipped, rejections }
+        SqliteSink {
+            hub: Arc::clone(self),
+            table: Arc::new(Table::of(sink, about, repeat_key)),
+            counts_skipped,
+            rejections,
+        }
     }
 }
 

@@ -11,6 +11,7 @@ use super::{
     column::{Affinity, declared},
     fault::sqlite_error,
 };
+use crate::repeat_key::{IndexFlaw, RepeatKey, UniqueIndex};
 
 /// A flow's table, as its document describes it.
 #[derive(Debug)]
@@ -25,6 +26,7 @@ pub(super) struct Table {
     name: Box<str>,
     create: String,
     on_conflict: Option<OnConflict>,
+    pub(super) repeat_key: Option<Arc<RepeatKey>>,
     /// Whether an empty string becomes NULL in numeric columns.
     pub(super) empty_as_null: bool,
     /// Describes the first number that this run of the flow has stored as text.
@@ -60,7 +62,7 @@ CREATE INDEX IF NOT EXISTS tenure_rejected_flow ON tenure_rejected (flow, id);
 ";
 
 impl Table {
-    pub(super) fn of(sink: &Sqlite, about: Box<str>) -> Table {
+    pub(super) fn of(sink: &Sqlite, about: Box<str>, repeat_key: Option<Arc<RepeatKey>>) -> Table {
         let on_conflict = sink.on_conflict;
         let mut columns: Vec<Box<str>> = sink.columns.keys().map(|name| name.as_str().into()).collect();
         let mut definitions: Vec<String> = sink
@@ -84,6 +86,7 @@ impl Table {
             columns,
             about,
             on_conflict,
+            repeat_key,
             empty_as_null: sink.empty_as_null,
             notice: OnceLock::new(),
         }
@@ -120,6 +123,44 @@ impl Table {
             );
         }
         Ok(layout)
+    }
+
+    /// Checks that the table has the unique key that the flow needs, if it needs one. A missing table is created first,
+    /// so that the user can add the key. Must be called inside a transaction.
+    pub(super) fn check_repeat_key(&self, db: &Connection) -> rusqlite::Result<()> {
+        let Some(repeat_key) = &self.repeat_key else { return Ok(()) };
+        db.execute(&self.create, [])?;
+        let mut indexes = self.unique_indexes(db)?;
+        // If there is no single key for `on_conflict`, the check below or `Table::layout` reports that.
+        if let Ok(used) = self.key(db) {
+            for index in indexes.iter_mut().filter(|index| index.flaw.is_none() && index.columns != used) {
+                index.flaw = Some(IndexFlaw::Unused("is not the one that `on_conflict` uses"));
+            }
+        }
+        repeat_key.choose(&indexes).map_err(|why| sqlite_error(ffi::SQLITE_ERROR, why))
+    }
+
+    /// Reads the table's primary key and unique indexes.
+    fn unique_indexes(&self, db: &Connection) -> rusqlite::Result<Vec<UniqueIndex>> {
+        let index = |sql: &str, of: &str, is_partial: bool| -> rusqlite::Result<UniqueIndex> {
+            let names: Vec<Option<String>> =
+                db.prepare(sql)?.query_map([of], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
+            let flaw = names.contains(&None).then_some(IndexFlaw::Expression);
+            let flaw = flaw.or(is_partial.then_some(IndexFlaw::Partial));
+            Ok(UniqueIndex { columns: names.into_iter().flatten().collect(), flaw })
+        };
+        let mut indexes =
+            vec![index("SELECT name FROM pragma_table_info(?) WHERE pk > 0 ORDER BY pk", &self.name, false)?];
+        indexes.retain(|primary_key| !primary_key.columns.is_empty());
+        let list = r#"SELECT name, partial FROM pragma_index_list(?) WHERE "unique" AND origin <> 'pk'"#;
+        let others: Vec<(String, bool)> = db
+            .prepare(list)?
+            .query_map([&*self.name], |row| Ok((row.get(0)?, row.get(1)?)))?
+            .collect::<rusqlite::Result<_>>()?;
+        for (name, is_partial) in others {
+            indexes.push(index("SELECT name FROM pragma_index_info(?) ORDER BY seqno", &name, is_partial)?);
+        }
+        Ok(indexes)
     }
 
     /// Reads the table's current definition.
@@ -241,7 +282,7 @@ mod tests {
 
     fn table(on_conflict: Option<OnConflict>) -> Table {
         let sink = r#"{"path": "x", "table": "t", "columns": {"k": "/k", "V": "/v"}}"#;
-        Table { on_conflict, ..Table::of(&serde_json::from_str(sink).unwrap(), "t".into()) }
+        Table { on_conflict, ..Table::of(&serde_json::from_str(sink).unwrap(), "t".into(), None) }
     }
 
     /// Inserts three test rows and returns the table's contents. The first row conflicts with an existing row, and the

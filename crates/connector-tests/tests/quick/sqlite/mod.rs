@@ -22,6 +22,7 @@ use tenure_pipeline::{
 use tenure_sinks::registry::Sinks;
 
 use crate::support::{
+    conflicts::assert_keys,
     sinks::{
         Database, committed, first_claim, first_claims, grant, open, rows, sinks, spec, unreadable, with_rejected,
         write,
@@ -234,4 +235,16 @@ async fn a_thousand_flows_share_transactions() {
         .query_row("SELECT count(DISTINCT nonce) FROM tenure_flow_fence", [], |row| row.get(0))
         .unwrap();
     assert!(attempts < 50, "{attempts} transactions for a thousand flows");
+}
+
+#[tokio::test]
+async fn continuity_accepts_only_a_complete_index_on_the_flows_columns() {
+    let cases = [
+        ("CREATE TABLE t (N INTEGER PRIMARY KEY)", None),
+        ("CREATE TABLE t (id INTEGER PRIMARY KEY, n UNIQUE)", None),
+        ("CREATE TABLE t (id INTEGER PRIMARY KEY, n)", Some("the key (id) includes id, which the flow does not fill")),
+        ("CREATE TABLE t (n); CREATE UNIQUE INDEX i ON t (n) WHERE n > 0", Some("the key (n) is a partial index")),
+        ("CREATE TABLE t (n); CREATE UNIQUE INDEX i ON t (abs(n))", Some("an index on an expression")),
+    ];
+    assert_keys(&File::new(), &cases).await;
 }

@@ -1,13 +1,13 @@
 //! Tests `on_conflict: skip` in PostgreSQL.
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 
 use super::{
     commit_faults::{CommitFaults, Cut},
     database::{Db, server},
 };
 use crate::support::{
-    conflicts::{counting_handle, create_keyed_table, skipping_handle},
+    conflicts::{assert_keys, counting_handle, create_keyed_table, number_column, overlapping_handle, skipping_handle},
     eventually,
     sinks::{Database, committed, first_claim, grant, rows, sinks, start_write, write},
 };
@@ -47,4 +47,39 @@ async fn an_attempt_that_commits_late_reports_its_own_inserted_rows() {
     eventually("both attempts to wait", || direct.sql(waiting) == "2").await;
     other_client.batch_execute("ROLLBACK").await.unwrap();
     assert_eq!((writing.await.unwrap(), direct.numbers()), (committed(2, 0), vec![1, 2, 3, 4]));
+}
+
+#[tokio::test]
+async fn continuity_accepts_only_an_index_that_covers_every_row_at_once() {
+    let indexed = |index: &str| format!("CREATE TABLE t (n bigint, id serial); CREATE UNIQUE INDEX ON t {index}");
+    let partitioned = |index: &str| {
+        format!("CREATE TABLE t (n bigint) PARTITION BY RANGE (n); CREATE TABLE p PARTITION OF t DEFAULT; {index}")
+    };
+    let cases = [
+        (indexed("(n) INCLUDE (id)"), None),
+        (indexed("(n, id)"), Some("the key (n, id) includes id, which the flow does not fill")),
+        (indexed("(n) WHERE n > 0"), Some("the key (n) is a partial index")),
+        (indexed("(abs(n))"), Some("an index on an expression")),
+        (indexed("(n); ALTER TABLE t ADD UNIQUE (id) DEFERRABLE"), Some("the key (id) is deferrable")),
+        (indexed("(n); ALTER TABLE t ADD PRIMARY KEY (id)"), None),
+        (partitioned("CREATE UNIQUE INDEX ON t (n)"), None),
+        (partitioned("CREATE UNIQUE INDEX ON ONLY t (n)"), Some("the key (n) is an invalid index")),
+    ];
+    assert_keys(&Db::new(), &cases.each_ref().map(|(create, error)| (create.as_str(), *error))).await;
+}
+
+#[tokio::test]
+async fn a_role_that_may_only_insert_can_check_the_key_and_count_its_rows() {
+    let owner = Db::new();
+    create_keyed_table(&owner).await;
+    owner.sql(
+        "CREATE ROLE only_insert LOGIN; GRANT INSERT ON t TO only_insert;
+         GRANT SELECT, INSERT, UPDATE, DELETE ON tenure_flow_fence, tenure_rejected TO only_insert",
+    );
+    let (db, sinks) = (Db::at(&owner.url.replace("postgres@", "only_insert@")), sinks("a/1"));
+    let (first, g) = first_claim(overlapping_handle(&db, &sinks, number_column())).await;
+    let (second, h) = (counting_handle(&db, &sinks, "other"), grant("other", 1, 1));
+    second.claim(&h).await.unwrap();
+    let written = join(write(&first, &g, 1, rows([1, 3])), write(&second, &h, 1, rows([2, 4, 5]))).await;
+    assert_eq!((written, owner.numbers()), ((committed(1, 0), committed(2, 0)), vec![1, 2, 3, 4, 5]));
 }

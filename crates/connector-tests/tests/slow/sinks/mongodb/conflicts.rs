@@ -7,7 +7,12 @@ use tenure_pipeline::sink::{ClaimError, Written};
 use tenure_sinks::registry::Sinks;
 
 use super::{Mongo, SERVER, records::records};
-use crate::support::sinks::{Claim, Database, committed, grant, open, rows, sinks, spec, write};
+use crate::support::{
+    conflicts::overlapping_handle,
+    sinks::{
+        Claim, Database, assert_refuses, claim_failure, committed, first_claim, grant, open, rows, sinks, spec, write,
+    },
+};
 
 impl Mongo {
     fn sink_with(&self, on_conflict: Option<&str>, fields: Value) -> Value {
@@ -181,4 +186,19 @@ async fn a_flow_that_cannot_go_on_names_on_conflict() {
     assert_eq!(write(&sink, &g, 1, rows(0..100)).await, committed(100, 0));
     let Written::Failed(reason) = write(&sink, &g, 2, rows(0..100)).await else { panic!() };
     assert!(reason.detail.contains("`on_conflict: skip`"), "{reason}");
+}
+
+#[tokio::test]
+async fn continuity_with_entire_records_needs_a_complete_index_and_a_value_for_it() {
+    let db = Mongo::on(&SERVER);
+    let sink = overlapping_handle(&db, &sinks("a/1"), json!({}));
+    db.unique_index(doc! { "key": { "partial": 1 }, "partialFilterExpression": { "is_live": true } });
+    let causes = "the key (_id) includes _id, which the flow does not fill; the key (partial) is a partial index";
+    assert_refuses(&claim_failure(&sink, 1).await, causes);
+
+    db.unique_index(doc! { "key": { "k.n": 1 }, "sparse": true });
+    let (sink, g) = first_claim(sink).await;
+    let batch = records(&[r#"{"k": {"n": 1}, "v": "first"}"#, r#"{"k": {"n": 1}, "v": "repeat"}"#, r#"{"v": "none"}"#]);
+    assert_eq!((write(&sink, &g, 1, batch).await, db.values()), (committed(1, 1), "first".to_owned()));
+    assert!(db.errors()[0].starts_with("there is no value for k.n,"), "{:?}", db.errors());
 }

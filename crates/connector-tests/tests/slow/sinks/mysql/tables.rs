@@ -10,6 +10,7 @@ use super::Schema;
 use crate::support::{
     TIMEOUT,
     archive::{after_failure, gaps_when},
+    conflicts::assert_keys,
     eventually,
     sinks::*,
 };
@@ -19,6 +20,7 @@ on_both_servers!(
     a_fault_of_the_table_rejects_no_row
     a_flow_whose_values_never_fit_stops
     on_conflict_skips_or_updates_and_never_overwrites_another_key
+    continuity_accepts_only_a_unique_index_on_the_flows_columns
     a_changed_column_applies_to_the_next_batch
     tables_without_transactions_are_refused
     a_batch_without_a_backlog_waits_for_a_locked_table_while_other_tables_are_written
@@ -82,6 +84,19 @@ async fn on_conflict_skips_or_updates_and_never_overwrites_another_key(schema: S
 
     schema.sql("ALTER TABLE t DROP PRIMARY KEY, DROP KEY v");
     assert_refuses(&failure(write(&sink, &g, 3, text_rows([["1", "e"]])).await), "needs a primary key");
+}
+
+async fn continuity_accepts_only_a_unique_index_on_the_flows_columns(schema: Schema<'_>) {
+    let cases = [
+        ("CREATE TABLE t (id bigint AUTO_INCREMENT PRIMARY KEY, N bigint UNIQUE)", None),
+        (
+            "CREATE TABLE t (id bigint AUTO_INCREMENT, n bigint, PRIMARY KEY (id, n))",
+            Some("the key (id, n) includes id"),
+        ),
+        ("CREATE TABLE t (n bigint, KEY (n))", Some("run `ALTER TABLE t ADD UNIQUE (COLUMNS)`")),
+        ("CREATE TABLE t (n bigint PRIMARY KEY) PARTITION BY HASH (n) PARTITIONS 2", None),
+    ];
+    assert_keys(&schema, &cases).await;
 }
 
 async fn a_changed_column_applies_to_the_next_batch(schema: Schema<'_>) {

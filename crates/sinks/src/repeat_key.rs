@@ -1,0 +1,316 @@
+//! Decides whether a table's unique keys recognise the records that both connections of a flow deliver.
+//!
+//! A sink reads its table's unique indexes in every claim of such a flow, and passes them to [`RepeatKey::choose`]. A
+//! takeover starts with a claim, so the key is checked just before the repeats arrive.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tenure_core::flow::{
+    Document,
+    spec::{Column, MetaName, Sink},
+};
+
+/// A unique index or a primary key, as its database describes it.
+#[derive(Clone, Debug)]
+pub(crate) struct UniqueIndex {
+    /// The names of the columns, without any expressions. For MongoDB, these are paths such as `data.id`.
+    pub(crate) columns: Vec<String>,
+    pub(crate) flaw: Option<IndexFlaw>,
+}
+
+/// A property of an index that keeps it from recognising repeats, whatever the flow writes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum IndexFlaw {
+    /// The index covers only the rows that match a condition.
+    Partial,
+    /// The index has an expression, whose inputs and NULLs are unknown.
+    Expression,
+    /// The index has not been built completely, or a partition lacks it.
+    Invalid,
+    /// The constraint can be deferred. PostgreSQL then refuses to skip any row of the table.
+    Deferrable,
+    /// The sink does not look for conflicts in this index. Contains the reason.
+    Unused(&'static str),
+}
+
+/// A column of a key that recognises repeats.
+#[derive(Debug)]
+pub(crate) struct KeyColumn {
+    pub(crate) name: String,
+    /// The index of the cell that fills the column.
+    pub(crate) cell: usize,
+}
+
+/// Where a column gets its value.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Origin {
+    /// The record or its message, which are the same on both connections.
+    Record,
+    Parameter,
+    ArrivalTime,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Dialect {
+    Postgres,
+    MySql,
+    Sqlite,
+    MongoDb,
+}
+
+/// The reason why an index does not recognise repeats.
+enum Unsuitable {
+    /// Another index may recognise them.
+    Index(String),
+    /// The index breaks `on_conflict: skip` for the whole table. The text includes the fix.
+    Table(String),
+}
+
+/// The need of one flow for a unique key, and the keys that its latest claim found.
+#[derive(Debug)]
+pub(crate) struct RepeatKey {
+    dialect: Dialect,
+    table: Box<str>,
+    /// The flow's columns, in order. If there are none, the flow stores entire records.
+    columns: Vec<(Box<str>, Origin)>,
+    keys: Mutex<Vec<Vec<KeyColumn>>>,
+}
+
+impl RepeatKey {
+    /// Returns `None` unless the flow has `continuity`, and only its table can recognise repeats.
+    pub(crate) fn of(flow: &Document) -> Option<Arc<RepeatKey>> {
+        if flow.continuity.is_none() || flow.drops_repeats_by_position() {
+            return None;
+        }
+        let dialect = match &flow.sink {
+            Sink::Postgres(_) => Dialect::Postgres,
+            Sink::MySql(_) => Dialect::MySql,
+            Sink::Sqlite(_) => Dialect::Sqlite,
+            Sink::MongoDb(_) => Dialect::MongoDb,
+            Sink::Stdout(_) | Sink::S3(_) | Sink::Http(_) | Sink::Serve(_) => return None,
+        };
+        let table = flow.sink.table().filter(|_| flow.sink.skips_conflicts())?;
+        let columns = table.columns.iter().map(|(name, column)| (name.as_str().into(), origin(column))).collect();
+        Some(Arc::new(RepeatKey { dialect, table: table.name.into(), columns, keys: Mutex::default() }))
+    }
+
+    /// Remembers which of the table's unique indexes recognise repeats.
+    ///
+    /// # Errors
+    /// Returns the cause and the fix if the flow must not write to the table.
+    pub(crate) fn choose(&self, indexes: &[UniqueIndex]) -> Result<(), String> {
+        let noun = if self.dialect == Dialect::MongoDb { "collection" } else { "table" };
+        let (table, mut keys, mut causes) = (&self.table, Vec::new(), Vec::new());
+        for index in indexes {
+            match self.key_of(index) {
+                Ok(key) => keys.push(key),
+                Err(Unsuitable::Index(cause)) => causes.push(cause),
+                Err(Unsuitable::Table(cause)) => {
+                    return Err(format!("{noun} {table} cannot skip the repeats of `continuity`: {cause}"));
+                }
+            }
+        }
+        if keys.is_empty() {
+            let causes = if causes.is_empty() { String::new() } else { format!(": {}", causes.join("; ")) };
+            let fix = self.fix();
+            return Err(format!(
+                "{noun} {table} has no unique key that recognises the repeats of `continuity`{causes}; {fix}"
+            ));
+        }
+        *self.keys.lock() = keys;
+        Ok(())
+    }
+
+    /// Checks that a row has a value in every column of some key. NULLs never conflict, so any other row could be
+    /// stored twice.
+    ///
+    /// # Errors
+    /// Returns the error with which the row must be rejected.
+    pub(crate) fn check_row(&self, is_null: impl Fn(&KeyColumn) -> bool) -> Result<(), String> {
+        let keys = self.keys.lock();
+        let mut missing = None;
+        for key in keys.iter() {
+            let Some(column) = key.iter().find(|&column| is_null(column)) else { return Ok(()) };
+            missing = missing.or(Some(&column.name));
+        }
+        missing.map_or(Ok(()), |name| {
+            Err(format!(
+                "there is no value for {name}, which is part of the unique key, so `continuity` could store it \
+                 twice; filter out such records with the codec's `where`, or use a key that every record has"
+            ))
+        })
+    }
+
+    fn key_of(&self, index: &UniqueIndex) -> Result<Vec<KeyColumn>, Unsuitable> {
+        let subject = format!("the key ({})", index.columns.join(", "));
+        let unsuitable = |why: &str| Unsuitable::Index(format!("{subject} {why}"));
+        match index.flaw {
+            None => {}
+            Some(IndexFlaw::Partial) => return Err(unsuitable("is a partial index")),
+            Some(IndexFlaw::Invalid) => return Err(unsuitable("is an invalid index")),
+            Some(IndexFlaw::Unused(why)) => return Err(unsuitable(why)),
+            Some(IndexFlaw::Expression) => {
+                return Err(Unsuitable::Index("an index on an expression does not count".to_owned()));
+            }
+            Some(IndexFlaw::Deferrable) => {
+                return Err(Unsuitable::Table(format!("{subject} is deferrable; create it again as NOT DEFERRABLE")));
+            }
+        }
+        let (mut key, mut depends_on_record) = (Vec::new(), false);
+        for name in &index.columns {
+            let Some((cell, origin)) = self.source_of(name) else {
+                return Err(unsuitable(&format!("includes {name}, which the flow does not fill")));
+            };
+            if origin == Origin::ArrivalTime {
+                return Err(unsuitable(&format!(
+                    "includes the arrival time {name}, which differs between connections"
+                )));
+            }
+            depends_on_record |= origin == Origin::Record;
+            key.push(KeyColumn { name: name.clone(), cell });
+        }
+        if !depends_on_record {
+            return Err(Unsuitable::Table(format!(
+                "{subject} has only parameters, so every record after the first would be skipped; add a column that \
+                 identifies the record to that key"
+            )));
+        }
+        Ok(key)
+    }
+
+    /// Returns the index and the origin of the cell that fills a column of the table.
+    fn source_of(&self, column: &str) -> Option<(usize, Origin)> {
+        let fills = |name: &str| match self.dialect {
+            Dialect::Postgres => name == column,
+            Dialect::MySql | Dialect::Sqlite => name.eq_ignore_ascii_case(column),
+            Dialect::MongoDb => column.split('.').next() == Some(name),
+        };
+        if self.columns.is_empty() {
+            // MongoDB generates the `_id` of a record that has none.
+            let is_filled = if self.dialect == Dialect::MongoDb { !fills("_id") } else { fills("record") };
+            return is_filled.then_some((0, Origin::Record));
+        }
+        self.columns.iter().position(|(name, _)| fills(name)).map(|cell| (cell, self.columns[cell].1))
+    }
+
+    fn fix(&self) -> String {
+        let table = &self.table;
+        let statement = match self.dialect {
+            Dialect::Postgres => format!("ALTER TABLE \"{}\" ADD UNIQUE (COLUMNS)", table.replace('.', "\".\"")),
+            Dialect::MySql => format!("ALTER TABLE {table} ADD UNIQUE (COLUMNS)"),
+            Dialect::Sqlite => format!("CREATE UNIQUE INDEX {table}_key ON {table} (COLUMNS)"),
+            Dialect::MongoDb => {
+                return format!(
+                    "run `db.getCollection({table:?}).createIndex({{ FIELD: 1 }}, {{ unique: true }})` with the fields \
+                     that identify a record, or fill `_id` in the sink's `fields`; a flow document cannot declare an \
+                     index"
+                );
+            }
+        };
+        let types = if self.dialect == Dialect::MySql { " (change a longtext column to varchar first)" } else { "" };
+        format!(
+            "run `{statement}` with those of the flow's `columns` that identify a record{types}; a flow document can \
+             declare only a key of one column for a new table, with a `type` such as `bigint primary key`"
+        )
+    }
+}
+
+fn origin(column: &Column) -> Origin {
+    match column {
+        Column::Param(_) => Origin::Parameter,
+        Column::Meta(column) if column.meta == MetaName::ReceivedAt => Origin::ArrivalTime,
+        Column::At(_)
+        | Column::Typed(_)
+        | Column::Epoch(_)
+        | Column::Format(_)
+        | Column::Meta(_)
+        | Column::Header(_) => Origin::Record,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn flow(sink: &Value, position: &Value, continuity: &Value) -> Option<Arc<RepeatKey>> {
+        let flow = json!({
+            "id": "f", "source": {"tcp": {"address": "x:1"}}, "codec": {"ndjson": {"position": position}},
+            "sink": sink, "continuity": continuity,
+        });
+        RepeatKey::of(&serde_json::from_value::<Document>(flow).unwrap())
+    }
+
+    fn postgres() -> Value {
+        let columns = json!({"a": "/a", "at": {"meta": "received_at"}, "b": "/b", "feed": {"param": "feed"}});
+        json!({"postgres": {"url": {"env": "DB"}, "table": "s.t", "columns": columns, "on_conflict": "skip"}})
+    }
+
+    fn overlapping(sink: &Value) -> Arc<RepeatKey> {
+        flow(sink, &Value::Null, &json!({"mode": "overlap"})).unwrap()
+    }
+
+    fn index(columns: &str, flaw: Option<IndexFlaw>) -> UniqueIndex {
+        UniqueIndex { columns: columns.split(' ').map(str::to_owned).collect(), flaw }
+    }
+
+    #[test]
+    fn only_a_flow_with_continuity_and_no_ordered_position_needs_a_key() {
+        let overlap = json!({"mode": "overlap"});
+        assert!(flow(&postgres(), &Value::Null, &Value::Null).is_none());
+        assert!(flow(&postgres(), &json!({"at": "/a", "order": "increasing"}), &overlap).is_none());
+        assert!(flow(&postgres(), &json!("/a"), &overlap).is_some());
+    }
+
+    #[test]
+    fn a_table_without_a_key_is_refused_with_the_statement_to_run() {
+        assert_eq!(
+            overlapping(&postgres()).choose(&[]).unwrap_err(),
+            "table s.t has no unique key that recognises the repeats of `continuity`; run `ALTER TABLE \"s\".\"t\" ADD \
+             UNIQUE (COLUMNS)` with those of the flow's `columns` that identify a record; a flow document can declare \
+             only a key of one column for a new table, with a `type` such as `bigint primary key`"
+        );
+    }
+
+    #[test]
+    fn an_unsuitable_index_is_named_and_refuses_the_table_unless_another_key_can_do_its_job() {
+        for (columns, flaw, cause, is_harmless) in [
+            ("a id", None, "the key (a, id) includes id, which the flow does not fill", true),
+            ("A", None, "includes A, which the flow does not fill", true),
+            ("a at", None, "includes the arrival time at", true),
+            ("a", Some(IndexFlaw::Partial), "is a partial index", true),
+            ("a", Some(IndexFlaw::Invalid), "is an invalid index", true),
+            ("feed", Some(IndexFlaw::Expression), "an index on an expression", true),
+            ("feed", None, "has only parameters", false),
+            ("id", Some(IndexFlaw::Deferrable), "is deferrable", false),
+        ] {
+            let (key, unsuitable) = (overlapping(&postgres()), index(columns, flaw));
+            let error = key.choose(std::slice::from_ref(&unsuitable)).unwrap_err();
+            assert!(error.contains(cause), "{error}");
+            assert_eq!(key.choose(&[index("feed b", None), unsuitable]).is_ok(), is_harmless, "{cause}");
+        }
+    }
+
+    #[test]
+    fn a_row_needs_all_the_values_of_one_key() {
+        let key = overlapping(&postgres());
+        key.choose(&[index("feed a", None), index("b", None)]).unwrap();
+        assert_eq!(key.check_row(|column| column.name == "a"), Ok(()));
+        assert_eq!(key.check_row(|column| column.name == "b"), Ok(()));
+        let error = key.check_row(|column| column.name != "feed").unwrap_err();
+        assert!(error.starts_with("there is no value for a,"), "{error}");
+    }
+
+    #[test]
+    fn a_document_id_counts_only_if_the_flow_fills_it() {
+        let accepts = |fields: Value, path: &str| {
+            let sink = json!({"url": {"env": "DB"}, "collection": "t", "fields": fields, "on_conflict": "skip"});
+            overlapping(&json!({"mongodb": sink})).choose(&[index(path, None)]).is_ok()
+        };
+        assert!(!accepts(json!({}), "_id") && !accepts(json!({"a": "/a"}), "_id"));
+        assert!(accepts(json!({"_id": "/a"}), "_id"));
+        assert!(accepts(json!({}), "data.id") && accepts(json!({"data": "/a"}), "data.id"));
+    }
+}
