@@ -23,6 +23,7 @@ mod spooler;
 mod status;
 mod stored;
 mod stretch;
+mod takeover;
 
 use std::sync::Arc;
 
@@ -34,6 +35,7 @@ pub(crate) use self::{
     node::HeldBacklog,
     stored::{BatchCounts, Offset},
     stretch::Found,
+    takeover::Takeover,
 };
 pub use self::{
     node::Backlogs,
