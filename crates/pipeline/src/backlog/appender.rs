@@ -1,6 +1,6 @@
 //! The reader's end of a backlog.
 
-use tenure_codec::decoder::{ColumnParams, FrameDecoder};
+use tenure_codec::decoder::ColumnParams;
 use tenure_core::{
     flow::{
         OnLeaseLoss, Spec,
@@ -30,8 +30,6 @@ pub(crate) struct Appender {
     validity: Validity,
     withheld: Option<Box<Withheld>>,
     has_header: bool,
-    /// Recognises the headers of a CSV feed.
-    headers: Option<Box<FrameDecoder>>,
 }
 
 /// Entries that arrived while the backlog was full, and that the current connection's later frames depend on.
@@ -54,7 +52,7 @@ pub(crate) struct Appending {
 
 impl Appending {
     /// Adds an entry. All entries get the time of arrival of the first one.
-    fn push(&mut self, entry: &FeedEntry<'_>, arrived: i64) {
+    pub(crate) fn push(&mut self, entry: &FeedEntry<'_>, arrived: i64) {
         if self.entries.is_empty() {
             self.arrived = arrived;
             FeedEntry::Arrival(self.arrived).encode(&mut self.entries);
@@ -84,32 +82,7 @@ impl Appender {
         };
         backlog.flow.lock().insert(Stretch::new(key, state, &backlog.node.0.memory).opened());
         let has_header = matches!(&spec.codec, Codec::Csv(csv) if csv.header);
-        let headers = matches!(spec.codec, Codec::Csv(_)).then(|| Box::new(FrameDecoder::new(spec, None)));
-        Appender { backlog, key, validity: grant.validity.clone(), withheld: None, has_header, headers }
-    }
-
-    /// Recognises further headers by the names that an edited document uses.
-    pub(crate) fn use_document(&mut self, spec: &Spec) {
-        if let Some(headers) = self.headers.as_deref_mut() {
-            let context = headers.context();
-            *headers = FrameDecoder::new(spec, None);
-            headers.resume(&context);
-        }
-    }
-
-    /// Adds the reader's next entry to `new`, and marks it if it is a header.
-    #[inline]
-    pub(crate) fn collect(&mut self, new: &mut Appending, entry: &FeedEntry<'_>, arrived: i64) {
-        match (&mut self.headers, entry) {
-            (Some(headers), FeedEntry::Opened(charset)) => headers.reconnect(*charset),
-            (Some(headers), FeedEntry::Frame(frame)) => {
-                if let Some(text) = headers.follow_header(frame) {
-                    new.push(&FeedEntry::Header(&text), arrived);
-                }
-            }
-            _ => (),
-        }
-        new.push(entry, arrived);
+        Appender { backlog, key, validity: grant.validity.clone(), withheld: None, has_header }
     }
 
     /// Notes that a connection, which was started at this wall-clock time, has opened.

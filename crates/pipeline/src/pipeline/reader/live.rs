@@ -20,7 +20,10 @@ use tenure_core::{
 };
 use tracing::info;
 
-use super::connection::{Connection, split};
+use super::{
+    connection::{Connection, split},
+    headers::HeaderMarker,
+};
 use crate::{
     backlog::{Appender, Appending, HeldBacklog},
     entries::FeedEntry,
@@ -42,6 +45,7 @@ pub(in crate::pipeline) struct LiveReader {
     pub(super) is_strict: bool,
     pub(super) appender: Appender,
     pub(super) connection: Connection,
+    headers: HeaderMarker,
     step: Step,
     /// The stored position, for control messages that mention it.
     position: Option<Position>,
@@ -106,6 +110,7 @@ impl LiveReader {
             is_strict: grant.on_lease_loss == OnLeaseLoss::Stop,
             appender: Appender::new(backlog, grant, spec),
             connection: Connection::new(spec),
+            headers: HeaderMarker::new(spec),
             step: Step::Waiting(world.sleep(delay)),
             position: None,
             secrets: None,
@@ -126,10 +131,10 @@ impl LiveReader {
     }
 
     /// Continues under a new pipeline. If the previous one has reported a failure, this one is the retry.
-    pub(super) fn adopt(&mut self, spec: &Arc<Spec>) {
+    pub(super) fn resume(&mut self, spec: &Arc<Spec>) {
         if !self.spec.same_pipeline(spec) {
             self.etag = None;
-            self.appender.use_document(spec);
+            self.headers.use_document(spec);
         }
         self.spec = Arc::clone(spec);
         self.connection.set_idle_timeout(spec);
@@ -266,7 +271,7 @@ impl LiveReader {
                 (self.bytes, self.arrived) = (self.bytes + chunk.bytes.len() as u64, self.world.unix_micros().max(1));
             }
             new.reserve(chunk.bytes.len());
-            split(splitter, chunk, |entry| self.appender.collect(&mut new, &entry, self.arrived));
+            split(splitter, chunk, |entry| self.headers.collect(&mut new, &entry, self.arrived));
         });
         self.report.merge(source.take_report());
         if polled.is_pending() && new.is_empty() {
@@ -334,7 +339,7 @@ impl LiveReader {
 
     fn append(&mut self, entry: &FeedEntry<'_>) {
         let mut new = Appending::default();
-        self.appender.collect(&mut new, entry, self.arrived);
+        self.headers.collect(&mut new, entry, self.arrived);
         if self.appender.append(new, self.world.now()) == BacklogAdmission::Drop {
             // The next poll must fetch the dropped response again.
             self.etag = None;

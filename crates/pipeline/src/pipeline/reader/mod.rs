@@ -6,6 +6,7 @@
 mod buffered;
 mod connection;
 mod feeder;
+mod headers;
 mod inlet;
 mod live;
 mod messages;

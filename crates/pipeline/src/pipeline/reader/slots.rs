@@ -133,7 +133,7 @@ impl LiveFeed {
             state.user = Some(user);
             let new = || Box::new(LiveReader::new(self.backlog.clone(), parts, CLAIM_GRACE_PERIOD));
             let mut reader = state.take().unwrap_or_else(new);
-            reader.adopt(&parts.spec);
+            reader.resume(&parts.spec);
             reader
         });
         drop(state);
