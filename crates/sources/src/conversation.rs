@@ -322,7 +322,12 @@ impl<L: DuplexSource> Conversation<L> {
     }
 
     /// Sends the keepalives that are due, reads from the connection, and replies to the messages that arrived.
-    fn poll_line(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
+    fn poll_line(
+        &mut self,
+        cx: &mut Context<'_>,
+        take: &mut dyn FnMut(Chunk<'_>),
+        on_answered: &mut dyn FnMut(&[u8]),
+    ) -> Poll<Result<(), Reason>> {
         let Conversation { line, read_ahead, keepalive_timer, replies, answered, names, ending, .. } = self;
         if let Some(KeepaliveTimer { every, template, next }) = keepalive_timer {
             while next.as_mut().poll(cx).is_ready() {
@@ -340,6 +345,7 @@ impl<L: DuplexSource> Conversation<L> {
                 let auto_reply = text.and_then(|text| auto_reply(replies, text, names, ending));
                 if let Some(AutoReply { is_alone: true, acknowledges_data, .. }) = &auto_reply {
                     answered.dropped(bytes, *acknowledges_data);
+                    on_answered(text.unwrap_or(bytes));
                     report(Transmission::Received(text.unwrap_or(bytes)));
                 } else {
                     answered.passed_on(bytes);
@@ -359,11 +365,20 @@ impl<L: DuplexSource> Conversation<L> {
 
 impl<L: DuplexSource> Source for Conversation<L> {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
+        self.poll_with_answered(cx, take, &mut |_| ())
+    }
+
+    fn poll_with_answered(
+        &mut self,
+        cx: &mut Context<'_>,
+        take: &mut dyn FnMut(Chunk<'_>),
+        answered: &mut dyn FnMut(&[u8]),
+    ) -> Poll<Result<(), Reason>> {
         if let Some(EarlyMessage { bytes, end, .. }) = self.early.pop_front() {
             take(Chunk { bytes: &bytes, end });
             return Poll::Ready(Ok(()));
         }
-        let read = self.poll_line(cx, take);
+        let read = self.poll_line(cx, take, answered);
         if let Poll::Ready(Err(_)) = read {
             self.read_ahead.rest().into_iter().for_each(|rest| take(Chunk { bytes: &rest, end: End::Open }));
         }

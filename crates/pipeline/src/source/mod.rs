@@ -37,6 +37,17 @@ pub trait Source: Send {
     /// lost if the source is not polled for a while.
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>>;
 
+    /// Like [`Source::poll_next`], but also passes each message that an `answers` rule consumes to `answered`. A type
+    /// that wraps another source must forward this method.
+    fn poll_with_answered(
+        &mut self,
+        cx: &mut Context<'_>,
+        take: &mut dyn FnMut(Chunk<'_>),
+        _answered: &mut dyn FnMut(&[u8]),
+    ) -> Poll<Result<(), Reason>> {
+        self.poll_next(cx, take)
+    }
+
     /// Closes the source gracefully. Returns `Ready` once the upstream has had time to react. Dropping a source instead
     /// closes it immediately.
     fn poll_close(&mut self, _cx: &mut Context<'_>) -> Poll<()> {

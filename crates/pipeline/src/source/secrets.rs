@@ -230,6 +230,15 @@ impl Source for Guarded {
         self.source.poll_next(cx, take).map_err(|reason| self.secrets.redact_reason(reason))
     }
 
+    fn poll_with_answered(
+        &mut self,
+        cx: &mut Context<'_>,
+        take: &mut dyn FnMut(Chunk<'_>),
+        answered: &mut dyn FnMut(&[u8]),
+    ) -> Poll<Result<(), Reason>> {
+        self.source.poll_with_answered(cx, take, answered).map_err(|reason| self.secrets.redact_reason(reason))
+    }
+
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.source.poll_close(cx)
     }
