@@ -18,7 +18,7 @@ use tenure_core::{
 
 use crate::{
     gauge::{Gauge, OnPhase},
-    pipeline::{self, LiveFeeds, Parts, drive, memory::MemoryBudget},
+    pipeline::{self, LiveFeeds, Parts, WarmUp, drive, memory::MemoryBudget},
     sink::{ClaimError, FenceTokens, SinkOpener, archive::Archive},
     source::Opener,
     stop::StopSignal,
@@ -95,6 +95,14 @@ impl Connectors {
             Err(reason) => ready(Exit::Failed(reason)).boxed(),
         });
         Box::pin(flow)
+    }
+
+    /// Opens a flow's warm reader in place of any other, and returns at once. If the flow already has a warm reader
+    /// with this ID, only its document and `may_discard` change. This requires [`Connectors::with_live_feeds`].
+    pub fn warm_up(&self, request: WarmUp) {
+        if let Some(feeds) = &self.live_feeds {
+            feeds.warm_up(&request, &self.opener, &self.world);
+        }
     }
 
     /// Queues an event for the gap ledger of a flow that is not running, if its sink has a ledger.

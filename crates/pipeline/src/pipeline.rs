@@ -24,7 +24,7 @@ use tenure_core::{flow::Exit, grant::Grant};
 pub(crate) use self::driven::drive;
 pub use self::{
     parts::Parts,
-    reader::{LiveFeed, LiveFeeds},
+    reader::{LiveFeed, LiveFeeds, ReaderHook, WarmTotals, WarmUp},
     writer::{BATCH_BYTES, BATCH_RECORDS, MAX_WINDOW_FACTOR, MIN_WINDOW_RECORDS},
 };
 

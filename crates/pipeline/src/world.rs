@@ -2,11 +2,17 @@
 
 use std::{
     pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Wake, Waker},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use futures_util::future::{BoxFuture, Either, select};
 use tenure_core::{grant::Validity, moment::Moment};
+use tokio::task::coop::unconstrained;
 
 /// Provides time and tasks. Code that waits takes a `World`, so that a simulator can substitute its own implementation.
 pub trait World: Send + Sync + 'static {
@@ -43,4 +49,22 @@ pub async fn validity_ended(world: &dyn World, until: Option<&Validity>) {
         }
         world.sleep(end.since(now)).await;
     }
+}
+
+/// Polls `work` until it has to wait for something, and then drops it. Work that only yields to other tasks is
+/// polled again, so it must limit its own steps.
+pub(crate) fn run_until_stalled(work: impl Future<Output = ()>) {
+    struct WakeFlag(AtomicBool);
+
+    impl Wake for WakeFlag {
+        fn wake(self: Arc<Self>) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+
+    let flag = Arc::new(WakeFlag(AtomicBool::new(true)));
+    let waker = Waker::from(Arc::clone(&flag));
+    // Tokio's sockets would otherwise pretend to be empty once the calling task has used up its budget.
+    let mut work = pin!(unconstrained(work));
+    while flag.0.swap(false, Ordering::Relaxed) && work.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {}
 }

@@ -1,6 +1,6 @@
 //! The reader's end of a backlog.
 
-use tenure_codec::decoder::ColumnParams;
+use tenure_codec::decoder::{ColumnParams, Frame};
 use tenure_core::{
     flow::{
         OnLeaseLoss, Spec,
@@ -65,9 +65,47 @@ impl Appending {
         self.entries.is_empty()
     }
 
+    pub(crate) fn as_bytes(&self) -> &[u8] {
+        &self.entries
+    }
+
+    /// Returns when the first entry arrived, in microseconds since 1970.
+    pub(crate) fn arrived(&self) -> i64 {
+        self.arrived
+    }
+
+    pub(crate) fn frames(&self) -> impl Iterator<Item = Frame<'_>> {
+        FeedEntry::all(&self.entries)
+            .filter_map(|(entry, _)| if let FeedEntry::Frame(frame) = entry { Some(frame) } else { None })
+    }
+
     /// Makes room for the entries of a chunk of this size.
     pub(crate) fn reserve(&mut self, bytes: usize) {
         self.entries.reserve(bytes + bytes / 16 + 24);
+    }
+
+    /// Frees the room for further entries.
+    pub(crate) fn shrink(&mut self) {
+        self.entries.shrink_to_fit();
+    }
+
+    /// Adds later entries, which keep their time of arrival.
+    pub(crate) fn extend(&mut self, later: &Appending) {
+        self.entries.extend_from_slice(&later.entries);
+        self.records += later.records;
+    }
+
+    /// Saves a connection's start and header rows from the entries `dropped`, together with those that `self` has saved
+    /// from earlier entries. Returns the number of frames that are lost.
+    pub(crate) fn keep_start_of(&mut self, dropped: &Appending, has_header: bool) -> u64 {
+        let mut withheld = None;
+        let lost = withhold(&mut withheld, self, has_header) + withhold(&mut withheld, dropped, has_header);
+        if let Some(withheld) = withheld {
+            let Withheld { start, latest_header, .. } = *withheld;
+            *self = start;
+            self.extend(&latest_header);
+        }
+        lost
     }
 }
 
@@ -81,8 +119,34 @@ impl Appender {
             ..StretchState::new(Offset::default(), overlap, grant.origin)
         };
         backlog.flow.lock().insert(Stretch::new(key, state, &backlog.node.0.memory).opened());
-        let has_header = matches!(&spec.codec, Codec::Csv(csv) if csv.header);
-        Appender { backlog, key, validity: grant.validity.clone(), withheld: None, has_header }
+        Appender {
+            backlog,
+            key,
+            validity: grant.validity.clone(),
+            withheld: None,
+            has_header: Appender::has_header(spec),
+        }
+    }
+
+    pub(crate) fn key(&self) -> StretchKey {
+        self.key
+    }
+
+    /// Starts the stretch with the entries that a warm reader has kept since a wall-clock time. They are in memory
+    /// already, so the backlog's limits do not apply.
+    pub(crate) fn insert(&self, kept: Vec<Appending>, since: i64) {
+        let mut flow = self.backlog.flow.lock();
+        // If the entries fill the backlog, the reader must wait for the first writer instead of dropping new records.
+        flow.last_commit = Some(self.backlog.node.0.world.now());
+        if let Some(stretch) = flow.stretch(self.key) {
+            stretch.state.head.arrived = since;
+            kept.into_iter().for_each(|kept| stretch.push(kept.entries, kept.records));
+        }
+    }
+
+    /// True if the first line of each connection is a header.
+    pub(crate) fn has_header(spec: &Spec) -> bool {
+        matches!(&spec.codec, Codec::Csv(csv) if csv.header)
     }
 
     /// Notes that a connection, which was started at this wall-clock time, has opened.

@@ -20,4 +20,5 @@ mod tcp_to_sqlite;
 mod text_codecs;
 mod times;
 mod upstream;
+mod warm_readers;
 mod wire;

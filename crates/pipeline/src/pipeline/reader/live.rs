@@ -1,4 +1,7 @@
-//! Reads a live feed into its backlog. This reader reconnects by itself, and needs neither a claim nor a writer.
+//! Reads a live feed into its backlog, or into the window of a warm reader. This reader reconnects by itself, and needs
+//! neither a claim nor a writer.
+
+mod continuity;
 
 use std::{
     sync::Arc,
@@ -17,18 +20,22 @@ use tenure_core::{
     },
     grant::Validity,
     moment::{Moment, Rng},
+    token::Holder,
 };
 use tracing::info;
 
+pub use self::continuity::WarmUp;
 use super::{
     connection::{Connection, split},
+    destination::Destination,
+    events::{EventSender, EventTracker},
     headers::HeaderMarker,
 };
 use crate::{
     backlog::{Appender, Appending, HeldBacklog},
     entries::FeedEntry,
     pipeline::Parts,
-    source::{Ending, Opener, Source, SourceReport, SourceSecrets},
+    source::{Chunk, Ending, Opener, Source, SourceReport, SourceSecrets},
     world::World,
 };
 
@@ -43,9 +50,11 @@ pub(in crate::pipeline) struct LiveReader {
     pub(super) world: Arc<dyn World>,
     pub(super) validity: Validity,
     pub(super) is_strict: bool,
-    pub(super) appender: Appender,
+    pub(super) appender: Destination,
     pub(super) connection: Connection,
     headers: HeaderMarker,
+    /// Present if the flow has `continuity`.
+    events: Option<Box<EventTracker>>,
     step: Step,
     /// The stored position, for control messages that mention it.
     position: Option<Position>,
@@ -102,21 +111,38 @@ impl LiveReader {
         Parts { spec, grant, opener, world, .. }: &Parts,
         delay: Duration,
     ) -> LiveReader {
+        let appender = Destination::Backlog(Appender::new(backlog, grant, spec));
+        LiveReader {
+            is_strict: grant.on_lease_loss == OnLeaseLoss::Stop,
+            step: Step::Waiting(world.sleep(delay)),
+            ..LiveReader::unstarted(appender, spec, opener, world, &grant.validity, grant.holder)
+        }
+    }
+
+    fn unstarted(
+        appender: Destination,
+        spec: &Arc<Spec>,
+        opener: &Arc<dyn Opener>,
+        world: &Arc<dyn World>,
+        validity: &Validity,
+        holder: Holder,
+    ) -> LiveReader {
         LiveReader {
             spec: Arc::clone(spec),
             opener: Arc::clone(opener),
             world: Arc::clone(world),
-            validity: grant.validity.clone(),
-            is_strict: grant.on_lease_loss == OnLeaseLoss::Stop,
-            appender: Appender::new(backlog, grant, spec),
+            validity: validity.clone(),
+            is_strict: false,
+            appender,
             connection: Connection::new(spec),
             headers: HeaderMarker::new(spec),
-            step: Step::Waiting(world.sleep(delay)),
+            events: None,
+            step: Step::Ended,
             position: None,
             secrets: None,
             outage: None,
             failures: 0,
-            rng: Rng::from_seed(grant.holder.0 as u64).fork(grant.flow.as_str()),
+            rng: Rng::from_seed(holder.0 as u64).fork(spec.id.as_str()),
             etag: None,
             retry: Duration::ZERO,
             changed_at: Moment(0),
@@ -131,13 +157,14 @@ impl LiveReader {
     }
 
     /// Continues under a new pipeline. If the previous one has reported a failure, this one is the retry.
-    pub(super) fn resume(&mut self, spec: &Arc<Spec>) {
+    pub(super) fn resume(&mut self, spec: &Arc<Spec>, sender: Option<EventSender>) {
         if !self.spec.same_pipeline(spec) {
             self.etag = None;
             self.headers.use_document(spec);
         }
         self.spec = Arc::clone(spec);
         self.connection.set_idle_timeout(spec);
+        self.review_events(sender);
         if self.outage.as_mut().is_some_and(|outage| std::mem::take(&mut outage.is_reported)) && self.is_waiting() {
             self.connect();
         }
@@ -184,6 +211,9 @@ impl LiveReader {
 
     /// Stops reading for good.
     pub(super) fn close(&mut self) {
+        if self.events.take().is_some() && self.may_read() {
+            self.read_remaining();
+        }
         if self.connection.is_open() && self.connection.splitter.holds_lines() {
             self.append_cut_off();
         }
@@ -195,8 +225,11 @@ impl LiveReader {
     /// decoded all entries.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, activity: impl Fn(Moment) -> Option<Moment>) -> Poll<()> {
         let is_closed = self.connection.poll_close(cx).is_ready();
-        if self.is_strict && self.world.now() >= self.validity.get() {
+        if !self.may_read() {
             return Poll::Pending;
+        }
+        if let Some(events) = &mut self.events {
+            events.poll(cx, &*self.world);
         }
         match &mut self.step {
             Step::Reading => ready!(self.poll_read(cx, activity)),
@@ -211,7 +244,10 @@ impl LiveReader {
             }
             Step::Opening(started, opening) if is_closed => match (*started, ready!(opening.as_mut().poll(cx))) {
                 (started, Ok(source)) => self.opened(started, source),
-                (_, Err(reason)) => self.failed(reason),
+                (_, Err(reason)) => {
+                    self.note_end(&reason);
+                    self.failed(reason);
+                }
             },
             Step::Paused(timer) => {
                 ready!(timer.as_mut().poll(cx));
@@ -223,17 +259,27 @@ impl LiveReader {
         Poll::Ready(())
     }
 
+    /// False while a strict flow's session may have expired.
+    pub(super) fn may_read(&self) -> bool {
+        !self.is_strict || self.world.now() < self.validity.get()
+    }
+
     fn pause(&self) -> Step {
         Step::Paused(self.world.sleep(PAUSE_INTERVAL))
     }
 
     fn connect(&mut self) {
-        let wait = self.changed_at.after(self.retry.min(MAX_BACKOFF)).since(self.world.now());
+        let not_before = self.events.as_ref().map_or(Moment(0), |events| events.not_before);
+        let wait = self.changed_at.after(self.retry.min(MAX_BACKOFF)).max(not_before).since(self.world.now());
         let (world, opener, spec) = (Arc::clone(&self.world), Arc::clone(&self.opener), Arc::clone(&self.spec));
-        let (position, etag) = (self.position.clone(), self.etag.clone());
+        let (position, etag, is_warm) = (self.position.clone(), self.etag.clone(), self.is_warm());
         let opening = async move {
             if !wait.is_zero() {
                 world.sleep(wait).await;
+            }
+            // The pipeline has checked this for an ordinary reader.
+            if is_warm {
+                opener.room()?;
             }
             opener.open_if_changed(&spec, position.as_ref(), etag.as_deref()).await
         };
@@ -244,7 +290,7 @@ impl LiveReader {
         // A claim or a commit may have finished while the source was opening.
         source.position_committed(self.position.as_ref());
         let now = self.world.now();
-        self.appender.connected(started);
+        self.appender.connected(started, now);
         (self.changed_at, self.last_frame, self.frames, self.step) = (now, now, 0, Step::Reading);
         (self.arrived, self.secrets) = (self.world.unix_micros().max(1), source.secrets());
         if let Some(outage) = self.outage.take().filter(|outage| !outage.is_recorded) {
@@ -255,6 +301,10 @@ impl LiveReader {
         }
         let first = self.connection.open(source);
         self.append(&first);
+        if let Some(events) = &mut self.events {
+            events.opened(now, None);
+            self.review_row_search();
+        }
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>, activity: impl Fn(Moment) -> Option<Moment>) -> Poll<()> {
@@ -263,16 +313,22 @@ impl LiveReader {
             self.ended(reason, Ending::default());
             return Poll::Ready(());
         }
+        self.poll_source(cx)
+    }
+
+    fn poll_source(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Connection { source: Some(source), splitter, .. } = &mut self.connection else { return Poll::Pending };
         let mut new = Appending::default();
-        let polled = source.poll_next(cx, &mut |chunk| {
+        let mut take = |chunk: Chunk<'_>| {
             // An empty chunk only ends a record, whose bytes arrived earlier.
             if !chunk.bytes.is_empty() {
                 (self.bytes, self.arrived) = (self.bytes + chunk.bytes.len() as u64, self.world.unix_micros().max(1));
             }
             new.reserve(chunk.bytes.len());
             split(splitter, chunk, |entry| self.headers.collect(&mut new, &entry, self.arrived));
-        });
+        };
+        let mut answered = |message: &[u8]| self.events.iter_mut().for_each(|events| events.check_renewal(message));
+        let polled = source.poll_with_answered(cx, &mut take, &mut answered);
         self.report.merge(source.take_report());
         if polled.is_pending() && new.is_empty() {
             return Poll::Pending;
@@ -281,6 +337,9 @@ impl LiveReader {
         self.is_within_record = new.records == 0 && splitter.unfinished() > 0;
         if new.records > 0 {
             (self.frames, self.last_frame) = (self.frames + new.records, now);
+            if let Some(events) = &mut self.events {
+                events.received(&new, now);
+            }
         }
         let admission = self.appender.append(new, now);
         if let Poll::Ready(Err(reason)) = polled {
@@ -306,6 +365,7 @@ impl LiveReader {
         if ending.is_complete {
             self.append(&FeedEntry::ResponseEnd { is_unchanged: ending.is_unchanged });
         }
+        self.note_end(&reason);
         match next_request(&self.spec, self.retry, false, lasted) {
             Some(pause) if ending.is_complete && reason.code == Code::SourceClosed => {
                 (self.step, self.failures) = (Step::Waiting(self.world.sleep(pause)), 0);
@@ -325,14 +385,18 @@ impl LiveReader {
         match &mut self.outage {
             Some(outage) => outage.reason = reason,
             None => {
-                self.outage =
-                    Some(Box::new(Outage { since: now, reason, is_reported: false, is_recorded: self.arrived == 0 }))
+                // A window records its own interruptions, and the takeover has a gap for the rest of this outage.
+                let is_recorded = self.arrived == 0 || self.is_warm();
+                self.outage = Some(Box::new(Outage { since: now, reason, is_reported: false, is_recorded }));
             }
         }
     }
 
     fn append_cut_off(&mut self) {
-        if let Some(frame) = self.connection.splitter.cut_off() {
+        // The holder has received the complete record, if the upstream sends everything to both connections.
+        if let Some(frame) = self.connection.splitter.cut_off()
+            && !self.appender.window().is_some_and(|window| window.may_discard())
+        {
             self.append(&FeedEntry::Frame(frame));
         }
     }

@@ -1,28 +1,40 @@
 //! The first half of a pipeline, which reads the feed and splits it into entries for the writer.
 //!
 //! A feed that can send its records again has a [`PacedReader`], which ends with the writer. A live feed has a reader that
-//! outlives its writers and fills a backlog, from which a [`BufferedReader`] supplies each of them.
+//! outlives its writers and fills a backlog, from which a [`BufferedReader`] supplies each of them. The same
+//! reader serves as the second connection of a flow with `continuity`. It is then a *warm reader*, and fills a window
+//! in memory until the node adopts it.
 
 mod buffered;
 mod connection;
+mod destination;
+mod events;
 mod feeder;
 mod headers;
 mod inlet;
 mod live;
 mod messages;
 mod paced;
+mod renewal;
 mod requests;
 mod slots;
+mod window;
+mod window_pool;
 
 use std::task::{Context, Poll};
 
 use futures_util::future::BoxFuture;
 use tenure_core::flow::{Exit, Reason};
 
-pub use self::slots::{LiveFeed, LiveFeeds};
 pub(super) use self::{
     buffered::{BufferedReader, UnclaimedReader},
     paced::PacedReader,
+};
+pub use self::{
+    events::ReaderHook,
+    live::WarmUp,
+    slots::{LiveFeed, LiveFeeds},
+    window_pool::WarmTotals,
 };
 use super::{
     Parts,

@@ -2,6 +2,7 @@
 //!
 //! A pipeline takes its flow's reader from a slot, and polls it together with the writer. When the pipeline ends, the
 //! reader returns to the slot, where a task of its own polls it until the next pipeline starts or the node closes it.
+//! A warm reader waits in a slot too, which no pipeline can reach until the node adopts the reader.
 
 use std::{
     collections::BTreeMap,
@@ -14,20 +15,30 @@ use std::{
 };
 
 use futures_util::future::select;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tenure_core::{
-    flow::{Spec, backlog::is_live},
+    flow::{
+        Spec,
+        backlog::is_live,
+        continuity::{Coverage, ReaderId},
+    },
     grant::Grant,
     id::FlowId,
     moment::Moment,
     token::Token,
 };
 
-use super::live::LiveReader;
+use super::{
+    events::{EventSender, ReaderHook, SharedHook},
+    live::{LiveReader, WarmUp},
+    window::Window,
+    window_pool::{MAX_WARM_MEMORY_BYTES, WarmTotals, WindowPool},
+};
 use crate::{
-    backlog::{Backlogs, HeldBacklog},
+    backlog::{Appender, Backlogs, HeldBacklog},
     pipeline::Parts,
-    world::validity_ended,
+    source::Opener,
+    world::{World, validity_ended},
 };
 
 /// How long a new reader waits for the claim. A successful claim shows that the previous holder has stopped writing.
@@ -38,6 +49,14 @@ const CLAIM_GRACE_PERIOD: Duration = Duration::from_millis(250);
 pub struct LiveFeeds {
     backlogs: Backlogs,
     slots: Arc<Mutex<BTreeMap<FlowId, SharedSlot>>>,
+    warm: Arc<Mutex<BTreeMap<FlowId, WarmSlot>>>,
+    windows: Arc<WindowPool>,
+    hook: SharedHook,
+}
+
+struct WarmSlot {
+    reader: ReaderId,
+    slot: SharedSlot,
 }
 
 type SharedSlot = Arc<Mutex<ReaderSlot>>;
@@ -57,12 +76,19 @@ struct ReaderSlot {
 pub struct LiveFeed {
     pub(in crate::pipeline) backlog: HeldBacklog,
     slot: Option<SharedSlot>,
+    hook: SharedHook,
 }
 
 impl LiveFeeds {
     /// Creates a node's table of live feeds.
     pub fn new(backlogs: Backlogs) -> LiveFeeds {
-        LiveFeeds { backlogs, slots: Arc::default() }
+        let windows = WindowPool::new(MAX_WARM_MEMORY_BYTES);
+        LiveFeeds { backlogs, slots: Arc::default(), warm: Arc::default(), windows, hook: Arc::default() }
+    }
+
+    /// Sets the receiver of the events of all warm readers, and of the ordinary readers of flows with `continuity`.
+    pub fn report_to(&self, hook: ReaderHook) {
+        *self.hook.lock() = Some(hook);
     }
 
     /// Returns the node's backlogs.
@@ -74,7 +100,7 @@ impl LiveFeeds {
     pub fn prepare(&self, grant: &Grant, spec: &Spec) -> Option<LiveFeed> {
         let slot = is_live(spec).then(|| Arc::clone(self.slots.lock().entry(grant.flow.clone()).or_default()));
         let is_needed = slot.is_some() || self.backlogs.waiting(&grant.flow).is_some();
-        is_needed.then(|| LiveFeed { backlog: self.backlogs.hold(grant), slot })
+        is_needed.then(|| LiveFeed { backlog: self.backlogs.hold(grant), slot, hook: Arc::clone(&self.hook) })
     }
 
     /// Closes a flow's reader: at once if the flow has no pipeline, and otherwise when that pipeline stops.
@@ -84,6 +110,73 @@ impl LiveFeeds {
         slot.closed = Some(is_only_reader);
         slot.take().into_iter().for_each(|reader| retire(reader, is_only_reader));
     }
+
+    /// See [`Connectors::warm_up`](crate::connectors::Connectors::warm_up).
+    pub(crate) fn warm_up(&self, request: &WarmUp, opener: &Arc<dyn Opener>, world: &Arc<dyn World>) {
+        let (flow, reader) = (&request.spec.id, request.reader);
+        if let Some(known) = self.warm.lock().get(flow).filter(|known| known.reader == reader) {
+            let mut slot = known.slot.lock();
+            slot.reader.iter_mut().for_each(|reader| reader.update_warm(&request.spec, request.may_discard));
+            // The reader must set its timers again.
+            return slot.waker.iter().for_each(Waker::wake_by_ref);
+        }
+        self.close_warm_reader(flow);
+        let window = self.windows.add(flow, Window::new(Appender::has_header(&request.spec), request.validity.clone()));
+        let sender = EventSender { hook: Arc::clone(&self.hook), flow: flow.clone(), reader };
+        let slot = new_slot(Box::new(LiveReader::warm(request, window, sender, opener, world)));
+        self.warm.lock().insert(flow.clone(), WarmSlot { reader, slot });
+        self.windows.start_timer(world);
+    }
+
+    /// Closes a flow's warm reader, if it has one, and discards that reader's records.
+    pub fn close_warm_reader(&self, flow: &FlowId) {
+        let Some(mut reader) = self.take_warm_reader(flow) else { return };
+        if let Some(mut source) = reader.connection.source.take() {
+            reader.world.spawn(Box::pin(poll_fn(move |cx| source.poll_close(cx))));
+        }
+    }
+
+    /// Makes a flow's warm reader its ordinary reader, and everything that it has kept the flow's backlog. No earlier
+    /// reader may have had `grant.token`, and the flow's next pipeline must have that token or a later one.
+    pub fn adopt(&self, grant: &Grant, coverage: Coverage) {
+        let Some(mut reader) = self.take_warm_reader(&grant.flow) else { return };
+        self.close_reader(&grant.flow, false);
+        reader.adopt(&self.backlogs.hold(grant), grant, coverage);
+        let slot = new_slot(reader);
+        self.slots.lock().insert(grant.flow.clone(), slot);
+    }
+
+    /// Returns the current state of the node's warm readers.
+    pub fn warm_totals(&self) -> WarmTotals {
+        self.windows.totals()
+    }
+
+    fn take_warm_reader(&self, flow: &FlowId) -> Option<Box<LiveReader>> {
+        let warm = self.warm.lock().remove(flow)?;
+        warm.slot.lock().take()
+    }
+}
+
+/// Returns a slot with a reader that no pipeline has used yet.
+fn new_slot(reader: Box<LiveReader>) -> SharedSlot {
+    let shared = SharedSlot::default();
+    park(&shared, shared.lock(), reader);
+    shared
+}
+
+/// Puts a reader into its locked slot, and polls it there until it is taken or its strict flow's session has expired.
+fn park(shared: &SharedSlot, mut slot: MutexGuard<'_, ReaderSlot>, reader: Box<LiveReader>) {
+    let (world, until) = (Arc::clone(&reader.world), reader.is_strict.then(|| reader.validity.clone()));
+    let (shared, user) = (Arc::clone(shared), slot.user);
+    slot.reader = Some(reader);
+    drop(slot);
+    Arc::clone(&world).spawn(Box::pin(async move {
+        select(pin!(validity_ended(&*world, until.as_ref())), poll_fn(|cx| shared.lock().poll(cx, user))).await;
+        let mut slot = shared.lock();
+        if slot.user == user {
+            slot.take().into_iter().for_each(|reader| retire(reader, false));
+        }
+    }));
 }
 
 fn retire(mut reader: Box<LiveReader>, is_only_reader: bool) {
@@ -98,13 +191,14 @@ impl ReaderSlot {
     }
 
     /// Is ready once the reader that `user` has returned is gone or has panicked.
-    fn poll(&mut self, cx: &mut Context<'_>, user: Token) -> Poll<()> {
-        let Some(reader) = self.reader.as_mut().filter(|_| self.user == Some(user)) else { return Poll::Ready(()) };
+    fn poll(&mut self, cx: &mut Context<'_>, user: Option<Token>) -> Poll<()> {
+        let Some(reader) = self.reader.as_mut().filter(|_| self.user == user) else { return Poll::Ready(()) };
         self.waker.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
         // The second step usually finds that there is no more data, which saves a wake-up.
         match catch_unwind(AssertUnwindSafe(|| (0..2).all(|_| reader.poll(cx, |_| None).is_ready()))) {
             Ok(true) => cx.waker().wake_by_ref(),
             Ok(false) => (),
+            Err(_) if reader.survive_panic() => cx.waker().wake_by_ref(),
             Err(_) => return Poll::Ready(()),
         }
         Poll::Pending
@@ -133,7 +227,9 @@ impl LiveFeed {
             state.user = Some(user);
             let new = || Box::new(LiveReader::new(self.backlog.clone(), parts, CLAIM_GRACE_PERIOD));
             let mut reader = state.take().unwrap_or_else(new);
-            reader.resume(&parts.spec);
+            let id = parts.grant.context.as_ref().and_then(|context| context.reader);
+            let sender = |reader| EventSender { hook: Arc::clone(&self.hook), flow: parts.grant.flow.clone(), reader };
+            reader.resume(&parts.spec, id.map(sender));
             reader
         });
         drop(state);
@@ -158,22 +254,13 @@ impl TakenReader {
 
     /// Returns the reader to its slot, or closes it if it must not continue.
     pub(super) fn put_back(&mut self) {
-        let Some(reader) = self.reader.take() else { return };
-        let (shared, user, mut slot) = (Arc::clone(&self.slot), self.user, self.slot.lock());
-        let (world, until) = (Arc::clone(&reader.world), reader.is_strict.then(|| reader.validity.clone()));
-        let has_expired = until.as_ref().is_some_and(|until| until.get() <= world.now());
-        if slot.closed.is_some() || slot.user != Some(user) || self.is_polling || has_expired {
+        let Some(mut reader) = self.reader.take() else { return };
+        let is_broken = self.is_polling && !reader.survive_panic();
+        let slot = self.slot.lock();
+        if slot.closed.is_some() || slot.user != Some(self.user) || is_broken || !reader.may_read() {
             return retire(reader, slot.closed.unwrap_or(false));
         }
-        slot.reader = Some(reader);
-        drop(slot);
-        Arc::clone(&world).spawn(Box::pin(async move {
-            select(pin!(validity_ended(&*world, until.as_ref())), poll_fn(|cx| shared.lock().poll(cx, user))).await;
-            let mut slot = shared.lock();
-            if slot.user == Some(user) {
-                slot.take().into_iter().for_each(|reader| retire(reader, false));
-            }
-        }));
+        park(&self.slot, slot, reader);
     }
 }
 

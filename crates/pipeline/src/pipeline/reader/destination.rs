@@ -1,0 +1,58 @@
+//! Where a live reader puts its entries.
+
+use tenure_core::{flow::backlog::BacklogAdmission, moment::Moment};
+
+use super::window_pool::PooledWindow;
+use crate::backlog::{Appender, Appending};
+
+/// The methods are those of [`Appender`]. A window takes all entries, and has no writer.
+pub(super) enum Destination {
+    Backlog(Appender),
+    /// The reader is a warm reader.
+    Window(PooledWindow),
+}
+
+impl Destination {
+    fn backlog(&self) -> Option<&Appender> {
+        if let Destination::Backlog(appender) = self { Some(appender) } else { None }
+    }
+
+    pub(super) fn window(&self) -> Option<&PooledWindow> {
+        if let Destination::Window(window) = self { Some(window) } else { None }
+    }
+
+    pub(super) fn connected(&self, started: i64, now: Moment) {
+        match self {
+            Destination::Backlog(appender) => appender.connected(started),
+            Destination::Window(window) => window.change(|window| window.connected(started, now)),
+        }
+    }
+
+    pub(super) fn append(&mut self, new: Appending, now: Moment) -> BacklogAdmission {
+        match self {
+            Destination::Backlog(appender) => appender.append(new, now),
+            Destination::Window(window) => {
+                window.append(new, now);
+                BacklogAdmission::Keep
+            }
+        }
+    }
+
+    pub(super) fn is_delayed(&self, now: Moment) -> bool {
+        self.backlog().is_none_or(|appender| appender.is_delayed(now))
+    }
+
+    pub(super) fn is_replaced(&self) -> bool {
+        self.backlog().is_some_and(Appender::is_replaced)
+    }
+
+    pub(super) fn must_pause(&self, now: Moment) -> bool {
+        self.backlog().is_some_and(|appender| appender.must_pause(now))
+    }
+
+    pub(super) fn close(&self, is_only_reader: bool) {
+        if let Some(appender) = self.backlog() {
+            appender.close(is_only_reader);
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! What a live reader does for a flow with `continuity`, as a warm reader and as the flow's ordinary reader.
+
+use std::{
+    future::poll_fn,
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::Arc,
+    task::{Poll, ready},
+};
+
+use tenure_core::{
+    flow::{
+        OnLeaseLoss, Reason, Spec,
+        continuity::{Coverage, ReaderEvent, ReaderId},
+        reason::Code,
+        spec::DEFAULT_STANDBY_WINDOW,
+    },
+    grant::{Grant, Validity},
+    token::Holder,
+};
+
+use super::{LiveReader, Step};
+use crate::{
+    backlog::{Appender, HeldBacklog, Takeover},
+    pipeline::reader::{
+        connection::Connection,
+        destination::Destination,
+        events::{EventSender, EventTracker},
+        window_pool::PooledWindow,
+    },
+    source::{Ending, Opener},
+    world::{World, run_until_stalled},
+};
+
+/// Maximum number of bytes that a reader takes from its connection when it is closed. By default, Linux buffers up to
+/// 6 MiB for a socket.
+const MAX_FINAL_READ_BYTES: u64 = 8 * 1024 * 1024;
+/// Maximum number of reads at that time. A read may return a single message, or none.
+const MAX_FINAL_READS: u32 = 100_000;
+
+/// The request for a warm reader: a second connection that keeps its records in memory, and writes nothing.
+pub struct WarmUp {
+    /// The ID under which the reader reports its events.
+    pub reader: ReaderId,
+    /// The flow's document.
+    pub spec: Arc<Spec>,
+    /// Whether the upstream is known to send every record to the holder too, so that old records may be discarded.
+    pub may_discard: bool,
+    /// The time until which the node's session is known to be valid.
+    pub validity: Validity,
+    /// This process.
+    pub holder: Holder,
+}
+
+impl LiveReader {
+    /// Creates a warm reader, which connects at once.
+    pub(in crate::pipeline::reader) fn warm(
+        WarmUp { spec, may_discard, validity, holder, .. }: &WarmUp,
+        window: PooledWindow,
+        sender: EventSender,
+        opener: &Arc<dyn Opener>,
+        world: &Arc<dyn World>,
+    ) -> LiveReader {
+        let mut reader = LiveReader::unstarted(Destination::Window(window), spec, opener, world, validity, *holder);
+        reader.events = Some(Box::new(EventTracker::new(sender)));
+        reader.update_warm(spec, *may_discard);
+        reader.connect();
+        reader
+    }
+
+    /// Applies a later order to a warm reader.
+    pub(in crate::pipeline::reader) fn update_warm(&mut self, spec: &Arc<Spec>, may_discard: bool) {
+        let period = spec.continuity.as_ref().and_then(|it| it.standby_window()).unwrap_or(DEFAULT_STANDBY_WINDOW);
+        if let Some(window) = self.appender.window() {
+            window.change(|window| (window.period, window.may_discard) = (period, may_discard));
+        }
+        self.resume(spec, None);
+        self.review_row_search();
+    }
+
+    /// Makes a warm reader the flow's ordinary reader, and its entries the flow's backlog.
+    pub(in crate::pipeline::reader) fn adopt(&mut self, backlog: &HeldBacklog, grant: &Grant, coverage: Coverage) {
+        let (Some(window), Some(events)) = (self.appender.window(), &self.events) else { return };
+        // The node may not have received the end of the connection that `coverage` describes.
+        let coverage = if events.is_established() { coverage } else { Coverage::Unknown };
+        let kept = window.change(|window| window.take(coverage, self.world.unix_micros()));
+        // The holder has counted the bytes and the answered messages of the time before the window.
+        self.bytes = self.bytes.min(kept.entries.iter().map(|entries| entries.as_bytes().len() as u64).sum());
+        if window.may_discard() {
+            (self.report.filtered, self.report.filtered_bytes) = (0, 0);
+        }
+        let (appender, sender) = (Appender::new(backlog.clone(), grant, &self.spec), events.sender.clone());
+        if let Some(since) = kept.since {
+            appender.connected(since);
+            appender.insert(kept.entries, since);
+        }
+        backlog.note_takeover(Takeover {
+            key: appender.key(),
+            coverage,
+            is_unbroken: kept.is_unbroken,
+            has_trimmed: kept.has_trimmed,
+            report: Box::new(move |delivery| sender.send(ReaderEvent::Compared(delivery))),
+        });
+        self.appender = Destination::Backlog(appender);
+        (self.validity, self.is_strict) = (grant.validity.clone(), grant.on_lease_loss == OnLeaseLoss::Stop);
+        self.review_row_search();
+        if matches!(self.step, Step::Waiting(_) | Step::Ended) {
+            self.connect();
+        }
+    }
+
+    pub(super) fn is_warm(&self) -> bool {
+        self.appender.window().is_some()
+    }
+
+    /// Starts, continues or stops to report events, as the current document requires.
+    pub(super) fn review_events(&mut self, sender: Option<EventSender>) {
+        if self.spec.continuity.is_none() && !self.is_warm() {
+            self.events = None;
+        } else if let Some(sender) = sender {
+            if let Some(events) = &mut self.events {
+                events.use_sender(sender);
+            } else {
+                let events = self.events.insert(Box::new(EventTracker::new(sender)));
+                if self.connection.is_open() {
+                    events.opened(self.changed_at, (self.frames > 0).then_some(self.last_frame));
+                }
+            }
+        }
+        if let Some(events) = &mut self.events {
+            events.use_document(&self.spec);
+        }
+    }
+
+    /// Decodes frames only while the reader is a standby that must keep all its records.
+    pub(super) fn review_row_search(&mut self) {
+        let Some(events) = &mut self.events else { return };
+        let is_needed = events.is_standby_mode && self.appender.window().is_some_and(|window| !window.may_discard());
+        let source = self.connection.source.as_ref().filter(|_| is_needed);
+        events.search_rows(source.map(|source| Box::new(self.headers.decoder(&self.spec, source.charset()))));
+    }
+
+    pub(super) fn note_end(&mut self, reason: &Reason) {
+        let Some(events) = &mut self.events else { return };
+        let (now, window) = (self.world.now(), self.appender.window());
+        if let Some(window) = window {
+            window.change(|window| window.disconnected(&reason.detail, now));
+        }
+        events.ended(reason, window.is_some(), now);
+    }
+
+    /// Reads what has already arrived. A busy node may be behind, and the next connection may have started later.
+    pub(super) fn read_remaining(&mut self) {
+        let (max_bytes, mut reads) = (self.bytes + MAX_FINAL_READ_BYTES, 0);
+        let reading = poll_fn(|cx| {
+            while self.connection.is_open() && self.bytes < max_bytes && reads < MAX_FINAL_READS {
+                reads += 1;
+                ready!(self.poll_source(cx));
+            }
+            Poll::Ready(())
+        });
+        // The caller may be the node's main loop.
+        if catch_unwind(AssertUnwindSafe(|| run_until_stalled(reading))).is_err() {
+            self.connection = Connection::new(&self.spec);
+        }
+    }
+
+    /// Treats a panic of the source as the end of its connection, because the node relies on the reader's events.
+    /// Returns false if the flow has no `continuity`, and the reader must not be polled again.
+    pub(in crate::pipeline::reader) fn survive_panic(&mut self) -> bool {
+        if self.events.is_some() {
+            self.connection = Connection::new(&self.spec);
+            self.ended(Reason::new(Code::Panicked, "the source panicked"), Ending::default());
+        }
+        self.events.is_some()
+    }
+}
