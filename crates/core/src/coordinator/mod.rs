@@ -39,9 +39,9 @@ use std::{
 };
 
 pub use leadership::Leadership;
-pub use settings::{MAX_WRITES_PER_COMMIT, Settings};
+pub use settings::{MAX_OPS_PER_COMMIT, MAX_WRITES_PER_COMMIT, Settings};
 use workload::Workload;
-pub use write::{Action, MAX_OPS_PER_WRITE, MAX_PRECONDITIONS_PER_WRITE, Precondition, RecordChange, Write};
+pub use write::{Action, MAX_PRECONDITIONS_PER_WRITE, Precondition, RecordChange, Write};
 
 use crate::{
     cluster_state::{ClusterState, Fact},

@@ -11,7 +11,7 @@ use super::{
     decide::{decide_from_scratch, swaps},
     indexes::Indexes,
     pending::PendingWrites,
-    settings::{MAX_WRITES_PER_COMMIT, Settings},
+    settings::{MAX_OPS_PER_COMMIT, MAX_WRITES_PER_COMMIT, Settings},
     timeouts::HolderTimeouts,
     write::Write,
 };
@@ -364,10 +364,14 @@ impl Workload {
         if self.backoffs.needs_own_commit(&first.flow) {
             return Some(vec![first]);
         }
+        let mut operations = first.operations();
         let mut writes = vec![first];
-        while writes.len() < MAX_WRITES_PER_COMMIT
-            && self.queue.front().is_some_and(|w| !self.backoffs.needs_own_commit(&w.flow))
+        while let Some(next) = self.queue.front()
+            && writes.len() < MAX_WRITES_PER_COMMIT
+            && operations + next.operations() <= MAX_OPS_PER_COMMIT
+            && !self.backoffs.needs_own_commit(&next.flow)
         {
+            operations += next.operations();
             writes.extend(self.queue.pop_front());
         }
         Some(writes)

@@ -8,9 +8,9 @@ use crate::{
     record::{Assignment, Flow, Phase, Purpose, StopRecord},
 };
 
-/// Maximum number of store operations in one write. The three operations are: writing the assignment, adding an entry
-/// to the holder's inbox, and deleting the entry from the former holder's inbox.
-pub const MAX_OPS_PER_WRITE: usize = 3;
+/// Maximum number of store operations in a write that concerns no second reader. The three operations are: writing the
+/// assignment, adding an entry to the holder's inbox, and deleting the entry from the former holder's inbox.
+pub(super) const MAX_OPS_PER_PLAIN_WRITE: usize = 3;
 /// Maximum number of preconditions of one write.
 pub const MAX_PRECONDITIONS_PER_WRITE: usize = 4;
 
@@ -25,6 +25,8 @@ pub struct Write {
     pub action: Action,
     /// The conditions that must still hold when the write is committed.
     pub preconditions: Vec<Precondition>,
+    /// The flow's assignment in the store. The write deletes the orders of its nodes, unless they get a new one.
+    pub before: Option<Arc<Assignment>>,
     /// The records to write.
     pub change: RecordChange,
 }
@@ -67,21 +69,19 @@ pub enum Precondition {
 /// The records that a write changes.
 #[derive(Clone, PartialEq, Debug)]
 pub enum RecordChange {
-    /// Writes the assignment, and notifies the assigned node by adding an entry to its inbox.
+    /// Writes the assignment, and notifies the holder and the second reader by adding an entry to their inboxes.
     Assign {
         /// The assignment.
         assignment: Assignment,
-        /// The flow's store entry, which is copied to the assigned node's inbox.
+        /// The flow's store entry, which is copied to those inboxes.
         flow: Arc<Flow>,
-        /// The previous holder, if it differs from the new holder. Its inbox may still contain an entry for this flow.
-        former: Option<NodeName>,
     },
     /// Writes the stop record.
     RecordStop {
         /// The stop record to write.
         stop_record: StopRecord,
-        /// The assignment to write, marked as released, or `None` if the flow was no longer assigned. If this is set,
-        /// the write also deletes the flow's entry from the former holder's inbox.
+        /// The assignment to write, marked as released and without a second reader. `None` if the stored assignment is
+        /// already like that.
         released: Option<Assignment>,
     },
     /// Deletes the flow's entry in the store, and the stop record that says how the flow stopped.
@@ -111,6 +111,17 @@ impl Write {
             RecordChange::RecordStop { released, .. } => released.as_ref(),
             RecordChange::Forget => None,
         }
+    }
+
+    /// Returns an upper bound for the number of store operations in this write.
+    pub fn operations(&self) -> usize {
+        let Some(after) = self.assignment() else { return MAX_OPS_PER_PLAIN_WRITE };
+        let second = after.second().map(|second| &second.node);
+        let former = self.before.as_deref().and_then(Assignment::second).map(|second| &second.node);
+        let former = former.filter(|former| Some(*former) != second && **former != after.node);
+        let keeps_holder = after.is_active() && self.before.as_ref().is_none_or(|before| before.node == after.node);
+        let plain = MAX_OPS_PER_PLAIN_WRITE - usize::from(keeps_holder);
+        plain + usize::from(second.is_some()) + usize::from(former.is_some())
     }
 }
 

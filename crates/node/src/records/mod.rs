@@ -8,8 +8,8 @@
 //! | `node/NAME` | [`Node`](tenure_core::record::Node), tied to the node's lease | the node |
 //! | `cordon/NAME` | [`Cordon`](tenure_core::record::Cordon) | operators |
 //! | `office` | the coordinator's name, tied to its lease | the server that wins the election |
-//! | `assign/ID` | [`Assignment`](tenure_core::record::Assignment) | the coordinator; the holder, to hand over or release the flow |
-//! | `inbox/NAME/ID` | [`InboxOrder`](tenure_core::record::InboxOrder) | the same commit that writes the assignment |
+//! | `assign/ID` | [`Assignment`](tenure_core::record::Assignment) | the coordinator; the holder, to hand over or release the flow; the holder and the second reader, to report on their connections |
+//! | `inbox/NAME/ID` | [`InboxOrder`](tenure_core::record::InboxOrder) | the same commit that writes the assignment, for the holder and for the second reader |
 //! | `verdict/ID` | [`StopRecord`](tenure_core::record::StopRecord) | the holder, or the coordinator if the flow has no holder |
 //! | `checkpoint/ID/` | [`Checkpoint`](tenure_core::checkpoint::Checkpoint) | the holder of a flow with an `http` sink |
 //! | `cluster` | [`ClusterRecord`](tenure_core::record::ClusterRecord) | created at bootstrap; updated by the server that raises the lineage, or records or clears a loss |
@@ -19,6 +19,7 @@
 //! | `controlplanes` | [`ControlPlaneRegistry`](tenure_core::control_plane::registry::ControlPlaneRegistry) | dataspace control planes and their operators |
 //! | `sealing` | [`SealingRecord`](tenure_core::record::SealingRecord) | the first server to seal a secret; servers whose cluster secret changes |
 
+mod assignments;
 mod bytes;
 pub mod catalogs;
 pub mod control_planes;
@@ -39,6 +40,7 @@ pub(crate) mod snapshot;
 pub mod transfers;
 pub mod decode_watch;
 
+pub(crate) use assignments::put_assignment;
 pub use bytes::{Undecodable, decode, encode};
 pub use keys::KeyKind;
 use tenure_core::id;

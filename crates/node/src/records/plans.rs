@@ -5,11 +5,12 @@ use tenure_core::{
     cluster_state::CoordinatorRecord,
     coordinator::{BatchResult, Leadership, Precondition, RecordChange, Write},
     id::{FlowId, NodeName, SessionId},
-    record::InboxOrder,
 };
 use tenure_store::{Committed, Guard, LeaseId, Revision, Txn};
 
-use super::{KeyKind, core_revision, encode, join, keys, store_revision};
+use super::{
+    KeyKind, assignments::delete_former_orders, core_revision, encode, join, keys, put_assignment, store_revision,
+};
 
 /// Claims coordinator leadership if no server holds it. The leadership lasts as long as the session's lease.
 pub fn campaign(me: &NodeName, session: SessionId, lease: LeaseId) -> Txn {
@@ -64,23 +65,14 @@ fn guard(flow: &FlowId, precondition: &Precondition) -> Guard {
 }
 
 fn put(txn: Txn, write: &Write) -> Txn {
-    let id = &write.flow;
+    let (id, before) = (&write.flow, write.before.as_deref());
     match &write.change {
-        RecordChange::Assign { assignment, flow, former } => {
-            let order = InboxOrder { assignment: assignment.clone(), flow: (**flow).clone() };
-            let txn = txn
-                .put(keys::assignment(id), encode(assignment))
-                .put(keys::order(&assignment.node, id), encode(&order));
-            match former {
-                Some(former) if *former != assignment.node => txn.delete(keys::order(former, id)),
-                Some(_) | None => txn,
-            }
-        }
+        RecordChange::Assign { assignment, flow } => put_assignment(txn, id, before, assignment, flow),
         RecordChange::RecordStop { stop_record: verdict, released } => {
             let txn = txn.put(keys::stop_record(id), encode(verdict));
             match released {
                 Some(released) => {
-                    txn.put(keys::assignment(id), encode(released)).delete(keys::order(&released.node, id))
+                    delete_former_orders(txn.put(keys::assignment(id), encode(released)), id, before, released)
                 }
                 None => txn,
             }

@@ -64,7 +64,8 @@ fn next_lineage(cluster: &Entry, clock: u64) -> Result<Txn, Undecodable> {
 fn lost(entry: &Entry) -> Result<Txn, Undecodable> {
     let assignment: Assignment = decode(&entry.value)?;
     let txn = Txn::new().guard(Guard::Unchanged(entry.key.clone(), entry.modified));
-    Ok(txn.put(entry.key.clone(), encode(&assignment.lost())))
+    // The restore deletes all orders, so a second reader disconnects.
+    Ok(txn.put(entry.key.clone(), encode(&assignment.lost().with_second(None))))
 }
 
 fn rewrite_flow(entry: &Entry, id: &FlowId, assigned_generation: Option<Revision>) -> Result<Txn, Undecodable> {
@@ -113,6 +114,7 @@ fn pack_commits(parts: Vec<Txn>) -> Vec<Txn> {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
+    use tenure_core::record::{Connections, SecondReader};
     use tenure_store::{Committed, Store, memory::Memory};
 
     use super::*;
@@ -180,6 +182,22 @@ mod tests {
         assert!(state.get(&keys::order(&node, &held)).is_none());
         assert!(state.get(&keys::stop_record(&stopped)).is_none());
         assert!(state.get(&keys::flow(&held)).is_some());
+    }
+
+    #[test]
+    fn a_restore_removes_the_second_reader_and_its_order() {
+        let (store, id) = (Memory::new(), FlowId::new("a").unwrap());
+        let [holder, standby] = ["n1", "n2"].map(|node| NodeName::new(node).unwrap());
+        let connections =
+            Connections { second: Some(SecondReader::new(standby.clone(), SessionId(4))), ..Connections::default() };
+        let first = Assignment::first(holder, SessionId(3), 1, Purpose::Run, Revision(2), Why::New);
+        let assignment = Assignment { connections: Some(Box::new(connections)), ..first };
+        commit(&store, crate::records::put_assignment(put_flow(&id, None), &id, None, &assignment, &flow(&id, None)));
+        restored(&store, 9);
+        let state = store.state();
+        let after: Assignment = decode(&state.get(&keys::assignment(&id)).unwrap().value).unwrap();
+        assert_eq!(after.second(), None);
+        assert!(state.get(&keys::order(&standby, &id)).is_none());
     }
 
     #[test]

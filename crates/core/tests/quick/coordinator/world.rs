@@ -10,7 +10,10 @@ use std::{
 
 use tenure_core::{
     cluster_state::{ClusterState, CoordinatorRecord, Fact, Stored},
-    coordinator::{BatchResult, Coordinator, Effect, Input, Leadership, Precondition, RecordChange, Settings, Write},
+    coordinator::{
+        BatchResult, Coordinator, Effect, Input, Leadership, MAX_OPS_PER_COMMIT, Precondition, RecordChange, Settings,
+        Write,
+    },
     fitness::{Failure, Needs, SelfCheck},
     flow::{
         OnLeaseLoss, Reason,
@@ -317,6 +320,7 @@ impl World {
                 return BatchResult::Refused { by: Some(write.flow.clone()) };
             }
         }
+        assert!(writes.iter().map(Write::operations).sum::<usize>() <= MAX_OPS_PER_COMMIT);
         writes.iter().for_each(|write| self.check_write(write));
         let facts = writes.iter().flat_map(|write| match &write.change {
             RecordChange::Assign { assignment, .. } => {
