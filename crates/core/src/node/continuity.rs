@@ -19,6 +19,8 @@ enum Reading {
     /// The flow was assigned to this node at this time, and no pipeline has opened its source or exited since.
     NotYet(Moment),
     Open,
+    /// The flow's connection was replaced by a renewal at this time, and its pipeline is stopping.
+    Renewed(Moment),
     Interrupted(Box<Interruption>),
 }
 
@@ -37,6 +39,12 @@ impl Continuity {
         self.0 = Reading::Open;
     }
 
+    pub(super) fn renewed(&mut self, now: Moment) {
+        if let Reading::Open = self.0 {
+            self.0 = Reading::Renewed(now);
+        }
+    }
+
     /// Notes the exit of a pipeline that was carrying out `ran`. `wanted` is the node's current instruction.
     pub(super) fn exited(&mut self, now: Moment, exit: &Exit, ran: &InboxOrder, wanted: Option<&InboxOrder>) {
         let new = match exit {
@@ -45,6 +53,7 @@ impl Continuity {
             Exit::Failed(reason) if is_noticed_late(reason.code) => Interruption::failure(reason, None),
             Exit::Failed(reason) => Interruption::failure(reason, Some(now)),
             Exit::Finished => completed(now),
+            Exit::Stopped if matches!(self.0, Reading::Renewed(_)) => return,
             Exit::Stopped => requested(now, ran, wanted),
             Exit::Fenced { .. } | Exit::Regressed { .. } | Exit::OrphanEnded => {
                 Interruption::failure(&Reason::new(Code::Fenced, "the node lost the right to write to the sink"), None)
@@ -90,6 +99,9 @@ impl Continuity {
         match &self.0 {
             Reading::NotYet(arrived) => Some(assigned(*arrived, order)),
             Reading::Open => None,
+            Reading::Renewed(at) => {
+                Some(Interruption::new(GapKind::Planned, reasons::RENEWED, "the connection was renewed", Some(*at)))
+            }
             Reading::Interrupted(interruption) => Some(Interruption::clone(interruption)),
         }
     }

@@ -41,6 +41,9 @@ impl NodeMachine {
         if matches!(self.leaving, Leaving::Ending) {
             return DesiredStage::Nothing { flush: true };
         }
+        if let Some(stage) = self.connections.desired_stage(flow, order, at) {
+            return stage;
+        }
         let order = Arc::clone(order);
         match (order.assignment.purpose, &order.assignment.phase) {
             (Purpose::Run, Phase::Held) if self.is_releasing() => DesiredStage::Release(order, at),

@@ -3,9 +3,10 @@
 use std::{fmt, sync::Arc};
 
 use crate::{
+    flow::continuity::{Coverage, ReaderId},
     id::{FlowId, Revision, SessionId},
     moment::Moment,
-    record::{FencedBefore, InboxOrder, Outcome, Phase},
+    record::{Assignment, FencedBefore, InboxOrder, Outcome, Phase},
     token::Token,
 };
 
@@ -44,6 +45,43 @@ pub enum Effect {
         flow: FlowId,
         /// False if another node may have started to read the feed.
         is_only_reader: bool,
+    },
+    /// Open a second connection to the flow's feed, which keeps its records in memory. If the flow's warm reader already
+    /// has this ID, only pass it the new order.
+    WarmUp {
+        /// The flow whose feed is read.
+        flow: FlowId,
+        /// The ID under which the reader reports its events.
+        reader: ReaderId,
+        /// Contains the flow's document, and says whether old records may be discarded.
+        order: Arc<InboxOrder>,
+    },
+    /// Close the flow's warm reader, and discard its records.
+    CloseWarmReader(FlowId),
+    /// Make the warm reader the flow's reader, and its records the flow's backlog.
+    AdoptReader {
+        /// The flow, which this node holds.
+        flow: FlowId,
+        /// The ID of the warm reader.
+        reader: ReaderId,
+        /// The token of the flow's next pipeline or fence update. No other reader has had this token.
+        token: Token,
+        /// The instruction that the reader follows.
+        order: Arc<InboxOrder>,
+        /// What is known about the overlap with the previous connection.
+        coverage: Coverage,
+    },
+    /// Replace the flow's assignment, provided that this node's order is still at `revision`. The holder and the second
+    /// node use this to record the state of their connections. The node does not wait for the result.
+    UpdateAssignment {
+        /// The flow whose assignment changes.
+        flow: FlowId,
+        /// The order that contains the present assignment.
+        order: Arc<InboxOrder>,
+        /// The store revision of `order`.
+        revision: Revision,
+        /// The new assignment, which has the same holder and epoch.
+        assignment: Box<Assignment>,
     },
     /// Exit the process immediately. This flow's pipeline is blocking its thread and cannot be stopped. Exiting is the
     /// only way to keep two nodes from reading the feed at once, which this flow does not allow.
@@ -110,6 +148,16 @@ impl fmt::Display for Effect {
             }
             Effect::CloseReader { flow, is_only_reader } => {
                 write!(f, "close the reader of {flow}{}", if *is_only_reader { "" } else { ", which may have another" })
+            }
+            Effect::WarmUp { flow, order, .. } => {
+                write!(f, "keep a warm reader of {flow}{}", if order.may_discard() { ", with a window" } else { "" })
+            }
+            Effect::CloseWarmReader(flow) => write!(f, "close the warm reader of {flow}"),
+            Effect::AdoptReader { flow, token, coverage, .. } => {
+                write!(f, "adopt the warm reader of {flow} under {token}, with coverage {coverage:?}")
+            }
+            Effect::UpdateAssignment { flow, revision, assignment, .. } => {
+                write!(f, "record {flow} as {assignment}, if still at revision {revision}")
             }
             Effect::Abort(flow) => write!(f, "abort the process: the pipeline of strict flow {flow} is stuck"),
             Effect::CloseFence(flow, token, order, fenced_before) => {

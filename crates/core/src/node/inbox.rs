@@ -120,7 +120,8 @@ impl NodeMachine {
     }
 
     pub(super) fn reconcile_all(&mut self, now: Moment) {
-        let all: BTreeSet<FlowId> = self.inbox.orders.keys().chain(self.flows.keys()).cloned().collect();
+        let known = self.flows.keys().chain(self.connections.flows());
+        let all: BTreeSet<FlowId> = self.inbox.orders.keys().chain(known).cloned().collect();
         for flow in all {
             self.reconcile(now, &flow);
         }

@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use crate::{
-    flow::{Exit, Reason},
+    flow::{
+        Exit, Reason,
+        continuity::{ReaderEvent, ReaderId},
+    },
     id::{FlowId, Revision, SessionId},
     moment::Moment,
     record::InboxOrder,
@@ -63,6 +66,8 @@ pub enum Input {
     Committed(FlowId, Revision, CommitResult),
     /// The result of [`Effect::ReadFences`](super::Effect::ReadFences) for one flow.
     FenceRead(FlowId, FenceReading),
+    /// A reader of a flow with `continuity` has reported an event.
+    Reader(FlowId, ReaderId, ReaderEvent),
     /// Hand over all flows and shut down (SIGTERM).
     Leave {
         /// True if there is no other node to hand flows over to.

@@ -2,8 +2,8 @@
 //! stops the flow and closes its session.
 
 use super::{
-    DRAIN_TIMEOUT, Effect, NodeMachine, RELEASE_TIMEOUT, STUCK_CHECK_DELAY, Stage, UNCONFIRMED_RELEASE_TIMEOUT,
-    session::SessionState,
+    DRAIN_TIMEOUT, Effect, NodeMachine, RELEASE_OVERLAP_TIMEOUT, RELEASE_TIMEOUT, SHUTDOWN_OVERLAP_TIMEOUT,
+    STUCK_CHECK_DELAY, Stage, UNCONFIRMED_RELEASE_TIMEOUT, session::SessionState,
 };
 use crate::{id::FlowId, moment::Moment, session::Standing};
 
@@ -93,11 +93,14 @@ impl NodeMachine {
 
     fn enter(&mut self, now: Moment, next: Leaving) {
         self.leaving = next;
+        let timeout = if self.is_releasing() { RELEASE_OVERLAP_TIMEOUT } else { SHUTDOWN_OVERLAP_TIMEOUT };
+        self.connections.end_overlaps_by(now.after(timeout));
         self.reconcile_all(now);
     }
 
     fn has_nothing_left(&self) -> bool {
         self.flows.is_empty()
+            && self.connections.flows().next().is_none()
             && match &self.session_state {
                 SessionState::Open { session, .. } => {
                     self.leaving == Leaving::Ending || !self.inbox.has_any_of(session.id())

@@ -23,6 +23,7 @@
 //! - `results`: handles the results of pipelines, fence updates and commits.
 //! - `orphans`: polls the fences of flows that keep running while the session is unconfirmed.
 //! - `readers`: closes the connections of live feeds, which outlive their pipelines.
+//! - `connections`: gives flows with `continuity` a second connection, on this node or for another one.
 //! - `leaving`: hands over, releases or stops all flows during shutdown.
 //!
 //! The runtime must deliver exactly one result for each [`Effect::OpenSession`], [`Effect::Renew`] and
@@ -42,19 +43,21 @@ mod reconcile;
 mod in_flight_writes;
 mod desired;
 mod continuity;
+mod connections;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
+pub use connections::OVERLAP_TIMEOUT;
 pub use continuity::Continuity;
 pub use effect::Effect;
 pub use input::{Closed, CommitResult, FenceReading, Input};
 pub use rate_limit::StartLimit;
 pub use stage::{Local, Stage};
 
-use self::{inbox::Inbox, leaving::Leaving, session::SessionState};
+use self::{connections::ConnectionTable, inbox::Inbox, leaving::Leaving, session::SessionState};
 use crate::{
     id::{FlowId, NodeName, SessionId},
     moment::{Moment, Rng},
@@ -86,6 +89,10 @@ pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 pub const RENEW_RETRY_DELAY: Duration = Duration::from_millis(150);
 /// Maximum time that a node which is shutting down waits for other nodes to take over its flows.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum time that a node which is shutting down waits for second connections before it hands its flows over anyway.
+pub const SHUTDOWN_OVERLAP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Replaces what is left of [`SHUTDOWN_OVERLAP_TIMEOUT`] once the node has begun to release its flows.
+pub const RELEASE_OVERLAP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time that a node which is shutting down spends releasing the flows that no other node took. After that, it
 /// stops them and closes its session.
 pub const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -117,6 +124,7 @@ pub struct NodeMachine {
     leaving: Leaving,
     inbox: Inbox,
     flows: BTreeMap<FlowId, Local>,
+    connections: ConnectionTable,
     rate_limit: StartLimit,
     /// Timers for backoffs and timeouts, ordered by due time and flow. Timers need not be cancelled, because an
     /// outdated timer is harmless.
@@ -137,6 +145,7 @@ impl NodeMachine {
             leaving: Leaving::No,
             inbox: Inbox::default(),
             flows: BTreeMap::new(),
+            connections: ConnectionTable::default(),
             rate_limit,
             timers: BTreeSet::new(),
             next_fence_poll: Moment(0),
@@ -168,6 +177,7 @@ impl NodeMachine {
             Input::FenceClosed(flow, token, closed) => self.fence_closed(now, flow, token, closed),
             Input::Committed(flow, revision, result) => self.committed(now, flow, revision, result),
             Input::FenceRead(flow, reading) => self.on_fence_read(now, flow, reading),
+            Input::Reader(flow, reader, event) => self.on_reader_event(now, &flow, reader, event),
             Input::Leave { alone } => self.leave(now, alone),
             Input::AbortStop(flow) => self.abort_stop(now, flow),
             Input::Tick => (),
@@ -184,6 +194,7 @@ impl NodeMachine {
         self.update_standing(now);
         self.maintain_session(now);
         self.fire_timers(now);
+        self.fire_connection_timers(now);
         self.start_queued(now);
         self.poll_fences(now);
         self.advance_shutdown(now);

@@ -19,6 +19,7 @@ use crate::{
 impl NodeMachine {
     /// Moves one flow a step towards its desired stage. Calling this again without a new event has no effect.
     pub(super) fn reconcile(&mut self, now: Moment, flow: &FlowId) {
+        self.review_connections(now, flow);
         let want = self.desired_stage(flow);
         let (mut local, is_new) = match (self.flows.remove(flow), &want) {
             (Some(local), _) => (local, false),
@@ -61,7 +62,7 @@ impl NodeMachine {
                 // If an operator has forced the stop while the fence was being raised, do not keep waiting for the sink
                 // to respond.
                 let hurried = matches!(local.stage, Stage::Closing { at, .. } if at != revision && order.flow.force);
-                if hurried || self.ensure_idle(now, flow, local, revision) {
+                if hurried || self.ensure_idle(now, flow, local, revision) && !self.connections.delays_stop(flow) {
                     match local.closed.filter(|closed| closed.at == revision) {
                         None => self.close_fence(now, flow, local, order, revision),
                         Some(Fenced { token, forced, .. }) => {
@@ -116,10 +117,13 @@ impl NodeMachine {
             return;
         }
         match &local.stage {
+            // The flow is reconciled again when the second connection is established or has failed.
+            _ if self.connections.delays_restart(flow) => (),
             Stage::Idle if local.has_turn && self.may_start() && self.rate_limit.allows_start(now) => {
                 self.start(now, flow, local, order)
             }
-            Stage::Idle => self.enqueue(flow, local),
+            // The flow's place in the queue may have gone to a warm reader.
+            Stage::Idle | Stage::Queued => self.enqueue(flow, local),
             Stage::Resting { parked: None, at: rested } if *rested != at => self.enqueue(flow, local),
             Stage::Resting { parked: Some(then), .. } | Stage::Backoff { order: then, .. }
                 if allows_retry(then, &order) =>
@@ -130,8 +134,7 @@ impl NodeMachine {
             Stage::Running { .. } => self.ensure_up_to_date(now, flow, local, order),
             // Nothing to do yet. Each of these stages ends when a result arrives or a timer fires, and the flow is then
             // reconciled again.
-            Stage::Queued
-            | Stage::Resting { .. }
+            Stage::Resting { .. }
             | Stage::Backoff { .. }
             | Stage::Halting { .. }
             | Stage::Closing { .. }
@@ -316,7 +319,9 @@ impl NodeMachine {
     pub(super) fn start_queued(&mut self, now: Moment) {
         while self.rate_limit.is_waiting() && self.may_start() {
             let Some(flow) = self.rate_limit.take(now) else { return };
-            if self.use_turn(now, &flow) {
+            if self.start_warm_reader(now, &flow)
+                || !self.connections.delays_restart(&flow) && self.use_turn(now, &flow)
+            {
                 self.rate_limit.spend();
             }
         }
@@ -334,9 +339,8 @@ impl NodeMachine {
                 true
             }
             Stage::Running { order: runs, .. } if !same_content(runs, &order) => {
-                local.has_turn = true;
                 self.close_outdated_reader(flow, &mut local, &order);
-                self.halt(now, flow, &mut local, true);
+                self.halt_for_restart(now, flow, &mut local);
                 true
             }
             Stage::Idle
@@ -354,10 +358,19 @@ impl NodeMachine {
         used
     }
 
+    /// Stops the flow's pipeline, if it is running, and lets the next one start without queueing.
+    pub(super) fn halt_for_restart(&mut self, now: Moment, flow: &FlowId, local: &mut Local) {
+        if let Stage::Running { .. } = local.stage {
+            local.has_turn = true;
+            self.halt(now, flow, local, true);
+        }
+    }
+
     fn start(&mut self, now: Moment, flow: &FlowId, local: &mut Local, order: Arc<InboxOrder>) {
         self.rate_limit.started();
         self.close_outdated_reader(flow, local, &order);
         local.reader = is_live(&order.flow.document).then(|| Arc::clone(&order));
+        self.connections.pipeline_starts(flow);
         let token = local.claim(&order);
         let fenced_before = local.in_flight.starts(&order);
         local.stage = Stage::Running { token, order: Arc::clone(&order), open_since: None };

@@ -99,6 +99,8 @@ pub struct Local {
     pub continuity: Continuity,
     /// Present while the flow's feed is live and has a reader. Holds the instruction that the reader follows.
     pub(super) reader: Option<Arc<InboxOrder>>,
+    /// Whether an adopted reader has taken the token `next`, which identifies its part of the backlog.
+    is_next_taken: bool,
     /// Whether the flow may restart without queueing for the start rate limit. This is set if the flow already waited
     /// in that queue before its old pipeline was stopped.
     pub(super) has_turn: bool,
@@ -158,11 +160,27 @@ impl Local {
     pub(super) fn claim(&mut self, order: &InboxOrder) -> Token {
         self.adopt(&order.assignment);
         let token = self.next.unwrap_or(order.assignment.token);
-        self.next = Some(token.next_attempt());
+        (self.next, self.is_next_taken) = (Some(token.next_attempt()), false);
         self.closed = None;
         self.awaiting_successor = None;
         self.finished = None;
         token
+    }
+
+    /// Makes a warm reader that follows `order` the flow's reader, and returns the token of the next pipeline.
+    pub(super) fn adopt_reader(&mut self, order: Arc<InboxOrder>) -> Token {
+        self.adopt(&order.assignment);
+        let first = order.assignment.token;
+        (self.reader, self.is_next_taken) = (Some(order), true);
+        self.next.unwrap_or(first)
+    }
+
+    /// Forgets the flow's reader, and returns whether there was one. The next reader gets another token.
+    pub(super) fn take_reader(&mut self) -> bool {
+        if std::mem::take(&mut self.is_next_taken) {
+            self.next = self.next.map(Token::next_attempt);
+        }
+        self.reader.take().is_some()
     }
 
     /// Returns the higher token in the sink that is blocking the flow, but only if an operator has restarted the flow
@@ -176,7 +194,7 @@ impl Local {
     pub(super) fn adopt(&mut self, assignment: &Assignment) {
         let owner = assignment.token;
         if self.next.is_none_or(|next| !next.same_owner(owner)) {
-            self.next = Some(owner);
+            (self.next, self.is_next_taken) = (Some(owner), false);
             self.in_flight = InFlightWrites::of(assignment);
             self.closed = None;
             self.blocking_token = None;

@@ -1,8 +1,10 @@
 //! The part of an assignment that describes the connections of a flow with `continuity`.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
-use super::{Assignment, Flow, Phase, Purpose, Why};
+use super::{Assignment, Flow, InboxOrder, Phase, Purpose, Why};
 use crate::{
     flow::{
         Reason,
@@ -175,5 +177,38 @@ impl Assignment {
         connections.wants_standby &= settings.standby_window().is_some();
         connections.upstream = upstream;
         self
+    }
+}
+
+impl InboxOrder {
+    /// True if the flow's warm reader may discard the records that are older than the standby's window.
+    pub fn may_discard(&self) -> bool {
+        self.flow.document.continuity.as_ref().is_some_and(|settings| settings.standby_window().is_some())
+            && self.assignment.connections.as_ref().is_some_and(|connections| connections.upstream.is_mirrored())
+    }
+}
+
+/// Formats the values that are set, each after a comma, for the log and the test transcripts.
+impl fmt::Display for Connections {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Connections { second, wants_standby, is_pinned, coverage: _, upstream } = self;
+        if let Some(SecondReader { node, state, .. }) = second {
+            let state = match state {
+                SecondState::Connecting => "is connecting",
+                SecondState::Ready => "is ready",
+                SecondState::HasRecords => "has records",
+                SecondState::Failed(_) => "has failed",
+            };
+            write!(f, ", {node} {state}")?;
+        }
+        let flags = [
+            (*wants_standby, "wants a standby"),
+            (*is_pinned, "pinned"),
+            (upstream.is_mirrored(), "upstream mirrors"),
+            (upstream.delivery == Some(Delivery::Split), "upstream splits"),
+            (upstream.limit == Some(ConnectionLimit::RefusesSecond), "upstream refuses a second connection"),
+            (upstream.limit == Some(ConnectionLimit::DropsFirst), "upstream drops the first connection"),
+        ];
+        flags.into_iter().filter(|(is_set, _)| *is_set).try_for_each(|(_, text)| write!(f, ", {text}"))
     }
 }

@@ -216,6 +216,10 @@ impl World {
             Effect::Validity(until) => self.rules.session = self.rules.session.map(|(id, _)| (id, until)),
             Effect::Abort(_)
             | Effect::CloseReader { .. }
+            | Effect::WarmUp { .. }
+            | Effect::CloseWarmReader(_)
+            | Effect::AdoptReader { .. }
+            | Effect::UpdateAssignment { .. }
             | Effect::RecordFenced(..)
             | Effect::Complete(..)
             | Effect::MarkLeaving(_)

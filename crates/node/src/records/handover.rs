@@ -11,7 +11,7 @@ use tenure_core::{
 };
 use tenure_store::{Guard, Key, Txn};
 
-use super::{as_seen, encode, keys, store_revision};
+use super::{as_seen, encode, keys, put_assignment, store_revision};
 
 /// Starts a transaction for a write by a flow's holder. The transaction commits only if the holder's session is still
 /// live and the flow's assignment has not changed.
@@ -35,15 +35,17 @@ pub fn hand_over(
 ) -> Option<Txn> {
     let mine = order.assignment.released(fenced_before);
     let Phase::Leaving { to, to_session, why } = &order.assignment.phase else { return None };
-    let next = mine.next(to.clone(), *to_session, mine.token.lineage, Purpose::Run, mine.generation, why.clone());
-    let next_order = InboxOrder { assignment: Assignment { unread_since, ..next }, flow: order.flow.clone() };
-    Some(
-        holder_txn(flow, &mine.node, mine.session, revision)
-            .guard(Guard::CreatedAt(keys::node(to), tenure_store::Revision(to_session.0)))
-            .put(keys::assignment(flow), encode(&next_order.assignment))
-            .put(keys::order(to, flow), encode(&next_order))
-            .delete(keys::order(&mine.node, flow)),
-    )
+    let mut next = mine.next(to.clone(), *to_session, mine.token.lineage, Purpose::Run, mine.generation, why.clone());
+    next.unread_since = unread_since;
+    // Without a second, the coverage is the one with which this holder has received the flow.
+    if let Some((next, mine)) =
+        next.connections.as_mut().zip(mine.connections.as_ref().filter(|it| it.second.is_some()))
+    {
+        next.coverage = mine.coverage;
+    }
+    let txn = holder_txn(flow, &mine.node, mine.session, revision)
+        .guard(Guard::CreatedAt(keys::node(to), tenure_store::Revision(to_session.0)));
+    Some(put_assignment(txn, flow, Some(&order.assignment), &next, &order.flow))
 }
 
 /// Returns the store key of the node that the flow is being handed over to. If that node's session has ended, the
@@ -59,9 +61,18 @@ pub fn target_key(order: &InboxOrder) -> Option<Key> {
 /// longer write to the sink.
 pub fn release(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_before: FencedBefore) -> Txn {
     let mine = &order.assignment;
-    holder_txn(flow, &mine.node, mine.session, revision)
-        .put(keys::assignment(flow), encode(&mine.released(fenced_before)))
-        .delete(keys::order(&mine.node, flow))
+    update_assignment(flow, (&mine.node, mine.session), order, revision, &mine.released(fenced_before))
+}
+
+/// Replaces the assignment in `order`. `writer` is the node that has the order, which is the holder or the second.
+pub fn update_assignment(
+    flow: &FlowId,
+    (writer, session): (&NodeName, SessionId),
+    order: &InboxOrder,
+    revision: Revision,
+    new: &Assignment,
+) -> Txn {
+    put_assignment(holder_txn(flow, writer, session, revision), flow, Some(&order.assignment), new, &order.flow)
 }
 
 /// What a flow had not stored when it reached the end of its feed.
@@ -111,12 +122,8 @@ pub fn checkpoint(flow: &FlowId, seen: Option<Revision>, checkpoint: &Checkpoint
 /// Updates the flow's assignment with `fenced_before`, which states which earlier writers can no longer write to the
 /// sink.
 pub fn put_fenced_before(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_before: FencedBefore) -> Txn {
-    let assignment = Assignment { fenced_before, ..order.assignment.clone() };
-    let order = InboxOrder { assignment, flow: order.flow.clone() };
     let mine = &order.assignment;
-    holder_txn(flow, &mine.node, mine.session, revision)
-        .put(keys::assignment(flow), encode(mine))
-        .put(keys::order(&mine.node, flow), encode(&order))
+    update_assignment(flow, (&mine.node, mine.session), order, revision, &Assignment { fenced_before, ..mine.clone() })
 }
 
 /// Releases the flow and records in the store that it has stopped. If `forced` is false, the fence has already been
@@ -135,5 +142,7 @@ pub fn record_stop(
     // earlier holders. A forced stop does not guarantee this.
     let fenced_before =
         if forced { mine.lost().fenced_before } else { FencedBefore { before: mine.generation, alone: true } };
-    release(flow, order, revision, fenced_before).put(keys::stop_record(flow), encode(&stop_record))
+    let released = mine.released(fenced_before).with_second(None);
+    update_assignment(flow, (&mine.node, mine.session), order, revision, &released)
+        .put(keys::stop_record(flow), encode(&stop_record))
 }

@@ -1,6 +1,7 @@
 //! The task that drives the node state machine. It performs the machine's effects and feeds the results back as inputs.
 
 mod backlogs;
+mod connections;
 mod fences;
 mod queries;
 mod requests;
@@ -172,6 +173,7 @@ pub fn start(parts: NodeParts) -> NodeHandle {
         committed: committed_out,
         released: Arc::clone(&handle.released),
     };
+    shell.listen_to_readers();
     critical_task::spawn(&world, "the node task", shell.run(parts.inputs, queries_in));
     handle
 }
@@ -285,6 +287,14 @@ impl Shell {
                 if let Some(feeds) = self.pipelines.connectors().live_feeds() {
                     feeds.close_reader(&flow, is_only_reader);
                 }
+            }
+            Effect::WarmUp { flow, reader, order } => self.warm_up(flow, reader, &order),
+            Effect::CloseWarmReader(flow) => self.close_warm_reader(&flow),
+            Effect::AdoptReader { flow, token, order, coverage, .. } => {
+                self.adopt_reader(flow, token, &order, coverage)
+            }
+            Effect::UpdateAssignment { flow, order, revision, assignment } => {
+                self.update_assignment(flow, &order, revision, &assignment)
             }
             Effect::Abort(flow) => self.world.end(&format!(
                 "the pipeline of {flow} is blocking its thread and cannot be stopped, which keeps every \
@@ -522,7 +532,7 @@ impl Shell {
             replay: order.flow.replay.as_deref().copied(),
             carried: order.flow.carried().to_vec(),
             rivals_last_write: order.assignment.why.leaves_a_rival(&self.name).then(Default::default),
-            reader: None,
+            reader: self.machine.reader_id(&flow),
         };
         Grant {
             flow,

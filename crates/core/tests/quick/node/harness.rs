@@ -1,10 +1,13 @@
 //! A test harness that drives a node state machine and plays the part of the store, the pipelines and the sinks.
 
+mod connections;
+
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tenure_core::{
     flow::{
         Document, Exit, Reason,
+        continuity::ReaderId,
         reason::Code,
         spec::{Sink, Tcp},
     },
@@ -55,6 +58,7 @@ struct Requests {
     runs: Option<Token>,
     closes: Option<Token>,
     commits: Option<Revision>,
+    warm_reader: Option<ReaderId>,
 }
 
 impl Default for Harness {
@@ -131,6 +135,13 @@ impl Harness {
             ["running", flows] => each(flows).for_each(|flow| self.running(&id(&flow))),
             ["exit", flows, how @ ..] => each(flows).for_each(|flow| self.exit(&id(&flow), exit(how))),
             ["late", "exit", flow, token] => self.send(Input::Exited(id(flow), parsed_token(token), Exit::Stopped)),
+            // Commands for flows with `continuity`.
+            ["overlap", flow, "to", to, why] => self.begin_overlap(flow, to, why),
+            ["second", flow, "on", node] => self.place_second(flow, node),
+            ["second", flow, state] => self.set_second(flow, state),
+            ["inherit", flow, how] => self.inherit(flow, how),
+            ["reader", flow, events @ ..] => self.report(&id(flow), self.machine.reader_id(&id(flow)), events),
+            ["warm", flow, events @ ..] => self.report(&id(flow), self.requests_of(&id(flow)).warm_reader, events),
             // Commands for sinks.
             ["left", "fenced", flow] => self.left_fenced(&id(flow)),
             ["closed", flow, how @ ..] => self.closed(&id(flow), how),
@@ -177,6 +188,10 @@ impl Harness {
             | Effect::Start(..)
             | Effect::Halt { .. }
             | Effect::CloseReader { .. }
+            | Effect::WarmUp { .. }
+            | Effect::CloseWarmReader(_)
+            | Effect::AdoptReader { .. }
+            | Effect::UpdateAssignment { .. }
             | Effect::Abort(_)
             | Effect::CloseFence(..)
             | Effect::HandOver(..)
@@ -205,11 +220,15 @@ impl Harness {
             Effect::HandOver(flow, _, at, _)
             | Effect::Release(flow, _, at, _)
             | Effect::ReleaseAbove(flow, _, at, ..) => self.requests_mut(flow).commits = Some(*at),
+            Effect::WarmUp { flow, reader, .. } => self.requests_mut(flow).warm_reader = Some(*reader),
             Effect::Conclude { flow, revision, .. } => self.requests_mut(flow).commits = Some(*revision),
             Effect::ReopenInbox
             | Effect::Validity(_)
             | Effect::Halt { .. }
             | Effect::CloseReader { .. }
+            | Effect::CloseWarmReader(_)
+            | Effect::AdoptReader { .. }
+            | Effect::UpdateAssignment { .. }
             | Effect::Abort(_)
             | Effect::RecordFenced(..)
             | Effect::Complete(..)
@@ -245,11 +264,15 @@ impl Harness {
             | Effect::Release(flow, ..)
             | Effect::ReleaseAbove(flow, ..)
             | Effect::Conclude { flow, .. } => self.done(&flow),
+            Effect::UpdateAssignment { flow, revision, assignment, .. } => self.apply(&flow, revision, *assignment),
             Effect::OpenSession
             | Effect::Renew(_)
             | Effect::ReopenInbox
             | Effect::Validity(_)
             | Effect::CloseReader { .. }
+            | Effect::WarmUp { .. }
+            | Effect::CloseWarmReader(_)
+            | Effect::AdoptReader { .. }
             | Effect::Abort(_)
             | Effect::RecordFenced(..)
             | Effect::Complete(..)
@@ -307,6 +330,7 @@ impl Harness {
     }
 
     fn put(&mut self, flow: &FlowId, order: InboxOrder) {
+        let order = InboxOrder { assignment: order.assignment.for_flow(&order.flow), ..order };
         self.revision += 1;
         let at = Revision(self.revision);
         self.inbox.insert(flow.clone(), (order.clone(), at));
@@ -501,13 +525,16 @@ fn each(flows: &str) -> impl Iterator<Item = String> + use<> {
 }
 
 /// Builds a flow that writes to a database. If `strict` is true, the flow writes to standard output instead, which has
-/// no fence. The feed resumes, unless the flow's name starts with `live`.
+/// no fence. The feed resumes, unless the flow's name starts with `live`, or with a mode of `continuity`.
 pub(super) fn record(flow: &str, strict: bool) -> Flow {
     let sink = if strict { r#"{"stdout": {}}"# } else { r#"{"sqlite": {"path": "x.db", "table": "t"}}"# };
-    let hello = if flow.starts_with("live") { "SUBSCRIBE" } else { "FROM {position}" };
+    let mode = ["overlap", "standby"].into_iter().find(|mode| flow.starts_with(mode));
+    let renewal = if flow.ends_with("renewed") { r#", "renew_every": "20s""# } else { "" };
+    let continuity = mode.map(|mode| format!(r#", "continuity": {{"mode": "{mode}"{renewal}}}"#)).unwrap_or_default();
+    let hello = if flow.starts_with("live") || mode.is_some() { "SUBSCRIBE" } else { "FROM {position}" };
     let text = format!(
         r#"{{"id": "{flow}", "source": {{"tcp": {{"address": "h:1", "hello": "{hello}"}}}},
-             "codec": {{"ndjson": {{"position": "/seq"}}}}, "sink": {sink}}}"#
+             "codec": {{"ndjson": {{"position": "/seq"}}}}, "sink": {sink}{continuity}}}"#
     );
     let document: Document = serde_json::from_str(&text).unwrap();
     Flow::new(document)

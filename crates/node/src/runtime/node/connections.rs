@@ -1,0 +1,74 @@
+//! Performs the effects that concern the second connection of a flow with `continuity`.
+
+use std::sync::Arc;
+
+use tenure_core::{
+    flow::{
+        Reason,
+        continuity::{Coverage, ReaderEvent, ReaderId},
+        reason::Code,
+    },
+    id::{FlowId, Revision},
+    node::Input,
+    record::{Assignment, ConnectionLimit, InboxOrder},
+    token::Token,
+};
+use tenure_pipeline::pipeline::WarmUp;
+use tracing::warn;
+
+use super::{FlowWrite, Shell};
+use crate::records::handover;
+
+impl Shell {
+    /// Passes the events of all readers to the state machine.
+    pub(super) fn listen_to_readers(&self) {
+        let (Some(feeds), to_node) = (self.pipelines.connectors().live_feeds(), self.to_node.clone()) else { return };
+        // The send only fails when the process is exiting.
+        feeds.report_to(Arc::new(move |flow, reader, event| {
+            drop(to_node.send(Input::Reader(flow.clone(), reader, event)))
+        }));
+    }
+
+    pub(super) fn warm_up(&self, flow: FlowId, reader: ReaderId, order: &InboxOrder) {
+        let Ok(spec) = order.flow.document.clone().check() else {
+            let reason = Reason::new(Code::SinkRefuses, "this release of Tenure cannot run the stored flow document");
+            return self.send_input(Input::Reader(flow, reader, ReaderEvent::Ended(reason)));
+        };
+        let (spec, validity, holder) = (Arc::new(spec), self.validity.clone(), self.record.holder);
+        self.pipelines.connectors().warm_up(WarmUp {
+            reader,
+            spec,
+            may_discard: order.may_discard(),
+            validity,
+            holder,
+        });
+    }
+
+    pub(super) fn close_warm_reader(&self, flow: &FlowId) {
+        self.pipelines.connectors().live_feeds().into_iter().for_each(|feeds| feeds.close_warm_reader(flow));
+    }
+
+    pub(super) fn adopt_reader(&self, flow: FlowId, token: Token, order: &InboxOrder, coverage: Coverage) {
+        let grant = self.grant(flow, token, order, &order.flow.document.clone().into_fence_spec());
+        self.pipelines.connectors().live_feeds().into_iter().for_each(|feeds| feeds.adopt(&grant, coverage));
+    }
+
+    pub(super) fn update_assignment(&self, flow: FlowId, order: &InboxOrder, revision: Revision, new: &Assignment) {
+        let Some(session) = self.machine.session() else { return };
+        let limit = |assignment: &Assignment| assignment.connections.as_ref()?.upstream.limit;
+        match limit(new).filter(|_| limit(&order.assignment).is_none()) {
+            Some(ConnectionLimit::RefusesSecond) => {
+                warn!(%flow, "the upstream refuses a second connection; the flow continues with one")
+            }
+            Some(ConnectionLimit::DropsFirst) => {
+                warn!(%flow, "the upstream closes a connection when another opens; the flow continues with one")
+            }
+            None if new.phase != order.assignment.phase => {
+                warn!(%flow, "the next node did not connect to the upstream; calling off the move")
+            }
+            None => (),
+        }
+        let txn = handover::update_assignment(&flow, (&self.name, session), order, revision, new);
+        self.queue_write(FlowWrite { flow, revision, txn, target: None });
+    }
+}
