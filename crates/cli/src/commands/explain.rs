@@ -4,6 +4,7 @@
 
 mod catalog;
 mod caveats;
+mod continuity;
 mod survival;
 mod unstored;
 
@@ -15,6 +16,7 @@ use tenure_core::{
         guarantees::guarantees,
         reason::{self, CodeDescription},
         spec::{Position, PositionOrder, PositionStore},
+        survival::Survival,
     },
     session::Timing,
 };
@@ -47,6 +49,8 @@ struct Explanation {
     path: String,
     promise: FlowGuarantees,
     on_lease_loss: OnLeaseLoss,
+    /// Whether the flow loses records in each kind of event. Empty if that cannot be derived from the document.
+    events: Vec<Survival>,
     because: Vec<(&'static str, String)>,
     notes: Vec<String>,
 }
@@ -92,19 +96,21 @@ fn explain(spec: &Spec) -> Explanation {
     let promise = guarantees(spec.document());
     let strict = spec.on_lease_loss();
     let mut because = vec![
-        ("data", unstored::data(spec).unwrap_or_else(|| data(spec, promise))),
+        ("data", unstored::data(spec).or_else(|| continuity::data(spec)).unwrap_or_else(|| data(spec, promise))),
         ("stale holder", format!("{}\nbecause {}", promise.fencing, spec.sink.settings().fencing_reason())),
-        ("readers", readers(promise.one_reader).to_owned()),
+        ("readers", continuity::readers(spec).unwrap_or_else(|| readers(promise.one_reader).to_owned())),
         ("doubt", lease_loss(strict, spec, promise)),
-        ("gaps", gaps(strict)),
+        ("gaps", gaps(spec)),
     ];
-    because.extend(survival::entries(spec, promise.replay));
+    let events = tenure_core::flow::survival::survival(spec.document());
+    because.extend(survival::entries(spec, promise.replay, &events));
     Explanation {
         id: spec.id.to_string(),
         catalog: None,
         path: path(spec),
         promise,
         on_lease_loss: strict,
+        events,
         because,
         notes: unstored::notes(spec, promise).unwrap_or_else(|| notes(spec, promise)),
     }
@@ -115,6 +121,7 @@ impl Explanation {
     fn withdraw(&mut self, lease_loss: caveats::Caveat) {
         if matches!(self.promise.replay, Replay::Resumes | Replay::Repeats) {
             self.because.retain(|(name, _)| *name != survival::SURVIVES);
+            self.events.clear();
         }
         let because = match lease_loss {
             caveats::Caveat::Suspected(why) => why,
@@ -258,19 +265,24 @@ fn lease_loss(on: OnLeaseLoss, spec: &Spec, promise: FlowGuarantees) -> String {
     }
 }
 
-fn gaps(on: OnLeaseLoss) -> String {
+fn gaps(spec: &Spec) -> String {
     let timing = Timing::default();
     let session = format!("its session expires ({} with the default --session-ttl)", show::span(timing.ttl));
-    let until = match on {
+    let until = match spec.on_lease_loss() {
         OnLeaseLoss::RideThrough => {
             format!("the servers detect that its process is gone or, if they cannot, until {session}")
         }
         OnLeaseLoss::Stop => session,
     };
-    format!(
-        "after a planned move, the feed has no reader for as long as a reconnect takes; after its node dies, \
-         it has none until {until}, and another node connects"
-    )
+    let failover = format!("after its node dies, it has none until {until}, and another node connects");
+    match spec.continuity.as_ref().map(|settings| settings.standby_window()) {
+        None => format!("after a planned move, the feed has no reader for as long as a reconnect takes; {failover}"),
+        Some(None) => format!("the feed keeps a reader during a planned move; {failover}"),
+        Some(Some(_)) => format!(
+            "the feed keeps a reader during a planned move; after its node dies, the records wait on the standby \
+             until {until}"
+        ),
+    }
 }
 
 fn notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
@@ -292,11 +304,14 @@ fn notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
                 .to_owned(),
         );
     }
+    notes.extend(continuity::notes(spec));
     notes.extend(spec.sink.settings().notes(spec));
     if let Some(linger) =
         spec.sink.linger().filter(|linger| !linger.is_zero() && !spec.source.capabilities().acknowledges)
     {
+        let has_standby = spec.continuity.as_ref().is_some_and(|settings| settings.standby_window().is_some());
         let after_crash = match promise.replay {
+            _ if has_standby => "the standby stores those records",
             Replay::Resumes => "the next holder reads those records again",
             _ => "those records are lost unless the feed sends them again",
         };
@@ -333,11 +348,15 @@ fn source_notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn explanation(sink: &str, codec: &str, source: &str) -> String {
-        let text = format!("id: a\nsource: {source}\ncodec: {codec}\nsink: {sink}\n");
+    fn explained(sink: &str, codec: &str, source: &str, rest: &str) -> Explanation {
+        let text = format!("id: a\nsource: {source}\ncodec: {codec}\nsink: {sink}\n{rest}\n");
         let all = LoadedDocuments::from_text("f", &text);
         assert_eq!(all.errors, []);
-        explain(&all.flows[0].spec).text()
+        explain(&all.flows[0].spec)
+    }
+
+    fn explanation(sink: &str, codec: &str, source: &str) -> String {
+        explained(sink, codec, source, "").text()
     }
 
     fn single_spaced(text: &str) -> String {
@@ -396,6 +415,45 @@ mod tests {
                 "{text}"
             );
         }
+    }
+
+    const TCP: &str = "{ tcp: { address: \"h:1\" } }";
+
+    #[test]
+    fn a_live_feed_is_shown_the_setting_that_it_lacks_or_why_it_cannot_have_it() {
+        let text = single_spaced(&explanation(SQLITE, SEQ, TCP));
+        assert!(text.contains("or a rebalance (to prevent this, set continuity.mode: overlap)"), "{text}");
+        assert!(text.contains("killed or frozen (to prevent this, set continuity.mode: standby)"), "{text}");
+        assert!(text.contains("`continuity` requires a `position`"), "{text}");
+        let text = single_spaced(&explanation(SQLITE, SEQ, "{ tcp: { address: \"h:1\" }, readers: one }"));
+        assert!(text.contains("`continuity` cannot protect this flow") && !text.contains("to prevent this"), "{text}");
+    }
+
+    #[test]
+    fn a_flow_with_a_second_connection_is_not_said_to_lose_the_records_that_it_covers() {
+        let sink = "{ sqlite: { path: f.db, table: t, on_conflict: skip, linger: 1s } }";
+        for (mode, has_standby) in [("overlap", false), ("standby", true)] {
+            let flow = explained(sink, "{ ndjson: {} }", TCP, &format!("continuity: {{ mode: {mode} }}"));
+            let text = single_spaced(&flow.text());
+            let survives = text.split_once(" survives ").unwrap().1.split_once(" loses ").unwrap().0;
+            assert!(survives.contains("a move, a deployment") && text.contains("the table's unique key"), "{text}");
+            assert!(!text.contains("at most once") && !text.contains("as long as a reconnect takes"), "{text}");
+            assert_eq!(survives.contains("killed or frozen"), has_standby, "{text}");
+            assert_eq!(text.contains("the standby stores those records"), has_standby, "{text}");
+        }
+    }
+
+    #[test]
+    fn the_json_output_lists_the_events_beside_the_released_fields() {
+        let sink = "{ sqlite: { path: f.db, table: t, on_conflict: skip } }";
+        let flow = explained(sink, "{ ndjson: {} }", TCP, "continuity: { mode: overlap }");
+        let json = serde_json::to_value(flow).unwrap();
+        assert_eq!(json["promise"]["replay"], "fire_and_forget");
+        assert_eq!(json["events"][4], serde_json::json!({ "event": "move", "survives": true }));
+        assert_eq!(
+            json["events"][6],
+            serde_json::json!({ "event": "node_failure", "survives": false, "covered_by": "continuity.mode: standby" })
+        );
     }
 
     #[test]

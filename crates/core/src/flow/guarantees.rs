@@ -24,7 +24,8 @@ pub enum Replay {
     /// be sent again when the feed resumes. With the `bytes` codec, the entire body is sent again. An MQTT
     /// broker sends the unacknowledged messages again.
     Repeats,
-    /// At most once. Records that the upstream sends while no node is reading are lost.
+    /// At most once. Records that the upstream sends while no node is reading are lost. With `continuity`, a node keeps
+    /// reading through some events, which [`survival`](super::survival) lists.
     FireAndForget,
 }
 

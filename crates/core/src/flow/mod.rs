@@ -10,6 +10,7 @@ pub mod reason;
 pub mod scope;
 pub mod spec;
 pub mod supervisor;
+pub mod survival;
 pub mod symptom;
 pub mod vitals;
 

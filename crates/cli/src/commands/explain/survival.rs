@@ -1,15 +1,19 @@
 //! Lists the events that a flow survives without losing records, and those that it does not.
 
-use tenure_core::flow::{OnLeaseLoss, Replay, Spec, backlog::is_live};
+use tenure_core::flow::{
+    Replay, Spec,
+    backlog::is_live,
+    survival::{Disruption, Survival},
+};
 
 /// The name of the entry that lists the harmless events.
 pub(super) const SURVIVES: &str = "survives";
 
 /// Returns the entries `survives` and `loses`. A flow without a backlog has neither if its guarantee depends on its
 /// upstream, a sender or a reader.
-pub(super) fn entries(spec: &Spec, replay: Replay) -> Vec<(&'static str, String)> {
+pub(super) fn entries(spec: &Spec, replay: Replay, events: &[Survival]) -> Vec<(&'static str, String)> {
     if is_live(spec.document()) {
-        return of_live_feed(spec.on_lease_loss());
+        return of_live_feed(spec, events);
     }
     let resumes = "outages of the sink or the store, moves, deployments, dead nodes and reconnects, as long as the \
         upstream keeps the records until the flow returns";
@@ -22,21 +26,40 @@ pub(super) fn entries(spec: &Spec, replay: Replay) -> Vec<(&'static str, String)
     }
 }
 
-fn of_live_feed(on_lease_loss: OnLeaseLoss) -> Vec<(&'static str, String)> {
-    let mut survives = vec![
-        "a sink that is down, locked or slow: the flow keeps reading into a backlog, and stores it later",
-        "an edit that does not affect the connection, such as one of the columns or the filter",
-    ];
-    let mut loses = vec![
-        "what the upstream sends only while no node is connected: during a move, a deployment, a restart or a \
-         reconnect, and after a node dies",
+fn of_live_feed(spec: &Spec, events: &[Survival]) -> Vec<(&'static str, String)> {
+    let survives: Vec<&str> = events.iter().filter(|it| it.survives).map(|it| description(it.event)).collect();
+    let loss = |outcome: &Survival| {
+        let fix = outcome.covered_by.map(|setting| format!(" (to prevent this, set {setting})")).unwrap_or_default();
+        format!("records during {}{fix}", description(outcome.event))
+    };
+    let unstored = match spec.continuity.as_ref().and_then(|settings| settings.standby_window()) {
+        Some(_) => "a killed node's backlog from before the standby's window, unless it returns with the same spool",
+        None => {
+            "a killed node's records that are only in memory, and its backlog unless it returns with the same spool"
+        }
+    };
+    let of_backlog = [
         "new records while the backlog is full (see --spool-limit); these are counted",
         "what the upstream drops for a slow reader, because a flow with a full backlog and a slow sink pauses",
-        "a killed node's records that are only in memory, and its backlog unless it returns with the same spool",
+        unstored,
     ];
-    match on_lease_loss {
-        OnLeaseLoss::RideThrough => survives.push("an outage of the cluster's store, even together with the sink"),
-        OnLeaseLoss::Stop => loses.push("what the upstream sends while an outage of the store stops the flow"),
-    }
+    let loses: Vec<String> =
+        events.iter().filter(|it| !it.survives).map(loss).chain(of_backlog.map(str::to_owned)).collect();
     vec![(SURVIVES, survives.join(";\n")), ("loses", loses.join(";\n"))]
+}
+
+fn description(event: Disruption) -> &'static str {
+    match event {
+        Disruption::SinkOutage => {
+            "a sink that is down, locked or slow: the flow keeps reading into a backlog, and stores it later"
+        }
+        Disruption::StoreOutage => "an outage of the cluster's store",
+        Disruption::Edit => "an edit that does not affect the connection, such as one of the columns or the filter",
+        Disruption::Restart => "a restart, or an edit that needs a new connection",
+        Disruption::Move => "a move, a deployment or a rebalance",
+        Disruption::Renewal => "a reconnect that the upstream announces or schedules",
+        Disruption::NodeFailure => "the failover from a node that is killed or frozen",
+        Disruption::Disconnect => "a disconnect that the upstream does not announce",
+        Disruption::DoubleFailure => "the loss of both the holder and the standby",
+    }
 }

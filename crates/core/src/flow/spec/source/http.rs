@@ -159,7 +159,7 @@ impl HttpSource {
                 "if the last page has no cursor, each poll reads that page again, and this sink gets its records again"
             })
         } else {
-            (replay == Replay::FireAndForget).then_some(
+            (replay == Replay::FireAndForget && !document.sink.skips_conflicts()).then_some(
                 "when a response ends, the request is repeated, and records that the upstream sends again are stored again",
             )
         }
