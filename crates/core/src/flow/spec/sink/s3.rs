@@ -192,7 +192,8 @@ impl S3Sink {
         }
         let delay = format!(
             "delay: a record waits in the node's memory for up to {every} before it is in a file; if the node dies \
-             or a stopping flow cannot upload in time, the waiting records are lost unless the feed can resume"
+             or a stopping flow cannot upload in time, the waiting records are lost unless the feed can resume or, \
+             for a dead node, the flow has a standby"
         );
         let (period, cause) = match source.poll_interval {
             Some(interval) => (interval, "one for each response with new records".to_owned()),
