@@ -35,6 +35,14 @@ pub(super) fn yaml(id: &FlowId, origin: &Origin, sample: &Sample, shape: &Shape<
     lines.extend(source(origin, sample, shape));
     lines.extend(codec(origin, sample, shape));
     lines.extend(sink(id, sample, shape));
+    if is_live_stream(origin, sample, shape) {
+        let advice = [
+            "# If the feed cannot resume, a second connection keeps it complete during deployments. That needs",
+            "# an increasing position that all connections share, or a unique key and `on_conflict: skip`:",
+            "# continuity: { mode: overlap }",
+        ];
+        lines.extend(advice.map(str::to_owned));
+    }
     lines.push("# To be warned when the feed falls silent:".to_owned());
     lines.push("# supervision: { freshness: 5m }\n".to_owned());
     lines.join("\n")
@@ -79,6 +87,12 @@ fn source(origin: &Origin, sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
         lines.push("every: 30s".to_owned());
     }
     section("source", origin.kind(), lines)
+}
+
+/// True if the document keeps a connection open, and does not resume from a position.
+fn is_live_stream(origin: &Origin, sample: &Sample, shape: &Shape<'_>) -> bool {
+    let resumes_by_event_id = shape.position.as_ref().is_some_and(|position| is_event_id(position, sample, shape));
+    !sample.is_polled && !origin.has_position_placeholder() && !resumes_by_event_id
 }
 
 fn is_event_id(position: &LikelyPosition, sample: &Sample, shape: &Shape<'_>) -> bool {

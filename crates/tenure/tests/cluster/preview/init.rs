@@ -33,11 +33,12 @@ fn a_tcp_feed_gets_typed_columns_and_a_position() {
     let (workspace, url) = (Workspace::new(), upstream.url("tcp"));
     let (init, report) = init_and_try(&workspace, &[&url, "--hello", "FROM {position|0}"]);
     init.expect(0, &["position: { at: /seq, order: increasing }", "price: { at: /price, type: numeric }  # 1.5"]);
-    init.expect(0, &["type: bigint", "type: timestamptz", "type: boolean"]).expect_none_of(&["note:"]);
+    init.expect(0, &["type: bigint", "type: timestamptz", "type: boolean"]).expect_none_of(&["note:", "continuity"]);
     assert_eq!(report["columns"], json!(["price", "seq", "at", "buyer_is_maker", "raw"]));
     assert_eq!((&report["position"], &report["warnings"]), (&json!("3"), &json!([])));
     assert_eq!(upstream.requests(), ["FROM 0\n"; 2]);
 
+    workspace.run(&["init", &url, "--hello", "x", "--records", "3"]).expect(0, &["# continuity: { mode: overlap }"]);
     let json = workspace.run(&["init", &url, "--hello", "x", "--records", "3", "--id", "123", "--output", "json"]);
     workspace.try_flow(json.json(), &["--records", "3"]).expect(0, &["123 (tcp source", "Rows (3)"]);
 }
