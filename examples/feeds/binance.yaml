@@ -15,3 +15,5 @@ sink:
       price: { at: /p, type: numeric }
       quantity: { at: /q, type: numeric }
 supervision: { freshness: 60s }
+# A new connection replaces the old one before the exchange closes it, and whenever the flow moves.
+continuity: { mode: overlap, renew_every: 23h }

@@ -21,3 +21,5 @@ sink:
       price: { at: /price, type: numeric }
       size: { at: /size, type: numeric }
 supervision: { freshness: 60s }
+# An account may subscribe ten times to one channel of a product. The primary key removes what both connections deliver.
+continuity: { mode: overlap }

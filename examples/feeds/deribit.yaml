@@ -32,3 +32,5 @@ sink:
       amount: { at: /amount, type: numeric }
       direction: /direction
 supervision: { freshness: 60s }
+# Deribit allows 32 connections per IP address, so a new connection can open before the old one closes.
+continuity: { mode: overlap }

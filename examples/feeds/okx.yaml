@@ -22,3 +22,5 @@ sink:
       price: { at: /px, type: numeric }
       size: { at: /sz, type: numeric }
 supervision: { freshness: 60s }
+# OKX sends a notice with this code shortly before it closes a connection for an upgrade.
+continuity: { mode: overlap, renew_on: { at: /code, is: "64008" } }
