@@ -1,8 +1,10 @@
 //! A server of many feeds that never replay. One thread produces and sends the records of all feeds.
 
+mod subscriber;
+#[cfg(test)]
+mod tests;
+
 use std::{
-    io::{ErrorKind, Read as _, Write as _},
-    net::TcpStream,
     sync::{Arc, Mutex, MutexGuard},
     thread,
     time::{Duration, Instant, UNIX_EPOCH},
@@ -10,48 +12,99 @@ use std::{
 
 use serde_json::{Value, json};
 
-use crate::upstream::Upstream;
+use self::subscriber::{FeedConnection, Subscriber};
+use crate::upstream::{Upstream, UpstreamClient};
 
 const SEND_INTERVAL: Duration = Duration::from_millis(50);
-/// A reader is disconnected once its socket has accepted no data for this long.
-const SLOW_READER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The skew of a feed's successive connections, in percent of the maximum. A new connection is sometimes far ahead of
+/// the previous one, and sometimes far behind.
+const SKEW_PERCENTAGES: [u32; 5] = [0, 100, 0, 40, 100];
+/// The message that announces the end of a connection.
+const END_NOTICE: &str = r#"{"type":"disconnect"}"#;
 
-/// TCP feeds, numbered from 0, that produce NDJSON records at a steady rate from their first subscription on.
+/// Feeds, numbered from 0, that produce JSON records at a steady rate from their first connection on. Each feed is
+/// served over both TCP and WebSocket.
 ///
 /// A record is `{"feed":0,"seq":1,"at":MILLISECONDS_SINCE_1970,"pad":"..."}`. It goes only to the readers that are
-/// connected at that moment. Dropping the server disconnects them.
+/// subscribed at that moment. Dropping the server disconnects them.
 pub struct LiveFeedServer {
-    upstream: Upstream,
+    tcp: Upstream,
+    websocket: Upstream,
     feeds: Arc<Mutex<Vec<Feed>>>,
+}
+
+/// How a feed treats its connections. By default, it subscribes and delivers at once, and never ends a connection.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LiveFeedRules {
+    /// The time between a reader's greeting and the start of its subscription.
+    pub subscription_delay: Duration,
+    /// Each connection delivers all its records late by a fixed time, which is at most this long.
+    pub max_skew: Duration,
+    /// What happens when a feed gets a second reader.
+    pub second: SecondConnectionRule,
+    /// The age at which a connection receives `{"type":"disconnect"}`.
+    pub notice_age: Option<Duration>,
+    /// The age at which a connection is closed.
+    pub max_age: Option<Duration>,
+}
+
+impl LiveFeedRules {
+    /// The delays of an upstream on the internet.
+    pub const DISTANT: LiveFeedRules = LiveFeedRules {
+        subscription_delay: Duration::from_millis(150),
+        max_skew: Duration::from_millis(500),
+        second: SecondConnectionRule::Mirror,
+        notice_age: None,
+        max_age: None,
+    };
+}
+
+/// What a feed does when it has a reader and another one connects.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SecondConnectionRule {
+    /// Sends every record to each reader.
+    #[default]
+    Mirror,
+    /// Closes the new connection after its greeting.
+    Refuse,
+    /// Closes the older connection.
+    DropFirst,
+    /// Sends each record to one reader, in turn.
+    Split,
 }
 
 /// What one feed of a [`LiveFeedServer`] has done so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LiveFeedCounts {
-    /// The number of records produced while the feed had a reader.
+    /// The number of records produced while the feed had a subscribed reader.
     pub sent: u64,
     /// The number of records produced while it had none.
     pub unsent: u64,
-    /// The number of subscriptions, including those that have ended.
+    /// The number of connections, including those that have ended or were refused.
     pub connections: u64,
-    /// The number of current readers.
+    /// The number of subscriptions that began while the feed had no other one. It stays at 1 while connections overlap.
+    pub lone_subscriptions: u64,
+    /// The number of open connections.
     pub readers: usize,
+}
+
+impl LiveFeedCounts {
+    /// Returns the `seq` of the newest record.
+    pub fn produced(&self) -> u64 {
+        self.sent + self.unsent
+    }
 }
 
 #[derive(Default)]
 struct Feed {
     counts: LiveFeedCounts,
+    rules: LiveFeedRules,
     rate: f64,
     padding: String,
     /// The number of records, including a fraction, that are due.
     due: f64,
+    /// Oldest first.
     readers: Vec<Subscriber>,
-}
-
-struct Subscriber {
-    socket: TcpStream,
-    pending: Vec<u8>,
-    blocked_since: Option<Instant>,
 }
 
 impl LiveFeedServer {
@@ -59,38 +112,49 @@ impl LiveFeedServer {
     pub fn start(count: usize, rate: f64) -> LiveFeedServer {
         let feed = |number| Feed { rate, due: number as f64 / count as f64, ..Feed::default() };
         let feeds = Arc::new(Mutex::new(Vec::from_iter((0..count).map(feed))));
-        let (subscribed, produced) = (Arc::downgrade(&feeds), Arc::downgrade(&feeds));
-        let upstream = Upstream::start(move |mut client| {
-            let (Ok(number), Some(feeds)) = (client.line().trim().parse::<usize>(), subscribed.upgrade()) else {
-                return;
-            };
-            let socket = client.into_stream();
-            socket.set_nonblocking(true).and(socket.set_nodelay(true)).expect("socket options");
-            let feed = &mut lock(&feeds)[number];
-            feed.counts.connections += 1;
-            feed.readers.push(Subscriber { socket, pending: Vec::new(), blocked_since: None });
-        });
+        let listen = |greet: fn(UpstreamClient) -> Option<(usize, FeedConnection)>| {
+            let feeds = Arc::downgrade(&feeds);
+            Upstream::start(move |client| {
+                if let (Some((number, connection)), Some(feeds)) = (greet(client), feeds.upgrade()) {
+                    lock(&feeds)[number].admit(number, connection);
+                }
+            })
+        };
+        let (tcp, websocket) = (listen(FeedConnection::tcp), listen(FeedConnection::websocket));
+        let produced = Arc::downgrade(&feeds);
         thread::spawn(move || {
             let mut last = Instant::now();
             loop {
                 thread::sleep(SEND_INTERVAL);
-                let (Some(feeds), elapsed) = (produced.upgrade(), last.elapsed()) else { return };
-                last += elapsed;
-                lock(&feeds).iter_mut().enumerate().for_each(|(number, feed)| feed.advance(number, elapsed));
+                let Some(shared) = produced.upgrade() else { return };
+                let mut feeds = lock(&shared);
+                let now = Instant::now();
+                feeds.iter_mut().enumerate().for_each(|(number, feed)| feed.advance(number, now, now - last));
+                last = now;
             }
         });
-        LiveFeedServer { upstream, feeds }
+        LiveFeedServer { tcp, websocket, feeds }
     }
 
-    /// Returns the `source` of a flow that reads `feed`.
+    /// Returns the `source` of a flow that reads `feed` over TCP.
     pub fn source(&self, feed: usize) -> Value {
-        json!({ "tcp": { "address": self.upstream.address.to_string(), "hello": format!("{feed}\n") } })
+        json!({ "tcp": { "address": self.tcp.address.to_string(), "hello": format!("{feed}\n") } })
+    }
+
+    /// Returns the `source` of a flow that reads `feed` over a WebSocket.
+    pub fn websocket_source(&self, feed: usize) -> Value {
+        json!({ "websocket": { "url": self.websocket.url("ws"), "hello": feed.to_string() } })
     }
 
     /// Sets a feed's records per second, and the length of their `pad` field. The rest of a record has about 50 bytes.
     pub fn set_pace(&self, feed: usize, rate: f64, padding: usize) {
         let feed = &mut lock(&self.feeds)[feed];
         (feed.rate, feed.padding) = (rate, "x".repeat(padding));
+    }
+
+    /// Sets how a feed treats its future connections.
+    pub fn set_rules(&self, feed: usize, rules: LiveFeedRules) {
+        lock(&self.feeds)[feed].rules = rules;
     }
 
     /// Stops producing records on all feeds, and keeps the connections open.
@@ -103,10 +167,19 @@ impl LiveFeedServer {
         lock(&self.feeds)[feed].readers.clear();
     }
 
+    /// Closes one of a feed's open connections, if it exists. The oldest has the index 0.
+    pub fn hang_up_one(&self, feed: usize, index: usize) {
+        let readers = &mut lock(&self.feeds)[feed].readers;
+        readers.retain_mut(Subscriber::is_connected);
+        if index < readers.len() {
+            readers.remove(index);
+        }
+    }
+
     /// Returns the counts of each feed.
     pub fn counts(&self) -> Vec<LiveFeedCounts> {
         let counts = |feed: &mut Feed| {
-            feed.readers.retain(Subscriber::is_connected);
+            feed.readers.retain_mut(Subscriber::is_connected);
             LiveFeedCounts { readers: feed.readers.len(), ..feed.counts }
         };
         lock(&self.feeds).iter_mut().map(counts).collect()
@@ -118,71 +191,41 @@ fn lock(feeds: &Mutex<Vec<Feed>>) -> MutexGuard<'_, Vec<Feed>> {
 }
 
 impl Feed {
-    fn advance(&mut self, number: usize, elapsed: Duration) {
-        let Feed { counts, rate, padding, due, readers } = self;
+    fn admit(&mut self, number: usize, connection: FeedConnection) {
+        let percentage = SKEW_PERCENTAGES[(number + self.counts.connections as usize) % SKEW_PERCENTAGES.len()];
+        self.counts.connections += 1;
+        self.readers.retain_mut(Subscriber::is_connected);
+        match self.rules.second {
+            SecondConnectionRule::Refuse if !self.readers.is_empty() => return,
+            SecondConnectionRule::DropFirst => self.readers.clear(),
+            SecondConnectionRule::Mirror | SecondConnectionRule::Refuse | SecondConnectionRule::Split => {}
+        }
+        self.readers.push(Subscriber::new(connection, self.rules, self.rules.max_skew * percentage / 100));
+    }
+
+    fn advance(&mut self, number: usize, now: Instant, elapsed: Duration) {
+        let Feed { counts, rules, rate, padding, due, readers } = self;
         if counts.connections > 0 {
             *due += *rate * elapsed.as_secs_f64();
         }
-        if *due >= 1.0 {
-            readers.retain(Subscriber::is_connected);
+        if *due >= 1.0 || readers.iter().any(|reader| !reader.is_subscribed()) {
+            readers.retain_mut(Subscriber::is_connected);
         }
+        let was_unread = !readers.iter().any(Subscriber::is_subscribed);
+        readers.iter_mut().for_each(|reader| reader.subscribe_if_due(now));
+        let subscribed = readers.iter().filter(|reader| reader.is_subscribed()).count() as u64;
+        counts.lone_subscriptions += u64::from(was_unread && subscribed > 0);
         while *due >= 1.0 {
             *due -= 1.0;
-            *(if readers.is_empty() { &mut counts.unsent } else { &mut counts.sent }) += 1;
-            let (seq, at) = (counts.sent + counts.unsent, UNIX_EPOCH.elapsed().unwrap_or_default().as_millis());
-            let line = format!("{{\"feed\":{number},\"seq\":{seq},\"at\":{at},\"pad\":\"{padding}\"}}\n");
-            readers.iter_mut().for_each(|reader| reader.pending.extend_from_slice(line.as_bytes()));
-        }
-        readers.retain_mut(Subscriber::flush);
-    }
-}
-
-impl Subscriber {
-    fn is_connected(&self) -> bool {
-        (&self.socket).read(&mut [0; 256]).map_or_else(|error| error.kind() == ErrorKind::WouldBlock, |read| read > 0)
-    }
-
-    /// Sends what the socket accepts. Returns false if the reader is gone or too slow.
-    fn flush(&mut self) -> bool {
-        while !self.pending.is_empty() {
-            match self.socket.write(&self.pending) {
-                Ok(written) => {
-                    self.pending.drain(..written);
-                    self.blocked_since = None;
-                }
-                Err(error) => {
-                    let blocked = self.blocked_since.get_or_insert_with(Instant::now).elapsed();
-                    return error.kind() == ErrorKind::WouldBlock && blocked < SLOW_READER_TIMEOUT;
+            *(if subscribed == 0 { &mut counts.unsent } else { &mut counts.sent }) += 1;
+            let (seq, at) = (counts.produced(), UNIX_EPOCH.elapsed().unwrap_or_default().as_millis());
+            let record = format!("{{\"feed\":{number},\"seq\":{seq},\"at\":{at},\"pad\":\"{padding}\"}}");
+            for (turn, reader) in (0..).zip(readers.iter_mut().filter(|reader| reader.is_subscribed())) {
+                if rules.second != SecondConnectionRule::Split || seq % subscribed == turn {
+                    reader.enqueue(now, record.clone());
                 }
             }
         }
-        true
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::io::{BufRead as _, BufReader};
-
-    use super::*;
-
-    #[test]
-    fn a_slow_reader_is_disconnected_and_the_next_reader_gets_only_new_records() {
-        let (server, start) = (LiveFeedServer::start(1, 0.0), Instant::now());
-        let subscribe = || {
-            let mut socket = TcpStream::connect(server.upstream.address).unwrap();
-            socket.write_all(b"0\n").unwrap();
-            BufReader::new(socket)
-        };
-        server.set_pace(0, 100.0, 100_000);
-        let _slow = subscribe();
-        while server.counts()[0].unsent == 0 {
-            assert!(start.elapsed().as_secs() < 60, "the slow reader is still connected");
-            thread::sleep(SEND_INTERVAL);
-        }
-        let before = server.counts()[0];
-        let first: Value = serde_json::from_str(&subscribe().lines().next().unwrap().unwrap()).unwrap();
-        assert!(first["seq"].as_u64() > Some(before.sent + before.unsent));
-        assert_eq!(server.counts()[0].connections, 2);
+        readers.retain_mut(|reader| reader.deliver(now));
     }
 }
