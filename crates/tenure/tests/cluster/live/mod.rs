@@ -1,6 +1,7 @@
-//! Tests live feeds, which cannot resume, while their sink fails.
+//! Tests live feeds, which cannot resume, while their sink fails and while their connections are replaced.
 
 mod bed;
+mod continuity;
 mod handover;
 mod large;
 mod readers;

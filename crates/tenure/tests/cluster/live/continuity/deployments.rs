@@ -1,0 +1,40 @@
+//! Rolling deployments under flows with `overlap`. The long form has 1,000 flows and 20 deployments.
+
+use std::time::{Duration, Instant};
+
+use tenure_testbed::size::{setting, size};
+
+use super::{ContinuityBed, Mode, Variant};
+use crate::support::cluster::figure;
+
+/// The time after which Kubernetes and ECS kill a container by default.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rolling_deployments_lose_nothing_and_each_node_stops_in_time() {
+    let variants = Variant::each(&[Mode::Overlap], setting("TENURE_TEST_FEEDS", size(12, 1000)) / 2);
+    let deployments = setting("TENURE_TEST_DEPLOYMENTS", size(1, 20));
+    let mut bed = ContinuityBed::start(&["all"; 3], variants, size(5, 1) as f64).await;
+    let (start, mut shutdowns) = (Instant::now(), Vec::new());
+    // Like an orchestrator, this waits only for readiness, so nodes also stop while flows are moving to them.
+    for _ in 0..deployments {
+        for node in bed.live.bed.fleet.all() {
+            shutdowns.push(bed.restart_node(node).await);
+        }
+    }
+    bed.settle().await;
+
+    shutdowns.sort_unstable();
+    let (median, slowest) = (shutdowns[shutdowns.len() / 2], shutdowns[shutdowns.len() - 1]);
+    let (flows, counts) = (bed.variants.len(), bed.live.feeds.counts());
+    let replaced: u64 = counts.iter().map(|feed| feed.connections - 1).sum();
+    figure(format!(
+        "{deployments} deployments of three nodes took {:.0?} and opened {replaced} connections; a node stopped in \
+         {median:.1?}, and the slowest in {slowest:.1?}",
+        start.elapsed()
+    ));
+    bed.assert_complete(&format!("{flows} overlap flows through {deployments} rolling deployments")).await;
+    // A slow feed can be without a reader for a moment and still lose no record.
+    assert_eq!(counts.iter().filter(|feed| feed.lone_subscriptions > 1).count(), 0, "feeds that had no reader");
+    assert!(slowest < SHUTDOWN_TIMEOUT);
+}

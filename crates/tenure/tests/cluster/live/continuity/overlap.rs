@@ -1,0 +1,134 @@
+//! Restarts, edits, moves and renewals open the new connection before they close the old one.
+
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+use tenure_testbed::live_feeds::LiveFeedRules;
+
+use super::{ContinuityBed, Mode, Variant};
+use crate::support::{
+    cluster::{TIMEOUT, until},
+    person::says,
+};
+
+const RATE: f64 = 10.0;
+
+/// Waits until each flow has at least `count` gaps with this reason whose records were only delayed.
+async fn wait_for_delays(bed: &ContinuityBed, reason: &str, count: usize) {
+    let flows = format!(
+        "SELECT count(*) FROM (SELECT flow FROM tenure_gaps WHERE reason = '{reason}' AND records = 'delayed' \
+         GROUP BY flow HAVING count(*) >= {count}) AS flows"
+    );
+    bed.wait_for_rows(&format!("each flow has a delay for `{reason}`"), &flows, &bed.variants.len().to_string()).await;
+}
+
+/// Asserts that each feed always had a reader and lost nothing, and that the ledger suggests nothing else.
+async fn assert_uninterrupted(bed: &ContinuityBed, situation: &str) {
+    bed.assert_complete(situation).await;
+    let counts = bed.live.feeds.counts();
+    assert!(counts.iter().all(|feed| feed.lone_subscriptions == 1), "{counts:?}");
+    let doubts = "SELECT count(*) FROM tenure_gaps WHERE reason <> 'first_start' AND records IN ('missing', 'unknown')";
+    assert_eq!(bed.live.number(doubts), 0, "{}", bed.ledger());
+}
+
+async fn restart_flows(bed: &mut ContinuityBed) {
+    for feed in bed.feeds() {
+        bed.live.bed.api().tell(&ContinuityBed::id(feed), "restart").await.expect("the restart is accepted");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restart_and_an_edit_of_the_source_lose_nothing() {
+    let mut bed = ContinuityBed::start(&["all"], Variant::each(&[Mode::Overlap], 2), RATE).await;
+    restart_flows(&mut bed).await;
+    wait_for_delays(&bed, "restarted", 1).await;
+
+    let sources = Vec::from_iter(bed.feeds().map(|feed| match feed % 2 {
+        0 => bed.live.feeds.websocket_source(feed),
+        _ => bed.live.feeds.source(feed),
+    }));
+    bed.apply(|feed, document| document["source"] = sources[feed].clone()).await;
+    wait_for_delays(&bed, "updated", 1).await;
+    bed.settle().await;
+    assert_eq!(Vec::from_iter(bed.live.feeds.counts().iter().map(|feed| feed.connections)), [3; 4]);
+    assert_uninterrupted(&bed, "a restart, and a change between TCP and WebSocket").await;
+    says(&mut bed.live.bed, "flow history f000", 0, "delayed");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_requested_move_loses_nothing() {
+    let mut bed = ContinuityBed::start(&["all"], Variant::each(&[Mode::Overlap], 2), RATE).await;
+    let node = bed.add_node("worker").await;
+    bed.settle_with(node).await;
+    let flows = bed.settle().await;
+    let feed = bed.feeds().find(|feed| flows[*feed]["node"] == "n1").expect("a flow that has stayed");
+    let id = ContinuityBed::id(feed);
+    says(&mut bed.live.bed, &format!("flow move {id} --to n2"), 0, "");
+    let gap = format!("SELECT records FROM tenure_gaps WHERE flow = '{id}' AND reason = 'asked'");
+    bed.wait_for_rows("the move is in the ledger", &gap, "delayed").await;
+    bed.settle().await;
+    assert_uninterrupted(&bed, "moves for balance and on request").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quiet_feed_keeps_a_reader_through_a_restart_and_a_drain() {
+    let mut bed = ContinuityBed::start(&["all", "worker"], Variant::each(&[Mode::Overlap], 2), RATE).await;
+    bed.checkpoint().await;
+    bed.live.feeds.stop_production();
+    restart_flows(&mut bed).await;
+    let has_reconnected = || async { bed.live.feeds.counts().iter().all(|feed| feed.connections > 1) };
+    until("each flow has opened another connection", TIMEOUT, has_reconnected).await;
+    bed.settle().await;
+    bed.restart_node(1).await;
+    bed.settle().await;
+
+    bed.feeds().for_each(|feed| bed.live.feeds.set_pace(feed, RATE, 0));
+    bed.assert_complete("quiet feeds").await;
+    let counts = bed.live.feeds.counts();
+    assert!(counts.iter().all(|feed| feed.lone_subscriptions == 1), "{counts:?}");
+}
+
+/// The upstream ends each connection at an age. Half of the feeds announce that, and the others rely on a timer.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connections_are_renewed_before_the_upstream_ends_them() {
+    const RENEWAL_AGE: Duration = Duration::from_secs(10);
+    const MAX_AGE: Duration = Duration::from_secs(22);
+    let variants = Variant::each(&[Mode::Overlap, Mode::Standby], 4);
+    let mut bed = ContinuityBed::without_flows(&["all", "worker"], variants, 5.0).await;
+    let is_announced = |feed: usize| feed % 4 >= 2;
+    for feed in bed.feeds() {
+        let notice_age = is_announced(feed).then_some(RENEWAL_AGE);
+        bed.live.feeds.set_rules(feed, LiveFeedRules { notice_age, max_age: Some(MAX_AGE), ..LiveFeedRules::DISTANT });
+    }
+    bed.apply(|feed, document| {
+        if is_announced(feed) {
+            document["continuity"]["renew_on"] = json!({ "at": "/type", "is": "disconnect" });
+            document["codec"]["ndjson"]["where"] = json!({ "/feed": feed });
+        } else {
+            document["continuity"]["renew_every"] = json!(format!("{}s", RENEWAL_AGE.as_secs()));
+        }
+    })
+    .await;
+    let start = Instant::now();
+    bed.checkpoint().await;
+    wait_for_delays(&bed, "renewed", 2).await;
+
+    // A holder and a standby each renew once per period. The constant allows for a trial and a move.
+    let max_connections = 2 * (start.elapsed().as_secs() / (RENEWAL_AGE.as_secs() - 1)) + 6;
+    let counts = bed.live.feeds.counts();
+    assert!(counts.iter().all(|feed| feed.connections <= max_connections), "{counts:?}");
+    assert_uninterrupted(&bed, "renewals").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_continuity_a_gap_includes_the_time_to_subscribe() {
+    let mut bed = ContinuityBed::start(&["all"], Variant::each(&[Mode::Plain], 2), 20.0).await;
+    bed.checkpoint().await;
+    restart_flows(&mut bed).await;
+    let gaps = format!(
+        "SELECT count(*) FROM tenure_gaps WHERE reason = 'restarted' AND records IN ('missing', 'unknown') \
+         AND ended_at - started_at >= interval '{} milliseconds'",
+        LiveFeedRules::DISTANT.subscription_delay.as_millis()
+    );
+    bed.wait_for_rows("each flow has a gap of at least the subscription delay", &gaps, "4").await;
+}

@@ -1,0 +1,171 @@
+//! Prints what each kind of live flow loses in each kind of event, beside release 0.3.0. `cargo xtask continuity` runs
+//! the long form.
+
+use std::{
+    path::{Path, PathBuf},
+    thread,
+    time::Duration,
+};
+
+use serde_json::json;
+use tenure_testbed::size::{setting, size};
+use tokio::{runtime::Handle, time::sleep};
+
+use super::{ContinuityBed, Losses, Mode, Variant};
+use crate::support::cluster::{figure, program, released};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Event {
+    Nothing,
+    SinkDown,
+    SinkAndStoreDown,
+    TablesLocked,
+    ColumnAdded,
+    NodesRestarted,
+    NodeJoins,
+    NodeKilled,
+    HostFreezes,
+    UpstreamHangsUp,
+}
+
+/// Each event, its description, and the weakest mode that covers it.
+const EVENTS: [(Event, &str, Mode); 10] = [
+    (Event::Nothing, "nothing happens", Mode::Plain),
+    (Event::SinkDown, "PostgreSQL is down", Mode::Plain),
+    (Event::SinkAndStoreDown, "the same, with the store in that database", Mode::Plain),
+    (Event::TablesLocked, "the tables are locked", Mode::Plain),
+    (Event::ColumnAdded, "a column is added to the documents", Mode::Plain),
+    (Event::NodesRestarted, "each node is restarted with SIGTERM", Mode::Overlap),
+    (Event::NodeJoins, "a fourth node joins", Mode::Overlap),
+    (Event::NodeKilled, "a node is killed, and returns", Mode::Standby),
+    (Event::HostFreezes, "a host freezes, and is replaced", Mode::Standby),
+    (Event::UpstreamHangsUp, "the upstream closes one connection of each feed", Mode::Standby),
+];
+
+const ALL_MODES: &[Mode] = &[Mode::Plain, Mode::Overlap, Mode::Standby];
+const RELEASED_MODES: &[Mode] = &[Mode::Plain];
+/// The node that joins in [`Event::NodeJoins`].
+const FOURTH_NODE: usize = 3;
+
+fn feeds_per_variant() -> usize {
+    setting("TENURE_TEST_FEEDS", size(2, 60))
+}
+
+fn rate() -> f64 {
+    size(5, 20) as f64
+}
+
+fn outage() -> Duration {
+    Duration::from_secs(setting("TENURE_TEST_OUTAGE_SECONDS", size(6, 30)) as u64)
+}
+
+async fn cause(bed: &mut ContinuityBed, event: Event) {
+    match event {
+        Event::Nothing => sleep(outage() / 3).await,
+        Event::SinkDown | Event::SinkAndStoreDown => {
+            bed.live.bed.postgres.stop();
+            sleep(outage()).await;
+            bed.live.bed.postgres.start_again();
+        }
+        Event::TablesLocked => {
+            // A deadlock with a flow's transaction must abort that transaction, and not this one.
+            let lock = "BEGIN; SET LOCAL deadlock_timeout = '1min'; LOCK TABLE trades";
+            bed.live.sql(&format!("{lock}; SELECT pg_sleep({}); COMMIT", outage().as_secs()));
+        }
+        Event::ColumnAdded => {
+            bed.apply(|_, document| document["sink"]["postgres"]["columns"]["pad"] = json!("/pad")).await;
+            let edited = "SELECT count(DISTINCT feed) FROM trades WHERE pad IS NOT NULL";
+            bed.wait_for_rows("each flow stores the column", edited, &bed.variants.len().to_string()).await;
+        }
+        Event::NodesRestarted => {
+            for node in bed.live.bed.fleet.all() {
+                bed.restart_node(node).await;
+            }
+        }
+        Event::NodeJoins => {
+            bed.add_node("worker").await;
+            bed.settle_with(FOURTH_NODE).await;
+        }
+        Event::NodeKilled => {
+            bed.live.bed.kill(FOURTH_NODE);
+            bed.live.bed.start(FOURTH_NODE).await;
+            bed.settle_with(FOURTH_NODE).await;
+        }
+        Event::HostFreezes => {
+            bed.live.bed.fleet.freeze(FOURTH_NODE).expect("the process is stopped");
+            bed.wait_for_failover(FOURTH_NODE).await;
+            bed.live.bed.kill(FOURTH_NODE);
+            let replacement = bed.add_node("worker").await;
+            bed.settle_with(replacement).await;
+        }
+        Event::UpstreamHangsUp => bed.hang_up_holders(),
+    }
+    // The feeds must have caught up first, because a flow can still fail or reconnect until then.
+    bed.checkpoint().await;
+    bed.settle().await;
+}
+
+/// Runs the events that need the given kind of store in one cluster, and returns the losses of each variant.
+async fn measure(program: PathBuf, modes: &[Mode], is_store_in_database: bool) -> Vec<(Event, Vec<Losses>)> {
+    let mut bed = ContinuityBed::without_nodes(Variant::each(modes, feeds_per_variant()), rate()).await;
+    bed.program = program;
+    bed.live.bed.store = is_store_in_database.then(|| bed.live.bed.url.clone());
+    bed.add_nodes(&["all"; 3]).await;
+    bed.run().await;
+    let mut events = Vec::from_iter(EVENTS.map(|(event, ..)| event));
+    events.retain(|event| (*event == Event::SinkAndStoreDown) == is_store_in_database);
+    let mut checkpoints = vec![bed.checkpoint().await];
+    for event in &events {
+        cause(&mut bed, *event).await;
+        checkpoints.push(bed.checkpoint().await);
+    }
+    let by_variant = |period: &[Vec<u64>]| {
+        let feeds = Losses::between(&bed.live, &period[0], &period[1]);
+        Vec::from_iter(feeds.chunks(feeds_per_variant()).map(|variant| variant.iter().copied().sum::<Losses>()))
+    };
+    events.into_iter().zip(checkpoints.windows(2).map(by_variant)).collect()
+}
+
+/// Returns the losses of each variant for each of [`EVENTS`]. This blocks, and so do the database's commands.
+fn measure_all(runtime: &Handle, program: &Path, modes: &[Mode]) -> Vec<Vec<Losses>> {
+    let cluster =
+        |is_store_in_database| runtime.block_on(Box::pin(measure(program.into(), modes, is_store_in_database)));
+    let mut rows = [false, true].map(cluster).concat();
+    rows.sort_by_key(|(event, _)| EVENTS.iter().position(|(other, ..)| other == event));
+    rows.into_iter().map(|(_, losses)| losses).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn covered_events_lose_nothing_beside_release_0_3_0() {
+    let (runtime, release) = (Handle::current(), released("0.3.0"));
+    let [old, new] = thread::scope(|scope| {
+        let old = scope.spawn(|| measure_all(&runtime, &release, RELEASED_MODES));
+        let new = scope.spawn(|| measure_all(&runtime, &program(), ALL_MODES));
+        [old, new].map(|run| run.join().expect("the events have run"))
+    });
+
+    let variants = Variant::each(ALL_MODES, 1);
+    let mut table = format!(
+        "records lost / doubled by {} feeds of {} records per second in each column, with outages of {:?}; \
+         * marks an event that the mode does not cover\n| event | 0.3.0, Position | 0.3.0, Key |",
+        feeds_per_variant(),
+        rate(),
+        outage()
+    );
+    table.extend(variants.iter().map(|Variant { mode, repeats }| format!(" {mode:?}, {repeats:?} |")));
+    table += &format!("\n| --- |{}", " ---: |".repeat(variants.len() + 2));
+    let mut failures = Vec::new();
+    for (row, (_, description, weakest)) in EVENTS.into_iter().enumerate() {
+        table += &format!("\n| {description} |");
+        table.extend(old[row].iter().map(|losses| format!(" {} / {} |", losses.lost, losses.doubled)));
+        for (variant, losses) in variants.iter().zip(&new[row]) {
+            let is_covered = variant.mode >= weakest;
+            table += &format!(" {} / {}{} |", losses.lost, losses.doubled, if is_covered { "" } else { " *" });
+            if losses.produced == 0 || losses.doubled > 0 || (is_covered && losses.lost > 0) {
+                failures.push(format!("{description}: {variant:?}: {losses}"));
+            }
+        }
+    }
+    figure(table);
+    assert!(failures.is_empty(), "{failures:#?}");
+}

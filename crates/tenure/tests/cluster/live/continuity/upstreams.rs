@@ -1,0 +1,101 @@
+//! Upstreams that refuse a second connection, drop the first one, or split their records between the two.
+
+use std::time::Duration;
+
+use serde_json::Value;
+use tenure_testbed::live_feeds::{LiveFeedRules, SecondConnectionRule};
+use tokio::time::sleep;
+
+use super::{ContinuityBed, Losses, Mode, Variant, status::has_warning};
+use crate::support::cluster::figure;
+
+/// Enough for the first connection, two moves, and the attempts after which a flow gives up its second connection.
+const MAX_CONNECTIONS: u64 = 12;
+/// A flow that is in a reconnect loop would connect again within this time.
+const QUIET_PERIOD: Duration = Duration::from_secs(6);
+
+async fn start(second: SecondConnectionRule) -> ContinuityBed {
+    let variants = Variant::each(&[Mode::Overlap, Mode::Standby], 2);
+    let mut bed = ContinuityBed::without_flows(&["all", "worker"], variants, 10.0).await;
+    bed.feeds().for_each(|feed| bed.live.feeds.set_rules(feed, LiveFeedRules { second, ..LiveFeedRules::DISTANT }));
+    bed.apply(|_, _| {}).await;
+    bed.checkpoint().await;
+    bed
+}
+
+/// Asks each `overlap` flow that does not report `one_connection` to move to the other node. Waits until each one has
+/// moved or reports that warning.
+async fn move_overlap_flows(bed: &mut ContinuityBed) {
+    // A connection that is not established yet would be replaced without an overlap.
+    bed.live.wait_for_records(30).await;
+    let before = bed.until_each("all flows run", |_, flow| flow["state"] == "running").await;
+    let is_asked =
+        |feed: &usize| bed.variants[*feed].mode == Mode::Overlap && !has_warning(&before[*feed], "one_connection");
+    let asked = Vec::from_iter(bed.feeds().filter(is_asked));
+    for feed in &asked {
+        bed.request_move(*feed, if before[*feed]["node"] == "n1" { "n2" } else { "n1" }).await;
+    }
+    let is_done = |feed: usize, flow: &Value| {
+        !asked.contains(&feed) || flow["node"] != before[feed]["node"] || has_warning(flow, "one_connection")
+    };
+    bed.until_each("the moves are done or called off", is_done).await;
+}
+
+/// Asserts that the flows stop opening connections, and that no loss is hidden.
+async fn assert_stable_and_accounted_for(bed: &ContinuityBed, situation: &str) {
+    let connections = || Vec::from_iter(bed.live.feeds.counts().iter().map(|feed| (feed.connections, feed.readers)));
+    let (mut previous, mut periods) = (Vec::new(), 0);
+    while previous != connections() {
+        previous = connections();
+        periods += 1;
+        assert!(periods < 8 && previous.iter().all(|(total, _)| *total <= MAX_CONNECTIONS), "a loop: {previous:?}");
+        sleep(QUIET_PERIOD).await;
+    }
+    assert!(previous.iter().all(|(_, open)| *open == 1), "{previous:?}");
+
+    let losses = bed.losses().await;
+    figure(format!("{situation}: {}; connections and readers {previous:?}", losses.iter().copied().sum::<Losses>()));
+    for (feed, Losses { lost, doubled, .. }) in losses.into_iter().enumerate() {
+        let (id, variant) = (ContinuityBed::id(feed), bed.variants[feed]);
+        assert_eq!(doubled, 0, "{id}, {variant:?}");
+        let unexplained = lost.saturating_sub(bed.rejected(&id));
+        let is_shown = format!(
+            "SELECT count(*) FILTER (WHERE records = 'unknown') > 0 OR coalesce(sum(missing), 0) >= {unexplained} \
+             FROM tenure_gaps WHERE flow = '{id}' AND reason <> 'first_start'"
+        );
+        bed.wait_for_rows(&format!("the ledger shows {unexplained} lost records of {id}, {variant:?}"), &is_shown, "t")
+            .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upstream_that_refuses_a_second_connection_causes_a_warning_and_no_loop() {
+    let mut bed = start(SecondConnectionRule::Refuse).await;
+    move_overlap_flows(&mut bed).await;
+    bed.until_each("each flow shows the warning", |_, flow| has_warning(flow, "one_connection")).await;
+    assert_stable_and_accounted_for(&bed, "the second connection is refused").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upstream_that_drops_the_first_connection_causes_a_warning_and_no_loop() {
+    let mut bed = start(SecondConnectionRule::DropFirst).await;
+    // A single disconnect could be a coincidence.
+    for _ in 0..2 {
+        move_overlap_flows(&mut bed).await;
+    }
+    bed.until_each("each flow shows the warning", |_, flow| has_warning(flow, "one_connection")).await;
+    assert_stable_and_accounted_for(&bed, "the first connection is dropped").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upstream_that_splits_its_records_gets_no_standby_and_no_loss_is_hidden() {
+    let mut bed = start(SecondConnectionRule::Split).await;
+    let variants = bed.variants.clone();
+    let has_given_up = |feed: usize, flow: &Value| {
+        variants[feed].mode == Mode::Overlap || (has_warning(flow, "no_standby") && flow["standby"].is_null())
+    };
+    bed.wait_for_trials("split").await;
+    move_overlap_flows(&mut bed).await;
+    assert_stable_and_accounted_for(&bed, "the records are split").await;
+    bed.until_each("each standby flow shows the warning", has_given_up).await;
+}
