@@ -41,22 +41,29 @@ pub fn postgres(variable: &str) -> Value {
     }})
 }
 
-/// Returns a flow document that copies feed `number` of `server` into `sink`. The flow's ID is the feed's name.
+/// Returns a flow document that copies feed `number` of `server` into `sink`. The flow's ID is the feed's name. The
+/// flow of a live feed has a standby, and recognises repeated records by their position.
 pub fn flow(server: &FeedServer, number: usize, way: Way, sink: &Value) -> Value {
-    let hello = "SUBSCRIBE {feed} FROM {position}\n";
+    let is_live = server.is_live(number);
+    let hello = if is_live { "SUBSCRIBE {feed} FROM now\n" } else { "SUBSCRIBE {feed} FROM {position}\n" };
     let address = server.address().to_string();
     let source = match way {
         Way::Tcp => json!({ "tcp": { "address": address, "hello": hello } }),
         Way::WebSocket => json!({ "websocket": { "url": format!("ws://{address}/"), "hello": hello } }),
     };
     let name = server.name(number);
-    json!({
+    let mut document = json!({
         "id": name,
         "params": { "feed": name },
         "source": source,
         "codec": { "ndjson": { "position": "/seq" } },
         "sink": sink,
-    })
+    });
+    if is_live {
+        document["codec"]["ndjson"]["position"] = json!({ "at": "/seq", "order": "increasing" });
+        document["continuity"] = json!({ "mode": "standby" });
+    }
+    document
 }
 
 #[cfg(test)]
@@ -68,10 +75,11 @@ mod tests {
 
     #[test]
     fn the_documents_are_flows_that_can_be_applied() {
-        let server = FeedServer::start(&FeedPlan::new(2)).unwrap();
+        let server = FeedServer::start(&FeedPlan { live_feeds: 1, ..FeedPlan::new(2) }).unwrap();
         for sink in [sqlite(Path::new("/tmp/feeds.db")), postgres("PG_URL")] {
-            for way in [Way::Tcp, Way::WebSocket] {
-                let document: Document = serde_json::from_value(flow(&server, 1, way, &sink)).unwrap();
+            for (number, way) in [(0, Way::Tcp), (0, Way::WebSocket), (1, Way::Tcp), (1, Way::WebSocket)] {
+                let document: Document = serde_json::from_value(flow(&server, number, way, &sink)).unwrap();
+                assert_eq!(document.continuity.is_some(), number == 1);
                 let spec = document.check();
                 assert!(spec.is_ok(), "{:?}", spec.err());
             }

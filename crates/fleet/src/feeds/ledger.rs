@@ -4,14 +4,14 @@ use std::{net::SocketAddr, time::Duration};
 
 use tenure_core::moment::Moment;
 
-/// One connection to one feed, from the arrival of its `SUBSCRIBE` message until the server noticed the disconnect.
+/// One connection to one feed, from the start of its subscription until the server noticed the disconnect.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Visit {
     /// The connection's ID, unique within one server.
     pub connection: u64,
     /// The client's address.
     pub peer: SocketAddr,
-    /// The time at which the `SUBSCRIBE` message arrived.
+    /// The time at which the `SUBSCRIBE` message took effect.
     pub from: Moment,
     /// The time at which the server noticed the disconnect: end of stream, a reset or a failed write.
     pub until: Option<Moment>,

@@ -11,6 +11,10 @@
 //!
 //! Records are produced on a schedule, whether or not a reader is connected. Record `seq` of a feed exists from a known
 //! time onwards, and a feed can be replayed from any position.
+//!
+//! A *live feed* ignores the position and never replays. A subscription to it takes effect after
+//! [`LIVE_SUBSCRIPTION_DELAY`]. Its schedule starts with its first subscription, so a reader that stays connected from
+//! then on receives all of its records.
 
 mod cursor;
 mod hello;
@@ -38,12 +42,16 @@ use tokio::net::TcpSocket;
 
 /// Length of the listen queue. It is large because all the flows of a cluster connect at once.
 const BACKLOG: u32 = 4096;
+/// The time that a live feed takes to accept a subscription. The new reader misses the records of that time.
+pub const LIVE_SUBSCRIPTION_DELAY: Duration = Duration::from_millis(150);
 
 /// The configuration of a feed server.
 #[derive(Clone, Debug)]
 pub struct FeedPlan {
     /// Number of feeds. They are named `f000`, `f001` and so on.
     pub feeds: usize,
+    /// How many of the feeds are live feeds. They are the last ones.
+    pub live_feeds: usize,
     /// Records per second of each feed.
     pub rate: f64,
     /// The seed for the feeds' schedules. The same seed produces the same schedules.
@@ -55,10 +63,10 @@ pub struct FeedPlan {
 }
 
 impl FeedPlan {
-    /// Configures `feeds` feeds of 5 records per second each, served every 50 ms on the loopback address.
+    /// Configures `feeds` resumable feeds of 5 records per second each, served every 50 ms on the loopback address.
     pub fn new(feeds: usize) -> FeedPlan {
         let address = Ipv4Addr::LOCALHOST.into();
-        FeedPlan { feeds, rate: 5.0, seed: 1, tick: Duration::from_millis(50), address }
+        FeedPlan { feeds, live_feeds: 0, rate: 5.0, seed: 1, tick: Duration::from_millis(50), address }
     }
 }
 
@@ -102,6 +110,11 @@ impl FeedServer {
     /// Returns the name of the feed with the given index. Panics if there is no such feed.
     pub fn name(&self, feed: usize) -> &str {
         &self.shared.feeds[feed].name
+    }
+
+    /// Returns whether the feed with the given index is a live feed. Panics if there is no such feed.
+    pub fn is_live(&self, feed: usize) -> bool {
+        self.shared.feeds[feed].is_live
     }
 
     /// Returns the index of the feed with the given name.

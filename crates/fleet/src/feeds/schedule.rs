@@ -21,6 +21,11 @@ impl Schedule {
         Schedule { first_us: rng.below(period_us), period_us }
     }
 
+    /// Returns the same schedule, counted from `start` instead of from the server's start.
+    pub(super) fn starting_at(self, start: Moment) -> Schedule {
+        Schedule { first_us: self.first_us + start.0 * 1000, ..self }
+    }
+
     /// Returns the number of records that exist at time `at`. Their sequence numbers are `1..=produced`.
     pub fn produced(&self, at: Moment) -> u64 {
         match (at.0 * 1000).checked_sub(self.first_us) {

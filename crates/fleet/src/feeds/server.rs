@@ -6,7 +6,7 @@ use std::{
     io,
     net::SocketAddr,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
@@ -25,7 +25,7 @@ use tokio::{
 };
 
 use super::{
-    FeedBehaviour, FeedPlan, behaviour,
+    FeedBehaviour, FeedPlan, LIVE_SUBSCRIPTION_DELAY, behaviour,
     cursor::{Content, Cursor, Framing, Scratch},
     hello::{self, Hello},
     ledger::{Visit, VisitLedger},
@@ -48,8 +48,18 @@ const WHEEL_SLOTS: usize = 512;
 #[derive(Debug)]
 pub(super) struct Feed {
     pub(super) name: Box<str>,
+    pub(super) is_live: bool,
     schedule: Schedule,
+    /// The time from which the schedule counts. A live feed has none until its first subscription.
+    start: OnceLock<Moment>,
     state: Mutex<FeedState>,
+}
+
+impl Feed {
+    /// Returns the number of records that the schedule has produced at time `at`.
+    fn scheduled(&self, at: Moment) -> u64 {
+        self.start.get().map_or(0, |start| self.schedule.starting_at(*start).produced(at))
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -84,10 +94,15 @@ impl Shared {
     pub(super) fn new(plan: &FeedPlan) -> Shared {
         let mut rng = Rng::from_seed(plan.seed);
         let width = plan.feeds.saturating_sub(1).to_string().len().max(3);
-        let feed = |number| Feed {
-            name: format!("f{number:0width$}").into(),
-            schedule: Schedule::new(plan.rate, &mut rng),
-            state: Mutex::default(),
+        let feed = |number: usize| {
+            let is_live = number + plan.live_feeds >= plan.feeds;
+            Feed {
+                name: format!("f{number:0width$}").into(),
+                is_live,
+                schedule: Schedule::new(plan.rate, &mut rng),
+                start: if is_live { OnceLock::new() } else { OnceLock::from(Moment(0)) },
+                state: Mutex::default(),
+            }
         };
         let feeds: Vec<Feed> = (0..plan.feeds).map(feed).collect();
         let wall = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| age.as_millis() as u64);
@@ -119,7 +134,7 @@ impl Shared {
             let now = self.now();
             for feed in &self.feeds {
                 let mut state = feed.state.lock();
-                state.last = Some(feed.schedule.produced(now).max(state.flooded));
+                state.last = Some(feed.scheduled(now).max(state.flooded));
             }
             now
         })
@@ -129,7 +144,7 @@ impl Shared {
     pub(super) fn produced(&self, feed: usize) -> u64 {
         let feed = &self.feeds[feed];
         let state = *feed.state.lock();
-        state.last.unwrap_or_else(|| feed.schedule.produced(self.now()).max(state.flooded))
+        state.last.unwrap_or_else(|| feed.scheduled(self.now()).max(state.flooded))
     }
 
     /// Returns the highest sequence number to send to a client whose next record is `next`. In `Flood` mode, this also
@@ -143,7 +158,7 @@ impl Shared {
         if state.behaviour == FeedBehaviour::Flood && state.last.is_none() {
             state.flooded = state.flooded.max(next + FLOOD_RECORDS);
         }
-        state.last.unwrap_or_else(|| feed.schedule.produced(self.now()).max(state.flooded))
+        state.last.unwrap_or_else(|| feed.scheduled(self.now()).max(state.flooded))
     }
 
     pub(super) fn set_behaviour(&self, feed: usize, behaviour: FeedBehaviour) {
@@ -163,8 +178,9 @@ impl Shared {
     }
 
     fn content(&self, feed: usize) -> Content<'_> {
-        let Feed { name, schedule, .. } = &self.feeds[feed];
-        Content { name, schedule: *schedule, wall: self.wall }
+        let Feed { name, schedule, start, .. } = &self.feeds[feed];
+        let schedule = start.get().map_or(*schedule, |start| schedule.starting_at(*start));
+        Content { name, schedule, wall: self.wall }
     }
 
     fn tick_of(&self, moment: Moment) -> u64 {
@@ -230,7 +246,13 @@ async fn handle_connection(shared: Arc<Shared>, stream: TcpStream, peer: SocketA
         return;
     }
     let Hello { after, framing, frames, .. } = hello;
-    let after = after.unwrap_or_else(|| shared.produced(feed));
+    let after = if shared.feeds[feed].is_live {
+        sleep(LIVE_SUBSCRIPTION_DELAY).await;
+        let is_first = shared.feeds[feed].start.set(shared.now()).is_ok();
+        if is_first { 0 } else { shared.produced(feed) }
+    } else {
+        after.unwrap_or_else(|| shared.produced(feed))
+    };
     let cursor = Cursor::new(framing, after, behaviour::preamble(behaviour, framing));
     let reader = open(&shared, feed, peer, after, cursor, write);
     let framed = (framing == Framing::Messages).then_some(frames);

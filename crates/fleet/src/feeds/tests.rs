@@ -59,6 +59,24 @@ fn a_reader_without_a_position_gets_only_what_comes_from_now_on() {
 }
 
 #[test]
+fn a_live_feed_produces_from_its_first_subscription_and_never_replays() {
+    let plan = FeedPlan { live_feeds: 1, rate: 200.0, tick: Duration::from_millis(5), ..FeedPlan::new(2) };
+    let server = FeedServer::start(&plan).unwrap();
+    assert_eq!([server.is_live(0), server.is_live(1)], [false, true]);
+    eventually("the other feed has records", || server.produced()["f000"] > 5);
+    assert_eq!(server.produced()["f001"], 0);
+    assert_eq!(seqs(subscribe(&server, "f001", "now"), 3), [1, 2, 3]);
+    eventually("the disconnect is seen", || server.read_now() == 0);
+
+    let (before, asked) = (server.produced()["f001"], server.now());
+    let got = seqs(subscribe(&server, "f001", "1"), 3);
+    let visit = server.ledger().visits(1)[1].clone();
+    assert!(visit.from.since(asked) >= LIVE_SUBSCRIPTION_DELAY, "{visit:?} was requested at {asked:?}");
+    assert!(visit.after >= before + 30, "{visit:?} has not missed the 30 records after {before}");
+    assert_eq!(got, [visit.after + 1, visit.after + 2, visit.after + 3]);
+}
+
+#[test]
 fn production_goes_on_without_readers_and_stops_for_good() {
     let server = server(3, 500.0);
     eventually("records exist", || server.sent() > 100);
