@@ -96,7 +96,7 @@ enum Command {
     /// nodes before it exits.
     #[command(after_help = up::EXAMPLES)]
     Up(Box<tenure_config::RawConfig>),
-    /// Run a demo cluster on this machine, kill a node, and check that no records were lost.
+    /// Run a demo cluster on this machine, kill a node, block the database, and check that no records were lost.
     Demo(crate::demo::Args),
     /// Create or update flows and catalogs from files.
     ///

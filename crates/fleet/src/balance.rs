@@ -45,48 +45,66 @@ impl fmt::Display for Balance {
 #[derive(Debug)]
 pub struct RowCounter {
     feeds: HashMap<String, SequenceSet>,
-    balance: Balance,
+    unexpected: u64,
 }
 
 #[derive(Debug)]
 struct SequenceSet {
     produced: u64,
     bits: Vec<u64>,
+    stored: u64,
+    duplicated: u64,
 }
 
 impl SequenceSet {
-    /// Marks record `seq` as seen. Returns whether this was its first occurrence, or `None` if it was never produced.
-    fn mark(&mut self, seq: i64) -> Option<bool> {
+    /// Counts a row of record `seq`. Returns `None` if that record was never produced.
+    fn mark(&mut self, seq: i64) -> Option<()> {
         let index = u64::try_from(seq).ok()?.checked_sub(1).filter(|index| *index < self.produced)?;
         let (word, bit) = (&mut self.bits[(index / 64) as usize], 1 << (index % 64));
-        let first = *word & bit == 0;
+        let count = if *word & bit == 0 { &mut self.stored } else { &mut self.duplicated };
+        *count += 1;
         *word |= bit;
-        Some(first)
+        Some(())
     }
 }
 
 impl RowCounter {
     /// Creates an empty counter. `produced` holds the number of records of each feed; records are numbered from 1.
     pub fn of(produced: &BTreeMap<String, u64>) -> RowCounter {
-        let seen = |produced: u64| SequenceSet { produced, bits: vec![0; produced.div_ceil(64) as usize] };
+        let seen = |produced: u64| SequenceSet {
+            produced,
+            bits: vec![0; produced.div_ceil(64) as usize],
+            stored: 0,
+            duplicated: 0,
+        };
         RowCounter {
             feeds: produced.iter().map(|(feed, produced)| (feed.clone(), seen(*produced))).collect(),
-            balance: Balance { sent: produced.values().sum(), ..Balance::default() },
+            unexpected: 0,
         }
     }
 
     /// Counts one row.
     pub fn row(&mut self, feed: &str, seq: i64) {
-        match self.feeds.get_mut(feed).and_then(|seen| seen.mark(seq)) {
-            Some(true) => self.balance.stored += 1,
-            Some(false) => self.balance.duplicated += 1,
-            None => self.balance.unexpected += 1,
+        if self.feeds.get_mut(feed).and_then(|seen| seen.mark(seq)).is_none() {
+            self.unexpected += 1;
         }
     }
 
     /// Returns the totals for all rows counted.
-    pub fn balance(self) -> Balance {
-        Balance { lost: self.balance.sent - self.balance.stored, ..self.balance }
+    pub fn balance(&self) -> Balance {
+        Balance { unexpected: self.unexpected, ..self.balance_of(|_| true) }
+    }
+
+    /// Returns the totals of the feeds whose names `includes` accepts. Unexpected rows count for no feed.
+    pub fn balance_of(&self, includes: impl Fn(&str) -> bool) -> Balance {
+        let mut balance = Balance::default();
+        for (_, seen) in self.feeds.iter().filter(|(name, _)| includes(name.as_str())) {
+            balance.sent += seen.produced;
+            balance.stored += seen.stored;
+            balance.lost += seen.produced - seen.stored;
+            balance.duplicated += seen.duplicated;
+        }
+        balance
     }
 
     /// Returns up to `limit` records for which no row was counted, ordered by feed, for use in failure messages.
@@ -189,6 +207,18 @@ mod tests {
         let balance = balance(rows);
         assert_eq!((balance.stored, balance.lost, balance.duplicated), (72, 1, 1));
         assert!(!balance.is_even());
+    }
+
+    #[test]
+    fn the_balance_of_some_feeds_counts_only_their_rows() {
+        let mut count = RowCounter::of(&produced());
+        for (feed, seq) in [("f000", 1), ("f000", 1), ("f000", 3), ("f001", 2), ("f002", 1)] {
+            count.row(feed, seq);
+        }
+        let of = |feed: &str| count.balance_of(|name| name == feed);
+        assert_eq!(of("f000"), Balance { sent: 3, stored: 2, lost: 1, duplicated: 1, unexpected: 0 });
+        assert_eq!(of("f001"), Balance { sent: 70, stored: 1, lost: 69, duplicated: 0, unexpected: 0 });
+        assert_eq!(count.balance(), Balance { sent: 73, stored: 3, lost: 70, duplicated: 1, unexpected: 1 });
     }
 
     #[test]

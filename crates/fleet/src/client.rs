@@ -72,6 +72,18 @@ pub struct FlowInfo {
     /// A counter that increases with each change to the flow's specification.
     #[serde(default)]
     pub generation: u64,
+    /// The flow's standby, if it has one.
+    #[serde(default)]
+    pub standby: Option<StandbyInfo>,
+}
+
+/// A second node that reads a flow's feed, and takes over if the holder fails.
+#[derive(Clone, PartialEq, Debug, Deserialize)]
+pub struct StandbyInfo {
+    /// The node's name.
+    pub node: String,
+    /// Whether the node could take over now.
+    pub ready: bool,
 }
 
 impl FlowInfo {

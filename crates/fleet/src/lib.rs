@@ -6,5 +6,6 @@ pub mod client;
 pub mod documents;
 pub mod feeds;
 pub mod fleet;
+pub mod lock;
 pub mod ports;
 pub mod process;

@@ -1,8 +1,10 @@
 //! `tenure demo`: demonstrates failover on one machine. Three real node processes stream a few hundred feeds into a
-//! database, and one of the nodes is killed. The database is then compared with the feed server's own log, to count
-//! lost and duplicated records and to measure the longest gap.
+//! database, and half of the feeds cannot resume. One of the nodes is killed, and later the database is blocked. The
+//! database is then compared with the feed server's own log, to count lost and duplicated records and to measure the
+//! longest gap.
 
 mod show;
+mod readiness;
 mod scenario;
 
 use std::{ffi::OsString, process::ExitCode, time::Duration};
@@ -13,16 +15,18 @@ use tenure_fleet::process;
 /// Arguments of `tenure demo`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
-    /// Stop after the feeds have produced records for this many seconds, from 5 to 86400. Without this option, the demo
-    /// runs until Ctrl-C.
+    /// Stop this many seconds after the cluster is ready, from 5 to 86400. The demo runs longer if it needs more time
+    /// to kill a node and block the database. Without this option, the demo runs until Ctrl-C.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(5..=86_400))]
     pub seconds: Option<u64>,
 
-    /// Number of feeds, from 1 to 5000. Half of them use TCP and half WebSocket.
+    /// Number of feeds, from 1 to 5000. Half of them use TCP and half WebSocket. Half of each kind cannot resume, and
+    /// have a standby.
     #[arg(long, value_name = "N", default_value_t = 300, value_parser = clap::value_parser!(u16).range(1..=5_000))]
     pub feeds: u16,
 
-    /// Records per second in each feed, from 0.01 to 1000.
+    /// Records per second in each feed, from 0.01 to 1000. Slow feeds delay the start, because each standby is tested
+    /// with a record.
     #[arg(long, value_name = "N", default_value_t = 5.0, value_parser = rate)]
     pub rate: f64,
 
@@ -82,7 +86,7 @@ pub async fn run(args: Args) -> Result<ExitCode> {
     })
 }
 
-/// Maximum time to wait, after the feeds have stopped, for all records that were sent to be stored.
+/// Maximum time to wait for the records that were sent to be stored, after a block of the database and at the end.
 pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The demo's scenario: start a cluster, apply flows, kill and restart nodes, and check the result.
+//! The demo's scenario: start a cluster, apply flows, kill a node, block the database, and check the result.
 
 use std::{
     path::{Path, PathBuf},
@@ -9,31 +9,37 @@ use std::{
 use miette::{Context, IntoDiagnostic, Result, miette};
 use tenure_core::moment::Moment;
 use tenure_fleet::{
-    balance::{self, Balance, RowCounter},
+    balance::{self, RowCounter},
     client::ClusterInfo,
     documents::{self, TABLE, Way},
-    feeds::{FeedPlan, FeedServer},
+    feeds::{FeedPlan, FeedServer, LIVE_SUBSCRIPTION_DELAY},
     fleet::Fleet,
+    lock::WriteLock,
 };
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{
     Args, CATCH_UP_TIMEOUT, Victim,
-    show::{DemoOutput, NodeRow, number, seconds},
+    readiness::{has_ready_standby, is_balanced},
+    show::{DemoOutput, NodeRow, kinds_table, number, seconds},
 };
 
-/// Maximum time for the three nodes to form a cluster, and for the flows to start running.
+/// Maximum time for the three nodes to form a cluster, and for the flows and their standbys to start or recover.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval at which the nodes and the progress are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval at which the list of flows is polled. Listing all flows is expensive in an unoptimised build.
+const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(400);
 /// Pause between two steps of the scenario.
 const STEP_DELAY: Duration = Duration::from_secs(2);
-/// Time until the first node is killed if `--seconds` is not given. Further kills follow every `KILL_INTERVAL`.
-const FIRST_KILL_DELAY: Duration = Duration::from_secs(15);
+/// Time from a ready cluster to the first kill if `--seconds` is not given. Further kills follow every `KILL_INTERVAL`.
+const FIRST_KILL_DELAY: Duration = Duration::from_secs(5);
 const KILL_INTERVAL: Duration = Duration::from_secs(60);
+/// How long the database stays blocked.
+const BLOCK_PERIOD: Duration = Duration::from_secs(3);
 /// Maximum time for the nodes to shut down at the end.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -47,14 +53,12 @@ pub(super) async fn run(args: &Args, dir: &Path) -> Result<ExitCode> {
     let server = tokio::select! {
         server = demo.bring_up() => server?,
         () = interrupts.stop() => {
-            demo.show.event("interrupted before all flows were running");
+            demo.show.event("interrupted before the cluster was ready");
             return Ok(ExitCode::FAILURE);
         }
     };
-    let length = args.seconds.map_or(Duration::MAX, Duration::from_secs).saturating_sub(since_start(&server));
     tokio::select! {
-        failed = demo.kill_nodes(&server) => failed?,
-        () = sleep(length) => {}
+        result = demo.inject_faults(&server) => result?,
         () = interrupts.stop() => demo.show.event("interrupted; stopping the feeds and checking the data"),
     }
     tokio::select! {
@@ -85,16 +89,16 @@ impl Interrupts {
     }
 }
 
-fn since_start(server: &FeedServer) -> Duration {
-    server.now().since(Moment(0))
-}
-
 /// The state that all steps of the demo share.
 struct Demo {
     args: Args,
     show: DemoOutput,
     fleet: Fleet,
     database: PathBuf,
+    /// The number of feeds that cannot resume.
+    live_feeds: usize,
+    /// The time from which `--seconds` counts. `None` until the cluster is ready.
+    ready_at: Option<Instant>,
     /// The nodes that were killed, with their roles, for the final summary.
     killed: Vec<String>,
 }
@@ -107,27 +111,39 @@ impl Demo {
             show: DemoOutput::new(args.seconds.map(Duration::from_secs)),
             fleet: Fleet::new(&program, dir).into_diagnostic()?,
             database: dir.join("feeds.db"),
+            live_feeds: usize::from(args.feeds) / 2,
+            ready_at: None,
             killed: Vec::new(),
         })
     }
 
-    /// Starts the cluster and the feed server, applies the flows, and waits until all of them are running.
+    /// Starts the cluster and the feed server, applies the flows, and waits until they and their standbys are ready.
     async fn bring_up(&mut self) -> Result<FeedServer> {
         self.start_nodes().await.into_diagnostic().wrap_err("the cluster failed to start")?;
         let Args { feeds, rate, .. } = self.args;
-        let plan = FeedPlan { rate, ..FeedPlan::new(feeds.into()) };
+        let plan = FeedPlan { rate, live_feeds: self.live_feeds, ..FeedPlan::new(feeds.into()) };
         let server = FeedServer::start(&plan).into_diagnostic().wrap_err("cannot start the feed server")?;
         self.show.event(&format!(
             "started a feed server on {}: {feeds} feeds with {rate} records per second each, half TCP and \
              half WebSocket",
             server.address()
         ));
+        self.show.event(&format!(
+            "{} of the feeds cannot resume: they never replay a record, and take {} ms to accept a subscription",
+            self.live_feeds,
+            LIVE_SUBSCRIPTION_DELAY.as_millis()
+        ));
         self.apply(&server).await?;
-        self.wait_until_all_read(&server, STARTUP_TIMEOUT).await?;
-        let took = seconds(since_start(&server));
+        self.wait_until_all_read(&server).await?;
+        let took = seconds(server.now().since(Moment(0)));
         self.show.event(&format!("all feeds are being read, {took} after the first record"));
-        self.even(&server).await?;
+        self.wait_for_trials(&server).await?;
+        if self.wait_for_recovery(&server).await? {
+            self.show
+                .event(&format!("the cluster is ready: all flows run, and {} standbys are ready", self.live_feeds));
+        }
         self.table().await;
+        self.ready_at = Some(Instant::now());
         Ok(server)
     }
 
@@ -168,26 +184,43 @@ impl Demo {
         Ok(())
     }
 
-    /// Kills and restarts nodes on schedule. It returns only on an error; the caller cancels it when the demo ends.
-    async fn kill_nodes(&mut self, server: &FeedServer) -> Result<()> {
-        let first = self.args.seconds.map_or(FIRST_KILL_DELAY, |seconds| Duration::from_secs(seconds) / 3);
-        self.watch(server, first.saturating_sub(since_start(server)).max(STEP_DELAY)).await?;
+    /// Runs the scenario until `--seconds` have passed. The first kill and the first block take place even if the time
+    /// is up before they are over.
+    async fn inject_faults(&mut self, server: &FeedServer) -> Result<()> {
+        let length = self.args.seconds.map(Duration::from_secs);
+        self.watch(server, length.map_or(FIRST_KILL_DELAY, |length| length / 5)).await?;
+        let killed = match self.args.kill {
+            Victim::Nobody => None,
+            victim => Some(self.kill(server, victim).await?),
+        };
+        self.block_database(server).await?;
+        let remaining = length.map_or(Duration::MAX, |length| length.saturating_sub(self.elapsed()));
+        timeout(remaining, self.restart_and_repeat(server, killed)).await.unwrap_or(Ok(()))
+    }
+
+    /// Restarts the killed node. Without `--seconds`, it then repeats the faults with a node of each role in turn. It
+    /// returns only on an error.
+    async fn restart_and_repeat(&mut self, server: &FeedServer, killed: Option<usize>) -> Result<()> {
+        if let Some(node) = killed {
+            self.restart(server, node).await?;
+        }
         let turns = [Victim::Leader, Victim::Plain, Victim::Coordinator];
-        let from = turns.iter().position(|victim| *victim == self.args.kill);
-        if let Some(from) = from {
-            self.kill_and_restart(server, self.args.kill).await?;
-            // With `--seconds`, kill only one node. Otherwise, keep killing a node of each role in turn.
-            let further = if self.args.seconds.is_some() { 0 } else { usize::MAX };
-            for victim in turns.iter().cycle().skip(from + 1).take(further) {
+        if let Some(from) = turns.iter().position(|victim| *victim == self.args.kill)
+            && self.args.seconds.is_none()
+        {
+            for victim in turns.into_iter().cycle().skip(from + 1) {
                 self.watch(server, KILL_INTERVAL).await?;
-                self.kill_and_restart(server, *victim).await?;
+                self.wait_for_recovery(server).await?;
+                let node = self.kill(server, victim).await?;
+                self.block_database(server).await?;
+                self.restart(server, node).await?;
             }
         }
         self.watch(server, Duration::MAX).await
     }
 
-    /// Kills a node with SIGKILL, waits for its flows to fail over, and restarts it.
-    async fn kill_and_restart(&mut self, server: &FeedServer, victim: Victim) -> Result<()> {
+    /// Kills a node with SIGKILL, and waits until the other nodes have replaced it. Returns the node's index.
+    async fn kill(&mut self, server: &FeedServer, victim: Victim) -> Result<usize> {
         let Some(cluster) = self.fleet.cluster().await else {
             return Err(miette!("no node is responding"));
         };
@@ -203,18 +236,50 @@ impl Demo {
         self.killed.push(format!("{name} ({part})"));
 
         self.wait_for_disconnects(server, lost_at, flows as usize).await?;
-        self.wait_until_all_read(server, STARTUP_TIMEOUT).await?;
+        self.wait_until_all_read(server).await?;
         let gaps = server.report().gaps_between(lost_at, server.now());
         self.show.event(&format!("all feeds are being read again: {gaps}"));
-        self.watch(server, STEP_DELAY).await?;
+        if self.wait_for_recovery(server).await? {
+            let (standbys, took) = (self.live_feeds, seconds(server.now().since(lost_at)));
+            self.show.event(&format!("all flows run, and {standbys} standbys are ready again, {took} after the kill"));
+        }
+        Ok(node)
+    }
 
+    /// Holds the database's write lock for `BLOCK_PERIOD`, and waits for the nodes to catch up afterwards.
+    async fn block_database(&mut self, server: &FeedServer) -> Result<()> {
+        let lock = WriteLock::acquire(&self.database, STARTUP_TIMEOUT).await.into_diagnostic()?;
+        let (locked_at, sent_before, stored_before) = (Instant::now(), server.sent(), self.stored());
+        self.show.event("blocked the database by taking its write lock");
+        self.watch(server, BLOCK_PERIOD).await?;
+        let (sent, stored) = (server.sent(), self.stored());
+        drop(lock);
+        let released_at = Instant::now();
+        self.show.event(&format!(
+            "released the lock after {}; meanwhile, the feeds sent {} records and the database stored {}",
+            seconds(released_at - locked_at),
+            number(sent - sent_before),
+            number(stored.saturating_sub(stored_before))
+        ));
+        while self.stored() < sent && released_at.elapsed() < CATCH_UP_TIMEOUT {
+            self.poll(server).await?;
+        }
+        let (stored, took) = (number(self.stored()), seconds(released_at.elapsed()));
+        self.show.event(&format!("{took} later, {stored} of {} records are stored", number(server.sent())));
+        Ok(())
+    }
+
+    /// Restarts a killed node after a pause, and waits until it has its share of the flows.
+    async fn restart(&mut self, server: &FeedServer, node: usize) -> Result<()> {
+        self.watch(server, STEP_DELAY).await?;
         let back_at = server.now();
         self.fleet.start(node).into_diagnostic()?;
         self.fleet.ready(node, STARTUP_TIMEOUT).await.into_diagnostic()?;
-        self.show.event(&format!("restarted {name} with the same name and data directory"));
-        self.even(server).await?;
-        let gaps = server.report().gaps_between(back_at, server.now());
-        self.show.event(&format!("rebalanced the flows, one handover at a time: {gaps}"));
+        self.show.event(&format!("restarted {} with the same name and data directory", self.fleet.name(node)));
+        if self.wait_for_recovery(server).await? {
+            let gaps = server.report().gaps_between(back_at, server.now());
+            self.show.event(&format!("rebalanced the flows, and {} standbys are ready again: {gaps}", self.live_feeds));
+        }
         self.table().await;
         Ok(())
     }
@@ -250,43 +315,88 @@ impl Demo {
         Ok(())
     }
 
-    async fn wait_until_all_read(&mut self, server: &FeedServer, timeout: Duration) -> Result<()> {
+    async fn wait_until_all_read(&mut self, server: &FeedServer) -> Result<()> {
         let start = Instant::now();
         while server.read_now() < usize::from(self.args.feeds) {
-            if start.elapsed() > timeout {
+            if start.elapsed() > STARTUP_TIMEOUT {
                 let read = server.read_now();
-                return Err(miette!("only {read} of {} feeds are being read after {timeout:?}", self.args.feeds));
+                return Err(miette!(
+                    "only {read} of {} feeds are being read after {STARTUP_TIMEOUT:?}",
+                    self.args.feeds
+                ));
             }
             self.poll(server).await?;
         }
         Ok(())
     }
 
-    /// Waits until all flows are running and the nodes' flow counts differ by at most one.
-    async fn even(&mut self, server: &FeedServer) -> Result<()> {
-        let start = Instant::now();
-        while start.elapsed() < STARTUP_TIMEOUT {
-            self.poll(server).await?;
-            let rows = self.rows().await;
-            let running = || rows.iter().map(|row| row.running);
-            let even = running().max().unwrap_or(0) <= running().min().unwrap_or(0) + 1;
-            if even && running().sum::<u64>() == u64::from(self.args.feeds) {
-                return Ok(());
+    /// Waits until Tenure has found out that each live feed sends its records to both connections. To find that out, it
+    /// moves the flow to its standby once, and the flow then has no standby for a few seconds.
+    async fn wait_for_trials(&mut self, server: &FeedServer) -> Result<()> {
+        self.show.event("waiting until each feed that cannot resume has a standby, and Tenure has tested the standby");
+        // A trial needs a record, and a slow feed may have sent one just before its standby connected.
+        let (start, limit) = (Instant::now(), STARTUP_TIMEOUT + Duration::from_secs_f64(2.0 / self.args.rate));
+        for feed in (0..usize::from(self.args.feeds)).filter(|feed| server.is_live(*feed)) {
+            let id = server.name(feed);
+            while !self.fleet.api(0).flow(id).await.is_ok_and(|flow| flow["continuity"]["delivery"] == "mirrored") {
+                if start.elapsed() > limit {
+                    let waited = seconds(start.elapsed());
+                    self.show.event(&format!("continuing after {waited}, although {id} has not passed that test"));
+                    return Ok(());
+                }
+                self.poll(server).await?;
             }
         }
-        self.show.event(&format!("the flows are still not balanced after {STARTUP_TIMEOUT:?}"));
         Ok(())
+    }
+
+    /// Waits until the flows are running and balanced, and all standbys are ready. If that takes too long, it reports
+    /// what is missing and returns false.
+    async fn wait_for_recovery(&mut self, server: &FeedServer) -> Result<bool> {
+        let start = Instant::now();
+        while let Some(problem) = self.recovery_problem().await {
+            if start.elapsed() > STARTUP_TIMEOUT {
+                self.show.event(&format!("continuing after {}, although {problem}", seconds(start.elapsed())));
+                return Ok(false);
+            }
+            self.watch(server, RECOVERY_POLL_INTERVAL).await?;
+        }
+        Ok(true)
+    }
+
+    /// Describes why the cluster has not recovered yet, or returns `None` if it has.
+    async fn recovery_problem(&mut self) -> Option<String> {
+        let (nodes, awake) = (self.fleet.nodes().await.unwrap_or_default(), self.fleet.awake());
+        let alive: Vec<&str> = awake.iter().map(|node| self.fleet.name(*node)).collect();
+        let Some(node) = awake.first().filter(|_| is_balanced(&nodes, &alive, self.args.feeds.into())) else {
+            return Some("the flows are not all running and balanced".to_owned());
+        };
+        let flows = match self.fleet.api(*node).flows().await {
+            Ok(flows) => flows,
+            Err(error) => return Some(format!("the flows cannot be listed: {error}")),
+        };
+        let ready = flows.values().filter(|flow| has_ready_standby(flow, &alive)).count();
+        (ready < self.live_feeds).then(|| format!("only {ready} of {} standbys are ready", self.live_feeds))
     }
 
     /// Checks that no node has exited unexpectedly, updates the progress, and sleeps for one poll interval.
     async fn poll(&mut self, server: &FeedServer) -> Result<()> {
         self.fleet.check().into_diagnostic()?;
-        let stored = balance::rows_sqlite(&self.database, TABLE).unwrap_or(0);
         let (read, feeds) = (server.read_now(), self.args.feeds);
-        let (sent, stored) = (number(server.sent()), number(stored));
-        self.show.progress(since_start(server), &format!("{read}/{feeds} feeds read · {sent} sent · {stored} stored"));
+        let (sent, stored) = (number(server.sent()), number(self.stored()));
+        self.show.progress(self.elapsed(), &format!("{read}/{feeds} feeds read · {sent} sent · {stored} stored"));
         sleep(POLL_INTERVAL).await;
         Ok(())
+    }
+
+    /// Returns the time since the cluster became ready.
+    fn elapsed(&self) -> Duration {
+        self.ready_at.map_or(Duration::ZERO, |at| at.elapsed())
+    }
+
+    /// Returns the number of rows in the table, without comparing them with the records that were sent.
+    fn stored(&self) -> u64 {
+        balance::rows_sqlite(&self.database, TABLE).unwrap_or(0)
     }
 
     async fn rows(&mut self) -> Vec<NodeRow> {
@@ -328,7 +438,8 @@ impl Demo {
         let missing = count.missing(5);
         // If the sent and stored counts differed at the timeout, keep that result, so that late records count as lost.
         // If they matched, count again to catch duplicates that were written during shutdown.
-        let balance = if at_deadline.is_even() { count.balance() } else { at_deadline };
+        let count = if at_deadline.balance().is_even() { count } else { at_deadline };
+        let balance = count.balance();
         let killed = if self.killed.is_empty() { "none".to_owned() } else { self.killed.join(", then ") };
         self.show.event(&format!("all nodes have shut down; killed during the demo: {killed}"));
         if self.args.keep {
@@ -344,23 +455,26 @@ impl Demo {
                 balance.unexpected
             ));
         }
+        let is_live = |name: &str| server.number(name).is_some_and(|feed| server.is_live(feed));
+        self.show.line(&kinds_table(count.balance_of(|name| !is_live(name)), count.balance_of(is_live)));
+        // Scripts read the totals from the last five lines.
         self.show.line(&format!("{balance}\nlongest gap {}", seconds(server.report().longest_gap())));
         Ok(if balance.is_even() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
     /// Waits until every record that was sent is stored, or until `CATCH_UP_TIMEOUT` has passed.
-    async fn wait_until_stored(&mut self, server: &FeedServer) -> Result<Balance> {
+    async fn wait_until_stored(&mut self, server: &FeedServer) -> Result<RowCounter> {
         let start = Instant::now();
         loop {
             let late = start.elapsed() >= CATCH_UP_TIMEOUT;
-            let rows = balance::rows_sqlite(&self.database, TABLE).unwrap_or(0);
             // The full comparison is expensive, so run it only once the row count suggests that everything has arrived.
-            if late || rows >= server.sent() {
-                let balance = self.count(server)?.balance();
+            if late || self.stored() >= server.sent() {
+                let count = self.count(server)?;
+                let balance = count.balance();
                 if late || balance.is_even() {
                     let (stored, took) = (number(balance.stored), seconds(start.elapsed()));
                     self.show.event(&format!("{stored} records are stored, {took} after the feeds stopped"));
-                    return Ok(balance);
+                    return Ok(count);
                 }
             }
             self.fleet.check().into_diagnostic()?;

@@ -8,6 +8,7 @@ use std::{
 
 use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
+use tenure_fleet::balance::Balance;
 
 /// Interval between progress lines when standard output is not a terminal.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
@@ -105,6 +106,16 @@ fn table(rows: &[NodeRow]) -> Vec<String> {
     std::iter::once(head).chain(rows.iter().map(row)).collect()
 }
 
+/// Formats the table that compares the two kinds of feed.
+pub(super) fn kinds_table(resuming: Balance, live: Balance) -> String {
+    let line = |kind: &str, [sent, stored, lost, duplicated]: [String; 4]| {
+        format!("          {kind:<14}{sent:>12} {stored:>12} {lost:>9} {duplicated:>11}")
+    };
+    let row = |kind: &str, of: Balance| line(kind, [of.sent, of.stored, of.lost, of.duplicated].map(number));
+    let head = line("feeds that", ["sent", "stored", "lost", "duplicated"].map(str::to_owned));
+    [head, row("can resume", resuming), row("cannot resume", live)].join("\n")
+}
+
 /// Formats a number with thousands separators, such as `12,345,678`.
 pub(super) fn number(number: u64) -> String {
     let digits = number.to_string();
@@ -126,6 +137,20 @@ mod tests {
     fn numbers_have_groups_of_three() {
         let written: Vec<String> = [0, 7, 999, 1_000, 12_345_678].into_iter().map(number).collect();
         assert_eq!(written, ["0", "7", "999", "1,000", "12,345,678"]);
+    }
+
+    #[test]
+    fn each_kind_of_feed_has_a_row_of_its_own() {
+        let resuming = Balance { sent: 12_000, stored: 12_000, ..Balance::default() };
+        let live = Balance { sent: 900, stored: 897, lost: 3, duplicated: 1, unexpected: 0 };
+        assert_eq!(
+            kinds_table(resuming, live).lines().collect::<Vec<_>>(),
+            [
+                "          feeds that            sent       stored      lost  duplicated",
+                "          can resume          12,000       12,000         0           0",
+                "          cannot resume          900          897         3           1",
+            ]
+        );
     }
 
     #[test]
