@@ -197,6 +197,7 @@ fn input(nodes: usize, flows: usize) -> PlacementInput {
         spread: None,
         requested: None,
         epoch: 0,
+        second: None,
         location: Location::Nowhere(Why::New),
     };
     PlacementInput {

@@ -25,7 +25,7 @@ use crate::{
         guarantees::{Fencing, guarantees, stops_on_lease_loss},
     },
     id::{FlowId, NodeName, SessionId},
-    record::{Assignment, FencedBefore, Flow, Outcome, Phase, Purpose, StopRecord, Why},
+    record::{Assignment, Connections, FencedBefore, Flow, Outcome, Phase, Purpose, StopRecord, Why},
 };
 
 /// The store entries of one flow.
@@ -65,7 +65,8 @@ pub enum Lifecycle {
         from: NodeName,
         /// The next holder.
         to: NodeName,
-        /// Whether the next holder still has the same session as when the move was planned.
+        /// Whether the next holder still has the same session as when the move was planned. In a move with overlap,
+        /// that node must also not be suspected, and must not be shutting down before it has connected.
         to_live: bool,
         /// The reason for the move.
         why: Why,
@@ -161,6 +162,16 @@ impl<'p> Records<'p> {
         self_check.is_some_and(|self_check| self_check.gives_back(&self.flow.value.document))
     }
 
+    /// Returns the part of the flow's assignment that describes its connections.
+    pub(crate) fn connections(&self) -> Option<&'p Connections> {
+        self.assignment?.value.connections.as_deref()
+    }
+
+    /// Returns true if the target of a move connects to the upstream before the holder disconnects.
+    pub(crate) fn can_overlap(&self) -> bool {
+        self.flow.value.document.continuity.is_some() && self.connections().is_none_or(|it| it.upstream.limit.is_none())
+    }
+
     /// Returns true if the holder's process is suspected to be dead.
     pub fn is_holder_suspected(&self, cluster_state: &ClusterState) -> bool {
         self.assignment.is_some_and(|holder| cluster_state.is_suspected(&holder.value.node, holder.value.session))
@@ -227,7 +238,10 @@ impl<'p> Records<'p> {
         match (&assignment.phase, assignment.purpose) {
             (Phase::Held, Purpose::Run) => Lifecycle::Running { node, stale },
             (Phase::Leaving { to, to_session, why }, Purpose::Run) => {
-                let to_live = cluster_state.is_live(to, *to_session);
+                let to_live = cluster_state.incarnation(to, *to_session).is_some_and(|target| {
+                    let (is_suspected, is_leaving) = (target.value.suspected, target.value.leaving);
+                    assignment.second().is_none_or(|second| !is_suspected && (second.is_ready() || !is_leaving))
+                });
                 Lifecycle::Moving { from: node, to: to.clone(), to_live, why: why.clone() }
             }
             (Phase::Stopping, Purpose::Run) => Lifecycle::ToKeep { node },

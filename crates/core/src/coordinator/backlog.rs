@@ -86,6 +86,8 @@ pub(super) struct Route {
     pub(super) balances: bool,
     pub(super) from: NodeName,
     pub(super) to: NodeName,
+    /// Whether the target connects before the holder disconnects.
+    pub(super) overlaps: bool,
 }
 
 impl Deferred {
@@ -93,8 +95,8 @@ impl Deferred {
     pub(super) fn insert(&mut self, write: Write) {
         let Some(assignment) = write.assignment() else { return };
         let Phase::Leaving { to, why, .. } = &assignment.phase else { return };
-        let route =
-            Route { balances: matches!(why, Why::Balance { .. }), from: assignment.node.clone(), to: to.clone() };
+        let (balances, overlaps) = (matches!(why, Why::Balance { .. }), assignment.second().is_some());
+        let route = Route { balances, from: assignment.node.clone(), to: to.clone(), overlaps };
         self.routes.insert(write.flow.clone(), route.clone());
         self.writes.entry(route).or_default().insert(write.flow.clone(), write);
     }

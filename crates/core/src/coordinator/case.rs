@@ -102,6 +102,18 @@ impl<'a> FlowCase<'a> {
         }
     }
 
+    /// Returns true if the flow has a second reader under its outstanding write, or else under its stored assignment.
+    pub(super) fn has_second(&self) -> bool {
+        let stored = self.records.assignment.map(|a| a.value.as_ref());
+        self.written().filter(|_| !self.is_deferred).or(stored).is_some_and(|it| it.second().is_some())
+    }
+
+    /// Returns true if the flow's move must be called off. Its holder would otherwise disconnect although no other node
+    /// reads the feed.
+    pub(super) fn must_call_off(&self) -> bool {
+        matches!(self.lifecycle, Lifecycle::Moving { to_live: false, .. }) && self.has_second()
+    }
+
     /// Returns true if a planning pass must consider this flow even if the planner does not move it. The flow may need
     /// a write, or it affects the writes for other flows.
     pub(super) fn is_due(&self, cluster_state: &ClusterState) -> bool {
@@ -124,6 +136,7 @@ impl<'a> FlowCase<'a> {
             return self.written().map_or(Override::Ignored, Override::Given);
         }
         match &self.lifecycle {
+            _ if self.must_call_off() => Override::AsRecorded,
             // The holder is not responding and its successor is gone, so the flow needs a new node. No operator has
             // requested that node, so the flow must not be pinned there.
             Lifecycle::Moving { to_live: false, why: Why::Requested, from, .. } if self.may_override() => {

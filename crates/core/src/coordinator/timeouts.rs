@@ -89,6 +89,9 @@ fn timer(records: &Records<'_>, cluster_state: &ClusterState, settings: &Setting
     let assignment = records.assignment?;
     let flush = || records.flow.value.document.sink.extra_flush_time();
     let timeout = match records.lifecycle(cluster_state) {
+        Lifecycle::Moving { .. } if assignment.value.second().is_some_and(|second| !second.is_ready()) => {
+            settings.overlap_timeout + settings.handover_timeout + flush()
+        }
         Lifecycle::Moving { .. } => settings.handover_timeout + flush(),
         Lifecycle::Halting { .. } => settings.stop_timeout + flush(),
         Lifecycle::Closing { .. } => settings.close_timeout,

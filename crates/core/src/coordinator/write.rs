@@ -43,6 +43,8 @@ pub enum Action {
     Stop,
     /// Assigns a node to raise the fence without running the flow.
     Close,
+    /// Cancels a move with overlap whose target is gone.
+    CallOff,
     /// Assigns the flow to a node.
     Give,
     /// Sends the updated flow record to the holder.
@@ -90,7 +92,7 @@ pub enum RecordChange {
 
 impl Action {
     /// The actions that move a flow to or from a node.
-    pub(super) const MOVES: [Action; 4] = [Action::Give, Action::Leave, Action::Stop, Action::Close];
+    pub(super) const MOVES: [Action; 5] = [Action::Give, Action::Leave, Action::Stop, Action::Close, Action::CallOff];
 }
 
 impl RecordChange {
@@ -133,7 +135,10 @@ impl fmt::Display for Write {
             RecordChange::Assign { assignment: a, .. } => {
                 let (node, session, epoch) = (&a.node, a.session, a.token.epoch);
                 match (&a.phase, self.action) {
-                    (Phase::Leaving { to, why, .. }, _) => write!(f, ": {node} -> {to} @{epoch} ({why})"),
+                    (Phase::Leaving { to, why, .. }, _) => {
+                        let overlap = if a.second().is_some() { " with overlap" } else { "" };
+                        write!(f, ": {node} -> {to} @{epoch}{overlap} ({why})")
+                    }
                     (_, Action::Give | Action::Close) => write!(f, ": -> {node}/{session} @{epoch} ({})", a.why),
                     (_, _) => write!(f, ": {node} @{epoch} for {}", a.generation),
                 }
@@ -153,6 +158,7 @@ impl fmt::Display for Action {
             Action::RecordStop => "record the stop of",
             Action::Stop => "stop",
             Action::Close => "close",
+            Action::CallOff => "call off the move of",
             Action::Give => "assign",
             Action::Update => "update",
             Action::Leave => "leave",

@@ -128,7 +128,7 @@ fn placed(input: &PlacementInput, owners: &[Option<u32>]) -> PlacementInput {
     for (flow, owner) in after.flows.iter_mut().zip(owners) {
         let pinned = matches!(flow.location, Location::On { pinned: true, .. });
         flow.location = owner.map_or(Location::Nowhere(Why::New), |node| Location::On { node, pinned });
-        flow.requested = None;
+        (flow.requested, flow.second) = (None, None);
     }
     after
 }

@@ -8,7 +8,7 @@ use crate::{
     flow::spec::Codec,
     id::{FlowId, NodeName, SessionId},
     lifecycle::{Lifecycle, Records},
-    record::{Assignment, Cordon, Flow, Phase, Purpose, Why, self_check::Needs},
+    record::{Assignment, Cordon, Flow, Phase, Purpose, SecondReader, Why, self_check::Needs},
     release::Release,
 };
 
@@ -97,6 +97,9 @@ pub struct FlowSlot {
     /// The flow's epoch, which counts how often it has been reassigned. Other things being equal, the planner moves the
     /// flows with the lowest epoch first.
     pub epoch: u64,
+    /// The other node that already reads the flow's feed: its standby, or the target of a move that its holder did not
+    /// finish.
+    pub second: Option<u32>,
     /// The flow's current location.
     pub location: Location,
 }
@@ -110,8 +113,8 @@ pub enum Location {
     On {
         /// The index of the holder.
         node: u32,
-        /// Whether the flow must not be moved for balance: an operator moved it to this node, it has a backlog, or it
-        /// copies bytes and would have to start again from the first one.
+        /// Whether the flow must not be moved for balance: an operator moved it to this node, it has a backlog, it
+        /// copies bytes and would have to start again from the first one, or its `continuity` does not work at present.
         pinned: bool,
     },
     /// The flow is already moving to this node, so the planner must not touch it.
@@ -163,6 +166,25 @@ impl PlacementInput {
         }
         let is_unsuitable = !here.has(&self.requires[flow.require as usize]) || self.given_back.contains(&flow.id);
         is_unsuitable.then(|| Why::Requirement { node: here.name.clone() })
+    }
+
+    /// Returns the index of a second reader's node, unless its session has ended or the node is suspected.
+    pub(super) fn node_of(&self, second: &SecondReader) -> Option<u32> {
+        self.node(&second.node).filter(|node| self.nodes[*node as usize].session == second.session)
+    }
+
+    /// Returns the node of the flow's second reader, if the flow should go there whenever it needs a node or must
+    /// leave one. Only that node has the latest records of an unassigned flow, so it need not accept new flows.
+    pub(super) fn successor(&self, flow: &FlowSlot) -> Option<u32> {
+        flow.second.filter(|node| {
+            let node = &self.nodes[*node as usize];
+            let is_accepted = match flow.location {
+                Location::Nowhere(_) => true,
+                Location::On { .. } => node.state.takes() && flow.requested.is_none(),
+                Location::MovingTo(_) => false,
+            };
+            is_accepted && node.has(&self.requires[flow.require as usize])
+        })
     }
 
     /// Returns true if a flow that may stay where it is may also be moved for rebalancing.
@@ -330,7 +352,11 @@ impl Builder {
         let flow: &Flow = &records.flow.value;
         if let Location::On { pinned, .. } = &mut place {
             *pinned |= matches!(flow.document.codec, Codec::Bytes(_));
+            *pinned |= records.connections().is_some_and(|it| it.is_pinned || it.upstream.limit.is_some());
         }
+        // The second reader of a flow that was being stopped disconnects.
+        let running =
+            records.assignment.filter(|a| a.value.purpose == Purpose::Run && a.value.phase != Phase::Stopping);
         let carried_out = records.assignment.is_some_and(|a| a.value.generation >= records.flow.modified);
         let request =
             flow.requested_node.as_ref().filter(|_| !carried_out).and_then(|node| self.nodes.get(node).copied());
@@ -341,6 +367,7 @@ impl Builder {
             spread: self.spread(flow),
             requested: request,
             epoch: records.assignment.map_or(0, |a| a.value.token.epoch),
+            second: running.and_then(|a| self.view.node_of(a.value.second()?)),
             location: place,
         }
     }

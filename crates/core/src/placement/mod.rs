@@ -7,7 +7,7 @@
 //! The goals, in order of priority:
 //!
 //! 1. Meet the hard constraints: required labels, capacity, nodes that accept no new flows, and moves requested by an
-//!    operator.
+//!    operator. A flow that needs a node goes to the node that already reads its feed, if there is one.
 //! 2. Spread flows that have the same value for their `placement.spread` label evenly over their eligible nodes.
 //! 3. Balance weight across the nodes. With equal weights, the fullest and the emptiest node differ by at most one
 //!    flow, wherever the constraints allow.

@@ -100,7 +100,7 @@ fn has_room(mut view: PlacementInput, node: u32, flow: usize) -> Result<(), NoPl
     let mut only = view.nodes.swap_remove(node as usize);
     only.capacity = only.capacity.map(|most| most.saturating_sub(load));
     let mut flow = view.flows.swap_remove(flow);
-    (flow.location, flow.requested) = (Location::Nowhere(Why::New), None);
+    (flow.location, flow.requested, flow.second) = (Location::Nowhere(Why::New), None, None);
     (view.nodes, view.flows) = (vec![only], vec![flow]);
     match plan_on_open_nodes(&view, &Policy::default()).unplaced.pop() {
         Some(unplaced) => Err(unplaced.why),
@@ -138,6 +138,7 @@ pub(super) fn plan_from_tables(
 ) -> (Plan, usize) {
     let mut planner = Planner::new(view, classes, tables);
     planner.place_as_recorded();
+    planner.give_to_seconds();
     planner.grant_requests();
     loop {
         planner.read_waiting(detail);
@@ -279,16 +280,35 @@ impl<'v> Planner<'v> {
 
     fn evict(&mut self, node: u32, flow: u32) -> bool {
         self.layout.take(flow);
-        let best = self.layout.best(flow).filter(|best| best.node != node);
-        self.layout.put(flow, best.map_or(node, |best| best.node));
+        let second = self.second_with_space(flow);
+        let best = second.or_else(|| self.layout.best(flow).map(|best| best.node)).filter(|best| *best != node);
+        self.layout.put(flow, best.unwrap_or(node));
         if best.is_some() {
             let node = self.view.nodes[node as usize].name.clone();
             self.why[flow as usize] = Some(Why::Requirement { node });
-            self.free[flow as usize] = true;
+            self.free[flow as usize] = second.is_none();
         } else {
             self.stuck.entry(node).or_insert(flow);
         }
         best.is_some()
+    }
+
+    fn second_with_space(&self, flow: u32) -> Option<u32> {
+        self.view.successor(self.layout.flow(flow)).filter(|node| self.layout.has_space(flow, *node))
+    }
+
+    /// Gives each flow that needs a node to its second reader, before other flows can use that node's capacity. The
+    /// rest of the plan does not move these flows again.
+    fn give_to_seconds(&mut self) {
+        let mut flows = self.unplaced.clone();
+        flows.retain(|flow| self.layout.flow(*flow).second.is_some());
+        flows.sort_by_key(|flow| (self.layout.at(*flow).is_some(), &self.layout.flow(*flow).id));
+        for flow in flows {
+            if let Some(node) = self.second_with_space(flow) {
+                self.layout.shift(flow, node);
+            }
+        }
+        self.unplaced.retain(|flow| self.layout.is_unmoved(*flow));
     }
 
     /// Applies the moves that operators have requested, which take priority over balance. A request that cannot be met
@@ -296,7 +316,8 @@ impl<'v> Planner<'v> {
     fn grant_requests(&mut self) {
         for flow in self.layout.flows() {
             let Some(request) = self.layout.flow(flow).requested else { continue };
-            let is_moving = matches!(self.layout.flow(flow).location, Location::MovingTo(_));
+            let is_moving =
+                matches!(self.layout.flow(flow).location, Location::MovingTo(_)) || !self.layout.is_unmoved(flow);
             if is_moving || self.layout.at(flow) == Some(request) || !self.layout.may_have(flow, request) {
                 continue;
             }

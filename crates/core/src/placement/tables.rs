@@ -17,7 +17,8 @@ use crate::id::FlowId;
 /// Names one list of flows. A flow can be in several lists.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) enum List {
-    /// The flows that every plan reads: those with a move request, and those whose move would free capacity for others.
+    /// The flows that every plan reads: those with a move request, those whose move would free capacity for others, and
+    /// those that must move to their second reader.
     Always,
     /// Flows that need a node, or a different node. If one of them finds no node, the rest of the list finds none.
     Waiting { require: u32, weight: u64, is_held: bool },
@@ -168,7 +169,8 @@ fn lists_of(view: &PlacementInput, classes: &Classes, flow: &FlowSlot) -> impl I
     let (require, weight, node) = (flow.require, flow.weight, flow.location.node());
     let must_move = view.must_move(flow).is_some();
     let is_requested = flow.requested.is_some() && !matches!(flow.location, Location::MovingTo(_));
-    let need = match is_requested || must_move && node.is_some_and(|node| view.offers_capacity(node)) {
+    let is_special = || node.is_some_and(|node| view.offers_capacity(node)) || view.successor(flow).is_some();
+    let need = match is_requested || must_move && is_special() {
         true => Some(List::Always),
         false => must_move.then_some(List::Waiting { require, weight, is_held: node.is_some() }),
     };

@@ -37,7 +37,16 @@ fn world(nodes: &[&[u64]]) -> (PlacementInput, Measured) {
             let id = FlowId::new(&format!("f{:03}", input.flows.len())).unwrap();
             measured.flows.insert(id.clone(), *work);
             let location = Location::On { node: number as u32, pinned: false };
-            input.flows.push(FlowSlot { id, weight: 1, require: 0, spread: None, requested: None, epoch: 0, location });
+            input.flows.push(FlowSlot {
+                id,
+                weight: 1,
+                require: 0,
+                spread: None,
+                requested: None,
+                epoch: 0,
+                second: None,
+                location,
+            });
         }
     }
     (input, measured)

@@ -27,7 +27,7 @@ fn labelled(labels: Labels) -> Require {
 
 fn flow(number: usize, place: Location) -> FlowSlot {
     let id = FlowId::new(&format!("f{number:06}")).unwrap();
-    FlowSlot { id, weight: 1, require: 0, spread: None, requested: None, epoch: 0, location: place }
+    FlowSlot { id, weight: 1, require: 0, spread: None, requested: None, epoch: 0, second: None, location: place }
 }
 
 fn on(node: u32) -> Location {
@@ -244,6 +244,32 @@ fn a_flow_is_given_only_when_there_is_room_for_it() {
     (view.flows[0].weight, view.flows[0].require) = (3, 1);
     let away = |flow: &str| format!("{flow}: n000 -> n001 (balance, n000 had more than its share)");
     assert_eq!(lines(&planned(&view)), [away("f000001"), away("f000002"), "f000000: -> n000 (new)".to_owned()]);
+}
+
+#[test]
+fn an_unassigned_flow_goes_to_its_second_before_any_other_flow_and_despite_a_request() {
+    for state in [SlotState::Open, SlotState::Cordoned, SlotState::Draining] {
+        let mut view = world(2, vec![Location::Nowhere(Why::New); 2]);
+        (view.nodes[0].state, view.nodes[0].capacity) = (state, Some(1));
+        (view.flows[1].second, view.flows[1].requested) = (Some(0), Some(1));
+        assert_eq!(lines(&planned(&view)), ["f000000: -> n001 (new)", "f000001: -> n000 (new)"], "{state}");
+    }
+}
+
+#[test]
+fn flows_that_go_to_their_second_are_not_rebalanced_in_the_same_plan() {
+    let mut view = world(2, vec![Location::Nowhere(Why::New); 2]);
+    view.flows.iter_mut().for_each(|flow| flow.second = Some(1));
+    assert_eq!(lines(&planned(&view)), ["f000000: -> n001 (new)", "f000001: -> n001 (new)"]);
+}
+
+#[test]
+fn a_flow_that_must_leave_goes_to_its_second_only_if_that_node_takes_flows() {
+    let mut view = world(3, [on(0)]);
+    (view.nodes[0].state, view.flows[0].second) = (SlotState::Draining, Some(2));
+    assert_eq!(lines(&planned(&view)), ["f000000: n000 -> n002 (n000 draining)"]);
+    view.nodes[2].state = SlotState::Cordoned;
+    assert_eq!(lines(&planned(&view)), ["f000000: n000 -> n001 (n000 draining)"]);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Runs the transcripts in `coordinator/*.txt`, which list commands and their expected output.
 
 mod chaos;
+mod continuity;
 mod incremental;
 mod scale;
 mod work;

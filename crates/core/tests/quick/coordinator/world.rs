@@ -2,6 +2,8 @@
 //! store, which checks the conditions of each commit. Simulated nodes start and stop flows as the coordinator orders,
 //! unless they are frozen.
 
+mod connections;
+
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
@@ -84,7 +86,13 @@ impl World {
     /// Creates an empty cluster whose limits are so low that a few flows cause backlogs of writes and moves.
     pub(crate) fn with_low_limits() -> World {
         let settings = Settings { cross_check: true, commits_in_flight: 1, ..Settings::default() };
-        World::with(Settings { moves_from_node: 1, moves_to_node: 2, max_replanned_writes: 0, ..settings })
+        World::with(Settings {
+            moves_from_node: 1,
+            moves_to_node: 2,
+            overlapping_moves_factor: 2,
+            max_replanned_writes: 0,
+            ..settings
+        })
     }
 
     /// Creates an empty cluster whose coordinators have these settings.
@@ -171,6 +179,9 @@ impl World {
             ["release-commits"] => self.release_commits(),
             ["flows-trade-places"] => self.allow_swaps(),
             ["holders"] => self.holders(),
+            ["connect"] => self.connect(),
+            ["report", names, what] => self.report(names, what),
+            ["hang-up", names] => self.hang_up(names),
             ["let-go", names] => self.let_all_go(names),
             ["wait", ms] => self.wait(ms.parse().unwrap()),
             ["show"] => self.show(),
@@ -322,6 +333,7 @@ impl World {
         }
         assert!(writes.iter().map(Write::operations).sum::<usize>() <= MAX_OPS_PER_COMMIT);
         writes.iter().for_each(|write| self.check_write(write));
+        writes.iter().for_each(|write| self.check_second(write));
         let facts = writes.iter().flat_map(|write| match &write.change {
             RecordChange::Assign { assignment, .. } => {
                 vec![Unstamped::Assignment(write.flow.clone(), assignment.clone())]
@@ -606,7 +618,7 @@ impl World {
             let acts = self.store.is_live(&assignment.node, assignment.session)
                 && !self.frozen.contains(&assignment.node)
                 && assignment.is_active();
-            if acts {
+            if acts && !self.act_on_second(&id, &assignment) {
                 self.act(&id, &assignment);
             }
         }
@@ -634,7 +646,7 @@ impl World {
                 let sinks = self.store.flows[id].value.active_documents(assignment.fenced_before).count();
                 let places = if sinks > 1 { format!(" in {sinks} sinks") } else { String::new() };
                 self.print(format!("{node}: raised the fence of {id}{places}, {:?}", stop_record.outcome));
-                let released = assignment.lost();
+                let released = assignment.lost().with_second(None);
                 self.put(vec![
                     Unstamped::Assignment(id.clone(), released),
                     Unstamped::StopRecord(id.clone(), stop_record),
@@ -794,6 +806,7 @@ fn document(id: &FlowId, options: &[&str]) -> Flow {
             None if *option == "one-reader" => json["source"]["readers"] = "one".into(),
             None => json["sink"] = serde_json::json!({"stdout": {}}),
             Some(("weight", weight)) => json["placement"]["weight"] = weight.parse::<u64>().unwrap().into(),
+            Some(("continuity", mode)) => json["continuity"]["mode"] = mode.into(),
             Some(("address", address)) => json["source"]["tcp"]["address"] = address.into(),
             Some(("spread", customer)) => {
                 json["labels"]["customer"] = customer.into();
