@@ -3,6 +3,7 @@
 
 mod backlogs;
 mod census;
+mod continuity;
 mod data_health;
 mod memories;
 #[cfg(test)]
@@ -22,6 +23,7 @@ use tenure_core::{
     flow::{Reason, backlog::BacklogStatus, reason::Code},
     flow_status::{
         FlowCondition, Health, HolderStage, State,
+        continuity::{ContinuityStatus, ContinuityWarning},
         data_health::DataHealth,
         memory::{FlowMemory, ReplacedPosition, RunningFlow},
         state::{Facts, ReportedStatus, observed},
@@ -38,6 +40,7 @@ use tokio::sync::watch;
 pub use self::{
     backlogs::{BacklogsOnNode, ClusterBacklogs},
     census::FlowCount,
+    continuity::{ContinuityCounts, ContinuityOnNode},
 };
 use self::{
     census::{Census, Member},
@@ -79,6 +82,7 @@ pub struct ClusterSnapshot {
     /// are examined when that node next confirms its statuses.
     rechecks: BTreeMap<NodeName, BTreeSet<FlowId>>,
     census: Census,
+    continuity: ContinuityCounts,
     changes: Changes,
     dead: BTreeMap<NodeName, DeadNode>,
     catalogs: BTreeMap<CatalogName, (CatalogStatus, Moment)>,
@@ -129,9 +133,13 @@ pub struct ObservedFlow<'a> {
     pub position: Option<&'a str>,
     /// The flow's backlog on each node that has one.
     pub backlogs: Vec<(&'a NodeName, BacklogStatus)>,
+    /// The state of the second connection, if the flow has `continuity`.
+    pub continuity: Option<ContinuityStatus<'a>>,
+    /// A running flow's warning about its second connection, even if a more serious `reason` hides it.
+    pub continuity_warning: Option<Reason>,
 }
 
-/// The result of examining a flow.
+/// The result of examining a flow, as an event would report it.
 struct Examined<'a> {
     health: &'a mut Health,
     condition: FlowCondition,
@@ -247,6 +255,7 @@ impl ReadModel {
         for id in changed {
             snapshot.changes.changed(&id);
             snapshot.recount(&id);
+            snapshot.schedule_recheck(&id);
             let shown = snapshot.flow(now, &id).map(|flow| (flow.condition, flow.reason.map(|reason| reason.code)));
             if let Some((condition, code)) = shown {
                 snapshot.memories.entry(&id).note_reason(now, condition, code);
@@ -312,6 +321,11 @@ impl ClusterSnapshot {
     /// together they cover every flow once. This is much cheaper than iterating over [`ClusterSnapshot::flows`].
     pub fn counts(&self, now: Moment) -> impl Iterator<Item = FlowCount<'_>> {
         self.census.counts(now, self.records())
+    }
+
+    /// Returns the numbers of standbys and overlapping moves.
+    pub fn continuity(&self) -> &ContinuityCounts {
+        &self.continuity
     }
 
     /// Iterates over the data problems of the flows that have any. Healthy flows cost nothing.
@@ -452,6 +466,7 @@ impl ClusterSnapshot {
             self.statuses.forget(id);
         }
         self.census.remove(id);
+        self.continuity.remove(id);
         self.memories.forget(id);
         if let Some(status) = self.statuses.flow(id) {
             self.memories.note(status);
@@ -460,7 +475,7 @@ impl ClusterSnapshot {
     }
 
     /// Handles a change to a node's record, and updates the list of dead nodes. Returns the flows whose state may
-    /// change as a result, because a flow's state depends on its holder.
+    /// change as a result, because a flow's state depends on its holder and on its second reader.
     fn node_changed(&mut self, now: Moment, name: &NodeName, record: Option<&Stored<Arc<Node>>>) -> Vec<FlowId> {
         self.dead.retain(|_, dead| now.since(dead.at) < DEAD_NODE_TTL);
         let records = self.mirror.latest();
@@ -481,7 +496,8 @@ impl ClusterSnapshot {
         if before.map(liveness) == record.map(liveness) {
             return Vec::new();
         }
-        let assigned = records.assignments.iter().filter(|(_, assignment)| assignment.value.node == *name);
+        let is_on_node = |it: &Assignment| it.node == *name || it.second().is_some_and(|second| second.node == *name);
+        let assigned = records.assignments.iter().filter(|(_, assignment)| is_on_node(&assignment.value));
         assigned.map(|(id, _)| id.clone()).collect()
     }
 
@@ -514,11 +530,14 @@ impl ClusterSnapshot {
             rejected: status.report.rates.rejected,
             filtered: status.report.rates.filtered,
         });
-        let had_own_reason = remembered_reason(now, &facts, Some(memory), &self.backlogs, &self.data).is_some();
+        let warning = continuity_warning(records, &facts);
+        let warning = warning.as_ref();
+        let had_own_reason =
+            remembered_reason(now, &facts, Some(memory), &self.backlogs, &self.data, warning).is_some();
         let condition = FlowCondition::of(record.value.desired, state, reason.as_ref());
         let may_become_quiet = memory.observe(now, &record.value, condition, running);
 
-        let own_reason = remembered_reason(now, &facts, Some(memory), &self.backlogs, &self.data);
+        let own_reason = remembered_reason(now, &facts, Some(memory), &self.backlogs, &self.data, warning);
         if had_own_reason != own_reason.is_some() {
             self.changes.changed(id);
         }
@@ -527,6 +546,11 @@ impl ClusterSnapshot {
         let condition = FlowCondition::of(record.value.desired, state, reason.as_ref());
         memory.note_reason(now, condition, reason.as_ref().map(|reason| reason.code));
         self.census.set(id, Member::of(&facts, status));
+        self.continuity.set(records, id, &record.value);
+        // The routine replacement of a standby neither raises a warning event nor ends an earlier warning.
+        let is_routine = warning.is_some_and(|it| it.is_routine && reason.as_ref() == Some(&it.reason));
+        let is_unreported = is_routine && !memory.health.has_reported(Code::NoStandby);
+        let (condition, reason) = if is_unreported { (FlowCondition::Running, None) } else { (condition, reason) };
         let needs_recheck = may_become_quiet || memory.health.is_recovering();
         Some(Examined { health: &mut memory.health, condition, state, reason, needs_recheck })
     }
@@ -538,15 +562,18 @@ impl ClusterSnapshot {
         // The census does not depend on the current time.
         let (now, status) = (Moment(0), self.statuses.flow(id));
         let (facts, _) = gather(now, records, id, record, self.unplaced.get(id), status);
-        let own_reason = remembered_reason(now, &facts, self.memories.get(id), &self.backlogs, &self.data);
+        let (memory, warning) = (self.memories.get(id), continuity_warning(records, &facts));
+        let own_reason = remembered_reason(now, &facts, memory, &self.backlogs, &self.data, warning.as_ref());
         self.census.set(id, Member::of(&with_reason(facts, own_reason.as_ref()), status));
+        self.continuity.set(records, id, &record.value);
     }
 
     fn observe<'a>(&'a self, now: Moment, id: &'a FlowId, record: &'a Stored<Arc<Flow>>) -> ObservedFlow<'a> {
         let (status, memory) = (self.statuses.flow(id), self.memories.get(id));
         let (facts, holder) = gather(now, self.records(), id, record, self.unplaced.get(id), status);
-        let (state, reason) =
-            observed(&with_reason(facts, remembered_reason(now, &facts, memory, &self.backlogs, &self.data).as_ref()));
+        let warning = continuity_warning(self.records(), &facts);
+        let own_reason = remembered_reason(now, &facts, memory, &self.backlogs, &self.data, warning.as_ref());
+        let (state, reason) = observed(&with_reason(facts, own_reason.as_ref()));
         let condition = FlowCondition::of(record.value.desired, state, reason.as_ref());
         // If the holder has stopped reporting, measure the outage from its last report. No event marks the exact moment
         // at which it stopped.
@@ -572,6 +599,8 @@ impl ClusterSnapshot {
             silent_for: memory.and_then(|memory| memory.silent_for(now, &record.value.document)),
             position: memory.and_then(|memory| memory.position(&record.value)),
             backlogs: self.backlogs.of_flow(id).collect(),
+            continuity: ContinuityStatus::of(self.records(), &record.value),
+            continuity_warning: warning.filter(|_| state == State::Running).map(|warning| warning.reason),
         }
     }
 }
@@ -600,14 +629,20 @@ fn gather<'a>(
     (facts, holder)
 }
 
+fn continuity_warning(records: &ClusterState, facts: &Facts<'_>) -> Option<ContinuityWarning> {
+    let no_place = facts.unplaced.filter(|reason| reason.code == Code::NoStandby);
+    ContinuityStatus::of(records, facts.flow)?.warning(no_place.map(|reason| reason.detail.as_str()))
+}
+
 /// Returns the reason that replaces the reported one, if this server knows of a longer silence than the holder does,
-/// of records that an earlier holder has dropped, or of a data problem.
+/// of records that an earlier holder has dropped, of a problem with the second connection, or of a data problem.
 fn remembered_reason(
     now: Moment,
     facts: &Facts<'_>,
     memory: Option<&FlowMemory>,
     backlogs: &ClusterBacklogs,
     data: &FlowsWithDataProblems,
+    warning: Option<&ContinuityWarning>,
 ) -> Option<Reason> {
     let report = facts.report?;
     let silence = memory.and_then(|memory| memory.reason(now, &facts.flow.document, report.stage, report.reason));
@@ -615,7 +650,9 @@ fn remembered_reason(
         return silence;
     }
     let dropped = backlogs.total_of_flow(&facts.flow.document.id).and_then(|backlog| backlog.drop_warning());
-    dropped.or_else(|| data.of(facts.flow)?.problems.first().cloned())
+    let lasting = warning.filter(|warning| !warning.is_routine).map(|warning| &warning.reason);
+    let other = lasting.or_else(|| data.of(facts.flow)?.problems.first()).or(warning.map(|warning| &warning.reason));
+    dropped.or_else(|| other.cloned())
 }
 
 fn with_reason<'a>(facts: Facts<'a>, reason: Option<&'a Reason>) -> Facts<'a> {

@@ -167,6 +167,12 @@ codes! {
         Lagging "lagging" "Feed is behind"
             "The times in the flow's latest records are older than `supervision.lag` allows. The flow keeps running."
             "Wait if the flow is catching up after an interruption. Otherwise, check the upstream, the load of the sink and the node's clock."
+        NoStandby "no_standby" "No standby is ready"
+            "The flow has the `continuity` mode `standby`, but no second connection is ready to take over. The flow keeps running, and would miss records if its node or its connection failed. This is normal for a few seconds after a start, a move or a takeover."
+            "If the warning lasts, read the reason's detail. A standby needs another eligible node with free capacity, and an upstream that sends every record to both connections."
+        OneConnection "one_connection" "Upstream allows only one connection"
+            "The flow has `continuity`, but a second connection failed or made the upstream close the first one. The flow keeps running with one connection, and can miss records as if it had no `continuity`."
+            "Check that the upstream allows two connections and that every node can reach it, then run `tenure flow restart ID`. If the upstream allows only one connection, remove `continuity` from the flow."
     }
 }
 
@@ -265,6 +271,8 @@ impl Code {
             | Code::ColumnEmpty
             | Code::NumbersSkipped
             | Code::Lagging
+            | Code::NoStandby
+            | Code::OneConnection
             | Code::Notice => false,
         }
     }
@@ -277,7 +285,7 @@ impl Code {
             Code::RepeatsOnly | Code::CountsAnew | Code::NoReader => Code::Quiet,
             Code::Notice | Code::Incomplete | Code::Gap | Code::RecordsDropped => Code::BadRecords,
             Code::RecordsMissing | Code::RejectedWaiting | Code::ColumnEmpty | Code::NumbersSkipped => Code::BadRecords,
-            Code::Lagging => Code::Quiet,
+            Code::Lagging | Code::NoStandby | Code::OneConnection => Code::Quiet,
             Code::PositionLost => Code::SourceFailed,
             known => known,
         }

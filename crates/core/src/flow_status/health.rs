@@ -61,6 +61,11 @@ impl Health {
         !is_retry && self.last_reported.replace((condition, code)) != Some((condition, code))
     }
 
+    /// Returns true if the latest event about the flow had the reason `code`.
+    pub fn has_reported(&self, code: Code) -> bool {
+        self.last_reported.is_some_and(|(_, reported)| reported == Some(code))
+    }
+
     /// Returns true if the flow is running again after an outage, but has not run for [`RECOVERY_PERIOD`] yet.
     pub fn is_recovering(&self) -> bool {
         self.down_since.is_some() && self.runs_since.is_some()

@@ -2,6 +2,7 @@
 
 pub mod backlog;
 pub mod condition;
+pub mod continuity;
 pub mod data_health;
 pub mod health;
 pub mod memory;

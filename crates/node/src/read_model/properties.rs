@@ -7,7 +7,7 @@ use tenure_core::{
     flow::reason::Code,
     flow_status::HolderStage,
     id::SessionId,
-    record::{Desired, Outcome, Phase, Purpose, Why},
+    record::{Connections, Desired, Outcome, Phase, Purpose, SecondReader, SecondState, Why},
 };
 
 use super::*;
@@ -20,6 +20,8 @@ const NODES: u8 = 2;
 enum Step {
     Flow { flow: u8, desired: Option<Desired>, weight: i64, owner: Option<u64> },
     Assign { flow: u8, node: u8, session: u64, epoch: u64, phase: Phase },
+    Continuity { flow: u8, mode: Option<&'static str> },
+    Second { flow: u8, second: Option<(u8, SecondState)> },
     Stop { flow: u8 },
     Node { node: u8, session: Option<u64>, suspected: bool },
     Catalog { created: Option<u64> },
@@ -37,18 +39,28 @@ fn node_name(node: u8) -> NodeName {
     NodeName::new(&format!("n{node}")).unwrap()
 }
 
+fn failed() -> SecondState {
+    SecondState::Failed(Reason::new(Code::SourceUnreachable, "refused"))
+}
+
 fn step() -> impl Strategy<Value = Step> {
     use proptest::{bool::weighted, collection::vec, option, sample::select};
     let desired = option::weighted(0.9, select(vec![Desired::Run, Desired::Run, Desired::Run, Desired::Suspended]));
     let phase = select(vec![Phase::Held, Phase::Held, Phase::Held, Phase::Stopping, Phase::Released]);
     let stage = select(vec![HolderStage::Running, HolderStage::Starting, HolderStage::Waiting]);
     let (flows, session) = (vec((0..FLOWS, 1..3u64, stage), 0..4), || select(vec![1u64, 1, 1, 2]));
+    let second = option::of((0..NODES, select(vec![SecondState::Connecting, SecondState::Ready, failed()])));
     prop_oneof![
         3 => (0..FLOWS, desired, 1..4i64, option::of(1..3u64))
             .prop_map(|(flow, desired, weight, owner)| Step::Flow { flow, desired, weight, owner }),
         3 => (0..FLOWS, 0..NODES, session(), 1..3u64, phase)
             .prop_map(|(flow, node, session, epoch, phase)| Step::Assign { flow, node, session, epoch, phase }),
-        1 => (0..FLOWS).prop_map(|flow| Step::Stop { flow }),
+        3 => prop_oneof![
+            (0..FLOWS).prop_map(|flow| Step::Stop { flow }),
+            (0..FLOWS, option::of(select(vec!["standby", "standby", "overlap"])))
+                .prop_map(|(flow, mode)| Step::Continuity { flow, mode }),
+            (0..FLOWS, second).prop_map(|(flow, second)| Step::Second { flow, second }),
+        ],
         2 => (0..NODES, option::weighted(0.8, session()), weighted(0.2))
             .prop_map(|(node, session, suspected)| Step::Node { node, session, suspected }),
         1 => option::of(1..3u64).prop_map(|created| Step::Catalog { created }),
@@ -108,6 +120,21 @@ impl Server {
             Step::Assign { flow, node, session, epoch, phase } => {
                 let first = Assignment::first(node_name(node), SessionId(session), 1, Purpose::Run, at, Why::New);
                 let assignment = Assignment { token: Token::first(1, epoch), phase, ..first };
+                Fact::Assignment(flow_id(flow), Some(Stored::fresh(Arc::new(assignment), at)))
+            }
+            Step::Continuity { flow, mode } => {
+                let Some(stored) = self.model.snapshot().records().flows.get(&flow_id(flow)).cloned() else { return };
+                let mut record = Flow::clone(&stored.value);
+                record.document.continuity = mode.map(|mode| serde_json::from_value(json!({"mode": mode})).unwrap());
+                Fact::Flow(flow_id(flow), Some(Stored::fresh(Arc::new(record), at)))
+            }
+            Step::Second { flow, second } => {
+                let stored = self.model.snapshot().records().assignments.get(&flow_id(flow)).cloned();
+                let Some(stored) = stored else { return };
+                let second =
+                    second.map(|(node, state)| SecondReader { node: node_name(node), session: SessionId(1), state });
+                let connections = Some(Box::new(Connections { second, wants_standby: true, ..Connections::default() }));
+                let assignment = Assignment { connections, generation: at, ..Assignment::clone(&stored.value) };
                 Fact::Assignment(flow_id(flow), Some(Stored::fresh(Arc::new(assignment), at)))
             }
             Step::Stop { flow } => {
@@ -329,6 +356,66 @@ fn data_problems_outlast_other_reasons_and_a_move_and_do_not_hold_back_a_wave() 
     );
 }
 
+const STANDBY_MODE: Step = Step::Continuity { flow: 0, mode: Some("standby") };
+
+fn standby(state: SecondState) -> Step {
+    Step::Second { flow: 0, second: Some((1, state)) }
+}
+
+#[test]
+fn only_a_lasting_lack_of_a_standby_raises_an_event_and_none_holds_back_a_wave() {
+    let mut server = server_with_a_running_flow();
+    server.perform(STANDBY_MODE);
+    for _ in 0..6 {
+        server.perform(Step::Wait(5000));
+        server.report(Vec::new(), true);
+    }
+    let (warning, no_standby) = (Some(Code::NoStandby), Step::Second { flow: 0, second: None });
+    for (step, code, ready, events) in [
+        (no_standby, warning, 0, 1),
+        (standby(SecondState::Connecting), warning, 0, 1),
+        (standby(SecondState::Ready), None, 1, 1),
+        (standby(failed()), warning, 0, 2),
+        (standby(SecondState::Connecting), warning, 0, 2),
+        (standby(SecondState::Ready), None, 1, 3),
+        (Step::Node { node: 1, session: Some(1), suspected: true }, warning, 0, 3),
+    ] {
+        server.perform(step.clone());
+        {
+            let snapshot = server.model.snapshot();
+            assert_eq!(snapshot.counts(server.now).next().unwrap().reason, code, "{step:?}");
+            assert_eq!((snapshot.continuity().standbys_wanted(), snapshot.continuity().standbys_ready()), (1, ready));
+            assert_eq!(snapshot.activity(server.now, &flow_id(0)), Activity::Steady);
+        }
+        server.perform(Step::Wait(1000));
+        server.report(Vec::new(), true);
+        assert_eq!(server.visible().1.len(), events, "{step:?}");
+    }
+}
+
+#[test]
+fn a_lasting_lack_of_a_standby_ranks_between_the_holders_reason_and_data_problems() {
+    let mut server = server_with_a_running_flow();
+    let problems = vec![Reason::new(Code::RecordsMissing, "x")];
+    let damaged = DataHealth { problems, missing: Some(1), ..DataHealth::GOOD };
+    server.perform(STANDBY_MODE);
+    for (state, reported, shown) in [
+        (SecondState::Connecting, None, Code::RecordsMissing),
+        (failed(), None, Code::NoStandby),
+        (failed(), Some(Code::SinkSlow), Code::SinkSlow),
+    ] {
+        server.perform(standby(state));
+        report_data(&mut server, 1, reported, Some(damaged.clone()));
+        let snapshot = server.model.snapshot();
+        let flow = snapshot.flow(server.now, &flow_id(0)).unwrap();
+        assert_eq!([flow.reason, flow.continuity_warning].map(|it| it.unwrap().code), [shown, Code::NoStandby]);
+    }
+}
+
+fn continuity_totals(counts: &ContinuityCounts) -> (u64, u64, [ContinuityOnNode; 2]) {
+    (counts.standbys_wanted(), counts.standbys_ready(), [0, 1].map(|node| counts.on_node(&node_name(node))))
+}
+
 type Totals<'a> = BTreeMap<(State, Option<Code>, Option<&'a NodeName>, Option<&'a CatalogName>), (u64, u64)>;
 
 fn totals<'a>(counts: impl Iterator<Item = FlowCount<'a>>) -> Totals<'a> {
@@ -354,6 +441,11 @@ proptest! {
             server.perform(step);
             let snapshot = server.model.snapshot();
             prop_assert_eq!(totals(snapshot.counts(server.now)), totals(snapshot.flows(server.now, None).map(count_of)));
+            let mut recounted = ContinuityCounts::default();
+            for (id, flow) in &snapshot.records().flows {
+                recounted.set(snapshot.records(), id, &flow.value);
+            }
+            prop_assert_eq!(continuity_totals(snapshot.continuity()), continuity_totals(&recounted));
         }
     }
 
