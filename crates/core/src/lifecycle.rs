@@ -25,7 +25,10 @@ use crate::{
         guarantees::{Fencing, guarantees, stops_on_lease_loss},
     },
     id::{FlowId, NodeName, SessionId},
-    record::{Assignment, Connections, FencedBefore, Flow, Outcome, Phase, Purpose, StopRecord, Why},
+    record::{
+        Assignment, Connections, FencedBefore, Flow, Outcome, Phase, Purpose, SecondReader, SecondState, StopRecord,
+        Why,
+    },
 };
 
 /// The store entries of one flow.
@@ -170,6 +173,20 @@ impl<'p> Records<'p> {
     /// Returns true if the target of a move connects to the upstream before the holder disconnects.
     pub(crate) fn can_overlap(&self) -> bool {
         self.flow.value.document.continuity.is_some() && self.connections().is_none_or(|it| it.upstream.limit.is_none())
+    }
+
+    /// Returns the flow's standby, if it is live and has records that the holder may not have received. Such a standby
+    /// must not be dropped before it has taken over.
+    pub(crate) fn standby_with_records(&self, cluster_state: &ClusterState) -> Option<&'p SecondReader> {
+        let standby = self.assignment?.value.standby()?;
+        (standby.state == SecondState::HasRecords && cluster_state.is_live(&standby.node, standby.session))
+            .then_some(standby)
+    }
+
+    /// Returns true if the flow has a standby, and its upstream might split the records between the two connections. A
+    /// move to a third node would then lose the standby's share.
+    pub(crate) fn has_untested_standby(&self) -> bool {
+        self.connections().is_some_and(|it| it.second.is_some() && !it.upstream.is_mirrored())
     }
 
     /// Returns true if the holder's process is suspected to be dead.

@@ -1,6 +1,6 @@
 //! The inputs of a planning pass, and the state of a single flow that is derived from them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     backlog::{Deferred, Queue},
@@ -15,7 +15,7 @@ use crate::{
     id::{FlowId, NodeName},
     lifecycle::{Lifecycle, Records},
     moment::Moment,
-    placement::{PlacementInput, input::Override},
+    placement::{Move, PlacementInput, StandbyPlan, Standbys, capacity::with_arrivals, input::Override},
     record::{Assignment, Phase, Why},
 };
 
@@ -77,6 +77,17 @@ impl<'a> Inputs<'a> {
     /// Returns the assignment that the flow's outstanding write stores, if its purpose is to run the flow.
     pub(super) fn written(&self, id: &FlowId) -> Option<&'a Assignment> {
         self.outstanding(id)?.assignment_to_run()
+    }
+
+    /// Returns the changes of standbys that go with `moves`. `occupied` must return the weight that now occupies each
+    /// node with a capacity limit.
+    pub(super) fn plan_standbys(
+        &self,
+        standbys: &Standbys,
+        moves: &[Move],
+        occupied: impl FnOnce() -> BTreeMap<NodeName, u64>,
+    ) -> StandbyPlan {
+        standbys.plan(moves, || with_arrivals(self.cluster_state, |flow| self.written(flow), occupied(), moves))
     }
 
     /// Builds the planner's input from every flow.

@@ -10,13 +10,14 @@ use super::{
 use crate::{
     changed::Changed,
     id::FlowId,
-    placement::{Index, Move, plan::Detail},
+    placement::{Index, Move, Standbys, plan::Detail},
 };
 
 /// The indexes that the coordinator derives from its inputs. Only [`Indexes::decide`] updates them.
 #[derive(Debug, Default)]
 pub(super) struct Indexes {
     placement: Option<Index>,
+    standbys: Option<Standbys>,
     /// The flows that [are due](FlowCase::is_due).
     due: BTreeSet<FlowId>,
     /// Includes the flows that [are about to leave a node](FlowCase::will_have_left), except for those that only count
@@ -37,12 +38,17 @@ impl Indexes {
             (*self, changed) = (Indexes::default(), Changed::Everything);
         }
         let index = self.placement.get_or_insert_with(|| Index::new(state));
+        let standbys = self.standbys.get_or_insert_with(|| Standbys::new(state));
         let mut examined = 0;
         for (id, records) in changed.records(state) {
             let case = records.map(|records| inputs.case(records));
             match &case {
                 Some(case) => index.update(state, &case.records, case.planner_override(), case.written()),
                 None => index.remove(id),
+            };
+            match &case {
+                Some(case) => standbys.update(state, &case.records, case.written()),
+                None => standbys.remove(id),
             };
             include_if(&mut self.due, id, case.as_ref().is_some_and(|case| case.is_due(state)));
             include_if(&mut self.leaving, id, case.as_ref().and_then(FlowCase::will_have_left).is_some());
@@ -54,11 +60,13 @@ impl Indexes {
             return (None, examined + read);
         }
         let fitting = index.fitting(state, |flow| inputs.written(flow), &plan.moves);
+        let standbys = inputs.plan_standbys(standbys, &plan.moves, || index.occupancy().clone());
         let flows = self.due.iter().chain(plan.moves.iter().map(|m| &m.flow));
         let cases: Cases<'_> = flows.filter_map(|id| inputs.find(id)).map(|case| (case.records.id, case)).collect();
         let leaving = self.leaving.iter().chain(inputs.backoffs.flows()).inspect(|_| examined += 1);
-        let decision = decide(inputs, &cases, fitting, leaving.filter_map(|id| inputs.find(id)?.will_have_left()));
-        (Some(decision), examined + read + cases.len())
+        let being_left = leaving.filter_map(|id| inputs.find(id)?.will_have_left());
+        let decision = decide(inputs, &cases, fitting, &standbys, being_left);
+        (Some(decision), examined + read + cases.len() + standbys.changes.len())
     }
 }
 

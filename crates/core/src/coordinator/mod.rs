@@ -243,8 +243,8 @@ impl Coordinator {
         self.mirror.at()
     }
 
-    /// Returns the reason why each unassigned flow cannot be placed, or `None` if the reasons cannot have changed since
-    /// the last call. This works in every role.
+    /// Returns the reason why each unassigned flow or wanted standby cannot be placed, or `None` if the reasons cannot
+    /// have changed since the last call. This works in every role.
     pub fn refresh_unplaced(&mut self) -> Option<BTreeMap<FlowId, Reason>> {
         let cluster_state = self.mirror.cluster_state()?;
         let reasons = self.unplaced.refresh(cluster_state, &self.settings.policy, &mut self.examined);

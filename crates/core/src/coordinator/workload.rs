@@ -13,7 +13,7 @@ use super::{
     pending::PendingWrites,
     settings::{MAX_OPS_PER_COMMIT, MAX_WRITES_PER_COMMIT, Settings},
     timeouts::HolderTimeouts,
-    write::Write,
+    write::{Action, Write},
 };
 use crate::{
     changed::Changed,
@@ -364,11 +364,14 @@ impl Workload {
         if self.backoffs.needs_own_commit(&first.flow) {
             return Some(vec![first]);
         }
+        // A holder's or a standby's own write can conflict with a change of standby. That must not delay a failover.
+        let is_standby = first.action == Action::Standby;
         let mut operations = first.operations();
         let mut writes = vec![first];
         while let Some(next) = self.queue.front()
             && writes.len() < MAX_WRITES_PER_COMMIT
             && operations + next.operations() <= MAX_OPS_PER_COMMIT
+            && (next.action == Action::Standby) == is_standby
             && !self.backoffs.needs_own_commit(&next.flow)
         {
             operations += next.operations();

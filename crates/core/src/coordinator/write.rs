@@ -51,6 +51,8 @@ pub enum Action {
     Update,
     /// Orders the holder to hand the flow over.
     Leave,
+    /// Places, replaces or removes the flow's standby.
+    Standby,
 }
 
 /// A condition that must hold for a write to be applied. The store checks each one as part of the commit.
@@ -139,6 +141,7 @@ impl fmt::Display for Write {
                         let overlap = if a.second().is_some() { " with overlap" } else { "" };
                         write!(f, ": {node} -> {to} @{epoch}{overlap} ({why})")
                     }
+                    (_, Action::Standby) => write!(f, ": {}", a.second().map_or("none", |second| second.node.as_str())),
                     (_, Action::Give | Action::Close) => write!(f, ": -> {node}/{session} @{epoch} ({})", a.why),
                     (_, _) => write!(f, ": {node} @{epoch} for {}", a.generation),
                 }
@@ -162,6 +165,7 @@ impl fmt::Display for Action {
             Action::Give => "assign",
             Action::Update => "update",
             Action::Leave => "leave",
+            Action::Standby => "set the standby of",
         })
     }
 }

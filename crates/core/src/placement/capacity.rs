@@ -1,6 +1,6 @@
 //! Checks a plan against the capacity that is free right now. The planner counts a moving flow only against its target
 //! node. This module also counts the flow against its current node. As a result, a full node receives no new flow until
-//! one of its flows has actually left.
+//! one of its flows or standbys has actually left.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,6 +36,15 @@ pub fn fitting<'p, 'm>(
     written: impl Fn(&FlowId) -> Option<&'p Assignment>,
     moves: &'m [Move],
 ) -> Fitting<'m> {
+    let occupied = occupancy(cluster_state, &written);
+    split(cluster_state, written, occupied, moves)
+}
+
+/// Returns the weight that occupies each node with a capacity limit. This function reads every flow.
+pub(crate) fn occupancy<'p>(
+    cluster_state: &'p ClusterState,
+    written: impl Fn(&FlowId) -> Option<&'p Assignment>,
+) -> BTreeMap<NodeName, u64> {
     let mut occupied: BTreeMap<NodeName, u64> = limited_nodes(cluster_state).map(|node| (node.clone(), 0)).collect();
     if !occupied.is_empty() {
         for records in Records::all(cluster_state) {
@@ -44,7 +53,25 @@ pub fn fitting<'p, 'm>(
             }
         }
     }
-    split(cluster_state, written, occupied, moves)
+    occupied
+}
+
+/// Adds the weight that `moves` bring to their targets to `occupied`, whether or not it fits there.
+pub(crate) fn with_arrivals<'p>(
+    cluster_state: &'p ClusterState,
+    written: impl Fn(&FlowId) -> Option<&'p Assignment>,
+    mut occupied: BTreeMap<NodeName, u64>,
+    moves: &[Move],
+) -> BTreeMap<NodeName, u64> {
+    for m in moves {
+        if let Some(total) = occupied.get_mut(&m.to)
+            && let Some(records) = Records::find(cluster_state, &m.flow)
+            && !occupied_by(cluster_state, &records, written(&m.flow)).contains(&m.to)
+        {
+            *total = total.saturating_add(records.flow.value.weight());
+        }
+    }
+    occupied
 }
 
 /// Does the work of [`fitting`], given the weight that already occupies each node with a capacity limit.
@@ -91,13 +118,14 @@ pub(super) fn occupied_by<'p>(
 }
 
 /// Returns the live nodes whose capacity an assignment uses. The holder counts, even while it stops or hands over the
-/// flow. During a handover, the target node counts too.
+/// flow. During a handover, the target node counts too. So does a standby, even after the holder has released the flow.
 fn weighs_on<'p>(cluster_state: &ClusterState, assignment: &'p Assignment) -> impl Iterator<Item = &'p NodeName> {
-    let reads = assignment.is_active() && assignment.purpose == Purpose::Run;
+    let reads = assignment.purpose == Purpose::Run;
+    let holder = assignment.is_active().then_some((&assignment.node, assignment.session));
     let next = match &assignment.phase {
         Phase::Leaving { to, to_session, .. } => Some((to, *to_session)),
-        Phase::Held | Phase::Stopping | Phase::Released => None,
+        Phase::Held | Phase::Stopping | Phase::Released => assignment.second().map(|it| (&it.node, it.session)),
     };
-    let places = [Some((&assignment.node, assignment.session)), next].into_iter().flatten();
+    let places = [holder, next].into_iter().flatten();
     places.filter(move |(node, session)| reads && cluster_state.is_live(node, *session)).map(|(node, _)| node)
 }

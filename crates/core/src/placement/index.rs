@@ -132,6 +132,11 @@ impl Index {
         !self.occupied.is_empty()
     }
 
+    /// Returns the same result as [`capacity::occupancy`].
+    pub(crate) fn occupancy(&self) -> &BTreeMap<NodeName, u64> {
+        &self.occupied
+    }
+
     pub(super) fn has_unassigned(&self) -> bool {
         self.tables.has_unassigned()
     }

@@ -232,7 +232,8 @@ pub(super) struct Described {
     pub(super) slot: Option<FlowSlot>,
     /// Whether the flow belongs in [`PlacementInput::given_back`].
     pub(super) is_given_back: bool,
-    /// The node whose capacity must be reduced by the flow's weight. See [`Override::Stuck`].
+    /// The node whose capacity must be reduced by the flow's weight: a holder that is [stuck](Override::Stuck), or a
+    /// standby that cannot be removed.
     pub(super) stuck_on: Option<u32>,
 }
 
@@ -300,15 +301,26 @@ impl Builder {
             Override::Unassigned(why) => Some(Location::Nowhere(why)),
             Override::Ignored => None,
         };
+        let has_records = records.standby_with_records(cluster_state).is_some();
         if let Some(Location::On { pinned, .. }) = &mut place {
-            *pinned |= is_pinned;
+            *pinned |= is_pinned || records.has_untested_standby();
         }
         let holder = records.assignment.filter(|a| is_stuck && a.value.is_active());
         let holder = holder.and_then(|a| self.nodes.get(&a.value.node)).copied();
-        Described {
-            is_given_back: matches!(place, Some(Location::On { .. })) && records.is_given_back(cluster_state),
-            stuck_on: holder.filter(|holder| place != Some(Location::MovingTo(*holder))),
-            slot: place.map(|place| self.slot(records, place)),
+        let holder = holder.filter(|holder| place != Some(Location::MovingTo(*holder)));
+        let is_given_back = matches!(place, Some(Location::On { .. })) && records.is_given_back(cluster_state);
+        let slot = place.map(|place| self.slot(records, place));
+        let standby =
+            slot.as_ref().filter(|slot| has_records && !self.may_take_over(slot)).and_then(|slot| slot.second);
+        Described { slot, is_given_back, stuck_on: holder.or(standby) }
+    }
+
+    /// Returns true if the flow may be about to need the capacity that its second reader uses.
+    fn may_take_over(&self, flow: &FlowSlot) -> bool {
+        match flow.location {
+            Location::Nowhere(_) => self.view.successor(flow).is_some(),
+            Location::On { node, .. } => !self.view.nodes[node as usize].state.keeps(),
+            Location::MovingTo(node) => flow.second == Some(node),
         }
     }
 

@@ -19,6 +19,7 @@
 mod classes;
 mod index;
 mod layout;
+mod standbys;
 mod tables;
 mod unplaced;
 pub mod busy;
@@ -39,5 +40,6 @@ pub use input::{FlowSlot, Location, NodeSlot, PlacementInput};
 pub use measured::{Measured, Processors};
 pub use plan::{Load, Move, Plan, Unplaced, plan, preview};
 pub use policy::Policy;
+pub(crate) use standbys::{StandbyPlan, Standbys};
 pub(crate) use unplaced::UnplacedFlows;
 pub use unplaced::unplaced_reasons;

@@ -1,14 +1,15 @@
-//! Tracks why unassigned flows have no node. Every server reports these reasons, which it can do because the planner is
-//! a pure function of the cluster state.
+//! Tracks why unassigned flows have no node, and why running flows have no standby. Every server reports these reasons,
+//! which it can do because the planner is a pure function of the cluster state.
 
 use std::collections::BTreeMap;
 
 use super::{
-    capacity::{Fitting, fitting},
+    capacity::{Fitting, occupancy, split},
     index::Index,
     input::{Override, PlacementInput},
     plan::{Detail, Plan, preview},
     policy::Policy,
+    standbys::Standbys,
 };
 use crate::{
     changed::Changed,
@@ -19,10 +20,16 @@ use crate::{
 };
 
 /// Returns the reason why each unassigned flow cannot be placed. A flow that a node still holds is not included, even
-/// if it should move. This function reads every flow.
+/// if it should move, unless no node can take its standby. That reason has the code `no_standby`. This function reads
+/// every flow.
 pub fn unplaced_reasons(cluster_state: &ClusterState, policy: &Policy) -> BTreeMap<FlowId, Reason> {
-    let plan = preview(cluster_state, policy);
-    reasons(&plan, &fitting(cluster_state, |_| None, &plan.moves))
+    let (mut standbys, occupied) = (Standbys::new(cluster_state), occupancy(cluster_state, |_| None));
+    for records in Records::all(cluster_state) {
+        standbys.update(cluster_state, &records, None);
+    }
+    let (mut all, plan) = (standbys.reasons(&occupied), preview(cluster_state, policy));
+    all.extend(reasons(&plan, &split(cluster_state, |_| None, occupied, &plan.moves)));
+    all
 }
 
 fn reasons(plan: &Plan, fitting: &Fitting<'_>) -> BTreeMap<FlowId, Reason> {
@@ -41,6 +48,7 @@ pub(crate) struct UnplacedFlows {
     /// What has changed since the last refresh.
     pub(crate) changed: Changed,
     index: Option<Index>,
+    standbys: Option<Standbys>,
 }
 
 impl UnplacedFlows {
@@ -54,12 +62,17 @@ impl UnplacedFlows {
     ) -> Option<BTreeMap<FlowId, Reason>> {
         let mut changed = self.changed.take();
         if changed.is_everything() || self.index.as_ref().is_none_or(|index| index.is_wasteful(cluster_state)) {
-            (changed, self.index) = (Changed::Everything, None);
+            (changed, self.index, self.standbys) = (Changed::Everything, None, None);
         }
         let index = self.index.get_or_insert_with(|| Index::new(cluster_state));
+        let standbys = self.standbys.get_or_insert_with(|| Standbys::new(cluster_state));
         let mut has_changed = changed.is_everything();
         for (id, records) in changed.records(cluster_state) {
             *examined += 1;
+            has_changed |= match &records {
+                Some(records) => standbys.update(cluster_state, records, None),
+                None => standbys.remove(id),
+            };
             // Without capacity limits, flows do not compete for nodes. Only the flows that no node accepts matter then.
             let matters = |records: &Records<'_>| {
                 index.has_limits()
@@ -71,11 +84,12 @@ impl UnplacedFlows {
                 None => index.remove(id),
             };
         }
-        if !has_changed || !index.has_unassigned() {
-            return has_changed.then(BTreeMap::new);
+        let mut all = has_changed.then(|| standbys.reasons(index.occupancy()))?;
+        if index.has_unassigned() {
+            let (plan, read) = index.plan(policy, Detail::AllUnplaced, || PlacementInput::build(cluster_state));
+            *examined += read;
+            all.extend(reasons(&plan, &index.fitting(cluster_state, |_| None, &plan.moves)));
         }
-        let (plan, read) = index.plan(policy, Detail::AllUnplaced, || PlacementInput::build(cluster_state));
-        *examined += read;
-        Some(reasons(&plan, &index.fitting(cluster_state, |_| None, &plan.moves)))
+        Some(all)
     }
 }

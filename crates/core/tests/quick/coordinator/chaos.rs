@@ -29,19 +29,27 @@ struct Episode {
     frozen: BTreeSet<String>,
     /// Whether the episode also delays commits, so that the coordinator builds up backlogs.
     has_backlogs: bool,
+    /// Whether most flows have `continuity`.
+    has_continuity: bool,
     log: Vec<String>,
 }
 
 impl Episode {
-    fn begin(seed: u64, has_backlogs: bool) -> Episode {
+    fn begin(seed: u64, has_backlogs: bool, has_continuity: bool) -> Episode {
         let world = match has_backlogs {
             true => World::with_low_limits(),
             false => {
                 World::with(Settings { cross_check: seed.is_multiple_of(CROSS_CHECK_ONE_IN), ..Settings::default() })
             }
         };
-        let mut episode =
-            Episode { world, rng: Rng::from_seed(seed), frozen: BTreeSet::new(), has_backlogs, log: Vec::new() };
+        let mut episode = Episode {
+            world,
+            rng: Rng::from_seed(seed),
+            frozen: BTreeSet::new(),
+            has_backlogs,
+            has_continuity,
+            log: Vec::new(),
+        };
         for n in 1..=NODES {
             episode.command(&join_command(&format!("n{n}")));
             episode.command(&format!("coordinator n{n}"));
@@ -71,6 +79,17 @@ impl Episode {
         }
         let node = self.some_node();
         let flow = format!("f{}", 1 + self.rng.below(FLOWS));
+        if self.has_continuity && self.rng.below(2) == 0 {
+            let command = match self.rng.below(10) {
+                0 => format!("report {flow} failed"),
+                1 => format!("report {flow} has-records"),
+                2 => format!("report {flow} splits"),
+                3 => format!("report {flow} refuses"),
+                4 => format!("hang-up {flow}"),
+                _ => "connect".to_owned(),
+            };
+            self.command(&command);
+        }
         let there = self.world.store().flows.get(&FlowId::new(&flow).unwrap()).map(|f| f.value.forget);
         let (live, behind) = (self.is_live(&node), self.world.is_behind(&node));
         let command = match (self.rng.below(24), there) {
@@ -101,6 +120,10 @@ impl Episode {
             (18, Some(false)) => format!("restart {flow}"),
             (13..=18, None) if flow.ends_with('1') => format!("flow {flow} strict"),
             (13..=18, None) if flow.ends_with('2') => format!("flow {flow} one-reader"),
+            (13..=18, None) if self.has_continuity && flow.ends_with(['3', '4']) => {
+                format!("flow {flow} continuity=overlap")
+            }
+            (13..=18, None) if self.has_continuity => format!("flow {flow} continuity=standby"),
             (13..=18, None) => format!("flow {flow}"),
             (22, _) if live => format!("suspect {node}"),
             (23, _) if live => format!("hear {node}"),
@@ -129,8 +152,11 @@ impl Episode {
         }
         // Each iteration advances every flow by one step. Twelve iterations are enough to use up the remaining injected
         // faults and then finish all pending steps. With low limits, the flows take turns.
-        for _ in 0..if self.has_backlogs { 12 + FLOWS } else { 12 } {
+        for _ in 0..if self.has_backlogs || self.has_continuity { 12 + FLOWS } else { 12 } {
             self.command("wait 1100");
+            if self.has_continuity {
+                self.command("connect");
+            }
             self.command("holders");
         }
     }
@@ -138,6 +164,7 @@ impl Episode {
     fn check_steady_state(&mut self) {
         let quiet = self.command("wait 12000") + self.command("holders");
         assert_eq!(quiet, 0, "the coordinator still writes in a steady state");
+        self.world.check_standbys();
         let store = self.world.store();
         let mut loads = vec![0; NODES as usize];
         for records in Records::all(store) {
@@ -153,7 +180,11 @@ impl Episode {
                 loads[number - 1] += 1;
             }
         }
-        let has_pinned_flows = store.assignments.values().any(|a| a.value.why == Why::Requested);
+        let has_pinned_flows = store.assignments.values().any(|a| {
+            let is_restricted =
+                a.value.connections.as_ref().is_some_and(|it| it.is_pinned || it.upstream.limit.is_some());
+            a.value.why == Why::Requested || is_restricted
+        });
         // The last node has a small capacity. If it is full, leave it out of the balance check, because the other nodes
         // may then have to hold more flows.
         let small = loads.pop().filter(|small| *small < SMALL_NODE_CAPACITY);
@@ -173,17 +204,23 @@ fn join_command(node: &str) -> String {
 
 #[test]
 fn after_chaos_every_flow_is_where_it_should_be() {
-    run_episodes(SEEDS, false);
+    run_episodes(SEEDS, false, false);
 }
 
 #[test]
 fn after_chaos_with_backlogs_every_flow_is_where_it_should_be() {
-    run_episodes(SEEDS / 8, true);
+    run_episodes(SEEDS / 8, true, false);
 }
 
-fn run_episodes(seeds: u64, has_backlogs: bool) {
+#[test]
+fn after_chaos_every_flow_with_continuity_has_its_holder_and_its_standby() {
+    run_episodes(SEEDS / 4, false, true);
+    run_episodes(SEEDS / 16, true, true);
+}
+
+fn run_episodes(seeds: u64, has_backlogs: bool, has_continuity: bool) {
     for seed in 0..seeds {
-        let mut episode = Episode::begin(seed, has_backlogs);
+        let mut episode = Episode::begin(seed, has_backlogs, has_continuity);
         let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             (0..STEPS).for_each(|_| episode.random_step());
             episode.heal();

@@ -1,6 +1,12 @@
 //! Checks the moves and the standbys of flows with `continuity`, in clusters that are too large for a transcript.
 
-use tenure_core::id::FlowId;
+use std::collections::BTreeMap;
+
+use tenure_core::{
+    coordinator::Settings,
+    id::FlowId,
+    placement::{Policy, unplaced_reasons},
+};
 
 use super::world::World;
 
@@ -46,4 +52,114 @@ fn flows_whose_moves_were_called_off_or_whose_upstream_has_a_limit_are_not_moved
     assert_eq!(world.leaving(), 2);
     assert_eq!(run(&mut world, &["report f3,f4 failed", "holders", "wait 20000"]), 0);
     assert_eq!(world.command("loads"), ["n1 4, n2 0"]);
+}
+
+fn standby<'w>(world: &'w World, flow: &str) -> Option<&'w str> {
+    world.store().assignments[&FlowId::new(flow).unwrap()].value.standby().map(|standby| standby.node.as_str())
+}
+
+/// Returns the number of standbys for each pair of holder and standby node that has any.
+fn standbys_by_pair(world: &World) -> Vec<usize> {
+    let mut counts = BTreeMap::new();
+    for assignment in world.store().assignments.values().map(|stored| &stored.value) {
+        if let Some(standby) = assignment.standby() {
+            *counts.entry((&assignment.node, &standby.node)).or_insert(0) += 1;
+        }
+    }
+    counts.into_values().collect()
+}
+
+fn reasons(world: &World) -> Vec<String> {
+    let reasons = unplaced_reasons(world.store(), &Policy::default());
+    reasons.iter().map(|(id, reason)| format!("{id}: {reason}")).collect()
+}
+
+#[test]
+fn standbys_are_spread_so_that_a_failover_leaves_the_cluster_balanced() {
+    let mut world = cluster(&["n1", "n2", "n3", "n4"]);
+    run(&mut world, &["flow f001..f480 continuity=standby", "connect", "connect"]);
+    assert_eq!(standbys_by_pair(&world), [40; 12]);
+    // Three commits assign 120 flows, and four commits replace 120 standbys.
+    assert_eq!(run(&mut world, &["die n1"]), 3 + 4);
+    assert_eq!(world.command("loads"), ["n2 160, n3 160, n4 160"]);
+    world.command("connect");
+    assert_eq!(standbys_by_pair(&world), [80; 6]);
+    assert_eq!(run(&mut world, &["connect", "wait 12000"]), 0);
+}
+
+#[test]
+fn a_standby_uses_capacity_until_a_flow_needs_it() {
+    let mut world = cluster(&["n1 capacity=1", "n2 capacity=1"]);
+    run(&mut world, &["flow f1 continuity=standby", "connect"]);
+    assert_eq!(standby(&world, "f1"), Some("n2"));
+    assert_eq!(run(&mut world, &["flow f2", "wait 12000"]), 2);
+    assert_eq!((standby(&world, "f1"), holder(&world, "f2")), (None, "n2"));
+    let full = "f1: no_standby: no other eligible node has enough free capacity for the standby's weight of 1; add a \
+        node, or raise a node's --capacity";
+    assert_eq!(reasons(&world), [full]);
+    run(&mut world, &["suspend f2", "holders"]);
+    assert_eq!(standby(&world, "f1"), Some("n2"));
+}
+
+#[test]
+fn a_flow_takes_over_on_a_node_that_its_own_standby_fills() {
+    for event in ["die n1", "let-go f1", "drain n1"] {
+        let mut world = cluster(&["n1", "n2 capacity=1"]);
+        run(&mut world, &["flow f1 continuity=standby", "connect", "connect"]);
+        run(&mut world, &[event, "holders"]);
+        assert_eq!(holder(&world, "f1"), "n2", "{event}");
+    }
+}
+
+#[test]
+fn a_standby_with_records_keeps_its_capacity_and_is_not_dropped_for_a_move() {
+    let mut world = cluster(&["n1", "n2 capacity=1", "n3"]);
+    run(&mut world, &["flow f1 continuity=standby", "connect", "report f1 has-records", "flow f2"]);
+    assert_eq!((standby(&world, "f1"), holder(&world, "f2")), (Some("n2"), "n3"));
+    assert_eq!(run(&mut world, &["drain n2", "drain n1", "wait 6000"]), 0);
+    run(&mut world, &["holders", "connect", "holders"]);
+    assert_eq!(holder(&world, "f1"), "n3");
+}
+
+#[test]
+fn the_standby_of_a_flow_that_cannot_run_gives_way_to_another_flow() {
+    let mut world = cluster(&["n1", "n2 capacity=1"]);
+    run(&mut world, &["flow f1 continuity=standby", "connect", "doubt n2", "die n1"]);
+    run(&mut world, &["flow f1 continuity=standby rack=a", "trust n2"]);
+    assert_eq!(standby(&world, "f1"), Some("n2"));
+    world.command("flow f2");
+    assert_eq!((standby(&world, "f1"), holder(&world, "f2")), (None, "n2"));
+}
+
+#[test]
+fn a_standby_is_replaced_when_its_node_can_no_longer_keep_it() {
+    for event in ["die n2", "suspect n2", "leave n2", "drain n2", "node n2", "node n2 rack=a unfit=from-start"] {
+        let mut world = cluster(&["n1 rack=a", "n2 rack=a", "n3 rack=a"]);
+        run(&mut world, &["flow f1 continuity=standby rack=a", "connect", "connect"]);
+        assert_eq!(standby(&world, "f1"), Some("n2"));
+        assert_eq!(run(&mut world, &[event, "wait 6000"]), 1, "{event}");
+        assert_eq!(standby(&world, "f1"), Some("n3"), "{event}");
+    }
+}
+
+#[test]
+fn a_flow_without_another_eligible_node_has_a_reason() {
+    let mut world = cluster(&["n1 rack=a", "n2"]);
+    run(&mut world, &["flow f1 continuity=standby rack=a", "connect"]);
+    let alone =
+        "f1: no_standby: no other node accepts flows and meets the flow's requirements; add or uncordon such a node";
+    assert_eq!(reasons(&world), [alone]);
+}
+
+#[test]
+fn flows_that_have_or_lack_a_standby_are_not_examined_in_a_steady_state() {
+    for nodes in [&["n1 zone=a"][..], &["n1 zone=a", "n2 zone=a"], &["n1 capacity=400", "n2 capacity=400"]] {
+        let mut world = World::with(Settings::default());
+        nodes.iter().for_each(|node| drop(world.command(&format!("node {node}"))));
+        run(&mut world, &["coordinator n1", "flow f001..f600 continuity=standby", "connect", "connect", "wait 6000"]);
+        world.check_standbys();
+        let before = world.flows_examined();
+        assert_eq!(run(&mut world, &["wait 20000"]), 0, "{nodes:?}");
+        assert_eq!(world.flows_examined(), before, "{nodes:?}");
+    }
 }

@@ -27,6 +27,8 @@ enum Step {
     /// A command that takes the names of flows. It skips flows that do not exist.
     Flows(&'static str, Vec<usize>),
     Move(Vec<usize>, usize),
+    /// The holders or the second readers of these flows report this about their connections.
+    Report(Vec<usize>, &'static str),
     Other(String),
 }
 
@@ -45,14 +47,16 @@ fn node_options() -> impl Strategy<Value = String> {
 fn flow_options() -> impl Strategy<Value = String> {
     let zone = sometimes(0.3, &["zone=eu", "zone=us", "zone=nowhere"]);
     let spread = sometimes(0.4, &["spread=a", "spread=b", "spread=c"]);
-    [zone, spread, sometimes(0.3, &["weight=2", "weight=3", "weight=7"])].prop_map(|options| options.join(" "))
+    let continuity = sometimes(0.5, &["continuity=overlap", "continuity=standby", "continuity=standby"]);
+    [zone, spread, continuity, sometimes(0.3, &["weight=2", "weight=3", "weight=7"])]
+        .prop_map(|options| options.join(" "))
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
     const FOR_NODES: &[&str] =
         &["expire", "suspect", "hear", "leave", "drain", "cordon", "uncordon", "uncordon", "freeze", "thaw", "thaw"];
     const FOR_COORDINATORS: &[&str] = &["lag", "catch-up", "catch-up", "reread", "doubt", "trust", "trust"];
-    const FOR_FLOWS: &[&str] = &["suspend", "suspend", "resume", "resume", "terminate", "forget", "restart"];
+    const FOR_FLOWS: &[&str] = &["suspend", "suspend", "resume", "resume", "terminate", "forget", "restart", "hang-up"];
     const FOR_THE_STORE: &[&str] = &[
         "next-commit answer-lost",
         "next-commit lost",
@@ -62,6 +66,8 @@ fn any_step() -> impl Strategy<Value = Step> {
         "release-commits",
         "release-commits",
     ];
+    const FOR_ALL_NODES: &[&str] = &["holders", "connect"];
+    const REPORTS: &[&str] = &["failed", "has-records", "splits", "refuses"];
     let flows = || vec(0..FLOWS, 1..8);
     prop_oneof![
         2 => (0..NODES, node_options()).prop_map(|(node, options)| Step::Join(node, options)),
@@ -72,7 +78,8 @@ fn any_step() -> impl Strategy<Value = Step> {
         1 => (flows(), 0..NODES).prop_map(|(flows, node)| Step::Move(flows, node)),
         3 => select(FOR_THE_STORE).prop_map(|command| Step::Other(command.to_owned())),
         3 => (0..6000).prop_map(|ms| Step::Other(format!("wait {ms}"))),
-        5 => Just(Step::Other("holders".to_owned())),
+        8 => select(FOR_ALL_NODES).prop_map(|command| Step::Other(command.to_owned())),
+        2 => (flows(), select(REPORTS)).prop_map(|(flows, what)| Step::Report(flows, what)),
     ]
 }
 
@@ -110,6 +117,7 @@ fn commands(world: &World, step: &Step) -> Vec<String> {
         }
         Step::Flows(command, flows) => for_flows(flows, false, command, ""),
         Step::Move(flows, node) => for_flows(flows, false, "move", &format!("n{node}")),
+        Step::Report(flows, what) => for_flows(flows, false, "report", what),
         Step::Other(command) => Some(command.clone()),
     };
     command.into_iter().collect()
@@ -136,6 +144,7 @@ fn heal(world: &mut World) {
     }
     for _ in 0..MAX_ROUNDS_TO_HEAL {
         world.command("wait 1100");
+        world.command("connect");
         world.command("holders");
         if moving(world) == 0 && preview(world.store(), &Policy::default()).moves.is_empty() {
             return;

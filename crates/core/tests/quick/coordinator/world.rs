@@ -257,16 +257,17 @@ impl World {
         at
     }
 
-    /// Invariant: a node never exceeds its capacity, counting every flow that it has not released yet. The only
-    /// exception is a test in which flows swap places.
+    /// Invariant: a node never exceeds its capacity, counting its standbys and every flow that it has not released yet.
+    /// The only exception is a test in which flows swap places.
     fn check_room(&self, fact: &Fact) {
         let Fact::Assignment(_, Some(now)) = fact else { return };
         let (node, session) = (&now.value.node, now.value.session);
         let Some(capacity) = self.store.nodes.get(node).and_then(|node| node.value.capacity) else { return };
         let gets = now.value.phase == Phase::Held && now.value.purpose == Purpose::Run;
         let has = |(id, a): (&FlowId, &Stored<Arc<Assignment>>)| {
-            let there = a.value.is_active() && a.value.purpose == Purpose::Run;
-            let there = there && (&a.value.node, a.value.session) == (node, session);
+            let is_holder = a.value.is_active() && (&a.value.node, a.value.session) == (node, session);
+            let is_second = a.value.second().is_some_and(|second| (&second.node, second.session) == (node, session));
+            let there = a.value.purpose == Purpose::Run && (is_holder || is_second);
             self.store.flows.get(id).filter(|_| there).map(|flow| flow.value.weight())
         };
         let weight: u64 = self.store.assignments.iter().filter_map(has).sum();

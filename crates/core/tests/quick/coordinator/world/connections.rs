@@ -4,6 +4,8 @@ use tenure_core::{
     coordinator::{Action, RecordChange, Write},
     flow::{Reason, continuity::Delivery, reason::Code},
     id::{FlowId, NodeName, SessionId},
+    lifecycle::{Lifecycle, Records},
+    placement::{Policy, unplaced_reasons},
     record::{Assignment, ConnectionLimit, Phase, Purpose, SecondReader, SecondState, Why},
 };
 
@@ -44,6 +46,25 @@ impl World {
         }
     }
 
+    /// Checks that in a steady state, every running flow that wants a standby has a live one or a reason why not, and
+    /// that no other running flow has a standby.
+    pub(crate) fn check_standbys(&self) {
+        let reasons = unplaced_reasons(&self.store, &Policy::default());
+        for records in Records::all(&self.store) {
+            let (Lifecycle::Running { .. }, Some(stored)) = (records.lifecycle(&self.store), records.assignment) else {
+                continue;
+            };
+            let (id, assignment) = (records.id, &stored.value);
+            let is_wanted =
+                assignment.connections.as_ref().is_some_and(|it| it.wants_standby && it.upstream.allows_standby());
+            assert_eq!(assignment.second().is_some(), is_wanted && !reasons.contains_key(id), "{id}: {assignment}");
+            assert!(
+                assignment.second().is_none_or(|it| self.store.is_live(&it.node, it.session)),
+                "{id}: {assignment}"
+            );
+        }
+    }
+
     /// Establishes all connections, in one commit. Holders then want a standby, and second readers are ready, or remove
     /// themselves if the flow is stopping.
     pub(super) fn connect(&mut self) -> bool {
@@ -58,6 +79,9 @@ impl World {
                 connections.wants_standby = has_standby && connections.upstream.allows_standby();
             }
             if let Some(second) = before.second().filter(|second| self.can_write(&second.node, second.session)) {
+                if second.state != SecondState::HasRecords {
+                    connections.upstream.delivery.get_or_insert(Delivery::Mirrored);
+                }
                 let state = if second.is_ready() { second.state.clone() } else { SecondState::Ready };
                 connections.second = (!is_stopping).then(|| SecondReader { state, ..second.clone() });
             }
