@@ -88,6 +88,7 @@ fn flow(number: usize, nodes: usize, draw: &mut Draw<'_>) -> FlowSlot {
         spread: (traits & 4 != 0).then(|| draw.below(4) as u32),
         requested: (traits & 8 != 0 && nodes > 0).then(|| draw.below(nodes) as u32),
         epoch: u64::from(traits >> 4),
+        loses_records: kind >= 128,
         second: None,
         location: place,
     }

@@ -197,6 +197,7 @@ fn input(nodes: usize, flows: usize) -> PlacementInput {
         spread: None,
         requested: None,
         epoch: 0,
+        loses_records: false,
         second: None,
         location: Location::Nowhere(Why::New),
     };

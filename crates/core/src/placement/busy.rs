@@ -117,13 +117,16 @@ impl SwapNode {
     }
 
     /// Returns the pairs of flows that this node could swap with the less busy node `helper`. Each pair has this node's
-    /// flow first. The pairs are ordered by that flow's traffic, highest first. Each swap narrows the difference in
-    /// load without making `helper` the busier node.
+    /// flow first. Flows that lose no records are offered first, and among equals those with the most traffic. Each
+    /// swap narrows the difference in load without making `helper` the busier node.
     fn swaps(&self, helper: &SwapNode, input: &PlacementInput) -> impl Iterator<Item = [usize; 2]> {
         let (mine, theirs) = (self.processors.allowed, helper.processors.allowed);
         let most = (self.busy() - helper.busy()) * mine * theirs / (1000 * (mine + theirs).max(1));
         let least = (most / 4).min(mine / 40).min(WORTHWHILE_GAIN_THRESHOLD);
-        let offered = self.flows.iter().rev().filter(move |gives| may_run(input, gives.flow, helper.node));
+        let offered = [false, true].into_iter().flat_map(move |loses_records| {
+            self.flows.iter().rev().filter(move |gives| input.flows[gives.flow].loses_records == loses_records)
+        });
+        let offered = offered.filter(move |gives| may_run(input, gives.flow, helper.node));
         offered.filter_map(move |gives| {
             // A swap interrupts two flows, so it must move a minimum amount of CPU load. The two flows must also differ
             // in traffic. On an overloaded host every flow appears to need a lot of CPU, so comparing CPU alone would
@@ -138,7 +141,11 @@ impl SwapNode {
             });
             // Prefer to swap two flows that have the same value for their `placement.spread` label. Flows with that
             // value then stay evenly spread over the nodes.
-            Some([gives.flow, fitting.min_by_key(|takes| input.flows[takes.flow].spread != given.spread)?.flow])
+            let takes = fitting.min_by_key(|takes| {
+                let taken = &input.flows[takes.flow];
+                (taken.spread != given.spread, taken.loses_records)
+            })?;
+            Some([gives.flow, takes.flow])
         })
     }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use crate::{
     cluster_state::ClusterState,
     features::Features,
-    flow::spec::Codec,
+    flow::{Document, Replay, backlog::is_live, guarantees::guarantees, spec::Codec},
     id::{FlowId, NodeName, SessionId},
     lifecycle::{Lifecycle, Records},
     record::{Assignment, Cordon, Flow, Phase, Purpose, SecondReader, Why, self_check::Needs},
@@ -97,6 +97,9 @@ pub struct FlowSlot {
     /// The flow's epoch, which counts how often it has been reassigned. Other things being equal, the planner moves the
     /// flows with the lowest epoch first.
     pub epoch: u64,
+    /// Whether a move would lose records, because the flow is running, cannot resume and cannot overlap. The planner
+    /// moves such flows last.
+    pub loses_records: bool,
     /// The other node that already reads the flow's feed: its standby, or the target of a move that its holder did not
     /// finish.
     pub second: Option<u32>,
@@ -379,6 +382,9 @@ impl Builder {
             spread: self.spread(flow),
             requested: request,
             epoch: records.assignment.map_or(0, |a| a.value.token.epoch),
+            loses_records: matches!(place, Location::On { .. })
+                && !records.can_overlap()
+                && misses_records(&flow.document),
             second: running.and_then(|a| self.view.node_of(a.value.second()?)),
             location: place,
         }
@@ -423,6 +429,15 @@ impl Builder {
             self.spreads.entry(label.to_owned()).or_default().insert(value.clone(), spread);
             Some(spread)
         })
+    }
+}
+
+/// Returns true if the flow never gets the records that its upstream sends while no node is connected.
+fn misses_records(document: &Document) -> bool {
+    match guarantees(document).replay {
+        Replay::FireAndForget => true,
+        Replay::Depends => is_live(document),
+        Replay::Resumes | Replay::Repeats => false,
     }
 }
 

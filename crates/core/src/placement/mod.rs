@@ -11,7 +11,7 @@
 //! 2. Spread flows that have the same value for their `placement.spread` label evenly over their eligible nodes.
 //! 3. Balance weight across the nodes. With equal weights, the fullest and the emptiest node differ by at most one
 //!    flow, wherever the constraints allow.
-//! 4. Move as few flows as possible.
+//! 4. Move as few flows as possible, and prefer those that lose no records when they move.
 //!
 //! [`plan()`] reads every flow. The coordinator gets the same moves from an index, which it updates as flows change. The
 //! planner then reads only the flows that it might move.

@@ -253,15 +253,17 @@ impl<'v> Planner<'v> {
         if overloaded.is_empty() {
             return false;
         }
-        let mut flows_by_node: BTreeMap<u32, BTreeSet<(u64, Reverse<u32>)>> = BTreeMap::new();
+        // A node's flows that lose records come after its other flows.
+        let mut flows_by_node: BTreeMap<(u32, bool), BTreeSet<_>> = BTreeMap::new();
         for flow in self.layout.flows() {
             let held = !matches!(self.layout.flow(flow).location, Location::MovingTo(_));
             if let Some(node) = self.layout.at(flow).filter(|node| held && overloaded.contains(node)) {
-                flows_by_node.entry(node).or_default().insert((self.layout.flow(flow).weight, Reverse(flow)));
+                let slot = self.layout.flow(flow);
+                flows_by_node.entry((node, slot.loses_records)).or_default().insert((slot.weight, Reverse(flow)));
             }
         }
         let mut moved = false;
-        for (node, mut flows) in flows_by_node {
+        for ((node, _), mut flows) in flows_by_node {
             while let excess @ 1.. = self.excess(node) {
                 // Pick the lightest flow whose removal brings the node within its capacity. If there is none, pick the
                 // heaviest flow.

@@ -23,7 +23,7 @@ pub(super) enum List {
     /// Flows that need a node, or a different node. If one of them finds no node, the rest of the list finds none.
     Waiting { require: u32, weight: u64, is_held: bool },
     /// The flows that may leave a node to balance weight.
-    Movable { node: u32, class: u32, weight: u64 },
+    Movable { node: u32, tier: Tier, weight: u64 },
     /// The flows that may leave a node to even out a spread group.
     Spread { group: Group, node: u32 },
     /// All flows of a class other than class 0. The planner breaks ties between classes by their first flows.
@@ -32,9 +32,16 @@ pub(super) enum List {
     Group(Group),
 }
 
-/// A flow's position in a list: heaviest first, then by epoch, then by ID. Lists that are sorted only by ID use zero
-/// for the two numbers.
-type Position = (Reverse<u64>, u64, FlowId);
+/// The flows among which the planner chooses by weight: those of one class that all do, or all do not, lose records.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub(super) struct Tier {
+    pub(super) class: u32,
+    pub(super) loses_records: bool,
+}
+
+/// A flow's position in a list: flows that lose no records first, then the heaviest, then by epoch, then by ID. Lists
+/// that are sorted only by ID use constants for the other fields.
+type Position = (bool, Reverse<u64>, u64, FlowId);
 
 /// See the module documentation.
 #[derive(Debug, Default)]
@@ -142,9 +149,9 @@ impl Tables {
         lists.filter_map(|list| if let List::Spread { node, .. } = list { Some(node) } else { None })
     }
 
-    /// Returns the weights up to `most` for which the node has a [`List::Movable`] of the class, in ascending order.
-    pub(super) fn movable_weights(&self, node: u32, class: u32, most: u64) -> impl DoubleEndedIterator<Item = u64> {
-        let lists = self.lists(List::Movable { node, class, weight: 0 }..=List::Movable { node, class, weight: most });
+    /// Returns the weights up to `most` for which the node has a [`List::Movable`] of the tier, in ascending order.
+    pub(super) fn movable_weights(&self, node: u32, tier: Tier, most: u64) -> impl DoubleEndedIterator<Item = u64> {
+        let lists = self.lists(List::Movable { node, tier, weight: 0 }..=List::Movable { node, tier, weight: most });
         lists.filter_map(|list| if let List::Movable { weight, .. } = list { Some(weight) } else { None })
     }
 
@@ -177,11 +184,11 @@ fn lists_of(view: &PlacementInput, classes: &Classes, flow: &FlowSlot) -> impl I
     let by_id = [need, (class != 0).then_some(List::Class(class)), group.map(List::Group)];
     let movable = node.filter(|_| need.is_none() && view.may_rebalance(flow));
     let by_preference = [
-        movable.map(|node| List::Movable { node, class, weight }),
+        movable.map(|node| List::Movable { node, tier: Tier { class, loses_records: flow.loses_records }, weight }),
         movable.zip(group).map(|(node, group)| List::Spread { group, node }),
     ];
-    let by_id = by_id.into_iter().flatten().map(|list| (list, (Reverse(0), 0, flow.id.clone())));
-    let position = move || (Reverse(weight), flow.epoch, flow.id.clone());
+    let by_id = by_id.into_iter().flatten().map(|list| (list, (false, Reverse(0), 0, flow.id.clone())));
+    let position = move || (flow.loses_records, Reverse(weight), flow.epoch, flow.id.clone());
     by_id.chain(by_preference.into_iter().flatten().map(move |list| (list, position())))
 }
 
@@ -203,14 +210,14 @@ impl<'t> Unread<'t> {
         let flows = self.tables.lists.get(&list)?;
         let cursor = self.cursors.entry(list).or_insert_with(|| flows.iter().peekable());
         while cursor.next_if(|(.., id)| self.read.contains(id)).is_some() {}
-        self.tables.flow(&cursor.peek()?.2)
+        self.tables.flow(&cursor.peek()?.3)
     }
 
-    /// Returns the unread flow of the class that should be the first to leave the node, among those that weigh at most
+    /// Returns the unread flow of the tier that should be the first to leave the node, among those that weigh at most
     /// `most`.
-    pub(super) fn first_movable(&mut self, node: u32, class: u32, most: u64) -> Option<&'t FlowSlot> {
-        let weights = self.tables.movable_weights(node, class, most);
-        weights.rev().find_map(|weight| self.first(List::Movable { node, class, weight }))
+    pub(super) fn first_movable(&mut self, node: u32, tier: Tier, most: u64) -> Option<&'t FlowSlot> {
+        let weights = self.tables.movable_weights(node, tier, most);
+        weights.rev().find_map(|weight| self.first(List::Movable { node, tier, weight }))
     }
 
     pub(super) fn mark_read(&mut self, flow: &'t FlowSlot) {

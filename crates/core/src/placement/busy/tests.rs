@@ -44,6 +44,7 @@ fn world(nodes: &[&[u64]]) -> (PlacementInput, Measured) {
                 spread: None,
                 requested: None,
                 epoch: 0,
+                loses_records: false,
                 second: None,
                 location,
             });
@@ -73,6 +74,16 @@ fn a_busy_node_trades_a_busy_flow_for_a_quiet_one() {
     assert_eq!(
         swap_lines(&input, &measured),
         ["f000: n0 -> n1 (swap, n0 was busy)", "f003: n1 -> n0 (swap, n0 was busy)"]
+    );
+}
+
+#[test]
+fn a_swap_prefers_flows_that_lose_no_records() {
+    let (mut input, measured) = world(&[&[400, 300, 200], &[10, 20, 30]]);
+    (input.flows[0].loses_records, input.flows[3].loses_records) = (true, true);
+    assert_eq!(
+        swap_lines(&input, &measured),
+        ["f001: n0 -> n1 (swap, n0 was busy)", "f004: n1 -> n0 (swap, n0 was busy)"]
     );
 }
 

@@ -10,7 +10,7 @@ use crate::{
     id::FlowId,
     placement::{
         input::{FlowSlot, Location},
-        tables::List,
+        tables::{List, Tier},
     },
 };
 
@@ -23,8 +23,8 @@ fn rank(flow: &FlowSlot) -> Rank<'_> {
 }
 
 /// For each node, the flows of one spread group that could be moved off it, with their indexes. Flows that have not
-/// started go first, whatever their weight.
-type Members<'v> = BTreeMap<u32, BinaryHeap<(bool, Rank<'v>, u32)>>;
+/// started go first, and then flows that lose no records, whatever their weight.
+type Members<'v> = BTreeMap<u32, BinaryHeap<(bool, bool, Rank<'v>, u32)>>;
 
 impl<'v> Planner<'v> {
     /// Moves flows until every spread group is evenly distributed, so that its flow counts on any two nodes differ by
@@ -59,8 +59,9 @@ impl<'v> Planner<'v> {
 
     fn add_member(&self, members: &mut Members<'v>, flow: u32) {
         if let Some(node) = self.layout.at(flow) {
-            let rank = rank(self.layout.flow(flow));
-            members.entry(node).or_default().push((rank.1, rank, flow));
+            let slot = self.layout.flow(flow);
+            let rank = rank(slot);
+            members.entry(node).or_default().push((rank.1, !slot.loses_records, rank, flow));
         }
     }
 
@@ -80,9 +81,10 @@ impl<'v> Planner<'v> {
     /// flows to the node with the fewest. Returns (flow, from, to).
     fn unevenness(&mut self, group: u32, members: &Members<'v>) -> Option<(u32, u32, u32)> {
         let layout = &mut self.layout;
-        let givers = members.iter().filter_map(|(node, flows)| Some((*node, flows.peek()?.2)));
-        let (from, flow) =
-            givers.max_by_key(|(node, _)| (layout.group_size(group, *node), layout.load(*node), Reverse(*node)))?;
+        let givers = members.iter().filter_map(|(node, flows)| Some((*node, flows.peek()?.3)));
+        let (from, flow) = givers.max_by_key(|(node, flow)| {
+            (layout.group_size(group, *node), !layout.flow(*flow).loses_records, layout.load(*node), Reverse(*node))
+        })?;
         if layout.group_size(group, from) < 2 {
             return None;
         }
@@ -93,6 +95,8 @@ impl<'v> Planner<'v> {
     /// Moves flows from the most loaded nodes to the least loaded, heavy flows first. A move must reduce the difference
     /// in load between its two nodes, and must not leave the new node with more load than the old one. Each move
     /// therefore lowers the sum of the squared loads, so the loop terminates.
+    ///
+    /// A node gives up a flow that loses records only if no equally loaded node can give up one that does not.
     pub(super) fn even_out(&mut self, slack: u64) -> bool {
         let mut candidates = Candidates::gather(self);
         let open = (0..self.view.nodes.len() as u32).filter(|node| self.view.nodes[*node as usize].state.takes());
@@ -100,16 +104,21 @@ impl<'v> Planner<'v> {
         let mut ever = false;
         loop {
             let mut moved = false;
-            let mut givers: BTreeSet<(u64, u32)> = all.iter().map(|node| (self.layout.load(*node), *node)).collect();
-            while let Some((_, from)) = givers.pop_last() {
-                let Some((flow, to)) = self.best_move_from(from, slack, &mut candidates) else { continue };
+            // The flag is set until the node's flows that lose no records have been tried.
+            let mut givers: BTreeSet<(u64, bool, u32)> =
+                all.iter().map(|node| (self.layout.load(*node), true, *node)).collect();
+            while let Some((load, is_lossless, from)) = givers.pop_last() {
+                let Some((flow, to)) = self.best_move_from(from, !is_lossless, slack, &mut candidates) else {
+                    givers.extend(is_lossless.then_some((load, false, from)));
+                    continue;
+                };
                 let was = self.layout.load(to);
                 self.layout.shift(flow, to);
                 candidates.put(self, to, flow);
                 moved = true;
-                givers.insert((self.layout.load(from), from));
-                if givers.remove(&(was, to)) {
-                    givers.insert((self.layout.load(to), to));
+                givers.insert((self.layout.load(from), true, from));
+                if givers.remove(&(was, true, to)) || givers.remove(&(was, false, to)) {
+                    givers.insert((self.layout.load(to), true, to));
                 }
             }
             if !moved {
@@ -119,9 +128,15 @@ impl<'v> Planner<'v> {
         }
     }
 
-    /// Chooses the best flow to move off node `from`, and removes that flow from `candidates`. Returns the flow and its
-    /// target node.
-    fn best_move_from(&mut self, from: u32, slack: u64, candidates: &mut Candidates<'v>) -> Option<(u32, u32)> {
+    /// Chooses the best flow to move off node `from` among those that do or do not lose records, and removes that flow
+    /// from `candidates`. Returns the flow and its target node.
+    fn best_move_from(
+        &mut self,
+        from: u32,
+        loses_records: bool,
+        slack: u64,
+        candidates: &mut Candidates<'v>,
+    ) -> Option<(u32, u32)> {
         let heavy = self.layout.load(from);
         // Return early if a move cannot help, because even the least loaded node has almost as much load as this one.
         // This is the case for most nodes, and returning here avoids sorting their flows.
@@ -131,10 +146,11 @@ impl<'v> Planner<'v> {
         }
         let mut classes = self.classes.of_node(from).to_vec();
         classes.sort_by_cached_key(|class| self.tables.first(List::Class(*class)));
-        let mut best: Option<(u64, u32, (u32, usize))> = None;
+        let mut best: Option<(u64, u32, (Tier, usize))> = None;
         for class in classes {
-            let known = candidates.of(self, from, class).front().map(|((weight, ..), _)| *weight);
-            let unread = self.tables.movable_weights(from, class, u64::MAX).next();
+            let tier = Tier { class, loses_records };
+            let known = candidates.of(self, from, tier).front().map(|((weight, ..), _)| *weight);
+            let unread = self.tables.movable_weights(from, tier, u64::MAX).next();
             let Some(lightest) = known.into_iter().chain(unread).min() else { continue };
             let mut target = self.layout.lightest(class).next();
             while let Some((load, to)) = target {
@@ -143,27 +159,27 @@ impl<'v> Planner<'v> {
                 if worse || gap <= slack || gap / 2 < lightest {
                     break;
                 }
-                if let Some(place) = self.choose(candidates, class, from, to, gap / 2) {
-                    best = Some((load, to, (class, place)));
+                if let Some(place) = self.choose(candidates, tier, from, to, gap / 2) {
+                    best = Some((load, to, (tier, place)));
                     break;
                 }
                 target = self.layout.next_lightest(class, to);
             }
         }
-        let (_, to, (class, place)) = best?;
-        Some((candidates.of(self, from, class).remove(place)?.1, to))
+        let (_, to, (tier, place)) = best?;
+        Some((candidates.of(self, from, tier).remove(place)?.1, to))
     }
 
-    /// Finds the highest-ranking flow of the class that weighs at most `most` and may move from node `from` to node
+    /// Finds the highest-ranking flow of the tier that weighs at most `most` and may move from node `from` to node
     /// `to`. Returns the flow's position among the candidates. Flows are read from the tables only while they rank
     /// above the best flow that is already known.
-    fn choose(&mut self, candidates: &mut Candidates<'v>, class: u32, from: u32, to: u32, most: u64) -> Option<usize> {
+    fn choose(&mut self, candidates: &mut Candidates<'v>, tier: Tier, from: u32, to: u32, most: u64) -> Option<usize> {
         let most = most.min(self.layout.room(to));
-        let list = candidates.of(self, from, class);
+        let list = candidates.of(self, from, tier);
         let end = list.partition_point(|((weight, ..), _)| *weight <= most);
         let known = (0..end).rev().find(|place| self.may_go(list[*place].1, from, to));
         let to_beat = known.map(|place| list[place].0);
-        while let Some(slot) = self.unread.first_movable(from, class, most).filter(|slot| Some(rank(slot)) > to_beat) {
+        while let Some(slot) = self.unread.first_movable(from, tier, most).filter(|slot| Some(rank(slot)) > to_beat) {
             let flow = self.read(slot);
             let place = insert(list, (rank(slot), flow));
             if self.may_go(flow, from, to) {
@@ -172,6 +188,10 @@ impl<'v> Planner<'v> {
         }
         // The flows that were read have been inserted after the known flow, so its position is unchanged.
         known
+    }
+
+    fn tier_of(&self, flow: u32) -> Tier {
+        Tier { class: self.layout.class_of(flow), loses_records: self.layout.flow(flow).loses_records }
     }
 
     fn may_go(&self, flow: u32, from: u32, to: u32) -> bool {
@@ -188,11 +208,11 @@ fn insert<'v>(list: &mut Ranked<'v>, candidate: (Rank<'v>, u32)) -> usize {
     place
 }
 
-/// For each node, the flows that could be moved off it. Flows that can run on the same set of nodes are grouped
-/// together and sorted by rank. A node's flows are not sorted until one of them has to move.
+/// For each node, the flows that could be moved off it. The flows of a tier are grouped together and sorted by rank.
+/// A node's flows are not sorted until one of them has to move.
 struct Candidates<'v> {
     unsorted: Vec<Vec<u32>>,
-    sorted: BTreeMap<u32, BTreeMap<u32, Ranked<'v>>>,
+    sorted: BTreeMap<u32, BTreeMap<Tier, Ranked<'v>>>,
 }
 
 impl<'v> Candidates<'v> {
@@ -206,25 +226,25 @@ impl<'v> Candidates<'v> {
         Candidates { unsorted, sorted: BTreeMap::new() }
     }
 
-    fn of(&mut self, planner: &Planner<'v>, node: u32, class: u32) -> &mut Ranked<'v> {
+    fn of(&mut self, planner: &Planner<'v>, node: u32, tier: Tier) -> &mut Ranked<'v> {
         let unsorted = &mut self.unsorted[node as usize];
         let candidates = self.sorted.entry(node).or_insert_with(|| {
-            let mut candidates: BTreeMap<u32, Ranked<'v>> = BTreeMap::new();
+            let mut candidates: BTreeMap<Tier, Ranked<'v>> = BTreeMap::new();
             for flow in unsorted.drain(..) {
-                let list = candidates.entry(planner.layout.class_of(flow)).or_default();
+                let list = candidates.entry(planner.tier_of(flow)).or_default();
                 list.push_back((rank(planner.layout.flow(flow)), flow));
             }
             candidates.values_mut().for_each(|list| list.make_contiguous().sort_unstable());
             candidates
         });
-        candidates.entry(class).or_default()
+        candidates.entry(tier).or_default()
     }
 
     fn put(&mut self, planner: &Planner<'v>, node: u32, flow: u32) {
         match self.sorted.get_mut(&node) {
             None => self.unsorted[node as usize].push(flow),
             Some(candidates) => {
-                let list = candidates.entry(planner.layout.class_of(flow)).or_default();
+                let list = candidates.entry(planner.tier_of(flow)).or_default();
                 insert(list, (rank(planner.layout.flow(flow)), flow));
             }
         }

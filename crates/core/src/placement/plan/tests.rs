@@ -27,7 +27,17 @@ fn labelled(labels: Labels) -> Require {
 
 fn flow(number: usize, place: Location) -> FlowSlot {
     let id = FlowId::new(&format!("f{number:06}")).unwrap();
-    FlowSlot { id, weight: 1, require: 0, spread: None, requested: None, epoch: 0, second: None, location: place }
+    FlowSlot {
+        id,
+        weight: 1,
+        require: 0,
+        spread: None,
+        requested: None,
+        epoch: 0,
+        loses_records: false,
+        second: None,
+        location: place,
+    }
 }
 
 fn on(node: u32) -> Location {
@@ -270,6 +280,34 @@ fn a_flow_that_must_leave_goes_to_its_second_only_if_that_node_takes_flows() {
     assert_eq!(lines(&planned(&view)), ["f000000: n000 -> n002 (n000 draining)"]);
     view.nodes[2].state = SlotState::Cordoned;
     assert_eq!(lines(&planned(&view)), ["f000000: n000 -> n001 (n000 draining)"]);
+}
+
+#[test]
+fn balance_spread_and_eviction_move_flows_that_lose_no_records_first() {
+    let moved = |change: &dyn Fn(&mut PlacementInput)| {
+        let mut view = world(2, vec![on(0); 4]);
+        view.flows[..3].iter_mut().for_each(|flow| flow.loses_records = true);
+        change(&mut view);
+        planned(&view).moves.iter().map(|m| m.flow.to_string()).collect::<Vec<_>>()
+    };
+    assert_eq!(moved(&|_| ()), ["f000000", "f000003"]);
+    let spread = |view: &mut PlacementInput| {
+        view.spreads = 1;
+        view.flows.iter_mut().for_each(|flow| flow.spread = Some(0));
+    };
+    assert_eq!(moved(&spread), ["f000000", "f000003"]);
+    let overload = |view: &mut PlacementInput| {
+        view.flows.iter_mut().for_each(|flow| flow.loses_records = flow.id.as_str() != "f000001");
+        (view.nodes[0].capacity, view.nodes[1].capacity) = (Some(3), Some(1));
+    };
+    assert_eq!(moved(&overload), ["f000001"]);
+}
+
+#[test]
+fn of_equally_loaded_nodes_the_one_that_loses_no_records_gives_up_a_flow() {
+    let mut view = world(3, [on(0), on(0), on(1), on(1)]);
+    view.flows[2..].iter_mut().for_each(|flow| flow.loses_records = true);
+    assert_eq!(lines(&planned(&view)), ["f000000: n000 -> n002 (balance, n000 had more than its share)"]);
 }
 
 #[test]

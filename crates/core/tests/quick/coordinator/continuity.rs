@@ -163,3 +163,11 @@ fn flows_that_have_or_lack_a_standby_are_not_examined_in_a_steady_state() {
         assert_eq!(world.flows_examined(), before, "{nodes:?}");
     }
 }
+
+#[test]
+fn a_new_node_gets_the_flows_that_resume_or_overlap() {
+    let mut world = cluster(&["n1"]);
+    run(&mut world, &["flow a1..a2", "flow b resumes", "flow c continuity=overlap", "node n2", "wait 1500"]);
+    run(&mut world, &["connect", "holders"]);
+    assert_eq!(["a1", "a2", "b", "c"].map(|flow| holder(&world, flow)), ["n1", "n1", "n2", "n2"]);
+}

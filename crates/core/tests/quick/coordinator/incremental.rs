@@ -47,7 +47,7 @@ fn node_options() -> impl Strategy<Value = String> {
 fn flow_options() -> impl Strategy<Value = String> {
     let zone = sometimes(0.3, &["zone=eu", "zone=us", "zone=nowhere"]);
     let spread = sometimes(0.4, &["spread=a", "spread=b", "spread=c"]);
-    let continuity = sometimes(0.5, &["continuity=overlap", "continuity=standby", "continuity=standby"]);
+    let continuity = sometimes(0.5, &["resumes", "continuity=overlap", "continuity=standby", "continuity=standby"]);
     [zone, spread, continuity, sometimes(0.3, &["weight=2", "weight=3", "weight=7"])]
         .prop_map(|options| options.join(" "))
 }

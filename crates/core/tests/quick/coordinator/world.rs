@@ -793,7 +793,8 @@ fn failed_check(is_own_fault: bool, is_minor: bool) -> SelfCheck {
 }
 
 /// Builds a flow. By default, its sink has a fence. The option `strict` selects a sink without a fence. The option
-/// `one-reader` keeps the fence, but declares that the upstream allows only one connection.
+/// `one-reader` keeps the fence, but declares that the upstream allows only one connection. With the option `resumes`,
+/// the flow sends its position to the upstream.
 fn document(id: &FlowId, options: &[&str]) -> Flow {
     let mut json = serde_json::json!({
         "id": id.as_str(),
@@ -805,6 +806,7 @@ fn document(id: &FlowId, options: &[&str]) -> Flow {
     for option in options {
         match option.split_once('=') {
             None if *option == "one-reader" => json["source"]["readers"] = "one".into(),
+            None if *option == "resumes" => json["source"]["tcp"]["hello"] = "FROM {position|0}".into(),
             None => json["sink"] = serde_json::json!({"stdout": {}}),
             Some(("weight", weight)) => json["placement"]["weight"] = weight.parse::<u64>().unwrap().into(),
             Some(("continuity", mode)) => json["continuity"]["mode"] = mode.into(),
