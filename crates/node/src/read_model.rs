@@ -18,7 +18,7 @@ use std::{
 
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tenure_core::{
-    catalog::{Activity, CatalogStatus},
+    catalog::{Activity, CatalogStatus, may_run_old_document},
     cluster_state::{ClusterState, Fact, Stored},
     flow::{Reason, backlog::BacklogStatus, reason::Code},
     flow_status::{
@@ -83,6 +83,8 @@ pub struct ClusterSnapshot {
     rechecks: BTreeMap<NodeName, BTreeSet<FlowId>>,
     census: Census,
     continuity: ContinuityCounts,
+    /// When each flow with `continuity` last had an edit that restarts its pipeline.
+    edited_at: BTreeMap<FlowId, Moment>,
     changes: Changes,
     dead: BTreeMap<NodeName, DeadNode>,
     catalogs: BTreeMap<CatalogName, (CatalogStatus, Moment)>,
@@ -351,6 +353,8 @@ impl ClusterSnapshot {
         let Some(flow) = self.flow(now, id) else { return Activity::Idle };
         let has_order = flow.held().is_some_and(|held| held.generation >= flow.record.modified);
         let lasted = flow.holder_status().filter(|_| has_order).map(|status| now.since(status.since));
+        let since_edit = self.edited_at.get(id).map(|at| now.since(*at));
+        let lasted = lasted.filter(|lasted| since_edit.is_none_or(|since| !may_run_old_document(*lasted, since)));
         let stores = flow.holder_status().is_some_and(|status| status.report.rates.records_per_second > 0.0);
         let code = flow.reason.map(|reason| reason.code);
         Activity::of(flow.record.value.desired, flow.condition, code, lasted.unwrap_or_default(), stores)
@@ -378,6 +382,12 @@ impl ClusterSnapshot {
     }
 
     fn absorb(&mut self, now: Moment, event: WatchEvent<Fact>) {
+        if let WatchEvent::Changed(Fact::Flow(id, Some(new))) = &event
+            && new.value.document.continuity.is_some()
+            && self.records().flows.get(id).is_some_and(|old| !old.value.document.same_pipeline(&new.value.document))
+        {
+            self.edited_at.insert(id.clone(), now);
+        }
         let (mut changed, mut affected) = (Vec::new(), Vec::new());
         match &event {
             WatchEvent::Changed(Fact::Flow(id, None)) => self.forget(id),
@@ -467,6 +477,7 @@ impl ClusterSnapshot {
         }
         self.census.remove(id);
         self.continuity.remove(id);
+        self.edited_at.remove(id);
         self.memories.forget(id);
         if let Some(status) = self.statuses.flow(id) {
             self.memories.note(status);

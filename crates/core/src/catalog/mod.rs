@@ -19,7 +19,7 @@ mod waves;
 pub use listing::{BadRow, Listing};
 pub use status::{CatalogStatus, HeldFlows, MissingRow, MissingRows, RemovalPlan};
 pub use survey::Survey;
-pub use waves::Activity;
+pub use waves::{Activity, may_run_old_document};
 
 pub use crate::{
     catalog_document::{

@@ -22,6 +22,8 @@ pub(super) const MAX_PARKED: usize = 8;
 pub(super) const EVALUATION_DELAY: Duration = Duration::from_secs(10);
 /// A wave (batch of flow changes) that is still failing after this long is reported to the user.
 pub(super) const FAILURE_REPORT_DELAY: Duration = Duration::from_secs(60);
+/// Maximum time for which a flow with `continuity` keeps its old pipeline after an edit, while its new connection opens.
+const EDIT_OVERLAP_PERIOD: Duration = Duration::from_secs(30);
 
 /// How active a flow is, which determines whether changing it would interrupt anything.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -61,6 +63,12 @@ impl Activity {
             (FlowCondition::Starting | FlowCondition::Stopping | FlowCondition::Stopped, _) => Activity::Unsettled,
         }
     }
+}
+
+/// True if the status of a flow with `continuity` may still describe the pipeline from before an edit, and therefore
+/// says nothing about that edit. `lasted` is how long the flow has been in its current stage.
+pub fn may_run_old_document(lasted: Duration, since_edit: Duration) -> bool {
+    lasted >= since_edit && since_edit < EDIT_OVERLAP_PERIOD
 }
 
 /// True if replacing `old` with `new` restarts a running flow or may move it off its node.

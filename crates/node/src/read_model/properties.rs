@@ -412,6 +412,21 @@ fn a_lasting_lack_of_a_standby_ranks_between_the_holders_reason_and_data_problem
     }
 }
 
+#[test]
+fn a_wave_does_not_judge_an_edit_by_the_pipeline_that_overlaps_it() {
+    let mut server = server_with_a_running_flow();
+    let activity_after = |server: &mut Server, epoch: u64, milliseconds: u64| {
+        server.report(vec![(0, epoch, HolderStage::Running)], true);
+        server.perform(Step::Wait(milliseconds));
+        server.model.snapshot().activity(server.now, &flow_id(0))
+    };
+    assert_eq!(activity_after(&mut server, 1, 10_000), Activity::Steady);
+    [STANDBY_MODE, assign(1)].into_iter().for_each(|step| server.perform(step));
+    assert_eq!(activity_after(&mut server, 1, 10_000), Activity::Unsettled);
+    server.perform(assign(2));
+    assert_eq!(activity_after(&mut server, 2, 5000), Activity::Steady);
+}
+
 fn continuity_totals(counts: &ContinuityCounts) -> (u64, u64, [ContinuityOnNode; 2]) {
     (counts.standbys_wanted(), counts.standbys_ready(), [0, 1].map(|node| counts.on_node(&node_name(node))))
 }
