@@ -53,8 +53,8 @@ pub(crate) struct ListQuery {
     since: Option<String>,
     /// Return only flows in one of these states, separated by commas.
     state: Option<String>,
-    /// Return only flows whose reason, or one of whose data problems, has one of these codes, separated by commas, such
-    /// as `source_unreachable`.
+    /// Return only flows that have a reason, a data problem or a warning about their second connection with one of
+    /// these codes, separated by commas, such as `source_unreachable`.
     reason: Option<String>,
     /// Return only flows that are assigned to this node.
     node: Option<String>,
@@ -87,7 +87,8 @@ impl Filter {
     }
 
     fn matches(&self, flow: &ObservedFlow<'_>) -> bool {
-        let mut reasons = flow.reason.iter().chain(flow.data.into_iter().flat_map(|data| &data.problems));
+        let data_problems = flow.data.into_iter().flat_map(|data| &data.problems);
+        let mut reasons = flow.reason.iter().chain(&flow.continuity_warning).chain(data_problems);
         self.admits(flow.state, flow.held().map(|held| &held.node))
             && self.labels.matches(&flow.record.value.document.labels)
             && (self.reasons.is_empty() || reasons.any(|it| self.reasons.contains(&it.code)))

@@ -179,7 +179,13 @@ pub(crate) async fn move_to(
         ));
     }
     let to = request::node_name(&to)?;
-    change(&app, &id, &headers, FlowChange::Move { to }).await
+    // Decide this first, because the move may be called off as soon as it is requested.
+    let overlaps = app.backend.read_model().snapshot().flow(app.backend.now(), &flow_id(&id)?).is_some_and(|flow| {
+        let connections = flow.held().filter(|held| held.node != to).and_then(|held| held.connections.as_ref());
+        connections.is_some_and(|connections| connections.upstream.limit.is_none())
+    });
+    let Json(reached) = change(&app, &id, &headers, FlowChange::Move { to }).await?;
+    Ok(Json(ReachedView { overlaps, ..reached }))
 }
 
 async fn change(app: &App, id: &str, headers: &HeaderMap, change: FlowChange) -> Result<Json<ReachedView>, Problem> {
@@ -233,7 +239,8 @@ fn by_force(id: &FlowId, state: &str) -> Problem {
 }
 
 fn reached(id: &FlowId, state: &str, revision: Revision) -> Json<ReachedView> {
-    Json(ReachedView { id: id.to_string(), state: state.to_owned(), revision: revision.0, discarded_backlog: None })
+    let (id, state) = (id.to_string(), state.to_owned());
+    Json(ReachedView { id, state, revision: revision.0, discarded_backlog: None, overlaps: false })
 }
 
 impl App {

@@ -81,6 +81,9 @@ async fn page(app: &Shared) -> NodePage {
         node.running += if count.state == FlowState::Running { count.flows } else { 0 };
     }
     for (name, node) in &mut nodes {
+        let continuity = snapshot.continuity().on_node(name);
+        (node.standbys, node.overlapping_moves) = (continuity.standbys, continuity.overlapping_moves);
+        node.weight += continuity.standby_weight;
         node.coordinator = records.is_coordinator(name);
         node.raft_leader = raft.leader.as_deref() == Some(name.as_str());
         node.backlog =

@@ -29,6 +29,7 @@ use tower::ServiceExt;
 
 use super::{fake::*, *};
 
+mod continuity;
 mod plan_preview;
 mod watching;
 

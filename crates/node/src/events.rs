@@ -13,12 +13,13 @@ use tenure_core::{
     flow_status::{FlowCondition, State, data_health::DataProblemChange},
     id::{FlowId, NodeName, Revision},
     moment::Moment,
-    record::{Assignment, Cordon, Flow, Node, Phase, Purpose, StopRecord, Why},
+    record::{Assignment, Cordon, Flow, Node, Phase, Purpose, SecondState, StopRecord, Why},
 };
 use tokio::sync::watch;
 
 /// Maximum number of events kept for subscribers that reconnect.
 pub const MAX_EVENTS: usize = 4096;
+const MOVE_CANCELLED: &str = "flow.move_cancelled";
 
 /// An event about a flow, a node or the coordinator.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -118,6 +119,13 @@ impl Events {
             event.flow.as_ref() == Some(flow) && event.assigned.as_ref().is_some_and(|(began, _)| *began == epoch)
         };
         ring.events.iter().rev().find(is_match).map(|event| event.at)
+    }
+
+    /// Returns why the holder of `flow` last called off a move, if that event is still in the buffer.
+    pub fn cancelled_move(&self, flow: &FlowId) -> Option<String> {
+        let ring = self.ring.lock();
+        let is_match = |event: &&Event| event.kind == MOVE_CANCELLED && event.flow.as_ref() == Some(flow);
+        ring.events.iter().rev().find(is_match).map(|event| event.detail.clone())
     }
 
     /// Returns the point after which the buffer has every event.
@@ -234,7 +242,8 @@ impl Event {
             }
             (Phase::Leaving { to, why, .. }, _) => ("flow.leaving", format!("{} -> {to}: {why}", now.node)),
             (Phase::Released, _) => ("flow.released", format!("released by {}", now.node)),
-            (Phase::Held | Phase::Stopping, _) => return None,
+            (Phase::Held, _) => (MOVE_CANCELLED, describe_cancelled_move(before?, now)?),
+            (Phase::Stopping, _) => return None,
         };
         let same_phase = before.is_some_and(|b| b.phase == now.phase) && !fresh;
         let assigned = (kind == "flow.assigned").then(|| (now.token.epoch, now.why.clone()));
@@ -316,6 +325,17 @@ impl Event {
             None => Event::new("coordinator.vacant", Some(at), "there is no coordinator"),
         }
     }
+}
+
+/// Describes the move in `before`, if the holder has called it off. Only `before` has the target's error.
+fn describe_cancelled_move(before: &Assignment, after: &Assignment) -> Option<String> {
+    let is_pinned = after.connections.as_ref().is_some_and(|connections| connections.is_pinned);
+    let target = before.second().filter(|_| is_pinned && matches!(before.phase, Phase::Leaving { .. }))?;
+    let cause = match &target.state {
+        SecondState::Failed(error) => format!("cannot connect to the upstream: {}", error.detail),
+        SecondState::Connecting | SecondState::Ready | SecondState::HasRecords => "was not ready in time".to_owned(),
+    };
+    Some(format!("the move to {} was called off, because that node {cause}", target.node))
 }
 
 fn desired_name(flow: &Flow) -> &'static str {

@@ -28,7 +28,11 @@ const FLOW_ACTIONS = {
   },
   move: {
     label: "Move",
-    effects: () => ["The current node stores the records it has received and hands the flow over. Reading pauses for a fraction of a second."],
+    effects: () => [
+      openFlow()?.continuity && !openFlow().continuity.connection_limit
+        ? "The flow keeps running until the new node has connected to the upstream. If that node cannot connect, the move is called off."
+        : "The current node stores the records it has received and hands the flow over. Reading pauses for a fraction of a second.",
+    ],
     choice: () => element("label", "To ", element("select", { id: "to" }, targetNodes(openFlow()?.node).map(nodeOption))),
     body: () => ({ to: byId("to").value }),
   },

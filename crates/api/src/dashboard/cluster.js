@@ -84,6 +84,7 @@ function searchText(flow) {
   facts.push(...otherDataProblems(flow, flow.reason).map((problem) => `reason=${problem.code}`));
   if (flow.backlog?.records) facts.push("has=backlog");
   if (flow.backlog?.dropped) facts.push("has=drops");
+  if (flow.standby) facts.push("has=standby", `standby=${flow.standby.node}`);
   if (flow.catalog) facts.push(`catalog=${flow.catalog}`);
   return ` ${[flow.id, ...facts, ...labels].join(" ")} `.toLowerCase();
 }

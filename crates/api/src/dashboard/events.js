@@ -13,6 +13,7 @@ import { clock, count, summaryKey, summaryLabel } from "./format.js";
 const KINDS = [
   "flow.created", "flow.removed", "flow.desired", "flow.restarted", "flow.wished", "flow.updated", "flow.assigned", "flow.closing",
   "flow.leaving", "flow.released", "flow.suspended", "flow.terminated", "flow.state", "flow.data_problem", "flow.data_cleared",
+  "flow.move_cancelled",
   "node.joined", "node.gone", "node.suspected", "node.heard", "node.leaving", "node.cordoned", "node.draining", "node.uncordoned",
   "coordinator.elected", "coordinator.vacant", "events.lost",
 ];
@@ -84,6 +85,7 @@ function describe({ kind, flow, node, detail, state, condition, reason, why }) {
     const [text, colour] = kind === "flow.data_problem" ? ["with a data problem", "notable"] : ["no longer affected", "running"];
     return { mergeKey: `${kind} ${reason.code}`, colour, sentence: (number) => `${flows(number)} ${text}`, cause: reason.title };
   }
+  if (kind === "flow.move_cancelled") return { mergeKey: `${kind} ${detail}`, colour: "notable", sentence: (number) => `${flows(number)} not moved`, cause: detail };
   if (kind === "events.lost") return { colour: "stopped", sentence: () => "Earlier events are missing", cause: detail };
   if (kind.startsWith("node.")) {
     const verb = kind === "node.heard" ? "recovered" : kind.slice(5);

@@ -52,7 +52,7 @@ const row = (flow) =>
     element("th", { scope: "row" }, flowLink(flow.id)),
     element("td", element(`i.${flow.condition}`), stateText(flow)),
     element("td.why", { title: flow.reason?.detail }, flow.reason?.title),
-    element("td", nodeLink(flow.node)),
+    element("td", nodeLink(flow.node), flow.standby && element("small", ` standby ${flow.standby.node}`)),
     element("td.number", flow.down_for_ms > 1000 && duration(flow.down_for_ms)),
     element("td.number", flow.desired === "run" ? age(flow.last_record_age_ms) : "–"),
     element("td.number", rate(flow.records_per_second)),

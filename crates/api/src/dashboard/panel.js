@@ -49,7 +49,7 @@ export async function readOpenFlow(id) {
 
 function flowDetails(flow) {
   if (flow.error) return [panelHeader(flow.id, "Flow"), element("p.box.needs_you", errorText(flow.error))];
-  const { condition, reason, rates } = flow;
+  const { condition, reason, rates, standby, continuity } = flow;
   const since = flow.down_for_ms > 1000 ? flow.down_for_ms : flow.state === "running" && flow.state_for_ms;
   const runs = flow.desired === "run";
   return [
@@ -60,6 +60,7 @@ function flowDetails(flow) {
       "div",
       reason && reasonBox(reason, condition),
       otherDataProblems(flow, reason).map((problem) => reasonBox(problem, "notable")),
+      continuity?.warning && continuity.warning.code !== reason?.code && reasonBox(continuity.warning, "notable"),
       flow.missing_row && missingRow(flow),
     ),
     element("div.buttons", actionButton(runs ? "suspend" : "resume"), runs && [actionButton("restart"), actionButton("move")], seekButton(flow)),
@@ -74,7 +75,9 @@ function flowDetails(flow) {
       flow.backlog?.nodes.some((node) => node !== flow.node) && fact("Backlog is on", flow.backlog.nodes.map((node) => [nodeLink(node), " "])),
       flow.catalog && fact("Catalog", catalogLink(flow.catalog, flow.catalog)),
       flow.token && fact("Fencing token", element("span.id", flow.token)),
-      flow.holder?.leaving_to && fact("Moving to", nodeLink(flow.holder.leaving_to)),
+      flow.holder?.leaving_to && fact("Moving to", nodeLink(flow.holder.leaving_to), continuity?.waits_for_overlap && ", once it has connected"),
+      continuity?.cancelled_move && fact("Last move", continuity.cancelled_move),
+      standby && fact("Standby", nodeLink(standby.node), standby.ready ? ", ready" : ", not ready"),
       flow.last_error && flow.last_error.detail !== reason?.detail && fact("Last error", flow.last_error.detail),
       labelsFact(flow.labels, labelLink),
     ),
@@ -132,6 +135,7 @@ function nodeDetails(name) {
     element(
       "dl",
       fact("Flows", searchLink(`node=${name}`, number(flows.length))),
+      node.standbys > 0 && fact("Standbys", searchLink(`standby=${name}`, number(node.standbys))),
       fact("Weight", number(node.weight), node.capacity ? ` of ${number(node.capacity)}` : ", no limit"),
       meter(node),
       summarise(flows).map((group) => fact(FLAGS[group.key] ?? group.key, searchLink(`node=${name} ${group.query}`, number(group.flows)))),

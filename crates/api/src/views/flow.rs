@@ -13,7 +13,7 @@ use tenure_core::{
 use tenure_node::{calendar::Calendar, events::Events, read_model::ObservedFlow, status::FlowStatus};
 use utoipa::ToSchema;
 
-use super::{BacklogView, MissingRowView};
+use super::{BacklogView, ContinuityView, MissingRowView, StandbyView};
 
 /// A page of flows, at a single revision of the store.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
@@ -86,6 +86,9 @@ pub struct FlowLine {
     /// The flow's waiting and dropped records on all nodes. Absent if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backlog: Option<BacklogView>,
+    /// The flow's standby. Absent if it has none. The target of a move is not a standby.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<StandbyView>,
 }
 
 /// The observed state of a flow.
@@ -165,6 +168,9 @@ pub struct FlowView {
     /// When the flow will be removed. Present only if the flow's row is missing from its catalog.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missing_row: Option<MissingRowView>,
+    /// The details of the flow's second connection. Present only if the flow has `continuity`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub continuity: Option<ContinuityView>,
 }
 
 /// The holder of a flow: the node that it is assigned to.
@@ -283,6 +289,7 @@ impl FlowLine {
             records_per_second: rates.map(|rates| rates.records_per_second),
             bytes_per_second: rates.map(|rates| rates.bytes_per_second),
             backlog: BacklogView::sum(flow.backlogs.iter().copied()),
+            standby: StandbyView::of(flow),
         }
     }
 }
@@ -304,6 +311,7 @@ impl FlowView {
             session: held.map(|assignment| assignment.session.0),
             state_for_ms: status.map(|status| now.since(status.since)).max(outage).map(milliseconds),
             missing_row: None,
+            continuity: ContinuityView::of(flow, events),
         }
     }
 }

@@ -56,7 +56,13 @@ pub struct NodeView {
     pub session: Option<u64>,
     /// The number of flows assigned to the node.
     pub flows: u64,
-    /// The total weight of the node's flows, for comparison with `capacity`.
+    /// The number of standbys on the node, for flows that other nodes hold.
+    #[serde(default)]
+    pub standbys: u64,
+    /// The number of the node's flows that are moving, and keep running until their next node has connected.
+    #[serde(default)]
+    pub overlapping_moves: u64,
+    /// The total weight of the node's flows and standbys, for comparison with `capacity`.
     #[serde(default)]
     pub weight: u64,
     /// The number of the node's flows that are running.
@@ -143,6 +149,8 @@ impl NodeView {
             role: None,
             session: None,
             flows: 0,
+            standbys: 0,
+            overlapping_moves: 0,
             weight: 0,
             running: 0,
             busy_percent: None,

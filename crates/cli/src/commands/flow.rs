@@ -1,7 +1,9 @@
 //! `tenure flow`: lists, inspects and controls flows.
 
+mod continuity;
 mod control;
 mod history;
+mod moving;
 mod rejected;
 mod replay;
 mod seek;
@@ -113,6 +115,9 @@ pub(super) enum Flow {
         confirm: Confirm,
     },
     /// Move flows to another node, with a graceful handover.
+    ///
+    /// For a flow with `continuity`, the command waits until the target node has connected to the upstream and taken
+    /// over. If that node cannot connect, the flow stays where it is and the command fails.
     Move {
         #[command(flatten)]
         ids: Ids,
@@ -183,7 +188,7 @@ impl Flow {
             Flow::Restart { selection, from_start, confirm } => {
                 selection.run(client, Action::Restart { from_start: *from_start, confirm }).await
             }
-            Flow::Move { ids, to } => send_to_each(client, "move", &ids.ids, Some(json!({ "to": to }))).await,
+            Flow::Move { ids, to } => moving::run(client, &ids.ids, to).await,
             Flow::Rm(stop) => stop.each(client, "rm").await,
         }
     }
@@ -226,6 +231,7 @@ fn outcome_line(verb: &str, reached: &ReachedView) -> String {
     }
     match verb {
         "restart" => format!("{id} is restarting ({state})"),
+        "move" if reached.overlaps => format!("move of {id} requested ({state}); waiting for the target to connect"),
         "move" => format!("move of {id} requested ({state}); run `tenure flow why {id}` to see where it is"),
         _ => format!("{id} {state}"),
     }
@@ -265,7 +271,8 @@ async fn ls(client: &Client, filter: &[(&str, String)], wide: bool) -> Result<()
         let waiting = waiting.map(|backlog| format!("({} waiting)", show::count(backlog.records as usize, "record")));
         let others = Vec::from_iter(other_data_problems(flow).map(|problem| problem.code.as_str()));
         let others = (!others.is_empty()).then(|| format!("(also {})", others.join(", ")));
-        row.push(Cell::new(Vec::from_iter(reason.into_iter().chain(others).chain(waiting)).join(" ")));
+        let standby = flow.standby.as_ref().map(continuity::remark);
+        row.push(Cell::new(Vec::from_iter([reason, others, waiting, standby].into_iter().flatten()).join(" ")));
         table.add_row(row);
     }
     show::print(&table)?;
@@ -294,7 +301,8 @@ async fn show_one(client: &Client, id: &str) -> Result<(), Failure> {
         ("generation", flow.line.generation.to_string()),
         ("labels", show::labels(&flow.line.labels)),
     ];
-    facts.extend(other_data_problems(&flow.line).map(|it| ("also", format!("{}: {}", it.code, it.detail))));
+    facts.extend(other_warnings(&flow).map(|it| ("also", format!("{}: {}", it.code, it.detail))));
+    facts.extend(continuity::facts(&flow));
     if let Some(rates) = &flow.rates {
         facts.push(("rates", rates_line(rates)));
         facts.push(("totals", totals_line(rates)));
@@ -319,6 +327,13 @@ async fn show_one(client: &Client, id: &str) -> Result<(), Failure> {
 /// Returns the flow's data problems, except for the one that is already shown as its reason.
 fn other_data_problems(line: &FlowLine) -> impl Iterator<Item = &tenure_api::views::ReasonView> {
     line.data_problems.iter().filter(move |problem| line.reason.as_ref() != Some(*problem))
+}
+
+/// Returns the flow's warning about its second connection and its data problems, except for the flow's reason.
+fn other_warnings(flow: &FlowView) -> impl Iterator<Item = &tenure_api::views::ReasonView> {
+    let warning = flow.continuity.as_ref().and_then(|continuity| continuity.warning.as_ref());
+    let hidden = warning.filter(|warning| flow.line.reason.as_ref() != Some(*warning));
+    hidden.into_iter().chain(other_data_problems(&flow.line))
 }
 
 fn position_line(position: &str) -> String {
@@ -352,12 +367,13 @@ async fn why(client: &Client, id: &str) -> Result<(), Failure> {
     match client.format {
         Format::Table => show::line(explanation(&flow)),
         Format::Json | Format::Ndjson => {
-            let FlowView { line, holder, why, past, last_error, state_for_ms, missing_row, .. } = &flow;
+            let FlowView { line, holder, why, past, last_error, state_for_ms, missing_row, continuity, .. } = &flow;
             show::json(
                 client.format,
                 &json!({ "id": line.id, "desired": line.desired, "state": line.state, "reason": line.reason, "holder": holder,
                          "token": line.token, "why": why, "past": past, "last_error": last_error, "state_for_ms": state_for_ms,
-                         "missing_row": missing_row, "backlog": line.backlog, "data_problems": line.data_problems }),
+                         "missing_row": missing_row, "backlog": line.backlog, "data_problems": line.data_problems,
+                         "standby": line.standby, "continuity": continuity }),
             )
         }
     }
@@ -367,7 +383,7 @@ async fn why(client: &Client, id: &str) -> Result<(), Failure> {
 fn explanation(flow: &FlowView) -> String {
     let line = &flow.line;
     let mut lines = vec![show::with_flag(headline(flow), &line.condition)];
-    let others = other_data_problems(line).map(|problem| ("also", problem));
+    let others = other_warnings(flow).map(|problem| ("also", problem));
     for (label, reason) in line.reason.iter().map(|reason| ("reason", reason)).chain(others) {
         lines.push(format!("  {label:<11} {} ({})", reason.detail, reason.code));
         lines.extend(Code::named(&reason.code).map(|code| format!("  remedy      {}", code.about().remedy)));
@@ -387,6 +403,7 @@ fn explanation(flow: &FlowView) -> String {
         lines.push(format!("  placement   {}; session s{}, fencing token {token}", why.detail, holder.session));
         lines.extend(holder.leaving_to.as_ref().map(|to| format!("  moving to   {to}")));
     }
+    lines.extend(continuity::facts(flow).iter().map(|(name, text)| format!("  {name:<11} {text}")));
     let mut earlier: Vec<&PastView> = flow.past.iter().rev().skip(usize::from(flow.holder.is_some())).collect();
     earlier.truncate(8);
     for (n, past) in earlier.iter().enumerate() {
@@ -430,7 +447,7 @@ mod tests {
 
     use super::{super::ClientOptions, *};
 
-    fn view(value: Value) -> FlowView {
+    pub(super) fn view(value: Value) -> FlowView {
         let mut flow = json!({
             "id": "a", "desired": "run", "state": "running", "reason": null, "node": "n2", "token": "1.2.0", "generation": 5,
             "labels": {}, "spec": {}, "holder": { "node": "n2", "api": "h:1", "session": 9, "phase": "held", "purpose": "run",
@@ -466,6 +483,33 @@ mod tests {
             ),
             "{text}"
         );
+    }
+
+    #[test]
+    fn why_shows_the_standby_the_upstream_and_a_warning_that_the_reason_hides() {
+        let flow = view(json!({
+            "past": [], "why": null, "standby": { "node": "n3", "ready": false },
+            "reason": { "code": "quiet", "detail": "no record" },
+            "continuity": { "warning": { "code": "no_standby", "detail": "n3 fails" }, "delivery": "mirrored" },
+        }));
+        let text = explanation(&flow);
+        assert_eq!(
+            Vec::from_iter(text.lines().skip(1).filter(|line| !line.starts_with("  remedy"))),
+            [
+                "  reason      no record (quiet)",
+                "  also        n3 fails (no_standby)",
+                "  standby     n3, not ready",
+                "  upstream    sends every record to both connections",
+            ]
+        );
+    }
+
+    #[test]
+    fn why_shows_a_move_that_waits_for_its_overlap_and_one_that_was_called_off() {
+        let mut flow = view(json!({ "continuity": { "waits_for_overlap": true, "cancelled_move": "n1 failed" } }));
+        assert!(explanation(&flow).contains("\n  move        n1 failed; the flow is not rebalanced for a while\n"));
+        flow.holder.as_mut().unwrap().leaving_to = Some("n3".to_owned());
+        assert!(explanation(&flow).contains("\n  move        the flow keeps running until n3 has connected"));
     }
 
     #[tokio::test]

@@ -32,7 +32,7 @@ pub(super) enum Node {
     /// List the nodes with their state, number of flows and load.
     ///
     /// TYPE is the node's --role setting. ROLES shows whether the node is currently the coordinator or the store's
-    /// leader.
+    /// leader. STANDBYS appears if any node has a standby.
     Ls,
     /// Show the details of one node.
     Show {
@@ -79,9 +79,12 @@ async fn ls(client: &Client) -> Result<(), Failure> {
     if client.format != Format::Table {
         return show::list(client.format, &page, &page.nodes);
     }
-    let mut table = show::table(&["NAME", "STATE", "TYPE", "FLOWS", "RUNNING", "ROLES", "API", "LABELS", "BUSY"]);
+    let has_standbys = page.nodes.iter().any(|node| node.standbys > 0);
+    let mut header = vec!["NAME", "STATE", "TYPE", "FLOWS", "RUNNING", "ROLES", "API", "LABELS", "BUSY"];
+    header.extend(has_standbys.then_some("STANDBYS"));
+    let mut table = show::table(&header);
     for node in &page.nodes {
-        table.add_row([
+        let row = [
             Cell::new(&node.name),
             state(node),
             Cell::new(show::or_dash(node.role.as_ref())),
@@ -91,12 +94,13 @@ async fn ls(client: &Client) -> Result<(), Failure> {
             Cell::new(show::or_dash(node.api.as_ref())),
             Cell::new(show::labels(&node.labels)),
             Cell::new(busy(node)),
-        ]);
+        ];
+        table.add_row(row.into_iter().chain(has_standbys.then(|| Cell::new(node.standbys))));
     }
     for node in page.dead.iter().filter(|dead| page.nodes.iter().all(|node| node.name != dead.name)) {
         let state = Cell::new(format!("gone {}", dead_for(node)).trim_end()).fg(Color::Red);
         let rest = ["-", "0", "0", "-", "-", &show::labels(&node.labels), "-"].map(Cell::new);
-        table.add_row([Cell::new(&node.name), state].into_iter().chain(rest));
+        table.add_row([Cell::new(&node.name), state].into_iter().chain(rest).chain(has_standbys.then(|| Cell::new(0))));
     }
     show::print(&table)
 }
@@ -134,13 +138,15 @@ async fn show_one(client: &Client, name: &str) -> Result<(), Failure> {
     if client.format != Format::Table {
         return show::json(client.format, &node);
     }
+    let standbys = show::count(node.standbys as usize, "standby");
+    let standbys = if node.standbys > 0 { format!(", {standbys}") } else { String::new() };
     show::facts(&[
         ("name", node.name.clone()),
         ("state", node.unfit.as_ref().map_or_else(|| node.state.clone(), |why| format!("{}, but {why}", node.state))),
         ("cordon", show::or_dash(node.cordon.clone())),
         ("type", show::or_dash(node.role.clone())),
         ("roles", elected_roles(&node)),
-        ("flows", format!("{} ({} running)", node.flows, node.running)),
+        ("flows", format!("{} ({} running){standbys}", node.flows, node.running)),
         ("busy", busy(&node)),
         ("capacity", node.capacity.map_or_else(|| "no limit".to_owned(), |c| c.to_string())),
         ("labels", show::labels(&node.labels)),
@@ -185,7 +191,8 @@ async fn wait_until_drained(client: &Client, name: &str) -> Result<(), Failure> 
     let (mut left, mut since, mut has_warned) = (u64::MAX, Instant::now(), false);
     loop {
         let node: NodeView = client.get(&["v1", "nodes", name], &[]).await?;
-        if node.flows != left {
+        // An overlap is progress too, and it has a timeout of its own.
+        if node.flows != left || node.overlapping_moves > 0 {
             (left, since) = (node.flows, Instant::now());
         } else if !has_warned && since.elapsed() >= STALL_THRESHOLD {
             has_warned = true;
@@ -202,7 +209,11 @@ async fn wait_until_drained(client: &Client, name: &str) -> Result<(), Failure> 
                 Ok(())
             };
         }
-        bar.set_message(format!("{} left on {name}", show::count(node.flows as usize, "flow")));
+        let overlaps = match node.overlapping_moves {
+            0 => String::new(),
+            moves => format!("; waiting for the next node to connect for {moves} of them"),
+        };
+        bar.set_message(format!("{} left on {name}{overlaps}", show::count(node.flows as usize, "flow")));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -76,6 +76,7 @@ fn describe(event: &EventView) -> Option<(String, String)> {
         }
         "flow.data_problem" => Some(("with a data problem".to_owned(), event.reason.as_ref()?.title.clone()?)),
         "flow.data_cleared" => Some(("no longer affected".to_owned(), event.reason.as_ref()?.title.clone()?)),
+        "flow.move_cancelled" => Some(("not moved".to_owned(), event.detail.clone())),
         "coordinator.elected" => Some(("became the coordinator".to_owned(), String::new())),
         "coordinator.vacant" => Some(("no coordinator".to_owned(), String::new())),
         kind if kind.starts_with("node.") => Some((verb.to_owned(), event.detail.clone())),

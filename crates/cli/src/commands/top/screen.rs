@@ -103,9 +103,17 @@ impl Screen<'_> {
     fn nodes(&self) -> Vec<Line> {
         let names = self.nodes.nodes.iter().map(|node| &node.name).chain(self.nodes.dead.iter().map(|dead| &dead.name));
         let wide = names.map(String::len).fold(4, usize::max);
+        let has_standbys = self.nodes.nodes.iter().any(|node| node.standbys > 0);
+        let standbys = |text: &str| if has_standbys { format!(" {text:>9}") } else { String::new() };
         let header = format!(
-            "{:<wide$}  {:<9} {:>6} {:>8} {:>10} {:>5}",
-            "NODE", "STATE", "FLOWS", "RUNNING", "RECORDS/S", "FULL"
+            "{:<wide$}  {:<9} {:>6} {:>8} {:>10} {:>5}{}",
+            "NODE",
+            "STATE",
+            "FLOWS",
+            "RUNNING",
+            "RECORDS/S",
+            "FULL",
+            standbys("STANDBYS")
         );
         let mut rates: BTreeMap<&str, f64> = BTreeMap::new();
         for flow in self.flows.values() {
@@ -118,8 +126,11 @@ impl Screen<'_> {
             let full = full.map_or_else(String::new, |capacity| format!("{} %", node.weight * 100 / capacity));
             let rate = rates.get(node.name.as_str()).copied().unwrap_or(0.0);
             let text = format!(
-                "{:<wide$}  {state:<9} {:>6} {:>8} {rate:>10.0} {full:>5}",
-                node.name, node.flows, node.running
+                "{:<wide$}  {state:<9} {:>6} {:>8} {rate:>10.0} {full:>5}{}",
+                node.name,
+                node.flows,
+                node.running,
+                standbys(&node.standbys.to_string())
             );
             (if state == "live" { Tone::Plain } else { Tone::Warning }, text)
         };

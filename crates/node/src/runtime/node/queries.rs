@@ -7,7 +7,7 @@ use tenure_core::{
     cluster_state::{Fact, Stored},
     fitness::may_be_local,
     flow::backlog::is_live,
-    id::{FlowId, Revision},
+    id::{FlowId, NodeName, Revision, SessionId},
     mirror::WatchEvent,
     moment::Moment,
     record::InboxOrder,
@@ -73,16 +73,18 @@ impl Shell {
     fn read_model_of(&mut self, id: FlowId) -> Option<(Moment, ReadModel)> {
         let InboxOrder { assignment, flow } = Arc::unwrap_or_clone(self.machine.held(&id)?);
         let (now, at, session) = (self.world.now(), assignment.generation, assignment.session);
+        let live = |name: &NodeName, session: SessionId| {
+            Fact::Node(name.clone(), Some(Stored::fresh(Arc::new(self.record.clone()), Revision(session.0))))
+        };
+        // Only the servers know whether the second node is alive. It counts as alive while the order names it.
+        let second = assignment.second().map(|second| live(&second.node, second.session));
         let facts = [
-            Fact::Node(self.name.clone(), Some(Stored::fresh(Arc::new(self.record.clone()), Revision(session.0)))),
+            live(&self.name, session),
             Fact::Flow(id.clone(), Some(Stored::fresh(Arc::new(flow), at))),
             Fact::Assignment(id.clone(), Some(Stored::fresh(Arc::new(assignment), at))),
         ];
-        let known = ReadModel::default();
-        known.watched(
-            now,
-            [WatchEvent::Begin].into_iter().chain(facts.map(WatchEvent::Has)).chain([WatchEvent::Ready(at)]).collect(),
-        );
+        let (known, facts) = (ReadModel::default(), facts.into_iter().chain(second).map(WatchEvent::Has));
+        known.watched(now, [WatchEvent::Begin].into_iter().chain(facts).chain([WatchEvent::Ready(at)]).collect());
         known.reported(now, self.with_reporter(|reporter, node| reporter.flow_report(now, &id, session, node)));
         Some((now, known))
     }
