@@ -370,3 +370,27 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, customer: acme, reason: records_missing }
             exp_annotations: { summary: 'Flows of customer acme have the data problem records_missing: 2' }
+
+  - name: only a lasting lack of standbys raises an alert, and is counted once although two servers report it
+    interval: 1m
+    input_series:
+      - series: 'tenure_cluster_standbys_wanted{instance="a"}'
+        values: '5x29'
+      - series: 'tenure_cluster_standbys_wanted{instance="b"}'
+        values: '5x29'
+      - series: 'tenure_cluster_standbys_ready{instance="a"}'
+        values: '0 5x4 3x14 5x8'
+      - series: 'tenure_cluster_standbys_ready{instance="b"}'
+        values: '0 5x4 3x14 5x8'
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: StandbyMissing
+        exp_alerts: []
+      - eval_time: 18m
+        alertname: StandbyMissing
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations: { summary: 'Flows have no ready standby: 2' }
+      - eval_time: 23m
+        alertname: StandbyMissing
+        exp_alerts: []

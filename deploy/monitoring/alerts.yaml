@@ -102,6 +102,13 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: 'Flows have the data problem {{ $labels.reason }}: {{ $value }}'
+      # Each start, move and takeover leaves a flow without a standby for a few seconds.
+      - alert: StandbyMissing
+        for: 10m
+        expr: 'max(tenure_cluster_standbys_wanted - tenure_cluster_standbys_ready) > 0'
+        labels: { severity: warning }
+        annotations:
+          summary: 'Flows have no ready standby: {{ $value }}'
       - alert: BacklogOld
         for: 1m
         expr: 'tenure_backlog_age_seconds > 300'

@@ -126,6 +126,16 @@ fn cluster_state(app: &Shared, registry: &mut Registry) {
         reasons,
     );
     registry.register(
+        "cluster_standbys_wanted",
+        "Number of flows in the cluster that should run and have the continuity mode standby",
+        single(snapshot.continuity().standbys_wanted() as i64),
+    );
+    registry.register(
+        "cluster_standbys_ready",
+        "Number of flows in the cluster that want a standby and have a second connection that can take over",
+        single(snapshot.continuity().standbys_ready() as i64),
+    );
+    registry.register(
         "cluster_nodes",
         "Number of nodes that have a session",
         single(snapshot.records().nodes.len() as i64),

@@ -55,6 +55,10 @@ async fn a_standby_is_shown_with_its_flow_and_uses_the_capacity_of_its_node() {
         assert_eq!(flow["reason"]["code"], reason);
         let node = get(&router, "/v1/nodes/n2").await;
         assert_eq!([&node["flows"], &node["standbys"], &node["weight"]], [&json!(0), &json!(1), &json!(3)]);
+        let body = axum::body::to_bytes(send(&router, "GET", "/metrics", "").await.into_body(), usize::MAX).await;
+        let text = String::from_utf8(body.unwrap().to_vec()).unwrap();
+        let samples = Vec::from_iter(text.lines().filter_map(|line| line.strip_prefix("tenure_cluster_standbys_")));
+        assert_eq!(samples, ["wanted 1", if is_ready { "ready 1" } else { "ready 0" }]);
     }
     applied(&router, &["b"]).await;
     let plain = get(&router, "/v1/flows/b").await;

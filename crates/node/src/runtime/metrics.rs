@@ -4,6 +4,7 @@ mod backlogs;
 mod labelled;
 mod process;
 mod store;
+mod warm_readers;
 
 use std::{
     fmt,
@@ -29,6 +30,7 @@ use self::{
     backlogs::BacklogMetrics,
     process::ProcessMetrics,
     store::{Operation, StoreRequests},
+    warm_readers::WarmReaderMetrics,
 };
 use crate::metric_labels::MetricLabels;
 
@@ -64,6 +66,7 @@ pub struct Metrics {
     /// The metrics by flow label, if `--metric-labels` is set.
     pub labelled: Option<Arc<LabelledFlows>>,
     pub(super) backlogs: BacklogMetrics,
+    pub(super) warm_readers: WarmReaderMetrics,
     commit_durations: LatencyHistogram,
     store_requests: StoreRequests,
     clock: Clock,
@@ -146,6 +149,7 @@ impl Metrics {
         );
         self.store_requests.register(registry);
         self.backlogs.register(registry);
+        self.warm_readers.register(registry);
         let build = Family::<[(&str, &str); 1], Gauge>::default();
         build.get_or_create(&[("version", env!("CARGO_PKG_VERSION"))]).set(1);
         registry.register("build_info", "Always 1. The label gives the node's version of Tenure", build);

@@ -252,6 +252,7 @@ impl Shell {
             blocker: &|document| pipelines.connectors().blocker(document),
             totals: &|| pipelines.totals(),
             backlogs: &|| Some(pipelines.connectors().live_feeds()?.backlogs().status()),
+            warm_totals: &|| Some(pipelines.connectors().live_feeds()?.warm_totals()),
         };
         report(reporter, &node)
     }

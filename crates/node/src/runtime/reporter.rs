@@ -27,7 +27,7 @@ use tenure_core::{
     node::Local,
     placement::measured::ProcessorTime,
 };
-use tenure_pipeline::{backlog::NodeBacklogs, gauge::Gauge};
+use tenure_pipeline::{backlog::NodeBacklogs, gauge::Gauge, pipeline::WarmTotals};
 
 pub use self::memory::EndedRun;
 use self::{backlogs::BacklogWatch, flow::Tracked, sinks::WatchedSinks};
@@ -82,6 +82,8 @@ pub struct ReportInput<'a> {
     pub totals: &'a dyn Fn() -> Totals,
     /// Returns the latest measurement of the node's backlogs.
     pub backlogs: &'a dyn Fn() -> Option<Arc<NodeBacklogs>>,
+    /// Returns the totals over the node's warm readers.
+    pub warm_totals: &'a dyn Fn() -> Option<WarmTotals>,
 }
 
 /// Builds and pushes a node's status reports. Each node has one.
@@ -337,6 +339,9 @@ impl Reporter {
             }
             self.dirty.extend(sinks.watch.expire(now));
             sinks.start_reads(now, node.is_starting);
+        }
+        if let Some(totals) = (node.warm_totals)() {
+            self.metrics.warm_readers.set(&totals);
         }
         self.metrics.flows.set(node.flows.len() as i64);
         self.metrics.running.set(running);

@@ -199,6 +199,7 @@ impl Node {
                 blocker: &|_| None,
                 totals: &Totals::default,
                 backlogs: &|| Some(Arc::clone(&self.backlogs)),
+                warm_totals: &|| None,
             };
             for link in links.iter_mut() {
                 link.reporter.push_due(self.now, &view, changed.clone());
