@@ -246,7 +246,7 @@ impl ReadModel {
         snapshot.catalogs.insert(status.catalog.clone(), (status, now));
     }
 
-    /// Sets the flows that the planner could not place, with the reasons.
+    /// Sets the flows that the planner could not place, or whose standby it could not place, with the reasons.
     pub fn set_unplaced(&self, now: Moment, unplaced: BTreeMap<FlowId, Reason>) {
         let snapshot = &mut *self.write();
         let is_new = |(id, reason): &(&FlowId, &Reason)| snapshot.unplaced.get(*id) != Some(*reason);

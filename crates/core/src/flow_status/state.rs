@@ -88,7 +88,7 @@ pub struct Facts<'a> {
     pub holder_live: bool,
     /// Whether the assigned node's process is suspected to have died.
     pub holder_suspected: bool,
-    /// The reason why the planner could not place the flow, if known.
+    /// The reason why the planner could not place the flow or its standby, if known.
     pub unplaced: Option<&'a Reason>,
     /// The holder's latest status report for the flow.
     pub report: Option<ReportedStatus<'a>>,
@@ -171,7 +171,8 @@ fn running(facts: &Facts<'_>) -> (State, Option<Reason>) {
         let (state, reason) = unassigned(reader);
         // The assignment still names the lost node until the flow is placed elsewhere. If the planner cannot place the
         // flow, show the planner's reason, which is more useful than reporting the lost node.
-        return (state, Some(facts.unplaced.cloned().unwrap_or(reason)));
+        let unplaced = facts.unplaced.filter(|unplaced| unplaced.code != Code::NoStandby);
+        return (state, Some(unplaced.cloned().unwrap_or(reason)));
     };
     let node = &assignment.node;
     if facts.holder_suspected {
@@ -347,6 +348,7 @@ mod tests {
             stop_record(Outcome::Suspended, 4),
         );
         let no_node = Reason::new(Code::NoNode, "no node has zone=eu");
+        let no_standby = Reason::new(Code::NoStandby, "no other node");
         let quiet = Reason::new(Code::Quiet, "nothing for 30s");
         let refused = Reason::new(Code::SourceUnreachable, "h:1 refused");
         let bare = |flow| Facts {
@@ -364,7 +366,7 @@ mod tests {
 
         let gone = |assignment| Facts { assignment: Some(assignment), holder_live: false, ..bare(&run) };
 
-        let table: [(&str, Facts<'_>, State, Option<Code>); 29] = [
+        let table: [(&str, Facts<'_>, State, Option<Code>); 30] = [
             ("unassigned", bare(&run), State::Pending, Some(Code::Starting)),
             ("no place", Facts { unplaced: Some(&no_node), ..bare(&run) }, State::Pending, Some(Code::NoNode)),
             ("released", Facts { assignment: Some(&released), ..bare(&run) }, State::Pending, Some(Code::Starting)),
@@ -423,6 +425,12 @@ mod tests {
                 Facts { unplaced: Some(&no_node), ..gone(&assignment) },
                 State::Unknown,
                 Some(Code::NoNode),
+            ),
+            (
+                "session ended, had no place for a standby",
+                Facts { unplaced: Some(&no_standby), ..gone(&assignment) },
+                State::Unknown,
+                Some(Code::NoNews),
             ),
             ("was stopping, session ended", gone(&stopping), State::Pending, Some(Code::NoNews)),
             (

@@ -427,6 +427,18 @@ fn a_wave_does_not_judge_an_edit_by_the_pipeline_that_overlaps_it() {
     assert_eq!(activity_after(&mut server, 2, 5000), Activity::Steady);
 }
 
+#[test]
+fn the_planners_explanation_of_a_missing_standby_is_shown_and_raises_an_event() {
+    let mut server = server_with_a_running_flow();
+    [STANDBY_MODE, Step::Second { flow: 0, second: None }].into_iter().for_each(|step| server.perform(step));
+    server.report(Vec::new(), true);
+    let reason = Reason::new(Code::NoStandby, "no other node");
+    server.model.set_unplaced(server.now, BTreeMap::from([(flow_id(0), reason.clone())]));
+    server.report(Vec::new(), true);
+    assert_eq!(server.model.events().after(0).pop().unwrap().reason.as_ref(), Some(&reason));
+    assert_eq!(server.model.snapshot().flow(server.now, &flow_id(0)).unwrap().reason, Some(reason));
+}
+
 fn continuity_totals(counts: &ContinuityCounts) -> (u64, u64, [ContinuityOnNode; 2]) {
     (counts.standbys_wanted(), counts.standbys_ready(), [0, 1].map(|node| counts.on_node(&node_name(node))))
 }
