@@ -193,7 +193,7 @@ impl Feeder {
         let Some(counts) = self.drain.committed(pass, parts.world.now()) else { return };
         // The writer has counted the rows and the rejected records, as the sink reported them.
         BatchCounts { rows: 0, rejected: 0, ..counts }.add_to(&parts.gauge);
-        if pass.is_late && counts.rows > 0 {
+        if pass.is_late && counts.rows > u64::from(writer.intake.skipped_rows) {
             writer.report_backlog_event(BacklogEvent::StoredLate, pass.at.arrived, parts);
         }
     }

@@ -60,6 +60,8 @@ pub(in crate::pipeline) struct Intake {
     /// Memory used by the batch that is being written to the sink, in bytes.
     sent: usize,
     pub(in crate::pipeline) sent_records: usize,
+    /// The number of rows in the latest committed batch that the table's unique key has skipped.
+    pub(in crate::pipeline) skipped_rows: u32,
     /// The size of the batch in flight, if that batch was full. The next batch will probably be full too, so its
     /// buffers get that size at once instead of being copied each time they double.
     expected: Extent,
@@ -100,6 +102,7 @@ impl Intake {
             is_file_full: false,
             sent: 0,
             sent_records: 0,
+            skipped_rows: 0,
             expected: Extent::default(),
             share,
             idle_since: world.now(),

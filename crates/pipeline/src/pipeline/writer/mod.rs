@@ -193,11 +193,17 @@ impl Writer {
         match written {
             Written::Committed { rows, rejected } => {
                 self.seq += 1;
-                let is_of_feed = !self.replay_committed(parts);
-                if is_of_feed {
-                    self.feed_committed(rows, position, reader, parts);
+                let replayed = self.replay_committed(parts);
+                let is_of_feed = replayed.is_none();
+                let skipped = skipped_rows(replayed.unwrap_or(self.intake.sent_records), rows + rejected, parts);
+                if skipped > 0 {
+                    parts.gauge.repeated.fetch_add(skipped, Ordering::Relaxed);
                 }
-                if rows > 0 {
+                if is_of_feed {
+                    self.intake.skipped_rows = skipped as u32;
+                    self.feed_committed(rows + skipped, position, reader, parts);
+                }
+                if rows + skipped > 0 {
                     let unfilled = self.intake.decoder.monitor().columns.unfilled();
                     parts.gauge.unfilled_columns.store(unfilled.0, Ordering::Relaxed);
                 }
@@ -262,4 +268,10 @@ impl Writer {
             self.intake.has_discarded |= self.in_flight.take().is_some();
         }
     }
+}
+
+/// Returns how many of the `sent` records of a batch `on_conflict: skip` has left out, if the sink has `kept` the others.
+fn skipped_rows(sent: usize, kept: u64, parts: &Parts) -> u64 {
+    let missing = (sent as u64).saturating_sub(kept);
+    if missing > 0 && parts.spec.sink.skips_conflicts() { missing } else { 0 }
 }

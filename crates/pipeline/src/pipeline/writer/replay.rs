@@ -45,7 +45,10 @@ enum ReplayStep {
     Pausing(BoxFuture<'static, ()>),
     /// The batch is ready. The number counts its filtered records.
     Ready(Batch, usize),
-    Writing(usize),
+    Writing {
+        records: usize,
+        filtered: usize,
+    },
 }
 
 impl RejectedReplay {
@@ -114,26 +117,27 @@ impl Writer {
                 ReplayStep::Ready(..) if self.in_flight.is_some() => return None,
                 ReplayStep::Ready(batch, filtered) => {
                     let batch = std::mem::take(batch);
-                    replay.step = ReplayStep::Writing(*filtered);
+                    let (records, filtered) = (batch.rows.len() + batch.rejected.len(), *filtered);
+                    replay.step = ReplayStep::Writing { records, filtered };
                     return Some(batch);
                 }
-                ReplayStep::Writing(_) => return None,
+                ReplayStep::Writing { .. } => return None,
             };
         }
     }
 
     /// True if the write in flight is a batch of the replay.
     pub(in crate::pipeline) fn is_writing_replay(&self) -> bool {
-        self.replay.as_ref().is_some_and(|replay| matches!(replay.step, ReplayStep::Writing(_)))
+        self.replay.as_ref().is_some_and(|replay| matches!(replay.step, ReplayStep::Writing { .. }))
     }
 
-    /// Notes that a batch was committed. Returns true if it was a batch of the replay.
-    pub(in crate::pipeline) fn replay_committed(&mut self, parts: &Parts) -> bool {
-        let Some(replay) = &mut self.replay else { return false };
-        let ReplayStep::Writing(filtered) = replay.step else { return false };
+    /// Notes that a batch was committed. Returns its number of records if it was a batch of the replay.
+    pub(in crate::pipeline) fn replay_committed(&mut self, parts: &Parts) -> Option<usize> {
+        let replay = self.replay.as_mut()?;
+        let ReplayStep::Writing { records, filtered } = replay.step else { return None };
         parts.gauge.filtered.fetch_add(filtered as u64, Ordering::Relaxed);
         (replay.step, replay.has_committed) = (read(&*replay.archive, parts), true);
-        true
+        Some(records)
     }
 
     /// Whether the pipeline keeps replaying although its source has ended.
