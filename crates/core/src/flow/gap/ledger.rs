@@ -51,7 +51,7 @@ pub enum GapEvent {
     },
     /// The flow is reading its feed again. The event is repeated when more evidence has arrived.
     Resumed {
-        /// When the source was opened.
+        /// When the source was opened, or when the first record of a live feed arrived.
         opened: Moment,
         /// When the first record was committed, or `None` if the source has stayed open without sending one.
         committed: Option<Moment>,

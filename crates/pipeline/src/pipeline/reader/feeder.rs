@@ -152,7 +152,12 @@ impl Feeder {
             if let Some(position) = position {
                 writer.intake.pending.position = position;
             }
-            self.had_records[0] |= decoded.rows + decoded.repeated > 0;
+            if decoded.rows + decoded.repeated > 0 {
+                self.had_records[0] = true;
+                if pass.is_open {
+                    writer.note_arrival(pass.at.arrived, parts);
+                }
+            }
             self.counts.repeated += decoded.repeated as u64;
             self.counts.filtered += decoded.filtered as u64;
             self.follows_loss &= decoded.rows == 0;

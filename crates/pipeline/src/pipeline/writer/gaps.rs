@@ -20,7 +20,10 @@ use super::{Parts, ReaderState, Writer};
 
 /// The state of a flow that has reconnected, until the ledger has all the evidence about the gap.
 pub(in crate::pipeline) struct Recovery {
+    /// The end of the gap: when the source was opened, or when the first record of a live feed arrived.
     opened: Moment,
+    /// Whether a live feed's first record is still to move `opened`.
+    awaits_record: bool,
     first_commit: Option<Moment>,
     /// Fires when the source has stayed open long enough to end the gap without a record.
     timer: Option<BoxFuture<'static, ()>>,
@@ -53,11 +56,21 @@ impl Writer {
         let timer = Some(parts.world.sleep(RECOVERY_PERIOD));
         self.recovery = Some(Box::new(Recovery {
             opened: self.since,
+            awaits_record: !has_stayed_connected,
             first_commit: None,
             timer,
             reported: 0,
             has_stayed_connected,
         }));
+    }
+
+    /// Notes that a live feed's current connection has delivered a record at this wall-clock time. An open socket is not
+    /// yet a subscription, so the gap lasts until the first record.
+    pub(in crate::pipeline) fn note_arrival(&mut self, arrived: i64, parts: &Parts) {
+        if let Some(recovery) = self.recovery.as_mut().filter(|recovery| recovery.awaits_record) {
+            recovery.opened = recovery.opened.max(parts.world.now().before(age(arrived, parts)));
+            recovery.awaits_record = false;
+        }
     }
 
     /// Ends the gap of a slow feed once its source has stayed open for a while, and reports skipped numbers that are due.
@@ -106,8 +119,14 @@ impl Writer {
             ResumeEvidence { resumed_from: Some(before.to_owned()), follows_backlog: true, ..Default::default() };
         self.intake.decoder.collect_evidence(Some(evidence));
         let timer = self.recovery.take().and_then(|recovery| recovery.timer);
-        let recovery =
-            Recovery { opened: self.since, first_commit: None, timer, reported: 0, has_stayed_connected: false };
+        let recovery = Recovery {
+            opened: self.since,
+            awaits_record: false,
+            first_commit: None,
+            timer,
+            reported: 0,
+            has_stayed_connected: false,
+        };
         self.recovery = Some(Box::new(recovery));
     }
 
@@ -127,8 +146,7 @@ impl Writer {
         self.recovery = None;
         self.intake.decoder.collect_evidence(None);
         if let Some(ledger) = parts.sink.ledger() {
-            let age = Duration::from_micros(parts.world.unix_micros().saturating_sub(arrived).max(0) as u64);
-            let event = GapEvent::Backlog { seq: self.seq, at: parts.world.now(), age, event };
+            let event = GapEvent::Backlog { seq: self.seq, at: parts.world.now(), age: age(arrived, parts), event };
             ledger.record_loss(&parts.grant, event, &parts.gauge);
         }
     }
@@ -197,6 +215,11 @@ impl Writer {
         let resumed = GapEvent::Resumed { opened: recovery.opened, committed: recovery.first_commit, evidence };
         ledger.record_loss(&parts.grant, resumed, &parts.gauge);
     }
+}
+
+/// Returns the time since `arrived`, which is in microseconds since 1970.
+fn age(arrived: i64, parts: &Parts) -> Duration {
+    Duration::from_micros(parts.world.unix_micros().saturating_sub(arrived).max(0) as u64)
 }
 
 fn text(position: Option<Position>) -> Option<String> {
