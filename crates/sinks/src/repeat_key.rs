@@ -78,11 +78,10 @@ pub(crate) struct RepeatKey {
 }
 
 impl RepeatKey {
-    /// Returns `None` unless the flow has `continuity`, and only its table can recognise repeats.
+    /// Returns `None` unless the flow has `continuity` and `on_conflict: skip`. The writer then leaves the repeats to the
+    /// table, even if the flow also has a position.
     pub(crate) fn of(flow: &Document) -> Option<Arc<RepeatKey>> {
-        if flow.continuity.is_none() || flow.drops_repeats_by_position() {
-            return None;
-        }
+        flow.continuity.as_ref()?;
         let dialect = match &flow.sink {
             Sink::Postgres(_) => Dialect::Postgres,
             Sink::MySql(_) => Dialect::MySql,
@@ -257,10 +256,10 @@ mod tests {
     }
 
     #[test]
-    fn only_a_flow_with_continuity_and_no_ordered_position_needs_a_key() {
+    fn only_a_flow_with_continuity_needs_a_key_whatever_its_position() {
         let overlap = json!({"mode": "overlap"});
         assert!(flow(&postgres(), &Value::Null, &Value::Null).is_none());
-        assert!(flow(&postgres(), &json!({"at": "/a", "order": "increasing"}), &overlap).is_none());
+        assert!(flow(&postgres(), &json!({"at": "/a", "order": "increasing"}), &overlap).is_some());
         assert!(flow(&postgres(), &json!("/a"), &overlap).is_some());
     }
 

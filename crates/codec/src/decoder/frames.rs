@@ -40,6 +40,7 @@ impl FrameDecoder {
         self.records.repeats.iter_mut().for_each(|repeats| repeats.reconnect());
         self.records.positions.iter_mut().for_each(|seen| seen.strays.reconnect());
         self.records.observer.reconnect();
+        self.overlap().into_iter().for_each(|overlap| overlap.interrupt());
         self.records.rows.forget_header();
         self.records.pages.iter_mut().for_each(|pages| pages.has_more = None);
     }

@@ -14,6 +14,7 @@ use super::{
     ndjson::Read,
     observer::Observer,
     opening::Opening,
+    overlap::ConnectionOverlap,
     paging::{MorePages, PageContent, has_array_of_records},
     repeats::{Novelty, Repeats},
     row::RowReader,
@@ -77,11 +78,16 @@ pub(super) struct Records {
 pub(super) struct Doubt {
     pub(super) applies_to_all: bool,
     pub(super) from: Option<Position>,
+    /// If present, this decides about every record that has a position.
+    pub(super) overlap: Option<Box<ConnectionOverlap>>,
 }
 
 impl Doubt {
-    fn applies_to(&self, mark: Option<&Mark<'_>>) -> bool {
-        let order = || mark?.compare(self.from.as_ref()?);
+    fn applies_to(&self, novelty: Novelty, mark: Option<&Mark<'_>>, stray: Option<&Mark<'_>>) -> bool {
+        if self.overlap.is_some() && mark.is_some() {
+            return novelty == Novelty::Doubtful;
+        }
+        let order = || mark.or(stray)?.compare(self.from.as_ref()?);
         self.applies_to_all || order().is_some_and(|order| order.is_ge())
     }
 }
@@ -360,6 +366,12 @@ impl Records {
         if let (Some(opening), Some(mark)) = (&mut self.opening, mark) {
             opening.note_record(mark, self.repeats.as_ref().is_some_and(|repeats| repeats.is_exact_copy()));
         }
+        if let Some(doubt) = &mut self.doubt
+            && let (Some(overlap), Some(repeats)) = (&mut doubt.overlap, &self.repeats)
+        {
+            novelty = overlap.revise(novelty, mark, repeats);
+        }
+        let shown = || mark.map_or("", |mark| &mark.text[..mark.text.floor_char_boundary(80)]);
         let error = match (novelty, content) {
             (Novelty::Repeat, content) => {
                 if matches!(content, Content::Row) {
@@ -369,7 +381,9 @@ impl Records {
                 return reading.batch.rows.pop();
             }
             (_, Content::Invalid(error)) => error,
-            _ if !self.takes_repeats && self.doubt.as_ref().is_some_and(|doubt| doubt.applies_to(mark.or(stray))) => {
+            _ if !self.takes_repeats
+                && self.doubt.as_ref().is_some_and(|doubt| doubt.applies_to(novelty, mark, stray)) =>
+            {
                 "the record has waited in a backlog and may be a duplicate; Tenure cannot determine whether another \
                  node has stored it"
                     .to_owned()
@@ -377,7 +391,13 @@ impl Records {
             (Novelty::Unknown, _) if !self.takes_repeats => format!(
                 "position {} is not higher than earlier positions, so this record may be a duplicate; Tenure \
                  cannot determine whether it is already stored",
-                mark.map_or("", |mark| &mark.text[..mark.text.floor_char_boundary(80)])
+                shown()
+            ),
+            (Novelty::Unproven, _) if !self.takes_repeats => format!(
+                "position {} is below the stored position, which this connection has not delivered, so this record may \
+                 be a duplicate; if the upstream splits its records between connections, give the table a unique key \
+                 and set `on_conflict: skip`",
+                shown()
             ),
             (_, content) => {
                 match (mark, content) {

@@ -38,6 +38,10 @@ pub(super) enum Novelty {
     Repeat,
     /// The record may or may not have been stored before.
     Unknown,
+    /// The record is below the stored position, but nothing shows that another connection has received it too.
+    Unproven,
+    /// The record is part of a late backlog, and another holder may have stored it.
+    Doubtful,
 }
 
 /// The duplicate-detection state of one flow. It is kept across connections.
@@ -172,6 +176,11 @@ impl Repeats {
 
     pub(super) fn has_moved_on(&self) -> bool {
         self.connection.has_moved_on
+    }
+
+    /// Returns the fingerprint of the record that was classified last.
+    pub(super) fn latest(&self) -> Option<Fingerprint> {
+        self.connection.latest
     }
 
     pub(super) fn first_new(&self) -> Option<&Position> {

@@ -25,6 +25,11 @@ impl ConnectionContext {
         ConnectionContext { charset: charset.map(|charset| charset.name().into()), ..ConnectionContext::default() }
     }
 
+    /// True if the connection has delivered a record above the position that was stored before it.
+    pub fn has_moved_on(&self) -> bool {
+        self.has_moved_on
+    }
+
     /// Replaces the header with a result of [`FrameDecoder::follow_header`].
     pub fn set_header(&mut self, text: &str) {
         self.header = Some(text.into());
@@ -91,7 +96,7 @@ impl FrameDecoder {
 
     /// Like [`FrameDecoder::doubt_all`], for the records at or above a position.
     pub fn doubt_from(&mut self, position: Position) {
-        self.records.doubt = Some(Box::new(Doubt { applies_to_all: false, from: Some(position) }));
+        self.records.doubt = Some(Box::new(Doubt { from: Some(position), ..Doubt::default() }));
     }
 
     /// Returns the lowest position of the first message that had new records, if the flow has `order: increasing`.

@@ -2,6 +2,7 @@
 //! if it cannot resume, so that Tenure has the only copy of the records that it has read.
 
 mod handover;
+mod overlap;
 mod room;
 mod shutdown;
 
@@ -9,6 +10,7 @@ use std::{mem::discriminant, time::Duration};
 
 pub use self::{
     handover::{FirstClaim, ReaderOverlap, UnconfirmedWrite, WriteOutcome, doubtful_until},
+    overlap::{POSITION_SEARCH_TIMEOUT, PositionSearch, RepeatRule, TakeoverFacts},
     room::{BacklogAdmission, BacklogPressure, Growth, has_room, time_until_full},
     shutdown::{HandoverStep, HandoverWatch},
 };

@@ -21,6 +21,7 @@ use super::{
     node::{HeldBacklog, SaveScope},
     stored::{BatchCounts, Bookmark, Offset, ScopedPosition, StretchKey, Submitted},
     stretch::{Found, Stretch},
+    takeover::{OverlapPlan, PassHistory},
 };
 use crate::{
     gauge::Gauge,
@@ -59,6 +60,13 @@ pub(crate) struct Pass {
     pub(crate) doubtful_position: Option<Position>,
 }
 
+impl Pass {
+    /// Returns the position that precedes the next entry, if the feed had one.
+    pub(crate) fn position(&self) -> Option<Position> {
+        self.at.position.as_ref().filter(|it| !it.text.is_empty()).map(|it| Position(it.text.clone()))
+    }
+}
+
 impl Drain {
     /// Becomes the backlog's writer, and determines what became of the previous writer's last batch.
     pub(crate) fn new(backlog: HeldBacklog, grant: &Grant, spec: &Spec, claimed: &Claimed, gauge: &Gauge) -> Drain {
@@ -78,14 +86,18 @@ impl Drain {
             let (token, queued_for) = (claim.token, Duration::ZERO);
             *writer = Some(WriterState { token, writing_since: None, queued_for, fetched: 0, waker: None });
             holding.first_claim.get_or_insert_with(|| (claim, drain.scoped(claimed.position.clone())));
+            if spec.continuity.is_some() || holding.overlaps.is_some() {
+                holding.overlaps.get_or_insert_default().use_document(spec, scope, claimed.position.as_ref());
+            }
             stretches.iter_mut().filter(|it| drain.may_store(it)).for_each(|it| drain.take_over(it, holding, gauge));
             flow.update_inherited_stretches();
         }
         drop(flow);
+        drain.report_stored_takeovers();
         drain
     }
 
-    fn with<T>(&self, work: impl FnOnce(&mut FlowBacklog) -> Option<T>) -> Option<T> {
+    pub(super) fn with<T>(&self, work: impl FnOnce(&mut FlowBacklog) -> Option<T>) -> Option<T> {
         let mut flow = self.backlog.flow.lock();
         flow.writer.as_ref().filter(|writer| writer.token == self.claim.token)?;
         work(&mut flow)
@@ -111,6 +123,9 @@ impl Drain {
             Some((first, _)) if holding.token.attempt == 0 || first.seq < write.seq => write.outcome(*first),
             _ => WriteOutcome::Unknown,
         };
+        if let Some(overlaps) = holding.overlaps.as_mut().filter(|_| outcome != WriteOutcome::NotStored) {
+            overlaps.note_unconfirmed_write(stretch.key);
+        }
         let state = stretch.change();
         match outcome {
             WriteOutcome::NotStored => (),
@@ -136,7 +151,7 @@ impl Drain {
     }
 
     /// Starts on the oldest stretch that has entries. Call this only if all fetched entries are released.
-    pub(crate) fn begin_pass(&self, gauge: &Gauge) -> Option<Pass> {
+    pub(crate) fn begin_pass(&self, gauge: &Gauge) -> Option<(Pass, Option<OverlapPlan>)> {
         self.with(|flow| {
             let index = self.oldest(flow)?;
             self.take_over(&mut flow.stretches[index], flow.holding.as_mut()?, gauge);
@@ -161,11 +176,12 @@ impl Drain {
             let before =
                 candidates.into_iter().flatten().find(|it| it.scope == self.scope && state.origin == self.origin);
             let is_late = !is_own && before != Some(&stored);
+            let is_overtaken = state.head.position.as_ref().is_some_and(|it| it.scope == self.scope && *it != stored);
             state.head.position = Some(before.cloned().unwrap_or_else(|| self.scoped(None)));
             let from = state.overlap.doubtful_from(key.reader, self.claim.token, holding.reading_since);
             let may_be_resent = is_late && !self.is_live && !stored.text.is_empty();
             let until = holding.doubtful_until.filter(|_| is_own);
-            Some(Pass {
+            let mut pass = Pass {
                 key,
                 at: state.head.clone(),
                 is_own,
@@ -175,7 +191,17 @@ impl Drain {
                 doubtful_before: if may_be_resent { state.end } else { state.doubtful_before },
                 doubtful_arrivals: from.map(|from| from..i64::MAX).or(until.map(|until| i64::MIN..until)),
                 doubtful_position: holding.first_position.clone().filter(|_| is_late && state.origin == self.origin),
-            })
+            };
+            let plan = holding.overlaps.as_ref().and_then(|overlaps| {
+                let history = PassHistory {
+                    stored: gauge.position().filter(|position| !position.0.is_empty()),
+                    has_same_origin: state.origin == self.origin,
+                    has_rival: holding.doubtful_until.is_some() || holding.inherited.is_some(),
+                    is_overtaken,
+                };
+                overlaps.plan(&mut pass, history)
+            });
+            Some((pass, plan))
         })
     }
 

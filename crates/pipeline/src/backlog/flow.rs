@@ -14,6 +14,7 @@ use tenure_core::{
 use super::{
     stored::{Bookmark, ScopedPosition, StretchKey},
     stretch::{BLOCK_BYTES, Stretch},
+    takeover::Overlaps,
 };
 
 /// A writer is behind if more than this many bytes wait to be decoded.
@@ -53,6 +54,8 @@ pub(super) struct Holding {
     pub(super) first_position: Option<Position>,
     /// The end of the latest stretch of an earlier holder that was stored.
     pub(super) inherited: Option<Box<(Token, Bookmark)>>,
+    /// Present once the flow has had `continuity`.
+    pub(super) overlaps: Option<Box<Overlaps>>,
 }
 
 pub(super) struct WriterState {

@@ -35,7 +35,7 @@ pub(crate) use self::{
     node::HeldBacklog,
     stored::{BatchCounts, Offset},
     stretch::Found,
-    takeover::Takeover,
+    takeover::{OverlapPlan, Takeover, TakeoverProgress},
 };
 pub use self::{
     node::Backlogs,

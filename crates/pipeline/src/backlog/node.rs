@@ -154,7 +154,8 @@ impl Backlogs {
     pub(crate) fn hold(&self, grant: &Grant) -> HeldBacklog {
         let (flow, token) = (self.flow(&grant.flow), grant.token);
         let mut state = flow.lock();
-        if !state.holding.as_ref().is_some_and(|holding| holding.token.same_owner(token)) {
+        let earlier = state.holding.take_if(|holding| !holding.token.same_owner(token));
+        if state.holding.is_none() {
             state.holding = Some(Holding {
                 token,
                 reading_since: None,
@@ -162,15 +163,20 @@ impl Backlogs {
                 first_claim: None,
                 first_position: None,
                 inherited: None,
+                overlaps: None,
             });
         }
         drop(state);
+        drop(earlier);
         HeldBacklog { node: self.clone(), flow }
     }
 
     /// Notes that this node no longer holds the flow. What remains of its backlog is a leftover.
     pub fn release(&self, flow: &FlowId) {
-        self.known(flow).into_iter().for_each(|flow| flow.lock().holding = None);
+        // An unfinished takeover sends its report when it is dropped, which must happen outside the lock.
+        let Some(flow) = self.known(flow) else { return };
+        let holding = flow.lock().holding.take();
+        drop(holding);
     }
 
     pub(super) fn known(&self, id: &FlowId) -> Option<SharedBacklog> {

@@ -113,6 +113,7 @@ pub(super) async fn buffered(mut parts: Parts, feed: LiveFeed) -> Result<Pipelin
     if failure.is_none() {
         parts.enter(PipelinePhase::Running);
         writer.begin_recovery(reader.has_stayed_connected(), &parts);
+        writer.expect_takeover(reader.takeover_evidence());
     }
     writer.ending = failure.map(Exit::Failed).or(finished).map(Box::new);
     Ok(Pipeline::new(parts, reader, writer))

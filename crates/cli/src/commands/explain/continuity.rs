@@ -4,7 +4,7 @@ use tenure_core::flow::{Spec, backlog::is_live, spec::Span};
 
 /// Returns the delivery guarantee and its reason, or `None` if the flow has no `continuity`.
 pub(super) fn data(spec: &Spec) -> Option<String> {
-    let repeats = match spec.codec.position().filter(|_| spec.drops_repeats_by_position()) {
+    let repeats = match spec.codec.position().filter(|_| !spec.sink.skips_conflicts()) {
         Some(position) => format!("the position at {:?} increases", position.pointer()),
         None => "the table's unique key identifies them".to_owned(),
     };

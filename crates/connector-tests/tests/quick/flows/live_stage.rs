@@ -34,7 +34,7 @@ use super::{
 };
 use crate::support::grant;
 
-struct PausedClock(Instant);
+pub(crate) struct PausedClock(pub(crate) Instant);
 
 impl World for PausedClock {
     fn now(&self) -> Moment {

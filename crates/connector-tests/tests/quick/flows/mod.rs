@@ -11,6 +11,7 @@ mod linger;
 mod live_stage;
 mod logins;
 mod model;
+mod overlaps;
 mod pipeline;
 mod push;
 mod slow_uploads;

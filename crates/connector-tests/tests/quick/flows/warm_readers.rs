@@ -40,7 +40,7 @@ use crate::support::{eventually, grant, spec, world};
 
 /// An upstream with a script for each connection.
 #[derive(Default)]
-struct ScriptedUpstream {
+pub(crate) struct ScriptedUpstream {
     connections: Mutex<Vec<Script>>,
     /// `Code::Paced` stands for a node without a free descriptor.
     refusal: Mutex<Option<Code>>,
@@ -51,7 +51,7 @@ impl ScriptedUpstream {
         self.connections.lock().unwrap()[index].clone()
     }
 
-    fn connections(&self) -> usize {
+    pub(crate) fn connections(&self) -> usize {
         self.connections.lock().unwrap().len()
     }
 
@@ -59,7 +59,7 @@ impl ScriptedUpstream {
         *self.refusal.lock().unwrap() = code;
     }
 
-    async fn send(&self, index: usize, text: &str) {
+    pub(crate) async fn send(&self, index: usize, text: &str) {
         self.connection(index).sends(text);
         advance(0).await;
     }

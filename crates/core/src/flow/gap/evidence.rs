@@ -1,6 +1,7 @@
 //! Decides from the first positions after a gap whether records are missing.
 
 use super::GapRecords;
+use crate::token::Token;
 
 /// Number of positions after a gap that are examined. If they are consecutive integers, the feed is assumed to number
 /// its records consecutively.
@@ -32,6 +33,17 @@ pub struct ResumeEvidence {
     pub follows_backlog: bool,
     /// The positions of the first new records, at most [`SAMPLED_POSITIONS`].
     pub positions: Vec<String>,
+    /// Present if the connection was opened as a second one, and has taken over.
+    pub takeover: Option<Box<TakeoverEvidence>>,
+}
+
+/// What is known about the takeover of an adopted reader.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct TakeoverEvidence {
+    /// The fencing token under which the reader was adopted. A gap with a lower token began before the takeover.
+    pub token: Token,
+    /// See [`TakeoverFacts::is_covered`](crate::flow::backlog::TakeoverFacts::is_covered).
+    pub is_covered: bool,
 }
 
 impl ResumeEvidence {

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use super::{BacklogEvent, Gap, GapKey, GapKind, GapRecords, Interruption, ResumeEvidence, SinkTime, reasons};
+use super::{
+    BacklogEvent, Gap, GapKey, GapKind, GapRecords, Interruption, ResumeEvidence, SinkTime, TakeoverEvidence, reasons,
+};
 use crate::{
     flow::{
         Reason,
@@ -283,8 +285,11 @@ impl FlowGaps<'_> {
             |gap: &Gap| [reasons::SINK_STALLED, Code::NumbersSkipped.as_str()].contains(&gap.reason.as_str());
         let Some(gap) = self.gaps.last_mut().filter(|gap| !is_within_a_run(gap)) else { return };
         let first = evidence.positions.first();
-        // A late record can lower the first of a feed's consecutive numbers.
-        let may_correct = evidence.is_declared_consecutive && gap.position_before == evidence.resumed_from;
+        // A late record can lower the first of a feed's consecutive numbers. The first positions of an adopted reader can
+        // turn out to be repeats.
+        let is_provisional = evidence.takeover.is_some() && first.is_some() && !evidence.follows_backlog;
+        let may_correct =
+            (evidence.is_declared_consecutive || is_provisional) && gap.position_before == evidence.resumed_from;
         let is_later_silence = gap.reason == Code::Quiet.as_str() && gap.position_before != evidence.resumed_from;
         if gap.ended_at.is_none() {
             // A silent feed accepts connections, so only a record shows that it has recovered.
@@ -295,6 +300,9 @@ impl FlowGaps<'_> {
             || gap.position_after.is_some() && gap.position_after.as_ref() != first && !may_correct
         {
             return;
+        }
+        if let Some(takeover) = &evidence.takeover {
+            return judge_takeover(gap, evidence, **takeover);
         }
         if evidence.follows_backlog {
             if gap.reason != reasons::FIRST_START
@@ -422,6 +430,24 @@ impl FlowGaps<'_> {
             }
         }
     }
+}
+
+/// Decides what happened to the records of a gap that an adopted reader has ended. The repeats of such a reader are no
+/// replay by the upstream.
+fn judge_takeover(gap: &mut Gap, evidence: &ResumeEvidence, takeover: TakeoverEvidence) {
+    let before = if evidence.follows_backlog { evidence.resumed_from.clone() } else { gap.position_before.clone() };
+    let (records, missing) = evidence.judge(before.as_deref());
+    if records == GapRecords::Missing || !evidence.follows_backlog {
+        (gap.position_before, gap.position_after) = (before, evidence.positions.first().cloned());
+    }
+    let is_of_takeover =
+        gap.key.token >= takeover.token && gap.kind != GapKind::Stopped && gap.reason != Code::Quiet.as_str();
+    (gap.records, gap.missing) = match records {
+        _ if gap.reason == reasons::FIRST_START => return,
+        GapRecords::Missing => (Some(records), missing),
+        _ if takeover.is_covered && is_of_takeover => (Some(GapRecords::Delayed), None),
+        _ => (Some(GapRecords::Unknown), None),
+    };
 }
 
 /// Returns whether a failure of unknown start shows that the flow was started after the stopped gap `open` began. The

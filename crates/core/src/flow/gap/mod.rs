@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     backlog_event::BacklogEvent,
-    evidence::{ResumeEvidence, SAMPLED_POSITIONS},
+    evidence::{ResumeEvidence, SAMPLED_POSITIONS, TakeoverEvidence},
     ledger::{FenceBefore, GapEvent, STALL_THRESHOLD, SinkClock, record},
 };
 use super::{Reason, reason::Code};
@@ -125,7 +125,7 @@ pub enum GapRecords {
     Missing,
     /// Tenure cannot determine whether records are missing.
     Unknown,
-    /// The connection stayed open, so the records were only stored late.
+    /// The connection stayed open, or a second one overlapped with it, so the records were only stored late.
     Delayed,
 }
 

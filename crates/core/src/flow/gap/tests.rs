@@ -379,3 +379,37 @@ fn the_positions_after_a_backlog_can_prove_a_loss_but_not_its_absence() {
         assert_eq!((course.gaps[0].records, course.gaps[0].missing), expected);
     }
 }
+
+/// Ends the latest gap with a reader that was adopted under the latest claim. The stored position is 7.
+fn take_over(course: &mut Course, is_covered: bool, first: &str) -> (Option<GapRecords>, Option<u64>) {
+    let evidence = ResumeEvidence {
+        takeover: Some(Box::new(TakeoverEvidence { token: token(course.attempt), is_covered })),
+        is_declared_consecutive: true,
+        ..evidence("7", &[first])
+    };
+    course.apply(token(course.attempt), GapEvent::Resumed { opened: Moment(9_000), committed: None, evidence });
+    let gap = course.gaps.last().unwrap();
+    (gap.records, gap.missing)
+}
+
+#[test]
+fn a_takeover_is_delayed_if_it_is_covered_and_no_position_is_missing() {
+    for (is_covered, first, expected) in [
+        (true, "8", (Some(Delayed), None)),
+        (false, "8", (Some(Unknown), None)),
+        (true, "11", (Some(Missing), Some(3))),
+    ] {
+        let mut course = Course::default();
+        course.claim((7, 900), Failure, "holder_gone", None);
+        take_over(&mut course, false, first);
+        assert_eq!(take_over(&mut course, is_covered, first), expected);
+    }
+}
+
+#[test]
+fn a_takeover_does_not_cover_an_outage_that_was_already_open() {
+    let mut course = Course::default();
+    course.claim((7, 900), Failure, "source_closed", Some(1_000));
+    course.claim((7, 4_000), Planned, "balance", Some(5_000));
+    assert_eq!(take_over(&mut course, true, "8"), (Some(Unknown), None));
+}

@@ -10,7 +10,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use tenure_core::{
-    flow::{Exit, Reason},
+    flow::{Exit, Reason, gap::TakeoverEvidence},
     moment::Moment,
     node::FLUSH_TIMEOUT,
 };
@@ -89,6 +89,9 @@ impl UnclaimedReader {
             _ => Poll::Ready(Ok(None)),
         });
         let failure = opened.await?;
+        if failure.is_some() {
+            drain.abandon_takeovers(parts.grant.token);
+        }
         let feeding = if failure.is_some() { Feeding::Stopped } else { Feeding::Yes };
         Ok((
             BufferedReader {
@@ -131,6 +134,11 @@ impl BufferedReader {
         self.live.reader.as_ref().is_some_and(|reader| reader.is_continuous && reader.is_working())
     }
 
+    /// See [`Drain::takeover_evidence`].
+    pub(in crate::pipeline) fn takeover_evidence(&self) -> Option<TakeoverEvidence> {
+        self.feeder.drain.takeover_evidence()
+    }
+
     /// True if a source has opened and has provided the flow's secrets.
     pub(in crate::pipeline) fn has_secrets(&self) -> bool {
         self.live.reader.as_ref().is_some_and(|reader| reader.secrets.is_some())
@@ -161,7 +169,7 @@ impl FeedReader for BufferedReader {
         let is_open = self.feeding == Feeding::Yes && self.live.reader.as_ref().is_some_and(|it| it.is_working());
         ReaderState {
             is_open,
-            awaits_commit: !is_open || self.feeder.awaits_commit || self.is_crowded,
+            awaits_commit: !is_open || self.feeder.awaits_commit || self.is_crowded || self.feeder.is_comparing(),
             ..ReaderState::default()
         }
     }
@@ -173,6 +181,10 @@ impl FeedReader for BufferedReader {
         let has_fed = self.is_feeding() && self.feeder.feed(cx, writer, parts);
         if has_fed {
             self.is_crowded = writer.may_linger() && self.feeder.drain.is_crowded();
+        } else if self.feeder.is_searching() && self.feeder.is_at_end && !self.state().is_open {
+            // The stored position cannot arrive any more.
+            self.feeder.end_search(writer);
+            return true;
         }
         has_fed
     }
@@ -184,9 +196,16 @@ impl FeedReader for BufferedReader {
             && writer.is_idle()
             && let Some(reason) = self.live.reader.as_mut().and_then(|reader| reader.report_failure())
         {
+            self.feeder.drain.abandon_takeovers(parts.grant.token);
             return Poll::Ready(Err(reason));
         }
-        self.poll_live(cx, writer, parts).map(Ok)
+        let polled = self.poll_live(cx, writer, parts);
+        // The connection is read first, because this node may be the one that was slow.
+        if polled.is_pending() && self.feeder.has_search_timed_out(cx) {
+            self.feeder.end_search(writer);
+            return Poll::Ready(Ok(()));
+        }
+        polled.map(Ok)
     }
 
     fn submitting(&mut self, writer: &mut Writer, parts: &Parts) {
@@ -252,6 +271,9 @@ impl FeedReader for BufferedReader {
     async fn finish(&mut self, exit: Exit, writer: &mut Writer, parts: &Parts) -> Option<Exit> {
         if !self.feeder.is_in_own_stretch() {
             drop(writer.intake.decoder.take_repeats());
+        }
+        if self.live.closed().is_some() {
+            self.feeder.drain.abandon_takeovers(parts.grant.token);
         }
         self.live.put_back();
         writer.finish(None, parts).await;

@@ -1,5 +1,7 @@
 //! Passes a backlog's entries to the writer, and releases them once they are committed.
 
+mod overlap;
+
 use std::{
     sync::atomic::Ordering,
     task::{Context, Poll},
@@ -9,6 +11,7 @@ use futures_util::future::BoxFuture;
 use tenure_codec::{decoder::Decoded, record::Position};
 use tenure_core::flow::{backlog::DELAY_THRESHOLD, gap::BacklogEvent};
 
+use self::overlap::PassOverlap;
 use crate::{
     backlog::{BatchCounts, Drain, Found, Offset, Pass},
     entries::{EntryQueue, FeedEntry},
@@ -21,6 +24,7 @@ use crate::{
 pub(super) struct Feeder {
     pub(super) drain: Drain,
     pass: Option<Pass>,
+    overlap: Option<Box<PassOverlap>>,
     /// The entries that follow `pass.at`.
     queue: EntryQueue,
     loading: Option<BoxFuture<'static, Vec<u8>>>,
@@ -44,6 +48,7 @@ impl Feeder {
         Feeder {
             drain,
             pass: None,
+            overlap: None,
             queue,
             loading: None,
             handled,
@@ -78,18 +83,23 @@ impl Feeder {
                     self.is_at_end = true;
                     return false;
                 }
+                (Some(Found::Hole(_)) | None, _) if self.is_searching() => self.end_search(writer),
                 (Some(Found::Hole(_)) | None, _) if !writer.is_idle() => self.awaits_commit = true,
                 (Some(Found::Hole(end)), _) => self.skip_hole(end, writer, parts),
                 (None, _) => return self.begin_pass(writer, parts),
             }
         }
-        self.decode(writer, parts);
+        if self.is_searching() {
+            self.search(writer);
+        } else {
+            self.decode(writer, parts);
+        }
         true
     }
 
     fn begin_pass(&mut self, writer: &mut Writer, parts: &Parts) -> bool {
-        let Some(mut pass) = self.drain.begin_pass(&parts.gauge) else { return false };
-        let before = pass.at.position.as_ref().filter(|it| !it.text.is_empty()).map(|it| Position(it.text.clone()));
+        let Some((mut pass, plan)) = self.drain.begin_pass(&parts.gauge) else { return false };
+        let before = pass.position();
         if !(pass.is_own && self.is_in_own_stretch() && before == parts.gauge.position()) {
             writer.replace_decoder(before, parts);
         }
@@ -97,6 +107,7 @@ impl Feeder {
         intake.decoder.use_params(&parts.spec, &std::mem::take(&mut pass.params));
         intake.decoder.resume(&pass.at.context);
         pass.doubtful_position.take().into_iter().for_each(|position| intake.decoder.doubt_from(position));
+        self.overlap = PassOverlap::begin(plan, &pass, intake, parts);
         intake.decode(&FeedEntry::Arrival(pass.at.arrived), parts);
         // An earlier reader's entries follow the stored position, and say nothing about the gap after that reader.
         if !pass.is_open {
@@ -130,6 +141,8 @@ impl Feeder {
                 FeedEntry::Interrupted(detail) => Some(BacklogEvent::Interrupted(detail.to_owned())),
                 _ => None,
             };
+            // Another connection has delivered what this one has missed before the stored position.
+            let event = event.filter(|_| !self.overlap.as_ref().is_some_and(|it| it.precedes_position(pass.at.offset)));
             // An event is reported and released by itself, so that a failed write neither repeats nor hides it.
             self.awaits_commit = event.is_some() && !writer.is_idle();
             if self.awaits_commit {
@@ -148,7 +161,10 @@ impl Feeder {
             // If these records moved the position, a later reader's records of the same time would count as repeats.
             let position = (is_contested && !pass.is_own).then(|| writer.intake.pending.position.clone());
             writer.intake.decoder.doubt_all(is_contested || pass.at.offset < pass.doubtful_before);
-            let decoded = writer.intake.decode(&entry, parts);
+            let decoded = match (&mut self.overlap, &entry) {
+                (Some(overlap), FeedEntry::Frame(frame)) => overlap.decode(frame, pass.at.offset, &mut writer.intake),
+                _ => writer.intake.decode(&entry, parts),
+            };
             if let Some(position) = position {
                 writer.intake.pending.position = position;
             }
@@ -179,21 +195,26 @@ impl Feeder {
             .intake
             .silence
             .take_if(|_| parts.world.unix_micros().abs_diff(pass.at.arrived) > DELAY_THRESHOLD.as_micros() as u64);
-        if pass.is_late {
+        self.review_decoded(writer, parts);
+        if let Some(pass) = self.pass.as_mut().filter(|pass| pass.is_late) {
             note_position(pass, writer.intake.pending.position.take());
         }
     }
 
-    pub(super) fn submit(&mut self, Writer { intake, seq, .. }: &Writer, parts: &Parts) {
+    pub(super) fn submit(&mut self, Writer { intake, seq, .. }: &mut Writer, parts: &Parts) {
         let Some(pass) = &mut self.pass else { return };
         (self.handled, pass.at.context) = (pass.at.offset, intake.decoder.context());
         note_position(pass, intake.pending.position.clone());
         let (rows, rejected) = (intake.pending.rows.len() as u64, intake.pending.rejected.len() as u64);
         let counts = BatchCounts { rows, rejected, ..std::mem::take(&mut self.counts) };
-        self.drain.submit(pass, seq + 1, counts, intake.decoder.first_new_position(), parts.world.now());
+        let ranges = intake.decoder.overlap().map(|overlap| overlap.take_ranges());
+        if let Some(ranges) = ranges.filter(|ranges| !ranges.is_empty()) {
+            self.drain.note_ranges(pass, ranges);
+        }
+        self.drain.submit(pass, *seq + 1, counts, intake.decoder.first_new_position(), parts.world.now());
     }
 
-    pub(super) fn committed(&self, writer: &mut Writer, parts: &Parts) {
+    pub(super) fn committed(&mut self, writer: &mut Writer, parts: &Parts) {
         let Some(pass) = &self.pass else { return };
         let Some(counts) = self.drain.committed(pass, parts.world.now()) else { return };
         // The writer has counted the rows and the rejected records, as the sink reported them.
@@ -201,14 +222,24 @@ impl Feeder {
         if pass.is_late && counts.rows > u64::from(writer.intake.skipped_rows) {
             writer.report_backlog_event(BacklogEvent::StoredLate, pass.at.arrived, parts);
         }
+        if writer.intake.skipped_rows > 0 {
+            self.note_skipped_rows();
+        }
+        self.review_takeover(true, writer, parts);
     }
 
     /// Releases the entries that have left nothing to write.
-    pub(super) fn release(&mut self, writer: &Writer, parts: &Parts) {
+    pub(super) fn release(&mut self, writer: &mut Writer, parts: &Parts) {
+        if self.is_searching() {
+            return;
+        }
         if let Some(pass) = self.pass.as_mut().filter(|pass| pass.at.offset != self.handled && writer.is_idle()) {
             (self.handled, pass.at.context) = (pass.at.offset, writer.intake.decoder.context());
             self.drain.release(pass, 0);
             std::mem::take(&mut self.counts).add_to(&parts.gauge);
+        }
+        if self.is_comparing() {
+            self.review_takeover(writer.is_idle(), writer, parts);
         }
     }
 }

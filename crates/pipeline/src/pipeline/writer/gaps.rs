@@ -8,7 +8,7 @@ use tenure_codec::record::Position;
 use tenure_core::{
     flow::{
         broker::BrokerLoss,
-        gap::{BacklogEvent, GapEvent, ResumeEvidence, SAMPLED_POSITIONS},
+        gap::{BacklogEvent, GapEvent, ResumeEvidence, SAMPLED_POSITIONS, TakeoverEvidence},
         spec::Sink,
     },
     flow_status::health::RECOVERY_PERIOD,
@@ -31,6 +31,10 @@ pub(in crate::pipeline) struct Recovery {
     reported: usize,
     /// See [`ResumeEvidence::has_stayed_connected`].
     has_stayed_connected: bool,
+    /// See [`ResumeEvidence::takeover`].
+    takeover: Option<Box<TakeoverEvidence>>,
+    /// Whether `takeover` can still change.
+    awaits_takeover: bool,
 }
 
 impl Writer {
@@ -61,7 +65,37 @@ impl Writer {
             timer,
             reported: 0,
             has_stayed_connected,
+            takeover: None,
+            awaits_takeover: false,
         }));
+    }
+
+    /// Notes that an adopted reader ends the gap, if there is one. Call this after [`Writer::begin_recovery`].
+    pub(in crate::pipeline) fn expect_takeover(&mut self, takeover: Option<TakeoverEvidence>) {
+        let recovery = self.recovery.as_mut().filter(|recovery| !recovery.has_stayed_connected);
+        if let Some((recovery, takeover)) = recovery.zip(takeover) {
+            recovery.awaits_record = !takeover.is_covered;
+            (recovery.takeover, recovery.awaits_takeover) = (Some(Box::new(takeover)), true);
+        }
+    }
+
+    pub(super) fn awaits_takeover(&self) -> bool {
+        self.recovery.as_ref().is_some_and(|recovery| recovery.awaits_takeover)
+    }
+
+    /// Updates the evidence about a takeover, and reports it once it is complete.
+    pub(in crate::pipeline) fn note_takeover(&mut self, evidence: TakeoverEvidence, is_complete: bool, parts: &Parts) {
+        let Some(recovery) = self.recovery.as_deref_mut() else { return };
+        let Some(known) = recovery.takeover.as_deref_mut().filter(|known| known.token == evidence.token) else {
+            return;
+        };
+        (*known, recovery.awaits_takeover) = (evidence, !is_complete);
+        // A connection that may not have subscribed yet ends the gap like any other.
+        if is_complete && (evidence.is_covered || recovery.timer.is_none()) {
+            recovery.timer = None;
+            self.report_recovery(ReaderState::default(), parts);
+            self.end_complete_recovery(parts);
+        }
     }
 
     /// Notes that a live feed's current connection has delivered a record at this wall-clock time. An open socket is not
@@ -103,7 +137,14 @@ impl Writer {
         recovery.first_commit.get_or_insert(now);
         (recovery.timer, recovery.reported) = (None, positions);
         self.report_recovery(reader, parts);
-        if parts.spec.codec.position().is_none() || positions >= SAMPLED_POSITIONS {
+        self.end_complete_recovery(parts);
+    }
+
+    /// Stops collecting evidence if the ledger has all that it needs.
+    fn end_complete_recovery(&mut self, parts: &Parts) {
+        let Some(recovery) = &self.recovery else { return };
+        let has_positions = parts.spec.codec.position().is_none() || recovery.reported >= SAMPLED_POSITIONS;
+        if has_positions && recovery.first_commit.is_some() && !recovery.awaits_takeover {
             self.recovery = None;
             self.intake.decoder.collect_evidence(None);
         }
@@ -118,7 +159,8 @@ impl Writer {
         let evidence =
             ResumeEvidence { resumed_from: Some(before.to_owned()), follows_backlog: true, ..Default::default() };
         self.intake.decoder.collect_evidence(Some(evidence));
-        let timer = self.recovery.take().and_then(|recovery| recovery.timer);
+        let (timer, takeover, awaits_takeover) =
+            self.recovery.take().map(|it| (it.timer, it.takeover, it.awaits_takeover)).unwrap_or_default();
         let recovery = Recovery {
             opened: self.since,
             awaits_record: false,
@@ -126,6 +168,8 @@ impl Writer {
             timer,
             reported: 0,
             has_stayed_connected: false,
+            takeover,
+            awaits_takeover,
         };
         self.recovery = Some(Box::new(recovery));
     }
@@ -210,6 +254,7 @@ impl Writer {
                 && !reader.has_losses,
             has_cursors: parts.spec.codec.position().is_some_and(|position| position.is_cursor()),
             has_stayed_connected: recovery.has_stayed_connected,
+            takeover: recovery.takeover.clone(),
             ..evidence
         };
         let resumed = GapEvent::Resumed { opened: recovery.opened, committed: recovery.first_commit, evidence };

@@ -7,7 +7,7 @@ use std::{
 };
 
 use tenure_codec::{
-    decoder::{Arrival, Decoded, FrameDecoder, MessageMetadata, loss_record, sample},
+    decoder::{Arrival, Decoded, Frame, FrameDecoder, MessageMetadata, loss_record, sample},
     record::{Batch, Extent, Position, tap::Redactor},
 };
 use tenure_core::{
@@ -243,6 +243,13 @@ impl Intake {
             }
         }
         Decoded::default()
+    }
+
+    /// Like [`Intake::decode`]. See [`FrameDecoder::decode_overlapping`].
+    pub(in crate::pipeline) fn decode_overlapping(&mut self, frame: &Frame<'_>, is_stored: bool) -> Decoded {
+        let decoded = self.decoder.decode_overlapping(frame, is_stored, &mut self.pending);
+        self.weigh(decoded);
+        decoded
     }
 
     pub(in crate::pipeline) fn start_message(&mut self, metadata: Option<&dyn MessageMetadata>, parts: &Parts) {

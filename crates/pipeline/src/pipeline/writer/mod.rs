@@ -251,6 +251,8 @@ impl Writer {
         }
         if let Some(times) = self.intake.decoder.submitted_times()
             && let Some(limit) = &parts.spec.supervision.lag
+            // The old records of a standby's window do not show that the feed is behind.
+            && !self.awaits_takeover()
         {
             self.intake.decoder.monitor().note_times(now, parts.world.unix_micros() / 1_000, limit.max.0, times);
             gauge.set_findings(self.intake.decoder.findings());

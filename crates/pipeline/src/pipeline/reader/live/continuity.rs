@@ -98,6 +98,7 @@ impl LiveReader {
             coverage,
             is_unbroken: kept.is_unbroken,
             has_trimmed: kept.has_trimmed,
+            is_mirrored: window.may_discard(),
             report: Box::new(move |delivery| sender.send(ReaderEvent::Compared(delivery))),
         });
         self.appender = Destination::Backlog(appender);

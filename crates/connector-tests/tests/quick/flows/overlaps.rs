@@ -1,0 +1,454 @@
+//! Tests how a writer stores the records of overlapping connections, and what it reports to the node and the ledger.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, OnceLock, atomic::Ordering},
+};
+
+use futures_util::{
+    FutureExt as _,
+    future::{BoxFuture, ready},
+};
+use serde_json::{Value, json};
+use tenure_codec::record::{Batch, Cell};
+use tenure_core::{
+    flow::{
+        OnLeaseLoss::RideThrough,
+        Reason, Spec,
+        continuity::{Coverage, Delivery, ReaderEvent, ReaderId},
+        gap::{FenceBefore, Gap, GapKey, GapKind, GapRecords, Interruption, SinkTime},
+    },
+    grant::{ClaimContext, Grant, Permit, Validity},
+    id::FlowId,
+    moment::{Moment, Rng},
+    token::{Holder, Token},
+};
+use tenure_pipeline::{
+    backlog::{BacklogSettings, Backlogs},
+    connectors::{Connectors, Setup},
+    gauge::Gauge,
+    pipeline::{LiveFeeds, WarmUp},
+    sink::{
+        ClaimError, Claimed, FenceTokens, FlowSink, SinkOpener, Written,
+        ledger::{GapTable, Ledger, LedgerError},
+    },
+    stop::{Stop, StopSignal},
+    world::World,
+};
+use tokio::time::Instant;
+
+use super::{
+    live_stage::{PausedClock, advance},
+    model::ModelSink,
+    warm_readers::ScriptedUpstream,
+};
+use crate::support::{grant, spec};
+
+/// The means by which a flow recognises repeats.
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Repeats {
+    ByPosition,
+    ByKey,
+    ByBoth,
+}
+
+const EVERY_KIND: [Repeats; 3] = [Repeats::ByPosition, Repeats::ByKey, Repeats::ByBoth];
+
+fn document(repeats: Repeats) -> Value {
+    let mut document = json!({
+        "id": "f",
+        "source": { "tcp": { "address": "feed:1" } },
+        "codec": { "ndjson": { "where": { "/hidden": null } } },
+        "sink": { "sqlite": { "path": "x", "table": "t", "columns": { "id": "/id" } } },
+        "continuity": { "mode": "standby" },
+    });
+    if repeats != Repeats::ByKey {
+        document["codec"]["ndjson"]["position"] = json!({ "at": "/seq", "order": "increasing" });
+    }
+    if repeats != Repeats::ByPosition {
+        document["sink"]["sqlite"]["on_conflict"] = json!("skip");
+    }
+    document
+}
+
+/// Converts words to lines: `7` is a record, `f7` is filtered out, `u7` has no position, and `bad` is not JSON.
+fn lines(words: &str) -> String {
+    let line = |word: &str| match word.split_at(1) {
+        ("b", _) => format!("{word}\n"),
+        ("f", id) => format!("{{\"seq\":{id},\"id\":{id},\"hidden\":true}}\n"),
+        ("u", id) => format!("{{\"id\":{id}}}\n"),
+        _ => format!("{{\"seq\":{word},\"id\":{word}}}\n"),
+    };
+    words.split(' ').map(line).collect()
+}
+
+#[derive(Clone)]
+struct MemoryGaps {
+    world: Arc<dyn World>,
+    gaps: Arc<Mutex<BTreeMap<GapKey, Gap>>>,
+}
+
+impl MemoryGaps {
+    fn now(&self) -> SinkTime {
+        self.world.unix_micros() / 1000
+    }
+
+    fn last(&self) -> Option<Gap> {
+        self.gaps.lock().unwrap().values().next_back().cloned()
+    }
+}
+
+impl GapTable for MemoryGaps {
+    fn latest(&self, _: Vec<FlowId>) -> BoxFuture<'static, Result<(SinkTime, Vec<Gap>), LedgerError>> {
+        Box::pin(ready(Ok((self.now(), Vec::from_iter(self.last())))))
+    }
+
+    fn write(&self, gaps: Vec<Gap>) -> BoxFuture<'static, Result<(), LedgerError>> {
+        self.gaps.lock().unwrap().extend(gaps.into_iter().map(|gap| (gap.key, gap)));
+        Box::pin(ready(Ok(())))
+    }
+}
+
+/// The model sink, with a gap ledger, and with a unique key if the flow skips conflicts.
+#[derive(Clone)]
+struct Database {
+    spec: Arc<Spec>,
+    model: ModelSink,
+    gaps: MemoryGaps,
+    ledger: Ledger,
+}
+
+impl FlowSink for Database {
+    fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
+        let claimed = self.model.claim(grant).now_or_never().unwrap().unwrap();
+        let position = claimed.position.as_ref().map(|position| position.0.to_string());
+        let before = FenceBefore { token: Token::first(1, 1), seq: claimed.seq, at: self.gaps.now(), position };
+        self.ledger.claimed(grant, Some(before));
+        Box::pin(ready(Ok(claimed)))
+    }
+
+    fn fence(&self, grant: &Grant) -> BoxFuture<'static, Result<(), ClaimError>> {
+        self.model.fence(grant)
+    }
+
+    fn write(&self, permit: Permit<'_>, seq: u64, mut batch: Batch) -> BoxFuture<'static, Written> {
+        if self.spec.sink.skips_conflicts() {
+            let stored = self.model.rows();
+            batch.rows.retain(|row| stored.iter().all(|id| row.cell(0) != Cell::Number(id)));
+        }
+        self.model.write(permit, seq, batch)
+    }
+
+    fn ledger(&self) -> Option<&Ledger> {
+        Some(&self.ledger)
+    }
+}
+
+impl SinkOpener for Database {
+    fn open(&self, _: Arc<Spec>) -> BoxFuture<'static, Result<Arc<dyn FlowSink>, Reason>> {
+        Box::pin(ready(Ok(Arc::new(self.clone()) as Arc<dyn FlowSink>)))
+    }
+
+    fn read_fences(&self, _: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens> {
+        Box::pin(ready(FenceTokens::new()))
+    }
+}
+
+impl Database {
+    fn rows(&self) -> String {
+        self.model.rows().join(" ")
+    }
+
+    fn latest_gap(&self) -> (Option<GapRecords>, Option<u64>) {
+        self.gaps.last().map(|gap| (gap.records, gap.missing)).unwrap()
+    }
+}
+
+/// The part of a node that holds the flow in one epoch.
+struct HoldingNode {
+    database: Database,
+    connectors: Connectors,
+    feeds: LiveFeeds,
+    upstream: Arc<ScriptedUpstream>,
+    /// The token of the next pipeline.
+    token: Token,
+    stop: StopSignal,
+    gauge: Arc<Gauge>,
+    reports: Arc<Mutex<Vec<Option<Delivery>>>>,
+}
+
+impl HoldingNode {
+    fn new(database: &Database, epoch: u64) -> HoldingNode {
+        let world = database.gaps.world.clone();
+        let (backlogs, spooler) = Backlogs::new(BacklogSettings::default(), world.clone(), &Rng::from_seed(epoch));
+        drop(tokio::spawn(spooler));
+        let (feeds, upstream) = (LiveFeeds::new(backlogs), Arc::new(ScriptedUpstream::default()));
+        let reports: Arc<Mutex<Vec<Option<Delivery>>>> = Arc::default();
+        let received = reports.clone();
+        feeds.report_to(Arc::new(move |_: &FlowId, _: ReaderId, event: ReaderEvent| {
+            if let ReaderEvent::Compared(delivery) = event {
+                received.lock().unwrap().push(delivery);
+            }
+        }));
+        let setup = Setup { world, opener: upstream.clone(), sinks: Arc::new(database.clone()) };
+        let connectors = Connectors::new(setup).with_live_feeds(feeds.clone());
+        let (database, token, stop) = (database.clone(), Token::first(1, epoch), StopSignal::new());
+        HoldingNode { database, connectors, feeds, upstream, token, stop, gauge: Arc::default(), reports }
+    }
+
+    fn grant(&self) -> Grant {
+        Grant { token: self.token, validity: Validity::until(Moment(u64::MAX)), ..grant(RideThrough, self.token.epoch) }
+    }
+
+    /// Sends records on the node's latest connection.
+    async fn send(&self, words: &str) {
+        self.upstream.send(self.upstream.connections() - 1, &lines(words)).await;
+    }
+
+    /// Opens a warm reader, and waits until it has these records and is established.
+    async fn warm_up(&self, words: &str, may_discard: bool) {
+        let (spec, Grant { validity, holder, .. }) = (self.database.spec.clone(), self.grant());
+        self.connectors.warm_up(WarmUp { reader: ReaderId(1), spec, may_discard, validity, holder });
+        advance(0).await;
+        self.send(words).await;
+        advance(2000).await;
+    }
+
+    fn adopt(&self, coverage: Coverage) {
+        self.feeds.adopt(&self.grant(), coverage);
+    }
+
+    /// Starts a pipeline while the previous holder may still be writing, and waits for the ledger.
+    async fn run(&mut self) {
+        let moved = Interruption::new(GapKind::Planned, "balance", "", Some(self.database.gaps.world.now()));
+        let context = ClaimContext {
+            interruptions: vec![moved],
+            rivals_last_write: Some(OnceLock::new()),
+            reader: Some(ReaderId(1)),
+            ..ClaimContext::default()
+        };
+        let (grant, spec) = (Grant { context: Some(Arc::new(context)), ..self.grant() }, self.database.spec.clone());
+        (self.token, self.stop) = (self.token.next_attempt(), StopSignal::new());
+        drop(tokio::spawn(self.connectors.run(grant, spec, self.stop.clone(), self.gauge.clone(), Arc::new(drop))));
+        advance(300).await;
+    }
+
+    async fn stop(&self) {
+        self.feeds.close_reader(&self.database.spec.id, true);
+        self.stop.raise(Stop::Flush);
+        advance(0).await;
+    }
+
+    /// Sends the backlog of `old`, whose pipeline has ended, to this node.
+    async fn receive_from(&self, old: &HoldingNode) {
+        let (flow, backlogs) = (&self.database.spec.id, old.feeds.backlogs());
+        old.feeds.close_reader(flow, false);
+        backlogs.release(flow);
+        while let Some(parcel) = backlogs.pack(flow, Holder(2)).await {
+            self.feeds.backlogs().accept(&parcel.bytes).await.unwrap();
+            backlogs.delivered(&parcel);
+        }
+        advance(0).await;
+    }
+
+    fn reports(&self) -> Vec<Option<Delivery>> {
+        self.reports.lock().unwrap().clone()
+    }
+}
+
+/// Returns a database, a holder that has stored these records, and the flow's next holder.
+async fn after_storing(document: &Value, words: &str) -> (Database, HoldingNode, HoldingNode) {
+    let world: Arc<dyn World> = Arc::new(PausedClock(Instant::now()));
+    let gaps = MemoryGaps { world: world.clone(), gaps: Arc::default() };
+    let ledger = Ledger::new(Box::new(gaps.clone()), world);
+    let database = Database { spec: spec(&document.to_string()), model: ModelSink::default(), gaps, ledger };
+    let (mut old, new) = (HoldingNode::new(&database, 1), HoldingNode::new(&database, 2));
+    old.run().await;
+    old.send(words).await;
+    advance(300).await;
+    (database, old, new)
+}
+
+/// Hands the flow over from a holder that has stored `stored` to a warm reader that has kept `kept`.
+async fn handed_over(repeats: Repeats, stored: &str, kept: &str, coverage: Coverage) -> (Database, HoldingNode) {
+    let (database, old, mut new) = after_storing(&document(repeats), stored).await;
+    new.warm_up(kept, false).await;
+    old.stop().await;
+    new.adopt(coverage);
+    new.run().await;
+    (database, new)
+}
+
+const MIRRORED: [Option<Delivery>; 1] = [Some(Delivery::Mirrored)];
+const DELAYED: (Option<GapRecords>, Option<u64>) = (Some(GapRecords::Delayed), None);
+
+#[tokio::test(start_paused = true)]
+async fn a_handover_stores_each_record_once_whichever_connection_is_ahead() {
+    for repeats in EVERY_KIND {
+        for (kept, later) in [("3 4", "5 6 7"), ("3 4 5 6", "7")] {
+            let (database, new) = handed_over(repeats, "1 2 3 4 5", kept, Coverage::Overlapped).await;
+            new.send(later).await;
+            advance(300).await;
+            assert_eq!(database.rows(), "1 2 3 4 5 6 7", "{repeats:?}, {kept}");
+            let counts = [&new.gauge.committed, &new.gauge.repeated, &new.gauge.rejected];
+            assert_eq!(counts.map(|count| count.load(Ordering::Relaxed)), [2, 3, 0], "{repeats:?}, {kept}");
+            assert_eq!((new.reports(), database.latest_gap()), (MIRRORED.to_vec(), DELAYED), "{repeats:?}, {kept}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failover_stores_and_rejects_nothing_that_precedes_the_stored_position() {
+    for repeats in [Repeats::ByPosition, Repeats::ByBoth] {
+        let (database, new) = handed_over(repeats, "1 bad u90 2 f3", "1 bad u90 2 f3 u91 4", Coverage::Unknown).await;
+        assert_eq!(database.rows(), "1 90 2 91 4", "{repeats:?}");
+        assert_eq!(database.model.rejected(), ["bad"], "{repeats:?}");
+        assert_eq!((new.reports(), database.latest_gap()), (MIRRORED.to_vec(), DELAYED), "{repeats:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_window_that_starts_after_the_stored_records_leaves_a_gap() {
+    for (repeats, coverage, expected) in [
+        (Repeats::ByPosition, Coverage::Overlapped, (Some(GapRecords::Missing), Some(3))),
+        (Repeats::ByKey, Coverage::Unknown, (Some(GapRecords::Unknown), None)),
+    ] {
+        let (database, new) = handed_over(repeats, "1 2", "6 7 8", coverage).await;
+        assert_eq!(database.rows(), "1 2 6 7 8");
+        assert_eq!((new.reports(), database.latest_gap()), (vec![None], expected), "{repeats:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_records_of_a_split_upstream_are_stored_with_a_key_and_rejected_without_one() {
+    for (repeats, coverage, rows, rejected) in [
+        (Repeats::ByPosition, Coverage::Overlapped, "1 3 5 6", 2),
+        (Repeats::ByBoth, Coverage::Overlapped, "1 3 5 2 4 6", 0),
+        (Repeats::ByKey, Coverage::Trial, "1 3 5 2 4 6", 0),
+    ] {
+        let (database, new) = handed_over(repeats, "1 3 5", "2 4 6", coverage).await;
+        assert_eq!((&*database.rows(), database.model.rejected().len()), (rows, rejected), "{repeats:?}");
+        assert_eq!(new.reports(), [Some(Delivery::Split)], "{repeats:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_below_a_position_that_never_arrives_are_repeats_only_if_the_upstream_is_known_to_mirror() {
+    for (is_mirrored, rejected, report) in [(false, 2, None), (true, 0, Some(Delivery::Mirrored))] {
+        let (database, old, mut new) = after_storing(&document(Repeats::ByPosition), "1 2 3").await;
+        new.warm_up("1 2", is_mirrored).await;
+        old.stop().await;
+        new.adopt(Coverage::Overlapped);
+        new.run().await;
+        advance(2500).await;
+        assert_eq!((new.reports().len(), database.model.rejected().len()), (0, 0));
+        advance(500).await;
+        assert_eq!((new.reports(), database.model.rejected().len()), (vec![report], rejected));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_leftover_of_a_frozen_holder_repeats_nothing() {
+    for repeats in EVERY_KIND {
+        let (database, old, mut new) = after_storing(&document(repeats), "1 2").await;
+        new.warm_up("1 2 u90 3 u91 4", false).await;
+        new.adopt(Coverage::Outlived);
+        new.run().await;
+        old.send("u90 3 u91 4 5").await;
+        new.receive_from(&old).await;
+        new.send("5 6").await;
+        assert_eq!((&*database.rows(), database.model.rejected().len()), ("1 2 90 3 91 4 5 6", 0), "{repeats:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_from_an_outage_is_stored_once_before_or_after_the_new_holders_first_write() {
+    for repeats in EVERY_KIND {
+        for (is_late, rows) in [(false, "1 2 3 4 5 6 7"), (true, "1 4 5 6 2 3 7")] {
+            let (database, old, mut new) = after_storing(&document(repeats), "1").await;
+            database.model.hold(true);
+            old.send("2").await;
+            database.model.fail(false);
+            database.model.hold(false);
+            old.send("3 4 5").await;
+            new.warm_up("4 5 6", false).await;
+            old.stop().await;
+            new.adopt(Coverage::Overlapped);
+            if is_late {
+                new.run().await;
+                new.receive_from(&old).await;
+            } else {
+                new.receive_from(&old).await;
+                new.run().await;
+            }
+            new.send("7").await;
+            assert_eq!((&*database.rows(), database.model.rejected().len()), (rows, 0), "{repeats:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_local_replacement_continues_after_the_write_that_was_in_flight() {
+    for repeats in EVERY_KIND {
+        let (database, mut node, _) = after_storing(&document(repeats), "1 2").await;
+        database.model.hold(true);
+        node.send("3 4").await;
+        node.warm_up("3 4 5", false).await;
+        node.stop().await;
+        node.adopt(Coverage::Overlapped);
+        database.model.hold(false);
+        assert!(database.model.reply());
+        advance(0).await;
+        node.run().await;
+        assert_eq!((&*database.rows(), database.model.rejected().len()), ("1 2 3 4 5", 0), "{repeats:?}");
+        assert_eq!((node.reports(), database.latest_gap()), (MIRRORED.to_vec(), DELAYED), "{repeats:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_write_during_a_trial_is_not_mistaken_for_a_split() {
+    for (repeats, is_stored, report) in [
+        (Repeats::ByPosition, false, Some(Delivery::Mirrored)),
+        (Repeats::ByPosition, true, Some(Delivery::Mirrored)),
+        (Repeats::ByKey, false, Some(Delivery::Mirrored)),
+        (Repeats::ByKey, true, None),
+    ] {
+        let (database, old, mut new) = after_storing(&document(repeats), "1 2 3").await;
+        new.warm_up("2 3 4 5", false).await;
+        old.stop().await;
+        new.adopt(Coverage::Trial);
+        database.model.hold(true);
+        new.run().await;
+        database.model.fail(is_stored);
+        database.model.hold(false);
+        advance(0).await;
+        new.run().await;
+        assert_eq!((&*database.rows(), new.reports()), ("1 2 3 4 5", vec![report]), "{repeats:?}, {is_stored}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_takeover_is_reported_even_if_no_pipeline_runs() {
+    let (database, _old, new) = after_storing(&document(Repeats::ByKey), "1").await;
+    new.warm_up("1 2", false).await;
+    new.adopt(Coverage::Trial);
+    new.stop().await;
+    new.feeds.backlogs().release(&database.spec.id);
+    assert_eq!(new.reports(), [None]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_gap_of_a_live_feed_lasts_until_its_first_record_unless_the_feed_is_quiet() {
+    let mut document = document(Repeats::ByPosition);
+    document.as_object_mut().unwrap().remove("continuity");
+    for (quiet_ms, tenths) in [(700, 10), (6000, 0)] {
+        let (database, old, mut new) = after_storing(&document, "1").await;
+        old.stop().await;
+        new.run().await;
+        advance(quiet_ms).await;
+        new.send("2").await;
+        advance(300).await;
+        let gap = database.gaps.last().unwrap();
+        assert_eq!((gap.ended_at.unwrap() - gap.started_at) / 100, tenths);
+    }
+}

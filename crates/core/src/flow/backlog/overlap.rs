@@ -1,0 +1,152 @@
+//! Decides what the records of an adopted reader show about the upstream, and about the gap before the takeover.
+
+use std::time::Duration;
+
+use crate::flow::{
+    Document,
+    continuity::{Coverage, Delivery},
+};
+
+/// How long a writer waits for a connection to deliver the stored position. This is twice the
+/// [`DELIVERY_ALLOWANCE`](crate::flow::continuity::DELIVERY_ALLOWANCE).
+pub const POSITION_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How a flow recognises the records that another connection has stored.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RepeatRule {
+    /// Every record that may be new is written, and the table skips the repeats.
+    UniqueKey,
+    /// The writer drops the repeats by their positions.
+    Position,
+}
+
+impl RepeatRule {
+    /// Prefers the key, because a position proves nothing if the upstream splits its records between connections.
+    pub fn of(flow: &Document) -> Option<RepeatRule> {
+        if flow.sink.skips_conflicts() {
+            Some(RepeatRule::UniqueKey)
+        } else {
+            flow.drops_repeats_by_position().then_some(RepeatRule::Position)
+        }
+    }
+}
+
+/// How the first records of a connection compare with the position that another connection has stored.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct PositionSearch {
+    /// Whether any record has had the stored position, even one that is filtered out.
+    pub has_met: bool,
+    /// Whether a record that passes the filter has had a lower position.
+    pub has_lower: bool,
+    /// Whether a record that passes the filter has had a higher position.
+    pub has_higher: bool,
+    /// Whether records may be missing among these, because the connection broke or the backlog was full.
+    pub is_interrupted: bool,
+}
+
+impl PositionSearch {
+    /// True if further records would show nothing more.
+    pub fn is_over(self) -> bool {
+        self.has_met || self.has_higher
+    }
+
+    /// True if the connection has left out the stored position, although it was open before and after that record.
+    pub fn has_skipped_position(self) -> bool {
+        self.has_lower && self.has_higher && !self.has_met && !self.is_interrupted
+    }
+}
+
+/// What is known about the entries that a warm reader had kept when it was adopted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct TakeoverFacts {
+    /// What the node knows about the previous connection.
+    pub coverage: Coverage,
+    /// Whether the entries are everything that one connection has delivered since the first of them.
+    pub is_unbroken: bool,
+    /// Whether older entries were discarded.
+    pub has_trimmed: bool,
+    /// Whether the entries had a record that was passed to the sink.
+    pub has_records: bool,
+    /// Whether one of the connection's records was found to be stored.
+    pub has_repeat: bool,
+    /// See [`PositionSearch::has_skipped_position`].
+    pub has_skipped_position: bool,
+    /// Whether a write of the entries has failed, but may have been stored. Its repeats are then unknown.
+    pub has_unconfirmed_write: bool,
+}
+
+impl TakeoverFacts {
+    /// Returns how the upstream delivers its records, once all the entries are stored.
+    pub fn delivery(self) -> Option<Delivery> {
+        if self.has_repeat {
+            return Some(Delivery::Mirrored);
+        }
+        let lacks_repeat = self.has_skipped_position || self.coverage == Coverage::Trial && self.has_records;
+        (lacks_repeat && self.is_unbroken && !self.has_unconfirmed_write).then_some(Delivery::Split)
+    }
+
+    /// True if there was no time at which neither connection was reading the feed.
+    ///
+    /// Two open connections prove that only on a quiet feed. If the new one has records and none of them is a repeat, the
+    /// old one may have gone silent, or may have been closed while its share of a split feed was on its way.
+    pub fn is_covered(self) -> bool {
+        let is_quiet = !self.has_records && !self.has_trimmed;
+        self.is_unbroken && (self.has_repeat || is_quiet && self.coverage != Coverage::Unknown)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Coverage::*, Delivery::*, *};
+
+    fn unbroken(coverage: Coverage) -> TakeoverFacts {
+        TakeoverFacts { coverage, is_unbroken: true, has_records: true, ..TakeoverFacts::default() }
+    }
+
+    #[test]
+    fn a_connection_has_skipped_the_stored_position_only_if_it_has_records_on_both_sides() {
+        let skipped = PositionSearch { has_lower: true, has_higher: true, ..PositionSearch::default() };
+        for (search, expected) in [
+            (skipped, (true, true)),
+            (PositionSearch { has_met: true, ..skipped }, (true, false)),
+            (PositionSearch { has_lower: false, ..skipped }, (true, false)),
+            (PositionSearch { has_higher: false, ..skipped }, (false, false)),
+            (PositionSearch { is_interrupted: true, ..skipped }, (true, false)),
+        ] {
+            assert_eq!((search.is_over(), search.has_skipped_position()), expected, "{search:?}");
+        }
+    }
+
+    #[test]
+    fn an_upstream_splits_its_records_only_if_a_repeat_was_due_and_nothing_explains_its_absence() {
+        let skipped = TakeoverFacts { has_skipped_position: true, ..unbroken(Unknown) };
+        for (facts, expected) in [
+            (unbroken(Overlapped), None),
+            (unbroken(Trial), Some(Split)),
+            (TakeoverFacts { has_records: false, ..unbroken(Trial) }, None),
+            (TakeoverFacts { has_unconfirmed_write: true, ..unbroken(Trial) }, None),
+            (TakeoverFacts { has_repeat: true, ..unbroken(Trial) }, Some(Mirrored)),
+            (skipped, Some(Split)),
+            (TakeoverFacts { is_unbroken: false, ..skipped }, None),
+            (TakeoverFacts { has_repeat: true, ..skipped }, Some(Mirrored)),
+        ] {
+            assert_eq!(facts.delivery(), expected, "{facts:?}");
+        }
+    }
+
+    #[test]
+    fn a_takeover_is_covered_only_by_an_unbroken_connection_that_overlapped_the_previous_one() {
+        let covered = |change: fn(&mut TakeoverFacts)| {
+            [Unknown, Outlived, Overlapped, Trial].map(|coverage| {
+                let mut facts = unbroken(coverage);
+                change(&mut facts);
+                facts.is_covered()
+            })
+        };
+        assert_eq!(covered(|it| it.has_records = false), [false, true, true, true]);
+        assert_eq!(covered(|_| ()), [false; 4]);
+        assert_eq!(covered(|it| (it.has_records, it.has_trimmed) = (false, true)), [false; 4]);
+        assert_eq!(covered(|it| (it.has_trimmed, it.has_repeat) = (true, true)), [true; 4]);
+        assert_eq!(covered(|it| (it.is_unbroken, it.has_repeat) = (false, true)), [false; 4]);
+    }
+}

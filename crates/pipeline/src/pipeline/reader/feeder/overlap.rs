@@ -1,0 +1,217 @@
+//! Feeds a stretch whose first records another connection may have stored.
+//!
+//! The records below the stored position are repeats only if this connection delivers that position too. The feeder
+//! therefore first searches the stretch with a decoder of its own, and then returns to the start. The entries stay in the
+//! backlog meanwhile, so the search needs no memory for them, and the next pipeline can repeat it.
+
+use std::{ops::Range, task::Context};
+
+use futures_util::future::BoxFuture;
+use tenure_codec::{
+    decoder::{ConnectionOverlap, Decoded, Frame, FrameDecoder},
+    record::Batch,
+};
+use tenure_core::flow::{
+    backlog::{POSITION_SEARCH_TIMEOUT, PositionSearch, RepeatRule},
+    gap::{ResumeEvidence, TakeoverEvidence},
+};
+
+use super::Feeder;
+use crate::{
+    backlog::{Offset, OverlapPlan, Pass, TakeoverProgress},
+    entries::{EntryQueue, FeedEntry},
+    pipeline::{
+        Parts,
+        writer::{Intake, Writer},
+    },
+};
+
+/// The part of a pass that only a flow with `continuity` has.
+pub(super) struct PassOverlap {
+    rule: RepeatRule,
+    is_mirrored: bool,
+    search: Option<Box<StretchSearch>>,
+    /// The entries that precede or contain the stored position. The connection's greeting is not among them.
+    stored: Range<Offset>,
+    /// Present until the comparison of an adopted reader's entries with the sink is complete.
+    takeover: Option<TakeoverProgress>,
+}
+
+/// A search for the stored position among a stretch's entries.
+struct StretchSearch {
+    decoder: FrameDecoder,
+    start: Offset,
+    found: PositionSearch,
+    /// From the first to the last frame that has a record at or below the stored position.
+    reached: Option<Range<Offset>>,
+    timer: BoxFuture<'static, ()>,
+}
+
+impl StretchSearch {
+    /// Returns `None` if there is no position to search for.
+    fn new(pass: &Pass, parts: &Parts) -> Option<Box<StretchSearch>> {
+        let target = pass.position().filter(|_| parts.spec.drops_repeats_by_position())?;
+        let evidence = ResumeEvidence { resumed_from: Some(target.0.to_string()), ..ResumeEvidence::default() };
+        let mut decoder = FrameDecoder::new(&parts.spec, Some(target));
+        decoder.resume(&pass.at.context);
+        decoder.collect_evidence(Some(evidence));
+        let (start, timer) = (pass.at.offset, parts.world.sleep(POSITION_SEARCH_TIMEOUT));
+        Some(Box::new(StretchSearch { decoder, start, found: PositionSearch::default(), reached: None, timer }))
+    }
+
+    fn examine(&mut self, entry: &FeedEntry<'_>, offsets: Range<Offset>) {
+        let mut decoded = Decoded::default();
+        match entry {
+            FeedEntry::Frame(frame) => decoded = self.decoder.decode(frame, &mut Batch::default()).unwrap_or_default(),
+            FeedEntry::Position(text) => decoded = self.decoder.position(text, &mut Batch::default()),
+            FeedEntry::Opened(charset) => {
+                self.decoder.reconnect(*charset);
+                self.found.is_interrupted |= self.reached.is_some();
+            }
+            FeedEntry::Interrupted(_) | FeedEntry::Dropped(_) => self.found.is_interrupted = true,
+            FeedEntry::Arrival(_) | FeedEntry::ResponseEnd { .. } | FeedEntry::Header(_) => (),
+        }
+        if let Some(evidence) = self.decoder.evidence() {
+            (self.found.has_met, self.found.has_lower) = (evidence.has_same_position, evidence.has_earlier_record);
+        }
+        self.found.has_higher = self.decoder.first_new_position().is_some();
+        if self.found.has_met || self.found.has_lower && decoded.repeated + decoded.behind > 0 {
+            self.reached.get_or_insert(offsets.start..offsets.end).end = offsets.end;
+        }
+    }
+}
+
+impl PassOverlap {
+    /// Passes the plan to the writer's decoder, and starts the search if one is needed.
+    pub(super) fn begin(
+        plan: Option<OverlapPlan>,
+        pass: &Pass,
+        intake: &mut Intake,
+        parts: &Parts,
+    ) -> Option<Box<PassOverlap>> {
+        intake.decoder.set_overlap(None);
+        let OverlapPlan { rule, must_search, is_mirrored, late, takeover } = plan?;
+        intake.decoder.set_overlap(Some(ConnectionOverlap::new(rule, late)));
+        let search = if must_search { StretchSearch::new(pass, parts) } else { None };
+        Some(Box::new(PassOverlap { rule, is_mirrored, search, stored: Range::default(), takeover }))
+    }
+
+    /// True if the entry at this offset is older than the stored position.
+    pub(super) fn precedes_position(&self, offset: Offset) -> bool {
+        offset < self.stored.end
+    }
+
+    pub(super) fn decode(&mut self, frame: &Frame<'_>, offset: Offset, intake: &mut Intake) -> Decoded {
+        let decoded = intake.decode_overlapping(frame, self.stored.contains(&offset));
+        if let Some(TakeoverProgress { facts, end }) = &mut self.takeover {
+            facts.has_records |= offset < *end && decoded.rows + decoded.rejected > 0;
+            facts.has_repeat |= decoded.repeated > 0;
+        }
+        decoded
+    }
+}
+
+impl Feeder {
+    pub(in crate::pipeline::reader) fn is_searching(&self) -> bool {
+        self.overlap.as_ref().is_some_and(|overlap| overlap.search.is_some())
+    }
+
+    /// True while the node waits for the result of a takeover.
+    pub(in crate::pipeline::reader) fn is_comparing(&self) -> bool {
+        self.overlap.as_ref().is_some_and(|overlap| overlap.takeover.is_some())
+    }
+
+    /// True if the search has examined all entries, and has waited long enough for more. The caller must then end it.
+    pub(in crate::pipeline::reader) fn has_search_timed_out(&mut self, cx: &mut Context<'_>) -> bool {
+        let search = self.overlap.as_mut().and_then(|overlap| overlap.search.as_mut());
+        self.is_at_end && search.is_some_and(|search| search.timer.as_mut().poll(cx).is_ready())
+    }
+
+    /// Searches the queued entries.
+    pub(super) fn search(&mut self, writer: &mut Writer) {
+        let search = self.overlap.as_mut().and_then(|overlap| overlap.search.as_mut());
+        let Some((search, pass)) = search.zip(self.pass.as_mut()) else { return };
+        let queue_end = pass.at.offset.bytes + self.queue.as_bytes().len() as u64;
+        for (entry, length) in FeedEntry::all(self.queue.as_bytes()) {
+            let start = pass.at.offset;
+            pass.at.offset = start.after(&entry, length);
+            search.examine(&entry, start..pass.at.offset);
+            if search.found.is_over() {
+                break;
+            }
+        }
+        // An unreadable entry also ends the search.
+        let is_over = search.found.is_over() || pass.at.offset.bytes < queue_end;
+        self.queue = EntryQueue::default();
+        if is_over {
+            self.end_search(writer);
+        }
+    }
+
+    /// Draws the conclusions from the search, and returns to the entry at which it began.
+    pub(in crate::pipeline::reader) fn end_search(&mut self, writer: &mut Writer) {
+        let Some((overlap, pass)) = self.overlap.as_deref_mut().zip(self.pass.as_mut()) else { return };
+        let Some(search) = overlap.search.take() else { return };
+        let StretchSearch { start, found, reached, .. } = *search;
+        let searched_until = std::mem::replace(&mut pass.at.offset, start);
+        (self.queue, self.is_at_end) = (EntryQueue::default(), false);
+        // Records that share a position can meet it by chance, so a flow with a key relies only on the key.
+        let is_proof = found.has_met && overlap.rule == RepeatRule::Position;
+        if is_proof {
+            self.drain.note_mirrored(pass.position().filter(|_| pass.is_own));
+        }
+        overlap.is_mirrored |= found.has_met;
+        if let Some(reached) = reached.filter(|_| overlap.is_mirrored) {
+            // A trimmed window has no greeting.
+            let has_trimmed = overlap.takeover.is_some_and(|takeover| takeover.facts.has_trimmed);
+            overlap.stored = Range { start: if has_trimmed { start } else { reached.start }, end: reached.end };
+        }
+        if let Some(decoder) = writer.intake.decoder.overlap() {
+            decoder.is_unproven = !overlap.is_mirrored;
+            decoder.late.iter_mut().for_each(|late| late.is_mirrored |= is_proof);
+        }
+        if let Some(TakeoverProgress { facts, end }) = &mut overlap.takeover {
+            facts.has_repeat |= is_proof;
+            facts.has_skipped_position |= found.has_skipped_position();
+            *end = searched_until.max(*end);
+        }
+    }
+
+    /// Applies what the decoder has found out about the entries that it has just received.
+    pub(super) fn review_decoded(&mut self, writer: &mut Writer, parts: &Parts) {
+        let Some((overlap, pass)) = self.overlap.as_deref_mut().zip(self.pass.as_mut()) else { return };
+        // The repeats of an overlap say nothing about the feed.
+        if !pass.is_own || overlap.takeover.is_some() || pass.at.offset <= overlap.stored.end {
+            parts.gauge.repeating.clear();
+        }
+        let Some(decoder) = writer.intake.decoder.overlap() else { return };
+        pass.is_late &= !decoder.has_caught_up;
+        if !overlap.is_mirrored && decoder.late.as_ref().is_some_and(|late| late.is_mirrored) {
+            overlap.is_mirrored = true;
+            self.drain.note_mirrored(None);
+        }
+    }
+
+    /// Notes that the table's unique key has skipped rows of the batch that was just committed.
+    pub(super) fn note_skipped_rows(&mut self) {
+        if let Some(TakeoverProgress { facts, .. }) = self.overlap.as_mut().and_then(|it| it.takeover.as_mut()) {
+            facts.has_repeat |= !facts.has_unconfirmed_write;
+        }
+    }
+
+    /// Passes the state of a takeover on to the backlog and the gap ledger. `is_committed` is true if the entries before
+    /// `self.handled` are committed.
+    pub(super) fn review_takeover(&mut self, is_committed: bool, writer: &mut Writer, parts: &Parts) {
+        let Some((overlap, pass)) = self.overlap.as_deref_mut().zip(self.pass.as_ref()) else { return };
+        let Some(progress) = overlap.takeover.filter(|_| overlap.search.is_none()) else { return };
+        let is_complete = is_committed && self.handled >= progress.end;
+        let evidence = TakeoverEvidence { token: pass.key.reader, is_covered: progress.facts.is_covered() };
+        writer.note_takeover(evidence, is_complete, parts);
+        if is_complete {
+            overlap.takeover = None;
+            self.drain.finish_takeover(pass, progress.facts.delivery());
+        } else {
+            self.drain.update_takeover(pass, progress);
+        }
+    }
+}
