@@ -29,8 +29,9 @@ const STORY: usize = 40;
 
 /// What is not seen from outside: renewals and their answers, claims before they are made, on what a
 /// commit stood; stops at peace, which nobody asks for here; and who ends itself, which the harness judges by
-/// exit codes. This test also requests no replays, and does not read the gap ledger. The simulator judges these.
-pub(crate) const LEFT_TO_THE_SIMULATOR: [&str; 12] = [
+/// exit codes. This test also requests no replays, does not check the times of gaps, and has no stops without faults.
+/// The simulator judges these.
+pub(crate) const LEFT_TO_THE_SIMULATOR: [&str; 13] = [
     "claims_are_fresh",
     "claims_are_own",
     "doubt_comes_in_time",
@@ -42,6 +43,7 @@ pub(crate) const LEFT_TO_THE_SIMULATOR: [&str; 12] = [
     "session_outlives_validity",
     "starts_are_paced",
     "stops_are_answered",
+    "stops_close_seconds",
     "writes_are_guarded",
 ];
 /// What only readers show. Where processes share an interface, nobody can tell which of them reads.
@@ -184,6 +186,7 @@ impl Before {
             Event::Assigned { assignment, .. } => match rule {
                 "epoch_grows" | "tokens_are_for_the_living" | "moves_are_explained" => true,
                 "rooms_are_respected" => self.rooms.contains(&assignment.node),
+                "seconds_only_read" => assignment.connections.is_some(),
                 "few_moves" => matches!(&assignment.phase, Phase::Leaving { why: Why::Balance { .. }, .. }),
                 _ => false,
             },
@@ -292,6 +295,7 @@ fn word(event: &Event) -> &'static str {
         | Event::GapWritten { .. }
         | Event::GapsLost(_)
         | Event::LiveFeed(_)
+        | Event::StopsAreUndisturbed
         | Event::FencePollFailed(..)
         | Event::ParcelAccepted { .. }
         | Event::GapAudit { .. }

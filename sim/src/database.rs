@@ -69,6 +69,8 @@ pub struct Part {
     pub replayed: Vec<usize>,
     /// The position after them.
     pub position: Option<Box<str>>,
+    /// Receives the number of rows that the table's unique key has skipped, when the batch is committed.
+    pub skipped: Arc<Mutex<u64>>,
 }
 
 /// What became of a batch's rows.
@@ -167,6 +169,8 @@ struct Table {
     deleted: Vec<usize>,
     /// See [`Part::possible_duplicates`]. This list includes the records that a failover has lost.
     possible_duplicates: Vec<u64>,
+    /// Whether the table has a unique key on the record's number, and skips the rows that conflict with it.
+    has_unique_key: bool,
 }
 
 /// The lengths of a table's lists. The lists only grow, so their lengths identify an earlier state of the table.
@@ -175,6 +179,16 @@ type Lengths = [usize; 4];
 impl Table {
     fn lengths(&self) -> Lengths {
         [self.records.len(), self.replayed.len(), self.aside.len(), self.deleted.len()]
+    }
+
+    /// Removes the rows from a batch that the unique key skips.
+    fn skip_conflicts(&mut self, part: &mut Part) {
+        if !self.has_unique_key {
+            return;
+        }
+        let (all, mut seen) = (part.records.len(), BTreeSet::new());
+        part.records.retain(|record| !self.records.contains(record) && seen.insert(*record));
+        *lock(&part.skipped) = (all - part.records.len()) as u64;
     }
 
     fn truncate(&mut self, [records, replayed, aside, deleted]: Lengths) {
@@ -384,6 +398,11 @@ impl Database {
     /// From now on a flow's table refuses that record, and says which one it is, or does not.
     pub fn poison(&self, flow: FlowId, record: u64, named: bool) {
         lock(&self.inner).poison.entry(flow).or_default().insert(record, named);
+    }
+
+    /// Gives a flow's table a unique key, for a flow with `on_conflict: skip`.
+    pub fn add_unique_key(&self, flow: &FlowId) {
+        lock(&self.inner).tables.entry(flow.clone()).or_default().has_unique_key = true;
     }
 
     /// Whether the flow's table refuses that record.
@@ -675,7 +694,7 @@ impl Database {
         }
     }
 
-    fn write(&self, nonce: Nonce, part: Part) {
+    fn write(&self, nonce: Nonce, mut part: Part) {
         let now = self.executor.now();
         let replay = {
             let inner = &mut *lock(&self.inner);
@@ -684,7 +703,9 @@ impl Database {
                 (row.seq, row.nonce, row.at) = (part.seq, nonce, now);
                 row.position = part.position.clone().or(row.position.take());
             }
-            inner.tables.entry(part.flow.clone()).or_default().store(now, &part)
+            let table = inner.tables.entry(part.flow.clone()).or_default();
+            table.skip_conflicts(&mut part);
+            table.store(now, &part)
         };
         if let Some(event) = replay {
             self.history.record(event);

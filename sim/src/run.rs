@@ -2,6 +2,7 @@
 //! to be well again within a bound.
 
 pub mod acknowledgements;
+pub mod continuity;
 pub mod fitness;
 mod flows;
 mod judge;
@@ -115,14 +116,19 @@ pub fn run(seed: u64, options: &Options) -> Report {
     if variant.is_some() {
         size = Size { servers: live::SERVERS, workers: live::WORKERS, flows: 8, ..size };
     }
+    let continuity_variant = continuity::Variant::of(seed);
+    if continuity_variant.is_some() {
+        size = Size { servers: live::SERVERS, workers: live::WORKERS, flows: continuity::FLOWS, ..size };
+    }
     if let Some(flows) = options.flows {
         size.flows = flows.min(size.flows);
     }
     let start = Time::default().after(SETTLING);
-    let drawn = || match variant {
-        Some(variant) => live::faults(variant, &mut dice.fork("faults"), start),
-        None if has_takeovers => takeovers::faults(&mut dice.fork("faults"), start),
-        None => fault::draw(&mut dice.fork("faults"), size.faults, start, start.after(size.chaos)),
+    let drawn = || match (variant, continuity_variant) {
+        (Some(variant), _) => live::faults(variant, &mut dice.fork("faults"), start),
+        (None, Some(variant)) => continuity::faults(variant, &mut dice.fork("faults"), start),
+        (None, None) if has_takeovers => takeovers::faults(&mut dice.fork("faults"), start),
+        (None, None) => fault::draw(&mut dice.fork("faults"), size.faults, start, start.after(size.chaos)),
     };
     let mut faults = options.faults.clone().unwrap_or_else(drawn);
     // A clock that jumps shortens `removals.after`, and the id of a flow that is removed is free for a row.
@@ -137,7 +143,7 @@ pub fn run(seed: u64, options: &Options) -> Report {
     }
     // Who names the faults wants no other trouble.
     stage.around.neighbours.iter().filter(|_| options.faults.is_some()).for_each(NoisyNeighbours::leave);
-    let (_, panic) = panics::heard(|| stage.play(&faults, options, variant, dice.fork("scenes")));
+    let (_, panic) = panics::heard(|| stage.play(&faults, options, seed, dice.fork("scenes")));
     if let Some(detail) = panic {
         stage.around.history.accuse(Violation { rule: "nothing_panics", detail });
     }
@@ -160,17 +166,23 @@ pub fn run(seed: u64, options: &Options) -> Report {
 }
 
 impl Stage {
-    fn play(&self, faults: &[Fault], options: &Options, variant: Option<Variant>, dice: Rng) {
+    fn play(&self, faults: &[Fault], options: &Options, seed: u64, dice: Rng) {
         let Surroundings { executor, history, depot, upstream, .. } = &self.around;
         depot.found();
-        (0..self.cluster.len()).for_each(|machine| self.cluster.start(machine));
+        let selected: Vec<_> = faults.iter().enumerate().filter(|(n, _)| !options.without.contains(n)).collect();
+        let joins_later = |machine| selected.iter().any(|(_, fault)| fault.what == What::Join(machine));
+        (0..self.cluster.len()).filter(|n| !joins_later(*n)).for_each(|machine| self.cluster.start(machine));
         self.cluster.apply(0, self.documents.clone());
         self.every(LIVE_EVERY, |this| this.cluster.note_the_live());
         self.every(SHOWN_EVERY, |this| {
             this.cluster.note_the_cluster_states();
             this.cluster.look_at_all(|backend| this.judge_reasons(backend));
         });
-        for (number, fault) in faults.iter().enumerate().filter(|(n, _)| !options.without.contains(n)) {
+        if let Some(variant) = continuity::Variant::of(seed) {
+            self.play_continuity(variant, &selected);
+            return;
+        }
+        for (number, fault) in selected {
             self.befall(number, fault);
         }
         let peace = faults.iter().map(over).max().unwrap_or_default().max(Time::default().after(SETTLING));
@@ -182,7 +194,7 @@ impl Stage {
         if !self.until(peace) {
             return;
         }
-        if let Some((live, variant)) = self.around.live.as_ref().zip(variant) {
+        if let Some((live, variant)) = self.around.live.as_ref().zip(Variant::of(seed)) {
             self.finish_live(live, variant, faults);
             return;
         }

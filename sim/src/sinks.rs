@@ -202,9 +202,9 @@ impl Shared {
     }
 }
 
-/// A flow's batch on its way.
+/// A flow's batch on its way, and its [`Part::skipped`].
 #[derive(Debug)]
-struct Rows(Batch);
+struct Rows(Batch, Arc<Mutex<u64>>);
 
 impl Payload for Rows {
     fn rows(&self) -> usize {
@@ -218,6 +218,9 @@ impl Payload for Rows {
     }
     fn may_wait(&self) -> bool {
         self.0.may_wait
+    }
+    fn skipped(&self, _: Nonce) -> u64 {
+        *lock(&self.1)
     }
 }
 
@@ -418,6 +421,7 @@ fn part(member: &Member<Rows>) -> Part {
         possible_duplicates: possible_duplicates(batch).collect(),
         replayed: batch.replayed.iter().map(row_id).collect(),
         position: batch.position.as_ref().map(|position| position.0.clone()),
+        skipped: Arc::clone(&what.load.1),
     }
 }
 
@@ -587,12 +591,13 @@ impl FlowSink for SinkHandle {
                 let looks = if batch.may_wait { 3 + paced } else { 3 };
                 Arc::clone(&hub.shared).expect_a_batch(since, looks, Arc::downgrade(&caller));
             }
-            let written = hub.group.write(permit, seq, Target::from(TABLE), Rows(batch)).await;
+            let skipped = Arc::<Mutex<u64>>::default();
+            let written = hub.group.write(permit, seq, Target::from(TABLE), Rows(batch, Arc::clone(&skipped))).await;
             if let Written::Committed { rows, rejected } = written {
                 // The table may have been repaired during the write.
                 let (bad, still_bad) =
                     (bad_records.len() as u64, bad_records.into_iter().filter(is_bad).count() as u64);
-                if rows + rejected != all + by_pipeline
+                if rows + rejected + *lock(&skipped) != all + by_pipeline
                     || !(still_bad + by_pipeline..=bad + by_pipeline).contains(&rejected)
                 {
                     let detail =

@@ -69,6 +69,8 @@ struct Changing {
     stored: BTreeMap<Key, u64>,
     sessions: BTreeMap<NodeName, SessionId>,
     holders: BTreeMap<FlowId, (NodeName, SessionId)>,
+    /// The assignments that have a second node.
+    with_second: BTreeMap<FlowId, Assignment>,
     office: Option<tenure_store::Revision>,
     watches: Vec<Weak<AtomicBool>>,
     numbers: u64,
@@ -93,6 +95,7 @@ impl SimStore {
                 stored: BTreeMap::new(),
                 sessions: BTreeMap::new(),
                 holders: BTreeMap::new(),
+                with_second: BTreeMap::new(),
                 office: None,
                 watches: Vec::new(),
                 numbers: 0,
@@ -180,7 +183,11 @@ impl SimStore {
         let written = |flow: FlowId| {
             let holder = state.holders.get(&flow);
             let on_holder = holder.is_some_and(|(node, session)| stands_on(&keys::node(node), Some(session.0)));
-            Event::Written { flow, on_office, on_holder }
+            let on_second = state.with_second.get(&flow).is_some_and(|before| {
+                before.second().is_some_and(|second| stands_on(&keys::node(&second.node), Some(second.session.0)))
+                    && changes_only_connections(txn, &flow, before)
+            });
+            Event::Written { flow, on_office, on_holder, on_second }
         };
         txn.ops.iter().filter_map(flow).map(written).collect()
     }
@@ -429,7 +436,10 @@ impl SimStore {
             Some(KeyKind::Assignment(flow)) => match decode::<Assignment>(&entry.value) {
                 Ok(assignment) => {
                     let holder = (assignment.node.clone(), assignment.session);
-                    lock(&self.0.state).holders.insert(flow.clone(), holder);
+                    let state = &mut *lock(&self.0.state);
+                    state.holders.insert(flow.clone(), holder);
+                    state.with_second.remove(&flow);
+                    state.with_second.extend(assignment.second().map(|_| (flow.clone(), assignment.clone())));
                     Event::Assigned { flow, at, assignment: Box::new(assignment) }
                 }
                 Err(_) => return,
@@ -449,4 +459,14 @@ impl SimStore {
         };
         self.0.history.record(event);
     }
+}
+
+/// True if the transaction replaces the assignment `before` with one that differs only in its `connections`.
+fn changes_only_connections(txn: &Txn, flow: &FlowId, before: &Assignment) -> bool {
+    let key = keys::assignment(flow);
+    let written = txn.ops.iter().find_map(|op| match op {
+        Op::Put(other, value, _) if *other == key => decode::<Assignment>(value).ok(),
+        Op::Put(..) | Op::Delete(_) => None,
+    });
+    written.is_some_and(|after| Assignment { connections: before.connections.clone(), ..after } == *before)
 }

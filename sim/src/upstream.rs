@@ -3,6 +3,7 @@
 //! A feed that resumes continues after the position it is given. A feed that overlaps sends the last few records again.
 //! A feed that forgets sends only the records that arrive while a reader is connected.
 
+mod broadcast;
 mod broker;
 
 use std::{
@@ -27,7 +28,8 @@ use tenure_core::{
 };
 use tenure_pipeline::source::{Chunk, End, Opener, Source};
 
-use self::broker::BrokerConnection;
+pub use self::broadcast::{Broadcast, SecondConnection};
+use self::{broadcast::Subscriptions, broker::BrokerConnection};
 use crate::{
     catalog::list::MARKER,
     event::Event,
@@ -66,6 +68,8 @@ pub struct Feed {
     pub poison: Option<u64>,
     /// Whether the feed consists of messages, which are sent again until they are acknowledged.
     pub is_acknowledged: bool,
+    /// Present if the feed's flow has `continuity`.
+    pub broadcast: Option<Broadcast>,
 }
 
 /// Records in one chunk.
@@ -93,6 +97,7 @@ struct Changing {
     /// Connections that the upstream has ended.
     hung_up: BTreeSet<u64>,
     connected: BTreeMap<u64, FlowId>,
+    subscriptions: Subscriptions,
     /// How much had come of a feed that forgets when its last reader came.
     forgotten: BTreeMap<FlowId, u64>,
     /// For each feed of messages, the last record that is known to be acknowledged.
@@ -114,7 +119,8 @@ impl Feed {
         }
     }
 
-    fn comes_at(&self, record: u64) -> Time {
+    /// Returns when the upstream produces a record.
+    pub fn comes_at(&self, record: u64) -> Time {
         Time(self.first.as_micros() as u64 + (record - 1) * self.every.as_micros() as u64)
     }
 }
@@ -133,6 +139,7 @@ impl Upstream {
             readers: 0,
             hung_up: BTreeSet::new(),
             connected: BTreeMap::new(),
+            subscriptions: Subscriptions::default(),
             forgotten: BTreeMap::new(),
             acknowledged: BTreeMap::new(),
             down: 0,
@@ -143,11 +150,12 @@ impl Upstream {
 
     /// Ends every connection and takes none; or one reason for that is over.
     pub fn set_down(&self, down: bool) {
-        let mut state = lock(&self.0.state);
+        let state = &mut *lock(&self.0.state);
         state.down = if down { state.down + 1 } else { state.down.saturating_sub(1) };
         if down {
             let all: Vec<u64> = state.connected.keys().copied().collect();
             state.hung_up.extend(all);
+            state.subscriptions.close(&state.hung_up);
         }
     }
 
@@ -164,6 +172,7 @@ impl Upstream {
                 state.hung_up.insert(*reader);
             }
         }
+        state.subscriptions.close(&state.hung_up);
     }
 
     /// From now on nothing new comes.
@@ -261,6 +270,10 @@ impl Opener for Dialer {
                 return Err(Reason::new(Code::SourceUnreachable, "timed out"));
             };
             upstream.0.executor.sleep(there + back).await;
+            if let Some(broadcast) = upstream.feed(&flow).and_then(|feed| feed.broadcast) {
+                let reader = live.expect("a broadcast feed is live");
+                return Ok(Box::new(upstream.subscribe(reader, machine, broadcast)?) as Box<dyn Source>);
+            }
             let mut connection = upstream.connect(&flow, pid, position, machine)?;
             connection.live = live;
             if connection.feed.is_acknowledged {

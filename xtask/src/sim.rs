@@ -8,7 +8,7 @@ use std::{
 use crate::steps::{self, Failed};
 
 /// The scenarios of the cluster simulator, in the order of their seeds.
-const SCENARIOS: [&str; 8] = [
+const SCENARIOS: [&str; 9] = [
     "faults and recovery",
     "catalogs",
     "transfers",
@@ -17,6 +17,7 @@ const SCENARIOS: [&str; 8] = [
     "acknowledgements",
     "takeovers",
     "live feeds",
+    "continuity",
 ];
 /// The numbers of scenarios in the simulators of the stores.
 const EMBEDDED_SCENARIOS: u64 = 4;

@@ -1,4 +1,5 @@
 //! Nobody reads a feed without having raised its fence first. For a live feed, it is enough to have sent the claim.
+//! The second node of a flow with `continuity` reads without a claim.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +7,7 @@ use tenure_core::{id::FlowId, token::Holder};
 
 use crate::executor::Pid;
 
-use super::{Invariant, claims::Claims};
+use super::{Invariant, claims::Claims, seconds::Seconds};
 use crate::{event::Event, time::Time};
 
 /// See the module's head.
@@ -16,6 +17,7 @@ pub(super) struct FenceBeforeReading {
     /// Who has claimed a flow and not come to read it since.
     claimed: BTreeSet<(FlowId, Holder)>,
     claims: Claims,
+    seconds: Seconds,
 }
 
 impl Invariant for FenceBeforeReading {
@@ -29,6 +31,7 @@ impl Invariant for FenceBeforeReading {
 
     fn check(&mut self, _: Time, event: &Event) -> Result<(), String> {
         self.claims.see(event);
+        self.seconds.see(event);
         match event {
             Event::Up { pid, holder, .. } => drop(self.processes.insert(*pid, *holder)),
             Event::Claimed { flow, holder, .. } => {
@@ -40,6 +43,7 @@ impl Invariant for FenceBeforeReading {
             }
             Event::ReadOn { pid, flow, .. } if self.claims.is_live(flow) && self.claims.token(flow, *pid).is_some() => {
             }
+            Event::ReadOn { pid, flow, .. } if self.seconds.latest(flow, *pid).is_some() => (),
             Event::ReadOn { pid, flow, .. } => {
                 let Some(holder) = self.processes.get(pid) else { return Ok(()) };
                 // Each connection needs a claim of its own, and an earlier one that led to none does not count.

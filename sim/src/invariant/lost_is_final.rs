@@ -1,7 +1,7 @@
 //! A process that was told that its session is gone begins nothing under it: no claim, no connection to a
 //! feed, no batch.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt};
 
 use tenure_core::{
     id::{FlowId, SessionId},
@@ -10,7 +10,7 @@ use tenure_core::{
 
 use crate::executor::Pid;
 
-use super::Invariant;
+use super::{Invariant, seconds::Seconds};
 use crate::{event::Event, time::Time};
 
 /// See the module's head.
@@ -21,6 +21,7 @@ pub(super) struct LostIsFinal {
     /// What each process claimed last: it reads under that.
     claims: BTreeMap<(Pid, FlowId), Token>,
     lost: BTreeMap<(Pid, u64), Time>,
+    seconds: Seconds,
 }
 
 impl Invariant for LostIsFinal {
@@ -34,6 +35,7 @@ impl Invariant for LostIsFinal {
     }
 
     fn check(&mut self, now: Time, event: &Event) -> Result<(), String> {
+        self.seconds.see(event);
         match event {
             Event::SessionOpened { session, lease, .. } => drop(self.leases.insert(*session, *lease)),
             Event::Assigned { flow, assignment, .. } => {
@@ -45,8 +47,13 @@ impl Invariant for LostIsFinal {
                 self.judge(now, *pid, flow, *token, "claims")?;
             }
             Event::ReadOn { pid, flow, .. } => {
-                if let Some(token) = self.claims.get(&(*pid, flow.clone())) {
-                    self.judge(now, *pid, flow, *token, "reads")?;
+                let claimed = self.claims.get(&(*pid, flow.clone())).copied();
+                match (self.seconds.latest(flow, *pid), claimed) {
+                    (Some((token, session)), _) if Some(token) > claimed => {
+                        self.judge_session(now, *pid, session, format_args!("{flow}: {pid} reads as the second"))?;
+                    }
+                    (_, Some(token)) => self.judge(now, *pid, flow, token, "reads")?,
+                    (_, None) => (),
                 }
             }
             Event::Sent { pid, flow, token, .. } => {
@@ -61,13 +68,15 @@ impl Invariant for LostIsFinal {
 
 impl LostIsFinal {
     fn judge(&self, now: Time, pid: Pid, flow: &FlowId, token: Token, does: &str) -> Result<(), String> {
-        let session = self.sessions.get(&(flow.clone(), owner(token)));
-        let lost = session.and_then(|session| self.leases.get(session)).and_then(|lease| self.lost.get(&(pid, *lease)));
+        let Some(session) = self.sessions.get(&(flow.clone(), owner(token))) else { return Ok(()) };
+        self.judge_session(now, pid, *session, format_args!("{flow} {token}: {pid} {does}"))
+    }
+
+    fn judge_session(&self, now: Time, pid: Pid, session: SessionId, action: fmt::Arguments<'_>) -> Result<(), String> {
+        let lost = self.leases.get(&session).and_then(|lease| self.lost.get(&(pid, *lease)));
         // In that very moment the word is still on its way through the process.
         match lost.filter(|lost| now > **lost) {
-            Some(lost) => {
-                Err(format!("{flow} {token}: {pid} {does} under a session that it knows is gone since {lost}"))
-            }
+            Some(lost) => Err(format!("{action} under a session that it knows is gone since {lost}")),
             None => Ok(()),
         }
     }

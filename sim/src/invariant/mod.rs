@@ -29,10 +29,13 @@ mod one_office;
 mod one_writer;
 mod only_commits_are_acknowledged;
 mod replays_are_exact;
+mod seconds;
+mod seconds_only_read;
 mod session_outlives_validity;
 mod settled_is_kept;
 mod stopped_is_silent;
 mod stops_are_answered;
+mod stops_close_seconds;
 mod tokens_are_for_the_living;
 mod watch_is_whole;
 mod moves_are_explained;
@@ -86,6 +89,17 @@ pub const AT_THE_END: &[(&str, &str)] = &[
     ("outages_are_harmless", "A sink outage closes no connection, rejects nothing, and drops nothing that has room."),
     ("drops_are_exact", "The nodes and the gap ledger report exactly the records that a full backlog has dropped."),
     ("backlogs_drain", "Once the faults and the feeds have ended, all backlogs and spools become empty."),
+    ("covered_events_lose_nothing", "A flow with `continuity` loses no record in an event that its mode covers."),
+    ("repeats_are_dropped", "A record that two connections deliver is neither stored twice nor needlessly rejected."),
+    ("split_records_are_kept", "A second connection discards no record of an upstream that splits its records."),
+    ("delayed_gaps_are_complete", "No record of a gap that is marked as delayed is lost."),
+    ("losses_are_in_gaps", "Each lost record of a flow with `continuity` is in a gap that is not marked as delayed."),
+    ("second_connections_are_bounded", "An upstream that allows one connection sees only a few second ones."),
+    (
+        "standbys_are_placed",
+        "In a calm cluster, each standby is ready, in another zone, and within its node's capacity.",
+    ),
+    ("orders_match_assignments", "Exactly the holder and the second of a flow have an order, with its assignment."),
     ("replays_finish", "Once the faults have ended, a requested replay covers all of its records and is cleared."),
     ("seeks_are_exact", "After a seek, each record after the position is stored once more, and the seek is cleared."),
 ];
@@ -148,5 +162,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::<replays_are_exact::ReplaysAreExact>::default(),
         Box::<gaps_are_true::GapsAreTrue>::default(),
         Box::<only_commits_are_acknowledged::OnlyCommitsAreAcknowledged>::default(),
+        Box::<seconds_only_read::SecondsOnlyRead>::default(),
+        Box::<stops_close_seconds::StopsCloseSeconds>::default(),
     ]
 }

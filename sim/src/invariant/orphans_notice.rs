@@ -9,13 +9,16 @@ use tenure_core::{id::FlowId, token::Token};
 
 use crate::executor::Pid;
 
-use super::{Invariant, claims::Claims};
+use super::{Invariant, claims::Claims, seconds::Seconds};
 use crate::{event::Event, time::Time};
 
 /// See the module's head.
 #[derive(Default)]
 pub(super) struct OrphansNotice {
     claims: Claims,
+    seconds: Seconds,
+    /// The connections of second nodes, which are meant to read a feed that another node holds.
+    warm: BTreeMap<u64, (FlowId, Pid)>,
     /// What each flow's sink says, as far as it has said something.
     fences: BTreeMap<FlowId, Option<Token>>,
     readers: BTreeMap<u64, Reader>,
@@ -36,6 +39,7 @@ impl Invariant for OrphansNotice {
 
     fn check(&mut self, now: Time, event: &Event) -> Result<(), String> {
         self.claims.see(event);
+        self.seconds.see(event);
         match event {
             Event::Frozen(pid) => drop(self.frozen.insert(*pid)),
             Event::Thawed { pid, .. } => {
@@ -66,22 +70,18 @@ impl Invariant for OrphansNotice {
                 });
                 self.unnoticeable.extend(forgotten);
             }
-            Event::ReadOn { reader, pid, flow, .. } => {
-                let token = self.claims.token(flow, *pid);
-                let new = Reader { pid: *pid, flow: flow.clone(), token };
-                // Who comes late, under the lesser token, is the orphan.
-                for (number, other) in self.readers.iter().filter(|(_, other)| other.flow == *flow && other.pid != *pid)
-                {
-                    let (orphan, of) = if other.token > token { (reader, &new) } else { (number, other) };
-                    let overtaken = Overtaken { pid: of.pid, flow: flow.clone(), since: now };
-                    let noticeable = self.fences.get(flow).is_none_or(|fence| *fence > of.token);
-                    let list = if noticeable { &mut self.overtaken } else { &mut self.unnoticeable };
-                    list.entry(*orphan).or_insert(overtaken);
-                }
-                self.readers.insert(*reader, new);
+            Event::ReadOn { reader, pid, flow, .. } if self.is_second(flow, *pid) => {
+                self.warm.insert(*reader, (flow.clone(), *pid));
+            }
+            Event::ReadOn { reader, pid, flow, .. } => self.add_reader(now, *reader, *pid, flow),
+            // A second that has become the holder keeps its connection.
+            Event::ClaimSent { pid, flow, runs: true, .. } if !self.is_second(flow, *pid) => {
+                let adopted: Vec<_> = self.warm.extract_if(.., |_, (of, by)| *of == *flow && *by == *pid).collect();
+                adopted.into_iter().for_each(|(reader, _)| self.add_reader(now, reader, *pid, flow));
             }
             Event::ReadOff { reader } => {
                 self.readers.remove(reader);
+                self.warm.remove(reader);
                 self.overtaken.remove(reader);
                 self.unnoticeable.remove(reader);
             }
@@ -102,6 +102,27 @@ impl Invariant for OrphansNotice {
             _ => (),
         }
         Ok(())
+    }
+}
+
+impl OrphansNotice {
+    /// True if the process has been the flow's second node since it last claimed the flow.
+    fn is_second(&self, flow: &FlowId, pid: Pid) -> bool {
+        self.seconds.latest(flow, pid).map(|(token, _)| token) > self.claims.token(flow, pid)
+    }
+
+    fn add_reader(&mut self, now: Time, reader: u64, pid: Pid, flow: &FlowId) {
+        let token = self.claims.token(flow, pid);
+        let new = Reader { pid, flow: flow.clone(), token };
+        // Who comes late, under the lesser token, is the orphan.
+        for (number, other) in self.readers.iter().filter(|(_, other)| other.flow == *flow && other.pid != pid) {
+            let (orphan, of) = if other.token > token { (&reader, &new) } else { (number, other) };
+            let overtaken = Overtaken { pid: of.pid, flow: flow.clone(), since: now };
+            let noticeable = self.fences.get(flow).is_none_or(|fence| *fence > of.token);
+            let list = if noticeable { &mut self.overtaken } else { &mut self.unnoticeable };
+            list.entry(*orphan).or_insert(overtaken);
+        }
+        self.readers.insert(reader, new);
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tenure_core::{
     id::{FlowId, NodeName, Revision, SessionId},
-    record::{Assignment, Purpose, Why},
+    record::{Assignment, Purpose, SecondReader, Why},
     token::{Holder, Token},
 };
 
@@ -94,6 +94,18 @@ pub(super) fn ended(p: u64, session: u64) -> Event {
 pub(super) fn assignment(epoch: u64, p: u64, session: u64) -> Assignment {
     let first = Assignment::first(node(p), SessionId(session), 1, Purpose::Run, Revision(1), Why::New);
     Assignment { token: token(epoch), ..first }
+}
+
+/// An assignment to the process `p`, with the process `second` as its second. Each session has its process's number.
+pub(super) fn with_second(epoch: u64, p: u64, second: u64) -> Assignment {
+    let second = SecondReader::new(node(second), SessionId(second));
+    Assignment { connections: Some(Box::default()), ..assignment(epoch, p, p) }.with_second(Some(second))
+}
+
+/// A history in which process 1 holds a live flow and process 2 is its standby, followed by `events`.
+pub(super) fn standby_history(events: impl IntoIterator<Item = Event>) -> Vec<Event> {
+    let start = [Event::LiveFeed(flow()), up(1), up(2), opened(1, 1), opened(2, 2), assigned(with_second(1, 1, 2))];
+    start.into_iter().chain(events).collect()
 }
 
 /// It is written at ten times its epoch.

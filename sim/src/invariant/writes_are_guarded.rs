@@ -1,5 +1,5 @@
 //! Whoever writes an assignment, or removes one, stands on the office in force, or on the session of the holder that
-//! the flow has.
+//! the flow has. The flow's second node may change the assignment's `connections`, under its own session.
 
 use super::Invariant;
 use crate::{event::Event, time::Time};
@@ -15,12 +15,12 @@ impl Invariant for WritesAreGuarded {
 
     fn sentence(&self) -> &'static str {
         "Whoever writes an assignment, or removes one, stands on the office in force, or on the session of the holder \
-         that the flow has."
+         that the flow has. The flow's second node may change only the assignment's `connections`."
     }
 
     fn check(&mut self, _: Time, event: &Event) -> Result<(), String> {
         match event {
-            Event::Written { flow, on_office: false, on_holder: false } => {
+            Event::Written { flow, on_office: false, on_holder: false, on_second: false } => {
                 Err(format!("{flow} was written by somebody who stood on neither"))
             }
             _ => Ok(()),
@@ -34,7 +34,7 @@ mod tests {
     use crate::invariant::test_events::{accuses, acquits, flow};
 
     fn written(on_office: bool, on_holder: bool) -> Event {
-        Event::Written { flow: flow(), on_office, on_holder }
+        Event::Written { flow: flow(), on_office, on_holder, on_second: false }
     }
 
     #[test]

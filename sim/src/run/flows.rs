@@ -44,7 +44,7 @@ pub(super) fn flow(n: usize, dice: &mut Rng) -> (Spec, Feed) {
         r#"{{"id":"f{n:03}","source":{{"tcp":{{"address":"up:1"{hello}}}{readers}}},"codec":{{"ndjson":{{{position}}}}},
             "sink":{{"postgres":{{"url":{{"env":"DB{sink}"}},"table":"t","columns":{{"n":"/n"}}{linger}}}}}}}"#
     );
-    let feed = Feed { class, alone, unfenced: false, every, first, poison, is_acknowledged: false };
+    let feed = Feed { class, alone, unfenced: false, every, first, poison, is_acknowledged: false, broadcast: None };
     if n % UNFENCED_ONE_IN == UNFENCED_ONE_IN / 2 {
         // Nothing keeps a position for it.
         let text = format!(

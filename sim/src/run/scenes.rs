@@ -47,7 +47,7 @@ impl Stage {
     }
 
     /// Lets time pass until the condition holds, for `span` at most. None if an invariant is violated meanwhile.
-    fn reaches(&self, span: Duration, condition: impl Fn() -> bool) -> Option<bool> {
+    pub(super) fn reaches(&self, span: Duration, condition: impl Fn() -> bool) -> Option<bool> {
         let (executor, end) = (&self.around.executor, self.around.executor.now().after(span));
         while !condition() {
             if executor.now() >= end {

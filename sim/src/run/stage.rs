@@ -13,7 +13,7 @@ use tenure_core::{
 };
 
 use super::{
-    acknowledgements, fitness,
+    acknowledgements, continuity, fitness,
     flows::{SINKS, flow},
     live::{self, Variant},
     on_call,
@@ -98,7 +98,9 @@ impl Stage {
         let mut kinds = dice.fork("flows");
         let variant = Variant::of(seed);
         let flow = if variant.is_some() { live::flow } else { flow };
-        let mut flows: Vec<(Spec, Feed)> = (0..size.flows).map(|n| flow(n, &mut kinds)).collect();
+        let has_continuity = continuity::SEEDS.contains(&seed);
+        let draw = |n| if has_continuity { continuity::flow(seed, n, &mut kinds) } else { flow(n, &mut kinds) };
+        let mut flows: Vec<(Spec, Feed)> = (0..size.flows).map(draw).collect();
         let is_on_call = on_call::SEEDS.contains(&seed);
         if is_on_call {
             on_call::prepare_feeds(&mut flows, &databases, dice.fork("rejections"));
@@ -116,6 +118,9 @@ impl Stage {
             if is_live(spec) {
                 history.record(Event::LiveFeed(spec.id.clone()));
             }
+            if spec.sink.skips_conflicts() {
+                databases.iter().for_each(|database| database.add_unique_key(&spec.id));
+            }
             let named = kinds.below(2) == 0;
             if let Some(record) = feed.poison {
                 databases.iter().for_each(|database| database.poison(spec.id.clone(), record, named));
@@ -123,6 +128,8 @@ impl Stage {
         }
         let upstream = Upstream::new(executor.clone(), net.clone(), history.clone(), feeds, dice.fork("upstream"));
         let partners = transfers::SEEDS.contains(&seed).then(|| Partners::new(history.clone(), dice.fork("partners")));
+        let has_live_feeds = variant.is_some() || has_continuity;
+        let has_small_limits = variant.is_some_and(Variant::has_small_limits);
         let around = Surroundings {
             executor,
             history,
@@ -134,9 +141,9 @@ impl Stage {
             list,
             partners,
             neighbours: NoisyNeighbours::of(seed),
-            nodes_check_themselves: fitness::SEEDS.contains(&seed) || variant.is_some(),
+            nodes_check_themselves: fitness::SEEDS.contains(&seed) || has_live_feeds,
             is_on_call,
-            live: variant.map(|variant| LiveWorld::new(dice.fork("live"), variant.has_small_limits())),
+            live: has_live_feeds.then(|| LiveWorld::new(dice.fork("live"), has_small_limits)),
         };
         let mut machines = dice.fork("machines");
         let servers_run_flows = size.workers == 0 || machines.below(2) == 0;
@@ -144,14 +151,16 @@ impl Stage {
         let machine = |n: usize| {
             let server = n < size.servers;
             let name = format!("{}{n}", if server { "s" } else { "w" });
-            Blueprint {
+            let standard = Blueprint {
                 name: NodeName::new(&name).expect("a good name"),
                 server,
                 runs_flows: !server || servers_run_flows,
                 // One of them is small: its room must never be given away twice.
                 capacity: (n == count - 1 && count > 3).then_some(SMALL),
+                labels: BTreeMap::new(),
                 starts_per_second: PACE,
-            }
+            };
+            if has_continuity { continuity::machine(seed, n, standard) } else { standard }
         };
         let mut blueprints: Vec<(Blueprint, Clock)> = (0..count).map(|n| (machine(n), clock())).collect();
         if machines.below(WRONG_CLOCK_ONE_IN) == 0 && around.partners.is_none() {

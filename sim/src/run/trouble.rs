@@ -11,6 +11,7 @@ use tenure_core::{
 use tenure_node::backend::FlowChange;
 
 use super::{
+    continuity::with_new_source,
     flows::{SINKS, relabelled},
     live::edited,
     stage::Stage,
@@ -199,6 +200,11 @@ impl Stage {
                 self.later(fault, move |this| live.set_fault(this.machine(n), None));
             }
             What::DamageSpool(n) => live.iter().for_each(|live| live.damage(self.machine(n))),
+            What::HangUpOn(n) => upstream.hang_up_on(Place::Machine(self.machine(n))),
+            What::EditSource(n) => {
+                self.cluster.apply(n, self.flow(n).map(|spec| with_new_source(spec, n)).into_iter().collect());
+            }
+            What::Join(n) => self.cluster.start(self.machine(n)),
             What::SuspendMany(count) => {
                 for n in 0..count as usize {
                     self.change(fault, n * 7, FlowChange::Suspend { force: false }, Some(FlowChange::Resume));

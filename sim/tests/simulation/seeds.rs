@@ -62,3 +62,14 @@ fn seeds_with_live_feeds_pass() {
 fn a_seed_with_live_feeds_gives_the_same_run_twice() {
     passes(&["twice", "--seeds", &sample(7_000_009, 10)]);
 }
+
+/// Ten consecutive seeds cover every variant of these runs.
+#[test]
+fn seeds_with_continuity_pass() {
+    passes(&["run", "--no-shrink", "--seeds", &format!("8000000..{}", 8_000_000 + size(10, 100))]);
+}
+
+#[test]
+fn a_seed_with_continuity_gives_the_same_run_twice() {
+    passes(&["twice", "--seeds", &sample(8_000_009, 10)]);
+}

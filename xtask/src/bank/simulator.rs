@@ -31,6 +31,7 @@ pub(super) const SIMULATORS: &[Simulator] = &[
             "sim/on-call",
             "sim/acknowledgements",
             "sim/live",
+            "sim/continuity",
         ],
         args: RUN,
         invariant_option: Some("--invariant"),

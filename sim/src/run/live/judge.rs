@@ -18,13 +18,13 @@ use crate::{
 };
 
 /// What became of one feed's records.
-struct Account {
+pub(in crate::run) struct Account {
     /// The records that each connection has delivered.
-    connections: Vec<RangeInclusive<u64>>,
+    pub(in crate::run) connections: Vec<RangeInclusive<u64>>,
     /// The rows, in the order of their commits.
-    stored: Vec<u64>,
+    pub(in crate::run) stored: Vec<u64>,
     /// The records that were rejected as possible duplicates.
-    rejected: Vec<u64>,
+    pub(in crate::run) rejected: Vec<u64>,
     /// The records that were read, and are neither stored nor rejected.
     missing: BTreeSet<u64>,
     /// The number of records that the nodes have reported as dropped.
@@ -40,18 +40,14 @@ impl Stage {
         executor.after(PLACED, move || upstream.run_dry());
         self.until(executor.now().after(PEACE)).then_some(())?;
         self.judge_running();
-        self.eventually("backlogs_drain", "all backlogs and spools are empty", || live.is_drained())?;
-        self.until(executor.now().after(FLUSHING)).then_some(())?;
+        self.await_empty_backlogs(live)?;
         for id in self.documents.iter().map(|spec| &spec.id) {
             let account = self.account(live, id);
             let Account { stored, rejected, missing, dropped, .. } = &account;
             let (stored, rejected, missing) = (stored.len(), rejected.len(), missing.len());
             history.note(format!("{id}: {stored} stored, {rejected} rejected, {missing} missing, {dropped} dropped"));
             let is_excused = |record| variant.has_crashes() && live.is_excused(id, record);
-            let may_be_repeated = |record| {
-                let writers: Vec<_> = self.around.databases.iter().flat_map(|it| it.writers(id, record)).collect();
-                variant.has_crashes() && live.may_be_repeated(id, record, &writers)
-            };
+            let may_be_repeated = |record| variant.has_crashes() && self.may_be_repeated(live, id, record);
             let mut findings = vec![
                 ("live_records_are_kept", account.uncounted_loss(is_excused)),
                 ("live_records_are_unique", account.duplicate(may_be_repeated)),
@@ -61,15 +57,32 @@ impl Stage {
                 findings.push(("outages_are_harmless", self.harm(id, &account, variant, faults)));
                 findings.push(("drops_are_exact", self.miscount(id, &account)));
             }
-            for (rule, detail) in findings.into_iter().filter_map(|(rule, detail)| Some((rule, detail?))) {
-                self.fail(rule, format!("{id}: {detail}"));
-            }
+            self.fail_flow(id, findings);
         }
         history.record(Event::GapAudit { exact_since: executor.now() });
         Some(())
     }
 
-    fn account(&self, live: &LiveWorld, id: &FlowId) -> Account {
+    /// Waits until all backlogs are stored, and then for the last writes to the gap ledger.
+    pub(in crate::run) fn await_empty_backlogs(&self, live: &LiveWorld) -> Option<()> {
+        self.eventually("backlogs_drain", "all backlogs and spools are empty", || live.is_drained())?;
+        self.until(self.around.executor.now().after(FLUSHING)).then_some(())
+    }
+
+    /// Reports a violation of each invariant that has a finding.
+    pub(in crate::run) fn fail_flow(&self, id: &FlowId, findings: Vec<(&'static str, Option<String>)>) {
+        for (rule, detail) in findings.into_iter().filter_map(|(rule, detail)| Some((rule, detail?))) {
+            self.fail(rule, format!("{id}: {detail}"));
+        }
+    }
+
+    /// True if a fault has hidden from Tenure that the record may be stored already.
+    pub(in crate::run) fn may_be_repeated(&self, live: &LiveWorld, id: &FlowId, record: u64) -> bool {
+        let writers: Vec<_> = self.around.databases.iter().flat_map(|it| it.writers(id, record)).collect();
+        live.may_be_repeated(id, record, &writers)
+    }
+
+    pub(in crate::run) fn account(&self, live: &LiveWorld, id: &FlowId) -> Account {
         let (databases, connections) = (&self.around.databases, live.connections(id));
         let stored: Vec<u64> = databases.iter().flat_map(|database| database.table(id)).collect();
         let rejected: Vec<u64> = databases.iter().flat_map(|database| database.possible_duplicates(id)).collect();
@@ -111,7 +124,7 @@ impl Account {
         self.connections.iter().filter(|records| records.contains(&record)).count()
     }
 
-    fn duplicate(&self, is_excused: impl Fn(u64) -> bool) -> Option<String> {
+    pub(in crate::run) fn duplicate(&self, is_excused: impl Fn(u64) -> bool) -> Option<String> {
         let mut seen = BTreeSet::new();
         let record = self.stored.iter().find(|record| !seen.insert(**record) && !is_excused(**record))?;
         Some(format!("record {record} is stored twice; {} connections delivered it", self.readers_of(*record)))
@@ -119,7 +132,7 @@ impl Account {
 
     /// Compares the records that took the same route from the same connection. A row does not show its connection, so
     /// this ignores the records that several connections have delivered.
-    fn disorder(&self, route: impl Fn(u64) -> Vec<Pid>) -> Option<String> {
+    pub(in crate::run) fn disorder(&self, route: impl Fn(u64) -> Vec<Pid>) -> Option<String> {
         self.connections.iter().find_map(|records| {
             let rows = self.stored.iter().filter(|record| records.contains(record) && self.readers_of(**record) == 1);
             let (mut seen, mut latest) = (BTreeSet::new(), BTreeMap::new());

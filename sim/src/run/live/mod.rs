@@ -72,7 +72,8 @@ pub(super) fn flow(n: usize, rng: &mut Rng) -> (Spec, Feed) {
     }
     let every = Duration::from_millis(250 + rng.below(if n < 3 { 150 } else { 2_500 }));
     let (class, first) = (Class::Forgets, Duration::from_secs(1));
-    let feed = Feed { class, alone, unfenced: false, every, first, poison: None, is_acknowledged: false };
+    let feed =
+        Feed { class, alone, unfenced: false, every, first, poison: None, is_acknowledged: false, broadcast: None };
     (document(&flow.to_string()), feed)
 }
 

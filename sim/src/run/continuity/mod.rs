@@ -1,0 +1,142 @@
+//! Runs with live feeds whose flows have `continuity`. `sim/continuity/README.md` describes them.
+
+mod calm;
+mod faults;
+mod judge;
+mod orders;
+mod play;
+
+use std::{ops::Range, time::Duration};
+
+use serde_json::json;
+use tenure_core::{flow::Spec, moment::Rng};
+
+pub(super) use self::faults::faults;
+use super::{
+    flows::{SINKS, document},
+    live::{SERVERS, WORKERS},
+};
+use crate::{
+    cluster::Blueprint,
+    upstream::{Broadcast, Class, Feed, SecondConnection},
+};
+
+/// The seeds of these runs.
+pub const SEEDS: Range<u64> = 8_000_000..9_000_000;
+
+pub(super) const FLOWS: usize = 8;
+const MACHINES: usize = SERVERS + WORKERS;
+
+// The first four flows have ordinary, busy feeds. They combine both modes with both ways to recognise repeats.
+const QUIET_FLOW: usize = 4;
+const EXPIRING_FLOW: usize = 5;
+const SINGLE_CONNECTION_FLOW: usize = 6;
+const SPLIT_FLOW: usize = 7;
+/// The flows with a busy feed and a standby.
+const STANDBY_FLOWS: [usize; 2] = [2, 3];
+
+const ZONE_LABEL: &str = "zone";
+/// Each zone has one server, and servers have no capacity. A standby therefore always has room in another zone.
+const ZONES: usize = SERVERS;
+const WORKER_CAPACITY: u64 = 2;
+const RENEW_EVERY: &str = "30s";
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(45);
+
+/// What happens in a run.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Variant {
+    /// Planned events, one after another.
+    Planned,
+    /// Users change flows while nodes shut down or are drained.
+    PlannedAtOnce,
+    /// Nodes are killed, frozen or disconnected by the upstream, one at a time.
+    Failures,
+    /// A failure or a planned event during each of several outages of the sinks.
+    Outages,
+    /// The faults of the runs with live feeds, at random times.
+    Random,
+}
+
+impl Variant {
+    pub(super) fn of(seed: u64) -> Option<Variant> {
+        SEEDS.contains(&seed).then_some(match seed % 10 {
+            0 | 1 => Variant::Planned,
+            2 => Variant::PlannedAtOnce,
+            3..=5 => Variant::Failures,
+            6 | 7 => Variant::Outages,
+            _ => Variant::Random,
+        })
+    }
+}
+
+/// Returns a flow with `continuity` and its feed.
+pub(super) fn flow(seed: u64, n: usize, rng: &mut Rng) -> (Spec, Feed) {
+    let (has_standby, has_key) = match n {
+        0..QUIET_FLOW => (STANDBY_FLOWS.contains(&n), n % 2 == 1),
+        // A position would drop the records that only the new connection has received.
+        SPLIT_FLOW => (true, true),
+        _ => (seed.is_multiple_of(2), rng.below(2) == 0),
+    };
+    let mut flow = json!({
+        "id": format!("c{n:03}"),
+        "source": { "tcp": { "address": "up:1" } },
+        "codec": { "ndjson": {} },
+        "sink": { "postgres": {
+            "url": { "env": format!("DB{}", rng.below(SINKS as u64)) }, "table": "t", "columns": { "n": "/n" },
+        } },
+        "continuity": { "mode": if has_standby { "standby" } else { "overlap" } },
+    });
+    if has_key {
+        flow["sink"]["postgres"]["on_conflict"] = json!("skip");
+    } else {
+        flow["codec"]["ndjson"]["position"] = json!({ "at": "/n", "order": "increasing" });
+    }
+    if has_standby && rng.below(2) == 0 {
+        flow["continuity"]["window"] = json!("30s");
+    }
+    let second = match n {
+        SINGLE_CONNECTION_FLOW if rng.below(2) == 0 => SecondConnection::Refused,
+        SINGLE_CONNECTION_FLOW => SecondConnection::DropsFirst,
+        SPLIT_FLOW => SecondConnection::Split,
+        _ => SecondConnection::Mirrored,
+    };
+    let lifetime = (n == EXPIRING_FLOW).then_some(CONNECTION_LIFETIME);
+    let announces_end = lifetime.is_some() && rng.below(2) == 0;
+    if announces_end {
+        flow["continuity"]["renew_on"] = json!({ "at": "/type", "is": "disconnect" });
+        flow["codec"]["ndjson"]["where"] = json!({ "/type": null });
+    } else if lifetime.is_some() {
+        flow["continuity"]["renew_every"] = json!(RENEW_EVERY);
+    }
+    let subscription_delay = Duration::from_millis(150 + rng.below(650));
+    let every = Duration::from_millis(if n == QUIET_FLOW { 5_000 + rng.below(4_000) } else { 350 + rng.below(400) });
+    let feed = Feed {
+        class: Class::Forgets,
+        alone: false,
+        unfenced: false,
+        every,
+        first: Duration::from_secs(1),
+        poison: None,
+        is_acknowledged: false,
+        broadcast: Some(Broadcast { subscription_delay, second, lifetime, announces_end }),
+    };
+    (document(&flow.to_string()), feed)
+}
+
+/// Returns machine number `n` with a zone. In the runs with odd seeds, the workers have little room.
+pub(super) fn machine(seed: u64, n: usize, standard: Blueprint) -> Blueprint {
+    let capacity = (!standard.server && seed % 2 == 1).then_some(WORKER_CAPACITY);
+    let labels = [(ZONE_LABEL.to_owned(), format!("z{}", n % ZONES))].into();
+    Blueprint { runs_flows: true, capacity, labels, ..standard }
+}
+
+/// Returns the flow with a change that needs a new connection.
+pub(super) fn with_new_source(spec: &Spec, n: usize) -> Spec {
+    let mut flow = serde_json::to_value(spec.document()).expect("a document is JSON");
+    flow["source"]["tcp"]["hello"] = json!(format!("SUBSCRIBE {n}"));
+    document(&flow.to_string())
+}
+
+fn has_standby_mode(spec: &Spec) -> bool {
+    spec.continuity.as_ref().is_some_and(|settings| settings.standby_window().is_some())
+}
