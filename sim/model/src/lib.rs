@@ -7,6 +7,7 @@
 //! * [`timed`]: clocks that go wrong by as much as was promised. One strict flow, which two nodes must
 //!   never read at once.
 //! * [`files`]: the claims and commits of the `s3` sink.
+//! * [`connections`]: the second connection of a flow with `continuity`.
 //!
 //! # What is the product's
 //!
@@ -27,6 +28,7 @@
 //!
 //! `sim/model/README.md` says what is claimed and what is left out.
 
+pub mod connections;
 pub mod explore;
 pub mod files;
 pub mod timed;

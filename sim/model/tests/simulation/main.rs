@@ -1,5 +1,6 @@
 //! The models of the protocol. Part of `cargo xtask test`.
 
+mod connections;
 mod files;
 mod mutations;
 mod timed;
