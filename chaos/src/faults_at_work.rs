@@ -39,6 +39,8 @@ const READER_WITHIN: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug)]
 pub(crate) struct Done {
     pub(crate) at: Time,
+    /// When the fault ended.
+    pub(crate) until: Time,
     pub(crate) kind: Kind,
     /// The machine; none if it was about no machine, or about all.
     pub(crate) machine: Option<String>,
@@ -125,13 +127,14 @@ impl FaultsAtWork {
         record.note(format!("fault: {kind} {} {}", whom.as_deref().unwrap_or(""), seconds(span)));
         let number = {
             let mut done = self.done.lock();
-            done.push(Done { at: record.now(), kind, machine: whom.clone(), took: false });
+            done.push(Done { at: record.now(), until: record.now(), kind, machine: whom.clone(), took: false });
             done.len() - 1
         };
         let took = match machine {
             Some(number) => self.at_machine(kind, Arc::clone(&self.bed.machines[number]), span, &mut dice).await,
             None => self.elsewhere(kind, span, &mut dice).await,
         };
+        self.done.lock()[number].until = record.now();
         match took {
             Ok(took) => self.done.lock()[number].took = took,
             Err(error) => record.note(format!("{kind} {}: {error}", whom.unwrap_or_default())),

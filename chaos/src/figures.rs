@@ -113,7 +113,7 @@ mod tests {
     }
 
     fn kill(ms: u64, machine: &str) -> Done {
-        Done { at: at(ms), kind: Kind::Freeze, machine: Some(machine.to_owned()), took: true }
+        Done { at: at(ms), until: at(ms), kind: Kind::Freeze, machine: Some(machine.to_owned()), took: true }
     }
 
     #[test]

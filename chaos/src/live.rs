@@ -27,12 +27,12 @@ const CAUSES_OF_DELAYS: [Kind; 7] =
 /// These faults can hide from Tenure that a record is stored already.
 const CAUSES_OF_DUPLICATES: [Kind; 3] = [Kind::WallClock, Kind::DiskFull, Kind::FailedSync];
 /// A healthy node stores or spools a record within this time.
-const SAVE_TIME: Duration = Duration::from_secs(3);
+pub(crate) const SAVE_TIME: Duration = Duration::from_secs(3);
 /// How long after its start a fault can still delay records. This includes the retransmissions of TCP.
-const MAX_FAULT_DELAY: Duration = Duration::from_secs(60);
+pub(crate) const MAX_FAULT_DELAY: Duration = Duration::from_secs(60);
 /// The backlogs must be stored within this time after the feeds have ended.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns the number of records that were checked, and the violations. Call this after the feeds have ended.
 pub(crate) async fn check(
@@ -67,8 +67,11 @@ pub(crate) async fn check(
                 read.retain(|record| !(produced_by(earlier(*at, MAX_FAULT_DELAY))..=produced_by(*at)).contains(record));
             }
         }
-        checked += read.len();
-        violations.extend(wait_until_kept(bed, name, &read, deadline).await?);
+        // A second connection discards records, so `continuity` checks the losses of those flows.
+        if bed.continuity(feed).is_none() {
+            checked += read.len();
+            violations.extend(wait_until_kept(bed, name, &read, deadline).await?);
+        }
         let mut duplicates = bed.sink.duplicates(name).await.map_err(io::Error::other)?;
         duplicates.retain(|record| !repeatable.iter().any(|records| records.contains(record)));
         violations
@@ -100,7 +103,7 @@ async fn wait_until_kept(
 }
 
 /// True if the fault may have happened on the connection's machine.
-fn affects(bed: &Testbed, fault: &Done, visit: &Visit) -> bool {
+pub(crate) fn affects(bed: &Testbed, fault: &Done, visit: &Visit) -> bool {
     // On the loopback interface, the connection can belong to any machine.
     let machine = bed.machines.iter().find(|machine| visit.peer.ip() == exchange::address(machine.place));
     machine.is_none_or(|machine| fault.machine.as_ref() == Some(&machine.name))
@@ -114,7 +117,7 @@ fn saved_before(end: Time, mut delays: Vec<Range<Time>>) -> Time {
     })
 }
 
-fn earlier(time: Time, span: Duration) -> Time {
+pub(crate) fn earlier(time: Time, span: Duration) -> Time {
     Time(time.0.saturating_sub(span.as_micros() as u64))
 }
 

@@ -3,6 +3,7 @@
 //! over what really happened. `cargo xtask chaos` builds and runs it; chaos/README.md says more.
 
 mod testbed;
+mod continuity;
 mod exchange;
 mod evidence;
 mod excused;

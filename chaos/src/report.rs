@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use tenure_fleet::{balance::Balance, feeds::GapStats};
 
 use crate::{
+    continuity::ContinuityCounts,
     excused::Share,
     fault::Kind,
     faults_at_work, figures, judge,
@@ -65,6 +66,7 @@ pub(crate) struct Report {
     pub(crate) live: Balance,
     /// The number of records of live feeds that a node has certainly read.
     pub(crate) live_checked: usize,
+    pub(crate) continuity: ContinuityCounts,
     pub(crate) rejected: i64,
     pub(crate) judgement: Judgement,
     /// What only the end shows, and what processes did unasked.
@@ -199,6 +201,9 @@ impl Report {
             line!(out, "| {name} | {sent} | {stored} | {lost} | {duplicated} | {strange} |");
         }
         line!(out, "\nRecords of live feeds that a node has certainly read: {}.", self.live_checked);
+        let ContinuityCounts { admitted, excused, stopped } = self.continuity;
+        line!(out, "\nLost records of flows with `continuity`: {admitted} in gaps, {excused} excused by a fault.");
+        line!(out, "\nConnections of those flows that a stop had to close: {stopped}.");
         line!(out, "\nRejected as invalid or as possible duplicates: {}.\n", self.rejected);
     }
 
@@ -313,7 +318,7 @@ mod tests {
 
     /// A run in which there was something to judge for every rule that can be judged here.
     fn good() -> Report {
-        let fault = faults_at_work::Done { at: Time(0), kind: Kind::Kill, machine: None, took: true };
+        let fault = faults_at_work::Done { at: Time(0), until: Time(0), kind: Kind::Kill, machine: None, took: true };
         let mut judgement = judge::judge(&[]);
         judgement.events.extend(WANTED.map(|word| (word, 1)));
         for (rule, count) in &mut judgement.judged {

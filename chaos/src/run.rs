@@ -16,7 +16,7 @@ use tenure_sim::{event::Event, invariant::AT_THE_END, time::Time};
 use tokio::sync::watch;
 
 use crate::{
-    evidence,
+    continuity, evidence,
     excused::Share,
     faults_at_work::FaultsAtWork,
     figures, judge, live, logs,
@@ -112,6 +112,8 @@ pub(crate) async fn run(
     let stalled = stalls.lock().clone();
     let (live_checked, violations) = live::check(&bed, &done, &stalled).await?;
     accusations.extend(violations);
+    let (continuity, violations) = continuity::check(&bed, &done, &stalled).await?;
+    accusations.extend(violations);
     let (resumable, live) = balance(&bed, &mut accusations).await?;
     let seen_all = catch_up(&bed).await;
     let Account { changes, accusations: stale } = bed.sink.account(&bed.record).await.map_err(io::Error::other)?;
@@ -155,6 +157,7 @@ pub(crate) async fn run(
         resumable,
         live,
         live_checked,
+        continuity,
         rejected,
         judgement,
         accusations,

@@ -93,6 +93,14 @@ pub(crate) struct FenceChange {
     pub(crate) position: Option<u64>,
 }
 
+/// The positions of a row in the gap ledger.
+pub(crate) struct LedgerRow {
+    pub(crate) before: Option<u64>,
+    pub(crate) after: Option<u64>,
+    /// Whether the ledger claims that the gap's records were only delayed.
+    pub(crate) is_delayed: bool,
+}
+
 /// The account of a run.
 #[derive(Default)]
 pub(crate) struct Account {
@@ -205,6 +213,33 @@ impl Sink {
         let reasons = [reasons::BACKLOG_FULL, reasons::SPOOL_DAMAGED, reasons::BACKLOG_DISCARDED].as_slice();
         let dropped: i64 = client.query_one(DROPPED, &[&flow, &reasons]).await?.get(0);
         Ok((kept.iter().filter_map(|row| Some(row.get::<_, Option<i64>>(0)? as u64)).collect(), dropped as u64))
+    }
+
+    /// Returns the time at which each of a flow's rows was committed.
+    pub(crate) async fn commit_times(
+        &self,
+        flow: &str,
+        record: &Record,
+    ) -> Result<BTreeMap<u64, Time>, tokio_postgres::Error> {
+        const TIMES: &str = "SELECT seq, (extract(epoch FROM pg_xact_commit_timestamp(xid(by))) * 1000000)::bigint
+            FROM trades WHERE feed = $1";
+        let rows = self.client().await?.query(TIMES, &[&flow]).await?;
+        let time = |micros: Option<i64>| record.at_wall(micros.unwrap_or(0) as u64);
+        Ok(rows.iter().map(|row| (row.get::<_, i64>(0) as u64, time(row.get(1)))).collect())
+    }
+
+    /// Returns a flow's gaps, oldest first.
+    pub(crate) async fn ledger(&self, flow: &str) -> Result<Vec<LedgerRow>, tokio_postgres::Error> {
+        const GAPS: &str = "SELECT position_before, position_after, records IS NOT DISTINCT FROM 'delayed'
+            FROM tenure_gaps WHERE flow = $1 ORDER BY lineage, epoch, attempt, seq, part";
+        let rows = self.client().await?.query(GAPS, &[&flow]).await?;
+        let position = |text: Option<String>| text?.parse::<u64>().ok();
+        let gaps = rows.iter().map(|row| LedgerRow {
+            before: position(row.get(0)),
+            after: position(row.get(1)),
+            is_delayed: row.get(2),
+        });
+        Ok(gaps.collect())
     }
 
     /// Returns a flow's records that have more than one row.

@@ -261,6 +261,15 @@ impl Testbed {
         }
     }
 
+    /// Returns the `continuity.mode` of a feed's flow. These feeds are live, and each mode has both transports.
+    pub(crate) fn continuity(&self, feed: usize) -> Option<&'static str> {
+        match feed % 30 {
+            9 | 18 => Some("standby"),
+            19 | 28 => Some("overlap"),
+            _ => None,
+        }
+    }
+
     /// The names of the flows that are judged, with their feeds.
     pub(crate) fn flows(&self) -> impl Iterator<Item = (usize, &str)> {
         (0..self.size.feeds).map(|feed| (feed, self.feeds.name(feed)))
@@ -276,10 +285,14 @@ impl Testbed {
             Class::Live => {
                 let source = if way == documents::Way::Tcp { "tcp" } else { "websocket" };
                 document["source"][source]["hello"] = json!("SUBSCRIBE {feed} FROM now\n");
-                document["codec"]["ndjson"] = match feed % 10 {
-                    9 => json!({ "position": { "at": "/seq", "order": "increasing" } }),
-                    _ => json!({}),
+                let mode = self.continuity(feed);
+                document["codec"]["ndjson"] = match feed % 10 == 9 || mode.is_some() {
+                    true => json!({ "position": { "at": "/seq", "order": "increasing" } }),
+                    false => json!({}),
                 };
+                if let Some(mode) = mode {
+                    document["continuity"] = json!({ "mode": mode });
+                }
             }
         }
         document
