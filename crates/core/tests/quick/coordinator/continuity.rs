@@ -37,6 +37,13 @@ fn five_hundred_moves_with_overlap_start_at_once_and_leave_room_for_other_moves(
 }
 
 #[test]
+fn all_moves_with_overlap_start_at_once_if_their_node_is_shutting_down() {
+    let mut world = cluster(&["n1", "n2"]);
+    run(&mut world, &["cordon n2", "flow a0001..a1100 continuity=overlap", "flow b01..b40", "leave n1", "uncordon n2"]);
+    assert_eq!(world.leaving(), 1100 + 32);
+}
+
+#[test]
 fn a_holder_that_does_not_hand_over_to_a_ready_target_times_out_as_usual() {
     let mut world = cluster(&["n1", "n2"]);
     run(&mut world, &["flow f1 continuity=overlap", "freeze n1", "drain n1", "wait 30000", "connect", "wait 4000"]);
