@@ -8,6 +8,7 @@ use crate::{
     flow::{Document, guarantees::stops_on_lease_loss, reason::Code},
     flow_status::{FlowCondition, health::RECOVERY_PERIOD},
     id::{FlowId, Revision},
+    node::OVERLAP_TIMEOUT,
     record::Desired,
 };
 
@@ -23,7 +24,8 @@ pub(super) const EVALUATION_DELAY: Duration = Duration::from_secs(10);
 /// A wave (batch of flow changes) that is still failing after this long is reported to the user.
 pub(super) const FAILURE_REPORT_DELAY: Duration = Duration::from_secs(60);
 /// Maximum time for which a flow with `continuity` keeps its old pipeline after an edit, while its new connection opens.
-const EDIT_OVERLAP_PERIOD: Duration = Duration::from_secs(30);
+/// The margin covers the node's queue of starts and its next status report.
+const EDIT_OVERLAP_PERIOD: Duration = OVERLAP_TIMEOUT.saturating_add(Duration::from_secs(15));
 
 /// How active a flow is, which determines whether changing it would interrupt anything.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -122,6 +124,15 @@ pub(super) fn size_after(last: &Wave, catalog: Revision) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_edit_is_not_judged_while_its_new_connection_may_be_waiting() {
+        let lasted = Duration::from_secs(600);
+        assert_eq!(
+            [OVERLAP_TIMEOUT, OVERLAP_TIMEOUT * 2].map(|since| may_run_old_document(lasted, since)),
+            [true, false]
+        );
+    }
 
     #[test]
     fn a_flow_counts_as_running_once_it_has_lasted_and_unless_it_drops_everything() {

@@ -366,7 +366,8 @@ fn standby(state: SecondState) -> Step {
 fn only_a_lasting_lack_of_a_standby_raises_an_event_and_none_holds_back_a_wave() {
     let mut server = server_with_a_running_flow();
     server.perform(STANDBY_MODE);
-    for _ in 0..6 {
+    // A wave first waits for the pipeline to restart with the edit.
+    for _ in 0..16 {
         server.perform(Step::Wait(5000));
         server.report(Vec::new(), true);
     }

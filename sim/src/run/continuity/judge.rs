@@ -149,7 +149,9 @@ fn excess(attempts: usize, faults: &[&Fault]) -> Option<String> {
     let causes = faults
         .iter()
         .filter(|it| matches!(it.what, What::Restart(_) | What::EditSource(_) | What::Edit(_) | What::Freeze(_)));
+    // A move that cannot be called off keeps trying to overlap for a while, even after a refusal.
+    let moves = faults.iter().filter(|it| matches!(it.what, What::Leave(_) | What::Drain(_)));
     // The original document is applied at the start and at the end of the run.
-    let limit = MAX_ATTEMPTS_PER_DISCOVERY * (2 + causes.count());
+    let limit = MAX_ATTEMPTS_PER_DISCOVERY * (2 + causes.count() + moves.count());
     (attempts > limit).then(|| format!("{attempts} second connections were attempted, and at most {limit} are needed"))
 }

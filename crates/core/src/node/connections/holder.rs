@@ -19,6 +19,8 @@ use crate::{
 
 /// Maximum time that a move waits for its target to connect. It includes the target's queue of starts.
 pub const OVERLAP_TIMEOUT: Duration = Duration::from_secs(60);
+/// A move that cannot be called off waits this long even if its target has failed, because a refusal may be brief.
+const FAILED_TARGET_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum time that a stop waits for the second node to disconnect.
 const SECOND_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time that a new standby waits for the comparison of the adopted reader's records with the sink.
@@ -163,12 +165,18 @@ impl Holding {
             self.facts.suspicion = 0;
             return hand_over(Coverage::Overlapped);
         }
-        let is_failed = matches!(second.state, SecondState::Failed(_)) || review.has_reached(deadline);
-        match why {
-            _ if second.is_ready() || link.state == LinkState::Down => hand_over(Coverage::Unknown),
-            _ if !is_failed => Step::Continue { delays_restart: false },
-            Why::Balance { .. } | Why::Requested => Step::CallOff,
-            _ => hand_over(Coverage::Unknown),
+        let may_call_off = matches!(why, Why::Balance { .. } | Why::Requested);
+        let is_given_up = matches!(second.state, SecondState::Failed(_))
+            && (may_call_off || review.has_reached(self.phase.1.after(FAILED_TARGET_TIMEOUT)));
+        let is_failed = is_given_up || review.has_reached(deadline);
+        if second.is_ready() || link.state == LinkState::Down {
+            hand_over(Coverage::Unknown)
+        } else if !is_failed {
+            Step::Continue { delays_restart: false }
+        } else if may_call_off {
+            Step::CallOff
+        } else {
+            hand_over(Coverage::Unknown)
         }
     }
 

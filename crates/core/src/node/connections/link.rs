@@ -88,6 +88,11 @@ impl Link {
         self.state == LinkState::Established
     }
 
+    /// Returns the latest error, if an attempt has failed since a connection was last established.
+    pub(super) fn attempt_error(&self) -> Option<&Reason> {
+        self.last_error.as_ref().filter(|_| self.failures > 0)
+    }
+
     pub(super) fn keeps_failing(&self) -> bool {
         self.failures >= MAX_CONNECTION_ATTEMPTS
     }

@@ -4,7 +4,7 @@ use std::{mem::discriminant, sync::Arc, time::Duration};
 
 use super::{
     super::{Effect, Local, NodeMachine, readers::needs_new_reader},
-    FlowConnections, Review, is_stop,
+    FlowConnections, OVERLAP_TIMEOUT, Review, is_stop,
     link::Link,
 };
 use crate::{
@@ -19,7 +19,7 @@ use crate::{
     session::Standing,
 };
 
-/// A warm reader counts as failed if it has had no established connection for this long.
+/// A warm reader counts as failed if an attempt has failed, and it has had no established connection for this long.
 const WARM_UP_TIMEOUT: Duration = Duration::from_secs(12);
 
 #[derive(Debug)]
@@ -41,12 +41,15 @@ impl WarmReader {
             (self.trying_since, self.has_unreported_loss) = (Some(review.now), true);
         }
         let since = self.trying_since.filter(|_| !self.link.is_established())?;
-        let has_failed = self.link.keeps_failing() || review.has_reached(since.after(WARM_UP_TIMEOUT));
+        // A reader without an error may be waiting for this node's own limit on the rate of connections.
+        let error = self.link.attempt_error();
+        let limit = if error.is_some() { WARM_UP_TIMEOUT } else { OVERLAP_TIMEOUT };
+        let has_failed = self.link.keeps_failing() || review.has_reached(since.after(limit));
         let timeout = || {
-            let detail = format!("the second connection was not established within {} s", WARM_UP_TIMEOUT.as_secs());
+            let detail = format!("the second connection was not established within {} s", limit.as_secs());
             Reason::new(Code::Paced, detail)
         };
-        has_failed.then(|| self.link.last_error.clone().unwrap_or_else(timeout))
+        has_failed.then(|| error.cloned().unwrap_or_else(timeout))
     }
 
     pub(super) fn has_started(&self) -> bool {
