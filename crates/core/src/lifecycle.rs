@@ -171,8 +171,9 @@ impl<'p> Records<'p> {
     }
 
     /// Returns true if the target of a move connects to the upstream before the holder disconnects.
-    pub(crate) fn can_overlap(&self) -> bool {
-        self.flow.value.document.continuity.is_some() && self.connections().is_none_or(|it| it.upstream.limit.is_none())
+    pub(crate) fn can_overlap(&self, is_requested: bool) -> bool {
+        self.flow.value.document.continuity.is_some()
+            && self.connections().is_none_or(|it| it.upstream.allows_overlap(is_requested))
     }
 
     /// Returns the flow's standby, if it is live and has records that the holder may not have received. Such a standby

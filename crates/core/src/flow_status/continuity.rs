@@ -72,7 +72,7 @@ impl<'a> ContinuityStatus<'a> {
         let routine = |detail: String| warning(Code::NoStandby, true, detail);
         let upstream = self.connections().map(|connections| connections.upstream).unwrap_or_default();
         if let Some(limit) = upstream.limit {
-            return warning(Code::OneConnection, false, self.describe_limit(limit));
+            return warning(Code::OneConnection, false, self.describe_limit(limit, upstream.allows_overlap(false)));
         }
         if !self.needs_standby {
             return None;
@@ -100,15 +100,16 @@ impl<'a> ContinuityStatus<'a> {
         }
     }
 
-    fn describe_limit(self, limit: ConnectionLimit) -> String {
+    fn describe_limit(self, limit: ConnectionLimit, drains_overlap: bool) -> String {
         let pattern = match limit {
             ConnectionLimit::RefusesSecond => "a second connection failed while the first one stayed open",
             ConnectionLimit::DropsFirst => "the upstream closed the first connection when a second one opened",
         };
+        let drains = if drains_overlap { "; a drain or a shutdown still tries to overlap" } else { "" };
         let events = if self.needs_standby { ", and when its node or its connection fails" } else { "" };
         format!(
             "{pattern}, so the flow uses only one connection and can miss records when it moves, restarts or renews \
-             its connection{events}; `tenure flow restart` tries a second connection again"
+             its connection{events}{drains}; `tenure flow restart` tries a second connection again"
         )
     }
 }
@@ -216,6 +217,7 @@ mod tests {
             assert_eq!((reason.code, is_routine), (Code::OneConnection, false));
             let found = [pattern, "tenure flow restart", "when its node"].map(|text| reason.detail.contains(text));
             assert_eq!(found, [true, true, mode == "standby"], "{reason}");
+            assert_eq!(reason.detail.contains("still tries"), limit == ConnectionLimit::RefusesSecond, "{reason}");
         }
     }
 }

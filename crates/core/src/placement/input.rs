@@ -383,7 +383,7 @@ impl Builder {
             requested: request,
             epoch: records.assignment.map_or(0, |a| a.value.token.epoch),
             loses_records: matches!(place, Location::On { .. })
-                && !records.can_overlap()
+                && !records.can_overlap(request.is_some())
                 && misses_records(&flow.document),
             second: running.and_then(|a| self.view.node_of(a.value.second()?)),
             location: place,

@@ -70,7 +70,7 @@ pub struct UpstreamFacts {
     /// How the upstream delivers its records, if that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delivery: Option<Delivery>,
-    /// Set if the upstream allows only one connection. The flow then opens no second one.
+    /// Set if the upstream allows only one connection. The flow then has no standby, and does not renew its connection.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limit: Option<ConnectionLimit>,
     /// Grows each time that the holder's connection ends while a second one is opening.
@@ -103,6 +103,16 @@ impl UpstreamFacts {
     /// True if the upstream is known to send every record to each connection, so that a standby may discard old ones.
     pub fn is_mirrored(self) -> bool {
         self.delivery == Some(Delivery::Mirrored)
+    }
+
+    /// True if the target of a move tries to connect before the holder disconnects. A refused attempt costs no records.
+    /// A requested move would be called off again, however, so repeating the request forces the move.
+    pub fn allows_overlap(self, is_requested: bool) -> bool {
+        match self.limit {
+            None => true,
+            Some(ConnectionLimit::RefusesSecond) => !is_requested,
+            Some(ConnectionLimit::DropsFirst) => false,
+        }
     }
 
     /// True unless a standby would be refused, disconnect the holder, or take records away from it.

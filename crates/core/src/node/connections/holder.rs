@@ -119,7 +119,7 @@ impl Holding {
         }
     }
 
-    /// Draws conclusions about the upstream from the end of the holder's connection, or the failure of the second one.
+    /// Draws conclusions about the upstream from the end of the holder's connection, or the state of the second one.
     fn judge_upstream(&mut self, now: Moment, second: &SecondReader) {
         let (Some(link), Some(seen)) = (&self.link, &self.second) else { return };
         if link.is_just_lost && !link.is_renewal_announced {
@@ -136,13 +136,16 @@ impl Holding {
             && link.opened <= seen.since
         {
             self.facts = upstream::after_failure(self.facts, error);
+        } else if second.is_ready() && link.is_established() {
+            self.facts = upstream::without_refusal(self.facts);
         }
     }
 
     /// Lifts the pin and the limit after a while, because their cause may have been temporary.
     fn expire_restrictions(&mut self, review: &mut Review<'_>) {
         if self.link.as_ref().is_some_and(Link::keeps_failing) {
-            self.facts = upstream::after_own_failure(self.facts);
+            // An earlier failure of a second connection probably had the same cause, such as a missing route.
+            self.facts = upstream::without_refusal(self.facts);
         }
         let is_restricted = self.is_pinned || upstream::for_retry(self.facts) != self.facts;
         self.restricted_since = is_restricted.then(|| self.restricted_since.unwrap_or(review.now));

@@ -43,9 +43,8 @@ pub(super) fn after_failure(facts: UpstreamFacts, error: &Reason) -> UpstreamFac
     UpstreamFacts { limit: facts.limit.or(is_refusal.then_some(ConnectionLimit::RefusesSecond)), ..facts }
 }
 
-/// Returns the facts after the flow's only reader has failed to connect. An earlier failure of a second connection then
-/// probably had the same cause, such as a node without a route to the upstream.
-pub(super) fn after_own_failure(facts: UpstreamFacts) -> UpstreamFacts {
+/// Returns the facts without the conclusion that the upstream refuses a second connection.
+pub(super) fn without_refusal(facts: UpstreamFacts) -> UpstreamFacts {
     UpstreamFacts { limit: facts.limit.filter(|limit| *limit != ConnectionLimit::RefusesSecond), ..facts }
 }
 
@@ -90,6 +89,6 @@ mod tests {
     fn a_problem_of_the_second_node_is_no_refusal() {
         assert_eq!(after_failure(UpstreamFacts::default(), &Reason::new(Code::SecretMissing, "x")).limit, None);
         let unreachable = after_failure(UpstreamFacts::default(), &Reason::new(Code::SourceUnreachable, "x"));
-        assert_eq!(after_own_failure(unreachable).limit, None);
+        assert_eq!(without_refusal(unreachable).limit, None);
     }
 }

@@ -61,6 +61,16 @@ fn flows_whose_moves_were_called_off_or_whose_upstream_has_a_limit_are_not_moved
     assert_eq!(world.command("loads"), ["n1 4, n2 0"]);
 }
 
+#[test]
+fn after_a_refusal_only_a_requested_move_does_not_try_to_overlap() {
+    for (event, overlaps) in [("drain n1", true), ("leave n1", true), ("move f1 n2", false)] {
+        let mut world = cluster(&["n1", "n2"]);
+        run(&mut world, &["flow f1 continuity=overlap", "report f1 refuses", event]);
+        let has_second = world.store().assignments[&FlowId::new("f1").unwrap()].value.second().is_some();
+        assert_eq!((world.leaving(), has_second), (1, overlaps), "{event}");
+    }
+}
+
 fn standby<'w>(world: &'w World, flow: &str) -> Option<&'w str> {
     world.store().assignments[&FlowId::new(flow).unwrap()].value.standby().map(|standby| standby.node.as_str())
 }

@@ -92,8 +92,8 @@ impl World {
         self.put_any(facts)
     }
 
-    /// Records that a second reader has `failed` or `has-records`, or that the upstream `splits` its records or
-    /// `refuses` a second connection. Skips the flows that have no second reader, or cannot have one.
+    /// Records that a second reader has `failed` or `has-records`, or that the upstream `splits` its records,
+    /// `refuses` a second connection or `drops` the first. Skips the flows that have no second reader, or cannot have one.
     pub(super) fn report(&mut self, names: &str, what: &str) -> bool {
         let facts = each(names).into_iter().filter_map(|id| {
             let mut assignment = Assignment::clone(&self.store.assignments.get(&id)?.value);
@@ -104,6 +104,7 @@ impl World {
                 "has-records" => connections.second.as_mut()?.state = SecondState::HasRecords,
                 "splits" => connections.upstream.delivery = Some(Delivery::Split),
                 "refuses" => connections.upstream.limit = Some(ConnectionLimit::RefusesSecond),
+                "drops" => connections.upstream.limit = Some(ConnectionLimit::DropsFirst),
                 _ => panic!("unknown report: {what}"),
             }
             Some(Unstamped::Assignment(id, assignment))
