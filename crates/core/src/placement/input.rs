@@ -372,6 +372,9 @@ impl Builder {
         // The second reader of a flow that was being stopped disconnects.
         let running =
             records.assignment.filter(|a| a.value.purpose == Purpose::Run && a.value.phase != Phase::Stopping);
+        // A flow that still has its holder gains nothing from a second reader that cannot connect.
+        let has_holder = matches!(place, Location::On { .. });
+        let second = running.and_then(|a| a.value.second()).filter(|second| !(has_holder && second.has_failed()));
         let carried_out = records.assignment.is_some_and(|a| a.value.generation >= records.flow.modified);
         let request =
             flow.requested_node.as_ref().filter(|_| !carried_out).and_then(|node| self.nodes.get(node).copied());
@@ -382,10 +385,8 @@ impl Builder {
             spread: self.spread(flow),
             requested: request,
             epoch: records.assignment.map_or(0, |a| a.value.token.epoch),
-            loses_records: matches!(place, Location::On { .. })
-                && !records.can_overlap(request.is_some())
-                && misses_records(&flow.document),
-            second: running.and_then(|a| self.view.node_of(a.value.second()?)),
+            loses_records: has_holder && !records.can_overlap(request.is_some()) && misses_records(&flow.document),
+            second: second.and_then(|second| self.view.node_of(second)),
             location: place,
         }
     }

@@ -33,6 +33,8 @@ pub(crate) struct Standbys {
     /// Contains no empty list.
     lists: BTreeMap<List, BTreeSet<FlowId>>,
     totals: Totals,
+    /// The different sets of nodes that flows avoid.
+    avoided: Vec<Vec<u32>>,
 }
 
 /// The changes of standbys that are needed now.
@@ -68,6 +70,8 @@ enum List {
 struct Search {
     holder: u32,
     require: u32,
+    /// An index into [`Standbys::avoided`].
+    avoided: usize,
     weight: u64,
     goal: Goal,
 }
@@ -76,7 +80,7 @@ struct Search {
 enum Goal {
     /// The flow has no usable standby.
     AnyNode,
-    /// The standby's node fails its health checks.
+    /// The standby's node fails its health checks, or cannot connect to the upstream.
     FitNode,
     /// The standby is in the holder's zone.
     OtherZone,
@@ -101,7 +105,7 @@ impl Standbys {
     /// Creates an index of the cluster's nodes, with no flows.
     pub(crate) fn new(cluster_state: &ClusterState) -> Standbys {
         let builder = Builder::new(cluster_state);
-        Standbys { builder, flows: BTreeMap::new(), lists: BTreeMap::new(), totals: Totals::new() }
+        Standbys { builder, flows: BTreeMap::new(), lists: BTreeMap::new(), totals: Totals::new(), avoided: Vec::new() }
     }
 
     /// Adds a flow, or replaces what the index knows about it. `written` is the flow's pending assignment. Returns true
@@ -158,6 +162,8 @@ impl Standbys {
         let may_change = written.is_none() && records.standby_with_records(cluster_state).is_none();
         let lifecycle = records.lifecycle(cluster_state);
         let (require, weight, assignment) = (self.builder.require(flow), flow.weight(), written.unwrap_or(stored));
+        let avoided = self.index_of_avoided(&connections.avoided);
+        let is_failing = stored.standby().is_some_and(|it| it.has_failed() && connections.avoided.contains(&it.node));
         let view = &self.builder.view;
         let holder = view.node(&assignment.node);
         let mut node = assignment.standby().and_then(|standby| view.node_of(standby));
@@ -169,10 +175,10 @@ impl Standbys {
                 is_wanted && node.state.keeps() && node.has(&view.requires[require as usize])
             });
             is_obsolete = node.is_none() && assignment.standby().is_some();
-            let goal = self.goal(holder, node).filter(|_| is_wanted);
+            let goal = self.goal(holder, node, is_failing).filter(|_| is_wanted);
             lists = [
                 node.map(List::Removable).or(is_obsolete.then_some(List::Obsolete)),
-                goal.map(|goal| List::Waiting(Search { holder, require, weight, goal })),
+                goal.map(|goal| List::Waiting(Search { holder, require, avoided, weight, goal })),
             ];
         } else if may_change && matches!(lifecycle, Lifecycle::Unassigned { .. }) {
             // If no node can run the flow, its standby must not keep other flows from running.
@@ -189,12 +195,24 @@ impl Standbys {
         Some(StandbySlot { weight, lists, totals })
     }
 
+    fn index_of_avoided(&mut self, names: &BTreeSet<NodeName>) -> usize {
+        let nodes: Vec<u32> = names.iter().filter_map(|name| self.builder.view.node(name)).collect();
+        self.avoided.iter().position(|known| *known == nodes).unwrap_or_else(|| {
+            self.avoided.push(nodes);
+            self.avoided.len() - 1
+        })
+    }
+
+    fn is_avoided(&self, search: Search, node: u32) -> bool {
+        self.avoided[search.avoided].contains(&node)
+    }
+
     /// Returns what a new standby must improve, or `None` if the present one is as good as any.
-    fn goal(&self, holder: u32, standby: Option<u32>) -> Option<Goal> {
+    fn goal(&self, holder: u32, standby: Option<u32>, is_failing: bool) -> Option<Goal> {
         let holder = self.node(holder);
         match standby.map(|node| self.node(node)) {
             None => Some(Goal::AnyNode),
-            Some(node) if node.state == SlotState::Unfit => Some(Goal::FitNode),
+            Some(node) if is_failing || node.state == SlotState::Unfit => Some(Goal::FitNode),
             Some(node) => (zone(holder).is_some() && !is_in_other_zone(node, holder)).then_some(Goal::OtherZone),
         }
     }
@@ -257,13 +275,20 @@ impl Standbys {
         }
     }
 
-    /// Prefers another zone, then the node with the fewest standbys of this holder, then the fewest in all.
+    /// Prefers a node that the flow does not avoid, then another zone, then the node with the fewest standbys of this
+    /// holder, then the fewest in all.
     fn best(&self, search: Search, room: &[u64], added: &Totals) -> Option<u32> {
         let total = |total: Total| sum(&self.totals, total) + sum(added, total);
         let holder = search.holder;
         self.candidates(search).filter(|node| room[*node as usize] >= search.weight).min_by_key(|&node| {
             let is_near = !is_in_other_zone(self.node(node), self.node(holder));
-            (is_near, total(Total::OfHolder { holder, node }), total(Total::All(node)), node)
+            (
+                self.is_avoided(search, node),
+                is_near,
+                total(Total::OfHolder { holder, node }),
+                total(Total::All(node)),
+                node,
+            )
         })
     }
 
@@ -274,6 +299,7 @@ impl Standbys {
             let node = self.node(number);
             number != search.holder
                 && node.state.takes()
+                && (search.goal == Goal::AnyNode || !self.is_avoided(search, number))
                 && node.has(&view.requires[search.require as usize])
                 && (search.goal != Goal::OtherZone || is_in_other_zone(node, self.node(search.holder)))
         })

@@ -1,6 +1,6 @@
 //! The part of an assignment that describes the connections of a flow with `continuity`.
 
-use std::fmt;
+use std::{collections::BTreeSet, fmt};
 
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +27,10 @@ pub struct Connections {
     /// Set by the holder for a while after it has called off a move, so that the flow is not moved for balance.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_pinned: bool,
+    /// The nodes on which the standby has failed while this holder was connected. No standby moves to these nodes,
+    /// so an upstream that accepts no new connections makes it try each node only once.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub avoided: BTreeSet<NodeName>,
     /// What the previous holder knew when it handed the flow over.
     pub coverage: Coverage,
     /// What the flow's holders have observed.
@@ -96,6 +100,11 @@ impl SecondReader {
     /// True if the connection can replace the holder's.
     pub fn is_ready(&self) -> bool {
         matches!(self.state, SecondState::Ready | SecondState::HasRecords)
+    }
+
+    /// True if the node has reported that it cannot connect.
+    pub fn has_failed(&self) -> bool {
+        matches!(self.state, SecondState::Failed(_))
     }
 }
 
@@ -183,7 +192,9 @@ impl Assignment {
         if upstream.source != connections.upstream.source {
             connections.second.iter_mut().for_each(|second| second.state = SecondState::Connecting);
         }
-        connections.is_pinned &= upstream.has_subject_of(connections.upstream);
+        if !upstream.has_subject_of(connections.upstream) {
+            (connections.is_pinned, connections.avoided) = (false, BTreeSet::new());
+        }
         connections.wants_standby &= settings.standby_window().is_some();
         connections.upstream = upstream;
         self
@@ -201,7 +212,7 @@ impl InboxOrder {
 /// Formats the values that are set, each after a comma, for the log and the test transcripts.
 impl fmt::Display for Connections {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Connections { second, wants_standby, is_pinned, coverage: _, upstream } = self;
+        let Connections { second, wants_standby, is_pinned, avoided, coverage: _, upstream } = self;
         if let Some(SecondReader { node, state, .. }) = second {
             let state = match state {
                 SecondState::Connecting => "is connecting",
@@ -211,6 +222,7 @@ impl fmt::Display for Connections {
             };
             write!(f, ", {node} {state}")?;
         }
+        avoided.iter().try_for_each(|node| write!(f, ", avoids {node}"))?;
         let flags = [
             (*wants_standby, "wants a standby"),
             (*is_pinned, "pinned"),

@@ -87,6 +87,7 @@ fn misplacement(cluster_state: &ClusterState) -> Option<String> {
     let zone = |name: &NodeName| cluster_state.nodes.get(name).and_then(|node| node.value.labels.get(ZONE_LABEL));
     for (id, stored) in &cluster_state.assignments {
         if let Some(standby) = stored.value.standby()
+            && stored.value.connections.as_ref().is_some_and(|connections| connections.avoided.is_empty())
             && zone(&standby.node) == zone(&stored.value.node)
         {
             return Some(format!("{id}: the standby {} is in the zone of {}", standby.node, stored.value.node));

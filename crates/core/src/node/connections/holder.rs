@@ -1,6 +1,6 @@
 //! Decides when the holder of a flow with `continuity` hands the flow over, and what it records in the assignment.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use super::{
     super::{NodeMachine, Stage, desired::DesiredStage, readers::needs_new_reader},
@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     flow::{continuity::Coverage, reason::Code},
-    id::{FlowId, Revision, SessionId},
+    id::{FlowId, NodeName, Revision, SessionId},
     moment::Moment,
     record::{Assignment, Connections, InboxOrder, Phase, SecondReader, SecondState, UpstreamFacts, Why},
     session::Standing,
@@ -25,6 +25,8 @@ const FAILED_TARGET_TIMEOUT: Duration = Duration::from_secs(15);
 const SECOND_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time that a new standby waits for the comparison of the adopted reader's records with the sink.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(30);
+/// A standby's node is avoided once the standby has been failing for this long while the holder was connected.
+const FAILED_STANDBY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before another trial of the standby, if the previous one has shown nothing.
 const TRIAL_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Delay before a refused second connection, or a move that was called off, is tried again.
@@ -58,6 +60,8 @@ struct SecondSeen {
     /// When the node last began to connect.
     since: Moment,
     was_ready: bool,
+    /// Since when the node has been failing while the holder's own connection was established.
+    failing_since: Option<Moment>,
 }
 
 /// How the second connection affects what the holder does with the flow.
@@ -109,10 +113,13 @@ impl Holding {
             self.comparing_since = None;
         }
         self.comparing_since.take_if(|since| review.has_reached(since.after(COMPARISON_TIMEOUT)));
+        let is_established = self.link.as_ref().is_some_and(Link::is_established);
         self.second = connections.second.as_ref().map(|second| {
             let same = self.second.take().filter(|seen| seen.session == second.session);
+            let failing_since = same.as_ref().and_then(|seen| seen.failing_since).unwrap_or(now);
+            let failing_since = (second.has_failed() && is_established).then_some(failing_since);
             let since = same.filter(|seen| second.is_ready() || !seen.was_ready).map_or(now, |seen| seen.since);
-            SecondSeen { session: second.session, since, was_ready: second.is_ready() }
+            SecondSeen { session: second.session, since, was_ready: second.is_ready(), failing_since }
         });
         if self.phase.0 != review.order.assignment.phase {
             self.phase = (review.order.assignment.phase.clone(), now);
@@ -169,8 +176,8 @@ impl Holding {
             return hand_over(Coverage::Overlapped);
         }
         let may_call_off = matches!(why, Why::Balance { .. } | Why::Requested);
-        let is_given_up = matches!(second.state, SecondState::Failed(_))
-            && (may_call_off || review.has_reached(self.phase.1.after(FAILED_TARGET_TIMEOUT)));
+        let is_given_up =
+            second.has_failed() && (may_call_off || review.has_reached(self.phase.1.after(FAILED_TARGET_TIMEOUT)));
         let is_failed = is_given_up || review.has_reached(deadline);
         if second.is_ready() || link.state == LinkState::Down {
             hand_over(Coverage::Unknown)
@@ -221,12 +228,29 @@ impl Holding {
         is_wanted && self.facts.allows_standby()
     }
 
+    /// Returns the nodes that the standby should avoid.
+    fn avoided(&self, review: &mut Review<'_>, stored: &Connections) -> BTreeSet<NodeName> {
+        let (order, mut avoided) = (Arc::clone(&review.order), stored.avoided.clone());
+        let Some(standby) = order.assignment.standby() else { return avoided };
+        // A limit removes the standby at once. The next attempt should then use another node.
+        let is_lasting =
+            |since: Moment| self.facts.limit.is_some() || review.has_reached(since.after(FAILED_STANDBY_TIMEOUT));
+        if self.second.as_ref().and_then(|seen| seen.failing_since).is_some_and(is_lasting) {
+            avoided.insert(standby.node.clone());
+        } else if standby.is_ready() && avoided.contains(&standby.node) {
+            // The failures were probably those of the upstream.
+            avoided.clear();
+        }
+        avoided
+    }
+
     /// Returns the assignment with what the holder has decided and found out.
-    fn updated(&self, order: &InboxOrder, stored: &Connections, is_replacing: bool) -> Assignment {
+    fn updated(&self, review: &mut Review<'_>, stored: &Connections, is_replacing: bool) -> Assignment {
+        let (avoided, order) = (self.avoided(review, stored), &review.order);
         let is_standby_mode = order.flow.document.continuity.as_ref().is_some_and(|it| it.standby_window().is_some());
         let wants_standby = is_standby_mode && self.wants_standby(stored, is_replacing);
         let connections =
-            Connections { wants_standby, is_pinned: self.is_pinned, upstream: self.facts, ..stored.clone() };
+            Connections { wants_standby, is_pinned: self.is_pinned, avoided, upstream: self.facts, ..stored.clone() };
         let assignment = Assignment { connections: Some(Box::new(connections)), ..order.assignment.clone() };
         match self.step {
             Step::CallOff => Assignment { phase: Phase::Held, ..assignment.with_second(None) },
@@ -274,7 +298,7 @@ impl NodeMachine {
         holding.link.iter_mut().for_each(|link| link.is_just_lost = false);
         // In any other step, the node has another write to make for the flow.
         let update = matches!(holding.step, Step::Continue { .. } | Step::CallOff)
-            .then(|| holding.updated(&order, stored, is_outdated || state.warm.is_some()));
+            .then(|| holding.updated(review, stored, is_outdated || state.warm.is_some()));
         state.holding = Some(holding);
         update
     }

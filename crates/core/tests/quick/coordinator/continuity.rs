@@ -160,6 +160,35 @@ fn a_standby_is_replaced_when_its_node_can_no_longer_keep_it() {
 }
 
 #[test]
+fn a_failing_standby_tries_each_other_node_once() {
+    let mut world = cluster(&["n1", "n2", "n3"]);
+    run(&mut world, &["flow f1 continuity=standby", "connect"]);
+    assert_eq!(run(&mut world, &["report f1 failed", "wait 6000"]), 0);
+    for commits in [1, 0] {
+        assert_eq!(run(&mut world, &["report f1 failed", "report f1 avoided", "wait 6000"]), commits);
+        assert_eq!(standby(&world, "f1"), Some("n3"));
+    }
+}
+
+#[test]
+fn a_standby_does_not_return_to_an_avoided_node_for_its_zone() {
+    let mut world = cluster(&["n1 zone=a", "n2 zone=b", "n3 zone=a"]);
+    run(&mut world, &["cordon n2", "flow f1 continuity=standby", "connect", "uncordon n2"]);
+    run(&mut world, &["connect", "report f1 failed", "report f1 avoided", "connect", "wait 6000"]);
+    assert_eq!((holder(&world, "f1"), standby(&world, "f1")), ("n1", Some("n3")));
+}
+
+#[test]
+fn a_failed_standby_is_preferred_only_once_the_holder_is_lost() {
+    for (event, expected) in [("drain n1", "n3"), ("die n1", "n2")] {
+        let mut world = cluster(&["n1", "n2", "n3"]);
+        run(&mut world, &["flow f1 continuity=standby", "connect", "cordon n3", "flow f2", "uncordon n3"]);
+        run(&mut world, &["report f1 failed", event, "connect", "holders"]);
+        assert_eq!(holder(&world, "f1"), expected, "{event}");
+    }
+}
+
+#[test]
 fn a_flow_without_another_eligible_node_has_a_reason() {
     let mut world = cluster(&["n1 rack=a", "n2"]);
     run(&mut world, &["flow f1 continuity=standby rack=a", "connect"]);

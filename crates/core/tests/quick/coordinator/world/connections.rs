@@ -92,8 +92,9 @@ impl World {
         self.put_any(facts)
     }
 
-    /// Records that a second reader has `failed` or `has-records`, or that the upstream `splits` its records,
-    /// `refuses` a second connection or `drops` the first. Skips the flows that have no second reader, or cannot have one.
+    /// Records that a second reader has `failed`, is `avoided` or `has-records`, or that the upstream `splits` its
+    /// records, `refuses` a second connection or `drops` the first. Skips the flows that have no second reader, or
+    /// cannot have one.
     pub(super) fn report(&mut self, names: &str, what: &str) -> bool {
         let facts = each(names).into_iter().filter_map(|id| {
             let mut assignment = Assignment::clone(&self.store.assignments.get(&id)?.value);
@@ -101,6 +102,9 @@ impl World {
             let failed = SecondState::Failed(Reason::new(Code::SourceUnreachable, "connection refused"));
             match what {
                 "failed" => connections.second.as_mut()?.state = failed,
+                "avoided" => {
+                    connections.avoided.insert(connections.second.as_ref()?.node.clone());
+                }
                 "has-records" => connections.second.as_mut()?.state = SecondState::HasRecords,
                 "splits" => connections.upstream.delivery = Some(Delivery::Split),
                 "refuses" => connections.upstream.limit = Some(ConnectionLimit::RefusesSecond),
