@@ -15,7 +15,7 @@ use tenure_core::{
     cluster_state::CoordinatorRecord,
     id::{FlowId, NodeName, Revision, SessionId},
     moment::Rng,
-    record::{Assignment, ClusterRecord, Cordon, Desired, Flow, Node, StopRecord},
+    record::{Assignment, ClusterRecord, Cordon, Desired, Flow, Node, Phase, StopRecord},
 };
 use tenure_node::{
     records,
@@ -185,7 +185,7 @@ impl SimStore {
             let on_holder = holder.is_some_and(|(node, session)| stands_on(&keys::node(node), Some(session.0)));
             let on_second = state.with_second.get(&flow).is_some_and(|before| {
                 before.second().is_some_and(|second| stands_on(&keys::node(&second.node), Some(second.session.0)))
-                    && changes_only_connections(txn, &flow, before)
+                    && is_write_of_second(txn, &flow, before)
             });
             Event::Written { flow, on_office, on_holder, on_second }
         };
@@ -461,12 +461,18 @@ impl SimStore {
     }
 }
 
-/// True if the transaction replaces the assignment `before` with one that differs only in its `connections`.
-fn changes_only_connections(txn: &Txn, flow: &FlowId, before: &Assignment) -> bool {
+/// True if the transaction replaces the assignment `before` with one that differs only in its `connections`, or
+/// in that a move is called off together with the removal of its second.
+fn is_write_of_second(txn: &Txn, flow: &FlowId, before: &Assignment) -> bool {
     let key = keys::assignment(flow);
     let written = txn.ops.iter().find_map(|op| match op {
         Op::Put(other, value, _) if *other == key => decode::<Assignment>(value).ok(),
         Op::Put(..) | Op::Delete(_) => None,
     });
-    written.is_some_and(|after| Assignment { connections: before.connections.clone(), ..after } == *before)
+    written.is_some_and(|after| {
+        let is_withdrawal =
+            matches!((&before.phase, &after.phase), (Phase::Leaving { .. }, Phase::Held)) && after.second().is_none();
+        let phase = if is_withdrawal { before.phase.clone() } else { after.phase.clone() };
+        Assignment { connections: before.connections.clone(), phase, ..after } == *before
+    })
 }

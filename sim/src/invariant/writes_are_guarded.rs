@@ -1,5 +1,6 @@
 //! Whoever writes an assignment, or removes one, stands on the office in force, or on the session of the holder that
-//! the flow has. The flow's second node may change the assignment's `connections`, under its own session.
+//! the flow has. The flow's second node may change the assignment's `connections`, or withdraw from a move, under its
+//! own session.
 
 use super::Invariant;
 use crate::{event::Event, time::Time};
@@ -15,7 +16,8 @@ impl Invariant for WritesAreGuarded {
 
     fn sentence(&self) -> &'static str {
         "Whoever writes an assignment, or removes one, stands on the office in force, or on the session of the holder \
-         that the flow has. The flow's second node may change only the assignment's `connections`."
+         that the flow has. The flow's second node may change only the assignment's `connections`, or withdraw \
+         from a move."
     }
 
     fn check(&mut self, _: Time, event: &Event) -> Result<(), String> {

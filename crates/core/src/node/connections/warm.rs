@@ -108,7 +108,10 @@ impl NodeMachine {
         let (assignment, second) = (&order.assignment, order.assignment.second()?);
         if is_stop(assignment) || self.is_exiting() {
             self.close_warm_reader(review.flow, state);
-            return Some(assignment.clone().with_second(None));
+            // Without a second, the holder would disconnect and hand the flow over to this node.
+            let is_move = matches!(assignment.phase, Phase::Leaving { .. });
+            let phase = if is_move { Phase::Held } else { assignment.phase.clone() };
+            return Some(Assignment { phase, ..assignment.clone().with_second(None) });
         }
         // In any other phase, the flow may already depend on this connection, and can replace it after the takeover.
         if assignment.phase == Phase::Held {

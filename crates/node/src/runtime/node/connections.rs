@@ -63,7 +63,7 @@ impl Shell {
             Some(ConnectionLimit::DropsFirst) => {
                 warn!(%flow, "the upstream closes a connection when another opens; the flow continues with one")
             }
-            None if new.phase != order.assignment.phase => {
+            None if new.phase != order.assignment.phase && new.session == session => {
                 warn!(%flow, "the next node did not connect to the upstream; calling off the move")
             }
             None => (),

@@ -13,6 +13,10 @@ use super::{Harness, id, node, reason, record};
 const OTHER_SESSION: SessionId = SessionId(99);
 
 impl Harness {
+    fn session_of(&self, name: &str) -> SessionId {
+        if name == "n1" { self.machine.session().unwrap() } else { OTHER_SESSION }
+    }
+
     /// Orders a move for the reason `balance` or `drain`, with the target as the second.
     pub(super) fn begin_overlap(&mut self, flow: &str, to: &str, why: &str) {
         let why = match why {
@@ -20,15 +24,16 @@ impl Harness {
             "drain" => Why::Draining { node: node("n1") },
             other => panic!("overlap: {other}"),
         };
+        let to_session = self.session_of(to);
         self.change(flow, |order| {
-            order.assignment.phase = Phase::Leaving { to: node(to), to_session: OTHER_SESSION, why };
-            order.assignment = order.assignment.clone().with_second(Some(SecondReader::new(node(to), OTHER_SESSION)));
+            order.assignment.phase = Phase::Leaving { to: node(to), to_session, why };
+            order.assignment = order.assignment.clone().with_second(Some(SecondReader::new(node(to), to_session)));
         });
     }
 
     /// Places a standby. If it is the node under test, n2 holds the flow.
     pub(super) fn place_second(&mut self, flow: &str, on: &str) {
-        let session = if on == "n1" { self.machine.session().unwrap() } else { OTHER_SESSION };
+        let session = self.session_of(on);
         let known = self.inbox.get(&id(flow)).map(|(order, _)| order.clone());
         let InboxOrder { assignment, flow: record } = known.unwrap_or_else(|| {
             let first = Assignment::first(node("n2"), OTHER_SESSION, 1, Purpose::Run, Revision(1), Why::New);
