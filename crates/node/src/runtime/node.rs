@@ -60,6 +60,8 @@ pub struct NodeStatus {
     pub standing: Standing,
     /// Whether the node has handed everything over and closed its session.
     pub left: bool,
+    /// Whether the node holds a flow with `continuity`.
+    pub holds_continuity_flows: bool,
 }
 
 /// The components needed to start a node.
@@ -128,7 +130,12 @@ impl NodeHandle {
 /// Starts the node.
 pub fn start(parts: NodeParts) -> NodeHandle {
     let world = Arc::clone(&parts.world);
-    let (status_out, status) = watch::channel(NodeStatus { session: None, standing: Standing::Lost, left: false });
+    let (status_out, status) = watch::channel(NodeStatus {
+        session: None,
+        standing: Standing::Lost,
+        left: false,
+        holds_continuity_flows: false,
+    });
     let (writes, writes_in) = mpsc::unbounded_channel();
     let results = parts.to_node.clone();
     let outbox = outbox::run(
@@ -262,6 +269,7 @@ impl Shell {
             session: self.machine.session(),
             standing: self.machine.standing(),
             left: *self.inbox.ended.borrow() && self.machine.has_left(),
+            holds_continuity_flows: self.machine.holds_continuity_flows(),
         };
         self.status.send_if_modified(|status| {
             let changed = *status != now;
