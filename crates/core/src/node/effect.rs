@@ -58,6 +58,8 @@ pub enum Effect {
     },
     /// Close the flow's warm reader, and discard its records.
     CloseWarmReader(FlowId),
+    /// Log that the flow's `renew_on` matches every new connection, and that its renewals are therefore postponed.
+    WarnOfRenewalLoop(FlowId),
     /// Make the warm reader the flow's reader, and its records the flow's backlog.
     AdoptReader {
         /// The flow, which this node holds.
@@ -153,6 +155,7 @@ impl fmt::Display for Effect {
                 write!(f, "keep a warm reader of {flow}{}", if order.may_discard() { ", with a window" } else { "" })
             }
             Effect::CloseWarmReader(flow) => write!(f, "close the warm reader of {flow}"),
+            Effect::WarnOfRenewalLoop(flow) => write!(f, "warn that renew_on of {flow} matches every new connection"),
             Effect::AdoptReader { flow, token, coverage, .. } => {
                 write!(f, "adopt the warm reader of {flow} under {token}, with coverage {coverage:?}")
             }

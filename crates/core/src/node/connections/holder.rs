@@ -129,7 +129,7 @@ impl Holding {
     /// Draws conclusions about the upstream from the end of the holder's connection, or the state of the second one.
     fn judge_upstream(&mut self, now: Moment, second: &SecondReader) {
         let (Some(link), Some(seen)) = (&self.link, &self.second) else { return };
-        if link.is_just_lost && !link.is_renewal_announced {
+        if link.is_just_lost && !link.is_renewal_announced() {
             let progress = match second.state {
                 SecondState::Connecting => SecondProgress::Opening,
                 _ if now.since(seen.since) < LATE_DROP_PERIOD => SecondProgress::Recent,

@@ -17,6 +17,13 @@ const RENEWAL_JITTER_PER_MILLE: u64 = 100;
 const MAX_CONNECTION_ATTEMPTS: u32 = 3;
 /// Delay before a renewal that was called off is tried again.
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// An announcement is early if it comes this soon after the connection has opened. It may then be just a greeting.
+const EARLY_ANNOUNCEMENT_PERIOD: Duration = Duration::from_secs(10);
+/// The number of early announcements in a row from which the renewal is postponed.
+pub(super) const MIN_EARLY_ANNOUNCEMENTS: u32 = 2;
+/// The first such delay. It doubles with each further early announcement.
+const INITIAL_ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(5);
+const MAX_ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(60 * 60);
 
 #[derive(Debug)]
 pub(super) struct Link {
@@ -33,7 +40,12 @@ pub(super) struct Link {
     pub(super) has_records: bool,
     /// The result of [`ReaderEvent::Compared`], until the node has reacted.
     pub(super) comparison: Option<Option<Delivery>>,
-    pub(super) is_renewal_announced: bool,
+    /// When the upstream announced the end of the latest connection.
+    announced_at: Option<Moment>,
+    /// The number of connections in a row, directly before the latest one, whose end was announced early.
+    pub(super) early_predecessors: u32,
+    /// Whether the latest connection was established, so that it counts as the predecessor of the next one.
+    was_established: bool,
     /// The part of `renew_every` after which this connection is renewed, in thousandths.
     renewal_per_mille: u32,
     no_renewal_before: Moment,
@@ -59,7 +71,9 @@ impl Link {
             is_just_lost: false,
             has_records: false,
             comparison: None,
-            is_renewal_announced: false,
+            announced_at: None,
+            early_predecessors: 0,
+            was_established: false,
             renewal_per_mille: 1000,
             no_renewal_before: Moment(0),
         }
@@ -68,17 +82,22 @@ impl Link {
     pub(super) fn note(&mut self, now: Moment, event: ReaderEvent, rng: &mut Rng) {
         match event {
             ReaderEvent::Opened => {
-                (self.state, self.opened, self.is_renewal_announced) = (LinkState::Open, now, false);
+                if std::mem::take(&mut self.was_established) {
+                    self.early_predecessors = self.early_announcements();
+                }
+                (self.state, self.opened, self.announced_at) = (LinkState::Open, now, None);
                 (self.renewal_per_mille, self.no_renewal_before) =
                     (1000 - rng.below(RENEWAL_JITTER_PER_MILLE) as u32, now);
             }
-            ReaderEvent::Established => (self.state, self.failures) = (LinkState::Established, 0),
+            ReaderEvent::Established => {
+                (self.state, self.failures, self.was_established) = (LinkState::Established, 0, true)
+            }
             ReaderEvent::Ended(reason) => {
                 self.is_just_lost |= self.is_established();
                 self.failures = if self.is_established() { 0 } else { self.failures.saturating_add(1) };
                 (self.state, self.last_error) = (LinkState::Down, Some(reason));
             }
-            ReaderEvent::RenewalAnnounced => (self.is_renewal_announced, self.no_renewal_before) = (true, now),
+            ReaderEvent::RenewalAnnounced => (self.announced_at, self.no_renewal_before) = (Some(now), now),
             ReaderEvent::HasRecords => self.has_records = true,
             ReaderEvent::Compared(delivery) => self.comparison = Some(delivery),
         }
@@ -106,17 +125,44 @@ impl Link {
         matches!(self.state, LinkState::Open | LinkState::Established)
     }
 
-    /// True if the connection should be replaced. An upstream that announces the end of every new connection at once
-    /// causes no loop, because only established connections are renewed.
+    pub(super) fn is_renewal_announced(&self) -> bool {
+        self.announced_at.is_some()
+    }
+
+    /// Returns the number of connections in a row, up to the latest one, whose end was announced early.
+    pub(super) fn early_announcements(&self) -> u32 {
+        let is_early = self.announced_at.is_some_and(|at| at.since(self.opened) < EARLY_ANNOUNCEMENT_PERIOD);
+        if is_early { self.early_predecessors.saturating_add(1) } else { 0 }
+    }
+
+    /// True if the connection should be replaced.
     pub(super) fn needs_renewal(&self, review: &mut Review<'_>) -> bool {
         let every = review.order.flow.document.continuity.as_ref().and_then(|settings| settings.renew_every);
         let scheduled = every.map(|every| self.opened.after(every.0 / 1000 * self.renewal_per_mille));
-        let due = if self.is_renewal_announced { Some(review.now) } else { scheduled };
+        let announced = self.announced_at.map(|at| at.after(announcement_delay(self.early_announcements())));
+        let due = scheduled.into_iter().chain(announced).min();
         self.is_established() && due.is_some_and(|due| review.has_reached(due.max(self.no_renewal_before)))
     }
 
     pub(super) fn postpone_renewal(&mut self, review: &mut Review<'_>) {
         self.no_renewal_before = review.now.after(RENEWAL_RETRY_DELAY);
         review.has_reached(self.no_renewal_before);
+    }
+}
+
+/// Returns the time from an announcement to the renewal. It prevents a loop if `renew_on` matches every new connection.
+fn announcement_delay(early_announcements: u32) -> Duration {
+    let delay = |doublings| tenure_backoff::delay(INITIAL_ANNOUNCEMENT_DELAY, MAX_ANNOUNCEMENT_DELAY, doublings);
+    early_announcements.checked_sub(MIN_EARLY_ANNOUNCEMENTS).map_or(Duration::ZERO, delay)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_delay_of_a_renewal_doubles_from_the_second_early_announcement_up_to_an_hour() {
+        let delays = [0, 1, 2, 3, 4, 12, u32::MAX].map(|count| announcement_delay(count).as_secs());
+        assert_eq!(delays, [0, 0, 5, 10, 20, 3600, 3600]);
     }
 }

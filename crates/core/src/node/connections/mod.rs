@@ -19,7 +19,11 @@ use std::{
 };
 
 pub use self::holder::OVERLAP_TIMEOUT;
-use self::{holder::Holding, link::Link, warm::WarmReader};
+use self::{
+    holder::Holding,
+    link::{Link, MIN_EARLY_ANNOUNCEMENTS},
+    warm::WarmReader,
+};
 use super::{Effect, Leaving, NodeMachine};
 use crate::{
     flow::continuity::{ReaderEvent, ReaderId},
@@ -180,10 +184,13 @@ impl NodeMachine {
 
     pub(super) fn on_reader_event(&mut self, now: Moment, flow: &FlowId, reader: ReaderId, event: ReaderEvent) {
         let Some(FlowConnections { holding, warm, .. }) = self.connections.flows.get_mut(flow) else { return };
-        if let Some(warm) = warm.as_mut().filter(|warm| warm.link.id == reader) {
-            warm.link.note(now, event, &mut self.setup.rng);
-        } else if let Some(link) = holding.as_mut().and_then(|it| it.link.as_mut()).filter(|link| link.id == reader) {
+        let (warm, held) = (warm.as_mut().map(|warm| &mut warm.link), holding.as_mut().and_then(|it| it.link.as_mut()));
+        if let Some(link) = warm.into_iter().chain(held).find(|link| link.id == reader) {
+            let is_announcement = event == ReaderEvent::RenewalAnnounced;
             link.note(now, event, &mut self.setup.rng);
+            if is_announcement && link.early_announcements() == MIN_EARLY_ANNOUNCEMENTS {
+                self.out.push(Effect::WarnOfRenewalLoop(flow.clone()));
+            }
         }
         self.reconcile(now, flow);
     }

@@ -30,7 +30,7 @@ impl NodeMachine {
         let Some(warm) = &mut state.warm else {
             let is_needed = link.state != LinkState::Down && (is_outdated || link.needs_renewal(review));
             if is_needed {
-                self.open_warm_reader(review, state);
+                self.open_warm_reader(review, state, link.early_announcements());
             }
             return is_needed;
         };
@@ -38,7 +38,7 @@ impl NodeMachine {
         if warm.link.is_established() || is_down && warm.has_started() && failure.is_none() {
             if !is_down {
                 holding.facts.suspicion = 0;
-            } else if link.is_just_lost && !link.is_renewal_announced {
+            } else if link.is_just_lost && !link.is_renewal_announced() {
                 holding.facts = upstream::after_loss(holding.facts, SecondProgress::Opening);
             }
             let coverage = if link.is_open() { Coverage::Overlapped } else { Coverage::Unknown };

@@ -63,10 +63,17 @@ impl WarmReader {
 }
 
 impl NodeMachine {
-    /// Queues a warm reader, which counts as a start against the rate limit.
-    pub(super) fn open_warm_reader(&mut self, review: &Review<'_>, state: &mut FlowConnections) {
+    /// Queues a warm reader, which counts as a start against the rate limit. `early_predecessors` is the
+    /// [`Link::early_announcements`] of the reader that it replaces.
+    pub(super) fn open_warm_reader(
+        &mut self,
+        review: &Review<'_>,
+        state: &mut FlowConnections,
+        early_predecessors: u32,
+    ) {
         self.connections.last_reader += 1;
-        let (link, order) = (Link::new(ReaderId(self.connections.last_reader)), Arc::clone(&review.order));
+        let (mut link, order) = (Link::new(ReaderId(self.connections.last_reader)), Arc::clone(&review.order));
+        link.early_predecessors = early_predecessors;
         state.warm = Some(WarmReader { link, order, trying_since: None, has_unreported_loss: false });
         self.rate_limit.enqueue(review.flow.clone());
     }
@@ -113,6 +120,7 @@ impl NodeMachine {
             let phase = if is_move { Phase::Held } else { assignment.phase.clone() };
             return Some(Assignment { phase, ..assignment.clone().with_second(None) });
         }
+        let early_announcements = state.warm.as_ref().map_or(0, |warm| warm.link.early_announcements());
         // In any other phase, the flow may already depend on this connection, and can replace it after the takeover.
         if assignment.phase == Phase::Held {
             self.update_warm_reader(review, state);
@@ -125,7 +133,7 @@ impl NodeMachine {
             self.close_warm_reader(review.flow, state);
         }
         if state.warm.is_none() {
-            self.open_warm_reader(review, state);
+            self.open_warm_reader(review, state, early_announcements);
             state.warm.as_mut()?.has_unreported_loss = true;
         }
         let warm = state.warm.as_mut()?;

@@ -190,6 +190,7 @@ impl Harness {
             | Effect::CloseReader { .. }
             | Effect::WarmUp { .. }
             | Effect::CloseWarmReader(_)
+            | Effect::WarnOfRenewalLoop(_)
             | Effect::AdoptReader { .. }
             | Effect::UpdateAssignment { .. }
             | Effect::Abort(_)
@@ -227,6 +228,7 @@ impl Harness {
             | Effect::Halt { .. }
             | Effect::CloseReader { .. }
             | Effect::CloseWarmReader(_)
+            | Effect::WarnOfRenewalLoop(_)
             | Effect::AdoptReader { .. }
             | Effect::UpdateAssignment { .. }
             | Effect::Abort(_)
@@ -272,6 +274,7 @@ impl Harness {
             | Effect::CloseReader { .. }
             | Effect::WarmUp { .. }
             | Effect::CloseWarmReader(_)
+            | Effect::WarnOfRenewalLoop(_)
             | Effect::AdoptReader { .. }
             | Effect::Abort(_)
             | Effect::RecordFenced(..)

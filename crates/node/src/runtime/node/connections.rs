@@ -72,3 +72,11 @@ impl Shell {
         self.queue_write(FlowWrite { flow, revision, txn, target: None });
     }
 }
+
+pub(super) fn warn_of_renewal_loop(flow: &FlowId) {
+    warn!(
+        %flow,
+        "`renew_on` matches every new connection, so renewals are postponed; make it match only the message that \
+         announces the end of a connection"
+    );
+}

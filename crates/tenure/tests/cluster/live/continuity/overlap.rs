@@ -91,8 +91,9 @@ async fn a_quiet_feed_keeps_a_reader_through_a_restart_and_a_drain() {
 /// The upstream ends each connection at an age. Half of the feeds announce that, and the others rely on a timer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_are_renewed_before_the_upstream_ends_them() {
-    const RENEWAL_AGE: Duration = Duration::from_secs(10);
-    const MAX_AGE: Duration = Duration::from_secs(22);
+    // Tenure postpones renewals that are announced within 10 s.
+    const RENEWAL_AGE: Duration = Duration::from_secs(11);
+    const MAX_AGE: Duration = Duration::from_secs(23);
     let variants = Variant::each(&[Mode::Overlap, Mode::Standby], 4);
     let mut bed = ContinuityBed::without_flows(&["all", "worker"], variants, 5.0).await;
     let is_announced = |feed: usize| feed % 4 >= 2;
