@@ -59,7 +59,9 @@ struct SecondSeen {
     session: SessionId,
     /// When the node last began to connect.
     since: Moment,
-    was_ready: bool,
+    ready_since: Option<Moment>,
+    /// When the node last lost a connection that had been ready for at least [`LATE_DROP_PERIOD`].
+    settled_until: Option<Moment>,
     /// Since when the node has been failing while the holder's own connection was established.
     failing_since: Option<Moment>,
 }
@@ -115,11 +117,19 @@ impl Holding {
         self.comparing_since.take_if(|since| review.has_reached(since.after(COMPARISON_TIMEOUT)));
         let is_established = self.link.as_ref().is_some_and(Link::is_established);
         self.second = connections.second.as_ref().map(|second| {
-            let same = self.second.take().filter(|seen| seen.session == second.session);
-            let failing_since = same.as_ref().and_then(|seen| seen.failing_since).unwrap_or(now);
-            let failing_since = (second.has_failed() && is_established).then_some(failing_since);
-            let since = same.filter(|seen| second.is_ready() || !seen.was_ready).map_or(now, |seen| seen.since);
-            SecondSeen { session: second.session, since, was_ready: second.is_ready(), failing_since }
+            let mut seen = self.second.take().filter(|seen| seen.session == second.session).unwrap_or(SecondSeen {
+                session: second.session,
+                since: now,
+                ready_since: None,
+                settled_until: None,
+                failing_since: None,
+            });
+            if let Some(ready_since) = seen.ready_since.filter(|_| !second.is_ready()) {
+                (seen.since, seen.settled_until) = (now, (now.since(ready_since) >= LATE_DROP_PERIOD).then_some(now));
+            }
+            seen.ready_since = second.is_ready().then(|| seen.ready_since.unwrap_or(now));
+            seen.failing_since = (second.has_failed() && is_established).then(|| seen.failing_since.unwrap_or(now));
+            seen
         });
         if self.phase.0 != review.order.assignment.phase {
             self.phase = (review.order.assignment.phase.clone(), now);
@@ -131,6 +141,8 @@ impl Holding {
         let (Some(link), Some(seen)) = (&self.link, &self.second) else { return };
         if link.is_just_lost && !link.is_renewal_announced() {
             let progress = match second.state {
+                // An upstream that restarts closes both connections, in either order.
+                _ if seen.settled_until.is_some_and(|at| now.since(at) < LATE_DROP_PERIOD) => SecondProgress::Settled,
                 SecondState::Connecting => SecondProgress::Opening,
                 _ if now.since(seen.since) < LATE_DROP_PERIOD => SecondProgress::Recent,
                 // The second node keeps retrying, and each attempt may be what ends the holder's connection.
