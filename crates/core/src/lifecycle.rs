@@ -237,8 +237,9 @@ impl<'p> Records<'p> {
                 (true, _) if is_of_deleted_flow => Why::New,
                 (true, _) => Why::Resumed,
                 // If the flow's store entry has changed since the holder released the flow, treat the flow as new.
-                (false, true) => Why::New,
-                (false, false) => Why::Released,
+                // A second reader shows that the flow was only edited, and would discard its records for a new flow.
+                (false, true) if assignment.second().is_none() => Why::New,
+                (false, _) => Why::Released,
             };
             return Lifecycle::Unassigned { why, after: None };
         }
@@ -320,4 +321,30 @@ fn advance_to<'p, T>(entries: &mut Peekable<btree_map::Iter<'p, FlowId, T>>, id:
 
 fn has_fence(document: &Document) -> bool {
     guarantees(document).fencing == Fencing::Enforced
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::id::Revision;
+
+    #[test]
+    fn a_flow_that_is_edited_after_its_release_is_not_new_if_it_has_a_second() {
+        let document = json!({
+            "id": "a", "source": {"tcp": {"address": "h:1"}}, "codec": {"lines": {}}, "sink": {"stdout": {}},
+            "continuity": {"mode": "standby"},
+        });
+        let flow = Stored::fresh(Arc::new(Flow::new(serde_json::from_value(document).unwrap())), Revision(3));
+        let name = |name: &str| NodeName::new(name).unwrap();
+        let first = Assignment::first(name("n1"), SessionId(1), 1, Purpose::Run, Revision(1), Why::New);
+        for (second, why) in [(None, Why::New), (Some(SecondReader::new(name("n2"), SessionId(2))), Why::Released)] {
+            let released = first.lost().for_flow(&flow.value).with_second(second);
+            let stored = Stored::fresh(Arc::new(released), Revision(2));
+            let records =
+                Records { id: &flow.value.document.id, flow: &flow, assignment: Some(&stored), stop_record: None };
+            assert_eq!(records.lifecycle(&ClusterState::default()), Lifecycle::Unassigned { why, after: None });
+        }
+    }
 }

@@ -153,7 +153,8 @@ impl NodeMachine {
     pub(super) fn take_over(&mut self, review: &Review<'_>, state: &mut FlowConnections) -> Option<Link> {
         let (warm, assignment) = (state.warm.as_ref()?, &review.order.assignment);
         // A node with a stalled watch may have missed that the flow was stopped or removed in between.
-        let is_continued = assignment.token.directly_follows(warm.order.assignment.token)
+        // The lineage may rise at any time, so only the epochs are compared.
+        let is_continued = assignment.token.epoch == warm.order.assignment.token.epoch + 1
             && !matches!(assignment.why, Why::New | Why::Resumed | Why::Close);
         if !is_continued || !warm.has_started() {
             self.close_warm_reader(review.flow, state);

@@ -63,14 +63,16 @@ impl Harness {
     /// Gives the flow to the node under test, which is its second.
     pub(super) fn inherit(&mut self, flow: &str, how: &str) {
         let (why, coverage) = match how {
-            "dead" => (Why::HolderGone { node: node("n2"), timed_out: false, has_died: true }, Coverage::Unknown),
+            "dead" | "dead-after-raise" => {
+                (Why::HolderGone { node: node("n2"), timed_out: false, has_died: true }, Coverage::Unknown)
+            }
             "moved" => (Why::Requested, Coverage::Overlapped),
             "resumed" => (Why::Resumed, Coverage::Unknown),
             other => panic!("inherit: {other}"),
         };
-        let session = self.machine.session().unwrap();
+        let (session, lineage) = (self.session_of("n1"), if how == "dead-after-raise" { 2 } else { 1 });
         self.change(flow, |order| {
-            order.assignment = order.assignment.next(node("n1"), session, 1, Purpose::Run, Revision(1), why);
+            order.assignment = order.assignment.next(node("n1"), session, lineage, Purpose::Run, Revision(1), why);
             order.assignment.connections.as_mut().unwrap().coverage = coverage;
         });
     }
