@@ -179,13 +179,7 @@ impl Assignment {
     #[must_use]
     pub fn for_flow(mut self, flow: &Flow) -> Assignment {
         let Some(settings) = &flow.document.continuity else {
-            // Release 0.3.0 can read the flow again, so it must also be able to read the assignment.
-            for why in self.past.iter_mut().map(|past| &mut past.why).chain([&mut self.why]) {
-                if let Why::Standby { node, .. } = why {
-                    *why = Why::Requirement { node: node.clone() };
-                }
-            }
-            return Assignment { connections: None, ..self };
+            return Assignment { connections: None, ..self.without_standby_reasons() };
         };
         let connections = self.connections.get_or_insert_default();
         let upstream = connections.upstream.of(flow);
@@ -197,6 +191,22 @@ impl Assignment {
         }
         connections.wants_standby &= settings.standby_window().is_some();
         connections.upstream = upstream;
+        self
+    }
+
+    /// Returns the assignment that is stored with a stop record. It remains in the store even if the flow is removed.
+    #[must_use]
+    pub fn for_stop_record(self) -> Assignment {
+        self.with_second(None).without_standby_reasons()
+    }
+
+    /// Replaces the reasons that release 0.3.0 cannot read, so that the cluster can be rolled back.
+    fn without_standby_reasons(mut self) -> Assignment {
+        for why in self.past.iter_mut().map(|past| &mut past.why).chain([&mut self.why]) {
+            if let Why::Standby { node, .. } = why {
+                *why = Why::Requirement { node: node.clone() };
+            }
+        }
         self
     }
 }
@@ -232,5 +242,23 @@ impl fmt::Display for Connections {
             (upstream.limit == Some(ConnectionLimit::DropsFirst), "upstream drops the first connection"),
         ];
         flags.into_iter().filter(|(is_set, _)| *is_set).try_for_each(|(_, text)| write!(f, ", {text}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::Revision;
+
+    #[test]
+    fn the_assignment_of_a_stopped_flow_has_no_second_and_no_reason_that_is_unknown_to_release_0_3_0() {
+        let name = |name: &str| NodeName::new(name).unwrap();
+        let assignment = |why: Why, second: Option<SecondReader>| Assignment {
+            connections: Some(Box::new(Connections { second, ..Connections::default() })),
+            ..Assignment::first(name("n2"), SessionId(2), 1, Purpose::Run, Revision(1), why)
+        };
+        let second = SecondReader::new(name("n3"), SessionId(3));
+        let before = assignment(Why::Standby { node: name("n1"), is_trial: true }, Some(second));
+        assert_eq!(before.for_stop_record(), assignment(Why::Requirement { node: name("n1") }, None));
     }
 }

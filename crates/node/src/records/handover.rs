@@ -142,7 +142,7 @@ pub fn record_stop(
     // earlier holders. A forced stop does not guarantee this.
     let fenced_before =
         if forced { mine.lost().fenced_before } else { FencedBefore { before: mine.generation, alone: true } };
-    let released = mine.released(fenced_before).with_second(None);
+    let released = mine.released(fenced_before).for_stop_record();
     update_assignment(flow, (&mine.node, mine.session), order, revision, &released)
         .put(keys::stop_record(flow), encode(&stop_record))
 }

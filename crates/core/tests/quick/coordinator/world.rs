@@ -647,7 +647,7 @@ impl World {
                 let sinks = self.store.flows[id].value.active_documents(assignment.fenced_before).count();
                 let places = if sinks > 1 { format!(" in {sinks} sinks") } else { String::new() };
                 self.print(format!("{node}: raised the fence of {id}{places}, {:?}", stop_record.outcome));
-                let released = assignment.lost().with_second(None);
+                let released = assignment.lost().for_stop_record();
                 self.put(vec![
                     Unstamped::Assignment(id.clone(), released),
                     Unstamped::StopRecord(id.clone(), stop_record),
