@@ -33,7 +33,7 @@ pub(crate) use self::{
     appender::{Appender, Appending},
     drain::{Drain, Pass},
     node::HeldBacklog,
-    stored::{BatchCounts, Offset},
+    stored::{BatchCounts, Bookmark, Offset},
     stretch::Found,
     takeover::{OverlapPlan, Takeover, TakeoverProgress},
 };

@@ -76,6 +76,8 @@ pub(crate) struct TakeoverProgress {
     pub(crate) facts: TakeoverFacts,
     /// The comparison is complete once the entries before this offset are stored.
     pub(crate) end: Offset,
+    /// The entries that arrived before this time may be the connection's snapshot. In microseconds since 1970.
+    pub(crate) snapshot_end: i64,
 }
 
 /// The part of [`Holding`](super::flow::Holding) that only a flow with `continuity` has.
@@ -139,7 +141,7 @@ impl HeldBacklog {
         let emptied = Vec::from_iter(overlaps.takeovers.extract_if(.., |earlier| waiting(earlier.key).is_none()));
         let end = waiting(key).map(|stretch| stretch.state.end);
         let facts = TakeoverFacts { coverage, is_unbroken, has_trimmed, ..TakeoverFacts::default() };
-        let progress = TakeoverProgress { facts, end: end.unwrap_or_default() };
+        let progress = TakeoverProgress { facts, end: end.unwrap_or_default(), snapshot_end: i64::MIN };
         // Without entries there is nothing to compare, so the report is sent at once.
         overlaps.takeovers.push(PendingTakeover { key, progress, report: report.take_if(|_| end.is_some()) });
         overlaps.is_mirrored = is_mirrored;
@@ -162,7 +164,8 @@ impl Overlaps {
     /// Notes that a write of the stretch has failed, but may have been stored.
     pub(super) fn note_unconfirmed_write(&mut self, key: StretchKey) {
         if let Some(takeover) = self.takeovers.iter_mut().find(|takeover| takeover.key == key) {
-            takeover.progress.facts.has_unconfirmed_write = true;
+            let facts = &mut takeover.progress.facts;
+            (facts.has_unconfirmed_write, facts.has_records) = (true, true);
         }
     }
 

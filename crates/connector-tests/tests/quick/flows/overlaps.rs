@@ -79,7 +79,7 @@ fn lines(words: &str) -> String {
         ("u", id) => format!("{{\"id\":{id}}}\n"),
         _ => format!("{{\"seq\":{word},\"id\":{word}}}\n"),
     };
-    words.split(' ').map(line).collect()
+    words.split_whitespace().map(line).collect()
 }
 
 #[derive(Clone)]
@@ -202,14 +202,19 @@ impl HoldingNode {
 
     /// Sends records on the node's latest connection.
     async fn send(&self, words: &str) {
-        self.upstream.send(self.upstream.connections() - 1, &lines(words)).await;
+        if !words.is_empty() {
+            self.upstream.send(self.upstream.connections() - 1, &lines(words)).await;
+        }
     }
 
-    /// Opens a warm reader, and waits until it has these records and is established.
+    /// Opens a warm reader, and waits until it has these records and is established. Words before a `|` are its snapshot.
     async fn warm_up(&self, words: &str, may_discard: bool) {
+        let (snapshot, words) = words.split_once('|').unwrap_or(("", words));
         let (spec, Grant { validity, holder, .. }) = (self.database.spec.clone(), self.grant());
         self.connectors.warm_up(WarmUp { reader: ReaderId(1), spec, may_discard, validity, holder });
         advance(0).await;
+        self.send(snapshot).await;
+        advance(1100).await;
         self.send(words).await;
         advance(2000).await;
     }
@@ -281,6 +286,7 @@ async fn handed_over(repeats: Repeats, stored: &str, kept: &str, coverage: Cover
 
 const MIRRORED: [Option<Delivery>; 1] = [Some(Delivery::Mirrored)];
 const DELAYED: (Option<GapRecords>, Option<u64>) = (Some(GapRecords::Delayed), None);
+const UNKNOWN: (Option<GapRecords>, Option<u64>) = (Some(GapRecords::Unknown), None);
 
 #[tokio::test(start_paused = true)]
 async fn a_handover_stores_each_record_once_whichever_connection_is_ahead() {
@@ -334,7 +340,7 @@ async fn the_records_of_a_split_upstream_are_stored_with_a_key_and_rejected_with
 
 #[tokio::test(start_paused = true)]
 async fn records_below_a_position_that_never_arrives_are_repeats_only_if_the_upstream_is_known_to_mirror() {
-    for (is_mirrored, rejected, report) in [(false, 2, None), (true, 0, Some(Delivery::Mirrored))] {
+    for (is_mirrored, rejected) in [(false, 2), (true, 0)] {
         let (database, old, mut new) = after_storing(&document(Repeats::ByPosition), "1 2 3").await;
         new.warm_up("1 2", is_mirrored).await;
         old.stop().await;
@@ -343,7 +349,7 @@ async fn records_below_a_position_that_never_arrives_are_repeats_only_if_the_ups
         advance(2500).await;
         assert_eq!((new.reports().len(), database.model.rejected().len()), (0, 0));
         advance(500).await;
-        assert_eq!((new.reports(), database.model.rejected().len()), (vec![report], rejected));
+        assert_eq!((new.reports(), database.model.rejected().len()), (vec![None], rejected));
     }
 }
 
@@ -450,5 +456,21 @@ async fn the_gap_of_a_live_feed_lasts_until_its_first_record_unless_the_feed_is_
         advance(300).await;
         let gap = database.gaps.last().unwrap();
         assert_eq!((gap.ended_at.unwrap() - gap.started_at) / 100, tenths);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_or_a_resent_record_proves_no_overlap() {
+    for (repeats, kept, coverage, report, gap) in [
+        (Repeats::ByKey, "60 1 70", Coverage::Outlived, None, UNKNOWN),
+        (Repeats::ByPosition, "60 1 70", Coverage::Outlived, None, UNKNOWN),
+        (Repeats::ByKey, "1 3|60", Coverage::Unknown, None, UNKNOWN),
+        (Repeats::ByPosition, "1 3|60", Coverage::Unknown, None, UNKNOWN),
+        (Repeats::ByKey, "1|2 4", Coverage::Trial, Some(Delivery::Split), UNKNOWN),
+        (Repeats::ByKey, "3 4|", Coverage::Overlapped, None, DELAYED),
+        (Repeats::ByKey, "1|3 4", Coverage::Unknown, Some(Delivery::Mirrored), DELAYED),
+    ] {
+        let (database, new) = handed_over(repeats, "1 3", kept, coverage).await;
+        assert_eq!((new.reports(), database.latest_gap()), (vec![report], gap), "{repeats:?}, {kept}");
     }
 }

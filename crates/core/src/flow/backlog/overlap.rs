@@ -65,10 +65,18 @@ pub struct TakeoverFacts {
     pub is_unbroken: bool,
     /// Whether older entries were discarded.
     pub has_trimmed: bool,
-    /// Whether the entries had a record that was passed to the sink.
+    /// Whether the entries had a record that the sink could have received from the previous connection too.
     pub has_records: bool,
-    /// Whether one of the connection's records was found to be stored.
-    pub has_repeat: bool,
+    /// Whether the connection has delivered the stored position after its
+    /// [`SNAPSHOT_PERIOD`](crate::flow::continuity::SNAPSHOT_PERIOD). With a unique key: whether the earliest record after
+    /// that period was already stored.
+    pub has_proof: bool,
+    /// Whether the records after that period have failed the test of `has_proof`.
+    pub starts_with_new_record: bool,
+    /// Whether the connection has delivered the stored position, or with a key any stored record, during that period.
+    pub has_early_repeat: bool,
+    /// Whether the key has skipped a record after the earliest one. The upstream may merely have sent it again.
+    pub has_later_repeat: bool,
     /// See [`PositionSearch::has_skipped_position`].
     pub has_skipped_position: bool,
     /// Whether a write of the entries has failed, but may have been stored. Its repeats are then unknown.
@@ -78,11 +86,12 @@ pub struct TakeoverFacts {
 impl TakeoverFacts {
     /// Returns how the upstream delivers its records, once all the entries are stored.
     pub fn delivery(self) -> Option<Delivery> {
-        if self.has_repeat {
+        if self.has_proof {
             return Some(Delivery::Mirrored);
         }
-        let lacks_repeat = self.has_skipped_position || self.coverage == Coverage::Trial && self.has_records;
-        (lacks_repeat && self.is_unbroken && !self.has_unconfirmed_write).then_some(Delivery::Split)
+        let lacks_repeat = self.has_skipped_position || self.coverage == Coverage::Trial && self.starts_with_new_record;
+        let is_certain = self.is_unbroken && !self.has_unconfirmed_write && !self.has_later_repeat;
+        (lacks_repeat && is_certain).then_some(Delivery::Split)
     }
 
     /// True if there was no time at which neither connection was reading the feed.
@@ -91,7 +100,13 @@ impl TakeoverFacts {
     /// old one may have gone silent, or may have been closed while its share of a split feed was on its way.
     pub fn is_covered(self) -> bool {
         let is_quiet = !self.has_records && !self.has_trimmed;
-        self.is_unbroken && (self.has_repeat || is_quiet && self.coverage != Coverage::Unknown)
+        let confirms_coverage = match self.coverage {
+            Coverage::Unknown => false,
+            // A short overlap can end before the old connection has the first record after the snapshot period.
+            Coverage::Overlapped => is_quiet || self.has_early_repeat,
+            Coverage::Outlived | Coverage::Trial => is_quiet || self.has_early_repeat && !self.starts_with_new_record,
+        };
+        self.is_unbroken && (self.has_proof || confirms_coverage)
     }
 }
 
@@ -100,7 +115,13 @@ mod tests {
     use super::{Coverage::*, Delivery::*, *};
 
     fn unbroken(coverage: Coverage) -> TakeoverFacts {
-        TakeoverFacts { coverage, is_unbroken: true, has_records: true, ..TakeoverFacts::default() }
+        TakeoverFacts {
+            coverage,
+            is_unbroken: true,
+            has_records: true,
+            starts_with_new_record: true,
+            ..TakeoverFacts::default()
+        }
     }
 
     #[test]
@@ -123,12 +144,14 @@ mod tests {
         for (facts, expected) in [
             (unbroken(Overlapped), None),
             (unbroken(Trial), Some(Split)),
-            (TakeoverFacts { has_records: false, ..unbroken(Trial) }, None),
+            (TakeoverFacts { starts_with_new_record: false, has_early_repeat: true, ..unbroken(Trial) }, None),
+            (TakeoverFacts { has_early_repeat: true, ..unbroken(Trial) }, Some(Split)),
+            (TakeoverFacts { has_later_repeat: true, ..unbroken(Trial) }, None),
             (TakeoverFacts { has_unconfirmed_write: true, ..unbroken(Trial) }, None),
-            (TakeoverFacts { has_repeat: true, ..unbroken(Trial) }, Some(Mirrored)),
+            (TakeoverFacts { has_proof: true, ..unbroken(Trial) }, Some(Mirrored)),
             (skipped, Some(Split)),
             (TakeoverFacts { is_unbroken: false, ..skipped }, None),
-            (TakeoverFacts { has_repeat: true, ..skipped }, Some(Mirrored)),
+            (TakeoverFacts { has_proof: true, ..skipped }, Some(Mirrored)),
         ] {
             assert_eq!(facts.delivery(), expected, "{facts:?}");
         }
@@ -145,8 +168,12 @@ mod tests {
         };
         assert_eq!(covered(|it| it.has_records = false), [false, true, true, true]);
         assert_eq!(covered(|_| ()), [false; 4]);
+        assert_eq!(covered(|it| it.has_later_repeat = true), [false; 4]);
+        assert_eq!(covered(|it| it.has_early_repeat = true), [false, false, true, false]);
+        let only_early = |it: &mut TakeoverFacts| (it.has_early_repeat, it.starts_with_new_record) = (true, false);
+        assert_eq!(covered(only_early), [false, true, true, true]);
         assert_eq!(covered(|it| (it.has_records, it.has_trimmed) = (false, true)), [false; 4]);
-        assert_eq!(covered(|it| (it.has_trimmed, it.has_repeat) = (true, true)), [true; 4]);
-        assert_eq!(covered(|it| (it.is_unbroken, it.has_repeat) = (false, true)), [false; 4]);
+        assert_eq!(covered(|it| (it.has_trimmed, it.has_proof) = (true, true)), [true; 4]);
+        assert_eq!(covered(|it| (it.is_unbroken, it.has_proof) = (false, true)), [false; 4]);
     }
 }

@@ -1,5 +1,6 @@
 //! Passes a backlog's entries to the writer, and releases them once they are committed.
 
+mod key_probe;
 mod overlap;
 
 use std::{
@@ -144,7 +145,8 @@ impl Feeder {
             // Another connection has delivered what this one has missed before the stored position.
             let event = event.filter(|_| !self.overlap.as_ref().is_some_and(|it| it.precedes_position(pass.at.offset)));
             // An event is reported and released by itself, so that a failed write neither repeats nor hides it.
-            self.awaits_commit = event.is_some() && !writer.is_idle();
+            self.awaits_commit = event.is_some() && !writer.is_idle()
+                || self.overlap.as_mut().is_some_and(|it| !it.admit(&entry, &pass.at, writer.is_idle()));
             if self.awaits_commit {
                 break;
             }
@@ -211,6 +213,9 @@ impl Feeder {
         if let Some(ranges) = ranges.filter(|ranges| !ranges.is_empty()) {
             self.drain.note_ranges(pass, ranges);
         }
+        if let Some(probe) = self.overlap.as_mut().and_then(|overlap| overlap.probe.as_mut()) {
+            probe.note_submitted(&parts.gauge);
+        }
         self.drain.submit(pass, *seq + 1, counts, intake.decoder.first_new_position(), parts.world.now());
     }
 
@@ -222,8 +227,8 @@ impl Feeder {
         if pass.is_late && counts.rows > u64::from(writer.intake.skipped_rows) {
             writer.report_backlog_event(BacklogEvent::StoredLate, pass.at.arrived, parts);
         }
-        if writer.intake.skipped_rows > 0 {
-            self.note_skipped_rows();
+        if let Some(PassOverlap { probe: Some(probe), takeover: Some(takeover), .. }) = self.overlap.as_deref_mut() {
+            probe.note_committed(writer.intake.skipped_rows, &parts.gauge, &mut takeover.facts);
         }
         self.review_takeover(true, writer, parts);
     }

@@ -13,12 +13,13 @@ use tenure_codec::{
 };
 use tenure_core::flow::{
     backlog::{POSITION_SEARCH_TIMEOUT, PositionSearch, RepeatRule},
+    continuity::SNAPSHOT_PERIOD,
     gap::{ResumeEvidence, TakeoverEvidence},
 };
 
-use super::Feeder;
+use super::{Feeder, key_probe::KeyProbe};
 use crate::{
-    backlog::{Offset, OverlapPlan, Pass, TakeoverProgress},
+    backlog::{Bookmark, Offset, OverlapPlan, Pass, TakeoverProgress},
     entries::{EntryQueue, FeedEntry},
     pipeline::{
         Parts,
@@ -34,7 +35,14 @@ pub(super) struct PassOverlap {
     /// The entries that precede or contain the stored position. The connection's greeting is not among them.
     stored: Range<Offset>,
     /// Present until the comparison of an adopted reader's entries with the sink is complete.
-    takeover: Option<TakeoverProgress>,
+    pub(super) takeover: Option<TakeoverProgress>,
+    /// Makes that comparison if the flow has a unique key.
+    pub(super) probe: Option<KeyProbe>,
+}
+
+/// Returns when the snapshot period of a connection ends. Both times are in microseconds since 1970.
+fn end_of_snapshot(opened: i64) -> i64 {
+    opened.saturating_add(SNAPSHOT_PERIOD.as_micros() as i64)
 }
 
 /// A search for the stored position among a stretch's entries.
@@ -44,19 +52,24 @@ struct StretchSearch {
     found: PositionSearch,
     /// From the first to the last frame that has a record at or below the stored position.
     reached: Option<Range<Offset>>,
+    /// When the latest examined entry arrived.
+    arrived: i64,
+    /// See [`TakeoverProgress::snapshot_end`].
+    snapshot_end: i64,
     timer: BoxFuture<'static, ()>,
 }
 
 impl StretchSearch {
     /// Returns `None` if there is no position to search for.
-    fn new(pass: &Pass, parts: &Parts) -> Option<Box<StretchSearch>> {
+    fn new(pass: &Pass, snapshot_end: i64, parts: &Parts) -> Option<Box<StretchSearch>> {
         let target = pass.position().filter(|_| parts.spec.drops_repeats_by_position())?;
         let evidence = ResumeEvidence { resumed_from: Some(target.0.to_string()), ..ResumeEvidence::default() };
         let mut decoder = FrameDecoder::new(&parts.spec, Some(target));
         decoder.resume(&pass.at.context);
         decoder.collect_evidence(Some(evidence));
         let (start, timer) = (pass.at.offset, parts.world.sleep(POSITION_SEARCH_TIMEOUT));
-        Some(Box::new(StretchSearch { decoder, start, found: PositionSearch::default(), reached: None, timer }))
+        let (found, arrived) = (PositionSearch::default(), pass.at.arrived);
+        Some(Box::new(StretchSearch { decoder, start, found, reached: None, arrived, snapshot_end, timer }))
     }
 
     fn examine(&mut self, entry: &FeedEntry<'_>, offsets: Range<Offset>) {
@@ -67,9 +80,11 @@ impl StretchSearch {
             FeedEntry::Opened(charset) => {
                 self.decoder.reconnect(*charset);
                 self.found.is_interrupted |= self.reached.is_some();
+                self.snapshot_end = end_of_snapshot(self.arrived);
             }
+            FeedEntry::Arrival(time) => self.arrived = *time,
             FeedEntry::Interrupted(_) | FeedEntry::Dropped(_) => self.found.is_interrupted = true,
-            FeedEntry::Arrival(_) | FeedEntry::ResponseEnd { .. } | FeedEntry::Header(_) => (),
+            FeedEntry::ResponseEnd { .. } | FeedEntry::Header(_) => (),
         }
         if let Some(evidence) = self.decoder.evidence() {
             (self.found.has_met, self.found.has_lower) = (evidence.has_same_position, evidence.has_earlier_record);
@@ -92,8 +107,21 @@ impl PassOverlap {
         intake.decoder.set_overlap(None);
         let OverlapPlan { rule, must_search, is_mirrored, late, takeover } = plan?;
         intake.decoder.set_overlap(Some(ConnectionOverlap::new(rule, late)));
-        let search = if must_search { StretchSearch::new(pass, parts) } else { None };
-        Some(Box::new(PassOverlap { rule, is_mirrored, search, stored: Range::default(), takeover }))
+        let snapshot_end = takeover.map_or(i64::MIN, |takeover| takeover.snapshot_end);
+        let search = if must_search { StretchSearch::new(pass, snapshot_end, parts) } else { None };
+        let probe = (rule == RepeatRule::UniqueKey).then(KeyProbe::default);
+        Some(Box::new(PassOverlap { rule, is_mirrored, search, stored: Range::default(), takeover, probe }))
+    }
+
+    /// Prepares for the entry at `at`. Returns false if the earlier entries must be committed first.
+    pub(super) fn admit(&mut self, entry: &FeedEntry<'_>, at: &Bookmark, is_committed: bool) -> bool {
+        let Some(takeover) = &mut self.takeover else { return true };
+        match (entry, &mut self.probe) {
+            (FeedEntry::Opened(_), _) => takeover.snapshot_end = end_of_snapshot(at.arrived),
+            (FeedEntry::Frame(_), Some(probe)) => return probe.admit(at, takeover, is_committed),
+            _ => (),
+        }
+        true
     }
 
     /// True if the entry at this offset is older than the stored position.
@@ -103,9 +131,12 @@ impl PassOverlap {
 
     pub(super) fn decode(&mut self, frame: &Frame<'_>, offset: Offset, intake: &mut Intake) -> Decoded {
         let decoded = intake.decode_overlapping(frame, self.stored.contains(&offset));
-        if let Some(TakeoverProgress { facts, end }) = &mut self.takeover {
-            facts.has_records |= offset < *end && decoded.rows + decoded.rejected > 0;
-            facts.has_repeat |= decoded.repeated > 0;
+        let Some(TakeoverProgress { facts, end, .. }) = &mut self.takeover else { return decoded };
+        if let Some(probe) = &mut self.probe {
+            probe.note_decoded(decoded, facts);
+        } else if offset < *end && decoded.rows + decoded.rejected > 0 {
+            facts.has_records = true;
+            facts.starts_with_new_record |= !facts.has_proof && !facts.has_early_repeat;
         }
         decoded
     }
@@ -152,7 +183,7 @@ impl Feeder {
     pub(in crate::pipeline::reader) fn end_search(&mut self, writer: &mut Writer) {
         let Some((overlap, pass)) = self.overlap.as_deref_mut().zip(self.pass.as_mut()) else { return };
         let Some(search) = overlap.search.take() else { return };
-        let StretchSearch { start, found, reached, .. } = *search;
+        let StretchSearch { start, found, reached, arrived, snapshot_end, .. } = *search;
         let searched_until = std::mem::replace(&mut pass.at.offset, start);
         (self.queue, self.is_at_end) = (EntryQueue::default(), false);
         // Records that share a position can meet it by chance, so a flow with a key relies only on the key.
@@ -170,8 +201,13 @@ impl Feeder {
             decoder.is_unproven = !overlap.is_mirrored;
             decoder.late.iter_mut().for_each(|late| late.is_mirrored |= is_proof);
         }
-        if let Some(TakeoverProgress { facts, end }) = &mut overlap.takeover {
-            facts.has_repeat |= is_proof;
+        if let Some(TakeoverProgress { facts, end, .. }) = &mut overlap.takeover {
+            // Each connection gets the snapshot, even if the upstream splits its other records.
+            facts.has_early_repeat |= is_proof && arrived < snapshot_end;
+            facts.has_proof |= is_proof && arrived >= snapshot_end;
+            facts.has_records |= found.has_lower;
+            facts.starts_with_new_record |=
+                found.has_lower && !found.has_met && overlap.rule == RepeatRule::Position && !overlap.is_mirrored;
             facts.has_skipped_position |= found.has_skipped_position();
             *end = searched_until.max(*end);
         }
@@ -189,13 +225,6 @@ impl Feeder {
         if !overlap.is_mirrored && decoder.late.as_ref().is_some_and(|late| late.is_mirrored) {
             overlap.is_mirrored = true;
             self.drain.note_mirrored(None);
-        }
-    }
-
-    /// Notes that the table's unique key has skipped rows of the batch that was just committed.
-    pub(super) fn note_skipped_rows(&mut self) {
-        if let Some(TakeoverProgress { facts, .. }) = self.overlap.as_mut().and_then(|it| it.takeover.as_mut()) {
-            facts.has_repeat |= !facts.has_unconfirmed_write;
         }
     }
 
