@@ -474,3 +474,13 @@ async fn a_snapshot_or_a_resent_record_proves_no_overlap() {
         assert_eq!((new.reports(), database.latest_gap()), (vec![report], gap), "{repeats:?}, {kept}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_takeover_with_only_skipped_records_is_covered_once_the_connection_delivers_again() {
+    let (database, new) = handed_over(Repeats::ByKey, "1 2 3", "1", Coverage::Outlived).await;
+    advance(60_000).await;
+    assert_eq!((new.reports(), database.latest_gap()), (MIRRORED.to_vec(), UNKNOWN));
+    new.send("f4").await;
+    advance(300).await;
+    assert_eq!(database.latest_gap(), DELAYED);
+}

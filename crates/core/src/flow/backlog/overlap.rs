@@ -77,6 +77,8 @@ pub struct TakeoverFacts {
     pub has_early_repeat: bool,
     /// Whether the key has skipped a record after the earliest one. The upstream may merely have sent it again.
     pub has_later_repeat: bool,
+    /// Whether the connection may have stalled unnoticed, because a key has skipped all that it has delivered.
+    pub may_be_stalled: bool,
     /// See [`PositionSearch::has_skipped_position`].
     pub has_skipped_position: bool,
     /// Whether a write of the entries has failed, but may have been stored. Its repeats are then unknown.
@@ -99,6 +101,15 @@ impl TakeoverFacts {
     /// Two open connections prove that only on a quiet feed. If the new one has records and none of them is a repeat, the
     /// old one may have gone silent, or may have been closed while its share of a split feed was on its way.
     pub fn is_covered(self) -> bool {
+        self.has_overlapped() && !self.may_be_stalled
+    }
+
+    /// True if the takeover is covered as soon as the connection delivers another line or message.
+    pub fn awaits_frame(self) -> bool {
+        self.has_overlapped() && self.may_be_stalled
+    }
+
+    fn has_overlapped(self) -> bool {
         let is_quiet = !self.has_records && !self.has_trimmed;
         let confirms_coverage = match self.coverage {
             Coverage::Unknown => false,

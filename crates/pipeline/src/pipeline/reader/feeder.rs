@@ -164,7 +164,10 @@ impl Feeder {
             let position = (is_contested && !pass.is_own).then(|| writer.intake.pending.position.clone());
             writer.intake.decoder.doubt_all(is_contested || pass.at.offset < pass.doubtful_before);
             let decoded = match (&mut self.overlap, &entry) {
-                (Some(overlap), FeedEntry::Frame(frame)) => overlap.decode(frame, pass.at.offset, &mut writer.intake),
+                (Some(overlap), FeedEntry::Frame(frame)) => {
+                    writer.note_frame(pass.key.reader, parts);
+                    overlap.decode(frame, pass.at.offset, &mut writer.intake)
+                }
                 _ => writer.intake.decode(&entry, parts),
             };
             if let Some(position) = position {

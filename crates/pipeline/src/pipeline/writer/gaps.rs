@@ -13,6 +13,7 @@ use tenure_core::{
     },
     flow_status::health::RECOVERY_PERIOD,
     moment::Moment,
+    token::Token,
 };
 use tracing::warn;
 
@@ -35,6 +36,8 @@ pub(in crate::pipeline) struct Recovery {
     takeover: Option<Box<TakeoverEvidence>>,
     /// Whether `takeover` can still change.
     awaits_takeover: bool,
+    /// Whether the adopted reader's next frame makes `takeover` covered.
+    awaits_frame: bool,
 }
 
 impl Writer {
@@ -67,6 +70,7 @@ impl Writer {
             has_stayed_connected,
             takeover: None,
             awaits_takeover: false,
+            awaits_frame: false,
         }));
     }
 
@@ -84,17 +88,30 @@ impl Writer {
     }
 
     /// Updates the evidence about a takeover, and reports it once it is complete.
-    pub(in crate::pipeline) fn note_takeover(&mut self, evidence: TakeoverEvidence, is_complete: bool, parts: &Parts) {
+    pub(in crate::pipeline) fn note_takeover(
+        &mut self,
+        evidence: TakeoverEvidence,
+        is_complete: bool,
+        awaits_frame: bool,
+        parts: &Parts,
+    ) {
         let Some(recovery) = self.recovery.as_deref_mut() else { return };
         let Some(known) = recovery.takeover.as_deref_mut().filter(|known| known.token == evidence.token) else {
             return;
         };
-        (*known, recovery.awaits_takeover) = (evidence, !is_complete);
+        (*known, recovery.awaits_takeover, recovery.awaits_frame) = (evidence, !is_complete, awaits_frame);
         // A connection that may not have subscribed yet ends the gap like any other.
         if is_complete && (evidence.is_covered || recovery.timer.is_none()) {
             recovery.timer = None;
             self.report_recovery(ReaderState::default(), parts);
             self.end_complete_recovery(parts);
+        }
+    }
+
+    /// Notes that the reader which was started or adopted under `token` has delivered a line or message.
+    pub(in crate::pipeline) fn note_frame(&mut self, token: Token, parts: &Parts) {
+        if self.recovery.as_ref().is_some_and(|recovery| recovery.awaits_frame) {
+            self.note_takeover(TakeoverEvidence { token, is_covered: true }, true, false, parts);
         }
     }
 
@@ -144,7 +161,7 @@ impl Writer {
     fn end_complete_recovery(&mut self, parts: &Parts) {
         let Some(recovery) = &self.recovery else { return };
         let has_positions = parts.spec.codec.position().is_none() || recovery.reported >= SAMPLED_POSITIONS;
-        if has_positions && recovery.first_commit.is_some() && !recovery.awaits_takeover {
+        if has_positions && recovery.first_commit.is_some() && !recovery.awaits_takeover && !recovery.awaits_frame {
             self.recovery = None;
             self.intake.decoder.collect_evidence(None);
         }
@@ -170,6 +187,7 @@ impl Writer {
             has_stayed_connected: false,
             takeover,
             awaits_takeover,
+            awaits_frame: false,
         };
         self.recovery = Some(Box::new(recovery));
     }

@@ -33,6 +33,8 @@ pub(super) struct KeyProbe {
     max_rows: usize,
     /// The flow's count of inserted rows before the write in flight.
     inserted: u64,
+    /// Whether the connection is known to have got as far as the previous one.
+    pub(super) is_alive: bool,
 }
 
 impl KeyProbe {
@@ -70,12 +72,14 @@ impl KeyProbe {
         self.inserted = gauge.committed.load(Ordering::Relaxed);
     }
 
-    pub(super) fn note_committed(&self, skipped: u32, gauge: &Gauge, facts: &mut TakeoverFacts) {
+    pub(super) fn note_committed(&mut self, skipped: u32, gauge: &Gauge, facts: &mut TakeoverFacts) {
         self.note_result(gauge.committed.load(Ordering::Relaxed).saturating_sub(self.inserted), skipped.into(), facts);
     }
 
-    fn note_result(&self, inserted: u64, skipped: u64, facts: &mut TakeoverFacts) {
+    fn note_result(&mut self, inserted: u64, skipped: u64, facts: &mut TakeoverFacts) {
         let has_repeat = skipped > 0 && !facts.has_unconfirmed_write;
+        self.is_alive |= inserted > 0 || self.part == Part::Live;
+        facts.may_be_stalled = (facts.may_be_stalled || skipped > 0) && !self.is_alive;
         facts.has_records |= self.part != Part::Live && inserted + skipped > 0;
         match self.part {
             Part::Snapshot => facts.has_early_repeat |= has_repeat,

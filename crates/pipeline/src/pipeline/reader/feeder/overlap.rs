@@ -192,6 +192,7 @@ impl Feeder {
             self.drain.note_mirrored(pass.position().filter(|_| pass.is_own));
         }
         overlap.is_mirrored |= found.has_met;
+        overlap.probe.iter_mut().for_each(|probe| probe.is_alive |= found.has_met);
         if let Some(reached) = reached.filter(|_| overlap.is_mirrored) {
             // A trimmed window has no greeting.
             let has_trimmed = overlap.takeover.is_some_and(|takeover| takeover.facts.has_trimmed);
@@ -235,7 +236,7 @@ impl Feeder {
         let Some(progress) = overlap.takeover.filter(|_| overlap.search.is_none()) else { return };
         let is_complete = is_committed && self.handled >= progress.end;
         let evidence = TakeoverEvidence { token: pass.key.reader, is_covered: progress.facts.is_covered() };
-        writer.note_takeover(evidence, is_complete, parts);
+        writer.note_takeover(evidence, is_complete, is_complete && progress.facts.awaits_frame(), parts);
         if is_complete {
             overlap.takeover = None;
             self.drain.finish_takeover(pass, progress.facts.delivery());
