@@ -219,7 +219,8 @@ impl Drain {
         self.with(|flow| {
             let PendingTakeover { key, progress, .. } = flow.holding.as_ref()?.overlaps.as_ref()?.takeovers.last()?;
             let is_current = flow.stretches.iter().any(|stretch| stretch.key == *key && stretch.is_open);
-            is_current.then_some(TakeoverEvidence { token: key.reader, is_covered: progress.facts.is_covered() })
+            is_current
+                .then_some(TakeoverEvidence { token: key.reader, is_covered: progress.facts.is_certainly_covered() })
         })
     }
 

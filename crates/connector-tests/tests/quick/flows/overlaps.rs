@@ -484,3 +484,19 @@ async fn a_takeover_with_only_skipped_records_is_covered_once_the_connection_del
     advance(300).await;
     assert_eq!(database.latest_gap(), DELAYED);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_gap_is_not_delayed_before_the_adopted_records_are_compared() {
+    let (database, old, mut new) = after_storing(&document(Repeats::ByKey), "1").await;
+    database.model.hold(true);
+    old.send("2").await;
+    database.model.fail(false);
+    new.warm_up("6 7", false).await;
+    old.stop().await;
+    new.adopt(Coverage::Overlapped);
+    new.receive_from(&old).await;
+    new.run().await;
+    assert!(database.model.reply());
+    advance(300).await;
+    assert_eq!((&*database.rows(), database.latest_gap()), ("1 2", UNKNOWN));
+}

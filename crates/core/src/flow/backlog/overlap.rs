@@ -104,6 +104,11 @@ impl TakeoverFacts {
         self.has_overlapped() && !self.may_be_stalled
     }
 
+    /// True if the takeover is covered, whatever the rest of the comparison shows.
+    pub fn is_certainly_covered(self) -> bool {
+        self.has_proof && self.is_covered()
+    }
+
     /// True if the takeover is covered as soon as the connection delivers another line or message.
     pub fn awaits_frame(self) -> bool {
         self.has_overlapped() && self.may_be_stalled

@@ -235,7 +235,8 @@ impl Feeder {
         let Some((overlap, pass)) = self.overlap.as_deref_mut().zip(self.pass.as_ref()) else { return };
         let Some(progress) = overlap.takeover.filter(|_| overlap.search.is_none()) else { return };
         let is_complete = is_committed && self.handled >= progress.end;
-        let evidence = TakeoverEvidence { token: pass.key.reader, is_covered: progress.facts.is_covered() };
+        let is_covered = if is_complete { progress.facts.is_covered() } else { progress.facts.is_certainly_covered() };
+        let evidence = TakeoverEvidence { token: pass.key.reader, is_covered };
         writer.note_takeover(evidence, is_complete, is_complete && progress.facts.awaits_frame(), parts);
         if is_complete {
             overlap.takeover = None;
