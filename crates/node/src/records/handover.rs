@@ -4,7 +4,7 @@ use std::num::NonZeroU32;
 
 use tenure_core::{
     checkpoint::Checkpoint,
-    flow::{Reason, gap::SinkTime, reason::Code, spec::HttpSource},
+    flow::{Reason, continuity::Coverage, gap::SinkTime, reason::Code, spec::HttpSource},
     id::{FlowId, NodeName, Revision, SessionId},
     record::{Assignment, FencedBefore, Flow, InboxOrder, Outcome, Phase, Purpose, StopRecord},
     token::Token,
@@ -32,6 +32,7 @@ pub fn hand_over(
     revision: Revision,
     fenced_before: FencedBefore,
     unread_since: Option<SinkTime>,
+    has_backlog: bool,
 ) -> Option<Txn> {
     let mine = order.assignment.released(fenced_before);
     let Phase::Leaving { to, to_session, why } = &order.assignment.phase else { return None };
@@ -41,11 +42,16 @@ pub fn hand_over(
     if let Some((next, mine)) =
         next.connections.as_mut().zip(mine.connections.as_ref().filter(|it| it.second.is_some()))
     {
-        next.coverage = mine.coverage;
+        next.coverage = coverage_after_stop(mine.coverage, has_backlog);
     }
     let txn = holder_txn(flow, &mine.node, mine.session, revision)
         .guard(Guard::CreatedAt(keys::node(to), tenure_store::Revision(to_session.0)));
     Some(put_assignment(txn, flow, Some(&order.assignment), &next, &order.flow))
+}
+
+/// A trial needs the holder's records in the sink. Otherwise the target would take their absence for a split upstream.
+fn coverage_after_stop(planned: Coverage, has_backlog: bool) -> Coverage {
+    if planned == Coverage::Trial && has_backlog { Coverage::Overlapped } else { planned }
 }
 
 /// Returns the store key of the node that the flow is being handed over to. If that node's session has ended, the
@@ -145,4 +151,15 @@ pub fn record_stop(
     let released = mine.released(fenced_before).for_stop_record();
     update_assignment(flow, (&mine.node, mine.session), order, revision, &released)
         .put(keys::stop_record(flow), encode(&stop_record))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Coverage::*, coverage_after_stop};
+
+    #[test]
+    fn a_holder_that_leaves_a_backlog_makes_no_trial() {
+        let after = |has_backlog| [Unknown, Trial].map(|planned| coverage_after_stop(planned, has_backlog));
+        assert_eq!([after(false), after(true)], [[Unknown, Trial], [Unknown, Overlapped]]);
+    }
 }

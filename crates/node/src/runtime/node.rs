@@ -317,7 +317,8 @@ impl Shell {
                 let (now, wall_clock) = (self.world.now(), self.world.unix_micros() / 1000);
                 let local = self.machine.flows().get(&flow);
                 let unread_since = local.and_then(|local| local.continuity.unread_since(now, wall_clock, &order));
-                let txn = handover::hand_over(&flow, &order, revision, fenced_before, unread_since);
+                let has_backlog = self.has_backlog(&flow);
+                let txn = handover::hand_over(&flow, &order, revision, fenced_before, unread_since, has_backlog);
                 let txn = txn.unwrap_or_else(|| handover::release(&flow, &order, revision, fenced_before));
                 self.queue_write(FlowWrite { flow, revision, txn, target: handover::target_key(&order) });
             }

@@ -59,9 +59,12 @@ impl Shell {
         self.pipelines.connectors().live_feeds().map(LiveFeeds::backlogs)
     }
 
+    pub(super) fn has_backlog(&self, flow: &FlowId) -> bool {
+        self.backlogs().and_then(|backlogs| backlogs.waiting(flow)).is_some_and(|backlog| backlog.records > 0)
+    }
+
     pub(super) fn cancels_removal(&self, flow: &FlowId, record: &Flow) -> bool {
-        let waiting = || self.backlogs()?.waiting(flow);
-        backlog_cancels_removal(record) && waiting().is_some_and(|backlog| backlog.records > 0)
+        backlog_cancels_removal(record) && self.has_backlog(flow)
     }
 
     /// Turns what remains of the flow's backlog into a leftover.
