@@ -133,14 +133,12 @@ impl Appender {
     }
 
     /// Starts the stretch with the entries that a warm reader has kept since a wall-clock time. They are in memory
-    /// already, so the backlog's limits do not apply.
+    /// already, and most are repeats, so they take no room from new records.
     pub(crate) fn insert(&self, kept: Vec<Appending>, since: i64) {
         let mut flow = self.backlog.flow.lock();
-        // If the entries fill the backlog, the reader must wait for the first writer instead of dropping new records.
-        flow.last_commit = Some(self.backlog.node.0.world.now());
         if let Some(stretch) = flow.stretch(self.key) {
             stretch.state.head.arrived = since;
-            kept.into_iter().for_each(|kept| stretch.push(kept.entries, kept.records));
+            kept.into_iter().for_each(|kept| stretch.adopt(kept.entries, kept.records));
         }
     }
 
@@ -174,7 +172,7 @@ impl Appender {
     fn admission(&self, flow: &FlowBacklog, now: Moment) -> BacklogAdmission {
         let (node, writer) = (&self.backlog.node, flow.writer.as_ref().filter(|_| !flow.has_failed_write));
         let pressure = BacklogPressure {
-            has_room: has_room(flow.bytes(), node.free_bytes()),
+            has_room: has_room(flow.appended_bytes(), node.free_bytes()),
             is_memory_full: node.memory_used() >= node.0.memory_limit,
             is_delayed: flow.is_delayed(now),
             since_commit: flow.last_commit.map(|at| now.since(at)),

@@ -127,6 +127,11 @@ impl FlowBacklog {
         self.stretches.iter().fold(0, |sum, stretch| sum.saturating_add(stretch.size().bytes))
     }
 
+    /// Returns the size of the entries that count towards the flow's share of the room.
+    pub(super) fn appended_bytes(&self) -> u64 {
+        self.stretches.iter().fold(0, |sum, stretch| sum.saturating_add(stretch.appended_bytes()))
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.stretches.iter().all(Stretch::is_empty)
     }

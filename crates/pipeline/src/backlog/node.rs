@@ -26,6 +26,7 @@ use super::{
     flow::{FlowBacklog, Holding, SharedBacklog},
     status::NodeBacklogs,
     stored::{Offset, RecordHead, StretchKey},
+    stretch::BlockMemory,
 };
 use crate::{
     spool::{
@@ -35,6 +36,9 @@ use crate::{
     world::World,
 };
 
+/// Adopted entries use up the room for backlogs only beyond this size, which is also the limit for all windows.
+const MAX_EXEMPT_ADOPTED_BYTES: u64 = 256 * 1024 * 1024;
+
 /// The backlogs of one node. Clones share the same state.
 #[derive(Clone)]
 pub struct Backlogs(pub(super) Arc<NodeState>);
@@ -42,7 +46,7 @@ pub struct Backlogs(pub(super) Arc<NodeState>);
 pub(super) struct NodeState {
     pub(super) world: Arc<dyn World>,
     pub(super) flows: Mutex<BTreeMap<FlowId, SharedBacklog>>,
-    pub(super) memory: Arc<AtomicU64>,
+    pub(super) memory: Arc<BlockMemory>,
     pub(super) memory_limit: u64,
     /// How many more bytes the spool takes.
     pub(super) spool_room: AtomicU64,
@@ -191,8 +195,10 @@ impl Backlogs {
         self.0.flows.lock().values().cloned().collect()
     }
 
+    /// Returns the memory that counts towards the limit.
     pub(super) fn memory_used(&self) -> u64 {
-        self.0.memory.load(Ordering::Relaxed)
+        let BlockMemory { appended, adopted } = &*self.0.memory;
+        appended.load(Ordering::Relaxed) + adopted.load(Ordering::Relaxed).saturating_sub(MAX_EXEMPT_ADOPTED_BYTES)
     }
 
     pub(super) fn free_bytes(&self) -> u64 {

@@ -190,7 +190,7 @@ impl Backlogs {
         if self.0.is_recovering.load(Ordering::Relaxed)
             || flow.stretch(key).is_some()
             || self.memory_used() >= self.0.memory_limit
-            || !flow.is_empty() && !has_room(flow.bytes(), self.free_bytes())
+            || !flow.is_empty() && !has_room(flow.appended_bytes(), self.free_bytes())
         {
             return Err(ParcelRefusal::Busy);
         }

@@ -95,16 +95,16 @@ impl Spooler {
         let mut status = NodeBacklogs {
             flows: BTreeMap::new(),
             dropped: node.dropped.load(Ordering::Relaxed),
-            memory_bytes: self.backlogs.memory_used(),
+            memory_bytes: node.memory.appended.load(Ordering::Relaxed) + node.memory.adopted.load(Ordering::Relaxed),
             spool_bytes: self.log.as_ref().map_or(0, SpoolLog::bytes),
             free_bytes: self.backlogs.free_bytes(),
             damaged_bytes: node.damaged_bytes.load(Ordering::Relaxed),
             spool_error: self.failure.as_ref().map(|(_, error)| error.clone()),
         };
         let (now, unix_micros) = (node.world.now(), node.world.unix_micros());
-        let node_rate = self.growth.observe(now, status.memory_bytes + status.spool_bytes);
+        let node_rate = self.growth.observe(now, self.backlogs.memory_used() + status.spool_bytes);
         // Flows that write files hold their entries for minutes, although their sink keeps up.
-        let is_memory_short = status.memory_bytes > node.memory_limit / 2;
+        let is_memory_short = self.backlogs.memory_used() > node.memory_limit / 2;
         node.flows.lock().retain(|id, shared| {
             let is_shared = Arc::strong_count(shared) > 1;
             let mut flow = shared.lock();
@@ -116,8 +116,8 @@ impl Spooler {
             }
             if is_delayed {
                 let own = flow.status(now, unix_micros);
-                let full_in =
-                    time_until_full(own.bytes, status.free_bytes, flow.growth.observe(now, own.bytes), node_rate);
+                let bytes = flow.appended_bytes();
+                let full_in = time_until_full(bytes, status.free_bytes, flow.growth.observe(now, bytes), node_rate);
                 let full_in = full_in.filter(|_| flow.stretches.iter().any(|stretch| stretch.is_open));
                 if own.records > 0 || flow.has_recent_drop(now) {
                     status.flows.insert(id.clone(), BacklogStatus { full_in, ..own });

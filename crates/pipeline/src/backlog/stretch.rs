@@ -26,8 +26,17 @@ pub(super) struct Stretch {
     pub(super) is_open: bool,
     /// Present if the spool may have records of this stretch.
     pub(super) spooled: Option<Spooled>,
-    /// The size of the memory blocks of all stretches on the node.
-    memory: Arc<AtomicU64>,
+    /// The entries before this offset, in bytes, come from a warm reader's window.
+    adopted_end: u64,
+    memory: Arc<BlockMemory>,
+}
+
+/// The size of the memory blocks of all stretches on a node.
+#[derive(Default)]
+pub(super) struct BlockMemory {
+    pub(super) appended: AtomicU64,
+    /// The blocks that come from warm readers' windows.
+    pub(super) adopted: AtomicU64,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -46,7 +55,7 @@ pub(super) struct MemoryBlock {
     pub(super) start: Offset,
     pub(super) end: Offset,
     pub(super) entries: Vec<u8>,
-    /// Whether the block must not change any more, because the spool may have a copy.
+    /// Whether the block must not change any more, because it was adopted or the spool may have a copy.
     pub(super) is_sealed: bool,
 }
 
@@ -61,9 +70,9 @@ pub(crate) enum Found {
 }
 
 impl Stretch {
-    pub(super) fn new(key: StretchKey, state: StretchState, memory: &Arc<AtomicU64>) -> Stretch {
+    pub(super) fn new(key: StretchKey, state: StretchState, memory: &Arc<BlockMemory>) -> Stretch {
         let (on_disk, in_memory, memory) = (BlockIndex::default(), VecDeque::new(), Arc::clone(memory));
-        Stretch { key, state, on_disk, in_memory, is_open: false, spooled: None, memory }
+        Stretch { key, state, on_disk, in_memory, is_open: false, spooled: None, adopted_end: 0, memory }
     }
 
     pub(super) fn opened(self) -> Stretch {
@@ -96,12 +105,25 @@ impl Stretch {
         &mut self.state
     }
 
+    /// Returns the size of the remaining entries that do not come from a warm reader's window.
+    pub(super) fn appended_bytes(&self) -> u64 {
+        self.state.end.bytes.saturating_sub(self.state.head.offset.bytes.max(self.adopted_end))
+    }
+
+    /// Adds a block of a warm reader's window. Call this only before [`Stretch::push`].
+    pub(super) fn adopt(&mut self, entries: Vec<u8>, records: u64) {
+        let (start, end) = (self.state.end, self.state.end.plus(entries.len(), records));
+        (self.state.end, self.adopted_end) = (end, end.bytes);
+        self.memory.adopted.fetch_add(entries.len() as u64, Ordering::Relaxed);
+        self.in_memory.push_back(MemoryBlock { start, end, entries, is_sealed: true });
+    }
+
     /// Adds encoded entries, which include `records` frames.
     pub(super) fn push(&mut self, entries: Vec<u8>, records: u64) {
         self.end_drops();
         let (start, end) = (self.state.end, self.state.end.plus(entries.len(), records));
         self.state.end = end;
-        self.memory.fetch_add(entries.len() as u64, Ordering::Relaxed);
+        self.memory.appended.fetch_add(entries.len() as u64, Ordering::Relaxed);
         match self.in_memory.back_mut() {
             Some(last) if !last.is_sealed && last.end == start && last.entries.len() + entries.len() <= BLOCK_BYTES => {
                 last.entries.extend_from_slice(&entries);
@@ -161,7 +183,7 @@ impl Stretch {
         if let Some(block) = self.in_memory.front_mut().filter(|it| !it.is_sealed && it.start.bytes < to.bytes) {
             let released = to.since(std::mem::replace(&mut block.start, to)).bytes;
             block.entries.drain(..released as usize);
-            self.memory.fetch_sub(released, Ordering::Relaxed);
+            self.memory.appended.fetch_sub(released, Ordering::Relaxed);
         }
     }
 
@@ -188,7 +210,8 @@ impl Stretch {
     }
 
     fn pop_memory_block(&mut self) {
-        let released = self.in_memory.pop_front().map_or(0, |block| block.entries.len());
-        self.memory.fetch_sub(released as u64, Ordering::Relaxed);
+        let Some(block) = self.in_memory.pop_front() else { return };
+        let total = if block.start.bytes < self.adopted_end { &self.memory.adopted } else { &self.memory.appended };
+        total.fetch_sub(block.entries.len() as u64, Ordering::Relaxed);
     }
 }

@@ -268,12 +268,14 @@ async fn an_adopted_reader_stores_its_window_with_the_csv_header_and_keeps_its_c
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_adopted_reader_drops_nothing_if_its_window_exceeds_the_room_for_backlogs() {
+async fn an_adopted_window_takes_none_of_the_room_for_backlogs() {
     let upstream = Arc::new(ScriptedUpstream::default());
     let node = ReaderNode::new(&document("overlap"), upstream.clone(), 1000);
     node.warm_up(1, false).await;
     upstream.send(0, &String::from_iter((1..=100).map(trade))).await;
     node.feeds.adopt(&held(0), Coverage::Unknown);
+    advance(6000).await;
+    assert_eq!(node.feeds.backlogs().status().free_bytes, 1000);
     upstream.send(0, &trade(101)).await;
     upstream.send(0, &trade(102)).await;
     node.run(0, 1).await;
