@@ -135,8 +135,7 @@ impl Drain {
                 if state.head.offset < through.offset && through.offset <= state.end {
                     counts.add_to(gauge);
                 }
-                stretch.advance(through);
-                holding.note_end(stretch);
+                holding.advance(stretch, through, true);
             }
         }
     }
@@ -198,6 +197,7 @@ impl Drain {
                     has_same_origin: state.origin == self.origin,
                     has_rival: holding.doubtful_until.is_some() || holding.inherited.is_some(),
                     is_overtaken,
+                    end: state.end,
                 };
                 overlaps.plan(&mut pass, history)
             });
@@ -264,7 +264,7 @@ impl Drain {
             let Submitted { through, counts, .. } = flow.stretch(pass.key)?.change().submitted.take()?;
             let took = now.since(flow.writer.as_mut()?.writing_since.take().unwrap_or(now));
             (flow.last_commit, flow.has_failed_write) = (Some(now), false);
-            release(flow, pass, through);
+            release(flow, pass, through, true);
             flow.writer.as_mut()?.queued_for = if flow.is_empty() { Duration::ZERO } else { took };
             Some(counts)
         })
@@ -274,23 +274,35 @@ impl Drain {
     pub(crate) fn release(&self, pass: &Pass, lost: u64) {
         self.with(|flow| {
             self.backlog.node.count_drops(flow, lost);
-            release(flow, pass, pass.at.clone())
+            release(flow, pass, pass.at.clone(), lost == 0)
         });
     }
 }
 
-fn release(flow: &mut FlowBacklog, pass: &Pass, through: Bookmark) -> Option<()> {
+fn release(flow: &mut FlowBacklog, pass: &Pass, through: Bookmark, is_stored: bool) -> Option<()> {
     flow.writer.as_mut()?.fetched = pass.at.offset.since(through.offset).bytes;
     let stretch = flow.stretches.iter_mut().find(|stretch| stretch.key == pass.key)?;
-    stretch.advance(through);
-    flow.holding.as_mut()?.note_end(stretch);
+    let Some(holding) = &mut flow.holding else {
+        stretch.advance(through);
+        return None;
+    };
+    holding.advance(stretch, through, is_stored);
     flow.update_inherited_stretches();
     Some(())
 }
 
 impl Holding {
-    fn note_end(&mut self, stretch: &Stretch) {
-        if !stretch.key.reader.same_owner(self.token) && stretch.is_empty() {
+    /// Releases the entries before `through`. `is_stored` is false if they were lost.
+    fn advance(&mut self, stretch: &mut Stretch, through: Bookmark, is_stored: bool) {
+        let from = stretch.state.head.offset;
+        stretch.advance(through);
+        if stretch.key.reader.same_owner(self.token) {
+            return;
+        }
+        if let Some(overlaps) = self.overlaps.as_mut().filter(|_| is_stored && from < stretch.state.head.offset) {
+            overlaps.note_inherited(stretch.key.reader, from..stretch.state.head.offset);
+        }
+        if stretch.is_empty() {
             self.inherited = Some(Box::new((stretch.key.reader, stretch.state.head.clone())));
         }
     }

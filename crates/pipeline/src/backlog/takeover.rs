@@ -4,6 +4,8 @@
 //! None of this is in the spool. A later holder gets an adopted reader's entries as an ordinary leftover backlog, and
 //! compares them with the sink itself.
 
+use std::ops::Range;
+
 use tenure_codec::{
     decoder::{LateBounds, StoredRange},
     record::Position,
@@ -90,6 +92,8 @@ pub(super) struct Overlaps {
     has_continuity: bool,
     scope: u32,
     stored: StoredPositions,
+    /// The entries of earlier holders' readers that this holder has stored. Another node may still have a copy.
+    inherited: Vec<(Token, Range<Offset>)>,
 }
 
 /// Which positions the sink has.
@@ -125,6 +129,8 @@ pub(super) struct PassHistory {
     pub(super) has_rival: bool,
     /// Whether another stretch has moved the sink's position since the previous pass over this one.
     pub(super) is_overtaken: bool,
+    /// The end of the stretch.
+    pub(super) end: Offset,
 }
 
 impl HeldBacklog {
@@ -169,8 +175,21 @@ impl Overlaps {
         }
     }
 
+    /// Notes that these entries of an earlier holder's reader are stored.
+    pub(super) fn note_inherited(&mut self, reader: Token, entries: Range<Offset>) {
+        match self.inherited.iter_mut().find(|(other, known)| *other == reader && known.end == entries.start) {
+            Some((_, known)) => known.end = entries.end,
+            None => self.inherited.push((reader, entries)),
+        }
+    }
+
     /// Replaces the rules by which `pass` rejects possible duplicates, if the flow has better ones.
     pub(super) fn plan(&self, pass: &mut Pass, history: PassHistory) -> Option<OverlapPlan> {
+        for (reader, known) in &self.inherited {
+            if *reader == pass.key.reader && known.start < history.end && pass.at.offset < known.end {
+                pass.doubtful_before = pass.doubtful_before.max(known.end);
+            }
+        }
         let takeover = self.takeovers.iter().find(|it| it.key == pass.key).map(|it| it.progress);
         let Some(rule) = self.rule else {
             // An edit has removed the means to recognise the repeats among the adopted entries.

@@ -500,3 +500,25 @@ async fn a_gap_is_not_delayed_before_the_adopted_records_are_compared() {
     advance(300).await;
     assert_eq!((&*database.rows(), database.latest_gap()), ("1 2", UNKNOWN));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_second_copy_of_a_backlog_is_not_stored_again() {
+    let (database, old, mut new) = after_storing(&document(Repeats::ByPosition), "1").await;
+    database.model.hold(true);
+    old.send("2").await;
+    database.model.fail(false);
+    database.model.hold(false);
+    old.send("3").await;
+    old.stop().await;
+    let (flow, backlogs, killed) = (&database.spec.id, old.feeds.backlogs(), HoldingNode::new(&database, 3));
+    backlogs.release(flow);
+    let parcel = backlogs.pack(flow, Holder(3)).await.unwrap();
+    killed.feeds.backlogs().accept(&parcel.bytes).await.unwrap();
+    backlogs.refused(&parcel);
+    new.receive_from(&old).await;
+    new.run().await;
+    new.send("4").await;
+    new.receive_from(&killed).await;
+    advance(4000).await;
+    assert_eq!((&*database.rows(), database.model.rejected().len()), ("1 2 3 4", 2));
+}
