@@ -418,10 +418,16 @@ impl FlowGaps<'_> {
             _ => {
                 let detail = "the sink was unreachable or slow, and did not confirm a write";
                 let stall = Interruption::new(GapKind::Failure, reasons::SINK_STALLED, detail, Some(from));
+                // If this is the first write after a gap, the stored position precedes the records that the gap has lost.
+                let follows_loss = self.gaps.last().is_some_and(|gap| {
+                    gap.position_before == *before
+                        && gap.position_after.is_some()
+                        && matches!(gap.records, Some(GapRecords::Missing | GapRecords::Unknown))
+                });
                 let gap = Gap {
                     ended_at: Some(end),
                     last_commit_at: Some(end),
-                    position_before: before.clone(),
+                    position_before: before.clone().filter(|_| !follows_loss),
                     position_after: after.clone(),
                     records: Some(GapRecords::Delayed),
                     ..self.next_gap(seq, &stall, start)

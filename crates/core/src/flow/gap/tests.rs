@@ -214,6 +214,19 @@ fn consecutive_stalls_are_one_gap() {
 }
 
 #[test]
+fn the_positions_of_a_stall_do_not_span_the_records_that_the_previous_gap_has_lost() {
+    for (first, expected) in [("8", Some("7")), ("20", None)] {
+        let mut course = Course::default();
+        course.claim((7, 900), Stopped, "suspended", Some(1_000));
+        course.resume(6_000, Some(16_000), "7", &[first]);
+        let (position_before, position_after) = (Some("7".to_owned()), Some(first.to_owned()));
+        let (from, to) = (Moment(6_000), Moment(16_000));
+        course.apply(token(1), GapEvent::Stalled { seq: 8, from, to, position_before, position_after });
+        assert_eq!((course.gaps[1].records, course.gaps[1].position_before.as_deref()), (Some(Delayed), expected));
+    }
+}
+
+#[test]
 fn a_first_start_is_distinguished_from_a_replaced_cluster() {
     let new = || vec![Interruption::new(Failure, "new", "", None)];
     let mut course = Course::default();
