@@ -522,3 +522,19 @@ async fn a_second_copy_of_a_backlog_is_not_stored_again() {
     advance(4000).await;
     assert_eq!((&*database.rows(), database.model.rejected().len()), ("1 2 3 4", 2));
 }
+
+#[tokio::test(start_paused = true)]
+async fn filtered_heartbeats_with_their_own_positions_do_not_hide_an_overlap() {
+    for (stored, kept) in [("10 20 f25", "10 20 f27 30"), ("10 f20 20", "10 f15 20 30")] {
+        let (database, new) = handed_over(Repeats::ByPosition, stored, kept, Coverage::Trial).await;
+        assert_eq!((&*database.rows(), database.model.rejected().len()), ("10 20 30", 0), "{stored}");
+        assert_eq!((new.reports(), database.latest_gap()), (MIRRORED.to_vec(), DELAYED), "{stored}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rows_without_a_position_do_not_show_a_split() {
+    let (_, new) = handed_over(Repeats::ByPosition, "1", "u90 bad", Coverage::Trial).await;
+    advance(3500).await;
+    assert_eq!(new.reports(), [None]);
+}

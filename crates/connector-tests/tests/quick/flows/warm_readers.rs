@@ -221,6 +221,26 @@ async fn a_standby_that_must_keep_everything_reports_its_first_row_after_the_sna
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_row_without_a_position_or_a_key_asks_for_no_trial() {
+    for has_key in [false, true] {
+        let mut document = document("standby");
+        document["sink"]["sqlite"]["columns"]["kind"] = json!("/type");
+        if has_key {
+            document["codec"] = json!({ "ndjson": {} });
+            document["sink"]["sqlite"]["on_conflict"] = json!("skip");
+            document["sink"]["sqlite"]["columns"]["seq"] = json!({ "at": "/seq", "type": "bigint primary key" });
+        }
+        let (node, upstream) = scripted(&document);
+        node.warm_up(1, false).await;
+        assert_eq!(node.events_after(5000).await, "1 Opened, 1 Established");
+        upstream.send(0, "{\"type\":\"trade\"}\n").await;
+        assert_eq!(node.events_after(5000).await, "");
+        upstream.send(0, &trade(1)).await;
+        assert_eq!(node.events_after(1600).await, "1 HasRecords");
+    }
+}
+
 #[tokio::test]
 async fn a_plain_text_message_that_a_rule_answers_announces_a_renewal() {
     let (listener, address) = listen().await;

@@ -97,7 +97,7 @@ impl ResumeEvidence {
 }
 
 /// Returns `to - from` if both positions are integers, or integers within the same session of the feed.
-pub(super) fn distance(from: &str, to: &str) -> Option<i128> {
+pub fn distance(from: &str, to: &str) -> Option<i128> {
     let ((from_session, from), (to_session, to)) = (numbered(from)?, numbered(to)?);
     to.checked_sub(from).filter(|_| from_session == to_session)
 }

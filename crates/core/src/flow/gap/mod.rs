@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     backlog_event::BacklogEvent,
-    evidence::{ResumeEvidence, SAMPLED_POSITIONS, TakeoverEvidence},
+    evidence::{ResumeEvidence, SAMPLED_POSITIONS, TakeoverEvidence, distance as position_distance},
     ledger::{FenceBefore, GapEvent, STALL_THRESHOLD, SinkClock, record},
 };
 use super::{Reason, reason::Code};

@@ -6,13 +6,14 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tenure_codec::{
     decoder::{Arrival, FrameDecoder},
-    record::Batch,
+    record::{Batch, Cell, Row},
 };
 use tenure_core::{
     flow::{
         Reason, Spec,
         continuity::{DELIVERY_ALLOWANCE, ReaderEvent, ReaderId, SNAPSHOT_PERIOD, established_at},
         reason::Code,
+        spec::Column,
     },
     id::FlowId,
     moment::Moment,
@@ -49,6 +50,8 @@ pub(super) struct EventTracker {
     pub(super) sender: EventSender,
     renewal: Option<RenewalMatcher>,
     pub(super) is_standby_mode: bool,
+    /// See [`key_cells`].
+    key_cells: Vec<usize>,
     connection: Option<ConnectionProgress>,
     /// Fires when the next event is due.
     timer: Option<BoxFuture<'static, ()>>,
@@ -73,6 +76,20 @@ enum RowSearch {
     Reported,
 }
 
+/// Returns the cells of which a row needs at least one for the table's unique key to recognise it. Only the sink knows an
+/// existing table's key, so these are all fields unless the document declares one.
+fn key_cells(spec: &Spec) -> Vec<usize> {
+    let Some(table) = spec.sink.table().filter(|_| spec.sink.skips_conflicts()) else { return Vec::new() };
+    let cells = |is_wanted: fn(&Column) -> bool| {
+        Vec::from_iter(table.columns.values().enumerate().filter(|(_, it)| is_wanted(it)).map(|(cell, _)| cell))
+    };
+    let declared = cells(|column| {
+        let sql_type = column.sql_type().unwrap_or_default().to_ascii_lowercase();
+        sql_type.ends_with("primary key") || sql_type.ends_with("unique")
+    });
+    if declared.is_empty() { cells(|column| column.pointer().is_some_and(|at| !at.is_empty())) } else { declared }
+}
+
 impl ConnectionProgress {
     fn next_event(&self) -> Option<(Moment, ReaderEvent)> {
         match self.row {
@@ -91,6 +108,7 @@ impl EventTracker {
             sender,
             renewal: None,
             is_standby_mode: false,
+            key_cells: Vec::new(),
             connection: None,
             timer: None,
             not_before: Moment(0),
@@ -102,6 +120,7 @@ impl EventTracker {
         let condition = settings.and_then(|settings| settings.renew_on.as_ref());
         self.renewal = condition.map(|condition| RenewalMatcher::new(condition, &spec.codec));
         self.is_standby_mode = settings.is_some_and(|settings| settings.standby_window().is_some());
+        self.key_cells = key_cells(spec);
     }
 
     /// Reports the state of the connection again if the reader has got a new ID.
@@ -176,8 +195,13 @@ impl EventTracker {
             let mut batch = Batch::default();
             // A snapshot is decoded too, because it may have a header, or records that the upstream repeats later.
             let has_row = new.frames().any(|frame| {
-                let rows = decoder.decode(&frame, &mut batch).map_or(0, |decoded| decoded.rows);
-                rows > 0 && now.since(connection.opened) >= SNAPSHOT_PERIOD
+                let (start, decoded) = (batch.rows.len(), decoder.decode(&frame, &mut batch).unwrap_or_default());
+                // A heartbeat without a position or a key can never be a repeat, so a trial would show nothing.
+                let cells = &self.key_cells;
+                let has_key = |row: Row<'_>| cells.is_empty() || cells.iter().any(|cell| row.cell(*cell) != Cell::Null);
+                !decoded.lacks_position
+                    && (start..batch.rows.len()).any(|index| has_key(batch.rows.row(index)))
+                    && now.since(connection.opened) >= SNAPSHOT_PERIOD
             });
             if has_row {
                 connection.row = RowSearch::Found(now);

@@ -1,5 +1,6 @@
 //! Passes a backlog's entries to the writer, and releases them once they are committed.
 
+mod heartbeats;
 mod key_probe;
 mod overlap;
 
@@ -166,7 +167,7 @@ impl Feeder {
             let decoded = match (&mut self.overlap, &entry) {
                 (Some(overlap), FeedEntry::Frame(frame)) => {
                     writer.note_frame(pass.key.reader, parts);
-                    overlap.decode(frame, pass.at.offset, &mut writer.intake)
+                    overlap.decode(frame, pass.at.offset, &mut writer.intake, parts)
                 }
                 _ => writer.intake.decode(&entry, parts),
             };

@@ -17,7 +17,7 @@ use tenure_core::flow::{
     gap::{ResumeEvidence, TakeoverEvidence},
 };
 
-use super::{Feeder, key_probe::KeyProbe};
+use super::{Feeder, heartbeats::HeartbeatFilter, key_probe::KeyProbe};
 use crate::{
     backlog::{Bookmark, Offset, OverlapPlan, Pass, TakeoverProgress},
     entries::{EntryQueue, FeedEntry},
@@ -38,6 +38,7 @@ pub(super) struct PassOverlap {
     pub(super) takeover: Option<TakeoverProgress>,
     /// Makes that comparison if the flow has a unique key.
     pub(super) probe: Option<KeyProbe>,
+    heartbeats: Option<HeartbeatFilter>,
 }
 
 /// Returns when the snapshot period of a connection ends. Both times are in microseconds since 1970.
@@ -110,7 +111,8 @@ impl PassOverlap {
         let snapshot_end = takeover.map_or(i64::MIN, |takeover| takeover.snapshot_end);
         let search = if must_search { StretchSearch::new(pass, snapshot_end, parts) } else { None };
         let probe = (rule == RepeatRule::UniqueKey).then(KeyProbe::default);
-        Some(Box::new(PassOverlap { rule, is_mirrored, search, stored: Range::default(), takeover, probe }))
+        let (stored, heartbeats) = (Range::default(), HeartbeatFilter::new(&parts.spec, pass.position()));
+        Some(Box::new(PassOverlap { rule, is_mirrored, search, stored, takeover, probe, heartbeats }))
     }
 
     /// Prepares for the entry at `at`. Returns false if the earlier entries must be committed first.
@@ -129,12 +131,16 @@ impl PassOverlap {
         offset < self.stored.end
     }
 
-    pub(super) fn decode(&mut self, frame: &Frame<'_>, offset: Offset, intake: &mut Intake) -> Decoded {
+    pub(super) fn decode(&mut self, frame: &Frame<'_>, offset: Offset, intake: &mut Intake, parts: &Parts) -> Decoded {
+        let before = intake.pending.position.take_if(|_| self.heartbeats.is_some());
         let decoded = intake.decode_overlapping(frame, self.stored.contains(&offset));
+        if let Some(heartbeats) = &mut self.heartbeats {
+            intake.pending.position = heartbeats.position_to_store(decoded, intake, parts).or(before);
+        }
         let Some(TakeoverProgress { facts, end, .. }) = &mut self.takeover else { return decoded };
         if let Some(probe) = &mut self.probe {
             probe.note_decoded(decoded, facts);
-        } else if offset < *end && decoded.rows + decoded.rejected > 0 {
+        } else if offset < *end && decoded.rows > 0 && !decoded.lacks_position {
             facts.has_records = true;
             facts.starts_with_new_record |= !facts.has_proof && !facts.has_early_repeat;
         }
