@@ -79,6 +79,8 @@ pub struct UpstreamFacts {
     pub limit: Option<ConnectionLimit>,
     /// Grows each time that the holder's connection ends while a second one is opening.
     pub suspicion: u8,
+    /// The number of times that a standby has taken over to find out `delivery`.
+    pub trials: u8,
 }
 
 /// How an upstream enforces a single connection.
@@ -139,7 +141,7 @@ impl UpstreamFacts {
         let text = serde_json::to_string(&(&flow.document.source, &flow.document.params)).unwrap_or_default();
         let (source, restarts) = (Rng::from_seed(1).fork(&text).next_u64(), flow.restarts);
         let delivery = self.delivery.filter(|_| self.source == source && self.is_mirrored());
-        let reset = UpstreamFacts { source, restarts, delivery, limit: None, suspicion: 0 };
+        let reset = UpstreamFacts { source, restarts, delivery, limit: None, suspicion: 0, trials: 0 };
         if self.has_subject_of(reset) { self } else { reset }
     }
 }

@@ -27,8 +27,10 @@ const SECOND_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(30);
 /// A standby's node is avoided once the standby has been failing for this long while the holder was connected.
 const FAILED_STANDBY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Delay before another trial of the standby, if the previous one has shown nothing.
+/// Delay before another trial of the standby, if the first one has shown nothing. It doubles with each further trial.
 const TRIAL_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// Maximum delay between two trials.
+const MAX_TRIAL_RETRY_DELAY: Duration = Duration::from_secs(15 * 60);
 /// Delay before a refused second connection, or a move that was called off, is tried again.
 const SECOND_RETRY_DELAY: Duration = Duration::from_secs(15 * 60);
 
@@ -214,13 +216,15 @@ impl Holding {
                 (false, is_just_lost) => (is_just_lost && may_be_dropped).then_some((false, Coverage::Unknown)),
             };
         }
-        let is_repeated = matches!(review.order.assignment.why, Why::Standby { is_trial: true, .. });
+        let is_repeated =
+            matches!(review.order.assignment.why, Why::Standby { is_trial: true, .. }) && self.facts.trials > 0;
+        let delay = || (TRIAL_RETRY_DELAY * (1 << (self.facts.trials - 1).min(8))).min(MAX_TRIAL_RETRY_DELAY);
         let is_due = standby.state == SecondState::HasRecords
             && !self.facts.is_mirrored()
             && is_storing
             && link.is_established()
             && self.comparing_since.is_none()
-            && (!is_repeated || review.has_reached(self.since.after(TRIAL_RETRY_DELAY)));
+            && (!is_repeated || review.has_reached(self.since.after(delay())));
         is_due.then_some((true, Coverage::Trial))
     }
 
@@ -367,6 +371,8 @@ impl ConnectionTable {
                     Phase::Leaving { to: second.node.clone(), to_session: second.session, why: why.clone() };
                 let connections = order.assignment.connections.as_mut()?;
                 (connections.coverage, connections.upstream) = (*coverage, holding.facts);
+                connections.upstream.trials =
+                    holding.facts.trials.saturating_add((*coverage == Coverage::Trial).into());
                 Some(DesiredStage::HandOver(Arc::new(order), at))
             }
         }

@@ -67,13 +67,15 @@ impl Harness {
                 (Why::HolderGone { node: node("n2"), timed_out: false, has_died: true }, Coverage::Unknown)
             }
             "moved" => (Why::Requested, Coverage::Overlapped),
+            "tried" => (Why::Standby { node: node("n2"), is_trial: true }, Coverage::Trial),
             "resumed" => (Why::Resumed, Coverage::Unknown),
             other => panic!("inherit: {other}"),
         };
         let (session, lineage) = (self.session_of("n1"), if how == "dead-after-raise" { 2 } else { 1 });
         self.change(flow, |order| {
             order.assignment = order.assignment.next(node("n1"), session, lineage, Purpose::Run, Revision(1), why);
-            order.assignment.connections.as_mut().unwrap().coverage = coverage;
+            let connections = order.assignment.connections.as_mut().unwrap();
+            (connections.coverage, connections.upstream.trials) = (coverage, if how == "tried" { 2 } else { 0 });
         });
     }
 
@@ -87,6 +89,7 @@ impl Harness {
                 "announced" => ReaderEvent::RenewalAnnounced,
                 "records" => ReaderEvent::HasRecords,
                 "mirrored" => ReaderEvent::Compared(Some(Delivery::Mirrored)),
+                "inconclusive" => ReaderEvent::Compared(None),
                 "split" => ReaderEvent::Compared(Some(Delivery::Split)),
                 other => panic!("reader: {other}"),
             };
