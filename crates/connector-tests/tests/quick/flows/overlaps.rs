@@ -47,12 +47,12 @@ use crate::support::{grant, spec};
 /// The means by which a flow recognises repeats.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Repeats {
-    ByPosition,
-    ByKey,
-    ByBoth,
+    Position,
+    Key,
+    Both,
 }
 
-const EVERY_KIND: [Repeats; 3] = [Repeats::ByPosition, Repeats::ByKey, Repeats::ByBoth];
+const EVERY_KIND: [Repeats; 3] = [Repeats::Position, Repeats::Key, Repeats::Both];
 
 fn document(repeats: Repeats) -> Value {
     let mut document = json!({
@@ -62,10 +62,10 @@ fn document(repeats: Repeats) -> Value {
         "sink": { "sqlite": { "path": "x", "table": "t", "columns": { "id": "/id" } } },
         "continuity": { "mode": "standby" },
     });
-    if repeats != Repeats::ByKey {
+    if repeats != Repeats::Key {
         document["codec"]["ndjson"]["position"] = json!({ "at": "/seq", "order": "increasing" });
     }
-    if repeats != Repeats::ByPosition {
+    if repeats != Repeats::Position {
         document["sink"]["sqlite"]["on_conflict"] = json!("skip");
     }
     document
@@ -305,7 +305,7 @@ async fn a_handover_stores_each_record_once_whichever_connection_is_ahead() {
 
 #[tokio::test(start_paused = true)]
 async fn a_failover_stores_and_rejects_nothing_that_precedes_the_stored_position() {
-    for repeats in [Repeats::ByPosition, Repeats::ByBoth] {
+    for repeats in [Repeats::Position, Repeats::Both] {
         let (database, new) = handed_over(repeats, "1 bad u90 2 f3", "1 bad u90 2 f3 u91 4", Coverage::Unknown).await;
         assert_eq!(database.rows(), "1 90 2 91 4", "{repeats:?}");
         assert_eq!(database.model.rejected(), ["bad"], "{repeats:?}");
@@ -316,8 +316,8 @@ async fn a_failover_stores_and_rejects_nothing_that_precedes_the_stored_position
 #[tokio::test(start_paused = true)]
 async fn a_window_that_starts_after_the_stored_records_leaves_a_gap() {
     for (repeats, coverage, expected) in [
-        (Repeats::ByPosition, Coverage::Overlapped, (Some(GapRecords::Missing), Some(3))),
-        (Repeats::ByKey, Coverage::Unknown, (Some(GapRecords::Unknown), None)),
+        (Repeats::Position, Coverage::Overlapped, (Some(GapRecords::Missing), Some(3))),
+        (Repeats::Key, Coverage::Unknown, (Some(GapRecords::Unknown), None)),
     ] {
         let (database, new) = handed_over(repeats, "1 2", "6 7 8", coverage).await;
         assert_eq!(database.rows(), "1 2 6 7 8");
@@ -328,9 +328,9 @@ async fn a_window_that_starts_after_the_stored_records_leaves_a_gap() {
 #[tokio::test(start_paused = true)]
 async fn the_records_of_a_split_upstream_are_stored_with_a_key_and_rejected_without_one() {
     for (repeats, coverage, rows, rejected) in [
-        (Repeats::ByPosition, Coverage::Overlapped, "1 3 5 6", 2),
-        (Repeats::ByBoth, Coverage::Overlapped, "1 3 5 2 4 6", 0),
-        (Repeats::ByKey, Coverage::Trial, "1 3 5 2 4 6", 0),
+        (Repeats::Position, Coverage::Overlapped, "1 3 5 6", 2),
+        (Repeats::Both, Coverage::Overlapped, "1 3 5 2 4 6", 0),
+        (Repeats::Key, Coverage::Trial, "1 3 5 2 4 6", 0),
     ] {
         let (database, new) = handed_over(repeats, "1 3 5", "2 4 6", coverage).await;
         assert_eq!((&*database.rows(), database.model.rejected().len()), (rows, rejected), "{repeats:?}");
@@ -341,7 +341,7 @@ async fn the_records_of_a_split_upstream_are_stored_with_a_key_and_rejected_with
 #[tokio::test(start_paused = true)]
 async fn records_below_a_position_that_never_arrives_are_repeats_only_if_the_upstream_is_known_to_mirror() {
     for (is_mirrored, rejected) in [(false, 2), (true, 0)] {
-        let (database, old, mut new) = after_storing(&document(Repeats::ByPosition), "1 2 3").await;
+        let (database, old, mut new) = after_storing(&document(Repeats::Position), "1 2 3").await;
         new.warm_up("1 2", is_mirrored).await;
         old.stop().await;
         new.adopt(Coverage::Overlapped);
@@ -414,10 +414,10 @@ async fn a_local_replacement_continues_after_the_write_that_was_in_flight() {
 #[tokio::test(start_paused = true)]
 async fn a_failed_write_during_a_trial_is_not_mistaken_for_a_split() {
     for (repeats, is_stored, report) in [
-        (Repeats::ByPosition, false, Some(Delivery::Mirrored)),
-        (Repeats::ByPosition, true, Some(Delivery::Mirrored)),
-        (Repeats::ByKey, false, Some(Delivery::Mirrored)),
-        (Repeats::ByKey, true, None),
+        (Repeats::Position, false, Some(Delivery::Mirrored)),
+        (Repeats::Position, true, Some(Delivery::Mirrored)),
+        (Repeats::Key, false, Some(Delivery::Mirrored)),
+        (Repeats::Key, true, None),
     ] {
         let (database, old, mut new) = after_storing(&document(repeats), "1 2 3").await;
         new.warm_up("2 3 4 5", false).await;
@@ -435,7 +435,7 @@ async fn a_failed_write_during_a_trial_is_not_mistaken_for_a_split() {
 
 #[tokio::test(start_paused = true)]
 async fn a_takeover_is_reported_even_if_no_pipeline_runs() {
-    let (database, _old, new) = after_storing(&document(Repeats::ByKey), "1").await;
+    let (database, _old, new) = after_storing(&document(Repeats::Key), "1").await;
     new.warm_up("1 2", false).await;
     new.adopt(Coverage::Trial);
     new.stop().await;
@@ -445,7 +445,7 @@ async fn a_takeover_is_reported_even_if_no_pipeline_runs() {
 
 #[tokio::test(start_paused = true)]
 async fn the_gap_of_a_live_feed_lasts_until_its_first_record_unless_the_feed_is_quiet() {
-    let mut document = document(Repeats::ByPosition);
+    let mut document = document(Repeats::Position);
     document.as_object_mut().unwrap().remove("continuity");
     for (quiet_ms, tenths) in [(700, 10), (6000, 0)] {
         let (database, old, mut new) = after_storing(&document, "1").await;
@@ -462,13 +462,13 @@ async fn the_gap_of_a_live_feed_lasts_until_its_first_record_unless_the_feed_is_
 #[tokio::test(start_paused = true)]
 async fn a_snapshot_or_a_resent_record_proves_no_overlap() {
     for (repeats, kept, coverage, report, gap) in [
-        (Repeats::ByKey, "60 1 70", Coverage::Outlived, None, UNKNOWN),
-        (Repeats::ByPosition, "60 1 70", Coverage::Outlived, None, UNKNOWN),
-        (Repeats::ByKey, "1 3|60", Coverage::Unknown, None, UNKNOWN),
-        (Repeats::ByPosition, "1 3|60", Coverage::Unknown, None, UNKNOWN),
-        (Repeats::ByKey, "1|2 4", Coverage::Trial, Some(Delivery::Split), UNKNOWN),
-        (Repeats::ByKey, "3 4|", Coverage::Overlapped, None, DELAYED),
-        (Repeats::ByKey, "1|3 4", Coverage::Unknown, Some(Delivery::Mirrored), DELAYED),
+        (Repeats::Key, "60 1 70", Coverage::Outlived, None, UNKNOWN),
+        (Repeats::Position, "60 1 70", Coverage::Outlived, None, UNKNOWN),
+        (Repeats::Key, "1 3|60", Coverage::Unknown, None, UNKNOWN),
+        (Repeats::Position, "1 3|60", Coverage::Unknown, None, UNKNOWN),
+        (Repeats::Key, "1|2 4", Coverage::Trial, Some(Delivery::Split), UNKNOWN),
+        (Repeats::Key, "3 4|", Coverage::Overlapped, None, DELAYED),
+        (Repeats::Key, "1|3 4", Coverage::Unknown, Some(Delivery::Mirrored), DELAYED),
     ] {
         let (database, new) = handed_over(repeats, "1 3", kept, coverage).await;
         assert_eq!((new.reports(), database.latest_gap()), (vec![report], gap), "{repeats:?}, {kept}");
@@ -477,7 +477,7 @@ async fn a_snapshot_or_a_resent_record_proves_no_overlap() {
 
 #[tokio::test(start_paused = true)]
 async fn a_takeover_with_only_skipped_records_is_covered_once_the_connection_delivers_again() {
-    let (database, new) = handed_over(Repeats::ByKey, "1 2 3", "1", Coverage::Outlived).await;
+    let (database, new) = handed_over(Repeats::Key, "1 2 3", "1", Coverage::Outlived).await;
     advance(60_000).await;
     assert_eq!((new.reports(), database.latest_gap()), (MIRRORED.to_vec(), UNKNOWN));
     new.send("f4").await;
@@ -487,7 +487,7 @@ async fn a_takeover_with_only_skipped_records_is_covered_once_the_connection_del
 
 #[tokio::test(start_paused = true)]
 async fn a_gap_is_not_delayed_before_the_adopted_records_are_compared() {
-    let (database, old, mut new) = after_storing(&document(Repeats::ByKey), "1").await;
+    let (database, old, mut new) = after_storing(&document(Repeats::Key), "1").await;
     database.model.hold(true);
     old.send("2").await;
     database.model.fail(false);
@@ -503,7 +503,7 @@ async fn a_gap_is_not_delayed_before_the_adopted_records_are_compared() {
 
 #[tokio::test(start_paused = true)]
 async fn a_second_copy_of_a_backlog_is_not_stored_again() {
-    let (database, old, mut new) = after_storing(&document(Repeats::ByPosition), "1").await;
+    let (database, old, mut new) = after_storing(&document(Repeats::Position), "1").await;
     database.model.hold(true);
     old.send("2").await;
     database.model.fail(false);
@@ -526,7 +526,7 @@ async fn a_second_copy_of_a_backlog_is_not_stored_again() {
 #[tokio::test(start_paused = true)]
 async fn filtered_heartbeats_with_their_own_positions_do_not_hide_an_overlap() {
     for (stored, kept) in [("10 20 f25", "10 20 f27 30"), ("10 f20 20", "10 f15 20 30")] {
-        let (database, new) = handed_over(Repeats::ByPosition, stored, kept, Coverage::Trial).await;
+        let (database, new) = handed_over(Repeats::Position, stored, kept, Coverage::Trial).await;
         assert_eq!((&*database.rows(), database.model.rejected().len()), ("10 20 30", 0), "{stored}");
         assert_eq!((new.reports(), database.latest_gap()), (MIRRORED.to_vec(), DELAYED), "{stored}");
     }
@@ -534,7 +534,7 @@ async fn filtered_heartbeats_with_their_own_positions_do_not_hide_an_overlap() {
 
 #[tokio::test(start_paused = true)]
 async fn rows_without_a_position_do_not_show_a_split() {
-    let (_, new) = handed_over(Repeats::ByPosition, "1", "u90 bad", Coverage::Trial).await;
+    let (_, new) = handed_over(Repeats::Position, "1", "u90 bad", Coverage::Trial).await;
     advance(3500).await;
     assert_eq!(new.reports(), [None]);
 }
