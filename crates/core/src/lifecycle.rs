@@ -25,10 +25,7 @@ use crate::{
         guarantees::{Fencing, guarantees, stops_on_lease_loss},
     },
     id::{FlowId, NodeName, SessionId},
-    record::{
-        Assignment, Connections, FencedBefore, Flow, Outcome, Phase, Purpose, SecondReader, SecondState, StopRecord,
-        Why,
-    },
+    record::{Assignment, Connections, FencedBefore, Flow, Outcome, Phase, Purpose, SecondReader, StopRecord, Why},
 };
 
 /// The store entries of one flow.
@@ -180,7 +177,7 @@ impl<'p> Records<'p> {
     /// must not be dropped before it has taken over.
     pub(crate) fn standby_with_records(&self, cluster_state: &ClusterState) -> Option<&'p SecondReader> {
         let standby = self.assignment?.value.standby()?;
-        (standby.state == SecondState::HasRecords && cluster_state.is_live(&standby.node, standby.session))
+        (self.connections()?.has_untested_records() && cluster_state.is_live(&standby.node, standby.session))
             .then_some(standby)
     }
 

@@ -38,6 +38,8 @@ pub struct LiveFeedServer {
 pub struct LiveFeedRules {
     /// The time between a reader's greeting and the start of its subscription.
     pub subscription_delay: Duration,
+    /// Whether each connection receives `{"type":"welcome"}` at once.
+    pub sends_welcome: bool,
     /// Each connection delivers all its records late by a fixed time, which is at most this long.
     pub max_skew: Duration,
     /// What happens when a feed gets a second reader.
@@ -52,6 +54,7 @@ impl LiveFeedRules {
     /// The delays of an upstream on the internet.
     pub const DISTANT: LiveFeedRules = LiveFeedRules {
         subscription_delay: Duration::from_millis(150),
+        sends_welcome: false,
         max_skew: Duration::from_millis(500),
         second: SecondConnectionRule::Mirror,
         notice_age: None,

@@ -15,11 +15,13 @@ use crate::moment::Moment;
 pub const DELIVERY_ALLOWANCE: Duration = Duration::from_millis(1500);
 /// A connection that has delivered nothing counts as subscribed after this time.
 pub const QUIET_SUBSCRIPTION_PERIOD: Duration = Duration::from_secs(2);
+/// An established connection without a record replaces another once that one has had no record for this long either.
+pub const QUIET_FEED_PERIOD: Duration = Duration::from_millis(3500);
 /// Records that arrive this soon after a connection opens may be a snapshot that only this connection receives.
 pub const SNAPSHOT_PERIOD: Duration = Duration::from_secs(1);
 
-/// Returns the time from which a connection can replace an older one: the older one has then delivered every record that
-/// this one has missed. `first_frame` is when the connection delivered its first line or message.
+/// Returns the time from which a connection is assumed to be subscribed. Only a record proves that, so a planned change
+/// also waits for [`ReaderEvent::HasRecords`]. `first_frame` is when its first line or message arrived.
 pub fn established_at(opened: Moment, first_frame: Option<Moment>) -> Moment {
     let quiet = opened.after(QUIET_SUBSCRIPTION_PERIOD);
     first_frame.map_or(quiet, |first| first.min(quiet)).after(DELIVERY_ALLOWANCE)
@@ -40,9 +42,12 @@ pub enum ReaderEvent {
     Ended(Reason),
     /// The connection has delivered a message that matches `renew_on`. This is reported once per connection.
     RenewalAnnounced,
-    /// A standby that must keep all its records has one that would become a row. The record arrived after
+    /// A warm reader has a record that would become a row. The record arrived after
     /// [`SNAPSHOT_PERIOD`] and at least [`DELIVERY_ALLOWANCE`] ago. This is reported once per connection.
     HasRecords,
+    /// The flow's reader has had no such record for [`QUIET_FEED_PERIOD`]. This is reported only in response to
+    /// [`Effect::CheckSilence`](crate::node::Effect::CheckSilence).
+    Quiet,
     /// The writer has compared an adopted reader's records with the sink. The value is `None` if that showed nothing.
     Compared(Option<Delivery>),
 }

@@ -54,10 +54,9 @@ pub struct SecondReader {
 pub enum SecondState {
     /// The connection is not established yet.
     Connecting,
-    /// The connection can replace the holder's.
+    /// The connection is established. It can replace the holder's if that one has ended, or if the feed is quiet.
     Ready,
-    /// Like `Ready`. The standby also has records that it may not discard, because the upstream might split its records
-    /// between the connections. It must take over to find out.
+    /// Like `Ready`, and the connection has delivered a record, so a planned move can proceed.
     HasRecords,
     /// Several attempts to connect have failed, the latest with this error. The node keeps trying.
     Failed(Reason),
@@ -147,6 +146,13 @@ impl UpstreamFacts {
 }
 
 impl Connections {
+    /// True if the second has records that the holder may not have received, because the upstream might split its
+    /// records between the connections. The second must take over to find out.
+    pub fn has_untested_records(&self) -> bool {
+        self.second.as_ref().is_some_and(|second| second.state == SecondState::HasRecords)
+            && !self.upstream.is_mirrored()
+    }
+
     /// Returns the value for the flow's next assignment, which goes to `node`.
     pub(super) fn next(&self, node: &NodeName, purpose: Purpose) -> Connections {
         // A node that raises the fence also waits for the standby to disconnect.

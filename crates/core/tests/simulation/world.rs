@@ -218,6 +218,7 @@ impl World {
             | Effect::CloseReader { .. }
             | Effect::WarmUp { .. }
             | Effect::CloseWarmReader(_)
+            | Effect::CheckSilence(_)
             | Effect::WarnOfRenewalLoop(_)
             | Effect::AdoptReader { .. }
             | Effect::UpdateAssignment { .. }

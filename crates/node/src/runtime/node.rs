@@ -299,6 +299,7 @@ impl Shell {
             }
             Effect::WarmUp { flow, reader, order } => self.warm_up(flow, reader, &order),
             Effect::CloseWarmReader(flow) => self.close_warm_reader(&flow),
+            Effect::CheckSilence(flow) => self.check_silence(flow),
             Effect::WarnOfRenewalLoop(flow) => connections::warn_of_renewal_loop(&flow),
             Effect::AdoptReader { flow, token, order, coverage, .. } => {
                 self.adopt_reader(flow, token, &order, coverage)

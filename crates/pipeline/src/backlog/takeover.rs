@@ -17,6 +17,7 @@ use tenure_core::{
         continuity::{Coverage, Delivery},
         gap::TakeoverEvidence,
     },
+    moment::Moment,
     token::Token,
 };
 
@@ -36,6 +37,8 @@ pub(crate) struct Takeover {
     /// The stretch that has the entries.
     pub(crate) key: StretchKey,
     pub(crate) coverage: Coverage,
+    /// When the reader's connection opened, if it has one.
+    pub(crate) opened: Option<Moment>,
     /// Whether all entries come from one connection, which is still open, and none was dropped for lack of memory.
     pub(crate) is_unbroken: bool,
     /// Whether older entries were discarded because of the standby's window.
@@ -80,6 +83,15 @@ pub(crate) struct TakeoverProgress {
     pub(crate) end: Offset,
     /// The entries that arrived before this time may be the connection's snapshot. In microseconds since 1970.
     pub(crate) snapshot_end: i64,
+    /// See [`Takeover::opened`].
+    opened: Option<Moment>,
+}
+
+impl TakeoverProgress {
+    /// Returns what the gap ledger must know about the reader that was adopted under `token`.
+    pub(crate) fn evidence(self, token: Token, is_covered: bool) -> TakeoverEvidence {
+        TakeoverEvidence { token, is_covered, quiet_since: self.opened.filter(|_| self.facts.has_no_records()) }
+    }
 }
 
 /// The part of [`Holding`](super::flow::Holding) that only a flow with `continuity` has.
@@ -136,7 +148,7 @@ pub(super) struct PassHistory {
 impl HeldBacklog {
     /// Notes that a stretch has just received the entries of an adopted reader.
     pub(crate) fn note_takeover(&self, takeover: Takeover) {
-        let Takeover { key, coverage, is_unbroken, has_trimmed, is_mirrored, report } = takeover;
+        let Takeover { key, coverage, opened, is_unbroken, has_trimmed, is_mirrored, report } = takeover;
         let mut report = Some(DeliveryReport(Some(report)));
         let mut flow = self.flow.lock();
         let FlowBacklog { holding: Some(holding), stretches, .. } = &mut *flow else { return };
@@ -147,7 +159,7 @@ impl HeldBacklog {
         let emptied = Vec::from_iter(overlaps.takeovers.extract_if(.., |earlier| waiting(earlier.key).is_none()));
         let end = waiting(key).map(|stretch| stretch.state.end);
         let facts = TakeoverFacts { coverage, is_unbroken, has_trimmed, ..TakeoverFacts::default() };
-        let progress = TakeoverProgress { facts, end: end.unwrap_or_default(), snapshot_end: i64::MIN };
+        let progress = TakeoverProgress { facts, end: end.unwrap_or_default(), snapshot_end: i64::MIN, opened };
         // Without entries there is nothing to compare, so the report is sent at once.
         overlaps.takeovers.push(PendingTakeover { key, progress, report: report.take_if(|_| end.is_some()) });
         overlaps.is_mirrored = is_mirrored;
@@ -238,8 +250,7 @@ impl Drain {
         self.with(|flow| {
             let PendingTakeover { key, progress, .. } = flow.holding.as_ref()?.overlaps.as_ref()?.takeovers.last()?;
             let is_current = flow.stretches.iter().any(|stretch| stretch.key == *key && stretch.is_open);
-            is_current
-                .then_some(TakeoverEvidence { token: key.reader, is_covered: progress.facts.is_certainly_covered() })
+            is_current.then_some(progress.evidence(key.reader, progress.facts.is_certainly_covered()))
         })
     }
 

@@ -19,6 +19,7 @@ use crate::upstream::UpstreamClient;
 const SLOW_READER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Readers send almost nothing, and the library's default would cost 128 KiB for each of them.
 const READ_BUFFER_BYTES: usize = 256;
+const WELCOME: &str = r#"{"type":"welcome"}"#;
 
 /// A socket whose writes go to a buffer until [`BufferedSocket::send_pending`].
 pub(super) struct BufferedSocket {
@@ -87,7 +88,7 @@ impl Subscriber {
             subscribes_at: Some(now + rules.subscription_delay),
             notice_at: rules.notice_age.map(|age| now + age),
             ends_at: rules.max_age.map(|age| now + age),
-            in_transit: VecDeque::new(),
+            in_transit: VecDeque::from_iter(rules.sends_welcome.then(|| (now, WELCOME.to_owned()))),
         }
     }
 

@@ -20,7 +20,7 @@ use crate::{
 
 /// A record can be lost this long before a fault, because it was still in transit or not committed yet.
 const UNSAVED_MS: SinkTime = 2_000;
-/// The time from an assignment until the new holder receives records.
+/// The time from an assignment until the new holder has connected.
 const RECONNECT_TIME: Duration = Duration::from_secs(3);
 /// The permitted error of a gap's times. It covers the skew, the subscription delay and the drift of a clock.
 const TOLERANCE_MS: SinkTime = 2_000;
@@ -103,7 +103,7 @@ fn exposes(fault: &Fault, spec: &Spec, broadcast: Broadcast, record: LostRecord)
         What::Suspend(..) => true,
         _ => false,
     };
-    let end = fault.at.after(fault.lasts.max(PLACED) + RECONNECT_TIME);
+    let end = fault.at.after(fault.lasts.max(PLACED) + RECONNECT_TIME + broadcast.subscription_delay);
     is_uncovered && (fault.at.on_sink_clock() - UNSAVED_MS..=end.on_sink_clock()).contains(&record.produced_at)
 }
 

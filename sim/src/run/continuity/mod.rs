@@ -41,6 +41,10 @@ const ZONES: usize = SERVERS;
 const WORKER_CAPACITY: u64 = 2;
 const RENEW_EVERY: &str = "30s";
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(45);
+/// Longer than a connection without frames takes to count as established.
+const SLOW_SUBSCRIPTION_DELAY: Duration = Duration::from_secs(4);
+/// The first record must arrive within five seconds. After that, the ledger takes the feed for a quiet one.
+const SLOW_SUBSCRIPTION_RECORD_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What happens in a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -110,6 +114,12 @@ pub(super) fn flow(seed: u64, n: usize, rng: &mut Rng) -> (Spec, Feed) {
     }
     let subscription_delay = Duration::from_millis(150 + rng.below(650));
     let every = Duration::from_millis(if n == QUIET_FLOW { 5_000 + rng.below(4_000) } else { 350 + rng.below(400) });
+    let is_slow = Variant::of(seed) == Some(Variant::Planned) && seed / 10 % 2 == 1 && n < STANDBY_FLOWS[0];
+    let (subscription_delay, every) = if is_slow {
+        (SLOW_SUBSCRIPTION_DELAY, SLOW_SUBSCRIPTION_RECORD_INTERVAL)
+    } else {
+        (subscription_delay, every)
+    };
     let feed = Feed {
         class: Class::Forgets,
         alone: false,

@@ -2,7 +2,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, OnceLock, atomic::Ordering},
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicI64, Ordering},
+    },
 };
 
 use futures_util::{
@@ -116,13 +119,15 @@ struct Database {
     model: ModelSink,
     gaps: MemoryGaps,
     ledger: Ledger,
+    last_write: Arc<AtomicI64>,
 }
 
 impl FlowSink for Database {
     fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
         let claimed = self.model.claim(grant).now_or_never().unwrap().unwrap();
         let position = claimed.position.as_ref().map(|position| position.0.to_string());
-        let before = FenceBefore { token: Token::first(1, 1), seq: claimed.seq, at: self.gaps.now(), position };
+        let at = self.last_write.load(Ordering::Relaxed);
+        let before = FenceBefore { token: Token::first(1, 1), seq: claimed.seq, at, position };
         self.ledger.claimed(grant, Some(before));
         Box::pin(ready(Ok(claimed)))
     }
@@ -136,6 +141,7 @@ impl FlowSink for Database {
             let stored = self.model.rows();
             batch.rows.retain(|row| stored.iter().all(|id| row.cell(0) != Cell::Number(id)));
         }
+        self.last_write.store(self.gaps.now(), Ordering::Relaxed);
         self.model.write(permit, seq, batch)
     }
 
@@ -266,7 +272,13 @@ async fn after_storing(document: &Value, words: &str) -> (Database, HoldingNode,
     let world: Arc<dyn World> = Arc::new(PausedClock(Instant::now()));
     let gaps = MemoryGaps { world: world.clone(), gaps: Arc::default() };
     let ledger = Ledger::new(Box::new(gaps.clone()), world);
-    let database = Database { spec: spec(&document.to_string()), model: ModelSink::default(), gaps, ledger };
+    let database = Database {
+        spec: spec(&document.to_string()),
+        model: ModelSink::default(),
+        gaps,
+        ledger,
+        last_write: Arc::default(),
+    };
     let (mut old, new) = (HoldingNode::new(&database, 1), HoldingNode::new(&database, 2));
     old.run().await;
     old.send(words).await;
@@ -537,4 +549,18 @@ async fn rows_without_a_position_do_not_show_a_split() {
     let (_, new) = handed_over(Repeats::Position, "1", "u90 bad", Coverage::Trial).await;
     advance(3500).await;
     assert_eq!(new.reports(), [None]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_takeover_without_records_is_delayed_only_if_the_previous_connection_was_quiet_too() {
+    for (meanwhile, expected) in [("", DELAYED), ("3", UNKNOWN)] {
+        let (database, old, mut new) = after_storing(&document(Repeats::Key), "1 2").await;
+        new.warm_up("", false).await;
+        old.send(meanwhile).await;
+        advance(1000).await;
+        old.stop().await;
+        new.adopt(Coverage::Overlapped);
+        new.run().await;
+        assert_eq!(database.latest_gap(), expected, "{meanwhile}");
+    }
 }

@@ -26,6 +26,7 @@ use tenure_pipeline::{
     sink::{FenceTokens, FlowSink, SinkOpener},
     source::{Opener, Source},
     stop::{Stop, StopSignal},
+    world::World,
 };
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tokio::{io::AsyncWriteExt, task::JoinHandle};
@@ -103,6 +104,7 @@ impl SinkOpener for SharedSink {
 
 /// The part of a node that runs the flow `f`.
 struct ReaderNode {
+    world: Arc<dyn World>,
     spec: Arc<Spec>,
     connectors: Connectors,
     feeds: LiveFeeds,
@@ -124,9 +126,10 @@ impl ReaderNode {
             ReaderEvent::Ended(_) => log.push(format!("{id} Ended")),
             event => log.push(format!("{id} {event:?}")),
         }));
-        let setup = Setup { world: world(), opener, sinks: Arc::new(SharedSink(sink.clone())) };
+        let world: Arc<dyn World> = world();
+        let setup = Setup { world: world.clone(), opener, sinks: Arc::new(SharedSink(sink.clone())) };
         let connectors = Connectors::new(setup).with_live_feeds(feeds.clone());
-        ReaderNode { spec: spec(&document.to_string()), connectors, feeds, sink, gauge: Arc::default(), events }
+        ReaderNode { spec: spec(&document.to_string()), connectors, feeds, sink, gauge: Arc::default(), events, world }
     }
 
     async fn warm_up(&self, id: u64, may_discard: bool) {
@@ -203,10 +206,8 @@ async fn a_warm_reader_waits_for_a_descriptor_without_reporting_a_failure() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_standby_that_must_keep_everything_reports_its_first_row_after_the_snapshot() {
-    for (mode, may_discard, expected) in
-        [("standby", false, "1 HasRecords"), ("standby", true, ""), ("overlap", false, "")]
-    {
+async fn a_warm_reader_reports_its_first_row_after_the_snapshot() {
+    for (mode, may_discard) in [("standby", false), ("standby", true), ("overlap", false)] {
         let (node, upstream) = scripted(&document(mode));
         node.warm_up(1, may_discard).await;
         upstream.send(0, &trade(1)).await;
@@ -215,7 +216,7 @@ async fn a_standby_that_must_keep_everything_reports_its_first_row_after_the_sna
         assert_eq!(node.events_after(5000).await, "");
         upstream.send(0, &trade(2)).await;
         assert_eq!(node.events_after(1400).await, "");
-        assert_eq!(node.events_after(200).await, expected);
+        assert_eq!(node.events_after(200).await, "1 HasRecords");
         upstream.send(0, &trade(3)).await;
         assert_eq!(node.events_after(5000).await, "");
     }
@@ -369,4 +370,21 @@ async fn a_holder_with_a_hung_sink_reports_a_disconnect_at_once_and_leaves_a_sec
     assert_eq!(node.events_after(0).await, "1 Ended");
     assert_eq!(node.events_after(950).await, "");
     assert_eq!(node.events_after(100).await, "1 Opened");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_feed_is_quiet_once_it_has_had_no_record_while_the_node_kept_asking() {
+    for has_records in [false, true] {
+        let (node, upstream) = scripted(&document("overlap"));
+        node.run(0, 1).await;
+        advance(10_000).await;
+        let mut answers = Vec::new();
+        for seq in 1..=5 {
+            answers.push(node.feeds.is_quiet(&node.spec.id, node.world.now()));
+            let message = if has_records { trade(seq) } else { "{\"type\":\"heartbeat\"}\n".to_owned() };
+            upstream.send(0, &message).await;
+            advance(1000).await;
+        }
+        assert_eq!(answers, [false, false, false, false, !has_records]);
+    }
 }

@@ -114,6 +114,11 @@ impl TakeoverFacts {
         self.has_overlapped() && self.may_be_stalled
     }
 
+    /// True if the connection has delivered no record, so that it may not be subscribed yet.
+    pub fn has_no_records(self) -> bool {
+        !(self.has_records || self.has_proof || self.has_early_repeat)
+    }
+
     fn has_overlapped(self) -> bool {
         let is_quiet = !self.has_records && !self.has_trimmed;
         let confirms_coverage = match self.coverage {

@@ -1,7 +1,7 @@
 //! Decides from the first positions after a gap whether records are missing.
 
 use super::GapRecords;
-use crate::token::Token;
+use crate::{moment::Moment, token::Token};
 
 /// Number of positions after a gap that are examined. If they are consecutive integers, the feed is assumed to number
 /// its records consecutively.
@@ -44,6 +44,8 @@ pub struct TakeoverEvidence {
     pub token: Token,
     /// See [`TakeoverFacts::is_covered`](crate::flow::backlog::TakeoverFacts::is_covered).
     pub is_covered: bool,
+    /// When the connection opened, if it had no record at the takeover. `is_covered` then assumes a quiet feed.
+    pub quiet_since: Option<Moment>,
 }
 
 impl ResumeEvidence {

@@ -9,6 +9,7 @@ use crate::{
     flow::{
         Reason,
         broker::BrokerLoss,
+        continuity::DELIVERY_ALLOWANCE,
         reason::{Cause, Code},
     },
     id::FlowId,
@@ -302,7 +303,7 @@ impl FlowGaps<'_> {
             return;
         }
         if let Some(takeover) = &evidence.takeover {
-            return judge_takeover(gap, evidence, **takeover);
+            return judge_takeover(gap, evidence, **takeover, self.clock);
         }
         if evidence.follows_backlog {
             if gap.reason != reasons::FIRST_START
@@ -440,7 +441,7 @@ impl FlowGaps<'_> {
 
 /// Decides what happened to the records of a gap that an adopted reader has ended. The repeats of such a reader are no
 /// replay by the upstream.
-fn judge_takeover(gap: &mut Gap, evidence: &ResumeEvidence, takeover: TakeoverEvidence) {
+fn judge_takeover(gap: &mut Gap, evidence: &ResumeEvidence, takeover: TakeoverEvidence, clock: SinkClock) {
     let before = if evidence.follows_backlog { evidence.resumed_from.clone() } else { gap.position_before.clone() };
     let (records, missing) = evidence.judge(before.as_deref());
     if records == GapRecords::Missing || !evidence.follows_backlog {
@@ -448,10 +449,14 @@ fn judge_takeover(gap: &mut Gap, evidence: &ResumeEvidence, takeover: TakeoverEv
     }
     let is_of_takeover =
         gap.key.token >= takeover.token && gap.kind != GapKind::Stopped && gap.reason != Code::Quiet.as_str();
+    // If the previous connection still had records, the feed was not quiet, and the new one was not subscribed yet.
+    let established = takeover.quiet_since.map(|opened| clock.at(opened.after(DELIVERY_ALLOWANCE)));
+    let was_unsubscribed =
+        established.zip(gap.last_commit_at).is_some_and(|(established, commit)| commit > established);
     (gap.records, gap.missing) = match records {
         _ if gap.reason == reasons::FIRST_START => return,
         GapRecords::Missing => (Some(records), missing),
-        _ if takeover.is_covered && is_of_takeover => (Some(GapRecords::Delayed), None),
+        _ if takeover.is_covered && is_of_takeover && !was_unsubscribed => (Some(GapRecords::Delayed), None),
         _ => (Some(GapRecords::Unknown), None),
     };
 }

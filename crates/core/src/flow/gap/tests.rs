@@ -396,7 +396,7 @@ fn the_positions_after_a_backlog_can_prove_a_loss_but_not_its_absence() {
 /// Ends the latest gap with a reader that was adopted under the latest claim. The stored position is 7.
 fn take_over(course: &mut Course, is_covered: bool, first: &str) -> (Option<GapRecords>, Option<u64>) {
     let evidence = ResumeEvidence {
-        takeover: Some(Box::new(TakeoverEvidence { token: token(course.attempt), is_covered })),
+        takeover: Some(Box::new(TakeoverEvidence { token: token(course.attempt), is_covered, quiet_since: None })),
         is_declared_consecutive: true,
         ..evidence("7", &[first])
     };
@@ -425,4 +425,16 @@ fn a_takeover_does_not_cover_an_outage_that_was_already_open() {
     course.claim((7, 900), Failure, "source_closed", Some(1_000));
     course.claim((7, 4_000), Planned, "balance", Some(5_000));
     assert_eq!(take_over(&mut course, true, "8"), (Some(Unknown), None));
+}
+
+#[test]
+fn a_connection_without_records_covers_no_gap_if_the_previous_one_still_had_some() {
+    for (last_commit, expected) in [(6_500, Delayed), (6_501, Unknown)] {
+        let mut course = Course::default();
+        course.claim((7, last_commit), Failure, "standby", None);
+        let takeover = TakeoverEvidence { token: token(1), is_covered: true, quiet_since: Some(Moment(5_000)) };
+        let evidence = ResumeEvidence { takeover: Some(Box::new(takeover)), ..evidence("7", &[]) };
+        course.apply(token(1), GapEvent::Resumed { opened: Moment(9_000), committed: None, evidence });
+        assert_eq!(course.gaps[0].records, Some(expected));
+    }
 }

@@ -17,7 +17,7 @@ use crate::{
     token::Token,
 };
 
-/// Maximum time that a move waits for its target to connect. It includes the target's queue of starts.
+/// Maximum time that a move waits for its target to receive the feed. It includes the target's queue of starts.
 pub const OVERLAP_TIMEOUT: Duration = Duration::from_secs(60);
 /// A move that cannot be called off waits this long even if its target has failed, because a refusal may be brief.
 const FAILED_TARGET_TIMEOUT: Duration = Duration::from_secs(15);
@@ -184,8 +184,11 @@ impl Holding {
     /// Decides on a move that the coordinator has ordered. The wait for its target ends at `deadline`.
     fn step_of_move(&mut self, review: &mut Review<'_>, second: &SecondReader, why: &Why, deadline: Moment) -> Step {
         let hand_over = |coverage| Step::HandOver { to: second.session, why: why.clone(), coverage };
-        let Some(link) = &self.link else { return hand_over(Coverage::Unknown) };
-        if second.is_ready() && (link.is_open() || link.is_just_lost) {
+        let Some(link) = &mut self.link else { return hand_over(Coverage::Unknown) };
+        // An upstream may send a greeting long before it starts the subscription.
+        let has_caught_up =
+            second.state == SecondState::HasRecords || second.is_ready() && link.is_open() && link.is_quiet(review);
+        if has_caught_up && (link.is_open() || link.is_just_lost) {
             self.facts.suspicion = 0;
             return hand_over(Coverage::Overlapped);
         }
@@ -193,7 +196,7 @@ impl Holding {
         let is_given_up =
             second.has_failed() && (may_call_off || review.has_reached(self.phase.1.after(FAILED_TARGET_TIMEOUT)));
         let is_failed = is_given_up || review.has_reached(deadline);
-        if second.is_ready() || link.state == LinkState::Down {
+        if second.is_ready() && !link.is_open() || link.state == LinkState::Down {
             hand_over(Coverage::Unknown)
         } else if !is_failed {
             Step::Continue { delays_restart: false }
@@ -311,7 +314,7 @@ impl NodeMachine {
         }
         holding.is_pinned |= holding.step == Step::CallOff;
         holding.expire_restrictions(review);
-        holding.link.iter_mut().for_each(|link| link.is_just_lost = false);
+        holding.link.iter_mut().for_each(|link| (link.is_just_lost, link.is_reported_quiet) = (false, false));
         // In any other step, the node has another write to make for the flow.
         let update = matches!(holding.step, Step::Continue { .. } | Step::CallOff)
             .then(|| holding.updated(review, stored, is_outdated || state.warm.is_some()));

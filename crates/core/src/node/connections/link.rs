@@ -24,6 +24,8 @@ pub(super) const MIN_EARLY_ANNOUNCEMENTS: u32 = 2;
 /// The first such delay. It doubles with each further early announcement.
 const INITIAL_ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(5);
 const MAX_ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(60 * 60);
+/// How often a holder asks whether its feed is quiet, while it waits for a record on the second connection.
+const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 pub(super) struct Link {
@@ -36,8 +38,13 @@ pub(super) struct Link {
     pub(super) last_error: Option<Reason>,
     /// Set when an established connection ends, until the node has reacted.
     pub(super) is_just_lost: bool,
-    /// See [`ReaderEvent::HasRecords`].
+    /// Whether the open connection has reported [`ReaderEvent::HasRecords`].
     pub(super) has_records: bool,
+    /// Whether any connection has reported that.
+    pub(super) has_had_records: bool,
+    /// Set by [`ReaderEvent::Quiet`], until the node has reacted.
+    pub(super) is_reported_quiet: bool,
+    next_silence_check: Moment,
     /// The result of [`ReaderEvent::Compared`], until the node has reacted.
     pub(super) comparison: Option<Option<Delivery>>,
     /// When the upstream announced the end of the latest connection.
@@ -70,6 +77,9 @@ impl Link {
             last_error: None,
             is_just_lost: false,
             has_records: false,
+            has_had_records: false,
+            is_reported_quiet: false,
+            next_silence_check: Moment(0),
             comparison: None,
             announced_at: None,
             early_predecessors: 0,
@@ -95,10 +105,11 @@ impl Link {
             ReaderEvent::Ended(reason) => {
                 self.is_just_lost |= self.is_established();
                 self.failures = if self.is_established() { 0 } else { self.failures.saturating_add(1) };
-                (self.state, self.last_error) = (LinkState::Down, Some(reason));
+                (self.state, self.last_error, self.has_records) = (LinkState::Down, Some(reason), false);
             }
             ReaderEvent::RenewalAnnounced => (self.announced_at, self.no_renewal_before) = (Some(now), now),
-            ReaderEvent::HasRecords => self.has_records = true,
+            ReaderEvent::HasRecords => (self.has_records, self.has_had_records) = (true, true),
+            ReaderEvent::Quiet => self.is_reported_quiet = true,
             ReaderEvent::Compared(delivery) => self.comparison = Some(delivery),
         }
     }
@@ -123,6 +134,16 @@ impl Link {
 
     pub(super) fn is_open(&self) -> bool {
         matches!(self.state, LinkState::Open | LinkState::Established)
+    }
+
+    /// True if the reader has just reported that the feed is quiet. Until then, the reader is asked regularly.
+    pub(super) fn is_quiet(&mut self, review: &mut Review<'_>) -> bool {
+        if !self.is_reported_quiet && review.has_reached(self.next_silence_check) {
+            self.next_silence_check = review.now.after(SILENCE_CHECK_INTERVAL);
+            review.has_reached(self.next_silence_check);
+            review.checks_silence = true;
+        }
+        self.is_reported_quiet
     }
 
     pub(super) fn is_renewal_announced(&self) -> bool {

@@ -66,6 +66,8 @@ struct Review<'r> {
     order: Arc<InboxOrder>,
     revision: Revision,
     wake_at: Option<Moment>,
+    /// Whether the examination ends with an [`Effect::CheckSilence`].
+    checks_silence: bool,
 }
 
 /// What a flow's order makes of this node.
@@ -137,13 +139,17 @@ impl NodeMachine {
         let Some((role, order, revision)) = self.role(flow) else {
             return known.into_iter().for_each(|mut known| self.close_warm_reader(flow, &mut known));
         };
-        let (mut state, mut review) = (known.unwrap_or_default(), Review { now, flow, order, revision, wake_at: None });
+        let mut state = known.unwrap_or_default();
+        let mut review = Review { now, flow, order, revision, wake_at: None, checks_silence: false };
         let update = match role {
             Role::Holder => self.act_as_holder(&mut review, &mut state),
             Role::Second => self.act_as_second(&mut review, &mut state),
         };
         if let Some(assignment) = update.filter(|assignment| *assignment != review.order.assignment) {
             self.update_assignment(&mut review, &mut state, assignment);
+        }
+        if review.checks_silence {
+            self.out.push(Effect::CheckSilence(flow.clone()));
         }
         state.wake_at = review.wake_at;
         self.connections.timers.extend(review.wake_at.map(|at| (at, flow.clone())));

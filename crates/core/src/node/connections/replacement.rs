@@ -1,5 +1,7 @@
 //! Replaces the holder's connection for a restart, an edit or a renewal, by connecting before disconnecting.
 
+use std::time::Duration;
+
 use super::{
     super::{NodeMachine, readers::needs_new_reader},
     FlowConnections, Review,
@@ -8,6 +10,9 @@ use super::{
     upstream::{self, SecondProgress},
 };
 use crate::flow::continuity::Coverage;
+
+/// Maximum time that a new connection may stay without a record while the old one has some. It then takes over anyway.
+const FIRST_RECORD_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl NodeMachine {
     /// Takes the next step towards a new connection, if the flow needs one. Returns true while the old reader must stay.
@@ -35,13 +40,18 @@ impl NodeMachine {
             return is_needed;
         };
         let (failure, is_down) = (warm.failure(review), link.state == LinkState::Down);
-        if warm.link.is_established() || is_down && warm.has_started() && failure.is_none() {
+        let is_established = warm.link.is_established();
+        // An upstream may send a greeting long before it starts the subscription.
+        let has_overlapped = is_established && link.is_open() && (warm.link.has_records || link.is_quiet(review));
+        let is_due = is_established
+            && (has_overlapped || !link.is_open() || review.has_reached(warm.link.opened.after(FIRST_RECORD_TIMEOUT)));
+        if is_due || is_down && warm.has_started() && failure.is_none() {
             if !is_down {
                 holding.facts.suspicion = 0;
             } else if link.is_just_lost && !link.is_renewal_announced() {
                 holding.facts = upstream::after_loss(holding.facts, SecondProgress::Opening);
             }
-            let coverage = if link.is_open() { Coverage::Overlapped } else { Coverage::Unknown };
+            let coverage = if has_overlapped { Coverage::Overlapped } else { Coverage::Unknown };
             if let Some(local) = self.flows.get_mut(review.flow).filter(|_| !is_outdated) {
                 local.continuity.renewed(review.now);
             }

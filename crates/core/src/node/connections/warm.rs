@@ -125,7 +125,8 @@ impl NodeMachine {
         if assignment.phase == Phase::Held {
             self.update_warm_reader(review, state);
             // The holder relies on a standby that the assignment shows as ready, so the store must be reachable.
-            let may_renew = |link: &Link| self.standing == Standing::Live && (!link.has_records || order.may_discard());
+            let may_renew =
+                |link: &Link| self.standing == Standing::Live && (!link.has_had_records || order.may_discard());
             if state.warm.as_ref().is_some_and(|warm| may_renew(&warm.link) && warm.link.needs_renewal(review)) {
                 self.close_warm_reader(review.flow, state);
             }
@@ -139,10 +140,12 @@ impl NodeMachine {
         let warm = state.warm.as_mut()?;
         let failure = warm.failure(review);
         warm.has_unreported_loss &= second.is_ready();
+        let needs_trial = assignment.standby().is_some() && !order.may_discard();
         let current = match failure {
             Some(reason) => SecondState::Failed(reason),
             None if !warm.link.is_established() || warm.has_unreported_loss => SecondState::Connecting,
-            None if warm.link.has_records && !order.may_discard() => SecondState::HasRecords,
+            // The records of an earlier connection still need a trial.
+            None if warm.link.has_records || warm.link.has_had_records && needs_trial => SecondState::HasRecords,
             None => SecondState::Ready,
         };
         let has_changed = discriminant(&current) != discriminant(&second.state);

@@ -48,6 +48,14 @@ impl Shell {
         self.pipelines.connectors().live_feeds().into_iter().for_each(|feeds| feeds.close_warm_reader(flow));
     }
 
+    pub(super) fn check_silence(&self, flow: FlowId) {
+        let feeds = self.pipelines.connectors().live_feeds();
+        let is_quiet = feeds.is_some_and(|feeds| feeds.is_quiet(&flow, self.world.now()));
+        if let Some(reader) = self.machine.reader_id(&flow).filter(|_| is_quiet) {
+            self.send_input(Input::Reader(flow, reader, ReaderEvent::Quiet));
+        }
+    }
+
     pub(super) fn adopt_reader(&self, flow: FlowId, token: Token, order: &InboxOrder, coverage: Coverage) {
         let grant = self.grant(flow, token, order, &order.flow.document.clone().into_fence_spec());
         self.pipelines.connectors().live_feeds().into_iter().for_each(|feeds| feeds.adopt(&grant, coverage));

@@ -19,7 +19,7 @@ use tenure_core::{
     moment::Moment,
 };
 
-use super::renewal::RenewalMatcher;
+use super::{renewal::RenewalMatcher, silence::SilenceWatch};
 use crate::{backlog::Appending, world::World};
 
 /// How long a holder leaves the feed to its standby before it reconnects. If the holder stored a record after the
@@ -49,7 +49,8 @@ impl EventSender {
 pub(super) struct EventTracker {
     pub(super) sender: EventSender,
     renewal: Option<RenewalMatcher>,
-    pub(super) is_standby_mode: bool,
+    is_standby_mode: bool,
+    pub(super) silence: SilenceWatch,
     /// See [`key_cells`].
     key_cells: Vec<usize>,
     connection: Option<ConnectionProgress>,
@@ -65,6 +66,8 @@ struct ConnectionProgress {
     is_established: bool,
     is_renewal_announced: bool,
     row: RowSearch,
+    /// Present while the node is asking whether the feed is quiet.
+    silence_decoder: Option<Box<FrameDecoder>>,
 }
 
 /// The progress towards [`ReaderEvent::HasRecords`].
@@ -90,6 +93,19 @@ fn key_cells(spec: &Spec) -> Vec<usize> {
     if declared.is_empty() { cells(|column| column.pointer().is_some_and(|at| !at.is_empty())) } else { declared }
 }
 
+/// Decodes the frames, and returns whether one has a row with a position or a key. Any other row, such as a heartbeat,
+/// can never be a repeat, and does not show that the subscription has started.
+fn has_row(decoder: &mut FrameDecoder, new: &Appending, key_cells: &[usize]) -> bool {
+    decoder.arrive(Arrival { unix_micros: new.arrived(), metadata: None });
+    let has_key = |row: Row<'_>| key_cells.is_empty() || key_cells.iter().any(|cell| row.cell(*cell) != Cell::Null);
+    let (mut batch, mut is_found) = (Batch::default(), false);
+    for frame in new.frames() {
+        let (start, decoded) = (batch.rows.len(), decoder.decode(&frame, &mut batch).unwrap_or_default());
+        is_found |= !decoded.lacks_position && (start..batch.rows.len()).any(|index| has_key(batch.rows.row(index)));
+    }
+    is_found
+}
+
 impl ConnectionProgress {
     fn next_event(&self) -> Option<(Moment, ReaderEvent)> {
         match self.row {
@@ -108,6 +124,7 @@ impl EventTracker {
             sender,
             renewal: None,
             is_standby_mode: false,
+            silence: SilenceWatch::default(),
             key_cells: Vec::new(),
             connection: None,
             timer: None,
@@ -141,9 +158,20 @@ impl EventTracker {
         self.connection.as_ref().is_some_and(|connection| connection.is_established)
     }
 
+    /// Returns when the current connection opened.
+    pub(super) fn opened_at(&self) -> Option<Moment> {
+        self.connection.as_ref().map(|connection| connection.opened)
+    }
+
     pub(super) fn opened(&mut self, opened: Moment, first_frame: Option<Moment>) {
-        let (is_established, is_renewal_announced, row) = (false, false, RowSearch::Off);
-        self.connection = Some(ConnectionProgress { opened, first_frame, is_established, is_renewal_announced, row });
+        self.connection = Some(ConnectionProgress {
+            opened,
+            first_frame,
+            is_established: false,
+            is_renewal_announced: false,
+            row: RowSearch::Off,
+            silence_decoder: None,
+        });
         self.sender.send(ReaderEvent::Opened);
     }
 
@@ -190,22 +218,22 @@ impl EventTracker {
         if connection.first_frame.is_none() {
             (connection.first_frame, self.timer) = (Some(now), None);
         }
-        if let RowSearch::Decoding(decoder) = &mut connection.row {
-            decoder.arrive(Arrival { unix_micros: new.arrived(), metadata: None });
-            let mut batch = Batch::default();
-            // A snapshot is decoded too, because it may have a header, or records that the upstream repeats later.
-            let has_row = new.frames().any(|frame| {
-                let (start, decoded) = (batch.rows.len(), decoder.decode(&frame, &mut batch).unwrap_or_default());
-                // A heartbeat without a position or a key can never be a repeat, so a trial would show nothing.
-                let cells = &self.key_cells;
-                let has_key = |row: Row<'_>| cells.is_empty() || cells.iter().any(|cell| row.cell(*cell) != Cell::Null);
-                !decoded.lacks_position
-                    && (start..batch.rows.len()).any(|index| has_key(batch.rows.row(index)))
-                    && now.since(connection.opened) >= SNAPSHOT_PERIOD
-            });
-            if has_row {
-                connection.row = RowSearch::Found(now);
-            }
+        // A snapshot is decoded too, because it may have a header, or records that the upstream repeats later.
+        if let RowSearch::Decoding(decoder) = &mut connection.row
+            && has_row(decoder, new, &self.key_cells)
+            && now.since(connection.opened) >= SNAPSHOT_PERIOD
+        {
+            connection.row = RowSearch::Found(now);
+        }
+    }
+
+    /// Looks for a row among entries that have just arrived, if the node is asking whether the feed is quiet.
+    pub(super) fn watch_silence(&mut self, new: &Appending, now: Moment, decoder: impl FnOnce() -> FrameDecoder) {
+        let Some(ConnectionProgress { silence_decoder, .. }) = &mut self.connection else { return };
+        if !self.silence.is_active(now) {
+            *silence_decoder = None;
+        } else if has_row(silence_decoder.get_or_insert_with(|| Box::new(decoder())), new, &self.key_cells) {
+            self.silence.note_record(now);
         }
     }
 

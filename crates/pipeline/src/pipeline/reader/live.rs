@@ -339,6 +339,7 @@ impl LiveReader {
             (self.frames, self.last_frame) = (self.frames + new.records, now);
             if let Some(events) = &mut self.events {
                 events.received(&new, now);
+                events.watch_silence(&new, now, || self.headers.decoder(&self.spec, source.charset()));
             }
         }
         let admission = self.appender.append(new, now);

@@ -17,6 +17,7 @@ mod messages;
 mod paced;
 mod renewal;
 mod requests;
+mod silence;
 mod slots;
 mod window;
 mod window_pool;

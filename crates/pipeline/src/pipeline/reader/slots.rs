@@ -31,6 +31,7 @@ use tenure_core::{
 use super::{
     events::{EventSender, ReaderHook, SharedHook},
     live::{LiveReader, WarmUp},
+    silence::SilenceWatch,
     window::Window,
     window_pool::{MAX_WARM_MEMORY_BYTES, WarmTotals, WindowPool},
 };
@@ -70,6 +71,8 @@ struct ReaderSlot {
     user: Option<Token>,
     /// Set once the node has closed the reader. The value is whether it was certainly the feed's only reader.
     closed: Option<bool>,
+    /// Present if the flow has `continuity`. It stays here while a pipeline has the reader.
+    silence: Option<SilenceWatch>,
 }
 
 /// A pipeline's access to its flow's backlog, and to its reader if the feed is live.
@@ -146,6 +149,15 @@ impl LiveFeeds {
         self.slots.lock().insert(grant.flow.clone(), slot);
     }
 
+    /// True if the flow's reader has had no record for
+    /// [`QUIET_FEED_PERIOD`](tenure_core::flow::continuity::QUIET_FEED_PERIOD).
+    /// The reader looks for records only from the first call on, and for as long as the call is repeated every second.
+    pub fn is_quiet(&self, flow: &FlowId, now: Moment) -> bool {
+        let slot = self.slots.lock().get(flow).cloned();
+        let watch = slot.and_then(|slot| slot.lock().silence.clone());
+        watch.is_some_and(|watch| watch.is_quiet(now))
+    }
+
     /// Returns the current state of the node's warm readers.
     pub fn warm_totals(&self) -> WarmTotals {
         self.windows.totals()
@@ -168,6 +180,7 @@ fn new_slot(reader: Box<LiveReader>) -> SharedSlot {
 fn park(shared: &SharedSlot, mut slot: MutexGuard<'_, ReaderSlot>, reader: Box<LiveReader>) {
     let (world, until) = (Arc::clone(&reader.world), reader.is_strict.then(|| reader.validity.clone()));
     let (shared, user) = (Arc::clone(shared), slot.user);
+    slot.silence = reader.silence_watch();
     slot.reader = Some(reader);
     drop(slot);
     Arc::clone(&world).spawn(Box::pin(async move {
@@ -230,6 +243,7 @@ impl LiveFeed {
             let id = parts.grant.context.as_ref().and_then(|context| context.reader);
             let sender = |reader| EventSender { hook: Arc::clone(&self.hook), flow: parts.grant.flow.clone(), reader };
             reader.resume(&parts.spec, id.map(sender));
+            state.silence = reader.silence_watch();
             reader
         });
         drop(state);

@@ -111,7 +111,7 @@ impl Writer {
     /// Notes that the reader which was started or adopted under `token` has delivered a line or message.
     pub(in crate::pipeline) fn note_frame(&mut self, token: Token, parts: &Parts) {
         if self.recovery.as_ref().is_some_and(|recovery| recovery.awaits_frame) {
-            self.note_takeover(TakeoverEvidence { token, is_covered: true }, true, false, parts);
+            self.note_takeover(TakeoverEvidence { token, is_covered: true, quiet_since: None }, true, false, parts);
         }
     }
 

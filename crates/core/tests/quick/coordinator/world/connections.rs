@@ -37,7 +37,7 @@ impl World {
             assert_eq!(second, to, "{write}");
         }
         if let Some(standby) = stored.and_then(Assignment::standby)
-            && standby.state == SecondState::HasRecords
+            && stored.and_then(|it| it.connections.as_ref()).is_some_and(|it| it.has_untested_records())
             && self.store.is_live(&standby.node, standby.session)
             && after.connections.is_some()
             && write.action >= Action::Leave

@@ -88,6 +88,7 @@ impl Harness {
                 "ended" => ReaderEvent::Ended(reason("source_closed")),
                 "announced" => ReaderEvent::RenewalAnnounced,
                 "records" => ReaderEvent::HasRecords,
+                "quiet" => ReaderEvent::Quiet,
                 "mirrored" => ReaderEvent::Compared(Some(Delivery::Mirrored)),
                 "inconclusive" => ReaderEvent::Compared(None),
                 "split" => ReaderEvent::Compared(Some(Delivery::Split)),

@@ -14,7 +14,7 @@ use tenure_codec::{
 use tenure_core::flow::{
     backlog::{POSITION_SEARCH_TIMEOUT, PositionSearch, RepeatRule},
     continuity::SNAPSHOT_PERIOD,
-    gap::{ResumeEvidence, TakeoverEvidence},
+    gap::ResumeEvidence,
 };
 
 use super::{Feeder, heartbeats::HeartbeatFilter, key_probe::KeyProbe};
@@ -242,7 +242,7 @@ impl Feeder {
         let Some(progress) = overlap.takeover.filter(|_| overlap.search.is_none()) else { return };
         let is_complete = is_committed && self.handled >= progress.end;
         let is_covered = if is_complete { progress.facts.is_covered() } else { progress.facts.is_certainly_covered() };
-        let evidence = TakeoverEvidence { token: pass.key.reader, is_covered };
+        let evidence = progress.evidence(pass.key.reader, is_covered);
         writer.note_takeover(evidence, is_complete, is_complete && progress.facts.awaits_frame(), parts);
         if is_complete {
             overlap.takeover = None;

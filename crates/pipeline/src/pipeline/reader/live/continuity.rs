@@ -25,6 +25,7 @@ use crate::{
         connection::Connection,
         destination::Destination,
         events::{EventSender, EventTracker},
+        silence::SilenceWatch,
         window_pool::PooledWindow,
     },
     source::{Ending, Opener},
@@ -96,6 +97,7 @@ impl LiveReader {
         backlog.note_takeover(Takeover {
             key: appender.key(),
             coverage,
+            opened: events.opened_at(),
             is_unbroken: kept.is_unbroken,
             has_trimmed: kept.has_trimmed,
             is_mirrored: window.may_discard(),
@@ -132,12 +134,16 @@ impl LiveReader {
         }
     }
 
-    /// Decodes frames only while the reader is a standby that must keep all its records.
+    /// Looks for a connection's first row only while the reader is a warm one.
     pub(super) fn review_row_search(&mut self) {
         let Some(events) = &mut self.events else { return };
-        let is_needed = events.is_standby_mode && self.appender.window().is_some_and(|window| !window.may_discard());
+        let is_needed = self.appender.window().is_some();
         let source = self.connection.source.as_ref().filter(|_| is_needed);
         events.search_rows(source.map(|source| Box::new(self.headers.decoder(&self.spec, source.charset()))));
+    }
+
+    pub(in crate::pipeline::reader) fn silence_watch(&self) -> Option<SilenceWatch> {
+        self.events.as_ref().map(|events| events.silence.clone())
     }
 
     pub(super) fn note_end(&mut self, reason: &Reason) {

@@ -88,6 +88,22 @@ async fn a_quiet_feed_keeps_a_reader_through_a_restart_and_a_drain() {
     assert!(counts.iter().all(|feed| feed.lone_subscriptions == 1), "{counts:?}");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restart_and_a_move_wait_for_a_subscription_that_starts_long_after_the_greeting() {
+    let mut bed = ContinuityBed::without_flows(&["all"], Variant::each(&[Mode::Overlap], 2), RATE).await;
+    let rules =
+        LiveFeedRules { sends_welcome: true, subscription_delay: Duration::from_secs(4), ..LiveFeedRules::DISTANT };
+    bed.feeds().for_each(|feed| bed.live.feeds.set_rules(feed, rules));
+    bed.apply(|feed, document| document["codec"]["ndjson"]["where"] = json!({ "/feed": feed })).await;
+    bed.checkpoint().await;
+    restart_flows(&mut bed).await;
+    wait_for_delays(&bed, "restarted", 1).await;
+
+    let node = bed.add_node("worker").await;
+    bed.settle_with(node).await;
+    assert_uninterrupted(&bed, "slow subscriptions").await;
+}
+
 /// The upstream ends each connection at an age. Half of the feeds announce that, and the others rely on a timer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_are_renewed_before_the_upstream_ends_them() {
