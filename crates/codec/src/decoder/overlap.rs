@@ -48,6 +48,8 @@ pub struct ConnectionOverlap {
     pub late: Option<LateBounds>,
     /// Whether the records below the stored position may have reached only this connection.
     pub is_unproven: bool,
+    /// Whether the upstream seems to number each connection separately, so that no position identifies a stored record.
+    pub is_numbered_separately: bool,
     /// Whether a late backlog has risen above the sink's position, so that it is no longer late.
     pub has_caught_up: bool,
     /// Whether the current frame is known to precede or contain the stored position.
@@ -66,6 +68,7 @@ impl ConnectionOverlap {
             rule,
             late,
             is_unproven: false,
+            is_numbered_separately: false,
             has_caught_up: false,
             is_stored: false,
             previous: None,
@@ -113,7 +116,9 @@ impl ConnectionOverlap {
                 }
             },
             _ if self.is_stored => Novelty::Repeat,
-            Novelty::Repeat if self.is_unproven && repeats.is_behind() => Novelty::Unproven,
+            Novelty::Repeat if self.is_numbered_separately || self.is_unproven && repeats.is_behind() => {
+                Novelty::Unproven
+            }
             Novelty::Repeat | Novelty::Unknown | Novelty::Unproven | Novelty::Doubtful => novelty,
         }
     }

@@ -394,9 +394,9 @@ impl Records {
                 shown()
             ),
             (Novelty::Unproven, _) if !self.takes_repeats => format!(
-                "position {} is below the stored position, which this connection has not delivered, so this record may \
-                 be a duplicate; if the upstream splits its records between connections, give the table a unique key \
-                 and set `on_conflict: skip`",
+                "position {} is not above the stored position, and nothing shows that both connections had the same \
+                 records, so this record may be a duplicate; if the upstream splits its records between connections or \
+                 numbers each connection separately, give the table a unique key and set `on_conflict: skip`",
                 shown()
             ),
             (_, content) => {

@@ -10,7 +10,7 @@ use std::{mem::discriminant, time::Duration};
 
 pub use self::{
     handover::{FirstClaim, ReaderOverlap, UnconfirmedWrite, WriteOutcome, doubtful_until},
-    overlap::{POSITION_SEARCH_TIMEOUT, PositionSearch, RepeatRule, TakeoverFacts},
+    overlap::{POSITION_SEARCH_TIMEOUT, PositionSearch, RepeatRule, TakeoverFacts, is_numbered_separately},
     room::{BacklogAdmission, BacklogPressure, Growth, has_room, time_until_full},
     shutdown::{HandoverStep, HandoverWatch},
 };

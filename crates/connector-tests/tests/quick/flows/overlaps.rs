@@ -564,3 +564,19 @@ async fn a_takeover_without_records_is_delayed_only_if_the_previous_connection_w
         assert_eq!(database.latest_gap(), expected, "{meanwhile}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_that_counts_from_one_and_reaches_the_stored_position_late_proves_nothing() {
+    for (kept, delay_ms, rejected, delivery, gap) in [
+        ("1 2 3", 1000, 5, Delivery::Split, UNKNOWN),
+        ("1 2 3", 0, 0, Delivery::Mirrored, DELAYED),
+        ("2 3", 1000, 0, Delivery::Mirrored, DELAYED),
+    ] {
+        let (database, new) = handed_over(Repeats::Position, "1 2 3 4 5", kept, Coverage::Trial).await;
+        advance(delay_ms).await;
+        new.send("4 5 6").await;
+        advance(300).await;
+        assert_eq!((&*database.rows(), database.model.rejected().len()), ("1 2 3 4 5 6", rejected), "{kept}");
+        assert_eq!((new.reports(), database.latest_gap()), (vec![Some(delivery)], gap), "{kept}, {delay_ms}");
+    }
+}

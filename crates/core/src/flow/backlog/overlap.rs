@@ -5,11 +5,20 @@ use std::time::Duration;
 use crate::flow::{
     Document,
     continuity::{Coverage, Delivery},
+    gap::position_distance,
 };
 
 /// How long a writer waits for a connection to deliver the stored position. This is twice the
 /// [`DELIVERY_ALLOWANCE`](crate::flow::continuity::DELIVERY_ALLOWANCE).
 pub const POSITION_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// An upstream that mirrors its records normally delivers the stored position within this time after the adoption.
+const MAX_PROOF_DELAY: Duration = Duration::from_secs(1);
+
+/// True if a connection has probably reached the stored position only by counting up to it. `first` is the connection's
+/// first position, and `delay` is the time from the adoption until it delivered the stored one.
+pub fn is_numbered_separately(first: &str, delay: Duration) -> bool {
+    matches!(position_distance("0", first), Some(0 | 1)) && delay > MAX_PROOF_DELAY
+}
 
 /// How a flow recognises the records that another connection has stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -81,6 +90,8 @@ pub struct TakeoverFacts {
     pub may_be_stalled: bool,
     /// See [`PositionSearch::has_skipped_position`].
     pub has_skipped_position: bool,
+    /// See [`is_numbered_separately`].
+    pub is_numbered_separately: bool,
     /// Whether a write of the entries has failed, but may have been stored. Its repeats are then unknown.
     pub has_unconfirmed_write: bool,
 }
@@ -91,7 +102,9 @@ impl TakeoverFacts {
         if self.has_proof {
             return Some(Delivery::Mirrored);
         }
-        let lacks_repeat = self.has_skipped_position || self.coverage == Coverage::Trial && self.starts_with_new_record;
+        let lacks_repeat = self.has_skipped_position
+            || self.is_numbered_separately
+            || self.coverage == Coverage::Trial && self.starts_with_new_record;
         let is_certain = self.is_unbroken && !self.has_unconfirmed_write && !self.has_later_repeat;
         (lacks_repeat && is_certain).then_some(Delivery::Split)
     }

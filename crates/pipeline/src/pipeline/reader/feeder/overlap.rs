@@ -4,15 +4,15 @@
 //! therefore first searches the stretch with a decoder of its own, and then returns to the start. The entries stay in the
 //! backlog meanwhile, so the search needs no memory for them, and the next pipeline can repeat it.
 
-use std::{ops::Range, task::Context};
+use std::{ops::Range, task::Context, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tenure_codec::{
     decoder::{ConnectionOverlap, Decoded, Frame, FrameDecoder},
-    record::Batch,
+    record::{Batch, Position},
 };
 use tenure_core::flow::{
-    backlog::{POSITION_SEARCH_TIMEOUT, PositionSearch, RepeatRule},
+    backlog::{POSITION_SEARCH_TIMEOUT, PositionSearch, RepeatRule, is_numbered_separately},
     continuity::SNAPSHOT_PERIOD,
     gap::ResumeEvidence,
 };
@@ -49,6 +49,7 @@ fn end_of_snapshot(opened: i64) -> i64 {
 /// A search for the stored position among a stretch's entries.
 struct StretchSearch {
     decoder: FrameDecoder,
+    first: FirstPosition,
     start: Offset,
     found: PositionSearch,
     /// From the first to the last frame that has a record at or below the stored position.
@@ -60,6 +61,34 @@ struct StretchSearch {
     timer: BoxFuture<'static, ()>,
 }
 
+/// The first position among the examined entries.
+enum FirstPosition {
+    /// This decoder has no stored position, so the first record is new to it.
+    Awaited(Box<FrameDecoder>),
+    Found(Position),
+}
+
+impl FirstPosition {
+    fn examine(&mut self, entry: &FeedEntry<'_>) {
+        let FirstPosition::Awaited(decoder) = self else { return };
+        let mut batch = Batch::default();
+        match entry {
+            FeedEntry::Frame(frame) => _ = decoder.decode(frame, &mut batch),
+            FeedEntry::Opened(charset) => decoder.reconnect(*charset),
+            _ => (),
+        }
+        if let Some(position) = decoder.first_new_position().cloned().or(batch.position) {
+            *self = FirstPosition::Found(position);
+        }
+    }
+
+    /// True if the connection has only counted up to the stored position, which arrived at this time.
+    fn explains_meeting(&self, arrived: i64, takeover: TakeoverProgress) -> bool {
+        let delay = Duration::from_micros(arrived.saturating_sub(takeover.adopted).max(0) as u64);
+        matches!(self, FirstPosition::Found(first) if is_numbered_separately(&first.0, delay))
+    }
+}
+
 impl StretchSearch {
     /// Returns `None` if there is no position to search for.
     fn new(pass: &Pass, snapshot_end: i64, parts: &Parts) -> Option<Box<StretchSearch>> {
@@ -68,12 +97,16 @@ impl StretchSearch {
         let mut decoder = FrameDecoder::new(&parts.spec, Some(target));
         decoder.resume(&pass.at.context);
         decoder.collect_evidence(Some(evidence));
+        let mut fresh = Box::new(FrameDecoder::new(&parts.spec, None));
+        fresh.resume(&pass.at.context);
+        let first = FirstPosition::Awaited(fresh);
         let (start, timer) = (pass.at.offset, parts.world.sleep(POSITION_SEARCH_TIMEOUT));
         let (found, arrived) = (PositionSearch::default(), pass.at.arrived);
-        Some(Box::new(StretchSearch { decoder, start, found, reached: None, arrived, snapshot_end, timer }))
+        Some(Box::new(StretchSearch { decoder, first, start, found, reached: None, arrived, snapshot_end, timer }))
     }
 
     fn examine(&mut self, entry: &FeedEntry<'_>, offsets: Range<Offset>) {
+        self.first.examine(entry);
         let mut decoded = Decoded::default();
         match entry {
             FeedEntry::Frame(frame) => decoded = self.decoder.decode(frame, &mut Batch::default()).unwrap_or_default(),
@@ -189,9 +222,15 @@ impl Feeder {
     pub(in crate::pipeline::reader) fn end_search(&mut self, writer: &mut Writer) {
         let Some((overlap, pass)) = self.overlap.as_deref_mut().zip(self.pass.as_mut()) else { return };
         let Some(search) = overlap.search.take() else { return };
-        let StretchSearch { start, found, reached, arrived, snapshot_end, .. } = *search;
+        let StretchSearch { first, start, mut found, reached, arrived, snapshot_end, .. } = *search;
         let searched_until = std::mem::replace(&mut pass.at.offset, start);
         (self.queue, self.is_at_end) = (EntryQueue::default(), false);
+        let is_numbered_separately = overlap.takeover.is_some_and(|takeover| {
+            let needs_proof = overlap.rule == RepeatRule::Position && !overlap.is_mirrored;
+            takeover.facts.is_numbered_separately
+                || needs_proof && found.has_met && first.explains_meeting(arrived, takeover)
+        });
+        found.has_met &= !is_numbered_separately;
         // Records that share a position can meet it by chance, so a flow with a key relies only on the key.
         let is_proof = found.has_met && overlap.rule == RepeatRule::Position;
         if is_proof {
@@ -206,6 +245,7 @@ impl Feeder {
         }
         if let Some(decoder) = writer.intake.decoder.overlap() {
             decoder.is_unproven = !overlap.is_mirrored;
+            decoder.is_numbered_separately = is_numbered_separately;
             decoder.late.iter_mut().for_each(|late| late.is_mirrored |= is_proof);
         }
         if let Some(TakeoverProgress { facts, end, .. }) = &mut overlap.takeover {
@@ -216,6 +256,7 @@ impl Feeder {
             facts.starts_with_new_record |=
                 found.has_lower && !found.has_met && overlap.rule == RepeatRule::Position && !overlap.is_mirrored;
             facts.has_skipped_position |= found.has_skipped_position();
+            facts.is_numbered_separately = is_numbered_separately;
             *end = searched_until.max(*end);
         }
     }
