@@ -19,8 +19,8 @@ enum Reading {
     /// The flow was assigned to this node at this time, and no pipeline has opened its source or exited since.
     NotYet(Moment),
     Open,
-    /// The flow's connection was replaced by a renewal at this time, and its pipeline is stopping.
-    Renewed(Moment),
+    /// The node is stopping the pipeline for this reason, which its order does not show.
+    Stopping(Box<Interruption>),
     Interrupted(Box<Interruption>),
 }
 
@@ -41,8 +41,24 @@ impl Continuity {
 
     pub(super) fn renewed(&mut self, now: Moment) {
         if let Reading::Open = self.0 {
-            self.0 = Reading::Renewed(now);
+            let renewal =
+                Interruption::new(GapKind::Planned, reasons::RENEWED, "the connection was renewed", Some(now));
+            self.0 = Reading::Stopping(Box::new(renewal));
         }
+    }
+
+    /// Notes that the flow is to be handed over to its standby. `disconnect` has the error that ended the holder's
+    /// connection and its time, unless the handover is a trial.
+    pub(super) fn yielded(
+        &mut self,
+        now: Moment,
+        why: &Why,
+        disconnect: Option<(&Reason, Moment)>,
+        order: &InboxOrder,
+    ) {
+        let cause =
+            || disconnect.map_or_else(|| moving(now, why), |(error, at)| Interruption::failure(error, Some(at)));
+        self.0 = Reading::Stopping(Box::new(self.pending(order).unwrap_or_else(cause)));
     }
 
     /// Notes the exit of a pipeline that was carrying out `ran`. `wanted` is the node's current instruction.
@@ -53,7 +69,7 @@ impl Continuity {
             Exit::Failed(reason) if is_noticed_late(reason.code) => Interruption::failure(reason, None),
             Exit::Failed(reason) => Interruption::failure(reason, Some(now)),
             Exit::Finished => completed(now),
-            Exit::Stopped if matches!(self.0, Reading::Renewed(_)) => return,
+            Exit::Stopped if matches!(self.0, Reading::Stopping(_)) => return,
             Exit::Stopped => requested(now, ran, wanted),
             Exit::Fenced { .. } | Exit::Regressed { .. } | Exit::OrphanEnded => {
                 Interruption::failure(&Reason::new(Code::Fenced, "the node lost the right to write to the sink"), None)
@@ -99,10 +115,9 @@ impl Continuity {
         match &self.0 {
             Reading::NotYet(arrived) => Some(assigned(*arrived, order)),
             Reading::Open => None,
-            Reading::Renewed(at) => {
-                Some(Interruption::new(GapKind::Planned, reasons::RENEWED, "the connection was renewed", Some(*at)))
+            Reading::Stopping(interruption) | Reading::Interrupted(interruption) => {
+                Some(Interruption::clone(interruption))
             }
-            Reading::Interrupted(interruption) => Some(Interruption::clone(interruption)),
         }
     }
 }
@@ -147,7 +162,7 @@ fn requested(now: Moment, ran: &InboxOrder, wanted: Option<&InboxOrder>) -> Inte
     match &wanted.assignment.phase {
         _ if wanted.assignment.purpose == Purpose::Close => stopped(now, wanted),
         Phase::Stopping => stopped(now, wanted),
-        Phase::Leaving { why, .. } => planned(why.cause().0.as_str(), &format!("the flow was to be moved: {why}")),
+        Phase::Leaving { why, .. } => moving(now, why),
         _ if old.origin != new.origin => planned(reasons::SEEK, "a user changed the flow's position"),
         _ if old.document != new.document => planned(reasons::UPDATED, "the flow's document was changed"),
         _ if old.restarts != new.restarts && new.replay.is_some() => {
@@ -156,6 +171,10 @@ fn requested(now: Moment, ran: &InboxOrder, wanted: Option<&InboxOrder>) -> Inte
         _ if old.restarts != new.restarts => planned(reasons::RESTARTED, "a user restarted the flow"),
         Phase::Held | Phase::Released => unconfirmed(),
     }
+}
+
+fn moving(now: Moment, why: &Why) -> Interruption {
+    Interruption::new(GapKind::Planned, why.cause().0.as_str(), format!("the flow was to be moved: {why}"), Some(now))
 }
 
 fn stopped(now: Moment, order: &InboxOrder) -> Interruption {
@@ -217,6 +236,23 @@ mod tests {
         assert_eq!(never_started.unread_since(Moment(3_000), 50_000, &order), None);
         order.assignment.unread_since = Some(48_000);
         assert_eq!(never_started.unread_since(Moment(3_000), 90_000, &order), Some(48_000));
+    }
+
+    #[test]
+    fn a_stop_for_the_standby_keeps_its_cause_and_time() {
+        let (order, error) = (order(Why::New), Reason::new(Code::SourceClosed, "x"));
+        let why = |is_trial| Why::Standby { node: NodeName::new("n").unwrap(), is_trial };
+        for (disconnect, reason, since) in
+            [(Some((&error, Moment(900))), "source_closed", 900), (None, why(true).cause().0.as_str(), 1_000)]
+        {
+            let mut continuity = Continuity(Reading::Open);
+            for now in [1_000, 1_100] {
+                continuity.yielded(Moment(now), &why(disconnect.is_none()), disconnect, &order);
+            }
+            continuity.exited(Moment(1_200), &Exit::Stopped, &order, Some(&order));
+            assert_eq!(summary(continuity.before_start(&order)), [(reason, Some(since))]);
+            assert_eq!(continuity.unread_since(Moment(3_000), 53_000, &order), Some(50_000 + since as SinkTime));
+        }
     }
 
     #[test]

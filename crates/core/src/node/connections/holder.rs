@@ -308,6 +308,11 @@ impl NodeMachine {
             }
             None => Step::Continue { delays_restart: self.replace_reader(review, state, &mut holding) },
         };
+        if let Step::HandOver { why: why @ Why::Standby { .. }, .. } = &holding.step
+            && let Some(local) = self.flows.get_mut(review.flow)
+        {
+            local.continuity.yielded(review.now, why, holding.link.as_ref().and_then(Link::disconnect), &order);
+        }
         if is_replacing && state.warm.is_none() {
             // A move or a trial may have been waiting.
             review.has_reached(review.now.after(Duration::from_millis(1)));

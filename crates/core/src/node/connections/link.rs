@@ -33,6 +33,8 @@ pub(super) struct Link {
     pub(super) state: LinkState,
     /// When the latest connection opened.
     pub(super) opened: Moment,
+    /// When the latest connection ended.
+    ended: Option<Moment>,
     /// The number of attempts that have ended since a connection was last established.
     failures: u32,
     pub(super) last_error: Option<Reason>,
@@ -73,6 +75,7 @@ impl Link {
             id,
             state: LinkState::New,
             opened: Moment(0),
+            ended: None,
             failures: 0,
             last_error: None,
             is_just_lost: false,
@@ -103,6 +106,7 @@ impl Link {
                 (self.state, self.failures, self.was_established) = (LinkState::Established, 0, true)
             }
             ReaderEvent::Ended(reason) => {
+                self.ended = self.ended.filter(|_| !self.is_open()).or(Some(now));
                 self.is_just_lost |= self.is_established();
                 self.failures = if self.is_established() { 0 } else { self.failures.saturating_add(1) };
                 (self.state, self.last_error, self.has_records) = (LinkState::Down, Some(reason), false);
@@ -121,6 +125,11 @@ impl Link {
     /// Returns the latest error, if an attempt has failed since a connection was last established.
     pub(super) fn attempt_error(&self) -> Option<&Reason> {
         self.last_error.as_ref().filter(|_| self.failures > 0)
+    }
+
+    /// Returns the latest error and the time since which the reader has had no connection, if it has none.
+    pub(super) fn disconnect(&self) -> Option<(&Reason, Moment)> {
+        self.last_error.as_ref().zip(self.ended).filter(|_| self.state == LinkState::Down)
     }
 
     pub(super) fn keeps_failing(&self) -> bool {
