@@ -161,7 +161,7 @@ impl fmt::Display for Action {
             Action::RecordStop => "record the stop of",
             Action::Stop => "stop",
             Action::Close => "close",
-            Action::CallOff => "call off the move of",
+            Action::CallOff => "cancel the move of",
             Action::Give => "assign",
             Action::Update => "update",
             Action::Leave => "leave",

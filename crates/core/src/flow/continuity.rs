@@ -62,6 +62,25 @@ pub enum Delivery {
     Split,
 }
 
+/// A property of an upstream that restricts a flow's second connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum UpstreamFinding {
+    /// The upstream allows only one connection.
+    Limit(ConnectionLimit),
+    /// See [`Delivery::Split`].
+    Split,
+}
+
+/// How an upstream enforces a single connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ConnectionLimit {
+    /// The upstream refuses or closes the second connection.
+    RefusesSecond,
+    /// The upstream closes the first connection when a second one opens.
+    DropsFirst,
+}
+
 /// What a node knows about the time before an adopted reader took over.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc};
 
 use crate::{
-    flow::continuity::{Coverage, ReaderId},
+    flow::continuity::{Coverage, ReaderId, UpstreamFinding},
     id::{FlowId, Revision, SessionId},
     moment::Moment,
     record::{Assignment, FencedBefore, InboxOrder, Outcome, Phase},
@@ -63,6 +63,8 @@ pub enum Effect {
     CheckSilence(FlowId),
     /// Log that the flow's `renew_on` matches every new connection, and that its renewals are therefore postponed.
     WarnOfRenewalLoop(FlowId),
+    /// Log what the holder has just found out about the flow's upstream.
+    WarnOfUpstream(FlowId, UpstreamFinding),
     /// Make the warm reader the flow's reader, and its records the flow's backlog.
     AdoptReader {
         /// The flow, which this node holds.
@@ -160,6 +162,7 @@ impl fmt::Display for Effect {
             Effect::CloseWarmReader(flow) => write!(f, "close the warm reader of {flow}"),
             Effect::CheckSilence(flow) => write!(f, "check whether the feed of {flow} is quiet"),
             Effect::WarnOfRenewalLoop(flow) => write!(f, "warn that renew_on of {flow} matches every new connection"),
+            Effect::WarnOfUpstream(flow, finding) => write!(f, "warn about the upstream of {flow}: {finding:?}"),
             Effect::AdoptReader { flow, token, coverage, .. } => {
                 write!(f, "adopt the warm reader of {flow} under {token}, with coverage {coverage:?}")
             }

@@ -8,7 +8,7 @@ use super::{Assignment, Flow, InboxOrder, Phase, Purpose, Why};
 use crate::{
     flow::{
         Reason,
-        continuity::{Coverage, Delivery},
+        continuity::{ConnectionLimit, Coverage, Delivery},
     },
     id::{NodeName, SessionId},
     moment::Rng,
@@ -80,16 +80,6 @@ pub struct UpstreamFacts {
     pub suspicion: u8,
     /// The number of times that a standby has taken over to find out `delivery`.
     pub trials: u8,
-}
-
-/// How an upstream enforces a single connection.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ConnectionLimit {
-    /// The upstream refuses or closes the second connection.
-    RefusesSecond,
-    /// The upstream closes the first connection when a second one opens.
-    DropsFirst,
 }
 
 impl SecondReader {

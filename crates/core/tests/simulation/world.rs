@@ -220,6 +220,7 @@ impl World {
             | Effect::CloseWarmReader(_)
             | Effect::CheckSilence(_)
             | Effect::WarnOfRenewalLoop(_)
+            | Effect::WarnOfUpstream(..)
             | Effect::AdoptReader { .. }
             | Effect::UpdateAssignment { .. }
             | Effect::RecordFenced(..)

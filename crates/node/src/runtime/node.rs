@@ -301,6 +301,7 @@ impl Shell {
             Effect::CloseWarmReader(flow) => self.close_warm_reader(&flow),
             Effect::CheckSilence(flow) => self.check_silence(flow),
             Effect::WarnOfRenewalLoop(flow) => connections::warn_of_renewal_loop(&flow),
+            Effect::WarnOfUpstream(flow, finding) => connections::warn_of_upstream(&flow, finding),
             Effect::AdoptReader { flow, token, order, coverage, .. } => {
                 self.adopt_reader(flow, token, &order, coverage)
             }

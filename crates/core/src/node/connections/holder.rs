@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use super::{
-    super::{NodeMachine, Stage, desired::DesiredStage, readers::needs_new_reader},
+    super::{Effect, NodeMachine, Stage, desired::DesiredStage, readers::needs_new_reader},
     ConnectionTable, FlowConnections, Review, is_stop,
     link::{Link, LinkState},
     upstream::{self, LATE_DROP_PERIOD, SecondProgress},
@@ -285,6 +285,7 @@ impl NodeMachine {
         let (assignment, stored) = (&order.assignment, order.assignment.connections.as_deref()?);
         let known = state.holding.take().filter(|holding| holding.token.same_owner(assignment.token));
         let mut holding = known.unwrap_or_else(|| Holding::new(review.now, assignment.token, stored));
+        let known_facts = holding.facts;
         if state.warm.as_ref().is_some_and(|warm| warm.precedes(assignment)) {
             let link = self.take_over(review, state);
             holding.adopt(review.now, link);
@@ -319,6 +320,8 @@ impl NodeMachine {
         }
         holding.is_pinned |= holding.step == Step::CallOff;
         holding.expire_restrictions(review);
+        let findings = upstream::findings(known_facts, holding.facts);
+        self.out.extend(findings.map(|finding| Effect::WarnOfUpstream(review.flow.clone(), finding)));
         holding.link.iter_mut().for_each(|link| (link.is_just_lost, link.is_reported_quiet) = (false, false));
         // In any other step, the node has another write to make for the flow.
         let update = matches!(holding.step, Step::Continue { .. } | Step::CallOff)

@@ -3,7 +3,11 @@
 use std::time::Duration;
 
 use crate::{
-    flow::{Reason, reason::Code},
+    flow::{
+        Reason,
+        continuity::{Delivery, UpstreamFinding},
+        reason::Code,
+    },
     record::{ConnectionLimit, UpstreamFacts},
 };
 
@@ -58,10 +62,16 @@ pub(super) fn for_retry(facts: UpstreamFacts) -> UpstreamFacts {
     }
 }
 
+/// Returns the restrictions that `after` adds to `before`.
+pub(super) fn findings(before: UpstreamFacts, after: UpstreamFacts) -> impl Iterator<Item = UpstreamFinding> {
+    let limit = after.limit.filter(|_| after.limit != before.limit).map(UpstreamFinding::Limit);
+    let is_split = after.delivery == Some(Delivery::Split) && after.delivery != before.delivery;
+    limit.into_iter().chain(is_split.then_some(UpstreamFinding::Split))
+}
+
 #[cfg(test)]
 mod tests {
     use super::{SecondProgress::*, *};
-    use crate::flow::continuity::Delivery;
 
     const MIRRORED: Option<Delivery> = Some(Delivery::Mirrored);
 

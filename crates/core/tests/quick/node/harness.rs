@@ -196,6 +196,7 @@ impl Harness {
             | Effect::WarmUp { .. }
             | Effect::CloseWarmReader(_)
             | Effect::WarnOfRenewalLoop(_)
+            | Effect::WarnOfUpstream(..)
             | Effect::AdoptReader { .. }
             | Effect::UpdateAssignment { .. }
             | Effect::Abort(_)
@@ -235,6 +236,7 @@ impl Harness {
             | Effect::CloseWarmReader(_)
             | Effect::CheckSilence(_)
             | Effect::WarnOfRenewalLoop(_)
+            | Effect::WarnOfUpstream(..)
             | Effect::AdoptReader { .. }
             | Effect::UpdateAssignment { .. }
             | Effect::Abort(_)
@@ -282,6 +284,7 @@ impl Harness {
             | Effect::CloseWarmReader(_)
             | Effect::CheckSilence(_)
             | Effect::WarnOfRenewalLoop(_)
+            | Effect::WarnOfUpstream(..)
             | Effect::AdoptReader { .. }
             | Effect::Abort(_)
             | Effect::RecordFenced(..)

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tenure_core::{
     flow::{
         Reason,
-        continuity::{Coverage, ReaderEvent, ReaderId},
+        continuity::{Coverage, ReaderEvent, ReaderId, UpstreamFinding},
         reason::Code,
     },
     id::{FlowId, Revision},
@@ -63,18 +63,8 @@ impl Shell {
 
     pub(super) fn update_assignment(&self, flow: FlowId, order: &InboxOrder, revision: Revision, new: &Assignment) {
         let Some(session) = self.machine.session() else { return };
-        let limit = |assignment: &Assignment| assignment.connections.as_ref()?.upstream.limit;
-        match limit(new).filter(|_| limit(&order.assignment).is_none()) {
-            Some(ConnectionLimit::RefusesSecond) => {
-                warn!(%flow, "the upstream refuses a second connection; the flow continues with one")
-            }
-            Some(ConnectionLimit::DropsFirst) => {
-                warn!(%flow, "the upstream closes a connection when another opens; the flow continues with one")
-            }
-            None if new.phase != order.assignment.phase && new.session == session => {
-                warn!(%flow, "the next node did not connect to the upstream; calling off the move")
-            }
-            None => (),
+        if new.phase != order.assignment.phase && new.session == session {
+            warn!(%flow, "the next node did not receive the feed; cancelling the move");
         }
         let txn = handover::update_assignment(&flow, (&self.name, session), order, revision, new);
         self.queue_write(FlowWrite { flow, revision, txn, target: None });
@@ -87,4 +77,20 @@ pub(super) fn warn_of_renewal_loop(flow: &FlowId) {
         "`renew_on` matches every new connection, so renewals are postponed; make it match only the message that \
          announces the end of a connection"
     );
+}
+
+pub(super) fn warn_of_upstream(flow: &FlowId, finding: UpstreamFinding) {
+    match finding {
+        UpstreamFinding::Limit(ConnectionLimit::RefusesSecond) => {
+            warn!(%flow, "the upstream refuses a second connection; the flow continues with one")
+        }
+        UpstreamFinding::Limit(ConnectionLimit::DropsFirst) => {
+            warn!(%flow, "the upstream closes a connection when another opens; the flow continues with one")
+        }
+        UpstreamFinding::Split => warn!(
+            %flow,
+            "the upstream splits its records between connections, or numbers each connection separately; the flow \
+             continues without a standby"
+        ),
+    }
 }

@@ -50,6 +50,7 @@ impl Harness {
             let state = match state {
                 "gone" => return connections.second = None,
                 "mirrors" => return connections.upstream.delivery = Some(Delivery::Mirrored),
+                "suspected" => return connections.upstream.suspicion = 3,
                 "connecting" => SecondState::Connecting,
                 "ready" => SecondState::Ready,
                 "records" => SecondState::HasRecords,
