@@ -244,10 +244,12 @@ impl FeedReader for BufferedReader {
             self.feeding = Feeding::Stopped;
         }
         // While the sink delays the stop, no other node can read the feed, so the reader continues until the end.
-        if let Some((reader, is_only_reader)) = self.live.reader.as_mut().zip(closed)
-            && !(is_only_reader && reader.appender.is_delayed(now) && !reader.appender.is_replaced())
-        {
-            reader.close();
+        if let Some((reader, is_only_reader)) = self.live.reader.as_mut().zip(closed) {
+            // A record after a reconnect would move the position past those that only the second connection has.
+            let may_continue = parts.spec.continuity.is_none() || reader.is_working();
+            if !(may_continue && is_only_reader && reader.appender.is_delayed(now) && !reader.appender.is_replaced()) {
+                reader.close();
+            }
         }
     }
 
