@@ -10,7 +10,7 @@ use tenure_config::FixedHeader;
 use tenure_core::{
     control_plane::registry::{ControlPlaneRecord, ControlPlaneRegistry, NotificationTarget},
     director::BaseUrl,
-    transfer::notifications::{Delivery, Notification},
+    transfer::notifications::{Notification, SendResult},
 };
 use tenure_system::secret;
 use tracing::info;
@@ -33,7 +33,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(9);
 /// the settings must be public, or allowed by `dps.reach`.
 pub fn sender(
     planes: Arc<ControlPlanes>,
-) -> impl Fn(Notification) -> BoxFuture<'static, Delivery> + Send + Sync + use<> {
+) -> impl Fn(Notification) -> BoxFuture<'static, SendResult> + Send + Sync + use<> {
     let sender = Arc::new(NotificationSender {
         for_settings: BoundedClient::for_settings(&planes.config),
         for_messages: BoundedClient::for_messages(&planes.config),
@@ -63,17 +63,17 @@ struct Recipient<'a> {
 }
 
 impl NotificationSender {
-    async fn deliver(&self, notification: &Notification) -> Delivery {
+    async fn deliver(&self, notification: &Notification) -> SendResult {
         let (path, body) = render(&self.planes.config, notification);
         let attempt = tokio::time::timeout(ATTEMPT_TIMEOUT, self.attempt(notification, &path, body.as_ref())).await;
         let (delivery, why) = match attempt.unwrap_or_else(|_| Err(format!("no response within {ATTEMPT_TIMEOUT:?}"))) {
-            Ok(status) if status.is_success() => return Delivery::Accepted,
-            Ok(status @ StatusCode::INTERNAL_SERVER_ERROR) => (Delivery::Errored, status.to_string()),
+            Ok(status) if status.is_success() => return SendResult::Accepted,
+            Ok(status @ StatusCode::INTERNAL_SERVER_ERROR) => (SendResult::Errored, status.to_string()),
             Ok(status) if status.is_server_error() || matches!(status.as_u16(), 408 | 429) => {
-                (Delivery::Failed, status.to_string())
+                (SendResult::Failed, status.to_string())
             }
-            Ok(status) => (Delivery::Refused, status.to_string()),
-            Err(why) => (Delivery::Failed, why),
+            Ok(status) => (SendResult::Refused, status.to_string()),
+            Err(why) => (SendResult::Failed, why),
         };
         info!(path, why, "cannot notify the control plane; retrying");
         delivery

@@ -16,7 +16,7 @@ use tenure_core::{
     node::Setup,
     record::Node,
     token::Holder,
-    transfer::notifications::{Delivery, Notification},
+    transfer::notifications::{Notification, SendResult},
 };
 use tenure_pipeline::{
     backlog::{BacklogSettings, Backlogs},
@@ -373,7 +373,7 @@ impl RunningNode {
     pub fn notify_control_planes(
         &self,
         fail_after: Duration,
-        send: impl Fn(Notification) -> BoxFuture<'static, Delivery> + Send + Sync + 'static,
+        send: impl Fn(Notification) -> BoxFuture<'static, SendResult> + Send + Sync + 'static,
     ) {
         if let Some(backend) = self.backend.clone() {
             critical_task::spawn(&self.data, "the transfer notifier", notifications::notify(backend, fail_after, send));

@@ -10,7 +10,7 @@ use tenure_core::{
     moment::Rng,
     transfer::{
         ID_PREFIX,
-        notifications::{Delivery, Notification, TransferEvent},
+        notifications::{Notification, SendResult, TransferEvent},
     },
 };
 
@@ -81,10 +81,10 @@ impl Partners {
         });
     }
 
-    pub(crate) fn notified(&self, Notification { transfer, message, event, .. }: Notification) -> Delivery {
+    pub(crate) fn notified(&self, Notification { transfer, message, event, .. }: Notification) -> SendResult {
         let luck = self.luck(3);
         if matches!(event, TransferEvent::Failed(_)) {
-            return if luck == 0 { Delivery::Accepted } else { Delivery::Failed };
+            return if luck == 0 { SendResult::Accepted } else { SendResult::Failed };
         }
         self.account(&flow_id(&transfer), |it| {
             let is_end = event == TransferEvent::Completed;
@@ -98,9 +98,9 @@ impl Partners {
             it.is_notified |= is_end && luck == 0;
             it.awaits_start &= is_end || luck != 0;
             match luck {
-                0 => Delivery::Accepted,
-                1 if is_first => Delivery::Refused,
-                _ => Delivery::Failed,
+                0 => SendResult::Accepted,
+                1 if is_first => SendResult::Refused,
+                _ => SendResult::Failed,
             }
         })
     }

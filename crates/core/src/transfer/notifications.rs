@@ -73,7 +73,7 @@ pub struct DueNotifications {
 
 /// The outcome of one delivery attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Delivery {
+pub enum SendResult {
     /// The control plane responded with 2xx.
     Accepted,
     /// The control plane responded with 3xx or 4xx.
@@ -130,16 +130,16 @@ impl NotificationSchedule {
 
     /// Records the outcome of a delivery attempt. Returns true if there will be no further attempt, because the
     /// control plane has accepted the notification or has rejected it for too long.
-    pub fn record_attempt(&mut self, now: Moment, flow: &FlowId, delivery: Delivery) -> bool {
+    pub fn record_attempt(&mut self, now: Moment, flow: &FlowId, delivery: SendResult) -> bool {
         let tries = self.0.entry(flow.clone()).or_default();
         (tries.count, tries.is_under_way) = (tries.count + 1, false);
         tries.next = now.after(backoff_span(tries.count));
         let is_start = matches!(tries.event, Some(TransferEvent::Prepared | TransferEvent::Started));
-        let is_refused = delivery == Delivery::Refused || delivery == Delivery::Errored && is_start;
+        let is_refused = delivery == SendResult::Refused || delivery == SendResult::Errored && is_start;
         tries.refused_since = is_refused.then(|| tries.refused_since.unwrap_or(now));
-        let period = if delivery == Delivery::Errored { ERROR_RETRY_PERIOD } else { REJECTION_RETRY_PERIOD };
+        let period = if delivery == SendResult::Errored { ERROR_RETRY_PERIOD } else { REJECTION_RETRY_PERIOD };
         tries.is_done =
-            delivery == Delivery::Accepted || tries.refused_since.is_some_and(|since| now.since(since) >= period);
+            delivery == SendResult::Accepted || tries.refused_since.is_some_and(|since| now.since(since) >= period);
         tries.is_done
     }
 }
@@ -199,7 +199,7 @@ fn done(found: &FoundTransfer<'_>, event: TransferEvent) -> Flow {
 
 #[cfg(test)]
 mod tests {
-    use super::{Delivery::*, *};
+    use super::{SendResult::*, *};
 
     #[test]
     fn a_minute_of_refusals_ends_the_tries_and_no_outage_does() {

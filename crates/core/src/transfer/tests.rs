@@ -7,7 +7,7 @@ use super::{
     TransferState::{self, *},
     address::RemoteAddress,
     monitor::{FlowObservation, TransferMonitor},
-    notifications::{Delivery, NotificationSchedule, TransferEvent},
+    notifications::{NotificationSchedule, SendResult, TransferEvent},
     profile::{AnswerWhen, OpenEnd, Profile},
     rules::{Denial, NewTransfer, Signal, SignalDecision, Verb, decide},
 };
@@ -132,7 +132,7 @@ impl Plane {
             }
             for notification in due.send {
                 events.push(notification.event);
-                self.schedule.record_attempt(Moment(0), &notification.flow, Delivery::Accepted);
+                self.schedule.record_attempt(Moment(0), &notification.flow, SendResult::Accepted);
             }
             due.done.into_iter().for_each(|update| self.store(update.flow));
         }
@@ -297,7 +297,7 @@ fn a_start_that_the_control_plane_keeps_answering_with_500_does_not_block_the_co
         let due = plane.schedule.due(now, &plane.state);
         for notification in due.send {
             attempts.push(notification.event);
-            plane.schedule.record_attempt(now, &notification.flow, Delivery::Errored);
+            plane.schedule.record_attempt(now, &notification.flow, SendResult::Errored);
         }
         due.done.into_iter().for_each(|update| plane.store(update.flow));
     }

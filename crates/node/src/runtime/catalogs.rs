@@ -6,7 +6,7 @@ use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use tenure_core::{
     catalog::{
         Catalog, CatalogStatus,
-        reconciler::{CatalogCommit, Effect, Input, Knowledge, ReaderId, Reconciler},
+        reconciler::{CatalogCommit, Effect, Input, Knowledge, ListReaderId, Reconciler},
     },
     cluster_state::ClusterState,
     coordinator::BatchResult,
@@ -68,7 +68,7 @@ pub async fn reconcile(server: Arc<ServerBackend>, broadcast: impl Fn(&CatalogSt
     }
 }
 
-async fn read(server: &ServerBackend, reader: ReaderId, catalog: Arc<Catalog>) -> Input {
+async fn read(server: &ServerBackend, reader: ListReaderId, catalog: Arc<Catalog>) -> Input {
     let document = &catalog.document;
     let listed = async {
         // Avoid creating sealing keys in a cluster that has no secrets.
@@ -87,7 +87,7 @@ async fn read(server: &ServerBackend, reader: ReaderId, catalog: Arc<Catalog>) -
 fn commit<'s>(
     server: &'s ServerBackend,
     state: &ClusterState,
-    reader: ReaderId,
+    reader: ListReaderId,
     decided: &CatalogCommit,
 ) -> BoxFuture<'s, Input> {
     let txn = catalogs::commit(state, decided);

@@ -10,7 +10,7 @@ use tenure_core::{
     transfer::{
         MAX_ENDED_TRANSFERS, TransferUpdate,
         monitor::{FlowObservation, TransferMonitor},
-        notifications::{Delivery, Notification, NotificationSchedule, TransferEvent},
+        notifications::{Notification, NotificationSchedule, SendResult, TransferEvent},
     },
 };
 use tenure_store::Txn;
@@ -32,7 +32,7 @@ const MAX_UPDATES_PER_TICK: usize = 128;
 pub async fn notify(
     server: Arc<ServerBackend>,
     fail_after: Duration,
-    send: impl Fn(Notification) -> BoxFuture<'static, Delivery> + Send + Sync,
+    send: impl Fn(Notification) -> BoxFuture<'static, SendResult> + Send + Sync,
 ) {
     let (mut schedule, mut monitor) = (NotificationSchedule::default(), TransferMonitor::new(fail_after));
     let (mut in_flight, mut tick) = (FuturesUnordered::new(), server.world.sleep(TICK_INTERVAL));
@@ -43,7 +43,7 @@ pub async fn notify(
         tokio::select! {
             biased;
             Some((flow, delivery)) = in_flight.next() => {
-                if schedule.record_attempt(server.world.now(), &flow, delivery) && delivery != Delivery::Accepted {
+                if schedule.record_attempt(server.world.now(), &flow, delivery) && delivery != SendResult::Accepted {
                     warn!(%flow, "giving up on a notification, because the control plane keeps rejecting it");
                 }
                 continue;
@@ -85,8 +85,8 @@ fn observe<'a>(known: &'a ClusterSnapshot, now: Moment, id: &FlowId) -> Option<F
 async fn attempt(
     server: &ServerBackend,
     mut notification: Notification,
-    send: &(impl Fn(Notification) -> BoxFuture<'static, Delivery> + Sync),
-) -> (FlowId, Delivery) {
+    send: &(impl Fn(Notification) -> BoxFuture<'static, SendResult> + Sync),
+) -> (FlowId, SendResult) {
     let flow = notification.flow.clone();
     if let TransferEvent::Failed(code) = notification.event {
         warn!(%flow, reason = code.as_str(), "the transfer keeps failing; notifying the control plane");
@@ -97,7 +97,7 @@ async fn attempt(
         }
         Some(send(notification).await)
     };
-    (flow, server.world.timeout(RESPONSE_TIMEOUT, deliver).await.flatten().unwrap_or(Delivery::Failed))
+    (flow, server.world.timeout(RESPONSE_TIMEOUT, deliver).await.flatten().unwrap_or(SendResult::Failed))
 }
 
 /// Commits a transaction in the background. Errors are ignored, because the work then remains pending and is retried on

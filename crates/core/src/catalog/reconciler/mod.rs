@@ -41,7 +41,7 @@ pub struct Knowledge<'a> {
 /// they reach the right `Reader`. A catalog gets a new `Reader` and ID whenever the catalog changes or a new
 /// coordinator is elected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ReaderId(u64);
+pub struct ListReaderId(u64);
 
 /// An input to the reconciler.
 #[derive(Debug)]
@@ -49,20 +49,20 @@ pub enum Input {
     /// Time has passed, or the cluster state has changed.
     Tick,
     /// A read of the catalog's list has finished. Contains either all rows or an error.
-    Read(ReaderId, Result<Listing, String>),
+    Read(ListReaderId, Result<Listing, String>),
     /// A commit has finished.
-    CommitFinished(ReaderId, BatchResult),
+    CommitFinished(ListReaderId, BatchResult),
     /// A commit was not attempted, because one of its flows cannot be changed at the moment.
-    Unwritable(ReaderId, BadRow),
+    Unwritable(ListReaderId, BadRow),
 }
 
 /// An action that the reconciler requests from the runtime.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Effect {
     /// Read the catalog's complete list, and respond with [`Input::Read`].
-    Read(ReaderId, Arc<Catalog>),
+    Read(ListReaderId, Arc<Catalog>),
     /// Make the commit, and respond with [`Input::CommitFinished`] or [`Input::Unwritable`].
-    Commit(ReaderId, CatalogCommit),
+    Commit(ListReaderId, CatalogCommit),
     /// Send the catalog's status to all servers.
     Report(CatalogStatus),
 }
@@ -133,7 +133,7 @@ impl Reconciler {
         for (name, catalog, _) in synced() {
             self.readers.entry(name.clone()).or_insert_with(|| {
                 self.begun += 1;
-                Reader::new(ReaderId(self.begun), now, leadership, catalog)
+                Reader::new(ListReaderId(self.begun), now, leadership, catalog)
             });
         }
         let mut effects = Vec::new();

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use super::{CatalogCase, Effect, Input, ReaderId};
+use super::{CatalogCase, Effect, Input, ListReaderId};
 use crate::{
     catalog::{BadRow, Catalog, CatalogStatus, Listing, Owner, Survey, removals::Removals, status::MAX_LISTED},
     catalog_document::MIN_READ_INTERVAL,
@@ -23,7 +23,7 @@ const MAX_READ_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(super) struct Reader {
-    pub(super) id: ReaderId,
+    pub(super) id: ListReaderId,
     pub(super) leadership: Leadership,
     pub(super) generation: Revision,
     pub(super) owner: Owner,
@@ -75,7 +75,7 @@ enum Writing {
 }
 
 impl Reader {
-    pub(super) fn new(id: ReaderId, now: Moment, leadership: Leadership, catalog: &Stored<Arc<Catalog>>) -> Reader {
+    pub(super) fn new(id: ListReaderId, now: Moment, leadership: Leadership, catalog: &Stored<Arc<Catalog>>) -> Reader {
         Reader {
             id,
             leadership,
