@@ -13,7 +13,7 @@ use tenure_core::{
         spec::Sink,
         vitals::{ColumnSet, UnstoredRecords},
     },
-    flow_status::{HolderStage, data_health::DataHealth, memory::HolderFacts},
+    flow_status::{HolderStage, data_health::DataHealth, memory::HolderFacts, skipped_rows::SkipWatch},
     id::FlowId,
     moment::Moment,
     node::{Local, Stage},
@@ -49,6 +49,7 @@ pub(super) struct Tracked {
     /// The records that the flow has rejected in its current attempt, and those that it has filtered out.
     rejected: WatchedCount,
     filtered: WatchedCount,
+    skips: Option<Box<SkipWatch>>,
     sample: Sample,
     /// Set if the latest report stays accurate for as long as nothing happens to the flow. Holds the flow's
     /// [`activity`] at the time of that report.
@@ -131,8 +132,14 @@ impl Tracked {
             }
             _ => None,
         };
+        if let Stage::Running { order, .. } = &local.stage {
+            self.skips = SkipWatch::for_flow(&order.flow.document, self.skips.take());
+        }
         if self.gauge.as_ref().map(Arc::as_ptr) == gauge.as_ref().map(Arc::as_ptr) {
             return None;
+        }
+        if let Some(skips) = &mut self.skips {
+            skips.start_run(now);
         }
         let (bytes, committed) = gauge.as_deref().map(totals).unwrap_or_default();
         self.sample = Sample { at: now, bytes, committed, rates: (0.0, 0.0) };
@@ -149,7 +156,7 @@ impl Tracked {
         let filtered = self.gauge.as_ref().map_or(0, |gauge| gauge.filtered.load(Ordering::Relaxed));
         let has_rejected = self.rejected.update(now, rejected);
         self.filtered.update(now, filtered);
-        let has_new_facts = self.check_memory(now) | self.check_data(now, flow, node);
+        let has_new_facts = self.check_memory(now) | self.check_data(now, flow, node) | self.check_skips(now);
         let gauge = self.gauge.as_deref().filter(|_| self.problem.is_some() || !self.is_running_normally(now));
         let problem = gauge.and_then(|_| {
             let local = node.flows.get(flow)?;
@@ -167,6 +174,12 @@ impl Tracked {
         let vitals = node.flows.get(flow).and_then(|local| self.vitals(now, local));
         let codes = vitals.into_iter().flat_map(|vitals| vitals.data_problems).map(|problem| problem.code).collect();
         std::mem::replace(&mut self.data_problems, codes) != self.data_problems
+    }
+
+    /// Returns true if the warning about skipped rows has appeared or ended.
+    fn check_skips(&mut self, now: Moment) -> bool {
+        let (Some(skips), Some(gauge)) = (&mut self.skips, &self.gauge) else { return false };
+        skips.observe(now, gauge.committed.load(Ordering::Relaxed), gauge.repeated.load(Ordering::Relaxed))
     }
 
     fn has_data_findings(&self) -> bool {
@@ -268,7 +281,7 @@ impl Tracked {
         let vitals = self.vitals(now, local);
         let reason = match stage {
             HolderStage::Running => {
-                let problem = vitals.as_ref().and_then(Vitals::problem);
+                let problem = vitals.as_ref().and_then(Vitals::problem).or_else(|| self.skips.as_ref()?.problem());
                 // A flow reports only one problem. If the upstream is sending unusable messages, that takes priority
                 // over rejected records, unless the rejections are why the flow misses its `freshness`.
                 let is_symptom = || vitals.as_ref().is_some_and(Vitals::has_symptom);

@@ -326,6 +326,28 @@ fn a_flow_that_rejects_all_records_is_quiet_only_once_they_stop_arriving() {
 }
 
 #[test]
+fn a_flow_whose_key_skips_all_rows_has_a_warning_until_it_stores_rows() {
+    let (mut node, mut link) = (Node::with_idle_flows(1), Link::new(0));
+    let document = json!({
+        "id": id(0), "source": {"tcp": {"address": "h:1"}}, "codec": {"lines": {}}, "continuity": {"mode": "overlap"},
+        "sink": {"sqlite": {"path": "f", "table": "t", "on_conflict": "skip"}},
+    });
+    let Stage::Running { order, .. } = &mut node.flows.get_mut(&id(0)).unwrap().stage else { panic!() };
+    let flow = Flow::new(serde_json::from_value(document).unwrap());
+    *order = Arc::new(InboxOrder { assignment: order.assignment.clone(), flow });
+    let gauge = Arc::clone(&node.gauges[&id(0)]);
+    for (counter, seconds, expected) in
+        [(&gauge.repeated, 50, None), (&gauge.repeated, 20, Some(Code::RepeatsOnly)), (&gauge.committed, 20, None)]
+    {
+        for _ in 0..seconds {
+            counter.fetch_add(10, Ordering::Relaxed);
+            node.run(Duration::from_secs(1), &mut [&mut link]);
+        }
+        assert_eq!(link.status(node.now, 0).unwrap().0.reason.map(|reason| reason.code), expected);
+    }
+}
+
+#[test]
 fn a_position_that_is_set_just_after_a_report_is_sent_with_the_next_one() {
     let (mut node, mut link) = (Node::with_idle_flows(1), Link::new(0));
     node.run(REPORT_INTERVAL + SWEEP_INTERVAL, &mut [&mut link]);
