@@ -12,12 +12,12 @@ use serde::Serialize;
 use serde_json::json;
 use tenure_api::views::{CatalogLine, CatalogOutcomeView, CatalogPage, CatalogView, PositionChangeView};
 use tenure_core::catalog::CatalogDocument;
-use tenure_node::documents::LoadedDocuments;
+use tenure_node::documents::{LoadedDocuments, SampleFlow};
 
 use super::{
     apply::positions,
     client::Client,
-    failure::{Failure, error},
+    failure::{Failure, error, note},
     format::Format,
     show,
 };
@@ -151,6 +151,9 @@ async fn check(client: &Client, files: &[String]) -> Result<(), Failure> {
         checked.outcome.preview.iter().filter(|_| client.format == Format::Table).try_for_each(output::preview)?;
         if client.format == Format::Table {
             positions::print(&Vec::from_iter(checked.positions()))?;
+            if let Some(text) = SampleFlow::of(&found.document).ok().and_then(|sample| sample.spec.shared_key_note()) {
+                note(&format!("catalog {}: {text}", found.document.catalog.as_str()));
+            }
         }
         is_ok &= checked.is_ok();
     }

@@ -304,6 +304,7 @@ fn notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
                 .to_owned(),
         );
     }
+    notes.extend(spec.shared_key_note());
     notes.extend(continuity::notes(spec));
     notes.extend(spec.sink.settings().notes(spec));
     if let Some(linger) =
@@ -441,6 +442,18 @@ mod tests {
             assert_eq!(survives.contains("killed or frozen"), has_standby, "{text}");
             assert_eq!(text.contains("the standby stores those records"), has_standby, "{text}");
         }
+    }
+
+    fn with_key(columns: &str) -> String {
+        let sink = format!("{{ sqlite: {{ path: f.db, table: t, on_conflict: skip, columns: {{ {columns} }} }} }}");
+        let rest = "params: { name: a }\ncontinuity: { mode: overlap }";
+        single_spaced(&explained(&sink, "{ ndjson: {} }", TCP, rest).text())
+    }
+
+    #[test]
+    fn a_key_that_omits_a_parameter_column_has_a_note() {
+        let text = with_key("feed: { param: name }, seq: { at: /seq, type: bigint primary key }");
+        assert!(text.contains("note the key `seq` does not include the parameter column `feed`"), "{text}");
     }
 
     #[test]

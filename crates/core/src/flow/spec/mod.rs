@@ -5,6 +5,7 @@ mod codec;
 mod column;
 mod connector;
 mod continuity;
+mod keys;
 mod login;
 mod param;
 mod pool;
