@@ -74,6 +74,8 @@ pub(crate) struct RepeatKey {
     table: Box<str>,
     /// The flow's columns, in order. If there are none, the flow stores entire records.
     columns: Vec<(Box<str>, Origin)>,
+    /// The keys that the table would have if Tenure created it.
+    declared: Vec<UniqueIndex>,
     keys: Mutex<Vec<Vec<KeyColumn>>>,
 }
 
@@ -91,7 +93,36 @@ impl RepeatKey {
         };
         let table = flow.sink.table().filter(|_| flow.sink.skips_conflicts())?;
         let columns = table.columns.iter().map(|(name, column)| (name.as_str().into(), origin(column))).collect();
-        Some(Arc::new(RepeatKey { dialect, table: table.name.into(), columns, keys: Mutex::default() }))
+        let index = |name: &str| UniqueIndex { columns: vec![name.to_owned()], flaw: None };
+        let declared = flow.declared_keys().into_iter().map(index).collect();
+        Some(Arc::new(RepeatKey { dialect, table: table.name.into(), columns, declared, keys: Mutex::default() }))
+    }
+
+    /// Returns the error for a missing table, if the flow would refuse the table that its document describes. That
+    /// table must not be created, because a corrected document would not change it.
+    pub(crate) fn missing_table_error(&self) -> Option<String> {
+        let cause = match self.suitable_keys(&self.declared) {
+            Ok((keys, _)) if !keys.is_empty() => return None,
+            Ok((_, causes)) => causes,
+            Err(cause) => format!(": {cause}"),
+        };
+        let fix = if self.dialect == Dialect::MongoDb {
+            format!("fill `_id` in the sink's `fields` with a value that identifies a record, or {}", self.fix())
+        } else {
+            "give the column that identifies a record a `type` such as `bigint primary key`, or create the table \
+             yourself with a unique key"
+                .to_owned()
+        };
+        Some(format!(
+            "{} {} does not exist, and is not created because the document declares no unique key that recognises \
+             the repeats of `continuity`{cause}; {fix}",
+            self.noun(),
+            self.table
+        ))
+    }
+
+    fn noun(&self) -> &'static str {
+        if self.dialect == Dialect::MongoDb { "collection" } else { "table" }
     }
 
     /// Remembers which of the table's unique indexes recognise repeats.
@@ -99,19 +130,11 @@ impl RepeatKey {
     /// # Errors
     /// Returns the cause and the fix if the flow must not write to the table.
     pub(crate) fn choose(&self, indexes: &[UniqueIndex]) -> Result<(), String> {
-        let noun = if self.dialect == Dialect::MongoDb { "collection" } else { "table" };
-        let (table, mut keys, mut causes) = (&self.table, Vec::new(), Vec::new());
-        for index in indexes {
-            match self.key_of(index) {
-                Ok(key) => keys.push(key),
-                Err(Unsuitable::Index(cause)) => causes.push(cause),
-                Err(Unsuitable::Table(cause)) => {
-                    return Err(format!("{noun} {table} cannot skip the repeats of `continuity`: {cause}"));
-                }
-            }
-        }
+        let (noun, table) = (self.noun(), &self.table);
+        let (keys, causes) = self
+            .suitable_keys(indexes)
+            .map_err(|cause| format!("{noun} {table} cannot skip the repeats of `continuity`: {cause}"))?;
         if keys.is_empty() {
-            let causes = if causes.is_empty() { String::new() } else { format!(": {}", causes.join("; ")) };
             let fix = self.fix();
             return Err(format!(
                 "{noun} {table} has no unique key that recognises the repeats of `continuity`{causes}; {fix}"
@@ -119,6 +142,20 @@ impl RepeatKey {
         }
         *self.keys.lock() = keys;
         Ok(())
+    }
+
+    /// Returns the keys that recognise repeats, and a suffix for an error that explains why the other indexes do not.
+    /// Fails if an index makes the entire table unsuitable.
+    fn suitable_keys(&self, indexes: &[UniqueIndex]) -> Result<(Vec<Vec<KeyColumn>>, String), String> {
+        let (mut keys, mut causes) = (Vec::new(), Vec::new());
+        for index in indexes {
+            match self.key_of(index) {
+                Ok(key) => keys.push(key),
+                Err(Unsuitable::Index(cause)) => causes.push(cause),
+                Err(Unsuitable::Table(cause)) => return Err(cause),
+            }
+        }
+        Ok((keys, if causes.is_empty() { String::new() } else { format!(": {}", causes.join("; ")) }))
     }
 
     /// Checks that a row has a value in every column of some key. NULLs never conflict, so any other row could be
@@ -202,16 +239,12 @@ impl RepeatKey {
             Dialect::MongoDb => {
                 return format!(
                     "run `db.getCollection({table:?}).createIndex({{ FIELD: 1 }}, {{ unique: true }})` with the fields \
-                     that identify a record, or fill `_id` in the sink's `fields`; a flow document cannot declare an \
-                     index"
+                     that identify a record"
                 );
             }
         };
         let types = if self.dialect == Dialect::MySql { " (change a longtext column to varchar first)" } else { "" };
-        format!(
-            "run `{statement}` with those of the flow's `columns` that identify a record{types}; a flow document can \
-             declare only a key of one column for a new table, with a `type` such as `bigint primary key`"
-        )
+        format!("run `{statement}` with those of the flow's `columns` that identify a record{types}")
     }
 }
 
@@ -268,8 +301,26 @@ mod tests {
         assert_eq!(
             overlapping(&postgres()).choose(&[]).unwrap_err(),
             "table s.t has no unique key that recognises the repeats of `continuity`; run `ALTER TABLE \"s\".\"t\" ADD \
-             UNIQUE (COLUMNS)` with those of the flow's `columns` that identify a record; a flow document can declare \
-             only a key of one column for a new table, with a `type` such as `bigint primary key`"
+             UNIQUE (COLUMNS)` with those of the flow's `columns` that identify a record"
+        );
+    }
+
+    #[test]
+    fn a_missing_table_may_be_created_only_with_a_suitable_key() {
+        let error = |name: &str| {
+            let mut sink = postgres();
+            sink["postgres"]["columns"]["a"] = json!({"at": "/a", "type": "text"});
+            sink["postgres"]["columns"][name]["type"] = json!("text primary key");
+            overlapping(&sink).missing_table_error()
+        };
+        assert_eq!(error("a"), None);
+        assert!(error("at").unwrap().contains("includes the arrival time at"));
+        assert!(error("feed").unwrap().contains("has only parameters"));
+        assert_eq!(
+            overlapping(&postgres()).missing_table_error().unwrap(),
+            "table s.t does not exist, and is not created because the document declares no unique key that recognises \
+             the repeats of `continuity`; give the column that identifies a record a `type` such as `bigint primary \
+             key`, or create the table yourself with a unique key"
         );
     }
 

@@ -451,6 +451,12 @@ mod tests {
     }
 
     #[test]
+    fn a_key_that_the_document_does_not_declare_must_come_from_the_table() {
+        let needs_table = |columns: &str| with_key(columns).contains("the key must come from an existing table");
+        assert_eq!(["seq: /seq", "seq: { at: /seq, type: bigint unique }"].map(needs_table), [true, false]);
+    }
+
+    #[test]
     fn a_key_that_omits_a_parameter_column_has_a_note() {
         let text = with_key("feed: { param: name }, seq: { at: /seq, type: bigint primary key }");
         assert!(text.contains("note the key `seq` does not include the parameter column `feed`"), "{text}");

@@ -118,11 +118,17 @@ pub(crate) async fn continuity_is_refused_until_the_table_has_a_key_but_the_fenc
     database: &dyn Database,
 ) {
     let sink = overlapping_handle(database, &sinks("a/1"), number_column());
-    assert_refuses(&claim_failure(&sink, 1).await, "t has no unique key that recognises the repeats of `continuity`");
-    assert_eq!(sink.fence(&grant("f", 2, 2)).await, Ok(()));
+    // The second error shows that the first claim has not created the table.
+    for epoch in [1, 2] {
+        assert_refuses(&claim_failure(&sink, epoch).await, "t does not exist, and is not created");
+    }
+    assert_eq!(sink.fence(&grant("f", 3, 3)).await, Ok(()));
+
+    database.handle(&sinks("owner/1"), "owner").claim(&grant("owner", 1, 1)).await.unwrap();
+    assert_refuses(&claim_failure(&sink, 4).await, "t has no unique key that recognises the repeats of `continuity`");
 
     database.reject_duplicates();
-    let g = grant("f", 3, 3);
+    let g = grant("f", 5, 5);
     assert_eq!(sink.claim(&g).await, claimed(0, None));
     assert_eq!((write(&sink, &g, 1, rows([1, 1, 2])).await, database.numbers()), (committed(2, 0), vec![1, 2]));
 }
@@ -150,7 +156,8 @@ pub(crate) async fn continuity_rejects_a_row_with_null_in_its_key(database: &dyn
 }
 
 /// Creates the table `t` with each of the statements, and checks whether a flow with `continuity` may write its column
-/// `n`. Each case has the expected part of the error, or `None` if the claim must succeed.
+/// `n`. Each case has the expected part of the error, or `None` if the claim must succeed. Finally checks
+/// that a document with a key creates the table.
 pub(crate) async fn assert_keys(database: &dyn Database, cases: &[(&str, Option<&str>)]) {
     let sink = overlapping_handle(database, &sinks("a/1"), number_column());
     for (create, error) in cases {
@@ -161,4 +168,6 @@ pub(crate) async fn assert_keys(database: &dyn Database, cases: &[(&str, Option<
         }
         database.drop_table("t");
     }
+    let keyed = overlapping_handle(database, &sinks("a/1"), json!({"n": {"at": "/n", "type": "bigint primary key"}}));
+    assert_eq!(keyed.claim(&grant("f", 2, 2)).await, claimed(0, None));
 }

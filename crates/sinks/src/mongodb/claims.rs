@@ -234,6 +234,21 @@ async fn make_collections(connected: &Connected, claims: &mut Vec<Claim>) -> Res
 /// `on_conflict`.
 async fn prepare_collection(connected: &Connected, name: &str, claims: &mut Vec<Claim>) -> Result<(), Error> {
     let client = &connected.client;
+    let is_user = |claim: &Claim| claim.shape.as_ref().is_some_and(|shape| *shape.collection == *name);
+    let if_missing =
+        |claim: &Claim| claim.shape.as_ref().filter(|_| is_user(claim))?.repeat_key.as_ref()?.missing_table_error();
+    if claims.iter().any(|claim| if_missing(claim).is_some()) && collections::is_missing(&client.database, name).await?
+    {
+        for claim in std::mem::take(claims) {
+            match if_missing(&claim) {
+                None => claims.push(claim),
+                Some(why) => claim.reply(Err(ClaimError::Failed(client.reason(Code::SinkRefuses, why)))),
+            }
+        }
+        if !claims.iter().any(is_user) {
+            return Ok(());
+        }
+    }
     collections::ensure(&client.database, name, &[]).await?;
     let needs_keys =
         |claim: &Claim| claim.shape.clone().filter(|it| *it.collection == *name && it.on_conflict.is_some());

@@ -41,6 +41,14 @@ pub(super) async fn ensure(database: &Database, name: &str, indexes: &[Document]
     }
 }
 
+/// Returns true if the collection does not exist. Like [`ensure`], assumes that it does if the user may not list it.
+pub(super) async fn is_missing(database: &Database, name: &str) -> Result<bool, Error> {
+    match database.run_command(doc! { "listCollections": 1, "filter": { "name": name } }).await {
+        Err(error) if code(&error) == Some(UNAUTHORIZED) => Ok(false),
+        listed => listed.map(|listed| first_batch(&listed).count() == 0),
+    }
+}
+
 /// Returns the unique indexes, starting with `_id`. An index has a flaw if an equality query cannot find its conflicts.
 /// Other indexes that include `_id` are left out, because they add no constraint.
 pub(super) async fn unique_indexes(database: &Database, name: &str) -> Result<Vec<UniqueIndex>, Error> {

@@ -171,6 +171,7 @@ async fn prepare_tables(pool: &Pool, claims: &mut Vec<Claim>) -> Result<(), SqlE
     ensure(pool, fence::TABLE, fence::COLUMNS).await?;
     ensure(pool, rejected::TABLE, rejected::COLUMNS).await?;
     rejected::add_details(pool).await;
+    refuse_missing_tables(pool, claims).await?;
     let shapes = BTreeMap::from_iter(
         (claims.iter().filter(|claim| claim.progress.before.is_none()).filter_map(|claim| claim.table.clone()))
             .map(|(shape, _)| (Arc::clone(&shape.target), shape)),
@@ -188,6 +189,30 @@ async fn prepare_tables(pool: &Pool, claims: &mut Vec<Claim>) -> Result<(), SqlE
                 fail(pool, claims, &error, |claim| claim.table.as_ref().is_some_and(|(it, _)| it.target == target));
             }
             result => result?,
+        }
+    }
+    Ok(())
+}
+
+/// Fails the claims whose table is missing, and would be created without the key that their flow needs.
+async fn refuse_missing_tables(pool: &Pool, claims: &mut Vec<Claim>) -> Result<(), SqlError> {
+    let error_of = |claim: &Claim| claim.repeat_key.as_ref()?.missing_table_error();
+    let shapes = BTreeMap::from_iter(
+        (claims.iter().filter(|claim| error_of(claim).is_some()).filter_map(|claim| claim.table.clone()))
+            .map(|(shape, _)| (Arc::clone(&shape.target), shape)),
+    );
+    for shape in shapes.into_values() {
+        match shape.is_missing(pool).await {
+            Ok(true) => (),
+            Err(error) if error.class == ErrorClass::Unavailable => return Err(error),
+            // Any other error occurs again when the table is prepared, and then fails only this table's claims.
+            Ok(false) | Err(_) => continue,
+        }
+        for claim in std::mem::take(claims) {
+            match claim.key_for(&shape).and_then(RepeatKey::missing_table_error) {
+                None => claims.push(claim),
+                Some(why) => drop(claim.reply.send(Err(ClaimError::Failed(pool.reason(&SqlError::refused(why)))))),
+            }
         }
     }
     Ok(())

@@ -115,6 +115,13 @@ impl Shape {
         self.check(pool).await
     }
 
+    pub(super) async fn is_missing(&self, pool: &Pool) -> Result<bool, SqlError> {
+        match pool.run(&[show_create(&self.table)]).await {
+            Err(error) if error.code == NO_SUCH_TABLE => Ok(true),
+            replies => replies.map(|_| false),
+        }
+    }
+
     /// Like [`Shape::prepare`], but does not wait for the table's lock, and therefore does not check the privileges.
     pub(super) async fn prepare_without_lock(&self, pool: &Pool) -> Result<(), SqlError> {
         ensure(pool, &self.table, &self.definitions).await?;

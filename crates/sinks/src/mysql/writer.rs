@@ -68,7 +68,15 @@ async fn execute(pool: &Pool, work: Work<Load>, probe_nonce: Nonce) -> Result<Wo
         },
         Abort::MissingTable(shape, error) => {
             pool.world.sleep(MISSING_TABLE_DELAY).await;
-            match shape.prepare(pool).await {
+            let if_missing = members.iter().find_map(|member| {
+                let load = &member.submission.load;
+                load.repeat_key.as_ref().filter(|_| load.shape.target == shape.target)?.missing_table_error()
+            });
+            let prepared = match if_missing {
+                Some(why) if shape.is_missing(pool).await? => Err(SqlError::refused(why)),
+                _ => shape.prepare(pool).await,
+            };
+            match prepared {
                 Ok(()) => WorkResult::Retry { target: Some(Arc::clone(&shape.target)), reason: pool.reason(&error) },
                 Err(error) => failure(pool, Some(&shape), &error),
             }

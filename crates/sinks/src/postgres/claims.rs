@@ -203,13 +203,15 @@ impl Claims {
         self.read_ahead(&waiting).await;
         let (mut ready, mut left) = (Vec::new(), Vec::new());
         // Remember each table's error for the rest of this call, so that the table is queried only once.
-        let mut table_errors: BTreeMap<Arc<str>, Reason> = BTreeMap::new();
+        let mut table_errors: BTreeMap<(Arc<str>, Option<String>), Reason> = BTreeMap::new();
         for claim in waiting {
             let Some(wanted) = &claim.wanted else {
                 ready.push((claim, None));
                 continue;
             };
-            if let Some(reason) = table_errors.get(&wanted.key) {
+            let if_missing = claim.repeat_key.as_deref().and_then(RepeatKey::missing_table_error);
+            let request = (Arc::clone(&wanted.key), if_missing);
+            if let Some(reason) = table_errors.get(&request) {
                 let reason = reason.clone();
                 claim.reply(Err(ClaimError::Failed(reason)));
                 continue;
@@ -217,7 +219,7 @@ impl Claims {
             let found = match (self.shared.layouts.known(wanted), &self.session) {
                 (Some(layout), _) => Ok(layout),
                 (None, Some(session)) => tokio::select! {
-                    read = self.shared.layouts.read(session, wanted, &*self.shared.world) => read,
+                    read = self.shared.layouts.read(session, wanted, request.1.as_deref(), &*self.shared.world) => read,
                     () = self.shared.world.sleep(RETRY_TIMEOUT) => Err(None),
                 },
                 (None, None) => Err(None),
@@ -225,7 +227,7 @@ impl Claims {
             match found {
                 Ok(layout) => ready.push((claim, Some(layout))),
                 Err(Some(reason)) => {
-                    table_errors.insert(Arc::clone(&wanted.key), reason.clone());
+                    table_errors.insert(request, reason.clone());
                     claim.reply(Err(ClaimError::Failed(reason)));
                 }
                 Err(None) => {

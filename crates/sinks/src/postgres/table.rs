@@ -123,14 +123,18 @@ impl Layouts {
     }
 
     /// Reads the table's layout, creating the table if it is missing. Returns `Err(None)` if the connection failed,
-    /// because that does not indicate a problem with the table.
+    /// because that does not indicate a problem with the table. With `if_missing`, a missing table causes that error.
     pub(super) async fn read(
         &self,
         session: &Session,
         wanted: &TableSpec,
+        if_missing: Option<&str>,
         world: &dyn World,
     ) -> Result<Arc<Layout>, Option<Reason>> {
         let mut found = TableInfo::read(session, wanted).await?;
+        if let Some(why) = if_missing.filter(|_| found.columns.is_empty()) {
+            return Err(Some(Reason::new(Code::SinkRefuses, format!("postgres {why}"))));
+        }
         let was_there = !self.seen.lock().insert(wanted.quoted.clone());
         if found.columns.is_empty() && was_there {
             world.sleep(RECREATE_DELAY).await;

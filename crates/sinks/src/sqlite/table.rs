@@ -126,9 +126,14 @@ impl Table {
     }
 
     /// Checks that the table has the unique key that the flow needs, if it needs one. A missing table is created first,
-    /// so that the user can add the key. Must be called inside a transaction.
+    /// unless it would lack that key. Must be called inside a transaction.
     pub(super) fn check_repeat_key(&self, db: &Connection) -> rusqlite::Result<()> {
         let Some(repeat_key) = &self.repeat_key else { return Ok(()) };
+        if let Some(why) = repeat_key.missing_table_error()
+            && !db.prepare("SELECT 1 FROM pragma_table_info(?)")?.exists([&*self.name])?
+        {
+            return Err(sqlite_error(ffi::SQLITE_ERROR, why));
+        }
         db.execute(&self.create, [])?;
         let mut indexes = self.unique_indexes(db)?;
         // If there is no single key for `on_conflict`, the check below or `Table::layout` reports that.

@@ -33,6 +33,11 @@ pub(super) fn notes(spec: &Spec) -> Vec<String> {
     let Some(settings) = &spec.continuity else { return requirement(spec).into_iter().collect() };
     let notes = [
         (
+            spec.sink.skips_conflicts() && spec.declared_keys().is_empty(),
+            "the document declares no unique key, so the key must come from an existing table; Tenure does not create \
+             this table, and the flow stores nothing until the table has a key",
+        ),
+        (
             spec.codec.position().is_some_and(|position| position.increases()),
             "a record must have the same position on both connections, and each connection must receive every record; \
              otherwise remove `order`, and use a unique key with `on_conflict: skip`",
