@@ -11,7 +11,12 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::data_health::DataHealth;
 use crate::{
-    flow::{Document, Reason, gap::Gap, reason::Code, spec::Database},
+    flow::{
+        Document, Reason,
+        gap::{Gap, reasons},
+        reason::Code,
+        spec::Database,
+    },
     id::FlowId,
     moment::Moment,
     sharing::Shared,
@@ -40,11 +45,14 @@ pub struct KnownLoss {
     records: u64,
     /// Whether there is also a loss of unknown size.
     has_uncounted: bool,
+    /// Whether an earlier holder's backlog was stored late. The ledger does not say which missing records it contained.
+    has_late_backlog: bool,
 }
 
 impl KnownLoss {
     /// Adds the records that are missing in a gap.
     pub fn add(&mut self, gap: &Gap) {
+        self.has_late_backlog |= gap.reason == reasons::STORED_LATE;
         if gap.is_loss() {
             self.records = self.records.saturating_add(gap.missing.unwrap_or(0));
             self.has_uncounted |= gap.missing.is_none();
@@ -58,7 +66,8 @@ impl KnownLoss {
             (count, false) => records(count),
             (count, true) => format!("at least {}", records(count)),
         };
-        Some(Reason::new(Code::RecordsMissing, format!("{count} went missing in the last 24 hours")))
+        let late = if self.has_late_backlog { ", but some or all may have been stored late" } else { "" };
+        Some(Reason::new(Code::RecordsMissing, format!("{count} went missing in the last 24 hours{late}")))
     }
 }
 
@@ -256,7 +265,7 @@ impl SinkWatch {
             if before != (flow.loss, flow.waiting) {
                 changed.push(id.clone());
             }
-            let has_problem = (flow.loss, flow.waiting) != (Some(KnownLoss::default()), Some(0));
+            let has_problem = flow.loss.is_none_or(|loss| loss.problem().is_some()) || flow.waiting != Some(0);
             if has_failed || has_problem {
                 flow.next
                     .get_or_insert((ReadCause::Refresh, if has_failed { now } else { now.after(REFRESH_INTERVAL) }));
@@ -277,7 +286,11 @@ impl SinkWatch {
         let (loss, waiting, place) = match (self.in_databases.get(id), self.without_database.get(id)) {
             (Some(flow), _) => (flow.loss, flow.waiting, "not been replayed yet".to_owned()),
             (None, Some(HolderCounts { lost, rejected })) => (
-                Some(KnownLoss { records: lost.map_or(0, |(count, _)| count), has_uncounted: lost.is_some() }),
+                Some(KnownLoss {
+                    records: lost.map_or(0, |(count, _)| count),
+                    has_uncounted: lost.is_some(),
+                    has_late_backlog: false,
+                }),
                 Some(rejected.map_or(0, |(count, _)| count)),
                 format!("not been delivered; see rejected/{id}.ndjson in the node's data directory"),
             ),
