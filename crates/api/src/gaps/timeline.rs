@@ -211,6 +211,7 @@ fn title(code: &str) -> &str {
         reasons::TERMINATED => "Terminated",
         reasons::RESTARTED => "Restarted",
         reasons::UPDATED => "Document was changed",
+        reasons::RENEWED => "Connection was renewed",
         reasons::SEEK => "Position was changed",
         reasons::SINK_STALLED => "Sink stalled",
         reasons::BACKLOG_FULL => "Backlog was full",

@@ -224,12 +224,22 @@ fn from_report(report: &ReportedStatus<'_>, assignment: &Assignment) -> (State, 
         HolderStage::Stopping | HolderStage::Ended => {
             let why = match assignment.phase {
                 Phase::Leaving { .. } => format!("{node} is handing the flow over to another node"),
-                Phase::Held | Phase::Stopping | Phase::Released => {
-                    format!("{node} is stopping the flow in order to restart it")
-                }
+                Phase::Held | Phase::Stopping | Phase::Released => stop_in_place(assignment),
             };
             (State::Waiting, Some(report.reason.cloned().unwrap_or_else(|| Reason::new(Code::Stopping, why))))
         }
+    }
+}
+
+/// Describes a stop that the coordinator has not ordered. The holder's report does not give the cause.
+fn stop_in_place(assignment: &Assignment) -> String {
+    let (node, restart) = (&assignment.node, "switching the flow to a new connection or document");
+    match (assignment.standby(), &assignment.connections) {
+        (Some(standby), _) => {
+            format!("{node} is handing the flow over to its standby on {}, or {restart}", standby.node)
+        }
+        (None, Some(_)) => format!("{node} is {restart}"),
+        (None, None) => format!("{node} is stopping the flow in order to restart it"),
     }
 }
 
@@ -477,6 +487,15 @@ mod tests {
             let (got, reason) = observed(&facts);
             assert_eq!((got, reason.map(|r| r.code)), (state, code), "{case}");
         }
+    }
+
+    #[test]
+    fn a_stop_of_a_flow_with_continuity_is_not_described_as_a_restart() {
+        let overlapping = Assignment { connections: Some(Box::default()), ..held() };
+        let standby = crate::record::SecondReader::new(NodeName::new("n2").unwrap(), SessionId(4));
+        assert!(stop_in_place(&held()).ends_with("in order to restart it"));
+        assert!(stop_in_place(&overlapping).ends_with("is switching the flow to a new connection or document"));
+        assert!(stop_in_place(&overlapping.with_second(Some(standby))).contains("over to its standby on n2, or"));
     }
 
     /// The observed state must agree with the planner. If the planner considers a flow unassigned, the state must show
