@@ -265,9 +265,26 @@ impl<'de> Deserializer<'de> for Reader<'_> {
         .map_err(|error| error.at(spot))
     }
 
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, ReadError> {
+        let mode = match &self.0.value {
+            Value::Map(_) | Value::List(_) => None,
+            Value::Text(text) if text == "standby" => Some("standby"),
+            _ => Some("overlap"),
+        };
+        match mode.filter(|_| name == "ContinuitySettings") {
+            Some(mode) => Err(ReadError::new(format!("expected a mapping such as {{ mode: {mode} }}")).at(self.0.spot)),
+            None => self.deserialize_any(visitor),
+        }
+    }
+
     serde::forward_to_deserialize_any! {
         i8 i16 i32 i128 u8 u16 u64 u128 f32 f64 char str string bytes byte_buf unit unit_struct
-        seq tuple tuple_struct map struct identifier ignored_any
+        seq tuple tuple_struct map identifier ignored_any
     }
 }
 

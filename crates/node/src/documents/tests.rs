@@ -395,6 +395,7 @@ continuity: { mode: standby, window: 2m, renew_on: { at: /type } }
         ("continuity:", "continuty:", "did you mean `continuity`?"),
         ("standby", "standbye", "did you mean `standby`?"),
         ("mode: standby, ", "", "the key `mode` is missing"),
+        ("{ mode: standby, window: 2m, renew_on: { at: /type } }", "overlap", "a mapping such as { mode: overlap }"),
         ("window:", "windw:", "did you mean `window`?"),
         ("2m", "120", "120 has no unit"),
         ("/type", "type", "5:58: continuity.renew_on.at: \"type\" is not a JSON pointer"),

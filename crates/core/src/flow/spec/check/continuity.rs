@@ -74,17 +74,19 @@ impl Document {
             (self.source.finite, "a finite feed is read again if it is interrupted"),
             (source.has_pages, "a source that reads pages keeps no connection open"),
             (source.poll_interval.is_some(), "a source that polls keeps no connection open"),
-            (sends_position(self), "the feed resumes from its position, and needs no second connection"),
+            (sends_position(self), "the feed resumes from its position"),
         ];
         causes.into_iter().find_map(|(applies, cause)| applies.then_some(cause))
     }
 
     pub(super) fn check_continuity(&self, problems: &mut ProblemList) {
         let Some(settings) = &self.continuity else { return };
+        let is_useless = self.why_second_connection_is_useless().is_some();
+        let verdict = if is_useless { "unnecessary" } else { "not possible" };
         for ContinuityObstacle { path, cause, fix } in self.continuity_obstacles() {
-            problems.add(path, format!("a second connection is not possible, because {cause}; {fix}"));
+            problems.add(path, format!("a second connection is {verdict}, because {cause}; {fix}"));
         }
-        if self.why_second_connection_is_useless().is_some() {
+        if is_useless {
             return;
         }
         if !self.recognises_repeats() {
@@ -210,7 +212,7 @@ mod tests {
     fn a_source_that_gains_nothing_from_a_second_connection_is_refused() {
         let paged = json!({ "url": "http://h/{position}", "every": "5s", "has_more": { "at": "/more" } });
         for (source, cause) in [
-            (json!({ "tcp": { "address": "h:1", "hello": "{position}" } }), "resumes from its position"),
+            (json!({ "tcp": { "address": "h:1", "hello": "{position}" } }), "unnecessary, because the feed resumes"),
             (json!({ "exec": { "name": "x" }, "finite": true }), "a finite feed"),
             (json!({ "http": { "url": "http://h/", "every": "5s" } }), "polls"),
             (json!({ "http": paged }), "reads pages"),
