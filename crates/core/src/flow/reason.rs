@@ -172,7 +172,7 @@ codes! {
             "If the warning lasts, read the reason's detail. A standby needs another eligible node with free capacity, and an upstream that sends every record to both connections."
         OneConnection "one_connection" "Upstream allows only one connection"
             "The flow has `continuity`, but a second connection failed or made the upstream close the first one. The flow keeps running with one connection, and can miss records as if it had no `continuity`."
-            "Check that the upstream allows two connections and that every node can reach it, then run `tenure flow restart ID`. If the upstream allows only one connection, remove `continuity` from the flow."
+            "Check that the upstream allows two connections and that every node can reach it, then run `tenure flow restart ID`. If the upstream allows only one connection, replace `continuity` with `source.readers: one`."
     }
 }
 

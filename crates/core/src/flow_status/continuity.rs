@@ -72,7 +72,7 @@ impl<'a> ContinuityStatus<'a> {
         let routine = |detail: String| warning(Code::NoStandby, true, detail);
         let upstream = self.connections().map(|connections| connections.upstream).unwrap_or_default();
         if let Some(limit) = upstream.limit {
-            return warning(Code::OneConnection, false, self.describe_limit(limit, upstream.allows_overlap(false)));
+            return warning(Code::OneConnection, false, describe_limit(limit));
         }
         if !self.needs_standby {
             return None;
@@ -99,19 +99,14 @@ impl<'a> ContinuityStatus<'a> {
             SecondState::Failed(error) => lasting(format!("the second connection, on {node}, fails: {}", error.detail)),
         }
     }
+}
 
-    fn describe_limit(self, limit: ConnectionLimit, drains_overlap: bool) -> String {
-        let pattern = match limit {
-            ConnectionLimit::RefusesSecond => "a second connection failed while the first one stayed open",
-            ConnectionLimit::DropsFirst => "the upstream closed the first connection when a second one opened",
-        };
-        let drains = if drains_overlap { "; a drain or a shutdown still tries to overlap" } else { "" };
-        let events = if self.needs_standby { ", and when its node or its connection fails" } else { "" };
-        format!(
-            "{pattern}, so the flow uses only one connection and can miss records when it moves, restarts or renews \
-             its connection{events}{drains}; `tenure flow restart` tries a second connection again"
-        )
-    }
+fn describe_limit(limit: ConnectionLimit) -> String {
+    let pattern = match limit {
+        ConnectionLimit::RefusesSecond => "a second connection failed",
+        ConnectionLimit::DropsFirst => "the upstream closed the first connection when a second one opened",
+    };
+    format!("{pattern}, so the flow uses only one and can miss records")
 }
 
 #[cfg(test)]
@@ -207,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_limit_is_a_lasting_warning_that_names_the_pattern_and_what_is_not_covered() {
+    fn a_connection_limit_is_a_lasting_warning_that_names_the_pattern_briefly() {
         for (mode, limit, pattern) in [
             ("overlap", ConnectionLimit::RefusesSecond, "a second connection failed"),
             ("standby", ConnectionLimit::DropsFirst, "closed the first connection"),
@@ -215,9 +210,7 @@ mod tests {
             let ContinuityWarning { reason, is_routine } =
                 warning(mode, Phase::Held, upstream(None, Some(limit)), None).unwrap();
             assert_eq!((reason.code, is_routine), (Code::OneConnection, false));
-            let found = [pattern, "tenure flow restart", "when its node"].map(|text| reason.detail.contains(text));
-            assert_eq!(found, [true, true, mode == "standby"], "{reason}");
-            assert_eq!(reason.detail.contains("still tries"), limit == ConnectionLimit::RefusesSecond, "{reason}");
+            assert!(reason.detail.contains(pattern) && reason.detail.len() <= 120, "{reason}");
         }
     }
 }
