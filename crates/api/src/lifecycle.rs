@@ -179,7 +179,7 @@ pub(crate) async fn move_to(
         ));
     }
     let to = request::node_name(&to)?;
-    // Decide this first, because the move may be called off as soon as it is requested.
+    // Decide this first, because the move may be cancelled as soon as it is requested.
     let overlaps = app.backend.read_model().snapshot().flow(app.backend.now(), &flow_id(&id)?).is_some_and(|flow| {
         let connections = flow.held().filter(|held| held.node != to).and_then(|held| held.connections.as_ref());
         connections.is_some_and(|connections| connections.upstream.allows_overlap(true))

@@ -335,7 +335,7 @@ fn describe_cancelled_move(before: &Assignment, after: &Assignment) -> Option<St
         SecondState::Failed(error) => format!("cannot connect to the upstream: {}", error.detail),
         SecondState::Connecting | SecondState::Ready | SecondState::HasRecords => "was not ready in time".to_owned(),
     };
-    Some(format!("the move to {} was called off, because that node {cause}", target.node))
+    Some(format!("the move to {} was cancelled, because that node {cause}", target.node))
 }
 
 fn desired_name(flow: &Flow) -> &'static str {

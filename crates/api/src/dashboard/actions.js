@@ -30,7 +30,7 @@ const FLOW_ACTIONS = {
     label: "Move",
     effects: () => [
       openFlow()?.continuity && !openFlow().continuity.connection_limit
-        ? "The flow keeps running until the new node has connected to the upstream. If that node cannot connect, the move is called off."
+        ? "The flow keeps running until the new node has connected to the upstream. If that node cannot connect, the move is cancelled."
         : "The current node stores the records it has received and hands the flow over. Reading pauses for a fraction of a second.",
     ],
     choice: () => element("label", "To ", element("select", { id: "to" }, targetNodes(openFlow()?.node).map(nodeOption))),

@@ -83,7 +83,7 @@ async fn a_move_looks_healthy_while_it_overlaps_and_keeps_its_cause_once_it_is_c
     assign(&backend, leaving, on_n2(SecondState::Failed(Reason::new(Code::SourceUnreachable, "h:1 refused"))));
     assign(&backend, Phase::Held, Connections { is_pinned: true, ..Connections::default() });
     let continuity = get(&router, "/v1/flows/a").await["continuity"].clone();
-    let cause = "the move to n2 was called off, because that node cannot connect to the upstream: h:1 refused";
+    let cause = "the move to n2 was cancelled, because that node cannot connect to the upstream: h:1 refused";
     assert_eq!((continuity["cancelled_move"].as_str(), continuity["requested_node"].as_str()), (Some(cause), None));
     let kinds = Vec::from_iter(backend.read_model().events().after(0).into_iter().map(|event| event.kind));
     assert!(kinds.ends_with(&["flow.wished", "flow.leaving", "flow.move_cancelled"]), "{kinds:?}");

@@ -34,7 +34,7 @@ pub struct ContinuityView {
     /// True while the flow keeps running on its holder until the target of a move has connected.
     #[serde(default)]
     pub waits_for_overlap: bool,
-    /// Why the holder has recently called off a move; null if it has not.
+    /// Why the holder has recently cancelled a move; null if it has not.
     pub cancelled_move: Option<String>,
 }
 
@@ -60,7 +60,7 @@ impl ContinuityView {
         let is_request_open = flow.assignment.is_none_or(|assignment| assignment.generation < flow.record.modified);
         let requested_node = flow.record.value.requested_node.as_ref().filter(|_| is_request_open);
         let is_pinned = flow.held().is_some() && status.connections().is_some_and(|it| it.is_pinned);
-        let without_cause = || "a move was called off, because its target did not connect to the upstream".to_owned();
+        let without_cause = || "a move was cancelled, because its target did not connect to the upstream".to_owned();
         Some(ContinuityView {
             warning: flow.continuity_warning.as_ref().map(ReasonView::from),
             delivery: delivery.map(str::to_owned),

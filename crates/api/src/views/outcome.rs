@@ -78,7 +78,7 @@ pub struct ReachedView {
     /// the node's log have the exact number of records.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub discarded_backlog: Option<BacklogView>,
-    /// True for a move that completes only after its target has connected to the upstream, and that is called off if
+    /// True for a move that completes only after its target has connected to the upstream, and that is cancelled if
     /// the target cannot connect. The flow's `continuity` field shows the progress. Absent otherwise.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub overlaps: bool,

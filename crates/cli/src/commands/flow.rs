@@ -507,7 +507,7 @@ mod tests {
     #[test]
     fn why_shows_a_move_that_waits_for_its_overlap_and_one_that_was_called_off() {
         let mut flow = view(json!({ "continuity": { "waits_for_overlap": true, "cancelled_move": "n1 failed" } }));
-        assert!(explanation(&flow).contains("\n  move        n1 failed; the flow is not rebalanced for a while\n"));
+        assert!(explanation(&flow).contains("\n  move        n1 failed; the flow is not rebalanced for 15 minutes\n"));
         flow.holder.as_mut().unwrap().leaving_to = Some("n3".to_owned());
         assert!(explanation(&flow).contains("\n  move        the flow keeps running until n3 has connected"));
     }

@@ -19,7 +19,9 @@ pub(super) fn facts(flow: &FlowView) -> Vec<(&'static str, String)> {
             Some(format!("the flow keeps running until {to} has connected to the upstream"))
         }
         Some(_) => None,
-        None => continuity.cancelled_move.as_ref().map(|why| format!("{why}; the flow is not rebalanced for a while")),
+        None => {
+            continuity.cancelled_move.as_ref().map(|why| format!("{why}; the flow is not rebalanced for 15 minutes"))
+        }
     };
     let upstream = match (continuity.connection_limit.as_deref(), continuity.delivery.as_deref()) {
         (Some("drops_first"), _) => Some("closes the first connection when a second one opens"),

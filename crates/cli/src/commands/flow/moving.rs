@@ -1,4 +1,4 @@
-//! `tenure flow move`. The holder of a flow with `continuity` can call a move off, so the command waits for such moves.
+//! `tenure flow move`. The holder of a flow with `continuity` can cancel a move, so the command waits for such moves.
 
 use std::time::Duration;
 

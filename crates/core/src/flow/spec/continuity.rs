@@ -11,7 +11,7 @@ use super::{Condition, Span};
 pub const DEFAULT_STANDBY_WINDOW: Duration = Duration::from_secs(60);
 
 /// A second connection that keeps a feed which cannot resume from losing records. Both connections deliver the same
-/// records for a while, so the flow needs a `position` with `order: increasing`, or a table with a unique key and
+/// records while they overlap, so the flow needs a `position` with `order: increasing`, or a table with a unique key and
 /// `on_conflict: skip`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
