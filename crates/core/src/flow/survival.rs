@@ -22,11 +22,11 @@ pub enum Disruption {
     Restart,
     /// The flow moves in a deployment, a drain or a rebalance.
     Move,
-    /// The upstream ends the connection at a known age, or after announcing it.
+    /// The upstream ends every connection at a fixed age, or after announcing it.
     Renewal,
     /// The holder is killed or freezes.
     NodeFailure,
-    /// The upstream closes the connection without notice.
+    /// The upstream closes one connection without notice.
     Disconnect,
     /// The holder and the standby are lost together. This applies only to a flow with a standby.
     DoubleFailure,

@@ -57,9 +57,9 @@ fn description(event: Disruption) -> &'static str {
         Disruption::Edit => "an edit that does not affect the connection, such as one of the columns or the filter",
         Disruption::Restart => "a restart, or an edit that needs a new connection",
         Disruption::Move => "a move, a deployment or a rebalance",
-        Disruption::Renewal => "a reconnect that the upstream announces or schedules",
+        Disruption::Renewal => "the closing of all connections by the upstream, at a fixed age or after a notice",
         Disruption::NodeFailure => "the failover from a node that is killed or frozen",
-        Disruption::Disconnect => "a disconnect that the upstream does not announce",
+        Disruption::Disconnect => "an unexpected loss of one connection",
         Disruption::DoubleFailure => "the loss of both the holder and the standby",
     }
 }
