@@ -23,3 +23,5 @@ sink:
 supervision: { freshness: 60s }
 # An account may subscribe ten times to one channel of a product. The primary key removes what both connections deliver.
 continuity: { mode: overlap }
+# In a cluster, use this line instead. A second node then reads the feed too, and takes over if the first one fails.
+# continuity: { mode: standby, window: 2m }
