@@ -187,6 +187,18 @@ impl<'p> Records<'p> {
         self.connections().is_some_and(|it| it.second.is_some() && !it.upstream.is_mirrored())
     }
 
+    /// Returns true if an operator has requested the flow's node while another planned move was taking the flow there.
+    /// That move has then carried out the request.
+    pub(crate) fn has_arrived_as_requested(&self) -> bool {
+        self.is_stale()
+            && self.assignment.is_some_and(|stored| {
+                let Assignment { node, why, .. } = &*stored.value;
+                stored.modified > self.flow.modified
+                    && self.flow.value.requested_node.as_ref() == Some(node)
+                    && matches!(why, Why::Balance { .. } | Why::Draining { .. } | Why::Requirement { .. })
+            })
+    }
+
     /// Returns true if the holder's process is suspected to be dead.
     pub fn is_holder_suspected(&self, cluster_state: &ClusterState) -> bool {
         self.assignment.is_some_and(|holder| cluster_state.is_suspected(&holder.value.node, holder.value.session))

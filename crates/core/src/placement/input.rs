@@ -306,7 +306,7 @@ impl Builder {
         };
         let has_records = records.standby_with_records(cluster_state).is_some();
         if let Some(Location::On { pinned, .. }) = &mut place {
-            *pinned |= is_pinned || records.has_untested_standby();
+            *pinned |= is_pinned || records.has_untested_standby() || records.has_arrived_as_requested();
         }
         let holder = records.assignment.filter(|a| is_stuck && a.value.is_active());
         let holder = holder.and_then(|a| self.nodes.get(&a.value.node)).copied();
