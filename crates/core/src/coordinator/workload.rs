@@ -165,6 +165,11 @@ impl Workload {
                 self.deferred.note_edit();
                 self.on_flow_change(id, fact);
             }
+            Fact::Assignment(id, Some(stored)) if stored.value.is_new_takeover() => {
+                // One event often makes many standbys take over, in both directions. Rebalance only after all of them.
+                self.membership = self.membership.changed();
+                self.on_flow_change(id, fact);
+            }
             Fact::Assignment(id, _) | Fact::StopRecord(id, _) => self.on_flow_change(id, fact),
             Fact::Node(..) => {
                 self.membership = self.membership.changed();

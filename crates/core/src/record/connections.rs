@@ -163,6 +163,12 @@ impl Assignment {
         self.second().filter(|_| is_standby)
     }
 
+    /// True if a standby has just taken over from a live holder, and the flow has not asked for its next standby yet.
+    pub(crate) fn is_new_takeover(&self) -> bool {
+        matches!((&self.why, &self.phase), (Why::Standby { .. }, Phase::Held))
+            && self.connections.as_ref().is_some_and(|connections| !connections.wants_standby)
+    }
+
     /// Replaces the second reader. This has no effect on a flow without `continuity`.
     #[must_use]
     pub fn with_second(mut self, second: Option<SecondReader>) -> Assignment {
