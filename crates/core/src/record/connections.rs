@@ -73,7 +73,7 @@ pub struct UpstreamFacts {
     /// How the upstream delivers its records, if that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delivery: Option<Delivery>,
-    /// Set if the upstream allows only one connection. The flow then has no standby, and does not renew its connection.
+    /// Set if the upstream allows only one connection. The flow then has no standby.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limit: Option<ConnectionLimit>,
     /// Grows each time that the holder's connection ends while a second one is opening.

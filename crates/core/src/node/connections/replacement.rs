@@ -9,7 +9,10 @@ use super::{
     link::LinkState,
     upstream::{self, SecondProgress},
 };
-use crate::flow::continuity::Coverage;
+use crate::{
+    flow::continuity::Coverage,
+    record::{SecondReader, UpstreamFacts},
+};
 
 /// Maximum time that a new connection may stay without a record while the old one has some. It then takes over anyway.
 const FIRST_RECORD_TIMEOUT: Duration = Duration::from_secs(20);
@@ -27,7 +30,7 @@ impl NodeMachine {
         let is_outdated = reader.is_some_and(|reader| needs_new_reader(reader, &review.order));
         // A flow without a position cannot recognise the records that both connections deliver.
         let keeps_position = reader.is_some_and(|reader| reader.flow.origin == review.order.flow.origin);
-        let may_overlap = keeps_position && holding.facts.limit.is_none();
+        let may_overlap = keeps_position && holding.facts.allows_overlap(false);
         let Some(link) = holding.link.as_mut().filter(|_| may_overlap) else {
             self.close_warm_reader(review.flow, state);
             return false;
@@ -47,7 +50,7 @@ impl NodeMachine {
             && (has_overlapped || !link.is_open() || review.has_reached(warm.link.opened.after(FIRST_RECORD_TIMEOUT)));
         if is_due || is_down && warm.has_started() && failure.is_none() {
             if !is_down {
-                holding.facts.suspicion = 0;
+                holding.facts = UpstreamFacts { suspicion: 0, ..upstream::without_refusal(holding.facts) };
             } else if link.is_just_lost && !link.is_renewal_announced() {
                 holding.facts = upstream::after_loss(holding.facts, SecondProgress::Opening);
             }
@@ -67,7 +70,10 @@ impl NodeMachine {
             _ if is_outdated => holding.link = None,
             Some(error) if link.is_established() => {
                 link.postpone_renewal(review);
-                holding.facts = upstream::after_failure(holding.facts, &error);
+                // Beside a standby, it was a third connection that failed.
+                if !review.order.assignment.second().is_some_and(SecondReader::is_ready) {
+                    holding.facts = upstream::after_failure(holding.facts, &error);
+                }
             }
             Some(_) | None => (),
         }
