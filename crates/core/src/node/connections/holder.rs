@@ -300,6 +300,7 @@ impl NodeMachine {
         let is_replacing = state.warm.is_some()
             && !is_stop(assignment)
             && !self.is_exiting()
+            && !self.connections.overlaps_end_at.is_some_and(|deadline| review.has_reached(deadline))
             && holding.link.as_ref().is_some_and(Link::is_open);
         let step = if is_replacing { None } else { self.step_with_second(review, &mut holding) };
         holding.step = match step {

@@ -46,8 +46,8 @@ impl NodeMachine {
         let is_established = warm.link.is_established();
         // An upstream may send a greeting long before it starts the subscription.
         let has_overlapped = is_established && link.is_open() && (warm.link.has_records || link.is_quiet(review));
-        let is_due = is_established
-            && (has_overlapped || !link.is_open() || review.has_reached(warm.link.opened.after(FIRST_RECORD_TIMEOUT)));
+        let deadline = warm.link.opened.after(FIRST_RECORD_TIMEOUT);
+        let is_due = is_established && (has_overlapped || !link.is_open() || review.has_reached(deadline));
         if is_due || is_down && warm.has_started() && failure.is_none() {
             if !is_down {
                 holding.facts = UpstreamFacts { suspicion: 0, ..upstream::without_refusal(holding.facts) };
