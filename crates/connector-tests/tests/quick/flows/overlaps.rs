@@ -566,6 +566,21 @@ async fn a_takeover_without_records_is_delayed_only_if_the_previous_connection_w
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_quiet_takeover_is_delayed_even_if_the_next_record_follows_at_once() {
+    for repeats in EVERY_KIND {
+        let (database, old, mut new) = after_storing(&document(repeats), "1 2").await;
+        new.warm_up("", false).await;
+        advance(1000).await;
+        old.stop().await;
+        new.adopt(Coverage::Overlapped);
+        new.run().await;
+        new.send("3").await;
+        advance(300).await;
+        assert_eq!((&*database.rows(), database.latest_gap()), ("1 2 3", DELAYED), "{repeats:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_connection_that_counts_from_one_and_reaches_the_stored_position_late_proves_nothing() {
     for (kept, delay_ms, rejected, delivery, gap) in [
         ("1 2 3", 1000, 5, Delivery::Split, UNKNOWN),

@@ -73,8 +73,8 @@ impl KeptConnection {
         self.blocks.iter().map(Block::bytes).sum()
     }
 
-    /// Returns the number of blocks before the latest expired frame. That frame stays, because it shows a later writer
-    /// that the connections overlapped, however quiet the feed has been since.
+    /// Returns the number of blocks before the latest expired frame. That frame stays, because unless it is a
+    /// heartbeat, it shows a later writer that the connections overlapped.
     fn expendable_blocks(&self, horizon: Moment) -> usize {
         let expired = self.blocks.partition_point(|block| block.last_arrival < horizon);
         self.blocks.range(..expired).rposition(|block| block.entries.records > 0).unwrap_or(0)

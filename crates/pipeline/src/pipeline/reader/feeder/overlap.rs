@@ -257,7 +257,10 @@ impl Feeder {
                 found.has_lower && !found.has_met && overlap.rule == RepeatRule::Position && !overlap.is_mirrored;
             facts.has_skipped_position |= found.has_skipped_position();
             facts.is_numbered_separately = is_numbered_separately;
-            *end = searched_until.max(*end);
+            // A new record that arrives after the takeover does not show that the feed was busy before it.
+            if found.has_met || found.has_lower || is_numbered_separately {
+                *end = searched_until.max(*end);
+            }
         }
     }
 
