@@ -109,6 +109,7 @@ pub(super) async fn buffered(mut parts: Parts, feed: LiveFeed) -> Result<Pipelin
     let mut writer = Writer::new(&parts, claimed, started);
     writer.intake.has_unknown_secrets = needs_secrets && secrets.is_none();
     writer.intake.secrets = secrets;
+    writer.intake.follows_break = reader.follows_break();
     writer.start_replay(replay, &parts);
     if failure.is_none() {
         parts.enter(PipelinePhase::Running);

@@ -595,3 +595,21 @@ async fn a_connection_that_counts_from_one_and_reaches_the_stored_position_late_
         assert_eq!((new.reports(), database.latest_gap()), (vec![Some(delivery)], gap), "{kept}, {delay_ms}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_before_the_first_commit_does_not_span_the_loss_of_the_previous_gap() {
+    let (database, old, mut new) = after_storing(&document(Repeats::Position), "1 2").await;
+    old.stop().await;
+    new.run().await;
+    database.model.hold(true);
+    new.send("4 5 6").await;
+    advance(6000).await;
+    assert_eq!(database.latest_gap(), (Some(GapRecords::Missing), Some(1)));
+    database.model.fail(false);
+    database.model.hold(false);
+    advance(0).await;
+    new.run().await;
+    let gap = database.gaps.last().unwrap();
+    assert_eq!((&*database.rows(), database.latest_gap()), ("1 2 4 5 6", DELAYED));
+    assert_eq!((gap.position_before.as_deref(), gap.position_after.as_deref()), (None, Some("4")));
+}

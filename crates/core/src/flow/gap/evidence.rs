@@ -28,6 +28,9 @@ pub struct ResumeEvidence {
     pub has_shared_position: bool,
     /// Whether a live feed was read into its backlog throughout the gap.
     pub has_stayed_connected: bool,
+    /// Whether that feed's connection has stored no position yet, so that an earlier gap may have lost the records
+    /// after `resumed_from`.
+    pub follows_break: bool,
     /// Whether `resumed_from` is the last position of an earlier connection whose records waited in a backlog. The
     /// evidence then covers only part of the gap, so it can prove a loss but not its absence.
     pub follows_backlog: bool,

@@ -317,7 +317,9 @@ impl FlowGaps<'_> {
         }
         gap.position_after = first.cloned();
         if evidence.has_stayed_connected && gap.kind != GapKind::Stopped && gap.reason != Code::Quiet.as_str() {
-            gap.records.get_or_insert(GapRecords::Delayed);
+            if *gap.records.get_or_insert(GapRecords::Delayed) == GapRecords::Delayed && evidence.follows_break {
+                exclude_earlier_loss(gap);
+            }
         } else if gap.reason != reasons::FIRST_START {
             let (records, missing) = evidence.judge(gap.position_before.as_deref());
             (gap.records, gap.missing) = (Some(records), missing);
@@ -415,6 +417,7 @@ impl FlowGaps<'_> {
                     && gap.ended_at >= Some(merge_from) =>
             {
                 (gap.ended_at, gap.position_after) = (Some(end), after.clone());
+                gap.position_before.take_if(|_| before.is_none());
             }
             _ => {
                 let detail = "the sink was unreachable or slow, and did not confirm a write";
@@ -442,7 +445,12 @@ impl FlowGaps<'_> {
 /// Decides what happened to the records of a gap that an adopted reader has ended. The repeats of such a reader are no
 /// replay by the upstream.
 fn judge_takeover(gap: &mut Gap, evidence: &ResumeEvidence, takeover: TakeoverEvidence, clock: SinkClock) {
-    let before = if evidence.follows_backlog { evidence.resumed_from.clone() } else { gap.position_before.clone() };
+    let is_excluded = gap.records == Some(GapRecords::Delayed) && gap.position_before.is_none();
+    let before = if evidence.follows_backlog || is_excluded {
+        evidence.resumed_from.clone()
+    } else {
+        gap.position_before.clone()
+    };
     let (records, missing) = evidence.judge(before.as_deref());
     if records == GapRecords::Missing || !evidence.follows_backlog {
         (gap.position_before, gap.position_after) = (before, evidence.positions.first().cloned());
@@ -459,6 +467,16 @@ fn judge_takeover(gap: &mut Gap, evidence: &ResumeEvidence, takeover: TakeoverEv
         _ if takeover.is_covered && is_of_takeover && !was_unsubscribed => (Some(GapRecords::Delayed), None),
         _ => (Some(GapRecords::Unknown), None),
     };
+    // On a quiet feed, the stored position may be older than both connections.
+    if gap.records == Some(GapRecords::Delayed) && takeover.quiet_since.is_some() {
+        exclude_earlier_loss(gap);
+    }
+}
+
+/// Removes the first position of a delayed gap if its positions may span records that an earlier gap has lost.
+fn exclude_earlier_loss(gap: &mut Gap) {
+    let Some(after) = &gap.position_after else { return };
+    gap.position_before.take_if(|before| super::evidence::distance(before, after) != Some(1));
 }
 
 /// Returns whether a failure of unknown start shows that the flow was started after the stopped gap `open` began. The

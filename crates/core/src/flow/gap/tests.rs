@@ -227,6 +227,29 @@ fn the_positions_of_a_stall_do_not_span_the_records_that_the_previous_gap_has_lo
 }
 
 #[test]
+fn a_merged_stall_has_no_first_position_if_a_later_write_follows_a_break() {
+    let mut course = Course::default();
+    for (seq, from, before, after) in [(8, 1_000, Some("7"), "8"), (9, 5_000, None, "20")] {
+        let (position_before, position_after) = (before.map(str::to_owned), Some(after.to_owned()));
+        let (from, to) = (Moment(from), Moment(from + 4_000));
+        course.apply(token(1), GapEvent::Stalled { seq, from, to, position_before, position_after });
+    }
+    assert_eq!((course.gaps.len(), course.gaps[0].position_before.as_deref()), (1, None));
+}
+
+#[test]
+fn a_quiet_takeover_has_no_first_position_while_a_jump_is_unexplained() {
+    let mut course = Course::default();
+    course.claim((7, 900), Planned, "balance", Some(1_000));
+    let takeover = TakeoverEvidence { token: token(1), is_covered: true, quiet_since: Some(Moment(0)) };
+    for (positions, records, before) in [(&["9"][..], Delayed, None), (&["9", "10", "11"][..], Missing, Some("7"))] {
+        let evidence = ResumeEvidence { takeover: Some(Box::new(takeover)), ..evidence("7", positions) };
+        course.apply(token(1), GapEvent::Resumed { opened: Moment(2_000), committed: Some(Moment(9_000)), evidence });
+        assert_eq!((course.gaps[0].records, course.gaps[0].position_before.as_deref()), (Some(records), before));
+    }
+}
+
+#[test]
 fn a_first_start_is_distinguished_from_a_replaced_cluster() {
     let new = || vec![Interruption::new(Failure, "new", "", None)];
     let mut course = Course::default();

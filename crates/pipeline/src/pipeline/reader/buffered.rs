@@ -134,6 +134,11 @@ impl BufferedReader {
         self.live.reader.as_ref().is_some_and(|reader| reader.is_continuous && reader.is_working())
     }
 
+    /// True if records may be missing between the stored position and the reader's next entry.
+    pub(in crate::pipeline) fn follows_break(&self) -> bool {
+        self.live.reader.as_ref().is_some_and(|reader| reader.follows_break)
+    }
+
     /// See [`Drain::takeover_evidence`].
     pub(in crate::pipeline) fn takeover_evidence(&self) -> Option<TakeoverEvidence> {
         self.feeder.drain.takeover_evidence()
@@ -179,6 +184,9 @@ impl FeedReader for BufferedReader {
             writer.intake.secrets.clone_from(&reader.secrets);
         }
         let has_fed = self.is_feeding() && self.feeder.feed(cx, writer, parts);
+        if let Some(reader) = &mut self.live.reader {
+            reader.follows_break = writer.intake.follows_break || !self.feeder.is_in_open_stretch();
+        }
         if has_fed {
             self.is_crowded = writer.may_linger() && self.feeder.drain.is_crowded();
         } else if self.feeder.is_searching() && self.feeder.is_at_end && !self.state().is_open {
@@ -197,6 +205,7 @@ impl FeedReader for BufferedReader {
             && let Some(reason) = self.live.reader.as_mut().and_then(|reader| reader.report_failure())
         {
             self.feeder.drain.abandon_takeovers(parts.grant.token);
+            writer.intake.follows_break = true;
             return Poll::Ready(Err(reason));
         }
         let polled = self.poll_live(cx, writer, parts);

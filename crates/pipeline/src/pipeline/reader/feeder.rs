@@ -67,6 +67,11 @@ impl Feeder {
         self.pass.as_ref().is_none_or(|pass| pass.is_own)
     }
 
+    /// True unless the writer's decoder is in a stretch of an earlier reader.
+    pub(super) fn is_in_open_stretch(&self) -> bool {
+        self.pass.as_ref().is_none_or(|pass| pass.is_open)
+    }
+
     /// Takes one step, and returns false if none is possible.
     pub(super) fn feed(&mut self, cx: &mut Context<'_>, writer: &mut Writer, parts: &Parts) -> bool {
         self.is_at_end = false;
@@ -106,6 +111,7 @@ impl Feeder {
             writer.replace_decoder(before, parts);
         }
         let intake = &mut writer.intake;
+        intake.follows_break |= self.pass.is_some() || !pass.is_open;
         intake.decoder.use_params(&parts.spec, &std::mem::take(&mut pass.params));
         intake.decoder.resume(&pass.at.context);
         pass.doubtful_position.take().into_iter().for_each(|position| intake.decoder.doubt_from(position));

@@ -80,6 +80,8 @@ pub(in crate::pipeline) struct LiveReader {
     pub(super) is_within_record: bool,
     /// Whether the backlog has everything since a time at which the gap ledger showed the flow as running.
     pub(super) is_continuous: bool,
+    /// Whether records may be missing between the stored position and this reader's next entry in the backlog.
+    pub(super) follows_break: bool,
 }
 
 enum Step {
@@ -153,6 +155,7 @@ impl LiveReader {
             report: SourceReport::default(),
             is_within_record: false,
             is_continuous: false,
+            follows_break: true,
         }
     }
 
@@ -206,6 +209,7 @@ impl LiveReader {
         let reason = self.failure()?.clone();
         let outage = self.outage.as_mut()?;
         (outage.is_reported, outage.is_recorded, self.is_continuous) = (true, true, false);
+        self.follows_break = true;
         Some(reason)
     }
 

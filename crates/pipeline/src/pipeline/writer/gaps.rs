@@ -32,6 +32,8 @@ pub(in crate::pipeline) struct Recovery {
     reported: usize,
     /// See [`ResumeEvidence::has_stayed_connected`].
     has_stayed_connected: bool,
+    /// See [`ResumeEvidence::follows_break`].
+    follows_break: bool,
     /// See [`ResumeEvidence::takeover`].
     takeover: Option<Box<TakeoverEvidence>>,
     /// Whether `takeover` can still change.
@@ -68,6 +70,7 @@ impl Writer {
             timer,
             reported: 0,
             has_stayed_connected,
+            follows_break: self.intake.follows_break,
             takeover: None,
             awaits_takeover: false,
             awaits_frame: false,
@@ -185,6 +188,7 @@ impl Writer {
             timer,
             reported: 0,
             has_stayed_connected: false,
+            follows_break: true,
             takeover,
             awaits_takeover,
             awaits_frame: false,
@@ -205,7 +209,7 @@ impl Writer {
         }
         // Further evidence about the earlier gap would be applied to the event's own row.
         self.confirm_connection(ReaderState { is_open: true, ..ReaderState::default() }, parts);
-        self.recovery = None;
+        (self.recovery, self.intake.follows_break) = (None, true);
         self.intake.decoder.collect_evidence(None);
         if let Some(ledger) = parts.sink.ledger() {
             let event = GapEvent::Backlog { seq: self.seq, at: parts.world.now(), age: age(arrived, parts), event };
@@ -272,6 +276,7 @@ impl Writer {
                 && !reader.has_losses,
             has_cursors: parts.spec.codec.position().is_some_and(|position| position.is_cursor()),
             has_stayed_connected: recovery.has_stayed_connected,
+            follows_break: recovery.follows_break,
             takeover: recovery.takeover.clone(),
             ..evidence
         };

@@ -80,6 +80,8 @@ pub(in crate::pipeline) struct Intake {
     has_symptom: bool,
     /// Whether any records were read and then discarded without being stored.
     pub(in crate::pipeline) has_discarded: bool,
+    /// Whether a live feed may have lost records between the stored position and the next batch.
+    pub(in crate::pipeline) follows_break: bool,
     /// The last position that was reached without producing a row, and the time at which it was reached.
     passed: Option<Box<(Moment, Position)>>,
     /// The flow's `supervision.freshness`.
@@ -111,6 +113,7 @@ impl Intake {
             has_unknown_secrets: false,
             has_symptom: false,
             has_discarded: false,
+            follows_break: false,
             passed: None,
             freshness: CompactSpan::of(spec.supervision.freshness.map(|span| span.0)),
             silence: None,

@@ -227,8 +227,10 @@ impl Writer {
         let is_stalled = self.is_stall(took);
         let before = (is_stalled || self.intake.silence.is_some()).then(|| gauge.position());
         let has_progressed = rows > 0 || position.is_some();
+        let follows_break = self.intake.follows_break;
         if let Some(position) = position {
             gauge.set_position(position);
+            self.intake.follows_break = false;
         }
         if let Some(latencies) = &gauge.commit_latencies {
             latencies.observe(took);
@@ -246,7 +248,7 @@ impl Writer {
         if let Some(position) = before {
             self.report_ended_silence(position.clone(), parts);
             if is_stalled {
-                self.report_stall(now, position, parts);
+                self.report_stall(now, position.filter(|_| !follows_break), parts);
             }
         }
         if let Some(times) = self.intake.decoder.submitted_times()
