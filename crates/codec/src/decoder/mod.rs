@@ -60,7 +60,7 @@ pub use frames::FrameDecoder;
 pub use framing::FrameScanner;
 pub use metadata::{BrokerFacts, HeaderVisitor, MessageMetadata};
 pub use observer::sample;
-pub use overlap::{ConnectionOverlap, LateBounds, StoredRange};
+pub use overlap::{ConnectionOverlap, LateBounds, StoredRange, StoredSinceClaim};
 pub use position::{MAX_POSITION_BYTES, Mark, PositionKind};
 pub use repeats::Repeats;
 pub use replay::{Replayer, loss_record};

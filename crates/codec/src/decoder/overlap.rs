@@ -40,12 +40,35 @@ pub struct LateBounds {
     pub is_covered: bool,
 }
 
+/// The records that a holder has stored itself.
+#[derive(Debug)]
+pub struct StoredSinceClaim {
+    /// The sink's position before the first of `ranges` was stored.
+    pub floor: Option<Position>,
+    /// What this holder has stored since then.
+    pub ranges: Vec<StoredRange>,
+}
+
+impl StoredSinceClaim {
+    /// True if the holder has moved the sink's position past this one, although no connection had delivered it.
+    fn has_skipped(&self, mark: &Mark<'_>) -> bool {
+        let precedes = |range: &StoredRange| mark.compare(&range.first) == Some(Ordering::Less);
+        self.floor.as_ref().is_none_or(|floor| mark.is_above(floor))
+            && self.ranges.iter().any(precedes)
+            && self.ranges.iter().all(|range| precedes(range) || mark.is_above(&range.last))
+    }
+}
+
 /// The state of a decoder whose records another connection may have delivered too.
 #[derive(Debug)]
 pub struct ConnectionOverlap {
     rule: RepeatRule,
     /// Present if the records are late, and the flow has no unique key.
     pub late: Option<LateBounds>,
+    /// Present if the records are not late, but may fill a hole below the stored position.
+    pub since_claim: Option<StoredSinceClaim>,
+    /// Whether the latest position lies in such a hole.
+    is_in_hole: bool,
     /// Whether the records below the stored position may have reached only this connection.
     pub is_unproven: bool,
     /// Whether the upstream seems to number each connection separately, so that no position identifies a stored record.
@@ -67,6 +90,8 @@ impl ConnectionOverlap {
         ConnectionOverlap {
             rule,
             late,
+            since_claim: None,
+            is_in_hole: false,
             is_unproven: false,
             is_numbered_separately: false,
             has_caught_up: false,
@@ -85,20 +110,27 @@ impl ConnectionOverlap {
 
     /// Notes that the next record does not directly follow the previous one.
     pub(super) fn interrupt(&mut self) {
-        self.is_in_range = false;
+        (self.is_in_range, self.is_in_hole) = (false, false);
         self.late.iter_mut().for_each(|late| late.is_covered = false);
     }
 
     fn is_covered(&self) -> bool {
-        self.is_stored || self.late.as_ref().is_some_and(|late| late.is_covered)
+        self.is_stored && !self.is_in_hole || self.late.as_ref().is_some_and(|late| late.is_covered)
     }
 
     /// Corrects the `novelty` that `repeats` has just determined for a record.
     pub(super) fn revise(&mut self, novelty: Novelty, mark: Option<&Mark<'_>>, repeats: &Repeats) -> Novelty {
         let has_key = self.rule == RepeatRule::UniqueKey;
         let Some((mark, print)) = mark.zip(repeats.latest()) else {
-            return if !has_key && self.is_covered() { Novelty::Repeat } else { novelty };
+            return match novelty {
+                _ if self.is_in_hole => Novelty::Doubtful,
+                _ if !has_key && self.is_covered() => Novelty::Repeat,
+                _ => novelty,
+            };
         };
+        self.is_in_hole = !matches!(novelty, Novelty::Rising | Novelty::Late)
+            && !repeats.is_exact_copy()
+            && self.since_claim.as_ref().is_some_and(|stored| stored.has_skipped(mark));
         // A record is not out of order merely because the other connection was ahead.
         let is_in_order = novelty == Novelty::Rising || self.is_stored || !repeats.has_moved_on();
         let written = if is_in_order { Novelty::Rising } else { Novelty::Late };
@@ -115,6 +147,7 @@ impl ConnectionOverlap {
                     written
                 }
             },
+            _ if self.is_in_hole => Novelty::Doubtful,
             _ if self.is_stored => Novelty::Repeat,
             Novelty::Repeat if self.is_numbered_separately || self.is_unproven && repeats.is_behind() => {
                 Novelty::Unproven

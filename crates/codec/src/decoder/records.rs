@@ -88,7 +88,7 @@ impl Doubt {
             return novelty == Novelty::Doubtful;
         }
         let order = || mark.or(stray)?.compare(self.from.as_ref()?);
-        self.applies_to_all || order().is_some_and(|order| order.is_ge())
+        self.applies_to_all || novelty == Novelty::Doubtful || order().is_some_and(|order| order.is_ge())
     }
 }
 

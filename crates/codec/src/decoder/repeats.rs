@@ -40,7 +40,7 @@ pub(super) enum Novelty {
     Unknown,
     /// The record is below the stored position, but nothing shows that another connection has received it too.
     Unproven,
-    /// The record is part of a late backlog, and another holder may have stored it.
+    /// The record is part of a backlog that newer records have overtaken, and another holder may have stored it.
     Doubtful,
 }
 

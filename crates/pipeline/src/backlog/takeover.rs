@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use tenure_codec::{
-    decoder::{LateBounds, StoredRange},
+    decoder::{LateBounds, StoredRange, StoredSinceClaim},
     record::Position,
 };
 use tenure_core::{
@@ -132,6 +132,7 @@ pub(crate) struct OverlapPlan {
     /// See [`Takeover::is_mirrored`].
     pub(crate) is_mirrored: bool,
     pub(crate) late: Option<LateBounds>,
+    pub(crate) since_claim: Option<StoredSinceClaim>,
     pub(crate) takeover: Option<TakeoverProgress>,
 }
 
@@ -225,7 +226,13 @@ impl Overlaps {
         let may_overlap = takeover.is_some() || !pass.is_own || history.has_rival;
         let must_search = may_overlap && !pass.at.context.has_moved_on() || pass.is_own && history.is_overtaken;
         let late = (pass.is_late && !has_key).then(|| self.late_bounds(pass, history.stored));
-        Some(OverlapPlan { rule, must_search, is_mirrored: self.is_mirrored, late, takeover })
+        let StoredPositions { floor, ranges, has_forgotten_ranges, .. } = &self.stored;
+        let may_fill_hole = must_search && !pass.is_late && !has_key && !has_forgotten_ranges && !ranges.is_empty();
+        let since_claim = may_fill_hole.then(|| StoredSinceClaim {
+            floor: floor.clone(),
+            ranges: ranges.iter().map(|(_, range)| range.clone()).collect(),
+        });
+        Some(OverlapPlan { rule, must_search, is_mirrored: self.is_mirrored, late, since_claim, takeover })
     }
 
     fn late_bounds(&self, pass: &Pass, stored: Option<Position>) -> LateBounds {

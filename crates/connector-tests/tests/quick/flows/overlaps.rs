@@ -613,3 +613,28 @@ async fn an_outage_before_the_first_commit_does_not_span_the_loss_of_the_previou
     assert_eq!((&*database.rows(), database.latest_gap()), ("1 2 4 5 6", DELAYED));
     assert_eq!((gap.position_before.as_deref(), gap.position_after.as_deref()), (None, Some("4")));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_record_that_an_inherited_backlog_has_skipped_is_neither_a_repeat_nor_part_of_a_stall() {
+    let (database, first, mut old) = after_storing(&document(Repeats::Position), "1 2").await;
+    first.stop().await;
+    old.run().await;
+    database.model.hold(true);
+    old.send("5").await;
+    database.model.fail(false);
+    old.send("6").await;
+    let mut new = HoldingNode::new(&database, 3);
+    new.warm_up("4 5 6 7", true).await;
+    old.stop().await;
+    new.adopt(Coverage::Overlapped);
+    new.receive_from(&old).await;
+    new.run().await;
+    advance(6000).await;
+    database.model.hold(false);
+    assert!(database.model.reply());
+    advance(300).await;
+    assert_eq!(database.rows(), "1 2 5 6 7");
+    assert_eq!(database.model.rejected(), [lines("4").trim_end()]);
+    let gap = database.gaps.last().unwrap();
+    assert_eq!((&*gap.reason, gap.position_before), ("sink_stalled", None));
+}

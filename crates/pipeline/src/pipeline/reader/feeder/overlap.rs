@@ -139,8 +139,10 @@ impl PassOverlap {
         parts: &Parts,
     ) -> Option<Box<PassOverlap>> {
         intake.decoder.set_overlap(None);
-        let OverlapPlan { rule, must_search, is_mirrored, late, takeover } = plan?;
-        intake.decoder.set_overlap(Some(ConnectionOverlap::new(rule, late)));
+        let OverlapPlan { rule, must_search, is_mirrored, late, since_claim, takeover } = plan?;
+        let mut overlap = ConnectionOverlap::new(rule, late);
+        overlap.since_claim = since_claim;
+        intake.decoder.set_overlap(Some(overlap));
         let snapshot_end = takeover.map_or(i64::MIN, |takeover| takeover.snapshot_end);
         let search = if must_search { StretchSearch::new(pass, snapshot_end, parts) } else { None };
         let probe = (rule == RepeatRule::UniqueKey).then(KeyProbe::default);
