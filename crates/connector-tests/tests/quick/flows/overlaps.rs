@@ -638,3 +638,15 @@ async fn a_record_that_an_inherited_backlog_has_skipped_is_neither_a_repeat_nor_
     let gap = database.gaps.last().unwrap();
     assert_eq!((&*gap.reason, gap.position_before), ("sink_stalled", None));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_stop_waits_a_limited_time_for_a_lagging_connection_to_deliver_the_stored_position() {
+    for (later, rejected, report) in [("4", 0, Some(Delivery::Mirrored)), ("", 2, None)] {
+        let (database, new) = handed_over(Repeats::Position, "1 2 3 4", "2 3", Coverage::Overlapped).await;
+        new.stop().await;
+        new.send(later).await;
+        advance(3000).await;
+        assert_eq!((&*database.rows(), database.model.rejected().len()), ("1 2 3 4", rejected), "{later}");
+        assert_eq!(new.reports(), [report], "{later}");
+    }
+}

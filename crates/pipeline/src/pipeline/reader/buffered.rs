@@ -153,6 +153,13 @@ impl BufferedReader {
         matches!(self.feeding, Feeding::Yes | Feeding::Until(_))
     }
 
+    /// True if a stop waits for a lagging connection to deliver the stored position. The search's timeout limits this.
+    fn is_catching_up(&self) -> bool {
+        matches!(self.feeding, Feeding::Until(_))
+            && self.feeder.needs_position()
+            && self.live.reader.as_ref().is_some_and(|reader| reader.is_working())
+    }
+
     fn poll_live(&mut self, cx: &mut Context<'_>, writer: &mut Writer, parts: &Parts) -> Poll<()> {
         let is_at_end = self.feeder.is_at_end;
         let polled = self.live.poll(cx, |now| is_at_end.then(|| writer.intake.last_activity(now, parts)));
@@ -189,7 +196,8 @@ impl FeedReader for BufferedReader {
         }
         if has_fed {
             self.is_crowded = writer.may_linger() && self.feeder.drain.is_crowded();
-        } else if self.feeder.is_searching() && self.feeder.is_at_end && !self.state().is_open {
+        } else if self.feeder.is_searching() && self.feeder.is_at_end && !self.state().is_open && !self.is_catching_up()
+        {
             // The stored position cannot arrive any more.
             self.feeder.end_search(writer);
             return true;
@@ -252,11 +260,13 @@ impl FeedReader for BufferedReader {
         if matches!(self.feeding, Feeding::Until(end) if end <= now) {
             self.feeding = Feeding::Stopped;
         }
+        let is_catching_up = self.is_catching_up();
         // While the sink delays the stop, no other node can read the feed, so the reader continues until the end.
         if let Some((reader, is_only_reader)) = self.live.reader.as_mut().zip(closed) {
             // A record after a reconnect would move the position past those that only the second connection has.
             let may_continue = parts.spec.continuity.is_none() || reader.is_working();
-            if !(may_continue && is_only_reader && reader.appender.is_delayed(now) && !reader.appender.is_replaced()) {
+            let is_needed = is_catching_up || reader.appender.is_delayed(now);
+            if !(may_continue && is_only_reader && is_needed && !reader.appender.is_replaced()) {
                 reader.close();
             }
         }
@@ -272,6 +282,9 @@ impl FeedReader for BufferedReader {
     }
 
     fn poll_stopped(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.is_catching_up() {
+            return Poll::Pending;
+        }
         match &mut self.live.reader {
             _ if matches!(self.feeding, Feeding::Yes | Feeding::Until(_)) && !self.feeder.is_at_end => Poll::Pending,
             Some(reader) if !reader.connection.is_open() => reader.connection.poll_close(cx),

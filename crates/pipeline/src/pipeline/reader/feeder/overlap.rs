@@ -188,6 +188,12 @@ impl Feeder {
         self.overlap.as_ref().is_some_and(|overlap| overlap.search.is_some())
     }
 
+    /// True if the search may have records that count as repeats only once the stored position has arrived.
+    pub(in crate::pipeline::reader) fn needs_position(&self) -> bool {
+        let unproven = self.overlap.as_ref().filter(|it| it.rule == RepeatRule::Position && !it.is_mirrored);
+        unproven.and_then(|it| it.search.as_ref()).is_some_and(|search| search.found.has_lower || !self.is_at_end)
+    }
+
     /// True while the node waits for the result of a takeover.
     pub(in crate::pipeline::reader) fn is_comparing(&self) -> bool {
         self.overlap.as_ref().is_some_and(|overlap| overlap.takeover.is_some())
