@@ -174,14 +174,21 @@ impl ControlPlane {
         let offer = &dataset["hasPolicy"][0]["@id"];
         let offer = json!({ "@type": "Offer", "@id": offer, "assigner": Side::Provider.name(), "target": asset });
         let request = json!({ "policy": self.policy(offer) });
-        let id = text(&self.post_for_provider("contractnegotiations", "ContractRequest", request).await["@id"]);
+        let start = async || {
+            text(&self.post_for_provider("contractnegotiations", "ContractRequest", request.clone()).await["@id"])
+        };
+        let mut id = start().await;
         self.poll(async || {
             let mut negotiation = self.get(&format!("contractnegotiations/{id}")).await;
             if negotiation["state"] == "FINALIZED" {
-                Ok(negotiation["contractAgreementId"].take())
-            } else {
-                Err(format!("the negotiation is not finalised: {negotiation}"))
+                return Ok(negotiation["contractAgreementId"].take());
             }
+            // On a busy machine, the two control planes can refuse each other's messages with status 409 and give up.
+            // Tenure takes no part in a negotiation.
+            if negotiation["state"] == "TERMINATED" {
+                id = start().await;
+            }
+            Err(format!("the negotiation is not finalised: {negotiation}"))
         })
         .await
     }
