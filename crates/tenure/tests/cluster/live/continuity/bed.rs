@@ -318,6 +318,7 @@ impl ContinuityBed {
         let affected = self.feeds().filter(|feed| !losses[*feed].is_none()).take(20);
         let affected = Vec::from_iter(affected.map(|feed| (feed, self.variants[feed], losses[feed])));
         assert!(affected.is_empty(), "{affected:?}\n{}", self.ledger());
-        assert_eq!(self.rejected("%"), 0, "records were rejected");
+        let rejected = "SELECT * FROM tenure_rejected LIMIT 200";
+        assert_eq!(self.rejected("%"), 0, "records were rejected:\n{}", self.rows_or_error(rejected));
     }
 }
