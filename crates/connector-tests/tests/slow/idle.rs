@@ -42,10 +42,12 @@ impl FlowSink for Unused {
     }
 }
 
-/// Returns the resident memory of this process in bytes.
+/// Returns the resident memory of this process in bytes. This leaves out the pages of the program's file, because the
+/// kernel maps and reclaims those in large groups, whatever the feeds do.
 fn resident() -> usize {
-    let pages = std::fs::read_to_string("/proc/self/statm").unwrap();
-    pages.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * rustix::param::page_size()
+    let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
+    let pages = |field: usize| statm.split(' ').nth(field).unwrap().parse::<usize>().unwrap();
+    (pages(1) - pages(2)) * rustix::param::page_size()
 }
 
 #[test]
@@ -60,10 +62,8 @@ async fn measure_idle_feeds() {
     tenure_system::descriptors::raise_limit();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    let kept = std::thread::spawn(move || {
-        // Keep the server ends of the connections open. They only use kernel memory.
-        listener.incoming().take(WARM_UP_FEEDS + FEEDS).map(Result::unwrap).collect::<Vec<_>>()
-    });
+    // Keep the server ends of the connections open until the process exits. They only use kernel memory.
+    std::thread::spawn(move || listener.incoming().map(Result::unwrap).collect::<Vec<_>>());
     let (sink, opener, world) = (Arc::new(Unused), Arc::new(Sources::new(ExecList::default())), world());
     let node = MemoryBudget::default();
     // On a real node each flow has its own spec. Here all flows share one, so that the specs do not add to the measured
@@ -100,7 +100,6 @@ async fn measure_idle_feeds() {
     stop_all.iter().for_each(|stop| stop.raise(Stop::Flush));
     assert!(join_all(tasks).await.into_iter().all(|exit| exit.unwrap() == Exit::Stopped));
     assert!(gauges.iter().all(|gauge| gauge.bytes.load(Ordering::Relaxed) == 0));
-    drop(kept.join().unwrap());
 }
 
 async fn running(gauges: &[Arc<Gauge>]) {
