@@ -140,13 +140,17 @@ impl Holding {
 
     /// Draws conclusions about the upstream from the end of the holder's connection, or the state of the second one.
     fn judge_upstream(&mut self, now: Moment, second: &SecondReader) {
-        let (Some(link), Some(seen)) = (&self.link, &self.second) else { return };
-        if link.is_just_lost && !link.is_renewal_announced() {
+        let (Some(link), Some(seen)) = (&mut self.link, &self.second) else { return };
+        if link.unexplained_loss.take().is_some_and(|at| now.since(at) < LATE_DROP_PERIOD) {
+            let (is_move, is_recent) =
+                (matches!(self.phase.0, Phase::Leaving { .. }), now.since(seen.since) < LATE_DROP_PERIOD);
             let progress = match second.state {
                 // An upstream that restarts closes both connections, in either order.
                 _ if seen.settled_until.is_some_and(|at| now.since(at) < LATE_DROP_PERIOD) => SecondProgress::Settled,
                 SecondState::Connecting => SecondProgress::Opening,
-                _ if now.since(seen.since) < LATE_DROP_PERIOD => SecondProgress::Recent,
+                // The target's report can arrive before the holder's reader has noticed the end of its connection.
+                SecondState::Ready | SecondState::HasRecords if is_move && is_recent => SecondProgress::Opening,
+                _ if is_recent => SecondProgress::Recent,
                 // The second node keeps retrying, and each attempt may be what ends the holder's connection.
                 SecondState::Failed(_) if now.since(link.opened) < OVERLAP_TIMEOUT => SecondProgress::Recent,
                 SecondState::Failed(_) | SecondState::Ready | SecondState::HasRecords => SecondProgress::Settled,
@@ -189,7 +193,9 @@ impl Holding {
         let has_caught_up =
             second.state == SecondState::HasRecords || second.is_ready() && link.is_open() && link.is_quiet(review);
         if has_caught_up && (link.is_open() || link.is_just_lost) {
-            self.facts.suspicion = 0;
+            if link.is_established() {
+                self.facts.suspicion = 0;
+            }
             return hand_over(Coverage::Overlapped);
         }
         let may_call_off = matches!(why, Why::Balance { .. } | Why::Requested);

@@ -40,6 +40,9 @@ pub(super) struct Link {
     pub(super) last_error: Option<Reason>,
     /// Set when an established connection ends, until the node has reacted.
     pub(super) is_just_lost: bool,
+    /// When an established connection ended without an announcement. This is kept until another one is established,
+    /// because the order that names a second node can arrive after that node has connected.
+    pub(super) unexplained_loss: Option<Moment>,
     /// Whether the open connection has reported [`ReaderEvent::HasRecords`].
     pub(super) has_records: bool,
     /// Whether any connection has reported that.
@@ -79,6 +82,7 @@ impl Link {
             failures: 0,
             last_error: None,
             is_just_lost: false,
+            unexplained_loss: None,
             has_records: false,
             has_had_records: false,
             is_reported_quiet: false,
@@ -103,11 +107,15 @@ impl Link {
                     (1000 - rng.below(RENEWAL_JITTER_PER_MILLE) as u32, now);
             }
             ReaderEvent::Established => {
-                (self.state, self.failures, self.was_established) = (LinkState::Established, 0, true)
+                (self.state, self.failures, self.was_established) = (LinkState::Established, 0, true);
+                self.unexplained_loss = None;
             }
             ReaderEvent::Ended(reason) => {
                 self.ended = self.ended.filter(|_| !self.is_open()).or(Some(now));
                 self.is_just_lost |= self.is_established();
+                if self.is_established() && !self.is_renewal_announced() {
+                    self.unexplained_loss = Some(now);
+                }
                 self.failures = if self.is_established() { 0 } else { self.failures.saturating_add(1) };
                 (self.state, self.last_error, self.has_records) = (LinkState::Down, Some(reason), false);
             }
@@ -138,7 +146,7 @@ impl Link {
 
     /// Starts to count again, because the reader is now the flow's only one.
     pub(super) fn forget_failures(&mut self) {
-        (self.failures, self.is_just_lost) = (0, false);
+        (self.failures, self.is_just_lost, self.unexplained_loss) = (0, false, None);
     }
 
     pub(super) fn is_open(&self) -> bool {

@@ -19,7 +19,7 @@ pub(super) const LATE_DROP_PERIOD: Duration = Duration::from_secs(10);
 /// How far the second connection had come when the first one ended.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) enum SecondProgress {
-    /// The second connection was being opened for the first time.
+    /// The second connection was being opened, or had just been opened for a move.
     Opening,
     /// It had been opened or retried within [`LATE_DROP_PERIOD`].
     Recent,

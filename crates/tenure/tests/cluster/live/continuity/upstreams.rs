@@ -9,7 +9,10 @@ use tokio::time::sleep;
 use super::{ContinuityBed, Losses, Mode, Variant, status::has_warning};
 use crate::support::cluster::figure;
 
-/// Enough for the first connection, two moves, and the attempts after which a flow gives up its second connection.
+/// Two moves in a row show that an upstream drops the first connection. A move shows nothing if the holder stalls for so
+/// long that it hands the flow over before it reads from its socket again, and the count then starts again.
+const MAX_MOVES: usize = 4;
+/// Enough for the first connection, the moves, and the attempts after which a flow gives up its second connection.
 const MAX_CONNECTIONS: u64 = 12;
 /// A flow that is in a reconnect loop would connect again within this time.
 const QUIET_PERIOD: Duration = Duration::from_secs(6);
@@ -23,11 +26,30 @@ async fn start(second: SecondConnectionRule) -> ContinuityBed {
     bed
 }
 
+/// Waits until each flow has stored two records that were produced three seconds apart, with no new connection of an
+/// `overlap` flow in between. The nodes then regard these connections as established, however busy they are.
+async fn wait_for_established_connections(bed: &ContinuityBed) {
+    let connections = || {
+        let feeds = bed.live.feeds.counts().into_iter().zip(&bed.variants);
+        Vec::from_iter(feeds.filter(|(_, variant)| variant.mode == Mode::Overlap).map(|(feed, _)| feed.connections))
+    };
+    for _ in 0..MAX_CONNECTIONS {
+        let before = connections();
+        bed.checkpoint().await;
+        bed.live.wait_for_records(30).await;
+        bed.checkpoint().await;
+        if connections() == before {
+            return;
+        }
+    }
+    panic!("the flows keep reconnecting: {:?}", connections());
+}
+
 /// Asks each `overlap` flow that does not report `one_connection` to move to the other node. Waits until each one has
-/// moved or reports that warning.
-async fn move_overlap_flows(bed: &mut ContinuityBed) {
-    // A connection that is not established yet would be replaced without an overlap.
-    bed.live.wait_for_records(30).await;
+/// moved or reports that warning, and returns whether all of them report it.
+async fn move_overlap_flows(bed: &mut ContinuityBed) -> bool {
+    // The end of a connection that is not established yet shows nothing about the upstream.
+    wait_for_established_connections(bed).await;
     let before = bed.until_each("all flows run", |_, flow| flow["state"] == "running").await;
     let is_asked =
         |feed: &usize| bed.variants[*feed].mode == Mode::Overlap && !has_warning(&before[*feed], "one_connection");
@@ -38,7 +60,8 @@ async fn move_overlap_flows(bed: &mut ContinuityBed) {
     let is_done = |feed: usize, flow: &Value| {
         !asked.contains(&feed) || flow["node"] != before[feed]["node"] || has_warning(flow, "one_connection")
     };
-    bed.until_each("the moves are done or called off", is_done).await;
+    let after = bed.until_each("the moves are done or called off", is_done).await;
+    asked.iter().all(|feed| has_warning(&after[*feed], "one_connection"))
 }
 
 /// Asserts that the flows stop opening connections, and that no loss is hidden.
@@ -79,9 +102,10 @@ async fn an_upstream_that_refuses_a_second_connection_causes_a_warning_and_no_lo
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_upstream_that_drops_the_first_connection_causes_a_warning_and_no_loop() {
     let mut bed = start(SecondConnectionRule::DropFirst).await;
-    // A single disconnect could be a coincidence.
-    for _ in 0..2 {
-        move_overlap_flows(&mut bed).await;
+    for _ in 0..MAX_MOVES {
+        if move_overlap_flows(&mut bed).await {
+            break;
+        }
     }
     bed.until_each("each flow shows the warning", |_, flow| has_warning(flow, "one_connection")).await;
     assert_stable_and_accounted_for(&bed, "the first connection is dropped").await;
