@@ -173,9 +173,13 @@ impl BroadcastConnection {
         }
     }
 
+    fn next_arrival(&self) -> Time {
+        self.connection.feed.comes_at(self.connection.sent + 1).after(self.skew)
+    }
+
     /// Returns the time until the next record, the announcement or the end of the connection.
     fn next_event(&self, now: Time) -> Duration {
-        let record = self.connection.feed.comes_at(self.connection.sent + 1).after(self.skew);
+        let record = self.next_arrival();
         // The record is overdue if the feed has ended.
         let events = [Some(record), self.announces_at, self.ends_at].into_iter().flatten().filter(|at| *at > now);
         events.min().map_or(QUIET, |at| at.since(now))
@@ -185,6 +189,10 @@ impl BroadcastConnection {
 impl Source for BroadcastConnection {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
         self.hang_up.take_if(|hang_up| Pin::new(hang_up).poll(cx).is_ready());
+        // A record is readable from the instant of its arrival, even if the timer for that instant has not fired yet.
+        if self.next_arrival() == self.connection.upstream.0.executor.now() {
+            self.connection.wait = None;
+        }
         while self.hang_up.is_some() {
             if let Some(wait) = &mut self.connection.wait {
                 ready!(Pin::new(wait).poll(cx));
