@@ -135,9 +135,10 @@ fn resume(sink: &Arc<dyn FlowSink>, grant: &Grant, from: Option<&str>, positions
 fn stall(sink: &Arc<dyn FlowSink>, grant: &Grant, seq: u64) {
     let from = Moment(world().now().0 + seq * 60_000);
     let to = from.after(Duration::from_secs(4));
-    sink.ledger()
-        .unwrap()
-        .record(grant, GapEvent::Stalled { seq, from, to, position_before: None, position_after: None });
+    sink.ledger().unwrap().record(
+        grant,
+        GapEvent::Stalled { seq, from, to, position_before: None, position_after: None, is_live: false },
+    );
 }
 
 pub(crate) async fn a_claim_opens_a_gap_at_the_last_commit_and_a_later_event_closes_it(database: &dyn Database) {

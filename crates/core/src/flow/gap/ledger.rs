@@ -73,6 +73,8 @@ pub enum GapEvent {
         position_before: Option<String>,
         /// The stored position after the write.
         position_after: Option<String>,
+        /// Whether the feed is live, so that it can lose records between two writes without getting a gap there.
+        is_live: bool,
     },
     /// The flow stayed connected, but received no record for longer than its `freshness` allows.
     Silent {
@@ -150,8 +152,8 @@ pub fn record(gaps: &mut Vec<Gap>, flow: &FlowId, token: Token, event: &GapEvent
             interruptions.iter().for_each(|interruption| ledger.interrupt(before.as_ref(), interruption));
         }
         GapEvent::Resumed { opened, committed, evidence } => ledger.resume(*opened, *committed, evidence),
-        GapEvent::Stalled { seq, from, to, position_before, position_after } => {
-            ledger.stall(*seq, (*from, *to), position_before, position_after)
+        GapEvent::Stalled { seq, from, to, position_before, position_after, is_live } => {
+            ledger.stall(*seq, (*from, *to), position_before, position_after, *is_live)
         }
         GapEvent::Silent { seq, from, to, has_recovered, position } => {
             ledger.silence(*seq, (*from, *to), *has_recovered, position)
@@ -405,7 +407,14 @@ impl FlowGaps<'_> {
         });
     }
 
-    fn stall(&mut self, seq: u64, (from, to): (Moment, Moment), before: &Option<String>, after: &Option<String>) {
+    fn stall(
+        &mut self,
+        seq: u64,
+        (from, to): (Moment, Moment),
+        before: &Option<String>,
+        after: &Option<String>,
+        is_live: bool,
+    ) {
         let (start, end, token) = (self.clock.at(from), self.clock.at(to), self.token);
         let merge_from = start - STALL_MERGE_WINDOW.as_millis() as i64;
         match self.gaps.last_mut() {
@@ -416,8 +425,11 @@ impl FlowGaps<'_> {
                     && gap.key.token == token
                     && gap.ended_at >= Some(merge_from) =>
             {
+                // A quick write between the two stalls may have been the first one of another connection.
+                if before.is_none() || is_live && gap.position_after != *before {
+                    gap.position_before = None;
+                }
                 (gap.ended_at, gap.position_after) = (Some(end), after.clone());
-                gap.position_before.take_if(|_| before.is_none());
             }
             _ => {
                 let detail = "the sink was unreachable or slow, and did not confirm a write";

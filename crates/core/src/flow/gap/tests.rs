@@ -37,7 +37,7 @@ impl Course {
         let (from, to) = (Moment(from), Moment(to));
         self.apply(
             token(self.attempt),
-            GapEvent::Stalled { seq, from, to, position_before: None, position_after: None },
+            GapEvent::Stalled { seq, from, to, position_before: None, position_after: None, is_live: false },
         );
     }
 
@@ -221,20 +221,25 @@ fn the_positions_of_a_stall_do_not_span_the_records_that_the_previous_gap_has_lo
         course.resume(6_000, Some(16_000), "7", &[first]);
         let (position_before, position_after) = (Some("7".to_owned()), Some(first.to_owned()));
         let (from, to) = (Moment(6_000), Moment(16_000));
-        course.apply(token(1), GapEvent::Stalled { seq: 8, from, to, position_before, position_after });
+        course.apply(token(1), GapEvent::Stalled { seq: 8, from, to, position_before, position_after, is_live: true });
         assert_eq!((course.gaps[1].records, course.gaps[1].position_before.as_deref()), (Some(Delayed), expected));
     }
 }
 
 #[test]
-fn a_merged_stall_has_no_first_position_if_a_later_write_follows_a_break() {
-    let mut course = Course::default();
-    for (seq, from, before, after) in [(8, 1_000, Some("7"), "8"), (9, 5_000, None, "20")] {
-        let (position_before, position_after) = (before.map(str::to_owned), Some(after.to_owned()));
-        let (from, to) = (Moment(from), Moment(from + 4_000));
-        course.apply(token(1), GapEvent::Stalled { seq, from, to, position_before, position_after });
+fn a_merged_stall_has_no_first_position_if_it_may_span_two_connections() {
+    for (is_live, second, expected) in
+        [(true, Some("8"), Some("7")), (true, None, None), (true, Some("19"), None), (false, Some("19"), Some("7"))]
+    {
+        let mut course = Course::default();
+        for (seq, from, before, after) in [(8, 1_000, Some("7"), "8"), (10, 5_000, second, "20")] {
+            let (position_before, position_after) = (before.map(str::to_owned), Some(after.to_owned()));
+            let (from, to) = (Moment(from), Moment(from + 4_000));
+            course.apply(token(1), GapEvent::Stalled { seq, from, to, position_before, position_after, is_live });
+        }
+        let found = (course.gaps.len(), course.gaps[0].position_before.as_deref());
+        assert_eq!(found, (1, expected), "{is_live}, {second:?}");
     }
-    assert_eq!((course.gaps.len(), course.gaps[0].position_before.as_deref()), (1, None));
 }
 
 #[test]

@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
 use tenure_core::{
     flow::{
+        backlog::is_live,
         broker::BrokerLoss,
         gap::{BacklogEvent, GapEvent, ResumeEvidence, SAMPLED_POSITIONS, TakeoverEvidence},
         spec::Sink,
@@ -231,7 +232,8 @@ impl Writer {
     pub(in crate::pipeline) fn report_stall(&self, now: Moment, before: Option<Position>, parts: &Parts) {
         let Some(ledger) = parts.sink.ledger() else { return };
         let (position_before, position_after) = (text(before), text(parts.gauge.position()));
-        let stall = GapEvent::Stalled { seq: self.seq, from: self.since, to: now, position_before, position_after };
+        let (seq, from, is_live) = (self.seq, self.since, is_live(parts.spec.document()));
+        let stall = GapEvent::Stalled { seq, from, to: now, position_before, position_after, is_live };
         ledger.record(&parts.grant, stall);
     }
 

@@ -81,6 +81,7 @@ fn each_gap_is_recorded_once_wherever_writes_fail() {
             to: Moment(8_990),
             position_before: None,
             position_after: None,
+            is_live: false,
         },
     ];
     let expected = [("source_closed".into(), None), ("gap".into(), Some(5)), ("sink_stalled".into(), None)];
