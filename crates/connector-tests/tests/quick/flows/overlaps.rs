@@ -514,6 +514,22 @@ async fn a_gap_is_not_delayed_before_the_adopted_records_are_compared() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_overlap_with_a_holder_that_never_reached_the_sink_does_not_make_the_gap_delayed() {
+    let (database, first, old) = after_storing(&document(Repeats::Position), "1 2").await;
+    first.stop().await;
+    old.warm_up("5 6", false).await;
+    old.adopt(Coverage::Unknown);
+    let mut new = HoldingNode::new(&database, 3);
+    new.warm_up("5 6 7", false).await;
+    old.stop().await;
+    new.adopt(Coverage::Overlapped);
+    new.receive_from(&old).await;
+    new.run().await;
+    advance(4000).await;
+    assert_eq!((&*database.rows(), database.latest_gap()), ("1 2 5 6 7", UNKNOWN));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_second_copy_of_a_backlog_is_not_stored_again() {
     let (database, old, mut new) = after_storing(&document(Repeats::Position), "1").await;
     database.model.hold(true);

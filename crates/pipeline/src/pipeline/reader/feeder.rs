@@ -118,9 +118,13 @@ impl Feeder {
         self.overlap = PassOverlap::begin(plan, &pass, intake, parts);
         intake.decode(&FeedEntry::Arrival(pass.at.arrived), parts);
         // An earlier reader's entries follow the stored position, and say nothing about the gap after that reader.
+        let is_at_start = pass.at.offset == Offset::default();
         if !pass.is_open {
             intake.decoder.collect_evidence(None);
-        } else if self.pass.is_some() && pass.at.offset == Offset::default() && !self.follows_loss {
+            if is_at_start {
+                writer.disregard_takeover();
+            }
+        } else if self.pass.is_some() && is_at_start && !self.follows_loss {
             writer.count_skipped_records(pass.at.position.as_ref().map(|it| &*it.text), parts);
         }
         (self.handled, self.pass) = (pass.at.offset, Some(pass));

@@ -87,6 +87,14 @@ impl Writer {
         }
     }
 
+    /// Notes that the gap includes the start of an earlier connection. Records may have been lost before that start, so
+    /// an overlap with that connection does not cover the gap.
+    pub(in crate::pipeline) fn disregard_takeover(&mut self) {
+        if let Some(recovery) = &mut self.recovery {
+            (recovery.takeover, recovery.awaits_takeover, recovery.awaits_frame) = (None, false, false);
+        }
+    }
+
     pub(super) fn awaits_takeover(&self) -> bool {
         self.recovery.as_ref().is_some_and(|recovery| recovery.awaits_takeover)
     }
