@@ -165,8 +165,8 @@ impl Workload {
                 self.deferred.note_edit();
                 self.on_flow_change(id, fact);
             }
-            Fact::Assignment(id, Some(stored)) if stored.value.is_new_takeover() => {
-                // One event often makes many standbys take over, in both directions. Rebalance only after all of them.
+            Fact::Assignment(id, Some(stored)) if stored.value.is_new_takeover() || stored.value.is_called_off() => {
+                // One event often makes many standbys take over, or many moves fail. Rebalance only after all of them.
                 self.membership = self.membership.changed();
                 self.on_flow_change(id, fact);
             }

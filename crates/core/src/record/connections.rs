@@ -169,6 +169,11 @@ impl Assignment {
             && self.connections.as_ref().is_some_and(|connections| !connections.wants_standby)
     }
 
+    /// True if the holder has called off a move, and the flow has no new second yet.
+    pub(crate) fn is_called_off(&self) -> bool {
+        self.phase == Phase::Held && self.connections.as_ref().is_some_and(|it| it.is_pinned && it.second.is_none())
+    }
+
     /// Replaces the second reader. This has no effect on a flow without `continuity`.
     #[must_use]
     pub fn with_second(mut self, second: Option<SecondReader>) -> Assignment {
