@@ -58,23 +58,33 @@ fn run_to(stdout: Stdio, step: &str, program: &str, args: &[&str], env: &[(&str,
     }
 }
 
-/// Copies the output of test binaries, and returns the names of the tests that failed, each on a new line.
+/// The number of characters of a panic's location and of its message that the summary repeats.
+const MAX_PANIC_LINE: usize = 300;
+
+/// Copies the output of test binaries, and returns the names of the tests that failed, each on a new line. Their panics
+/// come first, because the end of a long log is often all that is kept.
 fn copy_test_output(output: impl BufRead, mut copy: impl Write) -> String {
-    let (mut names, mut latest_list) = (String::new(), String::new());
+    let (mut names, mut latest_list, mut panics) = (String::new(), String::new(), String::new());
+    let mut follows_panic = false;
     for mut line in output.split(b'\n').map_while(Result::ok) {
+        let text = String::from_utf8_lossy(&line);
+        let is_panic = text.starts_with("thread '") && text.contains(" panicked at ");
+        if std::mem::replace(&mut follows_panic, is_panic) || is_panic {
+            panics.extend("\n  ".chars().chain(text.chars().take(MAX_PANIC_LINE)));
+        }
         // A binary lists its failed tests between its last line `failures:` and its result.
         if line == b"failures:" {
             latest_list.clear();
         } else if line.starts_with(b"test result: FAILED") {
             names.push_str(&latest_list);
         } else if line.starts_with(b"    ") {
-            latest_list.extend(["\n", &*String::from_utf8_lossy(&line)]);
+            latest_list.extend(["\n", &*text]);
         }
         line.push(b'\n');
         // The tests must run to their end even if nobody reads their output.
         let _unread = copy.write_all(&line);
     }
-    names
+    panics + &names
 }
 
 /// Runs a program in a directory and returns its standard output, without the last line break.
@@ -163,11 +173,15 @@ mod tests {
 
     #[test]
     fn the_failed_tests_of_every_binary_are_named_and_the_output_is_copied() {
-        let output = "test a ... FAILED\nfailures:\n\n---- a stdout ----\n    at x.rs\nfailures:\n    a\n\n\
+        let output = "test a ... FAILED\nfailures:\n\n---- a stdout ----\n\
+            thread 'a' panicked at x.rs:1:\n7 bytes\n    at x.rs\nfailures:\n    a\n\n\
             test result: FAILED. 0 passed\n    figure\ntest result: ok. 1 passed\n\
             failures:\n    b::c\n    d\n\ntest result: FAILED. 3 passed\n";
         let mut copy = Vec::new();
-        assert_eq!(copy_test_output(output.as_bytes(), &mut copy), "\n    a\n    b::c\n    d");
+        assert_eq!(
+            copy_test_output(output.as_bytes(), &mut copy),
+            "\n  thread 'a' panicked at x.rs:1:\n  7 bytes\n    a\n    b::c\n    d"
+        );
         assert_eq!(copy, output.as_bytes());
     }
 }
