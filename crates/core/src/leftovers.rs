@@ -6,7 +6,7 @@ use crate::{
     cluster_state::ClusterState,
     flow_status::state::is_stop_confirmed,
     id::{FlowId, NodeName},
-    record::{Desired, Flow, Node, Outcome, Phase, Purpose},
+    record::{Assignment, Desired, Flow, Node, Outcome, Phase, Purpose},
     token::{Holder, Token},
 };
 
@@ -35,6 +35,17 @@ pub fn discarding_stop(records: &ClusterState, id: &FlowId) -> Option<Token> {
     discards.then_some(stop.token)
 }
 
+/// True if the holder is not about to stop the flow. A move with overlap waits seconds for its target, and only the current
+/// holder knows which records of a leftover it has stored.
+fn keeps_running(assignment: &Assignment) -> bool {
+    let is_staying = match assignment.phase {
+        Phase::Held => true,
+        Phase::Leaving { .. } => assignment.second().is_some_and(|target| !target.is_ready()),
+        Phase::Stopping | Phase::Released => false,
+    };
+    assignment.purpose == Purpose::Run && is_staying
+}
+
 /// What a node knows when it looks for the receiver of a leftover.
 #[derive(Clone, Copy)]
 pub struct LeftoverRouting<'a> {
@@ -54,7 +65,7 @@ impl LeftoverRouting<'_> {
     pub fn receivers(&self, id: &FlowId, unconfirmed: Option<Holder>) -> Vec<(NodeName, Arc<Node>)> {
         let assignment = self.records.assignments.get(id).map(|assignment| &assignment.value);
         let holder = assignment
-            .filter(|it| it.purpose == Purpose::Run && it.phase == Phase::Held)
+            .filter(|it| keeps_running(it))
             .and_then(|it| Some(self.members.incarnation(&it.node, it.session)?.value.holder));
         let is_unconfirmed = |node: &Node| Some(node.holder) == unconfirmed;
         let is_suitable =

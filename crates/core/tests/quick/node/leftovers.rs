@@ -7,7 +7,9 @@ use tenure_core::{
     cluster_state::{ClusterState, Stored},
     id::{Revision, SessionId},
     leftovers::{LeftoverRouting, discarding_stop},
-    record::{Assignment, Desired, Flow, Outcome, Phase, Purpose, StopRecord, Why},
+    record::{
+        Assignment, Connections, Desired, Flow, Outcome, Phase, Purpose, SecondReader, SecondState, StopRecord, Why,
+    },
     token::{Holder, Token},
 };
 
@@ -15,6 +17,13 @@ use super::harness::{id, node, record};
 
 /// Returns the receivers that n1 chooses for a flow that is assigned to n2, while n4 is leaving.
 fn receivers(phase: Phase, unconfirmed: Option<u128>, is_exiting: bool) -> Vec<u128> {
+    receivers_with(phase, None, unconfirmed, is_exiting)
+}
+
+/// Like [`receivers`], with the state of a second connection on n3.
+fn receivers_with(phase: Phase, second: Option<SecondState>, unconfirmed: Option<u128>, is_exiting: bool) -> Vec<u128> {
+    let second = second.map(|state| SecondReader { node: node("n3"), session: SessionId(3), state });
+    let connections = second.is_some().then(|| Box::new(Connections { second, ..Connections::default() }));
     let mut state = ClusterState::default();
     for n in 1..=4 {
         let record = json!({"holder": n, "boot": "", "home": "", "api": "", "runs_flows": true, "leaving": n == 4,
@@ -23,7 +32,7 @@ fn receivers(phase: Phase, unconfirmed: Option<u128>, is_exiting: bool) -> Vec<u
         state.nodes.insert(node(&format!("n{n}")), Stored::fresh(record, Revision(n)));
     }
     let first = Assignment::first(node("n2"), SessionId(2), 1, Purpose::Run, Revision(5), Why::New);
-    state.assignments.insert(id("a"), Stored::fresh(Arc::new(Assignment { phase, ..first }), Revision(6)));
+    state.assignments.insert(id("a"), Stored::fresh(Arc::new(Assignment { phase, connections, ..first }), Revision(6)));
     let routing = LeftoverRouting { me: &node("n1"), records: &state, members: &state, is_exiting };
     routing.receivers(&id("a"), unconfirmed.map(Holder)).iter().map(|(_, node)| node.holder.0).collect()
 }
@@ -34,6 +43,14 @@ fn a_leftover_goes_only_to_the_holder_unless_its_node_exits() {
     assert!(receivers(Phase::Released, None, false).is_empty());
     assert_eq!(receivers(Phase::Held, None, true), [2, 3]);
     assert_eq!(receivers(Phase::Released, None, true), [3, 2]);
+}
+
+#[test]
+fn a_leftover_goes_to_a_leaving_holder_only_while_that_holder_waits_for_its_target() {
+    let leaving = Phase::Leaving { to: node("n3"), to_session: SessionId(3), why: Why::Requested };
+    assert_eq!(receivers_with(leaving.clone(), Some(SecondState::Connecting), None, false), [2]);
+    assert!(receivers_with(leaving.clone(), Some(SecondState::HasRecords), None, false).is_empty());
+    assert!(receivers(leaving, None, false).is_empty());
 }
 
 #[test]
