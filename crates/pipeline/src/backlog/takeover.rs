@@ -224,7 +224,8 @@ impl Overlaps {
             pass.doubtful_before = Offset::default();
         }
         let may_overlap = takeover.is_some() || !pass.is_own || history.has_rival;
-        let must_search = may_overlap && !pass.at.context.has_moved_on() || pass.is_own && history.is_overtaken;
+        let is_overtaken = history.is_overtaken || may_overlap && self.follows_other_reader(pass);
+        let must_search = may_overlap && !pass.at.context.has_moved_on() || pass.is_own && is_overtaken;
         let late = (pass.is_late && !has_key).then(|| self.late_bounds(pass, history.stored));
         let StoredPositions { floor, ranges, has_forgotten_ranges, .. } = &self.stored;
         let may_fill_hole = must_search && !pass.is_late && !has_key && !has_forgotten_ranges && !ranges.is_empty();
@@ -233,6 +234,12 @@ impl Overlaps {
             ranges: ranges.iter().map(|(_, range)| range.clone()).collect(),
         });
         Some(OverlapPlan { rule, must_search, is_mirrored: self.is_mirrored, late, since_claim, takeover })
+    }
+
+    /// True if another reader has delivered the position that precedes the entries, so that they may be behind it.
+    fn follows_other_reader(&self, pass: &Pass) -> bool {
+        let Some(position) = pass.position() else { return false };
+        self.stored.ranges.iter().any(|(reader, range)| *reader != pass.key.reader && range.last == position)
     }
 
     fn late_bounds(&self, pass: &Pass, stored: Option<Position>) -> LateBounds {

@@ -380,6 +380,24 @@ async fn the_leftover_of_a_frozen_holder_repeats_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_connection_that_a_leftover_has_overtaken_repeats_nothing_after_a_restart_of_the_writer() {
+    let (database, old, mut new) = after_storing(&document(Repeats::Position), "1 2").await;
+    new.warm_up("1 2 3", true).await;
+    new.adopt(Coverage::Outlived);
+    new.run().await;
+    old.send("3 4 5 6").await;
+    new.receive_from(&old).await;
+    advance(300).await;
+    new.send("4").await;
+    new.stop.raise(Stop::Flush);
+    advance(300).await;
+    new.run().await;
+    new.send("5 6 7").await;
+    advance(300).await;
+    assert_eq!((&*database.rows(), database.model.rejected().len()), ("1 2 3 4 5 6 7", 0));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_backlog_from_an_outage_is_stored_once_before_or_after_the_new_holders_first_write() {
     for repeats in EVERY_KIND {
         for (is_late, rows) in [(false, "1 2 3 4 5 6 7"), (true, "1 4 5 6 2 3 7")] {
