@@ -18,6 +18,8 @@ mod seek;
 mod start;
 mod writer;
 
+use std::time::Duration;
+
 use futures_util::future::BoxFuture;
 use tenure_core::{flow::Exit, grant::Grant};
 
@@ -27,6 +29,11 @@ pub use self::{
     reader::{LiveFeed, LiveFeeds, ReaderHook, WarmTotals, WarmUp},
     writer::{BATCH_BYTES, BATCH_RECORDS, MAX_WINDOW_FACTOR, MIN_WINDOW_RECORDS},
 };
+use crate::stop::Stop;
+
+/// Maximum time that the pipeline of a flow with `continuity` waits for the ledger. It allows for one repeated write.
+const LEDGER_TIMEOUT: Duration = Duration::from_secs(2);
+const LEDGER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs a flow with back pressure until it ends. Panics in a connector are not caught here.
 pub fn run(parts: Parts) -> impl Future<Output = Exit> + Send {
@@ -35,6 +42,17 @@ pub fn run(parts: Parts) -> impl Future<Output = Exit> + Send {
 
 /// Like [`run`], for a flow that has a backlog.
 pub fn run_buffered(parts: Parts, feed: LiveFeed) -> BoxFuture<'static, Exit> {
+    if feed.is_live() && parts.spec.continuity.is_some() {
+        return Box::pin(async move {
+            let exit = running::run(start::buffered(parts.clone(), feed)).await;
+            // Without a standby, the flow must reconnect at once after a failure.
+            let has_standby = parts.spec.continuity.as_ref().is_some_and(|it| it.standby_window().is_some());
+            if matches!(exit, Exit::Stopped | Exit::Failed(_)) && (has_standby || parts.stop.get().is_some()) {
+                wait_for_ledger(&parts).await;
+            }
+            exit
+        });
+    }
     if feed.is_live() {
         return Box::pin(running::run(start::buffered(parts, feed)));
     }
@@ -45,4 +63,13 @@ pub fn run_buffered(parts: Parts, feed: LiveFeed) -> BoxFuture<'static, Exit> {
             exit => exit,
         }
     })
+}
+
+/// Gives the ledger time to write the flow's events. A second node can take over within milliseconds, and the ledger
+/// ignores a holder once its successor has written a gap.
+async fn wait_for_ledger(parts: &Parts) {
+    let (Some(ledger), end) = (parts.sink.ledger(), parts.world.now().after(LEDGER_TIMEOUT)) else { return };
+    while ledger.is_behind(&parts.grant.flow) && parts.world.now() < end && parts.stop.get() != Some(Stop::Drop) {
+        parts.world.sleep(LEDGER_POLL_INTERVAL).await;
+    }
 }

@@ -6,6 +6,7 @@ use std::{
         Arc, Mutex, OnceLock,
         atomic::{AtomicI64, Ordering},
     },
+    time::Duration,
 };
 
 use futures_util::{
@@ -16,6 +17,7 @@ use serde_json::{Value, json};
 use tenure_codec::record::{Batch, Cell};
 use tenure_core::{
     flow::{
+        Exit,
         OnLeaseLoss::RideThrough,
         Reason, Spec,
         continuity::{Coverage, Delivery, ReaderEvent, ReaderId},
@@ -38,7 +40,7 @@ use tenure_pipeline::{
     stop::{Stop, StopSignal},
     world::World,
 };
-use tokio::time::Instant;
+use tokio::{task::JoinHandle, time::Instant};
 
 use super::{
     live_stage::{PausedClock, advance},
@@ -89,6 +91,8 @@ fn lines(words: &str) -> String {
 struct MemoryGaps {
     world: Arc<dyn World>,
     gaps: Arc<Mutex<BTreeMap<GapKey, Gap>>>,
+    /// How long a read takes.
+    latency: Arc<Mutex<Duration>>,
 }
 
 impl MemoryGaps {
@@ -103,7 +107,13 @@ impl MemoryGaps {
 
 impl GapTable for MemoryGaps {
     fn latest(&self, _: Vec<FlowId>) -> BoxFuture<'static, Result<(SinkTime, Vec<Gap>), LedgerError>> {
-        Box::pin(ready(Ok((self.now(), Vec::from_iter(self.last())))))
+        let (table, latency) = (self.clone(), *self.latency.lock().unwrap());
+        Box::pin(async move {
+            if !latency.is_zero() {
+                table.world.sleep(latency).await;
+            }
+            Ok((table.now(), Vec::from_iter(table.last())))
+        })
     }
 
     fn write(&self, gaps: Vec<Gap>) -> BoxFuture<'static, Result<(), LedgerError>> {
@@ -179,6 +189,7 @@ struct HoldingNode {
     /// The token of the next pipeline.
     token: Token,
     stop: StopSignal,
+    pipeline: Option<JoinHandle<Exit>>,
     gauge: Arc<Gauge>,
     reports: Arc<Mutex<Vec<Option<Delivery>>>>,
 }
@@ -199,7 +210,17 @@ impl HoldingNode {
         let setup = Setup { world, opener: upstream.clone(), sinks: Arc::new(database.clone()) };
         let connectors = Connectors::new(setup).with_live_feeds(feeds.clone());
         let (database, token, stop) = (database.clone(), Token::first(1, epoch), StopSignal::new());
-        HoldingNode { database, connectors, feeds, upstream, token, stop, gauge: Arc::default(), reports }
+        HoldingNode {
+            database,
+            connectors,
+            feeds,
+            upstream,
+            token,
+            stop,
+            pipeline: None,
+            gauge: Arc::default(),
+            reports,
+        }
     }
 
     fn grant(&self) -> Grant {
@@ -240,7 +261,8 @@ impl HoldingNode {
         };
         let (grant, spec) = (Grant { context: Some(Arc::new(context)), ..self.grant() }, self.database.spec.clone());
         (self.token, self.stop) = (self.token.next_attempt(), StopSignal::new());
-        drop(tokio::spawn(self.connectors.run(grant, spec, self.stop.clone(), self.gauge.clone(), Arc::new(drop))));
+        let pipeline = self.connectors.run(grant, spec, self.stop.clone(), self.gauge.clone(), Arc::new(drop));
+        self.pipeline = Some(tokio::spawn(pipeline));
         advance(300).await;
     }
 
@@ -270,7 +292,7 @@ impl HoldingNode {
 /// Returns a database, a holder that has stored these records, and the flow's next holder.
 async fn after_storing(document: &Value, words: &str) -> (Database, HoldingNode, HoldingNode) {
     let world: Arc<dyn World> = Arc::new(PausedClock(Instant::now()));
-    let gaps = MemoryGaps { world: world.clone(), gaps: Arc::default() };
+    let gaps = MemoryGaps { world: world.clone(), gaps: Arc::default(), latency: Arc::default() };
     let ledger = Ledger::new(Box::new(gaps.clone()), world);
     let database = Database {
         spec: spec(&document.to_string()),
@@ -682,5 +704,21 @@ async fn a_stop_waits_a_limited_time_for_a_lagging_connection_to_deliver_the_sto
         advance(3000).await;
         assert_eq!((&*database.rows(), database.model.rejected().len()), ("1 2 3 4", rejected), "{later}");
         assert_eq!(new.reports(), [report], "{later}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stop_waits_a_limited_time_until_the_ledger_has_the_gap_before_the_run() {
+    for (latency, is_written) in [(600, true), (60_000, false)] {
+        let (database, old, mut new) = after_storing(&document(Repeats::Position), "1 2").await;
+        old.stop().await;
+        advance(1000).await;
+        *database.gaps.latency.lock().unwrap() = Duration::from_millis(latency);
+        new.run().await;
+        new.stop().await;
+        let start = Instant::now();
+        assert_eq!(new.pipeline.take().unwrap().await.unwrap(), Exit::Stopped);
+        assert_eq!(database.gaps.last().unwrap().key.token.epoch == 2, is_written);
+        assert!(start.elapsed() <= Duration::from_millis(2100), "{:?}", start.elapsed());
     }
 }

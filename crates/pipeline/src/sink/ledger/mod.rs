@@ -87,9 +87,22 @@ struct LedgerState {
 #[derive(Default)]
 struct EventQueue {
     jobs: VecDeque<(FlowId, LedgerJob)>,
+    /// The number of each flow's events that are queued or being written.
+    unwritten: BTreeMap<FlowId, usize>,
     is_draining: bool,
     dropped: u64,
     unavailable: Option<String>,
+}
+
+impl EventQueue {
+    /// Notes that a job has been carried out or dropped.
+    fn forget(&mut self, (flow, job): &(FlowId, LedgerJob)) {
+        let (LedgerJob::Record(..), Some(count)) = (job, self.unwritten.get_mut(flow)) else { return };
+        *count -= 1;
+        if *count == 0 {
+            self.unwritten.remove(flow);
+        }
+    }
 }
 
 enum LedgerJob {
@@ -141,6 +154,12 @@ impl Ledger {
         self.push(flow.clone(), LedgerJob::Recall(Arc::downgrade(gauge.recall_slot())));
     }
 
+    /// True if events of the flow are waiting for a ledger that is in use.
+    pub(crate) fn is_behind(&self, flow: &FlowId) -> bool {
+        let queue = self.queue();
+        queue.unavailable.is_none() && queue.unwritten.contains_key(flow)
+    }
+
     /// Returns a warning if gaps are not being recorded.
     pub fn warning(&self) -> Option<Reason> {
         if !self.0.is_unavailable.load(Ordering::Relaxed) {
@@ -159,9 +178,14 @@ impl Ledger {
         if queue.unavailable.is_some() && matches!(job, LedgerJob::Recall(_)) {
             return;
         }
-        if queue.jobs.len() >= MAX_QUEUED_EVENTS {
-            queue.jobs.pop_front();
+        if queue.jobs.len() >= MAX_QUEUED_EVENTS
+            && let Some(oldest) = queue.jobs.pop_front()
+        {
+            queue.forget(&oldest);
             queue.dropped += 1;
+        }
+        if matches!(job, LedgerJob::Record(..)) {
+            *queue.unwritten.entry(flow.clone()).or_default() += 1;
         }
         queue.jobs.push_back((flow, job));
         if !std::mem::replace(&mut queue.is_draining, true) {
@@ -195,6 +219,7 @@ impl Ledger {
                 world.sleep(RETRY_DELAY).await;
             }
             notify_of_losses(&jobs, &attempted);
+            jobs.iter().for_each(|job| self.queue().forget(job));
             world.sleep(ROUND_INTERVAL).await;
         }
     }
