@@ -127,6 +127,12 @@ pub(crate) async fn delete(
         forgotten(snapshot, &id, revision)
     });
     match removal.await {
+        Some(Stopped::Superseded) => {
+            let detail = format!("the cluster's store was restored before flow {id} was deleted");
+            Err(Problem::new(StatusCode::CONFLICT, "overtaken", detail)
+                .changed("the request was accepted, but the restore may have undone it")
+                .hint("repeat the request"))
+        }
         Some(_) if is_kept => Err(backlog::not_removed(&id)),
         Some(Stopped::ByForce) if !force => Err(by_force(&id, "forgotten")
             .hint("to have the sink confirm the stop, apply the flow again and then remove it without force")),

@@ -11,12 +11,12 @@ use futures_util::StreamExt;
 use prometheus_client::encoding::text::encode;
 use serde_json::Value;
 use tenure_core::{
-    cluster_state::Fact,
+    cluster_state::{Fact, Stored},
     flow::{Reason, reason::Code},
     flow_status::{HolderStage, data_health::DataHealth},
-    id::{FlowId, NodeName, SessionId},
+    id::{FlowId, NodeName, Revision, SessionId},
     moment::Moment,
-    record::Phase,
+    record::{ClusterRecord, Outcome, Phase, StopRecord},
     token::Token,
 };
 use tenure_identity::{http, http::NeighbourClients};
@@ -379,6 +379,34 @@ async fn a_removal_by_force_answers_nobody_who_asked_without() {
     assert_eq!(call(&router, "GET", "/v1/flows/a", "").await.0, 404, "the flow is deleted anyway");
     let (status, reached) = call(&router, "DELETE", "/v1/flows/b?force=true", "").await;
     assert_eq!((status, &reached["state"]), (200, &"forgotten".into()), "{reached}");
+}
+
+#[tokio::test]
+async fn a_removal_fails_if_a_restore_undoes_it_but_not_if_only_the_lineage_rises() {
+    for (is_restored, expected) in [(true, (409, "overtaken".into())), (false, (200, Value::Null))] {
+        let (backend, router) = fixture();
+        applied(&router, &["a"]).await;
+        backend.behaviour().stops = false;
+        let id = FlowId::new("a").unwrap();
+        let flow = || backend.read_model().snapshot().records().flows[&id].clone();
+        let before = flow().value;
+        let meanwhile = async {
+            while !flow().value.forget {
+                tokio::task::yield_now().await;
+            }
+            let value = ClusterRecord { id: "c".to_owned(), lineage: 2, loss: None };
+            backend.write(|at| Fact::Cluster(Some(Stored { value, created: Revision(1), modified: at })));
+            tokio::task::yield_now().await;
+            if !is_restored {
+                let (generation, token) = (flow().modified, Token::first(2, 1));
+                let stop = StopRecord { outcome: Outcome::Terminated, generation, token, forced: false };
+                backend.write(|at| Fact::StopRecord(id.clone(), Some(Stored::fresh(stop, at))));
+            }
+            backend.write(|at| Fact::Flow(id.clone(), is_restored.then(|| Stored::fresh(before, at))));
+        };
+        let ((status, body), ()) = tokio::join!(call(&router, "DELETE", "/v1/flows/a", ""), meanwhile);
+        assert_eq!((status, body["code"].clone()), expected, "{body}");
+    }
 }
 
 #[tokio::test]

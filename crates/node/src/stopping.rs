@@ -16,7 +16,7 @@ pub enum Stopped {
     Yes,
     /// The flow was stopped by force, without the sink's confirmation.
     ByForce,
-    /// Another request changed the flow's desired state before it had stopped.
+    /// Another request or a restore of the store changed the flow's desired state before it had stopped.
     Superseded,
 }
 
@@ -43,6 +43,14 @@ pub fn forgotten(snapshot: &ClusterSnapshot, id: &FlowId, revision: Revision) ->
     // state.
     let gone =
         snapshot.revision() >= revision && snapshot.records().flows.get(id).is_none_or(|flow| !flow.value.forget);
+    // A restore rewrites the cluster's record and deletes all stop records. It may have undone the request, or removed
+    // the flow without a stop.
+    let cluster = snapshot.records().cluster.as_ref();
+    let is_restored = cluster.is_some_and(|cluster| cluster.modified > cluster.created.max(revision))
+        && snapshot.stop_record(id).is_none_or(|stop_record| stop_record.outcome != Outcome::Terminated);
+    if gone && is_restored {
+        return Some(Stopped::Superseded);
+    }
     // Check whether the stop was forced. The stop record shows this even after the flow is deleted. If another caller
     // used `force`, there is no guarantee that the flow has stopped writing.
     let forced = snapshot.stop_record(id).is_some_and(|stop_record| stop_record.forced);
