@@ -178,7 +178,11 @@ impl fmt::Display for Effect {
                 }
             }
             Effect::HandOver(flow, order, at, _) => match &order.assignment.phase {
-                Phase::Leaving { to, .. } => write!(f, "hand {flow} over to {to}, if still at revision {at}"),
+                Phase::Leaving { to, .. } => {
+                    let coverage = order.assignment.connections.as_ref().map(|it| it.coverage);
+                    let coverage = coverage.map(|it| format!(" with coverage {it:?}")).unwrap_or_default();
+                    write!(f, "hand {flow} over to {to}{coverage}, if still at revision {at}")
+                }
                 phase @ (Phase::Held | Phase::Stopping | Phase::Released) => {
                     write!(f, "hand {flow} over ({phase}), if still at revision {at}")
                 }

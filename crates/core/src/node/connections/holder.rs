@@ -49,6 +49,8 @@ pub(super) struct Holding {
     step: Step,
     /// Set from an adoption until the writer has compared the reader's records with the sink.
     comparing_since: Option<Moment>,
+    /// Whether the holder has claimed the fence. Until then, the ledger has no row for the time before its connection.
+    has_claimed: bool,
     /// Whether the holder has called off a move since `restricted_since`.
     is_pinned: bool,
     /// Since when the flow has been pinned, or has had a limit on its connections.
@@ -97,6 +99,7 @@ impl Holding {
             phase: (Phase::Held, now),
             step: Step::AsOrdered,
             comparing_since: None,
+            has_claimed: false,
             is_pinned: false,
             restricted_since: None,
         }
@@ -296,6 +299,8 @@ impl NodeMachine {
             let link = self.take_over(review, state);
             holding.adopt(review.now, link);
         }
+        let stage = self.flows.get(review.flow).map(|local| &local.stage);
+        holding.has_claimed |= matches!(stage, Some(Stage::Running { open_since: Some(_), .. }));
         let reader = self.flows.get(review.flow).and_then(|local| local.reader.as_ref());
         let is_outdated = reader.is_some_and(|reader| needs_new_reader(reader, &order));
         holding.observe(review, stored, !is_outdated);
@@ -388,7 +393,9 @@ impl ConnectionTable {
                 order.assignment.phase =
                     Phase::Leaving { to: second.node.clone(), to_session: second.session, why: why.clone() };
                 let connections = order.assignment.connections.as_mut()?;
-                (connections.coverage, connections.upstream) = (*coverage, holding.facts);
+                // The next holder's gap begins at the last commit, which may be older than this holder's connection.
+                connections.coverage = if holding.has_claimed { *coverage } else { Coverage::Unknown };
+                connections.upstream = holding.facts;
                 connections.upstream.trials =
                     holding.facts.trials.saturating_add((*coverage == Coverage::Trial).into());
                 Some(DesiredStage::HandOver(Arc::new(order), at))
