@@ -88,6 +88,13 @@ async fn assert_stable_and_accounted_for(bed: &ContinuityBed, situation: &str) {
         );
         bed.wait_for_rows(&format!("the ledger shows {unexplained} lost records of {id}, {variant:?}"), &is_shown, "t")
             .await;
+        let absent = bed.live.number(&format!(
+            "SELECT count(*) FROM tenure_gaps, \
+             generate_series(position_before::bigint + 1, position_after::bigint - 1) AS numbers (number) \
+             WHERE flow = '{id}' AND records = 'delayed' \
+             AND NOT EXISTS (SELECT FROM trades WHERE feed = {feed} AND seq = number)"
+        ));
+        assert!(absent <= bed.rejected(&id), "delayed gaps of {id} have lost {absent} records\n{}", bed.ledger());
     }
 }
 
