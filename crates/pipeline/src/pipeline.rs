@@ -46,7 +46,7 @@ pub fn run_buffered(parts: Parts, feed: LiveFeed) -> BoxFuture<'static, Exit> {
         return Box::pin(async move {
             let exit = running::run(start::buffered(parts.clone(), feed)).await;
             // Without a standby, the flow must reconnect at once after a failure.
-            let has_standby = parts.spec.continuity.as_ref().is_some_and(|it| it.standby_window().is_some());
+            let has_standby = parts.spec.is_standby_mode();
             if matches!(exit, Exit::Stopped | Exit::Failed(_)) && (has_standby || parts.stop.get().is_some()) {
                 wait_for_ledger(&parts).await;
             }

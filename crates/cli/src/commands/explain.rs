@@ -310,7 +310,7 @@ fn notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
     if let Some(linger) =
         spec.sink.linger().filter(|linger| !linger.is_zero() && !spec.source.capabilities().acknowledges)
     {
-        let has_standby = spec.continuity.as_ref().is_some_and(|settings| settings.standby_window().is_some());
+        let has_standby = spec.is_standby_mode();
         let after_crash = match promise.replay {
             _ if has_standby => "the standby stores those records",
             Replay::Resumes => "the next holder reads those records again",

@@ -51,7 +51,7 @@ pub fn survival(document: &Document) -> Vec<Survival> {
         return Vec::new();
     }
     let continuity = document.continuity.as_deref();
-    let has_standby = continuity.is_some_and(|settings| settings.standby_window().is_some());
+    let has_standby = document.is_standby_mode();
     // A standby is not enough, because the upstream may end both connections at about the same time.
     let renews = continuity.is_some_and(|settings| settings.renew_every.is_some() || settings.renew_on.is_some());
     let (overlap, standby) = (Some("continuity.mode: overlap"), Some("continuity.mode: standby"));

@@ -223,7 +223,7 @@ impl Assignment {
 impl InboxOrder {
     /// True if the flow's warm reader may discard the records that are older than the standby's window.
     pub fn may_discard(&self) -> bool {
-        self.flow.document.continuity.as_ref().is_some_and(|settings| settings.standby_window().is_some())
+        self.flow.document.is_standby_mode()
             && self.assignment.connections.as_ref().is_some_and(|connections| connections.upstream.is_mirrored())
     }
 }

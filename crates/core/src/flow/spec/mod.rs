@@ -178,6 +178,11 @@ pub struct LagLimit {
 }
 
 impl Document {
+    /// True if the flow has `continuity` with `mode: standby`.
+    pub fn is_standby_mode(&self) -> bool {
+        self.continuity.as_ref().is_some_and(|settings| settings.standby_window().is_some())
+    }
+
     /// True if both documents result in the same pipeline, so that a change between them needs no restart.
     pub fn same_pipeline(&self, other: &Document) -> bool {
         // Destructure every field, so that a new field does not compile until it is handled here.

@@ -275,8 +275,7 @@ impl Holding {
     /// Returns the assignment with what the holder has decided and found out.
     fn updated(&self, review: &mut Review<'_>, stored: &Connections, is_replacing: bool) -> Assignment {
         let (avoided, order) = (self.avoided(review, stored), &review.order);
-        let is_standby_mode = order.flow.document.continuity.as_ref().is_some_and(|it| it.standby_window().is_some());
-        let wants_standby = is_standby_mode && self.wants_standby(stored, is_replacing);
+        let wants_standby = order.flow.document.is_standby_mode() && self.wants_standby(stored, is_replacing);
         let connections =
             Connections { wants_standby, is_pinned: self.is_pinned, avoided, upstream: self.facts, ..stored.clone() };
         let assignment = Assignment { connections: Some(Box::new(connections)), ..order.assignment.clone() };

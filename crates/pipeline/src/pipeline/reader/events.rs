@@ -136,7 +136,7 @@ impl EventTracker {
         let settings = spec.continuity.as_deref();
         let condition = settings.and_then(|settings| settings.renew_on.as_ref());
         self.renewal = condition.map(|condition| RenewalMatcher::new(condition, &spec.codec));
-        self.is_standby_mode = settings.is_some_and(|settings| settings.standby_window().is_some());
+        self.is_standby_mode = spec.is_standby_mode();
         self.key_cells = key_cells(spec);
     }
 
