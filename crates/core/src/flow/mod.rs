@@ -3,6 +3,7 @@
 pub mod backlog;
 pub mod broker;
 pub mod continuity;
+pub mod fence_load;
 pub mod files;
 pub mod gap;
 pub mod guarantees;

@@ -164,6 +164,12 @@ pub trait FlowSink: SinkStatus {
         None
     }
 
+    /// Returns how long the flow should wait between the starts of two writes, because commits have become expensive.
+    /// It does not wait in the cases that also end a `linger`. Must not block.
+    fn min_write_interval(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// Tells the sink that the flow's write in flight must not wait for other flows any longer, although its batch was
     /// marked with [`Batch::may_wait`]. Call this only after the write's future has been polled.
     fn hurry(&self, _flow: &FlowId) {}

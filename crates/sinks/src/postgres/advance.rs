@@ -12,9 +12,13 @@
 //!   fence row with every flow in the list.
 //! - `IS TRUE` hides the other conditions, so that they cannot be used for a join or for another index.
 
-use std::fmt::{Display, Write as _};
+use std::{
+    fmt::{Display, Write as _},
+    time::Duration,
+};
 
 use tenure_pipeline::committer::{Member, Nonce, Payload};
+use tokio_postgres::SimpleQueryMessage;
 
 use super::sql;
 
@@ -29,6 +33,8 @@ const FENCED: &str = "tenure: a fence has moved on; matching fences: ";
 /// The deferred constraint checks run first, so that they hold no fence lock and use the normal planner settings.
 const SETTINGS: &str = "SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL lock_timeout = '1s'; SET LOCAL enable_seqscan = off; \
     SET LOCAL enable_bitmapscan = off; SET LOCAL enable_indexscan = on; SET LOCAL enable_nestloop = on; ";
+
+const CLOCK: &str = "(extract(epoch FROM clock_timestamp()) * 1000000)::bigint AS clock_us";
 
 /// Builds the end of the last message of a transaction, which checks and advances every fence, and commits. `members`
 /// must be sorted by flow ID, and must not be empty.
@@ -54,13 +60,26 @@ pub(super) fn advance_and_commit<P: Payload>(
     let timeout = timeout_ms.map_or(String::new(), |ms| format!("SET LOCAL statement_timeout = {}; ", ms.max(1)));
     let (nonce, count, List { arrays, .. }) = (nonce.0 as i64, members.len(), list);
     format!(
-        "{SETTINGS}{timeout}WITH advanced AS (UPDATE tenure_flow_fence f
+        "{SETTINGS}{timeout}SELECT {CLOCK}; WITH advanced AS (UPDATE tenure_flow_fence f
             SET seq = {seq}, nonce = '{nonce}'::bigint, position = coalesce({position}, f.position), at = clock_timestamp()
            FROM (SELECT {arrays} OFFSET 0) w
           WHERE f.flow = ANY (ARRAY[{flow}]) AND (f.lineage = {lineage} AND f.epoch = {epoch} AND f.attempt = {attempt}
             AND f.holder = {holder} AND f.seq = {seq} - 1) IS TRUE RETURNING 1)
-         SELECT CASE WHEN count(*) <> {count} THEN ('{FENCED}' || count(*))::int END FROM advanced; COMMIT"
+         SELECT CASE WHEN count(*) <> {count} THEN ('{FENCED}' || count(*))::int END, {CLOCK} FROM advanced; COMMIT"
     )
+}
+
+/// Returns how long the server needed for the fences, given its response to [`advance_and_commit`]. Unlike a time that
+/// the client measures, this excludes the network and the disk.
+pub(super) fn duration(response: &[SimpleQueryMessage]) -> Duration {
+    let mut times = response.iter().filter_map(|message| match message {
+        SimpleQueryMessage::Row(row) => row.try_get("clock_us").ok()??.parse::<u64>().ok(),
+        _ => None,
+    });
+    times
+        .next()
+        .zip(times.next())
+        .map_or(Duration::ZERO, |(start, end)| Duration::from_micros(end.saturating_sub(start)))
 }
 
 /// Returns whether an error message reports that a fence did not have the expected values.

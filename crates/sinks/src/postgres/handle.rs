@@ -1,7 +1,7 @@
 //! One flow's handle to its table.
 
 use std::{
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, atomic::Ordering},
     time::Duration,
 };
 
@@ -60,7 +60,14 @@ impl PostgresSink {
         rejections: RejectionStreaks,
     ) -> Self {
         let (layout, notice) = (Mutex::default(), OnceLock::new());
+        hub.shared.snapshots.flows.fetch_add(1, Ordering::Relaxed);
         PostgresSink(Arc::new(State { hub, wanted, counts_skipped, repeat_key, layout, rejections, notice }))
+    }
+}
+
+impl Drop for State {
+    fn drop(&mut self) {
+        self.hub.shared.snapshots.flows.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -178,6 +185,10 @@ impl FlowSink for PostgresSink {
         Some(Arc::new(PostgresArchive(Arc::clone(&self.0.hub))))
     }
 
+    fn min_write_interval(&self) -> Duration {
+        self.0.hub.shared.snapshots.interval()
+    }
+
     fn hurry(&self, flow: &FlowId) {
         self.0.hub.group.hurry(flow);
     }
@@ -214,5 +225,6 @@ impl FlowSink for PostgresSink {
             .slow_reason()
             .or_else(|| self.0.layout()?.warning.clone())
             .or_else(|| self.0.notice.get().cloned())
+            .or_else(|| self.0.hub.shared.snapshot_notice())
     }
 }

@@ -38,6 +38,7 @@ mod rows;
 mod session;
 mod shape;
 mod shared;
+mod snapshots;
 mod sql;
 mod table;
 mod text;

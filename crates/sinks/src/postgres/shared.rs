@@ -26,6 +26,7 @@ use super::{
     CLAIMER, QUERY_TIMEOUT, WRITERS, fence,
     locked::LockedTables,
     session::{Backend, OwnPids, Purpose, Session, Values, unreachable},
+    snapshots::SnapshotWatch,
     table::Layouts,
 };
 use crate::{
@@ -91,6 +92,7 @@ pub(super) struct Shared {
     pub(super) world: Arc<dyn World>,
     pub(super) layouts: Layouts,
     pub(super) locked: LockedTables,
+    pub(super) snapshots: SnapshotWatch,
     own: Arc<OwnPids>,
     pub(super) account: Account,
     /// Lets one query at a time use the auxiliary connection.
@@ -117,6 +119,7 @@ impl Shared {
             address,
             account,
             application_name: application_name.into(),
+            snapshots: SnapshotWatch::new(world.now()),
             world,
             layouts: Layouts::default(),
             locked: LockedTables::default(),

@@ -99,8 +99,12 @@ impl Writer {
                 WriterCommand::Do(batch, work) => {
                     let result = self.execute(batch, work).await;
                     self.shared.set_slow_reason(self.number, None);
+                    let is_committed = matches!(result, WorkResult::Done { .. });
                     if self.results.send((batch, result)).is_err() {
                         break;
+                    }
+                    if is_committed {
+                        self.shared.review_fence_load(self.number).await;
                     }
                 }
                 // The batch completed before its cancellation arrived.
@@ -217,8 +221,10 @@ async fn commit(
         &advance::advance_and_commit(members, nonce, Encoded::position, timeout_ms),
     ]
     .concat();
-    session.client.batch_execute(&last).await.map_err(|error| StepError { error, at: None, committing: true })?;
+    let response = session.client.simple_query(&last).await;
+    let response = response.map_err(|error| StepError { error, at: None, committing: true })?;
     session.backend.clear();
+    shared.snapshots.add(advance::duration(&response));
     Ok(Outcome::Done)
 }
 

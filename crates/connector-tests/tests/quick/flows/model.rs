@@ -52,6 +52,7 @@ struct Model {
     may_delay: bool,
     table_allowance: Duration,
     file_period: Option<Duration>,
+    min_write_interval: Duration,
 }
 
 struct Fence {
@@ -93,6 +94,10 @@ impl ModelSink {
 
     pub(crate) fn set_table_allowance(&self, allowance: Duration) {
         self.0.lock().unwrap().table_allowance = allowance;
+    }
+
+    pub(crate) fn set_min_write_interval(&self, interval: Duration) {
+        self.0.lock().unwrap().min_write_interval = interval;
     }
 
     pub(crate) fn set_file_period(&self, period: Duration) {
@@ -242,6 +247,10 @@ impl FlowSink for ModelSink {
 
     fn hurry(&self, _: &FlowId) {
         self.0.lock().unwrap().may_delay = false;
+    }
+
+    fn min_write_interval(&self) -> Duration {
+        self.0.lock().unwrap().min_write_interval
     }
 
     fn time_for_rows(&self, took: Duration) -> Duration {

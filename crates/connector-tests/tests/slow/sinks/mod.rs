@@ -17,4 +17,5 @@ mod postgres_replay;
 mod fences;
 #[cfg(feature = "s3")]
 mod s3;
+mod snapshots;
 mod takeover;

@@ -9,6 +9,9 @@ use super::{Condition, Span};
 
 /// Default for `continuity.window`.
 pub const DEFAULT_STANDBY_WINDOW: Duration = Duration::from_secs(60);
+/// Minimum for `continuity.window`, in addition to the time for which the sink holds rows. A standby must still have
+/// the records that its holder had not stored when the failover is complete.
+pub(super) const MIN_STANDBY_WINDOW: Duration = Duration::from_secs(15);
 
 /// A second connection, which prevents the loss of records from a feed that cannot resume. While both connections are
 /// open, they deliver the same records. To drop the duplicates, the flow needs either a `position` with

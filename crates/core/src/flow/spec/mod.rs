@@ -182,6 +182,11 @@ impl Document {
         self.continuity.as_ref().is_some_and(|settings| settings.standby_window().is_some())
     }
 
+    /// Returns how long the holder may delay a commit, if the flow has a standby.
+    pub(super) fn max_standby_delay(&self) -> Option<std::time::Duration> {
+        Some(self.continuity.as_ref()?.standby_window()?.saturating_sub(continuity::MIN_STANDBY_WINDOW))
+    }
+
     /// True if both documents result in the same pipeline, so that a change between them needs no restart.
     pub fn same_pipeline(&self, other: &Document) -> bool {
         // Destructure every field, so that a new field does not compile until it is handled here.

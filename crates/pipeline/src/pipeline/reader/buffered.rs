@@ -195,7 +195,7 @@ impl FeedReader for BufferedReader {
             reader.follows_break = writer.intake.follows_break || !self.feeder.is_in_open_stretch();
         }
         if has_fed {
-            self.is_crowded = writer.may_linger() && self.feeder.drain.is_crowded();
+            self.is_crowded = writer.may_linger(parts) && self.feeder.drain.is_crowded();
         } else if self.feeder.is_searching() && self.feeder.is_at_end && !self.state().is_open && !self.is_catching_up()
         {
             // The stored position cannot arrive any more.

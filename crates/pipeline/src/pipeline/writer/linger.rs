@@ -4,12 +4,14 @@
 //! the option, the flow keeps adding rows to the batch until the next multiple of `linger` on the node's clock. Flows
 //! with the same value therefore write at the same time, and share their transactions. Flows that write files share
 //! nothing, so their writes are spread over the period instead.
+//!
+//! A sink whose commits have become expensive can also ask for a minimum interval between the writes of each flow.
 
 use std::{task::Context, time::Duration};
 
 use futures_util::future::{BoxFuture, maybe_done};
 use tenure_codec::record::Batch;
-use tenure_core::moment::Moment;
+use tenure_core::{flow::fence_load::flow_interval, moment::Moment};
 
 use super::{MIN_WINDOW_RECORDS, Parts, ReaderState, Writer};
 use crate::pipeline::parts::CompactSpan;
@@ -38,8 +40,8 @@ impl Schedule {
 }
 
 impl Writer {
-    pub(in crate::pipeline) fn may_linger(&self) -> bool {
-        self.schedule.linger.get().is_some()
+    pub(in crate::pipeline) fn may_linger(&self, parts: &Parts) -> bool {
+        self.schedule.linger.get().is_some() || !parts.sink.min_write_interval().is_zero()
     }
 
     /// Whether a batch can be written now. Batches grow under load, because rows accumulate while the previous batch is
@@ -65,10 +67,8 @@ impl Writer {
         !self.intake.pending.is_empty()
     }
 
-    /// Returns true while the next batch, which is not empty, must be held back because of the option `linger`.
+    /// Returns true while the next batch, which is not empty, must be held back.
     fn lingers(&mut self, cx: &mut Context<'_>, reader: ReaderState, parts: &Parts) -> bool {
-        let world = &parts.world;
-        let Some(linger) = self.schedule.linger.get().filter(|linger| !linger.is_zero()) else { return false };
         // A broker's loss is reported only once it is committed.
         if self.is_urgent(reader) || self.ending.is_some() || reader.has_losses {
             return false;
@@ -76,12 +76,25 @@ impl Writer {
         let is_awaited = self.is_file_awaited(parts);
         if self.schedule.timer.is_none() || is_awaited && !self.schedule.has_short_period {
             self.schedule.has_short_period = is_awaited;
-            let (period, offset) = self.file_schedule(parts).unwrap_or((linger, Duration::ZERO));
-            let now = world.now().after(offset);
+            let Some(delay) = self.delay(parts) else { return false };
             // Fuse the timer, because it may fire while the previous batch is still being written.
-            self.schedule.timer = Some(Box::pin(maybe_done(world.sleep(next_multiple(now, period).since(now)))));
+            self.schedule.timer = Some(Box::pin(maybe_done(parts.world.sleep(delay))));
         }
         self.schedule.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_pending())
+    }
+
+    /// Returns how long a batch that starts now is held back, if at all.
+    fn delay(&self, parts: &Parts) -> Option<Duration> {
+        let (linger, interval) = (self.schedule.linger.get().unwrap_or_default(), parts.sink.min_write_interval());
+        if interval > linger {
+            let due = self.since.after(flow_interval(&parts.spec, interval));
+            return Some(due.since(parts.world.now())).filter(|delay| !delay.is_zero());
+        }
+        (!linger.is_zero()).then(|| {
+            let (period, offset) = self.file_schedule(parts).unwrap_or((linger, Duration::ZERO));
+            let now = parts.world.now().after(offset);
+            next_multiple(now, period).since(now)
+        })
     }
 
     /// Removes the next batch, and decides whether the sink may delay it to commit it with other flows' batches.

@@ -5,12 +5,11 @@ use std::time::Duration;
 use super::check_pointer;
 use crate::flow::{
     guarantees::{OnLeaseLoss, sends_position},
-    spec::{Condition, Document, Readers, RecordForm, Sink, Span, problems::ProblemList},
+    spec::{
+        Condition, Document, Readers, RecordForm, Sink, Span, continuity::MIN_STANDBY_WINDOW, problems::ProblemList,
+    },
 };
 
-/// Minimum for `continuity.window`, in addition to the time for which the sink holds rows. A standby must still have
-/// the records that its holder had not stored when the failover is complete.
-const MIN_STANDBY_WINDOW: Duration = Duration::from_secs(15);
 /// Maximum for `continuity.window`. A standby keeps its records in memory, and no sink holds rows for over an hour.
 const MAX_STANDBY_WINDOW: Duration = Duration::from_secs(2 * 3600);
 /// Minimum for `continuity.renew_every`. A new connection takes a few seconds until it can replace the old one.
