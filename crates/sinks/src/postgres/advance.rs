@@ -12,15 +12,12 @@
 //!   fence row with every flow in the list.
 //! - `IS TRUE` hides the other conditions, so that they cannot be used for a join or for another index.
 
-use std::{
-    fmt::{Display, Write as _},
-    time::Duration,
-};
+use std::{fmt::Display, time::Duration};
 
-use tenure_pipeline::committer::{Member, Nonce, Payload};
+use tenure_pipeline::committer::{Nonce, Submission};
 use tokio_postgres::SimpleQueryMessage;
 
-use super::sql;
+use super::{array, encoded::Encoded, sql};
 
 /// The prefix of the error text that reports a fence with unexpected values. Like the check in [`shape`](super::shape),
 /// the statement raises the error by casting this text to an integer. The error aborts the transaction on the server,
@@ -36,40 +33,40 @@ const SETTINGS: &str = "SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL lock_timeout = 
 
 const CLOCK: &str = "(extract(epoch FROM clock_timestamp()) * 1000000)::bigint AS clock_us";
 
-/// Builds the end of the last message of a transaction, which checks and advances every fence, and commits. `members`
-/// must be sorted by flow ID, and must not be empty.
-///
-/// These steps are sent together, so that the server never waits for the client while fence rows are locked.
-/// `timeout_ms` limits the wait for those locks.
-pub(super) fn advance_and_commit<P: Payload>(
-    members: &[Member<P>],
-    nonce: Nonce,
-    position: impl Fn(&P) -> Option<&str>,
-    timeout_ms: Option<u64>,
-) -> String {
-    let all = || members.iter().map(|member| &*member.submission);
+/// Returns the settings for the statements that lock fences. `timeout_ms` limits each of those statements.
+pub(super) fn settings(timeout_ms: Option<u64>) -> String {
+    let timeout = timeout_ms.map_or(String::new(), |ms| format!("SET LOCAL statement_timeout = {}; ", ms.max(1)));
+    format!("{SETTINGS}{timeout}")
+}
+
+/// Returns the statements that check and advance the fences of `batches`, which must be sorted by flow ID.
+pub(super) fn statements<'b>(batches: impl Iterator<Item = &'b Submission<Encoded>> + Clone, nonce: Nonce) -> String {
+    let all = || batches.clone();
+    let count = all().count();
+    if count == 0 {
+        return String::new();
+    }
     let mut list = List::default();
     // Tokens and sequence numbers are stored as `bigint`, because PostgreSQL has no unsigned integers.
     let flow = list.column("text", all().map(|it| Some(it.flow.as_str())));
     let seq = list.column("bigint", all().map(|it| Some(it.seq as i64)));
-    let position = list.column("text", all().map(|it| position(&it.load)));
+    let position = list.column("text", all().map(|it| it.load.position()));
     let lineage = list.column_or_constant("bigint", all().map(|it| it.token.lineage as i64));
     let epoch = list.column_or_constant("bigint", all().map(|it| it.token.epoch as i64));
     let attempt = list.column_or_constant("bigint", all().map(|it| it.token.attempt));
     let holder = list.column_or_constant("text", all().map(|it| it.holder));
-    let timeout = timeout_ms.map_or(String::new(), |ms| format!("SET LOCAL statement_timeout = {}; ", ms.max(1)));
-    let (nonce, count, List { arrays, .. }) = (nonce.0 as i64, members.len(), list);
+    let (nonce, List { arrays, .. }) = (nonce.0 as i64, list);
     format!(
-        "{SETTINGS}{timeout}SELECT {CLOCK}; WITH advanced AS (UPDATE tenure_flow_fence f
+        "SELECT {CLOCK}; WITH advanced AS (UPDATE tenure_flow_fence f
             SET seq = {seq}, nonce = '{nonce}'::bigint, position = coalesce({position}, f.position), at = clock_timestamp()
            FROM (SELECT {arrays} OFFSET 0) w
           WHERE f.flow = ANY (ARRAY[{flow}]) AND (f.lineage = {lineage} AND f.epoch = {epoch} AND f.attempt = {attempt}
             AND f.holder = {holder} AND f.seq = {seq} - 1) IS TRUE RETURNING 1)
-         SELECT CASE WHEN count(*) <> {count} THEN ('{FENCED}' || count(*))::int END, {CLOCK} FROM advanced; COMMIT"
+         SELECT CASE WHEN count(*) <> {count} THEN ('{FENCED}' || count(*))::int END, {CLOCK} FROM advanced; "
     )
 }
 
-/// Returns how long the server needed for the fences, given its response to [`advance_and_commit`]. Unlike a time that
+/// Returns how long the server needed for the fences, given its response to [`statements`]. Unlike a time that
 /// the client measures, this excludes the network and the disk.
 pub(super) fn duration(response: &[SimpleQueryMessage]) -> Duration {
     let mut times = response.iter().filter_map(|message| match message {
@@ -95,26 +92,13 @@ struct List {
 }
 
 impl List {
-    /// Adds a column, and returns an SQL expression for it. The values are written as one array literal, which the
-    /// server parses much faster than a list of separate literals.
+    /// Adds a column, and returns an SQL expression for it.
     fn column(&mut self, sql_type: &str, values: impl Iterator<Item = Option<impl Display>>) -> String {
         let name = format!("c{}", self.columns);
-        let sql = &mut self.arrays;
-        sql.push_str(if self.columns == 0 { "unnest(E'{" } else { ", unnest(E'{" });
+        self.arrays.push_str(if self.columns == 0 { "unnest(" } else { ", unnest(" });
         self.columns += 1;
-        for (at, value) in values.enumerate() {
-            sql.push_str(if at == 0 { "" } else { "," });
-            match value {
-                Some(value) => {
-                    sql.push('"');
-                    // Writing to a `String` cannot fail.
-                    let _infallible = write!(Escaped(sql), "{value}");
-                    sql.push('"');
-                }
-                None => sql.push_str("NULL"),
-            }
-        }
-        let _infallible = write!(sql, "}}'::{sql_type}[]) AS {name}");
+        array::push(&mut self.arrays, values);
+        self.arrays.push_str(&format!("::{sql_type}[]) AS {name}"));
         format!("w.{name}")
     }
 
@@ -131,22 +115,5 @@ impl List {
             }
             _ => self.column(sql_type, values.map(Some)),
         }
-    }
-}
-
-/// Escapes text twice: for a quoted array element, and then for the `E''` string that contains the array.
-struct Escaped<'s>(&'s mut String);
-
-impl std::fmt::Write for Escaped<'_> {
-    fn write_str(&mut self, text: &str) -> std::fmt::Result {
-        for c in text.chars() {
-            match c {
-                '\\' => self.0.push_str(r"\\\\"),
-                '"' => self.0.push_str(r#"\\""#),
-                '\'' => self.0.push_str("''"),
-                other => self.0.push(other),
-            }
-        }
-        Ok(())
     }
 }

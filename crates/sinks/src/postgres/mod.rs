@@ -14,6 +14,7 @@
 mod advance;
 mod alter;
 mod archive;
+mod array;
 mod definition;
 mod rejected;
 mod check;

@@ -215,12 +215,8 @@ async fn commit(
     }
     let timeout_ms = until.map(|until| until.since(now).as_millis() as u64);
     let unchanged = shape::unchanged(tables.iter().map(|(layout, _)| (&*layout.quoted, &*layout.shape)));
-    let last = [
-        FENCE_LOCK_TIMEOUT_SQL,
-        &unchanged,
-        &advance::advance_and_commit(members, nonce, Encoded::position, timeout_ms),
-    ]
-    .concat();
+    let fences = advance::statements(members.iter().map(|member| &*member.submission), nonce);
+    let last = [FENCE_LOCK_TIMEOUT_SQL, &unchanged, &advance::settings(timeout_ms), &fences, "COMMIT"].concat();
     let response = session.client.simple_query(&last).await;
     let response = response.map_err(|error| StepError { error, at: None, committing: true })?;
     session.backend.clear();
