@@ -92,7 +92,7 @@ pub(crate) fn kafka_seeds() -> Vec<Vec<u8>> {
     let body = |attributes: u8, records: &[u8]| [&[0, attributes][..], &[0; 37], &[1], records].concat();
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     gzip.write_all(record).expect("memory");
-    let zstd = ruzstd::encoding::compress_to_vec(&record[..], ruzstd::encoding::CompressionLevel::Fastest);
+    let zstd = zstd::encode_all(&record[..], 1).expect("memory");
     let snappy = [&b"\x0e\x34"[..], record].concat();
     let seeds = vec![body(0, record), body(1, &gzip.finish().expect("memory")), body(2, &snappy), body(4, &zstd)];
     assert!(seeds.iter().all(|seed| kafka_messages(kafka_batch(seed)) == Some(1)), "the seeds are valid");

@@ -3,7 +3,6 @@
 use std::io::Read as _;
 
 use flate2::read::{DeflateEncoder, GzEncoder, ZlibEncoder};
-use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use tenure_codec::compression::{DecompressError, Decompressor, decompress_message};
 use tenure_core::flow::spec::Compression;
 
@@ -11,7 +10,7 @@ use crate::draw::Draw;
 
 /// The encodings that the first byte of an input selects. Deflate occurs with and without the zlib wrapper.
 const FORMATS: [Compression; 4] = [Compression::Gzip, Compression::Deflate, Compression::Deflate, Compression::Zstd];
-/// The amount of output after which a stream is abandoned. It is large enough for the zstd history to be trimmed.
+/// The amount of output after which a stream is abandoned. It is several times the size of a zstd block.
 const MAX_OUTPUT_BYTES: usize = 512 * 1024;
 const MAX_STEP_BYTES: usize = 128 * 1024;
 
@@ -51,7 +50,7 @@ fn compare(format: Compression, input: &[u8], sizes: &[usize]) -> Option<Vec<u8>
 
 fn stream(format: Compression, mut input: &[u8], sizes: &[usize]) -> (Vec<u8>, Result<(), DecompressError>) {
     let (mut decompressor, mut output, mut sizes) =
-        (Decompressor::for_limited_output(format), Vec::new(), sizes.iter().cycle());
+        (Decompressor::for_limited_output(format, MAX_OUTPUT_BYTES as u32), Vec::new(), sizes.iter().cycle());
     let end = loop {
         match decompressor.step() {
             Ok(Some(_)) if output.len() > MAX_OUTPUT_BYTES => break Ok(()),
@@ -77,7 +76,7 @@ fn compress(encoding: usize, data: &[u8]) -> Vec<u8> {
         0 => GzEncoder::new(data, level).read_to_end(&mut output),
         1 => ZlibEncoder::new(data, level).read_to_end(&mut output),
         2 => DeflateEncoder::new(data, level).read_to_end(&mut output),
-        _ => return compress_to_vec(data, CompressionLevel::Fastest),
+        _ => return zstd::encode_all(data, 1).expect("compressing into memory cannot fail"),
     };
     written.expect("compressing into memory cannot fail");
     output

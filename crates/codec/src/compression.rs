@@ -115,20 +115,20 @@ pub struct Decompressor {
 impl Decompressor {
     /// Creates a decompressor whose output may have any length.
     pub fn new(format: Compression) -> Decompressor {
-        Decompressor::with_max_window(format, zstd::MAX_WINDOW_BYTES)
+        Decompressor::with_max_output(format, None)
     }
 
-    /// Creates a decompressor for a caller that limits the output. It accepts a zstd window of any size, because a
-    /// window never holds more than the output so far.
-    pub fn for_limited_output(format: Compression) -> Decompressor {
-        Decompressor::with_max_window(format, u64::MAX)
+    /// Creates a decompressor for a caller that stops once the output exceeds `limit` bytes. It accepts a zstd window
+    /// of any size, because a window never holds more than the output so far.
+    pub fn for_limited_output(format: Compression, limit: u32) -> Decompressor {
+        Decompressor::with_max_output(format, Some(limit))
     }
 
-    fn with_max_window(format: Compression, max_window: u64) -> Decompressor {
+    fn with_max_output(format: Compression, max_output: Option<u32>) -> Decompressor {
         let decoder: Box<dyn FormatDecoder> = match format {
             Compression::Gzip => Box::<gzip::Members>::default(),
             Compression::Deflate => Box::<deflate::Streams>::default(),
-            Compression::Zstd => Box::new(zstd::Frames::new(max_window)),
+            Compression::Zstd => Box::new(zstd::Frames::new(max_output)),
         };
         let (input, output) = (Vec::new(), Vec::new());
         Decompressor { format, decoder, input, consumed: 0, output, failure: None, record_limit: None, steps: 0 }
@@ -230,7 +230,7 @@ pub struct MessageDecompressor {
 impl MessageDecompressor {
     /// Starts to decompress one message.
     pub fn new(format: Compression, message: &[u8], limit: u32) -> MessageDecompressor {
-        let mut stream = Decompressor::for_limited_output(format);
+        let mut stream = Decompressor::for_limited_output(format, limit);
         stream.push(message);
         MessageDecompressor { stream, output: Vec::new(), limit }
     }

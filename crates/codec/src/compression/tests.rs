@@ -5,11 +5,11 @@ use std::{
     task::Waker,
 };
 
+use ::zstd::{Encoder, bulk};
 use flate2::{
     GzBuilder, read,
     write::{DeflateEncoder, GzEncoder, ZlibEncoder},
 };
-use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use serde_json::json;
 
 use super::*;
@@ -24,7 +24,9 @@ fn encodings(data: &[u8]) -> [(Compression, Vec<u8>); 4] {
     GzBuilder::new().filename("feed").extra(*b"extra").read(data, LEVEL).read_to_end(&mut gzip).unwrap();
     read::ZlibEncoder::new(data, LEVEL).read_to_end(&mut zlib).unwrap();
     read::DeflateEncoder::new(data, LEVEL).read_to_end(&mut raw).unwrap();
-    let zstd = compress_to_vec(data, CompressionLevel::Fastest);
+    let mut zstd = Encoder::new(Vec::new(), 1).unwrap();
+    zstd.include_checksum(true).and_then(|()| zstd.write_all(data)).unwrap();
+    let zstd = zstd.finish().unwrap();
     [(Compression::Gzip, gzip), (Compression::Deflate, zlib), (Compression::Deflate, raw), (Compression::Zstd, zstd)]
 }
 
@@ -88,6 +90,7 @@ fn flushed_data_is_available_without_further_input() {
     check(Compression::Gzip, GzEncoder::new(Vec::new(), LEVEL), GzEncoder::get_mut);
     check(Compression::Deflate, ZlibEncoder::new(Vec::new(), LEVEL), ZlibEncoder::get_mut);
     check(Compression::Deflate, DeflateEncoder::new(Vec::new(), LEVEL), DeflateEncoder::get_mut);
+    check(Compression::Zstd, Encoder::new(Vec::new(), 1).unwrap(), Encoder::get_mut);
 
     let mut decompressor = Decompressor::new(Compression::Zstd);
     assert_eq!(feed(&mut decompressor, &ZSTD_HEADER).unwrap(), b"");
@@ -98,7 +101,7 @@ fn flushed_data_is_available_without_further_input() {
 }
 
 /// The file is `lines(20_000)`, compressed with `zstd -19 --zstd=wlog=12`. Its blocks refer to earlier blocks, also
-/// across the points at which the history is trimmed, and the frame ends with a checksum.
+/// across the points at which the window wraps around, and the frame ends with a checksum.
 #[test]
 fn a_zstd_frame_that_is_much_longer_than_its_window_size_is_decompressed_correctly() {
     for chunk in [1, usize::MAX] {
@@ -131,7 +134,7 @@ fn a_decompression_error_names_its_cause() {
         (Compression::Zstd, gzip, Cause::WrongFormat),
         (Compression::Zstd, b"\x28\xb5\x2f\xfd\x00\x69".to_vec(), Cause::WindowTooLarge),
         (Compression::Zstd, b"\x28\xb5\x2f\xfd\x01\x00\x07".to_vec(), Cause::NeedsDictionary),
-        (Compression::Zstd, b"\x28\xb5\x2f\xfd\x20\x02\x09\0\0a".to_vec(), Cause::WrongChecksum),
+        (Compression::Zstd, b"\x28\xb5\x2f\xfd\x20\x02\x09\0\0a".to_vec(), Cause::Corrupt),
         (Compression::Zstd, [&ZSTD_HEADER[..], &[0xf8, 0xff, 0xff]].concat(), Cause::Corrupt),
     ] {
         assert_eq!(stream(format, &input, 3), Err(cause), "{format}: {}", input.escape_ascii());
@@ -163,6 +166,70 @@ fn the_size_limit_of_a_zstd_message_applies_to_its_decompressed_size() {
         assert_eq!(rejected.error.cause, Cause::TooLarge(BLOCK_BYTES));
         assert_eq!(stream(Compression::Zstd, &frame(1), 100), Err(Cause::WindowTooLarge));
     }
+}
+
+#[test]
+fn a_zstd_message_that_declares_a_huge_content_size_is_rejected_with_its_start() {
+    let frame = [&b"\x28\xb5\x2f\xfd\xe0"[..], &(1u64 << 40).to_le_bytes(), &zstd_run(b'x').repeat(9)].concat();
+    let rejected = decompress_message(Compression::Zstd, &frame, 3).unwrap_err();
+    assert_eq!((rejected.error.cause, &rejected.start[..]), (Cause::TooLarge(3), &b"xxx"[..]));
+    assert_eq!(stream(Compression::Zstd, &frame, 100), Err(Cause::WindowTooLarge));
+}
+
+#[test]
+fn a_zstd_message_with_a_large_window_can_refer_back_to_its_first_byte() {
+    let start = lines(100);
+    let data = [&start[..], &vec![b'x'; 1000 * 1024], &start].concat();
+    let mut encoder = Encoder::new(Vec::new(), 1).unwrap();
+    encoder.window_log(25).and_then(|()| encoder.long_distance_matching(true)).unwrap();
+    encoder.write_all(&data).unwrap();
+    let frame = encoder.finish().unwrap();
+    assert_eq!(stream(Compression::Zstd, &frame, 100), Err(Cause::WindowTooLarge));
+    assert!(decompress_message(Compression::Zstd, &frame, data.len() as u32) == Ok(data));
+}
+
+#[test]
+fn the_zstd_blocks_before_an_error_are_returned() {
+    let input = [&ZSTD_HEADER[..], b"\x18\0\0ab\n\x18\0\0cd\n\xff\xff\xff"].concat();
+    let rejected = decompress_message(Compression::Zstd, &input, 100).unwrap_err();
+    assert_eq!((rejected.error.cause, &rejected.start[..]), (Cause::Corrupt, &b"ab\ncd\n"[..]));
+}
+
+/// `zstdcat` has dropped the end of such frames: <https://github.com/facebook/zstd/issues/3602>.
+#[test]
+fn an_unfinished_zstd_frame_yields_all_of_its_blocks_and_counts_as_truncated() {
+    let (data, mut encoder) = (lines(30_000), Encoder::new(Vec::new(), 1).unwrap());
+    encoder.write_all(&data).and_then(|()| encoder.flush()).unwrap();
+    let rejected = decompress_message(Compression::Zstd, encoder.get_ref(), u32::MAX).unwrap_err();
+    assert!(rejected.error.is_truncated() && rejected.start == data, "{}", rejected.error);
+}
+
+/// Other decoders have failed on a skippable frame that is larger than their buffer, or that follows a large frame:
+/// <https://github.com/facebook/zstd/issues/904> and <https://github.com/DataDog/zstd/issues/129>.
+#[test]
+fn a_large_skippable_frame_is_ignored_before_and_after_a_large_zstd_frame() {
+    let skippable = [&b"\x5e\x2a\x4d\x18"[..], &300_000u32.to_le_bytes(), &vec![0xff; 300_000]].concat();
+    let data = vec![0; 1_000_001];
+    let input = [&skippable[..], &bulk::compress(&data, 1).unwrap(), &skippable].concat();
+    assert_eq!(stream(Compression::Zstd, &skippable, 1000), Ok(Vec::new()));
+    assert!(stream(Compression::Zstd, &input, 1000) == Ok(data.clone()));
+    assert!(decompress_message(Compression::Zstd, &input, data.len() as u32) == Ok(data));
+}
+
+/// The frame declares 48 bytes, and its block has more: <https://github.com/facebook/zstd/issues/1606>.
+#[test]
+fn a_zstd_block_that_exceeds_the_declared_content_size_is_corrupt() {
+    let frame = [&b"\x28\xb5\x2f\xfd\x20\x30"[..], &zstd_run(b'0')].concat();
+    assert_eq!(stream(Compression::Zstd, &frame, 100), Err(Cause::Corrupt));
+}
+
+#[test]
+fn an_idle_zstd_stream_can_be_polled_any_number_of_times() {
+    let mut decompressor = Decompressor::new(Compression::Zstd);
+    for input in [&ZSTD_HEADER[..]].into_iter().chain([&b""[..]; 100]) {
+        assert_eq!(feed(&mut decompressor, input).unwrap(), b"");
+    }
+    assert_eq!(feed(&mut decompressor, b"\x18\0\0ab\n").unwrap(), b"ab\n");
 }
 
 #[test]

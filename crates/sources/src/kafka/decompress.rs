@@ -5,10 +5,6 @@ use std::io::Read;
 
 use bytes::Bytes;
 use krafka::Compression as BatchCompression;
-use ruzstd::decoding::{
-    BlockDecodingStrategy, FrameDecoder,
-    errors::{FrameDecoderError, ReadFrameHeaderError},
-};
 use tenure_codec::compression::decompress_message;
 use tenure_core::flow::spec::Compression;
 
@@ -20,8 +16,8 @@ const XERIAL_HEADER_BYTES: usize = 16;
 pub(super) fn decompress(format: BatchCompression, bytes: Bytes, limit: usize) -> Result<Bytes, String> {
     let out = match format {
         BatchCompression::None => return Ok(bytes),
-        BatchCompression::Gzip => gzip(&bytes, limit),
-        BatchCompression::Zstd => zstd(&bytes, limit),
+        BatchCompression::Gzip => message(Compression::Gzip, &bytes, limit),
+        BatchCompression::Zstd => message(Compression::Zstd, &bytes, limit),
         BatchCompression::Lz4 => lz4(&bytes, limit),
         BatchCompression::Snappy => snappy(&bytes, limit),
         other => return Err(format!("the compression {other:?} is not supported")),
@@ -29,35 +25,10 @@ pub(super) fn decompress(format: BatchCompression, bytes: Bytes, limit: usize) -
     out.map(Bytes::from).map_err(|why| format!("{why}; if it is too large, raise the codec's `max_line`"))
 }
 
-fn gzip(bytes: &[u8], limit: usize) -> Result<Vec<u8>, String> {
-    decompress_message(Compression::Gzip, bytes, limit.try_into().unwrap_or(u32::MAX))
-        .map_err(|it| it.error.to_string())
-}
-
-/// Accepts a window of any size, unlike the decoder for streams. From level 20, even a tiny batch declares a window of
-/// 32 MiB or more, but the memory that it needs depends only on its output.
-fn zstd(mut bytes: &[u8], limit: usize) -> Result<Vec<u8>, String> {
-    let mut out = Vec::new();
-    while !bytes.is_empty() {
-        // A decoder that is used for a second frame would allocate that frame's entire window.
-        let mut frame = FrameDecoder::new();
-        frame.set_max_window_size(u64::MAX);
-        match frame.init(&mut bytes) {
-            Ok(()) => (),
-            Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame { length, .. })) => {
-                bytes = bytes.get(length as usize..).ok_or("a skippable zstd frame is incomplete")?;
-                continue;
-            }
-            Err(error) => return Err(error.to_string()),
-        }
-        let strategy = BlockDecodingStrategy::UptoBytes(limit - out.len() + 1);
-        if !frame.decode_blocks(&mut bytes, strategy).map_err(|error| error.to_string())? {
-            return Err(too_large(limit));
-        }
-        check_size(out.len() + frame.can_collect(), limit)?;
-        frame.collect_to_writer(&mut out).map_err(|error| error.to_string())?;
-    }
-    Ok(out)
+/// Accepts a zstd window of any size, unlike the decoder for streams. From level 20, even a tiny batch declares a
+/// window of 32 MiB or more.
+fn message(format: Compression, bytes: &[u8], limit: usize) -> Result<Vec<u8>, String> {
+    decompress_message(format, bytes, limit.try_into().unwrap_or(u32::MAX)).map_err(|it| it.error.to_string())
 }
 
 fn lz4(bytes: &[u8], limit: usize) -> Result<Vec<u8>, String> {
@@ -86,11 +57,7 @@ fn snappy(bytes: &[u8], limit: usize) -> Result<Vec<u8>, String> {
 }
 
 fn check_size(size: usize, limit: usize) -> Result<usize, String> {
-    if size <= limit { Ok(size) } else { Err(too_large(limit)) }
-}
-
-fn too_large(limit: usize) -> String {
-    format!("it decompresses to more than {limit} bytes")
+    if size <= limit { Ok(size) } else { Err(format!("it decompresses to more than {limit} bytes")) }
 }
 
 #[cfg(test)]
@@ -106,10 +73,13 @@ mod tests {
 
     #[test]
     fn the_zstd_size_limit_applies_to_the_decompressed_output() {
+        let zstd = |bytes: &[u8], limit| decompress(BatchCompression::Zstd, Bytes::copy_from_slice(bytes), limit);
         let frames = [frame(1), b"\x50\x2a\x4d\x18\x03\0\0\0abc".to_vec(), frame(2)].concat();
-        assert!(zstd(&frames, 3 * BLOCK_BYTES) == Ok(vec![b'x'; 3 * BLOCK_BYTES]));
-        assert_eq!(zstd(&frames, 3 * BLOCK_BYTES - 1).err(), Some(too_large(3 * BLOCK_BYTES - 1)));
-        assert_eq!(zstd(&frame(1_000_000), 100).err(), Some(too_large(100)));
+        assert!(zstd(&frames, 3 * BLOCK_BYTES) == Ok(vec![b'x'; 3 * BLOCK_BYTES].into()));
+        for (bytes, limit) in [(&frames, 3 * BLOCK_BYTES - 1), (&frame(1_000_000), 100)] {
+            let error = zstd(bytes, limit).err().unwrap_or_default();
+            assert!(error.contains(&format!("more than {limit} bytes")), "{error}");
+        }
         assert!(zstd(&frames[..frames.len() - 1], 3 * BLOCK_BYTES).is_err());
     }
 }

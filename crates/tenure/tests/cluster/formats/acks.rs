@@ -14,7 +14,6 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use flate2::write::{GzEncoder, ZlibEncoder};
 use ring::hmac;
 use rustix::process::Signal;
-use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use serde_json::{Value, json};
 use tenure_fleet::feeds::FeedPlan;
 use tokio::task::JoinSet;
@@ -179,7 +178,7 @@ async fn a_compressed_request_body_is_never_stored_partially() {
     deflate.write_all(records([2]).as_bytes()).unwrap();
     assert_eq!(send(TOKEN, "GZIP", gzip(records([1]).as_bytes())).await, 204);
     assert_eq!(send(TOKEN, "deflate", deflate.finish().unwrap()).await, 204);
-    assert_eq!(send(TOKEN, "zstd", compress_to_vec(records([3]).as_bytes(), CompressionLevel::Fastest)).await, 204);
+    assert_eq!(send(TOKEN, "zstd", zstd::encode_all(records([3]).as_bytes(), 1).unwrap()).await, 204);
     assert_eq!(send(TOKEN, "identity", records([4]).into()).await, 204);
 
     let complete = gzip(records(5..5000).as_bytes());

@@ -3,7 +3,6 @@
 use std::io::Write as _;
 
 use flate2::write::{DeflateEncoder, GzEncoder};
-use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use serde_json::{Value, json};
 use tenure_testbed::upstream::{Upstream, header};
 use tokio_tungstenite::tungstenite::Message;
@@ -32,7 +31,7 @@ fn compress(format: &str, data: &[u8]) -> Vec<u8> {
             let mut encoder = DeflateEncoder::new(Vec::new(), Default::default());
             encoder.write_all(data).and_then(|()| encoder.finish()).unwrap()
         }
-        _ => compress_to_vec(data, CompressionLevel::Fastest),
+        _ => zstd::encode_all(data, 1).unwrap(),
     }
 }
 

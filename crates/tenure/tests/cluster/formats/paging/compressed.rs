@@ -3,7 +3,6 @@
 use std::io::Write as _;
 
 use flate2::write::{GzEncoder, ZlibEncoder};
-use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use serde_json::{Value, json};
 use tenure_testbed::upstream::{Upstream, header};
 
@@ -24,7 +23,7 @@ async fn each_response_is_decompressed_according_to_its_content_encoding() {
         let (encoding, body) = match client.number {
             0 => ("X-GZIP", gzip(text)),
             1 => ("deflate", zlib.finish().unwrap()),
-            2 => ("zstd", compress_to_vec(text.as_bytes(), CompressionLevel::Fastest)),
+            2 => ("zstd", zstd::encode_all(text.as_bytes(), 1).unwrap()),
             3 => ("identity", text.into_bytes()),
             _ => ("gzip", Vec::new()),
         };
