@@ -23,5 +23,5 @@ pub(crate) fn regex(data: &[u8]) {
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let feed = b"# hello\r\n1 K\xf6ln\r\n\r\n2\n1 again\nother\n3 last";
     let seed = |pattern: &str| [&[99, 2, 0, 2, 30], pattern.as_bytes(), b"\0^#\0", feed].concat();
-    [PATTERN, r"(?i)(?<a>[a-z]{1,3})|(x+)*\b", "("].map(seed).into()
+    [PATTERN, r"(?i)(?<a>[a-z]{1,3})|(x+)*\b", r"(?<a>[\w--\p{Lu}]+)(?-u:\b.)", "("].map(seed).into()
 }

@@ -13,7 +13,7 @@ use crate::{
     catalog_document::{CatalogDocument, RowSource},
     flow::{
         Document,
-        spec::{Additions, Codec, Column, Sink, Source},
+        spec::{Additions, Codec, Column, PatternSummary, Sink, Source},
     },
     id::NodeName,
 };
@@ -48,6 +48,12 @@ pub static LATER: LazyLock<Vec<(&str, Release)>> = LazyLock::new(|| {
     all.sort_by_key(|(place, since)| (*since, place.contains(" with "), *place));
     all
 });
+
+/// The patterns that release 0.3.0 knows, each with the name of the syntax that it rejects there.
+const PATTERNS: [(&str, &str); 2] = [
+    ("/codec/regex/pattern", "the syntax of a character class in codec.regex.pattern"),
+    ("/codec/regex/ignore", "the syntax of a character class in codec.regex.ignore"),
+];
 
 /// Maximum number of nodes listed in an error message.
 const MAX_LISTED_NODES: usize = 3;
@@ -107,7 +113,7 @@ fn catalog_addition(document: &CatalogDocument, known: Release) -> Option<(&'sta
         let mut later = LATER.iter().copied().filter(|(_, added)| *added > known).peekable();
         later.peek()?;
         let template = serde_json::to_value(&document.flow).ok()?;
-        later.find(|(place, _)| is_used(&template, place))
+        later.find(|(place, _)| is_used(&template, place)).or_else(|| pattern_addition(&template, known))
     })
 }
 
@@ -145,12 +151,26 @@ fn used(document: &Document, known: Release) -> Vec<(&'static str, Release)> {
         // A document is plain data with string keys, so serialising it to memory cannot fail.
         let json = serde_json::to_value(document).expect("a flow document always serialises to JSON");
         places.retain(|(place, _)| is_used(&json, place));
+        places.extend(pattern_addition(&json, known));
     }
     // `LATER` cannot describe these additions: `{now}`, for example, is not new if a parameter has that name.
     if known < Release(0, 3, 0) {
         places.extend(document.placeholder_since_0_3().map(|placeholder| (placeholder, Release(0, 3, 0))));
     }
     places
+}
+
+/// Returns the first pattern of a document or a template that the release `known` rejects.
+///
+/// Release 0.3.0 also limits `\w`, `\b` and `(?i)` to ASCII, but they do not count as additions. Stored flows use them,
+/// and would be moved to the first upgraded node, while their catalogs would stop until the last one is upgraded.
+fn pattern_addition(json: &Value, known: Release) -> Option<(&'static str, Release)> {
+    let since = Release(0, 4, 0);
+    let is_new = |pointer: &str| {
+        let pattern = json.pointer(pointer).and_then(Value::as_str);
+        pattern.is_some_and(|pattern| PatternSummary::of(pattern).is_ok_and(|it| it.has_class_since_0_4))
+    };
+    PATTERNS.into_iter().find(|(pointer, _)| known < since && is_new(pointer)).map(|(_, place)| (place, since))
 }
 
 /// True if a document or a template uses the addition `place`.
@@ -242,6 +262,28 @@ mod tests {
             let mut flow = sqlite(json!({}));
             flow.codec = serde_json::from_value(json!({ kind: settings })).unwrap();
             assert!(refused(&flow, &["0.3.0"]).is_some() && refused(&flow, &["0.4.0"]).is_none(), "{kind}");
+        }
+    }
+
+    #[test]
+    fn a_pattern_needs_release_0_4_0_only_if_release_0_3_0_rejects_its_syntax() {
+        let node = NodeName::new("n1").unwrap();
+        let is_refused = |settings: Value, version: &str| {
+            let (mut flow, codec) = (sqlite(json!({})), json!({ "regex": settings }));
+            flow.codec = serde_json::from_value(codec.clone()).unwrap();
+            let catalog = json!({ "catalog": "c", "from": { "file": { "path": "f" } }, "flow": { "codec": codec } });
+            let catalog = unread_catalog(&serde_json::from_value(catalog).unwrap(), [(&node, version)].into_iter());
+            assert_eq!(catalog.map(|it| it.to_string()), refused(&flow, &[version]));
+            assert_eq!(needed(&flow, Release::of(version)) == Release(0, 4, 0), refused(&flow, &[version]).is_some());
+            refused(&flow, &[version]).is_some()
+        };
+        for new in [r"\pL", r"[\P{Greek}]", "[a&&b]", "[a-z--b]", "[a~~b]", "[a[bc]]", r"(?i)[\x41-\x5a]"] {
+            for settings in [json!({ "pattern": new }), json!({ "pattern": ".", "ignore": new })] {
+                assert!(is_refused(settings.clone(), "0.3.0") && !is_refused(settings, "0.4.0"), "{new}");
+            }
+        }
+        for old in [r"(?i)\<\w+\b[a-z]", r"(?-u).", r"\\p", "[[:alpha:]&~-]", r"[\x41-\x5a]"] {
+            assert!(!is_refused(json!({ "pattern": old, "ignore": old }), "0.3.0"), "{old}");
         }
     }
 

@@ -30,7 +30,6 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("codec/src/stored_error.rs", &["parse_stored_error", "stored_form"]),
     ("core/src/flow/vitals.rs", &["parse_legacy_silence"]),
     // The library or the server offers no code.
-    ("core/src/flow/spec/codec/regex.rs", &["exceeds_size_limit"]),
     ("node/src/documents/diagnosis.rs", &["explain_untagged"]),
     ("sinks/src/mongodb/error.rs", &["error_message", "is_incompatible", "no_primary"]),
     ("sources/src/nats/connection.rs", &["is_login_error"]),

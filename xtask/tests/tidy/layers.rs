@@ -61,7 +61,7 @@ fn core_has_no_runtime_clock_socket_or_rng_dependency() {
         "encoding_rs",
         "indexmap",
         "percent-encoding",
-        "regex-lite",
+        "regex-syntax",
         "schemars",
         "serde",
         "serde_json",

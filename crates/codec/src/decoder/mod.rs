@@ -25,6 +25,7 @@ mod frames;
 mod framing;
 mod history;
 mod leads;
+mod matcher;
 mod message;
 mod metadata;
 mod monitors;

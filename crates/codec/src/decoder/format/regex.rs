@@ -1,20 +1,22 @@
 //! The format of the `regex` codec.
 
-use regex_lite::Regex;
-use tenure_core::flow::spec::{Codec, RegexCodec};
+use tenure_core::{
+    flow::spec::{Codec, RegexCodec},
+    sharing::Shared,
+};
 
 use super::{
     Format, Record,
     fields::{FieldUses, Layout, UNREADABLE},
 };
-use crate::record::Rows;
+use crate::{decoder::matcher::Matcher, record::Rows};
 
 /// Extracts the values of a row from the named groups of a pattern.
 #[derive(Debug)]
 pub(super) struct RegexFormat {
     /// `None` only if the document was not validated.
-    pattern: Option<Regex>,
-    ignore: Option<Regex>,
+    pattern: Option<Shared<Matcher>>,
+    ignore: Option<Shared<Matcher>>,
     /// The number of the group for each field.
     groups: Box<[usize]>,
     uses: FieldUses,
@@ -24,12 +26,12 @@ pub(super) struct RegexFormat {
 
 impl RegexFormat {
     pub(super) fn new(codec: &Codec, settings: &RegexCodec, columns: &[Option<Box<str>>]) -> RegexFormat {
-        let pattern = RegexCodec::compile(&settings.pattern).ok();
-        let named = pattern.iter().flat_map(Regex::capture_names).enumerate();
-        let (groups, names): (Vec<_>, Vec<_>) = named.filter_map(|(at, name)| Some((at, name?.to_owned()))).unzip();
+        let pattern = Matcher::of(&settings.pattern);
+        let named = pattern.iter().flat_map(|pattern| pattern.named_groups());
+        let (groups, names): (Vec<_>, Vec<_>) = named.map(|(at, name)| (at, name.to_owned())).unzip();
         let uses = FieldUses::new(codec, columns);
         RegexFormat {
-            ignore: settings.ignore.as_ref().and_then(|ignore| RegexCodec::compile(ignore).ok()),
+            ignore: settings.ignore.as_deref().and_then(Matcher::of),
             groups: groups.into(),
             layout: uses.layout(names.into()),
             max_line: settings.line_limit() as usize,
@@ -55,10 +57,13 @@ impl Format for RegexFormat {
         if self.ignore.as_ref().is_some_and(|ignore| ignore.is_match(text)) {
             return Ok(Record::FILTERED);
         }
-        let captures = self.pattern.as_ref().and_then(|pattern| pattern.captures(text));
-        let captures = captures.ok_or_else(|| format!("{UNREADABLE}it does not match the codec's `pattern`"))?;
-        let field = |at: usize| self.groups.get(at).and_then(|at| captures.get(*at)).map_or("", |it| it.as_str());
-        self.uses.read(&self.layout, field, rows, max_weight)
+        let record = self.pattern.as_ref().and_then(|pattern| {
+            pattern.read_groups(text, |groups| {
+                let field = |at: usize| self.groups.get(at).and_then(|number| groups.get(*number)).unwrap_or("");
+                self.uses.read(&self.layout, field, rows, max_weight)
+            })
+        });
+        record.unwrap_or_else(|| Err(format!("{UNREADABLE}it does not match the codec's `pattern`")))
     }
 }
 
@@ -105,9 +110,30 @@ mod tests {
     }
 
     #[test]
+    fn the_regex_codec_stores_a_word_with_letters_outside_ascii() {
+        let spec = check(json!({ "pattern": r"city=(?<n>\w+)" })).unwrap();
+        let (mut decoder, mut batch) = (Decoder::new(&spec, None), Batch::default());
+        decoder.next(&mut "city=Zürich, CH\n".as_bytes(), &mut batch);
+        assert_eq!(batch.rows.row(0).cell(0), Cell::Text("Zürich"));
+    }
+
+    #[test]
+    fn the_largest_patterns_that_release_0_3_0_accepts_are_valid() {
+        for (start, largest) in [(r"\w{", 1020), (".{", 1361), ("a{", 2041), (r"\d{1,", 816), ("(?i:ab|c){", 302)] {
+            let is_valid = |count: usize| check(json!({ "pattern": format!("(?<n>{start}{count}}})") })).is_ok();
+            assert!(is_valid(largest) && !is_valid(largest + 1), "{start}");
+        }
+    }
+
+    #[test]
     fn validation_rejects_an_unusable_or_expensive_pattern() {
         for (settings, expected) in [
             (json!({ "pattern": "(?<n>" }), "not a valid regular expression"),
+            (json!({ "pattern": r"(?<n>\p{Klingon})" }), "Unicode property not found"),
+            (json!({ "pattern": r"(?<n>\w{1021})" }), "too complex"),
+            (json!({ "pattern": "(?<n>a{4294967295}{4294967295}{4294967295})" }), "too complex"),
+            (json!({ "pattern": format!("(?<n>a{})", "?*".repeat(60)) }), "more than 50 levels"),
+            (json!({ "pattern": "(?<n>.){0}" }), "no named group"),
             (json!({ "pattern": "(.)" }), "no named group"),
             (json!({ "pattern": "(?<m>.)" }), "no such field"),
             (json!({ "pattern": "(?<n>(.{1000}){1000})" }), "too complex"),

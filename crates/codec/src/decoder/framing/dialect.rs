@@ -1,8 +1,9 @@
 //! The rules for the quotes, padding and comments of one CSV feed. The framer and the format must agree on them.
 
 use memchr::memchr;
-use regex_lite::Regex;
-use tenure_core::flow::spec::{CsvCodec, RegexCodec};
+use tenure_core::{flow::spec::CsvCodec, sharing::Shared};
+
+use crate::decoder::matcher::Matcher;
 
 /// Maximum length of a line that `ignore` can match, in bytes. The time for matching grows with the length.
 const MAX_IGNORED_LINE_BYTES: usize = 16 * 1024;
@@ -25,7 +26,7 @@ pub(in crate::decoder) struct CsvDialect {
     pub(in crate::decoder) trims: bool,
     /// The number of names in the codec's `fields`.
     pub(super) named_fields: usize,
-    ignore: Option<Regex>,
+    ignore: Option<Shared<Matcher>>,
 }
 
 impl CsvDialect {
@@ -35,7 +36,7 @@ impl CsvDialect {
             has_quotes: settings.quotes,
             trims: settings.trim,
             named_fields: settings.fields.len(),
-            ignore: settings.ignore.as_deref().and_then(|ignore| RegexCodec::compile(ignore).ok()),
+            ignore: settings.ignore.as_deref().and_then(Matcher::of),
         }
     }
 

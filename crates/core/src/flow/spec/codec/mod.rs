@@ -6,10 +6,12 @@ mod fields;
 mod framing;
 mod lines;
 mod ndjson;
+mod pattern;
 mod position;
 mod regex;
 mod settings;
 
+pub(crate) use self::pattern::PatternSummary;
 pub use self::{
     bytes::BytesCodec,
     csv::CsvCodec,
@@ -17,6 +19,7 @@ pub use self::{
     framing::{ByteOrder, LengthPrefix, MAX_DELIMITER_BYTES, RecordFraming},
     lines::Lines,
     ndjson::{MAX_PARSE_JSON_POINTERS, Ndjson},
+    pattern::{PatternClass, PatternError},
     position::{OrderedPosition, Position, PositionOrder, envelope_pointer},
     regex::RegexCodec,
     settings::{CodecCapabilities, CodecSettings, RecordForm},

@@ -2,23 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use regex_lite::{Regex, RegexBuilder};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{CodecCapabilities, CodecSettings, Position, RecordForm, RecordFraming, fields};
+use super::{CodecCapabilities, CodecSettings, PatternSummary, Position, RecordForm, RecordFraming, fields};
 use crate::{
     flow::spec::{ConnectorInfo, Document, ProblemList, RowField, Values},
     version::Release,
 };
 
-/// Maximum length of a pattern, in bytes.
-const MAX_PATTERN_BYTES: usize = 4096;
-/// Maximum size of a compiled pattern, in bytes. In the worst case, the time to match a line is proportional to the
-/// product of this size, the number of groups and the length of the line, so all three are limited.
-const MAX_COMPILED_BYTES: usize = 64 * 1024;
-/// Maximum number of capturing groups in a pattern.
-const MAX_GROUPS: usize = 64;
 /// Default for `max_line`, in bytes.
 const DEFAULT_LINE_BYTES: u32 = 16 * 1024;
 /// Maximum for `max_line`, in bytes.
@@ -80,44 +72,18 @@ impl RegexCodec {
         ],
     };
 
-    /// Compiles a pattern within the codec's limits.
-    ///
-    /// # Errors
-    /// Returns the reason why the pattern is invalid or too large.
-    pub fn compile(pattern: &str) -> Result<Regex, String> {
-        if pattern.len() > MAX_PATTERN_BYTES {
-            return Err(format!("is longer than {MAX_PATTERN_BYTES} bytes"));
-        }
-        match RegexBuilder::new(pattern).size_limit(MAX_COMPILED_BYTES).build() {
-            Ok(regex) if regex.captures_len() - 1 > MAX_GROUPS => {
-                Err(format!("has more than {MAX_GROUPS} groups; write (?:...) for a group that is not a field"))
-            }
-            Ok(regex) => Ok(regex),
-            Err(error) if exceeds_size_limit(&error) => {
-                Err("is too complex; replace large counted repetitions such as {1,1000} with + or *".to_owned())
-            }
-            Err(error) => Err(format!("is not a valid regular expression: {error}")),
-        }
-    }
-
     /// Validates the `ignore` setting of a codec.
     pub(super) fn check_ignore(path: &str, pattern: Option<&str>, problems: &mut ProblemList) {
-        match pattern.map(RegexCodec::compile) {
-            Some(Ok(ignore)) if ignore.as_str().is_empty() => {
-                problems.add(path, "is empty, so it would match every line; remove it");
-            }
-            Some(Err(problem)) => problems.add(path, problem),
-            Some(Ok(_)) | None => (),
+        if pattern == Some("") {
+            problems.add(path, "is empty, so it would match every line; remove it");
+        } else if let Some(Err(error)) = pattern.map(PatternSummary::of) {
+            problems.add(path, error.to_string());
         }
     }
 
     /// Returns the maximum length of a line, in bytes.
     pub fn line_limit(&self) -> u32 {
         self.max_line.unwrap_or(DEFAULT_LINE_BYTES)
-    }
-
-    fn names(&self) -> Result<Vec<String>, String> {
-        Ok(RegexCodec::compile(&self.pattern)?.capture_names().flatten().map(str::to_owned).collect())
     }
 }
 
@@ -127,12 +93,12 @@ impl CodecSettings for RegexCodec {
     }
 
     fn check(&self, document: &Document, problems: &mut ProblemList) {
-        match self.names() {
-            Ok(names) if names.is_empty() => {
+        match PatternSummary::of(&self.pattern) {
+            Ok(pattern) if pattern.names.is_empty() => {
                 problems.add("codec.regex.pattern", "has no named group; write (?<name>...) around each field");
             }
             Ok(_) => (),
-            Err(problem) => problems.add("codec.regex.pattern", problem),
+            Err(error) => problems.add("codec.regex.pattern", error.to_string()),
         }
         RegexCodec::check_ignore("codec.regex.ignore", self.ignore.as_deref(), problems);
         if self.line_limit() > MAX_LINE_BYTES {
@@ -142,7 +108,7 @@ impl CodecSettings for RegexCodec {
     }
 
     fn missing_field(&self, pointer: &str) -> Option<String> {
-        fields::missing_field(pointer, &self.names().ok()?)
+        fields::missing_field(pointer, &PatternSummary::of(&self.pattern).ok()?.names)
     }
 
     fn other_filter(&self) -> Option<&'static str> {
@@ -168,9 +134,4 @@ impl CodecSettings for RegexCodec {
     fn framing(&self) -> Option<&RecordFraming> {
         self.framing.as_deref()
     }
-}
-
-/// Whether the compiled pattern would be too large. The library reports this only as text.
-fn exceeds_size_limit(error: &regex_lite::Error) -> bool {
-    error.to_string().contains("size limit")
 }
