@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tenure_testbed::server::Postgres;
+use tokio::sync::OnceCell;
 use tokio_postgres::{Client, NoTls, Row, types::Type};
 
 use super::{
@@ -17,19 +18,22 @@ pub(crate) struct SinkDatabase {
     pub(crate) client: Client,
     pub(crate) url: String,
     pub(crate) server: Postgres,
+    /// See [`SinkDatabase::progress`].
+    progress: OnceCell<&'static str>,
 }
 
 impl SinkDatabase {
     /// Connects to a server. Call [`SinkDatabase::reset`] before each run.
     pub(crate) async fn new(server: Postgres) -> SinkDatabase {
         let url = server.url();
-        SinkDatabase { client: connect(&url).await, url, server }
+        SinkDatabase { client: connect(&url).await, url, server, progress: OnceCell::new() }
     }
 
     /// Replaces the database with an empty one, and completes a checkpoint so that none is due during the run.
     pub(crate) async fn reset(&mut self) {
         let previous = std::mem::replace(&mut self.url, self.server.database());
         self.client = connect(&self.url).await;
+        self.progress.take();
         if previous != self.server.url() {
             let name = previous.rsplit('/').next().unwrap_or_default();
             self.execute(&format!("DROP DATABASE {name} WITH (FORCE)")).await;
@@ -56,11 +60,23 @@ impl SinkDatabase {
         cpu::of_process_and_children(self.server.pid())
     }
 
+    /// Returns the table or view that has the flows' exact positions. The view exists once a flow with
+    /// `commits: packed` has started. The choice is made once for each run, so read no position before the flows run.
+    async fn progress(&self) -> &'static str {
+        let choose = async || {
+            let has_view = self.row("SELECT to_regclass('tenure_flow_progress') IS NOT NULL").await.get(0);
+            if has_view { "tenure_flow_progress" } else { "tenure_flow_fence" }
+        };
+        self.progress.get_or_init(choose).await
+    }
+
     /// Returns the committed positions of the given flows, as pairs of feed number and sequence number. A flow that has
     /// committed nothing is omitted.
     pub(crate) async fn positions(&self, flows: &[String]) -> Vec<(usize, u64)> {
-        let sql = "SELECT flow, position::bigint FROM tenure_flow_fence WHERE flow = ANY($1) AND position IS NOT NULL";
-        let rows = self.client.query_typed(sql, &[(&flows, Type::TEXT_ARRAY)]).await.expect("the fences are readable");
+        let progress = self.progress().await;
+        let sql =
+            format!("SELECT flow, position::bigint FROM {progress} WHERE flow = ANY($1) AND position IS NOT NULL");
+        let rows = self.client.query_typed(&sql, &[(&flows, Type::TEXT_ARRAY)]).await.expect("the fences are readable");
         let position =
             |row: &Row| (records::number(row.get(0)).expect("a feed's name"), row.get::<_, i64>(1).cast_unsigned());
         rows.iter().map(position).collect()
@@ -68,7 +84,7 @@ impl SinkDatabase {
 
     /// Returns the sum of all committed positions. This is much cheaper than counting the rows.
     pub(crate) async fn position_sum(&self) -> u64 {
-        self.number("SELECT coalesce(sum(position::bigint), 0)::bigint FROM tenure_flow_fence").await
+        self.number(&format!("SELECT coalesce(sum(position::bigint), 0)::bigint FROM {}", self.progress().await)).await
     }
 
     /// Returns the tally of `rows`, which is a table or a subquery.

@@ -2,9 +2,9 @@
 
 use std::fmt;
 
-use super::contestants::{BASELINE, CURRENT};
+use super::contestants::{BASELINE, CURRENT, PACKED};
 
-/// A goal for a figure of the current build. The median over all rounds is compared with the goal.
+/// A goal for a figure of [`CURRENT`] and of [`PACKED`]. The median over all rounds is compared with the goal.
 #[derive(Clone, Copy)]
 pub(crate) enum Goal {
     /// An upper limit for the figure itself.
@@ -87,7 +87,8 @@ impl Figure {
         for (name, values) in &self.values {
             let mut line = format!("  {name:<9} {:<30}", Spread::of(values).to_string());
             let references = self.values.iter().filter(|(other, _)| other != name);
-            for (other, divisors) in references.filter(|(other, _)| other == BASELINE || name == CURRENT) {
+            let is_shown = |other: &str| other == BASELINE || name == PACKED || (name == CURRENT && other != PACKED);
+            for (other, divisors) in references.filter(|(other, _)| is_shown(other)) {
                 line += &format!("{:<38}", format!("{} x {other}", Spread::of(&ratios(values, divisors))));
             }
             println!("{}", line.trim_end());
@@ -95,7 +96,17 @@ impl Figure {
     }
 
     fn print_goal(&self, goal: Goal) {
-        let ours = self.of(CURRENT);
+        if self.of(PACKED).is_none() {
+            return println!("  {:<9} {}", "goal", self.outcome(goal, CURRENT));
+        }
+        for contestant in [CURRENT, PACKED].into_iter().filter(|contestant| self.of(contestant).is_some()) {
+            println!("  {:<9} {} by {contestant}", "goal", self.outcome(goal, contestant));
+        }
+    }
+
+    /// Describes a goal, and whether the contestant has met it.
+    fn outcome(&self, goal: Goal, contestant: &str) -> String {
+        let ours = self.of(contestant);
         let times = |other| Some(Spread::of(&ratios(ours?, self.of(other)?)).median);
         let (text, is_met) = match goal {
             Goal::Max(limit) => (format!("at most {limit}"), ours.map(|ours| Spread::of(ours).median <= limit)),
@@ -107,7 +118,7 @@ impl Figure {
             }
         };
         let outcome = is_met.map_or("not measured", |is_met| if is_met { "met" } else { "MISSED" });
-        println!("  {:<9} {text}: {outcome}", "goal");
+        format!("{text}: {outcome}")
     }
 }
 

@@ -18,8 +18,9 @@
 //!   `sqlite`, `mongodb` and `mysql`.
 //! - `TENURE_BENCH_FEEDS`: the numbers of feeds, separated by commas. The default is `10000,1000` for `postgres`,
 //!   `live` and `mysql`, and `1000` for the other shapes.
-//! - `TENURE_BENCH_SECONDS`: how long costs are measured in each run. The default is 5. Latency is measured afterwards,
-//!   for half as long.
+//! - `TENURE_BENCH_CONTESTANTS`: the default is `current,packed,0.3.0`. Only the shape `postgres` measures `packed`.
+//! - `TENURE_BENCH_SECONDS`: how long costs are measured in each run. The default is 5, but 30 for `packed`, to include
+//!   its periodic update of the fences. Latency is measured afterwards, for half as long.
 //! - `TENURE_BENCH_RECORD_BYTES`: the approximate size of a record, at least 100. The default is 300 for `wss`, and 100
 //!   for the other shapes. A node's cost for each flow is fixed, so wider rows lower the ratios to the baseline.
 
@@ -44,7 +45,7 @@ use tokio::time::{interval, sleep};
 use crate::{
     database::{Database, Usage},
     harness::{
-        contestants::{BASELINE, Contestant, RELEASE, in_turn},
+        contestants::{BASELINE, CURRENT, Contestant, PACKED, RELEASE, in_turn},
         feeds::{self, Feeds, Plan},
         nodes::Nodes,
         records::{MIN_RECORD_BYTES, Record, Tally},
@@ -102,8 +103,10 @@ async fn main() {
     if let Some(unknown) = selected.iter().find(|shape| !SHAPES.contains(shape)) {
         panic!("TENURE_BENCH_SHAPES has the unknown shape {unknown:?}; the shapes are: {}", SHAPES.join(", "));
     }
-    let contestants = Contestant::all(&[]);
+    let all = Contestant::selected(&[CURRENT, PACKED, RELEASE]);
     for shape in selected {
+        let mut contestants = all.clone();
+        contestants.retain(|contestant| contestant.name != PACKED || shape == "postgres");
         let default: &[usize] =
             if ["postgres", "live", "mysql"].contains(&shape) { &[10_000, 1_000] } else { &[1_000] };
         for feeds in harness::sizes("TENURE_BENCH_FEEDS", default) {
@@ -154,6 +157,7 @@ async fn compare<D: Database>(mut database: D, plan: &Plan, contestants: &[Conte
         results.record(BASELINE, &run_baseline(&mut database, plan, period).await);
         for contestant in in_turn(contestants, round) {
             database.reset().await;
+            let period = if contestant.name == PACKED { harness::period(30) } else { period };
             results.record(&contestant.name, &run_node(&database, plan, period, contestant).await);
         }
     }
