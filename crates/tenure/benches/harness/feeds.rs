@@ -135,6 +135,10 @@ impl Feeds {
         &self.shared.plan
     }
 
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.address
+    }
+
     /// Returns the `source` of the flows that read from this server.
     pub(crate) fn source(&self) -> Value {
         let hello = if self.plan().is_live { LIVE_HELLO } else { HELLO };

@@ -7,6 +7,9 @@
 //! database's CPU time covers all processes of the server. Memory per feed is the growth of the node's resident memory
 //! from before the flows were applied, divided by the number of feeds.
 //!
+//! In the shapes `postgres` and `busy`, the baseline for the node's CPU time is a bare epoll loop that only reads the
+//! same feeds.
+//!
 //! ```console
 //! $ cargo xtask bench slow_feeds
 //! ```
@@ -14,10 +17,10 @@
 //! In addition to the variables in `harness/mod.rs`, these environment variables apply:
 //!
 //! - `TENURE_BENCH_SHAPES`: the shapes to measure, separated by commas. The default is all of them: `postgres`, `live`
-//!   (the same, but the flows cannot resume), `wss` (WebSockets over TLS with 300-byte records, into PostgreSQL),
-//!   `sqlite`, `mongodb` and `mysql`.
+//!   (the same, but the flows cannot resume), `busy` (100 records per second from each feed, into PostgreSQL), `wss`
+//!   (WebSockets over TLS with 300-byte records, into PostgreSQL), `sqlite`, `mongodb` and `mysql`.
 //! - `TENURE_BENCH_FEEDS`: the numbers of feeds, separated by commas. The default is `10000,1000` for `postgres`,
-//!   `live` and `mysql`, and `1000` for the other shapes.
+//!   `live` and `mysql`, `200` for `busy`, and `1000` for the other shapes.
 //! - `TENURE_BENCH_CONTESTANTS`: the default is `current,packed,0.3.0`. Only the shape `postgres` measures `packed`.
 //! - `TENURE_BENCH_SECONDS`: how long costs are measured in each run. The default is 5, but 30 for `packed`, to include
 //!   its periodic update of the fences. Latency is measured afterwards, for half as long.
@@ -27,6 +30,7 @@
 #[path = "../harness/mod.rs"]
 mod harness;
 mod database;
+mod epoll;
 mod latency;
 #[cfg(feature = "mongodb")]
 mod mongodb;
@@ -53,7 +57,7 @@ use crate::{
     },
 };
 
-const SHAPES: [&str; 6] = ["postgres", "live", "wss", "sqlite", "mongodb", "mysql"];
+const SHAPES: [&str; 7] = ["postgres", "live", "busy", "wss", "sqlite", "mongodb", "mysql"];
 /// Time for which records flow before the measurement. It is long enough for every feed to send its first record, and
 /// for the node to write the start of every flow to the gap ledger, which is a cost that does not recur.
 const WARM_UP_PERIOD: Duration = Duration::from_secs(15);
@@ -82,6 +86,13 @@ const GOALS: &[(&str, Goal)] = &[
     (TAIL_LATENCY, Goal::Max(250.0)),
 ];
 
+/// The further goals for 10,000 or more of those feeds, where the fixed cost of a commit matters little.
+const LARGE_GOALS: &[(&str, Goal)] =
+    &[(DATABASE_CPU, Goal::MaxRatio(1.5, BASELINE)), (NODE_CPU, Goal::MaxRatio(2.5, BASELINE))];
+
+/// The goals for feeds of 100 records per second.
+const BUSY_GOALS: &[(&str, Goal)] = &[(NODE_CPU, Goal::MaxRatio(0.5, RELEASE))];
+
 /// The goals for live feeds, whose backlogs should cost almost nothing while the sink keeps up.
 const LIVE_GOALS: &[(&str, Goal)] = &[
     (DATABASE_CPU, Goal::MaxRatio(1.05, RELEASE)),
@@ -93,11 +104,14 @@ const LIVE_GOALS: &[(&str, Goal)] = &[
 
 type Figures = Vec<(&'static str, f64)>;
 
-#[tokio::main(flavor = "current_thread")]
-async fn main() {
-    if !harness::is_requested() {
+fn main() {
+    if epoll::read_if_child() || !harness::is_requested() {
         return;
     }
+    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(compare_shapes());
+}
+
+async fn compare_shapes() {
     let selected = env::var("TENURE_BENCH_SHAPES").unwrap_or_else(|_| SHAPES.join(","));
     let selected: Vec<&str> = selected.split(',').map(str::trim).collect();
     if let Some(unknown) = selected.iter().find(|shape| !SHAPES.contains(shape)) {
@@ -107,16 +121,23 @@ async fn main() {
     for shape in selected {
         let mut contestants = all.clone();
         contestants.retain(|contestant| contestant.name != PACKED || shape == "postgres");
-        let default: &[usize] =
-            if ["postgres", "live", "mysql"].contains(&shape) { &[10_000, 1_000] } else { &[1_000] };
+        let (default, rate): (&[usize], _) = match shape {
+            "postgres" | "live" | "mysql" => (&[10_000, 1_000], 1),
+            "busy" => (&[200], 100),
+            _ => (&[1_000], 1),
+        };
         for feeds in harness::sizes("TENURE_BENCH_FEEDS", default) {
             let is_wss = shape == "wss";
             let record_bytes =
                 harness::positive("TENURE_BENCH_RECORD_BYTES", if is_wss { 300 } else { MIN_RECORD_BYTES });
             assert!(record_bytes >= MIN_RECORD_BYTES, "TENURE_BENCH_RECORD_BYTES must be at least {MIN_RECORD_BYTES}");
-            let plan = Plan { feeds: 0..feeds, rate: 1, record_bytes, is_wss, is_live: shape == "live" };
+            let plan = Plan { feeds: 0..feeds, rate, record_bytes, is_wss, is_live: shape == "live" };
             match shape {
-                "postgres" => compare(postgres::start().await, &plan, &contestants, GOALS).await,
+                "postgres" => {
+                    let goals = [GOALS, if feeds >= 10_000 { LARGE_GOALS } else { &[] }].concat();
+                    compare(postgres::start().await, &plan, &contestants, &goals).await;
+                }
+                "busy" => compare(postgres::start().await, &plan, &contestants, BUSY_GOALS).await,
                 "live" => compare(postgres::start().await, &plan, &contestants, LIVE_GOALS).await,
                 "wss" => compare(postgres::start().await, &plan, &contestants, &[]).await,
                 "sqlite" => compare(sqlite::Sqlite::new(), &plan, &contestants, &[]).await,
@@ -144,24 +165,29 @@ async fn main() {
 async fn compare<D: Database>(mut database: D, plan: &Plan, contestants: &[Contestant], goals: &[(&str, Goal)]) {
     let transport = if plan.is_wss { "WebSockets over TLS" } else { "TCP feeds" };
     let kind = if plan.is_live { "live " } else { "" };
-    let title = format!(
-        "{} {kind}{transport}, one {}-byte record per second each, into {}",
-        plan.feeds.len(),
-        plan.record_bytes,
-        D::NAME
-    );
+    let records = match plan.rate {
+        1 => format!("one {}-byte record", plan.record_bytes),
+        rate => format!("{rate} {}-byte records", plan.record_bytes),
+    };
+    let title = format!("{} {kind}{transport}, {records} per second each, into {}", plan.feeds.len(), D::NAME);
+    let has_epoll_loop = D::NAME == postgres::Postgresql::NAME && !plan.is_wss && !plan.is_live;
     let (rounds, period, mut results) = (harness::rounds(), harness::period(5), Results::default());
     for round in 0..rounds {
         eprintln!("{title}: round {} of {rounds}", round + 1);
         database.reset().await;
         results.record(BASELINE, &run_baseline(&mut database, plan, period).await);
+        if has_epoll_loop {
+            let (cpu, records) = epoll::measure(plan, period).await;
+            results.record(BASELINE, &[(NODE_CPU, micros_per_row(cpu, records))]);
+        }
         for contestant in in_turn(contestants, round) {
             database.reset().await;
             let period = if contestant.name == PACKED { harness::period(30) } else { period };
             results.record(&contestant.name, &run_node(&database, plan, period, contestant).await);
         }
     }
-    results.print(&format!("{title}; baseline: {}, ten times per second", D::BASELINE), goals);
+    let reader = if has_epoll_loop { ", and an epoll loop that only reads" } else { "" };
+    results.print(&format!("{title}; baseline: {}, ten times per second{reader}", D::BASELINE), goals);
 }
 
 async fn run_node(database: &impl Database, plan: &Plan, period: Duration, contestant: &Contestant) -> Figures {
