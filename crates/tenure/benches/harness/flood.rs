@@ -25,6 +25,21 @@ pub(crate) enum FeedFormat {
     Csv,
 }
 
+impl FeedFormat {
+    fn record(self, n: u64) -> String {
+        let (seq, second, price, amount) = (FIRST_SEQ + n, n % 60, 64_000.0 + n as f64 / 4.0, n * 7919 % 100_000);
+        let (at, amount) = (format!("2026-01-31T12:00:{second:02}.{n:06}Z"), format!("{}.{amount:08}", n % 10));
+        match self {
+            FeedFormat::Ndjson => {
+                format!(
+                    r#"{{"seq":{seq},"at":"{at}","pair":"BTC-USD.frankfurt","price":{price:.2},"amount":{amount}}}"#
+                )
+            }
+            FeedFormat::Csv => format!("{seq},{at},BTC-USD.frankfurt,{price:.2},{amount}"),
+        }
+    }
+}
+
 /// A running server with one thread for each reader. It stops accepting readers when dropped.
 pub(crate) struct Flood {
     address: SocketAddr,
@@ -35,11 +50,17 @@ pub(crate) struct Flood {
 
 impl Flood {
     pub(crate) async fn start(format: FeedFormat) -> Flood {
+        Flood::of_records(|n| format.record(n)).await
+    }
+
+    /// Starts a server whose record number `n`, counted from 0, is `record(n)`. That record must have the sequence
+    /// number `FIRST_SEQ + n`, at the same offset as in the other records.
+    pub(crate) async fn of_records(record: impl Fn(u64) -> String) -> Flood {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("the feed server listens");
         let (address, first_connection) = (listener.local_addr().expect("an address"), Arc::new(OnceLock::new()));
         let first_close = Arc::new(OnceLock::new());
         let acceptor =
-            tokio::spawn(accept(listener, Records::new(format), first_connection.clone(), first_close.clone()));
+            tokio::spawn(accept(listener, Records::new(record), first_connection.clone(), first_close.clone()));
         Flood { address, first_connection, first_close, acceptor }
     }
 
@@ -95,24 +116,15 @@ struct Records {
 }
 
 impl Records {
-    fn new(format: FeedFormat) -> Records {
+    fn new(record: impl Fn(u64) -> String) -> Records {
         let (mut text, mut starts) = (Vec::new(), vec![0]);
         for n in 0..PREGENERATED_RECORDS {
-            let (seq, second, price, amount) = (FIRST_SEQ + n, n % 60, 64_000.0 + n as f64 / 4.0, n * 7919 % 100_000);
-            let (at, amount) = (format!("2026-01-31T12:00:{second:02}.{n:06}Z"), format!("{}.{amount:08}", n % 10));
-            let record = match format {
-                FeedFormat::Ndjson => {
-                    format!(
-                        r#"{{"seq":{seq},"at":"{at}","pair":"BTC-USD.frankfurt","price":{price:.2},"amount":{amount}}}"#
-                    )
-                }
-                FeedFormat::Csv => format!("{seq},{at},BTC-USD.frankfurt,{price:.2},{amount}"),
-            };
-            text.extend_from_slice(record.as_bytes());
+            text.extend_from_slice(record(n).as_bytes());
             text.push(b'\n');
             starts.push(text.len());
         }
-        Records { text, starts, seq_offset: if format == FeedFormat::Csv { 0 } else { r#"{"seq":"#.len() } }
+        let seq_offset = record(0).find(&FIRST_SEQ.to_string()).expect("the record has a sequence number");
+        Records { text, starts, seq_offset }
     }
 
     /// Sends the range of records that the reader requests.

@@ -24,6 +24,8 @@ pub(crate) mod contestants;
 pub(crate) mod cpu;
 pub(crate) mod feeds;
 pub(crate) mod flood;
+#[cfg(feature = "mysql")]
+pub(crate) mod mysql;
 pub(crate) mod nodes;
 pub(crate) mod postgres;
 pub(crate) mod records;
@@ -53,6 +55,17 @@ pub(crate) fn rounds() -> usize {
 /// Returns the value of `TENURE_BENCH_SECONDS`, the length of the measured part of a run.
 pub(crate) fn period(default_seconds: usize) -> Duration {
     Duration::from_secs(positive("TENURE_BENCH_SECONDS", default_seconds) as u64)
+}
+
+/// Returns the shapes in `TENURE_BENCH_SHAPES`, which must be among `known`, or `default` if the variable is not set.
+pub(crate) fn shapes(known: &[&'static str], default: &[&'static str]) -> Vec<&'static str> {
+    let Ok(selected) = env::var("TENURE_BENCH_SHAPES") else { return default.to_vec() };
+    let find = |shape: &str| {
+        known.iter().copied().find(|known| *known == shape).unwrap_or_else(|| {
+            panic!("TENURE_BENCH_SHAPES has the unknown shape {shape:?}; the shapes are: {}", known.join(", "))
+        })
+    };
+    selected.split(',').map(str::trim).map(find).collect()
 }
 
 /// Returns the positive number in an environment variable, or `default` if the variable is not set.

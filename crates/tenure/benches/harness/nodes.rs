@@ -36,21 +36,29 @@ impl Nodes {
 
     /// Starts one node for each of `roles`, and waits until all servers vote. `url` becomes [`URL_VARIABLE`].
     pub(crate) async fn start(contestant: &Contestant, roles: &[&str], starts_per_second: usize, url: &str) -> Nodes {
+        let mut nodes = Nodes::plan(contestant, roles, starts_per_second, url);
+        nodes.start_all().await;
+        let servers = roles.iter().filter(|role| **role != "worker").count();
+        nodes.fleet.voters(servers, TIMEOUT).await.expect("all servers vote");
+        nodes
+    }
+
+    fn plan(contestant: &Contestant, roles: &[&str], starts_per_second: usize, url: &str) -> Nodes {
         let dir = tempfile::Builder::new().prefix("tenure-bench-").tempdir().expect("a temporary directory");
         let mut fleet = Fleet::new(&contestant.program, dir.path()).expect("a fleet");
         let (env, rate) = ([(URL_VARIABLE.to_owned(), url.to_owned())], starts_per_second.to_string());
         for role in roles {
             fleet.plan(&["--role", role, "--starts-per-second", &rate], &env).expect("free ports");
         }
-        let mut nodes = Nodes { fleet, contestant: contestant.clone(), _dir: dir };
-        for node in nodes.fleet.all() {
-            nodes.start_node(node).await;
+        Nodes { fleet, contestant: contestant.clone(), _dir: dir }
+    }
+
+    async fn start_all(&mut self) {
+        for node in self.fleet.all() {
+            self.start_node(node).await;
         }
-        let servers = roles.iter().filter(|role| **role != "worker").count();
-        nodes.fleet.voters(servers, TIMEOUT).await.expect("all servers vote");
-        let pids: Vec<String> = nodes.pids().iter().map(u32::to_string).collect();
-        eprintln!("  {}: node PID {}", contestant.name, pids.join(","));
-        nodes
+        let pids: Vec<String> = self.pids().iter().map(u32::to_string).collect();
+        eprintln!("  {}: node PID {}", self.contestant.name, pids.join(","));
     }
 
     /// Starts or restarts a node, and waits until it is ready.

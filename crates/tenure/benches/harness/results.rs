@@ -150,7 +150,7 @@ impl fmt::Display for Spread {
 }
 
 /// Formats a value with three significant digits, but with at most three decimal places.
-fn rounded(value: f64) -> String {
+pub(crate) fn rounded(value: f64) -> String {
     let decimals = [100.0, 10.0, 1.0].iter().filter(|limit| value.abs() < **limit).count();
     format!("{value:.decimals$}")
 }

@@ -112,11 +112,7 @@ fn main() {
 }
 
 async fn compare_shapes() {
-    let selected = env::var("TENURE_BENCH_SHAPES").unwrap_or_else(|_| SHAPES.join(","));
-    let selected: Vec<&str> = selected.split(',').map(str::trim).collect();
-    if let Some(unknown) = selected.iter().find(|shape| !SHAPES.contains(shape)) {
-        panic!("TENURE_BENCH_SHAPES has the unknown shape {unknown:?}; the shapes are: {}", SHAPES.join(", "));
-    }
+    let selected = harness::shapes(&SHAPES, &SHAPES);
     let all = Contestant::selected(&[CURRENT, PACKED, RELEASE]);
     for shape in selected {
         let mut contestants = all.clone();
@@ -153,7 +149,7 @@ async fn compare_shapes() {
                 "mysql" => {
                     let mut with_sink = contestants.clone();
                     with_sink.retain(|it| !["0.1.0", "0.2.0"].contains(&it.name.as_str()));
-                    compare(mysql::MySql::start().await, &plan, &with_sink, &[]).await;
+                    compare(harness::mysql::MySql::start().await, &plan, &with_sink, &[]).await;
                 }
                 _ => println!("\n{shape} is left out, because this build lacks the cargo feature of that name"),
             }

@@ -2,45 +2,18 @@
 
 use std::time::Duration;
 
-use mysql_async::{
-    Conn,
-    prelude::{FromRow, Queryable as _},
-};
-use serde_json::{Value, json};
-use tenure_testbed::mysql::{MySqlFlavour, MySqlServer};
-use tokio::sync::Mutex;
+use serde_json::Value;
 
 use crate::{
     database::{Database, Usage},
     harness::{
         cpu,
-        nodes::URL_VARIABLE,
-        records::{self, Record, Tally},
+        mysql::{self, MySql},
+        records::{Record, Tally},
     },
 };
 
-pub(crate) struct MySql {
-    connection: Mutex<Conn>,
-    server: MySqlServer,
-    database: String,
-}
-
 impl MySql {
-    pub(crate) async fn start() -> MySql {
-        let server = MySqlServer::start_durable(MySqlFlavour::MySql, &[]);
-        let database = server.database();
-        let connection = Conn::from_url(server.url(&database) + "?prefer_socket=false").await.expect("a connection");
-        MySql { connection: Mutex::new(connection), server, database }
-    }
-
-    async fn query<T: FromRow + Send + 'static>(&self, sql: &str) -> Vec<T> {
-        self.connection.lock().await.query(sql).await.expect("the query succeeds")
-    }
-
-    async fn execute(&mut self, sql: &str) {
-        self.connection.get_mut().query_drop(sql).await.expect("the statements succeed");
-    }
-
     async fn status(&self, name: &str) -> Option<u64> {
         self.query::<(String, u64)>(&format!("SHOW GLOBAL STATUS LIKE '{name}'")).await.pop().map(|(_, value)| value)
     }
@@ -55,11 +28,11 @@ impl Database for MySql {
     }
 
     fn url(&self) -> String {
-        self.server.url(&self.database) + "?ssl-mode=DISABLED"
+        self.sink_url()
     }
 
     fn sink(&self) -> Value {
-        json!({ "mysql": { "url": { "env": URL_VARIABLE }, "table": "trades", "columns": records::columns() } })
+        mysql::sink()
     }
 
     async fn usage(&self) -> Usage {
@@ -72,15 +45,11 @@ impl Database for MySql {
     }
 
     async fn tally(&self) -> Tally {
-        let (rows, distinct, seq_sum) =
-            self.query("SELECT count(*), count(DISTINCT CAST(feed AS CHAR(9)), seq), sum(seq) FROM trades").await[0];
-        Tally { rows, distinct, seq_sum }
+        self.tally_of_trades().await
     }
 
     async fn positions(&self, flows: &[String]) -> Vec<(usize, u64)> {
-        let sql = format!("SELECT flow, position FROM tenure_flow_fence WHERE flow IN ('{}')", flows.join("','"));
-        let rows = self.query::<(String, Option<u64>)>(&sql).await;
-        rows.into_iter().filter_map(|(flow, position)| records::number(&flow).zip(position)).collect()
+        self.fence_positions(flows).await
     }
 
     async fn create_table(&mut self) {
