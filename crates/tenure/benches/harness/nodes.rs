@@ -43,6 +43,19 @@ impl Nodes {
         nodes
     }
 
+    /// Starts servers that keep their store in the database with the URL `store`.
+    pub(crate) async fn with_database_store(contestant: &Contestant, servers: usize, store: &str, url: &str) -> Nodes {
+        let mut nodes = Nodes::plan(contestant, &vec!["all"; servers], 10_000, url);
+        for node in nodes.fleet.all() {
+            let plan = nodes.fleet.plan_mut(node);
+            plan.env.push(("TENURE_STORE".to_owned(), store.to_owned()));
+            // The servers find each other through the store.
+            plan.join.clear();
+        }
+        nodes.start_all().await;
+        nodes
+    }
+
     fn plan(contestant: &Contestant, roles: &[&str], starts_per_second: usize, url: &str) -> Nodes {
         let dir = tempfile::Builder::new().prefix("tenure-bench-").tempdir().expect("a temporary directory");
         let mut fleet = Fleet::new(&contestant.program, dir.path()).expect("a fleet");
@@ -108,6 +121,16 @@ impl Nodes {
     /// Returns the CPU time of all running nodes together.
     pub(crate) fn cpu_time(&mut self) -> Duration {
         self.pids().into_iter().map(cpu::of_process).sum()
+    }
+
+    /// Returns the sum of a metric over all nodes, which must be running. A metric without a series counts as 0.
+    pub(crate) async fn metric(&self, name: &str) -> f64 {
+        let mut sum = 0.0;
+        for node in self.fleet.all() {
+            let value = self.fleet.api(node).with_timeout(TIMEOUT).metric(name).await;
+            sum += value.expect("the metrics are readable").unwrap_or(0.0);
+        }
+        sum
     }
 
     /// Returns the resident set size of a running node, in KiB.

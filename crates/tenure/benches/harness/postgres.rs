@@ -41,6 +41,13 @@ impl SinkDatabase {
         self.execute("CHECKPOINT").await;
     }
 
+    /// Creates a role that owns nothing and may create tables in the current database. Returns its URL.
+    pub(crate) fn create_ordinary_role(&self) -> String {
+        let role = format!("{}_role", self.url.rsplit('/').next().unwrap_or_default());
+        self.server.sql(&self.url, &format!("CREATE ROLE {role} LOGIN; GRANT CREATE ON SCHEMA public TO {role}"));
+        self.url.replacen("//postgres@", &format!("//{role}@"), 1)
+    }
+
     pub(crate) async fn execute(&self, sql: &str) {
         self.client.batch_execute(sql).await.unwrap_or_else(|error| panic!("{sql}: {error:?}"));
     }
@@ -58,6 +65,12 @@ impl SinkDatabase {
     /// Returns the CPU time of all the server's processes.
     pub(crate) fn cpu_time(&self) -> Duration {
         cpu::of_process_and_children(self.server.pid())
+    }
+
+    /// Returns the size of the tables whose names start with `prefix`, with their indexes and TOAST tables.
+    pub(crate) async fn table_bytes(&self, prefix: &str) -> u64 {
+        let tables = format!("pg_class WHERE relkind = 'r' AND starts_with(relname, '{prefix}')");
+        self.number(&format!("SELECT coalesce(sum(pg_total_relation_size(oid)), 0)::bigint FROM {tables}")).await
     }
 
     /// Returns the table or view that has the flows' exact positions. The view exists once a flow with

@@ -88,7 +88,8 @@ impl Figure {
             let mut line = format!("  {name:<9} {:<30}", Spread::of(values).to_string());
             let references = self.values.iter().filter(|(other, _)| other != name);
             let is_shown = |other: &str| other == BASELINE || name == PACKED || (name == CURRENT && other != PACKED);
-            for (other, divisors) in references.filter(|(other, _)| is_shown(other)) {
+            for (other, divisors) in references.filter(|(other, divisors)| is_shown(other) && !divisors.contains(&0.0))
+            {
                 line += &format!("{:<38}", format!("{} x {other}", Spread::of(&ratios(values, divisors))));
             }
             println!("{}", line.trim_end());
