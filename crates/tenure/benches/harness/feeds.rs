@@ -11,7 +11,10 @@ use std::{
     fs,
     net::SocketAddr,
     ops::Range,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicBool, Ordering},
+    },
     thread::{self, JoinHandle},
     time::{Duration, Instant},
 };
@@ -123,6 +126,7 @@ impl Feeds {
             tls: plan.is_wss.then(|| tls_acceptor(&certificate)),
             state: Mutex::new(State { readers_by_feed: vec![0; plan.feeds.len()], ..State::default() }),
             has_records: plan.feeds.clone().map(|_| Notify::new()).collect(),
+            must_hang_up: plan.feeds.clone().map(|_| AtomicBool::new(false)).collect(),
             started: Notify::new(),
             dropped: Notify::new(),
         });
@@ -160,6 +164,11 @@ impl Feeds {
         state.limit = limit;
         self.shared.started.notify_one();
         *state.start.insert(Instant::now())
+    }
+
+    /// Resets a TCP feed's connection after its next record. If the feed has no reader, resets its next connection.
+    pub(crate) fn hang_up(&self, feed: usize) {
+        self.shared.must_hang_up[feed - self.plan().feeds.start].store(true, Ordering::Relaxed);
     }
 
     /// Stops production, and returns the number of records produced. Readers still receive all of those records.
@@ -207,6 +216,8 @@ struct Shared {
     state: Mutex<State>,
     /// For each feed, wakes its connection when the feed has a new record.
     has_records: Vec<Notify>,
+    /// For each feed, whether to reset its connection. See [`Feeds::hang_up`].
+    must_hang_up: Vec<AtomicBool>,
     started: Notify,
     dropped: Notify,
 }
@@ -286,6 +297,9 @@ async fn serve_tcp(shared: &Shared, mut stream: TcpStream) -> Result<(), Box<dyn
             lines.push(b'\n');
         }
         stream.write_all(&lines).await?;
+        if shared.must_hang_up[subscription.slot].swap(false, Ordering::Relaxed) {
+            return Ok(());
+        }
         tokio::select! {
             () = subscription.wait() => {}
             _closed = stream.read_u8() => return Ok(()),
