@@ -34,6 +34,9 @@ const BENCHMARKS: &[(&str, &[Need])] = &[
     ("large_fleet", &[REFERENCE]),
     ("copy", &[REFERENCE]),
     ("failover", &[REFERENCE]),
+    ("codecs", &[REFERENCE]),
+    ("snapshot", &[REFERENCE, Need::DatabasesIfInstalled]),
+    ("soak", &[REFERENCE]),
     ("insert_many", &[Need::MongoDb]),
     ("cold_start", &[]),
     ("dashboard", &[]),
@@ -45,7 +48,10 @@ const BENCHMARKS: &[(&str, &[Need])] = &[
     ("sinks", &[Need::Sinks]),
 ];
 
-/// Builds and runs the named benchmark, or all of them.
+/// The benchmarks that take an hour or more, and so run only when they are named.
+const LONG_BENCHMARKS: [&str; 2] = ["snapshot", "soak"];
+
+/// Builds and runs the named benchmark, or all except the long ones.
 pub(crate) fn bench(only: Option<&str>) -> Result<(), Failed> {
     let names: Vec<&str> = BENCHMARKS.iter().map(|(name, _)| *name).collect();
     if let Some(only) = only.filter(|only| !names.contains(only)) {
@@ -66,7 +72,11 @@ pub(crate) fn bench(only: Option<&str>) -> Result<(), Failed> {
         "--bench",
     ];
     let releases = std::env::var("TENURE_BENCH_RELEASES").ok();
-    BENCHMARKS.iter().filter(|(name, _)| only.is_none_or(|only| only == *name)).try_for_each(|(name, needs)| {
+    if only.is_none() {
+        println!("these benchmarks take an hour or more, and run only when named: {}", LONG_BENCHMARKS.join(", "));
+    }
+    let is_chosen = |name: &str| only.map_or(!LONG_BENCHMARKS.contains(&name), |only| only == name);
+    BENCHMARKS.iter().filter(|(name, _)| is_chosen(name)).try_for_each(|(name, needs)| {
         let programs = programs(needs, releases.as_deref())?;
         let env: Vec<_> = programs.iter().map(|(variable, path)| (variable.as_str(), path.as_str())).collect();
         run_with(name, "cargo", &[&selected[..], &[name]].concat(), &env)

@@ -61,7 +61,8 @@ Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md desc
       --edc CLASSPATH  use this control plane instead; the variable TENURE_EDC_DPS does the same
       --edc-version V  download this version of EDC instead of 0.18.0
   cargo xtask bench    run the benchmarks, or the one named: slow_feeds, many_tables, large_fleet, copy, failover,
-                       insert_many, cold_start, dashboard, catalog, directors, dps, edc, brokers, sinks
+                       codecs, snapshot, soak, insert_many, cold_start, dashboard, catalog, directors, dps, edc,
+                       brokers, sinks; snapshot and soak take an hour or more, and run only when named
   cargo xtask dist     build a tarball, a Debian package and, if possible, an image in target/dist, and run their demos;
                        `--tested` packs the binary that the tests built
   cargo xtask install  run `cargo install` from a path and a git URL, with no feature, each feature and all of them,
@@ -84,29 +85,37 @@ These fetch programs that some tests need, and print the environment variable th
   cargo xtask edc                the control plane of EDC 0.15.1, with Maven
   cargo xtask kafka              Apache Kafka, with Maven
 
-The first five benchmarks also measure an optimised build of release 0.3.0, `edc` measures the data plane of EDC
+The first seven benchmarks also measure an optimised build of release 0.3.0, `edc` measures the data plane of EDC
 0.15.1, and `brokers` measures each broker's own client. They read these environment variables, and the header of
 each one in crates/tenure/benches gives the defaults:
 
-  TENURE_BENCH_ROUNDS          the number of paired rounds (default 5, or 3 for brokers)
+  TENURE_BENCH_ROUNDS          the number of paired rounds (default 5, 3 for brokers, or 1 for snapshot)
   TENURE_BENCH_RELEASES        the releases to compare with, separated by commas, or `none`
+  TENURE_BENCH_CONTESTANTS     some of current,packed,0.3.0 (slow_feeds, codecs, snapshot, soak); `packed` is the
+                               current build with `commits: packed`
   TENURE_RELEASE_0_3_0         an optimised binary of the release, to use instead of building one
   TENURE_TEST_PROGRAM          another binary to measure as the current build
   TENURE_BENCH_SINK_OPTIONS    fields to add to the current build's sinks, such as {\"linger\": \"1s\"}
-  TENURE_BENCH_SECONDS         the length of a measurement (slow_feeds, many_tables, large_fleet, edc, brokers)
-  TENURE_BENCH_SHAPES          some of postgres,live,wss,sqlite,mongodb,mysql (slow_feeds) or mysql,mariadb,s3 (sinks)
+  TENURE_BENCH_SECONDS         the length of a measurement (slow_feeds, many_tables, large_fleet, snapshot, soak, edc,
+                               brokers)
+  TENURE_BENCH_SHAPES          some of postgres,live,busy,wss,sqlite,mongodb,mysql (slow_feeds), postgres,mysql,store
+                               (snapshot) or mysql,mariadb,s3 (sinks)
   TENURE_BENCH_PARTS           some of postgres,stdout,idle (brokers)
   TENURE_BENCH_SOURCES         some of mqtt,nats,kafka (brokers)
   TENURE_BENCH_RECORD_BYTES    the size of a record (slow_feeds)
-  TENURE_BENCH_FEEDS           the number of feeds (many_tables), or a list of numbers (slow_feeds, copy)
+  TENURE_BENCH_FEEDS           the number of feeds (many_tables, snapshot, soak), or a list (slow_feeds, copy)
   TENURE_BENCH_FLOWS           the number of flows (failover, edc), or a list of numbers (large_fleet, brokers)
   TENURE_BENCH_RATE            the records per second of each feed (many_tables, failover)
   TENURE_BENCH_ROUND_TRIP_MS   the round trip to the database (many_tables)
   TENURE_BENCH_WORKERS         the number of workers (large_fleet)
-  TENURE_BENCH_ROWS            the rows in one run (copy, brokers, sinks)
+  TENURE_BENCH_ROWS            the rows in one run (copy, codecs, brokers, sinks)
   TENURE_BENCH_MEGABYTES       the size of the file (edc)
   TENURE_BENCH_KILLS           the number of kills (failover, edc)
   TENURE_BENCH_MOVES           the number of moves (failover)
+  TENURE_BENCH_CYCLE_SECONDS   the time between two kills (soak)
+  TENURE_BENCH_CONCURRENT      1 to run the contestants at the same time (snapshot)
+  TENURE_BENCH_SNAPSHOT_SECONDS, TENURE_BENCH_RELEASE_SNAPSHOT_SECONDS
+                               how long the snapshot is held for the current build, and for a release (snapshot)
 
 To run one of the slower tests:
 
