@@ -7,6 +7,7 @@ pub mod fence_load;
 pub mod files;
 pub mod gap;
 pub mod guarantees;
+pub mod packing;
 pub mod reason;
 pub mod scope;
 pub mod spec;

@@ -13,10 +13,10 @@ use tenure_core::flow::{
     backlog::is_live,
     guarantees::OnLeaseLoss,
     spec::{
-        self, AnswerRule, BytesCodec, Codec, Column, Condition, ContinuityMode, ContinuitySettings, Exec, Hello,
-        Keepalive, Lines, Ndjson, OnConflict, OrderedPosition, Placement, Position, PositionOrder, Postgres, Readers,
-        Secret, Serve, Sink, Source, Span, Sqlite, Stdout, Step, Subprotocols, Supervision, Tcp, Text, TypedColumn,
-        Values, WebSocket,
+        self, AnswerRule, BytesCodec, Codec, Column, CommitLayout, Condition, ContinuityMode, ContinuitySettings, Exec,
+        Hello, Keepalive, Lines, Ndjson, OnConflict, OrderedPosition, Placement, Position, PositionOrder, Postgres,
+        Readers, Secret, Serve, Sink, Source, Span, Sqlite, Stdout, Step, Subprotocols, Supervision, Tcp, Text,
+        TypedColumn, Values, WebSocket,
     },
 };
 
@@ -170,7 +170,17 @@ fn a_sink() -> BoxedStrategy<Sink> {
     prop_oneof![
         (url, table(), columns(), manner()).prop_map(
             |(url, table, columns, (on_conflict, empty_as_null, linger, add_columns))| {
-                Sink::Postgres(Postgres { url, table, columns, add_columns, on_conflict, empty_as_null, linger })
+                let commits = if add_columns == empty_as_null { CommitLayout::PerFlow } else { CommitLayout::Packed };
+                Sink::Postgres(Postgres {
+                    url,
+                    table,
+                    columns,
+                    add_columns,
+                    on_conflict,
+                    empty_as_null,
+                    linger,
+                    commits,
+                })
             }
         ),
         (prop_oneof![Just("x.db".to_owned()), a_text()], table(), columns(), manner()).prop_map(

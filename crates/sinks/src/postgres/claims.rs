@@ -14,7 +14,7 @@ use std::{
 
 use tenure_codec::record::Position;
 use tenure_core::{
-    flow::{Reason, gap::FenceBefore, reason::Code},
+    flow::{Reason, gap::FenceBefore, reason::Code, spec::CommitLayout},
     grant::Grant,
     id::FlowId,
     moment::Moment,
@@ -69,6 +69,7 @@ pub(super) struct Claim {
     pub(super) wanted: Option<sharing::Shared<TableSpec>>,
     /// Set if the claim must check the unique keys of the table.
     pub(super) repeat_key: Option<Arc<RepeatKey>>,
+    pub(super) commits: CommitLayout,
     pub(super) since: Moment,
     /// The ledger that records the claim. The task has no handle of its own, because the ledger keeps the task running.
     pub(super) ledger: Ledger,
@@ -334,7 +335,7 @@ impl Claims {
         // Do not time out while the database server is waiting for its standby to confirm the commit. A retry would not
         // help, because this claim would still hold the locks on the fence rows.
         let outcome = tokio::select! {
-            outcome = raise(session, &batch, slow) => Ok(outcome),
+            outcome = raise(&shared, session, &batch, slow) => Ok(outcome),
             () = shared.terminate_blockers(&backend) => Err(shared.reason(
                 "cannot terminate the transactions that block the claim",
             )),
@@ -446,7 +447,19 @@ struct Outcome {
 }
 
 /// Runs the claim statement, then reads the fences of the flows that it could not claim.
-async fn raise(session: &Session, batch: &[Ready], slow: bool) -> Result<Outcome, tokio_postgres::Error> {
+async fn raise(
+    shared: &Shared,
+    session: &Session,
+    batch: &[Ready],
+    slow: bool,
+) -> Result<Outcome, tokio_postgres::Error> {
+    let is_packed = |(claim, _): &Ready| claim.commits == CommitLayout::Packed;
+    let mut progress = fence::TABLE;
+    if batch.iter().any(is_packed) {
+        let will_write = batch.iter().any(|ready| is_packed(ready) && ready.0.wanted.is_some());
+        shared.packing.prepare(session, will_write, shared.world.now()).await?;
+        progress = shared.progress();
+    }
     // `slow` means that a claim in this batch has already waited a full lock timeout for its fence row. Use a short
     // timeout for its retries, so that they do not hold up other claims.
     let settings = if slow { SHORT_LOCK_TIMEOUT_SQL } else { "" };
@@ -462,7 +475,7 @@ async fn raise(session: &Session, batch: &[Ready], slow: bool) -> Result<Outcome
         (origins as _, numbers),
         (abouts as _, texts.clone()),
     ];
-    let rows = session.query_with(settings, fence::CLAIM, &values).await?;
+    let rows = session.query_by_index(settings, &fence::claim_statement(progress), &values).await?;
     let mut claimed = BTreeMap::new();
     for row in &rows {
         let position: Option<String> = row.get(2);
@@ -477,7 +490,7 @@ async fn raise(session: &Session, batch: &[Ready], slow: bool) -> Result<Outcome
     let refused: Vec<&str> = all.filter(|flow| !claimed.contains_key(*flow)).map(FlowId::as_str).collect();
     let higher = match refused.is_empty() {
         true => BTreeMap::new(),
-        false => fence::stored(&session.query(fence::READ_FENCES, &[(&refused, texts)]).await?),
+        false => fence::stored(&session.query(&fence::read_statement(fence::TABLE), &[(&refused, texts)]).await?),
     };
     Ok(Outcome { claimed, higher })
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tenure_core::flow::{
     Reason,
     reason::Code,
-    spec::{OnConflict, Postgres},
+    spec::{CommitLayout, OnConflict, Postgres},
 };
 use tenure_postgres::error::error_message;
 use tokio_postgres::types::Type;
@@ -39,6 +39,7 @@ pub(super) struct TableSpec {
     pub(super) on_conflict: Option<OnConflict>,
     pub(super) empty_as_null: bool,
     pub(super) table: WantedTable,
+    pub(super) commits: CommitLayout,
 }
 
 impl TableSpec {
@@ -60,12 +61,13 @@ impl TableSpec {
             on_conflict: sink.on_conflict,
             empty_as_null: sink.empty_as_null,
             table,
+            commits: sink.commits,
         }
     }
 
     /// Returns a text that is equal for two values only if all their fields are equal.
     pub(super) fn identity(&self) -> String {
-        format!("{}\n{}\n{}\n{}", self.key, self.create, self.about, self.table.adds_columns)
+        format!("{}\n{}\n{}\n{} {:?}", self.key, self.create, self.about, self.table.adds_columns, self.commits)
     }
 }
 

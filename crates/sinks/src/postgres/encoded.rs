@@ -29,6 +29,8 @@ pub(super) struct Encoded {
     position: Option<Box<str>>,
     rejected_before: u32,
     may_wait: bool,
+    /// Whether the batch is committed as `commits: packed` describes.
+    pub(super) is_packed: bool,
     pub(super) tap: Tap,
     pub(super) skipped: SkippedRows,
 }
@@ -62,6 +64,7 @@ impl Encoded {
         layout: Arc<Layout>,
         rejected_before: u32,
         skipped: SkippedRows,
+        is_packed: bool,
     ) -> Result<Encoded, &'static str> {
         let Batch { rows, rejected, position, ahead, may_wait, message_ends: _, replayed, tap } = batch;
         let position = position.map(|position| position.0);
@@ -75,7 +78,7 @@ impl Encoded {
         });
         let mut encoding = begun.map_or_else(|| Encoding::new(layout), |encoding| *encoding);
         encoding.encode_new_rows(&rows);
-        Ok(Encoded { rows, encoding, rejected, replayed, position, rejected_before, may_wait, tap, skipped })
+        Ok(Encoded { rows, encoding, rejected, replayed, position, rejected_before, may_wait, is_packed, tap, skipped })
     }
 
     /// Encodes the same batch again for a new table layout.
@@ -90,6 +93,7 @@ impl Encoded {
             position: self.position.clone(),
             rejected_before: self.rejected_before,
             may_wait: false,
+            is_packed: self.is_packed,
             tap: self.tap.clone(),
             skipped: SkippedRows::new(self.skipped.is_counted()),
         }

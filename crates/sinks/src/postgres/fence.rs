@@ -16,6 +16,8 @@ use tokio_postgres::{Client, Row, SimpleQueryMessage};
 pub(super) use self::switch::switch_scopes;
 use super::sql::{SCHEMA_LOCK, SCHEMA_LOCK_TIMEOUT_SQL, sink_time};
 
+pub(super) const TABLE: &str = "tenure_flow_fence";
+
 const SCHEMA_EXISTS: &str =
     "SELECT (to_regclass('tenure_flow_fence') IS NOT NULL AND to_regclass('tenure_rejected') IS NOT NULL
     AND EXISTS (SELECT FROM pg_proc WHERE proname = 'tenure_fence_advance_v1' AND pg_function_is_visible(oid)))::text";
@@ -79,7 +81,7 @@ BEGIN
 END $tenure$;
 "#;
 
-/// Statement that claims fences in flow ID order. It returns only the rows whose claim succeeded.
+/// Returns the statement that claims fences in flow ID order. It returns only the rows whose claim succeeded.
 ///
 /// The `origin` column counts how often the flow was restarted from the beginning. If the claim has a higher origin
 /// than the row, the stored position is discarded. The `about` column says what the position refers to. If the row has
@@ -87,7 +89,10 @@ END $tenure$;
 /// nonce are always kept, because they prove that the batch was committed.
 ///
 /// The outer query does not see the changes of the claim, so it returns each row as it was before. See [`before`].
-pub(super) const CLAIM: &str = "
+/// It reads those rows from `progress`, which is the fence table or the view that includes packed commits.
+pub(super) fn claim_statement(progress: &str) -> String {
+    format!(
+        "
 WITH claimed AS (
 INSERT INTO tenure_flow_fence AS x (flow, lineage, epoch, attempt, holder, seq, nonce, origin, about)
 SELECT w.flow, w.lineage, w.epoch, w.attempt, w.holder, 0, 0, w.origin, w.about
@@ -104,14 +109,18 @@ ON CONFLICT (flow) DO UPDATE
         AND x.holder = excluded.holder)
 RETURNING flow, seq, position, at, about, origin)
 SELECT c.flow, c.seq, c.position, c.at, was.*, c.about, c.origin FROM claimed c LEFT JOIN LATERAL (
-    SELECT lineage, epoch, attempt, seq, position, at FROM tenure_flow_fence f WHERE f.flow = c.flow LIMIT 1) was ON true";
+    SELECT lineage, epoch, attempt, seq, position, at FROM {progress} f WHERE f.flow = c.flow LIMIT 1) was ON true"
+    )
+}
 
 /// Query that takes a list of flow IDs and returns the IDs whose fence rows are not locked.
 pub(super) const SELECT_UNLOCKED: &str =
     "SELECT flow FROM tenure_flow_fence WHERE flow = ANY ($1::text[]) FOR NO KEY UPDATE SKIP LOCKED";
 
-pub(super) const READ_FENCES: &str = "SELECT flow, lineage, epoch, attempt, holder, seq, nonce
-    FROM tenure_flow_fence WHERE flow = ANY ($1::text[])";
+/// Returns the query that reads the given flows from `progress`, which is as for [`claim_statement`].
+pub(super) fn read_statement(progress: &str) -> String {
+    format!("SELECT flow, lineage, epoch, attempt, holder, seq, nonce FROM {progress} WHERE flow = ANY ($1::text[])")
+}
 
 /// Creates Tenure's tables and function if any of them is missing.
 pub(super) async fn ensure(client: &Client) -> Result<(), tokio_postgres::Error> {
@@ -161,7 +170,7 @@ impl<'g> ClaimArrays<'g> {
     }
 }
 
-/// Returns the fence as it was before a claim, given a row that [`CLAIM`] returned. Returns `None` if the claim created
+/// Returns the fence as it was before a claim, given a row that [`claim_statement`] returned. Returns `None` if the claim created
 /// the fence.
 pub(super) fn before(row: &Row) -> Option<FenceBefore> {
     let number = |at: usize| row.get::<_, Option<i64>>(at).map(|number| number as u64);

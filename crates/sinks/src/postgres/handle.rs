@@ -1,7 +1,10 @@
 //! One flow's handle to its table.
 
 use std::{
-    sync::{Arc, OnceLock, atomic::Ordering},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -9,7 +12,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tenure_codec::record::Batch;
 use tenure_core::{
-    flow::{Reason, reason::Code},
+    flow::{Reason, reason::Code, spec::CommitLayout},
     grant::{Grant, Permit},
     id::FlowId,
     sharing::Shared,
@@ -49,6 +52,8 @@ struct State {
     rejections: RejectionStreaks,
     /// The first warning about the values that this flow writes, for example that a date is ambiguous.
     notice: OnceLock<Reason>,
+    /// Whether the flow packs its commits. This changes only with a claim, which revokes any slot that the flow has.
+    is_packed: AtomicBool,
 }
 
 impl PostgresSink {
@@ -59,9 +64,9 @@ impl PostgresSink {
         repeat_key: Option<Arc<RepeatKey>>,
         rejections: RejectionStreaks,
     ) -> Self {
-        let (layout, notice) = (Mutex::default(), OnceLock::new());
+        let (layout, notice, is_packed) = Default::default();
         hub.shared.snapshots.flows.fetch_add(1, Ordering::Relaxed);
-        PostgresSink(Arc::new(State { hub, wanted, counts_skipped, repeat_key, layout, rejections, notice }))
+        PostgresSink(Arc::new(State { hub, wanted, counts_skipped, repeat_key, layout, rejections, notice, is_packed }))
     }
 }
 
@@ -79,7 +84,9 @@ impl State {
         let since = self.hub.shared.world.now();
         let ledger = self.hub.ledger.clone();
         let repeat_key = self.repeat_key.clone().filter(|_| wanted.is_some());
-        let sent = self.hub.claims.send(Claim { grant: grant.clone(), wanted, repeat_key, since, ledger, reply });
+        let commits = self.wanted.commits;
+        let sent =
+            self.hub.claims.send(Claim { grant: grant.clone(), wanted, repeat_key, commits, since, ledger, reply });
         let hub = Arc::clone(&self.hub);
         async move {
             let gone = || {
@@ -89,6 +96,20 @@ impl State {
             };
             sent.map_err(|_| gone())?;
             receiver.await.unwrap_or_else(|_| Err(gone()))
+        }
+    }
+
+    fn is_packed(&self) -> bool {
+        self.is_packed.load(Ordering::Relaxed)
+    }
+
+    /// Returns a notice about the way in which the flow's commits are recorded.
+    fn commit_notice(&self) -> Option<Reason> {
+        let shared = &self.hub.shared;
+        let is_wanted = self.wanted.commits == CommitLayout::Packed && self.layout.lock().is_some();
+        match is_wanted {
+            true => shared.packing.notice(self.is_packed()),
+            false => shared.snapshot_notice(),
         }
     }
 
@@ -110,7 +131,8 @@ impl State {
         let (flow, already_rejected) = (&permit.grant.flow, batch.rejected.len() as u64);
         let is_replay = !batch.replayed.is_empty();
         let rejected_before = if is_replay { 0 } else { self.rejections.of(flow) };
-        let mut load = match Encoded::of(batch, layout, rejected_before, SkippedRows::new(self.counts_skipped)) {
+        let skipped = SkippedRows::new(self.counts_skipped);
+        let mut load = match Encoded::of(batch, layout, rejected_before, skipped, self.is_packed()) {
             Ok(load) => Arc::new(load.rejecting_null_keys(self.repeat_key.as_deref())),
             Err(detail) => return Written::Failed(self.hub.shared.sink_error(detail)),
         };
@@ -162,6 +184,8 @@ impl FlowSink for PostgresSink {
         Box::pin(async move {
             let (first, again) = (raised.await, || sink.raise(&grant, Some(sink.wanted.clone())));
             let (claimed, layout) = sink.hub.column_adder.complete_claim(&sink.wanted.table, first, again).await?;
+            let is_packed = sink.wanted.commits == CommitLayout::Packed && sink.hub.shared.packing.is_available();
+            sink.is_packed.store(is_packed, Ordering::Relaxed);
             sink.set_layout(layout);
             Ok(claimed)
         })
@@ -186,7 +210,8 @@ impl FlowSink for PostgresSink {
     }
 
     fn min_write_interval(&self) -> Duration {
-        self.0.hub.shared.snapshots.interval()
+        let shared = &self.0.hub.shared;
+        if self.0.is_packed() && !shared.packing.is_suspended() { Duration::ZERO } else { shared.snapshots.interval() }
     }
 
     fn hurry(&self, flow: &FlowId) {
@@ -225,6 +250,6 @@ impl FlowSink for PostgresSink {
             .slow_reason()
             .or_else(|| self.0.layout()?.warning.clone())
             .or_else(|| self.0.notice.get().cloned())
-            .or_else(|| self.0.hub.shared.snapshot_notice())
+            .or_else(|| self.0.commit_notice())
     }
 }

@@ -5,7 +5,7 @@
 //! - An auxiliary connection runs queries while the other connections are busy, and terminates transactions that block
 //!   those connections.
 //! - One connection reads gaps and rejected records.
-//! - One connection adds missing columns.
+//! - One connection adds missing columns, and one folds packed commits.
 //!
 //! Each connection is leased from the server's budget when it is needed, and closed when it is idle. See `budget`.
 //!
@@ -33,6 +33,7 @@ mod insert;
 mod kind;
 mod locked;
 mod number;
+mod packed;
 mod reader;
 mod row_time;
 mod rows;
@@ -70,7 +71,6 @@ pub use tenure_postgres::server::Server;
 use tenure_system::secret;
 use tokio::sync::mpsc;
 
-pub use self::inspect::Inspection;
 use self::{
     check::CheckSession,
     claims::{Claim, Claims},
@@ -82,6 +82,7 @@ use self::{
     shared::Shared,
     writer::Writer,
 };
+pub use self::{inspect::Inspection, packed::PROGRESS_VIEW};
 use crate::{
     budget::Budgets, check_login::CheckLogin, column_adder::ColumnAdder, rejections::RejectionStreaks,
     repeat_key::RepeatKey,

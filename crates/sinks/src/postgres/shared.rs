@@ -25,6 +25,7 @@ use tracing::{info, warn};
 use super::{
     CLAIMER, QUERY_TIMEOUT, WRITERS, fence,
     locked::LockedTables,
+    packed::Packing,
     session::{Backend, OwnPids, Purpose, Session, Values, unreachable},
     snapshots::SnapshotWatch,
     table::Layouts,
@@ -54,6 +55,7 @@ pub(super) const FOR_LEDGER: Usage = Usage { is_urgent: false, ..FOR_CLAIMS };
 const FOR_AUXILIARY: Usage = Usage { kind: Some(CLAIMER + 1), ..FOR_CLAIMS };
 pub(super) const FOR_READS: Usage = Usage { kind: Some(CLAIMER + 2), ..FOR_LEDGER };
 pub(super) const FOR_ALTERS: Usage = Usage { kind: Some(CLAIMER + 3), ..FOR_LEDGER };
+pub(super) const FOR_FOLDS: Usage = Usage { kind: Some(CLAIMER + 4), ..FOR_LEDGER };
 
 pub(super) fn for_writer(number: usize) -> Usage {
     Usage { kind: Some(number), is_urgent: false, idle_timeout: WRITER_IDLE_TIMEOUT }
@@ -92,6 +94,7 @@ pub(super) struct Shared {
     pub(super) world: Arc<dyn World>,
     pub(super) layouts: Layouts,
     pub(super) locked: LockedTables,
+    pub(super) packing: Packing,
     pub(super) snapshots: SnapshotWatch,
     own: Arc<OwnPids>,
     pub(super) account: Account,
@@ -123,6 +126,7 @@ impl Shared {
             world,
             layouts: Layouts::default(),
             locked: LockedTables::default(),
+            packing: Packing::default(),
             own: Arc::default(),
             auxiliary: tokio::sync::Mutex::new(()),
             warned_about_privileges: AtomicBool::new(false),
@@ -155,6 +159,11 @@ impl Shared {
                 "the server accepted the login but does not respond to queries",
             ).into()),
         }
+    }
+
+    /// Returns the table or view that has the latest batch of each of this node's flows.
+    pub(super) fn progress(&self) -> &'static str {
+        if self.packing.has_view() { super::PROGRESS_VIEW } else { fence::TABLE }
     }
 
     pub(super) fn set_slow_reason(&self, writer: usize, reason: Option<Reason>) {
@@ -282,7 +291,7 @@ impl Shared {
 
     pub(super) async fn read_fences(&self, flows: &[FlowId]) -> Result<BTreeMap<FlowId, Token>, Reason> {
         let ids: Vec<&str> = flows.iter().map(FlowId::as_str).collect();
-        let rows = self.query(fence::READ_FENCES, &[(&ids, Type::TEXT_ARRAY)]).await?;
+        let rows = self.query(&fence::read_statement(fence::TABLE), &[(&ids, Type::TEXT_ARRAY)]).await?;
         Ok(fence::stored(&rows).into_iter().map(|(flow, stored)| (flow, stored.token)).collect())
     }
 }

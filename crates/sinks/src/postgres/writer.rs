@@ -33,6 +33,7 @@ use super::{
     advance,
     encoded::Encoded,
     fence,
+    packed::{self, Turn},
     rejected::store,
     row_time::Statement,
     rows,
@@ -89,6 +90,8 @@ enum Outcome {
     Done,
     /// The write deadline passed before the final message, which commits the transaction, was sent.
     Expired,
+    /// The transaction has packed batches, and the other connection's commit did not finish in time.
+    Queued,
 }
 
 impl Writer {
@@ -146,7 +149,7 @@ impl Writer {
     }
 }
 
-async fn work_on(shared: &Shared, session: &Session, work: Work<Encoded>) -> WorkResult {
+async fn work_on(shared: &Arc<Shared>, session: &Session, work: Work<Encoded>) -> WorkResult {
     match work {
         Work::ReadFences(flows) => read_fences(shared, session, &flows).await,
         Work::Commit { nonce, members, until } => {
@@ -174,7 +177,7 @@ async fn work_on(shared: &Shared, session: &Session, work: Work<Encoded>) -> Wor
 
 async fn read_fences(shared: &Shared, session: &Session, flows: &[FlowId]) -> WorkResult {
     let ids: Vec<&str> = flows.iter().map(FlowId::as_str).collect();
-    match session.query(fence::READ_FENCES, &[(&ids, Type::TEXT_ARRAY)]).await {
+    match session.query_by_index("", &fence::read_statement(shared.progress()), &[(&ids, Type::TEXT_ARRAY)]).await {
         Ok(rows) => WorkResult::FencesRead(fence::stored(&rows)),
         Err(error) => WorkResult::Retry { target: None, reason: unreachable(&shared.address, &error) },
     }
@@ -200,7 +203,7 @@ fn tables(members: &[Member<Encoded>]) -> Vec<TableMembers<'_>> {
 }
 
 async fn commit(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     session: &Session,
     nonce: Nonce,
     members: &[Member<Encoded>],
@@ -209,15 +212,27 @@ async fn commit(
 ) -> Result<Outcome, StepError> {
     send_data(shared, session, tables, Some(nonce)).await?;
     store(shared, session, members).await.map_err(StepError::before)?;
+    let turn = match members.iter().any(|member| member.submission.load.is_packed) {
+        true => match Turn::take(shared).await {
+            None => return Ok(Outcome::Queued),
+            turn => turn,
+        },
+        false => None,
+    };
     let (now, until) = (shared.world.now(), until.first());
     if until.is_some_and(|until| now >= until) {
         return Ok(Outcome::Expired);
     }
     let timeout_ms = until.map(|until| until.since(now).as_millis() as u64);
     let unchanged = shape::unchanged(tables.iter().map(|(layout, _)| (&*layout.quoted, &*layout.shape)));
-    let fences = advance::statements(members.iter().map(|member| &*member.submission), nonce);
-    let last = [FENCE_LOCK_TIMEOUT_SQL, &unchanged, &advance::settings(timeout_ms), &fences, "COMMIT"].concat();
-    let response = session.client.simple_query(&last).await;
+    let start = |timeout_ms| [FENCE_LOCK_TIMEOUT_SQL, &unchanged, &advance::settings(timeout_ms)].concat();
+    let response = match turn {
+        Some(turn) => turn.commit(session, start(timeout_ms.map(|ms| ms / packed::STATEMENTS)), members, nonce).await,
+        None => {
+            let fences = advance::statements(members.iter().map(|member| &*member.submission), nonce);
+            session.client.simple_query(&(start(timeout_ms) + &fences + "COMMIT")).await
+        }
+    };
     let response = response.map_err(|error| StepError { error, at: None, committing: true })?;
     session.backend.clear();
     shared.snapshots.add(advance::duration(&response));
@@ -356,6 +371,16 @@ async fn finish(
                 reason: shared
                     .reason("the node could not renew its session in time, so the transaction was not committed"),
             };
+        }
+        Ok(Outcome::Queued) => {
+            session.roll_back().await;
+            let reason =
+                shared.slow_reason().unwrap_or_else(|| shared.reason("an earlier commit is still in progress"));
+            return WorkResult::Retry { target: None, reason };
+        }
+        Err(failure) if failure.committing && packed::is_abandoned(&failure.error) => {
+            session.roll_back().await;
+            return WorkResult::Retry { target: None, reason: shared.reason(&error_message(&failure.error)) };
         }
         Err(failure) => failure,
     };

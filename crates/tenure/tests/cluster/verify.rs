@@ -292,6 +292,21 @@ async fn the_audit_finds_rows_that_bypassed_the_fence_in_postgresql() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_flow_that_packs_its_commits_passes_the_checks_and_the_audit() {
+    let bed = verify_bed::Db::new();
+    let (documents, a) = (bed.documents(&["a"]), bed.fill_packed().await);
+    let with = |args: &[&str]| {
+        let (code, report) = check(&[&["-f", documents.path().to_str().unwrap()], args].concat());
+        assert_eq!(code, 0, "{args:?}: {report:#}");
+    };
+    with(&ROWS);
+    with(&["--install-audit", "--apply"]);
+    a.write(4, 31..=40).await;
+    a.write(5, 41..=50).await;
+    with(&["--audit"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn watch_mode_reports_a_fencing_token_that_decreases_between_polls() {
     for bed in each() {
         let bed = &*bed;

@@ -54,7 +54,7 @@ pub(crate) fn documents_of(flows: &[(&str, Value)]) -> NamedTempFile {
     file
 }
 
-fn document(flow: &str, sink: &Value) -> Value {
+pub(crate) fn document(flow: &str, sink: &Value) -> Value {
     json!({
         "id": flow, "source": { "tcp": { "address": "127.0.0.1:1", "hello": "FROM {position}\n" } },
         "codec": { "ndjson": { "position": { "at": "/n", "order": "increasing" } } }, "sink": sink,
@@ -95,6 +95,23 @@ impl Db {
         let pooler = PgBouncer::start(server(), 1);
         let url = pooler.url(&self.url);
         (pooler, Db::at(url))
+    }
+
+    /// Claims the flow `a` with `commits: packed`, and stores the numbers 1 to 30 in three batches.
+    pub(crate) async fn fill_packed(&self) -> Held {
+        let mut sink = self.sink();
+        sink["postgres"]["commits"] = json!("packed");
+        let held = held_with(document("a", &sink), 1).await;
+        held.write(1, 1..=10).await;
+        // A failed fold leaves the entries in place.
+        self.run(
+            "CREATE OR REPLACE FUNCTION tenure_packed_fold_v1(w bigint, b bigint) RETURNS void LANGUAGE plpgsql
+             AS $$ BEGIN RAISE EXCEPTION 'no fold in this test'; END $$",
+        );
+        held.write(2, 11..=20).await;
+        held.write(3, 21..=30).await;
+        assert_eq!(self.query("SELECT position FROM tenure_flow_fence"), "10");
+        held
     }
 
     /// Runs SQL as an unrelated client and returns the output.

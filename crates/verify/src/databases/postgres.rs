@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::{TryStreamExt, pin_mut};
 use tenure_core::flow::spec::Secret;
-use tenure_sinks::postgres::Inspection;
+use tenure_sinks::postgres::{Inspection, PROGRESS_VIEW};
 use tokio_postgres::{
     Row, RowStream,
     error::SqlState,
@@ -108,7 +108,9 @@ impl OpenServer {
             return Ok(SinkFacts::default());
         }
         let (mut facts, mut fences) = (SinkFacts::default(), Fences::new());
-        for row in self.query(&queries::fences(AGE_SQL), &[]).await? {
+        // The fences of flows that pack their commits lag behind their rows.
+        let progress = if self.columns(PROGRESS_VIEW).await?.is_empty() { TABLE } else { PROGRESS_VIEW };
+        for row in self.query(&queries::fences_in(progress, AGE_SQL), &[]).await? {
             let flow: String = self.cell(&row, 0)?;
             facts.idle.extend(self.cell::<Option<i64>>(&row, 9)?.map(|seconds| (flow.clone(), seconds)));
             facts.about.extend(self.cell::<Option<String>>(&row, 10)?.map(|about| (flow.clone(), about)));

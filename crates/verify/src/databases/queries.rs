@@ -1,6 +1,6 @@
 //! The SQL queries of `tenure verify`, written to work in both PostgreSQL and SQLite where possible.
 
-use crate::{broker::OffsetColumns, rows::RecordedGap, target::CheckedTable};
+use crate::{broker::OffsetColumns, fence::TABLE, rows::RecordedGap, target::CheckedTable};
 
 /// The columns of a fence row after `flow`, in the order in which they are read.
 pub(super) const FENCE_COLUMNS: [&str; 8] =
@@ -12,7 +12,12 @@ pub(super) const DUPLICATE_NUMBER: &str = "CASE WHEN c > 1 THEN s END";
 /// Returns the query for all fence rows. The result includes the table and the record field that each flow's position
 /// applies to. `age` is the database-specific SQL expression for the seconds since a row last changed.
 pub(super) fn fences(age: &str) -> String {
-    format!("SELECT flow, {}, {age}, about FROM tenure_flow_fence WHERE {}", FENCE_COLUMNS.join(", "), is_fence())
+    fences_in(TABLE, age)
+}
+
+/// Like [`fences`], for a view that has the columns of the fence table.
+pub(super) fn fences_in(view: &str, age: &str) -> String {
+    format!("SELECT flow, {}, {age}, about FROM {view} WHERE {}", FENCE_COLUMNS.join(", "), is_fence())
 }
 
 /// Returns the condition that a row is a flow's fence, rather than a note about former positions.

@@ -84,7 +84,9 @@ DO $tenure$ BEGIN
   IF current_setting('server_version_num')::int < 110000 THEN RAISE EXCEPTION 'PostgreSQL 11 or later is needed'; END IF;
 END $tenure$;
 LOCK TABLE tenure_flow_fence IN ACCESS EXCLUSIVE MODE;
-{POSTGRES_DROP}CREATE TABLE tenure_fence_audit (
+{POSTGRES_DROP}-- Bring the fences of flows with `commits: packed` up to date. They do not pack while the trail is installed.
+UPDATE tenure_flow_fence SET holder = holder WHERE to_regclass('tenure_packed_slots') IS NOT NULL;
+CREATE TABLE tenure_fence_audit (
   id bigint GENERATED ALWAYS AS IDENTITY, at timestamptz NOT NULL DEFAULT clock_timestamp(),
   op text NOT NULL, flow text COLLATE \"C\" NOT NULL,
   {},

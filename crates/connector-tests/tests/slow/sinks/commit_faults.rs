@@ -50,9 +50,14 @@ impl CommitFaults {
     }
 }
 
-/// Byte patterns that identify the last message of a batch, for PostgreSQL, MongoDB, MySQL and a Parquet file.
-const LAST_MESSAGE: [&[u8]; 4] =
-    [b"WITH advanced AS (UPDATE tenure_flow_fence", b"commitTransaction", b"\x03COMMIT", b"\0\0PAR1"];
+/// Byte patterns that identify the last message of a batch, for PostgreSQL (two kinds), MongoDB, MySQL and a Parquet file.
+const LAST_MESSAGE: [&[u8]; 5] = [
+    b"WITH advanced AS (UPDATE tenure_flow_fence",
+    b"FROM tenure_packed_commit_v1(",
+    b"commitTransaction",
+    b"\x03COMMIT",
+    b"\0\0PAR1",
+];
 
 fn forward(link: &ProxyLink, scheduled: &Mutex<Vec<Cut>>, thawed: &Mutex<mpsc::Receiver<()>>) -> io::Result<()> {
     loop {

@@ -28,6 +28,7 @@ pub(crate) fn with_role(role: &str) -> (Db, Db) {
 pub(crate) struct Db {
     pub(crate) url: String,
     secret: tempfile::NamedTempFile,
+    is_packed: bool,
 }
 
 impl Db {
@@ -38,12 +39,21 @@ impl Db {
     pub(crate) fn at(url: &str) -> Db {
         let secret = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(secret.path(), url).unwrap();
-        Db { url: url.to_owned(), secret }
+        Db { url: url.to_owned(), secret, is_packed: false }
+    }
+
+    /// Gives this database's flows the option `commits: packed`.
+    pub(crate) fn packed(self) -> Db {
+        Db { is_packed: true, ..self }
     }
 
     pub(crate) fn table(&self, table: &str, columns: Value) -> Value {
         let file = self.secret.path().to_str().unwrap();
-        json!({"postgres": {"url": {"file": file}, "table": table, "columns": columns}})
+        let mut sink = json!({"postgres": {"url": {"file": file}, "table": table, "columns": columns}});
+        if self.is_packed {
+            sink["postgres"]["commits"] = json!("packed");
+        }
+        sink
     }
 
     pub(crate) fn sql(&self, sql: &str) -> String {

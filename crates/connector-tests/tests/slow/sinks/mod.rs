@@ -8,6 +8,7 @@ mod mongodb;
 mod many_tables;
 #[cfg(feature = "mysql")]
 mod mysql;
+mod packed;
 mod postgres;
 mod postgres_columns;
 mod postgres_conflicts;

@@ -10,16 +10,25 @@
 ))]
 mod connectors;
 
+use reqwest::Method;
 use serde_json::json;
 use tenure_fleet::feeds::FeedPlan;
+use tokio::{
+    io::{AsyncBufReadExt, BufReader},
+    net::TcpListener,
+    time::timeout,
+};
 
 use super::{
     command_line::{assert_command_line_works, run},
     upgrade::upgrade_tests,
 };
-use crate::support::{
-    cluster::{Bed, TIMEOUT, program, released, until},
-    person::{customers, json_of, move_to, rows, run_from_a_file, says, write},
+use crate::{
+    support::{
+        cluster::{Bed, TIMEOUT, program, released, until},
+        person::{customers, json_of, move_to, rows, run_from_a_file, says, write},
+    },
+    verify_bed,
 };
 
 const VERSION: &str = "0.3.0";
@@ -37,6 +46,23 @@ async fn mixed_cluster() -> Bed {
         bed.start(node).await;
     }
     bed
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_of_0_3_0_resumes_a_flow_from_its_packed_position() {
+    let (database, upstream) = (verify_bed::Db::new(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let _dead_holder = database.fill_packed().await;
+    let mut flow = verify_bed::document("a", &verify_bed::Bed::sink(&database));
+    flow["source"]["tcp"]["address"] = json!(upstream.local_addr().unwrap().to_string());
+    let mut bed = Bed::without_nodes(&[], &FeedPlan::new(1));
+    let node = bed.plan("all");
+    bed.fleet.plan_mut(node).program = released(VERSION);
+    bed.start(node).await;
+    let body = Some(("application/x-ndjson", flow.to_string()));
+    bed.fleet.api(node).call(Method::POST, "/v1/flows", body).await.unwrap();
+
+    let (connection, _) = timeout(TIMEOUT, upstream.accept()).await.unwrap().unwrap();
+    assert_eq!(BufReader::new(connection).lines().next_line().await.unwrap().as_deref(), Some("FROM 30"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -15,7 +15,7 @@ pub use self::{
     http::{BodyLayout, HttpSink},
     mongodb::{FieldType, MongoDbSink},
     mysql::MySqlSink,
-    postgres::Postgres,
+    postgres::{CommitLayout, Postgres},
     s3::{ParquetType, S3Location, S3Sink},
     serve::Serve,
     settings::{MAX_LINGER_PERIOD, PositionStore, SinkCapabilities, SinkSettings},

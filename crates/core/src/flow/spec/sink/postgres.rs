@@ -46,6 +46,21 @@ pub struct Postgres {
     /// Default: up to `150ms`, depending on the cost of a commit. A row can wait for two such intervals (`300ms`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub linger: Option<Span>,
+    /// How a commit records the flow's position. Default: `per_flow`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub commits: CommitLayout,
+}
+
+/// How a commit records the positions of its flows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum CommitLayout {
+    /// Update each flow's row in `tenure_flow_fence`.
+    #[default]
+    PerFlow,
+    /// Pack the positions of all flows into a few rows, which costs the database much less if there are many flows.
+    /// `tenure_flow_fence` then lags behind, and the view `tenure_flow_progress` has the current positions.
+    Packed,
 }
 
 impl Postgres {
@@ -58,6 +73,7 @@ impl Postgres {
             ("sink.postgres.empty_as_null", Release(0, 2, 0)),
             ("sink.postgres.linger", Release(0, 3, 0)),
             ("sink.postgres.add_columns", Release(0, 4, 0)),
+            ("sink.postgres.commits", Release(0, 4, 0)),
         ],
         secret_fields: &["url"],
         row_fields: &[

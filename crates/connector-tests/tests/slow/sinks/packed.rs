@@ -1,0 +1,294 @@
+//! Tests the PostgreSQL sink with `commits: packed`.
+
+use std::{
+    ops::RangeInclusive,
+    sync::atomic::{AtomicU64, Ordering},
+};
+
+use futures_util::future::join_all;
+use tenure_core::{flow::reason::Code, grant::Grant};
+use tenure_pipeline::sink::{ClaimError, Written};
+use tenure_testbed::{pooler::PgBouncer, size::size};
+
+use super::{
+    commit_faults::{CommitFaults, Cut},
+    database::{Db, server, with_role},
+};
+use crate::support::{
+    eventually,
+    sinks::{
+        Claim, Database, at, claimed, committed, fenced, first_claim, first_claims, grant, rows, sinks, start_write,
+        write,
+    },
+};
+
+crate::fence_contract!(super::Db::new().packed();
+    rows_and_position_land_together_and_the_next_claim_reads_them
+    a_stale_token_and_a_stale_sequence_write_nothing
+    a_fence_never_goes_back
+    a_fence_is_raised_without_the_users_table
+    a_fence_keeps_what_the_next_claim_goes_on_from
+    a_table_that_does_not_fit_keeps_no_flow_from_being_fenced_off
+    a_position_counts_for_the_rows_that_it_is_about_and_for_no_others
+    a_flow_resumes_under_another_spelling_and_in_each_earlier_table
+    a_position_field_resumes_where_it_ended_unless_the_flow_is_reset
+    flows_that_return_to_a_dropped_table_all_start_again
+);
+
+/// Writes one batch for each number. The number is also its row and its position.
+async fn write_each((sink, grant): &Claim, seqs: RangeInclusive<u64>) {
+    for seq in seqs {
+        let batch = at(&seq.to_string(), rows([seq.cast_signed()]));
+        assert_eq!(write(sink, grant, seq, batch).await, committed(1, 0), "batch {seq} of {}", grant.flow);
+    }
+}
+
+fn notice((sink, _): &Claim) -> String {
+    let notice = sink.warning().expect("a notice");
+    assert_eq!(notice.code, Code::Notice);
+    notice.detail
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_commit_leaves_the_fence_alone_and_a_fold_updates_it_later() {
+    let (db, sinks) = (Db::new().packed(), sinks("a/1"));
+    let flow = first_claim(db.handle(&sinks, "f")).await;
+    write_each(&flow, 1..=1).await;
+    let other_client = db.fence_locked("f").await;
+    write_each(&flow, 2..=5).await;
+    let both =
+        "SELECT f.seq, f.position, p.seq, p.position, p.at > f.at FROM tenure_flow_fence f, tenure_flow_progress p";
+    assert_eq!(db.sql(both), "1|1|5|5|t");
+    other_client.batch_execute("ROLLBACK").await.unwrap();
+
+    // Writing again makes the node repeat a fold that the lock has prevented.
+    write_each(&flow, 6..=6).await;
+    let period = tenure_core::flow::packing::FOLD_INTERVAL;
+    let fold = async {
+        while db.sql(both) != "6|6|6|6|f" {
+            tokio::time::sleep(period / 300).await;
+        }
+    };
+    tokio::time::timeout(3 * period, fold).await.expect("the node folds its entries");
+    assert_eq!(db.sql("SELECT count(slots) FROM tenure_packed_entries"), "0");
+    write_each(&flow, 7..=7).await;
+    assert_eq!((flow.0.claim(&grant("f", 2, 2)).await, flow.0.warning()), (claimed(7, Some("7")), None));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_claim_finds_the_latest_position_of_each_flow_whatever_its_characters() {
+    let (db, sinks) = (Db::new().packed(), sinks("a/1"));
+    let long = "é".repeat(20_000);
+    let positions = ["NULL", "", " a ", r#"\'"{,}\"#, "'; DROP TABLE t; --", "é\n\t\\n", "$1", &long].repeat(5);
+    let flows = first_claims(&db, &sinks, positions.len()).await;
+    join_all(flows.iter().map(|flow| write_each(flow, 1..=1))).await;
+    let writes = flows.iter().zip(&positions).map(|((sink, g), position)| write(sink, g, 2, at(position, rows([2]))));
+    assert!(join_all(writes).await.iter().all(|written| *written == committed(1, 0)));
+    // Half of the buckets are folded, and then a batch without a position keeps the previous one.
+    db.sql("SELECT tenure_packed_fold_v1(writer, b) FROM tenure_packed_writers, generate_series(0, 7) b");
+    join_all(flows.iter().map(|(sink, g)| write(sink, g, 3, rows([3])))).await;
+    for ((sink, g), position) in flows.iter().zip(positions) {
+        assert_eq!(sink.claim(g).await, claimed(3, Some(position)));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_role_without_the_option_or_its_privileges_takes_over_and_the_other_flows_continue() {
+    let (admin, ordinary) = with_role("unpacked");
+    let (db, one, two) = (Db::at(&admin.url).packed(), sinks("a/1"), sinks("b/2"));
+    let flows = first_claims(&db, &one, 3).await;
+    join_all(flows.iter().map(|flow| write_each(flow, 1..=3))).await;
+    admin.sql("GRANT ALL ON t, tenure_flow_fence, tenure_rejected TO unpacked");
+    let successor = (ordinary.handle(&two, "f1"), grant("f1", 2, 2));
+    assert_eq!(successor.0.claim(&successor.1).await, claimed(3, Some("3")));
+    let written = join_all(flows.iter().map(|(sink, g)| write(sink, g, 4, rows([4])))).await;
+    assert_eq!(written, [committed(1, 0), fenced(2), committed(1, 0)]);
+    write_each(&successor, 4..=5).await;
+    assert_eq!(db.sql("SELECT string_agg(seq || position, ' ' ORDER BY flow) FROM tenure_flow_progress"), "43 55 43");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flow_is_fenced_even_if_another_flows_commit_first_learns_of_the_takeover() {
+    let (db, one, two) = (Db::new().packed(), sinks("a/1"), sinks("b/2"));
+    let flows = first_claims(&db, &one, 2).await;
+    join_all(flows.iter().map(|flow| write_each(flow, 1..=2))).await;
+    let restarted = Grant { origin: 1, ..grant("f0", 2, 2) };
+    assert_eq!(db.handle(&two, "f0").claim(&restarted).await, claimed(2, None));
+    write_each(&flows[1], 3..=4).await;
+    assert_eq!(write(&flows[0].0, &flows[0].1, 3, rows([3])).await, fenced(2));
+    db.sql("SELECT tenure_packed_fold_v1(writer, b) FROM tenure_packed_writers, generate_series(0, 15) b");
+    let state = "SELECT count(position), (SELECT count(*) FROM tenure_packed_writers) FROM tenure_flow_fence";
+    assert_eq!(db.sql(state), "1|1", "the discarded position stays discarded, and the writer is kept");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_is_stored_once_wherever_its_connection_breaks() {
+    let direct = Db::new();
+    let faults = CommitFaults::start(server().port());
+    let (db, sinks) = (Db::at(&faults.proxy.url(&direct.url)).packed(), sinks("a/1"));
+    let flow = first_claim(db.handle(&sinks, "f")).await;
+    for (cut, seq) in [(Cut::BeforeTheResponse, 1), (Cut::BeforeTheLastMessage, 4)] {
+        write_each(&flow, seq..=seq + 1).await;
+        faults.cut_once(cut);
+        write_each(&flow, seq + 2..=seq + 2).await;
+        assert!(faults.has_cut());
+    }
+    // The disconnected transaction and its retry both wait for the writer's lock, so either may win.
+    write_each(&flow, 7..=8).await;
+    let other_client = direct.session("psql").await;
+    other_client.batch_execute("BEGIN; SELECT pg_advisory_xact_lock(writer) FROM tenure_packed_writers").await.unwrap();
+    faults.cut_once(Cut::LeavingAZombie);
+    let writing = start_write(&flow, 9, rows([9]));
+    let waiting =
+        "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'advisory' AND datname = current_database()";
+    eventually("the zombie and the retry to wait", || direct.sql(waiting) == "2").await;
+    other_client.batch_execute("ROLLBACK").await.unwrap();
+    assert_eq!(writing.await.unwrap(), committed(1, 0));
+    write_each(&flow, 10..=11).await;
+    assert_eq!(direct.numbers(), Vec::from_iter(1..=11));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flow_resumes_from_the_stored_position_if_the_database_loses_commits() {
+    let (db, sinks) = (Db::new().packed(), sinks("a/1"));
+    let flow = first_claim(db.handle(&sinks, "f")).await;
+    write_each(&flow, 1..=3).await;
+    let tables = ["tenure_flow_fence", "tenure_packed_writers", "tenure_packed_slots", "tenure_packed_entries", "t"];
+    let for_each = |sql: &str| tables.map(|table| sql.replace('?', table)).concat();
+    db.sql(&format!("BEGIN ISOLATION LEVEL REPEATABLE READ; {} COMMIT", for_each("CREATE TABLE saved_? AS TABLE ?;")));
+    write_each(&flow, 4..=5).await;
+    db.sql(&for_each("DELETE FROM ?; INSERT INTO ? TABLE saved_?;"));
+    assert_eq!(write(&flow.0, &flow.1, 6, rows([6])).await, fenced(1));
+    assert_eq!((flow.0.claim(&grant("f", 2, 1)).await, db.numbers()), (claimed(3, Some("3")), vec![1, 2, 3]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_role_that_may_create_nothing_runs_unpacked_until_the_owner_has_used_the_option() {
+    let (admin, ordinary) = with_role("creates_nothing");
+    let (db, owner, node) = (ordinary.packed(), sinks("owner/1"), sinks("a/1"));
+    admin.handle(&owner, "g").claim(&grant("g", 1, 1)).await.unwrap();
+    admin.sql(
+        "REVOKE CREATE ON SCHEMA public FROM creates_nothing, PUBLIC;
+         GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO creates_nothing",
+    );
+    let flow = first_claim(db.handle(&node, "f")).await;
+    write_each(&flow, 1..=3).await;
+    assert!(notice(&flow).contains("as the owner of tenure_flow_fence"), "{}", notice(&flow));
+
+    Db::at(&admin.url).packed().handle(&owner, "g").claim(&grant("g", 2, 1)).await.unwrap();
+    let flow = (db.handle(&node, "f"), grant("f", 2, 1));
+    assert_eq!(flow.0.claim(&flow.1).await, claimed(3, Some("3")));
+    write_each(&flow, 4..=6).await;
+    assert_eq!((flow.0.warning(), admin.sql("SELECT flow FROM tenure_packed_slots")), (None, "f".into()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_batch_updates_its_fence_while_the_fence_table_has_another_trigger() {
+    let (db, sinks) = (Db::new().packed(), sinks("a/1"));
+    let flow = first_claim(db.handle(&sinks, "f")).await;
+    write_each(&flow, 1..=3).await;
+    db.sql(
+        "CREATE FUNCTION watch() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RETURN NULL; END $$;
+         CREATE TRIGGER watch AFTER UPDATE ON tenure_flow_fence FOR EACH ROW EXECUTE FUNCTION watch()",
+    );
+    write_each(&flow, 4..=6).await;
+    assert_eq!(db.sql("SELECT seq FROM tenure_flow_fence"), "6");
+    assert!(notice(&flow).contains("another trigger"));
+    db.sql("DROP TRIGGER watch ON tenure_flow_fence");
+    write_each(&flow, 7..=8).await;
+    assert_eq!((flow.0.warning(), db.sql("SELECT count(*) FROM tenure_packed_slots")), (None, "1".into()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_former_holder_cannot_write_after_an_operator_has_tampered_with_the_fence_table() {
+    let changes = [
+        ("TRUNCATE tenure_flow_fence", claimed(0, None)),
+        ("DELETE FROM tenure_flow_fence", claimed(0, None)),
+        ("DROP TABLE tenure_flow_fence CASCADE", claimed(0, None)),
+        ("ALTER TABLE tenure_flow_fence DISABLE TRIGGER ALL", claimed(3, Some("3"))),
+        ("DROP TRIGGER tenure_packed_revoke ON tenure_flow_fence", claimed(3, Some("3"))),
+    ];
+    for (change, expected) in changes {
+        let (db, one, two) = (Db::new().packed(), sinks("a/1"), sinks("b/2"));
+        let flow = first_claim(db.handle(&one, "f")).await;
+        write_each(&flow, 1..=3).await;
+        db.sql(change);
+        let successor = (db.handle(&two, "f"), grant("f", 2, 2));
+        let resumed = successor.0.claim(&successor.1).await;
+        assert_eq!(resumed, expected, "{change}");
+        assert_eq!(write(&flow.0, &flow.1, 4, rows([4])).await, fenced(2), "{change}");
+        let seq = resumed.unwrap().seq;
+        write_each(&successor, seq + 1..=seq + 2).await;
+        assert_eq!(db.sql("SELECT seq FROM tenure_flow_progress"), (seq + 2).to_string(), "{change}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retiring_a_writer_leaves_only_the_fences_and_its_node_can_continue() {
+    let (db, sinks) = (Db::new().packed(), sinks("a/1"));
+    let flows = first_claims(&db, &sinks, 40).await;
+    join_all(flows.iter().map(|flow| write_each(flow, 1..=3))).await;
+    assert_eq!(db.sql("SELECT tenure_packed_retire_v1('1 hour'), tenure_packed_retire_v1('0 s')"), "f|t");
+    let left =
+        "SELECT min(seq), (SELECT count(*) FROM tenure_packed_writers) + (SELECT count(*) FROM tenure_packed_slots)
+        + (SELECT count(*) FROM tenure_packed_entries) FROM tenure_flow_fence";
+    assert_eq!(db.sql(left), "3|0");
+    join_all(flows.iter().map(|flow| write_each(flow, 4..=5))).await;
+    assert_eq!(db.sql("SELECT count(*) FROM t"), "200");
+}
+
+/// Three nodes take the flows from each other as fast as they can, and each writes until it is fenced.
+#[tokio::test(flavor = "multi_thread")]
+async fn racing_takeovers_and_folds_through_a_pooler_store_each_record_once() {
+    const FLOWS: u64 = 20;
+    let records: u64 = size(60, 2_000);
+    let direct = Db::new();
+    let pooler = PgBouncer::start(server(), 8);
+    let (db, epochs) = (Db::at(&pooler.url(&direct.url)).packed(), AtomicU64::new(1));
+    let nodes = ["a/1", "b/2", "c/3"].map(sinks);
+    let contend = async |node: usize, flow: u64| {
+        let name = format!("f{flow}");
+        let sink = db.handle(&nodes[node], &name);
+        loop {
+            let grant = grant(&name, epochs.fetch_add(1, Ordering::Relaxed), node as u128);
+            let Ok(resumed) = sink.claim(&grant).await.inspect_err(|error| {
+                assert!(matches!(error, ClaimError::Higher(_)), "{error}");
+            }) else {
+                continue;
+            };
+            let mut next: u64 = resumed.position.map_or(0, |position| position.0.parse().unwrap());
+            for seq in resumed.seq + 1.. {
+                if next == records {
+                    return;
+                }
+                let batch = at(&(next + 1).to_string(), rows([(flow * records + next).cast_signed()]));
+                match write(&sink, &grant, seq, batch).await {
+                    Written::Committed { .. } => next += 1,
+                    Written::Fenced { .. } => break,
+                    Written::Failed(reason) => panic!("{reason}"),
+                }
+            }
+            // Let the successor pack a few batches.
+            tokio::time::sleep(std::time::Duration::from_millis(150 + 20 * flow)).await;
+        }
+    };
+    first_claim(db.handle(&nodes[0], "f")).await;
+    let folder = direct.session("psql").await;
+    let fold = async {
+        loop {
+            // A fold may lose against a claim, as it does in a node.
+            let sql = "SET lock_timeout = '200ms'; SELECT tenure_packed_retire_v1('100 ms');
+                SELECT tenure_packed_fold_v1(writer, (random() * 15)::int) FROM tenure_packed_writers";
+            if let Err(error) = folder.batch_execute(sql).await {
+                assert!(matches!(error.code().map(|code| code.code()), Some("55P03" | "40P01")), "{error:?}");
+            }
+            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        }
+    };
+    tokio::select! {
+        _ = join_all((0..3).flat_map(|node| (0..FLOWS).map(move |flow| (node, flow))).map(|(node, flow)| contend(node, flow))) => {}
+        () = fold => {}
+    }
+    assert_eq!(direct.numbers(), Vec::from_iter(0..(FLOWS * records).cast_signed()));
+    assert!(epochs.into_inner() > 5 * FLOWS, "the flows were taken over repeatedly");
+}

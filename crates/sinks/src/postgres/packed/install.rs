@@ -1,0 +1,123 @@
+//! Creates the tables and functions of packed commits, and checks that the sink's role can use them.
+
+use std::time::Duration;
+
+use tenure_core::moment::Moment;
+use tenure_postgres::{
+    error::error_message,
+    sqlstate::{ErrorClass, error_class},
+};
+use tokio_postgres::Error;
+
+use super::Packing;
+use crate::postgres::{
+    session::Session,
+    sql::{SCHEMA_LOCK, SCHEMA_LOCK_TIMEOUT_SQL},
+};
+
+const SCHEMA: &str = include_str!("schema.sql");
+/// How long claims do not try the installation again after it has failed, because each attempt may wait for a lock.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// Query for the fields of [`Found`].
+const SELECT_FOUND: &str = "SELECT triggers = 2 AND has_tables, is_granted,
+        enabled = 2 AND current_setting('session_replication_role') <> 'replica'
+    FROM (SELECT count(*) AS triggers, count(*) FILTER (WHERE tgenabled IN ('O', 'A')) AS enabled FROM pg_trigger
+           WHERE tgrelid = to_regclass('tenure_flow_fence')
+             AND tgname IN ('tenure_packed_revoke', 'tenure_packed_truncate')) AS triggers,
+         (SELECT bool_and(to_regclass(name) IS NOT NULL) AS has_tables,
+                 bool_and(coalesce(has_table_privilege(to_regclass(name), privilege), false)) AS is_granted
+            FROM unnest('{tenure_flow_fence, tenure_flow_progress, tenure_packed_writers, tenure_packed_slots,
+                          tenure_packed_entries}'::text[]) AS name,
+                 unnest('{SELECT, INSERT, UPDATE, DELETE}'::text[]) AS privilege
+           WHERE privilege = 'SELECT' OR name <> 'tenure_flow_progress') AS tables";
+
+const FOLD_ALL: &str =
+    "SELECT tenure_packed_fold_v1(writer, bucket) FROM tenure_packed_writers, generate_series(0, 15) AS bucket";
+
+/// The result of the latest check.
+#[derive(Default)]
+pub(super) struct Status {
+    /// `None` until a flow with the option has been claimed.
+    found: Option<Found>,
+    /// The time and the error of the latest installation, if that failed.
+    failure: Option<(Moment, String)>,
+}
+
+#[derive(Clone, Copy)]
+struct Found {
+    is_installed: bool,
+    is_granted: bool,
+    /// Whether the triggers fire in this node's sessions.
+    is_enabled: bool,
+}
+
+impl Found {
+    async fn read(session: &Session) -> Result<Found, Error> {
+        let rows = session.query(SELECT_FOUND, &[]).await?;
+        let flag = |at: usize| rows.first().is_some_and(|row| row.get(at));
+        Ok(Found { is_installed: flag(0), is_granted: flag(1), is_enabled: flag(2) })
+    }
+}
+
+impl Status {
+    /// Returns why commits cannot be packed, followed by the remedy.
+    pub(super) fn obstacle(&self) -> Option<String> {
+        let Found { is_installed, is_granted, is_enabled } = self.found?;
+        if !is_installed {
+            let error = self.failure.as_ref().map_or("they were dropped", |(_, error)| error);
+            Some(format!(
+                "its tables or triggers are missing ({error}); run one flow with the option as the owner of \
+                 tenure_flow_fence"
+            ))
+        } else if !is_granted {
+            let remedy = "grant SELECT, INSERT, UPDATE and DELETE on tenure_flow_fence, tenure_packed_writers, \
+                tenure_packed_slots and tenure_packed_entries, and SELECT on tenure_flow_progress";
+            Some(format!("the sink's role lacks privileges; {remedy}"))
+        } else {
+            let remedy = "enable them, and reset `session_replication_role`";
+            (!is_enabled).then(|| format!("the triggers of tenure_flow_fence do not fire; {remedy}"))
+        }
+    }
+}
+
+impl Packing {
+    /// Returns whether the latest check found that commits can be packed.
+    pub(in crate::postgres) fn is_available(&self) -> bool {
+        let status = self.status.lock();
+        status.found.is_some() && status.obstacle().is_none()
+    }
+
+    /// Returns whether the latest check found that [`PROGRESS_VIEW`](super::PROGRESS_VIEW) can be read.
+    pub(in crate::postgres) fn has_view(&self) -> bool {
+        self.status.lock().found.is_some_and(|found| found.is_granted)
+    }
+
+    /// Checks the database before flows with the option are claimed. With `may_install`, creates what is missing.
+    pub(in crate::postgres) async fn prepare(
+        &self,
+        session: &Session,
+        may_install: bool,
+        now: Moment,
+    ) -> Result<(), Error> {
+        let mut found = Found::read(session).await?;
+        let has_just_failed = self.status.lock().failure.as_ref().is_some_and(|(at, _)| now.since(*at) < RETRY_DELAY);
+        if !found.is_installed && may_install && !has_just_failed {
+            let script = format!("{SCHEMA_LOCK_TIMEOUT_SQL} SELECT pg_advisory_xact_lock({SCHEMA_LOCK}); {SCHEMA}");
+            let failure = match session.execute(&script).await {
+                Err(error) if matches!(error_class(&error), ErrorClass::Lost | ErrorClass::Server) => {
+                    return Err(error);
+                }
+                installed => installed.err().map(|error| (now, error_message(&error))),
+            };
+            self.status.lock().failure = failure;
+            found = Found::read(session).await?;
+        }
+        // Without the trigger, a claim would miss the entries. No writer can add any meanwhile.
+        if found.is_granted && !found.is_enabled {
+            session.execute(FOLD_ALL).await?;
+        }
+        self.status.lock().found = Some(found);
+        Ok(())
+    }
+}

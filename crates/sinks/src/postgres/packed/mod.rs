@@ -1,0 +1,50 @@
+//! The sink option `commits: packed`. [`tenure_core::flow::packing`] explains the protocol, and `schema.sql` has the
+//! tables and functions.
+
+mod commit;
+mod fold;
+mod install;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+use tenure_core::flow::{Reason, packing::Packer, reason::Code};
+
+pub(super) use self::commit::{STATEMENTS, Turn, is_abandoned};
+use self::install::Status;
+
+/// The view that has the columns of the fence table, and includes the entries that are not folded yet.
+pub const PROGRESS_VIEW: &str = "tenure_flow_progress";
+
+/// The state of packed commits in one database.
+#[derive(Default)]
+pub(super) struct Packing {
+    status: Mutex<Status>,
+    /// Whether the latest transaction found that the triggers of the fence table rule out packing.
+    is_suspended: AtomicBool,
+    /// The current writer. Each transaction holds the lock from its last message until the response.
+    packer: tokio::sync::Mutex<Option<Packer>>,
+    is_folding: AtomicBool,
+}
+
+impl Packing {
+    /// Returns whether every batch updates its fence for now, whatever the option of its flow.
+    pub(super) fn is_suspended(&self) -> bool {
+        self.is_suspended.load(Ordering::Relaxed)
+    }
+
+    /// Returns why a flow that has the option updates its fence anyway. `was_available` is whether packing was available
+    /// at the flow's claim.
+    pub(super) fn notice(&self, was_available: bool) -> Option<Reason> {
+        let why = if !was_available {
+            let obstacle = self.status.lock().obstacle().map(|obstacle| format!("{obstacle}, and then "));
+            format!("{}run `tenure flow restart` to use it", obstacle.unwrap_or_default())
+        } else if self.is_suspended() {
+            "tenure_flow_fence has another trigger, such as that of the audit trail, or its own triggers are disabled"
+                .into()
+        } else {
+            return None;
+        };
+        Some(Reason::new(Code::Notice, format!("the flow is running, but `commits: packed` has no effect: {why}")))
+    }
+}

@@ -1,0 +1,219 @@
+-- The tables and functions of `commits: packed`. `tenure_core::flow::packing` explains the protocol.
+-- Run this script in one transaction, as the owner of tenure_flow_fence. It can be run again.
+
+-- Create everything next to the fence table. The functions keep this path, so no caller can redirect them.
+SELECT set_config('search_path', relnamespace::regnamespace || ', pg_temp', true)
+  FROM pg_class WHERE oid = 'tenure_flow_fence'::regclass;
+
+CREATE TABLE IF NOT EXISTS tenure_packed_writers (
+    writer bigint NOT NULL, number bigint NOT NULL, at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    PRIMARY KEY (writer, number)
+);
+CREATE TABLE IF NOT EXISTS tenure_packed_slots (
+    writer bigint NOT NULL, slot bigint NOT NULL, flow text COLLATE "C" NOT NULL, revoked_after bigint,
+    PRIMARY KEY (writer, slot)
+);
+CREATE UNIQUE INDEX IF NOT EXISTS tenure_packed_slots_flow ON tenure_packed_slots (flow) WHERE revoked_after IS NULL;
+CREATE INDEX IF NOT EXISTS tenure_packed_slots_revoked ON tenure_packed_slots (writer, revoked_after)
+    WHERE revoked_after IS NOT NULL;
+-- A row whose arrays are NULL marks the point up to which its bucket has been folded. Searches stop there, so they never
+-- visit the deleted rows that an old snapshot keeps. The storage parameter keeps rows from being compressed.
+CREATE TABLE IF NOT EXISTS tenure_packed_entries (
+    writer bigint NOT NULL, bucket bigint NOT NULL, number bigint NOT NULL, nonce bigint NOT NULL,
+    at timestamptz NOT NULL DEFAULT clock_timestamp(), slots bigint[], seqs bigint[], positions text[],
+    PRIMARY KEY (writer, bucket, number)
+) WITH (toast_tuple_target = 8160);
+
+CREATE OR REPLACE VIEW tenure_flow_progress AS
+SELECT f.flow, f.lineage, f.epoch, f.attempt, f.holder, coalesce(e.seq, f.seq) AS seq,
+       coalesce(e.nonce, f.nonce) AS nonce, coalesce(e.position, f.position) AS position, f.about, f.origin,
+       coalesce(e.at, f.at) AS at
+  FROM tenure_flow_fence f LEFT JOIN LATERAL (
+       SELECT e.seqs[array_position(e.slots, s.slot)] AS seq, e.nonce,
+              e.positions[array_position(e.slots, s.slot)] AS position, e.at
+         FROM tenure_packed_slots s, LATERAL (
+              SELECT * FROM tenure_packed_entries e
+               WHERE e.writer = s.writer AND e.bucket = s.slot % 16 AND (s.slot = ANY (e.slots)) IS NOT FALSE
+               ORDER BY e.number DESC LIMIT 1) e
+        WHERE s.flow = f.flow AND s.revoked_after IS NULL LIMIT 1) e ON e.seq > f.seq;
+
+COMMENT ON VIEW tenure_flow_progress IS 'The rows of tenure_flow_fence, with the latest batch of each flow that packs its commits. Safe to read.';
+COMMENT ON TABLE tenure_packed_writers IS 'The latest transaction of each Tenure node that packs its commits. Do not change.';
+COMMENT ON TABLE tenure_packed_slots IS 'The Tenure flows that pack their commits. Do not change.';
+COMMENT ON TABLE tenure_packed_entries IS 'Positions that are not in tenure_flow_fence yet. Do not change; read tenure_flow_progress.';
+
+-- Revokes a flow's slot when its fence is claimed, and moves the latest entry into the fence. It runs with its owner's
+-- privileges, so that every role and every release can claim a fence as before.
+CREATE OR REPLACE FUNCTION tenure_packed_revoke_v1() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
+SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off SET enable_indexscan = on SET jit = off
+AS $tenure$
+DECLARE
+    held record;
+    latest record;
+BEGIN
+    IF TG_OP = 'TRUNCATE' THEN
+        DELETE FROM tenure_packed_writers;
+        DELETE FROM tenure_packed_slots;
+        DELETE FROM tenure_packed_entries;
+        RETURN NULL;
+    END IF;
+    SELECT writer, slot INTO held FROM tenure_packed_slots WHERE flow = OLD.flow AND revoked_after IS NULL;
+    IF FOUND THEN
+        IF current_setting('transaction_isolation') IN ('repeatable read', 'serializable') THEN
+            RAISE EXCEPTION 'tenure: the fence of flow % can only be changed at READ COMMITTED', OLD.flow
+                USING ERRCODE = 'invalid_transaction_state';
+        END IF;
+        -- Wait for the writer's commit in progress. Its next commit waits for this transaction.
+        PERFORM pg_advisory_xact_lock_shared(held.writer);
+        SELECT seq, nonce, position INTO latest FROM tenure_flow_progress WHERE flow = OLD.flow;
+        UPDATE tenure_packed_slots SET revoked_after = coalesce(
+            (SELECT number FROM tenure_packed_writers WHERE writer = held.writer ORDER BY number DESC LIMIT 1), 0)
+         WHERE writer = held.writer AND slot = held.slot;
+        IF TG_OP = 'UPDATE' THEN
+            NEW.seq := latest.seq;
+            NEW.nonce := latest.nonce;
+            -- A claim that discards the position raises the origin.
+            IF NEW.origin = OLD.origin THEN NEW.position := latest.position; END IF;
+        END IF;
+    END IF;
+    RETURN CASE TG_OP WHEN 'DELETE' THEN OLD ELSE NEW END;
+END $tenure$;
+REVOKE ALL ON FUNCTION tenure_packed_revoke_v1() FROM PUBLIC;
+
+-- Completes transaction number `n` of the writer `w`, whose entries have been inserted. Gives the `joining` flows the
+-- slots from `first_slot` on, and returns the slots that were revoked since the previous transaction. Raises TN002 if
+-- the writer must start again. A row without a flow means that no slot was given, because commits cannot be packed.
+CREATE OR REPLACE FUNCTION tenure_packed_commit_v1(w bigint, n bigint, joining text[], first_slot bigint)
+RETURNS TABLE (revoked_flow text, revoked_slot bigint) LANGUAGE plpgsql
+SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off SET enable_indexscan = on SET jit = off
+AS $tenure$
+DECLARE
+    revoked int := 0;
+    may_pack boolean;
+BEGIN
+    LOCK TABLE tenure_flow_fence IN ROW EXCLUSIVE MODE;
+    PERFORM pg_advisory_xact_lock(w);
+    -- The row is replaced instead of updated, so that no key collects versions under an old snapshot.
+    DELETE FROM tenure_packed_writers WHERE writer = w AND number = n - 1;
+    IF n > 1 AND NOT FOUND THEN
+        RAISE EXCEPTION 'tenure: the previous packed commit is missing' USING ERRCODE = 'TN002';
+    END IF;
+    INSERT INTO tenure_packed_writers (writer, number) VALUES (w, n);
+    FOR revoked_flow, revoked_slot IN
+        DELETE FROM tenure_packed_slots WHERE writer = w AND revoked_after = n - 1 RETURNING flow, slot
+    LOOP
+        revoked := revoked + 1;
+        -- The result is limited, because a frozen client would otherwise block the server while it holds the lock.
+        IF revoked > 200 OR EXISTS (SELECT FROM tenure_packed_entries
+            WHERE writer = w AND bucket = revoked_slot % 16 AND number = n AND revoked_slot = ANY (slots))
+        THEN
+            RAISE EXCEPTION 'tenure: a packed flow has been claimed' USING ERRCODE = 'TN002';
+        END IF;
+        RETURN NEXT;
+    END LOOP;
+    -- Any other trigger, such as that of the audit trail, expects every batch to update its fence.
+    SELECT count(*) = 2 AND bool_and(tgfoid = 'tenure_packed_revoke_v1'::regproc)
+           AND current_setting('session_replication_role') <> 'replica' INTO may_pack
+      FROM pg_trigger WHERE tgrelid = 'tenure_flow_fence'::regclass AND NOT tgisinternal AND tgenabled IN ('O', 'A');
+    IF may_pack THEN
+        INSERT INTO tenure_packed_slots (writer, slot, flow)
+        SELECT w, first_slot + j.place - 1, j.flow FROM unnest(joining) WITH ORDINALITY AS j(flow, place);
+    ELSIF EXISTS (SELECT FROM tenure_packed_entries
+        WHERE writer = w AND bucket = ANY ('{0,1,2,3,4,5,6,7,8,9,10,11,12,13,14,15}') AND number = n)
+    THEN
+        RAISE EXCEPTION 'tenure: the triggers of tenure_flow_fence have changed' USING ERRCODE = 'TN002';
+    ELSE
+        RETURN QUERY SELECT NULL::text, NULL::bigint;
+    END IF;
+END $tenure$;
+
+-- Copies the latest entry of each flow in one bucket to the flow's fence, and deletes the bucket's entries.
+CREATE OR REPLACE FUNCTION tenure_packed_fold_v1(w bigint, b bigint) RETURNS void LANGUAGE plpgsql
+SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off SET enable_indexscan = on SET jit = off
+AS $tenure$
+DECLARE
+    low bigint;
+    high bigint;
+    latest record;
+BEGIN
+    SELECT number INTO high FROM tenure_packed_entries WHERE writer = w AND bucket = b ORDER BY number DESC LIMIT 1;
+    low := coalesce((SELECT number FROM tenure_packed_entries
+        WHERE writer = w AND bucket = b AND slots IS NULL ORDER BY number DESC LIMIT 1), 0);
+    IF high IS NULL OR high <= low THEN RETURN; END IF;
+    -- The fences are locked in the order of their flow IDs, as by a claim.
+    FOR latest IN
+        SELECT s.flow, e.seqs[array_position(e.slots, l.slot)] AS seq, e.nonce,
+               e.positions[array_position(e.slots, l.slot)] AS position, e.at
+          FROM (SELECT slot, max(number) AS number
+                  FROM (SELECT unnest(slots) AS slot, number FROM tenure_packed_entries
+                         WHERE writer = w AND bucket = b AND number > low AND number <= high) AS all_entries
+                 GROUP BY slot) l,
+               LATERAL (SELECT flow FROM tenure_packed_slots
+                         WHERE writer = w AND slot = l.slot AND (revoked_after IS NULL) IS TRUE LIMIT 1) s,
+               LATERAL (SELECT * FROM tenure_packed_entries
+                         WHERE writer = w AND bucket = b AND number = l.number LIMIT 1) e
+         ORDER BY s.flow
+    LOOP
+        UPDATE tenure_flow_fence f
+           SET seq = latest.seq, nonce = latest.nonce, position = coalesce(latest.position, f.position), at = latest.at
+         WHERE f.flow = latest.flow AND f.seq < latest.seq;
+    END LOOP;
+    DELETE FROM tenure_packed_entries WHERE writer = w AND bucket = b AND number >= low AND number < high;
+    UPDATE tenure_packed_entries SET slots = NULL, seqs = NULL, positions = NULL
+     WHERE writer = w AND bucket = b AND number = high;
+END $tenure$;
+
+-- Folds and deletes everything that one idle writer has left. Returns false if no writer was deleted.
+CREATE OR REPLACE FUNCTION tenure_packed_retire_v1(idle interval) RETURNS boolean LANGUAGE plpgsql
+SET search_path FROM CURRENT SET jit = off AS $tenure$
+DECLARE
+    retired record;
+BEGIN
+    SELECT writer, number INTO retired FROM tenure_packed_writers
+     WHERE at < clock_timestamp() - idle ORDER BY random() LIMIT 1;
+    IF NOT FOUND THEN RETURN false; END IF;
+    PERFORM tenure_packed_fold_v1(retired.writer, bucket) FROM generate_series(0, 15) AS bucket;
+    IF NOT pg_try_advisory_xact_lock(retired.writer) THEN RETURN false; END IF;
+    DELETE FROM tenure_packed_writers WHERE writer = retired.writer AND number = retired.number;
+    IF NOT FOUND THEN RETURN false; END IF;
+    DELETE FROM tenure_packed_slots WHERE writer = retired.writer;
+    DELETE FROM tenure_packed_entries WHERE writer = retired.writer;
+    RETURN true;
+END $tenure$;
+
+-- These functions run with the caller's privileges.
+GRANT EXECUTE ON FUNCTION tenure_packed_commit_v1, tenure_packed_fold_v1, tenure_packed_retire_v1 TO PUBLIC;
+
+DO $tenure$
+DECLARE
+    given record;
+BEGIN
+    -- Every role gets the privileges that it has on the fence table.
+    FOR given IN
+        SELECT privilege_type AS privilege, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END AS grantee
+          FROM pg_class, aclexplode(coalesce(relacl, acldefault('r', relowner)))
+         WHERE oid = 'tenure_flow_fence'::regclass AND privilege_type IN ('SELECT', 'INSERT', 'UPDATE', 'DELETE')
+    LOOP
+        EXECUTE format('GRANT %s ON tenure_packed_writers, tenure_packed_slots, tenure_packed_entries TO %s',
+            given.privilege, given.grantee);
+        IF given.privilege = 'SELECT' THEN
+            EXECUTE format('GRANT SELECT ON tenure_flow_progress TO %s', given.grantee);
+        END IF;
+    END LOOP;
+    IF NOT EXISTS (SELECT FROM pg_trigger
+        WHERE tgrelid = 'tenure_flow_fence'::regclass AND tgname = 'tenure_packed_revoke')
+    THEN
+        CREATE TRIGGER tenure_packed_revoke BEFORE UPDATE OF holder OR DELETE ON tenure_flow_fence
+            FOR EACH ROW EXECUTE FUNCTION tenure_packed_revoke_v1();
+        -- If the fence table was dropped and created again, the remaining writers and slots belong to the old one.
+        UPDATE tenure_packed_writers SET number = -abs(number);
+        DELETE FROM tenure_packed_slots s
+         WHERE NOT EXISTS (SELECT FROM tenure_flow_fence f WHERE f.flow = s.flow AND f.seq > 0);
+    END IF;
+    IF NOT EXISTS (SELECT FROM pg_trigger
+        WHERE tgrelid = 'tenure_flow_fence'::regclass AND tgname = 'tenure_packed_truncate')
+    THEN
+        CREATE TRIGGER tenure_packed_truncate BEFORE TRUNCATE ON tenure_flow_fence
+            EXECUTE FUNCTION tenure_packed_revoke_v1();
+    END IF;
+END $tenure$;
