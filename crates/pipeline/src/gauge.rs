@@ -397,12 +397,7 @@ impl Gauge {
     /// Returns the sink's current warning, or else the source's notice. See
     /// [`FlowSink::warning`](crate::sink::FlowSink::warning).
     pub fn warning(&self) -> Option<Reason> {
-        match (self.sink.get().and_then(|sink| sink.current_warning()), self.source_notice()) {
-            // A sink's notice can last for as long as the flow runs, so it must not hide that of the source.
-            (Some(sink), Some(source)) if sink.code == Code::Notice => {
-                Some(Reason::new(Code::Notice, format!("{}; also, {source}", sink.detail)))
-            }
-            (sink, source) => sink.or_else(|| source.map(|detail| Reason::new(Code::Notice, detail))),
-        }
+        let source = self.source_notice().map(|detail| Reason::new(Code::Notice, detail));
+        Reason::first_or_both(self.sink.get().and_then(|sink| sink.current_warning()), source)
     }
 }

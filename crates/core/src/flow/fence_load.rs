@@ -26,6 +26,9 @@ const NOTICE_THRESHOLD: Duration = Duration::from_secs(60);
 /// How long the result of a review is shown. Reviews end when the flows stop writing.
 const NOTICE_PERIOD: Duration = MAX_LINGER_PERIOD.saturating_mul(3);
 
+/// How long a flow commits at the usual rate after it has started. A catalog's wave expects rows within this time.
+const START_PERIOD: Duration = Duration::from_secs(30);
+
 /// The range of transaction IDs whose row versions a database must keep.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Horizon {
@@ -51,18 +54,21 @@ pub struct FenceLoad {
     since: Moment,
     /// The database time that the fences have used in the current measurement.
     used: Duration,
-    /// The next transaction ID at an earlier time. While a snapshot needs a lower ID, it is older than that time.
+    /// The next transaction ID at an earlier time, while a snapshot needs a lower ID and so is older than that time.
     mark: Option<(Moment, u64)>,
+    /// The same at the latest review. It replaces `mark` if the oldest snapshot ends and another one remains.
+    latest: Option<(Moment, u64)>,
     interval: Duration,
 }
 
 impl FenceLoad {
     /// Starts the first measurement.
     pub fn new(now: Moment) -> FenceLoad {
-        FenceLoad { since: now, used: Duration::ZERO, mark: None, interval: Duration::ZERO }
+        FenceLoad { since: now, used: Duration::ZERO, mark: None, latest: None, interval: Duration::ZERO }
     }
 
-    /// Adds the time that the database needed for the fences of one commit.
+    /// Adds the time that the database needed for the fences of one commit. Leave out the share of the batches that
+    /// cannot wait, because a longer interval would not reduce it.
     pub fn add(&mut self, took: Duration) {
         self.used += took;
     }
@@ -70,23 +76,26 @@ impl FenceLoad {
     /// Returns whether the measurement is complete, so that the caller must read the [`Horizon`] and call `review`.
     pub fn is_review_due(&self, now: Moment) -> bool {
         now.since(self.since) >= MIN_REVIEW_PERIOD.max(self.interval)
-            && (self.used >= MIN_REVIEWED_TIME || self.mark.is_some_and(|(marked, _)| marked < self.since))
+            && (self.used >= MIN_REVIEWED_TIME || self.mark.is_some())
     }
 
     /// Ends the measurement, and adjusts the interval for this number of flows. `horizon` is `None` if it is unknown.
     pub fn review(&mut self, now: Moment, flows: usize, horizon: Option<Horizon>) {
-        let is_held = horizon.zip(self.mark).is_some_and(|(horizon, (_, next))| horizon.oldest < next);
         let budget = MIN_BUDGET.max(BUDGET_PER_FLOW.saturating_mul(flows.try_into().unwrap_or(u32::MAX)));
         let load = self.used.div_duration_f64(budget) / now.since(self.since).max(MIN_REVIEW_PERIOD).as_secs_f64();
-        if !is_held {
-            (self.mark, self.interval) = (horizon.map(|horizon| (now, horizon.next)), Duration::ZERO);
+        (self.since, self.used) = (now, Duration::ZERO);
+        // The query is most likely to fail under a high load, so a failure changes nothing.
+        let Some(horizon) = horizon else { return };
+        let marks = [self.mark, self.latest.replace((now, horizon.next))];
+        self.mark = marks.into_iter().flatten().find(|(_, next)| horizon.oldest < *next);
+        if self.mark.is_none() {
+            self.interval = Duration::ZERO;
         } else if self.interval.is_zero() {
             self.interval = if load > 1.0 { MIN_INTERVAL } else { Duration::ZERO };
         } else {
             // A single measurement may include a wait for a lock, so limit its influence.
             self.interval = self.interval.mul_f64(load.clamp(0.8, 2.0)).clamp(MIN_INTERVAL, MAX_LINGER_PERIOD);
         }
-        (self.since, self.used) = (now, Duration::ZERO);
     }
 
     /// Returns the minimum time between two commits of a flow. It is zero unless the load has to be limited.
@@ -105,9 +114,12 @@ impl FenceLoad {
     }
 }
 
-/// Returns how long a flow waits between its commits if its sink asks for `interval`. A standby must still have every
-/// record that its holder has not committed.
-pub fn flow_interval(spec: &Spec, interval: Duration) -> Duration {
+/// Returns how long a flow waits between its commits if its sink asks for `interval`, and it has run for `age`. A
+/// standby must still have every record that its holder has not committed.
+pub fn flow_interval(spec: &Spec, interval: Duration, age: Duration) -> Duration {
+    if age < START_PERIOD {
+        return Duration::ZERO;
+    }
     spec.max_standby_delay().map_or(interval, |limit| interval.min(limit))
 }
 
@@ -175,10 +187,22 @@ mod tests {
                     "sink": {{"postgres": {{"url": {{"env": "URL"}}, "table": "t"}}}}}}"#
             );
             let spec = serde_json::from_str::<crate::flow::Document>(&document).unwrap().check().unwrap();
-            flow_interval(&spec, Duration::from_secs(50)).as_secs()
+            flow_interval(&spec, Duration::from_secs(50), START_PERIOD).as_secs()
         };
         let modes = [r#"{"mode": "overlap"}"#, r#"{"mode": "standby"}"#, r#"{"mode": "standby", "window": "15s"}"#];
         assert_eq!(modes.map(interval), [50, 45, 0]);
+    }
+
+    #[test]
+    fn the_limit_outlasts_a_failed_query_and_the_end_of_the_older_of_two_snapshots() {
+        let mut database = Database::new(10_000);
+        database.snapshot = Some(0);
+        database.run(600);
+        let interval = database.load.interval();
+        database.load.review(database.now, 10_000, None);
+        assert_eq!(database.load.interval(), interval);
+        database.snapshot = Some(database.now.0 / 2);
+        assert!(database.run(600) < 0.18);
     }
 
     #[test]

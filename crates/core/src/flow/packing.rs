@@ -54,7 +54,7 @@ pub struct PackedBatch<'b> {
 
 /// The record of a batch that leaves its fence unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Entry<'e> {
+pub struct PackedEntry<'e> {
     /// The flow's slot.
     pub slot: u64,
     /// The batch's sequence number.
@@ -63,7 +63,7 @@ pub struct Entry<'e> {
     pub position: Option<&'e str>,
 }
 
-impl Entry<'_> {
+impl PackedEntry<'_> {
     /// Returns the bucket that holds the entry.
     pub fn bucket(&self) -> u64 {
         self.slot % BUCKETS
@@ -125,9 +125,9 @@ impl Packer {
     }
 
     /// Returns the entry for a batch, or `None` if its flow must join first.
-    pub fn entry<'e>(&'e self, batch: &PackedBatch<'e>) -> Option<Entry<'e>> {
+    pub fn entry<'e>(&'e self, batch: &PackedBatch<'e>) -> Option<PackedEntry<'e>> {
         let slot = self.slots.get(batch.flow).filter(|slot| slot.is_followed_by(batch))?;
-        Some(Entry { slot: slot.number, seq: batch.seq, position: batch.position.or(slot.position.as_deref()) })
+        Some(PackedEntry { slot: slot.number, seq: batch.seq, position: batch.position.or(slot.position.as_deref()) })
     }
 
     /// Records a committed transaction. `batches` must be in the order in which the joining flows were listed. `revoked`
@@ -165,6 +165,11 @@ impl Packer {
     pub fn take_fold(&mut self, bucket: u64) -> bool {
         std::mem::take(&mut self.has_entries[bucket as usize])
     }
+
+    /// Records that the fold of a bucket has failed, so that it is repeated.
+    pub fn retry_fold(&mut self, bucket: u64) {
+        self.has_entries[bucket as usize] = true;
+    }
 }
 
 #[cfg(test)]
@@ -189,7 +194,7 @@ mod tests {
     fn only_the_next_batch_under_the_same_token_gets_an_entry() {
         let [a, b] = flows();
         let packer = joined(std::slice::from_ref(&a));
-        assert_eq!(packer.entry(&batch(&a, 1, 2, None)), Some(Entry { slot: 0, seq: 2, position: None }));
+        assert_eq!(packer.entry(&batch(&a, 1, 2, None)), Some(PackedEntry { slot: 0, seq: 2, position: None }));
         let other_holder = PackedBatch { holder: Holder(2), ..batch(&a, 1, 2, None) };
         for other in [batch(&a, 1, 1, None), batch(&a, 1, 3, None), batch(&a, 2, 2, None), other_holder] {
             assert_eq!(packer.entry(&other), None, "{other:?}");
@@ -202,7 +207,7 @@ mod tests {
         let flows = flows();
         let (mut packer, b) = (joined(&flows), &flows[1]);
         packer.committed(Moment(0), [batch(b, 1, 2, Some("p2"))].into_iter(), &[], true);
-        assert_eq!(packer.entry(&batch(b, 1, 3, None)), Some(Entry { slot: 1, seq: 3, position: Some("p2") }));
+        assert_eq!(packer.entry(&batch(b, 1, 3, None)), Some(PackedEntry { slot: 1, seq: 3, position: Some("p2") }));
         assert_eq!([0, 1, 1].map(|bucket| packer.take_fold(bucket)), [false, true, false]);
     }
 

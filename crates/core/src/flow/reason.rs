@@ -334,6 +334,17 @@ impl Reason {
     pub fn new(code: Code, detail: impl Into<String>) -> Reason {
         Reason { code, detail: printable(&detail.into()).into_owned() }
     }
+
+    /// Returns the first reason that is present. Two notices are combined, because a notice can last for as long as the
+    /// flow runs, and would otherwise hide the second one.
+    pub fn first_or_both(first: Option<Reason>, second: Option<Reason>) -> Option<Reason> {
+        match (first, second) {
+            (Some(first), Some(second)) if (first.code, second.code) == (Code::Notice, Code::Notice) => {
+                Some(Reason::new(Code::Notice, format!("{}; also, {}", first.detail, second.detail)))
+            }
+            (first, second) => first.or(second),
+        }
+    }
 }
 
 impl fmt::Display for Reason {

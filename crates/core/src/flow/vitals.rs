@@ -185,13 +185,7 @@ impl Vitals {
         };
         let data = || self.data_notice.as_deref().map(|detail| Reason::new(Code::Notice, detail));
         let remark = self.remark.clone().filter(|remark| remark.code == Code::Notice);
-        // A sink's notice can last for as long as the flow runs, so it must not hide a notice about the records.
-        self.symptom_notice().or_else(|| match (remark, order().or_else(data)) {
-            (Some(sink), Some(feed)) => {
-                Some(Reason::new(Code::Notice, format!("{}; also, {}", sink.detail, feed.detail)))
-            }
-            (sink, feed) => sink.or(feed),
-        })
+        self.symptom_notice().or_else(|| Reason::first_or_both(remark, order().or_else(data)))
     }
 }
 

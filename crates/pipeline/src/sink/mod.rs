@@ -112,7 +112,7 @@ impl<S: FlowSink> SinkStatus for S {
     }
 
     fn current_warning(&self) -> Option<Reason> {
-        self.warning().or_else(|| self.ledger()?.warning())
+        Reason::first_or_both(self.warning(), self.ledger().and_then(ledger::Ledger::warning))
     }
 }
 

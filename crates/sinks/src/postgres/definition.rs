@@ -40,6 +40,7 @@ pub(super) struct TableSpec {
     pub(super) empty_as_null: bool,
     pub(super) table: WantedTable,
     pub(super) commits: CommitLayout,
+    pub(super) has_linger: bool,
 }
 
 impl TableSpec {
@@ -62,12 +63,14 @@ impl TableSpec {
             empty_as_null: sink.empty_as_null,
             table,
             commits: sink.commits,
+            has_linger: sink.linger.is_some(),
         }
     }
 
     /// Returns a text that is equal for two values only if all their fields are equal.
     pub(super) fn identity(&self) -> String {
-        format!("{}\n{}\n{}\n{} {:?}", self.key, self.create, self.about, self.table.adds_columns, self.commits)
+        let options = (self.table.adds_columns, self.commits, self.has_linger);
+        format!("{}\n{}\n{}\n{options:?}", self.key, self.create, self.about)
     }
 }
 

@@ -31,6 +31,8 @@ pub(super) struct Encoded {
     may_wait: bool,
     /// Whether the batch is committed as `commits: packed` describes.
     pub(super) is_packed: bool,
+    /// Whether the batch could have waited for the interval that limits the load of the fences.
+    pub(super) obeys_interval: bool,
     pub(super) tap: Tap,
     pub(super) skipped: SkippedRows,
 }
@@ -65,6 +67,7 @@ impl Encoded {
         rejected_before: u32,
         skipped: SkippedRows,
         is_packed: bool,
+        has_linger: bool,
     ) -> Result<Encoded, &'static str> {
         let Batch { rows, rejected, position, ahead, may_wait, message_ends: _, replayed, tap } = batch;
         let position = position.map(|position| position.0);
@@ -78,7 +81,21 @@ impl Encoded {
         });
         let mut encoding = begun.map_or_else(|| Encoding::new(layout), |encoding| *encoding);
         encoding.encode_new_rows(&rows);
-        Ok(Encoded { rows, encoding, rejected, replayed, position, rejected_before, may_wait, is_packed, tap, skipped })
+        // A batch that has lingered is not marked with `may_wait`.
+        let obeys_interval = may_wait || has_linger;
+        Ok(Encoded {
+            rows,
+            encoding,
+            rejected,
+            replayed,
+            position,
+            rejected_before,
+            may_wait,
+            is_packed,
+            obeys_interval,
+            tap,
+            skipped,
+        })
     }
 
     /// Encodes the same batch again for a new table layout.
@@ -94,6 +111,7 @@ impl Encoded {
             rejected_before: self.rejected_before,
             may_wait: false,
             is_packed: self.is_packed,
+            obeys_interval: self.obeys_interval,
             tap: self.tap.clone(),
             skipped: SkippedRows::new(self.skipped.is_counted()),
         }

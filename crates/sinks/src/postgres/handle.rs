@@ -103,14 +103,17 @@ impl State {
         self.is_packed.load(Ordering::Relaxed)
     }
 
+    /// Returns whether every batch of the flow updates its fence.
+    fn updates_fence(&self) -> bool {
+        !self.is_packed() || self.hub.shared.packing.is_suspended()
+    }
+
     /// Returns a notice about the way in which the flow's commits are recorded.
     fn commit_notice(&self) -> Option<Reason> {
         let shared = &self.hub.shared;
         let is_wanted = self.wanted.commits == CommitLayout::Packed && self.layout.lock().is_some();
-        match is_wanted {
-            true => shared.packing.notice(self.is_packed()),
-            false => shared.snapshot_notice(),
-        }
+        let snapshot = self.updates_fence().then(|| shared.snapshot_notice()).flatten();
+        Reason::first_or_both(is_wanted.then(|| shared.packing.notice(self.is_packed())).flatten(), snapshot)
     }
 
     fn layout(&self) -> Option<Arc<Layout>> {
@@ -132,10 +135,11 @@ impl State {
         let is_replay = !batch.replayed.is_empty();
         let rejected_before = if is_replay { 0 } else { self.rejections.of(flow) };
         let skipped = SkippedRows::new(self.counts_skipped);
-        let mut load = match Encoded::of(batch, layout, rejected_before, skipped, self.is_packed()) {
-            Ok(load) => Arc::new(load.rejecting_null_keys(self.repeat_key.as_deref())),
-            Err(detail) => return Written::Failed(self.hub.shared.sink_error(detail)),
-        };
+        let mut load =
+            match Encoded::of(batch, layout, rejected_before, skipped, self.is_packed(), self.wanted.has_linger) {
+                Ok(load) => Arc::new(load.rejecting_null_keys(self.repeat_key.as_deref())),
+                Err(detail) => return Written::Failed(self.hub.shared.sink_error(detail)),
+            };
         if let Some(notice) = load.notice() {
             self.notice.get_or_init(|| notice.clone());
         }
@@ -210,8 +214,7 @@ impl FlowSink for PostgresSink {
     }
 
     fn min_write_interval(&self) -> Duration {
-        let shared = &self.0.hub.shared;
-        if self.0.is_packed() && !shared.packing.is_suspended() { Duration::ZERO } else { shared.snapshots.interval() }
+        if self.0.updates_fence() { self.0.hub.shared.snapshots.interval() } else { Duration::ZERO }
     }
 
     fn hurry(&self, flow: &FlowId) {
@@ -244,12 +247,7 @@ impl FlowSink for PostgresSink {
     }
 
     fn warning(&self) -> Option<Reason> {
-        self.0
-            .hub
-            .shared
-            .slow_reason()
-            .or_else(|| self.0.layout()?.warning.clone())
-            .or_else(|| self.0.notice.get().cloned())
-            .or_else(|| self.0.commit_notice())
+        let of_rows = || self.0.layout()?.warning.clone().or_else(|| self.0.notice.get().cloned());
+        Reason::first_or_both(self.0.hub.shared.slow_reason().or_else(of_rows), self.0.commit_notice())
     }
 }

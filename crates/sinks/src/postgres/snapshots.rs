@@ -63,7 +63,7 @@ impl SnapshotWatch {
         SnapshotWatch { state: Mutex::new(state), interval_ms: AtomicU64::new(0), flows: AtomicUsize::new(0) }
     }
 
-    /// Adds the time that the database needed for the fences of one commit.
+    /// See [`FenceLoad::add`].
     pub(super) fn add(&self, took: Duration) {
         self.state.lock().load.add(took);
     }
@@ -88,7 +88,10 @@ impl Shared {
         let (horizon, blocker) = self.world.timeout(QUERY_TIMEOUT, self.read_oldest(writer)).await.flatten().unzip();
         let (mut state, was_limited) = (watch.state.lock(), !watch.interval().is_zero());
         state.load.review(self.world.now(), watch.flows.load(Ordering::Relaxed), horizon);
-        (state.blocker, state.is_reviewing) = (blocker.unwrap_or_default(), false);
+        state.is_reviewing = false;
+        if let Some(blocker) = blocker {
+            state.blocker = blocker;
+        }
         watch.interval_ms.store(state.load.interval().as_millis() as u64, Ordering::Relaxed);
         match (was_limited, !watch.interval().is_zero()) {
             (false, true) => warn!(

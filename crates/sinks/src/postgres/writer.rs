@@ -235,7 +235,8 @@ async fn commit(
     };
     let response = response.map_err(|error| StepError { error, at: None, committing: true })?;
     session.backend.clear();
-    shared.snapshots.add(advance::duration(&response));
+    let obeying = members.iter().filter(|member| member.submission.load.obeys_interval).count();
+    shared.snapshots.add(advance::duration(&response).mul_f64(obeying as f64 / members.len() as f64));
     Ok(Outcome::Done)
 }
 

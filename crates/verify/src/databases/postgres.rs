@@ -109,7 +109,10 @@ impl OpenServer {
         }
         let (mut facts, mut fences) = (SinkFacts::default(), Fences::new());
         // The fences of flows that pack their commits lag behind their rows.
-        let progress = if self.columns(PROGRESS_VIEW).await?.is_empty() { TABLE } else { PROGRESS_VIEW };
+        let in_same_schema = "SELECT FROM pg_class a JOIN pg_class b USING (relnamespace)
+            WHERE a.oid = to_regclass($1::text) AND b.oid = to_regclass($2::text)";
+        let has_view = !self.query(in_same_schema, &[TABLE, PROGRESS_VIEW]).await?.is_empty();
+        let progress = if has_view { PROGRESS_VIEW } else { TABLE };
         for row in self.query(&queries::fences_in(progress, AGE_SQL), &[]).await? {
             let flow: String = self.cell(&row, 0)?;
             facts.idle.extend(self.cell::<Option<i64>>(&row, 9)?.map(|seconds| (flow.clone(), seconds)));

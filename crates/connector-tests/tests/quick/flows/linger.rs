@@ -68,16 +68,18 @@ fn an_overdue_batch_is_written_as_soon_as_the_previous_write_finishes() {
 fn a_flow_waits_for_the_interval_that_its_sink_asks_for_unless_it_was_quiet_or_stops() {
     let mut stage = started(tcp(), json!("1s"));
     stage.sink.set_min_write_interval(Duration::from_secs(10));
-    after(&mut stage, 10_500);
+    send(&mut stage, [0]);
+    assert_eq!(after(&mut stage, 1000), ["write 1: 0 -> -"], "a flow that has just started only lingers");
+    after(&mut stage, 30_500);
     send(&mut stage, [1]);
-    assert_eq!(after(&mut stage, 0), ["write 1: 1 -> -"]);
+    assert_eq!(after(&mut stage, 0), ["write 2: 1 -> -"]);
     send(&mut stage, [2]);
     assert!(after(&mut stage, 9999).is_empty());
     send(&mut stage, [3]);
-    assert_eq!(after(&mut stage, 1), ["write 2: 2 3 -> -"]);
+    assert_eq!(after(&mut stage, 1), ["write 3: 2 3 -> -"]);
     send(&mut stage, [4]);
     stage.stop.raise(Stop::Flush);
-    assert_eq!((stage.run(), stage.sink.rows().len()), (Some(Exit::Stopped), 4));
+    assert_eq!((stage.run(), stage.sink.rows().len()), (Some(Exit::Stopped), 5));
 }
 
 #[test]

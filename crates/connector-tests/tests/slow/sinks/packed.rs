@@ -61,7 +61,6 @@ async fn a_commit_leaves_the_fence_alone_and_a_fold_updates_it_later() {
     assert_eq!(db.sql(both), "1|1|5|5|t");
     other_client.batch_execute("ROLLBACK").await.unwrap();
 
-    // Writing again makes the node repeat a fold that the lock has prevented.
     write_each(&flow, 6..=6).await;
     let period = tenure_core::flow::packing::FOLD_INTERVAL;
     let fold = async {
@@ -201,11 +200,15 @@ async fn every_batch_updates_its_fence_while_the_fence_table_has_another_trigger
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_former_holder_cannot_write_after_an_operator_has_tampered_with_the_fence_table() {
+    const REPLICA_ROLE: &str = "DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET session_replication_role = replica', current_database()); END $$";
     let changes = [
         ("TRUNCATE tenure_flow_fence", claimed(0, None)),
         ("DELETE FROM tenure_flow_fence", claimed(0, None)),
         ("DROP TABLE tenure_flow_fence CASCADE", claimed(0, None)),
         ("ALTER TABLE tenure_flow_fence DISABLE TRIGGER ALL", claimed(3, Some("3"))),
+        ("ALTER TABLE tenure_flow_fence ENABLE ROW LEVEL SECURITY", claimed(3, Some("3"))),
+        ("ALTER SCHEMA public RENAME TO postgres", claimed(3, Some("3"))),
+        (REPLICA_ROLE, claimed(3, Some("3"))),
         ("DROP TRIGGER tenure_packed_revoke ON tenure_flow_fence", claimed(3, Some("3"))),
     ];
     for (change, expected) in changes {

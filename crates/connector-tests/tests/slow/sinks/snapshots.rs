@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use tenure_codec::record::Batch;
 use tenure_core::flow::reason::Code;
 use tenure_testbed::server::Postgres;
 
@@ -29,7 +30,7 @@ async fn expensive_fences_make_flows_commit_less_often_and_name_the_snapshot_unt
         while sink.min_write_interval().is_zero() == is_limited {
             assert!(start.elapsed() < TIMEOUT, "the interval is still {:?}", sink.min_write_interval());
             seq += 1;
-            assert_eq!(write(&sink, &grant, seq, rows([1])).await, committed(1, 0));
+            assert_eq!(write(&sink, &grant, seq, Batch { may_wait: true, ..rows([1]) }).await, committed(1, 0));
         }
     };
     write_until(true).await;

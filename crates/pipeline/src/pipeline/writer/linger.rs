@@ -87,8 +87,11 @@ impl Writer {
     fn delay(&self, parts: &Parts) -> Option<Duration> {
         let (linger, interval) = (self.schedule.linger.get().unwrap_or_default(), parts.sink.min_write_interval());
         if interval > linger {
-            let due = self.since.after(flow_interval(&parts.spec, interval));
-            return Some(due.since(parts.world.now())).filter(|delay| !delay.is_zero());
+            let now = parts.world.now();
+            let interval = flow_interval(&parts.spec, interval, now.since(self.started.at));
+            if interval > linger {
+                return Some(self.since.after(interval).since(now)).filter(|delay| !delay.is_zero());
+            }
         }
         (!linger.is_zero()).then(|| {
             let (period, offset) = self.file_schedule(parts).unwrap_or((linger, Duration::ZERO));

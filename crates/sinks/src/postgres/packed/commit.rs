@@ -6,7 +6,7 @@ use std::{
 };
 
 use tenure_core::{
-    flow::packing::{BUCKETS, Entry, PackedBatch, Packer},
+    flow::packing::{BUCKETS, PackedBatch, PackedEntry, Packer},
     id::FlowId,
 };
 use tenure_pipeline::{
@@ -86,7 +86,7 @@ fn message<'b>(
     batches: impl Iterator<Item = &'b Submission<Encoded>>,
     nonce: Nonce,
 ) -> String {
-    let (mut ordinary, mut buckets) = (Vec::new(), <[Vec<Entry<'_>>; BUCKETS as usize]>::default());
+    let (mut ordinary, mut buckets) = (Vec::new(), <[Vec<PackedEntry<'_>>; BUCKETS as usize]>::default());
     for batch in batches {
         match packed(batch).and_then(|batch| packer.entry(&batch)) {
             Some(entry) => buckets[entry.bucket() as usize].push(entry),

@@ -1,21 +1,26 @@
 //! The task that copies entries into the fences, and removes what idle writers have left. A failure only delays that
 //! work, because claims and the view read the entries themselves.
 
-use std::sync::{Arc, Weak, atomic::Ordering};
+use std::{
+    sync::{Arc, Weak, atomic::Ordering},
+    time::Duration,
+};
 
 use tenure_core::flow::packing::{BUCKETS, FOLD_INTERVAL, RETIRE_TIMEOUT};
-use tenure_pipeline::committer::RETRY_TIMEOUT;
 use tenure_postgres::error::error_message;
-use tokio_postgres::types::Type;
 use tracing::debug;
 
 use crate::postgres::{
-    session::{Purpose, Values},
+    session::Purpose,
     shared::{FOR_FOLDS, Shared},
 };
 
 /// The number of rounds after the last commit, which is enough to retire this node's own writer.
 const IDLE_ROUNDS: u64 = RETIRE_TIMEOUT.as_secs() / FOLD_INTERVAL.as_secs() + 2;
+/// Maximum number of writers that a node retires in one round.
+const MAX_RETIRED: u64 = 8;
+/// Maximum time to wait for a response. It is longer than the connection's statement timeout.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A fold gives way to claims and commits, long before PostgreSQL would choose the victim of a deadlock.
 const LOCK_TIMEOUT_SQL: &str = "SET LOCAL lock_timeout = '200ms';";
 
@@ -36,8 +41,9 @@ async fn run(hub: Weak<Shared>) -> Option<()> {
             fold(&*hub.upgrade()?, bucket).await;
         }
         let shared = hub.upgrade()?;
-        let retire = format!("SELECT tenure_packed_retire_v1('{} s')", RETIRE_TIMEOUT.as_secs());
-        while query(&shared, &retire, &[]).await == Some(true) {}
+        let idle = RETIRE_TIMEOUT.as_secs();
+        execute(&shared, &format!("SELECT tenure_packed_retire_v1('{idle} s') FROM generate_series(1, {MAX_RETIRED})"))
+            .await;
 
         let mut packer = shared.packing.packer.lock().await;
         let current = packer.as_ref().map(|packer| (packer.writer(), packer.next_number()));
@@ -51,23 +57,23 @@ async fn run(hub: Weak<Shared>) -> Option<()> {
 }
 
 async fn fold(shared: &Shared, bucket: u64) {
-    let due = shared.packing.packer.lock().await.as_mut().and_then(|it| it.take_fold(bucket).then(|| it.writer()));
-    if let Some(writer) = due {
-        let values: &Values<'_> = &[(&writer.cast_signed(), Type::INT8), (&bucket.cast_signed(), Type::INT8)];
-        query(shared, "SELECT true FROM tenure_packed_fold_v1($1, $2)", values).await;
+    let packer = &shared.packing.packer;
+    let due = packer.lock().await.as_mut().and_then(|it| it.take_fold(bucket).then(|| it.writer().cast_signed()));
+    if let Some(writer) = due
+        && !execute(shared, &format!("SELECT tenure_packed_fold_v1('{writer}', {bucket})")).await
+    {
+        packer.lock().await.iter_mut().for_each(|packer| packer.retry_fold(bucket));
     }
 }
 
-/// Runs a query that returns one boolean. Returns `None` if it fails.
-async fn query(shared: &Shared, sql: &str, values: &Values<'_>) -> Option<bool> {
-    let session = shared.connect(Purpose::Claim, FOR_FOLDS).await.ok()?;
-    let rows = shared.world.timeout(3 * RETRY_TIMEOUT, session.query_with(LOCK_TIMEOUT_SQL, sql, values)).await?;
+/// Returns whether the statement has succeeded. It is sent as one message, so that a frozen node holds no lock.
+async fn execute(shared: &Shared, statement: &str) -> bool {
+    let Ok(session) = shared.connect(Purpose::Claim, FOR_FOLDS).await else { return false };
+    let sql = format!("{LOCK_TIMEOUT_SQL} {statement}");
+    let Some(done) = shared.world.timeout(RESPONSE_TIMEOUT, session.execute(&sql)).await else { return false };
     session.release();
-    match rows {
-        Ok(rows) => Some(rows.first()?.get(0)),
-        Err(error) => {
-            debug!(sink = %shared.address, error = %error_message(&error), "cannot fold packed commits; retrying later");
-            None
-        }
+    if let Err(error) = &done {
+        debug!(sink = %shared.address, error = %error_message(error), "cannot fold packed commits; retrying later");
     }
+    done.is_ok()
 }

@@ -19,21 +19,33 @@ const SCHEMA: &str = include_str!("schema.sql");
 /// How long claims do not try the installation again after it has failed, because each attempt may wait for a lock.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Query for the fields of [`Found`].
-const SELECT_FOUND: &str = "SELECT triggers = 2 AND has_tables, is_granted,
-        enabled = 2 AND current_setting('session_replication_role') <> 'replica'
-    FROM (SELECT count(*) AS triggers, count(*) FILTER (WHERE tgenabled IN ('O', 'A')) AS enabled FROM pg_trigger
-           WHERE tgrelid = to_regclass('tenure_flow_fence')
-             AND tgname IN ('tenure_packed_revoke', 'tenure_packed_truncate')) AS triggers,
-         (SELECT bool_and(to_regclass(name) IS NOT NULL) AS has_tables,
-                 bool_and(coalesce(has_table_privilege(to_regclass(name), privilege), false)) AS is_granted
-            FROM unnest('{tenure_flow_fence, tenure_flow_progress, tenure_packed_writers, tenure_packed_slots,
-                          tenure_packed_entries}'::text[]) AS name,
-                 unnest('{SELECT, INSERT, UPDATE, DELETE}'::text[]) AS privilege
-           WHERE privilege = 'SELECT' OR name <> 'tenure_flow_progress') AS tables";
+/// Query for the fields of [`Found`]. Objects count only if they belong to the schema of the fence table.
+const SELECT_FOUND: &str = "SELECT triggers = 2 AND has_tables, is_granted, enabled = 2, fence.relrowsecurity
+    FROM pg_class fence, LATERAL (
+        SELECT count(*) FILTER (WHERE 'search_path=' || fence.relnamespace::regnamespace || ', pg_temp' = ANY (proconfig))
+                   AS triggers,
+               count(*) FILTER (WHERE tgenabled = 'A'
+                   OR tgenabled = 'O' AND current_setting('session_replication_role') <> 'replica') AS enabled
+          FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid
+         WHERE tgrelid = fence.oid AND tgname IN ('tenure_packed_revoke', 'tenure_packed_truncate')) AS triggers,
+    LATERAL (
+        SELECT bool_and(c.oid IS NOT NULL) AS has_tables,
+               bool_and(coalesce(has_table_privilege(c.oid, privilege), false)) AS is_granted
+          FROM unnest('{tenure_flow_fence, tenure_flow_progress, tenure_packed_writers, tenure_packed_slots,
+                        tenure_packed_entries}'::text[]) AS name
+               LEFT JOIN pg_class c ON c.oid = to_regclass(name) AND c.relnamespace = fence.relnamespace,
+               unnest('{SELECT, INSERT, UPDATE, DELETE}'::text[]) AS privilege
+         WHERE privilege = 'SELECT' OR name <> 'tenure_flow_progress') AS tables
+    WHERE fence.oid = to_regclass('tenure_flow_fence')";
 
-const FOLD_ALL: &str =
-    "SELECT tenure_packed_fold_v1(writer, bucket) FROM tenure_packed_writers, generate_series(0, 15) AS bucket";
+/// Retires writers until no flow has a slot. It fails like a lock timeout if that takes too many attempts.
+const RETIRE_ALL: &str = "DO $tenure$ BEGIN
+    FOR attempt IN 1..1000 LOOP
+        IF NOT EXISTS (SELECT FROM tenure_packed_slots WHERE revoked_after IS NULL) THEN RETURN; END IF;
+        PERFORM tenure_packed_retire_v1('0 s');
+    END LOOP;
+    RAISE EXCEPTION 'tenure: enable the triggers of tenure_flow_fence' USING ERRCODE = 'lock_not_available';
+END $tenure$";
 
 /// The result of the latest check.
 #[derive(Default)]
@@ -50,21 +62,25 @@ struct Found {
     is_granted: bool,
     /// Whether the triggers fire in this node's sessions.
     is_enabled: bool,
+    /// Whether the fence table has row-level security, which could hide a fence from a fold.
+    has_policies: bool,
 }
 
 impl Found {
     async fn read(session: &Session) -> Result<Found, Error> {
         let rows = session.query(SELECT_FOUND, &[]).await?;
         let flag = |at: usize| rows.first().is_some_and(|row| row.get(at));
-        Ok(Found { is_installed: flag(0), is_granted: flag(1), is_enabled: flag(2) })
+        Ok(Found { is_installed: flag(0), is_granted: flag(1), is_enabled: flag(2), has_policies: flag(3) })
     }
 }
 
 impl Status {
     /// Returns why commits cannot be packed, followed by the remedy.
     pub(super) fn obstacle(&self) -> Option<String> {
-        let Found { is_installed, is_granted, is_enabled } = self.found?;
-        if !is_installed {
+        let Found { is_installed, is_granted, is_enabled, has_policies } = self.found?;
+        if has_policies {
+            Some("tenure_flow_fence has row-level security; disable that".to_owned())
+        } else if !is_installed {
             let error = self.failure.as_ref().map_or("they were dropped", |(_, error)| error);
             Some(format!(
                 "its tables or triggers are missing ({error}); run one flow with the option as the owner of \
@@ -75,8 +91,7 @@ impl Status {
                 tenure_packed_slots and tenure_packed_entries, and SELECT on tenure_flow_progress";
             Some(format!("the sink's role lacks privileges; {remedy}"))
         } else {
-            let remedy = "enable them, and reset `session_replication_role`";
-            (!is_enabled).then(|| format!("the triggers of tenure_flow_fence do not fire; {remedy}"))
+            (!is_enabled).then(|| "the triggers of tenure_flow_fence are disabled; enable them".to_owned())
         }
     }
 }
@@ -102,7 +117,7 @@ impl Packing {
     ) -> Result<(), Error> {
         let mut found = Found::read(session).await?;
         let has_just_failed = self.status.lock().failure.as_ref().is_some_and(|(at, _)| now.since(*at) < RETRY_DELAY);
-        if !found.is_installed && may_install && !has_just_failed {
+        if !found.is_installed && !found.has_policies && may_install && !has_just_failed {
             let script = format!("{SCHEMA_LOCK_TIMEOUT_SQL} SELECT pg_advisory_xact_lock({SCHEMA_LOCK}); {SCHEMA}");
             let failure = match session.execute(&script).await {
                 Err(error) if matches!(error_class(&error), ErrorClass::Lost | ErrorClass::Server) => {
@@ -113,9 +128,9 @@ impl Packing {
             self.status.lock().failure = failure;
             found = Found::read(session).await?;
         }
-        // Without the trigger, a claim would miss the entries. No writer can add any meanwhile.
+        // Without the trigger, a claim would miss the entries, and leave the previous holder its slot.
         if found.is_granted && !found.is_enabled {
-            session.execute(FOLD_ALL).await?;
+            session.execute(RETIRE_ALL).await?;
         }
         self.status.lock().found = Some(found);
         Ok(())

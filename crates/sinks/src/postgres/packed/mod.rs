@@ -40,7 +40,7 @@ impl Packing {
             let obstacle = self.status.lock().obstacle().map(|obstacle| format!("{obstacle}, and then "));
             format!("{}run `tenure flow restart` to use it", obstacle.unwrap_or_default())
         } else if self.is_suspended() {
-            "tenure_flow_fence has another trigger, such as that of the audit trail, or its own triggers are disabled"
+            "tenure_flow_fence has row-level security, a disabled trigger, or another trigger such as the audit trail's"
                 .into()
         } else {
             return None;

@@ -113,7 +113,7 @@ BEGIN
     END LOOP;
     -- Any other trigger, such as that of the audit trail, expects every batch to update its fence.
     SELECT count(*) = 2 AND bool_and(tgfoid = 'tenure_packed_revoke_v1'::regproc)
-           AND current_setting('session_replication_role') <> 'replica' INTO may_pack
+           AND NOT (SELECT relrowsecurity FROM pg_class WHERE oid = 'tenure_flow_fence'::regclass) INTO may_pack
       FROM pg_trigger WHERE tgrelid = 'tenure_flow_fence'::regclass AND NOT tgisinternal AND tgenabled IN ('O', 'A');
     IF may_pack THEN
         INSERT INTO tenure_packed_slots (writer, slot, flow)
@@ -130,7 +130,7 @@ END $tenure$;
 -- Copies the latest entry of each flow in one bucket to the flow's fence, and deletes the bucket's entries.
 CREATE OR REPLACE FUNCTION tenure_packed_fold_v1(w bigint, b bigint) RETURNS void LANGUAGE plpgsql
 SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off SET enable_indexscan = on SET jit = off
-AS $tenure$
+SET row_security = off AS $tenure$
 DECLARE
     low bigint;
     high bigint;
@@ -205,6 +205,8 @@ BEGIN
     THEN
         CREATE TRIGGER tenure_packed_revoke BEFORE UPDATE OF holder OR DELETE ON tenure_flow_fence
             FOR EACH ROW EXECUTE FUNCTION tenure_packed_revoke_v1();
+        -- The trigger must also fire for a role that sets session_replication_role.
+        ALTER TABLE tenure_flow_fence ENABLE ALWAYS TRIGGER tenure_packed_revoke;
         -- If the fence table was dropped and created again, the remaining writers and slots belong to the old one.
         UPDATE tenure_packed_writers SET number = -abs(number);
         DELETE FROM tenure_packed_slots s
@@ -215,5 +217,6 @@ BEGIN
     THEN
         CREATE TRIGGER tenure_packed_truncate BEFORE TRUNCATE ON tenure_flow_fence
             EXECUTE FUNCTION tenure_packed_revoke_v1();
+        ALTER TABLE tenure_flow_fence ENABLE ALWAYS TRIGGER tenure_packed_truncate;
     END IF;
 END $tenure$;
