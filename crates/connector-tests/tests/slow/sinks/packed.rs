@@ -16,10 +16,7 @@ use super::{
 };
 use crate::support::{
     eventually,
-    sinks::{
-        Claim, Database, at, claimed, committed, fenced, first_claim, first_claims, grant, rows, sinks, start_write,
-        write,
-    },
+    sinks::{Claim, Database, at, claimed, committed, fenced, first_claim, first_claims, grant, rows, sinks, write},
 };
 
 crate::fence_contract!(super::Db::new().packed();
@@ -132,17 +129,15 @@ async fn a_batch_is_stored_once_wherever_its_connection_breaks() {
         write_each(&flow, seq + 2..=seq + 2).await;
         assert!(faults.has_cut());
     }
-    // The disconnected transaction and its retry both wait for the writer's lock, so either may win.
+    // The lock holds back the disconnected transaction until its retry, which adds no entry, has committed.
     write_each(&flow, 7..=8).await;
     let other_client = direct.session("psql").await;
-    other_client.batch_execute("BEGIN; SELECT pg_advisory_xact_lock(writer) FROM tenure_packed_writers").await.unwrap();
+    other_client.batch_execute("BEGIN; LOCK TABLE tenure_packed_entries IN SHARE MODE").await.unwrap();
     faults.cut_once(Cut::LeavingAZombie);
-    let writing = start_write(&flow, 9, rows([9]));
-    let waiting =
-        "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'advisory' AND datname = current_database()";
-    eventually("the zombie and the retry to wait", || direct.sql(waiting) == "2").await;
+    write_each(&flow, 9..=9).await;
     other_client.batch_execute("ROLLBACK").await.unwrap();
-    assert_eq!(writing.await.unwrap(), committed(1, 0));
+    let open = "SELECT count(backend_xid) FROM pg_stat_activity WHERE datname = current_database()";
+    eventually("the disconnected transaction to end", || direct.sql(open) == "0").await;
     write_each(&flow, 10..=11).await;
     assert_eq!(direct.numbers(), Vec::from_iter(1..=11));
 }
@@ -195,7 +190,10 @@ async fn every_batch_updates_its_fence_while_the_fence_table_has_another_trigger
     assert!(notice(&flow).contains("another trigger"));
     db.sql("DROP TRIGGER watch ON tenure_flow_fence");
     write_each(&flow, 7..=8).await;
-    assert_eq!((flow.0.warning(), db.sql("SELECT count(*) FROM tenure_packed_slots")), (None, "1".into()));
+    assert_eq!(
+        (flow.0.warning(), db.sql("SELECT count(*) FROM tenure_packed_slots WHERE revoked_after IS NULL")),
+        (None, "1".into())
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -244,7 +242,7 @@ async fn retiring_a_writer_leaves_only_the_fences_and_its_node_can_continue() {
 #[tokio::test(flavor = "multi_thread")]
 async fn racing_takeovers_and_folds_through_a_pooler_store_each_record_once() {
     const FLOWS: u64 = 20;
-    let records: u64 = size(60, 2_000);
+    let records = size(60, 2_000) as u64;
     let direct = Db::new();
     let pooler = PgBouncer::start(server(), 8);
     let (db, epochs) = (Db::at(&pooler.url(&direct.url)).packed(), AtomicU64::new(1));

@@ -15,7 +15,7 @@ use tenure_pipeline::{
 };
 use tenure_postgres::sqlstate::{ErrorClass, error_class};
 use tokio::sync::MutexGuard;
-use tokio_postgres::{Error, SimpleQueryMessage};
+use tokio_postgres::{Error, SimpleQueryMessage, error::SqlState};
 
 use super::fold;
 use crate::postgres::{advance, array, encoded::Encoded, session::Session, shared::Shared};
@@ -30,6 +30,14 @@ const ABANDONED: &str = "TN002";
 /// Returns whether the transaction failed only because of its writer, so that a new writer can repeat it.
 pub(in crate::postgres) fn is_abandoned(error: &Error) -> bool {
     error.code().is_some_and(|code| code.code() == ABANDONED)
+}
+
+/// A proxy can report such an error after the commit. A duplicate entry shows that this has happened before.
+fn may_have_committed(error: &Error) -> bool {
+    let is_duplicate = error.as_db_error().is_some_and(|error| {
+        *error.code() == SqlState::UNIQUE_VIOLATION && error.table().is_some_and(|table| table.starts_with("tenure_"))
+    });
+    is_duplicate || matches!(error_class(error), ErrorClass::Lost | ErrorClass::Server)
 }
 
 /// The right to complete the writer's next transaction.
@@ -67,7 +75,7 @@ impl<'s> Turn<'s> {
                 *self.packer = Some(packer);
                 fold::start(self.shared);
             }
-            Err(error) if is_abandoned(error) || error_class(error) == ErrorClass::Lost => {}
+            Err(error) if is_abandoned(error) || may_have_committed(error) => {}
             Err(_) => *self.packer = Some(packer),
         }
         response

@@ -14,7 +14,8 @@ CREATE TABLE IF NOT EXISTS tenure_packed_slots (
     PRIMARY KEY (writer, slot)
 );
 CREATE UNIQUE INDEX IF NOT EXISTS tenure_packed_slots_flow ON tenure_packed_slots (flow) WHERE revoked_after IS NULL;
-CREATE INDEX IF NOT EXISTS tenure_packed_slots_revoked ON tenure_packed_slots (writer, revoked_after)
+-- The expression keeps the planner from using the primary key instead, which would read all of a writer's slots.
+CREATE INDEX IF NOT EXISTS tenure_packed_slots_revoked ON tenure_packed_slots ((writer + 0), revoked_after)
     WHERE revoked_after IS NOT NULL;
 -- A row whose arrays are NULL marks the point up to which its bucket has been folded. Searches stop there, so they never
 -- visit the deleted rows that an old snapshot keeps. The storage parameter keeps rows from being compressed.
@@ -24,16 +25,20 @@ CREATE TABLE IF NOT EXISTS tenure_packed_entries (
     PRIMARY KEY (writer, bucket, number)
 ) WITH (toast_tuple_target = 8160);
 
+-- If the view and the trigger are both missing, the fence table was dropped, and the slots belong to the old one.
+DELETE FROM tenure_packed_slots WHERE to_regclass('tenure_flow_progress') IS NULL AND NOT EXISTS (
+    SELECT FROM pg_trigger WHERE tgrelid = 'tenure_flow_fence'::regclass AND tgname = 'tenure_packed_revoke');
+
 CREATE OR REPLACE VIEW tenure_flow_progress AS
 SELECT f.flow, f.lineage, f.epoch, f.attempt, f.holder, coalesce(e.seq, f.seq) AS seq,
        coalesce(e.nonce, f.nonce) AS nonce, coalesce(e.position, f.position) AS position, f.about, f.origin,
        coalesce(e.at, f.at) AS at
   FROM tenure_flow_fence f LEFT JOIN LATERAL (
-       SELECT e.seqs[array_position(e.slots, s.slot)] AS seq, e.nonce,
-              e.positions[array_position(e.slots, s.slot)] AS position, e.at
+       SELECT e.seqs[pg_catalog.array_position(e.slots, s.slot)] AS seq, e.nonce,
+              e.positions[pg_catalog.array_position(e.slots, s.slot)] AS position, e.at
          FROM tenure_packed_slots s, LATERAL (
               SELECT * FROM tenure_packed_entries e
-               WHERE e.writer = s.writer AND e.bucket = s.slot % 16 AND (s.slot = ANY (e.slots)) IS NOT FALSE
+               WHERE e.writer = s.writer AND e.bucket = s.slot % 16::bigint AND (s.slot = ANY (e.slots)) IS NOT FALSE
                ORDER BY e.number DESC LIMIT 1) e
         WHERE s.flow = f.flow AND s.revoked_after IS NULL LIMIT 1) e ON e.seq > f.seq;
 
@@ -51,7 +56,17 @@ DECLARE
     held record;
     latest record;
 BEGIN
+    -- A logical subscriber receives the publisher's changes to the slots, and must not make its own.
+    IF current_setting('session_replication_role') = 'replica' THEN
+        IF pg_backend_pid() IN (SELECT pid FROM pg_catalog.pg_stat_get_subscription(NULL)) THEN
+            RETURN CASE TG_OP WHEN 'DELETE' THEN OLD WHEN 'UPDATE' THEN NEW END;
+        END IF;
+    END IF;
     IF TG_OP = 'TRUNCATE' THEN
+        IF current_setting('transaction_isolation') IN ('repeatable read', 'serializable') THEN
+            RAISE EXCEPTION 'tenure: tenure_flow_fence can only be truncated at READ COMMITTED'
+                USING ERRCODE = 'invalid_transaction_state';
+        END IF;
         DELETE FROM tenure_packed_writers;
         DELETE FROM tenure_packed_slots;
         DELETE FROM tenure_packed_entries;
@@ -65,11 +80,13 @@ BEGIN
         END IF;
         -- Wait for the writer's commit in progress. Its next commit waits for this transaction.
         PERFORM pg_advisory_xact_lock_shared(held.writer);
-        SELECT seq, nonce, position INTO latest FROM tenure_flow_progress WHERE flow = OLD.flow;
+        SELECT seq, nonce, position, at INTO latest FROM tenure_flow_progress WHERE flow = OLD.flow;
         UPDATE tenure_packed_slots SET revoked_after = coalesce(
             (SELECT number FROM tenure_packed_writers WHERE writer = held.writer ORDER BY number DESC LIMIT 1), 0)
          WHERE writer = held.writer AND slot = held.slot;
         IF TG_OP = 'UPDATE' THEN
+            -- A claim that sees a new sequence number takes this time as that of the last commit.
+            IF latest.seq > OLD.seq THEN NEW.at := latest.at; END IF;
             NEW.seq := latest.seq;
             NEW.nonce := latest.nonce;
             -- A claim that discards the position raises the origin.
@@ -84,7 +101,7 @@ REVOKE ALL ON FUNCTION tenure_packed_revoke_v1() FROM PUBLIC;
 -- slots from `first_slot` on, and returns the slots that were revoked since the previous transaction. Raises TN002 if
 -- the writer must start again. A row without a flow means that no slot was given, because commits cannot be packed.
 CREATE OR REPLACE FUNCTION tenure_packed_commit_v1(w bigint, n bigint, joining text[], first_slot bigint)
-RETURNS TABLE (revoked_flow text, revoked_slot bigint) LANGUAGE plpgsql
+RETURNS TABLE (revoked_flow text, revoked_slot bigint) LANGUAGE plpgsql SET lock_timeout = '300ms'
 SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off SET enable_indexscan = on SET jit = off
 AS $tenure$
 DECLARE
@@ -92,7 +109,14 @@ DECLARE
     may_pack boolean;
 BEGIN
     LOCK TABLE tenure_flow_fence IN ROW EXCLUSIVE MODE;
-    PERFORM pg_advisory_xact_lock(w);
+    -- A claim that holds this lock may itself be waiting, even for this transaction. A new writer has another lock.
+    IF NOT pg_try_advisory_xact_lock(w) THEN
+        BEGIN
+            PERFORM pg_advisory_xact_lock(w);
+        EXCEPTION WHEN lock_not_available THEN
+            RAISE EXCEPTION 'tenure: a packed flow is being claimed' USING ERRCODE = 'TN002';
+        END;
+    END IF;
     -- The row is replaced instead of updated, so that no key collects versions under an old snapshot.
     DELETE FROM tenure_packed_writers WHERE writer = w AND number = n - 1;
     IF n > 1 AND NOT FOUND THEN
@@ -100,12 +124,12 @@ BEGIN
     END IF;
     INSERT INTO tenure_packed_writers (writer, number) VALUES (w, n);
     FOR revoked_flow, revoked_slot IN
-        DELETE FROM tenure_packed_slots WHERE writer = w AND revoked_after = n - 1 RETURNING flow, slot
+        DELETE FROM tenure_packed_slots WHERE writer + 0 = w AND revoked_after = n - 1 RETURNING flow, slot
     LOOP
         revoked := revoked + 1;
         -- The result is limited, because a frozen client would otherwise block the server while it holds the lock.
         IF revoked > 200 OR EXISTS (SELECT FROM tenure_packed_entries
-            WHERE writer = w AND bucket = revoked_slot % 16 AND number = n AND revoked_slot = ANY (slots))
+            WHERE writer = w AND bucket = revoked_slot % 16::bigint AND number = n AND revoked_slot = ANY (slots))
         THEN
             RAISE EXCEPTION 'tenure: a packed flow has been claimed' USING ERRCODE = 'TN002';
         END IF;
@@ -142,10 +166,10 @@ BEGIN
     IF high IS NULL OR high <= low THEN RETURN; END IF;
     -- The fences are locked in the order of their flow IDs, as by a claim.
     FOR latest IN
-        SELECT s.flow, e.seqs[array_position(e.slots, l.slot)] AS seq, e.nonce,
-               e.positions[array_position(e.slots, l.slot)] AS position, e.at
+        SELECT s.flow, l.slot, e.seqs[pg_catalog.array_position(e.slots, l.slot)] AS seq, e.nonce,
+               e.positions[pg_catalog.array_position(e.slots, l.slot)] AS position, e.at
           FROM (SELECT slot, max(number) AS number
-                  FROM (SELECT unnest(slots) AS slot, number FROM tenure_packed_entries
+                  FROM (SELECT pg_catalog.unnest(slots) AS slot, number FROM tenure_packed_entries
                          WHERE writer = w AND bucket = b AND number > low AND number <= high) AS all_entries
                  GROUP BY slot) l,
                LATERAL (SELECT flow FROM tenure_packed_slots
@@ -156,7 +180,8 @@ BEGIN
     LOOP
         UPDATE tenure_flow_fence f
            SET seq = latest.seq, nonce = latest.nonce, position = coalesce(latest.position, f.position), at = latest.at
-         WHERE f.flow = latest.flow AND f.seq < latest.seq;
+         WHERE f.flow = latest.flow AND f.seq < latest.seq AND EXISTS (SELECT FROM tenure_packed_slots s
+                WHERE s.writer = w AND s.slot = latest.slot AND (s.revoked_after IS NULL) IS TRUE);
     END LOOP;
     DELETE FROM tenure_packed_entries WHERE writer = w AND bucket = b AND number >= low AND number < high;
     UPDATE tenure_packed_entries SET slots = NULL, seqs = NULL, positions = NULL
