@@ -7,6 +7,7 @@
 //! - [`timed`] covers a strict flow, with clocks that drift as much as Tenure allows.
 //! - [`files`] covers the claims and commits of the `s3` sink.
 //! - [`connections`] covers the second connection of a flow with `continuity`.
+//! - [`packed`] covers the claims and commits of the `postgres` sink with `commits: packed`.
 //!
 //! # What is Tenure's real code
 //!
@@ -27,15 +28,17 @@
 //!   commit that gets no response (`tenure_pipeline::committer`).
 //! - `files` has the order of the `s3` sink's requests.
 //! - `connections` has the steps of a holder, a second node and the coordinator for a flow with `continuity`.
+//! - `packed` has the SQL in `tenure_sinks::postgres::packed`, and the committer's use of the real `Packer`.
 //!
 //! # What is not modelled
 //!
 //! The models do not cover the following:
 //!
-//! - Clusters with more than one flow.
+//! - Clusters with more than one flow, except in `packed`.
 //! - Changes to a flow document.
 //! - Forced stops.
-//! - Sinks that lose commits, and files that are deleted.
+//! - Sinks that lose commits, except in `packed`.
+//! - Files that are deleted.
 //! - Cloned processes.
 //! - For second connections: renewals, a standby's window, upstreams that split their records or allow only one
 //!   connection, a target that cancels a move because it is exiting, and a watch that skips orders because it has
@@ -45,5 +48,6 @@
 pub mod connections;
 pub mod explore;
 pub mod files;
+pub mod packed;
 pub mod timed;
 pub mod untimed;

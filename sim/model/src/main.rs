@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use tenure_model::{
     explore::{self, Found},
+    packed,
     timed::{self, Clocked, P_READ},
     untimed::{Protocol, Rules, SCOPES, mutation},
 };
@@ -15,6 +16,8 @@ The models of the protocol between coordinators, nodes and sinks.
   mutations                                 what is noticed when one of its rules is broken
   timed [--renewals 1|2]                    every state of the timed model, and the stories of those
                                             with numbers or rules that are not right
+  packed [--size small|large] [SCOPE...]    every state of the model of packed commits
+  packed mutations                          the steps that violate a property if one of its rules is removed
 ";
 
 fn main() -> ExitCode {
@@ -28,6 +31,11 @@ fn main() -> ExitCode {
         ["mutations"] => mutations(),
         ["timed"] | ["timed", "--renewals", "1"] => timed(1),
         ["timed", "--renewals", "2"] => timed(2),
+        ["packed", "mutations"] => packed_mutations(),
+        ["packed", "--size", "large", scopes @ ..] => packed_scopes(true, scopes),
+        ["packed", "--size", "small", scopes @ ..] | ["packed", scopes @ ..] if !scopes.contains(&"--size") => {
+            packed_scopes(false, scopes)
+        }
         ["help"] | [] => {
             print!("{HELP}");
             true
@@ -40,10 +48,17 @@ fn main() -> ExitCode {
     if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn explore_scopes(large: bool, names: &[&str]) -> bool {
-    let known = SCOPES.map(|scope| scope.name);
-    if let Some(unknown) = names.iter().find(|name| !known.contains(name)) {
+/// Returns whether all `names` are known, and prints an error otherwise.
+fn check_names(names: &[&str], known: &[&str]) -> bool {
+    let unknown = names.iter().find(|name| !known.contains(name));
+    if let Some(unknown) = unknown {
         eprintln!("there is no scope {unknown}; there are {}", known.join(", "));
+    }
+    unknown.is_none()
+}
+
+fn explore_scopes(large: bool, names: &[&str]) -> bool {
+    if !check_names(names, &SCOPES.map(|scope| scope.name)) {
         return false;
     }
     let (mut good, mut states) = (true, 0);
@@ -88,6 +103,32 @@ fn timed(renewals: usize) -> bool {
         let found = if holds { explore::all(model) } else { explore::until_breaks(model, P_READ) };
         println!("{found}");
         good &= found.broken.is_empty() == holds;
+    }
+    good
+}
+
+fn packed_scopes(large: bool, names: &[&str]) -> bool {
+    if !check_names(names, &packed::SCOPES.map(|scope| scope.name)) {
+        return false;
+    }
+    let mut good = true;
+    for scope in packed::SCOPES.iter().filter(|scope| names.is_empty() || names.contains(&scope.name)) {
+        let found = explore::all(if large { scope.large() } else { scope.small() });
+        println!("{}: {found}", scope.name);
+        good &= found.is_good();
+    }
+    good
+}
+
+fn packed_mutations() -> bool {
+    let mut good = true;
+    for (mutation, protocol, property) in packed::Mutation::all() {
+        let found = explore::until_breaks(protocol, property);
+        match found.broken.first() {
+            Some((_, story)) => println!("{mutation:?} violates: {property}\n  {}", story.join("\n  ")),
+            None => println!("{mutation:?} DOES NOT violate: {property}"),
+        }
+        good &= !found.broken.is_empty();
     }
     good
 }

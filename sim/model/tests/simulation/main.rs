@@ -3,5 +3,6 @@
 mod connections;
 mod files;
 mod mutations;
+mod packed;
 mod timed;
 mod untimed;
