@@ -27,6 +27,7 @@ pub mod opener;
 mod placeholders;
 mod read_ahead;
 mod request;
+mod slow_reactor;
 mod spawner;
 mod tcp;
 mod token_cache;

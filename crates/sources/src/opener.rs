@@ -11,6 +11,7 @@ use tenure_codec::record::Position;
 use tenure_core::{
     flow::{
         Reason, Spec,
+        reads::may_delay_reads,
         reason::Code,
         spec::{Document, HttpSource, LoginParam, SourceKind},
     },
@@ -36,7 +37,9 @@ use crate::{
     ingest::Inlets,
     oauth2::TokenRequest,
     placeholders::{add_time_and_signatures, fixed_values},
-    request, tcp,
+    request,
+    slow_reactor::SlowReactor,
+    tcp,
     token_cache::TokenCache,
     websocket,
     websocket::WebSocketTarget,
@@ -51,6 +54,8 @@ pub struct Sources {
     inlets: Inlets,
     upstreams: Arc<Upstreams>,
     tokens: Arc<TokenCache>,
+    /// This is shared instead of cloned, because its clones count the connections.
+    reactor: Arc<SlowReactor>,
     timeout_after: Duration,
     is_preview: bool,
 }
@@ -76,6 +81,7 @@ impl Sources {
             inlets: Inlets::default(),
             upstreams,
             tokens: Arc::default(),
+            reactor: Arc::default(),
             timeout_after: OPEN_TIMEOUT,
             is_preview: false,
         }
@@ -245,18 +251,21 @@ impl Sources {
         // the more specific `hello` error.
         let script =
             |values, ending| Script::of(document, values, ending, Instant::now() + self.timeout_after * 9 / 10);
+        let reactor = || may_delay_reads(document).then(|| SlowReactor::clone(&self.reactor));
         // Each source's future is boxed, so that a flow which waits for its turn reserves no memory for any of them.
         let source = match document.source.given().next() {
             Some(SourceKind::Tcp(tcp)) => {
                 let proxy = secrets.proxy(document)?;
                 let call = self.turn(call, &tcp.address, document).await;
-                let opening = Box::pin(tcp::open(tcp, proxy, script(values, "\n")?, self.trust.clone(), call));
+                let opening =
+                    Box::pin(tcp::open(tcp, proxy, script(values, "\n")?, self.trust.clone(), call, reactor()));
                 self.with_timeout(opening).await
             }
             Some(SourceKind::WebSocket(ws)) => {
                 let target = WebSocketTarget::new(document, ws, &values, &secrets)?;
                 let call = self.turn(call, &target.address, document).await;
-                let opening = Box::pin(websocket::open(target, script(values, "")?, self.trust.clone(), call));
+                let opening =
+                    Box::pin(websocket::open(target, script(values, "")?, self.trust.clone(), call, reactor()));
                 self.with_timeout(opening).await
             }
             Some(SourceKind::Http(http)) => {

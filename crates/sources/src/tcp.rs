@@ -13,12 +13,16 @@ use tenure_net::{
     upstreams::ConnectionAttempt,
 };
 use tenure_pipeline::source::{Chunk, End, Source};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+};
 
 use crate::{
     bytes::poll_read,
     conversation::{Script, begin},
     duplex::{DuplexSource, Outgoing},
+    slow_reactor::SlowReactor,
 };
 
 /// Connects, performs the TLS handshake if configured, and runs the `hello` steps.
@@ -28,18 +32,31 @@ pub(crate) async fn open(
     script: Script,
     trust: Trust,
     call: ConnectionAttempt,
+    reactor: Option<SlowReactor>,
 ) -> Result<Box<dyn Source>, Reason> {
-    let stream = connect(proxy.as_ref(), &tcp.address).await?;
+    let stream = connect_feed(proxy.as_ref(), &tcp.address, reactor.as_ref()).await?;
     if !tcp.tls {
-        return begin(Connection { stream, call, close: End::Closed, out: Vec::new() }, script).await;
+        return begin(Connection { stream, call, close: End::Closed, out: Vec::new(), _reactor: reactor }, script)
+            .await;
     }
     let files = Files { ca: tcp.tls_ca.clone(), certificate: tcp.tls_cert.clone(), key: tcp.tls_key.clone() };
     // A TLS session is large, and plain connections should not reserve memory for one.
     Box::pin(async move {
         let stream = trust.encrypt(files, &tcp.address, stream, || call.was_closed()).await?;
-        begin(Connection { stream, call, close: End::Record, out: Vec::new() }, script).await
+        begin(Connection { stream, call, close: End::Record, out: Vec::new(), _reactor: reactor }, script).await
     })
     .await
+}
+
+/// Connects to a feed. With a `reactor`, the feed's reads may be delayed.
+pub(crate) async fn connect_feed(
+    proxy: Option<&Proxy>,
+    address: &str,
+    reactor: Option<&SlowReactor>,
+) -> Result<TcpStream, Reason> {
+    let stream = connect(proxy, address).await?;
+    let Some(reactor) = reactor else { return Ok(stream) };
+    reactor.adopt(stream).map_err(|error| connection_failed(address, &error))
 }
 
 struct Connection<S> {
@@ -50,6 +67,7 @@ struct Connection<S> {
     close: End,
     /// Bytes queued for sending.
     out: Vec<u8>,
+    _reactor: Option<SlowReactor>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Source for Connection<S> {

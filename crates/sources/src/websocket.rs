@@ -20,7 +20,7 @@ use tenure_core::{
 };
 use tenure_net::{
     http::{DEFAULT_USER_AGENT, basic_auth, shown},
-    proxy::{Proxy, connect},
+    proxy::Proxy,
     tls::{Files, Trust},
     upstreams::ConnectionAttempt,
 };
@@ -42,6 +42,8 @@ use crate::{
     frame_limit::FrameLimit,
     handshake::{Request, perform},
     request::{address, headers, is_secure, uri},
+    slow_reactor::SlowReactor,
+    tcp::connect_feed,
 };
 
 /// Delay before reconnecting to a server that reported a restart or overload (close code 1012 or 1013).
@@ -116,14 +118,15 @@ pub(crate) async fn open(
     script: Script,
     trust: Trust,
     call: ConnectionAttempt,
+    reactor: Option<SlowReactor>,
 ) -> Result<Box<dyn Source>, Reason> {
     let WebSocketTarget { uri, address, files, proxy, .. } = &target;
-    let stream = connect(proxy.as_ref(), address).await?;
+    let stream = connect_feed(proxy.as_ref(), address, reactor.as_ref()).await?;
     if is_secure(uri) {
         let stream = trust.encrypt(files.clone(), address, stream, || call.was_closed()).await?;
-        greet(stream, &target, script, call).await
+        greet(stream, &target, script, call, reactor).await
     } else {
-        greet(stream, &target, script, call).await
+        greet(stream, &target, script, call, reactor).await
     }
 }
 
@@ -132,6 +135,7 @@ async fn greet<S>(
     target: &WebSocketTarget,
     script: Script,
     call: ConnectionAttempt,
+    reactor: Option<SlowReactor>,
 ) -> Result<Box<dyn Source>, Reason>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -153,8 +157,18 @@ where
         Reason::new(Code::SourceFailed, format!("the WebSocket connection to {place} failed: {error}"))
     })?;
     let socket = WebSocketStream::from_raw_socket(stream, Role::Client, Some(config)).await;
-    begin(Socket { socket, place: Arc::clone(place), call, is_finite: target.is_finite, out: VecDeque::new() }, script)
-        .await
+    begin(
+        Socket {
+            socket,
+            place: Arc::clone(place),
+            call,
+            is_finite: target.is_finite,
+            out: VecDeque::new(),
+            _reactor: reactor,
+        },
+        script,
+    )
+    .await
 }
 
 struct Socket<S> {
@@ -164,6 +178,7 @@ struct Socket<S> {
     is_finite: bool,
     /// Messages queued for sending.
     out: VecDeque<Message>,
+    _reactor: Option<SlowReactor>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Source for Socket<S> {

@@ -8,6 +8,7 @@ pub mod files;
 pub mod gap;
 pub mod guarantees;
 pub mod packing;
+pub mod reads;
 pub mod reason;
 pub mod scope;
 pub mod spec;

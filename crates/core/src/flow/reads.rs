@@ -1,0 +1,57 @@
+//! Decides which feeds may be read a little later, together with other feeds.
+
+use std::time::Duration;
+
+use super::{Document, backlog::is_live, spec::Column};
+
+/// The longest delay of a read. It is short beside the time for which rows wait for their commit.
+pub const MAX_READ_DELAY: Duration = Duration::from_millis(30);
+
+/// Returns whether the flow's data may wait in its socket.
+///
+/// A live feed would lose that data when it stops, and a column with the time of arrival would be wrong. An upstream
+/// may wait for a reply before it sends more. The rows for any other sink than a database, or for a sink with
+/// `linger: 0s`, are expected at once.
+pub fn may_delay_reads(flow: &Document) -> bool {
+    let is_arrival = |column: &Column| matches!(column, Column::Meta(_));
+    !is_live(flow)
+        && flow.source.control_messages().answers.iter().all(|rule| rule.send.is_none())
+        && flow.sink.database().is_some()
+        && flow.sink.linger() != Some(Duration::ZERO)
+        && flow.sink.table().is_some_and(|table| !table.columns.values().any(is_arrival))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn may_delay(hello: &str, sink: Value) -> bool {
+        may_delay_source(json!({"tcp": {"address": "feed:1", "hello": hello}}), sink)
+    }
+
+    fn may_delay_source(source: Value, sink: Value) -> bool {
+        let flow = json!({"id": "f", "source": source, "codec": {"ndjson": {"position": "/n"}}, "sink": sink});
+        may_delay_reads(&serde_json::from_str(&flow.to_string()).unwrap())
+    }
+
+    #[test]
+    fn only_a_feed_that_resumes_into_a_database_without_needing_exact_times_is_read_later() {
+        let sqlite = |field: &str, value: Value| json!({"sqlite": {"path": "x", "table": "t", field: value}});
+        assert!(may_delay("FROM {position}", sqlite("linger", json!("1s"))));
+        assert!(!may_delay("SUBSCRIBE", sqlite("linger", json!("1s"))));
+        assert!(!may_delay("FROM {position}", sqlite("linger", json!("0s"))));
+        assert!(!may_delay("FROM {position}", sqlite("columns", json!({"at": {"meta": "received_at"}}))));
+        assert!(!may_delay("FROM {position}", json!({"stdout": {}})));
+    }
+
+    #[test]
+    fn a_feed_whose_upstream_may_wait_for_replies_is_read_at_once() {
+        for (send, expected) in [(json!("ACK"), false), (Value::Null, true)] {
+            let answers = json!([{"to": {"at": "/ack"}, "send": send}]);
+            let source = json!({"tcp": {"address": "feed:1", "hello": "FROM {position}", "answers": answers}});
+            assert_eq!(may_delay_source(source, json!({"sqlite": {"path": "x", "table": "t"}})), expected);
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! A second I/O reactor, which checks its sockets only at intervals.
+//!
+//! Waking up for each small message costs more than handling the message. This reactor lets messages collect, so that a
+//! node handles many of them per wake-up, and a frequent sender needs fewer reads. It only delays the notification: the
+//! flows' tasks still do the reading, and read without a pause for as long as their sockets have data.
+
+use std::{
+    io,
+    sync::{Arc, OnceLock},
+    thread,
+};
+
+use tenure_core::flow::reads::MAX_READ_DELAY;
+use tokio::{
+    net::TcpStream,
+    runtime::{Builder, Handle},
+    sync::oneshot,
+};
+use tracing::warn;
+
+/// The number of connections that a node reads without a delay, because so few wake-ups cost little.
+const MAX_PROMPT_CONNECTIONS: usize = 16;
+/// Maximum number of sockets that one check can report. Further sockets would have to wait for the next check.
+const MAX_EVENTS: usize = 32 * 1024;
+
+/// Keeps the reactor running. Each connection that may use the reactor holds a clone, so the clones also count them.
+#[derive(Clone, Default)]
+pub(crate) struct SlowReactor(Arc<OnceLock<Option<Running>>>);
+
+struct Running {
+    handle: Handle,
+    /// Dropping this ends the reactor's thread.
+    _stop: oneshot::Sender<()>,
+}
+
+impl SlowReactor {
+    /// Moves a connection to this reactor if the node has many. The caller must keep `self` as long as the connection.
+    pub(crate) fn adopt(&self, stream: TcpStream) -> io::Result<TcpStream> {
+        if Arc::strong_count(&self.0) <= MAX_PROMPT_CONNECTIONS + 1 {
+            return Ok(stream);
+        }
+        let failed =
+            |error: &io::Error| warn!(%error, "cannot start a thread for slow feeds; reading each one at once");
+        let Some(running) = self.0.get_or_init(|| start().inspect_err(failed).ok()) else { return Ok(stream) };
+        let (stream, _context) = (stream.into_std()?, running.handle.enter());
+        TcpStream::from_std(stream)
+    }
+}
+
+fn start() -> io::Result<Running> {
+    let ((stop, stopped), (started, result)) = (oneshot::channel(), std::sync::mpsc::channel());
+    // The runtime is created on its own thread, because it must not be dropped inside another runtime.
+    thread::Builder::new().name("tenure-reactor".into()).spawn(move || {
+        let mut builder = Builder::new_current_thread();
+        builder.enable_io().max_io_events_per_tick(MAX_EVENTS).on_thread_park(|| thread::sleep(MAX_READ_DELAY));
+        match builder.build() {
+            Ok(runtime) => {
+                drop(started.send(Ok(runtime.handle().clone())));
+                let _dropped = runtime.block_on(stopped);
+            }
+            Err(error) => drop(started.send(Err(error))),
+        }
+    })?;
+    Ok(Running { handle: result.recv().map_err(io::Error::other)??, _stop: stop })
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::TcpListener,
+    };
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_reactor_starts_with_the_seventeenth_connection_and_delivers_all_of_its_data() {
+        let (listener, node) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), SlowReactor::default());
+        let mut connections = Vec::new();
+        while connections.len() <= MAX_PROMPT_CONNECTIONS {
+            assert!(node.0.get().is_none());
+            let (reactor, stream) = (node.clone(), TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+            connections.push((reactor.adopt(stream).unwrap(), listener.accept().await.unwrap().0, reactor));
+        }
+        assert!(matches!(node.0.get(), Some(Some(_))));
+        let (mut stream, mut upstream, _reactor) = connections.pop().unwrap();
+        drop((node, connections));
+
+        let (sent, mut received) = (vec![7; 4_000_000], Vec::new());
+        let send = async {
+            upstream.write_all(&sent).await?;
+            upstream.shutdown().await
+        };
+        tokio::try_join!(send, stream.read_to_end(&mut received)).unwrap();
+        assert!(received == sent);
+    }
+}
