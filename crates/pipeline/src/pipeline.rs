@@ -31,7 +31,7 @@ pub use self::{
 };
 use crate::stop::Stop;
 
-/// Maximum time that the pipeline of a flow with `continuity` waits for the ledger. It allows for one repeated write.
+/// Maximum time that a pipeline waits for the ledger. It allows for one repeated write.
 const LEDGER_TIMEOUT: Duration = Duration::from_secs(2);
 const LEDGER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 

@@ -154,6 +154,26 @@ async fn a_skip_in_the_sequence_numbers_is_recorded_exactly_once() {
     assert!(code == 0 && history.contains("10 -> 24"), "{history}");
 }
 
+/// The next run starts after a random delay. No other flow keeps the sink open meanwhile.
+#[tokio::test]
+async fn a_skip_just_before_a_reconnect_is_recorded_even_if_the_flow_reconnects_at_once() {
+    const RUNS: u64 = 30;
+    let upstream = Upstream::start(|mut client| {
+        let next = client.position() + 1;
+        if next <= RUNS * 3 {
+            client.send(records([next, next + 2]));
+        } else {
+            client.wait();
+        }
+    });
+    let codec = json!({ "position": { "at": "/seq", "order": "consecutive" } });
+    let node = Node::start().await;
+    node.apply(&flow(upstream.tcp(), codec, json!({ "seq": "/seq" }))).await;
+    let skips = || node.select("missing", "tenure_gaps WHERE reason = 'numbers_skipped'");
+    node.until("the ledger has every skip", async || skips().len() as u64 >= RUNS).await;
+    assert_eq!(skips(), ["1"; RUNS as usize]);
+}
+
 #[tokio::test]
 async fn a_flow_with_an_http_sink_detects_missing_records_after_a_node_restart() {
     let upstream = Upstream::start(|mut client| {

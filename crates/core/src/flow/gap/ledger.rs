@@ -120,6 +120,13 @@ pub enum GapEvent {
     },
 }
 
+impl GapEvent {
+    /// Whether the event concerns records that were lost within a run. Nothing else would show that they are missing.
+    pub fn reports_loss(&self) -> bool {
+        matches!(self, GapEvent::Lost { .. } | GapEvent::Skipped { .. } | GapEvent::Backlog { .. })
+    }
+}
+
 /// One instant, read on the node's clock and on the sink's clock. The ledger uses the sink's clock for all times, so
 /// that gaps from different nodes can be compared.
 #[derive(Clone, Copy, Debug)]

@@ -6,7 +6,10 @@ use tenure_core::flow::{Exit, Reason, reason::Code, spec::Sink, supervisor::made
 
 use super::{Parts, Writer};
 use crate::{
-    pipeline::carry_over::{CarryOver, NextRequest},
+    pipeline::{
+        carry_over::{CarryOver, NextRequest},
+        wait_for_ledger,
+    },
     sink::Claimed,
 };
 
@@ -19,6 +22,14 @@ impl Writer {
         self.in_flight = None;
         if let Some(rest) = parts.sink.finish() {
             rest.await;
+        }
+        // The ledger ignores this run's events once a later run has written a gap.
+        let Some(ledger) = parts.sink.ledger() else { return };
+        ledger.keep_open(&parts.grant.flow, &parts.sink);
+        // After a stop, that run may be on another node. `run_buffered` waits for a flow with `continuity`.
+        if parts.stop.get().is_some() && parts.spec.continuity.is_none() && ledger.has_unwritten_loss(&parts.grant.flow)
+        {
+            wait_for_ledger(parts).await;
         }
     }
 

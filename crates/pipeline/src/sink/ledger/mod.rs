@@ -27,6 +27,7 @@ use tenure_core::{
 };
 use tracing::{info, warn};
 
+use super::FlowSink;
 use crate::{
     gauge::{Gauge, RecallSlot, Recalled},
     world::World,
@@ -87,21 +88,35 @@ struct LedgerState {
 #[derive(Default)]
 struct EventQueue {
     jobs: VecDeque<(FlowId, LedgerJob)>,
-    /// The number of each flow's events that are queued or being written.
-    unwritten: BTreeMap<FlowId, usize>,
+    unwritten: BTreeMap<FlowId, Unwritten>,
     is_draining: bool,
     dropped: u64,
     unavailable: Option<String>,
 }
 
+/// One flow's events that are queued or being written.
+#[derive(Default)]
+struct Unwritten {
+    events: usize,
+    /// The number of those events that [report a loss](GapEvent::reports_loss).
+    losses: usize,
+    /// See [`Ledger::keep_open`].
+    sink: Option<Arc<dyn FlowSink>>,
+}
+
 impl EventQueue {
     /// Notes that a job has been carried out or dropped.
     fn forget(&mut self, (flow, job): &(FlowId, LedgerJob)) {
-        let (LedgerJob::Record(..), Some(count)) = (job, self.unwritten.get_mut(flow)) else { return };
-        *count -= 1;
-        if *count == 0 {
+        let (LedgerJob::Record(_, event, ..), Some(unwritten)) = (job, self.unwritten.get_mut(flow)) else { return };
+        unwritten.events -= 1;
+        unwritten.losses -= usize::from(event.reports_loss());
+        if unwritten.events == 0 {
             self.unwritten.remove(flow);
         }
+    }
+
+    fn release_sinks(&mut self) {
+        self.unwritten.values_mut().for_each(|unwritten| unwritten.sink = None);
     }
 }
 
@@ -160,6 +175,22 @@ impl Ledger {
         queue.unavailable.is_none() && queue.unwritten.contains_key(flow)
     }
 
+    /// True if one of those events reports a loss, which no later holder of the flow could detect.
+    pub(crate) fn has_unwritten_loss(&self, flow: &FlowId) -> bool {
+        self.queue().unwritten.get(flow).is_some_and(|unwritten| unwritten.losses > 0)
+    }
+
+    /// Keeps the flow's sink open until its events are written, so that its next run uses this ledger too. A second
+    /// ledger could write first, and the events of the earlier run would then be ignored.
+    pub(crate) fn keep_open(&self, flow: &FlowId, sink: &Arc<dyn FlowSink>) {
+        let mut queue = self.queue();
+        if queue.unavailable.is_none()
+            && let Some(unwritten) = queue.unwritten.get_mut(flow)
+        {
+            unwritten.sink = Some(Arc::clone(sink));
+        }
+    }
+
     /// Returns a warning if gaps are not being recorded.
     pub fn warning(&self) -> Option<Reason> {
         if !self.0.is_unavailable.load(Ordering::Relaxed) {
@@ -184,8 +215,10 @@ impl Ledger {
             queue.forget(&oldest);
             queue.dropped += 1;
         }
-        if matches!(job, LedgerJob::Record(..)) {
-            *queue.unwritten.entry(flow.clone()).or_default() += 1;
+        if let LedgerJob::Record(_, event, ..) = &job {
+            let unwritten = queue.unwritten.entry(flow.clone()).or_default();
+            unwritten.events += 1;
+            unwritten.losses += usize::from(event.reports_loss());
         }
         queue.jobs.push_back((flow, job));
         if !std::mem::replace(&mut queue.is_draining, true) {
@@ -202,8 +235,13 @@ impl Ledger {
     async fn drain(self) {
         let world = Arc::clone(&self.0.world);
         while let Some(jobs) = self.next_jobs() {
-            let (mut wanted_at, mut attempted) = (world.now(), BTreeMap::new());
+            let (began, mut attempted) = (world.now(), BTreeMap::new());
+            let mut wanted_at = began;
             while let Err(error) = self.round(&jobs, &mut attempted).await {
+                // The sinks own this ledger, so it would never count as abandoned while it keeps them open.
+                if world.now().since(began) >= ABANDON_TIMEOUT {
+                    self.queue().release_sinks();
+                }
                 match error {
                     LedgerError::Unavailable(why) => {
                         if !self.wait_for_table(why).await {
@@ -263,6 +301,7 @@ impl Ledger {
         let mut queue = self.queue();
         self.0.is_unavailable.store(why.is_some(), Ordering::Relaxed);
         queue.unavailable = why;
+        queue.release_sinks();
     }
 
     /// Applies the jobs to the table. `attempted` has each flow's changes from a failed attempt at the same jobs. That
