@@ -190,8 +190,14 @@ impl RowReader {
     /// Returns the names of a record's fields, without parsing it. The result can include a few other words.
     pub(super) fn field_names<'t>(&'t self, text: &'t str) -> Vec<&'t str> {
         if self.is_json() {
-            let pairs = text.split('"').zip(text.split('"').skip(1));
-            return pairs.filter(|(_, next)| next.trim_start().starts_with(':')).map(|(name, _)| name).collect();
+            let (mut names, mut start) = (Vec::with_capacity(16), 0);
+            for quote in memchr::memchr_iter(b'"', text.as_bytes()) {
+                if text.as_bytes()[quote + 1..].trim_ascii_start().starts_with(b":") {
+                    names.push(&text[start..quote]);
+                }
+                start = quote + 1;
+            }
+            return names;
         }
         let header = self.extras.as_ref().and_then(|extras| extras.header_text.as_deref()).unwrap_or_default();
         header.split(|it: char| !it.is_alphanumeric() && it != '_').collect()
