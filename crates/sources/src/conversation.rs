@@ -400,6 +400,10 @@ impl<L: DuplexSource> Source for Conversation<L> {
     fn needs_polling(&self) -> bool {
         self.keepalive_timer.is_some() || !self.replies.is_empty() || self.line.needs_polling()
     }
+
+    fn may_pause(&self) -> bool {
+        self.line.may_pause()
+    }
 }
 
 /// The automatic reply to a message.

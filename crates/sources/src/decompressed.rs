@@ -121,6 +121,10 @@ impl Source for Decompressed {
     fn needs_polling(&self) -> bool {
         self.line.needs_polling()
     }
+
+    fn may_pause(&self) -> bool {
+        self.line.may_pause()
+    }
 }
 
 impl DuplexSource for Decompressed {

@@ -34,9 +34,14 @@ struct Running {
 }
 
 impl SlowReactor {
+    /// Returns whether the node has enough connections for fewer reads to matter.
+    pub(crate) fn has_many_connections(&self) -> bool {
+        Arc::strong_count(&self.0) > MAX_PROMPT_CONNECTIONS + 1
+    }
+
     /// Moves a connection to this reactor if the node has many. The caller must keep `self` as long as the connection.
     pub(crate) fn adopt(&self, stream: TcpStream) -> io::Result<TcpStream> {
-        if Arc::strong_count(&self.0) <= MAX_PROMPT_CONNECTIONS + 1 {
+        if !self.has_many_connections() {
             return Ok(stream);
         }
         let failed =

@@ -36,14 +36,13 @@ pub(crate) async fn open(
 ) -> Result<Box<dyn Source>, Reason> {
     let stream = connect_feed(proxy.as_ref(), &tcp.address, reactor.as_ref()).await?;
     if !tcp.tls {
-        return begin(Connection { stream, call, close: End::Closed, out: Vec::new(), _reactor: reactor }, script)
-            .await;
+        return begin(Connection { stream, call, close: End::Closed, out: Vec::new(), reactor }, script).await;
     }
     let files = Files { ca: tcp.tls_ca.clone(), certificate: tcp.tls_cert.clone(), key: tcp.tls_key.clone() };
     // A TLS session is large, and plain connections should not reserve memory for one.
     Box::pin(async move {
         let stream = trust.encrypt(files, &tcp.address, stream, || call.was_closed()).await?;
-        begin(Connection { stream, call, close: End::Record, out: Vec::new(), _reactor: reactor }, script).await
+        begin(Connection { stream, call, close: End::Record, out: Vec::new(), reactor }, script).await
     })
     .await
 }
@@ -67,7 +66,7 @@ struct Connection<S> {
     close: End,
     /// Bytes queued for sending.
     out: Vec<u8>,
-    _reactor: Option<SlowReactor>,
+    reactor: Option<SlowReactor>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Source for Connection<S> {
@@ -94,6 +93,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Source for Connection<S> {
             Ok(_) => Ok(()),
             Err(error) => Err(connection_failed(self.call.address(), &error)),
         })
+    }
+
+    fn may_pause(&self) -> bool {
+        self.reactor.as_ref().is_some_and(SlowReactor::has_many_connections)
     }
 }
 

@@ -158,14 +158,7 @@ where
     })?;
     let socket = WebSocketStream::from_raw_socket(stream, Role::Client, Some(config)).await;
     begin(
-        Socket {
-            socket,
-            place: Arc::clone(place),
-            call,
-            is_finite: target.is_finite,
-            out: VecDeque::new(),
-            _reactor: reactor,
-        },
+        Socket { socket, place: Arc::clone(place), call, is_finite: target.is_finite, out: VecDeque::new(), reactor },
         script,
     )
     .await
@@ -178,7 +171,7 @@ struct Socket<S> {
     is_finite: bool,
     /// Messages queued for sending.
     out: VecDeque<Message>,
-    _reactor: Option<SlowReactor>,
+    reactor: Option<SlowReactor>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Source for Socket<S> {
@@ -218,6 +211,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Source for Socket<S> {
 
     fn needs_polling(&self) -> bool {
         true
+    }
+
+    fn may_pause(&self) -> bool {
+        self.reactor.as_ref().is_some_and(SlowReactor::has_many_connections)
     }
 }
 

@@ -6,6 +6,19 @@ use super::{Document, backlog::is_live, spec::Column};
 
 /// The longest delay of a read. It is short beside the time for which rows wait for their commit.
 pub const MAX_READ_DELAY: Duration = Duration::from_millis(30);
+/// The longest time for which a flow stops reading while it waits for a commit. Most commits come earlier.
+pub const MAX_READ_PAUSE: Duration = Duration::from_millis(200);
+/// A flow that has read this much for one batch keeps reading during the write, because its socket might fill up.
+pub const MIN_OVERLAPPED_BYTES: u32 = 32 * 1024;
+
+/// Returns whether a flow that [may delay its reads](may_delay_reads) stops reading while a batch is written. The next
+/// batch cannot be written before that commit, so one read after it adds no latency.
+///
+/// A flow with one record per batch has no reads to save. After a full batch, the flow must read on, because the size
+/// limit grows only if the next batch fills up during the write.
+pub fn pauses_reads(records: usize, is_full: bool, read_bytes: u32) -> bool {
+    records > 1 && !is_full && read_bytes < MIN_OVERLAPPED_BYTES
+}
 
 /// Returns whether the flow's data may wait in its socket.
 ///

@@ -6,7 +6,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use tenure_core::flow::{Exit, OnLeaseLoss};
 
 use super::{Parts, reader::FeedReader, writer::Writer};
@@ -20,8 +20,8 @@ pub(super) struct Pipeline<R: FeedReader> {
     reader: R,
     writer: Writer,
     /// Timer for checking whether the node's session has expired. It is used by a strict flow while no write is in
-    /// flight.
-    session_timer: Option<BoxFuture<'static, ()>>,
+    /// flight. Few flows are strict, so a second box keeps the field small.
+    session_timer: Option<Box<BoxFuture<'static, ()>>>,
 }
 
 /// Runs the pipeline that `start` returns, until it ends.
@@ -158,7 +158,12 @@ impl<R: FeedReader> Pipeline<R> {
             if now >= end {
                 return true;
             }
-            if self.session_timer.get_or_insert_with(|| world.sleep(end.since(now))).as_mut().poll(cx).is_pending() {
+            if self
+                .session_timer
+                .get_or_insert_with(|| Box::new(world.sleep(end.since(now))))
+                .poll_unpin(cx)
+                .is_pending()
+            {
                 return false;
             }
             self.session_timer = None;

@@ -89,6 +89,12 @@ pub trait Source: Send {
     fn needs_polling(&self) -> bool {
         false
     }
+
+    /// True if the flow may save reads by leaving data in the socket; see [`tenure_core::flow::reads`]. A type that
+    /// wraps another source must forward this method.
+    fn may_pause(&self) -> bool {
+        false
+    }
 }
 
 /// How an HTTP response ended.

@@ -314,6 +314,10 @@ impl Source for Guarded {
     fn needs_polling(&self) -> bool {
         self.source.needs_polling()
     }
+
+    fn may_pause(&self) -> bool {
+        self.source.may_pause()
+    }
 }
 
 #[cfg(test)]

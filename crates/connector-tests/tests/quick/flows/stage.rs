@@ -82,6 +82,7 @@ struct ScriptState {
     open: bool,
     /// Whether the upstream sends pings among its data and waits for replies.
     expects_replies: bool,
+    may_pause: bool,
     /// Whether the pipeline closed the source gracefully, through `poll_close`.
     closed: bool,
 }
@@ -101,6 +102,10 @@ impl Script {
 
     pub(crate) fn expects_replies(&self) {
         self.0.lock().unwrap().expects_replies = true;
+    }
+
+    pub(crate) fn allow_pauses(&self) {
+        self.0.lock().unwrap().may_pause = true;
     }
 
     pub(crate) fn was_closed(&self) -> bool {
@@ -145,6 +150,10 @@ impl Source for ScriptedSource {
 
     fn needs_polling(&self) -> bool {
         self.0.0.lock().unwrap().expects_replies
+    }
+
+    fn may_pause(&self) -> bool {
+        self.0.0.lock().unwrap().may_pause
     }
 }
 

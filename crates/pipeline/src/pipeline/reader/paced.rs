@@ -2,7 +2,11 @@
 
 use std::task::{Context, Poll, ready};
 
-use tenure_core::flow::{Exit, Reason};
+use futures_util::future::BoxFuture;
+use tenure_core::flow::{
+    Exit, Reason,
+    reads::{MAX_READ_PAUSE, MIN_OVERLAPPED_BYTES, pauses_reads},
+};
 
 use super::{FeedReader, connection::Connection, inlet::Inlet, messages::MessageProgress, requests::Requests};
 use crate::{
@@ -31,6 +35,12 @@ pub(in crate::pipeline) struct PacedReader {
     messages: Option<Box<MessageProgress>>,
     /// Present for an HTTP source, which may make many requests during one run of the flow.
     requests: Option<Box<Requests>>,
+    /// Present while reading waits for the write in flight. The timer limits that wait.
+    pause: Option<BoxFuture<'static, ()>>,
+    /// See [`ReaderState::is_catching_up`].
+    is_catching_up: bool,
+    /// The number of bytes read since the last batch was submitted.
+    read_bytes: u32,
 }
 
 impl PacedReader {
@@ -42,6 +52,9 @@ impl PacedReader {
             acknowledges: parts.spec.source.capabilities().acknowledges,
             messages: None,
             requests,
+            pause: None,
+            is_catching_up: false,
+            read_bytes: 0,
         }
     }
 
@@ -61,7 +74,10 @@ impl PacedReader {
             return Poll::Pending;
         }
         let mut inlet = Inlet { splitter, ahead: &mut self.ahead, intake, parts };
-        let polled = source.poll_next(cx, &mut |chunk| inlet.take_bytes(chunk));
+        let polled = source.poll_next(cx, &mut |chunk| {
+            self.read_bytes = self.read_bytes.saturating_add(chunk.bytes.len().try_into().unwrap_or(u32::MAX));
+            inlet.take_bytes(chunk);
+        });
         source.take_report().add_to(&parts.gauge);
         let result = ready!(polled);
         if result.is_err() {
@@ -83,6 +99,7 @@ impl FeedReader for PacedReader {
             is_response_complete: self.is_response_complete(),
             awaits_commit: self.acknowledges,
             has_losses: self.messages.as_ref().is_some_and(|progress| progress.has_losses()),
+            is_catching_up: self.is_catching_up && self.connection.is_open(),
         }
     }
 
@@ -106,24 +123,40 @@ impl FeedReader for PacedReader {
         Writer { intake, .. }: &mut Writer,
         parts: &Parts,
     ) -> Poll<Result<(), Reason>> {
-        if !self.connection.is_open() {
+        self.pause.take_if(|timer| timer.as_mut().poll(cx).is_ready());
+        if !self.connection.is_open() || self.pause.is_some() {
             return Poll::Pending;
         }
         if let Some(reason) = self.connection.poll_idle(cx, &*parts.world, |now| intake.last_activity(now, parts)) {
             return Poll::Ready(Err(reason));
         }
-        let Some(progress) = &mut self.messages else { return self.poll_bytes(cx, intake, parts) };
+        let Some(progress) = &mut self.messages else {
+            let polled = self.poll_bytes(cx, intake, parts);
+            if self.is_catching_up
+                && (polled.is_pending() || intake.is_full() || self.read_bytes >= MIN_OVERLAPPED_BYTES)
+            {
+                self.is_catching_up = false;
+                // The batch can be written now, so the pipeline must take another step.
+                return if polled.is_ready() { polled } else { Poll::Ready(Ok(())) };
+            }
+            return polled;
+        };
         let Connection { source, splitter, .. } = &mut self.connection;
         let Some(source) = source.as_mut().and_then(|source| source.messages()) else { return Poll::Pending };
         let mut inlet = Inlet { splitter, ahead: &mut self.ahead, intake, parts };
         progress.poll_read(cx, source, &mut inlet)
     }
 
-    fn submitting(&mut self, _: &mut Writer, _: &Parts) {
+    fn submitting(&mut self, Writer { intake, .. }: &mut Writer, parts: &Parts) {
+        let may_pause = || self.connection.source.as_ref().is_some_and(|source| source.may_pause());
+        if pauses_reads(intake.waiting(), intake.is_full(), std::mem::take(&mut self.read_bytes)) && may_pause() {
+            self.pause = Some(parts.world.sleep(MAX_READ_PAUSE));
+        }
         self.messages.iter_mut().for_each(|progress| progress.note_submitted(&self.ahead));
     }
 
     fn committed(&mut self, writer: &mut Writer, parts: &Parts) {
+        self.is_catching_up = self.pause.take().is_some();
         if let Some(source) = self.connection.source.as_mut().filter(|source| source.needs_polling()) {
             source.position_committed(parts.gauge.position().as_ref());
         }

@@ -9,7 +9,10 @@
 
 use std::{task::Context, time::Duration};
 
-use futures_util::future::{BoxFuture, maybe_done};
+use futures_util::{
+    FutureExt as _,
+    future::{BoxFuture, maybe_done},
+};
 use tenure_codec::record::Batch;
 use tenure_core::{flow::fence_load::flow_interval, moment::Moment};
 
@@ -24,8 +27,8 @@ pub(super) struct Schedule {
     /// The sink option `linger`, or the sink's [period between files](crate::sink::FlowSink::file_period).
     pub(super) linger: CompactSpan,
     timer: Option<BoxFuture<'static, ()>>,
-    /// Timer for writing a batch that has a new position but no rows.
-    position_due: Option<BoxFuture<'static, ()>>,
+    /// Timer for writing a batch that has a new position but no rows. It is rare, so a second box keeps the field small.
+    position_due: Option<Box<BoxFuture<'static, ()>>>,
     /// Whether `timer` was set for a file that a user is waiting for.
     pub(super) has_short_period: bool,
     /// Whether the sink may still delay the write in flight.
@@ -47,7 +50,11 @@ impl Writer {
     /// Whether a batch can be written now. Batches grow under load, because rows accumulate while the previous batch is
     /// written.
     pub(in crate::pipeline) fn may_write(&mut self, cx: &mut Context<'_>, reader: ReaderState, parts: &Parts) -> bool {
-        if self.intake.pending.is_empty() || self.lingers(cx, reader, parts) || self.is_writing() {
+        if self.intake.pending.is_empty()
+            || self.lingers(cx, reader, parts)
+            || self.is_writing()
+            || reader.is_catching_up
+        {
             return false;
         }
         // Delay a batch that has a new position but no rows, so that filtered records do not each cost a commit. A
@@ -56,7 +63,12 @@ impl Writer {
         if self.intake.has_only_a_position() && reader.is_open && !reader.awaits_commit {
             let wait = self.since.after(POSITION_INTERVAL).since(world.now());
             if !wait.is_zero()
-                && self.schedule.position_due.get_or_insert_with(|| world.sleep(wait)).as_mut().poll(cx).is_pending()
+                && self
+                    .schedule
+                    .position_due
+                    .get_or_insert_with(|| Box::new(world.sleep(wait)))
+                    .poll_unpin(cx)
+                    .is_pending()
             {
                 return false;
             }

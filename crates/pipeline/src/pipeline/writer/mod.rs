@@ -46,6 +46,8 @@ pub(super) struct ReaderState {
     pub(super) awaits_commit: bool,
     /// Whether the source has reported lost messages, and that report is not committed yet.
     pub(super) has_losses: bool,
+    /// Whether data from a pause in reading may still be in the socket. That data belongs in the next batch.
+    pub(super) is_catching_up: bool,
 }
 
 /// The time and position at which a source was opened.
