@@ -66,10 +66,10 @@ fn an_overdue_batch_is_written_as_soon_as_the_previous_write_finishes() {
 
 #[test]
 fn a_flow_waits_for_the_interval_that_its_sink_asks_for_unless_it_was_quiet_or_stops() {
-    let mut stage = started(tcp(), json!("1s"));
+    let mut stage = started(tcp(), Value::Null);
     stage.sink.set_min_write_interval(Duration::from_secs(10));
     send(&mut stage, [0]);
-    assert_eq!(after(&mut stage, 1000), ["write 1: 0 -> -"], "a flow that has just started only lingers");
+    assert_eq!(after(&mut stage, 0), ["write 1: 0 -> -"], "a flow that has just started does not wait");
     after(&mut stage, 30_500);
     send(&mut stage, [1]);
     assert_eq!(after(&mut stage, 0), ["write 2: 1 -> -"]);
@@ -80,6 +80,18 @@ fn a_flow_waits_for_the_interval_that_its_sink_asks_for_unless_it_was_quiet_or_s
     send(&mut stage, [4]);
     stage.stop.raise(Stop::Flush);
     assert_eq!((stage.run(), stage.sink.rows().len()), (Some(Exit::Stopped), 5));
+}
+
+#[test]
+fn flows_with_linger_still_write_together_while_their_sink_asks_for_an_interval() {
+    let mut stage = started(tcp(), json!("1s"));
+    stage.sink.set_min_write_interval(Duration::from_millis(2_500));
+    after(&mut stage, 30_400);
+    for (seq, wait) in [(1, 600), (2, 3_000)] {
+        send(&mut stage, [seq]);
+        assert!(after(&mut stage, wait - 1).is_empty());
+        assert_eq!(after(&mut stage, 1), [format!("write {seq}: {seq} -> -")]);
+    }
 }
 
 #[test]

@@ -102,7 +102,10 @@ impl Writer {
             let now = parts.world.now();
             let interval = flow_interval(&parts.spec, interval, now.since(self.started.at));
             if interval > linger {
-                return Some(self.since.after(interval).since(now)).filter(|delay| !delay.is_zero());
+                let earliest = self.since.after(interval).max(now);
+                // Flows with `linger` must still write at the same time, because their batches do not wait in the sink.
+                let due = if linger.is_zero() { earliest } else { next_multiple(earliest, linger) };
+                return Some(due.since(now)).filter(|delay| !delay.is_zero());
             }
         }
         (!linger.is_zero()).then(|| {
