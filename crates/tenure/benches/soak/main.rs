@@ -117,7 +117,7 @@ async fn run(database: &SinkDatabase, shape: &Shape, contestant: &Contestant) {
             (kills, restart) = (kills + 1, Some((victim, step + DOWN_STEPS)));
         }
     }
-    series.print_outcome(&contestant.name, database).await;
+    let growing = series.print_outcome(&contestant.name, database).await;
     let subscriptions = feeds.readers().subscriptions;
     println!("{kills} kills, {resets} requested resets and {subscriptions} connections; {}", catalogs.summary());
 
@@ -132,4 +132,5 @@ async fn run(database: &SinkDatabase, shape: &Shape, contestant: &Contestant) {
     println!("{sent} records were sent: {lost} lost, {doubled} doubled");
     assert_eq!(stored, Tally::of_first(sent, total), "the stored rows differ from the sent records");
     assert!(outdated.is_empty(), "these flows did not follow the catalogs: {outdated:?}");
+    assert!(growing.is_empty(), "these series did not level off: {growing:?}");
 }

@@ -17,6 +17,7 @@ use crate::harness::{
 
 const MAX_GROWTH: f64 = 1.1;
 const MIB: f64 = (1 << 20) as f64;
+const GAPS: &str = "gaps";
 
 /// The heading and the description of each series.
 const COLUMNS: [(&str, &str); 7] = [
@@ -26,7 +27,7 @@ const COLUMNS: [(&str, &str); 7] = [
     ("all files", "open files of all nodes"),
     ("data dirs", "data directories of all nodes (MiB)"),
     ("tables", "Tenure's tables except tenure_gaps, with indexes (MiB)"),
-    ("gaps", "tenure_gaps, with its index (MiB)"),
+    (GAPS, "tenure_gaps, with its index (MiB)"),
 ];
 
 pub(crate) struct Series {
@@ -64,18 +65,22 @@ impl Series {
         self.samples.push(sample);
     }
 
-    /// Prints whether each series levels off, and how far the gap ledger is from its limit.
-    pub(crate) async fn print_outcome(&self, contestant: &str, database: &SinkDatabase) {
+    /// Prints whether each series levels off, and how far the gap ledger is from its limit. Returns the headings of the
+    /// series that grow, except that of the ledger.
+    pub(crate) async fn print_outcome(&self, contestant: &str, database: &SinkDatabase) -> Vec<&'static str> {
         println!(
             "\n{contestant}: a series levels off if its peak in the last third of the run is at most {MAX_GROWTH} \
              times its peak in the middle third"
         );
         let (third, last) = (self.samples.len() / 3, self.samples.len());
-        for (column, (_, description)) in COLUMNS.into_iter().enumerate() {
+        let mut growing = Vec::new();
+        for (column, (heading, description)) in COLUMNS.into_iter().enumerate() {
             let values: Vec<f64> = self.samples.iter().map(|sample| sample[column]).collect();
             let [middle, end] =
                 [last - 2 * third..last - third, last - third..last].map(|at| Spread::of(&values[at]).max);
-            let outcome = if end <= middle * MAX_GROWTH { "levels off" } else { "GROWS" };
+            let is_level = end <= middle * MAX_GROWTH;
+            growing.extend((!is_level && heading != GAPS).then_some(heading));
+            let outcome = if is_level { "levels off" } else { "GROWS" };
             let [factor, middle, end] = [end / middle, middle, end].map(rounded);
             println!("  {description:<56} {middle:>7} to {end:>7}, {factor} x: {outcome}");
         }
@@ -89,6 +94,7 @@ impl Series {
              {} MiB.",
             rounded((flows * row_bytes) as f64 * MAX_GAPS_PER_FLOW as f64 / MIB)
         );
+        growing
     }
 }
 
