@@ -36,7 +36,8 @@ const SELECT_OLDEST: &str = "SELECT next - age, next, who
                       pid, concat_ws(', ', nullif(application_name, ''), 'role ' || usename)) AS who
           FROM pg_stat_activity
          WHERE usename IS NOT NULL AND pid <> pg_backend_pid() AND pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum)
-        UNION ALL SELECT age(transaction), true, format('the prepared transaction %L', gid) FROM pg_prepared_xacts
+        UNION ALL SELECT age(transaction), true, format('the prepared transaction %L in database %s', gid, database)
+          FROM pg_prepared_xacts
         UNION ALL SELECT age(xmin), false, format('the replication slot %s', slot_name) FROM pg_replication_slots
         UNION ALL SELECT 0, false, '') AS holders
     WHERE age IS NOT NULL ORDER BY age DESC, has_written DESC, who LIMIT 1";
@@ -121,7 +122,7 @@ impl Shared {
             SnapshotEffect::FewerCommits => "the flow commits less often, to limit the load on the database",
         };
         let detail = format!(
-            "postgres {} cannot remove old row versions because of {}; until that ends, {effect}; if it happens \
+            "postgres {} keeps old row versions because of {}; until that ends, {effect}; if it happens \
              often, set the sink's `linger`, or `commits: packed`",
             self.address, state.blocker
         );
