@@ -62,12 +62,13 @@ pub struct EngineConfig {
     pub log_writer: WriterMode,
     /// Number of new log entries that triggers a snapshot.
     pub snapshot_entries: u64,
-    /// Log growth, in bytes, that also triggers a snapshot.
+    /// Log growth, in bytes, that also triggers a snapshot. If the last snapshot is larger, its size applies instead, up
+    /// to 64 MiB.
     pub snapshot_bytes: u64,
 }
 
 impl EngineConfig {
-    /// Creates a configuration with the defaults: plain TCP, a snapshot every 10,000 entries or 64 MiB, and an abort if
+    /// Creates a configuration with the defaults: plain TCP, a snapshot every 10,000 entries or 8 MiB, and an abort if
     /// the disk fails.
     pub fn new(data_dir: impl Into<PathBuf>, name: impl Into<String>, bind: impl Into<String>) -> EngineConfig {
         EngineConfig {
@@ -88,7 +89,7 @@ impl EngineConfig {
             log_backend: LogBackend::default(),
             log_writer: WriterMode::default(),
             snapshot_entries: 10_000,
-            snapshot_bytes: 64 * 1024 * 1024,
+            snapshot_bytes: 8 * 1024 * 1024,
         }
     }
 }

@@ -1,6 +1,13 @@
 //! The Raft state machine: this server's copy of the store's state, and the watches on it.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use futures_util::{Stream, StreamExt as _};
 use openraft::{
@@ -50,6 +57,7 @@ pub(crate) struct Applied {
 pub(crate) struct Shared {
     inner: RwLock<Inner>,
     progress: watch::Sender<Progress>,
+    snapshot_bytes: AtomicU64,
 }
 
 /// The state and its watches, which share one lock.
@@ -80,6 +88,11 @@ pub(crate) struct Builder {
 }
 
 impl Shared {
+    /// Returns the size of the current snapshot, or 0 if there is none.
+    pub(crate) fn snapshot_bytes(&self) -> u64 {
+        self.snapshot_bytes.load(Ordering::Relaxed)
+    }
+
     fn read(&self) -> RwLockReadGuard<'_, Inner> {
         self.inner.read()
     }
@@ -167,7 +180,9 @@ impl StateMachine {
         let current = newest.as_ref().map(|(file, content)| (content.meta(), file.clone()));
         let applied = Applied::of(newest.map(|(_, content)| content));
         let inner = Inner { applied, hub: WatchHub::new() };
-        let shared = Shared { inner: RwLock::new(inner), progress: watch::Sender::new(Progress::default()) };
+        let snapshot_bytes = AtomicU64::new(current.as_ref().map_or(0, |(_, file)| file.len));
+        let shared =
+            Shared { inner: RwLock::new(inner), progress: watch::Sender::new(Progress::default()), snapshot_bytes };
         shared.publish();
         StateMachine {
             shared: Arc::new(shared),
@@ -189,6 +204,7 @@ impl StateMachine {
     fn set_current(&self, meta: SnapshotMeta, file: SnapshotFile) {
         let mut current = self.current.lock();
         if current.as_ref().is_none_or(|(known, _)| known.last_log_id <= meta.last_log_id) {
+            self.shared.snapshot_bytes.store(file.len, Ordering::Relaxed);
             *current = Some((meta, file));
         }
     }

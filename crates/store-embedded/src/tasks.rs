@@ -20,11 +20,21 @@ use crate::{
     wire::{Request, RequestEnvelope, Response},
 };
 
-/// The size limit of the Raft log. A snapshot is taken whenever the size of the new entries reaches `bytes`. When the
-/// log grows beyond twice that size, the entries that the snapshot covers are purged.
+/// The size of new entries that triggers a snapshot, however large the state is.
+const MAX_SNAPSHOT_THRESHOLD: u64 = 64 * 1024 * 1024;
+
+/// The size limit of the Raft log. A snapshot is taken whenever the size of the new entries reaches a threshold. When
+/// the log grows beyond twice that size, the entries that the snapshot covers are purged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Compaction {
-    pub(crate) bytes: u64,
+    pub(crate) min_bytes: u64,
+}
+
+impl Compaction {
+    /// The threshold follows the size of the last snapshot, so that snapshots write about as much as the log does.
+    fn threshold(self, snapshot_bytes: u64) -> u64 {
+        snapshot_bytes.min(MAX_SNAPSHOT_THRESHOLD).max(self.min_bytes)
+    }
 }
 
 /// Spawns all background tasks. Each one exits when the server shuts down.
@@ -151,11 +161,13 @@ impl Core {
 /// big.
 async fn compact(core: Arc<Core>, compaction: Compaction) {
     let mut ticks = ticker(Duration::from_millis(500));
-    let (mut covered, _) = core.log.volume();
+    // The entries from before a restart count too. Otherwise a server that restarts often would keep them all.
+    let mut covered = 0;
     loop {
         ticks.tick().await;
         let (appended, kept) = core.log.volume();
-        if appended.saturating_sub(covered) >= compaction.bytes {
+        let threshold = compaction.threshold(core.shared.snapshot_bytes());
+        if appended.saturating_sub(covered) >= threshold {
             covered = appended;
             if core.raft.trigger().snapshot().await.is_err() {
                 return;
@@ -163,7 +175,7 @@ async fn compact(core: Arc<Core>, compaction: Compaction) {
         }
         // Also limit the size of the log that is retained for lagging followers.
         let snapshot = core.metrics().snapshot;
-        if let Some(snapshot) = snapshot.filter(|_| kept as u64 > compaction.bytes * 2)
+        if let Some(snapshot) = snapshot.filter(|_| kept as u64 > threshold * 2)
             && core.raft.trigger().purge_log(snapshot.index).await.is_err()
         {
             return;

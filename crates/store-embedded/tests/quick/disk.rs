@@ -302,6 +302,23 @@ async fn large_entries_trigger_a_snapshot_at_the_byte_threshold() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn entries_from_before_a_restart_count_towards_the_byte_threshold() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = EngineConfig { snapshot_bytes: 1024 * 1024, ..alone(dir.path()) };
+    for run in 0..2u8 {
+        let server = start(&config).await;
+        assert!(snapshots(&config).is_empty());
+        for _ in 0..3 {
+            done(server.store().commit(Txn::new().put("large", vec![run; 256 * 1024])).await);
+        }
+        if run == 1 {
+            support::wait_for("a snapshot", || async { (!snapshots(&config).is_empty()).then_some(()) }).await;
+        }
+        server.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flipped_bit_in_the_log_never_silently_loses_a_commit() {
     let dir = tempfile::tempdir().expect("a directory");
     let config = alone(dir.path());
