@@ -2,7 +2,7 @@
 //!
 //! Waking up for each small message costs more than handling the message. This reactor lets messages collect, so that a
 //! node handles many of them per wake-up, and a frequent sender needs fewer reads. It only delays the notification: the
-//! flows' tasks still do the reading, and read without a pause for as long as their sockets have data.
+//! flows' tasks still do the reading, and need no further notification while their sockets have data.
 
 use std::{
     io,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{Document, backlog::is_live, spec::Column};
 
-/// The longest delay of a read. It is short beside the time for which rows wait for their commit.
+/// The longest delay until a flow is notified of new data. Rows wait much longer than this for their commit.
 pub const MAX_READ_DELAY: Duration = Duration::from_millis(30);
 /// The longest time for which a flow stops reading while it waits for a commit. Most commits come earlier.
 pub const MAX_READ_PAUSE: Duration = Duration::from_millis(200);

@@ -170,8 +170,8 @@ impl<'g> ClaimArrays<'g> {
     }
 }
 
-/// Returns the fence as it was before a claim, given a row that [`claim_statement`] returned. Returns `None` if the claim created
-/// the fence.
+/// Returns the fence as it was before a claim, given a row that [`claim_statement`] returned. Returns `None` if the
+/// claim created the fence.
 pub(super) fn before(row: &Row) -> Option<FenceBefore> {
     let number = |at: usize| row.get::<_, Option<i64>>(at).map(|number| number as u64);
     let token = Token { lineage: number(4)?, epoch: number(5)?, attempt: number(6)? as u32 };

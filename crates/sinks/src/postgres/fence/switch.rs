@@ -55,8 +55,8 @@ fn update_statement() -> String {
     )
 }
 
-/// Completes the `claims` whose fences have another scope. `rows` are the result of [the claim](super::claim_statement). Updates each
-/// such flow's entry in `claimed`, or removes it if a later holder has claimed the fence.
+/// Completes the `claims` whose fences have another scope. `rows` are the result of [the claim](super::claim_statement).
+/// Updates each such flow's entry in `claimed`, or removes it if a later holder has claimed the fence.
 pub(in crate::postgres) async fn switch_scopes(
     session: &Session,
     claims: &[(&Grant, Option<&str>)],
