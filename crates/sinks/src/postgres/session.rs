@@ -12,7 +12,7 @@ use std::{
     },
 };
 
-use futures_util::future::{join, join_all, join3};
+use futures_util::future::join3;
 use parking_lot::Mutex;
 use tenure_core::flow::{Reason, reason::Code};
 use tenure_postgres::{
@@ -53,10 +53,11 @@ const WRITER_TIMEOUTS_SQL: &str =
 const CLAIMER_TIMEOUTS_SQL: &str = "SET LOCAL lock_timeout = '2500ms'; SET LOCAL statement_timeout = '10s';";
 const AUXILIARY_TIMEOUTS_SQL: &str = "SET LOCAL statement_timeout = '2s';";
 const READER_TIMEOUTS_SQL: &str = "SET LOCAL lock_timeout = '2s'; SET LOCAL statement_timeout = '10s';";
-/// Makes the planner use an index, whatever the table's statistics are. Also disables just-in-time compilation if the
-/// server has it, because that takes longer than these statements.
-const BY_INDEX_SQL: &str = "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off;
-    SET LOCAL enable_indexscan = on; SELECT set_config('jit', 'off', true) WHERE current_setting('jit', true) = 'on';";
+/// Makes the planner use an index, whatever the table's statistics are.
+const BY_INDEX_SQL: &str =
+    "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL enable_indexscan = on;";
+/// Disables just-in-time compilation if the server has it, because that takes longer than the sink's statements.
+const NO_JIT_SQL: &str = "SELECT set_config('jit', 'off', true) WHERE current_setting('jit', true) = 'on';";
 /// Begins a transaction at `READ COMMITTED`, so that the transaction sees concurrent changes to a fence row. At
 /// stricter isolation levels, such a change would cause a serialisation failure.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE;";
@@ -246,19 +247,24 @@ impl Session {
         sql: &str,
         values: &Values<'_>,
     ) -> Result<Vec<Row>, tokio_postgres::Error> {
-        self.query_with(&format!("{settings} {BY_INDEX_SQL}"), sql, values).await
+        self.query_with(&format!("{settings} {BY_INDEX_SQL} {NO_JIT_SQL}"), sql, values).await
     }
 
-    /// Runs a read-only query once for each value of its text parameter, in one transaction and two round trips.
+    /// Runs a query for each value of its text parameter `$1`. The queries form one statement, because planning a
+    /// catalog query takes ten times as long as running it. Each row has one more column at its end.
     pub(super) async fn query_each(&self, sql: &str, values: &[&str]) -> Result<Vec<Vec<Row>>, tokio_postgres::Error> {
         if values.is_empty() {
             return Ok(Vec::new());
         }
-        let query = |value| async move { self.client.query_typed(sql, &[(value, Type::TEXT)]).await };
-        let queries = values.iter().map(|value| query(value as &(dyn ToSql + Sync)));
-        let (begun, results) = join(self.begin(), join_all(queries)).await;
-        self.roll_back().await;
-        begun.and_then(|()| results.into_iter().collect())
+        let sql = format!(
+            "SELECT found.*, given.at FROM unnest($1) WITH ORDINALITY AS given(value, at), LATERAL ({}) AS found",
+            sql.replace("$1", "given.value")
+        );
+        let mut results = vec![Vec::new(); values.len()];
+        for row in self.query_with(NO_JIT_SQL, &sql, &[(&values, Type::TEXT_ARRAY)]).await? {
+            results[row.get::<_, i64>(row.len() - 1) as usize - 1].push(row);
+        }
+        Ok(results)
     }
 }
 
