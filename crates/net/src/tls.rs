@@ -6,13 +6,34 @@ use parking_lot::{Mutex, MutexGuard};
 use rustls::{ClientConfig, RootCertStore, crypto::ring, pki_types::ServerName};
 use tenure_core::flow::{Reason, reason::Code};
 use tenure_system::pem;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::{
     certificate,
     certificate::{CertificateVerifier, Check},
 };
+
+/// A TCP connection to a feed, with or without TLS.
+pub trait FeedStream: AsyncRead + AsyncWrite + Unpin + Send {
+    /// Returns the underlying socket.
+    fn socket(&mut self) -> &mut TcpStream;
+}
+
+impl FeedStream for TcpStream {
+    fn socket(&mut self) -> &mut TcpStream {
+        self
+    }
+}
+
+impl FeedStream for Box<TlsStream<TcpStream>> {
+    fn socket(&mut self) -> &mut TcpStream {
+        self.get_mut().0
+    }
+}
 
 /// The TLS files that a source is configured with.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]

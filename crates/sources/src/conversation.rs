@@ -199,6 +199,7 @@ async fn run_hello<L: DuplexSource + 'static>(line: L, script: Script) -> Result
             Turn::Expect(test) => from = talk.expect(test, from, deadline).await?,
         }
     }
+    talk.line.finish_hello();
     if talk.replies.is_empty() {
         // The flow has no automatic replies, so there is no need to wait for complete messages. Pass on the buffered
         // partial line as ordinary data.

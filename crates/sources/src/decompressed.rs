@@ -136,6 +136,10 @@ impl DuplexSource for Decompressed {
         self.line.poll_flush(cx)
     }
 
+    fn finish_hello(&mut self) {
+        self.line.finish_hello();
+    }
+
     fn has_messages(&self) -> bool {
         self.line.has_messages()
     }

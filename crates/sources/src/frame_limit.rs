@@ -60,6 +60,10 @@ impl<S> FrameLimit<S> {
         Ok(FrameLimit { stream, filter, ready })
     }
 
+    pub(crate) fn inner(&mut self) -> &mut S {
+        &mut self.stream
+    }
+
     /// Counts a data message that the WebSocket library has returned. Must be called once for each such message.
     /// Returns the message's original length if it was truncated.
     pub(crate) fn delivered(&mut self) -> Option<u64> {

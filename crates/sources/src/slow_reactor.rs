@@ -6,6 +6,7 @@
 
 use std::{
     io,
+    os::fd::AsFd as _,
     sync::{Arc, OnceLock},
     thread,
 };
@@ -39,16 +40,20 @@ impl SlowReactor {
         Arc::strong_count(&self.0) > MAX_PROMPT_CONNECTIONS + 1
     }
 
-    /// Moves a connection to this reactor if the node has many. The caller must keep `self` as long as the connection.
-    pub(crate) fn adopt(&self, stream: TcpStream) -> io::Result<TcpStream> {
+    /// Moves a connection to this reactor if the node has many. The caller must keep `self` as long as the connection,
+    /// and must poll the connection again.
+    pub(crate) fn adopt(&self, stream: &mut TcpStream) {
         if !self.has_many_connections() {
-            return Ok(stream);
+            return;
         }
         let failed =
             |error: &io::Error| warn!(%error, "cannot start a thread for slow feeds; reading each one at once");
-        let Some(running) = self.0.get_or_init(|| start().inspect_err(failed).ok()) else { return Ok(stream) };
-        let (stream, _context) = (stream.into_std()?, running.handle.enter());
-        TcpStream::from_std(stream)
+        let Some(running) = self.0.get_or_init(|| start().inspect_err(failed).ok()) else { return };
+        let _context = running.handle.enter();
+        // If the node has no descriptor to spare, the connection stays where it is, which costs only processor time.
+        if let Ok(moved) = stream.as_fd().try_clone_to_owned().and_then(|copy| TcpStream::from_std(copy.into())) {
+            *stream = moved;
+        }
     }
 }
 
@@ -84,8 +89,10 @@ mod tests {
         let mut connections = Vec::new();
         while connections.len() <= MAX_PROMPT_CONNECTIONS {
             assert!(node.0.get().is_none());
-            let (reactor, stream) = (node.clone(), TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
-            connections.push((reactor.adopt(stream).unwrap(), listener.accept().await.unwrap().0, reactor));
+            let (reactor, mut stream) =
+                (node.clone(), TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+            reactor.adopt(&mut stream);
+            connections.push((stream, listener.accept().await.unwrap().0, reactor));
         }
         assert!(matches!(node.0.get(), Some(Some(_))));
         let (mut stream, mut upstream, _reactor) = connections.pop().unwrap();

@@ -9,14 +9,11 @@ use std::{
 use tenure_core::flow::{Reason, reason::Code, spec::Tcp};
 use tenure_net::{
     proxy::{Proxy, connect},
-    tls::{Files, Trust},
+    tls::{FeedStream, Files, Trust},
     upstreams::ConnectionAttempt,
 };
 use tenure_pipeline::source::{Chunk, End, Source};
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
-};
+use tokio::io::AsyncWrite;
 
 use crate::{
     bytes::poll_read,
@@ -34,7 +31,7 @@ pub(crate) async fn open(
     call: ConnectionAttempt,
     reactor: Option<SlowReactor>,
 ) -> Result<Box<dyn Source>, Reason> {
-    let stream = connect_feed(proxy.as_ref(), &tcp.address, reactor.as_ref()).await?;
+    let stream = connect(proxy.as_ref(), &tcp.address).await?;
     if !tcp.tls {
         return begin(Connection { stream, call, close: End::Closed, out: Vec::new(), reactor }, script).await;
     }
@@ -45,17 +42,6 @@ pub(crate) async fn open(
         begin(Connection { stream, call, close: End::Record, out: Vec::new(), reactor }, script).await
     })
     .await
-}
-
-/// Connects to a feed. With a `reactor`, the feed's reads may be delayed.
-pub(crate) async fn connect_feed(
-    proxy: Option<&Proxy>,
-    address: &str,
-    reactor: Option<&SlowReactor>,
-) -> Result<TcpStream, Reason> {
-    let stream = connect(proxy, address).await?;
-    let Some(reactor) = reactor else { return Ok(stream) };
-    reactor.adopt(stream).map_err(|error| connection_failed(address, &error))
 }
 
 struct Connection<S> {
@@ -69,7 +55,7 @@ struct Connection<S> {
     reactor: Option<SlowReactor>,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Source for Connection<S> {
+impl<S: FeedStream> Source for Connection<S> {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
         if !self.out.is_empty()
             && let Poll::Ready(Err(reason)) = self.poll_flush(cx)
@@ -100,7 +86,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Source for Connection<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> DuplexSource for Connection<S> {
+impl<S: FeedStream> DuplexSource for Connection<S> {
     fn send(&mut self, outgoing: Outgoing) {
         if let Outgoing::Text(text) = outgoing {
             self.out.extend_from_slice(text.as_bytes());
@@ -110,6 +96,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> DuplexSource for Connection<S> {
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Reason>> {
         let sent = ready!(poll_send(&mut self.stream, cx, &mut self.out));
         Poll::Ready(sent.map_err(|error| connection_failed(self.call.address(), &error)))
+    }
+
+    fn finish_hello(&mut self) {
+        if let Some(reactor) = &self.reactor {
+            reactor.adopt(self.stream.socket());
+        }
     }
 }
 

@@ -20,12 +20,11 @@ use tenure_core::{
 };
 use tenure_net::{
     http::{DEFAULT_USER_AGENT, basic_auth, shown},
-    proxy::Proxy,
-    tls::{Files, Trust},
+    proxy::{Proxy, connect},
+    tls::{FeedStream, Files, Trust},
     upstreams::ConnectionAttempt,
 };
 use tenure_pipeline::source::{Chunk, End, Source, SourceSecrets};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{
@@ -43,7 +42,6 @@ use crate::{
     handshake::{Request, perform},
     request::{address, headers, is_secure, uri},
     slow_reactor::SlowReactor,
-    tcp::connect_feed,
 };
 
 /// Delay before reconnecting to a server that reported a restart or overload (close code 1012 or 1013).
@@ -121,7 +119,7 @@ pub(crate) async fn open(
     reactor: Option<SlowReactor>,
 ) -> Result<Box<dyn Source>, Reason> {
     let WebSocketTarget { uri, address, files, proxy, .. } = &target;
-    let stream = connect_feed(proxy.as_ref(), address, reactor.as_ref()).await?;
+    let stream = connect(proxy.as_ref(), address).await?;
     if is_secure(uri) {
         let stream = trust.encrypt(files.clone(), address, stream, || call.was_closed()).await?;
         greet(stream, &target, script, call, reactor).await
@@ -130,16 +128,13 @@ pub(crate) async fn open(
     }
 }
 
-async fn greet<S>(
+async fn greet<S: FeedStream + 'static>(
     mut stream: S,
     target: &WebSocketTarget,
     script: Script,
     call: ConnectionAttempt,
     reactor: Option<SlowReactor>,
-) -> Result<Box<dyn Source>, Reason>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+) -> Result<Box<dyn Source>, Reason> {
     let WebSocketTarget { uri, place, headers, subprotocols, flow, max_message, .. } = target;
     let host = uri.authority().map_or("", |authority| authority.as_str());
     let host = host.rsplit_once('@').map_or(host, |(_, host)| host);
@@ -174,7 +169,7 @@ struct Socket<S> {
     reactor: Option<SlowReactor>,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Source for Socket<S> {
+impl<S: FeedStream> Source for Socket<S> {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
         if !self.out.is_empty()
             && let Poll::Ready(Err(reason)) = self.poll_flush(cx)
@@ -218,7 +213,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Source for Socket<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> DuplexSource for Socket<S> {
+impl<S: FeedStream> DuplexSource for Socket<S> {
     fn send(&mut self, outgoing: Outgoing) {
         self.out.push_back(match outgoing {
             Outgoing::Text(text) => Message::text(text),
@@ -237,6 +232,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> DuplexSource for Socket<S> {
         }
         let flushed = ready!(socket.poll_flush(cx));
         Poll::Ready(flushed.map_err(|error| self.connection_failed(&error)))
+    }
+
+    fn finish_hello(&mut self) {
+        if let Some(reactor) = &self.reactor {
+            reactor.adopt(self.socket.get_mut().inner().socket());
+        }
     }
 
     fn has_messages(&self) -> bool {
