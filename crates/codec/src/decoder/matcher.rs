@@ -12,7 +12,7 @@ use std::{
 use parking_lot::Mutex;
 use regex::{CaptureLocations, Regex, RegexBuilder};
 use tenure_core::{
-    flow::spec::PatternClass,
+    flow::spec::{PatternClass, PatternParts},
     sharing::{Pool, Shared},
 };
 
@@ -22,6 +22,8 @@ use self::alphabet::Alphabet;
 const MAX_AUTOMATON_BYTES: usize = 512 * 1024;
 /// Number of ranges in a class above which a pattern is compiled for an [`Alphabet`]. `\w` has about 800.
 const MAX_PLAIN_RANGES: usize = 32;
+/// A class that matches nothing. It can be written only as an intersection.
+const EMPTY_CLASS: &str = "[a&&b]";
 
 // The buffers belong to the thread rather than to a flow, so that an idle flow has none.
 thread_local! {
@@ -69,11 +71,11 @@ impl Matcher {
 
     fn compile(pattern: &str) -> Option<Matcher> {
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
-        let classes = PatternClass::all_in(pattern).ok()?;
-        let has_large_class = classes.iter().any(|class| class.chars.ranges().len() > MAX_PLAIN_RANGES);
-        let alphabet = has_large_class.then(|| Alphabet::new(&classes));
+        let parts = PatternParts::of(pattern).ok()?;
+        let has_large_class = parts.classes.iter().any(|class| class.chars.ranges().len() > MAX_PLAIN_RANGES);
+        let alphabet = has_large_class.then(|| Alphabet::new(&parts.classes));
         // Validation has limited the size and the depth.
-        let regex = RegexBuilder::new(&with_explicit_classes(pattern, &classes, alphabet.as_ref()))
+        let regex = RegexBuilder::new(&explicit_pattern(&parts, alphabet.as_ref()))
             .size_limit(usize::MAX)
             .nest_limit(u32::MAX)
             .dfa_size_limit(MAX_AUTOMATON_BYTES)
@@ -116,18 +118,27 @@ impl Matcher {
     }
 }
 
-/// Replaces each class with a list of its ranges, whose meaning depends neither on the library nor on a flag.
-fn with_explicit_classes(pattern: &str, classes: &[PatternClass], alphabet: Option<&Alphabet>) -> String {
+/// Returns the pattern in a form whose meaning depends neither on the library's tables nor on its optimisations.
+fn explicit_pattern(parts: &PatternParts, alphabet: Option<&Alphabet>) -> String {
+    // The library would turn `.*a|.*b` into `.*(?:a|b)`, which prefers the last match to the first alternative. An
+    // alternative that never matches prevents this.
+    let alternations = parts.alternations.iter().map(|start| (*start..*start, format!("{EMPTY_CLASS}|")));
+    let classes = parts.classes.iter().map(|class| (class.span.clone(), explicit_class(class, alphabet)));
+    let mut edits: Vec<_> = alternations.chain(classes).collect();
+    edits.sort_by_key(|(span, _)| (span.start, span.end));
     let (mut explicit, mut copied) = (String::new(), 0);
-    for PatternClass { span, chars } in classes {
-        let ranges = chars.iter().map(|range| (range.start(), range.end())).collect();
-        let ranges = if let Some(alphabet) = alphabet { alphabet.reduce_class(ranges) } else { ranges };
-        let list: String =
-            ranges.iter().map(|(start, end)| format!("{}-{}", start.escape_unicode(), end.escape_unicode())).collect();
-        // An empty class can be written only as an intersection.
-        let list = if list.is_empty() { "a&&b" } else { &list };
-        explicit.extend([&pattern[copied..span.start], "(?u-i:[", list, "])"]);
+    for (span, text) in &edits {
+        explicit.extend([&parts.text[copied..span.start], text]);
         copied = span.end;
     }
-    explicit + &pattern[copied..]
+    explicit + &parts.text[copied..]
+}
+
+/// Returns a class as a list of its ranges, which no flag affects.
+fn explicit_class(class: &PatternClass, alphabet: Option<&Alphabet>) -> String {
+    let ranges = class.chars.iter().map(|range| (range.start(), range.end())).collect();
+    let ranges = if let Some(alphabet) = alphabet { alphabet.reduce_class(ranges) } else { ranges };
+    let list: String =
+        ranges.iter().map(|(start, end)| format!("{}-{}", start.escape_unicode(), end.escape_unicode())).collect();
+    if list.is_empty() { EMPTY_CLASS.to_owned() } else { format!("(?u-i:[{list}])") }
 }

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use tenure_core::flow::spec::PatternClass;
+use tenure_core::flow::spec::{PatternClass, PatternParts};
 
 /// The first characters that have two, three and four bytes in UTF-8.
 const FIRST_OF_LENGTH: [char; 3] = ['\u{80}', '\u{800}', '\u{10000}'];
@@ -24,7 +24,7 @@ pub(super) struct Alphabet {
 impl Alphabet {
     pub(super) fn new(classes: &[PatternClass]) -> Alphabet {
         // `\b` distinguishes the characters of `\w`, even if no class does.
-        let word = PatternClass::all_in(r"\w").expect("the pattern is valid");
+        let word = PatternParts::of(r"\w").expect("the pattern is valid").classes;
         let classes: BTreeSet<_> = classes.iter().chain(&word).map(|class| class.chars.ranges()).collect();
         let ranges = classes.iter().copied().flatten();
         let edges = ranges.flat_map(|range| [Some(range.start()), (range.end()..=char::MAX).nth(1)]).flatten();

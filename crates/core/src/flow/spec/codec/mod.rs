@@ -19,7 +19,7 @@ pub use self::{
     framing::{ByteOrder, LengthPrefix, MAX_DELIMITER_BYTES, RecordFraming},
     lines::Lines,
     ndjson::{MAX_PARSE_JSON_POINTERS, Ndjson},
-    pattern::{PatternClass, PatternError},
+    pattern::{PatternClass, PatternError, PatternParts},
     position::{OrderedPosition, Position, PositionOrder, envelope_pointer},
     regex::RegexCodec,
     settings::{CodecCapabilities, CodecSettings, RecordForm},

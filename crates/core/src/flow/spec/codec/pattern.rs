@@ -3,11 +3,12 @@
 //! Validation only parses a pattern. Compiling takes far longer, and is left to the nodes that run the flow.
 
 mod class;
+mod repetition;
 
 use std::{cell::RefCell, collections::VecDeque, ops::Range, rc::Rc};
 
 use regex_syntax::{
-    ast::{self, Ast, ClassSetItem, GroupKind, RepetitionKind, RepetitionRange, parse::Parser},
+    ast::{self, Ast, ClassSetItem, GroupKind, RepetitionKind, RepetitionRange},
     hir::ClassUnicode,
 };
 
@@ -78,7 +79,7 @@ impl PatternSummary {
             if let Some((_, parsed)) = recent.iter().find(|(text, _)| **text == *pattern) {
                 return parsed.clone();
             }
-            let parsed = Walk::new(None).run(pattern).map(Rc::new);
+            let parsed = repetition::parse(pattern).and_then(|(_, tree)| Walk::new(None).run(&tree)).map(Rc::new);
             recent.truncate(MAX_RECENT_PATTERNS - 1);
             recent.push_front((pattern.into(), parsed.clone()));
             parsed
@@ -89,29 +90,41 @@ impl PatternSummary {
 /// A part of a pattern that matches one character, such as `\w`, `.` or `[a-z]`.
 #[derive(Debug)]
 pub struct PatternClass {
-    /// The part's bytes in the pattern.
+    /// The part's bytes in [`PatternParts::text`].
     pub span: Range<usize>,
     /// The characters that the part matches, with the pattern's flags applied.
     pub chars: ClassUnicode,
 }
 
-impl PatternClass {
-    /// Returns all such parts of a pattern in their order, except for case-sensitive ASCII literals.
+/// A pattern, with the parts that the codec rewrites before it compiles the pattern.
+#[derive(Default, Debug)]
+pub struct PatternParts {
+    /// The pattern in the syntax of the `regex` crate.
+    pub text: String,
+    /// The parts that match one character, in their order, except for case-sensitive ASCII literals.
+    pub classes: Vec<PatternClass>,
+    /// The offset of each list of alternatives.
+    pub alternations: Vec<usize>,
+}
+
+impl PatternParts {
+    /// Finds the parts of a pattern.
     ///
     /// # Errors
     /// Fails if the pattern is invalid or exceeds a limit.
-    pub fn all_in(pattern: &str) -> Result<Vec<PatternClass>, PatternError> {
+    pub fn of(pattern: &str) -> Result<PatternParts, PatternError> {
         PatternSummary::of(pattern)?;
-        let mut classes = Vec::new();
-        Walk::new(Some(&mut classes)).run(pattern)?;
-        Ok(classes)
+        let (text, tree) = repetition::parse(pattern)?;
+        let mut parts = PatternParts { text: text.into_owned(), ..PatternParts::default() };
+        Walk::new(Some(&mut parts)).run(&tree)?;
+        Ok(parts)
     }
 }
 
 /// One pass over the syntax tree of a pattern.
 struct Walk<'c> {
-    /// Receives the pattern's classes. Validation does not need them.
-    classes: Option<&'c mut Vec<PatternClass>>,
+    /// Receives the pattern's parts. Validation does not need them.
+    parts: Option<&'c mut PatternParts>,
     modifiers: Modifiers,
     summary: PatternSummary,
     /// The highest number of a capturing group so far.
@@ -119,13 +132,12 @@ struct Walk<'c> {
 }
 
 impl<'c> Walk<'c> {
-    fn new(classes: Option<&'c mut Vec<PatternClass>>) -> Walk<'c> {
-        Walk { classes, modifiers: Modifiers::default(), summary: PatternSummary::default(), groups: 0 }
+    fn new(parts: Option<&'c mut PatternParts>) -> Walk<'c> {
+        Walk { parts, modifiers: Modifiers::default(), summary: PatternSummary::default(), groups: 0 }
     }
 
-    fn run(mut self, pattern: &str) -> Result<PatternSummary, PatternError> {
-        let tree = Parser::new().parse(pattern).map_err(|error| PatternError::Invalid(error.kind().to_string()))?;
-        let size = self.visit(&tree, 0)?;
+    fn run(mut self, tree: &Ast) -> Result<PatternSummary, PatternError> {
+        let size = self.visit(tree, 0)?;
         let names: usize = self.summary.names.iter().map(|name| name.len() + size_of::<u32>()).sum();
         // The entire match is a group too, and a further state ends it.
         if size + 3 * STATE_BYTES + (self.groups + 1) * GROUP_BYTES + names > MAX_COMPILED_BYTES {
@@ -159,9 +171,13 @@ impl<'c> Walk<'c> {
             Ast::ClassBracketed(class) => self.visit_class(&class.span, |resolver| resolver.bracketed(class)),
             Ast::Repetition(repetition) => self.visit_repetition(repetition, depth),
             Ast::Group(group) => self.visit_group(group, depth),
-            Ast::Alternation(alternation) => Ok(2 * STATE_BYTES
-                + alternation.asts.len() * BRANCH_BYTES
-                + self.visit_all(&alternation.asts, depth + 1)?),
+            Ast::Alternation(alternation) => {
+                if let Some(parts) = &mut self.parts {
+                    parts.alternations.push(alternation.span.start.offset);
+                }
+                let branches = self.visit_all(&alternation.asts, depth + 1)?;
+                Ok(2 * STATE_BYTES + alternation.asts.len() * BRANCH_BYTES + branches)
+            }
             Ast::Concat(concat) => {
                 let parts = concat.asts.iter().filter(|part| !matches!(part, Ast::Flags(_))).count();
                 self.visit_all(&concat.asts, depth + usize::from(parts > 1))
@@ -182,9 +198,9 @@ impl<'c> Walk<'c> {
         span: &ast::Span,
         resolve: impl Fn(&mut ClassResolver) -> Result<ClassUnicode, PatternError>,
     ) -> Result<usize, PatternError> {
-        if let Some(classes) = &mut self.classes {
+        if let Some(parts) = &mut self.parts {
             let chars = resolve(&mut ClassResolver::for_matching(self.modifiers))?;
-            classes.push(PatternClass { span: span.start.offset..span.end.offset, chars });
+            parts.classes.push(PatternClass { span: span.start.offset..span.end.offset, chars });
         }
         let mut resolver = ClassResolver::for_size(self.modifiers);
         let ranges = resolve(&mut resolver)?.ranges().len();
