@@ -13,7 +13,10 @@ use rustix::process::Signal;
 use tokio::time::sleep;
 
 use super::{LiveBed, LivePlan, Tally};
-use crate::support::cluster::{TIMEOUT, figure, program, released, until};
+use crate::support::{
+    cluster::{TIMEOUT, figure, program, released, until},
+    person::says,
+};
 
 /// The node that holds all flows at first.
 const WORKER: usize = 1;
@@ -262,6 +265,9 @@ async fn a_killed_node_writes_its_spooled_records_to_the_sink_after_a_restart() 
 async fn a_restarted_node_delivers_its_backlog_even_if_another_holder_has_written_newer_rows() {
     let mut live = LiveBed::start(plan()).await;
     let waiting = fill_backlogs(&mut live).await;
+    // Keep the flows from moving back to the restarted worker. After a second move, a flow's failed write would be
+    // rejected as a possible duplicate.
+    says(&mut live.bed, "node cordon n2", 0, "");
     live.bed.kill(WORKER);
     live.bed.postgres.start_again();
     live.bed.add("worker").await;
