@@ -2,7 +2,7 @@
  * first numbers say that are in the file named by TENURE_CHAOS_SWITCHES, and counts what it did there:
  *
  *   0  how many milliseconds each sync takes longer
- *   1  how many syncs fail with EIO; each failure counts down by one
+ *   1  how many syncs fail with EIO; each failure outside the spool counts down by one
  *   2  how many milliseconds the wall clock is ahead (or behind, if negative)
  *   3  whether there is no room to write anything anew, as on file systems that never overwrite
  *   4  how many syncs were slowed
@@ -14,7 +14,9 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <stdint.h>
+#include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/mman.h>
 #include <sys/time.h>
 #include <time.h>
@@ -34,7 +36,13 @@ __attribute__((constructor)) static void begin(void) {
         switches = there;
 }
 
-static int spoil(void) {
+static int is_in_spool(int file) {
+    char link[32], path[4096] = {0};
+    snprintf(link, sizeof link, "/proc/self/fd/%d", file);
+    return readlink(link, path, sizeof path - 1) > 0 && strstr(path, "/data/spool") != NULL;
+}
+
+static int spoil(int file) {
     int64_t slow = switches[0];
     if (slow > 0) {
         switches[4]++;
@@ -42,6 +50,11 @@ static int spoil(void) {
         nanosleep(&wait, NULL);
     }
     int64_t left = switches[1];
+    /* A node survives a failure of its spool, so the store must get a failure of its own. */
+    if (left > 0 && is_in_spool(file)) {
+        errno = EIO;
+        return -1;
+    }
     while (left > 0) {
         if (__atomic_compare_exchange_n((int64_t *)&switches[1], &left, left - 1, 0, __ATOMIC_SEQ_CST,
                                         __ATOMIC_SEQ_CST)) {
@@ -56,14 +69,14 @@ int fsync(int file) {
     static int (*real)(int);
     if (!real)
         real = (int (*)(int))dlsym(RTLD_NEXT, "fsync");
-    return spoil() ? -1 : real(file);
+    return spoil(file) ? -1 : real(file);
 }
 
 int fdatasync(int file) {
     static int (*real)(int);
     if (!real)
         real = (int (*)(int))dlsym(RTLD_NEXT, "fdatasync");
-    return spoil() ? -1 : real(file);
+    return spoil(file) ? -1 : real(file);
 }
 
 /* All that a server keeps is written with this. */

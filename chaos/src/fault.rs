@@ -37,7 +37,7 @@ pub(crate) enum Kind {
     DiskFull,
     /// Every fsync on a server is slow.
     SlowSync,
-    /// One fsync on a server fails.
+    /// One fsync of a server's store fails. Until then, those of its spool fail too.
     FailedSync,
     /// The wall clock is wrong.
     WallClock,

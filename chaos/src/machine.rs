@@ -15,7 +15,10 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use rustix::process::Signal;
+use rustix::{
+    mount::{MountFlags, mount_remount},
+    process::Signal,
+};
 use tenure_core::{id::NodeName, token::Holder};
 use tenure_fleet::{
     client::Api,
@@ -29,6 +32,7 @@ use crate::{
     kernel,
     record::Record,
     switches::Switches,
+    testbed::DISK,
 };
 
 type Errand = Box<dyn FnOnce() + Send>;
@@ -38,6 +42,9 @@ const LAST_WORDS: &str = "this node cannot continue";
 
 /// The name of the file that is used to fill a disk.
 pub(crate) const FILLER: &str = "filler";
+
+/// The free space that a disk has just before it is filled.
+const FILLER_BYTES: u64 = 16 * 1024 * 1024;
 
 /// The default rate limit of `tenure up` for starting flows.
 pub(crate) const STARTS_PER_SECOND: u32 = 500;
@@ -333,6 +340,10 @@ impl Machine {
     /// Fills its disk, if it is one that can be filled.
     pub(crate) fn fill_disk(&self) -> io::Result<()> {
         let Some(disk) = &self.disk else { return Ok(()) };
+        // Filling a disk of the usual size would keep the test from observing the cluster for seconds.
+        let space = rustix::fs::statvfs(disk)?;
+        let used = (space.f_blocks - space.f_bfree) * space.f_frsize;
+        mount_remount(disk, MountFlags::empty(), format!("size={}", used + FILLER_BYTES))?;
         let mut filler = fs::File::create(disk.join(FILLER))?;
         let block = vec![7; 64 * 1024];
         // Fill the disk completely: write large blocks first, and then single pages.
@@ -342,10 +353,12 @@ impl Machine {
         Ok(())
     }
 
-    /// Deletes the file that fills the disk.
+    /// Restores the disk's size, and deletes the file that fills it.
     pub(crate) fn free_disk(&self) -> io::Result<()> {
-        match self.disk.as_ref().map(|disk| fs::remove_file(disk.join(FILLER))) {
-            Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        let Some(disk) = &self.disk else { return Ok(()) };
+        mount_remount(disk, MountFlags::empty(), DISK)?;
+        match fs::remove_file(disk.join(FILLER)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
     }

@@ -45,8 +45,9 @@ use crate::{
 
 /// The environment variable that passes the database's URL to the nodes.
 pub(crate) const PG_URL: &str = "PG_URL";
-/// The tmpfs option for the size of a server's disk. It is several times what the store's log and snapshots need.
-const DISK: &CStr = c"size=384m";
+/// The tmpfs option for the size of a server's disk. It must exceed the 512 MiB that the spool leaves free for the
+/// store. Otherwise the servers keep their backlogs only in memory, and lose them when they are killed.
+pub(crate) const DISK: &CStr = c"size=896m";
 /// How long the cluster may take to come up.
 const UP_WITHIN: Duration = Duration::from_secs(90);
 /// Ports of machines that have an address of their own.
