@@ -5,7 +5,7 @@
 //! flows' tasks still do the reading, and need no further notification while their sockets have data.
 
 use std::{
-    io,
+    io, mem,
     os::fd::AsFd as _,
     sync::{Arc, OnceLock},
     thread,
@@ -51,10 +51,17 @@ impl SlowReactor {
         let Some(running) = self.0.get_or_init(|| start().inspect_err(failed).ok()) else { return };
         let _context = running.handle.enter();
         // If the node has no descriptor to spare, the connection stays where it is, which costs only processor time.
-        if let Ok(moved) = stream.as_fd().try_clone_to_owned().and_then(|copy| TcpStream::from_std(copy.into())) {
-            *stream = moved;
-        }
+        let _best_effort = move_to_current_reactor(stream);
     }
+}
+
+/// Keeps the socket's descriptor number, because [`tenure_system::descriptors`] reserves the highest numbers. A copy
+/// stands in for the socket meanwhile, so that an error cannot close the connection.
+fn move_to_current_reactor(stream: &mut TcpStream) -> io::Result<()> {
+    let copy = TcpStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?;
+    let original = mem::replace(stream, copy).into_std()?;
+    *stream = TcpStream::from_std(original)?;
+    Ok(())
 }
 
 fn start() -> io::Result<Running> {
@@ -76,6 +83,8 @@ fn start() -> io::Result<Running> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::AsRawFd as _;
+
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},
         net::TcpListener,
@@ -91,7 +100,9 @@ mod tests {
             assert!(node.0.get().is_none());
             let (reactor, mut stream) =
                 (node.clone(), TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+            let descriptor = stream.as_raw_fd();
             reactor.adopt(&mut stream);
+            assert_eq!(stream.as_raw_fd(), descriptor, "another descriptor could be a reserved one");
             connections.push((stream, listener.accept().await.unwrap().0, reactor));
         }
         assert!(matches!(node.0.get(), Some(Some(_))));
