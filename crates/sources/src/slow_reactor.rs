@@ -83,14 +83,49 @@ fn start() -> io::Result<Running> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::fd::AsRawFd as _;
+    use std::{collections::BTreeMap, os::fd::AsRawFd as _, time::Duration};
 
+    use serde_json::json;
+    use tenure_core::flow::{Document, spec::SourceKind};
+    use tenure_net::{tls::Trust, upstreams::Upstreams};
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},
         net::TcpListener,
+        time::Instant,
     };
 
     use super::*;
+    use crate::{
+        conversation::{PlaceholderValues, Script},
+        tcp,
+    };
+
+    #[tokio::test]
+    async fn a_connection_moves_to_the_reactor_only_after_its_hello() {
+        let (listener, node) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), SlowReactor::default());
+        let _other_connections = vec![node.clone(); MAX_PROMPT_CONNECTIONS];
+        let hello = json!([{"send": "LOGIN"}, {"expect": {"at": "/ok"}}]);
+        let source = json!({"tcp": {"address": listener.local_addr().unwrap(), "hello": hello}});
+        let flow = json!({"id": "f", "source": source, "codec": {"ndjson": {}}, "sink": {"stdout": {}}});
+        let flow: Document = serde_json::from_str(&flow.to_string()).unwrap();
+        let Some(SourceKind::Tcp(settings)) = flow.source.given().next() else { panic!("the source is not TCP") };
+        let values =
+            PlaceholderValues { position: String::new(), session: None, params: BTreeMap::new(), opaque: Vec::new() };
+        let script = Script::of(&flow, values, "\n", Instant::now() + Duration::from_secs(60)).unwrap();
+        let call = Upstreams::new(BTreeMap::new()).call(&settings.address, &flow.id).await;
+
+        let upstream = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.read_exact(&mut [0; b"LOGIN\n".len()]).await.unwrap();
+            assert!(node.0.get().is_none(), "the reply to the login would be read late");
+            stream.write_all(b"{\"ok\": true}\n").await.unwrap();
+            stream
+        };
+        let opening = tcp::open(settings, None, script, Trust::default(), call, Some(node.clone()));
+        let (source, _stream) = tokio::join!(opening, upstream);
+        assert!(source.unwrap().may_pause());
+        assert!(matches!(node.0.get(), Some(Some(_))));
+    }
 
     #[tokio::test]
     async fn the_reactor_starts_with_the_seventeenth_connection_and_delivers_all_of_its_data() {
