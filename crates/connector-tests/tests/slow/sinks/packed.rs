@@ -146,6 +146,11 @@ async fn a_batch_is_stored_once_wherever_its_connection_breaks() {
 async fn a_flow_resumes_from_the_stored_position_if_the_database_loses_commits() {
     let (db, sinks) = (Db::new().packed(), sinks("a/1"));
     let flow = first_claim(db.handle(&sinks, "f")).await;
+    // A real restore excludes the node's folds, but the one below does not.
+    db.sql(
+        "CREATE OR REPLACE FUNCTION tenure_packed_fold_v1(w bigint, b bigint) RETURNS void LANGUAGE plpgsql
+         AS $$ BEGIN RAISE EXCEPTION 'no fold in this test'; END $$",
+    );
     write_each(&flow, 1..=3).await;
     let tables = ["tenure_flow_fence", "tenure_packed_writers", "tenure_packed_slots", "tenure_packed_entries", "t"];
     let for_each = |sql: &str| tables.map(|table| sql.replace('?', table)).concat();
@@ -250,6 +255,7 @@ async fn racing_takeovers_and_folds_through_a_pooler_store_each_record_once() {
     let contend = async |node: usize, flow: u64| {
         let name = format!("f{flow}");
         let sink = db.handle(&nodes[node], &name);
+        let mut pause = std::time::Duration::from_millis(150 + 20 * flow);
         loop {
             let grant = grant(&name, epochs.fetch_add(1, Ordering::Relaxed), node as u128);
             let Ok(resumed) = sink.claim(&grant).await.inspect_err(|error| {
@@ -257,7 +263,8 @@ async fn racing_takeovers_and_folds_through_a_pooler_store_each_record_once() {
             }) else {
                 continue;
             };
-            let mut next: u64 = resumed.position.map_or(0, |position| position.0.parse().unwrap());
+            let first: u64 = resumed.position.map_or(0, |position| position.0.parse().unwrap());
+            let mut next = first;
             for seq in resumed.seq + 1.. {
                 if next == records {
                     return;
@@ -269,8 +276,11 @@ async fn racing_takeovers_and_folds_through_a_pooler_store_each_record_once() {
                     Written::Failed(reason) => panic!("{reason}"),
                 }
             }
-            // Let the successor pack a few batches.
-            tokio::time::sleep(std::time::Duration::from_millis(150 + 20 * flow)).await;
+            // Let the successor pack a few batches. If the machine is too busy for even one, wait longer next time.
+            if next == first {
+                pause += pause / 4;
+            }
+            tokio::time::sleep(pause).await;
         }
     };
     first_claim(db.handle(&nodes[0], "f")).await;

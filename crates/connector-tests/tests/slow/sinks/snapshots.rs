@@ -23,6 +23,8 @@ async fn expensive_fences_make_flows_commit_less_often_and_name_the_snapshot_unt
     let backup = admin.session("pg_dump").await;
     backup.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ").await.unwrap();
     let pid: i32 = backup.query_one("SELECT pg_backend_pid()", &[]).await.unwrap().get(0);
+    // A busy machine would take too long to leave this many old versions by commits alone.
+    admin.sql("DO $$ BEGIN FOR i IN 1..2000 LOOP UPDATE tenure_flow_fence SET at = at; END LOOP; END $$");
 
     let mut seq = 0;
     let mut write_until = async |is_limited: bool| {
