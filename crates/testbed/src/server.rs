@@ -243,6 +243,23 @@ impl Postgres {
         psql
     }
 
+    /// Loads the output of `pg_dump` with the given options into a new database, and returns its URL. Statements that
+    /// fail are skipped, which is the default of `psql`.
+    ///
+    /// # Panics
+    ///
+    /// If the dump fails or `psql` cannot connect.
+    pub fn restored_copy(&self, url: &str, options: &[&str]) -> String {
+        let copy = self.database();
+        let mut dump = self.program("pg_dump");
+        let mut dump = dump.args(["-d", url]).args(options).stdout(Stdio::piped()).spawn().expect("pg_dump starts");
+        let script = dump.stdout.take().expect("a pipe");
+        let out = self.program("psql").args(["-Xq", "-d", &copy]).stdin(script).output().expect("psql runs");
+        assert!(dump.wait().expect("pg_dump ends").success(), "pg_dump {options:?} failed");
+        assert!(out.status.success(), "psql: {}", String::from_utf8_lossy(&out.stderr));
+        copy
+    }
+
     /// Kills every process of the server with SIGKILL, like a crash of its container.
     pub fn kill9(&self) {
         let processes = self.processes();

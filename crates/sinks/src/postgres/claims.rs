@@ -419,13 +419,17 @@ async fn open(shared: &Shared, usage: Usage) -> Result<Lease<Session>, Reason> {
     if session.idle_for().is_some() {
         return Ok(session);
     }
-    let ensured = tokio::select! {
-        ensured = fence::ensure(&session.client) => ensured,
+    tokio::select! {
+        checked = check_tables(shared, &session) => checked?,
         () = shared.world.sleep(RETRY_TIMEOUT) => return Err(shared.reason(
             "timed out while checking or creating Tenure's tables",
         )),
     };
-    ensured.map_err(|error| match error_class(&error) {
+    Ok(session)
+}
+
+async fn check_tables(shared: &Shared, session: &Session) -> Result<(), Reason> {
+    fence::ensure(&session.client).await.map_err(|error| match error_class(&error) {
         ErrorClass::Lost | ErrorClass::Server => unreachable(&shared.address, &error),
         _ => {
             let what = "cannot create tenure_flow_fence, tenure_rejected and tenure_fence_advance_v1";
@@ -433,7 +437,20 @@ async fn open(shared: &Shared, usage: Usage) -> Result<Lease<Session>, Reason> {
             shared.sink_error(&format!("{what} ({}); {remedy}", error_message(&error)))
         }
     })?;
-    Ok(session)
+    match shared.packing.recover(session, shared.world.now()).await {
+        Ok(true) => Ok(()),
+        Err(error) if matches!(error_class(&error), ErrorClass::Lost | ErrorClass::Server) => {
+            Err(unreachable(&shared.address, &error))
+        }
+        unrepaired => {
+            let cause = unrepaired.err().map(|error| format!(" ({})", error_message(&error))).unwrap_or_default();
+            Err(shared.sink_error(&format!(
+                "the triggers of tenure_flow_fence are missing or disabled, so flows would miss the positions in the \
+                 tenure_packed_* tables and store records twice{cause}; enable the triggers, or run one flow as the \
+                 tables' owner while tenure_flow_fence has no row-level security"
+            )))
+        }
+    }
 }
 
 fn claims(batch: Vec<Ready>) -> Vec<Claim> {

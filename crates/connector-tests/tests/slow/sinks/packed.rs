@@ -40,6 +40,13 @@ async fn write_each((sink, grant): &Claim, seqs: RangeInclusive<u64>) {
     }
 }
 
+fn prevent_folds(db: &Db) {
+    db.sql(
+        "CREATE OR REPLACE FUNCTION tenure_packed_fold_v1(w bigint, b bigint) RETURNS void LANGUAGE plpgsql
+         AS $$ BEGIN RAISE EXCEPTION 'no fold in this test'; END $$",
+    );
+}
+
 fn notice((sink, _): &Claim) -> String {
     let notice = sink.warning().expect("a notice");
     assert_eq!(notice.code, Code::Notice);
@@ -147,10 +154,7 @@ async fn a_flow_resumes_from_the_stored_position_if_the_database_loses_commits()
     let (db, sinks) = (Db::new().packed(), sinks("a/1"));
     let flow = first_claim(db.handle(&sinks, "f")).await;
     // A real restore excludes the node's folds, but the one below does not.
-    db.sql(
-        "CREATE OR REPLACE FUNCTION tenure_packed_fold_v1(w bigint, b bigint) RETURNS void LANGUAGE plpgsql
-         AS $$ BEGIN RAISE EXCEPTION 'no fold in this test'; END $$",
-    );
+    prevent_folds(&db);
     write_each(&flow, 1..=3).await;
     let tables = ["tenure_flow_fence", "tenure_packed_writers", "tenure_packed_slots", "tenure_packed_entries", "t"];
     let for_each = |sql: &str| tables.map(|table| sql.replace('?', table)).concat();
@@ -159,6 +163,48 @@ async fn a_flow_resumes_from_the_stored_position_if_the_database_loses_commits()
     db.sql(&for_each("DELETE FROM ?; INSERT INTO ? TABLE saved_?;"));
     assert_eq!(write(&flow.0, &flow.1, 6, rows([6])).await, fenced(1));
     assert_eq!((flow.0.claim(&grant("f", 2, 1)).await, db.numbers()), (claimed(3, Some("3")), vec![1, 2, 3]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flow_resumes_from_its_packed_position_in_a_restored_dump_with_or_without_the_option() {
+    let (db, node) = (Db::new().packed(), sinks("a/1"));
+    let flow = first_claim(db.handle(&node, "f")).await;
+    prevent_folds(&db);
+    write_each(&flow, 1..=3).await;
+    let without_view = ["-t", "t", "-t", "tenure_flow_fence", "-t", "tenure_rejected", "-t", "tenure_packed_*"];
+    for options in [&[][..], &["-t", "t", "-t", "tenure_*"], &without_view] {
+        for is_packed in [false, true] {
+            let (copy, node) = (Db::at(&server().restored_copy(&db.url, options)), sinks("b/2"));
+            let copy = if is_packed { copy.packed() } else { copy };
+            assert_eq!(copy.sql("SELECT position FROM tenure_flow_fence"), "1");
+            let flow = (copy.handle(&node, "f"), grant("f", 2, 2));
+            assert_eq!(flow.0.claim(&flow.1).await, claimed(3, Some("3")), "{options:?}, packed: {is_packed}");
+            write_each(&flow, 4..=5).await;
+            assert_eq!(copy.numbers(), [1, 2, 3, 4, 5]);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_role_that_cannot_repair_the_triggers_is_refused_until_the_owner_has_run_a_flow() {
+    let changes = [
+        ("lacks_trigger", "DROP TRIGGER tenure_packed_revoke ON tenure_flow_fence"),
+        ("has_disabled_trigger", "ALTER TABLE tenure_flow_fence DISABLE TRIGGER ALL"),
+    ];
+    for (role, change) in changes {
+        let (admin, ordinary) = with_role(role);
+        let (db, one, two, three) = (Db::at(&admin.url).packed(), sinks("a/1"), sinks("b/2"), sinks("c/3"));
+        let flow = first_claim(db.handle(&one, "f")).await;
+        write_each(&flow, 1..=3).await;
+        admin.sql(&format!("{change}; GRANT ALL ON t, tenure_flow_fence, tenure_rejected TO {role}"));
+        let successor = ordinary.handle(&two, "f");
+        let error = successor.claim(&grant("f", 2, 2)).await.unwrap_err().to_string();
+        assert!(error.contains("are missing or disabled") && error.contains("as the tables' owner"), "{error}");
+
+        first_claim(admin.handle(&three, "g")).await;
+        admin.sql("ALTER TABLE tenure_flow_fence ENABLE TRIGGER ALL");
+        assert_eq!(successor.claim(&grant("f", 2, 2)).await, claimed(3, Some("3")), "{change}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

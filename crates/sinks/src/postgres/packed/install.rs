@@ -38,6 +38,11 @@ const SELECT_FOUND: &str = "SELECT triggers = 2 AND has_tables, is_granted, enab
          WHERE privilege = 'SELECT' OR name <> 'tenure_flow_progress') AS tables
     WHERE fence.oid = to_regclass('tenure_flow_fence')";
 
+/// Query that returns a row if packed commits have ever been used with the fence table's schema.
+const SELECT_SLOTS_TABLE: &str = "SELECT FROM pg_class fence JOIN pg_class slots USING (relnamespace)
+    WHERE fence.oid = to_regclass('tenure_flow_fence') AND slots.relname = 'tenure_packed_slots'";
+const SELECT_ANY_SLOT: &str = "SELECT FROM tenure_packed_slots WHERE revoked_after IS NULL LIMIT 1";
+
 /// Retires writers until no flow has a slot. It fails like a lock timeout if that takes too many attempts.
 const RETIRE_ALL: &str = "DO $tenure$ BEGIN
     FOR attempt IN 1..1000 LOOP
@@ -135,4 +140,21 @@ impl Packing {
         self.status.lock().found = Some(found);
         Ok(())
     }
+
+    /// Repairs a database whose packed positions a claim would miss, such as a restored dump of selected tables. Flows
+    /// without the option need this too. Returns whether claims are safe.
+    pub(in crate::postgres) async fn recover(&self, session: &Session, now: Moment) -> Result<bool, Error> {
+        if !has_unguarded_slots(session).await? {
+            return Ok(true);
+        }
+        self.prepare(session, true, now).await?;
+        Ok(!has_unguarded_slots(session).await?)
+    }
+}
+
+/// Returns whether flows have slots although no trigger would revoke them.
+async fn has_unguarded_slots(session: &Session) -> Result<bool, Error> {
+    Ok(!session.query(SELECT_SLOTS_TABLE, &[]).await?.is_empty()
+        && !Found::read(session).await?.is_enabled
+        && !session.query(SELECT_ANY_SLOT, &[]).await?.is_empty())
 }

@@ -25,9 +25,11 @@ CREATE TABLE IF NOT EXISTS tenure_packed_entries (
     PRIMARY KEY (writer, bucket, number)
 ) WITH (toast_tuple_target = 8160);
 
--- If the view and the trigger are both missing, the fence table was dropped, and the slots belong to the old one.
-DELETE FROM tenure_packed_slots WHERE to_regclass('tenure_flow_progress') IS NULL AND NOT EXISTS (
-    SELECT FROM pg_trigger WHERE tgrelid = 'tenure_flow_fence'::regclass AND tgname = 'tenure_packed_revoke');
+-- If only the view and the trigger are missing, the fence table was dropped, and the slots belong to the old one. A copy
+-- of the tables lacks the functions too, and its slots are valid.
+DELETE FROM tenure_packed_slots
+ WHERE to_regclass('tenure_flow_progress') IS NULL AND to_regproc('tenure_packed_commit_v1') IS NOT NULL AND NOT EXISTS (
+       SELECT FROM pg_trigger WHERE tgrelid = 'tenure_flow_fence'::regclass AND tgname = 'tenure_packed_revoke');
 
 CREATE OR REPLACE VIEW tenure_flow_progress AS
 SELECT f.flow, f.lineage, f.epoch, f.attempt, f.holder, coalesce(e.seq, f.seq) AS seq,
