@@ -104,6 +104,10 @@ pub struct FlowReport {
     /// Milliseconds since data last arrived from the upstream, at the time of the report. `None` if no data has arrived
     /// on this node yet.
     pub last_record_age_ms: Option<u64>,
+    /// Milliseconds since the source of the current run was opened, at the time of the report. Release 0.3.0 neither
+    /// sends nor reads this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub open_for_ms: Option<u64>,
     /// The feed's position as stored in the sink, if the feed has positions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub position: Option<String>,
@@ -328,6 +332,12 @@ impl FlowStatus {
     pub fn last_record_age(&self, now: Moment) -> Option<Duration> {
         self.report.last_record_age_ms.map(|ms| Duration::from_millis(ms) + now.since(self.received_at))
     }
+
+    /// Returns the time that the counters of a running flow cover, which may begin before this server started.
+    pub fn run_time(&self, now: Moment) -> Duration {
+        let reported = self.report.open_for_ms.map(|ms| Duration::from_millis(ms) + now.since(self.received_at));
+        reported.unwrap_or_else(|| now.since(self.since))
+    }
 }
 
 #[cfg(test)]
@@ -343,6 +353,7 @@ mod tests {
             last_error: None,
             rates: Rates::default(),
             last_record_age_ms: Some(5),
+            open_for_ms: None,
             position: None,
             lag: None,
             data: None,

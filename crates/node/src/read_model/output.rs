@@ -27,7 +27,7 @@ impl ClusterSnapshot {
             .map(|it| ColumnValues { unfilled: it.unfilled_columns, sparse: it.sparse_columns });
         Some(FlowOutput {
             token: status.report.token,
-            lasted: now.since(status.since),
+            lasted: status.run_time(now),
             counts: RecordCounts { rows: committed, rejected, filtered, repeated },
             rows_per_second: records_per_second,
             last_record_age: status.last_record_age(now),

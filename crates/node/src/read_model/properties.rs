@@ -82,6 +82,7 @@ fn flow_report(flow: u8, epoch: u64, stage: HolderStage) -> FlowReport {
         last_error: None,
         rates: Rates::default(),
         last_record_age_ms: None,
+        open_for_ms: None,
         position: None,
         lag: None,
         data: None,

@@ -299,6 +299,7 @@ impl Tracked {
         let memory = self.remembered.as_ref().map(|remembered| &remembered.memory);
         let last = run.last_record.or_else(|| memory?.last_record());
         let position = if run.has_claimed { run.position } else { memory.and_then(|it| it.position()).map(Box::from) };
+        let open_since = if let Stage::Running { open_since, .. } = local.stage { open_since } else { None };
         // Read the counters first, so that the unfilled columns cover every row that the report counts.
         let rates = gauge.map(|gauge| self.rates(gauge)).unwrap_or_default();
         let data = DataHealth {
@@ -316,6 +317,7 @@ impl Tracked {
             last_error: local.last_error.clone(),
             rates,
             last_record_age_ms: last.map(|at| now.since(at).as_millis() as u64),
+            open_for_ms: open_since.map(|at| now.since(at).as_millis() as u64),
             position: position.map(String::from),
             lag: self.lag(),
             data: (data != DataHealth::GOOD).then(|| Box::new(data)),

@@ -76,11 +76,13 @@ impl Link {
         }
     }
 
-    /// Returns the server's status of a flow, with the age of its last record as of `now`, and whether it is fresh.
+    /// Returns the server's status of a flow, with its times as of `now`, and whether it is fresh.
     fn status(&self, now: Moment, flow: usize) -> Option<(FlowReport, bool)> {
         let status = self.statuses.flow(&id(flow))?;
         let last_record_age_ms = status.last_record_age(now).map(|age| age.as_millis() as u64);
-        Some((FlowReport { last_record_age_ms, ..status.report.clone() }, status.to_reported_status(now).fresh))
+        let open_for_ms = status.report.open_for_ms.map(|_| status.run_time(now).as_millis() as u64);
+        let report = FlowReport { last_record_age_ms, open_for_ms, ..status.report.clone() };
+        Some((report, status.to_reported_status(now).fresh))
     }
 
     fn fresh_flows(&self, node: &Node) -> usize {
@@ -357,6 +359,16 @@ fn a_position_set_just_after_a_report_is_sent_in_the_next_report() {
     node.gauges[&id(0)].set_position(Position("7".into()));
     node.run(REPORT_INTERVAL, &mut [&mut link]);
     assert_eq!(link.status(node.now, 0).unwrap().0.position.as_deref(), Some("7"));
+}
+
+#[test]
+fn a_restarted_server_learns_how_long_a_flow_has_been_running() {
+    let (mut node, mut link) = (Node::with_idle_flows(1), Link::new(0));
+    node.run(Duration::from_secs(60), &mut [&mut link]);
+    link.statuses = Statuses::default();
+    link.servers.has_new_connection.store(true, Ordering::Relaxed);
+    node.run(Duration::from_secs(10), &mut [&mut link]);
+    assert_eq!(link.statuses.flow(&id(0)).unwrap().run_time(node.now), Duration::from_secs(70));
 }
 
 #[test]
