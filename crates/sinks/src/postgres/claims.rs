@@ -443,11 +443,12 @@ async fn check_tables(shared: &Shared, session: &Session) -> Result<(), Reason> 
             Err(unreachable(&shared.address, &error))
         }
         unrepaired => {
-            let cause = unrepaired.err().map(|error| format!(" ({})", error_message(&error))).unwrap_or_default();
+            let cause = shared.packing.installation_error().or(unrepaired.err().map(|error| error_message(&error)));
+            let cause = cause.map(|cause| format!(" ({cause})")).unwrap_or_default();
             Err(shared.sink_error(&format!(
                 "the triggers of tenure_flow_fence are missing or disabled, so flows would miss the positions in the \
-                 tenure_packed_* tables and store records twice{cause}; enable the triggers, or run one flow as the \
-                 tables' owner while tenure_flow_fence has no row-level security"
+                 tenure_packed_* tables and store records twice{cause}; enable disabled triggers, and to create \
+                 missing ones, run one flow as the tables' owner while tenure_flow_fence has no row-level security"
             )))
         }
     }

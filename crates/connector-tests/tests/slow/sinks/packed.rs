@@ -186,24 +186,32 @@ async fn a_flow_resumes_from_its_packed_position_in_a_restored_dump_with_or_with
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_role_that_cannot_repair_the_triggers_is_refused_until_the_owner_has_run_a_flow() {
-    let changes = [
-        ("lacks_trigger", "DROP TRIGGER tenure_packed_revoke ON tenure_flow_fence"),
-        ("has_disabled_trigger", "ALTER TABLE tenure_flow_fence DISABLE TRIGGER ALL"),
-    ];
-    for (role, change) in changes {
+async fn a_role_that_cannot_repair_the_triggers_is_refused_until_the_owner_has_repaired_them() {
+    let (drop, disable) =
+        ("DROP TRIGGER tenure_packed_revoke ON tenure_flow_fence", "ALTER TABLE tenure_flow_fence DISABLE TRIGGER ALL");
+    let changes =
+        [("lacks_trigger", drop, true), ("lacks_slots", drop, false), ("has_disabled_trigger", disable, true)];
+    for (role, change, has_slot) in changes {
         let (admin, ordinary) = with_role(role);
         let (db, one, two, three) = (Db::at(&admin.url).packed(), sinks("a/1"), sinks("b/2"), sinks("c/3"));
         let flow = first_claim(db.handle(&one, "f")).await;
         write_each(&flow, 1..=3).await;
+        if !has_slot {
+            flow.0.fence(&grant("f", 2, 1)).await.unwrap();
+            assert_eq!(admin.sql("SELECT count(*) FROM tenure_packed_slots WHERE revoked_after IS NULL"), "0");
+        }
         admin.sql(&format!("{change}; GRANT ALL ON t, tenure_flow_fence, tenure_rejected TO {role}"));
         let successor = ordinary.handle(&two, "f");
-        let error = successor.claim(&grant("f", 2, 2)).await.unwrap_err().to_string();
+        let error = successor.claim(&grant("f", 3, 2)).await.unwrap_err().to_string();
         assert!(error.contains("are missing or disabled") && error.contains("as the tables' owner"), "{error}");
 
-        first_claim(admin.handle(&three, "g")).await;
-        admin.sql("ALTER TABLE tenure_flow_fence ENABLE TRIGGER ALL");
-        assert_eq!(successor.claim(&grant("f", 2, 2)).await, claimed(3, Some("3")), "{change}");
+        if change == disable {
+            admin.sql("ALTER TABLE tenure_flow_fence ENABLE TRIGGER ALL");
+        } else {
+            assert!(error.contains("permission denied") || error.contains("must be owner"), "{error}");
+            admin.handle(&three, "g").claim(&grant("g", 1, 1)).await.unwrap();
+        }
+        assert_eq!(successor.claim(&grant("f", 3, 2)).await, claimed(3, Some("3")), "{role}");
     }
 }
 

@@ -55,7 +55,7 @@ END $tenure$";
 /// The result of the latest check.
 #[derive(Default)]
 pub(super) struct Status {
-    /// `None` until a flow with the option has been claimed.
+    /// `None` until a flow with the option has been claimed, or a connection has found the triggers missing.
     found: Option<Found>,
     /// The time and the error of the latest installation, if that failed.
     failure: Option<(Moment, String)>,
@@ -144,17 +144,21 @@ impl Packing {
     /// Repairs a database whose packed positions a claim would miss, such as a restored dump of selected tables. Flows
     /// without the option need this too. Returns whether claims are safe.
     pub(in crate::postgres) async fn recover(&self, session: &Session, now: Moment) -> Result<bool, Error> {
-        if !has_unguarded_slots(session).await? {
+        if !lacks_triggers(session).await? {
             return Ok(true);
         }
+        // Repair the triggers even if no flow has a slot, because a role that may not read the slots relies on them.
         self.prepare(session, true, now).await?;
-        Ok(!has_unguarded_slots(session).await?)
+        Ok(!lacks_triggers(session).await? || session.query(SELECT_ANY_SLOT, &[]).await?.is_empty())
+    }
+
+    /// Returns the error of the latest installation, if that failed.
+    pub(in crate::postgres) fn installation_error(&self) -> Option<String> {
+        self.status.lock().failure.as_ref().map(|(_, error)| error.clone())
     }
 }
 
-/// Returns whether flows have slots although no trigger would revoke them.
-async fn has_unguarded_slots(session: &Session) -> Result<bool, Error> {
-    Ok(!session.query(SELECT_SLOTS_TABLE, &[]).await?.is_empty()
-        && !Found::read(session).await?.is_enabled
-        && !session.query(SELECT_ANY_SLOT, &[]).await?.is_empty())
+/// Returns whether the table of slots exists, although no trigger would revoke a slot.
+async fn lacks_triggers(session: &Session) -> Result<bool, Error> {
+    Ok(!session.query(SELECT_SLOTS_TABLE, &[]).await?.is_empty() && !Found::read(session).await?.is_enabled)
 }
