@@ -1,22 +1,25 @@
 //! Sends transfer notifications to the control plane over HTTP.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use axum::http::{HeaderName, HeaderValue, Request, StatusCode, header::AUTHORIZATION};
 use futures_util::future::BoxFuture;
-use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 use tenure_config::FixedHeader;
 use tenure_core::{
     control_plane::registry::{ControlPlaneRecord, ControlPlaneRegistry, NotificationTarget},
     director::BaseUrl,
+    flow::{Reason, reason::Code},
     transfer::notifications::{Notification, SendResult},
+};
+use tenure_net::{
+    http::HttpClient,
+    oauth2::{ClientAuth, Credentials, TokenClient, TokenRequest},
 };
 use tenure_system::secret;
 use tracing::info;
 
 use crate::{
-    access_tokens::{AccessTokens, TokenRequest},
     client::{BoundedClient, with_json},
     control_planes::ControlPlanes,
     notification::render,
@@ -37,7 +40,7 @@ pub fn sender(
     let sender = Arc::new(NotificationSender {
         for_settings: BoundedClient::for_settings(&planes.config),
         for_messages: BoundedClient::for_messages(&planes.config),
-        tokens: Mutex::default(),
+        tokens: TokenClient::new(HttpClient::default()),
         planes,
     });
     move |notification| {
@@ -50,8 +53,7 @@ struct NotificationSender {
     planes: Arc<ControlPlanes>,
     for_settings: BoundedClient,
     for_messages: BoundedClient,
-    /// The access tokens for each registered control plane, by ID. The key `None` stands for `dps.control-plane`.
-    tokens: Mutex<BTreeMap<Option<String>, Arc<AccessTokens>>>,
+    tokens: TokenClient,
 }
 
 /// The address of a control plane, with the client and the credentials for that address.
@@ -59,7 +61,7 @@ struct Recipient<'a> {
     base: &'a BaseUrl,
     client: &'a BoundedClient,
     header: Option<(HeaderName, HeaderValue)>,
-    tokens: Option<Arc<AccessTokens>>,
+    login: Option<TokenRequest>,
 }
 
 impl NotificationSender {
@@ -89,40 +91,39 @@ impl NotificationSender {
         let registry = if caller.is_none() && (configured.is_some() || notification.callback.is_some()) {
             ControlPlaneRegistry::default()
         } else {
-            let registry = self.planes.registry().await.map_err(|problem| problem.detail.clone())?;
-            self.tokens().retain(|id, _| id.as_ref().is_none_or(|id| registry.planes.contains_key(id)));
-            registry
+            self.planes.registry().await.map_err(|problem| problem.detail.clone())?
         };
         let recipient = match registry.destination(caller, configured, notification.callback.as_ref()) {
             Some(NotificationTarget::Registered(record)) => self.registered(record).await?,
             Some(NotificationTarget::Configured(base)) => self.configured(base)?,
             Some(NotificationTarget::Callback(base)) => {
-                Recipient { base, client: &self.for_messages, header: None, tokens: None }
+                Recipient { base, client: &self.for_messages, header: None, login: None }
             }
             None => {
                 return Err("its address is unknown; set dps.control-plane, or register the control plane".to_owned());
             }
         };
-        match &recipient.tokens {
-            Some(tokens) => {
-                tokens.authorised(self.planes.backend.now(), |token| recipient.post(path, body, Some(token))).await
-            }
+        let status = match &recipient.login {
+            Some(login) => self.tokens.authorised(login, |token| recipient.post(path, body, Some(token))).await,
             None => recipient.post(path, body, None).await,
-        }
+        };
+        status.map_err(|reason| reason.detail)
     }
 
     fn configured<'a>(&'a self, base: &'a BaseUrl) -> Result<Recipient<'a>, String> {
         let (client, outgoing) = (&self.for_settings, self.planes.config.outgoing.as_ref());
         let header = outgoing.and_then(|it| it.header.as_ref()).map(FixedHeader::resolve).transpose()?;
-        let mut recipient = Recipient { base, client, header, tokens: None };
+        let mut recipient = Recipient { base, client, header, login: None };
         if let Some(oauth2) = outgoing.and_then(|it| it.oauth2.as_ref()) {
-            let request = TokenRequest {
+            let credentials = Credentials {
                 url: oauth2.token_url.clone(),
                 client_id: oauth2.client_id.clone(),
                 client_secret: secret::resolve(&oauth2.client_secret).map_err(|reason| reason.detail)?,
                 scope: oauth2.scope.clone(),
+                audience: None,
+                client_auth: ClientAuth::Body,
             };
-            recipient.tokens = Some(self.tokens_for(None, request, client));
+            recipient.login = Some(client.token_request(credentials));
         }
         Ok(recipient)
     }
@@ -132,34 +133,23 @@ impl NotificationSender {
             if self.planes.config.control_plane.as_ref() == Some(&record.endpoint) {
                 return self.configured(&record.endpoint);
             }
-            return Ok(Recipient { base: &record.endpoint, client: &self.for_messages, header: None, tokens: None });
+            return Ok(Recipient { base: &record.endpoint, client: &self.for_messages, header: None, login: None });
         };
-        let request = TokenRequest {
+        let credentials = Credentials {
             url: oauth2.token_url.clone(),
             client_id: oauth2.client_id.clone(),
             client_secret: self.planes.backend.open_secret(oauth2.client_secret.clone()).await?,
             scope: None,
+            audience: None,
+            client_auth: ClientAuth::Body,
         };
-        let tokens = Some(self.tokens_for(Some(record.id.clone()), request, &self.for_messages));
-        Ok(Recipient { base: &record.endpoint, client: &self.for_messages, header: None, tokens })
-    }
-
-    /// Returns a control plane's token cache. The cache starts empty again if the credentials have changed.
-    fn tokens_for(&self, id: Option<String>, request: TokenRequest, client: &BoundedClient) -> Arc<AccessTokens> {
-        let mut all = self.tokens();
-        let known = all.get(&id).filter(|tokens| tokens.request == request).cloned();
-        let tokens = known.unwrap_or_else(|| Arc::new(AccessTokens::new(request, client.clone())));
-        all.insert(id, Arc::clone(&tokens));
-        tokens
-    }
-
-    fn tokens(&self) -> MutexGuard<'_, BTreeMap<Option<String>, Arc<AccessTokens>>> {
-        self.tokens.lock()
+        let login = Some(self.for_messages.token_request(credentials));
+        Ok(Recipient { base: &record.endpoint, client: &self.for_messages, header: None, login })
     }
 }
 
 impl Recipient<'_> {
-    async fn post(&self, path: &str, body: Option<&Value>, token: Option<String>) -> Result<StatusCode, String> {
+    async fn post(&self, path: &str, body: Option<&Value>, token: Option<Arc<str>>) -> Result<StatusCode, Reason> {
         let mut request = Request::post(format!("{}/{}", self.base, path.trim_start_matches('/')));
         if let Some((name, value)) = &self.header {
             request = request.header(name, value);
@@ -167,6 +157,6 @@ impl Recipient<'_> {
         if let Some(token) = token {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
-        self.client.status(with_json(request, body)?).await
+        self.client.status(with_json(request, body).map_err(|why| Reason::new(Code::SourceFailed, why))?).await
     }
 }

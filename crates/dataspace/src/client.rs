@@ -2,14 +2,19 @@
 
 use std::time::Duration;
 
-use axum::http::{Method, Request, StatusCode, header::CONTENT_TYPE, request::Builder};
+use axum::http::{Method, Request, Response, StatusCode, header::CONTENT_TYPE, request::Builder};
 use bytes::Bytes;
 use serde_json::Value;
 use tenure_config::DpsConfig;
-use tenure_net::{http::HttpClient, reach::Reach};
+use tenure_core::flow::Reason;
+use tenure_net::{
+    http::{HttpBody, HttpClient, Pool, Repeatable, RequestBody, Route},
+    oauth2::{Credentials, TokenRequest},
+    reach::Reach,
+};
 use tokio::time::timeout;
 
-/// Maximum size of a key set or a token response.
+/// Maximum size of a key set.
 const MAX_DOCUMENT_BYTES: usize = 64 * 1024;
 /// Timeout for a request to an authorisation server. It is short, because a control plane may be waiting.
 const AUTHORISATION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -17,24 +22,38 @@ const AUTHORISATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// An HTTP client with limits on the duration of a request and the size of its response.
 #[derive(Clone)]
 pub(crate) struct BoundedClient {
-    client: HttpClient,
-    tls_ca: Option<String>,
+    pool: Pool,
 }
 
 impl BoundedClient {
     /// Creates a client for URLs in the settings.
     pub(crate) fn for_settings(config: &DpsConfig) -> BoundedClient {
-        BoundedClient { client: HttpClient::new(Reach::Anywhere), tls_ca: config.tls_ca.clone() }
+        BoundedClient::new(Reach::Anywhere, config)
     }
 
     /// Creates a client for URLs that came in a message. They must be public, or allowed by `dps.reach`.
     pub(crate) fn for_messages(config: &DpsConfig) -> BoundedClient {
-        BoundedClient { client: HttpClient::new(Reach::public_and(&config.reach)), tls_ca: config.tls_ca.clone() }
+        BoundedClient::new(Reach::public_and(&config.reach), config)
+    }
+
+    fn new(reach: Reach, config: &DpsConfig) -> BoundedClient {
+        BoundedClient { pool: HttpClient::default().pool(Route::direct(reach, config.tls_ca.clone())) }
+    }
+
+    /// Returns a request for an access token, to which this client's restrictions apply.
+    pub(crate) fn token_request(&self, credentials: Credentials) -> TokenRequest {
+        TokenRequest::new(credentials, self.pool.route().clone(), AUTHORISATION_TIMEOUT)
+    }
+
+    /// Every caller retries after a failure, so a request may also be repeated if an idle connection was closed.
+    async fn send(&self, mut request: Request<Bytes>) -> Result<Response<HttpBody>, Reason> {
+        request.extensions_mut().insert(Repeatable);
+        self.pool.send(request.map(RequestBody::from), None).await
     }
 
     /// Sends a request, and returns the status without reading the body of the response. The caller sets the timeout.
-    pub(crate) async fn status(&self, request: Request<Bytes>) -> Result<StatusCode, String> {
-        Ok(self.client.send(request, self.tls_ca.as_deref()).await?.status())
+    pub(crate) async fn status(&self, request: Request<Bytes>) -> Result<StatusCode, Reason> {
+        Ok(self.send(request).await?.status())
     }
 
     /// Sends a request, and returns the status and the body. The body is `None` if it is larger than `max_bytes`.
@@ -45,7 +64,7 @@ impl BoundedClient {
         max_bytes: usize,
     ) -> Result<(StatusCode, Option<Vec<u8>>), String> {
         let exchange = async {
-            let (mut response, mut body) = (self.client.send(request, self.tls_ca.as_deref()).await?, Vec::new());
+            let (mut response, mut body) = (self.send(request).await.map_err(|reason| reason.detail)?, Vec::new());
             while let Some(chunk) = response.body_mut().next().await? {
                 body.extend(chunk);
                 if body.len() > max_bytes {
@@ -60,21 +79,12 @@ impl BoundedClient {
     /// Sends a request to an authorisation server, and returns the JSON document in a successful response.
     pub(crate) async fn document(&self, request: Request<Bytes>) -> Result<Value, String> {
         let (status, body) = self.exchange(request, AUTHORISATION_TIMEOUT, MAX_DOCUMENT_BYTES).await?;
-        let body = body.ok_or_else(|| format!("the response is larger than {} KiB", MAX_DOCUMENT_BYTES / 1024));
-        let document = body.and_then(|body| {
-            serde_json::from_slice::<Value>(&body).map_err(|error| format!("the response is not JSON: {error}"))
-        });
-        if status.is_success() {
-            return document;
+        if !status.is_success() {
+            return Err(status.to_string());
         }
-        // Report only the error code of RFC 6749, because the rest of the response may repeat the client secret.
-        let code = document.as_ref().ok().and_then(|it| it["error"].as_str()).filter(|code| is_error_code(code));
-        Err(code.map_or_else(|| status.to_string(), |code| format!("{status} ({code})")))
+        let body = body.ok_or_else(|| format!("the response is larger than {} KiB", MAX_DOCUMENT_BYTES / 1024))?;
+        serde_json::from_slice(&body).map_err(|error| format!("the response is not JSON: {error}"))
     }
-}
-
-fn is_error_code(text: &str) -> bool {
-    text.len() <= 32 && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
 }
 
 /// Completes a request with an optional JSON body.

@@ -3,7 +3,6 @@
 //! A control plane treats any response other than 2xx as final, and retries only requests that got no response. On a
 //! temporary failure, the signaling endpoint therefore closes the connection instead of returning 503.
 
-mod access_tokens;
 mod address;
 mod auth;
 pub mod callback;

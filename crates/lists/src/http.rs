@@ -2,14 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
 use hyper::{
     Request, StatusCode,
     header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING},
 };
 use tenure_codec::list::{RowList, check_length, text};
 use tenure_core::catalog::{HttpRows, RowFormat};
-use tenure_net::http::{HttpClient, charset, content_coding};
+use tenure_net::{
+    http::{HttpClient, Pool, RequestBody, Route, charset, content_coding},
+    reach::Reach,
+};
 use tenure_system::encoding::to_utf8;
 use url::Url;
 
@@ -25,7 +27,7 @@ const MAX_PAGES: usize = 2_000;
 /// The state of one read of a list, across all its pages.
 struct PagedRead<'a> {
     from: &'a HttpRows,
-    client: &'a HttpClient,
+    pool: Pool,
     bearer: Option<String>,
     /// Total size in bytes of the response bodies so far.
     bytes: usize,
@@ -36,7 +38,8 @@ pub(crate) async fn read(from: &HttpRows, client: &HttpClient) -> Result<RowList
         Some(bearer) => Some(resolved(bearer).await?),
         None => None,
     };
-    let mut read = PagedRead { from, client, bearer, bytes: 0 };
+    let pool = client.pool(Route::direct(Reach::Anywhere, from.tls_ca.clone()));
+    let mut read = PagedRead { from, pool, bearer, bytes: 0 };
     let mut url = Url::parse(&from.url).map_err(|error| format!("`url`: {error}"))?;
     // The query string may contain a secret, so messages leave it out.
     let first = from.url.split('?').next().unwrap_or_default();
@@ -69,14 +72,15 @@ impl PagedRead<'_> {
     /// Fetches one page. `target` is the text form of `url` and is what gets requested. `place` describes the page in
     /// error messages.
     async fn page(&mut self, target: &str, url: &Url, place: &str) -> Result<(RowList, PagingInfo), String> {
-        let HttpRows { tls_ca, format, items, item, .. } = self.from.clone();
+        let HttpRows { format, items, item, .. } = self.from.clone();
         let mut request = Request::get(target).header(ACCEPT, "application/json, */*;q=0.5");
         if let Some(bearer) = &self.bearer {
             request = request.header(AUTHORIZATION, format!("Bearer {bearer}"));
         }
-        let request =
-            request.body(Bytes::new()).map_err(|error| format!("{place}: invalid `url` or `bearer`: {error}"))?;
-        let (head, mut body) = self.client.send(request, tls_ca.as_deref()).await?.into_parts();
+        let request = request
+            .body(RequestBody::default())
+            .map_err(|error| format!("{place}: invalid `url` or `bearer`: {error}"))?;
+        let (head, mut body) = self.pool.send(request, None).await.map_err(|reason| reason.detail)?.into_parts();
         let texts = |name| head.headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
         if head.status != StatusCode::OK {
             let hint = match head.status {

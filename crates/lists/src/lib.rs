@@ -19,7 +19,7 @@ use futures_util::future::BoxFuture;
 use tenure_aws::Provider;
 use tenure_codec::list::{MAX_LIST_BYTES, RowList, text::parse};
 use tenure_core::catalog::{RowFormat, RowSource};
-use tenure_net::{http::HttpClient, reach::Reach};
+use tenure_net::http::HttpClient;
 use tenure_pipeline::row_reader::RowReader;
 use tenure_sources::exec::ExecList;
 use tenure_system::access::FlowAccess;
@@ -38,7 +38,7 @@ impl RowSources {
     /// Creates a reader of catalog rows. `exec` lists the commands that the operator allows, and `access` lists the
     /// allowed environment variables and files. `aws` provides this node's AWS credentials.
     pub fn new(exec: ExecList, access: FlowAccess, aws: Provider) -> RowSources {
-        RowSources { exec, access, aws, http: HttpClient::new(Reach::Anywhere) }
+        RowSources { exec, access, aws, http: HttpClient::default() }
     }
 }
 

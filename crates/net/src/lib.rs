@@ -1,5 +1,5 @@
-//! Network connections, which the sources, the sinks and the readers of lists share: name resolution, TLS, proxies,
-//! the HTTP client, and the limits on where and how often a node connects.
+//! Network connections, which the sources, the sinks, the readers of lists and the data plane share: name resolution,
+//! TLS, proxies, the HTTP and OAuth 2.0 clients, and the limits on where and how often a node connects.
 
 pub mod attempts;
 pub mod certificate;
@@ -8,8 +8,10 @@ pub mod download;
 pub mod error_response;
 pub mod http;
 mod names;
+pub mod oauth2;
 pub mod proxy;
 pub mod reach;
+pub mod redirect;
 pub mod tls;
 pub mod transcript;
 pub mod unauthorized;

@@ -41,7 +41,7 @@ const PROXY_TIMEOUT: Duration = Duration::from_secs(8);
 const STATUS_BYTES: usize = "HTTP/1.1 200".len();
 
 /// The proxy of a source. Its `Display` form names the proxy's address, and never its login.
-#[derive(Clone, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Proxy(pub ProxyUrl);
 
 /// Connects to `host:port`, through the proxy if there is one.

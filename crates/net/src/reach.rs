@@ -28,7 +28,7 @@ const SPECIAL_PURPOSE_NETWORKS: [&str; 17] = [
 ];
 
 /// The addresses that a client may connect to.
-#[derive(Clone, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reach {
     /// Any address. This is used for URLs that an operator configured.
     Anywhere,

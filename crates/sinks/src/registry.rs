@@ -19,7 +19,7 @@ use tenure_core::{
     },
     id::FlowId,
 };
-use tenure_net::tls::Trust;
+use tenure_net::http::HttpClient;
 use tenure_pipeline::{
     outlets::Outlets,
     push::{Checkpoints, PushSink},
@@ -59,7 +59,7 @@ struct Registry {
     blocking: BlockingPool,
     budgets: Budgets,
     rejections: RejectionStreaks,
-    trust: Trust,
+    http: HttpClient,
     checkpoints: OnceLock<Arc<dyn Checkpoints>>,
     rejected_dir: OnceLock<PathBuf>,
     outlets: OnceLock<Outlets>,
@@ -100,7 +100,7 @@ impl Sinks {
             blocking: BlockingPool::default(),
             budgets: Budgets::default(),
             rejections: RejectionStreaks::default(),
-            trust: Trust::default(),
+            http: HttpClient::default(),
             checkpoints: OnceLock::new(),
             rejected_dir: OnceLock::new(),
             outlets: OnceLock::new(),
@@ -250,7 +250,7 @@ impl Registry {
                 Arc::new(Driven(Arc::new(ServeSink::new(sink, outlets.clone(), dir, Arc::clone(&self.world))?)))
             }
             Sink::Http(sink) if matches!(spec.codec, Codec::Bytes(_)) => {
-                let receiver = HttpReceiver::new(sink, &spec.codec, self.trust.clone(), Arc::clone(&self.world))?;
+                let receiver = HttpReceiver::new(sink, &spec.codec, self.http.clone(), Arc::clone(&self.world))?;
                 Arc::new(Driven(Arc::new(Upload(receiver))))
             }
             Sink::Http(sink) => {
@@ -262,7 +262,7 @@ impl Registry {
                          cluster",
                     )
                 })?;
-                let receiver = HttpReceiver::new(sink, &spec.codec, self.trust.clone(), Arc::clone(&self.world))?;
+                let receiver = HttpReceiver::new(sink, &spec.codec, self.http.clone(), Arc::clone(&self.world))?;
                 Arc::new(PushSink::new(spec, Box::new(receiver), checkpoints, Arc::clone(&self.world)))
             }
             Sink::Stdout(_) => Arc::new(self.stdout().handle()),

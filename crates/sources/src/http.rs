@@ -12,8 +12,8 @@ use bytes::Bytes;
 use hyper::{
     HeaderMap, Method, Request, Response, StatusCode, Uri,
     header::{
-        ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, ETAG, HeaderName,
-        HeaderValue, IF_NONE_MATCH, LOCATION, RANGE, RETRY_AFTER, TRANSFER_ENCODING,
+        ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CACHE_CONTROL, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, ETAG,
+        HeaderName, HeaderValue, IF_NONE_MATCH, LOCATION, RANGE, RETRY_AFTER, TRANSFER_ENCODING,
     },
 };
 use tenure_codec::compression::Decompressor;
@@ -26,21 +26,21 @@ use tenure_net::{
     download::Download,
     error_response::HttpErrorResponse,
     http::{
-        HttpBody, HttpClient, Timeouts, basic_auth, charset, content_coding, content_compression, header_map, method,
+        HttpBody, HttpClient, RequestBody, Route, Timeouts, basic_auth, charset, content_coding, content_compression,
+        header_map, method,
     },
     proxy::Proxy,
     reach::Reach,
-    tls::{Files, Trust},
+    redirect::{self, MAX_REDIRECTS},
+    tls::Files,
     transcript::ShownBody,
     upstreams::ConnectionAttempt,
 };
 use tenure_pipeline::source::{End, Source, SourceNotice, SourceSecrets};
-use url::Url;
 
 use self::body::{BodyEnd, Framing, ResponseBody};
 use crate::{conversation::PlaceholderValues, events::Events, request};
 
-const MAX_REDIRECTS: usize = 5;
 const EVENT_STREAM: &str = "text/event-stream";
 const LAST_EVENT_ID: &str = "last-event-id";
 
@@ -107,7 +107,7 @@ impl<'d> Get<'d> {
     /// Sends the request, and checks the status and headers of the response.
     pub(crate) async fn open(
         &self,
-        trust: Trust,
+        client: &HttpClient,
         call: ConnectionAttempt,
         timeout: Duration,
     ) -> Result<Box<dyn Source>, Reason> {
@@ -117,7 +117,7 @@ impl<'d> Get<'d> {
             StatusCode::NOT_MODIFIED => !is_finite,
             _ => false,
         };
-        let (head, body) = self.send(trust, &call, timeout, is_accepted).await?.into_parts();
+        let (head, body) = self.send(client, &call, timeout, is_accepted).await?.into_parts();
         let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
         let is_chunked = header(TRANSFER_ENCODING).is_some_and(|it| it.to_ascii_lowercase().ends_with("chunked"));
         let meaning = match (is_finite, body.length().is_some() || is_chunked) {
@@ -180,7 +180,7 @@ impl<'d> Get<'d> {
     /// Sends the request, and returns a successful response without interpreting its body.
     pub(crate) async fn download(
         &self,
-        trust: Trust,
+        client: &HttpClient,
         call: ConnectionAttempt,
         timeout: Duration,
     ) -> Result<Download, Reason> {
@@ -191,20 +191,20 @@ impl<'d> Get<'d> {
             StatusCode::PARTIAL_CONTENT => wants_part,
             _ => status.is_success(),
         };
-        let response = self.send(trust, &call, timeout, has_data).await?;
+        let response = self.send(client, &call, timeout, has_data).await?;
         Ok(Download::new(self.document, response, call))
     }
 
     /// Sends the request, and turns a response whose status is not accepted into an error.
     async fn send(
         &self,
-        trust: Trust,
+        client: &HttpClient,
         call: &ConnectionAttempt,
         timeout: Duration,
         is_accepted: impl FnOnce(StatusCode) -> bool,
     ) -> Result<Response<HttpBody>, Reason> {
         let response = self.http.response_timeout.map_or(timeout, |span| span.0);
-        let reply = self.follow(trust, Timeouts { connect: timeout, response }).await;
+        let reply = self.follow(client, Timeouts { connect: timeout, response }).await;
         if reply.as_ref().is_err_and(|reason| reason.code == Code::SourceClosed) {
             call.was_closed();
         }
@@ -232,24 +232,25 @@ impl<'d> Get<'d> {
 
     /// Follows redirects and returns the final response. After a redirect to another server, the flow's headers and
     /// client certificate are no longer sent.
-    async fn follow(&self, trust: Trust, timeouts: Timeouts) -> Result<Response<HttpBody>, Reason> {
-        let is_bulk = matches!(self.document.codec, Codec::Bytes(_));
-        let mut client = HttpClient { reach: Reach::of(self.http.reach.as_deref()), trust, is_bulk };
+    async fn follow(&self, client: &HttpClient, timeouts: Timeouts) -> Result<Response<HttpBody>, Reason> {
+        let HttpSource { tls_ca, tls_cert, tls_key, reach, .. } = self.http;
+        let own = client.pool(Route {
+            reach: Reach::of(reach.as_deref()),
+            files: Files { ca: tls_ca.clone(), certificate: tls_cert.clone(), key: tls_key.clone() },
+            proxy: self.proxy.clone(),
+            is_bulk: matches!(self.document.codec, Codec::Bytes(_)),
+        });
+        let mut pool = own.clone();
         let (mut uri, mut is_own) = (self.uri.clone(), true);
         let mut body = self.body.as_ref();
         let mut method = method(self.http.method.as_deref(), if body.is_some() { Method::POST } else { Method::GET });
         for _ in 0..=MAX_REDIRECTS {
-            let mut files = Files { ca: self.http.tls_ca.clone(), ..Files::default() };
-            if is_own {
-                (files.certificate, files.key) = (self.http.tls_cert.clone(), self.http.tls_key.clone());
-            }
-            let request = self.request(&method, &uri, body, is_own);
-            let reply = client.send_through(self.proxy.as_ref(), request, files, Some(timeouts)).await?;
-            let Some(next) = redirect(&uri, &reply) else { return Ok(reply) };
-            if request::is_secure(&uri) && !request::is_secure(&next) {
+            let reply = pool.send(self.request(&method, &uri, body, is_own), Some(timeouts)).await?;
+            let Some(next) = redirect::target(&uri, &reply) else { return Ok(reply) };
+            if redirect::is_downgrade(&uri, &next) {
                 return Err(self.failed("redirects from https to http, which is not allowed"));
             }
-            is_own &= is_same_server(&uri, &next);
+            is_own &= redirect::is_same_server(&uri, &next);
             if !is_own && self.document.source.has_position_in_a_header() {
                 return Err(self.failed(
                     "redirects to another server, but the header with the position is sent only to the \
@@ -257,12 +258,7 @@ impl<'d> Get<'d> {
                 ));
             }
             if !is_own {
-                client.reach = match self.http.reach {
-                    // The listed networks are for the flow's own server, which must not send the flow to other hosts
-                    // in them.
-                    Some(_) => Reach::PublicAnd(Vec::new()),
-                    None => Reach::redirected_by(reply.body().server),
-                };
+                pool = client.pool(redirect::route_to_other_server(own.route(), reply.body().server));
             }
             match (reply.status().as_u16(), &method) {
                 (301 | 302, &Method::POST) if body.is_some() && self.http.has_position_in_body() => {
@@ -271,7 +267,7 @@ impl<'d> Get<'d> {
                          target of the redirect instead",
                     ));
                 }
-                (303, _) | (301 | 302, &Method::POST) => (method, body) = (Method::GET, None),
+                _ if redirect::changes_to_get(reply.status(), &method) => (method, body) = (Method::GET, None),
                 _ if body.is_some() && !is_own => {
                     return Err(self.failed(
                         "redirects to another server, but the body is sent only to the server in the flow's URL; set \
@@ -286,7 +282,7 @@ impl<'d> Get<'d> {
     }
 
     /// Builds the first request, or one that follows a redirect. `is_own` is true for the server in the flow's URL.
-    fn request(&self, method: &Method, uri: &Uri, body: Option<&Bytes>, is_own: bool) -> Request<Bytes> {
+    fn request(&self, method: &Method, uri: &Uri, body: Option<&Bytes>, is_own: bool) -> Request<RequestBody> {
         let mut headers = self.public.clone();
         if method != Method::GET {
             // For any other method, a matching tag would make the request fail with 412.
@@ -300,7 +296,8 @@ impl<'d> Get<'d> {
         } else if self.body.is_some() {
             headers.remove(CONTENT_TYPE);
         }
-        let mut request = Request::new(body.cloned().unwrap_or_default());
+        headers.insert(CONNECTION, HeaderValue::from_static("close"));
+        let mut request = Request::new(body.cloned().unwrap_or_default().into());
         (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) = (method.clone(), uri.clone(), headers);
         if let Some(body) = body {
             request.extensions_mut().insert(ShownBody(body.clone()));
@@ -369,16 +366,4 @@ impl<'d> Get<'d> {
 fn requests_compression(document: &Document, http: &HttpSource) -> bool {
     let is_parsed = document.codec.capabilities().records != RecordForm::Bytes;
     (http.has_more.is_some() || document.source.finite) && is_parsed && !http.events && http.compression.is_none()
-}
-
-fn redirect(from: &Uri, reply: &Response<HttpBody>) -> Option<Uri> {
-    let location =
-        reply.headers().get(LOCATION).filter(|_| matches!(reply.status().as_u16(), 301..=303 | 307 | 308))?;
-    Url::parse(&from.to_string()).ok()?.join(&String::from_utf8_lossy(location.as_bytes())).ok()?.as_str().parse().ok()
-}
-
-/// Whether both URLs have the same host and port. The default ports of http and https count as the same.
-fn is_same_server(from: &Uri, to: &Uri) -> bool {
-    let address = |uri| request::address(uri).unwrap_or_default().to_ascii_lowercase();
-    address(from) == address(to) || from.port().is_none() && to.port().is_none() && from.host() == to.host()
 }

@@ -22,7 +22,6 @@ pub mod kafka;
 pub mod mqtt;
 #[cfg(feature = "nats")]
 pub mod nats;
-mod oauth2;
 pub mod opener;
 mod placeholders;
 mod read_ahead;
@@ -30,5 +29,4 @@ mod request;
 mod slow_reactor;
 mod spawner;
 mod tcp;
-mod token_cache;
 mod websocket;

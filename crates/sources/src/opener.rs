@@ -13,13 +13,15 @@ use tenure_core::{
         Reason, Spec,
         reads::may_delay_reads,
         reason::Code,
-        spec::{Document, HttpSource, LoginParam, SourceKind},
+        spec::{Document, HttpSource, LoginParam, OAuth2Login, SourceKind},
     },
     upstream::Limit,
 };
 use tenure_net::{
     download::Download,
-    tls::Trust,
+    http::{HttpClient, Route},
+    oauth2::{Credentials, TokenClient, TokenRequest},
+    reach::Reach,
     transcript::{Transmission, report},
     unauthorized,
     upstreams::{ConnectionAttempt, Upstreams},
@@ -35,13 +37,10 @@ use crate::{
     exec::ExecList,
     http::Get,
     ingest::Inlets,
-    oauth2::TokenRequest,
     placeholders::{add_time_and_signatures, fixed_values},
     request,
     slow_reactor::SlowReactor,
-    tcp,
-    token_cache::TokenCache,
-    websocket,
+    tcp, websocket,
     websocket::WebSocketTarget,
 };
 
@@ -50,10 +49,10 @@ use crate::{
 pub struct Sources {
     exec: Arc<ExecList>,
     access: Arc<FlowAccess>,
-    trust: Trust,
+    http: HttpClient,
     inlets: Inlets,
     upstreams: Arc<Upstreams>,
-    tokens: Arc<TokenCache>,
+    tokens: TokenClient,
     /// This is shared instead of cloned, because its clones count the connections.
     reactor: Arc<SlowReactor>,
     timeout_after: Duration,
@@ -74,13 +73,14 @@ impl Sources {
     /// Creates an opener that may run the given `exec` commands.
     pub fn new(exec: ExecList) -> Sources {
         let upstreams = Arc::new(Upstreams::new(BTreeMap::new()));
+        let http = HttpClient::default();
         Sources {
             exec: Arc::new(exec),
             access: Arc::default(),
-            trust: Trust::default(),
+            http: http.clone(),
             inlets: Inlets::default(),
             upstreams,
-            tokens: Arc::default(),
+            tokens: TokenClient::new(http),
             reactor: Arc::default(),
             timeout_after: OPEN_TIMEOUT,
             is_preview: false,
@@ -198,12 +198,12 @@ impl Sources {
         let mut requests = Vec::new();
         for (name, login) in document.logins() {
             let LoginParam::Oauth2(login) = login else { continue };
-            requests.push((name, TokenRequest::new(document, login, secrets)?));
+            requests.push((name, self.token_request(document, login, secrets)?));
         }
         // Get the tokens before waiting for a turn to connect. Otherwise, all flows that had their turn during a token
         // request would connect at once.
         for (_, request) in &requests {
-            self.token(request, None).await?;
+            self.tokens.token(request, None).await?;
         }
         let mut may_retry = true;
         loop {
@@ -215,7 +215,7 @@ impl Sources {
             };
             let mut tokens = Vec::new();
             for (name, request) in &requests {
-                let token = self.token(request, None).await?;
+                let token = self.tokens.token(request, None).await?;
                 values.params.insert((*name).to_owned(), token.to_string());
                 tokens.push((request, token));
             }
@@ -226,7 +226,7 @@ impl Sources {
             let mut has_new_token = false;
             if outcome.is_err() && was_unauthorized && std::mem::take(&mut may_retry) {
                 for (request, token) in tokens {
-                    has_new_token |= self.token(request, Some(&token)).await? != token;
+                    has_new_token |= self.tokens.token(request, Some(&token)).await? != token;
                 }
             }
             if !has_new_token {
@@ -235,8 +235,19 @@ impl Sources {
         }
     }
 
-    async fn token(&self, request: &TokenRequest<'_>, rejected: Option<&str>) -> Result<Arc<str>, Reason> {
-        self.tokens.get(request.key, rejected, request.send(&self.trust, self.timeout_after)).await
+    /// Resolves the secrets of a login. The source's `reach` and `proxy` also apply to the token endpoint.
+    fn token_request(
+        &self,
+        document: &Document,
+        login: &OAuth2Login,
+        secrets: &SourceSecrets,
+    ) -> Result<TokenRequest, Reason> {
+        let OAuth2Login { url, client_id, client_secret, scope, audience, client_auth, tls_ca } = login.clone();
+        let (client_id, client_secret) = (secrets.resolve(&client_id)?, secrets.value(&client_secret)?.to_owned());
+        let credentials = Credentials { url, client_id, client_secret, scope, audience, client_auth };
+        let reach = Reach::of(document.source.get::<HttpSource>().and_then(|http| http.reach.as_deref()));
+        let route = Route { proxy: secrets.proxy(document)?, ..Route::direct(reach, tls_ca) };
+        Ok(TokenRequest::new(credentials, route, self.timeout_after).with_detailed_errors())
     }
 
     async fn connect(
@@ -258,20 +269,20 @@ impl Sources {
                 let proxy = secrets.proxy(document)?;
                 let call = self.turn(call, &tcp.address, document).await;
                 let opening =
-                    Box::pin(tcp::open(tcp, proxy, script(values, "\n")?, self.trust.clone(), call, reactor()));
+                    Box::pin(tcp::open(tcp, proxy, script(values, "\n")?, self.http.trust().clone(), call, reactor()));
                 self.with_timeout(opening).await
             }
             Some(SourceKind::WebSocket(ws)) => {
                 let target = WebSocketTarget::new(document, ws, &values, &secrets)?;
                 let call = self.turn(call, &target.address, document).await;
                 let opening =
-                    Box::pin(websocket::open(target, script(values, "")?, self.trust.clone(), call, reactor()));
+                    Box::pin(websocket::open(target, script(values, "")?, self.http.trust().clone(), call, reactor()));
                 self.with_timeout(opening).await
             }
             Some(SourceKind::Http(http)) => {
                 let get = Get::new(document, http, &values, &secrets, etag)?;
                 let call = self.turn(call, &get.address, document).await;
-                Box::pin(get.open(self.trust.clone(), call, self.timeout_after)).await
+                Box::pin(get.open(&self.http, call, self.timeout_after)).await
             }
             Some(SourceKind::Ingest(ingest)) => Ok(self.inlets.open(spec, ingest)),
             Some(SourceKind::Exec(command)) => {
@@ -284,7 +295,7 @@ impl Sources {
                     spec: Arc::clone(spec),
                     position: position.filter(|it| !it.0.is_empty()).map(|it| it.0.clone()),
                     secrets: secrets.clone(),
-                    trust: self.trust.clone(),
+                    trust: self.http.trust().clone(),
                     call: self.turn(call, &address, document).await,
                     timeout: self.timeout_after,
                     is_preview: self.is_preview,
@@ -306,7 +317,7 @@ impl Sources {
     ) -> Result<Download, Reason> {
         let get = Get::new(document, http, &attempt.values, &attempt.secrets, None)?;
         let call = self.turn(attempt.call, &get.address, document).await;
-        Box::pin(get.download(self.trust.clone(), call, self.timeout_after)).await
+        Box::pin(get.download(&self.http, call, self.timeout_after)).await
     }
 
     /// Waits until the flow may connect to `address`, unless it has its turn already.

@@ -108,6 +108,13 @@ pub fn connections_per_port() -> usize {
     getrlimit(Resource::Nofile).current.map_or(MAX_CONNECTIONS, |limit| (limit / 4).clamp(8, MAX_CONNECTIONS)) as usize
 }
 
+/// Returns whether less than half of the open file limit is in use. Only then may a descriptor be held merely to save
+/// work later, as for an idle connection.
+pub fn are_plentiful() -> bool {
+    let Some(limit) = getrlimit(Resource::Nofile).current else { return true };
+    UnixDatagram::unbound().is_ok_and(|probe| number(&probe) < limit / 2)
+}
+
 /// Returns whether a newly accepted connection may stay open. The last few descriptors are reserved for the store,
 /// because the node exits if its store fails.
 pub fn may_keep(connection: &impl AsFd) -> bool {

@@ -1,49 +1,13 @@
-//! Decides how long access tokens and public keys are reused, and how often they are fetched.
+//! Decides how long public keys are reused, and how often they are fetched.
 
 use std::time::Duration;
 
 use crate::moment::Moment;
 
-/// An access token is replaced this long before it expires, so that it cannot expire while a request is in flight.
-const TOKEN_EXPIRY_MARGIN_PERIOD: Duration = Duration::from_secs(30);
-/// Maximum time for which an access token is reused, whatever lifetime its issuer states.
-const MAX_TOKEN_AGE: Duration = Duration::from_secs(3600);
-/// After a reused token was rejected, every request gets a new token for this long. Some control planes accept each
-/// token only once.
-const SINGLE_USE_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum time for which fetched keys are used. A key that its issuer has withdrawn stops working after this time.
 const MAX_KEYS_AGE: Duration = Duration::from_secs(300);
 /// Minimum time between two fetches of a key set. Anyone can cause a fetch by sending a token with an unknown key.
 const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The access token of one OAuth 2.0 client.
-#[derive(Default)]
-pub struct AccessTokenCache {
-    /// The token, and the time until which it may be used.
-    token: Option<(String, Moment)>,
-    single_use_until: Moment,
-}
-
-impl AccessTokenCache {
-    /// Returns the token, unless it is about to expire.
-    pub fn current(&self, now: Moment) -> Option<&str> {
-        self.token.as_ref().filter(|(_, until)| now < *until).map(|(token, _)| token.as_str())
-    }
-
-    /// Keeps a token that was requested at `requested` and is valid for `lifetime`. Call this only after the token has
-    /// been accepted once, so that two requests never compete for the first use of a token.
-    pub fn keep(&mut self, token: String, requested: Moment, lifetime: Duration) {
-        if requested >= self.single_use_until {
-            let usable = lifetime.saturating_sub(TOKEN_EXPIRY_MARGIN_PERIOD.min(lifetime / 2));
-            self.token = Some((token, requested.after(usable.min(MAX_TOKEN_AGE))));
-        }
-    }
-
-    /// Drops the token, because a request that reused it got status 401.
-    pub fn reject(&mut self, now: Moment) {
-        *self = AccessTokenCache { token: None, single_use_until: now.after(SINGLE_USE_PERIOD) };
-    }
-}
 
 /// The keys from one URL. `K` is the type of a key set.
 pub struct KeySetCache<K> {
@@ -107,26 +71,6 @@ mod tests {
 
     fn second(n: u64) -> Moment {
         Moment(n * 1000)
-    }
-
-    #[test]
-    fn a_token_is_reused_until_shortly_before_it_expires() {
-        for (lifetime, usable) in [(300, 270), (10, 5), (u64::MAX, 3600)] {
-            let mut cache = AccessTokenCache::default();
-            cache.keep("t".into(), second(0), Duration::from_secs(lifetime));
-            assert_eq!([cache.current(second(usable - 1)), cache.current(second(usable))], [Some("t"), None]);
-        }
-    }
-
-    #[test]
-    fn access_tokens_are_not_cached_for_a_minute_after_a_token_is_rejected() {
-        let (mut cache, lifetime) = (AccessTokenCache::default(), Duration::from_secs(300));
-        cache.keep("first".into(), second(0), lifetime);
-        cache.reject(second(1));
-        cache.keep("second".into(), second(2), lifetime);
-        assert_eq!(cache.current(second(3)), None);
-        cache.keep("third".into(), second(61), lifetime);
-        assert_eq!(cache.current(second(62)), Some("third"));
     }
 
     #[test]

@@ -4,12 +4,12 @@
 //! that, this connection is reset when it is dropped, and times out when its data stays unacknowledged. It also accepts
 //! no more bytes once the session has expired.
 //!
-//! The connection has no background task. It is driven only by the task that sends a request.
+//! The connection therefore belongs to one flow, and never enters a pool.
 
 use std::{
-    future::pending,
+    future::poll_fn,
     io,
-    pin::{Pin, pin},
+    pin::Pin,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -19,28 +19,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{
-    FutureExt as _,
-    future::{BoxFuture, Either, select},
-};
-use http_body_util::BodyExt as _;
-use hyper::{
-    Request,
-    body::Body,
-    client::conn::http1::{self, SendRequest},
-    http::response::Parts,
-};
-use hyper_util::rt::TokioIo;
+use hyper::{Request, body::Body, http::response::Parts};
 use rustix::net::sockopt;
-use tenure_core::{
-    flow::{Reason, reason::Code},
-    grant::Validity,
-    moment::Moment,
-};
-use tenure_net::{
-    http::{Destination, HttpClient},
-    tls::Files,
-};
+use tenure_core::{flow::Reason, grant::Validity, moment::Moment};
+use tenure_net::http::{self, Destination, HttpClient, Route};
 use tenure_pipeline::world::World;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -50,11 +32,7 @@ use tokio::{
 /// Maximum time that the receiver may take to accept more data, or to respond once it has been sent the entire body.
 pub(super) const RECEIVER_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) struct Connection<B> {
-    sender: SendRequest<B>,
-    /// The future that drives the connection. It owns the socket.
-    driver: BoxFuture<'static, std::convert::Infallible>,
-}
+pub(super) struct Connection<B>(http::Connection<B>);
 
 /// How far a streamed request has got on its way into the socket.
 #[derive(Default)]
@@ -93,55 +71,40 @@ where
     /// Connects to `to`. `progress` is for a connection that carries one streamed request.
     pub(super) async fn open(
         client: &HttpClient,
+        route: &Route,
         to: &Destination,
-        files: Files,
         world: Arc<dyn World>,
         until: Validity,
         progress: Option<Arc<SendProgress>>,
     ) -> Result<Self, Reason> {
-        let failed =
-            |error: &dyn std::fmt::Display| Reason::new(Code::SinkUnreachable, format!("{}: {error}", to.address));
-        let stream = client.dial(to).await?;
-        sockopt::set_socket_linger(&stream, Some(Duration::ZERO)).map_err(|error| failed(&error))?;
-        #[cfg(target_os = "linux")]
-        {
-            // The kernel applies this timeout to a receiver that has only paused, too. A streamed request cannot be
-            // resumed, so it tolerates longer pauses.
-            let timeout = match progress {
-                Some(_) => RECEIVER_TIMEOUT,
-                None => until.get().since(world.now()).clamp(Duration::from_secs(2), Duration::from_secs(30)),
-            };
-            sockopt::set_tcp_user_timeout(&stream, timeout.as_millis() as u32).map_err(|error| failed(&error))?;
-        }
-        let stream = WhileValid { stream, world, until, progress };
-        let handshake = match to.is_encrypted {
-            true => Self::over(client.trust.encrypt(files, &to.address, stream, || ()).await?).await,
-            false => Self::over(stream).await,
+        let guard = move |stream: TcpStream| {
+            sockopt::set_socket_linger(&stream, Some(Duration::ZERO))?;
+            #[cfg(target_os = "linux")]
+            {
+                // The kernel applies this timeout to a receiver that has only paused, too. A streamed request cannot be
+                // resumed, so it tolerates longer pauses.
+                let timeout = match progress {
+                    Some(_) => RECEIVER_TIMEOUT,
+                    None => until.get().since(world.now()).clamp(Duration::from_secs(2), Duration::from_secs(30)),
+                };
+                sockopt::set_tcp_user_timeout(&stream, timeout.as_millis() as u32)?;
+            }
+            Ok(WhileValid { stream, world, until, progress })
         };
-        handshake.map_err(|error| failed(&error))
-    }
-
-    async fn over(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> hyper::Result<Self> {
-        let (sender, driver) = http1::handshake(TokioIo::new(stream)).await?;
-        Ok(Connection { sender, driver: Box::pin(driver.then(|_| pending())) })
+        client.connect(route, to, guard).await.map(Connection)
     }
 
     /// Returns the connection, or `None` if the peer has closed it in the meantime.
     pub(super) fn if_open(mut self) -> Option<Self> {
-        (&mut self.driver).now_or_never();
-        self.sender.is_ready().then_some(self)
+        self.0.is_reusable().then_some(self)
     }
 
     pub(super) async fn send(&mut self, request: Request<B>) -> hyper::Result<Parts> {
-        let exchange = async {
-            let (head, mut body) = self.sender.send_request(request).await?.into_parts();
-            // A streaming receiver sends 200 before it has read the request, so the batch counts as accepted only at
-            // the end of the response body.
-            while head.status.is_success() && body.frame().await.transpose()?.is_some() {}
-            Ok(head)
-        };
-        let Either::Left((head, _)) = select(pin!(exchange), &mut self.driver).await;
-        head
+        let (head, mut body) = self.0.send(request).await.map_err(|error| error.into_error())?.into_parts();
+        // A streaming receiver sends 200 before it has read the request, so the batch counts as accepted only at the
+        // end of the response body.
+        while head.status.is_success() && poll_fn(|cx| self.0.poll_frame(&mut body, cx)).await.transpose()?.is_some() {}
+        Ok(head)
     }
 }
 

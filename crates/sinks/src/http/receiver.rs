@@ -16,9 +16,8 @@ use tenure_core::{
 };
 use tenure_net::{
     error_response::HttpErrorResponse,
-    http::{Destination, HttpClient, basic_auth, header_map, method, take_destination},
+    http::{Destination, HttpClient, Route, basic_auth, header_map, method, take_destination},
     reach::Reach,
-    tls::{Files, Trust},
 };
 use tenure_pipeline::{
     push::{NotAccepted, Receiver},
@@ -32,7 +31,7 @@ pub(crate) struct HttpReceiver {
     sink: HttpSink,
     content_type: &'static str,
     client: HttpClient,
-    files: Files,
+    route: Route,
     world: Arc<dyn World>,
     /// The connection that is kept open between batches. It is closed if a request is cancelled.
     idle: tokio::sync::Mutex<Option<(Uri, Connection<Full<Bytes>>)>>,
@@ -69,7 +68,7 @@ impl HttpReceiver {
     pub(crate) fn new(
         sink: &HttpSink,
         codec: &Codec,
-        trust: Trust,
+        client: HttpClient,
         world: Arc<dyn World>,
     ) -> Result<HttpReceiver, Reason> {
         let content_type = match codec.capabilities().records {
@@ -83,8 +82,8 @@ impl HttpReceiver {
         Ok(HttpReceiver {
             sink: sink.clone(),
             content_type,
-            client: HttpClient { reach: Reach::of(sink.reach.as_deref()), trust, is_bulk: false },
-            files: Files { ca: sink.tls_ca.clone(), ..Files::default() },
+            client,
+            route: Route { is_bulk: true, ..Route::direct(Reach::of(sink.reach.as_deref()), sink.tls_ca.clone()) },
             world,
             idle: None.into(),
         })
@@ -128,8 +127,7 @@ impl HttpReceiver {
         B: Body<Data = Bytes> + Send + Unpin + 'static,
         B::Error: std::error::Error + Send + Sync + 'static,
     {
-        Connection::open(&self.client, server, self.files.clone(), Arc::clone(&self.world), until.clone(), progress)
-            .await
+        Connection::open(&self.client, &self.route, server, Arc::clone(&self.world), until.clone(), progress).await
     }
 
     async fn exchange(&self, target: &Target, key: &str, body: Bytes, until: &Validity) -> Result<Parts, Reason> {

@@ -5,7 +5,10 @@ use std::sync::Arc;
 use rustls::{ServerConfig, crypto::ring, pki_types::PrivateKeyDer};
 use serde_json::{Value, json};
 use tenure_fleet::feeds::FeedPlan;
-use tenure_net::{http::HttpClient, reach::Reach};
+use tenure_net::{
+    http::{HttpClient, Route},
+    reach::Reach,
+};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::TcpListener,
@@ -132,8 +135,9 @@ async fn the_http_client_does_not_connect_outside_the_allowed_networks() {
     let url = format!("http://localhost:{}/", serve(String::new(), None).await);
     let call = async |network: &str| {
         let request = axum::http::Request::get(&url).body(Default::default()).unwrap();
-        let client = HttpClient::new(Reach::PublicAnd(vec![network.parse().unwrap()]));
-        client.send(request, None).await.map(|response| response.status().as_u16())
+        let route = Route::direct(Reach::PublicAnd(vec![network.parse().unwrap()]), None);
+        let response = HttpClient::default().pool(route).send(request, None).await;
+        response.map(|response| response.status().as_u16()).map_err(|reason| reason.detail)
     };
     assert!(call("127.0.0.2/32").await.unwrap_err().contains("outside the allowed networks"));
     assert_eq!(call("127.0.0.1/32").await, Ok(401), "the blocked request did not use up the server's only connection");

@@ -1,5 +1,5 @@
-//! The node's OAuth 2.0 access tokens. Flows with the same credentials share a token, and at most one request for it
-//! is in progress.
+//! The cache of OAuth 2.0 access tokens. Callers with the same credentials share a token, and at most one request for
+//! it is in progress.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tenure_core::flow::Reason;
 use tokio::time::Instant;
 
-/// Maximum number of tokens that a node keeps.
+/// Maximum number of tokens that a client keeps.
 const MAX_CACHED_TOKENS: usize = 65_536;
 /// Maximum time by which a token is renewed ahead of its expiry. A short-lived token is renewed after three quarters
 /// of its lifetime.
@@ -20,25 +20,27 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Minimum time between two replacements of a rejected token. Without it, one flow that the upstream always rejects
 /// would keep replacing the token of all others.
 const MIN_REPLACEMENT_INTERVAL: Duration = Duration::from_secs(5);
+/// After a server that may accept each token only once has rejected a reused token, no token is kept for this long.
+const SINGLE_USE_PERIOD: Duration = Duration::from_secs(60);
 
 /// A digest of everything that determines a token request.
-pub(crate) type TokenKey = [u8; 32];
+pub(super) type TokenKey = [u8; 32];
 
 /// A token that an endpoint has issued.
-pub(crate) struct IssuedToken {
-    pub(crate) value: Arc<str>,
-    pub(crate) lifetime: Duration,
+pub(super) struct IssuedToken {
+    pub(super) value: Arc<str>,
+    pub(super) lifetime: Duration,
 }
 
 /// A failed token request.
-pub(crate) struct TokenError {
-    pub(crate) reason: Reason,
+pub(super) struct TokenError {
+    pub(super) reason: Reason,
     /// The delay that the endpoint asked for, or zero.
-    pub(crate) retry_after: Duration,
+    pub(super) retry_after: Duration,
 }
 
 #[derive(Default)]
-pub(crate) struct TokenCache(Mutex<Entries>);
+pub(super) struct TokenCache(Mutex<Entries>);
 
 #[derive(Default)]
 struct Entries {
@@ -55,6 +57,8 @@ struct Entry {
     failure: Option<Failure>,
     /// When a token was last discarded because the upstream rejected it.
     replaced_at: Option<Instant>,
+    /// Until when each request needs a token of its own.
+    single_use_until: Option<Instant>,
 }
 
 struct CachedToken {
@@ -73,7 +77,7 @@ struct Failure {
 impl TokenCache {
     /// Returns the token for `key`, and runs `request` if a new one is needed. `rejected` is a token to which the
     /// upstream has responded with 401. That token is returned again if it cannot be replaced yet.
-    pub(crate) async fn get(
+    pub(super) async fn get(
         &self,
         key: TokenKey,
         rejected: Option<&str>,
@@ -96,6 +100,29 @@ impl TokenCache {
         // A token that could not be renewed is still good until it expires.
         let current = entry.token.as_ref().filter(|token| Instant::now() < token.expires_at);
         outcome.or_else(|reason| current.map(|token| Arc::clone(&token.value)).ok_or(reason))
+    }
+
+    /// Returns the token for `key`, unless it is due for renewal.
+    pub(super) async fn current(&self, key: TokenKey) -> Option<Arc<str>> {
+        let entry = self.0.lock().entry(key);
+        let entry = entry.lock().await;
+        entry.token.as_ref().filter(|token| Instant::now() < token.renew_at).map(|token| Arc::clone(&token.value))
+    }
+
+    /// Keeps a token that the caller requested at `sent_at`, unless tokens are currently used only once.
+    pub(super) async fn keep(&self, key: TokenKey, sent_at: Instant, token: IssuedToken) {
+        let entry = self.0.lock().entry(key);
+        let mut entry = entry.lock().await;
+        if entry.single_use_until.is_none_or(|until| sent_at >= until) {
+            let _same_token = entry.record(sent_at, Ok(token));
+        }
+    }
+
+    /// Drops the token because its reuse got status 401, and keeps no other for [`SINGLE_USE_PERIOD`].
+    pub(super) async fn stop_reusing(&self, key: TokenKey) {
+        let entry = self.0.lock().entry(key);
+        let mut entry = entry.lock().await;
+        (entry.token, entry.single_use_until) = (None, Some(Instant::now() + SINGLE_USE_PERIOD));
     }
 }
 
@@ -120,10 +147,11 @@ impl Entry {
         }
     }
 
-    /// True if the entry has a valid token, or a failure that still determines the next delay.
+    /// True if the entry has a valid token, or a failure or a rejection that still has an effect.
     fn is_useful(&self, now: Instant) -> bool {
         self.token.as_ref().is_some_and(|token| now < token.expires_at.max(token.renew_at))
             || self.failure.as_ref().is_some_and(|failure| now < failure.retry_at + MAX_RETRY_DELAY)
+            || self.single_use_until.is_some_and(|until| now < until)
     }
 }
 
@@ -239,6 +267,23 @@ mod tests {
         assert_eq!(fixture.get(Some("t2")).await, "t2");
         sleep(MIN_REPLACEMENT_INTERVAL).await;
         assert_eq!([fixture.get(Some("t1")).await, fixture.get(Some("t2")).await], ["t2", "t3"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_token_is_kept_for_a_minute_after_a_reused_token_was_rejected() {
+        let cache = TokenCache::default();
+        let keep = async |value: &str| {
+            let token = IssuedToken { value: value.into(), lifetime: Duration::from_secs(600) };
+            cache.keep([0; 32], Instant::now(), token).await;
+            cache.current([0; 32]).await
+        };
+        assert_eq!(keep("first").await.as_deref(), Some("first"));
+        cache.stop_reusing([0; 32]).await;
+        assert_eq!(keep("second").await, None);
+        sleep(SINGLE_USE_PERIOD).await;
+        assert_eq!(keep("third").await.as_deref(), Some("third"));
+        sleep(Duration::from_secs(540)).await;
+        assert_eq!(cache.current([0; 32]).await, None);
     }
 
     #[tokio::test(start_paused = true)]

@@ -6,27 +6,21 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use hyper::{
     Request,
-    header::{ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CONTENT_TYPE, LOCATION, RETRY_AFTER},
+    header::{ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_TYPE, LOCATION, RETRY_AFTER},
     http::response::Parts,
 };
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
-use tenure_core::flow::{
-    Reason,
-    reason::Code,
-    spec::{ClientAuth, Document, HttpSource, OAuth2Login},
-};
-use tenure_net::{
-    error_response::HttpErrorResponse,
-    http::{HttpClient, shown},
-    proxy::Proxy,
-    reach::Reach,
-    tls::{Files, Trust},
-};
-use tenure_pipeline::source::SourceSecrets;
+use tenure_core::flow::{Reason, reason::Code, spec::ClientAuth};
 use tenure_system::percent;
 
-use crate::token_cache::{IssuedToken, TokenError, TokenKey};
+use super::cache::{IssuedToken, TokenError, TokenKey};
+use crate::{
+    error_response::HttpErrorResponse,
+    http::{HttpClient, RequestBody, Route, shown},
+    reach::Reach,
+    tls::Files,
+};
 
 /// Maximum size of the body of a token endpoint's response.
 const MAX_TOKEN_RESPONSE_BYTES: usize = 64 * 1024;
@@ -34,45 +28,73 @@ const MAX_TOKEN_RESPONSE_BYTES: usize = 64 * 1024;
 const MAX_TOKEN_BYTES: usize = 16 * 1024;
 /// Maximum number of bytes quoted from each of `error` and `error_description`.
 const MAX_QUOTED_BYTES: usize = 300;
+/// Maximum length of an `error` that is quoted without detailed errors.
+const MAX_ERROR_CODE_BYTES: usize = 32;
 /// The lifetime of a token that comes without `expires_in`. It is short because a token that is sent in a `hello` is
 /// never rejected with a 401.
 const DEFAULT_TOKEN_LIFETIME: Duration = Duration::from_secs(300);
 /// Upper limit for `expires_in`.
 const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
-/// A request for an access token, with its secrets resolved.
-pub(crate) struct TokenRequest<'d> {
-    login: &'d OAuth2Login,
-    client_id: String,
-    client_secret: String,
-    reach: Option<&'d [String]>,
-    proxy: Option<Proxy>,
-    /// Identifies the token in the cache.
-    pub(crate) key: TokenKey,
+/// The identity of a client at a token endpoint, and what it asks for.
+#[derive(Clone)]
+pub struct Credentials {
+    /// The URL of the token endpoint.
+    pub url: String,
+    /// The client's ID.
+    pub client_id: String,
+    /// The client's secret.
+    pub client_secret: String,
+    /// The requested scopes, separated by spaces.
+    pub scope: Option<String>,
+    /// The API that the token is for.
+    pub audience: Option<String>,
+    /// Where the ID and the secret are sent.
+    pub client_auth: ClientAuth,
 }
 
-impl<'d> TokenRequest<'d> {
-    pub(crate) fn new(
-        document: &'d Document,
-        login: &'d OAuth2Login,
-        secrets: &SourceSecrets,
-    ) -> Result<TokenRequest<'d>, Reason> {
-        let OAuth2Login { url, client_id, client_secret, scope, audience, client_auth, tls_ca } = login;
-        let (client_id, client_secret) = (secrets.resolve(client_id)?, secrets.value(client_secret)?.to_owned());
-        let reach = document.source.get::<HttpSource>().and_then(|http| http.reach.as_deref());
-        let proxy_url = document.source.proxy().map(|proxy| secrets.resolve(proxy)).transpose()?;
-        // The route is part of the key, so that a flow gets neither the tokens nor the errors of an endpoint that it
+/// A request for an access token. Of an error response, its errors quote only the status and a well-formed error code.
+#[derive(Clone)]
+pub struct TokenRequest {
+    credentials: Credentials,
+    route: Route,
+    timeout: Duration,
+    has_detailed_errors: bool,
+    /// Identifies the token in the cache.
+    pub(super) key: TokenKey,
+}
+
+impl TokenRequest {
+    /// Creates a request. `timeout` limits the entire exchange with the endpoint.
+    pub fn new(credentials: Credentials, route: Route, timeout: Duration) -> TokenRequest {
+        let Credentials { url, client_id, client_secret, scope, audience, client_auth } = &credentials;
+        let Route { reach, files: Files { ca, certificate, key }, proxy, is_bulk: _ } = &route;
+        let networks: Option<Vec<String>> = match reach {
+            Reach::Anywhere => None,
+            Reach::PublicAnd(networks) => Some(networks.iter().map(ToString::to_string).collect()),
+        };
+        let proxy = proxy.as_ref().map(|proxy| (proxy.forwards_requests(), &proxy.0.address, &proxy.0.login));
+        // The route is part of the key, so that a caller gets neither the tokens nor the errors of an endpoint that it
         // reaches differently, or may not reach at all.
-        let identity = json!([url, client_id, client_secret, scope, audience, client_auth, tls_ca, reach, proxy_url]);
-        let mut key = TokenKey::default();
-        key.copy_from_slice(digest(&SHA256, identity.to_string().as_bytes()).as_ref());
-        Ok(TokenRequest { login, client_id, client_secret, reach, proxy: secrets.proxy(document)?, key })
+        let identity =
+            json!([url, client_id, client_secret, scope, audience, client_auth, networks, ca, certificate, key, proxy]);
+        let key = key_of(identity.to_string().as_bytes());
+        TokenRequest { credentials, route, timeout, has_detailed_errors: false, key }
     }
 
-    /// Sends the request. The reason of an error may contain the flow's secrets.
-    pub(crate) async fn send(&self, trust: &Trust, timeout: Duration) -> Result<IssuedToken, TokenError> {
+    /// Makes errors quote the endpoint's description, and suggest changes to a flow's login. **Such an error may contain
+    /// the client secret**, so the caller must redact it.
+    #[must_use]
+    pub fn with_detailed_errors(self) -> TokenRequest {
+        // Errors are cached, and must not reach a caller that does not redact them.
+        TokenRequest { has_detailed_errors: true, key: key_of(&self.key), ..self }
+    }
+
+    pub(super) async fn send(&self, client: &HttpClient) -> Result<IssuedToken, TokenError> {
+        let timeout = self.timeout;
         let late = |_| Err(self.failed(Code::SourceUnreachable, &format!("no complete response within {timeout:?}")));
-        let (head, body) = tokio::time::timeout(timeout, Box::pin(self.exchange(trust))).await.unwrap_or_else(late)?;
+        let exchange = Box::pin(self.exchange(client));
+        let (head, body) = tokio::time::timeout(timeout, exchange).await.unwrap_or_else(late)?;
         let body = serde_json::from_slice(body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&body)).unwrap_or(Value::Null);
         // Some endpoints report errors with the status 200.
         if !head.status.is_success() || body["error"].is_string() && body["access_token"].is_null() {
@@ -81,12 +103,10 @@ impl<'d> TokenRequest<'d> {
         issued_token(&body).map_err(|why| self.failed(Code::SourceFailed, why))
     }
 
-    async fn exchange(&self, trust: &Trust) -> Result<(Parts, Vec<u8>), TokenError> {
+    async fn exchange(&self, client: &HttpClient) -> Result<(Parts, Vec<u8>), TokenError> {
         let invalid = |error| self.failed(Code::SourceFailed, &format!("invalid URL: {error}"));
         let request = self.http_request().map_err(invalid)?;
-        let client = HttpClient { reach: Reach::of(self.reach), trust: trust.clone(), is_bulk: false };
-        let files = Files { ca: self.login.tls_ca.clone(), ..Files::default() };
-        let response = client.send_through(self.proxy.as_ref(), request, files, None).await.map_err(|reason| {
+        let response = client.pool(self.route.clone()).send(request, None).await.map_err(|reason| {
             // `source_closed` would mean that the feed itself has ended.
             let code = if reason.code == Code::SourceClosed { Code::SourceFailed } else { reason.code };
             self.failed(code, &reason.detail)
@@ -106,27 +126,31 @@ impl<'d> TokenRequest<'d> {
         Ok((head, received))
     }
 
-    fn http_request(&self) -> hyper::http::Result<Request<Bytes>> {
-        let mut request = Request::post(self.login.url.trim())
+    fn http_request(&self) -> hyper::http::Result<Request<RequestBody>> {
+        let Credentials { url, client_id, client_secret, scope, audience, client_auth } = &self.credentials;
+        // The next request is usually minutes away, so the connection is not worth keeping.
+        let mut request = Request::post(url.trim())
+            .header(CONNECTION, "close")
             .header(ACCEPT, "application/json")
             .header(ACCEPT_ENCODING, "identity")
             .header(CONTENT_TYPE, "application/x-www-form-urlencoded");
         let mut form = vec![("grant_type", "client_credentials")];
-        match self.login.client_auth {
+        match client_auth {
             ClientAuth::Basic => request = request.header(AUTHORIZATION, format!("Basic {}", self.basic_credentials())),
-            ClientAuth::Body => form.extend([("client_id", &*self.client_id), ("client_secret", &*self.client_secret)]),
+            ClientAuth::Body => form.extend([("client_id", &**client_id), ("client_secret", &**client_secret)]),
         }
-        form.extend(self.login.scope.as_deref().map(|scope| ("scope", scope)));
-        form.extend(self.login.audience.as_deref().map(|audience| ("audience", audience)));
+        form.extend(scope.as_deref().map(|scope| ("scope", scope)));
+        form.extend(audience.as_deref().map(|audience| ("audience", audience)));
         let pairs = form.into_iter().filter(|(_, value)| !value.is_empty());
         let pairs: Vec<String> = pairs.map(|(name, value)| format!("{name}={}", percent::component(value))).collect();
-        request.body(pairs.join("&").into())
+        request.body(Bytes::from(pairs.join("&")).into())
     }
 
     /// Encodes the ID and the secret for basic authorization. RFC 6749, section 2.3.1, requires both to be
     /// percent-encoded first.
     fn basic_credentials(&self) -> String {
-        let [id, secret] = [&self.client_id, &self.client_secret].map(|text| percent::component(text));
+        let [id, secret] =
+            [&self.credentials.client_id, &self.credentials.client_secret].map(|text| percent::component(text));
         BASE64_STANDARD.encode(format!("{id}:{secret}"))
     }
 
@@ -140,23 +164,49 @@ impl<'d> TokenRequest<'d> {
             retry_after: header(RETRY_AFTER),
             location: header(LOCATION),
         };
-        let mut why = format!("the endpoint responded with {}", response.describe(Vec::new()));
+        let outcome = match self.has_detailed_errors {
+            true => self.details(&response, body),
+            false => match body["error"].as_str().filter(|code| self.is_error_code(code)) {
+                Some(code) => format!("{} ({code})", head.status),
+                None => head.status.to_string(),
+            },
+        };
+        let error = self.failed(Code::SourceFailed, &format!("the endpoint responded with {outcome}"));
+        TokenError { retry_after: response.wait().unwrap_or_default(), ..error }
+    }
+
+    /// Whether `text` looks like an error code of RFC 6749, rather than like text that may repeat the request.
+    fn is_error_code(&self, text: &str) -> bool {
+        text.len() <= MAX_ERROR_CODE_BYTES
+            && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
+            && !text.contains(&self.credentials.client_secret)
+    }
+
+    fn details(&self, response: &HttpErrorResponse<'_>, body: &Value) -> String {
+        let mut why = response.describe(Vec::new());
         for text in ["error", "error_description"].into_iter().filter_map(|key| body[key].as_str()) {
             // Redaction would not recognise a secret that was both percent-encoded and Base64-encoded.
             let text = text.replace(&self.basic_credentials(), "***");
             why.extend([": ", &text[..text.floor_char_boundary(MAX_QUOTED_BYTES)]]);
         }
-        if self.login.client_auth == ClientAuth::Basic && (body["error"] == "invalid_client" || response.status == 401)
+        if self.credentials.client_auth == ClientAuth::Basic
+            && (body["error"] == "invalid_client" || response.status == 401)
         {
             why += "; check client_id and client_secret, or try `client_auth: body`";
         }
-        TokenError { retry_after: response.wait().unwrap_or_default(), ..self.failed(Code::SourceFailed, &why) }
+        why
     }
 
     fn failed(&self, code: Code, why: &str) -> TokenError {
-        let detail = format!("cannot get an OAuth2 token from {}: {why}", shown(&self.login.url));
+        let detail = format!("cannot get an OAuth2 token from {}: {why}", shown(&self.credentials.url));
         TokenError { reason: Reason::new(code, detail), retry_after: Duration::ZERO }
     }
+}
+
+fn key_of(identity: &[u8]) -> TokenKey {
+    let mut key = TokenKey::default();
+    key.copy_from_slice(digest(&SHA256, identity).as_ref());
+    key
 }
 
 /// Reads a successful response (RFC 6749, section 5.1).

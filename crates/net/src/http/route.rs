@@ -1,0 +1,100 @@
+//! How a server is reached, and the steps that open a connection to it.
+
+use std::{fmt, io, net::IpAddr, time::Duration};
+
+use bytes::Bytes;
+use hyper::body::Body;
+use tenure_core::flow::{Reason, reason::Code};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+    time::timeout,
+};
+
+use super::{connection::Connection, destination::Destination, request_body::BoxError};
+use crate::{
+    dial::dial_where,
+    proxy::Proxy,
+    reach::Reach,
+    tls::{Files, Trust},
+};
+
+/// The settings that apply to a connection as a whole. Requests share a connection only if their routes are equal.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Route {
+    /// The addresses that the client may connect to.
+    pub reach: Reach,
+    /// The additional certificate authorities and the client certificate.
+    pub files: Files,
+    /// The proxy to connect through.
+    pub proxy: Option<Proxy>,
+    /// Whether bodies are copied for throughput, rather than with as little memory as possible.
+    pub is_bulk: bool,
+}
+
+impl Route {
+    /// Creates a route without a proxy or a client certificate. `tls_ca` is a PEM file with CA certificates to trust
+    /// in addition to the system's.
+    pub fn direct(reach: Reach, tls_ca: Option<String>) -> Route {
+        Route { reach, files: Files { ca: tls_ca, ..Files::default() }, proxy: None, is_bulk: false }
+    }
+
+    /// Opens a connection. `limit` applies to connecting, and again to the TLS handshake.
+    pub(super) async fn connect<B, S>(
+        &self,
+        trust: &Trust,
+        to: &Destination,
+        limit: Duration,
+        wrap: impl FnOnce(TcpStream) -> io::Result<S>,
+    ) -> Result<Connection<B>, Reason>
+    where
+        B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let late = |_| self.failed(Code::SourceUnreachable, to, &format_args!("no connection within {limit:?}"));
+        let (stream, server) = timeout(limit, self.dial(to)).await.map_err(late)??;
+        let stream = wrap(stream).map_err(|error| self.failed(Code::SourceClosed, to, &error))?;
+        let connection = if to.is_encrypted {
+            let encrypted = timeout(limit, trust.encrypt(self.files.clone(), &to.address, stream, || ())).await;
+            Connection::over(encrypted.map_err(late)??, server, self.is_bulk).await
+        } else {
+            Connection::over(stream, server, self.is_bulk).await
+        };
+        connection.map_err(|error| self.failed(Code::SourceClosed, to, &error))
+    }
+
+    /// Returns the proxy if it forwards the requests for `to` itself, instead of opening a tunnel.
+    pub(super) fn forwarder(&self, to: &Destination) -> Option<&Proxy> {
+        self.proxy.as_ref().filter(|proxy| proxy.forwards_requests() && !to.is_encrypted)
+    }
+
+    /// Describes a failure. The message names the host, but no other part of the URL.
+    pub(super) fn failed(&self, code: Code, to: &Destination, error: &dyn fmt::Display) -> Reason {
+        match &self.proxy {
+            Some(proxy) => Reason::new(code, format!("{} (through {proxy}): {error}", to.address)),
+            None => Reason::new(code, format!("{}: {error}", to.address)),
+        }
+    }
+
+    /// Opens a TCP connection if the destination is allowed. Also returns the server's IP address, if it is known.
+    async fn dial(&self, to: &Destination) -> Result<(TcpStream, Option<IpAddr>), Reason> {
+        let Some(proxy) = &self.proxy else {
+            let stream = dial_where(&to.address, |ip| self.reach.allows(ip, to.is_encrypted)).await?;
+            let server = stream.peer_addr().map_err(|error| self.failed(Code::SourceClosed, to, &error))?.ip();
+            return Ok((stream, Some(server)));
+        };
+        if !self.reach.allows_through_proxy(to.host(), to.is_encrypted) {
+            let detail = format!(
+                "cannot connect to {} through {proxy}: the address may be outside the allowed networks; a redirect to \
+                 another server must lead to a public https address",
+                to.address
+            );
+            return Err(Reason::new(Code::SourceUnreachable, detail));
+        }
+        let stream = match self.forwarder(to) {
+            Some(_) => Box::pin(proxy.dial()).await?,
+            None => Box::pin(proxy.tunnel(&to.address)).await?,
+        };
+        Ok((stream, to.host().parse().ok()))
+    }
+}

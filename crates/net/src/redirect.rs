@@ -1,0 +1,57 @@
+//! The rules for following a redirect, which keep credentials and private networks away from other servers.
+
+use std::net::IpAddr;
+
+use hyper::{Method, Response, StatusCode, Uri, header::LOCATION};
+use url::Url;
+
+use crate::{http::Route, reach::Reach, tls::Files};
+
+/// Maximum number of redirects that one request follows.
+pub const MAX_REDIRECTS: usize = 5;
+
+/// Returns the URL to which a response to a request for `from` redirects, if it is a redirect with a valid `Location`.
+pub fn target<B>(from: &Uri, response: &Response<B>) -> Option<Uri> {
+    let is_redirect = matches!(response.status().as_u16(), 301..=303 | 307 | 308);
+    let location = is_redirect.then(|| response.headers().get(LOCATION))??;
+    Url::parse(&from.to_string()).ok()?.join(&String::from_utf8_lossy(location.as_bytes())).ok()?.as_str().parse().ok()
+}
+
+/// Whether a redirect leads from https to another scheme. Such a redirect must not be followed.
+pub fn is_downgrade(from: &Uri, to: &Uri) -> bool {
+    is_https(from) && !is_https(to)
+}
+
+/// Whether both URLs have the same host and port. The default ports of http and https count as the same.
+///
+/// Once a request has left its own server, it must carry neither its headers nor its body, even if it returns there.
+pub fn is_same_server(from: &Uri, to: &Uri) -> bool {
+    let port = |uri: &Uri| uri.port_u16().unwrap_or(if is_https(uri) { 443 } else { 80 });
+    let is_same_host = from.host().zip(to.host()).is_some_and(|(from, to)| from.eq_ignore_ascii_case(to));
+    is_same_host && (port(from) == port(to) || from.port().is_none() && to.port().is_none())
+}
+
+/// Whether a redirect turns the request into a GET without a body.
+pub fn changes_to_get(status: StatusCode, method: &Method) -> bool {
+    match status {
+        StatusCode::SEE_OTHER => method != Method::HEAD,
+        StatusCode::MOVED_PERMANENTLY | StatusCode::FOUND => method == Method::POST,
+        _ => false,
+    }
+}
+
+/// Returns the route for a request that has left its own server. `own` is the route of the first request, and
+/// `redirected_by` is the server that sent the latest redirect. The new route has no client certificate.
+pub fn route_to_other_server(own: &Route, redirected_by: Option<IpAddr>) -> Route {
+    let reach = match own.reach {
+        // The listed networks are for the request's own server, which must not send it to other hosts in them.
+        Reach::PublicAnd(_) => Reach::PublicAnd(Vec::new()),
+        Reach::Anywhere => Reach::redirected_by(redirected_by),
+    };
+    let files = Files { ca: own.files.ca.clone(), ..Files::default() };
+    Route { reach, files, proxy: own.proxy.clone(), is_bulk: own.is_bulk }
+}
+
+fn is_https(uri: &Uri) -> bool {
+    uri.scheme_str() == Some("https")
+}
