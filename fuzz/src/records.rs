@@ -42,6 +42,7 @@ pub(crate) fn store_key(data: &[u8]) {
         KeyKind::Sync(name) => keys::sync(&name),
         KeyKind::Sealing => keys::SEALING.into(),
         KeyKind::Holds => keys::HOLDS.into(),
+        KeyKind::Gateway(name) => keys::gateway(&name),
     };
     assert_eq!(written.as_ref(), text);
     let covered = decode_watch::cluster_state_prefixes().iter().any(|prefix| text.starts_with(prefix.as_ref()));

@@ -33,7 +33,8 @@ impl Changed {
                 | Fact::Catalog(..)
                 | Fact::Sync(..)
                 | Fact::Sealing(_)
-                | Fact::Holds(_),
+                | Fact::Holds(_)
+                | Fact::Gateway(..),
             )
             | WatchEvent::Begin
             | WatchEvent::Has(_)

@@ -13,6 +13,7 @@ use crate::{
         Assignment, ClusterRecord, Cordon, Flow, Node, SealingRecord, StopRecord,
         catalog::{Catalog, CatalogSync, Owner},
         holds::Holds,
+        transfer::GatewayRecord,
     },
 };
 
@@ -63,6 +64,8 @@ pub enum Fact {
     Sealing(Option<Stored<SealingRecord>>),
     /// The labels whose new flows are suspended.
     Holds(Option<Stored<Holds>>),
+    /// The registration of a server's gateway for pull transfers.
+    Gateway(NodeName, Option<Stored<GatewayRecord>>),
 }
 
 /// All store entries needed for placing flows, managing their lifecycle and serving the API.
@@ -91,6 +94,8 @@ pub struct ClusterState {
     pub sealing: Option<Stored<SealingRecord>>,
     /// The labels whose new flows are suspended.
     pub holds: Option<Stored<Holds>>,
+    /// The servers whose gateways may be serving pull transfers.
+    pub gateways: BTreeMap<NodeName, Stored<GatewayRecord>>,
 }
 
 impl ClusterState {
@@ -161,6 +166,7 @@ impl Absorb for ClusterState {
             Fact::Sync(name, now) => insert_or_remove(&mut self.syncs, name, now.map(|sync| *sync)),
             Fact::Sealing(now) => self.sealing = now,
             Fact::Holds(now) => self.holds = now,
+            Fact::Gateway(name, now) => insert_or_remove(&mut self.gateways, name, now),
         }
     }
 }
@@ -207,6 +213,7 @@ impl fmt::Display for Fact {
             Fact::Sync(name, now) => ("sync", name.as_str(), now.as_ref().map(|s| s.modified)),
             Fact::Sealing(now) => ("sealing", "", now.as_ref().map(|s| s.modified)),
             Fact::Holds(now) => ("holds", "", now.as_ref().map(|s| s.modified)),
+            Fact::Gateway(name, now) => ("gateway", name.as_str(), now.as_ref().map(|s| s.modified)),
         };
         match modified {
             Some(at) => write!(f, "{kind} {name} {at}"),

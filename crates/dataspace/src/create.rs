@@ -85,7 +85,7 @@ impl DataPlane {
                 );
             }
         };
-        Ok(NewTransfer { id: id.to_owned(), profile: name, callback, document, pulls, answer })
+        Ok(NewTransfer { id: id.to_owned(), profile: name, callback, document, pulls, answer, gateway: None })
     }
 
     /// Checks that the data plane may connect to an address, and returns the sink and the source for it.

@@ -15,6 +15,7 @@ mod rollback;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
+    sync::Arc,
     time::Duration,
 };
 
@@ -22,16 +23,18 @@ use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use tenure_core::{
     catalog::{CatalogDocument, FieldChange, ListDigest, Survey},
+    cluster_state::Stored,
     control_plane::registry::{ControlPlaneRegistry, RegistryChange, RegistryDenial, Requester},
     features::Features,
     flow::{Document, Reason, Spec, scope::PositionChange, spec::Secret},
     id::{CatalogName, FlowId, NodeName, Revision},
     moment::Moment,
-    record::{Cordon, history::FlowAction},
+    record::{Cordon, Flow, history::FlowAction},
     release::{Release, Unread},
     token::Token,
     transfer::{
         TransferState,
+        gateway::{Gateway, GatewayDenial},
         rules::{Denial, Signal},
     },
 };
@@ -192,6 +195,13 @@ pub trait TransferBackend: Backend {
         signal: Signal,
         stop_timeout: Duration,
     ) -> BoxFuture<'_, Result<SignalOutcome, SignalError>>;
+
+    /// Returns the flow of a pull transfer that this server's gateway may serve at this moment. Check this again before
+    /// each piece of data is passed on.
+    fn admit(&self, flow: &FlowId) -> Result<Stored<Arc<Flow>>, GatewayDenial>;
+
+    /// Decrypts the sealed secrets of a document.
+    fn unseal(&self, document: Document) -> BoxFuture<'_, Result<Document, Reason>>;
 }
 
 /// The store operations for the registrations of control planes.
@@ -221,6 +231,8 @@ pub struct SignalOutcome {
     /// The decrypted access token that the other participant must present when it sends data to this cluster, or reads
     /// data from it. Set only if the response to the control plane must include this cluster's data address.
     pub token: Option<Secret>,
+    /// How the gateways serve the transfer, if they do.
+    pub gateway: Option<Gateway>,
 }
 
 /// The reason why a control plane request failed.

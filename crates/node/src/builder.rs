@@ -41,6 +41,7 @@ use crate::{
         courier::{Courier, CourierParts, KnownNodes},
         critical_task::{self, Process},
         failure_detector::{Neighbours, PeerEvent, StatusListener},
+        gateway,
         inspection::FitnessChecks,
         leaving::Leaving,
         lister::Lister,
@@ -377,6 +378,13 @@ impl RunningNode {
     ) {
         if let Some(backend) = self.backend.clone() {
             critical_task::spawn(&self.data, "the transfer notifier", notifications::notify(backend, fail_after, send));
+        }
+    }
+
+    /// On a server, starts the task without which the server may not serve pull transfers.
+    pub fn register_gateway(&self) {
+        if let Some(backend) = self.backend.clone() {
+            critical_task::spawn(&self.control, "the gateway's registration", gateway::keep_registered(backend));
         }
     }
 

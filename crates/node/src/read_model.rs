@@ -35,6 +35,7 @@ use tenure_core::{
     moment::Moment,
     record::{Assignment, Flow, Node, StopRecord},
     token::Token,
+    transfer::gateway,
 };
 use tokio::sync::watch;
 
@@ -89,6 +90,7 @@ pub struct ClusterSnapshot {
     changes: Changes,
     dead: BTreeMap<NodeName, DeadNode>,
     catalogs: BTreeMap<CatalogName, (CatalogStatus, Moment)>,
+    required_of_gateways: Option<Revision>,
 }
 
 /// A node whose session ended without a clean shutdown.
@@ -289,6 +291,11 @@ impl ClusterSnapshot {
         self.mirror.latest()
     }
 
+    /// Returns the highest [`gateway::required_revision`] of the flows that this server has seen.
+    pub fn required_of_gateways(&self) -> Option<Revision> {
+        self.required_of_gateways
+    }
+
     /// Returns the status reports from nodes.
     pub fn statuses(&self) -> &Statuses {
         &self.statuses
@@ -390,6 +397,9 @@ impl ClusterSnapshot {
             && self.records().flows.get(id).is_some_and(|old| !old.value.document.same_pipeline(&new.value.document))
         {
             self.edited_at.insert(id.clone(), now);
+        }
+        if let WatchEvent::Changed(Fact::Flow(_, Some(flow))) | WatchEvent::Has(Fact::Flow(_, Some(flow))) = &event {
+            self.required_of_gateways = self.required_of_gateways.max(gateway::required_revision(flow));
         }
         let (mut changed, mut affected) = (Vec::new(), Vec::new());
         match &event {

@@ -176,7 +176,12 @@ impl Workload {
                 self.on_cluster_change(settings);
             }
             Fact::Cordon(..) | Fact::Cluster(_) => self.on_cluster_change(settings),
-            Fact::Leadership(_) | Fact::Catalog(..) | Fact::Sync(..) | Fact::Sealing(_) | Fact::Holds(_) => (),
+            Fact::Leadership(_)
+            | Fact::Catalog(..)
+            | Fact::Sync(..)
+            | Fact::Sealing(_)
+            | Fact::Holds(_)
+            | Fact::Gateway(..) => (),
         }
     }
 

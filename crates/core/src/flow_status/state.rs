@@ -291,7 +291,7 @@ impl FromStr for State {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::{collections::BTreeMap, sync::Arc};
 
     use super::*;
@@ -317,7 +317,7 @@ mod tests {
         Assignment::first(node, SessionId(3), 1, Purpose::Run, Revision(5), Why::New)
     }
 
-    fn node_record() -> Node {
+    pub(crate) fn node_record() -> Node {
         let text = String::new;
         Node {
             holder: Holder(1),

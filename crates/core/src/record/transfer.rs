@@ -85,23 +85,81 @@ pub struct Transfer {
     /// True until the control plane has been notified of `failure`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_failure_unreported: bool,
+    /// Present if the servers' gateways serve this pull transfer.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub gateway: Option<Gateway>,
 }
+
+/// How the gateways serve a pull transfer. They send each request of the consumer to the flow's `http` source.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Gateway {
+    /// The parts of the consumer's request that reach the source.
+    pub forwarded: Forwarded,
+    /// True if the consumer gets the source's errors and all its headers.
+    pub is_transparent: bool,
+    /// Present if the consumer's tokens expire. Only the consumer named here may renew them.
+    pub renewal: Option<Participants>,
+}
+
+/// The decentralised identifiers (DIDs) of the two sides of a transfer.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Participants {
+    /// The provider, which is the audience of a request for a new token.
+    pub provider: String,
+    /// The consumer, which signs that request.
+    pub consumer: String,
+}
+
+/// The parts of a consumer's request that an asset allows it to choose.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Forwarded {
+    /// The path below the gateway's URL.
+    pub path: bool,
+    /// The query.
+    pub query: bool,
+    /// The method.
+    pub method: bool,
+    /// The body.
+    pub body: bool,
+}
+
+/// Shows that a server's gateway may be serving transfers. It is attached to the lease of the server's session.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct GatewayRecord {
+    /// The server knows of every stop up to this revision.
+    pub seen: Revision,
+}
+
+/// The first release that has a gateway.
+pub const GATEWAY_SINCE: Release = Release(0, 4, 0);
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
 impl Transfer {
-    /// Describes a feature of this transfer that release 0.2.0 lacks, if it has one. Such a node would misread the
-    /// transfer, or drop the feature when it writes the flow's store entry.
-    pub fn feature_since_0_3(&self) -> Option<&'static str> {
+    /// Describes the newest feature of this transfer that release 0.2.0 lacks, and names the release that added it. An
+    /// older node would misread the transfer, or drop the feature when it writes the flow's store entry.
+    pub fn newest_feature(&self) -> Option<(&'static str, Release)> {
+        if self.gateway.is_some() {
+            return Some(("a pull transfer with proxy options, ProxyHttpData or expiring tokens", GATEWAY_SINCE));
+        }
         let features = [
             (self.api == TransferApi::Legacy, "a transfer of the older signalling API"),
             (self.pulls, "a pull transfer"),
             (self.responses.iter().any(|(_, state)| state.is_pending()), "a transfer with an asynchronous answer"),
             (self.control_plane.is_some(), "a transfer that belongs to an identified control plane"),
         ];
-        features.into_iter().find_map(|(is_used, feature)| is_used.then_some(feature))
+        features.into_iter().find_map(|(is_used, feature)| is_used.then_some((feature, Release(0, 3, 0))))
+    }
+}
+
+impl Flow {
+    /// Returns how the gateways serve this flow, if it belongs to a transfer that they serve.
+    pub fn gateway(&self) -> Option<&Gateway> {
+        self.transfer.as_ref()?.gateway.as_ref()
     }
 }
 
@@ -126,7 +184,7 @@ impl fmt::Display for TransferState {
 /// Returns the first part of a transfer's flow that any of `nodes` cannot read, together with those nodes.
 pub fn unread_transfer<'n>(flow: &Flow, nodes: impl Iterator<Item = (&'n NodeName, &'n str)>) -> Option<Unread> {
     let nodes: Vec<_> = nodes.collect();
-    let feature = flow.transfer.as_ref().and_then(|transfer| transfer.feature_since_0_3());
-    let transfer = feature.and_then(|feature| unread_since(feature, Release(0, 3, 0), nodes.iter().copied()));
+    let feature = flow.transfer.as_ref().and_then(|transfer| transfer.newest_feature());
+    let transfer = feature.and_then(|(feature, since)| unread_since(feature, since, nodes.iter().copied()));
     transfer.or_else(|| unread(&flow.document, nodes.into_iter()))
 }

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{FoundTransfer, TransferApi, TransferState, TransferUpdate, access_token};
+use super::{FoundTransfer, TransferApi, TransferState, TransferUpdate, access_token, gateway::Gateway};
 use crate::{
     cluster_state::ClusterState,
     director::BaseUrl,
@@ -60,6 +60,8 @@ pub struct Notification {
     pub flow: FlowId,
     /// The access token, if the notification includes this cluster's data address.
     pub token: Option<Secret>,
+    /// How the gateways serve the transfer, if they do.
+    pub gateway: Option<Gateway>,
 }
 
 /// The work that is due.
@@ -182,6 +184,7 @@ fn notification(records: Records<'_>, found: &FoundTransfer<'_>, event: Transfer
         profile: transfer.profile.clone(),
         flow: records.id.clone(),
         token: access_token(found.flow).filter(|_| has_address).cloned(),
+        gateway: transfer.gateway.clone(),
     }
 }
 

@@ -8,6 +8,7 @@ use super::{
     FoundTransfer, Transfer, TransferApi,
     TransferState::{self, Completed, Prepared, Preparing, Started, Starting, Suspended, Terminated},
     address::RemoteAddress,
+    gateway::Gateway,
     profile::{AnswerWhen, NO_ADDRESS, POSITION_HEADER},
 };
 use crate::{
@@ -75,6 +76,8 @@ pub struct NewTransfer {
     pub pulls: bool,
     /// When the control plane is told that the transfer is prepared or started.
     pub answer: AnswerWhen,
+    /// See [`Transfer::gateway`].
+    pub gateway: Option<Gateway>,
 }
 
 /// The next step in handling a request from a control plane.
@@ -168,7 +171,7 @@ fn first_state(document: &Document, transfer: &Transfer) -> TransferState {
 }
 
 fn created(signal: &Signal, digest: &str, new: NewTransfer) -> SignalDecision {
-    let NewTransfer { id, profile, callback, document, pulls, answer } = new;
+    let NewTransfer { id, profile, callback, document, pulls, answer, gateway } = new;
     let mut transfer = Transfer {
         id,
         profile,
@@ -184,6 +187,7 @@ fn created(signal: &Signal, digest: &str, new: NewTransfer) -> SignalDecision {
         is_start_unreported: answer == AnswerWhen::Running,
         failure: None,
         is_failure_unreported: false,
+        gateway,
     };
     transfer.reached = first_state(&document, &transfer);
     transfer.responses.extend(signal.message.iter().map(|message| (message.clone(), transfer.reached)));

@@ -6,6 +6,7 @@ use super::{
     FoundTransfer, TransferApi,
     TransferState::{self, *},
     address::RemoteAddress,
+    gateway::{self, Gateway, GatewayDenial, GatewayRecord},
     monitor::{FlowObservation, TransferMonitor},
     notifications::{NotificationSchedule, SendResult, TransferEvent},
     profile::{AnswerWhen, OpenEnd, Profile},
@@ -18,8 +19,8 @@ use crate::{
         reason::Code,
         spec::{HttpSource, Secret, Text},
     },
-    flow_status::state::HolderStage,
-    id::{FlowId, Revision},
+    flow_status::state::{HolderStage, tests::node_record},
+    id::{FlowId, NodeName, Revision, SessionId},
     lifecycle::Records,
     moment::Moment,
     record::{Desired, Flow, StopRecord},
@@ -34,6 +35,7 @@ struct Plane {
     revision: u64,
     api: TransferApi,
     caller: Option<String>,
+    gateway: Option<Gateway>,
     monitor: TransferMonitor,
     schedule: NotificationSchedule,
 }
@@ -51,6 +53,7 @@ impl Plane {
             revision: 0,
             api,
             caller: None,
+            gateway: None,
             monitor: TransferMonitor::new(Duration::from_secs(60)),
             schedule: NotificationSchedule::default(),
         }
@@ -94,7 +97,8 @@ impl Plane {
         .unwrap();
         let pulls = matches!(end, OpenEnd::Pull);
         let document = profile.flow(self.id.clone(), end, |_| Some("1".to_owned())).unwrap();
-        let new = NewTransfer { id: "t".to_owned(), profile: "p".to_owned(), callback: None, document, pulls, answer };
+        let (id, profile) = ("t".to_owned(), "p".to_owned());
+        let new = NewTransfer { id, profile, callback: None, document, pulls, answer, gateway: self.gateway.clone() };
         self.call(Verb::Create("digest".to_owned(), Ok(Box::new(new))))
     }
 
@@ -321,4 +325,60 @@ fn a_control_plane_cannot_access_another_control_planes_transfer() {
     plane.caller = Some("b".to_owned());
     assert_eq!(plane.call(Verb::Terminate), Err(Denial::Unknown));
     assert_eq!(plane.push(AnswerWhen::Stored), Err(Denial::Taken));
+}
+
+/// Returns a plane with a running transfer that gateways serve, and a server whose session is 7.
+fn with_gateway() -> (Plane, NodeName) {
+    let (mut plane, server) = (Plane::new(TransferApi::Dps), NodeName::new("s1").unwrap());
+    plane.gateway = Some(Gateway::default());
+    assert_eq!(plane.create(OpenEnd::Serve(Secret::Value("t".to_owned())), AnswerWhen::Stored), Ok(Started));
+    plane.state.nodes.insert(server.clone(), Stored::fresh(Arc::new(node_record()), Revision(7)));
+    (plane, server)
+}
+
+#[test]
+fn a_gateway_serves_only_a_running_transfer_while_it_is_registered_under_a_valid_session() {
+    let (mut plane, server) = with_gateway();
+    let admit = |plane: &Plane, session: Option<u64>| {
+        gateway::admit(&plane.state, &server, session.map(SessionId), &plane.id).map(drop)
+    };
+    assert_eq!(admit(&plane, Some(7)), Err(GatewayDenial::OutOfTouch));
+    plane.state.gateways.insert(server.clone(), Stored::fresh(GatewayRecord { seen: Revision(1) }, Revision(8)));
+    let denied = Err(GatewayDenial::OutOfTouch);
+    assert_eq!([Some(7), Some(9), None].map(|session| admit(&plane, session)), [Ok(()), denied, denied]);
+    plane.call(Verb::Suspend).unwrap();
+    assert_eq!(admit(&plane, Some(7)), Err(GatewayDenial::Suspended));
+    plane.call(Verb::Terminate).unwrap();
+    assert_eq!([admit(&plane, Some(7)), admit(&plane, None)], [Err(GatewayDenial::Ended); 2]);
+}
+
+#[test]
+fn a_stop_is_confirmed_only_when_every_gateway_has_seen_it_or_is_gone() {
+    let (mut plane, server) = with_gateway();
+    let record = |seen| Stored::fresh(GatewayRecord { seen: Revision(seen) }, Revision(8));
+    plane.state.gateways.insert(server.clone(), record(1));
+    let respond = |plane: &Plane, state| {
+        SignalDecision::Respond(state).after_gateways(plane.state.flows.get(&plane.id), &plane.state.gateways)
+    };
+    let due = |plane: &Plane, at| {
+        let required = gateway::required_revision(&plane.state.flows[&plane.id]).unwrap();
+        gateway::due_record(&plane.state, Revision(at), &server, required).map(|it| it.seen.0)
+    };
+    assert_eq!((respond(&plane, Started), due(&plane, 1)), (SignalDecision::Respond(Started), None));
+
+    plane.call(Verb::Terminate).unwrap();
+    assert_eq!((respond(&plane, Terminated), due(&plane, 1), due(&plane, 3)), (SignalDecision::Wait, None, Some(3)));
+    plane.state.gateways.insert(server.clone(), record(2));
+    assert_eq!((respond(&plane, Terminated), due(&plane, 3)), (SignalDecision::Respond(Terminated), None));
+
+    let cut_off = NodeName::new("s2").unwrap();
+    plane.state.gateways.insert(cut_off.clone(), record(1));
+    assert_eq!(respond(&plane, Terminated), SignalDecision::Wait);
+    plane.state.gateways.remove(&cut_off);
+    assert_eq!(respond(&plane, Terminated), SignalDecision::Respond(Terminated));
+}
+
+#[test]
+fn a_transfer_that_gateways_serve_needs_release_0_4() {
+    assert_eq!(with_gateway().0.flow().needs(Release(0, 3, 0)), Release(0, 4, 0));
 }

@@ -44,7 +44,8 @@ pub fn inbox_input(change: Change) -> Option<Input> {
             | KeyKind::Catalog(_)
             | KeyKind::Sync(_)
             | KeyKind::Sealing
-            | KeyKind::Holds => return None,
+            | KeyKind::Holds
+            | KeyKind::Gateway(_) => return None,
         },
         Change::At(at) => Input::InboxAt(core_revision(at)),
     })
@@ -74,7 +75,7 @@ fn share_document(flow: &mut Flow) {
 pub fn cluster_state_prefixes() -> Vec<tenure_store::Key> {
     [keys::FLOWS, keys::NODES, keys::CORDONS, keys::ASSIGNMENTS, keys::STOP_RECORDS, keys::LEADERSHIP, keys::CLUSTER]
         .into_iter()
-        .chain([keys::CATALOGS, keys::SYNCS, keys::SEALING, keys::HOLDS])
+        .chain([keys::CATALOGS, keys::SYNCS, keys::SEALING, keys::HOLDS, keys::GATEWAYS])
         .map(Into::into)
         .collect()
 }
@@ -100,6 +101,7 @@ pub fn watch_event(change: Change) -> Option<WatchEvent<Fact>> {
             KeyKind::Sync(name) => Fact::Sync(name, None),
             KeyKind::Sealing => Fact::Sealing(None),
             KeyKind::Holds => Fact::Holds(None),
+            KeyKind::Gateway(name) => Fact::Gateway(name, None),
             KeyKind::Order(..) => return None,
         }),
         Change::At(at) => WatchEvent::At(core_revision(at)),
@@ -124,6 +126,7 @@ pub fn fact(entry: &Entry) -> Option<Fact> {
         KeyKind::Sync(name) => stored(entry).map(|s| Fact::Sync(name, Some(Box::new(s)))),
         KeyKind::Sealing => stored(entry).map(|s| Fact::Sealing(Some(s))),
         KeyKind::Holds => stored(entry).map(|s| Fact::Holds(Some(s))),
+        KeyKind::Gateway(name) => stored(entry).map(|s| Fact::Gateway(name, Some(s))),
         KeyKind::Order(..) => return None,
     };
     read.map_err(|why| error!(key = %entry.key, %why, "cannot decode a record in the store; skipping it")).ok()

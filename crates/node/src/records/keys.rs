@@ -29,6 +29,8 @@ pub const SYNCS: &str = "sync/";
 pub const SEALING: &str = "sealing";
 /// Key of the record that lists the labels whose new flows are suspended.
 pub const HOLDS: &str = "holds";
+/// Key prefix of the registrations of the servers' gateways.
+pub const GATEWAYS: &str = "gateway/";
 /// Key prefix of checkpoints.
 pub const CHECKPOINTS: &str = "checkpoint/";
 /// Key of the record that holds the registrations of dataspace control planes.
@@ -49,6 +51,11 @@ pub fn node(name: &NodeName) -> Key {
 /// The key of a node's cordon.
 pub fn cordon(name: &NodeName) -> Key {
     format!("{CORDONS}{name}").into()
+}
+
+/// The key of the registration of a server's gateway.
+pub fn gateway(name: &NodeName) -> Key {
+    format!("{GATEWAYS}{name}").into()
 }
 
 /// The key of a flow's assignment.
@@ -120,6 +127,8 @@ pub enum KeyKind {
     Sealing,
     /// The record that lists the holds.
     Holds,
+    /// The registration of a server's gateway.
+    Gateway(NodeName),
 }
 
 /// Parses a store key. Returns `None` if it does not match any `KeyKind`.
@@ -145,6 +154,7 @@ pub fn parse(key: &str) -> Option<KeyKind> {
         "verdict" => flow().map(KeyKind::StopRecord),
         "node" => node().map(KeyKind::Node),
         "cordon" => node().map(KeyKind::Cordon),
+        "gateway" => node().map(KeyKind::Gateway),
         "catalog" => CatalogName::new(name).ok().map(KeyKind::Catalog),
         "sync" => CatalogName::new(name).ok().map(KeyKind::Sync),
         "inbox" => {
@@ -168,6 +178,7 @@ mod tests {
             (stop_record(&id), KeyKind::StopRecord(id.clone())),
             (node(&name), KeyKind::Node(name.clone())),
             (cordon(&name), KeyKind::Cordon(name.clone())),
+            (gateway(&name), KeyKind::Gateway(name.clone())),
             (order(&name, &id), KeyKind::Order(name.clone(), id.clone())),
             (LEADERSHIP.into(), KeyKind::Leadership),
             (CLUSTER.into(), KeyKind::Cluster),

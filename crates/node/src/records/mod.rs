@@ -6,6 +6,7 @@
 //! | --- | --- | --- |
 //! | `flow/ID` | [`Flow`](tenure_core::record::Flow) | users through the API, its catalog or its control plane; the holder marks it complete, and clears a finished seek or replay; the coordinator deletes it |
 //! | `node/NAME` | [`Node`](tenure_core::record::Node), tied to the node's lease | the node |
+//! | `gateway/NAME` | [`GatewayRecord`](tenure_core::transfer::gateway::GatewayRecord), tied to the node's lease | a server that serves pull transfers |
 //! | `cordon/NAME` | [`Cordon`](tenure_core::record::Cordon) | operators |
 //! | `office` | the coordinator's name, tied to its lease | the server that wins the election |
 //! | `assign/ID` | [`Assignment`](tenure_core::record::Assignment) | the coordinator; the holder, to hand over or release the flow; the holder and the second reader, to report on their connections |

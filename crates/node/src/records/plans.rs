@@ -99,7 +99,8 @@ pub fn batch_result(committed: Committed) -> BatchResult {
                 | KeyKind::Catalog(_)
                 | KeyKind::Sync(_)
                 | KeyKind::Sealing
-                | KeyKind::Holds,
+                | KeyKind::Holds
+                | KeyKind::Gateway(_),
             )
             | None => BatchResult::Refused { by: None },
         },

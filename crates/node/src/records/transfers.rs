@@ -1,9 +1,21 @@
-//! Cleanup of finished transfers. It runs on the server that is currently the coordinator.
+//! The writes for transfers that no control plane requests: the registration of a gateway, and the cleanup.
 
-use tenure_core::{cluster_state::ClusterState, transfer::retired};
-use tenure_store::{Guard, MAX_TXN_OPS, Txn};
+use tenure_core::{
+    cluster_state::ClusterState,
+    id::{NodeName, SessionId},
+    transfer::{gateway::GatewayRecord, retired},
+};
+use tenure_store::{Guard, LeaseId, MAX_TXN_OPS, Txn};
 
-use super::{as_seen, keys, store_revision};
+use super::{as_seen, encode, keys, store_revision};
+
+/// Builds a transaction that writes the record of a server's gateway. Returns `None` if `state` does not show the
+/// server's session.
+pub fn put_gateway(state: &ClusterState, me: &NodeName, session: SessionId, record: GatewayRecord) -> Option<Txn> {
+    let node = state.incarnation(me, session)?;
+    let txn = Txn::new().guard(Guard::CreatedAt(keys::node(me), store_revision(node.created)));
+    Some(txn.put_leased(keys::gateway(me), encode(&record), LeaseId(node.value.lease)))
+}
 
 /// Builds a transaction that deletes a batch of finished transfers with all their store records. The `kept` most recent
 /// transfers are not deleted.

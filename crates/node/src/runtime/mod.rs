@@ -21,6 +21,7 @@ mod totals;
 pub mod watcher;
 pub mod store_engine;
 pub mod first_documents;
+pub(crate) mod gateway;
 pub mod inbox;
 pub mod inspection;
 pub mod leaving;

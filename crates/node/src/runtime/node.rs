@@ -14,6 +14,7 @@ use tenure_core::{
     grant::{ClaimContext, Grant, Validity},
     id::{FlowId, NodeName, Revision, SessionId},
     leftovers::discards_backlog,
+    moment::Moment,
     node::{CommitResult, Effect, Input, NodeMachine, STRICT_STUCK_TIMEOUT, Setup},
     record::{FencedBefore, InboxOrder, Node},
     session::{ABORT_TIMEOUT, Standing, Timing},
@@ -98,6 +99,7 @@ pub struct NodeHandle {
     to_node: mpsc::UnboundedSender<Input>,
     status: watch::Receiver<NodeStatus>,
     lease: watch::Receiver<Option<LeaseId>>,
+    session: watch::Receiver<Option<(SessionId, Validity)>>,
     committed: watch::Receiver<Revision>,
     queries: mpsc::UnboundedSender<queries::Query>,
     released: Arc<Notify>,
@@ -107,6 +109,12 @@ impl NodeHandle {
     /// Returns the lease of the node's current or most recent session.
     pub fn lease(&self) -> Option<LeaseId> {
         *self.lease.borrow()
+    }
+
+    /// Returns the node's session, if it is known to be valid at `now`. Unlike [`NodeHandle::status`], this is correct
+    /// even if the node's task has been delayed.
+    pub fn valid_session(&self, now: Moment) -> Option<SessionId> {
+        self.session.borrow().as_ref().filter(|(_, validity)| now < validity.get()).map(|(session, _)| *session)
     }
 
     /// Returns a watch on the latest store revision that is known to be committed. Responses to lease renewals update
@@ -149,11 +157,13 @@ pub fn start(parts: NodeParts) -> NodeHandle {
     critical_task::spawn(&world, "the outbox task", outbox);
     let inbox = inbox::start(&world, Arc::clone(&parts.store), &parts.name, parts.to_node.clone());
     let (committed_out, committed) = watch::channel(Revision(0));
+    let (session_out, session) = watch::channel(None);
     let (queries, queries_in) = mpsc::unbounded_channel();
     let handle = NodeHandle {
         to_node: parts.to_node.clone(),
         status,
         lease: inbox.lease.subscribe(),
+        session,
         committed,
         queries,
         released: Arc::default(),
@@ -177,6 +187,7 @@ pub fn start(parts: NodeParts) -> NodeHandle {
         lease: None,
         changed_flows: BTreeSet::new(),
         status: status_out,
+        session: session_out,
         committed: committed_out,
         released: Arc::clone(&handle.released),
     };
@@ -203,6 +214,8 @@ struct Shell {
     lease: Option<LeaseId>,
     changed_flows: BTreeSet<FlowId>,
     status: watch::Sender<NodeStatus>,
+    /// The latest session, until the node closes it.
+    session: watch::Sender<Option<(SessionId, Validity)>>,
     committed: watch::Sender<Revision>,
     /// See [`NodeHandle::backlog_released`].
     released: Arc<Notify>,
@@ -234,7 +247,10 @@ impl Shell {
 
     fn step(&mut self, input: Input) {
         match &input {
-            Input::SessionOpened { .. } => self.validity = Validity::default(),
+            Input::SessionOpened { session, .. } => {
+                self.validity = Validity::default();
+                self.session.send_replace(Some((*session, self.validity.clone())));
+            }
             Input::Renewed { committed, .. } => drop(self.committed.send_replace(*committed)),
             _ => (),
         }
@@ -479,6 +495,7 @@ impl Shell {
     }
 
     fn close_session(&self, session: Option<SessionId>) {
+        self.session.send_replace(None);
         let (store, ended) = (Arc::clone(&self.store), self.inbox.ended.clone());
         let lease = session.and(*self.inbox.lease.borrow());
         let world: Arc<dyn World> = self.world.clone();

@@ -5,21 +5,27 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tenure_core::{
-    flow::spec::{Secret, Text},
+    cluster_state::Stored,
+    flow::{
+        Document, Reason,
+        spec::{Secret, Text},
+    },
     id::{FlowId, Revision},
     lifecycle::Records,
     record::{Flow, unread_transfer},
     transfer::{
         TransferState, access_token,
+        gateway::{self, GatewayDenial, GatewayRecords},
         rules::{Denial, Signal, SignalDecision, Verb, decide},
     },
 };
+use tenure_store::Snapshot;
 use tenure_system::keyring;
 
 use super::{ServerBackend, calls};
 use crate::{
     backend::{BackendError, SignalError, SignalOutcome, TransferBackend},
-    records::{keys, requests},
+    records::{KeyKind, keys, requests},
 };
 
 /// Maximum time to work on a request. The control plane handles all transfers on a single thread, so it is better to
@@ -68,17 +74,28 @@ impl TransferBackend for ServerBackend {
             Err(SignalError::Unavailable)
         })
     }
+
+    fn admit(&self, flow: &FlowId) -> Result<Stored<Arc<Flow>>, GatewayDenial> {
+        let known = self.read_model.snapshot();
+        gateway::admit(known.records(), &self.me, self.node.valid_session(self.world.now()), flow).cloned()
+    }
+
+    fn unseal(&self, document: Document) -> BoxFuture<'_, Result<Document, Reason>> {
+        Box::pin(keyring::opened(document, &*self.keys))
+    }
 }
 
 impl ServerBackend {
     async fn try_signal(&self, id: &FlowId, signal: &mut Signal) -> Result<AttemptOutcome, BackendError> {
         self.seal(std::slice::from_mut(signal)).await?;
-        let read = calls::read_all(&*self.world, &*self.store, vec![keys::flow(id), keys::stop_record(id)]).await?;
+        let prefixes = vec![keys::flow(id), keys::stop_record(id), keys::GATEWAYS.into()];
+        let read = calls::read_all(&*self.world, &*self.store, prefixes).await?;
         let (existing, stop_record) =
             (calls::record::<Arc<Flow>>(&read, keys::flow(id))?, calls::record(&read, keys::stop_record(id))?);
         let records =
             existing.as_ref().map(|flow| Records { id, flow, assignment: None, stop_record: stop_record.as_ref() });
-        match (decide(records, signal), &existing) {
+        let gateways = gateway_records(&read)?;
+        match (decide(records, signal).map(|it| it.after_gateways(existing.as_ref(), &gateways)), &existing) {
             (Err(denial), _) => Ok(AttemptOutcome::Decided(Err(denial))),
             (Ok(SignalDecision::Respond(state)), Some(existing)) => {
                 Ok(AttemptOutcome::Decided(Ok(self.signaled(&existing.value, signal, state).await?)))
@@ -109,7 +126,7 @@ impl ServerBackend {
             Some(token) => Some(self.opened_token(token).await?),
             None => None,
         };
-        Ok(SignalOutcome { state, profile, token })
+        Ok(SignalOutcome { state, profile, token, gateway: flow.gateway().cloned() })
     }
 
     /// Decrypts a transfer's access token. The result is a [`Secret::Value`].
@@ -126,8 +143,21 @@ impl ServerBackend {
         let mut revisions = self.read_model.revisions();
         let waits = || {
             let known = self.read_model.snapshot();
-            known.revision() < since || decide(Records::find(known.records(), id), signal) == Ok(SignalDecision::Wait)
+            let state = known.records();
+            let decision = decide(Records::find(state, id), signal);
+            let decision = decision.map(|it| it.after_gateways(state.flows.get(id), &state.gateways));
+            known.revision() < since || decision == Ok(SignalDecision::Wait)
         };
         while waits() && revisions.changed().await.is_ok() {}
     }
+}
+
+fn gateway_records(read: &Snapshot) -> Result<GatewayRecords, BackendError> {
+    let mut records = GatewayRecords::new();
+    for entry in &read.entries {
+        if let Some(KeyKind::Gateway(name)) = keys::parse(&entry.key) {
+            records.extend(calls::record(read, entry.key.clone())?.map(|record| (name, record)));
+        }
+    }
+    Ok(records)
 }
