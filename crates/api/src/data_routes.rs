@@ -1,6 +1,6 @@
 //! The routes that carry a flow's data: the public ones below `/data`, and those that nodes forward to each other.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use axum::{
     Router, middleware,
@@ -22,17 +22,12 @@ use crate::{
     rejected_flows::RejectedCountQuery,
     serve, tail,
     uploads::Uploads,
+    usage,
 };
 
 /// Returns the `/data/FLOW` route. It requires the flow's own token or signature, and no API token.
 pub fn public(backend: Arc<dyn Backend>, settings: &ApiSettings) -> Router {
-    let endpoint = Endpoint {
-        backend,
-        settings: settings.clone(),
-        uploads: Uploads::new(),
-        signed_uploads: Uploads::new(),
-        neighbours: OnceLock::new(),
-    };
+    let endpoint = Endpoint::new(backend, settings);
     // HEAD is refused, because it would otherwise be handled as a GET and replace the flow's reader.
     let methods = post(receive).get(serve::read).head(async || wrong_method()).fallback(async || wrong_method());
     Router::new().route("/data/{id}", methods).with_state(Arc::new(endpoint))
@@ -46,6 +41,7 @@ pub(crate) fn between_nodes(settings: &ApiSettings) -> Router {
             post(tail::tail_forwarded).with_state(settings.tails.clone()),
         )
         .route(&format!("{PARCELS_PATH}{{holder}}"), post(parcels::receive).with_state(settings.parcels.clone()))
+        .route(internal_paths::USAGE_PATH, post(usage::receive).with_state(settings.outlets.clone()))
         .route_layer(middleware::from_fn_with_state(settings.loopback_only, guard::check_origin));
     let inlet = post(receive_forwarded).with_state((settings.inlets.clone(), Arc::new(Uploads::new())));
     Router::new()

@@ -193,14 +193,15 @@ pub(crate) async fn receive(
 }
 
 /// Returns the token in the `Authorization` header, which may be given with or without `Bearer`.
-pub(crate) fn flow_token(headers: &HeaderMap) -> Result<&str, Problem> {
+pub fn flow_token(headers: &HeaderMap) -> Result<&str, Problem> {
     let authorization =
         headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).ok_or_else(wrong_token)?;
     let bearer = authorization.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
     Ok(bearer.map_or(authorization, |(_, token)| token.trim()))
 }
 
-pub(crate) fn wrong_token() -> Problem {
+/// Returns the error for a request without the right token for its flow.
+pub fn wrong_token() -> Problem {
     Problem::new(StatusCode::UNAUTHORIZED, "token_required", "send the flow's token as `Authorization: Bearer TOKEN`")
 }
 
@@ -249,6 +250,11 @@ pub(crate) enum Holder {
 }
 
 impl Endpoint {
+    pub(crate) fn new(backend: Arc<dyn Backend>, settings: &ApiSettings) -> Endpoint {
+        let (uploads, signed_uploads) = (Uploads::new(), Uploads::new());
+        Endpoint { backend, settings: settings.clone(), uploads, signed_uploads, neighbours: OnceLock::new() }
+    }
+
     /// Waits briefly for an unknown flow to appear. A client may send records to a new flow just before this server
     /// learns that the flow exists.
     async fn wait_for(&self, id: &FlowId) -> Result<RequestNeeds, Problem> {

@@ -11,3 +11,6 @@ pub(crate) const ARCHIVES_PATH: &str = "/internal/archives/";
 
 /// The path prefix at which a flow's holder receives the ingest requests that servers forward to it.
 pub(crate) const INLETS_PATH: &str = "/internal/inlets/";
+
+/// The path at which the holders of pull transfers learn what the servers' gateways have served.
+pub(crate) const USAGE_PATH: &str = "/internal/usage";

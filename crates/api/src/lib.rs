@@ -47,6 +47,7 @@ pub mod serve;
 mod settings;
 mod stream;
 mod tail;
+pub mod usage;
 pub mod views;
 
 use std::{

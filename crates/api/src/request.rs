@@ -206,7 +206,8 @@ pub(crate) fn is_tail(path: &str) -> bool {
     path.strip_prefix("/v1/flows/").is_some_and(|rest| rest.ends_with("/tail"))
 }
 
-pub(crate) fn without_hop_by_hop(headers: &HeaderMap) -> HeaderMap {
+/// Returns the headers that a proxy passes on.
+pub fn without_hop_by_hop(headers: &HeaderMap) -> HeaderMap {
     let kept = headers.iter().filter(|(name, _)| !HOP_BY_HOP.contains(name));
     kept.map(|(name, value)| (name.clone(), value.clone())).collect()
 }

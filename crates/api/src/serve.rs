@@ -8,7 +8,7 @@ use std::{io, sync::Arc, time::Duration};
 use axum::{
     body::{Body, Bytes},
     extract::State,
-    http::{HeaderMap, HeaderValue, Method, StatusCode, Version, header},
+    http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version, header},
     response::{IntoResponse as _, Response},
 };
 use futures_util::stream;
@@ -38,6 +38,28 @@ const HOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay before a response is aborted. The server discards what it has not written yet, which could be the headers and
 /// all records of a short response.
 const ABORT_DELAY: Duration = Duration::from_millis(20);
+/// The headers of every response with a flow's data. The last one keeps nginx from holding back data in its buffer.
+pub const DATA_HEADERS: [(HeaderName, HeaderValue); 3] = [
+    (header::CACHE_CONTROL, HeaderValue::from_static("no-store")),
+    (header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
+    (HeaderName::from_static("x-accel-buffering"), HeaderValue::from_static("no")),
+];
+
+/// Refuses a reader that could not tell an aborted response from a complete one.
+pub fn require_http_1_1(version: Version) -> Result<(), Problem> {
+    if version >= Version::HTTP_11 {
+        return Ok(());
+    }
+    let detail = "a feed requires HTTP/1.1 or later, because HTTP/1.0 cannot show that a response was cut off";
+    Err(Problem::new(StatusCode::HTTP_VERSION_NOT_SUPPORTED, "http_version", detail)
+        .hint("if a proxy is in between, configure it to use HTTP/1.1; in nginx, set `proxy_http_version 1.1`"))
+}
+
+/// Returns the error for a reader whose source has failed. The details are only for the flow's operator.
+pub fn source_failed() -> Problem {
+    Problem::new(StatusCode::BAD_GATEWAY, "source_failed", "the flow cannot read its source at the moment")
+        .hint("retry later; the flow's operator can see the cause with `tenure flow why`")
+}
 
 pub(crate) async fn read(
     State(endpoint): State<Arc<Endpoint>>,
@@ -45,11 +67,7 @@ pub(crate) async fn read(
     version: Version,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    if version < Version::HTTP_11 {
-        let detail = "a feed requires HTTP/1.1 or later, because HTTP/1.0 cannot show that a response was cut off";
-        return Err(Problem::new(StatusCode::HTTP_VERSION_NOT_SUPPORTED, "http_version", detail)
-            .hint("if a proxy is in between, configure it to use HTTP/1.1; in nginx, set `proxy_http_version 1.1`"));
-    }
+    require_http_1_1(version)?;
     let began = Instant::now();
     loop {
         let holder = match holder(&endpoint, &id) {
@@ -124,12 +142,7 @@ fn holder(endpoint: &Endpoint, id: &FlowId) -> Result<Option<Holder>, Problem> {
 /// Returns the response of a flow that runs on this node, or `None` if it does not run here.
 async fn respond(outlets: &Outlets, id: &FlowId, request: ReadRequest<'_>) -> Option<Response> {
     let problem = match outlets.read(id, request).await {
-        Ok((headers, body)) => {
-            // The last header keeps nginx from holding back records in its buffer.
-            let fixed =
-                [("cache-control", "no-store"), ("x-content-type-options", "nosniff"), ("x-accel-buffering", "no")];
-            return Some((headers, fixed, Feed::Local(body).into_body()).into_response());
-        }
+        Ok((headers, body)) => return Some((headers, DATA_HEADERS, Feed::Local(body).into_body()).into_response()),
         Err(ReadRefusal::NotHere) => return None,
         Err(ReadRefusal::WrongToken) => wrong_token(),
         Err(ReadRefusal::BadPosition(why)) => {
@@ -145,10 +158,7 @@ async fn respond(outlets: &Outlets, id: &FlowId, request: ReadRequest<'_>) -> Op
             let detail = "a newer request has replaced this one, because the flow serves one reader at a time";
             Problem::new(StatusCode::CONFLICT, "reader_replaced", detail)
         }
-        Err(ReadRefusal::SourceFailed) => {
-            Problem::new(StatusCode::BAD_GATEWAY, "source_failed", "the flow cannot read its source at the moment")
-                .hint("retry later; the flow's operator can see the cause with `tenure flow why`")
-        }
+        Err(ReadRefusal::SourceFailed) => source_failed(),
     };
     Some(problem.into_response())
 }

@@ -1,6 +1,7 @@
 //! The `[dps]` section of `tenure.toml`: the listeners and transfer profiles of the dataspace data plane.
 
 mod credentials;
+mod gateway;
 mod register;
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
@@ -12,6 +13,7 @@ use tenure_core::{
     id::FlowId,
     transfer::{
         ID_PREFIX,
+        address::HTTP_PULL_PROFILE,
         monitor::DEFAULT_FAIL_AFTER,
         profile::{OpenEnd, Profile, TransferDirection},
     },
@@ -20,6 +22,7 @@ use tenure_system::secret;
 
 pub use self::{
     credentials::{FixedHeader, IncomingCredentials, OAuth2Client, OutgoingCredentials, TrustedIssuer},
+    gateway::{AssetSecrets, TokenSettings},
     register::{OfferedOAuth2, RegisterConfig, SignalingApi},
 };
 use crate::values::address;
@@ -27,8 +30,8 @@ use crate::values::address;
 const DEFAULT_ID: &str = "tenure";
 /// Minimum length of the secret path segment, so that it cannot be guessed.
 const MIN_PATH_LENGTH: usize = 16;
-/// The names of the built-in profiles, which copy an asset's bytes.
-pub const HTTP_DATA_PROFILES: [&str; 2] = ["HttpData-PUSH", "HttpData-PULL"];
+/// The names of the built-in profiles, which pass on an asset's bytes.
+pub const HTTP_DATA_PROFILES: [&str; 3] = ["HttpData-PUSH", "HttpData-PULL", HTTP_PULL_PROFILE];
 
 /// The `[dps]` section as written, before validation.
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
@@ -46,6 +49,9 @@ pub struct RawDps {
     outgoing: Option<OutgoingCredentials>,
     register: Option<RegisterConfig>,
     http_data: bool,
+    gateway_path: Option<String>,
+    secrets: Option<AssetSecrets>,
+    tokens: TokenSettings,
     fail_after: Option<Span>,
     profile: BTreeMap<String, Profile>,
 }
@@ -81,6 +87,12 @@ pub struct DpsConfig {
     pub register: Option<RegisterConfig>,
     /// Whether the built-in profiles are offered.
     pub http_data: bool,
+    /// The path on the `data` listener below which the gateway answers. It does not end with a slash.
+    pub gateway_path: String,
+    /// Where the secrets are that assets name.
+    pub secrets: Option<AssetSecrets>,
+    /// The settings for tokens that expire.
+    pub tokens: TokenSettings,
     /// How long a transfer that should start or complete may keep failing before the control plane is notified.
     pub fail_after: Duration,
     /// The transfer profiles that the operator has defined, by name.
@@ -96,7 +108,7 @@ impl RawDps {
         problems: &mut Vec<String>,
     ) -> DpsConfig {
         let RawDps { id, incoming, outgoing, register, http_data, fail_after, profile: profiles, .. } = self;
-        let RawDps { listen, path, data, url, reach, tls_ca, control_plane, .. } = self;
+        let RawDps { listen, path, data, url, reach, tls_ca, control_plane, gateway_path, secrets, tokens, .. } = self;
         let listen = listen.map(|it| address("dps.listen", Some(&it), ([127, 0, 0, 1], 7074).into(), problems));
         let setting = if data_listen.is_some() { "data-listen" } else { "dps.data" };
         let data = data_listen.or(data).map(|it| address(setting, Some(&it), ([127, 0, 0, 1], 7075).into(), problems));
@@ -144,10 +156,15 @@ impl RawDps {
             outgoing,
             register,
             http_data,
+            gateway_path: gateway_path
+                .map_or(gateway::DEFAULT_GATEWAY_PATH.into(), |it| it.trim_end_matches('/').into()),
+            secrets,
+            tokens,
             fail_after: fail_after.map_or(DEFAULT_FAIL_AFTER, |span| span.0),
             profiles,
         };
         config.check_credentials(problems);
+        config.check_gateway(problems);
         problems.extend(
             config.profiles.iter().filter_map(|(name, it)| {
                 Some(format!("dps.profile.{name}: {}", config.check_profile(name, it).err()?))
@@ -171,12 +188,20 @@ fn segment(path: &Secret) -> Result<String, String> {
 }
 
 impl DpsConfig {
-    /// Returns the names of all profiles, including the built-in ones. The built-in pull profile is offered only if
-    /// other participants can connect to this data plane.
+    /// Returns the names of all profiles, including the built-in ones.
     pub fn profile_names(&self) -> Vec<String> {
-        let offered = usize::from(self.http_data) * if self.data.is_some() && self.url.is_some() { 2 } else { 1 };
-        let built_in = HTTP_DATA_PROFILES[..offered].iter().filter(|name| !self.profiles.contains_key(**name));
+        let built_in = HTTP_DATA_PROFILES.iter().filter(|it| self.is_built_in(it) && !self.profiles.contains_key(**it));
         self.profiles.keys().cloned().chain(built_in.map(|name| (*name).to_owned())).collect()
+    }
+
+    /// Whether the provider's side of the named profile is the built-in one. The pull profiles are offered only if other
+    /// participants can connect to this data plane.
+    pub fn is_built_in(&self, name: &str) -> bool {
+        let is_reachable = self.data.is_some() && self.url.is_some();
+        self.http_data
+            && HTTP_DATA_PROFILES.contains(&name)
+            && (is_reachable || TransferDirection::of(name) == Some(TransferDirection::Push))
+            && self.profiles.get(name).is_none_or(|profile| profile.send.is_none())
     }
 
     /// Builds sample flows from a profile, so that errors in it appear at startup rather than on the first transfer.
@@ -186,8 +211,12 @@ impl DpsConfig {
         let direction = TransferDirection::of(name)
             .filter(|_| has_flow)
             .ok_or("a profile's name must end in `push` or `pull`, and it must have `send`, `receive` or both")?;
-        if is_built_in && profile.send.is_some() {
+        // Release 0.3.0 had no built-in standard profile, so the operator's own one takes precedence.
+        if is_built_in && profile.send.is_some() && name != HTTP_PULL_PROFILE {
             return Err("dps.http-data already defines `send` for this profile; remove one of the two".to_owned());
+        }
+        if profile.asset.is_some() && !self.is_built_in(name) {
+            return Err("`asset` is only for the built-in profiles; set dps.http-data, and remove `send`".to_owned());
         }
         let id = FlowId::new(ID_PREFIX).map_err(|wrong| wrong.to_string())?;
         let secret = || Secret::Value(String::new());
@@ -224,6 +253,12 @@ mod tests {
         for (text, expected) in [
             ("listen = '0.0.0.0:7074'".to_owned(), "secret path segment"),
             ("path.value = 'short'".to_owned(), "at least 16"),
+            ("gateway-path = 'api/public'".to_owned(), "such as /api/public"),
+            ("gateway-path = '/'".to_owned(), "such as /api/public"),
+            ("gateway-path = '/data'".to_owned(), "other routes"),
+            ("secrets.dir = 'secrets'".to_owned(), "absolute path"),
+            ("tokens.ttl = '5ms'".to_owned(), "at least 1s"),
+            (send("a-push", "{ exec.name = 'x' }\n[dps.profile.a-push.asset]"), "only for the built-in"),
             (send("a-poll", "{ exec.name = 'x' }"), "must end in `push` or `pull`"),
             (send("a-pull", "{ exec.name = 'x' }"), "set dps.data"),
             (send("a-push", "{ exec.name = 'x' }\npull.finite = true"), "only in the `receive` section"),

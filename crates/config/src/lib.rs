@@ -18,8 +18,8 @@ pub use self::{
     advertise::{AdvertiseConfig, HealthProbe, RawAdvertise, ServiceCheck},
     director::{DEFAULT_DIRECTOR_ADDRESS, DirectorConfig, RawDirector},
     dps::{
-        DpsConfig, FixedHeader, HTTP_DATA_PROFILES, IncomingCredentials, OAuth2Client, OfferedOAuth2,
-        OutgoingCredentials, RawDps, RegisterConfig, SignalingApi, TrustedIssuer,
+        AssetSecrets, DpsConfig, FixedHeader, HTTP_DATA_PROFILES, IncomingCredentials, OAuth2Client, OfferedOAuth2,
+        OutgoingCredentials, RawDps, RegisterConfig, SignalingApi, TokenSettings, TrustedIssuer,
     },
     node::{Config, LocalApiConfig},
     raw::{RawConfig, RawExec},

@@ -23,7 +23,8 @@ use crate::{
     auth::Caller,
     create::TransferRequest,
     data_address::DataAddress,
-    message::{Message, flow_id, hashed, own_address, own_endpoint, status},
+    message::{Message, flow_id, hashed, status},
+    own_endpoint::OwnEndpoint,
     plane::DataPlane,
     problems::{bad_message, no_such_route},
 };
@@ -67,8 +68,8 @@ pub(crate) async fn reply(
     let signal = Signal { message, verb: wanted, api: TransferApi::Dps, control_plane: caller.0 };
     let done = plane.signal(&id, verb, signal).await?;
     let mut reply = status(&message_key.unwrap_or_else(|| format!("{verb} {id}")), &id, done.state);
-    if let Some(endpoint) = own_endpoint(&plane.config, &flow_id(&id), done.token.as_ref()) {
-        reply["dataAddress"] = own_address(&done.profile, endpoint);
+    if let Some(endpoint) = plane.own_endpoint(&id, &done) {
+        reply["dataAddress"] = endpoint.data_address(&done.profile);
     }
     if creates && done.state.is_pending() {
         let location = format!("/dataflows/{}/status", percent::component(&id));
@@ -100,6 +101,11 @@ impl DataPlane {
         // terminated a transfer.
         done.map_err(|not| failure(not, id, verb))
             .inspect_err(|problem| info!(%flow, verb, why = problem.detail, "a request from the control plane failed"))
+    }
+
+    /// Returns the endpoint that the response to a signal for the transfer `id` includes, if any.
+    pub(crate) fn own_endpoint(&self, id: &str, done: &SignalOutcome) -> Option<OwnEndpoint> {
+        OwnEndpoint::of(&self.config, &flow_id(id), done.token.as_ref(), done.gateway.as_ref())
     }
 
     async fn read(
@@ -152,6 +158,9 @@ impl DataPlane {
             dataset: message.required(&["datasetId"])?,
             agreement: message.required(&["agreementId"])?,
             counterparty: message.required(&["counterPartyId"])?,
+            participant: message.text(&["participantId"]).ok().flatten(),
+            partner_number: message.partner_number()?,
+            asset_type: None,
             asset: message.object("metadata", "metadata.")?.unwrap_or_else(no_metadata),
             destination: if provides { message.data_address()? } else { None },
             callback: message.text(&["callbackAddress"]).ok().flatten(),

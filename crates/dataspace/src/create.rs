@@ -1,7 +1,5 @@
 //! Builds a new transfer from a request of either signalling API and the configured profile.
 
-use std::borrow::Cow;
-
 use tenure_config::HTTP_DATA_PROFILES;
 use tenure_core::{
     director::BaseUrl,
@@ -9,7 +7,7 @@ use tenure_core::{
     transfer::{
         TransferApi,
         address::RemoteAddress,
-        profile::{AnswerWhen, OpenEnd, Profile, TransferDirection},
+        profile::{AnswerWhen, OpenEnd, TransferDirection},
         rules::NewTransfer,
     },
 };
@@ -18,6 +16,7 @@ use crate::{
     data_address::DataAddress,
     message::{Message, flow_id},
     plane::DataPlane,
+    tokens,
 };
 
 /// A request to create a transfer, in terms that both APIs share.
@@ -30,6 +29,12 @@ pub(crate) struct TransferRequest<'m> {
     pub(crate) dataset: &'m str,
     pub(crate) agreement: &'m str,
     pub(crate) counterparty: &'m str,
+    /// The ID of this data plane's own participant, if the message has it.
+    pub(crate) participant: Option<&'m str>,
+    /// The consumer's business partner number, if the message has it.
+    pub(crate) partner_number: Option<String>,
+    /// The type of the asset's data address, if the message has it outside the address's properties.
+    pub(crate) asset_type: Option<&'m str>,
     /// The asset's metadata, or the properties of its data address.
     pub(crate) asset: Message,
     /// The address to push to.
@@ -41,13 +46,21 @@ pub(crate) struct TransferRequest<'m> {
 
 impl DataPlane {
     pub(crate) async fn new_transfer(&self, request: TransferRequest<'_>) -> Result<NewTransfer, String> {
-        let TransferRequest { api, id, provides, dataset, agreement, counterparty, asset, destination, .. } = request;
+        let TransferRequest { api, id, provides, dataset, agreement, counterparty, .. } = request;
         if matches!(id, "." | "..") {
             return Err("the transfer's ID cannot be used as a URL path segment".to_owned());
         }
         let (name, direction) = self.profile_name(&request.profile)?;
-        let profile = self.profile(&name, direction, provides, &asset).await?;
-        let end = match (direction, provides, destination) {
+        let (profile, gateway) = match self.config.profiles.get(&name) {
+            _ if provides && self.config.is_built_in(&name) => self.built_in(&name, direction, &request).await?,
+            Some(configured) => (configured.clone(), None),
+            None => {
+                return Err(format!(
+                    "the built-in profile {name} is for providers; to consume, add [dps.profile.{name:?}.receive]"
+                ));
+            }
+        };
+        let end = match (direction, provides, request.destination) {
             (TransferDirection::Push, true, Some(address)) => {
                 OpenEnd::PushTo(self.remote_address(address).await?.in_profile(&name)?.sink)
             }
@@ -58,14 +71,20 @@ impl DataPlane {
             (TransferDirection::Pull, true, Some(_)) => {
                 return Err("dataAddress is not allowed when a pull transfer starts".to_owned());
             }
-            (TransferDirection::Pull, true, None) => OpenEnd::Serve(new_token()?),
-            (TransferDirection::Push, false, _) => OpenEnd::Ingest(new_token()?),
+            (TransferDirection::Pull, true, None) if gateway.is_some() => {
+                OpenEnd::Serve(Secret::Value(tokens::new_secret(&flow_id(id))?))
+            }
+            (TransferDirection::Pull, true, None) => OpenEnd::Serve(Secret::Value(tokens::random()?)),
+            (TransferDirection::Push, false, _) => OpenEnd::Ingest(Secret::Value(tokens::random()?)),
             (TransferDirection::Pull, false, _) => OpenEnd::Pull,
         };
         let pulls = matches!(end, OpenEnd::Pull);
         let own = [("dataset", dataset), ("agreement", agreement), ("counterparty", counterparty), ("transfer", id)];
         let value = |name: &str| {
-            own.iter().find(|(it, _)| *it == name).map(|(_, it)| (*it).to_owned()).or_else(|| asset.property(name))
+            own.iter()
+                .find(|(it, _)| *it == name)
+                .map(|(_, it)| (*it).to_owned())
+                .or_else(|| request.asset.property(name))
         };
         let document = profile.flow(flow_id(id), end, value)?;
         // The older API has no asynchronous answer.
@@ -85,7 +104,7 @@ impl DataPlane {
                 );
             }
         };
-        Ok(NewTransfer { id: id.to_owned(), profile: name, callback, document, pulls, answer, gateway: None })
+        Ok(NewTransfer { id: id.to_owned(), profile: name, callback, document, pulls, answer, gateway })
     }
 
     /// Checks that the data plane may connect to an address, and returns the sink and the source for it.
@@ -109,33 +128,8 @@ impl DataPlane {
         })
     }
 
-    /// Returns the named profile. A built-in profile reads from the address in the asset's properties.
-    async fn profile(
-        &self,
-        name: &str,
-        direction: TransferDirection,
-        provides: bool,
-        asset: &Message,
-    ) -> Result<Cow<'_, Profile>, String> {
-        let configured = self.config.profiles.get(name);
-        if !(provides && self.config.http_data && HTTP_DATA_PROFILES.contains(&name)) {
-            return configured.map(Cow::Borrowed).ok_or_else(|| {
-                format!("the built-in profile {name} is for providers; to consume, add [dps.profile.{name}.receive]")
-            });
-        }
-        let source = self.remote_address(DataAddress::of_http_data(asset)?).await?.source;
-        let answer = configured.map(|profile| profile.answer).unwrap_or_default();
-        Ok(Cow::Owned(Profile { answer, ..Profile::copying(source, direction) }))
-    }
-
     async fn callback(&self, url: &str) -> Result<BaseUrl, String> {
         let url = BaseUrl::new(url).map_err(|why| format!("callbackAddress: {why}"))?;
         self.check_address("callbackAddress", url.as_str()).await.map(|()| url)
     }
-}
-
-fn new_token() -> Result<Secret, String> {
-    let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).map_err(|error| error.to_string())?;
-    Ok(Secret::Value(hex::encode(bytes)))
 }

@@ -14,15 +14,10 @@ use url::{Position, Url};
 
 use crate::message::{EDC_NAMESPACE, Message};
 
-/// The properties of an `HttpData` address that are used. `header:NAME` is used too.
-const USED: [&str; 6] = ["baseUrl", "path", "queryParams", "method", "authKey", "authCode"];
-/// The properties that need no action. The content type is always the source's, and a request has a `Content-Length`
-/// whenever the length is known.
-const WITHOUT_EFFECT: [&str; 7] = ["type", "@type", "name", "description", "keyName", "contentType", NON_CHUNKED];
+/// The properties that define the request to any `HttpData` address. `header:NAME` does too.
+pub(crate) const REQUEST_PROPERTIES: [&str; 6] = ["baseUrl", "path", "queryParams", "method", "authKey", "authCode"];
 /// The property with which a destination asks for a `Content-Length` even if the source has none.
-const NON_CHUNKED: &str = "nonChunkedTransfer";
-/// The properties with which a reader could change the request to the source. They are accepted only as `false`.
-const PROXY_OPTIONS: [&str; 4] = ["proxyPath", "proxyQueryParams", "proxyMethod", "proxyBody"];
+pub(crate) const NON_CHUNKED: &str = "nonChunkedTransfer";
 /// The headers that describe the connection or the framing of the body, and so cannot be chosen by a message.
 const CONNECTION_HEADERS: [&str; 6] = ["host", "connection", "upgrade", "content-length", "transfer-encoding", "te"];
 
@@ -35,31 +30,37 @@ pub(crate) struct DataAddress {
     method: Option<String>,
     /// The request headers, by lower-case name.
     headers: BTreeMap<String, String>,
+    /// False if every request to the address needs a `Content-Length`.
+    is_chunked: bool,
 }
 
 impl DataAddress {
-    /// Reads a data address of either kind, given the address object and its properties.
+    /// Reads the other participant's address, which may be of either kind, given the address object and its properties.
     pub(crate) fn of(address: &Message, properties: &Message) -> Result<DataAddress, String> {
         let (local, mut options) = (properties.with_local_names(), without_namespace(properties));
-        if options.property(NON_CHUNKED).is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+        // The other participant has chosen this address, and would receive the secret.
+        if let Some(name) = options.members.keys().find(|name| *name == "secretName" || name.starts_with("oauth2:")) {
             return Err(format!(
-                "{}{NON_CHUNKED} = true is not supported; without it, the request has a Content-Length whenever the \
-                 source's response has one",
+                "{}{name} is not allowed, because only an asset may name this data plane's secrets; put the \
+                 credentials into authKey and authCode",
                 properties.place
             ));
         }
+        let is_chunked = !options.flag(NON_CHUNKED)?;
         let url = match address.required(&["endpoint"]) {
             Ok(url) => url,
-            Err(_) if local.member("baseUrl").is_some() => return DataAddress::of_http_data(properties),
+            Err(_) if local.member("baseUrl").is_some() => {
+                return Ok(DataAddress { is_chunked, ..DataAddress::of_http_data(properties)? });
+            }
             Err(why) => local.text(&["endpoint"])?.ok_or_else(|| format!("{why}, and there is no property baseUrl"))?,
         };
         let field = format!("{}endpoint", address.place);
         // An endpoint may have any other properties, but those of an `HttpData` address change the request.
         options.members.retain(|name, _| changes_request(name));
-        let mut read = DataAddress { url: url.to_owned(), field, method: None, headers: BTreeMap::new() };
+        let mut read = DataAddress { url: url.to_owned(), field, method: None, headers: BTreeMap::new(), is_chunked };
         if !options.members.is_empty() {
             options.members.insert("baseUrl".to_owned(), url.into());
-            read = DataAddress { field: read.field, ..DataAddress::of_http_data(&options)? };
+            read = DataAddress { field: read.field, is_chunked, ..DataAddress::of_http_data(&options)? };
         }
         let authorization = match (local.text(&["authorization"])?, local.text(&["authType"])?) {
             (Some(token), Some(kind)) if !token.contains(' ') => {
@@ -71,16 +72,13 @@ impl DataAddress {
         Ok(read)
     }
 
-    /// Reads the properties of an `HttpData` address. A property that is not supported is an error, because ignoring it
-    /// could send a different request than the asset's owner intended.
+    /// Reads the properties of an `HttpData` address that define its request, and ignores the others.
     pub(crate) fn of_http_data(properties: &Message) -> Result<DataAddress, String> {
         let (place, properties) = (properties.place, without_namespace(properties));
-        check_supported(&properties)?;
-
         let field = format!("{place}baseUrl");
         let not_a_url = || format!("{field} must be a URL that starts with https:// or http://");
         let mut url = Url::parse(properties.required(&["baseUrl"])?).map_err(|_| not_a_url())?;
-        let given = |name| Ok::<_, String>(properties.text(&[name])?.filter(|text| !text.trim().is_empty()));
+        let given = |name| properties.given(name);
         if let Some(path) = given("path")? {
             let segments = path.strip_prefix('/').unwrap_or(path).split('/');
             if segments.clone().any(|segment| segment == "..") {
@@ -104,13 +102,22 @@ impl DataAddress {
         }
         let headers = headers.into_iter().map(|(name, value)| Ok((header_name(place, name)?, value.to_owned())));
         let (headers, method) = (headers.collect::<Result<_, String>>()?, given("method")?);
-        Ok(DataAddress { url: url.into(), field, method: method.map(str::to_ascii_uppercase), headers })
+        Ok(DataAddress {
+            url: url.into(),
+            field,
+            method: method.map(str::to_ascii_uppercase),
+            headers,
+            is_chunked: true,
+        })
     }
 
     /// Builds the sink and the source for this address. Any part of it except the host may contain credentials, so
     /// those parts are marked as secrets and will be sealed.
     pub(crate) fn connectors(self, config: &DpsConfig) -> Result<RemoteAddress, String> {
-        let DataAddress { url, field, method, headers } = self;
+        let DataAddress { url, field, method, headers, is_chunked } = self;
+        if !is_chunked {
+            return Err(format!("{field}: {NON_CHUNKED} = true is not supported"));
+        }
         let parsed = Url::parse(&url).map_err(|error| format!("{field} is not a valid URL: {error}"))?;
         let secret = |text: String| Text::Secret(Secret::Value(text));
         let headers: BTreeMap<_, _> = headers.into_iter().map(|(name, value)| (name, secret(value))).collect();
@@ -135,41 +142,18 @@ impl DataAddress {
 }
 
 /// Returns the properties that have a value, without EDC's namespace in their names.
-fn without_namespace(properties: &Message) -> Message {
+pub(crate) fn without_namespace(properties: &Message) -> Message {
     let plain = |name: &str| name.strip_prefix(EDC_NAMESPACE).or(name.strip_prefix("edc:")).unwrap_or(name).to_owned();
     let members = properties.members.iter().filter(|(_, value)| !value.is_null());
     Message { members: members.map(|(name, it)| (plain(name), it.clone())).collect(), place: properties.place }
 }
 
-/// Whether a property of an `HttpData` address, supported or not, adds something to the request for a URL.
+/// Whether a property of an `HttpData` address adds something to the request for a URL.
 fn changes_request(name: &str) -> bool {
-    let has_prefix = name.starts_with("header:") || name.starts_with("oauth2:");
-    has_prefix || name == "secretName" || name != "baseUrl" && USED.contains(&name)
+    name.starts_with("header:") || name != "baseUrl" && REQUEST_PROPERTIES.contains(&name)
 }
 
-fn check_supported(properties: &Message) -> Result<(), String> {
-    let is_off = |name: &str| properties.property(name).is_some_and(|value| value.eq_ignore_ascii_case("false"));
-    let is_supported = |name: &str| {
-        USED.contains(&name)
-            || WITHOUT_EFFECT.contains(&name)
-            || name.starts_with("header:")
-            || PROXY_OPTIONS.contains(&name) && is_off(name)
-    };
-    let others: Vec<_> = properties.members.keys().filter(|name| !is_supported(name)).collect();
-    if others.is_empty() {
-        return Ok(());
-    }
-    Err(format!(
-        "{}these properties are not supported: {others:?}; the supported properties are {} and header:NAME; {} have no \
-         effect; {} must be false",
-        properties.place,
-        USED.join(", "),
-        WITHOUT_EFFECT.join(", "),
-        PROXY_OPTIONS.join(", ")
-    ))
-}
-
-fn header_name(place: &str, name: &str) -> Result<String, String> {
+pub(crate) fn header_name(place: &str, name: &str) -> Result<String, String> {
     match HeaderName::try_from(name) {
         Ok(valid) if !CONNECTION_HEADERS.contains(&valid.as_str()) => Ok(valid.to_string()),
         Ok(_) => Err(format!("{place}the header {name:?} is set by the connection itself and cannot be overridden")),
@@ -227,16 +211,29 @@ mod tests {
         let it =
             read(json!({ "authKey": "X-Key", "authCode": "k", "method": "PUT", "path": "a", "other": 1 })).unwrap();
         assert_eq!(json!([it.url, it.method, it.headers]), json!(["https://h/in/a", "PUT", { "x-key": "k" }]));
-        for name in ["secretName", "oauth2:clientId", NON_CHUNKED] {
-            assert!(read(json!({ name: "true" })).unwrap_err().contains(name), "{name}");
+    }
+
+    #[test]
+    fn the_other_participants_address_cannot_name_a_secret_but_may_have_unknown_properties() {
+        for address in [json!({ "endpoint": "https://h" }), json!({})] {
+            let read = |name: &str| {
+                let properties = json!({ "baseUrl": "https://h", "authKey": "X-Key", "authCode": "k", name: "true" });
+                let [address, properties] = [&address, &properties].map(|it| Message::parse(it.to_string().as_bytes()));
+                DataAddress::of(&address?, &properties?)
+            };
+            for name in ["secretName", "edc:secretName", "oauth2:clientSecretKey", "oauth2:privateKeyName"] {
+                assert!(read(name).unwrap_err().contains("only an asset may name"), "{name}");
+            }
+            for name in ["https://example.com/ns/secretName", "tx:other", "custom", "proxyPath"] {
+                assert!(read(name).unwrap().is_chunked, "{name}");
+            }
+            assert!(!read(NON_CHUNKED).unwrap().is_chunked);
         }
     }
 
     #[test]
-    fn an_unsupported_property_is_rejected_with_a_specific_error() {
+    fn an_invalid_property_is_rejected_with_a_specific_error() {
         for (properties, words) in [
-            (json!({ "secretName": "s", "oauth2:tokenUrl": "https://t" }), "oauth2:tokenUrl"),
-            (json!({ "proxyPath": "true" }), "proxyPath"),
             (json!({ "authKey": "X-Key" }), "authCode"),
             (json!({ "header:Host": "other" }), "Host"),
             (json!({ "header:a b": "c" }), "not a valid header name"),

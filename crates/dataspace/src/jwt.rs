@@ -6,7 +6,7 @@ use jsonwebtoken::{
     errors::ErrorKind,
     jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyOperations, PublicKeyUse},
 };
-use serde::Deserialize;
+use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use tenure_core::control_plane::registry::check_id;
 
@@ -20,7 +20,7 @@ const CLOCK_SKEW_SECONDS: u64 = 30;
 /// The public signature keys of a key set. There is at least one.
 pub(crate) struct KeySet(Vec<(Jwk, DecodingKey)>);
 
-/// The claims that a token must have, in addition to a subject and an expiry time.
+/// The issuer and the audience that a token must have.
 #[derive(Clone, Copy)]
 pub(crate) struct RequiredClaims<'a> {
     /// If this is `None`, the token must still name an issuer.
@@ -60,11 +60,21 @@ impl KeySet {
 
     /// Verifies the signature and the claims of a token, and returns its subject.
     pub(crate) fn verify(&self, token: &str, required: RequiredClaims<'_>) -> Result<String, TokenError> {
+        subject(self.claims(token, required, &["exp", "sub", "iss", "aud"])?).map_err(TokenError::Invalid)
+    }
+
+    /// Verifies the signature and the claims of a token that must have the claims `names`, and returns its claims.
+    pub(crate) fn claims<T: DeserializeOwned>(
+        &self,
+        token: &str,
+        required: RequiredClaims<'_>,
+        names: &[&str],
+    ) -> Result<T, TokenError> {
         signatures::install();
         let (algorithm, key_id) = header(token).map_err(TokenError::Invalid)?;
         let mut validation = Validation::new(algorithm);
         (validation.leeway, validation.validate_nbf) = (CLOCK_SKEW_SECONDS, true);
-        validation.set_required_spec_claims(&["exp", "sub", "iss", "aud"]);
+        validation.set_required_spec_claims(names);
         validation.set_audience(&[required.audience]);
         validation.iss = required.issuer.map(|issuer| [issuer.to_owned()].into());
         let candidates = self.0.iter().filter(|(jwk, key)| {
@@ -73,8 +83,8 @@ impl KeySet {
                 && jwk.common.key_algorithm.is_none_or(|only| only == algorithm.into())
         });
         for (_, key) in candidates {
-            match jsonwebtoken::decode::<Claims>(token, key, &validation) {
-                Ok(verified) => return subject(verified.claims).map_err(TokenError::Invalid),
+            match jsonwebtoken::decode::<T>(token, key, &validation) {
+                Ok(verified) => return Ok(verified.claims),
                 Err(error) if matches!(error.kind(), ErrorKind::InvalidSignature) => (),
                 Err(error) => return Err(TokenError::Invalid(describe(error.kind(), required))),
             }

@@ -23,7 +23,8 @@ use crate::{
     calls::require_method,
     create::TransferRequest,
     data_address::DataAddress,
-    message::{EDC_NAMESPACE, Message, flow_id, hashed, local, own_endpoint},
+    message::{EDC_NAMESPACE, Message, hashed, local},
+    own_endpoint::OwnEndpoint,
     plane::DataPlane,
     problems::{bad_message, no_such_route},
 };
@@ -57,7 +58,7 @@ impl DataPlane {
         let id = percent::decoded(id);
         let done = self.signal(&id, name, legacy_signal(caller, verb)).await?;
         Ok(match name {
-            "start" => started(own_endpoint(&self.config, &flow_id(&id), done.token.as_ref()), DSPACE_V0_8),
+            "start" => started(self.own_endpoint(&id, &done), DSPACE_V0_8),
             "state" => {
                 let context = json!({ "@vocab": EDC_NAMESPACE });
                 Json(json!({ "@context": context, "@type": "DataFlowState", "state": done.state })).into_response()
@@ -79,7 +80,7 @@ impl DataPlane {
         let has_endpoint = self.control_planes.has_endpoint(caller.0.as_deref()).await;
         let new = self.legacy_transfer(id, &message, has_endpoint).await.map(Box::new);
         let done = self.signal(id, "start", legacy_signal(caller, Verb::Create(digest(&message), new))).await?;
-        Ok(started(own_endpoint(&self.config, &flow_id(id), done.token.as_ref()), address_namespace(&message)))
+        Ok(started(self.own_endpoint(id, &done), address_namespace(&message)))
     }
 
     async fn legacy_transfer(&self, id: &str, message: &Message, has_endpoint: bool) -> Result<NewTransfer, String> {
@@ -105,6 +106,9 @@ impl DataPlane {
             agreement: message.required(&["agreementId"])?,
             // In this API, `participantId` names the other party.
             counterparty: message.required(&["participantId"])?,
+            participant: None,
+            partner_number: message.partner_number()?,
+            asset_type: source.text(&["endpointType"]).ok().flatten(),
             asset: source.endpoint_properties("sourceDataAddress: ")?,
             destination: destination.transpose()?,
             callback: message.text(&["callbackAddress"])?,
@@ -145,24 +149,20 @@ fn address_namespace(message: &Message) -> &str {
 }
 
 /// Builds the response to a start. For a pull transfer, it has the endpoint reference.
-fn started(endpoint: Option<(String, &str)>, namespace: &str) -> Response {
+fn started(endpoint: Option<OwnEndpoint>, namespace: &str) -> Response {
     let context = json!({ "@vocab": EDC_NAMESPACE, "dspace": namespace });
     let mut response = json!({ "@context": context, "@type": "DataFlowResponseMessage", "provisioning": false });
-    if let Some((url, token)) = endpoint {
-        let property = |(name, value): (&str, &str)| -> Value {
+    if let Some(OwnEndpoint { url, properties }) = endpoint {
+        let property = |(name, value): (&str, String)| -> Value {
             let name = format!("{EDC_NAMESPACE}{name}");
             json!({ "@type": "dspace:EndpointProperty", "dspace:name": name, "dspace:value": value })
         };
-        let properties = [
-            ("endpoint", &*url),
-            ("endpointType", HTTP_ENDPOINT_TYPE),
-            ("authorization", token),
-            ("authType", "bearer"),
-        ];
+        let properties =
+            [("endpoint", url), ("endpointType", HTTP_ENDPOINT_TYPE.to_owned())].into_iter().chain(properties);
         response["dataAddress"] = json!({
             "@type": "dspace:DataAddress",
             "dspace:endpointType": HTTP_ENDPOINT_TYPE,
-            "dspace:endpointProperties": properties.map(property),
+            "dspace:endpointProperties": Vec::from_iter(properties.map(property)),
         });
     }
     Json(response).into_response()

@@ -4,36 +4,45 @@
 //! temporary failure, the signaling endpoint therefore closes the connection instead of returning 503.
 
 mod address;
+mod asset;
 mod auth;
+mod built_in;
 pub mod callback;
 mod calls;
 mod client;
 mod control_planes;
 mod create;
 mod data_address;
+mod did;
+mod gateway;
 mod jwt;
 mod legacy;
 mod message;
 mod notification;
+mod own_endpoint;
 mod plane;
 mod problems;
 pub mod register;
 mod registration_routes;
 mod signatures;
+mod tokens;
 
 use std::{future::pending, io, net::SocketAddr, sync::Arc};
 
 use axum::{Router, body::Body, http::StatusCode, middleware, response::IntoResponse, serve::Listener as _};
 use hyper::{Request, body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
-use tenure_api::{ApiSettings, data_routes, guard, health, listener::ApiListener, problem::Problem};
+use tenure_api::{
+    ApiSettings, data_routes, guard, health, listener::ApiListener, problem::Problem, usage::UsageSender,
+};
 use tenure_config::DpsConfig;
 use tenure_node::backend::TransferBackend;
+use tenure_system::access::FlowAccess;
 use tokio::net::TcpListener;
 use tower::ServiceExt as _;
 
 pub use self::control_planes::ControlPlanes;
-use self::{auth::Authenticator, plane::DataPlane};
+use self::{auth::Authenticator, gateway::PullGateway, plane::DataPlane};
 
 /// The configured listeners of the data plane.
 pub struct DataPlanePorts {
@@ -61,15 +70,18 @@ impl DataPlanePorts {
         })
     }
 
-    /// Serves requests until the process exits.
+    /// Serves requests until the process exits. `access` restricts the files that the gateway reads for a flow.
     pub async fn serve(
         self,
         backend: Arc<dyn TransferBackend>,
         control_planes: Arc<ControlPlanes>,
         mut settings: ApiSettings,
+        access: FlowAccess,
     ) {
         let config = control_planes.config.clone();
         let data = data_routes::public(backend.clone(), &settings);
+        let gateway = Arc::new(PullGateway::new(backend.clone(), config.clone(), access));
+        let usage = UsageSender::new(backend.clone(), &settings);
         settings.identity = settings.identity.filter(|_| config.is_encrypted);
         // Unless requests need a secret path or credentials, accept only requests to a loopback host name. This stops
         // a web page from calling the endpoint through DNS rebinding.
@@ -79,17 +91,19 @@ impl DataPlanePorts {
         let credentials = middleware::from_fn_with_state(Arc::new(Authenticator::new(Arc::clone(&plane))), auth::admit);
         let signals = Router::new().fallback(calls::reply).layer(credentials).layer(pages).with_state(plane);
         tokio::select! {
-            () = listen(self.signals, signals, &settings, |status| !status.is_server_error()) => (),
-            () = listen(self.data, data, &settings, |_| true) => (),
+            () = listen(self.signals, signals, None, &settings, |status| !status.is_server_error()) => (),
+            () = listen(self.data, data, Some(Arc::clone(&gateway)), &settings, |_| true) => (),
+            () = gateway.report_usage(usage) => (),
         }
     }
 }
 
-/// Serves `router` on `port`. This does not use `axum::serve`, which cannot close a connection without sending a
-/// response.
+/// Serves `gateway` and `router` on `port`. This does not use `axum::serve`, which cannot close a connection without
+/// sending a response.
 async fn listen(
     port: Option<TcpListener>,
     router: Router,
+    gateway: Option<Arc<PullGateway>>,
     settings: &ApiSettings,
     should_respond: fn(StatusCode) -> bool,
 ) {
@@ -104,13 +118,17 @@ async fn listen(
     });
     loop {
         let (stream, way) = listener.accept().await;
-        let router = if way.protected || settings.identity.is_none() { &router } else { &plain }.clone();
+        let is_allowed = way.protected || settings.identity.is_none();
+        let (router, gateway) = if is_allowed { (router.clone(), gateway.clone()) } else { (plain.clone(), None) };
         let service = service_fn(move |request: Request<Incoming>| {
-            let response = router.clone().oneshot(request.map(Body::new));
+            let handler = gateway.as_ref().filter(|gateway| gateway.has_path(request.uri().path())).cloned();
+            let handler = handler.ok_or_else(|| router.clone());
             async move {
+                let response = match handler {
+                    Ok(gateway) => Some(gateway.respond(request).await),
+                    Err(router) => router.oneshot(request.map(Body::new)).await.ok(),
+                };
                 response
-                    .await
-                    .ok()
                     .filter(|it| should_respond(it.status()))
                     .ok_or_else(|| io::Error::other("closing the connection without a response"))
             }

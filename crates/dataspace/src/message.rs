@@ -3,9 +3,7 @@
 
 use ring::digest::{SHA256, digest};
 use serde_json::{Map, Value, json};
-use tenure_config::DpsConfig;
 use tenure_core::{
-    flow::spec::Secret,
     id::FlowId,
     transfer::{ID_PREFIX, TransferState},
 };
@@ -13,6 +11,7 @@ use tenure_core::{
 const MAX_TEXT_BYTES: usize = 16 * 1024;
 /// The namespace of EDC's own names.
 pub(crate) const EDC_NAMESPACE: &str = "https://w3id.org/edc/v0.0.1/ns/";
+const PARTNER_NUMBER_PROPERTY: &str = "https://w3id.org/catenax/credentials/bpn";
 
 /// A JSON object, with its path within the message for use in errors.
 #[derive(Clone, Default)]
@@ -48,6 +47,29 @@ impl Message {
         self.text(names)?
             .filter(|text| !text.is_empty())
             .ok_or_else(|| format!("{}{} is missing", self.place, names.join(" or ")))
+    }
+
+    /// Returns the string value of a field, unless it is blank.
+    pub(crate) fn given(&self, name: &str) -> Result<Option<&str>, String> {
+        Ok(self.text(&[name])?.filter(|text| !text.trim().is_empty()))
+    }
+
+    /// Returns a Boolean field, which may also be a string in any letter case. The default is false.
+    pub(crate) fn flag(&self, name: &str) -> Result<bool, String> {
+        let invalid = || format!("{}{name} must be true or false", self.place);
+        match self.member(name) {
+            None => Ok(false),
+            Some(Value::Bool(flag)) => Ok(*flag),
+            Some(Value::String(text)) if text.trim().is_empty() => Ok(false),
+            Some(Value::String(text)) => text.trim().to_ascii_lowercase().parse().map_err(|_| invalid()),
+            Some(_) => Err(invalid()),
+        }
+    }
+
+    /// Returns the consumer's business partner number, which a Tractus-X control plane puts into a start message.
+    pub(crate) fn partner_number(&self) -> Result<Option<String>, String> {
+        let properties = self.object("properties", "properties: ").ok().flatten().unwrap_or_default();
+        Ok(properties.given(PARTNER_NUMBER_PROPERTY)?.map(str::to_owned))
     }
 
     pub(crate) fn object(&self, name: &str, place: &'static str) -> Result<Option<Message>, String> {
@@ -129,21 +151,4 @@ pub(crate) fn flow_id(transfer: &str) -> FlowId {
 /// Builds a status message. Its ID is derived from the request that it responds to, so every server sends the same ID.
 pub(crate) fn status(request_key: &str, transfer: &str, state: TransferState) -> Value {
     json!({ "messageId": hashed(request_key), "dataFlowId": transfer, "state": state })
-}
-
-/// Returns the URL at which the other participant sends or reads the data of a transfer, and the token for it.
-pub(crate) fn own_endpoint<'t>(
-    config: &DpsConfig,
-    flow: &FlowId,
-    token: Option<&'t Secret>,
-) -> Option<(String, &'t str)> {
-    let (Some(url), Some(Secret::Value(token))) = (&config.url, token) else { return None };
-    Some((format!("{url}/data/{flow}"), token))
-}
-
-/// Builds the data address at which this data plane receives data as a consumer, or serves it as a provider.
-pub(crate) fn own_address(profile: &str, (endpoint, token): (String, &str)) -> Value {
-    let properties = [("authorization", token), ("authType", "bearer")]
-        .map(|(name, value)| json!({ "@type": "EndpointProperty", "name": name, "value": value }));
-    json!({ "@type": "DataAddress", "endpointType": profile, "endpoint": endpoint, "endpointProperties": properties })
 }

@@ -8,11 +8,11 @@ use tenure_core::transfer::{
 };
 use tenure_system::percent;
 
-use crate::message::{own_address, own_endpoint, status};
+use crate::{message::status, own_endpoint::OwnEndpoint};
 
 /// Returns the path to append to the control plane's base URL, and the body to post there.
 pub(crate) fn render(config: &DpsConfig, notification: &Notification) -> (String, Option<Value>) {
-    let Notification { transfer, message, api, event, state, profile, flow, token, .. } = notification;
+    let Notification { transfer, message, api, event, state, profile, flow, token, gateway, .. } = notification;
     let id = percent::component(transfer);
     // The control plane passes this text on to the other participant. It therefore has only the reason's code, and not
     // the details, which may name internal hosts.
@@ -36,8 +36,8 @@ pub(crate) fn render(config: &DpsConfig, notification: &Notification) -> (String
     if let Some(error) = error {
         body["error"] = error.into();
     }
-    if let Some(endpoint) = own_endpoint(config, flow, token.as_ref()) {
-        body["dataAddress"] = own_address(profile, endpoint);
+    if let Some(endpoint) = OwnEndpoint::of(config, flow, token.as_ref(), gateway.as_ref()) {
+        body["dataAddress"] = endpoint.data_address(profile);
     }
     (format!("/transfers/{id}/dataflow/{verb}"), Some(body))
 }

@@ -10,6 +10,7 @@ use tenure_config::{DpsConfig, RegisterConfig, SignalingApi};
 use tenure_core::{
     control_plane::self_registration::{RegistrationOutcome, RegistrationSchedule, RegistrationStep},
     text::printable,
+    transfer::address::HTTP_PULL_PROFILE,
 };
 use tenure_system::secret;
 use tracing::{debug, info, warn};
@@ -75,7 +76,7 @@ impl Registrar<'_> {
         }
         let (id, url) = (&self.config.id, &self.settings.url);
         if self.can_look_up {
-            info!(id, %url, profiles = ?self.config.profile_names(), "registered with the control plane");
+            info!(id, %url, profiles = ?self.profiles(), "registered with the control plane");
         } else {
             debug!(id, %url, "repeated the registration with the control plane");
         }
@@ -118,7 +119,7 @@ impl Registrar<'_> {
         let is_legacy = self.settings.api == SignalingApi::Legacy;
         let differences = [
             (differs("url", vec![self.endpoint()]), "it has another endpoint; does another cluster have this dps.id?"),
-            (differs("allowedTransferTypes", self.config.profile_names()), "it has other profiles"),
+            (differs("allowedTransferTypes", self.profiles()), "it has other profiles"),
             (is_legacy && differs("allowedSourceTypes", self.settings.source_types()), "it has other source types"),
             (has_state("UNREGISTERED"), "it was withdrawn"),
             (
@@ -129,6 +130,14 @@ impl Registrar<'_> {
         differences.into_iter().find_map(|(applies, why)| applies.then_some(why))
     }
 
+    /// Returns the profiles to register. The older API cannot request the standard profile.
+    fn profiles(&self) -> Vec<String> {
+        let is_legacy = self.settings.api == SignalingApi::Legacy;
+        let mut names = self.config.profile_names();
+        names.retain(|name| !(is_legacy && name == HTTP_PULL_PROFILE));
+        names
+    }
+
     /// Returns the URL to which the control plane appends its requests. It contains the secret path.
     fn endpoint(&self) -> String {
         let secret = self.config.path.as_ref().map(|path| format!("/{path}")).unwrap_or_default();
@@ -137,7 +146,7 @@ impl Registrar<'_> {
     }
 
     fn message(&self) -> Result<Value, String> {
-        let (id, endpoint, profiles) = (&self.config.id, self.endpoint(), self.config.profile_names());
+        let (id, endpoint, profiles) = (&self.config.id, self.endpoint(), self.profiles());
         if self.settings.api == SignalingApi::Legacy {
             return Ok(json!({
                 "@context": { "@vocab": "https://w3id.org/edc/v0.0.1/ns/" }, "@type": "DataPlaneInstance", "@id": id,

@@ -369,7 +369,11 @@ impl Startup<'_> {
             tenure_dataspace::callback::sender(Arc::clone(&control_planes)),
         );
         self.data.spawn(Box::pin(tenure_dataspace::register::keep_registered(Arc::clone(&control_planes))));
-        let signaling = ports.serve(backend.clone(), control_planes, self.settings.clone());
+        if self.config.dps.data.is_some() {
+            running.register_gateway();
+        }
+        let access = self.config.flow_access.clone();
+        let signaling = ports.serve(backend.clone(), control_planes, self.settings.clone(), access);
         critical_task::spawn(&self.data, "the data plane server", signaling);
     }
 

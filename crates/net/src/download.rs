@@ -23,7 +23,7 @@ use crate::{
 const MIN_CHUNK_BYTES: usize = 64 * 1024;
 /// Maximum time without data in a body of known length, unless the flow sets `supervision.reconnect`. A body of unknown
 /// length may be an endless stream, which can be idle for any time.
-const STALLED_BODY_TIMEOUT: Duration = Duration::from_secs(60);
+pub const STALLED_BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A successful response whose body is being read. Dropping it closes the connection.
 pub struct Download {

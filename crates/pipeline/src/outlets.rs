@@ -16,14 +16,15 @@ use std::{
 use bytes::Bytes;
 use hyper::HeaderMap;
 use parking_lot::{Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
 use tenure_codec::record::Position;
 use tenure_core::{
     flow::{
-        Spec,
+        Reason, Spec,
         spec::{Codec, Secret},
     },
     grant::Validity,
-    id::FlowId,
+    id::{FlowId, NodeName},
 };
 use tenure_system::{secret, secret::is_same};
 use tokio::{sync::mpsc, time::timeout};
@@ -48,9 +49,27 @@ struct Outlet {
     /// immediately.
     token: Secret,
     readers: mpsc::Sender<Reader>,
+    on_usage: OnUsage,
     has_stopped: AtomicBool,
     validity: Validity,
     world: Arc<dyn World>,
+}
+
+type OnUsage = Box<dyn Fn(GatewayUsage) + Send + Sync>;
+
+/// What a server's gateway has done for a pull transfer since its previous report. The transfer has readers there.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct GatewayUsage {
+    /// The transfer's flow.
+    pub flow: FlowId,
+    /// The gateway's server.
+    pub server: NodeName,
+    /// The number of bytes that readers were sent.
+    pub bytes: u64,
+    /// Whether the source has accepted any request.
+    pub has_succeeded: bool,
+    /// The latest failure of the source, if it has failed.
+    pub failure: Option<Reason>,
 }
 
 /// The parts of a GET request that a `serve` sink uses. All of them come from an external caller.
@@ -151,13 +170,20 @@ impl Outlets {
         }
     }
 
-    /// Accepts readers of the flow that present `token`, until the result is dropped.
-    pub fn open(&self, flow: &DrivenFlow, token: &Secret) -> OpenOutlet {
+    /// Passes a gateway's report to its flow, if that runs on this node.
+    pub fn note(&self, usage: GatewayUsage) {
+        let Some(outlet) = self.all().get(&usage.flow).cloned() else { return };
+        (outlet.on_usage)(usage);
+    }
+
+    /// Accepts readers of the flow that present `token`, and the reports of gateways, until the result is dropped.
+    pub fn open(&self, flow: &DrivenFlow, token: &Secret, on_usage: OnUsage) -> OpenOutlet {
         let (readers, waiting) = mpsc::channel(MAX_QUEUED_READERS);
         let outlet = Arc::new(Outlet {
             spec: Arc::clone(&flow.spec),
             token: token.clone(),
             readers,
+            on_usage,
             has_stopped: AtomicBool::new(false),
             validity: flow.grant.validity.clone(),
             world: Arc::clone(&flow.world),

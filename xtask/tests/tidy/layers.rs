@@ -197,6 +197,7 @@ fn the_wall_clock_is_read_only_in_the_allowed_modules() {
         "crates/cli/src/commands/",          // Reads the clock to show times to users.
         "crates/identity/src/process.rs",    // Reads the clock to check when certificates expire.
         "crates/identity/src/access.rs",     // Reads the clock to check when API tokens expire.
+        "crates/dataspace/src/tokens.rs",    // Reads the clock to check when consumers' tokens expire.
         "crates/host/src/restore_times.rs",  // Reads the clock so a restore never reuses a revision.
     ];
     Rule::within(&["crates/"])

@@ -73,7 +73,7 @@ impl RegisterConfig {
 
     /// Returns the types of asset address for which a control plane with the older API selects this cluster.
     pub fn source_types(&self) -> Vec<String> {
-        self.source_types.clone().unwrap_or_else(|| vec!["HttpData".to_owned()])
+        self.source_types.clone().unwrap_or_else(|| vec!["HttpData".to_owned(), "ProxyHttpData".to_owned()])
     }
 
     pub(super) fn check(&self, config: &DpsConfig, check: &mut impl FnMut(&str, Result<(), String>)) {

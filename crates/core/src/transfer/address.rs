@@ -2,9 +2,10 @@
 
 use crate::flow::spec::{HasSecrets, HttpSink, HttpSource, Secret};
 
+/// The ID of the standard profile for pull transfers over HTTP.
+pub const HTTP_PULL_PROFILE: &str = "https://w3id.org/dspace-sig/profile/http-pull";
 /// The IDs of the standard transfer profiles, which require https.
-const HTTPS_ONLY: [&str; 2] =
-    ["https://w3id.org/dspace-sig/profile/http-push", "https://w3id.org/dspace-sig/profile/http-pull"];
+const HTTPS_ONLY: [&str; 2] = ["https://w3id.org/dspace-sig/profile/http-push", HTTP_PULL_PROFILE];
 
 /// The address that a provider pushes data to, or that a consumer pulls data from.
 ///

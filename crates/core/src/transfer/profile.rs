@@ -27,7 +27,7 @@ const CREDENTIALS: [&str; 2] = ["authCode", "authorization"];
 const MAX_VALUE_BYTES: usize = 1024;
 /// Timeout for the response headers of an asset that a built-in profile copies. The server may first have to generate
 /// the asset, and the profile has no setting to raise the timeout.
-const ASSET_RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+pub const ASSET_RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The source URL of a pull consumer until the provider's address arrives. The flow does not run with this URL.
 pub(super) const NO_ADDRESS: &str = "https://address-not-received.invalid";
 /// The header in which a pull consumer sends the position to resume from.
@@ -44,6 +44,8 @@ pub struct Profile {
     /// When the control plane is told that a transfer is prepared or started.
     #[serde(default)]
     pub answer: AnswerWhen,
+    /// For a built-in profile, the properties of the asset's address if the control plane's message has none.
+    pub asset: Option<serde_json::Map<String, serde_json::Value>>,
 }
 
 /// When the control plane is told that a transfer is prepared or started.
@@ -130,13 +132,14 @@ pub enum OpenEnd {
 }
 
 impl Profile {
-    /// Returns the profile of a provider that passes on the bytes from `source` unchanged.
-    pub fn copying(source: HttpSource, direction: TransferDirection) -> Profile {
+    /// Returns the profile of a provider that passes on the bytes from `source` unchanged. `params` are the values
+    /// of the source's placeholders.
+    pub fn copying(source: HttpSource, params: BTreeMap<String, Param>, direction: TransferDirection) -> Profile {
         let finite = direction == TransferDirection::Push;
         let source = HttpSource { response_timeout: Some(Span(ASSET_RESPONSE_TIMEOUT)), ..source };
         let send = ProfileFlow {
             labels: BTreeMap::new(),
-            params: BTreeMap::new(),
+            params,
             source: Some(Source::from(source).with_finite(finite)),
             pull: None,
             codec: Codec::Bytes(BytesCodec::default()),
@@ -144,7 +147,7 @@ impl Profile {
             placement: Placement::default(),
             supervision: Supervision::default(),
         };
-        Profile { send: Some(send), receive: None, answer: AnswerWhen::default() }
+        Profile { send: Some(send), receive: None, answer: AnswerWhen::default(), asset: None }
     }
 
     /// Builds the flow document of a transfer. `value` looks up a named value in the transfer's message.

@@ -17,7 +17,7 @@ use tenure_core::flow::{
 };
 use tenure_pipeline::{
     gauge::PipelinePhase,
-    outlets::{Outlets, Piece, ReadRefusal, Reader},
+    outlets::{GatewayUsage, Outlets, Piece, ReadRefusal, Reader},
     sink::driver::{DrivenFlow, FlowDriver},
     world::World,
 };
@@ -101,10 +101,20 @@ impl FlowDriver for ServeSink {
             }
             let is_bytes = matches!(flow.spec.codec, Codec::Bytes(_));
             let max_readers = if flow.spec.source.readers == Some(Readers::One) { 1 } else { MAX_BYTES_READERS };
+            let (status, gauge, world) = (Arc::clone(&self.status), Arc::clone(&flow.gauge), Arc::clone(&flow.world));
+            let on_usage = move |usage: GatewayUsage| {
+                if usage.has_succeeded {
+                    gauge.begin_reader(world.now());
+                }
+                if usage.bytes > 0 {
+                    gauge.copied(usage.bytes as usize, world.now());
+                }
+                status.served_elsewhere(usage);
+            };
             let mut readers = FuturesUnordered::new();
             // Declared after `readers`, so that it is dropped first. The readers then see that the flow has stopped,
             // and not that they were replaced.
-            let mut outlet = self.outlets.open(flow, &self.token);
+            let mut outlet = self.outlets.open(flow, &self.token, Box::new(on_usage));
             flow.enter(PipelinePhase::Running);
             loop {
                 let reader = tokio::select! {

@@ -1,0 +1,210 @@
+//! Reads the address of an asset that a built-in profile provides. Unlike the other participant's address, it comes from
+//! the provider's own control plane, and so may name the provider's secrets.
+
+use std::{collections::BTreeMap, path::Path};
+
+use tenure_config::DpsConfig;
+use tenure_core::{
+    flow::spec::{ClientAuth, HttpSource, LoginParam, OAuth2Login, Param, Secret, Text},
+    transfer::gateway::Forwarded,
+};
+
+use crate::{
+    data_address::{DataAddress, NON_CHUNKED, REQUEST_PROPERTIES, header_name, without_namespace},
+    message::Message,
+};
+
+/// The type of address whose errors and headers are passed on to the consumer.
+const TRANSPARENT_TYPE: &str = "ProxyHttpData";
+const PROXY_OPTIONS: [&str; 4] = ["proxyPath", "proxyQueryParams", "proxyMethod", "proxyBody"];
+const SECRET_PROPERTIES: [&str; 5] =
+    ["secretName", "oauth2:tokenUrl", "oauth2:clientId", "oauth2:clientSecretKey", "oauth2:scope"];
+/// The properties that need no action. The content type is always the source's.
+const WITHOUT_EFFECT: [&str; 7] = ["type", "@type", "name", "description", "keyName", "contentType", NON_CHUNKED];
+const NON_FINITE: &str = "isNonFinite";
+/// The name of the flow's parameter that holds the OAuth 2.0 token.
+const TOKEN_PARAM: &str = "access_token";
+
+/// An asset's address, with the secrets that it names.
+#[derive(Debug)]
+pub(crate) struct Asset {
+    pub(crate) address: DataAddress,
+    pub(crate) forwarded: Forwarded,
+    pub(crate) is_transparent: bool,
+    /// The name of a header, and the name of the secret that is its value.
+    secret_header: Option<(String, SecretName)>,
+    login: Option<Login>,
+}
+
+#[derive(Debug)]
+struct Login {
+    url: String,
+    client_id: String,
+    client_secret: SecretName,
+    scope: Option<String>,
+}
+
+/// The relative path of a file in `dps.secrets.dir`.
+#[derive(Debug)]
+struct SecretName {
+    name: String,
+    /// The property that has the name, for use in errors.
+    field: String,
+}
+
+impl Asset {
+    /// Reads the properties of an address. `kind` is its type, unless that is one of the properties.
+    ///
+    /// An unknown property in EDC's namespace is an error, because ignoring it could send a different request than the
+    /// asset's owner intended. Properties in other namespaces are meant for other programs.
+    pub(crate) fn read(properties: &Message, kind: Option<&str>) -> Result<Asset, String> {
+        let mut properties = without_namespace(properties);
+        check_supported(&properties)?;
+        let [path, query, method, body] = PROXY_OPTIONS.map(|name| properties.flag(name));
+        let forwarded = Forwarded { path: path?, query: query?, method: method?, body: body? };
+        let kinds = [kind, properties.given("type")?, properties.given("@type")?];
+        let is_transparent = kinds.into_iter().flatten().any(|kind| kind.ends_with(TRANSPARENT_TYPE));
+        let (secret_header, login) = (secret_header(&properties)?, login(&properties)?);
+        if secret_header.is_some() {
+            properties.members.remove("authKey");
+        }
+        // As in EDC, the consumer's path takes the place of the asset's.
+        if forwarded.path {
+            properties.members.remove("path");
+        }
+        Ok(Asset { address: DataAddress::of_http_data(&properties)?, forwarded, is_transparent, secret_header, login })
+    }
+
+    /// Returns each URL that the data plane connects to for this asset, after the name of its field.
+    pub(crate) fn urls(&self) -> impl Iterator<Item = (&str, &str)> {
+        let login = self.login.iter().map(|login| ("oauth2:tokenUrl", login.url.as_str()));
+        std::iter::once((self.address.field.as_str(), self.address.url.as_str())).chain(login)
+    }
+
+    /// Returns the source that reads the asset, and the parameters of its flow. The flow refers to the files of the
+    /// secrets, so that they can be rotated. This checks that the files exist.
+    pub(crate) async fn source(self, config: &DpsConfig) -> Result<(HttpSource, BTreeMap<String, Param>), String> {
+        let (mut source, mut params) = (self.address.connectors(config)?.source, BTreeMap::new());
+        if let Some((header, secret)) = self.secret_header {
+            source.headers.insert(header, Text::Secret(secret.file(config).await?));
+        }
+        if let Some(Login { url, client_id, client_secret, scope }) = self.login {
+            let login = OAuth2Login {
+                url,
+                client_id: Text::Literal { text: client_id },
+                client_secret: client_secret.file(config).await?,
+                scope,
+                audience: None,
+                client_auth: ClientAuth::Body,
+                tls_ca: config.tls_ca.clone(),
+            };
+            params.insert(TOKEN_PARAM.to_owned(), Param::Login(LoginParam::Oauth2(Box::new(login))));
+            source.headers.insert("authorization".to_owned(), Text::Plain(format!("Bearer {{{TOKEN_PARAM}}}")));
+        }
+        Ok((source, params))
+    }
+}
+
+impl SecretName {
+    fn read(properties: &Message, property: &str) -> Result<Option<SecretName>, String> {
+        let Some(name) = properties.given(property)? else { return Ok(None) };
+        let field = format!("{}{property}", properties.place);
+        if name.split('/').any(|part| part.is_empty() || part.starts_with('.')) {
+            return Err(format!("{field} must name a file in dps.secrets.dir, and no part of it may start with a dot"));
+        }
+        Ok(Some(SecretName { name: name.to_owned(), field }))
+    }
+
+    async fn file(self, config: &DpsConfig) -> Result<Secret, String> {
+        let SecretName { name, field } = self;
+        let dir: Option<&Path> = config.secrets.as_ref().map(|secrets| &*secrets.dir);
+        let fix = || format!("{field}: set dps.secrets.dir to a directory that has the secret {name:?} as a file");
+        let secret = Secret::File(dir.ok_or_else(fix)?.join(&name).to_string_lossy().into_owned());
+        let value = tenure_system::secret::resolve_async(&secret).await;
+        value.map(|_| secret).map_err(|reason| format!("{field}: {}", reason.detail))
+    }
+}
+
+/// Reads `secretName`. As in EDC, `authCode` takes precedence.
+fn secret_header(properties: &Message) -> Result<Option<(String, SecretName)>, String> {
+    if properties.given("authCode")?.is_some() {
+        return Ok(None);
+    }
+    let Some(secret) = SecretName::read(properties, "secretName")? else { return Ok(None) };
+    let no_header = || format!("{} requires authKey, the name of the header for the secret", secret.field);
+    Ok(Some((header_name(properties.place, properties.given("authKey")?.ok_or_else(no_header)?)?, secret)))
+}
+
+fn login(properties: &Message) -> Result<Option<Login>, String> {
+    let text = |name| Ok::<_, String>(properties.given(name)?.map(|text| text.trim().to_owned()));
+    let client_secret = SecretName::read(properties, "oauth2:clientSecretKey")?;
+    match (text("oauth2:tokenUrl")?, text("oauth2:clientId")?, client_secret, text("oauth2:scope")?) {
+        (Some(url), Some(client_id), Some(client_secret), scope) => {
+            Ok(Some(Login { url, client_id, client_secret, scope }))
+        }
+        (None, None, None, None) => Ok(None),
+        _ => Err(format!(
+            "{}oauth2:tokenUrl, oauth2:clientId and oauth2:clientSecretKey must be set together",
+            properties.place
+        )),
+    }
+}
+
+fn check_supported(properties: &Message) -> Result<(), String> {
+    let place = properties.place;
+    if properties.flag(NON_FINITE)? {
+        return Err(format!("{place}{NON_FINITE} is not supported, because a push cannot be triggered again"));
+    }
+    let known = [&REQUEST_PROPERTIES[..], &PROXY_OPTIONS, &SECRET_PROPERTIES].concat();
+    let is_supported = |name: &str| {
+        let is_header_or_foreign = name.contains([':', '/']) && !name.starts_with("oauth2:");
+        known.contains(&name) || WITHOUT_EFFECT.contains(&name) || name == NON_FINITE || is_header_or_foreign
+    };
+    let others: Vec<_> = properties.members.keys().filter(|name| !is_supported(name)).collect();
+    if others.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "{place}these properties are not supported: {others:?}; the supported properties are {} and header:NAME",
+        known.join(", ")
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn read(mut properties: Value) -> Result<Asset, String> {
+        properties["baseUrl"] = "https://h/api".into();
+        Asset::read(&Message::parse(properties.to_string().as_bytes())?, None)
+    }
+
+    #[test]
+    fn proxy_options_are_read_in_any_spelling_and_foreign_properties_are_ignored() {
+        let properties = json!({ "edc:proxyPath": "TRUE", "proxyBody": true, "proxyMethod": "false", "path": "a",
+                                 "type": "ProxyHttpData", "https://example.com/ns/proxyQueryParams": "true" });
+        let asset = read(properties).unwrap();
+        assert_eq!(asset.forwarded, Forwarded { path: true, query: false, method: false, body: true });
+        assert_eq!((asset.is_transparent, asset.address.url.as_str()), (true, "https://h/api"));
+    }
+
+    #[test]
+    fn an_unsupported_or_incomplete_asset_is_rejected_with_a_specific_error() {
+        for (properties, words) in [
+            (json!({ "isNonFinite": "true" }), "triggered again"),
+            (json!({ "proxypath": "true" }), "[\"proxypath\"]"),
+            (json!({ "proxyPath": "yes" }), "must be true or false"),
+            (json!({ "oauth2:privateKeyName": "k" }), "oauth2:privateKeyName"),
+            (json!({ "oauth2:tokenUrl": "https://t", "oauth2:clientId": "c" }), "must be set together"),
+            (json!({ "secretName": "s" }), "requires authKey"),
+            (json!({ "authKey": "X-Key", "secretName": "../s" }), "must name a file"),
+            (json!({ "authKey": "X-Key", "secretName": "/etc/s" }), "must name a file"),
+            (json!({ "oauth2:clientSecretKey": "a/../../s" }), "must name a file"),
+        ] {
+            let why = read(properties).unwrap_err();
+            assert!(why.contains(words), "{why}");
+        }
+    }
+}

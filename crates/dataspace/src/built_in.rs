@@ -1,0 +1,69 @@
+//! The built-in profiles, with which a provider passes on the bytes from an asset's address.
+
+use serde_json::Value;
+use tenure_core::{
+    flow::spec::Text,
+    release::Release,
+    transfer::{
+        address::HTTP_PULL_PROFILE,
+        gateway::{GATEWAY_SINCE, Gateway, Participants},
+        profile::{Profile, TransferDirection},
+    },
+};
+
+use crate::{asset::Asset, create::TransferRequest, did, message::Message, plane::DataPlane};
+
+impl DataPlane {
+    /// Returns the profile for the asset in a request, and how the gateways serve the transfer if they do.
+    pub(crate) async fn built_in(
+        &self,
+        name: &str,
+        direction: TransferDirection,
+        request: &TransferRequest<'_>,
+    ) -> Result<(Profile, Option<Gateway>), String> {
+        let configured = self.config.profiles.get(name);
+        let default = configured.and_then(|profile| default_asset(profile, request));
+        let asset = Asset::read(default.as_ref().unwrap_or(&request.asset), request.asset_type)?;
+        for (field, url) in asset.urls() {
+            self.check_address(field, url).await?;
+        }
+        let renewal = if name == HTTP_PULL_PROFILE { Some(self.participants(request).await?) } else { None };
+        let gateway = Gateway { forwarded: asset.forwarded, is_transparent: asset.is_transparent, renewal };
+        // During an upgrade, the holder serves an asset that needs nothing that only the gateway does.
+        let is_served = gateway != Gateway::default() || !self.has_node_without_gateway();
+
+        let (mut source, params) = asset.source(&self.config).await?;
+        if let Some(number) = &request.partner_number {
+            let headers = [("edc-bpn", number.as_str()), ("edc-contract-agreement-id", request.agreement)];
+            source.headers.extend(headers.map(|(name, text)| (name.to_owned(), Text::Literal { text: text.into() })));
+        }
+        let answer = configured.map(|profile| profile.answer).unwrap_or_default();
+        let profile = Profile { answer, ..Profile::copying(source, params, direction) };
+        Ok((profile, (direction == TransferDirection::Pull && is_served).then_some(gateway)))
+    }
+
+    fn has_node_without_gateway(&self) -> bool {
+        let known = self.backend.read_model().snapshot();
+        known.records().versions().any(|(_, version)| Release::of(version) < GATEWAY_SINCE)
+    }
+
+    /// Returns the participants of a transfer whose tokens expire, and checks that the consumer's keys may be fetched.
+    async fn participants(&self, request: &TransferRequest<'_>) -> Result<Participants, String> {
+        let provider = request.participant.filter(|id| !id.is_empty()).ok_or("participantId is missing")?;
+        let url = did::document_url(request.counterparty, self.config.tokens.did_over_http).ok_or(
+            "counterPartyId must be a did:web identifier, because the consumer renews its tokens with a key in that \
+             identifier's document; the profile HttpData-PULL has tokens that do not expire",
+        )?;
+        self.check_address("counterPartyId", &url).await?;
+        Ok(Participants { provider: provider.to_owned(), consumer: request.counterparty.to_owned() })
+    }
+}
+
+/// Returns the address in the profile's settings, unless the message has an address of its own.
+fn default_asset(profile: &Profile, request: &TransferRequest<'_>) -> Option<Message> {
+    let mut members = profile.asset.clone().filter(|_| request.asset.property("baseUrl").is_none())?;
+    if let Some(Value::String(path)) = members.get_mut("path") {
+        *path = path.replace("{dataset}", request.dataset);
+    }
+    Some(Message { members, place: "the profile's asset." })
+}

@@ -1,0 +1,57 @@
+//! Cuts off a request and its response as soon as this server may no longer serve their transfer.
+
+use std::{
+    future::poll_fn,
+    pin::{Pin, pin},
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use tenure_core::{id::FlowId, transfer::gateway::GatewayDenial};
+use tenure_node::backend::TransferBackend;
+use tokio::time::{Instant, Sleep, sleep};
+
+/// How often a request that moves no data checks whether its transfer has stopped.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The permission to pass on data for one request.
+pub(super) struct Pass {
+    backend: Arc<dyn TransferBackend>,
+    flow: FlowId,
+    timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl Pass {
+    pub(super) fn new(backend: Arc<dyn TransferBackend>, flow: FlowId) -> Pass {
+        Pass { backend, flow, timer: None }
+    }
+
+    /// Returns a pass for another body of the same request.
+    pub(super) fn another(&self) -> Pass {
+        Pass::new(Arc::clone(&self.backend), self.flow.clone())
+    }
+
+    /// Calls `poll` only if the transfer may be served. While `poll` is pending, the task is woken regularly.
+    pub(super) fn poll<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        poll: impl FnOnce(&mut Context<'_>) -> Poll<T>,
+    ) -> Poll<Result<T, GatewayDenial>> {
+        self.backend.admit(&self.flow)?;
+        if let Poll::Ready(output) = poll(cx) {
+            return Poll::Ready(Ok(output));
+        }
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(CHECK_INTERVAL)));
+        loop {
+            ready!(timer.as_mut().poll(cx));
+            timer.as_mut().reset(Instant::now() + CHECK_INTERVAL);
+        }
+    }
+
+    /// Runs `work` for as long as the transfer may be served.
+    pub(super) async fn run<T>(&mut self, work: impl Future<Output = T>) -> Result<T, GatewayDenial> {
+        let mut work = pin!(work);
+        poll_fn(|cx| self.poll(cx, |cx| work.as_mut().poll(cx))).await
+    }
+}

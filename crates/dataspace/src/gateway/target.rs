@@ -1,0 +1,207 @@
+//! Builds the URL that the gateway fetches from an asset's URL and a consumer's path and query.
+//!
+//! The consumer's spelling is kept, because servers give escapes such as `%2F` their own meaning. They also differ in
+//! how they resolve a path, so a path is refused if any known reading of it leads upwards.
+
+use axum::http::Uri;
+use percent_encoding::percent_decode;
+
+/// Maximum number of times that a path may have been percent-encoded. Each proxy behind the gateway may decode it once.
+const MAX_ENCODINGS: usize = 4;
+/// The characters that Unicode normalisation, or the conversion to a Windows code page, turns into slashes.
+const SLASHES: [char; 7] = ['/', '\\', '\u{ff0f}', '\u{ff3c}', '\u{fe68}', '\u{2215}', '\u{2216}'];
+
+/// The URL of an asset.
+#[derive(Debug)]
+pub(super) struct BaseUrl {
+    uri: Uri,
+    /// The scheme, the server and the path, without a slash at the end.
+    directory: String,
+}
+
+/// The reason why a consumer's URL is refused.
+#[derive(PartialEq, Eq, Debug, thiserror::Error)]
+pub(super) enum TargetError {
+    #[error("the path must not have a `..` segment in any spelling, a backslash or a control character")]
+    UnsafePath,
+    #[error("the query must not have the parameter {0:?}, because the asset sets it")]
+    FixedParameter(String),
+    #[error("the URL is too long")]
+    TooLong,
+}
+
+impl BaseUrl {
+    pub(super) fn new(uri: Uri) -> BaseUrl {
+        let (scheme, server) = (uri.scheme_str().unwrap_or_default(), uri.authority().map_or("", |it| it.as_str()));
+        BaseUrl { directory: format!("{scheme}://{server}{}", uri.path().trim_end_matches('/')), uri }
+    }
+
+    /// Appends a consumer's path and query, either of which may be empty. `path` has no slash at its start.
+    pub(super) fn join(&self, path: &str, query: &str) -> Result<Uri, TargetError> {
+        if path.is_empty() && query.is_empty() {
+            return Ok(self.uri.clone());
+        }
+        if !stays_below(path) {
+            return Err(TargetError::UnsafePath);
+        }
+        let own_query = self.uri.query().unwrap_or_default();
+        // Servers disagree on which of two parameters counts, so the consumer could otherwise replace the asset's.
+        let is_fixed = |name: &String| parameters(own_query).any(|own| own.eq_ignore_ascii_case(name));
+        if !own_query.is_empty()
+            && let Some(name) = parameters(query).find(is_fixed)
+        {
+            return Err(TargetError::FixedParameter(name));
+        }
+        let slash = if !path.is_empty() || self.uri.path().ends_with('/') { "/" } else { "" };
+        let mark = if own_query.is_empty() && query.is_empty() { "" } else { "?" };
+        let and = if own_query.is_empty() || query.is_empty() { "" } else { "&" };
+        let url = [&self.directory, slash, path, mark, own_query, and, query].concat();
+        Uri::try_from(url).map_err(|_| TargetError::TooLong)
+    }
+
+    /// Whether `uri`, such as the target of a redirect, is this URL or is below it.
+    pub(super) fn contains(&self, uri: &Uri) -> bool {
+        let rest = uri.path().strip_prefix(self.uri.path().trim_end_matches('/'));
+        (uri.scheme(), uri.authority()) == (self.uri.scheme(), self.uri.authority())
+            && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/') && stays_below(rest))
+    }
+}
+
+/// Returns the decoded names in a query. Some servers also split a query at semicolons, and read `a[]` as `a`.
+fn parameters(query: &str) -> impl Iterator<Item = String> {
+    let names = query.split(['&', ';']).filter_map(|pair| url::form_urlencoded::parse(pair.as_bytes()).next());
+    names.map(|(name, _)| name.split(['[', '\0']).next().unwrap_or_default().trim().to_owned())
+}
+
+/// Whether a path leads only downwards, however often it is decoded.
+fn stays_below(path: &str) -> bool {
+    if path.contains('\\') {
+        return false;
+    }
+    let mut spelling = std::borrow::Cow::Borrowed(path.as_bytes());
+    for _ in 0..=MAX_ENCODINGS {
+        if leads_upwards(&spelling) {
+            return false;
+        }
+        match percent_decode(&spelling).into() {
+            std::borrow::Cow::Borrowed(_) => return true,
+            std::borrow::Cow::Owned(decoded) => spelling = decoded.into(),
+        }
+    }
+    false
+}
+
+fn leads_upwards(path: &[u8]) -> bool {
+    // Old servers decode `%u002e`, and overlong UTF-8.
+    let is_irregular = |bytes: &[u8]| matches!(bytes, [0xc0 | 0xc1, 0x80..=0xbf] | [0xe0 | 0xf0, 0x80]);
+    let is_wide_escape =
+        |bytes: &[u8]| matches!(bytes, [b'%', b'u' | b'U', digits @ ..] if digits.iter().all(u8::is_ascii_hexdigit));
+    path.iter().any(u8::is_ascii_control)
+        || path.windows(2).any(is_irregular)
+        || path.windows(6).any(is_wide_escape)
+        || String::from_utf8_lossy(path).split(SLASHES).any(is_parent)
+}
+
+/// Whether a segment can mean `..`. Java servers remove `;` and what follows it, and Windows removes spaces and further
+/// dots at the end.
+fn is_parent(segment: &str) -> bool {
+    let name = segment.split([';', '?', '#']).next().unwrap_or_default();
+    let dots = name.chars().map(|c| match c {
+        '.' | '\u{ff0e}' | '\u{fe52}' | '\u{2024}' => Some(1),
+        '\u{2025}' | '\u{2026}' | '\u{fe30}' => Some(2),
+        c => (c.is_whitespace() || c == '+').then_some(0),
+    });
+    dots.sum::<Option<usize>>().is_some_and(|dots| dots >= 2)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn base(url: &str) -> BaseUrl {
+        BaseUrl::new(url.parse().unwrap())
+    }
+
+    #[test]
+    fn the_path_and_the_query_are_appended_in_the_consumers_spelling() {
+        for (url, path, query, expected) in [
+            ("http://h/api", "", "", "http://h/api"),
+            ("http://h/api/", "", "a=1", "http://h/api/?a=1"),
+            ("http://h/api", "", "a=1", "http://h/api?a=1"),
+            ("http://h/api/", "1/", "", "http://h/api/1/"),
+            ("http://h", "@evil", "", "http://h/@evil"),
+            ("http://h/api", "a%2Fb//$value", "t=00%3A00&t=+&e=", "http://h/api/a%2Fb//$value?t=00%3A00&t=+&e="),
+            ("http://h/api?key=1", "v1..2/a.b/%E4/100%25", "q=..", "http://h/api/v1..2/a.b/%E4/100%25?key=1&q=.."),
+        ] {
+            assert_eq!(base(url).join(path, query).unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn a_consumer_cannot_repeat_a_parameter_of_the_asset() {
+        for query in ["tenant=b", "x=1&TENANT=b", "x=1;tenant=b", "%74enant", "tenant[]=b", "+tenant=b"] {
+            let refusal = base("http://h/api?tenant=a").join("", query).unwrap_err();
+            assert!(matches!(refusal, TargetError::FixedParameter(_)), "{query}");
+        }
+    }
+
+    #[test]
+    fn rare_spellings_of_the_parent_directory_are_refused() {
+        for path in
+            ["%c0%ae%c0%ae/a", "%u002e%u002e/a", "%EF%BC%8E%EF%BC%8E%EF%BC%8Fa", "..%20/a", "a%00", "%2525252525"]
+        {
+            assert_eq!(base("http://h/api").join(path, ""), Err(TargetError::UnsafePath), "{path}");
+        }
+    }
+
+    #[test]
+    fn a_url_is_below_the_base_only_with_the_same_server_and_complete_segments() {
+        let contains = |url: &str| base("https://h/api").contains(&url.parse().unwrap());
+        assert!(["https://h/api", "https://H/api/", "https://h/api/a?b"].into_iter().all(contains));
+        let outside = ["https://h/api2", "https://h/", "http://h/api", "https://h:1/api", "https://h/api/..%2Fa"];
+        assert!(!outside.into_iter().any(contains));
+    }
+
+    /// Resolves a request's path as a server might. It decodes the path several times, may remove the parameters of the
+    /// segments and merge slashes, and then follows the URL standard, which a separate library implements.
+    fn resolved(path: &str, decodings: usize, strips_parameters: bool, merges_slashes: bool) -> url::Url {
+        let mut path = (0..decodings).fold(path.to_owned(), |path, _| tenure_system::percent::decoded(&path));
+        if strips_parameters {
+            path = path.split('/').map(|it| it.split(';').next().unwrap()).collect::<Vec<_>>().join("/");
+        }
+        while merges_slashes && path.contains("//") {
+            path = path.replace("//", "/");
+        }
+        url::Url::parse("http://h/").unwrap().join(&path).unwrap()
+    }
+
+    fn spellings() -> impl Strategy<Value = String> {
+        let pieces = vec![
+            ".", "..", "/", "//", "a", "%2e", "%2E", "%2f", "%2F", "%252e", "%252F", "%25252e", "\\", "%5c", "%255C",
+            ";", "%3b", ";a=b", "%09", "%0a", "%00", "%20", "%3F", "%23", "%", "2e", "%25", "@", ":",
+        ];
+        prop::collection::vec(prop::sample::select(pieces), 1..10).prop_map(|pieces| pieces.concat())
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(5000))]
+
+        #[test]
+        fn no_spelling_of_a_path_leaves_the_base_url(path in spellings()) {
+            let Ok(uri) = base("http://h/api/v1").join(path.trim_start_matches('/'), "") else { return Ok(()) };
+            prop_assert_eq!(uri.authority().unwrap(), "h");
+            for reading in 0..16 {
+                let url = resolved(uri.path(), reading / 4, reading & 1 > 0, reading & 2 > 0);
+                let is_below = format!("{}/", url.path()).starts_with("/api/v1/");
+                prop_assert!(is_below && url.host_str() == Some("h"), "{uri} is read as {url}");
+            }
+        }
+
+        #[test]
+        fn an_ordinary_path_is_forwarded_unchanged(path in "([a-zA-Z0-9$_=-]{1,6}(\\.[a-z]{1,3}|%2F|%20|:a)?/?){1,5}") {
+            prop_assert_eq!(base("http://h/api").join(&path, "").unwrap().to_string(), format!("http://h/api/{path}"));
+        }
+    }
+}
