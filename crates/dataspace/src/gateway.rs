@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep};
 
 pub(crate) use self::refresh::REFRESH_PATH;
 use self::{
-    pass::Pass,
+    pass::{CLUSTER_TIMEOUT, Pass},
     served::{ServedTransfer, ServedTransfers},
 };
 use crate::{client::BoundedClient, tokens};
@@ -39,8 +39,6 @@ use crate::{client::BoundedClient, tokens};
 /// Maximum time to wait before reporting that a transfer is unknown or suspended. A consumer may arrive just before this
 /// server learns that the transfer was created or resumed.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum time that a request waits while this server is out of touch with its cluster.
-const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How often the flows' holders learn what the gateway has served.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);

@@ -12,6 +12,8 @@ use tenure_core::{id::FlowId, transfer::gateway::GatewayDenial};
 use tenure_node::backend::TransferBackend;
 use tokio::time::{Instant, Sleep, sleep};
 
+/// Maximum time that a request is paused while this server is out of touch with its cluster.
+pub(super) const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a request that moves no data checks whether its transfer has stopped.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -20,11 +22,12 @@ pub(super) struct Pass {
     backend: Arc<dyn TransferBackend>,
     flow: FlowId,
     timer: Option<Pin<Box<Sleep>>>,
+    paused_at: Option<Instant>,
 }
 
 impl Pass {
     pub(super) fn new(backend: Arc<dyn TransferBackend>, flow: FlowId) -> Pass {
-        Pass { backend, flow, timer: None }
+        Pass { backend, flow, timer: None, paused_at: None }
     }
 
     /// Returns a pass for another body of the same request.
@@ -32,15 +35,23 @@ impl Pass {
         Pass::new(Arc::clone(&self.backend), self.flow.clone())
     }
 
-    /// Calls `poll` only if the transfer may be served. While `poll` is pending, the task is woken regularly.
+    /// Calls `poll` only if the transfer may be served. While the result is pending, the task is woken regularly.
     pub(super) fn poll<T>(
         &mut self,
         cx: &mut Context<'_>,
         poll: impl FnOnce(&mut Context<'_>) -> Poll<T>,
     ) -> Poll<Result<T, GatewayDenial>> {
-        self.backend.admit(&self.flow)?;
-        if let Poll::Ready(output) = poll(cx) {
-            return Poll::Ready(Ok(output));
+        match self.backend.admit(&self.flow) {
+            Ok(_) => {
+                self.paused_at = None;
+                if let Poll::Ready(output) = poll(cx) {
+                    return Poll::Ready(Ok(output));
+                }
+            }
+            // A slow election must not abort a long download.
+            Err(GatewayDenial::OutOfTouch)
+                if self.paused_at.get_or_insert_with(Instant::now).elapsed() < CLUSTER_TIMEOUT => {}
+            Err(denial) => return Poll::Ready(Err(denial)),
         }
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(CHECK_INTERVAL)));
         loop {
