@@ -4,6 +4,7 @@
 
 pub(crate) mod cluster;
 pub(crate) mod federation;
+pub(crate) mod gateways;
 pub(crate) mod node;
 pub(crate) mod page;
 pub(crate) mod partner;

@@ -142,9 +142,12 @@ async fn a_start_request_with_an_unsupported_property_or_a_forbidden_address_is_
     let with_source = |properties: &[(&str, &str)]| start(&plane, "t", "HttpData-PUSH", address(properties));
     let mut to_unlisted = with_source(&[("baseUrl", &server)]);
     to_unlisted["destinationDataAddress"] = address(&[("baseUrl", &unlisted.url)]);
+    let mut to_secret = with_source(&[("baseUrl", &server)]);
+    to_secret["destinationDataAddress"] = address(&[("baseUrl", &server), ("authKey", "X-Key"), ("secretName", "s")]);
     for (message, words) in [
-        (with_source(&[("baseUrl", &server), ("secretName", "s")]), "secretName"),
-        (with_source(&[("baseUrl", &server), ("proxyPath", "true")]), "proxyPath"),
+        (with_source(&[("baseUrl", &server), ("authKey", "X-Key"), ("secretName", "s")]), "set dps.secrets.dir"),
+        (with_source(&[("baseUrl", &server), ("isNonFinite", "true")]), "isNonFinite"),
+        (to_secret, "only an asset may name"),
         (with_source(&[("baseUrl", &unlisted.url)]), "sourceDataAddress: baseUrl: 127.0.0.2 is not allowed"),
         (to_unlisted, "destinationDataAddress: baseUrl: 127.0.0.2 is not allowed"),
         (start(&plane, "t", "AmazonS3-PUSH", asset(&server, "")), "unknown profile"),

@@ -5,6 +5,7 @@ mod bytes;
 mod cases;
 mod connectors;
 mod example;
+mod gateway;
 mod legacy;
 mod pacing;
 mod reach;

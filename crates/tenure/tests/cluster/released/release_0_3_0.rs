@@ -9,6 +9,7 @@
     feature = "s3"
 ))]
 mod connectors;
+mod pulls;
 
 use reqwest::Method;
 use serde_json::json;

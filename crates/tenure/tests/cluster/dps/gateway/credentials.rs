@@ -1,0 +1,58 @@
+//! The consumer's token, and the credentials that the gateway sends to an asset's server.
+
+use serde_json::json;
+
+use super::backend::Backend;
+use crate::support::{
+    cluster::{TIMEOUT, until},
+    gateways::{Access, Gateways, start_message},
+};
+
+#[tokio::test]
+async fn only_the_transfers_own_token_is_accepted_with_or_without_a_scheme() {
+    let (gateways, backend) = (Gateways::start(1).await, Backend::start().await);
+    let access = gateways.pull(0, "a", backend.asset("/a", json!({}))).await;
+    let other = gateways.pull(0, "b", backend.asset("/b", json!({}))).await;
+    let with = |token: String| Access { token, ..access.clone() };
+    for token in [String::new(), "dps.a~".to_owned(), other.token.replace("dps.b", "dps.a"), "dps.c~1".to_owned()] {
+        assert_eq!(gateways.get(0, &with(token.clone()), "").await.0, 401, "{token}");
+    }
+    assert_eq!(backend.state().requests.len(), 0);
+    assert_eq!(gateways.get(0, &with(format!("Bearer {}", access.token)), "").await, (200, "GET /a ".to_owned()));
+    // A client that builds the address of release 0.3.0 by itself keeps working.
+    let by_id = Access { path: "/data/dps.b".to_owned(), ..other };
+    assert_eq!(gateways.get(0, &by_id, "").await, (200, "GET /b ".to_owned()));
+}
+
+#[tokio::test]
+async fn an_asset_logs_in_with_a_secret_from_the_directory_and_renews_a_rejected_token() {
+    let (gateways, backend) = (Gateways::start(1).await, Backend::start().await);
+    let properties = json!({ "oauth2:tokenUrl": format!("{}/token", backend.url), "oauth2:clientId": "edc",
+                             "oauth2:clientSecretKey": "client", "oauth2:scope": "read write" });
+    let mut message = start_message("t", backend.asset("/api", properties));
+    let (status, problem) = gateways.signal(0, "start", &message).await;
+    assert!(status == 400 && problem["detail"].to_string().contains("secrets/client cannot be read"), "{problem}");
+
+    gateways.put_secret("client", "s&1\n");
+    message["properties"] = json!({ "https://w3id.org/catenax/credentials/bpn": "BPNL01" });
+    let access = gateways.started(0, &message).await;
+    for expected in ["Bearer t1", "Bearer t1", "Bearer t2"] {
+        backend.state().revoked = (expected == "Bearer t2").then_some("Bearer t1");
+        assert_eq!(gateways.get(0, &access, "").await.0, 200);
+        let headers = ["authorization", "edc-bpn", "edc-contract-agreement-id"].map(|it| backend.header(it).unwrap());
+        assert_eq!(headers, [expected, "BPNL01", "ag-1"]);
+    }
+    let form = "grant_type=client_credentials&client_id=edc&client_secret=s%261&scope=read%20write";
+    assert_eq!(backend.state().logins, [form; 2]);
+}
+
+#[tokio::test]
+async fn a_named_secret_is_sent_in_its_header_and_can_be_rotated() {
+    let (gateways, backend) = (Gateways::start(1).await, Backend::start().await);
+    gateways.put_secret("key", "first");
+    let access = gateways.pull(0, "t", backend.asset("/api", json!({ "authKey": "X-Key", "secretName": "key" }))).await;
+    let sent = async || (gateways.get(0, &access, "").await.0, backend.header("x-key").unwrap());
+    assert_eq!(sent().await, (200, "first".to_owned()));
+    gateways.put_secret("key", "second");
+    until("the new secret is sent", TIMEOUT, async || sent().await == (200, "second".to_owned())).await;
+}
