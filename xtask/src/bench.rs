@@ -19,6 +19,8 @@ enum Need {
     DatabasesIfInstalled,
     /// EDC's data plane, which is downloaded if necessary.
     EdcDataPlane,
+    /// nginx and the load generator wrk, which are installed if necessary.
+    Proxy,
     /// The message brokers and their own clients, which are installed if necessary.
     Brokers,
     /// MySQL, MariaDB, MinIO and DuckDB, which are installed if necessary.
@@ -43,6 +45,7 @@ const BENCHMARKS: &[(&str, &[Need])] = &[
     ("catalog", &[]),
     ("directors", &[]),
     ("dps", &[]),
+    ("gateway", &[Need::Proxy]),
     ("edc", &[Need::EdcDataPlane]),
     ("brokers", &[Need::Brokers]),
     ("sinks", &[Need::Sinks]),
@@ -98,6 +101,7 @@ fn programs(needs: &[Need], releases: Option<&str>) -> Result<Vec<(String, Strin
                 programs.extend(mongodb::installed().map(|path| (mongodb::VARIABLE.to_owned(), path)));
                 programs.extend(sinks::MYSQL.installed().map(|dir| (sinks::MYSQL.variable.to_owned(), dir)));
             }
+            Need::Proxy => debian::require(&[("nginx", &["nginx"]), ("wrk", &["wrk"])])?,
             Need::Sinks => programs.extend(sinks::for_benchmark()?),
             Need::Brokers => programs.extend(brokers::for_benchmark()?),
             Need::EdcDataPlane => {

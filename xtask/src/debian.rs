@@ -13,7 +13,7 @@ const COMPILER: Package = ("gcc", &["cc"]);
 /// Needed by tests that create network namespaces.
 pub(crate) const IP: Package = ("iproute2", &["ip"]);
 /// Packages that would start a system service of the same name. The tests start their own servers instead.
-const SERVICES: [&str; 2] = ["mosquitto", "nats-server"];
+const SERVICES: [&str; 3] = ["mosquitto", "nats-server", "nginx"];
 
 /// The message brokers that Debian packages, and their command-line clients.
 pub(crate) const BROKERS: &[Package] = &[

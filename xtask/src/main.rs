@@ -62,7 +62,7 @@ Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md desc
       --edc-version V  download this version of EDC instead of 0.18.0
   cargo xtask bench    run the benchmarks, or the one named: slow_feeds, many_tables, large_fleet, copy, failover,
                        codecs, snapshot, soak, insert_many, cold_start, dashboard, catalog, directors, dps, edc,
-                       brokers, sinks; snapshot and soak take an hour or more, and run only when named
+                       gateway, brokers, sinks; snapshot and soak take an hour or more, and run only when named
   cargo xtask dist     build a tarball, a Debian package and, if possible, an image in target/dist, and run their demos;
                        `--tested` packs the binary that the tests built
   cargo xtask install  run `cargo install` from a path and a git URL, with no feature, each feature and all of them,
