@@ -19,6 +19,7 @@ use hyper::{
 use tenure_codec::compression::Decompressor;
 use tenure_core::flow::{
     Reason,
+    guarantees::stops_on_lease_loss,
     reason::Code,
     spec::{Codec, Compression, Document, HttpSource, RecordForm, Text},
 };
@@ -26,8 +27,8 @@ use tenure_net::{
     download::Download,
     error_response::HttpErrorResponse,
     http::{
-        HttpBody, HttpClient, RequestBody, Route, Timeouts, basic_auth, charset, content_coding, content_compression,
-        header_map, method,
+        HttpBody, HttpClient, IDLE_TIMEOUT, Repeatable, RequestBody, Route, Timeouts, basic_auth, charset,
+        content_coding, content_compression, header_map, method,
     },
     proxy::Proxy,
     reach::Reach,
@@ -296,9 +297,13 @@ impl<'d> Get<'d> {
         } else if self.body.is_some() {
             headers.remove(CONTENT_TYPE);
         }
-        headers.insert(CONNECTION, HeaderValue::from_static("close"));
+        if !keeps_connection(self.document, self.http) {
+            headers.insert(CONNECTION, HeaderValue::from_static("close"));
+        }
         let mut request = Request::new(body.cloned().unwrap_or_default().into());
         (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) = (method.clone(), uri.clone(), headers);
+        // A flow repeats its request after any failure, whatever the method.
+        request.extensions_mut().insert(Repeatable);
         if let Some(body) = body {
             request.extensions_mut().insert(ShownBody(body.clone()));
         }
@@ -359,6 +364,13 @@ impl<'d> Get<'d> {
     fn failed(&self, what: &str) -> Reason {
         Reason::new(Code::SourceFailed, format!("{} {what}", tenure_net::http::shown(&self.http.url)))
     }
+}
+
+/// Whether to keep the connection for the next poll or page. An idle connection outlives its flow, so a strict flow
+/// keeps none: its upstream must not see a connection from the previous holder.
+fn keeps_connection(document: &Document, http: &HttpSource) -> bool {
+    let is_needed_soon = http.has_more.is_some() || http.every.is_some_and(|every| every.0 < IDLE_TIMEOUT);
+    is_needed_soon && !stops_on_lease_loss(document)
 }
 
 /// Whether to ask for a compressed response. That is done only if the response is known to end, because a server that

@@ -3,13 +3,20 @@
 
 use std::{fs::File, net::TcpListener, sync::Arc};
 
+use hyper::Request;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tenure_core::flow::{Document, Reason, reason::Code};
+use tenure_net::{
+    http::{HttpClient, RequestBody, Route},
+    reach::Reach,
+};
 use tenure_pipeline::source::{Opener, Source};
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tenure_system::descriptors;
-use tenure_testbed::this_binary;
+use tenure_testbed::{this_binary, upstream::Upstream};
 use tokio::runtime::Builder;
+
+use crate::support::eventually;
 
 const MAX_OPEN_FILES: u64 = 120;
 
@@ -18,6 +25,42 @@ fn a_flow_cannot_start_while_the_process_is_close_to_its_open_file_limit() {
     this_binary::alone(|| {
         Builder::new_current_thread().enable_all().build().unwrap().block_on(run_out_of_descriptors())
     });
+}
+
+#[test]
+fn idle_http_connections_are_closed_when_half_of_the_open_file_limit_is_in_use() {
+    this_binary::alone(|| {
+        Builder::new_current_thread().enable_all().build().unwrap().block_on(use_half_of_the_limit())
+    });
+}
+
+async fn use_half_of_the_limit() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: Some(MAX_OPEN_FILES), maximum }).unwrap();
+    let upstream = Upstream::start(|mut client| {
+        while !client.request().is_empty() {
+            client.send("HTTP/1.1 204 No Content\r\n\r\n");
+        }
+    });
+    let pool = HttpClient::default().pool(Route::direct(Reach::Anywhere, None));
+    let get = async || {
+        let request = Request::get(upstream.url("http")).body(RequestBody::default()).unwrap();
+        pool.send(request, None).await.unwrap();
+    };
+    let closed = || upstream.requests().iter().filter(|request| request.is_empty()).count();
+    get().await;
+    get().await;
+    assert_eq!((upstream.connections(), closed()), (1, 0));
+
+    let mut files: Vec<File> = (0..MAX_OPEN_FILES / 2).map(|_| File::open("/dev/null").unwrap()).collect();
+    let start = std::time::Instant::now();
+    eventually("the idle connection is closed", || closed() == 1).await;
+    assert!(start.elapsed() < tenure_net::http::IDLE_TIMEOUT / 2);
+    // Take the descriptors that the connection has freed.
+    files.extend((0..4).map(|_| File::open("/dev/null").unwrap()));
+    get().await;
+    get().await;
+    assert_eq!(upstream.connections(), 3);
 }
 
 async fn run_out_of_descriptors() {

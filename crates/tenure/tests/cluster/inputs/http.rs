@@ -77,7 +77,7 @@ async fn a_polled_response_is_not_stored_again_while_its_etag_is_unchanged() {
     node.until("the tenth poll", async || upstream.requests().len() >= 10).await;
     assert_eq!(node.view().await["reason"], Value::Null, "an unchanged response is a sign of life");
     assert_eq!(node.select("city", "t"), ["Köln"]);
-    assert_eq!(header(&upstream.requests()[0], "connection"), Some("close"));
+    assert_eq!(header(&upstream.requests()[0], "connection"), None);
 }
 
 #[tokio::test]

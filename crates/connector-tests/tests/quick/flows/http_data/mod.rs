@@ -1,5 +1,6 @@
 //! Tests of finite `http` sources, the `serve` sink and the `bytes` codec, with real sockets, sources and sinks.
 
+mod pool;
 mod serve;
 mod source;
 mod upload;
