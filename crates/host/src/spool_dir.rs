@@ -10,15 +10,12 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use rustix::fs::{Access, FlockOperation, access, flock, statvfs};
+use rustix::fs::{Access, FlockOperation, access, flock};
 use tenure_pipeline::spool::{SegmentId, SpoolDisk, SpoolRange};
 use tenure_store_embedded::create_dirs;
+use tenure_system::disk::spare_bytes;
 use tokio::{runtime::Handle, sync::Semaphore};
 
-/// The free space that the spool leaves on the file system of the data directory, for the store's log and snapshots.
-const STORE_RESERVE_BYTES: u64 = 512 * 1024 * 1024;
-/// The free space that the spool leaves on any other file system.
-const MIN_RESERVE_BYTES: u64 = 1024 * 1024;
 /// Maximum number of threads that read at a time.
 const MAX_CONCURRENT_READS: usize = 8;
 const LOCK_FILE: &str = "spool.lock";
@@ -165,10 +162,7 @@ impl SpoolFiles {
     fn available(&self) -> io::Result<u64> {
         self.take()?;
         access(&self.dir, Access::WRITE_OK | Access::EXEC_OK)?;
-        let (space, device) = (statvfs(&self.dir)?, fs::metadata(&self.dir)?.dev());
-        let is_separate = fs::metadata(&self.data_dir).is_ok_and(|data| data.dev() != device);
-        let reserve = if is_separate { MIN_RESERVE_BYTES } else { STORE_RESERVE_BYTES };
-        Ok(space.f_bavail.saturating_mul(space.f_frsize).saturating_sub(reserve))
+        spare_bytes(&self.dir, &self.data_dir)
     }
 
     fn sync_names(&self) -> io::Result<()> {

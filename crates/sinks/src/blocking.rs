@@ -1,4 +1,4 @@
-//! Runs the blocking part of opening a sink on separate threads. Opening a sink reads files (secrets, certificates,
+//! Runs the blocking work of sinks on separate threads. For example, opening a sink reads files (secrets, certificates,
 //! symbolic links), and a hung disk must not block the caller's runtime.
 
 use std::sync::Arc;
@@ -15,11 +15,16 @@ pub(crate) struct BlockingPool(Arc<Semaphore>);
 
 impl Default for BlockingPool {
     fn default() -> BlockingPool {
-        BlockingPool(Arc::new(Semaphore::new(MAX_THREADS)))
+        BlockingPool::new(MAX_THREADS)
     }
 }
 
 impl BlockingPool {
+    /// Creates a pool that runs at most `threads` pieces of work at a time.
+    pub(crate) fn new(threads: usize) -> BlockingPool {
+        BlockingPool(Arc::new(Semaphore::new(threads)))
+    }
+
     /// Runs `work` on a blocking thread and propagates its panic, if any. Must be awaited inside a Tokio runtime.
     /// Dropping the future does not cancel work that has started, so the work must be safe to leave running.
     pub(crate) async fn run<T: Send + 'static>(self, work: impl FnOnce() -> T + Send + 'static) -> T {

@@ -1,7 +1,12 @@
-//! Detects the kind of file system that a path is on. This matters because some file systems are shared with other
-//! machines, and some are lost when their container stops.
+//! Inspects the file system that a path is on: its kind and its spare space. The kind matters because some file systems
+//! are shared with other machines, and some are lost when their container stops.
 
-use std::path::Path;
+use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path};
+
+/// The space that stays free on the file system of the data directory, for the store's log and snapshots.
+const STORE_RESERVE_BYTES: u64 = 512 * 1024 * 1024;
+/// The space that stays free on any other file system.
+const MIN_RESERVE_BYTES: u64 = 1024 * 1024;
 
 /// Linux magic numbers of file systems whose files may be open on other machines: NFS, SMB (three numbers), 9P, AFS,
 /// Ceph and Coda.
@@ -37,6 +42,17 @@ impl Disk {
             Some(_) | None => Disk::Local,
         }
     }
+}
+
+/// Returns how many more bytes may be written in `dir` without endangering the store in `data_dir`.
+///
+/// # Errors
+/// Fails if `dir` does not exist or cannot be inspected.
+pub fn spare_bytes(dir: &Path, data_dir: &Path) -> io::Result<u64> {
+    let (space, device) = (rustix::fs::statvfs(dir)?, fs::metadata(dir)?.dev());
+    let is_separate = fs::metadata(data_dir).is_ok_and(|data| data.dev() != device);
+    let reserve = if is_separate { MIN_RESERVE_BYTES } else { STORE_RESERVE_BYTES };
+    Ok(space.f_bavail.saturating_mul(space.f_frsize).saturating_sub(reserve))
 }
 
 #[cfg(test)]

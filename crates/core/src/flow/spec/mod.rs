@@ -110,6 +110,14 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
+fn enabled() -> bool {
+    true
+}
+
+fn is_enabled(setting: &bool) -> bool {
+    *setting
+}
+
 /// Constraints on which nodes may run the flow, and how much of a node's capacity it uses.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{CodecCapabilities, CodecSettings, Position, RecordForm, RecordFraming, RegexCodec, fields};
 use crate::{
-    flow::spec::{ConnectorInfo, Document, MAX_COLUMNS, ProblemList, RowField, Values},
+    flow::spec::{ConnectorInfo, Document, MAX_COLUMNS, ProblemList, RowField, Values, enabled, is_enabled},
     version::Release,
 };
 
@@ -63,14 +63,6 @@ pub struct CsvCodec {
     /// Default: a record ends with its line or message.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub framing: Option<Box<RecordFraming>>,
-}
-
-fn enabled() -> bool {
-    true
-}
-
-fn is_enabled(setting: &bool) -> bool {
-    *setting
 }
 
 impl CsvCodec {
