@@ -237,6 +237,7 @@ impl DpsConfig {
             tls_ca: self.tls_ca.clone(),
             reach,
             body: BodyLayout::Lines,
+            chunked: true,
         }
     }
 }

@@ -295,6 +295,14 @@ mod tests {
     }
 
     #[test]
+    fn an_http_sink_without_chunked_encoding_needs_release_0_4_0() {
+        let flow = |chunked: bool| document(json!({ "http": { "url": "https://h", "chunked": chunked } }));
+        let message = refused(&flow(false), &["0.4.0", "0.3.0"]).unwrap();
+        assert_eq!(message, "n2 (release 0.3.0) cannot read sink.http.chunked, which was added in release 0.4.0");
+        assert_eq!((refused(&flow(false), &["0.4.0"]), refused(&flow(true), &["0.3.0"])), (None, None));
+    }
+
+    #[test]
     fn a_lag_limit_needs_release_0_4_0() {
         let mut flow = sqlite(json!({}));
         flow.supervision = serde_json::from_value(json!({ "lag": { "at": "/ts", "max": "1m" } })).unwrap();

@@ -136,7 +136,8 @@ impl DataAddress {
             let basic = secret(format!("Basic {}", BASE64_STANDARD.encode(pair)));
             source.headers.entry("authorization".to_owned()).or_insert(basic);
         }
-        let sink = HttpSink { url: secret(url), method, body: BodyLayout::Lines, headers, tls_ca, reach };
+        let sink =
+            HttpSink { url: secret(url), method, body: BodyLayout::Lines, chunked: true, headers, tls_ca, reach };
         Ok(RemoteAddress { sink, source })
     }
 }

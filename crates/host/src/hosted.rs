@@ -35,7 +35,10 @@ use tenure_node::{
     },
 };
 use tenure_pipeline::{backlog::BacklogSettings, connectors::Setup as ConnectSetup, unsealing::Unsealing};
-use tenure_sinks::{built, registry::Sinks};
+use tenure_sinks::{
+    built,
+    registry::{BodyFileSettings, Sinks},
+};
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tenure_store::{Committed, Store};
 use tenure_store_embedded::{AppInbox, WaitHook};
@@ -318,6 +321,7 @@ impl Startup<'_> {
                 .with_checkpoints(Arc::new(checkpoints))
                 .with_outlets(settings.outlets.clone())
                 .with_rejected_dir(config.data.join("rejected"))
+                .with_body_files(BodyFileSettings::new(config.spool.clone(), config.spool_limit, config.data.clone()))
                 .restricted(config.flow_access.clone());
             Unsealing::wrap(sinks, context.keys.clone())
         };

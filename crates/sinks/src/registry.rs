@@ -29,11 +29,12 @@ use tenure_pipeline::{
 use tenure_system::access::FlowAccess;
 use tokio::runtime::Handle;
 
+pub use crate::http::BodyFileSettings;
 use crate::{
     blocking::BlockingPool,
     budget::Budgets,
     built,
-    http::{HttpReceiver, Upload},
+    http::{BodyFiles, HttpReceiver, Upload},
     optional::OptionalHub,
     postgres::PostgresHub,
     rejected_file::WithRejectedFile,
@@ -62,6 +63,7 @@ struct Registry {
     http: HttpClient,
     checkpoints: OnceLock<Arc<dyn Checkpoints>>,
     rejected_dir: OnceLock<PathBuf>,
+    body_files: OnceLock<Arc<BodyFiles>>,
     outlets: OnceLock<Outlets>,
     access: OnceLock<FlowAccess>,
     /// A lock that is held while a sink's shared connections are set up, so that they are never set up twice for one
@@ -103,6 +105,7 @@ impl Sinks {
             http: HttpClient::default(),
             checkpoints: OnceLock::new(),
             rejected_dir: OnceLock::new(),
+            body_files: OnceLock::new(),
             outlets: OnceLock::new(),
             access: OnceLock::new(),
             starting: Mutex::default(),
@@ -121,6 +124,13 @@ impl Sinks {
     #[must_use]
     pub fn with_rejected_dir(self, dir: PathBuf) -> Sinks {
         self.0.rejected_dir.get_or_init(|| dir);
+        self
+    }
+
+    /// Sets the disk space for the bodies that `http` sinks with `chunked: false` must measure before they send them.
+    #[must_use]
+    pub fn with_body_files(self, settings: BodyFileSettings) -> Sinks {
+        self.0.body_files.get_or_init(|| Arc::new(BodyFiles::new(settings, self.0.runtime.clone())));
         self
     }
 
@@ -251,7 +261,9 @@ impl Registry {
             }
             Sink::Http(sink) if matches!(spec.codec, Codec::Bytes(_)) => {
                 let receiver = HttpReceiver::new(sink, &spec.codec, self.http.clone(), Arc::clone(&self.world))?;
-                Arc::new(Driven(Arc::new(Upload(receiver))))
+                let no_spool = || Reason::new(Code::SinkRefuses, "`chunked: false` needs a node's spool directory");
+                let files = (!sink.chunked).then(|| self.body_files.get().cloned().ok_or_else(no_spool)).transpose()?;
+                Arc::new(Driven(Arc::new(Upload(receiver, files))))
             }
             Sink::Http(sink) => {
                 let checkpoints = self.checkpoints.get().cloned();

@@ -29,6 +29,7 @@ fn quantity(cell: &str) -> u64 {
     match words.next() {
         Some("KiB") => number << 10,
         Some("MiB") => number << 20,
+        Some("GiB") => number << 30,
         Some("minute" | "minutes") => number * 60,
         Some("hour" | "hours") => number * 3600,
         _ => number,

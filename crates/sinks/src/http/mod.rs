@@ -1,7 +1,10 @@
 //! The connections of the `http` sink. [`tenure_pipeline::push`] decides what is sent, and when it is sent again.
 
+mod body_file;
 mod connection;
+mod content;
 mod receiver;
 mod upload;
 
-pub(crate) use self::{receiver::HttpReceiver, upload::Upload};
+pub use self::body_file::BodyFileSettings;
+pub(crate) use self::{body_file::BodyFiles, receiver::HttpReceiver, upload::Upload};

@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::{StreamExt as _, future::BoxFuture, stream::BoxStream};
 use hyper::{
     body::{Body, Frame, SizeHint},
     header::{CONNECTION, CONTENT_LENGTH, HeaderValue, TRANSFER_ENCODING},
@@ -21,19 +21,21 @@ use hyper::{
 use tenure_core::flow::{Exit, Reason, reason::Code, supervisor::HEALTHY_THRESHOLD};
 use tenure_net::download::Download;
 use tenure_pipeline::{
-    gauge::{Gauge, PipelinePhase},
+    gauge::PipelinePhase,
     sink::driver::{DrivenFlow, FlowDriver, lease_unconfirmed},
     source::OPEN_TIMEOUT,
     world::World,
 };
 
 use super::{
+    body_file::BodyFiles,
     connection::{RECEIVER_TIMEOUT, SendProgress},
+    content::Content,
     receiver::{HttpReceiver, judge},
 };
 
-/// Copies the body of a flow's source to a receiver.
-pub(crate) struct Upload(pub(crate) HttpReceiver);
+/// Copies the body of a flow's source to a receiver. It has [`BodyFiles`] if the receiver requires a length.
+pub(crate) struct Upload(pub(crate) HttpReceiver, pub(crate) Option<Arc<BodyFiles>>);
 
 impl FlowDriver for Upload {
     fn run<'a>(&'a self, flow: &'a DrivenFlow) -> BoxFuture<'a, Exit> {
@@ -43,7 +45,8 @@ impl FlowDriver for Upload {
                 Ok(download) => download,
                 Err(reason) => return Exit::Failed(reason),
             };
-            let (place, is_stream, began) = (download.place.clone(), download.length.is_none(), flow.world.now());
+            let is_stream = download.length.is_none() && self.1.is_none();
+            let (place, began) = (download.place.clone(), flow.world.now());
             let reason = match Box::pin(self.send(download, flow)).await {
                 Ok(()) if flow.spec.source.finite => return Exit::Finished,
                 Ok(()) => {
@@ -68,14 +71,18 @@ impl Upload {
     async fn send(&self, download: Download, flow: &DrivenFlow) -> Result<(), Reason> {
         let DrivenFlow { world, gauge, grant, .. } = flow;
         let unreachable = |detail: String| Reason::new(Code::SinkUnreachable, detail);
+        let content = match self.1.as_ref().filter(|_| download.length.is_none()) {
+            Some(files) => Content::measured(download, files, flow).await?,
+            None => Content::streamed(download, flow),
+        };
         let target = self.0.target().await?;
         let (mut request, server) = self.0.request(&target).map_err(|reason| unreachable(reason.detail))?;
         let headers = request.headers_mut();
-        let mut described = download.headers.clone();
+        let mut described = content.headers;
         self.0.own_headers().for_each(|name| drop(described.remove(name)));
         headers.extend(described);
         headers.remove(TRANSFER_ENCODING);
-        headers.extend(download.length.map(|length| (CONTENT_LENGTH, HeaderValue::from(length))));
+        headers.extend(content.length.map(|length| (CONTENT_LENGTH, HeaderValue::from(length))));
         headers.insert(CONNECTION, HeaderValue::from_static("close"));
 
         let (address, progress) = (&server.address, Arc::new(SendProgress::default()));
@@ -83,19 +90,19 @@ impl Upload {
         let connected = tokio::time::timeout(OPEN_TIMEOUT, connecting).await;
         let connected = connected.map_err(|_| unreachable(format!("{address}: no connection within {OPEN_TIMEOUT:?}")));
         let mut connection = connected?.map_err(|reason| unreachable(reason.detail))?;
-        flow.enter(PipelinePhase::Running);
+        if gauge.phase() != PipelinePhase::Running {
+            flow.enter(PipelinePhase::Running);
+        }
 
         let source_error = Arc::new(OnceLock::new());
-        if download.length == Some(0) {
+        if content.length == Some(0) {
             progress.end_body();
         }
         let body = UploadBody {
-            remaining: download.length,
-            download,
+            remaining: content.length,
+            chunks: content.chunks,
             progress: Arc::clone(&progress),
             source_error: Arc::clone(&source_error),
-            gauge: Arc::clone(gauge),
-            world: Arc::clone(world),
         };
         let response = tokio::select! {
             biased;
@@ -146,13 +153,11 @@ fn described_error(error: &hyper::Error) -> String {
 
 /// The request body. It reads from the source only when the connection can take more data.
 struct UploadBody {
-    download: Download,
+    chunks: BoxStream<'static, Result<Bytes, Reason>>,
     /// The number of bytes that are still to come, if the length is known.
     remaining: Option<u64>,
     progress: Arc<SendProgress>,
     source_error: Arc<OnceLock<Reason>>,
-    gauge: Arc<Gauge>,
-    world: Arc<dyn World>,
 }
 
 impl Body for UploadBody {
@@ -161,7 +166,7 @@ impl Body for UploadBody {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         let body = self.get_mut();
-        let chunk = match ready!(body.download.poll_next(cx)) {
+        let chunk = match ready!(body.chunks.poll_next_unpin(cx)).transpose() {
             Ok(chunk) => chunk,
             // An error makes the connection close without the end of the body, so the receiver cannot take it for
             // complete.
@@ -171,7 +176,6 @@ impl Body for UploadBody {
             }
         };
         if let Some(chunk) = &chunk {
-            body.gauge.copied(chunk.len(), body.world.now());
             body.remaining = body.remaining.map(|remaining| remaining.saturating_sub(chunk.len() as u64));
         }
         if chunk.is_none() || body.remaining == Some(0) {

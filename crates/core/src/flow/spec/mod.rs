@@ -397,6 +397,15 @@ mod tests {
     }
 
     #[test]
+    fn an_upload_without_chunked_encoding_requires_a_finite_source() {
+        let sink = r#"{"http": {"url": "http://h", "chunked": false}}"#;
+        let source = |finite: bool| format!(r#"{{"http": {{"url": "http://h"}}, "finite": {finite}}}"#);
+        assert_eq!(wrong_paths(&source(false), "bytes", sink), ["sink.http.chunked"]);
+        assert!(wrong_paths(&source(true), "bytes", sink).is_empty());
+        assert!(wrong_paths(&source(false), "ndjson", sink).is_empty());
+    }
+
+    #[test]
     fn secret_paths_and_tokens_are_redacted_when_a_flow_document_is_shown() {
         let source = r#"{"http": {"url": "http://h", "path": {"value": "/private-path"}}}"#;
         let flow = document(&format!(r#"{{"id":"a", "source":{source}, "codec":{{"bytes":{{}}}}, "sink":{SERVE}}}"#));

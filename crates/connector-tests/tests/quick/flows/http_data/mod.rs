@@ -1,5 +1,6 @@
 //! Tests of finite `http` sources, the `serve` sink and the `bytes` codec, with real sockets, sources and sinks.
 
+mod measured_upload;
 mod pool;
 mod serve;
 mod source;
@@ -47,11 +48,13 @@ struct Run {
 
 impl Run {
     fn start(source: Value, codec: Value, sink: Value) -> Run {
+        Run::start_on(Sinks::new("tenure/test/1", world()), source, codec, sink)
+    }
+
+    fn start_on(sinks: Sinks, source: Value, codec: Value, sink: Value) -> Run {
         let flow = spec(&json!({ "id": "f", "source": source, "codec": codec, "sink": sink }).to_string());
         let (outlets, rejected) = (Outlets::default(), TempDir::new().unwrap());
-        let sinks = Sinks::new("tenure/test/1", world())
-            .with_outlets(outlets.clone())
-            .with_rejected_dir(rejected.path().into());
+        let sinks = sinks.with_outlets(outlets.clone()).with_rejected_dir(rejected.path().into());
         let opener = Arc::new(Sources::new(ExecList::default()));
         let connectors = Connectors::new(Setup { world: world(), opener, sinks: Arc::new(sinks) });
         let (stop, gauge, grant) = (StopSignal::new(), Arc::new(Gauge::default()), grant(OnLeaseLoss::Stop, 1));

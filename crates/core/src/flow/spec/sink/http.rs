@@ -10,7 +10,7 @@ use crate::{
     flow::spec::{
         ConnectorInfo, Document, ProblemList, RecordForm, RowField, SINK_METHODS, Secret, Text,
         check::{check_method, check_reach},
-        is_default, placeholders,
+        enabled, is_default, is_enabled, placeholders,
     },
     version::Release,
 };
@@ -30,6 +30,11 @@ pub struct HttpSink {
     /// How records are put into requests. Not supported with the `bytes` codec. Default: `lines`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub body: BodyLayout,
+    /// Whether a body of unknown length may be sent with chunked encoding. Set this to `false` if the receiver requires
+    /// a `Content-Length`. Such a body is then written to the node's disk first, so the source must be `finite`. Only
+    /// affects the `bytes` codec, because the requests of other codecs always have a length. Default: `true`.
+    #[serde(default = "enabled", skip_serializing_if = "is_enabled")]
+    pub chunked: bool,
     /// Headers to send with each request, such as `Authorization`. Each value is a string or a secret. Placeholders are
     /// not supported. Default: none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -68,6 +73,7 @@ impl HttpSink {
         added: &[
             ("sink.http", Release(0, 2, 0)),
             ("sink.http.body", Release(0, 3, 0)),
+            ("sink.http.chunked", Release(0, 4, 0)),
             ("sink.http.method", Release(0, 3, 0)),
         ],
         secret_fields: &["headers.*", "url"],
@@ -92,6 +98,13 @@ impl SinkSettings for HttpSink {
         }
         if self.body != BodyLayout::Lines && document.codec.capabilities().records == RecordForm::Bytes {
             problems.add("sink.http.body", "is not supported with the codec bytes, which has no records; remove it");
+        }
+        if !self.chunked && document.is_upload() && !document.source.finite {
+            problems.add(
+                "sink.http.chunked",
+                "`false` requires a source that ends, because the request cannot start before its length is known; \
+                 set `source.finite: true`, or remove `chunked`",
+            );
         }
         check_method("sink.http.method", self.method.as_deref(), &SINK_METHODS, problems);
         check_reach("sink.http.reach", self.reach.as_deref(), problems);

@@ -1,0 +1,73 @@
+//! The content of an upload, which comes either straight from the source or from a temporary file.
+
+use std::{future::poll_fn, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
+use hyper::HeaderMap;
+use tenure_core::flow::{Reason, reason::Code};
+use tenure_net::download::Download;
+use tenure_pipeline::{gauge::PipelinePhase, sink::driver::DrivenFlow};
+
+use super::body_file::BodyFiles;
+
+/// Maximum time without data in a body that is written to a file, unless the flow sets `supervision.reconnect`. A
+/// [`Download`] of unknown length has no default timeout, but a stalled one must not keep its disk space for ever.
+const STALLED_SOURCE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A body to send. Its bytes are counted in the flow's gauge once, when they arrive from the source.
+pub(super) struct Content {
+    /// The headers that describe the body, apart from its length.
+    pub(super) headers: HeaderMap,
+    /// The length in bytes, if it is known.
+    pub(super) length: Option<u64>,
+    pub(super) chunks: BoxStream<'static, Result<Bytes, Reason>>,
+}
+
+impl Content {
+    /// Passes the source's body on as it arrives.
+    pub(super) fn streamed(mut download: Download, flow: &DrivenFlow) -> Content {
+        let (headers, length) = (download.headers.clone(), download.length);
+        let (gauge, world) = (Arc::clone(&flow.gauge), Arc::clone(&flow.world));
+        let chunks = stream::poll_fn(move |cx| download.poll_next(cx).map(Result::transpose))
+            .inspect_ok(move |chunk| gauge.copied(chunk.len(), world.now()));
+        Content { headers, length, chunks: chunks.boxed() }
+    }
+
+    /// Writes the source's entire body to a file, to find its length. The flow counts as running meanwhile.
+    pub(super) async fn measured(
+        mut download: Download,
+        files: &Arc<BodyFiles>,
+        flow: &DrivenFlow,
+    ) -> Result<Content, Reason> {
+        let mut file = files.create().await?;
+        flow.enter(PipelinePhase::Running);
+        while let Some(chunk) = next_chunk(&mut download, flow).await? {
+            flow.gauge.copied(chunk.len(), flow.world.now());
+            file.append(chunk).await?;
+        }
+        let (length, gauge, world) = (Some(file.length()), Arc::clone(&flow.gauge), Arc::clone(&flow.world));
+        // These bytes have been counted, but sending them is still activity.
+        let chunks = file.into_chunks().inspect_ok(move |_| gauge.copied(0, world.now()));
+        Ok(Content { headers: download.headers.clone(), length, chunks: chunks.boxed() })
+    }
+}
+
+async fn next_chunk(download: &mut Download, flow: &DrivenFlow) -> Result<Option<Bytes>, Reason> {
+    let next = poll_fn(|cx| download.poll_next(cx));
+    if flow.spec.supervision.reconnect.is_some() {
+        return next.await;
+    }
+    let chunk = flow.world.timeout(STALLED_SOURCE_TIMEOUT, next).await;
+    chunk.unwrap_or_else(|| {
+        let detail = format!(
+            "{} sent no data for {} s; raise `supervision.reconnect` if such pauses are normal",
+            download.place,
+            STALLED_SOURCE_TIMEOUT.as_secs()
+        );
+        Err(Reason::new(Code::Quiet, detail))
+    })
+}
