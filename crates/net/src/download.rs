@@ -41,6 +41,13 @@ pub struct Download {
     idle_timer: Option<Pin<Box<Sleep>>>,
 }
 
+fn idle_timeout(flow: &Document, has_end: bool) -> Option<Duration> {
+    match flow.supervision.reconnect {
+        Some(_) => flow.reconnects_after(),
+        None => has_end.then_some(STALLED_BODY_TIMEOUT),
+    }
+}
+
 impl Download {
     /// Starts to read the body of a successful response.
     pub fn new(flow: &Document, response: Response<HttpBody>, call: ConnectionAttempt) -> Download {
@@ -52,12 +59,14 @@ impl Download {
             headers.append(CONTENT_ENCODING, coding.clone());
         }
         let length = body.length();
-        let idle_timeout = match flow.supervision.reconnect {
-            Some(_) => flow.reconnects_after(),
-            None => length.map(|_| STALLED_BODY_TIMEOUT),
-        };
+        let idle_timeout = idle_timeout(flow, length.is_some());
         let place = shown(flow.source.url().unwrap_or_default());
         Download { headers, length, place, body, call, end: None, idle_timeout, idle_timer: None }
+    }
+
+    /// Treats a long pause as a failure even if the body's length is unknown.
+    pub fn expect_end(&mut self, flow: &Document) {
+        self.idle_timeout = idle_timeout(flow, true);
     }
 
     /// Returns the next chunk, or `None` at the end of the body.

@@ -1,6 +1,6 @@
 //! The content of an upload, which comes either straight from the source or from a temporary file.
 
-use std::{future::poll_fn, sync::Arc, time::Duration};
+use std::{future::poll_fn, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::{
@@ -8,15 +8,11 @@ use futures_util::{
     stream::{self, BoxStream},
 };
 use hyper::HeaderMap;
-use tenure_core::flow::{Reason, reason::Code};
+use tenure_core::flow::Reason;
 use tenure_net::download::Download;
 use tenure_pipeline::{gauge::PipelinePhase, sink::driver::DrivenFlow};
 
 use super::body_file::BodyFiles;
-
-/// Maximum time without data in a body that is written to a file, unless the flow sets `supervision.reconnect`. A
-/// [`Download`] of unknown length has no default timeout, but a stalled one must not keep its disk space for ever.
-const STALLED_SOURCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A body to send. Its bytes are counted in the flow's gauge once, when they arrive from the source.
 pub(super) struct Content {
@@ -43,9 +39,11 @@ impl Content {
         files: &Arc<BodyFiles>,
         flow: &DrivenFlow,
     ) -> Result<Content, Reason> {
+        // A stalled download must not keep its disk space for ever.
+        download.expect_end(&flow.spec);
         let mut file = files.create().await?;
         flow.enter(PipelinePhase::Running);
-        while let Some(chunk) = next_chunk(&mut download, flow).await? {
+        while let Some(chunk) = poll_fn(|cx| download.poll_next(cx)).await? {
             flow.gauge.copied(chunk.len(), flow.world.now());
             file.append(chunk).await?;
         }
@@ -54,20 +52,4 @@ impl Content {
         let chunks = file.into_chunks().inspect_ok(move |_| gauge.copied(0, world.now()));
         Ok(Content { headers: download.headers.clone(), length, chunks: chunks.boxed() })
     }
-}
-
-async fn next_chunk(download: &mut Download, flow: &DrivenFlow) -> Result<Option<Bytes>, Reason> {
-    let next = poll_fn(|cx| download.poll_next(cx));
-    if flow.spec.supervision.reconnect.is_some() {
-        return next.await;
-    }
-    let chunk = flow.world.timeout(STALLED_SOURCE_TIMEOUT, next).await;
-    chunk.unwrap_or_else(|| {
-        let detail = format!(
-            "{} sent no data for {} s; raise `supervision.reconnect` if such pauses are normal",
-            download.place,
-            STALLED_SOURCE_TIMEOUT.as_secs()
-        );
-        Err(Reason::new(Code::Quiet, detail))
-    })
 }
