@@ -115,9 +115,6 @@ impl DataAddress {
     /// those parts are marked as secrets and will be sealed.
     pub(crate) fn connectors(self, config: &DpsConfig) -> Result<RemoteAddress, String> {
         let DataAddress { url, field, method, headers, is_chunked } = self;
-        if !is_chunked {
-            return Err(format!("{field}: {NON_CHUNKED} = true is not supported"));
-        }
         let parsed = Url::parse(&url).map_err(|error| format!("{field} is not a valid URL: {error}"))?;
         let secret = |text: String| Text::Secret(Secret::Value(text));
         let headers: BTreeMap<_, _> = headers.into_iter().map(|(name, value)| (name, secret(value))).collect();
@@ -137,7 +134,7 @@ impl DataAddress {
             source.headers.entry("authorization".to_owned()).or_insert(basic);
         }
         let sink =
-            HttpSink { url: secret(url), method, body: BodyLayout::Lines, chunked: true, headers, tls_ca, reach };
+            HttpSink { url: secret(url), method, body: BodyLayout::Lines, chunked: is_chunked, headers, tls_ca, reach };
         Ok(RemoteAddress { sink, source })
     }
 }

@@ -7,6 +7,7 @@ use axum::{
 };
 use serde_json::{Value, json};
 use tenure_fleet::feeds::FeedPlan;
+use tenure_testbed::upstream::Upstream;
 use tokio::net::TcpListener;
 
 use crate::support::plane::{ControlPlane, data_plane};
@@ -107,6 +108,22 @@ async fn a_push_transfer_of_a_file_reports_its_success_or_failure_to_the_control
     assert_eq!(call(&plane, "/bad/state", None).await.1["state"], "TERMINATED");
     assert!(bed.api().flow("dps.bad").await.unwrap()["reason"].to_string().contains("403"));
     assert!(plane.partner.posts("bad").is_empty());
+}
+
+#[tokio::test]
+async fn a_chunked_asset_reaches_a_destination_that_needs_a_length_and_has_foreign_properties() {
+    let (_bed, plane) = data_plane(&["all"], &FeedPlan::new(1), false).await;
+    let server = Upstream::start(|mut client| {
+        client.request();
+        client.send("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nab\r\n1\r\nc\r\n0\r\n\r\n");
+    });
+    let mut start = start(&plane, "t", "HttpData-PUSH", address(&[("baseUrl", &server.url("http"))]));
+    let url = format!("{}/t", plane.partner.url);
+    start["destinationDataAddress"] =
+        address(&[("baseUrl", &url), ("nonChunkedTransfer", "true"), ("https://example.com/ns/other", "1")]);
+    assert_eq!(call(&plane, "/start", Some(&start)).await.0, 200);
+    let (headers, body) = plane.partner.gets("t", 1).await.remove(0);
+    assert_eq!((headers["content-length"].to_str().unwrap(), body.as_str()), ("3", "abc"));
 }
 
 #[tokio::test]
