@@ -5,7 +5,7 @@ use std::{ops::RangeInclusive, time::Duration};
 use clap::Args;
 use reqwest::Url;
 use tenure_core::{
-    director::{Ad, BaseUrl, Prefix},
+    director::{Ad, BaseUrl, Prefix, ServiceRole},
     flow::spec::Span,
     id::ServiceName,
 };
@@ -27,6 +27,9 @@ pub struct RawAdvertise {
     /// A path that the service serves, together with all paths below it. Can be repeated.
     #[arg(long, value_name = "PATH", required = true, value_parser = Prefix::new)]
     serves: Vec<Prefix>,
+    /// The service's role. An origin stores the data. A cache keeps copies, and receives only reads.
+    #[arg(long, value_name = "origin|cache", default_value = "origin")]
+    role: ServiceRole,
     /// The health check: a path below --url, or a complete URL. The check passes if a GET request returns a status from
     /// 200 to 299 [default: check that the host and port of --url accept a connection].
     #[arg(long, value_name = "PATH|URL")]
@@ -95,7 +98,7 @@ impl RawAdvertise {
             timeout: self.health_timeout.0,
             failures: self.health_failures,
         };
-        let ad = Ad { ttl: self.ttl, ..Ad::new(self.url, self.serves.into_iter().collect()) };
+        let ad = Ad { ttl: self.ttl, role: self.role, ..Ad::new(self.url, self.serves.into_iter().collect()) };
         ad.check()?;
         if ad.is_unhealthy() {
             return Err("--ttl: a service is never offered with a ttl of 0s; use at least 10s".to_owned());

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tenure_core::{director::BaseUrl, flow::spec::Span};
+use tenure_core::{
+    director::{BaseUrl, ServiceRole},
+    flow::spec::Span,
+};
 
 /// The directors that a node or director knows.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -46,6 +49,9 @@ pub struct AdView {
     pub url: Option<BaseUrl>,
     /// The path prefixes that the service serves.
     pub serves: Vec<String>,
+    /// Whether the service is an origin or a cache. `None` if it serves no path, or if the director is of release 0.3.0
+    /// or earlier.
+    pub role: Option<ServiceRole>,
     /// The number of flows that the service holds.
     pub flows: usize,
     /// Milliseconds since a director last received an advertisement from the service.

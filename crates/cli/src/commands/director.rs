@@ -35,6 +35,9 @@ Examples:
   Advertise a service to the directors on this machine, while it accepts connections:
     tenure director advertise files-eu --url http://127.0.0.1:9000 --serves /data/eu
 
+  Advertise a cache, which receives reads but no uploads:
+    tenure director advertise cache-1 --url http://127.0.0.1:9001 --serves /data --role cache
+
   Advertise a service to remote directors, while its health endpoint responds:
     tenure director advertise files-eu --url https://files.example.org --serves /data/eu \\
       --health /healthz --directors https://d1.example.org:7072,https://d2.example.org:7072
@@ -159,12 +162,13 @@ impl ClientCommand {
 }
 
 fn print_ads(ads: &[AdView]) -> Result<(), Failure> {
-    let mut table = show::table(&["SERVICE", "STATE", "URL", "SERVES", "LAST SEEN", "REASON"]);
-    for AdView { name, url, serves, flows, heard_ms, state, detail } in ads {
+    let mut table = show::table(&["SERVICE", "STATE", "URL", "SERVES", "ROLE", "LAST SEEN", "REASON"]);
+    for AdView { name, url, serves, role, flows, heard_ms, state, detail } in ads {
         let serves =
             Vec::from_iter(serves.iter().cloned().chain((*flows > 0).then(|| show::count(*flows, "flow")))).join(" ");
         let why = show::printable(detail.as_deref().unwrap_or_default());
-        table.add_row([name, state, &show::or_dash(url.as_ref()), &serves, &show::or_dash(heard_ms.map(ago)), &why]);
+        let (url, role) = (show::or_dash(url.as_ref()), show::or_dash(role.as_ref()));
+        table.add_row([name, state, &url, &serves, &role, &show::or_dash(heard_ms.map(ago)), &why]);
     }
     show::print(&table)
 }

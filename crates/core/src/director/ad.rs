@@ -9,7 +9,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{NODE_INSTANCE_PREFIX, Prefix, prefix};
+use super::{NODE_INSTANCE_PREFIX, Prefix, ServiceRole, prefix};
 use crate::{flow::spec::Span, id::FlowId, moment::Rng, token::Token};
 
 /// Interval at which a service advertises, regardless of its `ttl`. If all directors restart, they know every service
@@ -43,6 +43,10 @@ pub struct Ad {
     /// unhealthy: it keeps its paths, but is not offered. A director of release 0.2.0 takes such an ad as expired.
     #[serde(default = "default_ttl")]
     pub ttl: Span,
+    /// Whether the service is an origin or a cache. The default is not sent, because directors of release 0.3.0 reject
+    /// the field.
+    #[serde(default, skip_serializing_if = "ServiceRole::is_origin")]
+    pub role: ServiceRole,
 }
 
 fn default_ttl() -> Span {
@@ -52,7 +56,7 @@ fn default_ttl() -> Span {
 impl Ad {
     /// The fields that a service may send in an advertisement. Unknown fields are ignored only if the advertisement
     /// comes from another director, because directors may run different releases.
-    pub const FIELDS: [&str; 7] = ["url", "serves", "ttl", "instance", "started", "generation", "flows"];
+    pub const FIELDS: [&str; 8] = ["url", "serves", "role", "ttl", "instance", "started", "generation", "flows"];
 
     /// Creates an ad with only the required fields.
     pub fn new(url: BaseUrl, serves: BTreeSet<Prefix>) -> Ad {
@@ -64,6 +68,7 @@ impl Ad {
             serves,
             flows: BTreeMap::new(),
             ttl: default_ttl(),
+            role: ServiceRole::Origin,
         }
     }
 
@@ -85,6 +90,9 @@ impl Ad {
                 "`serves` may have at most {MAX_PREFIXES} paths, and `instance` may be at most \
                  {MAX_TEXT_BYTES} bytes long"
             ));
+        }
+        if self.role == ServiceRole::Cache && !self.flows.is_empty() {
+            return Err("a cache cannot hold flows; remove `flows` or `role`".to_owned());
         }
         // A restarted service counts `generation` from 1 again, so its new advertisements would look older than its
         // previous ones. The `instance` field is required so that the director can detect the restart.

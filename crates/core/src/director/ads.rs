@@ -8,7 +8,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{Ad, BaseUrl, Prefix, node_names::with_suffix};
+use super::{Ad, BaseUrl, Prefix, SharedAd, node_names::with_suffix};
 use crate::{id::ServiceName, moment::Moment};
 
 /// Minimum advance of `last_seen` that is passed on to other directors. It matters only for a `ttl` of zero.
@@ -70,7 +70,7 @@ impl Ads {
                 ad.started = ad.started.max(held.ad.started);
                 if ad.generation == 0 {
                     ad.generation = held.ad.generation;
-                    ad.generation = ad.generation.saturating_add(u64::from(ad != held.ad));
+                    ad.generation = ad.generation.saturating_add(u64::from(!ad.repeats(&held.ad)));
                 }
             } else if ad.started <= held.ad.started {
                 // While the stored advertisement is live, its process keeps the service name. A withdrawn advertisement
@@ -84,7 +84,7 @@ impl Ads {
                 // service name.
                 ad.started = held.ad.started.saturating_add(1);
             }
-            if ad != held.ad && (ad.started, ad.generation) <= (held.ad.started, held.ad.generation) {
+            if !ad.repeats(&held.ad) && (ad.started, ad.generation) <= (held.ad.started, held.ad.generation) {
                 return Err(AdRejection::Older(held.ad.generation));
             }
         }
@@ -126,6 +126,11 @@ impl Ads {
         true
     }
 
+    /// Returns the paths of a service, if the service is known and is an origin.
+    pub(super) fn origin_paths(&self, name: &ServiceName) -> Option<&BTreeSet<Prefix>> {
+        self.records.get(name).filter(|record| record.ad.role.is_origin()).map(|record| &record.ad.serves)
+    }
+
     /// Returns the updates since the sequence number `number`.
     pub(super) fn after(&self, now: Moment, number: u64) -> Vec<PageEntry> {
         let entry = |(name, it): (&ServiceName, &AdRecord)| {
@@ -133,7 +138,7 @@ impl Ads {
                 name.clone(),
                 it.digest,
                 now.since(it.last_seen).as_millis() as u64,
-                (it.changed > number).then(|| it.ad.clone()),
+                (it.changed > number).then(|| it.ad.clone().into()),
             )
         };
         self.records.iter().filter(|(_, record)| record.published.0 > number).map(entry).collect()
@@ -181,4 +186,4 @@ impl Ads {
 ///
 /// These entries make up nearly all traffic between directors, so they are sent as tuples, without field names.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct PageEntry(pub ServiceName, pub u64, pub u64, pub Option<Ad>);
+pub struct PageEntry(pub ServiceName, pub u64, pub u64, pub Option<SharedAd>);

@@ -1,9 +1,9 @@
 //! Chooses the service that a client is redirected to. Directors with the same data make the same choice.
 
-use std::{cmp::Reverse, time::Duration};
+use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 
 use super::{
-    Ad, Director,
+    Ad, Director, EligibleRoles, ServiceRole,
     prefix::{MAX_PREFIX_BYTES, canonical},
 };
 use crate::{
@@ -20,6 +20,8 @@ pub enum Choice<'d> {
     Withheld(&'d ServiceName, Withheld<'d>),
     /// The director does not have enough information to decide.
     Unknown,
+    /// The request needs an origin, but only caches have the path. Contains one of those caches.
+    OnlyCaches(&'d ServiceName),
     /// No service has the path.
     Nowhere,
 }
@@ -35,35 +37,89 @@ pub enum Withheld<'d> {
     Unhealthy,
 }
 
+/// Services that match a path, best first.
+#[derive(Default)]
+struct Candidates<'d, 'p> {
+    names: Vec<&'d ServiceName>,
+    /// The longest prefix by which any of the services matches.
+    prefix: &'p str,
+}
+
 impl Director {
-    /// Returns the services with the longest prefix that matches the path. If there are several, they are ranked by a
-    /// hash of the service name and the path (rendezvous hashing). A path therefore stays with the same service when
-    /// other services are added or removed.
+    /// Returns the services for an ordinary read of the path. See [`Director::choose_with_prefix`].
     pub fn choose(&self, now: Moment, path: &str) -> Choice<'_> {
-        self.choose_with_prefix(now, path).0
+        self.choose_with_prefix(now, path, EligibleRoles::CachesFirst).0
     }
 
-    /// Like [`Director::choose`], but also returns the prefix that matched. The prefix is empty if none matched.
-    pub fn choose_with_prefix(&self, now: Moment, path: &str) -> (Choice<'_>, String) {
+    /// Returns the services for a request, and the longest prefix that matched. The prefix is empty if none matched.
+    ///
+    /// If caches are eligible, all caches that match the path come first, starting with the longest prefix. They are
+    /// followed by the origins, of which only those with the longest matching prefix count.
+    ///
+    /// Services with the same role and prefix are ranked by a hash of the service name and the path (rendezvous
+    /// hashing). A path therefore stays with the same service when other services are added or removed.
+    pub fn choose_with_prefix(&self, now: Moment, path: &str, eligible: EligibleRoles) -> (Choice<'_>, String) {
         if !path.starts_with('/') {
             return (Choice::Nowhere, String::new());
         }
         let path = canonical(path);
+        let (origins, caches) = (self.origins(now, &path), self.caches(&path));
+        // Even a read waits for the origin. A client can retry, whereas a cache that lacks the file would fail.
+        if origins.names.is_empty() && !self.is_warm(now) {
+            return (Choice::Unknown, String::new());
+        }
+        let only_caches = caches.names.first().copied().map(Choice::OnlyCaches);
+        let Candidates { mut names, mut prefix } = origins;
+        if eligible == EligibleRoles::CachesFirst {
+            // Pelican's clients reuse the listed services for all paths below the prefix, so each must serve it.
+            prefix = if caches.prefix.len() > prefix.len() { caches.prefix } else { prefix };
+            names.extend(caches.names);
+        }
+        // The origins are first in `names`. If no service is offered, the error therefore explains an origin's state.
+        let Some(mut choice) = self.offered(now, &names) else {
+            return (only_caches.unwrap_or(Choice::Nowhere), String::new());
+        };
+        if let Choice::Found(all) = &mut choice {
+            all.sort_by_key(|(_, ad)| ad.role.is_origin());
+        }
+        (choice, if prefix.is_empty() { "/" } else { prefix }.to_owned())
+    }
+
+    /// Returns the origins with the longest prefix that matches the path, whether or not they are offered.
+    ///
+    /// There is no fallback to an origin with a shorter prefix. It would return 404 for data that is only temporarily
+    /// unavailable, and would accept uploads that are not meant for it.
+    fn origins<'p>(&self, now: Moment, path: &'p str) -> Candidates<'_, 'p> {
         // A service in a downtime keeps its paths even if it has withdrawn, or if its ad was lost in a restart.
         let has_no_paths = |name: &ServiceName| self.ads.records.get(name).is_none_or(|it| it.ad.serves.is_empty());
         let absent: Vec<_> = self.downtimes.paths(now).filter(|(name, _)| has_no_paths(name)).collect();
-        let prefixes = std::iter::successors(Some(&*path), |path| Some(path.rsplit_once('/')?.0));
-        for prefix in prefixes.filter(|prefix| prefix.len() <= MAX_PREFIX_BYTES) {
-            let mut names: Vec<&ServiceName> = self.ads.by_prefix.get(prefix).into_iter().flatten().collect();
+        for prefix in prefixes(path) {
+            let mut names = self.serving(prefix, ServiceRole::Origin);
             names.extend(absent.iter().filter(|(_, paths)| paths.contains(prefix)).map(|(name, _)| *name));
-            names.sort_by_cached_key(|name| Reverse(Rng::from_seed(0).fork(&path).fork(name.as_str()).next_u64()));
-            // Do not fall back to a service with a shorter matching prefix. It would return 404 for data that is only
-            // temporarily unavailable, and would accept uploads that are not meant for it.
-            if let Some(choice) = self.offered(now, &names) {
-                return (choice, if prefix.is_empty() { "/" } else { prefix }.to_owned());
+            if !names.is_empty() {
+                return Candidates { names: ranked(names, path), prefix };
             }
         }
-        (if self.is_warm(now) { Choice::Nowhere } else { Choice::Unknown }, String::new())
+        Candidates::default()
+    }
+
+    /// Returns the caches with any prefix that matches the path, whether or not they are offered. All of them fetch the
+    /// path from the same origins, so one can replace another.
+    fn caches<'p>(&self, path: &'p str) -> Candidates<'_, 'p> {
+        let (mut caches, mut seen) = (Candidates::default(), BTreeSet::new());
+        for prefix in prefixes(path) {
+            let names = ranked(self.serving(prefix, ServiceRole::Cache), path);
+            if caches.names.is_empty() && !names.is_empty() {
+                caches.prefix = prefix;
+            }
+            caches.names.extend(names.into_iter().filter(|name| seen.insert(*name)));
+        }
+        caches
+    }
+
+    fn serving(&self, prefix: &str, role: ServiceRole) -> Vec<&ServiceName> {
+        let names = self.ads.by_prefix.get(prefix).into_iter().flatten();
+        names.filter(|name| self.ads.records[*name].ad.role == role).collect()
     }
 
     /// Among the live nodes that advertise the flow, chooses the one with the highest fencing token. Never returns
@@ -91,4 +147,15 @@ impl Director {
         let first = names.first()?;
         Some(if found.is_empty() { Choice::Withheld(first, self.withheld(now, first)?) } else { Choice::Found(found) })
     }
+}
+
+/// Returns the prefixes that match a canonical path, longest first.
+fn prefixes(path: &str) -> impl Iterator<Item = &str> {
+    let all = std::iter::successors(Some(path), |path| Some(path.rsplit_once('/')?.0));
+    all.filter(|prefix| prefix.len() <= MAX_PREFIX_BYTES)
+}
+
+fn ranked<'d>(mut names: Vec<&'d ServiceName>, path: &str) -> Vec<&'d ServiceName> {
+    names.sort_by_cached_key(|name| Reverse(Rng::from_seed(0).fork(path).fork(name.as_str()).next_u64()));
+    names
 }

@@ -4,7 +4,8 @@
 //! cancellation until the original end time. Otherwise a director that was offline during the cancellation would
 //! reinstate the downtime.
 //!
-//! A downtime includes the service's paths, because a service that is down does not advertise them.
+//! A downtime includes an origin's paths, because a service that is down does not advertise them. A cache reserves no
+//! paths, because its clients can use an origin instead.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -98,17 +99,17 @@ impl Downtimes {
         }
     }
 
-    /// Adds the paths that a service advertises to its downtime, if it is in one.
+    /// Adds the paths that an origin advertises to its downtime, if it is in one.
     pub(super) fn note_paths_of(&mut self, now: Moment, service: &ServiceName, ads: &Ads) {
-        if let (Some(held), Some(record)) = (self.held.get_mut(service), ads.records.get(service)) {
-            self.version += u64::from(held.add_paths(now, &record.ad.serves));
+        if let (Some(held), Some(paths)) = (self.held.get_mut(service), ads.origin_paths(service)) {
+            self.version += u64::from(held.add_paths(now, paths));
         }
     }
 
     /// Does [`Downtimes::note_paths_of`] for every service.
     pub(super) fn note_paths(&mut self, now: Moment, ads: &Ads) {
         for (service, held) in &mut self.held {
-            self.version += u64::from(ads.records.get(service).is_some_and(|it| held.add_paths(now, &it.ad.serves)));
+            self.version += u64::from(ads.origin_paths(service).is_some_and(|paths| held.add_paths(now, paths)));
         }
     }
 

@@ -16,6 +16,9 @@ mod page;
 mod peers;
 mod prefix;
 mod redirect;
+mod requested_url;
+mod role;
+mod shared_ad;
 
 use std::time::Duration;
 
@@ -27,7 +30,10 @@ pub use node_names::{NODE_INSTANCE_PREFIX, NODE_SUFFIX, node_name};
 pub use page::{Bookmark, DirectorSyncRequest, SyncPage};
 pub use peers::{DirectorSet, SYNC_INTERVAL};
 pub use prefix::Prefix;
-pub use redirect::{RedirectHeaders, RequestedUrl};
+pub use redirect::RedirectHeaders;
+pub use requested_url::RequestedUrl;
+pub use role::{EligibleRoles, ServiceRole};
+pub use shared_ad::SharedAd;
 
 pub use self::ads::PageEntry;
 use self::{ads::Ads, downtimes::Downtimes};
@@ -162,7 +168,7 @@ impl Director {
         for PageEntry(name, digest, age, ad) in page.ads {
             let last_seen = sent_at.before(Duration::from_millis(age));
             if self.downtimes.keeps(now, &name, last_seen) {
-                is_complete &= self.ads.merge(name, digest, last_seen, ad);
+                is_complete &= self.ads.merge(name, digest, last_seen, ad.map(Ad::from));
             }
         }
         self.downtimes.note_paths(now, &self.ads);

@@ -90,7 +90,7 @@ fn resolved(path: &str) -> String {
     kept.into_iter().flat_map(|segment| ["/", segment]).collect()
 }
 
-fn decodes_to(segment: &str, text: &str) -> bool {
+pub(super) fn decodes_to(segment: &str, text: &str) -> bool {
     percent_decode_str(segment).eq(text.bytes())
 }
 

@@ -2,7 +2,7 @@
 
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
-use super::{Ad, BaseUrl, prefix::without_parent_segments};
+use super::{Ad, BaseUrl, RequestedUrl, prefix::without_parent_segments};
 use crate::id::ServiceName;
 
 /// Maximum number of services in the `Link` header, including the chosen one.
@@ -15,25 +15,6 @@ const RESERVED_HEAD_BYTES: usize = 512;
 /// The characters that are encoded in a link. Pelican's clients split the header at every comma and semicolon, even
 /// between `<` and `>`.
 const ENCODED_IN_LINK: &AsciiSet = &CONTROLS.add(b',').add(b';').add(b'<').add(b'>').add(b'"').add(b' ');
-
-/// The URL that a client has requested from a director.
-#[derive(Clone, Copy, Debug)]
-pub struct RequestedUrl<'r> {
-    /// The scheme, host and port by which the client reached the director, if the request names them.
-    pub origin: Option<&'r BaseUrl>,
-    /// The path, as the client spelled it.
-    pub path: &'r str,
-    /// The query, without the question mark.
-    pub query: Option<&'r str>,
-}
-
-impl RequestedUrl<'_> {
-    /// Returns whether this URL belongs to the service at `service`. Because a director has received the request, that
-    /// proves that the service's URL leads to a director, for example by a host name that all directors share.
-    pub fn is_below(&self, service: &BaseUrl) -> bool {
-        self.origin.is_some_and(|origin| service.contains(origin, self.path))
-    }
-}
 
 /// The values of a redirect's headers.
 #[derive(PartialEq, Eq, Debug)]
@@ -51,9 +32,12 @@ impl RedirectHeaders {
     /// Builds the redirect to the first of `services`, which serve `prefix`. Services whose URL leads back to the
     /// director are left out. Returns `None` if no service remains.
     pub fn new(request: RequestedUrl<'_>, prefix: &str, services: &[(&ServiceName, &Ad)]) -> Option<RedirectHeaders> {
-        let urls = services.iter().map(|(_, ad)| &ad.url).filter(|url| !request.is_below(url));
-        let urls: Vec<&BaseUrl> = urls.take(MAX_LINKS).collect();
-        let path = without_parent_segments(request.path);
+        let usable = services.iter().map(|(_, ad)| *ad).filter(|ad| !request.is_below(&ad.url));
+        let (origins, mut caches): (Vec<&Ad>, Vec<&Ad>) = usable.partition(|ad| ad.role.is_origin());
+        // Keep one link for an origin, so that a client can still read if all listed caches have failed.
+        caches.truncate(MAX_LINKS - usize::from(!origins.is_empty()));
+        let urls: Vec<&BaseUrl> = caches.into_iter().chain(origins).take(MAX_LINKS).map(|ad| &ad.url).collect();
+        let path = without_parent_segments(request.service_path());
         let target = request.query.map_or_else(|| path.to_string(), |query| format!("{path}?{query}"));
         let location = format!("{}{target}", urls.first()?);
 

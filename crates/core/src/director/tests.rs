@@ -1,5 +1,7 @@
 //! Tests of cases that the simulator reaches rarely or never.
 
+mod roles;
+
 use super::*;
 use crate::token::Token;
 
@@ -146,7 +148,8 @@ fn two_different_advertisements_cannot_use_the_same_generation_number() {
 /// Returns the redirect for a request to the director by the name `shared:7072`.
 fn redirect(director: &Director, target: &str) -> Option<RedirectHeaders> {
     let (path, query) = target.split_once('?').map_or((target, None), |(path, query)| (path, Some(query)));
-    let (Choice::Found(all), prefix) = director.choose_with_prefix(at(0), path) else { panic!("{target}") };
+    let (choice, prefix) = director.choose_with_prefix(at(0), path, EligibleRoles::CachesFirst);
+    let Choice::Found(all) = choice else { panic!("{target}") };
     RedirectHeaders::new(RequestedUrl { origin: Some(&url("shared:7072")), path, query }, &prefix, &all)
 }
 

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use axum::{
     Json,
     extract::{ConnectInfo, FromRequestParts, State},
-    http::{HeaderName, StatusCode, Uri, header, request::Parts},
+    http::{HeaderName, Method, StatusCode, Uri, header, request::Parts},
     response::{AppendHeaders, IntoResponse, Response},
 };
 use serde_json::json;
@@ -23,8 +23,6 @@ use tenure_core::{
 use super::Live;
 use crate::clocks::now;
 
-/// The path at which Pelican's clients ask a federation for its director.
-const PELICAN_DISCOVERY_PATH: &str = "/.well-known/pelican-configuration";
 const PELICAN_NAMESPACE: HeaderName = HeaderName::from_static("x-pelican-namespace");
 
 /// The URL that a request was sent to, as the client sees it.
@@ -54,14 +52,15 @@ impl<S: Sync> FromRequestParts<S> for RequestTarget {
 }
 
 /// Redirects a request with any method to the service that advertises its path. The body is not read.
-pub(super) async fn to_service(State(live): Live, target: RequestTarget) -> Response {
-    let (path, table) = (target.uri.path(), live.table());
-    let (choice, prefix) = table.choose_with_prefix(now(), path);
+pub(super) async fn to_service(State(live): Live, method: Method, target: RequestTarget) -> Response {
+    let (url, table) = (target.url(), live.table());
+    let path = url.service_path();
+    let (choice, prefix) = table.choose_with_prefix(now(), path, url.eligible_roles(method.as_str()));
     let response = match choice {
-        Choice::Unknown | Choice::Nowhere if path == PELICAN_DISCOVERY_PATH && target.origin.is_some() => {
+        Choice::Unknown | Choice::OnlyCaches(_) | Choice::Nowhere if url.is_discovery() && url.origin.is_some() => {
             Json(json!({ "director_endpoint": target.origin })).into_response()
         }
-        Choice::Found(all) => match RedirectHeaders::new(target.url(), &prefix, &all) {
+        Choice::Found(all) => match RedirectHeaders::new(url, &prefix, &all) {
             Some(RedirectHeaders { location, link, namespace }) => {
                 let headers =
                     [(header::LOCATION, Some(location)), (header::LINK, link), (PELICAN_NAMESPACE, namespace)];
@@ -76,6 +75,7 @@ pub(super) async fn to_service(State(live): Live, target: RequestTarget) -> Resp
             format!("this director has just started and has not received an advertisement for {path} yet"),
         )
         .into_response(),
+        Choice::OnlyCaches(cache) => no_origin(path, cache).into_response(),
         Choice::Nowhere => {
             Problem::new(StatusCode::NOT_FOUND, "service_not_found", format!("no service advertises {path}"))
                 .hint("`tenure director ads` lists the advertised services")
@@ -110,7 +110,7 @@ pub(super) async fn to_flow(State(live): Live, Path(id): Path<String>) -> Result
             ),
         )
         .into_response(),
-        Choice::Unknown | Choice::Nowhere => {
+        Choice::Unknown | Choice::OnlyCaches(_) | Choice::Nowhere => {
             Problem::retry_later("no_home", format!("no node advertises a flow named {id}")).into_response()
         }
     };
@@ -128,6 +128,13 @@ pub(super) fn why(withheld: Withheld<'_>) -> (&'static str, String) {
             ("downtime", format!("down for another {} min{colon}{reason}", left.as_millis().div_ceil(60_000)))
         }
     }
+}
+
+/// The status is the same as without the caches, so that adding a cache changes nothing for a client that writes.
+fn no_origin(path: &str, cache: &ServiceName) -> Problem {
+    let detail = format!("this request needs an origin, but only caches such as {cache} advertise {path}");
+    Problem::new(StatusCode::NOT_FOUND, "no_origin", detail)
+        .hint("advertise an origin for this path; `tenure director ads` lists the services and their roles")
 }
 
 fn redirect_loop(name: &ServiceName, url: &BaseUrl) -> Problem {

@@ -119,6 +119,7 @@ async fn the_advertise_command_exits_with_a_clear_error_for_invalid_options_or_a
     let (url, token) = (service(200).await.0, tenure("token files --serves /data"));
     for (options, token, code, words) in [
         ("--serves /v1", "", 2, "/v1 is reserved"),
+        ("--serves /data --role mirror", "", 2, "write origin or cache"),
         ("--serves /data --ttl 1h", "", 2, "not between 10s and 10m"),
         ("--serves /data --ttl 0s", "", 2, "use at least 10s"),
         ("--serves /data --health healthz", "", 2, "write a path such as /healthz"),

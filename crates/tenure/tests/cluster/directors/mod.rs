@@ -7,6 +7,7 @@ mod manual;
 mod nodes;
 mod pelicanfs;
 mod redirects;
+mod roles;
 
 use std::{
     collections::BTreeMap,
@@ -55,6 +56,8 @@ async fn a_director_needs_only_one_configured_url_to_discover_all_other_director
     .await;
     assert!(rates.iter().all(|rate| *rate < 2.6), "{rates:?}");
     assert!(all.ask(0, "/nothing").await.starts_with("404"));
+    // This check needs a director that has finished its warm-up, and would otherwise have to wait for one again.
+    roles::assert_a_path_with_only_caches_accepts_only_reads(&all).await;
     figure(format!("sync requests a second: {rates:.1?}\n{}", all.tenure("director ls")));
 }
 
@@ -186,6 +189,7 @@ async fn an_invalid_advertisement_is_rejected_with_an_explanation() {
     let all = Federation::planned(1).started().await;
     for (field, value, words) in [
         ("tll", json!("1m"), "unknown field"),
+        ("role", json!("mirror"), "write origin or cache"),
         ("ttl", json!(30), "write 30s"),
         ("ttl", json!("1h"), "not between 10s and 10m"),
         ("url", json!("files:9000"), "is not a valid URL"),

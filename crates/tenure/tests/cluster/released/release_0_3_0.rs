@@ -27,6 +27,7 @@ use super::{
 use crate::{
     support::{
         cluster::{Bed, TIMEOUT, program, released, until},
+        federation::{Federation, ad},
         person::{customers, json_of, move_to, rows, run_from_a_file, says, write},
     },
     verify_bed,
@@ -152,4 +153,31 @@ async fn a_pause_a_rollback_and_a_hold_are_refused_while_a_node_of_0_3_0_remains
     // Without a hold, both commands still work. `resume` asks for the holds, which the old server does not know.
     says(bed, &format!("flow suspend -l customer=acme {old}"), 0, "1 to suspend");
     says(bed, &format!("flow resume -l customer=acme {old}"), 0, "1 to resume");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cache_does_not_become_an_origin_by_way_of_a_director_of_0_3_0() {
+    let mut all = Federation::planned(2);
+    all.fleet.plan_mut(OLD).program = released(VERSION);
+    let mut all = all.started().await;
+    // As an origin, the cache would get every request, because it has the longer prefix.
+    let cache = json!({
+        "url": "http://cache.example", "serves": ["/data/eu"], "role": "cache", "instance": "i", "generation": 1
+    });
+    let rejected = all.advertise(OLD, "cache", &cache).await;
+    assert!(rejected.starts_with("422") && rejected.contains("unknown field"), "{rejected}");
+    all.advertise(NEW, "cache", &cache).await;
+    all.advertise(NEW, "origin", &ad("origin", "/data")).await;
+    all.all_say("/v1/ads", "origin.example").await;
+    all.all_say("/v1/ads", "cache.example").await;
+
+    // After its restart, the new director has only what the old one passes on.
+    all.restart(NEW).await;
+    all.all_say("/v1/ads", "cache.example").await;
+    for director in [OLD, NEW] {
+        let response = all.ask(director, "/data/eu/a?directread").await;
+        assert!(response.starts_with("307 http://origin.example/") && !response.contains("cache"), "{response}");
+    }
+    assert!(all.advertise(NEW, "cache", &cache).await.starts_with("200"));
+    assert!(all.ask(NEW, "/data/eu/a").await.starts_with("307 http://cache.example/"));
 }
