@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use axum::{
     Json,
     extract::{ConnectInfo, FromRequestParts, State},
-    http::{HeaderName, Method, StatusCode, Uri, header, request::Parts},
+    http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header, request::Parts},
     response::{AppendHeaders, IntoResponse, Response},
 };
 use serde_json::json;
@@ -24,6 +24,11 @@ use super::Live;
 use crate::clocks::now;
 
 const PELICAN_NAMESPACE: HeaderName = HeaderName::from_static("x-pelican-namespace");
+/// The start of the `User-Agent` header of Pelican's command-line client.
+const PELICAN_CLIENT: &[u8] = b"pelican-client/";
+/// The `Server` header for that client. Unless it starts with `pelican/`, the client takes an error for a proxy's. The
+/// client then retries a 404, and does not retry a 429.
+const PELICAN_SERVER: HeaderValue = HeaderValue::from_static("pelican/compatible (Tenure)");
 
 /// The URL that a request was sent to, as the client sees it.
 pub(super) struct RequestTarget {
@@ -52,11 +57,17 @@ impl<S: Sync> FromRequestParts<S> for RequestTarget {
 }
 
 /// Redirects a request with any method to the service that advertises its path. The body is not read.
-pub(super) async fn to_service(State(live): Live, method: Method, target: RequestTarget) -> Response {
+pub(super) async fn to_service(
+    State(live): Live,
+    method: Method,
+    headers: HeaderMap,
+    target: RequestTarget,
+) -> Response {
+    let is_pelican = headers.get(header::USER_AGENT).is_some_and(|it| it.as_bytes().starts_with(PELICAN_CLIENT));
     let (url, table) = (target.url(), live.table());
     let path = url.service_path();
     let (choice, prefix) = table.choose_with_prefix(now(), path, url.eligible_roles(method.as_str()));
-    let response = match choice {
+    let mut response = match choice {
         Choice::Unknown | Choice::OnlyCaches(_) | Choice::Nowhere if url.is_discovery() && url.origin.is_some() => {
             Json(json!({ "director_endpoint": target.origin })).into_response()
         }
@@ -70,11 +81,7 @@ pub(super) async fn to_service(State(live): Live, method: Method, target: Reques
             None => redirect_loop(all[0].0, &all[0].1.url).into_response(),
         },
         Choice::Withheld(name, withheld) => not_offered(name, withheld).into_response(),
-        Choice::Unknown => Problem::retry_later(
-            "not_settled",
-            format!("this director has just started and has not received an advertisement for {path} yet"),
-        )
-        .into_response(),
+        Choice::Unknown => not_settled(path, is_pelican).into_response(),
         Choice::OnlyCaches(cache) => no_origin(path, cache).into_response(),
         Choice::Nowhere => {
             Problem::new(StatusCode::NOT_FOUND, "service_not_found", format!("no service advertises {path}"))
@@ -82,6 +89,9 @@ pub(super) async fn to_service(State(live): Live, method: Method, target: Reques
                 .into_response()
         }
     };
+    if is_pelican {
+        response.headers_mut().insert(header::SERVER, PELICAN_SERVER);
+    }
     live.counters.count_response(response.status().as_u16());
     response
 }
@@ -128,6 +138,13 @@ pub(super) fn why(withheld: Withheld<'_>) -> (&'static str, String) {
             ("downtime", format!("down for another {} min{colon}{reason}", left.as_millis().div_ceil(60_000)))
         }
     }
+}
+
+/// Pelican's command-line client never retries a 503, but waits for a director that responds with 429.
+fn not_settled(path: &str, is_pelican: bool) -> Problem {
+    let status = if is_pelican { StatusCode::TOO_MANY_REQUESTS } else { StatusCode::SERVICE_UNAVAILABLE };
+    let detail = format!("this director has just started and has not received an advertisement for {path} yet");
+    Problem::new(status, "not_settled", detail).retry_after(1)
 }
 
 /// The status is the same as without the caches, so that adding a cache changes nothing for a client that writes.

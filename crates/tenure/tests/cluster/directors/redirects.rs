@@ -115,3 +115,17 @@ async fn a_director_returns_an_error_instead_of_redirecting_a_client_to_itself()
     let behind_a_proxy = format!("{HOST}\r\nx-forwarded-host: data.example\r\nx-forwarded-proto: https");
     assert!(send(&all, "GET /proxied", &behind_a_proxy).await.starts_with("HTTP/1.1 508"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_director_that_has_just_started_responds_with_429_only_to_pelicans_command_line_client() {
+    let mut all = Federation::planned(1);
+    all.restart(0).await;
+    for (agent, status, server) in
+        [("pelican-client/7.20.0 project/a", "429", &["pelican/compatible (Tenure)"][..]), ("curl/8.5.0", "503", &[])]
+    {
+        let response = send(&all, "GET /data/a", &format!("{HOST}\r\nuser-agent: {agent}")).await;
+        assert_eq!((&response[9..12], &values(&response, "server")[..]), (status, server));
+        assert_eq!(values(&response, "retry-after"), ["1"]);
+        assert!(response.contains(&format!(r#""status":{status},"code":"not_settled""#)), "{response}");
+    }
+}
