@@ -1,6 +1,7 @@
 """Reads files through a director with pelicanfs, and prints each file's content on a line of its own.
 
-Arguments: the director's HOST:PORT, and the paths of the files.
+Arguments: the director's HOST:PORT, and the paths of the files. `direct:PATH` reads from an origin, and `upload:PATH`
+uploads the file `upload` in the working directory.
 """
 
 import http.client
@@ -29,10 +30,14 @@ strict = ssl.create_default_context()
 strict.verify_flags |= ssl.VERIFY_X509_STRICT
 http.client.HTTPSConnection(director, context=strict).connect()
 
-for path in paths:
+for argument in paths:
+    mode, _, path = argument.rpartition(":")
     # A file system remembers a working service. Use a new one for each file, so that each read asks the director.
-    files = PelicanFileSystem(f"pelican://{director}", skip_instance_cache=True)
+    files = PelicanFileSystem(f"pelican://{director}", skip_instance_cache=True, direct_reads=mode == "direct")
     try:
-        print(files.cat(path).decode())
+        if mode == "upload":
+            files.put_file("upload", path)
+        else:
+            print(files.cat(path).decode())
     except Exception as error:
         print(f"cannot read {path}: {error!r}")

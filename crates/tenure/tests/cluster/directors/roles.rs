@@ -18,11 +18,11 @@ use crate::support::{
 const FILES: usize = 60;
 
 /// The requests that the services have received, each as the service's name and the method.
-type Requests = Arc<Mutex<Vec<(&'static str, Method)>>>;
+pub(super) type Requests = Arc<Mutex<Vec<(&'static str, Method)>>>;
 
 /// Starts a service that records its requests. If it has an `upstream`, it fetches every response from below that URL,
 /// like a cache that lacks the file. Otherwise, it responds with the path and the request's body.
-async fn service(name: &'static str, requests: &Requests, upstream: Option<String>) -> String {
+pub(super) async fn service(name: &'static str, requests: &Requests, upstream: Option<String>) -> String {
     let (requests, client) = (Arc::clone(requests), http::plain().timeout(TIMEOUT).build().unwrap());
     let respond = move |method: Method, uri: Uri, body: String| {
         requests.lock().unwrap().push((name, method));
