@@ -5,6 +5,8 @@
 //! - `no_director_is_forgotten`: A running director never removes another director from its list of peers.
 //! - `newer_stays`: A director never replaces an advertisement with an older one.
 //! - `the_silent_are_not_offered`: A director does not redirect clients to a service whose advertisement has expired.
+//! - `no_write_goes_to_a_cache`: A director never offers a cache for a request that needs an origin, even if the cache's
+//!   advertisement has passed through a director of release 0.3.0. This is checked in the phase that has caches.
 //!
 //! The following invariants are checked after the random faults have ended:
 //!
@@ -21,11 +23,13 @@
 //! - `a_node_and_a_service_share_a_name`: If a node and a service have the same name, every director finds both.
 //! - `a_downtime_keeps_its_paths`: Every director reports the downtime for the paths of a service that has withdrawn or
 //!   died during the downtime, even after all directors restart.
+//! - `writes_reach_the_origin`: Every director offers a live origin for writes, whatever state the caches are in.
+//! - `reads_prefer_caches`: For a read, every director of this release offers all available caches, and then the origin.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_core::{
-    director::{Ad, Choice, Director, Withheld, node_name},
+    director::{Ad, BaseUrl, Choice, Director, EligibleRoles, Withheld, node_name},
     id::ServiceName,
 };
 
@@ -135,4 +139,33 @@ pub(crate) fn is_down_everywhere(world: &World, path: &str) -> Verdict {
         let choice = director.choose(world.now, path);
         holds("a_downtime_keeps_its_paths", matches!(choice, Choice::Withheld(_, Withheld::Downtime(..))), choice)
     })
+}
+
+/// Returns the URLs that the director offers for a request, best first.
+fn offered<'d>(world: &World, director: &'d Director, path: &str, eligible: EligibleRoles) -> Vec<&'d BaseUrl> {
+    match director.choose_with_prefix(world.now, path, eligible).0 {
+        Choice::Found(all) => all.into_iter().map(|(_, ad)| &ad.url).collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// Checks that no director offers anything but the origin for a write to the path.
+pub(crate) fn no_write_goes_to_a_cache(world: &World, path: &str, origin: &BaseUrl) -> Verdict {
+    world.directors().try_for_each(|(_, director)| {
+        let writes = offered(world, director, path, EligibleRoles::OriginsOnly);
+        holds("no_write_goes_to_a_cache", writes.iter().all(|url| *url == origin), writes)
+    })
+}
+
+/// Checks what every director offers for the path. `caches` are the available caches, with the longest prefix first.
+pub(crate) fn roles_are_respected(world: &World, path: &str, origin: &BaseUrl, caches: &[&BaseUrl]) -> Verdict {
+    for (number, host) in world.hosts.iter().enumerate() {
+        let director = host.director.as_ref().expect("all directors run");
+        let writes = offered(world, director, path, EligibleRoles::OriginsOnly);
+        holds("writes_reach_the_origin", writes == [origin], writes)?;
+        let caches = if world.old_hosts.contains(&number) { &[] } else { caches };
+        let reads = offered(world, director, path, EligibleRoles::CachesFirst);
+        holds("reads_prefer_caches", reads == [caches, &[origin]].concat(), (caches, reads))?;
+    }
+    Ok(())
 }

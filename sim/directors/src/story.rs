@@ -1,6 +1,6 @@
 //! One run of the director simulator. The module `promises` lists the invariants.
 //!
-//! Each run has five phases:
+//! Each run has six phases:
 //!
 //! 1. The simulator injects random faults. It drops and delays messages, cuts network links, kills and freezes
 //!    processes, and sets clocks to the wrong time.
@@ -9,11 +9,13 @@
 //! 4. The network is cut so that the directors form a chain, in which each director can reach only its neighbours.
 //! 5. A node and a service advertise under the same name. The service then goes into a downtime and stops, and all
 //!    directors restart.
+//! 6. An origin and three caches with nested prefixes advertise. Some directors behave like release 0.3.0. Directors
+//!    restart, links are cut, and caches withdraw or go into downtimes.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use tenure_core::{
-    director::{Ad, NODE_INSTANCE_PREFIX},
+    director::{Ad, NODE_INSTANCE_PREFIX, ServiceRole},
     id::ServiceName,
     moment::Moment,
     token::Token,
@@ -22,7 +24,7 @@ use tenure_core::{
 use crate::{
     promises::{
         Verdict, Watch, all_agree, all_answer_for_all, both_are_found, heard, holds, is_down_everywhere,
-        nobody_is_denied,
+        no_write_goes_to_a_cache, nobody_is_denied, roles_are_respected,
     },
     world::{Caller, Network, World, only, url},
 };
@@ -34,6 +36,9 @@ const PLAIN: [usize; 2] = [0, 5];
 /// The time that the directors have to converge, in milliseconds. It covers the `ttl` of a competing advertisement with
 /// the same name, plus two rounds of requests.
 const HEALS_WITHIN: u64 = 60_000;
+/// The prefixes of the caches, longest first. The origin has the second one.
+const CACHED_PREFIXES: [&str; 3] = ["/site/data/x", "/site/data", "/site"];
+const CACHED_FILE: &str = "/site/data/x/a";
 
 struct Story {
     world: World,
@@ -62,7 +67,8 @@ pub fn run(seed: u64) -> Result<(), String> {
     story.restarts()?;
     story.in_a_line()?;
     let service = story.namesakes()?;
-    story.absence(service)
+    story.absence(service)?;
+    story.caches()
 }
 
 /// Measures the traffic between the directors when nothing changes. Returns the requests and the bytes per second.
@@ -247,5 +253,48 @@ impl Story {
         is_down_everywhere(&self.world, "/namesake/a")?;
         self.pass(2_000)?;
         is_down_everywhere(&self.world, "/namesake/a")
+    }
+
+    /// Adds an origin and its caches, and checks that directors tell them apart during and after faults.
+    fn caches(&mut self) -> Verdict {
+        let (hosts, origin) = (self.world.hosts.len(), url("origin", 0));
+        self.world.old_hosts = (0..self.below(hosts)).collect();
+        self.world.add("origin".parse().expect("a name"), Ad::new(origin.clone(), only(CACHED_PREFIXES[1])));
+        let caches = [0, 1, 2].map(|n| self.add_cache(n));
+        for _ in 0..12 {
+            let (host, other, n) = (self.below(hosts), self.below(hosts), self.below(caches.len()));
+            match self.below(6) {
+                0 | 1 => self.world.start(host),
+                2 => _ = self.world.network.cuts.insert((Caller::Director(host), other)),
+                3 => _ = self.world.network.cuts.insert((Caller::Service(caches[n]), host)),
+                4 => self.set_downtime(host, caches[n]),
+                _ => {
+                    let ad = &mut self.world.services[caches[n]].ad;
+                    ad.serves = if ad.offers() { BTreeSet::new() } else { only(CACHED_PREFIXES[n]) };
+                    ad.generation += u64::from(ad.generation > 0);
+                    self.world.advertise(caches[n]);
+                }
+            }
+            for _ in 0..4 {
+                self.pass(500)?;
+                no_write_goes_to_a_cache(&self.world, CACHED_FILE, &origin)?;
+            }
+        }
+        self.world.network = Network::default();
+        self.pass(25_000)?;
+        let caches = caches.iter().map(|cache| &self.world.services[*cache]);
+        let available = caches.filter(|it| it.ad.offers() && !self.down.contains(&it.name)).map(|it| &it.ad.url);
+        roles_are_respected(&self.world, CACHED_FILE, &origin, &Vec::from_iter(available))
+    }
+
+    /// Adds a cache that knows all directors and may count its generations. Returns the number of the service.
+    fn add_cache(&mut self, n: usize) -> usize {
+        let mut ad = Ad { role: ServiceRole::Cache, ..Ad::new(url("cache", n), only(CACHED_PREFIXES[n])) };
+        if self.below(2) == 0 {
+            (ad.instance, ad.generation) = (format!("cache-{n}"), 1);
+        }
+        let cache = self.world.add(format!("cache-{n}").parse().expect("a name"), ad);
+        self.world.services[cache].knows.extend(0..self.world.hosts.len());
+        cache
     }
 }
