@@ -218,6 +218,9 @@ impl DpsConfig {
         if profile.asset.is_some() && !self.is_built_in(name) {
             return Err("`asset` is only for the built-in profiles; set dps.http-data, and remove `send`".to_owned());
         }
+        if profile.requires_renewal() && self.tokens.key().is_none() {
+            return Err("`require_renewal` needs a key to renew with; set dps.tokens.key and key-id".to_owned());
+        }
         let id = FlowId::new(ID_PREFIX).map_err(|wrong| wrong.to_string())?;
         let secret = || Secret::Value(String::new());
         let (send, receive) = match direction {
@@ -259,6 +262,12 @@ mod tests {
             ("gateway-path = '/data'".to_owned(), "other routes"),
             ("secrets.dir = 'secrets'".to_owned(), "absolute path"),
             ("tokens.ttl = '5ms'".to_owned(), "at least 1s"),
+            ("tokens.key.env = 'KEY'".to_owned(), "must be set together"),
+            (
+                "[dps.profile.a-pull.receive]\npull.require_renewal = true\ncodec.lines = {}\nsink.stdout = {}"
+                    .to_owned(),
+                "set dps.tokens.key",
+            ),
             (send("a-push", "{ exec.name = 'x' }\n[dps.profile.a-push.asset]"), "only for the built-in"),
             (send("a-poll", "{ exec.name = 'x' }"), "must end in `push` or `pull`"),
             (send("a-pull", "{ exec.name = 'x' }"), "set dps.data"),

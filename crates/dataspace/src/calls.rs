@@ -17,7 +17,7 @@ use tenure_core::transfer::{
 };
 use tenure_node::backend::{SignalError, SignalOutcome};
 use tenure_system::{percent, secret::is_same};
-use tracing::info;
+use tracing::{info, warn};
 
 use crate::{
     auth::Caller,
@@ -64,9 +64,17 @@ pub(crate) async fn reply(
     let (id, wanted) = plane.read(id, verb, &message, &caller).await?;
     let message_key =
         message.text(&["messageId"]).map_err(bad_message)?.map(|message| format!("{verb} {id} {message}"));
+    let has_refresh_token = matches!(wanted, Verb::Started(_) | Verb::Resume(_)) && message.has_refresh_token();
     let (message, creates) = (message_key.as_deref().map(hashed), matches!(wanted, Verb::Create(..)));
     let signal = Signal { message, verb: wanted, api: TransferApi::Dps, control_plane: caller.0 };
     let done = plane.signal(&id, verb, signal).await?;
+    if has_refresh_token && done.lacks_renewal {
+        let fix = match plane.config.tokens.key() {
+            None => "set dps.tokens.key and dps.tokens.key-id, and start a new transfer",
+            Some(_) => "start a new transfer whose prepare message has a participantId",
+        };
+        warn!(flow = %flow_id(&id), fix, "cannot renew the provider's token, so the transfer fails once that expires");
+    }
     let mut reply = status(&message_key.unwrap_or_else(|| format!("{verb} {id}")), &id, done.state);
     if let Some(endpoint) = plane.own_endpoint(&id, &done) {
         reply["dataAddress"] = endpoint.data_address(&done.profile);
@@ -124,20 +132,27 @@ impl DataPlane {
         };
         let verb = match verb {
             // A push consumer does not use the address in this message, so an invalid address is not an error yet.
-            "started" => Verb::Started(self.checked(message.data_address().transpose()).await),
+            "started" => Verb::Started(self.checked(message, message.data_address().transpose()).await),
             "suspend" => Verb::Suspend,
             "terminate" => Verb::Terminate,
             "completed" => Verb::Completed,
             "status" => Verb::Status,
-            "resume" => Verb::Resume(self.checked(message.data_address().map_err(bad_message)?.map(Ok)).await),
+            "resume" => Verb::Resume(self.checked(message, message.data_address().map_err(bad_message)?.map(Ok)).await),
             _ => return Err(no_such_route()),
         };
         Ok((id, verb))
     }
 
-    async fn checked(&self, address: Option<Result<DataAddress, String>>) -> Option<Result<RemoteAddress, String>> {
+    async fn checked(
+        &self,
+        message: &Message,
+        address: Option<Result<DataAddress, String>>,
+    ) -> Option<Result<RemoteAddress, String>> {
         Some(match address? {
-            Ok(address) => self.remote_address(address).await,
+            Ok(address) => {
+                let renewable = self.renewable(message, &address).await;
+                self.remote_address(address).await.map(|address| RemoteAddress { renewable, ..address })
+            }
             Err(why) => Err(why),
         })
     }

@@ -7,7 +7,9 @@ use tenure_core::{
     transfer::{
         TransferApi,
         address::RemoteAddress,
+        gateway::Participants,
         profile::{AnswerWhen, OpenEnd, TransferDirection},
+        renewal::Renewal,
         rules::NewTransfer,
     },
 };
@@ -104,7 +106,15 @@ impl DataPlane {
                 );
             }
         };
-        Ok(NewTransfer { id: id.to_owned(), profile: name, callback, document, pulls, answer, gateway })
+        let is_required = pulls && profile.requires_renewal();
+        let renewal = request.participant.filter(|id| pulls && !id.is_empty()).map(|consumer| {
+            let participants = Participants { provider: counterparty.to_owned(), consumer: consumer.to_owned() };
+            Renewal { participants, is_required, grant: None }
+        });
+        if is_required && renewal.is_none() {
+            return Err("participantId is missing; the transfer profile requires it to renew tokens".to_owned());
+        }
+        Ok(NewTransfer { id: id.to_owned(), profile: name, callback, document, pulls, answer, gateway, renewal })
     }
 
     /// Checks that the data plane may connect to an address, and returns the sink and the source for it.

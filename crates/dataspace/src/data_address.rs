@@ -111,6 +111,11 @@ impl DataAddress {
         })
     }
 
+    /// Returns the value of the `Authorization` header.
+    pub(crate) fn authorization(&self) -> Option<&str> {
+        self.headers.get("authorization").map(String::as_str)
+    }
+
     /// Builds the sink and the source for this address. Any part of it except the host may contain credentials, so
     /// those parts are marked as secrets and will be sealed.
     pub(crate) fn connectors(self, config: &DpsConfig) -> Result<RemoteAddress, String> {
@@ -135,7 +140,7 @@ impl DataAddress {
         }
         let sink =
             HttpSink { url: secret(url), method, body: BodyLayout::Lines, chunked: is_chunked, headers, tls_ca, reach };
-        Ok(RemoteAddress { sink, source })
+        Ok(RemoteAddress { sink, source, renewable: None })
     }
 }
 

@@ -20,10 +20,13 @@ mod legacy;
 mod message;
 mod notification;
 mod own_endpoint;
+mod own_key;
 mod plane;
 mod problems;
 pub mod register;
 mod registration_routes;
+mod renewable;
+pub mod renewer;
 mod signatures;
 mod tokens;
 
@@ -42,7 +45,7 @@ use tokio::net::TcpListener;
 use tower::ServiceExt as _;
 
 pub use self::control_planes::ControlPlanes;
-use self::{auth::Authenticator, gateway::PullGateway, plane::DataPlane};
+use self::{auth::Authenticator, gateway::PullGateway, own_key::OwnKey, plane::DataPlane};
 
 /// The configured listeners of the data plane.
 pub struct DataPlanePorts {
@@ -57,6 +60,7 @@ impl DataPlanePorts {
     /// Returns a message that names the address that could not be bound, or the secret that could not be read.
     pub async fn bind(config: &DpsConfig) -> Result<DataPlanePorts, String> {
         config.check_secrets()?;
+        OwnKey::load(&config.tokens).await?;
         let bind = async |setting: &str, address: Option<SocketAddr>| match address {
             Some(address) => TcpListener::bind(address)
                 .await

@@ -1,19 +1,22 @@
 //! Connects the `jsonwebtoken` library to `ring`, which provides all other cryptography in Tenure.
 
 use jsonwebtoken::{
-    Algorithm, DecodingKey, DecodingKeyKind,
-    crypto::{CryptoProvider, JwtVerifier, KeyUtils},
+    Algorithm, DecodingKey, DecodingKeyKind, EncodingKey,
+    crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils},
     errors::{ErrorKind, Result},
-    signature::{Error, Verifier},
+    signature::{Error, Signer, Verifier},
 };
-use ring::signature::{self, RsaParameters, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm};
+use ring::{
+    rand::SystemRandom,
+    signature::{
+        self, EcdsaKeyPair, Ed25519KeyPair, RsaKeyPair, RsaParameters, RsaPublicKeyComponents, UnparsedPublicKey,
+        VerificationAlgorithm,
+    },
+};
 
-/// A provider that only verifies signatures, and only those made with a private key.
-static PROVIDER: CryptoProvider = CryptoProvider {
-    signer_factory: |_, _| Err(ErrorKind::UnsupportedAlgorithm.into()),
-    verifier_factory: verifier,
-    key_utils: KeyUtils::new_unimplemented(),
-};
+/// A provider for signatures that are made with a private key, as opposed to a shared secret.
+static PROVIDER: CryptoProvider =
+    CryptoProvider { signer_factory: signer, verifier_factory: verifier, key_utils: KeyUtils::new_unimplemented() };
 
 /// Makes `jsonwebtoken` use `ring`. Further calls have no effect.
 pub(crate) fn install() {
@@ -71,5 +74,57 @@ impl Verifier<Vec<u8>> for RingVerifier {
 impl JwtVerifier for RingVerifier {
     fn algorithm(&self) -> Algorithm {
         self.algorithm
+    }
+}
+
+enum RingSigner {
+    P256(EcdsaKeyPair),
+    Ed25519(Ed25519KeyPair),
+    Rsa(RsaKeyPair),
+}
+
+/// Returns a key in PKCS #8 together with the algorithm that it signs with, or `None` if its type is not supported.
+pub(crate) fn signing_key(pkcs8: &[u8]) -> Option<(Algorithm, EncodingKey)> {
+    let candidates = [
+        (Algorithm::ES256, EncodingKey::from_ec_der(pkcs8)),
+        (Algorithm::EdDSA, EncodingKey::from_ed_der(pkcs8)),
+        (Algorithm::RS256, EncodingKey::from_rsa_der(pkcs8)),
+    ];
+    candidates.into_iter().find(|(algorithm, key)| signer(algorithm, key).is_ok())
+}
+
+fn signer(algorithm: &Algorithm, key: &EncodingKey) -> Result<Box<dyn JwtSigner>> {
+    let (pkcs8, p256) = (key.as_bytes(), &signature::ECDSA_P256_SHA256_FIXED_SIGNING);
+    let signer = match algorithm {
+        Algorithm::ES256 => EcdsaKeyPair::from_pkcs8(p256, pkcs8, &SystemRandom::new()).map(RingSigner::P256),
+        // OpenSSL writes an Ed25519 key without its public part.
+        Algorithm::EdDSA => Ed25519KeyPair::from_pkcs8_maybe_unchecked(pkcs8).map(RingSigner::Ed25519),
+        Algorithm::RS256 => RsaKeyPair::from_pkcs8(pkcs8).map(RingSigner::Rsa),
+        _ => return Err(ErrorKind::UnsupportedAlgorithm.into()),
+    };
+    Ok(Box::new(signer.map_err(|_| ErrorKind::InvalidKeyFormat)?))
+}
+
+impl Signer<Vec<u8>> for RingSigner {
+    fn try_sign(&self, message: &[u8]) -> std::result::Result<Vec<u8>, Error> {
+        let signed = match self {
+            RingSigner::P256(key) => key.sign(&SystemRandom::new(), message).map(|it| it.as_ref().to_vec()),
+            RingSigner::Ed25519(key) => Ok(key.sign(message).as_ref().to_vec()),
+            RingSigner::Rsa(key) => {
+                let mut bytes = vec![0; key.public().modulus_len()];
+                key.sign(&signature::RSA_PKCS1_SHA256, &SystemRandom::new(), message, &mut bytes).map(|()| bytes)
+            }
+        };
+        signed.map_err(|_| Error::new())
+    }
+}
+
+impl JwtSigner for RingSigner {
+    fn algorithm(&self) -> Algorithm {
+        match self {
+            RingSigner::P256(_) => Algorithm::ES256,
+            RingSigner::Ed25519(_) => Algorithm::EdDSA,
+            RingSigner::Rsa(_) => Algorithm::RS256,
+        }
     }
 }

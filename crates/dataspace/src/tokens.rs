@@ -74,7 +74,7 @@ impl TokenSigner {
 }
 
 /// A token is verified on other servers than the one that issued it, so its expiry is a date.
-fn unix_time() -> Duration {
+pub(crate) fn unix_time() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 

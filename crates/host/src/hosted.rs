@@ -372,6 +372,7 @@ impl Startup<'_> {
             self.config.dps.fail_after,
             tenure_dataspace::callback::sender(Arc::clone(&control_planes)),
         );
+        running.renew_tokens(tenure_dataspace::renewer::sender(&self.config.dps));
         self.data.spawn(Box::pin(tenure_dataspace::register::keep_registered(Arc::clone(&control_planes))));
         if self.config.dps.data.is_some() {
             running.register_gateway();

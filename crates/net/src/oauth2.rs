@@ -11,7 +11,10 @@ pub use tenure_core::flow::spec::ClientAuth;
 use tokio::time::Instant;
 
 use self::cache::TokenCache;
-pub use self::request::{Credentials, TokenRequest};
+pub use self::{
+    cache::IssuedToken,
+    request::{Credentials, TokenRequest, issued_token},
+};
 use crate::http::HttpClient;
 
 /// An OAuth 2.0 client. Its clones share their tokens.

@@ -233,6 +233,8 @@ pub struct SignalOutcome {
     pub token: Option<Secret>,
     /// How the gateways serve the transfer, if they do.
     pub gateway: Option<Gateway>,
+    /// True for the consumer of a pull transfer that does not renew its token.
+    pub lacks_renewal: bool,
 }
 
 /// The reason why a control plane request failed.

@@ -16,7 +16,10 @@ use tenure_core::{
     node::Setup,
     record::Node,
     token::Holder,
-    transfer::notifications::{Notification, SendResult},
+    transfer::{
+        notifications::{Notification, SendResult},
+        renewal::RefreshRequest,
+    },
 };
 use tenure_pipeline::{
     backlog::{BacklogSettings, Backlogs},
@@ -50,6 +53,7 @@ use crate::{
         notifications,
         pipelines::Pipelines,
         processors::ProcessorMeter,
+        renewals::{self, RefreshOutcome},
         reporter::{Push, ReportReceivers, Reporter},
         sink_reads,
         store_engine::StoreEngine,
@@ -378,6 +382,16 @@ impl RunningNode {
     ) {
         if let Some(backend) = self.backend.clone() {
             critical_task::spawn(&self.data, "the transfer notifier", notifications::notify(backend, fail_after, send));
+        }
+    }
+
+    /// On a server, starts the task that renews the tokens of pull transfers through `send`.
+    pub fn renew_tokens(
+        &self,
+        send: impl Fn(RefreshRequest) -> BoxFuture<'static, RefreshOutcome> + Send + Sync + 'static,
+    ) {
+        if let Some(backend) = self.backend.clone() {
+            critical_task::spawn(&self.data, "the token renewer", renewals::renew(backend, send));
         }
     }
 

@@ -61,6 +61,17 @@ pub fn own(
     }
 }
 
+/// Returns the private key in PEM text, in the encoding PKCS #8.
+///
+/// # Errors
+/// Fails if the text has no such key.
+pub fn pkcs8_key(text: &str) -> Result<Vec<u8>, &'static str> {
+    match PrivateKeyDer::from_pem_slice(with_line_breaks(text).as_bytes()) {
+        Ok(PrivateKeyDer::Pkcs8(key)) => Ok(key.secret_pkcs8_der().to_vec()),
+        _ => Err("expected an unencrypted PKCS #8 key in PEM; convert a key with: openssl pkey -in KEY -out plain.key"),
+    }
+}
+
 /// Loads all certificates in a PEM file. `parameter` is the name of the setting that specifies the file, for error
 /// messages.
 ///

@@ -275,6 +275,15 @@ fn start(id: &str, finite: bool, answer: AnswerWhen) -> Verb {
     });
     let document = serde_json::from_value(document).expect("a flow document");
     let (id, profile) = (id.to_owned(), "push".to_owned());
-    let new = NewTransfer { id: id.clone(), profile, callback: None, document, pulls: false, answer, gateway: None };
+    let new = NewTransfer {
+        id: id.clone(),
+        profile,
+        callback: None,
+        document,
+        pulls: false,
+        answer,
+        gateway: None,
+        renewal: None,
+    };
     Verb::Create(id, Ok(Box::new(new)))
 }

@@ -98,10 +98,22 @@ pub struct Facts<'a> {
 /// it should be. A running flow has a reason only if there is something to warn about.
 pub fn observed(facts: &Facts<'_>) -> (State, Option<Reason>) {
     match facts.flow.desired {
-        Desired::Run => running(facts),
+        Desired::Run => with_renewal_failure(facts.flow, running(facts)),
         Desired::Suspended => stopping(facts, Outcome::Suspended, State::Suspending, State::Suspended),
         Desired::Terminated => stopping(facts, Outcome::Terminated, State::Terminating, State::Terminated),
     }
+}
+
+/// Adds the error with which a transfer's token cannot be renewed. The holder sees only that its requests are refused,
+/// and sees nothing until the token has expired.
+fn with_renewal_failure(flow: &Flow, (state, reason): (State, Option<Reason>)) -> (State, Option<Reason>) {
+    let Some(failure) = flow.token_grant().and_then(|grant| grant.failure.as_ref()) else { return (state, reason) };
+    let reason = match reason {
+        None => failure.clone(),
+        Some(own) if own.code == failure.code => Reason::new(own.code, format!("{}; {}", failure.detail, own.detail)),
+        Some(own) => own,
+    };
+    (state, Some(reason))
 }
 
 /// Whether the stop record confirms `outcome` for revision `generation` of the flow record, or for a later revision.

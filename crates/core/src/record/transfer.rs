@@ -88,6 +88,37 @@ pub struct Transfer {
     /// Present if the servers' gateways serve this pull transfer.
     #[serde(default, skip_serializing_if = "is_default")]
     pub gateway: Option<Gateway>,
+    /// Present for the consumer of a pull transfer, if its control plane has named both participants.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub renewal: Option<Renewal>,
+}
+
+/// How the consumer of a pull transfer renews its access token. The tokens are in the flow's document.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Renewal {
+    /// The issuer and the audience of a request for a new token.
+    pub participants: Participants,
+    /// True if an address without a refresh token is rejected.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_required: bool,
+    /// Present if the token in the provider's latest address is renewed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub grant: Option<TokenGrant>,
+}
+
+/// The facts about a renewable token that are not secret.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TokenGrant {
+    /// The digest of the tokens that came with the provider's address.
+    pub digest: String,
+    /// The lifetime of the current access token.
+    pub lifetime_seconds: u64,
+    /// True if the provider expects the form of a request in the URL's query, as Tractus-X does.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_form_in_query: bool,
+    /// The error of the latest request for a new token, if that failed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub failure: Option<Reason>,
 }
 
 /// How the gateways serve a pull transfer. They send each request of the consumer to the flow's `http` source.
@@ -134,6 +165,8 @@ pub struct GatewayRecord {
 
 /// The first release that has a gateway.
 pub const GATEWAY_SINCE: Release = Release(0, 4, 0);
+/// The first release that renews tokens as a consumer.
+const RENEWAL_SINCE: Release = Release(0, 4, 0);
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
@@ -145,6 +178,9 @@ impl Transfer {
     pub fn newest_feature(&self) -> Option<(&'static str, Release)> {
         if self.gateway.is_some() {
             return Some(("a pull transfer with proxy options, ProxyHttpData or expiring tokens", GATEWAY_SINCE));
+        }
+        if self.renewal.as_ref().is_some_and(|renewal| renewal.is_required || renewal.grant.is_some()) {
+            return Some(("a pull transfer that renews its token", RENEWAL_SINCE));
         }
         let features = [
             (self.api == TransferApi::Legacy, "a transfer of the older signalling API"),
@@ -160,6 +196,11 @@ impl Flow {
     /// Returns how the gateways serve this flow, if it belongs to a transfer that they serve.
     pub fn gateway(&self) -> Option<&Gateway> {
         self.transfer.as_ref()?.gateway.as_ref()
+    }
+
+    /// Returns the facts about this flow's access token, if it consumes a pull transfer and renews that token.
+    pub fn token_grant(&self) -> Option<&TokenGrant> {
+        self.transfer.as_ref()?.renewal.as_ref()?.grant.as_ref()
     }
 }
 

@@ -1,5 +1,6 @@
 //! The address of the other participant in a transfer, as given in a control plane's message.
 
+use super::renewal::RenewableToken;
 use crate::flow::spec::{HasSecrets, HttpSink, HttpSource, Secret};
 
 /// The ID of the standard profile for pull transfers over HTTP.
@@ -17,6 +18,9 @@ pub struct RemoteAddress {
     pub sink: HttpSink,
     /// The source that reads from this address. Its `url` is only the scheme, the host and the port.
     pub source: HttpSource,
+    /// Present if the address has a refresh token that this data plane can use. An error matters only to the consumer of
+    /// a pull transfer.
+    pub renewable: Option<Result<RenewableToken, String>>,
 }
 
 impl RemoteAddress {
@@ -32,9 +36,20 @@ impl RemoteAddress {
     }
 }
 
+impl RenewableToken {
+    /// Checks that a transfer with the named profile may use this token's refresh endpoint.
+    pub(super) fn in_profile(self, profile: &str) -> Result<RenewableToken, String> {
+        if HTTPS_ONLY.contains(&profile) && !self.is_encrypted {
+            return Err("the property refreshEndpoint must be https for this transfer profile".to_owned());
+        }
+        Ok(self)
+    }
+}
+
 impl HasSecrets for RemoteAddress {
     fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
         self.sink.change_secrets(change);
+        self.renewable.iter_mut().flatten().for_each(|token| token.secrets.change_secrets(change));
         self.source.headers.values_mut().chain(&mut self.source.path).for_each(|text| text.change_secrets(change));
     }
 }

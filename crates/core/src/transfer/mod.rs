@@ -9,6 +9,7 @@ pub mod gateway;
 pub mod monitor;
 pub mod notifications;
 pub mod profile;
+pub mod renewal;
 pub mod rules;
 #[cfg(test)]
 mod tests;

@@ -97,7 +97,7 @@ pub struct ProfileFlow {
     supervision: Supervision,
 }
 
-/// How the consumer of a pull transfer reads from the provider. The fields are those of an `http` source.
+/// How the consumer of a pull transfer reads from the provider. Most fields are those of an `http` source.
 #[derive(Clone, PartialEq, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct PullOptions {
@@ -107,11 +107,13 @@ struct PullOptions {
     events: bool,
     every: Option<Span>,
     response_timeout: Option<Span>,
+    /// Whether an address without a refresh token is rejected.
+    require_renewal: bool,
 }
 
 impl PullOptions {
     fn source(self) -> Source {
-        let PullOptions { url, finite, events, every, response_timeout } = self;
+        let PullOptions { url, finite, events, every, response_timeout, require_renewal: _ } = self;
         let url = url.unwrap_or_else(|| NO_ADDRESS.to_owned());
         let http = HttpSource { url, events, every, response_timeout, ..HttpSource::default() };
         Source::from(http).with_finite(finite)
@@ -148,6 +150,11 @@ impl Profile {
             supervision: Supervision::default(),
         };
         Profile { send: Some(send), receive: None, answer: AnswerWhen::default(), asset: None }
+    }
+
+    /// Whether the consumer of a pull transfer rejects an address without a refresh token.
+    pub fn requires_renewal(&self) -> bool {
+        self.receive.as_ref().and_then(|flow| flow.pull.as_ref()).is_some_and(|pull| pull.require_renewal)
     }
 
     /// Builds the flow document of a transfer. `value` looks up a named value in the transfer's message.

@@ -10,6 +10,7 @@ use super::{
     address::RemoteAddress,
     gateway::Gateway,
     profile::{AnswerWhen, NO_ADDRESS, POSITION_HEADER},
+    renewal::{RenewableToken, Renewal, TokenSecrets},
 };
 use crate::{
     director::BaseUrl,
@@ -78,6 +79,8 @@ pub struct NewTransfer {
     pub answer: AnswerWhen,
     /// See [`Transfer::gateway`].
     pub gateway: Option<Gateway>,
+    /// See [`Transfer::renewal`].
+    pub renewal: Option<Renewal>,
 }
 
 /// The next step in handling a request from a control plane.
@@ -171,7 +174,7 @@ fn first_state(document: &Document, transfer: &Transfer) -> TransferState {
 }
 
 fn created(signal: &Signal, digest: &str, new: NewTransfer) -> SignalDecision {
-    let NewTransfer { id, profile, callback, document, pulls, answer, gateway } = new;
+    let NewTransfer { id, profile, callback, document, pulls, answer, gateway, renewal } = new;
     let mut transfer = Transfer {
         id,
         profile,
@@ -188,6 +191,7 @@ fn created(signal: &Signal, digest: &str, new: NewTransfer) -> SignalDecision {
         failure: None,
         is_failure_unreported: false,
         gateway,
+        renewal,
     };
     transfer.reached = first_state(&document, &transfer);
     transfer.responses.extend(signal.message.iter().map(|message| (message.clone(), transfer.reached)));
@@ -210,7 +214,7 @@ fn changed(found: FoundTransfer<'_>, signal: &Signal, next: TransferState) -> Re
         // The control plane has moved on, so notifications about the earlier state are obsolete.
         (transfer.is_start_unreported, transfer.failure, transfer.is_failure_unreported) = (false, None, false);
     }
-    set_address(&mut flow, &transfer, &signal.verb).map_err(Denial::Invalid)?;
+    set_address(&mut flow, &mut transfer, &signal.verb).map_err(Denial::Invalid)?;
     transfer.responses.extend(signal.message.iter().map(|message| (message.clone(), next)));
     if transfer.responses.len() > MAX_REMEMBERED_MESSAGES {
         transfer.responses.remove(1);
@@ -220,7 +224,7 @@ fn changed(found: FoundTransfer<'_>, signal: &Signal, next: TransferState) -> Re
 
 /// Applies the address in a `started` or `resume` message, if this side of the transfer is the one that connects. The
 /// other side ignores the address, which is its own.
-fn set_address(flow: &mut Flow, transfer: &Transfer, verb: &Verb) -> Result<(), String> {
+fn set_address(flow: &mut Flow, transfer: &mut Transfer, verb: &Verb) -> Result<(), String> {
     let checked = |address: &Result<RemoteAddress, String>| address.clone()?.in_profile(&transfer.profile);
     let pushes = !transfer.pulls
         && !flow.document.source.capabilities().is_pushed
@@ -228,15 +232,46 @@ fn set_address(flow: &mut Flow, transfer: &Transfer, verb: &Verb) -> Result<(), 
     match verb {
         Verb::Resume(Some(address)) if pushes => flow.document.sink = Sink::Http(checked(address)?.sink),
         Verb::Started(Some(address)) | Verb::Resume(Some(address)) if transfer.pulls => {
-            let HttpSource { url, path, method, mut headers, tls_ca, reach, .. } = checked(address)?.source;
+            let RemoteAddress { source, renewable, .. } = checked(address)?;
+            let HttpSource { url, path, method, mut headers, tls_ca, reach, .. } = source;
+            let current = TokenSecrets::of(&flow.document);
             let http = flow.document.source.get_mut::<HttpSource>().ok_or("a pull transfer requires an http source")?;
             headers.extend(http.headers.remove_entry(POSITION_HEADER));
             *http = HttpSource { url, path, method, headers, tls_ca, reach, ..std::mem::take(http) };
+            if let Some(renewal) = &mut transfer.renewal {
+                let offered = renewable.map(|token| token?.in_profile(&transfer.profile)).transpose()?;
+                set_token(&mut flow.document, renewal, current, offered)?;
+            }
         }
         Verb::Started(None) if transfer.pulls && flow.document.source.url() == Some(NO_ADDRESS) => {
             return Err("dataAddress is missing, and the transfer profile has no `pull.url` to use instead".to_owned());
         }
         _ => (),
+    }
+    Ok(())
+}
+
+/// Stores the renewable token that an address has `offered`. `current` has the flow's secrets from before that address.
+fn set_token(
+    document: &mut Document,
+    renewal: &mut Renewal,
+    current: Option<TokenSecrets>,
+    offered: Option<RenewableToken>,
+) -> Result<(), String> {
+    match (offered, current.zip(renewal.grant.as_ref())) {
+        // The control plane repeats an address whose refresh token may have been rotated since.
+        (Some(offered), Some((current, grant))) if offered.grant.digest == grant.digest => current.put(document),
+        (Some(offered), _) => {
+            offered.secrets.put(document);
+            renewal.grant = Some(offered.grant);
+        }
+        (None, _) if renewal.is_required => {
+            return Err("dataAddress has no property refreshToken, which the transfer profile requires".to_owned());
+        }
+        (None, _) => {
+            TokenSecrets::remove(document);
+            renewal.grant = None;
+        }
     }
     Ok(())
 }

@@ -1,3 +1,5 @@
+mod renewal;
+
 use std::{sync::Arc, time::Duration};
 
 use serde_json::json;
@@ -42,7 +44,7 @@ struct Plane {
 
 fn address(url: &str) -> RemoteAddress {
     let source = HttpSource { url: url.to_owned(), ..HttpSource::default() };
-    RemoteAddress { sink: serde_json::from_value(json!({ "url": url })).unwrap(), source }
+    RemoteAddress { sink: serde_json::from_value(json!({ "url": url })).unwrap(), source, renewable: None }
 }
 
 impl Plane {
@@ -98,7 +100,8 @@ impl Plane {
         let pulls = matches!(end, OpenEnd::Pull);
         let document = profile.flow(self.id.clone(), end, |_| Some("1".to_owned())).unwrap();
         let (id, profile) = ("t".to_owned(), "p".to_owned());
-        let new = NewTransfer { id, profile, callback: None, document, pulls, answer, gateway: self.gateway.clone() };
+        let (gateway, renewal) = (self.gateway.clone(), None);
+        let new = NewTransfer { id, profile, callback: None, document, pulls, answer, gateway, renewal };
         self.call(Verb::Create("digest".to_owned(), Ok(Box::new(new))))
     }
 

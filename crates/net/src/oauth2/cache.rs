@@ -27,9 +27,11 @@ const SINGLE_USE_PERIOD: Duration = Duration::from_secs(60);
 pub(super) type TokenKey = [u8; 32];
 
 /// A token that an endpoint has issued.
-pub(super) struct IssuedToken {
-    pub(super) value: Arc<str>,
-    pub(super) lifetime: Duration,
+pub struct IssuedToken {
+    /// The access token.
+    pub value: Arc<str>,
+    /// How long the token is valid.
+    pub lifetime: Duration,
 }
 
 /// A failed token request.

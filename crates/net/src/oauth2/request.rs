@@ -210,7 +210,10 @@ fn key_of(identity: &[u8]) -> TokenKey {
 }
 
 /// Reads a successful response (RFC 6749, section 5.1).
-fn issued_token(body: &Value) -> Result<IssuedToken, &'static str> {
+///
+/// # Errors
+/// Fails if the response has no access token that can be sent in a header.
+pub fn issued_token(body: &Value) -> Result<IssuedToken, &'static str> {
     let token = body["access_token"].as_str().filter(|token| !token.is_empty());
     let token = token.ok_or("the response is not a JSON object with an `access_token`; check the URL")?;
     // The token is inserted into headers and messages, where a line break would start another header or command.

@@ -37,6 +37,7 @@ pub mod preview;
 pub mod processors;
 pub mod watchdog;
 pub mod tokio_world;
+pub mod renewals;
 pub mod reporter;
 pub mod servers;
 pub mod sink_reads;

@@ -25,7 +25,7 @@ use crate::{
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of transfers that are updated in one tick. The rest follow in later ticks.
-const MAX_UPDATES_PER_TICK: usize = 128;
+pub(super) const MAX_UPDATES_PER_TICK: usize = 128;
 
 /// Sends notifications and removes old transfers until the process exits. `send` makes one attempt to deliver a
 /// notification. A transfer is reported as failed once it has kept failing for `fail_after`.
@@ -102,7 +102,7 @@ async fn attempt(
 
 /// Commits a transaction in the background. Errors are ignored, because the work then remains pending and is retried on
 /// a later tick.
-fn commit(server: &ServerBackend, txn: Txn) {
+pub(super) fn commit(server: &ServerBackend, txn: Txn) {
     let (world, store) = (Arc::clone(&server.world), Arc::clone(&server.store));
     server.world.spawn(Box::pin(async move { drop(calls::commit(&*world, &*store, txn).await) }));
 }

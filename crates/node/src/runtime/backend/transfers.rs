@@ -126,7 +126,8 @@ impl ServerBackend {
             Some(token) => Some(self.opened_token(token).await?),
             None => None,
         };
-        Ok(SignalOutcome { state, profile, token, gateway: flow.gateway().cloned() })
+        let lacks_renewal = flow.transfer.as_ref().is_some_and(|it| it.pulls) && flow.token_grant().is_none();
+        Ok(SignalOutcome { state, profile, token, gateway: flow.gateway().cloned(), lacks_renewal })
     }
 
     /// Decrypts a transfer's access token. The result is a [`Secret::Value`].
