@@ -1,7 +1,7 @@
 //! Credentials in both directions, and the registration of control planes. Every address used here belongs to a server
 //! that the test starts, or is never connected to.
 
-mod authority;
+pub(super) mod authority;
 mod self_registration;
 
 use std::time::{Duration, Instant};

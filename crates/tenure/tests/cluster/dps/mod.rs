@@ -12,3 +12,4 @@ mod reach;
 mod restart;
 mod serve;
 mod stop;
+mod tokens;

@@ -24,12 +24,12 @@ use tokio::net::TcpListener;
 /// The secret of every client. Its special characters must survive the form encoding.
 pub(super) const CLIENT_SECRET: &str = "MARKER &=+%/secret";
 
-pub(super) struct Authority {
+pub(crate) struct Authority {
     pub(super) url: String,
     state: Arc<Mutex<AuthorityState>>,
 }
 
-pub(super) struct AuthorityState {
+pub(crate) struct AuthorityState {
     key: EcdsaKeyPair,
     key_id: u32,
     /// While this is true, requests for the keys get status 503.
@@ -41,7 +41,7 @@ pub(super) struct AuthorityState {
 type SharedState = State<Arc<Mutex<AuthorityState>>>;
 
 impl Authority {
-    pub(super) async fn start() -> Authority {
+    pub(crate) async fn start() -> Authority {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let state = AuthorityState { key: new_key(), key_id: 1, is_down: false, key_requests: 0, tokens_issued: 0 };
@@ -51,7 +51,7 @@ impl Authority {
         Authority { url, state }
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, AuthorityState> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, AuthorityState> {
         self.state.lock().unwrap()
     }
 
@@ -67,7 +67,7 @@ impl Authority {
     }
 
     /// Returns an `Authorization` header value with a token in which the claims in `changes` are replaced.
-    pub(super) fn bearer_with(&self, subject: &str, changes: &Value) -> String {
+    pub(crate) fn bearer_with(&self, subject: &str, changes: &Value) -> String {
         format!("Bearer {}", self.state().sign(subject, changes))
     }
 
@@ -81,7 +81,7 @@ impl Authority {
 }
 
 impl AuthorityState {
-    pub(super) fn key_set(&self) -> Value {
+    pub(crate) fn key_set(&self) -> Value {
         let (x, y) = self.key.public_key().as_ref()[1..].split_at(32);
         let (x, y, id) = (BASE64.encode(x), BASE64.encode(y), self.key_id.to_string());
         json!({ "keys": [{ "kty": "EC", "crv": "P-256", "use": "sig", "kid": id, "x": x, "y": y }] })
