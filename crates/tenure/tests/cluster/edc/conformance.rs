@@ -8,6 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use rcgen::KeyPair;
+use tenure_core::transfer::address::HTTP_PULL_PROFILE;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::{
@@ -23,8 +25,8 @@ use super::{
 use crate::support::cluster::{figure, until};
 
 const COMMAND: &str = "cargo xtask conformance";
-/// The number of the kit's base cases for a data plane.
-const CASES: usize = 23;
+/// The number of the kit's cases for a data plane: 23 for the signalling, and five for the HTTP profile.
+const CASES: usize = 28;
 const ROUNDS_WITH_KILLS: usize = 5;
 const KILL_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time for one run of the kit, even if many of its cases time out.
@@ -81,7 +83,7 @@ fn a_current_edc_runs_every_kind_of_transfer_over_dps_while_nodes_are_killed() {
 /// 404 to any data, so the sources send no records. A finite source lasts long enough for the kit to see `STARTED`.
 fn settings(endpoints: &str) -> String {
     let mut settings = format!(
-        "control-plane = 'http://127.0.0.1:{KIT_PORT}'\n\
+        "control-plane = 'http://127.0.0.1:{KIT_PORT}'\nhttp-data = true\n\
          incoming.header = {{ name = 'Authorization', value.value = '{AUTHORIZATION}' }}\n"
     );
     for (kind, seconds, answer) in [("http", 3600, "stored"), ("finite", 2, "stored"), ("async", 3600, "running")] {
@@ -96,7 +98,14 @@ fn settings(endpoints: &str) -> String {
         // The kit's `started` message has no address to pull from.
         settings += &format!("receive.pull = {{ url = '{url}', finite = {is_finite} }}\n");
     }
+    // As the consumer, Tenure gets an address that the namespace cannot reach, and never has to use its key.
+    let key = KeyPair::generate().expect("a key").serialize_pem();
     settings
+        + &format!(
+            "[dps.profile.'{HTTP_PULL_PROFILE}']\nasset.baseUrl = '{endpoints}/nothing/0'\n\
+             receive = {{ pull.require_renewal = true, codec.lines = {{}}, sink.http.url = '{endpoints}/in/kit' }}\n\
+             [dps.tokens]\ndid-over-http = true\nkey-id = 'key-1'\nkey.value = '''{key}'''\n"
+        )
 }
 
 fn start_kit(dir: &Path, round: usize, port: u16) -> Jvm {
@@ -105,16 +114,17 @@ fn start_kit(dir: &Path, round: usize, port: u16) -> Jvm {
     let (hosts, config) = (dir.join("hosts"), dir.join("kit.properties"));
     let names = "127.0.0.1 localhost tenure.test\n127.0.0.2 tenure.test\n127.0.0.3 tenure.test\n";
     fs::write(&hosts, names).expect("the hosts file is written");
-    // The `http-profile` cases are left out. They need token renewal, and they name hosts on the internet.
+    // The kit serves the consumer's DID document at its callback address. Its cases also name hosts on the internet,
+    // which the namespace keeps out of reach.
     let properties = format!(
         "dataspacetck.test.package=org.eclipse.dataspacetck.dps.verification.dataplane
-         dataspacetck.filters.tags.exclude=http-profile
          dataspacetck.ansi=false
          dataspacetck.host=127.0.0.1
          dataspacetck.port={KIT_PORT}
          dataspacetck.callback.address=http://127.0.0.1:{KIT_PORT}
          dataspacetck.dps.dataplane.url=http://tenure.test:{port}/{SECRET_PATH}
          dataspacetck.dps.dataplane.authorization={AUTHORIZATION}
+         dataspacetck.dps.dataplane.counterparty.id=did:web:127.0.0.1%3A{KIT_PORT}
          dataspacetck.dps.default.wait=60
          DP_C_PULL_03_01_PROFILE=finite-pull
          DP_P_PUSH_03_01_PROFILE=finite-push
