@@ -39,7 +39,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 enum AttemptOutcome {
     Decided(Result<SignalOutcome, Denial>),
     Committed,
-    /// The transfer's flow is still stopping. The value is the revision at which the flow's record was last modified.
+    /// The transfer is still stopping. The value is the latest revision of the flow's record and the gateways' records.
     Stopping(Revision),
 }
 
@@ -101,7 +101,9 @@ impl ServerBackend {
                 Ok(AttemptOutcome::Decided(Ok(self.signaled(&existing.value, signal, state).await?)))
             }
             (Ok(SignalDecision::Wait | SignalDecision::Respond(_)), _) => {
-                Ok(AttemptOutcome::Stopping(existing.as_ref().map(|it| it.modified).unwrap_or_default()))
+                // A view without the latest record of a gateway could show the stop as confirmed, and never wait.
+                let revisions = existing.iter().map(|it| it.modified).chain(gateways.values().map(|it| it.modified));
+                Ok(AttemptOutcome::Stopping(revisions.max().unwrap_or_default()))
             }
             (Ok(SignalDecision::Commit(flow)), _) => {
                 let is_new = existing.as_ref().is_none_or(|existing| existing.value.document != flow.document);
