@@ -8,6 +8,7 @@
 //! - [`files`] covers the claims and commits of the `s3` sink.
 //! - [`connections`] covers the second connection of a flow with `continuity`.
 //! - [`packed`] covers the claims and commits of the `postgres` sink with `commits: packed`.
+//! - [`gateway`] covers the stop of a pull transfer that the servers' gateways serve.
 //!
 //! # What is Tenure's real code
 //!
@@ -29,6 +30,7 @@
 //! - `files` has the order of the `s3` sink's requests.
 //! - `connections` has the steps of a holder, a second node and the coordinator for a flow with `continuity`.
 //! - `packed` has the SQL in `tenure_sinks::postgres::packed`, and the committer's use of the real `Packer`.
+//! - `gateway` has the task that writes a gateway's record (`runtime::gateway`), and that write's precondition.
 //!
 //! # What is not modelled
 //!
@@ -48,6 +50,7 @@
 pub mod connections;
 pub mod explore;
 pub mod files;
+pub mod gateway;
 pub mod packed;
 pub mod timed;
 pub mod untimed;

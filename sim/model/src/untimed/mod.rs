@@ -21,7 +21,7 @@
 
 mod bounds;
 mod decision;
-mod facts;
+pub(crate) mod facts;
 mod history;
 pub mod mutation;
 mod node;

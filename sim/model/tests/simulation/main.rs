@@ -2,6 +2,7 @@
 
 mod connections;
 mod files;
+mod gateway;
 mod mutations;
 mod packed;
 mod timed;
