@@ -23,6 +23,7 @@ mod engine;
 pub mod event;
 pub mod executor;
 pub mod fault;
+pub mod gateways;
 pub mod history;
 pub mod invariant;
 pub mod lines;

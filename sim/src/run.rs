@@ -27,6 +27,7 @@ pub mod acknowledgements;
 pub mod continuity;
 pub mod fitness;
 mod flows;
+pub mod gateways;
 mod judge;
 pub mod live;
 pub mod on_call;
@@ -138,6 +139,10 @@ pub fn run(seed: u64, options: &Options) -> Report {
     if has_takeovers {
         size = Size { servers: 3, workers: 2, flows: takeovers::FLOWS, ..size };
     }
+    let has_gateways = gateways::SEEDS.contains(&seed);
+    if has_gateways {
+        size = Size { servers: gateways::SERVERS, workers: 2, flows: 0, ..size };
+    }
     let variant = Variant::of(seed);
     if variant.is_some() {
         size = Size { servers: live::SERVERS, workers: live::WORKERS, flows: 8, ..size };
@@ -154,6 +159,7 @@ pub fn run(seed: u64, options: &Options) -> Report {
         (Some(variant), _) => live::faults(variant, &mut dice.fork("faults"), start),
         (None, Some(variant)) => continuity::faults(variant, &mut dice.fork("faults"), start),
         (None, None) if has_takeovers => takeovers::faults(&mut dice.fork("faults"), start),
+        (None, None) if has_gateways => gateways::faults(&mut dice.fork("faults"), start),
         (None, None) => fault::draw(&mut dice.fork("faults"), size.faults, start, start.after(size.chaos)),
     };
     let mut faults = options.faults.clone().unwrap_or_else(drawn);
@@ -213,6 +219,10 @@ impl Stage {
             self.befall(number, fault);
         }
         let peace = faults.iter().map(over).max().unwrap_or_default().max(Time::default().after(SETTLING));
+        if let Some(clients) = &self.around.gateways {
+            self.play_gateways(clients, peace, dice);
+            return;
+        }
         let scenario = Scenario::begin(&self.around, &self.cluster, peace, seed);
         let control_plane = ControlPlane::begin(&self.around, &self.cluster, peace);
         // A run with a given list of faults has no further random events.

@@ -8,7 +8,7 @@ use std::{
 use crate::steps::{self, Failed};
 
 /// The scenarios of the cluster simulator, in the order of their seeds.
-const SCENARIOS: [&str; 9] = [
+const SCENARIOS: [&str; 10] = [
     "faults and recovery",
     "catalogs",
     "transfers",
@@ -18,6 +18,7 @@ const SCENARIOS: [&str; 9] = [
     "takeovers",
     "live feeds",
     "continuity",
+    "gateways",
 ];
 /// The numbers of scenarios in the simulators of the stores.
 const EMBEDDED_SCENARIOS: u64 = 4;

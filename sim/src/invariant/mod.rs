@@ -102,6 +102,9 @@ pub const AT_THE_END: &[(&str, &str)] = &[
         "In a calm cluster, each standby is ready, in another zone, and within its node's capacity.",
     ),
     ("orders_match_assignments", "Exactly the holder and the second of a flow have an order, with its assignment."),
+    ("stopped_is_not_served", "Once the stop of a pull transfer is confirmed, no server admits it until a resume."),
+    ("gateways_serve", "Once the faults have ended, every server admits every running pull transfer."),
+    ("gateways_confirm_stops", "The stop of a pull transfer is confirmed in time, even if one server is cut off."),
     ("replays_finish", "Once the faults have ended, a requested replay covers all of its records and is cleared."),
     ("seeks_are_exact", "After a seek, each record after the position is stored once more, and the seek is cleared."),
 ];

@@ -15,6 +15,7 @@ use tenure_core::{
 use super::{
     acknowledgements, continuity, fitness,
     flows::{SINKS, flow},
+    gateways,
     live::{self, Variant},
     on_call,
 };
@@ -27,6 +28,7 @@ use crate::{
     database::Database,
     event::Event,
     executor::Executor,
+    gateways::GatewayClients,
     history::History,
     live::LiveWorld,
     neighbours::NoisyNeighbours,
@@ -128,6 +130,7 @@ impl Stage {
         }
         let upstream = Upstream::new(executor.clone(), net.clone(), history.clone(), feeds, dice.fork("upstream"));
         let partners = transfers::SEEDS.contains(&seed).then(|| Partners::new(history.clone(), dice.fork("partners")));
+        let gateways = gateways::SEEDS.contains(&seed).then(|| GatewayClients::new(executor.clone(), history.clone()));
         let has_live_feeds = variant.is_some() || has_continuity;
         let has_small_limits = variant.is_some_and(Variant::has_small_limits);
         let around = Surroundings {
@@ -140,6 +143,7 @@ impl Stage {
             paper: Paper::default(),
             list,
             partners,
+            gateways,
             neighbours: NoisyNeighbours::of(seed),
             nodes_check_themselves: fitness::SEEDS.contains(&seed) || has_live_feeds,
             is_on_call,
@@ -163,7 +167,7 @@ impl Stage {
             if has_continuity { continuity::machine(seed, n, standard) } else { standard }
         };
         let mut blueprints: Vec<(Blueprint, Clock)> = (0..count).map(|n| (machine(n), clock())).collect();
-        if machines.below(WRONG_CLOCK_ONE_IN) == 0 && around.partners.is_none() {
+        if machines.below(WRONG_CLOCK_ONE_IN) == 0 && around.partners.is_none() && around.gateways.is_none() {
             let wrong = machines.below(count as u64) as usize;
             blueprints[wrong].1 = rated(&mut clocks, WRONG_PPM);
         }

@@ -20,6 +20,7 @@ use crate::{
     cluster::Surroundings,
     database::Database,
     fault::{Fault, What},
+    gateways::GatewayClients,
     net::{Place, Rough},
     time::Time,
     upstream::Class,
@@ -245,7 +246,10 @@ impl Stage {
             this.at(HANGS_FOR, |this| this.around.databases.iter().for_each(|database| database.hang(false)));
         });
         let restored = STOPPED_FOR + after + silence;
-        self.at(restored, |this| this.around.depot.restore());
+        self.at(restored, |this| {
+            this.around.depot.restore();
+            this.around.gateways.iter().for_each(GatewayClients::note_restore);
+        });
         for time in 0..STOPS_ANEW {
             self.at(restored + STOPS_ANEW_EVERY * time, stop);
         }

@@ -53,8 +53,8 @@
 //!   kind are left out, because transfers rely on working clocks for their safety. Receivers do not check fencing
 //!   tokens, so they would accept records from a node whose lease has expired.
 //! - The store is never restored from a backup.
-//! - Tenure's role as the consumer of a transfer, pull transfers and EDC's older signalling API are not simulated. They
-//!   are tested with unit tests of the rules, and with real processes.
+//! - Tenure's role as the consumer of a transfer and EDC's older signalling API are not simulated. They are tested with
+//!   unit tests of the rules, and with real processes. Pull transfers have [their own runs](crate::run::gateways).
 
 pub(crate) mod connectors;
 pub mod partners;

@@ -44,7 +44,7 @@ pub(super) struct Account {
     messages: [Option<String>; 2],
 }
 
-pub(super) fn flow_id(transfer: &str) -> FlowId {
+pub(crate) fn flow_id(transfer: &str) -> FlowId {
     FlowId::new(&format!("{ID_PREFIX}{transfer}")).expect("a good id")
 }
 

@@ -43,6 +43,11 @@ fn simulations_with_transfers_violate_no_invariant() {
 }
 
 #[test]
+fn simulations_with_gateways_violate_no_invariant() {
+    passes(&["run", "--no-shrink", "--seeds", &format!("9000000..{}", 9_000_000 + size(4, 100))]);
+}
+
+#[test]
 fn simulations_with_faulty_nodes_violate_no_invariant() {
     passes(&["run", "--no-shrink", "--seeds", &sample(3_000_000, 4)]);
 }

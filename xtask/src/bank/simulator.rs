@@ -32,6 +32,7 @@ pub(super) const SIMULATORS: &[Simulator] = &[
             "sim/acknowledgements",
             "sim/live",
             "sim/continuity",
+            "sim/gateways",
         ],
         args: RUN,
         invariant_option: Some("--invariant"),
