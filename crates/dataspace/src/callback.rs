@@ -14,7 +14,7 @@ use tenure_core::{
 };
 use tenure_net::{
     http::HttpClient,
-    oauth2::{ClientAuth, Credentials, TokenClient, TokenRequest},
+    oauth2::{ClientAuth, ClientCredentials, TokenClient, TokenRequest},
 };
 use tenure_system::secret;
 use tracing::info;
@@ -115,7 +115,7 @@ impl NotificationSender {
         let header = outgoing.and_then(|it| it.header.as_ref()).map(FixedHeader::resolve).transpose()?;
         let mut recipient = Recipient { base, client, header, login: None };
         if let Some(oauth2) = outgoing.and_then(|it| it.oauth2.as_ref()) {
-            let credentials = Credentials {
+            let credentials = ClientCredentials {
                 url: oauth2.token_url.clone(),
                 client_id: oauth2.client_id.clone(),
                 client_secret: secret::resolve(&oauth2.client_secret).map_err(|reason| reason.detail)?,
@@ -135,7 +135,7 @@ impl NotificationSender {
             }
             return Ok(Recipient { base: &record.endpoint, client: &self.for_messages, header: None, login: None });
         };
-        let credentials = Credentials {
+        let credentials = ClientCredentials {
             url: oauth2.token_url.clone(),
             client_id: oauth2.client_id.clone(),
             client_secret: self.planes.backend.open_secret(oauth2.client_secret.clone()).await?,

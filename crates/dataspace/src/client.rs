@@ -8,8 +8,8 @@ use serde_json::Value;
 use tenure_config::DpsConfig;
 use tenure_core::flow::Reason;
 use tenure_net::{
-    http::{HttpBody, HttpClient, Pool, Repeatable, RequestBody, Route},
-    oauth2::{Credentials, TokenRequest},
+    http::{ConnectionPool, HttpBody, HttpClient, Repeatable, RequestBody, Route},
+    oauth2::{ClientCredentials, TokenRequest},
     reach::Reach,
 };
 use tokio::time::timeout;
@@ -22,7 +22,7 @@ const AUTHORISATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// An HTTP client with limits on the duration of a request and the size of its response.
 #[derive(Clone)]
 pub(crate) struct BoundedClient {
-    pool: Pool,
+    pool: ConnectionPool,
 }
 
 impl BoundedClient {
@@ -41,7 +41,7 @@ impl BoundedClient {
     }
 
     /// Returns a request for an access token, to which this client's restrictions apply.
-    pub(crate) fn token_request(&self, credentials: Credentials) -> TokenRequest {
+    pub(crate) fn token_request(&self, credentials: ClientCredentials) -> TokenRequest {
         TokenRequest::new(credentials, self.pool.route().clone(), AUTHORISATION_TIMEOUT)
     }
 

@@ -9,7 +9,7 @@ use tenure_core::{
         address::RemoteAddress,
         gateway::Participants,
         profile::{AnswerWhen, OpenEnd, TransferDirection},
-        renewal::Renewal,
+        renewal::TokenRenewal,
         rules::NewTransfer,
     },
 };
@@ -109,7 +109,7 @@ impl DataPlane {
         let is_required = pulls && profile.requires_renewal();
         let renewal = request.participant.filter(|id| pulls && !id.is_empty()).map(|consumer| {
             let participants = Participants { provider: counterparty.to_owned(), consumer: consumer.to_owned() };
-            Renewal { participants, is_required, grant: None }
+            TokenRenewal { participants, is_required, grant: None }
         });
         if is_required && renewal.is_none() {
             return Err("participantId is missing; the transfer profile requires it to renew tokens".to_owned());

@@ -9,7 +9,7 @@ use hyper::{
 use tenure_codec::list::{RowList, check_length, text};
 use tenure_core::catalog::{HttpRows, RowFormat};
 use tenure_net::{
-    http::{HttpClient, Pool, RequestBody, Route, charset, content_coding},
+    http::{ConnectionPool, HttpClient, RequestBody, Route, charset, content_coding},
     reach::Reach,
 };
 use tenure_system::encoding::to_utf8;
@@ -27,7 +27,7 @@ const MAX_PAGES: usize = 2_000;
 /// The state of one read of a list, across all its pages.
 struct PagedRead<'a> {
     from: &'a HttpRows,
-    pool: Pool,
+    pool: ConnectionPool,
     bearer: Option<String>,
     /// Total size in bytes of the response bodies so far.
     bytes: usize,

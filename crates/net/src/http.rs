@@ -26,7 +26,7 @@ use tenure_core::flow::{Reason, reason::Code, spec::Compression};
 
 pub use self::{
     body::HttpBody,
-    client::{HttpClient, Pool, Repeatable, Timeouts},
+    client::{ConnectionPool, HttpClient, Repeatable, Timeouts},
     connection::Connection,
     destination::{DEFAULT_USER_AGENT, Destination, take_destination},
     idle::IDLE_TIMEOUT,

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use self::cache::TokenCache;
 pub use self::{
     cache::IssuedToken,
-    request::{Credentials, TokenRequest, issued_token},
+    request::{ClientCredentials, TokenRequest, issued_token},
 };
 use crate::http::HttpClient;
 

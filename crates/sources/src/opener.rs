@@ -20,7 +20,7 @@ use tenure_core::{
 use tenure_net::{
     download::Download,
     http::{HttpClient, Route},
-    oauth2::{Credentials, TokenClient, TokenRequest},
+    oauth2::{ClientCredentials, TokenClient, TokenRequest},
     reach::Reach,
     transcript::{Transmission, report},
     unauthorized,
@@ -244,7 +244,7 @@ impl Sources {
     ) -> Result<TokenRequest, Reason> {
         let OAuth2Login { url, client_id, client_secret, scope, audience, client_auth, tls_ca } = login.clone();
         let (client_id, client_secret) = (secrets.resolve(&client_id)?, secrets.value(&client_secret)?.to_owned());
-        let credentials = Credentials { url, client_id, client_secret, scope, audience, client_auth };
+        let credentials = ClientCredentials { url, client_id, client_secret, scope, audience, client_auth };
         let reach = Reach::of(document.source.get::<HttpSource>().and_then(|http| http.reach.as_deref()));
         let route = Route { proxy: secrets.proxy(document)?, ..Route::direct(reach, tls_ca) };
         Ok(TokenRequest::new(credentials, route, self.timeout_after).with_detailed_errors())

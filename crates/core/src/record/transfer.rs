@@ -90,12 +90,12 @@ pub struct Transfer {
     pub gateway: Option<Gateway>,
     /// Present for the consumer of a pull transfer, if its control plane has named both participants.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub renewal: Option<Renewal>,
+    pub renewal: Option<TokenRenewal>,
 }
 
 /// How the consumer of a pull transfer renews its access token. The tokens are in the flow's document.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Renewal {
+pub struct TokenRenewal {
     /// The issuer and the audience of a request for a new token.
     pub participants: Participants,
     /// True if an address without a refresh token is rejected.

@@ -9,7 +9,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{FoundTransfer, TransferUpdate, gateway::Participants};
-pub use crate::record::transfer::{Renewal, TokenGrant};
+pub use crate::record::transfer::{TokenGrant, TokenRenewal};
 use crate::{
     cluster_state::ClusterState,
     flow::{
@@ -159,7 +159,7 @@ impl RenewalSchedule {
         let in_flight = before.values().filter(|token| matches!(token.step, Step::Requested { .. })).count();
         for (records, found) in FoundTransfer::all(state).filter(|(_, it)| it.flow.desired != Desired::Terminated) {
             let (id, document) = (records.id, &*found.flow.document);
-            let Some(Renewal { participants, grant: Some(grant), .. }) = &found.transfer.renewal else { continue };
+            let Some(TokenRenewal { participants, grant: Some(grant), .. }) = &found.transfer.renewal else { continue };
             let Some(stored) = TokenSecrets::of(document) else { continue };
             let token = TrackedToken::follow(before.remove(id), now, stored, grant);
             let token = self.0.entry(id.clone()).or_insert(token);

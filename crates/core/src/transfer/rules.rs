@@ -10,7 +10,7 @@ use super::{
     address::RemoteAddress,
     gateway::Gateway,
     profile::{AnswerWhen, NO_ADDRESS, POSITION_HEADER},
-    renewal::{RenewableToken, Renewal, TokenSecrets},
+    renewal::{RenewableToken, TokenRenewal, TokenSecrets},
 };
 use crate::{
     director::BaseUrl,
@@ -80,7 +80,7 @@ pub struct NewTransfer {
     /// See [`Transfer::gateway`].
     pub gateway: Option<Gateway>,
     /// See [`Transfer::renewal`].
-    pub renewal: Option<Renewal>,
+    pub renewal: Option<TokenRenewal>,
 }
 
 /// The next step in handling a request from a control plane.
@@ -254,7 +254,7 @@ fn set_address(flow: &mut Flow, transfer: &mut Transfer, verb: &Verb) -> Result<
 /// Stores the renewable token that an address has `offered`. `current` has the flow's secrets from before that address.
 fn set_token(
     document: &mut Document,
-    renewal: &mut Renewal,
+    renewal: &mut TokenRenewal,
     current: Option<TokenSecrets>,
     offered: Option<RenewableToken>,
 ) -> Result<(), String> {

@@ -26,8 +26,8 @@ use tenure_core::{
     transfer::gateway::Gateway,
 };
 use tenure_net::{
-    http::{HttpClient, Pool, Route, header_map, method, shown},
-    oauth2::{Credentials, TokenRequest},
+    http::{ConnectionPool, HttpClient, Route, header_map, method, shown},
+    oauth2::{ClientCredentials, TokenRequest},
     reach::Reach,
 };
 use tenure_system::secret::{self, is_same};
@@ -66,7 +66,7 @@ pub(super) struct AssetSource {
     /// The headers that only the asset's own server may receive.
     pub(super) private: HeaderMap,
     pub(super) login: Option<TokenRequest>,
-    pub(super) pool: Pool,
+    pub(super) pool: ConnectionPool,
 }
 
 /// What this server has done for a transfer since its last report.
@@ -172,7 +172,7 @@ impl AssetSource {
 
         let mut login = None;
         if let Some((_, LoginParam::Oauth2(it))) = document.logins().next() {
-            let credentials = Credentials {
+            let credentials = ClientCredentials {
                 url: it.url.clone(),
                 client_id: value(&it.client_id)?,
                 client_secret: secret::resolve(&it.client_secret)?,

@@ -45,7 +45,7 @@ pub struct HttpClient {
 
 /// The connections of an [`HttpClient`] that have the same [`Route`].
 #[derive(Clone)]
-pub struct Pool {
+pub struct ConnectionPool {
     client: HttpClient,
     route: Arc<Route>,
 }
@@ -69,8 +69,8 @@ type Outcome = Result<Response<Incoming>, Box<TrySendError<Request<RequestBody>>
 
 impl HttpClient {
     /// Returns the pool for a route. The pools for equal routes share their connections.
-    pub fn pool(&self, route: Route) -> Pool {
-        Pool { client: self.clone(), route: Arc::new(route) }
+    pub fn pool(&self, route: Route) -> ConnectionPool {
+        ConnectionPool { client: self.clone(), route: Arc::new(route) }
     }
 
     /// Returns the client's TLS configurations, so that other protocols can share them.
@@ -94,7 +94,7 @@ impl HttpClient {
     }
 }
 
-impl Pool {
+impl ConnectionPool {
     /// Returns the settings of this pool's connections.
     pub fn route(&self) -> &Route {
         &self.route

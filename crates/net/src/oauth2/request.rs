@@ -38,7 +38,7 @@ const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 /// The identity of a client at a token endpoint, and what it asks for.
 #[derive(Clone)]
-pub struct Credentials {
+pub struct ClientCredentials {
     /// The URL of the token endpoint.
     pub url: String,
     /// The client's ID.
@@ -56,7 +56,7 @@ pub struct Credentials {
 /// A request for an access token. Of an error response, its errors quote only the status and a well-formed error code.
 #[derive(Clone)]
 pub struct TokenRequest {
-    credentials: Credentials,
+    credentials: ClientCredentials,
     route: Route,
     timeout: Duration,
     has_detailed_errors: bool,
@@ -66,8 +66,8 @@ pub struct TokenRequest {
 
 impl TokenRequest {
     /// Creates a request. `timeout` limits the entire exchange with the endpoint.
-    pub fn new(credentials: Credentials, route: Route, timeout: Duration) -> TokenRequest {
-        let Credentials { url, client_id, client_secret, scope, audience, client_auth } = &credentials;
+    pub fn new(credentials: ClientCredentials, route: Route, timeout: Duration) -> TokenRequest {
+        let ClientCredentials { url, client_id, client_secret, scope, audience, client_auth } = &credentials;
         let Route { reach, files: Files { ca, certificate, key }, proxy, is_bulk: _ } = &route;
         let networks: Option<Vec<String>> = match reach {
             Reach::Anywhere => None,
@@ -127,7 +127,7 @@ impl TokenRequest {
     }
 
     fn http_request(&self) -> hyper::http::Result<Request<RequestBody>> {
-        let Credentials { url, client_id, client_secret, scope, audience, client_auth } = &self.credentials;
+        let ClientCredentials { url, client_id, client_secret, scope, audience, client_auth } = &self.credentials;
         // The next request is usually minutes away, so the connection is not worth keeping.
         let mut request = Request::post(url.trim())
             .header(CONNECTION, "close")

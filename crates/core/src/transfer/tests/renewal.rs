@@ -7,7 +7,7 @@ use crate::{
         address::HTTP_PULL_PROFILE,
         gateway::Participants,
         renewal::{
-            ReaderStatus, RefreshRequest, RenewableToken, Renewal, RenewalSchedule, RenewedToken, TokenGrant,
+            ReaderStatus, RefreshRequest, RenewableToken, RenewalSchedule, RenewedToken, TokenGrant, TokenRenewal,
             TokenSecrets,
         },
     },
@@ -61,7 +61,7 @@ impl Consumer {
             pulls: true,
             answer: AnswerWhen::Stored,
             gateway: None,
-            renewal: Some(Renewal { participants, is_required: profile.requires_renewal(), grant: None }),
+            renewal: Some(TokenRenewal { participants, is_required: profile.requires_renewal(), grant: None }),
         };
         assert_eq!(plane.call(Verb::Create("digest".to_owned(), Ok(Box::new(new)))), Ok(Prepared));
         Consumer { plane, schedule: RenewalSchedule::default() }

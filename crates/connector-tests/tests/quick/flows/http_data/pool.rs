@@ -17,8 +17,8 @@ use hyper::{
 use serde_json::{Value, json};
 use tenure_core::flow::{Reason, reason::Code};
 use tenure_net::{
-    http::{HttpClient, IDLE_TIMEOUT, Pool, RequestBody, Route, Timeouts},
-    oauth2::{ClientAuth, Credentials, TokenClient, TokenRequest},
+    http::{ConnectionPool, HttpClient, IDLE_TIMEOUT, RequestBody, Route, Timeouts},
+    oauth2::{ClientAuth, ClientCredentials, TokenClient, TokenRequest},
     reach::Reach,
 };
 use tenure_pipeline::source::Opener as _;
@@ -60,7 +60,7 @@ fn direct() -> Route {
     Route::direct(Reach::Anywhere, None)
 }
 
-async fn fetch(pool: &Pool, method: &str, url: &str) -> Result<String, Reason> {
+async fn fetch(pool: &ConnectionPool, method: &str, url: &str) -> Result<String, Reason> {
     let request = Request::builder().method(method).uri(url).body(RequestBody::default()).unwrap();
     let mut response = pool.send(request, None).await?;
     let mut text = Vec::new();
@@ -70,7 +70,7 @@ async fn fetch(pool: &Pool, method: &str, url: &str) -> Result<String, Reason> {
     Ok(String::from_utf8(text).unwrap())
 }
 
-async fn get(pool: &Pool, upstream: &Upstream) -> String {
+async fn get(pool: &ConnectionPool, upstream: &Upstream) -> String {
     timeout(TIMEOUT, fetch(pool, "GET", &upstream.url("http"))).await.unwrap().unwrap()
 }
 
@@ -292,7 +292,7 @@ async fn a_token_error_does_not_repeat_the_client_secret() {
             let (_, form) = client.request_with_body();
             client.respond("401 Unauthorized", json!({ "error": error, "error_description": form }).to_string());
         });
-        let credentials = Credentials {
+        let credentials = ClientCredentials {
             url: endpoint.url("http"),
             client_id: "me".to_owned(),
             client_secret: "hunter".to_owned(),
