@@ -2,18 +2,12 @@
 //! checked again on connecting, because a name may resolve differently by then. The port cannot change, so it is
 //! checked only here.
 
-use std::time::Duration;
-
 use axum::http::Uri;
 use tenure_net::reach::Reach;
-use tokio::{net::lookup_host, time::timeout};
 
-use crate::plane::DataPlane;
+use crate::builder::{Environment, TransferBuilder};
 
-/// Timeout for resolving a host name. After a timeout, the host is checked only when the data plane connects to it.
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
-
-impl DataPlane {
+impl<E: Environment> TransferBuilder<'_, E> {
     /// Checks that the data plane may connect to `url`. The error names `field`, and reveals only the URL's host or
     /// port.
     pub(crate) async fn check_address(&self, field: &str, url: &str) -> Result<(), String> {
@@ -31,10 +25,8 @@ impl DataPlane {
                  signaling traffic"
             ));
         }
-        let Ok(Ok(mut found)) = timeout(RESOLVE_TIMEOUT, lookup_host(format!("{host}:{port}"))).await else {
-            return Ok(());
-        };
-        if found.any(|address| reach.allows(address.ip(), is_encrypted)) {
+        let Some(found) = self.environment.resolve(host).await else { return Ok(()) };
+        if found.into_iter().any(|address| reach.allows(address, is_encrypted)) {
             return Ok(());
         }
         Err(format!(
@@ -44,10 +36,6 @@ impl DataPlane {
     }
 
     fn is_cluster_port(&self, port: u16) -> bool {
-        let (known, end) = (self.backend.read_model().snapshot(), format!(":{port}"));
-        let mut addresses =
-            known.records().nodes.values().flat_map(|node| node.value.peer.iter().chain([&node.value.api]));
-        addresses.any(|address| address.ends_with(&end))
-            || self.config.listen.is_some_and(|listen| listen.port() == port)
+        self.environment.is_node_port(port) || self.config.listen.is_some_and(|listen| listen.port() == port)
     }
 }

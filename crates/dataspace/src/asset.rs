@@ -1,7 +1,7 @@
 //! Reads the address of an asset that a built-in profile provides. Unlike the other participant's address, it comes from
 //! the provider's own control plane, and so may name the provider's secrets.
 
-use std::{collections::BTreeMap, path::Path};
+use std::collections::BTreeMap;
 
 use tenure_config::DpsConfig;
 use tenure_core::{
@@ -10,6 +10,7 @@ use tenure_core::{
 };
 
 use crate::{
+    builder::Environment,
     data_address::{DataAddress, NON_CHUNKED, REQUEST_PROPERTIES, header_name, without_namespace},
     message::Message,
 };
@@ -83,16 +84,20 @@ impl Asset {
 
     /// Returns the source that reads the asset, and the parameters of its flow. The flow refers to the files of the
     /// secrets, so that they can be rotated. This checks that the files exist.
-    pub(crate) async fn source(self, config: &DpsConfig) -> Result<(HttpSource, BTreeMap<String, Param>), String> {
+    pub(crate) async fn source(
+        self,
+        config: &DpsConfig,
+        environment: &impl Environment,
+    ) -> Result<(HttpSource, BTreeMap<String, Param>), String> {
         let (mut source, mut params) = (self.address.connectors(config)?.source, BTreeMap::new());
         if let Some((header, secret)) = self.secret_header {
-            source.headers.insert(header, Text::Secret(secret.file(config).await?));
+            source.headers.insert(header, Text::Secret(secret.file(environment).await?));
         }
         if let Some(Login { url, client_id, client_secret, scope }) = self.login {
             let login = OAuth2Login {
                 url,
                 client_id: Text::Literal { text: client_id },
-                client_secret: client_secret.file(config).await?,
+                client_secret: client_secret.file(environment).await?,
                 scope,
                 audience: None,
                 client_auth: ClientAuth::Body,
@@ -115,13 +120,8 @@ impl SecretName {
         Ok(Some(SecretName { name: name.to_owned(), field }))
     }
 
-    async fn file(self, config: &DpsConfig) -> Result<Secret, String> {
-        let SecretName { name, field } = self;
-        let dir: Option<&Path> = config.secrets.as_ref().map(|secrets| &*secrets.dir);
-        let fix = || format!("{field}: set dps.secrets.dir to a directory that has the secret {name:?} as a file");
-        let secret = Secret::File(dir.ok_or_else(fix)?.join(&name).to_string_lossy().into_owned());
-        let value = tenure_system::secret::resolve_async(&secret).await;
-        value.map(|_| secret).map_err(|reason| format!("{field}: {}", reason.detail))
+    async fn file(self, environment: &impl Environment) -> Result<Secret, String> {
+        environment.secret(&self.name).await.map_err(|why| format!("{}: {why}", self.field))
     }
 }
 

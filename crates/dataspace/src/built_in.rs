@@ -3,17 +3,22 @@
 use serde_json::Value;
 use tenure_core::{
     flow::spec::Text,
-    release::Release,
     transfer::{
         address::HTTP_PULL_PROFILE,
-        gateway::{GATEWAY_SINCE, Gateway, Participants},
+        gateway::{Gateway, Participants},
         profile::{Profile, TransferDirection},
     },
 };
 
-use crate::{asset::Asset, create::TransferRequest, did, message::Message, plane::DataPlane};
+use crate::{
+    asset::Asset,
+    builder::{Environment, TransferBuilder},
+    create::TransferRequest,
+    did,
+    message::Message,
+};
 
-impl DataPlane {
+impl<E: Environment> TransferBuilder<'_, E> {
     /// Returns the profile for the asset in a request, and how the gateways serve the transfer if they do.
     pub(crate) async fn built_in(
         &self,
@@ -30,9 +35,9 @@ impl DataPlane {
         let renewal = if name == HTTP_PULL_PROFILE { Some(self.participants(request).await?) } else { None };
         let gateway = Gateway { forwarded: asset.forwarded, is_transparent: asset.is_transparent, renewal };
         // During an upgrade, the holder serves an asset that needs nothing that only the gateway does.
-        let is_served = gateway != Gateway::default() || !self.has_node_without_gateway();
+        let is_served = gateway != Gateway::default() || !self.environment.has_node_without_gateway();
 
-        let (mut source, params) = asset.source(&self.config).await?;
+        let (mut source, params) = asset.source(self.config, self.environment).await?;
         if let Some(number) = &request.partner_number {
             let headers = [("edc-bpn", number.as_str()), ("edc-contract-agreement-id", request.agreement)];
             source.headers.extend(headers.map(|(name, text)| (name.to_owned(), Text::Literal { text: text.into() })));
@@ -40,11 +45,6 @@ impl DataPlane {
         let answer = configured.map(|profile| profile.answer).unwrap_or_default();
         let profile = Profile { answer, ..Profile::copying(source, params, direction) };
         Ok((profile, (direction == TransferDirection::Pull && is_served).then_some(gateway)))
-    }
-
-    fn has_node_without_gateway(&self) -> bool {
-        let known = self.backend.read_model().snapshot();
-        known.records().versions().any(|(_, version)| Release::of(version) < GATEWAY_SINCE)
     }
 
     /// Returns the participants of a transfer whose tokens expire, and checks that the consumer's keys may be fetched.

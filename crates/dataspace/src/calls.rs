@@ -151,7 +151,7 @@ impl DataPlane {
         Some(match address? {
             Ok(address) => {
                 let renewable = self.renewable(message, &address).await;
-                self.remote_address(address).await.map(|address| RemoteAddress { renewable, ..address })
+                self.builder().remote_address(address).await.map(|address| RemoteAddress { renewable, ..address })
             }
             Err(why) => Err(why),
         })
@@ -165,23 +165,24 @@ impl DataPlane {
         has_endpoint: bool,
     ) -> Result<NewTransfer, String> {
         let no_metadata = || Message { place: "metadata.", ..Message::default() };
-        self.new_transfer(TransferRequest {
-            api: TransferApi::Dps,
-            id,
-            profile: message.required(&["profile", "transferType"])?.to_owned(),
-            provides,
-            dataset: message.required(&["datasetId"])?,
-            agreement: message.required(&["agreementId"])?,
-            counterparty: message.required(&["counterPartyId"])?,
-            participant: message.text(&["participantId"]).ok().flatten(),
-            partner_number: message.partner_number()?,
-            asset_type: None,
-            asset: message.object("metadata", "metadata.")?.unwrap_or_else(no_metadata),
-            destination: if provides { message.data_address()? } else { None },
-            callback: message.text(&["callbackAddress"]).ok().flatten(),
-            has_endpoint,
-        })
-        .await
+        self.builder()
+            .new_transfer(TransferRequest {
+                api: TransferApi::Dps,
+                id,
+                profile: message.required(&["profile", "transferType"])?.to_owned(),
+                provides,
+                dataset: message.required(&["datasetId"])?,
+                agreement: message.required(&["agreementId"])?,
+                counterparty: message.required(&["counterPartyId"])?,
+                participant: message.text(&["participantId"]).ok().flatten(),
+                partner_number: message.partner_number()?,
+                asset_type: None,
+                asset: message.object("metadata", "metadata.")?.unwrap_or_else(no_metadata),
+                destination: if provides { message.data_address()? } else { None },
+                callback: message.text(&["callbackAddress"]).ok().flatten(),
+                has_endpoint,
+            })
+            .await
     }
 }
 

@@ -15,9 +15,9 @@ use tenure_core::{
 };
 
 use crate::{
+    builder::{Environment, TransferBuilder},
     data_address::DataAddress,
     message::{Message, flow_id},
-    plane::DataPlane,
     tokens,
 };
 
@@ -46,7 +46,7 @@ pub(crate) struct TransferRequest<'m> {
     pub(crate) has_endpoint: bool,
 }
 
-impl DataPlane {
+impl<E: Environment> TransferBuilder<'_, E> {
     pub(crate) async fn new_transfer(&self, request: TransferRequest<'_>) -> Result<NewTransfer, String> {
         let TransferRequest { api, id, provides, dataset, agreement, counterparty, .. } = request;
         if matches!(id, "." | "..") {
@@ -120,7 +120,7 @@ impl DataPlane {
     /// Checks that the data plane may connect to an address, and returns the sink and the source for it.
     pub(crate) async fn remote_address(&self, address: DataAddress) -> Result<RemoteAddress, String> {
         self.check_address(&address.field, &address.url).await?;
-        address.connectors(&self.config)
+        address.connectors(self.config)
     }
 
     /// Finds the configured name of a profile. Letter case matters only if several names differ in nothing else.

@@ -97,24 +97,25 @@ impl DataPlane {
         let destination = address("destinationDataAddress", "destinationDataAddress.")?
             .filter(|_| TransferDirection::of(&profile) == Some(TransferDirection::Push))
             .map(|it| DataAddress::of(&it, &it.endpoint_properties("destinationDataAddress: ")?));
-        self.new_transfer(TransferRequest {
-            api: TransferApi::Legacy,
-            id,
-            profile,
-            provides: true,
-            dataset: message.required(&["datasetId"])?,
-            agreement: message.required(&["agreementId"])?,
-            // In this API, `participantId` names the other party.
-            counterparty: message.required(&["participantId"])?,
-            participant: None,
-            partner_number: message.partner_number()?,
-            asset_type: source.text(&["endpointType"]).ok().flatten(),
-            asset: source.endpoint_properties("sourceDataAddress: ")?,
-            destination: destination.transpose()?,
-            callback: message.text(&["callbackAddress"])?,
-            has_endpoint,
-        })
-        .await
+        self.builder()
+            .new_transfer(TransferRequest {
+                api: TransferApi::Legacy,
+                id,
+                profile,
+                provides: true,
+                dataset: message.required(&["datasetId"])?,
+                agreement: message.required(&["agreementId"])?,
+                // In this API, `participantId` names the other party.
+                counterparty: message.required(&["participantId"])?,
+                participant: None,
+                partner_number: message.partner_number()?,
+                asset_type: source.text(&["endpointType"]).ok().flatten(),
+                asset: source.endpoint_properties("sourceDataAddress: ")?,
+                destination: destination.transpose()?,
+                callback: message.text(&["callbackAddress"])?,
+                has_endpoint,
+            })
+            .await
     }
 }
 

@@ -6,6 +6,7 @@
 mod address;
 mod asset;
 mod auth;
+mod builder;
 mod built_in;
 pub mod callback;
 mod calls;

@@ -106,11 +106,12 @@ fn text(object: &Value, name: &str) -> Result<String, String> {
 }
 
 async fn check_addresses(plane: &DataPlane, record: &ControlPlaneRecord) -> Result<(), String> {
-    plane.check_address("endpoint", record.endpoint.as_str()).await?;
+    let builder = plane.builder();
+    builder.check_address("endpoint", record.endpoint.as_str()).await?;
     let Some(oauth2) = &record.oauth2 else { return Ok(()) };
-    plane.check_address("authorization.tokenEndpoint", &oauth2.token_url).await?;
+    builder.check_address("authorization.tokenEndpoint", &oauth2.token_url).await?;
     match &oauth2.keys {
-        TokenKeys::Url(url) => plane.check_address("authorization.jwksUri", url).await,
+        TokenKeys::Url(url) => builder.check_address("authorization.jwksUri", url).await,
         TokenKeys::Inline(_) => Ok(()),
     }
 }

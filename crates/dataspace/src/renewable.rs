@@ -55,7 +55,7 @@ impl DataPlane {
         let RefreshProperties { refresh_token, endpoint, lifetime_seconds, is_tractus_x } =
             RefreshProperties::read(properties, &address.url)?;
         let authorization = address.authorization().ok_or(format!("{PLACE}refreshToken requires authorization"))?;
-        self.check_address(&format!("{PLACE}refreshEndpoint"), endpoint.as_str()).await?;
+        self.builder().check_address(&format!("{PLACE}refreshEndpoint"), endpoint.as_str()).await?;
         let digest = hashed(&format!("{authorization}\n{refresh_token}\n{endpoint}"));
         Ok(RenewableToken {
             is_encrypted: endpoint.scheme() == "https",
