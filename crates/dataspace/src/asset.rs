@@ -23,6 +23,7 @@ const SECRET_PROPERTIES: [&str; 5] =
 /// The properties that need no action. The content type is always the source's.
 const WITHOUT_EFFECT: [&str; 7] = ["type", "@type", "name", "description", "keyName", "contentType", NON_CHUNKED];
 const NON_FINITE: &str = "isNonFinite";
+const PRIVATE_KEY: &str = "oauth2:privateKeyName";
 /// The name of the flow's parameter that holds the OAuth 2.0 token.
 const TOKEN_PARAM: &str = "access_token";
 
@@ -155,6 +156,12 @@ fn check_supported(properties: &Message) -> Result<(), String> {
     if properties.flag(NON_FINITE)? {
         return Err(format!("{place}{NON_FINITE} is not supported, because a push cannot be triggered again"));
     }
+    if properties.member(PRIVATE_KEY).is_some() {
+        return Err(format!(
+            "{place}{PRIVATE_KEY} is not supported, because Tenure does not sign client assertions; give the OAuth2 \
+             client a secret, save it as a file in dps.secrets.dir, and name that file in oauth2:clientSecretKey instead"
+        ));
+    }
     let known = [&REQUEST_PROPERTIES[..], &PROXY_OPTIONS, &SECRET_PROPERTIES].concat();
     let is_supported = |name: &str| {
         let is_header_or_foreign = name.contains([':', '/']) && !name.starts_with("oauth2:");
@@ -196,7 +203,7 @@ mod tests {
             (json!({ "isNonFinite": "true" }), "triggered again"),
             (json!({ "proxypath": "true" }), "[\"proxypath\"]"),
             (json!({ "proxyPath": "yes" }), "must be true or false"),
-            (json!({ "oauth2:privateKeyName": "k" }), "oauth2:privateKeyName"),
+            (json!({ "oauth2:privateKeyName": "k" }), "in oauth2:clientSecretKey instead"),
             (json!({ "oauth2:tokenUrl": "https://t", "oauth2:clientId": "c" }), "must be set together"),
             (json!({ "secretName": "s" }), "requires authKey"),
             (json!({ "authKey": "X-Key", "secretName": "../s" }), "must name a file"),
