@@ -8,10 +8,11 @@ use tenure_core::{
     flow::spec::{ClientAuth, HttpSource, LoginParam, OAuth2Login, Param, Secret, Text},
     transfer::gateway::Forwarded,
 };
+use url::Url;
 
 use crate::{
     builder::Environment,
-    data_address::{DataAddress, NON_CHUNKED, REQUEST_PROPERTIES, header_name, without_namespace},
+    data_address::{DataAddress, NON_CHUNKED, REQUEST_PROPERTIES, auth_header, without_namespace},
     message::Message,
 };
 
@@ -133,7 +134,7 @@ fn secret_header(properties: &Message) -> Result<Option<(String, SecretName)>, S
     }
     let Some(secret) = SecretName::read(properties, "secretName")? else { return Ok(None) };
     let no_header = || format!("{} requires authKey, the name of the header for the secret", secret.field);
-    Ok(Some((header_name(properties.place, properties.given("authKey")?.ok_or_else(no_header)?)?, secret)))
+    Ok(Some((auth_header(properties.place, properties.given("authKey")?.ok_or_else(no_header)?)?, secret)))
 }
 
 fn login(properties: &Message) -> Result<Option<Login>, String> {
@@ -141,7 +142,10 @@ fn login(properties: &Message) -> Result<Option<Login>, String> {
     let client_secret = SecretName::read(properties, "oauth2:clientSecretKey")?;
     match (text("oauth2:tokenUrl")?, text("oauth2:clientId")?, client_secret, text("oauth2:scope")?) {
         (Some(url), Some(client_id), Some(client_secret), scope) => {
-            Ok(Some(Login { url, client_id, client_secret, scope }))
+            // The validation of the flow would quote the URL, whose query may contain a key.
+            let invalid = || format!("{}oauth2:tokenUrl is not a valid URL", properties.place);
+            let url = Url::parse(&url).ok().filter(|url| url.port() != Some(0)).ok_or_else(invalid)?;
+            Ok(Some(Login { url: url.into(), client_id, client_secret, scope }))
         }
         (None, None, None, None) => Ok(None),
         _ => Err(format!(
@@ -212,6 +216,18 @@ mod tests {
         ] {
             let why = read(properties).unwrap_err();
             assert!(why.contains(words), "{why}");
+        }
+    }
+
+    #[test]
+    fn an_error_does_not_quote_a_value_that_may_be_a_credential() {
+        for properties in [
+            json!({ "authKey": "Bearer hidden", "authCode": "Authorization" }),
+            json!({ "authKey": "Bearer hidden", "secretName": "s" }),
+            json!({ "oauth2:tokenUrl": "https://t:0/?k=hidden", "oauth2:clientId": "c", "oauth2:clientSecretKey": "s" }),
+        ] {
+            let why = read(properties).unwrap_err();
+            assert!(why.contains("not a valid") && !why.contains("hidden"), "{why}");
         }
     }
 }

@@ -93,15 +93,15 @@ impl DataAddress {
 
         let mut headers = Vec::new();
         for (property, name) in properties.members.keys().filter_map(|it| Some((it, it.strip_prefix("header:")?))) {
-            headers.push((name, properties.text(&[property.as_str()])?.unwrap_or_default()));
+            headers.push((header_name(place, name)?, properties.text(&[property.as_str()])?.unwrap_or_default()));
         }
         match (given("authKey")?, given("authCode")?) {
-            (Some(name), Some(value)) => headers.push((name, value)),
+            (Some(name), Some(value)) => headers.push((auth_header(place, name)?, value)),
             (None, None) => (),
             _ => return Err(format!("{place}authKey and authCode must be set together")),
         }
-        let headers = headers.into_iter().map(|(name, value)| Ok((header_name(place, name)?, value.to_owned())));
-        let (headers, method) = (headers.collect::<Result<_, String>>()?, given("method")?);
+        let headers = headers.into_iter().map(|(name, value)| (name, value.to_owned())).collect();
+        let method = given("method")?;
         Ok(DataAddress {
             url: url.into(),
             field,
@@ -156,7 +156,13 @@ fn changes_request(name: &str) -> bool {
     name.starts_with("header:") || name != "baseUrl" && REQUEST_PROPERTIES.contains(&name)
 }
 
-pub(crate) fn header_name(place: &str, name: &str) -> Result<String, String> {
+/// Validates the value of `authKey`. An invalid name is not quoted, because it may be a misplaced credential.
+pub(crate) fn auth_header(place: &str, name: &str) -> Result<String, String> {
+    HeaderName::try_from(name).map_err(|_| format!("{place}authKey is not a valid header name"))?;
+    header_name(place, name)
+}
+
+fn header_name(place: &str, name: &str) -> Result<String, String> {
     match HeaderName::try_from(name) {
         Ok(valid) if !CONNECTION_HEADERS.contains(&valid.as_str()) => Ok(valid.to_string()),
         Ok(_) => Err(format!("{place}the header {name:?} is set by the connection itself and cannot be overridden")),
