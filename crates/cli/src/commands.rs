@@ -13,6 +13,7 @@ mod confirm;
 mod credentials;
 mod diff;
 mod director;
+mod dps;
 mod events;
 mod explain;
 mod failure;
@@ -159,6 +160,9 @@ enum Command {
     /// Serve a remote cluster's API and dashboard on this machine, adding the API token to each request.
     #[command(after_help = proxy::EXAMPLES)]
     Proxy(proxy::Proxy),
+    /// Check whether Tenure can be the data plane for the assets of a dataspace connector.
+    #[command(subcommand, after_help = dps::EXAMPLES)]
+    Dps(dps::Dps),
     /// Print the schema of flow documents, catalogs, the HTTP API or the store's table.
     #[command(after_help = schema::EXAMPLES)]
     Schema(schema::Schema),
@@ -202,6 +206,7 @@ fn perform(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Init(init) => done(runtime()?.block_on(init.run(options.output))),
         Command::Try(trial) => done(runtime()?.block_on(trial.run(options.output))),
         Command::Check(check) => done(check.run(options.output)),
+        Command::Dps(dps) => done(runtime()?.block_on(dps.run(options.output))),
         Command::Explain(explain) => done(explain.run(&options)),
         Command::Schema(schema) => done(schema.run()),
         Command::Completions(completions) => done(completions.run()),

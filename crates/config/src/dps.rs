@@ -23,7 +23,7 @@ use tenure_system::secret;
 pub use self::{
     credentials::{FixedHeader, IncomingCredentials, OAuth2Client, OutgoingCredentials, TrustedIssuer},
     gateway::{AssetSecrets, TokenSettings},
-    register::{OfferedOAuth2, RegisterConfig, SignalingApi},
+    register::{DEFAULT_SOURCE_TYPES, OfferedOAuth2, RegisterConfig, SignalingApi},
 };
 use crate::values::address;
 
@@ -100,6 +100,11 @@ pub struct DpsConfig {
 }
 
 impl RawDps {
+    /// Replaces the secret path, so that the section can be validated on a machine that does not have that secret.
+    pub(crate) fn with_sample_path(self) -> RawDps {
+        RawDps { path: self.path.map(|_| Secret::Value("0".repeat(MIN_PATH_LENGTH))), ..self }
+    }
+
     /// Validates the section. `data_listen` is the value of `--data-listen`, which takes precedence over `data`.
     pub(crate) fn check(
         self,

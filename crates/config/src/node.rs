@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -105,6 +105,18 @@ pub struct LocalApiConfig {
     pub insecure: bool,
 }
 
+/// The subset of a server's settings that decides which assets its data plane accepts.
+pub struct LocalDpsConfig {
+    /// The `[dps]` section. Its secret path is not the real one.
+    pub dps: DpsConfig,
+    /// The environment variables and directories that flows may read.
+    pub flow_access: FlowAccess,
+    /// The ports of the API and of the traffic between nodes.
+    pub node_ports: [u16; 2],
+}
+
+const DEFAULT_PEER_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7071);
+
 /// The default of `--bootstrap-timeout`. It is long, because bootstrapping while the old cluster is still alive would
 /// create two clusters.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
@@ -155,6 +167,23 @@ impl RawConfig {
         if problems.is_empty() { Ok(LocalApiConfig { api, secret, insecure }) } else { Err(problems) }
     }
 
+    /// Validates and returns only the settings that decide which assets the data plane accepts, without reading any
+    /// secret. Returns `None` if there is no `[dps]` section.
+    ///
+    /// # Errors
+    /// Returns the problems with those settings.
+    pub fn local_dps(self) -> Result<Option<LocalDpsConfig>, Vec<String>> {
+        if self.dps == RawDps::default() {
+            return Ok(None);
+        }
+        let mut problems = Vec::new();
+        let api = address("api", self.api.as_deref(), DEFAULT_API_ADDRESS, &mut problems);
+        let peer = address("peer", self.peer.as_deref(), DEFAULT_PEER_ADDRESS, &mut problems);
+        let dps = self.dps.with_sample_path().check(self.data_listen, self.tls_cert.is_some(), &mut problems);
+        let (flow_access, node_ports) = (flow_access(self.flow_access), [api.port(), peer.port()]);
+        if problems.is_empty() { Ok(Some(LocalDpsConfig { dps, flow_access, node_ports })) } else { Err(problems) }
+    }
+
     /// Validates all settings.
     ///
     /// # Errors
@@ -184,7 +213,7 @@ impl RawConfig {
         );
         let secret = secret(self.secret.clone(), self.secret_file.as_deref(), &mut problems);
         let api = address(api_setting, self.api.as_deref(), DEFAULT_API_ADDRESS, &mut problems);
-        let peer = address("peer", self.peer.as_deref(), ([127, 0, 0, 1], 7071).into(), &mut problems);
+        let peer = address("peer", self.peer.as_deref(), DEFAULT_PEER_ADDRESS, &mut problems);
         for (setting, address) in [(api_setting, api), ("peer", peer)] {
             if !address.ip().is_loopback() && !insecure && secret.is_none() {
                 problems.push(format!(
@@ -343,10 +372,7 @@ impl RawConfig {
             dps,
             swap_interval,
             connection_limits: self.connection_limits,
-            flow_access: FlowAccess {
-                directories: self.flow_access.directories.map(|all| all.iter().map(|dir| expand_tilde(dir)).collect()),
-                env: self.flow_access.env,
-            },
+            flow_access: flow_access(self.flow_access),
             warnings: Vec::new(),
         })
     }
@@ -462,6 +488,10 @@ fn expand_tilde(path: &Path) -> PathBuf {
         (Ok(below), Some(home)) => Path::new(&home).join(below),
         _ => path.to_owned(),
     }
+}
+
+fn flow_access(FlowAccess { env, directories }: FlowAccess) -> FlowAccess {
+    FlowAccess { env, directories: directories.map(|all| all.iter().map(|dir| expand_tilde(dir)).collect()) }
 }
 
 fn spool_limit(given: Option<ByteSize>, problems: &mut Vec<String>) -> u64 {

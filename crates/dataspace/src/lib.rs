@@ -10,6 +10,7 @@ mod builder;
 mod built_in;
 pub mod callback;
 mod calls;
+pub mod check;
 mod client;
 mod control_planes;
 mod create;

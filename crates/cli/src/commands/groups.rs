@@ -3,12 +3,13 @@
 use std::fmt::Write;
 
 /// The first command of each group, and the group's heading. The commands appear in the order of their declaration.
-const GROUPS: [(&str, &str); 6] = [
+const GROUPS: [(&str, &str); 7] = [
     ("up", "Run Tenure"),
     ("init", "Write flows, without a cluster"),
     ("apply", "Manage flows"),
     ("top", "Monitor and verify"),
     ("node", "Manage the cluster"),
+    ("dps", "Join a dataspace"),
     ("schema", "Print references"),
 ];
 
@@ -57,6 +58,7 @@ mod tests {
                 "Manage flows: apply flow catalog",
                 "Monitor and verify: top events health verify",
                 "Manage the cluster: node cluster plan token proxy",
+                "Join a dataspace: dps",
                 "Print references: schema completions man help",
             ]
         );

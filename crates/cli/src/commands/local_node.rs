@@ -1,12 +1,23 @@
 //! The settings of the node on this machine. CLI commands read these settings in the same way as the node does. The
 //! commands therefore need no options when run inside the node's container.
 
+use std::path::PathBuf;
+
 use clap::{Args as _, FromArgMatches as _};
 use tenure_config::{LocalApiConfig, RawConfig};
 use tenure_identity::{
     access::{Access, AccessRole, day},
     secret::{SecretSource, Secrets},
 };
+
+/// Reads a node's settings from the environment and the settings file. `file` takes the place of the usual file.
+pub(super) fn settings(file: Option<PathBuf>) -> Result<RawConfig, String> {
+    let up = super::without_empty_variables(RawConfig::augment_args(clap::Command::new("up")));
+    let given = up.try_get_matches_from(["up"]).and_then(|found| RawConfig::from_arg_matches(&found));
+    let mut given = given.map_err(|error| error.to_string())?;
+    given.config = file.or(given.config);
+    given.with_file().map_err(|problems| problems.join("; "))
+}
 
 /// The local node's API address and cluster secret.
 pub(super) struct LocalNode {
@@ -21,10 +32,7 @@ impl LocalNode {
     /// # Errors
     /// Returns a description of the invalid settings.
     pub(super) fn read() -> Result<LocalNode, String> {
-        let up = super::without_empty_variables(RawConfig::augment_args(clap::Command::new("up")));
-        let given = up.try_get_matches_from(["up"]).and_then(|found| RawConfig::from_arg_matches(&found));
-        let given = given.map_err(|error| error.to_string())?;
-        let settings = given.with_file().and_then(RawConfig::local_api).map_err(|problems| problems.join("; "))?;
+        let settings = settings(None)?.local_api().map_err(|problems| problems.join("; "))?;
         let secrets = settings.secret.as_ref().map(SecretSource::read).transpose()?;
         Ok(LocalNode { settings, secrets })
     }

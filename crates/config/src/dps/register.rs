@@ -13,6 +13,8 @@ use super::{
     credentials::{FixedHeader, check_url, require},
 };
 
+/// The types of asset address that are registered by default.
+pub const DEFAULT_SOURCE_TYPES: [&str; 2] = ["HttpData", "ProxyHttpData"];
 const DEFAULT_LOOK_UP_INTERVAL: Duration = Duration::from_secs(10);
 /// The lower limit of `every`, so that a mistake in the unit cannot flood the control plane.
 const MIN_LOOK_UP_INTERVAL: Duration = Duration::from_millis(100);
@@ -73,7 +75,7 @@ impl RegisterConfig {
 
     /// Returns the types of asset address for which a control plane with the older API selects this cluster.
     pub fn source_types(&self) -> Vec<String> {
-        self.source_types.clone().unwrap_or_else(|| vec!["HttpData".to_owned(), "ProxyHttpData".to_owned()])
+        self.source_types.clone().unwrap_or_else(|| DEFAULT_SOURCE_TYPES.map(str::to_owned).into())
     }
 
     pub(super) fn check(&self, config: &DpsConfig, check: &mut impl FnMut(&str, Result<(), String>)) {

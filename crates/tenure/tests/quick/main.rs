@@ -5,6 +5,7 @@ mod support;
 
 mod command_line;
 mod data_port;
+mod dps_check;
 mod features;
 mod files_in_variables;
 mod released;
