@@ -154,9 +154,11 @@ impl ControlPlane {
         self.post("contractdefinitions", "ContractDefinition", all).await;
     }
 
-    /// Creates an asset whose `HttpData` address has the given properties.
+    /// Creates an asset whose address has the given properties. The address's type is `HttpData` by default.
     pub(super) async fn add_asset(&self, id: &str, mut address: Value) {
-        address["type"] = "HttpData".into();
+        if address["type"].is_null() {
+            address["type"] = "HttpData".into();
+        }
         let mut asset = json!({ "@id": id, "properties": { "name": id } });
         match self.api {
             Signalling::Legacy => asset["dataAddress"] = address,

@@ -3,7 +3,10 @@
 //! The provider's data plane is a Tenure cluster. With the older API the consumer needs no data plane, so the test
 //! receives or fetches the data itself. With DPS the consumer has a Tenure cluster too, which stores records in SQLite.
 
-use std::path::{Path, PathBuf};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 use axum::{Json, Router, extract, routing::post};
 use reqwest::Method;
@@ -21,6 +24,8 @@ use super::{
 pub(super) const ROWS: u64 = 20_000;
 /// The header and the value that a provider must send with the data that it pushes to the test's receiver.
 pub(super) const RECEIVER_KEY: (&str, &str) = ("authorization", "made-up-receiver-key");
+/// The name and the value of the only secret that the provider's assets can name.
+pub(super) const ASSET_SECRET: (&str, &str) = ("backend-client", "made-up-backend-secret");
 const NODES: usize = 3;
 
 pub(super) struct Dataspace {
@@ -38,7 +43,11 @@ impl Dataspace {
     /// Starts all programs, and waits until the data planes have registered themselves.
     pub(super) async fn start(dir: &Path, api: Signalling, class_path: &str) -> Dataspace {
         let (endpoints, database) = (Endpoints::start().await, dir.join("consumer.db"));
-        let mut settings = vec![(Side::Provider, provider_settings(api, &endpoints.url).await)];
+        let secrets = dir.join("secrets");
+        fs::create_dir(&secrets)
+            .and_then(|()| fs::write(secrets.join(ASSET_SECRET.0), ASSET_SECRET.1))
+            .expect("a secret");
+        let mut settings = vec![(Side::Provider, provider_settings(api, &endpoints.url, &secrets).await)];
         if api == Signalling::Dps {
             settings.push((Side::Consumer, consumer_settings(&endpoints.url, &database)));
         }
@@ -84,10 +93,11 @@ fn record_profiles() -> impl Iterator<Item = (String, bool, &'static str)> {
     })
 }
 
-async fn provider_settings(api: Signalling, endpoints: &str) -> String {
+async fn provider_settings(api: Signalling, endpoints: &str, secrets: &Path) -> String {
     // With DPS, pushes also fail while a node of the consumer is dead. That must not last long enough to be reported.
     let fail_after = if api == Signalling::Legacy { "10s" } else { "45s" };
-    let mut settings = format!("http-data = true\nfail-after = '{fail_after}'\n");
+    let mut settings =
+        format!("http-data = true\nfail-after = '{fail_after}'\nsecrets.dir = '{}'\n", secrets.display());
     settings += &match api {
         Signalling::Legacy => {
             let url = Side::Provider.url("control");

@@ -10,6 +10,7 @@ mod dataspace;
 mod issuer;
 mod scenario;
 mod transfer;
+mod typical_assets;
 
 use control_plane::Signalling;
 

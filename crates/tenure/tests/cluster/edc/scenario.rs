@@ -11,6 +11,7 @@ use super::{
     dataspace::Dataspace,
     rig::{self, data_plane::SECRET_PATH},
     transfer::{Case, Transfer},
+    typical_assets,
 };
 use crate::support::cluster::{OBSERVATION_PERIOD, TIMEOUT, figure, until};
 
@@ -31,6 +32,10 @@ fn cases(api: Signalling) -> Vec<Case> {
 
 pub(super) async fn run(dir: &Path, api: Signalling, class_path: &str) {
     let (start, mut space) = (Instant::now(), Dataspace::start(dir, api, class_path).await);
+    if api == Signalling::Legacy {
+        // These share the control planes, which are slow to start. They run first, because they check the list of assets.
+        typical_assets::run(dir, &space).await;
+    }
     let requests = cases(api).into_iter().map(|case| {
         let length = if case.is_finite { "finite" } else { "endless" };
         let name = format!("{}-{length}-by-{}", case.profile, case.driver.name()).to_lowercase();
@@ -144,11 +149,11 @@ async fn complete(space: &Dataspace, transfer: &Transfer) {
 }
 
 async fn an_unsupported_asset_is_refused(space: &Dataspace) {
-    let transfer = Transfer::request(space, "unsupported".to_owned(), FILE, &[("proxyPath", "true")]).await;
+    let transfer = Transfer::request(space, "unsupported".to_owned(), FILE, &[("isNonFinite", "true")]).await;
     let detail = transfer.wait_for(space, "TERMINATED").await;
     assert!(space.endpoints.reads(&transfer.name).is_empty());
-    assert!(detail.contains("proxyPath"), "{detail}");
-    figure("an asset with proxyPath = true: terminated at both control planes, with the name of the property");
+    assert!(detail.contains("isNonFinite"), "{detail}");
+    figure("an asset with isNonFinite = true: terminated at both control planes, with the name of the property");
 }
 
 async fn a_missing_file_is_reported(space: &Dataspace) {

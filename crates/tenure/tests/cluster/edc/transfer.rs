@@ -62,7 +62,16 @@ impl Transfer {
         };
         changes.iter().for_each(|(property, value)| address[property] = (*value).into());
         space.provider.add_asset(&name, address).await;
+        let transfer = Transfer::of_asset(space, name, case).await;
+        if transfer.is_fetched_by_test(space) {
+            tokio::spawn(fetch(space.endpoints.clone(), transfer.name.clone()));
+        }
+        transfer
+    }
 
+    /// Negotiates a contract for an existing asset, and requests a transfer.
+    pub(super) async fn of_asset(space: &Dataspace, name: String, case: Case) -> Transfer {
+        let url = &space.endpoints.url;
         let mut request = json!({ "contractId": space.consumer.negotiate(&name).await, "transferType": case.profile });
         if space.api == Signalling::Legacy && case.is_pull() {
             let events = json!({ "uri": format!("{url}/in/started/{name}"), "events": ["transfer.process.started"] });
@@ -76,11 +85,7 @@ impl Transfer {
         let consumer_id =
             text(&space.consumer.post_for_provider("transferprocesses", "TransferRequest", request).await["@id"]);
         let provider_id = space.provider.transfer_for(&consumer_id).await;
-        let transfer = Transfer { case, name, provider_id, consumer_id };
-        if transfer.is_fetched_by_test(space) {
-            tokio::spawn(fetch(space.endpoints.clone(), transfer.name.clone()));
-        }
-        transfer
+        Transfer { case, name, provider_id, consumer_id }
     }
 
     pub(super) fn id(&self, side: Side) -> &str {
@@ -187,12 +192,16 @@ impl Transfer {
     }
 }
 
-/// Builds a request from the latest endpoint reference that the consumer's control plane has announced.
-fn pull_request(http: &reqwest::Client, endpoints: &Endpoints, name: &str) -> Option<RequestBuilder> {
+/// Returns the URL and the token in the latest endpoint reference that the consumer's control plane has announced.
+pub(super) fn endpoint_reference(endpoints: &Endpoints, name: &str) -> Option<(String, String)> {
     let event = endpoints.deliveries(&format!("started/{name}")).into_iter().rfind(|it| it.checksum.is_some())?;
     let event: Value = serde_json::from_slice(&event.text).expect("JSON");
     let property = |name| text(&event["payload"]["dataAddress"]["properties"][format!("{NAMESPACE}{name}")]);
-    Some(http.get(property("endpoint")).header("authorization", property("authorization")))
+    Some((property("endpoint"), property("authorization")))
+}
+
+fn pull_request(http: &reqwest::Client, endpoints: &Endpoints, name: &str) -> Option<RequestBuilder> {
+    endpoint_reference(endpoints, name).map(|(url, token)| http.get(url).header("authorization", token))
 }
 
 /// Acts as the consumer's application. Reads from the provider, and resumes after every error, until the data ends.
