@@ -164,6 +164,10 @@ impl Call {
     }
 
     async fn add_body(&mut self, head: &Parts, mut upload: Upload, options: &Gateway) -> Result<(), Problem> {
+        // A server that does not read the body of a GET would take it for another request, on a shared connection.
+        if self.method.is_safe() {
+            return Ok(());
+        }
         if !options.forwarded.body {
             // A body that is dropped would look delivered. A chunked body can be empty, and that of a GET means nothing.
             if head.method.is_safe() || upload.frame().await.is_none() {
@@ -176,6 +180,10 @@ impl Call {
             ));
         }
         copy(&BODY_HEADERS, &head.headers, &mut self.headers);
+        if self.method == Method::DELETE {
+            // Few servers expect a body here either.
+            self.headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
         self.is_chosen = true;
         self.body = match upload.size_hint().exact() {
             Some(..=MAX_REPEATABLE_BYTES) => {

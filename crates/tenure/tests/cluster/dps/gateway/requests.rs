@@ -48,6 +48,9 @@ async fn a_request_is_forwarded_unchanged_as_far_as_the_proxy_options_allow() {
         assert_eq!(gateways.get(0, &open, rest).await, (200, format!("GET {target} ")));
         assert_eq!(gateways.get(0, &fixed, rest).await, (200, "GET /api?since=00%3A00 ".to_owned()));
     }
+    assert_eq!(backend.state().connections, 1, "the connection is reused");
+    let smuggling = gateways.request(0, &open, Method::GET, "").body("GET /admin HTTP/1.1\r\n\r\n");
+    assert_eq!(smuggling.send().await.unwrap().text().await.unwrap(), "GET /api?key=1 ");
     let multipart = "--b\r\ncontent-type: text/plain\r\n\r\nä\r\n--b--\r\n";
     for (method, body) in [(Method::POST, multipart), (Method::POST, ""), (Method::DELETE, "")] {
         let request = gateways.request(0, &open, method.clone(), "/a").header("content-type", "multipart/mixed");
@@ -56,7 +59,6 @@ async fn a_request_is_forwarded_unchanged_as_far_as_the_proxy_options_allow() {
         assert_eq!(backend.header("content-length"), Some(body.len().to_string()));
         assert_eq!([backend.header("edc-bpn"), backend.header("authorization")], [None, None]);
     }
-    assert_eq!(backend.state().connections, 1, "the connection is reused");
 
     for access in [&open, &fixed] {
         let head = gateways.request(0, access, Method::HEAD, "").send().await.unwrap();
