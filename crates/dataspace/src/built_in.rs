@@ -14,6 +14,7 @@ use crate::{
     asset::Asset,
     builder::{Environment, TransferBuilder},
     create::TransferRequest,
+    data_address::{DataAddress, without_namespace},
     did,
     message::Message,
 };
@@ -27,7 +28,7 @@ impl<E: Environment> TransferBuilder<'_, E> {
         request: &TransferRequest<'_>,
     ) -> Result<(Profile, Option<Gateway>), String> {
         let configured = self.config.profiles.get(name);
-        let default = configured.and_then(|profile| default_asset(profile, request));
+        let default = configured.and_then(|profile| default_asset(profile, request)).transpose()?;
         let asset = Asset::read(default.as_ref().unwrap_or(&request.asset), request.asset_type)?;
         for (field, url) in asset.urls() {
             self.check_address(field, url).await?;
@@ -60,10 +61,34 @@ impl<E: Environment> TransferBuilder<'_, E> {
 }
 
 /// Returns the address in the profile's settings, unless the message has an address of its own.
-fn default_asset(profile: &Profile, request: &TransferRequest<'_>) -> Option<Message> {
-    let mut members = profile.asset.clone().filter(|_| request.asset.property("baseUrl").is_none())?;
-    if let Some(Value::String(path)) = members.get_mut("path") {
-        *path = path.replace("{dataset}", request.dataset);
+fn default_asset(profile: &Profile, request: &TransferRequest<'_>) -> Option<Result<Message, String>> {
+    let members = profile.asset.clone().filter(|_| request.asset.property("baseUrl").is_none())?;
+    Some(for_dataset(Message { members, place: "the profile's asset." }, request.dataset))
+}
+
+/// Fills in `{dataset}`, and moves the path into the base URL, so that it confines the consumer even with `proxyPath`.
+fn for_dataset(asset: Message, dataset: &str) -> Result<Message, String> {
+    let mut asset = without_namespace(&asset);
+    let Some(Value::String(path)) = asset.members.remove("path") else { return Ok(asset) };
+    let mut location = Message { members: Default::default(), place: asset.place };
+    location.members.extend(asset.members.remove_entry("baseUrl"));
+    location.members.insert("path".to_owned(), path.replace("{dataset}", dataset).into());
+    asset.members.insert("baseUrl".to_owned(), DataAddress::of_http_data(&location)?.url.into());
+    Ok(asset)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_path_of_a_profiles_asset_confines_a_consumer_to_its_dataset() {
+        let asset = br#"{"baseUrl": "https://h/api", "path": "sets/{dataset}", "proxyPath": true}"#;
+        let url = |dataset| {
+            let asset = Asset::read(&for_dataset(Message::parse(asset)?, dataset)?, None)?;
+            Ok::<_, String>(asset.address.url)
+        };
+        assert_eq!(url("a b").unwrap(), "https://h/api/sets/a%20b");
+        assert!(url("..").unwrap_err().contains("must not contain"));
     }
-    Some(Message { members, place: "the profile's asset." })
 }
