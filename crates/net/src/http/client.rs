@@ -27,7 +27,7 @@ use super::{
     connection::Connection,
     destination::{Destination, take_destination},
     idle::{IDLE_TIMEOUT, IdleConnections, PooledConnection},
-    request_body::{BoxError, RequestBody},
+    request_body::{BoxError, RequestBody, UploadProgress},
     route::Route,
 };
 use crate::{tls::Trust, transcript};
@@ -56,7 +56,7 @@ pub struct Timeouts {
     /// Timeout for connecting. The TLS handshake has a separate timeout of the same length.
     pub connect: Duration,
     /// Maximum time until the response headers have arrived. It starts when the connection is ready, or at the end of
-    /// a streamed request body.
+    /// a streamed request body. A server that stops reading such a body times out after one to two times as long.
     pub response: Duration,
 }
 
@@ -176,9 +176,18 @@ impl ConnectionPool {
 
 /// Completes when the response is overdue, and returns the timeout. It must be polled after the connection, in the same
 /// task, because nothing wakes it at the end of the body.
-async fn response_timeout(unsent: Weak<()>, timeouts: Option<Timeouts>) -> Duration {
+async fn response_timeout(unsent: Weak<UploadProgress>, timeouts: Option<Timeouts>) -> Duration {
     let Some(Timeouts { response, .. }) = timeouts else { return pending().await };
-    poll_fn(|_| if unsent.strong_count() == 0 { Poll::Ready(()) } else { Poll::Pending }).await;
+    let taken = || unsent.upgrade().map(|progress| progress.taken());
+    while let Some(before) = taken() {
+        tokio::select! {
+            biased;
+            () = poll_fn(|_| if unsent.strong_count() == 0 { Poll::Ready(()) } else { Poll::Pending }) => (),
+            () = sleep(response) => if before.is_some() && taken() == Some(before) {
+                return response;
+            },
+        }
+    }
     sleep(response).await;
     response
 }

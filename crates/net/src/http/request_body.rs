@@ -2,7 +2,10 @@
 
 use std::{
     pin::Pin,
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
     task::{Context, Poll},
 };
 
@@ -21,8 +24,22 @@ enum Content {
     Streamed {
         body: UnsyncBoxBody<Bytes, BoxError>,
         /// Dropped together with the body, as soon as the connection has taken the last chunk.
-        unsent: Arc<()>,
+        unsent: Arc<UploadProgress>,
     },
+}
+
+/// Shows whether the connection is taking the chunks of a streamed body.
+#[derive(Default)]
+pub(super) struct UploadProgress {
+    chunks: AtomicU64,
+    is_waiting_for_body: AtomicBool,
+}
+
+impl UploadProgress {
+    /// Returns the number of chunks that the connection has taken, or `None` while it waits for the next one.
+    pub(super) fn taken(&self) -> Option<u64> {
+        (!self.is_waiting_for_body.load(Relaxed)).then(|| self.chunks.load(Relaxed))
+    }
 }
 
 impl RequestBody {
@@ -43,7 +60,7 @@ impl RequestBody {
     }
 
     /// Returns a reference that is alive for as long as a streamed body is being sent.
-    pub(super) fn unsent(&self) -> Weak<()> {
+    pub(super) fn unsent(&self) -> Weak<UploadProgress> {
         match &self.0 {
             Content::Complete(_) => Weak::new(),
             Content::Streamed { unsent, .. } => Arc::downgrade(unsent),
@@ -71,7 +88,12 @@ impl Body for RequestBody {
         match &mut self.get_mut().0 {
             Content::Complete(bytes) if bytes.is_empty() => Poll::Ready(None),
             Content::Complete(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
-            Content::Streamed { body, .. } => Pin::new(body).poll_frame(cx),
+            Content::Streamed { body, unsent } => {
+                let polled = Pin::new(body).poll_frame(cx);
+                unsent.is_waiting_for_body.store(polled.is_pending(), Relaxed);
+                unsent.chunks.fetch_add(u64::from(polled.is_ready()), Relaxed);
+                polled
+            }
         }
     }
 

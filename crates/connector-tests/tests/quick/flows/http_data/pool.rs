@@ -286,6 +286,18 @@ async fn the_response_timeout_starts_at_the_end_of_a_streamed_body() {
 }
 
 #[tokio::test]
+async fn a_request_times_out_if_the_server_stops_reading_its_streamed_body() {
+    let ((_listener, address), (chunks, body)) = (listen().await, mpsc::channel(64));
+    let chunk = Bytes::from(vec![0; 1 << 20]);
+    (0..64).for_each(|_| chunks.try_send(chunk.clone()).unwrap());
+    let request = Request::post(format!("http://{address}/")).body(RequestBody::streamed(ChannelBody(body))).unwrap();
+    let timeouts = Timeouts { connect: TIMEOUT, response: Duration::from_millis(100) };
+    let pool = HttpClient::default().pool(direct());
+    let reason = timeout(TIMEOUT, pool.send(request, Some(timeouts))).await.unwrap().map(drop).unwrap_err();
+    assert!(reason.detail.contains("no response within"), "{reason}");
+}
+
+#[tokio::test]
 async fn a_token_error_does_not_repeat_the_client_secret() {
     for (error, quoted) in [("invalid_client", " (invalid_client)"), ("bad_hunter", ""), ("aHVudGVy", "")] {
         let endpoint = Upstream::start(move |mut client| {
