@@ -27,7 +27,10 @@ use tenure_core::{id::FlowId, transfer::gateway::GatewayDenial};
 use tenure_net::{http::HttpClient, oauth2::TokenClient};
 use tenure_node::backend::TransferBackend;
 use tenure_system::access::FlowAccess;
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, sleep},
+};
 
 pub(crate) use self::refresh::REFRESH_PATH;
 use self::{
@@ -39,6 +42,10 @@ use crate::{client::BoundedClient, tokens};
 /// Maximum time to wait before reporting that a transfer is unknown or suspended. A consumer may arrive just before this
 /// server learns that the transfer was created or resumed.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of open requests on this server. Each can hold about 1 MiB of buffers while its consumer does not read.
+const MAX_OPEN_REQUESTS: usize = 1024;
+/// Maximum number of open requests of one transfer on this server, so that one consumer cannot lock out the others.
+const MAX_TRANSFER_REQUESTS: usize = 256;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How often the flows' holders learn what the gateway has served.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,13 +60,23 @@ pub(crate) struct PullGateway {
     /// The client for the DID documents of consumers.
     documents: BoundedClient,
     transfers: ServedTransfers,
+    places: Arc<Semaphore>,
 }
 
 impl PullGateway {
     pub(crate) fn new(backend: Arc<dyn TransferBackend>, config: DpsConfig, access: FlowAccess) -> PullGateway {
         let (http, documents) = (HttpClient::default(), BoundedClient::for_messages(&config));
         let (logins, transfers) = (TokenClient::new(http.clone()), ServedTransfers::default());
-        PullGateway { backend, config, access, http, logins, documents, transfers }
+        PullGateway {
+            backend,
+            config,
+            access,
+            http,
+            logins,
+            documents,
+            transfers,
+            places: Arc::new(Semaphore::new(MAX_OPEN_REQUESTS)),
+        }
     }
 
     /// Whether the gateway answers requests for this path.
@@ -91,7 +108,11 @@ impl PullGateway {
         let id = tokens::claimed_flow(token).ok_or_else(wrong_token)?;
         let transfer = self.find(&id).await?;
         transfer.authenticate(token)?;
-        self.fetch(&transfer, Pass::new(Arc::clone(&self.backend), id), request).await
+        let [Ok(own), Ok(shared)] = [&transfer.places, &self.places].map(|it| Arc::clone(it).try_acquire_owned())
+        else {
+            return Err(Problem::retry_later("busy", "too many requests are open on this server; retry later"));
+        };
+        self.fetch(&transfer, Pass::new(Arc::clone(&self.backend), id, [own, shared]), request).await
     }
 
     /// Returns a transfer that this server may serve.

@@ -10,7 +10,10 @@ use std::{
 
 use tenure_core::{id::FlowId, transfer::gateway::GatewayDenial};
 use tenure_node::backend::TransferBackend;
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::{
+    sync::OwnedSemaphorePermit,
+    time::{Instant, Sleep, sleep},
+};
 
 /// Maximum time that a request is paused while this server is out of touch with its cluster.
 pub(super) const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,16 +26,24 @@ pub(super) struct Pass {
     flow: FlowId,
     timer: Option<Pin<Box<Sleep>>>,
     paused_at: Option<Instant>,
+    /// The request's places among the open requests of its transfer and of this server.
+    _places: Option<[OwnedSemaphorePermit; 2]>,
 }
 
 impl Pass {
-    pub(super) fn new(backend: Arc<dyn TransferBackend>, flow: FlowId) -> Pass {
-        Pass { backend, flow, timer: None, paused_at: None }
+    pub(super) fn new(backend: Arc<dyn TransferBackend>, flow: FlowId, places: [OwnedSemaphorePermit; 2]) -> Pass {
+        Pass { backend, flow, timer: None, paused_at: None, _places: Some(places) }
     }
 
     /// Returns a pass for another body of the same request.
     pub(super) fn another(&self) -> Pass {
-        Pass::new(Arc::clone(&self.backend), self.flow.clone())
+        Pass {
+            backend: Arc::clone(&self.backend),
+            flow: self.flow.clone(),
+            timer: None,
+            paused_at: None,
+            _places: None,
+        }
     }
 
     /// Calls `poll` only if the transfer may be served. While the result is pending, the task is woken regularly.

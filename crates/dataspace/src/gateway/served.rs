@@ -31,10 +31,10 @@ use tenure_net::{
     reach::Reach,
 };
 use tenure_system::secret::{self, is_same};
-use tokio::time::Instant;
+use tokio::{sync::Semaphore, time::Instant};
 use tracing::warn;
 
-use super::{PullGateway, fetch::CONNECT_TIMEOUT, target::BaseUrl};
+use super::{MAX_TRANSFER_REQUESTS, PullGateway, fetch::CONNECT_TIMEOUT, target::BaseUrl};
 use crate::tokens::TokenSigner;
 
 /// Time after which a transfer's secret files are read again, so that they can be rotated.
@@ -53,6 +53,8 @@ pub(super) struct ServedTransfer {
     pub(super) signer: TokenSigner,
     pub(super) source: Result<AssetSource, Reason>,
     pub(super) meter: Arc<Meter>,
+    /// The places for the transfer's open requests.
+    pub(super) places: Arc<Semaphore>,
 }
 
 /// The request to an asset's server, before the consumer's parts are added.
@@ -97,7 +99,8 @@ impl ServedTransfers {
         let mut all = Vec::new();
         self.0.write().retain(|flow, transfer| {
             let meter = &transfer.meter;
-            let is_in_use = Arc::strong_count(transfer) > 1 || Arc::strong_count(meter) > 1;
+            let is_in_use =
+                Arc::strong_count(transfer) > 1 || transfer.places.available_permits() < MAX_TRANSFER_REQUESTS;
             let (bytes, has_succeeded) = (meter.bytes.swap(0, Relaxed), meter.has_succeeded.swap(false, Relaxed));
             let failure = meter.failure.lock().take();
             if is_in_use || bytes > 0 || has_succeeded || failure.is_some() {
@@ -150,8 +153,11 @@ impl PullGateway {
         let source = source.await.map_err(|error| Reason::new(Code::SecretMissing, error.to_string()))?;
         let (signer, loaded_at) = (TokenSigner::new(id, &secret), Instant::now());
         let mut all = self.transfers.0.write();
-        let meter = all.get(id).map(|known| Arc::clone(&known.meter)).unwrap_or_default();
-        let transfer = Arc::new(ServedTransfer { flow, loaded_at, secret, options, signer, source, meter });
+        let (meter, places) = match all.get(id) {
+            Some(known) => (Arc::clone(&known.meter), Arc::clone(&known.places)),
+            None => (Arc::default(), Arc::new(Semaphore::new(MAX_TRANSFER_REQUESTS))),
+        };
+        let transfer = Arc::new(ServedTransfer { flow, loaded_at, secret, options, signer, source, meter, places });
         all.insert(id.clone(), Arc::clone(&transfer));
         Ok(transfer)
     }

@@ -92,6 +92,7 @@ async fn respond(state: Arc<Mutex<BackendState>>, request: Request) -> Response 
             Body::from_stream(stream::repeat(chunk).take(count.parse().unwrap())).into_response()
         }
         [.., "broken"] => Body::from_stream(ticks().take(3).chain(stream::iter([Err("broken")]))).into_response(),
+        [.., "silent"] => Body::from_stream(ticks().take(1).chain(stream::pending())).into_response(),
         [.., "endless"] => Body::from_stream(ticks()).into_response(),
         _ => format!("{} {} {body}", head.method, head.uri).into_response(),
     }

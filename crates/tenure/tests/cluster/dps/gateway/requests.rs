@@ -126,6 +126,19 @@ async fn a_response_keeps_its_status_but_only_a_transparent_asset_shows_errors_a
 }
 
 #[tokio::test]
+async fn a_consumer_with_too_many_open_requests_does_not_lock_out_another() {
+    let (gateways, backend) = (Gateways::start(1).await, Backend::start().await);
+    let greedy = gateways.pull(0, "greedy", backend.asset("/silent", json!({}))).await;
+    let other = gateways.pull(0, "other", backend.asset("/api", json!({}))).await;
+    let open = || gateways.request(0, &greedy, Method::GET, "").send();
+    let responses: Vec<_> = stream::iter(0..256).map(|_| open()).buffered(32).collect().await;
+    assert!(responses.iter().all(|response| response.as_ref().unwrap().status() == 200));
+    assert_eq!((open().await.unwrap().status().as_u16(), gateways.get(0, &other, "").await.0), (503, 200));
+    drop(responses);
+    until("the closed requests no longer count", TIMEOUT, async || open().await.unwrap().status() == 200).await;
+}
+
+#[tokio::test]
 async fn the_flow_shows_the_bytes_and_the_failures_of_a_gateway_on_another_server() {
     let (gateways, backend) = (Gateways::start(3).await, Backend::start().await);
     let access = gateways.pull(0, "t", backend.asset("/api", json!({ "proxyPath": true }))).await;
