@@ -30,6 +30,8 @@ use super::{
 /// The headers that describe a body, which the consumer of any asset gets.
 const BODY_HEADERS: [HeaderName; 4] =
     [header::CONTENT_TYPE, header::CONTENT_LENGTH, header::CONTENT_ENCODING, header::CONTENT_RANGE];
+/// The headers that can repeat the request's URL.
+const URL_HEADERS: [HeaderName; 3] = [header::LINK, header::LOCATION, header::CONTENT_LOCATION];
 /// The headers that even the consumer of a transparent asset does not get. A cookie belongs to the provider's session,
 /// and the others would be taken to describe the gateway.
 const WITHHELD_HEADERS: [&str; 4] = ["set-cookie", "alt-svc", "keep-alive", "strict-transport-security"];
@@ -73,6 +75,9 @@ pub(super) fn pass_on(
         head.headers.remove(header::CONTENT_LENGTH);
     }
     let mut headers = if is_transparent { end_to_end(&head.headers) } else { of_body(status, &head.headers) };
+    for (_, value) in headers.iter_mut().filter(|(name, _)| URL_HEADERS.contains(name)) {
+        source.base.hide_query(value);
+    }
     headers.extend(serve::DATA_HEADERS);
     let (meter, place) = (Arc::clone(&transfer.meter), source.place.clone());
     let mut response = Response::new(Body::new(Download { body, pass, meter, place, stalled_since: None }));

@@ -3,7 +3,7 @@
 //! The consumer's spelling is kept, because servers give escapes such as `%2F` their own meaning. They also differ in
 //! how they resolve a path, so a path is refused if any known reading of it leads upwards.
 
-use axum::http::Uri;
+use axum::http::{HeaderValue, Uri};
 use percent_encoding::percent_decode;
 
 /// Maximum number of times that a path may have been percent-encoded. Each proxy behind the gateway may decode it once.
@@ -45,11 +45,7 @@ impl BaseUrl {
             return Err(TargetError::UnsafePath);
         }
         let own_query = self.uri.query().unwrap_or_default();
-        // Servers disagree on which of two parameters counts, so the consumer could otherwise replace the asset's.
-        let is_fixed = |name: &String| parameters(own_query).any(|own| own.eq_ignore_ascii_case(name));
-        if !own_query.is_empty()
-            && let Some(name) = parameters(query).find(is_fixed)
-        {
+        if let Some(name) = self.fixed_parameter(query) {
             return Err(TargetError::FixedParameter(name));
         }
         let slash = if !path.is_empty() || self.uri.path().ends_with('/') { "/" } else { "" };
@@ -59,18 +55,48 @@ impl BaseUrl {
         Uri::try_from(url).map_err(|_| TargetError::TooLong)
     }
 
-    /// Whether `uri`, such as the target of a redirect, is this URL or is below it.
+    /// Returns a parameter in `query` that the asset sets too. Servers disagree on which of the two counts, so it could
+    /// replace the asset's.
+    fn fixed_parameter(&self, query: &str) -> Option<String> {
+        // PHP reads dots, spaces and an unmatched bracket as underscores, and several servers read `a[]` as `a`.
+        let plain = |name: &str| name.to_ascii_lowercase().replace(['.', ' ', '['], "_");
+        let readings = |name: &str| [plain(name), plain(name.split('[').next().unwrap_or_default())];
+        let own: Vec<_> = parameters(self.uri.query()?).map(|name| readings(&name)).collect();
+        parameters(query).find(|name| {
+            let [complete, stem] = readings(name);
+            own.iter().any(|[own_complete, own_stem]| {
+                complete == *own_complete || stem == *own_complete || complete == *own_stem
+            })
+        })
+    }
+
+    /// Removes the asset's query, which may have a key, from a header such as `Link`.
+    pub(super) fn hide_query(&self, value: &mut HeaderValue) {
+        let Some(query) = self.uri.query().filter(|query| !query.is_empty()) else { return };
+        let text = String::from_utf8_lossy(value.as_bytes());
+        if text.contains(query) {
+            let hidden = text.replace(&format!("{query}&"), "").replace(query, "");
+            *value = HeaderValue::try_from(hidden).unwrap_or(HeaderValue::from_static(""));
+        }
+    }
+
+    /// Whether `uri`, such as the target of a redirect, is this URL or is below it, and keeps the asset's query.
     pub(super) fn contains(&self, uri: &Uri) -> bool {
+        let keeps_query = self.uri.query().filter(|own| !own.is_empty()).is_none_or(|own| {
+            let more = uri.query().unwrap_or_default().strip_prefix(own);
+            more.is_some_and(|more| more.is_empty() || more.starts_with('&') && self.fixed_parameter(more).is_none())
+        });
         let rest = uri.path().strip_prefix(self.uri.path().trim_end_matches('/'));
         (uri.scheme(), uri.authority()) == (self.uri.scheme(), self.uri.authority())
+            && keeps_query
             && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/') && stays_below(rest))
     }
 }
 
-/// Returns the decoded names in a query. Some servers also split a query at semicolons, and read `a[]` as `a`.
+/// Returns the decoded names in a query. Some servers also split a query at semicolons.
 fn parameters(query: &str) -> impl Iterator<Item = String> {
     let names = query.split(['&', ';']).filter_map(|pair| url::form_urlencoded::parse(pair.as_bytes()).next());
-    names.map(|(name, _)| name.split(['[', '\0']).next().unwrap_or_default().trim().to_owned())
+    names.map(|(name, _)| name.split('\0').next().unwrap_or_default().trim().to_owned())
 }
 
 /// Whether a path leads only downwards, however often it is decoded.
@@ -141,8 +167,8 @@ mod tests {
 
     #[test]
     fn a_consumer_cannot_repeat_a_parameter_of_the_asset() {
-        for query in ["tenant=b", "x=1&TENANT=b", "x=1;tenant=b", "%74enant", "tenant[]=b", "+tenant=b"] {
-            let refusal = base("http://h/api?tenant=a").join("", query).unwrap_err();
+        for query in ["a_b=2", "x=1&A_B=2", "x=1;a_b=2", "%61_b", "a_b[]=2", "+a_b=2", "a.b=2", "a+b=2", "a[b=2"] {
+            let refusal = base("http://h/api?a_b=1").join("", query).unwrap_err();
             assert!(matches!(refusal, TargetError::FixedParameter(_)), "{query}");
         }
     }
@@ -162,6 +188,17 @@ mod tests {
         assert!(["https://h/api", "https://H/api/", "https://h/api/a?b"].into_iter().all(contains));
         let outside = ["https://h/api2", "https://h/", "http://h/api", "https://h:1/api", "https://h/api/..%2Fa"];
         assert!(!outside.into_iter().any(contains));
+    }
+
+    #[test]
+    fn a_redirect_must_keep_the_assets_query_and_a_header_must_not_show_it() {
+        let base = base("https://h/api?key=1");
+        let contains = |query: &str| base.contains(&format!("https://h/api/a{query}").parse().unwrap());
+        let queries = ["?key=1", "?key=1&page=2", "", "?key=12", "?key=1&key=2"];
+        assert_eq!(queries.map(contains), [true, true, false, false, false]);
+        let mut link = HeaderValue::from_static("</api?key=1&page=2>; rel=next, </api?key=1>; rel=first");
+        base.hide_query(&mut link);
+        assert_eq!(link, "</api?page=2>; rel=next, </api?>; rel=first");
     }
 
     /// Resolves a request's path as a server might. It decodes the path several times, may remove the parameters of the
