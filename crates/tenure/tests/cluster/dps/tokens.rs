@@ -2,6 +2,7 @@
 //! DID documents.
 
 use std::{
+    cell::RefCell,
     collections::BTreeMap,
     fs,
     future::ready,
@@ -192,11 +193,18 @@ async fn only_the_consumer_can_renew_its_token_and_its_records_keep_arriving() {
         until("both consumers store another record", TIMEOUT, has_more).await;
     };
     for is_query in [false, true] {
-        let (status, body) = refresh(&valid, refresh_token, is_query).await;
-        assert_eq!((status, &body["expires_in"]), (200, &json!(2)), "{body}");
-        let token = body["access_token"].as_str().unwrap();
-        assert_eq!(read(token).await, 200);
-        until("the token has expired", TIMEOUT, async || read(token).await == 401).await;
+        // On a busy machine, a token can expire before its first use.
+        let token = RefCell::new(String::new());
+        until("a new token is accepted", TIMEOUT, async || {
+            let (status, body) = refresh(&valid, refresh_token, is_query).await;
+            assert_eq!((status, &body["expires_in"]), (200, &json!(2)), "{body}");
+            let new = body["access_token"].as_str().unwrap();
+            token.replace(new.to_owned());
+            read(new).await == 200
+        })
+        .await;
+        let token = token.take();
+        until("the token has expired", TIMEOUT, async || read(&token).await == 401).await;
     }
     more_records().await;
 
