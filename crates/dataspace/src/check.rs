@@ -104,7 +104,7 @@ impl AssetChecker<'_> {
     async fn check(&self, asset: &ListedAsset) -> CheckedAsset {
         let checked = |result, reason| CheckedAsset { id: asset.id.clone(), result, reason };
         let register = self.builder.config.register.as_ref();
-        let types = register.map_or(DEFAULT_SOURCE_TYPES.map(str::to_owned).into(), |it| it.source_types());
+        let types = register.map_or(DEFAULT_SOURCE_TYPES.map(str::to_owned).into(), |it| it.source_types(true));
         let apis = asset.apis(register.map(|register| register.api));
         if let Some(kind) = asset.address_type(apis[0]).filter(|kind| !types.contains(kind)) {
             let reason = format!("Tenure does not register the address type {kind:?}, only {}", types.join(" and "));

@@ -120,7 +120,7 @@ impl Registrar<'_> {
         let differences = [
             (differs("url", vec![self.endpoint()]), "it has another endpoint; does another cluster have this dps.id?"),
             (differs("allowedTransferTypes", self.profiles()), "it has other profiles"),
-            (is_legacy && differs("allowedSourceTypes", self.settings.source_types()), "it has other source types"),
+            (is_legacy && differs("allowedSourceTypes", self.source_types()), "it has other source types"),
             (has_state("UNREGISTERED"), "it was withdrawn"),
             (
                 has_state("UNAVAILABLE"),
@@ -128,6 +128,10 @@ impl Registrar<'_> {
             ),
         ];
         differences.into_iter().find_map(|(applies, why)| applies.then_some(why))
+    }
+
+    fn source_types(&self) -> Vec<String> {
+        self.settings.source_types(self.config.http_data)
     }
 
     /// Returns the profiles to register. The older API cannot request the standard profile.
@@ -150,7 +154,7 @@ impl Registrar<'_> {
         if self.settings.api == SignalingApi::Legacy {
             return Ok(json!({
                 "@context": { "@vocab": "https://w3id.org/edc/v0.0.1/ns/" }, "@type": "DataPlaneInstance", "@id": id,
-                "url": endpoint, "allowedSourceTypes": self.settings.source_types(), "allowedTransferTypes": profiles,
+                "url": endpoint, "allowedSourceTypes": self.source_types(), "allowedTransferTypes": profiles,
                 "destinationProvisionTypes": [],
             }));
         }

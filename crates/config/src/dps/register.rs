@@ -73,9 +73,11 @@ impl RegisterConfig {
         self.every.as_ref().map_or(DEFAULT_LOOK_UP_INTERVAL, |every| every.0)
     }
 
-    /// Returns the types of asset address for which a control plane with the older API selects this cluster.
-    pub fn source_types(&self) -> Vec<String> {
-        self.source_types.clone().unwrap_or_else(|| DEFAULT_SOURCE_TYPES.map(str::to_owned).into())
+    /// Returns the types of asset address for which a control plane with the older API selects this cluster. Only
+    /// the built-in profiles, which `http_data` enables, can serve `ProxyHttpData`.
+    pub fn source_types(&self, http_data: bool) -> Vec<String> {
+        let default = if http_data { &DEFAULT_SOURCE_TYPES[..] } else { &DEFAULT_SOURCE_TYPES[..1] };
+        self.source_types.clone().unwrap_or_else(|| default.iter().map(|name| (*name).to_owned()).collect())
     }
 
     pub(super) fn check(&self, config: &DpsConfig, check: &mut impl FnMut(&str, Result<(), String>)) {
