@@ -87,10 +87,25 @@ fn flows_with_linger_still_write_together_while_their_sink_asks_for_an_interval(
     let mut stage = started(tcp(), json!("1s"));
     stage.sink.set_min_write_interval(Duration::from_millis(2_500));
     after(&mut stage, 30_400);
-    for (seq, wait) in [(1, 600), (2, 3_000)] {
+    for (seq, wait) in [(1, 600), (2, 2_000)] {
         send(&mut stage, [seq]);
         assert!(after(&mut stage, wait - 1).is_empty());
         assert_eq!(after(&mut stage, 1), [format!("write {seq}: {seq} -> -")]);
+    }
+}
+
+#[test]
+fn linger_does_not_extend_the_interval_that_the_sink_asks_for() {
+    // A standby with the default window limits the interval to 45 seconds.
+    for (linger, interval, wait) in [(40, 45, 40), (30, 45, 30), (30, 60, 60), (59, 60, 59)] {
+        let mut stage = started(tcp(), json!(format!("{linger}s")));
+        stage.sink.set_min_write_interval(Duration::from_secs(interval));
+        after(&mut stage, 3_000 * linger - 1);
+        send(&mut stage, [1]);
+        assert_eq!(after(&mut stage, 1), ["write 1: 1 -> -"]);
+        send(&mut stage, [2]);
+        assert!(after(&mut stage, wait * 1_000 - 1).is_empty(), "linger: {linger}s");
+        assert_eq!(after(&mut stage, 1), ["write 2: 2 -> -"], "linger: {linger}s");
     }
 }
 

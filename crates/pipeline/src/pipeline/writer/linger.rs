@@ -102,8 +102,9 @@ impl Writer {
             let now = parts.world.now();
             let interval = flow_interval(&parts.spec, interval, now.since(self.started.at));
             if interval > linger {
-                let earliest = self.since.after(interval).max(now);
                 // Flows with `linger` must still write at the same time, because their batches do not wait in the sink.
+                // They use the last such time within the interval, because a standby may keep its records no longer.
+                let earliest = self.since.after(interval - linger).max(now);
                 let due = if linger.is_zero() { earliest } else { next_multiple(earliest, linger) };
                 return Some(due.since(now)).filter(|delay| !delay.is_zero());
             }
