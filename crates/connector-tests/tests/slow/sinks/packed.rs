@@ -208,10 +208,18 @@ async fn a_role_that_cannot_repair_the_triggers_is_refused_until_the_owner_has_r
         if change == disable {
             admin.sql("ALTER TABLE tenure_flow_fence ENABLE TRIGGER ALL");
         } else {
-            assert!(error.contains("permission denied") || error.contains("must be owner"), "{error}");
+            assert!(error.contains("must be owner"), "{error}");
             admin.handle(&three, "g").claim(&grant("g", 1, 1)).await.unwrap();
         }
         assert_eq!(successor.claim(&grant("f", 3, 2)).await, claimed(3, Some("3")), "{role}");
+
+        if role == "lacks_trigger" {
+            // A later refusal shows its own cause, not that of the earlier repair.
+            admin.sql(&format!("{disable}; REVOKE ALL ON tenure_packed_slots FROM {role}"));
+            admin.sql("SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE usename = 'lacks_trigger'");
+            let error = successor.claim(&grant("f", 4, 2)).await.unwrap_err().to_string();
+            assert!(error.contains("permission denied for table tenure_packed_slots"), "{error}");
+        }
     }
 }
 

@@ -137,7 +137,10 @@ impl Packing {
         if found.is_granted && !found.is_enabled {
             session.execute(RETIRE_ALL).await?;
         }
-        self.status.lock().found = Some(found);
+        let mut status = self.status.lock();
+        // Another node may have installed the tables since this node failed to.
+        status.failure.take_if(|_| found.is_installed);
+        status.found = Some(found);
         Ok(())
     }
 
