@@ -23,12 +23,11 @@ use tenure_core::moment::Rng;
 use tenure_fleet::{
     documents,
     feeds::{FeedPlan, FeedServer},
-    ports::Ports,
     process::NodePlan,
 };
 use tenure_sim::{event::Event, executor::Pid, time::Time};
 use tenure_system::descriptors::raise_limit;
-use tenure_testbed::network;
+use tenure_testbed::{network, port::free_address};
 
 use crate::{
     exchange,
@@ -457,7 +456,6 @@ fn machines(
     library: Option<&Path>,
     url: &str,
 ) -> io::Result<Vec<Arc<Machine>>> {
-    let mut ports = Ports::new()?;
     let mut peers: Vec<SocketAddr> = Vec::new();
     let mut machines = Vec::new();
     for number in 0..size.servers + size.workers {
@@ -476,7 +474,7 @@ fn machines(
                 let address = exchange::address(place);
                 (SocketAddr::from((address, API)), SocketAddr::from((address, PEER)))
             }
-            None => (ports.free()?, ports.free()?),
+            None => (free_address(), free_address()),
         };
         let switches = Switches::new(dir.join(format!("{name}.switches")))?;
         let mut env = vec![(PG_URL.to_owned(), url.to_owned())];

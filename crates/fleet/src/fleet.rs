@@ -12,7 +12,6 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     client::{Api, ClusterInfo, NodeInfo},
-    ports::Ports,
     process::{NodePlan, NodeProcess},
 };
 
@@ -22,7 +21,6 @@ use super::{
 pub struct Fleet {
     program: PathBuf,
     dir: PathBuf,
-    ports: Ports,
     members: Vec<Member>,
 }
 
@@ -36,9 +34,9 @@ struct Member {
 
 impl Fleet {
     /// Creates a fleet without any nodes. `dir` must already exist.
-    pub fn new(program: &Path, dir: &Path) -> io::Result<Fleet> {
+    pub fn new(program: &Path, dir: &Path) -> Fleet {
         raise_limit();
-        Ok(Fleet { program: program.into(), dir: dir.into(), ports: Ports::new()?, members: Vec::new() })
+        Fleet { program: program.into(), dir: dir.into(), members: Vec::new() }
     }
 
     /// Configures another node, which will join the first one, and returns its index without starting it. `extra` holds
@@ -51,8 +49,8 @@ impl Fleet {
             data: self.dir.join(&name),
             log: self.dir.join(format!("{name}.log")),
             name,
-            api: self.ports.free()?,
-            peer: self.ports.free()?,
+            api: tenure_ports::free_address()?,
+            peer: tenure_ports::free_address()?,
             join: self.members.first().map(|first| first.plan.peer).into_iter().collect(),
             extra: extra.iter().map(|&argument| argument.to_owned()).collect(),
             env: env.to_vec(),

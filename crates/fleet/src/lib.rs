@@ -7,5 +7,4 @@ pub mod documents;
 pub mod feeds;
 pub mod fleet;
 pub mod lock;
-pub mod ports;
 pub mod process;

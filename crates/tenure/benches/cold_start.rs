@@ -50,7 +50,7 @@ async fn measure() -> Result<(), Box<dyn Error>> {
     };
     let env: Vec<_> = postgres.iter().map(|postgres| ("PG_URL".to_owned(), postgres.database())).collect();
     let server = FeedServer::start(&FeedPlan { rate, ..FeedPlan::new(flows) })?;
-    let mut fleet = Fleet::new(Path::new(env!("CARGO_BIN_EXE_tenure")), dir.path())?;
+    let mut fleet = Fleet::new(Path::new(env!("CARGO_BIN_EXE_tenure")), dir.path());
     for _ in 0..3 {
         let node = fleet.plan(&[], &env)?;
         fleet.start(node)?;

@@ -23,8 +23,7 @@ use std::{
 
 use rustix::process::{Pid, Signal};
 use serde_json::{Value, json};
-use tenure_fleet::ports::Ports;
-use tenure_testbed::processes::send_signal;
+use tenure_testbed::{port::free_address, processes::send_signal};
 
 use crate::{
     harness::{
@@ -118,14 +117,14 @@ async fn main() {
     if !harness::is_requested() {
         return;
     }
-    let (temporary, mut ports) = (tempfile::tempdir().unwrap(), Ports::new().unwrap());
+    let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path();
     // The workers of nginx run as another user if it is started by root.
     fs::set_permissions(dir, fs::Permissions::from_mode(0o755)).unwrap();
     fs::create_dir(dir.join("api")).unwrap();
     FILES.iter().for_each(|(name, size)| fs::write(dir.join("api").join(name), vec![b'x'; *size]).unwrap());
     fs::write(dir.join("report.lua"), REPORT_SCRIPT).unwrap();
-    let (backend, proxy) = (ports.free().unwrap(), ports.free().unwrap());
+    let (backend, proxy) = (free_address(), free_address());
     let _backend = Nginx::start(dir, backend, "1", "", &format!("root {};", dir.display())).await;
 
     let mut gateways = Gateways::start(1).await;

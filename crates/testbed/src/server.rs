@@ -20,7 +20,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::{
     installed::{programs, unprivileged},
     port::free_port,
-    processes::{children, is_gone},
+    processes::{children, is_gone, wait_until_frozen},
 };
 
 /// Maximum time to wait for a server to start or shut down. It is generous because test machines are busy.
@@ -262,6 +262,10 @@ impl Postgres {
 
     /// Kills every process of the server with SIGKILL, like a crash of its container.
     pub fn kill9(&self) {
+        // A process that the postmaster forks after the list was made would keep the next server from starting.
+        if let Some(postmaster) = self.processes().first().filter(|pid| kill_process(**pid, Signal::STOP).is_ok()) {
+            wait_until_frozen(postmaster.as_raw_pid().cast_unsigned());
+        }
         let processes = self.processes();
         for pid in &processes {
             // The process may already have exited.
@@ -418,12 +422,12 @@ impl Postgres {
     pub(crate) fn wait(&self, what: &str, done: impl Fn() -> bool) {
         let start = Instant::now();
         while !done() {
-            let log = || fs::read_to_string(self.log()).unwrap_or_default();
-            assert!(
-                start.elapsed() < TIMEOUT,
-                "timed out after {TIMEOUT:?} waiting for {what}; the server's log:\n{}",
-                log()
-            );
+            if start.elapsed() >= TIMEOUT {
+                // CI's summary repeats only the first line of a panic.
+                let log = fs::read_to_string(self.log()).unwrap_or_default();
+                let cause = log.lines().rfind(|line| line.contains("FATAL")).or(log.lines().last()).unwrap_or_default();
+                panic!("timed out after {TIMEOUT:?} waiting for {what}: {cause}\nthe server's log:\n{log}");
+            }
             thread::sleep(Duration::from_millis(10));
         }
     }

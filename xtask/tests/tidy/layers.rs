@@ -37,7 +37,7 @@ fn the_lower_crates_depend_only_on_the_crates_that_the_architecture_allows() {
             "a list's reader does not use the store",
         ),
         ("node", "codec core net pipeline store system", "the simulator provides its own engine and connectors"),
-        ("fleet", "core system", "fleet must only run nodes as processes"),
+        ("fleet", "core ports system", "fleet must only run nodes as processes"),
     ] {
         assert_eq!(Vec::from_iter(crates_below(name)).join(" "), expected, "{name}: {why}");
     }

@@ -109,7 +109,7 @@ impl Demo {
         Ok(Demo {
             args: args.clone(),
             show: DemoOutput::new(args.seconds.map(Duration::from_secs)),
-            fleet: Fleet::new(&program, dir).into_diagnostic()?,
+            fleet: Fleet::new(&program, dir),
             database: dir.join("feeds.db"),
             live_feeds: usize::from(args.feeds) / 2,
             ready_at: None,

@@ -23,8 +23,8 @@ use futures_util::{SinkExt, StreamExt};
 use rustls::{ServerConfig, crypto::ring, pki_types::PrivateKeyDer};
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
-use tenure_fleet::ports::Ports;
 use tenure_system::descriptors::raise_limit;
+use tenure_testbed::port::free_address;
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::{TcpListener, TcpSocket, TcpStream},
@@ -113,7 +113,7 @@ impl Feeds {
         raise_limit();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         // Do not bind port 0, because the readers of a large fleet occupy the whole ephemeral port range.
-        let address = Ports::new().and_then(|mut ports| ports.free()).expect("a free port");
+        let address = free_address();
         let listener = {
             let _context = runtime.enter();
             let socket = TcpSocket::new_v4().expect("a socket");

@@ -58,7 +58,7 @@ impl Nodes {
 
     fn plan(contestant: &Contestant, roles: &[&str], starts_per_second: usize, url: &str) -> Nodes {
         let dir = tempfile::Builder::new().prefix("tenure-bench-").tempdir().expect("a temporary directory");
-        let mut fleet = Fleet::new(&contestant.program, dir.path()).expect("a fleet");
+        let mut fleet = Fleet::new(&contestant.program, dir.path());
         let (env, rate) = ([(URL_VARIABLE.to_owned(), url.to_owned())], starts_per_second.to_string());
         for role in roles {
             fleet.plan(&["--role", role, "--starts-per-second", &rate], &env).expect("free ports");

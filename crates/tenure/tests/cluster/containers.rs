@@ -9,7 +9,8 @@ use std::{
 use axum::{Router, routing::get};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use tenure_fleet::{client::Api, documents::TABLE, feeds::FeedPlan, ports::Ports};
+use tenure_fleet::{client::Api, documents::TABLE, feeds::FeedPlan};
+use tenure_testbed::port::free_address;
 use tokio::net::TcpListener;
 
 use crate::support::cluster::{Bed, TIMEOUT, figure, until};
@@ -91,10 +92,9 @@ impl Drop for Nameless {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_takes_its_name_and_zone_from_ecs_metadata_if_it_is_available() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut ports = Ports::new().expect("ports");
     let mut nodes = Vec::new();
     for behaviour in [MetadataBehaviour::Responds, MetadataBehaviour::Hangs, MetadataBehaviour::SendsGarbage] {
-        let (api, peer) = (ports.free().expect("a port"), ports.free().expect("a port"));
+        let (api, peer) = (free_address(), free_address());
         let log = dir.path().join(format!("{behaviour:?}.log"));
         let node = Command::new(env!("CARGO_BIN_EXE_tenure"))
             .args(["demo", "--child-of", &std::process::id().to_string(), "--", "up", "--log-format", "json", "--data"])

@@ -33,7 +33,7 @@ async fn the_restart_command_unblocks_a_flow_whose_fence_was_written_by_a_previo
     let file = dir.path().join("feeds.db");
     let server = FeedServer::start(&FeedPlan::new(1)).expect("a feed server");
     let flow = documents::flow(&server, 0, Way::Tcp, &documents::sqlite(&file));
-    let mut fleet = Fleet::new(Path::new(env!("CARGO_BIN_EXE_tenure")), dir.path()).expect("a fleet");
+    let mut fleet = Fleet::new(Path::new(env!("CARGO_BIN_EXE_tenure")), dir.path());
     // With the in-memory store, each start of the process creates a new cluster.
     let node = fleet.plan(&["--store", "memory"], &[]).expect("a plan");
     let api = fleet.api(node).clone();

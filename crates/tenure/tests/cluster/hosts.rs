@@ -14,8 +14,8 @@ use tenure_fleet::{
     documents::{self, Way},
     feeds::{FeedPlan, FeedServer},
     fleet::Fleet,
-    ports::Ports,
 };
+use tenure_testbed::port::free_address;
 use tokio::time::sleep;
 
 /// Timeout for every wait in this file. A passing test never comes close to it.
@@ -34,7 +34,7 @@ impl Hosts {
     fn new() -> Hosts {
         let dir = tempfile::tempdir().expect("a directory");
         let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/hosts/prepared.sh");
-        Hosts { fleet: Fleet::new(&program, dir.path()).expect("a fleet"), dir }
+        Hosts { fleet: Fleet::new(&program, dir.path()), dir }
     }
 
     /// Starts a node from a shell that first runs `prepare`, and waits until the node is ready.
@@ -232,8 +232,7 @@ async fn sighup_shuts_down_a_node_that_runs_in_a_terminal() {
 async fn a_node_without_a_terminal_logs_and_ignores_sighup() {
     let dir = tempfile::tempdir().unwrap();
     let log = dir.path().join("log");
-    let mut ports = Ports::new().unwrap();
-    let (api, peer) = (ports.free().unwrap(), ports.free().unwrap());
+    let (api, peer) = (free_address(), free_address());
     let child_of = std::process::id().to_string();
     // `setsid` starts a new session without a controlling terminal, wherever this test runs.
     let mut node = Command::new("env")

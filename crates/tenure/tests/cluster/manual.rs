@@ -16,8 +16,7 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
-use tenure_fleet::ports::Ports;
-use tenure_testbed::server::Postgres;
+use tenure_testbed::{port::free_port, server::Postgres};
 
 use crate::{
     edc::{self, rig::sandbox},
@@ -74,8 +73,8 @@ struct Shell {
 
 impl Shell {
     fn start(variables: &[(&str, &str)]) -> Shell {
-        let (directory, mut free) = (tempfile::tempdir().unwrap(), Ports::new().unwrap());
-        let ports = PORTS.map(|_| free.free().unwrap().port());
+        let directory = tempfile::tempdir().unwrap();
+        let ports = PORTS.map(|_| free_port());
         let bin = directory.path().join("bin");
         fs::create_dir(&bin).unwrap();
         symlink(program(), bin.join("tenure")).unwrap();

@@ -177,7 +177,7 @@ fn an_empty_environment_variable_is_treated_as_unset() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn apply_with_prune_leaves_only_the_flows_that_the_files_define() {
     let dir = tempfile::tempdir().unwrap();
-    let mut fleet = Fleet::new(Path::new(env!("CARGO_BIN_EXE_tenure")), dir.path()).unwrap();
+    let mut fleet = Fleet::new(Path::new(env!("CARGO_BIN_EXE_tenure")), dir.path());
     let node = fleet.plan(&[], &[]).unwrap();
     fleet.start(node).unwrap();
     fleet.ready(node, Duration::from_secs(90)).await.unwrap();
@@ -210,7 +210,7 @@ async fn apply_with_prune_leaves_only_the_flows_that_the_files_define() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deeply_nested_document_is_rejected_without_a_stack_overflow() {
     let dir = tempfile::tempdir().unwrap();
-    let mut fleet = Fleet::new(Path::new(env!("CARGO_BIN_EXE_tenure")), dir.path()).unwrap();
+    let mut fleet = Fleet::new(Path::new(env!("CARGO_BIN_EXE_tenure")), dir.path());
     let node = fleet.plan(&[], &[]).unwrap();
     fleet.start(node).unwrap();
     fleet.ready(node, Duration::from_secs(90)).await.unwrap();

@@ -11,8 +11,8 @@ use tenure_fleet::{
     documents::{self, TABLE},
     feeds::{FeedPlan, FeedServer},
     fleet::Fleet,
-    ports::Ports,
 };
+use tenure_testbed::port::free_address;
 
 use crate::support::{
     cluster::{TIMEOUT, until},
@@ -27,10 +27,10 @@ const TRANSFER: &str = "dps.transfer";
 /// Starts three servers that advertise to the director. Returns the servers, and the URLs at which they accept requests
 /// from a dataspace control plane.
 async fn start_nodes(dir: &Path, feeds: &FeedServer, director: &str) -> (Fleet, Vec<String>) {
-    let (mut fleet, mut ports) = (Fleet::new(Path::new(TENURE), dir).unwrap(), Ports::new().unwrap());
+    let mut fleet = Fleet::new(Path::new(TENURE), dir);
     let mut signaling = Vec::new();
     for number in 0..3 {
-        let (config, listen, feeds) = (dir.join(format!("{number}.toml")), ports.free().unwrap(), feeds.address());
+        let (config, listen, feeds) = (dir.join(format!("{number}.toml")), free_address(), feeds.address());
         let text = format!(
             r#"
             [dps]

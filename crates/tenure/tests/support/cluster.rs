@@ -115,7 +115,7 @@ impl Bed {
         let postgres = Postgres::start();
         let url = postgres.database();
         let dir = tempfile::Builder::new().prefix("tenure-test-").tempdir().expect("a temporary directory");
-        let fleet = Fleet::new(&program(), dir.path()).expect("a fleet");
+        let fleet = Fleet::new(&program(), dir.path());
         let server = FeedServer::start(plan).expect("a feed server");
         Bed { fleet, server, url, postgres, dir: Some(dir), idle: BTreeSet::new(), arguments, store: None }
     }

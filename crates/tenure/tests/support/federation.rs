@@ -34,7 +34,7 @@ impl Federation {
     /// Configures `count` directors without starting them. Each is given the URL of the next as its peer.
     pub(crate) fn planned(count: usize) -> Federation {
         let dir = tempfile::tempdir().unwrap();
-        let mut fleet = Fleet::new(Path::new(TENURE), dir.path()).unwrap();
+        let mut fleet = Fleet::new(Path::new(TENURE), dir.path());
         let ports = Vec::from_iter((0..count).map(|_| fleet.plan(&[], &[]).map(|n| fleet.plan_of(n).api).unwrap()));
         let urls = Vec::from_iter(ports.iter().map(|address| format!("http://{address}")));
         let http = http::plain().redirect(Policy::none()).timeout(TIMEOUT).build().unwrap();

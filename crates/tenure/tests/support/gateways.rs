@@ -10,7 +10,8 @@ use std::{
 use reqwest::{Client, Method, RequestBuilder, redirect::Policy};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tenure_fleet::{fleet::Fleet, ports::Ports};
+use tenure_fleet::fleet::Fleet;
+use tenure_testbed::port::free_address;
 
 use super::cluster::{TIMEOUT, program};
 
@@ -24,7 +25,6 @@ pub(crate) struct Gateways {
     http: Client,
     messages: AtomicUsize,
     dir: TempDir,
-    _ports: Ports,
 }
 
 /// What the consumer of a pull transfer is given.
@@ -43,11 +43,11 @@ impl Gateways {
 
     /// Starts one server for each binary.
     pub(crate) async fn of(programs: &[PathBuf]) -> Gateways {
-        let (dir, mut ports, mut urls) = (TempDir::new().unwrap(), Ports::new().unwrap(), Vec::new());
-        let (mut fleet, secrets) = (Fleet::new(&program(), dir.path()).unwrap(), dir.path().join("secrets"));
+        let (dir, mut urls) = (TempDir::new().unwrap(), Vec::new());
+        let (mut fleet, secrets) = (Fleet::new(&program(), dir.path()), dir.path().join("secrets"));
         fs::create_dir(&secrets).unwrap();
         for binary in programs {
-            let (listen, data) = (ports.free().unwrap(), ports.free().unwrap());
+            let (listen, data) = (free_address(), free_address());
             let mut text = format!(
                 "[dps]\nlisten = '{listen}'\ndata = '{data}'\nurl = '{PUBLIC_URL}'\nreach = ['127.0.0.1/32']\n\
                  http-data = true\n"
@@ -63,7 +63,7 @@ impl Gateways {
         }
         let _already_installed = rustls::crypto::ring::default_provider().install_default();
         let http = Client::builder().no_proxy().redirect(Policy::none()).timeout(TIMEOUT).build().unwrap();
-        let mut gateways = Gateways { fleet, urls, http, messages: AtomicUsize::new(0), dir, _ports: ports };
+        let mut gateways = Gateways { fleet, urls, http, messages: AtomicUsize::new(0), dir };
         for node in 0..programs.len() {
             gateways.start_node(node).await;
         }

@@ -11,9 +11,9 @@ use rusqlite::{Connection, OpenFlags};
 use serde_json::{Value, json};
 use tenure_fleet::{
     client::Api,
-    ports::Ports,
     process::{NodePlan, NodeProcess},
 };
+use tenure_testbed::port::free_address;
 
 use super::cluster::TIMEOUT;
 pub(crate) use super::cluster::program;
@@ -44,7 +44,6 @@ pub(crate) struct Node {
     process: NodeProcess,
     pub(crate) plan: NodePlan,
     pub(crate) api: Api,
-    _ports: Ports,
     dir: tempfile::TempDir,
 }
 
@@ -55,7 +54,7 @@ impl Node {
 
     /// Starts a node with additional environment variables and with `config` as its `tenure.toml`.
     pub(crate) async fn start_with(env: &[(&str, &str)], config: &str) -> Node {
-        let (dir, mut ports) = (tempfile::tempdir().expect("a directory"), Ports::new().expect("ports"));
+        let dir = tempfile::tempdir().expect("a directory");
         fs::write(dir.path().join("tenure.toml"), config).expect("the configuration is written");
         let env = env.iter().chain(&[("TOKEN", TOKEN)]).map(|(name, value)| (name.to_string(), value.to_string()));
         let plan = NodePlan {
@@ -64,14 +63,14 @@ impl Node {
             name: "n1".to_owned(),
             data: dir.path().join("data"),
             log: dir.path().join("log"),
-            api: ports.free().expect("a port"),
-            peer: ports.free().expect("a port"),
+            api: free_address(),
+            peer: free_address(),
             join: Vec::new(),
             extra: Vec::new(),
             env: env.collect(),
         };
         let (process, api) = (plan.start().expect("the node starts"), Api::at(plan.api).with_timeout(TIMEOUT));
-        let node = Node { process, plan, api, _ports: ports, dir };
+        let node = Node { process, plan, api, dir };
         node.until("the node is ready", async || node.api.is_ready().await).await;
         node
     }

@@ -8,7 +8,8 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use tenure_fleet::{feeds::FeedPlan, ports::Ports};
+use tenure_fleet::feeds::FeedPlan;
+use tenure_testbed::port::free_address;
 
 use super::{
     cluster::{Bed, TIMEOUT},
@@ -23,7 +24,6 @@ pub(crate) struct ControlPlane {
     pub(crate) partner: Partner,
     pub(crate) http: reqwest::Client,
     messages: AtomicUsize,
-    _ports: Ports,
 }
 
 /// The transfer profiles. `feed-push` sends or receives one of the feed server's feeds. `count-push` sends the numbers
@@ -86,10 +86,10 @@ pub(crate) async fn data_plane_of(
     feeds: &FeedPlan,
     is_registered: bool,
 ) -> (Bed, ControlPlane) {
-    let (mut bed, mut ports, mut urls) = (Bed::with_roles(&[], feeds).await, Ports::new().unwrap(), Vec::new());
+    let (mut bed, mut urls) = (Bed::with_roles(&[], feeds).await, Vec::new());
     let partner = Partner::at("127.0.0.1").await;
     for (role, program) in nodes {
-        let (node, listen, data) = (bed.plan(role), ports.free().unwrap(), ports.free().unwrap());
+        let (node, listen, data) = (bed.plan(role), free_address(), free_address());
         let registered = if is_registered { format!("control-plane = '{}'", partner.url) } else { String::new() };
         let head = format!(
             "[dps]\nlisten = '{listen}'\ndata = '{data}'\npath.value = '{SECRET_PATH}'\nreach = ['127.0.0.1/32', '{}/32']\n{registered}",
@@ -112,7 +112,7 @@ pub(crate) async fn data_plane_of(
     bed.fleet.voters(urls.len(), TIMEOUT).await.unwrap();
     let _or_is_there = rustls::crypto::ring::default_provider().install_default();
     let http = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(30)).build().unwrap();
-    (bed, ControlPlane { urls, partner, http, messages: AtomicUsize::new(0), _ports: ports })
+    (bed, ControlPlane { urls, partner, http, messages: AtomicUsize::new(0) })
 }
 
 impl ControlPlane {

@@ -3,8 +3,8 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use serde_json::json;
-use tenure_fleet::{ports::Ports, process::NodePlan};
-use tenure_testbed::upstream::Upstream;
+use tenure_fleet::process::NodePlan;
+use tenure_testbed::{port::free_address, upstream::Upstream};
 
 use super::one_node::{apply, catalog, history, json_of, prints, shows};
 use crate::support::{
@@ -29,8 +29,7 @@ async fn the_history_names_the_token_and_the_note_of_each_request() {
     // because Tenure treats an IPv4-mapped loopback address as a public address.
     let mut node = Node::start().await;
     node.plan.env.push(("TENURE_SECRET".to_owned(), OLD_SECRET.to_owned()));
-    let mut ports = Ports::new().expect("ports");
-    let [api, peer] = [(); 2].map(|()| ports.free().expect("a port"));
+    let [api, peer] = [(); 2].map(|()| free_address());
     let protected = NodePlan {
         api: SocketAddr::from((Ipv4Addr::LOCALHOST.to_ipv6_mapped(), api.port())),
         peer,

@@ -5,16 +5,13 @@ use std::{
     net::{Ipv4Addr, SocketAddr, TcpStream},
 };
 
-use tenure_fleet::{
-    ports::Ports,
-    process::{NodePlan, NodeProcess},
-};
+use tenure_fleet::process::{NodePlan, NodeProcess};
+use tenure_testbed::port::free_address;
 
 use crate::support::{node::Node, page::Page};
 
 pub(super) struct ProtectedNode {
     _processes: [NodeProcess; 2],
-    _ports: Ports,
     server: String,
     proxy: SocketAddr,
     /// Another node, which only provides the directory and the command line.
@@ -25,8 +22,7 @@ impl ProtectedNode {
     pub(super) async fn start() -> ProtectedNode {
         let mut host = Node::start().await;
         host.plan.env.push(("TENURE_SECRET".to_owned(), "0123456789abcdef0123456789abcdef".to_owned()));
-        let mut ports = Ports::new().expect("ports");
-        let [api, peer, proxy] = [(); 3].map(|()| ports.free().expect("a port"));
+        let [api, peer, proxy] = [(); 3].map(|()| free_address());
         // The node requires API tokens because Tenure treats an IPv4-mapped loopback address as a public address.
         let protected = NodePlan {
             api: SocketAddr::from((Ipv4Addr::LOCALHOST.to_ipv6_mapped(), api.port())),
@@ -46,7 +42,7 @@ impl ProtectedNode {
         let arguments = ["proxy", "--listen", &proxy.to_string(), "--server", &server].map(OsString::from);
         let processes = [viewer.start_with(arguments.into()).expect("the proxy starts"), node];
         host.until("the proxy listens", async || TcpStream::connect(proxy).is_ok()).await;
-        ProtectedNode { _processes: processes, _ports: ports, server, proxy, host }
+        ProtectedNode { _processes: processes, server, proxy, host }
     }
 
     /// Runs a `tenure` command with full access, and asserts that it succeeds.

@@ -9,11 +9,8 @@ use std::{
 use rustls::{ServerConfig, crypto::ring, pki_types::PrivateKeyDer};
 use serde_json::{Value, json};
 use tempfile::{NamedTempFile, TempDir};
-use tenure_fleet::{
-    ports::Ports,
-    process::{NodePlan, NodeProcess},
-};
-use tenure_testbed::upstream::header;
+use tenure_fleet::process::{NodePlan, NodeProcess};
+use tenure_testbed::{port::free_address, upstream::header};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader},
     net::TcpListener,
@@ -134,7 +131,6 @@ async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, seen: &Requests) -> 
 struct RetryingServer {
     _process: NodeProcess,
     plan: NodePlan,
-    _ports: Ports,
     _dir: TempDir,
 }
 
@@ -142,20 +138,20 @@ impl RetryingServer {
     /// Starts the server, with `parameters` appended to the store's URL. The URL names an AWS region that does not
     /// exist.
     fn start(parameters: &str, variables: &[(&str, &str)]) -> RetryingServer {
-        let (dir, mut ports) = (tempfile::tempdir().unwrap(), Ports::new().unwrap());
+        let dir = tempfile::tempdir().unwrap();
         let plan = NodePlan {
             program: program(),
             dir: Some(dir.path().to_owned()),
             name: "n1".to_owned(),
             data: dir.path().join("data"),
             log: dir.path().join("log"),
-            api: ports.free().unwrap(),
-            peer: ports.free().unwrap(),
+            api: free_address(),
+            peer: free_address(),
             join: Vec::new(),
             extra: vec![format!("--store=dynamodb://tenure?region=xx-test-1{parameters}"), "--session-ttl=60s".into()],
             env: environment(variables).into_iter().map(|(name, value)| (name.into(), value.into())).collect(),
         };
-        RetryingServer { _process: plan.start().unwrap(), plan, _ports: ports, _dir: dir }
+        RetryingServer { _process: plan.start().unwrap(), plan, _dir: dir }
     }
 }
 

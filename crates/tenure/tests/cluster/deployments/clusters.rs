@@ -15,8 +15,8 @@ use tenure_fleet::{
     documents::{self, TABLE, Way},
     feeds::{FeedPlan, FeedServer},
     fleet::Fleet,
-    ports::Ports,
 };
+use tenure_testbed::port::free_address;
 use tokio::time::sleep;
 
 use crate::support::cluster::{OBSERVATION_PERIOD, TIMEOUT, program};
@@ -35,7 +35,7 @@ struct Site {
 impl Site {
     fn new() -> Site {
         let dir = tempfile::tempdir().expect("a directory");
-        let fleet = Fleet::new(&program(), dir.path()).expect("a fleet");
+        let fleet = Fleet::new(&program(), dir.path());
         Site { fleet, feeds: FeedServer::start(&FeedPlan::new(FEEDS)).expect("a feed server"), dir }
     }
 
@@ -290,8 +290,7 @@ async fn servers_that_all_return_at_new_addresses_find_each_other() {
     site.wait_until_running(servers[0], FEEDS).await;
 
     // Choose the new ports while the old ones are still in use, so that they differ.
-    let mut ports = Ports::new().expect("ports");
-    let peers: Vec<SocketAddr> = servers.iter().map(|_| ports.free().expect("a port")).collect();
+    let peers: Vec<SocketAddr> = servers.iter().map(|_| free_address()).collect();
     site.kill(&servers);
     for (node, peer) in servers.iter().zip(&peers) {
         let plan = site.fleet.plan_mut(*node);

@@ -10,7 +10,8 @@ use futures_util::future::join_all;
 use reqwest::Method;
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use tenure_fleet::{feeds::FeedPlan, ports::Ports};
+use tenure_fleet::feeds::FeedPlan;
+use tenure_testbed::port::free_address;
 
 use self::authority::{Authority, CLIENT_SECRET};
 use crate::support::{
@@ -37,16 +38,15 @@ struct Servers {
     urls: Vec<String>,
     receiver: Partner,
     http: reqwest::Client,
-    _ports: Ports,
 }
 
 impl Servers {
     /// Starts the servers in the given order. `settings` continues the `[dps]` section.
     async fn start(order: &[usize], settings: &str) -> Servers {
-        let (mut bed, mut ports) = (Bed::without_nodes(&[], &FeedPlan::new(1)), Ports::new().unwrap());
+        let mut bed = Bed::without_nodes(&[], &FeedPlan::new(1));
         let mut urls = Vec::new();
         for _ in order {
-            let (node, listen) = (bed.plan("all"), ports.free().unwrap());
+            let (node, listen) = (bed.plan("all"), free_address());
             let file = bed.fleet.dir().join(format!("{node}.toml"));
             let head = format!("[dps]\nlisten = '{listen}'\npath.value = '{SECRET_PATH}'\nreach = ['127.0.0.1/32']");
             std::fs::write(&file, format!("{head}\n{settings}{PROFILE}")).unwrap();
@@ -60,7 +60,7 @@ impl Servers {
         bed.fleet.voters(order.len(), TIMEOUT).await.unwrap();
         let _already_installed = rustls::crypto::ring::default_provider().install_default();
         let http = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(30)).build().unwrap();
-        Servers { bed, urls, receiver: Partner::at("127.0.0.1").await, http, _ports: ports }
+        Servers { bed, urls, receiver: Partner::at("127.0.0.1").await, http }
     }
 
     /// Sends `call`, such as `PUT controlplanes`, once. An empty `authorization` is left out. Returns `None` if the

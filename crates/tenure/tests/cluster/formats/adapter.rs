@@ -14,7 +14,8 @@ use std::{
 
 use reqwest::Method;
 use serde_json::{Value, json};
-use tenure_fleet::{client::Api, feeds::FeedPlan, ports::Ports};
+use tenure_fleet::{client::Api, feeds::FeedPlan};
+use tenure_testbed::port::free_address;
 use tokio::{
     io::{self, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::{TcpSocket, TcpStream},
@@ -42,10 +43,6 @@ const ERROR: u8 = 5;
 
 fn example(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/adapter").join(name)
-}
-
-fn free_address() -> SocketAddr {
-    Ports::new().and_then(|mut ports| ports.free()).expect("a free port")
 }
 
 /// Starts one of the example's programs and waits until it listens. Dropping the result kills the program.

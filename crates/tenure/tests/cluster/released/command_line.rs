@@ -30,7 +30,7 @@ pub(super) fn run(version: &str, server: &str, line: &str, code: i32) -> String 
 
 pub(super) async fn assert_command_line_works(version: &str) {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut fleet = Fleet::new(Path::new(env!("CARGO_BIN_EXE_tenure")), dir.path()).expect("a fleet");
+    let mut fleet = Fleet::new(Path::new(env!("CARGO_BIN_EXE_tenure")), dir.path());
     let n1 = fleet.plan(&[], &[]).expect("a plan");
     fleet.start(n1).expect("it starts");
     fleet.ready(n1, PATIENCE).await.expect("it serves");

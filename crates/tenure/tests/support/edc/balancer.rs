@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use tenure_fleet::ports::Ports;
+use tenure_testbed::port::free_port;
 use tokio::{
     io::copy_bidirectional,
     net::{TcpListener, TcpStream},
@@ -11,7 +11,7 @@ use tokio::{
 /// Passes each connection to the next of `backends` that accepts it. Listens on all addresses of the sandbox, which are
 /// loopback addresses, and returns the port.
 pub(super) async fn start(backends: Vec<SocketAddr>) -> u16 {
-    let port = Ports::new().and_then(|mut ports| ports.free()).expect("a port").port();
+    let port = free_port();
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await.expect("the port is free");
     tokio::spawn(async move {
         let mut backends = backends;

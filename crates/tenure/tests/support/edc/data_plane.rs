@@ -8,7 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tenure_fleet::{client::FlowInfo, fleet::Fleet, ports::Ports};
+use tenure_fleet::{client::FlowInfo, fleet::Fleet};
+use tenure_testbed::port::free_address;
 
 use super::balancer;
 use crate::support::cluster::{TIMEOUT, program};
@@ -28,8 +29,8 @@ impl DataPlane {
     /// `BALANCER` in it stands for the balancer's URL. `store` is the URL of a database, if the store is not embedded.
     pub(crate) async fn plan(dir: &Path, nodes: usize, store: Option<&str>, settings: &str) -> DataPlane {
         fs::create_dir(dir).expect("the cluster's directory");
-        let (mut fleet, mut ports) = (Fleet::new(&program(), dir).expect("a fleet"), Ports::new().expect("ports"));
-        let mut addresses = || Vec::from_iter((0..nodes).map(|_| ports.free().expect("a port")));
+        let mut fleet = Fleet::new(&program(), dir);
+        let addresses = || Vec::from_iter((0..nodes).map(|_| free_address()));
         let (listeners, data) = (addresses(), addresses());
         let (port, data_port) = (balancer::start(listeners.clone()).await, balancer::start(data.clone()).await);
         let settings = settings.replace("BALANCER", &format!("http://127.0.0.1:{port}"));

@@ -10,7 +10,8 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use tenure_fleet::{client::Api, ports::Ports};
+use tenure_fleet::client::Api;
+use tenure_testbed::port::free_address;
 
 use crate::support::cluster::{TIMEOUT, figure, program, until};
 
@@ -108,11 +109,10 @@ impl Deployment {
     /// Assigns a loopback address to each port of the containers, without starting them. The containers' volumes are
     /// kept in `dir`.
     pub(super) fn in_dir(dir: tempfile::TempDir, containers: Vec<Container>) -> Deployment {
-        let mut ports = Ports::new().expect("ports");
         let mut addresses = BTreeMap::new();
         for container in &containers {
             for port in container.ports() {
-                addresses.insert(format!("{}:{port}", container.host), ports.free().expect("a port").to_string());
+                addresses.insert(format!("{}:{port}", container.host), free_address().to_string());
             }
         }
         let containers = containers.into_iter().map(|container| (container.host.clone(), container)).collect();
