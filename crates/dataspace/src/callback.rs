@@ -14,7 +14,7 @@ use tenure_core::{
 };
 use tenure_net::{
     http::HttpClient,
-    oauth2::{ClientAuth, ClientCredentials, TokenClient, TokenRequest},
+    oauth2::{ClientCredentials, TokenClient, TokenRequest},
 };
 use tenure_system::secret;
 use tracing::info;
@@ -115,14 +115,13 @@ impl NotificationSender {
         let header = outgoing.and_then(|it| it.header.as_ref()).map(FixedHeader::resolve).transpose()?;
         let mut recipient = Recipient { base, client, header, login: None };
         if let Some(oauth2) = outgoing.and_then(|it| it.oauth2.as_ref()) {
-            let credentials = ClientCredentials {
-                url: oauth2.token_url.clone(),
-                client_id: oauth2.client_id.clone(),
-                client_secret: secret::resolve(&oauth2.client_secret).map_err(|reason| reason.detail)?,
-                scope: oauth2.scope.clone(),
-                audience: None,
-                client_auth: ClientAuth::Body,
-            };
+            let secret = secret::resolve(&oauth2.client_secret).map_err(|reason| reason.detail)?;
+            let credentials = ClientCredentials::in_body(
+                oauth2.token_url.clone(),
+                oauth2.client_id.clone(),
+                secret,
+                oauth2.scope.clone(),
+            );
             recipient.login = Some(client.token_request(credentials));
         }
         Ok(recipient)
@@ -135,14 +134,8 @@ impl NotificationSender {
             }
             return Ok(Recipient { base: &record.endpoint, client: &self.for_messages, header: None, login: None });
         };
-        let credentials = ClientCredentials {
-            url: oauth2.token_url.clone(),
-            client_id: oauth2.client_id.clone(),
-            client_secret: self.planes.backend.open_secret(oauth2.client_secret.clone()).await?,
-            scope: None,
-            audience: None,
-            client_auth: ClientAuth::Body,
-        };
+        let secret = self.planes.backend.open_secret(oauth2.client_secret.clone()).await?;
+        let credentials = ClientCredentials::in_body(oauth2.token_url.clone(), oauth2.client_id.clone(), secret, None);
         let login = Some(self.for_messages.token_request(credentials));
         Ok(Recipient { base: &record.endpoint, client: &self.for_messages, header: None, login })
     }

@@ -29,7 +29,6 @@ pub mod register;
 mod registration_routes;
 mod renewable;
 pub mod renewer;
-mod signatures;
 mod tokens;
 
 use std::{future::pending, io, net::SocketAddr, sync::Arc};

@@ -1,17 +1,14 @@
 //! The private key with which this participant proves, as a consumer, that it controls its DID.
 
-use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use serde_json::Value;
 use tenure_config::TokenSettings;
-use tenure_system::{pem, secret};
-
-use crate::signatures;
+use tenure_net::signatures::SigningKey;
+use tenure_system::secret;
 
 /// The key in `[dps.tokens]`.
 pub(crate) struct OwnKey {
     id: String,
-    algorithm: Algorithm,
-    key: EncodingKey,
+    key: SigningKey,
 }
 
 impl OwnKey {
@@ -23,18 +20,14 @@ impl OwnKey {
     }
 
     fn parse(id: &str, text: &str) -> Result<OwnKey, String> {
-        let (algorithm, key) = signatures::signing_key(&pem::pkcs8_key(text)?)
-            .ok_or("the key must be of type P-256, Ed25519, or RSA with 2048 to 4096 bits")?;
-        Ok(OwnKey { id: id.to_owned(), algorithm, key })
+        Ok(OwnKey { id: id.to_owned(), key: SigningKey::parse(text)? })
     }
 
     /// Returns a JSON Web Token with the claims. A key ID that is only a fragment is taken to belong to `did`.
     pub(crate) fn sign(&self, did: &str, claims: &Value) -> Result<String, String> {
-        signatures::install();
         let is_complete = self.id.starts_with("did:");
         let kid = if is_complete { self.id.clone() } else { format!("{did}#{}", self.id.trim_start_matches('#')) };
-        jsonwebtoken::encode(&Header { kid: Some(kid), ..Header::new(self.algorithm) }, claims, &self.key)
-            .map_err(|error| format!("cannot sign with dps.tokens.key: {error}"))
+        self.key.sign(Some(kid), claims).map_err(|error| format!("cannot sign with dps.tokens.key: {error}"))
     }
 }
 

@@ -12,6 +12,7 @@ pub mod oauth2;
 pub mod proxy;
 pub mod reach;
 pub mod redirect;
+pub mod signatures;
 pub mod tls;
 pub mod transcript;
 pub mod unauthorized;

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use hyper::StatusCode;
 use tenure_core::flow::Reason;
-pub use tenure_core::flow::spec::ClientAuth;
 use tokio::time::Instant;
 
 use self::cache::TokenCache;

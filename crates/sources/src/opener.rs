@@ -242,11 +242,10 @@ impl Sources {
         login: &OAuth2Login,
         secrets: &SourceSecrets,
     ) -> Result<TokenRequest, Reason> {
-        let OAuth2Login { url, client_id, client_secret, scope, audience, client_auth, tls_ca } = login.clone();
-        let (client_id, client_secret) = (secrets.resolve(&client_id)?, secrets.value(&client_secret)?.to_owned());
-        let credentials = ClientCredentials { url, client_id, client_secret, scope, audience, client_auth };
+        let (id, secret) = (secrets.resolve(&login.client_id)?, secrets.value(&login.client_secret)?.to_owned());
+        let credentials = ClientCredentials::of_login(login, id, secret);
         let reach = Reach::of(document.source.get::<HttpSource>().and_then(|http| http.reach.as_deref()));
-        let route = Route { proxy: secrets.proxy(document)?, ..Route::direct(reach, tls_ca) };
+        let route = Route { proxy: secrets.proxy(document)?, ..Route::direct(reach, login.tls_ca.clone()) };
         Ok(TokenRequest::new(credentials, route, self.timeout_after).with_detailed_errors())
     }
 

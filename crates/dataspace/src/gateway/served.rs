@@ -178,14 +178,8 @@ impl AssetSource {
 
         let mut login = None;
         if let Some((_, LoginParam::Oauth2(it))) = document.logins().next() {
-            let credentials = ClientCredentials {
-                url: it.url.clone(),
-                client_id: value(&it.client_id)?,
-                client_secret: secret::resolve(&it.client_secret)?,
-                scope: it.scope.clone(),
-                audience: it.audience.clone(),
-                client_auth: it.client_auth,
-            };
+            let credentials =
+                ClientCredentials::of_login(it, value(&it.client_id)?, secret::resolve(&it.client_secret)?);
             login = Some(TokenRequest::new(credentials, route(&it.tls_ca), CONNECT_TIMEOUT));
         }
         let private = http.headers.iter().map(|(name, text)| Ok((name, value(text)?)));

@@ -11,7 +11,11 @@ use hyper::{
 };
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
-use tenure_core::flow::{Reason, reason::Code, spec::ClientAuth};
+use tenure_core::flow::{
+    Reason,
+    reason::Code,
+    spec::{ClientAuth, OAuth2Login},
+};
 use tenure_system::percent;
 
 use super::cache::{IssuedToken, TokenError, TokenKey};
@@ -51,6 +55,20 @@ pub struct ClientCredentials {
     pub audience: Option<String>,
     /// Where the ID and the secret are sent.
     pub client_auth: ClientAuth,
+}
+
+impl ClientCredentials {
+    /// Returns the credentials of a client that sends its ID and its secret in the request's body.
+    pub fn in_body(url: String, client_id: String, client_secret: String, scope: Option<String>) -> ClientCredentials {
+        ClientCredentials { url, client_id, client_secret, scope, audience: None, client_auth: ClientAuth::Body }
+    }
+
+    /// Returns the credentials of a flow's login, given the values of its ID and its secret.
+    pub fn of_login(login: &OAuth2Login, client_id: String, client_secret: String) -> ClientCredentials {
+        let OAuth2Login { url, scope, audience, client_auth, client_id: _, client_secret: _, tls_ca: _ } =
+            login.clone();
+        ClientCredentials { url, client_id, client_secret, scope, audience, client_auth }
+    }
 }
 
 /// A request for an access token. Of an error response, its errors quote only the status and a well-formed error code.

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use tenure_core::flow::{Reason, reason::Code};
 use tenure_net::{
     http::{ConnectionPool, HttpClient, IDLE_TIMEOUT, RequestBody, Route, Timeouts},
-    oauth2::{ClientAuth, ClientCredentials, TokenClient, TokenRequest},
+    oauth2::{ClientCredentials, TokenClient, TokenRequest},
     reach::Reach,
 };
 use tenure_pipeline::source::Opener as _;
@@ -304,14 +304,7 @@ async fn a_token_error_does_not_repeat_the_client_secret() {
             let (_, form) = client.request_with_body();
             client.respond("401 Unauthorized", json!({ "error": error, "error_description": form }).to_string());
         });
-        let credentials = ClientCredentials {
-            url: endpoint.url("http"),
-            client_id: "me".to_owned(),
-            client_secret: "hunter".to_owned(),
-            scope: None,
-            audience: None,
-            client_auth: ClientAuth::Body,
-        };
+        let credentials = ClientCredentials::in_body(endpoint.url("http"), "me".to_owned(), "hunter".to_owned(), None);
         let (client, request) =
             (TokenClient::new(HttpClient::default()), TokenRequest::new(credentials, direct(), TIMEOUT));
         let detailed = client.token(&request.clone().with_detailed_errors(), None).await.unwrap_err();

@@ -1,7 +1,7 @@
-//! Connects the `jsonwebtoken` library to `ring`, which provides all other cryptography in Tenure.
+//! Signs JSON Web Tokens, and connects the `jsonwebtoken` library to `ring`, which provides all other cryptography in Tenure.
 
 use jsonwebtoken::{
-    Algorithm, DecodingKey, DecodingKeyKind, EncodingKey,
+    Algorithm, DecodingKey, DecodingKeyKind, EncodingKey, Header,
     crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils},
     errors::{ErrorKind, Result},
     signature::{Error, Signer, Verifier},
@@ -13,13 +13,15 @@ use ring::{
         VerificationAlgorithm,
     },
 };
+use serde_json::Value;
+use tenure_system::pem;
 
 /// A provider for signatures that are made with a private key, as opposed to a shared secret.
 static PROVIDER: CryptoProvider =
     CryptoProvider { signer_factory: signer, verifier_factory: verifier, key_utils: KeyUtils::new_unimplemented() };
 
 /// Makes `jsonwebtoken` use `ring`. Further calls have no effect.
-pub(crate) fn install() {
+pub fn install() {
     let _already_installed = PROVIDER.install_default();
 }
 
@@ -83,14 +85,33 @@ enum RingSigner {
     Rsa(RsaKeyPair),
 }
 
-/// Returns a key in PKCS #8 together with the algorithm that it signs with, or `None` if its type is not supported.
-pub(crate) fn signing_key(pkcs8: &[u8]) -> Option<(Algorithm, EncodingKey)> {
-    let candidates = [
-        (Algorithm::ES256, EncodingKey::from_ec_der(pkcs8)),
-        (Algorithm::EdDSA, EncodingKey::from_ed_der(pkcs8)),
-        (Algorithm::RS256, EncodingKey::from_rsa_der(pkcs8)),
-    ];
-    candidates.into_iter().find(|(algorithm, key)| signer(algorithm, key).is_ok())
+/// A private key that signs JSON Web Tokens.
+pub struct SigningKey {
+    algorithm: Algorithm,
+    key: EncodingKey,
+}
+
+impl SigningKey {
+    /// Reads a key in PEM. Its type determines the algorithm.
+    ///
+    /// # Errors
+    /// Fails if the key's format or type is not supported. The message does not quote the text.
+    pub fn parse(text: &str) -> std::result::Result<SigningKey, &'static str> {
+        let pkcs8 = pem::pkcs8_key(text)?;
+        let candidates = [
+            SigningKey { algorithm: Algorithm::ES256, key: EncodingKey::from_ec_der(&pkcs8) },
+            SigningKey { algorithm: Algorithm::EdDSA, key: EncodingKey::from_ed_der(&pkcs8) },
+            SigningKey { algorithm: Algorithm::RS256, key: EncodingKey::from_rsa_der(&pkcs8) },
+        ];
+        let usable = candidates.into_iter().find(|it| signer(&it.algorithm, &it.key).is_ok());
+        usable.ok_or("the key must be of type P-256, Ed25519, or RSA with 2048 to 4096 bits")
+    }
+
+    /// Returns a token with the claims. `kid` is the ID by which the recipient finds the public key.
+    pub fn sign(&self, kid: Option<String>, claims: &Value) -> Result<String> {
+        install();
+        jsonwebtoken::encode(&Header { kid, ..Header::new(self.algorithm) }, claims, &self.key)
+    }
 }
 
 fn signer(algorithm: &Algorithm, key: &EncodingKey) -> Result<Box<dyn JwtSigner>> {
