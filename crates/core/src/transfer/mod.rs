@@ -5,6 +5,7 @@
 //! has actually *reached* is derived from the flow's stop record, which confirms that the flow has stopped.
 
 pub mod address;
+pub mod forwarding;
 pub mod gateway;
 pub mod monitor;
 pub mod notifications;

@@ -24,7 +24,7 @@ use hyper::{
 use tenure_api::problem::{MAYBE_CHANGED, Problem};
 use tenure_core::{
     flow::{Reason, reason::Code},
-    transfer::{gateway::Gateway, profile::ASSET_RESPONSE_TIMEOUT},
+    transfer::{forwarding::SentMethod, gateway::Gateway, profile::ASSET_RESPONSE_TIMEOUT},
 };
 use tenure_net::{
     http::{HttpBody, RequestBody, Timeouts},
@@ -154,7 +154,14 @@ impl Call {
             TargetError::FixedParameter(_) => Problem::new(StatusCode::BAD_REQUEST, "bad_query", error.to_string()),
             TargetError::TooLong => Problem::new(StatusCode::URI_TOO_LONG, "bad_path", error.to_string()),
         })?;
-        let method = method(&head.method, &source.method, options.forwarded.method)?;
+        let method = match SentMethod::choose(head.method.as_str(), source.method.as_str(), options.forwarded.method) {
+            Some(SentMethod::Consumers) => head.method.clone(),
+            Some(SentMethod::Assets) => source.method.clone(),
+            None => {
+                let detail = format!("this asset does not accept the method {}", head.method);
+                return Err(Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", detail));
+            }
+        };
         let mut headers = HeaderMap::new();
         if options.is_transparent {
             copy(&TRANSPARENT_HEADERS, &head.headers, &mut headers);
@@ -223,24 +230,6 @@ impl Call {
         (*request.method_mut(), *request.uri_mut()) = (self.method.clone(), self.uri.clone());
         *request.headers_mut() = headers;
         Ok(request)
-    }
-}
-
-/// Chooses the method for the asset's server, given the consumer's method and the asset's.
-fn method(wanted: &Method, own: &Method, is_forwarded: bool) -> Result<Method, Problem> {
-    let refused = |detail: String| Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", detail);
-    match *wanted {
-        // The response to TRACE would contain the provider's credentials.
-        Method::GET | Method::HEAD | Method::POST | Method::PUT | Method::PATCH | Method::DELETE | Method::OPTIONS
-            if is_forwarded =>
-        {
-            Ok(wanted.clone())
-        }
-        Method::GET => Ok(own.clone()),
-        // A presigned URL is valid for only one method, so the gateway fetches the body and drops it.
-        Method::HEAD if own == Method::GET => Ok(Method::GET),
-        Method::POST | Method::PUT | Method::PATCH | Method::DELETE if own != Method::GET => Ok(own.clone()),
-        _ => Err(refused(format!("this asset does not accept the method {wanted}"))),
     }
 }
 

@@ -18,7 +18,10 @@ use axum::{
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 use tenure_api::{problem::Problem, request::without_hop_by_hop, serve};
-use tenure_core::flow::{Reason, reason::Code};
+use tenure_core::{
+    flow::{Reason, reason::Code},
+    transfer::forwarding::{Blame, ResponseHandling},
+};
 use tenure_net::{download::STALLED_BODY_TIMEOUT, http::HttpBody};
 use tokio::time::Instant;
 
@@ -53,22 +56,24 @@ pub(super) fn pass_on(
 ) -> Result<Response, Problem> {
     let ((mut head, body), is_transparent) = (reply.into_parts(), transfer.options.is_transparent);
     let status = head.status;
-    let is_about_credentials = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::PROXY_AUTHENTICATION_REQUIRED);
-    let is_about_request = status.is_client_error() && !is_about_credentials && (is_chosen || is_transparent);
-    if status.is_success() || status.is_redirection() && is_transparent {
-        transfer.meter.succeeded();
-    } else if !is_about_request {
-        let note = if status.is_redirection() { ", a redirect that the gateway may not follow" } else { "" };
-        let detail = format!("{} responded with {status}{note}", source.place);
-        let problem = source_failed(transfer, Reason::new(Code::SourceFailed, detail));
-        if !is_transparent || status.is_informational() {
-            return Err(problem);
+    let ResponseHandling { blame, is_passed_on } = ResponseHandling::of(status.as_u16(), is_chosen, is_transparent);
+    match blame {
+        Blame::Nobody => transfer.meter.succeeded(),
+        Blame::Provider => {
+            let note = if status.is_redirection() { ", a redirect that the gateway may not follow" } else { "" };
+            let detail = format!("{} responded with {status}{note}", source.place);
+            let problem = source_failed(transfer, Reason::new(Code::SourceFailed, detail));
+            if !is_passed_on {
+                return Err(problem);
+            }
         }
-    } else if !is_transparent {
-        let problem = Problem::new(status, "source_refused", format!("the asset's server responded with {status}"));
-        let mut response = problem.changed("the asset's server has refused the request").into_response();
-        response.headers_mut().extend(head.headers.remove(header::RETRY_AFTER).map(|it| (header::RETRY_AFTER, it)));
-        return Ok(response);
+        Blame::Consumer if is_passed_on => (),
+        Blame::Consumer => {
+            let problem = Problem::new(status, "source_refused", format!("the asset's server responded with {status}"));
+            let mut response = problem.changed("the asset's server has refused the request").into_response();
+            response.headers_mut().extend(head.headers.remove(header::RETRY_AFTER).map(|it| (header::RETRY_AFTER, it)));
+            return Ok(response);
+        }
     }
 
     if head.headers.contains_key(header::TRANSFER_ENCODING) {
