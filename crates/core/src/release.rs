@@ -28,6 +28,8 @@ const ADDED: Additions = &[
     ("params.*.file", Release(0, 2, 0)),
     ("params.*.hmac", Release(0, 3, 0)),
     ("params.*.oauth2", Release(0, 3, 0)),
+    ("params.*.oauth2.client_auth.private_key_jwt", Release(0, 4, 0)),
+    ("params.*.oauth2.key_id", Release(0, 4, 0)),
     ("params.*.oauth2.tls_ca.~env:", Release(0, 4, 0)),
     ("params.*.sealed", Release(0, 2, 0)),
     ("params.*.text", Release(0, 2, 0)),

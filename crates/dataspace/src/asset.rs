@@ -19,10 +19,19 @@ use crate::{
 /// The type of address whose errors and headers are passed on to the consumer.
 const TRANSPARENT_TYPE: &str = "ProxyHttpData";
 const PROXY_OPTIONS: [&str; 4] = ["proxyPath", "proxyQueryParams", "proxyMethod", "proxyBody"];
-const SECRET_PROPERTIES: [&str; 5] =
-    ["secretName", "oauth2:tokenUrl", "oauth2:clientId", "oauth2:clientSecretKey", "oauth2:scope"];
-/// The properties that need no action. The content type is always the source's.
-const WITHOUT_EFFECT: [&str; 7] = ["type", "@type", "name", "description", "keyName", "contentType", NON_CHUNKED];
+const SECRET_PROPERTIES: [&str; 7] = [
+    "secretName",
+    "oauth2:tokenUrl",
+    "oauth2:clientId",
+    "oauth2:clientSecretKey",
+    PRIVATE_KEY,
+    "oauth2:kid",
+    "oauth2:scope",
+];
+/// The properties that need no action. The content type is always the source's, and a client assertion always has the same
+/// short lifetime.
+const WITHOUT_EFFECT: [&str; 8] =
+    ["type", "@type", "name", "description", "keyName", "contentType", "oauth2:validity", NON_CHUNKED];
 const NON_FINITE: &str = "isNonFinite";
 const PRIVATE_KEY: &str = "oauth2:privateKeyName";
 /// The name of the flow's parameter that holds the OAuth 2.0 token.
@@ -44,6 +53,8 @@ struct Login {
     url: String,
     client_id: String,
     client_secret: SecretName,
+    client_auth: ClientAuth,
+    key_id: Option<String>,
     scope: Option<String>,
 }
 
@@ -95,14 +106,15 @@ impl Asset {
         if let Some((header, secret)) = self.secret_header {
             source.headers.insert(header, Text::Secret(secret.file(environment).await?));
         }
-        if let Some(Login { url, client_id, client_secret, scope }) = self.login {
+        if let Some(Login { url, client_id, client_secret, client_auth, key_id, scope }) = self.login {
             let login = OAuth2Login {
                 url,
                 client_id: Text::Literal { text: client_id },
                 client_secret: client_secret.file(environment).await?,
                 scope,
                 audience: None,
-                client_auth: ClientAuth::Body,
+                client_auth,
+                key_id,
                 tls_ca: config.tls_ca.clone(),
             };
             params.insert(TOKEN_PARAM.to_owned(), Param::Login(LoginParam::Oauth2(Box::new(login))));
@@ -139,17 +151,22 @@ fn secret_header(properties: &Message) -> Result<Option<(String, SecretName)>, S
 
 fn login(properties: &Message) -> Result<Option<Login>, String> {
     let text = |name| Ok::<_, String>(properties.given(name)?.map(|text| text.trim().to_owned()));
-    let client_secret = SecretName::read(properties, "oauth2:clientSecretKey")?;
+    // As in EDC, a private key takes precedence.
+    let (client_secret, client_auth, key_id) = match SecretName::read(properties, PRIVATE_KEY)? {
+        Some(key) => (Some(key), ClientAuth::PrivateKeyJwt, text("oauth2:kid")?),
+        None => (SecretName::read(properties, "oauth2:clientSecretKey")?, ClientAuth::Body, None),
+    };
     match (text("oauth2:tokenUrl")?, text("oauth2:clientId")?, client_secret, text("oauth2:scope")?) {
         (Some(url), Some(client_id), Some(client_secret), scope) => {
             // The validation of the flow would quote the URL, whose query may contain a key.
             let invalid = || format!("{}oauth2:tokenUrl is not a valid URL", properties.place);
             let url = Url::parse(&url).ok().filter(|url| url.port() != Some(0)).ok_or_else(invalid)?;
-            Ok(Some(Login { url: url.into(), client_id, client_secret, scope }))
+            Ok(Some(Login { url: url.into(), client_id, client_secret, client_auth, key_id, scope }))
         }
         (None, None, None, None) => Ok(None),
         _ => Err(format!(
-            "{}oauth2:tokenUrl, oauth2:clientId and oauth2:clientSecretKey must be set together",
+            "{}oauth2:tokenUrl, oauth2:clientId and either oauth2:clientSecretKey or {PRIVATE_KEY} must be set \
+             together",
             properties.place
         )),
     }
@@ -159,12 +176,6 @@ fn check_supported(properties: &Message) -> Result<(), String> {
     let place = properties.place;
     if properties.flag(NON_FINITE)? {
         return Err(format!("{place}{NON_FINITE} is not supported, because a push cannot be triggered again"));
-    }
-    if properties.member(PRIVATE_KEY).is_some() {
-        return Err(format!(
-            "{place}{PRIVATE_KEY} is not supported, because Tenure does not sign client assertions; give the OAuth2 \
-             client a secret, save it as a file in dps.secrets.dir, and name that file in oauth2:clientSecretKey instead"
-        ));
     }
     let known = [&REQUEST_PROPERTIES[..], &PROXY_OPTIONS, &SECRET_PROPERTIES].concat();
     let is_supported = |name: &str| {
@@ -207,7 +218,8 @@ mod tests {
             (json!({ "isNonFinite": "true" }), "triggered again"),
             (json!({ "proxypath": "true" }), "[\"proxypath\"]"),
             (json!({ "proxyPath": "yes" }), "must be true or false"),
-            (json!({ "oauth2:privateKeyName": "k" }), "in oauth2:clientSecretKey instead"),
+            (json!({ "oauth2:privateKeyName": "k" }), "must be set together"),
+            (json!({ "oauth2:privateKeyName": "../k" }), "must name a file"),
             (json!({ "oauth2:tokenUrl": "https://t", "oauth2:clientId": "c" }), "must be set together"),
             (json!({ "secretName": "s" }), "requires authKey"),
             (json!({ "authKey": "X-Key", "secretName": "../s" }), "must name a file"),

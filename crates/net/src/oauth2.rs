@@ -1,5 +1,6 @@
 //! The OAuth 2.0 client, which gets access tokens with the client credentials grant and caches them.
 
+mod assertion;
 mod cache;
 mod request;
 

@@ -187,18 +187,19 @@ fn the_node_reads_the_monotonic_clock_only_in_its_clock_module() {
 #[test]
 fn the_wall_clock_is_read_only_in_the_allowed_modules() {
     let allowed = [
-        "crates/aws/",                       // Reads the clock for signatures and credential expiry.
-        "crates/fleet/",                     // May read the clock, because it never runs inside a node.
-        "crates/sinks/src/rejected_file.rs", // Reads the clock to timestamp rejected records.
-        "crates/net/src/error_response.rs",  // Reads the clock to convert a `Retry-After` date.
-        "crates/sources/src/opener.rs",      // Reads the clock for `{now}` and signed logins.
-        "crates/pipeline/src/world.rs",      // Reads the clock to record when a record arrived.
-        "crates/node/src/calendar.rs",       // Reads the clock to show times and record downtime.
-        "crates/cli/src/commands/",          // Reads the clock to show times to users.
-        "crates/identity/src/process.rs",    // Reads the clock to check when certificates expire.
-        "crates/identity/src/access.rs",     // Reads the clock to check when API tokens expire.
-        "crates/dataspace/src/tokens.rs",    // Reads the clock to check when consumers' tokens expire.
-        "crates/host/src/restore_times.rs",  // Reads the clock so a restore never reuses a revision.
+        "crates/aws/",                        // Reads the clock for signatures and credential expiry.
+        "crates/fleet/",                      // May read the clock, because it never runs inside a node.
+        "crates/sinks/src/rejected_file.rs",  // Reads the clock to timestamp rejected records.
+        "crates/net/src/error_response.rs",   // Reads the clock to convert a `Retry-After` date.
+        "crates/net/src/oauth2/assertion.rs", // Reads the clock to date a client assertion.
+        "crates/sources/src/opener.rs",       // Reads the clock for `{now}` and signed logins.
+        "crates/pipeline/src/world.rs",       // Reads the clock to record when a record arrived.
+        "crates/node/src/calendar.rs",        // Reads the clock to show times and record downtime.
+        "crates/cli/src/commands/",           // Reads the clock to show times to users.
+        "crates/identity/src/process.rs",     // Reads the clock to check when certificates expire.
+        "crates/identity/src/access.rs",      // Reads the clock to check when API tokens expire.
+        "crates/dataspace/src/tokens.rs",     // Reads the clock to check when consumers' tokens expire.
+        "crates/host/src/restore_times.rs",   // Reads the clock so a restore never reuses a revision.
     ];
     Rule::within(&["crates/"])
         .without_tests()

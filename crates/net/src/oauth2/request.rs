@@ -18,7 +18,10 @@ use tenure_core::flow::{
 };
 use tenure_system::percent;
 
-use super::cache::{IssuedToken, TokenError, TokenKey};
+use super::{
+    assertion::{self, ASSERTION_TYPE},
+    cache::{IssuedToken, TokenError, TokenKey},
+};
 use crate::{
     error_response::HttpErrorResponse,
     http::{HttpClient, RequestBody, Route, shown},
@@ -47,27 +50,37 @@ pub struct ClientCredentials {
     pub url: String,
     /// The client's ID.
     pub client_id: String,
-    /// The client's secret.
+    /// The client's secret, or its private key in PEM.
     pub client_secret: String,
     /// The requested scopes, separated by spaces.
     pub scope: Option<String>,
     /// The API that the token is for.
     pub audience: Option<String>,
-    /// Where the ID and the secret are sent.
+    /// How the client authenticates.
     pub client_auth: ClientAuth,
+    /// The ID of the private key.
+    pub key_id: Option<String>,
 }
 
 impl ClientCredentials {
     /// Returns the credentials of a client that sends its ID and its secret in the request's body.
     pub fn in_body(url: String, client_id: String, client_secret: String, scope: Option<String>) -> ClientCredentials {
-        ClientCredentials { url, client_id, client_secret, scope, audience: None, client_auth: ClientAuth::Body }
+        ClientCredentials {
+            url,
+            client_id,
+            client_secret,
+            scope,
+            audience: None,
+            client_auth: ClientAuth::Body,
+            key_id: None,
+        }
     }
 
     /// Returns the credentials of a flow's login, given the values of its ID and its secret.
     pub fn of_login(login: &OAuth2Login, client_id: String, client_secret: String) -> ClientCredentials {
-        let OAuth2Login { url, scope, audience, client_auth, client_id: _, client_secret: _, tls_ca: _ } =
+        let OAuth2Login { url, scope, audience, client_auth, key_id, client_id: _, client_secret: _, tls_ca: _ } =
             login.clone();
-        ClientCredentials { url, client_id, client_secret, scope, audience, client_auth }
+        ClientCredentials { url, client_id, client_secret, scope, audience, client_auth, key_id }
     }
 }
 
@@ -85,7 +98,7 @@ pub struct TokenRequest {
 impl TokenRequest {
     /// Creates a request. `timeout` limits the entire exchange with the endpoint.
     pub fn new(credentials: ClientCredentials, route: Route, timeout: Duration) -> TokenRequest {
-        let ClientCredentials { url, client_id, client_secret, scope, audience, client_auth } = &credentials;
+        let ClientCredentials { url, client_id, client_secret, scope, audience, client_auth, key_id } = &credentials;
         let Route { reach, files: Files { ca, certificate, key }, proxy, is_bulk: _ } = &route;
         let networks: Option<Vec<String>> = match reach {
             Reach::Anywhere => None,
@@ -94,8 +107,8 @@ impl TokenRequest {
         let proxy = proxy.as_ref().map(|proxy| (proxy.forwards_requests(), &proxy.0.address, &proxy.0.login));
         // The route is part of the key, so that a caller gets neither the tokens nor the errors of an endpoint that it
         // reaches differently, or may not reach at all.
-        let identity =
-            json!([url, client_id, client_secret, scope, audience, client_auth, networks, ca, certificate, key, proxy]);
+        let client = json!([client_id, client_secret, client_auth, key_id]);
+        let identity = json!([url, client, scope, audience, networks, ca, certificate, key, proxy]);
         let key = key_of(identity.to_string().as_bytes());
         TokenRequest { credentials, route, timeout, has_detailed_errors: false, key }
     }
@@ -122,8 +135,7 @@ impl TokenRequest {
     }
 
     async fn exchange(&self, client: &HttpClient) -> Result<(Parts, Vec<u8>), TokenError> {
-        let invalid = |error| self.failed(Code::SourceFailed, &format!("invalid URL: {error}"));
-        let request = self.http_request().map_err(invalid)?;
+        let request = self.http_request().map_err(|why| self.failed(Code::SourceFailed, &why))?;
         let response = client.pool(self.route.clone()).send(request, None).await.map_err(|reason| {
             // `source_closed` would mean that the feed itself has ended.
             let code = if reason.code == Code::SourceClosed { Code::SourceFailed } else { reason.code };
@@ -144,24 +156,31 @@ impl TokenRequest {
         Ok((head, received))
     }
 
-    fn http_request(&self) -> hyper::http::Result<Request<RequestBody>> {
-        let ClientCredentials { url, client_id, client_secret, scope, audience, client_auth } = &self.credentials;
+    fn http_request(&self) -> Result<Request<RequestBody>, String> {
+        let ClientCredentials { url, client_id, client_secret, scope, audience, client_auth, key_id } =
+            &self.credentials;
         // The next request is usually minutes away, so the connection is not worth keeping.
         let mut request = Request::post(url.trim())
             .header(CONNECTION, "close")
             .header(ACCEPT, "application/json")
             .header(ACCEPT_ENCODING, "identity")
             .header(CONTENT_TYPE, "application/x-www-form-urlencoded");
+        let signed;
         let mut form = vec![("grant_type", "client_credentials")];
         match client_auth {
             ClientAuth::Basic => request = request.header(AUTHORIZATION, format!("Basic {}", self.basic_credentials())),
             ClientAuth::Body => form.extend([("client_id", &**client_id), ("client_secret", &**client_secret)]),
+            ClientAuth::PrivateKeyJwt => {
+                signed = assertion::sign(url.trim(), client_id, client_secret, key_id.clone())?;
+                form.push(("client_id", client_id));
+                form.extend([("client_assertion_type", ASSERTION_TYPE), ("client_assertion", &signed)]);
+            }
         }
         form.extend(scope.as_deref().map(|scope| ("scope", scope)));
         form.extend(audience.as_deref().map(|audience| ("audience", audience)));
         let pairs = form.into_iter().filter(|(_, value)| !value.is_empty());
         let pairs: Vec<String> = pairs.map(|(name, value)| format!("{name}={}", percent::component(value))).collect();
-        request.body(Bytes::from(pairs.join("&")).into())
+        request.body(Bytes::from(pairs.join("&")).into()).map_err(|error| format!("invalid URL: {error}"))
     }
 
     /// Encodes the ID and the secret for basic authorization. RFC 6749, section 2.3.1, requires both to be
@@ -207,10 +226,12 @@ impl TokenRequest {
             let text = text.replace(&self.basic_credentials(), "***");
             why.extend([": ", &text[..text.floor_char_boundary(MAX_QUOTED_BYTES)]]);
         }
-        if self.credentials.client_auth == ClientAuth::Basic
-            && (body["error"] == "invalid_client" || response.status == 401)
-        {
-            why += "; check client_id and client_secret, or try `client_auth: body`";
+        if body["error"] == "invalid_client" || response.status == 401 {
+            why += match self.credentials.client_auth {
+                ClientAuth::Basic => "; check client_id and client_secret, or try `client_auth: body`",
+                ClientAuth::Body => "",
+                ClientAuth::PrivateKeyJwt => "; check the client's ID, its key, the key's ID and this node's clock",
+            };
         }
         why
     }

@@ -219,6 +219,23 @@ async fn flows_with_different_oauth2_settings_get_separate_tokens() {
 }
 
 #[tokio::test]
+async fn a_private_key_is_never_sent_and_an_unusable_one_is_reported_with_the_fix() {
+    let (provider, sources) = (Provider::start(None).await, sources());
+    let mut flow = provider.flow("http");
+    flow["params"]["token"]["oauth2"]["client_auth"] = "private_key_jwt".into();
+    let detail = failure(&sources, &flow).await.detail;
+    assert!(detail.contains("private key cannot be used") && detail.contains("openssl pkey"), "{detail}");
+    assert_eq!(provider.counts(), (0, 0));
+
+    flow["params"]["token"]["oauth2"]["client_secret"]["value"] =
+        rcgen::KeyPair::generate().unwrap().serialize_pem().into();
+    let detail = failure(&sources, &flow).await.detail;
+    assert!(detail.ends_with("the key's ID and this node's clock"), "{detail}");
+    let form = provider.state().token_requests[0].clone();
+    assert!(form.contains("&client_assertion=ey") && !form.contains("PRIVATE"), "{form}");
+}
+
+#[tokio::test]
 async fn an_invalid_oauth2_token_response_is_reported_to_all_flows_that_share_the_token() {
     for (status, body, expected) in [
         ("200 OK", "access_token=leaked".to_owned(), "not a JSON object with an `access_token`"),

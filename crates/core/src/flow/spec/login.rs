@@ -26,7 +26,8 @@ pub struct OAuth2Login {
     pub url: String,
     /// The client's ID, as a string or a secret.
     pub client_id: Text,
-    /// The client's secret, for example `{ env: CLIENT_SECRET }`.
+    /// The client's secret, for example `{ env: CLIENT_SECRET }`. With `client_auth: private_key_jwt`, this is the
+    /// client's private key in PEM.
     pub client_secret: Secret,
     /// The scopes to request, separated by spaces. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -34,9 +35,12 @@ pub struct OAuth2Login {
     /// The API that the token is for. Providers such as Auth0 require this field. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub audience: Option<String>,
-    /// How the client's ID and secret are sent: `basic` or `body`. Default: `basic`.
+    /// How the client authenticates. Default: `basic`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub client_auth: ClientAuth,
+    /// With `private_key_jwt`, the ID under which the provider knows the key. It is sent as `kid`. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_id: Option<String>,
     /// Path of a PEM file with additional certificate authorities to trust for the token endpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_ca: Option<String>,
@@ -51,6 +55,8 @@ pub enum ClientAuth {
     Basic,
     /// With `client_id` and `client_secret` in the request body (`client_secret_post`).
     Body,
+    /// With a client assertion that is signed with the key in `client_secret` (RFC 7523).
+    PrivateKeyJwt,
 }
 
 /// The HMAC-SHA256 signature of a message. It is computed again for each connection or request.
@@ -85,7 +91,9 @@ impl LoginParam {
     /// fill the token endpoint's URL, because the client's secret is sent there.
     pub fn row_field(path: &[&str]) -> Option<RowField> {
         match path {
-            ["oauth2", "client_id" | "scope" | "audience"] | ["oauth2", "client_id", "text"] => Some(RowField::TEXT),
+            ["oauth2", "client_id" | "scope" | "audience" | "key_id"] | ["oauth2", "client_id", "text"] => {
+                Some(RowField::TEXT)
+            }
             ["oauth2", "client_id" | "client_secret", "value"] | ["hmac", "key", "value"] => Some(RowField::Secret),
             ["hmac", "message"] => Some(RowField::ThroughParam),
             _ => None,
@@ -126,6 +134,7 @@ impl OAuth2Login {
             ("client_id", if let Text::Plain(id) = &self.client_id { Some(id.as_str()) } else { None }),
             ("scope", self.scope.as_deref()),
             ("audience", self.audience.as_deref()),
+            ("key_id", self.key_id.as_deref()),
         ];
         let has_placeholder = |text: &str| placeholders(text).next().is_some();
         for (key, _) in settings.into_iter().filter(|(_, text)| text.is_some_and(has_placeholder)) {
@@ -140,6 +149,9 @@ impl OAuth2Login {
         }
         if self.client_id.plain().is_some_and(str::is_empty) {
             problems.add(format!("{path}.client_id"), "is empty; write the ID that the provider issued");
+        }
+        if self.key_id.is_some() && self.client_auth != ClientAuth::PrivateKeyJwt {
+            problems.add(format!("{path}.key_id"), "requires `client_auth: private_key_jwt`");
         }
     }
 }

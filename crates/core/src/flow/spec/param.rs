@@ -197,6 +197,18 @@ mod tests {
     }
 
     #[test]
+    fn a_client_assertion_requires_release_0_4_0_and_a_key_id_requires_an_assertion() {
+        let with = |field: &str, value: &str| {
+            let mut login = oauth2("https://h/token");
+            login["oauth2"][field] = value.into();
+            document(json!({ "t": login }), json!({ "http": { "url": "https://h/?t={t}" } }))
+        };
+        assert_eq!(needed(&with("client_auth", "private_key_jwt"), Release::default()), Release(0, 4, 0));
+        assert_eq!(needed(&with("client_auth", "body"), Release::default()), Release(0, 3, 0));
+        assert!(problems(with("key_id", "k")).contains("requires `client_auth: private_key_jwt`"));
+    }
+
+    #[test]
     fn login_parameters_and_time_placeholders_require_release_0_3_0() {
         let is_new = |params: Value, source: &Value| {
             needed(&document(params, source.clone()), Release(0, 2, 0)) == Release(0, 3, 0)

@@ -1,6 +1,11 @@
 //! The consumer's token, and the credentials that the gateway sends to an asset's server.
 
-use serde_json::json;
+use std::collections::BTreeSet;
+
+use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD as BASE64};
+use rcgen::KeyPair;
+use ring::signature::{ECDSA_P256_SHA256_FIXED, UnparsedPublicKey};
+use serde_json::{Value, json};
 
 use super::backend::Backend;
 use crate::support::{
@@ -44,6 +49,34 @@ async fn an_asset_logs_in_with_a_secret_from_the_directory_and_renews_a_rejected
     }
     let form = "grant_type=client_credentials&client_id=edc&client_secret=s%261&scope=read%20write";
     assert_eq!(backend.state().logins, [form; 2]);
+}
+
+#[tokio::test]
+async fn an_asset_logs_in_with_a_new_signed_assertion_for_each_token() {
+    let (gateways, backend) = (Gateways::start(1).await, Backend::start().await);
+    let (url, key) = (format!("{}/token", backend.url), KeyPair::generate().unwrap());
+    gateways.put_secret("key", &key.serialize_pem());
+    let properties = json!({ "oauth2:tokenUrl": url, "oauth2:clientId": "edc", "oauth2:privateKeyName": "key",
+                             "oauth2:kid": "k1", "oauth2:validity": "300", "oauth2:clientSecretKey": "absent" });
+    let access = gateways.pull(0, "t", backend.asset("/api", properties)).await;
+    backend.state().revoked = Some("Bearer t1");
+    assert_eq!(gateways.get(0, &access, "").await.0, 200);
+    assert_eq!(backend.header("authorization").unwrap(), "Bearer t2");
+
+    let start = "grant_type=client_credentials&client_id=edc&client_assertion_type=urn%3Aietf%3Aparams%3Aoauth%3A\
+                 client-assertion-type%3Ajwt-bearer&client_assertion=";
+    let verified_id = |form: &String| {
+        let (signed, signature) = form.strip_prefix(start).expect(form).rsplit_once('.').unwrap();
+        let public = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, key.public_key_raw());
+        public.verify(signed.as_bytes(), &BASE64.decode(signature).unwrap()).unwrap();
+        let decoded = |part| serde_json::from_slice::<Value>(&BASE64.decode(part).unwrap()).unwrap();
+        let [header, claims] = <[&str; 2]>::from(signed.split_once('.').unwrap()).map(decoded);
+        let found = json!([header["alg"], header["kid"], claims["iss"], claims["sub"], claims["aud"]]);
+        assert_eq!(found, json!(["ES256", "k1", "edc", "edc", url]));
+        assert_eq!(claims["exp"].as_u64().unwrap() - claims["iat"].as_u64().unwrap(), 60);
+        claims["jti"].as_str().unwrap().to_owned()
+    };
+    assert_eq!(BTreeSet::from_iter(backend.state().logins.iter().map(verified_id)).len(), 2);
 }
 
 #[tokio::test]
