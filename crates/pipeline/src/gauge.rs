@@ -1,4 +1,5 @@
-//! The counters and the phase of a running flow. They are for reporting only, and no decision depends on them.
+//! The counters and the phase of a running flow. They are for reporting only, and no decision of the pipeline depends on
+//! them.
 
 use std::{
     num::NonZeroU32,
@@ -68,6 +69,8 @@ pub struct Gauge {
     pub unfilled_columns: AtomicU64,
     /// The bits of the columns that have often been empty in this run. It is set together with `unfilled_columns`.
     pub sparse_columns: AtomicU64,
+    /// Whether a source that repeats its request has read a complete response, and waits to send the next request.
+    pub is_between_requests: AtomicBool,
     /// Whether the sink has a position, so that a requested seek is no longer needed.
     pub is_seek_done: AtomicBool,
     /// Whether this run started from the position that a seek has requested.

@@ -1,7 +1,7 @@
 //! Decides when the consumer of a pull transfer renews its access token.
 //!
 //! The tokens are sealed in the flow's document, so storing new ones restarts the pipeline. A token is only checked when
-//! a request begins. A stream or a download that is running therefore keeps its token, even after that has expired.
+//! a request begins. A response that is being read therefore keeps its token, even after that has expired.
 //!
 //! No expiry time is stored. A token's age counts from when this coordinator first saw it, so it may be older than it
 //! seems. A provider may also revoke it. The token of a flow whose requests are refused is therefore renewed early.
@@ -35,8 +35,6 @@ const MAX_RENEWAL_MARGIN: Duration = Duration::from_secs(60);
 const MIN_LIFETIME: Duration = Duration::from_secs(1);
 /// Minimum age of a token that is renewed because requests are refused. It doubles each time that this does not help.
 const EARLY_RENEWAL_DELAY: Duration = Duration::from_secs(5);
-/// A response to a poll counts as finished once no data has arrived for this long, or for half the polling interval.
-const MAX_RESPONSE_PAUSE: Duration = Duration::from_secs(5);
 const MAX_IN_FLIGHT: usize = 32;
 
 /// The secrets with which a consumer reads, and renews its token.
@@ -90,8 +88,8 @@ pub struct ReaderStatus {
     pub stage: HolderStage,
     /// The code of the flow's reason.
     pub code: Option<Code>,
-    /// The time since data last arrived, as of the report. `None` if the report is old.
-    pub silent_for: Option<Duration>,
+    /// Whether the flow has read a complete response, and waits to send the next request.
+    pub is_between_requests: bool,
 }
 
 /// The work that is due.
@@ -139,10 +137,10 @@ enum Need {
     Refused,
     /// The flow will send another request, and loses nothing if it is restarted.
     NextRequest,
-    /// The flow is receiving a response, which a restart would cut off.
-    Receiving,
-    /// The flow's status is unknown, or a new token would not help. A restart could also wake a flow that must wait for
-    /// an operator.
+    /// The flow is reading a stream or a download, and needs no further token for that.
+    Streaming,
+    /// The flow's status is unknown, a restart would cut off a poll, or a new token would not help. A restart could also
+    /// wake a flow that must wait for an operator.
     Nothing,
 }
 
@@ -240,7 +238,7 @@ impl TrackedToken {
                 return Some(flow);
             }
             // The flow has recovered without a new token.
-            Step::Valid | Step::Failed { .. } if need == Need::Receiving => {
+            Step::Valid | Step::Failed { .. } if need == Need::Streaming => {
                 self.step = Step::Valid;
                 None
             }
@@ -256,7 +254,7 @@ impl TrackedToken {
         let age = match need {
             Need::Refused => tenure_backoff::delay(EARLY_RENEWAL_DELAY, regular, self.futile_renewals),
             Need::NextRequest => regular,
-            Need::Receiving | Need::Nothing => return false,
+            Need::Streaming | Need::Nothing => return false,
         };
         let failures = match self.step {
             Step::Valid if now.since(self.since) >= age => 0,
@@ -278,12 +276,12 @@ fn need(document: &Document, status: ReaderStatus) -> Need {
     match (status.stage, status.code) {
         (HolderStage::Stopping | HolderStage::Ended, _) => Need::Nothing,
         (_, Some(Code::SourceFailed)) => Need::Refused,
-        (HolderStage::Running, _) => {
-            let Some(every) = document.source.capabilities().poll_interval else { return Need::Receiving };
-            // Without a position, a response that takes longer than a token lasts would never be read to its end.
-            let is_busy = status.silent_for.is_some_and(|silence| silence < MAX_RESPONSE_PAUSE.min(every / 2));
-            if is_busy && !document.has_position() { Need::Receiving } else { Need::NextRequest }
-        }
+        (HolderStage::Running, _) if document.source.capabilities().poll_interval.is_none() => Need::Streaming,
+        // The report is a few seconds old, so a response may have begun since. The restarted flow then repeats that
+        // request, and its new response is left alone.
+        (HolderStage::Running, _) if status.is_between_requests => Need::NextRequest,
+        // Even a position does not make a restart safe, because a provider may send each response from its start.
+        (HolderStage::Running, _) => Need::Nothing,
         (_, Some(Code::SourceUnreachable | Code::SourceClosed)) => Need::NextRequest,
         (HolderStage::Starting | HolderStage::Waiting, _) => Need::Nothing,
     }

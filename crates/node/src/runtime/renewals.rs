@@ -19,7 +19,7 @@ use super::{
     backend::ServerBackend,
     notifications::{MAX_UPDATES_PER_TICK, commit},
 };
-use crate::{read_model::ClusterSnapshot, records::requests, status::MAX_REPORT_AGE};
+use crate::{read_model::ClusterSnapshot, records::requests};
 
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for one attempt. It is longer than the timeout of the request itself, which gives a better error.
@@ -61,12 +61,11 @@ pub async fn renew(
 }
 
 fn observe(known: &ClusterSnapshot, now: Moment, id: &FlowId) -> Option<ReaderStatus> {
-    let status = known.flow(now, id)?.holder_status()?;
-    let (report, is_recent) = (&status.report, now.since(status.received_at) < MAX_REPORT_AGE);
+    let report = &known.flow(now, id)?.holder_status()?.report;
     Some(ReaderStatus {
         stage: report.stage,
         code: report.reason.as_ref().map(|reason| reason.code),
-        silent_for: report.last_record_age_ms.filter(|_| is_recent).map(Duration::from_millis),
+        is_between_requests: report.is_between_requests,
     })
 }
 

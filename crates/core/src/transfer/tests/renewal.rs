@@ -13,11 +13,11 @@ use crate::{
     },
 };
 
-const RUNNING: ReaderStatus = ReaderStatus { stage: HolderStage::Running, code: None, silent_for: None };
+const RUNNING: ReaderStatus = ReaderStatus { stage: HolderStage::Running, code: None, is_between_requests: true };
 const REFUSED: ReaderStatus = waiting(Code::SourceFailed);
 
 const fn waiting(code: Code) -> ReaderStatus {
-    ReaderStatus { stage: HolderStage::Waiting, code: Some(code), silent_for: None }
+    ReaderStatus { stage: HolderStage::Waiting, code: Some(code), is_between_requests: false }
 }
 
 fn secrets(name: &str) -> TokenSecrets {
@@ -119,11 +119,11 @@ impl Consumer {
 #[test]
 fn a_token_is_renewed_ahead_of_its_expiry_only_if_a_restart_loses_nothing() {
     let (stream, poll, hourly) = (json!({}), json!({ "every": "10s" }), json!({ "every": "1h" }));
-    let receiving = ReaderStatus { silent_for: Some(Duration::from_secs(1)), ..RUNNING };
-    let between_polls = ReaderStatus { silent_for: Some(Duration::from_secs(6)), ..RUNNING };
+    let receiving = ReaderStatus { is_between_requests: false, ..RUNNING };
     for (pull, position, status, end, expected) in [
-        (&poll, Some("/n"), receiving, 500, vec![240, 480]),
-        (&poll, None, between_polls, 500, vec![240, 480]),
+        (&poll, Some("/n"), receiving, 500, vec![]),
+        (&poll, Some("/n"), RUNNING, 500, vec![240, 480]),
+        (&poll, None, RUNNING, 500, vec![240, 480]),
         (&poll, None, receiving, 500, vec![]),
         (&hourly, None, RUNNING, 4000, vec![3540]),
         (&stream, Some("/n"), RUNNING, 500, vec![]),

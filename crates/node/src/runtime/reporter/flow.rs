@@ -318,6 +318,7 @@ impl Tracked {
             rates,
             last_record_age_ms: last.map(|at| now.since(at).as_millis() as u64),
             open_for_ms: open_since.map(|at| now.since(at).as_millis() as u64),
+            is_between_requests: gauge.is_some_and(|gauge| gauge.is_between_requests.load(Ordering::Relaxed)),
             position: position.map(String::from),
             lag: self.lag(),
             data: (data != DataHealth::GOOD).then(|| Box::new(data)),
@@ -387,13 +388,14 @@ fn totals(gauge: &Gauge) -> (u64, u64) {
     (gauge.bytes.load(Ordering::Relaxed), gauge.committed.load(Ordering::Relaxed))
 }
 
-/// Returns a number that changes whenever a gauge's counters or its lag do. A sum is enough for the counters, because
-/// none decreases. The lag does decrease, so it goes into the high bits, where no growth of a counter can offset it.
+/// Returns a number that changes whenever a gauge's counters, its lag or its pause between requests do. A sum is enough
+/// for the counters, because none decreases. The others go into the high bits, where no counter can offset them.
 fn activity(gauge: &Gauge) -> u64 {
     let Gauge { bytes, committed, rejected, repeated, filtered, last_record, .. } = gauge;
     let counters = [bytes, committed, rejected, repeated, filtered, last_record];
     let lag = gauge.lag().map_or(0, |lag| lag.wrapping_add(1).rotate_left(40));
-    counters.iter().fold(lag, |sum, counter| counter.load(Ordering::Relaxed).wrapping_add(sum))
+    let pause = u64::from(gauge.is_between_requests.load(Ordering::Relaxed)) << 63;
+    counters.iter().fold(lag ^ pause, |sum, counter| counter.load(Ordering::Relaxed).wrapping_add(sum))
 }
 
 /// Returns the reason why a queued flow has not started yet.

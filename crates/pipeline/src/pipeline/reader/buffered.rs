@@ -166,6 +166,7 @@ impl BufferedReader {
         let Some(reader) = &mut self.live.reader else { return polled };
         reader.is_continuous |= writer.has_recovered() && reader.is_working();
         std::mem::take(&mut reader.report).add_to(&parts.gauge);
+        parts.gauge.is_between_requests.store(reader.is_between_requests(), Ordering::Relaxed);
         if polled.is_ready() || reader.bytes > 0 {
             self.feeder.is_at_end = false;
             parts.gauge.bytes.fetch_add(std::mem::take(&mut reader.bytes), Ordering::Relaxed);

@@ -198,6 +198,11 @@ impl LiveReader {
         self.outage.is_none() && self.arrived != 0 && !matches!(self.step, Step::Ended)
     }
 
+    /// True if the reader has read a complete response, and waits to send the next request.
+    pub(super) fn is_between_requests(&self) -> bool {
+        self.is_waiting() && self.is_working()
+    }
+
     /// Returns why the reader is not connected, unless it is trying again after a failure that the node knows.
     pub(super) fn failure(&self) -> Option<&Reason> {
         let is_retrying = matches!(self.step, Step::Opening(..));

@@ -85,7 +85,9 @@ impl Requests {
         if !writer.intake.decoder.is_behind() {
             gauge.repeating.clear();
         }
+        gauge.is_between_requests.store(true, Ordering::Relaxed);
         parts.unless_stopped(world.sleep(pause)).await?;
+        gauge.is_between_requests.store(false, Ordering::Relaxed);
         parts.check_grant()?;
         let open = opener.open_if_changed(spec, position.as_ref(), self.next.etag.as_deref());
         self.current = Start { at: world.now(), position };

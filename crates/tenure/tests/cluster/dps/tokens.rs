@@ -4,6 +4,7 @@
 use std::{
     cell::RefCell,
     collections::BTreeMap,
+    convert::Infallible,
     fs,
     future::ready,
     path::Path,
@@ -12,8 +13,9 @@ use std::{
     time::Duration,
 };
 
-use axum::{Json, Router, extract, http::StatusCode, routing::get};
+use axum::{Json, Router, body::Body, extract, http::StatusCode, routing::get};
 use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD as BASE64};
+use futures_util::{StreamExt as _, stream};
 use serde_json::{Value, json};
 use tenure_core::transfer::address::HTTP_PULL_PROFILE;
 use tokio::net::TcpListener;
@@ -31,6 +33,10 @@ use crate::{
 const PROVIDER: &str = "did:web:provider.invalid";
 /// The time that the asset's server takes for each record, which slows down a consumer that does not poll.
 const RECORD_DELAY: Duration = Duration::from_millis(100);
+
+/// The records of a response that lasts longer than a token, and the time between them.
+const LONG_RECORDS: u64 = 8;
+const LONG_RECORD_DELAY: Duration = Duration::from_secs(1);
 
 /// The server of the asset and of the DID documents.
 struct Site {
@@ -64,7 +70,17 @@ impl Site {
             }
             Ok(Json(json!({ "id": format!("{base}{name}"), "verificationMethod": methods })))
         };
-        let routes = Router::new().route("/asset", get(record)).route("/{name}/did.json", get(document));
+        // Each response starts with the first record, whatever position the consumer sends.
+        let long = || async {
+            Body::from_stream(stream::iter(1..=LONG_RECORDS).then(|seq| async move {
+                tokio::time::sleep(LONG_RECORD_DELAY).await;
+                Ok::<_, Infallible>(format!("{{\"seq\":{seq}}}\n"))
+            }))
+        };
+        let routes = Router::new()
+            .route("/asset", get(record))
+            .route("/long", get(long))
+            .route("/{name}/did.json", get(document));
         tokio::spawn(axum::serve(listener, routes).into_future());
         site
     }
@@ -76,7 +92,8 @@ impl Site {
     /// Starts a transfer to the consumer `name`, and returns the provider's address.
     async fn provide(&self, plane: &DataPlane, id: &str, name: &str) -> Value {
         let mut start = message(id, HTTP_PULL_PROFILE, PROVIDER, &self.did(name));
-        start["metadata"] = json!({ "baseUrl": format!("http://127.0.0.1:{}/asset", self.port) });
+        let path = if name.starts_with("long") { "long" } else { "asset" };
+        start["metadata"] = json!({ "baseUrl": format!("http://127.0.0.1:{}/{path}", self.port) });
         let (status, mut response) = signal(plane, "start", &start).await;
         assert_eq!(status, 200, "{response}");
         response["dataAddress"].take()
@@ -221,6 +238,29 @@ async fn only_the_consumer_can_renew_its_token_and_its_records_keep_arriving() {
     assert_eq!(log_lines(&plane, ["dps.poll", "cannot renew the transfer's"]), 1);
     let shown = plane.fleet.api(0).flow("dps.poll").await.unwrap().to_string();
     assert!(!shown.contains("dps.for-poll~") && log_lines(&plane, ["dps.for-poll~", ""]) == 0, "a token is visible");
+}
+
+#[tokio::test]
+async fn a_renewal_does_not_cut_off_a_poll_that_lasts_longer_than_its_token() {
+    let (dir, receiver) = (tempfile::tempdir().unwrap(), Endpoints::start().await);
+    let key = dir.path().join("key.pem");
+    let site = Site::start(json!([{ "id": "#node", "publicKeyJwk": rsa_key(&key) }])).await;
+    let without_position = profile("long-live", "every = '1s'", &receiver).replace("ndjson.position", "ndjson = {} #");
+    let settings = format!(
+        "http-data = true\ntokens = {{ ttl = '4s', did-over-http = true, key.file = '{}', key-id = 'node' }}\n{}{}",
+        key.display(),
+        profile("long", "every = '1s'", &receiver),
+        without_position,
+    );
+    let plane = DataPlane::embedded(&dir.path().join("tenure"), 1, &settings).await;
+    for name in ["long", "long-live"] {
+        let address = site.provide(&plane, &format!("for-{name}"), name).await;
+        assert_eq!(consume(&plane, name, &site.did(name), &address).await.1["state"], "STARTED");
+    }
+    for name in ["long", "long-live"] {
+        let has_last = || ready(receiver.rows(name).contains(&LONG_RECORDS));
+        until(&format!("{name} stores the last record of a response"), TIMEOUT, has_last).await;
+    }
 }
 
 #[tokio::test]
