@@ -217,9 +217,14 @@ impl Profile {
         for name in LABELS {
             flow.labels.insert(name.to_owned(), external_value(name, value(name))?);
         }
-        let checked = flow.check().map_err(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))?;
-        Ok(checked.into_document())
+        validated(flow)
     }
+}
+
+/// Returns the document of a transfer's flow, or all of its problems in one message.
+pub(super) fn validated(flow: Document) -> Result<Document, String> {
+    let checked = flow.check().map_err(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))?;
+    Ok(checked.into_document())
 }
 
 /// Returns the names of the parameters that the flow uses in placeholders or columns but does not define.

@@ -230,7 +230,10 @@ fn set_address(flow: &mut Flow, transfer: &mut Transfer, verb: &Verb) -> Result<
         && !flow.document.source.capabilities().is_pushed
         && matches!(flow.document.sink, Sink::Http(_));
     match verb {
-        Verb::Resume(Some(address)) if pushes => flow.document.sink = Sink::Http(checked(address)?.sink),
+        Verb::Resume(Some(address)) if pushes => {
+            flow.document.sink = Sink::Http(checked(address)?.sink);
+            super::profile::validated(Document::clone(&flow.document))?;
+        }
         Verb::Started(Some(address)) | Verb::Resume(Some(address)) if transfer.pulls => {
             let RemoteAddress { source, renewable, .. } = checked(address)?;
             let HttpSource { url, path, method, mut headers, tls_ca, reach, .. } = source;

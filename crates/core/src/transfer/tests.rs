@@ -207,6 +207,16 @@ fn the_consumer_of_a_pull_transfer_runs_only_after_it_receives_a_data_address() 
 }
 
 #[test]
+fn a_push_is_not_resumed_with_an_address_that_makes_its_flow_invalid() {
+    let mut plane = Plane::new(TransferApi::Dps);
+    assert_eq!((plane.push(AnswerWhen::Stored), plane.call(Verb::Suspend)), (Ok(Started), Ok(Suspended)));
+    let mut invalid = address("https://b.example");
+    invalid.sink.method = Some("TRACE".to_owned());
+    assert!(matches!(plane.call(Verb::Resume(Some(Ok(invalid)))), Err(Denial::Invalid(why)) if why.contains("TRACE")));
+    assert_eq!(plane.call(Verb::Resume(Some(Ok(address("https://b.example"))))), Ok(Started));
+}
+
+#[test]
 fn the_provider_of_a_pull_transfer_ignores_the_data_address_in_a_resume_request() {
     let mut plane = Plane::new(TransferApi::Dps);
     plane.create(OpenEnd::Serve(Secret::Value("token".to_owned())), AnswerWhen::Stored).unwrap();
