@@ -25,9 +25,10 @@ use crate::{
 };
 
 const AUTHORIZATION_HEADER: &str = "authorization";
-/// The parameters that hold the secrets for renewing. The source never sends them.
+/// The name of the secret that is the refresh token. The source sends neither this nor the next one.
 const REFRESH_TOKEN_PARAM: &str = "dps.refresh_token";
-const ENDPOINT_PARAM: &str = "dps.refresh_endpoint";
+/// The name of the secret that is the refresh endpoint's URL.
+pub const ENDPOINT_PARAM: &str = "dps.refresh_endpoint";
 /// Maximum time by which a token is renewed ahead of its expiry. A short-lived token is renewed after three quarters of
 /// its lifetime.
 const MAX_RENEWAL_MARGIN: Duration = Duration::from_secs(60);

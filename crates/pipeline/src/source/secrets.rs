@@ -11,10 +11,13 @@ use base64::{
 };
 use encoding_rs::Encoding;
 use tenure_codec::record::{Position, Rejected, tap::Redactor};
-use tenure_core::flow::{
-    Document, Reason, Spec,
-    reason::Code,
-    spec::{ProxyUrl, Secret, Text},
+use tenure_core::{
+    flow::{
+        Document, Reason, Spec,
+        reason::Code,
+        spec::{ProxyUrl, Secret, Text},
+    },
+    transfer::renewal::ENDPOINT_PARAM,
 };
 use tenure_net::proxy::Proxy;
 use tenure_system::{percent, secret};
@@ -141,8 +144,8 @@ impl SourceSecrets {
         for Known { name, value, .. } in self.0.iter().filter(|known| known.value.len() >= 4) {
             let by = format!("{{{name}}}");
             // An upstream may echo only part of a secret, such as one segment of a URL or the `KEY` in `Bearer KEY`.
-            // The host of a proxy is left intact, so that errors can name it.
-            let pieces = if name == "proxy" { credentials(value) } else { pieces(value) };
+            // The hosts of a proxy and of a refresh endpoint are left intact, so that errors can name them.
+            let pieces = if name == "proxy" || name == ENDPOINT_PARAM { credentials(value) } else { pieces(value) };
             let parts = pieces.into_iter().flat_map(|piece| piece.split([' ', '/', '?', '&', '=', ':', '@']));
             let parts = parts.filter(|part| part.len() >= MIN_SECRET_PREFIX_BYTES);
             for encoded in [percent::component(value), xml_escaped(value)].iter().filter(|it| *it != value) {
@@ -336,6 +339,13 @@ mod tests {
         let secrets = SourceSecrets::default().with_credential("url", value);
         let redacted = secrets.redact("no /v1?token=0123456789abcdef, no 0123456789a..".to_owned());
         assert_eq!(redacted, "no /v1?token={url}, no {url}..");
+    }
+
+    #[test]
+    fn an_error_names_a_host_that_also_has_the_refresh_endpoint() {
+        let secrets = SourceSecrets::default().with_credential(ENDPOINT_PARAM, "https://data.example/t?k=0123456789");
+        let redacted = secrets.redact("https://data.example responded with 0123456789".to_owned());
+        assert_eq!(redacted, "https://data.example responded with {dps.refresh_endpoint}");
     }
 
     #[test]
