@@ -133,14 +133,13 @@ impl Packing {
             self.status.lock().failure = failure;
             found = Found::read(session).await?;
         }
+        // Another node may have installed the tables since this node failed to.
+        self.status.lock().failure.take_if(|_| found.is_installed);
         // Without the trigger, a claim would miss the entries, and leave the previous holder its slot.
         if found.is_granted && !found.is_enabled {
             session.execute(RETIRE_ALL).await?;
         }
-        let mut status = self.status.lock();
-        // Another node may have installed the tables since this node failed to.
-        status.failure.take_if(|_| found.is_installed);
-        status.found = Some(found);
+        self.status.lock().found = Some(found);
         Ok(())
     }
 
