@@ -91,7 +91,9 @@ impl Director {
     /// unavailable, and would accept uploads that are not meant for it.
     fn origins<'p>(&self, now: Moment, path: &'p str) -> Candidates<'_, 'p> {
         // A service in a downtime keeps its paths even if it has withdrawn, or if its ad was lost in a restart.
-        let has_no_paths = |name: &ServiceName| self.ads.records.get(name).is_none_or(|it| it.ad.serves.is_empty());
+        // It may also have become a cache since the downtime began.
+        let is_absent_origin = |ad: &Ad| ad.serves.is_empty() && ad.role.is_origin();
+        let has_no_paths = |name: &ServiceName| self.ads.records.get(name).is_none_or(|it| is_absent_origin(&it.ad));
         let absent: Vec<_> = self.downtimes.paths(now).filter(|(name, _)| has_no_paths(name)).collect();
         for prefix in prefixes(path) {
             let mut names = self.serving(prefix, ServiceRole::Origin);

@@ -123,6 +123,16 @@ fn a_director_that_has_just_started_waits_for_the_origin_of_a_cached_path() {
 }
 
 #[test]
+fn an_origin_that_became_a_cache_during_its_downtime_does_not_block_uploads() {
+    let mut director = director_with([ad("root", &["/"]), ad("s", &["/x"])]);
+    take_down(&mut director, "s");
+    for ad in [cache("s", &["/x"]), cache("s", &[])] {
+        director.receive(at(WARM), name("s"), ad).unwrap();
+        assert_eq!(listed(&director, "PUT /x/a"), "root");
+    }
+}
+
+#[test]
 fn a_service_can_change_its_role() {
     let (mut first, mut second) = pair();
     first.receive(at(0), name("root"), ad("root", &["/"])).unwrap();
