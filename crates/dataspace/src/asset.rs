@@ -187,7 +187,8 @@ fn check_supported(properties: &Message) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "{place}these properties are not supported: {others:?}; the supported properties are {} and header:NAME",
+        "{} has unsupported properties: {others:?}; the supported properties are {} and header:NAME",
+        place.trim_end_matches(['.', ':', ' ']),
         known.join(", ")
     ))
 }

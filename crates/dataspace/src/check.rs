@@ -91,7 +91,14 @@ pub async fn check_assets(
     let checker = AssetChecker { builder: TransferBuilder { config, environment: &machine }, flow_access };
     let checks = stream::iter(&list.assets).map(|asset| checker.check(asset));
     let assets = checks.buffered(MAX_CONCURRENT_CHECKS).collect().await;
-    let warnings = [list_warnings(list), unchecked(settings.map(|settings| &settings.dps), &machine)].concat();
+    let mut warnings = [list_warnings(list), unchecked(settings.map(|settings| &settings.dps), &machine)].concat();
+    if config.register.is_none() && list.assets.iter().any(|asset| asset.apis(None) == [TransferApi::Legacy]) {
+        warnings.push(
+            "the older signalling API is assumed for the assets that have only a dataAddress; a control plane with Data \
+             Plane Signaling needs their address in dataplaneMetadata.properties"
+                .to_owned(),
+        );
+    }
     Ok(AssetReport { assets, warnings })
 }
 
@@ -106,14 +113,23 @@ impl AssetChecker<'_> {
         let register = self.builder.config.register.as_ref();
         let types = register.map_or(DEFAULT_SOURCE_TYPES.map(str::to_owned).into(), |it| it.source_types(true));
         let apis = asset.apis(register.map(|register| register.api));
-        if let Some(kind) = asset.address_type(apis[0]).filter(|kind| !types.contains(kind)) {
+        let other_type = asset.address_type(apis[0]).filter(|kind| !types.contains(kind));
+        // With Data Plane Signaling, the control plane chooses a data plane only by the type of the transfer.
+        if let Some(kind) = other_type.as_ref().filter(|_| apis == [TransferApi::Legacy]) {
             let reason = format!("Tenure does not register the address type {kind:?}, only {}", types.join(" and "));
             return checked(AssetResult::OtherDataPlane, Some(reason));
         }
         for api in apis {
             for profile in PROFILES.into_iter().filter(|name| self.builder.config.is_built_in(name)) {
                 if let Err(why) = self.start(asset, api, profile).await {
-                    return checked(AssetResult::Refused, Some(why + asset.misplaced_address_hint(api)));
+                    let reason = match other_type.filter(|_| !asset.has_url_for(api)) {
+                        Some(kind) => format!(
+                            "the address type {kind:?} is not supported, but with Data Plane Signaling, the control \
+                             plane can choose Tenure for any {profile} transfer"
+                        ),
+                        None => why + asset.misplaced_address_hint(api),
+                    };
+                    return checked(AssetResult::Refused, Some(reason));
                 }
             }
         }

@@ -104,7 +104,7 @@ impl AssetList {
 
 impl ListedAsset {
     /// `number` is the asset's position in the list, and names an asset that has no ID.
-    fn read(value: &Value, number: usize) -> Result<ListedAsset, &'static str> {
+    fn read<'v>(value: &'v Value, number: usize) -> Result<ListedAsset, &'static str> {
         let asset = value.as_object().ok_or("it is not an object")?;
         let prefixes = edc_prefixes(&value["@context"]);
         let metadata = object(asset, "dataplaneMetadata").map_err(|()| "its dataplaneMetadata is not an object")?;
@@ -113,30 +113,47 @@ impl ListedAsset {
         if !is_asset && address.is_none() && metadata.is_none() {
             return Err("it has neither the type Asset, a dataAddress nor a dataplaneMetadata");
         }
-        let own_properties =
-            |of| object(of, "properties").map_err(|()| "the properties of its address are not an object");
-        let address = match address {
+        let address = address.map(|address| {
             // A request that creates an asset may have the address's properties one level down.
-            Some(address) => {
-                let outer = address.iter().filter(|(name, _)| local(name) != "properties");
-                Some(properties(
-                    outer.chain(own_properties(address)?.into_iter().flatten()),
-                    &prefixes,
-                    "dataAddress: ",
-                ))
-            }
-            None => None,
-        };
-        let metadata = metadata.map(own_properties).transpose()?.flatten();
-        let metadata = metadata.map(|all| properties(all.iter(), &prefixes, "dataplaneMetadata.properties: "));
+            let nested = |(name, value): (&'v String, &'v Value)| {
+                let is_edcs = name.trim_start_matches(EDC_NAMESPACE) == "properties" || is_prefixed(name, &prefixes);
+                plain(value).as_object().filter(|_| is_edcs && local(name) == "properties")
+            };
+            let outer = address.iter().filter(|field| nested(*field).is_none());
+            properties(outer.chain(address.iter().filter_map(nested).flatten()), &prefixes, "dataAddress: ")
+        });
+        let metadata = metadata.map(|metadata| dps_properties(metadata, &prefixes)).transpose()?.flatten();
         let id = ["@id", "id", "name"].into_iter().find_map(|name| field(asset, name)?.as_str());
         Ok(ListedAsset { id: id.map_or_else(|| format!("asset {number}"), str::to_owned), address, metadata })
     }
 }
 
-/// Returns the field with this name in any namespace, unless it is null.
+/// Returns the properties in an asset's `dataplaneMetadata`.
+fn dps_properties(metadata: &Map<String, Value>, prefixes: &[&str]) -> Result<Option<Message>, &'static str> {
+    const PLACE: &str = "dataplaneMetadata.properties: ";
+    let all =
+        object(metadata, "properties").map_err(|()| "the properties of its dataplaneMetadata are not an object")?;
+    // A control plane sends the content of a JSON literal as it is.
+    let is_literal =
+        metadata.iter().any(|(name, value)| local(name) == "properties" && only_item(value).get("@value").is_some());
+    Ok(all.map(|all| {
+        if is_literal {
+            Message { members: all.clone(), place: PLACE }
+        } else {
+            properties(all.iter(), prefixes, PLACE)
+        }
+    }))
+}
+
+/// Whether a name starts with `edc:`, or with another prefix for EDC's namespace.
+fn is_prefixed(name: &str, prefixes: &[&str]) -> bool {
+    name.split_once(':').is_some_and(|(prefix, _)| prefix == "edc" || prefixes.contains(&prefix))
+}
+
+/// Returns the field with this name in any namespace, unless it is null or an empty list.
 fn field<'v>(of: &'v Map<String, Value>, name: &str) -> Option<&'v Value> {
-    of.iter().find(|(key, _)| local(key) == name).map(|(_, value)| plain(value)).filter(|value| !value.is_null())
+    let found = of.iter().find(|(key, _)| local(key) == name).map(|(_, value)| plain(value));
+    found.filter(|value| !value.is_null() && !value.as_array().is_some_and(Vec::is_empty))
 }
 
 /// Like [`field`], but fails if the value is not an object.
@@ -146,10 +163,11 @@ fn object<'v>(of: &'v Map<String, Value>, name: &str) -> Result<Option<&'v Map<S
 
 /// Removes what JSON-LD may put around a value: a list of one item, and an object with `@value`.
 fn plain(value: &Value) -> &Value {
-    match value.as_array().map(Vec::as_slice) {
-        Some([only]) => plain(only),
-        _ => value.get("@value").unwrap_or(value),
-    }
+    only_item(value).get("@value").unwrap_or(only_item(value))
+}
+
+fn only_item(value: &Value) -> &Value {
+    if let Some([only]) = value.as_array().map(Vec::as_slice) { only_item(only) } else { value }
 }
 
 /// Returns the prefixes that stand for EDC's namespace in a JSON-LD context.
@@ -190,6 +208,7 @@ mod tests {
         for asset in [
             json!({ "dataAddress": { "@id": "_:b0", "baseUrl": "u" } }),
             json!({ "dataAddress": { "properties": { "baseUrl": "u" } }, "dataplaneMetadata": { "labels": [] } }),
+            json!({ "dataAddress": { "edc:properties": { "baseUrl": "u" } }, "dataplaneMetadata": { "properties": [] } }),
             json!({ "edc:dataAddress": { "edc:baseUrl": "u" } }),
             json!({ "@context": ["c", { "e": EDC_NAMESPACE }], "e:dataAddress": { "e:baseUrl": "u" } }),
             json!({ full("dataAddress"): [{ full("baseUrl"): [{ "@value": "u" }] }] }),
@@ -200,6 +219,15 @@ mod tests {
             let found = without_namespace(&address.xor(metadata).unwrap()).members;
             assert_eq!(Value::Object(found), json!({ "baseUrl": "u" }), "{asset}");
         }
+    }
+
+    #[test]
+    fn foreign_properties_and_json_literals_are_kept_as_they_are() {
+        let members = json!({ "kafka:properties": "x", "https://example.com/properties": { "baseUrl": "u" } });
+        let literal = json!({ "header:X": ["a"], "@id": "i" });
+        let asset = json!({ "dataAddress": members, "dataplaneMetadata": { "properties": { "@value": literal } } });
+        let ListedAsset { address, metadata, .. } = read(&asset.to_string()).unwrap().assets.remove(0);
+        assert_eq!([address, metadata].map(|it| Value::Object(it.unwrap().members)), [members, literal]);
     }
 
     #[test]

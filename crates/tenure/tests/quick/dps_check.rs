@@ -90,7 +90,9 @@ fn reach_and_secrets_are_checked_only_with_settings() {
 
     let input = asset("a", json!({ "authKey": "X-Key", "secretName": "present" })).to_string();
     let warnings = check(None, &input, &[]).stderr;
-    for expected in ["were not checked", "use HTTPS: 127.0.0.1\n", "these files: present\n"] {
+    for expected in
+        ["were not checked", "older signalling API is assumed", "use HTTPS: 127.0.0.1\n", "these files: present\n"]
+    {
         assert!(warnings.contains(expected), "{warnings}");
     }
     assert_eq!(check(Some(&legacy_settings()), &input, &[]).stderr, "");
@@ -104,12 +106,16 @@ fn the_registration_decides_which_address_and_which_types_are_checked() {
     let new = json!({ "@id": "a", "dataplaneMetadata": { "properties": old["dataAddress"] } });
     let types = format!("{legacy}source-types = ['HttpData', 'AmazonS3']\n");
     let s3 = json!({ "dataAddress": { "type": "AmazonS3", "bucketName": "b" } });
+    let custom =
+        json!({ "dataplaneMetadata": { "properties": asset("a", json!({ "type": "Custom" }))["dataAddress"] } });
     for (settings, asset, expected) in [
         (Some(legacy.as_str()), &old, "accepted"),
         (Some(legacy.as_str()), &new, "does not send dataplaneMetadata"),
         (Some(SETTINGS), &old, "copy the properties of dataAddress"),
         (Some(SETTINGS), &new, "accepted"),
-        (Some(SETTINGS), &s3, "other_data_plane: "),
+        (Some(SETTINGS), &s3, "refused: the address type \"AmazonS3\" is not supported"),
+        (Some(SETTINGS), &custom, "accepted"),
+        (Some(legacy.as_str()), &s3, "other_data_plane: "),
         (None, &new, "accepted"),
         (Some(types.as_str()), &old, "other_data_plane: "),
         (Some(types.as_str()), &s3, "refused: "),
