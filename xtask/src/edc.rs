@@ -12,6 +12,9 @@ use crate::{
 
 /// The module of the cluster tests that only `cargo xtask conformance` runs.
 pub(crate) const CONFORMANCE_TESTS: &str = "edc::conformance::";
+/// The beginnings of the names of the tests in that module.
+const KIT_TESTS: &str = "the_official_conformance_suite";
+const DPS_TESTS: &str = "a_current_edc";
 /// The last release of EDC whose control plane has only the older signalling API.
 const LEGACY_VERSION: &str = "0.15.1";
 /// The first release of EDC that uses Data Plane Signaling by default.
@@ -62,12 +65,26 @@ pub(crate) fn conformance(arguments: &[String]) -> Result<(), Failed> {
     }
     debian::require(&[debian::IP])?;
     let parts = [
-        ("the official test kit", "the_official_kit", kit(), kit_path),
-        ("EDC over DPS", "a_current_edc", edc("control plane", version, "TENURE_EDC_DPS", CONTROL_PLANE), edc_path),
+        ("the official test kit", KIT_TESTS, kit(), kit_path),
+        ("EDC over DPS", DPS_TESTS, edc("control plane", version, "TENURE_EDC_DPS", CONTROL_PLANE), edc_path),
     ];
     steps::all(parts.map(|(step, tests, program, given)| {
         let class_path =
             program.class_path(given).map_err(|Failed(why)| Failed(format!("{step} was not run: {why}")))?;
         tiers::show(step, &format!("{CONFORMANCE_TESTS}{tests}"), &[(program.variable, &class_path)])
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A filter that matches no test would run nothing, and succeed.
+    #[test]
+    fn the_filters_select_every_conformance_test() {
+        let module = include_str!("../../crates/tenure/tests/cluster/edc/conformance.rs");
+        let selected = [KIT_TESTS, DPS_TESTS].map(|name| module.matches(&format!("#[test]\nfn {name}")).count());
+        assert!(!selected.contains(&0), "{selected:?}");
+        assert_eq!(selected.iter().sum::<usize>(), module.matches("#[test]").count());
+    }
 }
