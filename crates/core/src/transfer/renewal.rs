@@ -278,7 +278,7 @@ fn need(document: &Document, status: ReaderStatus) -> Need {
         (HolderStage::Stopping | HolderStage::Ended, _) => Need::Nothing,
         (_, Some(Code::SourceFailed)) => Need::Refused,
         (HolderStage::Running, _) if document.source.capabilities().poll_interval.is_none() => Need::Streaming,
-        // The report is a few seconds old, so a response may have begun since. The restarted flow then repeats that
+        // The report is about a second old, so a response may have begun since. The restarted flow then repeats that
         // request, and its new response is left alone.
         (HolderStage::Running, _) if status.is_between_requests => Need::NextRequest,
         // Even a position does not make a restart safe, because a provider may send each response from its start.

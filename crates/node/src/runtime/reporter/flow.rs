@@ -17,6 +17,7 @@ use tenure_core::{
     id::FlowId,
     moment::Moment,
     node::{Local, Stage},
+    transfer::renewal::ENDPOINT_PARAM,
 };
 use tenure_pipeline::gauge::{Gauge, PipelinePhase};
 
@@ -50,6 +51,8 @@ pub(super) struct Tracked {
     rejected: WatchedCount,
     filtered: WatchedCount,
     skips: Option<Box<SkipWatch>>,
+    /// Whether the latest check found the source between two requests.
+    is_between_requests: bool,
     sample: Sample,
     /// Set if the latest report stays accurate for as long as nothing happens to the flow. Holds the flow's
     /// [`activity`] at the time of that report.
@@ -156,7 +159,10 @@ impl Tracked {
         let filtered = self.gauge.as_ref().map_or(0, |gauge| gauge.filtered.load(Ordering::Relaxed));
         let has_rejected = self.rejected.update(now, rejected);
         self.filtered.update(now, filtered);
-        let has_new_facts = self.check_memory(now) | self.check_data(now, flow, node) | self.check_skips(now);
+        let has_new_facts = self.check_memory(now)
+            | self.check_data(now, flow, node)
+            | self.check_skips(now)
+            | self.check_pause(flow, node);
         let gauge = self.gauge.as_deref().filter(|_| self.problem.is_some() || !self.is_running_normally(now));
         let problem = gauge.and_then(|_| {
             let local = node.flows.get(flow)?;
@@ -174,6 +180,18 @@ impl Tracked {
         let vitals = node.flows.get(flow).and_then(|local| self.vitals(now, local));
         let codes = vitals.into_iter().flat_map(|vitals| vitals.data_problems).map(|problem| problem.code).collect();
         std::mem::replace(&mut self.data_problems, codes) != self.data_problems
+    }
+
+    /// Returns true if a flow with a renewable token has begun or ended its pause between two requests. The coordinator
+    /// renews the token only in that pause.
+    fn check_pause(&mut self, flow: &FlowId, node: &ReportInput<'_>) -> bool {
+        let is_between = self.gauge.as_ref().is_some_and(|gauge| gauge.is_between_requests.load(Ordering::Relaxed));
+        let is_renewable = |local: &Local| {
+            let Stage::Running { order, .. } = &local.stage else { return false };
+            order.flow.document.params.contains_key(ENDPOINT_PARAM)
+        };
+        std::mem::replace(&mut self.is_between_requests, is_between) != is_between
+            && node.flows.get(flow).is_some_and(is_renewable)
     }
 
     /// Returns true if the warning about skipped rows has appeared or ended.

@@ -1,10 +1,42 @@
 //! Tests of the `http` source's options `finite`, `path`, `method` and `reach`.
 
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
+
 use serde_json::json;
 use tenure_core::flow::{Exit, reason::Code};
 use tenure_pipeline::outlets::ReadRefusal;
+use tenure_testbed::upstream::Upstream;
 
 use super::{Run, finite, responding, response, rest};
+use crate::support::eventually;
+
+#[tokio::test]
+async fn the_gauge_shows_whether_a_polled_source_is_between_two_requests() {
+    // The first flow cannot resume, and so has another kind of reader.
+    for (query, codec) in [("", json!({})), ("?after={position|0}", json!({ "position": "/n" }))] {
+        let [should_stall, has_stalled] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
+        let flags = [&should_stall, &has_stalled].map(Arc::clone);
+        let upstream = Upstream::start(move |mut client| {
+            while !client.request().is_empty() {
+                let stalls = flags[0].load(Relaxed);
+                let length = if stalls { 99 } else { 8 };
+                client.send(format!("HTTP/1.1 200 OK\r\ncontent-length: {length}\r\n\r\n{{\"n\":1}}\n"));
+                flags[1].store(stalls, Relaxed);
+            }
+        });
+        let dir = tempfile::tempdir().unwrap();
+        let sink = json!({ "sqlite": { "path": dir.path().join("f.db"), "table": "t" } });
+        let source = json!({ "http": { "url": upstream.url("http") + query, "every": "1s" } });
+        let run = Run::start(source, json!({ "ndjson": codec }), sink);
+        let is_between = || run.gauge.is_between_requests.load(Relaxed);
+        eventually("the pause after a response", is_between).await;
+        should_stall.store(true, Relaxed);
+        eventually("a response that lasts", || has_stalled.load(Relaxed) && !is_between()).await;
+    }
+}
 
 #[tokio::test]
 async fn a_finite_feed_fails_if_its_http_response_may_be_truncated() {
