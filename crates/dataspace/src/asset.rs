@@ -11,7 +11,7 @@ use tenure_core::{
 use url::Url;
 
 use crate::{
-    builder::Environment,
+    builder::{Environment, SecretKind},
     data_address::{DataAddress, NON_CHUNKED, REQUEST_PROPERTIES, auth_header, without_namespace},
     message::Message,
 };
@@ -62,6 +62,7 @@ struct Login {
 #[derive(Debug)]
 struct SecretName {
     name: String,
+    kind: SecretKind,
     /// The property that has the name, for use in errors.
     field: String,
 }
@@ -131,11 +132,12 @@ impl SecretName {
         if name.split('/').any(|part| part.is_empty() || part.starts_with('.')) {
             return Err(format!("{field} must name a file in dps.secrets.dir, and no part of it may start with a dot"));
         }
-        Ok(Some(SecretName { name: name.to_owned(), field }))
+        let kind = if property == PRIVATE_KEY { SecretKind::PrivateKey } else { SecretKind::Text };
+        Ok(Some(SecretName { name: name.to_owned(), kind, field }))
     }
 
     async fn file(self, environment: &impl Environment) -> Result<Secret, String> {
-        environment.secret(&self.name).await.map_err(|why| format!("{}: {why}", self.field))
+        environment.secret(&self.name, self.kind).await.map_err(|why| format!("{}: {why}", self.field))
     }
 }
 

@@ -5,6 +5,7 @@ use std::{net::IpAddr, time::Duration};
 
 use tenure_config::DpsConfig;
 use tenure_core::flow::spec::Secret;
+use tenure_net::signatures::SigningKey;
 use tokio::{net::lookup_host, time::timeout};
 
 /// Timeout for resolving a host name. After a timeout, the host is checked only when the data plane connects to it.
@@ -28,7 +29,14 @@ pub(crate) trait Environment: Sync {
     fn resolve(&self, host: &str) -> impl Future<Output = Option<Vec<IpAddr>>> + Send;
 
     /// Returns a reference to the secret that an asset names, or the reason why that secret cannot be used.
-    fn secret(&self, name: &str) -> impl Future<Output = Result<Secret, String>> + Send;
+    fn secret(&self, name: &str, kind: SecretKind) -> impl Future<Output = Result<Secret, String>> + Send;
+}
+
+/// What the file of a secret must contain.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum SecretKind {
+    Text,
+    PrivateKey,
 }
 
 /// Resolves a host on this machine. An IPv6 address may be in brackets.
@@ -37,10 +45,13 @@ pub(crate) async fn look_up(host: &str) -> Option<Vec<IpAddr>> {
     Some(found.map(|address| address.ip()).collect())
 }
 
-/// Returns a reference to a file in `dps.secrets.dir`, and checks that this machine can read the file.
-pub(crate) async fn secret_file(config: &DpsConfig, name: &str) -> Result<Secret, String> {
+/// Returns a reference to a file in `dps.secrets.dir`, and checks that this machine can use the file.
+pub(crate) async fn secret_file(config: &DpsConfig, name: &str, kind: SecretKind) -> Result<Secret, String> {
     let fix = || format!("set dps.secrets.dir to a directory that has the secret {name:?} as a file");
     let secret = Secret::File(config.secrets.as_ref().ok_or_else(fix)?.dir.join(name).to_string_lossy().into_owned());
-    let value = tenure_system::secret::resolve_async(&secret).await;
-    value.map(|_| secret).map_err(|reason| reason.detail)
+    let value = tenure_system::secret::resolve_async(&secret).await.map_err(|reason| reason.detail)?;
+    if kind == SecretKind::PrivateKey {
+        SigningKey::parse(&value)?;
+    }
+    Ok(secret)
 }

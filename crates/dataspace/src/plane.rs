@@ -41,7 +41,7 @@ impl Environment for DataPlane {
         builder::look_up(host).await
     }
 
-    async fn secret(&self, name: &str) -> Result<Secret, String> {
-        builder::secret_file(&self.config, name).await
+    async fn secret(&self, name: &str, kind: builder::SecretKind) -> Result<Secret, String> {
+        builder::secret_file(&self.config, name, kind).await
     }
 }

@@ -66,9 +66,9 @@ impl Environment for LocalMachine<'_> {
         resolution.get_or_init(|| builder::look_up(host)).await.clone()
     }
 
-    async fn secret(&self, name: &str) -> Result<Secret, String> {
+    async fn secret(&self, name: &str, kind: builder::SecretKind) -> Result<Secret, String> {
         if let Some(settings) = self.settings {
-            return builder::secret_file(&settings.dps, name).await;
+            return builder::secret_file(&settings.dps, name, kind).await;
         }
         self.unchecked_secrets.lock().insert(name.to_owned());
         Ok(Secret::File(format!("/{name}")))

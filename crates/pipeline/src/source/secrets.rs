@@ -146,6 +146,9 @@ impl SourceSecrets {
             // An upstream may echo only part of a secret, such as one segment of a URL or the `KEY` in `Bearer KEY`.
             // The hosts of a proxy and of a refresh endpoint are left intact, so that errors can name them.
             let pieces = if name == "proxy" || name == ENDPOINT_PARAM { credentials(value) } else { pieces(value) };
+            // The first and the last line of a key in PEM are not secret, and may occur in records.
+            let pem_body = value.strip_prefix("-----BEGIN ").and_then(|rest| rest.split("-----").nth(1));
+            let pieces = pem_body.map_or(pieces, |body| [body.trim(), ""]);
             let parts = pieces.into_iter().flat_map(|piece| piece.split([' ', '/', '?', '&', '=', ':', '@']));
             let parts = parts.filter(|part| part.len() >= MIN_SECRET_PREFIX_BYTES);
             for encoded in [percent::component(value), xml_escaped(value)].iter().filter(|it| *it != value) {
@@ -339,6 +342,14 @@ mod tests {
         let secrets = SourceSecrets::default().with_credential("url", value);
         let redacted = secrets.redact("no /v1?token=0123456789abcdef, no 0123456789a..".to_owned());
         assert_eq!(redacted, "no /v1?token={url}, no {url}..");
+    }
+
+    #[test]
+    fn only_the_body_of_a_private_key_is_secret() {
+        let key = "-----BEGIN PRIVATE KEY-----\nc2VjcmV0IGtleQ\n-----END PRIVATE KEY-----";
+        let redacted =
+            SourceSecrets::default().with_credential("key", key).redact("-----BEGIN X c2VjcmV0IGtleQ".into());
+        assert_eq!(redacted, "-----BEGIN X {key}");
     }
 
     #[test]

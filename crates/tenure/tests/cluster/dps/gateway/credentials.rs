@@ -55,10 +55,15 @@ async fn an_asset_logs_in_with_a_secret_from_the_directory_and_renews_a_rejected
 async fn an_asset_logs_in_with_a_new_signed_assertion_for_each_token() {
     let (gateways, backend) = (Gateways::start(1).await, Backend::start().await);
     let (url, key) = (format!("{}/token", backend.url), KeyPair::generate().unwrap());
-    gateways.put_secret("key", &key.serialize_pem());
     let properties = json!({ "oauth2:tokenUrl": url, "oauth2:clientId": "edc", "oauth2:privateKeyName": "key",
                              "oauth2:kid": "k1", "oauth2:validity": "300", "oauth2:clientSecretKey": "absent" });
-    let access = gateways.pull(0, "t", backend.asset("/api", properties)).await;
+    let message = start_message("t", backend.asset("/api", properties));
+    gateways.put_secret("key", &key.serialize_pem().replace("PRIVATE", "EC PRIVATE"));
+    let (status, problem) = gateways.signal(0, "start", &message).await;
+    assert!(status == 400 && problem["detail"].to_string().contains("openssl pkey"), "{problem}");
+
+    gateways.put_secret("key", &key.serialize_pem());
+    let access = gateways.started(0, &message).await;
     backend.state().revoked = Some("Bearer t1");
     assert_eq!(gateways.get(0, &access, "").await.0, 200);
     assert_eq!(backend.header("authorization").unwrap(), "Bearer t2");
