@@ -119,7 +119,7 @@ impl AssetChecker<'_> {
             let reason = format!("Tenure does not register the address type {kind:?}, only {}", types.join(" and "));
             return checked(AssetResult::OtherDataPlane, Some(reason));
         }
-        for api in apis {
+        for api in apis.into_iter().filter(|api| *api == TransferApi::Dps || other_type.is_none()) {
             for profile in PROFILES.into_iter().filter(|name| self.builder.config.is_built_in(name)) {
                 if let Err(why) = self.start(asset, api, profile).await {
                     let reason = match other_type.filter(|_| !asset.has_url_for(api)) {

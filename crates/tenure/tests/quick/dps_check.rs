@@ -106,6 +106,7 @@ fn the_registration_decides_which_address_and_which_types_are_checked() {
     let new = json!({ "@id": "a", "dataplaneMetadata": { "properties": old["dataAddress"] } });
     let types = format!("{legacy}source-types = ['HttpData', 'AmazonS3']\n");
     let s3 = json!({ "dataAddress": { "type": "AmazonS3", "bucketName": "b" } });
+    let both = json!({ "dataAddress": s3["dataAddress"], "dataplaneMetadata": new["dataplaneMetadata"] });
     let custom =
         json!({ "dataplaneMetadata": { "properties": asset("a", json!({ "type": "Custom" }))["dataAddress"] } });
     for (settings, asset, expected) in [
@@ -117,6 +118,7 @@ fn the_registration_decides_which_address_and_which_types_are_checked() {
         (Some(SETTINGS), &custom, "accepted"),
         (Some(legacy.as_str()), &s3, "other_data_plane: "),
         (None, &new, "accepted"),
+        (None, &both, "accepted"),
         (Some(types.as_str()), &old, "other_data_plane: "),
         (Some(types.as_str()), &s3, "refused: "),
     ] {
