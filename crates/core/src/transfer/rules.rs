@@ -9,7 +9,7 @@ use super::{
     TransferState::{self, Completed, Prepared, Preparing, Started, Starting, Suspended, Terminated},
     address::RemoteAddress,
     gateway::Gateway,
-    profile::{AnswerWhen, NO_ADDRESS, POSITION_HEADER},
+    profile::{AnswerWhen, NO_ADDRESS, POSITION_HEADER, validated},
     renewal::{RenewableToken, TokenRenewal, TokenSecrets},
 };
 use crate::{
@@ -232,7 +232,7 @@ fn set_address(flow: &mut Flow, transfer: &mut Transfer, verb: &Verb) -> Result<
     match verb {
         Verb::Resume(Some(address)) if pushes => {
             flow.document.sink = Sink::Http(checked(address)?.sink);
-            super::profile::validated(Document::clone(&flow.document))?;
+            validated(Document::clone(&flow.document))?;
         }
         Verb::Started(Some(address)) | Verb::Resume(Some(address)) if transfer.pulls => {
             let RemoteAddress { source, renewable, .. } = checked(address)?;
@@ -245,6 +245,7 @@ fn set_address(flow: &mut Flow, transfer: &mut Transfer, verb: &Verb) -> Result<
                 let offered = renewable.map(|token| token?.in_profile(&transfer.profile)).transpose()?;
                 set_token(&mut flow.document, renewal, current, offered)?;
             }
+            validated(Document::clone(&flow.document))?;
         }
         Verb::Started(None) if transfer.pulls && flow.document.source.url() == Some(NO_ADDRESS) => {
             return Err("dataAddress is missing, and the transfer profile has no `pull.url` to use instead".to_owned());

@@ -217,6 +217,15 @@ fn a_push_is_not_resumed_with_an_address_that_makes_its_flow_invalid() {
 }
 
 #[test]
+fn a_pull_is_not_started_with_an_address_that_makes_its_flow_invalid() {
+    let mut plane = Plane::new(TransferApi::Dps);
+    assert_eq!(plane.create(OpenEnd::Pull, AnswerWhen::Stored), Ok(Prepared));
+    let mut invalid = address("https://b.example");
+    invalid.source.method = Some("TRACE".to_owned());
+    assert!(matches!(plane.call(Verb::Started(Some(Ok(invalid)))), Err(Denial::Invalid(why)) if why.contains("TRACE")));
+}
+
+#[test]
 fn the_provider_of_a_pull_transfer_ignores_the_data_address_in_a_resume_request() {
     let mut plane = Plane::new(TransferApi::Dps);
     plane.create(OpenEnd::Serve(Secret::Value("token".to_owned())), AnswerWhen::Stored).unwrap();
