@@ -108,8 +108,8 @@ pub struct FlowReport {
     /// sends nor reads this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub open_for_ms: Option<u64>,
-    /// Whether the source has read a complete response, and waits to send the next request. Release 0.3.0 neither sends
-    /// nor reads this field.
+    /// Whether the source has read a complete response, and waits to send the next request. It is set only for a flow
+    /// with a renewable token. Release 0.3.0 neither sends nor reads this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_between_requests: bool,
     /// The feed's position as stored in the sink, if the feed has positions.

@@ -185,13 +185,13 @@ impl Tracked {
     /// Returns true if a flow with a renewable token has begun or ended its pause between two requests. The coordinator
     /// renews the token only in that pause.
     fn check_pause(&mut self, flow: &FlowId, node: &ReportInput<'_>) -> bool {
-        let is_between = self.gauge.as_ref().is_some_and(|gauge| gauge.is_between_requests.load(Ordering::Relaxed));
-        let is_renewable = |local: &Local| {
-            let Stage::Running { order, .. } = &local.stage else { return false };
-            order.flow.document.params.contains_key(ENDPOINT_PARAM)
-        };
+        let is_between = self.is_source_pausing();
         std::mem::replace(&mut self.is_between_requests, is_between) != is_between
-            && node.flows.get(flow).is_some_and(is_renewable)
+            && node.flows.get(flow).is_some_and(has_renewable_token)
+    }
+
+    fn is_source_pausing(&self) -> bool {
+        self.gauge.as_ref().is_some_and(|gauge| gauge.is_between_requests.load(Ordering::Relaxed))
     }
 
     /// Returns true if the warning about skipped rows has appeared or ended.
@@ -336,7 +336,7 @@ impl Tracked {
             rates,
             last_record_age_ms: last.map(|at| now.since(at).as_millis() as u64),
             open_for_ms: open_since.map(|at| now.since(at).as_millis() as u64),
-            is_between_requests: gauge.is_some_and(|gauge| gauge.is_between_requests.load(Ordering::Relaxed)),
+            is_between_requests: self.is_source_pausing() && has_renewable_token(local),
             position: position.map(String::from),
             lag: self.lag(),
             data: (data != DataHealth::GOOD).then(|| Box::new(data)),
@@ -406,14 +406,17 @@ fn totals(gauge: &Gauge) -> (u64, u64) {
     (gauge.bytes.load(Ordering::Relaxed), gauge.committed.load(Ordering::Relaxed))
 }
 
-/// Returns a number that changes whenever a gauge's counters, its lag or its pause between requests do. A sum is enough
-/// for the counters, because none decreases. The others go into the high bits, where no counter can offset them.
+fn has_renewable_token(local: &Local) -> bool {
+    matches!(&local.stage, Stage::Running { order, .. } if order.flow.document.params.contains_key(ENDPOINT_PARAM))
+}
+
+/// Returns a number that changes whenever a gauge's counters or its lag do. A sum is enough for the counters, because
+/// none decreases. The lag does decrease, so it goes into the high bits, where no growth of a counter can offset it.
 fn activity(gauge: &Gauge) -> u64 {
     let Gauge { bytes, committed, rejected, repeated, filtered, last_record, .. } = gauge;
     let counters = [bytes, committed, rejected, repeated, filtered, last_record];
     let lag = gauge.lag().map_or(0, |lag| lag.wrapping_add(1).rotate_left(40));
-    let pause = u64::from(gauge.is_between_requests.load(Ordering::Relaxed)) << 63;
-    counters.iter().fold(lag ^ pause, |sum, counter| counter.load(Ordering::Relaxed).wrapping_add(sum))
+    counters.iter().fold(lag, |sum, counter| counter.load(Ordering::Relaxed).wrapping_add(sum))
 }
 
 /// Returns the reason why a queued flow has not started yet.
