@@ -31,7 +31,7 @@ use tenure_pipeline::{
         RowRejection, Target, Ticket, Work, WorkResult,
     },
     committer_task::{Group, ResultSender, ToWriter, WriterCommand},
-    sink::{ClaimError, Claimed, FenceTokens, FlowSink, SinkOpener, Written, archive::Archive, ledger::Ledger},
+    sink::{ClaimError, Claimed, FenceTokens, FlowSink, Pacing, SinkOpener, Written, archive::Archive, ledger::Ledger},
     world::World,
 };
 use tokio::sync::{mpsc, oneshot};
@@ -626,6 +626,12 @@ impl FlowSink for SinkHandle {
         Some(Arc::new(SimArchive(Arc::clone(&self.hub.shared))))
     }
 
+    fn pacing(&self) -> &dyn Pacing {
+        self
+    }
+}
+
+impl Pacing for SinkHandle {
     fn hurry(&self, flow: &FlowId) {
         self.hub.group.hurry(flow);
     }

@@ -116,7 +116,7 @@ impl<P: Payload> Group<P> {
         Group { requests, urgent, tickets: AtomicU64::new(0), table_allowance }
     }
 
-    /// Makes the flow's submitted batch urgent. See [`FlowSink::hurry`](crate::sink::FlowSink::hurry).
+    /// Makes the flow's submitted batch urgent. See [`Pacing::hurry`](crate::sink::Pacing::hurry).
     pub fn hurry(&self, flow: &FlowId) {
         // If the task has exited, the flow's write fails at once.
         drop(self.requests.send(HandleRequest::Hurry(flow.clone())));

@@ -4,8 +4,9 @@ pub mod archive;
 pub mod driver;
 pub mod label;
 pub mod ledger;
+mod pacing;
 
-use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::{Batch, Position};
@@ -21,6 +22,7 @@ use tenure_core::{
     token::Token,
 };
 
+pub use self::pacing::Pacing;
 use crate::gauge::SinkStatus;
 
 /// Returns the scope of a flow's position. The scope names the flow's table and the record field that positions are
@@ -157,27 +159,9 @@ pub trait FlowSink: SinkStatus {
         None
     }
 
-    /// Returns how long a batch grows, for a sink that stores each batch as a file. The batch is written earlier if it
-    /// reaches [`MAX_FILE_BATCH_BYTES`](tenure_core::flow::files::MAX_FILE_BATCH_BYTES), if memory is short, or in
-    /// the cases that also end a `linger`.
-    fn file_period(&self) -> Option<Duration> {
-        None
-    }
-
-    /// Returns how long the flow should wait between the starts of two writes, because commits have become expensive.
-    /// It does not wait in the cases that also end a `linger`. Must not block.
-    fn min_write_interval(&self) -> Duration {
-        Duration::ZERO
-    }
-
-    /// Tells the sink that the flow's write in flight must not wait for other flows any longer, although its batch was
-    /// marked with [`Batch::may_wait`]. Call this only after the write's future has been polled.
-    fn hurry(&self, _flow: &FlowId) {}
-
-    /// Returns how much of a write's duration, `took`, a smaller batch could have saved. The rest is time that the sink
-    /// spends for each table that the node writes to, whatever the number of rows.
-    fn time_for_rows(&self, took: Duration) -> Duration {
-        took
+    /// Returns the sink's influence on the timing and the size of batches.
+    fn pacing(&self) -> &dyn Pacing {
+        &pacing::Unpaced
     }
 
     /// Checks, without writing, that this node could write the flow's rows. Returns `None` if this kind of sink can
@@ -185,10 +169,6 @@ pub trait FlowSink: SinkStatus {
     fn check(&self) -> Option<BoxFuture<'static, Result<(), Reason>>> {
         None
     }
-
-    /// Lets the sink prepare a queued batch while the previous write is still in flight, which saves time when the
-    /// batch is written. More records may be added to the batch afterwards.
-    fn prepare(&self, _batch: &mut Batch) {}
 
     /// Notifies the sink that the flow is stopping, so that the sink stops retrying writes. Returns true if the caller
     /// may discard the queued records, because the next holder will read them again.

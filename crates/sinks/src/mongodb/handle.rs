@@ -9,7 +9,7 @@ use tenure_core::{
     grant::{Grant, Permit},
     id::FlowId,
 };
-use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, Written, archive::Archive, ledger::Ledger};
+use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, Pacing, Written, archive::Archive, ledger::Ledger};
 use tokio::sync::oneshot;
 
 use super::{
@@ -78,14 +78,6 @@ impl FlowSink for SinkHandle {
         Some(Arc::new(MongoDbArchive(Arc::clone(&self.hub.shared))))
     }
 
-    fn hurry(&self, flow: &FlowId) {
-        self.hub.group.hurry(flow);
-    }
-
-    fn time_for_rows(&self, took: Duration) -> Duration {
-        took.saturating_sub(self.hub.group.table_allowance())
-    }
-
     fn check(&self) -> Option<BoxFuture<'static, Result<(), Reason>>> {
         let shared = Arc::clone(&self.hub.shared);
         Some(Box::pin(async move { shared.check().await }))
@@ -93,5 +85,19 @@ impl FlowSink for SinkHandle {
 
     fn warning(&self) -> Option<Reason> {
         self.hub.shared.slow_reason()
+    }
+
+    fn pacing(&self) -> &dyn Pacing {
+        self
+    }
+}
+
+impl Pacing for SinkHandle {
+    fn hurry(&self, flow: &FlowId) {
+        self.hub.group.hurry(flow);
+    }
+
+    fn time_for_rows(&self, took: Duration) -> Duration {
+        took.saturating_sub(self.hub.group.table_allowance())
     }
 }

@@ -18,7 +18,7 @@ use tenure_core::{
 };
 use tenure_pipeline::{
     committer::{Payload, RETRY_TIMEOUT},
-    sink::{ClaimError, Claimed, FlowSink, Written, archive::Archive, ledger::Ledger},
+    sink::{ClaimError, Claimed, FlowSink, Pacing, Written, archive::Archive, ledger::Ledger},
 };
 use tokio::sync::oneshot;
 
@@ -151,14 +151,6 @@ impl FlowSink for SinkHandle {
         Some(Arc::new(MySqlArchive(Arc::clone(&self.hub.pool))))
     }
 
-    fn hurry(&self, flow: &FlowId) {
-        self.hub.group.hurry(flow);
-    }
-
-    fn time_for_rows(&self, took: Duration) -> Duration {
-        took.saturating_sub(self.hub.group.table_allowance())
-    }
-
     fn check(&self) -> Option<BoxFuture<'static, Result<(), Reason>>> {
         let pool = Arc::clone(&self.hub.pool);
         let login =
@@ -184,5 +176,19 @@ impl FlowSink for SinkHandle {
         let MySqlHub { pool, ledger, .. } = &*self.hub;
         let durability = || if self.resumes { None } else { pool.durability_notice() };
         pool.slow_reason().or_else(|| ledger.warning()).or_else(durability)
+    }
+
+    fn pacing(&self) -> &dyn Pacing {
+        self
+    }
+}
+
+impl Pacing for SinkHandle {
+    fn hurry(&self, flow: &FlowId) {
+        self.hub.group.hurry(flow);
+    }
+
+    fn time_for_rows(&self, took: Duration) -> Duration {
+        took.saturating_sub(self.hub.group.table_allowance())
     }
 }

@@ -19,7 +19,7 @@ use tenure_core::{
 };
 use tenure_pipeline::{
     committer::Payload,
-    sink::{ClaimError, Claimed, FlowSink, Written, archive::Archive, ledger::Ledger},
+    sink::{ClaimError, Claimed, FlowSink, Pacing, Written, archive::Archive, ledger::Ledger},
 };
 use tokio::sync::oneshot;
 
@@ -213,6 +213,25 @@ impl FlowSink for PostgresSink {
         Some(Arc::new(PostgresArchive(Arc::clone(&self.0.hub))))
     }
 
+    fn blocked(&self) -> Option<Reason> {
+        let shared = &self.0.hub.shared;
+        shared.locked.contains(&self.0.wanted.quoted, shared.world.now()).then(|| {
+            let detail = format!("postgres table {} is locked by another transaction; retrying", self.0.wanted.name);
+            Reason::new(Code::SinkSlow, detail)
+        })
+    }
+
+    fn warning(&self) -> Option<Reason> {
+        let of_rows = || self.0.layout()?.warning.clone().or_else(|| self.0.notice.get().cloned());
+        Reason::first_or_both(self.0.hub.shared.slow_reason().or_else(of_rows), self.0.commit_notice())
+    }
+
+    fn pacing(&self) -> &dyn Pacing {
+        self
+    }
+}
+
+impl Pacing for PostgresSink {
     fn min_write_interval(&self) -> Duration {
         if self.0.updates_fence() { self.0.hub.shared.snapshots.interval() } else { Duration::ZERO }
     }
@@ -236,18 +255,5 @@ impl FlowSink for PostgresSink {
         if let Some(layout) = self.0.layout() {
             encoded::prepare(batch, &layout);
         }
-    }
-
-    fn blocked(&self) -> Option<Reason> {
-        let shared = &self.0.hub.shared;
-        shared.locked.contains(&self.0.wanted.quoted, shared.world.now()).then(|| {
-            let detail = format!("postgres table {} is locked by another transaction; retrying", self.0.wanted.name);
-            Reason::new(Code::SinkSlow, detail)
-        })
-    }
-
-    fn warning(&self) -> Option<Reason> {
-        let of_rows = || self.0.layout()?.warning.clone().or_else(|| self.0.notice.get().cloned());
-        Reason::first_or_both(self.0.hub.shared.slow_reason().or_else(of_rows), self.0.commit_notice())
     }
 }

@@ -17,7 +17,7 @@ use tenure_core::{
     id::FlowId,
 };
 use tenure_pipeline::sink::{
-    ClaimError, Claimed, FlowSink, Written, archive::Archive, ledger::Ledger, nonce_rng, position_scope,
+    ClaimError, Claimed, FlowSink, Pacing, Written, archive::Archive, ledger::Ledger, nonce_rng, position_scope,
 };
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
@@ -196,10 +196,6 @@ impl FlowSink for SinkHandle {
         Some(Arc::new(S3Archive { store: Arc::clone(&self.0.hub.store), world: Arc::clone(&self.0.hub.world) }))
     }
 
-    fn file_period(&self) -> Option<Duration> {
-        Some(self.0.period)
-    }
-
     fn check(&self) -> Option<BoxFuture<'static, Result<(), Reason>>> {
         let files = Arc::clone(&self.0);
         Some(Box::pin(async move { files.log().newest().await.map(drop) }))
@@ -212,5 +208,15 @@ impl FlowSink for SinkHandle {
 
     fn blocked(&self) -> Option<Reason> {
         self.0.state().error.clone()
+    }
+
+    fn pacing(&self) -> &dyn Pacing {
+        self
+    }
+}
+
+impl Pacing for SinkHandle {
+    fn file_period(&self) -> Option<Duration> {
+        Some(self.0.period)
     }
 }

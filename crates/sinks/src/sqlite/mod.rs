@@ -46,7 +46,7 @@ use tenure_core::{
 use tenure_pipeline::{
     committer::{Nonce, Payload},
     committer_task::{Group, WriterCommand},
-    sink::{ClaimError, Claimed, FlowSink, Hub, Written, archive::Archive, ledger::Ledger},
+    sink::{ClaimError, Claimed, FlowSink, Hub, Pacing, Written, archive::Archive, ledger::Ledger},
     world::World,
 };
 use tokio::sync::{mpsc, oneshot};
@@ -253,6 +253,12 @@ impl FlowSink for SqliteSink {
         Some(self.hub.archive.clone())
     }
 
+    fn pacing(&self) -> &dyn Pacing {
+        self
+    }
+}
+
+impl Pacing for SqliteSink {
     fn hurry(&self, flow: &FlowId) {
         self.hub.group.hurry(flow);
     }

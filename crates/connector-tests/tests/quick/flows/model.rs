@@ -14,7 +14,7 @@ use tenure_core::{
     id::FlowId,
     token::{Holder, Token},
 };
-use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, Written};
+use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, Pacing, Written};
 use tokio::sync::oneshot;
 
 /// The events of a test, in order.
@@ -241,6 +241,12 @@ impl FlowSink for ModelSink {
         self.0.lock().unwrap().allows_discard
     }
 
+    fn pacing(&self) -> &dyn Pacing {
+        self
+    }
+}
+
+impl Pacing for ModelSink {
     fn file_period(&self) -> Option<Duration> {
         self.0.lock().unwrap().file_period
     }

@@ -127,7 +127,7 @@ async fn only_the_flow_that_writes_to_a_slow_table_shrinks_its_batches() {
          CREATE TRIGGER slow BEFORE INSERT ON t050 FOR EACH ROW EXECUTE FUNCTION slow()",
     );
     assert_eq!(write_all(&flows, 1, |_| rows([1, 2])).await, vec![committed(2, 0); 100]);
-    let is_slow = |at: &usize| flows[*at].0.time_for_rows(Duration::from_secs(5)) > Duration::from_secs(1);
+    let is_slow = |at: &usize| flows[*at].0.pacing().time_for_rows(Duration::from_secs(5)) > Duration::from_secs(1);
     assert_eq!((0..100).filter(is_slow).collect::<Vec<_>>(), [50]);
 }
 
@@ -146,7 +146,7 @@ async fn a_slow_trigger_reduces_the_batch_size_if_it_runs_for_each_row() {
         ));
         let flows = claim_all(&db, &sinks, &tables).await;
         assert_eq!(write_all(&flows, 1, |_| rows([1, 2])).await, vec![committed(2, 0); 60]);
-        let is_slow = |(sink, _): &&Claim| sink.time_for_rows(Duration::from_secs(3)) > Duration::from_secs(1);
+        let is_slow = |(sink, _): &&Claim| sink.pacing().time_for_rows(Duration::from_secs(3)) > Duration::from_secs(1);
         let shrinking = flows.iter().filter(is_slow).count();
         assert_eq!(shrinking > 10, should_shrink, "{shrinking} flows shrink with a trigger for each {level}");
     }

@@ -234,7 +234,7 @@ async fn a_batch_is_stored_correctly_if_a_column_type_changes_while_it_is_being_
     let (sink, g) = first_claim(db.handle(&sinks("a/1"), "f")).await;
     let begun = || {
         let mut waiting = batch([[Cell::Number("1")], [text("one")]]);
-        sink.prepare(&mut waiting);
+        sink.pacing().prepare(&mut waiting);
         for cell in [Cell::Number("2"), text("two")] {
             waiting.rows.add(1);
             waiting.rows.set(0, cell);

@@ -29,8 +29,8 @@ async fn expensive_fences_make_flows_commit_less_often_and_name_the_snapshot_unt
     let mut seq = 0;
     let mut write_until = async |is_limited: bool| {
         let start = Instant::now();
-        while sink.min_write_interval().is_zero() == is_limited {
-            assert!(start.elapsed() < TIMEOUT, "the interval is still {:?}", sink.min_write_interval());
+        while sink.pacing().min_write_interval().is_zero() == is_limited {
+            assert!(start.elapsed() < TIMEOUT, "the interval is still {:?}", sink.pacing().min_write_interval());
             seq += 1;
             assert_eq!(write(&sink, &grant, seq, Batch { may_wait: true, ..rows([1]) }).await, committed(1, 0));
         }

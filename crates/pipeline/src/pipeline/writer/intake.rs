@@ -98,7 +98,7 @@ pub(in crate::pipeline) struct Intake {
 impl Intake {
     pub(in crate::pipeline) fn new(parts: &Parts, committed: Option<Position>, window: usize) -> Intake {
         let Parts { spec, sink, memory, world, .. } = parts;
-        let share = if sink.file_period().is_some() { memory.file_share() } else { memory.share() };
+        let share = if sink.pacing().file_period().is_some() { memory.file_share() } else { memory.share() };
         Intake {
             has_position: committed.is_some(),
             decoder: FrameDecoder::new(spec, committed.filter(|position| !position.0.is_empty())),

@@ -24,7 +24,7 @@ const POSITION_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The timers that hold back the next batch.
 pub(super) struct Schedule {
-    /// The sink option `linger`, or the sink's [period between files](crate::sink::FlowSink::file_period).
+    /// The sink option `linger`, or the sink's [period between files](crate::sink::Pacing::file_period).
     pub(super) linger: CompactSpan,
     timer: Option<BoxFuture<'static, ()>>,
     /// Timer for writing a batch that has a new position but no rows. It is rare, so a second box keeps the field small.
@@ -37,14 +37,14 @@ pub(super) struct Schedule {
 
 impl Schedule {
     pub(super) fn of(Parts { spec, sink, .. }: &Parts) -> Schedule {
-        let linger = CompactSpan::of(sink.file_period().or(spec.sink.linger()));
+        let linger = CompactSpan::of(sink.pacing().file_period().or(spec.sink.linger()));
         Schedule { linger, timer: None, position_due: None, has_short_period: false, write_may_wait: false }
     }
 }
 
 impl Writer {
     pub(in crate::pipeline) fn may_linger(&self, parts: &Parts) -> bool {
-        self.schedule.linger.get().is_some() || !parts.sink.min_write_interval().is_zero()
+        self.schedule.linger.get().is_some() || !parts.sink.pacing().min_write_interval().is_zero()
     }
 
     /// Whether a batch can be written now. Batches grow under load, because rows accumulate while the previous batch is
@@ -97,7 +97,8 @@ impl Writer {
 
     /// Returns how long a batch that starts now is held back, if at all.
     fn delay(&self, parts: &Parts) -> Option<Duration> {
-        let (linger, interval) = (self.schedule.linger.get().unwrap_or_default(), parts.sink.min_write_interval());
+        let (linger, interval) =
+            (self.schedule.linger.get().unwrap_or_default(), parts.sink.pacing().min_write_interval());
         if interval > linger {
             let now = parts.world.now();
             let interval = flow_interval(&parts.spec, interval, now.since(self.started.at));
@@ -125,7 +126,7 @@ impl Writer {
     pub(in crate::pipeline) fn hurry(&mut self, reader: ReaderState, parts: &Parts) {
         if self.schedule.write_may_wait && self.is_writing() && self.is_urgent(reader) {
             self.schedule.write_may_wait = false;
-            parts.sink.hurry(&parts.grant.flow);
+            parts.sink.pacing().hurry(&parts.grant.flow);
         }
     }
 

@@ -137,7 +137,7 @@ impl Writer {
     /// Lets the sink encode the next batch while the current batch is being written.
     pub(super) fn prepare(&mut self, parts: &Parts) {
         if self.is_writing() {
-            parts.sink.prepare(&mut self.intake.pending);
+            parts.sink.pacing().prepare(&mut self.intake.pending);
         }
     }
 
@@ -243,7 +243,7 @@ impl Writer {
             gauge.slow.clear();
         }
         self.intake.is_window_held &= now.since(self.started.at) < WINDOW_HOLD_PERIOD;
-        self.intake.committed(now, took, parts.sink.time_for_rows(took));
+        self.intake.committed(now, took, parts.sink.pacing().time_for_rows(took));
         if has_progressed {
             self.note_progress(now, reader, parts);
         }
