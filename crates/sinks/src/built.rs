@@ -1,12 +1,13 @@
-//! The optional sinks of this build.
+//! The kinds of database that this build can write to.
 
-use tenure_codec::record::Cell;
+use tenure_codec::record::Row;
 use tenure_core::flow::{Reason, reason::Code, spec::Sink};
 
-use crate::optional::OptionalSink;
+use crate::{database::DatabaseKind, postgres::PostgresSinks, sqlite::SqliteSinks};
 
-/// The sinks of this build that need a cargo feature.
-const OPTIONAL_SINKS: &[&dyn OptionalSink] = &[
+const ALWAYS_BUILT: &[&dyn DatabaseKind] = &[&PostgresSinks, &SqliteSinks];
+/// The kinds that need a cargo feature.
+const OPTIONAL: &[&dyn DatabaseKind] = &[
     #[cfg(feature = "mongodb")]
     &crate::mongodb::MongoDbSinks,
     #[cfg(feature = "mysql")]
@@ -15,13 +16,13 @@ const OPTIONAL_SINKS: &[&dyn OptionalSink] = &[
     &crate::s3::S3Sinks,
 ];
 
-pub(crate) fn find(kind: &str) -> Option<&'static dyn OptionalSink> {
-    OPTIONAL_SINKS.iter().copied().find(|sink| sink.kind() == kind)
+pub(crate) fn find(kind: &str) -> Option<&'static dyn DatabaseKind> {
+    ALWAYS_BUILT.iter().chain(OPTIONAL).copied().find(|sink| sink.kind() == kind)
 }
 
 /// Returns the keys of the optional sinks that this build has.
 pub fn built_kinds() -> impl Iterator<Item = &'static str> {
-    OPTIONAL_SINKS.iter().map(|sink| sink.kind())
+    OPTIONAL.iter().map(|sink| sink.kind())
 }
 
 /// Returns the error for using a kind of database that this build lacks.
@@ -33,12 +34,13 @@ pub fn not_built(kind: &str) -> Reason {
     Reason::new(Code::SinkRefuses, detail)
 }
 
-/// Checks, without a server, that a column with the declared type `wanted` accepts `cell`. Every value passes unless
-/// `sink` is an optional sink that this build has.
+/// Checks, without a server, that a row fits the column types that the document declares. Every row passes unless `sink`
+/// is a database that this build has.
 ///
 /// # Errors
 /// Returns the reason why the sink would reject the record.
-pub fn check_value(sink: &Sink, column: &str, wanted: Option<&str>, cell: Cell<'_>) -> Result<(), String> {
-    let empty_as_null = sink.table().is_some_and(|table| table.empty_as_null);
-    find(sink.kind()).map_or(Ok(()), |sink| sink.check_value(column, wanted, cell, empty_as_null))
+pub fn check_row(sink: &Sink, row: Row<'_>) -> Result<(), String> {
+    let Some((kind, table)) = find(sink.kind()).zip(sink.table()) else { return Ok(()) };
+    let mut cells = table.columns.iter().zip(row.iter());
+    cells.try_for_each(|((name, column), cell)| kind.check_value(name, column.sql_type(), cell, table.empty_as_null))
 }

@@ -6,6 +6,7 @@ pub mod built;
 mod cell;
 mod check_login;
 mod column_adder;
+mod database;
 #[cfg(any(feature = "mysql", feature = "s3"))]
 mod exact;
 mod http;
@@ -13,7 +14,6 @@ mod http;
 pub mod mongodb;
 #[cfg(feature = "mysql")]
 pub mod mysql;
-pub mod optional;
 pub mod postgres;
 pub mod registry;
 mod rejected;
@@ -26,7 +26,7 @@ mod retry;
 pub mod s3;
 pub mod serve;
 mod skipped;
-pub mod sqlite;
+mod sqlite;
 pub mod stdout;
 mod table_checks;
 mod wanted_table;

@@ -3,7 +3,6 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    hash::Hash,
     path::PathBuf,
     sync::{Arc, OnceLock, Weak},
     time::Duration,
@@ -15,7 +14,7 @@ use tenure_core::{
     flow::{
         Reason, Spec,
         reason::Code,
-        spec::{Codec, Database, Postgres, Sink},
+        spec::{Codec, Database, Sink},
     },
     id::FlowId,
 };
@@ -23,7 +22,7 @@ use tenure_net::http::HttpClient;
 use tenure_pipeline::{
     outlets::Outlets,
     push::{Checkpoints, PushSink},
-    sink::{FenceTokens, FlowSink, Hub, SinkOpener, driver::Driven, label::SinkLabel, position_scope},
+    sink::{FenceTokens, FlowSink, Hub, SinkOpener, driver::Driven, label::SinkLabel},
     world::World,
 };
 use tenure_system::access::FlowAccess;
@@ -34,15 +33,11 @@ use crate::{
     blocking::BlockingPool,
     budget::Budgets,
     built,
+    database::{DatabaseHub, DatabaseKind, HubSettings},
     http::{BodyFiles, HttpReceiver, Upload},
-    optional::OptionalHub,
-    postgres::PostgresHub,
     rejected_file::WithRejectedFile,
     rejections::RejectionStreaks,
-    repeat_key::RepeatKey,
     serve::ServeSink,
-    skipped::counts_skipped,
-    sqlite::SqliteHub,
     stdout::StdoutHub,
 };
 
@@ -76,10 +71,8 @@ struct Registry {
 /// The open sink connections that flows share, keyed by database address.
 #[derive(Default)]
 struct Open {
-    sqlite: HashMap<PathBuf, Weak<SqliteHub>>,
-    postgres: HashMap<String, Weak<PostgresHub>>,
-    /// The hubs of the optional sinks, by their kind and address.
-    optional: HashMap<(&'static str, String), Weak<dyn OptionalHub>>,
+    /// The hubs by their kind of database and their address.
+    databases: HashMap<(&'static str, String), Weak<dyn DatabaseHub>>,
     stdout: Weak<StdoutHub>,
     /// Caches the shared sink connections by the address as written in a flow document, before secrets and symbolic
     /// links are resolved. Each entry points to the connections that the address last resolved to.
@@ -164,43 +157,18 @@ impl Registry {
         self.open.lock()
     }
 
-    fn sqlite(&self, path: &str) -> Result<Arc<SqliteHub>, Reason> {
-        let address = SqliteHub::address(path)?;
-        let start = || Ok(Arc::new(SqliteHub::start(address.clone(), Arc::clone(&self.world))));
-        let hub = self.shared(|open| &mut open.sqlite, &address, start)?;
-        self.remember(Database::Sqlite(path.to_owned()), hub.clone());
-        Ok(hub)
-    }
-
-    fn postgres(&self, sink: &Postgres) -> Result<Arc<PostgresHub>, Reason> {
-        let url = PostgresHub::address(sink)?;
-        let start =
-            || PostgresHub::start(&url, &self.application_name, &self.budgets, Arc::clone(&self.world)).map(Arc::new);
-        let hub = self.shared(|open| &mut open.postgres, &url, start)?;
-        self.remember(Database::Postgres(sink.url.clone()), hub.clone());
-        Ok(hub)
-    }
-
-    fn optional(&self, sink: &Sink) -> Result<Arc<dyn OptionalHub>, Reason> {
+    /// Returns the hub for the database of `sink`, and starts it if none is open.
+    fn database(&self, sink: &Sink) -> Result<Arc<dyn DatabaseHub>, Reason> {
         let found = built::find(sink.kind()).zip(sink.database());
         let (kind, database) = found.ok_or_else(|| built::not_built(sink.kind()))?;
-        let labelled = |reason| SinkLabel(sink).annotate(&reason);
-        let key = (kind.kind(), kind.address(&database).map_err(labelled)?);
-        let start = || kind.start(&key.1, &self.application_name, &self.budgets, Arc::clone(&self.world));
-        let hub = self.shared(|open| &mut open.optional, &key, start).map_err(labelled)?;
+        let hub = self.shared(kind, &database).map_err(|reason| SinkLabel(sink).annotate(&reason))?;
         self.remember(database, hub.clone());
         Ok(hub)
     }
 
-    /// Returns the shared sink connections (the hub) for `address`. If no hub is open for that address, starts one and
-    /// removes any dropped hubs from the map.
-    fn shared<A: Clone + Eq + Hash, H: ?Sized>(
-        &self,
-        of: impl Fn(&mut Open) -> &mut HashMap<A, Weak<H>>,
-        address: &A,
-        start: impl FnOnce() -> Result<Arc<H>, Reason>,
-    ) -> Result<Arc<H>, Reason> {
-        let held = || of(&mut self.opened()).get(address).and_then(Weak::upgrade);
+    fn shared(&self, kind: &dyn DatabaseKind, database: &Database) -> Result<Arc<dyn DatabaseHub>, Reason> {
+        let key = (kind.kind(), kind.address(database)?);
+        let held = || self.opened().databases.get(&key).and_then(Weak::upgrade);
         if let Some(hub) = held() {
             return Ok(hub);
         }
@@ -208,11 +176,11 @@ impl Registry {
         if let Some(hub) = held() {
             return Ok(hub);
         }
-        let hub = start()?;
-        let mut open = self.opened();
-        let hubs = of(&mut open);
+        let (Registry { application_name, budgets, .. }, world) = (self, Arc::clone(&self.world));
+        let hub = kind.start(HubSettings { database, address: &key.1, application_name, budgets, world })?;
+        let hubs = &mut self.opened().databases;
         hubs.retain(|_, hub| hub.strong_count() > 0);
-        hubs.insert(address.clone(), Arc::downgrade(&hub));
+        hubs.insert(key, Arc::downgrade(&hub));
         Ok(hub)
     }
 
@@ -245,16 +213,6 @@ impl Registry {
     fn bare_handle(&self, spec: &Spec) -> Result<Arc<dyn FlowSink>, Reason> {
         let _guard = self.runtime.enter();
         Ok(match &spec.sink {
-            Sink::Sqlite(sqlite) => {
-                let hub = self.sqlite(&sqlite.path)?;
-                Arc::new(hub.handle(
-                    sqlite,
-                    position_scope(spec),
-                    counts_skipped(spec),
-                    RepeatKey::of(spec),
-                    self.rejections.clone(),
-                ))
-            }
             Sink::Serve(sink) => {
                 let (outlets, dir) = (self.outlets.get_or_init(Outlets::default), self.rejected_dir.get().cloned());
                 Arc::new(Driven(Arc::new(ServeSink::new(sink, outlets.clone(), dir, Arc::clone(&self.world))?)))
@@ -278,17 +236,7 @@ impl Registry {
                 Arc::new(PushSink::new(spec, Box::new(receiver), checkpoints, Arc::clone(&self.world)))
             }
             Sink::Stdout(_) => Arc::new(self.stdout().handle()),
-            Sink::Postgres(postgres) => {
-                let hub = self.postgres(postgres).map_err(|reason| SinkLabel(&spec.sink).annotate(&reason))?;
-                hub.handle(
-                    postgres,
-                    position_scope(spec),
-                    counts_skipped(spec),
-                    RepeatKey::of(spec),
-                    self.rejections.clone(),
-                )
-            }
-            optional => self.optional(optional)?.handle(spec, self.rejections.clone()),
+            database => self.database(database)?.handle(spec, self.rejections.clone()),
         })
     }
 
@@ -299,14 +247,8 @@ impl Registry {
     fn hub(&self, sink: &Sink) -> Result<Arc<dyn Hub>, Reason> {
         self.check_access(sink)?;
         let _guard = self.runtime.enter();
-        Ok(match sink {
-            Sink::Sqlite(sqlite) => self.sqlite(&sqlite.path)?,
-            // These sinks have no fences. The stdout implementation answers every fence query with "no fences", so the
-            // others reuse it for fence queries.
-            Sink::Stdout(_) | Sink::Http(_) | Sink::Serve(_) => self.stdout(),
-            Sink::Postgres(postgres) => self.postgres(postgres).map_err(|reason| SinkLabel(sink).annotate(&reason))?,
-            optional => self.optional(optional)?,
-        })
+        // The other sinks have no fences. The hub of stdout reports that for every flow, so they all use it.
+        Ok(if sink.capabilities().is_fenced() { self.database(sink)? } else { self.stdout() })
     }
 
     /// Finds the shared sink connections that these flows use. Open connections are looked up by the address as written

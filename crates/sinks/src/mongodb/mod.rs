@@ -61,8 +61,7 @@ pub use self::{
     rejected::REJECTED,
 };
 use crate::{
-    budget::Budgets,
-    optional::{OptionalHub, OptionalSink},
+    database::{DatabaseHub, DatabaseKind, HubSettings},
     rejections::RejectionStreaks,
     repeat_key::RepeatKey,
     skipped::counts_skipped,
@@ -70,18 +69,13 @@ use crate::{
 
 pub(crate) struct MongoDbSinks;
 
-impl OptionalSink for MongoDbSinks {
+impl DatabaseKind for MongoDbSinks {
     fn kind(&self) -> &'static str {
         "mongodb"
     }
 
-    fn start(
-        &self,
-        url: &str,
-        application_name: &str,
-        _: &Budgets,
-        world: Arc<dyn World>,
-    ) -> Result<Arc<dyn OptionalHub>, Reason> {
+    fn start(&self, settings: HubSettings<'_>) -> Result<Arc<dyn DatabaseHub>, Reason> {
+        let HubSettings { address: url, application_name, world, .. } = settings;
         Ok(Arc::new(MongoDbHub::start(url, application_name, world)))
     }
 
@@ -119,7 +113,7 @@ impl MongoDbHub {
     }
 }
 
-impl OptionalHub for MongoDbHub {
+impl DatabaseHub for MongoDbHub {
     fn handle(self: Arc<Self>, spec: &Spec, rejections: RejectionStreaks) -> Arc<dyn FlowSink> {
         let Sink::MongoDb(sink) = &spec.sink else { unreachable!("the hub was chosen by the sink's kind") };
         let shape = Arc::new(Shape::of(sink, position_scope(spec), RepeatKey::of(spec)));

@@ -42,7 +42,6 @@ use tenure_core::{
 use tenure_pipeline::{
     committer_task::{Group, ToWriter},
     sink::{FlowSink, Hub, ledger::Ledger, position_scope},
-    world::World,
 };
 use tokio::sync::mpsc;
 
@@ -55,10 +54,9 @@ pub use self::{
     sql::{identifier, literal, table_name},
 };
 use crate::{
-    budget::Budgets,
     check_login::CheckLogin,
     column_adder::ColumnAdder,
-    optional::{OptionalHub, OptionalSink},
+    database::{DatabaseHub, DatabaseKind, HubSettings},
     rejections::RejectionStreaks,
     repeat_key::RepeatKey,
     retry::must_keep_batch,
@@ -70,18 +68,13 @@ const WRITERS: usize = 2;
 
 pub(crate) struct MySqlSinks;
 
-impl OptionalSink for MySqlSinks {
+impl DatabaseKind for MySqlSinks {
     fn kind(&self) -> &'static str {
         "mysql"
     }
 
-    fn start(
-        &self,
-        url: &str,
-        application_name: &str,
-        budgets: &Budgets,
-        world: Arc<dyn World>,
-    ) -> Result<Arc<dyn OptionalHub>, Reason> {
+    fn start(&self, settings: HubSettings<'_>) -> Result<Arc<dyn DatabaseHub>, Reason> {
+        let HubSettings { address: url, application_name, budgets, world, .. } = settings;
         let address = Address::parse(url, application_name).map_err(|why| Reason::new(Code::SinkRefuses, why))?;
         let pool = Pool::new(address, budgets, Arc::clone(&world));
         let (result_sender, results) = mpsc::unbounded_channel();
@@ -139,7 +132,7 @@ struct MySqlHub {
     column_adder: ColumnAdder,
 }
 
-impl OptionalHub for MySqlHub {
+impl DatabaseHub for MySqlHub {
     fn handle(self: Arc<Self>, spec: &Spec, rejections: RejectionStreaks) -> Arc<dyn FlowSink> {
         let Sink::MySql(sink) = &spec.sink else { unreachable!("the hub was chosen by the sink's kind") };
         let (shape, about) = (self.shapes.of(sink), position_scope(spec).into());

@@ -55,20 +55,18 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tenure_codec::timestamp;
+use tenure_codec::{record::Cell, timestamp};
 use tenure_core::{
-    flow::{Reason, spec::Postgres},
+    flow::{Reason, Spec, spec::Sink},
     id::FlowId,
     sharing::Pool,
     token::Token,
 };
 use tenure_pipeline::{
     committer_task::{Group, ToWriter},
-    sink::{FlowSink, Hub, ledger::Ledger},
-    world::World,
+    sink::{FlowSink, Hub, ledger::Ledger, position_scope},
 };
 pub use tenure_postgres::server::Server;
-use tenure_system::secret;
 use tokio::sync::mpsc;
 
 use self::{
@@ -84,8 +82,12 @@ use self::{
 };
 pub use self::{inspect::Inspection, packed::PROGRESS_VIEW};
 use crate::{
-    budget::Budgets, check_login::CheckLogin, column_adder::ColumnAdder, rejections::RejectionStreaks,
+    check_login::CheckLogin,
+    column_adder::ColumnAdder,
+    database::{DatabaseHub, DatabaseKind, HubSettings},
+    rejections::RejectionStreaks,
     repeat_key::RepeatKey,
+    skipped::counts_skipped,
 };
 
 /// Number of writer connections, which is also the maximum number of batches in flight. With two writers, the database
@@ -98,7 +100,7 @@ const CLAIMER: usize = WRITERS;
 const QUERY_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// The connections and background tasks that are shared by all flows with the same database and user.
-pub struct PostgresHub {
+struct PostgresHub {
     shared: Arc<Shared>,
     claims: mpsc::UnboundedSender<Claim>,
     check_login: CheckLogin<CheckSession>,
@@ -110,25 +112,26 @@ pub struct PostgresHub {
     tables: Mutex<Pool<String, TableSpec>>,
 }
 
-impl PostgresHub {
-    /// Resolves the connection string of a sink.
-    ///
-    /// # Errors
-    /// Fails if the secret is missing on this node.
-    pub(crate) fn address(sink: &Postgres) -> Result<String, Reason> {
-        secret::resolve(&sink.url)
+pub(crate) struct PostgresSinks;
+
+impl DatabaseKind for PostgresSinks {
+    fn kind(&self) -> &'static str {
+        "postgres"
     }
 
-    /// Starts the hub's tasks. No connection is opened before the first claim. Must be called inside a Tokio runtime.
-    ///
-    /// # Errors
-    /// Fails if the connection string is invalid.
-    pub(crate) fn start(
-        url: &str,
-        application_name: &str,
-        budgets: &Budgets,
-        world: Arc<dyn World>,
-    ) -> Result<PostgresHub, Reason> {
+    fn check_value(
+        &self,
+        column: &str,
+        wanted: Option<&str>,
+        cell: Cell<'_>,
+        empty_as_null: bool,
+    ) -> Result<(), String> {
+        let Some(wanted) = wanted else { return Ok(()) };
+        declared::check_value(wanted, cell, empty_as_null).map_err(|why| format!("column {column}: {why}"))
+    }
+
+    fn start(&self, settings: HubSettings<'_>) -> Result<Arc<dyn DatabaseHub>, Reason> {
+        let HubSettings { address: url, application_name, budgets, world, .. } = settings;
         let shared = Arc::new(Shared::new(url, application_name, budgets, Arc::clone(&world))?);
         let (result_sender, results) = mpsc::unbounded_channel();
         let writer = |number| -> ToWriter<Encoded> {
@@ -150,7 +153,7 @@ impl PostgresHub {
         let reader = ReadConnection::new(Arc::clone(&shared));
         let column_adder = ColumnAdder::new(shared.clone(), format!("postgres {}", shared.address), Arc::clone(&world));
         let group = Group::start(world, tenure_pipeline::sink::nonce_rng(), writers, results);
-        Ok(PostgresHub {
+        Ok(Arc::new(PostgresHub {
             shared,
             claims,
             check_login: CheckLogin::new(),
@@ -159,22 +162,16 @@ impl PostgresHub {
             ledger,
             reader,
             tables: Mutex::default(),
-        })
+        }))
     }
+}
 
-    /// Creates the sink handle for one flow.
-    pub(crate) fn handle(
-        self: &Arc<Self>,
-        sink: &Postgres,
-        about: Box<str>,
-        counts_skipped: bool,
-        repeat_key: Option<Arc<RepeatKey>>,
-        rejections: RejectionStreaks,
-    ) -> Arc<dyn FlowSink> {
-        let wanted = TableSpec::of(sink, about);
-        let mut tables = self.tables.lock();
-        let wanted = tables.get_or_insert_with(wanted.identity(), || wanted.into());
-        Arc::new(PostgresSink::new(Arc::clone(self), wanted, counts_skipped, repeat_key, rejections))
+impl DatabaseHub for PostgresHub {
+    fn handle(self: Arc<Self>, spec: &Spec, rejections: RejectionStreaks) -> Arc<dyn FlowSink> {
+        let Sink::Postgres(sink) = &spec.sink else { unreachable!("the hub was chosen by the sink's kind") };
+        let wanted = TableSpec::of(sink, position_scope(spec));
+        let wanted = self.tables.lock().get_or_insert_with(wanted.identity(), || wanted.into());
+        Arc::new(PostgresSink::new(self, wanted, counts_skipped(spec), RepeatKey::of(spec), rejections))
     }
 }
 

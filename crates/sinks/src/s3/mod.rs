@@ -33,14 +33,13 @@ use tokio::sync::OnceCell;
 pub use self::reader::S3Reader;
 use self::{archive::S3Archive, column::ColumnValues, handle::SinkHandle, log::FileLog, store::ObjectStore};
 use crate::{
-    budget::Budgets,
-    optional::{OptionalHub, OptionalSink},
+    database::{DatabaseHub, DatabaseKind, HubSettings},
     rejections::RejectionStreaks,
 };
 
 pub(crate) struct S3Sinks;
 
-impl OptionalSink for S3Sinks {
+impl DatabaseKind for S3Sinks {
     fn kind(&self) -> &'static str {
         "s3"
     }
@@ -53,13 +52,8 @@ impl OptionalSink for S3Sinks {
         Ok(serde_json::to_string(&location).expect("a location consists of strings"))
     }
 
-    fn start(
-        &self,
-        address: &str,
-        _: &str,
-        _: &Budgets,
-        world: Arc<dyn World>,
-    ) -> Result<Arc<dyn OptionalHub>, Reason> {
+    fn start(&self, settings: HubSettings<'_>) -> Result<Arc<dyn DatabaseHub>, Reason> {
+        let HubSettings { address, world, .. } = settings;
         let store = Arc::new(ObjectStore::new(&serde_json::from_str(address).expect("the address is a location"))?);
         let archive = S3Archive { store: Arc::clone(&store), world: Arc::clone(&world) };
         let ledger = Ledger::new(Box::new(archive), Arc::clone(&world));
@@ -87,7 +81,7 @@ struct S3Hub {
     probed: OnceCell<()>,
 }
 
-impl OptionalHub for S3Hub {
+impl DatabaseHub for S3Hub {
     fn handle(self: Arc<Self>, spec: &Spec, rejections: RejectionStreaks) -> Arc<dyn FlowSink> {
         let Sink::S3(sink) = &spec.sink else { unreachable!("the hub was chosen by the sink's kind") };
         Arc::new(SinkHandle::new(self, spec, sink, rejections))

@@ -36,9 +36,13 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use tenure_codec::record::Batch;
+use tenure_codec::record::{Batch, Cell};
 use tenure_core::{
-    flow::{Reason, reason::Code, spec::Sqlite},
+    flow::{
+        Reason, Spec,
+        reason::Code,
+        spec::{Database, Sink},
+    },
     grant::{Grant, Permit},
     id::FlowId,
     token::Token,
@@ -46,7 +50,7 @@ use tenure_core::{
 use tenure_pipeline::{
     committer::{Nonce, Payload},
     committer_task::{Group, WriterCommand},
-    sink::{ClaimError, Claimed, FlowSink, Hub, Pacing, Written, archive::Archive, ledger::Ledger},
+    sink::{ClaimError, Claimed, FlowSink, Hub, Pacing, Written, archive::Archive, ledger::Ledger, position_scope},
     world::World,
 };
 use tokio::sync::{mpsc, oneshot};
@@ -57,10 +61,15 @@ use self::{
     ledger::SqliteGaps,
     table::Table,
 };
-use crate::{rejections::RejectionStreaks, repeat_key::RepeatKey, skipped::SkippedRows};
+use crate::{
+    database::{DatabaseHub, DatabaseKind, HubSettings},
+    rejections::RejectionStreaks,
+    repeat_key::RepeatKey,
+    skipped::{SkippedRows, counts_skipped},
+};
 
 /// The writer thread and other state shared by all flows that write to one database file.
-pub struct SqliteHub {
+struct SqliteHub {
     path: PathBuf,
     jobs: std_mpsc::Sender<Job>,
     group: Group<Rows>,
@@ -104,13 +113,33 @@ impl Payload for Rows {
     }
 }
 
+pub(crate) struct SqliteSinks;
+
+impl DatabaseKind for SqliteSinks {
+    fn kind(&self) -> &'static str {
+        "sqlite"
+    }
+
+    fn address(&self, database: &Database) -> Result<String, Reason> {
+        // Unlike `Display`, this format keeps the bytes of a path that is not UTF-8.
+        Ok(format!("{:?}", SqliteHub::path(database)?))
+    }
+
+    fn start(&self, settings: HubSettings<'_>) -> Result<Arc<dyn DatabaseHub>, Reason> {
+        Ok(Arc::new(SqliteHub::start(SqliteHub::path(settings.database)?, settings.world)))
+    }
+
+    /// SQLite stores any value in a column of any type.
+    fn check_value(&self, _: &str, _: Option<&str>, _: Cell<'_>, _: bool) -> Result<(), String> {
+        Ok(())
+    }
+}
+
 impl SqliteHub {
     /// Returns the canonical path of a database file, so that flows that use different paths to the same file share one
-    /// writer thread.
-    ///
-    /// # Errors
-    /// Fails if the directory does not exist or cannot be read.
-    pub(crate) fn address(path: &str) -> Result<PathBuf, Reason> {
+    /// writer thread. Fails if the directory does not exist or cannot be read.
+    fn path(database: &Database) -> Result<PathBuf, Reason> {
+        let Database::Sqlite(path) = database else { unreachable!("the sink was chosen by its kind") };
         let path = Path::new(path);
         let directory = path.parent().filter(|d| !d.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let name = path.file_name().ok_or_else(|| unreadable(path, "the path has no file name"))?;
@@ -121,7 +150,7 @@ impl SqliteHub {
     }
 
     /// Starts the writer thread. The file is not opened before the first claim. Must be called inside a Tokio runtime.
-    pub(crate) fn start(path: PathBuf, world: Arc<dyn World>) -> SqliteHub {
+    fn start(path: PathBuf, world: Arc<dyn World>) -> SqliteHub {
         let (jobs, job_receiver) = std_mpsc::channel();
         let (result_sender, results) = mpsc::unbounded_channel();
         let closing = Arc::new(AtomicBool::new(false));
@@ -138,22 +167,13 @@ impl SqliteHub {
         let group = Group::start(world, tenure_pipeline::sink::nonce_rng(), vec![writer], results);
         SqliteHub { path, jobs, group, closing, ledger, archive }
     }
+}
 
-    /// Creates the sink handle for one flow.
-    pub(crate) fn handle(
-        self: &Arc<Self>,
-        sink: &Sqlite,
-        about: Box<str>,
-        counts_skipped: bool,
-        repeat_key: Option<Arc<RepeatKey>>,
-        rejections: RejectionStreaks,
-    ) -> SqliteSink {
-        SqliteSink {
-            hub: Arc::clone(self),
-            table: Arc::new(Table::of(sink, about, repeat_key)),
-            counts_skipped,
-            rejections,
-        }
+impl DatabaseHub for SqliteHub {
+    fn handle(self: Arc<Self>, spec: &Spec, rejections: RejectionStreaks) -> Arc<dyn FlowSink> {
+        let Sink::Sqlite(sink) = &spec.sink else { unreachable!("the hub was chosen by the sink's kind") };
+        let table = Arc::new(Table::of(sink, position_scope(spec), RepeatKey::of(spec)));
+        Arc::new(SqliteSink { hub: self, table, counts_skipped: counts_skipped(spec), rejections })
     }
 }
 
@@ -177,7 +197,7 @@ impl Hub for SqliteHub {
 }
 
 /// One flow's handle to its table.
-pub struct SqliteSink {
+struct SqliteSink {
     hub: Arc<SqliteHub>,
     table: Arc<Table>,
     /// See [`counts_skipped`](crate::skipped::counts_skipped).

@@ -4,13 +4,10 @@
 use std::{future::ready, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use tenure_codec::record::{Batch, Position, Row, text::readable};
-use tenure_core::{
-    flow::spec::Sink,
-    grant::{Grant, Permit},
-};
+use tenure_codec::record::{Batch, Position, text::readable};
+use tenure_core::grant::{Grant, Permit};
 use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, Written};
-use tenure_sinks::{built, postgres::declared};
+use tenure_sinks::built;
 
 use super::recorder::Recorder;
 
@@ -34,7 +31,7 @@ impl FlowSink for RecordingSink {
         batch.rejected.iter().for_each(|rejected| recorder.rejected(&rejected.raw, &rejected.error));
         let mut rows = 0;
         for row in batch.rows.iter() {
-            match check(&recorder.spec.sink, row) {
+            match built::check_row(&recorder.spec.sink, row) {
                 Ok(()) => {
                     recorder.row(row);
                     rows += 1;
@@ -45,15 +42,4 @@ impl FlowSink for RecordingSink {
         let rejected = (batch.rejected.len() + batch.rows.len()) as u64 - rows;
         Box::pin(ready(Written::Committed { rows, rejected }))
     }
-}
-
-/// Checks a row against the column types that the document declares. SQLite stores any value in a column of any type.
-fn check(sink: &Sink, row: Row<'_>) -> Result<(), String> {
-    let Some(table) = sink.table() else { return Ok(()) };
-    table.columns.iter().zip(row.iter()).try_for_each(|((name, column), cell)| match (sink, column.sql_type()) {
-        (Sink::Postgres(postgres), Some(sql_type)) => {
-            declared::check_value(sql_type, cell, postgres.empty_as_null).map_err(|why| format!("column {name}: {why}"))
-        }
-        (_, wanted) => built::check_value(sink, name, wanted, cell),
-    })
 }

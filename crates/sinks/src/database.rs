@@ -1,4 +1,4 @@
-//! The interface of the sinks that need a cargo feature. The rest of Tenure uses them without naming them.
+//! The interface of the sinks that store a fence. The rest of Tenure uses them without naming them.
 
 use std::sync::Arc;
 
@@ -15,9 +15,9 @@ use tenure_system::secret;
 
 use crate::{budget::Budgets, rejections::RejectionStreaks};
 
-/// One kind of optional sink.
-pub(crate) trait OptionalSink: Sync {
-    /// Returns the sink's key in a flow document, which is also the name of its cargo feature.
+/// One kind of database.
+pub(crate) trait DatabaseKind: Sync {
+    /// Returns the sink's key in a flow document, which is also the name of its cargo feature, if it has one.
     fn kind(&self) -> &'static str;
 
     /// Returns the address of `database` with the values of its secrets. Flows with the same address share a hub. May
@@ -29,14 +29,8 @@ pub(crate) trait OptionalSink: Sync {
         }
     }
 
-    /// Creates the hub for a result of [`OptionalSink::address`], without connecting yet. May block.
-    fn start(
-        &self,
-        address: &str,
-        application_name: &str,
-        budgets: &Budgets,
-        world: Arc<dyn World>,
-    ) -> Result<Arc<dyn OptionalHub>, Reason>;
+    /// Creates a hub, without connecting yet. May block, and must be called inside a Tokio runtime.
+    fn start(&self, settings: HubSettings<'_>) -> Result<Arc<dyn DatabaseHub>, Reason>;
 
     /// Checks, without a server, that a column with the declared type `wanted` accepts `cell`.
     fn check_value(
@@ -48,8 +42,19 @@ pub(crate) trait OptionalSink: Sync {
     ) -> Result<(), String>;
 }
 
-/// The hub of an optional sink.
-pub(crate) trait OptionalHub: Hub {
+/// What a new hub needs to know.
+pub(crate) struct HubSettings<'s> {
+    pub(crate) database: &'s Database,
+    /// The result of [`DatabaseKind::address`].
+    pub(crate) address: &'s str,
+    /// The label of this process's connections.
+    pub(crate) application_name: &'s str,
+    pub(crate) budgets: &'s Budgets,
+    pub(crate) world: Arc<dyn World>,
+}
+
+/// The connections and tasks that all flows with one address share.
+pub(crate) trait DatabaseHub: Hub {
     /// Creates the handle of one flow, whose sink must be of the hub's kind.
     fn handle(self: Arc<Self>, spec: &Spec, rejections: RejectionStreaks) -> Arc<dyn FlowSink>;
 }
