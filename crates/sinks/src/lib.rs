@@ -9,7 +9,9 @@ mod column_adder;
 mod database;
 #[cfg(any(feature = "mysql", feature = "s3"))]
 mod exact;
+mod handle;
 mod http;
+mod load;
 #[cfg(feature = "mongodb")]
 pub mod mongodb;
 #[cfg(feature = "mysql")]
@@ -20,7 +22,6 @@ mod rejected;
 mod rejected_file;
 mod rejections;
 mod repeat_key;
-#[cfg(any(feature = "mysql", feature = "s3"))]
 mod retry;
 #[cfg(feature = "s3")]
 pub mod s3;

@@ -5,16 +5,19 @@ use std::sync::Arc;
 
 use mongodb::bson::{RawBson, RawDocumentBuf, rawdoc};
 use parking_lot::Mutex;
-use tenure_codec::record::{Batch, Cell, Row};
+use tenure_codec::record::{Batch, Cell, Row, Rows};
 use tenure_core::flow::spec::{FieldType, MongoDbSink, OnConflict};
-use tenure_pipeline::committer::{Nonce, Payload, RejectedRow, Target};
+use tenure_pipeline::committer::{RejectedRow, Target};
 
 use super::{
     collections::UniqueKey,
     conflict::{ConflictRule, DocumentWrite, key_value},
     value::{key, value},
 };
-use crate::{repeat_key::RepeatKey, skipped::SkippedRows};
+use crate::{
+    load::{Load, OwnLoad},
+    repeat_key::RepeatKey,
+};
 
 /// Maximum size of a document in bytes: MongoDB's limit minus the size of the `_id` that it adds.
 const MAX_DOCUMENT_BYTES: usize = 16 * 1024 * 1024 - 17;
@@ -91,57 +94,35 @@ fn record_document(row: Row<'_>) -> Result<RawDocumentBuf, String> {
     })
 }
 
-pub(super) struct Encoded {
-    /// The original batch, which is needed to store rejected rows.
-    pub(super) batch: Batch,
+pub(super) type Encoded = Load<Documents>;
+
+pub(super) struct Documents {
     pub(super) shape: Arc<Shape>,
     /// One write per row. A row that cannot be encoded has an empty placeholder.
     pub(super) writes: Vec<DocumentWrite>,
     invalid_rows: Vec<RejectedRow>,
-    weight: usize,
-    rejected_before: u32,
-    pub(super) skipped: SkippedRows,
+    bytes: usize,
 }
 
-impl Encoded {
-    pub(super) fn of(batch: Batch, shape: Arc<Shape>, rejected_before: u32, skipped: SkippedRows) -> Encoded {
+impl Documents {
+    pub(super) fn of(rows: &Rows, shape: Arc<Shape>) -> Documents {
         let keys = Arc::clone(&shape.keys.lock());
-        let (mut writes, mut invalid_rows) = (Vec::with_capacity(batch.rows.len()), Vec::new());
-        for (row, cells) in batch.rows.iter().enumerate() {
+        let (mut writes, mut invalid_rows) = (Vec::with_capacity(rows.len()), Vec::new());
+        for (row, cells) in rows.iter().enumerate() {
             let write =
                 shape.write(cells, &keys).map_err(|error| invalid_rows.push(RejectedRow { row, error: error.into() }));
             writes.push(write.unwrap_or_else(|()| DocumentWrite::Insert(RawDocumentBuf::new())));
         }
-        let weight = batch.weight().max(writes.iter().map(DocumentWrite::size).sum());
-        Encoded { batch, shape, writes, invalid_rows, weight, rejected_before, skipped }
+        Documents { shape, bytes: writes.iter().map(DocumentWrite::size).sum(), writes, invalid_rows }
     }
 }
 
-impl Payload for Encoded {
-    fn rows(&self) -> usize {
-        self.writes.len()
+impl OwnLoad for Documents {
+    fn weight(&self, batch: &Batch) -> usize {
+        batch.weight().max(self.bytes)
     }
-    fn rejected(&self) -> usize {
-        self.batch.rejected.len()
-    }
-    fn weight(&self) -> usize {
-        self.weight
-    }
-    fn may_wait(&self) -> bool {
-        self.batch.may_wait
-    }
+
     fn invalid_rows(&self) -> &[RejectedRow] {
         &self.invalid_rows
-    }
-    fn rejected_before(&self) -> u32 {
-        self.rejected_before
-    }
-
-    fn is_replay(&self) -> bool {
-        !self.batch.replayed.is_empty()
-    }
-
-    fn skipped(&self, nonce: Nonce) -> u64 {
-        self.skipped.of(nonce)
     }
 }

@@ -51,7 +51,7 @@ use self::{
     address::RESPONSE_TIMEOUT,
     claims::Claim,
     encoded::{Encoded, Shape},
-    handle::SinkHandle,
+    handle::Collection,
     ledger::MongoDbGaps,
     shared::Shared,
 };
@@ -62,9 +62,9 @@ pub use self::{
 };
 use crate::{
     database::{DatabaseHub, DatabaseKind, HubSettings},
+    handle::DatabaseSink,
     rejections::RejectionStreaks,
     repeat_key::RepeatKey,
-    skipped::counts_skipped,
 };
 
 pub(crate) struct MongoDbSinks;
@@ -117,7 +117,7 @@ impl DatabaseHub for MongoDbHub {
     fn handle(self: Arc<Self>, spec: &Spec, rejections: RejectionStreaks) -> Arc<dyn FlowSink> {
         let Sink::MongoDb(sink) = &spec.sink else { unreachable!("the hub was chosen by the sink's kind") };
         let shape = Arc::new(Shape::of(sink, position_scope(spec), RepeatKey::of(spec)));
-        Arc::new(SinkHandle { hub: self, shape, counts_skipped: counts_skipped(spec), rejections })
+        DatabaseSink::open(Collection { hub: self, shape }, spec, rejections)
     }
 }
 

@@ -57,13 +57,13 @@ pub(super) async fn store(
 ) -> Result<(), Error> {
     let mut all = Vec::new();
     for Member { submission, rejected_rows, .. } in members {
-        let Encoded { batch, shape, .. } = &*submission.load;
+        let Encoded { batch, own, .. } = &*submission.load;
         if !batch.replayed.is_empty() {
             let ids: Vec<ObjectId> = batch.replayed.iter().filter_map(|id| ObjectId::parse_str(&*id.0).ok()).collect();
             let replayed = doc! { "flow": submission.flow.as_str(), "_id": { "$in": ids } };
             database.collection::<Document>(REJECTED).delete_many(replayed).session(&mut *session).await?;
         }
-        let refused = rejected_rows.iter().map(|it| rejected_record(&shape.fields, &batch.rows, it, &batch.tap));
+        let refused = rejected_rows.iter().map(|it| rejected_record(&own.shape.fields, &batch.rows, it, &batch.tap));
         all.extend(batch.rejected.iter().cloned().chain(refused).map(|rejected| document(submission, &rejected)));
     }
     if !all.is_empty() {

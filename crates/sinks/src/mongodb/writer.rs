@@ -204,8 +204,11 @@ impl Writer<'_> {
         let mut groups: BTreeMap<(&Target, bool), (Vec<_>, Vec<&DocumentWrite>)> = BTreeMap::new();
         for Member { submission, rows, .. } in members.iter().filter(|member| !member.rows.is_empty()) {
             let rows =
-                rows.iter().cloned().flatten().map(|row| ((submission.ticket, row), &submission.load.writes[row]));
-            groups.entry((&submission.target, submission.load.shape.on_conflict.is_some())).or_default().extend(rows);
+                rows.iter().cloned().flatten().map(|row| ((submission.ticket, row), &submission.load.own.writes[row]));
+            groups
+                .entry((&submission.target, submission.load.own.shape.on_conflict.is_some()))
+                .or_default()
+                .extend(rows);
         }
         let mut conflicts = BTreeMap::<Ticket, u64>::new();
         for ((name, has_on_conflict), (sent, writes)) in groups {

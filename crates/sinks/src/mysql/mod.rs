@@ -46,7 +46,7 @@ use tenure_pipeline::{
 use tokio::sync::mpsc;
 
 use self::{
-    address::Address, claims::Claim, gaps::MySqlGaps, handle::SinkHandle, load::Load, pool::Pool, table::Shapes,
+    address::Address, claims::Claim, gaps::MySqlGaps, handle::MySqlTable, load::Load, pool::Pool, table::Shapes,
 };
 pub use self::{
     reader::MySqlReader,
@@ -57,10 +57,9 @@ use crate::{
     check_login::CheckLogin,
     column_adder::ColumnAdder,
     database::{DatabaseHub, DatabaseKind, HubSettings},
+    handle::DatabaseSink,
     rejections::RejectionStreaks,
     repeat_key::RepeatKey,
-    retry::must_keep_batch,
-    skipped::counts_skipped,
 };
 
 /// Number of transactions that a node runs at the same time in one database.
@@ -137,19 +136,8 @@ impl DatabaseHub for MySqlHub {
         let Sink::MySql(sink) = &spec.sink else { unreachable!("the hub was chosen by the sink's kind") };
         let (shape, about) = (self.shapes.of(sink), position_scope(spec).into());
         let resumes = guarantees(spec).replay == Replay::Resumes;
-        let (keeps_batch, counts_skipped) = (must_keep_batch(spec), counts_skipped(spec));
-        let (repeat_key, waiting) = (RepeatKey::of(spec), Arc::default());
-        Arc::new(SinkHandle {
-            hub: self,
-            shape,
-            about,
-            counts_skipped,
-            repeat_key,
-            rejections,
-            waiting,
-            resumes,
-            keeps_batch,
-        })
+        let table = MySqlTable { hub: self, shape, about, repeat_key: RepeatKey::of(spec), resumes };
+        DatabaseSink::open(table, spec, rejections)
     }
 }
 

@@ -127,7 +127,7 @@ impl Transaction<'_> {
             let (inserted, next) =
                 join(self.session.run_indexed(&statements), async { encoder.statements(chunk) }).await;
             let replies = inserted.map_err(|(index, error)| {
-                Abort::Statement(owners.get(index).map(|it| Arc::clone(&members[*it].submission.load.shape)), error)
+                Abort::Statement(owners.get(index).map(|it| Arc::clone(&members[*it].submission.load.own.shape)), error)
             })?;
             for (owner, reply) in owners.iter().zip(replies) {
                 affected[*owner] += reply.affected;
@@ -173,14 +173,14 @@ impl Encoder<'_> {
         };
         for places in places.chunk_by(share_statement) {
             let (shape, layout) =
-                (&self.members[places[0].member].submission.load.shape, &self.layouts[places[0].table]);
+                (&self.members[places[0].member].submission.load.own.shape, &self.layouts[places[0].table]);
             let mut inserts = Inserts::new(&shape.insert, &layout.on_duplicate, MAX_REQUEST_BYTES);
             let overhead = shape.insert.len() + layout.on_duplicate.len() + REQUEST_OVERHEAD_BYTES;
             for &RowPlace { member, row, .. } in places {
                 let mut reject = |error: String| self.invalid[member].push(RejectedRow { row, error: error.into() });
                 let load = &members[member].submission.load;
                 let cells = load.batch.rows.row(row);
-                let has_key = load.repeat_key.as_deref().map_or(Ok(()), |key| shape.check_key(layout, cells, key));
+                let has_key = load.own.repeat_key.as_deref().map_or(Ok(()), |key| shape.check_key(layout, cells, key));
                 match has_key.and_then(|()| shape.encode(layout, cells, &mut values)) {
                     Ok(()) if values.len() + overhead <= limit => inserts.push(&values),
                     Ok(()) => reject(format!("the row exceeds the server's max_allowed_packet of {limit} bytes")),
@@ -198,7 +198,7 @@ impl Encoder<'_> {
 fn by_table(members: &[Member<Load>]) -> Vec<TableRows<'_>> {
     let mut tables = BTreeMap::<_, TableRows<'_>>::new();
     for (index, Member { submission, .. }) in members.iter().enumerate().filter(|(_, it)| !it.rows.is_empty()) {
-        tables.entry(&submission.target).or_insert_with(|| (&submission.load.shape, Vec::new())).1.push(index);
+        tables.entry(&submission.target).or_insert_with(|| (&submission.load.own.shape, Vec::new())).1.push(index);
     }
     for (_, indexes) in tables.values_mut() {
         indexes.sort_by_key(|index| members[*index].submission.load.skipped.is_counted());
@@ -209,7 +209,7 @@ fn by_table(members: &[Member<Load>]) -> Vec<TableRows<'_>> {
 /// Records how many rows of a batch are invalid. Fails if the flow must stop instead of skipping them.
 fn note_invalid(Member { submission, rejected_rows, .. }: &Member<Load>, invalid: &[RejectedRow]) -> Result<(), Abort> {
     let (load, rejected) = (&submission.load, rejected_rows.len() + invalid.len());
-    load.invalid.store(invalid.len() as u64, Ordering::Relaxed);
+    load.own.invalid.store(invalid.len() as u64, Ordering::Relaxed);
     match invalid.last() {
         Some(last)
             if !load.is_replay() && too_many_rejected(load.rejected_before(), load.rows() - rejected, rejected) =>

@@ -70,7 +70,7 @@ async fn execute(pool: &Pool, work: Work<Load>, probe_nonce: Nonce) -> Result<Wo
             pool.world.sleep(MISSING_TABLE_DELAY).await;
             let if_missing = members.iter().find_map(|member| {
                 let load = &member.submission.load;
-                load.repeat_key.as_ref().filter(|_| load.shape.target == shape.target)?.missing_table_error()
+                load.own.repeat_key.as_ref().filter(|_| load.own.shape.target == shape.target)?.missing_table_error()
             });
             let prepared = match if_missing {
                 Some(why) if shape.is_missing(pool).await? => Err(SqlError::refused(why)),

@@ -4,37 +4,35 @@
 use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use tenure_codec::record::{Batch, Cell, Rejected, RejectedId, Row, Rows, tap::Tap};
+use tenure_codec::record::{Batch, Cell, Row, Rows};
 use tenure_core::flow::{Reason, reason::Code};
-use tenure_pipeline::committer::{Nonce, Payload, RejectedRow};
+use tenure_pipeline::committer::RejectedRow;
 
 use super::{
     encode,
     table::{Layout, LoadMethod},
     text,
 };
-use crate::{cell, repeat_key::RepeatKey, skipped::SkippedRows};
+use crate::{
+    cell,
+    load::{Load, OwnLoad},
+    repeat_key::RepeatKey,
+    skipped::SkippedRows,
+};
 
 /// An estimate of how many more bytes a cell has in its encoded form than in its text.
 const USUAL_CELL_OVERHEAD_BYTES: usize = 10;
 
+/// A batch with its encoded rows. The original rows are needed if the server rejects one or if the table changes.
+pub(super) type Encoded = Load<EncodedRows>;
+
 #[derive(Debug)]
-pub(super) struct Encoded {
-    /// The original rows, which are needed if the server rejects one or if the table changes.
-    pub(super) rows: Rows,
+pub(super) struct EncodedRows {
     encoding: Encoding,
-    pub(super) rejected: Vec<Rejected>,
-    /// See [`Batch::replayed`].
-    pub(super) replayed: Box<[RejectedId]>,
-    position: Option<Box<str>>,
-    rejected_before: u32,
-    may_wait: bool,
     /// Whether the batch is committed as `commits: packed` describes.
     pub(super) is_packed: bool,
     /// Whether the batch could have waited for the interval that limits the load of the fences.
     pub(super) obeys_interval: bool,
-    pub(super) tap: Tap,
-    pub(super) skipped: SkippedRows,
 }
 
 /// Rows encoded for one table layout.
@@ -60,60 +58,31 @@ pub(super) fn prepare(batch: &mut Batch, layout: &Arc<Layout>) {
     }
 }
 
-impl Encoded {
-    pub(super) fn of(
-        batch: Batch,
-        layout: Arc<Layout>,
-        rejected_before: u32,
-        skipped: SkippedRows,
-        is_packed: bool,
-        has_linger: bool,
-    ) -> Result<Encoded, &'static str> {
-        let Batch { rows, rejected, position, ahead, may_wait, message_ends: _, replayed, tap } = batch;
-        let position = position.map(|position| position.0);
-        if position.as_ref().is_some_and(|position| position.contains('\0')) {
-            return Err("the position contains a NUL character, which PostgreSQL cannot store in text");
-        }
-        let begun = ahead.0.and_then(|begun| begun.downcast::<Encoding>().ok());
+impl EncodedRows {
+    pub(super) fn of(batch: &mut Batch, layout: Arc<Layout>, is_packed: bool, has_linger: bool) -> EncodedRows {
+        let begun = batch.ahead.0.take().and_then(|begun| begun.downcast::<Encoding>().ok());
         let begun = begun.filter(|encoding| {
             Arc::ptr_eq(&encoding.layout, &layout)
                 || layout.text_fallback.as_ref().is_some_and(|other| Arc::ptr_eq(&encoding.layout, other))
         });
         let mut encoding = begun.map_or_else(|| Encoding::new(layout), |encoding| *encoding);
-        encoding.encode_new_rows(&rows);
+        encoding.encode_new_rows(&batch.rows);
         // A batch that has lingered is not marked with `may_wait`.
-        let obeys_interval = may_wait || has_linger;
-        Ok(Encoded {
-            rows,
-            encoding,
-            rejected,
-            replayed,
-            position,
-            rejected_before,
-            may_wait,
-            is_packed,
-            obeys_interval,
-            tap,
-            skipped,
-        })
+        EncodedRows { encoding, is_packed, obeys_interval: batch.may_wait || has_linger }
     }
+}
 
+impl Encoded {
     /// Encodes the same batch again for a new table layout.
     pub(super) fn reencode(&self, layout: Arc<Layout>) -> Encoded {
         let mut encoding = Encoding::new(layout);
-        encoding.encode_new_rows(&self.rows);
-        Encoded {
-            rows: self.rows.clone(),
-            encoding,
-            rejected: self.rejected.clone(),
-            replayed: self.replayed.clone(),
-            position: self.position.clone(),
+        encoding.encode_new_rows(&self.batch.rows);
+        Load {
+            batch: Batch { may_wait: false, ..self.batch.clone() },
             rejected_before: self.rejected_before,
-            may_wait: false,
-            is_packed: self.is_packed,
-            obeys_interval: self.obeys_interval,
-            tap: self.tap.clone(),
             skipped: SkippedRows::new(self.skipped.is_counted()),
+            retries: Arc::clone(&self.retries),
+            own: EncodedRows { encoding, ..self.own },
         }
     }
 
@@ -121,12 +90,12 @@ impl Encoded {
     pub(super) fn rejecting_null_keys(mut self, key: Option<&RepeatKey>) -> Encoded {
         let Some(key) = key else { return self };
         let mut rejected = Vec::new();
-        for row in 0..self.rows.len() {
+        for row in 0..self.batch.rows.len() {
             if let Err(error) = key.check_row(|column| self.cells(row).nth(column.cell) == Some(Cell::Null)) {
                 rejected.push(RejectedRow { row, error: error.into() });
             }
         }
-        let invalid_rows = &mut self.encoding.invalid_rows;
+        let invalid_rows = &mut self.own.encoding.invalid_rows;
         invalid_rows.append(&mut rejected);
         invalid_rows.sort_by_key(|invalid| invalid.row);
         invalid_rows.dedup_by_key(|invalid| invalid.row);
@@ -134,27 +103,27 @@ impl Encoded {
     }
 
     pub(super) fn layout(&self) -> &Arc<Layout> {
-        &self.encoding.layout
+        &self.own.encoding.layout
     }
 
     /// Returns a row's cells. If `empty_as_null` is set, empty strings become NULL in all columns except text columns.
     pub(super) fn cells(&self, row: usize) -> impl ExactSizeIterator<Item = Cell<'_>> {
-        fitted(&self.encoding.layout, self.rows.row(row))
+        fitted(&self.own.encoding.layout, self.batch.rows.row(row))
     }
 
     /// Returns a notice for the user about the batch's values, if there is one.
     pub(super) fn notice(&self) -> Option<&Reason> {
-        self.encoding.notice.as_ref()
+        self.own.encoding.notice.as_ref()
     }
 
     pub(super) fn position(&self) -> Option<&str> {
-        self.position.as_deref()
+        self.batch.position.as_ref().map(|position| &*position.0)
     }
 
     pub(super) fn encoded(&self, rows: Range<usize>) -> &[u8] {
-        let start = rows.start.checked_sub(1).map_or(0, |before| self.encoding.ends[before]);
-        let end = rows.end.checked_sub(1).map_or(0, |last| self.encoding.ends[last]);
-        &self.encoding.bytes[start..end]
+        let start = rows.start.checked_sub(1).map_or(0, |before| self.own.encoding.ends[before]);
+        let end = rows.end.checked_sub(1).map_or(0, |last| self.own.encoding.ends[last]);
+        &self.own.encoding.bytes[start..end]
     }
 
     /// Like [`Encoded::encoded`], but the result keeps this batch alive instead of borrowing it.
@@ -163,7 +132,7 @@ impl Encoded {
 
         impl AsRef<[u8]> for Owner {
             fn as_ref(&self) -> &[u8] {
-                &self.0.encoding.bytes
+                &self.0.own.encoding.bytes
             }
         }
 
@@ -229,32 +198,12 @@ fn fitted<'r>(layout: &'r Layout, row: Row<'r>) -> impl ExactSizeIterator<Item =
     })
 }
 
-impl Payload for Encoded {
-    fn rows(&self) -> usize {
-        self.rows.len()
+impl OwnLoad for EncodedRows {
+    fn weight(&self, batch: &Batch) -> usize {
+        self.encoding.bytes.len() + batch.rejected.iter().map(|it| it.raw.len() + it.context_weight()).sum::<usize>()
     }
-    fn rejected(&self) -> usize {
-        self.rejected.len()
-    }
-    fn weight(&self) -> usize {
-        self.encoding.bytes.len()
-            + self.rejected.iter().map(|rejected| rejected.raw.len() + rejected.context_weight()).sum::<usize>()
-    }
-    fn may_wait(&self) -> bool {
-        self.may_wait
-    }
+
     fn invalid_rows(&self) -> &[RejectedRow] {
         &self.encoding.invalid_rows
-    }
-    fn rejected_before(&self) -> u32 {
-        self.rejected_before
-    }
-
-    fn is_replay(&self) -> bool {
-        !self.replayed.is_empty()
-    }
-
-    fn skipped(&self, nonce: Nonce) -> u64 {
-        self.skipped.of(nonce)
     }
 }

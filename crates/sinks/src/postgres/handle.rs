@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::BoxFuture;
+use futures_util::{TryFutureExt as _, future::BoxFuture};
 use parking_lot::Mutex;
 use tenure_codec::record::Batch;
 use tenure_core::{
@@ -19,7 +19,7 @@ use tenure_core::{
 };
 use tenure_pipeline::{
     committer::Payload,
-    sink::{ClaimError, Claimed, FlowSink, Pacing, Written, archive::Archive, ledger::Ledger},
+    sink::{ClaimError, Claimed, Pacing, Written, archive::Archive, ledger::Ledger},
 };
 use tokio::sync::oneshot;
 
@@ -29,57 +29,47 @@ use super::{
     claims::{Claim, ClaimResult},
     definition::TableSpec,
     encoded,
-    encoded::Encoded,
+    encoded::{Encoded, EncodedRows},
     table::Layout,
 };
-use crate::{rejections::RejectionStreaks, repeat_key::RepeatKey, skipped::SkippedRows};
+use crate::{handle::FlowTable, load::Load, repeat_key::RepeatKey};
 
 /// Maximum number of times that a batch is retried because its table was altered. A small limit is enough, because a
 /// migration alters a table only once or twice.
 const MAX_SCHEMA_CHANGES: usize = 4;
 
-/// One flow's handle to its PostgreSQL table. The futures of its claims and writes share its state.
-pub(super) struct PostgresSink(Arc<State>);
-
-struct State {
+pub(super) struct PostgresTable {
     hub: Arc<PostgresHub>,
     wanted: Shared<TableSpec>,
-    /// See [`counts_skipped`](crate::skipped::counts_skipped).
-    counts_skipped: bool,
     repeat_key: Option<Arc<RepeatKey>>,
     /// The table's layout as it was last read.
     layout: Mutex<Option<Arc<Layout>>>,
-    rejections: RejectionStreaks,
     /// The first warning about the values that this flow writes, for example that a date is ambiguous.
     notice: OnceLock<Reason>,
     /// Whether the flow packs its commits. This changes only with a claim, which revokes any slot that the flow has.
     is_packed: AtomicBool,
 }
 
-impl PostgresSink {
-    pub(super) fn new(
-        hub: Arc<PostgresHub>,
-        wanted: Shared<TableSpec>,
-        counts_skipped: bool,
-        repeat_key: Option<Arc<RepeatKey>>,
-        rejections: RejectionStreaks,
-    ) -> Self {
-        let (layout, notice, is_packed) = Default::default();
-        hub.shared.snapshots.flows.fetch_add(1, Ordering::Relaxed);
-        PostgresSink(Arc::new(State { hub, wanted, counts_skipped, repeat_key, layout, rejections, notice, is_packed }))
-    }
-}
-
-impl Drop for State {
+impl Drop for PostgresTable {
     fn drop(&mut self) {
         self.hub.shared.snapshots.flows.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl State {
+impl PostgresTable {
+    pub(super) fn new(hub: Arc<PostgresHub>, wanted: Shared<TableSpec>, repeat_key: Option<Arc<RepeatKey>>) -> Self {
+        let (layout, notice, is_packed) = Default::default();
+        hub.shared.snapshots.flows.fetch_add(1, Ordering::Relaxed);
+        PostgresTable { hub, wanted, repeat_key, layout, notice, is_packed }
+    }
+
     /// Queues a claim immediately, and returns a future for its result. If `wanted` is `None`, the claim raises the
     /// fence but does not prepare a table.
-    fn raise(&self, grant: &Grant, wanted: Option<Shared<TableSpec>>) -> impl Future<Output = ClaimResult> + use<> {
+    fn queue_claim(
+        &self,
+        grant: &Grant,
+        wanted: Option<Shared<TableSpec>>,
+    ) -> impl Future<Output = ClaimResult> + use<> {
         let (reply, receiver) = oneshot::channel::<ClaimResult>();
         let since = self.hub.shared.world.now();
         let ledger = self.hub.ledger.clone();
@@ -123,23 +113,37 @@ impl State {
     fn set_layout(&self, layout: Option<Arc<Layout>>) {
         *self.layout.lock() = layout;
     }
+}
 
-    async fn write_batch(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> Written {
+impl FlowTable for PostgresTable {
+    fn raise(self: Arc<Self>, grant: &Grant, will_write: bool) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
+        let (raised, grant) = (self.queue_claim(grant, will_write.then(|| self.wanted.clone())), grant.clone());
+        if !will_write {
+            return Box::pin(raised.map_ok(|(claimed, _)| claimed));
+        }
+        Box::pin(async move {
+            let (first, again) = (raised.await, || self.queue_claim(&grant, Some(self.wanted.clone())));
+            let (claimed, layout) = self.hub.column_adder.complete_claim(&self.wanted.table, first, again).await?;
+            let is_packed = self.wanted.commits == CommitLayout::Packed && self.hub.shared.packing.is_available();
+            self.is_packed.store(is_packed, Ordering::Relaxed);
+            self.set_layout(layout);
+            Ok(claimed)
+        })
+    }
+
+    async fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, mut load: Load<()>) -> Written {
         let Some(layout) = self.layout() else {
             return Written::Failed(self.hub.shared.sink_error(
                 "internal error: the flow tried to write a batch before it had claimed its fence; the batch was \
                  not written",
             ));
         };
-        let (flow, already_rejected) = (&permit.grant.flow, batch.rejected.len() as u64);
-        let is_replay = !batch.replayed.is_empty();
-        let rejected_before = if is_replay { 0 } else { self.rejections.of(flow) };
-        let skipped = SkippedRows::new(self.counts_skipped);
-        let mut load =
-            match Encoded::of(batch, layout, rejected_before, skipped, self.is_packed(), self.wanted.has_linger) {
-                Ok(load) => Arc::new(load.rejecting_null_keys(self.repeat_key.as_deref())),
-                Err(detail) => return Written::Failed(self.hub.shared.sink_error(detail)),
-            };
+        if load.batch.position.as_ref().is_some_and(|position| position.0.contains('\0')) {
+            let detail = "the position contains a NUL character, which PostgreSQL cannot store in text";
+            return Written::Failed(self.hub.shared.sink_error(detail));
+        }
+        let rows = EncodedRows::of(&mut load.batch, layout, self.is_packed(), self.wanted.has_linger);
+        let mut load: Arc<Encoded> = Arc::new(load.with(rows).rejecting_null_keys(self.repeat_key.as_deref()));
         if let Some(notice) = load.notice() {
             self.notice.get_or_init(|| notice.clone());
         }
@@ -148,9 +152,6 @@ impl State {
             let target = Arc::clone(&load.layout().target);
             let again = Permit { grant: permit.grant, until: permit.until };
             let written = self.hub.group.write(again, seq, target, Arc::clone(&load)).await;
-            if !is_replay {
-                self.rejections.note(flow, &written, load.rows() as u64, already_rejected);
-            }
             let failed = matches!(written, Written::Failed(_));
             if failed && !load.invalid_rows().is_empty() {
                 self.hub.shared.layouts.evict(load.layout());
@@ -161,7 +162,7 @@ impl State {
             changes += 1;
             // The table has changed, so claim the fence again to read the table's new layout. The claim uses the same
             // token, so it does not change the fence.
-            match self.raise(permit.grant, Some(self.wanted.clone())).await {
+            match self.queue_claim(permit.grant, Some(self.wanted.clone())).await {
                 // Retry the batch only if the fence row still has the previous batch's sequence number. Otherwise, this
                 // batch was committed and its response was lost. The flow detects that when it next starts.
                 Ok((claimed, Some(layout))) if claimed.seq + 1 == seq => {
@@ -174,85 +175,55 @@ impl State {
             }
         }
     }
-}
 
-impl FlowSink for PostgresSink {
-    fn check(&self) -> Option<BoxFuture<'static, Result<(), Reason>>> {
-        let sink = Arc::clone(&self.0);
-        Some(Box::pin(async move { sink.hub.check(&sink.wanted.quoted).await }))
+    fn ledger(&self) -> &Ledger {
+        &self.hub.ledger
     }
 
-    fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
-        let (raised, sink) = (self.0.raise(grant, Some(self.0.wanted.clone())), Arc::clone(&self.0));
-        let grant = grant.clone();
-        Box::pin(async move {
-            let (first, again) = (raised.await, || sink.raise(&grant, Some(sink.wanted.clone())));
-            let (claimed, layout) = sink.hub.column_adder.complete_claim(&sink.wanted.table, first, again).await?;
-            let is_packed = sink.wanted.commits == CommitLayout::Packed && sink.hub.shared.packing.is_available();
-            sink.is_packed.store(is_packed, Ordering::Relaxed);
-            sink.set_layout(layout);
-            Ok(claimed)
-        })
+    fn archive(&self) -> Arc<dyn Archive> {
+        Arc::new(PostgresArchive(Arc::clone(&self.hub)))
     }
 
-    fn fence(&self, grant: &Grant) -> BoxFuture<'static, Result<(), ClaimError>> {
-        let raised = self.0.raise(grant, None);
-        Box::pin(async move { raised.await.map(drop) })
-    }
-
-    fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
-        let (sink, grant, until) = (Arc::clone(&self.0), permit.grant.clone(), permit.until.cloned());
-        Box::pin(async move { sink.write_batch(Permit { grant: &grant, until: until.as_ref() }, seq, batch).await })
-    }
-
-    fn ledger(&self) -> Option<&Ledger> {
-        Some(&self.0.hub.ledger)
-    }
-
-    fn archive(&self) -> Option<Arc<dyn Archive>> {
-        Some(Arc::new(PostgresArchive(Arc::clone(&self.0.hub))))
+    fn check(self: Arc<Self>) -> Option<BoxFuture<'static, Result<(), Reason>>> {
+        Some(Box::pin(async move { self.hub.check(&self.wanted.quoted).await }))
     }
 
     fn blocked(&self) -> Option<Reason> {
-        let shared = &self.0.hub.shared;
-        shared.locked.contains(&self.0.wanted.quoted, shared.world.now()).then(|| {
-            let detail = format!("postgres table {} is locked by another transaction; retrying", self.0.wanted.name);
+        let shared = &self.hub.shared;
+        shared.locked.contains(&self.wanted.quoted, shared.world.now()).then(|| {
+            let detail = format!("postgres table {} is locked by another transaction; retrying", self.wanted.name);
             Reason::new(Code::SinkSlow, detail)
         })
     }
 
     fn warning(&self) -> Option<Reason> {
-        let of_rows = || self.0.layout()?.warning.clone().or_else(|| self.0.notice.get().cloned());
-        Reason::first_or_both(self.0.hub.shared.slow_reason().or_else(of_rows), self.0.commit_notice())
-    }
-
-    fn pacing(&self) -> &dyn Pacing {
-        self
+        let of_rows = || self.layout()?.warning.clone().or_else(|| self.notice.get().cloned());
+        Reason::first_or_both(self.hub.shared.slow_reason().or_else(of_rows), self.commit_notice())
     }
 }
 
-impl Pacing for PostgresSink {
+impl Pacing for PostgresTable {
     fn min_write_interval(&self) -> Duration {
-        if self.0.updates_fence() { self.0.hub.shared.snapshots.interval() } else { Duration::ZERO }
+        if self.updates_fence() { self.hub.shared.snapshots.interval() } else { Duration::ZERO }
     }
 
     fn hurry(&self, flow: &FlowId) {
-        self.0.hub.group.hurry(flow);
+        self.hub.group.hurry(flow);
     }
 
     fn time_for_rows(&self, took: Duration) -> Duration {
-        let allowance = self.0.hub.group.table_allowance();
+        let allowance = self.hub.group.table_allowance();
         if allowance.is_zero() {
             return took;
         }
         // The allowance for many tables is large enough to hide tables whose rows are slow, for example because of
         // indexes or triggers. So also count the time that the writer measured.
-        let own = self.0.layout().map_or(Duration::ZERO, |layout| layout.row_time());
+        let own = self.layout().map_or(Duration::ZERO, |layout| layout.row_time());
         took.saturating_sub(allowance).max(own.min(took))
     }
 
     fn prepare(&self, batch: &mut Batch) {
-        if let Some(layout) = self.0.layout() {
+        if let Some(layout) = self.layout() {
             encoded::prepare(batch, &layout);
         }
     }

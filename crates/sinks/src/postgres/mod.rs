@@ -75,7 +75,7 @@ use self::{
     definition::TableSpec,
     encoded::Encoded,
     gap_requests::PostgresGapTable,
-    handle::PostgresSink,
+    handle::PostgresTable,
     reader::ReadConnection,
     shared::Shared,
     writer::Writer,
@@ -85,9 +85,9 @@ use crate::{
     check_login::CheckLogin,
     column_adder::ColumnAdder,
     database::{DatabaseHub, DatabaseKind, HubSettings},
+    handle::DatabaseSink,
     rejections::RejectionStreaks,
     repeat_key::RepeatKey,
-    skipped::counts_skipped,
 };
 
 /// Number of writer connections, which is also the maximum number of batches in flight. With two writers, the database
@@ -171,7 +171,7 @@ impl DatabaseHub for PostgresHub {
         let Sink::Postgres(sink) = &spec.sink else { unreachable!("the hub was chosen by the sink's kind") };
         let wanted = TableSpec::of(sink, position_scope(spec));
         let wanted = self.tables.lock().get_or_insert_with(wanted.identity(), || wanted.into());
-        Arc::new(PostgresSink::new(self, wanted, counts_skipped(spec), RepeatKey::of(spec), rejections))
+        DatabaseSink::open(PostgresTable::new(self, wanted, RepeatKey::of(spec)), spec, rejections)
     }
 }
 

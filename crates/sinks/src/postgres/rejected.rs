@@ -47,14 +47,16 @@ pub(super) async fn store(
     let mut all: Vec<(&Member<Encoded>, Rejected)> = Vec::new();
     for member in members {
         let load = &member.submission.load;
-        if !load.replayed.is_empty() {
-            let ids: Vec<i64> = load.replayed.iter().filter_map(|id| id.0.parse().ok()).collect();
+        if !load.batch.replayed.is_empty() {
+            let ids: Vec<i64> = load.batch.replayed.iter().filter_map(|id| id.0.parse().ok()).collect();
             let flow = member.submission.flow.as_str();
             session.client.execute_typed(DELETE_REPLAYED, &[(&flow, Type::TEXT), (&ids, Type::INT8_ARRAY)]).await?;
         }
-        let of_rows =
-            member.rejected_rows.iter().map(|r| rejected_record(&load.layout().columns, &load.rows, r, &load.tap));
-        all.extend(load.rejected.iter().cloned().chain(of_rows).map(|rejected| (member, rejected)));
+        let of_rows = member
+            .rejected_rows
+            .iter()
+            .map(|r| rejected_record(&load.layout().columns, &load.batch.rows, r, &load.batch.tap));
+        all.extend(load.batch.rejected.iter().cloned().chain(of_rows).map(|rejected| (member, rejected)));
     }
     if all.is_empty() {
         return Ok(());

@@ -212,7 +212,7 @@ async fn commit(
 ) -> Result<Outcome, StepError> {
     send_data(shared, session, tables, Some(nonce)).await?;
     store(shared, session, members).await.map_err(StepError::before)?;
-    let turn = match members.iter().any(|member| member.submission.load.is_packed) {
+    let turn = match members.iter().any(|member| member.submission.load.own.is_packed) {
         true => match Turn::take(shared).await {
             None => return Ok(Outcome::Queued),
             turn => turn,
@@ -235,7 +235,7 @@ async fn commit(
     };
     let response = response.map_err(|error| StepError { error, at: None, committing: true })?;
     session.backend.clear();
-    let obeying = members.iter().filter(|member| member.submission.load.obeys_interval).count();
+    let obeying = members.iter().filter(|member| member.submission.load.own.obeys_interval).count();
     shared.snapshots.add(advance::duration(&response).mul_f64(obeying as f64 / members.len() as f64));
     Ok(Outcome::Done)
 }

@@ -2,8 +2,8 @@
 
 use std::{future::pending, sync::Arc, time::Duration};
 
-use futures_util::{TryFutureExt as _, future::BoxFuture};
-use parking_lot::{Mutex, MutexGuard};
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tenure_codec::record::{Batch, Position};
 use tenure_core::{
     flow::{
@@ -17,12 +17,12 @@ use tenure_core::{
     id::FlowId,
 };
 use tenure_pipeline::sink::{
-    ClaimError, Claimed, FlowSink, Pacing, Written, archive::Archive, ledger::Ledger, nonce_rng, position_scope,
+    ClaimError, Claimed, Pacing, Written, archive::Archive, ledger::Ledger, nonce_rng, position_scope,
 };
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
 use super::{S3Hub, archive::S3Archive, file::Schema, log::FileLog, upload::Upload};
-use crate::{rejections::RejectionStreaks, retry::must_keep_batch};
+use crate::{handle::FlowTable, load::Load};
 
 /// Limits the number of batches that are encoded at the same time. Each needs a thread and a copy of its values.
 static ENCODERS: Semaphore = Semaphore::const_new(4);
@@ -31,47 +31,28 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How often a batch is sent again after an error such as status 403. The flow then restarts, and reads its keys again.
 const MAX_REFUSALS: u32 = 30;
 
-pub(super) struct SinkHandle(Arc<FlowFiles>);
-
-struct FlowFiles {
+pub(super) struct FlowFiles {
     hub: Arc<S3Hub>,
     flow: FlowId,
     about: Box<str>,
     schema: Schema,
     period: Duration,
-    rejections: RejectionStreaks,
-    state: Mutex<State>,
-}
-
-#[derive(Default)]
-struct State {
     /// The last file that this handle created. It is absent after a failed write, because the rejected records of that
     /// write may be stored under the next file's number. Only a claim may take that number.
-    newest: Option<FileCommit>,
-    /// The last error of the write that is being retried.
-    error: Option<Reason>,
-    /// Whether a failed upload is repeated. See [`must_keep_batch`]. A stop ends the retries.
-    keeps_batch: bool,
-}
-
-impl SinkHandle {
-    pub(super) fn new(hub: Arc<S3Hub>, spec: &Spec, sink: &S3Sink, rejections: RejectionStreaks) -> SinkHandle {
-        let (flow, about, schema, period) = (spec.id.clone(), position_scope(spec), Schema::of(sink), sink.period());
-        let state = Mutex::new(State { keeps_batch: must_keep_batch(spec), ..State::default() });
-        SinkHandle(Arc::new(FlowFiles { hub, flow, about, schema, period, rejections, state }))
-    }
+    newest: Mutex<Option<FileCommit>>,
 }
 
 impl FlowFiles {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
+    pub(super) fn new(hub: Arc<S3Hub>, spec: &Spec, sink: &S3Sink) -> FlowFiles {
+        let (flow, about, schema, period) = (spec.id.clone(), position_scope(spec), Schema::of(sink), sink.period());
+        FlowFiles { hub, flow, about, schema, period, newest: Mutex::default() }
     }
 
     fn log(&self) -> FileLog<'_> {
         FileLog { store: &self.hub.store, flow: &self.flow }
     }
 
-    async fn raise(self: Arc<Self>, grant: Grant, will_write: bool) -> Result<Claimed, ClaimError> {
+    async fn claim(self: Arc<Self>, grant: Grant, will_write: bool) -> Result<Claimed, ClaimError> {
         let (log, hub) = (self.log(), &self.hub);
         // This comes before the probe, so that the claims do not fail one after the other if the store is unreachable.
         let mut newest = log.newest().await.map_err(ClaimError::Failed)?;
@@ -109,17 +90,18 @@ impl FlowFiles {
         log.save_hint(&commit).await;
         let claimed =
             Claimed { seq: commit.seq, position: commit.position.as_deref().map(|text| Position(text.into())) };
-        self.state().newest = Some(commit);
+        *self.newest.lock() = Some(commit);
         Ok(claimed)
     }
 
-    async fn commit(self: &Arc<Self>, grant: &Grant, seq: u64, batch: Batch) -> Result<Written, Reason> {
+    async fn commit(self: &Arc<Self>, grant: &Grant, seq: u64, load: Load<()>) -> Result<Written, Reason> {
+        let Load { batch, rejected_before, retries, .. } = load;
         let follows = |newest: &mut FileCommit| newest.is_held_by(grant.token, grant.holder) && newest.seq + 1 == seq;
-        let previous = self.state().newest.take_if(follows);
+        let previous = self.newest.lock().take_if(follows);
         let Some(previous) = previous else {
             return Ok(Written::Fenced { by: self.log().newest().await?.map_or(grant.token, |newest| newest.token) });
         };
-        let mut upload = self.encode(batch, &previous).await?;
+        let mut upload = self.encode(batch, &previous, rejected_before).await?;
         let mut refusals = 0;
         let written = loop {
             let error = match Box::pin(upload.send(self.log(), &previous)).await {
@@ -127,25 +109,29 @@ impl FlowFiles {
                 Err(error) => error,
             };
             refusals += u32::from(error.code != Code::SinkUnreachable);
-            if refusals > MAX_REFUSALS || !self.state().keeps_batch {
+            // Each request has already been repeated for as long as a write usually is.
+            if refusals > MAX_REFUSALS || !retries.continue_after(&error, true) {
                 return Err(error);
             }
-            self.state().error = Some(error);
             self.hub.world.sleep(RETRY_DELAY).await;
         };
         if matches!(written, Written::Committed { .. }) {
-            self.state().newest.get_or_insert(upload.commit);
+            self.newest.lock().get_or_insert(upload.commit);
         }
         Ok(written)
     }
 
-    async fn encode(self: &Arc<Self>, batch: Batch, previous: &FileCommit) -> Result<Upload, Reason> {
+    async fn encode(
+        self: &Arc<Self>,
+        batch: Batch,
+        previous: &FileCommit,
+        rejected_before: u32,
+    ) -> Result<Upload, Reason> {
         let (position, now) =
             (batch.position.as_ref().map(|position| &*position.0), self.hub.world.unix_micros() / 1000);
         let (commit, files) = (previous.next_batch(position, nonce_rng().next_u64(), now), Arc::clone(self));
         let _permit = ENCODERS.acquire().await;
-        let encoded =
-            spawn_blocking(move || Upload::encode(&files.schema, batch, commit, files.rejections.of(&files.flow)));
+        let encoded = spawn_blocking(move || Upload::encode(&files.schema, batch, commit, rejected_before));
         encoded
             .await
             .map_err(|error| Reason::new(Code::SinkRefuses, format!("cannot encode a Parquet file: {error}")))?
@@ -161,62 +147,34 @@ impl FlowFiles {
     }
 }
 
-impl FlowSink for SinkHandle {
-    fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
-        Box::pin(Arc::clone(&self.0).raise(grant.clone(), true))
+impl FlowTable for FlowFiles {
+    fn raise(self: Arc<Self>, grant: &Grant, will_write: bool) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
+        Box::pin(self.claim(grant.clone(), will_write))
     }
 
-    fn fence(&self, grant: &Grant) -> BoxFuture<'static, Result<(), ClaimError>> {
-        Box::pin(Arc::clone(&self.0).raise(grant.clone(), false).map_ok(drop))
+    async fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: Load<()>) -> Written {
+        tokio::select! {
+            biased;
+            reason = self.expired(permit.until.cloned()) => Written::Failed(reason),
+            result = self.commit(permit.grant, seq, load) => result.unwrap_or_else(Written::Failed),
+        }
     }
 
-    fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
-        let (files, grant, until) = (Arc::clone(&self.0), permit.grant.clone(), permit.until.cloned());
-        Box::pin(async move {
-            let (unreadable, is_replay) = (batch.rejected.len() as u64, !batch.replayed.is_empty());
-            let rows = batch.rows.len() as u64;
-            let written = tokio::select! {
-                biased;
-                reason = files.expired(until) => Written::Failed(reason),
-                result = files.commit(&grant, seq, batch) => result.unwrap_or_else(Written::Failed),
-            };
-            files.state().error = None;
-            if !is_replay {
-                files.rejections.note(&grant.flow, &written, rows, unreadable);
-            }
-            written
-        })
+    fn ledger(&self) -> &Ledger {
+        &self.hub.ledger
     }
 
-    fn ledger(&self) -> Option<&Ledger> {
-        Some(&self.0.hub.ledger)
+    fn archive(&self) -> Arc<dyn Archive> {
+        Arc::new(S3Archive { store: Arc::clone(&self.hub.store), world: Arc::clone(&self.hub.world) })
     }
 
-    fn archive(&self) -> Option<Arc<dyn Archive>> {
-        Some(Arc::new(S3Archive { store: Arc::clone(&self.0.hub.store), world: Arc::clone(&self.0.hub.world) }))
-    }
-
-    fn check(&self) -> Option<BoxFuture<'static, Result<(), Reason>>> {
-        let files = Arc::clone(&self.0);
-        Some(Box::pin(async move { files.log().newest().await.map(drop) }))
-    }
-
-    fn begin_stop(&self) -> bool {
-        self.0.state().keeps_batch = false;
-        false
-    }
-
-    fn blocked(&self) -> Option<Reason> {
-        self.0.state().error.clone()
-    }
-
-    fn pacing(&self) -> &dyn Pacing {
-        self
+    fn check(self: Arc<Self>) -> Option<BoxFuture<'static, Result<(), Reason>>> {
+        Some(Box::pin(async move { self.log().newest().await.map(drop) }))
     }
 }
 
-impl Pacing for SinkHandle {
+impl Pacing for FlowFiles {
     fn file_period(&self) -> Option<Duration> {
-        Some(self.0.period)
+        Some(self.period)
     }
 }

@@ -31,9 +31,10 @@ use tenure_system::secret;
 use tokio::sync::OnceCell;
 
 pub use self::reader::S3Reader;
-use self::{archive::S3Archive, column::ColumnValues, handle::SinkHandle, log::FileLog, store::ObjectStore};
+use self::{archive::S3Archive, column::ColumnValues, handle::FlowFiles, log::FileLog, store::ObjectStore};
 use crate::{
     database::{DatabaseHub, DatabaseKind, HubSettings},
+    handle::DatabaseSink,
     rejections::RejectionStreaks,
 };
 
@@ -84,7 +85,7 @@ struct S3Hub {
 impl DatabaseHub for S3Hub {
     fn handle(self: Arc<Self>, spec: &Spec, rejections: RejectionStreaks) -> Arc<dyn FlowSink> {
         let Sink::S3(sink) = &spec.sink else { unreachable!("the hub was chosen by the sink's kind") };
-        Arc::new(SinkHandle::new(self, spec, sink, rejections))
+        DatabaseSink::open(FlowFiles::new(self, spec, sink), spec, rejections)
     }
 }
 

@@ -177,7 +177,7 @@ impl Tables {
     }
 
     fn insert(&mut self, db: &Connection, member: &Member<Rows>) -> Result<LeftOut, InsertError> {
-        let table = &member.submission.load.table;
+        let table = &member.submission.load.own;
         let layout = self.layout(table, || table.layout(db)).map_err(InsertError::of_table)?;
         insert(db, &layout, member)
     }

@@ -65,7 +65,7 @@ pub(super) fn insert(db: &Connection, layout: &Layout, member: &Member<Rows>) ->
 }
 
 fn insert_rows(db: &Connection, layout: &Layout, member: &Member<Rows>, alone: bool) -> Result<LeftOut, InsertError> {
-    let Rows { batch, table, .. } = member.submission.load.as_ref();
+    let Rows { batch, own: table, .. } = member.submission.load.as_ref();
     let mut insert = db.prepare_cached(&layout.insert).map_err(InsertError::of_table)?;
     let mut left_out = LeftOut::default();
     for row in member.rows.iter().cloned().flatten() {

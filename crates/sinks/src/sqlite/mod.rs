@@ -35,8 +35,8 @@ use std::{
     },
 };
 
-use futures_util::future::BoxFuture;
-use tenure_codec::record::{Batch, Cell};
+use futures_util::{TryFutureExt as _, future::BoxFuture};
+use tenure_codec::record::Cell;
 use tenure_core::{
     flow::{
         Reason, Spec,
@@ -48,7 +48,6 @@ use tenure_core::{
     token::Token,
 };
 use tenure_pipeline::{
-    committer::{Nonce, Payload},
     committer_task::{Group, WriterCommand},
     sink::{ClaimError, Claimed, FlowSink, Hub, Pacing, Written, archive::Archive, ledger::Ledger, position_scope},
     world::World,
@@ -63,9 +62,10 @@ use self::{
 };
 use crate::{
     database::{DatabaseHub, DatabaseKind, HubSettings},
+    handle::{DatabaseSink, FlowTable},
+    load::{Load, OwnLoad},
     rejections::RejectionStreaks,
     repeat_key::RepeatKey,
-    skipped::{SkippedRows, counts_skipped},
 };
 
 /// The writer thread and other state shared by all flows that write to one database file.
@@ -79,39 +79,9 @@ struct SqliteHub {
 }
 
 /// One flow's batch, as it is passed to the writer thread.
-#[derive(Debug)]
-struct Rows {
-    batch: Batch,
-    table: Arc<Table>,
-    rejected_before: u32,
-    skipped: SkippedRows,
-}
+type Rows = Load<Arc<Table>>;
 
-impl Payload for Rows {
-    fn rows(&self) -> usize {
-        self.batch.rows.len()
-    }
-    fn rejected(&self) -> usize {
-        self.batch.rejected.len()
-    }
-    fn weight(&self) -> usize {
-        self.batch.weight()
-    }
-    fn may_wait(&self) -> bool {
-        self.batch.may_wait
-    }
-    fn rejected_before(&self) -> u32 {
-        self.rejected_before
-    }
-
-    fn is_replay(&self) -> bool {
-        !self.batch.replayed.is_empty()
-    }
-
-    fn skipped(&self, nonce: Nonce) -> u64 {
-        self.skipped.of(nonce)
-    }
-}
+impl OwnLoad for Arc<Table> {}
 
 pub(crate) struct SqliteSinks;
 
@@ -173,7 +143,7 @@ impl DatabaseHub for SqliteHub {
     fn handle(self: Arc<Self>, spec: &Spec, rejections: RejectionStreaks) -> Arc<dyn FlowSink> {
         let Sink::Sqlite(sink) = &spec.sink else { unreachable!("the hub was chosen by the sink's kind") };
         let table = Arc::new(Table::of(sink, position_scope(spec), RepeatKey::of(spec)));
-        Arc::new(SqliteSink { hub: self, table, counts_skipped: counts_skipped(spec), rejections })
+        DatabaseSink::open(SqliteTable { hub: self, table }, spec, rejections)
     }
 }
 
@@ -197,88 +167,42 @@ impl Hub for SqliteHub {
 }
 
 /// One flow's handle to its table.
-struct SqliteSink {
+struct SqliteTable {
     hub: Arc<SqliteHub>,
     table: Arc<Table>,
-    /// See [`counts_skipped`](crate::skipped::counts_skipped).
-    counts_skipped: bool,
-    rejections: RejectionStreaks,
 }
 
-impl SqliteSink {
-    /// Queues a claim immediately, and returns a future for its result. If `table` is `None`, the claim raises the
-    /// fence but does not prepare a table.
-    fn raise(
-        &self,
-        grant: &Grant,
-        table: Option<Arc<Table>>,
-    ) -> impl Future<Output = Result<Claimed, ClaimError>> + use<> {
-        let (reply, receiver) = oneshot::channel();
+impl FlowTable for SqliteTable {
+    fn raise(self: Arc<Self>, grant: &Grant, will_write: bool) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
+        let ((reply, receiver), table) = (oneshot::channel(), will_write.then(|| Arc::clone(&self.table)));
         let claim = Claim { grant: grant.clone(), table, ledger: self.hub.ledger.clone(), reply };
-        let sent = self.hub.jobs.send(Job::Claim(claim));
-        // Hold a reference to the shared `SqliteHub`, so that its writer thread keeps running until the claim has
-        // completed.
-        let hub = Arc::clone(&self.hub);
-        async move {
-            let gone = || {
-                let detail = format!(
-                    "{}: cannot claim the fence because the sink's writer thread has exited",
-                    hub.path.display()
-                );
-                ClaimError::Failed(Reason::new(Code::SinkUnreachable, detail))
-            };
-            sent.map_err(|_| gone())?;
-            receiver.await.unwrap_or_else(|_| Err(gone()))
-        }
-    }
-}
-
-impl FlowSink for SqliteSink {
-    fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
-        Box::pin(self.raise(grant, Some(Arc::clone(&self.table))))
+        drop(self.hub.jobs.send(Job::Claim(claim)));
+        // The future holds the hub, so that its writer thread keeps running until the claim has completed.
+        Box::pin(receiver.unwrap_or_else(move |_| {
+            let path = self.hub.path.display();
+            let detail = format!("{path}: cannot claim the fence because the sink's writer thread has exited");
+            Err(ClaimError::Failed(Reason::new(Code::SinkUnreachable, detail)))
+        }))
     }
 
-    fn fence(&self, grant: &Grant) -> BoxFuture<'static, Result<(), ClaimError>> {
-        let raised = self.raise(grant, None);
-        Box::pin(async move { raised.await.map(drop) })
-    }
-
-    fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
-        let (hub, table) = (Arc::clone(&self.hub), Arc::clone(&self.table));
-        let (grant, until, rejections) = (permit.grant.clone(), permit.until.cloned(), self.rejections.clone());
-        let skipped = SkippedRows::new(self.counts_skipped);
-        Box::pin(async move {
-            let (already_rejected, is_replay) = (batch.rejected.len() as u64, !batch.replayed.is_empty());
-            let rejected_before = if is_replay { 0 } else { rejections.of(&grant.flow) };
-            let rows = batch.rows.len() as u64;
-            let load = Rows { batch, table: Arc::clone(&table), rejected_before, skipped };
-            let permit = Permit { grant: &grant, until: until.as_ref() };
-            let written = hub.group.write(permit, seq, Arc::clone(&table.target), load).await;
-            if !is_replay {
-                rejections.note(&grant.flow, &written, rows, already_rejected);
-            }
-            written
-        })
+    async fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: Load<()>) -> Written {
+        self.hub.group.write(permit, seq, Arc::clone(&self.table.target), load.with(Arc::clone(&self.table))).await
     }
 
     fn warning(&self) -> Option<Reason> {
         self.table.notice.get().map(|detail| Reason::new(Code::Notice, detail.to_string()))
     }
 
-    fn ledger(&self) -> Option<&Ledger> {
-        Some(&self.hub.ledger)
+    fn ledger(&self) -> &Ledger {
+        &self.hub.ledger
     }
 
-    fn archive(&self) -> Option<Arc<dyn Archive>> {
-        Some(self.hub.archive.clone())
-    }
-
-    fn pacing(&self) -> &dyn Pacing {
-        self
+    fn archive(&self) -> Arc<dyn Archive> {
+        self.hub.archive.clone()
     }
 }
 
-impl Pacing for SqliteSink {
+impl Pacing for SqliteTable {
     fn hurry(&self, flow: &FlowId) {
         self.hub.group.hurry(flow);
     }

@@ -35,7 +35,7 @@ impl RejectedCounts {
         member: &Member<Rows>,
         rejected_rows: &[RejectedRow],
     ) -> rusqlite::Result<()> {
-        let Rows { batch, table, .. } = member.submission.load.as_ref();
+        let Rows { batch, own: table, .. } = member.submission.load.as_ref();
         let of_rows = member
             .rejected_rows
             .iter()

@@ -1,0 +1,125 @@
+//! One flow's handle to a database. It makes the decisions that are the same for every database, and leaves the rest to
+//! a [`FlowTable`].
+
+use std::sync::Arc;
+
+use futures_util::{TryFutureExt as _, future::BoxFuture};
+use tenure_codec::record::Batch;
+use tenure_core::{
+    flow::{Reason, Spec},
+    grant::{Grant, Permit},
+};
+use tenure_pipeline::{
+    committer::Payload,
+    sink::{ClaimError, Claimed, FlowSink, Pacing, Written, archive::Archive, ledger::Ledger},
+};
+
+use crate::{
+    load::Load,
+    rejections::RejectionStreaks,
+    retry::Retries,
+    skipped::{SkippedRows, counts_skipped},
+};
+
+/// The part of a flow's handle that differs between databases.
+pub(crate) trait FlowTable: Pacing + 'static {
+    /// Queues a claim immediately, and returns a future for its result. Unless the flow `will_write`, the claim raises
+    /// the fence but does not read or create the flow's table.
+    fn raise(self: Arc<Self>, grant: &Grant, will_write: bool) -> BoxFuture<'static, Result<Claimed, ClaimError>>;
+
+    /// Commits a batch. See [`FlowSink::write`].
+    fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: Load<()>) -> impl Future<Output = Written> + Send;
+
+    /// See [`FlowSink::ledger`].
+    fn ledger(&self) -> &Ledger;
+
+    /// See [`FlowSink::archive`].
+    fn archive(&self) -> Arc<dyn Archive>;
+
+    /// See [`FlowSink::check`].
+    fn check(self: Arc<Self>) -> Option<BoxFuture<'static, Result<(), Reason>>> {
+        None
+    }
+
+    /// See [`FlowSink::blocked`].
+    fn blocked(&self) -> Option<Reason> {
+        None
+    }
+
+    /// See [`FlowSink::warning`].
+    fn warning(&self) -> Option<Reason> {
+        None
+    }
+}
+
+pub(crate) struct DatabaseSink<T> {
+    table: Arc<T>,
+    rejections: RejectionStreaks,
+    retries: Arc<Retries>,
+    counts_skipped: bool,
+}
+
+impl<T: FlowTable> DatabaseSink<T> {
+    pub(crate) fn open(table: T, spec: &Spec, rejections: RejectionStreaks) -> Arc<dyn FlowSink> {
+        let (retries, counts_skipped) = (Arc::new(Retries::of(spec)), counts_skipped(spec));
+        Arc::new(DatabaseSink { table: Arc::new(table), rejections, retries, counts_skipped })
+    }
+}
+
+impl<T: FlowTable> FlowSink for DatabaseSink<T> {
+    fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
+        Arc::clone(&self.table).raise(grant, true)
+    }
+
+    fn fence(&self, grant: &Grant) -> BoxFuture<'static, Result<(), ClaimError>> {
+        Box::pin(Arc::clone(&self.table).raise(grant, false).map_ok(drop))
+    }
+
+    fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
+        let (table, rejections, retries) =
+            (Arc::clone(&self.table), self.rejections.clone(), Arc::clone(&self.retries));
+        let (grant, until, skipped) =
+            (permit.grant.clone(), permit.until.cloned(), SkippedRows::new(self.counts_skipped));
+        Box::pin(async move {
+            let is_replay = !batch.replayed.is_empty();
+            let rejected_before = if is_replay { 0 } else { rejections.of(&grant.flow) };
+            let load = Load { batch, rejected_before, skipped, retries: Arc::clone(&retries), own: () };
+            let (rows, unreadable) = (load.rows() as u64, load.rejected() as u64);
+            let written = table.write(Permit { grant: &grant, until: until.as_ref() }, seq, load).await;
+            retries.end();
+            if !is_replay {
+                rejections.note(&grant.flow, &written, rows, unreadable);
+            }
+            written
+        })
+    }
+
+    fn ledger(&self) -> Option<&Ledger> {
+        Some(self.table.ledger())
+    }
+
+    fn archive(&self) -> Option<Arc<dyn Archive>> {
+        Some(self.table.archive())
+    }
+
+    fn pacing(&self) -> &dyn Pacing {
+        &*self.table
+    }
+
+    fn check(&self) -> Option<BoxFuture<'static, Result<(), Reason>>> {
+        Arc::clone(&self.table).check()
+    }
+
+    fn begin_stop(&self) -> bool {
+        self.retries.begin_stop();
+        false
+    }
+
+    fn blocked(&self) -> Option<Reason> {
+        self.retries.error().or_else(|| self.table.blocked())
+    }
+
+    fn warning(&self) -> Option<Reason> {
+        self.table.warning()
+    }
+}
