@@ -18,7 +18,7 @@ pub mod mongodb;
 pub mod mysql;
 pub mod postgres;
 pub mod registry;
-mod rejected;
+mod own_tables;
 mod rejected_file;
 mod rejections;
 mod repeat_key;

@@ -13,7 +13,7 @@ use tenure_pipeline::committer::{Member, Submission};
 use tracing::warn;
 
 use super::{collections, encoded::Encoded, error::error_message, fields::sorted_by, shared::Shared};
-use crate::rejected::rejected_record;
+use crate::own_tables::rejected::rejected_record;
 
 /// The name of the collection that holds rejected records.
 pub const REJECTED: &str = "tenure_rejected";

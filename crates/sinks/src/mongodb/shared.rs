@@ -19,7 +19,7 @@ use super::{
     address::{MongoDbClient, RESPONSE_TIMEOUT},
     fence,
 };
-use crate::{check_login::CheckLogin, rejected::CleanupCounters};
+use crate::{check_login::CheckLogin, own_tables::rejected::CleanupCounters};
 
 /// How long an operation may be pending before the watchdog pings MongoDB to check that it is alive. A batch normally
 /// takes milliseconds.

@@ -1,9 +1,8 @@
 //! Reads gaps and rejected records for the API and for replays.
 
-use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use tenure_codec::record::{Rejected, RejectedId, StoredDetails};
 use tenure_core::{
     flow::{Reason, Spec},
     id::FlowId,
@@ -20,12 +19,11 @@ use super::{
     gaps,
     pool::Pool,
     rejected::has_details,
-    session::MySqlRow,
     sql::{self, literal, to_millis},
     table::DIALECT,
 };
 use crate::{
-    rejected::{awaits_replay, detail_columns},
+    own_tables::rejected::{column_list, count_query, details_size, read, read_waiting, waiting_query},
     table_checks::TableChecks,
 };
 
@@ -58,9 +56,7 @@ impl Archive for MySqlArchive {
     }
 
     fn count_rejected(&self, flow: &FlowId, through: Option<Token>) -> BoxFuture<'static, Result<u64, Reason>> {
-        let (pool, flow) = (Arc::clone(&self.0), literal(flow.as_str()));
-        let tokens = through.map(|token| format!("AND (lineage, epoch, attempt) <= ({})", sql::token(token)));
-        let query = format!("SELECT count(*) FROM tenure_rejected WHERE flow = {flow} {}", tokens.unwrap_or_default());
+        let (pool, query) = (Arc::clone(&self.0), count_query(&literal(flow.as_str()), through));
         Box::pin(async move {
             let rows = or_empty(pool.in_background(pool.query(query)).await).map_err(|error| pool.reason(&error))?;
             Ok(rows.first().and_then(|row| row.integer(0)).unwrap_or(0) as u64)
@@ -88,10 +84,8 @@ impl Archive for MySqlArchive {
 }
 
 async fn count_waiting(pool: &Pool, flows: &[FlowId]) -> Result<BTreeMap<FlowId, u64>, SqlError> {
-    let (flows, waiting) = (sql::flow_in(flows), awaits_replay(has_details(pool).await?));
-    let query = format!("SELECT flow, count(*) FROM tenure_rejected WHERE {flows} AND {waiting} GROUP BY flow");
-    let count = |row: &MySqlRow| Some((FlowId::new(&row.text(0)?).ok()?, row.integer(1)? as u64));
-    Ok(pool.query(query).await?.iter().filter_map(count).collect())
+    let query = waiting_query(&sql::flow_in(flows), has_details(pool).await?);
+    Ok(pool.query(query).await?.iter().filter_map(read_waiting).collect())
 }
 
 /// Reads the sizes of the records first, so that the server sends only those that are within the limit.
@@ -109,21 +103,12 @@ async fn rejected(
     };
     let rest = format!("FROM tenure_rejected WHERE flow = {} {order}", literal(flow.as_str()));
     let has_details = has_details(pool).await?;
-    let details_size = if has_details { "coalesce(length(original), 0) + coalesce(length(context), 0)" } else { "0" };
+    let details_size = details_size(has_details, "length");
     let (mut count, mut bytes) = (0, 0);
     for row in pool.query(format!("SELECT length(raw) + {details_size} {rest} LIMIT {limit}")).await? {
         count += usize::from(bytes < MAX_REJECTED_READ_BYTES);
         bytes += row.integer(0).unwrap_or(0) as usize;
     }
-    let (at, details) = (to_millis("at"), detail_columns(has_details));
-    let query = format!("SELECT id, lineage, epoch, attempt, {at}, error, raw, length, {details} {rest} LIMIT {count}");
-    Ok(pool.query(query).await?.iter().filter_map(parsed).collect())
-}
-
-fn parsed(row: &MySqlRow) -> Option<StoredRejected> {
-    let stage = row.text(8);
-    let details =
-        StoredDetails { stage: stage.as_deref(), original: row.bytes(9), context: row.text(10).map(Cow::Owned) };
-    let record = Rejected::from_stored(&row.text(5)?, row.bytes(6)?.to_vec().into(), row.integer(7)? as u64, details);
-    Some(StoredRejected { id: RejectedId(row.text(0)?.into()), token: row.token(1)?, at: row.integer(4)?, record })
+    let query = format!("SELECT {} {rest} LIMIT {count}", column_list(to_millis, has_details));
+    Ok(pool.query(query).await?.iter().filter_map(read).collect())
 }

@@ -22,6 +22,7 @@ use super::{
     sql,
     sql::{Inserts, flow_in, literal, or_null, table_name},
 };
+use crate::own_tables::OwnRow as _;
 
 pub(super) const TABLE: &str = "tenure_flow_fence";
 pub(super) const COLUMNS: &str = "flow varbinary(128) NOT NULL PRIMARY KEY,
@@ -71,8 +72,12 @@ fn select(flows: &[FlowId]) -> String {
 
 fn parsed(row: &MySqlRow) -> Option<(FlowId, Fence)> {
     let holder = Holder(u128::from_str_radix(&row.text(4)?, 16).unwrap_or_default());
-    let stored =
-        StoredFence { token: row.token(1)?, holder, seq: row.integer(5)? as u64, nonce: Nonce(row.integer(6)? as u64) };
+    let stored = StoredFence {
+        token: row.token_at(1)?,
+        holder,
+        seq: row.integer(5)? as u64,
+        nonce: Nonce(row.integer(6)? as u64),
+    };
     let (about, origin) = (row.text(10), row.integer(11)? as u64);
     let fence = Fence { stored, position: row.text(7), about, origin, at: row.integer(8)?, session: row.integer(9)? };
     Some((FlowId::new(&row.text(0)?).ok()?, fence))

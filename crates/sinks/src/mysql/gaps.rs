@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use tenure_core::{
-    flow::gap::{Gap, GapKey, GapKind, GapRecords, MAX_GAPS_PER_FLOW, SinkTime},
+    flow::gap::{Gap, MAX_GAPS_PER_FLOW, SinkTime},
     id::FlowId,
 };
 use tenure_pipeline::sink::{
@@ -16,21 +16,17 @@ use super::{
     error::{SqlError, or_empty},
     pool::Pool,
     session::{MAX_REQUEST_BYTES, MySqlRow},
-    sql::{self, Inserts, flow_in, from_millis, literal, or_null, to_millis},
+    sql::{Inserts, flow_in, from_millis, literal, or_null, to_millis},
     table::ensure,
 };
+use crate::own_tables::gaps::{COLUMNS, GapField, NEWEST_FIRST, OLDEST_FIRST, column_list, read, sorted};
 
-const COLUMNS: &str = "flow varbinary(128) NOT NULL,
+const DEFINITIONS: &str = "flow varbinary(128) NOT NULL,
     lineage bigint NOT NULL, epoch bigint NOT NULL, attempt bigint NOT NULL, seq bigint NOT NULL, part bigint NOT NULL,
     kind text NOT NULL, reason text NOT NULL, detail mediumtext NOT NULL, last_error mediumtext,
     started_at datetime(3) NOT NULL, is_start_exact boolean NOT NULL, ended_at datetime(3), last_commit_at datetime(3),
     position_before mediumtext, position_after mediumtext, records text, missing bigint,
     PRIMARY KEY (flow, lineage, epoch, attempt, seq, part)";
-const OLDEST_FIRST: &str = "lineage, epoch, attempt, seq, part";
-const NEWEST_FIRST: &str = "lineage DESC, epoch DESC, attempt DESC, seq DESC, part DESC";
-const OTHER_COLUMNS: &str =
-    "kind, reason, detail, last_error, position_before, position_after, records, missing, is_start_exact";
-const TIMES: [&str; 3] = ["started_at", "ended_at", "last_commit_at"];
 
 pub(super) struct MySqlGaps(pub(super) Arc<Pool>);
 
@@ -39,7 +35,7 @@ impl GapTable for MySqlGaps {
         let pool = Arc::clone(&self.0);
         Box::pin(async move {
             let read = async {
-                ensure(&pool, "tenure_gaps", COLUMNS).await?;
+                ensure(&pool, "tenure_gaps", DEFINITIONS).await?;
                 let gaps = first_of_each(&pool, &flows, NEWEST_FIRST).await?;
                 Ok((now(&pool).await?, gaps))
             };
@@ -76,8 +72,7 @@ pub(super) async fn recent(
         "{} AND (ended_at IS NULL OR ended_at >= {from}) ORDER BY started_at DESC, {NEWEST_FIRST} LIMIT {limit}",
         flow_in(flows)
     ));
-    let mut gaps = Vec::from_iter(or_empty(pool.query(query).await)?.iter().filter_map(parsed));
-    gaps.sort_by(|a, b| (&a.flow, a.key).cmp(&(&b.flow, b.key)));
+    let gaps = sorted(or_empty(pool.query(query).await)?.iter().filter_map(read).collect());
     let oldest = or_empty(first_of_each(pool, flows, OLDEST_FIRST).await)?;
     Ok(StoredGaps { now, gaps, recorded_since: oldest.into_iter().map(|gap| (gap.flow, gap.started_at)).collect() })
 }
@@ -91,53 +86,25 @@ async fn first_of_each(pool: &Pool, flows: &[FlowId], order: &str) -> Result<Vec
     // The first query checks the table's columns, even if there are no flows.
     let mut queries = vec![select("FALSE")];
     queries.extend(flows.iter().map(|it| select(&format!("flow = {} ORDER BY {order} LIMIT 1", literal(it.as_str())))));
-    Ok(pool.run(&queries).await?.iter().flat_map(|reply| &reply.rows).filter_map(parsed).collect())
+    Ok(pool.run(&queries).await?.iter().flat_map(|reply| &reply.rows).filter_map(read).collect())
 }
 
 fn select(condition: &str) -> String {
-    let times = TIMES.map(to_millis).join(", ");
-    format!("SELECT flow, {OLDEST_FIRST}, {OTHER_COLUMNS}, {times} FROM tenure_gaps WHERE {condition}")
-}
-
-fn parsed(row: &MySqlRow) -> Option<Gap> {
-    Some(Gap {
-        flow: FlowId::new(&row.text(0)?).ok()?,
-        key: GapKey { token: row.token(1)?, seq: row.integer(4)? as u64, part: row.integer(5)? as u32 },
-        kind: GapKind::parse(&row.text(6)?),
-        reason: row.text(7)?,
-        detail: row.text(8)?,
-        last_error: row.text(9),
-        position_before: row.text(10),
-        position_after: row.text(11),
-        records: row.text(12).as_deref().map(GapRecords::parse),
-        missing: row.integer(13).map(|missing| missing as u64),
-        is_start_exact: row.integer(14)? != 0,
-        started_at: row.integer(15)?,
-        ended_at: row.integer(16),
-        last_commit_at: row.integer(17),
-    })
+    format!("SELECT {} FROM tenure_gaps WHERE {condition}", column_list(to_millis))
 }
 
 fn values(gap: &Gap) -> String {
-    let texts = [
-        Some(gap.kind.as_str()),
-        Some(&gap.reason),
-        Some(&gap.detail),
-        gap.last_error.as_deref(),
-        gap.position_before.as_deref(),
-        gap.position_after.as_deref(),
-        gap.records.map(GapRecords::as_str),
-    ];
-    let texts = texts.map(|text| or_null(text.map(literal))).join(",");
-    let times =
-        [Some(gap.started_at), gap.ended_at, gap.last_commit_at].map(|it| or_null(it.map(from_millis))).join(",");
-    let missing = or_null(gap.missing.map(|missing| missing.min(i64::MAX as u64).to_string()));
-    let (flow, GapKey { token, seq, part }) = (literal(gap.flow.as_str()), gap.key);
-    format!("{flow},{},{seq},{part},{texts},{missing},{},{times}", sql::token(token), gap.is_start_exact)
+    let value = |(_, field)| match field {
+        GapField::Text(of) => or_null(of(gap).map(literal)),
+        GapField::Integer(of) => or_null(of(gap).map(|number| number.to_string())),
+        GapField::Time(of) => or_null(of(gap).map(from_millis)),
+        GapField::Flag(of) => of(gap).to_string(),
+    };
+    COLUMNS.map(value).join(",")
 }
 
 async fn write(pool: &Pool, gaps: &[Gap]) -> Result<(), SqlError> {
-    let head = format!("REPLACE INTO tenure_gaps (flow, {OLDEST_FIRST}, {OTHER_COLUMNS}, {})", TIMES.join(", "));
+    let head = format!("REPLACE INTO tenure_gaps ({})", column_list(str::to_owned));
     let mut inserts = Inserts::new(&head, "", MAX_REQUEST_BYTES);
     gaps.iter().for_each(|gap| inserts.push(&values(gap)));
     pool.run(&inserts.finish()).await?;

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     budget::{Account, Budgets, Lease, NO_SLOT, Usage},
-    rejected::CleanupCounters,
+    own_tables::rejected::CleanupCounters,
 };
 
 /// How long an unused connection is kept. It must be shorter than the connection's `wait_timeout`.

@@ -15,7 +15,7 @@ use super::{
     sql,
     sql::{Inserts, literal, or_null},
 };
-use crate::rejected::rejected_record;
+use crate::own_tables::rejected::rejected_record;
 
 pub(super) const TABLE: &str = "tenure_rejected";
 pub(super) const COLUMNS: &str = "id bigint NOT NULL AUTO_INCREMENT PRIMARY KEY, flow varbinary(128) NOT NULL,

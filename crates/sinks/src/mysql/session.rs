@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use mysql_async::{Conn, DriverError, Error, Row, Value, prelude::Queryable as _};
-use tenure_core::token::Token;
 use tokio::{task::spawn_blocking, time::timeout};
 
 use super::{
@@ -12,6 +11,7 @@ use super::{
     kind::JsonNumbers,
 };
 use crate::budget::Connection;
+use crate::own_tables::OwnRow;
 
 /// Timeout for connecting and logging in to one host.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -88,11 +88,15 @@ impl MySqlRow {
     pub fn integer(&self, column: usize) -> Option<i64> {
         str::from_utf8(self.bytes(column)?).ok()?.parse().ok()
     }
+}
 
-    /// Returns the token in three columns, starting at `first`.
-    pub(super) fn token(&self, first: usize) -> Option<Token> {
-        let [lineage, epoch, attempt] = [0, 1, 2].map(|offset| self.integer(first + offset));
-        Some(Token { lineage: lineage? as u64, epoch: epoch? as u64, attempt: attempt? as u32 })
+impl OwnRow for MySqlRow {
+    fn bytes_at(&self, column: usize) -> Option<&[u8]> {
+        self.bytes(column)
+    }
+
+    fn integer_at(&self, column: usize) -> Option<i64> {
+        self.integer(column)
     }
 }
 

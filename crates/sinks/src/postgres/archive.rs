@@ -1,10 +1,8 @@
 //! Reads gaps and rejected records.
 
-use std::{borrow::Cow, collections::BTreeMap, sync::Arc, time::SystemTime};
+use std::{collections::BTreeMap, sync::Arc};
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use tenure_codec::record::{Rejected, RejectedId, StoredDetails};
 use tenure_core::{
     flow::{Reason, Spec},
     id::FlowId,
@@ -28,14 +26,18 @@ use super::{
     alter::{find_tables, type_refusal},
     definition::DIALECT,
     gaps,
-    gaps::{COLUMNS, NEWEST_FIRST, saturated},
     rejected::FIND_DETAILS,
     session::{Session, Values, unreachable},
     shared::Shared,
     sql::sink_time,
 };
 use crate::{
-    rejected::{awaits_replay, detail_columns},
+    own_tables::{
+        OwnRow as _,
+        gaps::{NEWEST_FIRST, column_list, sorted},
+        rejected::{UNREADABLE_ROW, count_query, detail_columns, details_size, read, read_waiting, waiting_query},
+        saturated,
+    },
     table_checks::TableChecks,
 };
 
@@ -47,10 +49,6 @@ const SELECT_RECORDED_SINCE: &str = "SELECT clock_timestamp(), oldest.* FROM (SE
     SELECT f.id, g.started_at FROM unnest($1::text[]) AS f(id), LATERAL (
         SELECT started_at::timestamptz FROM tenure_gaps WHERE flow = f.id
          ORDER BY lineage, epoch, attempt, seq, part LIMIT 1) g) oldest ON true";
-
-const COUNT_REJECTED: &str = "SELECT count(*) FROM tenure_rejected WHERE flow = $1";
-const COUNT_REJECTED_THROUGH: &str =
-    "SELECT count(*) FROM tenure_rejected WHERE flow = $1 AND (lineage, epoch, attempt) <= ($2, $3, $4)";
 
 /// Read access to one database. It keeps the hub open, so that concurrent readers share the hub's connection for reads.
 pub(super) struct PostgresArchive(pub(super) Arc<PostgresHub>);
@@ -145,8 +143,9 @@ async fn read_gaps(
         let rows = session.query("SELECT clock_timestamp()", &[]).await.map_err(failed)?;
         return Ok(StoredGaps { now: rows.first().map_or(0, |row| sink_time(row.get(0))), ..StoredGaps::default() });
     }
+    let columns = column_list(str::to_owned);
     let sql = format!(
-        "SELECT {COLUMNS} FROM tenure_gaps WHERE flow = ANY ($1::text[])
+        "SELECT {columns} FROM tenure_gaps WHERE flow = ANY ($1::text[])
             AND (ended_at IS NULL OR ended_at >= now() - $2::float8 * interval '1 millisecond')
           ORDER BY started_at DESC, {NEWEST_FIRST} LIMIT $3"
     );
@@ -154,15 +153,10 @@ async fn read_gaps(
     let (window, limit) = (window_ms.min(MAX_WINDOW_MS) as f64, saturated(limit as u64));
     let values: &Values<'_> = &[(&ids, Type::TEXT_ARRAY), (&window, Type::FLOAT8), (&limit, Type::INT8)];
     let rows = session.query_by_index("", &sql, values).await.map_err(failed)?;
-    let mut gaps = gaps::parse_all(shared, &rows)?;
-    gaps.sort_by(|a, b| (&a.flow, a.key).cmp(&(&b.flow, b.key)));
+    let gaps = sorted(gaps::parse_all(shared, &rows)?);
 
     let rows = session.query_by_index("", SELECT_RECORDED_SINCE, &values[..1]).await.map_err(failed)?;
-    let since = |row: &Row| {
-        let (flow, started): (Option<&str>, Option<SystemTime>) = (row.get(1), row.get(2));
-        Some((FlowId::new(flow?).ok()?, sink_time(started?)))
-    };
-    let recorded_since: BTreeMap<_, _> = rows.iter().filter_map(since).collect();
+    let recorded_since = rows.iter().filter_map(|row| row.flow_at(1).zip(row.time_at(2))).collect();
     Ok(StoredGaps { now: rows.last().map_or(0, |row| sink_time(row.get(0))), gaps, recorded_since })
 }
 
@@ -185,8 +179,7 @@ async fn read_rejected(
     };
     let has_details = has_details(shared, session).await?;
     let details = detail_columns(has_details);
-    let details_size =
-        if has_details { "coalesce(octet_length(original), 0) + coalesce(octet_length(context), 0)" } else { "0" };
+    let details_size = details_size(has_details, "octet_length");
     // With `flow = $1`, the planner could walk the primary key through the records of all other flows. The range leaves
     // it only the index on `(flow, id)`. `octet_length` does not read a large value.
     let sql = format!(
@@ -201,22 +194,8 @@ async fn read_rejected(
     let (flow, limit) = (flow.as_str(), saturated(limit as u64));
     let values: &Values<'_> = &[(&flow, Type::TEXT), (&before, Type::INT8), (&limit, Type::INT8)];
     let rows = query_rejected(shared, session, &sql, values).await?;
-    let records: Result<Vec<_>, _> = rows.iter().map(parse_rejected).collect();
-    records.map_err(|error| unreadable(shared, &error))
-}
-
-fn parse_rejected(row: &Row) -> Result<StoredRejected, tokio_postgres::Error> {
-    let number = |at: usize| row.try_get::<_, i64>(at).map(|number| number as u64);
-    let (error, raw): (&str, &[u8]) = (row.try_get(5)?, row.try_get(6)?);
-    let context: Option<&str> = row.try_get(10)?;
-    let details =
-        StoredDetails { stage: row.try_get(8)?, original: row.try_get(9)?, context: context.map(Cow::Borrowed) };
-    Ok(StoredRejected {
-        id: RejectedId(row.try_get::<_, i64>(0)?.to_string().into()),
-        token: Token { lineage: number(1)?, epoch: number(2)?, attempt: number(3)? as u32 },
-        at: sink_time(row.try_get(4)?),
-        record: Rejected::from_stored(error, Bytes::copy_from_slice(raw), number(7)?, details),
-    })
+    let unreadable = || shared.sink_error(&format!("cannot read tenure_rejected: {UNREADABLE_ROW}"));
+    rows.iter().map(read).collect::<Option<_>>().ok_or_else(unreadable)
 }
 
 async fn count_rejected(
@@ -225,27 +204,15 @@ async fn count_rejected(
     flow: &FlowId,
     through: Option<Token>,
 ) -> Result<u64, Reason> {
-    let flow = flow.as_str();
-    let rows = match through {
-        None => query_rejected(shared, session, COUNT_REJECTED, &[(&flow, Type::TEXT)]).await?,
-        Some(token) => {
-            let [lineage, epoch, attempt] = [token.lineage, token.epoch, token.attempt.into()].map(saturated);
-            let values: &Values<'_> =
-                &[(&flow, Type::TEXT), (&lineage, Type::INT8), (&epoch, Type::INT8), (&attempt, Type::INT8)];
-            query_rejected(shared, session, COUNT_REJECTED_THROUGH, values).await?
-        }
-    };
+    let rows = query_rejected(shared, session, &count_query("$1", through), &[(&flow.as_str(), Type::TEXT)]).await?;
     Ok(rows.first().map_or(0, |row| row.get::<_, i64>(0) as u64))
 }
 
 async fn count_waiting(shared: &Shared, session: &Session, flows: &[FlowId]) -> Result<BTreeMap<FlowId, u64>, Reason> {
-    let waiting = awaits_replay(has_details(shared, session).await?);
-    let sql =
-        format!("SELECT flow, count(*) FROM tenure_rejected WHERE flow = ANY ($1::text[]) AND {waiting} GROUP BY flow");
+    let sql = waiting_query("flow = ANY ($1::text[])", has_details(shared, session).await?);
     let ids: Vec<&str> = flows.iter().map(FlowId::as_str).collect();
     let rows = query_rejected(shared, session, &sql, &[(&ids, Type::TEXT_ARRAY)]).await?;
-    let count = |row: &Row| Some((FlowId::new(row.try_get::<_, &str>(0).ok()?).ok()?, row.get::<_, i64>(1) as u64));
-    Ok(rows.iter().filter_map(count).collect())
+    Ok(rows.iter().filter_map(read_waiting).collect())
 }
 
 async fn has_details(shared: &Shared, session: &Session) -> Result<bool, Reason> {
@@ -266,10 +233,6 @@ async fn query_rejected(
             session.mark_broken();
             Err(unreachable(&shared.address, &error))
         }
-        Err(error) => Err(unreadable(shared, &error)),
+        Err(error) => Err(shared.sink_error(&format!("cannot read tenure_rejected: {}", error_message(&error)))),
     }
-}
-
-fn unreadable(shared: &Shared, error: &tokio_postgres::Error) -> Reason {
-    shared.sink_error(&format!("cannot read tenure_rejected: {}", error_message(error)))
 }

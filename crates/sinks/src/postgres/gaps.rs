@@ -5,22 +5,29 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tenure_core::{
-    flow::gap::{Gap, GapKey, GapKind, GapRecords, MAX_GAPS_PER_FLOW, SinkTime},
+    flow::gap::{Gap, MAX_GAPS_PER_FLOW, SinkTime},
     id::FlowId,
-    token::Token,
 };
 use tenure_pipeline::sink::ledger::LedgerError;
 use tenure_postgres::{
     error::error_message,
     sqlstate::{ErrorClass, error_class},
 };
-use tokio_postgres::{Error, Row, error::SqlState, types::Type};
+use tokio_postgres::{
+    Error, Row,
+    error::SqlState,
+    types::{ToSql, Type},
+};
 
 use super::{
     rejected::storable,
     session::{Session, Values, unreachable},
     shared::Shared,
     sql::sink_time,
+};
+use crate::own_tables::{
+    OwnRow as _,
+    gaps::{COLUMNS, GapField, KEY_COLUMNS, NEWEST_FIRST, OLDEST_FIRST, column_list, read},
 };
 
 /// The page of the manual that has the SQL to create the table and to grant its privileges.
@@ -44,12 +51,6 @@ CREATE TABLE IF NOT EXISTS tenure_gaps (
 "#;
 const COMMENT: &str = "COMMENT ON TABLE tenure_gaps IS \
     'Interruptions of Tenure flows: the newest 1,000 per flow. Safe to read and to empty.';";
-
-/// The columns in the order that [`parse`] expects.
-pub(super) const COLUMNS: &str = "flow, lineage, epoch, attempt, seq, part, kind, reason, detail, last_error, \
-    started_at, is_start_exact, ended_at, last_commit_at, position_before, position_after, records, missing";
-/// The sort order that puts the newest gap of a flow first.
-pub(super) const NEWEST_FIRST: &str = "lineage DESC, epoch DESC, attempt DESC, seq DESC, part DESC";
 
 /// Settings for the statements that run on the connection for claims.
 ///
@@ -108,11 +109,12 @@ pub(super) async fn latest(
     flows: &[FlowId],
 ) -> Result<(SinkTime, Vec<Gap>), LedgerError> {
     ensure(shared, session).await?;
+    let columns = column_list(str::to_owned);
     // The outer join returns a row with the time even if no flow has a gap.
     let sql = format!(
         "SELECT newest.*, clock_timestamp() AS now FROM (SELECT) AS one LEFT JOIN (
             SELECT g.* FROM unnest($1::text[]) AS f(id), LATERAL (
-                SELECT {COLUMNS} FROM tenure_gaps WHERE flow = f.id ORDER BY {NEWEST_FIRST} LIMIT 1) g) newest ON true"
+                SELECT {columns} FROM tenure_gaps WHERE flow = f.id ORDER BY {NEWEST_FIRST} LIMIT 1) g) newest ON true"
     );
     let ids: Vec<&str> = flows.iter().map(FlowId::as_str).collect();
     let rows = query(shared, session, &sql, &[(&ids, Type::TEXT_ARRAY)]).await?;
@@ -122,49 +124,28 @@ pub(super) async fn latest(
 
 /// Inserts or replaces the gaps in one transaction. Returns the flows that have more gaps than before.
 pub(super) async fn upsert(shared: &Shared, session: &Session, gaps: &[Gap]) -> Result<Vec<String>, LedgerError> {
+    let (columns, arrays) =
+        (column_list(str::to_owned), Vec::from_iter((1..=COLUMNS.len()).map(|at| format!("${at}"))));
+    let changes = Vec::from_iter(COLUMNS[KEY_COLUMNS..].iter().map(|(name, _)| format!("{name} = excluded.{name}")));
     // `xmax` is 0 in an inserted row, but not in an updated one.
     let sql = format!(
-        "INSERT INTO tenure_gaps ({COLUMNS})
-         SELECT * FROM unnest($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18)
-         ON CONFLICT (flow, lineage, epoch, attempt, seq, part) DO UPDATE
-            SET kind = excluded.kind, reason = excluded.reason, detail = excluded.detail,
-                last_error = excluded.last_error, started_at = excluded.started_at,
-                is_start_exact = excluded.is_start_exact, ended_at = excluded.ended_at,
-                last_commit_at = excluded.last_commit_at, position_before = excluded.position_before,
-                position_after = excluded.position_after, records = excluded.records, missing = excluded.missing
+        "INSERT INTO tenure_gaps ({columns}) SELECT * FROM unnest({})
+         ON CONFLICT (flow, {OLDEST_FIRST}) DO UPDATE SET {}
           WHERE tenure_gaps.ended_at IS NULL OR excluded.ended_at IS NOT NULL
-         RETURNING flow::text, xmax = 0"
+         RETURNING flow::text, xmax = 0",
+        arrays.join(", "),
+        changes.join(", ")
     );
-    let texts = |of: fn(&Gap) -> Option<&str>| -> Vec<Option<String>> {
-        gaps.iter().map(|gap| of(gap).map(|text| storable(text, session.holds_unicode))).collect()
-    };
-    let numbers = |of: fn(&Gap) -> u64| -> Vec<i64> { gaps.iter().map(|gap| of(gap) as i64).collect() };
-    let times = |of: fn(&Gap) -> Option<SinkTime>| -> Vec<Option<SystemTime>> {
-        gaps.iter().map(|gap| of(gap).map(system_time)).collect()
-    };
-    let are_exact: Vec<bool> = gaps.iter().map(|gap| gap.is_start_exact).collect();
-    let missing: Vec<Option<i64>> = gaps.iter().map(|gap| gap.missing.map(saturated)).collect();
-    let values: &Values<'_> = &[
-        (&texts(|gap| Some(gap.flow.as_str())), Type::TEXT_ARRAY),
-        (&numbers(|gap| gap.key.token.lineage), Type::INT8_ARRAY),
-        (&numbers(|gap| gap.key.token.epoch), Type::INT8_ARRAY),
-        (&numbers(|gap| gap.key.token.attempt.into()), Type::INT8_ARRAY),
-        (&numbers(|gap| gap.key.seq), Type::INT8_ARRAY),
-        (&numbers(|gap| gap.key.part.into()), Type::INT8_ARRAY),
-        (&texts(|gap| Some(gap.kind.as_str())), Type::TEXT_ARRAY),
-        (&texts(|gap| Some(&gap.reason)), Type::TEXT_ARRAY),
-        (&texts(|gap| Some(&gap.detail)), Type::TEXT_ARRAY),
-        (&texts(|gap| gap.last_error.as_deref()), Type::TEXT_ARRAY),
-        (&times(|gap| Some(gap.started_at)), Type::TIMESTAMPTZ_ARRAY),
-        (&are_exact, Type::BOOL_ARRAY),
-        (&times(|gap| gap.ended_at), Type::TIMESTAMPTZ_ARRAY),
-        (&times(|gap| gap.last_commit_at), Type::TIMESTAMPTZ_ARRAY),
-        (&texts(|gap| gap.position_before.as_deref()), Type::TEXT_ARRAY),
-        (&texts(|gap| gap.position_after.as_deref()), Type::TEXT_ARRAY),
-        (&texts(|gap| gap.records.map(GapRecords::as_str)), Type::TEXT_ARRAY),
-        (&missing, Type::INT8_ARRAY),
-    ];
-    let rows = query(shared, session, &sql, values).await?;
+    let arrays = COLUMNS.map(|(_, field)| match field {
+        GapField::Text(of) => {
+            (array(gaps, |gap| of(gap).map(|text| storable(text, session.holds_unicode))), Type::TEXT_ARRAY)
+        }
+        GapField::Integer(of) => (array(gaps, of), Type::INT8_ARRAY),
+        GapField::Time(of) => (array(gaps, |gap| of(gap).map(system_time)), Type::TIMESTAMPTZ_ARRAY),
+        GapField::Flag(of) => (array(gaps, of), Type::BOOL_ARRAY),
+    });
+    let values = arrays.each_ref().map(|(array, of)| (&**array as &(dyn ToSql + Sync), of.clone()));
+    let rows = query(shared, session, &sql, &values).await?;
     let mut grown: Vec<String> = rows.iter().filter(|row| row.get(1)).map(|row| row.get(0)).collect();
     grown.dedup();
     Ok(grown)
@@ -216,39 +197,23 @@ fn unavailable(shared: &Shared, problem: &str) -> LedgerError {
     LedgerError::Unavailable(shared.sink_error(&format!("{problem} ({MANUAL})")).detail)
 }
 
-/// Parses rows that start with [`COLUMNS`]. Rows without a flow are skipped.
+/// Parses rows that start with [`column_list`]. Rows without a flow are skipped. Fails if a column has the wrong type,
+/// which is possible because an operator may have created the table.
 pub(super) fn parse_all(shared: &Shared, rows: &[Row]) -> Result<Vec<Gap>, LedgerError> {
-    let gaps: Result<Vec<Gap>, Error> = rows.iter().filter_map(|row| parse(row).transpose()).collect();
-    gaps.map_err(|error| unusable(shared, &error_message(&error)))
+    if let Some(row) = rows.iter().find(|row| row.flow_at(0).is_some()) {
+        let has_type = |(at, (_, field)): (usize, (&str, GapField))| match field {
+            GapField::Text(_) => row.try_get::<_, Option<&str>>(at).map(drop),
+            GapField::Integer(_) => row.try_get::<_, Option<i64>>(at).map(drop),
+            GapField::Time(_) => row.try_get::<_, Option<SystemTime>>(at).map(drop),
+            GapField::Flag(_) => row.try_get::<_, Option<bool>>(at).map(drop),
+        };
+        COLUMNS.into_iter().enumerate().try_for_each(has_type).map_err(|it| unusable(shared, &error_message(&it)))?;
+    }
+    Ok(rows.iter().filter_map(read).collect())
 }
 
-/// Fails if a column has the wrong type, which is possible because an operator may have created the table.
-fn parse(row: &Row) -> Result<Option<Gap>, Error> {
-    let Some(flow) = row.try_get::<_, Option<&str>>(0)?.and_then(|id| FlowId::new(id).ok()) else { return Ok(None) };
-    let number = |at: usize| row.try_get::<_, i64>(at).map(|number| number as u64);
-    let time = |at: usize| row.try_get::<_, Option<SystemTime>>(at).map(|time| time.map(sink_time));
-    let token = Token { lineage: number(1)?, epoch: number(2)?, attempt: number(3)? as u32 };
-    Ok(Some(Gap {
-        flow,
-        key: GapKey { token, seq: number(4)?, part: number(5)? as u32 },
-        kind: GapKind::parse(row.try_get(6)?),
-        reason: row.try_get(7)?,
-        detail: row.try_get(8)?,
-        last_error: row.try_get(9)?,
-        started_at: sink_time(row.try_get(10)?),
-        is_start_exact: row.try_get(11)?,
-        ended_at: time(12)?,
-        last_commit_at: time(13)?,
-        position_before: row.try_get(14)?,
-        position_after: row.try_get(15)?,
-        records: row.try_get::<_, Option<&str>>(16)?.map(GapRecords::parse),
-        missing: row.try_get::<_, Option<i64>>(17)?.map(|missing| missing.max(0) as u64),
-    }))
-}
-
-/// Converts a number to a `bigint`. A number that is too large becomes the largest `bigint`.
-pub(super) fn saturated(number: u64) -> i64 {
-    i64::try_from(number).unwrap_or(i64::MAX)
+fn array<T: ToSql + Send + Sync + 'static>(gaps: &[Gap], of: impl Fn(&Gap) -> T) -> Box<dyn ToSql + Send + Sync> {
+    Box::new(Vec::from_iter(gaps.iter().map(of)))
 }
 
 fn system_time(time: SinkTime) -> SystemTime {

@@ -13,7 +13,7 @@ use super::{
     session::{Session, Values},
     shared::Shared,
 };
-use crate::rejected::rejected_record;
+use crate::own_tables::rejected::rejected_record;
 
 const INSERT_REJECTED: &str = "INSERT INTO tenure_rejected (flow, lineage, epoch, attempt, seq, error, raw, length)
     SELECT * FROM unnest($1::text[], $2::bigint[], $3::bigint[], $4::bigint[], $5::bigint[], $6::text[], $7::bytea[], $8::bigint[])";

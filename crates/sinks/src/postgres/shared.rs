@@ -32,7 +32,7 @@ use super::{
 };
 use crate::{
     budget::{Account, Budgets, Lease, NO_SLOT, Usage},
-    rejected::CleanupCounters,
+    own_tables::rejected::CleanupCounters,
 };
 
 /// How long a claim or batch waits for a lock before the blocking transactions are terminated.

@@ -1,8 +1,11 @@
-//! Quoting, and the pieces of SQL that several statements share.
+//! Quoting, the pieces of SQL that several statements share, and the reading of their results.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use tenure_core::flow::gap::SinkTime;
+use tokio_postgres::Row;
+
+use crate::own_tables::OwnRow;
 
 /// Key of the advisory lock that is held while tables are created, so that nodes do not race each other.
 pub(super) const SCHEMA_LOCK: i64 = 0x7465_6e75_7265;
@@ -23,4 +26,22 @@ pub(super) fn quoted(name: &str) -> String {
 /// Converts a `timestamptz` to Unix milliseconds. A time before 1970 becomes 0.
 pub(super) fn sink_time(time: SystemTime) -> SinkTime {
     time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as SinkTime)
+}
+
+impl OwnRow for Row {
+    fn bytes_at(&self, column: usize) -> Option<&[u8]> {
+        self.try_get(column).or_else(|_| self.try_get(column).map(str::as_bytes)).ok()
+    }
+
+    fn integer_at(&self, column: usize) -> Option<i64> {
+        self.try_get(column).ok()
+    }
+
+    fn time_at(&self, column: usize) -> Option<SinkTime> {
+        self.try_get(column).ok().map(sink_time)
+    }
+
+    fn flag_at(&self, column: usize) -> Option<bool> {
+        self.try_get(column).ok()
+    }
 }

@@ -10,7 +10,7 @@ use tenure_pipeline::{
 };
 
 use super::{file::Schema, log::FileLog, rejected};
-use crate::rejected::rejected_record;
+use crate::own_tables::rejected::rejected_record;
 
 /// A batch that is ready to be sent. Sending it again has no further effect.
 pub(super) struct Upload {

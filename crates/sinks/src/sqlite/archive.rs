@@ -1,17 +1,15 @@
 //! Reads gaps and rejected records. Each read opens a read-only connection, so it does not wait for the writer thread.
 
 use std::{
-    borrow::Cow,
     collections::BTreeMap,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use rusqlite::{Connection, OpenFlags, Row, params};
-use tenure_codec::record::{Rejected, RejectedId, StoredDetails};
+use rusqlite::{Connection, OpenFlags, Row, ffi, params};
+use tenure_codec::record::RejectedId;
 use tenure_core::{
     flow::{Reason, Spec, reason::Code},
     id::FlowId,
@@ -27,13 +25,14 @@ use tenure_pipeline::{
 
 use super::{
     alter::{find_table, type_refusal},
+    fault::sqlite_error,
     gaps,
     rejected::has_details,
     table::DIALECT,
     time,
 };
 use crate::{
-    rejected::{awaits_replay, detail_columns},
+    own_tables::rejected::{UNREADABLE_ROW, column_list, count_query, read, read_waiting, waiting_query},
     table_checks::TableChecks,
     wanted_table::FoundTable,
 };
@@ -130,11 +129,8 @@ impl Archive for SqliteArchive {
             let older = before.map(|id| format!("AND id < {id}")).unwrap_or_default();
             let ids = format!("SELECT id FROM tenure_rejected WHERE flow = ? {older} ORDER BY {order} LIMIT ?");
             let mut ids = db.prepare(&ids)?;
-            let mut record = db.prepare(&format!(
-                "SELECT id, lineage, epoch, attempt, {}, error, raw, length, {} FROM tenure_rejected WHERE id = ?",
-                time::to_millis("at"),
-                detail_columns(has_details(db)?)
-            ))?;
+            let columns = column_list(time::to_millis, has_details(db)?);
+            let mut record = db.prepare(&format!("SELECT {columns} FROM tenure_rejected WHERE id = ?"))?;
             let (mut records, mut bytes) = (Vec::new(), 0);
             for id in ids.query_map(params![flow.as_str(), limit], |row| row.get::<_, i64>(0))? {
                 let stored = record.query_row([id?], parsed)?;
@@ -150,30 +146,15 @@ impl Archive for SqliteArchive {
 
     fn count_rejected(&self, flow: &FlowId, through: Option<Token>) -> BoxFuture<'static, Result<u64, Reason>> {
         let flow = flow.clone();
-        self.read_rejected(move |db| {
-            let all = "SELECT count(*) FROM tenure_rejected WHERE flow = ?";
-            let count = |row: &Row<'_>| row.get(0).map(i64::cast_unsigned);
-            let Some(Token { lineage, epoch, attempt }) = through else {
-                return db.query_row(all, [flow.as_str()], count);
-            };
-            let values = params![flow.as_str(), lineage as i64, epoch as i64, attempt];
-            db.query_row(&format!("{all} AND (lineage, epoch, attempt) <= (?, ?, ?)"), values, count)
-        })
+        let query = count_query("?", through);
+        self.read_rejected(move |db| db.query_row(&query, [flow.as_str()], |row| row.get(0).map(i64::cast_unsigned)))
     }
 
     fn rejected_counts(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, u64>, Reason>> {
         self.read_rejected(move |db| {
-            let waiting = awaits_replay(has_details(db)?);
-            let mut query =
-                db.prepare(&format!("SELECT count(*) FROM tenure_rejected WHERE flow = ? AND {waiting}"))?;
-            let mut counts = BTreeMap::new();
-            for flow in flows {
-                let count: i64 = query.query_row([flow.as_str()], |row| row.get(0))?;
-                if count > 0 {
-                    counts.insert(flow, count.cast_unsigned());
-                }
-            }
-            Ok(counts)
+            let mut query = db.prepare(&waiting_query("flow IN (SELECT value FROM json_each(?))", has_details(db)?))?;
+            let ids = serde_json::Value::from_iter(flows.iter().map(FlowId::as_str)).to_string();
+            query.query_map([ids], |row| Ok(read_waiting(row)))?.filter_map(Result::transpose).collect()
         })
     }
 
@@ -215,20 +196,7 @@ fn has_table(db: &Connection, name: &str) -> rusqlite::Result<bool> {
 }
 
 fn parsed(row: &Row<'_>) -> rusqlite::Result<StoredRejected> {
-    let number = |at: usize| row.get(at).map(i64::cast_unsigned);
-    let raw = Bytes::copy_from_slice(row.get_ref(6)?.as_bytes()?);
-    let error = String::from_utf8_lossy(row.get_ref(5)?.as_bytes()?);
-    let details = StoredDetails {
-        stage: row.get_ref(8)?.as_str_or_null()?,
-        original: row.get_ref(9)?.as_bytes_or_null()?,
-        context: row.get_ref(10)?.as_str_or_null()?.map(Cow::Borrowed),
-    };
-    Ok(StoredRejected {
-        id: RejectedId(row.get::<_, i64>(0)?.to_string().into()),
-        token: Token { lineage: number(1)?, epoch: number(2)?, attempt: number(3)? as u32 },
-        at: row.get::<_, Option<i64>>(4)?.unwrap_or_default(),
-        record: Rejected::from_stored(&error, raw, number(7)?, details),
-    })
+    read(row).ok_or_else(|| sqlite_error(ffi::SQLITE_MISMATCH, UNREADABLE_ROW.to_owned()))
 }
 
 fn read_error(path: &Path, why: impl std::fmt::Display) -> Reason {

@@ -1,16 +1,15 @@
 //! The statements for the table `tenure_gaps`.
 
-use std::{collections::BTreeSet, path::Path, sync::LazyLock};
+use std::{collections::BTreeSet, ops::Range, path::Path, sync::LazyLock};
 
-use rusqlite::{Connection, OptionalExtension, Row, params};
+use rusqlite::{Connection, OptionalExtension, params, params_from_iter, types::Value};
 use tenure_core::{
     flow::{
         Reason,
-        gap::{Gap, GapKey, GapKind, GapRecords, MAX_GAPS_PER_FLOW, SinkTime},
+        gap::{Gap, MAX_GAPS_PER_FLOW, SinkTime},
         reason::Code,
     },
     id::FlowId,
-    token::Token,
 };
 use tenure_pipeline::sink::{archive::StoredGaps, ledger::LedgerError};
 
@@ -18,6 +17,7 @@ use super::{
     fault::ErrorClass,
     time::{self, to_millis, to_text},
 };
+use crate::own_tables::gaps::{COLUMNS, GapField, KEY_COLUMNS, NEWEST_FIRST, OLDEST_FIRST, column_list, read, sorted};
 
 /// The table has row IDs, so that its primary key is a narrow index of its own. Finding a flow's oldest gaps scans only
 /// that index.
@@ -31,17 +31,9 @@ CREATE TABLE IF NOT EXISTS tenure_gaps (
     position_before TEXT, position_after TEXT, records TEXT, missing INTEGER,
     PRIMARY KEY (flow, lineage, epoch, attempt, seq, part)
 )";
-const KEY: &str = "lineage, epoch, attempt, seq, part";
-const NEWEST_FIRST: &str = "lineage DESC, epoch DESC, attempt DESC, seq DESC, part DESC";
 
-/// The start of a query for rows that [`parsed`] can read.
-static SELECT: LazyLock<String> = LazyLock::new(|| {
-    let [started_at, ended_at, last_commit_at] = ["started_at", "ended_at", "last_commit_at"].map(to_millis);
-    format!(
-        "SELECT flow, {KEY}, kind, reason, detail, last_error, {started_at}, is_start_exact, {ended_at},
-         {last_commit_at}, position_before, position_after, records, missing FROM tenure_gaps"
-    )
-});
+/// The start of a query for rows that [`read`] can read.
+static SELECT: LazyLock<String> = LazyLock::new(|| format!("SELECT {} FROM tenure_gaps", column_list(to_millis)));
 
 /// Creates the table if it is missing, and checks that it has all columns. An existing table needs no write lock.
 pub(super) fn ensure(db: &Connection) -> rusqlite::Result<()> {
@@ -54,54 +46,38 @@ pub(super) fn latest(db: &Connection, flows: &[FlowId]) -> rusqlite::Result<Vec<
     let mut query = db.prepare_cached(&format!("{} WHERE flow = ? ORDER BY {NEWEST_FIRST} LIMIT 1", *SELECT))?;
     let mut gaps = Vec::new();
     for flow in flows {
-        gaps.extend(query.query_row([flow.as_str()], |row| Ok(parsed(row))).optional()?.flatten());
+        gaps.extend(query.query_row([flow.as_str()], |row| Ok(read(row))).optional()?.flatten());
     }
     Ok(gaps)
 }
 
 /// Inserts or replaces the gaps, and deletes the oldest gaps of the flows that gained a row.
 pub(super) fn store(db: &Connection, gaps: &[Gap]) -> rusqlite::Result<()> {
-    let columns = "kind, reason, detail, last_error, started_at, is_start_exact, ended_at, last_commit_at, \
-        position_before, position_after, records, missing";
-    let [started_at, ended_at, last_commit_at] = ["?11", "?13", "?14"].map(to_text);
-    let values = format!("?7, ?8, ?9, ?10, {started_at}, ?12, {ended_at}, {last_commit_at}, ?15, ?16, ?17, ?18");
-    let mut update = db.prepare_cached(&format!(
-        "UPDATE tenure_gaps SET ({columns}) = ({values}) WHERE (flow, {KEY}) = (?1, ?2, ?3, ?4, ?5, ?6)"
-    ))?;
-    let mut insert = db.prepare_cached(&format!(
-        "INSERT INTO tenure_gaps (flow, {KEY}, {columns}) VALUES (?1, ?2, ?3, ?4, ?5, ?6, {values})"
-    ))?;
+    let mark = |(at, (_, field)): (usize, &(&str, GapField))| match field {
+        GapField::Time(_) => to_text(&format!("?{}", at + 1)),
+        GapField::Text(_) | GapField::Integer(_) | GapField::Flag(_) => format!("?{}", at + 1),
+    };
+    let (names, marks) = (COLUMNS.map(|(name, _)| name), Vec::from_iter(COLUMNS.iter().enumerate().map(mark)));
+    let pairs = |at: Range<usize>| format!("({}) = ({})", names[at.clone()].join(", "), marks[at].join(", "));
+    let (key, others) = (pairs(0..KEY_COLUMNS), pairs(KEY_COLUMNS..COLUMNS.len()));
+    let mut update = db.prepare_cached(&format!("UPDATE tenure_gaps SET {others} WHERE {key}"))?;
+    let mut insert =
+        db.prepare_cached(&format!("INSERT INTO tenure_gaps ({}) VALUES ({})", names.join(", "), marks.join(", ")))?;
     let mut grown = BTreeSet::new();
     for gap in gaps {
-        let GapKey { token, seq, part } = gap.key;
-        let row = params![
-            gap.flow.as_str(),
-            token.lineage as i64,
-            token.epoch as i64,
-            token.attempt,
-            seq as i64,
-            part,
-            gap.kind.as_str(),
-            gap.reason,
-            gap.detail,
-            gap.last_error,
-            gap.started_at,
-            gap.is_start_exact,
-            gap.ended_at,
-            gap.last_commit_at,
-            gap.position_before,
-            gap.position_after,
-            gap.records.map(GapRecords::as_str),
-            gap.missing.map(|missing| i64::try_from(missing).unwrap_or(i64::MAX)),
-        ];
-        if update.execute(row)? == 0 {
-            insert.execute(row)?;
+        let row = COLUMNS.map(|(_, field)| match field {
+            GapField::Text(of) => Value::from(of(gap).map(str::to_owned)),
+            GapField::Integer(of) | GapField::Time(of) => of(gap).into(),
+            GapField::Flag(of) => of(gap).into(),
+        });
+        if update.execute(params_from_iter(&row))? == 0 {
+            insert.execute(params_from_iter(&row))?;
             grown.insert(gap.flow.as_str());
         }
     }
     let mut delete_oldest = db.prepare_cached(&format!(
-        "DELETE FROM tenure_gaps WHERE flow = ?1 AND ({KEY}) <=
-         (SELECT {KEY} FROM tenure_gaps WHERE flow = ?1 ORDER BY {NEWEST_FIRST} LIMIT 1 OFFSET {MAX_GAPS_PER_FLOW})"
+        "DELETE FROM tenure_gaps WHERE flow = ?1 AND ({OLDEST_FIRST}) <=
+         (SELECT {OLDEST_FIRST} FROM tenure_gaps WHERE flow = ?1 ORDER BY {NEWEST_FIRST} LIMIT 1 OFFSET {MAX_GAPS_PER_FLOW})"
     ))?;
     grown.into_iter().try_for_each(|flow| delete_oldest.execute([flow]).map(drop))
 }
@@ -117,43 +93,17 @@ pub(super) fn recent(db: &Connection, flows: &[FlowId], window_ms: u64, limit: u
     ))?;
     let ids = serde_json::Value::from_iter(flows.iter().map(FlowId::as_str)).to_string();
     let (from, limit) = (now.saturating_sub_unsigned(window_ms).max(0), i64::try_from(limit).unwrap_or(i64::MAX));
-    let rows = query.query_map(params![ids, from, limit], |row| Ok(parsed(row)))?;
-    let mut gaps: Vec<Gap> = rows.filter_map(Result::transpose).collect::<rusqlite::Result<_>>()?;
-    gaps.sort_by(|a, b| (&a.flow, a.key).cmp(&(&b.flow, b.key)));
-
+    let rows = query.query_map(params![ids, from, limit], |row| Ok(read(row)))?;
+    let gaps = sorted(rows.filter_map(Result::transpose).collect::<rusqlite::Result<_>>()?);
     let mut stored = StoredGaps { now, gaps, ..StoredGaps::default() };
-    let oldest = format!("SELECT {} FROM tenure_gaps WHERE flow = ? ORDER BY {KEY} LIMIT 1", to_millis("started_at"));
+    let oldest =
+        format!("SELECT {} FROM tenure_gaps WHERE flow = ? ORDER BY {OLDEST_FIRST} LIMIT 1", to_millis("started_at"));
     let mut oldest = db.prepare(&oldest)?;
     for flow in flows {
         let since: Option<SinkTime> = oldest.query_row([flow.as_str()], |row| row.get(0)).optional()?.flatten();
         stored.recorded_since.extend(since.map(|since| (flow.clone(), since)));
     }
     Ok(stored)
-}
-
-/// Parses a row of [`SELECT`]. Returns `None` for a row that a user has made unreadable, so that it cannot stop the
-/// ledger of other flows.
-fn parsed(row: &Row<'_>) -> Option<Gap> {
-    let number = |at: usize| row.get::<_, i64>(at).ok().map(|n| n as u64);
-    let time = |at: usize| row.get::<_, SinkTime>(at).ok();
-    let text = |at: usize| row.get::<_, String>(at).ok();
-    let token = Token { lineage: number(1)?, epoch: number(2)?, attempt: number(3)? as u32 };
-    Some(Gap {
-        flow: FlowId::new(&text(0)?).ok()?,
-        key: GapKey { token, seq: number(4)?, part: number(5)? as u32 },
-        kind: GapKind::parse(&text(6)?),
-        reason: text(7)?,
-        detail: text(8)?,
-        last_error: text(9),
-        started_at: time(10)?,
-        is_start_exact: number(11)? != 0,
-        ended_at: time(12),
-        last_commit_at: time(13),
-        position_before: text(14),
-        position_after: text(15),
-        records: text(16).as_deref().map(GapRecords::parse),
-        missing: number(17),
-    })
 }
 
 /// Classifies an error of one of the statements above.

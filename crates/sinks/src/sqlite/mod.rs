@@ -21,6 +21,7 @@ mod file;
 mod gaps;
 mod insert;
 mod ledger;
+mod row;
 mod table;
 mod thread;
 mod time;

@@ -11,7 +11,7 @@ use tenure_core::{id::FlowId, token::Token};
 use tenure_pipeline::committer::{Member, RejectedRow};
 
 use super::Rows;
-use crate::rejected::rejected_record;
+use crate::own_tables::rejected::rejected_record;
 
 /// Number of rejected records that a flow may store beyond [`MAX_REJECTED_PER_FLOW`] before the oldest records are
 /// deleted. Finding the oldest records requires a scan of all the flow's rejected records, which is too slow to do for

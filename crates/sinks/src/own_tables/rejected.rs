@@ -1,0 +1,110 @@
+//! The format and the retention of rejected records.
+
+use std::{borrow::Cow, collections::HashMap};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tenure_codec::{
+    record::{Rejected, RejectedId, RejectionStage, Rows, StoredDetails, tap::Tap, text::readable},
+    stored_error::{NOT_WAITING_PREFIXES, row_error},
+};
+use tenure_core::{id::FlowId, token::Token};
+use tenure_pipeline::{committer::RejectedRow, sink::archive::StoredRejected};
+
+use super::{OwnRow, SelectTime, saturated};
+
+/// Number of records that a flow rejects between two cleanups. A cleanup deletes the flow's oldest rejected records.
+const RECORDS_PER_CLEANUP: u32 = 1_000;
+
+/// For each flow, the number of records rejected since the last cleanup of its old rejected records.
+#[derive(Default)]
+pub(crate) struct CleanupCounters(Mutex<HashMap<Box<str>, u32>>);
+
+impl CleanupCounters {
+    /// Counts one rejected record, and returns true if the flow's oldest rejected records should be deleted now. This
+    /// happens once every `RECORDS_PER_CLEANUP` records. It also happens for the flow's first record, because this
+    /// process does not know how many are already stored.
+    pub(crate) fn count_and_check(&self, flow: &str) -> bool {
+        let mut kept = self.0.lock();
+        match kept.get_mut(flow) {
+            Some(count) => {
+                *count = (*count + 1) % RECORDS_PER_CLEANUP;
+                *count == 0
+            }
+            None => kept.insert(flow.into(), 0).is_none(),
+        }
+    }
+}
+
+/// Converts a row that the table rejected into a rejected record, which keeps the row's original. Its `raw` is a JSON
+/// object of the cells, or the only cell if that is the entire record. The record is also reported to `tap`.
+pub(crate) fn rejected_record(columns: &[Box<str>], rows: &Rows, rejected: &RejectedRow, tap: &Tap) -> Rejected {
+    let (error, raw) = (row_error(&rejected.error), readable(columns, rows.row(rejected.row).iter()));
+    let record = Rejected::of_row(error, raw.as_bytes(), rows, rejected.row);
+    if let Some(listener) = tap.listener() {
+        listener.rejected_row(rejected.row, &record);
+    }
+    record
+}
+
+/// Returns the SQL for the columns `stage`, `original` and `context`. `has_details` is false for a table that still has
+/// the columns of release 0.3.0.
+pub(crate) fn detail_columns(has_details: bool) -> &'static str {
+    if has_details { "stage, original, context" } else { "NULL AS stage, NULL AS original, NULL AS context" }
+}
+
+/// Returns the SQL for the size of a row's details, in bytes. `length` is the database's function for that.
+pub(crate) fn details_size(has_details: bool, length: &str) -> String {
+    if has_details {
+        format!("coalesce({length}(original), 0) + coalesce({length}(context), 0)")
+    } else {
+        "0".to_owned()
+    }
+}
+
+/// Returns the columns that [`read`] expects.
+pub(crate) fn column_list(time: SelectTime, has_details: bool) -> String {
+    format!("id, lineage, epoch, attempt, {}, error, raw, length, {}", time("at"), detail_columns(has_details))
+}
+
+/// The error for a row that [`read`] cannot read.
+pub(crate) const UNREADABLE_ROW: &str = "a column has a value of the wrong type; check the table's definition";
+
+/// Reads a row with the columns of [`column_list`]. Returns `None` if a required column has no valid value.
+pub(crate) fn read(row: &impl OwnRow) -> Option<StoredRejected> {
+    let (stage, context) = (row.text_at(8), row.text_at(10).map(Cow::Owned));
+    let details = StoredDetails { stage: stage.as_deref(), original: row.bytes_at(9), context };
+    let (raw, length) = (Bytes::copy_from_slice(row.bytes_at(6)?), row.integer_at(7)? as u64);
+    Some(StoredRejected {
+        id: RejectedId(row.integer_at(0)?.to_string().into()),
+        token: row.token_at(1)?,
+        at: row.time_at(4).unwrap_or_default(),
+        record: Rejected::from_stored(&row.text_at(5)?, raw, length, details),
+    })
+}
+
+/// Returns the query for [`Archive::count_rejected`](tenure_pipeline::sink::archive::Archive::count_rejected). `flow`
+/// is an SQL expression.
+pub(crate) fn count_query(flow: &str, through: Option<Token>) -> String {
+    let tokens = through.map(|Token { lineage, epoch, attempt }| {
+        format!(" AND (lineage, epoch, attempt) <= ({}, {}, {attempt})", saturated(lineage), saturated(epoch))
+    });
+    format!("SELECT count(*) FROM tenure_rejected WHERE flow = {flow}{}", tokens.unwrap_or_default())
+}
+
+/// Returns the query that counts the records which await a replay, for each flow that meets the condition `flows`.
+pub(crate) fn waiting_query(flows: &str, has_details: bool) -> String {
+    format!("SELECT flow, count(*) FROM tenure_rejected WHERE {flows} AND {} GROUP BY flow", awaits_replay(has_details))
+}
+
+/// Reads a row of [`waiting_query`].
+pub(crate) fn read_waiting(row: &impl OwnRow) -> Option<(FlowId, u64)> {
+    Some((row.flow_at(0)?, row.integer_at(1)? as u64))
+}
+
+fn awaits_replay(has_details: bool) -> String {
+    let differs = |prefix: &&str| format!("substr(error, 1, {}) <> '{prefix}'", prefix.len());
+    let without_stage = Vec::from_iter(NOT_WAITING_PREFIXES.iter().map(differs)).join(" AND ");
+    let stages = RejectionStage::WAITING.map(RejectionStage::as_str).join("', '");
+    if has_details { format!("coalesce(stage IN ('{stages}'), {without_stage})") } else { without_stage }
+}
