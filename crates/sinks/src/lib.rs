@@ -3,12 +3,10 @@
 mod blocking;
 mod budget;
 pub mod built;
-mod cell;
 mod check_login;
 mod column_adder;
+mod convert;
 mod database;
-#[cfg(any(feature = "mysql", feature = "s3"))]
-mod exact;
 mod handle;
 mod http;
 mod load;

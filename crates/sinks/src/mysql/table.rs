@@ -10,7 +10,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tenure_codec::record::{Cell, Row};
+use tenure_codec::record::Row;
 use tenure_core::flow::spec::{MySqlSink, OnConflict};
 use tenure_pipeline::committer::Target;
 
@@ -23,7 +23,7 @@ use super::{
     sql::{TABLE_OPTIONS, identifier, table_name},
 };
 use crate::{
-    cell::is_empty,
+    convert::is_null,
     repeat_key::{IndexFlaw, RepeatKey, UniqueIndex},
     wanted_table::{SqlDialect, WantedTable},
 };
@@ -275,8 +275,7 @@ impl Shape {
     /// Applies [`RepeatKey::check_row`] to the values that `row` would store.
     pub(super) fn check_key(&self, layout: &Layout, row: Row<'_>, key: &RepeatKey) -> Result<(), String> {
         key.check_row(|column| {
-            let cell = row.cell(column.cell);
-            cell == Cell::Null || self.empty_as_null && !layout.columns[column.cell].kind.is_text() && is_empty(cell)
+            is_null(row.cell(column.cell), self.empty_as_null && !layout.columns[column.cell].kind.is_text())
         })
     }
 

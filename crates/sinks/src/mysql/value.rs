@@ -16,9 +16,12 @@ use super::{
     sql::push_literal,
 };
 use crate::{
-    cell::{boolean, digits, float, is_empty, is_not, shown},
-    exact,
-    exact::{ExactNumber, second_places},
+    convert::{
+        self,
+        number::{self, ExactNumber},
+        time::{self, second_places},
+    },
+    convert::{boolean, digits, float, is_not, is_null, shown},
 };
 
 /// Every decimal number with up to this many digits survives the conversion to a `double`.
@@ -30,15 +33,15 @@ const MAX_EXACT_POWER: i64 = 22;
 
 /// Appends `cell` as a value for a column of the given kind, or returns why the column cannot store it unchanged.
 pub(super) fn encode(cell: Cell<'_>, kind: &Kind, empty_as_null: bool, out: &mut String) -> Result<(), String> {
-    let text = exact::text(cell);
+    let text = convert::text(cell);
     let error = |what: &str| Err(format!("{} {what}", shown(cell)));
     match *kind {
-        _ if cell == Cell::Null || empty_as_null && !kind.is_text() && is_empty(cell) => out.push_str("NULL"),
+        _ if is_null(cell, empty_as_null && !kind.is_text()) => out.push_str("NULL"),
         Kind::Integer { min, max, is_boolean } => {
             // MySQL shows `tinyint(1) unsigned` without its width.
             let is_boolean = is_boolean || max <= 0xff && matches!(cell, Cell::Bool(_));
             let flag = |error| boolean(cell).filter(|_| is_boolean).map(i128::from).ok_or(error);
-            let _infallible = write!(out, "{}", exact::integer(cell, min, max).or_else(flag)?);
+            let _infallible = write!(out, "{}", number::integer(cell, min, max).or_else(flag)?);
         }
         Kind::Decimal { precision, scale } => push_decimal(ExactNumber::fitting(cell, precision, scale)?, out),
         Kind::Float { is_single, digits } => {
@@ -81,12 +84,12 @@ pub(super) fn encode(cell: Cell<'_>, kind: &Kind, empty_as_null: bool, out: &mut
             }
             push_literal(&json, out);
         }
-        Kind::Date => push_literal(&format_timestamp(exact::day(cell)? * DAY_MICROS, "")[..10], out),
+        Kind::Date => push_literal(&format_timestamp(time::day(cell)? * DAY_MICROS, "")[..10], out),
         Kind::DateTime { places } | Kind::Time { places } if second_places(text) > places => {
             let remedy = if places < 6 { "give the column more" } else { "set the column's `format` to allow that" };
             return error(&format!("would be rounded to {places} decimal places; {remedy}"));
         }
-        Kind::DateTime { .. } => push_literal(&format_timestamp(exact::instant(cell, true)?, ""), out),
+        Kind::DateTime { .. } => push_literal(&format_timestamp(time::instant(cell, true)?, ""), out),
         Kind::Time { .. } if is_time(text.trim()) => push_literal(text.trim(), out),
         Kind::Time { .. } => return Err(is_not(cell, &"a time of day such as 12:30:00")),
     }

@@ -6,7 +6,7 @@ use super::{
     kind::{ColumnKind, Kind},
     text::text_cell,
 };
-use crate::cell::is_empty;
+use crate::convert::is_null;
 
 /// Checks that a column of type `sql_type` accepts `cell`, as the sink does before it sends a row. Only the server can
 /// check other types than the common built-in ones, so their values pass.
@@ -16,8 +16,7 @@ use crate::cell::is_empty;
 pub fn check_value(sql_type: &str, cell: Cell<'_>, empty_as_null: bool) -> Result<(), String> {
     let sql_type = sql_type.to_ascii_lowercase().split_whitespace().collect::<Vec<_>>().join(" ");
     let kind = column_kind(&sql_type);
-    let is_null = cell == Cell::Null || empty_as_null && !kind.is_text() && is_empty(cell);
-    if !is_null {
+    if !is_null(cell, empty_as_null && !kind.is_text()) {
         text_cell(cell, kind).map(drop)
     } else if sql_type.contains(" not null") || sql_type.contains(" primary key") {
         Err("the value is missing, and the column does not allow NULL".to_owned())

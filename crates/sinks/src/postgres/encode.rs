@@ -7,7 +7,7 @@ use super::{
     number::{numeric, single, whole},
     timestamp::{date, timestamp},
 };
-use crate::cell::{boolean, digits, float, is_not, shown, trimmed_text};
+use crate::convert::{boolean, digits, float, is_not, shown, trimmed_text};
 
 /// The header of a binary COPY stream.
 pub(super) const HEADER: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";

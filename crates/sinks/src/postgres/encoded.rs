@@ -14,7 +14,7 @@ use super::{
     text,
 };
 use crate::{
-    cell,
+    convert,
     load::{Load, OwnLoad},
     repeat_key::RepeatKey,
     skipped::SkippedRows,
@@ -184,7 +184,7 @@ fn ambiguous_date_notice(layout: &Layout, row: Row<'_>) -> Option<Reason> {
     let detail = format!(
         "column {column}: the date {} can be read day first or month first, and was stored according to the \
          database's DateStyle; give the column `date_order: dmy` or `date_order: mdy`",
-        cell::shown(Cell::Text(date))
+        convert::shown(Cell::Text(date))
     );
     Some(Reason::new(Code::Notice, detail))
 }
@@ -193,8 +193,7 @@ fn ambiguous_date_notice(layout: &Layout, row: Row<'_>) -> Option<Reason> {
 fn fitted<'r>(layout: &'r Layout, row: Row<'r>) -> impl ExactSizeIterator<Item = Cell<'r>> {
     let Layout { empty_as_null, takes, .. } = layout;
     row.iter().enumerate().map(move |(column, cell)| {
-        let is_null = *empty_as_null && cell::is_empty(cell) && !takes[column].is_text();
-        if is_null { Cell::Null } else { cell }
+        if *empty_as_null && convert::is_null(cell, !takes[column].is_text()) { Cell::Null } else { cell }
     })
 }
 

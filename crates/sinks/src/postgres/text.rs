@@ -20,7 +20,7 @@ use super::{
     kind::{ColumnKind, Kind},
     timestamp::{self, format_timestamp, timestamp},
 };
-use crate::cell::{boolean, digits, float, shown, trimmed_text};
+use crate::convert::{boolean, digits, float, shown, trimmed_text};
 
 /// Appends one row in COPY's text format: tab-separated cells followed by a newline. On failure, leaves `out` unchanged
 /// and returns the column's index and the error.

@@ -15,8 +15,8 @@ use tenure_codec::{
 use tenure_core::flow::spec::ParquetType;
 
 use crate::{
-    cell::{boolean, float, is_empty, is_not},
-    exact,
+    convert::{self, number, time},
+    convert::{boolean, float, is_not, is_null},
 };
 
 /// A decimal with up to this many digits is stored as a 64-bit integer, and a longer one as 16 bytes.
@@ -67,7 +67,7 @@ impl ColumnValues {
     /// Makes room for the text of `cells`, if the column stores text.
     pub(super) fn reserve_text<'c>(&mut self, cells: impl Iterator<Item = Cell<'c>>) {
         if matches!(self.kind, ParquetType::Text | ParquetType::Json) {
-            self.bytes.reserve_exact(cells.map(|cell| exact::text(cell).len()).sum());
+            self.bytes.reserve_exact(cells.map(|cell| convert::text(cell).len()).sum());
         }
     }
 
@@ -80,23 +80,23 @@ impl ColumnValues {
     #[inline(always)]
     pub(super) fn push(&mut self, cell: Cell<'_>, empty_as_null: bool) -> Result<(), String> {
         let is_text = matches!(self.kind, ParquetType::Text | ParquetType::Json);
-        if matches!(cell, Cell::Null) || empty_as_null && !is_text && is_empty(cell) {
+        if is_null(cell, empty_as_null && !is_text) {
             self.levels.push(0);
             return Ok(());
         }
         let word = match self.kind {
-            ParquetType::Text => self.append(exact::text(cell).as_bytes()),
+            ParquetType::Text => self.append(convert::text(cell).as_bytes()),
             ParquetType::Json => self.append(json(cell).as_bytes()),
             ParquetType::Boolean => boolean(cell).ok_or_else(|| is_not(cell, &"a boolean"))?.into(),
-            ParquetType::Integer => exact::integer(cell, i32::MIN.into(), i32::MAX.into())? as i64,
-            ParquetType::Bigint => exact::integer(cell, i64::MIN.into(), i64::MAX.into())? as i64,
+            ParquetType::Integer => number::integer(cell, i32::MIN.into(), i32::MAX.into())? as i64,
+            ParquetType::Bigint => number::integer(cell, i64::MIN.into(), i64::MAX.into())? as i64,
             ParquetType::Double => {
                 float(cell).ok_or_else(|| is_not(cell, &"a number in the range of a double"))?.to_bits() as i64
             }
-            ParquetType::Date => exact::day(cell)? + EPOCH_DAYS,
-            ParquetType::Timestamp => exact::instant(cell, true)? + EPOCH_DAYS * DAY_MICROS,
+            ParquetType::Date => time::day(cell)? + EPOCH_DAYS,
+            ParquetType::Timestamp => time::instant(cell, true)? + EPOCH_DAYS * DAY_MICROS,
             ParquetType::Numeric(precision, scale) => {
-                let units = exact::decimal_units(cell, precision, scale)?;
+                let units = number::decimal_units(cell, precision, scale)?;
                 if precision <= MAX_SHORT_PRECISION { units as i64 } else { self.append(&units.to_be_bytes()) }
             }
         };

@@ -8,10 +8,10 @@ use tenure_pipeline::committer::{Member, RejectedRow};
 
 use super::{
     Rows,
-    column::Affinity,
     fault::{ErrorClass, sqlite_error},
     table::Layout,
 };
+use crate::convert::is_null;
 
 /// The error that stopped a flow's rows from being inserted.
 #[derive(Debug)]
@@ -69,14 +69,11 @@ fn insert_rows(db: &Connection, layout: &Layout, member: &Member<Rows>, alone: b
     let mut insert = db.prepare_cached(&layout.insert).map_err(InsertError::of_table)?;
     let mut left_out = LeftOut::default();
     for row in member.rows.iter().cloned().flatten() {
-        let is_null = |cell: Cell<'_>, keeps: Affinity| {
-            table.empty_as_null
-                && keeps.takes_numbers()
-                && matches!(cell, Cell::Text(text) if text.trim_ascii().is_empty())
-        };
         let cells = || {
             let all = batch.rows.row(row).iter().zip(&layout.affinity);
-            all.map(|(cell, keeps)| (if is_null(cell, *keeps) { Cell::Null } else { cell }, keeps))
+            all.map(|(cell, keeps)| {
+                (if is_null(cell, table.empty_as_null && keeps.takes_numbers()) { Cell::Null } else { cell }, keeps)
+            })
         };
         if let Some(key) = &table.repeat_key
             && let Err(error) = key.check_row(|column| matches!(cells().nth(column.cell), Some((Cell::Null, _))))

@@ -1,4 +1,9 @@
-//! Reads the value of a cell, so that all sinks with typed columns accept the same spellings.
+//! Converts a cell to the value of a column, so that all sinks accept the same spellings. A sink only encodes the result.
+
+#![cfg_attr(not(all(feature = "mysql", feature = "s3")), allow(dead_code, reason = "optional sinks use the rest"))]
+
+pub(crate) mod number;
+pub(crate) mod time;
 
 use std::fmt::Display;
 
@@ -15,8 +20,15 @@ pub(crate) fn is_not(cell: Cell<'_>, expected: &dyn Display) -> String {
     format!("{} is not {expected}{remedy}{notation}", shown(cell))
 }
 
+/// Returns whether the cell is stored as NULL. `is_empty_null` is true if the sink has `empty_as_null`, and the column
+/// does not hold text.
+#[inline]
+pub(crate) fn is_null(cell: Cell<'_>, is_empty_null: bool) -> bool {
+    matches!(cell, Cell::Null) || is_empty_null && is_empty(cell)
+}
+
 /// Returns whether the cell is a string that is empty or only whitespace.
-pub(crate) fn is_empty(cell: Cell<'_>) -> bool {
+fn is_empty(cell: Cell<'_>) -> bool {
     matches!(cell, Cell::Text(text) if text.trim_ascii().is_empty())
 }
 
@@ -26,6 +38,16 @@ pub(crate) fn shown(cell: Cell<'_>) -> String {
     match all.char_indices().nth(60) {
         Some((end, _)) => format!("{}...", &all[..end]),
         None => all.into(),
+    }
+}
+
+/// Returns the text that a column of a string type stores for the cell.
+pub(crate) fn text(cell: Cell<'_>) -> &str {
+    match cell {
+        Cell::Text(text) | Cell::Number(text) | Cell::Json(text) => text,
+        Cell::Bool(true) => "true",
+        Cell::Bool(false) => "false",
+        Cell::Null => "",
     }
 }
 

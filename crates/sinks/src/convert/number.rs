@@ -1,14 +1,8 @@
-//! Reads numbers and times for the sinks that must check every value themselves.
+//! Reads numbers without losing digits.
 
-use tenure_codec::{
-    dates,
-    dates::Reading,
-    record::Cell,
-    timestamp::{DAY_MICROS, EPOCH_DAYS, timestamp},
-};
-use time::{OffsetDateTime, format_description::well_known::Rfc2822};
+use tenure_codec::record::Cell;
 
-use crate::cell::{digits, is_not, shown, trimmed_text};
+use super::{digits, is_not, shown};
 
 /// A decimal number of any size.
 #[derive(Clone, Copy, Debug)]
@@ -94,7 +88,6 @@ pub(crate) fn integer(cell: Cell<'_>, min: i128, max: i128) -> Result<i128, Stri
 
 /// Reads a number as [`ExactNumber::fitting`] does, and multiplies it by 10 to the power of `scale`. `precision` must
 /// be at most 38.
-#[cfg(any(test, feature = "s3"))]
 #[inline]
 pub(crate) fn decimal_units(cell: Cell<'_>, precision: u8, scale: u8) -> Result<i128, String> {
     match digits(cell).and_then(|text| plain_units(text, precision, scale)) {
@@ -104,7 +97,6 @@ pub(crate) fn decimal_units(cell: Cell<'_>, precision: u8, scale: u8) -> Result<
 }
 
 /// The fast path of [`decimal_units`], for a short number without an exponent or surplus zeros.
-#[cfg(any(test, feature = "s3"))]
 #[inline]
 fn plain_units(text: &str, precision: u8, scale: u8) -> Option<i64> {
     let unsigned = Some(text.strip_prefix('-').unwrap_or(text)).filter(|it| it.len() <= i64::MAX.ilog10() as usize)?;
@@ -120,55 +112,6 @@ fn plain_units(text: &str, precision: u8, scale: u8) -> Option<i64> {
     let size = size.checked_mul(10_i64.checked_pow(zeros as u32)?)?;
     let fits = whole > 0 && whole + usize::from(scale) <= usize::from(precision);
     fits.then_some(if unsigned.len() < text.len() { -size } else { size })
-}
-
-/// Returns the text that a column of a string type stores for the cell.
-pub(crate) fn text(cell: Cell<'_>) -> &str {
-    match cell {
-        Cell::Text(text) | Cell::Number(text) | Cell::Json(text) => text,
-        Cell::Bool(true) => "true",
-        Cell::Bool(false) => "false",
-        Cell::Null => "",
-    }
-}
-
-/// Reads a time as microseconds since 2000. `zoned` has the same meaning as for [`timestamp`].
-pub(crate) fn instant(cell: Cell<'_>, zoned: bool) -> Result<i64, String> {
-    let expected = "a time such as 2026-01-31T12:00:00Z; for another notation, set the column's `format` or `epoch`";
-    let text = trimmed_text(cell).ok_or_else(|| is_not(cell, &expected))?;
-    let iso = |text: &str| {
-        let text = text.strip_suffix("UTC").or_else(|| text.strip_suffix("GMT")).unwrap_or(text);
-        timestamp(text, zoned).filter(|micros| ![i64::MIN, i64::MAX].contains(micros))
-    };
-    if let Some(micros) = iso(text) {
-        return Ok(micros);
-    }
-    let micros = match (dates::read(text, None), OffsetDateTime::parse(text, &Rfc2822)) {
-        (_, Ok(time)) => {
-            let offset = if zoned { 0 } else { time.offset().whole_seconds() };
-            Some((time.unix_timestamp() + i64::from(offset)) * 1_000_000 - EPOCH_DAYS * DAY_MICROS)
-        }
-        (Some(Reading::Iso(text)), _) => iso(&text),
-        (Some(Reading::Ambiguous), _) => {
-            return Err(format!("{} is ambiguous; set the column's `date_order` to dmy or mdy", shown(cell)));
-        }
-        (Some(Reading::Impossible) | None, _) => iso(&text.replacen('/', "-", 2)),
-    };
-    micros.ok_or_else(|| is_not(cell, &expected))
-}
-
-/// Reads a date as days since 2000. A time of day other than midnight is an error, because it would be lost.
-pub(crate) fn day(cell: Cell<'_>) -> Result<i64, String> {
-    match instant(cell, false)? {
-        micros if micros % DAY_MICROS == 0 && second_places(text(cell)) == 0 => Ok(micros / DAY_MICROS),
-        _ => Err(format!("{} has a time of day, which a date column would drop", shown(cell))),
-    }
-}
-
-/// Counts the decimal places of the seconds in a time, without trailing zeros.
-pub(crate) fn second_places(time: &str) -> usize {
-    let fraction = time.bytes().skip_while(|byte| *byte != b':').skip_while(|byte| !b".,".contains(byte)).skip(1);
-    (1..).zip(fraction.take_while(u8::is_ascii_digit)).filter(|(_, digit)| *digit != b'0').last().map_or(0, |it| it.0)
 }
 
 #[cfg(test)]
