@@ -109,8 +109,9 @@ fn column_holds(value: &[u8], cell: &Cell<'_>, oid: u32) {
     assert!(length.is_none_or(|length| value.len() == length), "{oid} in {} bytes", value.len());
     match (oid, cell) {
         (16, Cell::Bool(b)) => assert_eq!(value, [u8::from(*b)]),
-        (21 | 23 | 20, Cell::Number(n)) => assert!(n.parse() == Ok(whole()) || double(n) == whole() as f64, "{n}"),
-        (21 | 23 | 20, Cell::Text(t)) => assert_eq!(t.trim().parse(), Ok(whole())),
+        (21 | 23 | 20, Cell::Number(n) | Cell::Text(n)) => {
+            assert!(n.trim().parse() == Ok(whole()) || double(n.trim()) == whole() as f64, "{n}");
+        }
         (701, Cell::Number(n)) => assert_eq!(value, double(n).to_be_bytes()),
         // PostgreSQL has no infinite numbers in JSON, and no feed can mean one where it wrote digits.
         (700, Cell::Number(n)) => {

@@ -26,7 +26,7 @@ impl<'t> ExactNumber<'t> {
                 b'1'..=b'9' => span = Some((span.map_or(at, |(first, _)| first), at)),
                 b'.' if point.is_none() => point = Some(at),
                 b'e' | b'E' => {
-                    (end, power) = (at, unsigned[at + 1..].parse::<i32>().ok()?);
+                    (end, power) = (at, unsigned[at + 1..].parse::<i64>().ok()?);
                     break;
                 }
                 _ => return None,
@@ -40,7 +40,7 @@ impl<'t> ExactNumber<'t> {
         Some(ExactNumber {
             is_negative: text.starts_with('-'),
             significant: &unsigned[first..=last],
-            exponent: i64::from(power) + point as i64 - last as i64 - i64::from(last < point),
+            exponent: i64::from(i32::try_from(power).ok()?) + point as i64 - last as i64 - i64::from(last < point),
             length: (last + 1 - first) as i64 - i64::from((first..last).contains(&point)),
         })
     }
@@ -76,6 +76,13 @@ impl PartialEq for ExactNumber<'_> {
     fn eq(&self, other: &Self) -> bool {
         (self.is_negative, self.exponent) == (other.is_negative, other.exponent) && self.digits().eq(other.digits())
     }
+}
+
+/// Reads a 64-bit integer, which may be written as `3.0` or `1e3`.
+#[inline]
+pub(crate) fn whole(cell: Cell<'_>) -> Option<i64> {
+    let text = digits(cell)?;
+    text.parse().ok().or_else(|| ExactNumber::parse(text)?.scaled(0)?.try_into().ok())
 }
 
 /// Reads an integer from `min` to `max`, which may be written as `3.0` or `1e3`.
@@ -124,6 +131,27 @@ mod tests {
     fn only_decimal_numbers_are_parsed() {
         for text in ["", "-", ".", "e5", "1e", "1.2.3", "--1", "0x10", "NaN", "1,5", "1e99999999999", "1e1;"] {
             assert_eq!(ExactNumber::parse(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn an_integer_is_parsed_exactly_from_decimal_or_exponent_notation() {
+        for (text, number) in [
+            ("-7", -7),
+            ("3.0", 3),
+            ("1e3", 1000),
+            ("1.5e1", 15),
+            ("-120e-1", -12),
+            ("0e99999999999", 0),
+            ("-0.0", 0),
+            ("9007199254740993.0", 9_007_199_254_740_993),
+            ("9223372036854775807.00", i64::MAX),
+        ] {
+            assert_eq!(whole(Cell::Number(text)), Some(number), "{text}");
+        }
+        for text in ["1.5", "1e19", "1e999999999", "1e-1", "15e-1", "", ".", "x", "1e", "1.5e-1", "9223372036854775808"]
+        {
+            assert_eq!(whole(Cell::Number(text)), None, "{text}");
         }
     }
 

@@ -8,9 +8,11 @@ use serde_json::value::RawValue;
 use tenure_codec::{
     decoder::compare_numbers,
     record::{Cell, text::json},
-    timestamp::unix_millis,
+    timestamp::{DAY_MICROS, EPOCH_DAYS},
 };
 use tenure_core::flow::spec::FieldType;
+
+use crate::convert::{number::whole, time::instant};
 
 /// The range of integers that are accepted as milliseconds since 1970: the years 1973 to 5138. Timestamps in seconds or
 /// microseconds fall outside it, so they cannot be misread.
@@ -32,15 +34,17 @@ pub(super) fn key(name: &str) -> Result<&CStr, String> {
 }
 
 fn typed(text: &str, wanted: FieldType) -> Result<RawBson, String> {
-    let bare = text.trim();
+    let (bare, cell) = (text.trim(), Cell::Text(text));
     let (value, kind) = match wanted {
         FieldType::String => return Ok(text.into()),
         _ if bare.is_empty() => return Ok(RawBson::Null),
-        FieldType::Long => (long(bare).map(RawBson::Int64), "64-bit integer"),
+        FieldType::Long => (whole(cell).map(RawBson::Int64), "64-bit integer"),
         FieldType::Double => (bare.parse().ok().filter(|it: &f64| it.is_finite()).map(RawBson::Double), "number"),
         FieldType::Decimal => (decimal(bare), "number of up to 34 digits"),
         FieldType::Date => {
-            let millis = long(bare).filter(|it| MILLISECONDS.contains(it)).or_else(|| unix_millis(bare));
+            let millis = whole(cell)
+                .filter(|it| MILLISECONDS.contains(it))
+                .or_else(|| Some((instant(cell, true).ok()? + EPOCH_DAYS * DAY_MICROS).div_euclid(1000)));
             let date = millis.map(|millis| RawBson::DateTime(DateTime::from_millis(millis)));
             (date, "timestamp such as 2026-01-31T12:00:00Z, or milliseconds since 1970")
         }
@@ -86,12 +90,6 @@ fn number(text: &str) -> Option<RawBson> {
     // A double preserves any number with up to 15 significant digits.
     let round_trips = |double: &f64| double.is_normal() && text.len() <= 16 || is_same(text, &format!("{double:e}"));
     text.parse().ok().filter(round_trips).map(RawBson::Double).or_else(|| decimal(text))
-}
-
-/// Parses an integer, including forms such as `7.0` and `1e3`.
-fn long(text: &str) -> Option<i64> {
-    let nearest = || text.parse::<f64>().ok().map(|double| double as i64);
-    text.parse().ok().or_else(|| nearest().filter(|integer| is_same(text, &integer.to_string())))
 }
 
 /// Parses a `Decimal128` without loss. Both the input and the result are checked, because the BSON library also accepts

@@ -4,10 +4,10 @@ use tenure_codec::record::{Cell, text::json};
 
 use super::{
     kind::Kind,
-    number::{numeric, single, whole},
+    number::{numeric, single},
     timestamp::{date, timestamp},
 };
-use crate::convert::{boolean, digits, float, is_not, shown, trimmed_text};
+use crate::convert::{self, boolean, digits, float, is_not, number::whole, shown, trimmed_text};
 
 /// The header of a binary COPY stream.
 pub(super) const HEADER: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";
@@ -39,13 +39,9 @@ pub(super) fn binary_cell(cell: Cell<'_>, kind: Kind, out: &mut Vec<u8>) -> Resu
     }
     let fits = match kind {
         Kind::Bool => boolean(cell).map(|b| out.push(b.into())),
-        Kind::Int2 => {
-            integer(cell).and_then(|i| i16::try_from(i).ok()).map(|i| out.extend_from_slice(&i.to_be_bytes()))
-        }
-        Kind::Int4 => {
-            integer(cell).and_then(|i| i32::try_from(i).ok()).map(|i| out.extend_from_slice(&i.to_be_bytes()))
-        }
-        Kind::Int8 => integer(cell).map(|i| out.extend_from_slice(&i.to_be_bytes())),
+        Kind::Int2 => whole(cell).and_then(|i| i16::try_from(i).ok()).map(|i| out.extend_from_slice(&i.to_be_bytes())),
+        Kind::Int4 => whole(cell).and_then(|i| i32::try_from(i).ok()).map(|i| out.extend_from_slice(&i.to_be_bytes())),
+        Kind::Int8 => whole(cell).map(|i| out.extend_from_slice(&i.to_be_bytes())),
         Kind::Float4 => float(cell).and_then(single).map(|f| out.extend_from_slice(&f.to_be_bytes())),
         Kind::Float8 => float(cell).map(|f| out.extend_from_slice(&f.to_be_bytes())),
         Kind::Numeric => digits(cell).and_then(|text| numeric(text, out)),
@@ -75,21 +71,9 @@ fn write_length(out: &mut [u8], at: usize) {
     out[at..at + 4].copy_from_slice(&length.to_be_bytes());
 }
 
-pub(super) fn integer(cell: Cell<'_>) -> Option<i64> {
-    match cell {
-        Cell::Number(text) => whole(text),
-        Cell::Text(text) => text.trim().parse().ok(),
-        Cell::Null | Cell::Bool(_) | Cell::Json(_) => None,
-    }
-}
-
 fn text(cell: Cell<'_>, max: Option<usize>, out: &mut Vec<u8>) -> Result<(), String> {
     let at = out.len();
-    match cell {
-        Cell::Text(text) | Cell::Number(text) | Cell::Json(text) => out.extend_from_slice(text.as_bytes()),
-        Cell::Bool(b) => out.extend_from_slice(if b { b"true" } else { b"false" }),
-        Cell::Null => {}
-    }
+    out.extend_from_slice(convert::text(cell).as_bytes());
     if memchr::memchr(0, &out[at..]).is_some() {
         return Err(format!("{} contains a NUL character, which PostgreSQL cannot store in text", shown(cell)));
     }

@@ -1,29 +1,6 @@
 //! Converts numbers from text to PostgreSQL's representations. A value is converted to a float only if its column has a
 //! floating-point type, so other values lose no precision.
 
-/// Parses an integer, including forms such as `3.0` and `1e3`.
-pub(super) fn whole(text: &str) -> Option<i64> {
-    text.parse().ok().or_else(|| {
-        let (mantissa, power) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
-        let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-        let mut digits = format!("{whole}{fraction}");
-        let shift = power.parse::<i64>().ok()? - fraction.len() as i64;
-        if digits.contains('0') && digits.trim_start_matches('-').bytes().all(|b| b == b'0') {
-            return Some(0);
-        }
-        if let Ok(zeros) = usize::try_from(shift) {
-            // Append at most 20 zeros. That many already overflow 64 bits, so more would not change the result.
-            digits.extend(std::iter::repeat_n('0', zeros.min(20)));
-        } else {
-            let kept = digits.len().checked_sub(usize::try_from(-shift).ok()?)?;
-            if digits.split_off(kept).bytes().any(|b| b != b'0') {
-                return None;
-            }
-        }
-        digits.parse().ok()
-    })
-}
-
 pub(super) fn single(number: f64) -> Option<f32> {
     let short = number as f32;
     let kept = short.is_infinite() == number.is_infinite() && (short == 0.0) == (number == 0.0);
@@ -99,29 +76,3 @@ pub(super) fn numeric(text: &str, out: &mut Vec<u8>) -> Option<()> {
 /// `MAX_NUMERIC_SCALE` is a separate limit, set by PostgreSQL, on the digits after the decimal point.
 const MAX_NUMERIC_DIGITS: usize = 16_000;
 const MAX_NUMERIC_SCALE: i32 = 16_383;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_integer_is_parsed_exactly_from_decimal_or_exponent_notation() {
-        for (text, number) in [
-            ("-7", -7),
-            ("3.0", 3),
-            ("1e3", 1000),
-            ("1.5e1", 15),
-            ("-120e-1", -12),
-            ("0e99", 0),
-            ("-0.0", 0),
-            ("9007199254740993.0", 9_007_199_254_740_993),
-            ("9223372036854775807.00", i64::MAX),
-        ] {
-            assert_eq!(whole(text), Some(number), "{text}");
-        }
-        for text in ["1.5", "1e19", "1e999999999", "1e-1", "15e-1", "", ".", "x", "1e", "1.5e-1", "9223372036854775808"]
-        {
-            assert_eq!(whole(text), None, "{text}");
-        }
-    }
-}

@@ -16,11 +16,11 @@ use tenure_codec::{
 };
 
 use super::{
-    encode::{binary_cell, integer, uuid},
+    encode::{binary_cell, uuid},
     kind::{ColumnKind, Kind},
     timestamp::{self, format_timestamp, timestamp},
 };
-use crate::convert::{boolean, digits, float, shown, trimmed_text};
+use crate::convert::{boolean, digits, float, number::whole, shown, trimmed_text};
 
 /// Appends one row in COPY's text format: tab-separated cells followed by a newline. On failure, leaves `out` unchanged
 /// and returns the column's index and the error.
@@ -123,7 +123,7 @@ fn one(cell: Cell<'_>, kind: Kind) -> Result<Cow<'_, str>, String> {
     // The value has been validated, so none of these conversions fails.
     let text = match kind {
         Kind::Bool => boolean(cell).map(|b| b.to_string().into()),
-        Kind::Int2 | Kind::Int4 | Kind::Int8 => integer(cell).map(|i| i.to_string().into()),
+        Kind::Int2 | Kind::Int4 | Kind::Int8 => whole(cell).map(|i| i.to_string().into()),
         Kind::Float4 => float(cell).map(|f| format!("{:e}", f as f32).into()),
         Kind::Float8 => float(cell).map(|f| format!("{f:e}").into()),
         Kind::Numeric => digits(cell).map(Cow::from),

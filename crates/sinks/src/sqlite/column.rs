@@ -12,6 +12,8 @@ use rusqlite::{
 };
 use tenure_codec::record::Cell;
 
+use crate::convert::number::ExactNumber;
+
 /// How a column converts the values that are inserted into it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Affinity {
@@ -181,21 +183,7 @@ fn exactly(number: &str) -> ValueRef<'_> {
 fn round_trips(float: f64, number: &str) -> bool {
     // A float preserves any 15 significant digits, which covers most numbers.
     let is_short = number.len() <= 16 && !number.contains(['e', 'E']);
-    is_short || (float.is_finite() && digits(&format!("{float:e}")) == digits(number))
-}
-
-/// Returns a number's significant digits, and the position of the decimal point relative to the first of them.
-fn digits(number: &str) -> Option<(String, i64)> {
-    let (digits, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
-    let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
-    let whole = whole.trim_start_matches('-');
-    let all = [whole, fraction].concat();
-    let significant = all.trim_start_matches('0');
-    if significant.is_empty() {
-        return Some((String::new(), 0));
-    }
-    let point = whole.len() as i64 - (all.len() - significant.len()) as i64;
-    Some((significant.trim_end_matches('0').to_owned(), point.checked_add(exponent.parse().ok()?)?))
+    is_short || (float.is_finite() && ExactNumber::parse(&format!("{float:e}")) == ExactNumber::parse(number))
 }
 
 /// Returns whether SQLite would convert this text to a number.
