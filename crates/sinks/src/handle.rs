@@ -116,7 +116,7 @@ impl<T: FlowTable> FlowSink for DatabaseSink<T> {
     }
 
     fn blocked(&self) -> Option<Reason> {
-        self.retries.error().or_else(|| self.table.blocked())
+        self.table.blocked().or_else(|| self.retries.error())
     }
 
     fn warning(&self) -> Option<Reason> {

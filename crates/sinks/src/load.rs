@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use tenure_codec::record::Batch;
+use tenure_core::flow::Reason;
 use tenure_pipeline::committer::{Nonce, Payload, RejectedRow};
 
 use crate::{retry::Retries, skipped::SkippedRows};
@@ -67,6 +68,10 @@ impl<T: OwnLoad> Payload for Load<T> {
 
     fn is_replay(&self) -> bool {
         !self.batch.replayed.is_empty()
+    }
+
+    fn outlasts(&self, error: &Reason) -> bool {
+        self.retries.continue_after(error, true)
     }
 
     fn skipped(&self, nonce: Nonce) -> u64 {

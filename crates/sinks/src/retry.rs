@@ -3,17 +3,10 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
-use tenure_core::flow::{Document, Reason, backlog::is_live, guarantees::sends_position};
-
-/// True if a failed write could lose or repeat records, because the flow has no backlog and cannot resume. Examples are
-/// MQTT messages with QoS 0, and a finite feed without a position.
-fn must_keep_batch(flow: &Document) -> bool {
-    !is_live(flow) && !sends_position(flow)
-}
+use tenure_core::flow::{Document, Reason, backlog::must_keep_batch};
 
 /// Decides for how long one flow's write is repeated, and keeps its last error for the flow's status.
 #[derive(Debug)]
-#[cfg_attr(not(any(feature = "mysql", feature = "s3")), allow(dead_code, reason = "optional sinks use the rest"))]
 pub(crate) struct Retries {
     keeps_batch: bool,
     is_stopping: AtomicBool,
@@ -27,7 +20,6 @@ impl Retries {
 
     /// Notes a transient error of the write in flight, and returns true if the write must be repeated. `is_late` says
     /// whether it has been failing for [`RETRY_TIMEOUT`](tenure_pipeline::committer::RETRY_TIMEOUT).
-    #[cfg(any(feature = "mysql", feature = "s3"))]
     pub(crate) fn continue_after(&self, error: &Reason, is_late: bool) -> bool {
         *self.error.lock() = Some(Box::new(error.clone()));
         !self.is_stopping() && (self.keeps_batch || !is_late)
@@ -42,7 +34,6 @@ impl Retries {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
-    #[cfg(any(feature = "mysql", feature = "s3"))]
     pub(crate) fn is_stopping(&self) -> bool {
         self.is_stopping.load(Ordering::Relaxed)
     }

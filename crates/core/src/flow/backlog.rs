@@ -35,6 +35,14 @@ pub fn is_live(flow: &Document) -> bool {
     !is_sent_again && !source.has_pages && can_fail && flow.codec.capabilities().records != RecordForm::Bytes
 }
 
+/// True if a failed write could lose or repeat records, because the flow has no backlog and cannot resume. Examples are
+/// MQTT messages with QoS 0, and a finite feed without a position. The sink then retries the write until the flow stops.
+///
+/// The sender of a pushed record repeats it after an error, so a write that succeeded later would store it twice.
+pub fn must_keep_batch(flow: &Document) -> bool {
+    !is_live(flow) && !sends_position(flow) && !flow.source.capabilities().is_pushed
+}
+
 /// True if the connection of the live flow `old` can stay open when its document is replaced by `new`.
 pub fn keeps_connection(old: &Document, new: &Document) -> bool {
     let (a, b) = (&old.codec, &new.codec);

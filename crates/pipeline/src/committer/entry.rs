@@ -41,6 +41,10 @@ pub trait Payload: Send + Sync + 'static {
     fn is_replay(&self) -> bool {
         false
     }
+    /// Returns whether the batch is retried further, although this transient error has lasted for the usual timeout.
+    fn outlasts(&self, _error: &Reason) -> bool {
+        false
+    }
     /// Returns the number of rows that `on_conflict: skip` left out in the commit attempt with this nonce, or 0 if the
     /// flow does not count them.
     fn skipped(&self, _nonce: Nonce) -> u64 {

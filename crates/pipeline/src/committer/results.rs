@@ -284,9 +284,12 @@ impl<P: Payload> Committer<P> {
     }
 
     /// Schedules the submitted batches for a retry in a transaction of their own, after a backoff. A batch that has
-    /// been failing for `RETRY_TIMEOUT` is reported as failed instead.
+    /// been failing for `RETRY_TIMEOUT` is reported as failed instead, unless it [outlasts](Payload::outlasts) the error.
     fn retry_later(&mut self, now: Moment, mut blocked: Group<P>, reason: &Reason, out: &mut Vec<Effect<P>>) {
-        let timed_out = |entry: &mut Entry<P>| now.since(*entry.blocked_since.get_or_insert(now)) >= RETRY_TIMEOUT;
+        let timed_out = |entry: &mut Entry<P>| {
+            now.since(*entry.blocked_since.get_or_insert(now)) >= RETRY_TIMEOUT
+                && !entry.submission.load.outlasts(reason)
+        };
         for entry in blocked.extract_if(.., timed_out).collect::<Vec<_>>() {
             self.reply(entry, Written::Failed(reason.clone()), out);
         }
@@ -297,7 +300,7 @@ impl<P: Payload> Committer<P> {
     }
 
     /// Handles an unreachable sink. All submitted batches wait for a retry. A batch fails once it has waited for
-    /// `RETRY_TIMEOUT`.
+    /// `RETRY_TIMEOUT`, unless it [outlasts](Payload::outlasts) the error.
     fn on_unreachable(&mut self, now: Moment, entries: Group<P>, reason: &Reason, out: &mut Vec<Effect<P>>) {
         let tries = self.outage.map_or(0, |down| down.tries + 1);
         let since = self.outage.map_or(now, |down| down.since);
@@ -308,7 +311,9 @@ impl<P: Payload> Committer<P> {
         let (bisecting, plain): (Group<P>, Group<P>) = entries.into_iter().partition(|entry| entry.bisection.is_some());
         self.suspects.extend(bisecting.into_iter().map(|entry| vec![entry]));
         self.push_first(plain.into_iter());
-        let late = |entry: &Entry<P>| now.since(since.max(entry.since)) >= RETRY_TIMEOUT;
+        let late = |entry: &Entry<P>| {
+            now.since(since.max(entry.since)) >= RETRY_TIMEOUT && !entry.submission.load.outlasts(reason)
+        };
         for entry in self.take_waiting(late) {
             self.reply(entry, Written::Failed(reason.clone()), out);
         }
