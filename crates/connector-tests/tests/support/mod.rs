@@ -8,6 +8,7 @@ pub(crate) mod columns;
 pub(crate) mod conflicts;
 pub(crate) mod fence;
 pub(crate) mod sinks;
+pub(crate) mod values;
 
 use std::{
     sync::{Arc, LazyLock},
@@ -23,6 +24,22 @@ use tenure_core::{
     token::{Holder, Token},
 };
 use tenure_pipeline::world::World;
+
+/// Defines the module `$module`, with a test for each of the functions in `$contract`. Each test gets a new database.
+#[macro_export]
+macro_rules! contract_tests {
+    ($module:ident, $contract:path, $database:expr; $($promise:ident)+) => {
+        mod $module {
+            use $contract as contract;
+            $(
+                #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+                async fn $promise() {
+                    contract::$promise(&$database).await;
+                }
+            )+
+        }
+    };
+}
 
 /// Timeout for every wait in these tests. It is far longer than anything should take, so reaching it means that the
 /// test has failed.

@@ -123,6 +123,14 @@ pub(crate) trait Database {
     /// Returns the values of column `n`, sorted.
     fn numbers(&self) -> Vec<i64>;
 
+    /// Returns these columns of `t` as text, ordered by the first one. A missing value is `NULL`.
+    fn select(&self, columns: &[&str]) -> Vec<Vec<String>>;
+
+    /// Returns the sink's key in a flow document.
+    fn kind(&self) -> String {
+        self.sink(json!({})).as_object().unwrap().keys().next().unwrap().clone()
+    }
+
     /// Returns the names of all tables, sorted.
     fn tables(&self) -> Vec<String>;
 
@@ -188,6 +196,19 @@ pub(crate) trait Database {
         options.filter(|option| **option == "t").for_each(|name| *name = json!(table));
         sink
     }
+}
+
+/// Implements [`Database::select`] with a function that runs a query and returns its only column. `as_text` returns the
+/// SQL that converts a column to text.
+pub(crate) fn select_with(
+    columns: &[&str],
+    table: &str,
+    as_text: fn(&str) -> String,
+    query: impl FnOnce(&str) -> String,
+) -> Vec<Vec<String>> {
+    let values = Vec::from_iter(columns.iter().map(|name| format!("coalesce({}, 'NULL')", as_text(name)))).join(", ");
+    let lines = query(&format!("SELECT concat_ws('~', {values}, '') FROM {table} ORDER BY {}", columns[0]));
+    lines.lines().map(|line| line.split('~').take(columns.len()).map(str::to_owned).collect()).collect()
 }
 
 /// A sink handle, and the `Grant` with the fencing token that the handle used to claim its fence.

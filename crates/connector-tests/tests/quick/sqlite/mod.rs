@@ -25,14 +25,15 @@ use tenure_sinks::registry::Sinks;
 use crate::support::{
     conflicts::assert_keys,
     sinks::{
-        Database, committed, first_claim, first_claims, grant, open, rows, sinks, spec, unreadable, with_rejected,
-        write,
+        Database, committed, first_claim, first_claims, grant, open, rows, select_with, sinks, spec, unreadable,
+        with_rejected, write,
     },
     world,
 };
 
 crate::fence_contract!(super::File::new());
 crate::archive_contract!(super::File::new());
+crate::value_contract!(super::File::new());
 crate::conflict_contract!(super::File::new());
 crate::columns_contract!(super::File::new());
 
@@ -79,6 +80,19 @@ impl Database for File {
         let db = Connection::open(self.path()).unwrap();
         let mut query = db.prepare("SELECT n FROM t ORDER BY n").unwrap();
         query.query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
+    }
+
+    fn select(&self, columns: &[&str]) -> Vec<Vec<String>> {
+        select_with(
+            columns,
+            "t",
+            |name| format!("CAST({name} AS text)"),
+            |sql| {
+                let db = self.connect();
+                let mut query = db.prepare(sql).unwrap();
+                query.query_map([], |row| row.get::<_, String>(0)).unwrap().map(|line| line.unwrap() + "\n").collect()
+            },
+        )
     }
 
     fn tables(&self) -> Vec<String> {

@@ -2,45 +2,20 @@
 
 use super::{
     commit_faults::{CommitFaults, Cut},
-    database::{Db, server},
+    database::Db,
+    faults::Server as _,
 };
 use crate::support::{
     eventually,
-    sinks::{Database, at, committed, fenced, first_claim, rows, sinks, write},
+    sinks::{Database, committed, fenced, first_claim, rows, sinks, write},
 };
 
 fn through_a_proxy() -> (Db, Db, CommitFaults) {
     let direct = Db::new();
-    let faults = CommitFaults::start(server().port());
-    let cut = Db::at(&faults.proxy.url(&direct.url));
+    let (cut, faults) = direct.behind_proxy();
     // The primary key exposes a wrong retry: if a committed batch were written again, its rows would be rejected.
     direct.sql("CREATE TABLE t (n bigint PRIMARY KEY)");
     (direct, cut, faults)
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_commit_is_not_repeated_if_its_response_is_lost() {
-    let (direct, db, faults) = through_a_proxy();
-    let sinks = sinks("a/1");
-    let (sink, g) = first_claim(db.handle(&sinks, "f")).await;
-    faults.cut_once(Cut::BeforeTheResponse);
-    assert_eq!(write(&sink, &g, 1, at("p", rows(0..3))).await, committed(3, 0));
-    assert!(faults.has_cut());
-    assert_eq!(direct.sql("SELECT count(*) FROM t"), "3");
-    assert_eq!(direct.sql("SELECT count(*) FROM tenure_rejected"), "0");
-    assert_eq!(write(&sink, &g, 2, rows(3..4)).await, committed(1, 0));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_commit_that_never_reached_the_server_is_retried() {
-    let (direct, db, faults) = through_a_proxy();
-    let sinks = sinks("a/1");
-    let (sink, g) = first_claim(db.handle(&sinks, "f")).await;
-    faults.cut_once(Cut::BeforeTheLastMessage);
-    assert_eq!(write(&sink, &g, 1, rows(0..3)).await, committed(3, 0));
-    assert!(faults.has_cut());
-    assert_eq!(direct.sql("SELECT count(*) FROM t"), "3");
-    assert_eq!(direct.sql("SELECT seq FROM tenure_flow_fence"), "1");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -44,6 +44,11 @@ impl CommitFaults {
         self.thaw.send(()).unwrap();
     }
 
+    /// Cancels the scheduled cuts that have not been made, and returns their number.
+    pub(crate) fn cancel_cuts(&self) -> usize {
+        std::mem::take(&mut *self.cut.lock().unwrap()).len()
+    }
+
     /// Returns true if all scheduled cuts have been made.
     pub(crate) fn has_cut(&self) -> bool {
         self.cut.lock().unwrap().is_empty()

@@ -7,7 +7,11 @@ use tenure_pipeline::sink::FlowSink;
 use tenure_sinks::registry::Sinks;
 use tenure_testbed::server::Postgres;
 
-use crate::support::sinks::{Database, open, spec};
+use super::{
+    commit_faults::CommitFaults,
+    faults::{Server, TableLocks},
+};
+use crate::support::sinks::{Database, open, select_with, spec};
 
 /// Returns a server that these tests share. It stops when the process exits.
 pub(crate) fn server() -> &'static Postgres {
@@ -78,6 +82,21 @@ impl Db {
     }
 }
 
+impl Server for Db {
+    fn behind_proxy(&self) -> (Db, CommitFaults) {
+        let faults = CommitFaults::start(server().port());
+        (Db::at(&faults.proxy.url(&self.url)), faults)
+    }
+}
+
+impl TableLocks for Db {
+    async fn lock_table(&self) -> impl Sized {
+        let other_client = self.session("psql").await;
+        other_client.batch_execute("BEGIN; LOCK TABLE t IN SHARE MODE").await.unwrap();
+        other_client
+    }
+}
+
 impl Database for Db {
     fn sink(&self, columns: Value) -> Value {
         self.table("t", columns)
@@ -89,6 +108,10 @@ impl Database for Db {
 
     fn numbers(&self) -> Vec<i64> {
         self.sql("SELECT n FROM t ORDER BY n").lines().map(|n| n.parse().unwrap()).collect()
+    }
+
+    fn select(&self, columns: &[&str]) -> Vec<Vec<String>> {
+        select_with(columns, "t", |name| format!("{name}::text"), |sql| self.sql(sql))
     }
 
     fn tables(&self) -> Vec<String> {

@@ -15,6 +15,7 @@ mod postgres_conflicts;
 mod postgres_gaps;
 mod postgres_without_copy;
 mod postgres_replay;
+mod faults;
 mod fences;
 #[cfg(feature = "s3")]
 mod s3;

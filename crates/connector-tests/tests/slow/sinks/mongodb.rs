@@ -14,7 +14,7 @@ use std::sync::{
 
 use mongodb::{
     Client,
-    bson::{Document, doc},
+    bson::{Bson, Document, doc},
 };
 use serde_json::{Value, json};
 use tenure_pipeline::sink::FlowSink;
@@ -22,6 +22,7 @@ use tenure_sinks::registry::Sinks;
 use tenure_testbed::mongodb::MongoDb;
 use tokio::runtime::Runtime;
 
+use super::{commit_faults::CommitFaults, faults::Server};
 use crate::support::sinks::{Database, open, spec};
 
 /// A server shared by all tests that do not disrupt it.
@@ -34,6 +35,8 @@ struct Mongo {
 
 crate::fence_contract!(super::Mongo::on(&super::SERVER));
 crate::archive_contract!(super::Mongo::on(&super::SERVER));
+crate::value_contract!(super::Mongo::on(&super::SERVER));
+crate::fault_contract!(super::Mongo::on(&super::SERVER));
 crate::conflict_contract!(super::Mongo::on(&super::SERVER));
 
 impl Mongo {
@@ -70,6 +73,13 @@ impl Mongo {
     }
 }
 
+impl Server for Mongo {
+    fn behind_proxy(&self) -> (Mongo, CommitFaults) {
+        let faults = CommitFaults::start(SERVER.port());
+        (Mongo { url: faults.proxy.url(&self.url) }, faults)
+    }
+}
+
 impl Database for Mongo {
     fn sink(&self, fields: Value) -> Value {
         json!({"mongodb": {"url": {"value": self.url}, "collection": "t", "fields": fields}})
@@ -83,6 +93,17 @@ impl Database for Mongo {
         let mut all: Vec<i64> = self.documents("t").iter().map(|one| one.get_i64("n").unwrap()).collect();
         all.sort_unstable();
         all
+    }
+
+    fn select(&self, columns: &[&str]) -> Vec<Vec<String>> {
+        let text = |value: Option<&Bson>| match value {
+            None | Some(Bson::Null) => "NULL".to_owned(),
+            Some(Bson::String(text)) => text.clone(),
+            Some(Bson::DateTime(time)) => time.try_to_rfc3339_string().unwrap(),
+            Some(other) => other.to_string(),
+        };
+        let documents = self.list(doc! { "find": "t", "sort": { columns[0]: 1 }, "batchSize": 1_000_000 });
+        documents.iter().map(|one| columns.iter().map(|name| text(one.get(name))).collect()).collect()
     }
 
     fn tables(&self) -> Vec<String> {

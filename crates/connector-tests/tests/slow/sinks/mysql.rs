@@ -34,8 +34,11 @@ use tenure_pipeline::sink::FlowSink;
 use tenure_sinks::registry::Sinks;
 use tenure_testbed::mysql::{MySqlFlavour, MySqlServer};
 
-use super::commit_faults::CommitFaults;
-use crate::support::sinks::{Claim, Database, first_claim, open, sinks, spec};
+use super::{
+    commit_faults::CommitFaults,
+    faults::{Server, TableLocks},
+};
+use crate::support::sinks::{Claim, Database, first_claim, open, select_with, sinks, spec};
 
 /// Defaults that would damage the data if the sink relied on them.
 const UNHELPFUL_DEFAULTS: &[&str] = &[
@@ -53,6 +56,8 @@ mod on_mysql {
 
     crate::fence_contract!(super::Schema::on(&super::MYSQL));
     crate::archive_contract!(super::Schema::on(&super::MYSQL));
+    crate::value_contract!(super::Schema::on(&super::MYSQL));
+    crate::fault_contract!(super::Schema::on(&super::MYSQL), locks);
     crate::conflict_contract!(super::Schema::on(&super::MYSQL));
     crate::columns_contract!(super::Schema::on(&super::MYSQL));
 }
@@ -62,6 +67,8 @@ mod on_mariadb {
 
     crate::fence_contract!(super::Schema::on(&super::MARIADB));
     crate::archive_contract!(super::Schema::on(&super::MARIADB));
+    crate::value_contract!(super::Schema::on(&super::MARIADB));
+    crate::fault_contract!(super::Schema::on(&super::MARIADB), locks);
     crate::conflict_contract!(super::Schema::on(&super::MARIADB));
     crate::columns_contract!(super::Schema::on(&super::MARIADB));
 }
@@ -104,11 +111,6 @@ impl<'s> Schema<'s> {
         self.at(self.url.replace("tenure", user))
     }
 
-    fn behind_proxy(&self) -> (Schema<'s>, CommitFaults) {
-        let faults = CommitFaults::start(self.server.port);
-        (self.at(format!("mysql://tenure:secret@{}/{}?ssl-mode=DISABLED", faults.proxy.address, self.name)), faults)
-    }
-
     fn sql(&self, sql: &str) -> String {
         self.server.sql(&self.name, sql)
     }
@@ -133,6 +135,19 @@ impl<'s> Schema<'s> {
     }
 }
 
+impl Server for Schema<'_> {
+    fn behind_proxy(&self) -> (Self, CommitFaults) {
+        let faults = CommitFaults::start(self.server.port);
+        (self.at(format!("mysql://tenure:secret@{}/{}?ssl-mode=DISABLED", faults.proxy.address, self.name)), faults)
+    }
+}
+
+impl TableLocks for Schema<'_> {
+    async fn lock_table(&self) -> impl Sized {
+        self.lock("LOCK TABLES t READ")
+    }
+}
+
 impl Database for Schema<'_> {
     fn sink(&self, columns: Value) -> Value {
         json!({ "mysql": { "url": { "value": self.url }, "table": "t", "columns": columns } })
@@ -144,6 +159,10 @@ impl Database for Schema<'_> {
 
     fn numbers(&self) -> Vec<i64> {
         self.sql("SELECT n FROM t ORDER BY n").lines().map(|line| line.parse().unwrap()).collect()
+    }
+
+    fn select(&self, columns: &[&str]) -> Vec<Vec<String>> {
+        select_with(columns, "t", |name| format!("CAST({name} AS char CHARACTER SET utf8mb4)"), |sql| self.sql(sql))
     }
 
     fn tables(&self) -> Vec<String> {

@@ -19,6 +19,8 @@ use crate::support::{
 };
 
 crate::fence_contract!(super::Db::new());
+crate::value_contract!(super::Db::new());
+crate::fault_contract!(super::Db::new(), locks);
 
 fn batch<'a, R: AsRef<[Cell<'a>]>>(rows: impl IntoIterator<Item = R>) -> Batch {
     Batch { rows: rows.into_iter().collect(), ..Batch::default() }

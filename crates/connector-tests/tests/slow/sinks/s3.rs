@@ -14,7 +14,8 @@ use tenure_testbed::{
     proxy::FaultProxy,
 };
 
-use crate::support::sinks::{Claim, Database, first_claim, open, sinks, spec};
+use super::{commit_faults::CommitFaults, faults::Server};
+use crate::support::sinks::{Claim, Database, first_claim, open, select_with, sinks, spec};
 
 static SERVER: LazyLock<Minio> = LazyLock::new(Minio::start);
 
@@ -42,15 +43,19 @@ crate::archive_contract!(super::Lake::on(&super::SERVER);
     any_text_stays_text
 );
 
+crate::value_contract!(super::Lake::on(&super::SERVER));
+crate::fault_contract!(super::Lake::on(&super::SERVER));
+
 /// One test's bucket.
 struct Lake<'s> {
     server: &'s Minio,
     bucket: String,
+    endpoint: String,
 }
 
 impl Lake<'_> {
     fn on(server: &Minio) -> Lake<'_> {
-        Lake { server, bucket: server.bucket() }
+        Lake { server, bucket: server.bucket(), endpoint: server.endpoint() }
     }
 
     /// Opens the flow `f` in a process of its own, with `settings` in place of the default ones.
@@ -78,10 +83,18 @@ impl Lake<'_> {
     }
 }
 
+impl Server for Lake<'_> {
+    fn behind_proxy(&self) -> (Self, CommitFaults) {
+        let faults = CommitFaults::start(self.server.port);
+        let endpoint = format!("http://{}", faults.proxy.address);
+        (Lake { server: self.server, bucket: self.bucket.clone(), endpoint }, faults)
+    }
+}
+
 impl Database for Lake<'_> {
     fn sink(&self, columns: Value) -> Value {
         json!({ "s3": {
-            "url": format!("s3://{}/t", self.bucket), "endpoint": self.server.endpoint(), "columns": columns,
+            "url": format!("s3://{}/t", self.bucket), "endpoint": self.endpoint, "columns": columns,
             "access_key": { "value": ACCESS_KEY }, "secret_key": { "value": SECRET_KEY },
         } })
     }
@@ -93,6 +106,11 @@ impl Database for Lake<'_> {
     fn numbers(&self) -> Vec<i64> {
         let numbers = self.server.query(&self.bucket, "SELECT n FROM 't/*/*.parquet' ORDER BY n");
         numbers.lines().map(|line| line.parse().unwrap()).collect()
+    }
+
+    fn select(&self, columns: &[&str]) -> Vec<Vec<String>> {
+        let query = |sql: &str| self.server.query(&self.bucket, sql);
+        select_with(columns, "'t/*/*.parquet'", |name| format!("{name}::text"), query)
     }
 
     fn tables(&self) -> Vec<String> {

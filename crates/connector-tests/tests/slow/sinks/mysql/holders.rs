@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use serde_json::json;
 
 use super::Schema;
+use crate::sinks::faults::Server as _;
 use crate::{
     sinks::commit_faults::Cut,
     support::{eventually, sinks::*},

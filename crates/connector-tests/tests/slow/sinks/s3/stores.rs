@@ -5,10 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde_json::{Map, json};
 use tenure_core::flow::reason::Code;
 use tenure_system::access::FlowAccess;
-use tenure_testbed::{
-    minio::Minio,
-    proxy::{FaultProxy, Towards},
-};
+use tenure_testbed::proxy::{FaultProxy, Towards};
 
 use super::{Lake, SERVER};
 use crate::support::{eventually, sinks::*};
@@ -82,27 +79,6 @@ async fn a_flow_needs_permission_to_use_the_aws_credentials_of_its_node() {
             .is_ok()
     };
     assert_eq!(["FEED_*", "AWS_ACCESS_KEY_ID"].map(opens), [false, true]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upload_of_a_finite_feed_is_retried_until_an_outage_ends() {
-    let server = Minio::start();
-    let lake = Lake::on(&server);
-    let (sinks, sink) = (sinks("a/1"), lake.sink(json!({ "n": { "at": "/n", "type": "bigint" } })));
-    let specs = [finite_spec("f0", sink.clone()), finite_spec("f1", sink.clone()), spec("f2", sink)];
-    let flows = specs.map(|spec| (open(&sinks, &spec), grant(&spec.id.to_string(), 1, 1)));
-    for (sink, grant) in &flows {
-        sink.claim(grant).await.unwrap();
-    }
-    server.kill();
-    let [kept, stopped, live] = [0, 1, 2].map(|n| start_write(&flows[n], 1, rows([n as i64])));
-    eventually("the outage is reported", || flows[0].0.blocked().is_some_and(|it| it.code == Code::SinkUnreachable))
-        .await;
-    flows[1].0.begin_stop();
-    assert_eq!(failure(stopped.await.unwrap()).code, Code::SinkUnreachable);
-    assert_eq!(failure(live.await.unwrap()).code, Code::SinkUnreachable);
-    server.resume();
-    assert_eq!((kept.await.unwrap(), flows[0].0.blocked(), lake.numbers()), (committed(1, 0), None, vec![0]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
