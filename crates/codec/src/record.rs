@@ -166,6 +166,16 @@ impl Rows {
     /// Sets the value of a cell in the last row. Panics if the value has 4 GiB or more.
     #[inline(always)]
     pub fn set(&mut self, column: usize, cell: Cell<'_>) {
+        self.store(self.cells.len() - self.width as usize + column, cell);
+    }
+
+    /// Replaces a cell of any row.
+    pub fn replace(&mut self, row: usize, column: usize, cell: Cell<'_>) {
+        self.store(row * self.width as usize + column, cell);
+    }
+
+    #[inline(always)]
+    fn store(&mut self, index: usize, cell: Cell<'_>) {
         let (kind, value) = match cell {
             Cell::Null => (CellKind::Null, ""),
             Cell::Bool(true) => (CellKind::True, ""),
@@ -175,9 +185,9 @@ impl Rows {
             Cell::Json(value) => (CellKind::Json, value),
         };
         let length = u32::try_from(value.len()).expect("a record has at most 64 MiB");
-        let (start, last) = (self.text.len(), self.cells.len() - self.width as usize);
+        let start = self.text.len();
         self.text.push_str(value);
-        self.cells[last + column] = StoredCell { kind, start, length };
+        self.cells[index] = StoredCell { kind, start, length };
     }
 
     /// Adds `extra` temporary cells to the last row. Until [`Rows::narrow`] removes them, only [`Rows::set`],

@@ -42,5 +42,5 @@ pub fn not_built(kind: &str) -> Reason {
 pub fn check_row(sink: &Sink, row: Row<'_>) -> Result<(), String> {
     let Some((kind, table)) = find(sink.kind()).zip(sink.table()) else { return Ok(()) };
     let mut cells = table.columns.iter().zip(row.iter());
-    cells.try_for_each(|((name, column), cell)| kind.check_value(name, column.sql_type(), cell, table.empty_as_null))
+    cells.try_for_each(|((name, column), cell)| kind.check_value(name, column, cell, table.empty_as_null))
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tenure_codec::record::Cell;
 use tenure_core::flow::{
     Reason, Spec,
-    spec::{Database, DatabaseAddress},
+    spec::{Column, Database, DatabaseAddress},
 };
 use tenure_pipeline::{
     sink::{FlowSink, Hub},
@@ -32,14 +32,8 @@ pub(crate) trait DatabaseKind: Sync {
     /// Creates a hub, without connecting yet. May block, and must be called inside a Tokio runtime.
     fn start(&self, settings: HubSettings<'_>) -> Result<Arc<dyn DatabaseHub>, Reason>;
 
-    /// Checks, without a server, that a column with the declared type `wanted` accepts `cell`.
-    fn check_value(
-        &self,
-        column: &str,
-        wanted: Option<&str>,
-        cell: Cell<'_>,
-        empty_as_null: bool,
-    ) -> Result<(), String>;
+    /// Checks, without a server, that a column with its declared type accepts `cell`.
+    fn check_value(&self, name: &str, column: &Column, cell: Cell<'_>, empty_as_null: bool) -> Result<(), String>;
 }
 
 /// What a new hub needs to know.

@@ -67,6 +67,7 @@ pub(crate) enum AlterObstacle {
 pub(crate) struct WantedColumn {
     pub(crate) name: Box<str>,
     sql_type: Option<Box<str>>,
+    rounds: bool,
 }
 
 impl WantedColumn {
@@ -101,11 +102,15 @@ impl WantedTable {
     /// Panics if the sink has no table.
     pub(crate) fn of(sink: &dyn SinkSettings, dialect: &'static SqlDialect) -> WantedTable {
         let table = sink.table().expect("an SQL sink has a table");
-        let column =
-            |name: &str, sql_type: Option<&str>| WantedColumn { name: name.into(), sql_type: sql_type.map(Box::from) };
-        let mut columns = Vec::from_iter(table.columns.iter().map(|(name, it)| column(name, it.sql_type())));
+        let column = |name: &str, sql_type: Option<&str>, rounds| WantedColumn {
+            name: name.into(),
+            sql_type: sql_type.map(Box::from),
+            rounds,
+        };
+        let mut columns =
+            Vec::from_iter(table.columns.iter().map(|(name, it)| column(name, it.sql_type(), it.rounds())));
         if columns.is_empty() {
-            columns.push(column("record", dialect.record_type));
+            columns.push(column("record", dialect.record_type, false));
         }
         WantedTable { dialect, name: table.name.into(), columns, adds_columns: sink.adds_columns() }
     }
@@ -113,6 +118,16 @@ impl WantedTable {
     /// Returns the names of the columns, in the order of a row's cells.
     pub(crate) fn column_names(&self) -> Vec<Box<str>> {
         self.columns.iter().map(|column| column.name.clone()).collect()
+    }
+
+    /// True if the column with this index has `round: true`.
+    pub(crate) fn rounds(&self, column: usize) -> bool {
+        self.columns[column].rounds
+    }
+
+    /// Describes the options that keep the flow from sharing a statement with flows that lack them.
+    pub(crate) fn options(&self) -> String {
+        String::from_iter(self.columns.iter().filter(|it| it.rounds).map(|it| format!("; round: {}", it.name)))
     }
 
     /// Returns the column definitions for `CREATE TABLE`.
@@ -212,7 +227,7 @@ mod tests {
 
     #[test]
     fn an_added_column_loses_not_null_and_is_never_a_key() {
-        let column = |sql_type: &str| WantedColumn { name: "c".into(), sql_type: Some(sql_type.into()) };
+        let column = |sql_type: &str| WantedColumn { name: "c".into(), sql_type: Some(sql_type.into()), rounds: false };
         for (sql_type, nullable) in [
             ("bigint  NOT NULL", Some("bigint")),
             ("numeric(10, 2)not null", Some("numeric(10, 2)")),

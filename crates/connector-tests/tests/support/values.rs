@@ -27,6 +27,7 @@ macro_rules! value_contract {
     ($database:expr) => {
         $crate::contract_tests!(stored, $crate::support::values, $database;
             values_are_stored_as_the_manual_says
+            round_stores_the_nearest_value_that_the_column_can_hold
             verify_accepts_intact_rows_and_finds_a_duplicate_and_a_hole
         );
     };
@@ -98,6 +99,35 @@ pub(crate) async fn values_are_stored_as_the_manual_says(database: &dyn Database
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
     assert_eq!(written, committed(stored.len() as u64, (cases.len() - stored.len()) as u64));
+}
+
+pub(crate) async fn round_stores_the_nearest_value_that_the_column_can_hold(database: &dyn Database) {
+    let mut cases =
+        vec![("bigint", "-7.5", "-8"), ("bigint", "0.49", "0"), ("double precision", "0.25000000000000000001", "0.25")];
+    // MongoDB has no type with a scale, and its `date` holds a time.
+    if database.kind() != "mongodb" {
+        cases.extend([("numeric(6,2)", "99.995", "100"), ("date", "2026-01-31T23:30:00-05:00", "2026-01-31")]);
+    }
+    if ["postgres", "mysql"].contains(&&*database.kind()) {
+        cases.extend([
+            ("timestamptz(0)", "2026-01-31T13:00:00.5+01:00", "2026-01-31 12:00:01"),
+            ("float4", "0.50000000001", "0.5"),
+        ]);
+    }
+    let names = Vec::from_iter((0..cases.len()).map(|at| format!("v{at}")));
+    let column =
+        |(name, case): (&String, &(&str, _, _))| (name.clone(), json!({ "at": "/v", "type": case.0, "round": true }));
+    let columns = Value::Object(names.iter().zip(&cases).map(column).collect());
+    let (sink, g) = first_claim(open(&sinks("a/1"), &spec("f", database.sink(columns)))).await;
+    let row = Vec::from_iter(cases.iter().map(|case| Cell::Text(case.1)));
+    assert_eq!(
+        write(&sink, &g, 1, Batch { rows: [row].into_iter().collect(), ..Batch::default() }).await,
+        committed(1, 0)
+    );
+    let stored = database.select(&Vec::from_iter(names.iter().map(String::as_str))).remove(0);
+    for ((sql_type, given, expected), stored) in cases.into_iter().zip(stored) {
+        assert!(is_same(sql_type, &stored, expected), "{given} as {sql_type} is {stored}");
+    }
 }
 
 pub(crate) async fn verify_accepts_intact_rows_and_finds_a_duplicate_and_a_hole(database: &dyn Database) {

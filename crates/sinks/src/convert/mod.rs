@@ -3,6 +3,7 @@
 #![cfg_attr(not(all(feature = "mysql", feature = "s3")), allow(dead_code, reason = "optional sinks use the rest"))]
 
 pub(crate) mod number;
+pub(crate) mod round;
 pub(crate) mod time;
 
 use std::fmt::Display;
@@ -11,6 +12,9 @@ use tenure_codec::{
     numbers::settings_for_number,
     record::{Cell, text::json},
 };
+
+/// The remedy for a value that is more precise than its column.
+pub(crate) const ALLOW_ROUNDING: &str = "set `round: true` on the column to allow that";
 
 /// Returns the error for a cell that is not the `expected` kind of value.
 pub(crate) fn is_not(cell: Cell<'_>, expected: &dyn Display) -> String {

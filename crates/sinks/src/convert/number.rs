@@ -2,7 +2,7 @@
 
 use tenure_codec::record::Cell;
 
-use super::{digits, is_not, shown};
+use super::{ALLOW_ROUNDING, digits, is_not, shown};
 
 /// A decimal number of any size.
 #[derive(Clone, Copy, Debug)]
@@ -50,7 +50,7 @@ impl<'t> ExactNumber<'t> {
         let number = digits(cell).and_then(ExactNumber::parse).ok_or_else(|| is_not(cell, &"a number"))?;
         let whole = i64::from(precision) - i64::from(scale);
         if number.exponent < -i64::from(scale) {
-            Err(format!("{} would be rounded to {scale} decimal places", shown(cell)))
+            Err(format!("{} would be rounded to {scale} decimal places; {ALLOW_ROUNDING}", shown(cell)))
         } else if number.length + number.exponent > whole {
             Err(format!("{} has more than {whole} digits before the decimal point", shown(cell)))
         } else {

@@ -8,7 +8,7 @@ use tenure_codec::{
 };
 use time::{OffsetDateTime, format_description::well_known::Rfc2822};
 
-use super::{is_not, shown, text, trimmed_text};
+use super::{ALLOW_ROUNDING, is_not, shown, text, trimmed_text};
 
 /// Reads a time as microseconds since 2000. `zoned` has the same meaning as for [`timestamp`].
 pub(crate) fn instant(cell: Cell<'_>, zoned: bool) -> Result<i64, String> {
@@ -39,7 +39,7 @@ pub(crate) fn instant(cell: Cell<'_>, zoned: bool) -> Result<i64, String> {
 pub(crate) fn day(cell: Cell<'_>) -> Result<i64, String> {
     match instant(cell, false)? {
         micros if micros % DAY_MICROS == 0 && second_places(text(cell)) == 0 => Ok(micros / DAY_MICROS),
-        _ => Err(format!("{} has a time of day, which a date column would drop", shown(cell))),
+        _ => Err(format!("{} has a time of day, which a date column would drop; {ALLOW_ROUNDING}", shown(cell))),
     }
 }
 

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use mongodb::bson::{RawBson, RawDocumentBuf, rawdoc};
 use parking_lot::Mutex;
 use tenure_codec::record::{Batch, Cell, Row, Rows};
-use tenure_core::flow::spec::{FieldType, MongoDbSink, OnConflict};
+use tenure_core::flow::spec::{MongoDbSink, OnConflict};
 use tenure_pipeline::committer::{RejectedRow, Target};
 
 use super::{
     collections::UniqueKey,
     conflict::{ConflictRule, DocumentWrite, key_value},
-    value::{key, value},
+    value::{FieldRule, key, value},
 };
 use crate::{
     load::{Load, OwnLoad},
@@ -28,7 +28,7 @@ pub(super) struct Shape {
     pub(super) about: Box<str>,
     /// The names of the mapped fields. If empty, the entire record becomes the document.
     pub(super) fields: Vec<Box<str>>,
-    types: Vec<Option<FieldType>>,
+    rules: Vec<FieldRule>,
     pub(super) on_conflict: Option<OnConflict>,
     /// The collection's unique indexes, as read during the latest claim. They are read only if the flow has
     /// `on_conflict`.
@@ -39,9 +39,9 @@ pub(super) struct Shape {
 impl Shape {
     pub(super) fn of(sink: &MongoDbSink, about: Box<str>, repeat_key: Option<Arc<RepeatKey>>) -> Shape {
         let fields = sink.fields.keys().map(|name| name.as_str().into()).collect();
-        let types = sink.fields.values().map(|field| field.sql_type().and_then(FieldType::named)).collect();
+        let rules = sink.fields.values().map(FieldRule::of).collect();
         let (collection, on_conflict) = (sink.collection.as_str().into(), sink.on_conflict);
-        Shape { collection, about, fields, types, on_conflict, keys: Mutex::default(), repeat_key }
+        Shape { collection, about, fields, rules, on_conflict, keys: Mutex::default(), repeat_key }
     }
 
     pub(super) fn set_keys(&self, keys: &[UniqueKey]) {
@@ -76,11 +76,11 @@ impl Shape {
 
     fn mapped_document(&self, row: Row<'_>) -> Result<RawDocumentBuf, String> {
         let mut document = RawDocumentBuf::new();
-        for ((name, wanted), cell) in self.fields.iter().zip(&self.types).zip(row.iter()) {
+        for ((name, rule), cell) in self.fields.iter().zip(&self.rules).zip(row.iter()) {
             if &**name == "_id" && cell == Cell::Null {
                 return Err("field _id: the value is missing or null in the record".to_owned());
             }
-            document.append(key(name)?, value(cell, *wanted).map_err(|error| format!("field {name}: {error}"))?);
+            document.append(key(name)?, rule.value(cell).map_err(|error| format!("field {name}: {error}"))?);
         }
         Ok(document)
     }

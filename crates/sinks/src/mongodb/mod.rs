@@ -35,7 +35,7 @@ use tenure_core::{
     flow::{
         Reason, Spec,
         reason::Code,
-        spec::{FieldType, Sink},
+        spec::{Column, Sink},
     },
     id::FlowId,
     token::Token,
@@ -79,8 +79,8 @@ impl DatabaseKind for MongoDbSinks {
         Ok(Arc::new(MongoDbHub::start(url, application_name, world)))
     }
 
-    fn check_value(&self, field: &str, wanted: Option<&str>, cell: Cell<'_>, _: bool) -> Result<(), String> {
-        value::value(cell, wanted.and_then(FieldType::named)).map(drop).map_err(|why| format!("field {field}: {why}"))
+    fn check_value(&self, name: &str, column: &Column, cell: Cell<'_>, _: bool) -> Result<(), String> {
+        value::FieldRule::of(column).value(cell).map(drop).map_err(|why| format!("field {name}: {why}"))
     }
 }
 

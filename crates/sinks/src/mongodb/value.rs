@@ -10,13 +10,36 @@ use tenure_codec::{
     record::{Cell, text::json},
     timestamp::{DAY_MICROS, EPOCH_DAYS},
 };
-use tenure_core::flow::spec::FieldType;
+use tenure_core::flow::spec::{Column, FieldType};
 
-use crate::convert::{number::whole, time::instant};
+use crate::convert::{
+    number::whole,
+    round::{Precision, with_rounded},
+    time::instant,
+};
 
 /// The range of integers that are accepted as milliseconds since 1970: the years 1973 to 5138. Timestamps in seconds or
 /// microseconds fall outside it, so they cannot be misread.
 const MILLISECONDS: std::ops::Range<i64> = 100_000_000_000..100_000_000_000_000;
+
+/// How the cells of one mapped field are converted.
+#[derive(Clone, Copy)]
+pub(super) struct FieldRule {
+    wanted: Option<FieldType>,
+    precision: Option<Precision>,
+}
+
+impl FieldRule {
+    pub(super) fn of(field: &Column) -> FieldRule {
+        let wanted = field.sql_type().and_then(FieldType::named);
+        let rounds = field.rounds() && wanted == Some(FieldType::Long);
+        FieldRule { wanted, precision: rounds.then_some(Precision::Places(0)) }
+    }
+
+    pub(super) fn value(self, cell: Cell<'_>) -> Result<RawBson, String> {
+        with_rounded(cell, self.precision, |cell| value(cell, self.wanted))
+    }
+}
 
 /// Converts the cell to the `wanted` type or, if there is none, to the BSON type that matches its JSON type.
 pub(super) fn value(cell: Cell<'_>, wanted: Option<FieldType>) -> Result<RawBson, String> {

@@ -1,5 +1,7 @@
 //! Reads a column's type, as the server reports it or as a flow document declares it.
 
+use crate::convert::round::Precision;
+
 /// The values that a column can store unchanged.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) enum Kind {
@@ -130,6 +132,19 @@ impl Kind {
             "time" => Kind::Time { places: first.unwrap_or(0) },
             _ => Kind::Other,
         }
+    }
+
+    /// Returns the precision to which `round: true` rounds a value.
+    pub(super) fn precision(&self) -> Option<Precision> {
+        Some(match *self {
+            Kind::Integer { .. } => Precision::Places(0),
+            Kind::Decimal { scale, .. } | Kind::Float { digits: Some((_, scale)), .. } => Precision::Places(scale),
+            Kind::Float { is_single: true, .. } => Precision::Single,
+            Kind::Float { is_single: false, .. } => Precision::Double,
+            Kind::Date => Precision::Day,
+            Kind::DateTime { places } => Precision::SecondPlaces(places as u8),
+            _ => return None,
+        })
     }
 
     /// True if an empty string is a value of this type, so that `empty_as_null` does not apply.

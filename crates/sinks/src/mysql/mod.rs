@@ -34,7 +34,7 @@ use tenure_core::{
         Reason, Spec,
         guarantees::{Replay, guarantees},
         reason::Code,
-        spec::Sink,
+        spec::{Column, Sink},
     },
     id::FlowId,
     token::Token,
@@ -56,6 +56,7 @@ pub use self::{
 use crate::{
     check_login::CheckLogin,
     column_adder::ColumnAdder,
+    convert::round::with_rounded,
     database::{DatabaseHub, DatabaseKind, HubSettings},
     handle::DatabaseSink,
     rejections::RejectionStreaks,
@@ -103,19 +104,14 @@ impl DatabaseKind for MySqlSinks {
         }))
     }
 
-    fn check_value(
-        &self,
-        column: &str,
-        wanted: Option<&str>,
-        cell: Cell<'_>,
-        empty_as_null: bool,
-    ) -> Result<(), String> {
-        let declared = kind::declared(wanted);
+    fn check_value(&self, name: &str, column: &Column, cell: Cell<'_>, empty_as_null: bool) -> Result<(), String> {
+        let declared = kind::declared(column.sql_type());
+        let (kind, mut value) = (kind::Kind::parse(&declared), String::new());
         let is_required = declared.contains(" not null") || declared.contains(" primary key");
-        let mut value = String::new();
-        match value::encode(cell, &kind::Kind::parse(&declared), empty_as_null, &mut value) {
-            Ok(()) if is_required && value == "NULL" => Err(format!("column {column}: the value must not be NULL")),
-            result => result.map_err(|why| format!("column {column}: {why}")),
+        let precision = kind.precision().filter(|_| column.rounds());
+        match with_rounded(cell, precision, |cell| value::encode(cell, &kind, empty_as_null, &mut value)) {
+            Ok(()) if is_required && value == "NULL" => Err(format!("column {name}: the value must not be NULL")),
+            result => result.map_err(|why| format!("column {name}: {why}")),
         }
     }
 }

@@ -23,7 +23,7 @@ use super::{
     sql::{TABLE_OPTIONS, identifier, table_name},
 };
 use crate::{
-    convert::is_null,
+    convert::{is_null, round::with_rounded},
     repeat_key::{IndexFlaw, RepeatKey, UniqueIndex},
     wanted_table::{SqlDialect, WantedTable},
 };
@@ -109,7 +109,8 @@ impl Shape {
         };
         let empty = if sink.empty_as_null { "; empty_as_null" } else { "" };
         Shape {
-            target: format!("table {} ({}{conflicts}{empty})", sink.table, columns.join(", ")).into(),
+            target: format!("table {} ({}{conflicts}{empty}{})", sink.table, columns.join(", "), wanted.options())
+                .into(),
             table: sink.table.clone(),
             columns,
             definitions: wanted.definitions(),
@@ -282,12 +283,20 @@ impl Shape {
     /// Replaces the contents of `out` with the comma-separated values of `row`.
     pub(super) fn encode(&self, layout: &Layout, row: Row<'_>, out: &mut String) -> Result<(), String> {
         out.clear();
-        for ((name, column), cell) in self.columns.iter().zip(&layout.columns).zip(row.iter()) {
-            column.encode(cell, self.empty_as_null, out).map_err(|why| format!("column {name}: {why}"))?;
+        for column in 0..self.columns.len() {
+            self.encode_cell(layout, row, column, out)?;
             out.push(',');
         }
         out.pop();
         Ok(())
+    }
+
+    #[inline]
+    fn encode_cell(&self, layout: &Layout, row: Row<'_>, at: usize, out: &mut String) -> Result<(), String> {
+        let column = &layout.columns[at];
+        let precision = self.wanted.rounds(at).then(|| column.kind.precision()).flatten();
+        let encoded = with_rounded(row.cell(at), precision, |cell| column.encode(cell, self.empty_as_null, out));
+        encoded.map_err(|why| format!("column {}: {why}", self.columns[at]))
     }
 }
 

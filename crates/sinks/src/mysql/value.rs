@@ -21,7 +21,7 @@ use crate::{
         number::{self, ExactNumber},
         time::{self, second_places},
     },
-    convert::{boolean, digits, float, is_not, is_null, shown},
+    convert::{ALLOW_ROUNDING, boolean, digits, float, is_not, is_null, shown},
 };
 
 /// Every decimal number with up to this many digits survives the conversion to a `double`.
@@ -86,7 +86,11 @@ pub(super) fn encode(cell: Cell<'_>, kind: &Kind, empty_as_null: bool, out: &mut
         }
         Kind::Date => push_literal(&format_timestamp(time::day(cell)? * DAY_MICROS, "")[..10], out),
         Kind::DateTime { places } | Kind::Time { places } if second_places(text) > places => {
-            let remedy = if places < 6 { "give the column more" } else { "set the column's `format` to allow that" };
+            let remedy = match kind {
+                Kind::DateTime { .. } => ALLOW_ROUNDING,
+                _ if places < 6 => "give the column more",
+                _ => "set the column's `format` to allow that",
+            };
             return error(&format!("would be rounded to {places} decimal places; {remedy}"));
         }
         Kind::DateTime { .. } => push_literal(&format_timestamp(time::instant(cell, true)?, ""), out),
@@ -119,7 +123,7 @@ fn exact_float(cell: Cell<'_>, is_single: bool) -> Result<f64, String> {
         Ok(number)
     } else {
         Err(format!(
-            "{} would be rounded as a {}; use decimal",
+            "{} would be rounded as a {}; use decimal, or {ALLOW_ROUNDING}",
             shown(cell),
             if is_single { "float" } else { "double" }
         ))

@@ -14,8 +14,7 @@ use crate::convert::is_null;
 /// # Errors
 /// Returns the reason why the sink would reject the row.
 pub fn check_value(sql_type: &str, cell: Cell<'_>, empty_as_null: bool) -> Result<(), String> {
-    let sql_type = sql_type.to_ascii_lowercase().split_whitespace().collect::<Vec<_>>().join(" ");
-    let kind = column_kind(&sql_type);
+    let (kind, sql_type) = (column_kind(sql_type), normalised(sql_type));
     if !is_null(cell, empty_as_null && !kind.is_text()) {
         text_cell(cell, kind).map(drop)
     } else if sql_type.contains(" not null") || sql_type.contains(" primary key") {
@@ -25,7 +24,12 @@ pub fn check_value(sql_type: &str, cell: Cell<'_>, empty_as_null: bool) -> Resul
     }
 }
 
-fn column_kind(sql_type: &str) -> ColumnKind {
+fn normalised(sql_type: &str) -> String {
+    sql_type.to_ascii_lowercase().split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+pub(super) fn column_kind(sql_type: &str) -> ColumnKind {
+    let sql_type = normalised(sql_type);
     let length = sql_type.split(['(', ')']).nth(1).and_then(|length| length.trim().parse().ok());
     let kind = match sql_type.split([' ', '(', '[']).next().unwrap_or_default() {
         "bool" | "boolean" => Kind::Bool,

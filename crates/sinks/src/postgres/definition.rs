@@ -53,7 +53,7 @@ impl TableSpec {
             (on_conflict, empty_as_null) => format!(" {on_conflict:?} {empty_as_null}"),
         };
         TableSpec {
-            key: format!("{}({}){options}", sink.table, columns.join(", ")).into(),
+            key: format!("{}({}){options}{}", sink.table, columns.join(", "), table.options()).into(),
             name: sink.table.as_str().into(),
             about,
             create: format!("CREATE TABLE IF NOT EXISTS {quoted} ({})", table.definitions()),

@@ -14,7 +14,7 @@ use super::{
     text,
 };
 use crate::{
-    convert,
+    convert::{self, round::round},
     load::{Load, OwnLoad},
     repeat_key::RepeatKey,
     skipped::SkippedRows,
@@ -66,7 +66,7 @@ impl EncodedRows {
                 || layout.text_fallback.as_ref().is_some_and(|other| Arc::ptr_eq(&encoding.layout, other))
         });
         let mut encoding = begun.map_or_else(|| Encoding::new(layout), |encoding| *encoding);
-        encoding.encode_new_rows(&batch.rows);
+        encoding.encode_new_rows(&mut batch.rows);
         // A batch that has lingered is not marked with `may_wait`.
         EncodedRows { encoding, is_packed, obeys_interval: batch.may_wait || has_linger }
     }
@@ -75,10 +75,10 @@ impl EncodedRows {
 impl Encoded {
     /// Encodes the same batch again for a new table layout.
     pub(super) fn reencode(&self, layout: Arc<Layout>) -> Encoded {
-        let mut encoding = Encoding::new(layout);
-        encoding.encode_new_rows(&self.batch.rows);
+        let (mut encoding, mut batch) = (Encoding::new(layout), Batch { may_wait: false, ..self.batch.clone() });
+        encoding.encode_new_rows(&mut batch.rows);
         Load {
-            batch: Batch { may_wait: false, ..self.batch.clone() },
+            batch,
             rejected_before: self.rejected_before,
             skipped: SkippedRows::new(self.skipped.is_counted()),
             retries: Arc::clone(&self.retries),
@@ -146,7 +146,7 @@ impl Encoding {
     }
 
     /// Encodes the rows that were added since the last call.
-    fn encode_new_rows(&mut self, rows: &Rows) {
+    fn encode_new_rows(&mut self, rows: &mut Rows) {
         let Encoding { layout, bytes, ends, invalid_rows, notice } = self;
         if ends.is_empty() {
             let (max_rows, value_bytes) = rows.capacity();
@@ -154,6 +154,11 @@ impl Encoding {
             ends.reserve(max_rows);
         }
         for row in ends.len()..rows.len() {
+            for &(column, precision) in &layout.rounded {
+                if let Some(rounded) = round(rows.row(row).cell(column), precision) {
+                    rows.replace(row, column, Cell::Text(&rounded));
+                }
+            }
             let cells = || fitted(layout, rows.row(row));
             let fits = match &layout.method {
                 LoadMethod::Binary(kinds) => encode::binary_row(cells(), kinds, bytes),

@@ -1,5 +1,7 @@
 //! PostgreSQL column types, which determine how values are encoded.
 
+use crate::convert::round::Precision;
+
 /// A type that Tenure encodes itself, so that invalid values are detected without involving the server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
@@ -39,6 +41,11 @@ pub(super) enum ColumnKind {
 }
 
 impl ColumnKind {
+    /// Returns the precision to which Tenure must round a value. The server itself rounds all types but integers.
+    pub(super) fn precision(self) -> Option<Precision> {
+        matches!(self, ColumnKind::One(Kind::Int2 | Kind::Int4 | Kind::Int8)).then_some(Precision::Places(0))
+    }
+
     /// Returns whether an empty string is a valid value of this type.
     pub(super) fn is_text(self) -> bool {
         matches!(self, ColumnKind::One(Kind::Text { .. } | Kind::Json | Kind::Jsonb))

@@ -57,7 +57,10 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tenure_codec::{record::Cell, timestamp};
 use tenure_core::{
-    flow::{Reason, Spec, spec::Sink},
+    flow::{
+        Reason, Spec,
+        spec::{Column, Sink},
+    },
     id::FlowId,
     sharing::Pool,
     token::Token,
@@ -84,6 +87,7 @@ pub use self::{inspect::Inspection, packed::PROGRESS_VIEW};
 use crate::{
     check_login::CheckLogin,
     column_adder::ColumnAdder,
+    convert::round::with_rounded,
     database::{DatabaseHub, DatabaseKind, HubSettings},
     handle::DatabaseSink,
     rejections::RejectionStreaks,
@@ -119,15 +123,11 @@ impl DatabaseKind for PostgresSinks {
         "postgres"
     }
 
-    fn check_value(
-        &self,
-        column: &str,
-        wanted: Option<&str>,
-        cell: Cell<'_>,
-        empty_as_null: bool,
-    ) -> Result<(), String> {
-        let Some(wanted) = wanted else { return Ok(()) };
-        declared::check_value(wanted, cell, empty_as_null).map_err(|why| format!("column {column}: {why}"))
+    fn check_value(&self, name: &str, column: &Column, cell: Cell<'_>, empty_as_null: bool) -> Result<(), String> {
+        let Some(sql_type) = column.sql_type() else { return Ok(()) };
+        let precision = declared::column_kind(sql_type).precision().filter(|_| column.rounds());
+        let checked = with_rounded(cell, precision, |cell| declared::check_value(sql_type, cell, empty_as_null));
+        checked.map_err(|why| format!("column {name}: {why}"))
     }
 
     fn start(&self, settings: HubSettings<'_>) -> Result<Arc<dyn DatabaseHub>, Reason> {

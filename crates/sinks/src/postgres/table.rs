@@ -23,6 +23,7 @@ use super::{
     shape,
     sql::{SCHEMA_LOCK, SCHEMA_LOCK_TIMEOUT_SQL, quoted},
 };
+use crate::convert::round::Precision;
 
 /// The method by which rows are written to a table.
 #[derive(Debug)]
@@ -51,6 +52,8 @@ pub(super) struct Layout {
     pub(super) shape: String,
     pub(super) columns: Vec<Box<str>>,
     pub(super) takes: Vec<ColumnKind>,
+    /// The columns whose values Tenure rounds.
+    pub(super) rounded: Vec<(usize, Precision)>,
     pub(super) method: LoadMethod,
     /// The COPY statement.
     pub(super) copy: String,
@@ -330,6 +333,8 @@ fn layout(wanted: &TableSpec, found: TableInfo, key: Option<&Key>, reads: u64) -
     let columns = wanted.columns.iter().map(|name| of_name(name)).collect::<Result<Vec<&Column>, Reason>>()?;
     let takes: Vec<ColumnKind> = columns.iter().map(|column| column.of.takes()).collect();
     let kind = |takes: &ColumnKind| if let ColumnKind::One(kind) = takes { Some(*kind) } else { None };
+    let rounded = (0..takes.len()).filter(|at| wanted.table.rounds(*at));
+    let rounded = Vec::from_iter(rounded.filter_map(|at| Some((at, takes[at].precision()?))));
     let is_like_copy = found.is_plain && columns.iter().all(|column| column.casts_like_copy());
     // Some foreign-data wrappers refuse `COPY`, and the system catalog does not show which.
     let needs_insert = wanted.on_conflict.is_some() || found.refuses_copy || (found.is_foreign && is_like_copy);
@@ -354,6 +359,7 @@ fn layout(wanted: &TableSpec, found: TableInfo, key: Option<&Key>, reads: u64) -
             shape: found.shape.clone(),
             columns: wanted.columns.clone(),
             takes: takes.clone(),
+            rounded: rounded.clone(),
             method,
             copy: format!("COPY {} ({names}) FROM STDIN (FORMAT {format})", wanted.quoted),
             plain_insert: plain_insert.clone(),

@@ -12,10 +12,10 @@ use tenure_codec::{
     record::{Cell, text::json},
     timestamp::{DAY_MICROS, EPOCH_DAYS},
 };
-use tenure_core::flow::spec::ParquetType;
+use tenure_core::flow::spec::{Column, ParquetType};
 
 use crate::{
-    convert::{self, number, time},
+    convert::{self, number, round::Precision, time},
     convert::{boolean, float, is_not, is_null},
 };
 
@@ -48,6 +48,17 @@ pub(super) fn field(name: &str, kind: ParquetType) -> ParquetResult<Type> {
         }
     }
     .build()
+}
+
+/// Returns the precision to which the values of a column of type `kind` are rounded, if it has `round: true`.
+pub(super) fn precision(kind: ParquetType, column: &Column) -> Option<Precision> {
+    match kind {
+        _ if !column.rounds() => None,
+        ParquetType::Integer | ParquetType::Bigint => Some(Precision::Places(0)),
+        ParquetType::Numeric(_, scale) => Some(Precision::Places(scale)),
+        ParquetType::Date => Some(Precision::Day),
+        _ => None,
+    }
 }
 
 pub(super) struct ColumnValues {

@@ -24,7 +24,8 @@ use tenure_core::flow::{
 };
 use tenure_pipeline::committer::RejectedRow;
 
-use super::column::{ColumnValues, field};
+use super::column::{ColumnValues, field, precision};
+use crate::convert::round::{Precision, with_rounded};
 
 /// The key of the flow's state in the file's metadata.
 const METADATA_KEY: &str = "tenure";
@@ -35,16 +36,20 @@ const COLUMN_METADATA_BYTES: usize = 2048;
 pub(super) struct Schema {
     pub(super) names: Vec<Box<str>>,
     kinds: Vec<ParquetType>,
+    /// The precision of each column that has `round: true`. It is empty for a flow without `columns`.
+    precisions: Vec<Option<Precision>>,
     empty_as_null: bool,
 }
 
 impl Schema {
     pub(super) fn of(sink: &S3Sink) -> Schema {
-        let (names, kinds) = (sink.columns.iter().map(|(name, column)| (&**name, column.sql_type())))
-            .chain(sink.columns.is_empty().then_some(("record", None)))
-            .map(|(name, kind)| (Box::from(name), ParquetType::named(kind).unwrap_or(ParquetType::Text)))
-            .unzip();
-        Schema { names, kinds, empty_as_null: sink.empty_as_null }
+        let (names, kinds): (_, Vec<ParquetType>) =
+            (sink.columns.iter().map(|(name, column)| (&**name, column.sql_type())))
+                .chain(sink.columns.is_empty().then_some(("record", None)))
+                .map(|(name, kind)| (Box::from(name), ParquetType::named(kind).unwrap_or(ParquetType::Text)))
+                .unzip();
+        let precisions = kinds.iter().zip(sink.columns.values()).map(|(kind, it)| precision(*kind, it)).collect();
+        Schema { names, kinds, precisions, empty_as_null: sink.empty_as_null }
     }
 
     /// Returns the values of the rows that fit the columns, and the rows that do not. Without any fitting row, the list
@@ -58,7 +63,8 @@ impl Schema {
         let (mut columns, mut invalid) = (Vec::from_iter(self.kinds.iter().enumerate().map(column)), Vec::new());
         for (row, cells) in rows.iter().enumerate() {
             for (index, cell) in cells.iter().enumerate() {
-                if let Err(why) = columns[index].push(cell, self.empty_as_null) {
+                let precision = self.precisions.get(index).copied().flatten();
+                if let Err(why) = with_rounded(cell, precision, |cell| columns[index].push(cell, self.empty_as_null)) {
                     columns[..index].iter_mut().for_each(ColumnValues::pop);
                     invalid.push(RejectedRow { row, error: format!("column {}: {why}", self.names[index]).into() });
                     break;

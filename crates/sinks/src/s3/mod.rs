@@ -18,7 +18,7 @@ use tenure_codec::record::Cell;
 use tenure_core::{
     flow::{
         Reason, Spec,
-        spec::{Database, ParquetType, Secret, Sink},
+        spec::{Column, Database, ParquetType, Secret, Sink},
     },
     id::FlowId,
     token::Token,
@@ -31,8 +31,15 @@ use tenure_system::secret;
 use tokio::sync::OnceCell;
 
 pub use self::reader::S3Reader;
-use self::{archive::S3Archive, column::ColumnValues, handle::FlowFiles, log::FileLog, store::ObjectStore};
+use self::{
+    archive::S3Archive,
+    column::{ColumnValues, precision},
+    handle::FlowFiles,
+    log::FileLog,
+    store::ObjectStore,
+};
 use crate::{
+    convert::round::with_rounded,
     database::{DatabaseHub, DatabaseKind, HubSettings},
     handle::DatabaseSink,
     rejections::RejectionStreaks,
@@ -61,15 +68,11 @@ impl DatabaseKind for S3Sinks {
         Ok(Arc::new(S3Hub { store, world, ledger, probed: OnceCell::new() }))
     }
 
-    fn check_value(
-        &self,
-        column: &str,
-        wanted: Option<&str>,
-        cell: Cell<'_>,
-        empty_as_null: bool,
-    ) -> Result<(), String> {
-        let mut values = ColumnValues::with_capacity(ParquetType::named(wanted).unwrap_or(ParquetType::Text), 1);
-        values.push(cell, empty_as_null).map_err(|why| format!("column {column}: {why}"))
+    fn check_value(&self, name: &str, column: &Column, cell: Cell<'_>, empty_as_null: bool) -> Result<(), String> {
+        let kind = ParquetType::named(column.sql_type()).unwrap_or(ParquetType::Text);
+        let mut values = ColumnValues::with_capacity(kind, 1);
+        let pushed = with_rounded(cell, precision(kind, column), |cell| values.push(cell, empty_as_null));
+        pushed.map_err(|why| format!("column {name}: {why}"))
     }
 }
 

@@ -12,7 +12,7 @@ use rusqlite::{
 };
 use tenure_codec::record::Cell;
 
-use crate::convert::number::ExactNumber;
+use crate::convert::{number::ExactNumber, round::Precision};
 
 /// How a column converts the values that are inserted into it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -147,6 +147,19 @@ pub(super) fn declared(requested: &str) -> Cow<'_, str> {
         _ => format!("{word} text{rest}"),
     }
     .into()
+}
+
+/// Returns the precision that a declared type states. SQLite itself ignores it.
+pub(super) fn precision(declared: &str) -> Option<Precision> {
+    let name = type_name(declared).to_ascii_lowercase();
+    let words = Vec::from_iter(words(&name));
+    match (Affinity::of(&name), words.as_slice()) {
+        (_, ["date", ..]) => Some(Precision::Day),
+        (Affinity::Numbers, ["numeric" | "decimal", _]) => Some(Precision::Places(0)),
+        (Affinity::Numbers, [_, _, scale]) if name.contains(',') => scale.parse().ok().map(Precision::Places),
+        (Affinity::Numbers, _) if name.contains("int") => Some(Precision::Places(0)),
+        _ => None,
+    }
 }
 
 /// Returns the type name without the constraints that follow it.

@@ -11,7 +11,7 @@ use super::{
     fault::{ErrorClass, sqlite_error},
     table::Layout,
 };
-use crate::convert::is_null;
+use crate::convert::{is_null, round::round};
 
 /// The error that stopped a flow's rows from being inserted.
 #[derive(Debug)]
@@ -69,9 +69,13 @@ fn insert_rows(db: &Connection, layout: &Layout, member: &Member<Rows>, alone: b
     let mut insert = db.prepare_cached(&layout.insert).map_err(InsertError::of_table)?;
     let mut left_out = LeftOut::default();
     for row in member.rows.iter().cloned().flatten() {
+        let given = batch.rows.row(row);
+        let rounded =
+            layout.rounded.iter().filter_map(|&(at, precision)| Some((at, round(given.cell(at), precision)?)));
+        let rounded = Vec::from_iter(rounded);
         let cells = || {
-            let all = batch.rows.row(row).iter().zip(&layout.affinity);
-            all.map(|(cell, keeps)| {
+            given.iter().zip(&layout.affinity).enumerate().map(|(at, (cell, keeps))| {
+                let cell = rounded.iter().find(|it| it.0 == at).map_or(cell, |it| Cell::Text(&it.1));
                 (if is_null(cell, table.empty_as_null && keeps.takes_numbers()) { Cell::Null } else { cell }, keeps)
             })
         };

@@ -42,7 +42,7 @@ use tenure_core::{
     flow::{
         Reason, Spec,
         reason::Code,
-        spec::{Database, Sink},
+        spec::{Column, Database, Sink},
     },
     grant::{Grant, Permit},
     id::FlowId,
@@ -101,7 +101,7 @@ impl DatabaseKind for SqliteSinks {
     }
 
     /// SQLite stores any value in a column of any type.
-    fn check_value(&self, _: &str, _: Option<&str>, _: Cell<'_>, _: bool) -> Result<(), String> {
+    fn check_value(&self, _: &str, _: &Column, _: Cell<'_>, _: bool) -> Result<(), String> {
         Ok(())
     }
 }

@@ -9,10 +9,11 @@ use tracing::warn;
 
 use super::{
     alter::add_columns,
-    column::{Affinity, declared},
+    column::{Affinity, declared, precision},
     fault::sqlite_error,
 };
 use crate::{
+    convert::round::Precision,
     repeat_key::{IndexFlaw, RepeatKey, UniqueIndex},
     wanted_table::{SqlDialect, WantedTable},
 };
@@ -52,6 +53,8 @@ pub(super) struct Layout {
     pub(super) insert: String,
     /// Each column's affinity, in the order of the flow's columns.
     pub(super) affinity: Vec<Affinity>,
+    /// The columns whose values are rounded.
+    pub(super) rounded: Vec<(usize, Precision)>,
     /// Whether the table has foreign keys, which SQLite may not check until the commit.
     pub(super) has_foreign_keys: bool,
 }
@@ -85,7 +88,7 @@ impl Table {
             Some(OnConflict::Update) => ", on_conflict: update",
         };
         Table {
-            target: format!("{}({}){how}", sink.table, columns.join(", ")).into(),
+            target: format!("{}({}){how}{}", sink.table, columns.join(", "), wanted.options()).into(),
             create: format!("CREATE TABLE IF NOT EXISTS {} ({})", quoted(&sink.table), wanted.definitions()),
             wanted,
             name: sink.table.as_str().into(),
@@ -190,7 +193,17 @@ impl Table {
         let insert = format!("INSERT INTO {} ({}) VALUES ({marks}){conflict}", quoted(&self.name), names.join(", "));
         // A statement from the cache would not be checked against the current definition of the table.
         db.prepare(&insert)?;
-        Ok(Layout { insert, affinity, has_foreign_keys })
+        Ok(Layout { insert, affinity, rounded: self.rounded(db)?, has_foreign_keys })
+    }
+
+    fn rounded(&self, db: &Connection) -> rusqlite::Result<Vec<(usize, Precision)>> {
+        let mut query = db.prepare_cached("SELECT type FROM pragma_table_info(?) WHERE name = ? COLLATE NOCASE")?;
+        let mut rounded = Vec::new();
+        for (at, name) in self.columns.iter().enumerate().filter(|(at, _)| self.wanted.rounds(*at)) {
+            let declared: Option<String> = query.query_row([&*self.name, name], |row| row.get(0)).optional()?;
+            rounded.extend(declared.as_deref().and_then(precision).map(|precision| (at, precision)));
+        }
+        Ok(rounded)
     }
 
     /// Returns a column's affinity. A column that is not listed in the schema, such as `rowid`, has no type.

@@ -10,7 +10,7 @@ mod time_format;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Additions, Document, ProblemList, RowField};
+use super::{Additions, Document, ProblemList, RowField, is_default};
 use crate::version::Release;
 
 pub use self::{
@@ -83,6 +83,9 @@ pub struct TypedColumn {
     /// `decimal`. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub thousands: Option<Box<str>>,
+    /// Whether to round a value that is more precise than the column, instead of rejecting the record. Default: `false`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub round: bool,
 }
 
 impl TypedColumn {
@@ -152,6 +155,11 @@ impl Column {
         ("sink.s3.columns.*.thousands", Release(0, 4, 0)),
         ("sink.sqlite.columns.*.decimal", Release(0, 4, 0)),
         ("sink.sqlite.columns.*.thousands", Release(0, 4, 0)),
+        ("sink.mongodb.fields.*.round", Release(0, 4, 0)),
+        ("sink.mysql.columns.*.round", Release(0, 4, 0)),
+        ("sink.postgres.columns.*.round", Release(0, 4, 0)),
+        ("sink.s3.columns.*.round", Release(0, 4, 0)),
+        ("sink.sqlite.columns.*.round", Release(0, 4, 0)),
     ];
 
     /// Returns how the setting at `path`, relative to a column, may be filled from a catalog's row.
@@ -211,7 +219,7 @@ impl Column {
     /// Returns the JSON pointer, unless the column stores a converted time or number in place of the value that it
     /// points to.
     pub fn verbatim_pointer(&self) -> Option<&str> {
-        self.pointer().filter(|_| !self.is_time() && self.number_separators().is_none())
+        self.pointer().filter(|_| !self.is_time() && self.number_separators().is_none() && !self.rounds())
     }
 
     /// Returns the header's name as it is written in the document, if the value comes from a header.
@@ -243,6 +251,17 @@ impl Column {
         let Column::Typed(column) = self else { return None };
         let [decimal, thousands] = [&column.decimal, &column.thousands].map(|text| text.as_deref()?.chars().next());
         decimal.or(thousands).map(|_| (decimal.unwrap_or('.'), thousands))
+    }
+
+    /// True if the column has `round: true`.
+    pub fn rounds(&self) -> bool {
+        match self {
+            Column::Typed(column) => column.round,
+            Column::Epoch(column) => column.round,
+            Column::Format(column) => column.round,
+            Column::Meta(column) => column.round,
+            Column::At(_) | Column::Param(_) | Column::Header(_) => false,
+        }
     }
 
     /// Returns the SQL type, if one was given or the column has a default type.

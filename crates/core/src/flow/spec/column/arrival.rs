@@ -40,6 +40,9 @@ pub struct MetaColumn {
     /// are `text` in PostgreSQL, and untyped in SQLite.
     #[serde(rename = "type", default, skip_serializing_if = "Option::is_none")]
     pub sql_type: Option<String>,
+    /// Whether to round a value that is more precise than the column, instead of rejecting the record. Default: `false`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub round: bool,
 }
 
 /// A fact about the message in which a record arrived.

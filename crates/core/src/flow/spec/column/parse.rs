@@ -31,6 +31,8 @@ struct Keys {
     base64: bool,
     decimal: Option<Box<str>>,
     thousands: Option<Box<str>>,
+    #[serde(default)]
+    round: bool,
 }
 
 impl Keys {
@@ -49,6 +51,7 @@ impl Keys {
             base64,
             decimal,
             thousands,
+            round,
         } = self;
         let origin = at_most_one([
             ("at", at.is_some()),
@@ -74,14 +77,17 @@ impl Keys {
         if base64 && header.is_none() && !matches!(meta, Some(MetaName::Key | MetaName::Headers)) {
             return Err(E::custom("`base64` requires `header`, `meta: headers` or `meta: key`"));
         }
+        if round && (param.is_some() || header.is_some()) {
+            return Err(E::custom("`round` requires `at` or `meta`"));
+        }
         Ok(match (at, param, meta, header) {
             (Some(at), ..) => match (epoch, format) {
-                (Some(epoch), _) => Column::Epoch(Box::new(EpochColumn { at, sql_type, epoch })),
-                (_, Some(format)) => Column::Format(Box::new(FormatColumn { at, time_at, sql_type, format })),
-                (None, None) => Column::Typed(TypedColumn { at, sql_type, date_order, decimal, thousands }),
+                (Some(epoch), _) => Column::Epoch(Box::new(EpochColumn { at, sql_type, epoch, round })),
+                (_, Some(format)) => Column::Format(Box::new(FormatColumn { at, time_at, sql_type, format, round })),
+                (None, None) => Column::Typed(TypedColumn { at, sql_type, date_order, decimal, thousands, round }),
             },
             (_, Some(param), ..) => Column::Param(ParamColumn { param, sql_type }),
-            (_, _, Some(meta), _) => Column::Meta(MetaColumn { meta, level, base64, sql_type }),
+            (_, _, Some(meta), _) => Column::Meta(MetaColumn { meta, level, base64, sql_type, round }),
             (.., Some(header)) => Column::Header(HeaderColumn { header, base64, sql_type }),
             (None, None, None, None) => return Err(E::custom("the key `at` is missing")),
         })

@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::TimeFormat;
-use crate::flow::spec::ProblemList;
+use crate::flow::spec::{ProblemList, is_default};
 
 /// A column that converts a Unix time, such as seconds or milliseconds since 1970, to a timestamp.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -20,6 +20,9 @@ pub struct EpochColumn {
     /// The unit of the value. The time is rounded to microseconds. A record whose time is not in the years 1 to 9999 is
     /// rejected.
     pub epoch: EpochUnit,
+    /// Whether to round a value that is more precise than the column, instead of rejecting the record. Default: `false`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub round: bool,
 }
 
 /// The unit of a time that is counted from 1970-01-01 00:00 UTC.
@@ -72,6 +75,9 @@ pub struct FormatColumn {
     /// The format of the value, in the style of `strftime`, such as `%Y/%m/%d %H:%M:%S%.f`. At most 128 bytes. The time
     /// is in UTC unless the format has an offset (`%z`). A record whose value does not match is rejected.
     pub format: String,
+    /// Whether to round a value that is more precise than the column, instead of rejecting the record. Default: `false`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub round: bool,
 }
 
 impl FormatColumn {
