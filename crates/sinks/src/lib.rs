@@ -5,6 +5,7 @@ mod budget;
 pub mod built;
 mod check_login;
 mod column_adder;
+mod conflict_key;
 mod convert;
 mod database;
 mod handle;

@@ -93,7 +93,7 @@ impl RepeatKey {
         };
         let table = flow.sink.table().filter(|_| flow.sink.skips_conflicts())?;
         let columns = table.columns.iter().map(|(name, column)| (name.as_str().into(), origin(column))).collect();
-        let index = |name: &str| UniqueIndex { columns: vec![name.to_owned()], flaw: None };
+        let index = |key: Vec<&str>| UniqueIndex { columns: key.into_iter().map(str::to_owned).collect(), flaw: None };
         let declared = flow.declared_keys().into_iter().map(index).collect();
         Some(Arc::new(RepeatKey { dialect, table: table.name.into(), columns, declared, keys: Mutex::default() }))
     }
@@ -107,11 +107,9 @@ impl RepeatKey {
             Err(cause) => format!(": {cause}"),
         };
         let fix = if self.dialect == Dialect::MongoDb {
-            format!("fill `_id` in the sink's `fields` with a value that identifies a record, or {}", self.fix())
+            "name the fields that identify a record in the sink's `key`, or fill `_id` in its `fields`"
         } else {
-            "give the column that identifies a record a `type` such as `bigint primary key`, or create the table \
-             yourself with a unique key"
-                .to_owned()
+            "name the columns that identify a record in the sink's `key`"
         };
         Some(format!(
             "{} {} does not exist, and is not created because the document declares no unique key that recognises \
@@ -319,8 +317,7 @@ mod tests {
         assert_eq!(
             overlapping(&postgres()).missing_table_error().unwrap(),
             "table s.t does not exist, and is not created because the document declares no unique key that recognises \
-             the repeats of `continuity`; give the column that identifies a record a `type` such as `bigint primary \
-             key`, or create the table yourself with a unique key"
+             the repeats of `continuity`; name the columns that identify a record in the sink's `key`"
         );
     }
 

@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use tenure_core::flow::spec::SinkSettings;
+use tenure_core::flow::spec::{Conflicts, OnConflict, SinkSettings};
 
 /// The words of a `type` that make a column a key, or make the database number its rows.
 const KEY_WORDS: [&str; 11] = [
@@ -27,6 +27,8 @@ pub(crate) struct SqlDialect {
     pub(crate) quote: fn(&str) -> String,
     /// Returns the type to declare for a column, given its `type` in the document.
     pub(crate) column_type: fn(Option<&str>) -> String,
+    /// Returns the `type` for a column of a key that has this many columns, if the document gives it none or `text`.
+    pub(crate) key_text_type: fn(usize) -> Option<String>,
     /// The `type` of the column `record`, which a flow without `columns` writes.
     pub(crate) record_type: Option<&'static str>,
     /// Whether column names that differ only in case mean the same column.
@@ -96,6 +98,9 @@ pub(crate) struct WantedTable {
     pub(crate) name: Box<str>,
     columns: Vec<WantedColumn>,
     pub(crate) adds_columns: bool,
+    pub(crate) on_conflict: Option<OnConflict>,
+    /// The indexes of the columns in the sink's `key`.
+    pub(crate) key: Vec<usize>,
 }
 
 impl WantedTable {
@@ -112,7 +117,37 @@ impl WantedTable {
         if columns.is_empty() {
             columns.push(column("record", dialect.record_type, false));
         }
-        WantedTable { dialect, name: table.name.into(), columns, adds_columns: sink.adds_columns() }
+        let Conflicts { on_conflict, key } = sink.conflicts();
+        let key = Vec::from_iter(key.iter().filter_map(|name| table.columns.get_index_of(name)));
+        for &cell in &key {
+            let sql_type = &mut columns[cell].sql_type;
+            if let Some(text_type) = (dialect.key_text_type)(key.len())
+                && sql_type.as_deref().is_none_or(|it| it.eq_ignore_ascii_case("text"))
+            {
+                *sql_type = Some(text_type.into());
+            }
+        }
+        WantedTable { dialect, name: table.name.into(), columns, adds_columns: sink.adds_columns(), on_conflict, key }
+    }
+
+    /// Returns the index of the column that the database calls `name`, if the flow writes it.
+    pub(crate) fn index_of(&self, name: &str) -> Option<usize> {
+        let is_named = |it: &str| if self.dialect.ignores_case { it.eq_ignore_ascii_case(name) } else { it == name };
+        self.columns.iter().position(|column| is_named(&column.name))
+    }
+
+    pub(crate) fn name_of(&self, column: usize) -> &str {
+        &self.columns[column].name
+    }
+
+    /// True if a record changes the stored row that has its key.
+    pub(crate) fn updates(&self) -> bool {
+        self.on_conflict.is_some_and(|it| it != OnConflict::Skip)
+    }
+
+    /// True if the flow cannot write unless [`choose`](crate::conflict_key::choose) finds a key.
+    pub(crate) fn needs_key(&self) -> bool {
+        self.updates() || !self.key.is_empty()
     }
 
     /// Returns the names of the columns, in the order of a row's cells.
@@ -127,12 +162,24 @@ impl WantedTable {
 
     /// Describes the options that keep the flow from sharing a statement with flows that lack them.
     pub(crate) fn options(&self) -> String {
-        String::from_iter(self.columns.iter().filter(|it| it.rounds).map(|it| format!("; round: {}", it.name)))
+        let rounded = self.columns.iter().filter(|it| it.rounds).map(|it| format!("; round: {}", it.name));
+        rounded.chain(self.key.iter().map(|cell| format!("; key: {}", self.name_of(*cell)))).collect()
     }
 
     /// Returns the column definitions for `CREATE TABLE`.
     pub(crate) fn definitions(&self) -> String {
-        Vec::from_iter(self.columns.iter().map(|it| self.definition(&it.name, it.sql_type.as_deref()))).join(", ")
+        let definition = |(cell, column): (usize, &WantedColumn)| match column.nullable_type() {
+            _ if !self.key.contains(&cell) => self.definition(&column.name, column.sql_type.as_deref()),
+            // Unlike the other databases, SQLite would allow NULL in a primary key.
+            Some(sql_type) => self.definition(&column.name, Some(&format!("{sql_type} not null"))),
+            None => self.definition(&column.name, None) + " not null",
+        };
+        let mut parts = Vec::from_iter(self.columns.iter().enumerate().map(definition));
+        if !self.key.is_empty() {
+            let names = Vec::from_iter(self.key.iter().map(|cell| (self.dialect.quote)(self.name_of(*cell))));
+            parts.push(format!("PRIMARY KEY ({})", names.join(", ")));
+        }
+        parts.join(", ")
     }
 
     fn definition(&self, name: &str, sql_type: Option<&str>) -> String {
@@ -162,8 +209,8 @@ impl WantedTable {
             return Err(self.no_column_error(&first.name, columns.iter().map(String::as_str)));
         }
         for &column in &missing {
-            if column.is_key() {
-                let why = "its `type` makes it a key or a serial column, but Tenure adds only plain nullable columns; \
+            if column.is_key() || self.index_of(&column.name).is_some_and(|cell| self.key.contains(&cell)) {
+                let why = "the document makes it a key or a serial column, but Tenure adds only plain nullable columns; \
                     add the column yourself, with values for the existing rows";
                 return Err(self.cannot_add(&[column], why));
             }

@@ -146,8 +146,8 @@ pub(crate) async fn a_key_is_not_added_and_a_view_is_not_altered(database: &dyn 
     database.run("CREATE TABLE t (n bigint); CREATE VIEW v AS SELECT n FROM t");
     let columns = json!({"extra": "/extra", "id": {"at": "/id", "type": "bigint primary key"}});
     let reason = adding_failure(database, "t", columns.clone()).await;
-    assert_refuses(&reason, "cannot add the column \"id\" to table t: its `type` makes it a key");
-    assert!(predicted_failure(database, "t", columns.clone()).await.contains("its `type` makes it a key"));
+    assert_refuses(&reason, "cannot add the column \"id\" to table t: the document makes it a key");
+    assert!(predicted_failure(database, "t", columns.clone()).await.contains("the document makes it a key"));
     assert_refuses(&adding_failure(database, "v", json!({"extra": "/extra"})).await, "is a view");
     let flows = [adding(database, "key", "t", columns), adding(database, "view", "v", json!({"extra": "/extra"}))];
     assert_eq!(

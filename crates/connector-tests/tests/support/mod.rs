@@ -7,6 +7,7 @@ pub(crate) mod archive;
 pub(crate) mod columns;
 pub(crate) mod conflicts;
 pub(crate) mod fence;
+pub(crate) mod latest;
 pub(crate) mod sinks;
 pub(crate) mod values;
 

@@ -177,6 +177,7 @@ fn a_sink() -> BoxedStrategy<Sink> {
                     columns,
                     add_columns,
                     on_conflict,
+                    key: Box::default(),
                     empty_as_null,
                     linger,
                     commits,
@@ -185,7 +186,16 @@ fn a_sink() -> BoxedStrategy<Sink> {
         ),
         (prop_oneof![Just("x.db".to_owned()), a_text()], table(), columns(), manner()).prop_map(
             |(path, table, columns, (on_conflict, empty_as_null, linger, add_columns))| {
-                Sink::Sqlite(Sqlite { path, table, columns, add_columns, on_conflict, empty_as_null, linger })
+                Sink::Sqlite(Sqlite {
+                    path,
+                    table,
+                    columns,
+                    add_columns,
+                    on_conflict,
+                    key: Box::default(),
+                    empty_as_null,
+                    linger,
+                })
             }
         ),
         Just(Sink::Stdout(Stdout {})),

@@ -230,8 +230,7 @@ async fn make_collections(connected: &Connected, claims: &mut Vec<Claim>) -> Res
     Ok(())
 }
 
-/// Creates the collection if it is missing. Also reads its unique indexes, for use by the flows that have
-/// `on_conflict`.
+/// Creates the collection if it is missing. Also reads its unique indexes, for the flows that need them.
 async fn prepare_collection(connected: &Connected, name: &str, claims: &mut Vec<Claim>) -> Result<(), Error> {
     let client = &connected.client;
     let is_user = |claim: &Claim| claim.shape.as_ref().is_some_and(|shape| *shape.collection == *name);
@@ -249,25 +248,21 @@ async fn prepare_collection(connected: &Connected, name: &str, claims: &mut Vec<
             return Ok(());
         }
     }
-    collections::ensure(&client.database, name, &[]).await?;
-    let needs_keys =
-        |claim: &Claim| claim.shape.clone().filter(|it| *it.collection == *name && it.on_conflict.is_some());
+    let index = claims.iter().filter(|claim| is_user(claim)).find_map(|claim| claim.shape.as_ref()?.key_index());
+    collections::ensure(&client.database, name, index.as_slice()).await?;
+    let needs_keys = |claim: &Claim| claim.shape.clone().filter(|it| *it.collection == *name && it.needs_keys());
     if !claims.iter().any(|claim| needs_keys(claim).is_some()) {
         return Ok(());
     }
     match collections::unique_indexes(&client.database, name).await {
         Ok(indexes) => {
             let keys = collections::unique_keys(&indexes);
-            claims.iter().filter_map(needs_keys).for_each(|shape| shape.set_keys(&keys));
-            let detail = format!(
-                "collection {name} has no unique index on the flow's fields, so `on_conflict: update` cannot find the \
-                 document to update; create one, or add `_id` to `fields`"
-            );
-            let lacks_key = |claim: &mut Claim| needs_keys(claim).is_some_and(|shape| shape.lacks_key(&keys));
-            fail(claims, &client.reason(Code::SinkRefuses, detail), lacks_key);
             for claim in std::mem::take(claims) {
-                let repeat_key = needs_keys(&claim).and_then(|shape| shape.repeat_key.clone());
-                match repeat_key.map_or(Ok(()), |key| key.choose(&indexes)) {
+                let accept = |shape: Arc<Shape>| {
+                    shape.set_keys(&keys)?;
+                    shape.repeat_key.as_ref().map_or(Ok(()), |key| key.choose(&indexes))
+                };
+                match needs_keys(&claim).map_or(Ok(()), accept) {
                     Ok(()) => claims.push(claim),
                     Err(why) => claim.reply(Err(ClaimError::Failed(client.reason(Code::SinkRefuses, why)))),
                 }

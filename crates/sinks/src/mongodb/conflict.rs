@@ -36,6 +36,8 @@ pub(super) struct ConflictRule<'k> {
     pub(super) on_conflict: OnConflict,
     /// True if each feed record is stored whole as a MongoDB document. False if the flow maps individual fields.
     pub(super) is_whole_record: bool,
+    /// The sink's `key`, which may be empty.
+    pub(super) declared: &'k UniqueKey,
     pub(super) keys: &'k [UniqueKey],
 }
 
@@ -57,9 +59,12 @@ impl ConflictRule<'_> {
     /// Returns the query for the stored documents that `document` conflicts with, or `None` if `document` has no unique
     /// key.
     ///
-    /// With `on_conflict: skip`, the query covers every unique key. With `update`, it covers only the first key,
-    /// because an update must match a single document.
+    /// With `on_conflict: skip`, the query covers every unique key. With `update`, it covers only the sink's
+    /// `key` or the first key, because an update must match a single document.
     fn filter(&self, document: &RawDocument) -> Option<RawDocumentBuf> {
+        if !self.declared.is_empty() && self.on_conflict != OnConflict::Skip {
+            return by_key(document, self.declared);
+        }
         let id = document.get("_id").ok().flatten().filter(|id| !matches!(id, RawBsonRef::Array(_)));
         let by_id = id.map(|id| rawdoc! { "_id": equal_to(id) });
         let mut filters = by_id.into_iter().chain(self.keys.iter().filter_map(|paths| by_key(document, paths)));

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use mongodb::bson::{RawBson, RawDocumentBuf, rawdoc};
+use mongodb::bson::{Bson, Document, RawBson, RawDocumentBuf, doc, rawdoc};
 use parking_lot::Mutex;
 use tenure_codec::record::{Batch, Cell, Row, Rows};
 use tenure_core::flow::spec::{MongoDbSink, OnConflict};
@@ -30,8 +30,9 @@ pub(super) struct Shape {
     pub(super) fields: Vec<Box<str>>,
     rules: Vec<FieldRule>,
     pub(super) on_conflict: Option<OnConflict>,
-    /// The collection's unique indexes, as read during the latest claim. They are read only if the flow has
-    /// `on_conflict`.
+    /// The sink's `key`.
+    key: UniqueKey,
+    /// The collection's unique indexes, as read during the latest claim, if the flow [needs](Shape::needs_keys) them.
     keys: Mutex<Arc<[UniqueKey]>>,
     pub(super) repeat_key: Option<Arc<RepeatKey>>,
 }
@@ -41,19 +42,58 @@ impl Shape {
         let fields = sink.fields.keys().map(|name| name.as_str().into()).collect();
         let rules = sink.fields.values().map(FieldRule::of).collect();
         let (collection, on_conflict) = (sink.collection.as_str().into(), sink.on_conflict);
-        Shape { collection, about, fields, rules, on_conflict, keys: Mutex::default(), repeat_key }
+        Shape {
+            collection,
+            about,
+            fields,
+            rules,
+            on_conflict,
+            key: sink.key.to_vec(),
+            keys: Mutex::default(),
+            repeat_key,
+        }
     }
 
-    pub(super) fn set_keys(&self, keys: &[UniqueKey]) {
-        *self.keys.lock() = keys.into();
+    /// True if the flow needs the collection's unique indexes.
+    pub(super) fn needs_keys(&self) -> bool {
+        self.on_conflict.is_some() || !self.key.is_empty()
     }
 
-    /// Returns true if the flow has `on_conflict: update` but cannot identify the document to update. To identify it,
-    /// the mapped fields must include `_id`, or all fields of one of the unique indexes in `keys`.
-    pub(super) fn lacks_key(&self, keys: &[UniqueKey]) -> bool {
+    /// Remembers the collection's keys other than `_id`.
+    ///
+    /// # Errors
+    /// Returns the cause and the fix if the flow cannot identify its documents by any of them.
+    pub(super) fn set_keys(&self, keys: &[UniqueKey]) -> Result<(), String> {
+        let name = &self.collection;
         let is_mapped = |path: &str| self.fields.iter().any(|field| path.split('.').next() == Some(&**field));
+        let is_declared = |key: &UniqueKey| key.len() == self.key.len() && self.key.iter().all(|it| key.contains(it));
         let has_key = is_mapped("_id") || keys.iter().any(|paths| paths.iter().all(|path| is_mapped(path)));
-        self.on_conflict == Some(OnConflict::Update) && !self.fields.is_empty() && !has_key
+        if !self.key.is_empty() && !self.has_id_as_key() && !keys.iter().any(is_declared) {
+            let fields = self.key.join(", ");
+            return Err(format!(
+                "collection {name} has no unique index on ({fields}); create one, or change the sink's `key`"
+            ));
+        }
+        if self.on_conflict.is_some_and(|it| it != OnConflict::Skip) && !self.fields.is_empty() && !has_key {
+            return Err(format!(
+                "collection {name} has no unique index on the flow's fields, so `on_conflict` cannot find the \
+                 document to update; create one, or add `_id` to `fields`"
+            ));
+        }
+        *self.keys.lock() = keys.into();
+        Ok(())
+    }
+
+    /// `_id` is unique on its own, so a `key` that includes it needs no index.
+    fn has_id_as_key(&self) -> bool {
+        self.key.iter().any(|name| name == "_id")
+    }
+
+    /// Returns the index that a new collection needs for the sink's `key`.
+    pub(super) fn key_index(&self) -> Option<Document> {
+        let fields = Document::from_iter(self.key.iter().map(|name| (name.clone(), Bson::Int32(1))));
+        (!fields.is_empty() && !self.has_id_as_key())
+            .then(|| doc! { "name": "tenure_key", "key": fields, "unique": true })
     }
 
     fn write(&self, row: Row<'_>, keys: &[UniqueKey]) -> Result<DocumentWrite, String> {
@@ -63,7 +103,9 @@ impl Shape {
             repeat_key.check_row(|field| key_value(&document, &field.name).is_none())?;
         }
         let write = match self.on_conflict {
-            Some(on_conflict) => ConflictRule { on_conflict, is_whole_record, keys }.write(document),
+            Some(on_conflict) => {
+                ConflictRule { on_conflict, is_whole_record, declared: &self.key, keys }.write(document)
+            }
             None => DocumentWrite::Insert(document),
         };
         match write.size() {

@@ -10,6 +10,8 @@ pub(super) const TABLE_ACCESS_DENIED: u16 = 1142;
 pub(super) const NO_SUCH_TABLE: u16 = 1146;
 /// MariaDB refuses to describe a table while another connection alters it.
 pub(super) const TABLE_BEING_ALTERED: u16 = 1684;
+/// The errors of MySQL's `sql_require_primary_key` and of MariaDB's `innodb_force_primary_key`.
+pub(super) const PRIMARY_KEY_REQUIRED: [u16; 2] = [3750, 1173];
 pub(super) const TOO_MANY_CONNECTIONS: [u16; 3] = [1040, 1203, 1226];
 
 /// A failed statement or login.

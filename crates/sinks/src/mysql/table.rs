@@ -16,13 +16,14 @@ use tenure_pipeline::committer::Target;
 
 use super::{
     column::StoredColumn,
-    error::{ErrorClass, NO_SUCH_TABLE, SqlError},
+    error::{ErrorClass, NO_SUCH_TABLE, PRIMARY_KEY_REQUIRED, SqlError},
     kind::{JsonNumbers, Kind, declared},
     pool::Pool,
     session::{Reply, Session},
     sql::{TABLE_OPTIONS, identifier, table_name},
 };
 use crate::{
+    conflict_key::{TableKey, choose},
     convert::{is_null, round::with_rounded},
     repeat_key::{IndexFlaw, RepeatKey, UniqueIndex},
     wanted_table::{SqlDialect, WantedTable},
@@ -31,6 +32,8 @@ use crate::{
 pub(super) static DIALECT: SqlDialect = SqlDialect {
     quote: identifier,
     column_type: declared,
+    // A key has at most 768 characters of four bytes.
+    key_text_type: |columns| Some(format!("varchar({})", (768 / columns).min(255))),
     record_type: None,
     ignores_case: true,
     add_column: "ADD COLUMN",
@@ -38,6 +41,9 @@ pub(super) static DIALECT: SqlDialect = SqlDialect {
 
 /// The highest unsigned integer. Adding 1 to it is the only way to raise an error from an expression.
 pub(super) const OVERFLOW_MARKER: &str = "18446744073709551615";
+
+/// The column that a new table without a primary key gets if the server requires one. `SELECT *` does not show it.
+const ROW_ID: &str = "tenure_row_id bigint unsigned NOT NULL AUTO_INCREMENT INVISIBLE PRIMARY KEY";
 
 /// How often a flow checks whether another flow has found their table unlocked.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -55,7 +61,6 @@ pub(super) struct Shape {
     pub(super) wanted: WantedTable,
     /// The `INSERT` up to its rows.
     pub(super) insert: String,
-    on_conflict: Option<OnConflict>,
     empty_as_null: bool,
     layout: Mutex<Option<Arc<Layout>>>,
     /// Whether the table was locked at the last attempt to use it.
@@ -116,7 +121,6 @@ impl Shape {
             definitions: wanted.definitions(),
             wanted,
             insert: format!("INSERT INTO {} ({names})", table_name(&sink.table)),
-            on_conflict: sink.on_conflict,
             empty_as_null: sink.empty_as_null,
             layout: Mutex::default(),
             is_locked: AtomicBool::new(false),
@@ -214,10 +218,6 @@ impl Shape {
         Ok(())
     }
 
-    fn has_column(&self, name: &str) -> bool {
-        self.columns.iter().any(|column| column.eq_ignore_ascii_case(name))
-    }
-
     fn describe(&self) -> [String; 3] {
         let table = table_name(&self.table);
         [show_create(&self.table), format!("SHOW FULL COLUMNS FROM {table}"), format!("SHOW INDEX FROM {table}")]
@@ -234,43 +234,41 @@ impl Shape {
             }
         };
         let columns = self.columns.iter().map(|column| find(column)).collect::<Result<_, _>>()?;
-        let on_duplicate = match self.on_conflict {
+        let key = if self.wanted.needs_key() { self.key(&replies[2])? } else { Vec::new() };
+        let on_duplicate = match self.wanted.on_conflict {
             None => String::new(),
             // `INSERT IGNORE` would also hide invalid values.
             Some(OnConflict::Skip) => format!("ON DUPLICATE KEY UPDATE {0} = {0}", identifier(&self.columns[0])),
-            Some(OnConflict::Update) => self.update_clause(&replies[2])?,
+            Some(OnConflict::Update) => self.update_clause(&key),
         };
         let max_id = stored.iter().find_map(|column| match column.kind {
-            Kind::Integer { max, .. } if column.is_auto_increment && !self.has_column(&column.name) => Some(max),
+            Kind::Integer { max, .. } if column.is_auto_increment && self.wanted.index_of(&column.name).is_none() => {
+                Some(max)
+            }
             _ => None,
         });
         Ok(Layout { definition, json_numbers, columns, max_id, has_few_ids: AtomicBool::new(false), on_duplicate })
     }
 
-    /// The server updates the row that has a duplicate in any unique index. If that is another row than the one with
-    /// the same key, the clause raises an error instead of overwriting that row.
-    fn update_clause(&self, indexes: &Reply) -> Result<String, SqlError> {
+    /// Chooses the key from the reply to `SHOW INDEX`.
+    fn key(&self, indexes: &Reply) -> Result<Vec<usize>, SqlError> {
         let mut keys: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for row in indexes.rows.iter().filter(|row| row.integer(1) == Some(0)) {
             keys.entry(row.text(2).unwrap_or_default()).or_default().push(row.text(4).unwrap_or_default());
         }
-        keys.retain(|_, key| key.iter().all(|name| self.has_column(name)));
-        let key = keys.get("PRIMARY").or(keys.values().next().filter(|_| keys.len() == 1)).ok_or_else(|| {
-            SqlError::refused(format!(
-                "`on_conflict: update` cannot find the row to update; table {} needs a primary key, or exactly one \
-                 unique index, on the flow's columns",
-                self.table
-            ))
-        })?;
-        let is_same =
-            Vec::from_iter(key.iter().map(|name| format!("{0} <=> VALUES({0})", identifier(name)))).join(" AND ");
-        let assignment = |(index, name): (usize, String)| match index {
-            0 => format!("{name} = IF({OVERFLOW_MARKER} + (NOT ({is_same})), VALUES({name}), NULL)"),
-            _ => format!("{name} = VALUES({name})"),
-        };
-        let others = self.columns.iter().map(|name| &**name).filter(|name| !name.eq_ignore_ascii_case(&key[0]));
-        let assignments = [&*key[0]].into_iter().chain(others).map(identifier).enumerate().map(assignment);
-        Ok(format!("ON DUPLICATE KEY UPDATE {}", Vec::from_iter(assignments).join(", ")))
+        let keys = keys.into_iter().map(|(name, columns)| TableKey { columns, is_primary: name == "PRIMARY" });
+        choose(&self.wanted, &Vec::from_iter(keys)).map_err(SqlError::refused)
+    }
+
+    /// The server updates the row that has a duplicate in any unique index. If that is another row than the one with
+    /// the same key, the clause raises an error instead of overwriting that row.
+    fn update_clause(&self, key: &[usize]) -> String {
+        let name = |cell: usize| identifier(&self.columns[cell]);
+        let is_same = Vec::from_iter(key.iter().map(|cell| format!("{0} <=> VALUES({0})", name(*cell)))).join(" AND ");
+        let guard = format!("{0} = IF({OVERFLOW_MARKER} + (NOT ({is_same})), VALUES({0}), NULL)", name(key[0]));
+        let others = (0..self.columns.len()).filter(|cell| *cell != key[0]);
+        let assignments = [guard].into_iter().chain(others.map(|cell| format!("{0} = VALUES({0})", name(cell))));
+        format!("ON DUPLICATE KEY UPDATE {}", Vec::from_iter(assignments).join(", "))
     }
 
     /// Applies [`RepeatKey::check_row`] to the values that `row` would store.
@@ -304,8 +302,16 @@ impl Shape {
 pub(super) async fn ensure(pool: &Pool, table: &str, columns: &str) -> Result<(), SqlError> {
     match pool.run(&[show_create(table)]).await {
         Err(error) if error.code == NO_SUCH_TABLE => {
-            let create = format!("CREATE TABLE IF NOT EXISTS {} ({columns}) {TABLE_OPTIONS}", table_name(table));
-            pool.query(create).await.map(drop).map_err(|error| error.within(&format!("cannot create table {table}")))
+            let create = |columns: &str| {
+                pool.query(format!("CREATE TABLE IF NOT EXISTS {} ({columns}) {TABLE_OPTIONS}", table_name(table)))
+            };
+            let created = match create(columns).await {
+                Err(error) if PRIMARY_KEY_REQUIRED.contains(&error.code) => {
+                    create(&format!("{columns}, {ROW_ID}")).await
+                }
+                created => created,
+            };
+            created.map(drop).map_err(|error| error.within(&format!("cannot create table {table}")))
         }
         replies => definition(table, &replies?[0]).map(drop),
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tenure_core::flow::{
     Reason,
     reason::Code,
-    spec::{CommitLayout, OnConflict, Postgres},
+    spec::{CommitLayout, Postgres},
 };
 use tenure_postgres::error::error_message;
 use tokio_postgres::types::Type;
@@ -19,6 +19,7 @@ use crate::wanted_table::{SqlDialect, WantedTable};
 pub(super) static DIALECT: SqlDialect = SqlDialect {
     quote: quoted,
     column_type: |sql_type| sql_type.unwrap_or("text").to_owned(),
+    key_text_type: |_| None,
     record_type: Some("json"),
     ignores_case: false,
     add_column: "ADD COLUMN IF NOT EXISTS",
@@ -36,7 +37,6 @@ pub(super) struct TableSpec {
     pub(super) quoted: String,
     pub(super) columns: Vec<Box<str>>,
     pub(super) create: String,
-    pub(super) on_conflict: Option<OnConflict>,
     pub(super) empty_as_null: bool,
     pub(super) table: WantedTable,
     pub(super) commits: CommitLayout,
@@ -59,7 +59,6 @@ impl TableSpec {
             create: format!("CREATE TABLE IF NOT EXISTS {quoted} ({})", table.definitions()),
             quoted,
             columns,
-            on_conflict: sink.on_conflict,
             empty_as_null: sink.empty_as_null,
             table,
             commits: sink.commits,

@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use tenure_core::flow::{Reason, reason::Code, spec::OnConflict};
+use tenure_core::flow::{Reason, reason::Code};
 use tokio_postgres::types::{ToSql, Type};
 
 use super::{
@@ -13,9 +13,10 @@ use super::{
     session::Session,
     sql::quoted,
 };
+use crate::conflict_key::{TableKey, choose};
 
-/// The columns that uniquely identify a row of a table.
-pub(super) struct Key(Vec<String>);
+/// The indexes of the flow's columns that uniquely identify a row.
+pub(super) struct Key(pub(super) Vec<usize>);
 
 impl Key {
     /// The query for the unique indexes of the table `$1`.
@@ -32,26 +33,11 @@ impl Key {
         Key::of(wanted, &rows.map_err(|error| table_error(wanted, &error))?).map_err(Some)
     }
 
-    /// Finds the key to use for `on_conflict: update` in the result of [`Key::QUERY`]. This is the primary key or,
-    /// failing that, the table's only unique index. A key is considered only if the flow writes all of its columns.
+    /// Chooses the key from the result of [`Key::QUERY`].
     pub(super) fn of(wanted: &TableSpec, rows: &[tokio_postgres::Row]) -> Result<Key, Reason> {
-        let is_written =
-            |key: &Vec<String>| key.iter().all(|name| wanted.columns.iter().any(|column| **column == **name));
-        let mut keys = rows.iter().map(|row| (row.get::<_, bool>(0), row.get::<_, Vec<String>>(1)));
-        let (first, second) = (keys.find(|(_, key)| is_written(key)), keys.find(|(_, key)| is_written(key)));
-        match (first, second) {
-            (Some((primary, key)), second) if primary || second.is_none() => Ok(Key(key)),
-            (first, _) => {
-                let which =
-                    if first.is_some() { "more than one unique index" } else { "no key among the flow's columns" };
-                let detail = format!(
-                    "postgres table {} has {which}, so `on_conflict: update` cannot tell which row to \
-                     update; add a primary key",
-                    wanted.name
-                );
-                Err(Reason::new(Code::SinkRefuses, detail))
-            }
-        }
+        let keys = Vec::from_iter(rows.iter().map(|row| TableKey { is_primary: row.get(0), columns: row.get(1) }));
+        let key = choose(&wanted.table, &keys).map_err(|why| Reason::new(Code::SinkRefuses, format!("postgres {why}")));
+        key.map(Key)
     }
 }
 
@@ -66,22 +52,18 @@ pub(super) fn statement(wanted: &TableSpec, columns: &[&Column], key: Option<&Ke
     let (names_list, from) = (names.join(", "), format!("unnest({})", arrays.join(", ")));
     // `OVERRIDING SYSTEM VALUE` makes identity columns accept our values, as COPY does.
     let insert = format!("INSERT INTO {} ({names_list}) OVERRIDING SYSTEM VALUE", wanted.quoted);
-    let Some(Key(key)) = key.filter(|_| wanted.on_conflict == Some(OnConflict::Update)) else {
+    let Some(Key(key)) = key.filter(|_| wanted.table.updates()) else {
         let select = format!("SELECT {} FROM {from} AS r({})", casts.join(", "), given.join(", "));
-        let on_conflict = if wanted.on_conflict.is_some() { " ON CONFLICT DO NOTHING" } else { "" };
+        let on_conflict = if wanted.table.on_conflict.is_some() { " ON CONFLICT DO NOTHING" } else { "" };
         return format!("{insert} {select}{on_conflict}");
     };
-    let is_key = |name: &str| key.iter().any(|part| part == name);
-    let of_key = |list: &[String]| {
-        let parts = wanted.columns.iter().zip(list).filter(|(name, _)| is_key(name)).map(|(_, part)| part.clone());
-        parts.collect::<Vec<_>>().join(", ")
-    };
+    let of_key = |list: &[String]| Vec::from_iter(key.iter().map(|cell| &*list[*cell])).join(", ");
     let exact = |(at, column): (usize, &&Column)| column.convert(&format!("r.c{at}"), &column.exact);
     let exact: Vec<String> = columns.iter().enumerate().map(exact).collect();
     let target = of_key(&names);
     // Keep every row that has a NULL in its key, because such rows never conflict with each other.
     let distinct_on = format!("{}, CASE WHEN num_nulls({}) > 0 THEN r.at END", of_key(&exact), of_key(&exact));
-    let others = wanted.columns.iter().filter(|name| !is_key(name)).map(|name| quoted(name));
+    let others = names.iter().enumerate().filter(|(cell, _)| !key.contains(cell)).map(|(_, name)| name);
     let set: Vec<String> = others.map(|name| format!("{name} = EXCLUDED.{name}")).collect();
     let action = if set.is_empty() { "NOTHING".to_owned() } else { format!("UPDATE SET {}", set.join(", ")) };
     format!(

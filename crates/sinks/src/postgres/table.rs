@@ -10,7 +10,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tenure_core::flow::{Reason, reason::Code, spec::OnConflict};
+use tenure_core::flow::{Reason, reason::Code};
 use tenure_pipeline::{committer::Target, world::World};
 use tokio_postgres::types::Type;
 
@@ -147,10 +147,7 @@ impl Layouts {
             create(session, wanted).await?;
             found = TableInfo::read(session, wanted).await?;
         }
-        let key = match wanted.on_conflict {
-            Some(OnConflict::Update) => Some(Key::read(session, wanted).await?),
-            Some(OnConflict::Skip) | None => None,
-        };
+        let key = if wanted.table.needs_key() { Some(Key::read(session, wanted).await?) } else { None };
         self.remember(wanted, found, key.as_ref()).map_err(Some)
     }
 
@@ -159,7 +156,7 @@ impl Layouts {
     pub(super) async fn read_ahead(&self, session: &Session, tables: &[&TableSpec]) {
         let names: Vec<&str> = tables.iter().map(|wanted| &*wanted.quoted).collect();
         let Ok(found) = session.query_each(&TableInfo::query(), &names).await else { return };
-        let has_key = |wanted: &TableSpec| wanted.on_conflict == Some(OnConflict::Update);
+        let has_key = |wanted: &TableSpec| wanted.table.needs_key();
         let names: Vec<&str> = tables.iter().filter(|it| has_key(it)).map(|wanted| &*wanted.quoted).collect();
         let Ok(mut keys) = session.query_each(Key::QUERY, &names).await.map(Vec::into_iter) else { return };
         for (wanted, rows) in tables.iter().zip(&found) {
@@ -337,7 +334,7 @@ fn layout(wanted: &TableSpec, found: TableInfo, key: Option<&Key>, reads: u64) -
     let rounded = Vec::from_iter(rounded.filter_map(|at| Some((at, takes[at].precision()?))));
     let is_like_copy = found.is_plain && columns.iter().all(|column| column.casts_like_copy());
     // Some foreign-data wrappers refuse `COPY`, and the system catalog does not show which.
-    let needs_insert = wanted.on_conflict.is_some() || found.refuses_copy || (found.is_foreign && is_like_copy);
+    let needs_insert = wanted.table.on_conflict.is_some() || found.refuses_copy || (found.is_foreign && is_like_copy);
     let method = if needs_insert {
         LoadMethod::Insert(insert::statement(wanted, &columns, key))
     } else {

@@ -13,6 +13,7 @@ use super::{
     fault::sqlite_error,
 };
 use crate::{
+    conflict_key::{TableKey, choose},
     convert::round::Precision,
     repeat_key::{IndexFlaw, RepeatKey, UniqueIndex},
     wanted_table::{SqlDialect, WantedTable},
@@ -21,6 +22,7 @@ use crate::{
 pub(super) static DIALECT: SqlDialect = SqlDialect {
     quote: quoted,
     column_type: |sql_type| declared(sql_type.unwrap_or_default()).into_owned(),
+    key_text_type: |_| None,
     record_type: None,
     ignores_case: true,
     add_column: "ADD COLUMN",
@@ -39,7 +41,6 @@ pub(super) struct Table {
     name: Box<str>,
     create: String,
     wanted: WantedTable,
-    on_conflict: Option<OnConflict>,
     pub(super) repeat_key: Option<Arc<RepeatKey>>,
     /// Whether an empty string becomes NULL in numeric columns.
     pub(super) empty_as_null: bool,
@@ -79,10 +80,9 @@ CREATE INDEX IF NOT EXISTS tenure_rejected_flow ON tenure_rejected (flow, id);
 
 impl Table {
     pub(super) fn of(sink: &Sqlite, about: Box<str>, repeat_key: Option<Arc<RepeatKey>>) -> Table {
-        let on_conflict = sink.on_conflict;
         let wanted = WantedTable::of(sink, &DIALECT);
         let columns = wanted.column_names();
-        let how = match on_conflict {
+        let how = match sink.on_conflict {
             None => "",
             Some(OnConflict::Skip) => ", on_conflict: skip",
             Some(OnConflict::Update) => ", on_conflict: update",
@@ -94,7 +94,6 @@ impl Table {
             name: sink.table.as_str().into(),
             columns,
             about,
-            on_conflict,
             repeat_key,
             empty_as_null: sink.empty_as_null,
             notice: OnceLock::new(),
@@ -149,14 +148,16 @@ impl Table {
         let mut indexes = self.unique_indexes(db)?;
         // If there is no single key for `on_conflict`, the check below or `Table::layout` reports that.
         if let Ok(used) = self.key(db) {
-            for index in indexes.iter_mut().filter(|index| index.flaw.is_none() && index.columns != used) {
+            let is_used =
+                |names: &[String]| names.iter().map(|it| self.wanted.index_of(it)).eq(used.iter().copied().map(Some));
+            for index in indexes.iter_mut().filter(|index| index.flaw.is_none() && !is_used(&index.columns)) {
                 index.flaw = Some(IndexFlaw::Unused("is not the one that `on_conflict` uses"));
             }
         }
         repeat_key.choose(&indexes).map_err(|why| sqlite_error(ffi::SQLITE_ERROR, why))
     }
 
-    /// Reads the table's primary key and unique indexes.
+    /// Reads the table's primary key, which comes first, and its unique indexes.
     fn unique_indexes(&self, db: &Connection) -> rusqlite::Result<Vec<UniqueIndex>> {
         let index = |sql: &str, of: &str, is_partial: bool| -> rusqlite::Result<UniqueIndex> {
             let names: Vec<Option<String>> =
@@ -186,10 +187,9 @@ impl Table {
         let has_foreign_keys = db.prepare_cached(has_foreign_keys)?.query_row([&*self.name], |row| row.get(0))?;
         let names: Vec<String> = self.columns.iter().map(|name| quoted(name)).collect();
         let marks = vec!["?"; names.len()].join(", ");
-        let conflict = match self.on_conflict {
-            None => String::new(),
-            on => conflict_clause(on, &self.key(db)?, &self.columns),
-        };
+        let needs_key = self.wanted.needs_key() || self.wanted.on_conflict.is_some();
+        let key = if needs_key { self.key(db)? } else { Vec::new() };
+        let conflict = conflict_clause(self.wanted.on_conflict, &key, &names);
         let insert = format!("INSERT INTO {} ({}) VALUES ({marks}){conflict}", quoted(&self.name), names.join(", "));
         // A statement from the cache would not be checked against the current definition of the table.
         db.prepare(&insert)?;
@@ -232,57 +232,26 @@ impl Table {
         made_by.is_some_and(|sql| sql.to_lowercase().strip_prefix(&ours).is_some_and(|rest| rest.contains(&column)))
     }
 
-    /// Returns the columns that identify a row. These are the primary key or, failing that, the table's only unique
-    /// index. A key is considered only if the flow writes all of its columns.
-    fn key(&self, db: &Connection) -> rusqlite::Result<Vec<String>> {
-        let names = |sql: &str, of: &str| -> rusqlite::Result<Option<Vec<String>>> {
-            let mut query = db.prepare(sql)?;
-            // The columns of an expression index have no name, so `found` is `None` for such an index.
-            let found: Option<Vec<String>> =
-                query.query_map([of], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
-            let is_filled = |name: &String| self.columns.iter().any(|column| column.eq_ignore_ascii_case(name));
-            Ok(found.filter(|names| !names.is_empty() && names.iter().all(is_filled)))
-        };
-        if let Some(key) = names("SELECT name FROM pragma_table_info(?) WHERE pk > 0 ORDER BY pk", &self.name)? {
-            return Ok(key);
-        }
-        let indexes = r#"SELECT name FROM pragma_index_list(?) WHERE "unique" AND NOT partial AND origin <> 'pk'"#;
-        let indexes: Vec<String> =
-            db.prepare(indexes)?.query_map([&*self.name], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
-        let mut keys = Vec::new();
-        for index in indexes {
-            keys.extend(names("SELECT name FROM pragma_index_info(?) ORDER BY seqno", &index)?);
-        }
-        match <[Vec<String>; 1]>::try_from(keys) {
-            Ok([key]) => Ok(key),
-            Err(keys) => {
-                let message = format!(
-                    "{} has no primary key among the flow's columns, and {} unique indexes on them; \
-                     `on_conflict` needs a primary key or exactly one unique index; create one, or remove \
-                     `on_conflict`",
-                    self.name,
-                    keys.len()
-                );
-                Err(sqlite_error(ffi::SQLITE_ERROR, message))
-            }
-        }
+    /// Returns the indexes of the columns that identify a row.
+    fn key(&self, db: &Connection) -> rusqlite::Result<Vec<usize>> {
+        let has_primary = db.prepare("SELECT 1 FROM pragma_table_info(?) WHERE pk > 0")?.exists([&*self.name])?;
+        let indexes = self.unique_indexes(db)?.into_iter().enumerate().filter(|(_, index)| index.flaw.is_none());
+        let keys = indexes.map(|(at, index)| TableKey { columns: index.columns, is_primary: has_primary && at == 0 });
+        choose(&self.wanted, &Vec::from_iter(keys)).map_err(|why| sqlite_error(ffi::SQLITE_ERROR, why))
     }
 }
 
 /// Builds the `ON CONFLICT` clause of an `INSERT`. Rows are inserted one at a time, so if two rows of a batch have the
 /// same key, the second conflicts with the first.
-fn conflict_clause(on: Option<OnConflict>, key: &[String], columns: &[Box<str>]) -> String {
-    let is_key = |column: &str| key.iter().any(|part| part.eq_ignore_ascii_case(column));
-    let by = key.iter().map(|part| quoted(part)).collect::<Vec<_>>().join(", ");
-    let others = columns.iter().filter(|column| !is_key(column)).map(|column| quoted(column));
-    let values: Vec<String> = others.map(|column| format!("{column} = excluded.{column}")).collect();
+fn conflict_clause(on: Option<OnConflict>, key: &[usize], names: &[String]) -> String {
+    let by = Vec::from_iter(key.iter().map(|cell| &*names[*cell])).join(", ");
+    let others = names.iter().enumerate().filter(|(cell, _)| !key.contains(cell));
+    let values: Vec<String> = others.map(|(_, name)| format!("{name} = excluded.{name}")).collect();
     match on {
         None => String::new(),
-        Some(OnConflict::Update) if !values.is_empty() => {
-            format!(" ON CONFLICT ({by}) DO UPDATE SET {}", values.join(", "))
-        }
         // If every column is part of the key, there is nothing to update.
-        Some(OnConflict::Update | OnConflict::Skip) => format!(" ON CONFLICT ({by}) DO NOTHING"),
+        Some(on) if on == OnConflict::Skip || values.is_empty() => format!(" ON CONFLICT ({by}) DO NOTHING"),
+        Some(_) => format!(" ON CONFLICT ({by}) DO UPDATE SET {}", values.join(", ")),
     }
 }
 
@@ -308,7 +277,7 @@ mod tests {
 
     fn table(on_conflict: Option<OnConflict>) -> Table {
         let sink = r#"{"path": "x", "table": "t", "columns": {"k": "/k", "V": "/v"}}"#;
-        Table { on_conflict, ..Table::of(&serde_json::from_str(sink).unwrap(), "t".into(), None) }
+        Table::of(&Sqlite { on_conflict, ..serde_json::from_str(sink).unwrap() }, "t".into(), None)
     }
 
     /// Inserts three test rows and returns the table's contents. The first row conflicts with an existing row, and the
@@ -342,8 +311,7 @@ mod tests {
 
     #[test]
     fn on_conflict_update_does_nothing_if_all_columns_are_in_the_key() {
-        let clause =
-            conflict_clause(Some(OnConflict::Update), &["k".into(), "v\"".into()], &["K".into(), "v\"".into()]);
+        let clause = conflict_clause(Some(OnConflict::Update), &[0, 1], &["k", "v\""].map(quoted));
         assert_eq!(clause, r#" ON CONFLICT ("k", "v""") DO NOTHING"#);
     }
 

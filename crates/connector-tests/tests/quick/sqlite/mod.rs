@@ -35,6 +35,7 @@ crate::fence_contract!(super::File::new());
 crate::archive_contract!(super::File::new());
 crate::value_contract!(super::File::new());
 crate::conflict_contract!(super::File::new());
+crate::latest_contract!(super::File::new());
 crate::columns_contract!(super::File::new());
 
 /// A temporary database file for one test.

@@ -38,6 +38,7 @@ crate::archive_contract!(super::Mongo::on(&super::SERVER));
 crate::value_contract!(super::Mongo::on(&super::SERVER));
 crate::fault_contract!(super::Mongo::on(&super::SERVER));
 crate::conflict_contract!(super::Mongo::on(&super::SERVER));
+crate::latest_contract!(super::Mongo::on(&super::SERVER));
 
 impl Mongo {
     fn on(server: &MongoDb) -> Mongo {

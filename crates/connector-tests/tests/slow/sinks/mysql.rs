@@ -59,6 +59,7 @@ mod on_mysql {
     crate::value_contract!(super::Schema::on(&super::MYSQL));
     crate::fault_contract!(super::Schema::on(&super::MYSQL), locks);
     crate::conflict_contract!(super::Schema::on(&super::MYSQL));
+    crate::latest_contract!(super::Schema::on(&super::MYSQL));
     crate::columns_contract!(super::Schema::on(&super::MYSQL));
 }
 
@@ -70,6 +71,7 @@ mod on_mariadb {
     crate::value_contract!(super::Schema::on(&super::MARIADB));
     crate::fault_contract!(super::Schema::on(&super::MARIADB), locks);
     crate::conflict_contract!(super::Schema::on(&super::MARIADB));
+    crate::latest_contract!(super::Schema::on(&super::MARIADB));
     crate::columns_contract!(super::Schema::on(&super::MARIADB));
 }
 

@@ -17,6 +17,7 @@ use crate::support::{
 };
 
 crate::conflict_contract!(super::Db::new());
+crate::latest_contract!(super::Db::new());
 
 #[tokio::test]
 async fn a_flow_with_continuity_does_not_share_its_insert_statement_with_other_flows() {

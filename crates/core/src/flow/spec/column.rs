@@ -264,6 +264,11 @@ impl Column {
         }
     }
 
+    /// True if the column's `type` has this keyword, in any letter case.
+    pub fn type_has_word(&self, keyword: &str) -> bool {
+        self.sql_type().unwrap_or_default().split([' ', ')', ']']).any(|word| word.eq_ignore_ascii_case(keyword))
+    }
+
     /// Returns the SQL type, if one was given or the column has a default type.
     pub fn sql_type(&self) -> Option<&str> {
         let given = match self {

@@ -83,14 +83,13 @@ enum RowSearch {
 /// existing table's key, so these are all fields unless the document declares one.
 fn key_cells(spec: &Spec) -> Vec<usize> {
     let Some(table) = spec.sink.table().filter(|_| spec.sink.skips_conflicts()) else { return Vec::new() };
-    let cells = |is_wanted: fn(&Column) -> bool| {
-        Vec::from_iter(table.columns.values().enumerate().filter(|(_, it)| is_wanted(it)).map(|(cell, _)| cell))
+    let declared = spec.declared_keys().concat();
+    let is_wanted = |name: &str, column: &Column| match declared.as_slice() {
+        [] => column.pointer().is_some_and(|at| !at.is_empty()),
+        // A parameter has a value in every row.
+        names => names.contains(&name) && column.param().is_none(),
     };
-    let declared = cells(|column| {
-        let sql_type = column.sql_type().unwrap_or_default().to_ascii_lowercase();
-        sql_type.ends_with("primary key") || sql_type.ends_with("unique")
-    });
-    if declared.is_empty() { cells(|column| column.pointer().is_some_and(|at| !at.is_empty())) } else { declared }
+    table.columns.iter().enumerate().filter(|(_, (name, it))| is_wanted(name, it)).map(|(cell, _)| cell).collect()
 }
 
 /// Decodes the frames, and returns whether one has a row with a position or a key. Any other row, such as a heartbeat,

@@ -14,6 +14,7 @@ use crate::support::{TIMEOUT, eventually, sinks::*};
 on_both_servers!(
     a_health_check_fails_after_the_database_password_changes
     many_databases_share_a_quarter_of_the_servers_connections
+    a_table_without_a_key_is_created_on_a_server_that_requires_primary_keys
     a_slow_statement_is_reported_and_not_cancelled
     a_hung_server_fails_the_write_and_a_restarted_one_keeps_the_position
     a_flow_follows_a_failover_and_notices_the_batches_that_the_new_primary_lacks
@@ -25,6 +26,20 @@ async fn a_health_check_fails_after_the_database_password_changes(schema: Schema
     sink.check().unwrap().await.unwrap();
     schema.sql(&format!("ALTER USER {} IDENTIFIED BY 'changed'", schema.name));
     assert_refuses(&sink.check().unwrap().await.unwrap_err(), "Access denied");
+}
+
+async fn a_table_without_a_key_is_created_on_a_server_that_requires_primary_keys(shared: Schema<'_>) {
+    let option = match shared.server.flavour {
+        MySqlFlavour::MySql => "sql_require_primary_key",
+        MySqlFlavour::MariaDb => "innodb_force_primary_key",
+    };
+    let server = MySqlServer::start(shared.server.flavour, &[]);
+    server.sql("mysql", &format!("SET GLOBAL {option} = ON"));
+    let schema = Schema::on(&server);
+    let (sink, g) = schema.claim().await;
+    assert_eq!(write(&sink, &g, 1, with_rejected(rows([7, 7]), "bad")).await, committed(2, 1));
+    assert_eq!(schema.sql("SELECT * FROM t"), "7\n7");
+    assert_eq!(schema.sql("SELECT count(DISTINCT tenure_row_id) FROM t"), "2");
 }
 
 async fn many_databases_share_a_quarter_of_the_servers_connections(shared: Schema<'_>) {

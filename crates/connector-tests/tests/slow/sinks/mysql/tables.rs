@@ -83,7 +83,7 @@ async fn on_conflict_skips_or_updates_and_never_overwrites_another_key(schema: S
     assert!(schema.sql("SELECT error FROM tenure_rejected").contains("another row has the same value"));
 
     schema.sql("ALTER TABLE t DROP PRIMARY KEY, DROP KEY v");
-    assert_refuses(&failure(write(&sink, &g, 3, text_rows([["1", "e"]])).await), "needs a primary key");
+    assert_refuses(&failure(write(&sink, &g, 3, text_rows([["1", "e"]])).await), "has no primary key among");
 }
 
 async fn continuity_accepts_only_a_unique_index_on_the_flows_columns(schema: Schema<'_>) {

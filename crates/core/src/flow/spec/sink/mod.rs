@@ -1,5 +1,6 @@
 //! The `sink` section of a flow document. Each kind of sink is described in a file of its own.
 
+mod conflicts;
 mod http;
 mod mongodb;
 mod mysql;
@@ -12,6 +13,7 @@ mod stdout;
 mod table;
 
 pub use self::{
+    conflicts::{Conflicts, OnConflict},
     http::{BodyLayout, HttpSink},
     mongodb::{FieldType, MongoDbSink},
     mysql::MySqlSink,
@@ -21,7 +23,7 @@ pub use self::{
     settings::{MAX_LINGER_PERIOD, PositionStore, SinkCapabilities, SinkSettings},
     sqlite::{ONE_MACHINE, Sqlite},
     stdout::Stdout,
-    table::{OnConflict, Table},
+    table::Table,
 };
 use super::{ConnectorInfo, Secret, connector::connector_enum};
 

@@ -4,9 +4,9 @@ use indexmap::IndexMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Database, OnConflict, SinkCapabilities, SinkSettings, Table, table::FENCE_ROW_REASON};
+use super::{Conflicts, Database, OnConflict, SinkCapabilities, SinkSettings, Table, table::FENCE_ROW_REASON};
 use crate::{
-    flow::spec::{Column, ConnectorInfo, Document, ProblemList, RowField, Secret, Span},
+    flow::spec::{Column, ConnectorInfo, Document, ProblemList, RowField, Secret, Span, is_default},
     sharing::Shared,
     version::Release,
 };
@@ -30,6 +30,10 @@ pub struct MongoDbSink {
     /// `fields`. Without `fields`, it replaces the entire document. Default: the record is rejected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_conflict: Option<OnConflict>,
+    /// The fields that identify a document, such as `[customer, symbol]`. They get a unique index if Tenure creates the
+    /// collection. An existing collection needs such an index.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub key: Box<[String]>,
     /// How long rows may wait so that they are committed together, such as `2s`. At most `60s`. A longer time costs the
     /// database less, and `0s` gives the lowest latency. Rows do not wait if the batch is full,
     /// the source is `ingest`, or the flow is stopping.
@@ -45,6 +49,7 @@ impl MongoDbSink {
             ("sink.mongodb", Release(0, 2, 0)),
             ("sink.mongodb.linger", Release(0, 3, 0)),
             ("sink.mongodb.on_conflict", Release(0, 3, 0)),
+            ("sink.mongodb.key", Release(0, 4, 0)),
         ],
         secret_fields: &["url"],
         row_fields: &[
@@ -100,8 +105,8 @@ impl SinkSettings for MongoDbSink {
         Some(Table { name: &self.collection, columns: &self.fields, empty_as_null: true })
     }
 
-    fn on_conflict(&self) -> Option<OnConflict> {
-        self.on_conflict
+    fn conflicts(&self) -> Conflicts<'_> {
+        Conflicts { on_conflict: self.on_conflict, key: &self.key }
     }
 
     fn columns_mut(&mut self) -> Option<&mut Shared<IndexMap<String, Column>>> {

@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Database, OnConflict, Postgres, SinkCapabilities, SinkSettings, Table,
+    Conflicts, Database, OnConflict, Postgres, SinkCapabilities, SinkSettings, Table,
     table::{FENCE_ROW_REASON, TableNaming},
 };
 use crate::{
@@ -33,11 +33,14 @@ pub struct MySqlSink {
     /// keys. Default: `false`, which makes the flow wait until the table has all of its columns.
     #[serde(default, skip_serializing_if = "is_default")]
     pub add_columns: bool,
-    /// How to handle a row whose key already exists in the table. `update` matches rows by the primary key if the flow
-    /// writes it. Otherwise, exactly one unique index must be on columns that the flow writes. Default: the record is
-    /// rejected and kept in `tenure_rejected`.
+    /// How to handle a row whose key already exists in the table. Default: the record is rejected and kept in
+    /// `tenure_rejected`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_conflict: Option<OnConflict>,
+    /// The columns that identify a row, such as `[customer, symbol]`. They are the primary key if Tenure creates the
+    /// table. An existing table needs a primary key or a unique index on exactly these columns.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub key: Box<[String]>,
     /// Whether to store an empty string as NULL in columns that do not hold text, such as numbers and timestamps.
     /// Default: `false`, which rejects such a record.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -51,7 +54,11 @@ pub struct MySqlSink {
 impl MySqlSink {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "mysql",
-        added: &[("sink.mysql", Release(0, 3, 0)), ("sink.mysql.add_columns", Release(0, 4, 0))],
+        added: &[
+            ("sink.mysql", Release(0, 3, 0)),
+            ("sink.mysql.add_columns", Release(0, 4, 0)),
+            ("sink.mysql.key", Release(0, 4, 0)),
+        ],
         ..Postgres::INFO
     };
 }
@@ -86,8 +93,8 @@ impl SinkSettings for MySqlSink {
         Some(Table { name: &self.table, columns: &self.columns, empty_as_null: self.empty_as_null })
     }
 
-    fn on_conflict(&self) -> Option<OnConflict> {
-        self.on_conflict
+    fn conflicts(&self) -> Conflicts<'_> {
+        Conflicts { on_conflict: self.on_conflict, key: &self.key }
     }
 
     fn adds_columns(&self) -> bool {

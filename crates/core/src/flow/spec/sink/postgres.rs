@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Database, OnConflict, SinkCapabilities, SinkSettings, Table,
+    Conflicts, Database, OnConflict, SinkCapabilities, SinkSettings, Table,
     table::{FENCE_ROW_REASON, TableNaming},
 };
 use crate::{
@@ -32,10 +32,14 @@ pub struct Postgres {
     /// keys. Default: `false`, which makes the flow wait until the table has all of its columns.
     #[serde(default, skip_serializing_if = "is_default")]
     pub add_columns: bool,
-    /// How to handle a row whose key already exists in the table. `update` matches rows by the primary key, or by the
-    /// table's only unique index. Default: the record is rejected and kept in `tenure_rejected`.
+    /// How to handle a row whose key already exists in the table. Default: the record is rejected and kept in
+    /// `tenure_rejected`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_conflict: Option<OnConflict>,
+    /// The columns that identify a row, such as `[customer, symbol]`. They are the primary key if Tenure creates the
+    /// table. An existing table needs a primary key or a unique index on exactly these columns.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub key: Box<[String]>,
     /// Whether to store an empty string as NULL in columns that do not hold text, such as numbers and timestamps.
     /// Default: `false`, which rejects such a record.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -74,6 +78,7 @@ impl Postgres {
             ("sink.postgres.linger", Release(0, 3, 0)),
             ("sink.postgres.add_columns", Release(0, 4, 0)),
             ("sink.postgres.commits", Release(0, 4, 0)),
+            ("sink.postgres.key", Release(0, 4, 0)),
         ],
         secret_fields: &["url"],
         row_fields: &[
@@ -114,8 +119,8 @@ impl SinkSettings for Postgres {
         Some(Table { name: &self.table, columns: &self.columns, empty_as_null: self.empty_as_null })
     }
 
-    fn on_conflict(&self) -> Option<OnConflict> {
-        self.on_conflict
+    fn conflicts(&self) -> Conflicts<'_> {
+        Conflicts { on_conflict: self.on_conflict, key: &self.key }
     }
 
     fn adds_columns(&self) -> bool {

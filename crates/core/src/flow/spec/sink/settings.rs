@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use indexmap::IndexMap;
 
-use super::{Database, OnConflict, Sink, Table};
+use super::{Conflicts, Database, OnConflict, Sink, Table};
 use crate::{
     flow::spec::{Column, Document, MAX_COLUMNS, ProblemList, Secret, Span},
     sharing::Shared,
@@ -52,9 +52,9 @@ pub trait SinkSettings {
         None
     }
 
-    /// Returns how the sink handles a row whose key is already stored, if the document sets that.
-    fn on_conflict(&self) -> Option<OnConflict> {
-        None
+    /// Returns how the sink handles a row whose key is already stored, as far as the document sets that.
+    fn conflicts(&self) -> Conflicts<'_> {
+        Conflicts::default()
     }
 
     /// True if the sink adds the columns that its table lacks.
@@ -137,7 +137,7 @@ impl Sink {
 
     /// True if the sink has `on_conflict: skip`.
     pub fn skips_conflicts(&self) -> bool {
-        self.settings().on_conflict() == Some(OnConflict::Skip)
+        self.settings().conflicts().on_conflict == Some(OnConflict::Skip)
     }
 
     /// Returns how much longer than usual a stopping flow may take to store the records that it has read.
@@ -155,5 +155,6 @@ impl Sink {
             return problems.add(format!("sink.{}", self.kind()), message);
         }
         self.settings().check(document, problems);
+        self.table().into_iter().for_each(|table| self.settings().conflicts().check(self, table, problems));
     }
 }

@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Database, OnConflict, SinkCapabilities, SinkSettings, Table,
+    Conflicts, Database, OnConflict, SinkCapabilities, SinkSettings, Table,
     table::{FENCE_ROW_REASON, TableNaming},
 };
 use crate::{
@@ -42,6 +42,10 @@ pub struct Sqlite {
     /// `tenure_rejected`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_conflict: Option<OnConflict>,
+    /// The columns that identify a row, such as `[customer, symbol]`. They are the primary key if Tenure creates the
+    /// table. An existing table needs a primary key or a unique index on exactly these columns.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub key: Box<[String]>,
     /// Whether to store an empty string as NULL in columns that do not hold text, such as numbers and timestamps.
     /// Default: `false`.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -62,6 +66,7 @@ impl Sqlite {
             ("sink.sqlite.empty_as_null", Release(0, 2, 0)),
             ("sink.sqlite.linger", Release(0, 3, 0)),
             ("sink.sqlite.add_columns", Release(0, 4, 0)),
+            ("sink.sqlite.key", Release(0, 4, 0)),
         ],
         secret_fields: &[],
         row_fields: &[
@@ -101,8 +106,8 @@ impl SinkSettings for Sqlite {
         Some(Table { name: &self.table, columns: &self.columns, empty_as_null: self.empty_as_null })
     }
 
-    fn on_conflict(&self) -> Option<OnConflict> {
-        self.on_conflict
+    fn conflicts(&self) -> Conflicts<'_> {
+        Conflicts { on_conflict: self.on_conflict, key: &self.key }
     }
 
     fn adds_columns(&self) -> bool {

@@ -1,8 +1,6 @@
 //! The settings and checks that the database sinks share.
 
 use indexmap::IndexMap;
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 
 use crate::flow::spec::{Column, Document, ProblemList, check::sql_type};
 
@@ -19,16 +17,6 @@ pub struct Table<'s> {
     pub columns: &'s IndexMap<String, Column>,
     /// Whether an empty string is stored as NULL in a column that does not hold text.
     pub empty_as_null: bool,
-}
-
-/// How to handle a row whose key already exists in the table.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum OnConflict {
-    /// Skip the new row, and leave the existing one unchanged.
-    Skip,
-    /// Update the existing row with the new values.
-    Update,
 }
 
 /// How a SQL database names its tables.
