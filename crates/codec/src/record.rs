@@ -71,6 +71,8 @@ struct StoredCell {
 
 #[derive(Clone, Copy)]
 enum CellKind {
+    /// The record has no such field.
+    Absent,
     Null,
     True,
     False,
@@ -80,13 +82,13 @@ enum CellKind {
 }
 
 impl StoredCell {
-    const NULL: StoredCell = StoredCell { kind: CellKind::Null, start: 0, length: 0 };
+    const ABSENT: StoredCell = StoredCell { kind: CellKind::Absent, start: 0, length: 0 };
 
     #[inline]
     fn in_text(self, text: &str) -> Cell<'_> {
         let value = &text[self.start..self.start + self.length as usize];
         match self.kind {
-            CellKind::Null => Cell::Null,
+            CellKind::Absent | CellKind::Null => Cell::Null,
             CellKind::True => Cell::Bool(true),
             CellKind::False => Cell::Bool(false),
             CellKind::Number => Cell::Number(value),
@@ -155,12 +157,12 @@ impl Rows {
         (self.cells.capacity() / self.width.max(1) as usize, self.text.capacity() - for_originals)
     }
 
-    /// Appends a row of `width` cells, which are [`Cell::Null`] until they are [`set`](Rows::set).
+    /// Appends a row of `width` cells, which are [absent](Row::is_absent) until they are [`set`](Rows::set).
     #[inline]
     pub fn add(&mut self, width: usize) {
         debug_assert!(self.is_empty() || self.width as usize == width, "all rows have the same number of columns");
         (self.width, self.last) = (width as u32, self.text.len() as u32);
-        self.cells.resize(self.cells.len() + width, StoredCell::NULL);
+        self.cells.resize(self.cells.len() + width, StoredCell::ABSENT);
     }
 
     /// Sets the value of a cell in the last row. Panics if the value has 4 GiB or more.
@@ -193,7 +195,7 @@ impl Rows {
     /// Adds `extra` temporary cells to the last row. Until [`Rows::narrow`] removes them, only [`Rows::set`],
     /// [`Rows::last_cell`] and [`Rows::weight`] may be used.
     pub(crate) fn widen(&mut self, extra: usize) {
-        self.cells.resize(self.cells.len() + extra, StoredCell::NULL);
+        self.cells.resize(self.cells.len() + extra, StoredCell::ABSENT);
         self.width += extra as u32;
     }
 
@@ -208,6 +210,15 @@ impl Rows {
         self.cells[self.cells.len() - self.width as usize + column].in_text(&self.text)
     }
 
+    /// Marks the NULL cells of the last row as absent.
+    pub(crate) fn forget_last_nulls(&mut self) {
+        let last = self.cells.len() - self.width as usize;
+        self.cells[last..]
+            .iter_mut()
+            .filter(|it| matches!(it.kind, CellKind::Null))
+            .for_each(|it| *it = StoredCell::ABSENT);
+    }
+
     /// Removes the row that was just added, including its values.
     pub fn pop(&mut self) {
         self.text.truncate(self.last as usize);
@@ -219,7 +230,7 @@ impl Rows {
     #[inline]
     pub(crate) fn last_empty_cells(&self) -> impl Iterator<Item = bool> + Clone {
         let cells = self.cells[self.cells.len() - self.width as usize..].iter();
-        cells.map(|cell| cell.length == 0 && matches!(cell.kind, CellKind::Null | CellKind::Text))
+        cells.map(|cell| cell.length == 0 && matches!(cell.kind, CellKind::Absent | CellKind::Null | CellKind::Text))
     }
 
     /// Returns the current size, for a later call to [`Rows::truncate`].
@@ -260,6 +271,11 @@ impl<'a> Row<'a> {
     /// Returns the cell in the given column.
     pub fn cell(self, column: usize) -> Cell<'a> {
         self.cells[column].in_text(self.text)
+    }
+
+    /// True if the record has no field for this column, rather than an explicit `null`. Both are [`Cell::Null`].
+    pub fn is_absent(self, column: usize) -> bool {
+        matches!(self.cells[column].kind, CellKind::Absent)
     }
 
     /// Iterates over the row's cells in column order.

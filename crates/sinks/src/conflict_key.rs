@@ -14,6 +14,19 @@ pub(crate) struct TableKey {
 /// # Errors
 /// Returns the cause and the fix if the table has no such key.
 pub(crate) fn choose(wanted: &WantedTable, keys: &[TableKey]) -> Result<Vec<usize>, String> {
+    let key = find(wanted, keys)?;
+    match wanted.newer_by.filter(|cell| key.contains(cell)) {
+        Some(cell) => Err(format!(
+            "column {} is part of the key of table {}, so it never differs from the stored value; remove `newer_by`, or \
+             choose another key",
+            wanted.name_of(cell),
+            wanted.name
+        )),
+        None => Ok(key),
+    }
+}
+
+fn find(wanted: &WantedTable, keys: &[TableKey]) -> Result<Vec<usize>, String> {
     let cells = |key: &TableKey| key.columns.iter().map(|name| wanted.index_of(name)).collect::<Option<Vec<usize>>>();
     let mut usable = Vec::from_iter(keys.iter().filter_map(|key| Some((key.is_primary, cells(key)?))));
     usable.retain(|(_, cells)| !cells.is_empty());

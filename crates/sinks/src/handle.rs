@@ -7,6 +7,7 @@ use futures_util::{TryFutureExt as _, future::BoxFuture};
 use tenure_codec::record::Batch;
 use tenure_core::{
     flow::{Reason, Spec},
+    flow_status::skipped_rows::counts_skipped,
     grant::{Grant, Permit},
 };
 use tenure_pipeline::{
@@ -14,12 +15,7 @@ use tenure_pipeline::{
     sink::{ClaimError, Claimed, FlowSink, Pacing, Written, archive::Archive, ledger::Ledger},
 };
 
-use crate::{
-    load::Load,
-    rejections::RejectionStreaks,
-    retry::Retries,
-    skipped::{SkippedRows, counts_skipped},
-};
+use crate::{load::Load, rejections::RejectionStreaks, retry::Retries, skipped::SkippedRows};
 
 /// The part of a flow's handle that differs between databases.
 pub(crate) trait FlowTable: Pacing + 'static {

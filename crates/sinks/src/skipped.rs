@@ -1,14 +1,7 @@
-//! Counts the rows of a batch that `on_conflict: skip` left out.
+//! Counts the rows of a batch that `on_conflict: skip` or `newer_by` left out.
 
 use parking_lot::Mutex;
-use tenure_core::flow::Document;
 use tenure_pipeline::committer::Nonce;
-
-/// Returns whether the flow's skipped rows are counted. Only flows with `continuity` pay for that: PostgreSQL and MySQL
-/// report one row count for each statement, so such a flow cannot share an `INSERT`. All sinks follow the same rule.
-pub(crate) fn counts_skipped(flow: &Document) -> bool {
-    flow.continuity.is_some() && flow.sink.skips_conflicts()
-}
 
 /// The number of skipped rows in each attempt to commit one batch. It is always 0 if the flow does not count them.
 ///

@@ -101,6 +101,8 @@ pub(crate) struct WantedTable {
     pub(crate) on_conflict: Option<OnConflict>,
     /// The indexes of the columns in the sink's `key`.
     pub(crate) key: Vec<usize>,
+    /// The index of the column that the sink's `newer_by` names.
+    pub(crate) newer_by: Option<usize>,
 }
 
 impl WantedTable {
@@ -117,7 +119,8 @@ impl WantedTable {
         if columns.is_empty() {
             columns.push(column("record", dialect.record_type, false));
         }
-        let Conflicts { on_conflict, key } = sink.conflicts();
+        let Conflicts { on_conflict, key, newer_by } = sink.conflicts();
+        let newer_by = newer_by.and_then(|name| table.columns.get_index_of(name));
         let key = Vec::from_iter(key.iter().filter_map(|name| table.columns.get_index_of(name)));
         for &cell in &key {
             let sql_type = &mut columns[cell].sql_type;
@@ -127,7 +130,15 @@ impl WantedTable {
                 *sql_type = Some(text_type.into());
             }
         }
-        WantedTable { dialect, name: table.name.into(), columns, adds_columns: sink.adds_columns(), on_conflict, key }
+        WantedTable {
+            dialect,
+            name: table.name.into(),
+            columns,
+            adds_columns: sink.adds_columns(),
+            on_conflict,
+            key,
+            newer_by,
+        }
     }
 
     /// Returns the index of the column that the database calls `name`, if the flow writes it.
@@ -143,6 +154,21 @@ impl WantedTable {
     /// True if a record changes the stored row that has its key.
     pub(crate) fn updates(&self) -> bool {
         self.on_conflict.is_some_and(|it| it != OnConflict::Skip)
+    }
+
+    /// True if the flow has `on_conflict: merge`.
+    pub(crate) fn merges(&self) -> bool {
+        self.on_conflict == Some(OnConflict::Merge)
+    }
+
+    /// Returns the error for a `newer_by` column that the database would compare as text.
+    pub(crate) fn text_version_error(&self, column: usize) -> String {
+        format!(
+            "column {} of table {} holds text, in which 10 is less than 9, so it cannot be used for `newer_by`; change \
+             its type to a number or a time",
+            self.name_of(column),
+            self.name
+        )
     }
 
     /// True if the flow cannot write unless [`choose`](crate::conflict_key::choose) finds a key.
@@ -163,7 +189,8 @@ impl WantedTable {
     /// Describes the options that keep the flow from sharing a statement with flows that lack them.
     pub(crate) fn options(&self) -> String {
         let rounded = self.columns.iter().filter(|it| it.rounds).map(|it| format!("; round: {}", it.name));
-        rounded.chain(self.key.iter().map(|cell| format!("; key: {}", self.name_of(*cell)))).collect()
+        let newer_by = self.newer_by.map(|cell| format!("; newer_by: {}", self.name_of(cell)));
+        rounded.chain(newer_by).chain(self.key.iter().map(|cell| format!("; key: {}", self.name_of(*cell)))).collect()
     }
 
     /// Returns the column definitions for `CREATE TABLE`.

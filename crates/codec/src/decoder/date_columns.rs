@@ -110,7 +110,10 @@ impl TimeColumn {
     fn rewrite(&self, rows: &mut Rows, at: usize, time_cell: Option<usize>) -> Result<(), String> {
         let time = self.convert(text_of(rows.last_cell(at)), time_cell.map(|at| text_of(rows.last_cell(at))))?;
         let text = time.as_ref().map(|time| if self.is_date() { time.date() } else { time.as_str() });
-        rows.set(at, text.map_or(Cell::Null, Cell::Text));
+        // A field that is absent must stay so.
+        if text.is_some() || rows.last_cell(at) != Cell::Null {
+            rows.set(at, text.map_or(Cell::Null, Cell::Text));
+        }
         Ok(())
     }
 

@@ -454,6 +454,8 @@ impl Replayer {
             rows.pop();
             return Err(ReplayError::Incomplete(UNFIT_ROW));
         }
+        // A stored row has `null` for a missing field too, and `on_conflict: merge` must not erase that field's column.
+        rows.forget_last_nulls();
         // Other keys belong to columns that were removed, or show that the text is a whole record.
         let mut as_record = Rows::default();
         if has_other_keys

@@ -9,7 +9,7 @@ use super::{
     format::{Content, Layout, Record},
     plan::Plan,
 };
-use crate::record::{Cell, Rejected, Row, Rows};
+use crate::record::{Cell, Rejected, Rows};
 
 /// Precedes the text of a header that replaced an earlier layout. Unlike the first row, such a header also takes the
 /// place of the codec's `fields`. The mark is a byte order mark, which every release skips when it reads a stored
@@ -156,8 +156,8 @@ impl RowReader {
         if extra > 0 {
             rows.widen(extra);
         }
-        if let Some(around) = around {
-            let shared = around.iter().flat_map(Row::iter).enumerate().filter(|(_, cell)| *cell != Cell::Null);
+        for row in around.into_iter().flat_map(Rows::iter) {
+            let shared = row.iter().enumerate().filter(|(column, _)| !row.is_absent(*column));
             shared.for_each(|(column, cell)| rows.set(column, cell));
         }
         self.set_params(rows, max_weight);

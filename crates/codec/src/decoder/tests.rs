@@ -66,6 +66,18 @@ fn each_json_value_becomes_a_cell_of_the_matching_type() {
 }
 
 #[test]
+fn a_missing_field_is_told_from_null_in_a_record_its_message_and_a_time() {
+    let json = r#"{"id": "a", "source": {"tcp": {"address": "x:1"}}, "codec": {"ndjson": {"each": "/all"}},
+        "sink": {"sqlite": {"path": "x", "table": "t",
+            "columns": {"a": "/a", "outer": "^/outer", "time": {"at": "/time", "epoch": "s"}}}}}"#;
+    let spec = serde_json::from_str::<Document>(json).unwrap().check().unwrap();
+    let nulls = br#"{"outer": null, "all": [{"a": null, "time": null}]}"#;
+    let (_, batch) = decode(&spec, &[nulls, b"\n", br#"{"all": [{"a": 1}, {"time": 1}]}"#, b"\n"]);
+    let absent = Vec::from_iter(batch.rows.iter().map(|row| [0, 1, 2].map(|column| row.is_absent(column))));
+    assert_eq!(absent, [[false, false, false], [false, true, true], [true, true, false]]);
+}
+
+#[test]
 fn a_bad_record_is_rejected_and_decoding_continues() {
     let spec = spec(r#"{"ndjson": {"position": "/seq", "max_line": 20}}"#);
     let bytes = [&b"{\"seq\": \n"[..], b"{\"seq\":\"\xc3\"}\n", &[b'x'; 30], b"\n{\"seq\":[]}\n{\"seq\":1}\n"].concat();

@@ -1,7 +1,11 @@
 //! Contract tests for tables that hold the latest value for each key, which every sink with `on_conflict` must pass.
 
+use std::collections::BTreeMap;
+
+use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tenure_codec::record::{Batch, Cell, Rows};
+use tenure_core::moment::Rng;
 use tenure_pipeline::sink::Written;
 
 use super::sinks::{
@@ -16,6 +20,9 @@ macro_rules! latest_contract {
         $crate::contract_tests!(latest, $crate::support::latest, $database;
             a_key_of_two_columns_identifies_a_row
             a_key_is_refused_until_the_existing_table_has_it
+            merge_keeps_missing_fields_and_clears_null_ones
+            newer_by_skips_and_counts_older_records
+            batches_have_the_same_effect_as_their_records_one_by_one
         );
     };
 }
@@ -90,4 +97,62 @@ async fn claim_again(database: &dyn Database, settings: Value, epoch: u64) -> Cl
     let (sink, g) = (open(&sinks("a/1"), &spec("f", sink(database, &settings))), grant("f", epoch, epoch.into()));
     sink.claim(&g).await.unwrap();
     (sink, g)
+}
+
+pub(crate) async fn merge_keeps_missing_fields_and_clears_null_ones(database: &dyn Database) {
+    // A record must not need a value for a required column that it does not change.
+    let mut settings = sink(database, &json!({ "on_conflict": "merge" }));
+    if database.kind() != "mongodb" {
+        settings[database.kind()]["columns"]["seq"]["type"] = json!("bigint not null");
+    }
+    let flow = first_claim(open(&sinks("a/1"), &spec("f", settings))).await;
+    assert_eq!(send(&flow, 1, &["1 a 10 11 1", "2 a 20 21 1", "2 a - 22 -"]).await, committed(3, 0));
+    assert_eq!(
+        send(&flow, 2, &["1 a 9 - -", "2 a NULL - 2", "3 a - 31 1", "3 a 30 NULL -", "3 a - - -"]).await,
+        committed(5, 0)
+    );
+    assert_eq!(stored(database), ["1 a 9 11 1", "2 a NULL 22 2", "3 a 30 NULL 1"]);
+    if database.kind() != "mongodb" {
+        assert_eq!(send(&flow, 3, &["4 a 40 41 -", "1 a - - NULL", "1 a 8 - -"]).await, committed(1, 2));
+        assert_eq!(stored(database), ["1 a 8 11 1", "2 a NULL 22 2", "3 a 30 NULL 1"]);
+    }
+}
+
+pub(crate) async fn newer_by_skips_and_counts_older_records(database: &dyn Database) {
+    let (node, settings) = (sinks("a/1"), json!({ "on_conflict": "update", "newer_by": "seq" }));
+    let flows = ["f", "g"].map(|flow| (open(&node, &spec(flow, sink(database, &settings))), grant(flow, 1, 1)));
+    for (sink, grant) in &flows {
+        sink.claim(grant).await.unwrap();
+    }
+    let [f, g] = &flows;
+    assert_eq!(send(f, 1, &["1 a 1 1 10", "1 a 2 2 9", "2 a 1 1 5", "2 a 1 1 5"]).await, committed(3, 0));
+    let together = [send(f, 2, &["1 a 3 3 9", "1 a 4 4 -", "1 a 5 5 1"]), send(g, 1, &["2 a 6 - 5", "2 a 7 7 4"])];
+    assert_eq!(join_all(together).await, [committed(0, 1), committed(1, 0)]);
+    assert_eq!(stored(database), ["1 a 1 1 10", "2 a 6 NULL 5"]);
+}
+
+pub(crate) async fn batches_have_the_same_effect_as_their_records_one_by_one(database: &dyn Database) {
+    let flow = claim(database, json!({ "on_conflict": "merge", "newer_by": "seq" })).await;
+    let (mut rng, mut expected) = (Rng::from_seed(71), BTreeMap::<u64, (u64, [String; 2])>::new());
+    for seq in 1..=8 {
+        let (mut records, mut applied) = (Vec::new(), 0);
+        for _ in 0..30 {
+            let (id, version) = (rng.below(6), seq * 3 + rng.below(8));
+            let values = [(); 2].map(|()| match rng.below(4) {
+                0 => "NULL".to_owned(),
+                1 => rng.below(1000).to_string(),
+                _ => "-".to_owned(),
+            });
+            records.push(format!("{id} a {} {version}", values.join(" ")));
+            let row = expected.entry(id).or_insert_with(|| (0, ["NULL", "NULL"].map(str::to_owned)));
+            if version >= row.0 {
+                (row.0, applied) = (version, applied + 1);
+                row.1.iter_mut().zip(values).filter(|(_, new)| new != "-").for_each(|(old, new)| *old = new);
+            }
+        }
+        let records = Vec::from_iter(records.iter().map(String::as_str));
+        assert_eq!(send(&flow, seq, &records).await, committed(applied, 0));
+        let rows = expected.iter().map(|(id, (version, values))| format!("{id} a {} {version}", values.join(" ")));
+        assert_eq!(stored(database), Vec::from_iter(rows), "{records:?}");
+    }
 }

@@ -129,7 +129,7 @@ codes! {
             "The sink accepts records more slowly than the feed delivers them. A feed that cannot resume is read into a backlog while there is room. Any other feed is read more slowly."
             "Check the database's load and locks."
         RepeatsOnly "repeats_only" "Only duplicate records"
-            "Every incoming record is at or below the stored position, and is dropped as a duplicate. In a flow with `continuity`, the table's unique key may instead have skipped nearly all rows for a minute."
+            "Every incoming record is at or below the stored position, and is dropped as a duplicate. In a flow with `continuity`, the table's unique key may instead have skipped nearly all rows for a minute, as may a sink's `newer_by`."
             "If the upstream is replaying old records, wait for it to catch up. If the feed has restarted its numbering, run `tenure flow restart ID --from-start`. If a unique key skips the rows, change the table's key so that it identifies both the feed and the record."
         CountsAnew "counts_anew" "Feed restarted its numbering"
             "The feed restarted its numbering on the same connection, so its records look like duplicates and are rejected."

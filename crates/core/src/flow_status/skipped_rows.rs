@@ -1,4 +1,4 @@
-//! Notices that a table's unique key skips nearly all the rows of a flow with `continuity`.
+//! Notices that a table's unique key skips nearly all the rows of a flow with `continuity`, or that `newer_by` does.
 //!
 //! The counters are judged in intervals, so that the repeats of one takeover cannot outweigh the rows that follow them.
 
@@ -20,11 +20,19 @@ const TAKEOVER_PERIOD: Duration = Duration::from_secs(3);
 /// A standby's window is assumed to be written at least this many times faster than it was received.
 const MIN_CATCH_UP_SPEED: u64 = 10;
 
+/// Returns whether the rows that a flow's sink leaves out are counted as repeats. With `on_conflict: skip`, only flows
+/// with `continuity` pay for that: PostgreSQL and MySQL report one row count for each statement, so such a flow cannot
+/// share an `INSERT`.
+pub fn counts_skipped(flow: &Document) -> bool {
+    flow.continuity.is_some() && flow.sink.skips_conflicts() || flow.sink.skips_older()
+}
+
 /// Compares the rows that a flow stores with those that it skips, across the runs of its pipeline on one node.
 #[derive(Debug, Default)]
 pub struct SkipWatch {
     /// The number of intervals that cause the warning.
     threshold: u64,
+    is_for_older_records: bool,
     run_started: Moment,
     /// The latest values of the current run's counters of committed and of repeated records.
     counters: (u64, u64),
@@ -37,11 +45,12 @@ pub struct SkipWatch {
 }
 
 impl SkipWatch {
-    /// Returns the watch of a flow that leaves its repeats to a unique key, and `None` for any other flow.
+    /// Returns the watch of a flow that leaves its repeats to a unique key or has `newer_by`, and `None` otherwise.
     pub fn for_flow(document: &Document, known: Option<Box<SkipWatch>>) -> Option<Box<SkipWatch>> {
-        let settings = document.continuity.as_ref().filter(|_| document.sink.skips_conflicts())?;
-        let catch_up = settings.standby_window().unwrap_or_default().as_secs() / MIN_CATCH_UP_SPEED;
-        let mut watch = known.unwrap_or_default();
+        let mut watch = counts_skipped(document).then(|| known.unwrap_or_default())?;
+        let window = document.continuity.as_ref().and_then(|settings| settings.standby_window());
+        let catch_up = window.unwrap_or_default().as_secs() / MIN_CATCH_UP_SPEED;
+        watch.is_for_older_records = document.sink.skips_older();
         watch.threshold = MIN_SKIPPING_INTERVALS.max(catch_up / SKIP_INTERVAL.as_secs());
         Some(watch)
     }
@@ -75,8 +84,13 @@ impl SkipWatch {
 
     /// Returns the warning `repeats_only`, if it applies.
     pub fn problem(&self) -> Option<Reason> {
-        let detail = "nearly all rows are skipped as repeats, probably because the table's unique key does not identify \
-            a record; if several feeds share the table, the key must include the column that names the feed";
+        let detail = if self.is_for_older_records {
+            "nearly all records are older than their stored rows, so `newer_by` skips them; unless the feed is repeating \
+             old records, check whether its numbers have restarted, or whether a stored value is in the future"
+        } else {
+            "nearly all rows are skipped as repeats, probably because the table's unique key does not identify \
+            a record; if several feeds share the table, the key must include the column that names the feed"
+        };
         self.is_warning().then(|| Reason::new(Code::RepeatsOnly, detail))
     }
 }
@@ -109,6 +123,17 @@ mod tests {
             }
         }
         changes
+    }
+
+    #[test]
+    fn a_flow_is_warned_if_newer_by_skips_all_of_its_records() {
+        let sink = r#"{"path": "f", "table": "t", "columns": {"n": "/n"}, "on_conflict": "merge", "newer_by": "n"}"#;
+        let flow = format!(
+            r#"{{"id": "f", "source": {{"tcp": {{"address": "h:1"}}}}, "codec": {{"ndjson": {{}}}}, "sink": {{"sqlite": {sink}}}}}"#
+        );
+        let mut watch = SkipWatch::for_flow(&serde_json::from_str(&flow).unwrap(), None).unwrap();
+        let changes = (1..=MIN_SKIPPING_INTERVALS).filter(|n| watch.observe(Moment(n * 10_000), 0, *n)).count();
+        assert!(changes == 1 && watch.problem().unwrap().detail.contains("`newer_by`"));
     }
 
     #[test]

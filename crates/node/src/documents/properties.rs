@@ -165,8 +165,14 @@ fn a_sink() -> BoxedStrategy<Sink> {
     let table = || prop_oneof![4 => Just("t".to_owned()), 1 => Just("public.t".to_owned()), 1 => a_text()];
     let url = prop_oneof![a_text().prop_map(Secret::Env), a_text().prop_map(Secret::File)];
     let linger = || option::of((0..70_000u64).prop_map(|ms| Span(Duration::from_millis(ms))));
-    let manner =
-        || (option::of(select(vec![OnConflict::Skip, OnConflict::Update])), any::<bool>(), linger(), any::<bool>());
+    let manner = || {
+        (
+            option::of(select(vec![OnConflict::Skip, OnConflict::Update, OnConflict::Merge])),
+            any::<bool>(),
+            linger(),
+            any::<bool>(),
+        )
+    };
     prop_oneof![
         (url, table(), columns(), manner()).prop_map(
             |(url, table, columns, (on_conflict, empty_as_null, linger, add_columns))| {
@@ -178,6 +184,7 @@ fn a_sink() -> BoxedStrategy<Sink> {
                     add_columns,
                     on_conflict,
                     key: Box::default(),
+                    newer_by: None,
                     empty_as_null,
                     linger,
                     commits,
@@ -193,6 +200,7 @@ fn a_sink() -> BoxedStrategy<Sink> {
                     add_columns,
                     on_conflict,
                     key: Box::default(),
+                    newer_by: None,
                     empty_as_null,
                     linger,
                 })

@@ -45,7 +45,7 @@ pub trait Payload: Send + Sync + 'static {
     fn outlasts(&self, _error: &Reason) -> bool {
         false
     }
-    /// Returns the number of rows that `on_conflict: skip` left out in the commit attempt with this nonce, or 0 if the
+    /// Returns the number of rows that the sink skipped in the commit attempt with this nonce, or 0 if the
     /// flow does not count them.
     fn skipped(&self, _nonce: Nonce) -> u64 {
         0

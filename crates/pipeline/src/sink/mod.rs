@@ -71,8 +71,8 @@ pub enum ClaimError {
 pub enum Written {
     /// The batch is durable and is recorded in the fence row.
     Committed {
-        /// The number of rows stored in the user's table. Rows that `on_conflict: skip` left out are excluded
-        /// only if the flow has `continuity`.
+        /// The number of rows stored in the user's table. Rows that the sink skipped are excluded only if the flow
+        /// [counts them](tenure_core::flow_status::skipped_rows::counts_skipped).
         rows: u64,
         /// The number of rejected records. It includes records that were rejected before the write, and rows that the
         /// table rejected.

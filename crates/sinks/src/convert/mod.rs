@@ -5,6 +5,7 @@
 pub(crate) mod number;
 pub(crate) mod round;
 pub(crate) mod time;
+pub(crate) mod version;
 
 use std::fmt::Display;
 

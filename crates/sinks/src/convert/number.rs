@@ -1,5 +1,7 @@
 //! Reads numbers without losing digits.
 
+use std::cmp::Ordering;
+
 use tenure_codec::record::Cell;
 
 use super::{ALLOW_ROUNDING, digits, is_not, shown};
@@ -75,6 +77,15 @@ impl<'t> ExactNumber<'t> {
 impl PartialEq for ExactNumber<'_> {
     fn eq(&self, other: &Self) -> bool {
         (self.is_negative, self.exponent) == (other.is_negative, other.exponent) && self.digits().eq(other.digits())
+    }
+}
+
+impl PartialOrd for ExactNumber<'_> {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        let sign = |it: &Self| if it.is_negative { -1 } else { it.length.signum() };
+        let magnitude = |it: &Self| it.length + it.exponent;
+        let size = magnitude(self).cmp(&magnitude(other)).then_with(|| self.digits().cmp(other.digits()));
+        Some(sign(self).cmp(&sign(other)).then(if self.is_negative { size.reverse() } else { size }))
     }
 }
 

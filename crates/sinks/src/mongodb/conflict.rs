@@ -4,10 +4,14 @@
 //! written by an upsert. This also handles duplicates within one batch, because the statements of a transaction see
 //! each other's writes.
 
+use std::sync::Arc;
+
 use mongodb::bson::{RawArrayBuf, RawBsonRef, RawDocument, RawDocumentBuf, rawdoc};
+use tenure_codec::record::Cell;
 use tenure_core::flow::spec::OnConflict;
 
 use super::{collections::UniqueKey, value::key};
+use crate::convert::version::Version;
 
 /// How one document is written.
 pub(super) enum DocumentWrite {
@@ -18,6 +22,8 @@ pub(super) enum DocumentWrite {
     /// The document has a field name that an update would interpret as a path or an operator, so it cannot be upserted.
     /// Instead, the writer first queries for a conflicting document, and then applies `on_conflict` itself.
     AfterQuery { filter: RawDocumentBuf, document: RawDocumentBuf, on_conflict: OnConflict },
+    /// The writer first reads the stored document's value at `path`, and skips `write` if `version` is older.
+    UnlessOlder { filter: RawDocumentBuf, path: Arc<str>, version: Version, write: Box<DocumentWrite> },
 }
 
 impl DocumentWrite {
@@ -27,6 +33,7 @@ impl DocumentWrite {
             DocumentWrite::Insert(it) | DocumentWrite::Upsert(it) | DocumentWrite::AfterQuery { document: it, .. } => {
                 it.as_bytes().len()
             }
+            DocumentWrite::UnlessOlder { write, .. } => write.size(),
         }
     }
 }
@@ -42,6 +49,27 @@ pub(super) struct ConflictRule<'k> {
 }
 
 impl ConflictRule<'_> {
+    /// Like [`ConflictRule::write`], for a flow whose `newer_by` is `path`.
+    ///
+    /// # Errors
+    /// Fails if the document has no number or time at that path.
+    pub(super) fn write_unless_older(
+        &self,
+        document: RawDocumentBuf,
+        path: &Arc<str>,
+    ) -> Result<DocumentWrite, String> {
+        let version = Version::of(path, version_text(&document, path).as_deref().map_or(Cell::Null, Cell::Text))?;
+        Ok(match self.filter(&document) {
+            Some(filter) => DocumentWrite::UnlessOlder {
+                filter,
+                path: Arc::clone(path),
+                version,
+                write: Box::new(self.write(document)),
+            },
+            None => self.write(document),
+        })
+    }
+
     pub(super) fn write(&self, document: RawDocumentBuf) -> DocumentWrite {
         let Some(filter) = self.filter(&document) else { return DocumentWrite::Insert(document) };
         let is_special = |name: &str| name.is_empty() || name.starts_with('$') || name.contains('.');
@@ -51,7 +79,7 @@ impl ConflictRule<'_> {
         let update = match self.on_conflict {
             OnConflict::Skip => rawdoc! { "$setOnInsert": document },
             OnConflict::Update if self.is_whole_record => document,
-            OnConflict::Update => set_fields(&document),
+            OnConflict::Update | OnConflict::Merge => set_fields(&document),
         };
         DocumentWrite::Upsert(rawdoc! { "q": filter, "u": update, "upsert": true })
     }
@@ -97,6 +125,19 @@ pub(super) fn key_value<'d>(document: &'d RawDocument, path: &str) -> Option<Raw
     let value =
         path.split('.').try_fold(RawBsonRef::Document(document), |it, name| it.as_document()?.get(name).ok()?);
     value.filter(|it| !matches!(it, RawBsonRef::Null | RawBsonRef::Array(_)))
+}
+
+/// Returns the value at `path` as text for [`Version`]. A value that cannot be a version becomes the name of its type.
+pub(super) fn version_text(document: &RawDocument, path: &str) -> Option<String> {
+    Some(match key_value(document, path)? {
+        RawBsonRef::String(text) => text.to_owned(),
+        RawBsonRef::Int32(number) => number.to_string(),
+        RawBsonRef::Int64(number) => number.to_string(),
+        RawBsonRef::Double(number) => number.to_string(),
+        RawBsonRef::Decimal128(number) => number.to_string(),
+        RawBsonRef::DateTime(time) => time.try_to_rfc3339_string().ok()?,
+        other => format!("{:?}", other.element_type()),
+    })
 }
 
 /// Builds an `$eq` comparison. Without `$eq`, a value such as `{"$gt": 0}` would be interpreted as an operator.

@@ -2,12 +2,17 @@
 
 use mongodb::{
     ClientSession, Database,
-    bson::{Bson, Document, RawArrayBuf, RawBson, RawDocumentBuf, rawdoc},
+    bson::{Bson, Document, RawArrayBuf, RawBsonRef, RawDocumentBuf, rawdoc},
     error::Error,
 };
+use tenure_codec::record::Cell;
 use tenure_core::flow::spec::OnConflict;
 
-use super::{collections::first_batch, conflict::DocumentWrite, error::statement_errors};
+use super::{
+    collections::first_batch,
+    conflict::{DocumentWrite, version_text},
+    error::statement_errors,
+};
 
 /// Maximum size of the statements in one command. The server's limit is 16 MiB; this leaves room for the array's keys
 /// and the command's other fields.
@@ -30,7 +35,8 @@ pub(super) struct CollectionWriter<'w> {
 }
 
 impl CollectionWriter<'_> {
-    /// Returns, for each write, whether it added a document. If it did not, its key was already stored.
+    /// Returns, for each write, whether it added a document. If it did not, its key was already stored. With
+    /// `newer_by`, returns whether the write was applied.
     pub(super) async fn write(&mut self, writes: &[&DocumentWrite]) -> Result<Vec<bool>, FailedCommand> {
         let mut added = Vec::new();
         while added.len() < writes.len() {
@@ -56,14 +62,22 @@ impl CollectionWriter<'_> {
                 Ok(upserted(&response, statements.len()))
             }
             DocumentWrite::AfterQuery { filter, document, on_conflict } => {
-                let stored = self.stored_id(filter).await?;
+                let stored = self.stored(filter).await?;
                 let is_new = stored.is_none();
                 match (stored, on_conflict) {
                     (None, _) => self.insert(&[document]).await?,
                     (Some(_), OnConflict::Skip) => (),
-                    (Some(id), OnConflict::Update) => self.replace(id, document).await?,
+                    (Some(stored), _) => self.replace(&stored, document, *on_conflict == OnConflict::Merge).await?,
                 }
                 Ok(vec![is_new])
+            }
+            DocumentWrite::UnlessOlder { filter, path, version, write } => {
+                let stored = self.stored(filter).await?.and_then(|stored| version_text(&stored, path));
+                let is_older = stored.is_some_and(|stored| version.is_older_than(Cell::Text(&stored)));
+                if !is_older {
+                    Box::pin(self.write_some(&[write])).await?;
+                }
+                Ok(vec![!is_older])
             }
         }
     }
@@ -74,23 +88,24 @@ impl CollectionWriter<'_> {
         collection.insert_many(documents.to_vec()).session(&mut *self.session).await.map(drop)
     }
 
-    /// Returns the `_id` of a stored document that matches `filter`. The query leaves no cursor open, because Amazon
-    /// DocumentDB does not support cursors in transactions.
-    async fn stored_id(&mut self, filter: &RawDocumentBuf) -> Result<Option<Bson>, Error> {
-        let find = rawdoc! {
-            "find": self.collection, "filter": filter.clone(), "projection": { "_id": 1 }, "limit": 1, "singleBatch": true,
-        };
+    /// Returns a stored document that matches `filter`. The query leaves no cursor open, because Amazon DocumentDB does
+    /// not support cursors in transactions.
+    async fn stored(&mut self, filter: &RawDocumentBuf) -> Result<Option<RawDocumentBuf>, Error> {
+        let find = rawdoc! { "find": self.collection, "filter": filter.clone(), "limit": 1, "singleBatch": true };
         let found = self.database.run_raw_command(find).session(&mut *self.session).await?;
-        Ok(first_batch(&found).next().and_then(|stored| stored.get("_id")).cloned())
+        Ok(first_batch(&found).next().map(RawDocumentBuf::try_from).transpose()?)
     }
 
-    /// Deletes the stored document, and inserts the new one with the same `_id`.
-    async fn replace(&mut self, id: Bson, document: &RawDocumentBuf) -> Result<(), Error> {
-        let id = RawBson::try_from(id)?;
-        let delete = rawdoc! { "q": { "_id": { "$eq": id.clone() } }, "limit": 1 };
+    /// Deletes the stored document, and inserts the new one with the same `_id`. If it `merges`, the new one also gets
+    /// the stored fields that it lacks.
+    async fn replace(&mut self, stored: &RawDocumentBuf, document: &RawDocumentBuf, merges: bool) -> Result<(), Error> {
+        let id = stored.get("_id")?.unwrap_or(RawBsonRef::Null);
+        let delete = rawdoc! { "q": { "_id": { "$eq": id } }, "limit": 1 };
         self.run(rawdoc! { "delete": self.collection, "deletes": [delete] }).await?;
         let mut replacement = rawdoc! { "_id": id };
-        for (name, value) in document.iter().flatten().filter(|(name, _)| name.as_str() != "_id") {
+        let kept =
+            stored.iter().flatten().filter(|(name, _)| merges && matches!(document.get(name.as_str()), Ok(None)));
+        for (name, value) in kept.chain(document.iter().flatten()).filter(|(name, _)| name.as_str() != "_id") {
             replacement.append(name, value);
         }
         self.insert(&[&replacement]).await

@@ -32,6 +32,7 @@ pub(super) struct Shape {
     pub(super) on_conflict: Option<OnConflict>,
     /// The sink's `key`.
     key: UniqueKey,
+    newer_by: Option<Arc<str>>,
     /// The collection's unique indexes, as read during the latest claim, if the flow [needs](Shape::needs_keys) them.
     keys: Mutex<Arc<[UniqueKey]>>,
     pub(super) repeat_key: Option<Arc<RepeatKey>>,
@@ -49,6 +50,7 @@ impl Shape {
             rules,
             on_conflict,
             key: sink.key.to_vec(),
+            newer_by: sink.newer_by.as_deref().map(Arc::from),
             keys: Mutex::default(),
             repeat_key,
         }
@@ -104,7 +106,11 @@ impl Shape {
         }
         let write = match self.on_conflict {
             Some(on_conflict) => {
-                ConflictRule { on_conflict, is_whole_record, declared: &self.key, keys }.write(document)
+                let rule = ConflictRule { on_conflict, is_whole_record, declared: &self.key, keys };
+                match &self.newer_by {
+                    Some(path) => rule.write_unless_older(document, path)?,
+                    None => rule.write(document),
+                }
             }
             None => DocumentWrite::Insert(document),
         };
@@ -118,9 +124,12 @@ impl Shape {
 
     fn mapped_document(&self, row: Row<'_>) -> Result<RawDocumentBuf, String> {
         let mut document = RawDocumentBuf::new();
-        for ((name, rule), cell) in self.fields.iter().zip(&self.rules).zip(row.iter()) {
+        for (at, ((name, rule), cell)) in self.fields.iter().zip(&self.rules).zip(row.iter()).enumerate() {
             if &**name == "_id" && cell == Cell::Null {
                 return Err("field _id: the value is missing or null in the record".to_owned());
+            }
+            if self.on_conflict == Some(OnConflict::Merge) && row.is_absent(at) {
+                continue;
             }
             document.append(key(name)?, rule.value(cell).map_err(|error| format!("field {name}: {error}"))?);
         }

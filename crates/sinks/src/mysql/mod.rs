@@ -22,6 +22,7 @@ mod session;
 mod sql;
 mod table;
 mod transaction;
+mod upsert;
 mod value;
 mod writer;
 

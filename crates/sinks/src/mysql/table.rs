@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     conflict_key::{TableKey, choose},
-    convert::{is_null, round::with_rounded},
+    convert::{is_null, round::with_rounded, version::no_version},
     repeat_key::{IndexFlaw, RepeatKey, UniqueIndex},
     wanted_table::{SqlDialect, WantedTable},
 };
@@ -38,9 +38,6 @@ pub(super) static DIALECT: SqlDialect = SqlDialect {
     ignores_case: true,
     add_column: "ADD COLUMN",
 };
-
-/// The highest unsigned integer. Adding 1 to it is the only way to raise an error from an expression.
-pub(super) const OVERFLOW_MARKER: &str = "18446744073709551615";
 
 /// The column that a new table without a primary key gets if the server requires one. `SELECT *` does not show it.
 const ROW_ID: &str = "tenure_row_id bigint unsigned NOT NULL AUTO_INCREMENT INVISIBLE PRIMARY KEY";
@@ -72,7 +69,9 @@ pub(super) struct Shape {
 pub(super) struct Layout {
     definition: String,
     json_numbers: JsonNumbers,
-    columns: Vec<StoredColumn>,
+    pub(super) columns: Vec<StoredColumn>,
+    /// The indexes of the columns that identify a row, if the flow needs them.
+    pub(super) key: Vec<usize>,
     /// The highest value of the column that the server numbers, if there is one.
     max_id: Option<i128>,
     /// Whether the server has fewer than [`ID_MARGIN`] values left for that column.
@@ -110,6 +109,7 @@ impl Shape {
         let conflicts = match sink.on_conflict {
             Some(OnConflict::Skip) => "; on_conflict: skip",
             Some(OnConflict::Update) => "; on_conflict: update",
+            Some(OnConflict::Merge) => "; on_conflict: merge",
             None => "",
         };
         let empty = if sink.empty_as_null { "; empty_as_null" } else { "" };
@@ -233,13 +233,18 @@ impl Shape {
                 Err(SqlError::refused(self.wanted.no_column_error(column, stored.iter().map(|it| it.name.as_str()))))
             }
         };
-        let columns = self.columns.iter().map(|column| find(column)).collect::<Result<_, _>>()?;
+        let columns = self.columns.iter().map(|column| find(column)).collect::<Result<Vec<_>, _>>()?;
+        let is_text =
+            |cell: &usize| columns[*cell].kind.is_text() || matches!(columns[*cell].kind, Kind::Members { .. });
+        if let Some(cell) = self.wanted.newer_by.filter(is_text) {
+            return Err(SqlError::refused(self.wanted.text_version_error(cell)));
+        }
         let key = if self.wanted.needs_key() { self.key(&replies[2])? } else { Vec::new() };
         let on_duplicate = match self.wanted.on_conflict {
             None => String::new(),
             // `INSERT IGNORE` would also hide invalid values.
             Some(OnConflict::Skip) => format!("ON DUPLICATE KEY UPDATE {0} = {0}", identifier(&self.columns[0])),
-            Some(OnConflict::Update) => self.update_clause(&key),
+            Some(OnConflict::Update | OnConflict::Merge) => self.update_clause(&key, |_| true),
         };
         let max_id = stored.iter().find_map(|column| match column.kind {
             Kind::Integer { max, .. } if column.is_auto_increment && self.wanted.index_of(&column.name).is_none() => {
@@ -247,7 +252,7 @@ impl Shape {
             }
             _ => None,
         });
-        Ok(Layout { definition, json_numbers, columns, max_id, has_few_ids: AtomicBool::new(false), on_duplicate })
+        Ok(Layout { definition, json_numbers, columns, key, max_id, has_few_ids: AtomicBool::new(false), on_duplicate })
     }
 
     /// Chooses the key from the reply to `SHOW INDEX`.
@@ -258,17 +263,6 @@ impl Shape {
         }
         let keys = keys.into_iter().map(|(name, columns)| TableKey { columns, is_primary: name == "PRIMARY" });
         choose(&self.wanted, &Vec::from_iter(keys)).map_err(SqlError::refused)
-    }
-
-    /// The server updates the row that has a duplicate in any unique index. If that is another row than the one with
-    /// the same key, the clause raises an error instead of overwriting that row.
-    fn update_clause(&self, key: &[usize]) -> String {
-        let name = |cell: usize| identifier(&self.columns[cell]);
-        let is_same = Vec::from_iter(key.iter().map(|cell| format!("{0} <=> VALUES({0})", name(*cell)))).join(" AND ");
-        let guard = format!("{0} = IF({OVERFLOW_MARKER} + (NOT ({is_same})), VALUES({0}), NULL)", name(key[0]));
-        let others = (0..self.columns.len()).filter(|cell| *cell != key[0]);
-        let assignments = [guard].into_iter().chain(others.map(|cell| format!("{0} = VALUES({0})", name(cell))));
-        format!("ON DUPLICATE KEY UPDATE {}", Vec::from_iter(assignments).join(", "))
     }
 
     /// Applies [`RepeatKey::check_row`] to the values that `row` would store.
@@ -282,7 +276,15 @@ impl Shape {
     pub(super) fn encode(&self, layout: &Layout, row: Row<'_>, out: &mut String) -> Result<(), String> {
         out.clear();
         for column in 0..self.columns.len() {
-            self.encode_cell(layout, row, column, out)?;
+            let start = out.len();
+            if self.keeps(layout, row, column) && layout.columns[column].is_required {
+                out.push_str(&self.stored_value(layout, row, column)?);
+            } else {
+                self.encode_cell(layout, row, column, out)?;
+            }
+            if self.wanted.newer_by == Some(column) && (row.is_absent(column) || &out[start..] == "NULL") {
+                return Err(no_version(&self.columns[column]));
+            }
             out.push(',');
         }
         out.pop();
@@ -290,7 +292,7 @@ impl Shape {
     }
 
     #[inline]
-    fn encode_cell(&self, layout: &Layout, row: Row<'_>, at: usize, out: &mut String) -> Result<(), String> {
+    pub(super) fn encode_cell(&self, layout: &Layout, row: Row<'_>, at: usize, out: &mut String) -> Result<(), String> {
         let column = &layout.columns[at];
         let precision = self.wanted.rounds(at).then(|| column.kind.precision()).flatten();
         let encoded = with_rounded(row.cell(at), precision, |cell| column.encode(cell, self.empty_as_null, out));

@@ -122,7 +122,7 @@ impl Transaction<'_> {
         }
         let mut encoder = Encoder { members, layouts, max_packet, invalid: vec![Vec::new(); members.len()] };
         let (mut statements, mut owners) = (Vec::new(), Vec::<usize>::new());
-        let mut affected = vec![0_u64; members.len()];
+        let (mut affected, mut older) = (vec![0_u64; members.len()], vec![0_u64; members.len()]);
         for chunk in places.chunks(CHUNK_ROWS).chain([&[][..]]) {
             let (inserted, next) =
                 join(self.session.run_indexed(&statements), async { encoder.statements(chunk) }).await;
@@ -131,13 +131,18 @@ impl Transaction<'_> {
             })?;
             for (owner, reply) in owners.iter().zip(replies) {
                 affected[*owner] += reply.affected;
+                older[*owner] += reply.rows.len() as u64;
             }
             (statements, owners) = next;
         }
-        for ((member, invalid), affected) in members.iter().zip(&encoder.invalid).zip(affected) {
+        for ((member, invalid), (affected, older)) in
+            members.iter().zip(&encoder.invalid).zip(affected.into_iter().zip(older))
+        {
             let load = &member.submission.load;
-            // The server does not count a row that `ON DUPLICATE KEY UPDATE` leaves unchanged.
-            if load.skipped.is_counted() {
+            if load.own.shape.wanted.newer_by.is_some() {
+                load.skipped.note(nonce, older);
+            } else if load.skipped.is_counted() {
+                // The server does not count a row that `ON DUPLICATE KEY UPDATE` leaves unchanged.
                 let sent = member.rows.iter().map(|rows| rows.len()).sum::<usize>() - invalid.len();
                 load.skipped.note(nonce, (sent as u64).saturating_sub(affected));
             }
@@ -166,15 +171,21 @@ impl Encoder<'_> {
     /// skipped rows do not share a statement, because the server reports only one row count for each statement.
     fn statements(&mut self, places: &[RowPlace]) -> (Vec<String>, Vec<usize>) {
         let (mut statements, mut owners, mut values, limit) = (Vec::new(), Vec::new(), String::new(), self.max_packet);
-        let members = self.members;
+        let (members, layouts) = (self.members, self.layouts);
+        let row_at = |place: &RowPlace| members[place.member].submission.load.batch.rows.row(place.row);
         let is_counted = |place: &RowPlace| members[place.member].submission.load.skipped.is_counted();
         let share_statement = |a: &RowPlace, b: &RowPlace| {
-            a.member == b.member || (a.table == b.table && !is_counted(a) && !is_counted(b))
+            (a.member == b.member || (a.table == b.table && !is_counted(a) && !is_counted(b)))
+                && members[a.member].submission.load.own.shape.may_combine(&layouts[a.table], row_at(a), row_at(b))
         };
         for places in places.chunk_by(share_statement) {
             let (shape, layout) =
                 (&self.members[places[0].member].submission.load.own.shape, &self.layouts[places[0].table]);
-            let mut inserts = Inserts::new(&shape.insert, &layout.on_duplicate, MAX_REQUEST_BYTES);
+            let first = row_at(&places[0]);
+            let merge = || shape.update_clause(&layout.key, |cell| !shape.keeps(layout, first, cell));
+            let on_duplicate = shape.wanted.merges().then(merge);
+            let on_duplicate = on_duplicate.as_ref().unwrap_or(&layout.on_duplicate);
+            let mut inserts = Inserts::new(&shape.insert, on_duplicate, MAX_REQUEST_BYTES);
             let overhead = shape.insert.len() + layout.on_duplicate.len() + REQUEST_OVERHEAD_BYTES;
             for &RowPlace { member, row, .. } in places {
                 let mut reject = |error: String| self.invalid[member].push(RejectedRow { row, error: error.into() });
@@ -187,7 +198,10 @@ impl Encoder<'_> {
                     Err(error) => reject(error),
                 }
             }
-            statements.extend(inserts.finish());
+            let inserts = inserts.finish();
+            let version = shape.wanted.newer_by.filter(|_| !inserts.is_empty());
+            statements.extend(inserts);
+            statements.extend(version.and_then(|cell| shape.newer_row_query(layout, first, cell).ok()));
             owners.resize(statements.len(), places[0].member);
         }
         (statements, owners)

@@ -17,8 +17,9 @@ use super::{
     fence,
     load::Load,
     pool::Pool,
-    table::{OVERFLOW_MARKER, Shape},
+    table::Shape,
     transaction::{Abort, Transaction},
+    upsert::OVERFLOW_MARKER,
 };
 
 /// How long a table may be missing before it is created again. An operator may be about to rename another table to its

@@ -14,7 +14,7 @@ use super::{
     text,
 };
 use crate::{
-    convert::{self, round::round},
+    convert::{self, round::round, version::no_version},
     load::{Load, OwnLoad},
     repeat_key::RepeatKey,
     skipped::SkippedRows,
@@ -162,7 +162,12 @@ impl Encoding {
             let cells = || fitted(layout, rows.row(row));
             let fits = match &layout.method {
                 LoadMethod::Binary(kinds) => encode::binary_row(cells(), kinds, bytes),
-                LoadMethod::Text | LoadMethod::Insert(_) => text::text_row(cells(), &layout.takes, bytes),
+                &LoadMethod::Latest { newer_by: Some(cell), .. } if cells().nth(cell) == Some(Cell::Null) => {
+                    Err((cell, no_version(&layout.columns[cell])))
+                }
+                LoadMethod::Text | LoadMethod::Insert(_) | LoadMethod::Latest { .. } => {
+                    text::text_row(cells(), &layout.takes, bytes)
+                }
             };
             if let Err((column, problem)) = fits {
                 if let (LoadMethod::Binary(kinds), Some(text_fallback)) = (&layout.method, &layout.text_fallback)

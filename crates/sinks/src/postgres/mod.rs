@@ -31,6 +31,7 @@ mod gaps;
 mod indexes;
 mod insert;
 mod kind;
+mod latest;
 mod locked;
 mod number;
 mod packed;

@@ -8,7 +8,7 @@ use futures_util::{
     future::{join3, poll_immediate},
 };
 use tenure_pipeline::committer::{Member, Nonce};
-use tokio_postgres::Statement;
+use tokio_postgres::{Statement, types::Type};
 
 use super::{
     encode,
@@ -44,7 +44,7 @@ impl<'l> Route<'l> {
         tables: usize,
     ) -> Result<Route<'l>, tokio_postgres::Error> {
         match (&layout.method, &layout.plain_insert) {
-            (LoadMethod::Insert(statement), _) => Ok(Route::Insert(statement)),
+            (LoadMethod::Insert(statement) | LoadMethod::Latest { statement, .. }, _) => Ok(Route::Insert(statement)),
             (_, Some(statement)) if tables > 1 && count(members) < MIN_COPY_ROWS => Ok(Route::Insert(statement)),
             _ => session.client.prepare(&layout.copy).await.map(Route::Copy),
         }
@@ -89,6 +89,9 @@ async fn send_rows(
     nonce: Option<Nonce>,
 ) -> Result<(), tokio_postgres::Error> {
     match route {
+        Route::Insert(statement) if let LoadMethod::Latest { merges, .. } = layout.method => {
+            apply_latest(session, layout, statement, merges, members, nonce).await
+        }
         Route::Insert(statement) => insert(session, layout, statement, members, nonce).await,
         Route::Copy(statement) => copy(session, layout, &statement, members).await,
     }
@@ -175,6 +178,40 @@ async fn insert_together(
     statement: &str,
     members: &[&Member<Encoded>],
 ) -> Result<u64, tokio_postgres::Error> {
+    session.client.execute_typed(statement, &columns_of(layout, members).values()).await
+}
+
+/// Sends the rows with the statement of [`latest`](super::latest), and notes each flow's older rows as skipped.
+async fn apply_latest(
+    session: &Session,
+    layout: &Layout,
+    statement: &str,
+    merges: bool,
+    members: &[&Member<Encoded>],
+    nonce: Option<Nonce>,
+) -> Result<(), tokio_postgres::Error> {
+    let (mut presence, mut owners) = (Vec::new(), Vec::new());
+    for (index, member) in members.iter().enumerate() {
+        for row in member.rows.iter().cloned().flatten().map(|row| member.submission.load.batch.rows.row(row)) {
+            let digit = |cell| if merges && row.is_absent(cell) { '0' } else { '1' };
+            presence.push(String::from_iter((0..layout.columns.len()).map(digit)));
+            owners.push(index);
+        }
+    }
+    let columns = columns_of(layout, members);
+    let mut values = columns.values();
+    values.push((&presence, Type::TEXT_ARRAY));
+    let mut skipped = vec![0; members.len()];
+    for older in session.client.query_typed(statement, &values).await? {
+        skipped[owners[older.get::<_, i64>(0) as usize - 1]] += 1;
+    }
+    if let Some(nonce) = nonce {
+        members.iter().zip(skipped).for_each(|(member, rows)| member.submission.load.skipped.note(nonce, rows));
+    }
+    Ok(())
+}
+
+fn columns_of<'m>(layout: &Layout, members: &[&'m Member<Encoded>]) -> Columns<'m> {
     let mut columns = Columns::new(layout.columns.len());
     for member in members {
         let load = &member.submission.load;
@@ -186,5 +223,5 @@ async fn insert_together(
             }
         }
     }
-    session.client.execute_typed(statement, &columns.values()).await
+    columns
 }

@@ -19,6 +19,7 @@ use super::{
     insert,
     insert::Key,
     kind::{ColumnKind, Kind, SqlType},
+    latest,
     session::Session,
     shape,
     sql::{SCHEMA_LOCK, SCHEMA_LOCK_TIMEOUT_SQL, quoted},
@@ -35,6 +36,8 @@ pub(super) enum LoadMethod {
     /// An `INSERT` statement, because the flow sets `on_conflict` or the server may refuse `COPY`. Contains the
     /// statement's SQL.
     Insert(String),
+    /// The statement of [`latest`], because the flow has `on_conflict: merge` or `newer_by`.
+    Latest { statement: String, merges: bool, newer_by: Option<usize> },
 }
 
 /// A table's definition as it was read from the server, and how to write rows to it.
@@ -335,7 +338,15 @@ fn layout(wanted: &TableSpec, found: TableInfo, key: Option<&Key>, reads: u64) -
     let is_like_copy = found.is_plain && columns.iter().all(|column| column.casts_like_copy());
     // Some foreign-data wrappers refuse `COPY`, and the system catalog does not show which.
     let needs_insert = wanted.table.on_conflict.is_some() || found.refuses_copy || (found.is_foreign && is_like_copy);
-    let method = if needs_insert {
+    let (merges, newer_by) = (wanted.table.merges(), wanted.table.newer_by);
+    if let Some(cell) = newer_by.filter(|cell| takes[*cell].is_text() && columns[*cell].of.reader != "enum_recv") {
+        return Err(Reason::new(Code::SinkRefuses, format!("postgres {}", wanted.table.text_version_error(cell))));
+    }
+    // If every column is part of the key, there is nothing to merge.
+    let method = if let Some(Key(key)) = key.filter(|key| (merges || newer_by.is_some()) && key.0.len() < columns.len())
+    {
+        LoadMethod::Latest { statement: latest::statement(wanted, &columns, key), merges, newer_by }
+    } else if needs_insert {
         LoadMethod::Insert(insert::statement(wanted, &columns, key))
     } else {
         takes.iter().map(kind).collect::<Option<Vec<Kind>>>().map_or(LoadMethod::Text, LoadMethod::Binary)

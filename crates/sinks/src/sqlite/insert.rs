@@ -2,16 +2,17 @@
 
 use std::ffi::c_int;
 
-use rusqlite::{Connection, Params, Statement, ffi, params_from_iter};
+use rusqlite::{Connection, OptionalExtension, Params, Statement, ffi, params_from_iter, types::Value};
 use tenure_codec::record::Cell;
 use tenure_pipeline::committer::{Member, RejectedRow};
 
 use super::{
     Rows,
+    column::Affinity,
     fault::{ErrorClass, sqlite_error},
     table::Layout,
 };
-use crate::convert::{is_null, round::round};
+use crate::convert::{is_null, round::round, version::Version};
 
 /// The error that stopped a flow's rows from being inserted.
 #[derive(Debug)]
@@ -40,7 +41,7 @@ impl InsertError {
 #[derive(Default)]
 pub(super) struct LeftOut {
     pub(super) rejected: Vec<RejectedRow>,
-    /// The number of rows that changed nothing, as with a conflict under `on_conflict: skip`.
+    /// The number of rows that changed nothing, as with `on_conflict: skip` or `newer_by`.
     pub(super) skipped: u64,
 }
 
@@ -95,7 +96,24 @@ fn insert_rows(db: &Connection, layout: &Layout, member: &Member<Rows>, alone: b
                 unconverted = Some((at, value));
             }
         }
-        let values = params_from_iter(cells().map(|(cell, keeps)| keeps.value(cell)));
+        if let Some((at, query)) = &layout.stored_version {
+            let cells = Vec::from_iter(cells());
+            let key = params_from_iter(layout.key.iter().map(|part| cells[*part].1.value(cells[*part].0)));
+            match Version::of(&table.columns[*at], cells[*at].0) {
+                Ok(version) if !is_older(db, query, key, &version).map_err(InsertError::of_table)? => {}
+                Ok(_) => {
+                    left_out.skipped += 1;
+                    continue;
+                }
+                Err(error) => {
+                    left_out.rejected.push(RejectedRow { row, error: error.into() });
+                    continue;
+                }
+            }
+        }
+        let flags = if table.wanted.merges() { layout.affinity.len() } else { 0 };
+        let absences = (0..flags).map(|at| Affinity::Numbers.value(Cell::Bool(given.is_absent(at))));
+        let values = params_from_iter(cells().map(|(cell, keeps)| keeps.value(cell)).chain(absences));
         let done = if alone { insert_checked(db, &mut insert, values) } else { insert.execute(values) };
         left_out.skipped += u64::from(matches!(done, Ok(0)));
         let Err(error) = done else {
@@ -114,6 +132,17 @@ fn insert_rows(db: &Connection, layout: &Layout, member: &Member<Rows>, alone: b
         }
     }
     Ok(left_out)
+}
+
+/// Returns whether the stored row, which `query` finds by `key`, is newer than a record with this version.
+fn is_older(db: &Connection, query: &str, key: impl Params, version: &Version) -> rusqlite::Result<bool> {
+    let stored = match db.prepare_cached(query)?.query_row(key, |row| row.get(0)).optional()? {
+        Some(Value::Integer(number)) => number.to_string(),
+        Some(Value::Real(number)) => number.to_string(),
+        Some(Value::Text(text)) => text,
+        Some(Value::Null | Value::Blob(_)) | None => return Ok(false),
+    };
+    Ok(version.is_older_than(Cell::Text(&stored)))
 }
 
 fn numeric_affinity_error(column: &str) -> String {

@@ -40,7 +40,7 @@ pub(super) struct Table {
     pub(super) columns: Vec<Box<str>>,
     name: Box<str>,
     create: String,
-    wanted: WantedTable,
+    pub(super) wanted: WantedTable,
     pub(super) repeat_key: Option<Arc<RepeatKey>>,
     /// Whether an empty string becomes NULL in numeric columns.
     pub(super) empty_as_null: bool,
@@ -51,7 +51,12 @@ pub(super) struct Table {
 /// A table's actual definition in the file, and the statement that inserts a row.
 #[derive(Debug)]
 pub(super) struct Layout {
+    /// Takes the row's values. With `on_conflict: merge`, they are followed by whether each one is absent.
     pub(super) insert: String,
+    /// The indexes of the columns that identify a row, if the flow needs them.
+    pub(super) key: Vec<usize>,
+    /// The index of the `newer_by` column, and the query for its stored value, which takes the values of the key.
+    pub(super) stored_version: Option<(usize, String)>,
     /// Each column's affinity, in the order of the flow's columns.
     pub(super) affinity: Vec<Affinity>,
     /// The columns whose values are rounded.
@@ -86,6 +91,7 @@ impl Table {
             None => "",
             Some(OnConflict::Skip) => ", on_conflict: skip",
             Some(OnConflict::Update) => ", on_conflict: update",
+            Some(OnConflict::Merge) => ", on_conflict: merge",
         };
         Table {
             target: format!("{}({}){how}{}", sink.table, columns.join(", "), wanted.options()).into(),
@@ -186,14 +192,27 @@ impl Table {
         let has_foreign_keys = "SELECT EXISTS (SELECT 1 FROM pragma_foreign_key_list(?))";
         let has_foreign_keys = db.prepare_cached(has_foreign_keys)?.query_row([&*self.name], |row| row.get(0))?;
         let names: Vec<String> = self.columns.iter().map(|name| quoted(name)).collect();
-        let marks = vec!["?"; names.len()].join(", ");
         let needs_key = self.wanted.needs_key() || self.wanted.on_conflict.is_some();
         let key = if needs_key { self.key(db)? } else { Vec::new() };
         let conflict = conflict_clause(self.wanted.on_conflict, &key, &names);
+        let stored = |cell: usize, marks: &mut dyn Iterator<Item = usize>| {
+            let parts = key.iter().zip(marks).map(|(part, mark)| format!("{} = ?{}", names[*part], mark + 1));
+            format!("SELECT {} FROM {} WHERE {}", names[cell], quoted(&self.name), Vec::from_iter(parts).join(" AND "))
+        };
+        // SQLite checks `NOT NULL` before it looks for a conflict, so the row itself must have the values that it keeps.
+        let mark = |cell: usize| match self.wanted.merges() {
+            true => {
+                let (is_absent, kept) = (names.len() + cell + 1, stored(cell, &mut key.iter().copied()));
+                format!("CASE WHEN ?{is_absent} THEN ({kept}) ELSE ?{} END", cell + 1)
+            }
+            false => "?".to_owned(),
+        };
+        let marks = Vec::from_iter((0..names.len()).map(mark)).join(", ");
+        let stored_version = self.wanted.newer_by.map(|cell| (cell, stored(cell, &mut (0..))));
         let insert = format!("INSERT INTO {} ({}) VALUES ({marks}){conflict}", quoted(&self.name), names.join(", "));
         // A statement from the cache would not be checked against the current definition of the table.
         db.prepare(&insert)?;
-        Ok(Layout { insert, affinity, rounded: self.rounded(db)?, has_foreign_keys })
+        Ok(Layout { insert, key, stored_version, affinity, rounded: self.rounded(db)?, has_foreign_keys })
     }
 
     fn rounded(&self, db: &Connection) -> rusqlite::Result<Vec<(usize, Precision)>> {

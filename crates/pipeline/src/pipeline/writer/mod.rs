@@ -201,7 +201,8 @@ impl Writer {
                     parts.gauge.repeated.fetch_add(skipped, Ordering::Relaxed);
                 }
                 if is_of_feed {
-                    self.intake.skipped_rows = skipped as u32;
+                    // An older record does not show that a new connection has repeated the old one.
+                    self.intake.skipped_rows = if parts.spec.sink.skips_conflicts() { skipped as u32 } else { 0 };
                     self.feed_committed(rows + skipped, position, reader, parts);
                 }
                 if rows + skipped > 0 {
@@ -276,8 +277,9 @@ impl Writer {
     }
 }
 
-/// Returns how many of the `sent` records of a batch `on_conflict: skip` has left out, if the sink has `kept` the others.
+/// Returns how many of the `sent` records of a batch `on_conflict: skip` or `newer_by` has left out, if the sink has
+/// `kept` the others.
 fn skipped_rows(sent: usize, kept: u64, parts: &Parts) -> u64 {
     let missing = (sent as u64).saturating_sub(kept);
-    if missing > 0 && parts.spec.sink.skips_conflicts() { missing } else { 0 }
+    if missing > 0 && (parts.spec.sink.skips_conflicts() || parts.spec.sink.skips_older()) { missing } else { 0 }
 }

@@ -12,8 +12,10 @@ use crate::flow::spec::ProblemList;
 pub enum OnConflict {
     /// Skip the new row, and leave the existing one unchanged.
     Skip,
-    /// Update the existing row with the new values.
+    /// Update the existing row with the new values. A field that the record lacks becomes NULL.
     Update,
+    /// Update only the columns whose fields the record has. An explicit `null` clears a column.
+    Merge,
 }
 
 /// A sink's settings for records with the same key.
@@ -23,6 +25,8 @@ pub struct Conflicts<'s> {
     pub on_conflict: Option<OnConflict>,
     /// The sink's `key`, which is empty if it is not set.
     pub key: &'s [String],
+    /// The sink's `newer_by`.
+    pub newer_by: Option<&'s str>,
 }
 
 impl Conflicts<'_> {
@@ -31,7 +35,24 @@ impl Conflicts<'_> {
         self.on_conflict.is_some_and(|it| it != OnConflict::Skip)
     }
 
+    fn check_newer_by(self, name: &str, sink: &Sink, table: Table<'_>) -> Result<(), String> {
+        check_name(name, sink, table)?;
+        let is_untyped = table.columns.get(name).is_some_and(|column| column.sql_type().is_none());
+        if !self.updates() {
+            Err("has no effect unless `on_conflict` is `update` or `merge`".to_owned())
+        } else if self.key.iter().any(|part| part == name) {
+            Err(format!("{name:?} is part of `key`, so it never differs from the stored value"))
+        } else if is_untyped && matches!(sink, Sink::Postgres(_) | Sink::MySql(_)) {
+            Err(format!("the column {name} needs a `type` such as bigint or timestamptz; as text, 10 is less than 9"))
+        } else {
+            Ok(())
+        }
+    }
+
     pub(super) fn check(self, sink: &Sink, table: Table<'_>, problems: &mut ProblemList) {
+        if let Some(Err(message)) = self.newer_by.map(|name| self.check_newer_by(name, sink, table)) {
+            problems.add(format!("sink.{}.newer_by", sink.kind()), message);
+        }
         let path = format!("sink.{}.key", sink.kind());
         for (at, name) in self.key.iter().enumerate() {
             if let Err(message) = check_name(name, sink, table) {
@@ -86,6 +107,20 @@ mod tests {
             .flatten()
             .map(|it| it.to_string())
             .collect()
+    }
+
+    #[test]
+    fn newer_by_needs_updates_and_a_typed_column_outside_the_key() {
+        assert_eq!(problems("mysql", json!({ "on_conflict": "merge", "newer_by": "b" })), "");
+        for (settings, expected) in [
+            (json!({ "on_conflict": "skip", "newer_by": "b" }), "has no effect"),
+            (json!({ "on_conflict": "update", "newer_by": "c" }), "is not one of"),
+            (json!({ "on_conflict": "update", "newer_by": "a" }), "needs a `type`"),
+            (json!({ "on_conflict": "update", "newer_by": "b", "key": ["b"] }), "is part of `key`"),
+        ] {
+            let found = problems("postgres", settings);
+            assert!(found.contains(expected), "{found}");
+        }
     }
 
     #[test]

@@ -34,6 +34,10 @@ pub struct MongoDbSink {
     /// collection. An existing collection needs such an index.
     #[serde(default, skip_serializing_if = "is_default")]
     pub key: Box<[String]>,
+    /// A field with a number or a time. With `on_conflict: update` or `merge`, a record is skipped if its value is lower
+    /// than that of the stored document. Default: the record that arrives last wins.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub newer_by: Option<Box<str>>,
     /// How long rows may wait so that they are committed together, such as `2s`. At most `60s`. A longer time costs the
     /// database less, and `0s` gives the lowest latency. Rows do not wait if the batch is full,
     /// the source is `ingest`, or the flow is stopping.
@@ -50,6 +54,8 @@ impl MongoDbSink {
             ("sink.mongodb.linger", Release(0, 3, 0)),
             ("sink.mongodb.on_conflict", Release(0, 3, 0)),
             ("sink.mongodb.key", Release(0, 4, 0)),
+            ("sink.mongodb.newer_by", Release(0, 4, 0)),
+            ("sink.mongodb.on_conflict.merge", Release(0, 4, 0)),
         ],
         secret_fields: &["url"],
         row_fields: &[
@@ -106,7 +112,7 @@ impl SinkSettings for MongoDbSink {
     }
 
     fn conflicts(&self) -> Conflicts<'_> {
-        Conflicts { on_conflict: self.on_conflict, key: &self.key }
+        Conflicts { on_conflict: self.on_conflict, key: &self.key, newer_by: self.newer_by.as_deref() }
     }
 
     fn columns_mut(&mut self) -> Option<&mut Shared<IndexMap<String, Column>>> {
@@ -143,6 +149,10 @@ impl SinkSettings for MongoDbSink {
             }
             Some(OnConflict::Update) => {
                 "`on_conflict: update`: a record sets the flow's fields in the document with the same `_id` or unique \
+                 key, and keeps the others"
+            }
+            Some(OnConflict::Merge) => {
+                "`on_conflict: merge`: a record sets its top-level fields in the document with the same `_id` or unique \
                  key, and keeps the others"
             }
         };

@@ -41,6 +41,10 @@ pub struct MySqlSink {
     /// table. An existing table needs a primary key or a unique index on exactly these columns.
     #[serde(default, skip_serializing_if = "is_default")]
     pub key: Box<[String]>,
+    /// A column with a number or a time. With `on_conflict: update` or `merge`, a record is skipped if its value is lower
+    /// than that of the stored row. Default: the record that arrives last wins.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub newer_by: Option<Box<str>>,
     /// Whether to store an empty string as NULL in columns that do not hold text, such as numbers and timestamps.
     /// Default: `false`, which rejects such a record.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -58,6 +62,8 @@ impl MySqlSink {
             ("sink.mysql", Release(0, 3, 0)),
             ("sink.mysql.add_columns", Release(0, 4, 0)),
             ("sink.mysql.key", Release(0, 4, 0)),
+            ("sink.mysql.newer_by", Release(0, 4, 0)),
+            ("sink.mysql.on_conflict.merge", Release(0, 4, 0)),
         ],
         ..Postgres::INFO
     };
@@ -94,7 +100,7 @@ impl SinkSettings for MySqlSink {
     }
 
     fn conflicts(&self) -> Conflicts<'_> {
-        Conflicts { on_conflict: self.on_conflict, key: &self.key }
+        Conflicts { on_conflict: self.on_conflict, key: &self.key, newer_by: self.newer_by.as_deref() }
     }
 
     fn adds_columns(&self) -> bool {

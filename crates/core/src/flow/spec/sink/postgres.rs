@@ -40,6 +40,10 @@ pub struct Postgres {
     /// table. An existing table needs a primary key or a unique index on exactly these columns.
     #[serde(default, skip_serializing_if = "is_default")]
     pub key: Box<[String]>,
+    /// A column with a number or a time. With `on_conflict: update` or `merge`, a record is skipped if its value is lower
+    /// than that of the stored row. Default: the record that arrives last wins.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub newer_by: Option<Box<str>>,
     /// Whether to store an empty string as NULL in columns that do not hold text, such as numbers and timestamps.
     /// Default: `false`, which rejects such a record.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -79,6 +83,8 @@ impl Postgres {
             ("sink.postgres.add_columns", Release(0, 4, 0)),
             ("sink.postgres.commits", Release(0, 4, 0)),
             ("sink.postgres.key", Release(0, 4, 0)),
+            ("sink.postgres.newer_by", Release(0, 4, 0)),
+            ("sink.postgres.on_conflict.merge", Release(0, 4, 0)),
         ],
         secret_fields: &["url"],
         row_fields: &[
@@ -120,7 +126,7 @@ impl SinkSettings for Postgres {
     }
 
     fn conflicts(&self) -> Conflicts<'_> {
-        Conflicts { on_conflict: self.on_conflict, key: &self.key }
+        Conflicts { on_conflict: self.on_conflict, key: &self.key, newer_by: self.newer_by.as_deref() }
     }
 
     fn adds_columns(&self) -> bool {

@@ -140,6 +140,11 @@ impl Sink {
         self.settings().conflicts().on_conflict == Some(OnConflict::Skip)
     }
 
+    /// True if the sink has `newer_by`, and therefore skips the records that are older than their stored rows.
+    pub fn skips_older(&self) -> bool {
+        self.settings().conflicts().newer_by.is_some()
+    }
+
     /// Returns how much longer than usual a stopping flow may take to store the records that it has read.
     pub fn extra_flush_time(&self) -> Duration {
         if self.settings().writes_files() { LAST_FILE_TIMEOUT } else { Duration::ZERO }

@@ -46,6 +46,10 @@ pub struct Sqlite {
     /// table. An existing table needs a primary key or a unique index on exactly these columns.
     #[serde(default, skip_serializing_if = "is_default")]
     pub key: Box<[String]>,
+    /// A column with a number or a time. With `on_conflict: update` or `merge`, a record is skipped if its value is lower
+    /// than that of the stored row. Default: the record that arrives last wins.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub newer_by: Option<Box<str>>,
     /// Whether to store an empty string as NULL in columns that do not hold text, such as numbers and timestamps.
     /// Default: `false`.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -67,6 +71,8 @@ impl Sqlite {
             ("sink.sqlite.linger", Release(0, 3, 0)),
             ("sink.sqlite.add_columns", Release(0, 4, 0)),
             ("sink.sqlite.key", Release(0, 4, 0)),
+            ("sink.sqlite.newer_by", Release(0, 4, 0)),
+            ("sink.sqlite.on_conflict.merge", Release(0, 4, 0)),
         ],
         secret_fields: &[],
         row_fields: &[
@@ -107,7 +113,7 @@ impl SinkSettings for Sqlite {
     }
 
     fn conflicts(&self) -> Conflicts<'_> {
-        Conflicts { on_conflict: self.on_conflict, key: &self.key }
+        Conflicts { on_conflict: self.on_conflict, key: &self.key, newer_by: self.newer_by.as_deref() }
     }
 
     fn adds_columns(&self) -> bool {
