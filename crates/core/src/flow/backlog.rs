@@ -36,7 +36,7 @@ pub fn is_live(flow: &Document) -> bool {
 }
 
 /// True if a failed write could lose or repeat records, because the flow has no backlog and cannot resume. Examples are
-/// MQTT messages with QoS 0, and a finite feed without a position. The sink then retries the write until the flow stops.
+/// MQTT messages with QoS 0, and a finite feed without a position. The sink then retries the write for much longer.
 ///
 /// The sender of a pushed record repeats it after an error, so a write that succeeded later would store it twice.
 pub fn must_keep_batch(flow: &Document) -> bool {

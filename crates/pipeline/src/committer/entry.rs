@@ -113,6 +113,8 @@ pub(super) struct Entry<P> {
     pub(super) unconfirmed: bool,
     /// The time of this batch's first transient error, such as a locked table.
     pub(super) blocked_since: Option<Moment>,
+    /// Whether the batch has outlasted an outage, and is retried in a transaction of its own.
+    pub(super) is_kept: bool,
     tries: u32,
     pub(super) bisection: Option<Box<Bisection>>,
     rejected_rows: Vec<RejectedRow>,
@@ -142,6 +144,7 @@ impl<P: Payload> Entry<P> {
             sent_earlier: Vec::new(),
             unconfirmed: false,
             blocked_since: None,
+            is_kept: false,
             tries: 0,
             bisection: None,
             rejected_rows,
@@ -164,6 +167,11 @@ impl<P: Payload> Entry<P> {
     pub(super) fn mark_unconfirmed(mut self) -> Entry<P> {
         self.unconfirmed = true;
         self
+    }
+
+    /// True if the batch is retried further, although it has been failing with `error` for the usual timeout.
+    pub(super) fn outlasts(&self, now: Moment, error: &Reason) -> bool {
+        now.since(self.since) < super::MAX_RETRY_TIMEOUT && self.submission.load.outlasts(error)
     }
 
     pub(super) fn count_try(&mut self) -> u32 {

@@ -64,6 +64,9 @@ pub const MAX_TABLES: usize = 200;
 /// How long to keep retrying an unavailable sink before its flows fail. This is long enough for a typical database
 /// restart.
 pub const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to keep retrying a batch that [outlasts](Payload::outlasts) its errors. The limit exists because some errors
+/// end only with the flow's next attempt, which reads the sink's secret again and sends smaller batches.
+pub const MAX_RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum delay between two attempts to reach an unavailable sink.
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 

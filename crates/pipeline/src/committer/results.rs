@@ -287,8 +287,7 @@ impl<P: Payload> Committer<P> {
     /// been failing for `RETRY_TIMEOUT` is reported as failed instead, unless it [outlasts](Payload::outlasts) the error.
     fn retry_later(&mut self, now: Moment, mut blocked: Group<P>, reason: &Reason, out: &mut Vec<Effect<P>>) {
         let timed_out = |entry: &mut Entry<P>| {
-            now.since(*entry.blocked_since.get_or_insert(now)) >= RETRY_TIMEOUT
-                && !entry.submission.load.outlasts(reason)
+            now.since(*entry.blocked_since.get_or_insert(now)) >= RETRY_TIMEOUT && !entry.outlasts(now, reason)
         };
         for entry in blocked.extract_if(.., timed_out).collect::<Vec<_>>() {
             self.reply(entry, Written::Failed(reason.clone()), out);
@@ -306,13 +305,20 @@ impl<P: Payload> Committer<P> {
         let since = self.outage.map_or(now, |down| down.since);
         self.outage = Some(Outage { since, until: now.after(backoff(tries)), tries });
         self.pace.reset();
+        // A batch may itself be the cause of the error. If it is kept, it must not fail the other flows' transactions.
+        let is_kept = |entry: &Entry<P>| now.since(entry.since) >= RETRY_TIMEOUT && entry.outlasts(now, reason);
+        let (kept, entries): (Group<P>, Group<P>) = entries.into_iter().partition(is_kept);
+        for mut entry in kept {
+            entry.is_kept = true;
+            self.later.push((now.after(backoff(entry.count_try())), vec![entry]));
+        }
         // Put the batches at the front of the queue. Each batch still remembers any commit attempt whose outcome is
         // unknown. A batch that is being searched for bad rows is queued alone, so that the search can resume.
         let (bisecting, plain): (Group<P>, Group<P>) = entries.into_iter().partition(|entry| entry.bisection.is_some());
         self.suspects.extend(bisecting.into_iter().map(|entry| vec![entry]));
         self.push_first(plain.into_iter());
         let late = |entry: &Entry<P>| {
-            now.since(since.max(entry.since)) >= RETRY_TIMEOUT && !entry.submission.load.outlasts(reason)
+            (entry.is_kept || now.since(since.max(entry.since)) >= RETRY_TIMEOUT) && !entry.outlasts(now, reason)
         };
         for entry in self.take_waiting(late) {
             self.reply(entry, Written::Failed(reason.clone()), out);

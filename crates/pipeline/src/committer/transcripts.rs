@@ -25,8 +25,13 @@ impl Payload for Rows {
     fn may_wait(&self) -> bool {
         self.1
     }
+    fn outlasts(&self, _: &Reason) -> bool {
+        self.0 == KEPT_ROWS
+    }
 }
 
+/// A batch with this many rows cannot be read again.
+const KEPT_ROWS: usize = 71;
 const HOLDER: Holder = Holder(7);
 
 fn token() -> Token {
@@ -390,6 +395,23 @@ fn writes_are_retried_during_a_short_outage_and_fail_after_the_retry_timeout() {
     assert_eq!(s.submit("c", 1), NOTHING);
     assert_eq!(s.after(200), ["writer 0: 4 commits c[0..1] as n4"]);
     assert_eq!(s.done(4), ["c: 1 committed"]);
+}
+
+#[test]
+fn a_batch_that_cannot_be_read_again_is_retried_alone_until_the_longer_timeout() {
+    let mut s = Scenario::gathered(&[("t", "kept", KEPT_ROWS), ("t", "a", 1)]);
+    let refused = || WorkResult::Retry { target: None, reason: lost() };
+    s.result(2, refused());
+    s.now = s.now.after(RETRY_TIMEOUT);
+    assert_eq!(s.result(3, refused()), ["a: failed: sink_unreachable: gone"]);
+    s.submit("b", 1);
+    assert_eq!(s.after(1000), ["writer 0: 4 commits kept[0..71] as n4"]);
+    assert_eq!(s.result(4, refused()), NOTHING);
+    assert_eq!(s.after(200), ["writer 0: 5 commits b[0..1] as n5"], "another flow gets its turn");
+    assert_eq!(s.done(5)[0], "b: 1 committed");
+    s.now = s.now.after(MAX_RETRY_TIMEOUT);
+    s.after(0);
+    assert_eq!(s.result(6, refused()), ["kept: failed: sink_unreachable: gone"]);
 }
 
 #[test]
