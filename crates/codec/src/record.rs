@@ -171,6 +171,13 @@ impl Rows {
         self.store(self.cells.len() - self.width as usize + column, cell);
     }
 
+    /// Makes a cell of the last row [absent](Row::is_absent) again.
+    #[inline]
+    pub(crate) fn unset(&mut self, column: usize) {
+        let last = self.cells.len() - self.width as usize;
+        self.cells[last + column] = StoredCell::ABSENT;
+    }
+
     /// Replaces a cell of any row.
     pub fn replace(&mut self, row: usize, column: usize, cell: Cell<'_>) {
         self.store(row * self.width as usize + column, cell);

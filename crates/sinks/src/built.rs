@@ -1,9 +1,9 @@
 //! The kinds of database that this build can write to.
 
-use tenure_codec::record::Row;
+use tenure_codec::record::{Cell, Row};
 use tenure_core::flow::{Reason, reason::Code, spec::Sink};
 
-use crate::{database::DatabaseKind, postgres::PostgresSinks, sqlite::SqliteSinks};
+use crate::{database::DatabaseKind, postgres::PostgresSinks, required::RequiredColumns, sqlite::SqliteSinks};
 
 const ALWAYS_BUILT: &[&dyn DatabaseKind] = &[&PostgresSinks, &SqliteSinks];
 /// The kinds that need a cargo feature.
@@ -34,13 +34,14 @@ pub fn not_built(kind: &str) -> Reason {
     Reason::new(Code::SinkRefuses, detail)
 }
 
-/// Checks, without a server, that a row fits the column types that the document declares. Every row passes unless `sink`
-/// is a database that this build has.
+/// Checks, without a server, that a row has its key, and fits the column types that the document declares.
+/// Every row passes unless `sink` is a database that this build has.
 ///
 /// # Errors
 /// Returns the reason why the sink would reject the record.
 pub fn check_row(sink: &Sink, row: Row<'_>) -> Result<(), String> {
     let Some((kind, table)) = find(sink.kind()).zip(sink.table()) else { return Ok(()) };
+    RequiredColumns::of(sink.settings()).check_cells(|cell| row.cell(cell) == Cell::Null)?;
     let mut cells = table.columns.iter().zip(row.iter());
     cells.try_for_each(|((name, column), cell)| kind.check_value(name, column, cell, table.empty_as_null))
 }

@@ -21,6 +21,7 @@ mod own_tables;
 mod rejected_file;
 mod rejections;
 mod repeat_key;
+mod required;
 mod retry;
 #[cfg(feature = "s3")]
 pub mod s3;

@@ -1,9 +1,11 @@
 //! The table that a flow document describes, for the SQL sinks. Decides which of its columns an existing table lacks,
 //! and whether `add_columns` may add them.
 
-use std::fmt;
+use std::{fmt, sync::Arc};
 
 use tenure_core::flow::spec::{Conflicts, OnConflict, SinkSettings};
+
+use crate::required::RequiredColumns;
 
 /// The words of a `type` that make a column a key, or make the database number its rows.
 const KEY_WORDS: [&str; 11] = [
@@ -103,6 +105,7 @@ pub(crate) struct WantedTable {
     pub(crate) key: Vec<usize>,
     /// The index of the column that the sink's `newer_by` names.
     pub(crate) newer_by: Option<usize>,
+    pub(crate) required: Arc<RequiredColumns>,
 }
 
 impl WantedTable {
@@ -123,11 +126,10 @@ impl WantedTable {
         let newer_by = newer_by.and_then(|name| table.columns.get_index_of(name));
         let key = Vec::from_iter(key.iter().filter_map(|name| table.columns.get_index_of(name)));
         for &cell in &key {
-            let sql_type = &mut columns[cell].sql_type;
             if let Some(text_type) = (dialect.key_text_type)(key.len())
-                && sql_type.as_deref().is_none_or(|it| it.eq_ignore_ascii_case("text"))
+                && columns[cell].nullable_type().is_none_or(|it| it.eq_ignore_ascii_case("text"))
             {
-                *sql_type = Some(text_type.into());
+                columns[cell].sql_type = Some(text_type.into());
             }
         }
         WantedTable {
@@ -138,6 +140,7 @@ impl WantedTable {
             on_conflict,
             key,
             newer_by,
+            required: Arc::new(RequiredColumns::of(sink)),
         }
     }
 

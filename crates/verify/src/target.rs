@@ -71,8 +71,8 @@ pub struct DocumentedFlow {
     pub resumes: bool,
     /// Whether the flow's codec defines a position.
     pub has_position: bool,
-    /// Whether the flow's position can advance without a row being stored. This happens when a record is filtered out,
-    /// or when an event has an ID but no data.
+    /// Whether the flow's position can advance without a row being stored. This happens when a record is filtered out
+    /// or skipped by `newer_by`, or when an event has an ID but no data.
     pub skips: bool,
     /// Set if the flow reads from a message broker.
     pub broker: Option<BrokerFlow>,
@@ -189,7 +189,7 @@ impl DocumentedFlow {
             rises: spec.codec.position().is_some_and(|position| position.increases()),
             resumes: guarantees(spec).replay == Replay::Resumes,
             has_position: spec.codec.position().is_some(),
-            skips: spec.codec.filters() || spec.resumes_by_event_id() || broker.is_some(),
+            skips: spec.codec.filters() || spec.resumes_by_event_id() || spec.sink.skips_older() || broker.is_some(),
             broker,
         }
     }

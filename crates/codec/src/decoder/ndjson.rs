@@ -199,17 +199,22 @@ impl PointerTree {
             return found.put_all(&place.targets, scan.raw_value()?);
         }
         let fields = found.fields;
-        place.forget(found);
+        place.forget(found, scan.peek() == Some(b'n'));
         found.fields = fields;
         place.take(scan, found, leads)
     }
 
     /// Clears the values that were extracted from fields nested under this pointer. This is needed when a JSON object
-    /// repeats a key, because only the last occurrence counts.
-    fn forget(&self, found: &mut Found<'_, '_>) {
+    /// repeats a key, because only the last occurrence counts. The fields become absent, unless their parent `is_null`.
+    fn forget(&self, found: &mut Found<'_, '_>, is_null: bool) {
         for (_, place) in &self.children {
-            place.targets.iter().for_each(|target| found.put(*target, NULL).unwrap_or_default());
-            place.forget(found);
+            for target in &place.targets {
+                match *target {
+                    ValueTarget::Column(column) if !is_null => found.rows.unset(column),
+                    target => found.put(target, NULL).unwrap_or_default(),
+                }
+            }
+            place.forget(found, is_null);
         }
     }
 }

@@ -78,6 +78,22 @@ fn a_missing_field_is_told_from_null_in_a_record_its_message_and_a_time() {
 }
 
 #[test]
+fn a_nested_field_is_null_only_if_it_or_its_parent_is_null() {
+    let json = r#"{"id": "a", "source": {"tcp": {"address": "x:1"}}, "codec": {"ndjson": {}},
+        "sink": {"sqlite": {"path": "x", "table": "t", "columns": {"ask": "/data/ask", "bid": "/data/bid", "id": "/id"}}}}"#;
+    let spec = serde_json::from_str::<Document>(json).unwrap().check().unwrap();
+    for (record, expected) in [
+        (r#"{"data": {"bid": 9}}"#, [true, false]),
+        (r#"{"data": {"ask": null}}"#, [false, true]),
+        (r#"{"data": null}"#, [false, false]),
+        (r#"{"data": {"ask": 1}, "data": {"bid": 9}}"#, [true, false]),
+    ] {
+        let (_, batch) = decode(&spec, &[br#"{"id": 1, "#, &record.as_bytes()[1..], b"\n"]);
+        assert_eq!([0, 1].map(|column| batch.rows.row(0).is_absent(column)), expected, "{record}");
+    }
+}
+
+#[test]
 fn a_bad_record_is_rejected_and_decoding_continues() {
     let spec = spec(r#"{"ndjson": {"position": "/seq", "max_line": 20}}"#);
     let bytes = [&b"{\"seq\": \n"[..], b"{\"seq\":\"\xc3\"}\n", &[b'x'; 30], b"\n{\"seq\":[]}\n{\"seq\":1}\n"].concat();

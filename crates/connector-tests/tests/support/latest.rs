@@ -76,7 +76,7 @@ fn stored(database: &dyn Database) -> Vec<String> {
 pub(crate) async fn a_key_of_two_columns_identifies_a_row(database: &dyn Database) {
     let flow = claim(database, json!({ "on_conflict": "update" })).await;
     assert_eq!(send(&flow, 1, &["1 a 10 11 1", "1 b 20 21 1", "2 a 30 31 1", "1 a 12 13 2"]).await, committed(4, 0));
-    assert_eq!(send(&flow, 2, &["1 b 19 - 3"]).await, committed(1, 0));
+    assert_eq!(send(&flow, 2, &["1 b 19 - 3", "- b 0 0 4", "1 NULL 0 0 4"]).await, committed(1, 2));
     assert_eq!(stored(database), ["1 a 12 13 2", "1 b 19 NULL 3", "2 a 30 31 1"]);
 
     let (plain, g) = (open(&sinks("b/1"), &spec("g", sink(database, &json!({})))), grant("g", 1, 1));

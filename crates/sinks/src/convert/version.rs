@@ -19,7 +19,6 @@ impl Version {
     /// Returns the error with which the record must be rejected.
     pub(crate) fn of(column: &str, cell: Cell<'_>) -> Result<Version, String> {
         match digits(cell).filter(|text| ExactNumber::parse(text).is_some()) {
-            _ if cell == Cell::Null => Err(no_version(column)),
             Some(number) => Ok(Version::Number(number.into())),
             None => instant(cell, true).map(Version::Time).map_err(|_| {
                 format!("column {column}: {}", is_not(cell, &"a number or a time, so `newer_by` cannot compare it"))
@@ -38,11 +37,6 @@ impl Version {
             _ => false,
         }
     }
-}
-
-/// Returns the error for a record that has no value for its `newer_by` column.
-pub(crate) fn no_version(column: &str) -> String {
-    format!("there is no value for {column}, so `newer_by` cannot tell whether the record is newer than the stored row")
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ use super::{
 use crate::{
     load::{Load, OwnLoad},
     repeat_key::RepeatKey,
+    required::RequiredColumns,
 };
 
 /// Maximum size of a document in bytes: MongoDB's limit minus the size of the `_id` that it adds.
@@ -33,6 +34,7 @@ pub(super) struct Shape {
     /// The sink's `key`.
     key: UniqueKey,
     newer_by: Option<Arc<str>>,
+    required: RequiredColumns,
     /// The collection's unique indexes, as read during the latest claim, if the flow [needs](Shape::needs_keys) them.
     keys: Mutex<Arc<[UniqueKey]>>,
     pub(super) repeat_key: Option<Arc<RepeatKey>>,
@@ -50,6 +52,7 @@ impl Shape {
             rules,
             on_conflict,
             key: sink.key.to_vec(),
+            required: RequiredColumns::of(sink),
             newer_by: sink.newer_by.as_deref().map(Arc::from),
             keys: Mutex::default(),
             repeat_key,
@@ -104,6 +107,7 @@ impl Shape {
         if let Some(repeat_key) = &self.repeat_key {
             repeat_key.check_row(|field| key_value(&document, &field.name).is_none())?;
         }
+        self.required.check(|field| key_value(&document, &field.name).is_none())?;
         let write = match self.on_conflict {
             Some(on_conflict) => {
                 let rule = ConflictRule { on_conflict, is_whole_record, declared: &self.key, keys };

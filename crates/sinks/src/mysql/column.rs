@@ -13,7 +13,7 @@ pub(super) struct StoredColumn {
     pub(super) name: String,
     pub(super) kind: Kind,
     pub(super) is_auto_increment: bool,
-    /// Whether the column is `NOT NULL`.
+    /// Whether the server rejects NULL in this column.
     pub(super) is_required: bool,
     /// Whether the server may store the next ID or the current time in place of NULL.
     replaces_null: bool,
@@ -38,7 +38,7 @@ impl StoredColumn {
         };
         let is_auto_increment = extra.contains("auto_increment");
         let replaces_null = is_auto_increment || nullable == "NO" && sql_type.starts_with("timestamp");
-        StoredColumn { name, kind, is_auto_increment, is_required: nullable == "NO", replaces_null }
+        StoredColumn { name, kind, is_auto_increment, is_required: nullable == "NO" && !replaces_null, replaces_null }
     }
 
     /// Appends `cell` as a value, or returns why the column cannot store it unchanged.

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     conflict_key::{TableKey, choose},
-    convert::{is_null, round::with_rounded, version::no_version},
+    convert::{is_null, round::with_rounded},
     repeat_key::{IndexFlaw, RepeatKey, UniqueIndex},
     wanted_table::{SqlDialect, WantedTable},
 };
@@ -267,23 +267,22 @@ impl Shape {
 
     /// Applies [`RepeatKey::check_row`] to the values that `row` would store.
     pub(super) fn check_key(&self, layout: &Layout, row: Row<'_>, key: &RepeatKey) -> Result<(), String> {
-        key.check_row(|column| {
-            is_null(row.cell(column.cell), self.empty_as_null && !layout.columns[column.cell].kind.is_text())
-        })
+        key.check_row(|column| self.is_null(layout, row, column.cell))
+    }
+
+    fn is_null(&self, layout: &Layout, row: Row<'_>, cell: usize) -> bool {
+        is_null(row.cell(cell), self.empty_as_null && !layout.columns[cell].kind.is_text())
     }
 
     /// Replaces the contents of `out` with the comma-separated values of `row`.
     pub(super) fn encode(&self, layout: &Layout, row: Row<'_>, out: &mut String) -> Result<(), String> {
+        self.wanted.required.check_cells(|cell| self.is_null(layout, row, cell))?;
         out.clear();
         for column in 0..self.columns.len() {
-            let start = out.len();
             if self.keeps(layout, row, column) && layout.columns[column].is_required {
                 out.push_str(&self.stored_value(layout, row, column)?);
             } else {
                 self.encode_cell(layout, row, column, out)?;
-            }
-            if self.wanted.newer_by == Some(column) && (row.is_absent(column) || &out[start..] == "NULL") {
-                return Err(no_version(&self.columns[column]));
             }
             out.push(',');
         }

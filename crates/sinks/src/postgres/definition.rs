@@ -86,6 +86,8 @@ pub(super) struct Column {
     pub(super) has_domain: bool,
     /// Whether the type itself is a domain.
     pub(super) is_domain: bool,
+    /// The name of the column's collation, if different texts can be equal in it.
+    pub(super) loose_collation: Option<String>,
 }
 
 impl Column {
@@ -94,6 +96,12 @@ impl Column {
     /// and validated the value itself.
     pub(super) fn casts_like_copy(&self) -> bool {
         self.has_plain_cast && (self.is_validated() || !self.has_domain && self.of.modifier == -1)
+    }
+
+    /// Returns an expression for `text` that is equal to another one if the column would treat their values as equal.
+    pub(super) fn comparable(&self, text: &str) -> String {
+        let collation = self.loose_collation.as_ref().map(|name| format!(" COLLATE {name}"));
+        self.convert(text, &self.exact) + &collation.unwrap_or_default()
     }
 
     fn is_validated(&self) -> bool {

@@ -14,7 +14,7 @@ use super::{
     text,
 };
 use crate::{
-    convert::{self, round::round, version::no_version},
+    convert::{self, round::round},
     load::{Load, OwnLoad},
     repeat_key::RepeatKey,
     skipped::SkippedRows,
@@ -160,11 +160,13 @@ impl Encoding {
                 }
             }
             let cells = || fitted(layout, rows.row(row));
+            if let Err(error) = layout.required.check_cells(|cell| cells().nth(cell) == Some(Cell::Null)) {
+                invalid_rows.push(RejectedRow { row, error: error.into() });
+                ends.push(bytes.len());
+                continue;
+            }
             let fits = match &layout.method {
                 LoadMethod::Binary(kinds) => encode::binary_row(cells(), kinds, bytes),
-                &LoadMethod::Latest { newer_by: Some(cell), .. } if cells().nth(cell) == Some(Cell::Null) => {
-                    Err((cell, no_version(&layout.columns[cell])))
-                }
                 LoadMethod::Text | LoadMethod::Insert(_) | LoadMethod::Latest { .. } => {
                     text::text_row(cells(), &layout.takes, bytes)
                 }

@@ -58,7 +58,7 @@ pub(super) fn statement(wanted: &TableSpec, columns: &[&Column], key: Option<&Ke
         return format!("{insert} {select}{on_conflict}");
     };
     let of_key = |list: &[String]| Vec::from_iter(key.iter().map(|cell| &*list[*cell])).join(", ");
-    let exact = |(at, column): (usize, &&Column)| column.convert(&format!("r.c{at}"), &column.exact);
+    let exact = |(at, column): (usize, &&Column)| column.comparable(&format!("r.c{at}"));
     let exact: Vec<String> = columns.iter().enumerate().map(exact).collect();
     let target = of_key(&names);
     // Keep every row that has a NULL in its key, because such rows never conflict with each other.

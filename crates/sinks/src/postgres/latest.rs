@@ -24,7 +24,7 @@ pub(super) fn statement(wanted: &TableSpec, columns: &[&Column], key: &[usize]) 
     };
     let name = |cell: usize| quoted(&wanted.columns[cell]);
     let cast = |cell: usize| columns[cell].convert(&format!("r.c{cell}"), &columns[cell].cast);
-    let exact = |cell: usize| columns[cell].convert(&format!("r.c{cell}"), &columns[cell].exact);
+    let exact = |cell: usize| columns[cell].comparable(&format!("r.c{cell}"));
 
     let arrays = list(&all, ", ", &|cell| format!("${}::text[]", cell + 1));
     let (cells, presence) = (list(&all, ", ", &|cell| format!("c{cell}")), all.len() + 1);

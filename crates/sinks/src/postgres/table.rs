@@ -24,7 +24,7 @@ use super::{
     shape,
     sql::{SCHEMA_LOCK, SCHEMA_LOCK_TIMEOUT_SQL, quoted},
 };
-use crate::convert::round::Precision;
+use crate::{convert::round::Precision, required::RequiredColumns};
 
 /// The method by which rows are written to a table.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ pub(super) enum LoadMethod {
     /// statement's SQL.
     Insert(String),
     /// The statement of [`latest`], because the flow has `on_conflict: merge` or `newer_by`.
-    Latest { statement: String, merges: bool, newer_by: Option<usize> },
+    Latest { statement: String, merges: bool },
 }
 
 /// A table's definition as it was read from the server, and how to write rows to it.
@@ -55,6 +55,7 @@ pub(super) struct Layout {
     pub(super) shape: String,
     pub(super) columns: Vec<Box<str>>,
     pub(super) takes: Vec<ColumnKind>,
+    pub(super) required: Arc<RequiredColumns>,
     /// The columns whose values Tenure rounds.
     pub(super) rounded: Vec<(usize, Precision)>,
     pub(super) method: LoadMethod,
@@ -211,7 +212,8 @@ impl TableInfo {
     fn query() -> String {
         // If a column's type is a PostgreSQL domain, use the domain's base type. This resolves only one level, so the
         // server has to parse the values of nested domains. Objects that users create have OIDs of 16384 and above.
-        // The bits 1, 4 and 64 of `tgtype` mean `FOR EACH ROW`, `INSERT` and `INSTEAD OF`.
+        // The bits 1, 4 and 64 of `tgtype` mean `FOR EACH ROW`, `INSERT` and `INSTEAD OF`. PostgreSQL 11 has no
+        // column `collisdeterministic`, so it is read through JSON.
         format!(
             "SELECT a.attname::text, format_type(a.atttypid, -1), format_type(a.atttypid, a.atttypmod), b.oid,
                     CASE WHEN t.typtype = 'd' THEN t.typtypmod ELSE a.atttypmod END, coalesce(r.proname::text, ''),
@@ -226,7 +228,8 @@ impl TableInfo {
                     EXISTS (SELECT FROM pg_trigger g WHERE g.tgrelid = c.oid AND g.tgtype & 1 = 0),
                     row_security_active(c.oid) OR c.relkind = 'v'
                     AND NOT EXISTS (SELECT FROM pg_trigger g WHERE g.tgrelid = c.oid AND g.tgtype & 69 = 69),
-                    t.typtype = 'd'
+                    t.typtype = 'd', (SELECT format('%s.%I', o.collnamespace::regnamespace, o.collname) FROM pg_collation o
+                        WHERE o.oid = a.attcollation AND o.oid >= 16384 AND to_jsonb(o) -> 'collisdeterministic' = 'false')
                FROM pg_attribute a
                JOIN pg_class c ON c.oid = a.attrelid
                JOIN pg_type t ON t.oid = a.atttypid
@@ -254,6 +257,7 @@ impl TableInfo {
             has_plain_cast: row.get(13),
             has_domain: row.get(14),
             is_domain: row.get(17),
+            loose_collation: row.get(18),
         };
         let first = rows.first();
         TableInfo {
@@ -345,7 +349,7 @@ fn layout(wanted: &TableSpec, found: TableInfo, key: Option<&Key>, reads: u64) -
     // If every column is part of the key, there is nothing to merge.
     let method = if let Some(Key(key)) = key.filter(|key| (merges || newer_by.is_some()) && key.0.len() < columns.len())
     {
-        LoadMethod::Latest { statement: latest::statement(wanted, &columns, key), merges, newer_by }
+        LoadMethod::Latest { statement: latest::statement(wanted, &columns, key), merges }
     } else if needs_insert {
         LoadMethod::Insert(insert::statement(wanted, &columns, key))
     } else {
@@ -367,6 +371,7 @@ fn layout(wanted: &TableSpec, found: TableInfo, key: Option<&Key>, reads: u64) -
             shape: found.shape.clone(),
             columns: wanted.columns.clone(),
             takes: takes.clone(),
+            required: Arc::clone(&wanted.table.required),
             rounded: rounded.clone(),
             method,
             copy: format!("COPY {} ({names}) FROM STDIN (FORMAT {format})", wanted.quoted),

@@ -80,9 +80,9 @@ fn insert_rows(db: &Connection, layout: &Layout, member: &Member<Rows>, alone: b
                 (if is_null(cell, table.empty_as_null && keeps.takes_numbers()) { Cell::Null } else { cell }, keeps)
             })
         };
-        if let Some(key) = &table.repeat_key
-            && let Err(error) = key.check_row(|column| matches!(cells().nth(column.cell), Some((Cell::Null, _))))
-        {
+        let lacks = |cell: usize| matches!(cells().nth(cell), Some((Cell::Null, _)));
+        let has_key = table.repeat_key.as_ref().map_or(Ok(()), |key| key.check_row(|column| lacks(column.cell)));
+        if let Err(error) = has_key.and_then(|()| table.wanted.required.check_cells(lacks)) {
             left_out.rejected.push(RejectedRow { row, error: error.into() });
             continue;
         }

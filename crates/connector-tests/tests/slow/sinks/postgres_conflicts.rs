@@ -2,6 +2,7 @@
 
 use futures_util::future::{join, join_all};
 use serde_json::json;
+use tenure_codec::record::{Batch, Cell};
 
 use super::{
     commit_faults::{CommitFaults, Cut},
@@ -105,4 +106,38 @@ async fn the_permission_error_names_the_privileges_that_updating_rows_requires()
     owner.sql("GRANT SELECT, UPDATE ON t TO updater");
     sink.claim(&g).await.unwrap();
     assert_eq!(write(&sink, &g, 1, text_rows([["1", "a"]])).await, committed(1, 0));
+}
+
+#[tokio::test]
+async fn merge_and_newer_by_work_for_an_ordinary_role_on_a_partitioned_table_with_unusual_types() {
+    let (admin, db) = super::database::with_role("merger");
+    admin.sql(
+        "CREATE COLLATION loose (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
+         CREATE TYPE stage AS ENUM ('packed', 'shipped');
+         CREATE TABLE t (id text COLLATE loose PRIMARY KEY, note json, stage stage, tags text[]) PARTITION BY HASH (id);
+         CREATE TABLE t0 PARTITION OF t FOR VALUES WITH (MODULUS 1, REMAINDER 0);
+         GRANT SELECT, INSERT, UPDATE ON t TO merger",
+    );
+    let mut sink =
+        db.sink(json!({ "id": "/id", "note": "/note", "stage": { "at": "/stage", "type": "stage" }, "tags": "/tags" }));
+    (sink["postgres"]["on_conflict"], sink["postgres"]["newer_by"]) = (json!("merge"), json!("stage"));
+    let (sink, g) = first_claim(open(&sinks("a/1"), &spec("f", sink))).await;
+    let batch = |rows: &[[&str; 4]]| {
+        let mut batch = Batch::default();
+        for row in rows {
+            batch.rows.add(row.len());
+            row.iter()
+                .enumerate()
+                .filter(|(_, it)| !it.is_empty())
+                .for_each(|(at, it)| batch.rows.set(at, Cell::Text(it)));
+        }
+        batch
+    };
+    assert_eq!(
+        write(&sink, &g, 1, batch(&[["ABC", "x", "packed", ""], ["abc", "", "packed", "{a}"]])).await,
+        committed(2, 0)
+    );
+    let late = batch(&[["abc", "y", "packed", ""], ["Abc", "", "shipped", ""], ["ABC", "z", "packed", "{b}"]]);
+    assert_eq!(write(&sink, &g, 2, late).await, committed(2, 0));
+    assert_eq!(admin.sql("SELECT lower(id), note, stage, tags FROM t"), r#"abc|"y"|shipped|{a}"#);
 }
