@@ -150,6 +150,15 @@ impl Rows {
         self.cells.reserve_exact(more(extent.cells, self.cells.len()));
     }
 
+    /// If another row like the last one would not fit, makes room for an eighth more values. Otherwise the buffer would
+    /// double, and could have twice the size that [`Rows::weight`] reports.
+    pub fn grow_sparingly(&mut self) {
+        let next = self.text.len().saturating_sub(self.last as usize);
+        if self.text.capacity() - self.text.len() < next {
+            self.text.reserve_exact(next.max(self.text.len() / 8));
+        }
+    }
+
     /// Returns the number of rows, and the bytes of values, that fit without another allocation.
     pub fn capacity(&self) -> (usize, usize) {
         let copied = self.originals.as_ref().map_or(0, |originals| originals.copied.min(self.text.len()));

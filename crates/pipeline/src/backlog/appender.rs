@@ -30,6 +30,7 @@ pub(crate) struct Appender {
     validity: Validity,
     withheld: Option<Box<Withheld>>,
     has_header: bool,
+    writes_files: bool,
 }
 
 /// Entries that arrived while the backlog was full, and that the current connection's later frames depend on.
@@ -125,6 +126,7 @@ impl Appender {
             validity: grant.validity.clone(),
             withheld: None,
             has_header: Appender::has_header(spec),
+            writes_files: spec.sink.settings().writes_files(),
         }
     }
 
@@ -175,6 +177,7 @@ impl Appender {
             has_room: has_room(flow.appended_bytes(), node.free_bytes()),
             is_memory_full: node.memory_used() >= node.0.memory_limit,
             is_delayed: flow.is_delayed(now),
+            writes_files: self.writes_files,
             since_commit: flow.last_commit.map(|at| now.since(at)),
             writing_for: writer.map(|writer| now.since(writer.writing_since.unwrap_or(now))),
         };

@@ -238,7 +238,7 @@ impl Backlogs {
                 Vec::from_iter(read_with_retries(world, &**disk, blocks[0].range).await)
             }
         };
-        let mut entries = Vec::new();
+        let mut entries = Vec::with_capacity(records.iter().map(|record| record.len()).sum());
         for (index, block) in blocks.iter().enumerate() {
             let payload = records.get(index).and_then(|record| format::read(block.range.segment, record));
             let skipped = from.since(block.start).bytes as usize;

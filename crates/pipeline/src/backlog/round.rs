@@ -24,6 +24,8 @@ pub(super) struct Round {
     room: u64,
     /// Whether the process may be about to exit, so that the spool must show the records that it has no room for.
     is_last: bool,
+    /// The size of the entries that the round has copied.
+    pub(super) bytes: usize,
     /// Whether a block did not fit.
     pub(super) is_full: bool,
 }
@@ -92,6 +94,7 @@ impl Round {
             let head = RecordHead { flow: id.clone(), key: stretch.key, kind: RecordKind::Block { start, records } };
             let payload = head.payload(&block.entries);
             self.room = self.room.saturating_sub((HEADER_BYTES + payload.len()) as u64);
+            self.bytes += payload.len();
             self.payloads.push(payload);
             self.effects.push((Arc::clone(shared), stretch.key, Saved::Block { start, bytes, records }));
         }

@@ -35,6 +35,8 @@ const IDLE_MEASURE_INTERVAL: Duration = Duration::from_secs(10);
 const DISK_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// One part in this many of the spool is reserved for states, and for copying blocks out of old segments.
 const RESERVE_DIVISOR: u64 = 8;
+/// A write takes no further flows once it has this many bytes, because it holds a copy of their entries.
+const MAX_ROUND_BYTES: usize = 8 * 1024 * 1024;
 const DISK_FULL: &str = "its disk is nearly full; free some space, or choose another disk with --spool";
 
 struct Spooler {
@@ -177,10 +179,17 @@ impl Spooler {
             log.measure().await?;
             self.next_measurement = now.after(IDLE_MEASURE_INTERVAL);
         }
-        let mut round = Round::new(if is_exiting { room_at_exit(log) } else { room(log) }, is_exiting);
-        selection.values().for_each(|(flow, with_entries)| round.add(flow, *with_entries));
-        self.is_full = round.is_full || self.is_full && !is_due;
-        round.write(log).await
+        self.is_full &= !is_due;
+        let mut flows = selection.values().peekable();
+        while flows.peek().is_some() {
+            let mut round = Round::new(if is_exiting { room_at_exit(log) } else { room(log) }, is_exiting);
+            while let Some((flow, with_entries)) = flows.next_if(|_| round.bytes < MAX_ROUND_BYTES) {
+                round.add(flow, *with_entries);
+            }
+            self.is_full |= round.is_full;
+            round.write(log).await?;
+        }
+        Ok(())
     }
 }
 

@@ -45,6 +45,8 @@ pub struct BacklogPressure {
     pub is_memory_full: bool,
     /// Whether the flow's writer is absent, behind, or waiting for a slow write.
     pub is_delayed: bool,
+    /// Whether the flow writes files. Its entries then wait for minutes, although its writer is not delayed.
+    pub writes_files: bool,
     /// The time since the flow's last commit.
     pub since_commit: Option<Duration>,
     /// How long the write in flight has taken, which is zero between writes. `None` if the flow has no writer, or if its
@@ -56,7 +58,8 @@ impl BacklogPressure {
     /// Decides what to do with new records. A feed that is merely faster than a working sink is slowed down instead of
     /// dropped, because many upstreams wait for a slow reader.
     pub fn admission(self) -> BacklogAdmission {
-        if !self.is_delayed || self.has_room && !self.is_memory_full {
+        let waits_for_spool = self.writes_files && self.has_room;
+        if !self.is_delayed && !waits_for_spool || self.has_room && !self.is_memory_full {
             BacklogAdmission::Keep
         } else if self.has_room
             || [self.since_commit, self.writing_for].into_iter().flatten().any(|it| it < WORKING_SINK_PERIOD)
@@ -108,12 +111,15 @@ mod tests {
             has_room: false,
             is_memory_full: true,
             is_delayed: true,
+            writes_files: false,
             since_commit: None,
             writing_for: None,
         };
         assert_eq!(full.admission(), BacklogAdmission::Drop);
         assert_eq!(BacklogPressure { is_delayed: false, ..full }.admission(), BacklogAdmission::Keep);
         assert_eq!(BacklogPressure { has_room: true, ..full }.admission(), BacklogAdmission::Pause);
+        let files = |has_room| BacklogPressure { writes_files: true, is_delayed: false, has_room, ..full }.admission();
+        assert_eq!((files(true), files(false)), (BacklogAdmission::Pause, BacklogAdmission::Keep));
         let after = |seconds| BacklogPressure { since_commit: Some(Duration::from_secs(seconds)), ..full }.admission();
         assert_eq!((after(4), after(5)), (BacklogAdmission::Pause, BacklogAdmission::Drop));
     }

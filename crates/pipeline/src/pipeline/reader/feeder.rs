@@ -205,6 +205,10 @@ impl Feeder {
                 break;
             }
         }
+        if writer.intake.is_full() && writer.intake.is_short_of_memory_for_files() {
+            // These entries are only a copy, which no budget counts. They are fetched again after the upload.
+            self.queue = EntryQueue::default();
+        }
         writer.intake.observe(total, parts);
         // A pause between decoded records is not a silence of the feed if the records have been waiting here.
         writer

@@ -344,6 +344,14 @@ impl Intake {
             };
         }
         self.check_file_size();
+        if self.is_short_of_memory_for_files() && !self.is_file_full {
+            self.pending.rows.grow_sparingly();
+        }
+    }
+
+    /// True if the flow writes files, and must keep to its share of the node's memory.
+    pub(in crate::pipeline) fn is_short_of_memory_for_files(&self) -> bool {
+        self.share.is_for_files && !self.share.may_read_ahead()
     }
 
     /// Counts the records that need no write, and updates the flow's status.

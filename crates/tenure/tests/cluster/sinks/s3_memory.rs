@@ -18,6 +18,9 @@ use crate::support::{
 
 const RECORD_BYTES: usize = 8 * 1024;
 const TOTAL_BYTES: usize = 3 * MAX_BUFFERED_BYTES;
+/// The budget counts only the batches. The process also holds backlogs, the batches that are being encoded, and freed
+/// memory that the allocator has not returned yet.
+const MAX_GROWTH_BYTES: usize = MAX_BUFFERED_BYTES * 5 / 2;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn files_are_written_early_when_memory_is_short() {
@@ -59,7 +62,6 @@ async fn files_are_written_early_when_memory_is_short() {
     }
     let (growth, sent) = (node.peak_memory() - idle, TOTAL_BYTES as u64 >> 20);
     figure(format!("{flows} flows, {sent} MiB of records: memory grew by {growth} MiB from {idle} MiB"));
-    // The limit counts only records. The peak of the whole process varies, and can be twice that on a busy machine.
-    assert!(growth < sent, "the node used enough memory to hold all records at once");
+    assert!(growth <= MAX_GROWTH_BYTES as u64 >> 20, "the node has exceeded its memory budget");
     assert_eq!(destination.query("SELECT count(*) FROM trades"), (records * flows).to_string());
 }
