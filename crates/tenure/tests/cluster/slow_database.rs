@@ -55,5 +55,9 @@ async fn a_flow_keeps_storing_rows_steadily_when_its_database_is_slow() {
     let flow = api.flow(&name).await.expect("the flow");
     figure(format!("{name}: {} {}", flow["state"], flow["reason"]));
     database.batch_execute(&format!("DROP TRIGGER slow ON {TABLE}")).await.expect("the table is quick again");
-    bed.close(&[name].into()).await;
+    // The flood has left many records behind, and a busy machine needs a while for them.
+    let feeds = [name].into();
+    bed.server.stop_production();
+    until("the flow has caught up", TIMEOUT, || async { bed.count(&feeds).await.missing(1).is_empty() }).await;
+    bed.close(&feeds).await;
 }
