@@ -156,7 +156,7 @@ impl WantedTable {
 
     /// True if a record changes the stored row that has its key.
     pub(crate) fn updates(&self) -> bool {
-        self.on_conflict.is_some_and(|it| it != OnConflict::Skip)
+        self.on_conflict.is_some_and(OnConflict::updates)
     }
 
     /// True if the flow has `on_conflict: merge`.

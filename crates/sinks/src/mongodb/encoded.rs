@@ -79,7 +79,7 @@ impl Shape {
                 "collection {name} has no unique index on ({fields}); create one, or change the sink's `key`"
             ));
         }
-        if self.on_conflict.is_some_and(|it| it != OnConflict::Skip) && !self.fields.is_empty() && !has_key {
+        if self.on_conflict.is_some_and(OnConflict::updates) && !self.fields.is_empty() && !has_key {
             return Err(format!(
                 "collection {name} has no unique index on the flow's fields, so `on_conflict` cannot find the \
                  document to update; create one, or add `_id` to `fields`"

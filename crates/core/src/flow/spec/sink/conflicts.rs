@@ -18,6 +18,13 @@ pub enum OnConflict {
     Merge,
 }
 
+impl OnConflict {
+    /// True if a record changes the stored row that has its key.
+    pub fn updates(self) -> bool {
+        self != OnConflict::Skip
+    }
+}
+
 /// A sink's settings for records with the same key.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Conflicts<'s> {
@@ -30,15 +37,10 @@ pub struct Conflicts<'s> {
 }
 
 impl Conflicts<'_> {
-    /// True if a record changes the stored row that has its key.
-    pub fn updates(self) -> bool {
-        self.on_conflict.is_some_and(|it| it != OnConflict::Skip)
-    }
-
     fn check_newer_by(self, name: &str, sink: &Sink, table: Table<'_>) -> Result<(), String> {
         check_name(name, sink, table)?;
         let is_untyped = table.columns.get(name).is_some_and(|column| column.sql_type().is_none());
-        if !self.updates() {
+        if !self.on_conflict.is_some_and(OnConflict::updates) {
             Err("has no effect unless `on_conflict` is `update` or `merge`".to_owned())
         } else if self.key.iter().any(|part| part == name) {
             Err(format!("{name:?} is part of `key`, so it never differs from the stored value"))
