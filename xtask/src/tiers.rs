@@ -31,7 +31,8 @@ pub(crate) const BACKGROUND_NICENESS: u8 = 10;
 
 /// The default workspace members whose unit or quick tests depend on cargo features. CI runs those tests twice: with
 /// plain `cargo test`, and with all features.
-const TESTED_WITH_FEATURES: &[&str] = &["crates/lists", "crates/sinks", "crates/sources", "crates/tenure"];
+const TESTED_WITH_FEATURES: &[&str] =
+    &["crates/aws", "crates/lists", "crates/sinks", "crates/sources", "crates/tenure"];
 
 /// The cargo profile for these tiers. Without optimisation, cluster tests and simulators need several times the CPU
 /// time, which outweighs the cost of a second build.

@@ -1,5 +1,5 @@
-//! Signed requests to AWS without the AWS SDK: the standard credential chain, request signing, DynamoDB, S3, STS, and
-//! login tokens for RDS.
+//! Access to AWS: the standard credential chain, request signing, DynamoDB, STS, login tokens for RDS, and the set-up of
+//! the S3 client.
 //!
 //! All settings come from an [`Environment`]. A [`Provider`] holds the credentials and the HTTP clients.
 
@@ -13,6 +13,7 @@ mod mock;
 mod provider;
 pub mod rds;
 mod rejection;
+#[cfg(feature = "s3")]
 pub mod s3;
 mod search;
 pub mod signature;

@@ -43,10 +43,18 @@ pub struct Provider {
     /// setting does not stop a process that never uses AWS.
     pub(crate) clients: Result<Clients, Misconfigured>,
     cache: Arc<Mutex<CredentialCache>>,
-    /// The role that this provider assumes, if it does not use the process's own credentials.
-    role: Option<Arc<AssumedRole>>,
+    origin: Origin,
     /// Cached credentials of the roles assumed through this provider, by ARN.
     assumed: Arc<Mutex<CachesByArn>>,
+}
+
+/// Where a provider's credentials come from.
+#[derive(Clone)]
+enum Origin {
+    /// The standard chain of this process.
+    Process,
+    Keys(Credentials),
+    Role(Arc<AssumedRole>),
 }
 
 struct AssumedRole {
@@ -84,13 +92,20 @@ impl Provider {
     }
 
     fn with_clients(clients: Result<Clients, Misconfigured>, environment: Environment) -> Provider {
-        Provider { environment, clients, cache: Arc::default(), role: None, assumed: Arc::default() }
+        Provider { environment, clients, cache: Arc::default(), origin: Origin::Process, assumed: Arc::default() }
     }
 
     /// Sets the region that STS requests go to if the environment does not configure one.
     pub fn or_region(mut self, region: &str) -> Provider {
         self.environment.fallback_region = Some(region.to_owned());
         self
+    }
+
+    /// Returns a provider that uses `keys` in place of this one's credentials, if there are any.
+    #[must_use]
+    pub fn with_keys(self, keys: Option<Credentials>) -> Provider {
+        let Some(keys) = keys else { return self };
+        Provider { origin: Origin::Keys(keys), ..Provider::with_clients(self.clients, self.environment) }
     }
 
     /// Returns a provider that assumes the role `arn` using this provider's credentials. All providers for the same ARN
@@ -102,7 +117,11 @@ impl Provider {
             Arc::clone(assumed.entry(arn.to_owned()).or_default())
         };
         let fresh = Provider::with_clients(self.clients.clone(), self.environment.clone());
-        Ok(Provider { cache, role: Some(Arc::new(AssumedRole { arn: arn.to_owned(), source: self })), ..fresh })
+        Ok(Provider {
+            cache,
+            origin: Origin::Role(Arc::new(AssumedRole { arn: arn.to_owned(), source: self })),
+            ..fresh
+        })
     }
 
     /// Returns the credentials. Waits only if no unexpired credentials are cached.
@@ -170,9 +189,10 @@ impl Provider {
 
     async fn fetch(&self) -> Result<FoundCredentials, NoCredentials> {
         let clients = self.clients.as_ref().map_err(|error| NoCredentials(error.to_string()))?;
-        match &self.role {
-            None => search(&self.environment, clients).await,
-            Some(role) => role::assume(&role.arn, &role.source, &clients.services).await,
+        match &self.origin {
+            Origin::Process => search(&self.environment, clients).await,
+            Origin::Keys(keys) => Ok(FoundCredentials { credentials: keys.clone(), expires_at: None }),
+            Origin::Role(role) => role::assume(&role.arn, &role.source, &clients.services).await,
         }
     }
 

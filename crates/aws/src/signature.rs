@@ -15,10 +15,8 @@ use time::UtcDateTime;
 use crate::credentials::Credentials;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
-/// The header in which S3 expects the hash of the body.
-pub(crate) const CONTENT_HASH: &str = "x-amz-content-sha256";
 /// The characters to percent-encode: everything except the unreserved characters of RFC 3986.
-pub(crate) const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// The parts of an HTTP request that are signed, exactly as they are sent.
 #[derive(Clone, Copy, Debug)]
@@ -31,7 +29,7 @@ pub struct Request<'a> {
     pub query: &'a str,
     /// The headers to sign. Must include `host`.
     pub headers: &'a [(&'a str, &'a str)],
-    /// The request body. It is ignored if the header `x-amz-content-sha256` holds its hash.
+    /// The request body.
     pub body: &'a [u8],
 }
 
@@ -98,7 +96,7 @@ fn signature(request: &Request<'_>, scope: &Scope<'_>, credentials: &Credentials
         let value = value.split_whitespace().collect::<Vec<_>>().join(" ");
         headers.entry(name.to_ascii_lowercase()).or_default().push(value);
     }
-    let hash = headers.get(CONTENT_HASH).map_or_else(|| sha256(request.body), |values| values.concat());
+    let hash = sha256(request.body);
     let names = headers.keys().map(String::as_str).collect::<Vec<_>>().join(";");
     let headers: String = headers.iter().map(|(name, values)| format!("{name}:{}\n", values.join(","))).collect();
     let mut query: Vec<&str> = request.query.split('&').collect();
@@ -131,7 +129,7 @@ fn mac(key: &[u8], text: &str) -> Vec<u8> {
     hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes()).as_ref().to_vec()
 }
 
-pub(crate) fn sha256(bytes: &[u8]) -> String {
+fn sha256(bytes: &[u8]) -> String {
     hex::encode(digest(&SHA256, bytes))
 }
 

@@ -26,8 +26,18 @@ fn cargo_test_reuses_every_library_that_cargo_run_built() {
 #[test]
 fn the_default_build_has_no_heavy_optional_library() {
     let built = libraries(&[]);
-    for heavy in ["mongodb ", "mysql", "parquet ", "icu_", "chrono-tz ", "aws-lc", "krafka ", "rumqttc ", "watermelon"]
-    {
+    for heavy in [
+        "mongodb ",
+        "mysql",
+        "parquet ",
+        "object_store ",
+        "icu_",
+        "chrono-tz ",
+        "aws-lc",
+        "krafka ",
+        "rumqttc ",
+        "watermelon",
+    ] {
         let found = built.iter().find(|library| library.starts_with(heavy));
         assert_eq!(found, None, "put it behind a feature; `cargo tree --invert` shows what needs it");
     }

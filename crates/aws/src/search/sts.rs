@@ -35,9 +35,9 @@ pub(crate) async fn send(request: RequestBuilder, endpoint: &Endpoint) -> Result
     Ok(FoundCredentials { credentials, expires_at: Some(date(&read("Expiration")?)?) })
 }
 
-/// Returns the text of the first XML element called `name`. STS responses are simple XML without attributes or CDATA
-/// sections.
-fn element(xml: &str, name: &str) -> Option<String> {
+/// Returns the text of the first XML element called `name`. The responses of STS and the errors of S3 are simple XML
+/// without attributes or CDATA sections.
+pub(crate) fn element(xml: &str, name: &str) -> Option<String> {
     let (_, rest) = xml.split_once(&format!("<{name}>"))?;
     let (text, _) = rest.split_once(&format!("</{name}>"))?;
     let entities = [("&lt;", "<"), ("&gt;", ">"), ("&quot;", "\""), ("&apos;", "'"), ("&#39;", "'"), ("&amp;", "&")];

@@ -36,7 +36,7 @@ use self::{
     column::{ColumnValues, precision},
     handle::FlowFiles,
     log::FileLog,
-    store::ObjectStore,
+    store::{NODE_LIMITS, ObjectStore},
 };
 use crate::{
     convert::round::with_rounded,
@@ -62,7 +62,8 @@ impl DatabaseKind for S3Sinks {
 
     fn start(&self, settings: HubSettings<'_>) -> Result<Arc<dyn DatabaseHub>, Reason> {
         let HubSettings { address, world, .. } = settings;
-        let store = Arc::new(ObjectStore::new(&serde_json::from_str(address).expect("the address is a location"))?);
+        let location = serde_json::from_str(address).expect("the address is a location");
+        let store = Arc::new(ObjectStore::new(&location, NODE_LIMITS)?);
         let archive = S3Archive { store: Arc::clone(&store), world: Arc::clone(&world) };
         let ledger = Ledger::new(Box::new(archive), Arc::clone(&world));
         Ok(Arc::new(S3Hub { store, world, ledger, probed: OnceCell::new() }))

@@ -10,6 +10,7 @@ use parquet::{
     record::Field,
     schema::types::Type,
 };
+use tenure_aws::s3::S3Limits;
 use tenure_codec::record::Rejected;
 use tenure_core::{
     flow::{Reason, files::FileCommit, gap::Gap, reason::Code, spec::S3Location},
@@ -20,20 +21,20 @@ use super::{log::FileLog, rejected, store::ObjectStore};
 
 /// Number of objects that are read at the same time.
 const CONCURRENT_READS: usize = 8;
+const MAX_FILE_BYTES: usize = 1024 * 1024 * 1024;
 
 /// Read-only access to a prefix. Files never change, so a flow's footer defines a snapshot of that flow.
 pub struct S3Reader {
     store: ObjectStore,
-    timeout: Duration,
 }
 
 impl S3Reader {
-    /// Creates a reader. `timeout` applies to the download of each file.
+    /// Creates a reader. `timeout` applies to each request, such as the download of a file.
     ///
     /// # Errors
     /// Fails if a key cannot be read or a setting is invalid.
     pub fn new(location: &S3Location, timeout: Duration) -> Result<S3Reader, Reason> {
-        Ok(S3Reader { store: ObjectStore::new(location)?, timeout })
+        Ok(S3Reader { store: ObjectStore::new(location, S3Limits { timeout, max_response_bytes: MAX_FILE_BYTES })? })
     }
 
     /// Returns the bucket and prefix.
@@ -46,8 +47,8 @@ impl S3Reader {
     /// # Errors
     /// Fails if the store cannot be read, or if a flow's newest file was deleted.
     pub async fn flows(&self) -> Result<Vec<(FlowId, FileCommit)>, Reason> {
-        let folders = [self.store.list("", "").await?, self.store.list("_tenure/", "").await?].concat();
-        let flows = BTreeSet::from_iter(folders.iter().filter_map(|name| FlowId::new(name.strip_suffix('/')?).ok()));
+        let folders = [self.store.folders("").await?, self.store.folders("_tenure/").await?].concat();
+        let flows = BTreeSet::from_iter(folders.iter().filter_map(|name| FlowId::new(name).ok()));
         let read = async |flow: FlowId| {
             let log = FileLog { store: &self.store, flow: &flow };
             match log.newest().await? {
@@ -72,7 +73,7 @@ impl S3Reader {
     ) -> Result<BTreeSet<String>, Reason> {
         let (log, mut found) = (FileLog { store: &self.store, flow }, BTreeSet::new());
         let names = log.numbers(0).await?.into_iter().filter(|file| *file <= newest.file).map(|file| log.name(file));
-        let download = async |name: String| self.store.download(&name, self.timeout).await.map(|file| (name, file));
+        let download = async |name: String| self.store.download(&name).await.map(|file| (name, file));
         let mut files = stream::iter(names).map(download).buffered(CONCURRENT_READS);
         while let Some((name, file)) = files.try_next().await? {
             let read = file.map_or(Ok(()), |file| read_rows(file, columns, &mut found, &mut take));

@@ -8,19 +8,20 @@ use std::{
 };
 
 use bytes::Bytes;
-use hyper::Method;
+use futures_util::{FutureExt as _, TryStreamExt as _, future::BoxFuture};
+use object_store::{Error, GetOptions, GetRange, ObjectStore as _, PutMode, UpdateVersion, aws::AmazonS3, path::Path};
 use parking_lot::Mutex;
-use roxmltree::{Document, Node};
 use serde::{Serialize, de::DeserializeOwned};
 use tenure_aws::{
     Credentials, Provider,
-    s3::{S3Bucket, S3Request, S3Response},
+    s3::{S3Bucket, S3Failure, S3Limits, S3Settings},
 };
 use tenure_core::flow::{Reason, reason::Code, spec::S3Location};
 use tenure_pipeline::committer::RETRY_TIMEOUT;
 use tenure_system::secret;
 use tokio::{
     sync::Semaphore,
+    task::spawn_blocking,
     time::{Instant, sleep},
 };
 
@@ -28,21 +29,26 @@ use tokio::{
 const MAX_REQUESTS: usize = 64;
 /// Maximum number of fences that a node reads from one host in one poll.
 const MAX_FENCE_READS: usize = 32;
-/// Timeout for a small request. It exceeds the 30 seconds for which MinIO reserves a name for a frozen upload.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
-/// The slowest upload that is waited for.
-const MIN_BYTES_PER_SECOND: u64 = 64 * 1024;
+/// The limits of a node's requests. The timeout exceeds the 30 seconds for which MinIO reserves a name for a frozen
+/// upload.
+pub(super) const NODE_LIMITS: S3Limits =
+    S3Limits { timeout: Duration::from_secs(40), max_response_bytes: 32 * 1024 * 1024 };
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Maximum size of a response, other than a complete file for `tenure verify`.
-const MAX_RESPONSE_BYTES: usize = 32 * 1024 * 1024;
-const MAX_FILE_BYTES: usize = 1024 * 1024 * 1024;
+/// A larger body is hashed on another thread, so that other tasks keep running.
+const MAX_INLINE_HASH_BYTES: usize = 1024 * 1024;
+/// Limits the number of those threads.
+static HASHERS: Semaphore = Semaphore::const_new(2);
 /// How often an update is attempted while other nodes keep changing its object.
 const MAX_UPDATE_ATTEMPTS: usize = 10;
 /// The object with which conditional writes are tested. No flow's ID starts with an underscore.
 const PROBE: &str = "_tenure/_probe";
 
+/// The `ETag` of an object, on which a write can be made conditional.
+#[derive(Clone)]
+pub(super) struct ObjectVersion(UpdateVersion);
+
 pub(super) struct ObjectStore {
-    bucket: S3Bucket,
+    client: AmazonS3,
     pub(super) url: String,
     /// The start of every key, including its final slash. It may be empty.
     prefix: String,
@@ -71,17 +77,17 @@ impl HostLimits {
 
 impl ObjectStore {
     /// Creates the client. This reads files, and may block.
-    pub(super) fn new(location: &S3Location) -> Result<ObjectStore, Reason> {
+    pub(super) fn new(location: &S3Location, limits: S3Limits) -> Result<ObjectStore, Reason> {
         let (bucket, prefix) = location.bucket_and_prefix().map_err(|why| Reason::new(Code::SinkRefuses, why))?;
         let keys = match &location.keys {
             Some((id, key)) => Some(Credentials::new(secret::resolve(id)?, secret::resolve(key)?, None)),
             None => None,
         };
-        let bucket =
-            S3Bucket::new(Provider::shared(), bucket, location.region.as_deref(), location.endpoint.as_deref(), keys);
-        let bucket = bucket.map_err(|why| Reason::new(Code::SinkRefuses, why.to_string()))?;
+        let (region, endpoint) = (location.region.as_deref(), location.endpoint.as_deref());
+        let bucket = S3Bucket::new(Provider::shared(), S3Settings { bucket, region, endpoint, keys, limits });
+        let S3Bucket { client, host } = bucket.map_err(|why| Reason::new(Code::SinkRefuses, why.to_string()))?;
         let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
-        Ok(ObjectStore { limits: HostLimits::of(bucket.host()), bucket, url: location.url.clone(), prefix })
+        Ok(ObjectStore { limits: HostLimits::of(&host), client, url: location.url.clone(), prefix })
     }
 
     pub(super) fn error(&self, code: Code, name: &str, why: impl Display) -> Reason {
@@ -101,7 +107,23 @@ impl ObjectStore {
 
     /// Creates an object. Returns false if it exists, which an earlier attempt of this same call may have caused.
     pub(super) async fn create(&self, name: &str, body: Bytes) -> Result<bool, Reason> {
-        Ok(self.object(Method::PUT, name, &[("if-none-match", "*")], body).await?.is_some())
+        Ok(self.replace(name, None, body).await?.is_some())
+    }
+
+    /// Writes an object if it has the `expected` version, or does not exist if that is `None`. Returns its new version,
+    /// or `None` if the condition does not hold, which an earlier attempt of this same call may have caused.
+    pub(super) async fn replace(
+        &self,
+        name: &str,
+        expected: Option<&ObjectVersion>,
+        body: Bytes,
+    ) -> Result<Option<ObjectVersion>, Reason> {
+        let mode = expected.map_or(PutMode::Create, |version| PutMode::Update(version.0.clone()));
+        let put = |client: AmazonS3, path| {
+            let (body, mode) = (body.clone(), mode.clone());
+            with_hashing(body.len(), async move { client.put_opts(&path, body.into(), mode.into()).await })
+        };
+        Ok(self.send("writing", name, put).await?.map(|result| ObjectVersion(result.into())))
     }
 
     /// This does not use HEAD, because the response to it has no body that names the cause of an error.
@@ -111,18 +133,26 @@ impl ObjectStore {
 
     /// Reads up to `bytes` bytes from the end of an object.
     pub(super) async fn tail(&self, name: &str, bytes: usize) -> Result<Option<Bytes>, Reason> {
-        let response = self.object(Method::GET, name, &[("range", &format!("bytes=-{bytes}"))], Bytes::new()).await?;
-        Ok(response.map(|response| response.body))
+        Ok(self.get(name, Some(GetRange::Suffix(bytes as u64))).await?.map(|(body, _)| body))
     }
 
-    pub(super) async fn download(&self, name: &str, timeout: Duration) -> Result<Option<Bytes>, Reason> {
-        let request = S3Request { key: &format!("{}{name}", self.prefix), ..S3Request::default() };
-        Ok(self.send(name, request, timeout, MAX_FILE_BYTES).await?.map(|response| response.body))
+    pub(super) async fn download(&self, name: &str) -> Result<Option<Bytes>, Reason> {
+        Ok(self.get(name, None).await?.map(|(body, _)| body))
     }
 
     /// Reads a JSON object.
     pub(super) async fn read<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Reason> {
-        self.object(Method::GET, name, &[], Bytes::new()).await?.map(|it| self.parse(name, &it.body)).transpose()
+        Ok(self.read_with_version(name).await?.map(|(value, _)| value))
+    }
+
+    pub(super) async fn read_with_version<T: DeserializeOwned>(
+        &self,
+        name: &str,
+    ) -> Result<Option<(T, ObjectVersion)>, Reason> {
+        let Some((body, version)) = self.get(name, None).await? else { return Ok(None) };
+        let damaged =
+            |error| self.error(Code::SinkRefuses, name, format!("cannot be read ({error}); restore or delete it"));
+        Ok(Some((serde_json::from_slice(&body).map_err(damaged)?, version)))
     }
 
     /// Replaces a JSON object with the result of `change`, unless that is `None`. No concurrent update is lost.
@@ -132,81 +162,69 @@ impl ObjectStore {
         change: impl Fn(Option<T>) -> Option<T>,
     ) -> Result<(), Reason> {
         for _ in 0..MAX_UPDATE_ATTEMPTS {
-            let stored = self.object(Method::GET, name, &[], Bytes::new()).await?;
-            let Some(changed) = change(stored.as_ref().map(|it| self.parse(name, &it.body)).transpose()?) else {
-                return Ok(());
-            };
-            let condition =
-                stored.as_ref().map_or(("if-none-match", "*"), |it| ("if-match", it.etag.as_deref().unwrap_or("*")));
-            if self.object(Method::PUT, name, &[condition], to_json(&changed)).await?.is_some() {
+            let (stored, version) = self.read_with_version(name).await?.unzip();
+            let Some(changed) = change(stored).map(|changed| to_json(&changed)) else { return Ok(()) };
+            if self.replace(name, version.as_ref(), changed).await?.is_some() {
                 return Ok(());
             }
         }
         Err(self.error(Code::SinkUnreachable, name, "the object keeps changing"))
     }
 
-    fn parse<T: DeserializeOwned>(&self, name: &str, body: &[u8]) -> Result<T, Reason> {
-        let damaged =
-            |error| self.error(Code::SinkRefuses, name, format!("cannot be read ({error}); restore or delete it"));
-        serde_json::from_slice(body).map_err(damaged)
-    }
-
-    /// Lists the objects and folders in `folder` whose names sort after `after`. A folder's name ends with a slash.
+    /// Lists the objects at any depth below `folder`, whose names within it sort after `after`.
     pub(super) async fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, Reason> {
-        let prefix = format!("{}{folder}", self.prefix);
-        let (mut names, mut start) =
-            (Vec::new(), (!after.is_empty()).then(|| ("start-after", format!("{prefix}{after}"))));
-        let invalid = || self.error(Code::SinkRefuses, folder, "the response is not an S3 listing; check `endpoint`");
-        loop {
-            let mut query = vec![("delimiter", "/"), ("list-type", "2"), ("prefix", &prefix)];
-            query.extend(start.as_ref().map(|(name, value)| (*name, value.as_str())));
-            let request = S3Request { query: &query, ..S3Request::default() };
-            let page = self.send(folder, request, REQUEST_TIMEOUT, MAX_RESPONSE_BYTES).await?.ok_or_else(invalid)?;
-            let next = read_listing(&page.body, &prefix, &mut names).ok_or_else(invalid)?;
-            match next.map(|token| ("continuation-token", token)) {
-                None => return Ok(names),
-                next if next == start => return Err(invalid()),
-                next => start = next,
-            }
-        }
+        let list = |client: AmazonS3, path: Path| {
+            let objects = client.list_with_offset(Some(&path), &path.clone().join(after));
+            let start = path.as_ref().len() + 1;
+            objects.map_ok(move |it| it.location.as_ref().get(start..).unwrap_or_default().to_owned()).try_collect()
+        };
+        Ok(self.send("listing", folder, list).await?.unwrap_or_default())
     }
 
-    async fn object(
-        &self,
-        method: Method,
-        name: &str,
-        headers: &[(&str, &str)],
-        body: Bytes,
-    ) -> Result<Option<S3Response>, Reason> {
-        let timeout = REQUEST_TIMEOUT + Duration::from_secs(body.len() as u64 / MIN_BYTES_PER_SECOND);
-        let request = S3Request { method, key: &format!("{}{name}", self.prefix), query: &[], headers, body };
-        self.send(name, request, timeout, MAX_RESPONSE_BYTES).await
+    /// Lists the folders in `folder`.
+    pub(super) async fn folders(&self, folder: &str) -> Result<Vec<String>, Reason> {
+        let list = |client: AmazonS3, path| async move { client.list_with_delimiter(Some(&path)).await };
+        let folders = self.send("listing", folder, list).await?.into_iter().flat_map(|it| it.common_prefixes);
+        Ok(folders.filter_map(|path| path.filename().map(str::to_owned)).collect())
+    }
+
+    async fn get(&self, name: &str, range: Option<GetRange>) -> Result<Option<(Bytes, ObjectVersion)>, Reason> {
+        let get = |client: AmazonS3, path| {
+            let options = GetOptions { range: range.clone(), ..GetOptions::default() };
+            async move {
+                let object = client.get_opts(&path, options).await?;
+                let version = ObjectVersion(UpdateVersion { e_tag: object.meta.e_tag.clone(), version: None });
+                Ok((object.bytes().await?, version))
+            }
+        };
+        self.send("reading", name, get).await
     }
 
     /// Sends a request, and repeats it for a few seconds after a transient error. Returns `None` if the object does not
     /// exist, or if the request's condition does not hold.
-    async fn send(
+    async fn send<T, F: Future<Output = Result<T, Error>>>(
         &self,
+        action: &str,
         name: &str,
-        request: S3Request<'_>,
-        timeout: Duration,
-        max_bytes: usize,
-    ) -> Result<Option<S3Response>, Reason> {
+        request: impl Fn(AmazonS3, Path) -> F,
+    ) -> Result<Option<T>, Reason> {
+        let path = Path::parse(format!("{}{name}", self.prefix));
+        let path = path.map_err(|error| self.error(Code::SinkRefuses, name, error))?;
         let (started, mut retries) = (Instant::now(), 0);
         loop {
             let permit = self.limits.requests.acquire().await;
-            let (code, why) = match Box::pin(self.bucket.send(request.clone(), timeout, max_bytes)).await {
-                Ok(response @ S3Response { status: 200..=299, .. }) => return Ok(Some(response)),
-                Ok(response) => match failure(&response) {
-                    Some(failure) => failure,
-                    None => return Ok(None),
-                },
-                Err(why) => (Code::SinkUnreachable, why),
+            let failure = match Box::pin(request(self.client.clone(), path.clone())).await {
+                Ok(response) => return Ok(Some(response)),
+                Err(Error::NotFound { .. } | Error::AlreadyExists { .. } | Error::Precondition { .. }) => {
+                    return Ok(None);
+                }
+                Err(error) => S3Failure::of(&error),
             };
             drop(permit);
             let delay = tenure_backoff::delay(FIRST_RETRY_DELAY, RETRY_TIMEOUT, retries);
-            if code != Code::SinkUnreachable || started.elapsed() + delay >= RETRY_TIMEOUT {
-                return Err(self.error(code, name, format_args!("{} failed: {why}", request.method)));
+            if !failure.is_transient || started.elapsed() + delay >= RETRY_TIMEOUT {
+                let code = if failure.is_transient { Code::SinkUnreachable } else { Code::SinkRefuses };
+                return Err(self.error(code, name, format_args!("{action} failed: {failure}")));
             }
             sleep(delay).await;
             retries += 1;
@@ -214,53 +232,25 @@ impl ObjectStore {
     }
 }
 
+/// Runs a request with a body of `bytes` bytes. The library hashes the body when the request is first polled, so that
+/// poll happens on a blocking thread if the body is large.
+async fn with_hashing<T: Send + 'static>(
+    bytes: usize,
+    request: impl Future<Output = Result<T, Error>> + Send + 'static,
+) -> Result<T, Error> {
+    let mut request: BoxFuture<'static, _> = Box::pin(request);
+    if bytes <= MAX_INLINE_HASH_BYTES {
+        return request.await;
+    }
+    let permit = HASHERS.acquire().await;
+    let (result, request) = spawn_blocking(move || ((&mut request).now_or_never(), request)).await?;
+    drop(permit);
+    match result {
+        Some(result) => result,
+        None => request.await,
+    }
+}
+
 pub(super) fn to_json(value: &impl Serialize) -> Bytes {
     serde_json::to_vec(value).expect("the value has only strings as keys").into()
-}
-
-fn child<'d>(node: Node<'d, '_>, name: &str) -> Option<&'d str> {
-    node.children().find(|child| child.has_tag_name(name))?.text()
-}
-
-/// Adds the names on one page of a listing, and returns the token for the next page. Returns `None` for any other body.
-fn read_listing(body: &[u8], prefix: &str, names: &mut Vec<String>) -> Option<Option<String>> {
-    let document = Document::parse(str::from_utf8(body).ok()?).ok()?;
-    let root = document.root_element();
-    let keys = root.children().filter_map(|entry| child(entry, "Key").or_else(|| child(entry, "Prefix")));
-    names.extend(keys.filter_map(|key| key.strip_prefix(prefix)).map(str::to_owned));
-    Some(if child(root, "IsTruncated")? == "true" {
-        Some(child(root, "NextContinuationToken")?.to_owned())
-    } else {
-        None
-    })
-}
-
-/// Describes an error response. Returns `None` for a missing object and for a condition that does not hold.
-fn failure(S3Response { status, body, .. }: &S3Response) -> Option<(Code, String)> {
-    let document = str::from_utf8(body).ok().and_then(|text| Document::parse(text).ok());
-    let [name, message] = ["Code", "Message"]
-        .map(|tag| document.as_ref().and_then(|it| child(it.root_element(), tag)).unwrap_or_default());
-    let (code, remedy) = match (status, name) {
-        (412, _) | (404, "NoSuchKey") => return None,
-        (501, _) => (Code::SinkRefuses, "the store must support conditional writes"),
-        // S3 responds with 409 to the loser of two concurrent conditional writes.
-        (408 | 409 | 429 | 500.., _) | (_, "RequestTimeout" | "ExpiredToken" | "IncompleteBody") => {
-            (Code::SinkUnreachable, "retrying")
-        }
-        // A process that was frozen sends an old signature.
-        (_, "RequestTimeTooSkewed") => (Code::SinkUnreachable, "check the clock of this node"),
-        (_, "NoSuchBucket") => (Code::SinkRefuses, "create the bucket, or correct `url`"),
-        (_, "InvalidAccessKeyId" | "SignatureDoesNotMatch") => {
-            (Code::SinkRefuses, "check the access key and the secret key")
-        }
-        (403, _) => (Code::SinkRefuses, "the credentials need s3:GetObject, s3:PutObject and s3:ListBucket"),
-        _ => (Code::SinkRefuses, "check `region` and `endpoint`"),
-    };
-    Some((
-        code,
-        format!(
-            "{}; {remedy}",
-            format!("status {status} {name:.50}: {message:.200}").trim_end_matches([' ', ':', '.'])
-        ),
-    ))
 }

@@ -28,6 +28,8 @@ async fn an_object_store_that_ignores_conditional_writes_is_rejected() {
     fn report_success(response: &mut [u8]) {
         if response.starts_with(b"HTTP/1.1 412") {
             response[9..12].copy_from_slice(b"200");
+            let header = memchr::memmem::find(response, b"X-Amz-Id-2:").expect("MinIO sends this header");
+            response[header..header + 11].copy_from_slice(b"ETag:      ");
         }
     }
     let (lake, proxy) = (Lake::on(&SERVER), rewriting(report_success));

@@ -1,0 +1,55 @@
+use object_store::{ObjectStoreExt as _, path::Path};
+
+use super::*;
+use crate::{
+    Hosts,
+    mock::{Mock, client, environment},
+};
+
+const KEYS: [(&str, &str); 3] =
+    [("AWS_ACCESS_KEY_ID", "AKID"), ("AWS_SECRET_ACCESS_KEY", "SECRET"), ("AWS_SESSION_TOKEN", "TOKEN")];
+
+fn settings() -> S3Settings<'static> {
+    let limits = S3Limits { timeout: Duration::from_secs(60), max_response_bytes: 1000 };
+    S3Settings { bucket: "lake", region: None, endpoint: None, keys: None, limits }
+}
+
+async fn put(mock: &Mock, settings: S3Settings<'_>) -> S3Failure {
+    let bucket = S3Bucket::new(Provider::new(environment(&mock.url, &KEYS), client()), settings).unwrap();
+    S3Failure::of(&bucket.client.put(&Path::parse("a b/c=?#%").unwrap(), "abc".into()).await.unwrap_err())
+}
+
+#[test]
+fn the_url_of_a_bucket_depends_on_its_name_region_and_endpoint() {
+    let provider = Provider::new(Environment::new(|_| None, Hosts::standard()), client());
+    for (name, region, endpoint, expected) in [
+        ("lake", Some("eu-west-1"), None, "https://lake.s3.eu-west-1.amazonaws.com/"),
+        ("my.lake", Some("cn-north-1"), None, "https://s3.cn-north-1.amazonaws.com.cn/my.lake"),
+        ("lake", None, Some("http://127.0.0.1:9000/"), "http://127.0.0.1:9000/lake"),
+    ] {
+        assert_eq!(bucket_endpoint(&provider, name, region, endpoint).unwrap().url.as_str(), expected);
+    }
+}
+
+#[tokio::test]
+async fn an_upload_has_an_encoded_key_and_a_checksum() {
+    let mock = Mock::start(|_| (503, String::new())).await;
+    assert_eq!(put(&mock, settings()).await, S3Failure::transient("status 503; retrying"));
+    let [call] = &mock.calls()[..] else { panic!("{:?}", mock.calls()) };
+    assert_eq!(call.line, "PUT /lake/a%20b/c%3D%3F%23%25");
+    assert_eq!(call.header("x-amz-checksum-sha256"), "ungWv48Bz+pBQUDeXa4iI7ADYaOWF3qctBD/YfIAFa0=");
+}
+
+#[tokio::test]
+async fn an_error_response_is_explained_without_the_credentials_that_it_quotes() {
+    let body = "<Error><Code>SignatureDoesNotMatch</Code><Message>got TOKEN.</Message></Error>";
+    let failure = put(&Mock::start(move |_| (403, body.into())).await, settings()).await;
+    let expected = "status 403 SignatureDoesNotMatch: got (hidden); check the access key and the secret key";
+    assert_eq!((failure.is_transient, failure.to_string().as_str()), (false, expected));
+}
+
+#[tokio::test]
+async fn an_oversized_response_is_refused() {
+    let failure = put(&Mock::start(|_| (200, "x".repeat(1001))).await, settings()).await;
+    assert!(failure.to_string().ends_with("the response is larger than 1000 bytes"), "{failure}");
+}
