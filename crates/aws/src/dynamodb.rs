@@ -63,7 +63,7 @@ impl DynamoDb {
     /// Fails if `role_arn` is not the ARN of a role.
     pub fn with_role(mut self, role_arn: Option<&str>) -> Result<DynamoDb, Misconfigured> {
         if let Some(arn) = role_arn {
-            self.provider = self.provider.assuming(arn)?;
+            self.provider = self.provider.assuming(arn, None)?;
         }
         Ok(self)
     }

@@ -32,7 +32,8 @@ const MIN_SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 /// The connect timeout of [`Provider::shared`].
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-type CachesByArn = BTreeMap<String, Arc<Mutex<CredentialCache>>>;
+/// The key is the ARN and the external ID.
+type CachesByRole = BTreeMap<(String, Option<String>), Arc<Mutex<CredentialCache>>>;
 type Search = Shared<BoxFuture<'static, Result<Credentials, NoCredentials>>>;
 
 /// Supplies the AWS credentials of this process. Clones share one cache.
@@ -44,8 +45,8 @@ pub struct Provider {
     pub(crate) clients: Result<Clients, Misconfigured>,
     cache: Arc<Mutex<CredentialCache>>,
     origin: Origin,
-    /// Cached credentials of the roles assumed through this provider, by ARN.
-    assumed: Arc<Mutex<CachesByArn>>,
+    /// Cached credentials of the roles assumed through this provider.
+    assumed: Arc<Mutex<CachesByRole>>,
 }
 
 /// Where a provider's credentials come from.
@@ -59,6 +60,7 @@ enum Origin {
 
 struct AssumedRole {
     arn: String,
+    external_id: Option<String>,
     /// The provider whose credentials sign the request to STS.
     source: Provider,
 }
@@ -109,19 +111,13 @@ impl Provider {
     }
 
     /// Returns a provider that assumes the role `arn` using this provider's credentials. All providers for the same ARN
-    /// share one cache.
-    pub(crate) fn assuming(self, arn: &str) -> Result<Provider, Misconfigured> {
+    /// and external ID share one cache.
+    pub(crate) fn assuming(self, arn: &str, external_id: Option<&str>) -> Result<Provider, Misconfigured> {
         role::check_arn(arn)?;
-        let cache = {
-            let mut assumed = self.assumed.lock();
-            Arc::clone(assumed.entry(arn.to_owned()).or_default())
-        };
+        let (arn, external_id) = (arn.to_owned(), external_id.map(str::to_owned));
+        let cache = Arc::clone(self.assumed.lock().entry((arn.clone(), external_id.clone())).or_default());
         let fresh = Provider::with_clients(self.clients.clone(), self.environment.clone());
-        Ok(Provider {
-            cache,
-            origin: Origin::Role(Arc::new(AssumedRole { arn: arn.to_owned(), source: self })),
-            ..fresh
-        })
+        Ok(Provider { cache, origin: Origin::Role(Arc::new(AssumedRole { arn, external_id, source: self })), ..fresh })
     }
 
     /// Returns the credentials. Waits only if no unexpired credentials are cached.
@@ -192,7 +188,7 @@ impl Provider {
         match &self.origin {
             Origin::Process => search(&self.environment, clients).await,
             Origin::Keys(keys) => Ok(FoundCredentials { credentials: keys.clone(), expires_at: None }),
-            Origin::Role(role) => role::assume(&role.arn, &role.source, &clients.services).await,
+            Origin::Role(role) => role::assume(role, &clients.services).await,
         }
     }
 

@@ -34,8 +34,23 @@ pub struct S3Settings<'s> {
     pub endpoint: Option<&'s str>,
     /// The keys to use in place of the provider's credentials.
     pub keys: Option<Credentials>,
+    /// The role to assume with those credentials.
+    pub role_arn: Option<&'s str>,
+    /// The external ID for that role.
+    pub external_id: Option<&'s str>,
+    /// The encryption that each upload requests.
+    pub encryption: Option<ServerSideEncryption<'s>>,
     /// The limits of each request.
     pub limits: S3Limits,
+}
+
+/// How S3 encrypts an object.
+#[derive(Clone, Copy, Debug)]
+pub enum ServerSideEncryption<'s> {
+    /// With keys that S3 manages.
+    Aes256,
+    /// With this key of AWS KMS.
+    Kms(&'s str),
 }
 
 /// The limits of one request.
@@ -62,9 +77,12 @@ impl S3Bucket {
     /// # Errors
     /// Fails if a setting is invalid, or if the bucket is on AWS and no region is configured.
     pub fn new(provider: Provider, settings: S3Settings<'_>) -> Result<S3Bucket, Misconfigured> {
-        let S3Settings { bucket, region, endpoint, keys, limits } = settings;
+        let S3Settings { bucket, region, endpoint, keys, role_arn, external_id, encryption, limits } = settings;
         let Endpoint { region, url, host, .. } = bucket_endpoint(&provider, bucket, region, endpoint)?;
-        let provider = provider.or_region(&region).with_keys(keys);
+        let mut provider = provider.or_region(&region).with_keys(keys);
+        if let Some(arn) = role_arn {
+            provider = provider.assuming(arn, external_id)?;
+        }
         let transport = Transport { http: provider.clients.clone()?.services, provider: provider.clone(), limits };
         let builder = AmazonS3Builder::new()
             .with_bucket_name(bucket)
@@ -78,6 +96,13 @@ impl S3Bucket {
             .with_checksum_algorithm(Checksum::SHA256)
             // The library would repeat a request with its old signature and credentials.
             .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() });
+        let builder = match encryption {
+            None => builder,
+            Some(ServerSideEncryption::Kms(key)) => builder.with_sse_kms_encryption(key),
+            Some(ServerSideEncryption::Aes256) => {
+                builder.with_config("server_side_encryption".parse().expect("the library has this setting"), "AES256")
+            }
+        };
         let client = builder.build().map_err(|error| Misconfigured(format!("cannot set up a client for S3: {error}")));
         Ok(S3Bucket { client: client?, host })
     }

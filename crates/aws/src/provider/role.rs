@@ -2,7 +2,7 @@
 
 use reqwest::Client;
 
-use super::Provider;
+use super::AssumedRole;
 use crate::{
     environment::Misconfigured,
     search::{FoundCredentials, NoCredentials, sts},
@@ -17,12 +17,14 @@ pub(crate) fn check_arn(arn: &str) -> Result<(), Misconfigured> {
     }
 }
 
-/// Fetches credentials for the role `arn` from STS. They are valid for one hour.
-pub(crate) async fn assume(arn: &str, source: &Provider, http: &Client) -> Result<FoundCredentials, NoCredentials> {
+/// Fetches credentials for a role from STS. They are valid for one hour.
+pub(super) async fn assume(role: &AssumedRole, http: &Client) -> Result<FoundCredentials, NoCredentials> {
+    let AssumedRole { arn, external_id, source } = role;
     let credentials = source.credentials().await?;
     let failed = |why: String| NoCredentials(format!("cannot assume the role {arn}: {}", credentials.redact(&why)));
     let endpoint = sts::endpoint(&source.environment).map_err(failed)?;
-    let form = sts::form(&source.environment, "AssumeRole", arn, &[]);
+    let external_id = external_id.as_deref().map(|id| ("ExternalId", id));
+    let form = sts::form(&source.environment, "AssumeRole", arn, external_id.as_slice());
     let found = sts::send(endpoint.post(http, &[sts::CONTENT_TYPE], form, &credentials), &endpoint).await;
     if found.is_err() {
         // The process's own keys may have been rotated, so refresh them before the next attempt.

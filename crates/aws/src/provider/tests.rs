@@ -111,7 +111,7 @@ async fn the_credentials_of_an_assumed_role_are_shared_until_they_need_a_refresh
     })
     .await;
     let own = with_keys(&sts);
-    let role = || own.clone().assuming(ROLE).unwrap();
+    let role = || own.clone().assuming(ROLE, None).unwrap();
     let early = before_expiry(Duration::from_secs(3600));
     assert_eq!([id(&role(), early).await, id(&role(), early).await, id(&own, early).await], ["R0", "R0", "OWN"]);
     assert_eq!(id(&role(), before_expiry(REFRESH_WINDOW)).await, "R0");
@@ -126,12 +126,26 @@ async fn the_credentials_of_an_assumed_role_are_shared_until_they_need_a_refresh
 }
 
 #[tokio::test]
+async fn the_credentials_of_a_role_are_not_shared_with_another_external_id() {
+    let sts = Mock::start(|call| {
+        let issued = "<AccessKeyId>R</AccessKeyId><SecretAccessKey>S</SecretAccessKey><SessionToken>T</SessionToken>\
+            <Expiration>2099-01-01T00:00:00Z</Expiration>";
+        (if call.body.ends_with(b"&ExternalId=a%26b") { 200 } else { 403 }, issued.into())
+    })
+    .await;
+    let own = with_keys(&sts);
+    for (external_id, is_allowed) in [(Some("a&b"), true), (Some("other"), false), (None, false)] {
+        assert_eq!(own.clone().assuming(ROLE, external_id).unwrap().credentials().await.is_ok(), is_allowed);
+    }
+}
+
+#[tokio::test]
 async fn a_role_that_cannot_be_assumed_is_reported_without_secrets() {
     let sts = Mock::start(|_| (403, "<Code>Denied</Code><Message>not with TOKEN</Message>".into())).await;
-    let error = with_keys(&sts).assuming(ROLE).unwrap().credentials().await.unwrap_err().to_string();
+    let error = with_keys(&sts).assuming(ROLE, None).unwrap().credentials().await.unwrap_err().to_string();
     assert!(error.starts_with(&format!("cannot assume the role {ROLE}: ")), "{error}");
     assert!(error.ends_with("403 Forbidden: Denied: not with (hidden)"), "{error}");
-    let error = with_keys(&sts).assuming("reader").unwrap_err().to_string();
+    let error = with_keys(&sts).assuming("reader", None).unwrap_err().to_string();
     assert!(error.contains("is not the ARN of a role"), "{error}");
 }
 

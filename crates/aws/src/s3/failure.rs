@@ -30,16 +30,21 @@ impl S3Failure {
     pub(super) fn of_response(status: u16, code: &str, message: &str) -> Option<S3Failure> {
         let (is_transient, remedy) = match (status, code) {
             (412, _) | (404, "NoSuchKey") => return None,
-            (501, _) => (false, "the store must support conditional writes"),
+            (501, _) => (false, "the store must support conditional writes, SHA-256 checksums and any `encryption`"),
             // S3 responds with 409 to the loser of two concurrent conditional writes.
             (408 | 409 | 429 | 500.., _) | (_, "RequestTimeout" | "ExpiredToken" | "IncompleteBody") => {
                 (true, "retrying")
             }
             // A process that was frozen sends an old signature.
             (_, "RequestTimeTooSkewed") => (true, "check the clock of this node"),
+            _ if code.starts_with("KMS.") => (false, "check `encryption.kms_key`"),
             (_, "NoSuchBucket") => (false, "create the bucket, or correct `url`"),
             (_, "InvalidAccessKeyId" | "SignatureDoesNotMatch") => (false, "check the access key and the secret key"),
-            (403, _) => (false, "the credentials need s3:GetObject, s3:PutObject and s3:ListBucket"),
+            (403, _) => (
+                false,
+                "the credentials need s3:GetObject, s3:PutObject and s3:ListBucket, and the bucket's policy may \
+                 require `encryption`",
+            ),
             _ => (false, "check `region` and `endpoint`"),
         };
         let response = format!("status {status} {code:.50}: {message:.200}");

@@ -11,7 +11,8 @@ const KEYS: [(&str, &str); 3] =
 
 fn settings() -> S3Settings<'static> {
     let limits = S3Limits { timeout: Duration::from_secs(60), max_response_bytes: 1000 };
-    S3Settings { bucket: "lake", region: None, endpoint: None, keys: None, limits }
+    let (region, endpoint, keys, role_arn, external_id, encryption) = Default::default();
+    S3Settings { bucket: "lake", region, endpoint, keys, role_arn, external_id, encryption, limits }
 }
 
 async fn put(mock: &Mock, settings: S3Settings<'_>) -> S3Failure {
@@ -38,6 +39,32 @@ async fn an_upload_has_an_encoded_key_and_a_checksum() {
     let [call] = &mock.calls()[..] else { panic!("{:?}", mock.calls()) };
     assert_eq!(call.line, "PUT /lake/a%20b/c%3D%3F%23%25");
     assert_eq!(call.header("x-amz-checksum-sha256"), "ungWv48Bz+pBQUDeXa4iI7ADYaOWF3qctBD/YfIAFa0=");
+}
+
+#[tokio::test]
+async fn an_upload_requests_the_configured_encryption() {
+    for (encryption, expected) in [
+        (None, ["", ""]),
+        (Some(ServerSideEncryption::Aes256), ["AES256", ""]),
+        (Some(ServerSideEncryption::Kms("alias/lake")), ["aws:kms", "alias/lake"]),
+    ] {
+        let mock = Mock::start(|_| (503, String::new())).await;
+        put(&mock, S3Settings { encryption, ..settings() }).await;
+        let (calls, headers) = (mock.calls(), ["", "-aws-kms-key-id"]);
+        assert_eq!(headers.map(|end| calls[0].header(&format!("x-amz-server-side-encryption{end}"))), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_role_is_assumed_with_the_keys_of_the_bucket() {
+    let issued = "<AccessKeyId>ROLE</AccessKeyId><SecretAccessKey>S</SecretAccessKey><SessionToken>T</SessionToken>\
+        <Expiration>2099-01-01T00:00:00Z</Expiration>";
+    let mock = Mock::start(move |call| (if call.line == "POST /" { 200 } else { 503 }, issued.into())).await;
+    let (keys, role_arn) = (Some(Credentials::new("OWN", "S", None)), Some("arn:aws:iam::1:role/writer"));
+    put(&mock, S3Settings { keys, role_arn, external_id: Some("acme"), ..settings() }).await;
+    let [sts, upload] = &mock.calls()[..] else { panic!("{:?}", mock.calls()) };
+    assert!(sts.header("authorization").contains("Credential=OWN/") && sts.body.ends_with(b"&ExternalId=acme"));
+    assert!(upload.header("authorization").contains("Credential=ROLE/"));
 }
 
 #[tokio::test]

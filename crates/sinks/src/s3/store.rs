@@ -14,9 +14,13 @@ use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 use tenure_aws::{
     Credentials, Provider,
-    s3::{S3Bucket, S3Failure, S3Limits, S3Settings},
+    s3::{S3Bucket, S3Failure, S3Limits, S3Settings, ServerSideEncryption},
 };
-use tenure_core::flow::{Reason, reason::Code, spec::S3Location};
+use tenure_core::flow::{
+    Reason,
+    reason::Code,
+    spec::{S3Encryption, S3Location},
+};
 use tenure_pipeline::committer::RETRY_TIMEOUT;
 use tenure_system::secret;
 use tokio::{
@@ -83,8 +87,20 @@ impl ObjectStore {
             Some((id, key)) => Some(Credentials::new(secret::resolve(id)?, secret::resolve(key)?, None)),
             None => None,
         };
-        let (region, endpoint) = (location.region.as_deref(), location.endpoint.as_deref());
-        let bucket = S3Bucket::new(Provider::shared(), S3Settings { bucket, region, endpoint, keys, limits });
+        let settings = S3Settings {
+            bucket,
+            region: location.region.as_deref(),
+            endpoint: location.endpoint.as_deref(),
+            keys,
+            role_arn: location.role_arn.as_deref(),
+            external_id: location.external_id.as_deref(),
+            encryption: location.encryption.as_ref().map(|encryption| match encryption {
+                S3Encryption::Aes256 => ServerSideEncryption::Aes256,
+                S3Encryption::KmsKey(key) => ServerSideEncryption::Kms(key),
+            }),
+            limits,
+        };
+        let bucket = S3Bucket::new(Provider::shared(), settings);
         let S3Bucket { client, host } = bucket.map_err(|why| Reason::new(Code::SinkRefuses, why.to_string()))?;
         let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
         Ok(ObjectStore { limits: HostLimits::of(&host), client, url: location.url.clone(), prefix })

@@ -23,6 +23,7 @@ const MAX_FILE_PERIOD: Duration = Duration::from_secs(3600);
 const MAX_URL_BYTES: usize = 700;
 /// The name of the files' table. It is not derived from the URL, so that positions stay valid in a copy of the files.
 const TABLE: &str = "parquet";
+const SAMPLE_ROLE: &str = "arn:aws:iam::123456789012:role/tenure";
 
 /// A sink that writes Parquet files to Amazon S3 or a compatible store. Requires a node with the cargo feature `s3`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -43,6 +44,15 @@ pub struct S3Sink {
     /// The secret access key that belongs to `access_key`, given as a secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_key: Option<Secret>,
+    /// The ARN of an IAM role, which the sink assumes with its keys or with the node's credentials.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role_arn: Option<String>,
+    /// The external ID that the trust policy of `role_arn` requires.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub external_id: Option<String>,
+    /// The server-side encryption that each upload requests. Default: the bucket's own setting.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<S3Encryption>,
     /// How long records are collected for one file, from `1s` to `1h`. The file is written earlier if the records reach
     /// 32 MiB. Default: `5m`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -58,6 +68,17 @@ pub struct S3Sink {
     pub empty_as_null: bool,
 }
 
+/// The server-side encryption of objects in S3.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum S3Encryption {
+    /// Keys that S3 manages (SSE-S3).
+    #[serde(alias = "AES256")]
+    Aes256,
+    /// The ID, ARN or alias of a key in AWS KMS (SSE-KMS).
+    KmsKey(String),
+}
+
 /// The settings of an [`S3Sink`] that identify its files and give access to them.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct S3Location {
@@ -69,6 +90,12 @@ pub struct S3Location {
     pub region: Option<String>,
     /// The access key ID and the secret key.
     pub keys: Option<(Secret, Secret)>,
+    /// See [`S3Sink::role_arn`].
+    pub role_arn: Option<String>,
+    /// See [`S3Sink::external_id`].
+    pub external_id: Option<String>,
+    /// See [`S3Sink::encryption`].
+    pub encryption: Option<S3Encryption>,
 }
 
 /// The type of a column in a Parquet file.
@@ -144,7 +171,12 @@ impl S3Location {
 impl S3Sink {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "s3",
-        added: &[("sink.s3", Release(0, 3, 0))],
+        added: &[
+            ("sink.s3", Release(0, 3, 0)),
+            ("sink.s3.encryption", Release(0, 4, 0)),
+            ("sink.s3.external_id", Release(0, 4, 0)),
+            ("sink.s3.role_arn", Release(0, 4, 0)),
+        ],
         secret_fields: &["access_key", "secret_key"],
         // A row cannot choose the endpoint, because requests may carry the node's own credentials.
         row_fields: &[
@@ -152,6 +184,9 @@ impl S3Sink {
             ("region", RowField::TEXT),
             ("access_key.value", RowField::Secret),
             ("secret_key.value", RowField::Secret),
+            ("role_arn", RowField::Plain(SAMPLE_ROLE)),
+            ("external_id", RowField::TEXT),
+            ("encryption.kms_key", RowField::TEXT),
             ("every", RowField::SPAN),
             ("empty_as_null", RowField::TEXT),
         ],
@@ -168,6 +203,26 @@ impl S3Sink {
             endpoint: self.endpoint.clone(),
             region: self.region.clone(),
             keys: self.access_key.clone().zip(self.secret_key.clone()),
+            role_arn: self.role_arn.clone(),
+            external_id: self.external_id.clone(),
+            encryption: self.encryption.clone(),
+        }
+    }
+
+    fn check_access(&self, problems: &mut ProblemList) {
+        if self.access_key.is_some() != self.secret_key.is_some() {
+            problems.add("sink.s3", "set both access_key and secret_key, or neither to use the node's AWS credentials");
+        }
+        if self.role_arn.as_ref().is_some_and(|arn| !arn.starts_with("arn:")) {
+            problems.add("sink.s3.role_arn", format!("must be the ARN of a role, such as {SAMPLE_ROLE}"));
+        }
+        if self.external_id.is_some() && self.role_arn.is_none() {
+            problems.add("sink.s3.external_id", "applies only to a role; set `role_arn` too");
+        }
+        if let Some(S3Encryption::KmsKey(key)) = &self.encryption
+            && (key.is_empty() || !key.bytes().all(|byte| byte.is_ascii_graphic()))
+        {
+            problems.add("sink.s3.encryption.kms_key", "must be the ID, ARN or alias of a key, without spaces");
         }
     }
 
@@ -228,9 +283,7 @@ impl SinkSettings for S3Sink {
             problems
                 .add("sink.s3.endpoint", "must be a URL such as https://s3.example.com, without a login or a query");
         }
-        if self.access_key.is_some() != self.secret_key.is_some() {
-            problems.add("sink.s3", "set both access_key and secret_key, or neither to use the node's AWS credentials");
-        }
+        self.check_access(problems);
         if !(MIN_FILE_PERIOD..=MAX_FILE_PERIOD).contains(&self.period()) {
             problems
                 .add("sink.s3.every", format!("must be from {} to {}", Span(MIN_FILE_PERIOD), Span(MAX_FILE_PERIOD)));
@@ -302,6 +355,9 @@ mod tests {
             (json!({ "url": "s3://host#/a" }), ".url"),
             (json!({ "endpoint": "minio:9000" }), ".endpoint"),
             (json!({ "access_key": { "env": "KEY" } }), ""),
+            (json!({ "role_arn": "writer" }), ".role_arn"),
+            (json!({ "external_id": "x" }), ".external_id"),
+            (json!({ "encryption": { "kms_key": "a\r\nb: c" } }), ".encryption.kms_key"),
             (json!({ "every": "2h" }), ".every"),
             (json!({ "columns": { "n": { "at": "/n", "type": "numeric" } } }), ".columns.n.type"),
         ] {
