@@ -9,7 +9,7 @@ use axum::{
     http::{HeaderMap, StatusCode},
 };
 use parking_lot::Mutex;
-use reqwest::Client;
+use reqwest::{Client, ClientBuilder};
 use rustls::{ClientConfig, RootCertStore, crypto::ring};
 
 use crate::environment::{Environment, Hosts};
@@ -70,8 +70,12 @@ pub(crate) fn environment(mock: &str, variables: &[(&str, &str)]) -> Environment
 
 /// Returns a client with no trusted certificate authorities, so it can only connect to plain-HTTP mocks.
 pub(crate) fn client() -> Client {
+    client_builder().build().unwrap()
+}
+
+pub(crate) fn client_builder() -> ClientBuilder {
     let tls = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
     let tls = tls.with_safe_default_protocol_versions().unwrap();
     let tls = tls.with_root_certificates(RootCertStore::empty()).with_no_client_auth();
-    Client::builder().no_proxy().tls_backend_preconfigured(tls).build().unwrap()
+    Client::builder().no_proxy().tls_backend_preconfigured(tls)
 }

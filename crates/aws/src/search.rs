@@ -2,13 +2,15 @@
 
 mod container;
 mod instance;
+#[cfg(feature = "profiles")]
+mod sdk_profile;
 pub(crate) mod sts;
 mod web_identity;
 
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
-use reqwest::{RequestBuilder, StatusCode};
+use reqwest::{Client, RequestBuilder, StatusCode};
 use serde::Deserialize;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
@@ -43,7 +45,7 @@ pub struct NoCredentials(pub(crate) String);
 pub(crate) async fn search(environment: &Environment, clients: &Clients) -> Result<FoundCredentials, NoCredentials> {
     let sources: [BoxFuture<'_, Result<FoundCredentials, Missing>>; 5] = [
         Box::pin(async { variables(environment) }),
-        Box::pin(async { profile(environment) }),
+        Box::pin(profile(environment, &clients.services)),
         Box::pin(web_identity::find(environment, &clients.services)),
         Box::pin(container::find(environment, &clients.metadata)),
         Box::pin(instance::find(environment, &clients.metadata)),
@@ -73,9 +75,14 @@ fn variables(environment: &Environment) -> Result<FoundCredentials, Missing> {
     }
 }
 
-fn profile(environment: &Environment) -> Result<FoundCredentials, Missing> {
+#[cfg_attr(not(feature = "profiles"), expect(unused_variables, reason = "only aws-config sends requests"))]
+async fn profile(environment: &Environment, http: &Client) -> Result<FoundCredentials, Missing> {
     let broken = |error: crate::Misconfigured| Missing::Broken(error.to_string());
     let profile = Profile::read(environment).map_err(broken)?;
+    #[cfg(feature = "profiles")]
+    if let Some(profile) = profile.as_ref().filter(|profile| profile.indirect_kind().is_some()) {
+        return Box::pin(sdk_profile::find(profile, environment, http)).await.map_err(Missing::Broken);
+    }
     let credentials = profile.map(|profile| profile.credentials()).transpose().map_err(broken)?.flatten();
     let none = || Missing::Unset("~/.aws/credentials and ~/.aws/config contain no access keys".to_owned());
     credentials.map(|credentials| FoundCredentials { credentials, expires_at: None }).ok_or_else(none)

@@ -33,7 +33,7 @@ fn the_default_build_has_no_heavy_optional_library() {
         "object_store ",
         "icu_",
         "chrono-tz ",
-        "aws-lc",
+        "aws-",
         "krafka ",
         "rumqttc ",
         "watermelon",

@@ -8,17 +8,19 @@ use crate::credentials::Credentials;
 /// The settings of one profile, merged from both files. The credentials file takes precedence over the config file.
 #[derive(Clone)]
 pub(crate) struct Profile {
-    name: String,
+    pub(crate) name: String,
     settings: BTreeMap<String, String>,
+    /// The contents of the config file and of the credentials file.
+    #[cfg_attr(not(feature = "profiles"), expect(dead_code, reason = "only aws-config reads other profiles"))]
+    pub(crate) files: [String; 2],
 }
 
-/// Settings that mark an unsupported kind of profile, each with a description for the error message. These profiles
-/// need a browser, an external program or a second request.
-const UNSUPPORTED_KINDS: &[(&str, &str)] = &[
+/// Settings that mark a profile which needs a browser, an external program or a second request. Each has a description
+/// for error messages.
+const INDIRECT_KINDS: &[(&str, &str)] = &[
     ("role_arn", "assumes a role"),
     ("sso_session", "signs in with SSO"),
     ("sso_start_url", "signs in with SSO"),
-    ("login_session", "signs in with a browser"),
     ("credential_process", "runs an external program"),
 ];
 
@@ -28,15 +30,18 @@ impl Profile {
     pub(crate) fn read(environment: &Environment) -> Result<Option<Profile>, Misconfigured> {
         let named = environment.get("AWS_PROFILE");
         let name = named.as_deref().unwrap_or("default");
-        let mut settings = None;
-        for (variable, default_path, section) in [
+        let (mut settings, mut files) = (None, <[String; 2]>::default());
+        for ((variable, default_path, section), contents) in [
             (
                 "AWS_CONFIG_FILE",
                 ".aws/config",
                 if name == "default" { name.to_owned() } else { format!("profile {name}") },
             ),
             ("AWS_SHARED_CREDENTIALS_FILE", ".aws/credentials", name.to_owned()),
-        ] {
+        ]
+        .into_iter()
+        .zip(&mut files)
+        {
             let Some(path) = file_path(environment, variable, default_path) else { continue };
             let text = match fs::read_to_string(&path) {
                 Ok(text) => text,
@@ -46,9 +51,10 @@ impl Profile {
             if let Some(found) = parse_section(&text, &section) {
                 settings.get_or_insert_with(BTreeMap::new).extend(found);
             }
+            *contents = text;
         }
         match settings {
-            Some(settings) => Ok(Some(Profile { name: name.to_owned(), settings })),
+            Some(settings) => Ok(Some(Profile { name: name.to_owned(), settings, files })),
             None if named.is_none() => Ok(None),
             None => Err(Misconfigured(format!(
                 "AWS_PROFILE names the profile {name}, which is in neither ~/.aws/credentials nor ~/.aws/config"
@@ -60,14 +66,24 @@ impl Profile {
         self.settings.get(setting).filter(|value| !value.is_empty()).cloned()
     }
 
+    /// Returns the setting that makes this profile more than a set of keys, and a description of what the profile does.
+    pub(crate) fn indirect_kind(&self) -> Option<(&'static str, &'static str)> {
+        INDIRECT_KINDS.iter().copied().find(|(setting, _)| self.get(setting).is_some())
+    }
+
     /// Returns the profile's access keys, if it has any.
     pub(crate) fn credentials(&self) -> Result<Option<Credentials>, Misconfigured> {
-        let other = UNSUPPORTED_KINDS.iter().find(|(setting, _)| self.get(setting).is_some());
-        if let Some((setting, kind)) = other {
+        let name = &self.name;
+        if let Some((setting, kind)) = self.indirect_kind() {
             return Err(Misconfigured(format!(
-                "the AWS profile {} {kind} ({setting}), which Tenure does not support; set AWS_PROFILE to a \
-                 profile that has an aws_access_key_id, or give this process an IAM role",
-                self.name
+                "the AWS profile {name} {kind} ({setting}), which needs a build of Tenure with the cargo feature `s3`; \
+                 install that build, or set AWS_PROFILE to a profile that has an aws_access_key_id"
+            )));
+        }
+        if self.get("login_session").is_some() {
+            return Err(Misconfigured(format!(
+                "the AWS profile {name} signs in with a browser (login_session), which Tenure does not support; set \
+                 AWS_PROFILE to another profile"
             )));
         }
         match (self.get("aws_access_key_id"), self.get("aws_secret_access_key")) {
@@ -75,7 +91,7 @@ impl Profile {
             (None, None) => Ok(None),
             (id, _) => {
                 let missing = if id.is_some() { "aws_secret_access_key" } else { "aws_access_key_id" };
-                Err(Misconfigured(format!("the AWS profile {} has no {missing}", self.name)))
+                Err(Misconfigured(format!("the AWS profile {name} has no {missing}")))
             }
         }
     }

@@ -378,7 +378,7 @@ pub(crate) async fn a_replay_deletes_and_stores_in_one_transaction(database: &dy
     assert_eq!(write(&sink, &g, 3, filtered).await, committed(0, 0), "a replayed batch may have no rows");
     assert_eq!(texts(&rejected(&sink, "f", RejectedOrder::OldestFirst).await), ["d", "b"]);
     assert_eq!(rejected(&sink, "g", NEWEST).await, theirs, "the records of another flow are not deleted");
-    assert_eq!(sink.claim(&g).await.unwrap().position.unwrap().0, "p".into());
+    assert_eq!(&*sink.claim(&g).await.unwrap().position.unwrap().0, "p");
 
     database.break_table();
     let written = write(&sink, &g, 4, replaying(&stored[3..], rows([2]))).await;
