@@ -276,7 +276,7 @@ Resources:
                 Version: "2012-10-17"
                 Statement:
                   - Effect: Allow
-                    Action: ["s3:GetObject", "s3:PutObject"]
+                    Action: ["s3:GetObject", "s3:PutObject", "s3:AbortMultipartUpload"]
                     Resource: { "Fn::Sub": "arn:${AWS::Partition}:s3:::${S3Bucket}/${S3Prefix}*" }
                   # Without this permission on the entire bucket, S3 reports a missing object as "access denied".
                   - Effect: Allow

@@ -37,7 +37,7 @@ use tenure_node::{
 use tenure_pipeline::{backlog::BacklogSettings, connectors::Setup as ConnectSetup, unsealing::Unsealing};
 use tenure_sinks::{
     built,
-    registry::{BodyFileSettings, Sinks},
+    registry::{BodyFileSettings, OldestRelease, Sinks},
 };
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tenure_store::{Committed, Store};
@@ -46,7 +46,7 @@ use tenure_system::{error::StartError, random::random_holder};
 use tokio::{
     net::TcpListener,
     runtime::Handle,
-    sync::{mpsc, oneshot},
+    sync::{mpsc, oneshot, watch},
     task::JoinSet,
     time::timeout,
 };
@@ -56,6 +56,7 @@ use crate::{
     data_dir,
     data_dir::DataDir,
     engine::{Engine, LEAVE_TIMEOUT},
+    oldest_release::follow_oldest_release,
     restore_times,
     spool_dir::SpoolDir,
     status_push,
@@ -302,7 +303,10 @@ impl Startup<'_> {
         if let Some(read_model) = read_model {
             builder = builder.server(self.server_parts(read_model, inbox, &neighbourhood));
         }
-        let running = builder.start(|context| self.connectors(context, holder));
+        let oldest = watch::Sender::new(None);
+        let running = builder.start(|context| self.connectors(context, holder, oldest.subscribe()));
+        let oldest = follow_oldest_release(running.known_nodes(), oldest);
+        critical_task::spawn(control, "the watch on the oldest release", oldest);
         settings.archives.connect(running.connectors().clone());
         settings.parcels.connect(running.parcel_receiver());
         let releases = recipients.follow(running.known_nodes());
@@ -310,7 +314,7 @@ impl Startup<'_> {
         Ok((running, neighbourhood))
     }
 
-    fn connectors(&self, context: ConnectorContext<'_>, holder: Holder) -> ConnectSetup {
+    fn connectors(&self, context: ConnectorContext<'_>, holder: Holder, oldest: OldestRelease) -> ConnectSetup {
         let Startup { config, settings, .. } = self;
         let application = format!("tenure/{}/{:08x}", config.name, holder.0 as u32);
         let checkpoints = context.start_checkpoint_writer();
@@ -319,6 +323,7 @@ impl Startup<'_> {
             let _on = self.data_runtime.enter();
             let sinks = Sinks::new(&application, Arc::clone(&context.world))
                 .with_checkpoints(Arc::new(checkpoints))
+                .with_oldest_release(oldest)
                 .with_outlets(settings.outlets.clone())
                 .with_rejected_dir(config.data.join("rejected"))
                 .with_body_files(BodyFileSettings::new(config.spool.clone(), config.spool_limit, config.data.clone()))

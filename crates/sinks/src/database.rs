@@ -13,7 +13,7 @@ use tenure_pipeline::{
 };
 use tenure_system::secret;
 
-use crate::{budget::Budgets, rejections::RejectionStreaks};
+use crate::{budget::Budgets, registry::OldestRelease, rejections::RejectionStreaks};
 
 /// One kind of database.
 pub(crate) trait DatabaseKind: Sync {
@@ -45,6 +45,8 @@ pub(crate) struct HubSettings<'s> {
     pub(crate) application_name: &'s str,
     pub(crate) budgets: &'s Budgets,
     pub(crate) world: Arc<dyn World>,
+    #[cfg_attr(not(feature = "s3"), expect(dead_code, reason = "only the files in S3 have two formats"))]
+    pub(crate) oldest_release: &'s OldestRelease,
 }
 
 /// The connections and tasks that all flows with one address share.

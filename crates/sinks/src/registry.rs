@@ -17,6 +17,7 @@ use tenure_core::{
         spec::{Codec, Database, Sink},
     },
     id::FlowId,
+    release::Release,
 };
 use tenure_net::http::HttpClient;
 use tenure_pipeline::{
@@ -26,7 +27,7 @@ use tenure_pipeline::{
     world::World,
 };
 use tenure_system::access::FlowAccess;
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, sync::watch};
 
 pub use crate::http::BodyFileSettings;
 use crate::{
@@ -45,6 +46,9 @@ use crate::{
 /// can be frequent: a node that cannot confirm its session repeats them every second.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(2500);
 
+/// The oldest release among the cluster's live nodes, once it is known.
+pub type OldestRelease = watch::Receiver<Option<Release>>;
+
 /// The sinks of one node.
 pub struct Sinks(Arc<Registry>);
 
@@ -61,6 +65,7 @@ struct Registry {
     body_files: OnceLock<Arc<BodyFiles>>,
     outlets: OnceLock<Outlets>,
     access: OnceLock<FlowAccess>,
+    oldest_release: OnceLock<OldestRelease>,
     /// A lock that is held while a sink's shared connections are set up, so that they are never set up twice for one
     /// address. The setup may read files.
     starting: Mutex<()>,
@@ -101,6 +106,7 @@ impl Sinks {
             body_files: OnceLock::new(),
             outlets: OnceLock::new(),
             access: OnceLock::new(),
+            oldest_release: OnceLock::new(),
             starting: Mutex::default(),
             open: Mutex::default(),
         }))
@@ -131,6 +137,13 @@ impl Sinks {
     #[must_use]
     pub fn with_outlets(self, outlets: Outlets) -> Sinks {
         self.0.outlets.get_or_init(|| outlets);
+        self
+    }
+
+    /// Makes the sinks store only formats that every node can read. By default, they assume that no other release runs.
+    #[must_use]
+    pub fn with_oldest_release(self, oldest: OldestRelease) -> Sinks {
+        self.0.oldest_release.get_or_init(|| oldest);
         self
     }
 
@@ -177,7 +190,10 @@ impl Registry {
             return Ok(hub);
         }
         let (Registry { application_name, budgets, .. }, world) = (self, Arc::clone(&self.world));
-        let hub = kind.start(HubSettings { database, address: &key.1, application_name, budgets, world })?;
+        let this_release = || watch::channel(Some(Release::of(env!("CARGO_PKG_VERSION")))).1;
+        let oldest_release = self.oldest_release.get_or_init(this_release);
+        let hub =
+            kind.start(HubSettings { database, address: &key.1, application_name, budgets, world, oldest_release })?;
         let hubs = &mut self.opened().databases;
         hubs.retain(|_, hub| hub.strong_count() > 0);
         hubs.insert(key, Arc::downgrade(&hub));

@@ -16,6 +16,10 @@ pub const ACCESS_KEY: &str = "test-access-key";
 /// The secret key of every test server.
 pub const SECRET_KEY: &str = "test-secret-key";
 
+/// The name of the only key in the key management service of every test server.
+pub const KMS_KEY: &str = "test-key";
+const KMS_KEY_BYTES: &str = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=";
+
 /// A running server.
 #[derive(Debug)]
 pub struct Minio {
@@ -43,7 +47,7 @@ impl Minio {
         let port = free_port();
         let script = format!(
             "HOME=$PWD MINIO_UPDATE=off MINIO_BROWSER=off MINIO_ROOT_USER={ACCESS_KEY} MINIO_ROOT_PASSWORD={SECRET_KEY} \
-             exec \"$0\" server data --address 127.0.0.1:{port}"
+             MINIO_KMS_SECRET_KEY={KMS_KEY}:{KMS_KEY_BYTES} exec \"$0\" server data --address 127.0.0.1:{port}"
         );
         let server = Minio {
             port,

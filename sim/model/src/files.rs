@@ -1,60 +1,84 @@
 //! A model of a flow whose batches are files in an object store. The decisions come from [`tenure_core::flow::files`].
 //!
-//! Three holders run at the same time, and each can freeze between any two requests. An upload can arrive late or
-//! twice, and its response can be lost. Each batch has one row and one rejected record.
+//! Several holders run at the same time, and each can freeze between any two requests. A commit can arrive late or
+//! twice, and its response can be lost. A loader removes files at any time. Each batch has one row and one rejected
+//! record. The first holder may use format version 1, as a node of release 0.3.0 does.
 //!
 //! The model verifies these properties:
 //!
-//! - The files hold each confirmed row, and no row twice.
-//! - After a claim, no row with a lower fencing token arrives.
+//! - The files and the loader together have each confirmed row, and no row twice.
+//! - After a claim, no row with a lower fencing token appears.
 //! - Exactly the committed batches contribute rejected records.
 //!
-//! Its tests also show that a property is violated if the store ignores conditional writes, if a claim creates no file,
-//! or if a holder does not read the file that has taken its number.
+//! Its tests also show that a property is violated if any rule is removed.
+
+mod holder;
 
 use std::{collections::BTreeMap, fmt};
 
 use stateright::{Model, Property};
 use tenure_core::{
-    flow::files::{FileClaim, FileCommit, RejectedPart},
-    token::{Holder, Token},
+    flow::files::{FileCommit, FileFormat, RejectedPart},
+    token::Token,
 };
 
+use self::holder::HolderStage;
 use crate::explore::Story;
 
-/// The property that a reader of all files sees the feed's records once and in order.
-pub const EACH_ROW_ONCE: &str = "the files hold each confirmed row, and no row twice";
+/// The property that a reader sees the feed's records once and in order.
+pub const EACH_ROW_ONCE: &str = "the files and the loader have each confirmed row, and no row twice";
 /// The property that a claim stops all former holders.
-pub const NO_ROW_AFTER_A_CLAIM: &str = "no row with a lower token arrives after a claim";
-
-const HOLDERS: usize = 3;
-const RECORDS: u64 = 3;
+pub const NO_ROW_AFTER_A_CLAIM: &str = "no row with a lower token appears after a claim";
 
 /// The protocol, or the protocol with one rule removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FileProtocol {
     /// All rules apply.
     Complete,
-    /// The store ignores `If-None-Match`.
+    /// The store ignores `If-Match`.
     IgnoredCondition,
-    /// A claim only reads the newest file.
-    ClaimWithoutFile,
-    /// A holder whose number is taken assumes that the file is its own.
-    FooterNotRead,
+    /// A claim does not publish the file that the state names.
+    ClaimWithoutPublishing,
+    /// A holder publishes its file before the commit.
+    PublishingFirst,
+    /// An upload can be completed twice, like a copy of a hidden object.
+    RepeatablePublishing,
+    /// A claim adopts the files of version 1 without a seal.
+    NoSeal,
 }
 
-/// A file's footer, and its row unless it is the file of a claim.
-type StoredFile = (FileCommit, Option<u64>);
+/// A protocol, and the size of the system that runs it.
+#[derive(Clone, Copy, Debug)]
+pub struct FileModel {
+    /// The rules that apply.
+    pub protocol: FileProtocol,
+    /// The number of holders. Each has a higher token than the one before it.
+    pub holders: usize,
+    /// The number of records in the feed.
+    pub records: u64,
+    /// Whether the first holder uses format version 1.
+    pub is_upgrade: bool,
+}
 
-/// The state of the store and of the holders.
+/// A file's footer, and its row unless it is a seal or the file of a claim.
+type StoredFile = (FileCommit, Option<u64>);
+/// A conditional write of the state: the expected state and the new one. Two versions never have the same content.
+type StateWrite = (Option<FileCommit>, FileCommit);
+
+/// The state of the store, the loader and the holders.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct FileWorld {
+    state: Option<FileCommit>,
     files: BTreeMap<u64, StoredFile>,
-    /// The objects with rejected records, by holder and file number.
+    /// The multipart uploads, by their ID.
+    staged: BTreeMap<String, StoredFile>,
+    /// The files that the loader has removed.
+    loaded: Vec<StoredFile>,
+    /// The objects with rejected records, by holder and revision.
     parts: BTreeMap<(usize, u64), RejectedPart>,
-    stages: [HolderStage; HOLDERS],
-    /// For each holder, an upload that timed out and may still arrive.
-    delayed: [Option<StoredFile>; HOLDERS],
+    stages: Vec<HolderStage>,
+    /// For each holder, a commit that timed out and may still arrive.
+    delayed: Vec<Option<StateWrite>>,
     /// The highest record that a holder has reported as committed.
     confirmed: u64,
     /// The highest token whose claim has succeeded.
@@ -62,117 +86,149 @@ pub struct FileWorld {
     has_late_row: bool,
 }
 
-#[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
-enum HolderStage {
-    #[default]
-    Starting,
-    Uploading(StoredFile),
-    Holding(FileCommit),
-    Stopped,
-}
-
-/// One step of the holder with the given index.
+/// One step of the loader, or of the holder with the given index.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum FileStep {
     /// The holder completes its next request.
     Request(usize),
-    /// The holder's upload times out.
+    /// The holder's write of the state times out.
     Timeout(usize),
-    /// The upload that timed out reaches the store.
+    /// The commit that timed out reaches the store.
     Arrival(usize),
+    /// The holder refreshes the state, but does not receive the response.
+    Refresh(usize),
+    /// The loader removes the oldest file of version 2 that has rows.
+    Load,
 }
 
 impl fmt::Display for FileStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             FileStep::Request(holder) => write!(f, "holder {holder} completes a request"),
-            FileStep::Timeout(holder) => write!(f, "an upload of holder {holder} times out"),
-            FileStep::Arrival(holder) => write!(f, "the delayed upload of holder {holder} arrives"),
+            FileStep::Timeout(holder) => write!(f, "a write of holder {holder} times out"),
+            FileStep::Arrival(holder) => write!(f, "the delayed commit of holder {holder} arrives"),
+            FileStep::Refresh(holder) => write!(f, "holder {holder} refreshes the state"),
+            FileStep::Load => write!(f, "the loader removes a file"),
         }
     }
 }
 
-impl FileProtocol {
-    /// Returns false if the file's number is taken.
-    fn create(self, world: &mut FileWorld, file: &StoredFile) -> bool {
-        let is_created = self == FileProtocol::IgnoredCondition || !world.files.contains_key(&file.0.file);
-        if is_created {
-            world.has_late_row |= file.1.is_some() && Some(file.0.token) < world.claimed;
-            world.files.insert(file.0.file, file.clone());
+/// The requests that the store serves.
+impl FileModel {
+    /// Returns false if the condition does not hold.
+    fn write_state(self, world: &mut FileWorld, (expected, new): &StateWrite) -> bool {
+        let is_written = self.protocol == FileProtocol::IgnoredCondition || world.state == *expected;
+        if is_written {
+            world.state = Some(new.clone());
         }
-        is_created
+        is_written
     }
 
-    fn request(self, world: &mut FileWorld, holder: usize) -> Option<HolderStage> {
-        let token = Token::first(1, holder as u64 + 1);
-        let claim = FileClaim { token, holder: Holder(holder as u128), origin: 0, about: Some(""), carried: &[] };
-        let claim_after =
-            |newest| claim.after(newest, 0).map_or(HolderStage::Stopped, |it| HolderStage::Uploading((it, None)));
-        let file = match world.stages[holder].clone() {
-            HolderStage::Stopped => return None,
-            HolderStage::Starting => return Some(claim_after(world.newest())),
-            HolderStage::Holding(newest) => {
-                let row = newest.position.as_ref().map_or(0, |position| position.parse().expect("a number")) + 1;
-                let mut commit = newest.next_batch(Some(&row.to_string()), holder as u64, 0);
-                commit.rejected += 1;
-                let part = RejectedPart { records: newest.rejected..commit.rejected, file: commit.file, token };
-                world.parts.insert((holder, commit.file), part);
-                return (row <= RECORDS).then_some(HolderStage::Uploading((commit, Some(row))));
-            }
-            HolderStage::Uploading((commit, None)) if self == FileProtocol::ClaimWithoutFile => {
-                (FileCommit { file: commit.file - 1, ..commit }, None)
-            }
-            HolderStage::Uploading(file) => {
-                if !self.create(world, &file) && self != FileProtocol::FooterNotRead {
-                    let found = &world.files[&file.0.file].0;
-                    if file.0.outcome(found).is_err() {
-                        return Some(if file.1.is_none() { claim_after(Some(found)) } else { HolderStage::Stopped });
-                    }
-                }
-                file
-            }
-        };
-        world.claimed = world.claimed.max(Some(token));
-        world.confirmed = world.confirmed.max(file.1.unwrap_or(0));
-        Some(HolderStage::Holding(file.0))
+    /// Completes the upload that `state` names, if it still exists.
+    fn publish(self, world: &mut FileWorld, state: &FileCommit) {
+        let Some(upload) = state.staged.as_ref().map(|file| &file.upload) else { return };
+        let Some(file) = world.staged.remove(upload) else { return };
+        if self.protocol == FileProtocol::RepeatablePublishing {
+            world.staged.insert(upload.clone(), file.clone());
+        }
+        world.show(file);
     }
 }
 
 impl FileWorld {
-    fn newest(&self) -> Option<&FileCommit> {
-        self.files.values().next_back().map(|(commit, _)| commit)
+    /// Creates a file unless its number is taken, and returns the footer of the file with that number.
+    fn create(&mut self, file: StoredFile) -> FileCommit {
+        let number = file.0.file;
+        if !self.files.contains_key(&number) {
+            self.show(file);
+        }
+        self.files[&number].0.clone()
     }
 
-    fn batches(&self) -> impl Iterator<Item = (&FileCommit, u64)> {
-        self.files.values().filter_map(|(commit, row)| Some((commit, (*row)?)))
+    fn show(&mut self, file: StoredFile) {
+        self.has_late_row |= file.1.is_some() && Some(file.0.token) < self.claimed;
+        self.files.insert(file.0.file, file);
+    }
+
+    fn last_footer(&self, after: u64) -> Option<FileCommit> {
+        self.files.range(after + 1..).next_back().map(|(_, (footer, _))| footer.clone())
+    }
+
+    /// Returns the flow's state as a reader determines it.
+    fn newest(&self) -> Option<FileCommit> {
+        match &self.state {
+            Some(state) if state.version == FileFormat::FenceInState && !state.is_adopting => Some(state.clone()),
+            state => self.last_footer(state.as_ref().map_or(0, |state| state.file)).or_else(|| state.clone()),
+        }
+    }
+
+    /// Returns the rows that have ever been visible, in order.
+    fn rows(&self) -> Vec<(u64, &FileCommit)> {
+        let files = self.loaded.iter().chain(self.files.values());
+        let mut rows = Vec::from_iter(files.filter_map(|(footer, row)| Some(((*row)?, footer))));
+        rows.sort_by_key(|(row, _)| *row);
+        rows
+    }
+
+    fn has_rejected_records_of_committed_batches(&self) -> bool {
+        let all = Vec::from_iter(self.parts.values().cloned());
+        let parts = self.newest().map(|newest| newest.committed_parts(all)).unwrap_or_default();
+        let waiting = self.state.as_ref().and_then(|state| self.staged.get(&state.staged.as_ref()?.upload));
+        let batches = self.rows().into_iter().map(|(_, footer)| footer).chain(waiting.map(|(footer, _)| footer));
+        parts.iter().map(|it| (it.revision, it.token)).eq(batches.map(|it| (it.revision(), it.token)))
     }
 }
 
-impl Story for FileProtocol {}
+impl Story for FileModel {}
 
-impl Model for FileProtocol {
+impl Model for FileModel {
     type State = FileWorld;
     type Action = FileStep;
 
     fn init_states(&self) -> Vec<FileWorld> {
-        vec![FileWorld::default()]
+        let (stages, delayed) = (vec![HolderStage::Starting; self.holders], vec![None; self.holders]);
+        vec![FileWorld { stages, delayed, ..FileWorld::default() }]
     }
 
     fn actions(&self, _: &FileWorld, steps: &mut Vec<FileStep>) {
-        steps.extend((0..HOLDERS).flat_map(|it| [FileStep::Request(it), FileStep::Timeout(it), FileStep::Arrival(it)]));
+        let kinds = [FileStep::Request, FileStep::Timeout, FileStep::Arrival, FileStep::Refresh];
+        steps.extend((0..self.holders).flat_map(|holder| kinds.map(|kind| kind(holder))).chain([FileStep::Load]));
     }
 
-    fn next_state(&self, world: &FileWorld, step: FileStep) -> Option<FileWorld> {
-        let mut world = world.clone();
+    fn next_state(&self, before: &FileWorld, step: FileStep) -> Option<FileWorld> {
+        let mut world;
         match step {
-            FileStep::Request(holder) => world.stages[holder] = self.request(&mut world, holder)?,
+            FileStep::Request(holder) => {
+                world = before.clone();
+                world.stages[holder] = self.request(&mut world, holder)?;
+            }
             FileStep::Timeout(holder) => {
-                let HolderStage::Uploading(file) = &world.stages[holder] else { return None };
-                world.delayed[holder] = Some(file.clone());
+                let (delayed, next) = match &before.stages[holder] {
+                    HolderStage::Committing(write) => (Some(write.clone()), HolderStage::Checking(write.clone())),
+                    HolderStage::Copying(footer) => (None, HolderStage::Holding(footer.clone())),
+                    _ => return None,
+                };
+                world = before.clone();
+                (world.delayed[holder], world.stages[holder]) = (delayed, next);
             }
             FileStep::Arrival(holder) => {
-                let file = world.delayed[holder].take()?;
-                self.create(&mut world, &file);
+                let write = before.delayed[holder].as_ref()?;
+                world = before.clone();
+                world.delayed[holder] = None;
+                self.write_state(&mut world, write);
+            }
+            FileStep::Refresh(holder) => {
+                let HolderStage::Holding(held) = &before.stages[holder] else { return None };
+                held.staged.as_ref()?;
+                world = before.clone();
+                self.write_state(&mut world, &(Some(held.clone()), held.published()));
+            }
+            FileStep::Load => {
+                let is_loadable =
+                    |(footer, row): &&StoredFile| row.is_some() && footer.version == FileFormat::FenceInState;
+                let number = before.files.values().find(is_loadable)?.0.file;
+                world = before.clone();
+                world.loaded.extend(world.files.remove(&number));
             }
         }
         Some(world)
@@ -181,19 +237,21 @@ impl Model for FileProtocol {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always(EACH_ROW_ONCE, |_, world: &FileWorld| {
-                let count = world.batches().count() as u64;
-                count >= world.confirmed && world.batches().map(|(_, row)| row).eq(1..=count)
+                let rows = world.rows();
+                rows.len() as u64 >= world.confirmed && rows.iter().map(|(row, _)| *row).eq(1..=rows.len() as u64)
             }),
             Property::always(NO_ROW_AFTER_A_CLAIM, |_, world: &FileWorld| !world.has_late_row),
             Property::always("exactly the committed batches have rejected records", |_, world: &FileWorld| {
-                let all = Vec::from_iter(world.parts.values().cloned());
-                let parts = world.newest().map(|newest| newest.committed_parts(all)).unwrap_or_default();
-                parts.iter().map(|it| (it.file, it.token)).eq(world.batches().map(|(it, _)| (it.file, it.token)))
+                world.has_rejected_records_of_committed_batches()
             }),
-            Property::sometimes("every holder stores a row, and a batch is fenced", |_, world: &FileWorld| {
-                world.batches().map(|(commit, _)| commit.token.epoch).eq(1..=HOLDERS as u64)
-                    && world.stages.contains(&HolderStage::Stopped)
-            }),
+            Property::sometimes(
+                "two holders store rows, one is fenced, and a file is loaded",
+                |_, world: &FileWorld| {
+                    world.rows().windows(2).any(|pair| pair[0].1.token != pair[1].1.token)
+                        && world.stages.contains(&HolderStage::Stopped)
+                        && !world.loaded.is_empty()
+                },
+            ),
         ]
     }
 }

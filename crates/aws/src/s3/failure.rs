@@ -26,10 +26,10 @@ impl S3Failure {
         S3Failure { is_transient: true, message: why.to_string() }
     }
 
-    /// Describes an error response. Returns `None` for a missing object and for a condition that does not hold.
+    /// Describes an error response. Returns `None` for a missing object or upload, and for a condition that does not hold.
     pub(super) fn of_response(status: u16, code: &str, message: &str) -> Option<S3Failure> {
         let (is_transient, remedy) = match (status, code) {
-            (412, _) | (404, "NoSuchKey") => return None,
+            (412, _) | (404, "NoSuchKey" | "NoSuchUpload") => return None,
             (501, _) => (false, "the store must support conditional writes, SHA-256 checksums and any `encryption`"),
             // S3 responds with 409 to the loser of two concurrent conditional writes.
             (408 | 409 | 429 | 500.., _) | (_, "RequestTimeout" | "ExpiredToken" | "IncompleteBody") => {

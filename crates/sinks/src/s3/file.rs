@@ -18,7 +18,7 @@ use serde_json::Value;
 use tenure_codec::record::Rows;
 use tenure_core::flow::{
     Reason,
-    files::{FILE_FORMAT_VERSION, FileCommit},
+    files::{FileCommit, FileFormat},
     reason::Code,
     spec::{ParquetType, S3Sink},
 };
@@ -118,7 +118,7 @@ pub(super) fn footer_length(tail: &[u8]) -> Option<usize> {
 /// Reads the flow's state from the end of the file with the given number.
 pub(super) fn footer(tail: &[u8], number: u64) -> Result<FileCommit, &'static str> {
     let state = metadata(tail).unwrap_or_default();
-    if state["version"].as_u64() > Some(FILE_FORMAT_VERSION.into()) {
+    if state["version"].as_u64() > Some(u32::from(FileFormat::FenceInState).into()) {
         return Err("the file was written by a later release of Tenure; upgrade this node");
     }
     let commit = serde_json::from_value::<FileCommit>(state).ok().filter(|commit| commit.file == number);

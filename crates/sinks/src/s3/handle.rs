@@ -8,20 +8,30 @@ use tenure_codec::record::{Batch, Position};
 use tenure_core::{
     flow::{
         Reason, Spec,
-        files::{FileClaim, FileCommit, FileRefusal},
+        files::{FileClaim, FileCommit, FileFormat},
         gap::FenceBefore,
         reason::Code,
         spec::S3Sink,
     },
     grant::{Grant, Permit, Validity},
     id::FlowId,
+    moment::Moment,
 };
-use tenure_pipeline::sink::{
-    ClaimError, Claimed, Pacing, Written, archive::Archive, ledger::Ledger, nonce_rng, position_scope,
-};
+use tenure_pipeline::sink::{ClaimError, Claimed, Pacing, Written, archive::Archive, ledger::Ledger, position_scope};
 use tokio::{sync::Semaphore, task::spawn_blocking};
+use tracing::warn;
 
-use super::{S3Hub, archive::S3Archive, file::Schema, log::FileLog, upload::Upload};
+use super::{
+    S3Hub,
+    archive::S3Archive,
+    claim::{self, RaisedFence, state_deleted},
+    file::Schema,
+    log::FileLog,
+    numbered,
+    store::ObjectVersion,
+    upkeep::REFRESH_INTERVAL,
+    upload::Upload,
+};
 use crate::{handle::FlowTable, load::Load};
 
 /// Limits the number of batches that are encoded at the same time. Each needs a thread and a copy of its values.
@@ -32,79 +42,128 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 const MAX_REFUSALS: u32 = 30;
 
 pub(super) struct FlowFiles {
-    hub: Arc<S3Hub>,
+    pub(super) hub: Arc<S3Hub>,
     flow: FlowId,
     about: Box<str>,
     schema: Schema,
     period: Duration,
-    /// The last file that this handle created. It is absent after a failed write, because the rejected records of that
-    /// write may be stored under the next file's number. Only a claim may take that number.
-    newest: Mutex<Option<FileCommit>>,
+    /// Absent after a failed write, because the rejected records of that write may be stored under the next revision.
+    /// Only a claim may take that revision.
+    pub(super) held: tokio::sync::Mutex<Option<HeldState>>,
+    notice: Mutex<Option<Reason>>,
+}
+
+/// The state that a handle has last written.
+pub(super) struct HeldState {
+    pub(super) state: FileCommit,
+    /// The version of the state object, on which the next write is conditional.
+    pub(super) version: Option<ObjectVersion>,
+    pub(super) grant: Grant,
+    pub(super) upkeep_after: Moment,
 }
 
 impl FlowFiles {
     pub(super) fn new(hub: Arc<S3Hub>, spec: &Spec, sink: &S3Sink) -> FlowFiles {
         let (flow, about, schema, period) = (spec.id.clone(), position_scope(spec), Schema::of(sink), sink.period());
-        FlowFiles { hub, flow, about, schema, period, newest: Mutex::default() }
+        FlowFiles { hub, flow, about, schema, period, held: Default::default(), notice: Mutex::default() }
     }
 
-    fn log(&self) -> FileLog<'_> {
+    pub(super) fn log(&self) -> FileLog<'_> {
         FileLog { store: &self.hub.store, flow: &self.flow }
     }
 
+    /// Logs damage, and shows it in the flow's status.
+    pub(super) fn notify(&self, notice: Option<Reason>) {
+        if let Some(notice) = notice {
+            warn!(flow = %self.flow, reason = %notice, "the flow's objects in S3 are damaged; the flow continues");
+            *self.notice.lock() = Some(notice);
+        }
+    }
+
+    /// Makes the next write create the state object, which has been deleted.
+    pub(super) fn prepare_restore(&self, held: &mut HeldState) -> Result<(), Reason> {
+        if held.grant.validity.get() <= self.hub.world.now() {
+            let why = "the flow's state was deleted, and another node may have taken over the flow";
+            return Err(self.hub.store.error(Code::LeaseDoubtful, &self.log().state_name(), why));
+        }
+        held.version = None;
+        self.notify(Some(state_deleted(self.log(), "the memory of its node")));
+        Ok(())
+    }
+
     async fn claim(self: Arc<Self>, grant: Grant, will_write: bool) -> Result<Claimed, ClaimError> {
+        let raised = self.raise_fence(&grant, will_write).await?;
+        let RaisedFence { state, before, .. } = &raised;
+        // After a change of scope, the gap begins at the position from which the flow resumes.
+        let before = before.as_ref().map(FileCommit::before_claim);
+        let before = before.map(|it| FenceBefore { position: state.position.clone().or(it.position), ..it });
+        self.hub.ledger.claimed(&grant, before);
+        let claimed = Claimed { seq: state.seq, position: state.position.as_deref().map(|text| Position(text.into())) };
+        if will_write {
+            *self.held.lock().await = Some(self.held_state(raised, &grant));
+            self.hub.add_flow(Arc::downgrade(&self));
+        }
+        Ok(claimed)
+    }
+
+    pub(super) async fn raise_fence(&self, grant: &Grant, will_write: bool) -> Result<RaisedFence, ClaimError> {
         let (log, hub) = (self.log(), &self.hub);
         // This comes before the probe, so that the claims do not fail one after the other if the store is unreachable.
-        let mut newest = log.newest().await.map_err(ClaimError::Failed)?;
+        let stored = log.state().await.map_err(ClaimError::Failed)?;
         // A flow that has never stored a batch must be able to stop, even if its store is refused.
-        if will_write || newest.as_ref().is_some_and(|newest| newest.seq > 0) {
+        if will_write || stored.as_ref().is_some_and(|(state, _)| state.seq > 0) {
             hub.probed.get_or_try_init(|| hub.store.probe()).await.map_err(ClaimError::Failed)?;
         }
-        let about = will_write.then_some(&*self.about);
         let claim = FileClaim {
             token: grant.token,
             holder: grant.holder,
             origin: grant.origin,
-            about,
+            about: will_write.then_some(&*self.about),
             carried: grant.carried(),
         };
-        let commit = loop {
-            let commit =
-                claim.after(newest.as_ref(), hub.world.unix_micros() / 1000).map_err(|refusal| match refusal {
-                    FileRefusal::Higher(token) => ClaimError::Higher(token),
-                    FileRefusal::Lost(file) => {
-                        ClaimError::Failed(log.lost(file, newest.as_ref().and_then(|it| it.position.as_deref())))
-                    }
-                })?;
-            let file = self.schema.file(Vec::new(), &commit).map_err(ClaimError::Failed)?;
-            let found = log.create(&commit, file).await.map_err(ClaimError::Failed)?;
-            if commit.outcome(&found).is_ok() {
-                break commit;
-            }
-            newest = Some(found);
-        };
-        // After a change of scope, the gap begins at the position from which the flow resumes.
-        let before = newest.as_ref().map(FileCommit::before_claim);
-        let before = before.map(|it| FenceBefore { position: commit.position.clone().or(it.position), ..it });
-        hub.ledger.claimed(&grant, before);
-        log.save_hint(&commit).await;
-        let claimed =
-            Claimed { seq: commit.seq, position: commit.position.as_deref().map(|text| Position(text.into())) };
-        *self.newest.lock() = Some(commit);
-        Ok(claimed)
+        let now = || hub.world.unix_micros() / 1000;
+        if stored.as_ref().is_none_or(|(state, _)| state.version == FileFormat::FenceInFiles)
+            && hub.known_format().await == FileFormat::FenceInFiles
+            && let Some(raised) = numbered::claim(log, claim, &self.schema, now()).await?
+        {
+            return Ok(raised);
+        }
+        let mut raised = claim::claim(log, claim, &self.schema, stored, now()).await?;
+        self.notify(raised.notice.take());
+        Ok(raised)
+    }
+
+    pub(super) fn held_state(&self, RaisedFence { state, version, .. }: RaisedFence, grant: &Grant) -> HeldState {
+        let (grant, upkeep_after) = (Grant { context: None, ..grant.clone() }, self.next_upkeep(&state));
+        HeldState { state, version, grant, upkeep_after }
+    }
+
+    fn next_upkeep(&self, written: &FileCommit) -> Moment {
+        match written.version {
+            FileFormat::FenceInFiles => Moment(0),
+            FileFormat::FenceInState => self.hub.world.now().after(REFRESH_INTERVAL),
+        }
     }
 
     async fn commit(self: &Arc<Self>, grant: &Grant, seq: u64, load: Load<()>) -> Result<Written, Reason> {
         let Load { batch, rejected_before, retries, .. } = load;
-        let follows = |newest: &mut FileCommit| newest.is_held_by(grant.token, grant.holder) && newest.seq + 1 == seq;
-        let previous = self.newest.lock().take_if(follows);
-        let Some(previous) = previous else {
+        let follows = |it: &mut HeldState| it.state.is_held_by(grant.token, grant.holder) && it.state.seq + 1 == seq;
+        let mut slot = self.held.lock().await;
+        let Some(mut held) = slot.take_if(follows) else {
             return Ok(Written::Fenced { by: self.log().newest().await?.map_or(grant.token, |newest| newest.token) });
         };
-        let mut upload = self.encode(batch, &previous, rejected_before).await?;
+        if held.state.version == FileFormat::FenceInFiles && self.hub.format() == FileFormat::FenceInState {
+            match Box::pin(self.switch_format(&mut held)).await {
+                Ok(()) if follows(&mut held) => (),
+                Ok(()) => return Ok(Written::Fenced { by: grant.token }),
+                Err(ClaimError::Higher(by)) => return Ok(Written::Fenced { by }),
+                Err(ClaimError::Failed(reason)) => return Err(reason),
+            }
+        }
+        let mut upload = self.encode(batch, held.state.clone(), rejected_before).await?;
         let mut refusals = 0;
         let written = loop {
-            let error = match Box::pin(upload.send(self.log(), &previous)).await {
+            let error = match Box::pin(upload.send(self, &mut held)).await {
                 Ok(written) => break written,
                 Err(error) => error,
             };
@@ -116,7 +175,8 @@ impl FlowFiles {
             self.hub.world.sleep(RETRY_DELAY).await;
         };
         if matches!(written, Written::Committed { .. }) {
-            self.newest.lock().get_or_insert(upload.commit);
+            held.upkeep_after = self.next_upkeep(&held.state);
+            *slot = Some(held);
         }
         Ok(written)
     }
@@ -124,14 +184,12 @@ impl FlowFiles {
     async fn encode(
         self: &Arc<Self>,
         batch: Batch,
-        previous: &FileCommit,
+        previous: FileCommit,
         rejected_before: u32,
     ) -> Result<Upload, Reason> {
-        let (position, now) =
-            (batch.position.as_ref().map(|position| &*position.0), self.hub.world.unix_micros() / 1000);
-        let (commit, files) = (previous.next_batch(position, nonce_rng().next_u64(), now), Arc::clone(self));
+        let (files, now) = (Arc::clone(self), self.hub.world.unix_micros() / 1000);
         let _permit = ENCODERS.acquire().await;
-        let encoded = spawn_blocking(move || Upload::encode(&files.schema, batch, commit, rejected_before));
+        let encoded = spawn_blocking(move || Upload::encode(&files.schema, batch, &previous, now, rejected_before));
         encoded
             .await
             .map_err(|error| Reason::new(Code::SinkRefuses, format!("cannot encode a Parquet file: {error}")))?
@@ -170,6 +228,10 @@ impl FlowTable for FlowFiles {
 
     fn check(self: Arc<Self>) -> Option<BoxFuture<'static, Result<(), Reason>>> {
         Some(Box::pin(async move { self.log().newest().await.map(drop) }))
+    }
+
+    fn warning(&self) -> Option<Reason> {
+        self.notice.lock().clone()
     }
 }
 

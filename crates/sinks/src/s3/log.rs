@@ -1,13 +1,20 @@
-//! The numbered files of one flow.
+//! The objects of one flow: its state and its numbered files.
 
 use bytes::Bytes;
+use serde::Serialize;
 use tenure_core::{
-    flow::{Reason, files::FileCommit, reason::Code},
+    flow::{
+        Reason,
+        files::{FileCommit, FileFormat, StagedFile},
+        reason::Code,
+    },
     id::FlowId,
 };
-use tracing::warn;
 
-use super::{file, store::ObjectStore};
+use super::{
+    file,
+    store::{ObjectStore, ObjectVersion, to_json},
+};
 
 /// The number of bytes that are first read from the end of a file. They hold the footer of about a hundred columns.
 const TAIL_BYTES: usize = 16 * 1024;
@@ -16,6 +23,15 @@ const TAIL_BYTES: usize = 16 * 1024;
 pub(super) struct FileLog<'l> {
     pub(super) store: &'l ObjectStore,
     pub(super) flow: &'l FlowId,
+}
+
+/// A state of version 2, as it is stored.
+#[derive(Serialize)]
+struct StoredState<'s> {
+    #[serde(flatten)]
+    state: &'s FileCommit,
+    /// Release 0.3.0 does not check the state's version, but expects a number here. It stops, and quotes this text.
+    lost_file: &'static str,
 }
 
 impl FileLog<'_> {
@@ -28,69 +44,79 @@ impl FileLog<'_> {
         format!("_tenure/{}/{name}", self.flow)
     }
 
-    /// Lists the numbers of the files from `first` on.
-    pub(super) async fn numbers(self, first: u64) -> Result<Vec<u64>, Reason> {
-        let names = self.store.list(&format!("{}/", self.flow), &format!("{first:012}")).await?;
-        let number = |name: &String| name.strip_suffix(".parquet").filter(|digits| digits.len() == 12)?.parse().ok();
-        Ok(names.iter().filter_map(number).collect())
+    pub(super) fn state_name(self) -> String {
+        self.own("newest.json")
     }
 
-    /// Reads the copy of the newest footer, which may be behind the files.
-    pub(super) async fn hint(self) -> Result<Option<FileCommit>, Reason> {
-        self.store.read(&self.own("newest.json")).await
+    /// Reads the state object. In version 1, it may be behind the files.
+    pub(super) async fn state(self) -> Result<Option<(FileCommit, ObjectVersion)>, Reason> {
+        self.store.read_with_version(&self.state_name()).await
     }
 
-    /// Saves the hint for a file that has been created. The file counts even if this fails.
-    pub(super) async fn save_hint(self, commit: &FileCommit) {
-        let newer = |hint: Option<FileCommit>| hint.is_none_or(|hint| hint.file < commit.file).then(|| commit.clone());
-        if let Err(reason) = self.store.update(&self.own("newest.json"), newer).await {
-            warn!(flow = %self.flow, %reason, "cannot note the flow's newest file; retrying with its next file");
-        }
+    /// Writes a state of version 2. See [`ObjectStore::replace`].
+    pub(super) async fn write_state(
+        self,
+        state: &FileCommit,
+        expected: Option<&ObjectVersion>,
+    ) -> Result<Option<ObjectVersion>, Reason> {
+        let lost_file = "this needs Tenure 0.4.0 or later: upgrade this node, and do not delete the object";
+        self.store.replace(&self.state_name(), expected, to_json(&StoredState { state, lost_file })).await
     }
 
-    /// Reads the flow's current state.
+    /// Reads the flow's current state, in either version.
     pub(super) async fn newest(self) -> Result<Option<FileCommit>, Reason> {
-        let hint = self.hint().await?;
-        let listed = match self.numbers(hint.as_ref().map_or(0, |hint| hint.file)).await?.into_iter().max() {
-            Some(file) => Some(self.existing_footer(file).await?),
-            None => None,
-        };
-        Ok(FileCommit::newest(listed, hint))
+        let state = self.state().await?.map(|(state, _)| state);
+        if state.as_ref().is_some_and(|state| state.version == FileFormat::FenceInState && !state.is_adopting) {
+            return Ok(state);
+        }
+        Ok(self.last_footer(state.as_ref().map_or(0, |state| state.file)).await?.or(state))
     }
 
-    /// Creates the file for `commit`, and returns the footer of the file that has its number afterwards.
+    /// Lists the numbers and names of the files whose number is higher than `after`.
+    pub(super) async fn files(self, after: u64) -> Result<Vec<(u64, String)>, Reason> {
+        let names = self.store.list(&format!("{}/", self.flow), &format!("{:012}", after + 1)).await?;
+        let files = names.iter().filter_map(|name| Some((number(name)?, format!("{}/{name}", self.flow))));
+        Ok(files.filter(|(number, _)| *number > after).collect())
+    }
+
+    /// Reads the footer of the last file, if its number is higher than `after`.
+    pub(super) async fn last_footer(self, after: u64) -> Result<Option<FileCommit>, Reason> {
+        let Some((number, name)) = self.files(after).await?.into_iter().max() else { return Ok(None) };
+        self.existing_footer(&name, number).await.map(Some)
+    }
+
+    /// True if a file is published and has not been removed. Unlike a read, a listing also finds an archived file.
+    pub(super) async fn has(self, file: &StagedFile) -> Result<bool, Reason> {
+        let (folder, name) = file.name.rsplit_once('/').unwrap_or_default();
+        Ok(self.store.list(folder, name.trim_end_matches(".parquet")).await?.iter().any(|found| found == name))
+    }
+
+    /// Creates the file for `commit` at once, and returns the footer of the file that has its number afterwards.
     pub(super) async fn create(self, commit: &FileCommit, file: Bytes) -> Result<FileCommit, Reason> {
-        if self.store.create(&self.name(commit.file), file).await? {
+        let name = self.name(commit.file);
+        if self.store.create(&name, file).await? {
             Ok(commit.clone())
         } else {
-            self.existing_footer(commit.file).await
+            self.existing_footer(&name, commit.file).await
         }
     }
 
-    async fn existing_footer(self, file: u64) -> Result<FileCommit, Reason> {
-        let gone = || self.store.error(Code::SinkUnreachable, &self.name(file), "the file has just been deleted");
-        self.footer(file).await?.ok_or_else(gone)
+    async fn existing_footer(self, name: &str, number: u64) -> Result<FileCommit, Reason> {
+        let gone = || self.store.error(Code::SinkUnreachable, name, "the file has just been deleted");
+        self.footer(name, number).await?.ok_or_else(gone)
     }
 
-    pub(super) async fn footer(self, number: u64) -> Result<Option<FileCommit>, Reason> {
-        let name = self.name(number);
-        let mut tail = self.store.tail(&name, TAIL_BYTES).await?;
+    pub(super) async fn footer(self, name: &str, number: u64) -> Result<Option<FileCommit>, Reason> {
+        let mut tail = self.store.tail(name, TAIL_BYTES).await?;
         if let Some(length) = tail.as_deref().and_then(file::footer_length).filter(|length| *length > TAIL_BYTES) {
-            tail = self.store.tail(&name, length).await?;
+            tail = self.store.tail(name, length).await?;
         }
-        tail.map(|tail| file::footer(&tail, number).map_err(|why| self.store.error(Code::SinkRefuses, &name, why)))
+        tail.map(|tail| file::footer(&tail, number).map_err(|why| self.store.error(Code::SinkRefuses, name, why)))
             .transpose()
     }
+}
 
-    /// Returns the error for a flow whose newest file was deleted. `position` was stored in that file.
-    pub(super) fn lost(self, file: u64, position: Option<&str>) -> Reason {
-        let remedy = match position.filter(|position| !position.is_empty()) {
-            Some(position) => {
-                format!("choose where to continue with `tenure flow seek`; the file ended at position {position:?}")
-            }
-            None => "continue with `tenure flow restart --from-start`".to_owned(),
-        };
-        let why = format!("the flow's newest file was deleted; exclude it from expiry and compaction, and {remedy}");
-        self.store.error(Code::SinkRefuses, &self.name(file), why)
-    }
+/// Returns the number of a file, given its name within the flow's folder. Returns `None` for any other object.
+fn number(name: &str) -> Option<u64> {
+    name.strip_suffix(".parquet").filter(|digits| digits.len() == 12)?.parse().ok()
 }

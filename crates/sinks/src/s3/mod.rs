@@ -1,23 +1,33 @@
 //! The sink that writes Parquet files to S3. [`tenure_core::flow::files`] describes the protocol.
 
 mod archive;
+mod claim;
 mod column;
 mod file;
 mod gaps;
 mod handle;
 mod log;
+mod multipart;
+mod numbered;
 mod reader;
 mod rejected;
 mod store;
+mod upkeep;
 mod upload;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use futures_util::future::{BoxFuture, try_join_all};
+use parking_lot::Mutex;
 use tenure_codec::record::Cell;
 use tenure_core::{
     flow::{
         Reason, Spec,
+        files::FileFormat,
         spec::{Column, Database, ParquetType, Secret, Sink},
     },
     id::FlowId,
@@ -42,8 +52,12 @@ use crate::{
     convert::round::with_rounded,
     database::{DatabaseHub, DatabaseKind, HubSettings},
     handle::DatabaseSink,
+    registry::OldestRelease,
     rejections::RejectionStreaks,
 };
+
+/// How long a node that has just started waits to learn the releases of the other nodes.
+const RELEASES_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct S3Sinks;
 
@@ -61,12 +75,15 @@ impl DatabaseKind for S3Sinks {
     }
 
     fn start(&self, settings: HubSettings<'_>) -> Result<Arc<dyn DatabaseHub>, Reason> {
-        let HubSettings { address, world, .. } = settings;
+        let HubSettings { address, world, oldest_release, .. } = settings;
         let location = serde_json::from_str(address).expect("the address is a location");
         let store = Arc::new(ObjectStore::new(&location, NODE_LIMITS)?);
         let archive = S3Archive { store: Arc::clone(&store), world: Arc::clone(&world) };
         let ledger = Ledger::new(Box::new(archive), Arc::clone(&world));
-        Ok(Arc::new(S3Hub { store, world, ledger, probed: OnceCell::new() }))
+        let (oldest_release, (probed, flows)) = (oldest_release.clone(), Default::default());
+        let hub = Arc::new(S3Hub { store, world, ledger, probed, oldest_release, flows });
+        hub.world.spawn(Box::pin(upkeep::run(Arc::downgrade(&hub), Arc::clone(&hub.world))));
+        Ok(hub)
     }
 
     fn check_value(&self, name: &str, column: &Column, cell: Cell<'_>, empty_as_null: bool) -> Result<(), String> {
@@ -84,6 +101,37 @@ struct S3Hub {
     ledger: Ledger,
     /// Set once the store has shown that it enforces conditional writes.
     probed: OnceCell<()>,
+    oldest_release: OldestRelease,
+    /// The handles that have claimed a flow in order to run it.
+    flows: Mutex<Vec<Weak<FlowFiles>>>,
+}
+
+impl S3Hub {
+    /// Returns the newest format that every node of the cluster can continue from.
+    fn format(&self) -> FileFormat {
+        FileFormat::readable_by(*self.oldest_release.borrow())
+    }
+
+    /// Like [`S3Hub::format`], but first waits briefly for the releases to be known.
+    async fn known_format(&self) -> FileFormat {
+        let mut oldest = self.oldest_release.clone();
+        tokio::select! {
+            biased;
+            () = async { drop(oldest.wait_for(Option::is_some).await) } => (),
+            () = self.world.sleep(RELEASES_TIMEOUT) => (),
+        }
+        self.format()
+    }
+
+    fn add_flow(&self, flow: Weak<FlowFiles>) {
+        self.flows.lock().push(flow);
+    }
+
+    fn open_flows(&self) -> Vec<Weak<FlowFiles>> {
+        let mut flows = self.flows.lock();
+        flows.retain(|flow| flow.strong_count() > 0);
+        flows.clone()
+    }
 }
 
 impl DatabaseHub for S3Hub {
@@ -102,9 +150,9 @@ impl Hub for S3Hub {
             let (first, store) = (nonce_rng().below(flows.len().max(1) as u64), &*store);
             flows.rotate_left(first as usize);
             let permits = Vec::from_iter(flows.iter().map_while(|_| store.limits.fence_reads.try_acquire().ok()));
-            let reads = Vec::from_iter(flows[..permits.len()].iter().map(|flow| FileLog { store, flow }.hint()));
-            let hints = try_join_all(reads).await?;
-            Ok(flows.into_iter().zip(hints).filter_map(|(flow, hint)| Some((flow, hint?.token))).collect())
+            let reads = Vec::from_iter(flows[..permits.len()].iter().map(|flow| FileLog { store, flow }.state()));
+            let states = try_join_all(reads).await?;
+            Ok(flows.into_iter().zip(states).filter_map(|(flow, state)| Some((flow, state?.0.token))).collect())
         })
     }
 }

@@ -16,14 +16,18 @@ use tenure_core::{
     flow::{Reason, files::FileCommit, gap::Gap, reason::Code, spec::S3Location},
     id::FlowId,
 };
+use tokio::time::{Instant, sleep};
 
 use super::{log::FileLog, rejected, store::ObjectStore};
 
 /// Number of objects that are read at the same time.
 const CONCURRENT_READS: usize = 8;
+/// How long a committed file is waited for.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
+const PUBLISH_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_FILE_BYTES: usize = 1024 * 1024 * 1024;
 
-/// Read-only access to a prefix. Files never change, so a flow's footer defines a snapshot of that flow.
+/// Read-only access to a prefix. Files never change, so a flow's state defines a snapshot of that flow.
 pub struct S3Reader {
     store: ObjectStore,
 }
@@ -45,16 +49,21 @@ impl S3Reader {
     /// Returns the current state of every flow that has written to the prefix.
     ///
     /// # Errors
-    /// Fails if the store cannot be read, or if a flow's newest file was deleted.
+    /// Fails if the store cannot be read.
     pub async fn flows(&self) -> Result<Vec<(FlowId, FileCommit)>, Reason> {
         let folders = [self.store.folders("").await?, self.store.folders("_tenure/").await?].concat();
         let flows = BTreeSet::from_iter(folders.iter().filter_map(|name| FlowId::new(name).ok()));
         let read = async |flow: FlowId| {
             let log = FileLog { store: &self.store, flow: &flow };
-            match log.newest().await? {
-                Some(FileCommit { lost_file: Some(file), position, .. }) => Err(log.lost(file, position.as_deref())),
-                newest => Ok(Vec::from_iter(newest.map(|newest| (flow, newest)))),
+            let newest = log.newest().await?;
+            // The holder publishes a file just after its commit. A file that stays missing may have been loaded.
+            if let Some(file) = newest.as_ref().and_then(|newest| newest.staged.as_deref()) {
+                let end = Instant::now() + PUBLISH_TIMEOUT;
+                while !log.has(file).await? && Instant::now() < end {
+                    sleep(PUBLISH_POLL_INTERVAL).await;
+                }
             }
+            Ok::<_, Reason>(Vec::from_iter(newest.map(|newest| (flow, newest))))
         };
         stream::iter(flows).map(read).buffered(CONCURRENT_READS).try_concat().await
     }
@@ -72,7 +81,7 @@ impl S3Reader {
         mut take: impl FnMut(&mut [Option<String>]),
     ) -> Result<BTreeSet<String>, Reason> {
         let (log, mut found) = (FileLog { store: &self.store, flow }, BTreeSet::new());
-        let names = log.numbers(0).await?.into_iter().filter(|file| *file <= newest.file).map(|file| log.name(file));
+        let names = log.files(0).await?.into_iter().filter(|(file, _)| *file <= newest.file).map(|(_, name)| name);
         let download = async |name: String| self.store.download(&name).await.map(|file| (name, file));
         let mut files = stream::iter(names).map(download).buffered(CONCURRENT_READS);
         while let Some((name, file)) = files.try_next().await? {

@@ -62,14 +62,18 @@ impl Content {
 }
 
 /// The name starts with the end of the records, so that a listing can skip those that have been replayed.
-fn name(RejectedPart { records, file, token }: &RejectedPart) -> String {
-    format!("{FOLDER}{:012}-{}-{file}-{token}.json", records.end, records.start)
+fn name(RejectedPart { records, revision, token }: &RejectedPart) -> String {
+    format!("{FOLDER}{:012}-{}-{revision}-{token}.json", records.end, records.start)
 }
 
 fn parse_name(name: &str) -> Option<RejectedPart> {
     let numbers: Option<Vec<u64>> = name.strip_suffix(".json")?.split(['-', '.']).map(|it| it.parse().ok()).collect();
-    let [end, start, file, lineage, epoch, attempt] = numbers?[..] else { return None };
-    Some(RejectedPart { records: start..end, file, token: Token { lineage, epoch, attempt: attempt.try_into().ok()? } })
+    let [end, start, revision, lineage, epoch, attempt] = numbers?[..] else { return None };
+    Some(RejectedPart {
+        records: start..end,
+        revision,
+        token: Token { lineage, epoch, attempt: attempt.try_into().ok()? },
+    })
 }
 
 /// Returns the names and contents of the objects for a batch's records, which `commit` does not count yet.
@@ -88,8 +92,11 @@ pub(super) fn encode(records: &[Rejected], commit: &FileCommit) -> Vec<(String, 
         });
         bytes += record.weight();
         if bytes >= PART_BYTES || end == commit.rejected + records.len() as u64 {
-            let part =
-                RejectedPart { records: end - entries.len() as u64..end, file: commit.file, token: commit.token };
+            let part = RejectedPart {
+                records: end - entries.len() as u64..end,
+                revision: commit.revision(),
+                token: commit.token,
+            };
             objects.push((name(&part), to_json(&std::mem::take(&mut entries))));
             bytes = 0;
         }

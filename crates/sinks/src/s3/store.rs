@@ -110,15 +110,22 @@ impl ObjectStore {
         Reason::new(code, format!("{}/{name}: {why}", self.url))
     }
 
-    /// Fails unless the store refuses to create an object twice.
+    /// Fails unless the store refuses to create an object twice, and to replace another version than the expected one.
     pub(super) async fn probe(&self) -> Result<(), Reason> {
         let body = Bytes::from_static(b"Tenure tests conditional writes with this object.\n");
-        if self.create(PROBE, body.clone()).await? && self.create(PROBE, body).await? {
-            let why = "the store ignores conditional writes (If-None-Match), so a former holder could overwrite \
-                files; use Amazon S3, or upgrade the store and any proxy in front of it";
-            return Err(self.error(Code::SinkRefuses, PROBE, why));
-        }
-        Ok(())
+        let other = ObjectVersion(UpdateVersion { e_tag: Some(format!("\"{:032}\"", 0)), version: None });
+        let ignored = if self.create(PROBE, body.clone()).await? && self.create(PROBE, body.clone()).await? {
+            "If-None-Match"
+        } else if self.replace(PROBE, Some(&other), body).await?.is_some() {
+            "If-Match"
+        } else {
+            return Ok(());
+        };
+        let why = format!(
+            "the store ignores conditional writes ({ignored}), so a former holder could store records again; use \
+             Amazon S3, or upgrade the store and any proxy in front of it"
+        );
+        Err(self.error(Code::SinkRefuses, PROBE, why))
     }
 
     /// Creates an object. Returns false if it exists, which an earlier attempt of this same call may have caused.
@@ -140,11 +147,6 @@ impl ObjectStore {
             with_hashing(body.len(), async move { client.put_opts(&path, body.into(), mode.into()).await })
         };
         Ok(self.send("writing", name, put).await?.map(|result| ObjectVersion(result.into())))
-    }
-
-    /// This does not use HEAD, because the response to it has no body that names the cause of an error.
-    pub(super) async fn exists(&self, name: &str) -> Result<bool, Reason> {
-        Ok(self.tail(name, 1).await?.is_some())
     }
 
     /// Reads up to `bytes` bytes from the end of an object.
@@ -218,7 +220,7 @@ impl ObjectStore {
 
     /// Sends a request, and repeats it for a few seconds after a transient error. Returns `None` if the object does not
     /// exist, or if the request's condition does not hold.
-    async fn send<T, F: Future<Output = Result<T, Error>>>(
+    pub(super) async fn send<T, F: Future<Output = Result<T, Error>>>(
         &self,
         action: &str,
         name: &str,
@@ -250,7 +252,7 @@ impl ObjectStore {
 
 /// Runs a request with a body of `bytes` bytes. The library hashes the body when the request is first polled, so that
 /// poll happens on a blocking thread if the body is large.
-async fn with_hashing<T: Send + 'static>(
+pub(super) async fn with_hashing<T: Send + 'static>(
     bytes: usize,
     request: impl Future<Output = Result<T, Error>> + Send + 'static,
 ) -> Result<T, Error> {

@@ -1,35 +1,49 @@
-//! Encodes one batch, and commits it by creating its file.
+//! Encodes one batch, and commits it.
 
 use bytes::Bytes;
-use futures_util::future::try_join;
 use tenure_codec::record::Batch;
-use tenure_core::flow::{Reason, files::FileCommit};
+use tenure_core::flow::{
+    Reason,
+    files::{CommitCheck, FileCommit, FileFormat, StagedFile},
+    gap::SinkTime,
+};
 use tenure_pipeline::{
     committer::{all_rejected_reason, too_many_rejected},
-    sink::Written,
+    sink::{Written, nonce_rng},
 };
+use tracing::debug;
 
-use super::{file::Schema, log::FileLog, rejected};
+use super::{
+    claim::{MAX_STATE_ATTEMPTS, keeps_changing, publish},
+    file::Schema,
+    handle::{FlowFiles, HeldState},
+    numbered, rejected,
+    store::ObjectVersion,
+};
 use crate::own_tables::rejected::rejected_record;
 
 /// A batch that is ready to be sent. Sending it again has no further effect.
 pub(super) struct Upload {
-    pub(super) commit: FileCommit,
-    file: Bytes,
+    commit: FileCommit,
+    /// Absent if the batch needs no file.
+    file: Option<Bytes>,
     /// The names and contents of the objects with rejected records that have not been sent yet.
     rejected: Vec<(String, Bytes)>,
     result: Written,
+    /// Whether the batch may have been committed by an earlier attempt.
+    is_unconfirmed: bool,
 }
 
 impl Upload {
-    /// Encodes `batch` as the file for `commit`. `rejected_before` counts the flow's consecutive rejected rows.
+    /// Encodes the batch that follows `previous`. `rejected_before` counts the flow's consecutive rejected rows.
     pub(super) fn encode(
         schema: &Schema,
         batch: Batch,
-        mut commit: FileCommit,
+        previous: &FileCommit,
+        now: SinkTime,
         rejected_before: u32,
     ) -> Result<Upload, Reason> {
-        let Batch { rows, rejected: mut records, replayed, tap, .. } = batch;
+        let Batch { rows, rejected: mut records, replayed, tap, position, .. } = batch;
         let (columns, invalid) = schema.convert(&rows);
         let accepted = rows.len() - invalid.len();
         if let Some(last) = invalid.last()
@@ -40,36 +54,87 @@ impl Upload {
         }
         records.extend(invalid.iter().map(|row| rejected_record(&schema.names, &rows, row, &tap)));
         drop(rows);
+        let position = position.as_ref().map(|position| &*position.0);
+        let mut commit = previous.next_batch(position, accepted > 0, nonce_rng().next_u64(), now);
         // A replay takes the oldest records first, so one number marks all records that have been replayed.
         let ends = replayed.iter().filter_map(|id| id.0.parse::<u64>().ok()?.checked_add(1));
         commit.replayed = ends.fold(commit.replayed, u64::max).min(commit.rejected);
         let rejected = rejected::encode(&records, &commit);
         commit.rejected += records.len() as u64;
         let result = Written::Committed { rows: accepted as u64, rejected: records.len() as u64 };
-        Ok(Upload { file: schema.file(columns, &commit)?, commit, rejected, result })
+        let file = (commit.file > previous.file).then(|| schema.file(columns, &commit)).transpose()?;
+        Ok(Upload { commit, file, rejected, result, is_unconfirmed: false })
     }
 
-    /// Makes one attempt to create the file after `previous`. After an error, another attempt may succeed.
-    pub(super) async fn send(&mut self, log: FileLog<'_>, previous: &FileCommit) -> Result<Written, Reason> {
-        // If files have been deleted, a free number no longer proves that this node still holds the flow.
-        let (hint, has_previous) = try_join(log.hint(), log.store.exists(&log.name(previous.file))).await?;
-        let later = hint.filter(|hint| hint.file > previous.file);
-        let found = if has_previous && later.is_none() {
-            while let Some((name, records)) = self.rejected.last() {
-                log.store.create(&log.own(name), records.clone()).await?;
-                self.rejected.pop();
-            }
-            log.create(&self.commit, self.file.clone()).await?
-        } else {
-            match log.footer(self.commit.file).await?.or(later) {
-                Some(found) => found,
-                None => return Ok(Written::Failed(log.lost(previous.file, previous.position.as_deref()))),
-            }
-        };
-        if let Err(by) = self.commit.outcome(&found) {
-            return Ok(Written::Fenced { by });
+    /// Makes one attempt to commit the batch, and updates `held` if that succeeds. After an error, another attempt may
+    /// succeed.
+    pub(super) async fn send(&mut self, flow: &FlowFiles, held: &mut HeldState) -> Result<Written, Reason> {
+        let log = flow.log();
+        while let Some((name, records)) = self.rejected.last() {
+            log.store.create(&log.own(name), records.clone()).await?;
+            self.rejected.pop();
         }
-        log.save_hint(&self.commit).await;
+        if self.commit.version == FileFormat::FenceInFiles {
+            let found = numbered::commit(log, &self.commit, self.file.clone().expect("every batch has a file")).await?;
+            if found != self.commit {
+                return Ok(Written::Fenced { by: found.token });
+            }
+            held.state = found;
+            return Ok(self.result.clone());
+        }
+        // Each attempt stages the file again, because the store may have discarded the upload during a long outage.
+        let mut commit = self.commit.clone();
+        for _ in 0..MAX_STATE_ATTEMPTS {
+            if self.is_unconfirmed {
+                match log.state().await? {
+                    None => flow.prepare_restore(held)?,
+                    Some((found, version)) => match commit.check(&held.state, &found) {
+                        CommitCheck::Committed => return self.finish(flow, held, found, version).await,
+                        CommitCheck::Unchanged => held.version = Some(version),
+                        CommitCheck::Fenced(by) => {
+                            discard(flow, commit.staged.as_deref()).await;
+                            return Ok(Written::Fenced { by });
+                        }
+                    },
+                }
+            }
+            if let Some(file) = self.file.as_ref().filter(|_| commit.staged.is_none()) {
+                let staged = log.store.stage(log.name(commit.file), file.clone()).await?;
+                commit.staged = Some(Box::new(StagedFile { follows: held.state.position.clone(), ..staged }));
+            }
+            self.is_unconfirmed = true;
+            if let Some(version) = log.write_state(&commit, held.version.as_ref()).await? {
+                return self.finish(flow, held, commit, version).await;
+            }
+        }
+        Err(keeps_changing(log))
+    }
+
+    /// Publishes the file of the committed batch. `stored` is the batch's state, or that of a later claim.
+    async fn finish(
+        &self,
+        flow: &FlowFiles,
+        held: &mut HeldState,
+        stored: FileCommit,
+        version: ObjectVersion,
+    ) -> Result<Written, Reason> {
+        if let Some(file) = &stored.staged {
+            flow.notify(publish(flow.log(), file, true).await?);
+        }
+        // After another claim, the outdated version makes the next batch fail.
+        if stored.revision() == self.commit.revision() {
+            held.version = Some(version);
+        }
+        held.state = self.commit.clone();
         Ok(self.result.clone())
+    }
+}
+
+/// Frees the space of a file that will never be published. A claim publishes any committed file, so this cannot hit one.
+async fn discard(flow: &FlowFiles, file: Option<&StagedFile>) {
+    if let Some(file) = file
+        && let Err(reason) = flow.log().store.abort(file).await
+    {
+        debug!(flow = %flow.log().flow, %reason, "cannot discard an upload; leaving it to the bucket's rules");
     }
 }

@@ -45,7 +45,7 @@ impl OpenS3 {
         self.reader.url().to_owned()
     }
 
-    /// A prefix holds only one table, which exists once a flow has written a file.
+    /// A prefix holds only one table, which exists once a flow has claimed it.
     pub(super) async fn has(&self, _table: &str) -> Result<bool, VerifyError> {
         Ok(!self.reader.flows().await?.is_empty())
     }
@@ -114,6 +114,10 @@ impl OpenS3 {
             };
             found.extend(self.reader.rows(flow, newest, &columns, add).await?);
             error.take().map_or(Ok(()), |error| Err(cannot_copy(error)))?;
+        }
+        // Flows that have stored no rows have no files.
+        if found.is_empty() {
+            return Ok(());
         }
         match columns[1..].iter().find(|wanted| !found.iter().any(|name: &String| name.eq_ignore_ascii_case(wanted))) {
             Some(missing) => Err(VerifyError::Missing(format!(

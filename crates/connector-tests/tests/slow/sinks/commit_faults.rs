@@ -30,9 +30,18 @@ pub(crate) struct CommitFaults {
 
 impl CommitFaults {
     pub(crate) fn start(port: u16) -> CommitFaults {
+        CommitFaults::at(port, &LAST_MESSAGE)
+    }
+
+    /// Treats a message that contains one of these `patterns` as the last one of a batch.
+    pub(crate) fn at(port: u16, patterns: &'static [&'static [u8]]) -> CommitFaults {
         let (cut, (thaw, thawed)) = (Arc::<Mutex<Vec<Cut>>>::default(), mpsc::channel());
         let (scheduled, thawed) = (Arc::clone(&cut), Mutex::new(thawed));
-        CommitFaults { proxy: FaultProxy::scripted(port, move |link| forward(link, &scheduled, &thawed)), cut, thaw }
+        CommitFaults {
+            proxy: FaultProxy::scripted(port, move |link| forward(link, patterns, &scheduled, &thawed)),
+            cut,
+            thaw,
+        }
     }
 
     /// Schedules one cut, for an upcoming batch.
@@ -55,19 +64,24 @@ impl CommitFaults {
     }
 }
 
-/// Byte patterns that identify the last message of a batch, for PostgreSQL (two kinds), MongoDB, MySQL and a Parquet file.
+/// Byte patterns that identify the last message of a batch, for PostgreSQL (two kinds), MongoDB, MySQL and S3.
 const LAST_MESSAGE: [&[u8]; 5] = [
     b"WITH advanced AS (UPDATE tenure_flow_fence",
     b"FROM tenure_packed_commit_v1(",
     b"commitTransaction",
     b"\x03COMMIT",
-    b"\0\0PAR1",
+    br#""staged":{"#,
 ];
 
-fn forward(link: &ProxyLink, scheduled: &Mutex<Vec<Cut>>, thawed: &Mutex<mpsc::Receiver<()>>) -> io::Result<()> {
+fn forward(
+    link: &ProxyLink,
+    patterns: &[&[u8]],
+    scheduled: &Mutex<Vec<Cut>>,
+    thawed: &Mutex<mpsc::Receiver<()>>,
+) -> io::Result<()> {
     loop {
         let (towards, bytes) = link.receive()?;
-        let is_last = LAST_MESSAGE.iter().any(|last| memchr::memmem::find(&bytes, last).is_some());
+        let is_last = patterns.iter().any(|last| memchr::memmem::find(&bytes, last).is_some());
         let cut = if towards == Towards::Server && is_last { scheduled.lock().unwrap().pop() } else { None };
         match cut {
             None => link.send(towards, &bytes)?,

@@ -1,13 +1,23 @@
 //! Tests the `s3` sink against a real MinIO server. DuckDB reads the files.
 
 mod holders;
+mod loaders;
 mod stores;
+mod upgrade;
 mod values;
 
-use std::sync::{Arc, LazyLock};
+use std::{
+    sync::{
+        Arc, LazyLock,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
+use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
-use tenure_pipeline::sink::FlowSink;
+use tenure_core::moment::Moment;
+use tenure_pipeline::{sink::FlowSink, world::World};
 use tenure_sinks::registry::Sinks;
 use tenure_testbed::{
     minio::{ACCESS_KEY, Minio, SECRET_KEY},
@@ -15,7 +25,10 @@ use tenure_testbed::{
 };
 
 use super::{commit_faults::CommitFaults, faults::Server};
-use crate::support::sinks::{Claim, Database, first_claim, open, select_with, sinks, spec};
+use crate::support::{
+    sinks::{Claim, Database, first_claim, open, select_with, sinks, spec},
+    world,
+};
 
 static SERVER: LazyLock<Minio> = LazyLock::new(Minio::start);
 
@@ -46,6 +59,40 @@ crate::archive_contract!(super::Lake::on(&super::SERVER);
 crate::value_contract!(super::Lake::on(&super::SERVER));
 crate::fault_contract!(super::Lake::on(&super::SERVER));
 
+const STATE: &str = "t/_tenure/f/newest.json";
+
+/// A clock that starts at midnight on 1 March 2030, and that only the test advances. Its timers fire almost at once.
+#[derive(Default)]
+struct SteppedClock(AtomicU64);
+
+impl SteppedClock {
+    fn advance_minutes(&self, minutes: u64) {
+        self.0.fetch_add(minutes * 60_000, Ordering::Relaxed);
+    }
+
+    fn sinks(self: &Arc<Self>) -> Sinks {
+        Sinks::new("tenure/a/1", self.clone())
+    }
+}
+
+impl World for SteppedClock {
+    fn now(&self) -> Moment {
+        Moment(1 + self.0.load(Ordering::Relaxed))
+    }
+
+    fn unix_micros(&self) -> i64 {
+        (1_898_553_600_000 + self.now().0 as i64) * 1000
+    }
+
+    fn sleep(&self, span: Duration) -> BoxFuture<'static, ()> {
+        world().sleep(span.min(Duration::from_millis(20)))
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        world().spawn(task);
+    }
+}
+
 /// One test's bucket.
 struct Lake<'s> {
     server: &'s Minio,
@@ -60,9 +107,13 @@ impl Lake<'_> {
 
     /// Opens the flow `f` in a process of its own, with `settings` in place of the default ones.
     fn open(&self, settings: Value) -> Arc<dyn FlowSink> {
+        self.open_in(&sinks("a/1"), settings)
+    }
+
+    fn open_in(&self, sinks: &Sinks, settings: Value) -> Arc<dyn FlowSink> {
         let mut sink = self.sink(json!({ "n": { "at": "/n", "type": "bigint" } }));
         sink["s3"].as_object_mut().unwrap().extend(settings.as_object().unwrap().clone());
-        open(&sinks("a/1"), &spec("f", sink))
+        open(sinks, &spec("f", sink))
     }
 
     fn open_through(&self, proxy: &FaultProxy) -> Arc<dyn FlowSink> {
@@ -80,6 +131,11 @@ impl Lake<'_> {
 
     fn delete_file(&self, number: usize) {
         self.run(&format!("DELETE t/f/{number:012}.parquet"));
+    }
+
+    /// Returns the state object of the flow `f`.
+    fn state(&self) -> Value {
+        self.server.request(&[], &format!("{}/{STATE}", self.bucket)).parse().unwrap()
     }
 }
 
@@ -124,7 +180,8 @@ impl Database for Lake<'_> {
     }
 
     fn break_table(&self) {
-        self.delete_file(self.files());
+        let quota = ["-X", "PUT", "-d", r#"{"quota":1,"size":1,"quotatype":"hard"}"#];
+        self.server.request(&quota, &format!("minio/admin/v3/set-bucket-quota?bucket={}", self.bucket));
     }
 
     fn respelled_table(&self, columns: Value) -> Value {

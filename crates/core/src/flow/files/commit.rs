@@ -1,4 +1,4 @@
-//! The state of a flow that each file's footer holds, and how claims and batches change it.
+//! The state of a flow, and how claims and batches change it.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,25 +8,58 @@ use crate::{
         scope::{FormerPosition, ScopeSwitch, Switched},
     },
     token::{Holder, Token},
+    version::Release,
 };
 
-/// The version of the footer and of the layout of a flow's objects.
-pub const FILE_FORMAT_VERSION: u32 = 1;
+/// The version of a flow's state and of the protocol that changes it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+#[serde(try_from = "u32", into = "u32")]
+pub enum FileFormat {
+    /// Version 1, in which the newest file is the fence.
+    FenceInFiles = 1,
+    /// Version 2, in which the state object is the fence.
+    FenceInState = 2,
+}
 
-/// The state of a flow after one file. The newest file's state is the flow's fence.
+impl FileFormat {
+    /// Returns the newest format that all nodes can read, if the `oldest` of their releases is known.
+    pub fn readable_by(oldest: Option<Release>) -> FileFormat {
+        if oldest >= Some(Release(0, 4, 0)) { FileFormat::FenceInState } else { FileFormat::FenceInFiles }
+    }
+}
+
+impl TryFrom<u32> for FileFormat {
+    type Error = &'static str;
+
+    fn try_from(version: u32) -> Result<FileFormat, &'static str> {
+        match version {
+            1 => Ok(FileFormat::FenceInFiles),
+            2 => Ok(FileFormat::FenceInState),
+            _ => Err("it was written by a later release of Tenure; upgrade this node"),
+        }
+    }
+}
+
+impl From<FileFormat> for u32 {
+    fn from(format: FileFormat) -> u32 {
+        format as u32
+    }
+}
+
+/// The state of a flow after a claim or a batch. Each file's footer has a copy.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct FileCommit {
-    /// See [`FILE_FORMAT_VERSION`].
-    pub version: u32,
-    /// The number in the file's name, from 1.
+    /// The format of this state.
+    pub version: FileFormat,
+    /// The number in the name of the newest file, or 0 before the first file.
     pub file: u64,
     /// The highest fencing token that has been claimed.
     pub token: Token,
     /// The process that claimed the token, as 32 hexadecimal digits.
     pub holder: String,
-    /// The number of the last batch. Unlike `file`, it does not count claims.
+    /// The number of the last batch.
     pub seq: u64,
-    /// Identifies the last batch, so that its writer recognises the file after a lost response.
+    /// Identifies the last batch, so that its writer recognises the commit after a lost response.
     pub nonce: u64,
     /// The position from which the feed resumes.
     pub position: Option<String>,
@@ -40,11 +73,31 @@ pub struct FileCommit {
     pub rejected: u64,
     /// The rejected records below this number have been replayed.
     pub replayed: u64,
-    /// The number of a file that was deleted while it was the newest. It is kept until the user chooses a position.
-    pub lost_file: Option<u64>,
     /// The positions in the record fields that the flow has used before. Release 0.3.0 drops them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former: Vec<FormerPosition>,
+    /// Read this through [`FileCommit::revision`].
+    #[serde(default)]
+    revision: u64,
+    /// The file of the last batch, until it is known to be published.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub staged: Option<Box<StagedFile>>,
+    /// Whether the folder may have files that this state does not know of. See [`FileCommit::adopt`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_adopting: bool,
+}
+
+/// A multipart upload that has its only part, and waits to be completed.
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
+pub struct StagedFile {
+    /// The file's name below the sink's prefix.
+    pub name: String,
+    /// The store's ID of the upload.
+    pub upload: String,
+    /// The store's ID of the part.
+    pub part: String,
+    /// The flow's position before the file's records.
+    pub follows: Option<String>,
 }
 
 /// A request to raise a flow's fence.
@@ -62,25 +115,39 @@ pub struct FileClaim<'c> {
     pub carried: &'c [String],
 }
 
-/// The reason why a claim must not create a file.
+/// The next step of a claim that [adopts](FileCommit::adopt) existing files.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Adoption {
+    /// The flow has no files, so the claim is complete.
+    NoFiles,
+    /// Create a file without rows and with this footer, so that a holder of version 1 finds its next number taken. Then
+    /// decide again with the file that has this number.
+    Seal(FileCommit),
+    /// Claim this state instead.
+    ContinueFrom(FileCommit),
+}
+
+/// What the stored state says about a batch whose conditional write did not report success.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum FileRefusal {
-    /// The newest file has this higher token, or the same token with another holder.
-    Higher(Token),
-    /// The file with this number was deleted while it held the flow's position.
-    Lost(u64),
+pub enum CommitCheck {
+    /// An earlier attempt has committed the batch.
+    Committed,
+    /// The state has only been refreshed, so the write can be repeated on its new version.
+    Unchanged,
+    /// Another claim has come first.
+    Fenced(Token),
 }
 
 impl FileClaim<'_> {
-    /// Returns the footer of the claim's file, which follows `newest`.
+    /// Returns the state that follows `newest` in the given format. Publish the file of `newest` before writing it.
     ///
     /// # Errors
-    /// Fails if the flow has a newer holder, or if it would resume from a position that may be wrong.
-    pub fn after(self, newest: Option<&FileCommit>, at: SinkTime) -> Result<FileCommit, FileRefusal> {
+    /// Returns the stored token if it is higher, or if another holder has the same token.
+    pub fn after(self, newest: Option<&FileCommit>, version: FileFormat, at: SinkTime) -> Result<FileCommit, Token> {
         let FileClaim { token, holder, origin, about, carried } = self;
         let first = FileCommit {
-            version: FILE_FORMAT_VERSION,
-            file: 1,
+            version,
+            file: 0,
             token,
             holder: holder.to_string(),
             seq: 0,
@@ -91,42 +158,27 @@ impl FileClaim<'_> {
             at,
             rejected: 0,
             replayed: 0,
-            lost_file: None,
             former: Vec::new(),
+            revision: 0,
+            staged: None,
+            is_adopting: version == FileFormat::FenceInState,
         };
-        let Some(newest) = newest else { return Ok(first) };
+        let Some(newest) = newest else { return Ok(first.next(false)) };
         if newest.token >= token && !newest.is_held_by(token, holder) {
-            return Err(FileRefusal::Higher(newest.token));
+            return Err(newest.token);
         }
-        let (mut position, mut lost_file) = (newest.position.clone(), newest.lost_file);
-        if origin > newest.origin {
-            (position, lost_file) = (None, None);
-        }
+        let mut position = newest.position.clone().filter(|_| origin <= newest.origin);
         let is_reset = position.is_none() && origin > 0 && origin >= newest.origin;
         let (mut origin, mut former) = (origin.max(newest.origin), newest.former.clone());
         if let Some((to, from)) = about.zip(newest.about.as_deref()).filter(|(to, from)| to != from) {
-            // The position of a lost file may be wrong, so it is neither remembered nor carried over.
-            let stored = position.as_deref().filter(|_| lost_file.is_none());
-            let switched = ScopeSwitch { from, position: stored, to, carried, is_reset }.decide(former);
+            let switched = ScopeSwitch { from, position: position.as_deref(), to, carried, is_reset }.decide(former);
             Switched { position, former } = switched;
-            lost_file = lost_file.filter(|_| !carried.is_empty());
             origin += u64::from(!is_reset);
         }
-        if let (Some(file), Some(_)) = (lost_file, about) {
-            return Err(FileRefusal::Lost(file));
-        }
-        Ok(FileCommit {
-            file: newest.file + 1,
-            token,
-            holder: first.holder,
-            position,
-            origin,
-            about: first.about.or_else(|| newest.about.clone()),
-            at,
-            lost_file,
-            former,
-            ..*newest
-        })
+        let (holder, about) = (first.holder, first.about.or_else(|| newest.about.clone()));
+        let is_adopting = newest.is_adopting || newest.version != version;
+        let claimed = FileCommit { version, token, holder, position, origin, about, at, former, ..newest.clone() };
+        Ok(FileCommit { is_adopting, ..claimed }.next(false))
     }
 }
 
@@ -136,27 +188,63 @@ impl FileCommit {
         self.token == token && self.holder == holder.to_string()
     }
 
-    /// Returns the footer of the holder's next batch. Without a `position`, the stored one is kept.
+    /// Returns a number that increases with every claim and every batch. In version 1, that is the file's number.
+    pub fn revision(&self) -> u64 {
+        self.revision.max(self.file)
+    }
+
+    fn next(self, has_rows: bool) -> FileCommit {
+        let has_file = has_rows || self.version == FileFormat::FenceInFiles;
+        let revision = if self.version == FileFormat::FenceInState { self.revision() + 1 } else { 0 };
+        FileCommit { file: self.file + u64::from(has_file), revision, staged: None, ..self }
+    }
+
+    /// Returns the state after the holder's next batch. Without a `position`, the stored one is kept. The batch needs a
+    /// file if [`FileCommit::file`] has changed.
     #[must_use]
-    pub fn next_batch(&self, position: Option<&str>, nonce: u64, at: SinkTime) -> FileCommit {
+    pub fn next_batch(&self, position: Option<&str>, has_rows: bool, nonce: u64, at: SinkTime) -> FileCommit {
         let position = position.or(self.position.as_deref()).map(str::to_owned);
-        FileCommit { file: self.file + 1, seq: self.seq + 1, nonce, position, at, ..self.clone() }
+        FileCommit { seq: self.seq + 1, nonce, position, at, is_adopting: false, ..self.clone() }.next(has_rows)
     }
 
-    /// Decides the outcome of a batch whose number is taken by a file with the footer `found`. The batch is committed
-    /// if an earlier attempt created that file.
+    /// Decides the outcome of this batch, which was meant to replace `previous`, from the state that was `found`.
+    pub fn check(&self, previous: &FileCommit, found: &FileCommit) -> CommitCheck {
+        if (found.seq, found.nonce) == (self.seq, self.nonce) {
+            CommitCheck::Committed
+        } else if (found.revision, found.token, &found.holder) == (previous.revision, previous.token, &previous.holder)
+            && found.version == FileFormat::FenceInState
+        {
+            CommitCheck::Unchanged
+        } else {
+            CommitCheck::Fenced(found.token)
+        }
+    }
+
+    /// Continues a claim whose state has been written with `is_adopting`. `later` is the footer of the last file, if its
+    /// number is higher than this state's. There can be such a file if the flow has used version 1, or if its state was
+    /// deleted.
     ///
-    /// # Errors
-    /// Returns the token that has fenced the batch.
-    pub fn outcome(&self, found: &FileCommit) -> Result<(), Token> {
-        if found == self { Ok(()) } else { Err(found.token) }
+    /// A holder of version 1 reads the state before each file, and stops if it has version 2. At most one more file can
+    /// therefore arrive, and the seal takes that file's number.
+    pub fn adopt(&self, later: Option<FileCommit>) -> Adoption {
+        match later {
+            None if self.file == 0 => Adoption::NoFiles,
+            // Batches without rows have no file, so the deleted state may have had a higher revision.
+            Some(last) if last.version == FileFormat::FenceInState => {
+                let revision = last.revision.max(self.revision).max(self.at.unsigned_abs());
+                Adoption::ContinueFrom(FileCommit { revision, ..last })
+            }
+            later => {
+                let last = later.unwrap_or_else(|| self.clone());
+                Adoption::Seal(FileCommit { version: FileFormat::FenceInState, is_adopting: false, ..last }.next(true))
+            }
+        }
     }
 
-    /// Returns a flow's state from the footer of its last `listed` file, and from the `hint`. The hint is a copy of a
-    /// footer that is saved after its file, so a hint that is ahead of the files proves that a file was deleted.
-    pub fn newest(listed: Option<FileCommit>, hint: Option<FileCommit>) -> Option<FileCommit> {
-        let ahead = hint.filter(|hint| listed.as_ref().is_none_or(|listed| listed.file < hint.file));
-        ahead.map(|hint| FileCommit { lost_file: Some(hint.file), ..hint }).or(listed)
+    /// Returns this state as it is once its file has been published.
+    #[must_use]
+    pub fn published(&self) -> FileCommit {
+        FileCommit { staged: None, ..self.clone() }
     }
 
     /// Returns what the gap ledger needs to know about a fence that is about to be claimed.
@@ -167,7 +255,7 @@ impl FileCommit {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{FileFormat::*, *};
 
     fn claim(epoch: u64) -> FileClaim<'static> {
         FileClaim {
@@ -180,16 +268,18 @@ mod tests {
     }
 
     #[test]
-    fn a_flow_cannot_start_without_a_seek_if_its_newest_file_is_lost() {
-        let first = claim(1).after(None, 0).unwrap();
-        let second = first.next_batch(Some("7"), 1, 0);
-        assert_eq!(FileCommit::newest(Some(second.clone()), Some(first.clone())).as_ref(), Some(&second));
-        let lost = FileCommit::newest(Some(first), Some(second));
-        assert_eq!(claim(2).after(lost.as_ref(), 0), Err(FileRefusal::Lost(2)));
-        let stopped = FileClaim { about: None, ..claim(2) }.after(lost.as_ref(), 0).unwrap();
-        assert_eq!(claim(3).after(Some(&stopped), 0), Err(FileRefusal::Lost(2)));
-        let sought = FileClaim { origin: 9, ..claim(3) }.after(Some(&stopped), 0).unwrap();
-        assert_eq!((sought.file, sought.position, sought.lost_file), (4, None, None));
+    fn only_a_batch_with_rows_takes_a_file_number() {
+        let first = claim(1).after(None, FenceInState, 0).unwrap();
+        let empty = first.next_batch(Some("7"), false, 1, 0);
+        let full = empty.next_batch(None, true, 2, 0);
+        let second = claim(2).after(Some(&full), FenceInState, 0).unwrap();
+        assert_eq!([first, empty, full, second].map(|it| (it.file, it.revision())), [(0, 1), (0, 2), (1, 3), (1, 4)]);
+    }
+
+    #[test]
+    fn version_2_is_used_only_if_every_node_is_known_to_read_it() {
+        let oldest = [None, Some(Release(0, 3, 9)), Some(Release(0, 4, 0))];
+        assert_eq!(oldest.map(FileFormat::readable_by), [FenceInFiles, FenceInFiles, FenceInState]);
     }
 
     #[test]
@@ -197,7 +287,7 @@ mod tests {
         let stored = r#"{"version":1,"file":2,"token":{"lineage":1,"epoch":1,"attempt":0},
             "holder":"00000000000000000000000000000001","seq":1,"nonce":5,"position":"7","origin":0,
             "about":"parquet /n","at":9,"rejected":0,"replayed":0,"lost_file":null}"#;
-        let expected = claim(1).after(None, 0).unwrap().next_batch(Some("7"), 5, 9);
+        let expected = claim(1).after(None, FenceInFiles, 0).unwrap().next_batch(Some("7"), false, 5, 9);
         assert_eq!(serde_json::from_str::<FileCommit>(stored).unwrap(), expected);
     }
 }

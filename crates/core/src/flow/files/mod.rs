@@ -1,15 +1,27 @@
 //! The decisions of a sink that stores each batch as a file in an object store.
 //!
-//! A flow's files are numbered consecutively, and the store creates each number only once. Every file has a footer with
-//! the flow's fencing token and position, so creating the file is the commit. A claim takes the next number with a file
-//! that has no rows. The former holder then finds its next number taken, and stops.
+//! One small object holds a flow's state, which includes its fencing token and its position. Every write of the state is
+//! conditional on the version that its writer knows, so a claim stops the former holder. A batch takes three steps:
+//!
+//! 1. The holder *stages* the file as a multipart upload, which readers cannot see.
+//! 2. It writes the state, which names that upload. This is the commit.
+//! 3. It *publishes* the file by completing the upload. A claim does so too, in case the holder has died.
+//!
+//! An upload can be completed only once, so a file never appears again after a loader has removed it. No step reads a
+//! data file.
+//!
+//! # Format version 1
+//!
+//! In release 0.3.0, creating the next numbered file is the commit, and a claim creates a file without rows. The state
+//! object is only a copy of a footer, which may be behind. Flows use that version for as long as such a node may take
+//! them over. The first claim of version 2 then [adopts](FileCommit::adopt) the files.
 
 mod commit;
 mod pace;
 mod rejected;
 
 pub use self::{
-    commit::{FILE_FORMAT_VERSION, FileClaim, FileCommit, FileRefusal},
+    commit::{Adoption, CommitCheck, FileClaim, FileCommit, FileFormat, StagedFile},
     pace::{
         BufferUse, FileContents, MAX_FILE_BATCH_BYTES, SHORT_FILE_PERIOD, is_store_saturated, is_upload_stalled,
         upload_offset,

@@ -1,6 +1,6 @@
 //! Decides which objects with rejected records belong to a committed batch.
 //!
-//! A batch's rejected records are uploaded before its file. If the file is never created, the objects stay behind, and
+//! A batch's rejected records are uploaded before its commit. If the batch is never committed, the objects stay behind, and
 //! a later batch uses the same record numbers. Replaying both copies would store a record twice.
 
 use std::{cmp::Reverse, ops::Range};
@@ -13,19 +13,19 @@ use crate::token::Token;
 pub struct RejectedPart {
     /// The numbers of the records.
     pub records: Range<u64>,
-    /// The number that the batch's file was meant to get.
-    pub file: u64,
+    /// The [revision](FileCommit::revision) that the batch was meant to get.
+    pub revision: u64,
     /// The batch's fencing token.
     pub token: Token,
 }
 
 impl FileCommit {
-    /// Returns those of the `parts` that were committed up to this file and are not completely replayed, oldest first.
+    /// Returns those of the `parts` that were committed up to this state and are not completely replayed, oldest first.
     ///
-    /// A failed batch is followed by a claim, so the next batch has a higher file number. Of the parts that overlap,
-    /// the one with the highest file number is therefore the committed one.
+    /// A failed batch is followed by a claim, so the next batch has a higher revision. Of the parts that overlap,
+    /// the one with the highest revision is therefore the committed one.
     pub fn committed_parts(&self, mut parts: Vec<RejectedPart>) -> Vec<RejectedPart> {
-        parts.sort_by_key(|part| Reverse((part.file, part.records.start)));
+        parts.sort_by_key(|part| Reverse((part.revision, part.records.start)));
         let mut end = self.rejected;
         parts.retain(|part| {
             let is_committed = part.records.end <= end;

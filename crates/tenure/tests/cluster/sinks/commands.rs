@@ -115,9 +115,8 @@ async fn the_commands_that_inspect_and_repair_a_flow_work_on_s3() {
     delete(&destination.query("SELECT filename FROM 'trades/*/*.parquet' WHERE seq = 3"));
     prints(&node, "verify -f f.json --sequence seq --per _flow", 1, "missing: 3");
 
-    delete(server.keys(bucket).last().expect("the newest file"));
+    server.keys(bucket).iter().filter(|key| key.ends_with(".parquet")).for_each(|key| drop(delete(key)));
     prints(&node, "flow resume f", 0, "");
-    node.reports("newest file was deleted").await;
-    prints(&node, "flow seek f 5 --yes", 0, "");
     node.until("the flow runs again", async || node.view().await["state"] == "running").await;
+    assert_eq!(node.view().await["position"], "5");
 }

@@ -4,24 +4,11 @@ use serde_json::json;
 use tenure_fleet::feeds::FeedPlan;
 use tenure_testbed::{mysql::MySqlFlavour, size::size};
 
-use super::Destination;
+use super::{Destination, catch_up};
 use crate::support::{
     cluster::{Bed, TIMEOUT, figure, until},
     person::{move_to, says, write},
 };
-
-/// Waits until every flow runs on `node`, and has stored the records that its feed has produced by now.
-async fn catch_up(bed: &mut Bed, node: &str) {
-    let api = bed.api();
-    for (id, last) in bed.server.produced() {
-        until(&format!("{id} has stored record {last} from {node}"), TIMEOUT, async || {
-            let flow = api.flow(&id).await.unwrap_or_default();
-            let position = flow["position"].as_str().and_then(|position| position.parse().ok());
-            flow["state"] == "running" && flow["node"] == node && position >= Some(last)
-        })
-        .await;
-    }
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_row_is_stored_once_despite_node_failures_on_mysql_mariadb_and_s3() {
@@ -40,7 +27,7 @@ async fn each_row_is_stored_once_despite_node_failures_on_mysql_mariadb_and_s3()
     };
     write(bed, "flows.json", String::from_iter((0..6).map(flow)));
     says(bed, "apply -f flows.json", 0, "");
-    catch_up(bed, "n2").await;
+    catch_up(bed, Some("n2")).await;
     bed.add("worker").await;
     let ids = Vec::from_iter(bed.all_feeds()).join(" ");
     for fault in 0..faults {
@@ -48,7 +35,7 @@ async fn each_row_is_stored_once_despite_node_failures_on_mysql_mariadb_and_s3()
         let (name, other) = (bed.fleet.name(victim).to_owned(), bed.fleet.name(3 - victim).to_owned());
         move_to(bed, &ids, &name).await;
         if is_freeze { bed.fleet.freeze(victim) } else { bed.fleet.kill(victim) }.expect("the signal is sent");
-        catch_up(bed, &other).await;
+        catch_up(bed, Some(&other)).await;
         if is_freeze { bed.fleet.thaw(victim).expect("the node continues") } else { bed.start(victim).await }
     }
 
@@ -73,7 +60,7 @@ async fn each_row_is_stored_once_despite_node_failures_on_mysql_mariadb_and_s3()
 
     ids.split(' ').for_each(|id| says(bed, &format!("flow resume {id}"), 0, ""));
     bed.server.stop_production();
-    catch_up(bed, "n3").await;
+    catch_up(bed, Some("n3")).await;
     for (destination, sent) in all.iter().zip(Vec::from_iter(bed.server.produced().into_values()).chunks(2)) {
         assert_eq!(summary(destination), format!("{0}\t{0}\t{0}\n{1}\t{1}\t{1}", sent[0], sent[1]));
         figure(format!("{}: {faults} kills and freezes, {} rows, each once", destination.name(), sent[0] + sent[1]));

@@ -5,6 +5,7 @@ mod failover;
 mod mysql_tls;
 #[cfg(feature = "nats")]
 mod s3_broker;
+pub(crate) mod s3_lake;
 mod s3_memory;
 mod s3_pace;
 
@@ -13,6 +14,21 @@ use tenure_testbed::{
     minio::{ACCESS_KEY, Minio, SECRET_KEY},
     mysql::{MySqlFlavour, MySqlServer},
 };
+
+use crate::support::cluster::{Bed, TIMEOUT, until};
+
+/// Waits until every flow has stored the records that its feed has produced by now, and runs on `node` if one is given.
+pub(crate) async fn catch_up(bed: &mut Bed, node: Option<&str>) {
+    let api = bed.api();
+    for (id, last) in bed.server.produced() {
+        until(&format!("{id} has stored record {last} from {node:?}"), TIMEOUT, async || {
+            let flow = api.flow(&id).await.unwrap_or_default();
+            let position = flow["position"].as_str().and_then(|position| position.parse().ok());
+            flow["state"] == "running" && node.is_none_or(|node| flow["node"] == node) && position >= Some(last)
+        })
+        .await;
+    }
+}
 
 /// A server, and its database or bucket.
 pub(crate) enum Destination {
@@ -46,10 +62,7 @@ impl Destination {
             Destination::Database(server, name) => {
                 json!({ "mysql": { "url": { "value": server.url(name) }, "table": "trades", "columns": columns } })
             }
-            Destination::Bucket(server, name) => json!({ "s3": {
-                "url": format!("s3://{name}/trades"), "endpoint": server.endpoint(), "every": "1s", "columns": columns,
-                "access_key": { "value": ACCESS_KEY }, "secret_key": { "value": SECRET_KEY },
-            } }),
+            Destination::Bucket(server, name) => s3_sink(server, name, columns),
         }
     }
 
@@ -62,4 +75,11 @@ impl Destination {
             }
         }
     }
+}
+
+fn s3_sink(server: &Minio, bucket: &str, columns: &Value) -> Value {
+    json!({ "s3": {
+        "url": format!("s3://{bucket}/trades"), "endpoint": server.endpoint(), "every": "1s", "columns": columns,
+        "access_key": { "value": ACCESS_KEY }, "secret_key": { "value": SECRET_KEY },
+    } })
 }

@@ -1,10 +1,7 @@
-//! Lost responses, frozen uploads, races between holders, and deleted files.
-
-use std::time::Instant;
+//! Lost responses, frozen uploads, and races between holders.
 
 use futures_util::future::join_all;
 use serde_json::json;
-use tenure_core::grant::Grant;
 use tenure_pipeline::sink::{ClaimError, Written, archive::RejectedOrder};
 use tenure_testbed::size::size;
 
@@ -19,37 +16,38 @@ use crate::{
     },
 };
 
+/// The ends of the requests that stage a file, commit it and publish it.
+pub(super) const STEPS: [&[&[u8]]; 3] = [&[b"\0\0PAR1"], &[br#""staged":{"#], &[b"</CompleteMultipartUpload>"]];
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upload_creates_exactly_one_file_even_if_its_response_is_lost() {
-    let (lake, faults) = (Lake::on(&SERVER), CommitFaults::start(SERVER.port));
-    faults.cut_once(Cut::BeforeTheResponse);
-    let (sink, g) = first_claim(lake.open_through(&faults.proxy)).await;
-    for (seq, cut) in (1..).zip([Cut::BeforeTheLastMessage, Cut::BeforeTheResponse, Cut::LeavingAZombie]) {
-        faults.cut_once(cut);
-        assert_eq!(write(&sink, &g, seq, rows([seq as i64])).await, committed(1, 0));
-        assert!(faults.has_cut());
+async fn a_batch_creates_exactly_one_file_even_if_any_of_its_requests_or_responses_is_lost() {
+    for step in STEPS {
+        let (lake, faults) = (Lake::on(&SERVER), CommitFaults::at(SERVER.port, step));
+        let (sink, g) = first_claim(lake.open_through(&faults.proxy)).await;
+        for (seq, cut) in (1..).zip([Cut::BeforeTheLastMessage, Cut::BeforeTheResponse, Cut::LeavingAZombie]) {
+            faults.cut_once(cut);
+            assert_eq!(write(&sink, &g, seq, rows([seq as i64])).await, committed(1, 0));
+            assert!(faults.has_cut());
+        }
+        assert_eq!((lake.numbers(), lake.files(), sink.warning()), (vec![1, 2, 3], 3, None));
     }
-    assert_eq!((lake.numbers(), lake.files()), (vec![1, 2, 3], 4));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delayed_upload_stores_nothing_after_another_node_has_claimed_the_flow() {
-    let (lake, faults) = (Lake::on(&SERVER), CommitFaults::start(SERVER.port));
+    let (lake, faults) = (Lake::on(&SERVER), CommitFaults::at(SERVER.port, STEPS[0]));
     let old = first_claim(lake.open_through(&faults.proxy)).await;
     faults.cut_once(Cut::Freezing);
     let frozen = start_write(&old, 1, at("2", rejecting(&["stale", "stale"], rows([1, 2]))));
     eventually("the upload freezes", || faults.has_cut()).await;
 
-    let (new, g, start) = (lake.open(json!({})), grant("f", 2, 2), Instant::now());
-    while let Err(error) = new.claim(&g).await {
-        assert!(start.elapsed() < 4 * support::TIMEOUT, "{error}");
-    }
-    println!("the claim took {:.1?}", start.elapsed());
+    let (new, g) = (lake.open(json!({})), grant("f", 2, 2));
+    assert_eq!(new.claim(&g).await, claimed(0, None));
     assert_eq!(write(&new, &g, 1, rejecting(&["a", "b", "c"], rows([1, 2, 3]))).await, committed(3, 3));
     faults.thaw();
-    assert!(!matches!(frozen.await.unwrap(), Written::Committed { .. }));
-    assert_eq!(lake.numbers(), [1, 2, 3]);
-    assert_eq!(SERVER.query(&lake.bucket, "SELECT count(DISTINCT filename) FROM 't/*/*.parquet'"), "1");
+    assert_eq!(frozen.await.unwrap(), fenced(2));
+    assert_eq!((lake.numbers(), lake.files()), (vec![1, 2, 3], 1));
+    assert!(!SERVER.request(&[], &format!("{}?uploads=", lake.bucket)).contains("<UploadId>"));
     assert_eq!(texts(&rejected(&new, "f", RejectedOrder::OldestFirst).await), ["a", "b", "c"]);
 }
 
@@ -83,34 +81,6 @@ async fn each_row_is_stored_once_when_several_nodes_compete_for_a_flow() {
     println!("{} claims, {} fenced writes", epochs.get(), fenced_writes.get());
     assert!(fenced_writes.get() > 0);
     assert_eq!(lake.numbers(), Vec::from_iter(1..=last));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deleting_the_newest_file_stops_the_flow_until_a_seek() {
-    let lake = Lake::on(&SERVER);
-    let (sink, g) = lake.claim().await;
-    assert_eq!(write(&sink, &g, 1, at("1", rows([1]))).await, committed(1, 0));
-    assert_eq!(write(&sink, &g, 2, at("2", rows([2]))).await, committed(1, 0));
-    lake.delete_file(3);
-    assert_refuses(&failure(write(&sink, &g, 3, rows([3])).await), "newest file was deleted");
-    assert_refuses(&claim_failure(&lake.open(json!({})), 2).await, r#"ended at position "2""#);
-    assert_eq!(sink.fence(&grant("f", 3, 1)).await, Ok(()), "the flow can still be suspended or removed");
-    assert_refuses(&claim_failure(&sink, 4).await, "000000000003.parquet");
-    assert_eq!(sink.claim(&Grant { origin: 7, ..grant("f", 5, 1) }).await, claimed(2, None));
-    assert_eq!(lake.numbers(), [1]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_former_holder_cannot_write_even_after_compaction_deletes_a_newer_file() {
-    let lake = Lake::on(&SERVER);
-    let ((old, g), new, h) = (lake.claim().await, lake.open(json!({})), grant("f", 2, 2));
-    new.claim(&h).await.unwrap();
-    assert_eq!(write(&new, &h, 1, at("1", rows([1]))).await, committed(1, 0));
-    lake.delete_file(2);
-    assert_eq!(write(&old, &g, 1, rows([1])).await, fenced(2));
-    lake.delete_file(1);
-    lake.run("DELETE t/_tenure/f/newest.json");
-    assert_eq!((new.claim(&grant("f", 3, 2)).await, lake.numbers()), (claimed(1, Some("1")), vec![1]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -5,9 +5,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde_json::{Map, json};
 use tenure_core::flow::reason::Code;
 use tenure_system::access::FlowAccess;
-use tenure_testbed::proxy::{FaultProxy, Towards};
+use tenure_testbed::{
+    minio::KMS_KEY,
+    proxy::{FaultProxy, Towards},
+};
 
-use super::{Lake, SERVER};
+use super::{Lake, SERVER, STATE};
 use crate::support::{eventually, sinks::*};
 
 /// Starts a proxy that passes each piece of a response through `rewrite`.
@@ -71,6 +74,26 @@ async fn an_upload_of_a_finite_feed_is_retried_after_an_access_denied_error() {
     assert_eq!((written.await.unwrap(), lake.numbers()), (committed(1, 0), vec![1]));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn files_are_encrypted_as_requested_in_a_bucket_with_object_lock() {
+    let lake = Lake { bucket: "locked".to_owned(), ..Lake::on(&SERVER) };
+    SERVER.request(&["-X", "PUT", "-H", "x-amz-bucket-object-lock-enabled: true"], "locked");
+    let rule = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\
+        <Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule></ObjectLockConfiguration>";
+    SERVER.request(&["-X", "PUT", "-d", rule], "locked?object-lock=");
+    for (seq, encryption, expected) in [(1, json!("aes256"), "AES256"), (2, json!({ "kms_key": KMS_KEY }), "aws:kms")] {
+        let (sink, g) = (lake.open(json!({ "encryption": encryption })), grant("f", seq, 1));
+        sink.claim(&g).await.unwrap();
+        assert_eq!(write(&sink, &g, seq, rows([seq as i64])).await, committed(1, 0));
+        for key in [&format!("t/f/{seq:012}.parquet"), STATE] {
+            let headers = SERVER.request(&["--head"], &format!("locked/{key}"));
+            assert!(headers.contains(&format!("X-Amz-Server-Side-Encryption: {expected}")), "{headers}");
+            assert!(headers.contains("COMPLIANCE"), "{headers}");
+        }
+    }
+    assert_eq!(lake.numbers(), [1, 2]);
+}
+
 #[tokio::test]
 async fn a_flow_needs_permission_to_use_the_aws_credentials_of_its_node() {
     let flow = spec("f", json!({ "s3": { "url": "s3://lake/t", "endpoint": "http://127.0.0.1:1" } }));
@@ -100,6 +123,7 @@ async fn the_newest_file_is_found_beyond_the_first_page_of_a_listing() {
     let lake = Lake::on(&SERVER);
     let (sink, g) = lake.claim().await;
     assert_eq!(write(&sink, &g, 1, at("1", rows([1]))).await, committed(1, 0));
-    SERVER.request(&["-X", "PUT", "-d", "x", "--parallel"], &format!("{}/t/f/000000000002-[1-1001]", lake.bucket));
+    SERVER.request(&["-X", "PUT", "-d", "x", "--parallel"], &format!("{}/t/f/000000000001-[1-1001]", lake.bucket));
+    lake.run(&format!("DELETE {STATE}"));
     assert_eq!(sink.claim(&grant("f", 2, 1)).await, claimed(1, Some("1")));
 }

@@ -258,7 +258,7 @@ impl S3Sink {
         let responses = if source.repeats_requests { "at the end of each response or page, " } else { "" };
         let files = format!(
             "files: {} a day for each flow ({cause}); a file is also written {responses}at {} MiB of records, when \
-             the node is short of memory, and at each start, retry and stop",
+             the node is short of memory, and when the flow starts or stops",
             per_day(period),
             MAX_FILE_BATCH_BYTES >> 20
         );
@@ -321,14 +321,12 @@ impl SinkSettings for S3Sink {
     }
 
     fn fencing_reason(&self) -> &'static str {
-        "the store creates each file name only once, and a new holder takes the flow's next name \
-         before it writes"
+        "a file becomes visible only after a conditional write of the flow's state, which a new holder changes first"
     }
 
     fn notes(&self, document: &Document) -> Vec<String> {
-        let newest =
-            "the flow's newest file holds its position, so expiry rules and compaction must not delete that file";
-        self.delay_and_files(document).into_iter().chain([newest.to_owned()]).collect()
+        let state = "the flow's position is in the folder `_tenure/`, so loaders and expiry rules must leave it alone";
+        self.delay_and_files(document).into_iter().chain([state.to_owned()]).collect()
     }
 }
 

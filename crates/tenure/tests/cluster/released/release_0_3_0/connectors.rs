@@ -2,15 +2,20 @@
 //! pairs a broker with a sink, so that every server is started only once.
 
 use reqwest::Method;
+use rustix::process::Signal;
 use serde_json::{Value, json};
+use tenure_fleet::feeds::FeedPlan;
 use tenure_testbed::{mongodb::MongoDb, mysql::MySqlFlavour};
 
-use super::{NEW, OLD, mixed_cluster};
+use super::{NEW, OLD, VERSION, mixed_cluster};
 use crate::{
     brokers::Topic,
-    sinks::Destination,
+    sinks::{
+        Destination, catch_up,
+        s3_lake::{apply_lake_flows, assert_each_row_once},
+    },
     support::{
-        cluster::{TIMEOUT, until},
+        cluster::{Bed, TIMEOUT, figure, program, released, until},
         person::{command, move_to, says, write},
         upgraded::get,
     },
@@ -72,4 +77,34 @@ async fn a_flow_from_mqtt_to_mongodb_can_move_between_old_and_new_nodes() {
     fields["seq"] = json!("/seq");
     let sink = json!({ "url": { "value": server.url() + "/d" }, "collection": "trades", "fields": fields });
     move_back_and_forth(&Topic::mqtt(), json!({ "mongodb": sink })).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn s3_flows_store_each_row_once_during_a_rolling_upgrade() {
+    let Destination::Bucket(server, bucket) = &Destination::bucket() else { unreachable!() };
+    let bed = &mut Bed::without_nodes(&[], &FeedPlan { rate: 200.0, ..FeedPlan::new(4) });
+    for role in ["all", "worker"] {
+        let node = bed.plan(role);
+        bed.fleet.plan_mut(node).program = released(VERSION);
+        bed.start(node).await;
+    }
+    apply_lake_flows(bed, server, bucket, &json!({})).await;
+    let versions = || {
+        let state = |id| server.request(&[], &format!("{bucket}/trades/_tenure/{id}/newest.json")).parse::<Value>();
+        ["f000", "f001", "f002", "f003"].map(|id| state(id).expect("JSON")["version"].as_u64().expect("a version"))
+    };
+    for (node, signal) in [(1, Signal::KILL), (0, Signal::TERM)] {
+        bed.even().await;
+        catch_up(bed, None).await;
+        assert_eq!(versions(), [1; 4], "a node of 0.3.0 can still take the flows");
+        bed.end(node, signal).await;
+        bed.fleet.plan_mut(node).program = program();
+        bed.start(node).await;
+    }
+    until("every flow has the new format", TIMEOUT, async || versions() == [2; 4]).await;
+    catch_up(bed, None).await;
+    bed.server.stop_production();
+    catch_up(bed, None).await;
+    let rows = assert_each_row_once(bed, |sql| server.query(bucket, sql));
+    figure(format!("an upgrade from {VERSION} under load: {rows} rows in S3, each once"));
 }

@@ -1,0 +1,137 @@
+//! The requests of one holder, in the order in which the `s3` sink sends them.
+
+use tenure_core::{
+    flow::files::{Adoption, CommitCheck, FileClaim, FileCommit, FileFormat, RejectedPart, StagedFile},
+    token::{Holder, Token},
+};
+
+use super::{FileModel, FileProtocol, FileWorld, StateWrite, StoredFile};
+
+/// What a holder does next. A `FileCommit` is the state as the holder knows it.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub(super) enum HolderStage {
+    /// Reads the state.
+    Starting,
+    /// Publishes the file of the state that the claim replaces.
+    Recovering(StateWrite),
+    Claiming(StateWrite),
+    /// Lists the files.
+    Adopting(FileCommit),
+    /// Creates the file with the second footer.
+    Sealing(FileCommit, FileCommit),
+    /// Stores the next batch's rejected record, and stages its file. In version 1, reads the state instead.
+    Holding(FileCommit),
+    Committing(StateWrite),
+    /// Reads the state after a commit that did not report success.
+    Checking(StateWrite),
+    /// Publishes the file of the second state, which the holder has found or written.
+    Publishing(FileCommit, FileCommit),
+    /// Creates a file of version 1.
+    Creating(StoredFile),
+    /// Copies that file's footer to the state object. A timeout skips this.
+    Copying(FileCommit),
+    Stopped,
+}
+
+use HolderStage::*;
+
+impl FileModel {
+    /// Performs a holder's next request, and returns its next stage. Returns `None` if it has nothing to do.
+    pub(super) fn request(self, world: &mut FileWorld, holder: usize) -> Option<HolderStage> {
+        let token = Token::first(1, holder as u64 + 1);
+        let claim = FileClaim { token, holder: Holder(holder as u128), origin: 0, about: Some(""), carried: &[] };
+        let claim_state = |stored: Option<FileCommit>, base: Option<&FileCommit>| {
+            let Ok(new) = claim.after(base, FileFormat::FenceInState, 0) else { return Stopped };
+            let has_file = stored.as_ref().is_some_and(|stored| stored.staged.is_some());
+            if has_file { Recovering((stored, new)) } else { Claiming((stored, new)) }
+        };
+        let claim_file = |newest: Option<FileCommit>| match claim.after(newest.as_ref(), FileFormat::FenceInFiles, 0) {
+            Ok(new) if newest.is_none_or(|it| it.version == FileFormat::FenceInFiles) => Creating((new, None)),
+            _ => Stopped,
+        };
+        let adopt = |world: &mut FileWorld, state: FileCommit, later| match state.adopt(later) {
+            Adoption::NoFiles => claimed(world, state),
+            Adoption::Seal(seal) if self.protocol == FileProtocol::NoSeal => claim_state(Some(state), Some(&seal)),
+            Adoption::Seal(seal) => Sealing(state, seal),
+            Adoption::ContinueFrom(last) => claim_state(Some(state), Some(&last)),
+        };
+        Some(match world.stages[holder].clone() {
+            Stopped => return None,
+            Starting if self.is_upgrade && holder == 0 => claim_file(world.newest()),
+            Starting => claim_state(world.state.clone(), world.state.as_ref()),
+            Recovering(write) => {
+                if self.protocol != FileProtocol::ClaimWithoutPublishing {
+                    self.publish(world, write.0.as_ref()?);
+                }
+                Claiming(write)
+            }
+            Claiming(write) if !self.write_state(world, &write) => Starting,
+            Claiming((_, state)) if state.is_adopting => Adopting(state),
+            Claiming((_, state)) => claimed(world, state),
+            Adopting(state) => {
+                let later = world.last_footer(state.file);
+                adopt(world, state, later)
+            }
+            Sealing(state, seal) => {
+                let found = world.create((seal, None));
+                adopt(world, state, Some(found))
+            }
+            Holding(held) => self.begin_batch(world, holder, held)?,
+            Committing(write) if self.write_state(world, &write) => Publishing(write.1.clone(), write.1),
+            Committing(write) => Checking(write),
+            Checking((held, new)) => {
+                let found = world.state.clone()?;
+                match new.check(held.as_ref()?, &found) {
+                    CommitCheck::Committed => Publishing(new, found),
+                    CommitCheck::Unchanged => Committing((Some(found), new)),
+                    CommitCheck::Fenced(_) => Stopped,
+                }
+            }
+            Publishing(held, found) => {
+                self.publish(world, &found);
+                world.confirmed = world.confirmed.max(held.seq);
+                Holding(held)
+            }
+            Creating(file) => match world.create(file.clone()) {
+                found if found == file.0 => Copying(found),
+                found if file.1.is_none() => claim_file(Some(found)),
+                _ => Stopped,
+            },
+            Copying(footer) => {
+                if world.state.as_ref().is_none_or(|it| it.version == FileFormat::FenceInFiles && it.file < footer.file)
+                {
+                    world.state = Some(footer.clone());
+                }
+                world.confirmed = world.confirmed.max(footer.seq);
+                claimed(world, footer)
+            }
+        })
+    }
+
+    fn begin_batch(self, world: &mut FileWorld, holder: usize, held: FileCommit) -> Option<HolderStage> {
+        let row = held.position.as_ref().map_or(0, |position| position.parse().expect("a number")) + 1;
+        if row > self.records {
+            return None;
+        }
+        let mut new = held.next_batch(Some(&row.to_string()), true, holder as u64 + 1, 0);
+        new.rejected += 1;
+        let part = RejectedPart { records: held.rejected..new.rejected, revision: new.revision(), token: new.token };
+        world.parts.insert((holder, part.revision), part);
+        if new.version == FileFormat::FenceInFiles {
+            let is_later = |state: &FileCommit| state.version != new.version || state.file >= new.file;
+            return Some(if world.state.as_ref().is_some_and(is_later) { Stopped } else { Creating((new, Some(row))) });
+        }
+        let upload = format!("{holder}.{row}");
+        world.staged.insert(upload.clone(), (new.clone(), Some(row)));
+        new.staged = Some(Box::new(StagedFile { upload, ..StagedFile::default() }));
+        if self.protocol == FileProtocol::PublishingFirst {
+            self.publish(world, &new);
+        }
+        Some(Committing((Some(held), new)))
+    }
+}
+
+fn claimed(world: &mut FileWorld, state: FileCommit) -> HolderStage {
+    world.claimed = world.claimed.max(Some(state.token));
+    Holding(state)
+}
