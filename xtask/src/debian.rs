@@ -34,6 +34,7 @@ pub(crate) const FOR_TESTS: &[Package] = &[
     ("pgbouncer", &["pgbouncer"]),
     ("chromium", &["chromium", "chromium-browser", "google-chrome"]),
     ("curl", &["curl"]),
+    ("faketime", &["faketime"]),
     ("jq", &["jq"]),
     ("openssl", &["openssl"]),
     ("python3", &["python3"]),

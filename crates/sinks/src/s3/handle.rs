@@ -11,7 +11,7 @@ use tenure_core::{
         files::{FileClaim, FileCommit, FileFormat},
         gap::FenceBefore,
         reason::Code,
-        spec::S3Sink,
+        spec::{FilePartition, S3Sink},
     },
     grant::{Grant, Permit, Validity},
     id::FlowId,
@@ -47,6 +47,7 @@ pub(super) struct FlowFiles {
     about: Box<str>,
     schema: Schema,
     period: Duration,
+    pub(super) partition: Option<FilePartition>,
     /// Absent after a failed write, because the rejected records of that write may be stored under the next revision.
     /// Only a claim may take that revision.
     pub(super) held: tokio::sync::Mutex<Option<HeldState>>,
@@ -65,7 +66,16 @@ pub(super) struct HeldState {
 impl FlowFiles {
     pub(super) fn new(hub: Arc<S3Hub>, spec: &Spec, sink: &S3Sink) -> FlowFiles {
         let (flow, about, schema, period) = (spec.id.clone(), position_scope(spec), Schema::of(sink), sink.period());
-        FlowFiles { hub, flow, about, schema, period, held: Default::default(), notice: Mutex::default() }
+        FlowFiles {
+            hub,
+            flow,
+            about,
+            schema,
+            period,
+            partition: sink.partition,
+            held: Default::default(),
+            notice: Mutex::default(),
+        }
     }
 
     pub(super) fn log(&self) -> FileLog<'_> {
@@ -123,6 +133,7 @@ impl FlowFiles {
         };
         let now = || hub.world.unix_micros() / 1000;
         if stored.as_ref().is_none_or(|(state, _)| state.version == FileFormat::FenceInFiles)
+            && self.partition.is_none()
             && hub.known_format().await == FileFormat::FenceInFiles
             && let Some(raised) = numbered::claim(log, claim, &self.schema, now()).await?
         {

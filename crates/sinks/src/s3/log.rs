@@ -7,9 +7,11 @@ use tenure_core::{
         Reason,
         files::{FileCommit, FileFormat, StagedFile},
         reason::Code,
+        spec::FilePartition,
     },
     id::FlowId,
 };
+use time::UtcDateTime;
 
 use super::{
     file,
@@ -37,6 +39,14 @@ struct StoredState<'s> {
 impl FileLog<'_> {
     pub(super) fn name(self, file: u64) -> String {
         format!("{}/{file:012}.parquet", self.flow)
+    }
+
+    /// Returns the name of a batch's file, which includes the folders of its partition.
+    pub(super) fn partitioned_name(self, commit: &FileCommit, partition: Option<FilePartition>) -> String {
+        let Some(partition) = partition else { return self.name(commit.file) };
+        let time = UtcDateTime::from_unix_timestamp(commit.at / 1000).unwrap_or(UtcDateTime::UNIX_EPOCH);
+        let hour = if partition == FilePartition::Hour { format!("hour={:02}/", time.hour()) } else { String::new() };
+        format!("{}/date={}/{hour}{:012}.parquet", self.flow, time.date(), commit.file)
     }
 
     /// Returns the full name of one of Tenure's own objects for this flow.
@@ -118,5 +128,8 @@ impl FileLog<'_> {
 
 /// Returns the number of a file, given its name within the flow's folder. Returns `None` for any other object.
 fn number(name: &str) -> Option<u64> {
+    let mut parts = name.rsplit('/');
+    let name =
+        parts.next().filter(|_| parts.all(|folder| folder.starts_with("date=") || folder.starts_with("hour=")))?;
     name.strip_suffix(".parquet").filter(|digits| digits.len() == 12)?.parse().ok()
 }

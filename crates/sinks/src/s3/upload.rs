@@ -99,7 +99,7 @@ impl Upload {
                 }
             }
             if let Some(file) = self.file.as_ref().filter(|_| commit.staged.is_none()) {
-                let staged = log.store.stage(log.name(commit.file), file.clone()).await?;
+                let staged = log.store.stage(log.partitioned_name(&commit, flow.partition), file.clone()).await?;
                 commit.staged = Some(Box::new(StagedFile { follows: held.state.position.clone(), ..staged }));
             }
             self.is_unconfirmed = true;

@@ -113,3 +113,20 @@ async fn a_deleted_state_is_restored_by_the_holder_or_from_the_newest_file() {
     assert_eq!(write(&new, &h, 3, rows([3])).await, committed(1, 0));
     assert_eq!(lake.numbers(), [1, 2, 3]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn files_are_numbered_across_partitions_and_changes_of_partition() {
+    let (lake, clock) = (Lake::on(&SERVER), Arc::<SteppedClock>::default());
+    let steps = [(json!(null), 0), (json!("day"), 24 * 60 - 1), (json!("day"), 1), (json!("hour"), 5 * 60)];
+    for (seq, (partition, minutes)) in (1..).zip(steps) {
+        clock.advance_minutes(minutes);
+        let (sink, g) = (lake.open_in(&clock.sinks(), json!({ "partition": partition })), grant("f", seq, 1));
+        sink.claim(&g).await.unwrap();
+        assert_eq!(write(&sink, &g, seq, at(&seq.to_string(), rows([seq as i64]))).await, committed(1, 0));
+    }
+    let folders = ["", "date=2030-03-01/", "date=2030-03-02/", "date=2030-03-02/hour=05/"];
+    let expected = Vec::from_iter((1..).zip(folders).map(|(n, folder)| format!("t/f/{folder}{n:012}.parquet")));
+    assert_eq!(Vec::from_iter(lake.tables().into_iter().filter(|key| key.starts_with("t/f/"))), expected);
+    lake.run(&format!("DELETE {STATE}"));
+    assert_eq!(lake.open(json!({})).claim(&grant("f", 5, 1)).await, claimed(4, Some("4")));
+}

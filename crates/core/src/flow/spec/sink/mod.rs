@@ -18,7 +18,7 @@ pub use self::{
     mongodb::{FieldType, MongoDbSink},
     mysql::MySqlSink,
     postgres::{CommitLayout, Postgres},
-    s3::{ParquetType, S3Encryption, S3Location, S3Sink},
+    s3::{FilePartition, ParquetType, S3Encryption, S3Location, S3Sink},
     serve::Serve,
     settings::{MAX_LINGER_PERIOD, PositionStore, SinkCapabilities, SinkSettings},
     sqlite::{ONE_MACHINE, Sqlite},

@@ -57,6 +57,10 @@ pub struct S3Sink {
     /// 32 MiB. Default: `5m`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub every: Option<Span>,
+    /// Puts each file into a folder `date=YYYY-MM-DD`, or `date=YYYY-MM-DD/hour=HH`, by the time at which it is written,
+    /// in UTC. Default: no such folders.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub partition: Option<FilePartition>,
     /// Maps each column name to the source of its value. The types are `text` (the default), `integer`, `bigint`,
     /// `double`, `boolean`, `numeric(p,s)`, `date`, `timestamptz` and `json`. Default: a single column, `record`, that
     /// holds the entire record.
@@ -66,6 +70,16 @@ pub struct S3Sink {
     /// Default: `false`, which rejects such a record.
     #[serde(default, skip_serializing_if = "is_default")]
     pub empty_as_null: bool,
+}
+
+/// The period that one folder of files covers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum FilePartition {
+    /// One folder for each day.
+    Day,
+    /// One folder for each hour, within that of its day.
+    Hour,
 }
 
 /// The server-side encryption of objects in S3.
@@ -175,6 +189,7 @@ impl S3Sink {
             ("sink.s3", Release(0, 3, 0)),
             ("sink.s3.encryption", Release(0, 4, 0)),
             ("sink.s3.external_id", Release(0, 4, 0)),
+            ("sink.s3.partition", Release(0, 4, 0)),
             ("sink.s3.role_arn", Release(0, 4, 0)),
         ],
         secret_fields: &["access_key", "secret_key"],
