@@ -41,6 +41,8 @@ pub(super) struct CarryOver {
     pub(super) repeats: Option<Box<Repeats>>,
     /// Present if the flow has read any rows.
     pub(super) monitor: Option<Box<DataMonitor>>,
+    /// Whether the flow writes files, and has stored a row.
+    pub(super) has_stored_rows: bool,
 }
 
 /// The state that is kept between a flow's stop and its restart, for all flows on a node.

@@ -5,6 +5,7 @@ mod acks;
 mod backlogs;
 mod connectors;
 mod conversation;
+mod file_periods;
 mod http_data;
 mod interruptions;
 mod linger;

@@ -2,12 +2,26 @@
 
 use std::time::Duration;
 
-use crate::{flow::gap::STALL_THRESHOLD, id::FlowId, moment::Rng};
+use crate::{
+    flow::{Reason, gap::STALL_THRESHOLD, reason::Code},
+    id::FlowId,
+    moment::Rng,
+};
 
 /// Maximum size of one file's records in memory. The record that crosses the limit is still accepted.
 pub const MAX_FILE_BATCH_BYTES: usize = 32 * 1024 * 1024;
 /// The period between files while a user is waiting to see the records.
 pub const SHORT_FILE_PERIOD: Duration = Duration::from_secs(2);
+
+/// The number of consecutive connections without progress after which a flow writes its file and reports the failure.
+const MAX_BRIEF_INTERRUPTIONS: u32 = 4;
+
+/// Returns true if a flow keeps collecting records for its file after a connection has ended for this `reason`.
+/// `failures` counts this connection, and those before it since the flow last made progress. A feed that seems to be down
+/// must not look healthy until the file is due.
+pub fn is_brief_interruption(reason: &Reason, failures: u32) -> bool {
+    matches!(reason.code, Code::SourceClosed | Code::SourceFailed) && failures <= MAX_BRIEF_INTERRUPTIONS
+}
 
 /// The kinds of record in one or more batches.
 #[derive(Clone, Copy, Debug)]

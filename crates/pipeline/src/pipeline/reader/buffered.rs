@@ -162,6 +162,9 @@ impl BufferedReader {
 
     fn poll_live(&mut self, cx: &mut Context<'_>, writer: &mut Writer, parts: &Parts) -> Poll<()> {
         let is_at_end = self.feeder.is_at_end;
+        if let Some(reader) = &mut self.live.reader {
+            reader.is_collecting = writer.collects_across_reconnects(parts) && !writer.is_idle();
+        }
         let polled = self.live.poll(cx, |now| is_at_end.then(|| writer.intake.last_activity(now, parts)));
         let Some(reader) = &mut self.live.reader else { return polled };
         reader.is_continuous |= writer.has_recovered() && reader.is_working();
@@ -180,9 +183,14 @@ impl BufferedReader {
 impl FeedReader for BufferedReader {
     fn state(&self) -> ReaderState {
         let is_open = self.feeding == Feeding::Yes && self.live.reader.as_ref().is_some_and(|it| it.is_working());
+        let reconnects =
+            self.feeding == Feeding::Yes && self.live.reader.as_ref().is_some_and(|it| it.is_briefly_interrupted());
         ReaderState {
             is_open,
-            awaits_commit: !is_open || self.feeder.awaits_commit || self.is_crowded || self.feeder.is_comparing(),
+            awaits_commit: !(is_open || reconnects)
+                || self.feeder.awaits_commit
+                || self.is_crowded
+                || self.feeder.is_comparing(),
             ..ReaderState::default()
         }
     }

@@ -155,8 +155,11 @@ impl Feeder {
             };
             // Another connection has delivered what this one has missed before the stored position.
             let event = event.filter(|_| !self.overlap.as_ref().is_some_and(|it| it.precedes_position(pass.at.offset)));
-            // An event is reported and released by itself, so that a failed write neither repeats nor hides it.
-            self.awaits_commit = event.is_some() && !writer.is_idle()
+            // An event is reported and released by itself, so that a failed write neither repeats nor hides it. That
+            // would cost a file for each reconnect, so a flow that writes files accepts a repeated report.
+            let may_repeat =
+                matches!(event, Some(BacklogEvent::Interrupted(_))) && writer.collects_across_reconnects(parts);
+            self.awaits_commit = event.is_some() && !may_repeat && !writer.is_idle()
                 || self.overlap.as_mut().is_some_and(|it| !it.admit(&entry, &pass.at, writer.is_idle()));
             if self.awaits_commit {
                 break;
@@ -200,6 +203,7 @@ impl Feeder {
                 self.follows_loss |= event.missing().is_some();
                 writer.report_backlog_event(event, pass.at.arrived, parts);
                 if !self.follows_loss {
+                    note_position(pass, writer.intake.pending.position.clone());
                     writer.count_skipped_records(pass.at.position.as_ref().map(|it| &*it.text), parts);
                 }
                 break;

@@ -15,6 +15,7 @@ use tenure_core::{
     flow::{
         OnLeaseLoss, Reason, Spec,
         backlog::BacklogAdmission,
+        files::is_brief_interruption,
         reason::Code,
         supervisor::{INITIAL_BACKOFF, MAX_BACKOFF, backoff, made_progress, next_request, was_healthy},
     },
@@ -82,6 +83,8 @@ pub(in crate::pipeline) struct LiveReader {
     pub(super) is_continuous: bool,
     /// Whether records may be missing between the stored position and this reader's next entry in the backlog.
     pub(super) follows_break: bool,
+    /// Whether the writer has records that wait for their file, and will not report a brief outage.
+    pub(super) is_collecting: bool,
 }
 
 enum Step {
@@ -104,6 +107,8 @@ struct Outage {
     is_reported: bool,
     /// Whether the ledger has a gap for this outage anyway.
     is_recorded: bool,
+    /// Whether a connection has just ended, and the next one is expected to work.
+    is_brief: bool,
 }
 
 impl LiveReader {
@@ -156,6 +161,7 @@ impl LiveReader {
             is_within_record: false,
             is_continuous: false,
             follows_break: true,
+            is_collecting: false,
         }
     }
 
@@ -196,6 +202,11 @@ impl LiveReader {
     /// True if the reader is connected, or is between two requests.
     pub(super) fn is_working(&self) -> bool {
         self.outage.is_none() && self.arrived != 0 && !matches!(self.step, Step::Ended)
+    }
+
+    /// True if the reader is reconnecting, and the writer need not commit its records because of that.
+    pub(super) fn is_briefly_interrupted(&self) -> bool {
+        self.outage.as_ref().is_some_and(|outage| outage.is_brief) && !matches!(self.step, Step::Ended)
     }
 
     /// True if the reader has read a complete response, and waits to send the next request.
@@ -387,17 +398,19 @@ impl LiveReader {
     fn failed(&mut self, reason: Reason) {
         let now = self.world.now();
         self.failures = self.failures.saturating_add(1);
-        let minimum = if self.appender.is_delayed(now) { Duration::ZERO } else { REPORT_TIMEOUT };
+        let was_open = matches!(self.step, Step::Reading);
+        let is_brief = self.is_collecting && was_open && is_brief_interruption(&reason, self.failures);
+        let minimum = if is_brief || self.appender.is_delayed(now) { Duration::ZERO } else { REPORT_TIMEOUT };
         self.step = match reason.code {
             Code::SourceEnded => Step::Ended,
             _ => Step::Waiting(self.world.sleep(backoff(self.failures, &mut self.rng).max(minimum))),
         };
         match &mut self.outage {
-            Some(outage) => outage.reason = reason,
+            Some(outage) => (outage.reason, outage.is_brief) = (reason, false),
             None => {
                 // A window records its own interruptions, and the takeover has a gap for the rest of this outage.
                 let is_recorded = self.arrived == 0 || self.is_warm();
-                self.outage = Some(Box::new(Outage { since: now, reason, is_reported: false, is_recorded }));
+                self.outage = Some(Box::new(Outage { since: now, reason, is_reported: false, is_recorded, is_brief }));
             }
         }
     }

@@ -16,6 +16,7 @@ mod live;
 mod messages;
 mod paced;
 mod renewal;
+mod reopening;
 mod requests;
 mod silence;
 mod slots;

@@ -8,7 +8,10 @@ use tenure_core::flow::{
     reads::{MAX_READ_PAUSE, MIN_OVERLAPPED_BYTES, pauses_reads},
 };
 
-use super::{FeedReader, connection::Connection, inlet::Inlet, messages::MessageProgress, requests::Requests};
+use super::{
+    FeedReader, connection::Connection, inlet::Inlet, messages::MessageProgress, reopening::Reopener,
+    requests::Requests,
+};
 use crate::{
     entries::EntryQueue,
     gauge::PipelinePhase,
@@ -35,6 +38,8 @@ pub(in crate::pipeline) struct PacedReader {
     messages: Option<Box<MessageProgress>>,
     /// Present for an HTTP source, which may make many requests during one run of the flow.
     requests: Option<Box<Requests>>,
+    /// Present if the source can be opened again before its records are committed.
+    reopener: Option<Box<Reopener>>,
     /// Present while reading waits for the write in flight. The timer limits that wait.
     pause: Option<BoxFuture<'static, ()>>,
     /// See [`ReaderState::is_catching_up`].
@@ -52,6 +57,7 @@ impl PacedReader {
             acknowledges: parts.spec.source.capabilities().acknowledges,
             messages: None,
             requests,
+            reopener: Reopener::of(parts, started),
             pause: None,
             is_catching_up: false,
             read_bytes: 0,
@@ -62,6 +68,7 @@ impl PacedReader {
     pub(in crate::pipeline) fn read_from(&mut self, mut source: Box<dyn Source>, writer: &mut Writer, parts: &Parts) {
         writer.intake.secrets = source.secrets();
         self.messages = MessageProgress::of(&mut *source, parts);
+        self.reopener.iter_mut().for_each(|reopener| reopener.opened(writer, parts));
         writer.intake.decode(&self.connection.open(source), parts);
     }
 
@@ -85,6 +92,39 @@ impl PacedReader {
             inlet.reject_unfinished();
         }
         Poll::Ready(result)
+    }
+
+    fn poll_source(&mut self, cx: &mut Context<'_>, intake: &mut Intake, parts: &Parts) -> Poll<Result<(), Reason>> {
+        self.pause.take_if(|timer| timer.as_mut().poll(cx).is_ready());
+        if !self.connection.is_open() || self.pause.is_some() {
+            return Poll::Pending;
+        }
+        if let Some(reason) = self.connection.poll_idle(cx, &*parts.world, |now| intake.last_activity(now, parts)) {
+            return Poll::Ready(Err(reason));
+        }
+        let Some(progress) = &mut self.messages else {
+            let polled = self.poll_bytes(cx, intake, parts);
+            if self.is_catching_up
+                && (polled.is_pending() || intake.is_full() || self.read_bytes >= MIN_OVERLAPPED_BYTES)
+            {
+                self.is_catching_up = false;
+                // The batch can be written now, so the pipeline must take another step.
+                return if polled.is_ready() { polled } else { Poll::Ready(Ok(())) };
+            }
+            return polled;
+        };
+        let Connection { source, splitter, .. } = &mut self.connection;
+        let Some(source) = source.as_mut().and_then(|source| source.messages()) else { return Poll::Pending };
+        let mut inlet = Inlet { splitter, ahead: &mut self.ahead, intake, parts };
+        progress.poll_read(cx, source, &mut inlet)
+    }
+
+    fn close(&mut self, intake: &mut Intake, parts: &Parts) {
+        self.connection.begin_close();
+        if self.connection.splitter.holds_lines() {
+            Inlet { splitter: &mut self.connection.splitter, ahead: &mut self.ahead, intake, parts }
+                .reject_unfinished();
+        }
     }
 
     fn is_response_complete(&self) -> bool {
@@ -117,34 +157,23 @@ impl FeedReader for PacedReader {
         true
     }
 
-    fn poll_read(
-        &mut self,
-        cx: &mut Context<'_>,
-        Writer { intake, .. }: &mut Writer,
-        parts: &Parts,
-    ) -> Poll<Result<(), Reason>> {
-        self.pause.take_if(|timer| timer.as_mut().poll(cx).is_ready());
-        if !self.connection.is_open() || self.pause.is_some() {
+    fn poll_read(&mut self, cx: &mut Context<'_>, writer: &mut Writer, parts: &Parts) -> Poll<Result<(), Reason>> {
+        let Some(reopener) = &mut self.reopener else { return self.poll_source(cx, &mut writer.intake, parts) };
+        if !reopener.is_active() {
+            if let Err(reason) = ready!(self.poll_source(cx, &mut writer.intake, parts)) {
+                self.close(&mut writer.intake, parts);
+                self.reopener.iter_mut().for_each(|reopener| reopener.begin(reason.clone()));
+            }
+            return Poll::Ready(Ok(()));
+        }
+        if self.connection.poll_close(cx).is_pending() || !self.ahead.is_empty() {
             return Poll::Pending;
         }
-        if let Some(reason) = self.connection.poll_idle(cx, &*parts.world, |now| intake.last_activity(now, parts)) {
-            return Poll::Ready(Err(reason));
+        let source = ready!(reopener.poll(cx, self.requests.as_deref_mut(), writer, parts));
+        if source.is_err() && !self.is_response_complete() {
+            parts.enter(PipelinePhase::Stopping);
         }
-        let Some(progress) = &mut self.messages else {
-            let polled = self.poll_bytes(cx, intake, parts);
-            if self.is_catching_up
-                && (polled.is_pending() || intake.is_full() || self.read_bytes >= MIN_OVERLAPPED_BYTES)
-            {
-                self.is_catching_up = false;
-                // The batch can be written now, so the pipeline must take another step.
-                return if polled.is_ready() { polled } else { Poll::Ready(Ok(())) };
-            }
-            return polled;
-        };
-        let Connection { source, splitter, .. } = &mut self.connection;
-        let Some(source) = source.as_mut().and_then(|source| source.messages()) else { return Poll::Pending };
-        let mut inlet = Inlet { splitter, ahead: &mut self.ahead, intake, parts };
-        progress.poll_read(cx, source, &mut inlet)
+        Poll::Ready(source.map(|source| self.read_from(source, writer, parts)))
     }
 
     fn submitting(&mut self, Writer { intake, .. }: &mut Writer, parts: &Parts) {
@@ -179,13 +208,10 @@ impl FeedReader for PacedReader {
     }
 
     fn stop(&mut self, Writer { intake, .. }: &mut Writer, parts: &Parts) {
-        if !self.connection.is_open() {
+        if self.connection.is_open() {
+            self.close(intake, parts);
+        } else if !self.reopener.as_mut().is_some_and(|reopener| reopener.cancel()) {
             return;
-        }
-        self.connection.begin_close();
-        if self.connection.splitter.holds_lines() {
-            Inlet { splitter: &mut self.connection.splitter, ahead: &mut self.ahead, intake, parts }
-                .reject_unfinished();
         }
         if !self.is_response_complete() {
             parts.enter(PipelinePhase::Stopping);

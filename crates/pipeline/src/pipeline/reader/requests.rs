@@ -1,7 +1,8 @@
 //! Sends the next request of a paced HTTP source, once the records of a response are committed.
 
-use std::sync::atomic::Ordering;
+use std::{sync::atomic::Ordering, time::Duration};
 
+use tenure_codec::record::Position;
 use tenure_core::{
     flow::{
         Exit,
@@ -29,6 +30,14 @@ pub(super) struct Requests {
     pub(super) next: NextRequest,
 }
 
+/// Why no further request follows a response.
+pub(super) enum ResponseEnd {
+    /// The response has ended a paged feed.
+    Feed(Exit),
+    /// The pipeline ends for its own reason.
+    Pipeline(Exit),
+}
+
 impl Requests {
     pub(super) fn new(current: Start, next: NextRequest) -> Box<Requests> {
         Box::new(Requests { current, is_complete: false, next })
@@ -54,19 +63,49 @@ impl Requests {
         parts: &Parts,
     ) -> Result<Box<dyn Source>, Exit> {
         writer.pause_replay();
+        let Parts { spec, opener, world, gauge, .. } = parts;
+        let position = gauge.position();
+        let pause = self.pause_after(exit, position.as_ref(), writer, parts).map_err(|exit| match exit {
+            ResponseEnd::Feed(exit) => writer.explained(exit, unfinished, parts),
+            ResponseEnd::Pipeline(exit) => exit,
+        })?;
+        gauge.is_between_requests.store(true, Ordering::Relaxed);
+        parts.unless_stopped(world.sleep(pause)).await?;
+        gauge.is_between_requests.store(false, Ordering::Relaxed);
+        parts.check_grant()?;
+        let etag = self.begin(Start { at: world.now(), position: position.clone() });
+        parts
+            .unless_stopped(opener.open_if_changed(spec, position.as_ref(), etag.as_deref()))
+            .await?
+            .map_err(Exit::Failed)
+    }
+
+    /// Notes the start of the next request, and returns its `ETag`.
+    pub(super) fn begin(&mut self, start: Start) -> Option<Box<str>> {
+        (self.current, self.is_complete) = (start, false);
+        self.next.etag.clone()
+    }
+
+    /// Returns the delay before the next request, after a response that has reached `position` and ended with `exit`.
+    pub(super) fn pause_after(
+        &mut self,
+        exit: Exit,
+        position: Option<&Position>,
+        writer: &mut Writer,
+        parts: &Parts,
+    ) -> Result<Duration, ResponseEnd> {
         if self.is_complete {
             writer.confirm_connection(ReaderState { is_response_complete: true, ..ReaderState::default() }, parts);
         }
-        let Parts { spec, opener, world, gauge, .. } = parts;
-        let position = gauge.position();
-        let has_advanced = position != self.current.position;
+        let Parts { spec, world, gauge, .. } = parts;
+        let has_advanced = position != self.current.position.as_ref();
         if has_advanced && sends_position(spec) {
             self.next.etag = None;
         }
         self.next.had_records = Moment(gauge.last_record.load(Ordering::Relaxed)) >= self.current.at;
         let has_ended = matches!(&exit, Exit::Failed(reason) if reason.code == Code::SourceClosed);
-        if !(std::mem::take(&mut self.is_complete) && has_ended) {
-            return Err(exit);
+        if !(self.is_complete && has_ended) {
+            return Err(ResponseEnd::Pipeline(exit));
         }
         let outcome = writer.intake.decoder.page();
         let page = after_page(spec, outcome, has_advanced);
@@ -76,22 +115,16 @@ impl Requests {
         }
         let lasted = world.now().since(self.current.at);
         let pause = match page {
-            Some(AfterPage::End(exit)) => return Err(writer.explained(exit, unfinished, parts)),
+            Some(AfterPage::End(exit)) => return Err(ResponseEnd::Feed(exit)),
             Some(AfterPage::NextPage(delay)) => delay,
             Some(AfterPage::Poll | AfterPage::Stuck) | None => {
-                next_request(spec, self.next.retry, has_advanced, lasted).ok_or(exit)?
+                next_request(spec, self.next.retry, has_advanced, lasted).ok_or(ResponseEnd::Pipeline(exit))?
             }
         };
         if !writer.intake.decoder.is_behind() {
             gauge.repeating.clear();
         }
-        gauge.is_between_requests.store(true, Ordering::Relaxed);
-        parts.unless_stopped(world.sleep(pause)).await?;
-        gauge.is_between_requests.store(false, Ordering::Relaxed);
-        parts.check_grant()?;
-        let open = opener.open_if_changed(spec, position.as_ref(), self.next.etag.as_deref());
-        self.current = Start { at: world.now(), position };
-        parts.unless_stopped(open).await?.map_err(Exit::Failed)
+        Ok(pause)
     }
 }
 

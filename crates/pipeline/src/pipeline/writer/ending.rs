@@ -81,7 +81,8 @@ impl Writer {
         let repeats = self.intake.decoder.take_repeats();
         let monitor = self.intake.decoder.monitor();
         let monitor = monitor.columns.has_rows().then(|| Box::new(std::mem::take(monitor)));
-        if repeats.is_some() || request.is_some() || monitor.is_some() {
+        let has_stored_rows = self.intake.is_for_files() && self.has_stored_rows(parts);
+        if repeats.is_some() || request.is_some() || monitor.is_some() || has_stored_rows {
             let is_all_stored = !self.intake.has_discarded && self.is_idle();
             memory.carry_overs().leave(CarryOver {
                 spec: Arc::clone(spec),
@@ -91,6 +92,7 @@ impl Writer {
                 request: request.unwrap_or_default(),
                 repeats,
                 monitor,
+                has_stored_rows,
             });
         }
     }

@@ -30,11 +30,21 @@ impl Writer {
         }
         let (gauge, batch) = (&parts.gauge, &self.intake.pending);
         let next = FileContents { has_rows: !batch.rows.is_empty(), has_rejected: !batch.rejected.is_empty() };
-        let [has_rows, has_rejected] =
-            [&gauge.committed, &gauge.rejected].map(|count| count.load(Ordering::Relaxed) > 0);
+        let (has_rows, has_rejected) = (self.has_stored_rows(parts), gauge.rejected.load(Ordering::Relaxed) > 0);
         next.is_awaited(FileContents { has_rows, has_rejected })
             || gauge.tap().listener().is_some()
             || gauge.slow.is_started()
+    }
+
+    /// True if the flow has stored a row since it started on this node with its current document.
+    pub(super) fn has_stored_rows(&self, parts: &Parts) -> bool {
+        self.schedule.has_stored_before || parts.gauge.committed.load(Ordering::Relaxed) > 0
+    }
+
+    /// True if a live feed's records keep waiting for their file while the feed reconnects. A flow with `continuity` may
+    /// be handed to its second connection instead.
+    pub(in crate::pipeline) fn collects_across_reconnects(&self, parts: &Parts) -> bool {
+        self.intake.is_for_files() && parts.spec.continuity.is_none()
     }
 
     /// True if the write that has just been committed, and lasted for `took`, has held back the feed.

@@ -7,9 +7,10 @@ use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
 use tenure_core::{
     flow::{
+        Reason,
         backlog::is_live,
         broker::BrokerLoss,
-        gap::{BacklogEvent, GapEvent, ResumeEvidence, SAMPLED_POSITIONS, TakeoverEvidence},
+        gap::{BacklogEvent, FenceBefore, GapEvent, Interruption, ResumeEvidence, SAMPLED_POSITIONS, TakeoverEvidence},
         spec::Sink,
     },
     flow_status::health::RECOVERY_PERIOD,
@@ -18,7 +19,7 @@ use tenure_core::{
 };
 use tracing::warn;
 
-use super::{Parts, ReaderState, Writer};
+use super::{Parts, ReaderState, Start, Writer};
 
 /// The state of a flow that has reconnected, until the ledger has all the evidence about the gap.
 pub(in crate::pipeline) struct Recovery {
@@ -46,6 +47,36 @@ pub(in crate::pipeline) struct Recovery {
 impl Writer {
     /// Starts to watch for the end of the gap, after the source was opened.
     pub(in crate::pipeline) fn begin_recovery(&mut self, has_stayed_connected: bool, parts: &Parts) {
+        self.watch_recovery(
+            Start { at: self.since, position: self.started.position.clone() },
+            has_stayed_connected,
+            parts,
+        );
+    }
+
+    /// Opens a gap for a connection that has ended, although this run continues. `has_worked` is true if the connection
+    /// has delivered records, which ends the gap before it.
+    pub(in crate::pipeline) fn report_interruption(&mut self, reason: &Reason, has_worked: bool, parts: &Parts) {
+        let (position, now) = (text(self.read_position(parts)), parts.world.now());
+        if has_worked && self.recovery.as_ref().is_some_and(|recovery| recovery.first_commit.is_none()) {
+            self.report_recovery(ReaderState::default(), parts);
+        }
+        self.recovery = None;
+        self.intake.decoder.collect_evidence(None);
+        if let Some(ledger) = parts.sink.ledger() {
+            let at = parts.world.unix_micros() / 1000 - now.since(self.since).as_millis() as i64;
+            let before = Some(FenceBefore { token: parts.grant.token, seq: self.seq, at, position });
+            let interruptions = vec![Interruption::failure(reason, Some(now))];
+            ledger.record(&parts.grant, GapEvent::Claimed { before, interruptions });
+        }
+    }
+
+    /// Starts to watch for the end of the gap that [`Writer::report_interruption`] has opened.
+    pub(in crate::pipeline) fn begin_reconnect_recovery(&mut self, parts: &Parts) {
+        self.watch_recovery(Start { at: parts.world.now(), position: self.read_position(parts) }, false, parts);
+    }
+
+    fn watch_recovery(&mut self, opened: Start, has_stayed_connected: bool, parts: &Parts) {
         // The ledger does not compare the positions around such a gap. A jump after a seek is no loss.
         let is_unchecked = has_stayed_connected || matches!(parts.spec.sink, Sink::Http(_));
         if is_unchecked
@@ -57,7 +88,7 @@ impl Writer {
         if parts.sink.ledger().is_none() {
             return;
         }
-        let resumed_from = text(self.started.position.clone());
+        let resumed_from = text(opened.position);
         self.intake.decoder.collect_evidence(Some(ResumeEvidence {
             resumed_from,
             is_declared_consecutive: parts.spec.codec.position().is_some_and(|position| position.is_consecutive()),
@@ -65,7 +96,7 @@ impl Writer {
         }));
         let timer = Some(parts.world.sleep(RECOVERY_PERIOD));
         self.recovery = Some(Box::new(Recovery {
-            opened: self.since,
+            opened: opened.at,
             awaits_record: !has_stayed_connected,
             first_commit: None,
             timer,

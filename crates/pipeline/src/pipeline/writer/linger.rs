@@ -31,6 +31,8 @@ pub(super) struct Schedule {
     position_due: Option<Box<BoxFuture<'static, ()>>>,
     /// Whether `timer` was set for a file that a user is waiting for.
     pub(super) has_short_period: bool,
+    /// Whether an earlier run of this document on this node has stored a row.
+    pub(super) has_stored_before: bool,
     /// Whether the sink may still delay the write in flight.
     pub(super) write_may_wait: bool,
 }
@@ -38,7 +40,14 @@ pub(super) struct Schedule {
 impl Schedule {
     pub(super) fn of(Parts { spec, sink, .. }: &Parts) -> Schedule {
         let linger = CompactSpan::of(sink.pacing().file_period().or(spec.sink.linger()));
-        Schedule { linger, timer: None, position_due: None, has_short_period: false, write_may_wait: false }
+        Schedule {
+            linger,
+            timer: None,
+            position_due: None,
+            has_short_period: false,
+            has_stored_before: false,
+            write_may_wait: false,
+        }
     }
 }
 

@@ -89,7 +89,9 @@ impl Writer {
         let mut intake = Intake::new(parts, claimed.position, narrowed.unwrap_or(initial));
         intake.is_window_held =
             narrowed.is_some() && matches!(&parts.spec.sink, Sink::Http(http) if !http.sends_single_records());
+        let mut schedule = Schedule::of(parts);
         if let Some(left) = parts.memory.carry_overs().take(&parts.grant.flow) {
+            schedule.has_stored_before = left.has_stored_rows;
             if let Some(repeats) = left.repeats {
                 intake.decoder.restore_repeats(repeats);
             }
@@ -104,7 +106,7 @@ impl Writer {
             seq: claimed.seq,
             in_flight: None,
             since: parts.world.now(),
-            schedule: Schedule::of(parts),
+            schedule,
             started,
             recovery: None,
             replay: None,
@@ -132,6 +134,12 @@ impl Writer {
     /// True if every entry that the writer has received is committed.
     pub(super) fn is_idle(&self) -> bool {
         !self.is_writing() && self.intake.is_empty()
+    }
+
+    /// Returns the position after the entries that the writer has received.
+    pub(super) fn read_position(&self, parts: &Parts) -> Option<Position> {
+        let in_flight = || self.in_flight.as_ref()?.position.clone();
+        self.intake.pending.position.clone().or_else(in_flight).or_else(|| parts.gauge.position())
     }
 
     /// Lets the sink encode the next batch while the current batch is being written.

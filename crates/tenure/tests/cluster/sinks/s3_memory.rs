@@ -45,7 +45,7 @@ async fn files_are_written_early_when_memory_is_short() {
         let sent = timeout(TIMEOUT, join_all(readers.iter_mut().map(|it| it.write_all(record.as_bytes())))).await;
         assert!(sent.expect("the flows keep reading").iter().all(Result::is_ok));
     }
-    // A flow whose connection has closed would write its records in any case, so keep them open while most are stored.
+    // A flow whose feed is down would write its records in any case, so keep the feed up while most are stored.
     let stored = async |tenths: usize| {
         let stored =
             async || node.api.metric("tenure_records_settled_total").await.ok().flatten().unwrap_or(0.0) as usize;
@@ -54,9 +54,10 @@ async fn files_are_written_early_when_memory_is_short() {
         })
         .await;
     };
+    let mut feed = Some((listener, readers));
     for tenths in 1..=10 {
         if tenths > 7 {
-            readers.clear();
+            drop(feed.take());
         }
         stored(tenths).await;
     }

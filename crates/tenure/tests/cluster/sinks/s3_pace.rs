@@ -1,10 +1,15 @@
-//! A flow that collects records for an hour, from a feed that cannot send them again.
+//! Flows that collect records for an hour.
 
 use std::{
     process::{Command, Stdio},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
+use axum::extract::Path;
 use serde_json::json;
 use tenure_core::node::FLUSH_TIMEOUT;
 use tokio::{
@@ -81,4 +86,33 @@ async fn rejected_records_are_reported_before_the_next_file_is_uploaded() {
         .expect("the command starts");
     node.until("the command has printed its records", async || tail.try_wait().expect("a status").is_some()).await;
     assert!(tail.wait().expect("a status").success());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_polled_feed_collects_its_responses_in_one_file() {
+    let (destination, listener) = (Destination::bucket(), TcpListener::bind("127.0.0.1:0").await.expect("a port"));
+    let url = format!("http://{}/after/{{position|0}}", listener.local_addr().expect("an address"));
+    let requested = Arc::new(AtomicU64::new(0));
+    let respond = {
+        let requested = Arc::clone(&requested);
+        async move |Path(after): Path<u64>| {
+            requested.store(after, Ordering::Relaxed);
+            records(after + 1..=after + 1)
+        }
+    };
+    tokio::spawn(
+        axum::serve(listener, axum::Router::new().route("/after/{after}", axum::routing::get(respond))).into_future(),
+    );
+    let mut sink = destination.sink(&json!({ "seq": { "at": "/seq", "type": "bigint" } }));
+    sink["s3"]["every"] = "1h".into();
+    let (source, codec) =
+        (json!({ "http": { "url": url, "every": "1s" } }), json!({ "ndjson": { "position": "/seq" } }));
+    let node = Node::running(&json!({ "id": "f", "source": source, "codec": codec, "sink": sink })).await;
+    node.until("the feed was polled eight times", async || requested.load(Ordering::Relaxed) >= 8).await;
+    assert_eq!(node.cli("flow suspend f").0, 0);
+
+    // The flow's first record is stored early, and its hour can end at any time.
+    let files = "SELECT count(*) <= 3, min(num_rows) > 0 FROM parquet_file_metadata('trades/*/*.parquet')";
+    assert_eq!(destination.query(files), "true\ttrue");
+    assert_eq!(destination.query("SELECT count(*) >= 8, count(*) = max(seq) FROM trades"), "true\ttrue");
 }

@@ -266,14 +266,13 @@ impl S3Sink {
              or a stopping flow cannot upload in time, the waiting records are lost unless the feed can resume or, \
              for a dead node, the flow has a standby"
         );
-        let (period, cause) = match source.poll_interval {
+        let (period, cause) = match source.poll_interval.filter(|interval| *interval > every.0) {
             Some(interval) => (interval, "one for each response with new records".to_owned()),
             None => (every.0, format!("one every {every} while records arrive")),
         };
-        let responses = if source.repeats_requests { "at the end of each response or page, " } else { "" };
         let files = format!(
-            "files: {} a day for each flow ({cause}); a file is also written {responses}at {} MiB of records, when \
-             the node is short of memory, and when the flow starts or stops",
+            "files: {} a day for each flow ({cause}); a file is also written at {} MiB of records, when the node is \
+             short of memory, when the feed is down, and when the flow starts or stops",
             per_day(period),
             MAX_FILE_BATCH_BYTES >> 20
         );
@@ -383,7 +382,8 @@ mod tests {
     fn the_estimated_number_of_files_per_day_depends_on_the_source() {
         for (source, expected) in [
             (json!({ "tcp": { "address": "h:1" } }), "files: 288 a day"),
-            (json!({ "http": { "url": "http://h", "every": "10s" } }), "files: 8640 a day"),
+            (json!({ "http": { "url": "http://h", "every": "10s" } }), "files: 288 a day"),
+            (json!({ "http": { "url": "http://h", "every": "1h" } }), "files: 24 a day"),
             (json!({ "ingest": { "token": { "env": "T" } } }), "files: up to one for each message"),
         ] {
             let spec = document(&source, &json!({})).check().unwrap();
