@@ -41,7 +41,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [quick, lint, cluster, slow, simulators]
+        part: [quick, lint, cluster, slow, simulators, bugs]
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 90 }}
     env:

@@ -6,7 +6,7 @@
 use std::thread;
 
 use crate::{
-    book, chaos, debian, deploy,
+    bank, book, chaos, debian, deploy,
     dist::{self, Program},
     install, lint, sim,
     steps::{self, Failed},
@@ -24,16 +24,20 @@ enum Part {
     Cluster,
     /// The other tests with real servers, and the unit and quick tests that `Quick` does not cover.
     Slow,
-    /// The simulators, the fuzz corpus and the deliberate bugs.
+    /// The simulators and the fuzz corpus, and the check that the deliberate bugs still match the source.
     Simulators,
+    /// The hunt for the deliberate bugs. It tests the simulators rather than the product, and needs a second build of
+    /// them. It therefore runs only if it is named, or with `--long`.
+    Bugs,
 }
 
-const PARTS: [(&str, Part); 5] = [
+const PARTS: [(&str, Part); 6] = [
     ("quick", Part::Quick),
     ("lint", Part::Lint),
     ("cluster", Part::Cluster),
     ("slow", Part::Slow),
     ("simulators", Part::Simulators),
+    ("bugs", Part::Bugs),
 ];
 const SUITES: [(Part, Suite); 4] = [
     (Part::Cluster, Suite::Cluster),
@@ -48,13 +52,11 @@ const ON_REQUEST: &str = "benchmarks and fuzzing: `cargo xtask bench`, `cargo xt
 /// Runs the middle tier, and adds a description of everything that it did not run to `left_out`.
 pub(crate) fn test(args: &[String], left_out: &mut Vec<String>) -> Result<(), Failed> {
     let (is_long, _) = parse(args, &[])?;
-    left_out.extend(
-        ["lint, the deliberate bugs and the packages: `cargo xtask ci`", LONG_RUN, ON_REQUEST].map(String::from),
-    );
+    left_out.extend(["lint and the packages: `cargo xtask ci`", LONG_RUN, ON_REQUEST].map(String::from));
     run(Tier { is_long, is_ci: false }, &[Part::Cluster, Part::Slow, Part::Simulators], left_out)
 }
 
-/// Runs the parts of CI that `args` names, or all of them.
+/// Runs the parts of CI that `args` names, or else the default ones.
 pub(crate) fn ci(args: &[String], left_out: &mut Vec<String>) -> Result<(), Failed> {
     let (is_long, parts) = parse(args, &PARTS)?;
     let omitted = PARTS.iter().filter(|(_, part)| !parts.contains(part));
@@ -67,14 +69,17 @@ pub(crate) fn ci(args: &[String], left_out: &mut Vec<String>) -> Result<(), Fail
     if is_long { steps::all(parts.into_iter().map(run_long_steps)) } else { Ok(()) }
 }
 
-/// Returns whether `--long` is given, and the parts that are named. If none is named, returns all `known` parts.
+/// Returns whether `--long` is given, and the parts that are named. If none is named, returns the `known` parts that
+/// run by default.
 fn parse(args: &[String], known: &[(&str, Part)]) -> Result<(bool, Vec<Part>), Failed> {
     let names = Vec::from_iter(args.iter().map(String::as_str).filter(|arg| !["--install", "--long"].contains(arg)));
     if let Some(unknown) = names.iter().find(|arg| known.iter().all(|(name, _)| name != *arg)) {
         return Err(Failed(format!("unknown argument {unknown:?}; see `cargo xtask --help`")));
     }
-    let parts = known.iter().filter(|(name, _)| names.is_empty() || names.contains(name)).map(|(_, part)| *part);
-    Ok((args.iter().any(|arg| arg == "--long"), parts.collect()))
+    let is_long = args.iter().any(|arg| arg == "--long");
+    let is_default = |part: &Part| names.is_empty() && (is_long || *part != Part::Bugs);
+    let parts = known.iter().filter(|(name, part)| is_default(part) || names.contains(name)).map(|(_, part)| *part);
+    Ok((is_long, parts.collect()))
 }
 
 /// Builds and runs the parts. Once the tests are built, a failing step does not stop the other steps.
@@ -120,7 +125,8 @@ fn run(tier: Tier, parts: &[Part], left_out: &mut Vec<String>) -> Result<(), Fai
         &|| {
             steps::all([
                 suite(Suite::Simulated),
-                step(Part::Simulators, &|| if tier.is_ci { hunt(&niceness) } else { Ok(()) }),
+                step(Part::Simulators, &bank::check),
+                step(Part::Bugs, &|| hunt(&niceness)),
             ])
         },
     ];
@@ -147,7 +153,7 @@ fn run_long_steps(part: Part) -> Result<(), Failed> {
             let line = ["run", "--release", "--locked", "-p", "tenure-chaos", "--", "--minutes", "10", "--quiet"];
             steps::run("chaos", "cargo", &line)
         }
-        Part::Lint | Part::Slow => Ok(()),
+        Part::Lint | Part::Slow | Part::Bugs => Ok(()),
     }
 }
 
@@ -156,9 +162,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_ci_jobs_run_unless_the_arguments_select_specific_jobs() {
+    fn all_ci_jobs_but_the_hunt_run_unless_the_arguments_select_specific_jobs() {
         let parsed = |line: &str| parse(&Vec::from_iter(line.split(' ').map(String::from)), &PARTS);
-        assert_eq!(parsed("--install").unwrap(), (false, PARTS.map(|(_, part)| part).to_vec()));
+        let all = PARTS.map(|(_, part)| part);
+        assert_eq!(parsed("--install").unwrap(), (false, all[..5].to_vec()));
+        assert_eq!(parsed("--long").unwrap(), (true, all.to_vec()));
         assert_eq!(parsed("slow --long lint").unwrap(), (true, vec![Part::Lint, Part::Slow]));
         assert!(parsed("slwo").is_err());
     }

@@ -39,9 +39,10 @@ Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md desc
       --install        install missing Debian packages instead of only naming them
       --long           use the full sizes, and also test against the older releases
   cargo xtask lint     check formatting, clippy and documentation; changes nothing
-  cargo xtask ci       everything that CI checks, or the parts named: quick, lint, cluster, slow, simulators
+  cargo xtask ci       the parts quick, lint, cluster, slow and simulators, or those named; the part bugs runs only if
+                       it is named
       --install        as above
-      --long           as above, and then thousands of seeds, release packages, installation and chaos (hours)
+      --long           as above, and then bugs, thousands of seeds, release packages, installation and chaos (hours)
   cargo xtask sim      check determinism and the regression seeds, and run the seeds 0..200 of every simulator and
                        scenario; pass another range, or `today` for 500 seeds that change every day
   cargo xtask bugs     check that the simulators catch every deliberate bug, or those named, in a copy of the tree
