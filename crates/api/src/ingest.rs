@@ -136,8 +136,7 @@ struct RequestNeeds {
 impl RequestNeeds {
     fn of(document: &Document) -> Option<RequestNeeds> {
         let signature = document.source.get::<Ingest>()?.signature.clone();
-        let columns = document.sink.table().into_iter().flat_map(|table| table.columns.values());
-        let columns = columns.filter_map(|column| column.header()?.parse().ok()).collect();
+        let columns = document.sink.columns().filter_map(|it| it.column.header()?.parse().ok()).collect();
         Some(RequestNeeds { signature, columns, reads_raw_bytes: document.codec.reads_raw_bytes() })
     }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod context;
 pub(crate) mod originals;
+pub mod routing;
 pub mod tap;
 pub mod text;
 
@@ -47,8 +48,8 @@ pub enum Cell<'a> {
     Json(&'a str),
 }
 
-/// Rows for the user's table, with one cell per column of the flow, in column order. The values of all rows share one
-/// buffer, so adding a row needs no allocation of its own.
+/// Rows for the user's table, with one cell per column of the flow, in column order. See [`routing`] for a sink with
+/// several tables. The values of all rows share one buffer, so adding a row needs no allocation of its own.
 #[derive(Clone, Default)]
 pub struct Rows {
     text: String,
@@ -208,8 +209,8 @@ impl Rows {
         self.cells[index] = StoredCell { kind, start, length };
     }
 
-    /// Adds `extra` temporary cells to the last row. Until [`Rows::narrow`] removes them, only [`Rows::set`],
-    /// [`Rows::last_cell`] and [`Rows::weight`] may be used.
+    /// Adds `extra` temporary cells to the last row. Until [`Rows::narrow`] removes them, only [`Rows::weight`] and
+    /// the methods for single cells of the last row may be used.
     pub(crate) fn widen(&mut self, extra: usize) {
         self.cells.resize(self.cells.len() + extra, StoredCell::ABSENT);
         self.width += extra as u32;
@@ -224,6 +225,11 @@ impl Rows {
     /// Returns a cell of the last row.
     pub(crate) fn last_cell(&self, column: usize) -> Cell<'_> {
         self.cells[self.cells.len() - self.width as usize + column].in_text(&self.text)
+    }
+
+    /// True if a cell of the last row is [absent](Row::is_absent).
+    pub(crate) fn is_last_absent(&self, column: usize) -> bool {
+        matches!(self.cells[self.cells.len() - self.width as usize + column].kind, CellKind::Absent)
     }
 
     /// Marks the NULL cells of the last row as absent.

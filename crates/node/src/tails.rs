@@ -12,6 +12,7 @@ use std::{
 use parking_lot::Mutex;
 use tenure_codec::record::{
     Batch, Cell, Rejected, Rows,
+    routing::Routing,
     tap::{RawRecord, RecordOutcome, Redactor, Tap, TapListener},
     text::{escape_invalid_utf8, readable},
 };
@@ -168,9 +169,12 @@ impl TailViewer {
                 };
             match entry {
                 Entry::Rows(rows, spec) => {
-                    let names = spec.sink.table().into_iter().flat_map(|table| table.columns.keys());
-                    let columns: Vec<Box<str>> = names.map(|name| name.as_str().into()).collect();
-                    let texts = rows.iter().map(|row| readable(&columns, row.iter()));
+                    let columns: Vec<Box<str>> = spec.sink.columns().map(|column| column.name.into()).collect();
+                    let routing = Routing::of(&spec.sink);
+                    let texts = rows.iter().map(|row| match &routing {
+                        Some(routing) => routing.readable(row),
+                        None => readable(&columns, row.iter()),
+                    });
                     items.extend(texts.map(|text| record(text, false, RecordOutcome::Accepted, None)));
                 }
                 Entry::Record { bytes, is_truncated, outcome, error } => {

@@ -35,7 +35,7 @@ pub fn not_built(kind: &str) -> Reason {
 }
 
 /// Checks, without a server, that a row has its key, and fits the column types that the document declares.
-/// Every row passes unless `sink` is a database that this build has.
+/// Every row passes unless `sink` is a database that this build has, and has a single table.
 ///
 /// # Errors
 /// Returns the reason why the sink would reject the record.

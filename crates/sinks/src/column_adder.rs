@@ -106,19 +106,23 @@ impl ColumnAdder {
         ColumnAdder { server, place, world, attempts: Mutex::default() }
     }
 
-    /// Completes a flow's claim, whose first result is `claimed`. If the database refused it and the flow has
-    /// `add_columns`, adds any missing columns and claims again. A claim that succeeds costs no further query.
+    /// Completes a flow's claim, whose first result is `claimed`. If the database refused it, adds any missing columns
+    /// to the `tables` that have `add_columns`, and claims again. A claim that succeeds costs no further query.
     pub(crate) async fn complete_claim<T, F: Future<Output = Result<T, ClaimError>>>(
         &self,
-        table: &WantedTable,
+        tables: Vec<&WantedTable>,
         claimed: Result<T, ClaimError>,
         claim_again: impl FnOnce() -> F,
     ) -> Result<T, ClaimError> {
         let is_refused = matches!(&claimed, Err(ClaimError::Failed(reason)) if reason.code == Code::SinkRefuses);
-        if !(is_refused && table.adds_columns) {
+        if !(is_refused && tables.iter().any(|table| table.adds_columns)) {
             return claimed;
         }
-        Box::pin(self.add(table)).await.map_err(ClaimError::Failed)?;
+        for table in tables {
+            if table.adds_columns {
+                Box::pin(self.add(table)).await.map_err(ClaimError::Failed)?;
+            }
+        }
         claim_again().await
     }
 

@@ -7,24 +7,24 @@ use futures_util::{TryFutureExt as _, future::BoxFuture};
 use tenure_codec::record::Batch;
 use tenure_core::{
     flow::{Reason, Spec},
-    flow_status::skipped_rows::counts_skipped,
     grant::{Grant, Permit},
 };
-use tenure_pipeline::{
-    committer::Payload,
-    sink::{ClaimError, Claimed, FlowSink, Pacing, Written, archive::Archive, ledger::Ledger},
-};
+use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, Pacing, Written, archive::Archive, ledger::Ledger};
 
-use crate::{load::Load, rejections::RejectionStreaks, retry::Retries, skipped::SkippedRows};
+use crate::{
+    load::{Division, NewLoad},
+    rejections::RejectionStreaks,
+    retry::Retries,
+};
 
 /// The part of a flow's handle that differs between databases.
 pub(crate) trait FlowTable: Pacing + 'static {
     /// Queues a claim immediately, and returns a future for its result. Unless the flow `will_write`, the claim raises
-    /// the fence but does not read or create the flow's table.
+    /// the fence but does not read or create the flow's tables. Otherwise it fails unless all of them are usable.
     fn raise(self: Arc<Self>, grant: &Grant, will_write: bool) -> BoxFuture<'static, Result<Claimed, ClaimError>>;
 
     /// Commits a batch. See [`FlowSink::write`].
-    fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: Load<()>) -> impl Future<Output = Written> + Send;
+    fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: NewLoad) -> impl Future<Output = Written> + Send;
 
     /// See [`FlowSink::ledger`].
     fn ledger(&self) -> &Ledger;
@@ -52,13 +52,13 @@ pub(crate) struct DatabaseSink<T> {
     table: Arc<T>,
     rejections: RejectionStreaks,
     retries: Arc<Retries>,
-    counts_skipped: bool,
+    division: Division,
 }
 
 impl<T: FlowTable> DatabaseSink<T> {
     pub(crate) fn open(table: T, spec: &Spec, rejections: RejectionStreaks) -> Arc<dyn FlowSink> {
-        let (retries, counts_skipped) = (Arc::new(Retries::of(spec)), counts_skipped(spec));
-        Arc::new(DatabaseSink { table: Arc::new(table), rejections, retries, counts_skipped })
+        let (retries, division) = (Arc::new(Retries::of(spec)), Division::of(spec));
+        Arc::new(DatabaseSink { table: Arc::new(table), rejections, retries, division })
     }
 }
 
@@ -74,13 +74,12 @@ impl<T: FlowTable> FlowSink for DatabaseSink<T> {
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
         let (table, rejections, retries) =
             (Arc::clone(&self.table), self.rejections.clone(), Arc::clone(&self.retries));
-        let (grant, until, skipped) =
-            (permit.grant.clone(), permit.until.cloned(), SkippedRows::new(self.counts_skipped));
+        let (grant, until, division) = (permit.grant.clone(), permit.until.cloned(), self.division.clone());
         Box::pin(async move {
             let is_replay = !batch.replayed.is_empty();
             let rejected_before = if is_replay { 0 } else { rejections.of(&grant.flow) };
-            let load = Load { batch, rejected_before, skipped, retries: Arc::clone(&retries), own: () };
-            let (rows, unreadable) = (load.rows() as u64, load.rejected() as u64);
+            let (rows, unreadable) = (batch.rows.len() as u64, batch.rejected.len() as u64);
+            let load = NewLoad { batch, rejected_before, retries: Arc::clone(&retries), division };
             let written = table.write(Permit { grant: &grant, until: until.as_ref() }, seq, load).await;
             retries.end();
             if !is_replay {

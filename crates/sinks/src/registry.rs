@@ -220,7 +220,7 @@ impl Registry {
     fn handle(&self, spec: &Spec) -> Result<Arc<dyn FlowSink>, Reason> {
         self.check_access(&spec.sink)?;
         let sink = self.bare_handle(spec)?;
-        Ok(match self.rejected_dir.get().filter(|_| spec.sink.table().is_none() && sink.driver().is_none()) {
+        Ok(match self.rejected_dir.get().filter(|_| !spec.sink.has_tables() && sink.driver().is_none()) {
             Some(dir) => Arc::new(WithRejectedFile::new(sink, dir, &spec.id)),
             None => sink,
         })

@@ -16,13 +16,15 @@ use crate::{
 
 /// Flows whose tables are to be checked.
 pub(crate) struct TableChecks {
-    flows: Vec<Arc<Spec>>,
+    /// One flow for each table of the original flows.
+    flows: Vec<Spec>,
     /// The name of each table, once.
     pub(crate) tables: Vec<String>,
 }
 
 impl TableChecks {
     pub(crate) fn of(flows: Vec<Arc<Spec>>) -> TableChecks {
+        let flows = Vec::from_iter(flows.iter().flat_map(|flow| flow.each_table()));
         let names: BTreeSet<&str> = flows.iter().filter_map(|flow| flow.sink.table()).map(|table| table.name).collect();
         let tables = names.into_iter().map(str::to_owned).collect();
         TableChecks { flows, tables }

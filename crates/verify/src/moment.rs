@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
+use tenure_core::flow::scope::tables_in;
 
 use crate::{
     broker::PartitionTally,
@@ -223,7 +224,8 @@ fn rows<'a>(
     // A flow that has switched to another table may have left rows in this one. Its fence row shows the switch in one
     // of two ways. Until the flow next claims its fence, the row still names this table. After that claim, the row's
     // `origin` (the number of position resets) is above 0.
-    let was_here = |flow: &str| facts.about.get(flow).is_some_and(|about| about.split(' ').next() == Some(&table.name));
+    let was_here =
+        |flow: &str| facts.about.get(flow).is_some_and(|about| tables_in(about).any(|name| name == table.name));
     let may_have_written =
         |fence: &Fence| fence.origin > 0 || was_here(&fence.flow) || !documented.contains(fence.flow.as_str());
     let has_other_writers = fences.values().any(|fence| may_have_written(fence) && table.known(&fence.flow).is_none());

@@ -19,7 +19,7 @@ pub use tally::{Run, Tallies, Tally};
 use crate::{
     fence::{Fence, Fences},
     finding::{Finding, some_of},
-    target::{CheckedTable, DocumentedFlow},
+    target::{CheckedTable, DocumentedFlow, TableRole},
 };
 
 /// A table's rows together with the fence rows to check them against.
@@ -228,6 +228,8 @@ impl<'a> CheckedRows<'a> {
             ),
             None => (missed, repeated),
         };
+        let is_conditional = known.is_some_and(|known| known.role == TableRole::Conditional);
+        let missed = is_conditional.then_some("the table gets only the records that match its `where`").or(missed);
         let mut found = Vec::new();
         // A column may hold non-numeric positions. A row without a sequence number is therefore reported only if other
         // rows have one, or if the sequence is declared gapless.

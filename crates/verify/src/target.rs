@@ -76,6 +76,42 @@ pub struct DocumentedFlow {
     pub skips: bool,
     /// Set if the flow reads from a message broker.
     pub broker: Option<BrokerFlow>,
+    /// How the flow's sink names the table.
+    pub role: TableRole,
+}
+
+/// How a flow's sink names one of its tables.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum TableRole {
+    /// In `table`.
+    #[default]
+    Only,
+    /// In an entry of `tables` that takes every record. The entry may have been added while the flow had a position.
+    Listed,
+    /// In an entry of `tables` that has a `where`.
+    Conditional,
+}
+
+/// One table of one flow.
+struct FlowTable<'s> {
+    flow: &'s Spec,
+    /// The flow as if it had only this table.
+    single: Spec,
+    role: TableRole,
+}
+
+impl FlowTable<'_> {
+    fn all_of(flow: &Spec) -> impl Iterator<Item = FlowTable<'_>> {
+        let mut routes = flow.sink.routes();
+        flow.each_table().into_iter().map(move |single| {
+            let role = match routes.next() {
+                None => TableRole::Only,
+                Some(route) if route.conditions.is_empty() => TableRole::Listed,
+                Some(_) => TableRole::Conditional,
+            };
+            FlowTable { flow, single, role }
+        })
+    }
 }
 
 /// What the user has stated on the command line about the sink's rows.
@@ -122,21 +158,22 @@ impl CheckedSink {
         let generated_ids: BTreeSet<&str> = generated.iter().map(|spec| spec.id.as_str()).collect();
         // The cluster's document of a catalog's flow takes precedence over a flow document with the same ID.
         let specs = specs.into_iter().filter(|spec| !generated_ids.contains(spec.id.as_str())).chain(generated);
-        let table = |(name, specs): (&String, &Vec<&Spec>)| {
-            let has_generated = specs.iter().any(|spec| generated_ids.contains(spec.id.as_str()));
-            let per = claims.per.clone().or_else(|| has_generated.then(|| identifying_column(specs)).flatten());
-            CheckedTable::of(name, specs, &Claims { per, ..claims.clone() })
+        let table = |(name, flows): (&String, &Vec<FlowTable<'_>>)| {
+            let has_generated = flows.iter().any(|it| generated_ids.contains(it.flow.id.as_str()));
+            let specs = Vec::from_iter(flows.iter().map(|it| &it.single));
+            let per = claims.per.clone().or_else(|| has_generated.then(|| identifying_column(&specs)).flatten());
+            CheckedTable::of(name, flows, &Claims { per, ..claims.clone() })
         };
-        let mut sinks: BTreeMap<Database, BTreeMap<String, Vec<&Spec>>> = BTreeMap::new();
-        for spec in specs {
-            let Some((database, table)) = spec.sink.database().zip(spec.sink.table()) else { continue };
-            sinks.entry(database).or_default().entry(table.name.to_owned()).or_default().push(spec);
+        let mut sinks: BTreeMap<Database, BTreeMap<String, Vec<FlowTable<'_>>>> = BTreeMap::new();
+        for flow in specs.flat_map(FlowTable::all_of) {
+            let Some((database, table)) = flow.single.sink.database().zip(flow.single.sink.table()) else { continue };
+            sinks.entry(database).or_default().entry(table.name.to_owned()).or_default().push(flow);
         }
-        let target = |(database, mut tables): (Database, BTreeMap<String, Vec<&Spec>>)| {
+        let target = |(database, mut tables): (Database, BTreeMap<String, Vec<FlowTable<'_>>>)| {
             // The fence table covers the whole sink, so remember the flows of excluded tables. Otherwise they would be
             // reported as unknown.
             let others = tables.extract_if(.., |name, _| claims.table.as_ref().is_some_and(|only| only != name));
-            let elsewhere = others.flat_map(|(_, specs)| specs).map(|spec| spec.id.to_string()).collect();
+            let elsewhere = others.flat_map(|(_, flows)| flows).map(|it| it.flow.id.to_string()).collect();
             let tables = tables.iter().map(&table).collect();
             CheckedSink { database, tables, elsewhere, documented: true }
         };
@@ -161,18 +198,19 @@ impl CheckedTable {
         self.flows.iter().find_map(|flow| flow.broker.as_ref()?.columns.as_ref().ok())
     }
 
-    fn of(name: &str, specs: &[&Spec], claims: &Claims) -> CheckedTable {
-        let mut flows: Vec<DocumentedFlow> = specs.iter().map(|spec| DocumentedFlow::of(spec, claims)).collect();
+    fn of(name: &str, writers: &[FlowTable<'_>], claims: &Claims) -> CheckedTable {
+        let specs = Vec::from_iter(writers.iter().map(|it| &it.single));
+        let mut flows: Vec<DocumentedFlow> = writers.iter().map(|it| DocumentedFlow::of(it, claims)).collect();
         flows.sort_by(|a, b| a.id.cmp(&b.id));
         let table = CheckedTable { name: name.to_owned(), sequence: None, per: claims.per.clone(), flows };
         // Offsets have legitimate holes and start again in each partition, so they have checks of their own.
         let is_offset = |it: &Sequence| table.offset_columns().is_some_and(|columns| columns.offset == it.column);
-        CheckedTable { sequence: sequence(specs, claims).filter(|it| !is_offset(it)), ..table }
+        CheckedTable { sequence: sequence(&specs, claims).filter(|it| !is_offset(it)), ..table }
     }
 }
 
 impl DocumentedFlow {
-    fn of(spec: &Spec, claims: &Claims) -> DocumentedFlow {
+    fn of(&FlowTable { flow, single: ref spec, role }: &FlowTable<'_>, claims: &Claims) -> DocumentedFlow {
         let broker = BrokerFlow::of(spec, claims.sequence.as_deref());
         // If the `per` column is filled from a parameter, ignore the other parameters. Their values may coincide with
         // the value that identifies another flow.
@@ -185,12 +223,17 @@ impl DocumentedFlow {
             id: spec.id.to_string(),
             params,
             position: position_column(spec).map(str::to_owned),
-            about: position_scope(spec).into(),
+            about: position_scope(flow).into(),
             rises: spec.codec.position().is_some_and(|position| position.increases()),
             resumes: guarantees(spec).replay == Replay::Resumes,
             has_position: spec.codec.position().is_some(),
-            skips: spec.codec.filters() || spec.resumes_by_event_id() || spec.sink.skips_older() || broker.is_some(),
+            skips: spec.codec.filters()
+                || role == TableRole::Conditional
+                || spec.resumes_by_event_id()
+                || spec.sink.skips_older()
+                || broker.is_some(),
             broker,
+            role,
         }
     }
 }
@@ -317,6 +360,7 @@ pub(crate) mod tests {
                 has_position: true,
                 skips: false,
                 broker: None,
+                role: TableRole::Only,
             }
         );
         let opaque = &targets[1].tables[0].flows[0];

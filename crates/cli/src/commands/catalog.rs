@@ -194,7 +194,10 @@ async fn check(client: &Client, files: &[String]) -> Result<(), Failure> {
         if client.format == Format::Table {
             checked.print_diff()?;
             positions::print(&Vec::from_iter(checked.positions()))?;
-            if let Some(text) = SampleFlow::of(&found.document).ok().and_then(|sample| sample.spec.shared_key_note()) {
+            if let Some(text) = SampleFlow::of(&found.document)
+                .ok()
+                .and_then(|sample| sample.spec.each_table().iter().find_map(|flow| flow.shared_key_note()))
+            {
                 note(&format!("catalog {}: {text}", found.document.catalog.as_str()));
             }
         }

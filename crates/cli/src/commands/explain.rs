@@ -304,7 +304,7 @@ fn notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
                 .to_owned(),
         );
     }
-    notes.extend(spec.shared_key_note());
+    notes.extend(spec.each_table().iter().find_map(|flow| flow.shared_key_note()));
     notes.extend(continuity::notes(spec));
     notes.extend(spec.sink.settings().notes(spec));
     if let Some(linger) =

@@ -6,6 +6,7 @@ mod messages;
 mod output;
 mod recorder;
 mod report;
+mod routes;
 mod selection;
 mod sink;
 mod source;

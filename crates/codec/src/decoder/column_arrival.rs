@@ -163,7 +163,7 @@ fn all_headers(metadata: &dyn MessageMetadata, wants_base64: bool, out: &mut Str
 impl ArrivalColumns {
     /// Returns `None` if the sink has no such columns.
     pub(super) fn of(sink: &Sink) -> Option<Box<ArrivalColumns>> {
-        let columns = sink.table()?.columns.values().enumerate().filter_map(|(index, column)| {
+        let columns = sink.columns().map(|it| it.column).enumerate().filter_map(|(index, column)| {
             let (origin, wants_base64) = match column {
                 Column::Meta(it) => (it.level.map_or(Origin::Meta(it.meta), Origin::TopicLevel), it.base64),
                 Column::Header(it) => (Origin::Header(it.header.to_ascii_lowercase().into()), it.base64),

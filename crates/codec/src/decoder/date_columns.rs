@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use tenure_core::flow::spec::{Column, DateOrder, EpochUnit, Sink};
+use tenure_core::flow::spec::{Column, DateOrder, EpochUnit, RowColumn, Sink};
 
 use super::{
     column_epoch,
@@ -49,23 +49,21 @@ enum Notation {
 }
 
 impl DateColumns {
-    pub(super) fn of(sink: &Sink) -> DateColumns {
+    /// `width` is the number of cells in a row, without the extra cells.
+    pub(super) fn of(sink: &Sink, width: usize) -> DateColumns {
         let (mut columns, mut time_pointers) = (Vec::new(), Vec::new());
-        if let Some(table) = sink.table() {
-            for (at, (name, column)) in table.columns.iter().enumerate() {
-                let notation = match column {
-                    Column::Epoch(column) => Notation::Epoch(column.epoch),
-                    Column::Format(column) => Notation::Format(ColumnFormat::new(&column.format)),
-                    other => {
-                        columns.extend(other.date_order().map(|order| (at, Conversion::Order(order))));
-                        continue;
-                    }
-                };
-                let time_cell = column.time_pointer().map(|_| table.columns.len() + time_pointers.len());
-                time_pointers.extend(column.time_pointer().map(Box::from));
-                let (name, empty_as_null) = (name.as_str().into(), table.empty_as_null);
-                columns.push((at, Conversion::Time(TimeColumn { name, notation, time_cell, empty_as_null })));
-            }
+        for (at, found @ RowColumn { column, empty_as_null, .. }) in sink.columns().enumerate() {
+            let notation = match column {
+                Column::Epoch(column) => Notation::Epoch(column.epoch),
+                Column::Format(column) => Notation::Format(ColumnFormat::new(&column.format)),
+                other => {
+                    columns.extend(other.date_order().map(|order| (at, Conversion::Order(order))));
+                    continue;
+                }
+            };
+            let (name, time_cell) = (found.label().into(), column.time_pointer().map(|_| width + time_pointers.len()));
+            time_pointers.extend(column.time_pointer().map(Box::from));
+            columns.push((at, Conversion::Time(TimeColumn { name, notation, time_cell, empty_as_null })));
         }
         DateColumns { columns: columns.into(), time_pointers: time_pointers.into() }
     }
@@ -75,8 +73,15 @@ impl DateColumns {
         self.time_pointers.iter().map(|pointer| &**pointer)
     }
 
+    /// Returns the index of the extra cell for the column at `column`, if it has one.
+    pub(super) fn time_cell(&self, column: usize) -> Option<usize> {
+        self.columns.iter().find_map(|(at, conversion)| match conversion {
+            Conversion::Time(time) if *at == column => time.time_cell,
+            Conversion::Time(_) | Conversion::Order(_) => None,
+        })
+    }
+
     /// Returns the number of extra cells.
-    #[inline]
     pub(super) fn extra(&self) -> usize {
         self.time_pointers.len()
     }

@@ -47,6 +47,9 @@ mod records;
 mod repeats;
 mod replay;
 mod resumption;
+mod router;
+#[cfg(test)]
+mod routing_tests;
 mod row;
 mod scan;
 mod splitter;

@@ -55,7 +55,13 @@ impl Monitors {
         // A column without a pointer stores a message header, for example, which may rightly be missing.
         let nulls =
             rows.last_empty_cells().zip(reader.plan.columns.iter()).map(|(is_empty, at)| is_empty && at.is_some());
-        self.data.columns.note_row(nulls, || reader.field_names(text));
+        match &reader.plan.router {
+            None => self.data.columns.note_row(nulls, || reader.field_names(text)),
+            Some(router) => {
+                let nulls = router.routed_columns(rows).zip(nulls).map(|(is_routed, it)| is_routed.then_some(it));
+                self.data.columns.note_row(nulls, || reader.field_names(text));
+            }
+        }
         if let Some(times) = &mut self.times {
             times.note_row(reader, text, rows);
         }

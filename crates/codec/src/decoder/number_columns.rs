@@ -14,10 +14,9 @@ pub(super) struct NumberColumns(Box<[(usize, Box<str>, NumberNotation)]>);
 
 impl NumberColumns {
     pub(super) fn of(sink: &Sink) -> NumberColumns {
-        let columns = sink.table().into_iter().flat_map(|table| table.columns.iter().enumerate());
-        let converted = columns.filter_map(|(at, (name, column))| {
-            let (decimal, thousands) = column.number_separators()?;
-            Some((at, Box::from(name.as_str()), NumberNotation { decimal, thousands }))
+        let converted = sink.columns().enumerate().filter_map(|(at, it)| {
+            let (decimal, thousands) = it.column.number_separators()?;
+            Some((at, it.label().into(), NumberNotation { decimal, thousands }))
         });
         NumberColumns(converted.collect())
     }

@@ -13,6 +13,7 @@ use super::{
     format::{self, Format},
     message::Message,
     number_columns::NumberColumns,
+    router::Router,
 };
 
 /// Describes how to turn a flow's messages into rows.
@@ -33,17 +34,30 @@ pub(super) struct Plan {
     pub(super) columns: Box<[Option<Box<str>>]>,
     pub(super) dates: DateColumns,
     pub(super) numbers: NumberColumns,
+    /// Present only if the sink has routes.
+    pub(super) router: Option<Box<Router>>,
+    /// The number of temporary cells that `dates` and `router` need.
+    pub(super) extra_cells: usize,
 }
 
 impl Plan {
     /// Returns the plan for a flow, which is compiled only if no running flow has the same one.
     pub(super) fn of(spec: &Spec) -> Shared<Plan> {
-        Plan::shared(&spec.codec, columns(&spec.sink), DateColumns::of(&spec.sink), NumberColumns::of(&spec.sink))
+        let columns = columns(&spec.sink);
+        let dates = DateColumns::of(&spec.sink, columns.len());
+        let router = Router::of(spec, &columns, &dates);
+        Plan::shared(&spec.codec, columns, dates, NumberColumns::of(&spec.sink), router)
     }
 
     /// Returns a plan for rows whose only cell is the unconverted value at `pointer`.
     pub(super) fn of_field(codec: &Codec, pointer: &str) -> Shared<Plan> {
-        Plan::shared(codec, [Some(Box::<str>::from(pointer))].into(), DateColumns::default(), NumberColumns::default())
+        Plan::shared(
+            codec,
+            [Some(Box::<str>::from(pointer))].into(),
+            DateColumns::default(),
+            NumberColumns::default(),
+            None,
+        )
     }
 
     fn shared(
@@ -51,18 +65,25 @@ impl Plan {
         columns: Box<[Option<Box<str>>]>,
         dates: DateColumns,
         numbers: NumberColumns,
+        router: Option<Box<Router>>,
     ) -> Shared<Plan> {
         static PLANS: Mutex<Pool<String, Plan>> = Mutex::new(Pool::new());
         // The key contains all arguments of `compile`, so flows with the same key get the same result.
-        let key = format!("{:?}", (codec, &columns, &dates, &numbers));
+        let key = format!("{:?}", (codec, &columns, &dates, &numbers, &router));
         let mut plans = PLANS.lock();
-        plans.get_or_insert_with(key, || Plan::compile(codec, columns, dates, numbers).into())
+        plans.get_or_insert_with(key, || Plan::compile(codec, columns, dates, numbers, router).into())
     }
 
-    fn compile(codec: &Codec, columns: Box<[Option<Box<str>>]>, dates: DateColumns, numbers: NumberColumns) -> Plan {
+    fn compile(
+        codec: &Codec,
+        columns: Box<[Option<Box<str>>]>,
+        dates: DateColumns,
+        numbers: NumberColumns,
+        router: Option<Box<Router>>,
+    ) -> Plan {
         let forms = codec.capabilities();
-        let extra = dates.extra_pointers().map(|pointer| Some(Box::from(pointer)));
-        let cells: Vec<_> = columns.iter().cloned().chain(extra).collect();
+        let extra = dates.extra_pointers().chain(router.iter().flat_map(|router| router.extra_pointers()));
+        let cells: Vec<_> = columns.iter().cloned().chain(extra.map(|pointer| Some(Box::from(pointer)))).collect();
         Plan {
             charset: Charset::of(codec),
             format: format::compile(codec, &cells),
@@ -70,20 +91,21 @@ impl Plan {
             has_fields: forms.records == RecordForm::Json && columns.iter().flatten().any(|at| at.starts_with('/')),
             has_positions: codec.position().is_some_and(|position| !position.is_cursor()),
             each: Message::new(codec, &cells),
+            extra_cells: cells.len() - columns.len(),
             columns,
             dates,
             numbers,
+            router,
         }
     }
 }
 
-/// Returns the JSON pointer of each column. A sink without `columns`, such as `stdout`, has a single column for the
-/// entire record.
+/// Returns the JSON pointer of each cell of a row. A sink without `columns`, such as `stdout`, has a single column for
+/// the entire record.
 fn columns(sink: &Sink) -> Box<[Option<Box<str>>]> {
-    match sink.table().filter(|table| !table.columns.is_empty()) {
-        Some(table) => table.columns.values().map(|column| column.pointer().map(Box::from)).collect(),
-        None => [Some("".into())].into(),
-    }
+    let pointers = sink.columns().map(|it| it.column.pointer().map(Box::from));
+    let cells: Box<[_]> = pointers.chain(sink.routes().map(|_| None)).collect();
+    if cells.is_empty() { [Some("".into())].into() } else { cells }
 }
 
 #[cfg(test)]

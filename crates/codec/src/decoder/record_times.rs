@@ -23,8 +23,8 @@ pub(super) struct RecordTimes {
 
 #[derive(Debug)]
 enum TimePlace {
-    /// The column with this index stores the time.
-    Column(usize),
+    /// The columns with these indexes store the time. There is at most one in each table.
+    Columns(Box<[usize]>),
     /// No column does, so the record is parsed again. An extra cell in the row would make the format treat the time as
     /// a stored field, and thereby change which records it rejects.
     Record(FieldReader),
@@ -46,12 +46,15 @@ impl RecordTimes {
         let at = spec.supervision.lag.as_ref()?.at.as_str();
         let converts =
             |column: &Column| matches!(column, Column::Epoch(_) | Column::Format(_)) || column.date_order().is_some();
-        let columns = spec.sink.table().into_iter().flat_map(|table| table.columns.values().enumerate());
-        let column = columns.filter(|(_, column)| column.pointer() == Some(at)).max_by_key(|it| converts(it.1));
+        let candidates =
+            Vec::from_iter(spec.sink.columns().enumerate().filter(|(_, it)| it.column.pointer() == Some(at)));
+        let by_table = candidates.chunk_by(|(_, one), (_, other)| one.table == other.table);
+        let best = by_table.filter_map(|all| all.iter().max_by_key(|(_, it)| converts(it.column)));
+        let columns: Box<[usize]> = best.map(|(index, _)| *index).collect();
         let field = || FieldReader { reader: RowReader::of_field(spec, at), header: None, row: Rows::default() };
-        let place = match column {
-            Some((index, _)) => TimePlace::Column(index),
-            None if envelope_pointer(at).is_some() => TimePlace::Message(field()),
+        let place = match envelope_pointer(at) {
+            _ if !columns.is_empty() => TimePlace::Columns(columns),
+            Some(_) => TimePlace::Message(field()),
             None => TimePlace::Record(field()),
         };
         Some(Box::new(RecordTimes { place, pending: BatchTimes::default(), submitted: BatchTimes::default() }))
@@ -60,7 +63,7 @@ impl RecordTimes {
     /// Notes the last of `rows`, which `reader` has read from `text`.
     pub(super) fn note_row(&mut self, reader: &RowReader, text: &str, rows: &Rows) {
         let time = match &mut self.place {
-            TimePlace::Column(index) => unix_millis(rows.last_cell(*index)),
+            TimePlace::Columns(indexes) => indexes.iter().find_map(|index| unix_millis(rows.last_cell(*index))),
             TimePlace::Record(field) => field.time_of_record(text, reader.header_text()),
             TimePlace::Message(_) => None,
         };

@@ -130,7 +130,7 @@ impl Records {
     pub(super) fn new(spec: &Spec, stored: Option<Position>) -> Records {
         let rows = RowReader::new(spec);
         let repeats = Repeats::above(spec, stored.clone());
-        let filters = spec.codec.filters();
+        let filters = spec.filters_records();
         let has_sessions = spec.codec.position().is_some_and(|position| position.session().is_some());
         let positions = rows.has_positions().then(|| {
             Box::new(SeenPositions {

@@ -10,7 +10,7 @@ use std::{borrow::Cow, sync::Arc};
 
 use tenure_core::flow::{
     broker::BrokerLoss,
-    spec::{RecordForm, Spec},
+    spec::{RecordForm, RowColumn, Spec},
 };
 
 use super::{
@@ -34,6 +34,7 @@ const NO_MESSAGE: &str = "the document takes values from the enclosing message, 
 const AMBIGUOUS: &str = "Tenure cannot determine whether this text is a whole record, a row or one value of a row";
 const RENAMED_COLUMN: &str =
     "a column seems to have been renamed since the row was rejected, so its value would be lost";
+const OTHER_TABLES: &str = "its row was made for none of the sink's current tables, and its original was not stored";
 const UNFIT_ROW: &str =
     "the row does not fit the document's `date_order`, `epoch`, `format`, `decimal` or `thousands`, or is too large";
 /// Maximum memory for the rows of one replayed message.
@@ -69,7 +70,7 @@ impl RowReader {
 /// Turns the rejected records of one flow into rows.
 pub struct Replayer {
     reader: RowReader,
-    /// The names of the table's columns, in the order of the cells.
+    /// The labels of the columns, in the order of the cells.
     columns: Vec<String>,
     /// Reads a row that was stored as a JSON object of its columns.
     stored_row: PointerTree,
@@ -112,7 +113,7 @@ impl Replayer {
     /// Creates a replayer that uses the flow's current document.
     pub fn new(spec: &Spec) -> Replayer {
         let reader = RowReader::new(spec);
-        let columns: Vec<String> = spec.sink.table().iter().flat_map(|table| table.columns.keys().cloned()).collect();
+        let columns: Vec<String> = spec.sink.columns().map(RowColumn::label).collect();
         let mut stored_row = PointerTree::default();
         for (at, name) in columns.iter().enumerate() {
             stored_row.add(&format!("/{}", name.replace('~', "~0").replace('/', "~1")), ValueTarget::Column(at));
@@ -243,6 +244,11 @@ impl Replayer {
         self.reader.plan.columns.iter().enumerate().filter(|(_, pointer)| pointer.is_some()).map(|(at, _)| at)
     }
 
+    /// True if the column at `at` belongs to a table that the last row goes to.
+    fn is_routed(&self, at: usize, rows: &Rows) -> bool {
+        self.reader.plan.router.as_ref().is_none_or(|router| router.routed_columns(rows).nth(at) == Some(true))
+    }
+
     /// Returns whether the pointer of any column finds a value in `record`.
     fn finds_a_value(&self, record: &str) -> bool {
         let mut probe = Rows::default();
@@ -254,14 +260,20 @@ impl Replayer {
     /// decoded from the original.
     fn restore_values(&self, text: &str, first: usize, rows: &mut Rows) -> Result<(), ReplayError> {
         let is_null = |at: &usize| (first..rows.len()).all(|row| rows.row(row).cell(*at) == Cell::Null);
-        let mut lost: Vec<usize> = self.mapped_columns().filter(is_null).collect();
+        let mut lost: Vec<usize> =
+            self.mapped_columns().filter(is_null).filter(|at| self.is_routed(*at, rows)).collect();
         let Ok(stored) = serde_json::from_str::<serde_json::Map<String, serde_json::Value>>(text) else {
             return Ok(());
         };
         let has_value =
             |value: &serde_json::Value| !value.is_null() && value.as_str().is_none_or(|text| !text.trim().is_empty());
+        // A column's label gains or loses its table if the sink changes between `table` and `tables`.
+        let is_known = |name: &String| {
+            let has_same_name = |at: &usize| self.columns[*at].rsplit('.').next() == name.rsplit('.').next();
+            self.columns.contains(name) || (0..self.columns.len()).filter(has_same_name).any(|at| !is_null(&at))
+        };
         if lost.iter().any(|at| !stored.contains_key(&self.columns[*at]))
-            && stored.iter().any(|(name, value)| has_value(value) && !self.columns.contains(name))
+            && stored.iter().any(|(name, value)| has_value(value) && !is_known(name))
         {
             return Err(ReplayError::Incomplete(RENAMED_COLUMN));
         }
@@ -299,6 +311,9 @@ impl Replayer {
         }
         if let Some(stored) = stored {
             return self.row(text, &stored, &mut batch.rows).map(|()| 0);
+        }
+        if self.reader.plan.router.is_some() {
+            return Err(ReplayError::Incomplete(OTHER_TABLES));
         }
         if self.converts_records {
             return Err(ReplayError::Incomplete(AMBIGUOUS));
@@ -437,16 +452,22 @@ impl Replayer {
         stored: &serde_json::Map<String, serde_json::Value>,
         rows: &mut Rows,
     ) -> Result<(), ReplayError> {
-        let mut mapped = self.columns.iter().zip(&self.reader.plan.columns).filter(|(_, pointer)| pointer.is_some());
-        let lacks_column = mapped.any(|(name, _)| !stored.contains_key(name));
+        // The row goes to the tables that it was made for.
+        let tables = self.reader.plan.router.iter().flat_map(|router| &router.routing.tables);
+        let (routed, others): (Vec<_>, Vec<_>) =
+            tables.partition(|table| table.columns().any(|at| stored.contains_key(&self.columns[at])));
+        let is_lacking =
+            |at: usize| !stored.contains_key(&self.columns[at]) && !others.iter().any(|it| it.columns().contains(&at));
+        let lacks_column = self.mapped_columns().any(is_lacking);
         let has_other_keys = stored.keys().any(|key| !self.columns.contains(key));
         if lacks_column && has_other_keys {
             return Err(ReplayError::Incomplete(RENAMED_COLUMN));
         }
-        if self.reader.arrival().is_some_and(|it| it.columns().any(|at| !stored.contains_key(&self.columns[at]))) {
+        if self.reader.arrival().is_some_and(|it| it.columns().any(is_lacking)) {
             return Err(ReplayError::Incomplete(NOT_STORED));
         }
-        rows.add(self.columns.len());
+        rows.add(self.reader.plan.columns.len());
+        routed.iter().for_each(|table| rows.set(table.flag(), Cell::Bool(true)));
         self.reader.set_params(rows, MAX_REPLAYED_ROW_BYTES);
         let read = self.stored_row.read(text, &[], rows, MAX_REPLAYED_ROW_BYTES);
         let read = read.and_then(|_| self.reader.plan.dates.rewrite_stored(rows));
@@ -460,6 +481,7 @@ impl Replayer {
         let mut as_record = Rows::default();
         if has_other_keys
             && !self.converts_records
+            && routed.is_empty()
             && matches!(self.record(text, None, None, &mut as_record), Ok(0))
             && !as_record.row(0).iter().eq(rows.row(rows.len() - 1).iter())
         {

@@ -50,8 +50,7 @@ impl ColumnParams {
 }
 
 fn param_columns(spec: &Spec) -> impl Iterator<Item = (usize, &str)> {
-    let columns = spec.sink.table().into_iter().flat_map(|table| table.columns.values().enumerate());
-    columns.filter_map(|(at, column)| Some((at, column.param()?)))
+    spec.sink.columns().enumerate().filter_map(|(at, it)| Some((at, it.column.param()?)))
 }
 
 impl FrameDecoder {

@@ -152,7 +152,7 @@ impl RowReader {
     ) -> Record<'t> {
         rows.reserve_first(text.len());
         rows.add(self.plan.columns.len());
-        let extra = self.plan.dates.extra();
+        let extra = self.plan.extra_cells;
         if extra > 0 {
             rows.widen(extra);
         }
@@ -163,7 +163,11 @@ impl RowReader {
         self.set_params(rows, max_weight);
         let arrival = self.arrival().map_or(Ok(()), |arrival| arrival.fill(rows, max_weight));
         let header = self.extras.as_ref().and_then(|extras| extras.header.as_deref());
-        let record = match self.plan.format.read(text, header, rows, max_weight) {
+        let mut read = self.plan.format.read(text, header, rows, max_weight);
+        if let (Some(router), Ok(record)) = (&self.plan.router, &mut read) {
+            router.route(record, rows);
+        }
+        let record = match read {
             Ok(record @ Record { content: Content::Filtered, .. }) => record,
             Ok(Record { mark, content }) => {
                 let filled = arrival.and_then(|()| self.plan.dates.rewrite(rows));
@@ -205,6 +209,6 @@ impl RowReader {
 }
 
 fn params(spec: &Spec) -> Box<[(usize, Box<str>)]> {
-    let columns = spec.sink.table().into_iter().flat_map(|table| table.columns.values().enumerate());
+    let columns = spec.sink.columns().map(|it| it.column).enumerate();
     columns.filter_map(|(at, column)| Some((at, spec.params.get(column.param()?)?.plain()?.into()))).collect()
 }

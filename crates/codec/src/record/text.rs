@@ -15,8 +15,13 @@ pub fn readable<'a>(columns: &[Box<str>], row: impl ExactSizeIterator<Item = Cel
         Some(Cell::Text(text)) if alone && whole_record => return (*text).into(),
         _ => {}
     }
+    object(columns.iter().map(|name| &**name).zip(row))
+}
+
+/// Formats named cells as a JSON object.
+pub(super) fn object<'n, 'a>(cells: impl Iterator<Item = (&'n str, Cell<'a>)>) -> String {
     let mut out = String::from("{");
-    for (i, (column, cell)) in columns.iter().zip(row).enumerate() {
+    for (i, (column, cell)) in cells.enumerate() {
         let comma = if i > 0 { "," } else { "" };
         // Writing to a `String` cannot fail.
         let _infallible = write!(out, "{comma}{}:{}", quoted(column), json(cell));

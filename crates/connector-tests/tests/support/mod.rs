@@ -9,6 +9,7 @@ pub(crate) mod conflicts;
 pub(crate) mod fence;
 pub(crate) mod latest;
 pub(crate) mod sinks;
+pub(crate) mod tables;
 pub(crate) mod values;
 
 use std::{

@@ -1,13 +1,16 @@
 //! Compares what one flow stores after a change with what it stored before.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use super::{Baseline, Harm, RecordCounts};
 use crate::{
     flow::{
         Document,
         scope::{changes_table, position_hash, table_hash},
-        spec::{HttpSource, Sink},
+        spec::{Column, HttpSource, RowColumn, Sink},
         symptom::MAX_GREETING_RECORDS,
         vitals::ColumnSet,
     },
@@ -99,6 +102,17 @@ fn batch_period(document: &Document) -> Duration {
     poll.unwrap_or_default().max(file)
 }
 
+/// Returns the label that a column of the document `old` has in `new`. It differs if only one of them has routes.
+fn label_in<'d>(new: &Document, old: &'d Document, column: RowColumn<'d>) -> String {
+    let table = column.table.or_else(|| Some(old.sink.table()?.name));
+    let is_only_table = |table: &&str| new.sink.table().is_some_and(|it| it.name == *table || column.table.is_none());
+    RowColumn { table: table.filter(|table| !is_only_table(table)), ..column }.label()
+}
+
+fn column_index(document: &Document, label: &str) -> Option<usize> {
+    document.sink.columns().position(|it| label.ends_with(it.name) && it.label() == label)
+}
+
 impl RecordCounts {
     /// True for a feed such as a polled list. It may have nothing new for hours, so only its repeats show that it works.
     fn has_mostly_repeats(self) -> bool {
@@ -127,11 +141,13 @@ impl Baseline {
         names: &mut Vec<String>,
     ) -> Baseline {
         let mut filled = Vec::new();
-        if let (Some(values), Some(before), Some(after)) = (output.columns, old.sink.table(), new.sink.table()) {
-            for (index, (name, column)) in before.columns.iter().enumerate().filter(|_| output.counts.rows > 0) {
+        if let Some(values) = output.columns.filter(|_| new.sink.has_tables()) {
+            let after: BTreeMap<String, &Column> = new.sink.columns().map(|it| (it.label(), it.column)).collect();
+            for (index, before) in old.sink.columns().enumerate().filter(|_| output.counts.rows > 0) {
+                let name = &label_in(new, old, before);
                 // An optional field may be absent for a long time. It must appear only if its column is redefined.
-                let optional = match after.columns.get(name) {
-                    Some(changed) if changed == column => values.sparse,
+                let optional = match after.get(name) {
+                    Some(changed) if *changed == before.column => values.sparse,
                     None if !questions_intent => continue,
                     Some(_) | None => values.unfilled,
                 };
@@ -172,7 +188,7 @@ impl Baseline {
         if self.position.is_some_and(|before| position_hash(document) != Some(before)) {
             add(Harm::OtherPosition, true);
         }
-        let is_listed = |name: &String| document.sink.table().is_some_and(|table| table.columns.contains_key(name));
+        let is_listed = |name: &String| column_index(document, name).is_some();
         self.expected(names)
             .filter(|name| !is_listed(name))
             .for_each(|name| add(Harm::EmptyColumn(name.clone()), true));
@@ -239,9 +255,8 @@ impl Baseline {
 
     /// Returns the columns that must get values, and have had none.
     fn unfilled<'n>(&self, document: &Document, output: &FlowOutput, names: &'n [String]) -> Vec<&'n String> {
-        let Some((values, table)) = output.columns.zip(document.sink.table()) else { return Vec::new() };
-        let is_unfilled =
-            |name: &String| table.columns.get_index_of(name).is_some_and(|at| values.unfilled.contains(at));
+        let Some(values) = output.columns else { return Vec::new() };
+        let is_unfilled = |name: &String| column_index(document, name).is_some_and(|at| values.unfilled.contains(at));
         self.expected(names).filter(|name| is_unfilled(name)).collect()
     }
 

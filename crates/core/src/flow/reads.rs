@@ -31,7 +31,7 @@ pub fn may_delay_reads(flow: &Document) -> bool {
         && flow.source.control_messages().answers.iter().all(|rule| rule.send.is_none())
         && flow.sink.database().is_some()
         && flow.sink.linger() != Some(Duration::ZERO)
-        && flow.sink.table().is_some_and(|table| !table.columns.values().any(is_arrival))
+        && !flow.sink.columns().any(|it| is_arrival(it.column))
 }
 
 #[cfg(test)]

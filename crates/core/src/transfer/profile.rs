@@ -240,8 +240,7 @@ fn open_names(flow: &Document) -> BTreeSet<String> {
     let signed = flow.params.values().filter_map(Param::template);
     let others = flow.source.settings().into_iter().flat_map(|source| source.other_templates());
     let texts = talk.hello.into_iter().flat_map(Hello::texts).chain(sent).chain(requested).chain(signed).chain(others);
-    let columns =
-        flow.sink.table().into_iter().flat_map(|table| table.columns.values()).filter_map(|column| column.param());
+    let columns = flow.sink.columns().filter_map(|it| it.column.param());
     let is_open = |name: &&str| {
         !matches!(*name, "position" | "session")
             && !CLOCK_PLACEHOLDERS.contains(name)

@@ -180,6 +180,7 @@ fn a_sink() -> BoxedStrategy<Sink> {
                 Sink::Postgres(Postgres {
                     url,
                     table,
+                    tables: Box::default(),
                     columns,
                     add_columns,
                     on_conflict,
@@ -196,6 +197,7 @@ fn a_sink() -> BoxedStrategy<Sink> {
                 Sink::Sqlite(Sqlite {
                     path,
                     table,
+                    tables: Box::default(),
                     columns,
                     add_columns,
                     on_conflict,

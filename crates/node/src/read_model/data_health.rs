@@ -56,5 +56,11 @@ impl FlowsWithDataProblems {
 
 /// Compares the columns in their order, because a [`ColumnSet`] refers to their indexes.
 fn has_same_columns(one: &Document, other: &Document) -> bool {
-    one.sink.table().zip(other.sink.table()).is_some_and(|(one, other)| one.columns.iter().eq(other.columns.iter()))
+    one.sink.has_tables()
+        && other.sink.has_tables()
+        && one
+            .sink
+            .columns()
+            .map(|it| (it.label(), it.column))
+            .eq(other.sink.columns().map(|it| (it.label(), it.column)))
 }

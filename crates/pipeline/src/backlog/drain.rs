@@ -9,6 +9,7 @@ use tenure_core::{
     flow::{
         Spec,
         backlog::{FirstClaim, UnconfirmedWrite, WriteOutcome, has_room, is_live},
+        scope::scope_without_routes,
         spec::DatabaseAddress,
     },
     grant::Grant,
@@ -23,10 +24,7 @@ use super::{
     stretch::{Found, Stretch},
     takeover::{OverlapPlan, PassHistory},
 };
-use crate::{
-    gauge::Gauge,
-    sink::{Claimed, position_scope},
-};
+use crate::{gauge::Gauge, sink::Claimed};
 
 /// Takes entries from a backlog under one claim. Once a later writer has replaced it, its methods do nothing.
 pub(crate) struct Drain {
@@ -75,7 +73,7 @@ impl Drain {
             DatabaseAddress::Secret(url) => crc32c(url.origin().to_string().as_bytes()),
         });
         let claim = FirstClaim { token: grant.token, seq: claimed.seq, database: database.unwrap_or_default() };
-        let scope = crc32c(format!("{} {}", grant.origin, position_scope(spec)).as_bytes());
+        let scope = crc32c(format!("{} {}", grant.origin, scope_without_routes(spec)).as_bytes());
         let (is_fenced, is_live) = (database.is_some(), is_live(spec.document()));
         let drain = Drain { backlog, claim, is_fenced, is_live, scope, origin: grant.origin };
         let mut flow = drain.backlog.flow.lock();

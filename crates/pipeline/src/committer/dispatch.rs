@@ -79,7 +79,10 @@ impl<P: Payload> Committer<P> {
             }
             rows += entry.submission.load.rows();
             bytes += entry.submission.load.weight();
-            if self.tables.len() > MAX_TABLES {
+            let routed = entry.submission.load.routed_targets();
+            if !routed.is_empty() {
+                tables.extend(routed.iter().cloned());
+            } else if self.tables.len() > MAX_TABLES {
                 tables.insert(Arc::clone(&entry.submission.target));
             }
             let fits = rows <= self.pace.max_rows

@@ -24,6 +24,14 @@ pub trait Payload: Send + Sync + 'static {
     fn rejected(&self) -> usize;
     /// Returns the approximate size in bytes.
     fn weight(&self) -> usize;
+    /// Returns the target of each of the flow's tables if it has routes. [`Submission::target`] then describes all of them.
+    fn routed_targets(&self) -> &[Target] {
+        &[]
+    }
+    /// Returns the error to store with a row that the sink has rejected.
+    fn row_error(&self, rejection: &RowRejection) -> Box<str> {
+        rejection.error.clone()
+    }
     /// Returns whether the batch may wait for other flows' batches. See [`Batch::may_wait`](tenure_codec::record::Batch).
     fn may_wait(&self) -> bool {
         false
@@ -164,6 +172,10 @@ impl<P: Payload> Entry<P> {
         Written::Failed(all_rejected_reason(&self.submission.target, rejected, error))
     }
 
+    pub(super) fn writes_to(&self, target: &Target) -> bool {
+        self.submission.target == *target || self.submission.load.routed_targets().contains(target)
+    }
+
     pub(super) fn mark_unconfirmed(mut self) -> Entry<P> {
         self.unconfirmed = true;
         self
@@ -205,7 +217,7 @@ impl<P: Payload> Entry<P> {
     pub(super) fn start_bisection(&mut self, rejection: &RowRejection) {
         let rows = all_but(self.submission.load.rows(), &self.rejected_rows);
         let suspect = rejection.row.map(|(_, row)| row);
-        let mut bisection = Box::new(Bisection::start(rows, &rejection.error, suspect));
+        let mut bisection = Box::new(Bisection::start(rows, &self.submission.load.row_error(rejection), suspect));
         bisection.may_reject_all = self.submission.load.is_replay();
         self.bisection = Some(bisection);
     }

@@ -252,7 +252,7 @@ impl<P: Payload> Committer<P> {
             match &result {
                 WorkResult::Done { .. } => bisection.passed(),
                 WorkResult::Rejected(rejection) if rejection.fault == Fault::Row => {
-                    bisection.rejected(&rejection.error, rejection.row.map(|(_, row)| row))
+                    bisection.rejected(&entry.submission.load.row_error(rejection), rejection.row.map(|(_, row)| row))
                 }
                 WorkResult::Fenced(rows) if rows.iter().any(|(flow, _)| *flow == entry.submission.flow) => {
                     return self.on_fenced(round, vec![entry], rows.clone(), out);
@@ -328,7 +328,7 @@ impl<P: Payload> Committer<P> {
 
 /// Splits the entries into those that write to `target` and the others. If `target` is `None` or matches no entry, all
 /// entries are in the first group.
-fn by_target<P>(entries: Group<P>, target: Option<&Target>) -> (Group<P>, Group<P>) {
-    let of_target = |entry: &Entry<P>| target.is_some_and(|target| entry.submission.target == *target);
+fn by_target<P: Payload>(entries: Group<P>, target: Option<&Target>) -> (Group<P>, Group<P>) {
+    let of_target = |entry: &Entry<P>| target.is_some_and(|target| entry.writes_to(target));
     if entries.iter().any(of_target) { entries.into_iter().partition(of_target) } else { (entries, Vec::new()) }
 }

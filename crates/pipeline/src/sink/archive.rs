@@ -53,8 +53,8 @@ pub trait Archive: Send + Sync {
     /// and records that a disconnect has cut off are not counted, because the gap ledger accounts for them.
     fn rejected_counts(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, u64>, Reason>>;
 
-    /// Returns an entry for each flow whose table is absent or lacks columns, in the order of `flows`. All flows must
-    /// use this database. A sink without a fixed set of columns returns no entry.
+    /// Returns an entry for each table of a flow that is absent or lacks columns, in the order of `flows`. All flows
+    /// must use this database. A sink without a fixed set of columns returns no entry.
     ///
     /// # Errors
     /// Fails if the database cannot be read.

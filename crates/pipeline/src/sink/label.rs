@@ -21,18 +21,17 @@ impl SinkLabel<'_> {
 
 impl fmt::Display for SinkLabel<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let plural = if self.0.table_names().count() > 1 { "s" } else { "" };
+        let tables = format!("{}{plural} {}", self.0.table_noun(), Vec::from_iter(self.0.table_names()).join(", "));
         match self.0 {
             Sink::Stdout(_) => f.write_str("standard output"),
-            Sink::Sqlite(sqlite) => write!(f, "sqlite {} table {}", sqlite.path, sqlite.table),
-            Sink::MongoDb(sink) => write!(f, "mongodb collection {} (url: {})", sink.collection, sink.url.origin()),
+            Sink::Sqlite(sqlite) => write!(f, "sqlite {} {tables}", sqlite.path),
             Sink::Http(_) => f.write_str("the receiver"),
             Sink::Serve(_) => f.write_str("the reader"),
-            sink => match (sink.database().as_ref().map(Database::address), sink.table()) {
-                (Some(DatabaseAddress::Secret(url)), Some(table)) => {
-                    write!(f, "{} table {} (url: {})", sink.kind(), table.name, url.origin())
-                }
-                (Some(DatabaseAddress::Plain(address)), _) => f.write_str(address),
-                _ => f.write_str(sink.kind()),
+            sink => match sink.database().as_ref().map(Database::address) {
+                Some(DatabaseAddress::Secret(url)) => write!(f, "{} {tables} (url: {})", sink.kind(), url.origin()),
+                Some(DatabaseAddress::Plain(address)) => f.write_str(address),
+                None => f.write_str(sink.kind()),
             },
         }
     }

@@ -43,8 +43,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A claim that is waiting for its result.
 pub(super) struct Claim {
     pub(super) grant: Grant,
-    /// The flow's collection and fields. `None` if this claim just raises the fence and will not write documents.
-    pub(super) shape: Option<Arc<Shape>>,
+    /// The flow's collections and fields. Empty if this claim just raises the fence and will not write documents.
+    pub(super) shapes: Box<[Arc<Shape>]>,
     /// Receives the claim if it succeeds.
     pub(super) ledger: Ledger,
     pub(super) reply: oneshot::Sender<Result<Claimed, ClaimError>>,
@@ -75,6 +75,11 @@ enum Outcome {
 }
 
 impl Claim {
+    /// Returns what the flow writes to the collection `name`, if anything.
+    fn shape(&self, name: &str) -> Option<&Arc<Shape>> {
+        self.shapes.iter().find(|shape| *shape.collection == *name)
+    }
+
     /// Sends the result to the caller. The result is discarded if the caller has dropped its future.
     fn reply(self, reply: Result<Claimed, ClaimError>) {
         if reply.is_ok() {
@@ -144,7 +149,7 @@ async fn round(shared: &Shared, connected: &Connected, claims: &mut Vec<Claim>) 
     for mut claim in std::mem::take(claims) {
         let fence = found.get(&claim.grant.flow);
         claim.note(fence);
-        let about = claim.shape.as_ref().map(|shape| &*shape.about);
+        let about = claim.shapes.first().map(|shape| &*shape.about);
         match (fence::claim(fence, &claim.grant, about, &connected.session_id), claim.progress.last_write) {
             (Step::Done(reply), _) => claim.reply(reply),
             (Step::Write(statement), None) => ahead.push((claim, statement)),
@@ -187,7 +192,7 @@ async fn switch_scopes(
     let mut has_switched = false;
     for claim in claims {
         let Some(fence) = found.get(&claim.grant.flow) else { continue };
-        let about = claim.shape.as_ref().map(|shape| &*shape.about);
+        let about = claim.shapes.first().map(|shape| &*shape.about);
         let Some(switch) = fence.switch_to(&claim.grant, about) else { continue };
         let (switched, statements) = fence::switch_scope(&connected.client.database, fence, switch).await?;
         for statement in statements {
@@ -213,16 +218,16 @@ fn stuck(connected: &Connected, outcome: Outcome) -> Reason {
 
 /// Creates the collections that new claims need. An unusable collection fails only the claims that use it.
 async fn make_collections(connected: &Connected, claims: &mut Vec<Claim>) -> Result<(), Error> {
-    let collection = |claim: &Claim| claim.shape.as_ref().map(|shape| Arc::clone(&shape.collection));
-    let new: BTreeSet<_> = claims.iter().filter(|claim| claim.progress.last_write.is_none()).map(collection).collect();
-    let client = &connected.client;
-    if !new.is_empty() {
+    let new = || claims.iter().filter(|claim| claim.progress.last_write.is_none());
+    let names: BTreeSet<_> = new().flat_map(|claim| &claim.shapes).map(|it| Arc::clone(&it.collection)).collect();
+    let (client, has_new) = (&connected.client, new().next().is_some());
+    if has_new {
         rejected::make_collection(&client.database).await?;
     }
-    for name in new.into_iter().flatten() {
+    for name in names {
         match prepare_collection(connected, &name, claims).await {
             Err(error) if error_class(&error) == ErrorClass::Permanent => {
-                fail(claims, &client.error_reason(&error), |claim| collection(claim).as_ref() == Some(&name));
+                fail(claims, &client.error_reason(&error), |claim| claim.shape(&name).is_some());
             }
             made => made?,
         }
@@ -233,9 +238,8 @@ async fn make_collections(connected: &Connected, claims: &mut Vec<Claim>) -> Res
 /// Creates the collection if it is missing. Also reads its unique indexes, for the flows that need them.
 async fn prepare_collection(connected: &Connected, name: &str, claims: &mut Vec<Claim>) -> Result<(), Error> {
     let client = &connected.client;
-    let is_user = |claim: &Claim| claim.shape.as_ref().is_some_and(|shape| *shape.collection == *name);
-    let if_missing =
-        |claim: &Claim| claim.shape.as_ref().filter(|_| is_user(claim))?.repeat_key.as_ref()?.missing_table_error();
+    let is_user = |claim: &Claim| claim.shape(name).is_some();
+    let if_missing = |claim: &Claim| claim.shape(name)?.repeat_key.as_ref()?.missing_table_error();
     if claims.iter().any(|claim| if_missing(claim).is_some()) && collections::is_missing(&client.database, name).await?
     {
         for claim in std::mem::take(claims) {
@@ -244,13 +248,13 @@ async fn prepare_collection(connected: &Connected, name: &str, claims: &mut Vec<
                 Some(why) => claim.reply(Err(ClaimError::Failed(client.reason(Code::SinkRefuses, why)))),
             }
         }
-        if !claims.iter().any(is_user) {
-            return Ok(());
-        }
     }
-    let index = claims.iter().filter(|claim| is_user(claim)).find_map(|claim| claim.shape.as_ref()?.key_index());
+    if !claims.iter().any(is_user) {
+        return Ok(());
+    }
+    let index = claims.iter().find_map(|claim| claim.shape(name)?.key_index());
     collections::ensure(&client.database, name, index.as_slice()).await?;
-    let needs_keys = |claim: &Claim| claim.shape.clone().filter(|it| *it.collection == *name && it.needs_keys());
+    let needs_keys = |claim: &Claim| claim.shape(name).filter(|it| it.needs_keys()).cloned();
     if !claims.iter().any(|claim| needs_keys(claim).is_some()) {
         return Ok(());
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use mongodb::bson::{Bson, Document, RawBson, RawDocumentBuf, doc, rawdoc};
 use parking_lot::Mutex;
-use tenure_codec::record::{Batch, Cell, Row, Rows};
+use tenure_codec::record::{Batch, Cell, Row, Rows, routing::TableCells};
 use tenure_core::flow::spec::{MongoDbSink, OnConflict};
 use tenure_pipeline::committer::{RejectedRow, Target};
 
@@ -153,26 +153,34 @@ pub(super) type Encoded = Load<Documents>;
 
 pub(super) struct Documents {
     pub(super) shape: Arc<Shape>,
-    /// One write per row. A row that cannot be encoded has an empty placeholder.
+    /// One write per row. A row that cannot be encoded, or that is for other collections, has an empty placeholder.
     pub(super) writes: Vec<DocumentWrite>,
     invalid_rows: Vec<RejectedRow>,
     bytes: usize,
 }
 
 impl Documents {
-    pub(super) fn of(rows: &Rows, shape: Arc<Shape>) -> Documents {
+    pub(super) fn of(rows: &Rows, cells: TableCells, shape: Arc<Shape>) -> Documents {
         let keys = Arc::clone(&shape.keys.lock());
         let (mut writes, mut invalid_rows) = (Vec::with_capacity(rows.len()), Vec::new());
-        for (row, cells) in rows.iter().enumerate() {
-            let write =
-                shape.write(cells, &keys).map_err(|error| invalid_rows.push(RejectedRow { row, error: error.into() }));
-            writes.push(write.unwrap_or_else(|()| DocumentWrite::Insert(RawDocumentBuf::new())));
+        for (row, all) in rows.iter().enumerate() {
+            let reject = |error: String| invalid_rows.push(RejectedRow { row, error: error.into() });
+            let write = cells.includes(all).then(|| shape.write(cells.of(all), &keys).map_err(reject).ok());
+            writes.push(write.flatten().unwrap_or_else(|| DocumentWrite::Insert(RawDocumentBuf::new())));
         }
         Documents { shape, bytes: writes.iter().map(DocumentWrite::size).sum(), writes, invalid_rows }
     }
 }
 
 impl OwnLoad for Documents {
+    fn target(&self) -> &Target {
+        &self.shape.collection
+    }
+
+    fn columns(&self) -> &[Box<str>] {
+        &self.shape.fields
+    }
+
     fn weight(&self, batch: &Batch) -> usize {
         batch.weight().max(self.bytes)
     }

@@ -154,12 +154,15 @@ pub(super) async fn switch_scope(
     fence: &Fence,
     switch: TableSwitch<'_>,
 ) -> Result<(TableSwitched, Vec<Document>), Error> {
-    let first = doc! { "find": switch.table(), "projection": { "_id": 1 }, "limit": 1, "singleBatch": true };
-    let is_empty = match database.run_command(first).await {
-        Ok(reply) => first_batch(&reply).next().is_none(),
-        // A collection that the user may not read is assumed to have documents.
-        Err(error) if code(&error) == Some(UNAUTHORIZED) => false,
-        Err(error) => return Err(error),
+    let find_first = |name: &str| doc! { "find": name, "projection": { "_id": 1 }, "limit": 1, "singleBatch": true };
+    let is_empty = match switch.table() {
+        None => false,
+        Some(name) => match database.run_command(find_first(name)).await {
+            Ok(reply) => first_batch(&reply).next().is_none(),
+            // A collection that the user may not read is assumed to have documents.
+            Err(error) if code(&error) == Some(UNAUTHORIZED) => false,
+            Err(error) => return Err(error),
+        },
     };
     let mut facts = TableFacts { is_empty, ..TableFacts::default() };
     let (keys, flow_key) = (switch.note_keys(&facts), switch.flow_key());

@@ -1,4 +1,4 @@
-//! One flow's handle to its collection.
+//! One flow's handle to its collections.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,19 +17,19 @@ use super::{
     claims::{Claim, Progress},
     encoded::{Documents, Shape},
 };
-use crate::{handle::FlowTable, load::Load};
+use crate::{handle::FlowTable, load::NewLoad};
 
 pub(super) struct Collection {
     pub(super) hub: Arc<MongoDbHub>,
-    pub(super) shape: Arc<Shape>,
+    pub(super) shapes: Box<[Arc<Shape>]>,
 }
 
 impl FlowTable for Collection {
     fn raise(self: Arc<Self>, grant: &Grant, will_write: bool) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
-        let shape = will_write.then(|| Arc::clone(&self.shape));
+        let shapes = if will_write { self.shapes.clone() } else { Box::default() };
         let (reply, receiver) = oneshot::channel();
         let (grant, ledger) = (grant.clone(), self.hub.ledger.clone());
-        drop(self.hub.claims.send(Claim { grant, shape, ledger, reply, progress: Progress::default() }));
+        drop(self.hub.claims.send(Claim { grant, shapes, ledger, reply, progress: Progress::default() }));
         let gone = |_| {
             Err(ClaimError::Failed(Reason::new(
                 Code::SinkUnreachable,
@@ -39,9 +39,9 @@ impl FlowTable for Collection {
         Box::pin(receiver.unwrap_or_else(gone))
     }
 
-    async fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: Load<()>) -> Written {
-        let documents = Documents::of(&load.batch.rows, Arc::clone(&self.shape));
-        self.hub.group.write(permit, seq, Arc::clone(&self.shape.collection), load.with(documents)).await
+    async fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: NewLoad) -> Written {
+        let load = load.with(|index, cells, batch| Documents::of(&batch.rows, cells, Arc::clone(&self.shapes[index])));
+        self.hub.group.write(permit, seq, load.target(), load).await
     }
 
     fn ledger(&self) -> &Ledger {

@@ -115,9 +115,12 @@ impl MongoDbHub {
 
 impl DatabaseHub for MongoDbHub {
     fn handle(self: Arc<Self>, spec: &Spec, rejections: RejectionStreaks) -> Arc<dyn FlowSink> {
-        let Sink::MongoDb(sink) = &spec.sink else { unreachable!("the hub was chosen by the sink's kind") };
-        let shape = Arc::new(Shape::of(sink, position_scope(spec), RepeatKey::of(spec)));
-        DatabaseSink::open(Collection { hub: self, shape }, spec, rejections)
+        let shape = |flow: &Spec| {
+            let Sink::MongoDb(sink) = &flow.sink else { unreachable!("the hub was chosen by the sink's kind") };
+            Arc::new(Shape::of(sink, position_scope(spec), RepeatKey::of(flow)))
+        };
+        let shapes = spec.each_table().iter().map(shape).collect();
+        DatabaseSink::open(Collection { hub: self, shapes }, spec, rejections)
     }
 }
 

@@ -13,7 +13,6 @@ use tenure_pipeline::committer::{Member, Submission};
 use tracing::warn;
 
 use super::{collections, encoded::Encoded, error::error_message, fields::sorted_by, shared::Shared};
-use crate::own_tables::rejected::rejected_record;
 
 /// The name of the collection that holds rejected records.
 pub const REJECTED: &str = "tenure_rejected";
@@ -57,13 +56,13 @@ pub(super) async fn store(
 ) -> Result<(), Error> {
     let mut all = Vec::new();
     for Member { submission, rejected_rows, .. } in members {
-        let Encoded { batch, own, .. } = &*submission.load;
+        let batch = &submission.load.batch;
         if !batch.replayed.is_empty() {
             let ids: Vec<ObjectId> = batch.replayed.iter().filter_map(|id| ObjectId::parse_str(&*id.0).ok()).collect();
             let replayed = doc! { "flow": submission.flow.as_str(), "_id": { "$in": ids } };
             database.collection::<Document>(REJECTED).delete_many(replayed).session(&mut *session).await?;
         }
-        let refused = rejected_rows.iter().map(|it| rejected_record(&own.shape.fields, &batch.rows, it, &batch.tap));
+        let refused = rejected_rows.iter().map(|it| submission.load.rejected_record(it));
         all.extend(batch.rejected.iter().cloned().chain(refused).map(|rejected| document(submission, &rejected)));
     }
     if !all.is_empty() {

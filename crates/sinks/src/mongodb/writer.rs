@@ -9,7 +9,7 @@ use mongodb::{
 };
 use tenure_core::{flow::reason::Code, id::FlowId};
 use tenure_pipeline::{
-    committer::{Deadlines, Fault, Member, Nonce, RowRejection, Target, Ticket, Work, WorkResult},
+    committer::{Deadlines, Fault, Member, Nonce, RowRejection, Target, Work, WorkResult},
     committer_task::{ResultSender, WriterCommand, cancelled},
 };
 use tokio::sync::mpsc;
@@ -24,6 +24,7 @@ use super::{
     rejected,
     shared::Shared,
 };
+use crate::load::TableRows;
 
 /// Maximum time to wait for a transaction to abort. If it is still open after that, it is aborted when the MongoDB
 /// session starts its next transaction, or when a node next claims the fence.
@@ -95,7 +96,7 @@ impl Writer<'_> {
                 if !has_moved.map_err(|error| self.error_result(&error, Some(&members[0].submission.target)))? {
                     return self.fenced(&members).await;
                 }
-                self.insert(&members).await?;
+                self.insert(&members, None).await?;
             }
         }
         Ok(WorkResult::Done { rejected_rows: Vec::new() })
@@ -108,12 +109,7 @@ impl Writer<'_> {
             Err(error) if error_class(&error) == ErrorClass::Conflict => return Err(self.find_locked(members).await?),
             Err(error) => return Err(self.error_result(&error, None)),
         }
-        let conflicts = self.insert(members).await?;
-        for Member { submission, .. } in members {
-            if submission.load.skipped.is_counted() {
-                submission.load.skipped.note(nonce, conflicts.get(&submission.ticket).copied().unwrap_or(0));
-            }
-        }
+        self.insert(members, Some(nonce)).await?;
         rejected::store(&self.client.database, self.session, members)
             .await
             .map_err(|error| self.error_result(&error, None))?;
@@ -197,27 +193,29 @@ impl Writer<'_> {
         Ok(WorkResult::FenceLocked { flows, reason: self.client.reason(Code::SinkRefuses, detail) })
     }
 
-    /// Writes the documents. Returns, for each submission, the number of documents whose key was already stored.
-    async fn insert(&mut self, members: &[Member<Encoded>]) -> Step<BTreeMap<Ticket, u64>> {
+    /// Writes the documents. With a `nonce`, notes how many of them had a key that was already stored.
+    async fn insert(&mut self, members: &[Member<Encoded>], nonce: Option<Nonce>) -> Step {
         // Group the writes by collection and by whether the flow sets `on_conflict`, which needs a different MongoDB
         // command.
-        let mut groups: BTreeMap<(&Target, bool), (Vec<_>, Vec<&DocumentWrite>)> = BTreeMap::new();
-        for Member { submission, rows, .. } in members.iter().filter(|member| !member.rows.is_empty()) {
-            let rows =
-                rows.iter().cloned().flatten().map(|row| ((submission.ticket, row), &submission.load.own.writes[row]));
-            groups
-                .entry((&submission.target, submission.load.own.shape.on_conflict.is_some()))
-                .or_default()
-                .extend(rows);
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
+        for rows in members.iter().flat_map(TableRows::of).filter(|rows| !rows.ranges.is_empty()) {
+            let shape = &rows.part.own.shape;
+            groups.entry((rows.rank, &shape.collection, shape.on_conflict.is_some())).or_default().push(rows);
         }
-        let mut conflicts = BTreeMap::<Ticket, u64>::new();
-        for ((name, has_on_conflict), (sent, writes)) in groups {
+        for ((_, name, has_on_conflict), flows) in groups {
+            let (mut sent, mut writes) = (Vec::new(), Vec::<&DocumentWrite>::new());
+            for rows in &flows {
+                sent.extend(rows.indexes().map(|row| (rows.member.submission.ticket, row)));
+                writes.extend(rows.indexes().map(|row| &rows.part.own.writes[row]));
+            }
             let mut writer =
                 CollectionWriter { database: &self.client.database, collection: name, session: self.session };
             let FailedCommand { offset, error } = match writer.write(&writes).await {
                 Ok(added) => {
-                    for (&(ticket, _), _) in sent.iter().zip(added).filter(|(_, is_added)| !*is_added) {
-                        *conflicts.entry(ticket).or_default() += 1;
+                    let mut added = added.into_iter();
+                    for (rows, nonce) in flows.iter().filter_map(|rows| Some((rows, nonce?))) {
+                        let conflicts = added.by_ref().take(rows.count()).filter(|is_added| !*is_added).count();
+                        rows.part.skipped.note(nonce, conflicts as u64);
                     }
                     continue;
                 }
@@ -233,7 +231,7 @@ impl Writer<'_> {
             let row = sent.get(offset + index).copied();
             return Err(WorkResult::Rejected(RowRejection { error, target, row, fault: Fault::Row }));
         }
-        Ok(conflicts)
+        Ok(())
     }
 
     /// Converts an error into a [`WorkResult`]. Use this only for errors that occurred before the commit and were not

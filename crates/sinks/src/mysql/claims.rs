@@ -17,6 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::{
     error::{ErrorClass, SqlError},
     fence::{self, Fence, Fences},
+    load::Destination,
     pool::Pool,
     rejected,
     table::{Shape, ensure},
@@ -31,10 +32,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// A claim that is waiting for its result.
 pub(super) struct Claim {
     pub(super) grant: Grant,
-    /// The flow's table and the scope of its position. `None` if the claim only raises the fence.
-    pub(super) table: Option<(Arc<Shape>, Arc<str>)>,
-    /// Set if the claim must check the unique keys of the table.
-    pub(super) repeat_key: Option<Arc<RepeatKey>>,
+    /// The flow's tables. Empty if the claim only raises the fence.
+    pub(super) tables: Box<[Destination]>,
+    /// The scope of the flow's position. `None` if the claim only raises the fence.
+    pub(super) about: Option<Arc<str>>,
     pub(super) ledger: Ledger,
     pub(super) reply: oneshot::Sender<Result<Claimed, ClaimError>>,
     pub(super) progress: Progress,
@@ -51,12 +52,16 @@ pub(super) struct Progress {
 
 impl Claim {
     fn about(&self) -> Option<&str> {
-        self.table.as_ref().map(|(_, about)| &**about)
+        self.about.as_deref()
+    }
+
+    fn table(&self, shape: &Shape) -> Option<&Destination> {
+        self.tables.iter().find(|table| table.shape.target == shape.target)
     }
 
     /// Returns the flow's need for a unique key, if it has one and writes to this table.
     fn key_for(&self, shape: &Shape) -> Option<&RepeatKey> {
-        self.repeat_key.as_deref().filter(|_| self.table.as_ref().is_some_and(|(own, _)| own.target == shape.target))
+        self.table(shape)?.repeat_key.as_deref()
     }
 
     /// Sends the result that follows from the flow's current `fence`.
@@ -166,19 +171,21 @@ async fn switch_scopes(pool: &Pool, claims: &mut [Claim], found: &Fences) -> Res
     Ok(has_switched)
 }
 
+/// Returns one shape for each target.
+fn distinct<'d>(tables: impl Iterator<Item = &'d Destination>) -> Vec<Arc<Shape>> {
+    BTreeMap::from_iter(tables.map(|table| (&table.shape.target, &table.shape))).into_values().cloned().collect()
+}
+
 /// Creates the missing tables. An unusable table fails only the claims that need it.
 async fn prepare_tables(pool: &Pool, claims: &mut Vec<Claim>) -> Result<(), SqlError> {
     ensure(pool, fence::TABLE, fence::COLUMNS).await?;
     ensure(pool, rejected::TABLE, rejected::COLUMNS).await?;
     rejected::add_details(pool).await;
     refuse_missing_tables(pool, claims).await?;
-    let shapes = BTreeMap::from_iter(
-        (claims.iter().filter(|claim| claim.progress.before.is_none()).filter_map(|claim| claim.table.clone()))
-            .map(|(shape, _)| (Arc::clone(&shape.target), shape)),
-    );
+    let shapes = distinct(claims.iter().filter(|claim| claim.progress.before.is_none()).flat_map(|it| &it.tables));
     // Checking a locked table takes a second, which delays every claim, so do that only once.
     let mut has_waited = false;
-    for (target, shape) in shapes {
+    for shape in shapes {
         let was_locked = shape.is_locked.load(Ordering::Relaxed);
         let result =
             if has_waited || was_locked { shape.prepare_without_lock(pool).await } else { shape.prepare(pool).await };
@@ -186,7 +193,7 @@ async fn prepare_tables(pool: &Pool, claims: &mut Vec<Claim>) -> Result<(), SqlE
         let result = if result.is_ok() { check_keys(pool, &shape, claims).await } else { result };
         match result {
             Err(error) if error.class != ErrorClass::Unavailable => {
-                fail(pool, claims, &error, |claim| claim.table.as_ref().is_some_and(|(it, _)| it.target == target));
+                fail(pool, claims, &error, |claim| claim.table(&shape).is_some());
             }
             result => result?,
         }
@@ -196,12 +203,9 @@ async fn prepare_tables(pool: &Pool, claims: &mut Vec<Claim>) -> Result<(), SqlE
 
 /// Fails the claims whose table is missing, and would be created without the key that their flow needs.
 async fn refuse_missing_tables(pool: &Pool, claims: &mut Vec<Claim>) -> Result<(), SqlError> {
-    let error_of = |claim: &Claim| claim.repeat_key.as_ref()?.missing_table_error();
-    let shapes = BTreeMap::from_iter(
-        (claims.iter().filter(|claim| error_of(claim).is_some()).filter_map(|claim| claim.table.clone()))
-            .map(|(shape, _)| (Arc::clone(&shape.target), shape)),
-    );
-    for shape in shapes.into_values() {
+    let has_error =
+        |table: &&Destination| table.repeat_key.as_ref().is_some_and(|it| it.missing_table_error().is_some());
+    for shape in distinct(claims.iter().flat_map(|claim| &claim.tables).filter(has_error)) {
         match shape.is_missing(pool).await {
             Ok(true) => (),
             Err(error) if error.class == ErrorClass::Unavailable => return Err(error),

@@ -147,11 +147,14 @@ pub(super) async fn switch_scope(
 }
 
 async fn table_facts(pool: &Pool, switch: TableSwitch<'_>) -> Result<TableFacts, SqlError> {
-    let is_empty = match pool.query(format!("SELECT 1 FROM {} LIMIT 1", table_name(switch.table()))).await {
-        Ok(rows) => rows.is_empty(),
-        Err(error) if error.class == ErrorClass::Unavailable => return Err(error),
-        // A table that is locked, or that the user may not read, is assumed to have rows.
-        Err(error) => error.code == NO_SUCH_TABLE,
+    let is_empty = match switch.table() {
+        None => false,
+        Some(table) => match pool.query(format!("SELECT 1 FROM {} LIMIT 1", table_name(table))).await {
+            Ok(rows) => rows.is_empty(),
+            Err(error) if error.class == ErrorClass::Unavailable => return Err(error),
+            // A table that is locked, or that the user may not read, is assumed to have rows.
+            Err(error) => error.code == NO_SUCH_TABLE,
+        },
     };
     let mut facts = TableFacts { is_empty, ..TableFacts::default() };
     let settings = pool.query("SELECT DATABASE(), @@lower_case_table_names".to_owned()).await?;

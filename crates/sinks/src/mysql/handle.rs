@@ -1,4 +1,4 @@
-//! One flow's handle to its table.
+//! One flow's handle to its tables.
 
 use std::{
     sync::{
@@ -25,16 +25,15 @@ use super::{
     archive::MySqlArchive,
     claims::{Claim, Progress},
     error::or_empty,
-    load::Destination,
+    load::{Destination, TableLoad},
     table::Shape,
 };
-use crate::{handle::FlowTable, load::Load, repeat_key::RepeatKey, retry::Retries};
+use crate::{handle::FlowTable, load::NewLoad, retry::Retries};
 
 pub(super) struct MySqlTable {
     pub(super) hub: Arc<MySqlHub>,
-    pub(super) shape: Arc<Shape>,
+    pub(super) tables: Box<[Destination]>,
     pub(super) about: Arc<str>,
-    pub(super) repeat_key: Option<Arc<RepeatKey>>,
     /// Whether the flow reads its records again if the server loses a commit.
     pub(super) resumes: bool,
 }
@@ -46,9 +45,9 @@ impl MySqlTable {
         will_write: bool,
     ) -> impl Future<Output = Result<Claimed, ClaimError>> + use<> {
         let ((reply, receiver), ledger) = (oneshot::channel(), self.hub.ledger.clone());
-        let table = will_write.then(|| (Arc::clone(&self.shape), Arc::clone(&self.about)));
-        let (repeat_key, progress) = (self.repeat_key.clone().filter(|_| will_write), Progress::default());
-        drop(self.hub.claims.send(Claim { grant: grant.clone(), table, repeat_key, ledger, reply, progress }));
+        let tables = if will_write { self.tables.clone() } else { Box::default() };
+        let (about, progress) = (will_write.then(|| Arc::clone(&self.about)), Progress::default());
+        drop(self.hub.claims.send(Claim { grant: grant.clone(), tables, about, ledger, reply, progress }));
         let gone = || Reason::new(Code::SinkUnreachable, "mysql: the sink's background task has exited");
         receiver.unwrap_or_else(move |_| Err(ClaimError::Failed(gone())))
     }
@@ -57,11 +56,12 @@ impl MySqlTable {
     /// each retry in the committer would delay other tables by a second.
     async fn wait_for_table(
         &self,
+        shape: &Shape,
         retries: &Retries,
         until: Option<&Validity>,
         is_late: impl Fn() -> bool,
     ) -> Result<(), Reason> {
-        let (pool, shape) = (&self.hub.pool, &self.shape);
+        let pool = &self.hub.pool;
         let may_wait = || !retries.is_stopping() && until.is_none_or(|it| pool.world.now() < it.get());
         while shape.is_locked.load(Ordering::Relaxed) && may_wait() {
             let locked = pool.locked_reason(&shape.target);
@@ -81,24 +81,26 @@ impl FlowTable for MySqlTable {
             return Box::pin(raised);
         }
         Box::pin(async move {
-            let first = raised.await;
-            self.hub.column_adder.complete_claim(&self.shape.wanted, first, || self.queue_claim(&grant, true)).await
+            let (first, wanted) = (raised.await, self.tables.iter().map(|it| &it.shape.wanted).collect());
+            self.hub.column_adder.complete_claim(wanted, first, || self.queue_claim(&grant, true)).await
         })
     }
 
-    async fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: Load<()>) -> Written {
-        let (MySqlTable { hub, shape, repeat_key, .. }, Permit { grant, until }) = (&**self, permit);
-        let own = Destination { shape: Arc::clone(shape), repeat_key: repeat_key.clone(), invalid: AtomicU64::new(0) };
-        let (load, deadline) = (Arc::new(load.with(own)), hub.pool.world.now().after(RETRY_TIMEOUT));
+    async fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: NewLoad) -> Written {
+        let (MySqlTable { hub, tables, .. }, Permit { grant, until }) = (&**self, permit);
+        let load = load.with(|index, _, _| TableLoad { table: tables[index].clone(), invalid: AtomicU64::new(0) });
+        let (load, deadline) = (Arc::new(load), hub.pool.world.now().after(RETRY_TIMEOUT));
         let is_late = || hub.pool.world.now() >= deadline;
         loop {
-            if let Err(locked) = self.wait_for_table(&load.retries, until, is_late).await {
-                return Written::Failed(locked);
+            for table in tables {
+                if let Err(locked) = self.wait_for_table(&table.shape, &load.retries, until, is_late).await {
+                    return Written::Failed(locked);
+                }
             }
-            match hub.group.write(Permit { grant, until }, seq, Arc::clone(&shape.target), Arc::clone(&load)).await {
+            match hub.group.write(Permit { grant, until }, seq, load.target(), Arc::clone(&load)).await {
                 Written::Failed(why) if why.code == Code::SinkSlow && load.retries.continue_after(&why, is_late()) => {}
                 Written::Committed { rows, rejected } => {
-                    let invalid = load.own.invalid.load(Ordering::Relaxed).min(rows);
+                    let invalid = load.parts[0].own.invalid.load(Ordering::Relaxed).min(rows);
                     return Written::Committed { rows: rows - invalid, rejected: rejected + invalid };
                 }
                 written => return written,
@@ -122,7 +124,10 @@ impl FlowTable for MySqlTable {
         Some(Box::pin(async move {
             login.await?;
             let pool = &self.hub.pool;
-            or_empty(pool.in_background(self.shape.check(pool)).await).map_err(|it| pool.reason(&it))
+            for table in &self.tables {
+                or_empty(pool.in_background(table.shape.check(pool)).await).map_err(|it| pool.reason(&it))?;
+            }
+            Ok(())
         }))
     }
 

@@ -47,7 +47,13 @@ use tenure_pipeline::{
 use tokio::sync::mpsc;
 
 use self::{
-    address::Address, claims::Claim, gaps::MySqlGaps, handle::MySqlTable, load::Load, pool::Pool, table::Shapes,
+    address::Address,
+    claims::Claim,
+    gaps::MySqlGaps,
+    handle::MySqlTable,
+    load::{Destination, Load},
+    pool::Pool,
+    table::Shapes,
 };
 pub use self::{
     reader::MySqlReader,
@@ -130,10 +136,13 @@ struct MySqlHub {
 
 impl DatabaseHub for MySqlHub {
     fn handle(self: Arc<Self>, spec: &Spec, rejections: RejectionStreaks) -> Arc<dyn FlowSink> {
-        let Sink::MySql(sink) = &spec.sink else { unreachable!("the hub was chosen by the sink's kind") };
-        let (shape, about) = (self.shapes.of(sink), position_scope(spec).into());
+        let destination = |flow: &Spec| {
+            let Sink::MySql(sink) = &flow.sink else { unreachable!("the hub was chosen by the sink's kind") };
+            Destination { shape: self.shapes.of(sink), repeat_key: RepeatKey::of(flow) }
+        };
+        let (tables, about) = (spec.each_table().iter().map(destination).collect(), position_scope(spec).into());
         let resumes = guarantees(spec).replay == Replay::Resumes;
-        let table = MySqlTable { hub: self, shape, about, repeat_key: RepeatKey::of(spec), resumes };
+        let table = MySqlTable { hub: self, tables, about, resumes };
         DatabaseSink::open(table, spec, rejections)
     }
 }

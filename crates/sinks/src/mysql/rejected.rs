@@ -15,7 +15,6 @@ use super::{
     sql,
     sql::{Inserts, literal, or_null},
 };
-use crate::own_tables::rejected::rejected_record;
 
 pub(super) const TABLE: &str = "tenure_rejected";
 pub(super) const COLUMNS: &str = "id bigint NOT NULL AUTO_INCREMENT PRIMARY KEY, flow varbinary(128) NOT NULL,
@@ -84,15 +83,12 @@ fn statements(
     let (mut inserts, mut statements) = (Inserts::new(head, "", MAX_REQUEST_BYTES), Vec::new());
     let max_raw = (max_packet - 3 * MAX_ERROR_BYTES) / 4 * 3;
     for (Member { submission, rejected_rows, .. }, invalid) in members.iter().zip(invalid) {
-        let (Load { batch, own, .. }, flow) = (&*submission.load, || literal(submission.flow.as_str()));
+        let (batch, flow) = (&submission.load.batch, || literal(submission.flow.as_str()));
         let ids = Vec::from_iter(batch.replayed.iter().filter_map(|id| Some(id.0.parse::<i64>().ok()?.to_string())));
         if !ids.is_empty() {
             statements.push(format!("DELETE FROM {TABLE} WHERE flow = {} AND id IN ({})", flow(), ids.join(",")));
         }
-        let rows = rejected_rows
-            .iter()
-            .chain(invalid)
-            .map(|it| rejected_record(&own.shape.columns, &batch.rows, it, &batch.tap));
+        let rows = rejected_rows.iter().chain(invalid).map(|it| submission.load.rejected_record(it));
         let mut needs_cleanup = false;
         for record in batch.rejected.iter().cloned().chain(rows) {
             let (Rejected { error, raw, length, .. }, token) = (&record, sql::token(submission.token));

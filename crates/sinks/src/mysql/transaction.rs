@@ -3,7 +3,7 @@
 //! The rows are encoded inside the transaction, because each value must be checked against its column's current type.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::Ordering},
 };
 
@@ -15,7 +15,7 @@ use tenure_pipeline::committer::{
 use super::{
     error::{ErrorClass, NO_SUCH_TABLE, NULL_NOT_ALLOWED, SqlError},
     fence,
-    load::Load,
+    load::{Load, TableRows},
     pool::Pool,
     rejected,
     session::{MAX_REQUEST_BYTES, Session},
@@ -49,16 +49,47 @@ pub(super) enum Abort {
     Unknown(SqlError),
 }
 
-/// A table, and the indexes of the members that have rows for it.
-type TableRows<'t> = (&'t Arc<Shape>, Vec<usize>);
+/// The rows that one flow writes to one table.
+struct FlowRows<'t> {
+    rows: TableRows<'t>,
+    /// The index of the table in the transaction.
+    table: usize,
+    /// The index of the flow's member.
+    member: usize,
+}
+
+impl FlowRows<'_> {
+    fn shape(&self) -> &Arc<Shape> {
+        &self.rows.part.own.table.shape
+    }
+
+    fn is_counted(&self) -> bool {
+        self.rows.part.skipped.is_counted()
+    }
+
+    /// Replaces `values` with those of a row, or returns why the row does not fit the table.
+    #[inline]
+    fn encode(&self, layout: &Layout, row: usize, max_packet: usize, values: &mut String) -> Result<(), RejectedRow> {
+        let (shape, cells) = (self.shape(), self.rows.row(row));
+        let key = self.rows.part.own.table.repeat_key.as_deref();
+        let has_key = key.map_or(Ok(()), |key| shape.check_key(layout, cells, key));
+        let overhead = shape.insert.len() + layout.on_duplicate.len() + REQUEST_OVERHEAD_BYTES;
+        let error = match has_key.and_then(|()| shape.encode(layout, cells, values)) {
+            Ok(()) if values.len() + overhead <= max_packet => return Ok(()),
+            Ok(()) => format!("the row exceeds the server's max_allowed_packet of {max_packet} bytes"),
+            Err(error) => error,
+        };
+        Err(self.rows.reject(row, &error))
+    }
+}
 
 impl Transaction<'_> {
     /// Writes the batches, and commits if `until` is given. Otherwise, and after an error, the caller must roll back.
     pub(super) async fn run(mut self, nonce: Nonce, until: Option<&Deadlines>) -> Result<(), Abort> {
-        let tables = by_table(self.members);
+        let (tables, flows) = by_table(self.members);
         let layouts = self.begin(&tables, nonce).await?;
-        let invalid = self.insert(&tables, &layouts, nonce).await?;
-        for ((shape, _), layout) in tables.iter().zip(&layouts) {
+        let invalid = self.insert(flows, &layouts, nonce).await?;
+        for (shape, layout) in tables.iter().zip(&layouts) {
             shape
                 .check_ids(self.session, layout)
                 .await
@@ -79,13 +110,13 @@ impl Transaction<'_> {
 
     /// Locks the definitions of the tables, advances the fences, and returns the layout of each table. The tables come
     /// first, so that a locked table does not keep a flow's fence locked.
-    async fn begin(&mut self, tables: &[TableRows<'_>], nonce: Nonce) -> Result<Vec<Arc<Layout>>, Abort> {
+    async fn begin(&mut self, tables: &[Arc<Shape>], nonce: Nonce) -> Result<Vec<Arc<Layout>>, Abort> {
         let mut statements = vec!["BEGIN".to_owned()];
-        statements.extend(tables.iter().flat_map(|(shape, _)| shape.lock()));
+        statements.extend(tables.iter().flat_map(|shape| shape.lock()));
         let first_fence = statements.len();
         statements.extend(fence::advance(self.members, nonce));
         let replies = self.session.run_indexed(&statements).await.map_err(|(index, error)| {
-            match index.checked_sub(1).and_then(|index| tables.get(index / 2)).map(|(shape, _)| Arc::clone(shape)) {
+            match index.checked_sub(1).and_then(|index| tables.get(index / 2)).cloned() {
                 Some(shape) if error.code == NO_SUCH_TABLE => Abort::MissingTable(shape, error),
                 Some(shape) if error.class == ErrorClass::Locked => Abort::LockedTable(shape),
                 None if error.code == NULL_NOT_ALLOWED || error.class == ErrorClass::Locked => Abort::Fence,
@@ -96,7 +127,7 @@ impl Transaction<'_> {
             return Err(Abort::Fence);
         }
         let mut layouts = Vec::new();
-        for ((shape, _), replies) in tables.iter().zip(replies[1..].chunks(2)) {
+        for (shape, replies) in tables.iter().zip(replies[1..].chunks(2)) {
             let layout = shape.layout(self.session, &replies[1]).await;
             layouts.push(layout.map_err(|error| Abort::Statement(Some(Arc::clone(shape)), error))?);
         }
@@ -106,28 +137,25 @@ impl Transaction<'_> {
     /// Inserts the rows that fit their tables, and returns the other rows of each member. Notes the skipped rows.
     async fn insert(
         &mut self,
-        tables: &[TableRows<'_>],
+        mut flows: Vec<FlowRows<'_>>,
         layouts: &[Arc<Layout>],
         nonce: Nonce,
     ) -> Result<Vec<Vec<RejectedRow>>, Abort> {
-        let (members, max_packet, mut places) = (self.members, self.session.max_packet, Vec::new());
-        for (table, (_, indexes)) in tables.iter().enumerate() {
-            for &member in indexes {
-                places.extend(members[member].rows.iter().cloned().flatten().map(|row| RowPlace {
-                    table,
-                    member,
-                    row,
-                }));
-            }
+        let (max_packet, mut invalid) = (self.session.max_packet, vec![Vec::new(); self.members.len()]);
+        exclude_invalid_routed_rows(&mut flows, layouts, max_packet, &mut invalid);
+        let mut places = Vec::new();
+        for (flow, FlowRows { rows, .. }) in flows.iter().enumerate() {
+            places.extend(rows.indexes().map(|row| RowPlace { flow, row }));
         }
-        let mut encoder = Encoder { members, layouts, max_packet, invalid: vec![Vec::new(); members.len()] };
+        let unsent = vec![0; flows.len()];
+        let mut encoder = Encoder { flows: &flows, layouts, max_packet, invalid, unsent };
         let (mut statements, mut owners) = (Vec::new(), Vec::<usize>::new());
-        let (mut affected, mut older) = (vec![0_u64; members.len()], vec![0_u64; members.len()]);
+        let (mut affected, mut older) = (vec![0_u64; flows.len()], vec![0_u64; flows.len()]);
         for chunk in places.chunks(CHUNK_ROWS).chain([&[][..]]) {
             let (inserted, next) =
                 join(self.session.run_indexed(&statements), async { encoder.statements(chunk) }).await;
             let replies = inserted.map_err(|(index, error)| {
-                Abort::Statement(owners.get(index).map(|it| Arc::clone(&members[*it].submission.load.own.shape)), error)
+                Abort::Statement(owners.get(index).map(|it| Arc::clone(flows[*it].shape())), error)
             })?;
             for (owner, reply) in owners.iter().zip(replies) {
                 affected[*owner] += reply.affected;
@@ -135,95 +163,120 @@ impl Transaction<'_> {
             }
             (statements, owners) = next;
         }
-        for ((member, invalid), (affected, older)) in
-            members.iter().zip(&encoder.invalid).zip(affected.into_iter().zip(older))
+        for ((flow, unsent), (affected, older)) in flows.iter().zip(encoder.unsent).zip(affected.into_iter().zip(older))
         {
-            let load = &member.submission.load;
-            if load.own.shape.wanted.newer_by.is_some() {
-                load.skipped.note(nonce, older);
-            } else if load.skipped.is_counted() {
+            let skipped = &flow.rows.part.skipped;
+            if flow.shape().wanted.newer_by.is_some() {
+                skipped.note(nonce, older);
+            } else if skipped.is_counted() {
                 // The server does not count a row that `ON DUPLICATE KEY UPDATE` leaves unchanged.
-                let sent = member.rows.iter().map(|rows| rows.len()).sum::<usize>() - invalid.len();
-                load.skipped.note(nonce, (sent as u64).saturating_sub(affected));
+                skipped.note(nonce, ((flow.rows.count() - unsent) as u64).saturating_sub(affected));
             }
         }
         Ok(encoder.invalid)
     }
 }
 
+/// Finds the rows of flows with routes that do not fit one of their tables, before any table gets them. Moves them from
+/// all tables to their member's list in `invalid`.
+fn exclude_invalid_routed_rows(
+    flows: &mut [FlowRows<'_>],
+    layouts: &[Arc<Layout>],
+    max_packet: usize,
+    invalid: &mut [Vec<RejectedRow>],
+) {
+    let (mut excluded, mut values) = (BTreeSet::new(), String::new());
+    for flow in flows.iter().filter(|flow| flow.rows.member.submission.load.has_routes()) {
+        for row in flow.rows.indexes() {
+            if let Err(rejected) = flow.encode(&layouts[flow.table], row, max_packet, &mut values)
+                && excluded.insert((flow.member, row))
+            {
+                invalid[flow.member].push(rejected);
+            }
+        }
+    }
+    for FlowRows { rows, member, .. } in flows.iter_mut().filter(|flow| !invalid[flow.member].is_empty()) {
+        rows.retain(|row| !excluded.contains(&(*member, row)));
+    }
+    invalid.iter_mut().for_each(|rows| rows.sort_by_key(|rejected| rejected.row));
+}
+
 /// The indexes that locate one row in a transaction.
 struct RowPlace {
-    table: usize,
-    member: usize,
+    flow: usize,
     row: usize,
 }
 
 struct Encoder<'t> {
-    members: &'t [Member<Load>],
+    flows: &'t [FlowRows<'t>],
     layouts: &'t [Arc<Layout>],
     max_packet: usize,
-    /// For each member, the rows that do not fit its table.
+    /// For each member, the rows that do not fit a table.
     invalid: Vec<Vec<RejectedRow>>,
+    /// For each of `flows`, how many of its rows the encoder has added to `invalid`.
+    unsent: Vec<usize>,
 }
 
 impl Encoder<'_> {
-    /// Returns the statements for some rows, and the index of each statement's first member. Flows that count their
+    /// Returns the statements for some rows, and the index of each statement's first flow. Flows that count their
     /// skipped rows do not share a statement, because the server reports only one row count for each statement.
     fn statements(&mut self, places: &[RowPlace]) -> (Vec<String>, Vec<usize>) {
-        let (mut statements, mut owners, mut values, limit) = (Vec::new(), Vec::new(), String::new(), self.max_packet);
-        let (members, layouts) = (self.members, self.layouts);
-        let row_at = |place: &RowPlace| members[place.member].submission.load.batch.rows.row(place.row);
-        let is_counted = |place: &RowPlace| members[place.member].submission.load.skipped.is_counted();
+        let (mut statements, mut owners, mut values) = (Vec::new(), Vec::new(), String::new());
+        let (flows, layouts) = (self.flows, self.layouts);
+        let row_at = |place: &RowPlace| flows[place.flow].rows.row(place.row);
         let share_statement = |a: &RowPlace, b: &RowPlace| {
-            (a.member == b.member || (a.table == b.table && !is_counted(a) && !is_counted(b)))
-                && members[a.member].submission.load.own.shape.may_combine(&layouts[a.table], row_at(a), row_at(b))
+            let (one, other) = (&flows[a.flow], &flows[b.flow]);
+            (a.flow == b.flow || (one.table == other.table && !one.is_counted() && !other.is_counted()))
+                && one.shape().may_combine(&layouts[one.table], row_at(a), row_at(b))
         };
         for places in places.chunk_by(share_statement) {
-            let (shape, layout) =
-                (&self.members[places[0].member].submission.load.own.shape, &self.layouts[places[0].table]);
-            let first = row_at(&places[0]);
+            let (owner, first) = (&flows[places[0].flow], row_at(&places[0]));
+            let (shape, layout) = (owner.shape(), &layouts[owner.table]);
             let merge = || shape.update_clause(&layout.key, |cell| !shape.keeps(layout, first, cell));
             let on_duplicate = shape.wanted.merges().then(merge);
             let on_duplicate = on_duplicate.as_ref().unwrap_or(&layout.on_duplicate);
             let mut inserts = Inserts::new(&shape.insert, on_duplicate, MAX_REQUEST_BYTES);
-            let overhead = shape.insert.len() + layout.on_duplicate.len() + REQUEST_OVERHEAD_BYTES;
-            for &RowPlace { member, row, .. } in places {
-                let mut reject = |error: String| self.invalid[member].push(RejectedRow { row, error: error.into() });
-                let load = &members[member].submission.load;
-                let cells = load.batch.rows.row(row);
-                let has_key = load.own.repeat_key.as_deref().map_or(Ok(()), |key| shape.check_key(layout, cells, key));
-                match has_key.and_then(|()| shape.encode(layout, cells, &mut values)) {
-                    Ok(()) if values.len() + overhead <= limit => inserts.push(&values),
-                    Ok(()) => reject(format!("the row exceeds the server's max_allowed_packet of {limit} bytes")),
-                    Err(error) => reject(error),
+            for &RowPlace { flow, row } in places {
+                match flows[flow].encode(layout, row, self.max_packet, &mut values) {
+                    Ok(()) => inserts.push(&values),
+                    Err(rejected) => {
+                        self.invalid[flows[flow].member].push(rejected);
+                        self.unsent[flow] += 1;
+                    }
                 }
             }
             let inserts = inserts.finish();
             let version = shape.wanted.newer_by.filter(|_| !inserts.is_empty());
             statements.extend(inserts);
             statements.extend(version.and_then(|cell| shape.newer_row_query(layout, first, cell).ok()));
-            owners.resize(statements.len(), places[0].member);
+            owners.resize(statements.len(), places[0].flow);
         }
         (statements, owners)
     }
 }
 
-/// Groups the members by table. Flows that count their skipped rows come last, so the others can share a statement.
-fn by_table(members: &[Member<Load>]) -> Vec<TableRows<'_>> {
-    let mut tables = BTreeMap::<_, TableRows<'_>>::new();
-    for (index, Member { submission, .. }) in members.iter().enumerate().filter(|(_, it)| !it.rows.is_empty()) {
-        tables.entry(&submission.target).or_insert_with(|| (&submission.load.own.shape, Vec::new())).1.push(index);
+/// Returns the tables that get rows, and those rows in the order of the tables. Within a table, the flows that count
+/// their skipped rows come last, so the others can share a statement.
+fn by_table(members: &[Member<Load>]) -> (Vec<Arc<Shape>>, Vec<FlowRows<'_>>) {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for (index, member) in members.iter().enumerate() {
+        for rows in TableRows::of(member).filter(|rows| !rows.ranges.is_empty()) {
+            groups.entry((rows.rank, &rows.part.own.table.shape.target)).or_default().push((index, rows));
+        }
     }
-    for (_, indexes) in tables.values_mut() {
-        indexes.sort_by_key(|index| members[*index].submission.load.skipped.is_counted());
+    let (mut tables, mut flows) = (Vec::new(), Vec::with_capacity(members.len()));
+    for (table, mut group) in groups.into_values().enumerate() {
+        tables.push(Arc::clone(&group[0].1.part.own.table.shape));
+        group.sort_by_key(|(_, rows)| rows.part.skipped.is_counted());
+        flows.extend(group.into_iter().map(|(member, rows)| FlowRows { rows, table, member }));
     }
-    tables.into_values().collect()
+    (tables, flows)
 }
 
 /// Records how many rows of a batch are invalid. Fails if the flow must stop instead of skipping them.
 fn note_invalid(Member { submission, rejected_rows, .. }: &Member<Load>, invalid: &[RejectedRow]) -> Result<(), Abort> {
     let (load, rejected) = (&submission.load, rejected_rows.len() + invalid.len());
-    load.own.invalid.store(invalid.len() as u64, Ordering::Relaxed);
+    load.parts[0].own.invalid.store(invalid.len() as u64, Ordering::Relaxed);
     match invalid.last() {
         Some(last)
             if !load.is_replay() && too_many_rejected(load.rejected_before(), load.rows() - rejected, rejected) =>

@@ -69,10 +69,9 @@ async fn execute(pool: &Pool, work: Work<Load>, probe_nonce: Nonce) -> Result<Wo
         },
         Abort::MissingTable(shape, error) => {
             pool.world.sleep(MISSING_TABLE_DELAY).await;
-            let if_missing = members.iter().find_map(|member| {
-                let load = &member.submission.load;
-                load.own.repeat_key.as_ref().filter(|_| load.own.shape.target == shape.target)?.missing_table_error()
-            });
+            let tables = members.iter().flat_map(|member| &member.submission.load.parts).map(|part| &part.own.table);
+            let keys = tables.filter(|it| it.shape.target == shape.target).filter_map(|it| it.repeat_key.as_ref());
+            let if_missing = keys.filter_map(|key| key.missing_table_error()).next();
             let prepared = match if_missing {
                 Some(why) if shape.is_missing(pool).await? => Err(SqlError::refused(why)),
                 _ => shape.prepare(pool).await,

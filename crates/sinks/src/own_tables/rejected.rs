@@ -39,8 +39,12 @@ impl CleanupCounters {
 /// Converts a row that the table rejected into a rejected record, which keeps the row's original. Its `raw` is a JSON
 /// object of the cells, or the only cell if that is the entire record. The record is also reported to `tap`.
 pub(crate) fn rejected_record(columns: &[Box<str>], rows: &Rows, rejected: &RejectedRow, tap: &Tap) -> Rejected {
-    let (error, raw) = (row_error(&rejected.error), readable(columns, rows.row(rejected.row).iter()));
-    let record = Rejected::of_row(error, raw.as_bytes(), rows, rejected.row);
+    record_of_row(&readable(columns, rows.row(rejected.row).iter()), rows, rejected, tap)
+}
+
+/// Like [`rejected_record`], for a row that has been formatted as `raw`.
+pub(crate) fn record_of_row(raw: &str, rows: &Rows, rejected: &RejectedRow, tap: &Tap) -> Rejected {
+    let record = Rejected::of_row(row_error(&rejected.error), raw.as_bytes(), rows, rejected.row);
     if let Some(listener) = tap.listener() {
         listener.rejected_row(rejected.row, &record);
     }

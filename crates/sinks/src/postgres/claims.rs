@@ -56,19 +56,28 @@ const LEDGER_TURN_INTERVAL: Duration = Duration::from_millis(500);
 
 const SHORT_LOCK_TIMEOUT_SQL: &str = "SET LOCAL lock_timeout = '300ms';";
 
-/// The result of a claim: the point to resume from and, if the claim was for a table, the table's layout.
-pub(super) type ClaimResult = Result<(Claimed, Option<Arc<Layout>>), ClaimError>;
+/// The result of a claim: the point to resume from, and the layout of each of the claim's tables.
+pub(super) type ClaimResult = Result<(Claimed, Vec<Arc<Layout>>), ClaimError>;
 
-/// A claim that is ready to be made, with the layout of its table, if it has one.
-type Ready = (Claim, Option<Arc<Layout>>);
+/// A claim that is ready to be made, with the layouts of its tables.
+type Ready = (Claim, Vec<Arc<Layout>>);
+
+/// One of a flow's tables.
+#[derive(Clone)]
+pub(super) struct Destination {
+    pub(super) wanted: sharing::Shared<TableSpec>,
+    /// Set if a claim must check the unique keys of the table.
+    pub(super) repeat_key: Option<Arc<RepeatKey>>,
+}
+
+/// The error of each table that was found unusable, by its key and its error if missing.
+type TableErrors = BTreeMap<(Arc<str>, Option<String>), Reason>;
 
 /// A claim that is waiting for its result.
 pub(super) struct Claim {
     pub(super) grant: Grant,
-    /// The flow's table. `None` if this claim just raises the fence and will not write rows.
-    pub(super) wanted: Option<sharing::Shared<TableSpec>>,
-    /// Set if the claim must check the unique keys of the table.
-    pub(super) repeat_key: Option<Arc<RepeatKey>>,
+    /// The flow's tables. Empty if this claim just raises the fence and will not write rows.
+    pub(super) tables: Box<[Destination]>,
     pub(super) commits: CommitLayout,
     pub(super) since: Moment,
     /// The ledger that records the claim. The task has no handle of its own, because the ledger keeps the task running.
@@ -80,7 +89,7 @@ impl Claim {
     /// Returns text that names the flow's table and the record field that contains the position. The stored position is
     /// only meaningful for that table and field. See [`TableSpec::about`].
     fn about(&self) -> Option<&str> {
-        self.wanted.as_ref().map(|wanted| &*wanted.about)
+        self.tables.first().map(|table| &*table.wanted.about)
     }
 
     fn reply(self, result: ClaimResult) {
@@ -197,40 +206,18 @@ impl Claims {
         Ok(())
     }
 
-    /// Looks up or creates the table for each claim. Returns two lists: the claims that are ready, and those to retry
-    /// because the connection failed. A claim is ready if its table exists or it needs no table. A claim whose table is
-    /// unusable fails here.
+    /// Looks up or creates the tables for each claim. Returns two lists: the claims that are ready, and those to retry
+    /// because the connection failed. A claim is ready if all of its tables exist. A claim with an unusable table fails
+    /// here.
     async fn with_tables(&mut self, waiting: Vec<Claim>) -> (Vec<Ready>, Vec<Claim>) {
         self.read_ahead(&waiting).await;
         let (mut ready, mut left) = (Vec::new(), Vec::new());
         // Remember each table's error for the rest of this call, so that the table is queried only once.
-        let mut table_errors: BTreeMap<(Arc<str>, Option<String>), Reason> = BTreeMap::new();
+        let mut table_errors = TableErrors::new();
         for claim in waiting {
-            let Some(wanted) = &claim.wanted else {
-                ready.push((claim, None));
-                continue;
-            };
-            let if_missing = claim.repeat_key.as_deref().and_then(RepeatKey::missing_table_error);
-            let request = (Arc::clone(&wanted.key), if_missing);
-            if let Some(reason) = table_errors.get(&request) {
-                let reason = reason.clone();
-                claim.reply(Err(ClaimError::Failed(reason)));
-                continue;
-            }
-            let found = match (self.shared.layouts.known(wanted), &self.session) {
-                (Some(layout), _) => Ok(layout),
-                (None, Some(session)) => tokio::select! {
-                    read = self.shared.layouts.read(session, wanted, request.1.as_deref(), &*self.shared.world) => read,
-                    () = self.shared.world.sleep(RETRY_TIMEOUT) => Err(None),
-                },
-                (None, None) => Err(None),
-            };
-            match found {
-                Ok(layout) => ready.push((claim, Some(layout))),
-                Err(Some(reason)) => {
-                    table_errors.insert(request, reason.clone());
-                    claim.reply(Err(ClaimError::Failed(reason)));
-                }
+            match self.layouts(&claim.tables, &mut table_errors).await {
+                Ok(layouts) => ready.push((claim, layouts)),
+                Err(Some(reason)) => claim.reply(Err(ClaimError::Failed(reason))),
                 Err(None) => {
                     self.session = None;
                     left.push(claim);
@@ -240,37 +227,59 @@ impl Claims {
         (ready, left)
     }
 
+    /// Returns the layout of each table. The error is `None` if the connection has failed.
+    async fn layouts(
+        &self,
+        tables: &[Destination],
+        errors: &mut TableErrors,
+    ) -> Result<Vec<Arc<Layout>>, Option<Reason>> {
+        let mut layouts = Vec::with_capacity(tables.len());
+        for Destination { wanted, repeat_key } in tables {
+            let request = (Arc::clone(&wanted.key), repeat_key.as_deref().and_then(RepeatKey::missing_table_error));
+            if let Some(reason) = errors.get(&request) {
+                return Err(Some(reason.clone()));
+            }
+            let found = match (self.shared.layouts.known(wanted), &self.session) {
+                (Some(layout), _) => Ok(layout),
+                (None, Some(session)) => tokio::select! {
+                    read = self.shared.layouts.read(session, wanted, request.1.as_deref(), &*self.shared.world) => read,
+                    () = self.shared.world.sleep(RETRY_TIMEOUT) => Err(None),
+                },
+                (None, None) => Err(None),
+            };
+            if let Err(Some(reason)) = &found {
+                errors.insert(request, reason.clone());
+            }
+            layouts.push(found?);
+        }
+        Ok(layouts)
+    }
+
     /// Fails the claims whose table lacks the unique key that their flow needs, and returns the others. The indexes are
     /// not cached, because no write notices that one was dropped. If they cannot be read, the claims that need them are
     /// moved to `left`.
     async fn with_keys(&mut self, ready: Vec<Ready>, left: &mut Vec<Claim>) -> Vec<Ready> {
-        let mut tables = BTreeSet::new();
-        for (claim, layout) in &ready {
-            if let (Some(_), Some(layout)) = (&claim.repeat_key, layout) {
-                tables.insert(layout.quoted.clone());
-            }
-        }
+        let keyed = ready.iter().flat_map(|(claim, _)| &claim.tables).filter(|table| table.repeat_key.is_some());
+        let tables: BTreeSet<String> = keyed.map(|table| table.wanted.quoted.clone()).collect();
         if tables.is_empty() {
             return ready;
         }
         let (indexes, mut accepted) = (self.read_indexes(tables).await, Vec::new());
-        for (claim, layout) in ready {
-            let (Some(key), Some(table)) = (claim.repeat_key.clone(), &layout) else {
-                accepted.push((claim, layout));
-                continue;
+        for (claim, layouts) in ready {
+            // The error is `None` if the table's indexes could not be read.
+            let check = |(table, layout): (&Destination, &Arc<Layout>)| {
+                let Some(key) = &table.repeat_key else { return Ok(()) };
+                let chosen = indexes.get(&layout.quoted).map_or(Err(None), |found| key.choose(found).map_err(Some));
+                // The next claim reads the table's definition again, because the user may replace the table. If one
+                // table has made the query fail, that read fails only this table's claims.
+                chosen.inspect_err(|_| self.shared.layouts.evict(layout))
             };
-            match indexes.get(&table.quoted).map(|indexes| key.choose(indexes)) {
-                Some(Ok(())) => accepted.push((claim, layout)),
-                Some(Err(why)) => {
-                    // The user may replace the table, so the next claim reads its definition again.
-                    self.shared.layouts.evict(table);
+            match claim.tables.iter().zip(&layouts).try_for_each(check) {
+                Ok(()) => accepted.push((claim, layouts)),
+                Err(Some(why)) => {
                     claim.reply(Err(ClaimError::Failed(Reason::new(Code::SinkRefuses, format!("postgres {why}")))));
                 }
-                None => {
-                    // If one table caused the error, reading the definitions again fails only that table's claims.
-                    self.shared.layouts.evict(table);
-                    left.push(claim);
-                }
+                Err(None) => left.push(claim),
             }
         }
         accepted
@@ -291,7 +300,7 @@ impl Claims {
     /// Reads the layouts of the claims' unknown tables together, which saves a round trip for each table.
     async fn read_ahead(&mut self, waiting: &[Claim]) {
         let (layouts, world): (_, &dyn World) = (&self.shared.layouts, &*self.shared.world);
-        let wanted = waiting.iter().filter_map(|claim| claim.wanted.as_deref());
+        let wanted = waiting.iter().flat_map(|claim| &claim.tables).map(|table| &*table.wanted);
         let unknown: BTreeMap<&str, &TableSpec> =
             wanted.filter(|wanted| layouts.known(wanted).is_none()).map(|wanted| (&*wanted.key, wanted)).collect();
         let unknown: Vec<&TableSpec> = unknown.into_values().collect();
@@ -310,9 +319,9 @@ impl Claims {
         let (mut batch, mut later) = (Vec::new(), Vec::new());
         let (slow, quick): (Vec<_>, Vec<_>) =
             ready.into_iter().partition(|(claim, _)| self.slow.contains(&claim.grant.flow));
-        for (claim, layout) in quick {
+        for (claim, layouts) in quick {
             if batch.len() < MAX_CLAIMS && taken.insert(claim.grant.flow.clone()) {
-                batch.push((claim, layout));
+                batch.push((claim, layouts));
             } else {
                 later.push(claim);
             }
@@ -353,13 +362,13 @@ impl Claims {
     }
 
     fn finished(&mut self, batch: Vec<Ready>, mut outcome: Outcome) -> Vec<Claim> {
-        for (claim, layout) in batch {
+        for (claim, layouts) in batch {
             self.slow.remove(&claim.grant.flow);
             let flow = &claim.grant.flow;
             let result = match (outcome.claimed.remove(flow), outcome.higher.get(flow)) {
                 (Some((claimed, before)), _) => {
                     claim.ledger.claimed(&claim.grant, before);
-                    Ok((claimed, layout))
+                    Ok((claimed, layouts))
                 }
                 (None, Some(stored)) => Err(ClaimError::Higher(stored.token)),
                 (None, None) => {
@@ -474,7 +483,7 @@ async fn raise(
     let is_packed = |(claim, _): &Ready| claim.commits == CommitLayout::Packed;
     let mut progress = fence::TABLE;
     if batch.iter().any(is_packed) {
-        let will_write = batch.iter().any(|ready| is_packed(ready) && ready.0.wanted.is_some());
+        let will_write = batch.iter().any(|ready| is_packed(ready) && !ready.0.tables.is_empty());
         shared.packing.prepare(session, will_write, shared.world.now()).await?;
         progress = shared.progress();
     }

@@ -1,12 +1,12 @@
-//! One flow's batch, encoded for its table. Encoding happens in the flow's own task; the writers only copy
+//! One flow's batch, encoded for its tables. Encoding happens in the flow's own task; the writers only copy
 //! bytes.
 
 use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use tenure_codec::record::{Batch, Cell, Row, Rows};
+use tenure_codec::record::{Batch, Cell, Row, Rows, routing::TableCells};
 use tenure_core::flow::{Reason, reason::Code};
-use tenure_pipeline::committer::RejectedRow;
+use tenure_pipeline::committer::{RejectedRow, Target};
 
 use super::{
     encode,
@@ -17,7 +17,6 @@ use crate::{
     convert::{self, round::round},
     load::{Load, OwnLoad},
     repeat_key::RepeatKey,
-    skipped::SkippedRows,
 };
 
 /// An estimate of how many more bytes a cell has in its encoded form than in its text.
@@ -26,22 +25,26 @@ const USUAL_CELL_OVERHEAD_BYTES: usize = 10;
 /// A batch with its encoded rows. The original rows are needed if the server rejects one or if the table changes.
 pub(super) type Encoded = Load<EncodedRows>;
 
+/// The rows that one flow writes to one table.
+pub(super) type TableRows<'m> = crate::load::TableRows<'m, EncodedRows>;
+
 #[derive(Debug)]
 pub(super) struct EncodedRows {
     encoding: Encoding,
     /// Whether the batch is committed as `commits: packed` describes.
-    pub(super) is_packed: bool,
+    is_packed: bool,
     /// Whether the batch could have waited for the interval that limits the load of the fences.
-    pub(super) obeys_interval: bool,
+    obeys_interval: bool,
 }
 
 /// Rows encoded for one table layout.
 #[derive(Debug)]
 struct Encoding {
     layout: Arc<Layout>,
+    cells: TableCells,
     bytes: Vec<u8>,
-    /// The offset in `bytes` at which each row ends. A row whose values do not fit the table's columns takes up no
-    /// bytes.
+    /// The offset in `bytes` at which each row ends. A row whose values do not fit the table's columns, or that is for
+    /// other tables, takes up no bytes.
     ends: Vec<usize>,
     /// The rows whose values do not fit the table's columns.
     invalid_rows: Vec<RejectedRow>,
@@ -49,117 +52,126 @@ struct Encoding {
     notice: Option<Reason>,
 }
 
-/// Encodes the rows of a batch that were not encoded yet.
+/// Encodes the rows of a batch that were not encoded yet, for a flow without routes.
 pub(super) fn prepare(batch: &mut Batch, layout: &Arc<Layout>) {
     let Batch { rows, ahead, .. } = batch;
-    let begun = ahead.0.get_or_insert_with(|| Box::new(Encoding::new(Arc::clone(layout))));
+    let begun = ahead.0.get_or_insert_with(|| Box::new(Encoding::new(Arc::clone(layout), TableCells::ALL)));
     if let Some(encoding) = begun.downcast_mut::<Encoding>() {
         encoding.encode_new_rows(rows);
     }
 }
 
 impl EncodedRows {
-    pub(super) fn of(batch: &mut Batch, layout: Arc<Layout>, is_packed: bool, has_linger: bool) -> EncodedRows {
+    pub(super) fn of(
+        batch: &mut Batch,
+        cells: TableCells,
+        layout: Arc<Layout>,
+        is_packed: bool,
+        has_linger: bool,
+    ) -> EncodedRows {
         let begun = batch.ahead.0.take().and_then(|begun| begun.downcast::<Encoding>().ok());
         let begun = begun.filter(|encoding| {
             Arc::ptr_eq(&encoding.layout, &layout)
                 || layout.text_fallback.as_ref().is_some_and(|other| Arc::ptr_eq(&encoding.layout, other))
         });
-        let mut encoding = begun.map_or_else(|| Encoding::new(layout), |encoding| *encoding);
+        let mut encoding = begun.map_or_else(|| Encoding::new(layout, cells), |encoding| *encoding);
         encoding.encode_new_rows(&mut batch.rows);
         // A batch that has lingered is not marked with `may_wait`.
         EncodedRows { encoding, is_packed, obeys_interval: batch.may_wait || has_linger }
     }
-}
-
-impl Encoded {
-    /// Encodes the same batch again for a new table layout.
-    pub(super) fn reencode(&self, layout: Arc<Layout>) -> Encoded {
-        let (mut encoding, mut batch) = (Encoding::new(layout), Batch { may_wait: false, ..self.batch.clone() });
-        encoding.encode_new_rows(&mut batch.rows);
-        Load {
-            batch,
-            rejected_before: self.rejected_before,
-            skipped: SkippedRows::new(self.skipped.is_counted()),
-            retries: Arc::clone(&self.retries),
-            own: EncodedRows { encoding, ..self.own },
-        }
-    }
 
     /// Marks the rows that fail [`RepeatKey::check_row`] as invalid.
-    pub(super) fn rejecting_null_keys(mut self, key: Option<&RepeatKey>) -> Encoded {
+    pub(super) fn rejecting_null_keys(mut self, rows: &Rows, key: Option<&RepeatKey>) -> EncodedRows {
         let Some(key) = key else { return self };
-        let mut rejected = Vec::new();
-        for row in 0..self.batch.rows.len() {
-            if let Err(error) = key.check_row(|column| self.cells(row).nth(column.cell) == Some(Cell::Null)) {
-                rejected.push(RejectedRow { row, error: error.into() });
+        let Encoding { layout, cells, invalid_rows, .. } = &mut self.encoding;
+        for (row, all) in rows.iter().enumerate().filter(|(_, all)| cells.includes(*all)) {
+            let is_null = |cell| fitted(layout, cells.of(all)).nth(cell) == Some(Cell::Null);
+            if let Err(error) = key.check_row(|column| is_null(column.cell)) {
+                invalid_rows.push(RejectedRow { row, error: error.into() });
             }
         }
-        let invalid_rows = &mut self.own.encoding.invalid_rows;
-        invalid_rows.append(&mut rejected);
         invalid_rows.sort_by_key(|invalid| invalid.row);
         invalid_rows.dedup_by_key(|invalid| invalid.row);
         self
     }
 
     pub(super) fn layout(&self) -> &Arc<Layout> {
-        &self.own.encoding.layout
-    }
-
-    /// Returns a row's cells. If `empty_as_null` is set, empty strings become NULL in all columns except text columns.
-    pub(super) fn cells(&self, row: usize) -> impl ExactSizeIterator<Item = Cell<'_>> {
-        fitted(&self.own.encoding.layout, self.batch.rows.row(row))
+        &self.encoding.layout
     }
 
     /// Returns a notice for the user about the batch's values, if there is one.
     pub(super) fn notice(&self) -> Option<&Reason> {
-        self.own.encoding.notice.as_ref()
+        self.encoding.notice.as_ref()
+    }
+}
+
+impl Encoded {
+    pub(super) fn is_packed(&self) -> bool {
+        self.parts[0].own.is_packed
+    }
+
+    pub(super) fn obeys_interval(&self) -> bool {
+        self.parts[0].own.obeys_interval
     }
 
     pub(super) fn position(&self) -> Option<&str> {
         self.batch.position.as_ref().map(|position| &*position.0)
     }
+}
 
-    pub(super) fn encoded(&self, rows: Range<usize>) -> &[u8] {
-        let start = rows.start.checked_sub(1).map_or(0, |before| self.own.encoding.ends[before]);
-        let end = rows.end.checked_sub(1).map_or(0, |last| self.own.encoding.ends[last]);
-        &self.own.encoding.bytes[start..end]
+impl<'m> TableRows<'m> {
+    /// Returns a row's cells. If `empty_as_null` is set, empty strings become NULL in all columns except text columns.
+    pub(super) fn cells(&self, row: usize) -> impl ExactSizeIterator<Item = Cell<'m>> + use<'m> {
+        fitted(self.part.own.layout(), self.row(row))
     }
 
-    /// Like [`Encoded::encoded`], but the result keeps this batch alive instead of borrowing it.
-    pub(super) fn shared(self: &Arc<Self>, rows: Range<usize>) -> Bytes {
-        struct Owner(Arc<Encoded>);
+    pub(super) fn encoded(&self, rows: Range<usize>) -> &'m [u8] {
+        let Encoding { bytes, ends, .. } = &self.part.own.encoding;
+        let start = rows.start.checked_sub(1).map_or(0, |before| ends[before]);
+        &bytes[start..rows.end.checked_sub(1).map_or(0, |last| ends[last])]
+    }
+
+    /// Like [`TableRows::encoded`], but the result keeps the batch alive instead of borrowing it.
+    pub(super) fn shared(&self, rows: Range<usize>) -> Bytes {
+        struct Owner(Arc<Encoded>, usize);
 
         impl AsRef<[u8]> for Owner {
             fn as_ref(&self) -> &[u8] {
-                &self.0.own.encoding.bytes
+                &self.0.parts[self.1].own.encoding.bytes
             }
         }
 
-        Bytes::from_owner(Owner(Arc::clone(self))).slice_ref(self.encoded(rows))
+        Bytes::from_owner(Owner(Arc::clone(&self.member.submission.load), self.rank)).slice_ref(self.encoded(rows))
     }
 }
 
 impl Encoding {
-    fn new(layout: Arc<Layout>) -> Encoding {
-        Encoding { layout, bytes: Vec::new(), ends: Vec::new(), invalid_rows: Vec::new(), notice: None }
+    fn new(layout: Arc<Layout>, cells: TableCells) -> Encoding {
+        Encoding { layout, cells, bytes: Vec::new(), ends: Vec::new(), invalid_rows: Vec::new(), notice: None }
     }
 
     /// Encodes the rows that were added since the last call.
     fn encode_new_rows(&mut self, rows: &mut Rows) {
-        let Encoding { layout, bytes, ends, invalid_rows, notice } = self;
-        if ends.is_empty() {
+        let Encoding { layout, cells: selected, bytes, ends, invalid_rows, notice } = self;
+        let selected = *selected;
+        if ends.is_empty() && selected.is_all() {
             let (max_rows, value_bytes) = rows.capacity();
             bytes.reserve(value_bytes + max_rows * layout.columns.len() * USUAL_CELL_OVERHEAD_BYTES);
             ends.reserve(max_rows);
         }
         for row in ends.len()..rows.len() {
+            if !selected.includes(rows.row(row)) {
+                ends.push(bytes.len());
+                continue;
+            }
             for &(column, precision) in &layout.rounded {
+                let column = selected.index(column);
                 if let Some(rounded) = round(rows.row(row).cell(column), precision) {
                     rows.replace(row, column, Cell::Text(&rounded));
                 }
             }
-            let cells = || fitted(layout, rows.row(row));
+            let given = selected.of(rows.row(row));
+            let cells = || fitted(layout, given);
             if let Err(error) = layout.required.check_cells(|cell| cells().nth(cell) == Some(Cell::Null)) {
                 invalid_rows.push(RejectedRow { row, error: error.into() });
                 ends.push(bytes.len());
@@ -175,14 +187,14 @@ impl Encoding {
                 if let (LoadMethod::Binary(kinds), Some(text_fallback)) = (&layout.method, &layout.text_fallback)
                     && cells().nth(column).is_some_and(|it| text::needs_server_parsing(it, kinds[column]))
                 {
-                    *self = Encoding::new(Arc::clone(text_fallback));
+                    *self = Encoding::new(Arc::clone(text_fallback), selected);
                     return self.encode_new_rows(rows);
                 }
                 let error = format!("column {}: {problem}", layout.columns[column]).into();
                 invalid_rows.push(RejectedRow { row, error });
             }
             if notice.is_none() && !matches!(layout.method, LoadMethod::Binary(_)) {
-                *notice = ambiguous_date_notice(layout, rows.row(row));
+                *notice = ambiguous_date_notice(layout, given);
             }
             ends.push(bytes.len());
         }
@@ -210,6 +222,14 @@ fn fitted<'r>(layout: &'r Layout, row: Row<'r>) -> impl ExactSizeIterator<Item =
 }
 
 impl OwnLoad for EncodedRows {
+    fn target(&self) -> &Target {
+        &self.encoding.layout.target
+    }
+
+    fn columns(&self) -> &[Box<str>] {
+        &self.encoding.layout.columns
+    }
+
     fn weight(&self, batch: &Batch) -> usize {
         self.encoding.bytes.len() + batch.rejected.iter().map(|it| it.raw.len() + it.context_weight()).sum::<usize>()
     }

@@ -1,4 +1,4 @@
-//! One flow's handle to its table.
+//! One flow's handle to its tables.
 
 use std::{
     sync::{
@@ -15,24 +15,22 @@ use tenure_core::{
     flow::{Reason, reason::Code, spec::CommitLayout},
     grant::{Grant, Permit},
     id::FlowId,
-    sharing::Shared,
 };
-use tenure_pipeline::{
-    committer::Payload,
-    sink::{ClaimError, Claimed, Pacing, Written, archive::Archive, ledger::Ledger},
-};
+use tenure_pipeline::sink::{ClaimError, Claimed, Pacing, Written, archive::Archive, ledger::Ledger};
 use tokio::sync::oneshot;
 
 use super::{
     PostgresHub,
     archive::PostgresArchive,
-    claims::{Claim, ClaimResult},
-    definition::TableSpec,
+    claims::{Claim, ClaimResult, Destination},
     encoded,
     encoded::{Encoded, EncodedRows},
     table::Layout,
 };
-use crate::{handle::FlowTable, load::Load, repeat_key::RepeatKey};
+use crate::{
+    handle::FlowTable,
+    load::{NewLoad, OwnLoad as _},
+};
 
 /// Maximum number of times that a batch is retried because its table was altered. A small limit is enough, because a
 /// migration alters a table only once or twice.
@@ -40,10 +38,10 @@ const MAX_SCHEMA_CHANGES: usize = 4;
 
 pub(super) struct PostgresTable {
     hub: Arc<PostgresHub>,
-    wanted: Shared<TableSpec>,
-    repeat_key: Option<Arc<RepeatKey>>,
-    /// The table's layout as it was last read.
-    layout: Mutex<Option<Arc<Layout>>>,
+    tables: Box<[Destination]>,
+    has_routes: bool,
+    /// The layout of each table as it was last read. Empty before the first claim.
+    layouts: Mutex<Vec<Arc<Layout>>>,
     /// The first warning about the values that this flow writes, for example that a date is ambiguous.
     notice: OnceLock<Reason>,
     /// Whether the flow packs its commits. This changes only with a claim, which revokes any slot that the flow has.
@@ -57,26 +55,20 @@ impl Drop for PostgresTable {
 }
 
 impl PostgresTable {
-    pub(super) fn new(hub: Arc<PostgresHub>, wanted: Shared<TableSpec>, repeat_key: Option<Arc<RepeatKey>>) -> Self {
-        let (layout, notice, is_packed) = Default::default();
+    pub(super) fn new(hub: Arc<PostgresHub>, tables: Box<[Destination]>, has_routes: bool) -> Self {
+        let (layouts, notice, is_packed) = Default::default();
         hub.shared.snapshots.flows.fetch_add(1, Ordering::Relaxed);
-        PostgresTable { hub, wanted, repeat_key, layout, notice, is_packed }
+        PostgresTable { hub, tables, has_routes, layouts, notice, is_packed }
     }
 
-    /// Queues a claim immediately, and returns a future for its result. If `wanted` is `None`, the claim raises the
-    /// fence but does not prepare a table.
-    fn queue_claim(
-        &self,
-        grant: &Grant,
-        wanted: Option<Shared<TableSpec>>,
-    ) -> impl Future<Output = ClaimResult> + use<> {
+    /// Queues a claim immediately, and returns a future for its result. Unless the flow `will_write`, the claim raises
+    /// the fence but does not prepare a table.
+    fn queue_claim(&self, grant: &Grant, will_write: bool) -> impl Future<Output = ClaimResult> + use<> {
         let (reply, receiver) = oneshot::channel::<ClaimResult>();
         let since = self.hub.shared.world.now();
         let ledger = self.hub.ledger.clone();
-        let repeat_key = self.repeat_key.clone().filter(|_| wanted.is_some());
-        let commits = self.wanted.commits;
-        let sent =
-            self.hub.claims.send(Claim { grant: grant.clone(), wanted, repeat_key, commits, since, ledger, reply });
+        let (tables, commits) = (if will_write { self.tables.clone() } else { Box::default() }, self.commits());
+        let sent = self.hub.claims.send(Claim { grant: grant.clone(), tables, commits, since, ledger, reply });
         let hub = Arc::clone(&self.hub);
         async move {
             let gone = || {
@@ -87,6 +79,10 @@ impl PostgresTable {
             sent.map_err(|_| gone())?;
             receiver.await.unwrap_or_else(|_| Err(gone()))
         }
+    }
+
+    fn commits(&self) -> CommitLayout {
+        self.tables[0].wanted.commits
     }
 
     fn is_packed(&self) -> bool {
@@ -101,73 +97,78 @@ impl PostgresTable {
     /// Returns a notice about the way in which the flow's commits are recorded.
     fn commit_notice(&self) -> Option<Reason> {
         let shared = &self.hub.shared;
-        let is_wanted = self.wanted.commits == CommitLayout::Packed && self.layout.lock().is_some();
+        let is_wanted = self.commits() == CommitLayout::Packed && !self.layouts.lock().is_empty();
         let snapshot = self.updates_fence().then(|| shared.snapshot_notice()).flatten();
         Reason::first_or_both(is_wanted.then(|| shared.packing.notice(self.is_packed())).flatten(), snapshot)
     }
 
-    fn layout(&self) -> Option<Arc<Layout>> {
-        self.layout.lock().clone()
-    }
-
-    fn set_layout(&self, layout: Option<Arc<Layout>>) {
-        *self.layout.lock() = layout;
+    /// Encodes a batch for the tables' current layouts. Returns `None` if the flow has not claimed its fence.
+    fn encode(&self, load: NewLoad) -> Option<Arc<Encoded>> {
+        let layout = |index: usize| self.layouts.lock().get(index).cloned();
+        layout(0)?;
+        let load = load.with(|index, cells, batch| {
+            let Destination { wanted, repeat_key } = &self.tables[index];
+            let layout = layout(index).expect("a claim returns a layout for each table");
+            let rows = EncodedRows::of(batch, cells, layout, self.is_packed(), wanted.has_linger);
+            rows.rejecting_null_keys(&batch.rows, repeat_key.as_deref())
+        });
+        if let Some(notice) = load.parts.iter().find_map(|part| part.own.notice()) {
+            self.notice.get_or_init(|| notice.clone());
+        }
+        Some(Arc::new(load))
     }
 }
 
 impl FlowTable for PostgresTable {
     fn raise(self: Arc<Self>, grant: &Grant, will_write: bool) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
-        let (raised, grant) = (self.queue_claim(grant, will_write.then(|| self.wanted.clone())), grant.clone());
+        let (raised, grant) = (self.queue_claim(grant, will_write), grant.clone());
         if !will_write {
             return Box::pin(raised.map_ok(|(claimed, _)| claimed));
         }
         Box::pin(async move {
-            let (first, again) = (raised.await, || self.queue_claim(&grant, Some(self.wanted.clone())));
-            let (claimed, layout) = self.hub.column_adder.complete_claim(&self.wanted.table, first, again).await?;
-            let is_packed = self.wanted.commits == CommitLayout::Packed && self.hub.shared.packing.is_available();
+            let (first, again) = (raised.await, || self.queue_claim(&grant, true));
+            let wanted = self.tables.iter().map(|table| &table.wanted.table).collect();
+            let (claimed, layouts) = self.hub.column_adder.complete_claim(wanted, first, again).await?;
+            let is_packed = self.commits() == CommitLayout::Packed && self.hub.shared.packing.is_available();
             self.is_packed.store(is_packed, Ordering::Relaxed);
-            self.set_layout(layout);
+            *self.layouts.lock() = layouts;
             Ok(claimed)
         })
     }
 
-    async fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, mut load: Load<()>) -> Written {
-        let Some(layout) = self.layout() else {
-            return Written::Failed(self.hub.shared.sink_error(
-                "internal error: the flow tried to write a batch before it had claimed its fence; the batch was \
-                 not written",
-            ));
-        };
-        if load.batch.position.as_ref().is_some_and(|position| position.0.contains('\0')) {
+    async fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, mut new: NewLoad) -> Written {
+        if new.batch.position.as_ref().is_some_and(|position| position.0.contains('\0')) {
             let detail = "the position contains a NUL character, which PostgreSQL cannot store in text";
             return Written::Failed(self.hub.shared.sink_error(detail));
         }
-        let rows = EncodedRows::of(&mut load.batch, layout, self.is_packed(), self.wanted.has_linger);
-        let mut load: Arc<Encoded> = Arc::new(load.with(rows).rejecting_null_keys(self.repeat_key.as_deref()));
-        if let Some(notice) = load.notice() {
-            self.notice.get_or_init(|| notice.clone());
-        }
         let mut changes = 0;
         loop {
-            let target = Arc::clone(&load.layout().target);
+            let Some(load) = self.encode(new) else {
+                return Written::Failed(self.hub.shared.sink_error(
+                    "internal error: the flow tried to write a batch before it had claimed its fence; the batch was \
+                     not written",
+                ));
+            };
             let again = Permit { grant: permit.grant, until: permit.until };
-            let written = self.hub.group.write(again, seq, target, Arc::clone(&load)).await;
-            let failed = matches!(written, Written::Failed(_));
-            if failed && !load.invalid_rows().is_empty() {
-                self.hub.shared.layouts.evict(load.layout());
+            let written = self.hub.group.write(again, seq, load.target(), Arc::clone(&load)).await;
+            if !matches!(written, Written::Failed(_)) {
+                return written;
             }
-            if !(failed && load.layout().is_stale() && changes < MAX_SCHEMA_CHANGES) {
+            for part in load.parts.iter().filter(|part| !part.own.invalid_rows().is_empty()) {
+                self.hub.shared.layouts.evict(part.own.layout());
+            }
+            if changes == MAX_SCHEMA_CHANGES || !load.parts.iter().any(|part| part.own.layout().is_stale()) {
                 return written;
             }
             changes += 1;
             // The table has changed, so claim the fence again to read the table's new layout. The claim uses the same
             // token, so it does not change the fence.
-            match self.queue_claim(permit.grant, Some(self.wanted.clone())).await {
+            match self.queue_claim(permit.grant, true).await {
                 // Retry the batch only if the fence row still has the previous batch's sequence number. Otherwise, this
                 // batch was committed and its response was lost. The flow detects that when it next starts.
-                Ok((claimed, Some(layout))) if claimed.seq + 1 == seq => {
-                    self.set_layout(Some(Arc::clone(&layout)));
-                    load = Arc::new(load.reencode(layout).rejecting_null_keys(self.repeat_key.as_deref()));
+                Ok((claimed, layouts)) if claimed.seq + 1 == seq => {
+                    *self.layouts.lock() = layouts;
+                    new = load.repeated();
                 }
                 Ok(_) => return written,
                 Err(ClaimError::Higher(by)) => return Written::Fenced { by },
@@ -185,19 +186,22 @@ impl FlowTable for PostgresTable {
     }
 
     fn check(self: Arc<Self>) -> Option<BoxFuture<'static, Result<(), Reason>>> {
-        Some(Box::pin(async move { self.hub.check(&self.wanted.quoted).await }))
+        Some(Box::pin(async move {
+            let names = Vec::from_iter(self.tables.iter().map(|table| table.wanted.quoted.as_str()));
+            self.hub.check(&names).await
+        }))
     }
 
     fn blocked(&self) -> Option<Reason> {
         let shared = &self.hub.shared;
-        shared.locked.contains(&self.wanted.quoted, shared.world.now()).then(|| {
-            let detail = format!("postgres table {} is locked by another transaction; retrying", self.wanted.name);
-            Reason::new(Code::SinkSlow, detail)
-        })
+        let locked = self.tables.iter().find(|it| shared.locked.contains(&it.wanted.quoted, shared.world.now()))?;
+        let detail = format!("postgres table {} is locked by another transaction; retrying", locked.wanted.name);
+        Some(Reason::new(Code::SinkSlow, detail))
     }
 
     fn warning(&self) -> Option<Reason> {
-        let of_rows = || self.layout()?.warning.clone().or_else(|| self.notice.get().cloned());
+        let of_tables = || self.layouts.lock().iter().find_map(|layout| layout.warning.clone());
+        let of_rows = || of_tables().or_else(|| self.notice.get().cloned());
         Reason::first_or_both(self.hub.shared.slow_reason().or_else(of_rows), self.commit_notice())
     }
 }
@@ -218,12 +222,13 @@ impl Pacing for PostgresTable {
         }
         // The allowance for many tables is large enough to hide tables whose rows are slow, for example because of
         // indexes or triggers. So also count the time that the writer measured.
-        let own = self.layout().map_or(Duration::ZERO, |layout| layout.row_time());
+        let own = self.layouts.lock().iter().map(|layout| layout.row_time()).max().unwrap_or_default();
         took.saturating_sub(allowance).max(own.min(took))
     }
 
     fn prepare(&self, batch: &mut Batch) {
-        if let Some(layout) = self.layout() {
+        let only = self.layouts.lock().first().filter(|_| !self.has_routes).cloned();
+        if let Some(layout) = only {
             encoded::prepare(batch, &layout);
         }
     }

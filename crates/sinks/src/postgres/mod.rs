@@ -75,7 +75,7 @@ use tokio::sync::mpsc;
 
 use self::{
     check::CheckSession,
-    claims::{Claim, Claims},
+    claims::{Claim, Claims, Destination},
     definition::TableSpec,
     encoded::Encoded,
     gap_requests::PostgresGapTable,
@@ -169,10 +169,14 @@ impl DatabaseKind for PostgresSinks {
 
 impl DatabaseHub for PostgresHub {
     fn handle(self: Arc<Self>, spec: &Spec, rejections: RejectionStreaks) -> Arc<dyn FlowSink> {
-        let Sink::Postgres(sink) = &spec.sink else { unreachable!("the hub was chosen by the sink's kind") };
-        let wanted = TableSpec::of(sink, position_scope(spec));
-        let wanted = self.tables.lock().get_or_insert_with(wanted.identity(), || wanted.into());
-        DatabaseSink::open(PostgresTable::new(self, wanted, RepeatKey::of(spec)), spec, rejections)
+        let destination = |flow: &Spec| {
+            let Sink::Postgres(sink) = &flow.sink else { unreachable!("the hub was chosen by the sink's kind") };
+            let wanted = TableSpec::of(sink, position_scope(spec));
+            let wanted = self.tables.lock().get_or_insert_with(wanted.identity(), || wanted.into());
+            Destination { wanted, repeat_key: RepeatKey::of(flow) }
+        };
+        let tables = spec.each_table().iter().map(destination).collect();
+        DatabaseSink::open(PostgresTable::new(self, tables, spec.sink.has_routes()), spec, rejections)
     }
 }
 

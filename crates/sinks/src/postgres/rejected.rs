@@ -13,7 +13,6 @@ use super::{
     session::{Session, Values},
     shared::Shared,
 };
-use crate::own_tables::rejected::rejected_record;
 
 const INSERT_REJECTED: &str = "INSERT INTO tenure_rejected (flow, lineage, epoch, attempt, seq, error, raw, length)
     SELECT * FROM unnest($1::text[], $2::bigint[], $3::bigint[], $4::bigint[], $5::bigint[], $6::text[], $7::bytea[], $8::bigint[])";
@@ -52,10 +51,7 @@ pub(super) async fn store(
             let flow = member.submission.flow.as_str();
             session.client.execute_typed(DELETE_REPLAYED, &[(&flow, Type::TEXT), (&ids, Type::INT8_ARRAY)]).await?;
         }
-        let of_rows = member
-            .rejected_rows
-            .iter()
-            .map(|r| rejected_record(&load.layout().columns, &load.batch.rows, r, &load.batch.tap));
+        let of_rows = member.rejected_rows.iter().map(|r| load.rejected_record(r));
         all.extend(load.batch.rejected.iter().cloned().chain(of_rows).map(|rejected| (member, rejected)));
     }
     if all.is_empty() {

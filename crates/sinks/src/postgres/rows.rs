@@ -1,18 +1,16 @@
 //! Sends the rows of a batch to one table.
 
-use std::ops::Range;
-
 use bytes::{Bytes, BytesMut};
 use futures_util::{
     SinkExt,
     future::{join3, poll_immediate},
 };
-use tenure_pipeline::committer::{Member, Nonce};
+use tenure_pipeline::committer::Nonce;
 use tokio_postgres::{Statement, types::Type};
 
 use super::{
     encode,
-    encoded::Encoded,
+    encoded::TableRows,
     insert::Columns,
     session::Session,
     table::{Layout, LoadMethod},
@@ -40,7 +38,7 @@ impl<'l> Route<'l> {
     pub(super) async fn prepare(
         session: &Session,
         layout: &'l Layout,
-        members: &[&Member<Encoded>],
+        members: &[&TableRows<'_>],
         tables: usize,
     ) -> Result<Route<'l>, tokio_postgres::Error> {
         match (&layout.method, &layout.plain_insert) {
@@ -56,8 +54,8 @@ impl<'l> Route<'l> {
 }
 
 /// Returns the number of rows that these flows write.
-pub(super) fn count(members: &[&Member<Encoded>]) -> usize {
-    members.iter().flat_map(|member| &member.rows).map(Range::len).sum()
+pub(super) fn count(members: &[&TableRows<'_>]) -> usize {
+    members.iter().map(|member| member.count()).sum()
 }
 
 /// Sends the rows in the open transaction. The prepared COPY statement is closed before the transaction ends. `nonce`
@@ -66,7 +64,7 @@ pub(super) async fn send(
     session: &Session,
     layout: &Layout,
     route: Route<'_>,
-    members: &[&Member<Encoded>],
+    members: &[&TableRows<'_>],
     nonce: Option<Nonce>,
 ) -> Result<(), tokio_postgres::Error> {
     let rows = send_rows(session, layout, route, members, nonce);
@@ -85,7 +83,7 @@ async fn send_rows(
     session: &Session,
     layout: &Layout,
     route: Route<'_>,
-    members: &[&Member<Encoded>],
+    members: &[&TableRows<'_>],
     nonce: Option<Nonce>,
 ) -> Result<(), tokio_postgres::Error> {
     match route {
@@ -101,7 +99,7 @@ async fn copy(
     session: &Session,
     layout: &Layout,
     statement: &Statement,
-    members: &[&Member<Encoded>],
+    members: &[&TableRows<'_>],
 ) -> Result<(), tokio_postgres::Error> {
     // If the COPY fails to start, the driver sends a second Sync message, and assigns the response to the next request.
     // Every later response would then be assigned to the wrong request, so the connection must not be used again.
@@ -113,8 +111,8 @@ async fn copy(
         chunk.extend_from_slice(encode::HEADER);
     }
     for member in members {
-        for range in &member.rows {
-            let (load, encoded) = (&member.submission.load, member.submission.load.encoded(range.clone()));
+        for range in member.ranges.iter() {
+            let encoded = member.encoded(range.clone());
             let is_large = encoded.len() >= MIN_UNCOPIED_BYTES;
             if !is_large {
                 chunk.extend_from_slice(encoded);
@@ -123,7 +121,7 @@ async fn copy(
                 copy.feed(chunk.split().freeze()).await?;
             }
             if is_large {
-                let all = load.shared(range.clone());
+                let all = member.shared(range.clone());
                 for piece in all.chunks(CHUNK_BYTES) {
                     copy.send(all.slice_ref(piece)).await?;
                 }
@@ -142,14 +140,14 @@ async fn insert(
     session: &Session,
     layout: &Layout,
     statement: &str,
-    members: &[&Member<Encoded>],
+    members: &[&TableRows<'_>],
     nonce: Option<Nonce>,
 ) -> Result<(), tokio_postgres::Error> {
-    let Some(nonce) = nonce.filter(|_| members.iter().any(|member| member.submission.load.skipped.is_counted())) else {
+    let Some(nonce) = nonce.filter(|_| members.iter().any(|member| member.part.skipped.is_counted())) else {
         return insert_together(session, layout, statement, members).await.map(drop);
     };
-    let (counting, others): (Vec<&Member<Encoded>>, Vec<_>) =
-        members.iter().copied().partition(|member| member.submission.load.skipped.is_counted());
+    let (counting, others): (Vec<&TableRows<'_>>, Vec<_>) =
+        members.iter().copied().partition(|member| member.part.skipped.is_counted());
     let mut requests = Vec::new();
     for group in std::iter::once(&others[..]).chain(counting.chunks(1)) {
         if count(group) > 0 {
@@ -166,7 +164,7 @@ async fn insert(
             None => request.await?,
         };
         // This has no effect on the flows that share a statement.
-        group[0].submission.load.skipped.note(nonce, (count(group) as u64).saturating_sub(inserted));
+        group[0].part.skipped.note(nonce, (count(group) as u64).saturating_sub(inserted));
     }
     Ok(())
 }
@@ -176,7 +174,7 @@ async fn insert_together(
     session: &Session,
     layout: &Layout,
     statement: &str,
-    members: &[&Member<Encoded>],
+    members: &[&TableRows<'_>],
 ) -> Result<u64, tokio_postgres::Error> {
     session.client.execute_typed(statement, &columns_of(layout, members).values()).await
 }
@@ -187,12 +185,12 @@ async fn apply_latest(
     layout: &Layout,
     statement: &str,
     merges: bool,
-    members: &[&Member<Encoded>],
+    members: &[&TableRows<'_>],
     nonce: Option<Nonce>,
 ) -> Result<(), tokio_postgres::Error> {
     let (mut presence, mut owners) = (Vec::new(), Vec::new());
     for (index, member) in members.iter().enumerate() {
-        for row in member.rows.iter().cloned().flatten().map(|row| member.submission.load.batch.rows.row(row)) {
+        for row in member.indexes().map(|row| member.row(row)) {
             let digit = |cell| if merges && row.is_absent(cell) { '0' } else { '1' };
             presence.push(String::from_iter((0..layout.columns.len()).map(digit)));
             owners.push(index);
@@ -206,17 +204,16 @@ async fn apply_latest(
         skipped[owners[older.get::<_, i64>(0) as usize - 1]] += 1;
     }
     if let Some(nonce) = nonce {
-        members.iter().zip(skipped).for_each(|(member, rows)| member.submission.load.skipped.note(nonce, rows));
+        members.iter().zip(skipped).for_each(|(member, rows)| member.part.skipped.note(nonce, rows));
     }
     Ok(())
 }
 
-fn columns_of<'m>(layout: &Layout, members: &[&'m Member<Encoded>]) -> Columns<'m> {
+fn columns_of<'m>(layout: &Layout, members: &[&TableRows<'m>]) -> Columns<'m> {
     let mut columns = Columns::new(layout.columns.len());
     for member in members {
-        let load = &member.submission.load;
-        for row in member.rows.iter().cloned().flat_map(Range::into_iter) {
-            for (at, (cell, takes)) in load.cells(row).zip(&layout.takes).enumerate() {
+        for row in member.indexes() {
+            for (at, (cell, takes)) in member.cells(row).zip(&layout.takes).enumerate() {
                 // `text_cell` cannot fail here, because rows with values that do not suit their columns have already
                 // been excluded.
                 columns.add(at, text_cell(cell, *takes).unwrap_or_default());

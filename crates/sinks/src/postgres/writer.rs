@@ -31,7 +31,7 @@ use tokio_postgres::{error::SqlState, types::Type};
 
 use super::{
     advance,
-    encoded::Encoded,
+    encoded::{Encoded, TableRows},
     fence,
     packed::{self, Turn},
     rejected::store,
@@ -80,7 +80,7 @@ impl StepError {
     }
 
     fn at((layout, members): &TableMembers<'_>, error: tokio_postgres::Error) -> StepError {
-        let sent = members.iter().map(|member| (member.submission.ticket, member.rows.clone())).collect();
+        let sent = members.iter().map(|rows| (rows.member.submission.ticket, rows.ranges.to_vec())).collect();
         StepError { error, at: Some((Arc::clone(layout), sent)), committing: false }
     }
 }
@@ -153,7 +153,8 @@ async fn work_on(shared: &Arc<Shared>, session: &Session, work: Work<Encoded>) -
     match work {
         Work::ReadFences(flows) => read_fences(shared, session, &flows).await,
         Work::Commit { nonce, members, until } => {
-            let tables = tables(&members);
+            let rows = table_rows(&members);
+            let tables = tables(&rows);
             let done = commit(shared, session, nonce, &members, &tables, &until).await;
             let last_error = done.as_ref().err().filter(|failure| failure.committing).map(|failure| &failure.error);
             let locked = last_error.is_some_and(is_locked);
@@ -165,8 +166,8 @@ async fn work_on(shared: &Arc<Shared>, session: &Session, work: Work<Encoded>) -
             }
         }
         Work::Probe(member) => {
-            let members = std::slice::from_ref(&member);
-            let tables = tables(members);
+            let rows = table_rows(std::slice::from_ref(&member));
+            let tables = tables(&rows);
             let done = probe(shared, session, &tables).await.map(|()| Outcome::Done);
             let result = finish(shared, session, &tables, done).await;
             session.roll_back().await;
@@ -183,21 +184,31 @@ async fn read_fences(shared: &Shared, session: &Session, flows: &[FlowId]) -> Wo
     }
 }
 
-/// A table, and each flow's part of a batch that has rows or rejected rows for that table.
-type TableMembers<'m> = (Arc<Layout>, Vec<&'m Member<Encoded>>);
+/// A table, and each flow's part of a batch that has rows or rejected rows for that table. All of them have the same
+/// [rank](TableRows::rank).
+type TableMembers<'m> = (Arc<Layout>, Vec<&'m TableRows<'m>>);
 
-fn tables(members: &[Member<Encoded>]) -> Vec<TableMembers<'_>> {
+/// Returns the parts of the batches that have rows or rejected rows, in the order of their ranks.
+fn table_rows(members: &[Member<Encoded>]) -> Vec<TableRows<'_>> {
+    let mut all = Vec::with_capacity(members.len());
+    let is_used = |rows: &TableRows<'_>| !rows.ranges.is_empty() || !rows.member.rejected_rows.is_empty();
+    all.extend(members.iter().flat_map(TableRows::of).filter(is_used));
+    all.sort_by_key(|rows| rows.rank);
+    all
+}
+
+fn tables<'m>(all: &'m [TableRows<'m>]) -> Vec<TableMembers<'m>> {
     let (mut tables, mut places) = (Vec::<TableMembers<'_>>::new(), HashMap::new());
-    for member in members.iter().filter(|member| !member.rows.is_empty() || !member.rejected_rows.is_empty()) {
-        let layout = member.submission.load.layout();
+    for rows in all {
+        let layout = rows.part.own.layout();
         let at = match tables.last() {
-            Some((last, _)) if Arc::ptr_eq(last, layout) => tables.len() - 1,
-            _ => *places.entry(Arc::as_ptr(layout)).or_insert_with(|| {
+            Some((last, members)) if Arc::ptr_eq(last, layout) && members[0].rank == rows.rank => tables.len() - 1,
+            _ => *places.entry((Arc::as_ptr(layout), rows.rank)).or_insert_with(|| {
                 tables.push((Arc::clone(layout), Vec::new()));
                 tables.len() - 1
             }),
         };
-        tables[at].1.push(member);
+        tables[at].1.push(rows);
     }
     tables
 }
@@ -212,7 +223,7 @@ async fn commit(
 ) -> Result<Outcome, StepError> {
     send_data(shared, session, tables, Some(nonce)).await?;
     store(shared, session, members).await.map_err(StepError::before)?;
-    let turn = match members.iter().any(|member| member.submission.load.own.is_packed) {
+    let turn = match members.iter().any(|member| member.submission.load.is_packed()) {
         true => match Turn::take(shared).await {
             None => return Ok(Outcome::Queued),
             turn => turn,
@@ -235,7 +246,7 @@ async fn commit(
     };
     let response = response.map_err(|error| StepError { error, at: None, committing: true })?;
     session.backend.clear();
-    let obeying = members.iter().filter(|member| member.submission.load.own.obeys_interval).count();
+    let obeying = members.iter().filter(|member| member.submission.load.obeys_interval()).count();
     shared.snapshots.add(advance::duration(&response).mul_f64(obeying as f64 / members.len() as f64));
     Ok(Outcome::Done)
 }
@@ -248,7 +259,8 @@ async fn probe(shared: &Shared, session: &Session, tables: &[TableMembers<'_>]) 
 /// Begins a transaction and sends each table's rows. No rows are sent until `BEGIN` has succeeded, because outside a
 /// transaction they would be committed immediately.
 ///
-/// All `INSERT` statements are sent together, in one round trip. Each `COPY` takes two round trips of its own.
+/// All `INSERT` statements of one rank are sent together, in one round trip. Each `COPY` takes two round trips of its
+/// own.
 async fn send_data(
     shared: &Shared,
     session: &Session,
@@ -268,22 +280,25 @@ async fn send_data(
         Ok(route) => Ok((table, route)),
         Err(error) => Err(StepError::at(table, error)),
     });
-    let (inserts, copies): (Vec<_>, Vec<_>) = all_ok(routes)?.into_iter().partition(|(_, route)| route.is_insert());
+    let mut routes = all_ok(routes)?;
     let mut since = shared.world.now();
-    let (round_trip, insert_count) = (since.since(start), inserts.len());
-    let inserts = inserts.into_iter().map(|(table, route)| send_table(shared, session, table, route, nonce));
-    let mut sent = all_ok(join_all(inserts).await)?;
-    for (table, route) in copies {
-        sent.push(send_table(shared, session, table, route, nonce).await?);
+    let (round_trip, mut sent) = (since.since(start), Vec::with_capacity(routes.len()));
+    while let Some(rank) = routes.first().map(|((_, members), _)| members[0].rank) {
+        let of_rank = routes.drain(..routes.partition_point(|((_, members), _)| members[0].rank == rank));
+        let (inserts, copies): (Vec<_>, Vec<_>) = of_rank.partition(|(_, route)| route.is_insert());
+        let inserts = inserts.into_iter().map(|(table, route)| send_table(shared, session, table, route, nonce));
+        sent.extend(all_ok(join_all(inserts).await)?.into_iter().map(|done| (done, Duration::ZERO)));
+        for (table, route) in copies {
+            sent.push((send_table(shared, session, table, route, nonce).await?, 2 * round_trip));
+        }
     }
     // The server runs the statements one after another, so each statement started when the previous one had finished.
     let mut statements = Vec::with_capacity(sent.len());
-    for (at, (layout, finished)) in sent.iter().enumerate() {
-        let waited = if at < insert_count { Duration::ZERO } else { 2 * round_trip };
+    for &((layout, finished), waited) in &sent {
         statements.push(Statement::new(layout, finished.since(since), waited));
-        since = since.max(*finished);
+        since = since.max(finished);
     }
-    for ((layout, _), statement) in sent.iter().zip(&statements) {
+    for (((layout, _), _), statement) in sent.iter().zip(&statements) {
         layout.set_row_time(statement.share_of(&statements));
     }
     Ok(())

@@ -32,7 +32,7 @@ use super::{
     upkeep::REFRESH_INTERVAL,
     upload::Upload,
 };
-use crate::{handle::FlowTable, load::Load};
+use crate::{handle::FlowTable, load::NewLoad};
 
 /// Limits the number of batches that are encoded at the same time. Each needs a thread and a copy of its values.
 static ENCODERS: Semaphore = Semaphore::const_new(4);
@@ -156,8 +156,8 @@ impl FlowFiles {
         }
     }
 
-    async fn commit(self: &Arc<Self>, grant: &Grant, seq: u64, load: Load<()>) -> Result<Written, Reason> {
-        let Load { batch, rejected_before, retries, .. } = load;
+    async fn commit(self: &Arc<Self>, grant: &Grant, seq: u64, load: NewLoad) -> Result<Written, Reason> {
+        let NewLoad { batch, rejected_before, retries, .. } = load;
         let follows = |it: &mut HeldState| it.state.is_held_by(grant.token, grant.holder) && it.state.seq + 1 == seq;
         let mut slot = self.held.lock().await;
         let Some(mut held) = slot.take_if(follows) else {
@@ -221,7 +221,7 @@ impl FlowTable for FlowFiles {
         Box::pin(self.claim(grant.clone(), will_write))
     }
 
-    async fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: Load<()>) -> Written {
+    async fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: NewLoad) -> Written {
         tokio::select! {
             biased;
             reason = self.expired(permit.until.cloned()) => Written::Failed(reason),

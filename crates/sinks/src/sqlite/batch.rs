@@ -24,9 +24,10 @@ use super::{
     fault::ErrorClass,
     fence,
     fence::ClaimOutcome,
-    insert::{InsertError, LeftOut, insert},
+    insert::InsertError,
     job::Claim,
     rejected::{RejectedCounts, delete_replayed},
+    routed::{LeftOutOfTables, TableError, insert_all},
     table::{Layout, Table, ensure_own, has_own},
 };
 
@@ -100,9 +101,10 @@ impl Tables {
             self.has_own_tables = true;
         }
         let one = |claim: &Claim| {
-            if let Some(table) = &claim.table
-                && let Err(error) = table.check_repeat_key(db).and_then(|()| self.layout(table, || table.ensure(db)))
-            {
+            let prepare = |table: &Arc<Table>| {
+                table.check_repeat_key(db).and_then(|()| self.layout(table, || table.ensure(db))).map(drop)
+            };
+            if let Err(error) = claim.tables.iter().try_for_each(prepare) {
                 if db.is_autocommit() {
                     // The error has rolled back the transaction, so it affects all the claims.
                     return Err(error);
@@ -110,7 +112,7 @@ impl Tables {
                 // An unusable table fails only the claim of its own flow.
                 return Ok(Err(ClaimError::Failed(self.reason(&error))));
             }
-            fence::claim(db, &claim.grant, claim.table.as_ref().map(|table| &*table.about))
+            fence::claim(db, &claim.grant, claim.tables.first().map(|table| &*table.about))
         };
         claims.iter().map(one).collect()
     }
@@ -141,14 +143,14 @@ impl Tables {
         }
         let mut rejected_counts = Vec::new();
         for member in members {
-            let LeftOut { rejected: refused, skipped } = match self.insert(db, member) {
+            let LeftOutOfTables { rejected: refused, skipped } = match self.insert(db, member) {
                 Ok(left_out) => left_out,
                 Err(halt) => return self.error_result(halt, member, members.len() == 1),
             };
             if let Some(halt) = check_rejected_limit(member, &refused) {
-                return self.error_result(halt, member, members.len() == 1);
+                return self.error_result((halt, Arc::clone(&member.submission.target)), member, members.len() == 1);
             }
-            member.submission.load.skipped.note(nonce, skipped);
+            member.submission.load.parts.iter().zip(skipped).for_each(|(part, rows)| part.skipped.note(nonce, rows));
             delete_replayed(db, member)?;
             self.rejected_counts.store(db, member, &refused)?;
             rejected_counts.push((member.submission.ticket, refused.len() as u64));
@@ -176,14 +178,18 @@ impl Tables {
         Ok(WorkResult::FencesRead(rows))
     }
 
-    fn insert(&mut self, db: &Connection, member: &Member<Rows>) -> Result<LeftOut, InsertError> {
-        let table = &member.submission.load.own;
-        let layout = self.layout(table, || table.layout(db)).map_err(InsertError::of_table)?;
-        insert(db, &layout, member)
+    fn insert(&mut self, db: &Connection, member: &Member<Rows>) -> Result<LeftOutOfTables, TableError> {
+        let layout = |table: &Arc<Table>| {
+            let layout = self.layout(table, || table.layout(db));
+            layout.map_err(|error| (InsertError::of_table(error), Arc::clone(&table.target)))
+        };
+        let layouts: Result<Vec<_>, _> =
+            member.submission.load.parts.iter().map(|part| &part.own).map(layout).collect();
+        insert_all(db, &layouts?, member)
     }
 
-    fn error_result(&self, halt: InsertError, member: &Member<Rows>, alone: bool) -> rusqlite::Result<WorkResult> {
-        let target = Some(Arc::clone(&member.submission.target));
+    fn error_result(&self, error: TableError, member: &Member<Rows>, alone: bool) -> rusqlite::Result<WorkResult> {
+        let (halt, target) = (error.0, Some(error.1));
         Ok(match halt {
             InsertError::File(error) => return Err(error),
             InsertError::Table(error) => WorkResult::TableUnusable { target, reason: self.reason(&error) },

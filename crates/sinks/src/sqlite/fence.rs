@@ -85,8 +85,9 @@ pub(super) fn claim(db: &Connection, grant: &Grant, about: Option<&str>) -> rusq
 fn switch_scope(db: &Connection, switch: TableSwitch<'_>) -> rusqlite::Result<TableSwitched> {
     let names = switch.tables().into_iter().map(|name| (name.to_owned(), name.to_ascii_lowercase())).collect();
     // A valid table name contains no quote.
-    let is_empty = format!(r#"SELECT NOT EXISTS (SELECT 1 FROM "{}")"#, switch.table());
-    let is_empty = db.query_row(&is_empty, [], |row| row.get(0))?;
+    let is_empty =
+        |table| db.query_row(&format!(r#"SELECT NOT EXISTS (SELECT 1 FROM "{table}")"#), [], |row| row.get(0));
+    let is_empty = switch.table().map_or(Ok(false), is_empty)?;
     let mut facts = TableFacts { names, is_empty, ..TableFacts::default() };
     for key in switch.note_keys(&facts) {
         let sql = "SELECT about FROM tenure_flow_fence WHERE flow = ? AND about IS NOT NULL";

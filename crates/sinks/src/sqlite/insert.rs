@@ -4,10 +4,10 @@ use std::ffi::c_int;
 
 use rusqlite::{Connection, OptionalExtension, Params, Statement, ffi, params_from_iter, types::Value};
 use tenure_codec::record::Cell;
-use tenure_pipeline::committer::{Member, RejectedRow};
+use tenure_pipeline::committer::RejectedRow;
 
 use super::{
-    Rows,
+    TableRows,
     column::Affinity,
     fault::{ErrorClass, sqlite_error},
     table::Layout,
@@ -46,9 +46,9 @@ pub(super) struct LeftOut {
 }
 
 /// Inserts one flow's rows. A row that violates a constraint aborts only its own statement, so the other rows are kept.
-pub(super) fn insert(db: &Connection, layout: &Layout, member: &Member<Rows>) -> Result<LeftOut, InsertError> {
+pub(super) fn insert(db: &Connection, layout: &Layout, rows: &TableRows<'_>) -> Result<LeftOut, InsertError> {
     if !layout.has_foreign_keys {
-        return insert_rows(db, layout, member, false);
+        return insert_rows(db, layout, rows, false);
     }
     // Insert all rows first, because a row may refer to a later row of the batch. Check the rows one by one only if a
     // foreign key is still violated at the end.
@@ -56,21 +56,21 @@ pub(super) fn insert(db: &Connection, layout: &Layout, member: &Member<Rows>) ->
         db.prepare_cached(sql).and_then(|mut execute| execute.execute([])).map(drop).map_err(InsertError::File)
     };
     execute("SAVEPOINT tenure_rows")?;
-    let left_out = insert_rows(db, layout, member, false)?;
+    let left_out = insert_rows(db, layout, rows, false)?;
     let broken = has_foreign_key_violation(db);
     if broken {
         execute("ROLLBACK TO tenure_rows")?;
     }
     execute("RELEASE tenure_rows")?;
-    if broken { insert_rows(db, layout, member, true) } else { Ok(left_out) }
+    if broken { insert_rows(db, layout, rows, true) } else { Ok(left_out) }
 }
 
-fn insert_rows(db: &Connection, layout: &Layout, member: &Member<Rows>, alone: bool) -> Result<LeftOut, InsertError> {
-    let Rows { batch, own: table, .. } = member.submission.load.as_ref();
+fn insert_rows(db: &Connection, layout: &Layout, rows: &TableRows<'_>, alone: bool) -> Result<LeftOut, InsertError> {
+    let table = &rows.part.own;
     let mut insert = db.prepare_cached(&layout.insert).map_err(InsertError::of_table)?;
     let mut left_out = LeftOut::default();
-    for row in member.rows.iter().cloned().flatten() {
-        let given = batch.rows.row(row);
+    for row in rows.indexes() {
+        let given = rows.row(row);
         let rounded =
             layout.rounded.iter().filter_map(|&(at, precision)| Some((at, round(given.cell(at), precision)?)));
         let rounded = Vec::from_iter(rounded);
@@ -83,7 +83,7 @@ fn insert_rows(db: &Connection, layout: &Layout, member: &Member<Rows>, alone: b
         let lacks = |cell: usize| matches!(cells().nth(cell), Some((Cell::Null, _)));
         let has_key = table.repeat_key.as_ref().map_or(Ok(()), |key| key.check_row(|column| lacks(column.cell)));
         if let Err(error) = has_key.and_then(|()| table.wanted.required.check_cells(lacks)) {
-            left_out.rejected.push(RejectedRow { row, error: error.into() });
+            left_out.rejected.push(rows.reject(row, &error));
             continue;
         }
         let mut unconverted = None;
@@ -106,7 +106,7 @@ fn insert_rows(db: &Connection, layout: &Layout, member: &Member<Rows>, alone: b
                     continue;
                 }
                 Err(error) => {
-                    left_out.rejected.push(RejectedRow { row, error: error.into() });
+                    left_out.rejected.push(rows.reject(row, &error));
                     continue;
                 }
             }
@@ -125,7 +125,7 @@ fn insert_rows(db: &Connection, layout: &Layout, member: &Member<Rows>, alone: b
         let rejected_row = RejectedRow { row, error: error.to_string().into() };
         match ErrorClass::of_row(&error, db, &layout.insert) {
             ErrorClass::Row if db.is_autocommit() => return Err(InsertError::Row(rejected_row)),
-            ErrorClass::Row => left_out.rejected.push(rejected_row),
+            ErrorClass::Row => left_out.rejected.push(rows.reject(row, &rejected_row.error)),
             ErrorClass::Table => return Err(InsertError::Table(error)),
             ErrorClass::Transient | ErrorClass::Ambiguous => return Err(InsertError::File(error)),
             ErrorClass::Other => return Err(InsertError::Flow(rejected_row)),

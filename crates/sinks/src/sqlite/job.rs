@@ -20,8 +20,8 @@ pub(super) enum Job {
 
 pub(super) struct Claim {
     pub(super) grant: Grant,
-    /// The flow's table, or `None` if this claim just raises the fence and will not write rows.
-    pub(super) table: Option<Arc<Table>>,
+    /// The flow's tables. Empty if this claim just raises the fence and will not write rows.
+    pub(super) tables: Box<[Arc<Table>]>,
     /// Receives the claim if it succeeds. The thread must not keep a ledger of its own, because the ledger keeps the
     /// thread running.
     pub(super) ledger: Ledger,

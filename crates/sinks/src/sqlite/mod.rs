@@ -21,6 +21,7 @@ mod file;
 mod gaps;
 mod insert;
 mod ledger;
+mod routed;
 mod row;
 mod table;
 mod thread;
@@ -49,6 +50,7 @@ use tenure_core::{
     token::Token,
 };
 use tenure_pipeline::{
+    committer::Target,
     committer_task::{Group, WriterCommand},
     sink::{ClaimError, Claimed, FlowSink, Hub, Pacing, Written, archive::Archive, ledger::Ledger, position_scope},
     world::World,
@@ -64,7 +66,7 @@ use self::{
 use crate::{
     database::{DatabaseHub, DatabaseKind, HubSettings},
     handle::{DatabaseSink, FlowTable},
-    load::{Load, OwnLoad},
+    load::{Load, NewLoad, OwnLoad},
     rejections::RejectionStreaks,
     repeat_key::RepeatKey,
 };
@@ -82,7 +84,18 @@ struct SqliteHub {
 /// One flow's batch, as it is passed to the writer thread.
 type Rows = Load<Arc<Table>>;
 
-impl OwnLoad for Arc<Table> {}
+/// The rows that one flow writes to one table.
+type TableRows<'m> = crate::load::TableRows<'m, Arc<Table>>;
+
+impl OwnLoad for Arc<Table> {
+    fn target(&self) -> &Target {
+        &self.target
+    }
+
+    fn columns(&self) -> &[Box<str>] {
+        &self.columns
+    }
+}
 
 pub(crate) struct SqliteSinks;
 
@@ -142,9 +155,12 @@ impl SqliteHub {
 
 impl DatabaseHub for SqliteHub {
     fn handle(self: Arc<Self>, spec: &Spec, rejections: RejectionStreaks) -> Arc<dyn FlowSink> {
-        let Sink::Sqlite(sink) = &spec.sink else { unreachable!("the hub was chosen by the sink's kind") };
-        let table = Arc::new(Table::of(sink, position_scope(spec), RepeatKey::of(spec)));
-        DatabaseSink::open(SqliteTable { hub: self, table }, spec, rejections)
+        let table = |flow: &Spec| {
+            let Sink::Sqlite(sink) = &flow.sink else { unreachable!("the hub was chosen by the sink's kind") };
+            Arc::new(Table::of(sink, position_scope(spec), RepeatKey::of(flow)))
+        };
+        let tables = spec.each_table().iter().map(table).collect();
+        DatabaseSink::open(SqliteTable { hub: self, tables }, spec, rejections)
     }
 }
 
@@ -167,16 +183,17 @@ impl Hub for SqliteHub {
     }
 }
 
-/// One flow's handle to its table.
+/// One flow's handle to its tables.
 struct SqliteTable {
     hub: Arc<SqliteHub>,
-    table: Arc<Table>,
+    tables: Box<[Arc<Table>]>,
 }
 
 impl FlowTable for SqliteTable {
     fn raise(self: Arc<Self>, grant: &Grant, will_write: bool) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
-        let ((reply, receiver), table) = (oneshot::channel(), will_write.then(|| Arc::clone(&self.table)));
-        let claim = Claim { grant: grant.clone(), table, ledger: self.hub.ledger.clone(), reply };
+        let ((reply, receiver), tables) =
+            (oneshot::channel(), if will_write { self.tables.clone() } else { Box::default() });
+        let claim = Claim { grant: grant.clone(), tables, ledger: self.hub.ledger.clone(), reply };
         drop(self.hub.jobs.send(Job::Claim(claim)));
         // The future holds the hub, so that its writer thread keeps running until the claim has completed.
         Box::pin(receiver.unwrap_or_else(move |_| {
@@ -186,12 +203,16 @@ impl FlowTable for SqliteTable {
         }))
     }
 
-    async fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: Load<()>) -> Written {
-        self.hub.group.write(permit, seq, Arc::clone(&self.table.target), load.with(Arc::clone(&self.table))).await
+    async fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: NewLoad) -> Written {
+        let load = load.with(|index, _, _| Arc::clone(&self.tables[index]));
+        self.hub.group.write(permit, seq, load.target(), load).await
     }
 
     fn warning(&self) -> Option<Reason> {
-        self.table.notice.get().map(|detail| Reason::new(Code::Notice, detail.to_string()))
+        self.tables
+            .iter()
+            .find_map(|table| table.notice.get())
+            .map(|detail| Reason::new(Code::Notice, detail.to_string()))
     }
 
     fn ledger(&self) -> &Ledger {

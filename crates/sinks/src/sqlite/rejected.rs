@@ -11,7 +11,6 @@ use tenure_core::{id::FlowId, token::Token};
 use tenure_pipeline::committer::{Member, RejectedRow};
 
 use super::Rows;
-use crate::own_tables::rejected::rejected_record;
 
 /// Number of rejected records that a flow may store beyond [`MAX_REJECTED_PER_FLOW`] before the oldest records are
 /// deleted. Finding the oldest records requires a scan of all the flow's rejected records, which is too slow to do for
@@ -35,13 +34,9 @@ impl RejectedCounts {
         member: &Member<Rows>,
         rejected_rows: &[RejectedRow],
     ) -> rusqlite::Result<()> {
-        let Rows { batch, own: table, .. } = member.submission.load.as_ref();
-        let of_rows = member
-            .rejected_rows
-            .iter()
-            .chain(rejected_rows)
-            .map(|r| rejected_record(&table.columns, &batch.rows, r, &batch.tap));
-        let all: Vec<Rejected> = batch.rejected.iter().cloned().chain(of_rows).collect();
+        let load = &member.submission.load;
+        let of_rows = member.rejected_rows.iter().chain(rejected_rows).map(|it| load.rejected_record(it));
+        let all: Vec<Rejected> = load.batch.rejected.iter().cloned().chain(of_rows).collect();
         if all.is_empty() {
             return Ok(());
         }

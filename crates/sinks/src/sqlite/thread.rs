@@ -146,7 +146,7 @@ impl FileWriter {
         if let Err(reason) = &room {
             // Reject only the claims that will write rows. A claim that just raises the fence is exempt from the file
             // descriptor limit, because stopping a flow requires such a claim.
-            for claim in claims.extract_if(.., |claim| claim.table.is_some()) {
+            for claim in claims.extract_if(.., |claim| !claim.tables.is_empty()) {
                 drop(claim.reply.send(Err(ClaimError::Failed(reason.clone()))));
             }
         }

@@ -42,6 +42,7 @@ mod rejected_records;
 mod released;
 mod replay_failover;
 mod secret;
+mod several_tables;
 #[cfg(feature = "mongodb")]
 mod sink_mongodb;
 #[cfg(all(feature = "mysql", feature = "s3"))]

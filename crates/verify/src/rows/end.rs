@@ -8,10 +8,11 @@ use tenure_core::flow::symptom::MAX_GREETING_RECORDS;
 use super::{CheckedRows, RejectedRecords, Tally, holes::MissingNumbers, number_set::NumberSet, seeks::Seeks};
 use crate::{
     finding::{Finding, some_of},
-    target::{DocumentedFlow, Sequence},
+    target::{DocumentedFlow, Sequence, TableRole},
 };
 
 const LOST_ROWS_REMEDY: &str = "rows were deleted, or the table was restored without its fence row";
+const ADDED_EXPLANATION: &str = "the table may have been added to the flow's sink after its last record";
 const REJECTED_EXPLANATION: &str = "the missing rows may be records that the flow rejected; see tenure_rejected";
 
 impl<'a> CheckedRows<'a> {
@@ -150,7 +151,8 @@ impl<'a> CheckedRows<'a> {
                 ever_refused && self.end(known).is_none_or(|end| end.map_or(true, |(_, end)| rejected.may_hold(end)))
             });
             let finding = Finding::violation("short_of_the_fence", &self.table.name, what, LOST_ROWS_REMEDY);
-            Some(finding.unless(excused.then_some(REJECTED_EXPLANATION)).of(&known.id))
+            let added = (known.role == TableRole::Listed).then_some(ADDED_EXPLANATION);
+            Some(finding.unless(excused.then_some(REJECTED_EXPLANATION).or(added)).of(&known.id))
         };
         gone.into_iter().filter_map(lost).collect()
     }

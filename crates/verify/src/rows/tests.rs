@@ -1,7 +1,7 @@
 use super::*;
 use crate::{
     fence::tests::fence,
-    target::{DocumentedFlow, Sequence},
+    target::{DocumentedFlow, Sequence, TableRole},
 };
 
 /// An empty map, for tests in which no fence row records the table that its position refers to.
@@ -23,6 +23,7 @@ fn table(per: Option<&str>, flows: &[&str]) -> CheckedTable {
         has_position: true,
         skips: false,
         broker: None,
+        role: TableRole::Only,
     };
     CheckedTable {
         name: "t".into(),

@@ -16,7 +16,7 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
 /// one column uses an almost identical pointer.
 fn of_document(spec: &Spec) -> Option<String> {
     let position = spec.codec.position()?.pointer();
-    let columns = || spec.sink.table().into_iter().flat_map(|table| table.columns.values()).filter_map(Column::pointer);
+    let columns = || spec.sink.columns().map(|it| it.column).filter_map(Column::pointer);
     let is_near = |column: &&str| {
         // Do not treat a name with an extra leading letter as a typo: records often have both an `/id` and a `/uid`.
         let is_longer_name = column.len() > position.len() && position.get(1..).is_some_and(|it| column.ends_with(it));

@@ -33,7 +33,7 @@ pub(super) fn notes(spec: &Spec) -> Vec<String> {
     let Some(settings) = &spec.continuity else { return requirement(spec).into_iter().collect() };
     let notes = [
         (
-            spec.sink.skips_conflicts() && spec.declared_keys().is_empty(),
+            spec.sink.skips_conflicts() && spec.each_table().iter().any(|flow| flow.declared_keys().is_empty()),
             "the document declares no unique key, so the key must come from an existing table; Tenure does not create \
              this table, and the flow stores nothing until the table has a key",
         ),

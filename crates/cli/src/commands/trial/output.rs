@@ -6,6 +6,7 @@ use serde_json::value::RawValue;
 use super::{
     recorder::{Dropped, Entry, EntryKind},
     report::TrialReport,
+    routes::TableRows,
 };
 use crate::commands::{failure::Failure, masking::shortened, show};
 
@@ -21,10 +22,9 @@ pub(super) fn print(report: &TrialReport) -> Result<(), Failure> {
         conversation.push(format!("({} not shown)", show::count(lists.omitted_messages as usize, "message")));
     }
     section("Conversation (> sent, < received)", &conversation)?;
-    if !lists.rows.is_empty() {
-        show::line(title("Rows", lists.rows.len() as u64, counts.rows))?;
-        print_rows(report)?;
-        show::line("")?;
+    print_rows(&title("Rows", lists.rows.len() as u64, counts.rows), &report.columns, &lists.rows)?;
+    for TableRows { table, columns, rows, count } in &lists.tables {
+        print_rows(&title(&format!("Rows of {}", show::printable(table)), rows.len() as u64, *count), columns, rows)?;
     }
     let rejected = lists.rejected.iter().flat_map(|it| [line(&it.record), format!("  error: {}", line(&it.error))]);
     section(&title("Rejected", lists.rejected.len() as u64, counts.rejected), &rejected.collect::<Vec<_>>())?;
@@ -61,15 +61,20 @@ fn entry_lines(Entry { kind, text, .. }: &Entry) -> Vec<String> {
     }
 }
 
-fn print_rows(report: &TrialReport) -> Result<(), Failure> {
-    let names: Vec<String> = report.columns.iter().map(|name| show::printable(name)).collect();
+fn print_rows(title: &str, columns: &[Box<str>], rows: &[Vec<Box<RawValue>>]) -> Result<(), Failure> {
+    if rows.is_empty() {
+        return Ok(());
+    }
+    show::line(title)?;
+    let names: Vec<String> = columns.iter().map(|name| show::printable(name)).collect();
     let mut table = show::table(&names.iter().map(String::as_str).collect::<Vec<_>>());
     table.set_content_arrangement(ContentArrangement::Disabled);
     let max_chars = if names.len() == 1 { MAX_LINE_CHARS } else { MAX_CELL_CHARS };
-    for row in &report.lists.rows {
+    for row in rows {
         table.add_row(row.iter().map(|value| show::printable(&shortened(&cell(value), max_chars))).collect::<Vec<_>>());
     }
-    show::print(&table)
+    show::print(&table)?;
+    show::line("")
 }
 
 fn cell(value: &RawValue) -> String {

@@ -17,6 +17,7 @@ use tenure_pipeline::{
     stop::{Stop, StopSignal},
 };
 
+use super::routes::{TableRows, TrialRoutes};
 use crate::commands::masking::{Masks, shortened};
 
 /// Maximum number of characters that are kept of one message or value.
@@ -30,8 +31,9 @@ const MAX_DATA_ENTRIES: usize = 3;
 
 pub(super) struct Recorder {
     pub(super) spec: Arc<Spec>,
-    /// The names of the sink's columns.
+    /// The labels of the sink's columns.
     pub(super) columns: Vec<Box<str>>,
+    pub(super) routes: Option<TrialRoutes>,
     pub(super) gauge: Arc<Gauge>,
     pub(super) stop: StopSignal,
     pub(super) masks: Masks,
@@ -70,8 +72,11 @@ pub(super) struct Lists {
     pub(super) conversation: Vec<Entry>,
     /// The number of messages that are missing from `conversation`.
     pub(super) omitted_messages: u64,
-    /// The values of each row, in the order of the columns.
+    /// The values of each row, in the order of the columns. Empty if the sink has routes.
     pub(super) rows: Vec<Vec<Box<RawValue>>>,
+    /// The rows of each table, if the sink has routes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) tables: Vec<TableRows>,
     pub(super) rejected: Vec<Rejection>,
     pub(super) filtered: Vec<Dropped>,
     pub(super) repeated: Vec<Dropped>,
@@ -110,13 +115,14 @@ pub(super) struct Dropped {
 
 impl Recorder {
     pub(super) fn new(spec: Arc<Spec>, masks: Masks, wanted: usize, timeout: Duration) -> Recorder {
-        let columns: Vec<Box<str>> = match spec.sink.table().filter(|table| !table.columns.is_empty()) {
-            Some(table) => table.columns.keys().map(|name| name.as_str().into()).collect(),
-            None => vec!["record".into()],
-        };
-        let recording = Mutex::new(Recording { has_value: vec![false; columns.len()], ..Recording::default() });
+        let mut columns: Vec<Box<str>> = spec.sink.columns().map(|column| column.label().into()).collect();
+        if columns.is_empty() {
+            columns.push("record".into());
+        }
+        let (routes, lists) = (TrialRoutes::of(&spec), Lists { tables: TableRows::of(&spec), ..Lists::default() });
+        let recording = Mutex::new(Recording { lists, has_value: vec![false; columns.len()], ..Recording::default() });
         let (gauge, stop) = (Arc::default(), StopSignal::new());
-        Recorder { spec, columns, gauge, stop, masks, timeout, wanted, started: Instant::now(), recording }
+        Recorder { spec, columns, routes, gauge, stop, masks, timeout, wanted, started: Instant::now(), recording }
     }
 
     pub(super) fn recording(&self) -> MutexGuard<'_, Recording> {
@@ -206,8 +212,17 @@ impl Recorder {
     pub(super) fn row(&self, row: Row<'_>) {
         let recording = &mut *self.recording();
         recording.has_value.iter_mut().zip(row.iter()).for_each(|(has_value, cell)| *has_value |= cell != Cell::Null);
-        if recording.lists.rows.len() < self.wanted {
-            recording.lists.rows.push(row.iter().map(|cell| self.value(cell)).collect());
+        let keep = |rows: &mut Vec<Vec<_>>, row: Row<'_>| {
+            if rows.len() < self.wanted {
+                rows.push(row.iter().map(|cell| self.value(cell)).collect());
+            }
+        };
+        let Some(routes) = &self.routes else { return keep(&mut recording.lists.rows, row) };
+        for (table, list) in routes.routing.tables.iter().zip(&mut recording.lists.tables) {
+            if table.cells().includes(row) {
+                list.count += 1;
+                keep(&mut list.rows, table.cells().of(row));
+            }
         }
     }
 

@@ -97,7 +97,7 @@ impl TrialReport {
         let last = recording.last_message.as_ref().map(|message| shortened(message, MAX_QUOTED_CHARS));
         let quote = last.map(|message| format!("; the last message was: {message}")).unwrap_or_default();
         if rows > 0 {
-            let mut fields = field_columns(spec, recording).peekable();
+            let mut fields = self.field_columns(spec, recording).peekable();
             let are_all_empty = fields.peek().is_some() && fields.all(|(_, _, has_value)| !has_value);
             return are_all_empty.then(|| format!("no record has a value for any column; check the pointers{quote}"));
         }
@@ -113,6 +113,9 @@ impl TrialReport {
                 format!("no row would be stored, and {rejected} would be rejected; the first error is: {first}")
             }
             _ if repeated > 0 => "every record repeats one at or before the position given with --position".to_owned(),
+            codec if filtered > answered && spec.filters_records() && !codec.filters() => {
+                format!("every record was filtered out; check the `where` of each {}{quote}", spec.sink.table_noun())
+            }
             codec if filtered > answered => {
                 let used = [codec.each().map(|_| "each"), codec.conditions().next().map(|_| "where")];
                 let used = used.into_iter().chain([codec.settings().other_filter()]).flatten();
@@ -135,10 +138,12 @@ impl TrialReport {
 
     fn warnings(&self, recorder: &Recorder, recording: &Recording) -> Vec<String> {
         let spec = &recorder.spec;
-        let empty = field_columns(spec, recording).filter(|(_, _, has_value)| !has_value);
+        let empty = self.field_columns(spec, recording).filter(|(_, _, has_value)| !has_value);
         let mut warnings: Vec<String> = empty
             .map(|(name, at, _)| format!("the column {name} is NULL in every row; check its pointer {at}"))
             .collect();
+        let unused = self.lists.tables.iter().filter(|it| it.count == 0);
+        warnings.extend(unused.map(|it| format!("no record would be stored in {}; check its `where`", it.table)));
         let resumes = !spec.source.capabilities().is_pushed;
         match spec.codec.position() {
             Some(position) if self.position.is_none() => warnings.push(format!(
@@ -159,14 +164,21 @@ impl TrialReport {
         }
         warnings
     }
-}
 
-/// Iterates over the columns that hold a field of the record: the name, the pointer, and whether any row had a value.
-fn field_columns<'a>(spec: &'a Spec, recording: &'a Recording) -> impl Iterator<Item = (&'a str, &'a str, bool)> {
-    let columns = spec.sink.table().into_iter().flat_map(|table| table.columns);
-    columns.zip(&recording.has_value).filter_map(|((name, column), has_value)| {
-        Some((name.as_str(), column.pointer().filter(|at| !matches!(*at, "" | "^"))?, *has_value))
-    })
+    /// Iterates over the columns that hold a field of the record: the label, the pointer, and whether any row had a
+    /// value. Leaves out the tables that got no rows.
+    fn field_columns<'a>(
+        &'a self,
+        spec: &'a Spec,
+        recording: &'a Recording,
+    ) -> impl Iterator<Item = (String, &'a str, bool)> {
+        let is_unused = |table| self.lists.tables.iter().any(|it| it.table == table && it.count == 0);
+        let columns =
+            spec.sink.columns().zip(&recording.has_value).filter(move |(it, _)| !it.table.is_some_and(is_unused));
+        columns.filter_map(|(it, has_value)| {
+            Some((it.label(), it.column.pointer().filter(|at| !matches!(*at, "" | "^"))?, *has_value))
+        })
+    }
 }
 
 fn describe(end: TrialEnd, recorder: &Recorder) -> String {

@@ -31,12 +31,17 @@ impl FlowSink for RecordingSink {
         batch.rejected.iter().for_each(|rejected| recorder.rejected(&rejected.raw, &rejected.error));
         let mut rows = 0;
         for row in batch.rows.iter() {
-            match built::check_row(&recorder.spec.sink, row) {
+            let checked = match &recorder.routes {
+                Some(routes) => routes.check(row).map_err(|error| (routes.routing.readable(row), error)),
+                None => built::check_row(&recorder.spec.sink, row)
+                    .map_err(|error| (readable(&recorder.columns, row.iter()), error)),
+            };
+            match checked {
                 Ok(()) => {
                     recorder.row(row);
                     rows += 1;
                 }
-                Err(error) => recorder.rejected(readable(&recorder.columns, row.iter()).as_bytes(), &error),
+                Err((text, error)) => recorder.rejected(text.as_bytes(), &error),
             }
         }
         let rejected = (batch.rejected.len() + batch.rows.len()) as u64 - rows;

@@ -28,6 +28,7 @@ use crate::support::{
         Database, committed, first_claim, first_claims, grant, open, rows, select_with, sinks, spec, unreadable,
         with_rejected, write,
     },
+    tables::Tables,
     world,
 };
 
@@ -36,6 +37,7 @@ crate::archive_contract!(super::File::new());
 crate::value_contract!(super::File::new());
 crate::conflict_contract!(super::File::new());
 crate::latest_contract!(super::File::new());
+crate::tables_contract!(super::File::new(), sql);
 crate::columns_contract!(super::File::new());
 
 /// A temporary database file for one test.
@@ -68,6 +70,21 @@ impl File {
     }
 }
 
+impl Tables for File {
+    fn select_from(&self, table: &str, columns: &[&str]) -> Vec<Vec<String>> {
+        select_with(
+            columns,
+            table,
+            |name| format!("CAST({name} AS text)"),
+            |sql| {
+                let db = self.connect();
+                let mut query = db.prepare(sql).unwrap();
+                query.query_map([], |row| row.get::<_, String>(0)).unwrap().map(|line| line.unwrap() + "\n").collect()
+            },
+        )
+    }
+}
+
 impl Database for File {
     fn sink(&self, columns: Value) -> Value {
         json!({"sqlite": {"path": self.path(), "table": "t", "columns": columns}})
@@ -84,16 +101,7 @@ impl Database for File {
     }
 
     fn select(&self, columns: &[&str]) -> Vec<Vec<String>> {
-        select_with(
-            columns,
-            "t",
-            |name| format!("CAST({name} AS text)"),
-            |sql| {
-                let db = self.connect();
-                let mut query = db.prepare(sql).unwrap();
-                query.query_map([], |row| row.get::<_, String>(0)).unwrap().map(|line| line.unwrap() + "\n").collect()
-            },
-        )
+        self.select_from("t", columns)
     }
 
     fn tables(&self) -> Vec<String> {

@@ -11,7 +11,10 @@ use super::{
     commit_faults::CommitFaults,
     faults::{Server, TableLocks},
 };
-use crate::support::sinks::{Database, open, select_with, spec};
+use crate::support::{
+    sinks::{Database, open, select_with, spec},
+    tables::Tables,
+};
 
 /// Returns a server that these tests share. It stops when the process exits.
 pub(crate) fn server() -> &'static Postgres {
@@ -97,6 +100,12 @@ impl TableLocks for Db {
     }
 }
 
+impl Tables for Db {
+    fn select_from(&self, table: &str, columns: &[&str]) -> Vec<Vec<String>> {
+        select_with(columns, table, |name| format!("{name}::text"), |sql| self.sql(sql))
+    }
+}
+
 impl Database for Db {
     fn sink(&self, columns: Value) -> Value {
         self.table("t", columns)
@@ -111,7 +120,7 @@ impl Database for Db {
     }
 
     fn select(&self, columns: &[&str]) -> Vec<Vec<String>> {
-        select_with(columns, "t", |name| format!("{name}::text"), |sql| self.sql(sql))
+        self.select_from("t", columns)
     }
 
     fn tables(&self) -> Vec<String> {

@@ -11,6 +11,7 @@ use crate::support::{
         Claim, Database, at, claimed, committed, document, failure, finite_spec, first_claim, grant, open, rows, sinks,
         spec, start_write, with_rejected, write,
     },
+    tables::{Tables, numbered, plain, routed},
 };
 
 /// Defines a module `faults` with one test for each guarantee below. The expression must create an empty database for
@@ -53,6 +54,21 @@ pub(crate) async fn a_batch_is_stored_once_if_its_commit_or_the_response_is_lost
     assert_eq!(database.numbers(), [1, 2, 3, 4]);
     assert_eq!(sink.archive().unwrap().count_rejected(&g.flow, None).await, Ok(4));
     assert_eq!(sink.claim(&grant("f", 2, 2)).await, claimed(4, Some("4")));
+}
+
+pub(crate) async fn each_table_gets_a_batch_once_if_its_commit_or_the_response_is_lost(
+    database: &(impl Server + Tables),
+) {
+    let (proxied, faults) = database.behind_proxy();
+    let flow = routed(&proxied, "f", &plain(&["a", "b"]));
+    let (sink, g) = first_claim(open(&sinks("a/1"), &flow)).await;
+    for (seq, cut) in (1..).zip([Cut::BeforeTheLastMessage, Cut::BeforeTheResponse]) {
+        faults.cut_once(cut);
+        assert_eq!(write(&sink, &g, seq, at(&seq.to_string(), numbered(&flow, [seq as i64]))).await, committed(1, 0));
+        assert!(faults.has_cut(), "the connection was not cut");
+    }
+    assert_eq!(database.numbers_in(["a", "b"]), ["1 2"; 2]);
+    assert_eq!(sink.claim(&grant("f", 2, 2)).await, claimed(2, Some("2")));
 }
 
 pub(crate) async fn an_outage_fails_a_write_only_if_its_records_can_be_sent_again(database: &impl Server) {

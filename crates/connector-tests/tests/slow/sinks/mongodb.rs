@@ -23,7 +23,10 @@ use tenure_testbed::mongodb::MongoDb;
 use tokio::runtime::Runtime;
 
 use super::{commit_faults::CommitFaults, faults::Server};
-use crate::support::sinks::{Database, open, spec};
+use crate::support::{
+    sinks::{Database, open, spec},
+    tables::Tables,
+};
 
 /// A server shared by all tests that do not disrupt it.
 static SERVER: LazyLock<MongoDb> = LazyLock::new(MongoDb::replica_set);
@@ -39,6 +42,7 @@ crate::value_contract!(super::Mongo::on(&super::SERVER));
 crate::fault_contract!(super::Mongo::on(&super::SERVER));
 crate::conflict_contract!(super::Mongo::on(&super::SERVER));
 crate::latest_contract!(super::Mongo::on(&super::SERVER));
+crate::tables_contract!(super::Mongo::on(&super::SERVER), server);
 
 impl Mongo {
     fn on(server: &MongoDb) -> Mongo {
@@ -81,6 +85,19 @@ impl Server for Mongo {
     }
 }
 
+impl Tables for Mongo {
+    fn select_from(&self, table: &str, columns: &[&str]) -> Vec<Vec<String>> {
+        let text = |value: Option<&Bson>| match value {
+            None | Some(Bson::Null) => "NULL".to_owned(),
+            Some(Bson::String(text)) => text.clone(),
+            Some(Bson::DateTime(time)) => time.try_to_rfc3339_string().unwrap(),
+            Some(other) => other.to_string(),
+        };
+        let documents = self.list(doc! { "find": table, "sort": { columns[0]: 1 }, "batchSize": 1_000_000 });
+        documents.iter().map(|one| columns.iter().map(|name| text(one.get(name))).collect()).collect()
+    }
+}
+
 impl Database for Mongo {
     fn sink(&self, fields: Value) -> Value {
         json!({"mongodb": {"url": {"value": self.url}, "collection": "t", "fields": fields}})
@@ -97,14 +114,7 @@ impl Database for Mongo {
     }
 
     fn select(&self, columns: &[&str]) -> Vec<Vec<String>> {
-        let text = |value: Option<&Bson>| match value {
-            None | Some(Bson::Null) => "NULL".to_owned(),
-            Some(Bson::String(text)) => text.clone(),
-            Some(Bson::DateTime(time)) => time.try_to_rfc3339_string().unwrap(),
-            Some(other) => other.to_string(),
-        };
-        let documents = self.list(doc! { "find": "t", "sort": { columns[0]: 1 }, "batchSize": 1_000_000 });
-        documents.iter().map(|one| columns.iter().map(|name| text(one.get(name))).collect()).collect()
+        self.select_from("t", columns)
     }
 
     fn tables(&self) -> Vec<String> {

@@ -38,7 +38,10 @@ use super::{
     commit_faults::CommitFaults,
     faults::{Server, TableLocks},
 };
-use crate::support::sinks::{Claim, Database, first_claim, open, select_with, sinks, spec};
+use crate::support::{
+    sinks::{Claim, Database, first_claim, open, select_with, sinks, spec},
+    tables::Tables,
+};
 
 /// Defaults that would damage the data if the sink relied on them.
 const UNHELPFUL_DEFAULTS: &[&str] = &[
@@ -60,6 +63,7 @@ mod on_mysql {
     crate::fault_contract!(super::Schema::on(&super::MYSQL), locks);
     crate::conflict_contract!(super::Schema::on(&super::MYSQL));
     crate::latest_contract!(super::Schema::on(&super::MYSQL));
+    crate::tables_contract!(super::Schema::on(&super::MYSQL), sql, server);
     crate::columns_contract!(super::Schema::on(&super::MYSQL));
 }
 
@@ -72,6 +76,7 @@ mod on_mariadb {
     crate::fault_contract!(super::Schema::on(&super::MARIADB), locks);
     crate::conflict_contract!(super::Schema::on(&super::MARIADB));
     crate::latest_contract!(super::Schema::on(&super::MARIADB));
+    crate::tables_contract!(super::Schema::on(&super::MARIADB), sql, server);
     crate::columns_contract!(super::Schema::on(&super::MARIADB));
 }
 
@@ -150,6 +155,12 @@ impl TableLocks for Schema<'_> {
     }
 }
 
+impl Tables for Schema<'_> {
+    fn select_from(&self, table: &str, columns: &[&str]) -> Vec<Vec<String>> {
+        select_with(columns, table, |name| format!("CAST({name} AS char CHARACTER SET utf8mb4)"), |sql| self.sql(sql))
+    }
+}
+
 impl Database for Schema<'_> {
     fn sink(&self, columns: Value) -> Value {
         json!({ "mysql": { "url": { "value": self.url }, "table": "t", "columns": columns } })
@@ -164,7 +175,7 @@ impl Database for Schema<'_> {
     }
 
     fn select(&self, columns: &[&str]) -> Vec<Vec<String>> {
-        select_with(columns, "t", |name| format!("CAST({name} AS char CHARACTER SET utf8mb4)"), |sql| self.sql(sql))
+        self.select_from("t", columns)
     }
 
     fn tables(&self) -> Vec<String> {

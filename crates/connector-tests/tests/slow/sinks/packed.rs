@@ -19,6 +19,7 @@ use crate::support::{
     sinks::{Claim, Database, at, claimed, committed, fenced, first_claim, first_claims, grant, rows, sinks, write},
 };
 
+crate::tables_contract!(super::Db::new().packed(), server);
 crate::fence_contract!(super::Db::new().packed();
     rows_and_position_land_together_and_the_next_claim_reads_them
     a_stale_token_and_a_stale_sequence_write_nothing

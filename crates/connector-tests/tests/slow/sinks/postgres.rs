@@ -21,6 +21,7 @@ use crate::support::{
 crate::fence_contract!(super::Db::new());
 crate::value_contract!(super::Db::new());
 crate::fault_contract!(super::Db::new(), locks);
+crate::tables_contract!(super::Db::new(), sql, server);
 
 fn batch<'a, R: AsRef<[Cell<'a>]>>(rows: impl IntoIterator<Item = R>) -> Batch {
     Batch { rows: rows.into_iter().collect(), ..Batch::default() }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{MQTT_FIELD, split};
+use super::{MQTT_FIELD, overlap, remainder, split, tables_in};
 
 /// Maximum number of former positions of one flow. The oldest is forgotten first.
 pub const MAX_FORMER_POSITIONS: usize = 8;
@@ -19,6 +19,9 @@ pub struct FormerPosition {
     /// Identifies the last time that the table was found empty before the flow left it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub emptied: Option<String>,
+    /// Whether the scope was part of one with several tables. `emptied` is unknown then.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_listed: bool,
 }
 
 /// A claim that has found the position of another scope. Equal tables must be spelled alike in all fields.
@@ -47,27 +50,36 @@ pub struct Switched {
 }
 
 impl ScopeSwitch<'_> {
-    /// Remembers the stored position, and takes the position of the new scope from `former`.
+    /// Remembers the stored position, and takes the position of the new scope from `former`. A flow that keeps one of
+    /// its tables also keeps its position.
     pub fn decide(self, mut former: Vec<FormerPosition>) -> Switched {
         let ScopeSwitch { from, position, to, carried, is_reset } = self;
-        former.retain(|it| it.about != from);
+        forget(&mut former, from);
         if from == to || is_reset {
-            former.retain(|it| it.about != to);
+            forget(&mut former, to);
             return Switched { position: position.filter(|_| !is_reset).map(str::to_owned), former };
         }
         // An empty position means that the records had none.
-        if let Some(position) = position.filter(|position| !position.is_empty()) {
-            former.insert(0, FormerPosition { about: from.to_owned(), position: position.to_owned(), emptied: None });
+        if let Some((position, about)) = position.filter(|position| !position.is_empty()).zip(remainder(from, to)) {
+            let (position, was_listed) = (position.to_owned(), tables_in(from).count() > 1);
+            former.insert(0, FormerPosition { about, position, emptied: None, was_listed });
         }
-        let found = former.iter().find(|it| carried.contains(&it.about));
-        let position = found.or_else(|| former.iter().find(|it| it.about == to)).map(|it| it.position.clone());
-        former.retain(|it| it.about != to && split(&it.about).1 != MQTT_FIELD);
+        let found = former.iter().find(|it| carried.iter().any(|scope| overlap(scope, &it.about)));
+        let found = found.or_else(|| former.iter().find(|it| overlap(&it.about, to))).map(|it| it.position.as_str());
+        let position = if overlap(from, to) { position } else { found }.map(str::to_owned);
+        forget(&mut former, to);
+        former.retain(|it| split(&it.about).1 != MQTT_FIELD);
         former.truncate(MAX_FORMER_POSITIONS);
         while serde_json::to_vec(&former).is_ok_and(|json| json.len() > MAX_FORMER_BYTES) {
             former.pop();
         }
         Switched { position, former }
     }
+}
+
+/// Removes the positions in the tables of `scope`.
+fn forget(former: &mut Vec<FormerPosition>, scope: &str) {
+    former.retain_mut(|it| remainder(&it.about, scope).map(|rest| it.about = rest).is_some());
 }
 
 #[cfg(test)]
@@ -114,6 +126,26 @@ mod tests {
         let former = (0..20).fold(Vec::new(), next);
         assert_eq!((former.len(), former[0].about.as_str()), (MAX_FORMER_POSITIONS, "t19 /n"));
         assert!(switch("a /n", &"9".repeat(MAX_FORMER_BYTES), "b /n").decide(Vec::new()).former.is_empty());
+    }
+
+    #[test]
+    fn a_flow_keeps_its_position_as_long_as_it_keeps_a_table() {
+        let mut former = Vec::new();
+        for (from, position, to, expected) in [
+            ("a /n", "10", "a$b /n", Some("10")),
+            ("a$b /n", "20", "b$c /n", Some("20")),
+            ("b$c /n", "30", "d$e /n", None),
+            ("d$e /n", "5", "c /n", Some("30")),
+            ("c /n", "40", "a /n", Some("20")),
+            ("a /n", "50", "a$b /n", Some("50")),
+            ("a$b /n", "60", "c /n", Some("40")),
+            ("c /n", "70", "b /n", Some("60")),
+            ("b /n", "80", "a$b /id", None),
+        ] {
+            let switched = switch(from, position, to).decide(former);
+            assert_eq!(switched.position.as_deref(), expected, "{from} to {to}");
+            former = switched.former;
+        }
     }
 
     #[test]

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{FormerPosition, ScopeSwitch, Switched, split};
+use super::{FormerPosition, ScopeSwitch, Switched, TABLE_SEPARATOR, joined, overlap, remainder, split, tables_in};
 use crate::{
     flow::gap::FenceBefore,
     id::FlowId,
@@ -54,7 +54,7 @@ pub struct TableFacts {
     /// Maps the names in [`TableSwitch::tables`] to a spelling that is unique for the table. A name that is absent has
     /// no other spelling.
     pub names: BTreeMap<String, String>,
-    /// Whether the flow's table is known to be missing or to have no rows.
+    /// Whether the table that [`TableSwitch::table`] returns is known to be missing or to have no rows.
     pub is_empty: bool,
     /// The existing notes among [`TableSwitch::note_keys`].
     pub notes: BTreeMap<FlowId, String>,
@@ -82,15 +82,15 @@ struct FlowNote {
 }
 
 impl<'s> TableSwitch<'s> {
-    /// Returns the flow's table.
-    pub fn table(self) -> &'s str {
-        split(self.to).0
+    /// Returns the flow's table, unless it has several. Such a flow does not start again because a table is empty.
+    pub fn table(self) -> Option<&'s str> {
+        Some(split(self.to).0).filter(|table| !table.contains(TABLE_SEPARATOR))
     }
 
     /// Returns the tables whose names the database must resolve.
     pub fn tables(self) -> Vec<&'s str> {
         let scopes = [self.from, self.to].into_iter().chain(self.carried.iter().map(String::as_str));
-        scopes.map(|scope| split(scope).0).collect()
+        scopes.flat_map(tables_in).collect()
     }
 
     /// Returns the key of the note with the flow's former positions.
@@ -110,23 +110,24 @@ impl<'s> TableSwitch<'s> {
         let carried: Vec<String> = self.carried.iter().map(|scope| facts.unique(scope)).collect();
         let (flow_key, table_key, mut notes) = (self.flow_key(), facts.table_key(self.to), BTreeMap::new());
         // The first flow that returns to an emptied table fills it again. The table's note tells the other flows.
-        if facts.is_empty && from != to {
+        let is_continued = overlap(&from, &to);
+        if facts.is_empty && !is_continued {
             notes.insert(table_key.clone(), format!("{} was empty for {} at {}", split(&to).0, self.flow, self.token));
         }
         let emptied = notes.get(&table_key).or_else(|| facts.notes.get(&table_key));
         let mut former = facts.notes.get(&flow_key).map(|text| self.trusted(text)).unwrap_or_default();
-        former.retain(|it| it.about != to || it.emptied.as_ref() == emptied);
+        former.retain(|it| it.about != to || it.was_listed || it.emptied.as_ref() == emptied);
 
         let is_reset = self.position.is_none() && self.origin > 0 && self.origin == self.requested_origin;
-        let is_other_table = split(&from).0 != split(&to).0;
-        let left_at = former.iter().find(|it| is_other_table && it.about == to).map(|it| it.position.clone());
+        let is_other_table = split(&from).0 != split(&to).0 && !is_continued;
+        let left_at = former.iter().find(|it| is_other_table && overlap(&it.about, &to)).map(|it| it.position.clone());
         let switch = ScopeSwitch { from: &from, position: self.position, to: &to, carried: &carried, is_reset };
         let Switched { position, mut former } = switch.decide(former);
         if let Some(left) = former.iter_mut().find(|it| it.about == from) {
             let key = facts.table_key(self.from);
             left.emptied = notes.get(&key).or_else(|| facts.notes.get(&key)).cloned();
         }
-        let origin = self.origin + u64::from(from != to && !is_reset);
+        let origin = self.origin + u64::from(remainder(&from, &to).is_some() && !is_reset);
         if !former.is_empty() || facts.notes.contains_key(&flow_key) {
             notes.insert(flow_key, serde_json::to_string(&FlowNote { origin, positions: former }).unwrap_or_default());
         }
@@ -154,10 +155,10 @@ impl TableSwitched {
 }
 
 impl TableFacts {
-    /// Returns `scope` with the unique spelling of its table.
+    /// Returns `scope` with the unique spelling of its tables.
     fn unique(&self, scope: &str) -> String {
-        let (table, field) = split(scope);
-        format!("{} {field}", self.names.get(table).map_or(table, String::as_str))
+        let tables = tables_in(scope).map(|table| self.names.get(table).map_or(table, String::as_str));
+        format!("{} {}", joined(tables), split(scope).1)
     }
 
     /// Returns the key of the note that changes whenever the table of `scope` is found empty.

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{MAX_FORMER_POSITIONS, MQTT_FIELD, scope_of, split};
+use super::{MAX_FORMER_POSITIONS, MQTT_FIELD, TABLE_SEPARATOR, joined, scope_of, split, tables_in};
 use crate::{
     flow::{
         Document,
@@ -44,7 +44,7 @@ pub enum PositionEffect {
     MayStartAgain,
     /// The flow returns to a position that it has left.
     ResumesEarlier,
-    /// The flow keeps its position, on request or because only a spelling changes.
+    /// The flow keeps its position, on request, because only a spelling changes, or because it keeps one of its tables.
     Kept,
 }
 
@@ -112,7 +112,10 @@ impl PositionChange {
             Likeness::Same | Likeness::Respelled | Likeness::Unsure => compare_tables(&new.sink, old_table, new_table),
         };
         if table != Likeness::Same {
-            causes.push(format!("the table changes from {old_table} to {new_table}"));
+            let [from, to] = [old_table, new_table].map(|tables| tables.replace(TABLE_SEPARATOR, ", "));
+            let subject =
+                if old.sink.has_routes() || new.sink.has_routes() { "tables change" } else { "table changes" };
+            causes.push(format!("the {subject} from {from} to {to}"));
         }
         let field = if old_field == new_field { Likeness::Same } else { Likeness::Different };
         if field != Likeness::Same {
@@ -269,12 +272,12 @@ impl ScopeHistory {
 pub fn changes_table(old: &Document, new: &Document) -> bool {
     let [from, to] = [old, new].map(table_name);
     compare_databases(&old.sink, &new.sink).0 == Likeness::Different
-        || compare_tables(&new.sink, from, to) > Likeness::Respelled
+        || compare_tables(&new.sink, &from, &to) > Likeness::Respelled
 }
 
 /// Returns a hash of the document's sink and table, which does not depend on a secret.
 pub fn table_hash(document: &Document) -> u32 {
-    hash(&(place_of_database(document) + table_name(document)))
+    hash(&(place_of_database(document) + &table_name(document)))
 }
 
 /// Returns a hash of the field or topic that the document's positions come from, if the flow stores a position.
@@ -286,9 +289,9 @@ fn hash(text: &str) -> u32 {
     Rng::from_seed(1).fork(text).next_u64() as u32
 }
 
-/// Returns the table's name without PostgreSQL's default schema.
-fn table_name(document: &Document) -> &str {
-    document.sink.table().map_or("", |table| table.name.strip_prefix("public.").unwrap_or(table.name))
+/// Returns the names of the tables without PostgreSQL's default schema.
+fn table_name(document: &Document) -> String {
+    joined(document.sink.table_names().map(|name| name.strip_prefix("public.").unwrap_or(name)))
 }
 
 fn stores_position(document: &Document) -> bool {
@@ -355,7 +358,14 @@ fn compare_databases(old: &Sink, new: &Sink) -> (Likeness, String) {
     }
 }
 
+/// Compares the tables of two scopes. Lists with a common table count as different spellings.
 fn compare_tables(sink: &Sink, old: &str, new: &str) -> Likeness {
+    let pairs = tables_in(old).flat_map(|old| tables_in(new).map(move |new| compare_names(sink, old, new)));
+    let closest = pairs.min().unwrap_or(Likeness::Different);
+    if old == new { Likeness::Same } else { closest.max(Likeness::Respelled) }
+}
+
+fn compare_names(sink: &Sink, old: &str, new: &str) -> Likeness {
     // A name without a schema or a database may mean the table of that name in any of them.
     let (old_name, new_name) = match (old.split_once('.'), new.split_once('.')) {
         (Some((_, name)), None) => (name, new),

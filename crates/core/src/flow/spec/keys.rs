@@ -3,7 +3,8 @@
 use super::{Column, Document, Sink};
 
 impl Document {
-    /// Returns the columns of each unique key that the table has if Tenure creates it.
+    /// Returns the columns of each unique key that the table has if Tenure creates it. For a sink with routes,
+    /// call this for [each table](super::Spec::each_table).
     pub fn declared_keys(&self) -> Vec<Vec<&str>> {
         let is_key = |name: &str, column: &Column| {
             if matches!(self.sink, Sink::MongoDb(_)) {

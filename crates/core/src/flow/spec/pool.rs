@@ -29,12 +29,20 @@ impl DocumentPool {
             *document = known;
             return;
         }
-        if let Some(columns) = document.sink.settings_mut().columns_mut()
-            && let Some(text) = json(columns)
-        {
-            *columns = self.columns.get_or_insert_with(text, || columns.clone());
+        let sink = document.sink.settings_mut();
+        sink.columns_mut().into_iter().for_each(|columns| self.share_columns(columns));
+        let mut index = 0;
+        while let Some(columns) = sink.routed_columns_mut(index) {
+            self.share_columns(columns);
+            index += 1;
         }
         self.documents.insert(document.id.clone(), document);
+    }
+
+    fn share_columns(&mut self, columns: &mut Shared<IndexMap<String, Column>>) {
+        if let Some(text) = json(columns) {
+            *columns = self.columns.get_or_insert_with(text, || columns.clone());
+        }
     }
 }
 

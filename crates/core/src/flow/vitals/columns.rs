@@ -58,6 +58,8 @@ struct ColumnNulls {
     earlier: u64,
     /// The length of the longest earlier run that was reported.
     longest_reported: u64,
+    /// The number of rows that did not go to the column's table.
+    bypassed: u64,
 }
 
 /// What a column's current run of NULLs suggests.
@@ -86,28 +88,36 @@ impl ColumnFill {
         self.rows > 0
     }
 
-    /// Notes a row. `nulls` has one item for each column. `names` returns the names of the record's fields, and is
-    /// called only for some of the first rows.
+    /// Notes a row. `nulls` has one item for each column, which is `None` if the row does not go to the column's table.
+    /// `names` returns the names of the record's fields, and is called only for some of the first rows.
     #[inline]
-    pub fn note_row<'n>(&mut self, nulls: impl Iterator<Item = bool> + Clone, names: impl Fn() -> Vec<&'n str>) {
+    pub fn note_row<'n>(
+        &mut self,
+        nulls: impl Iterator<Item = impl Into<Option<bool>>> + Clone,
+        names: impl Fn() -> Vec<&'n str>,
+    ) {
         let hashes = || -> Vec<u16> { names().into_iter().take(MAX_FIELD_NAMES).map(hash).collect() };
         self.rows += 1;
         if self.rows <= MIN_RUN_ROWS {
             self.learn(hashes().into_iter());
         }
         if self.columns.is_empty() {
-            if !nulls.clone().any(|is_null| is_null) {
+            if nulls.clone().all(|is_null| is_null.into() == Some(false)) {
                 return;
             }
             self.columns = vec![ColumnNulls::default(); nulls.clone().count()].into();
         }
         for (column, is_null) in self.columns.iter_mut().zip(nulls) {
+            let Some(is_null) = is_null.into() else {
+                column.bypassed += 1;
+                continue;
+            };
             if !is_null {
                 column.end_run(self.last_check);
                 continue;
             }
             column.run += 1;
-            if column.run == 1 && column.was_always_filled(self.rows - 1) {
+            if column.run == 1 && column.was_always_filled(self.rows - column.bypassed - 1) {
                 column.absence = if self.is_established {
                     Absence::Unexpected
                 } else {
@@ -149,13 +159,14 @@ impl ColumnFill {
 
     /// Returns the columns that have not had a value yet.
     pub fn unfilled(&self) -> ColumnSet {
-        let unfilled = self.columns.iter().enumerate().filter(|(_, column)| column.run == self.rows);
+        let unfilled = self.columns.iter().enumerate().filter(|(_, column)| column.run + column.bypassed == self.rows);
         if self.has_rows() { ColumnSet::of(unfilled.map(|(at, _)| at)) } else { ColumnSet::ALL }
     }
 
     /// Returns the columns that have been empty in more than 2% of the rows.
     pub fn sparse(&self) -> ColumnSet {
-        let is_sparse = |column: &ColumnNulls| column.earlier + column.run > self.rows / MIN_ROWS_PER_NULL;
+        let is_sparse =
+            |column: &ColumnNulls| column.earlier + column.run + column.bypassed > self.rows / MIN_ROWS_PER_NULL;
         ColumnSet::of(self.columns.iter().enumerate().filter(|(_, column)| is_sparse(column)).map(|(at, _)| at))
     }
 
@@ -166,7 +177,7 @@ impl ColumnFill {
 
     /// Returns the first column that has been empty in every row, once there are enough rows.
     pub(super) fn never_filled(&self) -> Option<usize> {
-        self.columns.iter().position(|column| column.run == self.rows).filter(|_| self.rows >= MIN_NEVER_FILLED_ROWS)
+        self.columns.iter().position(|it| it.run + it.bypassed == self.rows && it.run >= MIN_NEVER_FILLED_ROWS)
     }
 }
 

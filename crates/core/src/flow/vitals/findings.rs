@@ -123,7 +123,7 @@ impl DataFindings {
     }
 
     fn describe_emptied(&self, now: Moment, document: &Document) -> Option<String> {
-        let names: Vec<&str> = self.emptied_by(now).filter_map(|at| column_name(document, at)).collect();
+        let names: Vec<String> = self.emptied_by(now).filter_map(|at| column_name(document, at)).collect();
         let (subject, fields) = match names.len() {
             0 => return None,
             1 => (format!("column {} was always filled, but is", names[0]), "its field"),
@@ -137,8 +137,8 @@ impl DataFindings {
     }
 }
 
-fn column_name(document: &Document, at: usize) -> Option<&str> {
-    Some(document.sink.table()?.columns.get_index(at)?.0.as_str())
+fn column_name(document: &Document, at: usize) -> Option<String> {
+    Some(document.sink.columns().nth(at)?.label())
 }
 
 #[cfg(test)]

@@ -58,6 +58,8 @@ fn row_field(path: &[&str]) -> Option<RowField> {
         ["source", "readers"] => Some(RowField::Plain("many")),
         ["source", key, rest @ ..] => of(Source::ALL, key, rest),
         ["codec", key, rest @ ..] => of(Codec::ALL, key, rest),
+        ["sink", _, "tables" | "collections", _, "where", ..] => Some(RowField::TEXT),
+        ["sink", key, "tables" | "collections", _, rest @ ..] => row_field(&[&["sink", key], rest].concat()),
         ["sink", _, "columns" | "fields", _, rest @ ..] => Column::row_field(rest),
         ["sink", key, rest @ ..] => of(Sink::ALL, key, rest),
         _ => None,

@@ -35,7 +35,7 @@ impl SampleFlow {
                 continue;
             }
             if is_rejected && let Some(valid) = stand_in(&part.path, slot.place) {
-                valid.clone_into(&mut value);
+                value = valid;
                 part.shape = Shape::Fixed(Value::Text(value.clone()));
             }
             from_rows.push((part.path.clone(), value));
@@ -53,15 +53,22 @@ impl Template {
 }
 
 /// Returns a valid value for a field whose syntax the template's generic sample value does not satisfy.
-fn stand_in(path: &str, place: FieldKind) -> Option<&'static str> {
-    match (path.split('.').collect::<Vec<_>>().as_slice(), place) {
+fn stand_in(path: &str, place: FieldKind) -> Option<String> {
+    let value = match (path.split('.').collect::<Vec<_>>().as_slice(), place) {
         (["sink", "mongodb", ..], FieldKind::Connection) => Some("mongodb://host/database"),
         (_, FieldKind::Connection) => Some("postgres://host/database"),
         (["source", _, "address"], _) => Some("host:1"),
         (["supervision", "on_lease_loss"], _) => Some("ride_through"),
         (["sink", _, "table" | "collection"], _) => Some("records"),
+        (["sink", _, "tables" | "collections", index, "table" | "collection"], _) => {
+            return Some(format!("records_{index}"));
+        }
+        (["sink", key, "tables" | "collections", _, rest @ ..], _) => {
+            return stand_in(&format!("sink.{key}.{}", rest.join(".")), place);
+        }
         (["codec", _, "position" | "each"] | ["codec", _, "position", "at" | "session"], _)
         | (["sink", _, "columns" | "fields", _] | ["sink", _, "columns" | "fields", _, "at"], _) => Some("/field"),
         _ => None,
-    }
+    };
+    value.map(str::to_owned)
 }

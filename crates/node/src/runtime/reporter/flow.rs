@@ -371,7 +371,7 @@ impl Tracked {
             .as_deref()
             .and_then(Gauge::last_rejected)
             .map_or(String::new(), |it| format!("; latest error: {it}"));
-        if matches!(&local.stage, Stage::Running { order, .. } if order.flow.document.sink.table().is_none()) {
+        if matches!(&local.stage, Stage::Running { order, .. } if !order.flow.document.sink.has_tables()) {
             let detail = format!(
                 "{rejected} bad records were not delivered; they are in rejected/{flow}.ndjson in the node's data \
                  directory{latest}"

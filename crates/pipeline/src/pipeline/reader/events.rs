@@ -6,7 +6,10 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tenure_codec::{
     decoder::{Arrival, FrameDecoder},
-    record::{Batch, Cell, Row},
+    record::{
+        Batch, Cell, Row,
+        routing::{RoutedTable, Routing},
+    },
 };
 use tenure_core::{
     flow::{
@@ -82,7 +85,20 @@ enum RowSearch {
 /// Returns the cells of which a row needs at least one for the table's unique key to recognise it. Only the sink knows an
 /// existing table's key, so these are all fields unless the document declares one.
 fn key_cells(spec: &Spec) -> Vec<usize> {
-    let Some(table) = spec.sink.table().filter(|_| spec.sink.skips_conflicts()) else { return Vec::new() };
+    if !spec.sink.skips_conflicts() {
+        return Vec::new();
+    }
+    let Some(routing) = Routing::of(&spec.sink) else { return key_columns(spec) };
+    let of_table = |(flow, table): (&Spec, &RoutedTable)| match key_columns(flow).as_slice() {
+        [] => Vec::from_iter(table.columns()),
+        columns => columns.iter().map(|column| table.cells().index(*column)).collect(),
+    };
+    spec.each_table().iter().zip(&routing.tables).flat_map(of_table).collect()
+}
+
+/// Like [`key_cells`], for a flow with one table.
+fn key_columns(spec: &Spec) -> Vec<usize> {
+    let Some(table) = spec.sink.table() else { return Vec::new() };
     let declared = spec.declared_keys().concat();
     let is_wanted = |name: &str, column: &Column| match declared.as_slice() {
         [] => column.pointer().is_some_and(|at| !at.is_empty()),

@@ -118,9 +118,12 @@ async fn switch_scope(
 
 async fn facts(session: &Session, switch: TableSwitch<'_>) -> Result<TableFacts, Error> {
     let (table, tables) = (switch.table(), switch.tables());
-    let name = table.split('.').map(quoted).collect::<Vec<_>>().join(".");
-    let mut facts = TableFacts { is_empty: is_empty(session, &name).await?, ..TableFacts::default() };
-    let hiding = facts.is_empty.then_some(name.as_str());
+    let name = table.map(|table| table.split('.').map(quoted).collect::<Vec<_>>().join("."));
+    let mut facts = TableFacts::default();
+    if let Some(name) = &name {
+        facts.is_empty = is_empty(session, name).await?;
+    }
+    let hiding = name.as_deref().filter(|_| facts.is_empty);
     let values: &Values<'_> = &[(&tables, Type::TEXT_ARRAY), (&table, Type::TEXT), (&hiding, Type::TEXT)];
     for row in session.query(SELECT_SCHEMAS, values).await? {
         facts.names.insert(row.get(0), row.get(1));

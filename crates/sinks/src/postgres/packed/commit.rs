@@ -85,13 +85,7 @@ impl<'s> Turn<'s> {
 /// Returns `None` for the batch of a flow that does not pack its commits.
 fn packed(batch: &Submission<Encoded>) -> Option<PackedBatch<'_>> {
     let Submission { flow, token, holder, seq, load, .. } = batch;
-    load.own.is_packed.then(|| PackedBatch {
-        flow,
-        token: *token,
-        holder: *holder,
-        seq: *seq,
-        position: load.position(),
-    })
+    load.is_packed().then(|| PackedBatch { flow, token: *token, holder: *holder, seq: *seq, position: load.position() })
 }
 
 fn message<'b>(
@@ -107,7 +101,7 @@ fn message<'b>(
             None => ordinary.push(batch),
         }
     }
-    let joining = || ordinary.iter().filter(|batch| batch.load.own.is_packed);
+    let joining = || ordinary.iter().filter(|batch| batch.load.is_packed());
     let mut flows = String::new();
     array::push(&mut flows, joining().map(|batch| Some(batch.flow.as_str())));
     if joining().next().is_some() {

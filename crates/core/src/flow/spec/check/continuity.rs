@@ -110,8 +110,12 @@ impl Document {
     }
 
     fn report_unrecognised_repeats(&self, problems: &mut ProblemList) {
-        let by_key =
-            "give the table a unique key and set `on_conflict: skip` in a postgres, mysql, sqlite or mongodb sink";
+        let by_key = if self.sink.has_routes() {
+            format!("give every {} a unique key and `on_conflict: skip`", self.sink.table_noun())
+        } else {
+            "give the table a unique key and set `on_conflict: skip` in a postgres, mysql, sqlite or mongodb sink"
+                .into()
+        };
         if self.codec.position().is_some_and(|position| position.increases()) {
             let message = format!(
                 "cannot identify the records that both connections of `continuity` deliver, because each connection \

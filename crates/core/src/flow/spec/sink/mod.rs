@@ -2,9 +2,11 @@
 
 mod conflicts;
 mod http;
+mod listed;
 mod mongodb;
 mod mysql;
 mod postgres;
+mod routes;
 mod s3;
 mod serve;
 mod settings;
@@ -15,9 +17,11 @@ mod table;
 pub use self::{
     conflicts::{Conflicts, OnConflict},
     http::{BodyLayout, HttpSink},
+    listed::{ListedCollection, ListedTable},
     mongodb::{FieldType, MongoDbSink},
     mysql::MySqlSink,
     postgres::{CommitLayout, Postgres},
+    routes::{MAX_ROUTES, Route, RowColumn},
     s3::{FilePartition, ParquetType, S3Encryption, S3Location, S3Sink},
     serve::Serve,
     settings::{MAX_LINGER_PERIOD, PositionStore, SinkCapabilities, SinkSettings},

@@ -4,7 +4,10 @@ use indexmap::IndexMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Conflicts, Database, OnConflict, SinkCapabilities, SinkSettings, Table, table::FENCE_ROW_REASON};
+use super::{
+    Conflicts, Database, ListedCollection, OnConflict, Route, Sink, SinkCapabilities, SinkSettings, Table,
+    table::FENCE_ROW_REASON,
+};
 use crate::{
     flow::spec::{Column, ConnectorInfo, Document, ProblemList, RowField, Secret, Span, is_default},
     sharing::Shared,
@@ -19,8 +22,14 @@ pub struct MongoDbSink {
     /// PATH }` or `{ value: URL }`.
     pub url: Secret,
     /// The collection, which is created if it does not exist. The name can be up to 120 bytes long, and must not
-    /// contain `$` or spaces. Names that start with `tenure_` or `system.` are reserved.
+    /// contain `$` or spaces. Names that start with `tenure_` or `system.` are reserved. Set either `collection` or
+    /// `collections`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub collection: String,
+    /// Several collections, in place of `collection`. A record is stored in each collection whose `where` it matches,
+    /// and is filtered out if it matches none. All collections are written in one transaction. At most 32 collections.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub collections: Box<[ListedCollection]>,
     /// Maps each field name to the source of its value, like the `columns` of other sinks. A field's `type` is
     /// `string`, `long`, `double`, `decimal` or `date`. A name must not contain `.` or start with `$`. The limit is
     /// 2,000 fields. Default: the record itself is the document.
@@ -53,6 +62,7 @@ impl MongoDbSink {
             ("sink.mongodb", Release(0, 2, 0)),
             ("sink.mongodb.linger", Release(0, 3, 0)),
             ("sink.mongodb.on_conflict", Release(0, 3, 0)),
+            ("sink.mongodb.collections", Release(0, 4, 0)),
             ("sink.mongodb.key", Release(0, 4, 0)),
             ("sink.mongodb.newer_by", Release(0, 4, 0)),
             ("sink.mongodb.on_conflict.merge", Release(0, 4, 0)),
@@ -75,7 +85,9 @@ impl SinkSettings for MongoDbSink {
     fn check(&self, document: &Document, problems: &mut ProblemList) {
         let (path, name) = ("sink.mongodb.collection", &self.collection);
         let is_odd = |c: char| c == '$' || c.is_whitespace() || c.is_control();
-        if name.split('.').any(str::is_empty) || name.len() > 120 || name.contains(is_odd) {
+        if name.is_empty() {
+            problems.add(path, "is required; name the collection, or list several in `collections`");
+        } else if name.split('.').any(str::is_empty) || name.len() > 120 || name.contains(is_odd) {
             problems
                 .add(path, format!("{name:?} is not a collection name: use at most 120 bytes, without '$' or spaces"));
         }
@@ -111,6 +123,21 @@ impl SinkSettings for MongoDbSink {
         Some(Table { name: &self.collection, columns: &self.fields, empty_as_null: true })
     }
 
+    fn route(&self, index: usize) -> Option<Route<'_>> {
+        self.collections.get(index).map(ListedCollection::route)
+    }
+
+    fn routed_sink(&self, index: usize) -> Option<Sink> {
+        let ListedCollection { collection, only: _, fields, on_conflict, key, newer_by } =
+            self.collections.get(index)?.clone();
+        let (url, collections) = (self.url.clone(), Box::default());
+        Some(Sink::MongoDb(MongoDbSink { url, collection, collections, fields, on_conflict, key, newer_by, ..*self }))
+    }
+
+    fn routed_columns_mut(&mut self, index: usize) -> Option<&mut Shared<IndexMap<String, Column>>> {
+        Some(&mut self.collections.get_mut(index)?.fields)
+    }
+
     fn conflicts(&self) -> Conflicts<'_> {
         Conflicts { on_conflict: self.on_conflict, key: &self.key, newer_by: self.newer_by.as_deref() }
     }
@@ -137,6 +164,9 @@ impl SinkSettings for MongoDbSink {
         let frozen = "if a holder freezes inside a transaction, the next holder's claim aborts that transaction within \
             two seconds, provided that all nodes log in as the same user; otherwise the server aborts it after a minute";
         let conflicts = match self.on_conflict {
+            None if !self.collections.is_empty() => {
+                "a record whose `_id` or unique key is already stored in a collection without `on_conflict` is rejected"
+            }
             None => {
                 "a record whose `_id` or unique key is already stored is rejected, and 100 such records in a row stop \
                  the flow; set `on_conflict: skip` or `update` to change that"

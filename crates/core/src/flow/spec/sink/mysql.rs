@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Conflicts, Database, OnConflict, Postgres, SinkCapabilities, SinkSettings, Table,
+    Conflicts, Database, ListedTable, OnConflict, Postgres, Route, Sink, SinkCapabilities, SinkSettings, Table,
     table::{FENCE_ROW_REASON, TableNaming},
 };
 use crate::{
@@ -23,8 +23,13 @@ pub struct MySqlSink {
     pub url: Secret,
     /// The table, as `name` or `database.name`. It is created if it does not exist. Each name can contain letters,
     /// digits and `_`, up to 63 characters. It must not start with a digit. Table names that start with `tenure_` are
-    /// reserved.
+    /// reserved. Set either `table` or `tables`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub table: String,
+    /// Several tables, in place of `table`. A record is stored in each table whose `where` it matches, and is filtered
+    /// out if it matches none. All tables are written in one transaction. At most 32 tables.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tables: Box<[ListedTable]>,
     /// Maps each column name to the source of its value, for example `{ price: /price, raw: "" }`. A column without
     /// `type` is created as `longtext`. Default: a single column, `record`, that holds the entire record.
     #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
@@ -64,6 +69,7 @@ impl MySqlSink {
             ("sink.mysql.key", Release(0, 4, 0)),
             ("sink.mysql.newer_by", Release(0, 4, 0)),
             ("sink.mysql.on_conflict.merge", Release(0, 4, 0)),
+            ("sink.mysql.tables", Release(0, 4, 0)),
         ],
         ..Postgres::INFO
     };
@@ -97,6 +103,33 @@ impl SinkSettings for MySqlSink {
 
     fn table(&self) -> Option<Table<'_>> {
         Some(Table { name: &self.table, columns: &self.columns, empty_as_null: self.empty_as_null })
+    }
+
+    fn route(&self, index: usize) -> Option<Route<'_>> {
+        Some(self.tables.get(index)?.route(self.empty_as_null))
+    }
+
+    fn routed_sink(&self, index: usize) -> Option<Sink> {
+        let ListedTable { table, only: _, columns, add_columns, on_conflict, key, newer_by, empty_as_null } =
+            self.tables.get(index)?.clone();
+        let (add_columns, empty_as_null) = (add_columns || self.add_columns, empty_as_null || self.empty_as_null);
+        let (url, tables) = (self.url.clone(), Box::default());
+        Some(Sink::MySql(MySqlSink {
+            url,
+            table,
+            tables,
+            columns,
+            add_columns,
+            on_conflict,
+            key,
+            newer_by,
+            empty_as_null,
+            ..*self
+        }))
+    }
+
+    fn routed_columns_mut(&mut self, index: usize) -> Option<&mut Shared<IndexMap<String, Column>>> {
+        Some(&mut self.tables.get_mut(index)?.columns)
     }
 
     fn conflicts(&self) -> Conflicts<'_> {

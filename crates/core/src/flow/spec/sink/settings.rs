@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use indexmap::IndexMap;
 
-use super::{Conflicts, Database, OnConflict, Sink, Table};
+use super::{Conflicts, Database, OnConflict, Route, Sink, Table};
 use crate::{
     flow::spec::{Column, Document, MAX_COLUMNS, ProblemList, Secret, Span},
     sharing::Shared,
@@ -47,8 +47,23 @@ pub trait SinkSettings {
         None
     }
 
-    /// Returns the sink's table or collection, if it has one.
+    /// Returns the settings for a single table or collection, if this kind of sink has them.
     fn table(&self) -> Option<Table<'_>> {
+        None
+    }
+
+    /// Returns the entry of `tables` or `collections` at `index`.
+    fn route(&self, _index: usize) -> Option<Route<'_>> {
+        None
+    }
+
+    /// Returns a sink that writes only to the table of [`SinkSettings::route`].
+    fn routed_sink(&self, _index: usize) -> Option<Sink> {
+        None
+    }
+
+    /// Like [`SinkSettings::columns_mut`], for the table of [`SinkSettings::route`].
+    fn routed_columns_mut(&mut self, _index: usize) -> Option<&mut Shared<IndexMap<String, Column>>> {
         None
     }
 
@@ -130,19 +145,26 @@ impl Sink {
         self.settings().linger().map(|linger| linger.0)
     }
 
-    /// Returns the sink's table or collection, if it has one.
+    /// Returns the sink's table or collection. Returns `None` if it has none, or has [routes](Sink::routes) instead.
     pub fn table(&self) -> Option<Table<'_>> {
-        self.settings().table()
+        self.settings().table().filter(|_| !self.has_routes())
     }
 
-    /// True if the sink has `on_conflict: skip`.
+    /// True if the sink writes to one or more tables or collections.
+    pub fn has_tables(&self) -> bool {
+        self.settings().table().is_some()
+    }
+
+    /// True if each of the sink's tables has `on_conflict: skip`.
     pub fn skips_conflicts(&self) -> bool {
-        self.settings().conflicts().on_conflict == Some(OnConflict::Skip)
+        let skips = |conflicts: Conflicts<'_>| conflicts.on_conflict == Some(OnConflict::Skip);
+        if self.has_routes() { self.routes().all(|it| skips(it.conflicts)) } else { skips(self.settings().conflicts()) }
     }
 
-    /// True if the sink has `newer_by`, and therefore skips the records that are older than their stored rows.
+    /// True if one of the sink's tables has `newer_by`, and therefore skips the records that are older than their stored
+    /// rows.
     pub fn skips_older(&self) -> bool {
-        self.settings().conflicts().newer_by.is_some()
+        self.settings().conflicts().newer_by.is_some() || self.routes().any(|it| it.conflicts.newer_by.is_some())
     }
 
     /// Returns how much longer than usual a stopping flow may take to store the records that it has read.
@@ -151,6 +173,9 @@ impl Sink {
     }
 
     pub(in crate::flow::spec) fn check(&self, document: &Document, problems: &mut ProblemList) {
+        if self.has_routes() {
+            return self.check_routes(document, problems);
+        }
         if let Some(linger) = self.linger().filter(|linger| *linger > MAX_LINGER_PERIOD) {
             let message = format!("{} is too long; it must be at most {}", Span(linger), Span(MAX_LINGER_PERIOD));
             problems.add(format!("sink.{}.linger", self.kind()), message);

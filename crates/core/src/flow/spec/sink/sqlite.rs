@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Conflicts, Database, OnConflict, SinkCapabilities, SinkSettings, Table,
+    Conflicts, Database, ListedTable, OnConflict, Route, Sink, SinkCapabilities, SinkSettings, Table,
     table::{FENCE_ROW_REASON, TableNaming},
 };
 use crate::{
@@ -28,8 +28,13 @@ pub struct Sqlite {
     /// working directory.
     pub path: String,
     /// The table, which is created if it does not exist. The name can contain letters, digits and `_`, up to 63
-    /// characters. It must not start with a digit. Names that start with `tenure_` are reserved.
+    /// characters. It must not start with a digit. Names that start with `tenure_` are reserved. Set either `table` or `tables`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub table: String,
+    /// Several tables, in place of `table`. A record is stored in each table whose `where` it matches, and is filtered
+    /// out if it matches none. All tables are written in one transaction. At most 32 tables.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tables: Box<[ListedTable]>,
     /// Maps each column name to the source of its value, for example `{ price: /price, raw: "" }`. The limit is 2,000
     /// columns. Default: a single column, `record`, that holds the entire record.
     #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
@@ -73,6 +78,7 @@ impl Sqlite {
             ("sink.sqlite.key", Release(0, 4, 0)),
             ("sink.sqlite.newer_by", Release(0, 4, 0)),
             ("sink.sqlite.on_conflict.merge", Release(0, 4, 0)),
+            ("sink.sqlite.tables", Release(0, 4, 0)),
         ],
         secret_fields: &[],
         row_fields: &[
@@ -110,6 +116,33 @@ impl SinkSettings for Sqlite {
 
     fn table(&self) -> Option<Table<'_>> {
         Some(Table { name: &self.table, columns: &self.columns, empty_as_null: self.empty_as_null })
+    }
+
+    fn route(&self, index: usize) -> Option<Route<'_>> {
+        Some(self.tables.get(index)?.route(self.empty_as_null))
+    }
+
+    fn routed_sink(&self, index: usize) -> Option<Sink> {
+        let ListedTable { table, only: _, columns, add_columns, on_conflict, key, newer_by, empty_as_null } =
+            self.tables.get(index)?.clone();
+        let (add_columns, empty_as_null) = (add_columns || self.add_columns, empty_as_null || self.empty_as_null);
+        let (path, tables) = (self.path.clone(), Box::default());
+        Some(Sink::Sqlite(Sqlite {
+            path,
+            table,
+            tables,
+            columns,
+            add_columns,
+            on_conflict,
+            key,
+            newer_by,
+            empty_as_null,
+            ..*self
+        }))
+    }
+
+    fn routed_columns_mut(&mut self, index: usize) -> Option<&mut Shared<IndexMap<String, Column>>> {
+        Some(&mut self.tables.get_mut(index)?.columns)
     }
 
     fn conflicts(&self) -> Conflicts<'_> {

@@ -31,7 +31,9 @@ impl Table<'_> {
         let Table { name: table, columns, .. } = self;
         let parts: Vec<&str> = table.split('.').collect();
         let parts_max = if naming.has_schemas { 2 } else { 1 };
-        if parts.len() > parts_max || !parts.iter().all(|p| is_sql_name(p)) {
+        if table.is_empty() {
+            problems.add(format!("sink.{sink}.table"), "is required; name the table, or list several in `tables`");
+        } else if parts.len() > parts_max || !parts.iter().all(|p| is_sql_name(p)) {
             let rule = "use at most 63 letters, digits and '_', and do not start with a digit";
             problems.add(format!("sink.{sink}.table"), format!("{table:?} is not a table name: {rule}"));
         }

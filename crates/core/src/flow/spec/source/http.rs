@@ -151,7 +151,7 @@ impl HttpSource {
                  events without an ID of their own may be stored again",
             )
         } else if document.codec.position().is_some_and(Position::is_cursor) {
-            Some(if document.sink.table().is_some() {
+            Some(if document.sink.has_tables() {
                 "if the last page has no cursor, a later request reads that page again; use a primary key and \
                  `on_conflict: skip` for such an API"
             } else {

@@ -18,7 +18,7 @@ impl HeartbeatFilter {
     /// Returns `None` if the flow can store every position.
     pub(super) fn new(spec: &Spec, before: Option<Position>) -> Option<HeartbeatFilter> {
         let is_consecutive = spec.codec.position().is_some_and(|position| position.is_consecutive());
-        (spec.drops_repeats_by_position() && spec.codec.filters() && !is_consecutive)
+        (spec.drops_repeats_by_position() && spec.filters_records() && !is_consecutive)
             .then(|| HeartbeatFilter { latest: before.unwrap_or_default(), is_withheld: false })
     }
 
