@@ -14,6 +14,10 @@ pub struct S3Failure {
 impl S3Failure {
     /// Explains an error of the client.
     pub fn of(error: &object_store::Error) -> S3Failure {
+        if let object_store::Error::InvalidPath { source } = error {
+            let message = format!("an object has an unsupported name; rename or delete it: {source}");
+            return S3Failure { is_transient: false, message };
+        }
         let causes = || successors(Some(error as &dyn Error), |error| (*error).source());
         // Any other error comes from the body of a successful response. S3 reports some internal errors that way.
         causes().find_map(|cause| cause.downcast_ref()).cloned().unwrap_or_else(|| {

@@ -1,4 +1,4 @@
-use object_store::{ObjectStoreExt as _, path::Path};
+use object_store::{ObjectStore as _, ObjectStoreExt as _, path::Path};
 
 use super::*;
 use crate::{
@@ -79,4 +79,13 @@ async fn an_error_response_is_explained_without_the_credentials_that_it_quotes()
 async fn an_oversized_response_is_refused() {
     let failure = put(&Mock::start(|_| (200, "x".repeat(1001))).await, settings()).await;
     assert!(failure.to_string().ends_with("the response is larger than 1000 bytes"), "{failure}");
+}
+
+#[tokio::test]
+async fn an_object_whose_name_breaks_a_listing_is_named() {
+    let listing = "<ListBucketResult><CommonPrefixes><Prefix>trades//</Prefix></CommonPrefixes></ListBucketResult>";
+    let mock = Mock::start(move |_| (200, listing.into())).await;
+    let bucket = S3Bucket::new(Provider::new(environment(&mock.url, &KEYS), client()), settings()).unwrap();
+    let failure = S3Failure::of(&bucket.client.list_with_delimiter(None).await.unwrap_err());
+    assert!(!failure.is_transient && failure.to_string().contains("trades//"), "{failure}");
 }
