@@ -13,8 +13,17 @@ pub const MAX_FILE_BATCH_BYTES: usize = 32 * 1024 * 1024;
 /// The period between files while a user is waiting to see the records.
 pub const SHORT_FILE_PERIOD: Duration = Duration::from_secs(2);
 
-/// The number of consecutive connections without progress after which a flow writes its file and reports the failure.
+/// The number of times that a flow reconnects without progress before it writes its file and reports the failure.
 const MAX_BRIEF_INTERRUPTIONS: u32 = 4;
+
+/// The lowest value of `every`.
+pub const MIN_FILE_PERIOD: Duration = Duration::from_secs(1);
+
+/// Returns true if a flow with this `period` may request a position that it has not stored, after this `pause`. Some
+/// upstreams then delete the earlier records. Their flows choose the shortest period, which never does so.
+pub fn may_request_ahead(period: Duration, pause: Duration) -> bool {
+    period > MIN_FILE_PERIOD && pause < period
+}
 
 /// Returns true if a flow keeps collecting records for its file after a connection has ended for this `reason`.
 /// `failures` counts this connection, and those before it since the flow last made progress. A feed that seems to be down
@@ -110,6 +119,12 @@ mod tests {
         assert!(!is_upload_stalled(slow, hour, false));
         assert!(is_upload_stalled(slow, hour, true) && is_upload_stalled(hour, hour, false));
         assert!(!is_upload_stalled(slow / 2, slow / 4, true));
+    }
+
+    #[test]
+    fn a_flow_stores_its_records_before_a_request_if_its_period_is_the_shortest_or_ends_first() {
+        let cases = [(1, 0), (2, 0), (2, 2)].map(|(period, pause)| [period, pause].map(Duration::from_secs));
+        assert_eq!(cases.map(|[period, pause]| may_request_ahead(period, pause)), [false, true, false]);
     }
 
     #[test]

@@ -316,7 +316,7 @@ impl LiveReader {
         if let Some(outage) = self.outage.take().filter(|outage| !outage.is_recorded) {
             let detail =
                 format!("{}; reconnected after {:.1} s", outage.reason.detail, now.since(outage.since).as_secs_f64());
-            info!(flow = %self.spec.id, detail, "the feed was interrupted while its records were waiting for the sink");
+            info!(flow = %self.spec.id, detail, "the feed has reconnected before its earlier records were stored");
             self.append(&FeedEntry::Interrupted(&detail));
         }
         let first = self.connection.open(source);

@@ -15,7 +15,7 @@ use tenure_codec::record::Position;
 use tenure_core::{
     flow::{
         Exit, Reason,
-        files::is_brief_interruption,
+        files::{is_brief_interruption, may_request_ahead},
         guarantees::sends_position,
         supervisor::{backoff, made_progress, was_healthy},
     },
@@ -133,8 +133,7 @@ impl Reopener {
             None => self.reconnect_delay(reason, position.as_ref(), parts)?,
         };
         let pause = requests.as_ref().filter(|_| !is_poll).map_or(pause, |requests| pause.max(requests.next.retry));
-        // The file is due before the next request anyway.
-        if pause >= period {
+        if !may_request_ahead(period, pause) {
             return None;
         }
         if is_poll {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{Database, SinkCapabilities, SinkSettings, Table, table::TableNaming};
 use crate::{
     flow::{
-        files::MAX_FILE_BATCH_BYTES,
+        files::{MAX_FILE_BATCH_BYTES, MIN_FILE_PERIOD},
         spec::{Column, ConnectorInfo, Document, ProblemList, RowField, Secret, Span, is_default},
     },
     sharing::Shared,
@@ -17,7 +17,6 @@ use crate::{
 };
 
 const DEFAULT_FILE_PERIOD: Duration = Duration::from_secs(300);
-const MIN_FILE_PERIOD: Duration = Duration::from_secs(1);
 const MAX_FILE_PERIOD: Duration = Duration::from_secs(3600);
 /// Maximum length of the URL, which leaves room for Tenure's part in a key of 1,024 bytes.
 const MAX_URL_BYTES: usize = 700;
