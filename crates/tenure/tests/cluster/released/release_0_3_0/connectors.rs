@@ -101,6 +101,9 @@ async fn s3_flows_store_each_row_once_during_a_rolling_upgrade() {
         bed.fleet.plan_mut(node).program = program();
         bed.start(node).await;
     }
+    // The worker has seen the old server, and would wait ten minutes for its return.
+    bed.end(1, Signal::TERM).await;
+    bed.start(1).await;
     until("every flow has the new format", TIMEOUT, async || versions() == [2; 4]).await;
     catch_up(bed, None).await;
     bed.server.stop_production();
