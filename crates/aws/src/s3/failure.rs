@@ -42,6 +42,7 @@ impl S3Failure {
             // A process that was frozen sends an old signature.
             (_, "RequestTimeTooSkewed") => (true, "check the clock of this node"),
             _ if code.starts_with("KMS.") => (false, "check `encryption.kms_key`"),
+            (_, "InvalidObjectState") => (false, "the object is archived, so restore it first"),
             (_, "NoSuchBucket") => (false, "create the bucket, or correct `url`"),
             (_, "InvalidAccessKeyId" | "SignatureDoesNotMatch") => (false, "check the access key and the secret key"),
             (403, _) => (

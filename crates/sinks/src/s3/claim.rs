@@ -1,14 +1,17 @@
 //! Raises the fence in a flow's state object.
 
-use tenure_core::flow::{
-    Reason,
-    files::{Adoption, FileClaim, FileCommit, FileFormat::FenceInState, StagedFile},
-    gap::SinkTime,
-    reason::Code,
+use tenure_core::{
+    flow::{
+        Reason,
+        files::{Adoption, FileClaim, FileCommit, FileFormat::FenceInState, StagedFile},
+        gap::SinkTime,
+        reason::Code,
+    },
+    grant::Grant,
 };
 use tenure_pipeline::sink::ClaimError::{self, Failed, Higher};
 
-use super::{file::Schema, log::FileLog, store::ObjectVersion};
+use super::{handle::FlowFiles, log::FileLog, store::ObjectVersion};
 
 /// How often a claim or a commit is attempted while the state keeps changing.
 pub(super) const MAX_STATE_ATTEMPTS: usize = 50;
@@ -22,19 +25,17 @@ pub(super) struct RaisedFence {
     pub(super) version: Option<ObjectVersion>,
     /// The state that the claim has found.
     pub(super) before: Option<FileCommit>,
-    /// Describes damage that the claim has found.
-    pub(super) notice: Option<Reason>,
 }
 
 /// Claims the flow in format version 2. `stored` is the state object as it was last read.
 pub(super) async fn claim(
-    log: FileLog<'_>,
+    flow: &FlowFiles,
+    grant: &Grant,
     claim: FileClaim<'_>,
-    schema: &Schema,
     mut stored: Option<(FileCommit, ObjectVersion)>,
     now: SinkTime,
 ) -> Result<RaisedFence, ClaimError> {
-    let (mut before, mut notice) = (None, None);
+    let (log, mut before) = (flow.log(), None);
     for attempt in 0..MAX_STATE_ATTEMPTS {
         if attempt > 0 {
             stored = log.state().await.map_err(Failed)?;
@@ -42,8 +43,13 @@ pub(super) async fn claim(
         let (found, version) = stored.take().unzip();
         let mut state = claim.after(found.as_ref(), FenceInState, now).map_err(Higher)?;
         if let Some((found, file)) = found.as_ref().and_then(|found| Some((found, found.staged.as_deref()?))) {
-            let may_have_expired = now - found.at >= STAGED_FILE_LIFETIME_MS;
-            notice = publish(log, file, may_have_expired).await.map_err(Failed)?;
+            // An upload that no longer exists has usually been completed, and a loader may have removed its file.
+            if !publish_again(log, file).await.map_err(Failed)?
+                && now - found.at >= STAGED_FILE_LIFETIME_MS
+                && !log.has(file).await.map_err(Failed)?
+            {
+                flow.report_missing(grant, found, file);
+            }
         }
         // After a lost response, a later attempt finds this claim's own state.
         if attempt == 0 || !found.as_ref().is_some_and(|found| found.is_held_by(claim.token, claim.holder)) {
@@ -52,13 +58,13 @@ pub(super) async fn claim(
         let mut version = log.write_state(&state, version.as_ref()).await.map_err(Failed)?;
         if version.is_some()
             && state.is_adopting
-            && let Some(last) = adopt(log, &state, schema, &mut before, &mut notice).await.map_err(Failed)?
+            && let Some(last) = adopt(flow, &state, &mut before).await.map_err(Failed)?
         {
             state = claim.after(Some(&last), FenceInState, now).map_err(Higher)?;
             version = log.write_state(&state, version.as_ref()).await.map_err(Failed)?;
         }
         if version.is_some() {
-            return Ok(RaisedFence { state, version, before, notice });
+            return Ok(RaisedFence { state, version, before });
         }
     }
     Err(Failed(keeps_changing(log)))
@@ -66,16 +72,15 @@ pub(super) async fn claim(
 
 /// Returns the state from which the flow continues, if it has files. See [`FileCommit::adopt`].
 async fn adopt(
-    log: FileLog<'_>,
+    flow: &FlowFiles,
     state: &FileCommit,
-    schema: &Schema,
     before: &mut Option<FileCommit>,
-    notice: &mut Option<Reason>,
 ) -> Result<Option<FileCommit>, Reason> {
+    let log = flow.log();
     let mut later = log.last_footer(state.file).await?;
     if let Some(last) = &later {
         if state.file == 0 && last.version == FenceInState {
-            *notice = Some(state_deleted(log, "its newest file"));
+            flow.report_restored_state("its newest file");
         }
         *before = Some(last.clone());
     }
@@ -83,38 +88,19 @@ async fn adopt(
         match state.adopt(later) {
             Adoption::NoFiles => return Ok(None),
             Adoption::ContinueFrom(last) => return Ok(Some(last)),
-            Adoption::Seal(seal) => later = Some(log.create(&seal, schema.file(Vec::new(), &seal)?).await?),
+            Adoption::Seal(seal) => later = Some(log.create(&seal, flow.schema.file(Vec::new(), &seal)?).await?),
         }
     }
 }
 
-/// Makes a committed file visible. An upload that no longer exists has usually been completed. If it `may_be_discarded`
-/// instead, and its file does not exist either, returns a notice for the user.
-pub(super) async fn publish(
-    log: FileLog<'_>,
-    file: &StagedFile,
-    may_be_discarded: bool,
-) -> Result<Option<Reason>, Reason> {
-    if log.store.complete(file).await? || !may_be_discarded || log.has(file).await? {
-        return Ok(None);
+/// Completes an upload that may have been completed before. Returns false if the upload no longer exists.
+async fn publish_again(log: FileLog<'_>, file: &StagedFile) -> Result<bool, Reason> {
+    match log.store.complete(file).await {
+        // Some stores report an internal error for an upload that they have completed, and other credentials may have
+        // no access to it. Either would stop the flow for good.
+        Err(_) if log.has(file).await? || !log.store.is_open(file).await? => Ok(false),
+        result => result,
     }
-    let remedy = file.follows.as_deref().filter(|position| !position.is_empty());
-    let remedy = remedy.map(|position| format!(", and `tenure flow seek` to position {position:?} reads them again"));
-    let why = format!(
-        "the file was committed, but neither it nor its upload exists; unless the file was loaded or has expired, the \
-         store has discarded the upload and its records are missing{}",
-        remedy.unwrap_or_default()
-    );
-    Ok(Some(log.store.error(Code::Notice, &file.name, why)))
-}
-
-/// Returns the notice for a flow whose state object was deleted, and has been restored from `source`.
-pub(super) fn state_deleted(log: FileLog<'_>, source: &str) -> Reason {
-    let why = format!(
-        "the flow's state was deleted, and has been restored from {source}; keep loaders and expiry rules away from \
-         `_tenure/`, or records can be stored twice"
-    );
-    log.store.error(Code::Notice, &log.state_name(), why)
 }
 
 pub(super) fn keeps_changing(log: FileLog<'_>) -> Reason {

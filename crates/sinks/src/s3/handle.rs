@@ -19,12 +19,11 @@ use tenure_core::{
 };
 use tenure_pipeline::sink::{ClaimError, Claimed, Pacing, Written, archive::Archive, ledger::Ledger, position_scope};
 use tokio::{sync::Semaphore, task::spawn_blocking};
-use tracing::warn;
 
 use super::{
     S3Hub,
     archive::S3Archive,
-    claim::{self, RaisedFence, state_deleted},
+    claim::{self, RaisedFence},
     file::Schema,
     log::FileLog,
     numbered,
@@ -32,7 +31,7 @@ use super::{
     upkeep::REFRESH_INTERVAL,
     upload::Upload,
 };
-use crate::{handle::FlowTable, load::NewLoad};
+use crate::{handle::FlowTable, load::NewLoad, retry::Retries};
 
 /// Limits the number of batches that are encoded at the same time. Each needs a thread and a copy of its values.
 static ENCODERS: Semaphore = Semaphore::const_new(4);
@@ -45,13 +44,14 @@ pub(super) struct FlowFiles {
     pub(super) hub: Arc<S3Hub>,
     flow: FlowId,
     about: Box<str>,
-    schema: Schema,
+    pub(super) schema: Schema,
     period: Duration,
     pub(super) partition: Option<FilePartition>,
     /// Absent after a failed write, because the rejected records of that write may be stored under the next revision.
     /// Only a claim may take that revision.
     pub(super) held: tokio::sync::Mutex<Option<HeldState>>,
-    notice: Mutex<Option<Reason>>,
+    /// Describes damage, for the status of the flow.
+    pub(super) notice: Mutex<Option<Reason>>,
 }
 
 /// The state that a handle has last written.
@@ -82,14 +82,6 @@ impl FlowFiles {
         FileLog { store: &self.hub.store, flow: &self.flow }
     }
 
-    /// Logs damage, and shows it in the flow's status.
-    pub(super) fn notify(&self, notice: Option<Reason>) {
-        if let Some(notice) = notice {
-            warn!(flow = %self.flow, reason = %notice, "the flow's objects in S3 are damaged; the flow continues");
-            *self.notice.lock() = Some(notice);
-        }
-    }
-
     /// Makes the next write create the state object, which has been deleted.
     pub(super) fn prepare_restore(&self, held: &mut HeldState) -> Result<(), Reason> {
         if held.grant.validity.get() <= self.hub.world.now() {
@@ -97,7 +89,7 @@ impl FlowFiles {
             return Err(self.hub.store.error(Code::LeaseDoubtful, &self.log().state_name(), why));
         }
         held.version = None;
-        self.notify(Some(state_deleted(self.log(), "the memory of its node")));
+        self.report_restored_state("the memory of its node");
         Ok(())
     }
 
@@ -139,9 +131,7 @@ impl FlowFiles {
         {
             return Ok(raised);
         }
-        let mut raised = claim::claim(log, claim, &self.schema, stored, now()).await?;
-        self.notify(raised.notice.take());
-        Ok(raised)
+        claim::claim(self, grant, claim, stored, now()).await
     }
 
     pub(super) fn held_state(&self, RaisedFence { state, version, .. }: RaisedFence, grant: &Grant) -> HeldState {
@@ -159,37 +149,41 @@ impl FlowFiles {
     async fn commit(self: &Arc<Self>, grant: &Grant, seq: u64, load: NewLoad) -> Result<Written, Reason> {
         let NewLoad { batch, rejected_before, retries, .. } = load;
         let follows = |it: &mut HeldState| it.state.is_held_by(grant.token, grant.holder) && it.state.seq + 1 == seq;
-        let mut slot = self.held.lock().await;
+        let (mut slot, mut refusals) = (self.held.lock().await, 0);
         let Some(mut held) = slot.take_if(follows) else {
             return Ok(Written::Fenced { by: self.log().newest().await?.map_or(grant.token, |newest| newest.token) });
         };
-        if held.state.version == FileFormat::FenceInFiles && self.hub.format() == FileFormat::FenceInState {
+        while held.state.version == FileFormat::FenceInFiles && self.hub.format() == FileFormat::FenceInState {
             match Box::pin(self.switch_format(&mut held)).await {
                 Ok(()) if follows(&mut held) => (),
                 Ok(()) => return Ok(Written::Fenced { by: grant.token }),
                 Err(ClaimError::Higher(by)) => return Ok(Written::Fenced { by }),
-                Err(ClaimError::Failed(reason)) => return Err(reason),
+                Err(ClaimError::Failed(error)) => self.wait_to_retry(error, &mut refusals, &retries).await?,
             }
         }
         let mut upload = self.encode(batch, held.state.clone(), rejected_before).await?;
-        let mut refusals = 0;
         let written = loop {
-            let error = match Box::pin(upload.send(self, &mut held)).await {
+            match Box::pin(upload.send(self, &mut held)).await {
                 Ok(written) => break written,
-                Err(error) => error,
-            };
-            refusals += u32::from(error.code != Code::SinkUnreachable);
-            // Each request has already been repeated for as long as a write usually is.
-            if refusals > MAX_REFUSALS || !retries.continue_after(&error, true) {
-                return Err(error);
+                Err(error) => self.wait_to_retry(error, &mut refusals, &retries).await?,
             }
-            self.hub.world.sleep(RETRY_DELAY).await;
         };
         if matches!(written, Written::Committed { .. }) {
             held.upkeep_after = self.next_upkeep(&held.state);
             *slot = Some(held);
         }
         Ok(written)
+    }
+
+    /// Returns the error if the write must not be repeated.
+    async fn wait_to_retry(&self, error: Reason, refusals: &mut u32, retries: &Retries) -> Result<(), Reason> {
+        *refusals += u32::from(error.code != Code::SinkUnreachable);
+        // Each request has already been repeated for as long as a write usually is.
+        if *refusals > MAX_REFUSALS || !retries.continue_after(&error, true) {
+            return Err(error);
+        }
+        self.hub.world.sleep(RETRY_DELAY).await;
+        Ok(())
     }
 
     async fn encode(

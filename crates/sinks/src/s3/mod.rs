@@ -3,6 +3,7 @@
 mod archive;
 mod claim;
 mod column;
+mod damage;
 mod file;
 mod gaps;
 mod handle;

@@ -31,6 +31,12 @@ impl ObjectStore {
         Ok(self.send("completing the upload", &file.name, complete).await?.is_some())
     }
 
+    /// Returns true if an upload still exists. The library cannot list uploads, so this adds a part that is never used.
+    pub(super) async fn is_open(&self, file: &StagedFile) -> Result<bool, Reason> {
+        let put = |client: AmazonS3, path| async move { client.put_part(&path, &file.upload, 1, "x".into()).await };
+        Ok(self.send("checking the upload", &file.name, put).await?.is_some())
+    }
+
     pub(super) async fn abort(&self, file: &StagedFile) -> Result<(), Reason> {
         let abort = |client: AmazonS3, path| async move { client.abort_multipart(&path, &file.upload).await };
         self.send("aborting the upload", &file.name, abort).await.map(drop)

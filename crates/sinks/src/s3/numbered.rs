@@ -25,7 +25,7 @@ pub(super) async fn claim(
         let found = log.create(&state, file).await.map_err(ClaimError::Failed)?;
         if found == state {
             save_copy(log, &state).await;
-            return Ok(Some(RaisedFence { state, version: None, before, notice: None }));
+            return Ok(Some(RaisedFence { state, version: None, before }));
         }
         before = Some(found);
     }

@@ -14,7 +14,7 @@ use tenure_pipeline::{
 use tracing::debug;
 
 use super::{
-    claim::{MAX_STATE_ATTEMPTS, keeps_changing, publish},
+    claim::{MAX_STATE_ATTEMPTS, keeps_changing},
     file::Schema,
     handle::{FlowFiles, HeldState},
     numbered, rejected,
@@ -118,8 +118,14 @@ impl Upload {
         stored: FileCommit,
         version: ObjectVersion,
     ) -> Result<Written, Reason> {
-        if let Some(file) = &stored.staged {
-            flow.notify(publish(flow.log(), file, true).await?);
+        let log = flow.log();
+        // If the state is unchanged, no other node has published the file.
+        if let Some(file) = &stored.staged
+            && !log.store.complete(file).await?
+            && !log.has(file).await?
+            && log.state().await?.is_some_and(|(state, _)| state == stored)
+        {
+            flow.report_missing(&held.grant, &stored, file);
         }
         // After another claim, the outdated version makes the next batch fail.
         if stored.revision() == self.commit.revision() {

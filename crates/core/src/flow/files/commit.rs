@@ -127,7 +127,7 @@ pub enum Adoption {
     ContinueFrom(FileCommit),
 }
 
-/// What the stored state says about a batch whose conditional write did not report success.
+/// The outcome of a batch whose conditional write did not report success.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CommitCheck {
     /// An earlier attempt has committed the batch.

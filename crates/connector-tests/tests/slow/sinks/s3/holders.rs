@@ -47,7 +47,11 @@ async fn a_delayed_upload_stores_nothing_after_another_node_has_claimed_the_flow
     faults.thaw();
     assert_eq!(frozen.await.unwrap(), fenced(2));
     assert_eq!((lake.numbers(), lake.files()), (vec![1, 2, 3], 1));
-    assert!(!SERVER.request(&[], &format!("{}?uploads=", lake.bucket)).contains("<UploadId>"));
+    assert!(
+        !SERVER
+            .request(&[], &format!("{}?prefix=t%2Ff%2F000000000001.parquet&uploads=", lake.bucket))
+            .contains("<UploadId>")
+    );
     assert_eq!(texts(&rejected(&new, "f", RejectedOrder::OldestFirst).await), ["a", "b", "c"]);
 }
 

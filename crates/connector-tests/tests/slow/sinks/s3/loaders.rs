@@ -84,6 +84,9 @@ async fn a_committed_upload_that_the_store_has_discarded_is_reported() {
     let new = lake.open_in(&clock.sinks(), json!({}));
     assert_eq!(new.claim(&grant("f", 2, 2)).await, claimed(2, Some("2")));
     assert_notice(&new, r#"records are missing, and `tenure flow seek` to position "1""#);
+    let gaps = "t/_tenure/f/gaps.json".to_owned();
+    eventually("a gap is recorded", || lake.tables().contains(&gaps)).await;
+    assert!(SERVER.request(&[], &format!("{}/{gaps}", lake.bucket)).contains(r#""position_before":"1""#));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

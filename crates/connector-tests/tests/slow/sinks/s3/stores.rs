@@ -127,3 +127,26 @@ async fn the_newest_file_is_found_beyond_the_first_page_of_a_listing() {
     lake.run(&format!("DELETE {STATE}"));
     assert_eq!(sink.claim(&grant("f", 2, 1)).await, claimed(1, Some("1")));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_claim_succeeds_on_a_store_that_refuses_to_complete_an_upload_twice() {
+    let proxy = FaultProxy::scripted(SERVER.port, |link| {
+        loop {
+            let (towards, bytes) = link.receive()?;
+            if memchr::memmem::find(&bytes, b"</CompleteMultipartUpload>").is_some() {
+                return link
+                    .send(Towards::Client, b"HTTP/1.1 400 No\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+            }
+            link.send(towards, &bytes)?;
+        }
+    });
+    for is_loaded in [false, true] {
+        let lake = Lake::on(&SERVER);
+        let (sink, g) = lake.claim().await;
+        assert_eq!(write(&sink, &g, 1, at("1", rows([1]))).await, committed(1, 0));
+        if is_loaded {
+            lake.delete_file(1);
+        }
+        assert_eq!(lake.open_through(&proxy).claim(&grant("f", 2, 2)).await, claimed(1, Some("1")));
+    }
+}

@@ -52,7 +52,7 @@ connector_enum! {
         /// Write rows to a table in MySQL or MariaDB. The position is stored in the same transaction.
         #[serde(rename = "mysql")]
         MySql(MySqlSink),
-        /// Write Parquet files to Amazon S3 or a compatible store. The position is stored in each file.
+        /// Write Parquet files to Amazon S3 or a compatible store. The position is committed with each file.
         S3(S3Sink),
         /// Send the records to a URL in POST requests. Delivery is at least once if the feed can resume.
         Http(HttpSink),

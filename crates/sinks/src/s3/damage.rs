@@ -1,0 +1,48 @@
+//! Reports objects that someone else has removed.
+
+use tenure_core::{
+    flow::{
+        Reason,
+        broker::BrokerLoss,
+        files::{FileCommit, StagedFile},
+        gap::GapEvent,
+        reason::Code,
+    },
+    grant::Grant,
+};
+use tracing::warn;
+
+use super::handle::FlowFiles;
+
+impl FlowFiles {
+    /// Reports that neither the `file` of a committed `state` nor its upload exists.
+    pub(super) fn report_missing(&self, grant: &Grant, state: &FileCommit, file: &StagedFile) {
+        let remedy = file.follows.as_deref().filter(|position| !position.is_empty());
+        let remedy =
+            remedy.map(|position| format!(", and `tenure flow seek` to position {position:?} reads them again"));
+        let why = format!(
+            "the file was committed, but neither it nor its upload exists; unless the file was loaded or has expired, \
+             the store has discarded the upload and its records are missing{}",
+            remedy.unwrap_or_default()
+        );
+        let notice = self.hub.store.error(Code::Notice, &file.name, why);
+        let (position_before, position_after) = (file.follows.clone(), state.position.clone());
+        let loss = BrokerLoss { detail: notice.detail.clone(), count: None, position_before, position_after };
+        self.hub.ledger.record(grant, GapEvent::Lost { seq: state.seq, at: self.hub.world.now(), loss });
+        self.notify(notice);
+    }
+
+    /// Reports that the state object was deleted, and has been restored from `source`.
+    pub(super) fn report_restored_state(&self, source: &str) {
+        let why = format!(
+            "the flow's state was deleted, and has been restored from {source}; keep loaders and expiry rules away \
+             from `_tenure/`, or records can be stored twice"
+        );
+        self.notify(self.hub.store.error(Code::Notice, &self.log().state_name(), why));
+    }
+
+    fn notify(&self, notice: Reason) {
+        warn!(flow = %self.log().flow, reason = %notice, "an object of the flow is missing in S3; the flow continues");
+        *self.notice.lock() = Some(notice);
+    }
+}
