@@ -70,7 +70,7 @@ fn conditions_work_on_enclosing_messages_and_on_text_formats() {
     let each = "{\"k\":1.0,\"all\":[{\"v\":\"x\"}]}\n{\"all\":[{\"k\":1,\"v\":\"y\"}]}";
     for (codec, pointer, feed) in [
         (json!({ "ndjson": { "each": "/all" } }), "^/k", each),
-        (json!({ "csv": {} }), "/k", "k,v\n1,x\n2,y"),
+        (json!({ "csv": { "header": true } }), "/k", "k,v\n1,x\n2,y"),
         (json!({ "regex": { "pattern": "(?P<k>[0-9]) (?P<v>[a-z])" } }), "/k", "1 x\n2 y"),
     ] {
         let spec = routed(&codec, &tables(pointer));

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use tenure_core::flow::spec::{Route, Sink};
+use tenure_core::flow::spec::Sink;
 
 use super::{Cell, Row, text::object};
 
@@ -92,12 +92,12 @@ impl Routing {
         }
         let labels: Box<[Box<str>]> = sink.columns().map(|column| column.label().into()).collect();
         let mut end = 0;
-        let table = |(index, route): (usize, Route<'_>)| {
+        let tables = sink.routes().enumerate().map(|(index, route)| {
             let start = end;
             end += route.columns().count();
             RoutedTable { name: route.table.name.into(), range: CellRange { start, end, flag: labels.len() + index } }
-        };
-        Some(Routing { tables: sink.routes().enumerate().map(table).collect(), labels })
+        });
+        Some(Routing { tables: tables.collect(), labels })
     }
 
     /// Iterates over the tables that a row goes to.

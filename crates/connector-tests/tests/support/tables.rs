@@ -8,7 +8,7 @@ use tenure_codec::{
     decoder::{Decoder, Replayer},
     record::Batch,
 };
-use tenure_core::flow::Spec;
+use tenure_core::flow::{Reason, Spec, reason::Code};
 use tenure_pipeline::sink::{Written, archive::RejectedOrder};
 
 use super::{
@@ -134,10 +134,10 @@ pub(crate) async fn a_record_is_stored_in_each_table_that_it_matches(database: &
 
 pub(crate) async fn a_record_that_one_table_rejects_is_in_no_table_until_it_is_replayed(database: &impl Tables) {
     let with = |settings| {
-        let entries = [plain(&["before"]), vec![table("keyed", &["n", "id"], settings)], plain(&["after"])];
+        let entries = [plain(&["head"]), vec![table("keyed", &["n", "id"], settings)], plain(&["tail"])];
         routed(database, "f", &entries.concat())
     };
-    let (flow, tables) = (with(json!({ "key": ["id"] })), ["before", "keyed", "after"]);
+    let (flow, tables) = (with(json!({ "key": ["id"] })), ["head", "keyed", "tail"]);
     let (sink, f) = first_claim(open(&sinks("a/1"), &flow)).await;
     // The server rejects the second record, and the sink itself rejects the third.
     let ids = [json!(1), json!(1), Value::Null, json!(4)];
@@ -145,7 +145,7 @@ pub(crate) async fn a_record_that_one_table_rejects_is_in_no_table_until_it_is_r
     assert_eq!(write(&sink, &f, 1, decoded(&flow, records)).await, committed(2, 2));
     assert_eq!(database.numbers_in(tables), ["1 4"; 3]);
     let kept = rejected(&sink, "f", RejectedOrder::OldestFirst).await;
-    assert_eq!(texts(&kept)[0], r#"{"before.n":2,"keyed.id":1,"keyed.n":2,"after.n":2}"#);
+    assert_eq!(texts(&kept)[0], r#"{"head.n":2,"keyed.id":1,"keyed.n":2,"tail.n":2}"#);
     assert!(kept.len() == 2 && kept.iter().all(|it| it.record.error.contains(" keyed: ")), "{kept:?}");
 
     let flow = with(json!({ "key": ["id"], "on_conflict": "update" }));
@@ -170,6 +170,11 @@ pub(crate) async fn a_former_holder_writes_to_no_table(database: &impl Tables) {
     assert_eq!(database.numbers_in(["a", "b"]), ["1 2 3"; 2]);
 }
 
+#[track_caller]
+fn assert_names_t(reason: &Reason) {
+    assert!(reason.code == Code::SinkRefuses && reason.detail.split([' ', ':']).any(|word| word == "t"), "{reason}");
+}
+
 pub(crate) async fn an_unusable_table_stops_its_flow_but_no_other(database: &impl Tables) {
     let node = sinks("a/1");
     let flows = [("f", ["a", "t"]), ("g", ["a", "b"])].map(|(id, tables)| routed(database, id, &plain(&tables)));
@@ -180,10 +185,10 @@ pub(crate) async fn an_unusable_table_stops_its_flow_but_no_other(database: &imp
     let writes =
         [write(&broken, &f, 1, at("1", numbered(&flows[0], [1]))), write(&other, &g, 1, numbered(&flows[1], [2]))];
     let [failed, stored]: [Written; 2] = join_all(writes).await.try_into().unwrap();
-    assert_refuses(&failure(failed), "t");
+    assert_names_t(&failure(failed));
     assert_eq!((stored, database.numbers_in(["a", "b"])), (committed(1, 0), ["2", "2"].map(String::from)));
 
-    assert_refuses(&claim_failure(&open(&sinks("b/1"), &flows[0]), 2).await, "t");
+    assert_names_t(&claim_failure(&open(&sinks("b/1"), &flows[0]), 2).await);
     assert_eq!(token_in(database, &node).await, Some(f.token));
 }
 

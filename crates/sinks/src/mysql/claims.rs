@@ -193,7 +193,8 @@ async fn prepare_tables(pool: &Pool, claims: &mut Vec<Claim>) -> Result<(), SqlE
         let result = if result.is_ok() { check_keys(pool, &shape, claims).await } else { result };
         match result {
             Err(error) if error.class != ErrorClass::Unavailable => {
-                fail(pool, claims, &error, |claim| claim.table(&shape).is_some());
+                fail(pool, claims, &error, |claim| claim.table(&shape).is_some() && claim.tables.len() == 1);
+                fail(pool, claims, &shape.locate(&error), |claim| claim.table(&shape).is_some());
             }
             result => result?,
         }

@@ -128,6 +128,11 @@ impl Shape {
         }
     }
 
+    /// Adds the table's name to an error, for a flow with several tables. The server's messages often lack it.
+    pub(super) fn locate(&self, error: &SqlError) -> SqlError {
+        SqlError { message: format!("table {}: {}", self.table, error.message), ..*error }
+    }
+
     /// Creates the table if it is missing, and checks that the flow can write to it.
     pub(super) async fn prepare(&self, pool: &Pool) -> Result<(), SqlError> {
         ensure(pool, &self.table, &self.definitions).await?;

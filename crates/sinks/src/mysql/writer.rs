@@ -89,6 +89,11 @@ async fn execute(pool: &Pool, work: Work<Load>, probe_nonce: Nonce) -> Result<Wo
                 reason: pool.locked_reason(&shape.target),
             }
         }
+        Abort::Statement(Some(shape), error)
+            if error.class == ErrorClass::Refused && members.iter().any(|it| it.submission.load.has_routes()) =>
+        {
+            failure(pool, Some(&shape), &shape.locate(&error))
+        }
         Abort::Statement(shape, error) => failure(pool, shape.as_deref(), &error),
         Abort::AllRejected(ticket, error) => {
             WorkResult::Rejected(RowRejection { error, target: None, row: Some((ticket, 0)), fault: Fault::Flow })

@@ -6,7 +6,7 @@ use indexmap::IndexMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Conflicts, OnConflict, Route, Table};
+use super::{Conflicts, OnConflict, Table, TableRoute};
 use crate::{
     flow::spec::{Column, Values, is_default},
     sharing::Shared,
@@ -68,8 +68,8 @@ pub struct ListedCollection {
 
 impl ListedTable {
     /// `empty_as_null` is the sink's setting, which applies to all of its tables.
-    pub(super) fn route(&self, empty_as_null: bool) -> Route<'_> {
-        Route {
+    pub(super) fn route(&self, empty_as_null: bool) -> TableRoute<'_> {
+        TableRoute {
             table: Table {
                 name: &self.table,
                 columns: &self.columns,
@@ -82,8 +82,8 @@ impl ListedTable {
 }
 
 impl ListedCollection {
-    pub(super) fn route(&self) -> Route<'_> {
-        Route {
+    pub(super) fn route(&self) -> TableRoute<'_> {
+        TableRoute {
             table: Table { name: &self.collection, columns: &self.fields, empty_as_null: true },
             conditions: &self.only,
             conflicts: Conflicts { on_conflict: self.on_conflict, key: &self.key, newer_by: self.newer_by.as_deref() },

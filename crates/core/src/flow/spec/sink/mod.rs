@@ -21,7 +21,7 @@ pub use self::{
     mongodb::{FieldType, MongoDbSink},
     mysql::MySqlSink,
     postgres::{CommitLayout, Postgres},
-    routes::{MAX_ROUTES, Route, RowColumn},
+    routes::{MAX_ROUTES, RowColumn, TableRoute},
     s3::{FilePartition, ParquetType, S3Encryption, S3Location, S3Sink},
     serve::Serve,
     settings::{MAX_LINGER_PERIOD, PositionStore, SinkCapabilities, SinkSettings},

@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Conflicts, Database, ListedCollection, OnConflict, Route, Sink, SinkCapabilities, SinkSettings, Table,
+    Conflicts, Database, ListedCollection, OnConflict, Sink, SinkCapabilities, SinkSettings, Table, TableRoute,
     table::FENCE_ROW_REASON,
 };
 use crate::{
@@ -123,7 +123,7 @@ impl SinkSettings for MongoDbSink {
         Some(Table { name: &self.collection, columns: &self.fields, empty_as_null: true })
     }
 
-    fn route(&self, index: usize) -> Option<Route<'_>> {
+    fn route(&self, index: usize) -> Option<TableRoute<'_>> {
         self.collections.get(index).map(ListedCollection::route)
     }
 

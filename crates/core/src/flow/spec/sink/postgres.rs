@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Conflicts, Database, ListedTable, OnConflict, Route, Sink, SinkCapabilities, SinkSettings, Table,
+    Conflicts, Database, ListedTable, OnConflict, Sink, SinkCapabilities, SinkSettings, Table, TableRoute,
     table::{FENCE_ROW_REASON, TableNaming},
 };
 use crate::{
@@ -131,7 +131,7 @@ impl SinkSettings for Postgres {
         Some(Table { name: &self.table, columns: &self.columns, empty_as_null: self.empty_as_null })
     }
 
-    fn route(&self, index: usize) -> Option<Route<'_>> {
+    fn route(&self, index: usize) -> Option<TableRoute<'_>> {
         Some(self.tables.get(index)?.route(self.empty_as_null))
     }
 

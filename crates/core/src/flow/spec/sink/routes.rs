@@ -16,7 +16,7 @@ static ENTIRE_RECORD: Column = Column::At(String::new());
 
 /// One entry of a sink's `tables` or `collections`.
 #[derive(Clone, Copy, Debug)]
-pub struct Route<'s> {
+pub struct TableRoute<'s> {
     /// The table that gets the matching records.
     pub table: Table<'s>,
     /// The entry's `where`.
@@ -45,7 +45,7 @@ impl RowColumn<'_> {
     }
 }
 
-impl<'s> Route<'s> {
+impl<'s> TableRoute<'s> {
     /// Iterates over the table's columns, of which there is at least one.
     pub fn columns(self) -> impl Iterator<Item = RowColumn<'s>> {
         let Table { name: table, columns, empty_as_null } = self.table;
@@ -61,7 +61,7 @@ impl<'s> Route<'s> {
 
 impl Sink {
     /// Iterates over the entries of `tables` or `collections`. A sink with a single `table` has none.
-    pub fn routes(&self) -> impl Iterator<Item = Route<'_>> {
+    pub fn routes(&self) -> impl Iterator<Item = TableRoute<'_>> {
         (0..).map_while(|index| self.settings().route(index))
     }
 
@@ -81,7 +81,7 @@ impl Sink {
         let own = self.table().into_iter().flat_map(|Table { columns, empty_as_null, .. }| {
             columns.iter().map(move |(name, column)| RowColumn { table: None, name, column, empty_as_null })
         });
-        own.chain(self.routes().flat_map(Route::columns))
+        own.chain(self.routes().flat_map(TableRoute::columns))
     }
 
     /// Returns the sink's word for a table, which is also the key of that setting.
@@ -149,7 +149,7 @@ impl Sink {
     }
 }
 
-fn check_conditions(route: Route<'_>, path: &str, document: &Document, problems: &mut ProblemList) {
+fn check_conditions(route: TableRoute<'_>, path: &str, document: &Document, problems: &mut ProblemList) {
     if route.conditions.len() > MAX_WHERE_CONDITIONS {
         return problems.add(path, format!("has more than {MAX_WHERE_CONDITIONS} conditions"));
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use indexmap::IndexMap;
 
-use super::{Conflicts, Database, OnConflict, Route, Sink, Table};
+use super::{Conflicts, Database, OnConflict, Sink, Table, TableRoute};
 use crate::{
     flow::spec::{Column, Document, MAX_COLUMNS, ProblemList, Secret, Span},
     sharing::Shared,
@@ -53,7 +53,7 @@ pub trait SinkSettings {
     }
 
     /// Returns the entry of `tables` or `collections` at `index`.
-    fn route(&self, _index: usize) -> Option<Route<'_>> {
+    fn route(&self, _index: usize) -> Option<TableRoute<'_>> {
         None
     }
 
