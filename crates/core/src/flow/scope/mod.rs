@@ -10,6 +10,8 @@
 mod switch;
 mod tables;
 mod update;
+#[cfg(test)]
+mod update_tests;
 
 pub use self::{
     switch::{FormerPosition, MAX_FORMER_POSITIONS, ScopeSwitch, Switched},

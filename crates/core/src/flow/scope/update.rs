@@ -4,7 +4,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{MAX_FORMER_POSITIONS, MQTT_FIELD, TABLE_SEPARATOR, joined, scope_of, split, tables_in};
+use super::{
+    MAX_FORMER_POSITIONS, MQTT_FIELD, TABLE_SEPARATOR, joined, overlap, remainder, scope_of, split, tables_in,
+};
 use crate::{
     flow::{
         Document,
@@ -147,7 +149,14 @@ impl PositionChange {
                 PositionEffect::MayStartAgain
             }
             _ if is_carried => PositionEffect::Kept,
-            Likeness::Respelled => PositionEffect::Kept,
+            Likeness::Respelled => {
+                if history.has_run_in_an_added_table(old, new) {
+                    let cause = "the flow has run in an added table before, and that table gets the records after the \
+                        current position even if it already has them";
+                    causes.push(cause.into());
+                }
+                PositionEffect::Kept
+            }
             Likeness::Unsure if is_database_unsure => PositionEffect::MayStartAgain,
             Likeness::Unsure => {
                 causes.push("the flow keeps its position if both names are the same table".into());
@@ -217,6 +226,18 @@ impl ScopeHistory {
             self.left.retain(|it| *it != from && *it != to);
             self.left.insert(0, from);
             self.left.truncate(MAX_FORMER_POSITIONS);
+        } else if let (from, to) = (scope_of(old), scope_of(new))
+            && change.has_new_scope
+            && overlap(&from, &to)
+        {
+            // The sink remembers the position in a table that is removed from the list.
+            let removed = remainder(&from, &to).map(|scope| place_of_database(old) + &scope);
+            self.left.retain(|it| Some(it) != removed.as_ref());
+            self.left.splice(..0, removed);
+            self.left.truncate(MAX_FORMER_POSITIONS);
+            // If the list changes again before the next claim, the stored scope may have no table of the last list.
+            self.carried.insert(0, from);
+            self.carried.truncate(MAX_FORMER_POSITIONS);
         }
         self.left_before_reset.retain(|it| self.left.contains(it));
         // The flow may not have claimed its fence since an earlier change, so the sink may have any of these scopes.
@@ -237,6 +258,13 @@ impl ScopeHistory {
             };
         }
         self
+    }
+
+    fn has_run_in_an_added_table(&self, old: &Document, new: &Document) -> bool {
+        let (database, from, to) = (place_of_database(new), scope_of(old), scope_of(new));
+        let added = remainder(&to, &from).filter(|_| overlap(&from, &to));
+        let mut earlier = self.left.iter().filter_map(|place| place.strip_prefix(database.as_str()));
+        added.is_some_and(|added| earlier.any(|scope| overlap(scope, &added)))
     }
 
     /// Returns the entry of `left` that is most like the sink and scope of `document`, unless all of them differ.

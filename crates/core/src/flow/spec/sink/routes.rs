@@ -107,7 +107,10 @@ impl Sink {
         for (index, route) in self.routes().enumerate() {
             let (entry, name) = (format!("{list}.{index}"), route.table.name);
             let ignores_case = matches!(self, Sink::Sqlite(_) | Sink::MySql(_));
-            let is_same = |other: &str| other == name || ignores_case && other.eq_ignore_ascii_case(name);
+            let is_same = |other: &str| {
+                let [name, other] = [name, other].map(|it| it.strip_prefix("public.").unwrap_or(it));
+                other == name || ignores_case && other.eq_ignore_ascii_case(name)
+            };
             if self.table_names().take(index).any(is_same) {
                 let fix = "use one entry, and list the accepted values in its `where`";
                 problems.add(format!("{entry}.{noun}"), format!("{name:?} is listed twice; {fix}"));
