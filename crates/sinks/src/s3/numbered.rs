@@ -32,13 +32,18 @@ pub(super) async fn claim(
     Ok(None)
 }
 
-/// Creates a batch's file. Returns `commit` if the batch is committed, and otherwise the state that has fenced it.
-pub(super) async fn commit(log: FileLog<'_>, commit: &FileCommit, file: Bytes) -> Result<FileCommit, Reason> {
-    // If files have been deleted, a free number no longer proves that this node still holds the flow.
+/// Returns the state that makes a batch pointless, if there is one: `commit` itself if an earlier attempt has succeeded,
+/// or else a later state. Call this before writing any object of the batch. If files have been deleted, a free number no
+/// longer proves that this node holds the flow.
+pub(super) async fn later_state(log: FileLog<'_>, commit: &FileCommit) -> Result<Option<FileCommit>, Reason> {
     let later = log.state().await?.filter(|(state, _)| state.file >= commit.file || state.version != FenceInFiles);
-    if let Some((later, _)) = later {
-        return Ok(log.footer(&log.name(commit.file), commit.file).await?.filter(|it| it == commit).unwrap_or(later));
-    }
+    let Some((later, _)) = later else { return Ok(None) };
+    let footer = log.footer(&log.name(commit.file), commit.file).await?;
+    Ok(Some(footer.filter(|footer| footer == commit).unwrap_or(later)))
+}
+
+/// Creates a batch's file, and returns the footer of the file that has its number afterwards.
+pub(super) async fn commit(log: FileLog<'_>, commit: &FileCommit, file: Bytes) -> Result<FileCommit, Reason> {
     let found = log.create(commit, file).await?;
     if found == *commit {
         save_copy(log, commit).await;

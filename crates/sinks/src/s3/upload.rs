@@ -17,6 +17,7 @@ use super::{
     claim::{MAX_STATE_ATTEMPTS, keeps_changing},
     file::Schema,
     handle::{FlowFiles, HeldState},
+    log::FileLog,
     numbered, rejected,
     store::ObjectVersion,
 };
@@ -70,18 +71,21 @@ impl Upload {
     /// succeed.
     pub(super) async fn send(&mut self, flow: &FlowFiles, held: &mut HeldState) -> Result<Written, Reason> {
         let log = flow.log();
-        while let Some((name, records)) = self.rejected.last() {
-            log.store.create(&log.own(name), records.clone()).await?;
-            self.rejected.pop();
-        }
         if self.commit.version == FileFormat::FenceInFiles {
-            let found = numbered::commit(log, &self.commit, self.file.clone().expect("every batch has a file")).await?;
+            let found = match numbered::later_state(log, &self.commit).await? {
+                Some(later) => later,
+                None => {
+                    self.send_rejected(log).await?;
+                    numbered::commit(log, &self.commit, self.file.clone().expect("every batch has a file")).await?
+                }
+            };
             if found != self.commit {
                 return Ok(Written::Fenced { by: found.token });
             }
             held.state = found;
             return Ok(self.result.clone());
         }
+        self.send_rejected(log).await?;
         // Each attempt stages the file again, because the store may have discarded the upload during a long outage.
         let mut commit = self.commit.clone();
         for _ in 0..MAX_STATE_ATTEMPTS {
@@ -108,6 +112,14 @@ impl Upload {
             }
         }
         Err(keeps_changing(log))
+    }
+
+    async fn send_rejected(&mut self, log: FileLog<'_>) -> Result<(), Reason> {
+        while let Some((name, records)) = self.rejected.last() {
+            log.store.create(&log.own(name), records.clone()).await?;
+            self.rejected.pop();
+        }
+        Ok(())
     }
 
     /// Publishes the file of the committed batch. `stored` is the batch's state, or that of a later claim.

@@ -19,7 +19,7 @@ pub(super) enum HolderStage {
     Adopting(FileCommit),
     /// Creates the file with the second footer.
     Sealing(FileCommit, FileCommit),
-    /// Stores the next batch's rejected record, and stages its file. In version 1, reads the state instead.
+    /// Stores the next batch's rejected record, and stages its file. In version 1, reads the state first.
     Holding(FileCommit),
     Committing(StateWrite),
     /// Reads the state after a commit that did not report success.
@@ -115,11 +115,14 @@ impl FileModel {
         }
         let mut new = held.next_batch(Some(&row.to_string()), true, holder as u64 + 1, 0);
         new.rejected += 1;
+        let is_later = |state: &FileCommit| state.version != new.version || state.file >= new.file;
+        if new.version == FileFormat::FenceInFiles && world.state.as_ref().is_some_and(is_later) {
+            return Some(Stopped);
+        }
         let part = RejectedPart { records: held.rejected..new.rejected, revision: new.revision(), token: new.token };
         world.parts.insert((holder, part.revision), part);
         if new.version == FileFormat::FenceInFiles {
-            let is_later = |state: &FileCommit| state.version != new.version || state.file >= new.file;
-            return Some(if world.state.as_ref().is_some_and(is_later) { Stopped } else { Creating((new, Some(row))) });
+            return Some(Creating((new, Some(row))));
         }
         let upload = format!("{holder}.{row}");
         world.staged.insert(upload.clone(), (new.clone(), Some(row)));
