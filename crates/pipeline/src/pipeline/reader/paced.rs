@@ -36,10 +36,8 @@ pub(in crate::pipeline) struct PacedReader {
     acknowledges: bool,
     /// Present if the source delivers messages.
     messages: Option<Box<MessageProgress>>,
-    /// Present for an HTTP source, which may make many requests during one run of the flow.
-    requests: Option<Box<Requests>>,
-    /// Present if the source can be opened again before its records are committed.
-    reopener: Option<Box<Reopener>>,
+    /// Present if the source may be opened many times during one run of the flow.
+    openings: Option<Box<Openings>>,
     /// Present while reading waits for the write in flight. The timer limits that wait.
     pause: Option<BoxFuture<'static, ()>>,
     /// See [`ReaderState::is_catching_up`].
@@ -48,16 +46,24 @@ pub(in crate::pipeline) struct PacedReader {
     read_bytes: u32,
 }
 
+/// The parts that only some flows need. They share a box, because a node has thousands of readers.
+struct Openings {
+    /// Present for an HTTP source.
+    requests: Option<Requests>,
+    /// Present if the source can be opened again before its records are committed.
+    reopener: Option<Reopener>,
+}
+
 impl PacedReader {
     pub(in crate::pipeline) fn new(parts: &Parts, started: &Start, next: NextRequest) -> PacedReader {
         let requests = parts.spec.source.capabilities().repeats_requests.then(|| Requests::new(started.clone(), next));
+        let reopener = Reopener::of(parts, started);
         PacedReader {
             connection: Connection::new(&parts.spec),
             ahead: EntryQueue::default(),
             acknowledges: parts.spec.source.capabilities().acknowledges,
             messages: None,
-            requests,
-            reopener: Reopener::of(parts, started),
+            openings: (requests.is_some() || reopener.is_some()).then(|| Box::new(Openings { requests, reopener })),
             pause: None,
             is_catching_up: false,
             read_bytes: 0,
@@ -68,7 +74,7 @@ impl PacedReader {
     pub(in crate::pipeline) fn read_from(&mut self, mut source: Box<dyn Source>, writer: &mut Writer, parts: &Parts) {
         writer.intake.secrets = source.secrets();
         self.messages = MessageProgress::of(&mut *source, parts);
-        self.reopener.iter_mut().for_each(|reopener| reopener.opened(writer, parts));
+        self.reopener().into_iter().for_each(|reopener| reopener.opened(writer, parts));
         writer.intake.decode(&self.connection.open(source), parts);
     }
 
@@ -88,7 +94,10 @@ impl PacedReader {
         source.take_report().add_to(&parts.gauge);
         let result = ready!(polled);
         if result.is_err() {
-            self.requests.iter_mut().for_each(|requests| requests.ended(source.ending(), parts));
+            self.openings
+                .iter_mut()
+                .flat_map(|it| &mut it.requests)
+                .for_each(|requests| requests.ended(source.ending(), parts));
             inlet.reject_unfinished();
         }
         Poll::Ready(result)
@@ -128,7 +137,11 @@ impl PacedReader {
     }
 
     fn is_response_complete(&self) -> bool {
-        self.requests.as_ref().is_some_and(|requests| requests.is_complete)
+        self.openings.iter().flat_map(|it| &it.requests).any(|requests| requests.is_complete)
+    }
+
+    fn reopener(&mut self) -> Option<&mut Reopener> {
+        self.openings.as_mut()?.reopener.as_mut()
     }
 }
 
@@ -158,18 +171,20 @@ impl FeedReader for PacedReader {
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>, writer: &mut Writer, parts: &Parts) -> Poll<Result<(), Reason>> {
-        let Some(reopener) = &mut self.reopener else { return self.poll_source(cx, &mut writer.intake, parts) };
+        let Some(Openings { requests, reopener: Some(reopener) }) = self.openings.as_deref_mut() else {
+            return self.poll_source(cx, &mut writer.intake, parts);
+        };
         if !reopener.is_active() {
             if let Err(reason) = ready!(self.poll_source(cx, &mut writer.intake, parts)) {
                 self.close(&mut writer.intake, parts);
-                self.reopener.iter_mut().for_each(|reopener| reopener.begin(reason.clone()));
+                self.reopener().into_iter().for_each(|reopener| reopener.begin(reason.clone()));
             }
             return Poll::Ready(Ok(()));
         }
         if self.connection.poll_close(cx).is_pending() || !self.ahead.is_empty() {
             return Poll::Pending;
         }
-        let source = ready!(reopener.poll(cx, self.requests.as_deref_mut(), writer, parts));
+        let source = ready!(reopener.poll(cx, requests.as_mut(), writer, parts));
         if source.is_err() && !self.is_response_complete() {
             parts.enter(PipelinePhase::Stopping);
         }
@@ -210,7 +225,7 @@ impl FeedReader for PacedReader {
     fn stop(&mut self, Writer { intake, .. }: &mut Writer, parts: &Parts) {
         if self.connection.is_open() {
             self.close(intake, parts);
-        } else if !self.reopener.as_mut().is_some_and(|reopener| reopener.cancel()) {
+        } else if !self.reopener().is_some_and(Reopener::cancel) {
             return;
         }
         if !self.is_response_complete() {
@@ -235,7 +250,7 @@ impl FeedReader for PacedReader {
     }
 
     async fn finish(&mut self, mut exit: Exit, writer: &mut Writer, parts: &Parts) -> Option<Exit> {
-        if let Some(requests) = &mut self.requests {
+        if let Some(requests) = self.openings.as_mut().and_then(|it| it.requests.as_mut()) {
             exit = match requests.send_next(exit, self.connection.splitter.head(), writer, parts).await {
                 Err(exit) => exit,
                 Ok(source) => {
@@ -245,7 +260,7 @@ impl FeedReader for PacedReader {
             };
         }
         self.connection.source = None;
-        writer.finish(self.requests.take().map(|requests| requests.next), parts).await;
+        writer.finish(self.openings.take().and_then(|it| Some(it.requests?.next)), parts).await;
         if exit == Exit::Finished {
             Writer::count_left_rejected(parts).await;
         }

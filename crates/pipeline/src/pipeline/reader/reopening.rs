@@ -51,14 +51,14 @@ enum Step {
 
 impl Reopener {
     /// Returns `None` unless the flow writes files, and its source can be opened at any position that it has read.
-    pub(super) fn of(Parts { spec, sink, grant, .. }: &Parts, started: &Start) -> Option<Box<Reopener>> {
+    pub(super) fn of(Parts { spec, sink, grant, .. }: &Parts, started: &Start) -> Option<Reopener> {
         let source = spec.source.capabilities();
         let applies = sink.pacing().file_period().is_some()
             && sends_position(spec)
             && !(source.keeps_position || source.acknowledges || source.is_pushed);
         applies.then(|| {
             let rng = Rng::from_seed(grant.holder.0 as u64).fork(spec.id.as_str());
-            Box::new(Reopener { current: started.clone(), failures: 0, rng, step: None })
+            Reopener { current: started.clone(), failures: 0, rng, step: None }
         })
     }
 

@@ -39,8 +39,8 @@ pub(super) enum ResponseEnd {
 }
 
 impl Requests {
-    pub(super) fn new(current: Start, next: NextRequest) -> Box<Requests> {
-        Box::new(Requests { current, is_complete: false, next })
+    pub(super) fn new(current: Start, next: NextRequest) -> Requests {
+        Requests { current, is_complete: false, next }
     }
 
     /// Notes how the current response has ended.
