@@ -97,7 +97,8 @@ impl Minio {
         let downloads =
             String::from_iter(self.keys(bucket).into_iter().filter(|key| key.ends_with(".parquet")).map(download));
         let options = ["--fail-early", "--create-dirs", "--config", "-"];
-        tool::run(curl().current_dir(dir.path()).args(options), &downloads).expect("the bucket has Parquet files");
+        tool::run(curl().current_dir(dir.path()).args(options), &downloads)
+            .unwrap_or_else(|error| panic!("cannot download the Parquet files among {:?}: {error}", self.keys(bucket)));
         duckdb(dir.path(), sql)
     }
 
