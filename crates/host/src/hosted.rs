@@ -305,7 +305,7 @@ impl Startup<'_> {
         }
         let oldest = watch::Sender::new(None);
         let running = builder.start(|context| self.connectors(context, holder, oldest.subscribe()));
-        let oldest = follow_oldest_release(running.known_nodes(), oldest);
+        let oldest = follow_oldest_release(control.clone(), running.known_nodes(), oldest);
         critical_task::spawn(control, "the watch on the oldest release", oldest);
         settings.archives.connect(running.connectors().clone());
         settings.parcels.connect(running.parcel_receiver());

@@ -3,17 +3,24 @@
 use std::sync::Arc;
 
 use tenure_codec::record::Cell;
-use tenure_core::flow::{
-    Reason, Spec,
-    spec::{Column, Database, DatabaseAddress},
+use tenure_core::{
+    flow::{
+        Reason, Spec,
+        spec::{Column, Database, DatabaseAddress},
+    },
+    release::Release,
 };
 use tenure_pipeline::{
     sink::{FlowSink, Hub},
     world::World,
 };
 use tenure_system::secret;
+use tokio::sync::watch;
 
-use crate::{budget::Budgets, registry::OldestRelease, rejections::RejectionStreaks};
+use crate::{budget::Budgets, rejections::RejectionStreaks};
+
+/// The oldest release among the cluster's live nodes, once it is known.
+pub type OldestRelease = watch::Receiver<Option<Release>>;
 
 /// One kind of database.
 pub(crate) trait DatabaseKind: Sync {

@@ -29,7 +29,6 @@ use tenure_pipeline::{
 use tenure_system::access::FlowAccess;
 use tokio::{runtime::Handle, sync::watch};
 
-pub use crate::http::BodyFileSettings;
 use crate::{
     blocking::BlockingPool,
     budget::Budgets,
@@ -41,13 +40,11 @@ use crate::{
     serve::ServeSink,
     stdout::StdoutHub,
 };
+pub use crate::{database::OldestRelease, http::BodyFileSettings};
 
 /// Timeout for reading a sink's address from its files before a fence query. The timeout is short because fence queries
 /// can be frequent: a node that cannot confirm its session repeats them every second.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(2500);
-
-/// The oldest release among the cluster's live nodes, once it is known.
-pub type OldestRelease = watch::Receiver<Option<Release>>;
 
 /// The sinks of one node.
 pub struct Sinks(Arc<Registry>);

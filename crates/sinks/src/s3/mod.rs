@@ -51,9 +51,8 @@ use self::{
 };
 use crate::{
     convert::round::with_rounded,
-    database::{DatabaseHub, DatabaseKind, HubSettings},
+    database::{DatabaseHub, DatabaseKind, HubSettings, OldestRelease},
     handle::DatabaseSink,
-    registry::OldestRelease,
     rejections::RejectionStreaks,
 };
 
