@@ -226,6 +226,10 @@ fn s3_sink(server: &Minio, bucket: &str) -> Value {
 }
 
 fn s3_rows(server: &Minio, bucket: &str) -> Vec<(u64, u64)> {
+    // A flow has no file until it has stored a row.
+    if !server.keys(bucket).iter().any(|key| key.ends_with(".parquet")) {
+        return Vec::new();
+    }
     parse_rows(&server.query(bucket, "SELECT feed, seq FROM 'trades/*/*.parquet'"))
 }
 
