@@ -8,7 +8,8 @@ use tenure_codec::{
     record::{Batch, Cell},
     timestamp::timestamp,
 };
-use tenure_core::flow::Document;
+use tenure_core::flow::{Document, reason::Code};
+use tenure_pipeline::sink::Written;
 use tenure_verify::{
     databases::OpenSink,
     moment::judge,
@@ -87,11 +88,10 @@ pub(crate) async fn values_are_stored_as_the_manual_says(database: &dyn Database
     };
     let (sink, g) = first_claim(open(&sinks("a/1"), &spec("f", database.sink(columns)))).await;
     let written = write(&sink, &g, 1, Batch { rows: (0..cases.len()).map(row).collect(), ..Batch::default() }).await;
-    assert!(
-        matches!(written, tenure_pipeline::sink::Written::Committed { .. }) && sink.warning().is_none(),
-        "{written:?} {:?}",
-        sink.warning()
-    );
+    assert!(matches!(written, Written::Committed { .. }), "{written:?}");
+    // PostgreSQL accepts the ambiguous date, and reports how it has read it.
+    let warning = sink.warning().filter(|it| it.code != Code::Notice || !it.detail.contains("05/01/2026"));
+    assert_eq!(warning, None);
 
     let selected = Vec::from_iter(["n"].into_iter().chain(names.iter().map(String::as_str)));
     let stored = BTreeMap::from_iter(database.select(&selected).into_iter().map(|row| (row[0].clone(), row)));
