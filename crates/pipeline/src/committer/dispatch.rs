@@ -11,6 +11,7 @@ use super::{
     deadline::Deadlines,
     entry::{Entry, Round},
 };
+use crate::sink::Written;
 
 impl<P: Payload> Committer<P> {
     pub(super) fn dispatch(&mut self, now: Moment, out: &mut Vec<Effect<P>>) {
@@ -100,9 +101,11 @@ impl<P: Payload> Committer<P> {
     }
 
     pub(super) fn start(&mut self, round: Round, mut entries: Group<P>, out: &mut Vec<Effect<P>>) {
-        for entry in entries.extract_if(.., |entry| entry.has_too_many_rejected()).collect::<Vec<_>>() {
-            let written = entry.all_rejected_result();
-            self.reply(entry, written, out);
+        let mut reasons = Vec::new();
+        let must_stop = |entry: &mut Entry<P>| entry.check_rejected().map_err(|reason| reasons.push(reason)).is_err();
+        let stopped = Vec::from_iter(entries.extract_if(.., must_stop));
+        for (entry, reason) in stopped.into_iter().zip(reasons) {
+            self.reply(entry, Written::Failed(reason), out);
         }
         if entries.is_empty() {
             return;

@@ -88,6 +88,23 @@ impl<P> Submission<P> {
     }
 }
 
+impl<P: Payload> Submission<P> {
+    /// Fails if the flow must stop instead of committing the batch without the rejected rows. Those are the rows that
+    /// were `known` before the transaction, and those that the transaction has `found`.
+    pub fn check_rejected(&self, known: &[RejectedRow], found: &[RejectedRow]) -> Result<(), Reason> {
+        let (load, rejected) = (&self.load, known.len() + found.len());
+        if load.is_replay() {
+            return Ok(());
+        }
+        if let Some(last) = found.last().or(known.last())
+            && too_many_rejected(load.rejected_before(), load.rows() - rejected, rejected)
+        {
+            return Err(all_rejected_reason(&self.target, load.rejected_before() as usize + rejected, &last.error));
+        }
+        Ok(())
+    }
+}
+
 /// One flow's rows in a transaction or in a probe. A probe is a trial insert that is always rolled back.
 #[derive(Debug)]
 pub struct Member<P> {
@@ -159,17 +176,9 @@ impl<P: Payload> Entry<P> {
         }
     }
 
-    /// Returns true if the batch must not be committed because too many rows were rejected. Committing the batch would
-    /// store no rows in the table, but would still advance the flow's position.
-    pub(super) fn has_too_many_rejected(&self) -> bool {
-        let (load, rejected) = (&self.submission.load, self.rejected_rows.len());
-        too_many_rejected(load.rejected_before(), load.rows() - rejected, rejected) && !load.is_replay()
-    }
-
-    pub(super) fn all_rejected_result(&self) -> Written {
-        let rejected = self.submission.load.rejected_before() as usize + self.rejected_rows.len();
-        let error = self.rejected_rows.last().map_or("", |rejected| &rejected.error);
-        Written::Failed(all_rejected_reason(&self.submission.target, rejected, error))
+    /// See [`Submission::check_rejected`].
+    pub(super) fn check_rejected(&self) -> Result<(), Reason> {
+        self.submission.check_rejected(&self.rejected_rows, &[])
     }
 
     pub(super) fn writes_to(&self, target: &Target) -> bool {

@@ -8,9 +8,7 @@ use std::{
 };
 
 use futures_util::future::join;
-use tenure_pipeline::committer::{
-    Deadlines, Member, Nonce, Payload as _, RejectedRow, Ticket, all_rejected_reason, too_many_rejected,
-};
+use tenure_pipeline::committer::{Deadlines, Member, Nonce, RejectedRow, Ticket};
 
 use super::{
     error::{ErrorClass, NO_SUCH_TABLE, NULL_NOT_ALLOWED, SqlError},
@@ -275,15 +273,7 @@ fn by_table(members: &[Member<Load>]) -> (Vec<Arc<Shape>>, Vec<FlowRows<'_>>) {
 
 /// Records how many rows of a batch are invalid. Fails if the flow must stop instead of skipping them.
 fn note_invalid(Member { submission, rejected_rows, .. }: &Member<Load>, invalid: &[RejectedRow]) -> Result<(), Abort> {
-    let (load, rejected) = (&submission.load, rejected_rows.len() + invalid.len());
-    load.parts[0].own.invalid.store(invalid.len() as u64, Ordering::Relaxed);
-    match invalid.last() {
-        Some(last)
-            if !load.is_replay() && too_many_rejected(load.rejected_before(), load.rows() - rejected, rejected) =>
-        {
-            let reason = all_rejected_reason("the table", load.rejected_before() as usize + rejected, &last.error);
-            Err(Abort::AllRejected(submission.ticket, reason.detail.into()))
-        }
-        _ => Ok(()),
-    }
+    submission.load.parts[0].own.invalid.store(invalid.len() as u64, Ordering::Relaxed);
+    let checked = submission.check_rejected(rejected_rows, invalid);
+    checked.map_err(|reason| Abort::AllRejected(submission.ticket, reason.detail.into()))
 }

@@ -12,10 +12,7 @@ use tenure_core::{
     id::FlowId,
 };
 use tenure_pipeline::{
-    committer::{
-        Fault, Member, Nonce, Payload, RejectedRow, RowRejection, Target, WorkResult, all_rejected_reason,
-        too_many_rejected,
-    },
+    committer::{Fault, Member, Nonce, RejectedRow, RowRejection, Target, WorkResult},
     sink::ClaimError,
 };
 
@@ -43,21 +40,11 @@ pub(super) struct Tables {
     rejected_counts: RejectedCounts,
 }
 
-/// Returns an error if all rows of the batch were rejected and the flow has reached its limit of consecutive
-/// rejections. Committing the batch would only advance the position past rows that are not stored. A replay has no
-/// position, so the limit does not apply to it.
+/// Returns an error if the flow must stop instead of committing the batch without its rejected rows.
 fn check_rejected_limit(member: &Member<Rows>, refused: &[RejectedRow]) -> Option<InsertError> {
-    let load = &member.submission.load;
-    if !load.batch.replayed.is_empty() {
-        return None;
-    }
-    let all = member.rejected_rows.len() + refused.len();
+    let reason = member.submission.check_rejected(&member.rejected_rows, refused).err()?;
     let last = refused.last().or(member.rejected_rows.last())?;
-    too_many_rejected(load.rejected_before(), load.rows() - all, all).then(|| {
-        let rejected =
-            all_rejected_reason(&member.submission.target, load.rejected_before() as usize + all, &last.error);
-        InsertError::Flow(RejectedRow { row: last.row, error: rejected.detail.into() })
-    })
+    Some(InsertError::Flow(RejectedRow { row: last.row, error: reason.detail.into() }))
 }
 
 fn refused(
