@@ -57,7 +57,7 @@ pub(crate) struct DatabaseSink<T> {
 
 impl<T: FlowTable> DatabaseSink<T> {
     pub(crate) fn open(table: T, spec: &Spec, rejections: RejectionStreaks) -> Arc<dyn FlowSink> {
-        let (retries, division) = (Arc::new(Retries::of(spec)), Division::of(spec));
+        let (retries, division) = (Arc::new(Retries::of(spec)), Division::of(spec, &rejections));
         Arc::new(DatabaseSink { table: Arc::new(table), rejections, retries, division })
     }
 }
@@ -79,11 +79,14 @@ impl<T: FlowTable> FlowSink for DatabaseSink<T> {
             let is_replay = !batch.replayed.is_empty();
             let rejected_before = if is_replay { 0 } else { rejections.of(&grant.flow) };
             let (rows, unreadable) = (batch.rows.len() as u64, batch.rejected.len() as u64);
-            let load = NewLoad { batch, rejected_before, retries: Arc::clone(&retries), division };
+            let load = NewLoad { batch, rejected_before, retries: Arc::clone(&retries), division: division.clone() };
             let written = table.write(Permit { grant: &grant, until: until.as_ref() }, seq, load).await;
             retries.end();
             if !is_replay {
                 rejections.note(&grant.flow, &written, rows, unreadable);
+                if matches!(written, Written::Committed { .. }) {
+                    division.committed();
+                }
             }
             written
         })

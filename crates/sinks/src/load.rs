@@ -13,10 +13,11 @@ use tenure_core::{
     flow::{Reason, Spec},
     flow_status::skipped_rows::counts_skipped,
 };
-use tenure_pipeline::committer::{Member, Nonce, Payload, RejectedRow, RowRejection, Target};
+use tenure_pipeline::committer::{Member, Nonce, Payload, RejectedRow, RowRejection, Target, route_rejected_reason};
 
 use crate::{
     own_tables::rejected::{record_of_row, rejected_record},
+    rejections::{RejectionStreaks, RouteStreaks},
     retry::Retries,
     skipped::SkippedRows,
 };
@@ -35,15 +36,22 @@ pub(crate) struct Routes {
     noun: &'static str,
     /// For each table, whether the rows that it skips are counted.
     counts_skipped: Box<[bool]>,
+    streaks: RouteStreaks,
 }
 
 impl Division {
-    pub(crate) fn of(spec: &Spec) -> Division {
+    pub(crate) fn of(spec: &Spec, rejections: &RejectionStreaks) -> Division {
         let Some(routing) = Routing::of(&spec.sink) else {
             return Division::OneTable { counts_skipped: counts_skipped(spec) };
         };
         let counts_skipped = spec.each_table().iter().map(|flow| counts_skipped(flow)).collect();
-        Division::Routes(Arc::new(Routes { routing, noun: spec.sink.table_noun(), counts_skipped }))
+        let streaks = RouteStreaks::new(rejections.clone(), spec.id.clone());
+        Division::Routes(Arc::new(Routes { routing, noun: spec.sink.table_noun(), counts_skipped, streaks }))
+    }
+
+    /// Notes that a batch has been committed, unless it was a replay.
+    pub(crate) fn committed(&self) {
+        self.routes().inspect(|routes| routes.streaks.committed());
     }
 
     fn routes(&self) -> Option<&Routes> {
@@ -52,8 +60,13 @@ impl Division {
 
     /// Adds the name of the table at `index` to an error, if the flow has routes.
     fn locate(&self, index: usize, error: &str) -> Box<str> {
-        let located = |it: &Routes| format!("{} {}: {error}", it.noun, it.routing.tables[index].name).into();
-        self.routes().map_or_else(|| error.into(), located)
+        self.routes().map_or_else(|| error.into(), |it| format!("{}: {error}", it.describe(index)).into())
+    }
+}
+
+impl Routes {
+    fn describe(&self, index: usize) -> String {
+        format!("{} {}", self.noun, self.routing.tables[index].name)
     }
 }
 
@@ -214,6 +227,24 @@ impl<T: OwnLoad> Payload for Load<T> {
 
     fn rejected_before(&self) -> u32 {
         self.rejected_before
+    }
+
+    fn check_routes(&self, rejected: [&[RejectedRow]; 2]) -> Result<(), Reason> {
+        let Some(routes) = self.division.routes() else { return Ok(()) };
+        let (rows, rejected) = (&self.batch.rows, rejected.into_iter().flatten());
+        let rejected_for =
+            |table: usize| rejected.clone().filter(move |it| self.parts[table].cells.includes(rows.row(it.row)));
+        let count = |table: usize| {
+            let (all, rejected) =
+                (rows.iter().filter(|row| self.parts[table].cells.includes(*row)), rejected_for(table));
+            let rejected = rejected.count();
+            (all.count().saturating_sub(rejected), rejected)
+        };
+        let names = routes.routing.tables.iter().map(|table| &*table.name);
+        routes.streaks.attempt(names, rejected.clone().next().is_some(), count).map_err(|(table, count)| {
+            let error = rejected_for(table).next_back().map_or("", |it| &it.error);
+            route_rejected_reason(&routes.describe(table), count, error)
+        })
     }
 
     fn is_replay(&self) -> bool {

@@ -9,7 +9,10 @@ use tenure_codec::{
     record::Batch,
 };
 use tenure_core::flow::{Reason, Spec, reason::Code};
-use tenure_pipeline::sink::{Written, archive::RejectedOrder};
+use tenure_pipeline::{
+    committer::MAX_CONSECUTIVE_REJECTED,
+    sink::{Written, archive::RejectedOrder},
+};
 
 use super::{
     archive::{rejected, replaying, texts},
@@ -29,6 +32,7 @@ macro_rules! tables_contract {
         $crate::contract_tests!(several_tables, $crate::support::tables, $database;
             a_record_is_stored_in_each_table_that_it_matches
             a_record_that_one_table_rejects_is_in_no_table_until_it_is_replayed
+            a_table_that_rejects_all_of_its_records_stops_the_flow
             a_former_holder_writes_to_no_table
             an_unusable_table_stops_its_flow_but_no_other
             the_position_is_kept_while_one_table_remains
@@ -157,6 +161,36 @@ pub(crate) async fn a_record_that_one_table_rejects_is_in_no_table_until_it_is_r
         assert_eq!(write(&sink, &f, seq, replaying(&kept, batch)).await, expected);
         assert_eq!(database.numbers_in(tables), ["1 2 4", "2 4", "1 2 4"]);
     }
+}
+
+pub(crate) async fn a_table_that_rejects_all_of_its_records_stops_the_flow(database: &impl Tables) {
+    let only = |kind| json!({ "where": { "/type": kind } });
+    let flow = routed(database, "f", &[table("t", &["n"], only("good")), table("trades", &["n"], only("trade"))]);
+    let node = sinks("a/1");
+    let (sink, f) = first_claim(open(&node, &flow)).await;
+    let (bad, allowed) = (json!({ "type": "trade", "n": "many" }), MAX_CONSECUTIVE_REJECTED - 1);
+    let beside_a_good_one = |record: &Value, count| {
+        decoded(&flow, std::iter::repeat_n(record.clone(), count).chain([json!({ "type": "good", "n": 1 })]))
+    };
+    let batches = [(&bad, allowed), (&json!({ "type": "trade", "n": 2 }), 1), (&bad, allowed), (&bad, 0)];
+    for (seq, (record, count)) in (1..).zip(batches) {
+        let rejected = if *record == bad { count as u64 } else { 0 };
+        let expected = committed(count as u64 + 1 - rejected, rejected);
+        assert_eq!(write(&sink, &f, seq, beside_a_good_one(record, count)).await, expected);
+    }
+    // The count survives a restart of the flow.
+    let (sink, f) = (open(&node, &flow), grant("f", 2, 1));
+    sink.claim(&f).await.unwrap();
+    let reason = failure(write(&sink, &f, 5, beside_a_good_one(&bad, 1)).await);
+    assert_refuses(&reason, "100 consecutive records for ");
+    assert!(reason.detail.contains(" trades were rejected; last error: "), "{reason}");
+    assert_eq!(database.numbers_in(["t", "trades"]), ["1 1 1 1", "2"]);
+
+    // A table that replaces the failing one starts with its own count.
+    let flow = routed(database, "f", &[table("t", &["n"], only("good")), table("others", &["n"], only("trade"))]);
+    let (sink, f) = (open(&node, &flow), grant("f", 3, 1));
+    sink.claim(&f).await.unwrap();
+    assert_eq!(write(&sink, &f, 5, decoded(&flow, [bad.clone()])).await, committed(0, 1));
 }
 
 pub(crate) async fn a_former_holder_writes_to_no_table(database: &impl Tables) {

@@ -1,6 +1,6 @@
 //! A submitted batch and the state that the committer tracks for it.
 
-use std::{collections::BTreeSet, ops::Range, sync::Arc};
+use std::{collections::BTreeSet, fmt, ops::Range, sync::Arc};
 
 use tenure_core::{
     flow::{Reason, reason::Code},
@@ -43,6 +43,11 @@ pub trait Payload: Send + Sync + 'static {
     /// Returns the number of consecutive rows of this flow that were rejected immediately before this batch.
     fn rejected_before(&self) -> u32 {
         0
+    }
+    /// Fails if one of the flow's tables has had too many consecutive rows rejected. This is called before each attempt
+    /// to commit, with the rows that the attempt leaves out.
+    fn check_routes(&self, _rejected: [&[RejectedRow]; 2]) -> Result<(), Reason> {
+        Ok(())
     }
     /// Returns whether the batch replays rejected records. Such a batch may have any number of rejected rows, because it
     /// does not advance the flow's position.
@@ -101,7 +106,7 @@ impl<P: Payload> Submission<P> {
         {
             return Err(all_rejected_reason(&self.target, load.rejected_before() as usize + rejected, &last.error));
         }
-        Ok(())
+        load.check_routes([known, found])
     }
 }
 
@@ -154,9 +159,17 @@ pub fn too_many_rejected(before: u32, accepted: usize, rejected: usize) -> bool 
 
 /// Builds the reason for a flow that failed because of [`too_many_rejected`].
 pub fn all_rejected_reason(target: &str, rejected: usize, error: &str) -> Reason {
+    stop_reason(format_args!("{target} has rejected {rejected} consecutive records"), error)
+}
+
+/// Like [`all_rejected_reason`], for one of several tables. Another table may have rejected some of its records.
+pub fn route_rejected_reason(table: &str, rejected: usize, error: &str) -> Reason {
+    stop_reason(format_args!("{rejected} consecutive records for {table} were rejected"), error)
+}
+
+fn stop_reason(what: fmt::Arguments<'_>, error: &str) -> Reason {
     let remedy = "the flow will not skip these records; fix the table or the flow's columns";
-    let detail = format!("{target} has rejected {rejected} consecutive records; last error: {error}; {remedy}");
-    Reason::new(Code::SinkRefuses, detail)
+    Reason::new(Code::SinkRefuses, format!("{what}; last error: {error}; {remedy}"))
 }
 
 impl<P: Payload> Entry<P> {

@@ -36,7 +36,7 @@ use std::{
 pub use bisect::{MAX_PROBES, RejectedRow};
 pub use deadline::Deadlines;
 use entry::Entry;
-pub use entry::{Member, Payload, Submission, all_rejected_reason, too_many_rejected};
+pub use entry::{Member, Payload, Submission, all_rejected_reason, route_rejected_reason, too_many_rejected};
 use pace::Pace;
 pub use pace::{MAX_COMMIT_INTERVAL, MIN_COMMIT_INTERVAL, TABLE_ALLOWANCE_PERIOD};
 use tenure_core::{
