@@ -46,15 +46,21 @@ pub(super) fn statement(wanted: &TableSpec, columns: &[&Column], key: &[usize]) 
     let changes = list(&others, ", ", &|cell| {
         format!("{0} = CASE WHEN r.has{cell} THEN {1} ELSE t.{0} END", name(cell), cast(cell))
     });
-    // An insert conflicts only with a row that another transaction has added since this statement began.
+    // An insert conflicts only with a row that another transaction has added since this statement began, or with a NULL
+    // in a key that has `NULLS NOT DISTINCT`.
+    let is_inserted = list(key, " AND ", &|cell| format!("r.k{cell} IS NOT DISTINCT FROM EXCLUDED.{}", name(cell)));
     let late_changes = list(&others, ", ", &|cell| match wanted.table.merges() {
-        true => format!("{0} = coalesce(EXCLUDED.{0}, t.{0})", name(cell)),
+        true => format!(
+            "{0} = CASE WHEN num_nulls(EXCLUDED.{0}) = 0 OR num_nulls(t.{0}) = 1 THEN EXCLUDED.{0} \
+             WHEN (SELECT bool_or(r.has{cell}) FROM tenure_combined r WHERE {is_inserted}) THEN NULL ELSE t.{0} END",
+            name(cell)
+        ),
         false => format!("{0} = EXCLUDED.{0}", name(cell)),
     });
     let is_current = newer_by.map(|cell| format!("WHERE (EXCLUDED.{0} < t.{0}) IS NOT TRUE", name(cell)));
     let (names, values, key_names) = (list(&all, ", ", &name), list(&all, ", ", &cast), list(key, ", ", &name));
-    // A row that has NULL in its key conflicts with no other row, so `alone` gives it a group of its own. The versions
-    // are ranked, because not every type has `max`.
+    // A row that has NULL in its key usually conflicts with no other row, so `alone` gives it a group of its own. The
+    // versions are ranked, because not every type has `max`.
     format!(
         "WITH tenure_given AS (
             SELECT r.*, {key_values}, CASE WHEN num_nulls({key_cells}) > 0 THEN r.at END AS alone, {version} AS version

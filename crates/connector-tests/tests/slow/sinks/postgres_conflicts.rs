@@ -141,3 +141,19 @@ async fn merge_and_newer_by_work_for_an_ordinary_role_on_a_partitioned_table_wit
     assert_eq!(write(&sink, &g, 2, late).await, committed(2, 0));
     assert_eq!(admin.sql("SELECT lower(id), note, stage, tags FROM t"), r#"abc|"y"|shipped|{a}"#);
 }
+
+#[tokio::test]
+async fn merge_clears_a_column_when_its_insert_finds_a_conflict() {
+    let db = Db::new();
+    db.sql(
+        "CREATE TABLE t (id text, a text, b text, UNIQUE NULLS NOT DISTINCT (id)); INSERT INTO t VALUES (NULL, 1, 2)",
+    );
+    let mut sink = db.sink(json!({ "id": "/id", "a": "/a", "b": "/b" }));
+    sink["postgres"]["on_conflict"] = json!("merge");
+    let flow = spec("f", sink);
+    let (sink, g) = first_claim(open(&sinks("a/1"), &flow)).await;
+    let batch =
+        crate::support::tables::decoded(&flow, [json!({ "id": null, "a": null }), json!({ "id": "x", "b": "3" })]);
+    assert_eq!(write(&sink, &g, 1, batch).await, committed(2, 0));
+    assert_eq!(db.sql("SELECT a IS NULL, b FROM t WHERE id IS NULL"), "t|2");
+}
