@@ -117,6 +117,7 @@ pub(crate) async fn round_stores_the_nearest_value_that_the_column_can_hold(data
         cases.extend([
             ("timestamptz(0)", "2026-01-31T13:00:00.5+01:00", "2026-01-31 12:00:01"),
             ("float4", "0.50000000001", "0.5"),
+            ("time(0)", "12:59:59.5", "13:00:00"),
         ]);
     }
     let names = Vec::from_iter((0..cases.len()).map(|at| format!("v{at}")));

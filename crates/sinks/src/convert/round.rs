@@ -22,6 +22,8 @@ pub(crate) enum Precision {
     Double,
     /// A time with this many decimal places of a second.
     SecondPlaces(u8),
+    /// A time of day or a duration, such as `12:30:00.25`, with this many decimal places of a second.
+    ClockPlaces(u8),
     Day,
 }
 
@@ -37,6 +39,7 @@ pub(crate) fn round(cell: Cell<'_>, precision: Precision) -> Option<String> {
             let micros = instant(cell, true).ok().filter(|_| second_places(text(cell)) > places.into())?;
             Some(format_timestamp((micros + step / 2).div_euclid(step) * step, "+00"))
         }
+        Precision::ClockPlaces(places) => round_clock(text(cell).trim(), places),
         Precision::Day => {
             let midnight = instant(cell, false).ok()?.div_euclid(DAY_MICROS) * DAY_MICROS;
             format_timestamp(midnight, "").split(' ').next().map(str::to_owned)
@@ -49,6 +52,19 @@ pub(crate) fn round(cell: Cell<'_>, precision: Precision) -> Option<String> {
 pub(crate) fn with_rounded<T>(cell: Cell<'_>, precision: Option<Precision>, convert: impl FnOnce(Cell<'_>) -> T) -> T {
     let rounded = precision.and_then(|precision| round(cell, precision));
     convert(rounded.as_deref().map_or(cell, Cell::Text))
+}
+
+fn round_clock(text: &str, places: u8) -> Option<String> {
+    let (sign, unsigned) = text.strip_prefix('-').map_or(("", text), |rest| ("-", rest));
+    let (clock, fraction) = unsigned.split_once('.').filter(|_| !unsigned.contains('+'))?;
+    let parts: Vec<u64> =
+        clock.split(':').map(|part| part.parse::<u16>().ok().map(u64::from)).collect::<Option<_>>()?;
+    let [hours, minutes @ ..60, seconds @ ..60] = parts[..] else { return None };
+    let digits = fraction.get(..=places.into()).filter(|_| fraction.bytes().all(|byte| byte.is_ascii_digit()))?;
+    let (unit, width) = (10_u64.pow(places.into()), usize::from(places));
+    let units = (hours * 3600 + minutes * 60 + seconds) * unit + (digits.parse::<u64>().ok()? + 5) / 10;
+    let (seconds, fraction) = (units / unit, units % unit);
+    Some(format!("{sign}{:02}:{:02}:{:02}.{fraction:0width$}", seconds / 3600, seconds / 60 % 60, seconds % 60))
 }
 
 fn round_number(number: ExactNumber<'_>, places: i64) -> Option<String> {
@@ -84,6 +100,10 @@ mod tests {
             ("1969-01-31T13:00:00.1234+01:00", Precision::SecondPlaces(3), Some("1969-01-31 12:00:00.123000+00")),
             ("2026-01-31T12:00:00.120Z", Precision::SecondPlaces(2), None),
             ("2026-01-31T23:30:00-05:00", Precision::Day, Some("2026-01-31")),
+            ("12:59:59.5", Precision::ClockPlaces(0), Some("13:00:00.0")),
+            ("-100:00:01.0449", Precision::ClockPlaces(2), Some("-100:00:01.04")),
+            ("12:00:00.25", Precision::ClockPlaces(2), None),
+            ("12:61:00.25", Precision::ClockPlaces(1), None),
             ("soon", Precision::Day, None),
         ] {
             assert_eq!(round(Cell::Text(given), precision).as_deref(), expected, "{given}");

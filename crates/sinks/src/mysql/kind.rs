@@ -143,6 +143,7 @@ impl Kind {
             Kind::Float { is_single: false, .. } => Precision::Double,
             Kind::Date => Precision::Day,
             Kind::DateTime { places } => Precision::SecondPlaces(places as u8),
+            Kind::Time { places } => Precision::ClockPlaces(places as u8),
             _ => return None,
         })
     }

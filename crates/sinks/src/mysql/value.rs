@@ -86,12 +86,7 @@ pub(super) fn encode(cell: Cell<'_>, kind: &Kind, empty_as_null: bool, out: &mut
         }
         Kind::Date => push_literal(&format_timestamp(time::day(cell)? * DAY_MICROS, "")[..10], out),
         Kind::DateTime { places } | Kind::Time { places } if second_places(text) > places => {
-            let remedy = match kind {
-                Kind::DateTime { .. } => ALLOW_ROUNDING,
-                _ if places < 6 => "give the column more",
-                _ => "set the column's `format` to allow that",
-            };
-            return error(&format!("would be rounded to {places} decimal places; {remedy}"));
+            return error(&format!("would be rounded to {places} decimal places; {ALLOW_ROUNDING}"));
         }
         Kind::DateTime { .. } => push_literal(&format_timestamp(time::instant(cell, true)?, ""), out),
         Kind::Time { .. } if is_time(text.trim()) => push_literal(text.trim(), out),
