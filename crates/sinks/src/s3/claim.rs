@@ -15,8 +15,6 @@ use super::{handle::FlowFiles, log::FileLog, store::ObjectVersion};
 
 /// How often a claim or a commit is attempted while the state keeps changing.
 pub(super) const MAX_STATE_ATTEMPTS: usize = 50;
-/// A store may discard a staged file of this age. MinIO does so after a day, which is also the minimum of S3's rules.
-const STAGED_FILE_LIFETIME_MS: SinkTime = 23 * 3600 * 1000;
 
 /// The result of a claim.
 pub(super) struct RaisedFence {
@@ -45,7 +43,7 @@ pub(super) async fn claim(
         if let Some((found, file)) = found.as_ref().and_then(|found| Some((found, found.staged.as_deref()?))) {
             // An upload that no longer exists has usually been completed, and a loader may have removed its file.
             if !publish_again(log, file).await.map_err(Failed)?
-                && now - found.at >= STAGED_FILE_LIFETIME_MS
+                && found.may_have_lost_staged_file(now)
                 && !log.has(file).await.map_err(Failed)?
             {
                 flow.report_missing(grant, found, file);

@@ -11,6 +11,9 @@ use crate::{
     version::Release,
 };
 
+/// A store may discard a staged file of this age. MinIO does so after a day, which is also the minimum of S3's rules.
+const STAGED_FILE_LIFETIME_MS: SinkTime = 23 * 3600 * 1000;
+
 /// The version of a flow's state and of the protocol that changes it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[serde(try_from = "u32", into = "u32")]
@@ -183,6 +186,11 @@ impl FileClaim<'_> {
 }
 
 impl FileCommit {
+    /// Returns true if the store may have discarded this state's staged file because of its age.
+    pub fn may_have_lost_staged_file(&self, now: SinkTime) -> bool {
+        now - self.at >= STAGED_FILE_LIFETIME_MS
+    }
+
     /// True if this holder has claimed this token.
     pub fn is_held_by(&self, token: Token, holder: Holder) -> bool {
         self.token == token && self.holder == holder.to_string()
