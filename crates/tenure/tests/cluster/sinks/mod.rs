@@ -1,6 +1,7 @@
 //! Nodes that write to real MySQL, MariaDB and MinIO servers.
 
 mod commands;
+mod existing;
 mod failover;
 mod mysql_tls;
 #[cfg(feature = "nats")]
