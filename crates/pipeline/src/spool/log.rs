@@ -98,13 +98,17 @@ impl SpoolLog {
         let (mut ranges, mut payloads) = (Vec::new(), payloads.into_iter().peekable());
         while payloads.peek().is_some() {
             let segment = self.current.take().unwrap_or_else(|| self.next_segment());
-            let (start, mut bytes) = (self.segments.get(&segment).map_or(0, |length| *length as usize), Vec::new());
-            while let Some(payload) = payloads.next_if(|_| bytes.is_empty() || start + bytes.len() < max_length) {
-                let (at, length) = ((start + bytes.len()) as u32, (format::HEADER_BYTES + payload.len()) as u32);
-                ranges.push(SpoolRange { segment, at, length });
-                format::write(segment, &payload, &mut bytes);
+            let start = self.segments.get(&segment).map_or(0, |length| *length as usize);
+            let (mut end, mut fitting) = (start, Vec::new());
+            while let Some(payload) = payloads.next_if(|_| end == start || end < max_length) {
+                let length = format::HEADER_BYTES + payload.len();
+                ranges.push(SpoolRange { segment, at: end as u32, length: length as u32 });
+                fitting.push(payload);
+                end += length;
             }
-            let end = start + bytes.len();
+            // A buffer that grew by doubling would take up to twice the size of a round.
+            let mut bytes = Vec::with_capacity(end - start);
+            fitting.into_iter().for_each(|payload| format::write(segment, &payload, &mut bytes));
             self.segments.insert(segment, end as u64);
             if let Err(error) = in_time(&*self.world, self.disk.append(segment, start as u32, bytes)).await {
                 // Failed attempts must not fill the spool. A disk that cannot remove the segment has hardly written it.
