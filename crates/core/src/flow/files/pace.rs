@@ -80,12 +80,14 @@ impl BufferUse {
     /// Returns true if a batch of `bytes` can take no more records. `uploading` is the size of the flow's previous
     /// batch until that is stored. A batch that is still full afterwards becomes a file at once.
     ///
-    /// Any flow may use the first quarter of the limit. After that, the flows divide half of the limit equally. They
-    /// therefore leave a quarter for flows with other sinks, even while no upload succeeds.
+    /// Any flow may use the first quarter of the limit. After that, the flows divide half of the limit equally. Once
+    /// that half is used up, a flow gets only a quarter of its share, because others have kept more than theirs. The
+    /// rest is left for the backlogs, which hold the same records, and for flows with other sinks.
     #[inline]
     pub fn is_file_full(self, bytes: usize, uploading: usize) -> bool {
+        let divided = if self.held >= self.limit / 2 { self.limit / 8 } else { self.limit / 2 };
         let exceeds_share =
-            self.held >= self.limit / 4 && (bytes + uploading).saturating_mul(self.file_flows) >= self.limit / 2;
+            self.held >= self.limit / 4 && (bytes + uploading).saturating_mul(self.file_flows) >= divided;
         bytes > 0 && (bytes >= MAX_FILE_BATCH_BYTES || exceeds_share || self.held >= self.limit)
     }
 }
@@ -114,6 +116,18 @@ mod tests {
     }
 
     #[test]
+    fn the_flows_that_come_last_get_less_while_no_upload_succeeds() {
+        let mut held = 0;
+        for _ in 0..100 {
+            let is_full = |bytes: &usize| {
+                BufferUse { held: held + bytes, limit: 80_000, file_flows: 100 }.is_file_full(*bytes, 0)
+            };
+            held += (1..).find(is_full).unwrap();
+        }
+        assert_eq!(held, 40_000 + 49 * 100);
+    }
+
+    #[test]
     fn a_slow_upload_counts_as_stalled_only_if_it_delays_the_next_file() {
         let (slow, hour) = (STALL_THRESHOLD, Duration::from_secs(3600));
         assert!(!is_upload_stalled(slow, hour, false));
@@ -139,7 +153,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn buffered_batches_use_at_most_three_quarters_of_the_memory_limit(records in prop::collection::vec((0..20_usize, 1..90_usize), 0..500)) {
+        fn buffered_batches_use_at_most_five_eighths_of_the_memory_limit(records in prop::collection::vec((0..20_usize, 1..90_usize), 0..500)) {
             let mut batches = [0; 20];
             for (flow, bytes) in records {
                 batches[flow] += bytes;
@@ -147,7 +161,7 @@ mod tests {
                 if memory.is_file_full(batches[flow], 0) {
                     batches[flow] = 0;
                 }
-                prop_assert!(batches.iter().sum::<usize>() <= 3000);
+                prop_assert!(batches.iter().sum::<usize>() <= 2500);
             }
         }
     }
