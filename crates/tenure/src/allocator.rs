@@ -4,13 +4,22 @@
 //! mimalloc reserves 32 MiB of address space for each thread, and a node can have hundreds of threads while it looks up
 //! host names. A process with an address space limit, such as `ulimit -v` or systemd's `LimitAS`, therefore uses the C
 //! library's allocator.
+//!
+//! mimalloc keeps freed memory for the thread that allocated it. When a node buffers many records, and those move from
+//! one thread's buffers to another's, the process would grow by the sum of all threads' peaks. In that situation, a freed
+//! buffer is returned to the operating system at once.
 
 use std::{
     alloc::{GlobalAlloc, Layout, System},
     env,
+    ops::RangeInclusive,
     os::unix::process::CommandExt as _,
     process::Command,
-    sync::LazyLock,
+    ptr,
+    sync::{
+        LazyLock,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
 use mimalloc::MiMalloc;
@@ -23,6 +32,13 @@ const ARENA_MAX_ENV: &str = "MALLOC_ARENA_MAX";
 /// freed by the allocator that provided it. Computing the value does not allocate.
 static IS_LIMITED: LazyLock<bool> = LazyLock::new(|| getrlimit(Resource::As).current.is_some());
 
+/// The sizes of the allocations that count as buffers. All threads share the memory of larger ones.
+const BUFFER_SIZES: RangeInclusive<usize> = 32 * 1024..=16 * 1024 * 1024;
+/// Freed buffers are kept for reuse while the allocated ones take less than this. Reuse saves page faults.
+const MAX_BYTES_FOR_REUSE: usize = 96 * 1024 * 1024;
+/// The total size of the buffers that mimalloc has provided and that have not been freed.
+static BUFFER_BYTES: AtomicUsize = AtomicUsize::new(0);
+
 /// The allocator of the `tenure` binary.
 pub(crate) struct Allocator;
 
@@ -32,26 +48,107 @@ unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller meets the requirements of `GlobalAlloc::alloc`.
-        unsafe { if *IS_LIMITED { System.alloc(layout) } else { MiMalloc.alloc(layout) } }
+        unsafe { if *IS_LIMITED { System.alloc(layout) } else { counted(MiMalloc.alloc(layout), layout.size()) } }
     }
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller meets the requirements of `GlobalAlloc::alloc_zeroed`.
-        unsafe { if *IS_LIMITED { System.alloc_zeroed(layout) } else { MiMalloc.alloc_zeroed(layout) } }
+        unsafe {
+            if *IS_LIMITED {
+                System.alloc_zeroed(layout)
+            } else {
+                counted(MiMalloc.alloc_zeroed(layout), layout.size())
+            }
+        }
     }
 
     #[inline]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        // SAFETY: the caller meets the requirements of `GlobalAlloc::dealloc`.
-        unsafe { if *IS_LIMITED { System.dealloc(block, layout) } else { MiMalloc.dealloc(block, layout) } }
+        // SAFETY: the caller meets the requirements of `GlobalAlloc::dealloc`, so it no longer needs the block's content.
+        unsafe {
+            if *IS_LIMITED {
+                return System.dealloc(block, layout);
+            }
+            if is_surplus(layout.size()) {
+                release_pages(block, layout.size());
+            }
+            uncount(layout.size());
+            MiMalloc.dealloc(block, layout);
+        }
     }
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // SAFETY: the caller meets the requirements of `GlobalAlloc::realloc`.
-        unsafe { if *IS_LIMITED { System.realloc(block, layout, size) } else { MiMalloc.realloc(block, layout, size) } }
+        // SAFETY: the caller meets the requirements of `GlobalAlloc::realloc`, which make the new layout valid.
+        unsafe {
+            if *IS_LIMITED {
+                return System.realloc(block, layout, size);
+            }
+            if size > layout.size() && is_surplus(layout.size()) {
+                // mimalloc would keep the pages of the old block.
+                let grown = self.alloc(Layout::from_size_align_unchecked(size, layout.align()));
+                if !grown.is_null() {
+                    ptr::copy_nonoverlapping(block, grown, layout.size());
+                    self.dealloc(block, layout);
+                }
+                return grown;
+            }
+            let resized = counted(MiMalloc.realloc(block, layout, size), size);
+            if !resized.is_null() {
+                uncount(layout.size());
+            }
+            resized
+        }
     }
+}
+
+/// Counts a new block if it is a buffer, and returns it.
+#[inline(always)]
+fn counted(block: *mut u8, size: usize) -> *mut u8 {
+    if BUFFER_SIZES.contains(&size) && !block.is_null() {
+        BUFFER_BYTES.fetch_add(size, Ordering::Relaxed);
+    }
+    block
+}
+
+/// Reverses [`counted`].
+#[inline(always)]
+fn uncount(size: usize) {
+    if BUFFER_SIZES.contains(&size) {
+        BUFFER_BYTES.fetch_sub(size, Ordering::Relaxed);
+    }
+}
+
+/// True if a block of this size should go back to the operating system when it is freed.
+#[inline(always)]
+fn is_surplus(size: usize) -> bool {
+    BUFFER_SIZES.contains(&size) && BUFFER_BYTES.load(Ordering::Relaxed) >= MAX_BYTES_FOR_REUSE
+}
+
+/// Returns the pages that are entirely within a block to the operating system. They remain usable.
+///
+/// # Safety
+///
+/// The caller must own the block, and must not need its content.
+#[cold]
+#[allow(unsafe_code, reason = "the system call discards the content of memory")]
+unsafe fn release_pages(block: *mut u8, size: usize) {
+    #[cfg(target_os = "linux")]
+    {
+        use rustix::mm::{Advice, madvise};
+        // Unlike `rustix::param::page_size`, this cannot panic, which an allocator must never do.
+        unsafe extern "C" {
+            safe fn getpagesize() -> std::ffi::c_int;
+        }
+        let page = getpagesize() as usize;
+        let skipped = block.addr().next_multiple_of(page) - block.addr();
+        let length = size.saturating_sub(skipped) / page * page;
+        // SAFETY: the range is within the block. If the call fails, the process only uses more memory.
+        let _kept = unsafe { madvise(block.wrapping_add(skipped).cast(), length, Advice::LinuxDontNeed) };
+    }
+    #[cfg(not(target_os = "linux"))]
+    let _kept = (block, size);
 }
 
 /// Configures the process for its allocator. Call this before anything else, because it may re-execute the process.
