@@ -18,9 +18,8 @@ use crate::support::{
 
 const RECORD_BYTES: usize = 8 * 1024;
 const TOTAL_BYTES: usize = 3 * MAX_BUFFERED_BYTES;
-/// The budget counts only the batches. The process also holds backlogs, the batches that are being encoded, and freed
-/// memory that the allocator has not returned yet.
-const MAX_GROWTH_BYTES: usize = MAX_BUFFERED_BYTES * 5 / 2;
+/// The budget counts only the batches. The process also holds backlogs, and the batches that are being encoded.
+const MAX_GROWTH_BYTES: usize = MAX_BUFFERED_BYTES * 3 / 2;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn files_are_written_early_when_memory_is_short() {
