@@ -489,6 +489,9 @@ proptest! {
     fn incremental_reports_give_a_server_the_same_statuses_as_full_reports(steps in proptest::collection::vec((0..3usize, step()), 0..60)) {
         let (mut node, mut changes, mut all) = (Node::with_idle_flows(3), Link::new(0), Link::new(0));
         all.servers.needs_all.store(true, Ordering::Relaxed);
+        // This makes every periodic report coincide with a sweep. A full report between two sweeps can include a flow's
+        // first record. Only the other link would then report it at the next sweep, and would have a newer status.
+        node.now = Moment(500);
         for (flow, step) in steps {
             match (step, node.gauges.get(&id(flow))) {
                 (Step::Start { is_open, has_freshness }, _) => node.start(flow, is_open, has_freshness),
