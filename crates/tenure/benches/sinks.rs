@@ -100,8 +100,9 @@ async fn compare_files(rows: u64) {
     let run = async |contestant: &str| {
         let (bucket, start) = (server.bucket(), Instant::now());
         let elapsed = if contestant == CURRENT {
+            // With a longer period, the last records would wait for some seconds while the flow tries to reconnect.
             let sink = json!({ "s3": {
-                "url": format!("s3://{bucket}"), "endpoint": server.endpoint(), "columns": columns(),
+                "url": format!("s3://{bucket}"), "endpoint": server.endpoint(), "columns": columns(), "every": "1s",
                 "access_key": { "value": ACCESS_KEY }, "secret_key": { "value": SECRET_KEY },
             } });
             let position = || {
