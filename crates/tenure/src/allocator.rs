@@ -12,12 +12,13 @@
 use std::{
     alloc::{GlobalAlloc, Layout, System},
     env,
+    ffi::{c_int, c_long},
     ops::RangeInclusive,
     os::unix::process::CommandExt as _,
     process::Command,
     ptr,
     sync::{
-        LazyLock,
+        LazyLock, Once,
         atomic::{AtomicUsize, Ordering},
     },
 };
@@ -38,6 +39,19 @@ const BUFFER_SIZES: RangeInclusive<usize> = 32 * 1024..=16 * 1024 * 1024;
 const MAX_BYTES_FOR_REUSE: usize = 96 * 1024 * 1024;
 /// The total size of the buffers that mimalloc has provided and that have not been freed.
 static BUFFER_BYTES: AtomicUsize = AtomicUsize::new(0);
+
+/// The number of mimalloc's option `purge_delay`, for which its crate has no constant.
+const PURGE_DELAY_OPTION: c_int = 15;
+/// How long mimalloc keeps freed pages once the node has had a very large batch, in milliseconds. With its default of 10,
+/// a fast feed has a page fault for each page of such a batch. Slow feeds would need a sixth more memory with this value.
+const PURGE_DELAY_MS: c_long = 1000;
+
+#[allow(unsafe_code, reason = "the allocator's crate does not declare these functions by default")]
+unsafe extern "C" {
+    fn mi_option_set_default(option: c_int, value: c_long);
+    #[cfg(test)]
+    safe fn mi_option_get(option: c_int) -> c_long;
+}
 
 /// The allocator of the `tenure` binary.
 pub(crate) struct Allocator;
@@ -108,8 +122,18 @@ unsafe impl GlobalAlloc for Allocator {
 fn counted(block: *mut u8, size: usize) -> *mut u8 {
     if BUFFER_SIZES.contains(&size) && !block.is_null() {
         BUFFER_BYTES.fetch_add(size, Ordering::Relaxed);
+    } else if size > *BUFFER_SIZES.end() {
+        keep_freed_pages();
     }
     block
+}
+
+#[cold]
+#[allow(unsafe_code, reason = "the function is foreign")]
+fn keep_freed_pages() {
+    static ONCE: Once = Once::new();
+    // SAFETY: only this call writes the option, which is one aligned word. Either value is valid for other threads.
+    ONCE.call_once(|| unsafe { mi_option_set_default(PURGE_DELAY_OPTION, PURGE_DELAY_MS) });
 }
 
 /// Reverses [`counted`].
@@ -139,7 +163,7 @@ unsafe fn release_pages(block: *mut u8, size: usize) {
         use rustix::mm::{Advice, madvise};
         // Unlike `rustix::param::page_size`, this cannot panic, which an allocator must never do.
         unsafe extern "C" {
-            safe fn getpagesize() -> std::ffi::c_int;
+            safe fn getpagesize() -> c_int;
         }
         let page = getpagesize() as usize;
         let skipped = block.addr().next_multiple_of(page) - block.addr();
@@ -172,5 +196,28 @@ fn limit_arenas() {
     {
         // If `exec` fails, the process continues without the arena limit.
         drop(Command::new(program).args(env::args_os().skip(1)).env(ARENA_MAX_ENV, "2").exec());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_option_for_the_purge_delay_has_its_documented_default() {
+        assert_eq!(mi_option_get(PURGE_DELAY_OPTION), 10, "mimalloc may have renumbered its options");
+    }
+
+    #[test]
+    fn buffers_keep_their_content_while_freed_ones_go_back_to_the_operating_system() {
+        let size = |at: usize| BUFFER_SIZES.start() + at * 37;
+        let mut buffers = Vec::from_iter((0..2_000).map(|at| vec![at as u8 | 1; size(at)]));
+        assert!(*IS_LIMITED || is_surplus(size(0)));
+        for buffer in buffers.iter_mut().step_by(2) {
+            buffer.reserve_exact(buffer.len());
+        }
+        for (at, buffer) in buffers.into_iter().enumerate() {
+            assert!(buffer == vec![at as u8 | 1; size(at)], "buffer {at} has changed");
+        }
     }
 }
