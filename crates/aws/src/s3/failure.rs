@@ -39,6 +39,8 @@ impl S3Failure {
             (408 | 409 | 429 | 500.., _) | (_, "RequestTimeout" | "ExpiredToken" | "IncompleteBody") => {
                 (true, "retrying")
             }
+            // MinIO responds with this while another request is completing the same upload.
+            (_, "InvalidPart") => (true, "retrying"),
             // A process that was frozen sends an old signature.
             (_, "RequestTimeTooSkewed") => (true, "check the clock of this node"),
             _ if code.starts_with("KMS.") => (false, "check `encryption.kms_key`"),
