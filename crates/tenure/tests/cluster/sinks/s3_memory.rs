@@ -63,5 +63,7 @@ async fn files_are_written_early_when_memory_is_short() {
     let (growth, sent) = (node.peak_memory() - idle, TOTAL_BYTES as u64 >> 20);
     figure(format!("{flows} flows, {sent} MiB of records: memory grew by {growth} MiB from {idle} MiB"));
     assert!(growth <= MAX_GROWTH_BYTES as u64 >> 20, "the node has exceeded its memory budget");
+    // The flows would keep reconnecting, which slows down the download of the files.
+    drop(node);
     assert_eq!(destination.query("SELECT count(*) FROM trades"), (records * flows).to_string());
 }
