@@ -164,15 +164,18 @@ pub(crate) async fn a_record_that_one_table_rejects_is_in_no_table_until_it_is_r
 }
 
 pub(crate) async fn a_table_that_rejects_all_of_its_records_stops_the_flow(database: &impl Tables) {
-    let only = |kind| json!({ "where": { "/type": kind } });
-    let flow = routed(database, "f", &[table("t", &["n"], only("good")), table("trades", &["n"], only("trade"))]);
+    let with = |name| {
+        let keyed = table(name, &["n", "id"], json!({ "where": { "/type": "trade" }, "key": ["id"] }));
+        routed(database, "f", &[table("t", &["n"], json!({ "where": { "/type": "good" } })), keyed])
+    };
+    let flow = with("trades");
     let node = sinks("a/1");
     let (sink, f) = first_claim(open(&node, &flow)).await;
-    let (bad, allowed) = (json!({ "type": "trade", "n": "many" }), MAX_CONSECUTIVE_REJECTED - 1);
+    let (bad, allowed) = (json!({ "type": "trade", "n": 3, "id": null }), MAX_CONSECUTIVE_REJECTED - 1);
     let beside_a_good_one = |record: &Value, count| {
         decoded(&flow, std::iter::repeat_n(record.clone(), count).chain([json!({ "type": "good", "n": 1 })]))
     };
-    let batches = [(&bad, allowed), (&json!({ "type": "trade", "n": 2 }), 1), (&bad, allowed), (&bad, 0)];
+    let batches = [(&bad, allowed), (&json!({ "type": "trade", "n": 2, "id": 2 }), 1), (&bad, allowed), (&bad, 0)];
     for (seq, (record, count)) in (1..).zip(batches) {
         let rejected = if *record == bad { count as u64 } else { 0 };
         let expected = committed(count as u64 + 1 - rejected, rejected);
@@ -187,7 +190,7 @@ pub(crate) async fn a_table_that_rejects_all_of_its_records_stops_the_flow(datab
     assert_eq!(database.numbers_in(["t", "trades"]), ["1 1 1 1", "2"]);
 
     // A table that replaces the failing one starts with its own count.
-    let flow = routed(database, "f", &[table("t", &["n"], only("good")), table("others", &["n"], only("trade"))]);
+    let flow = with("others");
     let (sink, f) = (open(&node, &flow), grant("f", 3, 1));
     sink.claim(&f).await.unwrap();
     assert_eq!(write(&sink, &f, 5, decoded(&flow, [bad.clone()])).await, committed(0, 1));
