@@ -98,7 +98,7 @@ Parameters:
   Memory:
     Type: String
     Default: "2048"
-    Description: The memory of each task, in MiB, including 256 MiB for a database outage and 512 MiB for s3 sinks
+    Description: The memory of each task, in MiB, including 256 MiB for a database outage and 768 MiB for s3 sinks
 
 Rules:
   SecretNamesNeedTheirSecret:
