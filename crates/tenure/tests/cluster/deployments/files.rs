@@ -366,7 +366,8 @@ fn with_deploy_tools_every_pod_of_the_helm_chart_has_its_annotations_and_room_fo
             if memory.ends_with("Gi") { number * 1024 } else { number }
         });
         let extra = limit - request;
-        assert!(read("docs/sinks/s3.md").contains(&format!(" {extra} MiB more memory")), "{extra} MiB for S3");
+        let manual = Vec::from_iter(read("docs/sinks/s3.md").split_whitespace()).join(" ");
+        assert!(manual.contains(&format!(" {extra} MiB more memory")), "the manual must advise {extra} MiB for S3");
     }
 }
 
