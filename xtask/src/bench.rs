@@ -48,7 +48,7 @@ const BENCHMARKS: &[(&str, &[Need])] = &[
     ("gateway", &[Need::Proxy]),
     ("edc", &[Need::EdcDataPlane]),
     ("brokers", &[Need::Brokers]),
-    ("sinks", &[Need::Sinks]),
+    ("sinks", &[REFERENCE, Need::Sinks]),
 ];
 
 /// The benchmarks that take an hour or more, and so run only when they are named.

@@ -34,7 +34,7 @@ use tenure_testbed::{
 };
 
 use crate::harness::{
-    contestants::{BASELINE, CURRENT, Contestant, in_turn},
+    contestants::{BASELINE, Contestant, in_turn},
     flood::{FIRST_SEQ, FeedFormat, Flood},
     nodes::Nodes,
     results::{Goal, Results},
@@ -53,12 +53,13 @@ async fn main() {
     if !harness::is_requested() {
         return;
     }
+    let contestants = Contestant::all(&[]);
     let rows = |default| harness::positive("TENURE_BENCH_ROWS", default) as u64;
     for shape in std::env::var("TENURE_BENCH_SHAPES").as_deref().unwrap_or("mysql,mariadb,s3").split(',') {
         match shape.trim() {
-            "mysql" => compare_database(MySqlFlavour::MySql, rows(500_000)).await,
-            "mariadb" => compare_database(MySqlFlavour::MariaDb, rows(500_000)).await,
-            "s3" => compare_files(rows(4_000_000)).await,
+            "mysql" => compare_database(MySqlFlavour::MySql, rows(500_000), &contestants).await,
+            "mariadb" => compare_database(MySqlFlavour::MariaDb, rows(500_000), &contestants).await,
+            "s3" => compare_files(rows(4_000_000), &contestants).await,
             other => {
                 panic!("TENURE_BENCH_SHAPES has the unknown shape {other:?}; the shapes are mysql, mariadb and s3")
             }
@@ -66,22 +67,22 @@ async fn main() {
     }
 }
 
-async fn compare_database(flavour: MySqlFlavour, rows: u64) {
+async fn compare_database(flavour: MySqlFlavour, rows: u64, contestants: &[Contestant]) {
     let (server, dir) = (MySqlServer::start_durable(flavour, &[]), tempfile::tempdir().expect("a directory"));
     let (records, script) = (dir.path().join("feed.csv"), dir.path().join("inserts.sql"));
     save_feed(FeedFormat::Csv, rows, &records).await;
     fs::write(&script, inserts(&fs::read_to_string(records).expect("the records"))).expect("the script is written");
-    let run = async |contestant: &str| {
+    let run = async |contestant: Option<&Contestant>| {
         let database = server.database();
         server.sql(
             &database,
             "CREATE TABLE trades (seq bigint, at datetime(6), pair text, price double, amount decimal(18,8)) \
          CHARSET utf8mb4",
         );
-        let elapsed = if contestant == CURRENT {
+        let elapsed = if let Some(contestant) = contestant {
             let url = server.url(&database) + "?ssl-mode=DISABLED";
             let sink = json!({ "mysql": { "url": { "value": url }, "table": "trades", "columns": columns() } });
-            run_node(sink, rows, || server.sql(&database, "SELECT position FROM tenure_flow_fence")).await
+            run_node(contestant, sink, rows, || server.sql(&database, "SELECT position FROM tenure_flow_fence")).await
         } else {
             let (script, start) = (File::open(&script).expect("the script"), Instant::now());
             assert!(server.client(&database).stdin(script).status().expect("the client runs").success());
@@ -89,17 +90,17 @@ async fn compare_database(flavour: MySqlFlavour, rows: u64) {
         };
         (elapsed, server.sql(&database, &format!("{TALLY} trades; DROP TABLE trades")))
     };
-    compare(&format!("{flavour:?}; baseline: its own client with the same INSERTs"), rows, 0.8, run).await;
+    compare(&format!("{flavour:?}; baseline: its own client with the same INSERTs"), rows, 0.8, contestants, run).await;
 }
 
-async fn compare_files(rows: u64) {
+async fn compare_files(rows: u64, contestants: &[Contestant]) {
     let (server, dir) = (Minio::start(), tempfile::tempdir().expect("a directory"));
     save_feed(FeedFormat::Ndjson, rows, &dir.path().join("feed.json")).await;
     let types = COLUMNS.map(|(name, kind)| format!("'{name}': '{kind}'")).join(", ");
     let copy = format!("COPY (FROM read_ndjson('feed.json', columns = {{{types}}})) TO 'all.parquet'");
-    let run = async |contestant: &str| {
+    let run = async |contestant: Option<&Contestant>| {
         let (bucket, start) = (server.bucket(), Instant::now());
-        let elapsed = if contestant == CURRENT {
+        let elapsed = if let Some(contestant) = contestant {
             // With a longer period, the last records would wait for some seconds while the flow tries to reconnect.
             let sink = json!({ "s3": {
                 "url": format!("s3://{bucket}"), "endpoint": server.endpoint(), "columns": columns(), "every": "1s",
@@ -112,7 +113,7 @@ async fn compare_files(rows: u64) {
                     .unwrap_or_default()
                     .to_owned()
             };
-            run_node(sink, rows, position).await
+            run_node(contestant, sink, rows, position).await
         } else {
             duckdb(dir.path(), &copy);
             server.request(
@@ -123,21 +124,30 @@ async fn compare_files(rows: u64) {
         };
         (elapsed, server.query(&bucket, &format!("{TALLY} '*/*.parquet'")))
     };
-    compare("MinIO; baseline: DuckDB's COPY to Parquet, and an upload", rows, 0.6, run).await;
+    compare("MinIO; baseline: DuckDB's COPY to Parquet, and an upload", rows, 0.6, contestants, run).await;
 }
 
-/// Measures both contestants in each round. `run` returns a run's duration, and the result of [`TALLY`].
-async fn compare(destination: &str, rows: u64, goal: f64, run: impl AsyncFn(&str) -> (Duration, String)) {
+/// Measures the baseline and all contestants in each round. `run` takes `None` for the baseline. It returns a run's
+/// duration, and the result of [`TALLY`].
+async fn compare(
+    destination: &str,
+    rows: u64,
+    goal: f64,
+    contestants: &[Contestant],
+    run: impl AsyncFn(Option<&Contestant>) -> (Duration, String),
+) {
+    let all = Vec::from_iter([None].into_iter().chain(contestants.iter().map(Some)));
     let mut results = Results::default();
     for round in 0..harness::rounds() {
-        for contestant in in_turn(&[BASELINE, CURRENT], round) {
+        for &contestant in in_turn(&all, round) {
             let (elapsed, tally) = run(contestant).await;
             assert_eq!(
                 tally,
                 format!("{rows}\t{rows}\t{FIRST_SEQ}\t{}", FIRST_SEQ + rows - 1),
                 "each row is stored once"
             );
-            results.record(contestant, &[(THROUGHPUT, rows as f64 / elapsed.as_secs_f64())]);
+            let name = contestant.map_or(BASELINE, |contestant| &contestant.name);
+            results.record(name, &[(THROUGHPUT, rows as f64 / elapsed.as_secs_f64())]);
         }
     }
     results.print(&format!("{rows} records into {destination}"), &[(THROUGHPUT, Goal::MinRatio(goal, BASELINE))]);
@@ -145,8 +155,8 @@ async fn compare(destination: &str, rows: u64, goal: f64, run: impl AsyncFn(&str
 
 /// Measures from the connection to the feed until the sink's `position` is that of the last row. The node's metrics
 /// would show that up to a second later.
-async fn run_node(sink: Value, rows: u64, position: impl Fn() -> String) -> Duration {
-    let (flood, mut nodes) = (Flood::start(FeedFormat::Ndjson).await, Nodes::single(&Contestant::current(), "").await);
+async fn run_node(contestant: &Contestant, sink: Value, rows: u64, position: impl Fn() -> String) -> Duration {
+    let (flood, mut nodes) = (Flood::start(FeedFormat::Ndjson).await, Nodes::single(contestant, "").await);
     let source = json!({ "tcp": { "address": flood.address().to_string(), "hello": hello(rows) } });
     let codec = json!({ "ndjson": { "position": { "at": "/seq", "order": "increasing" } } });
     nodes.apply([json!({ "id": "f", "source": source, "codec": codec, "sink": sink })].into_iter()).await;
