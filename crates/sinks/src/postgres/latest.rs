@@ -13,10 +13,12 @@
 
 use super::{
     definition::{Column, TableSpec},
+    insert::Key,
     sql::quoted,
 };
 
-pub(super) fn statement(wanted: &TableSpec, columns: &[&Column], key: &[usize]) -> String {
+pub(super) fn statement(wanted: &TableSpec, columns: &[&Column], unique: &Key) -> String {
+    let key = &unique.cells;
     let (table, newer_by, all) = (&wanted.quoted, wanted.table.newer_by, Vec::from_iter(0..columns.len()));
     let others = Vec::from_iter(all.iter().copied().filter(|cell| !key.contains(cell)));
     let list = |cells: &[usize], separator: &str, item: &dyn Fn(usize) -> String| {
@@ -30,11 +32,24 @@ pub(super) fn statement(wanted: &TableSpec, columns: &[&Column], key: &[usize]) 
     let (cells, presence) = (list(&all, ", ", &|cell| format!("c{cell}")), all.len() + 1);
     let key_values = list(key, ", ", &|cell| format!("{} AS k{cell}", exact(cell)));
     let key_cells = list(key, ", ", &|cell| format!("r.c{cell}"));
+    let alone = unique.number_if_alone(&key_cells);
     let group = list(key, "", &|cell| format!("k{cell}, ")) + "alone";
     let has_key = list(key, " AND ", &|cell| format!("t.{} = r.k{cell}", name(cell)));
     let (version, stored_version) = match newer_by {
         Some(cell) => (exact(cell), format!("t.{}", name(cell))),
         None => ("0".to_owned(), "0".to_owned()),
+    };
+    // `has_key` finds no row for a key with NULL. This slower search is made only for such a key.
+    let found_version = match unique.are_nulls_equal().filter(|_| newer_by.is_some()) {
+        Some(_) => format!(
+            "CASE WHEN r.alone IS NULL AND num_nulls({key_cells}) > 0 \
+             THEN (SELECT {stored_version} FROM {table} t WHERE {} LIMIT 1 FOR NO KEY UPDATE) ELSE s.version END",
+            list(key, " AND ", &|cell| format!(
+                "(t.{0} = r.k{cell} OR t.{0} IS NULL AND r.k{cell} IS NULL)",
+                name(cell)
+            ))
+        ),
+        None => "s.version".to_owned(),
     };
     let latest = list(&all, ", ", &|cell| {
         let is_present = format!("substr(presence, {}, 1) = '1'", cell + 1);
@@ -59,16 +74,17 @@ pub(super) fn statement(wanted: &TableSpec, columns: &[&Column], key: &[usize]) 
     });
     let is_current = newer_by.map(|cell| format!("WHERE (EXCLUDED.{0} < t.{0}) IS NOT TRUE", name(cell)));
     let (names, values, key_names) = (list(&all, ", ", &name), list(&all, ", ", &cast), list(key, ", ", &name));
-    // A row that has NULL in its key usually conflicts with no other row, so `alone` gives it a group of its own. The
-    // versions are ranked, because not every type has `max`.
+    // `alone` gives a row that cannot conflict a group of its own. The versions are ranked, because not every type has
+    // `max`.
     format!(
         "WITH tenure_given AS (
-            SELECT r.*, {key_values}, CASE WHEN num_nulls({key_cells}) > 0 THEN r.at END AS alone, {version} AS version
+            SELECT r.*, {key_values}, {alone} AS alone, {version} AS version
               FROM unnest({arrays}, ${presence}::text[]) WITH ORDINALITY AS r({cells}, presence, at)),
          tenure_ranked AS (
             SELECT *, rank() OVER (PARTITION BY {group} ORDER BY version) AS place FROM tenure_given),
          tenure_judged AS (
-            SELECT r.*, s.is_stored IS TRUE AS is_stored, r.place < r.best OR (r.version < s.version) IS TRUE AS is_older
+            SELECT r.*, s.is_stored IS TRUE AS is_stored,
+                   r.place < r.best OR (r.version < {found_version}) IS TRUE AS is_older
               FROM (SELECT *, max(place) OVER (PARTITION BY {group} ORDER BY at) AS best
                       FROM tenure_ranked ORDER BY {group}) r
               LEFT JOIN LATERAL (SELECT true AS is_stored, {stored_version} AS version FROM {table} t

@@ -347,7 +347,7 @@ fn layout(wanted: &TableSpec, found: TableInfo, key: Option<&Key>, reads: u64) -
         return Err(Reason::new(Code::SinkRefuses, format!("postgres {}", wanted.table.text_version_error(cell))));
     }
     // If every column is part of the key, there is nothing to merge.
-    let method = if let Some(Key(key)) = key.filter(|key| (merges || newer_by.is_some()) && key.0.len() < columns.len())
+    let method = if let Some(key) = key.filter(|key| (merges || newer_by.is_some()) && key.cells.len() < columns.len())
     {
         LoadMethod::Latest { statement: latest::statement(wanted, &columns, key), merges }
     } else if needs_insert {

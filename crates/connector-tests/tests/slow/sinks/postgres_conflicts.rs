@@ -15,6 +15,7 @@ use crate::support::{
         Database, assert_refuses, committed, failure, first_claim, grant, open, rows, sinks, spec, start_write,
         text_rows, write,
     },
+    tables::decoded,
 };
 
 crate::conflict_contract!(super::Db::new());
@@ -142,18 +143,66 @@ async fn merge_and_newer_by_work_for_an_ordinary_role_on_a_partitioned_table_wit
     assert_eq!(admin.sql("SELECT lower(id), note, stage, tags FROM t"), r#"abc|"y"|shipped|{a}"#);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn merge_clears_a_column_when_its_insert_finds_a_conflict() {
     let db = Db::new();
-    db.sql(
-        "CREATE TABLE t (id text, a text, b text, UNIQUE NULLS NOT DISTINCT (id)); INSERT INTO t VALUES (NULL, 1, 2)",
-    );
+    db.sql("CREATE TABLE t (id text PRIMARY KEY, a text, b text)");
     let mut sink = db.sink(json!({ "id": "/id", "a": "/a", "b": "/b" }));
     sink["postgres"]["on_conflict"] = json!("merge");
     let flow = spec("f", sink);
+    let claim = first_claim(open(&sinks("a/1"), &flow)).await;
+    let other_client = db.session("other").await;
+    other_client.batch_execute("BEGIN; INSERT INTO t VALUES ('w', 1, 2)").await.unwrap();
+    let writing = start_write(&claim, 1, decoded(&flow, [json!({ "id": "w", "a": null }), json!({ "id": "x" })]));
+    let waiting =
+        "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()";
+    eventually("the insert to wait", || db.sql(waiting) == "1").await;
+    other_client.batch_execute("COMMIT").await.unwrap();
+    assert_eq!(writing.await.unwrap(), committed(2, 0));
+    assert_eq!(db.sql("SELECT a IS NULL, b FROM t WHERE id = 'w'"), "t|2");
+}
+
+#[tokio::test]
+async fn records_with_null_in_a_key_are_the_same_row_only_if_the_index_has_nulls_not_distinct() {
+    let cases = [
+        ("update", "NULLS NOT DISTINCT", false, 4, "1||d"),
+        ("update", "NULLS NOT DISTINCT", true, 2, "3||c"),
+        ("merge", "NULLS NOT DISTINCT", true, 2, "3|b|c"),
+        ("merge", "", true, 4, "0|a|\n1||d\n2|b|\n2|z|z\n3||c"),
+    ];
+    for (on_conflict, nulls, has_newer_by, applied, expected) in cases {
+        let db = Db::new();
+        db.sql(&format!(
+            "CREATE TABLE t (site text, id text, v bigint, a text, b text, UNIQUE {nulls} (site, id));
+             INSERT INTO t VALUES ('s', NULL, 2, 'z', 'z')"
+        ));
+        let version = json!({ "at": "/v", "type": "bigint" });
+        let mut sink = db.sink(json!({ "site": "/site", "id": "/id", "v": version, "a": "/a", "b": "/b" }));
+        sink["postgres"]["on_conflict"] = json!(on_conflict);
+        if has_newer_by {
+            sink["postgres"]["newer_by"] = json!("v");
+        }
+        let flow = spec("f", sink);
+        let (sink, g) = first_claim(open(&sinks("a/1"), &flow)).await;
+        let records = [(0, "a", "a"), (2, "a", "b"), (3, "b", "c"), (1, "b", "d")];
+        let records = records.map(|(v, field, value)| json!({ "site": "s", "id": null, "v": v, field: value }));
+        let case = format!("{on_conflict} {nulls}, newer_by: {has_newer_by}");
+        assert_eq!(write(&sink, &g, 1, decoded(&flow, records)).await, committed(applied, 0), "{case}");
+        assert_eq!(db.sql("SELECT v, a, b FROM t ORDER BY v, a"), expected, "{case}");
+    }
+}
+
+#[tokio::test]
+async fn records_with_null_in_a_key_are_all_kept_once_the_index_with_nulls_not_distinct_is_replaced() {
+    let db = Db::new();
+    db.sql("CREATE TABLE t (id text, a text, CONSTRAINT old UNIQUE NULLS NOT DISTINCT (id))");
+    let mut sink = db.sink(json!({ "id": "/id", "a": "/a" }));
+    sink["postgres"]["on_conflict"] = json!("update");
+    let flow = spec("f", sink);
     let (sink, g) = first_claim(open(&sinks("a/1"), &flow)).await;
-    let batch =
-        crate::support::tables::decoded(&flow, [json!({ "id": null, "a": null }), json!({ "id": "x", "b": "3" })]);
-    assert_eq!(write(&sink, &g, 1, batch).await, committed(2, 0));
-    assert_eq!(db.sql("SELECT a IS NULL, b FROM t WHERE id IS NULL"), "t|2");
+    let batch = |values: [&str; 2]| decoded(&flow, values.map(|value| json!({ "a": value })));
+    assert_eq!(write(&sink, &g, 1, batch(["a", "b"])).await, committed(2, 0));
+    db.sql("ALTER TABLE t DROP CONSTRAINT old, ADD UNIQUE (id)");
+    assert_eq!(write(&sink, &g, 2, batch(["c", "d"])).await, committed(2, 0));
+    assert_eq!(db.sql("SELECT string_agg(a, '' ORDER BY a) FROM t"), "bcd");
 }
