@@ -92,7 +92,7 @@ async fn adopt(
 }
 
 /// Completes an upload that may have been completed before. Returns false if the upload no longer exists.
-async fn publish_again(log: FileLog<'_>, file: &StagedFile) -> Result<bool, Reason> {
+pub(super) async fn publish_again(log: FileLog<'_>, file: &StagedFile) -> Result<bool, Reason> {
     match log.store.complete(file).await {
         // Some stores report an internal error for an upload that they have completed, and other credentials may have
         // no access to it. Either would stop the flow for good.

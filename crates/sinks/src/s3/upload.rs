@@ -14,7 +14,7 @@ use tenure_pipeline::{
 use tracing::debug;
 
 use super::{
-    claim::{MAX_STATE_ATTEMPTS, keeps_changing},
+    claim::{MAX_STATE_ATTEMPTS, keeps_changing, publish_again},
     file::Schema,
     handle::{FlowFiles, HeldState},
     log::FileLog,
@@ -133,7 +133,7 @@ impl Upload {
         let log = flow.log();
         // If the state is unchanged, no other node has published the file.
         if let Some(file) = &stored.staged
-            && !log.store.complete(file).await?
+            && !publish_again(log, file).await?
             && !log.has(file).await?
             && log.state().await?.is_some_and(|(state, _)| state == stored)
         {

@@ -1,6 +1,9 @@
 //! Stores that are unsuitable, misconfigured or down, and prefixes with unusual contents.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicUsize, Ordering},
+};
 
 use serde_json::{Map, json};
 use tenure_core::flow::reason::Code;
@@ -148,5 +151,35 @@ async fn a_claim_succeeds_on_a_store_that_refuses_to_complete_an_upload_twice() 
             lake.delete_file(1);
         }
         assert_eq!(lake.open_through(&proxy).claim(&grant("f", 2, 2)).await, claimed(1, Some("1")));
+    }
+}
+
+/// MinIO responds with `InvalidPart` while another node completes the same upload, which may then never be removed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_succeeds_if_completing_its_upload_reports_an_invalid_part() {
+    const BODY: &str = "<Error><Code>InvalidPart</Code><Message>no part</Message></Error>";
+    for is_published in [false, true] {
+        let refusals = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&refusals);
+        let proxy = FaultProxy::scripted(SERVER.port, move |link| {
+            let mut is_completing = false;
+            loop {
+                let (towards, bytes) = link.receive()?;
+                is_completing |= memchr::memmem::find(&bytes, b"</CompleteMultipartUpload>").is_some();
+                // Either every response is replaced, or the first request never reaches the store.
+                let is_due =
+                    if is_published { towards == Towards::Client } else { counter.load(Ordering::SeqCst) == 0 };
+                if is_completing && is_due {
+                    counter.fetch_add(1, Ordering::SeqCst);
+                    let head = format!("HTTP/1.1 400 No\r\nconnection: close\r\ncontent-length: {}", BODY.len());
+                    return link.send(Towards::Client, format!("{head}\r\n\r\n{BODY}").as_bytes());
+                }
+                link.send(towards, &bytes)?;
+            }
+        });
+        let lake = Lake::on(&SERVER);
+        let (sink, g) = first_claim(lake.open_through(&proxy)).await;
+        assert_eq!(write(&sink, &g, 1, at("1", rows([1]))).await, committed(1, 0));
+        assert_eq!((refusals.load(Ordering::SeqCst) > 0, lake.numbers()), (true, vec![1]));
     }
 }
