@@ -18,7 +18,7 @@ use std::{
     process::Command,
     ptr,
     sync::{
-        LazyLock, Once,
+        LazyLock,
         atomic::{AtomicUsize, Ordering},
     },
 };
@@ -40,11 +40,11 @@ const MAX_BYTES_FOR_REUSE: usize = 96 * 1024 * 1024;
 /// The total size of the buffers that mimalloc has provided and that have not been freed.
 static BUFFER_BYTES: AtomicUsize = AtomicUsize::new(0);
 
-/// The number of mimalloc's option `purge_delay`, for which its crate has no constant.
-const PURGE_DELAY_OPTION: c_int = 15;
-/// How long mimalloc keeps freed pages once the node has had a very large batch, in milliseconds. With its default of 10,
-/// a fast feed has a page fault for each page of such a batch. Slow feeds would need a sixth more memory with this value.
-const PURGE_DELAY_MS: c_long = 1000;
+/// The number of mimalloc's option `arena_purge_mult`, for which its crate has no constant.
+const ARENA_PURGE_OPTION: c_int = 24;
+/// How long mimalloc keeps an entirely free segment, such as that of a very large batch, in units of 10 ms. With the
+/// default of 10, a fast feed has a page fault for each page of such a batch.
+const ARENA_PURGE_DELAY: c_long = 100;
 
 #[allow(unsafe_code, reason = "the allocator's crate does not declare these functions by default")]
 unsafe extern "C" {
@@ -122,18 +122,8 @@ unsafe impl GlobalAlloc for Allocator {
 fn counted(block: *mut u8, size: usize) -> *mut u8 {
     if BUFFER_SIZES.contains(&size) && !block.is_null() {
         BUFFER_BYTES.fetch_add(size, Ordering::Relaxed);
-    } else if size > *BUFFER_SIZES.end() {
-        keep_freed_pages();
     }
     block
-}
-
-#[cold]
-#[allow(unsafe_code, reason = "the function is foreign")]
-fn keep_freed_pages() {
-    static ONCE: Once = Once::new();
-    // SAFETY: only this call writes the option, which is one aligned word. Either value is valid for other threads.
-    ONCE.call_once(|| unsafe { mi_option_set_default(PURGE_DELAY_OPTION, PURGE_DELAY_MS) });
 }
 
 /// Reverses [`counted`].
@@ -176,7 +166,11 @@ unsafe fn release_pages(block: *mut u8, size: usize) {
 }
 
 /// Configures the process for its allocator. Call this before anything else, because it may re-execute the process.
+/// No other thread may be running yet.
+#[allow(unsafe_code, reason = "the function that sets mimalloc's option is foreign")]
 pub(crate) fn configure() {
+    // SAFETY: mimalloc's options are not thread-safe, but the process has only this thread.
+    unsafe { mi_option_set_default(ARENA_PURGE_OPTION, ARENA_PURGE_DELAY) };
     // With transparent huge pages, which many hosts enable for all processes, mimalloc uses much more memory per flow.
     // If the call fails, the process only uses more memory.
     #[cfg(target_os = "linux")]
@@ -205,7 +199,9 @@ mod tests {
 
     #[test]
     fn the_option_for_the_purge_delay_has_its_documented_default() {
-        assert_eq!(mi_option_get(PURGE_DELAY_OPTION), 10, "mimalloc may have renumbered its options");
+        // Other options have the same default, so this also checks the next option, `purge_extend_delay`.
+        let defaults = [ARENA_PURGE_OPTION, ARENA_PURGE_OPTION + 1].map(|option| mi_option_get(option));
+        assert_eq!(defaults, [10, 1], "mimalloc may have renumbered its options");
     }
 
     #[test]
