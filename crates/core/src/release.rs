@@ -35,6 +35,8 @@ const ADDED: Additions = &[
     ("params.*.text", Release(0, 2, 0)),
     ("params.*.value", Release(0, 2, 0)),
     ("sink.*.tls_ca.~env:", Release(0, 4, 0)),
+    ("source.*.answers.[].to.match", Release(0, 4, 0)),
+    ("source.*.hello.[].expect.match", Release(0, 4, 0)),
     ("source.*.tls_ca.~env:", Release(0, 4, 0)),
     ("source.*.tls_cert.~env:", Release(0, 4, 0)),
     ("source.*.tls_key.~env:", Release(0, 4, 0)),
@@ -188,7 +190,7 @@ fn is_there(value: &Value, place: &str) -> bool {
         Value::Object(map) if key == "*" => map.values().any(goes_on),
         Value::Object(map) => map.get(key).is_some_and(goes_on),
         Value::String(text) => rest.is_none() && key.strip_prefix('~').map_or(text == key, |part| text.contains(part)),
-        Value::Array(_) => key == "[]",
+        Value::Array(items) => key == "[]" && (rest.is_none() || items.iter().any(goes_on)),
         Value::Null | Value::Bool(_) | Value::Number(_) => false,
     }
 }
@@ -201,9 +203,10 @@ impl fmt::Display for Unread {
         if self.nodes.len() > MAX_LISTED_NODES {
             write!(f, " and {} more", self.nodes.len() - MAX_LISTED_NODES)?;
         }
-        match self.place.trim_end_matches(".[]").split_once(".~") {
+        let place = self.place.trim_end_matches(".[]").replace(".[]", "[]");
+        match place.split_once(".~") {
             Some((place, text)) => write!(f, " cannot read {text:?} in {place}")?,
-            None => write!(f, " cannot read {}", self.place.trim_end_matches(".[]"))?,
+            None => write!(f, " cannot read {place}")?,
         }
         write!(f, ", which was added in release {}", self.since)
     }
@@ -302,6 +305,21 @@ mod tests {
         let message = refused(&flow(false), &["0.4.0", "0.3.0"]).unwrap();
         assert_eq!(message, "n2 (release 0.3.0) cannot read sink.http.chunked, which was added in release 0.4.0");
         assert_eq!((refused(&flow(false), &["0.4.0"]), refused(&flow(true), &["0.3.0"])), (None, None));
+    }
+
+    #[test]
+    fn the_new_settings_of_conversations_need_release_0_4_0() {
+        let old = json!({ "to": { "at": "/ping" } });
+        for (settings, place) in [
+            (json!({ "answers": [old, { "to": { "match": "a" } }] }), "answers[].to.match"),
+            (json!({ "hello": [{ "send": "a" }, { "expect": { "match": "a" } }] }), "hello[].expect.match"),
+        ] {
+            let (mut flow, mut source) = (sqlite(json!({})), json!({ "tcp": settings }));
+            source["tcp"]["address"] = json!("h:1");
+            flow.source = serde_json::from_value(source).unwrap();
+            assert!(refused(&flow, &["0.3.0"]).unwrap().contains(place), "{place}");
+            assert_eq!(refused(&flow, &["0.4.0"]), None);
+        }
     }
 
     #[test]

@@ -102,7 +102,10 @@ impl FrameDecoder {
             Ok(text) if self.records.rows.awaits_header() => return self.header(&text, batch),
             // The count is for this line, or for the line that was mistaken for the header.
             Ok(text) if self.records.rows.replace_header(&text) => Decoded::FILTERED,
-            Ok(text) => self.records.message(&text, batch),
+            Ok(text) => match self.records.rows.plan.without_prefix(&text) {
+                Some(text) => self.records.message(text, batch),
+                None => self.records.lacks_prefix(&text),
+            },
             Err(error) => self.unreadable(Rejected::new(error, bytes), batch),
         })
     }

@@ -22,6 +22,8 @@ use self::alphabet::Alphabet;
 const MAX_AUTOMATON_BYTES: usize = 512 * 1024;
 /// Number of ranges in a class above which a pattern is compiled for an [`Alphabet`]. `\w` has about 800.
 const MAX_PLAIN_RANGES: usize = 32;
+/// Number of bytes at the start of a message that a `prefix` or a condition's `match` is applied to.
+const MAX_SEARCHED_BYTES: usize = 16 * 1024;
 /// A class that matches nothing. It can be written only as an intersection.
 const EMPTY_CLASS: &str = "[a&&b]";
 
@@ -94,6 +96,21 @@ impl Matcher {
         self.search(text, |text| self.regex.is_match(text))
     }
 
+    /// Like [`Matcher::is_match`], for a message of any length.
+    pub(super) fn is_match_near_start(&self, message: &str) -> bool {
+        self.is_match(start_of(message))
+    }
+
+    /// Returns the rest of a message, if the pattern matches at its start.
+    pub(super) fn strip_prefix<'t>(&self, message: &'t str) -> Option<&'t str> {
+        let mut found = None;
+        self.search(start_of(message), |text| {
+            found = self.regex.find(text).map(|found| found.range());
+            found.is_some()
+        });
+        message.get(found.filter(|found| found.start == 0)?.end..)
+    }
+
     /// Calls `read` with the groups of the first match in `text`. Returns `None` if there is no match.
     #[inline]
     pub(super) fn read_groups<'t, T>(&self, text: &'t str, read: impl FnOnce(MatchedGroups<'t, '_>) -> T) -> Option<T> {
@@ -116,6 +133,10 @@ impl Matcher {
             Some(_) | None => search(text),
         }
     }
+}
+
+fn start_of(message: &str) -> &str {
+    &message[..message.floor_char_boundary(MAX_SEARCHED_BYTES)]
 }
 
 /// Returns the pattern in a form whose meaning depends neither on the library's tables nor on its optimisations.

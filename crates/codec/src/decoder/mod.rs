@@ -40,6 +40,8 @@ mod paging;
 mod plan;
 mod position;
 #[cfg(test)]
+mod prefix_tests;
+#[cfg(test)]
 mod properties;
 mod raw;
 mod record_times;

@@ -41,7 +41,7 @@ impl FrameDecoder {
 impl MorePages {
     pub(super) fn of(spec: &Spec) -> Option<Box<MorePages>> {
         let condition = spec.source.get::<HttpSource>()?.has_more.as_ref()?;
-        let place = PointerTree::of(&condition.at, ValueTarget::Position);
+        let place = PointerTree::of(condition.pointer(), ValueTarget::Position);
         Some(Box::new(MorePages { place, values: condition.is.clone(), has_more: None, empty_pages: 0 }))
     }
 

@@ -11,6 +11,7 @@ use super::{
     charset::Charset,
     date_columns::DateColumns,
     format::{self, Format},
+    matcher::Matcher,
     message::Message,
     number_columns::NumberColumns,
     router::Router,
@@ -21,6 +22,8 @@ use super::{
 pub(super) struct Plan {
     pub(super) charset: Charset,
     pub(super) format: Box<dyn Format>,
+    /// Matches the text that precedes the JSON of each message.
+    prefix: Option<Shared<Matcher>>,
     /// Whether the upstream sends JSON.
     pub(super) is_json: bool,
     /// Whether any column maps to a field of the record.
@@ -60,6 +63,13 @@ impl Plan {
         )
     }
 
+    /// Returns a message without the codec's `prefix`, or `None` if the message lacks that prefix.
+    #[inline]
+    pub(super) fn without_prefix<'t>(&self, message: &'t str) -> Option<&'t str> {
+        let Some(prefix) = &self.prefix else { return Some(message) };
+        prefix.strip_prefix(message).map(str::trim_start)
+    }
+
     fn shared(
         codec: &Codec,
         columns: Box<[Option<Box<str>>]>,
@@ -87,6 +97,7 @@ impl Plan {
         Plan {
             charset: Charset::of(codec),
             format: format::compile(codec, &cells),
+            prefix: if let Codec::Ndjson(json) = codec { json.prefix.as_deref().and_then(Matcher::of) } else { None },
             is_json: forms.input == RecordForm::Json,
             has_fields: forms.records == RecordForm::Json && columns.iter().flatten().any(|at| at.starts_with('/')),
             has_positions: codec.position().is_some_and(|position| !position.is_cursor()),

@@ -230,6 +230,13 @@ impl Records {
         decoded
     }
 
+    /// Filters out a message that lacks the codec's `prefix`.
+    pub(super) fn lacks_prefix(&mut self, text: &str) -> Decoded {
+        self.observer.note_symptom(SymptomKind::Filtered, text.as_bytes());
+        self.observer.message(text.as_bytes(), false, false);
+        Decoded::FILTERED
+    }
+
     /// Starts an empty list for the records of the next message, if the codec has the `each` setting.
     pub(super) fn list_elements(&mut self) {
         if let Some(envelope) = &mut self.envelope {

@@ -201,8 +201,15 @@ impl Replayer {
         }
         match (&self.reader.plan.each, context.index) {
             (Some(each), Some(index)) => self.element(each, &text, index, context.message.as_ref(), batch),
-            (None, _) | (_, None) => self.decode(&text, batch),
+            (None, _) | (_, None) => self.decode(self.without_stored_prefix(&text), batch),
         }
+    }
+
+    /// A stored record has its prefix only if it was rejected before the codec had the right `prefix`.
+    fn without_stored_prefix<'t>(&self, text: &'t str) -> &'t str {
+        let rest = self.reader.plan.without_prefix(text).filter(|rest| rest.len() < text.len());
+        // The pattern may also match the start of JSON that has already lost its prefix.
+        rest.filter(|_| !text.starts_with('{') && !ndjson::is_complete(text.as_bytes())).unwrap_or(text)
     }
 
     /// Replays a row that was stored together with its original. The row is never filtered out, because it has already

@@ -158,7 +158,8 @@ impl FrameSplitter {
 
     fn is_complete_json(&self, bytes: &[u8]) -> bool {
         let charset = self.plan.charset.with_declared(self.charset);
-        self.plan.is_json && charset.decode(bytes).is_ok_and(|text| ndjson::is_complete(text.as_bytes()))
+        let is_complete = |text: &str| ndjson::is_complete(self.plan.without_prefix(text).unwrap_or(text).as_bytes());
+        self.plan.is_json && charset.decode(bytes).is_ok_and(|text| is_complete(&text))
     }
 
     #[inline]

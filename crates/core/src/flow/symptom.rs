@@ -77,7 +77,7 @@ impl Symptom {
             }
             SymptomKind::NullRow => "records have no value for any column; check the columns' pointers",
             SymptomKind::NoArray => "messages have no array at the codec's `each`, so nothing is stored",
-            SymptomKind::Filtered => "`where` has filtered out every record so far; check its pointers and values",
+            SymptomKind::Filtered => "the codec has filtered out every record so far; check `where` and any `prefix`",
         };
         Reason::new(Code::Notice, format!("{what}; the upstream sent: {}", self.sample))
     }

@@ -8,7 +8,7 @@ use serde::{
     de::{SeqAccess, Visitor, value::SeqAccessDeserializer},
 };
 
-use super::{Span, Values};
+use super::{PatternSummary, ProblemList, Span, Values, check::check_pointer};
 
 /// The messages sent at the start of every connection.
 #[derive(Clone, PartialEq, Debug, Serialize)]
@@ -36,11 +36,40 @@ pub enum Step {
 #[serde(deny_unknown_fields)]
 pub struct Condition {
     /// A JSON pointer (RFC 6901) to the value to test, such as `/status`. Use `""` to test the entire message, which
-    /// also works for plain text.
-    pub at: String,
+    /// also works for plain text. Required unless `match` is set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at: Option<String>,
     /// The expected value, or a list of accepted values. Default: any value except `null`.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "given")]
     pub is: Option<Values>,
+    /// A regular expression to search for, such as `^40`. It applies to the value at `at`, or else to the text of the
+    /// entire message. Only the first 16 KiB are searched. Cannot be combined with `is`.
+    #[serde(rename = "match", default, skip_serializing_if = "Option::is_none")]
+    pub pattern: Option<Box<str>>,
+}
+
+impl Condition {
+    /// Returns the pointer to the tested value. It is empty for the entire message.
+    pub fn pointer(&self) -> &str {
+        self.at.as_deref().unwrap_or_default()
+    }
+
+    pub(super) fn check(&self, path: &str, problems: &mut ProblemList) {
+        check_pointer(path, self.pointer(), problems);
+        match self.pattern.as_deref() {
+            None if self.at.is_none() => {
+                problems.add(path, "needs `at` or `match`; write `at: \"\"` to compare the entire message");
+            }
+            None => (),
+            Some(_) if self.is.is_some() => problems.add(path, "has both `is` and `match`; remove one of them"),
+            Some("") => problems.add(path, "has an empty `match`, which every message would meet"),
+            Some(pattern) => {
+                if let Err(error) = PatternSummary::of(pattern) {
+                    problems.add(path, format!("`match` {error}"));
+                }
+            }
+        }
+    }
 }
 
 /// Deserialises the `is` field when it is present. This distinguishes `is: null`, which matches a missing or null
@@ -100,7 +129,11 @@ impl Hello {
 
 impl fmt::Display for Condition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.at)?;
+        f.write_str(self.pointer())?;
+        if let Some(pattern) = &self.pattern {
+            let subject = if self.pointer().is_empty() { "a message" } else { "" };
+            return write!(f, "{subject} that matches {pattern}");
+        }
         match self.is.as_ref().map(serde_json::to_string) {
             Some(Ok(values)) => write!(f, " = {values}"),
             _ => Ok(()),
@@ -165,7 +198,27 @@ mod tests {
     fn an_invalid_hello_step_is_rejected_with_a_specific_error() {
         let wrong = |json| serde_json::from_str::<Hello>(json).unwrap_err().to_string();
         assert!(wrong(r#"[{"sent":"a"}]"#).contains("unknown variant `sent`, expected `send` or `expect`"));
-        assert!(wrong(r#"[{"expect":{"is":1}}]"#).contains("missing field `at`"));
         assert!(wrong("7").contains("a list of steps"));
+    }
+
+    #[test]
+    fn a_condition_needs_a_pointer_or_a_valid_pattern() {
+        for (json, expected) in [
+            (r#"{"at":"/a","match":"^a"}"#, None),
+            (r#"{"match":"^a"}"#, None),
+            (r#"{"is":1}"#, Some("needs `at` or `match`")),
+            (r#"{"match":"a","is":1}"#, Some("both `is` and `match`")),
+            (r#"{"match":""}"#, Some("an empty `match`")),
+            (r#"{"match":"42["}"#, Some("`match` is not a valid regular expression")),
+        ] {
+            let mut problems = ProblemList::default();
+            serde_json::from_str::<Condition>(json).unwrap().check("c", &mut problems);
+            let found = problems.0.first().map(|problem| &problem.message);
+            assert_eq!(
+                found.map(|text| expected.is_some_and(|it| text.contains(it))),
+                expected.map(|_| true),
+                "{json}"
+            );
+        }
     }
 }

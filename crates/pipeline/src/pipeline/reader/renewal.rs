@@ -30,8 +30,8 @@ impl RenewalMatcher {
 }
 
 /// Returns words of which a matching message contains at least one, if such words are known.
-fn keywords(Condition { at, is }: &Condition) -> Option<Vec<String>> {
-    let values: &[Value] = match is {
+fn keywords(condition: &Condition) -> Option<Vec<String>> {
+    let values: &[Value] = match &condition.is {
         None => &[],
         Some(Values::One(value)) => std::slice::from_ref(value),
         Some(Values::Any(values)) => values,
@@ -42,7 +42,7 @@ fn keywords(Condition { at, is }: &Condition) -> Option<Vec<String>> {
     let of_value = |value: &Value| if let Value::Text(text) = value { longest_word(text) } else { None };
     let of_values = values.iter().map(of_value).collect::<Option<Vec<_>>>().filter(|words| !words.is_empty());
     // A number in a pointer may be an array index, and `~` starts an escape.
-    let key = at.rsplit('/').find(|key| key.contains(char::is_alphabetic) && !key.contains('~'));
+    let key = condition.pointer().rsplit('/').find(|key| key.contains(char::is_alphabetic) && !key.contains('~'));
     of_values.or_else(|| Some(vec![longest_word(key?)?]))
 }
 
@@ -71,6 +71,7 @@ mod tests {
             (json!({ "at": "/seq", "is": null }), "{}", true),
             (json!({ "at": "", "is": "RECONNECT" }), "RECONNECT\r\n", true),
             (json!({ "at": "", "is": "RECONNECT" }), "PING", false),
+            (json!({ "match": "^41" }), "41/trades,", true),
         ] {
             let mut matcher = RenewalMatcher::new(&serde_json::from_value(condition).unwrap(), &codec);
             assert_eq!(matcher.matches(message.as_bytes()), expected, "{message}");

@@ -16,7 +16,12 @@ const FEEDS: [(&str, Generator, &str, &str); 4] = [
     ("twice", |n| format!("{{\"n\":{n}}}\n{{\"n\":{n},\"other\":1}}\n"), "notice", "differs for each record"),
     ("anew", |n| format!("{{\"n\":{}}}\n", if n < 9 { n } else { n % 5 }), "counts_anew", "positions went back"),
     ("endless", |n| format!("{{\"n\":{n}}} "), "quiet", "the current record has been incomplete"),
-    ("unwanted", |n| format!("{{\"n\":{n},\"type\":\"Trade\"}}\n"), "notice", "`where` has filtered out every record"),
+    (
+        "unwanted",
+        |n| format!("{{\"n\":{n},\"type\":\"Trade\"}}\n"),
+        "notice",
+        "the codec has filtered out every record",
+    ),
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use super::check_pointer;
 use crate::flow::{
     guarantees::{OnLeaseLoss, sends_position},
     spec::{
@@ -156,12 +155,12 @@ impl Document {
 
     fn check_renewal_condition(&self, condition: &Condition, problems: &mut ProblemList) {
         let path = "continuity.renew_on.at";
-        if condition.at.is_empty() && condition.is.is_none() {
+        if condition.pointer().is_empty() && condition.is.is_none() && condition.pattern.is_none() {
             problems.add(path, "matches every message; name a field such as /type, or give the message's text as `is`");
-        } else if condition.at.starts_with('/') && self.codec.capabilities().input != RecordForm::Json {
+        } else if condition.pointer().starts_with('/') && self.codec.capabilities().input != RecordForm::Json {
             problems.add(path, "requires JSON messages; use the codec ndjson, or write \"\" to match an entire line");
         } else {
-            check_pointer(path, &condition.at, problems);
+            condition.check(path, problems);
         }
     }
 }

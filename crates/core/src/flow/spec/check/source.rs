@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{check_pointer, is_header_name};
+use super::is_header_name;
 use crate::flow::spec::{
     CLOCK_PLACEHOLDERS, ControlMessages, Document, Hello, Keepalive, MIN_REPEAT_INTERVAL, Param, RecordForm, Span,
     Step, Text, leading, placeholders, problems::ProblemList,
@@ -51,7 +51,7 @@ impl Document {
                     let path = format!("{source}.hello.{at}");
                     match step {
                         Step::Send(text) => self.check_template(&path, text, problems),
-                        Step::Expect(condition) => check_pointer(&path, &condition.at, problems),
+                        Step::Expect(condition) => condition.check(&path, problems),
                     }
                 }
             }
@@ -63,7 +63,7 @@ impl Document {
         }
         for (at, rule) in answers.iter().enumerate() {
             let path = format!("{source}.answers.{at}");
-            check_pointer(&path, &rule.to.at, problems);
+            rule.to.check(&path, problems);
             self.check_template(&path, rule.send.as_deref().unwrap_or_default(), problems);
             if rule.send.as_ref().is_some_and(|send| send.matches("{/").count() > MAX_ANSWER_POINTERS) {
                 problems.add(

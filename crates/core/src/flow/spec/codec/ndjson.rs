@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{CodecCapabilities, CodecSettings, Position, RecordForm, RecordFraming};
+use super::{CodecCapabilities, CodecSettings, PatternSummary, Position, RecordForm, RecordFraming};
 use crate::{
     flow::spec::{ConnectorInfo, Document, ProblemList, RowField, Values},
     version::Release,
@@ -56,6 +56,10 @@ pub struct Ndjson {
     /// Default: a record ends with its line or message.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub framing: Option<Box<RecordFraming>>,
+    /// A regular expression for text that precedes the JSON, such as `42` for Socket.IO. It must match at the start of
+    /// a line or message, and the matched text is removed. Other messages are counted as filtered. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prefix: Option<Box<str>>,
 }
 
 impl Ndjson {
@@ -70,6 +74,7 @@ impl Ndjson {
             ("codec.ndjson.parse_json", Release(0, 3, 0)),
             ("codec.ndjson.position.~^/", Release(0, 3, 0)),
             ("codec.ndjson.position.at.~^/", Release(0, 3, 0)),
+            ("codec.ndjson.prefix", Release(0, 4, 0)),
         ],
         secret_fields: &[],
         row_fields: &[
@@ -92,6 +97,13 @@ impl CodecSettings for Ndjson {
         if self.parse_json.len() > MAX_PARSE_JSON_POINTERS {
             problems.add(path, format!("has more than {MAX_PARSE_JSON_POINTERS} pointers"));
         }
+        if let Some(Err(error)) = self.prefix.as_deref().map(PatternSummary::of) {
+            problems.add("codec.ndjson.prefix", error.to_string());
+        }
+    }
+
+    fn other_filter(&self) -> Option<&'static str> {
+        self.prefix.as_ref().map(|_| "prefix")
     }
 
     fn max_line(&self) -> Option<u32> {

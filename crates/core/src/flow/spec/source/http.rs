@@ -18,7 +18,7 @@ use crate::{
         spec::{
             Codec, Condition, ConnectorInfo, Document, Position, PositionStore, ProblemList, RecordForm, RowField,
             SOURCE_METHODS, Secret, Span, Text,
-            check::{check_interval, check_method, check_own_certificate, check_pointer, check_reach},
+            check::{check_interval, check_method, check_own_certificate, check_reach},
             is_default, placeholders,
         },
     },
@@ -167,9 +167,11 @@ impl HttpSource {
     fn check_paging(&self, document: &Document, problems: &mut ProblemList) {
         const PATH: &str = "source.http.has_more";
         let Some(condition) = &self.has_more else { return };
-        check_pointer(PATH, &condition.at, problems);
+        condition.check(PATH, problems);
         let problem = if self.events {
             "cannot be combined with `events`, because an event stream has no pages; remove one of them"
+        } else if condition.pattern.is_some() {
+            "does not support `match`; use `is`"
         } else if document.codec.capabilities().input != RecordForm::Json {
             "requires JSON responses; use the codec ndjson"
         } else if document.codec.position().is_none() {
