@@ -1,7 +1,7 @@
 //! The control messages of a connection: the `hello` steps, keepalives and automatic replies.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::VecDeque,
     future::poll_fn,
     pin::Pin,
     task::{Context, Poll},
@@ -9,11 +9,7 @@ use std::{
 };
 
 use serde_json::value::RawValue;
-use tenure_codec::{
-    decoder::{ConditionMatcher, split_session_position},
-    list::at_pointer,
-    record::Position,
-};
+use tenure_codec::{decoder::ConditionMatcher, list::at_pointer, record::Position};
 use tenure_core::flow::{
     Reason,
     reason::Code,
@@ -27,54 +23,9 @@ use crate::{
     answered::{AnsweredMessages, ReplyKind},
     decompressed::Decompressed,
     duplex::{DuplexSource, Outgoing},
+    placeholders::{PlaceholderValues, ended},
     read_ahead::{ReadAhead, Received},
 };
-
-/// The values for the placeholders in a flow's message templates.
-pub(crate) struct PlaceholderValues {
-    pub(crate) position: String,
-    /// The upstream's session ID that `position` belongs to. Set only if the flow uses `position.session`.
-    pub(crate) session: Option<String>,
-    pub(crate) params: BTreeMap<String, String>,
-    /// The names of the parameters whose values may come from a catalog row. These values are untrusted. They are
-    /// escaped whenever their placeholder is inside double quotes or inside JSON.
-    pub(crate) opaque: Vec<String>,
-}
-
-impl PlaceholderValues {
-    /// Replaces the position, and the session if the flow has one.
-    pub(crate) fn set_position(&mut self, position: Option<&Position>) {
-        let text = position.map_or("", |position| &*position.0);
-        if self.session.is_some() {
-            let [session, number] = split_session_position(text).unwrap_or_default();
-            (self.session, self.position) = (Some(session), number);
-        } else {
-            text.clone_into(&mut self.position);
-        }
-    }
-
-    fn message_value(&self, name: &str) -> Option<MessageValue> {
-        let text = self.value(name)?;
-        Some(if name == "position" || !self.params.contains_key(name) {
-            MessageValue::Upstream(text)
-        } else if self.opaque.iter().any(|opaque| opaque == name) {
-            MessageValue::Opaque(text)
-        } else {
-            MessageValue::Plain(text)
-        })
-    }
-
-    /// Fills in a `hello` step or a keepalive, and appends `ending` if it is missing.
-    fn step(&self, template: &str, ending: &str) -> Result<String, Reason> {
-        let text = fill_message(template, MessageKind::Step, !ending.is_empty(), |name| self.message_value(name))?;
-        Ok(ended(text, ending))
-    }
-
-    pub(crate) fn value(&self, name: &str) -> Option<String> {
-        let known = || self.params.get(name).or_else(|| self.session.as_ref().filter(|_| name == "session")).cloned();
-        if name == "position" { Some(self.position.clone()) } else { known() }
-    }
-}
 
 /// The messages that a flow sends and expects on its connection.
 pub(crate) struct Script {
@@ -157,13 +108,6 @@ fn send(line: &mut impl DuplexSource, outgoing: Outgoing) {
         Outgoing::Ping => Transmission::Ping,
     });
     line.send(outgoing);
-}
-
-fn ended(mut text: String, ending: &str) -> String {
-    if !text.ends_with(ending) {
-        text.push_str(ending);
-    }
-    text
 }
 
 /// Runs the `hello` steps and returns the source to read from. The source is `line` itself, unless a wrapper is needed

@@ -40,7 +40,7 @@ use tenure_net::{
 use tenure_pipeline::source::{End, Source, SourceNotice, SourceSecrets};
 
 use self::body::{BodyEnd, Framing, ResponseBody};
-use crate::{conversation::PlaceholderValues, events::Events, request};
+use crate::{events::Events, placeholders::PlaceholderValues, request};
 
 const EVENT_STREAM: &str = "text/event-stream";
 const LAST_EVENT_ID: &str = "last-event-id";

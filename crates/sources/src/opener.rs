@@ -32,12 +32,12 @@ use tokio::time::{Instant, timeout};
 
 use crate::{
     broker::BrokerOpening,
-    conversation::{PlaceholderValues, Script},
+    conversation::Script,
     exec,
     exec::ExecList,
     http::Get,
     ingest::Inlets,
-    placeholders::{add_time_and_signatures, fixed_values},
+    placeholders::{PlaceholderValues, add_time_and_signatures, fixed_values},
     request,
     slow_reactor::SlowReactor,
     tcp, websocket,

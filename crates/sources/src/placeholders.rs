@@ -10,15 +10,70 @@ use base64::{
     prelude::{BASE64_STANDARD, BASE64_STANDARD_NO_PAD},
 };
 use ring::hmac;
-use tenure_codec::record::Position;
+use tenure_codec::{decoder::split_session_position, record::Position};
 use tenure_core::flow::{
     Reason,
     reason::Code,
-    spec::{BinaryEncoding, CLOCK_PLACEHOLDERS, Document, HmacLogin, LoginParam, Secret, Text, fill},
+    spec::{
+        BinaryEncoding, CLOCK_PLACEHOLDERS, Document, HmacLogin, LoginParam, MessageKind, MessageValue, Secret, Text,
+        fill, fill_message,
+    },
 };
 use tenure_pipeline::source::SourceSecrets;
 
-use crate::conversation::PlaceholderValues;
+/// The values for the placeholders in a flow's message templates.
+pub(crate) struct PlaceholderValues {
+    pub(crate) position: String,
+    /// The upstream's session ID that `position` belongs to. Set only if the flow uses `position.session`.
+    pub(crate) session: Option<String>,
+    pub(crate) params: BTreeMap<String, String>,
+    /// The names of the parameters whose values may come from a catalog row. These values are untrusted. They are
+    /// escaped whenever their placeholder is inside double quotes or inside JSON.
+    pub(crate) opaque: Vec<String>,
+}
+
+impl PlaceholderValues {
+    /// Replaces the position, and the session if the flow has one.
+    pub(crate) fn set_position(&mut self, position: Option<&Position>) {
+        let text = position.map_or("", |position| &*position.0);
+        if self.session.is_some() {
+            let [session, number] = split_session_position(text).unwrap_or_default();
+            (self.session, self.position) = (Some(session), number);
+        } else {
+            text.clone_into(&mut self.position);
+        }
+    }
+
+    pub(crate) fn message_value(&self, name: &str) -> Option<MessageValue> {
+        let text = self.value(name)?;
+        Some(if name == "position" || !self.params.contains_key(name) {
+            MessageValue::Upstream(text)
+        } else if self.opaque.iter().any(|opaque| opaque == name) {
+            MessageValue::Opaque(text)
+        } else {
+            MessageValue::Plain(text)
+        })
+    }
+
+    /// Fills in a `hello` step or a keepalive, and appends `ending` if it is missing.
+    pub(crate) fn step(&self, template: &str, ending: &str) -> Result<String, Reason> {
+        let text = fill_message(template, MessageKind::Step, !ending.is_empty(), |name| self.message_value(name))?;
+        Ok(ended(text, ending))
+    }
+
+    pub(crate) fn value(&self, name: &str) -> Option<String> {
+        let known = || self.params.get(name).or_else(|| self.session.as_ref().filter(|_| name == "session")).cloned();
+        if name == "position" { Some(self.position.clone()) } else { known() }
+    }
+}
+
+/// Appends `ending` to a message if it is missing.
+pub(crate) fn ended(mut text: String, ending: &str) -> String {
+    if !text.ends_with(ending) {
+        text.push_str(ending);
+    }
+    text
+}
 
 /// Returns the values that do not depend on the time: the position, and the parameters other than logins.
 pub(crate) fn fixed_values(

@@ -12,7 +12,7 @@ use tenure_core::flow::{
 use tenure_pipeline::source::SourceSecrets;
 use tenure_system::percent;
 
-use crate::conversation::PlaceholderValues;
+use crate::placeholders::PlaceholderValues;
 
 /// The ASCII characters that are not allowed anywhere in a URL.
 const FORBIDDEN: &AsciiSet =

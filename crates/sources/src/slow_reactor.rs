@@ -95,10 +95,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::{
-        conversation::{PlaceholderValues, Script},
-        tcp,
-    };
+    use crate::{conversation::Script, placeholders::PlaceholderValues, tcp};
 
     #[tokio::test]
     async fn a_connection_moves_to_the_reactor_only_after_its_hello() {

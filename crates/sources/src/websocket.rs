@@ -36,10 +36,11 @@ use tokio_tungstenite::{
 };
 
 use crate::{
-    conversation::{PlaceholderValues, Script, begin},
+    conversation::{Script, begin},
     duplex::{DuplexSource, Outgoing},
     frame_limit::FrameLimit,
     handshake::{Request, perform},
+    placeholders::PlaceholderValues,
     request::{address, headers, is_secure, uri},
     slow_reactor::SlowReactor,
 };
