@@ -35,8 +35,10 @@ const ADDED: Additions = &[
     ("params.*.text", Release(0, 2, 0)),
     ("params.*.value", Release(0, 2, 0)),
     ("sink.*.tls_ca.~env:", Release(0, 4, 0)),
+    ("source.*.answers.[].then", Release(0, 4, 0)),
     ("source.*.answers.[].to.match", Release(0, 4, 0)),
     ("source.*.hello.[].expect.match", Release(0, 4, 0)),
+    ("source.*.keepalive.timeout", Release(0, 4, 0)),
     ("source.*.tls_ca.~env:", Release(0, 4, 0)),
     ("source.*.tls_cert.~env:", Release(0, 4, 0)),
     ("source.*.tls_key.~env:", Release(0, 4, 0)),
@@ -313,6 +315,8 @@ mod tests {
         for (settings, place) in [
             (json!({ "answers": [old, { "to": { "match": "a" } }] }), "answers[].to.match"),
             (json!({ "hello": [{ "send": "a" }, { "expect": { "match": "a" } }] }), "hello[].expect.match"),
+            (json!({ "answers": [{ "to": { "at": "/id" }, "then": "store" }] }), "answers[].then"),
+            (json!({ "keepalive": { "every": "9s", "timeout": "5s" } }), "keepalive.timeout"),
         ] {
             let (mut flow, mut source) = (sqlite(json!({})), json!({ "tcp": settings }));
             source["tcp"]["address"] = json!("h:1");

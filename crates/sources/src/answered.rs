@@ -1,5 +1,5 @@
 //! Counts the messages that match an `answers` rule, and warns if they seem to be the feed's data. Such messages are
-//! never stored, which is right for a ping, but loses an event that the upstream wants acknowledged.
+//! not stored by default, which is right for a ping, but loses an event that the upstream wants acknowledged.
 
 use tenure_core::flow::spec::AnswerRule;
 use tenure_pipeline::source::{SourceNotice, SourceReport};
@@ -10,8 +10,8 @@ const PING_WORDS: [&str; 5] = ["ping", "pong", "heartbeat", "alive", "keepalive"
 const MAX_PING_BYTES: usize = 128;
 /// Number of acknowledged messages in a row that raises the notice. Fewer may be part of a login.
 const MIN_ACKNOWLEDGED_MESSAGES: u64 = 4;
-const NOTICE: &str = "the latest messages seem to be data, but were acknowledged and not stored, because a message \
-    that matches a rule in `answers` is never stored; make the rule's `to` match only pings";
+const NOTICE: &str = "the latest messages seem to be data, but were acknowledged and not stored, because they \
+    match a rule in `answers`; add `then: store` to the rule, or make its `to` match only pings";
 
 /// How an `answers` rule responds.
 #[derive(Clone, Copy)]

@@ -1,38 +1,41 @@
 //! The control messages of a connection: the `hello` steps, keepalives and automatic replies.
 
+mod keepalive;
+mod replies;
+
 use std::{
     collections::VecDeque,
     future::poll_fn,
-    pin::Pin,
     task::{Context, Poll},
-    time::Duration,
 };
 
-use serde_json::value::RawValue;
-use tenure_codec::{decoder::ConditionMatcher, list::at_pointer, record::Position};
+use tenure_codec::{decoder::ConditionMatcher, record::Position};
 use tenure_core::flow::{
     Reason,
     reason::Code,
-    spec::{Codec, Compression, ControlMessages, Document, Hello, MessageKind, MessageValue, Step, fill_message},
+    spec::{Codec, Compression, ControlMessages, Document, Hello, Keepalive, MessageKind, Step, fill_message},
 };
 use tenure_net::transcript::{Transmission, report};
-use tenure_pipeline::source::{Chunk, End, Source, SourceReport};
-use tokio::time::{Instant, Sleep, sleep, timeout_at};
+use tenure_pipeline::source::{Chunk, End, HeldReplies, Source, SourceReport};
+use tokio::time::{Instant, timeout_at};
 
+use self::{
+    keepalive::KeepaliveTimer,
+    replies::{Answer, ReplyQueue, Rules},
+};
 use crate::{
-    answered::{AnsweredMessages, ReplyKind},
+    answered::AnsweredMessages,
     decompressed::Decompressed,
     duplex::{DuplexSource, Outgoing},
-    placeholders::{PlaceholderValues, ended},
+    placeholders::PlaceholderValues,
     read_ahead::{ReadAhead, Received},
 };
 
 /// The messages that a flow sends and expects on its connection.
 pub(crate) struct Script {
     steps: Vec<Turn>,
-    /// The interval and the template of the keepalive.
-    keepalive: Option<(Duration, Option<String>)>,
-    replies: Vec<Reply>,
+    keepalive: Option<Keepalive>,
+    replies: Rules,
     names: PlaceholderValues,
     /// The terminator appended to each message.
     ending: &'static str,
@@ -48,13 +51,6 @@ enum Turn {
     Expect(ConditionMatcher),
 }
 
-struct Reply {
-    to: ConditionMatcher,
-    /// The reply template. With `None`, the matching message is dropped without a reply.
-    template: Option<String>,
-    kind: ReplyKind,
-}
-
 impl Script {
     /// Prepares the messages that a flow sends and expects. `ending` is a terminator that is appended to outgoing
     /// messages if it is missing. The exception is a `hello` given as a single string, which gets no terminator.
@@ -64,7 +60,7 @@ impl Script {
         ending: &'static str,
         deadline: Instant,
     ) -> Result<Script, Reason> {
-        let ControlMessages { hello, keepalive, answers } = document.source.control_messages();
+        let ControlMessages { hello, keepalive, .. } = document.source.control_messages();
         let steps = match hello {
             None => Vec::new(),
             Some(Hello::Text(text)) => {
@@ -79,19 +75,10 @@ impl Script {
                 steps.iter().map(turn).collect::<Result<Vec<_>, _>>()?
             }
         };
-        let keepalive = keepalive.map(|keepalive| (keepalive.every.0, keepalive.send.clone()));
-        let replies = answers
-            .iter()
-            .map(|rule| Reply {
-                to: ConditionMatcher::new(&rule.to),
-                template: rule.send.clone(),
-                kind: ReplyKind::of(rule),
-            })
-            .collect();
         Ok(Script {
             steps,
-            keepalive,
-            replies,
+            keepalive: keepalive.cloned(),
+            replies: Rules::of(document),
             names,
             ending,
             read_ahead: ReadAhead::new(&document.codec),
@@ -126,8 +113,10 @@ async fn run_hello<L: DuplexSource + 'static>(line: L, script: Script) -> Result
         early: VecDeque::new(),
         read_ahead,
         keepalive_timer: None,
+        held: replies.holds_replies().then(Box::default),
         replies,
         answered: AnsweredMessages::default(),
+        early_end: None,
         names,
         ending,
     };
@@ -147,13 +136,17 @@ async fn run_hello<L: DuplexSource + 'static>(line: L, script: Script) -> Result
     if talk.replies.is_empty() {
         // The flow has no automatic replies, so there is no need to wait for complete messages. Pass on the buffered
         // partial line as ordinary data.
-        talk.early.extend(talk.read_ahead.rest().map(|bytes| EarlyMessage { bytes, text: None, end: End::Open }));
+        talk.early.extend(talk.read_ahead.rest().map(|bytes| EarlyMessage {
+            bytes,
+            text: None,
+            end: End::Open,
+            reply: None,
+        }));
     }
     if keepalive.is_none() && talk.replies.is_empty() && talk.early.is_empty() {
         return Ok(Box::new(talk.line));
     }
-    talk.keepalive_timer =
-        keepalive.map(|(every, template)| KeepaliveTimer { every, template, next: Box::pin(sleep(every)) });
+    talk.keepalive_timer = keepalive.map(KeepaliveTimer::start);
     Ok(Box::new(talk))
 }
 
@@ -168,9 +161,13 @@ struct Conversation<L> {
     line: L,
     /// Data that arrived during the `hello` steps.
     early: VecDeque<EarlyMessage>,
+    /// Why a message among that data ends the connection. The data is passed on first.
+    early_end: Option<Box<Reason>>,
     read_ahead: ReadAhead,
     keepalive_timer: Option<KeepaliveTimer>,
-    replies: Vec<Reply>,
+    replies: Rules,
+    /// Present if a rule has `then: store` and a reply.
+    held: Option<Box<ReplyQueue>>,
     answered: AnsweredMessages,
     names: PlaceholderValues,
     ending: &'static str,
@@ -181,6 +178,8 @@ struct EarlyMessage {
     bytes: Vec<u8>,
     text: Option<Box<[u8]>>,
     end: End,
+    /// The reply to send once the message is stored.
+    reply: Option<String>,
 }
 
 impl EarlyMessage {
@@ -189,16 +188,13 @@ impl EarlyMessage {
         if let End::Undecodable(error) = self.end {
             return error.to_string();
         }
-        let text = self.text.as_deref().unwrap_or(&self.bytes);
-        String::from_utf8_lossy(&text[..text.len().min(MAX_QUOTED_BYTES)]).trim().to_owned()
+        quote(self.text.as_deref().unwrap_or(&self.bytes))
     }
 }
 
-struct KeepaliveTimer {
-    every: Duration,
-    /// The message, which is filled in each time it is sent. `None` stands for a ping frame.
-    template: Option<String>,
-    next: Pin<Box<Sleep>>,
+/// Returns the start of a message, for an error message.
+fn quote(text: &[u8]) -> String {
+    String::from_utf8_lossy(&text[..text.len().min(MAX_QUOTED_BYTES)]).trim().to_owned()
 }
 
 impl<L: DuplexSource> Conversation<L> {
@@ -215,17 +211,20 @@ impl<L: DuplexSource> Conversation<L> {
                     return Ok(at);
                 }
             }
+            if let Some(reason) = self.early_end.take() {
+                return Err(*reason);
+            }
             seen = self.early.len();
             let Conversation { line, early, read_ahead, .. } = self;
             let mut keep = |Received { bytes, text, end }: Received<'_>| {
                 came += bytes.len();
                 report(Transmission::Received(text.unwrap_or(bytes)));
-                early.push_back(EarlyMessage { bytes: bytes.to_vec(), text: text.map(Box::from), end });
+                early.push_back(EarlyMessage { bytes: bytes.to_vec(), text: text.map(Box::from), end, reply: None });
             };
             let received = poll_fn(|cx| line.poll_next(cx, &mut |chunk| read_ahead.push(chunk, &mut keep)));
             let error = match timeout_at(deadline, received).await {
                 Ok(Ok(())) if came <= MAX_EARLY_BYTES => {
-                    self.reply_from(seen, &mut test)?;
+                    self.reply_from(seen, &mut test);
                     continue;
                 }
                 Ok(Ok(())) => Reason::new(
@@ -246,24 +245,28 @@ impl<L: DuplexSource> Conversation<L> {
 
     /// Replies to the messages that arrived during a `hello` step, because the upstream may wait for a reply before it
     /// continues.
-    fn reply_from(&mut self, mut at: usize, awaited: &mut ConditionMatcher) -> Result<(), Reason> {
+    fn reply_from(&mut self, mut at: usize, awaited: &mut ConditionMatcher) {
         while let Some(message) = self.early.get(at) {
             let text = message.text.as_deref().filter(|text| awaited.find(text).is_none());
-            let auto_reply = text.and_then(|text| auto_reply(&mut self.replies, text, &self.names, self.ending));
-            let is_alone = auto_reply.as_ref().is_some_and(|auto_reply| auto_reply.is_alone);
-            if let Some(AutoReply { is_alone: true, acknowledges_data, .. }) = &auto_reply {
-                self.answered.dropped(&message.bytes, *acknowledges_data);
+            let Some(answer) = text.and_then(|text| self.replies.answer(text, &self.names, self.ending)) else {
+                at += 1;
+                continue;
+            };
+            if answer.is_dropped {
+                self.answered.dropped(&message.bytes, answer.acknowledges_data);
             }
-            if let Some(text) = auto_reply.and_then(|auto_reply| auto_reply.text) {
-                send(&mut self.line, Outgoing::Text(text?));
+            match answer.reply {
+                Some(Ok(reply)) if answer.is_held => self.early[at].reply = Some(reply),
+                Some(Ok(reply)) => send(&mut self.line, Outgoing::Text(reply)),
+                Some(Err(reason)) => self.early_end = self.early_end.take().or(Some(Box::new(reason))),
+                None => (),
             }
-            if is_alone {
+            if answer.is_dropped {
                 self.early.remove(at);
             } else {
                 at += 1;
             }
         }
-        Ok(())
     }
 
     /// Sends the keepalives that are due, reads from the connection, and replies to the messages that arrived.
@@ -273,22 +276,39 @@ impl<L: DuplexSource> Conversation<L> {
         take: &mut dyn FnMut(Chunk<'_>),
         on_answered: &mut dyn FnMut(&[u8]),
     ) -> Poll<Result<(), Reason>> {
-        let Conversation { line, read_ahead, keepalive_timer, replies, answered, names, ending, .. } = self;
-        if let Some(KeepaliveTimer { every, template, next }) = keepalive_timer {
-            while next.as_mut().poll(cx).is_ready() {
-                let text = template.as_deref().map(|template| names.step(template, ending)).transpose()?;
-                send(line, text.map_or(Outgoing::Ping, Outgoing::Text));
-                next.as_mut().reset(Instant::now() + *every);
+        if let Some(reason) = self.early_end.take() {
+            return Poll::Ready(Err(*reason));
+        }
+        self.send_released();
+        if let Some(timer) = &mut self.keepalive_timer {
+            while timer.is_due(cx) {
+                let text = timer.template.as_deref().map(|template| self.names.step(template, self.ending));
+                send(&mut self.line, text.transpose()?.map_or(Outgoing::Ping, Outgoing::Text));
             }
         }
-        if replies.is_empty() {
-            return line.poll_next(cx, take);
+        let read = if self.replies.is_empty() {
+            self.line.poll_next(cx, take)
+        } else {
+            self.poll_answering(cx, take, on_answered)
+        };
+        match &mut self.keepalive_timer {
+            Some(timer) => timer.check(cx, read),
+            None => read,
         }
+    }
+
+    fn poll_answering(
+        &mut self,
+        cx: &mut Context<'_>,
+        take: &mut dyn FnMut(Chunk<'_>),
+        on_answered: &mut dyn FnMut(&[u8]),
+    ) -> Poll<Result<(), Reason>> {
+        let Conversation { line, read_ahead, replies, held, answered, names, ending, .. } = self;
         let mut answers = Vec::new();
         let read = line.poll_next(cx, &mut |chunk| {
             read_ahead.push(chunk, &mut |Received { bytes, text, end }| {
-                let auto_reply = text.and_then(|text| auto_reply(replies, text, names, ending));
-                if let Some(AutoReply { is_alone: true, acknowledges_data, .. }) = &auto_reply {
+                let answer = text.and_then(|text| replies.answer(text, names, ending));
+                if let Some(Answer { is_dropped: true, acknowledges_data, .. }) = &answer {
                     answered.dropped(bytes, *acknowledges_data);
                     on_answered(text.unwrap_or(bytes));
                     report(Transmission::Received(text.unwrap_or(bytes)));
@@ -296,15 +316,24 @@ impl<L: DuplexSource> Conversation<L> {
                     answered.passed_on(bytes);
                     take(Chunk { bytes, end });
                 }
-                answers.extend(auto_reply.and_then(|auto_reply| auto_reply.text));
+                answers.extend(answer.and_then(|answer| Some((answer.reply?, answer.is_held))));
             });
         });
         // This only queues the replies, and the next poll sends them. The caller polls again immediately, because more
         // data may be ready.
-        for text in answers {
-            send(line, Outgoing::Text(text?));
+        for (reply, is_held) in answers {
+            match held.as_mut().filter(|_| is_held) {
+                Some(held) => held.hold(reply?),
+                None => send(line, Outgoing::Text(reply?)),
+            }
         }
         read
+    }
+
+    fn send_released(&mut self) {
+        while let Some(reply) = self.held.as_mut().and_then(|held| held.pop_released()) {
+            send(&mut self.line, Outgoing::Text(reply));
+        }
     }
 }
 
@@ -319,8 +348,12 @@ impl<L: DuplexSource> Source for Conversation<L> {
         take: &mut dyn FnMut(Chunk<'_>),
         answered: &mut dyn FnMut(&[u8]),
     ) -> Poll<Result<(), Reason>> {
-        if let Some(EarlyMessage { bytes, end, .. }) = self.early.pop_front() {
+        if let Some(held) = &mut self.held {
+            held.waker = Some(cx.waker().clone());
+        }
+        if let Some(EarlyMessage { bytes, end, reply, .. }) = self.early.pop_front() {
             take(Chunk { bytes: &bytes, end });
+            self.held.iter_mut().zip(reply).for_each(|(held, reply)| held.hold(reply));
             return Poll::Ready(Ok(()));
         }
         let read = self.poll_line(cx, take, answered);
@@ -328,6 +361,10 @@ impl<L: DuplexSource> Source for Conversation<L> {
             self.read_ahead.rest().into_iter().for_each(|rest| take(Chunk { bytes: &rest, end: End::Open }));
         }
         read
+    }
+
+    fn held_replies(&mut self) -> Option<&mut dyn HeldReplies> {
+        Some(self.held.as_deref_mut()?)
     }
 
     fn position_committed(&mut self, position: Option<&Position>) {
@@ -339,6 +376,11 @@ impl<L: DuplexSource> Source for Conversation<L> {
     }
 
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.held.is_some() {
+            // A stop does not wait for an upstream that no longer reads. That upstream sends the messages again.
+            self.send_released();
+            let _unsent = self.line.poll_flush(cx);
+        }
         self.line.poll_close(cx)
     }
 
@@ -349,35 +391,4 @@ impl<L: DuplexSource> Source for Conversation<L> {
     fn may_pause(&self) -> bool {
         self.line.may_pause()
     }
-}
-
-/// The automatic reply to a message.
-struct AutoReply {
-    /// The reply, or the reason why it cannot be sent. `None` if the rule has no reply.
-    text: Option<Result<String, Reason>>,
-    /// Whether the triggering message arrived on its own, and can therefore be dropped. False if it arrived in a JSON
-    /// array that also contains feed data.
-    is_alone: bool,
-    /// Whether the triggering message seems to be data rather than a ping.
-    acknowledges_data: bool,
-}
-
-fn auto_reply(replies: &mut [Reply], message: &[u8], names: &PlaceholderValues, ending: &str) -> Option<AutoReply> {
-    replies.iter_mut().find_map(|Reply { to, template, kind }| {
-        let request = to.find(message)?;
-        let value = |name: &str| {
-            if name.starts_with('/') { Some(echoed(request.text, name)) } else { names.message_value(name) }
-        };
-        let text = template.as_deref().map(|template| {
-            fill_message(template, MessageKind::Reply, !ending.is_empty(), value).map(|text| ended(text, ending))
-        });
-        let acknowledges_data = matches!(&text, Some(Ok(reply)) if kind.acknowledges_data(request.text, reply));
-        Some(AutoReply { text, is_alone: request.is_alone, acknowledges_data })
-    })
-}
-
-/// Returns the value at `pointer` in a message as it was written, or `null` if the message has no such value.
-fn echoed(message: &str, pointer: &str) -> MessageValue {
-    let value = serde_json::from_str::<&RawValue>(message).ok().and_then(|root| at_pointer(root, pointer));
-    MessageValue::Json(value.map_or("null", RawValue::get).to_owned())
 }

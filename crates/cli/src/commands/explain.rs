@@ -193,6 +193,10 @@ fn data(spec: &Spec, promise: FlowGuarantees) -> String {
 
 fn replay_because(spec: &Spec, promise: FlowGuarantees) -> String {
     match (spec.codec.position().map(Position::pointer), spec.sink.capabilities().position) {
+        _ if spec.source.control_messages().acknowledges() => {
+            "a message is answered only after the sink has its records, and the upstream must send the others again"
+                .to_owned()
+        }
         _ if spec.source.capabilities().acknowledges => {
             "each message is acknowledged only after the sink has its records, and the broker sends the others again"
                 .to_owned()

@@ -23,12 +23,13 @@ pub fn pauses_reads(records: usize, is_full: bool, read_bytes: u32) -> bool {
 /// Returns whether the flow's data may wait in its socket.
 ///
 /// A live feed would lose that data when it stops, and a column with the time of arrival would be wrong. An upstream
-/// may wait for a reply before it sends more. The rows for any other sink than a database, or for a sink with
-/// `linger: 0s`, are expected at once.
+/// may wait for a reply before it sends more, and a late pong would count as missing. The rows for any other sink than a
+/// database, or for a sink with `linger: 0s`, are expected at once.
 pub fn may_delay_reads(flow: &Document) -> bool {
     let is_arrival = |column: &Column| matches!(column, Column::Meta(_));
     !is_live(flow)
         && flow.source.control_messages().answers.iter().all(|rule| rule.send.is_none())
+        && flow.source.control_messages().keepalive.is_none_or(|keepalive| keepalive.timeout.is_none())
         && flow.sink.database().is_some()
         && flow.sink.linger() != Some(Duration::ZERO)
         && !flow.sink.columns().any(|it| is_arrival(it.column))

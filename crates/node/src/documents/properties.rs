@@ -62,9 +62,13 @@ type Conversation = (Option<Hello>, Option<Keepalive>, Vec<AnswerRule>);
 fn a_talk() -> impl Strategy<Value = Conversation> {
     let step = prop_oneof![a_text().prop_map(Step::Send), a_condition().prop_map(Step::Expect)];
     let hello = prop_oneof![2 => a_text().prop_map(Hello::Text), 1 => vec(step, 0..3).prop_map(Hello::Steps)];
-    let keepalive = (0..100_000u64, option::of(a_text()))
-        .prop_map(|(every, send)| Keepalive { every: Span(std::time::Duration::from_millis(every)), send });
-    let answer = (a_condition(), option::of(a_text())).prop_map(|(to, send)| AnswerRule { to, send });
+    let keepalive = (0..100_000u64, option::of(a_text())).prop_map(|(every, send)| Keepalive {
+        every: Span(std::time::Duration::from_millis(every)),
+        send,
+        timeout: None,
+    });
+    let answer =
+        (a_condition(), option::of(a_text())).prop_map(|(to, send)| AnswerRule { to, send, then: Default::default() });
     (option::of(hello), option::weighted(0.3, keepalive), vec(answer, 0..2))
 }
 

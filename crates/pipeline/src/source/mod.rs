@@ -60,6 +60,12 @@ pub trait Source: Send {
         None
     }
 
+    /// Returns the replies that wait for a commit, if the source can have any. A type that wraps another source must
+    /// forward this method, unless the records are not going to be stored.
+    fn held_replies(&mut self) -> Option<&mut dyn HeldReplies> {
+        None
+    }
+
     /// Receives the position that the sink now holds, for keepalives and replies that contain it. A type that wraps
     /// another source must forward this method.
     fn position_committed(&mut self, _position: Option<&Position>) {}
@@ -95,6 +101,15 @@ pub trait Source: Send {
     fn may_pause(&self) -> bool {
         false
     }
+}
+
+/// The replies with which a source of bytes acknowledges messages once their records are committed.
+pub trait HeldReplies {
+    /// Returns the number of replies to the messages that the source has delivered, including the released replies.
+    fn total(&self) -> u64;
+
+    /// Lets the source send the first `total` replies, when it is next polled or closed.
+    fn release(&mut self, total: u64);
 }
 
 /// How an HTTP response ended.

@@ -22,7 +22,7 @@ use tenure_core::{
 use tenure_net::proxy::Proxy;
 use tenure_system::{percent, secret};
 
-use super::{Chunk, Ending, MessageSource, Source, SourceNotice, SourceReport};
+use super::{Chunk, Ending, HeldReplies, MessageSource, Source, SourceNotice, SourceReport};
 
 /// Minimum length at which a prefix of a secret is redacted, in bytes.
 const MIN_SECRET_PREFIX_BYTES: usize = 8;
@@ -291,6 +291,10 @@ impl Source for Guarded {
 
     fn messages(&mut self) -> Option<&mut dyn MessageSource> {
         self.source.messages()
+    }
+
+    fn held_replies(&mut self) -> Option<&mut dyn HeldReplies> {
+        self.source.held_replies()
     }
 
     fn position_committed(&mut self, position: Option<&Position>) {

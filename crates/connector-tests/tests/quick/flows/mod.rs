@@ -2,6 +2,7 @@
 
 mod accounting;
 mod acks;
+mod answers;
 mod backlogs;
 mod connectors;
 mod conversation;

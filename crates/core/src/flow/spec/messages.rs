@@ -8,7 +8,7 @@ use serde::{
     de::{SeqAccess, Visitor, value::SeqAccessDeserializer},
 };
 
-use super::{PatternSummary, ProblemList, Span, Values, check::check_pointer};
+use super::{PatternSummary, ProblemList, Span, Values, check::check_pointer, is_default};
 
 /// The messages sent at the start of every connection.
 #[derive(Clone, PartialEq, Debug, Serialize)]
@@ -87,6 +87,10 @@ pub struct Keepalive {
     /// The message to send, which may contain parameters. Required for TCP. Default for a WebSocket: a ping frame.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub send: Option<String>,
+    /// The flow reconnects if it receives nothing, not even a pong, for this long after a keepalive. At least `1s`.
+    /// Default: keepalives need no response.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout: Option<Span>,
 }
 
 /// An automatic reply to matching messages from the upstream, such as application-level pings.
@@ -97,9 +101,25 @@ pub struct AnswerRule {
     /// The condition that selects the messages to reply to.
     pub to: Condition,
     /// The reply to send. `{/POINTER}` inserts the value at that JSON pointer in the received message, as in `{"pong":
-    /// {/ping}}`. A reply may have at most 8 such pointers. Default: the matching message is discarded without a reply.
+    /// {/ping}}`. A reply may have at most 8 such pointers. Default: no reply.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub send: Option<String>,
+    /// What happens to the matching message. Default: `discard`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub then: AnswerAction,
+}
+
+/// What happens to a message that matches a rule in `answers`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum AnswerAction {
+    /// The reply is sent at once, and the message is counted as filtered.
+    #[default]
+    Discard,
+    /// The codec receives the message, and the reply is sent once the sink has its records.
+    Store,
+    /// The message is counted as filtered, and the flow reconnects. The flow's reason quotes the message.
+    Reconnect,
 }
 
 /// The settings for the messages that a source sends to its upstream.
@@ -111,6 +131,13 @@ pub struct ControlMessages<'s> {
     pub keepalive: Option<&'s Keepalive>,
     /// The automatic replies to the upstream's messages.
     pub answers: &'s [AnswerRule],
+}
+
+impl ControlMessages<'_> {
+    /// True if a reply confirms that a message is stored, so that the upstream sends the unconfirmed ones again.
+    pub fn acknowledges(&self) -> bool {
+        self.answers.iter().any(|rule| rule.then == AnswerAction::Store && rule.send.is_some())
+    }
 }
 
 impl Hello {

@@ -26,7 +26,7 @@ pub use column::*;
 pub use connector::{Additions, ConnectorInfo, RowField};
 pub use continuity::{ContinuityMode, ContinuitySettings, DEFAULT_STANDBY_WINDOW};
 pub use login::{BinaryEncoding, ClientAuth, HmacLogin, LoginParam, OAuth2Login};
-pub use messages::{AnswerRule, Condition, ControlMessages, Hello, Keepalive, Step};
+pub use messages::{AnswerAction, AnswerRule, Condition, ControlMessages, Hello, Keepalive, Step};
 pub use param::{CLOCK_PLACEHOLDERS, Param};
 pub use pool::DocumentPool;
 use schemars::JsonSchema;

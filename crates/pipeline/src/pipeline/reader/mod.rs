@@ -17,6 +17,7 @@ mod messages;
 mod paced;
 mod renewal;
 mod reopening;
+mod replies;
 mod requests;
 mod silence;
 mod slots;

@@ -10,7 +10,7 @@ use tenure_core::flow::{
 
 use super::{
     FeedReader, connection::Connection, inlet::Inlet, messages::MessageProgress, reopening::Reopener,
-    requests::Requests,
+    replies::ReplyProgress, requests::Requests,
 };
 use crate::{
     entries::EntryQueue,
@@ -36,8 +36,7 @@ pub(in crate::pipeline) struct PacedReader {
     acknowledges: bool,
     /// Present if the source delivers messages.
     messages: Option<Box<MessageProgress>>,
-    /// Present if the source may be opened many times during one run of the flow.
-    openings: Option<Box<Openings>>,
+    extras: Option<Box<Extras>>,
     /// Present while reading waits for the write in flight. The timer limits that wait.
     pause: Option<BoxFuture<'static, ()>>,
     /// See [`ReaderState::is_catching_up`].
@@ -47,23 +46,27 @@ pub(in crate::pipeline) struct PacedReader {
 }
 
 /// The parts that only some flows need. They share a box, because a node has thousands of readers.
-struct Openings {
+struct Extras {
     /// Present for an HTTP source.
     requests: Option<Requests>,
     /// Present if the source can be opened again before its records are committed.
     reopener: Option<Reopener>,
+    /// Present if the source replies to messages once they are stored.
+    replies: Option<ReplyProgress>,
 }
 
 impl PacedReader {
     pub(in crate::pipeline) fn new(parts: &Parts, started: &Start, next: NextRequest) -> PacedReader {
         let requests = parts.spec.source.capabilities().repeats_requests.then(|| Requests::new(started.clone(), next));
         let reopener = Reopener::of(parts, started);
+        let replies = parts.spec.source.control_messages().acknowledges().then(ReplyProgress::default);
+        let has_extras = requests.is_some() || reopener.is_some() || replies.is_some();
         PacedReader {
             connection: Connection::new(&parts.spec),
             ahead: EntryQueue::default(),
             acknowledges: parts.spec.source.capabilities().acknowledges,
             messages: None,
-            openings: (requests.is_some() || reopener.is_some()).then(|| Box::new(Openings { requests, reopener })),
+            extras: has_extras.then(|| Box::new(Extras { requests, reopener, replies })),
             pause: None,
             is_catching_up: false,
             read_bytes: 0,
@@ -74,6 +77,7 @@ impl PacedReader {
     pub(in crate::pipeline) fn read_from(&mut self, mut source: Box<dyn Source>, writer: &mut Writer, parts: &Parts) {
         writer.intake.secrets = source.secrets();
         self.messages = MessageProgress::of(&mut *source, parts);
+        self.replies().into_iter().for_each(|progress| *progress = ReplyProgress::default());
         self.reopener().into_iter().for_each(|reopener| reopener.opened(writer, parts));
         writer.intake.decode(&self.connection.open(source), parts);
     }
@@ -94,7 +98,7 @@ impl PacedReader {
         source.take_report().add_to(&parts.gauge);
         let result = ready!(polled);
         if result.is_err() {
-            self.openings
+            self.extras
                 .iter_mut()
                 .flat_map(|it| &mut it.requests)
                 .for_each(|requests| requests.ended(source.ending(), parts));
@@ -136,12 +140,26 @@ impl PacedReader {
         }
     }
 
+    fn release_replies(&mut self, writer: &Writer) {
+        let Connection { source: Some(source), splitter, .. } = &mut self.connection else { return };
+        let Some(progress) = self.extras.as_mut().and_then(|it| it.replies.as_mut()) else { return };
+        let Some(replies) = source.held_replies() else { return };
+        if splitter.unfinished() == 0 {
+            progress.note_read(replies.total(), self.ahead.as_bytes().len());
+        }
+        progress.release(replies, writer);
+    }
+
     fn is_response_complete(&self) -> bool {
-        self.openings.iter().flat_map(|it| &it.requests).any(|requests| requests.is_complete)
+        self.extras.iter().flat_map(|it| &it.requests).any(|requests| requests.is_complete)
+    }
+
+    fn replies(&mut self) -> Option<&mut ReplyProgress> {
+        self.extras.as_mut()?.replies.as_mut()
     }
 
     fn reopener(&mut self) -> Option<&mut Reopener> {
-        self.openings.as_mut()?.reopener.as_mut()
+        self.extras.as_mut()?.reopener.as_mut()
     }
 }
 
@@ -164,6 +182,7 @@ impl FeedReader for PacedReader {
         while let Some((entry, length)) = self.ahead.peek().filter(|_| !intake.is_full()) {
             decoded += intake.decode(&entry, parts);
             self.ahead.consume(length);
+            self.replies().into_iter().for_each(|progress| progress.note_dequeued(length));
         }
         intake.queued_bytes = self.ahead.as_bytes().len();
         intake.note(decoded, parts);
@@ -171,7 +190,7 @@ impl FeedReader for PacedReader {
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>, writer: &mut Writer, parts: &Parts) -> Poll<Result<(), Reason>> {
-        let Some(Openings { requests, reopener: Some(reopener) }) = self.openings.as_deref_mut() else {
+        let Some(Extras { requests, reopener: Some(reopener), .. }) = self.extras.as_deref_mut() else {
             return self.poll_source(cx, &mut writer.intake, parts);
         };
         if !reopener.is_active() {
@@ -197,6 +216,7 @@ impl FeedReader for PacedReader {
             self.pause = Some(parts.world.sleep(MAX_READ_PAUSE));
         }
         self.messages.iter_mut().for_each(|progress| progress.note_submitted(&self.ahead));
+        self.replies().into_iter().for_each(ReplyProgress::note_submitted);
     }
 
     fn committed(&mut self, writer: &mut Writer, parts: &Parts) {
@@ -212,6 +232,7 @@ impl FeedReader for PacedReader {
     /// A write that does not commit ends the pipeline, so the submitted messages are committed whenever no write is in
     /// flight.
     fn acknowledge(&mut self, writer: &mut Writer, _: &Parts) {
+        self.release_replies(writer);
         let Some(progress) = &mut self.messages else { return };
         if writer.intake.pending.is_empty() {
             progress.note_submitted(&self.ahead);
@@ -222,9 +243,10 @@ impl FeedReader for PacedReader {
         }
     }
 
-    fn stop(&mut self, Writer { intake, .. }: &mut Writer, parts: &Parts) {
+    fn stop(&mut self, writer: &mut Writer, parts: &Parts) {
+        self.release_replies(writer);
         if self.connection.is_open() {
-            self.close(intake, parts);
+            self.close(&mut writer.intake, parts);
         } else if !self.reopener().is_some_and(Reopener::cancel) {
             return;
         }
@@ -238,6 +260,7 @@ impl FeedReader for PacedReader {
             progress.forget_unsubmitted();
         }
         self.ahead = EntryQueue::default();
+        self.extras.iter_mut().for_each(|it| it.replies = None);
         self.connection.source.take_if(|_| is_urgent);
     }
 
@@ -246,11 +269,14 @@ impl FeedReader for PacedReader {
         if let Some((progress, source)) = self.messages.as_mut().zip(source) {
             ready!(progress.poll_acknowledged(cx, source));
         }
+        if self.connection.source.is_some() && self.replies().is_some_and(|progress| progress.awaits_commit) {
+            return Poll::Pending;
+        }
         self.connection.poll_close(cx)
     }
 
     async fn finish(&mut self, mut exit: Exit, writer: &mut Writer, parts: &Parts) -> Option<Exit> {
-        if let Some(requests) = self.openings.as_mut().and_then(|it| it.requests.as_mut()) {
+        if let Some(requests) = self.extras.as_mut().and_then(|it| it.requests.as_mut()) {
             exit = match requests.send_next(exit, self.connection.splitter.head(), writer, parts).await {
                 Err(exit) => exit,
                 Ok(source) => {
@@ -260,7 +286,7 @@ impl FeedReader for PacedReader {
             };
         }
         self.connection.source = None;
-        writer.finish(self.openings.take().and_then(|it| Some(it.requests?.next)), parts).await;
+        writer.finish(self.extras.take().and_then(|it| Some(it.requests?.next)), parts).await;
         if exit == Exit::Finished {
             Writer::count_left_rejected(parts).await;
         }

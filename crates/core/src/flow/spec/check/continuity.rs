@@ -67,6 +67,7 @@ impl Document {
         let source = self.source.capabilities();
         let causes = [
             (source.is_pushed, "the senders connect to Tenure, which opens no connection of its own"),
+            (self.source.control_messages().acknowledges(), "the upstream repeats a message until it gets the reply"),
             (source.keeps_position || source.acknowledges, "the broker keeps the messages until the flow returns"),
             (self.codec.capabilities().records == RecordForm::Bytes, "the bytes codec does not read records"),
             (self.source.finite, "a finite feed is read again if it is interrupted"),

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::is_header_name;
+use crate::flow::guarantees::sends_position;
 use crate::flow::spec::{
-    CLOCK_PLACEHOLDERS, ControlMessages, Document, Hello, Keepalive, MIN_REPEAT_INTERVAL, Param, RecordForm, Span,
-    Step, Text, leading, placeholders, problems::ProblemList,
+    AnswerAction, CLOCK_PLACEHOLDERS, ControlMessages, Document, Hello, Keepalive, MIN_REPEAT_INTERVAL, Param,
+    RecordForm, Span, Step, Text, leading, placeholders, problems::ProblemList,
 };
 
 /// Maximum number of placeholders in a flow. This limits the size of outgoing messages, because each placeholder can
@@ -57,9 +58,19 @@ impl Document {
             }
             None => {}
         }
-        if let Some(Keepalive { every, send }) = keepalive {
+        if let Some(Keepalive { every, send, timeout }) = keepalive {
             self.check_template(&format!("{source}.keepalive.send"), send.as_deref().unwrap_or_default(), problems);
             check_interval(format!("{source}.keepalive.every"), *every, problems);
+            timeout
+                .iter()
+                .for_each(|timeout| check_interval(format!("{source}.keepalive.timeout"), *timeout, problems));
+        }
+        if messages.acknowledges() && self.codec.position().is_some_and(|it| it.increases()) && !sends_position(self) {
+            problems.add(
+                format!("codec.{}.position.order", self.codec.kind()),
+                "would drop an unacknowledged message that the upstream repeats after later ones; remove `order`, and \
+                 use a unique key with `on_conflict: skip`",
+            );
         }
         for (at, rule) in answers.iter().enumerate() {
             let path = format!("{source}.answers.{at}");
@@ -70,6 +81,9 @@ impl Document {
                     &path,
                     format!("uses more than {MAX_ANSWER_POINTERS} values from the message that it replies to"),
                 );
+            }
+            if rule.then == AnswerAction::Reconnect && rule.send.is_some() {
+                problems.add(&path, "cannot send a reply with `then: reconnect`; remove `send`");
             }
             if self.codec.capabilities().records == RecordForm::Text {
                 problems.add(&path, "requires JSON records; use the codec ndjson");

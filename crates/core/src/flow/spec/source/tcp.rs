@@ -36,8 +36,8 @@ pub struct Tcp {
     /// Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keepalive: Option<Keepalive>,
-    /// Automatic replies to messages within the feed, such as application-level pings. A matching message is not stored
-    /// as a record. Requires the `ndjson` codec. Default: none.
+    /// Automatic replies to messages within the feed, such as application-level pings. A matching message is stored
+    /// only with `then: store`. Requires the `ndjson` codec. Default: none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub answers: Vec<AnswerRule>,
     /// Whether to encrypt the connection with TLS. The server's certificate is verified against the system's
@@ -85,6 +85,8 @@ impl Tcp {
             ("address", RowField::TEXT),
             ("tls", RowField::TEXT),
             ("keepalive.every", RowField::SPAN),
+            ("keepalive.timeout", RowField::SPAN),
+            ("answers.*.then", RowField::Plain("discard")),
             ("hello.*.expect.**", RowField::TEXT),
             ("answers.*.to.**", RowField::TEXT),
             ("hello.**", RowField::ThroughParam),
@@ -96,7 +98,7 @@ impl Tcp {
 
 impl SourceSettings for Tcp {
     fn capabilities(&self) -> SourceCapabilities {
-        SourceCapabilities::STREAM
+        SourceCapabilities { acknowledges: self.control_messages().acknowledges(), ..SourceCapabilities::STREAM }
     }
 
     fn check(&self, document: &Document, problems: &mut ProblemList) {

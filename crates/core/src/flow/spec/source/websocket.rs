@@ -36,9 +36,9 @@ pub struct WebSocket {
     /// ping is sent. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keepalive: Option<Keepalive>,
-    /// Automatic replies to messages within the feed, such as application-level pings. A matching message is not stored
-    /// as a record. WebSocket ping frames are always answered and need no entry. Requires the `ndjson` codec. Default:
-    /// none.
+    /// Automatic replies to messages within the feed, such as application-level pings. A matching message is stored
+    /// only with `then: store`. WebSocket ping frames are always answered and need no entry. Requires the `ndjson`
+    /// codec. Default: none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub answers: Vec<AnswerRule>,
     /// Headers for the request that opens the WebSocket, such as `Authorization`. Each value is a secret, or a string
@@ -94,6 +94,8 @@ impl WebSocket {
         row_fields: &[
             ("compression", RowField::Plain("gzip")),
             ("keepalive.every", RowField::SPAN),
+            ("keepalive.timeout", RowField::SPAN),
+            ("answers.*.then", RowField::Plain("discard")),
             ("hello.*.expect.**", RowField::TEXT),
             ("answers.*.to.**", RowField::TEXT),
             ("hello.**", RowField::ThroughParam),
@@ -107,7 +109,8 @@ impl WebSocket {
 
 impl SourceSettings for WebSocket {
     fn capabilities(&self) -> SourceCapabilities {
-        SourceCapabilities { end: FeedEnd::Announced, ..SourceCapabilities::STREAM }
+        let acknowledges = self.control_messages().acknowledges();
+        SourceCapabilities { acknowledges, end: FeedEnd::Announced, ..SourceCapabilities::STREAM }
     }
 
     fn check(&self, document: &Document, problems: &mut ProblemList) {
