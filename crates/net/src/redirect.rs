@@ -12,21 +12,37 @@ pub const MAX_REDIRECTS: usize = 5;
 
 /// Returns the URL to which a response to a request for `from` redirects, if it is a redirect with a valid `Location`.
 pub fn target<B>(from: &Uri, response: &Response<B>) -> Option<Uri> {
-    let is_redirect = matches!(response.status().as_u16(), 301..=303 | 307 | 308);
-    let location = is_redirect.then(|| response.headers().get(LOCATION))??;
-    Url::parse(&from.to_string()).ok()?.join(&String::from_utf8_lossy(location.as_bytes())).ok()?.as_str().parse().ok()
+    let location = String::from_utf8_lossy(response.headers().get(LOCATION)?.as_bytes());
+    resolve(from, response.status().as_u16(), &location)?.as_str().parse().ok()
 }
 
-/// Whether a redirect leads from https to another scheme. Such a redirect must not be followed.
+/// Like [`target`], for the response to a WebSocket handshake. Proxies often redirect to an `http` or `https` URL.
+pub fn websocket_target(from: &Uri, status: u16, location: &str) -> Option<Uri> {
+    let mut url = resolve(from, status, location)?;
+    let scheme = match url.scheme() {
+        "ws" | "http" => "ws",
+        "wss" | "https" => "wss",
+        _ => return None,
+    };
+    url.set_scheme(scheme).ok()?;
+    url.as_str().parse().ok()
+}
+
+fn resolve(from: &Uri, status: u16, location: &str) -> Option<Url> {
+    let is_redirect = matches!(status, 301..=303 | 307 | 308);
+    is_redirect.then(|| Url::parse(&from.to_string()).ok()?.join(location).ok())?
+}
+
+/// Whether a redirect leads from https or wss to a scheme without TLS. Such a redirect must not be followed.
 pub fn is_downgrade(from: &Uri, to: &Uri) -> bool {
-    is_https(from) && !is_https(to)
+    is_encrypted(from) && !is_encrypted(to)
 }
 
 /// Whether both URLs have the same host and port. The default ports of http and https count as the same.
 ///
 /// Once a request has left its own server, it must carry neither its headers nor its body, even if it returns there.
 pub fn is_same_server(from: &Uri, to: &Uri) -> bool {
-    let port = |uri: &Uri| uri.port_u16().unwrap_or(if is_https(uri) { 443 } else { 80 });
+    let port = |uri: &Uri| uri.port_u16().unwrap_or(if is_encrypted(uri) { 443 } else { 80 });
     let is_same_host = from.host().zip(to.host()).is_some_and(|(from, to)| from.eq_ignore_ascii_case(to));
     is_same_host && (port(from) == port(to) || from.port().is_none() && to.port().is_none())
 }
@@ -52,6 +68,6 @@ pub fn route_to_other_server(own: &Route, redirected_by: Option<IpAddr>) -> Rout
     Route { reach, files, proxy: own.proxy.clone(), is_bulk: own.is_bulk }
 }
 
-fn is_https(uri: &Uri) -> bool {
-    uri.scheme_str() == Some("https")
+fn is_encrypted(uri: &Uri) -> bool {
+    matches!(uri.scheme_str(), Some("https" | "wss"))
 }

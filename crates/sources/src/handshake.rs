@@ -1,11 +1,13 @@
 //! The WebSocket opening handshake (RFC 6455, section 4), with the leniency that real servers require.
 
+use hyper::Uri;
 use tenure_core::{
     flow::{Reason, reason::Code},
     id::FlowId,
 };
 use tenure_net::{
     error_response::{ERROR_BODY_TIMEOUT, HttpErrorResponse, MAX_ERROR_BODY_BYTES},
+    redirect,
     transcript::{Transmission, report},
     upstreams::ConnectionAttempt,
 };
@@ -22,23 +24,27 @@ const MAX_HEADERS: usize = 128;
 
 /// The parameters of an upgrade request.
 pub(crate) struct Request<'r> {
-    /// `host`, or `host:port` if the port is not the default.
-    pub(crate) host: &'r str,
-    /// The path and query string. Never empty.
-    pub(crate) path: &'r str,
+    pub(crate) uri: &'r Uri,
     /// The flow that makes the request.
     pub(crate) flow: &'r FlowId,
     pub(crate) subprotocols: &'r [String],
     pub(crate) headers: &'r [(String, String)],
 }
 
-/// Performs the handshake. Returns any bytes that arrived after the response.
+/// A response to an upgrade request that is not an error.
+pub(crate) enum Handshake {
+    /// The WebSocket is open. Contains any bytes that arrived after the response.
+    Upgraded(Vec<u8>),
+    Redirected(Uri),
+}
+
+/// Performs the handshake.
 pub(crate) async fn perform<S>(
     stream: &mut S,
     place: &str,
     request: Request<'_>,
     call: &ConnectionAttempt,
-) -> Result<Vec<u8>, Reason>
+) -> Result<Handshake, Reason>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -77,6 +83,10 @@ where
     let mut response = httparse::Response::new(&mut headers);
     response.parse(&received).map_err(|error| failed(&error))?;
     let response = UpgradeResponse(response);
+    let redirect = response.0.code.zip(response.header("location"));
+    if let Some(next) = redirect.and_then(|(status, to)| redirect::websocket_target(request.uri, status, to)) {
+        return Ok(Handshake::Redirected(next));
+    }
     if response.0.code != Some(101) {
         let rejection = HttpErrorResponse {
             status: response.0.code.unwrap_or_default(),
@@ -93,7 +103,7 @@ where
     }
     call.was_accepted();
     response.check(&key, request.subprotocols).map_err(|error| failed(&error))?;
-    Ok(rest)
+    Ok(Handshake::Upgraded(rest))
 }
 
 /// True for an interim response such as `103 Early Hints`, which is followed by the final response.
@@ -105,7 +115,11 @@ fn is_interim(head: &[u8]) -> bool {
 
 impl Request<'_> {
     fn text(&self, key: &str) -> String {
-        let Request { host, path, subprotocols, headers, flow: _ } = self;
+        let Request { uri, subprotocols, headers, flow: _ } = self;
+        let host = uri.authority().map_or("", |authority| authority.as_str());
+        let host = host.rsplit_once('@').map_or(host, |(_, host)| host);
+        let path = uri.path_and_query().map_or("/", |path| path.as_str());
+        let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
         let mut text = format!(
             "GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
              Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {key}\r\n"

@@ -2,6 +2,7 @@
 
 use std::{
     collections::VecDeque,
+    net::IpAddr,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -14,13 +15,14 @@ use tenure_core::{
     flow::{
         Reason,
         reason::Code,
-        spec::{Document, Subprotocols, WebSocket, fill},
+        spec::{Document, Hello, Subprotocols, WebSocket, fill, placeholders},
     },
     id::FlowId,
 };
 use tenure_net::{
-    http::{DEFAULT_USER_AGENT, basic_auth, shown},
-    proxy::{Proxy, connect},
+    http::{DEFAULT_USER_AGENT, Route, basic_auth, shown},
+    reach::Reach,
+    redirect::{self, MAX_REDIRECTS},
     tls::{FeedStream, Files, Trust},
     upstreams::ConnectionAttempt,
 };
@@ -39,7 +41,7 @@ use crate::{
     conversation::{Script, begin},
     duplex::{DuplexSource, Outgoing},
     frame_limit::FrameLimit,
-    handshake::{Request, perform},
+    handshake::{Handshake, Request, perform},
     placeholders::PlaceholderValues,
     request::{address, headers, is_secure, uri},
     slow_reactor::SlowReactor,
@@ -62,8 +64,9 @@ pub(crate) struct WebSocketTarget {
     headers: Vec<(String, String)>,
     subprotocols: Vec<String>,
     flow: FlowId,
-    files: Files,
-    proxy: Option<Proxy>,
+    route: Route,
+    /// Why a redirect to another server cannot be followed, if there is a reason.
+    needs_own_server: Option<&'static str>,
     max_message: u32,
     is_finite: bool,
 }
@@ -103,46 +106,96 @@ impl WebSocketTarget {
             headers,
             subprotocols,
             flow: document.id.clone(),
-            files: Files { ca: ws.tls_ca.clone(), certificate: ws.tls_cert.clone(), key: ws.tls_key.clone() },
-            proxy: secrets.proxy(document)?,
+            route: Route {
+                reach: Reach::Anywhere,
+                files: Files { ca: ws.tls_ca.clone(), certificate: ws.tls_cert.clone(), key: ws.tls_key.clone() },
+                proxy: secrets.proxy(document)?,
+                is_bulk: false,
+            },
+            needs_own_server: needs_own_server(document, ws, secrets),
             max_message: max_message_bytes(&document.codec),
             is_finite: document.source.finite,
         })
+    }
+
+    fn request(&self) -> Request<'_> {
+        Request { uri: &self.uri, subprotocols: &self.subprotocols, flow: &self.flow, headers: &self.headers }
+    }
+
+    /// Follows a redirect from the server with the address `server`. Another server gets neither the flow's headers nor
+    /// its client certificate.
+    fn redirect(&mut self, next: Uri, server: Option<IpAddr>) -> Result<(), Reason> {
+        if redirect::is_downgrade(&self.uri, &next) {
+            return Err(self.failed("redirects from wss to ws, which is not allowed"));
+        }
+        if !redirect::is_same_server(&self.uri, &next) {
+            if let Some(what) = self.needs_own_server {
+                return Err(self.failed(&format!(
+                    "redirects to another server, but {what} is sent only to the server in the flow's URL; set the URL \
+                     to the other server instead"
+                )));
+            }
+            self.route = redirect::route_to_other_server(&self.route, server);
+            self.headers = vec![("User-Agent".to_owned(), DEFAULT_USER_AGENT.to_owned())];
+        }
+        self.address = address(&next).ok_or_else(|| self.failed("redirects to a URL without a host"))?;
+        self.uri = next;
+        Ok(())
+    }
+
+    fn failed(&self, what: &str) -> Reason {
+        Reason::new(Code::SourceFailed, format!("{} {what}", self.place))
+    }
+}
+
+fn needs_own_server(document: &Document, ws: &WebSocket, secrets: &SourceSecrets) -> Option<&'static str> {
+    let later = ws.keepalive.iter().map(|it| &it.send).chain(ws.answers.iter().map(|rule| &rule.send));
+    let messages = ws.hello.iter().flat_map(Hello::texts).chain(later.filter_map(Option::as_deref));
+    let mut names = messages.chain(ws.subprotocol.iter().flat_map(Subprotocols::names)).flat_map(placeholders);
+    if names.any(|name| secrets.values().any(|(secret, _)| secret == name)) {
+        Some("a message or subprotocol with a secret")
+    } else {
+        document.source.has_position_in_a_header().then_some("the header with the position")
     }
 }
 
 /// Connects, performs the WebSocket handshake, and runs the `hello` steps.
 pub(crate) async fn open(
-    target: WebSocketTarget,
+    mut target: WebSocketTarget,
     script: Script,
     trust: Trust,
     call: ConnectionAttempt,
     reactor: Option<SlowReactor>,
 ) -> Result<Box<dyn Source>, Reason> {
-    let WebSocketTarget { uri, address, files, proxy, .. } = &target;
-    let stream = connect(proxy.as_ref(), address).await?;
-    if is_secure(uri) {
-        let stream = trust.encrypt(files.clone(), address, stream, || call.was_closed()).await?;
-        greet(stream, &target, script, call, reactor).await
-    } else {
-        greet(stream, &target, script, call, reactor).await
+    for _ in 0..=MAX_REDIRECTS {
+        let WebSocketTarget { uri, address, route, place, .. } = &target;
+        let (mut stream, server) = route.open_socket(address, is_secure(uri)).await?;
+        let next = if is_secure(uri) {
+            let mut stream = trust.encrypt(route.files.clone(), address, stream, || call.was_closed()).await?;
+            match perform(&mut stream, place, target.request(), &call).await? {
+                Handshake::Upgraded(received) => return greet(stream, received, &target, script, call, reactor).await,
+                Handshake::Redirected(next) => next,
+            }
+        } else {
+            match perform(&mut stream, place, target.request(), &call).await? {
+                Handshake::Upgraded(received) => return greet(stream, received, &target, script, call, reactor).await,
+                Handshake::Redirected(next) => next,
+            }
+        };
+        target.redirect(next, server)?;
     }
+    Err(target.failed(&format!("redirects more than {MAX_REDIRECTS} times")))
 }
 
 async fn greet<S: FeedStream + 'static>(
-    mut stream: S,
+    stream: S,
+    received: Vec<u8>,
     target: &WebSocketTarget,
     script: Script,
     call: ConnectionAttempt,
     reactor: Option<SlowReactor>,
 ) -> Result<Box<dyn Source>, Reason> {
-    let WebSocketTarget { uri, place, headers, subprotocols, flow, max_message, .. } = target;
-    let host = uri.authority().map_or("", |authority| authority.as_str());
-    let host = host.rsplit_once('@').map_or(host, |(_, host)| host);
-    let path = uri.path_and_query().map_or("/", |path| path.as_str());
-    let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
-    let request = Request { host, path: &path, subprotocols, flow, headers };
-    let received = perform(&mut stream, place, request, &call).await?;
+    let WebSocketTarget { place, max_message, .. } = target;
     let longest = *max_message as usize;
     let config = WebSocketConfig::default()
         .read_buffer_size(READ_BUFFER_BYTES)

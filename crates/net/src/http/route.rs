@@ -52,7 +52,7 @@ impl Route {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let late = |_| self.failed(Code::SourceUnreachable, to, &format_args!("no connection within {limit:?}"));
-        let (stream, server) = timeout(limit, self.dial(to)).await.map_err(late)??;
+        let (stream, server) = timeout(limit, self.dial(to, self.forwarder(to).is_some())).await.map_err(late)??;
         let stream = wrap(stream).map_err(|error| self.failed(Code::SourceClosed, to, &error))?;
         let connection = if to.is_encrypted {
             let encrypted = timeout(limit, trust.encrypt(self.files.clone(), &to.address, stream, || ())).await;
@@ -76,8 +76,14 @@ impl Route {
         }
     }
 
+    /// Opens a TCP connection to `host:port` for a WebSocket, which no proxy forwards. Also returns the server's IP
+    /// address, if it is known.
+    pub async fn open_socket(&self, address: &str, is_encrypted: bool) -> Result<(TcpStream, Option<IpAddr>), Reason> {
+        self.dial(&Destination { address: address.to_owned(), is_encrypted }, false).await
+    }
+
     /// Opens a TCP connection if the destination is allowed. Also returns the server's IP address, if it is known.
-    async fn dial(&self, to: &Destination) -> Result<(TcpStream, Option<IpAddr>), Reason> {
+    async fn dial(&self, to: &Destination, is_forwarded: bool) -> Result<(TcpStream, Option<IpAddr>), Reason> {
         let Some(proxy) = &self.proxy else {
             let stream = dial_where(&to.address, |ip| self.reach.allows(ip, to.is_encrypted)).await?;
             let server = stream.peer_addr().map_err(|error| self.failed(Code::SourceClosed, to, &error))?.ip();
@@ -91,9 +97,9 @@ impl Route {
             );
             return Err(Reason::new(Code::SourceUnreachable, detail));
         }
-        let stream = match self.forwarder(to) {
-            Some(_) => Box::pin(proxy.dial()).await?,
-            None => Box::pin(proxy.tunnel(&to.address)).await?,
+        let stream = match is_forwarded {
+            true => Box::pin(proxy.dial()).await?,
+            false => Box::pin(proxy.tunnel(&to.address)).await?,
         };
         Ok((stream, to.host().parse().ok()))
     }

@@ -16,6 +16,7 @@ mod model;
 mod overlaps;
 mod pipeline;
 mod push;
+mod redirects;
 mod slow_uploads;
 mod sources;
 mod stage;
