@@ -38,11 +38,14 @@ const ADDED: Additions = &[
     ("source.*.answers.[].then", Release(0, 4, 0)),
     ("source.*.answers.[].to.match", Release(0, 4, 0)),
     ("source.*.hello.[].expect.match", Release(0, 4, 0)),
+    ("source.*.hello.[].expect.save", Release(0, 4, 0)),
+    ("source.*.hello.[].request", Release(0, 4, 0)),
     ("source.*.keepalive.timeout", Release(0, 4, 0)),
     ("source.*.tls_ca.~env:", Release(0, 4, 0)),
     ("source.*.tls_cert.~env:", Release(0, 4, 0)),
     ("source.*.tls_key.~env:", Release(0, 4, 0)),
     ("source.finite", Release(0, 2, 0)),
+    ("source.login", Release(0, 4, 0)),
     ("supervision.lag", Release(0, 4, 0)),
     ("supervision.reconnect", Release(0, 2, 0)),
 ];
@@ -317,6 +320,8 @@ mod tests {
             (json!({ "hello": [{ "send": "a" }, { "expect": { "match": "a" } }] }), "hello[].expect.match"),
             (json!({ "answers": [{ "to": { "at": "/id" }, "then": "store" }] }), "answers[].then"),
             (json!({ "keepalive": { "every": "9s", "timeout": "5s" } }), "keepalive.timeout"),
+            (json!({ "hello": [{ "expect": { "at": "", "save": { "a": "" } } }] }), "hello[].expect.save"),
+            (json!({ "hello": [{ "request": { "url": "http://h" } }] }), "hello[].request"),
         ] {
             let (mut flow, mut source) = (sqlite(json!({})), json!({ "tcp": settings }));
             source["tcp"]["address"] = json!("h:1");

@@ -57,6 +57,17 @@ impl Reach {
         }
     }
 
+    /// Returns a reach that allows nothing which this one or `other` forbids.
+    #[must_use]
+    pub fn and(self, other: Reach) -> Reach {
+        match (self, other) {
+            (Reach::Anywhere, reach) | (reach, Reach::Anywhere) => reach,
+            (Reach::PublicAnd(ours), Reach::PublicAnd(theirs)) => {
+                Reach::PublicAnd(ours.into_iter().filter(|network| theirs.contains(network)).collect())
+            }
+        }
+    }
+
     /// Returns whether the client may ask a proxy to connect to `host`.
     ///
     /// Only the proxy learns the address of a name, so a name is treated as public: it requires TLS, which proves that

@@ -22,11 +22,11 @@ pub enum Transmission<'a> {
     Ping,
     /// A message that arrived during the `hello` steps, or that an automatic reply consumed.
     Received(&'a [u8]),
-    /// An access token or a signature that is about to be sent. The listener must mask it from now on.
+    /// An access token, a signature or a saved value that is about to be sent. The listener must mask it from now on.
     Credential {
-        /// The name of the parameter.
+        /// The name of the placeholder.
         name: &'a str,
-        /// The token or the signature.
+        /// The text to mask.
         value: &'a str,
     },
 }
@@ -45,6 +45,11 @@ tokio::task_local! {
 /// Runs `work`, and reports to `listener` the conversations of all sources that `work` opens or polls.
 pub async fn listen<T>(listener: TranscriptListener, work: impl Future<Output = T>) -> T {
     LISTENER.scope(listener, work).await
+}
+
+/// Runs `work` without reporting its conversations, which contain credentials that the listener cannot mask yet.
+pub async fn unreported<T>(work: impl Future<Output = T>) -> T {
+    listen(Arc::new(|_| ()), work).await
 }
 
 /// Calls `report` with the current task's listener, if there is one.

@@ -2,9 +2,10 @@
 
 mod keepalive;
 mod replies;
+mod saving;
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     future::poll_fn,
     task::{Context, Poll},
 };
@@ -13,12 +14,15 @@ use tenure_codec::{decoder::ConditionMatcher, record::Position};
 use tenure_core::flow::{
     Reason,
     reason::Code,
-    spec::{Codec, Compression, ControlMessages, Document, Hello, Keepalive, MessageKind, Step, fill_message},
+    spec::{
+        Codec, Compression, ControlMessages, Document, Hello, Keepalive, LoginRequest, MessageKind, Step, fill_message,
+    },
 };
 use tenure_net::transcript::{Transmission, report};
 use tenure_pipeline::source::{Chunk, End, HeldReplies, Source, SourceReport};
 use tokio::time::{Instant, timeout_at};
 
+pub(crate) use self::saving::Saver;
 use self::{
     keepalive::KeepaliveTimer,
     replies::{Answer, ReplyQueue, Rules},
@@ -29,6 +33,7 @@ use crate::{
     duplex::{DuplexSource, Outgoing},
     placeholders::PlaceholderValues,
     read_ahead::{ReadAhead, Received},
+    saved::SavedValue,
 };
 
 /// The messages that a flow sends and expects on its connection.
@@ -44,11 +49,17 @@ pub(crate) struct Script {
     compression: Option<(Compression, Box<Codec>)>,
     /// Deadline for completing the `hello` steps.
     deadline: Instant,
+    /// Must be set if a step saves values or sends a request.
+    pub(crate) saver: Option<Box<Saver>>,
 }
 
 enum Turn {
     Send(String),
-    Expect(ConditionMatcher),
+    /// A message that is filled in when its turn comes, because earlier steps save values.
+    SendTemplate(String),
+    /// The condition, and the pointers of the values to save.
+    Expect(ConditionMatcher, BTreeMap<String, String>),
+    Request(Box<LoginRequest>),
 }
 
 impl Script {
@@ -68,9 +79,14 @@ impl Script {
                 vec![Turn::Send(fill_message(text, MessageKind::Hello, !ending.is_empty(), value)?)]
             }
             Some(Hello::Steps(steps)) => {
+                let saves = steps.iter().any(|step| !step.saved_names().is_empty());
                 let turn = |step: &Step| match step {
+                    Step::Send(template) if saves => Ok(Turn::SendTemplate(template.clone())),
                     Step::Send(template) => names.step(template, ending).map(Turn::Send),
-                    Step::Expect(condition) => Ok(Turn::Expect(ConditionMatcher::new(condition))),
+                    Step::Expect(condition) => {
+                        Ok(Turn::Expect(ConditionMatcher::new(condition), condition.save.clone()))
+                    }
+                    Step::Request(request) => Ok(Turn::Request(request.clone())),
                 };
                 steps.iter().map(turn).collect::<Result<Vec<_>, _>>()?
             }
@@ -84,6 +100,7 @@ impl Script {
             read_ahead: ReadAhead::new(&document.codec),
             compression: document.source.compression().map(|format| (format, Box::new(Codec::clone(&document.codec)))),
             deadline,
+            saver: None,
         })
     }
 }
@@ -100,14 +117,23 @@ fn send(line: &mut impl DuplexSource, outgoing: Outgoing) {
 /// Runs the `hello` steps and returns the source to read from. The source is `line` itself, unless a wrapper is needed
 /// for decompression, keepalives, automatic replies or buffered data.
 pub(crate) async fn begin<L: DuplexSource + 'static>(line: L, mut script: Script) -> Result<Box<dyn Source>, Reason> {
-    match script.compression.take() {
-        Some((format, codec)) => Box::pin(run_hello(Decompressed::new(Box::new(line), format, &codec), script)).await,
-        None => run_hello(line, script).await,
-    }
+    let mut saver = script.saver.take();
+    let source = match script.compression.take() {
+        Some((format, codec)) => {
+            Box::pin(run_hello(Decompressed::new(Box::new(line), format, &codec), script, saver.as_deref_mut())).await
+        }
+        None => run_hello(line, script, saver.as_deref_mut()).await,
+    };
+    let Some(Saver { secrets, .. }) = saver.map(|saver| *saver) else { return source };
+    source.map_err(|reason| secrets.redact_reason(reason)).map(|source| secrets.guard(source))
 }
 
-async fn run_hello<L: DuplexSource + 'static>(line: L, script: Script) -> Result<Box<dyn Source>, Reason> {
-    let Script { steps, keepalive, replies, names, ending, read_ahead, compression: _, deadline } = script;
+async fn run_hello<L: DuplexSource + 'static>(
+    line: L,
+    script: Script,
+    mut saver: Option<&mut Saver>,
+) -> Result<Box<dyn Source>, Reason> {
+    let Script { steps, keepalive, replies, names, ending, read_ahead, compression: _, deadline, saver: _ } = script;
     let mut talk = Conversation {
         line,
         early: VecDeque::new(),
@@ -123,14 +149,24 @@ async fn run_hello<L: DuplexSource + 'static>(line: L, script: Script) -> Result
     // Look for an expected response only among the messages received after the last send.
     let mut from = 0;
     for step in steps {
-        match step {
-            Turn::Send(text) => {
-                send(&mut talk.line, Outgoing::Text(text));
-                poll_fn(|cx| talk.line.poll_flush(cx)).await?;
-                from = talk.early.len();
+        let text = match step {
+            Turn::Send(text) => text,
+            Turn::SendTemplate(template) => talk.names.step(&template, ending)?,
+            Turn::Expect(test, pointers) => {
+                let saved;
+                (from, saved) = talk.expect(test, &pointers, saver.as_deref(), from, deadline).await?;
+                saver.iter_mut().try_for_each(|saver| saver.add(saved.clone(), &mut talk.names))?;
+                continue;
             }
-            Turn::Expect(test) => from = talk.expect(test, from, deadline).await?,
-        }
+            Turn::Request(request) => {
+                let saver = saver.as_deref_mut().expect("a script with a request has a saver");
+                Box::pin(saver.request(&request, &mut talk.names, deadline)).await?;
+                continue;
+            }
+        };
+        send(&mut talk.line, Outgoing::Text(text));
+        poll_fn(|cx| talk.line.poll_flush(cx)).await?;
+        from = talk.early.len();
     }
     talk.line.finish_hello();
     if talk.replies.is_empty() {
@@ -198,17 +234,25 @@ fn quote(text: &[u8]) -> String {
 }
 
 impl<L: DuplexSource> Conversation<L> {
-    /// Waits for the expected response and returns its index in `early`. The response is removed from `early`, unless
-    /// it arrived in a JSON array that also contains data.
-    async fn expect(&mut self, mut test: ConditionMatcher, from: usize, deadline: Instant) -> Result<usize, Reason> {
+    /// Waits for the expected response and returns its index in `early`, and the values at `pointers`. The response is
+    /// removed from `early`, unless it arrived in a JSON array that also contains data.
+    async fn expect(
+        &mut self,
+        mut test: ConditionMatcher,
+        pointers: &BTreeMap<String, String>,
+        saver: Option<&Saver>,
+        from: usize,
+        deadline: Instant,
+    ) -> Result<(usize, Vec<SavedValue>), Reason> {
         let (mut seen, mut came) = (from, 0);
         loop {
             for at in seen..self.early.len() {
                 if let Some(found) = self.early[at].text.as_deref().and_then(|text| test.find(text)) {
+                    let saved = saving::from_message(found.text, pointers)?;
                     if found.is_alone {
                         self.early.remove(at);
                     }
-                    return Ok(at);
+                    return Ok((at, saved));
                 }
             }
             if let Some(reason) = self.early_end.take() {
@@ -218,6 +262,7 @@ impl<L: DuplexSource> Conversation<L> {
             let Conversation { line, early, read_ahead, .. } = self;
             let mut keep = |Received { bytes, text, end }: Received<'_>| {
                 came += bytes.len();
+                saver.iter().zip(text).for_each(|(saver, text)| saver.announce(text));
                 report(Transmission::Received(text.unwrap_or(bytes)));
                 early.push_back(EarlyMessage { bytes: bytes.to_vec(), text: text.map(Box::from), end, reply: None });
             };

@@ -1,12 +1,12 @@
 //! The `http` source, which reads the feed from the response to a request.
 
 mod body;
-mod error_body;
+pub(crate) mod error_body;
 mod next_link;
-mod request_body;
+pub(crate) mod request_body;
 mod sniff;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use hyper::{
@@ -40,7 +40,7 @@ use tenure_net::{
 use tenure_pipeline::source::{End, Source, SourceNotice, SourceSecrets};
 
 use self::body::{BodyEnd, Framing, ResponseBody};
-use crate::{events::Events, placeholders::PlaceholderValues, request};
+use crate::{events::Events, placeholders::PlaceholderValues, request, saved::KeptLogin};
 
 const EVENT_STREAM: &str = "text/event-stream";
 const LAST_EVENT_ID: &str = "last-event-id";
@@ -59,6 +59,8 @@ pub(crate) struct Get<'d> {
     /// The request body, which is sent only to the server in the flow's own URL.
     body: Option<Bytes>,
     proxy: Option<Proxy>,
+    reach: Reach,
+    login: Option<Arc<KeptLogin>>,
     last_id: &'d str,
     /// The `ETag` of the previous response to the same request.
     etag: Option<&'d str>,
@@ -102,7 +104,8 @@ impl<'d> Get<'d> {
         let body = body.map(|(template, kind)| request_body::filled(template, kind, |name| names.value(name)));
         let body = body.transpose()?.map(Bytes::from);
         let proxy = secrets.proxy(document)?;
-        Ok(Get { document, http, uri, address, public, private, body, proxy, last_id, etag })
+        let (reach, login) = (names.reach(Reach::of(http.reach.as_deref()), &http.url, &uri)?, names.login.clone());
+        Ok(Get { document, http, uri, address, public, private, body, proxy, reach, login, last_id, etag })
     }
 
     /// Sends the request, and checks the status and headers of the response.
@@ -169,6 +172,7 @@ impl<'d> Get<'d> {
             notice,
             place,
             call,
+            login: self.login.clone(),
             has_ended: false,
             is_unchanged,
             etag,
@@ -234,9 +238,9 @@ impl<'d> Get<'d> {
     /// Follows redirects and returns the final response. After a redirect to another server, the flow's headers and
     /// client certificate are no longer sent.
     async fn follow(&self, client: &HttpClient, timeouts: Timeouts) -> Result<Response<HttpBody>, Reason> {
-        let HttpSource { tls_ca, tls_cert, tls_key, reach, .. } = self.http;
+        let HttpSource { tls_ca, tls_cert, tls_key, .. } = self.http;
         let own = client.pool(Route {
-            reach: Reach::of(reach.as_deref()),
+            reach: self.reach.clone(),
             files: Files { ca: tls_ca.clone(), certificate: tls_cert.clone(), key: tls_key.clone() },
             proxy: self.proxy.clone(),
             is_bulk: matches!(self.document.codec, Codec::Bytes(_)),

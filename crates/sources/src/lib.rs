@@ -18,6 +18,7 @@ mod http;
 pub mod ingest;
 #[cfg(feature = "kafka")]
 pub mod kafka;
+mod login;
 #[cfg(feature = "mqtt")]
 pub mod mqtt;
 #[cfg(feature = "nats")]
@@ -26,6 +27,7 @@ pub mod opener;
 mod placeholders;
 mod read_ahead;
 mod request;
+mod saved;
 mod slow_reactor;
 mod spawner;
 mod tcp;

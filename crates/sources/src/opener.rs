@@ -13,7 +13,7 @@ use tenure_core::{
         Reason, Spec,
         reads::may_delay_reads,
         reason::Code,
-        spec::{Document, HttpSource, LoginParam, OAuth2Login, SourceKind},
+        spec::{Document, HttpSource, LoginParam, OAuth2Login, SourceKind, Step},
     },
     upstream::Limit,
 };
@@ -22,7 +22,6 @@ use tenure_net::{
     http::{HttpClient, Route},
     oauth2::{ClientCredentials, TokenClient, TokenRequest},
     reach::Reach,
-    transcript::{Transmission, report},
     unauthorized,
     upstreams::{ConnectionAttempt, Upstreams},
 };
@@ -32,13 +31,15 @@ use tokio::time::{Instant, timeout};
 
 use crate::{
     broker::BrokerOpening,
-    conversation::Script,
+    conversation::{Saver, Script},
     exec,
     exec::ExecList,
     http::Get,
     ingest::Inlets,
+    login::LoginCall,
     placeholders::{PlaceholderValues, add_time_and_signatures, fixed_values},
     request,
+    saved::{KeptLogins, SavedValue},
     slow_reactor::SlowReactor,
     tcp, websocket,
     websocket::WebSocketTarget,
@@ -53,6 +54,7 @@ pub struct Sources {
     inlets: Inlets,
     upstreams: Arc<Upstreams>,
     tokens: TokenClient,
+    logins: KeptLogins,
     /// This is shared instead of cloned, because its clones count the connections.
     reactor: Arc<SlowReactor>,
     timeout_after: Duration,
@@ -69,6 +71,15 @@ struct Attempt {
     call: Option<ConnectionAttempt>,
 }
 
+/// What the requests of one login and its connection have in common.
+struct Login<'a> {
+    spec: &'a Arc<Spec>,
+    secrets: &'a SourceSecrets,
+    position: Option<&'a Position>,
+    /// The name of each `oauth2` parameter, its request, and the token that was last used.
+    tokens: Vec<(&'a str, TokenRequest, Arc<str>)>,
+}
+
 impl Sources {
     /// Creates an opener that may run the given `exec` commands.
     pub fn new(exec: ExecList) -> Sources {
@@ -81,6 +92,7 @@ impl Sources {
             inlets: Inlets::default(),
             upstreams,
             tokens: TokenClient::new(http),
+            logins: KeptLogins::default(),
             reactor: Arc::default(),
             timeout_after: OPEN_TIMEOUT,
             is_preview: false,
@@ -163,7 +175,9 @@ impl Opener for Sources {
 
     fn blocker(&self, document: &Document) -> Option<Reason> {
         let plain = |name: &str| document.params.get(name)?.plain().map(str::to_owned);
-        self.upstreams.blocker(&upstream_address(document, plain)?, &document.id)
+        let logins = document.source.side_requests().filter_map(|it| request::address_of(document, &it.url, plain));
+        let mut addresses = logins.chain(upstream_address(document, plain));
+        addresses.find_map(|address| self.upstreams.blocker(&address, &document.id))
     }
 }
 
@@ -177,7 +191,7 @@ impl Sources {
     ) -> Result<T, Reason> {
         self.with_timeout(self.check_access(spec)).await?;
         let secrets = self.with_timeout(SourceSecrets::of(spec)).await?;
-        let outcome = if spec.logins().next().is_some() || spec.uses_clock() {
+        let outcome = if spec.logins().next().is_some() || !spec.source.login.is_empty() || spec.uses_clock() {
             Box::pin(self.log_in(spec, &secrets, position, connect)).await
         } else {
             let values = fixed_values(spec, &secrets, position)?;
@@ -186,53 +200,102 @@ impl Sources {
         outcome.map_err(|reason| secrets.redact_reason(reason))
     }
 
-    /// Calls `connect` with the current time, access tokens and signatures. If the upstream responds with 401 and a new
-    /// token is available, calls `connect` once more.
+    /// Calls `connect` with the current time, access tokens, signatures and the values of `source.login`. If the
+    /// upstream rejects a token or a login that can be renewed, calls `connect` once more.
     async fn log_in<T, F: Future<Output = Result<T, Reason>>>(
         &self,
-        document: &Document,
+        spec: &Arc<Spec>,
         secrets: &SourceSecrets,
         position: Option<&Position>,
         connect: impl Fn(Attempt) -> F,
     ) -> Result<T, Reason> {
-        let mut requests = Vec::new();
-        for (name, login) in document.logins() {
-            let LoginParam::Oauth2(login) = login else { continue };
-            requests.push((name, self.token_request(document, login, secrets)?));
-        }
+        let mut login = Login { spec, secrets, position, tokens: Vec::new() };
         // Get the tokens before waiting for a turn to connect. Otherwise, all flows that had their turn during a token
         // request would connect at once.
-        for (_, request) in &requests {
-            self.tokens.token(request, None).await?;
+        for (name, param) in spec.logins() {
+            let LoginParam::Oauth2(oauth2) = param else { continue };
+            let request = self.token_request(spec, oauth2, secrets)?;
+            let token = self.tokens.token(&request, None).await?;
+            login.tokens.push((name, request, token));
         }
+        let source = spec.source.capabilities();
+        let keeps_login = !spec.source.login.is_empty() && (source.poll_interval.is_some() || source.has_pages);
         let mut may_retry = true;
         loop {
-            let mut values = fixed_values(document, secrets, position)?;
-            // The wait for a turn can outlast a token or a signature, so these are filled in afterwards.
-            let call = match upstream_address(document, |name| values.value(name)) {
-                Some(address) => Some(self.upstreams.call_for(&address, document).await),
-                None => None,
+            let kept = keeps_login.then(|| self.logins.get(spec)).flatten();
+            let was_kept = kept.is_some();
+            let opening = async {
+                let mut attempt = match &kept {
+                    Some(kept) => self.attempt(&mut login, kept.values.clone(), None, None).await?,
+                    None => self.attempt_after_login(&mut login).await?,
+                };
+                let keep = || keeps_login.then(|| self.logins.keep(spec, attempt.values.saved.clone()));
+                attempt.values.login = kept.or_else(keep);
+                let secrets = attempt.secrets.clone();
+                connect(attempt).await.map_err(|reason| secrets.redact_reason(reason))
             };
-            let mut tokens = Vec::new();
-            for (name, request) in &requests {
-                let token = self.tokens.token(request, None).await?;
-                values.params.insert((*name).to_owned(), token.to_string());
-                tokens.push((request, token));
+            let (outcome, status) = unauthorized::detect(opening).await;
+            let (Err(_), Some(status @ (401 | 403))) = (&outcome, status) else { return outcome };
+            self.logins.forget(&spec.id);
+            let mut is_renewed = was_kept;
+            for (_, request, token) in login.tokens.iter().filter(|_| status == 401 && may_retry) {
+                is_renewed |= self.tokens.token(request, Some(token)).await? != *token;
             }
-            add_time_and_signatures(&mut values, document, secrets, SystemTime::now())?;
-            let secrets = with_credentials(secrets, document, &values);
-            let attempt = Attempt { values, secrets: secrets.clone(), call };
-            let (outcome, was_unauthorized) = unauthorized::detect(connect(attempt)).await;
-            let mut has_new_token = false;
-            if outcome.is_err() && was_unauthorized && std::mem::take(&mut may_retry) {
-                for (request, token) in tokens {
-                    has_new_token |= self.tokens.token(request, Some(&token)).await? != token;
-                }
-            }
-            if !has_new_token {
-                return outcome.map_err(|reason| secrets.redact_reason(reason));
+            if !(is_renewed && std::mem::take(&mut may_retry)) {
+                return outcome;
             }
         }
+    }
+
+    /// Logs in, and waits for a turn to connect. The login may name the server, so it has to come first. If the wait is
+    /// long, the flow keeps its turn and gets a new ticket.
+    async fn attempt_after_login(&self, login: &mut Login<'_>) -> Result<Attempt, Reason> {
+        let (saved, logged_in) = (self.send_login_requests(login).await?, Instant::now());
+        let attempt = self.attempt(login, saved, None, None).await?;
+        if attempt.values.saved.is_empty() || logged_in.elapsed() < self.timeout_after / 2 {
+            return Ok(attempt);
+        }
+        let saved = self.send_login_requests(login).await?;
+        self.attempt(login, saved, None, attempt.call).await
+    }
+
+    async fn send_login_requests(&self, login: &mut Login<'_>) -> Result<Vec<SavedValue>, Reason> {
+        let (document, mut saved) = (login.spec.document(), Vec::new());
+        for request in document.source.login_requests() {
+            let Attempt { values, secrets, call } = self.attempt(login, saved, Some(&request.url), None).await?;
+            let login_call = LoginCall { document, request, values: &values, secrets: &secrets };
+            let more = login_call.send(&self.http, call, self.timeout_after).await;
+            saved = [values.saved, more.map_err(|reason| secrets.redact_reason(reason))?].concat();
+        }
+        Ok(saved)
+    }
+
+    /// Waits for a turn to connect to `url`, or else to the source's upstream, unless `call` is that turn. Returns the
+    /// values for that moment.
+    async fn attempt(
+        &self,
+        login: &mut Login<'_>,
+        saved: Vec<SavedValue>,
+        url: Option<&str>,
+        call: Option<ConnectionAttempt>,
+    ) -> Result<Attempt, Reason> {
+        let Login { spec, secrets, position, tokens } = login;
+        let mut values = PlaceholderValues { saved, ..fixed_values(spec, secrets, *position)? };
+        let address = match url {
+            Some(url) => request::address_of(spec, url, |name| values.value(name)),
+            None => upstream_address(spec, |name| values.value(name)),
+        };
+        // The wait for a turn can outlast a token or a signature, so these are filled in afterwards.
+        let call = match address {
+            Some(address) => Some(self.turn(call, &address, spec).await),
+            None => None,
+        };
+        for (name, request, token) in tokens {
+            *token = self.tokens.token(request, None).await?;
+            values.params.insert((*name).to_owned(), token.to_string());
+        }
+        add_time_and_signatures(&mut values, spec, secrets, SystemTime::now())?;
+        Ok(Attempt { secrets: values.with_credentials(secrets, spec), values, call })
     }
 
     /// Resolves the secrets of a login. The source's `reach` and `proxy` also apply to the token endpoint.
@@ -259,8 +322,16 @@ impl Sources {
         let (document, Attempt { values, secrets, call }) = (spec.document(), attempt);
         // Make the `hello` steps time out shortly before the overall timeout for opening the source. The user then sees
         // the more specific `hello` error.
-        let script =
-            |values, ending| Script::of(document, values, ending, Instant::now() + self.timeout_after * 9 / 10);
+        let saves = |step: &Step| matches!(step, Step::Request(_)) || !step.saved_names().is_empty();
+        let has_saver = document.source.hello_steps().iter().any(saves);
+        let script = |values, ending| {
+            let mut script = Script::of(document, values, ending, Instant::now() + self.timeout_after * 9 / 10)?;
+            script.saver = has_saver.then(|| {
+                let (spec, upstreams) = (Arc::clone(spec), Arc::clone(&self.upstreams));
+                Box::new(Saver { spec, secrets: secrets.clone(), http: self.http.clone(), upstreams })
+            });
+            Ok::<_, Reason>(script)
+        };
         let reactor = || may_delay_reads(document).then(|| SlowReactor::clone(&self.reactor));
         // Each source's future is boxed, so that a flow which waits for its turn reserves no memory for any of them.
         let source = match document.source.given().next() {
@@ -305,7 +376,8 @@ impl Sources {
             // build of Tenure.
             None => Err(Reason::new(Code::SourceFailed, "the flow has no source that this build supports")),
         };
-        Ok(secrets.guard(source?))
+        // A saver guards the source itself, because it knows further secrets.
+        if has_saver { source } else { Ok(secrets.guard(source?)) }
     }
 
     async fn start_download(
@@ -349,14 +421,5 @@ impl Sources {
 /// Returns the `host:port` of the flow's upstream, if it has one. `value` looks up the placeholders in its URL.
 fn upstream_address(document: &Document, value: impl Fn(&str) -> Option<String>) -> Option<String> {
     let address = document.source.settings()?.address();
-    address.or_else(|| request::address(&request::uri(document, document.source.url()?, value).ok()?))
-}
-
-/// Returns `secrets` together with the flow's access tokens and signatures, and reports those to the transcript.
-fn with_credentials(secrets: &SourceSecrets, document: &Document, values: &PlaceholderValues) -> SourceSecrets {
-    let credentials = document.logins().filter_map(|(name, _)| Some((name, values.params.get(name)?)));
-    credentials.fold(secrets.clone(), |secrets, (name, value)| {
-        report(Transmission::Credential { name, value });
-        secrets.with_credential(name, value)
-    })
+    address.or_else(|| request::address_of(document, document.source.url()?, value))
 }

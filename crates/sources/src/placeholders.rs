@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    sync::Arc,
     time::{SystemTime, UNIX_EPOCH},
 };
 
@@ -9,6 +10,7 @@ use base64::{
     Engine as _,
     prelude::{BASE64_STANDARD, BASE64_STANDARD_NO_PAD},
 };
+use hyper::Uri;
 use ring::hmac;
 use tenure_codec::{decoder::split_session_position, record::Position};
 use tenure_core::flow::{
@@ -16,12 +18,19 @@ use tenure_core::flow::{
     reason::Code,
     spec::{
         BinaryEncoding, CLOCK_PLACEHOLDERS, Document, HmacLogin, LoginParam, MessageKind, MessageValue, Secret, Text,
-        fill, fill_message,
+        fill, fill_message, placeholders, server_part,
     },
+};
+use tenure_net::{
+    reach::Reach,
+    transcript::{Transmission, report},
 };
 use tenure_pipeline::source::SourceSecrets;
 
+use crate::saved::{KeptLogin, SavedValue};
+
 /// The values for the placeholders in a flow's message templates.
+#[derive(Default)]
 pub(crate) struct PlaceholderValues {
     pub(crate) position: String,
     /// The upstream's session ID that `position` belongs to. Set only if the flow uses `position.session`.
@@ -30,6 +39,10 @@ pub(crate) struct PlaceholderValues {
     /// The names of the parameters whose values may come from a catalog row. These values are untrusted. They are
     /// escaped whenever their placeholder is inside double quotes or inside JSON.
     pub(crate) opaque: Vec<String>,
+    /// The values that steps have saved. If several have the same name, the last one applies.
+    pub(crate) saved: Vec<SavedValue>,
+    /// The login that `saved` comes from, if the flow keeps it for later requests.
+    pub(crate) login: Option<Arc<KeptLogin>>,
 }
 
 impl PlaceholderValues {
@@ -63,7 +76,40 @@ impl PlaceholderValues {
 
     pub(crate) fn value(&self, name: &str) -> Option<String> {
         let known = || self.params.get(name).or_else(|| self.session.as_ref().filter(|_| name == "session")).cloned();
-        if name == "position" { Some(self.position.clone()) } else { known() }
+        let saved = || self.saved_value(name).map(|saved| saved.text.clone());
+        if name == "position" { Some(self.position.clone()) } else { known().or_else(saved) }
+    }
+
+    fn saved_value(&self, name: &str) -> Option<&SavedValue> {
+        self.saved.iter().rfind(|saved| saved.name == name)
+    }
+
+    /// Returns the addresses that a request to `uri` may reach. They are `own`, unless a saved value has chosen the
+    /// server in the URL's `template`.
+    pub(crate) fn reach(&self, own: Reach, template: &str, uri: &Uri) -> Result<Reach, Reason> {
+        let mut reach = own;
+        for saved in placeholders(server_part(template)).filter_map(|name| self.saved_value(name)) {
+            let allowed = saved.referrer.as_ref().and_then(|referrer| referrer.reach_of(uri)).ok_or_else(|| {
+                let detail = format!(
+                    "{{{}}} came over TLS, but leads to a server without TLS, which is not allowed",
+                    saved.name
+                );
+                Reason::new(Code::SourceFailed, detail)
+            })?;
+            reach = reach.and(allowed);
+        }
+        Ok(reach)
+    }
+
+    /// Returns `secrets` together with the access tokens, signatures and saved values, and reports those to the
+    /// transcript.
+    pub(crate) fn with_credentials(&self, secrets: &SourceSecrets, document: &Document) -> SourceSecrets {
+        let logins = document.logins().filter_map(|(name, _)| Some((name, self.params.get(name)?)));
+        let saved = self.saved.iter().map(|saved| (&*saved.name, &saved.text));
+        logins.chain(saved).fold(secrets.clone(), |secrets, (name, value)| {
+            report(Transmission::Credential { name, value });
+            secrets.with_credential(name, value)
+        })
     }
 }
 
@@ -91,7 +137,7 @@ pub(crate) fn fixed_values(
         }
     }
     let session = document.codec.position().is_some_and(|it| it.session().is_some()).then(String::new);
-    let mut values = PlaceholderValues { position: String::new(), session, params, opaque };
+    let mut values = PlaceholderValues { session, params, opaque, ..PlaceholderValues::default() };
     values.set_position(position);
     Ok(values)
 }
@@ -107,6 +153,15 @@ pub(crate) fn add_time_and_signatures(
     for (name, value) in CLOCK_PLACEHOLDERS.into_iter().zip([millis / 1000, millis]) {
         values.params.entry(name.to_owned()).or_insert_with(|| value.to_string());
     }
+    add_signatures(values, document, secrets)
+}
+
+/// Adds or updates the signatures of the `hmac` parameters.
+pub(crate) fn add_signatures(
+    values: &mut PlaceholderValues,
+    document: &Document,
+    secrets: &SourceSecrets,
+) -> Result<(), Reason> {
     for (name, login) in document.logins() {
         let LoginParam::Hmac(login) = login else { continue };
         let message = fill(&login.message, |name| values.value(name));

@@ -79,6 +79,11 @@ pub(crate) fn address(uri: &Uri) -> Option<String> {
     Some(format!("{}:{}", uri.host()?, uri.port_u16().unwrap_or(if is_secure(uri) { 443 } else { 80 })))
 }
 
+/// Returns the `host:port` of a URL with placeholders, if the URL is valid.
+pub(crate) fn address_of(document: &Document, url: &str, value: impl Fn(&str) -> Option<String>) -> Option<String> {
+    address(&uri(document, url, value).ok()?)
+}
+
 pub(crate) fn is_secure(uri: &Uri) -> bool {
     uri.scheme_str().is_some_and(|scheme| scheme.eq_ignore_ascii_case("wss") || scheme == "https")
 }

@@ -83,7 +83,7 @@ fn start() -> io::Result<Running> {
 
 #[cfg(test)]
 mod tests {
-    use std::{collections::BTreeMap, os::fd::AsRawFd as _, time::Duration};
+    use std::{os::fd::AsRawFd as _, time::Duration};
 
     use serde_json::json;
     use tenure_core::flow::{Document, spec::SourceKind};
@@ -106,10 +106,9 @@ mod tests {
         let flow = json!({"id": "f", "source": source, "codec": {"ndjson": {}}, "sink": {"stdout": {}}});
         let flow: Document = serde_json::from_str(&flow.to_string()).unwrap();
         let Some(SourceKind::Tcp(settings)) = flow.source.given().next() else { panic!("the source is not TCP") };
-        let values =
-            PlaceholderValues { position: String::new(), session: None, params: BTreeMap::new(), opaque: Vec::new() };
+        let values = PlaceholderValues::default();
         let script = Script::of(&flow, values, "\n", Instant::now() + Duration::from_secs(60)).unwrap();
-        let call = Upstreams::new(BTreeMap::new()).call(&settings.address, &flow.id).await;
+        let call = Upstreams::new(Default::default()).call(&settings.address, &flow.id).await;
 
         let upstream = async {
             let (mut stream, _) = listener.accept().await.unwrap();

@@ -15,7 +15,7 @@ use tenure_core::{
     flow::{
         Reason,
         reason::Code,
-        spec::{Document, Hello, Subprotocols, WebSocket, fill, placeholders},
+        spec::{Document, Hello, Param, Subprotocols, Text, WebSocket, fill, placeholders},
     },
     id::FlowId,
 };
@@ -99,6 +99,7 @@ impl WebSocketTarget {
             let detail = "a parameter in `subprotocol` contains a space, a comma or a non-ASCII character";
             return Err(Reason::new(Code::SourceFailed, detail));
         }
+        let reach = names.reach(Reach::Anywhere, &ws.url, &uri)?;
         Ok(WebSocketTarget {
             uri,
             address,
@@ -107,12 +108,12 @@ impl WebSocketTarget {
             subprotocols,
             flow: document.id.clone(),
             route: Route {
-                reach: Reach::Anywhere,
+                reach,
                 files: Files { ca: ws.tls_ca.clone(), certificate: ws.tls_cert.clone(), key: ws.tls_key.clone() },
                 proxy: secrets.proxy(document)?,
                 is_bulk: false,
             },
-            needs_own_server: needs_own_server(document, ws, secrets),
+            needs_own_server: needs_own_server(document, ws),
             max_message: max_message_bytes(&document.codec),
             is_finite: document.source.finite,
         })
@@ -148,11 +149,13 @@ impl WebSocketTarget {
     }
 }
 
-fn needs_own_server(document: &Document, ws: &WebSocket, secrets: &SourceSecrets) -> Option<&'static str> {
+fn needs_own_server(document: &Document, ws: &WebSocket) -> Option<&'static str> {
     let later = ws.keepalive.iter().map(|it| &it.send).chain(ws.answers.iter().map(|rule| &rule.send));
     let messages = ws.hello.iter().flat_map(Hello::texts).chain(later.filter_map(Option::as_deref));
     let mut names = messages.chain(ws.subprotocol.iter().flat_map(Subprotocols::names)).flat_map(placeholders);
-    if names.any(|name| secrets.values().any(|(secret, _)| secret == name)) {
+    let has_secret_value =
+        |name: &str| matches!(document.params.get(name), Some(Param::Login(_) | Param::Text(Text::Secret(_))));
+    if names.any(|name| has_secret_value(name) || document.source.saved_names().any(|saved| saved == name)) {
         Some("a message or subprotocol with a secret")
     } else {
         document.source.has_position_in_a_header().then_some("the header with the position")

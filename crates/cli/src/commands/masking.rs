@@ -3,7 +3,7 @@
 
 use parking_lot::{Mutex, MutexGuard};
 use tenure_core::flow::{
-    Reason, Spec,
+    Document, Reason, Spec,
     spec::{HIDDEN, HttpSource, Param, Secret, Text, leading, placeholders},
 };
 use tenure_pipeline::source::SourceSecrets;
@@ -25,23 +25,15 @@ impl Masks {
     pub(super) async fn of(spec: &Spec) -> Result<Masks, Reason> {
         let url = spec.source.url().unwrap_or_default();
         let mut document = spec.document().clone();
-        for found in credentials::extract(url).1.into_iter().filter(|it| !it.is_guess || looks_like_key(&it.value)) {
-            document.params.insert(format!("url.{}", found.name), Text::Secret(Secret::Value(found.value)).into());
-        }
-        for (name, text) in spec.source.headers().filter(|(name, _)| is_sensitive(name)) {
-            if let Some(value) = text.plain().filter(|value| placeholders(value).next().is_none()) {
-                document.params.insert(name.clone(), Text::Secret(Secret::Value(value.to_owned())).into());
-            }
-        }
-        for (name, value) in body_fields(spec).filter(|(name, _)| is_sensitive(name)) {
-            if placeholders(value).next().is_none() {
-                document.params.insert(format!("body.{name}"), Text::Secret(Secret::Value(value.to_owned())).into());
-            }
-        }
-        for name in credential_params(spec) {
-            if let Some(value) = spec.params.get(name).and_then(Param::plain) {
-                document.params.insert(name.to_owned(), Text::Secret(Secret::Value(value.to_owned())).into());
-            }
+        let body = spec.source.get::<HttpSource>().and_then(|http| http.body.as_deref());
+        RequestTexts { url, headers: spec.source.headers().collect(), body }.add_secrets("", &mut document);
+        for (at, request) in spec.source.side_requests().enumerate() {
+            let texts = RequestTexts {
+                url: &request.url,
+                headers: request.headers.iter().collect(),
+                body: request.body.as_deref(),
+            };
+            texts.add_secrets(&format!("request{}.", at + 1), &mut document);
         }
         let start = leading(url).and_then(|(name, _)| spec.params.get(name)?.text());
         let path = spec.source.get::<HttpSource>().and_then(|http| http.path.as_ref());
@@ -140,27 +132,58 @@ impl Masks {
     }
 }
 
-/// Returns the names of the placeholders in the URL's password, and in query parameters, headers and fields of the
-/// body that have sensitive names.
-fn credential_params(spec: &Spec) -> impl Iterator<Item = &str> {
-    let url = spec.source.url().unwrap_or_default();
-    let (before_query, query) = url.split_once('?').unwrap_or((url, ""));
-    let login = before_query.split('/').nth(2).and_then(|authority| authority.rsplit_once('@'));
-    let password = login.and_then(|(login, _)| login.rsplit(':').next());
-    let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-    let headers = spec.source.headers().filter_map(|(name, text)| Some((name.as_str(), text.plain()?)));
-    let values =
-        pairs.chain(headers).chain(body_fields(spec)).filter(|(name, _)| is_sensitive(name)).map(|(_, value)| value);
-    values.chain(password).flat_map(placeholders)
+/// The parts of one request, as the document has them.
+struct RequestTexts<'s> {
+    url: &'s str,
+    headers: Vec<(&'s String, &'s Text)>,
+    body: Option<&'s str>,
 }
 
-/// Returns the names and values in the request's body: the string fields of JSON, or the fields of a form.
-fn body_fields(spec: &Spec) -> impl Iterator<Item = (&str, &str)> {
-    let body = spec.source.get::<HttpSource>().and_then(|http| http.body.as_deref()).unwrap_or_default();
-    let parts = || body.split('"');
-    let triples = parts().zip(parts().skip(1)).zip(parts().skip(2));
-    let in_json = triples.filter(|((_, between), _)| between.trim() == ":").map(|((name, _), value)| (name, value));
-    in_json.chain(body.split('&').filter(|pair| !pair.contains('"')).filter_map(|pair| pair.split_once('=')))
+impl RequestTexts<'_> {
+    /// Adds the credentials in these texts to the document's secret parameters. New names start with `prefix`.
+    fn add_secrets(&self, prefix: &str, document: &mut Document) {
+        let params = &mut document.params;
+        let secret = |value: &str| Param::from(Text::Secret(Secret::Value(value.to_owned())));
+        for found in credentials::extract(self.url).1.into_iter().filter(|it| !it.is_guess || looks_like_key(&it.value))
+        {
+            params.insert(format!("{prefix}url.{}", found.name), secret(&found.value));
+        }
+        let in_body = self.body_fields().map(|field| ("body.", field));
+        for (part, (name, value)) in self.plain_headers().map(|header| ("", header)).chain(in_body) {
+            if is_sensitive(name) && placeholders(value).next().is_none() {
+                params.insert(format!("{prefix}{part}{name}"), secret(value));
+            }
+        }
+        for name in self.credential_params() {
+            if let Some(value) = params.get(name).and_then(Param::plain).map(secret) {
+                params.insert(name.to_owned(), value);
+            }
+        }
+    }
+
+    /// Returns the names of the placeholders in the URL's password, and in query parameters, headers and fields of the
+    /// body that have sensitive names.
+    fn credential_params(&self) -> impl Iterator<Item = &str> {
+        let (before_query, query) = self.url.split_once('?').unwrap_or((self.url, ""));
+        let login = before_query.split('/').nth(2).and_then(|authority| authority.rsplit_once('@'));
+        let password = login.and_then(|(login, _)| login.rsplit(':').next());
+        let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
+        let fields = pairs.chain(self.plain_headers()).chain(self.body_fields());
+        fields.filter(|(name, _)| is_sensitive(name)).map(|(_, value)| value).chain(password).flat_map(placeholders)
+    }
+
+    fn plain_headers(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.headers.iter().filter_map(|(name, text)| Some((name.as_str(), text.plain()?)))
+    }
+
+    /// Returns the names and values in the body: the string fields of JSON, or the fields of a form.
+    fn body_fields(&self) -> impl Iterator<Item = (&str, &str)> {
+        let body = self.body.unwrap_or_default();
+        let parts = || body.split('"');
+        let triples = parts().zip(parts().skip(1)).zip(parts().skip(2));
+        let in_json = triples.filter(|((_, between), _)| between.trim() == ":").map(|((name, _), value)| (name, value));
+        in_json.chain(body.split('&').filter(|pair| !pair.contains('"')).filter_map(|pair| pair.split_once('=')))
+    }
 }
 
 /// Cuts text after `max_chars` characters. Mask the text first, because a secret that was cut may not be recognised.
@@ -171,7 +194,6 @@ pub(super) fn shortened(text: &str, max_chars: usize) -> String {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use tenure_core::flow::Document;
 
     use super::*;
 
@@ -188,11 +210,14 @@ mod tests {
             json!({ "url": "http://h/", "method": "POST", "body": format!("topic={{topic}}&api_key={KEY}") }),
         ] {
             let params = json!({ "k": KEY, "topic": "ordinary-topic" });
-            let flow = json!({ "id": "f", "params": params, "source": { "http": source }, "codec": { "lines": {} },
-                               "sink": { "stdout": {} } });
-            let spec = serde_json::from_value::<Document>(flow).unwrap().check().unwrap();
-            let text = Masks::of(&spec).await.unwrap().text(&format!("{KEY} ordinary-topic"));
-            assert!(!text.contains(KEY) && text.ends_with(" ordinary-topic"), "{source}: {text}");
+            let in_login = json!({ "login": [{ "request": source }], "tcp": { "address": "h:1" } });
+            for source in [json!({ "http": source }), in_login] {
+                let flow = json!({ "id": "f", "params": params, "source": source, "codec": { "lines": {} },
+                                   "sink": { "stdout": {} } });
+                let spec = serde_json::from_value::<Document>(flow).unwrap().check().unwrap();
+                let text = Masks::of(&spec).await.unwrap().text(&format!("{KEY} ordinary-topic"));
+                assert!(!text.contains(KEY) && text.ends_with(" ordinary-topic"), "{source}: {text}");
+            }
         }
     }
 }

@@ -54,6 +54,9 @@ impl TemplateValue {
     }
 
     fn change_at(&mut self, place: &[&str], change: &mut dyn FnMut(&mut Secret)) {
+        if let (TemplateValue::List(items), ["*", rest @ ..]) = (&mut *self, place) {
+            return items.iter_mut().for_each(|item| item.change_at(rest, change));
+        }
         let TemplateValue::Map(entries) = self else { return };
         if let [first, rest @ ..] = place {
             let matching = entries.iter_mut().filter(|(key, _)| *first == "*" || first == key);
@@ -81,6 +84,7 @@ impl HasSecrets for TemplateValue {
         for path in PARAM_SECRETS {
             self.change_at(&[&["params", "*"], path].concat(), change);
         }
+        self.change_at(&["source", "login", "*", "request", "headers", "*"], change);
         for (section, connectors) in [("source", Source::ALL), ("sink", Sink::ALL)] {
             for (key, path) in connectors.iter().flat_map(|info| info.secret_fields.iter().map(|path| (info.key, path)))
             {

@@ -13,8 +13,8 @@ use crate::{
     flow::{
         Document,
         spec::{
-            BytesCodec, CLOCK_PLACEHOLDERS, Codec, Hello, HttpSink, HttpSource, Ingest, Param, Placement, Secret,
-            Serve, Sink, Source, Span, Supervision, Text, placeholders,
+            BytesCodec, CLOCK_PLACEHOLDERS, Codec, HttpSink, HttpSource, Ingest, Param, Placement, Secret, Serve, Sink,
+            Source, Span, Supervision, Text, placeholders,
         },
     },
     id::FlowId,
@@ -200,9 +200,7 @@ impl Profile {
             http.headers.insert(POSITION_HEADER.to_owned(), Text::Plain("{position}".to_owned()));
         }
         let open = open_names(&flow);
-        if let Some(name) =
-            flow.source.url().and_then(|url| placeholders(server_of(url)).find(|name| open.contains(*name)))
-        {
+        if let Some(name) = flow.source.server_placeholders().find(|name| open.contains(*name)) {
             return Err(format!(
                 "the placeholder {{{name}}} in the source URL would let a transfer request choose the server \
                  that the source connects to; use the placeholder only in the URL's path or query"
@@ -229,30 +227,14 @@ pub(super) fn validated(flow: Document) -> Result<Document, String> {
 
 /// Returns the names of the parameters that the flow uses in placeholders or columns but does not define.
 fn open_names(flow: &Document) -> BTreeSet<String> {
-    let talk = flow.source.control_messages();
-    let sent = talk
-        .keepalive
-        .map(|it| &it.send)
-        .into_iter()
-        .chain(talk.answers.iter().map(|it| &it.send))
-        .filter_map(Option::as_deref);
-    let requested = flow.source.headers().filter_map(|(_, text)| text.plain()).chain(flow.source.url());
-    let signed = flow.params.values().filter_map(Param::template);
-    let others = flow.source.settings().into_iter().flat_map(|source| source.other_templates());
-    let texts = talk.hello.into_iter().flat_map(Hello::texts).chain(sent).chain(requested).chain(signed).chain(others);
     let columns = flow.sink.columns().filter_map(|it| it.column.param());
     let is_open = |name: &&str| {
         !matches!(*name, "position" | "session")
             && !CLOCK_PLACEHOLDERS.contains(name)
             && !flow.params.contains_key(*name)
+            && flow.source.saved_names().all(|saved| saved != *name)
     };
-    texts.flat_map(placeholders).chain(columns).filter(is_open).map(str::to_owned).collect()
-}
-
-/// Returns the part of a URL before its path.
-fn server_of(url: &str) -> &str {
-    let host = url.find("://").map_or(0, |at| at + 3);
-    &url[..url[host..].find(['/', '?']).map_or(url.len(), |at| host + at)]
+    flow.templates().flat_map(placeholders).chain(columns).filter(is_open).map(str::to_owned).collect()
 }
 
 /// Validates a value that an external caller supplied for a placeholder. The value is sent to the upstream, where a

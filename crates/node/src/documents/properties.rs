@@ -49,7 +49,12 @@ fn a_value() -> impl Strategy<Value = Values> {
 }
 
 fn a_condition() -> impl Strategy<Value = Condition> {
-    (a_text(), option::of(a_value())).prop_map(|(at, is)| Condition { at: Some(at), is, pattern: None })
+    (a_text(), option::of(a_value())).prop_map(|(at, is)| Condition {
+        at: Some(at),
+        is,
+        pattern: None,
+        save: Default::default(),
+    })
 }
 
 fn a_secret() -> impl Strategy<Value = Text> {

@@ -60,7 +60,7 @@ fn each_document_error_gives_its_location_and_how_to_fix_it() {
         ),
         (
             ("tcp:", "tpc:"),
-            "f.yaml:5:3: unknown key `tpc`; did you mean `tcp`? Valid names: tcp, websocket, http, ingest, exec, mqtt, nats, kafka, readers, finite",
+            "f.yaml:5:3: unknown key `tpc`; did you mean `tcp`? Valid names: tcp, websocket, http, ingest, exec, mqtt, nats, kafka, login, readers, finite",
         ),
         (
             ("acme.trades", "Acme Trades"),

@@ -1,6 +1,9 @@
 //! Reads the body of an HTTP response as a feed.
 
-use std::task::{Context, Poll, ready};
+use std::{
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
 
 use encoding_rs::Encoding;
 use serde::de::IgnoredAny;
@@ -10,7 +13,7 @@ use tenure_net::{http::HttpBody, upstreams::ConnectionAttempt};
 use tenure_pipeline::source::{Chunk, End, Ending, Source, SourceNotice, SourceReport};
 
 use super::sniff::{is_html_page, is_indented_json, is_line_ending};
-use crate::events::Events;
+use crate::{events::Events, saved::KeptLogin};
 
 const HTML_PAGE: &str = "responded with an HTML page (text/html) instead of data; the upstream may be under \
     maintenance, or the URL or the credentials may be wrong";
@@ -28,6 +31,8 @@ pub(super) struct ResponseBody {
     /// The URL as shown in messages, without credentials or query.
     pub(super) place: String,
     pub(super) call: ConnectionAttempt,
+    /// The login that the request has used, if the flow keeps it for the next request.
+    pub(super) login: Option<Arc<KeptLogin>>,
     pub(super) has_ended: bool,
     pub(super) is_unchanged: bool,
     pub(super) etag: Option<Box<str>>,
@@ -109,6 +114,7 @@ impl Source for ResponseBody {
                     decompressor.finish().map_err(corrupt)?;
                 }
                 self.framing.accept_as_data(take).map_err(unusable)?;
+                self.login.iter().for_each(|login| login.confirm());
                 self.has_ended = self.meaning != BodyEnd::Unproven;
                 if let (Framing::Events(events), BodyEnd::Feed) = (&mut self.framing, self.meaning) {
                     // The last event counts even without its blank line.

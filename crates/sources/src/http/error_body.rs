@@ -12,7 +12,7 @@ use tenure_net::{
 const MAX_COMPRESSED_ERROR_BYTES: usize = 128 * 1024;
 
 /// Returns the start of the body, decompressed if necessary. The result is empty if the body cannot be decompressed.
-pub(super) async fn start(headers: &HeaderMap, mut body: HttpBody) -> Vec<u8> {
+pub(crate) async fn start(headers: &HeaderMap, mut body: HttpBody) -> Vec<u8> {
     let format = match content_compression(headers) {
         Ok(Some(format)) => format,
         Ok(None) => return body.read_prefix(MAX_ERROR_BODY_BYTES, ERROR_BODY_TIMEOUT).await,

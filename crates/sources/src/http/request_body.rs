@@ -8,7 +8,7 @@ use tenure_pipeline::source::secrets::xml_escaped;
 use tenure_system::percent;
 
 /// Fills in `template`, and escapes the values as `content_type` requires.
-pub(super) fn filled(
+pub(crate) fn filled(
     template: &str,
     content_type: &str,
     value: impl Fn(&str) -> Option<String>,

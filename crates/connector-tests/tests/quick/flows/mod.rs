@@ -17,6 +17,7 @@ mod overlaps;
 mod pipeline;
 mod push;
 mod redirects;
+mod saved_values;
 mod slow_uploads;
 mod sources;
 mod stage;

@@ -45,8 +45,11 @@ async fn a_handshake_follows_redirects_and_sends_its_headers_only_to_its_own_ser
 #[tokio::test]
 async fn a_hello_with_a_secret_does_not_follow_a_redirect_to_another_server() {
     let other = server(String::new());
-    let reason = read(&server(format!("ws://{}/feed", other.address)), json!("AUTH {key}")).await.unwrap_err();
-    assert!(reason.detail.contains("redirects to another server, but a message"), "{reason}");
+    let saving = json!([{ "request": { "url": other.url("http"), "save": { "token": "" } } }, { "send": "{token}" }]);
+    for hello in [json!("AUTH {key}"), saving] {
+        let reason = read(&server(format!("ws://{}/feed", other.address)), hello).await.unwrap_err();
+        assert!(reason.detail.contains("redirects to another server, but a message"), "{reason}");
+    }
     assert_eq!(other.connections(), 0);
 }
 

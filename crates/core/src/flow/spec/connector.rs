@@ -17,8 +17,8 @@ pub struct ConnectorInfo {
     pub key: &'static str,
     /// The settings that earlier releases cannot read. A document that uses one is refused while such a node is live.
     pub added: Additions,
-    /// The paths of the settings that can hold a secret, relative to the connector's key. `*` matches any key. They are
-    /// used to seal and hide the secrets in a catalog's template, which is not a typed document yet.
+    /// The paths of the settings that can hold a secret, relative to the connector's key. `*` matches any key or item.
+    /// They are used to seal and hide the secrets in a catalog's template, which is not a typed document yet.
     pub secret_fields: &'static [&'static str],
     /// The settings in which a catalog's template may refer to a row. Each path is relative to the connector's key. `*`
     /// matches any key, and a final `**` matches any number of keys. The first matching entry applies, and a row can

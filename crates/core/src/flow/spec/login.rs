@@ -69,8 +69,8 @@ pub struct HmacLogin {
     /// is used as it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_encoding: Option<BinaryEncoding>,
-    /// The text to sign, such as `{now}GET/verify`. It may contain `{now}`, `{now_ms}`, `{position}` and parameters that
-    /// are strings or secrets. Their values are inserted without escaping.
+    /// The text to sign, such as `{now}GET/verify`. It may contain `{now}`, `{now_ms}`, `{position}`, saved values and
+    /// parameters that are strings or secrets. Their values are inserted without escaping.
     pub message: String,
     /// How the signature is written: `base64` or `hex`.
     pub encoding: BinaryEncoding,

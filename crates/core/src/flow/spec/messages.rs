@@ -1,6 +1,6 @@
 //! The messages that a flow sends to its upstream, and the responses that it expects.
 
-use std::{borrow::Cow, fmt};
+use std::{borrow::Cow, collections::BTreeMap, fmt};
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{
@@ -8,7 +8,7 @@ use serde::{
     de::{SeqAccess, Visitor, value::SeqAccessDeserializer},
 };
 
-use super::{PatternSummary, ProblemList, Span, Values, check::check_pointer, is_default};
+use super::{LoginRequest, PatternSummary, ProblemList, Secret, Span, Values, check::check_pointer, is_default};
 
 /// The messages sent at the start of every connection.
 #[derive(Clone, PartialEq, Debug, Serialize)]
@@ -20,7 +20,7 @@ pub enum Hello {
     Steps(Vec<Step>),
 }
 
-/// One step of a `hello`: either `send` or `expect`.
+/// One step of a `hello`: `send`, `expect` or `request`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Step {
@@ -29,6 +29,28 @@ pub enum Step {
     Send(String),
     /// Wait for a message that meets this condition. Messages that arrive before it are treated as data.
     Expect(Condition),
+    /// Send this HTTP request, for example to subscribe the connection by an ID that an earlier step has saved.
+    Request(Box<LoginRequest>),
+}
+
+impl Step {
+    /// Returns the step's texts that may contain placeholders.
+    pub fn templates(&self) -> Vec<&str> {
+        match self {
+            Step::Send(text) => vec![text],
+            Step::Expect(_) => Vec::new(),
+            Step::Request(request) => request.templates().collect(),
+        }
+    }
+
+    /// Returns the names of the values that the step saves.
+    pub fn saved_names(&self) -> Vec<&str> {
+        match self {
+            Step::Send(_) => Vec::new(),
+            Step::Expect(condition) => condition.save.keys().map(String::as_str).collect(),
+            Step::Request(request) => request.save.keys().map(String::as_str).collect(),
+        }
+    }
 }
 
 /// A condition on a message from the upstream. If the message is an array, it matches when any element does.
@@ -46,6 +68,10 @@ pub struct Condition {
     /// entire message. Only the first 16 KiB are searched. Cannot be combined with `is`.
     #[serde(rename = "match", default, skip_serializing_if = "Option::is_none")]
     pub pattern: Option<Box<str>>,
+    /// In an `expect` step, the values to take from the matching message. Each name maps to a JSON pointer, as in
+    /// `{ challenge: /message }`. Later messages use the value as `{name}`. Default: none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub save: BTreeMap<String, String>,
 }
 
 impl Condition {
@@ -54,7 +80,16 @@ impl Condition {
         self.at.as_deref().unwrap_or_default()
     }
 
+    /// Validates a condition anywhere but in an `expect` step.
     pub(super) fn check(&self, path: &str, problems: &mut ProblemList) {
+        if !self.save.is_empty() {
+            problems.add(path, "cannot have `save`; only an `expect` step of `hello` can save values");
+        }
+        self.check_expected(path, problems);
+    }
+
+    pub(super) fn check_expected(&self, path: &str, problems: &mut ProblemList) {
+        self.save.iter().for_each(|(name, at)| check_pointer(&format!("{path}.save.{name}"), at, problems));
         check_pointer(path, self.pointer(), problems);
         match self.pattern.as_deref() {
             None if self.at.is_none() => {
@@ -141,16 +176,22 @@ impl ControlMessages<'_> {
 }
 
 impl Hello {
-    /// Returns the templates of the messages to send, in order.
+    /// Returns the templates of the messages and requests to send, in order.
     pub fn texts(&self) -> impl Iterator<Item = &str> {
         let (text, steps) = match self {
             Hello::Text(text) => (Some(text.as_str()), &[][..]),
             Hello::Steps(steps) => (None, &steps[..]),
         };
-        text.into_iter().chain(steps.iter().filter_map(|step| match step {
-            Step::Send(text) => Some(text.as_str()),
-            Step::Expect(_) => None,
-        }))
+        text.into_iter().chain(steps.iter().flat_map(Step::templates))
+    }
+
+    pub(super) fn visit_secrets(&mut self, visit: &mut dyn FnMut(&str, &mut Secret)) {
+        let Hello::Steps(steps) = self else { return };
+        for step in steps {
+            if let Step::Request(request) = step {
+                request.visit_secrets(visit);
+            }
+        }
     }
 }
 
@@ -224,7 +265,7 @@ mod tests {
     #[test]
     fn an_invalid_hello_step_is_rejected_with_a_specific_error() {
         let wrong = |json| serde_json::from_str::<Hello>(json).unwrap_err().to_string();
-        assert!(wrong(r#"[{"sent":"a"}]"#).contains("unknown variant `sent`, expected `send` or `expect`"));
+        assert!(wrong(r#"[{"sent":"a"}]"#).contains("unknown variant `sent`, expected one of `send`, `expect`"));
         assert!(wrong("7").contains("a list of steps"));
     }
 

@@ -35,7 +35,7 @@ use serde::{Deserialize, Serialize};
 pub use sink::*;
 pub use source::*;
 pub use span::Span;
-pub use template::{MessageKind, MessageValue, fill, fill_message, leading, placeholders};
+pub use template::{MessageKind, MessageValue, fill, fill_message, leading, placeholders, server_part};
 pub use values::{Value, Values};
 
 pub use self::{problems::ProblemList, secret::Text};

@@ -9,8 +9,8 @@ use serde::{
 };
 
 use super::{
-    ControlMessages, Document, Hello, HmacLogin, LoginParam, OAuth2Login, ProblemList, Sealed, Secret, Text,
-    placeholders, template::has_optional_position,
+    ControlMessages, Document, Hello, HmacLogin, LoginParam, LoginRequest, OAuth2Login, ProblemList, Sealed, Secret,
+    Text, placeholders, template::has_optional_position,
 };
 
 /// The placeholders for the current time, in seconds and in milliseconds since 1970. A parameter with the same name
@@ -87,7 +87,7 @@ impl Document {
     }
 
     /// Returns every template of the source and of the parameters.
-    fn templates(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn templates(&self) -> impl Iterator<Item = &str> {
         let ControlMessages { hello, keepalive, answers } = self.source.control_messages();
         let replies = answers.iter().map(|rule| &rule.send);
         let later_messages = keepalive.map(|it| &it.send).into_iter().chain(replies).filter_map(Option::as_deref);
@@ -98,7 +98,8 @@ impl Document {
         let others = self.source.settings().into_iter().flat_map(|source| source.other_templates());
         let messages = hello.into_iter().flat_map(Hello::texts).chain(later_messages);
         let signed = self.params.values().filter_map(Param::template);
-        messages.chain(self.source.url()).chain(headers).chain(others).chain(signed)
+        let login = self.source.login_requests().flat_map(LoginRequest::templates);
+        messages.chain(login).chain(self.source.url()).chain(headers).chain(others).chain(signed)
     }
 
     pub(super) fn check_params(&self, problems: &mut ProblemList) {

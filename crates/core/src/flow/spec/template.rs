@@ -22,6 +22,12 @@ pub fn leading(template: &str) -> Option<(&str, &str)> {
     Some((name, &template[raw.len()..]))
 }
 
+/// Returns the part of a URL's template that chooses the server: everything before the path and the query.
+pub fn server_part(url: &str) -> &str {
+    let host = url.find("://").filter(|at| !url[..*at].contains(['/', '?'])).map_or(0, |at| at + 3);
+    &url[..url[host..].find(['/', '?']).map_or(url.len(), |at| host + at)]
+}
+
 /// Fills in a template, calling `value` for each placeholder. `{position|0}` becomes 0 while there is no position. A
 /// placeholder without a value is left unchanged.
 pub fn fill(template: &str, value: impl Fn(&str) -> Option<String>) -> String {
@@ -179,7 +185,8 @@ fn is_separator(character: char) -> bool {
 }
 
 fn unsendable(name: &str) -> Reason {
-    let remedy = if name.starts_with('/') { "" } else { ", or set another position with `tenure flow seek`" };
+    let remedy =
+        if matches!(name, "position" | "session") { ", or set another position with `tenure flow seek`" } else { "" };
     let detail = format!(
         "cannot send {{{name}}}, because the upstream's value contains a line break or another control character, \
          which would split the message; put the placeholder in double quotes to escape the value{remedy}"

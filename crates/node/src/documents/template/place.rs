@@ -56,6 +56,8 @@ fn row_field(path: &[&str]) -> Option<RowField> {
         ["continuity", "renew_on", "is", ..] => Some(RowField::TEXT),
         ["params", _, rest @ ..] => LoginParam::row_field(rest),
         ["source", "readers"] => Some(RowField::Plain("many")),
+        ["source", "login", _, "request", "url" | "body" | "headers", ..] => Some(RowField::ThroughParam),
+        ["source", _, "hello", _, "expect", "save", ..] => None,
         // A pattern determines how much processor time a message takes.
         ["source", .., "match"] | ["codec", "ndjson", "prefix"] => None,
         ["source", key, rest @ ..] => of(Source::ALL, key, rest),

@@ -20,8 +20,11 @@ impl Document {
     /// Validates a URL's scheme and port. A URL that starts with a placeholder is a special case:
     ///
     /// - If the placeholder names a `{ text: }` parameter, the parameter's value is validated instead.
-    /// - If the placeholder names a secret, the URL is not validated until the flow connects.
+    /// - If the placeholder names a secret or a saved value, the URL is not validated until the flow connects.
     pub(in crate::flow::spec) fn check_url(&self, path: &str, scheme: &str, url: &str, problems: &mut ProblemList) {
+        if leading(url).is_some_and(|(name, _)| self.source.saved_names().any(|saved| saved == name)) {
+            return;
+        }
         let (path, url) = match leading(url).and_then(|(name, _)| self.params.get_key_value(name)) {
             Some((_, Param::Text(Text::Secret(_)))) => return,
             Some((name, Param::Text(Text::Literal { text }))) => (format!("params.{name}"), text.as_str()),
@@ -52,7 +55,8 @@ impl Document {
                     let path = format!("{source}.hello.{at}");
                     match step {
                         Step::Send(text) => self.check_template(&path, text, problems),
-                        Step::Expect(condition) => condition.check(&path, problems),
+                        Step::Expect(condition) => condition.check_expected(&path, problems),
+                        Step::Request(request) => request.check(&format!("{path}.request"), self, problems),
                     }
                 }
             }
@@ -135,6 +139,7 @@ impl Document {
                 && !is_session
                 && !CLOCK_PLACEHOLDERS.contains(&name)
                 && !self.params.contains_key(name)
+                && self.source.saved_names().all(|saved| saved != name)
             {
                 let known: Vec<&str> = self.params.keys().map(String::as_str).take(50).collect();
                 problems.add(

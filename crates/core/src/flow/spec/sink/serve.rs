@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{PositionStore, SinkCapabilities, SinkSettings};
 use crate::{
-    flow::spec::{ConnectorInfo, Document, ProblemList, Secret, placeholders},
+    flow::spec::{ConnectorInfo, Document, ProblemList, Secret},
     version::Release,
 };
 
@@ -50,11 +50,9 @@ impl SinkSettings for Serve {
                 format!("cannot be used with the {kind} source, because {why}; use a database or an http sink"),
             );
         }
-        let url = document.source.url().unwrap_or_default();
-        let server = url.split_once("://").map_or(url, |(_, rest)| rest).split(['/', '?']).next().unwrap_or_default();
         let is_from_reader =
             |name: &str| name == "position" || name == "session" && !document.params.contains_key(name);
-        if placeholders(server).any(is_from_reader) {
+        if document.source.server_placeholders().any(is_from_reader) {
             problems.add(
                 format!("source.{}.url", document.source.kind()),
                 "with a serve sink the position comes from the reader, so it must not be part of the host; put it \

@@ -36,7 +36,7 @@ impl Exec {
             ("source.exec.hello.~{position|", Release(0, 2, 0)),
             ("source.exec.compression", Release(0, 3, 0)),
         ],
-        secret_fields: &[],
+        secret_fields: &["hello.*.request.headers.*"],
         row_fields: &[
             ("compression", RowField::Plain("gzip")),
             ("hello.*.expect.**", RowField::TEXT),
@@ -47,7 +47,7 @@ impl Exec {
 
 impl SourceSettings for Exec {
     fn capabilities(&self) -> SourceCapabilities {
-        SourceCapabilities { end: FeedEnd::CleanClose, ..SourceCapabilities::STREAM }
+        SourceCapabilities { has_placeholders: true, end: FeedEnd::CleanClose, ..SourceCapabilities::STREAM }
     }
 
     fn check(&self, document: &Document, problems: &mut ProblemList) {
@@ -57,7 +57,9 @@ impl SourceSettings for Exec {
         document.check_control_messages("source.exec", self.control_messages(), problems);
     }
 
-    fn visit_secrets(&mut self, _visit: &mut dyn FnMut(&str, &mut Secret)) {}
+    fn visit_secrets(&mut self, visit: &mut dyn FnMut(&str, &mut Secret)) {
+        self.hello.iter_mut().for_each(|hello| hello.visit_secrets(visit));
+    }
 
     fn files(&self) -> Vec<&str> {
         Vec::new()

@@ -1,6 +1,6 @@
 //! The `http` source.
 
-mod request_body;
+pub(super) mod request_body;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -191,6 +191,7 @@ impl SourceSettings for HttpSource {
     fn capabilities(&self) -> SourceCapabilities {
         let response_timeout = self.response_timeout.map_or(Duration::ZERO, |span| span.0);
         SourceCapabilities {
+            has_placeholders: true,
             repeats_requests: true,
             has_pages: self.has_more.is_some(),
             poll_interval: self.every.map(|every| every.0),
@@ -208,7 +209,7 @@ impl SourceSettings for HttpSource {
         check_own_certificate("source.http", self.tls_cert.as_ref(), self.tls_key.as_ref(), problems);
         document.check_headers("source.http", &self.headers, problems);
         check_method("source.http.method", self.method.as_deref(), &SOURCE_METHODS, problems);
-        self.check_body(document, problems);
+        request_body::check_body("source.http.body", self.body.as_deref(), &self.headers, document, problems);
         self.check_paging(document, problems);
         check_reach("source.http.reach", self.reach.as_deref(), problems);
         check_proxy("source.http.proxy", self.proxy.as_ref(), problems);

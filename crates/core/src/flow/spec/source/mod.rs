@@ -6,6 +6,7 @@ mod exec;
 mod http;
 mod ingest;
 mod kafka;
+mod login;
 mod mqtt;
 mod nats;
 mod proxy;
@@ -21,6 +22,7 @@ pub use self::{
     http::HttpSource,
     ingest::{Ingest, IngestSignature, IngestSignatureEncoding},
     kafka::{KafkaSasl, KafkaSource, PartitionShare, SaslMechanism},
+    login::{LoginRequest, LoginStep, ResponsePart},
     mqtt::{MqttSource, MqttVersion},
     nats::NatsSource,
     proxy::{ProxyProtocol, ProxyUrl},

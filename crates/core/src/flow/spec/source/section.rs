@@ -5,7 +5,7 @@ use std::{any::Any, cmp::Ordering};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{FeedEnd, Source, SourceCapabilities, SourceKind, SourceSettings};
+use super::{FeedEnd, LoginStep, Source, SourceCapabilities, SourceKind, SourceSettings};
 use crate::flow::spec::{ControlMessages, Document, ProblemList, Secret, Text, placeholders};
 
 /// Defines [`Source`] and [`SourceKind`] from a list of `key: Variant(Settings)`. Each settings type has a constant
@@ -21,6 +21,11 @@ macro_rules! define_sources {
                 #[serde(default, skip_serializing_if = "Option::is_none")]
                 $key: Option<Box<$type>>,
             )+
+            /// HTTP requests to make before each connection, for example to get a ticket or a cookie. A source that
+            /// polls or reads pages keeps the saved values until the upstream rejects them. Only for `tcp`,
+            /// `websocket`, `http` and `exec`. Default: none.
+            #[serde(default, skip_serializing_if = "<[_]>::is_empty")]
+            pub login: Box<[LoginStep]>,
             /// How many connections the upstream allows per feed. With `one`, the flow is strict by default: the next
             /// node connects only after the previous node has disconnected. Default: `many`.
             #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -175,6 +180,7 @@ impl Source {
     /// Calls `visit` with the name and the value of each of the source's secrets.
     pub(in crate::flow::spec) fn visit_secrets(&mut self, visit: &mut dyn FnMut(&str, &mut Secret)) {
         self.given_mut().for_each(|source| source.visit_secrets(visit));
+        self.login.iter_mut().for_each(|LoginStep::Request(request)| request.visit_secrets(visit));
     }
 
     pub(in crate::flow::spec) fn check(&self, document: &Document, problems: &mut ProblemList) {
@@ -198,5 +204,6 @@ impl Source {
             );
         }
         self.given().for_each(|source| source.settings().check(document, problems));
+        document.check_login(problems);
     }
 }

@@ -127,6 +127,8 @@ pub struct SourceCapabilities {
     pub has_headers: bool,
     /// The facts about each message that `{ meta: NAME }` columns can store, other than `received_at`.
     pub metadata: &'static [MetaName],
+    /// The source has settings in which placeholders are filled in.
+    pub has_placeholders: bool,
     /// The feed is a series of responses. When one is complete, the flow may send the next request.
     pub repeats_requests: bool,
     /// Each response says whether another page follows.
@@ -149,6 +151,7 @@ impl SourceCapabilities {
         keeps_position: false,
         has_headers: false,
         metadata: &[],
+        has_placeholders: false,
         repeats_requests: false,
         has_pages: false,
         poll_interval: None,

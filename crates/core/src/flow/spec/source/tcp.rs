@@ -79,7 +79,7 @@ impl Tcp {
             ("source.tcp.compression", Release(0, 3, 0)),
             ("source.tcp.proxy", Release(0, 3, 0)),
         ],
-        secret_fields: &["proxy"],
+        secret_fields: &["hello.*.request.headers.*", "proxy"],
         row_fields: &[
             ("compression", RowField::Plain("gzip")),
             ("address", RowField::TEXT),
@@ -98,7 +98,11 @@ impl Tcp {
 
 impl SourceSettings for Tcp {
     fn capabilities(&self) -> SourceCapabilities {
-        SourceCapabilities { acknowledges: self.control_messages().acknowledges(), ..SourceCapabilities::STREAM }
+        SourceCapabilities {
+            has_placeholders: true,
+            acknowledges: self.control_messages().acknowledges(),
+            ..SourceCapabilities::STREAM
+        }
     }
 
     fn check(&self, document: &Document, problems: &mut ProblemList) {
@@ -116,6 +120,7 @@ impl SourceSettings for Tcp {
     }
 
     fn visit_secrets(&mut self, visit: &mut dyn FnMut(&str, &mut Secret)) {
+        self.hello.iter_mut().for_each(|hello| hello.visit_secrets(visit));
         self.proxy.iter_mut().for_each(|proxy| proxy.visit_secret("proxy", visit));
     }
 

@@ -90,7 +90,7 @@ impl WebSocket {
             ("source.websocket.compression", Release(0, 3, 0)),
             ("source.websocket.proxy", Release(0, 3, 0)),
         ],
-        secret_fields: &["headers.*", "proxy"],
+        secret_fields: &["headers.*", "hello.*.request.headers.*", "proxy"],
         row_fields: &[
             ("compression", RowField::Plain("gzip")),
             ("keepalive.every", RowField::SPAN),
@@ -110,7 +110,12 @@ impl WebSocket {
 impl SourceSettings for WebSocket {
     fn capabilities(&self) -> SourceCapabilities {
         let acknowledges = self.control_messages().acknowledges();
-        SourceCapabilities { acknowledges, end: FeedEnd::Announced, ..SourceCapabilities::STREAM }
+        SourceCapabilities {
+            acknowledges,
+            has_placeholders: true,
+            end: FeedEnd::Announced,
+            ..SourceCapabilities::STREAM
+        }
     }
 
     fn check(&self, document: &Document, problems: &mut ProblemList) {
@@ -130,6 +135,7 @@ impl SourceSettings for WebSocket {
 
     fn visit_secrets(&mut self, visit: &mut dyn FnMut(&str, &mut Secret)) {
         self.headers.iter_mut().for_each(|(name, value)| value.visit_secret(name, visit));
+        self.hello.iter_mut().for_each(|hello| hello.visit_secrets(visit));
         self.proxy.iter_mut().for_each(|proxy| proxy.visit_secret("proxy", visit));
     }
 

@@ -1,4 +1,6 @@
-//! The content type and the checks of an `http` source's request body.
+//! The content type and the checks of a source's request body.
+
+use std::collections::BTreeMap;
 
 use serde::de::IgnoredAny;
 
@@ -9,33 +11,42 @@ impl HttpSource {
     /// Returns the `Content-Type` of the request body, or `None` if there is no body. The type decides how inserted
     /// values are escaped. It is derived from the body unless `headers` gives it as fixed text.
     pub fn body_type(&self) -> Option<&str> {
-        let shape = shape(self.body.as_ref()?);
-        let is_form = |pair: &str| pair.contains('=') && !pair.contains(|c: char| c.is_whitespace() || c == '"');
-        Some(match self.content_type().and_then(Text::plain).filter(|it| placeholders(it).next().is_none()) {
-            Some(declared) => declared,
-            None if shape.starts_with(['{', '[']) => "application/json",
-            None if shape.starts_with('<') => "application/xml",
-            None if shape.split('&').all(is_form) => "application/x-www-form-urlencoded",
-            None => "text/plain; charset=utf-8",
-        })
+        Some(body_type(self.body.as_ref()?, &self.headers))
     }
+}
 
-    pub(super) fn check_body(&self, document: &Document, problems: &mut ProblemList) {
-        let Some(body) = &self.body else { return };
-        document.check_template("source.http.body", body, problems);
-        let shape = shape(body);
-        if self.content_type().is_none()
-            && shape.starts_with(['{', '['])
-            && serde_json::from_str::<IgnoredAny>(&shape).is_err()
-        {
-            let message = "starts like JSON but is not valid JSON; correct it, or set Content-Type in `headers`";
-            problems.add("source.http.body", message);
-        }
+pub(in crate::flow::spec::source) fn body_type<'h>(body: &str, headers: &'h BTreeMap<String, Text>) -> &'h str {
+    let shape = shape(body);
+    let is_form = |pair: &str| pair.contains('=') && !pair.contains(|c: char| c.is_whitespace() || c == '"');
+    match content_type(headers).and_then(Text::plain).filter(|it| placeholders(it).next().is_none()) {
+        Some(declared) => declared,
+        None if shape.starts_with(['{', '[']) => "application/json",
+        None if shape.starts_with('<') => "application/xml",
+        None if shape.split('&').all(is_form) => "application/x-www-form-urlencoded",
+        None => "text/plain; charset=utf-8",
     }
+}
 
-    fn content_type(&self) -> Option<&Text> {
-        self.headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("content-type")).map(|(_, value)| value)
+pub(in crate::flow::spec::source) fn check_body(
+    path: &str,
+    body: Option<&str>,
+    headers: &BTreeMap<String, Text>,
+    document: &Document,
+    problems: &mut ProblemList,
+) {
+    let Some(body) = body else { return };
+    document.check_template(path, body, problems);
+    let shape = shape(body);
+    if content_type(headers).is_none()
+        && shape.starts_with(['{', '['])
+        && serde_json::from_str::<IgnoredAny>(&shape).is_err()
+    {
+        problems.add(path, "starts like JSON but is not valid JSON; correct it, or set Content-Type in `headers`");
     }
+}
+
+fn content_type(headers: &BTreeMap<String, Text>) -> Option<&Text> {
+    headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("content-type")).map(|(_, value)| value)
 }
 
 /// Returns the template with a value in place of each placeholder that is valid in every format.

@@ -1,0 +1,179 @@
+//! Sends the requests of a source's `login` and `hello`, and takes the saved values from their responses.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use hyper::{
+    HeaderMap, Method, Request, Uri,
+    header::{ACCEPT, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, LOCATION, RETRY_AFTER, SET_COOKIE},
+};
+use tenure_core::flow::{
+    Reason,
+    reason::Code,
+    spec::{Document, HttpSource, LoginRequest, ResponsePart, SourceKind},
+};
+use tenure_net::{
+    error_response::HttpErrorResponse,
+    http::{HttpBody, HttpClient, RequestBody, Route, Timeouts, basic_auth, header_map, method, shown},
+    reach::Reach,
+    redirect::Referrer,
+    tls::Files,
+    transcript::{self, Transmission, report},
+    upstreams::ConnectionAttempt,
+};
+use tenure_pipeline::source::SourceSecrets;
+use tokio::time::timeout;
+
+use crate::{
+    http::{error_body, request_body},
+    placeholders::PlaceholderValues,
+    request,
+    saved::{SavedValue, describe_missing, text_at},
+};
+
+/// Maximum size of a response body from which values are saved, in bytes.
+const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
+
+/// One request of a login, with the flow's current values.
+pub(crate) struct LoginCall<'a> {
+    pub(crate) document: &'a Document,
+    pub(crate) request: &'a LoginRequest,
+    pub(crate) values: &'a PlaceholderValues,
+    pub(crate) secrets: &'a SourceSecrets,
+}
+
+impl LoginCall<'_> {
+    /// Sends the request, and returns the values to save. `call` is the flow's turn to connect.
+    pub(crate) async fn send(
+        &self,
+        client: &HttpClient,
+        call: Option<ConnectionAttempt>,
+        limit: Duration,
+    ) -> Result<Vec<SavedValue>, Reason> {
+        let LoginCall { document, request, values, secrets } = self;
+        let invalid = |why: &str| self.failed(&format!("is not a valid URL: {why}"));
+        let uri = request::uri(document, &request.url, |name| values.value(name)).map_err(|why| invalid(&why))?;
+        let is_http = matches!(uri.scheme_str(), Some("http" | "https"));
+        let call = call.filter(|_| is_http).ok_or_else(|| invalid("it must start with http:// or https://"))?;
+        let own = Reach::of(document.source.get::<HttpSource>().and_then(|http| http.reach.as_deref()));
+        let reach = values.reach(own, &request.url, &uri)?;
+        let route =
+            Route { reach: reach.clone(), files: tls_files(document), proxy: secrets.proxy(document)?, is_bulk: false };
+        let (outgoing, pool) = (self.build(&uri)?, client.pool(route));
+        // The transcript masks the saved values only once it knows them, so it gets no headers.
+        report(Transmission::Request(&format!("{} {}", outgoing.method(), shown(&request.url))));
+        let response = transcript::unreported(pool.send(outgoing, Some(Timeouts { connect: limit, response: limit })));
+        let failed = |reason: Reason| Reason::new(reason.code, format!("the login request failed: {}", reason.detail));
+        let (head, body) = response.await.map_err(failed)?.into_parts();
+        report(Transmission::Response(&format!("{:?} {}", head.version, head.status)));
+
+        // A login form commonly sets its cookie in a redirect.
+        let mut parts = request.save.values().peekable();
+        let is_in_headers = parts.peek().is_some() && parts.all(|part| from_headers(&head.headers, part).is_some());
+        if !(head.status.is_success() || head.status.is_redirection() && is_in_headers) {
+            let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
+            let rejection = HttpErrorResponse {
+                status: head.status.as_u16(),
+                phrase: head.status.canonical_reason().unwrap_or_default(),
+                retry_after: header(RETRY_AFTER),
+                location: header(LOCATION),
+            };
+            rejection.apply_backoff(&call, &document.id);
+            let description = rejection.describe(error_body::start(&head.headers, body).await);
+            return Err(self.failed(&format!("responded with {description}")));
+        }
+        call.was_accepted();
+        let referrer = Arc::new(Referrer { uri, server: body.server, reach });
+        let text = match request.save.values().any(|part| matches!(part, ResponsePart::Pointer(_))) {
+            true => timeout(limit, self.read(body))
+                .await
+                .map_err(|_| self.failed("did not finish its response in time"))??,
+            false => String::new(),
+        };
+        request.save.iter().map(|(name, part)| self.save(name, part, &head.headers, &text, &referrer)).collect()
+    }
+
+    fn build(&self, uri: &Uri) -> Result<Request<RequestBody>, Reason> {
+        let LoginCall { request, values, secrets, .. } = self;
+        let body = request.body.as_ref().zip(request.body_type());
+        let filled = body.map(|(template, kind)| request_body::filled(template, kind, |name| values.value(name)));
+        let filled = Bytes::from(filled.transpose()?.unwrap_or_default());
+        let method = method(request.method.as_deref(), if body.is_some() { Method::POST } else { Method::GET });
+        let defaults = [
+            (ACCEPT, Some("*/*".to_owned())),
+            (CONNECTION, Some("close".to_owned())),
+            (AUTHORIZATION, basic_auth(uri)),
+            (CONTENT_TYPE, body.map(|(_, kind)| kind.to_owned())),
+            (CONTENT_LENGTH, (method != Method::GET || body.is_some()).then(|| filled.len().to_string())),
+        ];
+        let mut headers = header_map(defaults.into_iter().filter_map(|(name, value)| Some((name, value?))))?;
+        headers.extend(header_map(request::headers(&request.headers, values, secrets)?.into_iter())?);
+        let mut outgoing = Request::new(filled.into());
+        (*outgoing.method_mut(), *outgoing.uri_mut(), *outgoing.headers_mut()) = (method, uri.clone(), headers);
+        Ok(outgoing)
+    }
+
+    async fn read(&self, mut body: HttpBody) -> Result<String, Reason> {
+        let mut bytes = Vec::new();
+        while let Some(more) = body.next().await.map_err(|why| self.failed(&format!("failed: {why}")))? {
+            bytes.extend(more);
+            if bytes.len() > MAX_RESPONSE_BYTES {
+                return Err(self.failed(&format!("responded with more than {MAX_RESPONSE_BYTES} bytes")));
+            }
+        }
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    fn save(
+        &self,
+        name: &str,
+        part: &ResponsePart,
+        headers: &HeaderMap,
+        body: &str,
+        referrer: &Arc<Referrer>,
+    ) -> Result<SavedValue, Reason> {
+        let text = if let ResponsePart::Pointer(at) = part { text_at(body, at) } else { from_headers(headers, part) };
+        SavedValue::new(name, text, Some(referrer), || {
+            let what = match part {
+                ResponsePart::Pointer(at) => {
+                    let parts = self.request.save.values();
+                    describe_missing(
+                        body,
+                        at,
+                        parts.filter_map(|it| if let ResponsePart::Pointer(at) = it { Some(&**at) } else { None }),
+                    )
+                }
+                ResponsePart::Header { header } => format!("has no header {header}"),
+                ResponsePart::Cookie { cookie } => format!("sets no cookie {cookie}"),
+            };
+            format!("the response of {} {what}", shown(&self.request.url))
+        })
+    }
+
+    fn failed(&self, what: &str) -> Reason {
+        Reason::new(Code::SourceFailed, format!("the login request to {} {what}", shown(&self.request.url)))
+    }
+}
+
+fn from_headers(headers: &HeaderMap, part: &ResponsePart) -> Option<String> {
+    let text = match part {
+        ResponsePart::Pointer(_) => return None,
+        ResponsePart::Header { header } => headers.get(header.as_str())?.to_str().ok()?,
+        // A response may first delete a cookie, and then set it.
+        ResponsePart::Cookie { cookie } => headers.get_all(SET_COOKIE).iter().rev().find_map(|header| {
+            let (name, value) = header.to_str().ok()?.split(';').next()?.split_once('=')?;
+            (name.trim() == cookie).then_some(value)
+        })?,
+    };
+    Some(text.trim().to_owned())
+}
+
+fn tls_files(document: &Document) -> Files {
+    let [ca, certificate, key] = match document.source.given().next() {
+        Some(SourceKind::Tcp(tcp)) => [&tcp.tls_ca, &tcp.tls_cert, &tcp.tls_key],
+        Some(SourceKind::WebSocket(ws)) => [&ws.tls_ca, &ws.tls_cert, &ws.tls_key],
+        Some(SourceKind::Http(http)) => [&http.tls_ca, &http.tls_cert, &http.tls_key],
+        _ => return Files::default(),
+    };
+    Files { ca: ca.clone(), certificate: certificate.clone(), key: key.clone() }
+}
