@@ -3,10 +3,11 @@
 mod body;
 pub(crate) mod error_body;
 mod next_link;
+mod pages;
 pub(crate) mod request_body;
 mod sniff;
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::{
@@ -21,7 +22,7 @@ use tenure_core::flow::{
     Reason,
     guarantees::stops_on_lease_loss,
     reason::Code,
-    spec::{Codec, Compression, Document, HttpSource, RecordForm, Text},
+    spec::{Codec, Compression, Document, HttpSource, NextLink, RecordForm, Text},
 };
 use tenure_net::{
     download::Download,
@@ -39,8 +40,11 @@ use tenure_net::{
 };
 use tenure_pipeline::source::{End, Source, SourceNotice, SourceSecrets};
 
-use self::body::{BodyEnd, Framing, ResponseBody};
-use crate::{events::Events, placeholders::PlaceholderValues, request, saved::KeptLogin};
+use self::{
+    body::{BodyEnd, Framing, ResponseBody},
+    pages::LinkedPage,
+};
+use crate::{events::Events, placeholders::PlaceholderValues, request};
 
 const EVENT_STREAM: &str = "text/event-stream";
 const LAST_EVENT_ID: &str = "last-event-id";
@@ -60,7 +64,8 @@ pub(crate) struct Get<'d> {
     body: Option<Bytes>,
     proxy: Option<Proxy>,
     reach: Reach,
-    login: Option<Arc<KeptLogin>>,
+    names: &'d PlaceholderValues,
+    secrets: &'d SourceSecrets,
     last_id: &'d str,
     /// The `ETag` of the previous response to the same request.
     etag: Option<&'d str>,
@@ -71,7 +76,7 @@ impl<'d> Get<'d> {
         document: &'d Document,
         http: &'d HttpSource,
         names: &'d PlaceholderValues,
-        secrets: &SourceSecrets,
+        secrets: &'d SourceSecrets,
         etag: Option<&'d str>,
     ) -> Result<Get<'d>, Reason> {
         let unusable =
@@ -82,6 +87,7 @@ impl<'d> Get<'d> {
             Some(path) => request::with_path(&uri, &secrets.resolve(path)?).map_err(|error| unusable(&error))?,
             None => uri,
         };
+        let uri = if http.next.is_some() { pages::page_uri(uri, names)? } else { uri };
         let last_id = if document.resumes_by_event_id() { &names.position } else { "" };
         let accept = if http.events { EVENT_STREAM } else { "*/*" };
         let public = [
@@ -104,8 +110,8 @@ impl<'d> Get<'d> {
         let body = body.map(|(template, kind)| request_body::filled(template, kind, |name| names.value(name)));
         let body = body.transpose()?.map(Bytes::from);
         let proxy = secrets.proxy(document)?;
-        let (reach, login) = (names.reach(Reach::of(http.reach.as_deref()), &http.url, &uri)?, names.login.clone());
-        Ok(Get { document, http, uri, address, public, private, body, proxy, reach, login, last_id, etag })
+        let reach = names.reach(Reach::of(http.reach.as_deref()), &http.url, &uri)?;
+        Ok(Get { document, http, uri, address, public, private, body, proxy, reach, names, secrets, last_id, etag })
     }
 
     /// Sends the request, and checks the status and headers of the response.
@@ -126,14 +132,24 @@ impl<'d> Get<'d> {
         let is_chunked = header(TRANSFER_ENCODING).is_some_and(|it| it.to_ascii_lowercase().ends_with("chunked"));
         let meaning = match (is_finite, body.length().is_some() || is_chunked) {
             (false, _) => BodyEnd::Response,
-            (true, true) if self.http.has_more.is_some() && head.status == StatusCode::OK => BodyEnd::Response,
+            // A linked page must be valid JSON, which shows that it is complete.
+            (true, _) if self.http.next.is_some() && head.status == StatusCode::OK => BodyEnd::Response,
+            (true, true) if self.http.has_pages() && head.status == StatusCode::OK => BodyEnd::Response,
             (true, true) => BodyEnd::Feed,
             (true, false) => BodyEnd::Unproven,
         };
         let compression = if head.status == StatusCode::OK { self.compression(&head.headers)? } else { None };
         let decompressor = compression.map(|format| Box::new(Decompressor::for_feed(format, &self.document.codec)));
         let framing = match head.status {
-            StatusCode::OK => self.framing(&head.headers, meaning)?,
+            StatusCode::OK => match self.http.next_link() {
+                Some(link) => {
+                    let base = head.extensions.get::<Uri>().unwrap_or(&self.uri);
+                    let page = LinkedPage::new(link, &head.headers, [&self.uri, base], self.names, self.secrets);
+                    let page = page.map_err(|why| self.failed(&why))?;
+                    Framing::Page { gathered: Vec::new(), max_bytes: self.document.codec.max_message() as usize, page }
+                }
+                None => self.framing(&head.headers, meaning)?,
+            },
             StatusCode::NO_CONTENT if self.http.events && !is_polled && !is_finite => {
                 return Err(Reason {
                     code: Code::SourceEnded,
@@ -151,7 +167,9 @@ impl<'d> Get<'d> {
             (if is_complete { End::Record } else { End::Closed }, tenure_net::http::shown(&self.http.url));
         let is_unchanged = head.status == StatusCode::NOT_MODIFIED;
         let etag = if is_unchanged { self.etag } else { header(ETAG) };
-        let etag = etag.filter(|_| is_polled && !self.http.events).map(Box::from);
+        // The last page can gain a `Link` header while its body stays the same.
+        let is_tagged = is_polled && !self.http.events && self.http.next_link() != Some(NextLink::Header);
+        let etag = etag.filter(|_| is_tagged).map(Box::from);
         // An event stream is always UTF-8.
         let charset = header(CONTENT_TYPE).and_then(charset).filter(|_| !self.http.events);
         let transcoder = charset.filter(|it| !it.is_ascii_compatible() && !self.document.codec.reads_raw_bytes());
@@ -172,7 +190,7 @@ impl<'d> Get<'d> {
             notice,
             place,
             call,
-            login: self.login.clone(),
+            login: self.names.login.clone(),
             has_ended: false,
             is_unchanged,
             etag,
@@ -235,8 +253,8 @@ impl<'d> Get<'d> {
         Err(self.failed(&format!("responded with {}{route}", rejection.describe(quote))))
     }
 
-    /// Follows redirects and returns the final response. After a redirect to another server, the flow's headers and
-    /// client certificate are no longer sent.
+    /// Follows redirects and returns the final response, with its URL as an extension. After a redirect to another
+    /// server, the flow's headers and client certificate are no longer sent.
     async fn follow(&self, client: &HttpClient, timeouts: Timeouts) -> Result<Response<HttpBody>, Reason> {
         let HttpSource { tls_ca, tls_cert, tls_key, .. } = self.http;
         let own = client.pool(Route {
@@ -250,8 +268,11 @@ impl<'d> Get<'d> {
         let mut body = self.body.as_ref();
         let mut method = method(self.http.method.as_deref(), if body.is_some() { Method::POST } else { Method::GET });
         for _ in 0..=MAX_REDIRECTS {
-            let reply = pool.send(self.request(&method, &uri, body, is_own), Some(timeouts)).await?;
-            let Some(next) = redirect::target(&uri, &reply) else { return Ok(reply) };
+            let mut reply = pool.send(self.request(&method, &uri, body, is_own), Some(timeouts)).await?;
+            let Some(next) = redirect::target(&uri, &reply) else {
+                reply.extensions_mut().insert(uri);
+                return Ok(reply);
+            };
             if redirect::is_downgrade(&uri, &next) {
                 return Err(self.failed("redirects from https to http, which is not allowed"));
             }
@@ -329,7 +350,7 @@ impl<'d> Get<'d> {
         let (codec, kind) =
             (&self.document.codec, header(CONTENT_TYPE).unwrap_or_else(|| "no content type".to_owned()));
         let (max_bytes, wants_json) = (codec.max_message() as usize, codec.capabilities().input == RecordForm::Json);
-        let is_page = self.http.every.is_some() || self.http.has_more.is_some();
+        let is_page = self.http.every.is_some() || self.http.has_pages();
         let ends = is_page || meaning == BodyEnd::Feed || headers.contains_key(CONTENT_LENGTH);
         // The content type of a compressed file names the compression, and not the format of the data.
         let is_json_file =
@@ -373,7 +394,7 @@ impl<'d> Get<'d> {
 /// Whether to keep the connection for the next poll or page. An idle connection outlives its flow, so a strict flow
 /// keeps none: its upstream must not see a connection from the previous holder.
 fn keeps_connection(document: &Document, http: &HttpSource) -> bool {
-    let is_needed_soon = http.has_more.is_some() || http.every.is_some_and(|every| every.0 < IDLE_TIMEOUT);
+    let is_needed_soon = http.has_pages() || http.every.is_some_and(|every| every.0 < IDLE_TIMEOUT);
     is_needed_soon && !stops_on_lease_loss(document)
 }
 
@@ -381,5 +402,5 @@ fn keeps_connection(document: &Document, http: &HttpSource) -> bool {
 /// compresses a stream may hold records back. A polled URL may be such a stream.
 fn requests_compression(document: &Document, http: &HttpSource) -> bool {
     let is_parsed = document.codec.capabilities().records != RecordForm::Bytes;
-    (http.has_more.is_some() || document.source.finite) && is_parsed && !http.events && http.compression.is_none()
+    (http.has_pages() || document.source.finite) && is_parsed && !http.events && http.compression.is_none()
 }

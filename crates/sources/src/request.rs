@@ -111,7 +111,7 @@ pub(crate) fn headers(
 }
 
 /// Percent-encodes the characters that are not allowed in a URL.
-fn encoded(url: &str) -> String {
+pub(crate) fn encoded(url: &str) -> String {
     utf8_percent_encode(url.trim(), FORBIDDEN).to_string()
 }
 

@@ -42,7 +42,7 @@ impl FrameDecoder {
         self.records.observer.reconnect();
         self.overlap().into_iter().for_each(|overlap| overlap.interrupt());
         self.records.rows.forget_header();
-        self.records.pages.iter_mut().for_each(|pages| pages.has_more = None);
+        self.records.pages.iter_mut().for_each(|pages| pages.start_response());
     }
 
     /// True if a column stores the time of arrival or a header, so that [`FrameDecoder::arrive`] must precede each chunk.
@@ -57,8 +57,8 @@ impl FrameDecoder {
         }
     }
 
-    /// Returns whether the last page of this response met the source's `has_more` condition. Returns `None` if the
-    /// source has no such condition, or if the response had no readable page.
+    /// Returns whether the last page of this response has a link or met the `has_more` condition. Returns `None` if the
+    /// source reads no pages, or if the response had no readable page.
     pub fn has_more(&self) -> Option<bool> {
         self.records.pages.as_ref()?.has_more
     }
@@ -123,6 +123,7 @@ impl FrameDecoder {
     /// Applies a position that arrived without a record. An empty position clears the feed's position.
     pub fn position(&mut self, text: &[u8], batch: &mut Batch) -> Decoded {
         match std::str::from_utf8(text) {
+            Ok(text) if self.records.pages.as_mut().is_some_and(|pages| pages.announce_link(text)) => Decoded::NOTHING,
             Ok(text) if text.len() <= MAX_POSITION_BYTES && !text.contains('\0') => {
                 self.records.position(&Mark { kind: PositionKind::Text, text: text.into() }, batch)
             }

@@ -1,19 +1,23 @@
-//! Evaluates the `has_more` condition of an `http` source on the messages of a response.
+//! Decides whether another page follows a response, by the `has_more` condition or the link of an `http` source.
 
 use tenure_core::flow::{
-    spec::{HttpSource, Spec, Values},
+    spec::{HttpSource, NextLink, Spec, Values},
     supervisor::PageOutcome,
 };
 
 use super::{
-    FrameDecoder,
+    FrameDecoder, Mark, PositionKind,
     condition::plain,
     ndjson::{PointerTree, ValueTarget},
 };
 
 #[derive(Debug)]
 pub(super) struct MorePages {
-    place: PointerTree,
+    /// The value that `has_more` tests, or the link in the body. `None` if the link is in a header.
+    place: Option<PointerTree>,
+    follows_links: bool,
+    /// The link that the source has announced for the next message.
+    link: Option<String>,
     /// The accepted values. `None` accepts any value except `null`, `false` and an empty string.
     values: Option<Values>,
     /// The result for the last page of the current response.
@@ -40,20 +44,54 @@ impl FrameDecoder {
 
 impl MorePages {
     pub(super) fn of(spec: &Spec) -> Option<Box<MorePages>> {
-        let condition = spec.source.get::<HttpSource>()?.has_more.as_ref()?;
-        let place = PointerTree::of(condition.pointer(), ValueTarget::Position);
-        Some(Box::new(MorePages { place, values: condition.is.clone(), has_more: None, empty_pages: 0 }))
+        let http = spec.source.get::<HttpSource>().filter(|http| http.has_pages())?;
+        let pointer = match http.next_link() {
+            Some(NextLink::Body(pointer)) => Some(pointer),
+            Some(NextLink::Header) | None => http.has_more.as_ref().map(|condition| condition.pointer()),
+        };
+        let place = pointer.map(|pointer| PointerTree::of(pointer, ValueTarget::Position));
+        let values = http.has_more.as_ref().and_then(|condition| condition.is.clone());
+        Some(Box::new(MorePages {
+            place,
+            follows_links: http.next.is_some(),
+            link: None,
+            values,
+            has_more: None,
+            empty_pages: 0,
+        }))
+    }
+
+    pub(super) fn start_response(&mut self) {
+        (self.has_more, self.link) = (None, None);
+    }
+
+    /// Keeps a position as the cursor of the next message. Returns false if the source does not follow links.
+    pub(super) fn announce_link(&mut self, link: &str) -> bool {
+        self.link = self.follows_links.then(|| link.to_owned());
+        self.link.is_some()
+    }
+
+    /// True if a message must not count as a linked page, because it may be an error. `records` is its value at `each`.
+    pub(super) fn is_not_a_page(&self, records: Option<&str>) -> bool {
+        // A link in the body shows that the message is a page, but a link in a header does not.
+        let has_header_link = self.link.is_some() && self.place.is_none();
+        self.follows_links && records.map_or(has_header_link, |records| !records.starts_with('[') && records != "null")
+    }
+
+    pub(super) fn take_link(&mut self) -> Option<Mark<'static>> {
+        self.link.take().map(|link| Mark { kind: PositionKind::Text, text: link.into() })
     }
 
     /// Evaluates the condition on a message. A message that is not a page counts only if it has the tested value.
     pub(super) fn note(&mut self, text: &str, content: PageContent) {
-        let Ok(raw) = self.place.value(text) else { return };
+        let Ok(raw) = self.place.as_ref().map_or(Ok(None), |place| place.value(text)) else { return };
         if !content.is_page && raw.is_none() {
             return;
         }
         let value = raw.and_then(plain);
         self.empty_pages = if content.has_records { 0 } else { self.empty_pages.saturating_add(1) };
         self.has_more = Some(match &self.values {
+            None if self.follows_links => content.has_cursor,
             None => value.is_some_and(|value| !value.is_empty() && value != "false"),
             // If the tested value is missing, its pointer may be wrong. Follow the cursor, so that no page is lost.
             Some(values) => {

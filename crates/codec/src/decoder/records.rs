@@ -50,7 +50,7 @@ pub(super) struct Records {
     pub(super) rows: RowReader,
     /// Present only if the codec has the `each` setting.
     envelope: Option<Box<Envelope>>,
-    /// Present only if the source has the `has_more` setting.
+    /// Present only if the source reads pages.
     pub(super) pages: Option<Box<MorePages>>,
     /// Detects duplicate records. `None` if the flow document does not declare how positions are ordered.
     pub(super) repeats: Option<Box<Repeats>>,
@@ -279,7 +279,17 @@ impl Records {
         let Some(each) = &self.rows.plan.each else { return };
         let Envelope { values: around, has_had_cursor, listed } = envelope;
         let (message, cursor) = match each.read(text, around, limit).and_then(|it| Ok((each.cursor(&it)?, it))) {
-            Ok((cursor, message)) => (message, cursor),
+            Ok((_, message))
+                if self
+                    .pages
+                    .as_ref()
+                    .is_some_and(|pages| pages.is_not_a_page(message.position.map(|raw| raw.text))) =>
+            {
+                reading.is_page = None;
+                let error = "the message has no records in an array at the codec's `each`, so it is not a page";
+                return reading.reject(Rejected::valid(error, text.as_bytes()));
+            }
+            Ok((cursor, message)) => (message, cursor.or_else(|| self.pages.as_mut()?.take_link())),
             Err(error) => {
                 reading.is_too_heavy = around.weight() > limit;
                 self.monitors.note_unread(&self.rows, 1);

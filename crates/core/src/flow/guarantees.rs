@@ -92,7 +92,7 @@ pub fn guarantees(document: &Document) -> FlowGuarantees {
 fn replay_of(source: &dyn SourceSettings, codec: &Codec, store: PositionStore) -> Replay {
     match store {
         _ if source.capabilities().acknowledges => Replay::Repeats,
-        _ if !source.capabilities().keeps_position && codec.position().is_none() => Replay::FireAndForget,
+        _ if !source.capabilities().supplies_position() && codec.position().is_none() => Replay::FireAndForget,
         PositionStore::Nowhere => Replay::FireAndForget,
         // The reader keeps the position, and decides where the feed resumes.
         PositionStore::Reader => Replay::Depends,

@@ -166,7 +166,7 @@ pub struct PageOutcome {
     pub empty_pages: u32,
 }
 
-/// The action to take after a complete response, for an `http` source that has `has_more`.
+/// The action to take after a complete response, for an `http` source that reads pages.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AfterPage {
     /// Request the next page after this delay, which is zero unless many pages in a row were empty.
@@ -179,7 +179,7 @@ pub enum AfterPage {
     End(Exit),
 }
 
-/// Decides what follows a complete response. Returns `None` if the source has no `has_more`.
+/// Decides what follows a complete response. Returns `None` if the source reads no pages.
 ///
 /// A page that announces another page without advancing the position is never requested again immediately, and never
 /// completes the flow.
@@ -190,7 +190,9 @@ pub fn after_page(flow: &Document, page: PageOutcome, has_advanced: bool) -> Opt
         tenure_backoff::delay(EMPTY_PAGE_DELAY, longest, doublings)
     });
     let failed = |detail| AfterPage::End(Exit::Failed(Reason::new(Code::SourceFailed, detail)));
-    Some(match (page.has_more, flow.source.finite) {
+    // Some APIs link an empty last page to itself, so that it can be polled.
+    let is_last = source.follows_links && !has_advanced && page.empty_pages > 0;
+    Some(match (page.has_more.map(|has_more| has_more && !is_last), flow.source.finite) {
         (Some(true), _) if has_advanced => AfterPage::NextPage(delay),
         (Some(true), false) => AfterPage::Stuck,
         (Some(false) | None, false) => AfterPage::Poll,

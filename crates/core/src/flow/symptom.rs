@@ -16,7 +16,7 @@ const IMMEDIATE_NOTICE_COUNT: u64 = 100;
 const MIN_CONSECUTIVE_BAD_RECORDS: u64 = 10;
 /// Describes a paged API whose next page cannot be requested.
 pub const STUCK_PAGING: &str = "the response announces another page, but the position did not change, so the same \
-    page is requested again; check the source's `has_more` and the codec's `position`";
+    page is requested again; check the source's `has_more` and the codec's `position`, or else the source's `next`";
 
 /// The kind of problem with a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -150,7 +150,8 @@ pub enum End {
     Oversized(u64),
     /// The bytes are the start of a message that could not be decompressed.
     Undecodable(tenure_codec::compression::DecompressError),
-    /// The bytes are not data, but a position that arrived without a record.
+    /// The bytes are not data, but a position that arrived without a record. For a source that follows links, they are
+    /// the link of the page that comes next in the feed, which is stored only together with that page.
     Position,
 }
 

@@ -12,7 +12,10 @@ use tenure_core::flow::{Reason, reason::Code};
 use tenure_net::{http::HttpBody, upstreams::ConnectionAttempt};
 use tenure_pipeline::source::{Chunk, End, Ending, Source, SourceNotice, SourceReport};
 
-use super::sniff::{is_html_page, is_indented_json, is_line_ending};
+use super::{
+    pages::LinkedPage,
+    sniff::{is_html_page, is_indented_json, is_line_ending},
+};
 use crate::{events::Events, saved::KeptLogin};
 
 const HTML_PAGE: &str = "responded with an HTML page (text/html) instead of data; the upstream may be under \
@@ -66,6 +69,12 @@ pub(super) enum Framing {
         gathered: Vec<u8>,
         max_bytes: usize,
     },
+    /// The body is buffered, because it must be committed as a whole with its link to the next page.
+    Page {
+        gathered: Vec<u8>,
+        max_bytes: usize,
+        page: Box<LinkedPage>,
+    },
     /// The body is not labelled as JSON. Its first lines are buffered until they show whether the body is a single JSON
     /// value or has one value in each line.
     MaybeMessage {
@@ -114,6 +123,11 @@ impl Source for ResponseBody {
                     decompressor.finish().map_err(corrupt)?;
                 }
                 self.framing.accept_as_data(take).map_err(unusable)?;
+                if let Framing::Page { gathered, page, .. } = &mut self.framing
+                    && let Some(link) = page.next_position(gathered).map_err(unusable)?
+                {
+                    take(Chunk { bytes: link.as_bytes(), end: End::Position });
+                }
                 self.login.iter().for_each(|login| login.confirm());
                 self.has_ended = self.meaning != BodyEnd::Unproven;
                 if let (Framing::Events(events), BodyEnd::Feed) = (&mut self.framing, self.meaning) {
@@ -121,9 +135,9 @@ impl Source for ResponseBody {
                     events.read(b"\n\n", take);
                 }
                 take(match &self.framing {
-                    Framing::Message { gathered, .. } | Framing::MaybeMessage { gathered, .. } => {
-                        Chunk { bytes: gathered, end: End::Record }
-                    }
+                    Framing::Message { gathered, .. }
+                    | Framing::MaybeMessage { gathered, .. }
+                    | Framing::Page { gathered, .. } => Chunk { bytes: gathered, end: End::Record },
                     Framing::Lines | Framing::Events(_) | Framing::MaybeHtml { .. } => {
                         Chunk { bytes: &[], end: self.end }
                     }
@@ -195,6 +209,14 @@ impl Framing {
                     }
                     take(Chunk { bytes: gathered, end: End::Open });
                     *self = Framing::Lines;
+                }
+            }
+            Framing::Page { gathered, max_bytes, .. } => {
+                gathered.extend(bytes);
+                if gathered.len() > *max_bytes {
+                    return Err(format!(
+                        "responded with a page of more than {max_bytes} bytes; raise the codec's max_line"
+                    ));
                 }
             }
             Framing::MaybeMessage { gathered, max_bytes } => {

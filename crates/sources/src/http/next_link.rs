@@ -1,4 +1,4 @@
-//! Finds the link to a next page (RFC 8288) that a flow does not follow.
+//! Finds the link to a next page (RFC 8288) in a response's headers.
 
 use hyper::{HeaderMap, Uri, header::LINK};
 use tenure_core::flow::{
@@ -18,31 +18,40 @@ const MAX_SHOWN_DIGITS: usize = 3;
 pub(super) fn unfollowed(document: &Document, http: &HttpSource, uri: &Uri, headers: &HeaderMap) -> Option<String> {
     // Without `has_more`, a finite flow ends after one response, even if it sends its position.
     let continues = !document.source.finite && document.codec.position().is_some() && sends_position(document);
-    if http.ignore_next_link || http.has_more.is_some() || continues || !headers.contains_key(LINK) {
+    if http.ignore_next_link || http.has_pages() || continues || !headers.contains_key(LINK) {
         return None;
     }
     let base = Url::parse(&uri.to_string()).ok()?;
-    let mut values = headers.get_all(LINK).iter();
-    let link = values.find_map(|value| next_link(&String::from_utf8_lossy(value.as_bytes()), &base))?;
+    let link = quoted(in_headers(headers, &base)?);
     // A link usually repeats the path, in spellings that redaction would not recognise.
     let may_quote = !matches!(http.path, Some(Text::Secret(_)));
     let link = if may_quote { link } else { String::new() };
     Some(format!(
-        "the response has a next page that is not read, because Tenure does not follow the header `Link: {link}\
-         rel=\"next\"`; request the pages with {{position}} and `has_more`, request a larger page, or set \
-         `ignore_next_link: true` to read only this page"
+        "the response has a next page that is not read, because the flow does not follow the header `Link: {link}\
+         rel=\"next\"`; set `next: link` to read all pages, or `ignore_next_link: true` to read only this page"
     ))
 }
 
-/// If a `Link` header has a next page, returns the text to show before its relation. The text is empty if the header
-/// cannot be parsed.
-fn next_link(header: &str, base: &Url) -> Option<String> {
+/// A `Link` header that seems to name a next page, but cannot be parsed.
+pub(super) struct UnreadableLink;
+
+/// Returns the next page, if a `Link` header names one.
+pub(super) fn in_headers(headers: &HeaderMap, base: &Url) -> Option<Result<Url, UnreadableLink>> {
+    headers.get_all(LINK).iter().find_map(|value| next_link(&String::from_utf8_lossy(value.as_bytes()), base))
+}
+
+fn next_link(header: &str, base: &Url) -> Option<Result<Url, UnreadableLink>> {
     let parsed = (header.len() <= MAX_LINK_HEADER_BYTES).then(|| http_link::parse_link_header(header, base));
     let Some(Ok(links)) = parsed else {
-        return header.to_ascii_lowercase().replace([' ', '"', '\''], "").contains("rel=next").then(String::new);
+        let has_next = header.to_ascii_lowercase().replace([' ', '"', '\''], "").contains("rel=next");
+        return has_next.then_some(Err(UnreadableLink));
     };
-    let next = links.iter().find(|link| link.rel.trim_matches('\'') == "next")?;
-    Some(format!("<{}>; ", shown(&next.target)))
+    links.into_iter().find(|link| link.rel.trim_matches('\'') == "next").map(|link| Ok(link.target))
+}
+
+/// Returns the text to show before a link's relation.
+fn quoted(link: Result<Url, UnreadableLink>) -> String {
+    link.map(|link| format!("<{}>; ", shown(&link))).unwrap_or_default()
 }
 
 /// Returns a link without its credentials, and without the values that may be tokens.
@@ -79,7 +88,7 @@ mod tests {
             (r#"</next>; rel="prev"; title="next""#, None),
             ("</_next/a.js>; rel=preload; crossorigin", None),
         ] {
-            assert_eq!(next_link(header, &base).as_deref(), expected, "{header}");
+            assert_eq!(next_link(header, &base).map(quoted).as_deref(), expected, "{header}");
         }
     }
 

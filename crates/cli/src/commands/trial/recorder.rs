@@ -9,7 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 use tenure_codec::record::{Cell, Row};
-use tenure_core::flow::{Spec, spec::HttpSource};
+use tenure_core::flow::Spec;
 use tenure_net::transcript::Transmission;
 use tenure_pipeline::{
     gauge::Gauge,
@@ -142,7 +142,7 @@ impl Recorder {
     /// Whether the source polls a URL, and its next request would be sent after the timeout.
     pub(super) fn next_poll_is_too_late(&self) -> bool {
         // A paged API may begin with empty pages, and the next page is requested without a delay.
-        let is_paged = self.spec.source.get::<HttpSource>().is_some_and(|http| http.has_more.is_some());
+        let is_paged = self.spec.source.capabilities().has_pages;
         if is_paged && self.gauge.committed.load(Ordering::Relaxed) == 0 {
             return false;
         }

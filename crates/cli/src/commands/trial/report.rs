@@ -154,6 +154,10 @@ impl TrialReport {
                 "the source does not send {position} to the upstream, so a reconnect cannot ask for missed records"
                     .to_owned(),
             ),
+            None if spec.source.capabilities().follows_links && self.position.is_none() => warnings.push(
+                "no page has a link to a next page; if the feed has further pages, check the source's `next`"
+                    .to_owned(),
+            ),
             Some(_) | None => (),
         }
         if recorder.gauge.is_out_of_order.load(Ordering::Relaxed) {

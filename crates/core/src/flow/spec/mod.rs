@@ -206,7 +206,7 @@ impl Document {
 
     /// True if the flow has a position, which either its codec or its source supplies.
     pub fn has_position(&self) -> bool {
-        self.codec.position().is_some() || self.source.capabilities().keeps_position
+        self.codec.position().is_some() || self.source.capabilities().supplies_position()
     }
 
     /// True if the flow's position is the ID of a server-sent event, which is sent back as `Last-Event-ID`.

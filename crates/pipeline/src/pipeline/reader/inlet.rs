@@ -56,7 +56,8 @@ impl Inlet<'_> {
     /// so. So does a finite feed that is served, when its reader requests it again.
     pub(super) fn reject_unfinished(&mut self) {
         let spec = &self.parts.spec;
-        let resumes = sends_position(spec) && spec.codec.position().is_some();
+        let resumes =
+            sends_position(spec) && (spec.codec.position().is_some() || spec.source.capabilities().follows_links);
         if !(resumes || spec.source.finite && matches!(spec.sink, Sink::Serve(_))) {
             self.take(Chunk { bytes: &[], end: End::Broken }, true);
         }

@@ -315,7 +315,8 @@ impl Writer {
                 && !source.acknowledges
                 && has_continued
                 && !reader.has_losses,
-            has_cursors: parts.spec.codec.position().is_some_and(|position| position.is_cursor()),
+            has_cursors: source.follows_links
+                || parts.spec.codec.position().is_some_and(|position| position.is_cursor()),
             has_stayed_connected: recovery.has_stayed_connected,
             follows_break: recovery.follows_break,
             takeover: recovery.takeover.clone(),

@@ -1,6 +1,7 @@
 //! Tests of finite `http` sources, the `serve` sink and the `bytes` codec, with real sockets, sources and sinks.
 
 mod measured_upload;
+mod pages;
 mod pool;
 mod serve;
 mod source;

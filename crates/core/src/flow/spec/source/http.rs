@@ -2,7 +2,7 @@
 
 pub(super) mod request_body;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{cmp::Ordering, collections::BTreeMap, time::Duration};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -16,17 +16,20 @@ use crate::{
     flow::{
         guarantees::Replay,
         spec::{
-            Codec, Condition, ConnectorInfo, Document, Position, PositionStore, ProblemList, RecordForm, RowField,
-            SOURCE_METHODS, Secret, Span, Text,
-            check::{check_interval, check_method, check_own_certificate, check_reach},
-            is_default, placeholders,
+            CLOCK_PLACEHOLDERS, Codec, Condition, ConnectorInfo, Document, Position, PositionStore, ProblemList,
+            RecordForm, RowField, SOURCE_METHODS, Secret, Span, Text,
+            check::{check_interval, check_method, check_own_certificate, check_pointer, check_reach},
+            is_default, placeholders, server_part,
         },
     },
+    moment::Rng,
     version::Release,
 };
 
 /// The shortest default for `supervision.reconnect` of a source that polls.
 const MIN_POLL_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const NEEDS_AN_END: &str =
+    "requires `every` to keep polling after the last page, or `source.finite: true` to complete the flow";
 
 /// A source that reads the response to an HTTP/1.1 request. Up to five redirects are followed. A response with a
 /// `Content-Encoding` of `gzip`, `deflate` or `zstd` is decompressed.
@@ -64,7 +67,12 @@ pub struct HttpSource {
     /// `every`, or completes if the source is `finite`. Default: each response is the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub has_more: Option<Box<Condition>>,
-    /// Whether to ignore a `Link` header that points to a next page. Tenure never follows the link. If this is `false`,
+    /// Where a page has the URL of the next page: `link` for the `Link` header, or a JSON pointer into the body, such as
+    /// `/paging/next`. The URL is committed with the page's records, as the flow's position. It must have the same
+    /// host and port as `url`. Requires the codec `ndjson` with `each`. Default: links are not followed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<Box<str>>,
+    /// Whether to ignore a `Link` header that points to a next page. If this is `false` and the flow reads no pages,
     /// such a link ends a `finite` flow with the reason `incomplete`, and other flows show a notice. Default: `false`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub ignore_next_link: bool,
@@ -101,6 +109,15 @@ pub struct HttpSource {
     pub reach: Option<Vec<String>>,
 }
 
+/// Where a page has the URL of the next page.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NextLink<'s> {
+    /// In the `Link` header.
+    Header,
+    /// At this JSON pointer in the body.
+    Body(&'s str),
+}
+
 impl HttpSource {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "http",
@@ -111,6 +128,7 @@ impl HttpSource {
             ("source.http.has_more", Release(0, 3, 0)),
             ("source.http.ignore_next_link", Release(0, 4, 0)),
             ("source.http.method", Release(0, 3, 0)),
+            ("source.http.next", Release(0, 4, 0)),
             ("source.http.path", Release(0, 3, 0)),
             ("source.http.proxy", Release(0, 3, 0)),
             ("source.http.reach", Release(0, 3, 0)),
@@ -135,6 +153,16 @@ impl HttpSource {
         self.events && codec.each().is_none() && codec.position().is_some_and(is_id)
     }
 
+    /// Returns the meaning of `next`.
+    pub fn next_link(&self) -> Option<NextLink<'_>> {
+        self.next.as_deref().map(|next| if next == "link" { NextLink::Header } else { NextLink::Body(next) })
+    }
+
+    /// True if each response says whether another page follows.
+    pub fn has_pages(&self) -> bool {
+        self.has_more.is_some() || self.next.is_some()
+    }
+
     /// True if the request body contains the `{position}` placeholder.
     pub fn has_position_in_body(&self) -> bool {
         self.body.iter().flat_map(|body| placeholders(body)).any(|name| name == "position")
@@ -150,6 +178,11 @@ impl HttpSource {
                 "the position is sent as Last-Event-ID; if the upstream no longer knows that ID, it reports no error; \
                  events without an ID of their own may be stored again",
             )
+        } else if self.next.is_some() {
+            (!document.sink.skips_conflicts()).then_some(
+                "the last page has no link, so each later request reads that page again, and its records are stored \
+                 again; a table with a primary key and `on_conflict: skip` prevents this",
+            )
         } else if document.codec.position().is_some_and(Position::is_cursor) {
             Some(if document.sink.has_tables() {
                 "if the last page has no cursor, a later request reads that page again; use a primary key and \
@@ -162,6 +195,44 @@ impl HttpSource {
                 "when a response ends, the request is repeated, and records that the upstream sends again are stored again",
             )
         }
+    }
+
+    fn check_next(&self, document: &Document, problems: &mut ProblemList) {
+        const PATH: &str = "source.http.next";
+        let Some(link) = self.next_link() else { return };
+        let has_plain_pages =
+            matches!(&document.codec, Codec::Ndjson(it) if it.framing.is_none() && it.prefix.is_none());
+        let problem = match link {
+            NextLink::Body(pointer) if !pointer.starts_with('/') => "must be `link`, or a JSON pointer such as /next",
+            _ if self.events || self.has_more.is_some() || self.ignore_next_link => {
+                "cannot be combined with `events`, `has_more` or `ignore_next_link`; remove one of them"
+            }
+            _ if !has_plain_pages || document.codec.each().is_none() => {
+                "requires the codec ndjson with `each`, and without `framing` or `prefix`; write `each: \"\"` if a \
+                 page is an array"
+            }
+            _ if document.codec.position().is_some()
+                || has_position_placeholder(self)
+                || self.has_position_in_body() =>
+            {
+                "makes the link the flow's position; remove the codec's `position` and any {position}"
+            }
+            _ if placeholders(&self.url)
+                .any(|name| CLOCK_PLACEHOLDERS.contains(&name) && !document.params.contains_key(name)) =>
+            {
+                "cannot be used with {now} in the url, because the stored link would keep the time of the first page"
+            }
+            _ if matches!(self.path, Some(Text::Secret(_))) => {
+                "cannot be used with a secret `path`, because the flow's position would show that path"
+            }
+            _ if document.sink.capabilities().position == PositionStore::Reader => {
+                "cannot be used with a serve sink, whose reader would not receive the link"
+            }
+            _ if self.every.is_none() && !document.source.finite => NEEDS_AN_END,
+            NextLink::Body(pointer) => return check_pointer(PATH, pointer, problems),
+            NextLink::Header => return,
+        };
+        problems.add(PATH, problem);
     }
 
     fn check_paging(&self, document: &Document, problems: &mut ProblemList) {
@@ -179,7 +250,7 @@ impl HttpSource {
         } else if !self.sends_position(&document.codec) {
             "would request the same page again; put {position} into the url, a header or the body"
         } else if self.every.is_none() && !document.source.finite {
-            "requires `every` to keep polling after the last page, or `source.finite: true` to complete the flow"
+            NEEDS_AN_END
         } else {
             return;
         };
@@ -193,9 +264,10 @@ impl SourceSettings for HttpSource {
         SourceCapabilities {
             has_placeholders: true,
             repeats_requests: true,
-            has_pages: self.has_more.is_some(),
+            has_pages: self.has_pages(),
+            follows_links: self.next.is_some(),
             poll_interval: self.every.map(|every| every.0),
-            idle_timeout: (self.every.is_some() || self.has_more.is_some())
+            idle_timeout: (self.every.is_some() || self.has_pages())
                 .then(|| response_timeout.max(MIN_POLL_IDLE_TIMEOUT)),
             reads_bodies: !self.events,
             end: FeedEnd::Announced,
@@ -211,6 +283,7 @@ impl SourceSettings for HttpSource {
         check_method("source.http.method", self.method.as_deref(), &SOURCE_METHODS, problems);
         request_body::check_body("source.http.body", self.body.as_deref(), &self.headers, document, problems);
         self.check_paging(document, problems);
+        self.check_next(document, problems);
         check_reach("source.http.reach", self.reach.as_deref(), problems);
         check_proxy("source.http.proxy", self.proxy.as_ref(), problems);
         if self.proxy.is_some() && self.reach.is_some() {
@@ -267,7 +340,25 @@ impl SourceSettings for HttpSource {
     }
 
     fn sends_position(&self, codec: &Codec) -> bool {
-        has_position_placeholder(self) || self.has_position_in_body() || self.resumes_by_event_id(codec)
+        has_position_placeholder(self)
+            || self.has_position_in_body()
+            || self.resumes_by_event_id(codec)
+            || self.next.is_some()
+    }
+
+    /// A link is valid only for the request that it came from, but that request's server may move.
+    fn position_scope(&self) -> Option<String> {
+        self.next.as_ref()?;
+        let (target, path) = (&self.url[server_part(&self.url).len()..], self.path.as_ref().and_then(Text::plain));
+        let request = [target, path.unwrap_or_default(), self.body.as_deref().unwrap_or_default()].join("\n");
+        Some(format!("next:{:08x}", Rng::from_seed(1).fork(&request).next_u64() as u32))
+    }
+
+    fn check_position(&self, position: &str, _current: Option<&str>) -> Result<Option<Ordering>, String> {
+        if self.next.is_some() && !position.starts_with('/') {
+            return Err("must be the path and the query of a page, such as /items?page=2".to_owned());
+        }
+        Ok(None)
     }
 
     fn position_settings(&self) -> &'static str {

@@ -19,7 +19,7 @@ pub use self::{
     broker::{BrokerAddress, BrokerStart, OnGap, TextList},
     compression::Compression,
     exec::Exec,
-    http::HttpSource,
+    http::{HttpSource, NextLink},
     ingest::{Ingest, IngestSignature, IngestSignatureEncoding},
     kafka::{KafkaSasl, KafkaSource, PartitionShare, SaslMechanism},
     login::{LoginRequest, LoginStep, ResponsePart},

@@ -133,6 +133,8 @@ pub struct SourceCapabilities {
     pub repeats_requests: bool,
     /// Each response says whether another page follows.
     pub has_pages: bool,
+    /// The position is the link to the next page. The source passes it to the codec before each page.
+    pub follows_links: bool,
     /// The time between the end of one response and the next request, if the source polls.
     pub poll_interval: Option<Duration>,
     /// The default for `supervision.reconnect`, if the source has one of its own.
@@ -154,11 +156,17 @@ impl SourceCapabilities {
         has_placeholders: false,
         repeats_requests: false,
         has_pages: false,
+        follows_links: false,
         poll_interval: None,
         idle_timeout: None,
         reads_bodies: false,
         end: FeedEnd::Unknown,
     };
+
+    /// True if the position comes from the source rather than from the codec.
+    pub fn supplies_position(&self) -> bool {
+        self.keeps_position || self.follows_links
+    }
 
     /// True if each message must be readable without the earlier ones, so that it needs its own CSV header, for example.
     pub fn has_independent_messages(&self) -> bool {
