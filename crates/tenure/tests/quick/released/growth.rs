@@ -330,6 +330,7 @@ fn gather(root: &Value, spot: Spot<'_>, place: &str, found: &mut BTreeSet<String
         }
         if shape.kind == "array" {
             found.insert(below("[]"));
+            shape.part("items").into_iter().for_each(|item| gather(root, item, &below("[]"), found));
         }
         if shape.kind.starts_with('"') {
             found.insert(below(shape.kind.trim_matches('"')));

@@ -35,6 +35,9 @@ impl Exec {
             ("source.exec.hello.[]", Release(0, 2, 0)),
             ("source.exec.hello.~{position|", Release(0, 2, 0)),
             ("source.exec.compression", Release(0, 3, 0)),
+            ("source.exec.hello.[].expect.match", Release(0, 4, 0)),
+            ("source.exec.hello.[].expect.save", Release(0, 4, 0)),
+            ("source.exec.hello.[].request", Release(0, 4, 0)),
         ],
         secret_fields: &["hello.*.request.headers.*"],
         row_fields: &[

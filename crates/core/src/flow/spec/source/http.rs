@@ -134,6 +134,8 @@ impl HttpSource {
             ("source.http.reach", Release(0, 3, 0)),
             ("source.http.response_timeout", Release(0, 3, 0)),
             ("source.finite with source.http", Release(0, 3, 0)),
+            ("source.http.has_more.match", Release(0, 4, 0)),
+            ("source.http.has_more.save", Release(0, 4, 0)),
         ],
         secret_fields: &["headers.*", "path", "proxy"],
         row_fields: &[

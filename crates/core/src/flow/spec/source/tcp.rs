@@ -78,6 +78,13 @@ impl Tcp {
             ("source.tcp.tls_key", Release(0, 2, 0)),
             ("source.tcp.compression", Release(0, 3, 0)),
             ("source.tcp.proxy", Release(0, 3, 0)),
+            ("source.tcp.answers.[].to.match", Release(0, 4, 0)),
+            ("source.tcp.hello.[].expect.match", Release(0, 4, 0)),
+            ("source.tcp.answers.[].then", Release(0, 4, 0)),
+            ("source.tcp.keepalive.timeout", Release(0, 4, 0)),
+            ("source.tcp.hello.[].expect.save", Release(0, 4, 0)),
+            ("source.tcp.hello.[].request", Release(0, 4, 0)),
+            ("source.tcp.answers.[].to.save", Release(0, 4, 0)),
         ],
         secret_fields: &["hello.*.request.headers.*", "proxy"],
         row_fields: &[

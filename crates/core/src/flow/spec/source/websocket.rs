@@ -89,6 +89,13 @@ impl WebSocket {
             ("source.websocket.subprotocol.~{", Release(0, 3, 0)),
             ("source.websocket.compression", Release(0, 3, 0)),
             ("source.websocket.proxy", Release(0, 3, 0)),
+            ("source.websocket.answers.[].to.match", Release(0, 4, 0)),
+            ("source.websocket.hello.[].expect.match", Release(0, 4, 0)),
+            ("source.websocket.answers.[].then", Release(0, 4, 0)),
+            ("source.websocket.keepalive.timeout", Release(0, 4, 0)),
+            ("source.websocket.hello.[].expect.save", Release(0, 4, 0)),
+            ("source.websocket.hello.[].request", Release(0, 4, 0)),
+            ("source.websocket.answers.[].to.save", Release(0, 4, 0)),
         ],
         secret_fields: &["headers.*", "hello.*.request.headers.*", "proxy"],
         row_fields: &[
