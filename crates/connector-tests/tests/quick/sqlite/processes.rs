@@ -1,6 +1,6 @@
 //! Tests several real processes that share one SQLite file while it is replaced or deleted.
 
-use std::{env, fs, process::Child, time::Duration};
+use std::{env, fs, io::Write as _, process::Child, time::Duration};
 
 use serde_json::json;
 use tenure_codec::record::{Batch, Cell, Position};
@@ -15,7 +15,7 @@ use crate::support::{
 const FILE_VARIABLE: &str = "TENURE_TEST_FILE";
 const FLOW_VARIABLE: &str = "TENURE_TEST_FLOW";
 
-/// Returns the path of the file in which a child process reports its number of committed batches, so that the test can
+/// Returns the path of the file to which a child process appends one byte for each committed batch, so that the test can
 /// follow progress without opening the database.
 fn progress(path: &str, flow: &str) -> String {
     format!("{path}.{flow}")
@@ -27,7 +27,7 @@ async fn helper_process_writes_consecutive_numbers_until_it_is_killed() {
     let (path, flow) = (env::var(FILE_VARIABLE).unwrap(), env::var(FLOW_VARIABLE).unwrap());
     let sink = json!({"sqlite": {"path": path, "table": "t", "columns": {"flow": "/flow", "n": "/n"}}});
     let (handle, g) = (open(&sinks(&flow), &spec(&flow, sink)), grant(&flow, 1, 1));
-    let mut committed = 0;
+    let mut commits = fs::File::create(progress(&path, &flow)).unwrap();
     loop {
         // After any failure, claim the fence again to get the position to resume from, as a real node does.
         let Ok(claimed) = handle.claim(&g).await else {
@@ -44,8 +44,7 @@ async fn helper_process_writes_consecutive_numbers_until_it_is_killed() {
                 break;
             };
             last += 3;
-            committed += 1;
-            fs::write(progress(&path, &flow), committed.to_string()).unwrap();
+            commits.write_all(b".").unwrap();
         }
     }
 }
@@ -70,10 +69,10 @@ async fn processes_that_share_a_file_stay_consistent_when_it_is_replaced_or_dele
         Process(command.spawn().unwrap())
     };
     let processes = FLOWS.map(start);
-    let committed = || FLOWS.map(|flow| fs::read_to_string(progress(&file.path(), flow)).ok()?.parse::<u64>().ok());
+    let committed = || FLOWS.map(|flow| fs::metadata(progress(&file.path(), flow)).map_or(0, |it| it.len()));
     let both_make_progress = async || {
-        let before = committed().map(Option::unwrap_or_default);
-        let further = || committed().iter().zip(before).all(|(now, before)| now.is_some_and(|now| now > before + 2));
+        let before = committed();
+        let further = || committed().iter().zip(before).all(|(now, before)| *now > before + 2);
         eventually("both processes commit batches", further).await;
     };
     let assert_intact = |after: &str| {
