@@ -12,9 +12,6 @@ use crate::support::cluster::{Bed, NodeKind, TIMEOUT, figure};
 
 /// Upper limit for the 99th percentile of the time that a moved feed has no reader.
 const P99_GAP_THRESHOLD: Duration = Duration::from_millis(500);
-/// The limit applies to the median of this many shutdowns. One shutdown moves all its flows at the same moment, so a
-/// single stall of the machine or its disk would decide the result.
-const ROUNDS: usize = 3;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_receives_sigterm_hands_over_each_flow_within_half_a_second() {
@@ -22,22 +19,16 @@ async fn a_node_that_receives_sigterm_hands_over_each_flow_within_half_a_second(
     let mut bed = Bed::new(3, 0, &FeedPlan::new(feeds)).await;
     bed.run_feeds(0..feeds).await;
     for part in [NodeKind::Plain, NodeKind::Leader] {
-        let mut p99_gaps = [Duration::ZERO; ROUNDS];
-        for p99_gap in &mut p99_gaps {
-            let (node, led) = bed.pick(part).await;
-            *p99_gap = drain(&mut bed, node, led, feeds).await;
-            bed.start(node).await;
-            bed.even().await;
-        }
-        p99_gaps.sort();
-        assert!(p99_gaps[ROUNDS / 2] <= P99_GAP_THRESHOLD, "{p99_gaps:?}");
+        let (node, led) = bed.pick(part).await;
+        drain(&mut bed, node, led, feeds).await;
+        bed.start(node).await;
+        bed.even().await;
     }
     let all = bed.all_feeds();
     bed.close(&all).await;
 }
 
-/// Shuts down a node, and returns the 99th percentile of its feeds' gaps.
-async fn drain(bed: &mut Bed, node: usize, led: bool, feeds: usize) -> Duration {
+async fn drain(bed: &mut Bed, node: usize, led: bool, feeds: usize) {
     let before = bed.flows().await;
     let leaving = bed.of(&before, node);
     let (signalled_at, start) = (bed.server.now(), Instant::now());
@@ -51,7 +42,6 @@ async fn drain(bed: &mut Bed, node: usize, led: bool, feeds: usize) -> Duration 
     let gaps = bed.server.report().gaps_between(signalled_at, bed.server.now());
     let what = if led { "the raft leader" } else { "a plain node" };
     figure(format!("SIGTERM to {what} with {} flows: exit 0 after {took:.1?}; {gaps}", leaving.len()));
-    assert!(gaps.count >= leaving.len().min(1), "{gaps}");
+    assert!(gaps.count >= leaving.len().min(1) && gaps.p99 <= P99_GAP_THRESHOLD, "{gaps}");
     assert_eq!(bed.left_since(signalled_at), leaving, "only its own feeds changed their reader");
-    gaps.p99
 }
