@@ -41,6 +41,7 @@ pub(crate) struct Script {
     steps: Vec<Turn>,
     keepalive: Option<Keepalive>,
     replies: Rules,
+    acknowledges: bool,
     names: PlaceholderValues,
     /// The terminator appended to each message.
     ending: &'static str,
@@ -95,6 +96,7 @@ impl Script {
             steps,
             keepalive: keepalive.cloned(),
             replies: Rules::of(document),
+            acknowledges: document.source.control_messages().acknowledges(),
             names,
             ending,
             read_ahead: ReadAhead::new(&document.codec),
@@ -133,13 +135,13 @@ async fn run_hello<L: DuplexSource + 'static>(
     script: Script,
     mut saver: Option<&mut Saver>,
 ) -> Result<Box<dyn Source>, Reason> {
-    let Script { steps, keepalive, replies, names, ending, read_ahead, compression: _, deadline, saver: _ } = script;
+    let Script { steps, keepalive, replies, acknowledges, names, ending, read_ahead, deadline, .. } = script;
     let mut talk = Conversation {
         line,
         early: VecDeque::new(),
         read_ahead,
         keepalive_timer: None,
-        held: replies.holds_replies().then(Box::default),
+        held: acknowledges.then(Box::default),
         replies,
         answered: AnsweredMessages::default(),
         early_end: None,

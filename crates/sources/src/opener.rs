@@ -320,10 +320,10 @@ impl Sources {
         etag: Option<&str>,
     ) -> Result<Box<dyn Source>, Reason> {
         let (document, Attempt { values, secrets, call }) = (spec.document(), attempt);
-        // Make the `hello` steps time out shortly before the overall timeout for opening the source. The user then sees
-        // the more specific `hello` error.
         let saves = |step: &Step| matches!(step, Step::Request(_)) || !step.saved_names().is_empty();
         let has_saver = document.source.hello_steps().iter().any(saves);
+        // Make the `hello` steps time out shortly before the overall timeout for opening the source. The user then sees
+        // the more specific `hello` error.
         let script = |values, ending| {
             let mut script = Script::of(document, values, ending, Instant::now() + self.timeout_after * 9 / 10)?;
             script.saver = has_saver.then(|| {

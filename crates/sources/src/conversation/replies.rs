@@ -58,10 +58,6 @@ impl Rules {
         self.all.is_empty()
     }
 
-    pub(super) fn holds_replies(&self) -> bool {
-        self.all.iter().any(|rule| rule.then == AnswerAction::Store && rule.template.is_some())
-    }
-
     /// Applies the first rule that matches a message.
     pub(super) fn answer(&mut self, message: &[u8], names: &PlaceholderValues, ending: &str) -> Option<Answer> {
         self.all.iter_mut().find_map(|Rule { to, template, kind, then }| {
