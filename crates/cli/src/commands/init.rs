@@ -1,10 +1,15 @@
 //! `tenure init`: samples a feed, and prints a flow document for it.
 
 mod columns;
+mod delimited;
 mod document;
 mod origin;
+mod rehearsal;
 mod sample;
+mod selection;
 mod shape;
+mod sniff;
+mod values;
 
 use std::time::Duration;
 
@@ -13,7 +18,7 @@ use indicatif::ProgressBar;
 use tenure_core::{flow::spec::Span, id::FlowId};
 use tenure_node::documents::LoadedDocuments;
 
-use self::{origin::Origin, sample::Sample, shape::Shape};
+use self::{delimited::Delimited, origin::Origin, sample::Sample, shape::Shape};
 use super::{
     failure::{Failure, note},
     format::Format,
@@ -47,9 +52,9 @@ pub(super) struct Init {
     /// A PEM file with certificate authorities to trust in addition to the system's.
     #[arg(long, value_name = "FILE")]
     tls_ca: Option<String>,
-    /// Number of messages to sample. At most 10,000.
-    #[arg(long, default_value_t = 20, value_name = "N", value_parser = record_count())]
-    records: u32,
+    /// Number of messages to sample. At most 10,000 [default: those of five seconds, but at least 20].
+    #[arg(long, value_name = "N", value_parser = record_count())]
+    records: Option<u32>,
     /// Stop sampling after this time, even if fewer messages have arrived.
     #[arg(long, default_value = "15s", value_name = "DURATION")]
     timeout: Span,
@@ -63,26 +68,21 @@ impl Init {
 
         let spinner = ProgressBar::new_spinner().with_message(format!("sampling the feed for up to {}", self.timeout));
         spinner.enable_steady_tick(Duration::from_millis(100));
-        let sample = Sample::take(&origin, self.records as usize, self.timeout).await;
+        let sample = Sample::take(&origin, self.records.map(|count| count as usize), self.timeout).await;
         spinner.finish_and_clear();
         let sample = sample?;
 
-        let shape = Shape::of(&sample);
-        if shape.records == 0 {
-            return Err(Failure::failed(
-                "cannot sample the feed: its list of records is empty; use a URL that returns some records",
-            ));
-        }
+        let delimited = Delimited::of(&sample.messages);
+        let shape = Shape::of(&sample, delimited.as_ref()).map_err(sample::failed)?;
         let text = document::yaml(&id, &origin, &sample, &shape);
         let mut read = LoadedDocuments::from_text("the generated document", &text);
         let Some(flow) = read.flows.pop() else { return Err(Failure::Documents(read.errors)) };
+        let unstored = rehearsal::rehearse(&flow.spec, &sample).map_err(Failure::failed)?;
         match format {
             Format::Table => show::line(text.trim_end())?,
             Format::Json | Format::Ndjson => show::json(format, flow.spec.document())?,
         }
-        if let Some(advice) = document::order_advice(&origin, &sample, &shape) {
-            note(&advice);
-        }
+        unstored.into_iter().chain(document::order_advice(&origin, &sample, &shape)).for_each(|text| note(&text));
         if !origin.secrets.is_empty() {
             let variables: Vec<String> = origin.secrets.keys().map(|name| origin::variable(name)).collect();
             note(&format!("the document has no credentials; set {} before you run it", variables.join(" and ")));

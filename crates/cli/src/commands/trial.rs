@@ -62,7 +62,7 @@ Examples:
 The exit code is 1 if the flow would store nothing useful.";
 
 /// Maximum value of `--records`. The records are held in memory until they are printed.
-const MAX_RECORDS: u32 = 10_000;
+pub(super) const MAX_RECORDS: u32 = 10_000;
 
 /// Returns the parser for `--records`.
 pub(super) fn record_count() -> RangedI64ValueParser<u32> {

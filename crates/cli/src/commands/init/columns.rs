@@ -1,8 +1,9 @@
 //! Chooses the names and SQL types of the columns for a feed's fields.
 
-use std::collections::HashSet;
+use std::{collections::HashSet, ops::Range};
 
 use tenure_codec::record::Cell;
+use tenure_core::flow::spec::EpochUnit;
 use tenure_sinks::postgres::declared::check_value;
 
 /// Maximum length of a name before a number is appended to make it unique. SQL names have at most 63 characters.
@@ -11,6 +12,10 @@ const MAX_NAME_CHARS: usize = 56;
 pub(super) const RAW_COLUMN: &str = "raw";
 /// The names of PostgreSQL's system columns.
 const SYSTEM_COLUMNS: [&str; 6] = ["tableoid", "xmin", "cmin", "xmax", "cmax", "ctid"];
+/// The words in the names of fields that may hold a Unix time. A word that contains `time` is one of them too.
+const TIME_WORDS: [&str; 11] = ["ts", "t", "e", "at", "date", "tms", "ttms", "epoch", "created", "updated", "when"];
+/// The years 2001 to 2099, in seconds since 1970.
+const RECENT_SECONDS: Range<f64> = 978_307_200.0..4_102_444_800.0;
 
 /// Converts any text to an SQL name in lower case, with `_` between its words.
 pub(super) fn sql_name(text: &str) -> String {
@@ -54,6 +59,17 @@ pub(super) fn sql_type(values: &[&str]) -> &'static str {
     values.iter().map(|json| type_of(json)).reduce(widest).unwrap_or("text")
 }
 
+/// Returns the unit of a field that holds Unix times. The name matters because an ID can be in the same range.
+pub(super) fn epoch_unit(pointer: &str, values: &[&str]) -> Option<EpochUnit> {
+    let name = sql_name(pointer.rsplit('/').next()?);
+    let is_time = !values.is_empty() && name.split('_').any(|word| word.contains("time") || TIME_WORDS.contains(&word));
+    let is_recent = |json: &str, per_second: f64| {
+        json.trim_matches('"').parse::<f64>().is_ok_and(|number| RECENT_SECONDS.contains(&(number / per_second)))
+    };
+    let mut units = EpochUnit::ALL.into_iter().zip([1.0, 1e3, 1e6, 1e9]).filter(|_| is_time);
+    units.find(|(_, per_second)| values.iter().all(|json| is_recent(json, *per_second))).map(|(unit, _)| unit)
+}
+
 fn type_of(json: &str) -> &'static str {
     match json.as_bytes().first() {
         Some(b'{' | b'[') => "jsonb",
@@ -87,6 +103,19 @@ mod tests {
     fn every_field_gets_a_unique_and_valid_column_name() {
         let names = unique_names(["/tradeId", "/trade id", "/0", "/ü", "/raw", "/xmin", "/a~1b"].into_iter());
         assert_eq!(names, ["trade_id", "trade_id_2", "field_0", "field", "raw_2", "xmin_2", "a_b"]);
+    }
+
+    #[test]
+    fn a_number_is_a_time_only_if_its_name_and_all_of_its_values_fit() {
+        for (pointer, values, expected) in [
+            ("/data/E", &["1633998525774"][..], Some(EpochUnit::Milliseconds)),
+            ("/microtimestamp", &["\"1641343708525684\""], Some(EpochUnit::Microseconds)),
+            ("/createdAt", &["1641343708.5"], Some(EpochUnit::Seconds)),
+            ("/sequenceStart", &["1612712745695"], None),
+            ("/timeout", &["1641343708", "30"], None),
+        ] {
+            assert_eq!(epoch_unit(pointer, values), expected, "{pointer}");
+        }
     }
 
     #[test]

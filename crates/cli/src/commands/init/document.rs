@@ -4,10 +4,10 @@
 use tenure_core::id::FlowId;
 
 use super::{
-    columns::{RAW_COLUMN, sql_name, sql_type, unique_names},
+    columns::{RAW_COLUMN, epoch_unit, sql_name, sql_type, unique_names},
     origin::{Origin, Protocol, variable},
     sample::Sample,
-    shape::{Field, LikelyPosition, Shape},
+    shape::{Field, LikelyPosition, Notation, Shape},
 };
 use crate::commands::{credentials::is_sensitive, masking::shortened, show};
 
@@ -76,6 +76,7 @@ fn source(origin: &Origin, sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
         lines.push("hello:".to_owned());
         lines.extend(origin.hello.iter().map(|text| format!("  - send: {}", quoted(text))));
     }
+    lines.extend(sample.compression.map(|format| format!("compression: {format}")));
     if sample.is_event_stream {
         lines.push("events: true".to_owned());
     }
@@ -122,20 +123,34 @@ pub(super) fn order_advice(origin: &Origin, sample: &Sample, shape: &Shape<'_>) 
 }
 
 fn codec(origin: &Origin, sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
-    if !shape.is_json {
-        let mut lines = vec![
-            "# The feed is not JSON, so each line is one record, without fields or a position.".to_owned(),
-            "codec: { lines: {} }".to_owned(),
-        ];
-        if let Some(delimiter) = csv_delimiter(&sample.messages) {
-            lines
-                .push("# The lines look like CSV. To store fields, use this codec and columns such as `a: /a`.".into());
-            lines.push("# If the first row has the names of the fields, replace `fields` with `header: true`.".into());
-            lines.push(format!("# codec: {{ csv: {{ fields: [a, b], delimiter: {delimiter:?} }} }}"));
-        }
-        return lines;
-    }
     let mut lines = Vec::new();
+    if let Some(charset) = sample.charset {
+        lines.push("# The feed is not in UTF-8. Check the special characters, because this is a guess.".to_owned());
+        lines.push(format!("charset: {}", charset.name()));
+    }
+    let kind = match shape.notation {
+        Notation::Json => "ndjson",
+        Notation::Csv(csv) => {
+            lines.push(format!("delimiter: {}", quoted(csv.delimiter)));
+            let fields = (!csv.fields.is_empty()).then(|| format!("fields: [{}]", csv.fields.join(", ")));
+            lines.push(fields.unwrap_or_else(|| "header: true".to_owned()));
+            "csv"
+        }
+        Notation::Lines => {
+            let note = "# The feed is neither JSON nor CSV, so each line is one record, without fields or a position.";
+            let codec =
+                if lines.is_empty() { vec!["codec: { lines: {} }".into()] } else { section("codec", "lines", lines) };
+            return [note.to_owned()].into_iter().chain(codec).collect();
+        }
+    };
+    if !shape.conditions.is_empty() {
+        lines.push("# This selects the commonest shape of message. The others are counted as filtered.".to_owned());
+        lines.push("where:".to_owned());
+        for condition in &shape.conditions {
+            let value = condition.text.as_deref().map_or_else(|| "null".to_owned(), scalar);
+            lines.push(format!("  {}: {value}", scalar(&condition.pointer)));
+        }
+    }
     if let Some(each) = &shape.each {
         lines.push("# Each element of this array is a record.".to_owned());
         lines.push(format!("each: {}", scalar(each)));
@@ -146,10 +161,10 @@ fn codec(origin: &Origin, sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
             "# position: { at: /seq, order: increasing }",
         ];
         if lines.is_empty() {
-            return advice.into_iter().chain(["codec: { ndjson: {} }"]).map(str::to_owned).collect();
+            return advice.into_iter().map(str::to_owned).chain([format!("codec: {{ {kind}: {{}} }}")]).collect();
         }
         lines.extend(advice.map(str::to_owned));
-        return section("codec", "ndjson", lines);
+        return section("codec", kind, lines);
     };
     if is_event_id(position, sample, shape) {
         lines.push("# The event ID is sent as Last-Event-ID on each reconnect.".to_owned());
@@ -163,16 +178,7 @@ fn codec(origin: &Origin, sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
         lines.push("# add `order: increasing` to drop repeated records.".to_owned());
         lines.push(format!("position: {{ at: {} }}", scalar(&position.pointer)));
     }
-    section("codec", "ndjson", lines)
-}
-
-/// Returns a delimiter that occurs equally often outside the quotes of every line.
-fn csv_delimiter(lines: &[String]) -> Option<&'static str> {
-    [",", ";", "\t", "|"].into_iter().find(|delimiter| {
-        let count =
-            |line: &String| line.split('"').step_by(2).map(|part| part.matches(delimiter).count()).sum::<usize>();
-        lines.len() > 1 && lines.iter().all(|line| count(line) > 0 && count(line) == count(&lines[0]))
-    })
+    section("codec", kind, lines)
 }
 
 fn sink(id: &FlowId, sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
@@ -191,13 +197,17 @@ fn sink(id: &FlowId, sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
     let prefix = if sample.is_event_stream && shape.each.is_none() { "/data/" } else { "" };
     let names = unique_names(fields.iter().map(|field| field.pointer.strip_prefix(prefix).unwrap_or(&field.pointer)));
     for (name, field) in names.iter().zip(fields) {
-        let (at, sql_type) = (scalar(&field.pointer), sql_type(&field.values));
-        lines.push(format!("  {}: {{ at: {at}, type: {sql_type} }}{}", scalar(name), example(field, sample)));
+        let kind = match epoch_unit(&field.pointer, &field.values) {
+            Some(unit) => format!("epoch: {}", unit.key()),
+            None => format!("type: {}", sql_type(&field.values)),
+        };
+        let (name, at) = (scalar(name), scalar(&field.pointer));
+        lines.push(format!("  {name}: {{ at: {at}, {kind} }}{}", example(field, sample)));
     }
     if shape.fields.len() > fields.len() {
         lines.push(format!("  # {} more fields have no column.", shape.fields.len() - fields.len()));
     }
-    let (name, what) = if shape.is_json { (RAW_COLUMN, "record") } else { ("line", "line") };
+    let (name, what) = if let Notation::Lines = shape.notation { ("line", "line") } else { (RAW_COLUMN, "record") };
     lines.push(format!("  {name}: \"\"  # the entire {what}"));
     section("sink", "sqlite", lines)
 }

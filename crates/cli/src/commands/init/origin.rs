@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
-use tenure_core::flow::{Document, Spec, spec::placeholders};
+use tenure_core::flow::{
+    Document, Spec,
+    spec::{Compression, placeholders},
+};
 
 use super::Init;
 use crate::commands::credentials;
@@ -105,7 +108,11 @@ impl Origin {
 
     /// Returns a flow that reads this source. It is only opened, so its sink has no effect. Its codec has `each`, which
     /// allows large messages.
-    pub(super) fn sampling_flow(&self, is_event_stream: bool) -> Result<Spec, String> {
+    pub(super) fn sampling_flow(
+        &self,
+        is_event_stream: bool,
+        compression: Option<Compression>,
+    ) -> Result<Spec, String> {
         let steps: Vec<Value> = self.hello.iter().map(|text| json!({ "send": text })).collect();
         let (address, headers, tls_ca) = (&self.address, &self.headers, &self.tls_ca);
         let mut source = match self.protocol {
@@ -115,6 +122,7 @@ impl Origin {
                 json!({ "url": address, "headers": headers, "tls_ca": tls_ca, "events": is_event_stream })
             }
         };
+        source["compression"] = json!(compression);
         if !steps.is_empty() {
             source["hello"] = steps.into();
         }

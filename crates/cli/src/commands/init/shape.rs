@@ -4,21 +4,18 @@
 use std::collections::HashMap;
 
 use serde_json::value::RawValue;
-use tenure_codec::list::{at_pointer, elements, members};
+use tenure_codec::list::{at_pointer, elements};
 
 use super::{
     columns::{sql_name, sql_type},
+    delimited::Delimited,
     sample::Sample,
+    selection::{Condition, select},
+    values::{is_within, values_of},
 };
 
 /// Maximum number of records that are examined.
 const MAX_RECORDS: usize = 10_000;
-/// Maximum number of fields that are examined in one record.
-const MAX_FIELDS: usize = 500;
-/// Objects are split into fields down to this depth. A deeper object is one JSON value.
-const MAX_DEPTH: usize = 3;
-/// Maximum length of a field's JSON pointer, in bytes.
-const MAX_POINTER_BYTES: usize = 200;
 /// Minimum number of values that must be in order before a position counts as increasing.
 const MIN_ORDERED_VALUES: usize = 3;
 /// Names of the members that hold the records in the messages of a stream. Any other array, such as the items of an
@@ -28,9 +25,23 @@ const BATCH_NAMES: [&str; 4] = ["/data", "/records", "/events", "/results"];
 const POSITION_WORDS: [&str; 12] =
     ["seq", "sequence", "seqno", "offset", "position", "lsn", "cursor", "id", "n", "timestamp", "ts", "time"];
 
+const ONLY_CONTROL: &str = "only heartbeats and confirmations arrived; check the subscription in --hello, or raise \
+    --timeout if the feed is quiet";
+const NO_RECORDS: &str = "its list of records is empty; use a URL that returns some records";
+
+/// The codec that reads a feed.
+#[derive(Clone, Copy)]
+pub(super) enum Notation<'s> {
+    Json,
+    Csv(&'s Delimited),
+    /// Lines of text, which have no fields.
+    Lines,
+}
+
 pub(super) struct Shape<'s> {
-    /// Whether the messages are JSON. If not, there are no fields.
-    pub(super) is_json: bool,
+    pub(super) notation: Notation<'s>,
+    /// The conditions that select the commonest shape of message.
+    pub(super) conditions: Vec<Condition>,
     /// The pointer to the array of records in each message, if there is one.
     pub(super) each: Option<String>,
     /// The number of records in the sample.
@@ -52,28 +63,82 @@ pub(super) struct LikelyPosition {
 }
 
 impl<'s> Shape<'s> {
-    pub(super) fn of(sample: &'s Sample) -> Shape<'s> {
-        let structured = sample.messages.iter().filter(|text| text.starts_with(['{', '[']));
-        let messages: Vec<&RawValue> = structured.filter_map(|text| serde_json::from_str(text).ok()).collect();
+    /// `delimited` is the sample as CSV, if it can be read in that way.
+    ///
+    /// # Errors
+    /// Explains why the sample has no records.
+    pub(super) fn of(sample: &'s Sample, delimited: Option<&'s Delimited>) -> Result<Shape<'s>, &'static str> {
+        let mut shape = Shape {
+            notation: Notation::Json,
+            conditions: Vec::new(),
+            each: None,
+            records: sample.messages.len(),
+            fields: Vec::new(),
+            position: None,
+        };
+        let mut messages = parsed(&sample.messages);
         if messages.len() * 2 < sample.messages.len() {
-            let records = sample.messages.len();
-            return Shape { is_json: false, each: None, records, fields: Vec::new(), position: None };
+            let Some(csv) = delimited else { return Ok(Shape { notation: Notation::Lines, ..shape }) };
+            (shape.notation, messages) = (Notation::Csv(csv), parsed(&csv.records));
         }
         let is_document = sample.is_polled && messages.len() == 1;
-        let each = records_pointer(&messages, is_document);
-        let records: Vec<&RawValue> = match &each {
-            Some(each) => {
-                let arrays = messages.iter().filter_map(|message| at_pointer(message, each));
-                arrays.filter_map(|array| elements(array.get(), MAX_RECORDS)).flatten().take(MAX_RECORDS).collect()
+        match shape.notation {
+            Notation::Json => shape.find_json_records(messages, sample.is_polled, is_document)?,
+            Notation::Csv(_) | Notation::Lines => {
+                (shape.records, shape.fields) = (messages.len(), fields_of(&messages));
+                // CSV has only text, so a value counts as a number if it is written like one.
+                for json in shape.fields.iter_mut().flat_map(|field| &mut field.values) {
+                    let text = json.trim_matches('"');
+                    *json = if text.parse::<serde_json::Number>().is_ok() { text } else { *json };
+                }
             }
-            None => messages,
-        };
-        let mut fields = fields_of(&records);
-        // A name can contain a credential that the upstream has echoed.
-        fields.retain(|field| sample.masks.text(&field.pointer) == field.pointer);
-        let position = likely_position(&fields, sample.is_event_stream && each.is_none(), is_document);
-        Shape { is_json: true, each, records: records.len(), fields, position }
+        }
+        // A name or a type can contain a credential that the upstream has echoed.
+        let is_public = |text: &str| sample.masks.text(text) == text;
+        shape.fields.retain(|field| is_public(&field.pointer));
+        shape.conditions.retain(|it| is_public(&it.pointer) && it.text.as_deref().is_none_or(is_public));
+        let has_event_ids = sample.is_event_stream && shape.each.is_none();
+        shape.position = likely_position(&shape.fields, has_event_ids, is_document);
+        Ok(shape)
     }
+
+    fn find_json_records(
+        &mut self,
+        mut messages: Vec<&'s RawValue>,
+        is_polled: bool,
+        is_document: bool,
+    ) -> Result<(), &'static str> {
+        // A response that ends has no heartbeats, so all of its records are wanted.
+        let select = |all: &mut Vec<&'s RawValue>| if is_polled { Some(Vec::new()) } else { select(all) };
+        let are_lists = records_pointer(&messages, false).is_some_and(|at| at.is_empty());
+        if !are_lists {
+            self.conditions = select(&mut messages).ok_or(ONLY_CONTROL)?;
+        }
+        self.each = records_pointer(&messages, is_document);
+        let Some(each) = self.each.clone() else {
+            (self.records, self.fields) = (messages.len(), fields_of(&messages));
+            return Ok(());
+        };
+        let found = messages.iter().filter_map(|message| at_pointer(message, &each));
+        let records = found.flat_map(|found| elements(found.get(), MAX_RECORDS).unwrap_or_else(|| vec![found]));
+        let mut records: Vec<&RawValue> = records.take(MAX_RECORDS).collect();
+        if records.is_empty() {
+            return Err(NO_RECORDS);
+        }
+        self.conditions.iter_mut().for_each(|condition| condition.pointer.insert(0, '^'));
+        self.conditions.extend(select(&mut records).ok_or(ONLY_CONTROL)?);
+        (self.records, self.fields) = (records.len(), fields_of(&records));
+        // The message of a stream often names the instrument or the device that its records are about.
+        let around = fields_of(&messages).into_iter().filter(|_| !is_polled && !are_lists);
+        let around = around.filter(|field| field.pointer != each && sql_type(&field.values) != "jsonb");
+        self.fields.extend(around.map(|field| Field { pointer: format!("^{}", field.pointer), ..field }));
+        Ok(())
+    }
+}
+
+fn parsed(texts: &[String]) -> Vec<&RawValue> {
+    let structured = texts.iter().filter(|text| text.trim_start().starts_with(['{', '[']));
+    structured.filter_map(|text| serde_json::from_str(text).ok()).collect()
 }
 
 /// Returns the pointer to the array of records, if at least half of the messages have one at the same place.
@@ -106,35 +171,11 @@ fn fields_of<'s>(records: &[&'s RawValue]) -> Vec<Field<'s>> {
         *count += 1;
         field.values.extend(Some(json).filter(|json| *json != "null"));
     }
-    fields.into_iter().filter(|(count, _)| count * 2 >= records.len()).map(|(_, field)| field).collect()
-}
-
-/// Returns the pointer and the JSON of each value in a record, in the order in which they are written.
-fn values_of(record: &RawValue) -> Vec<(String, &str)> {
-    fn add<'r>(pointer: String, value: &'r RawValue, depth: usize, all: &mut Vec<(String, &'r str)>) {
-        if all.len() == MAX_FIELDS || pointer.len() > MAX_POINTER_BYTES {
-            return;
-        }
-        let mut children: Vec<(String, &RawValue)> = match value.get().as_bytes().first() {
-            Some(b'{') if depth < MAX_DEPTH => members(value).into_iter().flatten().collect(),
-            Some(b'[') if depth == 0 => {
-                let items = elements(value.get(), MAX_FIELDS).into_iter().flatten();
-                items.enumerate().map(|(at, item)| (at.to_string(), item)).collect()
-            }
-            _ => Vec::new(),
-        };
-        if children.is_empty() && depth > 0 {
-            return all.push((pointer, value.get()));
-        }
-        // The children are slices of the record's text, so their addresses give their order.
-        children.sort_by_key(|(_, child)| child.get().as_ptr());
-        for (name, child) in children {
-            add(format!("{pointer}/{}", name.replace('~', "~0").replace('/', "~1")), child, depth + 1, all);
-        }
-    }
-    let mut all = Vec::new();
-    add(String::new(), record, 0, &mut all);
-    all
+    fields.retain(|(count, _)| count * 2 >= records.len());
+    // An object is a field only if none of its members is, as when its keys are the names of instruments.
+    let pointers = Vec::from_iter(fields.iter().map(|(_, field)| field.pointer.clone()));
+    let fields = fields.into_iter().map(|(_, field)| field);
+    fields.filter(|field| !pointers.iter().any(|pointer| is_within(pointer, &field.pointer))).collect()
 }
 
 /// Chooses a field whose name suggests a position, or that holds a time, and whose values are in order. The name
@@ -153,7 +194,8 @@ fn likely_position(fields: &[Field<'_>], has_event_ids: bool, is_document: bool)
         let by_name = POSITION_WORDS.iter().position(|known| *known == word);
         by_name.or_else(|| (sql_type(&field.values) == "timestamptz").then_some(POSITION_WORDS.len()))
     };
-    let ordered = fields.iter().filter(|field| !field.values.is_empty() && is_ordered(field, is_document));
+    let own = fields.iter().filter(|field| !field.pointer.starts_with('^'));
+    let ordered = own.filter(|field| !field.values.is_empty() && is_ordered(field, is_document));
     let ranked = ordered.filter_map(|field| Some(((rank(field)?, field.pointer.len()), field)));
     ranked.min_by_key(|(rank, _)| *rank).map(|(_, field)| position(field))
 }
@@ -177,8 +219,8 @@ mod tests {
     /// Returns `each`, the position with `+` if it is increasing, and the fields.
     fn inferred(messages: &[&str], is_polled: bool) -> String {
         let messages = messages.iter().map(|text| (*text).to_owned()).collect();
-        let sample = Sample { messages, is_event_stream: false, is_polled, masks: Default::default() };
-        let Shape { each, position, fields, .. } = Shape::of(&sample);
+        let sample = Sample { messages, is_polled, ..Sample::default() };
+        let Shape { each, position, fields, .. } = Shape::of(&sample, None).unwrap();
         let position = position.map(|it| format!("{}{}", it.pointer, if it.is_increasing { "+" } else { "" }));
         let fields: Vec<String> = fields.into_iter().map(|field| field.pointer).collect();
         format!("{} {} {}", each.as_deref().unwrap_or("-"), position.as_deref().unwrap_or("-"), fields.join(","))
@@ -200,5 +242,12 @@ mod tests {
         assert_eq!(inferred(&[order], false), "- - /a/b~1c,/items");
         assert_eq!(inferred(&["[[1,2],[3,4]]"], false), " - /0,/1");
         assert_eq!(inferred(&["[1,2]"], false), "- - /0,/1");
+        assert_eq!(inferred(&[r#"{"symbol":"A","data":[{"p":1}]}"#], false), "/data - /p,^/symbol");
+    }
+
+    #[test]
+    fn an_object_whose_keys_vary_is_one_field() {
+        let books = ["A", "B", "C"].map(|symbol| format!(r#"{{"book":{{"{symbol}":{{"p":1}}}}}}"#));
+        assert_eq!(inferred(&books.each_ref().map(String::as_str), false), "- - /book");
     }
 }

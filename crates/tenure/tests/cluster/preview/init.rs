@@ -138,6 +138,54 @@ fn init_splits_json_arrays_in_websocket_messages_into_records() {
 }
 
 #[test]
+fn init_describes_the_records_of_a_compressed_feed_that_starts_with_many_confirmations() {
+    let upstream = Upstream::start(|mut client| {
+        let request = client.request();
+        let mut socket = upgrade(client, &request, "");
+        let acks = (0..30).map(|id| json!({ "id": id, "type": "ack" }));
+        let books = (0..4).map(|_| json!({ "type": "book", "bids": [], "asks": [] }));
+        let trades = (0..25_u64).map(|n| json!({ "type": "trade", "price": 1.5, "ts": 1_767_625_445_000 + n }));
+        for message in acks.chain(books).chain(trades) {
+            let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+            gzip.write_all(message.to_string().as_bytes()).unwrap();
+            drop(socket.send(Message::binary(gzip.finish().unwrap())));
+        }
+        drop(socket.read());
+    });
+    let workspace = Workspace::new();
+    let init = workspace.run(&["init", &upstream.url("ws")]);
+    init.expect(0, &["compression: gzip", "/type: trade", "ts: { at: /ts, epoch: ms }", "filters out 34 of 59"]);
+    workspace.write("flow.yaml", &init.stdout);
+    let tried = workspace.run(&["try", "flow.yaml", "--records", "25", "--output", "json"]);
+    assert!(tried.expect(0, &[]).json()["rows"][0].to_string().contains("2026-01-05T15:04:05.000000Z"));
+    workspace.run(&["init", &upstream.url("ws"), "--records", "20"]).expect(1, &["only heartbeats and confirmations"]);
+}
+
+#[test]
+fn init_reads_the_header_and_the_encoding_of_a_csv_file() {
+    let upstream = Upstream::start(|mut client| {
+        client.request();
+        client.respond("200 OK\r\ncontent-type: text/csv", b"id;City Name\r\n1;K\xf6ln\r\n2;Bonn\r\n3;Ulm\r\n");
+    });
+    let (init, report) = init_and_try(&Workspace::new(), &[&upstream.url("http")]);
+    init.expect(0, &["header: true", "id: { at: /id, type: bigint }"]);
+    assert_eq!((&report["columns"], &report["rows"][0][1]), (&json!(["id", "city_name", "raw"]), &json!("Köln")));
+}
+
+#[test]
+fn init_prints_no_document_that_cannot_read_the_sample() {
+    let half_json = "{\"a\":1}\nsomething else\n".repeat(10);
+    for (data, cause) in [
+        ("\n\x03BTC\x10\x07\n".repeat(10), "its data is binary"),
+        ("<trade><price>1</price></trade>\n".repeat(20), "it sends XML"),
+        (half_json, "rejects 10 of 20 sampled records: not JSON"),
+    ] {
+        let run = Workspace::new().run(&["init", &Upstream::sending(data).url("tcp"), "--records", "20"]);
+        assert_eq!(run.expect(1, &[cause]).stdout, "");
+    }
+}
+
+#[test]
 fn init_chooses_the_lines_codec_for_a_plain_text_feed_over_tls() {
     let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let key = PrivateKeyDer::try_from(issued.signing_key.serialize_der()).unwrap();
