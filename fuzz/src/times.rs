@@ -24,7 +24,10 @@ pub(crate) fn times(data: &[u8]) {
         formatted["time_at"] = json!("/t");
     }
     let epochs = UNITS.map(|unit| json!({ "at": "/v", "epoch": unit }));
-    for spec in epochs.into_iter().chain([formatted]).filter_map(spec) {
+    let mut local = formatted.clone();
+    local["time_zone"] = json!("America/New_York");
+    let iso = json!({ "at": "/v", "time_zone": "Australia/Lord_Howe" });
+    for spec in epochs.into_iter().chain([formatted, local, iso]).filter_map(spec) {
         if let Some(iso) = converted(&spec, &json!({ "v": value, "t": time })) {
             assert_is_iso(&iso);
         }
@@ -63,6 +66,9 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         "%Y/%m/%d %H:%M:%S%.f\x002008/11/28\x0023:48:18.611",
         "%a, %e %B %y %I:%M %p %Z\x00Mon, 5 JANUARY 26 3:04 pm GMT",
         "%FT%T,%f%:z\x009999-12-31T23:59:60,9999995-00:30",
+        "%b %e %T %Z\x00Nov  1 01:30:00 EST",
+        "%d %b %I:%M %p\x0029 Sept 3:04\u{202f}PM",
+        "%F %R\x002026-10-04 24:00",
         "%Y%j\x002024366",
         "%d.%m.%Y\x00-1.767625445123456500E+9",
     ]

@@ -3,7 +3,6 @@
 use time::{Date, Month};
 
 /// Days from 1970-01-01 to PostgreSQL's epoch, 2000-01-01.
-#[allow(dead_code, reason = "only optional sinks count from 1970")]
 pub const EPOCH_DAYS: i64 = 10_957;
 /// The Julian day number of 2000-01-01.
 const EPOCH_JULIAN_DAY: i32 = 2_451_545;

@@ -13,7 +13,7 @@ use crate::{
     catalog_document::{CatalogDocument, RowSource},
     flow::{
         Document,
-        spec::{Additions, Codec, Column, PatternSummary, Sink, Source},
+        spec::{Additions, Codec, Column, PatternSummary, Sink, Source, TimeFormat},
     },
     id::NodeName,
 };
@@ -116,7 +116,7 @@ fn catalog_addition(document: &CatalogDocument, known: Release) -> Option<(&'sta
         let mut later = LATER.iter().copied().filter(|(_, added)| *added > known).peekable();
         later.peek()?;
         let template = serde_json::to_value(&document.flow).ok()?;
-        later.find(|(place, _)| is_used(&template, place)).or_else(|| pattern_addition(&template, known))
+        later.find(|(place, _)| is_used(&template, place)).or_else(|| syntax_addition(&template, known))
     })
 }
 
@@ -154,13 +154,23 @@ fn used(document: &Document, known: Release) -> Vec<(&'static str, Release)> {
         // A document is plain data with string keys, so serialising it to memory cannot fail.
         let json = serde_json::to_value(document).expect("a flow document always serialises to JSON");
         places.retain(|(place, _)| is_used(&json, place));
-        places.extend(pattern_addition(&json, known));
+        places.extend(syntax_addition(&json, known));
     }
     // `LATER` cannot describe these additions: `{now}`, for example, is not new if a parameter has that name.
     if known < Release(0, 3, 0) {
         places.extend(document.placeholder_since_0_3().map(|placeholder| (placeholder, Release(0, 3, 0))));
     }
     places
+}
+
+/// Returns the first pattern or time format of a document or a template that the release `known` rejects.
+fn syntax_addition(json: &Value, known: Release) -> Option<(&'static str, Release)> {
+    let since = Release(0, 4, 0);
+    let sinks = json["sink"].as_object().into_iter().flat_map(|sinks| sinks.values());
+    let columns = sinks.flat_map(|sink| [&sink["columns"], &sink["fields"]]).filter_map(Value::as_object).flatten();
+    let mut formats = columns.filter_map(|(_, column)| column["format"].as_str());
+    let lacks_year = known < since && formats.any(TimeFormat::lacks_year);
+    lacks_year.then_some(("a column's `format` without a year", since)).or_else(|| pattern_addition(json, known))
 }
 
 /// Returns the first pattern of a document or a template that the release `known` rejects.
@@ -216,6 +226,18 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_time_zone_and_a_format_without_a_year_require_release_0_4_0() {
+        for (column, minor) in [
+            (json!({ "at": "/t", "format": "%F %T" }), 3),
+            (json!({ "at": "/t", "format": "%b %e %T" }), 4),
+            (json!({ "at": "/t", "time_zone": "Asia/Tokyo" }), 4),
+        ] {
+            let flow = document(json!({ "sqlite": { "path": "f", "table": "t", "columns": { "t": column } } }));
+            assert_eq!(needed(&flow, Release::default()), Release(0, minor, 0), "{column}");
+        }
+    }
 
     fn document(sink: Value) -> Document {
         serde_json::from_value(json!({

@@ -60,6 +60,7 @@ fn core_has_no_runtime_clock_socket_or_rng_dependency() {
     let allowed: BTreeSet<String> = [
         "encoding_rs",
         "indexmap",
+        "jiff",
         "percent-encoding",
         "regex-syntax",
         "schemars",
@@ -67,7 +68,6 @@ fn core_has_no_runtime_clock_socket_or_rng_dependency() {
         "serde_json",
         "tenure-backoff",
         "thiserror",
-        "time",
     ]
     .map(String::from)
     .into();

@@ -55,7 +55,7 @@ impl DateColumns {
         for (at, found @ RowColumn { column, empty_as_null, .. }) in sink.columns().enumerate() {
             let notation = match column {
                 Column::Epoch(column) => Notation::Epoch(column.epoch),
-                Column::Format(column) => Notation::Format(ColumnFormat::new(&column.format)),
+                Column::Format(column) => Notation::Format(ColumnFormat::new(column)),
                 other => {
                     columns.extend(other.date_order().map(|order| (at, Conversion::Order(order))));
                     continue;
@@ -86,22 +86,23 @@ impl DateColumns {
         self.time_pointers.len()
     }
 
-    /// Rewrites the dates and times in the last row, which must include the extra cells.
+    /// Rewrites the dates and times in the last row, which must include the extra cells. `arrived` is the record's
+    /// time of arrival, in microseconds since 1970.
     #[inline]
-    pub(super) fn rewrite(&self, rows: &mut Rows) -> Result<(), String> {
+    pub(super) fn rewrite(&self, rows: &mut Rows, arrived: i64) -> Result<(), String> {
         self.columns.iter().try_for_each(|(at, conversion)| match conversion {
             Conversion::Order(order) => rewrite_dates(rows, *at, *order),
-            Conversion::Time(column) => column.rewrite(rows, *at, column.time_cell),
+            Conversion::Time(column) => column.rewrite(rows, *at, column.time_cell, arrived),
         })
     }
 
     /// Rewrites the last row, which the table rejected earlier and which has no extra cells. Its times are normally
     /// converted already. They are not if the column's `epoch` or `format` was added after the row was rejected.
-    pub(super) fn rewrite_stored(&self, rows: &mut Rows) -> Result<(), String> {
+    pub(super) fn rewrite_stored(&self, rows: &mut Rows, arrived: i64) -> Result<(), String> {
         self.columns.iter().try_for_each(|(at, conversion)| match (conversion, rows.last_cell(*at)) {
             (Conversion::Order(order), _) => rewrite_dates(rows, *at, *order),
             (Conversion::Time(column), Cell::Text(text)) if IsoTime::matches(text, column.is_date()) => Ok(()),
-            (Conversion::Time(column), _) => column.rewrite(rows, *at, None),
+            (Conversion::Time(column), _) => column.rewrite(rows, *at, None, arrived),
         })
     }
 }
@@ -112,8 +113,9 @@ impl TimeColumn {
         matches!(&self.notation, Notation::Format(format) if !format.has_time)
     }
 
-    fn rewrite(&self, rows: &mut Rows, at: usize, time_cell: Option<usize>) -> Result<(), String> {
-        let time = self.convert(text_of(rows.last_cell(at)), time_cell.map(|at| text_of(rows.last_cell(at))))?;
+    fn rewrite(&self, rows: &mut Rows, at: usize, time_cell: Option<usize>, arrived: i64) -> Result<(), String> {
+        let time =
+            self.convert(text_of(rows.last_cell(at)), time_cell.map(|at| text_of(rows.last_cell(at))), arrived)?;
         let text = time.as_ref().map(|time| if self.is_date() { time.date() } else { time.as_str() });
         // A field that is absent must stay so.
         if text.is_some() || rows.last_cell(at) != Cell::Null {
@@ -123,7 +125,12 @@ impl TimeColumn {
     }
 
     /// Returns `None` for NULL. `time_of_day` is present if the column has `time_at`.
-    fn convert(&self, value: Option<&str>, time_of_day: Option<Option<&str>>) -> Result<Option<IsoTime>, String> {
+    fn convert(
+        &self,
+        value: Option<&str>,
+        time_of_day: Option<Option<&str>>,
+        arrived: i64,
+    ) -> Result<Option<IsoTime>, String> {
         let error =
             |text: &str, reason: &str| format!("column {}: {:?} {NOT_A_TIME}: {reason}", self.name, start(text));
         let text = match (value, time_of_day) {
@@ -140,7 +147,7 @@ impl TimeColumn {
             _ if text.is_empty() && self.empty_as_null => return Ok(None),
             _ if text.is_empty() => Err("set `empty_as_null: true` in the sink to store NULL instead".to_owned()),
             Notation::Epoch(unit) => column_epoch::convert(&text, *unit),
-            Notation::Format(format) => format.convert(&text),
+            Notation::Format(format) => format.convert(&text, arrived),
         };
         time.map(Some).map_err(|reason| error(&text, &reason))
     }

@@ -45,13 +45,14 @@ impl FrameDecoder {
         self.records.pages.iter_mut().for_each(|pages| pages.start_response());
     }
 
-    /// True if a column stores the time of arrival or a header, so that [`FrameDecoder::arrive`] must precede each chunk.
+    /// True if a column needs the time of arrival or a header, so that [`FrameDecoder::arrive`] must precede each chunk.
     pub fn wants_arrival(&self) -> bool {
-        self.records.rows.arrival().is_some()
+        self.records.rows.arrival().is_some() || self.records.rows.arrived().is_some()
     }
 
     /// Sets the time of arrival and the metadata of the records that are decoded next.
     pub fn arrive(&mut self, arrival: Arrival<'_>) {
+        self.records.rows.set_arrived(arrival.unix_micros);
         if let Some(columns) = self.records.rows.arrival_mut() {
             columns.arrive(arrival);
         }

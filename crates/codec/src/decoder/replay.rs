@@ -122,6 +122,12 @@ impl Replayer {
         Replayer { reader, columns, stored_row, converts_records }
     }
 
+    /// Sets the time at which the next record was rejected, in microseconds since 1970. It stands in for the time of
+    /// arrival if a column's format has no year.
+    pub fn set_rejection_time(&mut self, unix_micros: i64) {
+        self.reader.set_arrived(unix_micros);
+    }
+
     /// Adds a stored record to `batch`, as rows or as a rejected record. Returns the number of records that the
     /// document's filter excludes. The batch's position is not changed, and records are not checked for repeats.
     pub fn replay(&mut self, mut stored: Rejected, batch: &mut Batch) -> usize {
@@ -297,7 +303,7 @@ impl Replayer {
         for at in (0..self.columns.len()).filter(|at| !lost.contains(at)) {
             values.set(at, Cell::Null);
         }
-        self.reader.plan.dates.rewrite_stored(&mut values).map_err(unfit)?;
+        self.reader.plan.dates.rewrite_stored(&mut values, self.reader.arrived().unwrap_or_default()).map_err(unfit)?;
         self.reader.plan.numbers.rewrite(&mut values).map_err(unfit)?;
         for at in lost {
             rows.set(at, values.last_cell(at));
@@ -477,7 +483,8 @@ impl Replayer {
         routed.iter().for_each(|table| rows.set(table.flag(), Cell::Bool(true)));
         self.reader.set_params(rows, MAX_REPLAYED_ROW_BYTES);
         let read = self.stored_row.read(text, &[], rows, MAX_REPLAYED_ROW_BYTES);
-        let read = read.and_then(|_| self.reader.plan.dates.rewrite_stored(rows));
+        let read =
+            read.and_then(|_| self.reader.plan.dates.rewrite_stored(rows, self.reader.arrived().unwrap_or_default()));
         if read.and_then(|()| self.reader.plan.numbers.rewrite(rows)).is_err() {
             rows.pop();
             return Err(ReplayError::Incomplete(UNFIT_ROW));

@@ -29,6 +29,8 @@ struct RowExtras {
     /// The columns that store a flow parameter, as pairs of column index and parameter value.
     params: Box<[(usize, Box<str>)]>,
     arrival: Option<Box<ArrivalColumns>>,
+    /// The time of arrival in microseconds since 1970, if a column's format has no year.
+    arrived: Option<i64>,
     /// The header of the current connection or body, once it has been read.
     header: Option<Box<Layout>>,
     /// The line from which `header` was read.
@@ -39,8 +41,9 @@ impl RowReader {
     pub(super) fn new(spec: &Spec) -> RowReader {
         let plan = Plan::of(spec);
         let (params, arrival) = (params(spec), ArrivalColumns::of(&spec.sink));
-        let has_extras = !params.is_empty() || arrival.is_some() || plan.format.has_header();
-        let extras = has_extras.then(|| Box::new(RowExtras { params, arrival, header: None, header_text: None }));
+        let arrived = spec.sink.columns().any(|it| it.column.lacks_year()).then_some(0);
+        let has_extras = !params.is_empty() || arrival.is_some() || arrived.is_some() || plan.format.has_header();
+        let extras = has_extras.then(|| Box::new(RowExtras { params, arrival, arrived, ..RowExtras::default() }));
         RowReader { plan, extras }
     }
 
@@ -56,6 +59,15 @@ impl RowReader {
 
     pub(super) fn arrival_mut(&mut self) -> Option<&mut ArrivalColumns> {
         self.extras.as_mut()?.arrival.as_deref_mut()
+    }
+
+    /// Returns the time of arrival in microseconds since 1970, if a column's format needs it.
+    pub(super) fn arrived(&self) -> Option<i64> {
+        self.extras.as_ref()?.arrived
+    }
+
+    pub(super) fn set_arrived(&mut self, unix_micros: i64) {
+        self.extras.iter_mut().flat_map(|extras| &mut extras.arrived).for_each(|arrived| *arrived = unix_micros);
     }
 
     /// Adds the header and the values of the arrival columns to rejected records, so that a replay can restore them.
@@ -170,7 +182,7 @@ impl RowReader {
         let record = match read {
             Ok(record @ Record { content: Content::Filtered, .. }) => record,
             Ok(Record { mark, content }) => {
-                let filled = arrival.and_then(|()| self.plan.dates.rewrite(rows));
+                let filled = arrival.and_then(|()| self.plan.dates.rewrite(rows, self.arrived().unwrap_or_default()));
                 let filled = filled.and_then(|()| self.plan.numbers.rewrite(rows));
                 Record { mark, content: filled.map_or_else(Content::Invalid, |()| content) }
             }

@@ -55,6 +55,30 @@ fn epoch_numbers_and_formatted_strings_are_converted_to_times() {
 }
 
 #[test]
+fn a_time_zone_applies_to_iso_times_without_an_offset() {
+    for (value, expected) in [
+        ("2026-07-05 12:00:00.5", "2026-07-05T16:00:00.500000Z"),
+        ("2026-01-05T12:00", "2026-01-05T17:00:00.000000Z"),
+        ("2026-01-05T12:00:00+01:00", "2026-01-05T11:00:00.000000Z"),
+        ("1/5/2026 12:00", "it is not in ISO 8601; set the column's `format`"),
+    ] {
+        let column = json!({ "at": "/t", "time_zone": "america/new_york" });
+        let found = outcome(column, false, &json!({ "t": value }).to_string());
+        assert!(found.ends_with(expected), "{found}");
+    }
+}
+
+#[test]
+fn a_syslog_time_gets_its_year_from_the_time_of_arrival() {
+    let column = json!({ "at": "/t", "format": "%b %e %T", "time_zone": "Asia/Shanghai" });
+    let mut decoder = decoder(ndjson(), json!({ "seen": column }), false);
+    assert!(decoder.frames.wants_arrival());
+    // 2025-12-31T17:00:00Z, when the next year has begun in Shanghai.
+    decoder.frames.arrive(Arrival { unix_micros: 1_767_200_400_000_000, metadata: None });
+    assert_eq!(decode(&mut decoder, r#"{"t": "Jan  1 01:00:00"}"#).1, ["2025-12-31T17:00:00.000000Z"]);
+}
+
+#[test]
 fn a_time_conversion_error_names_the_column_the_value_and_the_cause() {
     let (epoch, day) = (json!({ "at": "/t", "epoch": "s" }), json!({ "at": "/t", "format": "%F" }));
     for (column, value, quoted, cause) in [

@@ -6,6 +6,7 @@ mod parse;
 mod tests;
 mod time;
 mod time_format;
+mod time_zone;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -17,6 +18,7 @@ pub use self::{
     arrival::{HeaderColumn, MetaColumn, MetaName},
     time::{EpochColumn, EpochUnit, FormatColumn},
     time_format::{MAX_TIME_FORMAT_BYTES, TimeFormat, TimeMismatch},
+    time_zone::LocalZone,
 };
 
 /// The default type of a column that holds a time. Every database sink accepts this name.
@@ -36,7 +38,7 @@ pub enum Column {
     Param(ParamColumn),
     /// A time that the record holds as a number, such as milliseconds since 1970.
     Epoch(Box<EpochColumn>),
-    /// A time that the record holds in a format other than ISO 8601.
+    /// A time that the record holds as a local time, or in a format other than ISO 8601.
     Format(Box<FormatColumn>),
     /// The time at which the record arrived, or metadata of a broker's message, such as its topic.
     Meta(MetaColumn),
@@ -160,6 +162,11 @@ impl Column {
         ("sink.postgres.columns.*.round", Release(0, 4, 0)),
         ("sink.s3.columns.*.round", Release(0, 4, 0)),
         ("sink.sqlite.columns.*.round", Release(0, 4, 0)),
+        ("sink.mongodb.fields.*.time_zone", Release(0, 4, 0)),
+        ("sink.mysql.columns.*.time_zone", Release(0, 4, 0)),
+        ("sink.postgres.columns.*.time_zone", Release(0, 4, 0)),
+        ("sink.s3.columns.*.time_zone", Release(0, 4, 0)),
+        ("sink.sqlite.columns.*.time_zone", Release(0, 4, 0)),
     ];
 
     /// Returns how the setting at `path`, relative to a column, may be filled from a catalog's row.
@@ -171,6 +178,7 @@ impl Column {
             ["thousands"] => Some(RowField::Plain(" ")),
             ["epoch"] => Some(RowField::Plain("s")),
             ["format"] => Some(RowField::Plain("%F %T")),
+            ["time_zone"] => Some(RowField::Plain("UTC")),
             _ => None,
         }
     }
@@ -234,6 +242,11 @@ impl Column {
             Column::Meta(column) => column.meta.is_time(),
             Column::At(_) | Column::Typed(_) | Column::Param(_) | Column::Header(_) => false,
         }
+    }
+
+    /// True if the column's format has no year, so that its value depends on the time of arrival.
+    pub fn lacks_year(&self) -> bool {
+        matches!(self, Column::Format(column) if column.format.as_deref().is_some_and(TimeFormat::lacks_year))
     }
 
     /// Returns the parameter's name, if the value comes from a parameter.

@@ -63,7 +63,8 @@ impl RejectedReplay {
 
     fn decode(&mut self, stored: Vec<StoredRejected>) -> Option<ReplayStep> {
         let (mut batch, mut replayed, mut filtered) = (Batch::default(), Vec::new(), 0);
-        for StoredRejected { id, record, .. } in stored.into_iter().filter(|stored| stored.token <= self.through) {
+        for StoredRejected { id, record, at, .. } in stored.into_iter().filter(|stored| stored.token <= self.through) {
+            self.replayer.set_rejection_time(at.saturating_mul(1_000));
             filtered += self.replayer.replay(record, &mut batch);
             replayed.push(id);
             if batch.rows.len() >= REPLAY_BATCH_RECORDS {

@@ -158,8 +158,11 @@ impl<'a> Comparison<'a> {
         let (was, is) = (former.shapes(self.former), latter.shapes(self.latter));
         let (written, read) = if way == Way::Asked { (&was, &is) } else { (&is, &was) };
         for writes in written {
-            // Of several objects, the one that requires the same fields is meant, or else the first.
-            let in_common = |reads: &&Shape<'a>| reads.required().intersection(&writes.required()).count();
+            // Of several objects, the one that requires the same fields is meant. Then the other fields decide.
+            let in_common = |reads: &&Shape<'a>| {
+                let (required, fields) = (reads.required().intersection(&writes.required()).count(), reads.fields());
+                (required, writes.fields().keys().filter(|name| fields.contains_key(*name)).count())
+            };
             match (read.iter().rev().filter(|reads| reads.takes(writes)).max_by_key(in_common), way) {
                 (Some(reads), Way::Asked) => {
                     self.rules(writes.at(), writes, reads);

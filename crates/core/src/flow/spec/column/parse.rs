@@ -24,6 +24,7 @@ struct Keys {
     epoch: Option<EpochUnit>,
     format: Option<String>,
     time_at: Option<String>,
+    time_zone: Option<String>,
     meta: Option<MetaName>,
     header: Option<String>,
     level: Option<u8>,
@@ -45,6 +46,7 @@ impl Keys {
             epoch,
             format,
             time_at,
+            time_zone,
             meta,
             header,
             level,
@@ -62,7 +64,7 @@ impl Keys {
         let conversion = at_most_one([
             ("date_order", date_order.is_some()),
             ("epoch", epoch.is_some()),
-            ("format", format.is_some()),
+            (if format.is_some() { "format" } else { "time_zone" }, format.is_some() || time_zone.is_some()),
             (if decimal.is_some() { "decimal" } else { "thousands" }, decimal.is_some() || thousands.is_some()),
         ])?;
         if let (Some(origin), Some(conversion), None) = (origin, conversion, &at) {
@@ -81,10 +83,12 @@ impl Keys {
             return Err(E::custom("`round` requires `at` or `meta`"));
         }
         Ok(match (at, param, meta, header) {
-            (Some(at), ..) => match (epoch, format) {
-                (Some(epoch), _) => Column::Epoch(Box::new(EpochColumn { at, sql_type, epoch, round })),
-                (_, Some(format)) => Column::Format(Box::new(FormatColumn { at, time_at, sql_type, format, round })),
-                (None, None) => Column::Typed(TypedColumn { at, sql_type, date_order, decimal, thousands, round }),
+            (Some(at), ..) => match epoch {
+                Some(epoch) => Column::Epoch(Box::new(EpochColumn { at, sql_type, epoch, round })),
+                None if format.is_some() || time_zone.is_some() => {
+                    Column::Format(Box::new(FormatColumn { at, time_at, sql_type, format, time_zone, round }))
+                }
+                None => Column::Typed(TypedColumn { at, sql_type, date_order, decimal, thousands, round }),
             },
             (_, Some(param), ..) => Column::Param(ParamColumn { param, sql_type }),
             (_, _, Some(meta), _) => Column::Meta(MetaColumn { meta, level, base64, sql_type, round }),

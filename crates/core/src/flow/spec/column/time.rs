@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::TimeFormat;
+use super::{LocalZone, TimeFormat};
 use crate::flow::spec::{ProblemList, is_default};
 
 /// A column that converts a Unix time, such as seconds or milliseconds since 1970, to a timestamp.
@@ -58,7 +58,7 @@ impl EpochUnit {
     }
 }
 
-/// A column that reads a timestamp in a given format.
+/// A column that reads a timestamp in a given format or time zone.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct FormatColumn {
@@ -72,9 +72,13 @@ pub struct FormatColumn {
     /// in MongoDB, and ISO 8601 text in SQLite.
     #[serde(rename = "type", default, skip_serializing_if = "Option::is_none")]
     pub sql_type: Option<String>,
-    /// The format of the value, in the style of `strftime`, such as `%Y/%m/%d %H:%M:%S%.f`. At most 128 bytes. The time
-    /// is in UTC unless the format has an offset (`%z`). A record whose value does not match is rejected.
-    pub format: String,
+    /// The format of the value, in the style of `strftime`, such as `%Y/%m/%d %H:%M:%S%.f`. At most 128 bytes. A record
+    /// whose value does not match is rejected. Default: ISO 8601.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub format: Option<String>,
+    /// The time zone of values that have no offset, such as `Europe/Berlin`. Default: UTC.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_zone: Option<String>,
     /// Whether to round a value that is more precise than the column, instead of rejecting the record. Default: `false`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub round: bool,
@@ -82,12 +86,21 @@ pub struct FormatColumn {
 
 impl FormatColumn {
     pub(super) fn check(&self, path: &str, problems: &mut ProblemList) {
-        match self.format.parse::<TimeFormat>() {
+        let zone_path = format!("{path}.time_zone");
+        if let Some(name) = self.time_zone.as_deref().filter(|name| LocalZone::named(name).is_none()) {
+            let message = format!("{name:?} is not a known time zone; use a name such as Europe/Berlin or Asia/Tokyo");
+            problems.add(&zone_path, message);
+        }
+        let Some(format) = &self.format else { return };
+        match format.parse::<TimeFormat>() {
             Err(problem) => problems.add(format!("{path}.format"), problem),
             Ok(format) if self.time_at.is_some() && !format.has_time() => problems.add(
                 format!("{path}.format"),
                 "has no time of day; with `time_at`, the format must match the date, one space, and the time",
             ),
+            Ok(format) if self.time_zone.is_some() && (format.has_offset() || !format.has_time()) => {
+                problems.add(zone_path, "has no effect, because the format has an offset (%z) or no time of day")
+            }
             Ok(_) => (),
         }
     }

@@ -1,28 +1,21 @@
 //! Time formats in the style of `strftime`.
 //!
-//! The `time` crate parses the individual values. Its own `strftime` syntax is not used, because that syntax has no
-//! fractions of a second, no `Z` or `+02:00` offsets, and only case-sensitive names.
+//! `jiff` reads each directive, but never an entire format. Its own rules for a format differ from the released ones:
+//! it compares the weekday with the date, is strict about letter case and offsets, reads `26` as a year of four digits,
+//! and turns a leap second into the second before it.
+
+mod parts;
 
 use std::str::FromStr;
 
-use time::{
-    Date, UtcOffset,
-    format_description::{
-        Component,
-        modifier::{self, Padding},
-    },
-    parsing::Parsed,
-};
+use self::parts::TimeParts;
+use super::LocalZone;
 
 /// Maximum length of a column's `format`, in bytes.
 pub const MAX_TIME_FORMAT_BYTES: usize = 128;
 
 const EXAMPLE: &str = "\"%Y-%m-%d %H:%M:%S%.f\"";
 const DIRECTIVES: &str = "%Y %y %m %b %B %d %e %j %a %A %H %I %p %M %S %f %.f %z %Z %F %T %R %D %%";
-/// The names of UTC. Other time zone names are ambiguous: `CST` is used in the USA, China and Cuba.
-const UTC_NAMES: [&str; 4] = ["UTC", "GMT", "UT", "Z"];
-/// The Julian day number of 1970-01-01.
-const UNIX_JULIAN_DAY: i32 = 2_440_588;
 
 /// A validated time format, such as `%Y/%m/%d %H:%M:%S%.f`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -33,7 +26,7 @@ pub struct TimeFormat(Box<[Item]>);
 pub enum TimeMismatch {
     /// The text does not match the format from this byte offset onwards.
     At(usize),
-    /// The text names a time zone other than UTC, and the format has no offset.
+    /// The format has no offset, and the text names neither UTC nor the column's time zone at that time.
     UnknownZone,
     /// The date does not exist in the calendar.
     NoSuchDate,
@@ -158,6 +151,15 @@ impl TimeFormat {
         self.count("hour") > 0
     }
 
+    /// True if `format` is valid, and has no year.
+    pub(crate) fn lacks_year(format: &str) -> bool {
+        format.parse::<TimeFormat>().is_ok_and(|format| format.count("year") == 0)
+    }
+
+    pub(super) fn has_offset(&self) -> bool {
+        self.count("offset") > 0
+    }
+
     fn count(&self, part: &str) -> usize {
         self.0.iter().filter(|item| item.part() == Some(part)).count()
     }
@@ -170,7 +172,6 @@ impl TimeFormat {
         }
         let (has, has_item) = (|part| self.count(part) > 0, |item| self.0.contains(&item));
         let rules = [
-            (!has("year"), "has no year (%Y or %y)"),
             (!has("month") && !has_item(Item::DayOfYear), "has no month (%m or %b)"),
             (!has("day"), "has no day (%d)"),
             (has("month") && has_item(Item::DayOfYear), "has both a month and a day of the year (%j)"),
@@ -185,87 +186,25 @@ impl TimeFormat {
         Some(format!("{problem}; a complete format looks like {EXAMPLE}"))
     }
 
-    /// Reads a time. Returns the seconds since 1970 and the nanoseconds within that second.
-    pub fn read(&self, text: &str) -> Result<(i64, u32), TimeMismatch> {
-        let (mut parsed, mut rest) = (Parsed::new(), text.as_bytes());
+    /// Reads a time. Returns the seconds since 1970 and the nanoseconds within that second. `zone` applies to a time
+    /// without an offset. `arrived` is in seconds since 1970, and determines a missing year.
+    pub fn read(&self, text: &str, zone: Option<&LocalZone>, arrived: i64) -> Result<(i64, u32), TimeMismatch> {
+        let (mut parts, mut rest) = (TimeParts::default(), text);
         for (at, item) in self.0.iter().enumerate() {
-            // Leading zeros are optional only between separators. Otherwise `%H%M%S` would read 12345 as 12:34:05.
-            let neighbours = [at.wrapping_sub(1), at + 1].map(|at| self.0.get(at).is_some_and(|it| it.is_digits()));
-            let padding = if neighbours.contains(&true) { Padding::Zero } else { Padding::None };
-            let mismatch = match item {
-                Item::ZoneName if !rest.is_empty() && !self.0.contains(&Item::Offset) => TimeMismatch::UnknownZone,
-                _ => TimeMismatch::At(text.len() - rest.len()),
+            let neighbours = [at.wrapping_sub(1), at + 1].map(|at| self.0.get(at).copied());
+            let length = match item {
+                Item::ZoneName if !rest.is_empty() && !self.has_offset() => {
+                    parts.read_zone(rest, zone.is_some()).ok_or(TimeMismatch::UnknownZone)?
+                }
+                _ => parts.read(*item, neighbours, rest).ok_or(TimeMismatch::At(text.len() - rest.len()))?,
             };
-            rest = self.read_item(*item, padding, rest, &mut parsed).ok_or(mismatch)?;
+            rest = &rest[length..];
         }
         if !rest.is_empty() {
             return Err(TimeMismatch::At(text.len() - rest.len()));
         }
-        Ok((unix_seconds(parsed).ok_or(TimeMismatch::NoSuchDate)?, parsed.subsecond().unwrap_or(0)))
+        parts.unix_time(zone, arrived)
     }
-
-    /// Reads one item from the start of `input` into `parsed`, and returns the remaining input.
-    fn read_item<'t>(&self, item: Item, padding: Padding, input: &'t [u8], parsed: &mut Parsed) -> Option<&'t [u8]> {
-        let mut read = |input: &'t [u8], component| parsed.parse_component(input, component).ok();
-        macro_rules! value {
-            ($input:expr, $name:ident $(.$option:ident($value:expr))?) => {
-                read($input, Component::$name(modifier::$name::default()$(.$option($value))?))
-            };
-        }
-        match item {
-            Item::Literal(c) => without_prefix(input, c.encode_utf8(&mut [0; 4])),
-            Item::Space => Some(input.trim_ascii_start()).filter(|rest| rest.len() < input.len()),
-            Item::Year => value!(input, CalendarYearFullStandardRange),
-            Item::ShortYear => value!(input, CalendarYearLastTwo),
-            Item::Month => value!(input, MonthNumerical.with_padding(padding)),
-            Item::MonthName => value!(input, MonthLong.with_case_sensitive(false))
-                .or_else(|| value!(input, MonthShort.with_case_sensitive(false))),
-            Item::Day => value!(input, Day.with_padding(padding)),
-            Item::DayOfYear => value!(input, Ordinal.with_padding(padding)),
-            Item::Weekday => value!(input, WeekdayLong.with_case_sensitive(false))
-                .or_else(|| value!(input, WeekdayShort.with_case_sensitive(false))),
-            Item::Hour => value!(input, Hour24.with_padding(padding)),
-            Item::Hour12 => value!(input, Hour12.with_padding(padding)),
-            Item::Period => value!(input, Period.with_case_sensitive(false)),
-            Item::Minute => value!(input, Minute.with_padding(padding)),
-            Item::Second => value!(input, Second.with_padding(padding)),
-            Item::Fraction => value!(input, Subsecond),
-            Item::OptionalFraction => input.strip_prefix(b".").and_then(|rest| value!(rest, Subsecond)).or(Some(input)),
-            Item::Offset => without_utc_name(input).or_else(|| {
-                let rest = value!(input, OffsetHour.with_sign_is_mandatory(true))?;
-                value!(rest.strip_prefix(b":").unwrap_or(rest), OffsetMinute).or(Some(rest))
-            }),
-            // The offset determines the time, so the name is only skipped. Some zones have names such as `+04`.
-            Item::ZoneName if self.0.contains(&Item::Offset) => {
-                let length = input.iter().take_while(|b| b.is_ascii_alphanumeric() || b"+-/_".contains(b)).count();
-                (length > 0).then(|| &input[length..])
-            }
-            Item::ZoneName => without_utc_name(input),
-        }
-    }
-}
-
-fn without_prefix<'t>(input: &'t [u8], prefix: &str) -> Option<&'t [u8]> {
-    let (start, rest) = input.split_at_checked(prefix.len())?;
-    start.eq_ignore_ascii_case(prefix.as_bytes()).then_some(rest)
-}
-
-fn without_utc_name(input: &[u8]) -> Option<&[u8]> {
-    UTC_NAMES.iter().find_map(|name| without_prefix(input, name))
-}
-
-/// Returns `None` if the date does not exist. A leap second rolls over into the next minute, as in PostgreSQL.
-fn unix_seconds(mut parsed: Parsed) -> Option<i64> {
-    if let Some(year) = parsed.year_last_two().map(i32::from) {
-        // PostgreSQL uses the same cut-off for two-digit years.
-        parsed.set_year(year + if year < 70 { 2000 } else { 1900 })?;
-    }
-    let days = Date::try_from(parsed).ok()?.to_julian_day() - UNIX_JULIAN_DAY;
-    let afternoon = if parsed.hour_12_is_pm() == Some(true) { 12 } else { 0 };
-    let hour = parsed.hour_24().or(parsed.hour_12().map(|hour| hour.get() % 12 + afternoon));
-    let [hour, minute, second] = [hour, parsed.minute(), parsed.second()].map(|part| i64::from(part.unwrap_or(0)));
-    let offset = if parsed.offset_hour().is_some() { UtcOffset::try_from(parsed).ok()? } else { UtcOffset::UTC };
-    Some(i64::from(days) * 86_400 + hour * 3_600 + minute * 60 + second - i64::from(offset.whole_seconds()))
 }
 
 #[cfg(test)]
@@ -277,7 +216,7 @@ mod tests {
     const MIDNIGHT: i64 = 1_767_571_200;
 
     fn read(format: &str, text: &str) -> Result<(i64, u32), TimeMismatch> {
-        format.parse::<TimeFormat>().unwrap().read(text)
+        format.parse::<TimeFormat>().unwrap().read(text, None, 0)
     }
 
     #[test]
@@ -294,6 +233,9 @@ mod tests {
             ("%F %T%z", "2026-01-05 10:04:05-05"),
             ("%F %T%z", "2026-01-05 15:04:05Z"),
             ("%F %T%.f %z %Z", "2026-01-05 16:04:05 +0100 CET"),
+            ("%F %I:%M:%S %p", "2026-01-05 3:04:05\u{202f}PM"),
+            ("%a %F %T", "Sunday 2026-01-05 15:04:05"),
+            ("%m-%d %T%z%Y", "01-05 16:04:05+01002026"),
             ("%Y年%m月%d日 %T", "2026年1月5日 15:04:05"),
         ] {
             assert_eq!(read(format, text), Ok((TIME, 0)), "{format} {text}");
@@ -315,7 +257,43 @@ mod tests {
         assert_eq!(read("%F %I %p", "2026-01-05 12 AM"), Ok((MIDNIGHT, 0)));
         assert_eq!(read("%F %I %p", "2026-01-05 12 PM"), Ok((MIDNIGHT + 43_200, 0)));
         assert_eq!(read("%F %T", "2026-01-04 23:59:60"), Ok((MIDNIGHT, 0)));
+        assert_eq!(read("%F %R", "2026-01-04 24:00"), Ok((MIDNIGHT, 0)));
         assert_eq!(read("%D", "01/01/70"), Ok((0, 0)));
+        assert_eq!(read("%D", "01/01/69"), read("%F", "2069-01-01"));
+        assert_eq!(read("%d %b %Y", "5 Sept 2026"), read("%Y %d%bT%H", "2026 05SepT00"));
+    }
+
+    #[test]
+    fn a_time_without_a_year_gets_the_year_that_is_nearest_to_its_arrival() {
+        let (format, seconds) = ("%b %e %T".parse::<TimeFormat>().unwrap(), |text| read("%F %T", text).unwrap().0);
+        for (text, arrived, expected) in [
+            ("Dec 31 23:59:59", "2027-01-01 00:00:01", "2026-12-31 23:59:59"),
+            ("Jan  1 00:00:00", "2026-12-31 23:59:59", "2027-01-01 00:00:00"),
+            ("Jun 14 15:16:01", "2026-11-01 00:00:00", "2026-06-14 15:16:01"),
+            ("Feb 29 12:00:00", "2025-01-01 00:00:00", "2024-02-29 12:00:00"),
+        ] {
+            assert_eq!(format.read(text, None, seconds(arrived)), Ok((seconds(expected), 0)), "{text}");
+        }
+        assert_eq!(format.read("Feb 30 12:00:00", None, TIME), Err(TimeMismatch::NoSuchDate));
+    }
+
+    #[test]
+    fn a_local_time_is_converted_with_the_offset_of_its_zone_at_that_time() {
+        let zone = LocalZone::named("Europe/Berlin").unwrap();
+        let local = |format: &str, text| format.parse::<TimeFormat>().unwrap().read(text, Some(&zone), TIME);
+        for (format, text, utc) in [
+            ("%F %R", "2026-01-05 12:00", "2026-01-05 11:00"),
+            ("%F %R", "2026-07-05 12:00", "2026-07-05 10:00"),
+            ("%F %R", "2026-03-29 02:30", "2026-03-29 01:30"),
+            ("%F %R", "2026-10-25 02:30", "2026-10-25 00:30"),
+            ("%F %R %Z", "2026-10-25 02:30 CEST", "2026-10-25 00:30"),
+            ("%F %R %Z", "2026-10-25 02:30 cet", "2026-10-25 01:30"),
+            ("%F %R %Z", "2026-10-25 02:30 UTC", "2026-10-25 02:30"),
+            ("%b %e %R", "Jan 1 00:30", "2025-12-31 23:30"),
+        ] {
+            assert_eq!(local(format, text), read("%F %R", utc), "{text}");
+        }
+        assert_eq!(local("%F %R %Z", "2026-01-05 12:00 EST"), Err(TimeMismatch::UnknownZone));
     }
 
     #[test]
@@ -328,6 +306,7 @@ mod tests {
             ("%F %T", "2026-01-05", TimeMismatch::At(10)),
             ("%F %T", "2026-01-05 25:00:00", TimeMismatch::At(11)),
             ("%F %T", "2026-01-05 15:04:61", TimeMismatch::At(17)),
+            ("%F %T", "2026-01-05 24:00:01", TimeMismatch::NoSuchDate),
             ("%F %I %p", "2026-01-05 13 PM", TimeMismatch::At(11)),
             ("%F %H%M%S", "2026-01-05 12345", TimeMismatch::At(15)),
             ("%F %T %Z", "2026-01-05 15:04:05 CST", TimeMismatch::UnknownZone),
@@ -345,8 +324,7 @@ mod tests {
             ("%F %é", "%é is not"),
             ("%F %", "ends with %"),
             ("%s", "`epoch: s`"),
-            ("yyyy-MM-dd", "has no year"),
-            ("%b %d %T", "has no year"),
+            ("yyyy-MM-dd", "has no month"),
             ("%Y-%M-%d", "has no month"),
             ("%Y-%m-%d %H:%m", "%M is the minute"),
             ("%F %I:%M", "no AM or PM"),
