@@ -12,6 +12,7 @@ mod records;
 mod catalog;
 mod codecs;
 mod config;
+mod conversion;
 mod csv;
 mod decompression;
 mod documents;
@@ -99,6 +100,10 @@ targets! {
     "times with an epoch or in any format": times::times, seeds;
     "frames in any charset and any chunks": framing::framing, seeds;
     "CSV, in any chunks": csv::csv, seeds;
+    "Avro with the ID of its schema": conversion::avro, avro_seeds;
+    "MessagePack": conversion::msgpack, msgpack_seeds;
+    "Protobuf": conversion::protobuf, protobuf_seeds;
+    "XML": conversion::xml, xml_seeds;
     "patterns, and lines to match": regex::regex, seeds;
     "compressed streams and messages, in any chunks": decompression::decompression, seeds;
     "an MQTT broker's bytes, in any chunks": brokers::mqtt_packets, mqtt_seeds;

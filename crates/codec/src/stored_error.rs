@@ -11,6 +11,7 @@ use crate::record::{Rejected, RejectedContext, RejectionStage, StoredDetails};
 
 /// The starts of the codec's errors.
 const CODEC_PREFIXES: &[&str] = &[
+    "cannot decode the message as ",
     "cannot read the record: ",
     "not JSON",
     "not UTF-8: ",

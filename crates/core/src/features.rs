@@ -10,8 +10,10 @@ use crate::{
     flow::{Document, spec::SINK_FEATURES},
 };
 
-/// The sources that only run on a node that states the feature of the same name.
-const SOURCE_FEATURES: &[&str] = &["kafka", "mqtt", "nats"];
+/// The feature that a flow with `ndjson.decode` needs.
+const DECODE: &str = "decode";
+/// The features that concern a flow's input. Apart from [`DECODE`], each one is needed by the source of the same name.
+const SOURCE_FEATURES: &[&str] = &[DECODE, "kafka", "mqtt", "nats"];
 
 /// Returns the names of the features that placement considers.
 fn all_names() -> impl Iterator<Item = &'static str> {
@@ -34,13 +36,16 @@ impl Features {
 
     /// Returns the features that a node needs to run a flow.
     pub fn of_flow(document: &Document) -> Features {
-        Features::named([document.source.kind(), document.sink.kind()])
+        let decode = document.codec.binary_format().map(|_| DECODE);
+        Features::named([document.source.kind(), document.sink.kind()].into_iter().chain(decode))
     }
 
     /// Returns the features that a node needs to run the flows of a catalog.
     pub fn of_catalog(document: &CatalogDocument) -> Features {
         let sections = ["source", "sink"].map(|key| document.flow.get(key));
-        Features::named(all_names().filter(|name| sections.iter().flatten().any(|it| it.get(name).is_some())))
+        let ndjson = document.flow.get("codec").and_then(|codec| codec.get("ndjson"));
+        let is_used = |name: &&str| sections.iter().chain([&ndjson]).flatten().any(|it| it.get(name).is_some());
+        Features::named(all_names().filter(is_used))
     }
 
     /// Returns the names, with the sources first.

@@ -442,7 +442,12 @@ fn record(config: &Config, dir: &DataDir, holder: Holder, api: SocketAddr, peer:
 }
 
 fn built_features() -> Features {
-    let all = [("kafka", cfg!(feature = "kafka")), ("mqtt", cfg!(feature = "mqtt")), ("nats", cfg!(feature = "nats"))];
+    let all = [
+        ("decode", cfg!(feature = "decode")),
+        ("kafka", cfg!(feature = "kafka")),
+        ("mqtt", cfg!(feature = "mqtt")),
+        ("nats", cfg!(feature = "nats")),
+    ];
     let sources = all.into_iter().filter_map(|(name, is_built)| is_built.then_some(name));
     Features::named(sources.chain(built::built_kinds()))
 }

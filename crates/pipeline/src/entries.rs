@@ -86,9 +86,9 @@ impl<'a> FeedEntry<'a> {
                 Some(FrameDefect::Oversized(length)) => (2, *length, bytes),
                 Some(FrameDefect::CutOff) => (3, 0, bytes),
                 Some(FrameDefect::Utf16) => (4, 0, bytes),
-                Some(FrameDefect::Undecodable(error)) => {
+                Some(defect @ (FrameDefect::Undecodable(error) | FrameDefect::Unconverted(error))) => {
                     joined = [error.as_bytes(), bytes].concat();
-                    (5, error.len() as u64, &joined)
+                    (if matches!(defect, FrameDefect::Undecodable(_)) { 5 } else { 13 }, error.len() as u64, &joined)
                 }
             },
             FeedEntry::Position(text) => (6, 0, text),
@@ -116,9 +116,10 @@ impl<'a> FeedEntry<'a> {
             2 => frame(bytes, Some(FrameDefect::Oversized(number))),
             3 => frame(bytes, Some(FrameDefect::CutOff)),
             4 => frame(bytes, Some(FrameDefect::Utf16)),
-            5 => {
+            5 | 13 => {
                 let (error, start) = bytes.split_at_checked(number.try_into().ok()?)?;
-                frame(start, Some(FrameDefect::Undecodable(std::str::from_utf8(error).ok()?.into())))
+                let defect = if tag == 5 { FrameDefect::Undecodable } else { FrameDefect::Unconverted };
+                frame(start, Some(defect(std::str::from_utf8(error).ok()?.into())))
             }
             6 => FeedEntry::Position(bytes),
             7 => FeedEntry::Arrival(number as i64),

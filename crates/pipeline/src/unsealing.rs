@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
 use tenure_core::{
@@ -17,7 +18,7 @@ use tenure_system::{keyring, keyring::KeySource};
 
 use crate::{
     sink::{FenceTokens, FlowSink, SinkOpener},
-    source::{Opener, Source, SourceSecrets},
+    source::{ConverterLoading, Opener, Source, SourceSecrets},
 };
 
 /// Wraps a source or sink opener, and decrypts each flow's sealed secrets before passing the flow to that opener.
@@ -84,6 +85,11 @@ impl<T: Opener + 'static> Opener for Unsealing<T> {
         Box::pin(async move {
             inner.open_if_changed(&opened(spec, &*keys).await?, position.as_ref(), etag.as_deref()).await
         })
+    }
+
+    fn converter(&self, spec: &Arc<Spec>, messages: Vec<Bytes>) -> ConverterLoading {
+        let (inner, keys, spec) = (self.inner.clone(), self.keys.clone(), spec.clone());
+        Box::pin(async move { inner.converter(&opened(spec, &*keys).await?, messages).await })
     }
 
     fn download(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<Download, Reason>> {

@@ -1,8 +1,11 @@
 //! Checks a POST body before any of it is accepted, to ensure that the flow can store every record in full, either as a
 //! row or as a rejected record.
 
+use std::sync::Arc;
+
 use hyper::HeaderMap;
 use tenure_codec::{
+    conversion::Converter,
     decoder::{Arrival, Decoder},
     record::{Batch, MAX_REJECTED_PER_FLOW},
 };
@@ -31,8 +34,14 @@ pub(crate) fn is_needed(spec: &Spec, body: &[u8]) -> bool {
 }
 
 /// Checks a body by decoding it as the flow would, and discards the rows.
-pub(crate) fn admit(spec: &Spec, headers: &HeaderMap, body: &[u8]) -> Result<(), BodyRejection> {
+pub(crate) fn admit(
+    spec: &Spec,
+    converter: Option<Arc<dyn Converter>>,
+    headers: &HeaderMap,
+    body: &[u8],
+) -> Result<(), BodyRejection> {
     let (mut decoder, mut batch, mut rejected) = (Decoder::new(spec, None), Batch::default(), 0);
+    decoder.splitter.convert_with(converter);
     // Columns with headers or the time of arrival count towards the size of the rows. All times have the same length.
     decoder.frames.arrive(Arrival { unix_micros: 1, metadata: Some(headers) });
     let mut check = |batch: &mut Batch, line: usize| {
@@ -90,7 +99,7 @@ mod tests {
         let body = json!(vec!["x".repeat(100); 12_000]).to_string();
         let admitted = |length| {
             let headers = HeaderMap::from_iter([("x-kind".parse().unwrap(), "k".repeat(length).parse().unwrap())]);
-            admit(&spec, &headers, body.as_bytes())
+            admit(&spec, None, &headers, body.as_bytes())
         };
         assert_eq!(admitted(10), Ok(()));
         assert!(matches!(admitted(4_000), Err(BodyRejection::TooLarge(_))));

@@ -16,6 +16,8 @@ use tenure_core::flow::{
 use tenure_net::{tls::Trust, upstreams::ConnectionAttempt};
 use tenure_pipeline::source::{MessageSource, Source, SourceSecrets};
 
+use crate::registry::SchemaLoader;
+
 /// An open source of a broker's messages.
 pub(crate) trait BrokerSource: MessageSource + Source {}
 
@@ -27,6 +29,7 @@ pub(crate) struct BrokerOpening {
     /// The stored position, which is never empty.
     pub(crate) position: Option<Box<str>>,
     pub(crate) secrets: SourceSecrets,
+    pub(crate) schemas: Option<Arc<SchemaLoader>>,
     pub(crate) trust: Trust,
     pub(crate) call: ConnectionAttempt,
     pub(crate) timeout: Duration,

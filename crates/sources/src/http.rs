@@ -22,7 +22,7 @@ use tenure_core::flow::{
     Reason,
     guarantees::stops_on_lease_loss,
     reason::Code,
-    spec::{Codec, Compression, Document, HttpSource, NextLink, RecordForm, Text},
+    spec::{BinaryFormat, Codec, Compression, Document, HttpSource, NextLink, RecordForm, Text},
 };
 use tenure_net::{
     download::Download,
@@ -349,7 +349,8 @@ impl<'d> Get<'d> {
         let header = |name| Some(headers.get(name)?.to_str().ok()?.split(';').next()?.trim().to_ascii_lowercase());
         let (codec, kind) =
             (&self.document.codec, header(CONTENT_TYPE).unwrap_or_else(|| "no content type".to_owned()));
-        let (max_bytes, wants_json) = (codec.max_message() as usize, codec.capabilities().input == RecordForm::Json);
+        let max_bytes = codec.max_message() as usize;
+        let wants_json = codec.capabilities().input == RecordForm::Json && !codec.converts_messages();
         let is_page = self.http.every.is_some() || self.http.has_pages();
         let ends = is_page || meaning == BodyEnd::Feed || headers.contains_key(CONTENT_LENGTH);
         // The content type of a compressed file names the compression, and not the format of the data.
@@ -380,7 +381,8 @@ impl<'d> Get<'d> {
         };
         // Many servers label their data as HTML, and the other codecs may read a page on purpose.
         let is_html = matches!(kind.as_str(), "text/html" | "application/xhtml+xml");
-        if is_html && matches!(codec, Codec::Ndjson(_) | Codec::Csv(_)) {
+        let is_markup = codec.binary_format() == Some(&BinaryFormat::Xml);
+        if is_html && !is_markup && matches!(codec, Codec::Ndjson(_) | Codec::Csv(_)) {
             return Ok(Framing::MaybeHtml { start: Vec::new(), wants_json, of_data: Box::new(framing) });
         }
         Ok(framing)

@@ -12,6 +12,7 @@ use std::{
 use bytes::Bytes;
 use hyper::HeaderMap;
 use parking_lot::{Mutex, MutexGuard};
+use tenure_codec::conversion::Converter;
 use tenure_core::{
     flow::{Reason, Spec, reason::Code, spec::Ingest},
     id::FlowId,
@@ -43,6 +44,7 @@ struct Inlet {
     /// The secret in these settings is resolved for each body, so that a rotated file takes effect immediately.
     settings: Arc<Ingest>,
     budget: UnpackBudget,
+    converter: Option<Arc<dyn Converter>>,
     posts: mpsc::Sender<Post>,
 }
 
@@ -105,7 +107,7 @@ impl Inlet {
     /// Authenticates the request, and only then decompresses and validates its body.
     async fn admit(&self, request: &IngestRequest) -> Result<Bytes, Ingested> {
         self.authenticate(request).await?;
-        body::prepare(&self.spec, &self.budget, request).await
+        body::prepare(&self.spec, &self.budget, self.converter.clone(), request).await
     }
 }
 
@@ -127,10 +129,15 @@ impl Inlets {
         }
     }
 
-    pub(crate) fn open(&self, spec: &Arc<Spec>, settings: &Ingest) -> Box<dyn Source> {
+    pub(crate) fn open(
+        &self,
+        spec: &Arc<Spec>,
+        settings: &Ingest,
+        converter: Option<Arc<dyn Converter>>,
+    ) -> Box<dyn Source> {
         let (posts, waiting) = mpsc::channel(MAX_QUEUED_BODIES);
         let (settings, budget) = (Arc::new(settings.clone()), UnpackBudget::new());
-        self.all().insert(spec.id.clone(), Inlet { spec: Arc::clone(spec), settings, budget, posts });
+        self.all().insert(spec.id.clone(), Inlet { spec: Arc::clone(spec), settings, budget, converter, posts });
         let (flow, inlets) = (spec.id.clone(), self.clone());
         Box::new(Feed { flow, inlets, waiting, current: None, replies: VecDeque::new() })
     }

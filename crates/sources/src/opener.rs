@@ -6,6 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
 use tenure_core::{
@@ -25,19 +26,20 @@ use tenure_net::{
     unauthorized,
     upstreams::{ConnectionAttempt, Upstreams},
 };
-use tenure_pipeline::source::{OPEN_TIMEOUT, Opener, Source, SourceSecrets};
+use tenure_pipeline::source::{ConverterLoading, OPEN_TIMEOUT, Opener, Source, SourceSecrets, with_converter};
 use tenure_system::{access::FlowAccess, descriptors};
 use tokio::time::{Instant, timeout};
 
 use crate::{
     broker::BrokerOpening,
     conversation::{Saver, Script},
-    exec,
+    conversion, exec,
     exec::ExecList,
     http::Get,
     ingest::Inlets,
     login::LoginCall,
     placeholders::{PlaceholderValues, add_time_and_signatures, fixed_values},
+    registry::SchemaLoader,
     request,
     saved::{KeptLogins, SavedValue},
     slow_reactor::SlowReactor,
@@ -161,6 +163,24 @@ impl Opener for Sources {
         Box::pin(async move {
             let position = position.as_ref();
             all.prepare(&spec, position, |attempt| all.connect(&spec, attempt, position, etag.as_deref())).await
+        })
+    }
+
+    fn converter(&self, spec: &Arc<Spec>, messages: Vec<Bytes>) -> ConverterLoading {
+        let (all, spec) = (self.clone(), Arc::clone(spec));
+        Box::pin(async move {
+            all.check_access(&spec).await?;
+            let converter = conversion::load(&spec).await?;
+            if !messages.is_empty() {
+                let secrets = SourceSecrets::of(&spec).await?;
+                let loader = SchemaLoader::of(&spec, converter.as_ref(), &secrets, &all.http, all.timeout_after)?;
+                for (loader, message) in loader.iter().cycle().zip(&messages) {
+                    if let Some(id) = loader.needed_by(message) {
+                        Arc::clone(loader).load(id).await?;
+                    }
+                }
+            }
+            Ok(converter)
         })
     }
 
@@ -320,6 +340,10 @@ impl Sources {
         etag: Option<&str>,
     ) -> Result<Box<dyn Source>, Reason> {
         let (document, Attempt { values, secrets, call }) = (spec.document(), attempt);
+        let converter = match spec.codec.converts_messages() {
+            true => Box::pin(self.with_timeout(conversion::load(spec))).await?,
+            false => None,
+        };
         let saves = |step: &Step| matches!(step, Step::Request(_)) || !step.saved_names().is_empty();
         let has_saver = document.source.hello_steps().iter().any(saves);
         // Make the `hello` steps time out shortly before the overall timeout for opening the source. The user then sees
@@ -354,7 +378,7 @@ impl Sources {
                 let call = self.turn(call, &get.address, document).await;
                 Box::pin(get.open(&self.http, call, self.timeout_after)).await
             }
-            Some(SourceKind::Ingest(ingest)) => Ok(self.inlets.open(spec, ingest)),
+            Some(SourceKind::Ingest(ingest)) => Ok(self.inlets.open(spec, ingest, converter.clone())),
             Some(SourceKind::Exec(command)) => {
                 let opening = Box::pin(exec::open(self.exec.clone(), &command.name, script(values, "\n")?, &secrets));
                 self.with_timeout(opening).await
@@ -365,6 +389,7 @@ impl Sources {
                     spec: Arc::clone(spec),
                     position: position.filter(|it| !it.0.is_empty()).map(|it| it.0.clone()),
                     secrets: secrets.clone(),
+                    schemas: SchemaLoader::of(spec, converter.as_ref(), &secrets, &self.http, self.timeout_after)?,
                     trust: self.http.trust().clone(),
                     call: self.turn(call, &address, document).await,
                     timeout: self.timeout_after,
@@ -377,7 +402,7 @@ impl Sources {
             None => Err(Reason::new(Code::SourceFailed, "the flow has no source that this build supports")),
         };
         // A saver guards the source itself, because it knows further secrets.
-        if has_saver { source } else { Ok(secrets.guard(source?)) }
+        Ok(with_converter(if has_saver { source? } else { secrets.guard(source?) }, converter))
     }
 
     async fn start_download(

@@ -34,6 +34,8 @@ fn the_default_build_has_no_heavy_optional_library() {
         "icu_",
         "chrono-tz ",
         "aws-",
+        "apache-avro ",
+        "prost",
         "krafka ",
         "rumqttc ",
         "watermelon",

@@ -7,7 +7,7 @@ use axum::{
     http::{Method, StatusCode},
 };
 use tenure_core::{
-    flow::{reason::Code, spec::Codec},
+    flow::reason::Code,
     flow_status::state::State,
     id::{FlowId, NodeName},
     record::Purpose,
@@ -172,7 +172,7 @@ impl Follower {
         let Some(flow) = snapshot.flow(backend.now(), id) else {
             return Err(readiness.map_or_else(Problem::unavailable, |()| not_found(id)));
         };
-        if matches!(flow.record.value.document.codec, Codec::Bytes(_)) {
+        if flow.record.value.document.copies_body() {
             let detail =
                 format!("flow {id} has the `bytes` codec, which copies data without splitting it into records");
             return Err(Problem::new(StatusCode::CONFLICT, "no_records", detail)

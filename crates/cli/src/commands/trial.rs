@@ -27,7 +27,7 @@ use tenure_core::{
     catalog::RowSource,
     flow::{
         Exit, OnLeaseLoss, Spec,
-        spec::{Codec, DEFAULT_MAX_MESSAGE_BYTES, Readers, Span},
+        spec::{DEFAULT_MAX_MESSAGE_BYTES, Readers, Span},
     },
     grant::{Grant, Validity},
     token::{Holder, Token},
@@ -194,9 +194,9 @@ impl Trial {
     /// Reads the feed until the recorder has enough records, the source ends, the time is up or Ctrl-C is pressed.
     async fn record(&self, opener: Arc<dyn Opener>, recorder: &Arc<Recorder>) -> Exit {
         let read = async {
-            match recorder.spec.codec {
-                Codec::Bytes(_) => source::download(&*opener, recorder).await,
-                _ => pipeline::run(self.parts(opener, recorder)).await,
+            match recorder.spec.copies_body() {
+                true => source::download(&*opener, recorder).await,
+                false => pipeline::run(self.parts(opener, recorder)).await,
             }
         };
         let listening = Arc::clone(recorder);

@@ -180,6 +180,11 @@ impl FrameDecoder {
             FrameDefect::CutOff => {
                 self.records.unreadable(Rejected::valid(replay::CUT_OFF, bytes).at_stage(RejectionStage::CutOff), batch)
             }
+            FrameDefect::Unconverted(error) => {
+                let mut rejected = Rejected::valid(&**error, bytes);
+                rejected.context_mut().is_unconverted = true;
+                self.records.unreadable(rejected, batch)
+            }
             FrameDefect::Undecodable(error) => {
                 self.records.unreadable(Rejected::new(&**error, bytes).at_stage(RejectionStage::Source), batch)
             }

@@ -76,6 +76,8 @@ pub struct Replayer {
     stored_row: PointerTree,
     /// Whether the codec turns lines of text into JSON objects, so that a stored row is never in the feed's format.
     converts_records: bool,
+    /// Whether the feed is binary. The caller has then tried to convert the stored messages.
+    converts_messages: bool,
 }
 
 /// Why a stored record did not become a row.
@@ -119,7 +121,7 @@ impl Replayer {
             stored_row.add(&format!("/{}", name.replace('~', "~0").replace('/', "~1")), ValueTarget::Column(at));
         }
         let converts_records = !reader.is_json() && spec.codec.capabilities().records == RecordForm::Json;
-        Replayer { reader, columns, stored_row, converts_records }
+        Replayer { reader, columns, stored_row, converts_records, converts_messages: spec.codec.converts_messages() }
     }
 
     /// Sets the time at which the next record was rejected, in microseconds since 1970. It stands in for the time of
@@ -131,6 +133,10 @@ impl Replayer {
     /// Adds a stored record to `batch`, as rows or as a rejected record. Returns the number of records that the
     /// document's filter excludes. The batch's position is not changed, and records are not checked for repeats.
     pub fn replay(&mut self, mut stored: Rejected, batch: &mut Batch) -> usize {
+        if self.converts_messages && stored.context.as_ref().is_some_and(|context| context.is_unconverted) {
+            batch.rejected.push(stored);
+            return 0;
+        }
         stored.remove_replay_note();
         let (extent, before) = (batch.rows.extent(), batch.rejected.len());
         let original = stored.context.as_deref().and_then(|context| Some((context, context.original.as_deref()?)));

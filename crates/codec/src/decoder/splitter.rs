@@ -1,6 +1,6 @@
 //! The first step of decoding, which splits a connection's bytes into frames.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, sync::Arc};
 
 use encoding_rs::Encoding;
 use tenure_core::{flow::spec::Spec, sharing::Shared};
@@ -11,6 +11,7 @@ use super::{
     ndjson,
     plan::Plan,
 };
+use crate::conversion::Converter;
 
 /// The error for a [`Line::Fragment`].
 const PART_OF_QUOTED_VALUE: &str = "part of a quoted CSV value that is not closed, or has too many lines or bytes; \
@@ -20,7 +21,8 @@ const PART_OF_QUOTED_VALUE: &str = "part of a quoted CSV value that is not close
 /// another document.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Frame<'a> {
-    /// The bytes that the upstream sent, without a terminator or a length prefix.
+    /// The bytes that the upstream sent, without a terminator or a length prefix. A binary message has been converted to
+    /// text.
     pub bytes: Cow<'a, [u8]>,
     /// Why the frame must be rejected, if that is already known.
     pub defect: Option<FrameDefect>,
@@ -40,6 +42,8 @@ pub enum FrameDefect {
     /// The frame is the start of a message that could not be decompressed, or part of a quoted value that could not be
     /// read. Contains the error.
     Undecodable(Box<str>),
+    /// The frame is a binary message that could not be converted. Contains the error.
+    Unconverted(Box<str>),
 }
 
 /// Splits the bytes of one connection at a time into frames, and skips blank lines.
@@ -53,6 +57,7 @@ pub struct FrameSplitter {
     is_at_start: bool,
     /// Whether that line had a UTF-16 byte order mark. The lines after it would pass for UTF-8.
     is_utf16: bool,
+    converter: Option<Arc<dyn Converter>>,
 }
 
 impl FrameSplitter {
@@ -60,13 +65,23 @@ impl FrameSplitter {
     pub fn new(spec: &Spec) -> FrameSplitter {
         let plan = Plan::of(spec);
         let framer = Framer::configured(&spec.codec).unwrap_or_else(|| plan.format.framer(spec));
-        FrameSplitter { framer, plan, charset: None, is_at_start: true, is_utf16: false }
+        FrameSplitter { framer, plan, charset: None, is_at_start: true, is_utf16: false, converter: None }
     }
 
     /// Starts a new connection or response. `charset` is the encoding that the source declared for it.
     pub fn reconnect(&mut self, charset: Option<&'static Encoding>) {
         self.framer.reset();
         (self.is_at_start, self.charset) = (true, charset);
+    }
+
+    /// Sets the converter that the source has supplied. A codec that converts messages needs one.
+    pub fn convert_with(&mut self, converter: Option<Arc<dyn Converter>>) {
+        self.converter = converter;
+    }
+
+    /// True if the feed is binary, so that white space in a message is data.
+    pub fn converts(&self) -> bool {
+        self.converter.is_some()
     }
 
     /// Starts a message, and returns it if it is a single JSON value that spans several lines. Otherwise the caller
@@ -157,6 +172,9 @@ impl FrameSplitter {
     }
 
     fn is_complete_json(&self, bytes: &[u8]) -> bool {
+        if let Some(converter) = &self.converter {
+            return converter.detects_truncation() && converter.convert(bytes, self.charset).is_ok();
+        }
         let charset = self.plan.charset.with_declared(self.charset);
         let is_complete = |text: &str| ndjson::is_complete(self.plan.without_prefix(text).unwrap_or(text).as_bytes());
         self.plan.is_json && charset.decode(bytes).is_ok_and(|text| is_complete(&text))
@@ -165,6 +183,7 @@ impl FrameSplitter {
     #[inline]
     fn frame<'a>(&mut self, line: Line<'a>) -> Option<Frame<'a>> {
         let bytes = match line {
+            Line::Complete(message) if self.converter.is_some() => return self.converted(message),
             Line::Complete(Cow::Borrowed(line)) => Cow::Borrowed(self.content(line)?),
             Line::Complete(Cow::Owned(line)) => match self.content(&line)? {
                 content if content.len() < line.len() => Cow::Owned(content.to_vec()),
@@ -180,6 +199,15 @@ impl FrameSplitter {
             }
         };
         Some(Frame { bytes, defect: self.is_utf16.then_some(FrameDefect::Utf16) })
+    }
+
+    fn converted<'a>(&self, message: Cow<'a, [u8]>) -> Option<Frame<'a>> {
+        match self.converter.as_ref()?.convert(&message, self.charset) {
+            Ok(text) => Some(Frame { bytes: text.into_bytes().into(), defect: None }),
+            // A blank line between XML documents is not a record.
+            Err(_) if message.trim_ascii().is_empty() => None,
+            Err(error) => Some(Frame { bytes: message, defect: Some(FrameDefect::Unconverted(error.into())) }),
+        }
     }
 
     /// Returns a line without its padding and byte order mark, or `None` if the line is blank.

@@ -81,6 +81,9 @@ pub struct RejectedContext {
     pub(crate) has_hidden_secrets: bool,
     #[serde(skip_serializing_if = "Not::not")]
     pub(crate) is_utf16: bool,
+    /// Whether the record is a binary message that could not be converted.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub(crate) is_unconverted: bool,
     /// Whether the codec was waiting for a header row.
     #[serde(skip_serializing_if = "Not::not")]
     pub(crate) is_in_place_of_header: bool,

@@ -19,7 +19,7 @@ pub use self::{
 use super::{
     Document,
     guarantees::{sends_position, stops_on_lease_loss},
-    spec::{Codec, RecordForm, Sink},
+    spec::{Codec, Sink},
 };
 
 /// A flow's records count as delayed, and go to the spool, once a write has been in flight for this long.
@@ -32,7 +32,7 @@ pub fn is_live(flow: &Document) -> bool {
     let source = flow.source.capabilities();
     let is_sent_again = source.is_pushed || source.acknowledges || flow.source.finite || sends_position(flow);
     let can_fail = flow.sink.capabilities().is_fenced() || matches!(flow.sink, Sink::Http(_));
-    !is_sent_again && !source.has_pages && can_fail && flow.codec.capabilities().records != RecordForm::Bytes
+    !is_sent_again && !source.has_pages && can_fail && !flow.copies_body()
 }
 
 /// True if a failed write could lose or repeat records, because the flow has no backlog and cannot resume. Examples are
@@ -57,6 +57,7 @@ pub fn keeps_connection(old: &Document, new: &Document) -> bool {
     is_live(new)
         && (&old.params, &old.source, stops_on_lease_loss(old)) == (&new.params, &new.source, stops_on_lease_loss(new))
         && (splitting(a), a.framing(), a.charset()) == (splitting(b), b.framing(), b.charset())
+        && a.binary_format() == b.binary_format()
 }
 
 /// The size of one flow's backlog on one node, or the sum for several flows.

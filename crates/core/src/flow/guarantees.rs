@@ -6,7 +6,7 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::spec::{Codec, Document, PositionStore, Readers, RecordForm, Sink, SourceSettings};
+use super::spec::{Codec, Document, PositionStore, Readers, Sink, SourceSettings};
 
 /// The delivery guarantee of a flow across a handover or a crash.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -69,7 +69,7 @@ pub fn guarantees(document: &Document) -> FlowGuarantees {
     let (source, sink) = (document.source.capabilities(), document.sink.capabilities());
     let replay = if source.is_pushed {
         Replay::Depends
-    } else if document.codec.capabilities().records == RecordForm::Bytes {
+    } else if document.copies_body() {
         // Each attempt to upload a finite body sends it from its first byte.
         if sink.position == PositionStore::Checkpoint && document.source.finite {
             Replay::Repeats

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use crate::{
     cluster_state::ClusterState,
     features::Features,
-    flow::{Document, Replay, backlog::is_live, guarantees::guarantees, spec::Codec},
+    flow::{Document, Replay, backlog::is_live, guarantees::guarantees},
     id::{FlowId, NodeName, SessionId},
     lifecycle::{Lifecycle, Records},
     record::{Assignment, Cordon, Flow, Phase, Purpose, SecondReader, Why, self_check::Needs},
@@ -366,7 +366,7 @@ impl Builder {
     fn slot(&mut self, records: &Records<'_>, mut place: Location) -> FlowSlot {
         let flow: &Flow = &records.flow.value;
         if let Location::On { pinned, .. } = &mut place {
-            *pinned |= matches!(flow.document.codec, Codec::Bytes(_));
+            *pinned |= flow.document.copies_body();
             *pinned |= records.connections().is_some_and(|it| it.is_pinned || it.upstream.limit.is_some());
         }
         // The second reader of a flow that was being stopped disconnects.

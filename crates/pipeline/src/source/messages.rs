@@ -25,6 +25,8 @@ pub enum MessageContent<'a> {
     Records,
     /// Nothing that the flow stores, such as a tombstone. The message counts as one filtered record.
     Unwanted,
+    /// Only white space. The message is unwanted, unless the feed is binary.
+    Blank,
     /// The start of a message that was too long to receive. Contains the message's full length.
     Oversized(u64),
     /// No message, but the notice that some are missing at this point of the feed.
@@ -42,8 +44,10 @@ impl<'a> SourceMessage<'a> {
     pub fn of_broker(bytes: &'a [u8], length: usize, limit: usize, metadata: &'a dyn MessageMetadata) -> Self {
         let content = if length > limit.min(bytes.len()) {
             MessageContent::Oversized(length as u64)
-        } else if bytes.trim_ascii().is_empty() {
+        } else if bytes.is_empty() {
             MessageContent::Unwanted
+        } else if bytes.trim_ascii().is_empty() {
+            MessageContent::Blank
         } else {
             MessageContent::Records
         };

@@ -6,16 +6,17 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use encoding_rs::Encoding;
 use futures_util::future::BoxFuture;
-use tenure_codec::record::Position;
+use tenure_codec::{conversion::Converter, record::Position};
 use tenure_core::flow::{Reason, Spec, reason::Code, spec::Document};
 use tenure_net::download::Download;
 
 pub use self::{
     messages::{MessageContent, MessageSource, SourceMessage},
     report::{SourceNotice, SourceReport},
-    secrets::SourceSecrets,
+    secrets::{SourceSecrets, with_converter},
 };
 
 mod messages;
@@ -83,6 +84,11 @@ pub trait Source: Send {
 
     /// Returns the text encoding that the source declared, unless it is UTF-8.
     fn charset(&self) -> Option<&'static Encoding> {
+        None
+    }
+
+    /// Returns the converter for the source's binary messages. See [`with_converter`].
+    fn converter(&self) -> Option<Arc<dyn Converter>> {
         None
     }
 
@@ -155,6 +161,9 @@ pub enum End {
     Position,
 }
 
+/// The result of [`Opener::converter`].
+pub type ConverterLoading = BoxFuture<'static, Result<Option<Arc<dyn Converter>>, Reason>>;
+
 /// Opens sources. Implemented by the real connectors and by the simulator.
 pub trait Opener: Send + Sync {
     /// Checks that this node has the resources for one more flow. Called before anything is opened for the flow,
@@ -202,6 +211,12 @@ pub trait Opener: Send + Sync {
         _etag: Option<&str>,
     ) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>> {
         self.open(spec, position)
+    }
+
+    /// Returns the converter for the flow's messages if its codec needs one, without opening the source. The converter
+    /// has the schemas of `messages`.
+    fn converter(&self, _spec: &Arc<Spec>, _messages: Vec<Bytes>) -> ConverterLoading {
+        Box::pin(std::future::ready(Ok(None)))
     }
 
     /// Sends the request of the flow's `http` source, and returns the response with its body unparsed. This is how a

@@ -10,7 +10,10 @@ use base64::{
     engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig},
 };
 use encoding_rs::Encoding;
-use tenure_codec::record::{Position, Rejected, tap::Redactor};
+use tenure_codec::{
+    conversion::Converter,
+    record::{Position, Rejected, tap::Redactor},
+};
 use tenure_core::{
     flow::{
         Document, Reason, Spec,
@@ -165,8 +168,16 @@ impl SourceSecrets {
 
     /// Wraps a source so that secrets are also redacted from its errors.
     pub fn guard(self, source: Box<dyn Source>) -> Box<dyn Source> {
-        if self.0.is_empty() { source } else { Box::new(Guarded { source, secrets: self }) }
+        if self.0.is_empty() { source } else { Box::new(Guarded { source, secrets: self, converter: None }) }
     }
+}
+
+/// Wraps a source so that it supplies `converter`, if there is one. The result must not be wrapped again.
+pub fn with_converter(source: Box<dyn Source>, converter: Option<Arc<dyn Converter>>) -> Box<dyn Source> {
+    if converter.is_none() {
+        return source;
+    }
+    Box::new(Guarded { secrets: source.secrets().unwrap_or_default(), source, converter })
 }
 
 /// Escapes `text` for use in XML.
@@ -269,6 +280,7 @@ fn without_base64(text: &str, secret: &str, by: &str) -> String {
 struct Guarded {
     source: Box<dyn Source>,
     secrets: SourceSecrets,
+    converter: Option<Arc<dyn Converter>>,
 }
 
 impl Source for Guarded {
@@ -315,6 +327,10 @@ impl Source for Guarded {
 
     fn charset(&self) -> Option<&'static Encoding> {
         self.source.charset()
+    }
+
+    fn converter(&self) -> Option<Arc<dyn Converter>> {
+        self.converter.clone()
     }
 
     fn secrets(&self) -> Option<SourceSecrets> {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hyper::{HeaderMap, header::CONTENT_TYPE};
-use tenure_codec::compression::decompress_message;
+use tenure_codec::{compression::decompress_message, conversion::Converter};
 use tenure_core::flow::{
     Spec,
     spec::{Compression, DEFAULT_MAX_MESSAGE_BYTES},
@@ -71,6 +71,7 @@ pub fn as_utf8(body: Bytes, headers: &HeaderMap) -> Bytes {
 pub(super) async fn prepare(
     spec: &Arc<Spec>,
     budget: &UnpackBudget,
+    converter: Option<Arc<dyn Converter>>,
     request: &IngestRequest,
 ) -> Result<Bytes, Ingested> {
     let IngestRequest { headers, body, .. } = request;
@@ -88,7 +89,7 @@ pub(super) async fn prepare(
     };
     if admission::is_needed(spec, &body) {
         let (spec, headers, body) = (Arc::clone(spec), headers.clone(), body.clone());
-        in_turn(move || admission::admit(&spec, &headers, &body)).await?;
+        in_turn(move || admission::admit(&spec, converter, &headers, &body)).await?;
     }
     Ok(body)
 }

@@ -10,6 +10,7 @@ use std::{
 
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tenure_codec::{
+    conversion::split_envelope,
     decoder::{BrokerFacts, HeaderVisitor, MessageMetadata},
     record::Position,
 };
@@ -48,6 +49,7 @@ const MAX_BATCHES_PER_POLL: usize = 16;
 
 type Discovery = BoxFuture<'static, Result<(TopicState, Vec<PartitionLeader>), Reason>>;
 type Round = BoxFuture<'static, Result<(PartitionLeader, LeaderUpdate), Reason>>;
+type AwaitingSchema = (KafkaRecord, BoxFuture<'static, Result<(), Reason>>);
 
 enum ReaderState {
     /// The leaders are connected, but the position may still be before the oldest messages or after a truncation.
@@ -68,6 +70,10 @@ pub(super) struct KafkaReader {
     busy: FuturesUnordered<Round>,
     queue: VecDeque<FetchedBatches>,
     current: KafkaMessage,
+    /// Whether the reader removes the header of a Schema Registry. With `decode`, the converter does that.
+    strips_envelope: bool,
+    /// The next message, and the request for its schema. The position has not passed the message yet.
+    awaiting_schema: Option<AwaitingSchema>,
     loss: Option<BrokerLoss>,
     timer: Pin<Box<Sleep>>,
     is_check_due: bool,
@@ -114,6 +120,9 @@ impl KafkaReader {
                 partition: 0,
                 record: None,
             },
+            strips_envelope: opening.settings::<KafkaSource>().has_envelope()
+                && opening.spec.codec.binary_format().is_none(),
+            awaiting_schema: None,
             max_message_bytes: opening.max_message_bytes(),
             opening,
             state: ReaderState::Discovered,
@@ -128,6 +137,12 @@ impl KafkaReader {
             leader_changes: 0,
             returned: 0,
         }
+    }
+
+    fn current_message(&self) -> SourceMessage<'_> {
+        let value = self.current.record.as_ref().and_then(|it| it.fields.value.as_deref()).unwrap_or_default();
+        let payload = split_envelope(value).filter(|_| self.strips_envelope).map_or(value, |(_, payload)| payload);
+        SourceMessage::of_broker(payload, payload.len(), self.max_message_bytes, &self.current)
     }
 
     /// Sends the requests that are due, and queues what the leaders have sent.
@@ -236,6 +251,25 @@ async fn round(
     Ok((leader, update))
 }
 
+/// Returns the next message of the current batch, once the flow's converter has the message's schema.
+fn poll_record(
+    cx: &mut Context<'_>,
+    batches: &mut FetchedBatches,
+    awaiting: &mut Option<AwaitingSchema>,
+    opening: &BrokerOpening,
+) -> Poll<Result<Option<KafkaRecord>, Reason>> {
+    if awaiting.is_none() {
+        let Some(record) = batches.next_record().map_err(unreadable)? else { return Poll::Ready(Ok(None)) };
+        let needed = opening.schemas.as_ref().and_then(|it| Some((it, it.needed_by(record.fields.value.as_ref()?)?)));
+        let Some((loader, id)) = needed else { return Poll::Ready(Ok(Some(record))) };
+        *awaiting = Some((record, Box::pin(Arc::clone(loader).load(id))));
+    }
+    if let Some((_, loading)) = awaiting {
+        ready!(loading.as_mut().poll(cx))?;
+    }
+    Poll::Ready(Ok(awaiting.take().map(|(record, _)| record)))
+}
+
 fn unreadable(problem: String) -> Reason {
     failed(format!("{problem}; to skip the batch, use `tenure flow seek`"))
 }
@@ -254,17 +288,10 @@ impl MessageSource for KafkaReader {
                     None => continue,
                 }
             };
-            while let Some(record) = batches.next_record().map_err(unreadable)? {
+            while let Some(record) = ready!(poll_record(cx, batches, &mut self.awaiting_schema, &self.opening))? {
                 if self.position.advance(batches.partition, record.offset.saturating_add(1)) {
                     (self.current.partition, self.current.record) = (batches.partition, Some(record));
-                    let payload =
-                        self.current.record.as_ref().and_then(|it| it.fields.value.as_deref()).unwrap_or_default();
-                    return Poll::Ready(Ok(SourceMessage::of_broker(
-                        payload,
-                        payload.len(),
-                        self.max_message_bytes,
-                        &self.current,
-                    )));
+                    return Poll::Ready(Ok(self.current_message()));
                 }
             }
             if batches.next_batch(self.max_message_bytes * MAX_BATCH_FACTOR).map_err(unreadable)? {

@@ -13,5 +13,6 @@ pub(crate) mod plane;
 pub(crate) mod receiver;
 pub(crate) mod recorded_flow;
 pub(crate) mod recorded_metrics;
+pub(crate) mod samples;
 pub(crate) mod upgraded;
 pub(crate) mod websocket;

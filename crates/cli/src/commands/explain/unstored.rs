@@ -1,24 +1,20 @@
 //! Explains the flows for which Tenure stores no position by design: those with the `bytes` codec or a `serve` sink.
 
-use tenure_core::flow::{
-    FlowGuarantees, Spec,
-    guarantees::sends_position,
-    spec::{PositionStore, RecordForm},
-};
+use tenure_core::flow::{FlowGuarantees, Spec, guarantees::sends_position, spec::PositionStore};
 
 /// Returns the delivery guarantee and its reason, or `None` for any other kind of flow.
 pub(super) fn data(spec: &Spec) -> Option<String> {
-    let (guarantee, because) = match (spec.codec.capabilities().records, spec.sink.capabilities().position) {
-        (RecordForm::Bytes, PositionStore::Reader) => (
+    let (guarantee, because) = match (spec.copies_body(), spec.sink.capabilities().position) {
+        (true, PositionStore::Reader) => (
             "each request gets the source's response from the first byte, and a response that is incomplete is aborted",
             "nothing is stored, and each reader causes its own request to the source",
         ),
-        (RecordForm::Bytes, _) if spec.source.finite => (
+        (true, _) if spec.source.finite => (
             "at least once: a takeover, a move, a retry or a resume sends the body again from the first byte",
             "bytes have no position; an interrupted request is aborted, and only a 2xx response after the entire body \
              completes the flow",
         ),
-        (RecordForm::Bytes, _) => (
+        (true, _) => (
             "depends on the feed: a takeover, a move, a retry or a resume starts a new request to the receiver, from \
              the first byte of a new response",
             "bytes have no position, so the upstream decides what a new response repeats or skips",
@@ -39,7 +35,7 @@ pub(super) fn data(spec: &Spec) -> Option<String> {
 
 /// Returns the notes about the flow, or `None` for any other kind of flow.
 pub(super) fn notes(spec: &Spec, promise: FlowGuarantees) -> Option<Vec<String>> {
-    let is_bytes = spec.codec.capabilities().records == RecordForm::Bytes;
+    let is_bytes = spec.copies_body();
     let is_served = spec.sink.capabilities().position == PositionStore::Reader;
     let notes = [
         (is_served && !is_bytes, "the flow serves one reader at a time, and a new reader replaces the previous one"),

@@ -4,8 +4,9 @@ use tenure_codec::compression::decompress_message;
 use tenure_core::flow::spec::{Compression, DEFAULT_MAX_MESSAGE_BYTES};
 use tenure_pipeline::source::SourceCharset;
 
-const BINARY: &str = "its data is binary, and is not compressed with gzip, deflate or zstd";
-const XML: &str = "it sends XML or HTML";
+const BINARY: &str = "its data is binary, and is not compressed with gzip, deflate or zstd; for Protobuf or \
+    MessagePack, write a document with `decode` in the ndjson codec";
+const XML: &str = "it sends XML or HTML; for XML, write a document with `decode: xml` in the ndjson codec";
 
 /// Returns the compression that the first bytes of a stream name.
 pub(super) fn stream_compression(start: &[u8]) -> Option<Compression> {

@@ -1,7 +1,6 @@
 //! Feeds the contents of a file to a flow that has an `ingest` source, as if they were the body of one request.
 
 use std::{
-    future::ready,
     sync::Arc,
     task::{Context, Poll},
 };
@@ -10,14 +9,16 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
 use tenure_core::flow::{Reason, Spec, reason::Code};
-use tenure_pipeline::source::{Chunk, End, Opener, Source};
+use tenure_pipeline::source::{Chunk, End, Opener, Source, with_converter};
+use tenure_sources::{exec::ExecList, opener::Sources};
 
 #[derive(Clone)]
 pub(super) struct RequestBody(pub(super) Bytes);
 
 impl Opener for RequestBody {
-    fn open(&self, _: &Arc<Spec>, _: Option<&Position>) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>> {
-        Box::pin(ready(Ok(Box::new(self.clone()) as Box<dyn Source>)))
+    fn open(&self, spec: &Arc<Spec>, _: Option<&Position>) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>> {
+        let (body, converter) = (self.clone(), Sources::new(ExecList::default()).converter(spec, Vec::new()));
+        Box::pin(async move { Ok(with_converter(Box::new(body), converter.await?)) })
     }
 }
 

@@ -6,7 +6,7 @@ use serde::Serialize;
 use tenure_core::flow::{
     Exit, Spec,
     guarantees::sends_position,
-    spec::{Codec, Span},
+    spec::Span,
 };
 
 use super::recorder::{Lists, Recorder, Recording, TrialEnd};
@@ -65,7 +65,7 @@ impl TrialReport {
             source: spec.source.kind(),
             codec: spec.codec.kind(),
             sink: spec.sink.kind(),
-            columns: if matches!(spec.codec, Codec::Bytes(_)) { Vec::new() } else { recorder.columns.clone() },
+            columns: if spec.copies_body() { Vec::new() } else { recorder.columns.clone() },
             lists: std::mem::take(&mut recording.lists),
             counts: Counts {
                 rows: count(&gauge.committed),
@@ -107,7 +107,7 @@ impl TrialReport {
                 "{ended} before the source had connected and completed its request or `hello`; the conversation \
                  shows how far it got"
             ),
-            Codec::Bytes(_) if !has_failed && (bytes > 0 || self.ended == TrialEnd::Completed) => return None,
+            _ if spec.copies_body() && !has_failed && (bytes > 0 || self.ended == TrialEnd::Completed) => return None,
             _ if rejected > 0 => {
                 let first = self.lists.rejected.first().map_or("", |rejection| &rejection.error);
                 format!("no row would be stored, and {rejected} would be rejected; the first error is: {first}")

@@ -10,7 +10,9 @@ use std::{
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
 use tenure_core::flow::{Exit, Reason, Spec};
-use tenure_pipeline::source::{Chunk, End, Ending, Opener, Source, SourceCharset, SourceReport, SourceSecrets};
+use tenure_pipeline::source::{
+    Chunk, End, Ending, Opener, Source, SourceCharset, SourceReport, SourceSecrets, with_converter,
+};
 
 use super::{
     messages::RecordingMessages,
@@ -41,10 +43,12 @@ impl Opener for RecordingOpener {
         Box::pin(async move {
             let mut source = opening.await?;
             recorder.recording().was_open = true;
-            if source.messages().is_some() {
-                return Ok(Box::new(RecordingMessages::new(source, recorder)) as Box<dyn Source>);
-            }
-            Ok(Box::new(RecordingSource { source, recorder, pieces: VecDeque::new(), end: None }) as Box<dyn Source>)
+            let converter = source.converter();
+            let recording: Box<dyn Source> = match source.messages() {
+                Some(_) => Box::new(RecordingMessages::new(source, recorder)),
+                None => Box::new(RecordingSource { source, recorder, pieces: VecDeque::new(), end: None }),
+            };
+            Ok(with_converter(recording, converter))
         })
     }
 }

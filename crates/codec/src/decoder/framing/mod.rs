@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tenure_core::flow::spec::Codec;
 
 use self::{frames::Frames, lines::LineFramer, quoted::QuotedLines};
+use crate::compression::max_message_bytes;
 
 mod dialect;
 mod frames;
@@ -29,9 +30,14 @@ pub(super) enum Framer {
 }
 
 impl Framer {
-    /// Returns the framer for the codec's `framing` setting, if it has one.
+    /// Returns the framer for a codec that has a `framing` setting, or that converts entire messages.
     pub(super) fn configured(codec: &Codec) -> Option<Framer> {
-        Some(Framer::Frames(Box::new(Frames::new(FrameScanner::of(codec)?, codec.max_message()))))
+        let frames = match FrameScanner::of(codec) {
+            Some(scanner) => Frames::new(scanner, codec.max_message()),
+            None if codec.converts_messages() => Frames::new(FrameScanner::of_messages(), max_message_bytes(codec)),
+            None => return None,
+        };
+        Some(Framer::Frames(Box::new(frames)))
     }
 
     pub(super) fn of_text(max: u32) -> Framer {

@@ -11,6 +11,8 @@ pub struct FrameScanner(Boundary);
 enum Boundary {
     /// A carriage return or a line feed.
     LineBreak,
+    /// Only the end of a message, which the source reports.
+    Message,
     Delimiter {
         bytes: Box<[u8]>,
         /// The number of bytes of the delimiter that the stream so far ends with.
@@ -40,12 +42,17 @@ impl FrameScanner {
         FrameScanner(Boundary::LineBreak)
     }
 
+    pub(super) fn of_messages() -> FrameScanner {
+        FrameScanner(Boundary::Message)
+    }
+
     /// Returns the number of bytes of `input` up to the end of the current frame, including its delimiter. Returns
     /// `None` if the frame continues after `input`.
     pub fn find_end(&mut self, input: &[u8]) -> Option<usize> {
         let mut at = 0;
         match &mut self.0 {
             Boundary::LineBreak => at = memchr2(b'\r', b'\n', input)? + 1,
+            Boundary::Message => return None,
             Boundary::Delimiter { bytes, matched } => {
                 while *matched < bytes.len() {
                     if *matched == 0 {
@@ -86,7 +93,7 @@ impl FrameScanner {
     /// Forgets the current frame.
     pub(crate) fn reset(&mut self) {
         match &mut self.0 {
-            Boundary::LineBreak => (),
+            Boundary::LineBreak | Boundary::Message => (),
             Boundary::Delimiter { matched, .. } => *matched = 0,
             Boundary::Prefix { read, left, .. } => (*read, *left) = (0, 0),
         }
@@ -96,6 +103,7 @@ impl FrameScanner {
     pub(super) fn overhead(&self) -> (usize, usize) {
         match &self.0 {
             Boundary::LineBreak => (0, 1),
+            Boundary::Message => (0, 0),
             Boundary::Delimiter { bytes, .. } => (0, bytes.len()),
             Boundary::Prefix { prefix, .. } => (prefix.bytes.into(), 0),
         }
@@ -105,7 +113,7 @@ impl FrameScanner {
     pub(super) fn lacking(&self) -> u64 {
         match self.0 {
             Boundary::Prefix { prefix, read, left } if read == prefix.bytes => left,
-            Boundary::LineBreak | Boundary::Delimiter { .. } | Boundary::Prefix { .. } => 0,
+            Boundary::LineBreak | Boundary::Message | Boundary::Delimiter { .. } | Boundary::Prefix { .. } => 0,
         }
     }
 }

@@ -214,6 +214,11 @@ impl Document {
         self.source.get::<HttpSource>().is_some_and(|http| http.resumes_by_event_id(&self.codec))
     }
 
+    /// True if the flow passes the body of its source's response to its sink, and so has no records.
+    pub fn copies_body(&self) -> bool {
+        matches!(self.codec, Codec::Bytes(_)) && self.sink.capabilities().takes_bytes
+    }
+
     /// True if the flow copies the body of its source's response to an `http` sink, in one request.
     pub fn is_upload(&self) -> bool {
         matches!((&self.codec, &self.sink), (Codec::Bytes(_), Sink::Http(_)))

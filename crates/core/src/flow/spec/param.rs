@@ -67,9 +67,10 @@ impl Document {
         })
     }
 
-    /// Returns the paths of the files that the parameters and the source read on the node, other than secrets.
+    /// Returns the paths of the files that the parameters, the source and the codec read on the node, other than secrets.
     pub fn source_files(&self) -> Vec<&str> {
-        self.logins().filter_map(|(_, login)| login.file()).chain(self.source.files()).collect()
+        let logins = self.logins().filter_map(|(_, login)| login.file());
+        logins.chain(self.source.files()).chain(self.codec.descriptors()).collect()
     }
 
     /// True if the flow uses one of the [`CLOCK_PLACEHOLDERS`] for the current time.

@@ -170,7 +170,9 @@ proptest! {
     #[test]
     fn a_flow_with_the_bytes_codec_is_never_rebalanced(mut cluster_state in any_cluster_state()) {
         for flow in cluster_state.flows.values_mut() {
-            Arc::make_mut(&mut flow.value).document.codec = Codec::Bytes(crate::flow::spec::BytesCodec::default());
+            let document = &mut Arc::make_mut(&mut flow.value).document;
+            document.codec = serde_json::from_str(r#"{"bytes": {}}"#).unwrap();
+            document.sink = serde_json::from_str(r#"{"http": {"url": "http://h"}}"#).unwrap();
         }
         let input = PlacementInput::build(&cluster_state);
         prop_assert!(!input.flows.iter().any(|flow| input.may_rebalance(flow)));

@@ -39,6 +39,7 @@ impl Connection {
     pub(super) fn open(&mut self, source: Box<dyn Source>) -> FeedEntry<'static> {
         let charset = source.charset();
         self.splitter.reconnect(charset);
+        self.splitter.convert_with(source.converter());
         (self.source, self.is_closing) = (Some(source), false);
         FeedEntry::Opened(charset)
     }

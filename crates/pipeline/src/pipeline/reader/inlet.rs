@@ -45,8 +45,9 @@ impl Inlet<'_> {
         intake.start_message(message.metadata, parts);
         let end = match message.content {
             MessageContent::Records => End::Record,
+            MessageContent::Blank if self.splitter.converts() => End::Record,
             MessageContent::Oversized(length) => End::Oversized(length),
-            MessageContent::Unwanted => return intake.filter_message(message.bytes, parts),
+            MessageContent::Unwanted | MessageContent::Blank => return intake.filter_message(message.bytes, parts),
             MessageContent::Loss(loss) => return intake.add_loss(loss, parts),
         };
         self.take(Chunk { bytes: message.bytes, end }, may_split);

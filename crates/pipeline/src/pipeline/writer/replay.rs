@@ -76,7 +76,18 @@ impl RejectedReplay {
 }
 
 fn read(archive: &dyn Archive, parts: &Parts) -> ReplayStep {
-    ReplayStep::Reading(archive.rejected(&parts.grant.flow, RejectedOrder::OldestFirst, REPLAY_BATCH_RECORDS))
+    let reading = archive.rejected(&parts.grant.flow, RejectedOrder::OldestFirst, REPLAY_BATCH_RECORDS);
+    let (opener, spec) = (Arc::clone(&parts.opener), Arc::clone(&parts.spec));
+    ReplayStep::Reading(Box::pin(async move {
+        let mut stored = reading.await?;
+        let binary = Vec::from_iter(stored.iter_mut().map(|it| &mut it.record).filter(|it| it.awaits_conversion()));
+        if !binary.is_empty()
+            && let Some(converter) = opener.converter(&spec, binary.iter().map(|it| it.raw.clone()).collect()).await?
+        {
+            binary.into_iter().for_each(|record| record.convert_with(&*converter));
+        }
+        Ok(stored)
+    }))
 }
 
 impl Writer {

@@ -15,6 +15,7 @@ macro_rules! for_brokers {
 }
 
 mod bad_input;
+mod binary;
 mod commands;
 mod failover;
 mod http_sink;

@@ -2,6 +2,7 @@
 
 mod acks;
 mod adapter;
+mod binary;
 mod csv;
 mod embedded_node;
 mod logins;

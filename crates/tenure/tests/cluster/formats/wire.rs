@@ -53,7 +53,7 @@ fn document(source: Value) -> Value {
     flow(source, json!({}), json!({ "seq": "/seq" }))
 }
 
-async fn capped_node() -> Node {
+pub(super) async fn capped_node() -> Node {
     Node::limited(&format!("--as={}", MEMORY_CAP_MIB * MIB)).await
 }
 

@@ -69,7 +69,7 @@ impl Document {
             (source.is_pushed, "the senders connect to Tenure, which opens no connection of its own"),
             (self.source.control_messages().acknowledges(), "the upstream repeats a message until it gets the reply"),
             (source.keeps_position || source.acknowledges, "the broker keeps the messages until the flow returns"),
-            (self.codec.capabilities().records == RecordForm::Bytes, "the bytes codec does not read records"),
+            (self.copies_body(), "the bytes codec does not read records"),
             (self.source.finite, "a finite feed is read again if it is interrupted"),
             (source.has_pages, "a source that reads pages keeps no connection open"),
             (source.poll_interval.is_some(), "a source that polls keeps no connection open"),

@@ -89,7 +89,7 @@ impl Document {
             if rule.then == AnswerAction::Reconnect && rule.send.is_some() {
                 problems.add(&path, "cannot send a reply with `then: reconnect`; remove `send`");
             }
-            if self.codec.capabilities().records == RecordForm::Text {
+            if self.codec.capabilities().records != RecordForm::Json {
                 problems.add(&path, "requires JSON records; use the codec ndjson");
             }
         }

@@ -9,7 +9,8 @@ use crate::{
     version::Release,
 };
 
-/// The `bytes` codec, which copies a response body unchanged. It has no options; write `bytes: {}`.
+/// The `bytes` codec, which copies a response body unchanged, or stores each message in Base64. It has no options; write
+/// `bytes: {}`.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BytesCodec {}
@@ -17,7 +18,14 @@ pub struct BytesCodec {}
 impl BytesCodec {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "bytes",
-        added: &[("codec.bytes", Release(0, 3, 0))],
+        added: &[
+            ("codec.bytes", Release(0, 3, 0)),
+            ("codec.bytes with source.ingest", Release(0, 4, 0)),
+            ("codec.bytes with source.kafka", Release(0, 4, 0)),
+            ("codec.bytes with source.mqtt", Release(0, 4, 0)),
+            ("codec.bytes with source.nats", Release(0, 4, 0)),
+            ("codec.bytes with source.websocket", Release(0, 4, 0)),
+        ],
         secret_fields: &[],
         row_fields: &[],
     };
@@ -28,14 +36,17 @@ impl CodecSettings for BytesCodec {
         CodecCapabilities { input: RecordForm::Bytes, records: RecordForm::Bytes }
     }
 
+    fn missing_field(&self, _pointer: &str) -> Option<String> {
+        Some("the codec bytes has no fields; use \"\" for the message, or the codec ndjson with `decode`".to_owned())
+    }
+
     fn check(&self, document: &Document, problems: &mut ProblemList) {
-        if !document.sink.capabilities().takes_bytes {
-            let kind = document.sink.kind();
-            let message = format!("requires an http or serve sink; for the {kind} sink, use the codec ndjson or lines");
-            problems.add("codec.bytes", message);
+        if !document.copies_body() {
+            return check_single_messages(document, problems);
         }
         let Some(http) = document.source.get::<HttpSource>() else {
-            return problems.add("codec.bytes", "requires an http source; for other sources, use ndjson or lines");
+            let message = "requires an http source with this sink; for other sources, use ndjson or lines";
+            return problems.add("codec.bytes", message);
         };
         if http.events {
             problems.add("source.http.events", "has no effect with the codec bytes, which does not parse the body");
@@ -45,6 +56,24 @@ impl CodecSettings for BytesCodec {
         }
         if http.sends_position(&document.codec) {
             problems.add("source.http", "uses {position}, but the codec bytes has no positions; remove it");
+        }
+    }
+}
+
+fn check_single_messages(document: &Document, problems: &mut ProblemList) {
+    let (kind, source) = (document.sink.kind(), document.source.capabilities());
+    if source.is_byte_stream || document.source.get::<HttpSource>().is_some() {
+        let message = format!(
+            "with the {kind} sink requires a source of messages: kafka, mqtt, nats, websocket or ingest; for other \
+             sources, use the codec ndjson or lines"
+        );
+        return problems.add("codec.bytes", message);
+    }
+    let is_binary = |sql_type: &str| ["bytea", "blob", "binary"].iter().any(|it| sql_type.to_lowercase().contains(it));
+    for found in document.sink.columns() {
+        if found.column.pointer().is_some() && found.column.sql_type().is_some_and(is_binary) {
+            let message = format!("stores messages as Base64 text, so the column {} needs a text type", found.label());
+            problems.add("codec.bytes", message);
         }
     }
 }

@@ -56,7 +56,9 @@ impl Codec {
 
     /// True if a source must not convert its data to UTF-8, even if the sender declares another encoding.
     pub fn reads_raw_bytes(&self) -> bool {
-        self.charset().is_some() || matches!(self.framing(), Some(RecordFraming::LengthPrefix(_)))
+        self.charset().is_some()
+            || self.converts_messages()
+            || matches!(self.framing(), Some(RecordFraming::LengthPrefix(_)))
     }
 
     /// Returns `text` in the codec's charset, or `None` if the charset lacks one of its characters.

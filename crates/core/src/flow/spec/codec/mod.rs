@@ -1,5 +1,6 @@
 //! The `codec` section of a flow document. Each codec is described in a file of its own.
 
+mod binary;
 mod bytes;
 mod csv;
 mod fields;
@@ -13,6 +14,7 @@ mod settings;
 
 pub(crate) use self::pattern::PatternSummary;
 pub use self::{
+    binary::{BinaryFormat, ProtobufType},
     bytes::BytesCodec,
     csv::CsvCodec,
     fields::field_name,
@@ -39,6 +41,7 @@ connector_enum! {
         Regex(RegexCodec),
         /// The body of an `http` source's response goes unchanged, with its content type, to an `http` or `serve` sink.
         /// There are no records and no position, so every retry, move or resume starts again from the first byte.
+        /// With other sinks, each message of the source is one record, which is stored in Base64.
         Bytes(BytesCodec),
     }
 }

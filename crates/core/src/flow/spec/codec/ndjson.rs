@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{CodecCapabilities, CodecSettings, PatternSummary, Position, RecordForm, RecordFraming};
+use super::{BinaryFormat, CodecCapabilities, CodecSettings, PatternSummary, Position, RecordForm, RecordFraming};
 use crate::{
     flow::spec::{ConnectorInfo, Document, ProblemList, RowField, Values},
     version::Release,
@@ -60,6 +60,10 @@ pub struct Ndjson {
     /// a line or message, and the matched text is removed. Other messages are counted as filtered. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefix: Option<Box<str>>,
+    /// Converts each message, response or frame from this format to JSON, before the other settings apply. Requires
+    /// the cargo feature `decode`. Default: the feed sends JSON.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub decode: Option<Box<BinaryFormat>>,
 }
 
 impl Ndjson {
@@ -74,6 +78,7 @@ impl Ndjson {
             ("codec.ndjson.parse_json", Release(0, 3, 0)),
             ("codec.ndjson.position.~^/", Release(0, 3, 0)),
             ("codec.ndjson.position.at.~^/", Release(0, 3, 0)),
+            ("codec.ndjson.decode", Release(0, 4, 0)),
             ("codec.ndjson.prefix", Release(0, 4, 0)),
         ],
         secret_fields: &[],
@@ -81,7 +86,15 @@ impl Ndjson {
             ("position.order", RowField::Plain("increasing")),
             ("charset", RowField::Plain("utf-8")),
             ("framing.length_prefix.order", RowField::Plain("big")),
-            ("**", RowField::TEXT),
+            // A row cannot choose the file with the descriptors.
+            ("decode.protobuf.message", RowField::TEXT),
+            ("each.**", RowField::TEXT),
+            ("framing.**", RowField::TEXT),
+            ("max_line.**", RowField::TEXT),
+            ("parse_json.**", RowField::TEXT),
+            ("position.**", RowField::TEXT),
+            ("prefix.**", RowField::TEXT),
+            ("where.**", RowField::TEXT),
         ],
     };
 }
@@ -100,6 +113,7 @@ impl CodecSettings for Ndjson {
         if let Some(Err(error)) = self.prefix.as_deref().map(PatternSummary::of) {
             problems.add("codec.ndjson.prefix", error.to_string());
         }
+        self.decode.iter().for_each(|format| format.check(document, problems));
     }
 
     fn other_filter(&self) -> Option<&'static str> {

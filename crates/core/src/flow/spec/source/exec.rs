@@ -50,7 +50,12 @@ impl Exec {
 
 impl SourceSettings for Exec {
     fn capabilities(&self) -> SourceCapabilities {
-        SourceCapabilities { has_placeholders: true, end: FeedEnd::CleanClose, ..SourceCapabilities::STREAM }
+        SourceCapabilities {
+            has_placeholders: true,
+            is_byte_stream: true,
+            end: FeedEnd::CleanClose,
+            ..SourceCapabilities::STREAM
+        }
     }
 
     fn check(&self, document: &Document, problems: &mut ProblemList) {

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    BrokerStart, OnGap, SourceCapabilities, SourceSettings, TextList,
+    BrokerStart, MessageEnvelope, OnGap, SchemaRegistry, SourceCapabilities, SourceSettings, TextList,
     broker::{check_name, log_notes, with_port},
 };
 use crate::{
@@ -41,6 +41,13 @@ pub struct KafkaSource {
     /// The SASL login. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sasl: Option<KafkaSasl>,
+    /// The header to remove from each message. A message without that header is read as it is. Default: `confluent` if
+    /// `registry` is set, and otherwise none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub envelope: Option<MessageEnvelope>,
+    /// The Schema Registry from which the codec's `decode: avro` gets its schemas. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub registry: Option<Box<SchemaRegistry>>,
     /// Where to start if the flow has no stored position. Default: `earliest`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub start: BrokerStart,
@@ -123,8 +130,12 @@ impl fmt::Display for PartitionShare {
 impl KafkaSource {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "kafka",
-        added: &[("source.kafka", Release(0, 3, 0))],
-        secret_fields: &["sasl.password"],
+        added: &[
+            ("source.kafka", Release(0, 3, 0)),
+            ("source.kafka.envelope", Release(0, 4, 0)),
+            ("source.kafka.registry", Release(0, 4, 0)),
+        ],
+        secret_fields: &["registry.password", "sasl.password"],
         row_fields: &[
             ("brokers.**", RowField::Plain("host:9092")),
             ("topic", RowField::TEXT),
@@ -132,6 +143,10 @@ impl KafkaSource {
             ("sasl.mechanism", RowField::Plain("plain")),
             ("sasl.user", RowField::TEXT),
             ("sasl.password.value", RowField::Secret),
+            ("envelope", RowField::Plain("confluent")),
+            ("registry.url", RowField::Plain("https://host")),
+            ("registry.user", RowField::TEXT),
+            ("registry.password.value", RowField::Secret),
             ("start", RowField::Plain("earliest")),
             ("on_gap", RowField::Plain("continue")),
             ("tls", RowField::TEXT),
@@ -141,6 +156,11 @@ impl KafkaSource {
     /// Returns the `host:port` of each bootstrap server.
     pub fn servers(&self) -> Vec<String> {
         self.brokers.items().into_iter().filter_map(|server| with_port(server, DEFAULT_PORT)).collect()
+    }
+
+    /// True if the messages start with the header of a Schema Registry.
+    pub fn has_envelope(&self) -> bool {
+        self.envelope.is_some() || self.registry.is_some()
     }
 
     /// True if the partition belongs to the flow's share of the topic.
@@ -156,7 +176,7 @@ impl SourceSettings for KafkaSource {
         SourceCapabilities { keeps_position: true, has_headers: true, metadata, ..SourceCapabilities::STREAM }
     }
 
-    fn check(&self, _document: &Document, problems: &mut ProblemList) {
+    fn check(&self, document: &Document, problems: &mut ProblemList) {
         let count = self.brokers.items().len();
         if !(1..=MAX_BOOTSTRAP_BROKERS).contains(&count) || self.servers().len() != count {
             let message = format!("must be 1 to {MAX_BOOTSTRAP_BROKERS} servers, each as host:port without a scheme");
@@ -168,16 +188,19 @@ impl SourceSettings for KafkaSource {
             problems.add("source.kafka.topic", message);
         }
         self.sasl.iter().for_each(|sasl| check_name("source.kafka.sasl.user", &sasl.user, problems));
+        self.registry.iter().for_each(|registry| registry.check(document, problems));
         let files = [&self.tls_ca, &self.tls_cert, &self.tls_key];
         check_tls_files("source.kafka", files, (!self.tls).then_some("tls: true"), problems);
     }
 
     fn visit_secrets(&mut self, visit: &mut dyn FnMut(&str, &mut Secret)) {
         self.sasl.iter_mut().for_each(|sasl| visit("password", &mut sasl.password));
+        self.registry.iter_mut().flat_map(|it| &mut it.password).for_each(|it| visit("registry.password", it));
     }
 
     fn files(&self) -> Vec<&str> {
-        [&self.tls_ca, &self.tls_cert, &self.tls_key].into_iter().filter_map(Option::as_deref).collect()
+        let registry = self.registry.iter().flat_map(|registry| registry.files());
+        [&self.tls_ca, &self.tls_cert, &self.tls_key].into_iter().chain(registry).filter_map(Option::as_deref).collect()
     }
 
     fn address(&self) -> Option<String> {

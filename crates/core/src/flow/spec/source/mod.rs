@@ -10,6 +10,7 @@ mod login;
 mod mqtt;
 mod nats;
 mod proxy;
+mod registry;
 mod section;
 mod settings;
 mod tcp;
@@ -26,6 +27,7 @@ pub use self::{
     mqtt::{MqttSource, MqttVersion},
     nats::NatsSource,
     proxy::{ProxyProtocol, ProxyUrl},
+    registry::{MessageEnvelope, SchemaRegistry},
     section::Readers,
     settings::{FeedEnd, SourceCapabilities, SourceSettings},
     tcp::Tcp,

@@ -141,6 +141,8 @@ pub struct SourceCapabilities {
     pub idle_timeout: Option<Duration>,
     /// The records are in the bodies of ordinary HTTP responses, which may be error pages.
     pub reads_bodies: bool,
+    /// The source delivers a stream of bytes, in which only the codec can find the end of a message.
+    pub is_byte_stream: bool,
     /// Whether the source can tell that its feed is complete.
     pub end: FeedEnd,
 }
@@ -160,6 +162,7 @@ impl SourceCapabilities {
         poll_interval: None,
         idle_timeout: None,
         reads_bodies: false,
+        is_byte_stream: false,
         end: FeedEnd::Unknown,
     };
 

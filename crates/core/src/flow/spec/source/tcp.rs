@@ -107,6 +107,7 @@ impl SourceSettings for Tcp {
     fn capabilities(&self) -> SourceCapabilities {
         SourceCapabilities {
             has_placeholders: true,
+            is_byte_stream: true,
             acknowledges: self.control_messages().acknowledges(),
             ..SourceCapabilities::STREAM
         }

@@ -1,0 +1,101 @@
+//! Converts binary messages to JSON or to Base64, as a step between the framing and the decoder. Does no I/O.
+//!
+//! A source supplies the [`Converter`] of each connection, because only the source can read descriptors and schemas.
+//! The reader converts each frame at once, so a backlog holds only text and can be decoded without them.
+
+#[cfg(feature = "decode")]
+mod avro;
+#[cfg(feature = "decode")]
+mod formats;
+#[cfg(feature = "decode")]
+mod json;
+#[cfg(feature = "decode")]
+mod msgpack;
+#[cfg(feature = "decode")]
+mod protobuf;
+#[cfg(feature = "decode")]
+mod xml;
+
+use std::fmt::Debug;
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use encoding_rs::Encoding;
+use tenure_core::flow::Spec;
+
+use crate::record::Rejected;
+
+/// Converts the messages of one connection to text.
+pub trait Converter: Debug + Send + Sync {
+    /// Converts one message. `charset` is the encoding that the source declared.
+    ///
+    /// # Errors
+    /// Returns the error of the rejected record.
+    fn convert(&self, message: &[u8], charset: Option<&'static Encoding>) -> Result<String, String>;
+
+    /// True if a message that is cut off never converts.
+    fn detects_truncation(&self) -> bool {
+        false
+    }
+
+    /// Returns the ID of the message's schema, if that schema has to be added before the message is converted.
+    fn missing_schema(&self, _message: &[u8]) -> Option<u32> {
+        None
+    }
+
+    /// Adds a schema from a registry. `references` are the schemas that it uses, directly or indirectly.
+    fn add_schema(&self, _id: u32, _schema: &str, _references: &[String]) {}
+}
+
+/// Returns the converter for a flow whose codec [converts messages](tenure_core::flow::spec::Codec::converts_messages).
+/// `descriptors` are the contents of the codec's file of that name, if it has one.
+///
+/// # Errors
+/// Explains why the descriptors are unusable, or why this build cannot decode the format.
+#[cfg_attr(not(feature = "decode"), expect(unused_variables, reason = "only Protobuf has descriptors"))]
+pub fn converter(spec: &Spec, descriptors: &[u8]) -> Result<Box<dyn Converter>, String> {
+    match spec.codec.binary_format() {
+        None => Ok(Box::new(Base64Converter)),
+        #[cfg(feature = "decode")]
+        Some(format) => Ok(Box::new(formats::JsonConverter::new(spec, format, descriptors)?)),
+        #[cfg(not(feature = "decode"))]
+        Some(_) => {
+            Err("this build of Tenure has no `decode`; use a release package, or build with `--features decode`"
+                .to_owned())
+        }
+    }
+}
+
+/// Returns the schema's ID and the rest of a message, if the message starts with the header of a Schema Registry.
+pub fn split_envelope(message: &[u8]) -> Option<(u32, &[u8])> {
+    let ([0, id @ ..], rest) = message.split_first_chunk::<5>()? else { return None };
+    // A registry has no negative IDs, and responds to one with an error that would block the flow.
+    Some((i32::from_be_bytes(*id).try_into().ok()?, rest))
+}
+
+#[derive(Debug)]
+struct Base64Converter;
+
+impl Converter for Base64Converter {
+    fn convert(&self, message: &[u8], _: Option<&'static Encoding>) -> Result<String, String> {
+        Ok(STANDARD.encode(message))
+    }
+}
+
+impl Rejected {
+    /// True if the record is an intact message that a [`Converter`] has rejected.
+    pub fn awaits_conversion(&self) -> bool {
+        self.is_complete() && self.context.as_ref().is_some_and(|it| it.is_unconverted && !it.has_hidden_secrets)
+    }
+
+    /// Converts a record that [awaits conversion](Rejected::awaits_conversion), so that it can be replayed.
+    pub fn convert_with(&mut self, converter: &dyn Converter) {
+        self.remove_replay_note();
+        match converter.convert(&self.raw, None) {
+            Ok(text) => {
+                (self.length, self.raw) = (text.len() as u64, text.into());
+                self.context_mut().is_unconverted = false;
+            }
+            Err(error) => self.add_replay_note(&error),
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Converts Avro to JSON, with the schema that each message names. A union becomes its value, and a logical type becomes
+//! a number or a time that a column can store.
+
+use std::{collections::HashMap, sync::Arc};
+
+use apache_avro::{
+    BigDecimal, Schema,
+    reader::datum::GenericDatumReader,
+    schema::{NamespaceRef, ResolvedSchema},
+    types::Value,
+    util::{max_allocation_bytes, max_decode_recursion_depth},
+};
+use parking_lot::Mutex;
+
+use super::json::{DecodeError, JsonWriter, MAX_NESTING_DEPTH, Written, civil_time, invalid};
+
+/// Maximum memory for the values of one message, in bytes.
+const MAX_AVRO_MEMORY_BYTES: usize = 32 * 1024 * 1024;
+/// Maximum number of schemas that a flow keeps. Further schemas replace them.
+const MAX_SCHEMAS: usize = 256;
+/// Maximum precision and scale of a decimal. Formatting a longer number would take quadratic time.
+const MAX_DECIMAL_DIGITS: u64 = 1_000;
+const MILLI: i128 = 1_000_000;
+const MICRO: i128 = 1_000;
+
+/// The schemas that a schema refers to, in the order of their dependencies, and then the schema itself.
+type ParsedSchema = Result<Vec<Schema>, String>;
+
+#[derive(Debug)]
+pub(super) struct AvroSchemas(Mutex<HashMap<u32, Arc<ParsedSchema>>>);
+
+impl AvroSchemas {
+    pub(super) fn new() -> AvroSchemas {
+        // These limits apply to the entire process. The library also counts each union and reference as a level.
+        max_allocation_bytes(MAX_AVRO_MEMORY_BYTES);
+        max_decode_recursion_depth(MAX_NESTING_DEPTH);
+        AvroSchemas(Mutex::default())
+    }
+
+    pub(super) fn contains(&self, id: u32) -> bool {
+        self.0.lock().contains_key(&id)
+    }
+
+    pub(super) fn add(&self, id: u32, schema: &str, references: &[String]) {
+        let parsed = Schema::parse_str_with_list(schema, references).map_err(|error| error.to_string());
+        let parsed = parsed.map(|(schema, references)| references.into_iter().chain([schema]).collect());
+        let mut all = self.0.lock();
+        if all.len() == MAX_SCHEMAS {
+            all.clear();
+        }
+        all.insert(id, Arc::new(parsed));
+    }
+
+    /// `envelope` has the ID of the message's schema, and its data.
+    pub(super) fn decode(&self, envelope: Option<(u32, &[u8])>, out: &mut JsonWriter) -> Written {
+        let (id, mut data) = envelope.ok_or_else(|| invalid("it does not start with the ID of a schema"))?;
+        let parsed = self.0.lock().get(&id).cloned();
+        let parsed = parsed.ok_or_else(|| invalid(format!("the registry has no schema {id}")))?;
+        let unusable = |why: &dyn std::fmt::Display| invalid(format!("schema {id} is not a valid Avro schema: {why}"));
+        let all = parsed.as_ref().as_ref().map_err(|why| unusable(why))?;
+        let resolved = ResolvedSchema::new_with_schemata(all.iter().collect()).map_err(|why| unusable(&why))?;
+        let schema = &all[all.len() - 1];
+        let reader = GenericDatumReader::builder(schema).resolved_writer_schemata(resolved.clone()).build();
+        let value = reader.and_then(|reader| reader.read_value(&mut data)).map_err(invalid)?;
+        if !data.is_empty() {
+            return Err(invalid(format!("it has {} bytes more than schema {id} describes", data.len())));
+        }
+        write(&value, TypeOf { schema, namespace: None, names: &resolved }, out)
+    }
+}
+
+/// The schema of a value, which is needed for the scale of a decimal.
+#[derive(Clone, Copy)]
+struct TypeOf<'s> {
+    schema: &'s Schema,
+    namespace: NamespaceRef<'s>,
+    names: &'s ResolvedSchema<'s>,
+}
+
+fn write(value: &Value, of: TypeOf<'_>, out: &mut JsonWriter) -> Written {
+    let part = |schema| TypeOf { schema, ..of };
+    match (value, of.schema) {
+        (_, Schema::Ref { name }) => {
+            let found = of.names.get_names().get_key_value(&*name.fully_qualified_name(of.namespace));
+            let (name, schema) = found.ok_or_else(|| invalid(format!("the type {name} is not defined")))?;
+            write(value, TypeOf { schema, namespace: name.namespace(), ..of }, out)
+        }
+        (Value::Union(index, value), Schema::Union(union)) => {
+            write(value, part(&union.variants()[*index as usize]), out)
+        }
+        (Value::Array(items), Schema::Array(array)) => {
+            out.array(|out| items.iter().try_for_each(|item| write(item, part(&array.items), out.item()?)))
+        }
+        (Value::Map(entries), Schema::Map(map)) => {
+            // The detection of repeated records requires that a message always gives the same text.
+            let mut entries = Vec::from_iter(entries);
+            entries.sort_by_key(|(key, _)| *key);
+            out.object(|out| entries.iter().try_for_each(|(key, value)| write(value, part(&map.types), out.key(key)?)))
+        }
+        (Value::Record(values), Schema::Record(record)) => out.object(|out| {
+            let namespace = record.name.namespace().or(of.namespace);
+            for ((name, value), field) in values.iter().zip(&record.fields) {
+                write(value, TypeOf { schema: &field.schema, namespace, ..of }, out.key(name)?)?;
+            }
+            Ok(())
+        }),
+        (Value::Decimal(digits), Schema::Decimal(schema)) => {
+            decimal(&BigDecimal::new(digits.clone().into(), schema.scale.try_into().unwrap_or(i64::MAX)), out)
+        }
+        _ => scalar(value, out),
+    }
+}
+
+fn scalar(value: &Value, out: &mut JsonWriter) -> Written {
+    let time_of_day = |nanos: i128| match (0..86_400_000 * MILLI).contains(&nanos) {
+        true => Ok::<_, DecodeError>(civil_time(nanos)?.time().to_string()),
+        false => Err(invalid("a time of day is not within one day")),
+    };
+    match value {
+        Value::Null => out.raw("null"),
+        Value::Boolean(value) => out.scalar(value),
+        Value::Int(number) => out.scalar(number),
+        Value::Long(number) => out.scalar(number),
+        Value::Float(number) => out.float(*number),
+        Value::Double(number) => out.float(*number),
+        Value::Bytes(bytes) | Value::Fixed(_, bytes) => out.bytes(bytes),
+        Value::String(text) | Value::Enum(_, text) => out.scalar(text),
+        Value::Uuid(id) => out.scalar(&id.to_string()),
+        Value::BigDecimal(number) => decimal(number, out),
+        Value::Date(days) => out.scalar(&civil_time(i128::from(*days) * 86_400_000 * MILLI)?.date().to_string()),
+        Value::TimeMillis(time) => out.scalar(&time_of_day(i128::from(*time) * MILLI)?),
+        Value::TimeMicros(time) => out.scalar(&time_of_day(i128::from(*time) * MICRO)?),
+        Value::TimestampMillis(time) => out.time(i128::from(*time) * MILLI, "Z"),
+        Value::TimestampMicros(time) => out.time(i128::from(*time) * MICRO, "Z"),
+        Value::TimestampNanos(time) => out.time(i128::from(*time), "Z"),
+        Value::LocalTimestampMillis(time) => out.time(i128::from(*time) * MILLI, ""),
+        Value::LocalTimestampMicros(time) => out.time(i128::from(*time) * MICRO, ""),
+        Value::LocalTimestampNanos(time) => out.time(i128::from(*time), ""),
+        Value::Duration(it) => {
+            let (months, days, millis): (u32, u32, u32) = (it.months().into(), it.days().into(), it.millis().into());
+            out.raw(format_args!("\"P{months}M{days}DT{}.{:03}S\"", millis / 1_000, millis % 1_000))
+        }
+        Value::Union(..) | Value::Array(_) | Value::Map(_) | Value::Record(_) | Value::Decimal(_) => {
+            Err(invalid("a value does not match its schema"))
+        }
+    }
+}
+
+fn decimal(number: &BigDecimal, out: &mut JsonWriter) -> Written {
+    let (digits, scale) = number.as_bigint_and_scale();
+    // A decimal digit takes less than four bits.
+    if digits.bits() > MAX_DECIMAL_DIGITS * 4 || scale.unsigned_abs() > MAX_DECIMAL_DIGITS {
+        return Err(invalid(format!("a decimal has more than {MAX_DECIMAL_DIGITS} digits")));
+    }
+    // Zero with a negative scale would be written with several zeros, which JSON does not allow.
+    if digits.bits() == 0 && scale < 0 { out.raw(0) } else { out.raw(number.to_plain_string()) }
+}

@@ -1,0 +1,87 @@
+//! Chooses the decoder for the codec's `decode` setting, and handles what all formats share.
+
+use encoding_rs::Encoding;
+use serde::de::IgnoredAny;
+use tenure_core::flow::{
+    Spec,
+    spec::{BinaryFormat, KafkaSource},
+};
+
+use super::{
+    Converter,
+    avro::AvroSchemas,
+    json::{DecodeError, JsonWriter},
+    msgpack,
+    protobuf::ProtobufDecoder,
+    split_envelope, xml,
+};
+use crate::compression::max_message_bytes;
+
+/// Maximum number of characters of a library's error, which may quote the message.
+const MAX_ERROR_CHARS: usize = 300;
+
+#[derive(Debug)]
+pub(super) struct JsonConverter {
+    decoder: FormatDecoder,
+    has_envelope: bool,
+    max_json_bytes: usize,
+}
+
+#[derive(Debug)]
+enum FormatDecoder {
+    Avro(AvroSchemas),
+    Msgpack,
+    Protobuf(ProtobufDecoder),
+    Xml,
+}
+
+impl JsonConverter {
+    pub(super) fn new(spec: &Spec, format: &BinaryFormat, descriptors: &[u8]) -> Result<JsonConverter, String> {
+        let decoder = match format {
+            BinaryFormat::Avro => FormatDecoder::Avro(AvroSchemas::new()),
+            BinaryFormat::Msgpack => FormatDecoder::Msgpack,
+            BinaryFormat::Protobuf(wanted) => FormatDecoder::Protobuf(ProtobufDecoder::new(wanted, descriptors)?),
+            BinaryFormat::Xml => FormatDecoder::Xml,
+        };
+        let has_envelope = spec.source.get::<KafkaSource>().is_some_and(KafkaSource::has_envelope);
+        Ok(JsonConverter { decoder, has_envelope, max_json_bytes: max_message_bytes(&spec.codec) as usize })
+    }
+}
+
+impl Converter for JsonConverter {
+    fn convert(&self, message: &[u8], charset: Option<&'static Encoding>) -> Result<String, String> {
+        // Many binary feeds send their confirmations and errors as JSON. No message of these formats starts with a brace.
+        let text = message.starts_with(b"{").then(|| std::str::from_utf8(message).ok()).flatten();
+        if let Some(json) = text.filter(|text| serde_json::from_str::<IgnoredAny>(text).is_ok()) {
+            return Ok(json.trim_end().to_owned());
+        }
+        let envelope = split_envelope(message).filter(|_| self.has_envelope);
+        let (data, mut out) = (envelope.map_or(message, |(_, data)| data), JsonWriter::new(self.max_json_bytes));
+        let (name, result) = match &self.decoder {
+            FormatDecoder::Avro(schemas) => ("Avro", schemas.decode(envelope, &mut out)),
+            FormatDecoder::Msgpack => ("MessagePack", msgpack::decode(data, &mut out)),
+            FormatDecoder::Protobuf(decoder) => ("Protobuf", decoder.decode(data, envelope.is_some(), &mut out)),
+            FormatDecoder::Xml => ("XML", xml::decode(data, charset, &mut out)),
+        };
+        result.map(|()| out.finish()).map_err(|error: DecodeError| {
+            let why = error.to_string();
+            let shown = why.chars().take(MAX_ERROR_CHARS).map(|c| if c.is_control() { ' ' } else { c });
+            format!("cannot decode the message as {name}: {}", String::from_iter(shown))
+        })
+    }
+
+    fn detects_truncation(&self) -> bool {
+        !matches!(self.decoder, FormatDecoder::Protobuf(_))
+    }
+
+    fn missing_schema(&self, message: &[u8]) -> Option<u32> {
+        let FormatDecoder::Avro(schemas) = &self.decoder else { return None };
+        split_envelope(message).map(|(id, _)| id).filter(|id| !schemas.contains(*id))
+    }
+
+    fn add_schema(&self, id: u32, schema: &str, references: &[String]) {
+        if let FormatDecoder::Avro(schemas) = &self.decoder {
+            schemas.add(id, schema, references);
+        }
+    }
+}

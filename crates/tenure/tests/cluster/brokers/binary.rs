@@ -1,0 +1,110 @@
+//! Binary messages from brokers, and topics that use a Schema Registry.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+
+use serde_json::{Value, json};
+use tenure_testbed::upstream::{Upstream, header};
+
+use super::{Topic, reading, succeeds};
+use crate::support::{
+    node::{Node, flow},
+    samples::{AVRO, AVRO_JSON, AVRO_SCHEMAS, PROTOBUF, PROTOBUF_JSON, protobuf, varint},
+};
+
+fn enveloped(id: u8, data: &[u8]) -> Vec<u8> {
+    [&[0, 0, 0, 0, id], data].concat()
+}
+
+fn document(feed: &Topic, source: &Value, ndjson: Value) -> Value {
+    flow(feed.source(source), ndjson, json!({ "raw": "" }))
+}
+
+for_brokers!(the_bytes_codec_stores_each_message_as_one_value: mqtt, nats, kafka);
+
+async fn the_bytes_codec_stores_each_message_as_one_value(feed: &Topic) {
+    let mut document = document(feed, &json!({}), json!({}));
+    document["codec"] = json!({ "bytes": {} });
+    let node = reading(&document).await;
+    feed.publish([&b"\n\0\xff\n"[..], b" \n"]);
+    assert_eq!(node.rows("raw", 2).await, ["CgD/Cg==", "IAo="]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_header_of_a_schema_registry_is_removed_from_json_and_protobuf() {
+    let (feed, envelope) = (Topic::kafka(), json!({ "envelope": "confluent" }));
+    feed.publish([enveloped(10, br#"{"a":1}"#), br#"{"a":2}"#.to_vec()]);
+    let node = reading(&document(&feed, &envelope, json!({}))).await;
+    assert_eq!(node.rows("raw", 2).await, [r#"{"a":1}"#, r#"{"a":2}"#]);
+
+    // The first message of a file has the single index 0, and a message with only default values has no data.
+    node.apply(&document(&feed, &envelope, json!({ "decode": protobuf("shop.Order") }))).await;
+    succeeds(&node, "flow restart f");
+    let with_indexes = |indexes: &[u8], data: &[u8]| enveloped(10, &[indexes, data].concat());
+    feed.publish([with_indexes(&[0], PROTOBUF), with_indexes(&[2, 0], PROTOBUF), with_indexes(&[0], b"")]);
+    feed.publish([with_indexes(&[4, 0, 0], PROTOBUF)]);
+    let rows = node.rows("raw", 5).await;
+    assert_eq!(rows[2..4], [PROTOBUF_JSON; 2]);
+    assert!(rows[4].starts_with(r#"{"seq":0,"#), "{}", rows[4]);
+    let errors = || node.select("error", "tenure_rejected");
+    node.until("a message of the type Order.Line is rejected", async || !errors().is_empty()).await;
+    assert!(errors()[0].contains("the type at [0, 0] in its .proto file, but shop.Order is at [0]"));
+}
+
+/// A registry with the schema 1, which also has the schema 2 while `has_second` is set.
+fn registry(is_up: &Arc<AtomicBool>, has_second: &Arc<AtomicBool>) -> Upstream {
+    let (is_up, has_second) = (Arc::clone(is_up), Arc::clone(has_second));
+    Upstream::start(move |mut client| {
+        let request = client.request();
+        let references = json!([{ "name": "common.Money", "subject": "common/money", "version": 3 }]);
+        let order = json!({ "schema": AVRO_SCHEMAS[0], "references": references });
+        let (status, body) = match request.split([' ', '?']).nth(1).unwrap_or_default() {
+            _ if !is_up.load(Ordering::SeqCst) => ("404 Not Found", json!("a proxy has no route")),
+            _ if header(&request, "authorization") != Some("Basic a2V5OnNlY3JldA==") => ("401 No", json!({})),
+            "/schemas/ids/1" => ("200 OK", order),
+            "/schemas/ids/2" if has_second.load(Ordering::SeqCst) => ("200 OK", order),
+            "/subjects/common%2Fmoney/versions/3" => ("200 OK", json!({ "schema": AVRO_SCHEMAS[1] })),
+            _ => ("404 Not Found", json!({ "error_code": 40403, "message": "Schema not found" })),
+        };
+        client.respond(&format!("{status}\r\nconnection: close"), body.to_string());
+    })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn avro_waits_for_its_registry_and_keeps_the_messages_that_it_cannot_decode() {
+    let (feed, is_up, has_second) = (Topic::kafka(), Arc::default(), Arc::default());
+    let registry = registry(&is_up, &has_second);
+    // The sample ends with its empty array and its absent parent.
+    let start = &AVRO[..AVRO.len() - 2];
+    let huge = enveloped(1, &[start, &varint(1 << 40)].concat());
+    let deep = enveloped(1, &[start, &[0, 2]].concat().repeat(5_000));
+    let messages = [enveloped(1, AVRO), enveloped(2, AVRO), b"\n\xffplain".to_vec(), huge, deep, enveloped(1, AVRO)];
+    feed.publish(&messages);
+
+    let node = Node::limited(&format!("--as={}", 1 << 30)).await;
+    let with = |url: String| {
+        let source = json!({ "registry": { "url": url, "user": "key", "password": { "value": "secret" } } });
+        document(&feed, &source, json!({ "decode": "avro" }))
+    };
+    node.apply(&with(format!("http://{}", tenure_testbed::port::free_address()))).await;
+    assert_eq!(node.reports("cannot get schema 1 from the registry").await["code"], "source_unreachable");
+    node.apply(&with(registry.url("http"))).await;
+    node.reports("it responded with 404").await;
+    assert_eq!(node.select("1", "tenure_rejected").len() + node.select("1", "t").len(), 0);
+
+    is_up.store(true, Ordering::SeqCst);
+    assert_eq!(node.rows("raw", 2).await, [AVRO_JSON; 2]);
+    assert_eq!(
+        node.select("hex(raw)", "tenure_rejected"),
+        Vec::from_iter(messages[1..5].iter().map(hex::encode_upper))
+    );
+    let causes = ["has no schema 2", "does not start with the ID", "allocate", "recursion"];
+    for (error, cause) in node.select("error", "tenure_rejected").iter().zip(causes) {
+        assert!(error.to_lowercase().contains(&cause.to_lowercase()), "{error}");
+    }
+    has_second.store(true, Ordering::SeqCst);
+    succeeds(&node, "flow rejected f --replay --yes");
+    assert_eq!(node.rows("raw", 3).await, [AVRO_JSON; 3]);
+}

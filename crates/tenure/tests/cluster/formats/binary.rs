@@ -1,0 +1,149 @@
+//! Protobuf, MessagePack and XML from their reference encoders, through a running node.
+
+use serde_json::{Value, json};
+use tenure_testbed::upstream::Upstream;
+use tokio_tungstenite::tungstenite::Message;
+
+use super::wire::capped_node;
+use crate::support::{
+    cluster::figure,
+    node::{Node, flow, ingest},
+    samples::{MSGPACK, MSGPACK_JSON, PROTOBUF, PROTOBUF_JSON, XML, XML_JSON, protobuf, varint},
+    websocket::upgrade,
+};
+
+const MIB: usize = 1024 * 1024;
+
+fn document(source: Value, decode: &Value) -> Value {
+    flow(source, json!({ "decode": decode }), json!({ "raw": "" }))
+}
+
+fn hex(bytes: &[u8]) -> String {
+    hex::encode_upper(bytes)
+}
+
+#[tokio::test]
+async fn each_format_gives_the_exact_values_through_every_kind_of_source() {
+    for (decode, message, expected) in [
+        (protobuf("shop.Order"), PROTOBUF, PROTOBUF_JSON),
+        (json!("msgpack"), MSGPACK, MSGPACK_JSON),
+        (json!("xml"), XML, XML_JSON),
+    ] {
+        let socket = Upstream::start(move |mut client| {
+            let request = client.request();
+            let mut socket = upgrade(client, &request, "");
+            drop(socket.send(Message::text(r#"{"subscribed":true}"#)));
+            drop(socket.send(Message::binary(message)));
+            drop(socket.read());
+        });
+        let file = Upstream::start(move |mut client| {
+            client.request();
+            client.respond("200 OK", message);
+        });
+        let stream = Upstream::start(move |mut client| {
+            client.send((message.len() as u32).to_be_bytes()).send(message).wait();
+        });
+        let node = Node::running(&document(json!({ "websocket": { "url": socket.url("ws") } }), &decode)).await;
+        assert_eq!(node.rows("raw", 2).await, [r#"{"subscribed":true}"#, expected]);
+
+        let polled = document(json!({ "http": { "url": file.url("http"), "every": "1h" } }), &decode);
+        let mut framed = document(stream.tcp(), &decode);
+        framed["codec"]["ndjson"]["framing"] = json!({ "length_prefix": { "bytes": 4 } });
+        for (count, document) in (3..).zip([polled, framed]) {
+            node.write("flow.json", document.to_string());
+            let (code, output) = node.cli("try flow.json --records 1 --output json");
+            assert!(code == 0 && output.contains("raw"), "{output}");
+            node.apply(&document).await;
+            assert_eq!(node.rows("raw", count).await[count - 1], expected);
+        }
+        assert_eq!(node.rejected(), [""; 0]);
+    }
+}
+
+#[tokio::test]
+async fn filters_columns_and_positions_apply_to_the_converted_message() {
+    let settings = json!({ "decode": "xml", "each": "/feed/e", "where": { "/@type": "trade" }, "position": "/@n" });
+    let node = Node::running(&flow(ingest(), settings, json!({ "n": "/@n", "venue": "^/feed/@venue" }))).await;
+    for entries in [r#"<e n="1" type="trade"/><e n="2" type="quote"/>"#, r#"<e n="3" type="trade"><![CDATA[<]]></e>"#] {
+        assert_eq!(node.post(format!("<feed venue='A&amp;B'>{entries}</feed>")).await.0, 204);
+    }
+    assert_eq!(node.rows("n || venue", 2).await, ["1A&B", "3A&B"]);
+    node.until("the position is stored", async || node.view().await["position"] == "3").await;
+}
+
+#[tokio::test]
+async fn a_message_of_another_type_is_kept_byte_for_byte_and_can_be_replayed() {
+    let node = Node::running(&document(ingest(), &protobuf("shop.Ordre"))).await;
+    node.reports("has no message shop.Ordre; it has shop.Order").await;
+    node.apply(&document(ingest(), &protobuf("shop.Order.Line"))).await;
+    let only_token = b"\x3a\x03\n\0\xff";
+    for message in [PROTOBUF, only_token] {
+        assert_eq!(node.post(message).await.0, 204);
+    }
+    assert_eq!(node.select("hex(raw)", "tenure_rejected"), [hex(PROTOBUF), hex(only_token)]);
+    assert!(node.select("error", "tenure_rejected")[1].contains("none of the fields of shop.Order.Line"));
+
+    node.apply(&document(ingest(), &protobuf("shop.Order"))).await;
+    let (code, output) = node.cli("flow rejected f --replay --yes");
+    assert_eq!(code, 0, "{output}");
+    assert_eq!(node.rows("raw", 2).await[0], PROTOBUF_JSON);
+    assert_eq!(node.select("error", "tenure_rejected"), [""; 0]);
+}
+
+/// Returns a Protobuf field that contains `content`.
+fn field(number: u8, content: &[u8]) -> Vec<u8> {
+    [&[number << 3 | 2][..], &varint(content.len()), content].concat()
+}
+
+#[tokio::test]
+async fn oversized_and_deeply_nested_messages_are_rejected_under_a_memory_cap() {
+    let nested = |depth, wrap: &dyn Fn(&[u8]) -> Vec<u8>| (0..depth).fold(Vec::new(), |inner, _| wrap(&inner));
+    let in_any = |inner: &[u8]| field(12, &[field(1, b"/shop.Order"), field(2, inner)].concat());
+    let entities = "<!DOCTYPE a [<!ENTITY x SYSTEM 'file:///etc/passwd'>]><a>&x;</a>";
+    let names: String = (0..20_000).map(|number| format!("<a{number}/>")).collect();
+    let cases: [(Value, Vec<(Vec<u8>, &str)>); 3] = [
+        (
+            protobuf("shop.Order"),
+            vec![
+                (nested(2_000, &|inner| field(13, inner)), "recursion limit"),
+                (nested(2_000, &in_any), "levels deep"),
+                (field(14, &vec![1; 14 * MIB]), "tags and values"),
+                (field(8, b"\x10\x01").repeat(3 * MIB), "tags and values"),
+                (b"\x3a\xff\xff\xff\xff\x0f".to_vec(), "buffer underflow"),
+            ],
+        ),
+        (
+            json!("msgpack"),
+            vec![
+                (vec![0x91; MIB], "levels deep"),
+                (b"\xdd\xff\xff\xff\xff".to_vec(), "ends in the middle"),
+                ([&b"\xdd\x00\xe0\x00\x00"[..], &vec![0xc2; 14 * MIB]].concat(), "would have more than"),
+                (vec![0; 17 * MIB], "exceeds"),
+            ],
+        ),
+        (
+            json!("xml"),
+            vec![
+                ("<a>".repeat(MIB).into(), "levels deep"),
+                (entities.into(), "&x; is not supported"),
+                (format!("<a>{names}</a>").into(), "different children"),
+            ],
+        ),
+    ];
+    let (node, mut expected) = (capped_node().await, Vec::new());
+    for (decode, messages) in cases {
+        expected.extend(messages.iter().map(|(_, cause)| *cause));
+        let upstream = Upstream::start(move |mut client| {
+            let request = client.request();
+            let mut socket = upgrade(client, &request, "");
+            messages.iter().for_each(|(message, _)| drop(socket.send(Message::binary(message.clone()))));
+            drop(socket.read());
+        });
+        node.apply(&document(json!({ "websocket": { "url": upstream.url("ws") } }), &decode)).await;
+        node.until("all are rejected", async || node.select("1", "tenure_rejected").len() >= expected.len()).await;
+    }
+    for (error, cause) in node.select("error", "tenure_rejected").iter().zip(&expected) {
+        assert!(error.contains(cause), "{cause}: {error}");
+    }
+    figure(format!("{} hostile messages rejected with a peak of {} MiB", expected.len(), node.peak_memory()));
+}

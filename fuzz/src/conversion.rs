@@ -1,0 +1,57 @@
+//! The binary formats: any message becomes valid JSON, or is rejected with a short and printable error.
+
+use std::sync::LazyLock;
+
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+use tenure_codec::conversion::{Converter, converter};
+use tenure_core::flow::Document;
+
+macro_rules! sample {
+    ($name:literal) => {
+        &include_bytes!(concat!("../../crates/tenure/tests/samples/", $name))[..]
+    };
+}
+
+fn converter_for(decode: Value) -> Box<dyn Converter> {
+    let mut kafka = json!({ "brokers": "h:1", "topic": "t", "envelope": "confluent" });
+    if decode == "avro" {
+        kafka["registry"] = json!({ "url": "http://h" });
+    }
+    let codec = json!({ "ndjson": { "decode": decode } });
+    let flow = json!({ "id": "a", "source": { "kafka": kafka }, "codec": codec, "sink": { "stdout": {} } });
+    let spec = serde_json::from_value::<Document>(flow).expect("a document").check().expect("a valid document");
+    let converter = converter(&spec, sample!("order.desc")).expect("valid descriptors");
+    let [schema, reference] = [sample!("order.avsc"), sample!("money.avsc")].map(String::from_utf8_lossy);
+    converter.add_schema(1, &schema, &[reference.into()]);
+    converter
+}
+
+fn check(converter: &dyn Converter, message: &[u8]) {
+    match converter.convert(message, None) {
+        Ok(json) => assert!(serde_json::from_str::<IgnoredAny>(&json).is_ok(), "{json}"),
+        Err(error) => assert!(error.len() < 2048 && !error.contains(char::is_control), "{error:?}"),
+    }
+}
+
+macro_rules! format_targets {
+    ($($target:ident, $seeds:ident: $decode:expr, $seed:expr;)*) => {$(
+        pub(crate) fn $target(data: &[u8]) {
+            static CONVERTER: LazyLock<Box<dyn Converter>> = LazyLock::new(|| converter_for($decode));
+            check(&**CONVERTER, data);
+        }
+
+        pub(crate) fn $seeds() -> Vec<Vec<u8>> {
+            assert!(converter_for($decode).convert(&$seed, None).is_ok(), "the seed is valid");
+            vec![$seed.to_vec()]
+        }
+    )*};
+}
+
+format_targets! {
+    avro, avro_seeds: json!("avro"), [b"\0\0\0\0\x01", sample!("order.avro")].concat();
+    msgpack, msgpack_seeds: json!("msgpack"), sample!("order.msgpack");
+    protobuf, protobuf_seeds:
+        json!({ "protobuf": { "descriptors": "order.desc", "message": "shop.Order" } }), sample!("order.pb");
+    xml, xml_seeds: json!("xml"), sample!("order.xml");
+}
