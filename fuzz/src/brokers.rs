@@ -2,9 +2,20 @@
 
 use std::{fmt::Debug, io::Write};
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
+use kafka_protocol::{
+    messages::{
+        ApiVersionsResponse, FetchResponse, ListOffsetsResponse, MetadataResponse, OffsetForLeaderEpochResponse,
+        SaslAuthenticateResponse, SaslHandshakeResponse,
+    },
+    protocol::{Decodable, HeaderVersion},
+};
 use tenure_core::flow::spec::MqttVersion;
-use tenure_sources::{kafka::batches::FetchedBatches, mqtt::packets::MqttCodec, nats::frames::NatsDecoder};
+use tenure_sources::{
+    kafka::{batches::FetchedBatches, responses},
+    mqtt::packets::MqttCodec,
+    nats::frames::NatsDecoder,
+};
 
 use crate::draw::Draw;
 
@@ -70,9 +81,11 @@ fn old_kafka_batch(body: &[u8]) -> Vec<u8> {
 
 /// Returns the number of committed messages, or `None` after an error.
 fn kafka_messages(bytes: Vec<u8>) -> Option<usize> {
+    let size = bytes.len();
     let (mut batches, mut count) = (FetchedBatches::new(0, bytes.into(), [(0, 0)].into()).ok()?, 0);
     while batches.next_batch(MAX_BUFFERED_BYTES).ok()? {
-        while batches.next_record().ok()?.is_some() {
+        while let Some(record) = batches.next_record().ok()? {
+            assert!(record.headers().count() <= MAX_BUFFERED_BYTES.max(size));
             count += 1;
         }
     }
@@ -96,6 +109,50 @@ pub(crate) fn kafka_seeds() -> Vec<Vec<u8>> {
     let snappy = [&b"\x0e\x34"[..], record].concat();
     let seeds = vec![body(0, record), body(1, &gzip.finish().expect("memory")), body(2, &snappy), body(4, &zstd)];
     assert!(seeds.iter().all(|seed| kafka_messages(kafka_batch(seed)) == Some(1)), "the seeds are valid");
+    seeds
+}
+
+/// The first byte chooses the request, and the second its version. The fuzzer limits the size of each allocation.
+pub(crate) fn kafka_responses(data: &[u8]) {
+    is_kafka_response(data);
+}
+
+fn is_kafka_response(data: &[u8]) -> bool {
+    fn decodes<R: Decodable + HeaderVersion>(body: &[u8], version: i16) -> bool {
+        let decode = |correlation_id: i32| {
+            let bytes = Bytes::from([&[0, 0, 0, 7], body].concat());
+            responses::decode::<R>(bytes, version, correlation_id).is_ok()
+        };
+        assert!(!decode(8), "a response belongs to one request");
+        decode(7)
+    }
+    let [request, version, body @ ..] = data else { return false };
+    let decoders = [
+        decodes::<ApiVersionsResponse>,
+        decodes::<FetchResponse>,
+        decodes::<ListOffsetsResponse>,
+        decodes::<MetadataResponse>,
+        decodes::<OffsetForLeaderEpochResponse>,
+        decodes::<SaslAuthenticateResponse>,
+        decodes::<SaslHandshakeResponse>,
+    ];
+    decoders[usize::from(*request) % decoders.len()](body, (version % 14).into())
+}
+
+pub(crate) fn kafka_response_seeds() -> Vec<Vec<u8>> {
+    // Zeros are a response without errors or elements. In the newer versions, 1 is the length of an empty array.
+    let seeds = vec![
+        [&[0, 0][..], &[0; 6]].concat(),
+        [&[1, 4][..], b"\0\0\0\0\0\0\0\x01\0\x01t\0\0\0\x01", &[0; 30]].concat(),
+        [&[1, 13][..], &[0; 11], &[2], &[7; 16], &[2], &[0; 30], &[1, 0, 0, 0, 0, 1, 0, 0, 0]].concat(),
+        [&[2, 2][..], &[0; 8]].concat(),
+        [&[3, 4][..], &[0; 18]].concat(),
+        [&[3, 12][..], &[0; 5], &[1, 0, 0, 0, 0, 0, 1, 0]].concat(),
+        [&[4, 3][..], &[0; 8]].concat(),
+        [&[5, 1][..], &[0; 16]].concat(),
+        [&[6, 1][..], &[0; 6]].concat(),
+    ];
+    assert_eq!(seeds.iter().position(|seed| !is_kafka_response(seed)), None, "the seeds are valid");
     seeds
 }
 

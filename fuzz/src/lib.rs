@@ -109,6 +109,7 @@ targets! {
     "an MQTT broker's bytes, in any chunks": brokers::mqtt_packets, mqtt_seeds;
     "a NATS server's bytes, in any chunks": brokers::nats_frames, nats_seeds;
     "the record batches of a Kafka partition": brokers::kafka_batches, kafka_seeds;
+    "a Kafka broker's responses": brokers::kafka_responses, kafka_response_seeds;
     "rows for PostgreSQL": postgres::postgres_row, row_seeds;
     "times for PostgreSQL": postgres::postgres_time, time_seeds;
     "a PostgreSQL connection string": postgres::postgres_address, address_seeds;

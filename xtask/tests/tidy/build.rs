@@ -36,6 +36,7 @@ fn the_default_build_has_no_heavy_optional_library() {
         "aws-",
         "apache-avro ",
         "prost",
+        "kafka-protocol ",
         "krafka ",
         "rumqttc ",
         "watermelon",

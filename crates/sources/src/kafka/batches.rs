@@ -3,14 +3,11 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use krafka::{
-    __private::protocol::{Record, RecordBatchHeader},
-    ProtocolErrorKind, TimestampType,
-};
 
 use super::{
     decompress::decompress,
     legacy::{self, LegacyBatch},
+    records::{BatchHeader, KafkaRecord},
 };
 
 /// The number of bytes at the start of a batch that its checksum does not cover.
@@ -19,14 +16,6 @@ const UNCHECKED_BYTES: usize = 21;
 const ABORT_MARKER: &[u8] = &[0, 0];
 /// Kafka's value for an unknown leader epoch.
 const NO_EPOCH: i32 = -1;
-
-/// A committed message.
-pub struct KafkaRecord {
-    pub(super) offset: i64,
-    /// The timestamp in milliseconds since 1970, or -1 if the message has none.
-    pub(super) unix_millis: i64,
-    pub(super) fields: Record,
-}
 
 /// The complete batches that one fetch has returned for a partition. They may start before the requested offset.
 pub struct FetchedBatches {
@@ -42,8 +31,8 @@ pub struct FetchedBatches {
     upcoming_aborts: BTreeSet<(i64, i64)>,
     /// The producers whose current transaction was aborted.
     aborted_producers: BTreeSet<i64>,
-    /// The current batch and its remaining messages. The header's `records_count` counts those messages.
-    current: Option<(RecordBatchHeader, Bytes)>,
+    /// The current batch and its remaining messages. The header's `count` counts those messages.
+    current: Option<(BatchHeader, Bytes)>,
     /// Takes the place of `current` if the batch is in an old format.
     legacy: Option<LegacyBatch>,
 }
@@ -89,20 +78,11 @@ impl FetchedBatches {
         if let Some(batch) = &mut self.legacy {
             return Ok(batch.next_record());
         }
-        let Some((header, records)) = self.current.as_mut().filter(|it| it.0.records_count > 0) else {
+        let Some((header, records)) = self.current.as_mut().filter(|it| it.0.count > 0) else {
             return Ok(None);
         };
-        header.records_count -= 1;
-        let fields = Record::decode(records).map_err(|error| unreadable(self.partition, header, &error.to_string()))?;
-        let unix_millis = match header.attributes.timestamp_type {
-            TimestampType::LogAppendTime => header.max_timestamp,
-            _ => header.base_timestamp.saturating_add(fields.timestamp_delta),
-        };
-        Ok(Some(KafkaRecord {
-            offset: header.base_offset.saturating_add(fields.offset_delta.into()),
-            unix_millis,
-            fields,
-        }))
+        header.count -= 1;
+        header.take_record(records).map(Some).ok_or_else(|| unreadable(self.partition, header, "a message is invalid"))
     }
 
     /// Makes the next batch the current one. Returns false if there is none.
@@ -121,31 +101,28 @@ impl FetchedBatches {
             self.epoch_and_last = (NO_EPOCH, last);
             return Ok(true);
         }
-        let Ok(header) = RecordBatchHeader::peek(&self.rest) else { return Ok(false) };
-        self.epoch_and_last = (header.partition_leader_epoch, header.last_offset());
-        while self.upcoming_aborts.first().is_some_and(|(first, _)| *first <= header.last_offset()) {
+        let Some(header) = BatchHeader::read(&self.rest)? else { return Ok(false) };
+        self.epoch_and_last = (header.leader_epoch, header.last_offset);
+        while self.upcoming_aborts.first().is_some_and(|(first, _)| *first <= header.last_offset) {
             self.aborted_producers.extend(self.upcoming_aborts.pop_first().map(|(_, producer)| producer));
         }
-        let (batch, attributes, producer) =
-            (self.rest.split_to(header.total_size()), header.attributes, header.producer_id);
-        if crc32c::crc32c(&batch[UNCHECKED_BYTES..]) != header.crc {
-            return Err(unreadable(self.partition, &header, "its checksum is wrong"));
+        let (batch, is_control, producer) = (self.rest.split_to(header.size), header.is_control(), header.producer);
+        let problem = |why: &str| unreadable(self.partition, &header, why);
+        if crc32c::crc32c(&batch[UNCHECKED_BYTES..]) != header.checksum {
+            return Err(problem("its checksum is wrong"));
         }
-        if !attributes.is_control_batch && attributes.is_transactional && self.aborted_producers.contains(&producer) {
+        if !is_control && header.is_transactional() && self.aborted_producers.contains(&producer) {
             return Ok(true);
         }
         // Compaction can leave a batch that names a compression, but has no data.
-        if header.records_count == 0 {
+        if header.count == 0 {
             return Ok(true);
         }
-        let records = decompress(attributes.compression, batch.slice(RecordBatchHeader::SIZE..), max_bytes)
-            .map_err(|why| unreadable(self.partition, &header, &why))?;
+        let records = decompress(header.compression().map_err(problem)?, batch.slice(BatchHeader::BYTES..), max_bytes)
+            .map_err(|why| problem(&why))?;
         self.current = Some((header, records));
-        if attributes.is_control_batch {
-            if self
-                .next_record()?
-                .and_then(|marker| marker.fields.key)
-                .is_some_and(|key| key.get(2..4) == Some(ABORT_MARKER))
+        if is_control {
+            if self.next_record()?.and_then(|marker| marker.key).is_some_and(|key| key.get(2..4) == Some(ABORT_MARKER))
             {
                 self.aborted_producers.remove(&producer);
             }
@@ -160,14 +137,10 @@ fn extent(bytes: &[u8]) -> Result<Option<(usize, i64)>, String> {
     if legacy::may_start(bytes) {
         return legacy::extent(bytes);
     }
-    match RecordBatchHeader::peek(bytes) {
-        Ok(header) => Ok(Some((header.total_size(), header.last_offset()))),
-        Err(error) if error.protocol_error_kind() == Some(ProtocolErrorKind::TruncatedFrame) => Ok(None),
-        Err(error) => Err(error.to_string()),
-    }
+    Ok(BatchHeader::read(bytes)?.map(|header| (header.size, header.last_offset)))
 }
 
-fn unreadable(partition: i32, header: &RecordBatchHeader, why: &str) -> String {
-    let (first, last) = (header.base_offset, header.last_offset());
+fn unreadable(partition: i32, header: &BatchHeader, why: &str) -> String {
+    let (first, last) = (header.first_offset, header.last_offset);
     format!("the batch with the offsets {first} to {last} of partition {partition} is unreadable: {why}")
 }

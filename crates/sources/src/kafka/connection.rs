@@ -1,23 +1,16 @@
-//! Logs in to one Kafka broker, and sends it one request at a time.
+//! Connects to one Kafka broker, and sends it one request at a time.
 
 use std::{future::poll_fn, ops::RangeInclusive, time::Duration};
 
-use bytes::{Buf, Bytes, BytesMut};
-use krafka::__private::{
-    protocol::{
-        ApiKey, ApiVersionRange, ApiVersionsResponse, RequestHeader, ResponseHeader, SaslAuthenticateRequest,
-        SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse, VersionedDecode, VersionedEncode,
-    },
-    scram::{ScramClient, ScramMechanism},
+use bytes::{Buf, Bytes};
+use kafka_protocol::{
+    messages::{ApiKey, ApiVersionsRequest, RequestHeader, api_versions_response::ApiVersion},
+    protocol::{Encodable, StrBytes},
 };
-use tenure_core::flow::{
-    Reason,
-    reason::Code,
-    spec::{KafkaSasl, KafkaSource, SaslMechanism},
-};
+use tenure_core::flow::{Reason, reason::Code, spec::KafkaSource};
 use tokio::time::timeout;
 
-use super::MAX_BATCH_FACTOR;
+use super::{MAX_BATCH_FACTOR, login::log_in, requests::Request, responses};
 use crate::{
     broker::{BrokerOpening, failed},
     broker_socket::BrokerSocket,
@@ -30,8 +23,8 @@ const LENGTH_BYTES: usize = 4;
 
 pub(super) struct KafkaConnection {
     socket: BrokerSocket,
-    client_id: String,
-    versions: Vec<ApiVersionRange>,
+    client_id: StrBytes,
+    versions: Vec<ApiVersion>,
     correlation_id: i32,
     max_response_bytes: usize,
 }
@@ -45,17 +38,16 @@ impl KafkaConnection {
         }
         let mut connection = KafkaConnection {
             socket,
-            client_id: format!("tenure-{}", opening.spec.id),
+            client_id: format!("tenure-{}", opening.spec.id).into(),
             versions: Vec::new(),
             correlation_id: 0,
             max_response_bytes: opening.max_message_bytes() * MAX_BATCH_FACTOR,
         };
         let need = if source.tls { "a client certificate (`tls_cert`)" } else { "`tls`" };
-        let mut response = connection.exchange(ApiKey::ApiVersions, 0, &[]).await.map_err(|it| may_need(need, it))?;
-        connection.versions =
-            ApiVersionsResponse::decode_v0(&mut response).map_err(|it| connection.invalid(it))?.api_keys;
+        let response = connection.exchange(0, &ApiVersionsRequest::default()).await;
+        connection.versions = response.map_err(|it| may_need(need, it))?.api_keys;
         if let Some(sasl) = &source.sasl {
-            connection.log_in(sasl, opening.secrets.value(&sasl.password)?).await?;
+            log_in(&mut connection, sasl, opening.secrets.value(&sasl.password)?).await?;
         }
         Ok(connection)
     }
@@ -68,60 +60,62 @@ impl KafkaConnection {
         failed(format!("{} sent an invalid Kafka response: {:.300}", self.address(), error.to_string()))
     }
 
-    /// Returns the highest of `versions` that the broker supports.
-    pub(super) fn version(&self, api: ApiKey, versions: RangeInclusive<i16>) -> Option<i16> {
-        let supported = self.versions.iter().find(|range| range.api_key == api)?;
+    /// Returns the highest of `versions` that the broker supports for the request `R`.
+    pub(super) fn version<R: Request>(&self, versions: RangeInclusive<i16>) -> Option<i16> {
+        let supported = self.versions.iter().find(|range| range.api_key == R::KEY as i16)?;
         versions.rev().find(|version| (supported.min_version..=supported.max_version).contains(version))
     }
 
     /// Sends a request in the highest of `versions` that the broker supports.
-    pub(super) async fn call<R: VersionedDecode>(
+    pub(super) async fn call<R: Request>(
         &mut self,
-        api: ApiKey,
         versions: RangeInclusive<i16>,
-        request: &impl VersionedEncode,
-    ) -> Result<R, Reason> {
-        let version = self.version(api, versions).ok_or_else(|| {
+        request: &R,
+    ) -> Result<R::Response, Reason> {
+        let version = self.version::<R>(versions).ok_or_else(|| {
             failed(format!(
-                "{} supports no usable version of the {api:?} request; Tenure needs Kafka 1.0 or later",
-                self.address()
+                "{} supports no usable version of the {:?} request; Tenure needs Kafka 1.0 or later",
+                self.address(),
+                R::KEY
             ))
         })?;
-        let mut body = BytesMut::new();
-        request.encode_versioned(version, &mut body).map_err(unencodable)?;
-        R::decode_versioned(version, &mut self.exchange(api, version, &body).await?)
-            .map_err(|error| self.invalid(error))
+        self.exchange(version, request).await
     }
 
-    async fn exchange(&mut self, api: ApiKey, version: i16, body: &[u8]) -> Result<Bytes, Reason> {
+    async fn exchange<R: Request>(&mut self, version: i16, request: &R) -> Result<R::Response, Reason> {
         self.correlation_id = self.correlation_id.checked_add(1).unwrap_or(0);
-        let mut head = Vec::new();
-        RequestHeader::new(api, version, self.correlation_id)
-            .with_client_id(&self.client_id)
-            .encode(&mut head)
-            .map_err(unencodable)?;
-        self.socket.send(&[&((head.len() + body.len()) as u32).to_be_bytes(), &head[..], body].concat());
+        let header = RequestHeader::default()
+            .with_request_api_key(R::KEY as i16)
+            .with_request_api_version(version)
+            .with_correlation_id(self.correlation_id)
+            .with_client_id(Some(self.client_id.clone()));
+        let mut bytes = Vec::new();
+        let encoded = header.encode(&mut bytes, R::header_version(version));
+        encoded
+            .and_then(|()| request.encode(&mut bytes, version))
+            .map_err(|error| failed(format!("cannot encode a Kafka request: {error}")))?;
+        self.socket.send(&(bytes.len() as u32).to_be_bytes());
+        self.socket.send(&bytes);
+        let response = self.receive(R::KEY == ApiKey::Fetch).await?;
+        responses::decode(response, version, self.correlation_id).map_err(|problem| self.invalid(problem))
+    }
 
+    async fn receive(&mut self, has_batches: bool) -> Result<Bytes, Reason> {
         self.fill(LENGTH_BYTES).await?;
         let length = self.socket.input.get_u32() as usize;
         if length > self.max_response_bytes {
-            let remedy = if api == ApiKey::Fetch {
-                "; if the topic has such large batches, raise the codec's `max_line`"
-            } else {
-                ""
-            };
+            let remedy =
+                if has_batches { "; if the topic has such large batches, raise the codec's `max_line`" } else { "" };
             return Err(
                 self.invalid(format!("it has {length} bytes, and the limit is {}{remedy}", self.max_response_bytes))
             );
         }
         self.socket.input.reserve(length.saturating_sub(self.socket.input.len()));
         self.fill(length).await?;
-        let mut response = std::mem::take(&mut self.socket.input).freeze();
-        let is_alone = response.len() == length;
-        match ResponseHeader::decode(&mut response, api, version) {
-            Ok(header) if is_alone && header.correlation_id == self.correlation_id => Ok(response),
-            _ => Err(self.invalid("it does not belong to the request")),
+        if self.socket.input.len() > length {
+            return Err(self.invalid("it does not belong to the request"));
         }
+        Ok(std::mem::take(&mut self.socket.input).freeze())
     }
 
     async fn fill(&mut self, bytes: usize) -> Result<(), Reason> {
@@ -133,48 +127,9 @@ impl KafkaConnection {
         }
         Ok(())
     }
-
-    async fn log_in(&mut self, sasl: &KafkaSasl, password: &str) -> Result<(), Reason> {
-        let scram = match sasl.mechanism {
-            SaslMechanism::Plain => None,
-            SaslMechanism::ScramSha256 => Some(ScramMechanism::Sha256),
-            SaslMechanism::ScramSha512 => Some(ScramMechanism::Sha512),
-        };
-        let name = scram.map_or("PLAIN", |scram| scram.mechanism_name());
-        let response: SaslHandshakeResponse =
-            self.call(ApiKey::SaslHandshake, 1..=1, &SaslHandshakeRequest::new(name)).await?;
-        if !response.error_code.is_ok() {
-            return Err(self.refused(format!("it does not offer {name}, but only {:?}", response.enabled_mechanisms)));
-        }
-        let Some(scram) = scram else {
-            return self.authenticate(format!("\0{}\0{password}", sasl.user).into()).await.map(drop);
-        };
-        let mut client = ScramClient::new(&sasl.user, password, scram);
-        let challenge = self.authenticate(client.client_first_message()).await?;
-        let proof = client.process_server_first(&challenge).await.map_err(|error| self.refused(error))?;
-        client.verify_server_final(&self.authenticate(proof).await?).map_err(|error| self.refused(error))
-    }
-
-    async fn authenticate(&mut self, message: Vec<u8>) -> Result<Vec<u8>, Reason> {
-        let response: SaslAuthenticateResponse =
-            self.call(ApiKey::SaslAuthenticate, 0..=1, &SaslAuthenticateRequest::new(message)).await?;
-        if response.error_code.is_ok() {
-            return Ok(response.auth_bytes);
-        }
-        Err(self.refused(response.error_message.unwrap_or_else(|| format!("{:?}", response.error_code))))
-    }
-
-    fn refused(&self, why: impl ToString) -> Reason {
-        let (address, why) = (self.address(), why.to_string());
-        failed(format!("the login at {address} failed: {why:.300}; check the user, password and mechanism in `sasl`"))
-    }
 }
 
 /// Adds a hint to the error of a broker that closes the connection instead of naming what it requires.
 pub(super) fn may_need(setting: &str, reason: Reason) -> Reason {
     Reason::new(reason.code, format!("{}; check whether the broker requires {setting}", reason.detail))
-}
-
-fn unencodable(error: krafka::KrafkaError) -> Reason {
-    failed(format!("cannot encode a Kafka request: {error}"))
 }

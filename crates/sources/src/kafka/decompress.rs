@@ -1,16 +1,31 @@
-//! Decompresses the messages of a Kafka batch. `krafka` does this only together with decoding all of them, which can
-//! take 32 times as much memory.
+//! Decompresses the messages of a Kafka batch, up to a limit.
 
 use std::io::Read;
 
 use bytes::Bytes;
-use krafka::Compression as BatchCompression;
 use tenure_codec::compression::decompress_message;
 use tenure_core::flow::spec::Compression;
 
 /// Java clients write this header, two version numbers, and then Snappy blocks that each start with their length.
 const XERIAL_MAGIC: &[u8] = b"\x82SNAPPY\0";
 const XERIAL_HEADER_BYTES: usize = 16;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum BatchCompression {
+    None,
+    Gzip,
+    Snappy,
+    Lz4,
+    Zstd,
+}
+
+impl BatchCompression {
+    /// Reads the low three bits of a batch's attributes.
+    pub(super) fn of(attributes: u8) -> Result<BatchCompression, &'static str> {
+        use BatchCompression::{Gzip, Lz4, None, Snappy, Zstd};
+        [None, Gzip, Snappy, Lz4, Zstd].get(usize::from(attributes & 7)).copied().ok_or("it has an unknown compression")
+    }
+}
 
 /// Returns the decompressed bytes, or an error if they are invalid or longer than `limit`.
 pub(super) fn decompress(format: BatchCompression, bytes: Bytes, limit: usize) -> Result<Bytes, String> {
@@ -20,7 +35,6 @@ pub(super) fn decompress(format: BatchCompression, bytes: Bytes, limit: usize) -
         BatchCompression::Zstd => message(Compression::Zstd, &bytes, limit),
         BatchCompression::Lz4 => lz4(&bytes, limit),
         BatchCompression::Snappy => snappy(&bytes, limit),
-        other => return Err(format!("the compression {other:?} is not supported")),
     };
     out.map(Bytes::from).map_err(|why| format!("{why}; if it is too large, raise the codec's `max_line`"))
 }

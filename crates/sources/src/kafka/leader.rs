@@ -2,19 +2,21 @@
 
 use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
-use krafka::{
-    __private::protocol::{
-        ApiKey, FetchPartitionRequest, FetchRequest, FetchResponse, FetchTopicRequest, ListOffsetsRequest,
-        ListOffsetsRequestPartition, ListOffsetsRequestTopic, ListOffsetsResponse, MetadataTopicResponse,
-        OffsetForLeaderEpochPartition, OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse,
-        OffsetForLeaderEpochTopic,
+use kafka_protocol::{
+    ResponseError,
+    messages::{
+        BrokerId, FetchRequest, ListOffsetsRequest, OffsetForLeaderEpochRequest, TopicName,
+        fetch_request::{FetchPartition, FetchTopic},
+        list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic},
+        metadata_response::MetadataResponseTopic,
+        offset_for_leader_epoch_request::{OffsetForLeaderPartition, OffsetForLeaderTopic},
     },
-    error::ErrorCode,
 };
 use tenure_core::flow::{
     Reason,
     broker::kafka::{EpochEnd, LeaderEpochs, TopicPosition},
 };
+use uuid::Uuid;
 
 use super::{
     batches::FetchedBatches,
@@ -27,7 +29,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest pause that a broker's quota can impose between two fetches.
 const MAX_THROTTLE_DELAY: Duration = Duration::from_secs(60);
 /// The replica ID of a client that is not a broker.
-const CONSUMER: i32 = -1;
+const CONSUMER: BrokerId = BrokerId(-1);
 const READ_UNCOMMITTED: i8 = 0;
 const READ_COMMITTED: i8 = 1;
 /// The versions of `OffsetForLeaderEpoch` that a consumer may send. They exist from Kafka 2.3.
@@ -36,16 +38,16 @@ const EPOCH_VERSIONS: RangeInclusive<i16> = 3..=4;
 /// The facts about a topic whose change requires new connections.
 #[derive(Clone, PartialEq)]
 pub(super) struct TopicShape {
-    name: String,
-    pub(super) id: Option<[u8; 16]>,
+    name: TopicName,
+    pub(super) id: Option<Uuid>,
     partitions: usize,
 }
 
 impl TopicShape {
-    pub(super) fn of(name: &str, topic: &MetadataTopicResponse) -> TopicShape {
+    pub(super) fn of(name: &str, topic: &MetadataResponseTopic) -> TopicShape {
         TopicShape {
-            name: name.to_owned(),
-            id: topic.topic_id.filter(|id| *id != [0; 16]),
+            name: TopicName(name.to_owned().into()),
+            id: Some(topic.topic_id).filter(|id| !id.is_nil()),
             partitions: topic.partitions.len(),
         }
     }
@@ -105,18 +107,16 @@ impl PartitionLeader {
             LogEnd::Committed => (-1, READ_COMMITTED),
             LogEnd::Written => (-1, READ_UNCOMMITTED),
         };
-        let wanted = |it: &LedPartition| ListOffsetsRequestPartition {
-            partition_index: it.number,
-            current_leader_epoch: it.epoch,
-            timestamp,
+        let wanted = |it: &LedPartition| {
+            let partition = ListOffsetsPartition::default().with_partition_index(it.number);
+            partition.with_current_leader_epoch(it.epoch).with_timestamp(timestamp)
         };
-        let topic = ListOffsetsRequestTopic {
-            name: self.topic.name.clone(),
-            partitions: self.partitions.iter().map(wanted).collect(),
-        };
+        let partitions = self.partitions.iter().map(wanted).collect();
         let request =
-            ListOffsetsRequest { replica_id: CONSUMER, isolation_level, topics: vec![topic], timeout_ms: None };
-        let response: ListOffsetsResponse = self.connection.call(ApiKey::ListOffsets, 2..=7, &request).await?;
+            ListOffsetsRequest::default().with_replica_id(CONSUMER).with_isolation_level(isolation_level).with_topics(
+                vec![ListOffsetsTopic::default().with_name(self.topic.name.clone()).with_partitions(partitions)],
+            );
+        let response = self.connection.call(2..=7, &request).await?;
         let found: BTreeMap<_, _> =
             response.topics.iter().flat_map(|it| &it.partitions).map(|it| (it.partition_index, it)).collect();
         let offset = |partition: &LedPartition| {
@@ -134,30 +134,32 @@ impl PartitionLeader {
         position: Option<&TopicPosition>,
     ) -> Result<BTreeMap<i32, LeaderEpochs>, Reason> {
         let (mut epochs, mut wanted) = (BTreeMap::new(), Vec::new());
-        if self.connection.version(ApiKey::OffsetForLeaderEpoch, EPOCH_VERSIONS).is_none() {
+        if self.connection.version::<OffsetForLeaderEpochRequest>(EPOCH_VERSIONS).is_none() {
             return Ok(epochs);
         }
         for &LedPartition { number: partition, epoch: current, .. } in self.partitions.iter().filter(|it| it.epoch >= 0)
         {
             epochs.insert(partition, LeaderEpochs { current, checked: None });
             if let Some(leader_epoch) = position.and_then(|it| it.epoch_to_check(partition, current)) {
-                wanted.push(OffsetForLeaderEpochPartition { partition, current_leader_epoch: current, leader_epoch });
+                let request = OffsetForLeaderPartition::default().with_partition(partition);
+                wanted.push(request.with_current_leader_epoch(current).with_leader_epoch(leader_epoch));
             }
         }
         if wanted.is_empty() {
             return Ok(epochs);
         }
-        let topic = OffsetForLeaderEpochTopic { topic: self.topic.name.clone(), partitions: wanted };
-        let request = OffsetForLeaderEpochRequest { replica_id: CONSUMER, topics: vec![topic] };
-        let response: OffsetForLeaderEpochResponse =
-            self.connection.call(ApiKey::OffsetForLeaderEpoch, EPOCH_VERSIONS, &request).await?;
+        let topic = OffsetForLeaderTopic::default().with_topic(self.topic.name.clone()).with_partitions(wanted);
+        let request = OffsetForLeaderEpochRequest::default().with_replica_id(CONSUMER).with_topics(vec![topic]);
+        let response = self.connection.call(EPOCH_VERSIONS, &request).await?;
         for found in response.topics.iter().flat_map(|it| &it.partitions) {
-            match found.error_code {
+            match ResponseError::try_from_code(found.error_code) {
                 // A service may list the request without offering it to consumers.
-                ErrorCode::UnsupportedVersion
-                | ErrorCode::UnsupportedForMessageFormat
-                | ErrorCode::ClusterAuthorizationFailed => continue,
-                code => check(code, &self.topic.name, &self.connection)?,
+                Some(
+                    ResponseError::UnsupportedVersion
+                    | ResponseError::UnsupportedForMessageFormat
+                    | ResponseError::ClusterAuthorizationFailed,
+                ) => continue,
+                _ => check(found.error_code, &self.topic.name, &self.connection)?,
             }
             // Both values are -1 if the log has no epochs, as in the old message formats.
             if let Some(leader) = epochs.get_mut(&found.partition)
@@ -183,24 +185,25 @@ impl PartitionLeader {
         }
         // From version 13, a fetch names the topic by its ID, so it cannot read a recreated topic.
         let (request, newest) = (self.fetch_request(max_bytes), if self.topic.id.is_some() { 13 } else { 12 });
-        let response: FetchResponse = self.connection.call(ApiKey::Fetch, 4..=newest, &request).await?;
+        let response = self.connection.call(4..=newest, &request).await?;
         check(response.error_code, &self.topic.name, &self.connection)?;
         self.throttle = Duration::from_millis(response.throttle_time_ms.max(0) as u64).min(MAX_THROTTLE_DELAY);
         let mut found: BTreeMap<_, _> =
-            response.responses.into_iter().flat_map(|it| it.partitions).map(|it| (it.partition, it)).collect();
+            response.responses.into_iter().flat_map(|it| it.partitions).map(|it| (it.partition_index, it)).collect();
         let (mut update, mut served) = (LeaderUpdate::default(), 0);
         for (index, partition) in self.partitions.iter_mut().enumerate() {
             let Some(data) = found.remove(&partition.number) else { continue };
             if let Err(reason) = check(data.error_code, &self.topic.name, &self.connection) {
-                update.change = Some(match data.error_code {
-                    ErrorCode::OffsetOutOfRange => TopicChange::OutOfRange(partition.number),
-                    code if code.is_retriable() => TopicChange::Leader(reason),
+                update.change = Some(match ResponseError::try_from_code(data.error_code) {
+                    Some(ResponseError::OffsetOutOfRange) => TopicChange::OutOfRange(partition.number),
+                    Some(error) if error.is_retriable() => TopicChange::Leader(reason),
                     _ => return Err(reason),
                 });
                 continue;
             }
             update.ends.push((partition.number, data.high_watermark));
-            let aborted = data.aborted_transactions.iter().map(|it| (it.first_offset, it.producer_id)).collect();
+            let aborted =
+                data.aborted_transactions.iter().flatten().map(|it| (it.first_offset, it.producer_id.0)).collect();
             let batches = FetchedBatches::new(partition.number, data.records.unwrap_or_default(), aborted);
             let batches = batches.map_err(|error| self.connection.invalid(error))?;
             if batches.end > partition.next {
@@ -216,17 +219,16 @@ impl PartitionLeader {
 
     fn fetch_request(&self, max_bytes: i32) -> FetchRequest {
         let partitions = self.partitions.iter().map(|partition| {
-            let mut wanted = FetchPartitionRequest::default();
-            (wanted.partition, wanted.current_leader_epoch) = (partition.number, partition.epoch);
-            (wanted.fetch_offset, wanted.partition_max_bytes) = (partition.next, max_bytes);
-            wanted
+            let wanted = FetchPartition::default().with_partition(partition.number).with_fetch_offset(partition.next);
+            wanted.with_current_leader_epoch(partition.epoch).with_partition_max_bytes(max_bytes)
         });
-        let mut topic = FetchTopicRequest::default();
-        (topic.topic, topic.topic_id, topic.partitions) =
-            (self.topic.name.clone(), self.topic.id, partitions.collect());
-        let mut request = FetchRequest::default();
-        (request.isolation_level, request.max_wait_ms) = (READ_COMMITTED, FETCH_TIMEOUT.as_millis() as i32);
-        (request.min_bytes, request.max_bytes, request.topics) = (1, max_bytes, vec![topic]);
-        request
+        let mut topic = FetchTopic::default().with_topic(self.topic.name.clone()).with_partitions(partitions.collect());
+        topic.topic_id = self.topic.id.unwrap_or_default();
+        FetchRequest::default()
+            .with_isolation_level(READ_COMMITTED)
+            .with_max_wait_ms(FETCH_TIMEOUT.as_millis() as i32)
+            .with_min_bytes(1)
+            .with_max_bytes(max_bytes)
+            .with_topics(vec![topic])
     }
 }

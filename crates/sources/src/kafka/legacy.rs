@@ -1,22 +1,20 @@
 //! Reads the message formats 0 and 1, which Kafka wrote before version 0.11. A broker still sends old segments as they
-//! are, and `krafka` reads only format 2. It does no I/O.
+//! are, and `kafka-protocol` reads only format 2. It does no I/O.
 //!
 //! In these formats, a batch is one message. If that message is compressed, its value contains further messages, and
 //! its offset is that of the last one.
 
 use bytes::{Buf, Bytes, TryGetError};
-use krafka::{__private::protocol::Record, Compression};
 
-use super::{batches::KafkaRecord, decompress::decompress};
+use super::{
+    decompress::{BatchCompression, decompress},
+    records::{APPEND_TIME_FLAG, KafkaRecord, PREFIX_BYTES},
+};
 
-/// The size of a message's offset and length.
-const PREFIX_BYTES: usize = 12;
 /// The place of the format's number, which is the same in all formats. The checksum covers the message from here.
 const FORMAT_INDEX: usize = 16;
 /// The size of a message in format 0 that has neither a key nor a value.
 const MIN_MESSAGE_BYTES: usize = 26;
-/// The attribute which says that the broker has set the timestamp.
-const APPEND_TIME_FLAG: u8 = 0x08;
 /// The header of Kafka's LZ4 frames. Its last byte is a checksum, which Kafka computed wrongly in format 0.
 const LZ4_HEADER: &[u8] = b"\x04\x22\x4d\x18\x60\x40\x82";
 
@@ -61,12 +59,9 @@ impl LegacyMessage {
     fn parse(offset: i64, mut body: Bytes) -> Result<LegacyMessage, TryGetError> {
         let (format, attributes) = (body.try_get_u8()?, body.try_get_u8()?);
         let unix_millis = if format == 0 { -1 } else { body.try_get_i64()? };
-        let fields = Record::new(take_field(&mut body)?, take_field(&mut body)?);
-        Ok(LegacyMessage { format, attributes, record: KafkaRecord { offset, unix_millis, fields } })
-    }
-
-    fn compression(&self) -> Result<Compression, &'static str> {
-        Compression::from_u8(self.attributes).ok_or("a message has an unknown compression")
+        let (key, value) = (take_field(&mut body)?, take_field(&mut body)?);
+        let record = KafkaRecord { offset, unix_millis, key, value, headers: Bytes::new() };
+        Ok(LegacyMessage { format, attributes, record })
     }
 }
 
@@ -92,12 +87,12 @@ impl LegacyBatch {
     /// Checks a complete batch, and decompresses it to at most `max_bytes`.
     pub(super) fn open(batch: Bytes, max_bytes: usize) -> Result<LegacyBatch, String> {
         let outer = LegacyMessage::take(&mut batch.clone())?;
-        let compression = outer.compression()?;
-        if compression == Compression::None {
+        let compression = BatchCompression::of(outer.attributes)?;
+        if compression == BatchCompression::None {
             return Ok(LegacyBatch { rest: batch, base_offset: 0, append_time: None });
         }
-        let mut value = outer.record.fields.value.ok_or("a compressed message has no value")?;
-        let is_misframed = outer.format == 0 && compression == Compression::Lz4;
+        let mut value = outer.record.value.ok_or("a compressed message has no value")?;
+        let is_misframed = outer.format == 0 && compression == BatchCompression::Lz4;
         if is_misframed && value.len() >= LZ4_HEADER.len() && value.starts_with(&LZ4_HEADER[..LZ4_HEADER.len() - 1]) {
             value = [LZ4_HEADER, &value[LZ4_HEADER.len()..]].concat().into();
         }
@@ -105,7 +100,7 @@ impl LegacyBatch {
         let (mut unchecked, mut last_offset) = (rest.clone(), 0);
         while !unchecked.is_empty() {
             let inner = LegacyMessage::take(&mut unchecked)?;
-            if inner.format != outer.format || inner.compression()? != Compression::None {
+            if inner.format != outer.format || BatchCompression::of(inner.attributes)? != BatchCompression::None {
                 return Err("a compressed message contains one that is compressed too, or in another format".into());
             }
             last_offset = inner.record.offset;
@@ -118,9 +113,9 @@ impl LegacyBatch {
     }
 
     pub(super) fn next_record(&mut self) -> Option<KafkaRecord> {
-        let KafkaRecord { offset, unix_millis, fields } = LegacyMessage::take(&mut self.rest).ok()?.record;
-        let offset = offset.saturating_add(self.base_offset);
-        Some(KafkaRecord { offset, unix_millis: self.append_time.unwrap_or(unix_millis), fields })
+        let record = LegacyMessage::take(&mut self.rest).ok()?.record;
+        let offset = record.offset.saturating_add(self.base_offset);
+        Some(KafkaRecord { offset, unix_millis: self.append_time.unwrap_or(record.unix_millis), ..record })
     }
 }
 
@@ -160,8 +155,8 @@ mod tests {
         let mut batches = FetchedBatches::new(0, Bytes::copy_from_slice(bytes), Default::default())?;
         let mut parts = Vec::new();
         while batches.next_batch(100)? {
-            while let Some(KafkaRecord { offset, unix_millis, fields }) = batches.next_record()? {
-                parts.push(format!("{offset} {unix_millis} {}", fields.value.unwrap().escape_ascii()));
+            while let Some(KafkaRecord { offset, unix_millis, value, .. }) = batches.next_record()? {
+                parts.push(format!("{offset} {unix_millis} {}", value.unwrap().escape_ascii()));
             }
         }
         Ok(format!("{}; next {}", parts.join(", "), batches.end))

@@ -6,8 +6,12 @@ mod connection;
 mod decompress;
 mod leader;
 mod legacy;
+mod login;
 mod metadata;
 mod reader;
+mod records;
+mod requests;
+pub mod responses;
 mod topic;
 
 use std::sync::Arc;

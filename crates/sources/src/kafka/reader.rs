@@ -28,8 +28,9 @@ use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::{
     MAX_BATCH_FACTOR,
-    batches::{FetchedBatches, KafkaRecord},
+    batches::FetchedBatches,
     leader::{LeaderUpdate, LogEnd, PartitionLeader, TopicChange},
+    records::KafkaRecord,
     topic::discover,
 };
 use crate::broker::{BrokerOpening, failed};
@@ -90,16 +91,13 @@ struct KafkaMessage {
 
 impl MessageMetadata for KafkaMessage {
     fn visit_headers(&self, visit: &mut HeaderVisitor<'_>) {
-        self.record
-            .iter()
-            .flat_map(|it| &it.fields.headers)
-            .for_each(|header| visit(&header.key, header.value.as_deref()));
+        self.record.iter().flat_map(KafkaRecord::headers).for_each(|(name, value)| visit(name, value));
     }
 
     fn facts(&self) -> BrokerFacts<'_> {
         self.record.as_ref().map_or_else(BrokerFacts::default, |record| BrokerFacts {
             topic: Some((&self.topic, '.')),
-            key: record.fields.key.as_deref(),
+            key: record.key.as_deref(),
             partition: Some(self.partition),
             offset: record.offset.try_into().ok(),
             unix_micros: record.unix_millis.checked_mul(1_000).filter(|_| record.unix_millis != -1),
@@ -140,7 +138,7 @@ impl KafkaReader {
     }
 
     fn current_message(&self) -> SourceMessage<'_> {
-        let value = self.current.record.as_ref().and_then(|it| it.fields.value.as_deref()).unwrap_or_default();
+        let value = self.current.record.as_ref().and_then(|it| it.value.as_deref()).unwrap_or_default();
         let payload = split_envelope(value).filter(|_| self.strips_envelope).map_or(value, |(_, payload)| payload);
         SourceMessage::of_broker(payload, payload.len(), self.max_message_bytes, &self.current)
     }
@@ -260,7 +258,7 @@ fn poll_record(
 ) -> Poll<Result<Option<KafkaRecord>, Reason>> {
     if awaiting.is_none() {
         let Some(record) = batches.next_record().map_err(unreadable)? else { return Poll::Ready(Ok(None)) };
-        let needed = opening.schemas.as_ref().and_then(|it| Some((it, it.needed_by(record.fields.value.as_ref()?)?)));
+        let needed = opening.schemas.as_ref().and_then(|it| Some((it, it.needed_by(record.value.as_ref()?)?)));
         let Some((loader, id)) = needed else { return Poll::Ready(Ok(Some(record))) };
         *awaiting = Some((record, Box::pin(Arc::clone(loader).load(id))));
     }

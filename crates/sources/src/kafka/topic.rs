@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use futures_util::future::try_join_all;
-use krafka::__private::protocol::{MetadataBroker, MetadataTopicResponse};
+use kafka_protocol::messages::metadata_response::{MetadataResponseBroker, MetadataResponseTopic};
 use tenure_core::flow::{
     Reason,
     broker::kafka::{TopicPosition, TopicState, partitions},
@@ -72,20 +72,21 @@ pub(super) async fn discover(
 /// Groups the flow's partitions by the address of their leader.
 fn by_leader(
     source: &KafkaSource,
-    brokers: &[MetadataBroker],
-    topic: &MetadataTopicResponse,
+    brokers: &[MetadataResponseBroker],
+    topic: &MetadataResponseTopic,
 ) -> Result<BTreeMap<String, Vec<LedPartition>>, Reason> {
     let brokers: BTreeMap<_, _> = brokers.iter().map(|broker| (broker.node_id, broker)).collect();
     let described: BTreeMap<_, _> = topic.partitions.iter().map(|it| (it.partition_index, it)).collect();
     let mut leaders: BTreeMap<String, Vec<LedPartition>> = BTreeMap::new();
     for number in partitions(source, topic.partitions.len() as i32)? {
         let found = described.get(&number).and_then(|it| Some((it.leader_epoch, *brokers.get(&it.leader_id)?)));
-        let Some((epoch, MetadataBroker { host, port, .. })) = found else {
+        let Some((epoch, MetadataResponseBroker { host, port, .. })) = found else {
             return Err(Reason::new(
                 Code::SourceUnreachable,
                 format!("partition {number} of topic {} has no leader", source.topic),
             ));
         };
+        let host = host.as_str();
         let address = if host.contains(':') { format!("[{host:.255}]:{port}") } else { format!("{host:.255}:{port}") };
         leaders.entry(address).or_default().push(LedPartition { number, epoch, next: 0 });
     }
