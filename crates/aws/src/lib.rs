@@ -1,5 +1,5 @@
-//! Access to AWS: the standard credential chain, request signing, DynamoDB, STS, login tokens for RDS, and the set-up of
-//! the S3 client.
+//! Access to AWS: the standard credential chain, request signing, DynamoDB, STS, login tokens for RDS and MSK, and the
+//! set-up of the S3 client.
 //!
 //! All settings come from an [`Environment`]. A [`Provider`] holds the credentials and the HTTP clients.
 
@@ -10,6 +10,7 @@ mod endpoint;
 mod environment;
 #[cfg(test)]
 mod mock;
+pub mod msk;
 mod provider;
 pub mod rds;
 mod rejection;

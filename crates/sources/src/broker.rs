@@ -13,7 +13,7 @@ use tenure_core::flow::{
     reason::Code,
     spec::{Secret, SourceSettings},
 };
-use tenure_net::{tls::Trust, upstreams::ConnectionAttempt};
+use tenure_net::{oauth2::TokenClient, tls::Trust, upstreams::ConnectionAttempt};
 use tenure_pipeline::source::{MessageSource, Source, SourceSecrets};
 
 use crate::registry::SchemaLoader;
@@ -31,6 +31,7 @@ pub(crate) struct BrokerOpening {
     pub(crate) secrets: SourceSecrets,
     pub(crate) schemas: Option<Arc<SchemaLoader>>,
     pub(crate) trust: Trust,
+    pub(crate) tokens: TokenClient,
     pub(crate) call: ConnectionAttempt,
     pub(crate) timeout: Duration,
     /// See [`Sources::for_preview`](crate::opener::Sources::for_preview).

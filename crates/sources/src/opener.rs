@@ -234,7 +234,7 @@ impl Sources {
         // request would connect at once.
         for (name, param) in spec.logins() {
             let LoginParam::Oauth2(oauth2) = param else { continue };
-            let request = self.token_request(spec, oauth2, secrets)?;
+            let request = token_request(spec, oauth2, secrets, self.timeout_after)?;
             let token = self.tokens.token(&request, None).await?;
             login.tokens.push((name, request, token));
         }
@@ -318,20 +318,6 @@ impl Sources {
         Ok(Attempt { secrets: values.with_credentials(secrets, spec), values, call })
     }
 
-    /// Resolves the secrets of a login. The source's `reach` and `proxy` also apply to the token endpoint.
-    fn token_request(
-        &self,
-        document: &Document,
-        login: &OAuth2Login,
-        secrets: &SourceSecrets,
-    ) -> Result<TokenRequest, Reason> {
-        let (id, secret) = (secrets.resolve(&login.client_id)?, secrets.value(&login.client_secret)?.to_owned());
-        let credentials = ClientCredentials::of_login(login, id, secret);
-        let reach = Reach::of(document.source.get::<HttpSource>().and_then(|http| http.reach.as_deref()));
-        let route = Route { proxy: secrets.proxy(document)?, ..Route::direct(reach, login.tls_ca.clone()) };
-        Ok(TokenRequest::new(credentials, route, self.timeout_after).with_detailed_errors())
-    }
-
     async fn connect(
         &self,
         spec: &Arc<Spec>,
@@ -391,6 +377,7 @@ impl Sources {
                     secrets: secrets.clone(),
                     schemas: SchemaLoader::of(spec, converter.as_ref(), &secrets, &self.http, self.timeout_after)?,
                     trust: self.http.trust().clone(),
+                    tokens: self.tokens.clone(),
                     call: self.turn(call, &address, document).await,
                     timeout: self.timeout_after,
                     is_preview: self.is_preview,
@@ -441,6 +428,20 @@ impl Sources {
         };
         timeout(self.timeout_after, opening).await.map_err(late)?
     }
+}
+
+/// Resolves the secrets of a login. The source's `reach` and `proxy` also apply to the token endpoint.
+pub(crate) fn token_request(
+    document: &Document,
+    login: &OAuth2Login,
+    secrets: &SourceSecrets,
+    timeout: Duration,
+) -> Result<TokenRequest, Reason> {
+    let (id, secret) = (secrets.resolve(&login.client_id)?, secrets.value(&login.client_secret)?.to_owned());
+    let credentials = ClientCredentials::of_login(login, id, secret);
+    let reach = Reach::of(document.source.get::<HttpSource>().and_then(|http| http.reach.as_deref()));
+    let route = Route { proxy: secrets.proxy(document)?, ..Route::direct(reach, login.tls_ca.clone()) };
+    Ok(TokenRequest::new(credentials, route, timeout).with_detailed_errors())
 }
 
 /// Returns the `host:port` of the flow's upstream, if it has one. `value` looks up the placeholders in its URL.

@@ -41,16 +41,17 @@ impl FlowAccess {
     /// Checks the variables and files used by a flow's parameters and source. Like the other checks, this may block on
     /// the file system.
     pub fn check_source(&self, flow: &Document) -> Result<(), Reason> {
+        if flow.source.settings().is_some_and(|source| source.uses_aws_credentials()) {
+            self.aws_credentials("use another login")?;
+        }
         flow.source_secrets().iter().try_for_each(|(_, secret)| self.secret(secret))?;
         flow.source_files().into_iter().try_for_each(|path| self.pem_file(path))
     }
 
     /// Fails if the sink uses a variable or a file that flows may not access.
     pub fn check_sink(&self, sink: &Sink) -> Result<(), Reason> {
-        if sink.settings().uses_aws_credentials() && !self.allows_aws_credentials() {
-            let why = "`[flow-access]` restricts the credentials of this node; give the sink its own keys, or add \
-                AWS_ACCESS_KEY_ID to `env` to let flows use the node's AWS credentials";
-            return Err(Reason::new(Code::SecretMissing, why));
+        if sink.settings().uses_aws_credentials() {
+            self.aws_credentials("give the sink its own keys")?;
         }
         // The secret of a database sink may be a connection string.
         let check = if sink.database().is_some() { FlowAccess::connection } else { FlowAccess::secret };
@@ -62,8 +63,17 @@ impl FlowAccess {
         sink.settings().files().into_iter().try_for_each(|path| check(self, path))
     }
 
-    fn allows_aws_credentials(&self) -> bool {
-        self.is_unrestricted() || self.env.is_some() && self.secret(&Secret::Env("AWS_ACCESS_KEY_ID".into())).is_ok()
+    /// Fails if flows may not use the node's AWS credentials. The error suggests `alternative`.
+    fn aws_credentials(&self, alternative: &str) -> Result<(), Reason> {
+        let is_listed = self.env.is_some() && self.secret(&Secret::Env("AWS_ACCESS_KEY_ID".into())).is_ok();
+        if self.is_unrestricted() || is_listed {
+            return Ok(());
+        }
+        let why = format!(
+            "`[flow-access]` restricts the credentials of this node; {alternative}, or add AWS_ACCESS_KEY_ID to `env` \
+             to let flows use the node's AWS credentials"
+        );
+        Err(Reason::new(Code::SecretMissing, why))
     }
 
     /// Fails if a catalog's list uses a variable or a file that catalogs may not access.

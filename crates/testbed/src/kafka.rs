@@ -79,7 +79,8 @@ impl KafkaCluster {
         self.addresses(|broker| broker.plain_port)
     }
 
-    /// Returns the listeners that require TLS and SASL: PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512, as [`USER`].
+    /// Returns the listeners that require TLS and SASL: PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512, as [`USER`], or
+    /// OAUTHBEARER with an unsigned JWT. A session ends with its token, or after four seconds with SCRAM-SHA-512.
     pub fn sasl_brokers(&self) -> Vec<String> {
         self.addresses(|broker| broker.sasl_port)
     }

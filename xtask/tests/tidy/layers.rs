@@ -29,7 +29,7 @@ fn the_lower_crates_depend_only_on_the_crates_that_the_architecture_allows() {
         ("codec", "core", "a codec does no I/O"),
         ("net", "core system", "connections do not depend on the data that they carry"),
         ("pipeline", "codec core net system", "the pipeline knows connectors only by their contracts"),
-        ("sources", "codec core net pipeline system", "a source uses neither a sink nor the store"),
+        ("sources", "aws codec core net pipeline system", "a source uses neither a sink nor the store"),
         ("sinks", "aws codec core net pipeline postgres system", "a sink uses neither a source nor the store"),
         (
             "lists",

@@ -7,10 +7,15 @@ use kafka_protocol::{
     messages::{ApiKey, ApiVersionsRequest, RequestHeader, api_versions_response::ApiVersion},
     protocol::{Encodable, StrBytes},
 };
-use tenure_core::flow::{Reason, reason::Code, spec::KafkaSource};
-use tokio::time::timeout;
+use tenure_core::flow::{
+    Reason,
+    broker::sasl::{MIN_RENEWAL_INTERVAL, renewal_delay},
+    reason::Code,
+    spec::KafkaSource,
+};
+use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{MAX_BATCH_FACTOR, login::log_in, requests::Request, responses};
+use super::{MAX_BATCH_FACTOR, credentials::CredentialSource, login::log_in, requests::Request, responses};
 use crate::{
     broker::{BrokerOpening, failed},
     broker_socket::BrokerSocket,
@@ -27,6 +32,14 @@ pub(super) struct KafkaConnection {
     versions: Vec<ApiVersion>,
     correlation_id: i32,
     max_response_bytes: usize,
+    renewal: Option<Box<LoginRenewal>>,
+}
+
+/// The next login of a connection whose session expires.
+struct LoginRenewal {
+    source: CredentialSource,
+    due_at: Instant,
+    allowed_at: Instant,
 }
 
 impl KafkaConnection {
@@ -42,14 +55,23 @@ impl KafkaConnection {
             versions: Vec::new(),
             correlation_id: 0,
             max_response_bytes: opening.max_message_bytes() * MAX_BATCH_FACTOR,
+            renewal: None,
         };
         let need = if source.tls { "a client certificate (`tls_cert`)" } else { "`tls`" };
         let response = connection.exchange(0, &ApiVersionsRequest::default()).await;
         connection.versions = response.map_err(|it| may_need(need, it))?.api_keys;
-        if let Some(sasl) = &source.sasl {
-            log_in(&mut connection, sasl, opening.secrets.value(&sasl.password)?).await?;
+        if let Some(source) = CredentialSource::of(opening) {
+            connection.log_in(source).await?;
         }
         Ok(connection)
+    }
+
+    async fn log_in(&mut self, source: CredentialSource) -> Result<(), Reason> {
+        let started = Instant::now();
+        let delay = renewal_delay(Box::pin(log_in(self, &source)).await?);
+        let allowed_at = Instant::now() + MIN_RENEWAL_INTERVAL;
+        self.renewal = delay.map(|delay| Box::new(LoginRenewal { source, due_at: started + delay, allowed_at }));
+        Ok(())
     }
 
     pub(super) fn address(&self) -> &str {
@@ -66,8 +88,20 @@ impl KafkaConnection {
         versions.rev().find(|version| (supported.min_version..=supported.max_version).contains(version))
     }
 
-    /// Sends a request in the highest of `versions` that the broker supports.
+    /// Sends a request in the highest of `versions` that the broker supports. Renews the login first if that is due.
     pub(super) async fn call<R: Request>(
+        &mut self,
+        versions: RangeInclusive<i16>,
+        request: &R,
+    ) -> Result<R::Response, Reason> {
+        if let Some(renewal) = self.renewal.take_if(|renewal| Instant::now() >= renewal.due_at) {
+            sleep_until(renewal.allowed_at).await;
+            self.log_in(renewal.source).await?;
+        }
+        self.call_without_login(versions, request).await
+    }
+
+    pub(super) async fn call_without_login<R: Request>(
         &mut self,
         versions: RangeInclusive<i16>,
         request: &R,

@@ -3,6 +3,7 @@
 
 pub mod batches;
 mod connection;
+mod credentials;
 mod decompress;
 mod leader;
 mod legacy;

@@ -6,6 +6,7 @@
 pub mod kafka;
 pub mod mqtt;
 pub mod nats;
+pub mod sasl;
 #[cfg(test)]
 mod tests;
 

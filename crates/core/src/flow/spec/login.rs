@@ -103,10 +103,7 @@ impl LoginParam {
     /// Calls `visit` for each secret, with the name of its field.
     pub(super) fn visit_secrets(&mut self, visit: &mut dyn FnMut(&str, &mut Secret)) {
         match self {
-            LoginParam::Oauth2(oauth2) => {
-                oauth2.client_id.visit_secret("client_id", visit);
-                visit("client_secret", &mut oauth2.client_secret);
-            }
+            LoginParam::Oauth2(oauth2) => oauth2.visit_secrets(visit),
             LoginParam::Hmac(hmac) => visit("key", &mut hmac.key),
         }
     }
@@ -128,7 +125,12 @@ impl LoginParam {
 }
 
 impl OAuth2Login {
-    fn check(&self, document: &Document, path: &str, problems: &mut ProblemList) {
+    pub(super) fn visit_secrets(&mut self, visit: &mut dyn FnMut(&str, &mut Secret)) {
+        self.client_id.visit_secret("client_id", visit);
+        visit("client_secret", &mut self.client_secret);
+    }
+
+    pub(super) fn check(&self, document: &Document, path: &str, problems: &mut ProblemList) {
         let settings = [
             ("url", Some(self.url.as_str())),
             ("client_id", if let Text::Plain(id) = &self.client_id { Some(id.as_str()) } else { None }),

@@ -22,6 +22,7 @@ mod http_sink;
 mod kafka;
 mod kafka_elections;
 mod kafka_relays;
+mod kafka_tokens;
 mod logins;
 mod losses;
 mod mqtt;

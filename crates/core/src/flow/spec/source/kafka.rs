@@ -6,8 +6,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    BrokerStart, MessageEnvelope, OnGap, SchemaRegistry, SourceCapabilities, SourceSettings, TextList,
-    broker::{check_name, log_notes, with_port},
+    BrokerStart, KafkaSasl, MessageEnvelope, OnGap, SaslMechanism, SchemaRegistry, SourceCapabilities, SourceSettings,
+    TextList,
+    broker::{log_notes, with_port},
 };
 use crate::{
     flow::{
@@ -69,32 +70,6 @@ pub struct KafkaSource {
     pub tls_key: Option<String>,
 }
 
-/// A SASL login for Kafka.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct KafkaSasl {
-    /// The SASL mechanism, in lower or upper case.
-    pub mechanism: SaslMechanism,
-    /// The user name.
-    pub user: String,
-    /// The password, as a secret.
-    pub password: Secret,
-}
-
-/// A SASL mechanism.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
-pub enum SaslMechanism {
-    /// Sends the password as it is, so use it only with TLS.
-    #[serde(rename = "plain", alias = "PLAIN")]
-    Plain,
-    /// SCRAM with SHA-256.
-    #[serde(rename = "scram-sha-256", alias = "SCRAM-SHA-256")]
-    ScramSha256,
-    /// SCRAM with SHA-512.
-    #[serde(rename = "scram-sha-512", alias = "SCRAM-SHA-512")]
-    ScramSha512,
-}
-
 /// One of several equal parts of a topic's partitions, written as `1/4`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
@@ -134,8 +109,20 @@ impl KafkaSource {
             ("source.kafka", Release(0, 3, 0)),
             ("source.kafka.envelope", Release(0, 4, 0)),
             ("source.kafka.registry", Release(0, 4, 0)),
+            ("source.kafka.sasl.mechanism.oauthbearer", Release(0, 4, 0)),
+            ("source.kafka.sasl.mechanism.aws-msk-iam", Release(0, 4, 0)),
+            ("source.kafka.sasl.token", Release(0, 4, 0)),
+            ("source.kafka.sasl.oauth2", Release(0, 4, 0)),
+            ("source.kafka.sasl.extensions", Release(0, 4, 0)),
+            ("source.kafka.sasl.region", Release(0, 4, 0)),
         ],
-        secret_fields: &["registry.password", "sasl.password"],
+        secret_fields: &[
+            "registry.password",
+            "sasl.oauth2.client_id",
+            "sasl.oauth2.client_secret",
+            "sasl.password",
+            "sasl.token",
+        ],
         row_fields: &[
             ("brokers.**", RowField::Plain("host:9092")),
             ("topic", RowField::TEXT),
@@ -143,6 +130,16 @@ impl KafkaSource {
             ("sasl.mechanism", RowField::Plain("plain")),
             ("sasl.user", RowField::TEXT),
             ("sasl.password.value", RowField::Secret),
+            ("sasl.token.value", RowField::Secret),
+            ("sasl.oauth2.client_id", RowField::TEXT),
+            ("sasl.oauth2.client_id.text", RowField::TEXT),
+            ("sasl.oauth2.client_id.value", RowField::Secret),
+            ("sasl.oauth2.client_secret.value", RowField::Secret),
+            ("sasl.oauth2.scope", RowField::TEXT),
+            ("sasl.oauth2.audience", RowField::TEXT),
+            ("sasl.oauth2.key_id", RowField::TEXT),
+            ("sasl.extensions.*", RowField::TEXT),
+            ("sasl.region", RowField::TEXT),
             ("envelope", RowField::Plain("confluent")),
             ("registry.url", RowField::Plain("https://host")),
             ("registry.user", RowField::TEXT),
@@ -187,20 +184,25 @@ impl SourceSettings for KafkaSource {
             let message = format!("must be one topic's name: 1 to {MAX_TOPIC_BYTES} letters, digits, '.', '_' or '-'");
             problems.add("source.kafka.topic", message);
         }
-        self.sasl.iter().for_each(|sasl| check_name("source.kafka.sasl.user", &sasl.user, problems));
+        self.sasl.iter().for_each(|sasl| sasl.check(document, self.tls, problems));
         self.registry.iter().for_each(|registry| registry.check(document, problems));
         let files = [&self.tls_ca, &self.tls_cert, &self.tls_key];
         check_tls_files("source.kafka", files, (!self.tls).then_some("tls: true"), problems);
     }
 
     fn visit_secrets(&mut self, visit: &mut dyn FnMut(&str, &mut Secret)) {
-        self.sasl.iter_mut().for_each(|sasl| visit("password", &mut sasl.password));
+        self.sasl.iter_mut().for_each(|sasl| sasl.visit_secrets(visit));
         self.registry.iter_mut().flat_map(|it| &mut it.password).for_each(|it| visit("registry.password", it));
     }
 
     fn files(&self) -> Vec<&str> {
         let registry = self.registry.iter().flat_map(|registry| registry.files());
-        [&self.tls_ca, &self.tls_cert, &self.tls_key].into_iter().chain(registry).filter_map(Option::as_deref).collect()
+        let others = registry.chain(self.sasl.iter().flat_map(|sasl| &sasl.oauth2).map(|login| &login.tls_ca));
+        [&self.tls_ca, &self.tls_cert, &self.tls_key].into_iter().chain(others).filter_map(Option::as_deref).collect()
+    }
+
+    fn uses_aws_credentials(&self) -> bool {
+        self.sasl.as_ref().is_some_and(|sasl| sasl.mechanism == SaslMechanism::AwsMskIam)
     }
 
     fn address(&self) -> Option<String> {
@@ -232,9 +234,7 @@ impl SourceSettings for KafkaSource {
                 "`share`: this flow reads share {share} of the partitions; each other share needs a flow"
             ));
         }
-        if !self.tls && self.sasl.as_ref().is_some_and(|sasl| sasl.mechanism == SaslMechanism::Plain) {
-            notes.push("without `tls: true`, the mechanism `plain` sends the password unencrypted".into());
-        }
+        notes.extend(self.sasl.iter().filter(|_| !self.tls).filter_map(KafkaSasl::unencrypted_note).map(String::from));
         notes
     }
 }

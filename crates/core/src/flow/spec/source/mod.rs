@@ -11,6 +11,7 @@ mod mqtt;
 mod nats;
 mod proxy;
 mod registry;
+mod sasl;
 mod section;
 mod settings;
 mod tcp;
@@ -22,12 +23,13 @@ pub use self::{
     exec::Exec,
     http::{HttpSource, NextLink},
     ingest::{Ingest, IngestSignature, IngestSignatureEncoding},
-    kafka::{KafkaSasl, KafkaSource, PartitionShare, SaslMechanism},
+    kafka::{KafkaSource, PartitionShare},
     login::{LoginRequest, LoginStep, ResponsePart},
     mqtt::{MqttSource, MqttVersion},
     nats::NatsSource,
     proxy::{ProxyProtocol, ProxyUrl},
     registry::{MessageEnvelope, SchemaRegistry},
+    sasl::{KafkaSasl, SaslMechanism},
     section::Readers,
     settings::{FeedEnd, SourceCapabilities, SourceSettings},
     tcp::Tcp,

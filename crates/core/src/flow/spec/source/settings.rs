@@ -24,6 +24,11 @@ pub trait SourceSettings: Any {
     /// Returns the paths of the files that the source reads on the node, other than secrets.
     fn files(&self) -> Vec<&str>;
 
+    /// True if the source logs in with the node's own AWS credentials.
+    fn uses_aws_credentials(&self) -> bool {
+        false
+    }
+
     /// Returns the name of the node's command that the source runs, if it runs one.
     fn command(&self) -> Option<&str> {
         None
