@@ -13,10 +13,13 @@ use tenure_core::flow::{
     reason::Code,
     spec::{Secret, SourceSettings},
 };
-use tenure_net::{oauth2::TokenClient, tls::Trust, upstreams::ConnectionAttempt};
+use tenure_net::{attempts::first_success, oauth2::TokenClient, tls::Trust, upstreams::ConnectionAttempt};
 use tenure_pipeline::source::{MessageSource, Source, SourceSecrets};
 
 use crate::registry::SchemaLoader;
+
+/// How long one of a cluster's servers may take before the next one is tried as well.
+const NEXT_SERVER_DELAY: Duration = Duration::from_secs(1);
 
 /// An open source of a broker's messages.
 pub(crate) trait BrokerSource: MessageSource + Source {}
@@ -57,6 +60,17 @@ impl BrokerOpening {
 
 pub(crate) fn failed(detail: impl Into<String>) -> Reason {
     Reason::new(Code::SourceFailed, detail)
+}
+
+/// Returns the result of the first of a cluster's servers whose attempt succeeds.
+pub(crate) async fn first_server<T>(
+    attempts: impl Iterator<Item = impl Future<Output = Result<T, Reason>>>,
+) -> Result<T, Reason> {
+    first_success(attempts, NEXT_SERVER_DELAY).await.map_err(|errors| {
+        // A rejected login is a more useful error than an unreachable server.
+        let clearest = errors.into_iter().min_by_key(|error| error.code == Code::SourceUnreachable);
+        clearest.unwrap_or_else(|| failed("the flow names no server"))
+    })
 }
 
 /// Returns 16 random hexadecimal digits, for a name that no other client of the broker uses.

@@ -127,6 +127,11 @@ impl KafkaCluster {
     /// broker has a replica of every partition. With two brokers, broker 2 leads the even partitions, including 0.
     pub fn create_topic(&self, topic: &str, partitions: usize, configs: &[(&str, &str)]) {
         let orders: &[&[i32]] = if self.brokers.len() == 1 { &[&[1]] } else { &[&[2, 1], &[1, 2]] };
+        self.create_topic_on(topic, partitions, orders, configs);
+    }
+
+    /// Like [`KafkaCluster::create_topic`], but the partitions take turns to have the replicas in `orders`.
+    pub fn create_topic_on(&self, topic: &str, partitions: usize, orders: &[&[i32]], configs: &[(&str, &str)]) {
         let replicas = (0..partitions as i32).zip(orders.iter().cycle().map(|order| order.to_vec())).collect();
         let new = NewTopic::with_replica_assignment(topic, replicas).expect("a valid topic");
         let new = configs.iter().fold(new, |new, (name, value)| new.with_config(*name, *value));

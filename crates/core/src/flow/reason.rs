@@ -135,7 +135,7 @@ codes! {
             "The feed restarted its numbering on the same connection, so its records look like duplicates and are rejected."
             "If the records have a field that changes when the numbering restarts, set the codec's `position.session` to that field. Otherwise, run `tenure flow restart ID --from-start`."
         Notice "notice" "Possible misconfiguration"
-            "The flow is running, but may be misconfigured: for example, records lack their position, a column is always empty, a table is unlogged, a `where` filter never matches, a next page is not read, or `answers` acknowledges data."
+            "The flow is running, but may be misconfigured: for example, records lack their position, a column is always empty, a table is unlogged, a `where` filter never matches, a next page or a Kafka partition is not read, or `answers` acknowledges data."
             "Read the reason's detail. If the behaviour is not intended, change the flow document or the table."
         Incomplete "incomplete" "Feed ended with undelivered records"
             "A finite feed has ended, but some of its records could not be read and were not sent to the receiver, or the response links to a next page that the flow does not request."

@@ -5,7 +5,7 @@ use std::task::{Context, Poll, ready};
 use tenure_codec::{decoder::MessageMetadata, record::Position};
 use tenure_core::flow::{Reason, broker::BrokerLoss};
 
-use super::{Chunk, End, Source};
+use super::{Chunk, End, Source, SourceNotice, SourceReport};
 
 /// One complete message. It may contain any number of records, and its end also ends a record.
 #[derive(Clone, Copy)]
@@ -94,6 +94,11 @@ pub trait MessageSource: Send {
         None
     }
 
+    /// Returns the change to the source's notice since the previous call.
+    fn take_notice(&mut self) -> SourceNotice {
+        SourceNotice::Unchanged
+    }
+
     /// Reports that the oldest `count` unacknowledged messages are committed. Must not block. The pipeline then calls
     /// one of the `poll` methods, in which the source can send the acknowledgements upstream.
     fn acknowledge(&mut self, _count: u64) {}
@@ -127,5 +132,9 @@ impl<S: MessageSource> Source for S {
 
     fn messages(&mut self) -> Option<&mut dyn MessageSource> {
         Some(self)
+    }
+
+    fn take_report(&mut self) -> SourceReport {
+        SourceReport { notice: self.take_notice(), ..SourceReport::default() }
     }
 }

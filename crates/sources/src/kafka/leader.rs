@@ -72,7 +72,7 @@ pub(super) enum LogEnd {
 
 /// Why the flow has to discover its topic again.
 pub(super) enum TopicChange {
-    /// The topic has other partitions, or another ID.
+    /// The topic has other partitions, or another ID, or an unavailable partition has returned.
     Shape,
     /// The broker does not have the requested offset of this partition.
     OutOfRange(i32),
@@ -83,6 +83,8 @@ pub(super) enum TopicChange {
 /// The result of one round of requests.
 #[derive(Default)]
 pub(super) struct LeaderUpdate {
+    /// Whether the broker has responded to a fetch.
+    pub(super) is_fetch: bool,
     pub(super) fetched: Vec<FetchedBatches>,
     /// The end of each partition, including open transactions.
     pub(super) ends: Vec<(i32, i64)>,
@@ -190,7 +192,7 @@ impl PartitionLeader {
         self.throttle = Duration::from_millis(response.throttle_time_ms.max(0) as u64).min(MAX_THROTTLE_DELAY);
         let mut found: BTreeMap<_, _> =
             response.responses.into_iter().flat_map(|it| it.partitions).map(|it| (it.partition_index, it)).collect();
-        let (mut update, mut served) = (LeaderUpdate::default(), 0);
+        let (mut update, mut served) = (LeaderUpdate { is_fetch: true, ..LeaderUpdate::default() }, 0);
         for (index, partition) in self.partitions.iter_mut().enumerate() {
             let Some(data) = found.remove(&partition.number) else { continue };
             if let Err(reason) = check(data.error_code, &self.topic.name, &self.connection) {

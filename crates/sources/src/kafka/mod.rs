@@ -20,7 +20,7 @@ use std::sync::Arc;
 use tenure_core::flow::{Reason, broker::kafka::TopicPosition, spec::KafkaSource};
 use tenure_net::transcript::{Transmission, report};
 
-use self::reader::KafkaReader;
+use self::{reader::KafkaReader, topic::TopicQuery};
 use crate::broker::{BrokerOpening, BrokerSource};
 
 /// A response, and a batch after decompression, may be this many times as large as the limit for one message.
@@ -28,11 +28,11 @@ const MAX_BATCH_FACTOR: usize = 2;
 
 /// Connects to the leaders of the flow's partitions, and checks the position against the topic.
 pub(crate) async fn open(mut opening: BrokerOpening) -> Result<Box<dyn BrokerSource>, Reason> {
-    let stored = opening.position.as_deref().and_then(TopicPosition::parse);
-    let (topic, leaders) = topic::discover(&opening, stored.as_ref()).await?;
+    let position = opening.position.as_deref().and_then(TopicPosition::parse);
+    let topic = topic::discover(&opening, &TopicQuery { position, ..TopicQuery::default() }).await?;
     opening.call.received_data();
     let source: &KafkaSource = opening.settings();
-    let position = TopicPosition::resume(source, opening.position.as_deref(), &topic)?;
+    let position = TopicPosition::resume(source, opening.position.as_deref(), &topic.state)?;
     report(Transmission::Sent(&format!("Fetch topic {} from {position}", source.topic)));
-    Ok(Box::new(KafkaReader::new(Arc::new(opening), topic, leaders, position)))
+    Ok(Box::new(KafkaReader::new(Arc::new(opening), topic, position)))
 }

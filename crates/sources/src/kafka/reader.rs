@@ -1,7 +1,7 @@
 //! Reads a Kafka topic from several leaders at once, and follows new partitions and new leaders.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeSet, VecDeque},
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -23,7 +23,7 @@ use tenure_core::flow::{
     reason::Code,
     spec::KafkaSource,
 };
-use tenure_pipeline::source::{MessageSource, SourceMessage};
+use tenure_pipeline::source::{MessageSource, SourceMessage, SourceNotice};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::{
@@ -31,7 +31,7 @@ use super::{
     batches::FetchedBatches,
     leader::{LeaderUpdate, LogEnd, PartitionLeader, TopicChange},
     records::KafkaRecord,
-    topic::discover,
+    topic::{DiscoveredTopic, TopicQuery, discover},
 };
 use crate::broker::{BrokerOpening, failed};
 
@@ -41,6 +41,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const FETCH_BYTES: usize = 2 * 1024 * 1024;
 /// The time that the brokers get to agree on a new leader.
 const REDISCOVERY_DELAY: Duration = Duration::from_millis(200);
+/// How often the flow checks whether an unavailable partition can be read again.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// If more errors than this are blamed on new leaders within one [`CHECK_INTERVAL`], the flow reports the error.
 const MAX_LEADER_CHANGES: u32 = 3;
 /// The number of messages that are returned between two reads from the connections.
@@ -48,8 +50,8 @@ const MESSAGES_PER_READ: u32 = 512;
 /// Maximum number of batches without a new message that are examined before the task yields.
 const MAX_BATCHES_PER_POLL: usize = 16;
 
-type Discovery = BoxFuture<'static, Result<(TopicState, Vec<PartitionLeader>), Reason>>;
-type Round = BoxFuture<'static, Result<(PartitionLeader, LeaderUpdate), Reason>>;
+type Discovery = BoxFuture<'static, Result<DiscoveredTopic, Reason>>;
+type Round = BoxFuture<'static, (PartitionLeader, Result<LeaderUpdate, Reason>)>;
 type AwaitingSchema = (KafkaRecord, BoxFuture<'static, Result<(), Reason>>);
 
 enum ReaderState {
@@ -66,6 +68,13 @@ pub(super) struct KafkaReader {
     max_message_bytes: usize,
     state: ReaderState,
     topic: TopicState,
+    /// The addresses that the cluster has advertised.
+    brokers: Vec<String>,
+    /// The leaders whose connection has failed since their last successful fetch.
+    failed_leaders: BTreeSet<String>,
+    /// Ends when one of the unavailable partitions can be read again.
+    probe: Option<BoxFuture<'static, ()>>,
+    notice: SourceNotice,
     position: TopicPosition,
     idle: Vec<PartitionLeader>,
     busy: FuturesUnordered<Round>,
@@ -108,8 +117,7 @@ impl MessageMetadata for KafkaMessage {
 impl KafkaReader {
     pub(super) fn new(
         opening: Arc<BrokerOpening>,
-        topic: TopicState,
-        leaders: Vec<PartitionLeader>,
+        DiscoveredTopic { state: topic, leaders, brokers }: DiscoveredTopic,
         position: TopicPosition,
     ) -> KafkaReader {
         KafkaReader {
@@ -125,6 +133,10 @@ impl KafkaReader {
             opening,
             state: ReaderState::Discovered,
             topic,
+            brokers,
+            failed_leaders: BTreeSet::new(),
+            probe: None,
+            notice: SourceNotice::Unchanged,
             position,
             idle: leaders,
             busy: FuturesUnordered::new(),
@@ -150,16 +162,26 @@ impl KafkaReader {
             self.timer.as_mut().reset(Instant::now() + CHECK_INTERVAL);
             (is_lag_due, self.is_check_due, self.leader_changes) = (true, true, 0);
         }
+        if self.probe.as_mut().is_some_and(|probe| probe.as_mut().poll(cx).is_ready()) {
+            self.rediscover(TopicChange::Shape)?;
+        }
         while matches!(self.state, ReaderState::Fetching) {
             let has_room = self.queue.iter().map(|batches| batches.size).sum::<usize>() <= FETCH_BYTES;
             if std::mem::take(&mut is_lag_due) || has_room {
                 let max_bytes = has_room.then(|| (FETCH_BYTES / (self.idle.len() + self.busy.len()).max(1)) as i32);
                 for leader in self.idle.drain(..) {
-                    self.busy.push(Box::pin(round(leader, std::mem::take(&mut self.is_check_due), max_bytes)));
+                    self.busy.push(start_round(leader, std::mem::take(&mut self.is_check_due), max_bytes));
                 }
             }
-            let Poll::Ready(Some(result)) = self.busy.poll_next_unpin(cx) else { break };
-            let (leader, update) = result?;
+            let Poll::Ready(Some((leader, result))) = self.busy.poll_next_unpin(cx) else { break };
+            let address = leader.connection.address();
+            let update = match result {
+                Err(reason) => return self.replace_leader(address, reason),
+                Ok(update) => update,
+            };
+            if update.is_fetch {
+                self.failed_leaders.remove(address);
+            }
             self.idle.push(leader);
             self.queue.extend(update.fetched);
             for (partition, end) in update.ends {
@@ -168,6 +190,16 @@ impl KafkaReader {
             update.change.into_iter().try_for_each(|change| self.rediscover(change))?;
         }
         Ok(())
+    }
+
+    /// Looks for new leaders after a connection has failed. If the same broker fails again without a fetch in between, the
+    /// flow reports the error, because that broker would otherwise look healthy at every discovery.
+    fn replace_leader(&mut self, address: &str, reason: Reason) -> Result<(), Reason> {
+        let is_outage = matches!(reason.code, Code::SourceUnreachable | Code::SourceClosed);
+        if is_outage && self.brokers.len() > 1 && self.failed_leaders.insert(address.to_owned()) {
+            return self.rediscover(TopicChange::Leader(reason));
+        }
+        Err(reason)
     }
 
     fn rediscover(&mut self, change: TopicChange) -> Result<(), Reason> {
@@ -182,8 +214,27 @@ impl KafkaReader {
         };
         self.idle.clear();
         self.busy.clear();
+        self.probe = None;
         self.state = ReaderState::Changed(None, rejected);
         Ok(())
+    }
+
+    /// Warns about the partitions that cannot be read, and starts to check whether they have returned.
+    fn watch_unavailable(&mut self) {
+        self.notice = self.topic.warning().map_or(SourceNotice::Cleared, |it| SourceNotice::Raised(it.into()));
+        if self.topic.unavailable.is_empty() {
+            return;
+        }
+        let (opening, only) = (Arc::clone(&self.opening), Some(self.topic.unavailable.keys().copied().collect()));
+        let query = TopicQuery { position: None, brokers: self.brokers.clone(), only };
+        self.probe = Some(Box::pin(async move {
+            loop {
+                sleep(PROBE_INTERVAL).await;
+                if let Ok(Ok(_)) = timeout(2 * opening.timeout, discover(&opening, &query)).await {
+                    return;
+                }
+            }
+        }));
     }
 
     /// Waits until the queue, which is empty, has batches again. Returns early with a loss.
@@ -192,9 +243,12 @@ impl KafkaReader {
             let source = self.opening.settings();
             match &mut self.state {
                 ReaderState::Changed(discovery, rejected) => {
-                    let discovery = discovery
-                        .get_or_insert_with(|| discover_again(Arc::clone(&self.opening), self.position.clone()));
-                    (self.topic, self.idle) = ready!(discovery.as_mut().poll(cx))?;
+                    let discovery = discovery.get_or_insert_with(|| {
+                        let (position, brokers) = (Some(self.position.clone()), self.brokers.clone());
+                        discover_again(Arc::clone(&self.opening), TopicQuery { position, brokers, only: None })
+                    });
+                    DiscoveredTopic { state: self.topic, leaders: self.idle, brokers: self.brokers } =
+                        ready!(discovery.as_mut().poll(cx))?;
                     self.position.update(source, &self.topic)?;
                     rejected
                         .iter()
@@ -208,6 +262,7 @@ impl KafkaReader {
                     for partition in self.idle.iter_mut().flat_map(|leader| &mut leader.partitions) {
                         partition.next = self.position.next[&partition.number];
                     }
+                    self.watch_unavailable();
                     self.state = ReaderState::Fetching;
                 }
                 ReaderState::Fetching => {
@@ -222,21 +277,28 @@ impl KafkaReader {
     }
 }
 
-fn discover_again(opening: Arc<BrokerOpening>, position: TopicPosition) -> Discovery {
+fn discover_again(opening: Arc<BrokerOpening>, query: TopicQuery) -> Discovery {
     Box::pin(async move {
         sleep(REDISCOVERY_DELAY).await;
         let late = |_| Reason::new(Code::SourceUnreachable, "the topic has changed, and its brokers do not respond");
-        timeout(opening.timeout, discover(&opening, Some(&position))).await.map_err(late)?
+        timeout(2 * opening.timeout, discover(&opening, &query)).await.map_err(late)?
+    })
+}
+
+fn start_round(mut leader: PartitionLeader, checks_topic: bool, max_bytes: Option<i32>) -> Round {
+    Box::pin(async move {
+        let result = round(&mut leader, checks_topic, max_bytes).await;
+        (leader, result)
     })
 }
 
 /// Fetches `max_bytes` from a leader, or else only requests the ends of its partitions.
 async fn round(
-    mut leader: PartitionLeader,
+    leader: &mut PartitionLeader,
     checks_topic: bool,
     max_bytes: Option<i32>,
-) -> Result<(PartitionLeader, LeaderUpdate), Reason> {
-    let update = if checks_topic && leader.has_topic_changed().await? {
+) -> Result<LeaderUpdate, Reason> {
+    Ok(if checks_topic && leader.has_topic_changed().await? {
         LeaderUpdate { change: Some(TopicChange::Shape), ..LeaderUpdate::default() }
     } else if let Some(max_bytes) = max_bytes {
         leader.fetch(max_bytes).await?
@@ -245,8 +307,7 @@ async fn round(
             Ok(ends) => LeaderUpdate { ends, ..LeaderUpdate::default() },
             Err(reason) => LeaderUpdate { change: Some(TopicChange::Leader(reason)), ..LeaderUpdate::default() },
         }
-    };
-    Ok((leader, update))
+    })
 }
 
 /// Returns the next message of the current batch, once the flow's converter has the message's schema.
@@ -310,6 +371,10 @@ impl MessageSource for KafkaReader {
 
     fn lag(&self) -> Option<u64> {
         Some(self.position.lag(&self.topic))
+    }
+
+    fn take_notice(&mut self) -> SourceNotice {
+        std::mem::take(&mut self.notice)
     }
 
     fn keep_alive(&mut self, cx: &mut Context<'_>) -> Result<(), Reason> {

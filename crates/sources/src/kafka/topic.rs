@@ -1,9 +1,9 @@
 //! Finds a topic's partitions, connects to their leaders, and requests their offsets and epochs.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::{BTreeMap, BTreeSet};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use futures_util::future::try_join_all;
+use futures_util::future::join_all;
 use kafka_protocol::messages::metadata_response::{MetadataResponseBroker, MetadataResponseTopic};
 use tenure_core::flow::{
     Reason,
@@ -11,28 +11,42 @@ use tenure_core::flow::{
     reason::Code,
     spec::KafkaSource,
 };
-use tenure_net::attempts::first_success;
+use tokio::time::timeout;
 
 use super::{
     connection::{KafkaConnection, may_need},
     leader::{LedPartition, LogEnd, PartitionLeader, TopicShape},
     metadata::describe,
 };
-use crate::broker::{BrokerOpening, failed};
+use crate::broker::{BrokerOpening, failed, first_server};
 
-/// How long a bootstrap server may take before the next one is tried as well.
-const NEXT_SERVER_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of brokers that one flow connects to.
 const MAX_LEADERS: usize = 64;
 
-/// Returns the topic's state, and a connection to each leader of the flow's partitions. The state can show a truncation
-/// only for `position`.
-pub(super) async fn discover(
-    opening: &BrokerOpening,
-    position: Option<&TopicPosition>,
-) -> Result<(TopicState, Vec<PartitionLeader>), Reason> {
+#[derive(Default)]
+pub(super) struct TopicQuery {
+    /// The position that the topic's state can show a truncation for.
+    pub(super) position: Option<TopicPosition>,
+    /// The addresses to try besides the flow's `brokers`.
+    pub(super) brokers: Vec<String>,
+    /// The partitions to connect to, if not all of the flow's.
+    pub(super) only: Option<BTreeSet<i32>>,
+}
+
+pub(super) struct DiscoveredTopic {
+    pub(super) state: TopicState,
+    /// Never empty.
+    pub(super) leaders: Vec<PartitionLeader>,
+    /// The addresses that the cluster advertises.
+    pub(super) brokers: Vec<String>,
+}
+
+/// Connects to each available leader of the flow's partitions. Fails if there is none.
+pub(super) async fn discover(opening: &BrokerOpening, query: &TopicQuery) -> Result<DiscoveredTopic, Reason> {
     let source: &KafkaSource = opening.settings();
-    let attempts = source.servers().into_iter().map(|address| async move {
+    let mut servers = source.servers();
+    servers.extend(Vec::from_iter(query.brokers.iter().filter(|it| !servers.contains(it)).cloned()));
+    let attempts = servers.into_iter().map(|address| async move {
         let mut connection = KafkaConnection::open(opening, &address).await?;
         let described = describe(&mut connection, &source.topic).await.map_err(|reason| match reason.code {
             Code::SourceClosed if source.sasl.is_none() => may_need("`sasl`", reason),
@@ -40,55 +54,84 @@ pub(super) async fn discover(
         })?;
         Ok::<_, Reason>((Some(connection), described))
     });
-    let (mut bootstrap, (brokers, topic)) = first_success(attempts, NEXT_SERVER_DELAY).await.map_err(|errors| {
-        // A rejected login is a more useful error than an unreachable server.
-        let clearest = errors.into_iter().min_by_key(|error| error.code == Code::SourceUnreachable);
-        clearest.unwrap_or_else(|| failed("the flow has no `brokers`"))
-    })?;
+    let (mut bootstrap, (brokers, topic)) = first_server(attempts).await?;
     let shape = TopicShape::of(&source.topic, &topic);
-    let connecting = by_leader(source, &brokers, &topic)?.into_iter().map(|(address, partitions)| {
+    let id = shape.id.map(|id| URL_SAFE_NO_PAD.encode(id));
+    let mut state = TopicState { id, offsets: BTreeMap::new(), epochs: BTreeMap::new(), unavailable: BTreeMap::new() };
+    let mut wanted = partitions(source, topic.partitions.len() as i32)?;
+    wanted.retain(|number| query.only.as_ref().is_none_or(|only| only.contains(number)));
+    let groups = by_leader(source, &wanted, &brokers, &topic, &mut state)?;
+    // A leader that does not respond must leave time to open the source with the others.
+    let is_resuming = query.position.is_some() && query.brokers.is_empty();
+    let limit = if is_resuming && groups.len() > 1 { opening.timeout / 2 } else { opening.timeout };
+    let connecting = groups.into_iter().map(|(address, partitions)| {
         let (existing, shape) = (bootstrap.take_if(|it| it.address() == address), shape.clone());
         async move {
-            let connection = match existing {
-                Some(connection) => connection,
-                None => KafkaConnection::open(opening, &address).await.map_err(|Reason { code, detail }| {
-                    Reason::new(code, format!("{detail}; the cluster advertises this address for a partition's leader"))
-                })?,
+            let numbers = Vec::from_iter(partitions.iter().map(|it| it.number));
+            let asking = async {
+                let connection = match existing {
+                    Some(connection) => connection,
+                    None => open_leader(opening, &address).await?,
+                };
+                let mut leader = PartitionLeader { connection, topic: shape, partitions, throttle: Default::default() };
+                let (starts, ends) = (leader.offsets(LogEnd::Start).await?, leader.offsets(LogEnd::Committed).await?);
+                let epochs = leader.epochs(query.position.as_ref()).await?;
+                Ok::<_, Reason>((leader, starts, ends, epochs))
             };
-            let mut leader = PartitionLeader { connection, topic: shape, partitions, throttle: Duration::ZERO };
-            let (starts, ends) = (leader.offsets(LogEnd::Start).await?, leader.offsets(LogEnd::Committed).await?);
-            let epochs = leader.epochs(position).await?;
-            let ranges = starts.into_iter().zip(ends).map(|((partition, start), (_, end))| (partition, start..end));
-            Ok::<_, Reason>((leader, (ranges.collect::<Vec<_>>(), epochs)))
+            let late = |_| Err(Reason::new(Code::SourceUnreachable, format!("the leader {address} does not respond")));
+            (numbers, timeout(limit, asking).await.unwrap_or_else(late))
         }
     });
-    let (leaders, logs): (Vec<_>, Vec<_>) = try_join_all(connecting.collect::<Vec<_>>()).await?.into_iter().unzip();
-    let (offsets, epochs): (Vec<_>, Vec<_>) = logs.into_iter().unzip();
-    let id = shape.id.map(|id| URL_SAFE_NO_PAD.encode(id));
-    let (offsets, epochs) = (offsets.into_iter().flatten().collect(), epochs.into_iter().flatten().collect());
-    Ok((TopicState { id, offsets, epochs }, leaders))
+    let mut leaders = Vec::new();
+    for (numbers, outcome) in join_all(Vec::from_iter(connecting)).await {
+        match outcome {
+            Ok((leader, starts, ends, epochs)) => {
+                let ranges = starts.into_iter().zip(ends).map(|((partition, start), (_, end))| (partition, start..end));
+                state.offsets.extend(ranges);
+                state.epochs.extend(epochs);
+                leaders.push(leader);
+            }
+            Err(reason) => state.unavailable.extend(numbers.into_iter().map(|number| (number, reason.clone()))),
+        }
+    }
+    if leaders.is_empty() {
+        return Err(state.unavailable.into_values().next().unwrap_or_else(|| failed("the topic has lost partitions")));
+    }
+    Ok(DiscoveredTopic { state, leaders, brokers: brokers.iter().take(MAX_LEADERS).map(address_of).collect() })
 }
 
-/// Groups the flow's partitions by the address of their leader.
+async fn open_leader(opening: &BrokerOpening, address: &str) -> Result<KafkaConnection, Reason> {
+    KafkaConnection::open(opening, address).await.map_err(|Reason { code, detail }| {
+        Reason::new(code, format!("{detail}; the cluster advertises this address for a partition's leader"))
+    })
+}
+
+fn address_of(broker: &MetadataResponseBroker) -> String {
+    let (host, port) = (broker.host.as_str(), broker.port);
+    if host.contains(':') { format!("[{host:.255}]:{port}") } else { format!("{host:.255}:{port}") }
+}
+
+/// Groups the `wanted` partitions by the address of their leader, and notes those without a leader in `state`.
 fn by_leader(
     source: &KafkaSource,
+    wanted: &[i32],
     brokers: &[MetadataResponseBroker],
     topic: &MetadataResponseTopic,
+    state: &mut TopicState,
 ) -> Result<BTreeMap<String, Vec<LedPartition>>, Reason> {
     let brokers: BTreeMap<_, _> = brokers.iter().map(|broker| (broker.node_id, broker)).collect();
     let described: BTreeMap<_, _> = topic.partitions.iter().map(|it| (it.partition_index, it)).collect();
     let mut leaders: BTreeMap<String, Vec<LedPartition>> = BTreeMap::new();
-    for number in partitions(source, topic.partitions.len() as i32)? {
-        let found = described.get(&number).and_then(|it| Some((it.leader_epoch, *brokers.get(&it.leader_id)?)));
-        let Some((epoch, MetadataResponseBroker { host, port, .. })) = found else {
-            return Err(Reason::new(
-                Code::SourceUnreachable,
-                format!("partition {number} of topic {} has no leader", source.topic),
-            ));
-        };
-        let host = host.as_str();
-        let address = if host.contains(':') { format!("[{host:.255}]:{port}") } else { format!("{host:.255}:{port}") };
-        leaders.entry(address).or_default().push(LedPartition { number, epoch, next: 0 });
+    for &number in wanted {
+        match described.get(&number).and_then(|it| Some((it.leader_epoch, *brokers.get(&it.leader_id)?))) {
+            Some((epoch, broker)) => {
+                leaders.entry(address_of(broker)).or_default().push(LedPartition { number, epoch, next: 0 });
+            }
+            None => {
+                let detail = format!("partition {number} of topic {} has no leader", source.topic);
+                state.unavailable.insert(number, Reason::new(Code::SourceUnreachable, detail));
+            }
+        }
     }
     if leaders.len() > MAX_LEADERS {
         return Err(failed(format!(

@@ -31,6 +31,20 @@ pub struct TopicState {
     pub offsets: BTreeMap<i32, Range<i64>>,
     /// The epochs of each partition whose leader reports them.
     pub epochs: BTreeMap<i32, LeaderEpochs>,
+    /// The flow's other partitions, each with the reason why it cannot be read. Their positions stay as they are.
+    pub unavailable: BTreeMap<i32, Reason>,
+}
+
+impl TopicState {
+    /// Returns the warning for a flow that reads only some of its partitions.
+    pub fn warning(&self) -> Option<String> {
+        let (first, list) = (self.unavailable.values().next()?, listed_partitions(self.unavailable.keys()));
+        Some(format!(
+            "the flow cannot read {list} and keeps trying; it reads the other partitions, and its lag covers only \
+             those: {}",
+            first.detail
+        ))
+    }
 }
 
 /// What the leader of a partition reports about its epochs.
@@ -105,14 +119,19 @@ impl TopicPosition {
     /// Returns the position from which a flow continues in the topic.
     ///
     /// # Errors
-    /// Fails with `position_lost` if the `stored` position does not belong to this topic.
+    /// Fails with `position_lost` if the `stored` position does not belong to this topic. A flow without offsets also
+    /// fails if a partition is unavailable, because that partition's start or end would be unknown.
     pub fn resume(source: &KafkaSource, stored: Option<&str>, topic: &TopicState) -> Result<TopicPosition, Reason> {
         if let Some(start) = stored.map_or(Some(source.start), named_start) {
+            if let Some(Reason { code, detail }) = topic.unavailable.values().next() {
+                return Err(Reason::new(*code, format!("{detail}; a flow needs all of its partitions to start")));
+            }
             let first = |offsets: &Range<i64>| if start == BrokerStart::Latest { offsets.end } else { offsets.start };
             let next = topic.offsets.iter().map(|(partition, offsets)| (*partition, first(offsets))).collect();
             return Ok(TopicPosition::without_epochs(next, topic.id.clone()));
         }
-        let parsed = TopicPosition::covering(stored.unwrap_or_default(), topic.offsets.keys().copied());
+        let partitions = topic.offsets.keys().chain(topic.unavailable.keys()).copied();
+        let parsed = TopicPosition::covering(stored.unwrap_or_default(), partitions);
         let mut position = parsed.map_err(|problem| position_lost(format!("the position {problem}")))?;
         position.update(source, topic)?;
         Ok(position)
@@ -253,7 +272,7 @@ impl TopicPosition {
         let (name, next) = (&source.topic, self.next.get(&partition).copied().unwrap_or(0));
         let offsets = topic.offsets.get(&partition).cloned().unwrap_or_default();
         let divergence = topic.epochs.get(&partition).and_then(|leader| self.divergence(partition, leader));
-        if next < offsets.start || divergence.is_some() {
+        if next < offsets.start || divergence.is_some() || topic.unavailable.contains_key(&partition) {
             return Ok(());
         }
         Err(position_lost(format!(
@@ -279,6 +298,15 @@ fn listed(mut ranges: Vec<String>) -> Option<String> {
         ranges.push(format!("and those of {more} more partitions"));
     }
     (!ranges.is_empty()).then(|| ranges.join(", "))
+}
+
+fn listed_partitions<'p>(partitions: impl ExactSizeIterator<Item = &'p i32>) -> String {
+    let (count, shown) = (partitions.len(), Vec::from_iter(partitions.take(MAX_LISTED_PARTITIONS).map(i32::to_string)));
+    match count {
+        1 => format!("partition {}", shown[0]),
+        ..=MAX_LISTED_PARTITIONS => format!("the partitions {}", shown.join(", ")),
+        _ => format!("{count} partitions, such as {}", shown.join(", ")),
+    }
 }
 
 fn is_list(text: &str) -> bool {

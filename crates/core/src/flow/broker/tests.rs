@@ -29,7 +29,7 @@ fn stream(created: u64, first: u64, last: u64) -> StreamState {
 
 fn topic(id: &str, offsets: &[(i64, i64)]) -> TopicState {
     let offsets = (0..).zip(offsets.iter().map(|(from, to)| *from..*to)).collect();
-    TopicState { id: Some(id.to_owned()), offsets, epochs: [].into() }
+    TopicState { id: Some(id.to_owned()), offsets, epochs: [].into(), unavailable: [].into() }
 }
 
 /// Returns a topic with one partition, whose leader has the epoch `current` and reports the end of an earlier epoch.

@@ -127,9 +127,10 @@ impl PacedReader {
             return polled;
         };
         let Connection { source, splitter, .. } = &mut self.connection;
-        let Some(source) = source.as_mut().and_then(|source| source.messages()) else { return Poll::Pending };
-        let mut inlet = Inlet { splitter, ahead: &mut self.ahead, intake, parts };
-        progress.poll_read(cx, source, &mut inlet)
+        let Some(messages) = source.as_mut().and_then(|source| source.messages()) else { return Poll::Pending };
+        let polled = progress.poll_read(cx, messages, &mut Inlet { splitter, ahead: &mut self.ahead, intake, parts });
+        source.iter_mut().for_each(|source| source.take_report().add_to(&parts.gauge));
+        polled
     }
 
     fn close(&mut self, intake: &mut Intake, parts: &Parts) {

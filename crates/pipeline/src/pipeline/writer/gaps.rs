@@ -314,6 +314,8 @@ impl Writer {
             is_confirmed_by_broker: source.keeps_position
                 && !source.acknowledges
                 && has_continued
+                // Such a source has a notice while it cannot check some of its partitions.
+                && parts.gauge.source_notice().is_none()
                 && !reader.has_losses,
             has_cursors: source.follows_links
                 || parts.spec.codec.position().is_some_and(|position| position.is_cursor()),

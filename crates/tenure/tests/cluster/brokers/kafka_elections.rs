@@ -77,3 +77,38 @@ async fn a_flow_follows_its_gap_policy_after_an_unclean_leader_election() {
         assert_eq!(node.rejected(), [""; 0]);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flow_reads_the_other_partitions_while_one_has_no_leader() {
+    let cluster = KafkaCluster::start(2);
+    cluster.create_topic_on("feed", 2, &[&[1], &[2]], &[]);
+    cluster.publish("feed", 1, messages(1..=10));
+    // This flow knows only the broker that stops.
+    let connected = reading(&document(&cluster.brokers()[1..], "feed", "stop")).await;
+    let resumed = reading(&document(&cluster.brokers(), "feed", "stop")).await;
+    stores(&resumed, 1..=10).await;
+    succeeds(&resumed, "flow suspend f");
+    cluster.publish("feed", 1, messages(11..=20));
+    stores(&connected, 1..=20).await;
+
+    cluster.stop_broker(2);
+    succeeds(&resumed, "flow resume f");
+    cluster.publish("feed", 0, messages(21..=30));
+    stores(&connected, 1..=30).await;
+    stores(&resumed, (1..=10).chain(21..=30)).await;
+    for node in [&connected, &resumed] {
+        let detail = has_reason(node, "notice").await;
+        assert!(detail.contains("cannot read partition 1 and keeps trying"), "{detail}");
+    }
+    let new = Node::running(&document(&cluster.brokers(), "feed", "stop")).await;
+    new.reports("needs all of its partitions to start").await;
+
+    cluster.start_broker(2);
+    cluster.wait_for_leaders("feed", &[1, 2]);
+    stores(&resumed, (1..=10).chain(21..=30).chain(11..=20)).await;
+    cluster.publish("feed", 1, messages(31..=40));
+    stores(&connected, 1..=40).await;
+    for node in [&connected, &resumed] {
+        node.until("the warning ends", async || node.view().await["reason"].is_null()).await;
+    }
+}
