@@ -111,6 +111,11 @@ impl FrameDecoder {
         })
     }
 
+    /// Adds a row for the message that has just arrived, and that has no value.
+    pub fn tombstone(&mut self, batch: &mut Batch) -> Decoded {
+        self.records.tombstone(batch)
+    }
+
     /// Checks only whether a frame is a header, for a caller that does not need the records. If so, returns the text
     /// that [`FrameDecoder::context`] has for that header.
     pub fn follow_header(&mut self, Frame { bytes, defect }: &Frame<'_>) -> Option<Arc<str>> {

@@ -230,6 +230,19 @@ impl Records {
         decoded
     }
 
+    /// Adds a row without values from a record. It shows nothing about the feed's format, so no monitor sees it.
+    pub(super) fn tombstone(&mut self, batch: &mut Batch) -> Decoded {
+        let max_weight = batch.rows.weight() + MAX_MESSAGE_ROW_BYTES;
+        if let Err(error) = self.rows.read_tombstone(&mut batch.rows, max_weight) {
+            batch.rows.pop();
+            return self.unreadable(Rejected::valid(error, b""), batch);
+        }
+        if self.notes_message_ends {
+            batch.end_message(false);
+        }
+        Decoded { rows: 1, ..Decoded::default() }
+    }
+
     /// Filters out a message that lacks the codec's `prefix`.
     pub(super) fn lacks_prefix(&mut self, text: &str) -> Decoded {
         self.observer.note_symptom(SymptomKind::Filtered, text.as_bytes());

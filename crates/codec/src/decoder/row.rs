@@ -192,6 +192,15 @@ impl RowReader {
         record
     }
 
+    /// Appends a row with the flow's parameters and the message's metadata. The other columns are NULL rather than absent,
+    /// so that a merge erases them.
+    pub(super) fn read_tombstone(&self, rows: &mut Rows, max_weight: usize) -> Result<(), String> {
+        rows.add(self.plan.columns.len());
+        (0..self.plan.columns.len()).for_each(|column| rows.set(column, Cell::Null));
+        self.set_params(rows, max_weight);
+        self.arrival().map_or(Ok(()), |arrival| arrival.fill(rows, max_weight))
+    }
+
     /// Sets the columns of the last row that store a flow parameter.
     #[inline]
     pub(super) fn set_params(&self, rows: &mut Rows, max_weight: usize) {

@@ -23,8 +23,10 @@ pub struct SourceMessage<'a> {
 pub enum MessageContent<'a> {
     /// Records for the codec.
     Records,
-    /// Nothing that the flow stores, such as a tombstone. The message counts as one filtered record.
+    /// Nothing that the flow stores, such as an empty message. It counts as one filtered record.
     Unwanted,
+    /// The deletion of the message's key, which becomes a row without any values from a record.
+    Tombstone,
     /// Only white space. The message is unwanted, unless the feed is binary.
     Blank,
     /// The start of a message that was too long to receive. Contains the message's full length.

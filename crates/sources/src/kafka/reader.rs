@@ -21,9 +21,9 @@ use tenure_core::flow::{
         kafka::{TopicPosition, TopicState},
     },
     reason::Code,
-    spec::KafkaSource,
+    spec::{KafkaSource, Tombstones},
 };
-use tenure_pipeline::source::{MessageSource, SourceMessage, SourceNotice};
+use tenure_pipeline::source::{MessageContent, MessageSource, SourceMessage, SourceNotice};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::{
@@ -82,6 +82,7 @@ pub(super) struct KafkaReader {
     current: KafkaMessage,
     /// Whether the reader removes the header of a Schema Registry. With `decode`, the converter does that.
     strips_envelope: bool,
+    tombstones: Tombstones,
     /// The next message, and the request for its schema. The position has not passed the message yet.
     awaiting_schema: Option<AwaitingSchema>,
     loss: Option<BrokerLoss>,
@@ -128,6 +129,7 @@ impl KafkaReader {
             },
             strips_envelope: opening.settings::<KafkaSource>().has_envelope()
                 && opening.spec.codec.binary_format().is_none(),
+            tombstones: opening.settings::<KafkaSource>().tombstones,
             awaiting_schema: None,
             max_message_bytes: opening.max_message_bytes(),
             opening,
@@ -150,7 +152,13 @@ impl KafkaReader {
     }
 
     fn current_message(&self) -> SourceMessage<'_> {
-        let value = self.current.record.as_ref().and_then(|it| it.value.as_deref()).unwrap_or_default();
+        let Some(value) = self.current.record.as_ref().and_then(|it| it.value.as_deref()) else {
+            let content = match self.tombstones {
+                Tombstones::Filter => MessageContent::Unwanted,
+                Tombstones::Store => MessageContent::Tombstone,
+            };
+            return SourceMessage { bytes: &[], metadata: Some(&self.current), content };
+        };
         let payload = split_envelope(value).filter(|_| self.strips_envelope).map_or(value, |(_, payload)| payload);
         SourceMessage::of_broker(payload, payload.len(), self.max_message_bytes, &self.current)
     }

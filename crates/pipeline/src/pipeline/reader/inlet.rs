@@ -48,6 +48,7 @@ impl Inlet<'_> {
             MessageContent::Blank if self.splitter.converts() => End::Record,
             MessageContent::Oversized(length) => End::Oversized(length),
             MessageContent::Unwanted | MessageContent::Blank => return intake.filter_message(message.bytes, parts),
+            MessageContent::Tombstone => return intake.add_tombstone(parts),
             MessageContent::Loss(loss) => return intake.add_loss(loss, parts),
         };
         self.take(Chunk { bytes: message.bytes, end }, may_split);

@@ -305,6 +305,13 @@ impl Intake {
         }
     }
 
+    /// Adds the row for a message that has only metadata.
+    pub(in crate::pipeline) fn add_tombstone(&mut self, parts: &Parts) {
+        let decoded = self.decoder.tombstone(&mut self.pending);
+        self.weigh(decoded);
+        self.note(decoded, parts);
+    }
+
     /// Adds the notice of a loss to the rejected records. The gap ledger is written after the commit, so only this
     /// notice is stored atomically with the position.
     pub(in crate::pipeline) fn add_loss(&mut self, loss: &BrokerLoss, parts: &Parts) {

@@ -174,3 +174,24 @@ async fn a_binary_key_the_timestamp_and_the_headers_can_be_stored_as_columns() {
     let expected = r#"AP8=|2023-11-14T22:13:20.123000Z|{"Trace-Id":"a\"b","flag":null}|a"b"#;
     assert_eq!(node.rows("concat_ws('|', k, time, h, trace)", 1).await, [expected]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stored_tombstone_erases_the_fields_of_its_key() {
+    let ((cluster, topic), node) = (shared_kafka(), Node::start().await);
+    cluster.create_topic(&topic, 1, &[]);
+    let record = |key: &'static str| Record::new(&topic, r#"{"price":7}"#).key(key);
+    cluster.send([record("a"), record("b")]);
+    let source = json!({ "kafka": { "brokers": cluster.brokers(), "topic": topic, "tombstones": "store" } });
+    let mut latest = flow(source, json!({}), json!({ "price": "/price", "o": { "meta": "offset" } }));
+    node.write("flow.json", latest.to_string());
+    assert!(node.cli("apply -f flow.json").1.contains("needs a column `{ meta: key }`"));
+    let sink = &mut latest["sink"]["sqlite"];
+    (sink["columns"]["k"], sink["key"], sink["on_conflict"]) = (json!({ "meta": "key" }), json!(["k"]), json!("merge"));
+    node.apply(&latest).await;
+    node.rows("k", 2).await;
+    cluster.send([Record::tombstone(&topic, "a"), Record::new(&topic, "").key("b"), Record::tombstone(&topic, "c")]);
+    node.rows("k", 3).await;
+    let rows = node.select("k || ' ' || o || ' ' || coalesce(price, 'NULL')", "t ORDER BY k");
+    assert_eq!(rows, ["a 2 NULL", "b 1 7", "c 4 NULL"]);
+    assert_eq!(node.rejected(), [""; 0]);
+}

@@ -14,7 +14,10 @@ use crate::{
     flow::{
         broker::kafka::{check_seek, seek_position},
         guarantees::Replay,
-        spec::{ConnectorInfo, Document, MetaName, ProblemList, RowField, Secret, check::check_tls_files, is_default},
+        spec::{
+            Column, ConnectorInfo, Document, MetaName, ProblemList, RowField, Secret, check::check_tls_files,
+            is_default,
+        },
     },
     version::Release,
 };
@@ -49,6 +52,9 @@ pub struct KafkaSource {
     /// The Schema Registry from which the codec's `decode: avro` gets its schemas. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registry: Option<Box<SchemaRegistry>>,
+    /// What to do with a message without a value, which marks its key as deleted. Default: `filter`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tombstones: Tombstones,
     /// Where to start if the flow has no stored position. Default: `earliest`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub start: BrokerStart,
@@ -68,6 +74,17 @@ pub struct KafkaSource {
     /// Path of a PEM file with the private key for `tls_cert`. Default: the key is read from the `tls_cert` file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_key: Option<String>,
+}
+
+/// What a flow does with Kafka's tombstones.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Tombstones {
+    /// Count them as filtered.
+    #[default]
+    Filter,
+    /// Store a row that has the message's key and other metadata, and NULL for each field of a record.
+    Store,
 }
 
 /// One of several equal parts of a topic's partitions, written as `1/4`.
@@ -109,6 +126,7 @@ impl KafkaSource {
             ("source.kafka", Release(0, 3, 0)),
             ("source.kafka.envelope", Release(0, 4, 0)),
             ("source.kafka.registry", Release(0, 4, 0)),
+            ("source.kafka.tombstones", Release(0, 4, 0)),
             ("source.kafka.sasl.mechanism.oauthbearer", Release(0, 4, 0)),
             ("source.kafka.sasl.mechanism.aws-msk-iam", Release(0, 4, 0)),
             ("source.kafka.sasl.token", Release(0, 4, 0)),
@@ -144,6 +162,7 @@ impl KafkaSource {
             ("registry.url", RowField::Plain("https://host")),
             ("registry.user", RowField::TEXT),
             ("registry.password.value", RowField::Secret),
+            ("tombstones", RowField::Plain("filter")),
             ("start", RowField::Plain("earliest")),
             ("on_gap", RowField::Plain("continue")),
             ("tls", RowField::TEXT),
@@ -186,6 +205,17 @@ impl SourceSettings for KafkaSource {
         }
         self.sasl.iter().for_each(|sasl| sasl.check(document, self.tls, problems));
         self.registry.iter().for_each(|registry| registry.check(document, problems));
+        if self.tombstones == Tombstones::Store {
+            let is_key = |column: &Column| matches!(column, Column::Meta(it) if it.meta == MetaName::Key);
+            if document.sink.has_routes() {
+                problems.add(
+                    "source.kafka.tombstones",
+                    "needs a single table, because a tombstone has no fields to route by",
+                );
+            } else if !document.sink.columns().any(|it| is_key(it.column)) {
+                problems.add("source.kafka.tombstones", "needs a column `{ meta: key }`, which shows what was deleted");
+            }
+        }
         let files = [&self.tls_ca, &self.tls_cert, &self.tls_key];
         check_tls_files("source.kafka", files, (!self.tls).then_some("tls: true"), problems);
     }

@@ -23,7 +23,7 @@ pub use self::{
     exec::Exec,
     http::{HttpSource, NextLink},
     ingest::{Ingest, IngestSignature, IngestSignatureEncoding},
-    kafka::{KafkaSource, PartitionShare},
+    kafka::{KafkaSource, PartitionShare, Tombstones},
     login::{LoginRequest, LoginStep, ResponsePart},
     mqtt::{MqttSource, MqttVersion},
     nats::NatsSource,
