@@ -6,7 +6,10 @@ use std::{
 };
 
 use bytes::BytesMut;
-use tenure_core::flow::{Reason, spec::NatsSource};
+use tenure_core::flow::{
+    Reason,
+    spec::{BrokerAddress, NatsSource},
+};
 use watermelon_nkeys::KeyPair;
 use watermelon_proto::{
     Connect, MessageBase, NonStandardConnect, Subject,
@@ -17,7 +20,7 @@ use watermelon_proto::{
 
 use super::frames::{NatsDecoder, NatsFrame, NatsMessage};
 use crate::{
-    broker::{BrokerOpening, failed, random_name},
+    broker::{BrokerOpening, failed, first_server, random_name},
     broker_socket::BrokerSocket,
 };
 
@@ -53,9 +56,14 @@ pub(super) struct NatsConnection {
 }
 
 impl NatsConnection {
+    /// Logs in to the first of the flow's servers that accepts the login.
     pub(super) async fn open(opening: &BrokerOpening) -> Result<NatsConnection, Reason> {
+        let servers = opening.settings::<NatsSource>().servers().map_err(failed)?;
+        first_server(servers.into_iter().map(|server| NatsConnection::open_at(opening, server))).await
+    }
+
+    async fn open_at(opening: &BrokerOpening, server: BrokerAddress) -> Result<NatsConnection, Reason> {
         let source: &NatsSource = opening.settings();
-        let server = source.server().map_err(failed)?;
         let (address, decoder) = (&server.address, NatsDecoder::new(opening.max_message_bytes()));
         let inbox = format!("{}.{}", source.inbox_prefix.as_deref().unwrap_or(DEFAULT_INBOX_PREFIX), random_name()?);
         let socket = BrokerSocket::connect(address).await?;

@@ -1,7 +1,10 @@
 //! Subject filters, headers, retention policies and replicas in NATS JetStream.
 
+use std::net::TcpListener;
+
 use serde_json::{Value, json};
 use tenure_testbed::nats::{NatsCluster, NatsConsumer};
+use tenure_testbed::proxy::FaultProxy;
 
 use super::{Topic, messages, reading, runs, stores, succeeds, while_suspended};
 use crate::support::node::{Node, flow};
@@ -127,4 +130,19 @@ async fn a_flow_that_resumes_on_a_lagging_replica_stores_each_message_once() {
     assert_eq!(node.rejected(), [""; 0]);
     let has_read_all = |it: &NatsConsumer| it.name == consumer.name && it.sequence == 110;
     assert!(cluster.consumers("FEED").iter().any(has_read_all), "the flow has left the lagging replica");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flow_uses_another_of_its_servers_if_one_fails_or_hangs() {
+    let feed = Topic::nats();
+    let Topic::Nats(server) = &feed else { unreachable!() };
+    // This listener accepts connections, but never responds.
+    let (first, silent) = (FaultProxy::start(server.port()), TcpListener::bind("127.0.0.1:0").expect("a port"));
+    let urls = [first.address, silent.local_addr().expect("an address")].map(|address| format!("nats://{address}"));
+    feed.publish(messages(1..=10));
+    let node = reading(&feed.flow(&json!({ "url": [urls[0], urls[1], server.url()] }))).await;
+    stores(&node, 1..=10).await;
+    first.cut();
+    feed.publish(messages(11..=20));
+    stores(&node, 1..=20).await;
 }

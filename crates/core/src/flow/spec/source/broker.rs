@@ -11,6 +11,9 @@ use crate::flow::spec::{Document, PositionStore, ProblemList, check::is_host_por
 /// Maximum length of a name that is sent to a broker, such as a topic or a user name, in bytes.
 const MAX_NAME_BYTES: usize = 1024;
 
+/// Maximum number of servers that a flow names for one cluster.
+pub(super) const MAX_SERVERS: usize = 16;
+
 /// Where a flow starts to read if it has no stored position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]

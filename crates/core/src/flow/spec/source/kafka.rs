@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     BrokerStart, KafkaSasl, MessageEnvelope, OnGap, SaslMechanism, SchemaRegistry, SourceCapabilities, SourceSettings,
     TextList,
-    broker::{log_notes, with_port},
+    broker::{MAX_SERVERS, log_notes, with_port},
 };
 use crate::{
     flow::{
@@ -23,8 +23,6 @@ use crate::{
 };
 
 const DEFAULT_PORT: u16 = 9092;
-/// Maximum number of entries in `brokers`.
-const MAX_BOOTSTRAP_BROKERS: usize = 16;
 /// Kafka's limit for the length of a topic's name.
 const MAX_TOPIC_BYTES: usize = 249;
 
@@ -194,8 +192,8 @@ impl SourceSettings for KafkaSource {
 
     fn check(&self, document: &Document, problems: &mut ProblemList) {
         let count = self.brokers.items().len();
-        if !(1..=MAX_BOOTSTRAP_BROKERS).contains(&count) || self.servers().len() != count {
-            let message = format!("must be 1 to {MAX_BOOTSTRAP_BROKERS} servers, each as host:port without a scheme");
+        if !(1..=MAX_SERVERS).contains(&count) || self.servers().len() != count {
+            let message = format!("must be 1 to {MAX_SERVERS} servers, each as host:port without a scheme");
             problems.add("source.kafka.brokers", message);
         }
         let is_legal = self.topic.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));

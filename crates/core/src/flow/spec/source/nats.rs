@@ -6,8 +6,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    BrokerAddress, BrokerStart, OnGap, SourceCapabilities, SourceSettings,
-    broker::{UrlScheme, check_name, log_notes},
+    BrokerAddress, BrokerStart, OnGap, SourceCapabilities, SourceSettings, TextList,
+    broker::{MAX_SERVERS, UrlScheme, check_name, log_notes},
 };
 use crate::{
     flow::{
@@ -24,8 +24,9 @@ const SCHEMES: &[UrlScheme] = &[("nats", false, 4222), ("tls", true, 4222)];
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NatsSource {
-    /// The server, as `nats://host:port`, or as `tls://host:port` to require TLS. The default port is 4222.
-    pub url: String,
+    /// The server, as `nats://host:port`, or as `tls://host:port` to require TLS. The default port is 4222. For a
+    /// cluster, give several servers as a list or separated by commas.
+    pub url: TextList,
     /// The name of the stream. Its retention policy must be `limits`.
     pub stream: String,
     /// Read only the messages whose subject matches this filter, such as `orders.acme.>`. Default: all messages.
@@ -68,10 +69,15 @@ pub struct NatsSource {
 impl NatsSource {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "nats",
-        added: &[("source.nats", Release(0, 3, 0)), ("source.nats.inbox_prefix", Release(0, 4, 0))],
+        added: &[
+            ("source.nats", Release(0, 3, 0)),
+            ("source.nats.inbox_prefix", Release(0, 4, 0)),
+            ("source.nats.url.[]", Release(0, 4, 0)),
+            ("source.nats.url.~,", Release(0, 4, 0)),
+        ],
         secret_fields: &["credentials", "password", "token"],
         row_fields: &[
-            ("url", RowField::Plain("tls://host")),
+            ("url.**", RowField::Plain("tls://host")),
             ("stream", RowField::TEXT),
             ("subject", RowField::TEXT),
             ("token.value", RowField::Secret),
@@ -84,12 +90,20 @@ impl NatsSource {
         ],
     };
 
-    /// Returns the server that `url` names.
+    /// Returns the servers that `url` names, of which there is at least one.
     ///
     /// # Errors
-    /// Returns what is wrong with the URL, which can happen only before validation.
-    pub fn server(&self) -> Result<BrokerAddress, String> {
-        BrokerAddress::parse(&self.url, SCHEMES)
+    /// Returns what is wrong with the URLs, which can happen only before validation.
+    pub fn servers(&self) -> Result<Vec<BrokerAddress>, String> {
+        let urls = self.url.items().into_iter().map(|url| BrokerAddress::parse(url, SCHEMES));
+        let servers: Vec<_> = urls.collect::<Result<_, _>>()?;
+        if !(1..=MAX_SERVERS).contains(&servers.len()) {
+            return Err(format!("must be 1 to {MAX_SERVERS} servers, such as nats://host:4222"));
+        }
+        if servers.iter().any(|server| server.is_tls != servers[0].is_tls) {
+            return Err("must use tls:// for all servers or for none".into());
+        }
+        Ok(servers)
     }
 }
 
@@ -105,8 +119,8 @@ impl SourceSettings for NatsSource {
     }
 
     fn check(&self, _document: &Document, problems: &mut ProblemList) {
-        let server = self.server().map_err(|problem| problems.add("source.nats.url", problem));
-        let switch = server.is_ok_and(|server| !server.is_tls).then_some("a tls:// URL");
+        let servers = self.servers().map_err(|problem| problems.add("source.nats.url", problem));
+        let switch = servers.is_ok_and(|servers| !servers[0].is_tls).then_some("a tls:// URL");
         check_tls_files("source.nats", [&self.tls_ca, &self.tls_cert, &self.tls_key], switch, problems);
         check_name("source.nats.stream", &self.stream, problems);
         if self.stream.contains(|c: char| c.is_whitespace() || ".*>/\\".contains(c)) {
@@ -153,7 +167,7 @@ impl SourceSettings for NatsSource {
     }
 
     fn address(&self) -> Option<String> {
-        Some(self.server().ok()?.address)
+        Some(self.servers().ok()?.swap_remove(0).address)
     }
 
     fn position_scope(&self) -> Option<String> {
@@ -165,7 +179,7 @@ impl SourceSettings for NatsSource {
     }
 
     fn qualifier(&self) -> Option<&'static str> {
-        self.server().ok()?.is_tls.then_some("with TLS")
+        self.servers().ok()?[0].is_tls.then_some("with TLS")
     }
 
     fn notes(&self, document: &Document, _replay: Replay) -> Vec<String> {
