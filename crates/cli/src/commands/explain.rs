@@ -197,6 +197,9 @@ fn replay_because(spec: &Spec, promise: FlowGuarantees) -> String {
             "a message is answered only after the sink has its records, and the upstream must send the others again"
                 .to_owned()
         }
+        _ if spec.source.capabilities().drops_unread => {
+            "the broker keeps no messages while the flow is disconnected".to_owned()
+        }
         _ if spec.source.capabilities().acknowledges => {
             "each message is acknowledged only after the sink has its records, and the broker sends the others again"
                 .to_owned()

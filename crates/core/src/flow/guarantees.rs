@@ -91,6 +91,7 @@ pub fn guarantees(document: &Document) -> FlowGuarantees {
 /// Returns the delivery guarantee of a feed of records.
 fn replay_of(source: &dyn SourceSettings, codec: &Codec, store: PositionStore) -> Replay {
     match store {
+        _ if source.capabilities().drops_unread => Replay::FireAndForget,
         _ if source.capabilities().acknowledges => Replay::Repeats,
         _ if !source.capabilities().supplies_position() && codec.position().is_none() => Replay::FireAndForget,
         PositionStore::Nowhere => Replay::FireAndForget,

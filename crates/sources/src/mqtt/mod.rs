@@ -1,4 +1,5 @@
-//! The `mqtt` source: a persistent session with QoS 1, whose messages are acknowledged after their commit.
+//! The `mqtt` source: a persistent session with QoS 1, whose messages are acknowledged after their commit. With
+//! QoS 0, there is no session and nothing is acknowledged.
 
 mod lost_session;
 pub mod packets;
@@ -39,7 +40,7 @@ pub(crate) async fn open(mut opening: BrokerOpening) -> Result<Box<dyn BrokerSou
     let (client_id, session_ttl) = match opening.is_preview {
         // Every broker accepts an ID of up to 23 letters and digits.
         true => (format!("tenure{}", random_name()?), None),
-        false => (source.client_id(&opening.spec.id), Some(source.session_ttl())),
+        false => (source.client_id(&opening.spec.id), source.session_ttl()),
     };
     if opening.is_preview
         && source.topics.items().iter().any(|it| it.starts_with("$share/") || it.starts_with("$queue/"))
@@ -92,7 +93,7 @@ impl MqttConnection {
             let files = [&source.tls_ca, &source.tls_cert, &source.tls_key];
             socket = socket.encrypt(opening, files).await?;
         }
-        let codec = MqttCodec::new(source.version, opening.max_message_bytes());
+        let codec = MqttCodec::new(source.version, opening.max_message_bytes()).with_qos(source.qos);
         let login = source.user.clone().zip(Some(opening.secret(source.password.as_ref())?.unwrap_or_default()));
         let request = ConnectRequest { client_id, login, session_ttl, keepalive: KEEPALIVE_INTERVAL };
         socket.send(&codec.connect(request).map_err(failed)?);

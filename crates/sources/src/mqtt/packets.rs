@@ -8,7 +8,7 @@ use rumqttc::{
     v5::mqttbytes::{QoS, v5},
 };
 use tenure_codec::decoder::{BrokerFacts, HeaderVisitor, MessageMetadata};
-use tenure_core::flow::spec::{BrokerStart, MqttVersion};
+use tenure_core::flow::spec::{BrokerStart, MqttQos, MqttVersion};
 
 /// The number of unacknowledged messages that a version 5 broker may send. Several batches fit, so that reading and
 /// committing overlap.
@@ -22,7 +22,7 @@ const WRONG_LOGIN: &str =
     "the user name or password is wrong, or the client is not authorised; check `user` and `password`";
 const WRONG_CLIENT_ID: &str = "the client ID is not allowed; set `client_id`";
 const WRONG_VERSION: &str = "the broker does not support this version of MQTT; set `version` to the other one";
-const ONLY_QOS_0: &str = "it grants only QoS 0, with which messages would be lost";
+const ONLY_QOS_0: &str = "it grants only QoS 0, with which messages would be lost; to accept that, set `qos: 0`";
 
 /// A packet from the broker.
 #[derive(Debug, PartialEq)]
@@ -84,6 +84,7 @@ pub(super) struct ConnectRequest<'a> {
 /// Encodes and decodes the packets of one connection.
 pub struct MqttCodec {
     version: MqttVersion,
+    qos: MqttQos,
     /// The size of the largest payload that must be received completely.
     pub(super) limit: usize,
     /// The number of bytes that are left of an oversized message.
@@ -93,7 +94,11 @@ pub struct MqttCodec {
 impl MqttCodec {
     /// Creates a codec that keeps only the start of a message which is much longer than `limit` bytes.
     pub fn new(version: MqttVersion, limit: usize) -> MqttCodec {
-        MqttCodec { version, limit, skipping: 0 }
+        MqttCodec { version, qos: MqttQos::default(), limit, skipping: 0 }
+    }
+
+    pub(super) fn with_qos(self, qos: MqttQos) -> MqttCodec {
+        MqttCodec { qos, ..self }
     }
 
     pub(super) fn connect(&self, request: ConnectRequest<'_>) -> Result<BytesMut, String> {
@@ -125,9 +130,13 @@ impl MqttCodec {
 
     pub(super) fn subscribe(&self, pkid: u16, filters: &[String], start: BrokerStart) -> Result<BytesMut, String> {
         let mut out = BytesMut::new();
+        let (qos_311, qos_5) = match self.qos {
+            MqttQos::AtMostOnce => (mqttbytes::QoS::AtMostOnce, QoS::AtMostOnce),
+            MqttQos::AtLeastOnce => (mqttbytes::QoS::AtLeastOnce, QoS::AtLeastOnce),
+        };
         match self.version {
             MqttVersion::V311 => {
-                let filter = |path: &String| v4::SubscribeFilter::new(path.clone(), mqttbytes::QoS::AtLeastOnce);
+                let filter = |path: &String| v4::SubscribeFilter::new(path.clone(), qos_311);
                 v4::Subscribe { pkid, filters: filters.iter().map(filter).collect() }.write(&mut out).map_err(text)?;
             }
             MqttVersion::V5 => {
@@ -136,7 +145,7 @@ impl MqttCodec {
                         BrokerStart::Earliest => v5::RetainForwardRule::OnNewSubscribe,
                         BrokerStart::Latest => v5::RetainForwardRule::Never,
                     },
-                    ..v5::Filter::new(path, QoS::AtLeastOnce)
+                    ..v5::Filter::new(path, qos_5)
                 };
                 let filters = filters.iter().map(filter).collect();
                 v5::Subscribe { pkid, filters, properties: None }.write(&mut out).map_err(text)?;
@@ -200,11 +209,17 @@ impl MqttCodec {
             (PacketType::ConnAck, _) => accepted_311(&v4::ConnAck::read(header, frame).map_err(text)?),
             (PacketType::SubAck, MqttVersion::V5) => {
                 let it = v5::SubAck::read(header_5, frame).map_err(text)?;
-                MqttPacket::Subscribed(it.pkid, it.return_codes.into_iter().map(subscribed_5).collect())
+                MqttPacket::Subscribed(
+                    it.pkid,
+                    it.return_codes.into_iter().map(|code| subscribed_5(code, self.qos)).collect(),
+                )
             }
             (PacketType::SubAck, MqttVersion::V311) => {
                 let it = v4::SubAck::read(header, frame).map_err(text)?;
-                MqttPacket::Subscribed(it.pkid, it.return_codes.into_iter().map(subscribed_311).collect())
+                MqttPacket::Subscribed(
+                    it.pkid,
+                    it.return_codes.into_iter().map(|code| subscribed_311(code, self.qos)).collect(),
+                )
             }
             (PacketType::UnsubAck, _) => MqttPacket::Unsubscribed,
             (PacketType::PingResp, _) => MqttPacket::Pong,
@@ -275,17 +290,19 @@ fn accepted_311(response: &v4::ConnAck) -> MqttPacket {
     MqttPacket::Refused(why.into())
 }
 
-fn subscribed_5(code: v5::SubscribeReasonCode) -> Result<(), String> {
+fn subscribed_5(code: v5::SubscribeReasonCode, wanted: MqttQos) -> Result<(), String> {
     match code {
-        v5::SubscribeReasonCode::Success(QoS::AtMostOnce) => Err(ONLY_QOS_0.into()),
+        v5::SubscribeReasonCode::Success(QoS::AtMostOnce) if wanted == MqttQos::AtLeastOnce => Err(ONLY_QOS_0.into()),
         v5::SubscribeReasonCode::Success(_) => Ok(()),
         other => Err(format!("{other:?}")),
     }
 }
 
-fn subscribed_311(code: v4::SubscribeReasonCode) -> Result<(), String> {
+fn subscribed_311(code: v4::SubscribeReasonCode, wanted: MqttQos) -> Result<(), String> {
     match code {
-        v4::SubscribeReasonCode::Success(mqttbytes::QoS::AtMostOnce) => Err(ONLY_QOS_0.into()),
+        v4::SubscribeReasonCode::Success(mqttbytes::QoS::AtMostOnce) if wanted == MqttQos::AtLeastOnce => {
+            Err(ONLY_QOS_0.into())
+        }
         v4::SubscribeReasonCode::Success(_) => Ok(()),
         v4::SubscribeReasonCode::Failure => Err("check that the user may subscribe to it".into()),
     }

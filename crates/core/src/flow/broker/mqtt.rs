@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::BrokerLoss;
-use crate::flow::spec::{BrokerStart, MqttSource, MqttVersion};
+use crate::flow::spec::{BrokerStart, MqttQos, MqttSource, MqttVersion};
 
 /// The position of a flow that has recorded the loss of its session, and has not created a new one yet.
 pub const NO_SESSION: &str = r#"{"session":null}"#;
@@ -13,11 +13,11 @@ pub const NO_SESSION: &str = r#"{"session":null}"#;
 /// The position of an MQTT flow. It only records that a session exists, because the broker tracks the messages.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct SessionPosition {
-    /// The client ID.
+    /// The client ID, or nothing if the flow has QoS 0 and therefore no session.
     session: String,
     /// The topic filters that the session may have, including removed ones until the broker has confirmed their removal.
     topics: BTreeSet<String>,
-    /// For version 3.1.1: the topic filters whose retained messages have all been read.
+    /// For version 3.1.1 and QoS 0: the topic filters whose retained messages have all been read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     retained: Vec<String>,
     /// Whether the session was created together with this position, so that it has no filter besides `topics`. A session
@@ -33,7 +33,7 @@ pub struct MqttSubscription {
     filters: Vec<String>,
     /// The filters that the broker has removed on this connection, while its queue may still have messages for them.
     removed: Vec<String>,
-    /// The filters whose retained messages are unwanted. Version 3.1.1 sends them again for every `SUBSCRIBE`.
+    /// The filters whose retained messages are unwanted. With version 3.1.1 or QoS 0, each connection gets them again.
     skipped_retained: Vec<String>,
     awaits_retained: bool,
 }
@@ -50,10 +50,12 @@ impl MqttSubscription {
         is_present: bool,
     ) -> Result<Self, BrokerLoss> {
         let stored = stored.and_then(|text| serde_json::from_str::<SessionPosition>(text).ok());
+        let has_session = source.qos == MqttQos::AtLeastOnce;
         if let Some(SessionPosition { session, .. }) =
-            stored.as_ref().filter(|it| !is_present || it.session != client_id)
+            stored.as_ref().filter(|it| !it.session.is_empty() && (!is_present || it.session != client_id))
         {
             let cause = match session == client_id {
+                true if !has_session => format!("`qos: 0` has ended the session of client {session:?}"),
                 true => format!("the broker no longer has the session of client {session:?}"),
                 false => format!("the client ID has changed, so the flow has left the session of client {session:?}"),
             };
@@ -61,17 +63,25 @@ impl MqttSubscription {
             return Err(BrokerLoss { detail, count: None, position_before: None, position_after: None });
         }
         let filters: Vec<String> = source.topics.items().into_iter().map(str::to_owned).collect();
-        let mut position = stored.unwrap_or_else(|| SessionPosition {
-            session: client_id.to_owned(),
-            complete: !is_present,
-            ..Default::default()
-        });
+        let mut position = match stored {
+            Some(stored) if !stored.session.is_empty() => stored,
+            sessionless => SessionPosition {
+                session: if has_session { client_id.to_owned() } else { String::new() },
+                topics: BTreeSet::new(),
+                retained: sessionless.map(|it| it.retained).unwrap_or_default(),
+                complete: !is_present,
+            },
+        };
         position.topics.extend(filters.iter().cloned());
         let (skipped_retained, awaits_retained) = match (source.version, source.start) {
             // With version 5, the subscription's options make the broker omit the unwanted retained messages.
-            (MqttVersion::V5, _) => (Vec::new(), false),
-            (MqttVersion::V311, BrokerStart::Latest) => (filters.clone(), false),
-            (MqttVersion::V311, BrokerStart::Earliest) => (position.retained.clone(), position.retained != filters),
+            (MqttVersion::V5, _) if has_session => (Vec::new(), false),
+            (_, BrokerStart::Latest) => (filters.clone(), false),
+            // At most once: a later connection skips them, even if this one does not read them all.
+            (_, BrokerStart::Earliest) if !has_session => {
+                (std::mem::replace(&mut position.retained, filters.clone()), false)
+            }
+            (_, BrokerStart::Earliest) => (position.retained.clone(), position.retained != filters),
         };
         Ok(MqttSubscription { position, filters, removed: Vec::new(), skipped_retained, awaits_retained })
     }

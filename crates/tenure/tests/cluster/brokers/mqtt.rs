@@ -4,7 +4,7 @@ use rustix::process::Signal;
 use serde_json::json;
 use tenure_testbed::mosquitto::{Mosquitto, MosquittoOptions, PublishOptions};
 
-use super::{Topic, messages, reading, stores, succeeds, while_suspended};
+use super::{Topic, has_reason, messages, reading, runs, stores, succeeds, while_suspended};
 use crate::support::node::{Node, flow};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -90,4 +90,33 @@ async fn a_shared_subscription_works_in_a_flow_but_not_in_the_try_command() {
     node.write("flow.json", document.to_string());
     let (code, output) = node.cli("try flow.json");
     assert!(code != 0 && output.contains("without its prefix"), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flow_with_qos_0_promises_at_most_once_and_stores_retained_messages_once() {
+    for version in ["5", "3.1.1"] {
+        let feed = Topic::mqtt();
+        let Topic::Mqtt(broker) = &feed else { unreachable!() };
+        broker.publish_with("feed/a", PublishOptions { retain: true, ..Default::default() }, messages(1..=1));
+        let document = |qos: u8| feed.flow(&json!({ "version": version, "qos": qos }));
+        let node = reading(&document(0)).await;
+        feed.publish(messages(2..=3));
+        stores(&node, 1..=3).await;
+        while_suspended(&node, || feed.publish(messages(4..=4)));
+        runs(&node).await;
+        feed.publish(messages(5..=5));
+        stores(&node, [1, 2, 3, 5]).await;
+        assert_eq!(node.rejected(), [""; 0], "a session that the flow never had is not lost");
+        node.write("flow.json", document(0).to_string());
+        assert!(succeeds(&node, "explain flow.json").contains("at most once"));
+        let history = succeeds(&node, "flow history f");
+        assert!(!history.contains("replayed"), "{history}");
+
+        node.apply(&document(1)).await;
+        let has_session = async || node.view().await["position"].as_str().is_some_and(|it| it.contains("tenure-f"));
+        node.until("the flow has a session", has_session).await;
+        assert_eq!(node.rejected(), [""; 0]);
+        node.apply(&document(0)).await;
+        assert!(has_reason(&node, "gap").await.contains("`qos: 0` has ended the session"));
+    }
 }

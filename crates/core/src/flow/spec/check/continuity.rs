@@ -68,6 +68,7 @@ impl Document {
         let causes = [
             (source.is_pushed, "the senders connect to Tenure, which opens no connection of its own"),
             (self.source.control_messages().acknowledges(), "the upstream repeats a message until it gets the reply"),
+            (source.drops_unread, "the broker allows only one connection for each client ID"),
             (source.keeps_position || source.acknowledges, "the broker keeps the messages until the flow returns"),
             (self.copies_body(), "the bytes codec does not read records"),
             (self.source.finite, "a finite feed is read again if it is interrupted"),

@@ -25,7 +25,7 @@ pub use self::{
     ingest::{Ingest, IngestSignature, IngestSignatureEncoding},
     kafka::{KafkaSource, PartitionShare, Tombstones},
     login::{LoginRequest, LoginStep, ResponsePart},
-    mqtt::{MqttSource, MqttVersion},
+    mqtt::{MqttQos, MqttSource, MqttVersion},
     nats::NatsSource,
     proxy::{ProxyProtocol, ProxyUrl},
     registry::{MessageEnvelope, SchemaRegistry},

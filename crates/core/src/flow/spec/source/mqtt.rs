@@ -28,7 +28,7 @@ const DEFAULT_SESSION_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Maximum number of topic filters in one flow. Each message is compared with all of them.
 const MAX_TOPIC_FILTERS: usize = 256;
 
-/// A source that subscribes to topics of an MQTT broker, with QoS 1 and a persistent session.
+/// A source that subscribes to topics of an MQTT broker, by default with QoS 1 and a persistent session.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MqttSource {
@@ -51,6 +51,11 @@ pub struct MqttSource {
     /// messages during that time. Only for version 5. Default: `7d`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session_expiry: Option<String>,
+    /// The quality of service, `0` or `1`. Use `0` only for a broker that grants nothing else: the flow then has no
+    /// session, and loses the messages that are published while it is disconnected. Default: `1`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(with = "u8")]
+    pub qos: MqttQos,
     /// The version of the protocol. Default: `5`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub version: MqttVersion,
@@ -92,6 +97,34 @@ impl<'de> Deserialize<'de> for MqttVersion {
     }
 }
 
+/// The quality of service with which a flow subscribes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+#[serde(into = "u8")]
+pub enum MqttQos {
+    /// QoS 0, with a clean session.
+    AtMostOnce,
+    /// QoS 1, with a persistent session.
+    #[default]
+    AtLeastOnce,
+}
+
+impl From<MqttQos> for u8 {
+    fn from(qos: MqttQos) -> u8 {
+        qos as u8
+    }
+}
+
+/// Implemented by hand, because a catalog's row gives the number as text.
+impl<'de> Deserialize<'de> for MqttQos {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<MqttQos, D::Error> {
+        match serde_json::Value::deserialize(deserializer)?.to_string().trim_matches('"') {
+            "0" => Ok(MqttQos::AtMostOnce),
+            "1" => Ok(MqttQos::AtLeastOnce),
+            _ => Err(D::Error::custom("qos must be 0 or 1; QoS 1 also receives the messages that have QoS 2")),
+        }
+    }
+}
+
 impl MqttSource {
     /// Removes the prefix of a shared subscription, which is not part of the topics that the filter matches.
     pub(crate) fn unshared(filter: &str) -> &str {
@@ -101,7 +134,7 @@ impl MqttSource {
 
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "mqtt",
-        added: &[("source.mqtt", Release(0, 3, 0))],
+        added: &[("source.mqtt", Release(0, 3, 0)), ("source.mqtt.qos", Release(0, 4, 0))],
         secret_fields: &["password"],
         row_fields: &[
             ("url", RowField::Plain("mqtts://host")),
@@ -110,6 +143,7 @@ impl MqttSource {
             ("password.value", RowField::Secret),
             ("client_id", RowField::TEXT),
             ("session_expiry", RowField::SPAN),
+            ("qos", RowField::Plain("1")),
             ("version", RowField::Plain("5")),
             ("start", RowField::Plain("earliest")),
         ],
@@ -128,9 +162,10 @@ impl MqttSource {
         self.client_id.clone().unwrap_or_else(|| format!("tenure-{flow}"))
     }
 
-    /// Returns `session_expiry`, with the default applied.
-    pub fn session_ttl(&self) -> Duration {
-        self.session_expiry.as_deref().and_then(|text| Span::period(text).ok()).map_or(DEFAULT_SESSION_TTL, |it| it.0)
+    /// Returns `session_expiry` with the default applied, or `None` if the flow has no session.
+    pub fn session_ttl(&self) -> Option<Duration> {
+        let given = self.session_expiry.as_deref().and_then(|text| Span::period(text).ok());
+        (self.qos == MqttQos::AtLeastOnce).then(|| given.map_or(DEFAULT_SESSION_TTL, |it| it.0))
     }
 
     fn check_topics(&self, problems: &mut ProblemList) {
@@ -179,6 +214,7 @@ impl SourceSettings for MqttSource {
         SourceCapabilities {
             acknowledges: true,
             keeps_position: true,
+            drops_unread: self.qos == MqttQos::AtMostOnce,
             has_headers,
             metadata,
             ..SourceCapabilities::STREAM
@@ -198,6 +234,7 @@ impl SourceSettings for MqttSource {
         let path = "source.mqtt.session_expiry";
         match self.session_expiry.as_deref().map(Span::period) {
             Some(Err(problem)) => problems.add(path, problem),
+            Some(Ok(_)) if self.qos == MqttQos::AtMostOnce => problems.add(path, "has no effect with `qos: 0`"),
             Some(Ok(_)) if self.version == MqttVersion::V311 => {
                 problems.add(path, "requires version 5; with 3.1.1, the broker decides how long it keeps a session")
             }
@@ -239,12 +276,17 @@ impl SourceSettings for MqttSource {
     }
 
     fn notes(&self, document: &Document, _replay: Replay) -> Vec<String> {
+        let unique_id = format!("no other client may use the client ID {:?}", self.client_id(&document.id));
+        if self.qos == MqttQos::AtMostOnce {
+            let slow = "the flow has no backlog, so the broker may also drop messages while the sink is unavailable";
+            return vec![slow.into(), unique_id];
+        }
         let mut notes = vec![
             "the guarantee covers only messages that are published with QoS 1 or 2; brokers do not queue QoS 0".into(),
             "if the flow is disconnected or slow, the broker drops the messages that exceed its queue without \
              reporting it; Mosquitto queues 1,000 by default (max_queued_messages)"
                 .into(),
-            format!("no other client may use the client ID {:?}", self.client_id(&document.id)),
+            unique_id,
         ];
         notes.push(match document.sink.capabilities().position {
             PositionStore::Fenced | PositionStore::Checkpoint => {

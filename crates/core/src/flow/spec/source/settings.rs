@@ -128,6 +128,8 @@ pub struct SourceCapabilities {
     /// The source supplies the feed's position itself, such as a broker's offsets, and resumes from the stored one. The
     /// codec then needs no `position`.
     pub keeps_position: bool,
+    /// The broker keeps no messages for a disconnected flow, whatever the two fields above suggest.
+    pub drops_unread: bool,
     /// Each message has headers, which `{ header: NAME }` columns can store.
     pub has_headers: bool,
     /// The facts about each message that `{ meta: NAME }` columns can store, other than `received_at`.
@@ -158,6 +160,7 @@ impl SourceCapabilities {
         is_pushed: false,
         acknowledges: false,
         keeps_position: false,
+        drops_unread: false,
         has_headers: false,
         metadata: &[],
         has_placeholders: false,
