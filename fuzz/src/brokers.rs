@@ -15,6 +15,7 @@ use tenure_sources::{
     kafka::{batches::FetchedBatches, responses},
     mqtt::packets::MqttCodec,
     nats::frames::NatsDecoder,
+    tunnel::WebSocketTunnel,
 };
 
 use crate::draw::Draw;
@@ -60,6 +61,22 @@ pub(crate) fn mqtt_packets(data: &[u8]) {
     for version in [MqttVersion::V5, MqttVersion::V311] {
         check(Draw::new(data), || MqttCodec::new(version, MAX_MESSAGE_BYTES), MqttCodec::decode);
     }
+}
+
+pub(crate) fn websocket_tunnel(data: &[u8]) {
+    let mut draw = Draw::new(data);
+    let (chunk, data) = (usize::from(draw.byte()) + 1, draw.rest());
+    let [whole, chunked] = [usize::MAX, chunk].map(|chunk| {
+        let (mut tunnel, mut input, mut output) = (WebSocketTunnel::default(), BytesMut::new(), Vec::new());
+        let outcome = data.chunks(chunk).try_for_each(|bytes| tunnel.receive(bytes, &mut input, &mut output));
+        assert!(input.len() <= data.len() && output.len() <= 3 * data.len());
+        (outcome, input, output.len(), tunnel.has_closed())
+    });
+    assert_eq!(whole, chunked);
+}
+
+pub(crate) fn tunnel_seeds() -> Vec<Vec<u8>> {
+    vec![b"\0\x02\x02ab\x89\x01p\x80\x7e\0\x01c\x8a\0\x88\x02\x03\xe8".into()]
 }
 
 pub(crate) fn nats_frames(data: &[u8]) {

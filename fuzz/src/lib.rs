@@ -107,6 +107,7 @@ targets! {
     "patterns, and lines to match": regex::regex, seeds;
     "compressed streams and messages, in any chunks": decompression::decompression, seeds;
     "an MQTT broker's bytes, in any chunks": brokers::mqtt_packets, mqtt_seeds;
+    "the WebSocket frames around MQTT, in any chunks": brokers::websocket_tunnel, tunnel_seeds;
     "a NATS server's bytes, in any chunks": brokers::nats_frames, nats_seeds;
     "the record batches of a Kafka partition": brokers::kafka_batches, kafka_seeds;
     "a Kafka broker's responses": brokers::kafka_responses, kafka_response_seeds;

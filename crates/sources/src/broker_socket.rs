@@ -1,10 +1,10 @@
-//! A buffered connection to a message broker, with or without TLS. An idle connection has no buffers.
+//! A buffered connection to a message broker, with or without TLS or a WebSocket. An idle connection has no buffers.
 //!
 //! The broker sources use libraries that only encode and decode a protocol, instead of complete clients. The sources
 //! therefore share the node's TLS settings and connection limits, start no threads, and limit how much a faulty broker
 //! can make them buffer.
 
-#![cfg_attr(not(any(feature = "mqtt", feature = "nats")), allow(dead_code, reason = "Kafka needs no graceful close"))]
+#![cfg_attr(not(feature = "mqtt"), allow(dead_code, reason = "only MQTT uses all of these methods"))]
 
 use std::{
     pin::Pin,
@@ -14,7 +14,7 @@ use std::{
 
 use bytes::BytesMut;
 use tenure_core::flow::{Reason, reason::Code};
-use tenure_net::{dial::dial, tls::Files};
+use tenure_net::{dial::dial, http::DEFAULT_USER_AGENT, tls::Files};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     time::{Sleep, sleep},
@@ -23,7 +23,9 @@ use tokio::{
 use crate::{
     broker::{BrokerOpening, failed},
     bytes::poll_read,
+    handshake::{Handshake, Request, perform},
     tcp::{connection_failed, poll_send},
+    tunnel::WebSocketTunnel,
 };
 
 /// How long to wait for the broker to close the connection after the last packet.
@@ -43,6 +45,7 @@ pub(crate) struct BrokerSocket {
     pub(crate) input: BytesMut,
     output: Vec<u8>,
     needs_flush: bool,
+    tunnel: Option<Box<WebSocketTunnel>>,
     close_timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -55,6 +58,7 @@ impl BrokerSocket {
             input: BytesMut::new(),
             output: Vec::new(),
             needs_flush: false,
+            tunnel: None,
             close_timer: None,
         })
     }
@@ -72,9 +76,35 @@ impl BrokerSocket {
         Ok(BrokerSocket { stream, input: BytesMut::new(), ..self })
     }
 
+    /// Opens the WebSocket at `url`, which carries all further bytes.
+    pub(crate) async fn upgrade(
+        &mut self,
+        opening: &BrokerOpening,
+        url: &str,
+        subprotocol: &str,
+    ) -> Result<(), Reason> {
+        let uri = url.parse().map_err(|error| failed(format!("invalid WebSocket URL: {error}")))?;
+        let (subprotocols, headers) = ([subprotocol.to_owned()], [("User-Agent".into(), DEFAULT_USER_AGENT.into())]);
+        let request = Request { uri: &uri, flow: &opening.spec.id, subprotocols: &subprotocols, headers: &headers };
+        let Handshake::Upgraded(received) = perform(&mut self.stream, &self.address, request, &opening.call).await?
+        else {
+            return Err(failed(format!("{} responded with a redirect; set `url` to the broker itself", self.address)));
+        };
+        let tunnel = self.tunnel.insert(Box::default());
+        tunnel.receive(&received, &mut self.input, &mut self.output).map_err(|why| self.invalid_frame(&why))
+    }
+
+    fn invalid_frame(&self, why: &str) -> Reason {
+        failed(format!("{} sent an invalid WebSocket frame: {why}", self.address))
+    }
+
     /// Queues bytes for [`BrokerSocket::flush`].
     pub(crate) fn send(&mut self, bytes: &[u8]) {
-        self.output.extend_from_slice(bytes);
+        match self.tunnel {
+            Some(_) if bytes.is_empty() => (),
+            Some(_) => WebSocketTunnel::send(bytes, &mut self.output),
+            None => self.output.extend_from_slice(bytes),
+        }
         self.needs_flush = true;
     }
 
@@ -102,13 +132,21 @@ impl BrokerSocket {
         if self.input.is_empty() {
             self.input = BytesMut::new();
         }
-        let read = poll_read(&mut self.stream, cx, |bytes| {
-            self.input.extend_from_slice(bytes);
-            bytes.len()
-        });
+        let read = match &mut self.tunnel {
+            Some(tunnel) if tunnel.has_closed() => Poll::Ready(Ok(Ok(0))),
+            Some(tunnel) => poll_read(&mut self.stream, cx, |bytes| {
+                self.needs_flush = true;
+                tunnel.receive(bytes, &mut self.input, &mut self.output).map(|()| bytes.len())
+            }),
+            None => poll_read(&mut self.stream, cx, |bytes| {
+                self.input.extend_from_slice(bytes);
+                Ok(bytes.len())
+            }),
+        };
         Poll::Ready(match ready!(read) {
-            Ok(0) => Err(Reason::new(Code::SourceClosed, format!("{} closed the connection", self.address))),
-            Ok(_) => Ok(()),
+            Ok(Ok(0)) => Err(Reason::new(Code::SourceClosed, format!("{} closed the connection", self.address))),
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(why)) => Err(self.invalid_frame(&why)),
             Err(error) => Err(connection_failed(&self.address, &error)),
         })
     }

@@ -33,4 +33,6 @@ mod saved;
 mod slow_reactor;
 mod spawner;
 mod tcp;
+#[cfg(any(feature = "kafka", feature = "mqtt", feature = "nats"))]
+pub mod tunnel;
 mod websocket;

@@ -93,6 +93,9 @@ impl MqttConnection {
             let files = [&source.tls_ca, &source.tls_cert, &source.tls_key];
             socket = socket.encrypt(opening, files).await?;
         }
+        if let Some(url) = source.websocket_url() {
+            socket.upgrade(opening, url, "mqtt").await?;
+        }
         let codec = MqttCodec::new(source.version, opening.max_message_bytes()).with_qos(source.qos);
         let login = source.user.clone().zip(Some(opening.secret(source.password.as_ref())?.unwrap_or_default()));
         let request = ConnectRequest { client_id, login, session_ttl, keepalive: KEEPALIVE_INTERVAL };

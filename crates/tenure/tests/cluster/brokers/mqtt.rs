@@ -2,7 +2,11 @@
 
 use rustix::process::Signal;
 use serde_json::json;
-use tenure_testbed::mosquitto::{Mosquitto, MosquittoOptions, PublishOptions};
+use tenure_testbed::{
+    certificates::TestCertificates,
+    mosquitto::{Mosquitto, MosquittoOptions, PublishOptions},
+    port::free_port,
+};
 
 use super::{Topic, has_reason, messages, reading, runs, stores, succeeds, while_suspended};
 use crate::support::node::{Node, flow};
@@ -118,5 +122,24 @@ async fn a_flow_with_qos_0_promises_at_most_once_and_stores_retained_messages_on
         assert_eq!(node.rejected(), [""; 0]);
         node.apply(&document(0)).await;
         assert!(has_reason(&node, "gap").await.contains("`qos: 0` has ended the session"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flow_reads_over_a_websocket_with_or_without_tls() {
+    let (certificates, plain, encrypted) = (TestCertificates::generate(), free_port(), free_port());
+    let listener = |port| format!("listener {port} 127.0.0.1\nprotocol websockets\nsocket_domain ipv4");
+    let tls = format!("certfile {}\nkeyfile {}", certificates.server_cert.display(), certificates.server_key.display());
+    let settings: [&str; 3] = [&listener(plain), &listener(encrypted), &tls];
+    let feed = Topic::Mqtt(Mosquitto::start_with(MosquittoOptions { settings: &settings, ..Default::default() }));
+    let first = json!({ "url": format!("ws://127.0.0.1:{plain}/mqtt"), "client_id": "a", "version": "3.1.1" });
+    let second = json!({ "url": format!("wss://127.0.0.1:{encrypted}"), "client_id": "b", "tls_ca": certificates.ca });
+    let nodes = [reading(&feed.flow(&first)).await, reading(&feed.flow(&second)).await];
+    feed.publish(messages(1..=100));
+    stores(&nodes[0], 1..=100).await;
+    while_suspended(&nodes[0], || feed.publish(messages(101..=110)));
+    feed.publish([json!({ "seq": 111, "padding": "x".repeat(100_000) }).to_string()]);
+    for node in &nodes {
+        stores(node, 1..=111).await;
     }
 }

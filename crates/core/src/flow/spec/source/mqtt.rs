@@ -23,6 +23,7 @@ use crate::{
 
 const SCHEMES: &[UrlScheme] =
     &[("mqtt", false, 1883), ("mqtts", true, 8883), ("tcp", false, 1883), ("ssl", true, 8883), ("tls", true, 8883)];
+const WEBSOCKET_SCHEMES: &[UrlScheme] = &[("ws", false, 80), ("wss", true, 443)];
 /// Default for `session_expiry`.
 const DEFAULT_SESSION_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Maximum number of topic filters in one flow. Each message is compared with all of them.
@@ -32,7 +33,8 @@ const MAX_TOPIC_FILTERS: usize = 256;
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MqttSource {
-    /// The broker, as `mqtt://host:port`, or as `mqtts://host:port` for TLS. The default ports are 1883 and 8883.
+    /// The broker, as `mqtt://host:port`, or as `mqtts://host:port` for TLS. The default ports are 1883 and 8883. For
+    /// MQTT over WebSocket, use `ws://` or `wss://` with the broker's path, which is often `/mqtt`.
     pub url: String,
     /// The topic filters, such as `meters/+/power` or `alarms/#`, as a list or separated by commas. They must not
     /// overlap.
@@ -134,7 +136,12 @@ impl MqttSource {
 
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "mqtt",
-        added: &[("source.mqtt", Release(0, 3, 0)), ("source.mqtt.qos", Release(0, 4, 0))],
+        added: &[
+            ("source.mqtt", Release(0, 3, 0)),
+            ("source.mqtt.qos", Release(0, 4, 0)),
+            ("source.mqtt.url.~ws:/", Release(0, 4, 0)),
+            ("source.mqtt.url.~wss:/", Release(0, 4, 0)),
+        ],
         secret_fields: &["password"],
         row_fields: &[
             ("url", RowField::Plain("mqtts://host")),
@@ -154,7 +161,24 @@ impl MqttSource {
     /// # Errors
     /// Returns what is wrong with the URL, which can happen only before validation.
     pub fn server(&self) -> Result<BrokerAddress, String> {
-        BrokerAddress::parse(&self.url, SCHEMES)
+        let Some(url) = self.websocket_url() else {
+            return BrokerAddress::parse(&self.url, SCHEMES);
+        };
+        let (scheme, rest) = url.split_once("://").unwrap_or_default();
+        let (server, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+        if path.contains('?') {
+            return Err("cannot have a query, in which a token would not stay secret; use `user` and `password`".into());
+        }
+        if !path.bytes().all(|byte| byte.is_ascii_graphic() && !b"#\"<>\\`{}".contains(&byte)) {
+            return Err("has a space or a special character in its path; use percent-encoding".into());
+        }
+        BrokerAddress::parse(&format!("{scheme}://{server}"), WEBSOCKET_SCHEMES)
+    }
+
+    /// Returns `url` if it is that of a WebSocket. The scheme must be in lower case, as in the check for older nodes.
+    pub fn websocket_url(&self) -> Option<&str> {
+        let (url, (scheme, _)) = (self.url.trim(), self.url.trim().split_once("://")?);
+        WEBSOCKET_SCHEMES.iter().any(|it| it.0 == scheme).then_some(url)
     }
 
     /// Returns the client ID, with the default applied.
@@ -223,7 +247,7 @@ impl SourceSettings for MqttSource {
 
     fn check(&self, _document: &Document, problems: &mut ProblemList) {
         let server = self.server().map_err(|problem| problems.add("source.mqtt.url", problem));
-        let switch = server.is_ok_and(|server| !server.is_tls).then_some("an mqtts:// URL");
+        let switch = server.is_ok_and(|server| !server.is_tls).then_some("an mqtts:// or wss:// URL");
         check_tls_files("source.mqtt", [&self.tls_ca, &self.tls_cert, &self.tls_key], switch, problems);
         self.check_topics(problems);
         self.user.iter().for_each(|user| check_name("source.mqtt.user", user, problems));

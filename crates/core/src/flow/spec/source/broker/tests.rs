@@ -43,7 +43,7 @@ fn an_invalid_broker_source_is_rejected_with_a_specific_error() {
         ("mqtt", json!({ "topics": "m/+/p, m/+/q, m/a/#" }), "\"m/+/p\" and \"m/a/#\" can match the same topic"),
         ("mqtt", json!({ "topics": "$share/g/m/#, m/a" }), "can match the same topic"),
         ("mqtt", json!({ "topics": "$share/g/m, $queue/m" }), "can match the same topic"),
-        ("mqtt", json!({ "tls_ca": "ca.pem" }), "has no effect without an mqtts:// URL"),
+        ("mqtt", json!({ "tls_ca": "ca.pem" }), "has no effect without an mqtts:// or wss:// URL"),
         ("mqtt", json!({ "password": secret }), "requires `user`"),
         ("mqtt", json!({ "session_expiry": "0s" }), "at least 1s"),
         ("mqtt", json!({ "version": 4 }), "must be 5 or 3.1.1"),
