@@ -20,12 +20,16 @@ const NATS_PY_VARIABLE: &str = "TENURE_NATS_PYTHON";
 
 /// The Kafka broker.
 pub(crate) fn kafka() -> JavaProgram {
+    kafka_release(KAFKA_VERSION)
+}
+
+pub(crate) fn kafka_release(version: &str) -> JavaProgram {
     let artifacts = vec![
-        format!("org.apache.kafka:kafka_2.13:{KAFKA_VERSION}"),
+        format!("org.apache.kafka:kafka_2.13:{version}"),
         // Kafka logs nothing without a logger, and the tests read its log to see that it has started.
         "org.slf4j:slf4j-simple:1.7.36".to_owned(),
     ];
-    JavaProgram { title: format!("Kafka {KAFKA_VERSION}"), variable: "TENURE_KAFKA", artifacts }
+    JavaProgram { title: format!("Kafka {version}"), variable: "TENURE_KAFKA", artifacts }
 }
 
 /// Installs the programs that the `brokers` benchmark needs for the sources in `TENURE_BENCH_SOURCES`. Returns the

@@ -14,6 +14,7 @@ mod dynamodb;
 mod edc;
 mod fuzz;
 mod install;
+mod interop;
 mod lint;
 mod maven;
 mod mongodb;
@@ -61,6 +62,9 @@ Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md desc
       --kit CLASSPATH  use this copy of the kit instead; the variable TENURE_DPS_KIT does the same
       --edc CLASSPATH  use this control plane instead; the variable TENURE_EDC_DPS does the same
       --edc-version V  download this version of EDC instead of 0.18.0
+  cargo xtask interop [DIR]
+                       run the sources against Socket.IO, graphql-ws, websockets, nginx, and Kafka 3.9 and 4; if DIR is
+                       the sample_data of cryptofeed 2.4.1, also run `tenure init` on its recorded sessions
   cargo xtask bench    run the benchmarks, or the one named: slow_feeds, many_tables, large_fleet, copy, failover,
                        codecs, snapshot, soak, insert_many, cold_start, dashboard, catalog, directors, dps, edc,
                        gateway, brokers, sinks; snapshot and soak take an hour or more, and run only when named
@@ -145,6 +149,7 @@ fn main() -> ExitCode {
         "catalog" => catalog(),
         "continuity" => continuity(first.unwrap_or("table")),
         "conformance" => edc::conformance(&rest),
+        "interop" => interop::run(first),
         "bench" => bench::bench(first),
         "install" if has("--check") => install::check(),
         "install" => install::test(),

@@ -25,10 +25,16 @@ pub(crate) struct JavaProgram {
 impl JavaProgram {
     /// Returns the class path: `given`, or else the one in the program's variable, or else that of a downloaded copy.
     pub(crate) fn class_path(&self, given: Option<&str>) -> Result<String, Failed> {
+        let Some(given) = given.map(str::to_owned).or_else(|| env::var(self.variable).ok()) else {
+            return self.downloaded();
+        };
         require_java()?;
-        if let Some(given) = given.map(str::to_owned).or_else(|| env::var(self.variable).ok()) {
-            return absolute(&given).map_err(|why| Failed(format!("the class path of {}: {why}", self.title)));
-        }
+        absolute(&given).map_err(|why| Failed(format!("the class path of {}: {why}", self.title)))
+    }
+
+    /// Returns the class path of a downloaded copy.
+    pub(crate) fn downloaded(&self) -> Result<String, Failed> {
+        require_java()?;
         let name: String = self.title.split_whitespace().collect::<Vec<_>>().join("-").to_lowercase();
         let dir = program_dir("maven").join(name);
         if !dir.join("lib").is_dir() {

@@ -6,7 +6,7 @@
 use std::thread;
 
 use crate::{
-    brokers, debian, deploy, dynamodb, edc, mongodb, pelicanfs,
+    brokers, debian, deploy, dynamodb, edc, interop, mongodb, pelicanfs,
     released::{Profile, RELEASES},
     sinks,
     steps::{self, EVERYTHING, Failed, run_tests, run_with},
@@ -170,6 +170,7 @@ impl Selection {
             self.set(program.variable, &program.class_path(None)?);
         }
         self.skip(edc::CONFORMANCE_TESTS, "the official DPS test kit and EDC 0.18: `cargo xtask conformance`");
+        self.skip(interop::TESTS, "the sources against other people's servers: `cargo xtask interop`");
 
         match if tier.is_ci { Some(deploy::tools()?) } else { deploy::installed() } {
             Some(tools) => self.set(deploy::VARIABLE, &tools),

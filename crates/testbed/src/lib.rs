@@ -30,6 +30,8 @@ pub mod pooler;
 pub mod port;
 pub mod processes;
 pub mod proxy;
+#[cfg(feature = "kafka")]
+pub mod scripted;
 pub mod server;
 pub mod size;
 mod standby;

@@ -29,6 +29,8 @@ mod gap_commands;
 mod hosts;
 mod http_source;
 mod inputs;
+#[cfg(feature = "kafka")]
+mod interop;
 mod journal;
 mod kept_positions;
 mod ledger_privileges;

@@ -3,11 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::Serialize;
-use tenure_core::flow::{
-    Exit, Spec,
-    guarantees::sends_position,
-    spec::Span,
-};
+use tenure_core::flow::{Exit, Spec, guarantees::sends_position, spec::Span};
 
 use super::recorder::{Lists, Recorder, Recording, TrialEnd};
 use crate::commands::{masking::shortened, show};
