@@ -3,7 +3,10 @@
 use std::{borrow::Cow, sync::Arc};
 
 use encoding_rs::Encoding;
-use tenure_core::{flow::spec::Spec, sharing::Shared};
+use tenure_core::{
+    flow::spec::{Codec, Spec},
+    sharing::Shared,
+};
 
 use super::{
     BYTE_ORDER_MARK, charset,
@@ -58,6 +61,8 @@ pub struct FrameSplitter {
     /// Whether that line had a UTF-16 byte order mark. The lines after it would pass for UTF-8.
     is_utf16: bool,
     converter: Option<Arc<dyn Converter>>,
+    /// Whether a message without bytes is a record. That is how Protobuf encodes a record with only default values.
+    reads_empty_messages: bool,
 }
 
 impl FrameSplitter {
@@ -65,7 +70,19 @@ impl FrameSplitter {
     pub fn new(spec: &Spec) -> FrameSplitter {
         let plan = Plan::of(spec);
         let framer = Framer::configured(&spec.codec).unwrap_or_else(|| plan.format.framer(spec));
-        FrameSplitter { framer, plan, charset: None, is_at_start: true, is_utf16: false, converter: None }
+        // An HTTP response also ends with an empty chunk if it has no content, or if nothing has changed.
+        let reads_empty_messages = matches!(&spec.codec, Codec::Ndjson(json) if json.framing.is_none())
+            && spec.codec.descriptors().is_some()
+            && !spec.source.capabilities().reads_bodies;
+        FrameSplitter {
+            framer,
+            plan,
+            charset: None,
+            is_at_start: true,
+            is_utf16: false,
+            converter: None,
+            reads_empty_messages,
+        }
     }
 
     /// Starts a new connection or response. `charset` is the encoding that the source declared for it.
@@ -79,15 +96,18 @@ impl FrameSplitter {
         self.converter = converter;
     }
 
-    /// True if the feed is binary, so that white space in a message is data.
-    pub fn converts(&self) -> bool {
-        self.converter.is_some()
+    /// True if a message that is empty, or has only white space, is binary data.
+    pub fn converts(&self, blank: &[u8]) -> bool {
+        self.converter.is_some() && (self.reads_empty_messages || !blank.is_empty())
     }
 
     /// Starts a message, and returns it if it is a single JSON value that spans several lines. Otherwise the caller
     /// must split the message with [`FrameSplitter::next`].
     pub fn message<'a>(&mut self, bytes: &'a [u8]) -> Option<Frame<'a>> {
         self.is_at_start = true;
+        if self.reads_empty_messages && bytes.is_empty() && self.unfinished() == 0 {
+            return self.converted(bytes.into());
+        }
         self.framer.lines()?.start_message(bytes);
         let is_one = self.unfinished() == 0 && bytes.trim_ascii().contains(&b'\n') && self.is_complete_json(bytes);
         let line = self.framer.lines().filter(|_| is_one)?.line_of(bytes);

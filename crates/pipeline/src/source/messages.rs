@@ -23,11 +23,11 @@ pub struct SourceMessage<'a> {
 pub enum MessageContent<'a> {
     /// Records for the codec.
     Records,
-    /// Nothing that the flow stores, such as an empty message. It counts as one filtered record.
+    /// Nothing that the flow stores, such as a tombstone. It counts as one filtered record.
     Unwanted,
     /// The deletion of the message's key, which becomes a row without any values from a record.
     Tombstone,
-    /// Only white space. The message is unwanted, unless the feed is binary.
+    /// Nothing, or only white space. The message is unwanted, unless the feed is binary.
     Blank,
     /// The start of a message that was too long to receive. Contains the message's full length.
     Oversized(u64),
@@ -41,13 +41,10 @@ impl<'a> SourceMessage<'a> {
         SourceMessage { bytes, metadata, content: MessageContent::Records }
     }
 
-    /// Creates a message from a broker, whose payload has `length` bytes and starts with `bytes`. A broker's message
-    /// without a payload, such as a tombstone, is unwanted.
+    /// Creates a message from a broker, whose payload has `length` bytes and starts with `bytes`.
     pub fn of_broker(bytes: &'a [u8], length: usize, limit: usize, metadata: &'a dyn MessageMetadata) -> Self {
         let content = if length > limit.min(bytes.len()) {
             MessageContent::Oversized(length as u64)
-        } else if bytes.is_empty() {
-            MessageContent::Unwanted
         } else if bytes.trim_ascii().is_empty() {
             MessageContent::Blank
         } else {

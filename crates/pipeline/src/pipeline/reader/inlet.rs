@@ -45,7 +45,7 @@ impl Inlet<'_> {
         intake.start_message(message.metadata, parts);
         let end = match message.content {
             MessageContent::Records => End::Record,
-            MessageContent::Blank if self.splitter.converts() => End::Record,
+            MessageContent::Blank if self.splitter.converts(message.bytes) => End::Record,
             MessageContent::Oversized(length) => End::Oversized(length),
             MessageContent::Unwanted | MessageContent::Blank => return intake.filter_message(message.bytes, parts),
             MessageContent::Tombstone => return intake.add_tombstone(parts),

@@ -108,3 +108,11 @@ async fn avro_waits_for_its_registry_and_keeps_the_messages_that_it_cannot_decod
     succeeds(&node, "flow rejected f --replay --yes");
     assert_eq!(node.rows("raw", 3).await, [AVRO_JSON; 3]);
 }
+
+for_brokers!(an_empty_protobuf_message_is_a_record_with_default_values: mqtt, nats);
+async fn an_empty_protobuf_message_is_a_record_with_default_values(feed: &Topic) {
+    let node = reading(&document(feed, &json!({}), json!({ "decode": protobuf("shop.Order") }))).await;
+    feed.publish([&b""[..], PROTOBUF]);
+    let rows = node.rows("raw", 2).await;
+    assert!(rows[0].starts_with(r#"{"seq":0,"#) && rows[1] == PROTOBUF_JSON, "{rows:?}");
+}
