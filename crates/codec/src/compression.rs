@@ -8,10 +8,11 @@ use std::{
     task::{Context, Poll},
 };
 
-use tenure_core::flow::spec::{Codec, Compression, DEFAULT_MAX_MESSAGE_BYTES};
+use tenure_core::flow::spec::{Codec, Compression};
 
 use self::record_limit::RecordLimit;
 use crate::record::MAX_REJECTED_BYTES;
+pub use crate::record::max_message_bytes;
 
 mod deflate;
 mod gzip;
@@ -203,12 +204,6 @@ impl Decompressor {
     fn error(&self, cause: Cause) -> DecompressError {
         DecompressError { format: self.format, cause }
     }
-}
-
-/// Returns the maximum size of a message for `codec`, with or without compression. A message may contain many lines, so
-/// it may be larger than one record.
-pub fn max_message_bytes(codec: &Codec) -> u32 {
-    codec.max_record().max(DEFAULT_MAX_MESSAGE_BYTES)
 }
 
 /// A message that could not be decompressed.

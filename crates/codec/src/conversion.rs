@@ -66,8 +66,8 @@ pub fn converter(spec: &Spec, descriptors: &[u8]) -> Result<Box<dyn Converter>, 
 }
 
 /// Returns the schema's ID and the rest of a message, if the message starts with the header of a Schema Registry.
-pub fn split_envelope(message: &[u8]) -> Option<(u32, &[u8])> {
-    let ([0, id @ ..], rest) = message.split_first_chunk::<5>()? else { return None };
+pub fn split_envelope(bytes: &[u8]) -> Option<(u32, &[u8])> {
+    let ([0, id @ ..], rest) = bytes.split_first_chunk::<5>()? else { return None };
     // A registry has no negative IDs, and responds to one with an error that would block the flow.
     Some((i32::from_be_bytes(*id).try_into().ok()?, rest))
 }

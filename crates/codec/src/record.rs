@@ -9,10 +9,16 @@ pub mod text;
 use std::{any::Any, fmt};
 
 use bytes::Bytes;
-use tenure_core::flow::spec::DEFAULT_MAX_LINE_BYTES;
+use tenure_core::flow::spec::{Codec, DEFAULT_MAX_LINE_BYTES, DEFAULT_MAX_MESSAGE_BYTES};
 
 pub use self::context::{RejectedContext, RejectionStage, StoredDetails};
 use self::{originals::Originals, tap::Tap};
+
+/// Returns the maximum size of a message for `codec`, with or without compression. A message may contain many lines, so
+/// it may be larger than one record.
+pub fn max_message_bytes(codec: &Codec) -> u32 {
+    codec.max_record().max(DEFAULT_MAX_MESSAGE_BYTES)
+}
 
 /// The point from which a feed resumes. It is opaque text defined by the feed: a JSON string without its quotes, or a
 /// JSON number as it was written.

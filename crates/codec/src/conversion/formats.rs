@@ -15,7 +15,7 @@ use super::{
     protobuf::ProtobufDecoder,
     split_envelope, xml,
 };
-use crate::compression::max_message_bytes;
+use crate::record::max_message_bytes;
 
 /// Maximum number of characters of a library's error, which may quote the message.
 const MAX_ERROR_CHARS: usize = 300;
@@ -51,7 +51,7 @@ impl JsonConverter {
 impl Converter for JsonConverter {
     fn convert(&self, message: &[u8], charset: Option<&'static Encoding>) -> Result<String, String> {
         // Many binary feeds send their confirmations and errors as JSON. No message of these formats starts with a brace.
-        let text = message.starts_with(b"{").then(|| std::str::from_utf8(message).ok()).flatten();
+        let text = (message.first() == Some(&b'{')).then(|| std::str::from_utf8(message).ok()).flatten();
         if let Some(json) = text.filter(|text| serde_json::from_str::<IgnoredAny>(text).is_ok()) {
             return Ok(json.trim_end().to_owned());
         }

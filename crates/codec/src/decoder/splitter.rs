@@ -60,7 +60,6 @@ pub struct FrameSplitter {
     is_at_start: bool,
     /// Whether that line had a UTF-16 byte order mark. The lines after it would pass for UTF-8.
     is_utf16: bool,
-    converter: Option<Arc<dyn Converter>>,
     /// Whether a message without bytes is a record. That is how Protobuf encodes a record with only default values.
     reads_empty_messages: bool,
 }
@@ -74,15 +73,7 @@ impl FrameSplitter {
         let reads_empty_messages = matches!(&spec.codec, Codec::Ndjson(json) if json.framing.is_none())
             && spec.codec.descriptors().is_some()
             && !spec.source.capabilities().reads_bodies;
-        FrameSplitter {
-            framer,
-            plan,
-            charset: None,
-            is_at_start: true,
-            is_utf16: false,
-            converter: None,
-            reads_empty_messages,
-        }
+        FrameSplitter { framer, plan, charset: None, is_at_start: true, is_utf16: false, reads_empty_messages }
     }
 
     /// Starts a new connection or response. `charset` is the encoding that the source declared for it.
@@ -93,12 +84,18 @@ impl FrameSplitter {
 
     /// Sets the converter that the source has supplied. A codec that converts messages needs one.
     pub fn convert_with(&mut self, converter: Option<Arc<dyn Converter>>) {
-        self.converter = converter;
+        if let Framer::Frames(frames) = &mut self.framer {
+            frames.converter = converter;
+        }
+    }
+
+    fn converter(&self) -> Option<&dyn Converter> {
+        if let Framer::Frames(frames) = &self.framer { frames.converter.as_deref() } else { None }
     }
 
     /// True if a message that is empty, or has only white space, is binary data.
     pub fn converts(&self, blank: &[u8]) -> bool {
-        self.converter.is_some() && (self.reads_empty_messages || !blank.is_empty())
+        self.converter().is_some() && (self.reads_empty_messages || !blank.is_empty())
     }
 
     /// Starts a message, and returns it if it is a single JSON value that spans several lines. Otherwise the caller
@@ -192,7 +189,7 @@ impl FrameSplitter {
     }
 
     fn is_complete_json(&self, bytes: &[u8]) -> bool {
-        if let Some(converter) = &self.converter {
+        if let Some(converter) = self.converter() {
             return converter.detects_truncation() && converter.convert(bytes, self.charset).is_ok();
         }
         let charset = self.plan.charset.with_declared(self.charset);
@@ -203,7 +200,7 @@ impl FrameSplitter {
     #[inline]
     fn frame<'a>(&mut self, line: Line<'a>) -> Option<Frame<'a>> {
         let bytes = match line {
-            Line::Complete(message) if self.converter.is_some() => return self.converted(message),
+            Line::Complete(message) if self.converter().is_some() => return self.converted(message),
             Line::Complete(Cow::Borrowed(line)) => Cow::Borrowed(self.content(line)?),
             Line::Complete(Cow::Owned(line)) => match self.content(&line)? {
                 content if content.len() < line.len() => Cow::Owned(content.to_vec()),
@@ -222,7 +219,7 @@ impl FrameSplitter {
     }
 
     fn converted<'a>(&self, message: Cow<'a, [u8]>) -> Option<Frame<'a>> {
-        match self.converter.as_ref()?.convert(&message, self.charset) {
+        match self.converter()?.convert(&message, self.charset) {
             Ok(text) => Some(Frame { bytes: text.into_bytes().into(), defect: None }),
             // A blank line between XML documents is not a record.
             Err(_) if message.trim_ascii().is_empty() => None,

@@ -1,7 +1,9 @@
 //! Assembles frames that arrive in several chunks.
 
+use std::sync::Arc;
+
 use super::{lines::Line, scanner::FrameScanner};
-use crate::record::MAX_REJECTED_BYTES;
+use crate::{conversion::Converter, record::MAX_REJECTED_BYTES};
 
 /// Splits a stream where a [`FrameScanner`] finds the ends of frames. Buffers nothing between frames, and only the
 /// start of a frame that is too long.
@@ -13,12 +15,14 @@ pub(in crate::decoder) struct Frames {
     /// The number of bytes received for the incomplete frame.
     length: u64,
     max: usize,
+    /// Converts each frame to text. It is kept here so that the flows which read lines need no room for it.
+    pub(in crate::decoder) converter: Option<Arc<dyn Converter>>,
 }
 
 impl Frames {
     /// Creates a framer for frames with a payload of up to `max` bytes.
     pub(super) fn new(scanner: FrameScanner, max: u32) -> Frames {
-        Frames { scanner, head: Vec::new(), length: 0, max: max as usize }
+        Frames { scanner, head: Vec::new(), length: 0, max: max as usize, converter: None }
     }
 
     pub(super) fn reset(&mut self) {

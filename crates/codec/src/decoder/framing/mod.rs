@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tenure_core::flow::spec::Codec;
 
 use self::{frames::Frames, lines::LineFramer, quoted::QuotedLines};
-use crate::compression::max_message_bytes;
+use crate::record::max_message_bytes;
 
 mod dialect;
 mod frames;
