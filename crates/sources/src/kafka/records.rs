@@ -54,17 +54,19 @@ impl BatchHeader {
 
     /// Reads the header that `bytes` start with. Returns `None` if they are too short.
     pub(super) fn read(bytes: &[u8]) -> Result<Option<BatchHeader>, String> {
-        let Some(mut bytes) = bytes.get(..BatchHeader::BYTES) else { return Ok(None) };
-        let (first_offset, length, leader_epoch) = (bytes.get_i64(), bytes.get_i32(), bytes.get_i32());
-        let (format, checksum, attributes) = (bytes.get_u8(), bytes.get_u32(), bytes.get_u16() as u8);
-        let last_offset = first_offset.saturating_add(bytes.get_i32().into());
+        let mut rest = bytes;
+        let (Ok(first_offset), Ok(length)) = (rest.try_get_i64(), rest.try_get_i32()) else { return Ok(None) };
+        // Check the length first. A batch that is too short would look incomplete, and be fetched again forever.
+        let size = usize::try_from(length).map(|it| PREFIX_BYTES + it).ok().filter(|it| *it >= BatchHeader::BYTES);
+        let size = size.ok_or_else(|| format!("it has the length {length}"))?;
+        let Some(mut bytes) = bytes.get(PREFIX_BYTES..BatchHeader::BYTES) else { return Ok(None) };
+        let (leader_epoch, format, checksum) = (bytes.get_i32(), bytes.get_u8(), bytes.get_u32());
+        let (attributes, last_offset) = (bytes.get_u16() as u8, first_offset.saturating_add(bytes.get_i32().into()));
         let (first_millis, max_millis, producer) = (bytes.get_i64(), bytes.get_i64(), bytes.get_i64());
         let (_producer_epoch, _sequence, count) = (bytes.get_i16(), bytes.get_i32(), bytes.get_i32());
         if format != FORMAT {
             return Err(format!("the message format {format} is not supported"));
         }
-        let size = usize::try_from(length).map(|it| PREFIX_BYTES + it).ok().filter(|it| *it >= BatchHeader::BYTES);
-        let size = size.ok_or_else(|| format!("it has the length {length}"))?;
         let count = count.try_into().map_err(|_| format!("it has {count} messages"))?;
         Ok(Some(BatchHeader {
             first_offset,
