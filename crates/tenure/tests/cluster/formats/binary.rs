@@ -101,7 +101,7 @@ async fn oversized_and_deeply_nested_messages_are_rejected_under_a_memory_cap() 
     let in_any = |inner: &[u8]| field(12, &[field(1, b"/shop.Order"), field(2, inner)].concat());
     let entities = "<!DOCTYPE a [<!ENTITY x SYSTEM 'file:///etc/passwd'>]><a>&x;</a>";
     let names: String = (0..20_000).map(|number| format!("<a{number}/>")).collect();
-    let cases: [(Value, Vec<(Vec<u8>, &str)>); 3] = [
+    let cases = [
         (
             protobuf("shop.Order"),
             vec![
