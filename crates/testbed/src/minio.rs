@@ -102,6 +102,18 @@ impl Minio {
         duckdb(dir.path(), sql)
     }
 
+    /// Deletes the metadata of the first part of every open upload, as MinIO does before it completes an upload.
+    pub fn forget_parts(&self) {
+        let mut find = Command::new("find");
+        find.arg(self.daemon.dir().join("data/.minio.sys/multipart")).args([
+            "-name",
+            "part.1.meta",
+            "-print",
+            "-delete",
+        ]);
+        assert!(!tool::run(&mut find, "").expect("the parts are deleted").is_empty(), "no upload has a part");
+    }
+
     /// Freezes the server's process, or lets it continue.
     pub fn set_frozen(&self, is_frozen: bool) {
         self.daemon.signal(if is_frozen { Signal::STOP } else { Signal::CONT });

@@ -8,6 +8,8 @@ use std::{error::Error, fmt::Display, iter::successors};
 pub struct S3Failure {
     /// Whether a retry may succeed without a change to the settings or the bucket.
     pub is_transient: bool,
+    /// Whether the store cannot find a part of the upload that it was asked to complete.
+    pub is_part_missing: bool,
     message: String,
 }
 
@@ -16,7 +18,7 @@ impl S3Failure {
     pub fn of(error: &object_store::Error) -> S3Failure {
         if let object_store::Error::InvalidPath { source } = error {
             let message = format!("an object has an unsupported name; rename or delete it: {source}");
-            return S3Failure { is_transient: false, message };
+            return S3Failure { is_transient: false, is_part_missing: false, message };
         }
         let causes = || successors(Some(error as &dyn Error), |error| (*error).source());
         // Any other error comes from the body of a successful response. S3 reports some internal errors that way.
@@ -27,7 +29,7 @@ impl S3Failure {
     }
 
     pub(super) fn transient(why: impl Display) -> S3Failure {
-        S3Failure { is_transient: true, message: why.to_string() }
+        S3Failure { is_transient: true, is_part_missing: false, message: why.to_string() }
     }
 
     /// Describes an error response. Returns `None` for a missing object or upload, and for a condition that does not hold.
@@ -55,6 +57,7 @@ impl S3Failure {
             _ => (false, "check `region` and `endpoint`"),
         };
         let response = format!("status {status} {code:.50}: {message:.200}");
-        Some(S3Failure { is_transient, message: format!("{}; {remedy}", response.trim_end_matches([' ', ':', '.'])) })
+        let message = format!("{}; {remedy}", response.trim_end_matches([' ', ':', '.']));
+        Some(S3Failure { is_transient, is_part_missing: code == "InvalidPart", message })
     }
 }

@@ -1,5 +1,6 @@
 //! Raises the fence in a flow's state object.
 
+use bytes::Bytes;
 use tenure_core::{
     flow::{
         Reason,
@@ -42,7 +43,7 @@ pub(super) async fn claim(
         let mut state = claim.after(found.as_ref(), FenceInState, now).map_err(Higher)?;
         if let Some((found, file)) = found.as_ref().and_then(|found| Some((found, found.staged.as_deref()?))) {
             // An upload that no longer exists has usually been completed, and a loader may have removed its file.
-            if !publish_again(log, file).await.map_err(Failed)?
+            if !publish_again(log, file, None).await.map_err(Failed)?
                 && found.may_have_lost_staged_file(now)
                 && !log.has(file).await.map_err(Failed)?
             {
@@ -92,8 +93,8 @@ async fn adopt(
 }
 
 /// Completes an upload that may have been completed before. Returns false if the upload no longer exists.
-pub(super) async fn publish_again(log: FileLog<'_>, file: &StagedFile) -> Result<bool, Reason> {
-    match log.store.complete(file).await {
+pub(super) async fn publish_again(log: FileLog<'_>, file: &StagedFile, body: Option<&Bytes>) -> Result<bool, Reason> {
+    match log.store.complete(file, body).await {
         // Some stores report an internal error for an upload that they have completed, and other credentials may have
         // no access to it. Either would stop the flow for good.
         Err(_) if log.has(file).await? || !log.store.is_open(file).await? => Ok(false),

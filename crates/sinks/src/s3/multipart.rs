@@ -15,20 +15,40 @@ impl ObjectStore {
         let gone = || self.error(Code::SinkUnreachable, &name, "the store has discarded the upload");
         let create = |client: AmazonS3, path| async move { client.create_multipart(&path).await };
         let upload = self.send("starting the upload", &name, create).await?.ok_or_else(gone)?;
-        let put = |client: AmazonS3, path| {
-            let (upload, body) = (upload.clone(), body.clone());
-            with_hashing(body.len(), async move { client.put_part(&path, &upload, 0, body.into()).await })
-        };
-        let part = self.send("uploading", &name, put).await?.ok_or_else(gone)?.content_id;
+        let part = self.upload_part(&name, &upload, &body).await?.ok_or_else(gone)?;
         Ok(StagedFile { name, upload, part, follows: None })
     }
 
-    /// Completes an upload. Returns false if the upload no longer exists.
-    pub(super) async fn complete(&self, file: &StagedFile) -> Result<bool, Reason> {
-        let complete = |client: AmazonS3, path| async move {
-            client.complete_multipart(&path, &file.upload, vec![PartId { content_id: file.part.clone() }]).await
+    /// Returns the ID of the part, or `None` if the upload no longer exists.
+    async fn upload_part(&self, name: &str, upload: &str, body: &Bytes) -> Result<Option<String>, Reason> {
+        let put = |client: AmazonS3, path| {
+            let (upload, body) = (upload.to_owned(), body.clone());
+            with_hashing(body.len(), async move { client.put_part(&path, &upload, 0, body.into()).await })
         };
-        Ok(self.send("completing the upload", &file.name, complete).await?.is_some())
+        Ok(self.send("uploading", name, put).await?.map(|part| part.content_id))
+    }
+
+    /// Completes an upload. Returns false if the upload no longer exists.
+    ///
+    /// If a completion fails halfway, MinIO keeps the upload but forgets its part. The part is then sent again, if the
+    /// caller still has the file's `body`. No other error justifies that: an encrypted part gets a new ID, so another
+    /// node could no longer complete the upload.
+    pub(super) async fn complete(&self, file: &StagedFile, body: Option<&Bytes>) -> Result<bool, Reason> {
+        let (path, mut part, mut body) = (self.path(&file.name)?, file.part.clone(), body);
+        loop {
+            let complete = |client: AmazonS3, path| {
+                let parts = vec![PartId { content_id: part.clone() }];
+                async move { client.complete_multipart(&path, &file.upload, parts).await }
+            };
+            match (self.retry(path.clone(), complete).await, body.take()) {
+                (Ok(response), _) => return Ok(response.is_some()),
+                (Err(failure), Some(body)) if failure.is_part_missing => {
+                    let Some(new) = self.upload_part(&file.name, &file.upload, body).await? else { return Ok(false) };
+                    part = new;
+                }
+                (Err(failure), _) => return Err(self.failed("completing the upload", &file.name, &failure)),
+            }
+        }
     }
 
     /// Returns true if an upload still exists. The library cannot list uploads, so this adds a part that is never used.

@@ -226,8 +226,24 @@ impl ObjectStore {
         name: &str,
         request: impl Fn(AmazonS3, Path) -> F,
     ) -> Result<Option<T>, Reason> {
-        let path = Path::parse(format!("{}{name}", self.prefix));
-        let path = path.map_err(|error| self.error(Code::SinkRefuses, name, error))?;
+        self.retry(self.path(name)?, request).await.map_err(|failure| self.failed(action, name, &failure))
+    }
+
+    pub(super) fn path(&self, name: &str) -> Result<Path, Reason> {
+        Path::parse(format!("{}{name}", self.prefix)).map_err(|error| self.error(Code::SinkRefuses, name, error))
+    }
+
+    pub(super) fn failed(&self, action: &str, name: &str, failure: &S3Failure) -> Reason {
+        let code = if failure.is_transient { Code::SinkUnreachable } else { Code::SinkRefuses };
+        self.error(code, name, format_args!("{action} failed: {failure}"))
+    }
+
+    /// Like [`ObjectStore::send`], for a caller that needs the kind of failure.
+    pub(super) async fn retry<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        path: Path,
+        request: impl Fn(AmazonS3, Path) -> F,
+    ) -> Result<Option<T>, S3Failure> {
         let (started, mut retries) = (Instant::now(), 0);
         loop {
             let permit = self.limits.requests.acquire().await;
@@ -241,8 +257,7 @@ impl ObjectStore {
             drop(permit);
             let delay = tenure_backoff::delay(FIRST_RETRY_DELAY, RETRY_TIMEOUT, retries);
             if !failure.is_transient || started.elapsed() + delay >= RETRY_TIMEOUT {
-                let code = if failure.is_transient { Code::SinkUnreachable } else { Code::SinkRefuses };
-                return Err(self.error(code, name, format_args!("{action} failed: {failure}")));
+                return Err(failure);
             }
             sleep(delay).await;
             retries += 1;

@@ -133,7 +133,7 @@ impl Upload {
         let log = flow.log();
         // If the state is unchanged, no other node has published the file.
         if let Some(file) = &stored.staged
-            && !publish_again(log, file).await?
+            && !publish_again(log, file, self.file.as_ref()).await?
             && !log.has(file).await?
             && log.state().await?.is_some_and(|(state, _)| state == stored)
         {

@@ -9,7 +9,7 @@ use serde_json::{Map, json};
 use tenure_core::flow::reason::Code;
 use tenure_system::access::FlowAccess;
 use tenure_testbed::{
-    minio::KMS_KEY,
+    minio::{KMS_KEY, Minio},
     proxy::{FaultProxy, Towards},
 };
 
@@ -182,4 +182,27 @@ async fn a_write_succeeds_if_completing_its_upload_reports_an_invalid_part() {
         assert_eq!(write(&sink, &g, 1, at("1", rows([1]))).await, committed(1, 0));
         assert_eq!((refusals.load(Ordering::SeqCst) > 0, lake.numbers()), (true, vec![1]));
     }
+}
+
+/// MinIO is left in this state if a completion fails halfway.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_part_that_the_store_has_forgotten_is_sent_again() {
+    let server = Arc::new(Minio::start());
+    let (damaged, is_due) = (Arc::clone(&server), AtomicBool::new(true));
+    let proxy = FaultProxy::scripted(server.port, move |link| {
+        loop {
+            let (towards, bytes) = link.receive()?;
+            let is_completing = memchr::memmem::find(&bytes, b"</CompleteMultipartUpload>").is_some();
+            if is_completing && is_due.swap(false, Ordering::SeqCst) {
+                damaged.forget_parts();
+            }
+            link.send(towards, &bytes)?;
+        }
+    });
+    let lake = Lake::on(&server);
+    let settings = json!({ "endpoint": format!("http://{}", proxy.address), "encryption": "aes256" });
+    let (sink, g) = first_claim(lake.open(settings)).await;
+    assert_eq!(write(&sink, &g, 1, at("1", rows([1]))).await, committed(1, 0));
+    assert_eq!(sink.claim(&grant("f", 2, 2)).await, claimed(1, Some("1")));
+    assert_eq!((lake.numbers(), sink.warning()), (vec![1], None));
 }
