@@ -2,9 +2,11 @@
 
 Usage: python recordings.py TENURE DIRECTORY
 
-`init` gets the first session of each exchange at its recorded pace, and `try` gets all of it at once. A document is
-useful if at most 1 % of its records are rejected, and at least two columns besides `raw` have a value in most rows. It
-drops new records if it counts more repeats than the session has identical messages.
+`init` gets the first session of each exchange at its recorded pace. `try` gets the entire session at once, and then only
+its second half, which has no confirmations and no opening snapshots. A document is useful if, in both runs, at most 1 %
+of its records are rejected, and at least two columns besides `raw` have a value in most rows. It drops new records if
+it counts more repeats than the session has identical messages. A session may have several kinds of data, of which the
+document's `where` selects one, so the documents that filter out over a tenth of the second half are counted too.
 """
 
 import ast
@@ -23,14 +25,18 @@ MIN_USEFUL = 35
 RECEIVED = re.compile(r"(\d+\.\d+): (.*)")
 
 
+Message = tuple[float, str | bytes]
+
+
 @dataclass
 class Outcome:
-    is_useful: bool
-    drops_records: bool
     remark: str
+    is_useful: bool = False
+    drops_records: bool = False
+    filters_much: bool = False
 
 
-def received(path: Path) -> list[tuple[float, str | bytes]]:
+def received(path: Path) -> list[Message]:
     matches = (RECEIVED.fullmatch(line) for line in path.read_text().split("\n"))
     return [(float(it[1]), ast.literal_eval(it[2]) if it[2][:2] in ("b'", 'b"') else it[2]) for it in matches if it]
 
@@ -39,6 +45,24 @@ async def run(*line: str) -> tuple[str, str]:
     process = await asyncio.create_subprocess_exec(*line, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE)
     output, errors = await process.communicate()
     return output.decode(), " ".join(errors.decode().split())
+
+
+def judge(messages: list[Message], output: str, errors: str) -> Outcome:
+    if not output:
+        return Outcome(errors[:200])
+    report = json.loads(output)
+    counts, rows = report["counts"], report["rows"]
+    columns = [name for name in report["columns"] if name != "raw"]
+    values = dict(zip(report["columns"], zip(*rows)))
+    filled = [name for name in columns if 2 * sum(it is not None for it in values.get(name, ())) > len(rows)]
+    identical = len(messages) - len({message for _, message in messages})
+    remark = ", ".join(f"{counts[name]} {name}" for name in ("rows", "rejected", "filtered", "repeated"))
+    return Outcome(
+        f"{len(messages)} messages: {remark}; {' '.join(filled)}",
+        is_useful=len(filled) >= 2 and 100 * counts["rejected"] <= counts["rows"],
+        drops_records=counts["repeated"] > identical,
+        filters_much=10 * counts["filtered"] > len(messages),
+    )
 
 
 async def check(tenure: str, path: Path) -> Outcome:
@@ -57,22 +81,20 @@ async def check(tenure: str, path: Path) -> Outcome:
     async with serve(replay, "127.0.0.1", 0, compression=None, close_timeout=60) as server:
         document, errors = await run(tenure, "init", f"ws://127.0.0.1:{server.sockets[0].getsockname()[1]}")
         if not document:
-            return Outcome(False, False, errors[:200])
-        is_paced = False
+            return Outcome(errors[:200])
+        is_paced, outcomes = False, []
         with tempfile.NamedTemporaryFile("w", suffix=".yaml") as file:
             print(document, file=file, flush=True)
-            output, errors = await run(tenure, "try", file.name, "--records=10000", "--timeout=60s", "--output=json")
-    if not output:
-        return Outcome(False, False, errors[:200])
-    report = json.loads(output)
-    counts, rows = report["counts"], report["rows"]
-    columns = [name for name in report["columns"] if name != "raw"]
-    values = dict(zip(report["columns"], zip(*rows)))
-    filled = [name for name in columns if 2 * sum(it is not None for it in values.get(name, ())) > len(rows)]
-    identical = len(messages) - len({message for _, message in messages})
-    remark = ", ".join(f"{counts[name]} {name}" for name in ("rows", "rejected", "filtered", "repeated"))
-    is_useful = len(filled) >= 2 and 100 * counts["rejected"] <= counts["rows"]
-    return Outcome(is_useful, counts["repeated"] > identical, f"{len(messages)} messages: {remark}; {' '.join(filled)}")
+            for messages in (messages, messages[len(messages) // 2 :]):
+                result = await run(tenure, "try", file.name, "--records=10000", "--timeout=60s", "--output=json")
+                outcomes.append(judge(messages, *result))
+    entire, later = outcomes
+    return Outcome(
+        later.remark if entire.is_useful and not later.is_useful else entire.remark,
+        is_useful=entire.is_useful and later.is_useful,
+        drops_records=entire.drops_records or later.drops_records,
+        filters_much=later.filters_much,
+    )
 
 
 async def main(tenure: str, directory: str) -> bool:
@@ -89,6 +111,7 @@ async def main(tenure: str, directory: str) -> bool:
     outcomes = await asyncio.gather(*map(check_and_print, sorted(sessions)))
     useful, dropping = sum(it.is_useful for it in outcomes), sum(it.drops_records for it in outcomes)
     print(f"{useful} of {len(outcomes)} documents are useful, and {dropping} drop new records")
+    print(f"{sum(it.filters_much for it in outcomes)} documents filter out over a tenth of the later messages")
     return useful >= MIN_USEFUL and dropping == 0
 
 
