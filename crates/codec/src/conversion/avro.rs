@@ -1,15 +1,16 @@
 //! Converts Avro to JSON, with the schema that each message names. A union becomes its value, and a logical type becomes
 //! a number or a time that a column can store.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, fmt, sync::Arc};
 
 use apache_avro::{
-    BigDecimal, Schema,
+    AvroResult, BigDecimal, Schema,
     reader::datum::GenericDatumReader,
     schema::{NamespaceRef, ResolvedSchema},
     types::Value,
     util::{max_allocation_bytes, max_decode_recursion_depth},
 };
+use ouroboros::self_referencing;
 use parking_lot::Mutex;
 
 use super::json::{DecodeError, JsonWriter, MAX_NESTING_DEPTH, Written, civil_time, invalid};
@@ -23,11 +24,40 @@ const MAX_DECIMAL_DIGITS: u64 = 1_000;
 const MILLI: i128 = 1_000_000;
 const MICRO: i128 = 1_000;
 
-/// The schemas that a schema refers to, in the order of their dependencies, and then the schema itself.
-type ParsedSchema = Result<Vec<Schema>, String>;
+/// A schema whose names are resolved once, instead of for each message.
+#[self_referencing]
+struct ParsedSchema {
+    /// The schemas that the schema refers to, in the order of their dependencies, and then the schema itself.
+    all: Vec<Schema>,
+    #[borrows(all)]
+    #[covariant]
+    names: ResolvedSchema<'this>,
+    #[borrows(all, names)]
+    #[covariant]
+    reader: GenericDatumReader<'this>,
+}
+
+impl ParsedSchema {
+    fn parse(schema: &str, references: &[String]) -> AvroResult<ParsedSchema> {
+        let (schema, references) = Schema::parse_str_with_list(schema, references)?;
+        ParsedSchema::try_new(
+            references.into_iter().chain([schema]).collect(),
+            |all| ResolvedSchema::new_with_schemata(all.iter().collect()),
+            |all, names| {
+                GenericDatumReader::builder(&all[all.len() - 1]).resolved_writer_schemata(names.clone()).build()
+            },
+        )
+    }
+}
+
+impl fmt::Debug for ParsedSchema {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.borrow_all().fmt(f)
+    }
+}
 
 #[derive(Debug)]
-pub(super) struct AvroSchemas(Mutex<HashMap<u32, Arc<ParsedSchema>>>);
+pub(super) struct AvroSchemas(Mutex<HashMap<u32, Arc<AvroResult<ParsedSchema>>>>);
 
 impl AvroSchemas {
     pub(super) fn new() -> AvroSchemas {
@@ -42,8 +72,7 @@ impl AvroSchemas {
     }
 
     pub(super) fn add(&self, id: u32, schema: &str, references: &[String]) {
-        let parsed = Schema::parse_str_with_list(schema, references).map_err(|error| error.to_string());
-        let parsed = parsed.map(|(schema, references)| references.into_iter().chain([schema]).collect());
+        let parsed = ParsedSchema::parse(schema, references);
         let mut all = self.0.lock();
         if all.len() == MAX_SCHEMAS {
             all.clear();
@@ -56,16 +85,14 @@ impl AvroSchemas {
         let (id, mut data) = envelope.ok_or_else(|| invalid("it does not start with the ID of a schema"))?;
         let parsed = self.0.lock().get(&id).cloned();
         let parsed = parsed.ok_or_else(|| invalid(format!("the registry has no schema {id}")))?;
-        let unusable = |why: &dyn std::fmt::Display| invalid(format!("schema {id} is not a valid Avro schema: {why}"));
-        let all = parsed.as_ref().as_ref().map_err(|why| unusable(why))?;
-        let resolved = ResolvedSchema::new_with_schemata(all.iter().collect()).map_err(|why| unusable(&why))?;
-        let schema = &all[all.len() - 1];
-        let reader = GenericDatumReader::builder(schema).resolved_writer_schemata(resolved.clone()).build();
-        let value = reader.and_then(|reader| reader.read_value(&mut data)).map_err(invalid)?;
+        let unusable = |why| invalid(format!("schema {id} is not a valid Avro schema: {why}"));
+        let parsed = parsed.as_ref().as_ref().map_err(unusable)?;
+        let value = parsed.borrow_reader().read_value(&mut data).map_err(invalid)?;
         if !data.is_empty() {
             return Err(invalid(format!("it has {} bytes more than schema {id} describes", data.len())));
         }
-        write(&value, TypeOf { schema, namespace: None, names: &resolved }, out)
+        let all = parsed.borrow_all();
+        write(&value, TypeOf { schema: &all[all.len() - 1], namespace: None, names: parsed.borrow_names() }, out)
     }
 }
 
