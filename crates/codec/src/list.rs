@@ -1,7 +1,7 @@
 //! Holds a catalog's rows as JSON text. This takes a fraction of the memory of parsed values, and keeps numbers exactly
 //! as they were written.
 
-mod csv;
+pub mod csv;
 pub mod text;
 mod yaml;
 

@@ -15,7 +15,8 @@ use serde_json::value::RawValue;
 
 use super::{MAX_LIST_COLUMNS, RowList, folded, unquoted_value};
 
-const SEPARATORS: [char; 4] = [',', ';', '\t', '|'];
+/// The separators that are detected.
+pub const SEPARATORS: [char; 4] = [',', ';', '\t', '|'];
 
 pub(super) fn parse(text: &str) -> Result<RowList, String> {
     let mut records = match text.as_bytes() {
@@ -49,6 +50,12 @@ pub(super) fn parse(text: &str) -> Result<RowList, String> {
         rows.push(&cells.map(|(name, cell)| (&*name.text, cell.value())).collect::<BTreeMap<_, _>>())?;
     }
     Ok(rows)
+}
+
+/// Returns the fields of each row that is not empty, without their quotes. Stops at a quote that is not closed.
+pub fn split(text: &str, separator: char) -> Vec<Vec<Cow<'_, str>>> {
+    let records = Records::new(text, separator).map_while(Result::ok);
+    records.map(|record| record.fields.into_iter().map(|field| field.text).collect()).collect()
 }
 
 const TITLE_HINT: &str = "; if the first line is a title, remove it so that the column names come first";

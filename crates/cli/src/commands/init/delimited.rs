@@ -1,8 +1,11 @@
 //! Recognises CSV in the lines of a sample, and converts its rows to JSON with the `csv` codec.
 
+use std::borrow::Cow;
+
 use serde_json::{Value, json};
 use tenure_codec::{
     decoder::Decoder,
+    list::csv,
     record::{Batch, Cell},
 };
 use tenure_core::flow::Document;
@@ -11,7 +14,7 @@ use tenure_core::flow::Document;
 const MIN_UNNAMED_FIELDS: usize = 3;
 
 pub(super) struct Delimited {
-    pub(super) delimiter: &'static str,
+    pub(super) delimiter: char,
     /// The names that are made up for a feed without a header. Empty if the feed has a header.
     pub(super) fields: Vec<String>,
     /// Each row as a JSON object.
@@ -21,11 +24,13 @@ pub(super) struct Delimited {
 impl Delimited {
     /// Returns `None` unless all rows have the same number of fields, and either a header or a field of numbers.
     pub(super) fn of(lines: &[String]) -> Option<Delimited> {
-        [";", "\t", "|", ","].into_iter().find_map(|delimiter| {
-            let rows = split(lines, delimiter);
+        let text = lines.join("\n") + "\n";
+        // The comma is tried last, because it also occurs in numbers.
+        csv::SEPARATORS.into_iter().rev().find_map(|delimiter| {
+            let rows = csv::split(&text, delimiter);
             let (first, rest) = rows.split_first().filter(|(first, rest)| first.len() > 1 && !rest.is_empty())?;
             rest.iter().all(|row| row.len() == first.len()).then_some(())?;
-            let is_name = |(at, text): (usize, &String)| {
+            let is_name = |(at, text): (usize, &Cow<'_, str>)| {
                 let is_repeated = first[..at].contains(text) || rest.iter().any(|row| row[at] == *text);
                 text.contains(char::is_alphabetic) && !text.starts_with(char::is_numeric) && !is_repeated
             };
@@ -38,35 +43,17 @@ impl Delimited {
                     && (has_numbers || first.iter().all(|name| name.split_whitespace().count() <= 2));
             (has_header || has_numbers && first.len() >= MIN_UNNAMED_FIELDS).then_some(())?;
             let fields = Vec::from_iter((1..=first.len()).filter(|_| !has_header).map(|at| format!("field_{at}")));
-            let records = records(lines, &json!({ "delimiter": delimiter, "header": has_header, "fields": fields }))?;
+            let records = records(&text, &json!({ "delimiter": delimiter, "header": has_header, "fields": fields }))?;
             Some(Delimited { delimiter, fields, records })
         })
     }
 }
 
-/// Returns the fields of each row, without their quotes. A quoted field may span several lines.
-fn split(lines: &[String], delimiter: &str) -> Vec<Vec<String>> {
-    let (mut rows, mut row, mut is_quoted) = (Vec::new(), vec![String::new()], false);
-    for line in lines {
-        for c in line.chars() {
-            match c {
-                '"' => is_quoted = !is_quoted,
-                _ if !is_quoted && delimiter.starts_with(c) => row.push(String::new()),
-                _ => row.last_mut().into_iter().for_each(|field| field.push(c)),
-            }
-        }
-        if !is_quoted {
-            rows.push(std::mem::replace(&mut row, vec![String::new()]));
-        }
-    }
-    rows
-}
-
-fn records(lines: &[String], settings: &Value) -> Option<Vec<String>> {
+fn records(text: &str, settings: &Value) -> Option<Vec<String>> {
     let source = json!({ "tcp": { "address": "sample:1" } });
     let flow = json!({ "id": "sample", "source": source, "codec": { "csv": settings }, "sink": { "stdout": {} } });
     let spec = serde_json::from_value::<Document>(flow).ok()?.check().ok()?;
-    let (mut decoder, mut batch, text) = (Decoder::new(&spec, None), Batch::default(), lines.join("\n") + "\n");
+    let (mut decoder, mut batch) = (Decoder::new(&spec, None), Batch::default());
     let mut rest = text.as_bytes();
     while decoder.next(&mut rest, &mut batch).is_some() {}
     let records = batch.rows.iter().filter_map(|row| match row.cell(0) {

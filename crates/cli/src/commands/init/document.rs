@@ -131,7 +131,7 @@ fn codec(origin: &Origin, sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
     let kind = match shape.notation {
         Notation::Json => "ndjson",
         Notation::Csv(csv) => {
-            lines.push(format!("delimiter: {}", quoted(csv.delimiter)));
+            lines.push(format!("delimiter: {}", quoted(&csv.delimiter.to_string())));
             let fields = (!csv.fields.is_empty()).then(|| format!("fields: [{}]", csv.fields.join(", ")));
             lines.push(fields.unwrap_or_else(|| "header: true".to_owned()));
             "csv"
