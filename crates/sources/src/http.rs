@@ -107,7 +107,7 @@ impl<'d> Get<'d> {
         let derived = basic_auth(&uri).map(|user| (AUTHORIZATION.to_string(), user));
         let content_type = body.map(|(_, content_type)| (CONTENT_TYPE.to_string(), content_type.to_owned()));
         let private = header_map(derived.into_iter().chain(content_type).chain(written))?;
-        let body = body.map(|(template, kind)| request_body::filled(template, kind, |name| names.value(name)));
+        let body = body.map(|(template, kind)| request_body::filled(template, kind, |name| names.message_value(name)));
         let body = body.transpose()?.map(Bytes::from);
         let proxy = secrets.proxy(document)?;
         let reach = names.reach(Reach::of(http.reach.as_deref()), &http.url, &uri)?;

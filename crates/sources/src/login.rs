@@ -96,7 +96,8 @@ impl LoginCall<'_> {
     fn build(&self, uri: &Uri) -> Result<Request<RequestBody>, Reason> {
         let LoginCall { request, values, secrets, .. } = self;
         let body = request.body.as_ref().zip(request.body_type());
-        let filled = body.map(|(template, kind)| request_body::filled(template, kind, |name| values.value(name)));
+        let filled =
+            body.map(|(template, kind)| request_body::filled(template, kind, |name| values.message_value(name)));
         let filled = Bytes::from(filled.transpose()?.unwrap_or_default());
         let method = method(request.method.as_deref(), if body.is_some() { Method::POST } else { Method::GET });
         let defaults = [

@@ -99,7 +99,8 @@ pub enum MessageValue {
 }
 
 impl MessageValue {
-    fn text(&self) -> &str {
+    /// Returns the value without any escaping.
+    pub fn text(&self) -> &str {
         match self {
             MessageValue::Plain(text)
             | MessageValue::Opaque(text)
