@@ -186,7 +186,11 @@ async fn a_stored_tombstone_erases_the_fields_of_its_key() {
     node.write("flow.json", latest.to_string());
     assert!(node.cli("apply -f flow.json").1.contains("needs a column `{ meta: key }`"));
     let sink = &mut latest["sink"]["sqlite"];
-    (sink["columns"]["k"], sink["key"], sink["on_conflict"]) = (json!({ "meta": "key" }), json!(["k"]), json!("merge"));
+    (sink["columns"]["k"], sink["key"], sink["on_conflict"]) =
+        (json!({ "meta": "key" }), json!(["price"]), json!("merge"));
+    node.write("flow.json", latest.to_string());
+    assert!(node.cli("apply -f flow.json").1.contains("a tombstone has no value for the column price"));
+    latest["sink"]["sqlite"]["key"] = json!(["k"]);
     node.apply(&latest).await;
     node.rows("k", 2).await;
     cluster.send([Record::tombstone(&topic, "a"), Record::new(&topic, "").key("b"), Record::tombstone(&topic, "c")]);

@@ -15,8 +15,8 @@ use crate::{
         broker::kafka::{check_seek, seek_position},
         guarantees::Replay,
         spec::{
-            Column, ConnectorInfo, Document, MetaName, ProblemList, RowField, Secret, check::check_tls_files,
-            is_default,
+            Column, Conflicts, ConnectorInfo, Document, MetaName, ProblemList, RowField, Secret,
+            check::check_tls_files, is_default,
         },
     },
     version::Release,
@@ -212,6 +212,16 @@ impl SourceSettings for KafkaSource {
                 );
             } else if !document.sink.columns().any(|it| is_key(it.column)) {
                 problems.add("source.kafka.tombstones", "needs a column `{ meta: key }`, which shows what was deleted");
+            }
+            let Conflicts { key, newer_by, .. } = document.sink.settings().conflicts();
+            let is_required = |name: &str| key.iter().any(|part| part == name) || newer_by == Some(name);
+            if let Some(it) = document.sink.columns().find(|it| is_required(it.name) && it.column.pointer().is_some()) {
+                let message = format!(
+                    "cannot be stored, because a tombstone has no value for the column {}; in `key` and `newer_by`, use \
+                     columns such as `{{ meta: key }}` and `{{ meta: offset }}`",
+                    it.name
+                );
+                problems.add("source.kafka.tombstones", message);
             }
         }
         let files = [&self.tls_ca, &self.tls_cert, &self.tls_key];
