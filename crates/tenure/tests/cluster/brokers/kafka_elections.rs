@@ -39,7 +39,7 @@ async fn a_flow_follows_its_gap_policy_after_an_unclean_leader_election() {
     // Only broker 2 gets these messages. The other topic gets none, so its follower stays in sync.
     cluster.publish("unclean", 0, messages(51..=100));
 
-    let (brokers, old_broker) = (cluster.brokers(), relay(&cluster, vec![OLD_OFFSET_FOR_LEADER_EPOCH], |_| ()));
+    let (brokers, old_broker) = (cluster.brokers(), relay(&cluster, vec![OLD_OFFSET_FOR_LEADER_EPOCH], |_, _| Ok(())));
     let continuing = reading(&document(&brokers, "unclean", "continue")).await;
     let stopping = reading(&document(&brokers, "unclean", "stop")).await;
     let connected = reading(&document(&brokers, "unclean", "continue")).await;

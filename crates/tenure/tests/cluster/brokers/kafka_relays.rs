@@ -1,6 +1,12 @@
 //! Kafka brokers that the tests cannot run. A relay in front of Kafka imitates the behaviour in which each differs.
 
-use std::io::Write;
+use std::{
+    io::{self, Write},
+    sync::{
+        Arc,
+        atomic::{AtomicU8, Ordering},
+    },
+};
 
 use flate2::{Compression, Crc, write::GzEncoder};
 use serde_json::json;
@@ -9,7 +15,8 @@ use tenure_testbed::{
     proxy::{FaultProxy, Towards},
 };
 
-use super::{Topic, messages, reading, stores, while_suspended};
+use super::{Topic, has_reason, messages, reading, stores, while_suspended};
+use crate::support::node::flow;
 
 /// The keys of requests.
 const FETCH: u8 = 1;
@@ -26,11 +33,11 @@ fn advertised(port: u16) -> Vec<u8> {
 }
 
 /// Starts a relay for broker 1. `newest` has the key and the newest version of each request that it limits.
-/// `edit_fetch` may change each response to `Fetch`.
+/// `edit` gets each other response after the key of its request. It may change the response, or close the connection.
 pub(super) fn relay(
     cluster: &KafkaCluster,
     newest: Vec<(u8, u8)>,
-    edit_fetch: impl Fn(&mut Vec<u8>) + Send + Sync + 'static,
+    edit: impl Fn(u8, &mut Vec<u8>) -> io::Result<()> + Send + Sync + 'static,
 ) -> FaultProxy {
     let port: u16 = cluster.brokers()[0].rsplit(':').next().and_then(|port| port.parse().ok()).expect("a port");
     FaultProxy::scripted(port, move |link| {
@@ -53,8 +60,7 @@ pub(super) fn relay(
                         let at = frame.windows(theirs.len()).position(|it| it == theirs).expect("the broker's address");
                         frame[at..at + ours.len()].copy_from_slice(&ours);
                     }
-                    (Towards::Client, FETCH) => edit_fetch(frame),
-                    (Towards::Client, _) => (),
+                    (Towards::Client, _) => edit(request, frame)?,
                 }
                 Ok(())
             },
@@ -68,7 +74,7 @@ async fn a_flow_can_read_from_a_broker_that_supports_only_old_api_versions() {
     for fetch in [6, 4] {
         let feed = Topic::kafka();
         let Topic::Kafka(cluster, _) = &feed else { unreachable!() };
-        let proxy = relay(cluster, vec![(FETCH, fetch), (LIST_OFFSETS, 2), (METADATA, 5)], |_| ());
+        let proxy = relay(cluster, vec![(FETCH, fetch), (LIST_OFFSETS, 2), (METADATA, 5)], |_, _| Ok(()));
         feed.publish(messages(1..=50));
         let node = reading(&feed.flow(&json!({ "brokers": proxy.address.to_string() }))).await;
         stores(&node, 1..=50).await;
@@ -109,11 +115,12 @@ async fn a_flow_can_read_a_topic_that_contains_old_message_formats() {
     let Topic::Kafka(cluster, topic) = &feed else { unreachable!() };
     // A response in version 10 for one partition has 62 bytes besides the topic's name, and then the sized batches.
     let at = 62 + topic.len();
-    let proxy = relay(cluster, vec![(FETCH, 10)], move |response| {
+    let proxy = relay(cluster, vec![(FETCH, 10)], move |request, response| {
         let is_from_offset_0 = response.get(at + 4..).is_some_and(|batches| batches.starts_with(&[0; 8]));
-        if is_from_offset_0 {
+        if request == FETCH && is_from_offset_0 {
             *response = sized(&[&response[4..at], &sized(&old_segment())[..]].concat());
         }
+        Ok(())
     });
     feed.publish(messages(101..=104));
     feed.publish(messages(5..=6));
@@ -125,4 +132,39 @@ async fn a_flow_can_read_a_topic_that_contains_old_message_formats() {
     assert_eq!(node.select("o", "t"), ["0", "1", "2", "3", "4", "5"]);
     let dated = "k|2023-11-14T22:13:20.123000Z";
     assert_eq!(node.select("concat_ws('|', k, time)", "t WHERE o < 4"), ["k", dated, dated, dated]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_keeps_failing_or_does_not_respond_is_reported() {
+    let cluster = KafkaCluster::start(2);
+    cluster.create_topic_on("feed", 2, &[&[1], &[2]], &[]);
+    let fault = Arc::new(AtomicU8::new(API_VERSIONS));
+    let faulty_request = Arc::clone(&fault);
+    let proxy = relay(&cluster, Vec::new(), move |request, response| {
+        match (request, request == faulty_request.load(Ordering::SeqCst)) {
+            (FETCH, true) => return Err(io::ErrorKind::ConnectionReset.into()),
+            (_, true) => response.clear(),
+            (_, false) => (),
+        }
+        Ok(())
+    });
+    let source = json!({ "kafka": { "brokers": proxy.address.to_string(), "topic": "feed" } });
+    let node = reading(&flow(source, json!({}), json!({ "seq": "/seq" }))).await;
+    cluster.publish("feed", 0, messages(1..=10));
+    stores(&node, 1..=10).await;
+
+    // The broker responds to every discovery, so only its fetches show that it is faulty.
+    fault.store(FETCH, Ordering::SeqCst);
+    node.reports("closed the connection").await;
+
+    while_suspended(&node, || {
+        fault.store(LIST_OFFSETS, Ordering::SeqCst);
+        cluster.publish("feed", 1, messages(11..=20));
+        cluster.publish("feed", 0, messages(21..=30));
+    });
+    stores(&node, 1..=20).await;
+    let detail = has_reason(&node, "notice").await;
+    assert!(detail.contains("cannot read partition 0"), "{detail}");
+    fault.store(API_VERSIONS, Ordering::SeqCst);
+    stores(&node, 1..=30).await;
 }

@@ -113,8 +113,10 @@ async fn a_flow_with_qos_0_promises_at_most_once_and_stores_retained_messages_on
         assert_eq!(node.rejected(), [""; 0], "a session that the flow never had is not lost");
         node.write("flow.json", document(0).to_string());
         assert!(succeeds(&node, "explain flow.json").contains("at most once"));
+        let gaps = || node.select("records", "tenure_gaps WHERE reason = 'suspended'");
+        node.until("the gap has ended", async || gaps() == ["unknown"]).await;
         let history = succeeds(&node, "flow history f");
-        assert!(!history.contains("replayed"), "{history}");
+        assert!(history.contains("1 gap may have lost records") && !history.contains("replayed"), "{history}");
 
         node.apply(&document(1)).await;
         let has_session = async || node.view().await["position"].as_str().is_some_and(|it| it.contains("tenure-f"));
