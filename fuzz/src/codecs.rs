@@ -13,9 +13,10 @@ pub(crate) fn lines(data: &[u8]) {
     codec(data, "lines", "");
 }
 
-/// JSON lines with positions.
+/// JSON lines with positions, and with a prefix.
 pub(crate) fn ndjson(data: &[u8]) {
     codec(data, "ndjson", r#""position": {"at": "/seq", "order": "increasing"},"#);
+    codec(data, "ndjson", r#""prefix": "\\d+|.*?: ","#);
 }
 
 fn codec(data: &[u8], name: &str, options: &str) {
@@ -158,7 +159,7 @@ pub(crate) fn line_seeds() -> Vec<Vec<u8>> {
 pub(crate) fn ndjson_seeds() -> Vec<Vec<u8>> {
     let feed = concat!(
         "{\"seq\":1,\"a\":[1.5]}\r\n\n{\"seq\":\"x\",\"~/\":{\"b\":null}}\n{\"seq\":2}\n{\"seq\":-1e3}\n[1\n",
-        "{\"seq\":[]}\n{\"\\u0073eq\":18446744073709551616}\n\"\u{fc}\"\n{\"seq\":1,\"seq\":3}"
+        "{\"seq\":[]}\n{\"\\u0073eq\":18446744073709551616}\n\"\u{fc}\"\n{\"seq\":1,\"seq\":3}\n42[1]\n\u{fc}: {}"
     );
     vec![[&[63, 3, 1, 9, 2], feed.as_bytes()].concat(), [&[30, 63, 63, 63, 63], feed.as_bytes()].concat()]
 }
