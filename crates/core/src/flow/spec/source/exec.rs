@@ -19,8 +19,8 @@ pub struct Exec {
     /// The name of the command, as configured by `[exec.NAME]` in the `tenure.toml` of every node that may run the
     /// flow.
     pub name: String,
-    /// The input that Tenure writes to the command's standard input at startup: a string, or a list of `send` and
-    /// `expect` steps. It may contain `{position}`, `{position|DEFAULT}` and parameters. Default: nothing is written.
+    /// The input that Tenure writes to the command's standard input at startup: a string, or a list of steps. It may
+    /// contain `{position}`, `{position|DEFAULT}` and parameters. Default: nothing is written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hello: Option<Hello>,
     /// The format in which the command compresses its standard output: `gzip`, `deflate` or `zstd`. Default: none.

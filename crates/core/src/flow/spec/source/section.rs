@@ -22,8 +22,8 @@ macro_rules! define_sources {
                 $key: Option<Box<$type>>,
             )+
             /// HTTP requests to make before each connection, for example to get a ticket or a cookie. A source that
-            /// polls or reads pages keeps the saved values until the upstream rejects them. Only for `tcp`,
-            /// `websocket`, `http` and `exec`. Default: none.
+            /// polls or reads pages keeps the saved values for an hour, or until the upstream rejects them. Only for
+            /// `tcp`, `websocket`, `http` and `exec`. Default: none.
             #[serde(default, skip_serializing_if = "<[_]>::is_empty")]
             pub login: Box<[LoginStep]>,
             /// How many connections the upstream allows per feed. With `one`, the flow is strict by default: the next

@@ -26,7 +26,7 @@ use crate::{
 pub struct Tcp {
     /// The upstream's address as `host:port`, for example `feed.example.com:9001`.
     pub address: String,
-    /// What to send on each new connection: a string, or a list of `send` and `expect` steps. A string is sent as
+    /// What to send on each new connection: a string, or a list of steps. A string is sent as
     /// written. `{position}` is the last committed position. It is empty on the first connection unless you give a
     /// default, as in `{position|0}`. `{name}` is the parameter with that name. Tenure must connect and finish all
     /// steps within 10 seconds. Default: nothing is sent.

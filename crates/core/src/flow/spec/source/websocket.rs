@@ -27,7 +27,7 @@ pub struct WebSocket {
     /// The URL, starting with `ws://` or `wss://`. It may contain `{position}` and parameters. `user:{password}@` in
     /// the URL is sent as basic authorization.
     pub url: String,
-    /// What to send on each new connection: a text message, or a list of `send` and `expect` steps. It may contain
+    /// What to send on each new connection: a text message, or a list of steps. It may contain
     /// `{position}`, `{position|DEFAULT}` and parameters. Tenure must connect and finish all steps within 10 seconds.
     /// Default: nothing is sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
