@@ -69,9 +69,15 @@ fn shows_control(pointer: &str, json: &str) -> bool {
 }
 
 /// Removes the messages that the returned conditions exclude. Returns `None` if all are control messages.
-pub(super) fn select(all: &mut Vec<&RawValue>) -> Option<Vec<Condition>> {
+///
+/// Feeds start with greetings and snapshots, so only the last `later` messages decide the shape. If those have no data,
+/// the later half of all data does. `later` is reduced by the messages that are removed.
+pub(super) fn select(all: &mut Vec<&RawValue>, later: &mut usize) -> Option<Vec<Condition>> {
     let messages: Vec<Message<'_>> = all.iter().map(|json| Message::of(json)).collect();
-    let commonest = commonest_fields(&messages)?;
+    let start = messages.len() - *later;
+    let [data, later_data] = [0, start].map(|from| Vec::from_iter(messages[from..].iter().filter(|it| !it.is_control)));
+    let later_half = &data[data.len().saturating_sub((data.len() / 2).max(1))..];
+    let commonest = commonest_fields(&later_data).or_else(|| commonest_fields(later_half))?;
     // A message with exactly the fields of a record is one, even if its type is a word such as `connected`.
     let is_chosen =
         |it: &&Message<'_>| it.fields() == commonest || !it.is_control && is_similar(&it.fields(), &commonest);
@@ -95,8 +101,9 @@ pub(super) fn select(all: &mut Vec<&RawValue>) -> Option<Vec<Condition>> {
         others.retain(|it| it.meets(&best));
         conditions.push(best);
     }
-    let kept = messages.iter().filter(|it| conditions.iter().all(|condition| it.meets(condition)));
-    *all = kept.map(|it| it.json).collect();
+    let is_kept = |it: &&Message<'_>| conditions.iter().all(|condition| it.meets(condition));
+    *later = messages[start..].iter().filter(is_kept).count();
+    *all = messages.iter().filter(is_kept).map(|it| it.json).collect();
     Some(conditions)
 }
 
@@ -110,12 +117,10 @@ fn is_type(pointer: &str, json: &str) -> bool {
     has_type_name(pointer) && is_word && json[1..].starts_with(|c: char| c.is_ascii_alphabetic())
 }
 
-/// Returns the set of fields to which the most messages with data are similar. Only the later half of them counts,
-/// because feeds start with greetings and snapshots.
-fn commonest_fields<'m>(messages: &'m [Message<'_>]) -> Option<BTreeSet<(&'m str, Option<char>)>> {
+/// Returns the set of fields to which the most messages are similar.
+fn commonest_fields<'m>(messages: &[&'m Message<'_>]) -> Option<BTreeSet<(&'m str, Option<char>)>> {
     let mut counts = BTreeMap::new();
-    let data = Vec::from_iter(messages.iter().filter(|it| !it.is_control));
-    data.iter().rev().take((data.len() / 2).max(1)).for_each(|it| *counts.entry(it.fields()).or_insert(0_usize) += 1);
+    messages.iter().for_each(|it| *counts.entry(it.fields()).or_insert(0_usize) += 1);
     let mut counts = Vec::from_iter(counts);
     counts.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
     let similar = |fields| counts.iter().filter(|(other, _)| is_similar(fields, other)).map(|it| it.1).sum::<usize>();
@@ -135,7 +140,7 @@ mod tests {
     fn selected(messages: &[(&str, usize)]) -> Option<(String, usize)> {
         let repeated = messages.iter().flat_map(|(text, count)| std::iter::repeat_n(text, *count));
         let mut all: Vec<&RawValue> = repeated.map(|text| serde_json::from_str(text).unwrap()).collect();
-        let conditions = select(&mut all)?.into_iter().map(|it| format!("{}={:?}", it.pointer, it.text));
+        let conditions = select(&mut all, &mut 0)?.into_iter().map(|it| format!("{}={:?}", it.pointer, it.text));
         Some((Vec::from_iter(conditions).join(" "), all.len()))
     }
 

@@ -46,7 +46,7 @@ pub(super) struct Shape<'s> {
     pub(super) each: Option<String>,
     /// The number of records in the sample.
     pub(super) records: usize,
-    /// The fields that at least half of the records have, in the order of their first appearance.
+    /// The fields that most records have, in the order of their first appearance.
     pub(super) fields: Vec<Field<'s>>,
     pub(super) position: Option<LikelyPosition>,
 }
@@ -85,7 +85,7 @@ impl<'s> Shape<'s> {
         match shape.notation {
             Notation::Json => shape.find_json_records(messages, sample.is_polled, is_document)?,
             Notation::Csv(_) | Notation::Lines => {
-                (shape.records, shape.fields) = (messages.len(), fields_of(&messages));
+                (shape.records, shape.fields) = (messages.len(), fields_of(&messages, 0));
                 // CSV has only text, so a value counts as a number if it is written like one.
                 for json in shape.fields.iter_mut().flat_map(|field| &mut field.values) {
                     let text = json.trim_matches('"');
@@ -109,27 +109,30 @@ impl<'s> Shape<'s> {
         is_document: bool,
     ) -> Result<(), &'static str> {
         // A response that ends has no heartbeats, so all of its records are wanted.
-        let select = |all: &mut Vec<&'s RawValue>| if is_polled { Some(Vec::new()) } else { select(all) };
+        let select = |all: &mut Vec<_>, later: &mut _| if is_polled { Some(Vec::new()) } else { select(all, later) };
         let are_lists = records_pointer(&messages, false).is_some_and(|at| at.is_empty());
         if !are_lists {
-            self.conditions = select(&mut messages).ok_or(ONLY_CONTROL)?;
+            self.conditions = select(&mut messages, &mut 0).ok_or(ONLY_CONTROL)?;
         }
         self.each = records_pointer(&messages, is_document);
         let Some(each) = self.each.clone() else {
-            (self.records, self.fields) = (messages.len(), fields_of(&messages));
+            (self.records, self.fields) = (messages.len(), fields_of(&messages, 0));
             return Ok(());
         };
         let found = messages.iter().filter_map(|message| at_pointer(message, &each));
-        let records = found.flat_map(|found| elements(found.get(), MAX_RECORDS).unwrap_or_else(|| vec![found]));
-        let mut records: Vec<&RawValue> = records.take(MAX_RECORDS).collect();
+        let lists = Vec::from_iter(found.map(|it| elements(it.get(), MAX_RECORDS).unwrap_or_else(|| vec![it])));
+        // A few opening snapshots can have more records than all later updates.
+        let mut records = lists.concat();
+        records.drain(..records.len().saturating_sub(MAX_RECORDS));
+        let mut later = lists[lists.len() / 2..].iter().map(Vec::len).sum::<usize>().min(records.len());
         if records.is_empty() {
             return Err(NO_RECORDS);
         }
         self.conditions.iter_mut().for_each(|condition| condition.pointer.insert(0, '^'));
-        self.conditions.extend(select(&mut records).ok_or(ONLY_CONTROL)?);
-        (self.records, self.fields) = (records.len(), fields_of(&records));
+        self.conditions.extend(select(&mut records, &mut later).ok_or(ONLY_CONTROL)?);
+        (self.records, self.fields) = (records.len(), fields_of(&records, later));
         // The message of a stream often names the instrument or the device that its records are about.
-        let around = fields_of(&messages).into_iter().filter(|_| !is_polled && !are_lists);
+        let around = fields_of(&messages, 0).into_iter().filter(|_| !is_polled && !are_lists);
         let around = around.filter(|field| field.pointer != each && sql_type(&field.values) != "jsonb");
         self.fields.extend(around.map(|field| Field { pointer: format!("^{}", field.pointer), ..field }));
         Ok(())
@@ -160,18 +163,22 @@ fn records_pointer(messages: &[&RawValue], is_document: bool) -> Option<String> 
     (pointers.iter().filter(|at| *at == last).count() * 2 >= messages.len()).then(|| last.clone())
 }
 
-fn fields_of<'s>(records: &[&'s RawValue]) -> Vec<Field<'s>> {
-    let (mut fields, mut indexes) = (Vec::<(usize, Field<'s>)>::new(), HashMap::new());
-    for (pointer, json) in records.iter().flat_map(|record| values_of(record)) {
-        let at = *indexes.entry(pointer.clone()).or_insert(fields.len());
-        if at == fields.len() {
-            fields.push((0, Field { pointer, values: Vec::new() }));
+/// Returns the fields that half of the records have, or half of the last `later` records.
+fn fields_of<'s>(records: &[&'s RawValue], later: usize) -> Vec<Field<'s>> {
+    let (mut fields, mut indexes) = (Vec::<([usize; 2], Field<'s>)>::new(), HashMap::new());
+    for (number, record) in records.iter().enumerate() {
+        for (pointer, json) in values_of(record) {
+            let at = *indexes.entry(pointer.clone()).or_insert(fields.len());
+            if at == fields.len() {
+                fields.push(([0, 0], Field { pointer, values: Vec::new() }));
+            }
+            let ([count, later_count], field) = &mut fields[at];
+            *count += 1;
+            *later_count += usize::from(number + later >= records.len());
+            field.values.extend(Some(json).filter(|json| *json != "null"));
         }
-        let (count, field) = &mut fields[at];
-        *count += 1;
-        field.values.extend(Some(json).filter(|json| *json != "null"));
     }
-    fields.retain(|(count, _)| count * 2 >= records.len());
+    fields.retain(|([count, later_count], _)| count * 2 >= records.len() || later > 0 && later_count * 2 >= later);
     // An object is a field only if none of its members is, as when its keys are the names of instruments.
     let pointers = Vec::from_iter(fields.iter().map(|(_, field)| field.pointer.clone()));
     let fields = fields.into_iter().map(|(_, field)| field);
@@ -243,6 +250,22 @@ mod tests {
         assert_eq!(inferred(&["[[1,2],[3,4]]"], false), " - /0,/1");
         assert_eq!(inferred(&["[1,2]"], false), "- - /0,/1");
         assert_eq!(inferred(&[r#"{"symbol":"A","data":[{"p":1}]}"#], false), "/data - /p,^/symbol");
+    }
+
+    #[test]
+    fn a_large_snapshot_does_not_outnumber_the_updates() {
+        let snapshot = format!(r#"{{"data":[{}]}}"#, [r#"{"open":1,"close":2}"#; 100].join(","));
+        let update = r#"{"data":[{"bid":1,"ask":2}]}"#;
+        assert_eq!(inferred(&[&snapshot, update, update], false), "/data - /bid,/ask");
+        let snapshot = format!(r#"{{"data":[{}]}}"#, [r#"{"bid":1}"#; 100].join(","));
+        assert_eq!(inferred(&[&snapshot, update, update], false), "/data - /bid,/ask");
+    }
+
+    #[test]
+    fn large_batches_outnumber_frequent_status_messages() {
+        let trades = format!(r#"{{"data":[{}]}}"#, [r#"{"type":"trade","p":1,"q":2}"#; 50].join(","));
+        let status = r#"{"data":[{"type":"status","up":true}]}"#;
+        assert_eq!(inferred(&[&trades, status, status].repeat(4), false), "/data - /type,/p,/q");
     }
 
     #[test]
