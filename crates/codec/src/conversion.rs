@@ -32,6 +32,11 @@ pub trait Converter: Debug + Send + Sync {
     /// Returns the error of the rejected record.
     fn convert(&self, message: &[u8], charset: Option<&'static Encoding>) -> Result<String, String>;
 
+    /// True if the format is text, so that white space between messages means nothing.
+    fn is_text(&self) -> bool {
+        false
+    }
+
     /// True if a message that is cut off never converts.
     fn detects_truncation(&self) -> bool {
         false

@@ -70,6 +70,10 @@ impl Converter for JsonConverter {
         })
     }
 
+    fn is_text(&self) -> bool {
+        matches!(self.decoder, FormatDecoder::Xml)
+    }
+
     fn detects_truncation(&self) -> bool {
         !matches!(self.decoder, FormatDecoder::Protobuf(_))
     }

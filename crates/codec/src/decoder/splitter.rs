@@ -95,7 +95,7 @@ impl FrameSplitter {
 
     /// True if a message that is empty, or has only white space, is binary data.
     pub fn converts(&self, blank: &[u8]) -> bool {
-        self.converter().is_some() && (self.reads_empty_messages || !blank.is_empty())
+        self.converter().is_some_and(|it| !it.is_text()) && (self.reads_empty_messages || !blank.is_empty())
     }
 
     /// Starts a message, and returns it if it is a single JSON value that spans several lines. Otherwise the caller
@@ -219,10 +219,11 @@ impl FrameSplitter {
     }
 
     fn converted<'a>(&self, message: Cow<'a, [u8]>) -> Option<Frame<'a>> {
-        match self.converter()?.convert(&message, self.charset) {
+        let converter = self.converter()?;
+        match converter.convert(&message, self.charset) {
             Ok(text) => Some(Frame { bytes: text.into_bytes().into(), defect: None }),
             // A blank line between XML documents is not a record.
-            Err(_) if message.trim_ascii().is_empty() => None,
+            Err(_) if message.is_empty() || converter.is_text() && message.trim_ascii().is_empty() => None,
             Err(error) => Some(Frame { bytes: message, defect: Some(FrameDefect::Unconverted(error.into())) }),
         }
     }

@@ -72,6 +72,15 @@ async fn filters_columns_and_positions_apply_to_the_converted_message() {
 }
 
 #[tokio::test]
+async fn a_binary_message_that_looks_like_white_space_is_not_skipped() {
+    for (decode, message) in [(json!("msgpack"), " \n"), (protobuf("shop.Order"), "\n")] {
+        let node = Node::running(&document(ingest(), &decode)).await;
+        assert_eq!(node.post(message).await.0, 204);
+        assert_eq!(node.select("hex(raw)", "tenure_rejected"), [hex(message.as_bytes())]);
+    }
+}
+
+#[tokio::test]
 async fn a_message_of_another_type_is_kept_byte_for_byte_and_can_be_replayed() {
     let node = Node::running(&document(ingest(), &protobuf("shop.Ordre"))).await;
     node.reports("has no message shop.Ordre; it has shop.Order").await;
