@@ -255,8 +255,12 @@ impl S3Sink {
         let per_day = |period: Duration| 86_400_000_u128.div_ceil(period.as_millis().max(1));
         let (source, every) = (document.source.capabilities(), Span(self.period()));
         if source.acknowledges {
+            let why = match source.drops_unread {
+                true => "the flow has no backlog, and the broker does not send a message again",
+                false => "the sender waits until its records are in a file",
+            };
             return [
-                "delay: `every` does not apply, because the sender waits until its records are in a file".to_owned(),
+                format!("delay: `every` does not apply, because {why}"),
                 "files: up to one for each message, which is 86400 files a day at one message per second".to_owned(),
             ];
         }
