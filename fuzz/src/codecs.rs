@@ -8,6 +8,8 @@ use tenure_core::flow::{Document, Spec};
 
 use crate::{draw::Draw, memory};
 
+const PREFIX: &str = r#""prefix": "\\d+|.*?: ""#;
+
 /// Text lines.
 pub(crate) fn lines(data: &[u8]) {
     codec(data, "lines", "");
@@ -16,7 +18,11 @@ pub(crate) fn lines(data: &[u8]) {
 /// JSON lines with positions, and with a prefix.
 pub(crate) fn ndjson(data: &[u8]) {
     codec(data, "ndjson", r#""position": {"at": "/seq", "order": "increasing"},"#);
-    codec(data, "ndjson", r#""prefix": "\\d+|.*?: ","#);
+    thread_local! {
+        /// Decoders share a compiled pattern, so this one saves a compilation for each input.
+        static PREFIXED: Decoder = Decoder::new(&spec(&format!(r#"{{"ndjson": {{{PREFIX}}}}}"#)), None);
+    }
+    PREFIXED.with(|_| codec(data, "ndjson", &format!("{PREFIX},")));
 }
 
 fn codec(data: &[u8], name: &str, options: &str) {
