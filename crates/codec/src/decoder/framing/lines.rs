@@ -154,7 +154,7 @@ impl LineFramer {
             _ => (&*self.head, false),
         };
         let head = memrchr3(b'\r', 0, SEPARATOR, head).map_or(head, |at| &head[at + 1..]);
-        if ended && is_complete(head) {
+        if ended && head.len() <= self.max && is_complete(head) {
             return Some(b'\r');
         }
         let head = if ended { &[] } else { head };
