@@ -68,20 +68,23 @@ fn shows_control(pointer: &str, json: &str) -> bool {
     json.starts_with('"') && is_type && (confirms || CONTROL_TYPES.contains(&value.as_str())) || name == "subbed"
 }
 
+/// Returns the part of a sample that shows best what will arrive, because feeds start with greetings and snapshots.
+pub(super) fn later_half<T>(all: &[T]) -> &[T] {
+    &all[all.len() / 2..]
+}
+
 /// Removes the messages that the returned conditions exclude. Returns `None` if all are control messages.
 ///
-/// Feeds start with greetings and snapshots, so only the last `later` messages decide the shape. If those have no data,
-/// the later half of all data does. `later` is reduced by the messages that are removed.
-pub(super) fn select(all: &mut Vec<&RawValue>, later: &mut usize) -> Option<Vec<Condition>> {
-    let messages: Vec<Message<'_>> = all.iter().map(|json| Message::of(json)).collect();
-    let start = messages.len() - *later;
-    let [data, later_data] = [0, start].map(|from| Vec::from_iter(messages[from..].iter().filter(|it| !it.is_control)));
-    let later_half = &data[data.len().saturating_sub((data.len() / 2).max(1))..];
-    let commonest = commonest_fields(&later_data).or_else(|| commonest_fields(later_half))?;
+/// A batch has the messages that arrived together. The later half of the batches with data decides the shape.
+pub(super) fn select(batches: &mut [Vec<&RawValue>]) -> Option<Vec<Condition>> {
+    let parsed = Vec::from_iter(batches.iter().map(|batch| Vec::from_iter(batch.iter().map(|it| Message::of(it)))));
+    let data = parsed.iter().map(|batch| Vec::from_iter(batch.iter().filter(|it| !it.is_control)));
+    let data = Vec::from_iter(data.filter(|batch| !batch.is_empty()));
+    let commonest = commonest_fields(&later_half(&data).concat())?;
     // A message with exactly the fields of a record is one, even if its type is a word such as `connected`.
     let is_chosen =
         |it: &&Message<'_>| it.fields() == commonest || !it.is_control && is_similar(&it.fields(), &commonest);
-    let (chosen, mut others): (Vec<_>, Vec<_>) = messages.iter().partition(is_chosen);
+    let (chosen, mut others): (Vec<_>, Vec<_>) = parsed.iter().flatten().partition(is_chosen);
     // A field that the other shapes lack may hold an instrument or a side, even if its name is that of a type.
     let is_shared = |pointer: &String| others.iter().any(|it| it.values.contains_key(pointer));
     let types = chosen[0].values.iter().filter(|(pointer, json)| is_type(pointer, json) && is_shared(pointer));
@@ -102,8 +105,9 @@ pub(super) fn select(all: &mut Vec<&RawValue>, later: &mut usize) -> Option<Vec<
         conditions.push(best);
     }
     let is_kept = |it: &&Message<'_>| conditions.iter().all(|condition| it.meets(condition));
-    *later = messages[start..].iter().filter(is_kept).count();
-    *all = messages.iter().filter(is_kept).map(|it| it.json).collect();
+    for (batch, messages) in batches.iter_mut().zip(&parsed) {
+        *batch = messages.iter().filter(is_kept).map(|it| it.json).collect();
+    }
     Some(conditions)
 }
 
@@ -117,15 +121,18 @@ fn is_type(pointer: &str, json: &str) -> bool {
     has_type_name(pointer) && is_word && json[1..].starts_with(|c: char| c.is_ascii_alphabetic())
 }
 
-/// Returns the set of fields to which the most messages are similar.
+/// Returns the set of fields to which the most messages are similar. In a tie, the one that arrived last wins.
 fn commonest_fields<'m>(messages: &[&'m Message<'_>]) -> Option<BTreeSet<(&'m str, Option<char>)>> {
     let mut counts = BTreeMap::new();
-    messages.iter().for_each(|it| *counts.entry(it.fields()).or_insert(0_usize) += 1);
+    for (number, message) in messages.iter().enumerate() {
+        let (count, last) = counts.entry(message.fields()).or_insert((0_usize, 0));
+        (*count, *last) = (*count + 1, number);
+    }
     let mut counts = Vec::from_iter(counts);
-    counts.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
-    let similar = |fields| counts.iter().filter(|(other, _)| is_similar(fields, other)).map(|it| it.1).sum::<usize>();
+    counts.sort_by_key(|(_, (count, _))| std::cmp::Reverse(*count));
+    let similar = |fields| counts.iter().filter(|(other, _)| is_similar(fields, other)).map(|it| it.1.0).sum::<usize>();
     let candidates = counts.iter().take(MAX_CANDIDATE_SHAPES);
-    candidates.max_by_key(|(fields, count)| (similar(fields), *count, fields.len())).map(|(fields, _)| fields.clone())
+    candidates.max_by_key(|(fields, (count, last))| (similar(fields), *count, *last)).map(|(fields, _)| fields.clone())
 }
 
 fn is_similar<T: Ord>(one: &BTreeSet<T>, other: &BTreeSet<T>) -> bool {
@@ -139,9 +146,9 @@ mod tests {
     /// Takes each message with its number of repeats. Returns the conditions, and the number of selected messages.
     fn selected(messages: &[(&str, usize)]) -> Option<(String, usize)> {
         let repeated = messages.iter().flat_map(|(text, count)| std::iter::repeat_n(text, *count));
-        let mut all: Vec<&RawValue> = repeated.map(|text| serde_json::from_str(text).unwrap()).collect();
-        let conditions = select(&mut all, &mut 0)?.into_iter().map(|it| format!("{}={:?}", it.pointer, it.text));
-        Some((Vec::from_iter(conditions).join(" "), all.len()))
+        let mut all = Vec::from_iter(repeated.map(|text| vec![serde_json::from_str(text).unwrap()]));
+        let conditions = select(&mut all)?.into_iter().map(|it| format!("{}={:?}", it.pointer, it.text));
+        Some((Vec::from_iter(conditions).join(" "), all.concat().len()))
     }
 
     #[test]

@@ -10,11 +10,11 @@ use super::{
     columns::{sql_name, sql_type},
     delimited::Delimited,
     sample::Sample,
-    selection::{Condition, select},
+    selection::{Condition, later_half, select},
     values::{is_within, values_of},
 };
 
-/// Maximum number of records that are examined.
+/// Maximum number of records that are examined in one message. Older messages are ignored once later ones have as many.
 const MAX_RECORDS: usize = 10_000;
 /// Minimum number of values that must be in order before a position counts as increasing.
 const MIN_ORDERED_VALUES: usize = 3;
@@ -109,27 +109,27 @@ impl<'s> Shape<'s> {
         is_document: bool,
     ) -> Result<(), &'static str> {
         // A response that ends has no heartbeats, so all of its records are wanted.
-        let select = |all: &mut Vec<_>, later: &mut _| if is_polled { Some(Vec::new()) } else { select(all, later) };
+        let select = |batches: &mut [_]| if is_polled { Ok(Vec::new()) } else { select(batches).ok_or(ONLY_CONTROL) };
         let are_lists = records_pointer(&messages, false).is_some_and(|at| at.is_empty());
         if !are_lists {
-            self.conditions = select(&mut messages, &mut 0).ok_or(ONLY_CONTROL)?;
+            let mut batches = Vec::from_iter(messages.iter().map(|message| vec![*message]));
+            self.conditions = select(&mut batches)?;
+            messages = batches.concat();
         }
         self.each = records_pointer(&messages, is_document);
         let Some(each) = self.each.clone() else {
             (self.records, self.fields) = (messages.len(), fields_of(&messages, 0));
             return Ok(());
         };
-        let found = messages.iter().filter_map(|message| at_pointer(message, &each));
-        let lists = Vec::from_iter(found.map(|it| elements(it.get(), MAX_RECORDS).unwrap_or_else(|| vec![it])));
-        // A few opening snapshots can have more records than all later updates.
-        let mut records = lists.concat();
-        records.drain(..records.len().saturating_sub(MAX_RECORDS));
-        let mut later = lists[lists.len() / 2..].iter().map(Vec::len).sum::<usize>().min(records.len());
-        if records.is_empty() {
+        let mut batches = latest_batches(&messages, &each);
+        if batches.is_empty() {
             return Err(NO_RECORDS);
         }
         self.conditions.iter_mut().for_each(|condition| condition.pointer.insert(0, '^'));
-        self.conditions.extend(select(&mut records, &mut later).ok_or(ONLY_CONTROL)?);
+        self.conditions.extend(select(&mut batches)?);
+        batches.retain(|batch| !batch.is_empty());
+        // A few opening snapshots can have more records than all later updates.
+        let (records, later) = (batches.concat(), later_half(&batches).iter().map(Vec::len).sum());
         (self.records, self.fields) = (records.len(), fields_of(&records, later));
         // The message of a stream often names the instrument or the device that its records are about.
         let around = fields_of(&messages, 0).into_iter().filter(|_| !is_polled && !are_lists);
@@ -161,6 +161,21 @@ fn records_pointer(messages: &[&RawValue], is_document: bool) -> Option<String> 
     let pointers: Vec<String> = pointers.collect();
     let last = pointers.last()?;
     (pointers.iter().filter(|at| *at == last).count() * 2 >= messages.len()).then(|| last.clone())
+}
+
+/// Returns the records at `each` in the latest messages that have any, with the oldest message first.
+fn latest_batches<'s>(messages: &[&'s RawValue], each: &str) -> Vec<Vec<&'s RawValue>> {
+    let (mut batches, mut records) = (Vec::new(), 0);
+    for list in messages.iter().rev().filter_map(|message| at_pointer(message, each)) {
+        let batch = elements(list.get(), MAX_RECORDS).unwrap_or_else(|| vec![list]);
+        records += batch.len();
+        batches.extend(Some(batch).filter(|batch| !batch.is_empty()));
+        if records >= MAX_RECORDS {
+            break;
+        }
+    }
+    batches.reverse();
+    batches
 }
 
 /// Returns the fields that half of the records have, or half of the last `later` records.
