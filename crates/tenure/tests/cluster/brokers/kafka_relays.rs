@@ -2,10 +2,7 @@
 
 use std::{
     io::{self, Write},
-    sync::{
-        Arc,
-        atomic::{AtomicU8, Ordering},
-    },
+    sync::{Arc, Mutex},
 };
 
 use flate2::{Compression, Crc, write::GzEncoder};
@@ -138,10 +135,10 @@ async fn a_flow_can_read_a_topic_that_contains_old_message_formats() {
 async fn a_leader_that_keeps_failing_or_does_not_respond_is_reported() {
     let cluster = KafkaCluster::start(2);
     cluster.create_topic_on("feed", 2, &[&[1], &[2]], &[]);
-    let fault = Arc::new(AtomicU8::new(API_VERSIONS));
+    let fault = Arc::new(Mutex::new(None));
     let faulty_request = Arc::clone(&fault);
     let proxy = relay(&cluster, Vec::new(), move |request, response| {
-        match (request, request == faulty_request.load(Ordering::SeqCst)) {
+        match (request, Some(request) == *faulty_request.lock().unwrap()) {
             (FETCH, true) => return Err(io::ErrorKind::ConnectionReset.into()),
             (_, true) => response.clear(),
             (_, false) => (),
@@ -154,17 +151,17 @@ async fn a_leader_that_keeps_failing_or_does_not_respond_is_reported() {
     stores(&node, 1..=10).await;
 
     // The broker responds to every discovery, so only its fetches show that it is faulty.
-    fault.store(FETCH, Ordering::SeqCst);
+    *fault.lock().unwrap() = Some(FETCH);
     node.reports("closed the connection").await;
 
     while_suspended(&node, || {
-        fault.store(LIST_OFFSETS, Ordering::SeqCst);
+        *fault.lock().unwrap() = Some(LIST_OFFSETS);
         cluster.publish("feed", 1, messages(11..=20));
         cluster.publish("feed", 0, messages(21..=30));
     });
     stores(&node, 1..=20).await;
     let detail = has_reason(&node, "notice").await;
     assert!(detail.contains("cannot read partition 0"), "{detail}");
-    fault.store(API_VERSIONS, Ordering::SeqCst);
+    *fault.lock().unwrap() = None;
     stores(&node, 1..=30).await;
 }
