@@ -20,6 +20,8 @@ const CONTROL_TYPES: [&str; 8] = ["heartbeat", "hb", "ping", "pong", "keepalive"
 const MIN_SHARED_PERCENT: usize = 60;
 /// Maximum number of sets of fields that are compared with all others.
 const MAX_CANDIDATE_SHAPES: usize = 20;
+/// A shape has stopped if it is in neither this many of the latest batches nor the latest quarter of all batches.
+const MIN_RECENT_BATCHES: usize = 5;
 const MAX_CONDITIONS: usize = 4;
 
 /// A condition of `where`.
@@ -80,7 +82,7 @@ pub(super) fn select(batches: &mut [Vec<&RawValue>]) -> Option<Vec<Condition>> {
     let parsed = Vec::from_iter(batches.iter().map(|batch| Vec::from_iter(batch.iter().map(|it| Message::of(it)))));
     let data = parsed.iter().map(|batch| Vec::from_iter(batch.iter().filter(|it| !it.is_control)));
     let data = Vec::from_iter(data.filter(|batch| !batch.is_empty()));
-    let commonest = commonest_fields(&later_half(&data).concat())?;
+    let commonest = commonest_fields(later_half(&data))?;
     // A message with exactly the fields of a record is one, even if its type is a word such as `connected`.
     let is_chosen =
         |it: &&Message<'_>| it.fields() == commonest || !it.is_control && is_similar(&it.fields(), &commonest);
@@ -122,16 +124,21 @@ fn is_type(pointer: &str, json: &str) -> bool {
 }
 
 /// Returns the set of fields to which the most messages are similar. In a tie, the one that arrived last wins.
-fn commonest_fields<'m>(messages: &[&'m Message<'_>]) -> Option<BTreeSet<(&'m str, Option<char>)>> {
+///
+/// A shape that has stopped is never chosen, because a few opening snapshots can outnumber all updates.
+fn commonest_fields<'m>(batches: &[Vec<&'m Message<'_>>]) -> Option<BTreeSet<(&'m str, Option<char>)>> {
     let mut counts = BTreeMap::new();
-    for (number, message) in messages.iter().enumerate() {
-        let (count, last) = counts.entry(message.fields()).or_insert((0_usize, 0));
-        (*count, *last) = (*count + 1, number);
+    for (number, batch) in batches.iter().enumerate() {
+        for message in batch {
+            let (count, last) = counts.entry(message.fields()).or_insert((0_usize, 0));
+            (*count, *last) = (*count + 1, number);
+        }
     }
     let mut counts = Vec::from_iter(counts);
     counts.sort_by_key(|(_, (count, _))| std::cmp::Reverse(*count));
     let similar = |fields| counts.iter().filter(|(other, _)| is_similar(fields, other)).map(|it| it.1.0).sum::<usize>();
-    let candidates = counts.iter().take(MAX_CANDIDATE_SHAPES);
+    let first_recent = batches.len().saturating_sub(later_half(batches).len().max(MIN_RECENT_BATCHES));
+    let candidates = counts.iter().filter(|(_, (_, last))| *last >= first_recent).take(MAX_CANDIDATE_SHAPES);
     candidates.max_by_key(|(fields, (count, last))| (similar(fields), *count, *last)).map(|(fields, _)| fields.clone())
 }
 

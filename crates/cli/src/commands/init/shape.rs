@@ -283,6 +283,34 @@ mod tests {
         assert_eq!(inferred(&[&trades, status, status].repeat(4), false), "/data - /type,/p,/q");
     }
 
+    /// Takes each kind of record with the sizes of its batches. Returns the conditions and the number of records.
+    fn selected(kinds: &[(&str, &[usize])]) -> (String, usize) {
+        let batch = |record, size: &usize| format!(r#"{{"data":[{}]}}"#, vec![record; *size].join(","));
+        let messages = kinds.iter().flat_map(|(record, sizes)| sizes.iter().map(move |size| batch(*record, size)));
+        let sample = Sample { messages: messages.collect(), ..Sample::default() };
+        let shape = Shape::of(&sample, None).unwrap();
+        let conditions = shape.conditions.iter().map(|it| format!("{}={}", it.pointer, it.text.as_deref().unwrap()));
+        (conditions.collect(), shape.records)
+    }
+
+    #[test]
+    fn snapshots_that_fill_most_of_the_sample_are_not_selected() {
+        let (snapshot, update) = (r#"{"type":"snapshot","open":1,"close":2}"#, r#"{"type":"update","bid":1,"ask":2}"#);
+        assert_eq!(selected(&[(snapshot, &[100; 12]), (update, &[1; 8])]), ("/type=update".into(), 8));
+    }
+
+    #[test]
+    fn the_last_message_of_a_short_sample_does_not_decide_the_shape() {
+        let (trade, status) = (r#"{"type":"trade","p":1,"q":2}"#, r#"{"type":"status","up":true}"#);
+        assert_eq!(selected(&[(trade, &[50, 50]), (status, &[1])]), ("/type=trade".into(), 100));
+    }
+
+    #[test]
+    fn only_the_latest_records_of_a_large_sample_are_examined() {
+        let half = MAX_RECORDS / 2;
+        assert_eq!(selected(&[(r#"{"p":1}"#, &[half, half, 0, half, 0])]), (String::new(), MAX_RECORDS));
+    }
+
     #[test]
     fn an_object_whose_keys_vary_is_one_field() {
         let books = ["A", "B", "C"].map(|symbol| format!(r#"{{"book":{{"{symbol}":{{"p":1}}}}}}"#));
