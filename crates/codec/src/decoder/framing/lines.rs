@@ -103,7 +103,7 @@ impl LineFramer {
         {
             return Some(line);
         }
-        let Some(at) = end.and_then(|end| memchr(end, input)) else {
+        let Some(at) = end.map_or_else(|| self.end_of_oversized(input), |end| memchr(end, input)) else {
             self.keep(input);
             *input = &[];
             return None;
@@ -136,9 +136,8 @@ impl LineFramer {
     /// Determines which byte terminates the lines of this stream. Returns `None` until the first line ending has
     /// arrived.
     fn detect_terminator(&mut self, input: &[u8]) -> Option<u8> {
-        let may_end = |byte: &u8| matches!(*byte, b'\n' | b'\r' | 0 | SEPARATOR);
         if self.head.last() == Some(&b'\r') || input.iter().any(may_end) {
-            self.end = self.find_end(input, may_end);
+            self.end = self.find_end(input);
             if self.end.is_some_and(|end| end != b'\n') && self.unfinished() == self.head.len() as u64 {
                 (self.backlog, self.skipped) = (Some(0), 0);
             }
@@ -146,7 +145,14 @@ impl LineFramer {
         self.end
     }
 
-    fn find_end(&self, input: &[u8], may_end: impl Fn(&u8) -> bool) -> Option<u8> {
+    /// Ends a line that no longer fits the buffer at the first byte that may be the terminator. Otherwise the records
+    /// that follow, which are needed to detect the terminator, would be skipped as a part of that line.
+    fn end_of_oversized(&self, input: &[u8]) -> Option<usize> {
+        let room = ((self.max + 1).max(MAX_REJECTED_BYTES) as u64).saturating_sub(self.unfinished()) as usize;
+        input.get(room..).filter(|_| self.is_json)?.iter().position(may_end).map(|at| room + at)
+    }
+
+    fn find_end(&self, input: &[u8]) -> Option<u8> {
         // The buffer may contain carriage returns, NULs or record separators that turned out not to be the line
         // terminator. The current record starts after the last of these bytes.
         let (head, ended) = match self.head.split_last() {
@@ -160,7 +166,7 @@ impl LineFramer {
         let head = if ended { &[] } else { head };
         let mut from = 0;
         loop {
-            let at = from + input[from..].iter().position(&may_end)?;
+            let at = from + input[from..].iter().position(may_end)?;
             let is_record = || {
                 let before = if from == 0 { head } else { &[] };
                 before.len() + at - from <= self.max && is_complete(&[before, &input[from..at]].concat())
@@ -230,6 +236,11 @@ impl LineFramer {
         head.truncate(fits);
         Line::Complete(head.into())
     }
+}
+
+/// True if some feeds end their JSON records with this byte.
+fn may_end(byte: &u8) -> bool {
+    matches!(*byte, b'\n' | b'\r' | 0 | SEPARATOR)
 }
 
 fn long(mut line: Vec<u8>) -> Line<'static> {
@@ -304,6 +315,18 @@ mod tests {
             [Line::Long { head: vec![b'x'; MAX_REJECTED_BYTES], length: 10 * 1024 * 1024 + 2 }, complete("next")]
         );
         assert_eq!(framer.head.capacity(), 0, "nothing is held between lines");
+    }
+
+    #[test]
+    fn the_records_after_an_oversized_first_record_are_read_with_any_terminator() {
+        let first = "x".repeat(2 * MAX_REJECTED_BYTES);
+        for end in ["\n", "\r", "\0", "\x1e"] {
+            let [first, record] = [&first, "{}"].map(|text| format!("{text}{end}"));
+            let chunks = Vec::from_iter(first.as_bytes().chunks(50_000).chain([record.as_bytes(); 2]));
+            let long = Line::cut(first.as_bytes(), 2 * MAX_REJECTED_BYTES as u64);
+            let lines = cut(&mut LineFramer::of_json(1024), &chunks);
+            assert!(lines == [long, complete("{}"), complete("{}")], "{} lines with {end:?}", lines.len());
+        }
     }
 
     #[test]
