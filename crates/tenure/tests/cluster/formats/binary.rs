@@ -81,6 +81,30 @@ async fn a_binary_message_that_looks_like_white_space_is_not_skipped() {
 }
 
 #[tokio::test]
+async fn a_binary_message_that_is_cut_off_after_white_space_is_not_skipped() {
+    let stream = Upstream::start(|mut client| {
+        client.send(34_u32.to_be_bytes()).send(b"\n ");
+    });
+    let mut framed = document(stream.tcp(), &protobuf("shop.Order"));
+    framed["codec"]["ndjson"]["framing"] = json!({ "length_prefix": { "bytes": 4 } });
+    let node = Node::running(&framed).await;
+    node.until("the start is rejected", async || !node.rejected().is_empty()).await;
+    assert_eq!(node.select("hex(raw)", "tenure_rejected")[0], "0A20");
+}
+
+#[tokio::test]
+async fn a_blank_line_between_xml_documents_is_not_rejected() {
+    let stream = Upstream::start(|mut client| {
+        client.send(b"<a>1</a>\n \n<a>2</a>\n").wait();
+    });
+    let mut lines = document(stream.tcp(), &json!("xml"));
+    lines["codec"]["ndjson"]["framing"] = json!({ "delimiter": "\n" });
+    let node = Node::running(&lines).await;
+    assert_eq!(node.rows("raw", 2).await, [r#"{"a":"1"}"#, r#"{"a":"2"}"#]);
+    assert_eq!(node.rejected(), [""; 0]);
+}
+
+#[tokio::test]
 async fn a_message_of_another_type_is_kept_byte_for_byte_and_can_be_replayed() {
     let node = Node::running(&document(ingest(), &protobuf("shop.Ordre"))).await;
     node.reports("has no message shop.Ordre; it has shop.Order").await;
