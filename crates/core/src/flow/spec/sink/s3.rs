@@ -393,4 +393,13 @@ mod tests {
             assert!(spec.sink.settings().notes(&spec)[1].starts_with(expected), "{source}");
         }
     }
+
+    #[test]
+    fn the_reason_for_writing_files_at_once_depends_on_the_qos() {
+        for (qos, expected) in [(0, "does not send a message again"), (1, "the sender waits")] {
+            let source = json!({ "mqtt": { "url": "mqtt://h", "topics": ["t"], "qos": qos } });
+            let spec = document(&source, &json!({})).check().unwrap();
+            assert!(spec.sink.settings().notes(&spec)[0].contains(expected), "{source}");
+        }
+    }
 }
