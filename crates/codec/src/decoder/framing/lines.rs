@@ -121,8 +121,7 @@ impl LineFramer {
             return None;
         };
         self.backlog = Some((from + length + 1) as u32);
-        let line = self.head[from..from + length].to_vec();
-        Some(if line.len() <= self.max { Line::Complete(line.into()) } else { long(line) })
+        Some(self.whole(&self.head[from..from + length]).into_owned())
     }
 
     fn end_of_text(&mut self, input: &[u8]) -> Option<u8> {
@@ -205,8 +204,13 @@ impl LineFramer {
             self.keep(rest);
             return self.take();
         }
-        let line = chomp(rest);
-        if line.len() <= self.max { Line::Complete(line.into()) } else { Line::cut(rest, rest.len() as u64) }
+        self.whole(rest)
+    }
+
+    /// Returns the line that consists of `bytes`, which may end with a carriage return.
+    fn whole<'a>(&self, bytes: &'a [u8]) -> Line<'a> {
+        let line = chomp(bytes);
+        if line.len() <= self.max { Line::Complete(line.into()) } else { Line::cut(bytes, bytes.len() as u64) }
     }
 
     fn keep(&mut self, bytes: &[u8]) {
@@ -335,7 +339,27 @@ mod tests {
         assert_eq!(cut(&mut LineFramer::new(10), &[b"one\na\rb\r\n"]), [complete("one"), complete("a\rb")]);
     }
 
+    #[test]
+    fn a_line_that_precedes_the_first_record_loses_its_carriage_return_too() {
+        let lines = cut(&mut LineFramer::of_json(10), &[b"hi\r\0", b"{}\0"]);
+        assert_eq!(lines, [complete("hi"), complete("{}")]);
+    }
+
+    const PARTS: [&str; 7] = ["{}", "[1234]", "xyz", "\r", "\n", "\0", "\x1e"];
+
     proptest! {
+        #[test]
+        fn chunk_boundaries_do_not_change_the_detected_terminator(
+            parts in proptest::collection::vec(proptest::sample::select(&PARTS[..]), 0..12),
+            size in 1usize..8,
+            max in 1u32..12,
+        ) {
+            let text = parts.concat().into_bytes();
+            let (mut one, mut many) = (LineFramer::of_json(max), LineFramer::of_json(max));
+            prop_assert_eq!(cut(&mut one, &[&text]), cut(&mut many, &Vec::from_iter(text.chunks(size))));
+            prop_assert_eq!(one.end(), many.end());
+        }
+
         #[test]
         fn chunk_boundaries_do_not_change_the_lines(
             text in proptest::collection::vec(prop_oneof![5 => b'a'..=b'c', 1 => Just(b'\r'), 2 => Just(b'\n')], 0..200),
