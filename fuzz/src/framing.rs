@@ -74,10 +74,9 @@ pub(crate) fn framing(data: &[u8]) {
         trial.spec("lines", json!({ "framing": framing }), &[""])
     };
     let (counted, _) = trial.run(&spec.expect("a spec"), feed);
-    let is_blank =
-        |frame: &[u8], is_json: bool| frame.iter().all(|it| it.is_ascii_whitespace() || is_json && *it == 0x1e);
+    let is_blank = |frame: &[u8]| frame.iter().all(|it| it.is_ascii_whitespace() || is_json && *it == 0x1e);
     let is_record = |(frame, length): &&(&[u8], u64)| {
-        *length > trial.max_line as u64 || !is_blank(frame, is_json || (frame.len() as u64) < *length)
+        *length > trial.max_line as u64 || (frame.len() as u64) < *length || !is_blank(frame)
     };
     assert_eq!(counted, frames.iter().filter(is_record).count(), "every frame is counted once");
 }

@@ -171,8 +171,11 @@ impl FrameSplitter {
 
     /// Removes the buffered partial record after its connection has ended.
     pub fn cut_off(&mut self) -> Option<Frame<'static>> {
+        let is_announced = self.framer.lacks_bytes();
         match self.framer.take_unfinished()? {
-            Line::Complete(start) if ndjson::trimmed(&start).is_empty() && !self.converts(&start) => None,
+            Line::Complete(start) if ndjson::trimmed(&start).is_empty() && !is_announced && !self.converts(&start) => {
+                None
+            }
             Line::Complete(bytes) => Some(Frame { bytes, defect: Some(FrameDefect::CutOff) }),
             defective @ (Line::Long { .. } | Line::Fragment(_)) => self.frame(defective),
         }

@@ -81,15 +81,17 @@ async fn a_binary_message_that_looks_like_white_space_is_not_skipped() {
 }
 
 #[tokio::test]
-async fn a_binary_message_that_is_cut_off_after_white_space_is_not_skipped() {
-    let stream = Upstream::start(|mut client| {
-        client.send(34_u32.to_be_bytes()).send(b"\n ");
-    });
-    let mut framed = document(stream.tcp(), &protobuf("shop.Order"));
-    framed["codec"]["ndjson"]["framing"] = json!({ "length_prefix": { "bytes": 4 } });
-    let node = Node::running(&framed).await;
-    node.until("the start is rejected", async || !node.rejected().is_empty()).await;
-    assert_eq!(node.select("hex(raw)", "tenure_rejected")[0], "0A20");
+async fn a_binary_message_that_is_cut_off_after_its_length_or_white_space_is_not_skipped() {
+    for (start, hex) in [("\n ", "0A20"), ("", "")] {
+        let stream = Upstream::start(move |mut client| {
+            client.send(34_u32.to_be_bytes()).send(start);
+        });
+        let mut framed = document(stream.tcp(), &protobuf("shop.Order"));
+        framed["codec"]["ndjson"]["framing"] = json!({ "length_prefix": { "bytes": 4 } });
+        let node = Node::running(&framed).await;
+        node.until("the start is rejected", async || !node.rejected().is_empty()).await;
+        assert_eq!(node.select("hex(raw)", "tenure_rejected")[0], hex);
+    }
 }
 
 #[tokio::test]
