@@ -34,6 +34,9 @@ Examples:
 
 Credentials in the URL and in headers are not printed. The document reads them from environment variables.";
 
+const UNCERTAIN_SHAPE: &str = "the shape of the messages changed near the end of the sample, so `where` may select the \
+    wrong one; check it, or take a longer sample with --records and --timeout";
+
 /// The arguments of `tenure init`.
 #[derive(Args)]
 pub(super) struct Init {
@@ -83,6 +86,9 @@ impl Init {
             Format::Json | Format::Ndjson => show::json(format, flow.spec.document())?,
         }
         unstored.into_iter().chain(document::order_advice(&origin, &sample, &shape)).for_each(|text| note(&text));
+        if shape.is_uncertain {
+            note(UNCERTAIN_SHAPE);
+        }
         if !origin.secrets.is_empty() {
             let variables: Vec<String> = origin.secrets.keys().map(|name| origin::variable(name)).collect();
             note(&format!("the document has no credentials; set {} before you run it", variables.join(" and ")));

@@ -32,6 +32,17 @@ pub(super) struct Condition {
     pub(super) text: Option<String>,
 }
 
+/// The result of [`select`].
+#[derive(Default)]
+pub(super) struct Selection {
+    pub(super) conditions: Vec<Condition>,
+    /// True if the conditions may select the wrong shape, because the shape changed near the end of the sample.
+    pub(super) is_uncertain: bool,
+}
+
+/// Each field's pointer, and whether its value is an object, an array or neither.
+type Fields<'m> = BTreeSet<(&'m str, Option<char>)>;
+
 struct Message<'s> {
     json: &'s RawValue,
     /// The JSON of each value other than `null`.
@@ -46,8 +57,7 @@ impl<'s> Message<'s> {
         Message { json, values, is_control }
     }
 
-    /// Returns each field's pointer, and whether its value is an object, an array or neither.
-    fn fields(&self) -> BTreeSet<(&str, Option<char>)> {
+    fn fields(&self) -> Fields<'_> {
         let kind = |json: &str| json.chars().next().filter(|first| matches!(first, '{' | '['));
         self.values.iter().map(|(pointer, json)| (pointer.as_str(), kind(json))).collect()
     }
@@ -78,11 +88,16 @@ pub(super) fn later_half<T>(all: &[T]) -> &[T] {
 /// Removes the messages that the returned conditions exclude. Returns `None` if all are control messages.
 ///
 /// A batch has the messages that arrived together. The later half of the batches with data decides the shape.
-pub(super) fn select(batches: &mut [Vec<&RawValue>]) -> Option<Vec<Condition>> {
+pub(super) fn select(batches: &mut [Vec<&RawValue>]) -> Option<Selection> {
     let parsed = Vec::from_iter(batches.iter().map(|batch| Vec::from_iter(batch.iter().map(|it| Message::of(it)))));
     let data = parsed.iter().map(|batch| Vec::from_iter(batch.iter().filter(|it| !it.is_control)));
     let data = Vec::from_iter(data.filter(|batch| !batch.is_empty()));
-    let commonest = commonest_fields(later_half(&data))?;
+    let later = later_half(&data);
+    // A few opening snapshots can outnumber all updates, so a shape that has stopped is not chosen.
+    let commonest = commonest_fields(later, later_half(later).len().max(MIN_RECENT_BATCHES))?;
+    // Counts cannot distinguish snapshots before a few updates from records before a few status messages.
+    let has_stopped = !is_similar(&commonest_fields(later, later.len())?, &commonest);
+    let has_changed = has_stopped || ends_with_new_shape(&data, &commonest);
     // A message with exactly the fields of a record is one, even if its type is a word such as `connected`.
     let is_chosen =
         |it: &&Message<'_>| it.fields() == commonest || !it.is_control && is_similar(&it.fields(), &commonest);
@@ -110,7 +125,14 @@ pub(super) fn select(batches: &mut [Vec<&RawValue>]) -> Option<Vec<Condition>> {
     for (batch, messages) in batches.iter_mut().zip(&parsed) {
         *batch = messages.iter().filter(is_kept).map(|it| it.json).collect();
     }
-    Some(conditions)
+    Some(Selection { is_uncertain: has_changed && !conditions.is_empty(), conditions })
+}
+
+/// True if the commonest shape after the last batch with the `chosen` one had not arrived before.
+fn ends_with_new_shape(batches: &[Vec<&Message<'_>>], chosen: &Fields<'_>) -> bool {
+    let has = |batch: &Vec<&Message<'_>>, shape: &Fields<'_>| batch.iter().any(|it| is_similar(&it.fields(), shape));
+    let (before, after) = batches.split_at(batches.iter().rposition(|batch| has(batch, chosen)).map_or(0, |at| at + 1));
+    commonest_fields(after, after.len()).is_some_and(|shape| !before.iter().any(|batch| has(batch, &shape)))
 }
 
 fn has_type_name(pointer: &str) -> bool {
@@ -125,8 +147,8 @@ fn is_type(pointer: &str, json: &str) -> bool {
 
 /// Returns the set of fields to which the most messages are similar. In a tie, the one that arrived last wins.
 ///
-/// A shape that has stopped is never chosen, because a few opening snapshots can outnumber all updates.
-fn commonest_fields<'m>(batches: &[Vec<&'m Message<'_>>]) -> Option<BTreeSet<(&'m str, Option<char>)>> {
+/// Only a set that is in one of the last `recent` batches is returned.
+fn commonest_fields<'m>(batches: &[Vec<&'m Message<'_>>], recent: usize) -> Option<Fields<'m>> {
     let mut counts = BTreeMap::new();
     for (number, batch) in batches.iter().enumerate() {
         for message in batch {
@@ -137,7 +159,7 @@ fn commonest_fields<'m>(batches: &[Vec<&'m Message<'_>>]) -> Option<BTreeSet<(&'
     let mut counts = Vec::from_iter(counts);
     counts.sort_by_key(|(_, (count, _))| std::cmp::Reverse(*count));
     let similar = |fields| counts.iter().filter(|(other, _)| is_similar(fields, other)).map(|it| it.1.0).sum::<usize>();
-    let first_recent = batches.len().saturating_sub(later_half(batches).len().max(MIN_RECENT_BATCHES));
+    let first_recent = batches.len().saturating_sub(recent);
     let candidates = counts.iter().filter(|(_, (_, last))| *last >= first_recent).take(MAX_CANDIDATE_SHAPES);
     candidates.max_by_key(|(fields, (count, last))| (similar(fields), *count, *last)).map(|(fields, _)| fields.clone())
 }
@@ -154,7 +176,7 @@ mod tests {
     fn selected(messages: &[(&str, usize)]) -> Option<(String, usize)> {
         let repeated = messages.iter().flat_map(|(text, count)| std::iter::repeat_n(text, *count));
         let mut all = Vec::from_iter(repeated.map(|text| vec![serde_json::from_str(text).unwrap()]));
-        let conditions = select(&mut all)?.into_iter().map(|it| format!("{}={:?}", it.pointer, it.text));
+        let conditions = select(&mut all)?.conditions.into_iter().map(|it| format!("{}={:?}", it.pointer, it.text));
         Some((Vec::from_iter(conditions).join(" "), all.concat().len()))
     }
 

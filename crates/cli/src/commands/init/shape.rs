@@ -10,7 +10,7 @@ use super::{
     columns::{sql_name, sql_type},
     delimited::Delimited,
     sample::Sample,
-    selection::{Condition, later_half, select},
+    selection::{Condition, Selection, later_half, select},
     values::{is_within, values_of},
 };
 
@@ -42,6 +42,8 @@ pub(super) struct Shape<'s> {
     pub(super) notation: Notation<'s>,
     /// The conditions that select the commonest shape of message.
     pub(super) conditions: Vec<Condition>,
+    /// True if the conditions may select the wrong shape.
+    pub(super) is_uncertain: bool,
     /// The pointer to the array of records in each message, if there is one.
     pub(super) each: Option<String>,
     /// The number of records in the sample.
@@ -71,6 +73,7 @@ impl<'s> Shape<'s> {
         let mut shape = Shape {
             notation: Notation::Json,
             conditions: Vec::new(),
+            is_uncertain: false,
             each: None,
             records: sample.messages.len(),
             fields: Vec::new(),
@@ -109,11 +112,13 @@ impl<'s> Shape<'s> {
         is_document: bool,
     ) -> Result<(), &'static str> {
         // A response that ends has no heartbeats, so all of its records are wanted.
-        let select = |batches: &mut [_]| if is_polled { Ok(Vec::new()) } else { select(batches).ok_or(ONLY_CONTROL) };
+        let select = |batches: &mut [_]| {
+            if is_polled { Ok(Selection::default()) } else { select(batches).ok_or(ONLY_CONTROL) }
+        };
         let are_lists = records_pointer(&messages, false).is_some_and(|at| at.is_empty());
         if !are_lists {
             let mut batches = Vec::from_iter(messages.iter().map(|message| vec![*message]));
-            self.conditions = select(&mut batches)?;
+            Selection { conditions: self.conditions, is_uncertain: self.is_uncertain } = select(&mut batches)?;
             messages = batches.concat();
         }
         self.each = records_pointer(&messages, is_document);
@@ -126,7 +131,9 @@ impl<'s> Shape<'s> {
             return Err(NO_RECORDS);
         }
         self.conditions.iter_mut().for_each(|condition| condition.pointer.insert(0, '^'));
-        self.conditions.extend(select(&mut batches)?);
+        let Selection { conditions, is_uncertain } = select(&mut batches)?;
+        self.conditions.extend(conditions);
+        self.is_uncertain |= is_uncertain;
         batches.retain(|batch| !batch.is_empty());
         // A few opening snapshots can have more records than all later updates.
         let (records, later) = (batches.concat(), later_half(&batches).iter().map(Vec::len).sum());
@@ -283,11 +290,16 @@ mod tests {
         assert_eq!(inferred(&[&trades, status, status].repeat(4), false), "/data - /type,/p,/q");
     }
 
-    /// Takes each kind of record with the sizes of its batches. Returns the conditions and the number of records.
-    fn selected(kinds: &[(&str, &[usize])]) -> (String, usize) {
+    /// Takes each kind of record with the sizes of its batches.
+    fn batched(kinds: &[(&str, &[usize])]) -> Sample {
         let batch = |record, size: &usize| format!(r#"{{"data":[{}]}}"#, vec![record; *size].join(","));
         let messages = kinds.iter().flat_map(|(record, sizes)| sizes.iter().map(move |size| batch(*record, size)));
-        let sample = Sample { messages: messages.collect(), ..Sample::default() };
+        Sample { messages: messages.collect(), ..Sample::default() }
+    }
+
+    /// Returns the conditions and the number of records.
+    fn selected(kinds: &[(&str, &[usize])]) -> (String, usize) {
+        let sample = batched(kinds);
         let shape = Shape::of(&sample, None).unwrap();
         let conditions = shape.conditions.iter().map(|it| format!("{}={}", it.pointer, it.text.as_deref().unwrap()));
         (conditions.collect(), shape.records)
@@ -303,6 +315,16 @@ mod tests {
     fn the_last_message_of_a_short_sample_does_not_decide_the_shape() {
         let (trade, status) = (r#"{"type":"trade","p":1,"q":2}"#, r#"{"type":"status","up":true}"#);
         assert_eq!(selected(&[(trade, &[50, 50]), (status, &[1])]), ("/type=trade".into(), 100));
+    }
+
+    #[test]
+    fn the_selection_is_uncertain_if_the_shape_changes_near_the_end_of_the_sample() {
+        let (trade, status) = (r#"{"type":"trade","p":1,"q":2}"#, r#"{"type":"status","up":true}"#);
+        let is_uncertain = |kinds: &[(&str, &[usize])]| Shape::of(&batched(kinds), None).unwrap().is_uncertain;
+        assert!(is_uncertain(&[(trade, &[100; 12]), (status, &[1; 4])]));
+        assert!(is_uncertain(&[(trade, &[100; 15]), (status, &[1; 5])]));
+        assert!(!is_uncertain(&[(status, &[1]), (trade, &[100; 12]), (status, &[1; 4])]));
+        assert!(!is_uncertain(&[(status, &[100; 4]), (trade, &[1; 12])]));
     }
 
     #[test]

@@ -138,6 +138,16 @@ fn init_splits_json_arrays_in_websocket_messages_into_records() {
 }
 
 #[test]
+fn init_warns_if_a_new_shape_arrives_at_the_end_of_the_sample() {
+    let upstream = Upstream::start(|mut client| {
+        let snapshots = "{\"type\":\"snapshot\",\"open\":1,\"close\":2}\n".repeat(18);
+        client.send(snapshots + &"{\"type\":\"update\",\"bid\":1,\"ask\":2}\n".repeat(2)).wait();
+    });
+    let init = Workspace::new().run(&["init", &upstream.url("tcp"), "--records", "20"]);
+    init.expect(0, &["/type: snapshot", "`where` may select the wrong one"]);
+}
+
+#[test]
 fn init_describes_the_records_of_a_compressed_feed_that_starts_with_many_confirmations() {
     let upstream = Upstream::start(|mut client| {
         let request = client.request();
