@@ -88,11 +88,14 @@ pub(super) fn later_half<T>(all: &[T]) -> &[T] {
 /// Removes the messages that the returned conditions exclude. Returns `None` if all are control messages.
 ///
 /// A batch has the messages that arrived together. The later half of the batches with data decides the shape.
-pub(super) fn select(batches: &mut [Vec<&RawValue>]) -> Option<Selection> {
+/// `is_partial` is true if the batches are only the latest of a large sample.
+pub(super) fn select(batches: &mut [Vec<&RawValue>], is_partial: bool) -> Option<Selection> {
     let parsed = Vec::from_iter(batches.iter().map(|batch| Vec::from_iter(batch.iter().map(|it| Message::of(it)))));
     let data = parsed.iter().map(|batch| Vec::from_iter(batch.iter().filter(|it| !it.is_control)));
     let data = Vec::from_iter(data.filter(|batch| !batch.is_empty()));
-    let later = later_half(&data);
+    // Half of a few large batches could consist of one status message.
+    let length = later_half(&data).len().max(if is_partial { MIN_RECENT_BATCHES } else { 0 });
+    let later = &data[data.len().saturating_sub(length)..];
     // A few opening snapshots can outnumber all updates, so a shape that has stopped is not chosen.
     let commonest = commonest_fields(later, later_half(later).len().max(MIN_RECENT_BATCHES))?;
     // Counts cannot distinguish snapshots before a few updates from records before a few status messages.
@@ -176,7 +179,8 @@ mod tests {
     fn selected(messages: &[(&str, usize)]) -> Option<(String, usize)> {
         let repeated = messages.iter().flat_map(|(text, count)| std::iter::repeat_n(text, *count));
         let mut all = Vec::from_iter(repeated.map(|text| vec![serde_json::from_str(text).unwrap()]));
-        let conditions = select(&mut all)?.conditions.into_iter().map(|it| format!("{}={:?}", it.pointer, it.text));
+        let conditions =
+            select(&mut all, false)?.conditions.into_iter().map(|it| format!("{}={:?}", it.pointer, it.text));
         Some((Vec::from_iter(conditions).join(" "), all.concat().len()))
     }
 

@@ -112,13 +112,13 @@ impl<'s> Shape<'s> {
         is_document: bool,
     ) -> Result<(), &'static str> {
         // A response that ends has no heartbeats, so all of its records are wanted.
-        let select = |batches: &mut [_]| {
-            if is_polled { Ok(Selection::default()) } else { select(batches).ok_or(ONLY_CONTROL) }
+        let select = |batches: &mut [_], is_partial| {
+            if is_polled { Ok(Selection::default()) } else { select(batches, is_partial).ok_or(ONLY_CONTROL) }
         };
         let are_lists = records_pointer(&messages, false).is_some_and(|at| at.is_empty());
         if !are_lists {
             let mut batches = Vec::from_iter(messages.iter().map(|message| vec![*message]));
-            Selection { conditions: self.conditions, is_uncertain: self.is_uncertain } = select(&mut batches)?;
+            Selection { conditions: self.conditions, is_uncertain: self.is_uncertain } = select(&mut batches, false)?;
             messages = batches.concat();
         }
         self.each = records_pointer(&messages, is_document);
@@ -131,7 +131,8 @@ impl<'s> Shape<'s> {
             return Err(NO_RECORDS);
         }
         self.conditions.iter_mut().for_each(|condition| condition.pointer.insert(0, '^'));
-        let Selection { conditions, is_uncertain } = select(&mut batches)?;
+        let is_partial = batches.iter().map(Vec::len).sum::<usize>() >= MAX_RECORDS && batches.len() < messages.len();
+        let Selection { conditions, is_uncertain } = select(&mut batches, is_partial)?;
         self.conditions.extend(conditions);
         self.is_uncertain |= is_uncertain;
         batches.retain(|batch| !batch.is_empty());
@@ -309,12 +310,14 @@ mod tests {
     fn snapshots_that_fill_most_of_the_sample_are_not_selected() {
         let (snapshot, update) = (r#"{"type":"snapshot","open":1,"close":2}"#, r#"{"type":"update","bid":1,"ask":2}"#);
         assert_eq!(selected(&[(snapshot, &[100; 12]), (update, &[1; 8])]), ("/type=update".into(), 8));
+        assert_eq!(selected(&[(snapshot, &[500; 40]), (update, &[1; 12])]), ("/type=update".into(), 12));
     }
 
     #[test]
-    fn the_last_message_of_a_short_sample_does_not_decide_the_shape() {
+    fn the_last_messages_of_a_sample_do_not_decide_the_shape() {
         let (trade, status) = (r#"{"type":"trade","p":1,"q":2}"#, r#"{"type":"status","up":true}"#);
         assert_eq!(selected(&[(trade, &[50, 50]), (status, &[1])]), ("/type=trade".into(), 100));
+        assert_eq!(selected(&[(trade, &[MAX_RECORDS / 2; 6]), (status, &[1; 2])]), ("/type=trade".into(), MAX_RECORDS));
     }
 
     #[test]
