@@ -88,7 +88,7 @@ impl Backlogs {
         };
         let (mut entries, mut through, mut arrived) = (Vec::new(), head.offset, head.arrived);
         let mut context = head.context.clone();
-        while earlier.map_or(entries.len() < PARCEL_BYTES, |earlier| through < earlier.through) {
+        while earlier.map_or(entries.len() < PARCEL_BYTES, |earlier| through.bytes < earlier.through.bytes) {
             let found = flow.lock().stretch(key)?.find(through);
             let mut more = match found {
                 Found::Entries(more) => more,
