@@ -4,8 +4,9 @@ use std::sync::LazyLock;
 
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
-use tenure_codec::conversion::{Converter, converter};
+use tenure_codec::conversion::Converter;
 use tenure_core::flow::Document;
+use tenure_formats::JsonConverter;
 
 macro_rules! sample {
     ($name:literal) => {
@@ -13,7 +14,7 @@ macro_rules! sample {
     };
 }
 
-fn converter_for(decode: Value) -> Box<dyn Converter> {
+fn converter_for(decode: Value) -> JsonConverter {
     let mut kafka = json!({ "brokers": "h:1", "topic": "t", "envelope": "confluent" });
     if decode == "avro" {
         kafka["registry"] = json!({ "url": "http://h" });
@@ -21,7 +22,8 @@ fn converter_for(decode: Value) -> Box<dyn Converter> {
     let codec = json!({ "ndjson": { "decode": decode } });
     let flow = json!({ "id": "a", "source": { "kafka": kafka }, "codec": codec, "sink": { "stdout": {} } });
     let spec = serde_json::from_value::<Document>(flow).expect("a document").check().expect("a valid document");
-    let converter = converter(&spec, sample!("order.desc")).expect("valid descriptors");
+    let format = spec.codec.binary_format().expect("the document has `decode`");
+    let converter = JsonConverter::new(&spec, format, sample!("order.desc")).expect("valid descriptors");
     let [schema, reference] = [sample!("order.avsc"), sample!("money.avsc")].map(String::from_utf8_lossy);
     converter.add_schema(1, &schema, &[reference.into()]);
     converter
@@ -37,8 +39,8 @@ fn check(converter: &dyn Converter, message: &[u8]) {
 macro_rules! format_targets {
     ($($target:ident, $seeds:ident: $decode:expr, $seed:expr;)*) => {$(
         pub(crate) fn $target(data: &[u8]) {
-            static CONVERTER: LazyLock<Box<dyn Converter>> = LazyLock::new(|| converter_for($decode));
-            check(&**CONVERTER, data);
+            static CONVERTER: LazyLock<JsonConverter> = LazyLock::new(|| converter_for($decode));
+            check(&*CONVERTER, data);
         }
 
         pub(crate) fn $seeds() -> Vec<Vec<u8>> {

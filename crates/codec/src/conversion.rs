@@ -3,24 +3,10 @@
 //! A source supplies the [`Converter`] of each connection, because only the source can read descriptors and schemas.
 //! The reader converts each frame at once, so a backlog holds only text and can be decoded without them.
 
-#[cfg(feature = "decode")]
-mod avro;
-#[cfg(feature = "decode")]
-mod formats;
-#[cfg(feature = "decode")]
-mod json;
-#[cfg(feature = "decode")]
-mod msgpack;
-#[cfg(feature = "decode")]
-mod protobuf;
-#[cfg(feature = "decode")]
-mod xml;
-
 use std::fmt::Debug;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use encoding_rs::Encoding;
-use tenure_core::flow::Spec;
 
 use crate::record::Rejected;
 
@@ -51,25 +37,6 @@ pub trait Converter: Debug + Send + Sync {
     fn add_schema(&self, _id: u32, _schema: &str, _references: &[String]) {}
 }
 
-/// Returns the converter for a flow whose codec [converts messages](tenure_core::flow::spec::Codec::converts_messages).
-/// `descriptors` are the contents of the codec's file of that name, if it has one.
-///
-/// # Errors
-/// Explains why the descriptors are unusable, or why this build cannot decode the format.
-#[cfg_attr(not(feature = "decode"), expect(unused_variables, reason = "only Protobuf has descriptors"))]
-pub fn converter(spec: &Spec, descriptors: &[u8]) -> Result<Box<dyn Converter>, String> {
-    match spec.codec.binary_format() {
-        None => Ok(Box::new(Base64Converter)),
-        #[cfg(feature = "decode")]
-        Some(format) => Ok(Box::new(formats::JsonConverter::new(spec, format, descriptors)?)),
-        #[cfg(not(feature = "decode"))]
-        Some(_) => {
-            Err("this build of Tenure has no `decode`; use a release package, or build with `--features decode`"
-                .to_owned())
-        }
-    }
-}
-
 /// Returns the schema's ID and the rest of a message, if the message starts with the header of a Schema Registry.
 pub fn split_envelope(bytes: &[u8]) -> Option<(u32, &[u8])> {
     let ([0, id @ ..], rest) = bytes.split_first_chunk::<5>()? else { return None };
@@ -77,8 +44,9 @@ pub fn split_envelope(bytes: &[u8]) -> Option<(u32, &[u8])> {
     Some((i32::from_be_bytes(*id).try_into().ok()?, rest))
 }
 
+/// Converts each message to Base64, for the codec `bytes`.
 #[derive(Debug)]
-struct Base64Converter;
+pub struct Base64Converter;
 
 impl Converter for Base64Converter {
     fn convert(&self, message: &[u8], _: Option<&'static Encoding>) -> Result<String, String> {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tenure_codec::conversion::{Converter, converter};
+use tenure_codec::conversion::{Base64Converter, Converter};
 use tenure_core::flow::{Reason, Spec, reason::Code};
 use tokio::io::AsyncReadExt;
 
@@ -24,5 +24,15 @@ pub(crate) async fn load(spec: &Spec) -> Result<Option<Arc<dyn Converter>>, Reas
             return Err(missing(format!("the file has more than {MAX_DESCRIPTOR_BYTES} bytes")));
         }
     }
-    converter(spec, &descriptors).map(|it| Some(it.into())).map_err(|why| Reason::new(Code::SourceFailed, why))
+    let converter: Result<Arc<dyn Converter>, String> = match spec.codec.binary_format() {
+        None => Ok(Arc::new(Base64Converter)),
+        #[cfg(feature = "decode")]
+        Some(format) => tenure_formats::JsonConverter::new(spec, format, &descriptors).map(|it| Arc::new(it) as _),
+        #[cfg(not(feature = "decode"))]
+        Some(_) => {
+            Err("this build of Tenure has no `decode`; use a release package, or build with `--features decode`"
+                .to_owned())
+        }
+    };
+    converter.map(Some).map_err(|why| Reason::new(Code::SourceFailed, why))
 }

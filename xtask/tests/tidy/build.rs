@@ -65,7 +65,8 @@ fn cargo_test_selects_every_product_crate() {
     let selected = manifest["workspace"]["default-members"].as_array().unwrap();
     for entry in fs::read_dir(root().join("crates")).unwrap() {
         let member = format!("crates/{}", entry.unwrap().file_name().display());
-        // The testbed is left out, because its own tests need database servers.
-        assert_eq!(selected.contains(&member.as_str().into()), member != "crates/testbed", "{member}");
+        // The testbed's own tests need database servers, and `formats` is built only with its cargo feature.
+        let is_left_out = ["crates/formats", "crates/testbed"].contains(&member.as_str());
+        assert_eq!(selected.contains(&member.as_str().into()), !is_left_out, "{member}");
     }
 }

@@ -27,13 +27,14 @@ fn the_lower_crates_depend_only_on_the_crates_that_the_architecture_allows() {
         ("store-embedded", "store", "store engines must not depend on each other"),
         ("store-journal", "aws store", "store engines must not depend on each other"),
         ("codec", "core", "a codec does no I/O"),
+        ("formats", "codec core", "a format does no I/O"),
         ("net", "core system", "connections do not depend on the data that they carry"),
         ("pipeline", "codec core net system", "the pipeline knows connectors only by their contracts"),
-        ("sources", "aws codec core net pipeline system", "a source uses neither a sink nor the store"),
+        ("sources", "aws codec core formats net pipeline system", "a source uses neither a sink nor the store"),
         ("sinks", "aws codec core net pipeline postgres system", "a sink uses neither a source nor the store"),
         (
             "lists",
-            "aws codec core net pipeline postgres sinks sources system",
+            "aws codec core formats net pipeline postgres sinks sources system",
             "a list's reader does not use the store",
         ),
         ("node", "codec core net pipeline store system", "the simulator provides its own engine and connectors"),
@@ -93,7 +94,13 @@ fn core_does_no_io_and_reads_no_clock() {
 
 #[test]
 fn the_pipeline_and_the_committer_do_not_use_tokio_or_the_system_clock() {
-    Rule::within(&["crates/pipeline/src/pipeline", "crates/pipeline/src/committer/", "crates/codec/src/"]).refuse(&[
+    Rule::within(&[
+        "crates/pipeline/src/pipeline",
+        "crates/pipeline/src/committer/",
+        "crates/codec/src/",
+        "crates/formats/src/",
+    ])
+    .refuse(&[
         ("tokio", "await only futures that are passed in, so that the simulator can poll the same code"),
         ("Instant::now", "get the time from the World"),
     ]);

@@ -1,27 +1,36 @@
-//! Chooses the decoder for the codec's `decode` setting, and handles what all formats share.
+//! Converts Avro, MessagePack, Protobuf and XML messages to JSON, for the codec's `decode` setting. Does no I/O.
+//!
+//! This crate is separate from `codec`, so that the cargo feature `decode` does not rebuild the pipeline and the node.
+
+mod avro;
+mod json;
+mod msgpack;
+mod protobuf;
+mod xml;
 
 use encoding_rs::Encoding;
 use serde::de::IgnoredAny;
+use tenure_codec::{
+    conversion::{Converter, split_envelope},
+    record::max_message_bytes,
+};
 use tenure_core::flow::{
     Spec,
     spec::{BinaryFormat, KafkaSource},
 };
 
-use super::{
-    Converter,
+use crate::{
     avro::AvroSchemas,
     json::{DecodeError, JsonWriter},
-    msgpack,
     protobuf::ProtobufDecoder,
-    split_envelope, xml,
 };
-use crate::record::max_message_bytes;
 
 /// Maximum number of characters of a library's error, which may quote the message.
 const MAX_ERROR_CHARS: usize = 300;
 
+/// Converts the messages of one connection to JSON.
 #[derive(Debug)]
-pub(super) struct JsonConverter {
+pub struct JsonConverter {
     decoder: FormatDecoder,
     has_envelope: bool,
     max_json_bytes: usize,
@@ -36,7 +45,11 @@ enum FormatDecoder {
 }
 
 impl JsonConverter {
-    pub(super) fn new(spec: &Spec, format: &BinaryFormat, descriptors: &[u8]) -> Result<JsonConverter, String> {
+    /// `descriptors` are the contents of the codec's file of that name, if it has one.
+    ///
+    /// # Errors
+    /// Explains why the descriptors are unusable.
+    pub fn new(spec: &Spec, format: &BinaryFormat, descriptors: &[u8]) -> Result<JsonConverter, String> {
         let decoder = match format {
             BinaryFormat::Avro => FormatDecoder::Avro(AvroSchemas::new()),
             BinaryFormat::Msgpack => FormatDecoder::Msgpack,

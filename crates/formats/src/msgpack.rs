@@ -2,14 +2,14 @@
 
 use rmp::{Marker, decode as read};
 
-use super::json::{DecodeError, JsonWriter, Written, invalid};
+use crate::json::{DecodeError, JsonWriter, Written, invalid};
 
 /// The extension type of a timestamp.
 const TIMESTAMP: i8 = -1;
 /// Maximum size of a key that is not a string, in bytes of JSON.
 const MAX_KEY_BYTES: usize = 1024;
 
-pub(super) fn decode(mut message: &[u8], out: &mut JsonWriter) -> Written {
+pub(crate) fn decode(mut message: &[u8], out: &mut JsonWriter) -> Written {
     value(&mut message, out)?;
     if message.is_empty() { Ok(()) } else { Err(invalid(format!("{} bytes follow its first value", message.len()))) }
 }

@@ -7,10 +7,10 @@ use jiff::{SignedDuration, civil::DateTime};
 use serde::Serialize;
 
 /// Maximum nesting depth of a message.
-pub(super) const MAX_NESTING_DEPTH: usize = 32;
+pub(crate) const MAX_NESTING_DEPTH: usize = 32;
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum DecodeError {
+pub(crate) enum DecodeError {
     #[error("its JSON would have more than {0} bytes; raise the codec's `max_line`")]
     TooLarge(usize),
     #[error("it is nested more than {MAX_NESTING_DEPTH} levels deep")]
@@ -19,15 +19,15 @@ pub(super) enum DecodeError {
     Invalid(String),
 }
 
-pub(super) type Written = Result<(), DecodeError>;
+pub(crate) type Written = Result<(), DecodeError>;
 
-pub(super) fn invalid(why: impl Display) -> DecodeError {
+pub(crate) fn invalid(why: impl Display) -> DecodeError {
     DecodeError::Invalid(why.to_string())
 }
 
-pub(super) struct JsonWriter {
+pub(crate) struct JsonWriter {
     text: Vec<u8>,
-    pub(super) max_bytes: usize,
+    pub(crate) max_bytes: usize,
     depth: usize,
 }
 
@@ -46,26 +46,26 @@ impl io::Write for JsonWriter {
 }
 
 impl JsonWriter {
-    pub(super) fn new(max_bytes: usize) -> JsonWriter {
+    pub(crate) fn new(max_bytes: usize) -> JsonWriter {
         JsonWriter { text: Vec::new(), max_bytes, depth: 0 }
     }
 
-    pub(super) fn finish(self) -> String {
+    pub(crate) fn finish(self) -> String {
         String::from_utf8(self.text).expect("only text is written")
     }
 
     /// Writes text that is JSON already.
-    pub(super) fn raw(&mut self, json: impl Display) -> Written {
+    pub(crate) fn raw(&mut self, json: impl Display) -> Written {
         io::Write::write_fmt(self, format_args!("{json}")).map_err(|_| DecodeError::TooLarge(self.max_bytes))
     }
 
     /// Writes a string, a number, a boolean or null.
-    pub(super) fn scalar(&mut self, value: &(impl Serialize + ?Sized)) -> Written {
+    pub(crate) fn scalar(&mut self, value: &(impl Serialize + ?Sized)) -> Written {
         serde_json::to_writer(&mut *self, value).map_err(|_| DecodeError::TooLarge(self.max_bytes))
     }
 
     /// Writes a number, or a string for the values that JSON lacks.
-    pub(super) fn float(&mut self, number: impl Into<f64> + Serialize + Copy) -> Written {
+    pub(crate) fn float(&mut self, number: impl Into<f64> + Serialize + Copy) -> Written {
         match number.into() {
             wide if wide.is_finite() => self.scalar(&number),
             wide if wide.is_nan() => self.scalar("NaN"),
@@ -73,26 +73,26 @@ impl JsonWriter {
         }
     }
 
-    pub(super) fn bytes(&mut self, bytes: &[u8]) -> Written {
+    pub(crate) fn bytes(&mut self, bytes: &[u8]) -> Written {
         self.raw(format_args!("\"{}\"", Base64Display::new(bytes, &STANDARD)))
     }
 
     /// Writes a time in ISO 8601. `zone` is `Z`, or is empty for a local time.
-    pub(super) fn time(&mut self, unix_nanos: i128, zone: &str) -> Written {
+    pub(crate) fn time(&mut self, unix_nanos: i128, zone: &str) -> Written {
         let time = civil_time(unix_nanos)?;
         self.raw(format_args!("\"{time}{zone}\""))
     }
 
-    pub(super) fn array(&mut self, items: impl FnOnce(&mut JsonWriter) -> Written) -> Written {
+    pub(crate) fn array(&mut self, items: impl FnOnce(&mut JsonWriter) -> Written) -> Written {
         self.nested(['[', ']'], items)
     }
 
-    pub(super) fn object(&mut self, members: impl FnOnce(&mut JsonWriter) -> Written) -> Written {
+    pub(crate) fn object(&mut self, members: impl FnOnce(&mut JsonWriter) -> Written) -> Written {
         self.nested(['{', '}'], members)
     }
 
     /// Starts an item of an array.
-    pub(super) fn item(&mut self) -> Result<&mut JsonWriter, DecodeError> {
+    pub(crate) fn item(&mut self) -> Result<&mut JsonWriter, DecodeError> {
         if !matches!(self.text.last(), Some(b'[' | b'{')) {
             self.raw(',')?;
         }
@@ -100,7 +100,7 @@ impl JsonWriter {
     }
 
     /// Starts a member of an object.
-    pub(super) fn key(&mut self, name: &str) -> Result<&mut JsonWriter, DecodeError> {
+    pub(crate) fn key(&mut self, name: &str) -> Result<&mut JsonWriter, DecodeError> {
         self.item()?.scalar(name)?;
         self.raw(':').map(|()| self)
     }
@@ -117,7 +117,7 @@ impl JsonWriter {
     }
 }
 
-pub(super) fn civil_time(unix_nanos: i128) -> Result<DateTime, DecodeError> {
+pub(crate) fn civil_time(unix_nanos: i128) -> Result<DateTime, DecodeError> {
     let (seconds, nanos) = (unix_nanos.div_euclid(1_000_000_000), unix_nanos.rem_euclid(1_000_000_000));
     let since = i64::try_from(seconds).ok().map(|seconds| SignedDuration::new(seconds, nanos as i32));
     let time = since.and_then(|since| DateTime::constant(1970, 1, 1, 0, 0, 0, 0).checked_add(since).ok());

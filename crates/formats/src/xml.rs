@@ -9,7 +9,7 @@ use quick_xml::{
     events::{BytesRef, BytesStart, Event},
 };
 
-use super::json::{DecodeError, JsonWriter, MAX_NESTING_DEPTH, Written, invalid};
+use crate::json::{DecodeError, JsonWriter, MAX_NESTING_DEPTH, Written, invalid};
 
 /// Maximum number of different names among the attributes and children of one element.
 const MAX_NAMES_PER_ELEMENT: usize = 10_000;
@@ -72,7 +72,7 @@ impl OpenElement {
     }
 }
 
-pub(super) fn decode(message: &[u8], charset: Option<&'static Encoding>, out: &mut JsonWriter) -> Written {
+pub(crate) fn decode(message: &[u8], charset: Option<&'static Encoding>, out: &mut JsonWriter) -> Written {
     let text = text_of(message, charset)?;
     let mut reader = Reader::from_str(&text);
     reader.config_mut().expand_empty_elements = true;

@@ -13,7 +13,7 @@ use apache_avro::{
 use ouroboros::self_referencing;
 use parking_lot::Mutex;
 
-use super::json::{DecodeError, JsonWriter, MAX_NESTING_DEPTH, Written, civil_time, invalid};
+use crate::json::{DecodeError, JsonWriter, MAX_NESTING_DEPTH, Written, civil_time, invalid};
 
 /// Maximum memory for the values of one message, in bytes.
 const MAX_AVRO_MEMORY_BYTES: usize = 32 * 1024 * 1024;
@@ -57,21 +57,21 @@ impl fmt::Debug for ParsedSchema {
 }
 
 #[derive(Debug)]
-pub(super) struct AvroSchemas(Mutex<HashMap<u32, Arc<AvroResult<ParsedSchema>>>>);
+pub(crate) struct AvroSchemas(Mutex<HashMap<u32, Arc<AvroResult<ParsedSchema>>>>);
 
 impl AvroSchemas {
-    pub(super) fn new() -> AvroSchemas {
+    pub(crate) fn new() -> AvroSchemas {
         // These limits apply to the entire process. The library also counts each union and reference as a level.
         max_allocation_bytes(MAX_AVRO_MEMORY_BYTES);
         max_decode_recursion_depth(MAX_NESTING_DEPTH);
         AvroSchemas(Mutex::default())
     }
 
-    pub(super) fn contains(&self, id: u32) -> bool {
+    pub(crate) fn contains(&self, id: u32) -> bool {
         self.0.lock().contains_key(&id)
     }
 
-    pub(super) fn add(&self, id: u32, schema: &str, references: &[String]) {
+    pub(crate) fn add(&self, id: u32, schema: &str, references: &[String]) {
         let parsed = ParsedSchema::parse(schema, references);
         let mut all = self.0.lock();
         if all.len() == MAX_SCHEMAS {
@@ -81,7 +81,7 @@ impl AvroSchemas {
     }
 
     /// `envelope` has the ID of the message's schema, and its data.
-    pub(super) fn decode(&self, envelope: Option<(u32, &[u8])>, out: &mut JsonWriter) -> Written {
+    pub(crate) fn decode(&self, envelope: Option<(u32, &[u8])>, out: &mut JsonWriter) -> Written {
         let (id, mut data) = envelope.ok_or_else(|| invalid("it does not start with the ID of a schema"))?;
         let parsed = self.0.lock().get(&id).cloned();
         let parsed = parsed.ok_or_else(|| invalid(format!("the registry has no schema {id}")))?;

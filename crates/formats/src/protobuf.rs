@@ -14,7 +14,7 @@ use tenure_core::{
     sharing::{Pool, Shared},
 };
 
-use super::json::{DecodeError, JsonWriter, MAX_NESTING_DEPTH, Written, invalid};
+use crate::json::{DecodeError, JsonWriter, MAX_NESTING_DEPTH, Written, invalid};
 
 /// Maximum number of tags, lengths and values in a message. The library needs up to 400 bytes of memory for each.
 const MAX_PROTOBUF_READS: usize = 1_000_000;
@@ -22,7 +22,7 @@ const MAX_PROTOBUF_READS: usize = 1_000_000;
 const MAX_LISTED_MESSAGES: usize = 10;
 
 #[derive(Debug)]
-pub(super) struct ProtobufDecoder {
+pub(crate) struct ProtobufDecoder {
     descriptor: MessageDescriptor,
     /// Keeps the parsed descriptors available to other flows, and to this flow's next connection.
     _pool: Shared<Result<DescriptorPool, String>>,
@@ -58,7 +58,7 @@ impl Buf for LimitedInput<'_> {
 }
 
 impl ProtobufDecoder {
-    pub(super) fn new(
+    pub(crate) fn new(
         ProtobufType { descriptors: path, message }: &ProtobufType,
         bytes: &[u8],
     ) -> Result<Self, String> {
@@ -77,7 +77,7 @@ impl ProtobufDecoder {
     }
 
     /// `has_indexes` is true if `data` has followed the header of a Schema Registry.
-    pub(super) fn decode(&self, mut data: &[u8], has_indexes: bool, out: &mut JsonWriter) -> Written {
+    pub(crate) fn decode(&self, mut data: &[u8], has_indexes: bool, out: &mut JsonWriter) -> Written {
         if has_indexes {
             self.check_indexes(&mut data)?;
         }
