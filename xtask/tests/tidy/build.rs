@@ -24,6 +24,13 @@ fn cargo_test_reuses_every_library_that_cargo_run_built() {
 }
 
 #[test]
+fn the_tests_with_all_features_reuse_every_library_that_cargo_test_built() {
+    let (default, all) = (libraries(&[]), libraries(&["--workspace", "--all-features"]));
+    let rebuilt: Vec<&String> = default.difference(&all).collect();
+    assert!(rebuilt.is_empty(), "features enable more of these; add them to crates/workspace-hack: {rebuilt:#?}");
+}
+
+#[test]
 fn the_default_build_has_no_heavy_optional_library() {
     let built = libraries(&[]);
     for heavy in [
