@@ -8,11 +8,13 @@ use crate::sources::root;
 /// Runs `cargo tree` with `options`, and returns each third-party library with its enabled features.
 fn libraries(options: &[&str]) -> BTreeSet<String> {
     let mut cargo = Command::new(env!("CARGO"));
-    cargo.args(["tree", "--locked", "--prefix=none", "--no-dedupe", "--format={p} [{f}]"]).args(options);
+    cargo.args(["tree", "--locked", "--prefix=none", "--format={p} [{f}]"]).args(options);
     let output = cargo.current_dir(root()).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let tree = String::from_utf8(output.stdout).unwrap();
-    tree.lines().filter(|line| !line.starts_with("tenure") && !line.is_empty()).map(str::to_owned).collect()
+    let lines = tree.lines().filter(|line| !line.starts_with("tenure") && !line.is_empty());
+    // Cargo marks a library that it has already listed. Listing each one in full would take many seconds.
+    lines.map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
 }
 
 #[test]
