@@ -331,8 +331,15 @@ pub(crate) fn done(committed: Committed) -> Revision {
     }
 }
 
+/// Writes a value. The outcome of a commit is unknown if the leader changes meanwhile, so such a commit is repeated.
 pub(crate) async fn put(store: &Arc<dyn Store>, key: &str, value: &str) -> Revision {
-    done(store.commit(Txn::new().put(key, value.as_bytes())).await)
+    wait_for(&format!("a known outcome of writing {key}"), || async {
+        match store.commit(Txn::new().put(key, value.as_bytes())).await {
+            Committed::Unknown(_) => None,
+            known => Some(done(known)),
+        }
+    })
+    .await
 }
 
 pub(crate) async fn get(store: &Arc<dyn Store>, key: &str) -> Option<Entry> {
