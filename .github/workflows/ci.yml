@@ -5,9 +5,13 @@ on:
     branches: [main]
   pull_request:
   workflow_call:
+    inputs:
+      tier:
+        description: The option of `cargo xtask ci` that selects a tier
+        type: string
   workflow_dispatch:
   schedule:
-    # New simulator seeds each night, and the long tier once a week.
+    # The full tier and new simulator seeds each night, and the long tier once a week.
     - cron: "17 1 * * *"
     - cron: "17 2 * * 0"
 
@@ -37,15 +41,14 @@ jobs:
         run: cargo test --locked
 
   test:
-    if: github.event.schedule != '17 1 * * *'
     strategy:
       fail-fast: false
       matrix:
         part: [quick, lint, cluster, slow, simulators, bugs]
     runs-on: ubuntu-24.04
-    timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 90 }}
+    timeout-minutes: ${{ (github.event_name == 'schedule' || inputs.tier) && 360 || 60 }}
     env:
-      TIER: ${{ github.event_name == 'schedule' && 'long' || 'ordinary' }}
+      TIER: ${{ inputs.tier || github.event.schedule == '17 1 * * *' && '--full' || github.event.schedule && '--long' || '' }}
     steps:
       - uses: actions/checkout@v4
         with:
@@ -64,11 +67,11 @@ jobs:
             ~/.cache/tenure-ci
             ~/.cargo/registry/cache
             ~/.cargo/registry/index
-          key: ${{ matrix.part }}-${{ env.TIER }}-${{ steps.month.outputs.month }}-${{ hashFiles('Cargo.*', 'xtask/src/*.rs') }}
-          restore-keys: ${{ matrix.part }}-${{ env.TIER }}-
+          key: ${{ matrix.part }}${{ env.TIER || '--gate' }}-${{ steps.month.outputs.month }}-${{ hashFiles('Cargo.*', 'xtask/src/*.rs') }}
+          restore-keys: ${{ matrix.part }}${{ env.TIER || '--gate' }}-
       - name: Allow the user namespaces that some tests create
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
-      - run: .ci/run ${{ matrix.part }} ${{ github.event_name == 'schedule' && '--long' || '' }}
+      - run: .ci/run ${{ matrix.part }} ${{ env.TIER }}
       - name: Keep DynamoDB Local out of the cache, because it may not be redistributed
         run: rm -rf ~/.cache/tenure-ci/target/programs/dynamodb
 

@@ -29,6 +29,8 @@ jobs:
   ci:
     needs: version
     uses: ./.github/workflows/ci.yml
+    with:
+      tier: --full
 
   packages:
     needs: version

@@ -75,7 +75,7 @@ pub(crate) fn build(debug: bool) -> Result<(), Failed> {
 }
 
 fn profile(debug: bool) -> &'static str {
-    if debug { tiers::PROFILE } else { "release" }
+    if debug { tiers::OPTIMISED } else { "release" }
 }
 
 fn known() -> impl Iterator<Item = (&'static str, Option<&'static str>, &'static str)> {

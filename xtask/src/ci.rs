@@ -1,16 +1,18 @@
 //! Decides which steps `cargo xtask test` and `cargo xtask ci` run, and which of them run at the same time.
 //!
-//! The tests with real servers mostly wait. They therefore start as early as possible, and all work that only needs the
-//! CPU runs beside them at a low priority.
+//! The tests with real servers mostly wait, so the work that only needs the CPU runs beside them at a low priority.
 
 use std::thread;
 
 use crate::{
-    bank, book, chaos, debian, deploy,
+    bank, binaries, book, chaos, debian, deploy,
     dist::{self, Program},
-    install, lint, sim,
+    gate::Tier,
+    install, lint,
+    programs::Programs,
+    sim,
     steps::{self, Failed},
-    tiers::{BACKGROUND_NICENESS, Selection, Suite, Tier},
+    tiers::{BACKGROUND_NICENESS, Selection, Suite},
 };
 
 /// A part of CI that can run on a machine of its own.
@@ -18,16 +20,16 @@ use crate::{
 enum Part {
     /// Plain `cargo test`, as in the README.
     Quick,
-    /// The lints, and the checks of `cargo install`, the deployment files and the manual's site.
+    /// The lints and the checks of the deployment files. The full tier adds `cargo install` and the documentation.
     Lint,
-    /// The tests that start nodes, and the packages.
+    /// The tests that start nodes. The full tier adds the packages.
     Cluster,
     /// The other tests with real servers, and the unit and quick tests that `Quick` does not cover.
     Slow,
     /// The simulators and the fuzz corpus, and the check that the deliberate bugs still match the source.
     Simulators,
     /// The hunt for the deliberate bugs. It tests the simulators rather than the product, and needs a second build of
-    /// them. It therefore runs only if it is named, or with `--long`.
+    /// them. It therefore runs only if it is named, or in the full tier.
     Bugs,
 }
 
@@ -39,108 +41,157 @@ const PARTS: [(&str, Part); 6] = [
     ("simulators", Part::Simulators),
     ("bugs", Part::Bugs),
 ];
-const SUITES: [(Part, Suite); 4] = [
-    (Part::Cluster, Suite::Cluster),
-    (Part::Slow, Suite::Slow),
-    (Part::Simulators, Suite::Simulated),
-    (Part::Slow, Suite::Unit),
-];
 
-const LONG_RUN: &str = "thousands of seeds, release packages, installation and chaos: `cargo xtask ci --long`";
+const FULL_RUN: &str = "the tests that xtask/full-tier.toml lists, the documentation and the packages: add --full";
+const LONG_RUN: &str = "full sizes, thousands of seeds, release packages, installation and chaos: add --long";
 const ON_REQUEST: &str = "benchmarks and fuzzing: `cargo xtask bench`, `cargo xtask fuzz`";
 
-/// Runs the middle tier, and adds a description of everything that it did not run to `left_out`.
+/// Runs the tests of a tier, or those that `args` names. Adds a description of what it did not run to `left_out`.
 pub(crate) fn test(args: &[String], left_out: &mut Vec<String>) -> Result<(), Failed> {
-    let (is_long, _) = parse(args, &[])?;
-    left_out.extend(["lint and the packages: `cargo xtask ci`", LONG_RUN, ON_REQUEST].map(String::from));
-    run(Tier { is_long, is_ci: false }, &[Part::Cluster, Part::Slow, Part::Simulators], left_out)
+    let (mut tier, names) = parse(args)?;
+    if names.is_empty() {
+        left_out.extend(higher_tiers(tier).chain(["the lints: `cargo xtask lint`".to_owned()]));
+    } else {
+        tier = tier.max(Tier::Full);
+    }
+    let selection = Selection::new(tier, names, false)?;
+    run(&selection, &[Part::Cluster, Part::Slow, Part::Simulators], left_out)?;
+    selection.check_filters()
 }
 
 /// Runs the parts of CI that `args` names, or else the default ones.
 pub(crate) fn ci(args: &[String], left_out: &mut Vec<String>) -> Result<(), Failed> {
-    let (is_long, parts) = parse(args, &PARTS)?;
+    let (tier, names) = parse(args)?;
+    let parts = parts(tier, &names)?;
     let omitted = PARTS.iter().filter(|(_, part)| !parts.contains(part));
     left_out.extend(omitted.map(|(name, _)| format!("another part of CI: `cargo xtask ci {name}`")));
-    left_out.extend((!is_long).then_some(LONG_RUN).into_iter().chain([ON_REQUEST]).map(String::from));
-    run(Tier { is_long, is_ci: true }, &parts, left_out)?;
-    if parts.contains(&Part::Cluster) {
-        dist::dist(if is_long { &Program::Release } else { &Program::Tested })?;
+    left_out.extend(higher_tiers(tier));
+    run(&Selection::new(tier, Vec::new(), true)?, &parts, left_out)?;
+    if tier >= Tier::Full && parts.contains(&Part::Cluster) {
+        dist::dist(if tier == Tier::Long { &Program::Release } else { &Program::Tested })?;
     }
-    if is_long { steps::all(parts.into_iter().map(run_long_steps)) } else { Ok(()) }
+    if tier == Tier::Long { steps::all(parts.into_iter().map(run_long_steps)) } else { Ok(()) }
 }
 
-/// Returns whether `--long` is given, and the parts that are named. If none is named, returns the `known` parts that
-/// run by default.
-fn parse(args: &[String], known: &[(&str, Part)]) -> Result<(bool, Vec<Part>), Failed> {
-    let names = Vec::from_iter(args.iter().map(String::as_str).filter(|arg| !["--install", "--long"].contains(arg)));
-    if let Some(unknown) = names.iter().find(|arg| known.iter().all(|(name, _)| name != *arg)) {
-        return Err(Failed(format!("unknown argument {unknown:?}; see `cargo xtask --help`")));
-    }
-    let is_long = args.iter().any(|arg| arg == "--long");
-    let is_default = |part: &Part| names.is_empty() && (is_long || *part != Part::Bugs);
-    let parts = known.iter().filter(|(name, part)| is_default(part) || names.contains(name)).map(|(_, part)| *part);
-    Ok((is_long, parts.collect()))
+fn higher_tiers(tier: Tier) -> impl Iterator<Item = String> {
+    let higher = [(Tier::Full, FULL_RUN), (Tier::Long, LONG_RUN)].into_iter().filter(move |(it, _)| *it > tier);
+    higher.map(|(_, what)| what).chain([ON_REQUEST]).map(String::from)
 }
 
-/// Builds and runs the parts. Once the tests are built, a failing step does not stop the other steps.
-fn run(tier: Tier, parts: &[Part], left_out: &mut Vec<String>) -> Result<(), Failed> {
-    let suites = Vec::from_iter(SUITES.iter().filter(|(part, _)| parts.contains(part)).map(|(_, suite)| *suite));
-    let mut selection = Selection::new(tier);
-    let needs_servers = parts.contains(&Part::Cluster) || parts.contains(&Part::Slow);
-    if needs_servers {
-        Selection::require_packages()?;
+/// Returns the tier that the options select, and the other arguments.
+fn parse(args: &[String]) -> Result<(Tier, Vec<String>), Failed> {
+    let (mut tier, mut names) = (Tier::Gate, Vec::new());
+    for arg in args {
+        match arg.as_str() {
+            "--install" => (),
+            "--full" => tier = tier.max(Tier::Full),
+            "--long" => tier = Tier::Long,
+            _ if arg.starts_with('-') => return Err(unknown(arg)),
+            _ => names.push(arg.clone()),
+        }
+    }
+    Ok((tier, names))
+}
+
+/// Returns the parts that are named, or else the default parts of the tier.
+fn parts(tier: Tier, names: &[String]) -> Result<Vec<Part>, Failed> {
+    if let Some(name) = names.iter().find(|name| PARTS.iter().all(|(known, _)| known != name)) {
+        return Err(unknown(name));
+    }
+    let is_default = |part: &Part| names.is_empty() && (tier >= Tier::Full || *part != Part::Bugs);
+    let parts = PARTS.iter().filter(|(name, part)| is_default(part) || names.iter().any(|it| it == name));
+    Ok(parts.map(|(_, part)| *part).collect())
+}
+
+fn unknown(arg: &str) -> Failed {
+    Failed(format!("unknown argument {arg:?}; see `cargo xtask --help`"))
+}
+
+/// Builds and runs the parts. A failing test or lint does not stop the other steps.
+///
+/// Cargo runs one build at a time. The builds with and without features both write `target/debug/tenure`, so plain
+/// `cargo test` must finish before the cluster tests are built.
+fn run(selection: &Selection, parts: &[Part], left_out: &mut Vec<String>) -> Result<(), Failed> {
+    let has = |part| parts.contains(&part);
+    let step = |part, run: &dyn Fn() -> Result<(), Failed>| if has(part) { run() } else { Ok(()) };
+    let build = |part, suite, niceness| if has(part) { selection.build(suite, niceness) } else { Ok(Vec::new()) };
+    let (is_full, low) = (selection.tier >= Tier::Full, BACKGROUND_NICENESS);
+
+    let (programs, built) = both(
+        || find_programs(selection, parts),
+        || step(Part::Quick, &|| steps::run("build for cargo test", "cargo", &["test", "--locked", "--no-run"])),
+    );
+    let programs = built.and(programs)?;
+    left_out.extend(programs.left_out.iter().cloned());
+
+    let (quick, (files, slow)) = both(
+        || step(Part::Quick, &|| binaries::cargo_test(selection.tier)),
+        || {
+            let files = step(Part::Lint, &|| steps::all([lint::format(), deploy::check()]));
+            (files, build(Part::Slow, Suite::Slow, low))
+        },
+    );
+    let built = slow.and_then(|slow| {
+        // The tests of chaos run the binary that is built with the cluster tests or the unit tests.
+        let units = if has(Part::Cluster) { None } else { Some(build(Part::Slow, Suite::Unit, 0)?) };
+        Ok((slow, units, build(Part::Cluster, Suite::Cluster, 0)?))
+    });
+    let (slow, units, cluster) = match built {
+        Ok(built) => built,
+        Err(failed) => return steps::all([quick, files, Err(failed)]),
+    };
+
+    let with_servers =
+        || both(|| selection.run(Suite::Cluster, &cluster, &programs), || selection.run(Suite::Slow, &slow, &programs));
+    let in_background = || {
+        let units = units.map_or_else(|| build(Part::Slow, Suite::Unit, low), Ok);
+        steps::all([
+            units.and_then(|units| selection.run(Suite::Unit, &units, &programs)),
+            step(Part::Lint, &|| lint::clippy(low)),
+            build(Part::Simulators, Suite::Simulated, low)
+                .and_then(|it| selection.run(Suite::Simulated, &it, &programs)),
+            step(Part::Simulators, &bank::check),
+            if is_full { step(Part::Lint, &run_full_lints) } else { Ok(()) },
+            step(Part::Bugs, &hunt),
+        ])
+    };
+    let ((cluster, slow), background) = both(with_servers, in_background);
+    steps::all([quick, files, cluster, slow, background])
+}
+
+/// Runs two functions at the same time.
+fn both<A: Send, B>(a: impl FnOnce() -> A + Send, b: impl FnOnce() -> B) -> (A, B) {
+    thread::scope(|scope| {
+        let (a, b) = (scope.spawn(a), b());
+        (a.join().expect("a step does not panic"), b)
+    })
+}
+
+fn find_programs(selection: &Selection, parts: &[Part]) -> Result<Programs, Failed> {
+    let mut programs = Programs::default();
+    if parts.contains(&Part::Cluster) || parts.contains(&Part::Slow) {
+        programs.find(selection.tier, selection.is_ci, parts.contains(&Part::Cluster))?;
     } else if parts.contains(&Part::Simulators) {
         // One test compares the simulated database with a real server.
         debian::require(&[debian::POSTGRESQL])?;
     }
-    thread::scope(|scope| {
-        let build = scope.spawn(|| tier.build(&suites));
-        let programs = if needs_servers { selection.find_programs(&suites) } else { Ok(()) };
-        steps::all([programs, build.join().expect("a step does not panic")])
-    })?;
-    left_out.extend(selection.left_out.iter().cloned());
+    Ok(programs)
+}
 
-    let step = |part, run: &dyn Fn() -> Result<(), Failed>| if parts.contains(&part) { run() } else { Ok(()) };
-    let suite = |suite| if suites.contains(&suite) { selection.run(suite) } else { Ok(()) };
-    let niceness = BACKGROUND_NICENESS.to_string();
-    let build_quick = ["-n", &niceness, "cargo", "test", "--locked", "--no-run"];
-    let run_quick = ["test", "--locked", "--no-fail-fast"];
-    let lanes: [&(dyn Fn() -> Result<(), Failed> + Sync); 4] = [
-        &|| suite(Suite::Cluster),
-        &|| {
-            steps::all([
-                suite(Suite::Unit),
-                suite(Suite::Slow),
-                step(Part::Quick, &|| steps::run_tests("cargo test", "cargo", &run_quick, &[])),
-            ])
-        },
-        &|| {
-            steps::all([
-                step(Part::Quick, &|| steps::run("build for cargo test", "nice", &build_quick)),
-                step(Part::Lint, &|| {
-                    steps::all([install::check(), deploy::check(), book::build(), lint::lint(BACKGROUND_NICENESS)])
-                }),
-            ])
-        },
-        &|| {
-            steps::all([
-                suite(Suite::Simulated),
-                step(Part::Simulators, &bank::check),
-                step(Part::Bugs, &|| hunt(&niceness)),
-            ])
-        },
-    ];
-    let untimed = thread::scope(|scope| {
-        steps::all(lanes.map(|lane| scope.spawn(lane)).map(|lane| lane.join().expect("a step does not panic")))
-    });
-    steps::all([untimed, step(Part::Cluster, &|| selection.run_timed())])
+/// Runs the checks that the full tier adds to [`Part::Lint`].
+fn run_full_lints() -> Result<(), Failed> {
+    steps::all([install::check(), book::build(), lint::documentation(BACKGROUND_NICENESS)])
 }
 
 /// Runs `cargo xtask bugs` in a process of its own, so that its build and its simulators get a low priority.
-fn hunt(niceness: &str) -> Result<(), Failed> {
+fn hunt() -> Result<(), Failed> {
     // `cargo test` may have replaced this program's file in the meantime, so the file's path is not used.
     let this_program = format!("/proc/{}/exe", std::process::id());
-    steps::run("deliberate bugs", "nice", &["-n", niceness, &this_program, "bugs", "--no-search"])
+    steps::run(
+        "deliberate bugs",
+        "nice",
+        &["-n", &BACKGROUND_NICENESS.to_string(), &this_program, "bugs", "--no-search"],
+    )
 }
 
 /// Runs the steps that `--long` adds to a part.
@@ -163,12 +214,15 @@ mod tests {
 
     #[test]
     fn all_ci_jobs_but_the_hunt_run_unless_the_arguments_select_specific_jobs() {
-        let parsed = |line: &str| parse(&Vec::from_iter(line.split(' ').map(String::from)), &PARTS);
+        let parsed = |line: &str| {
+            let (tier, names) = parse(&Vec::from_iter(line.split(' ').map(String::from)))?;
+            parts(tier, &names).map(|parts| (tier, parts))
+        };
         let all = PARTS.map(|(_, part)| part);
-        assert_eq!(parsed("--install").unwrap(), (false, all[..5].to_vec()));
-        assert_eq!(parsed("--long").unwrap(), (true, all.to_vec()));
-        assert_eq!(parsed("slow --long lint").unwrap(), (true, vec![Part::Lint, Part::Slow]));
-        assert!(parsed("slwo").is_err());
+        assert_eq!(parsed("--install").unwrap(), (Tier::Gate, all[..5].to_vec()));
+        assert_eq!(parsed("--full").unwrap(), (Tier::Full, all.to_vec()));
+        assert_eq!(parsed("slow --long --full lint").unwrap(), (Tier::Long, vec![Part::Lint, Part::Slow]));
+        assert!(parsed("slwo").is_err() && parsed("--ful").is_err());
     }
 
     #[test]

@@ -10,7 +10,6 @@ use std::{
 use crate::{
     notices,
     steps::{self, Failed, output, root, run, run_with},
-    tiers,
 };
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -75,7 +74,7 @@ impl Program {
     fn file(&self) -> String {
         let profile = match self {
             Program::Release => "release",
-            Program::Tested => tiers::PROFILE,
+            Program::Tested => "debug",
         };
         format!("{}/tenure", steps::target_dir(profile))
     }

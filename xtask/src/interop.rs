@@ -40,7 +40,7 @@ pub(crate) fn run(recordings: Option<&str>) -> Result<(), Failed> {
     match recordings {
         Some(recordings) => {
             let script = format!("{}/crates/tenure/tests/cluster/interop/recordings.py", root());
-            let program = format!("{}/tenure", steps::target_dir(tiers::PROFILE));
+            let program = format!("{}/tenure", steps::target_dir("debug"));
             results.push(steps::run("recorded sessions", &python, &[&script, &program, recordings]));
         }
         None => println!("`tenure init` was not run on recorded sessions, because no directory was given"),

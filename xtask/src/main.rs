@@ -2,6 +2,7 @@
 
 mod bank;
 mod bench;
+mod binaries;
 mod book;
 mod brokers;
 mod chaos;
@@ -13,6 +14,7 @@ mod dist;
 mod dynamodb;
 mod edc;
 mod fuzz;
+mod gate;
 mod install;
 mod interop;
 mod lint;
@@ -20,12 +22,14 @@ mod maven;
 mod mongodb;
 mod notices;
 mod pelicanfs;
+mod programs;
 mod pypi;
 mod released;
 mod sim;
 mod sinks;
 mod steps;
 mod tiers;
+mod times;
 
 use std::{process::ExitCode, time::Instant};
 
@@ -36,14 +40,17 @@ use steps::Failed;
 const HELP: &str = "\
 Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md describes all tiers.
 
-  cargo xtask test     the quick tests, and also real servers, clusters of processes, EDC, the browser and the simulators
+  cargo xtask test     the tests of the gate: all cargo features, real servers, clusters of processes and the simulators
+      NAME...          run the tests of any tier whose names contain a NAME instead
       --install        install missing Debian packages instead of only naming them
-      --long           use the full sizes, and also test against the older releases
+      --full           also run the tests that xtask/full-tier.toml lists, and those with older releases
+      --long           like --full, with the largest tests at their full size
   cargo xtask lint     check formatting, clippy and documentation; changes nothing
-  cargo xtask ci       the parts quick, lint, cluster, slow and simulators, or those named; the part bugs runs only if
-                       it is named
+  cargo xtask ci       the gate that every change must pass: the parts quick, lint, cluster, slow and simulators, or
+                       those named
       --install        as above
-      --long           as above, and then bugs, thousands of seeds, release packages, installation and chaos (hours)
+      --full           as above, and also the part bugs, the documentation, the manual's site and the packages
+      --long           as above, and then thousands of seeds, release packages, installation and chaos (hours)
   cargo xtask sim      check determinism and the regression seeds, and run the seeds 0..200 of every simulator and
                        scenario; pass another range, or `today` for 500 seeds that change every day
   cargo xtask bugs     check that the simulators catch every deliberate bug, or those named, in a copy of the tree
@@ -121,14 +128,10 @@ each one in crates/tenure/benches gives the defaults:
   TENURE_BENCH_CONCURRENT      1 to run the contestants at the same time (snapshot)
   TENURE_BENCH_SNAPSHOT_SECONDS, TENURE_BENCH_RELEASE_SNAPSHOT_SECONDS
                                how long the snapshot is held for the current build, and for a release (snapshot)
-
-To run one of the slower tests:
-
-  cargo test --profile optimised --workspace --all-features --test cluster failover -- --nocapture
 ";
 
 fn main() -> ExitCode {
-    let began = Instant::now();
+    let (began, processor_before) = (Instant::now(), times::machine_processor_time());
     let task = std::env::args().nth(1).unwrap_or_default();
     let rest: Vec<String> = std::env::args().skip(2).collect();
     let has = |option: &str| rest.iter().any(|arg| arg == option);
@@ -140,7 +143,7 @@ fn main() -> ExitCode {
             Ok(())
         }
         "test" => ci::test(&rest, &mut left_out),
-        "lint" => lint::lint(0),
+        "lint" => steps::all([lint::format(), lint::clippy(0), lint::documentation(0)]),
         "ci" => ci::ci(&rest, &mut left_out),
         "sim" => sim::run(first.unwrap_or("0..200")),
         "bugs" if has("--check") => bank::check(),
@@ -177,7 +180,8 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    steps::print_times(began.elapsed());
+    let processor = times::machine_processor_time().saturating_sub(processor_before);
+    times::report(began.elapsed(), processor, &steps::target_dir("times.txt"));
     if !left_out.is_empty() {
         println!("\n--- left out");
         left_out.iter().for_each(|what| println!("  {what}"));

@@ -1,18 +1,16 @@
-//! Runs the steps of a task, reporting which one failed and how long each took.
+//! Runs the steps of a task, and reports which one failed.
 
 use std::{
     io::{self, BufRead, BufReader, Write},
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
-    sync::{Mutex, PoisonError},
-    time::{Duration, Instant},
+    process::{ChildStdout, Command, Stdio},
+    time::Instant,
 };
+
+use crate::times;
 
 /// Selects all packages and features. Every step uses this selection, so that they share one build.
 pub(crate) const EVERYTHING: &[&str] = &["--workspace", "--all-features", "--locked"];
-
-/// The steps run so far, and how many seconds each took.
-static STEP_TIMES: Mutex<Vec<(String, u64)>> = Mutex::new(Vec::new());
 
 /// The error of a failed task, with a message for the user.
 #[derive(Debug)]
@@ -25,36 +23,41 @@ pub(crate) fn run(step: &str, program: &str, args: &[&str]) -> Result<(), Failed
 
 /// Runs a program in the workspace root, with additional environment variables.
 pub(crate) fn run_with(step: &str, program: &str, args: &[&str], env: &[(&str, &str)]) -> Result<(), Failed> {
-    run_to(Stdio::inherit(), step, program, args, env)
+    let mut command = command(program);
+    command.args(args).envs(env.iter().copied()).current_dir(root());
+    run_command(step, &format!("{program} {}", args.join(" ")), &mut command, |_| String::new())
 }
 
-/// Like [`run_with`], for a program that runs tests. The error names the tests that failed, because their output is hard
-/// to find among that of the other steps.
-pub(crate) fn run_tests(step: &str, program: &str, args: &[&str], env: &[(&str, &str)]) -> Result<(), Failed> {
-    run_to(Stdio::piped(), step, program, args, env)
+/// Runs a command that runs tests, and that the log shows as `line`. The error names the tests that failed, because
+/// their output is hard to find among that of the other steps.
+pub(crate) fn run_tests(step: &str, line: &str, command: &mut Command) -> Result<(), Failed> {
+    run_command(step, line, command.stdout(Stdio::piped()), |output| {
+        copy_test_output(step, BufReader::new(output), io::stdout())
+    })
 }
 
-fn run_to(stdout: Stdio, step: &str, program: &str, args: &[&str], env: &[(&str, &str)]) -> Result<(), Failed> {
-    println!("\n--- {step}: {program} {}", args.join(" "));
+/// Runs a command that the log shows as `line`. If its output is piped, `read` consumes that output, and returns the
+/// details for the error.
+pub(crate) fn run_command(
+    step: &str,
+    line: &str,
+    command: &mut Command,
+    read: impl FnOnce(ChildStdout) -> String,
+) -> Result<(), Failed> {
+    println!("\n--- {step}: {line}");
     let began = Instant::now();
-    let wait = |mut child: Child| {
-        let failed_tests = child.stdout.take().map(|output| copy_test_output(BufReader::new(output), io::stdout()));
-        Ok((child.wait()?, failed_tests.unwrap_or_default()))
-    };
-    let (status, failed_tests) = command(program)
-        .args(args)
-        .envs(env.iter().copied())
-        .current_dir(root())
-        .stdout(stdout)
-        .spawn()
-        .and_then(wait)
-        .map_err(|error| Failed(format!("{step}: cannot start {program}: {error}")))?;
-    let seconds = record_time(step, began.elapsed());
+    let failed = |error| Failed(format!("{step}: cannot run {line}: {error}"));
+    let mut child = command.spawn().map_err(failed)?;
+    let details = child.stdout.take().map(read).unwrap_or_default();
+    let processor = times::processor_time_at_exit(&child);
+    let status = child.wait().map_err(failed)?;
+    times::record_step(step, began.elapsed(), processor);
+    let seconds = began.elapsed().as_secs();
     if status.success() {
-        println!("--- {step}: done in {seconds} s");
+        println!("--- {step}: done in {seconds} s, with {} s of processor time", processor.as_secs());
         Ok(())
     } else {
-        Err(Failed(format!("{step} failed after {seconds} s: {program} {}{failed_tests}", args.join(" "))))
+        Err(Failed(format!("{step} failed after {seconds} s ({status}): {line}{details}")))
     }
 }
 
@@ -63,11 +66,12 @@ const MAX_PANIC_LINE: usize = 300;
 
 /// Copies the output of test binaries, and returns the names of the tests that failed, each on a new line. Their panics
 /// come first, because the end of a long log is often all that is kept.
-fn copy_test_output(output: impl BufRead, mut copy: impl Write) -> String {
+fn copy_test_output(step: &str, output: impl BufRead, mut copy: impl Write) -> String {
     let (mut names, mut latest_list, mut panics) = (String::new(), String::new(), String::new());
     let mut follows_panic = false;
     for mut line in output.split(b'\n').map_while(Result::ok) {
         let text = String::from_utf8_lossy(&line);
+        times::record_test(step, &text);
         let is_panic = text.starts_with("thread '") && text.contains(" panicked at ");
         if std::mem::replace(&mut follows_panic, is_panic) || is_panic {
             panics.extend("\n  ".chars().chain(text.chars().take(MAX_PANIC_LINE)));
@@ -104,24 +108,6 @@ pub(crate) fn output(dir: impl AsRef<Path>, program: &str, args: &[&str]) -> Res
 pub(crate) fn all(results: impl IntoIterator<Item = Result<(), Failed>>) -> Result<(), Failed> {
     let failures: Vec<String> = results.into_iter().filter_map(Result::err).map(|Failed(why)| why).collect();
     if failures.is_empty() { Ok(()) } else { Err(Failed(failures.join("\n"))) }
-}
-
-/// Records how long a step took, and returns that time in seconds.
-fn record_time(step: &str, time: Duration) -> u64 {
-    STEP_TIMES.lock().unwrap_or_else(PoisonError::into_inner).push((step.to_owned(), time.as_secs()));
-    time.as_secs()
-}
-
-/// Prints how long each step took, if there were at least three. Some steps run in parallel, so their times do not add
-/// up to the total.
-pub(crate) fn print_times(total: Duration) {
-    let step_times = STEP_TIMES.lock().unwrap_or_else(PoisonError::into_inner);
-    if step_times.len() < 3 {
-        return;
-    }
-    println!("\n--- seconds by step");
-    step_times.iter().for_each(|(step, seconds)| println!("{seconds:>6}  {step}"));
-    println!("{:>6}  total", total.as_secs());
 }
 
 /// Creates a command without the package variables that `cargo run` puts in the environment. Cargo rebuilds `ring`, and
@@ -179,7 +165,7 @@ mod tests {
             failures:\n    b::c\n    d\n\ntest result: FAILED. 3 passed\n";
         let mut copy = Vec::new();
         assert_eq!(
-            copy_test_output(output.as_bytes(), &mut copy),
+            copy_test_output("step", output.as_bytes(), &mut copy),
             "\n  thread 'a' panicked at x.rs:1:\n  7 bytes\n    a\n    b::c\n    d"
         );
         assert_eq!(copy, output.as_bytes());

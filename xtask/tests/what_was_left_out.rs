@@ -9,11 +9,12 @@ fn main() {
     println!(
         "`cargo test` ran the quick tier, which needs only Rust and a C compiler. It left out:
 
-  cargo xtask test        real database servers, the slower process tests, the browser, release 0.3.0,
-                          EDC 0.15.1, message brokers, the cargo features, the simulators and the fuzz corpus
+  cargo xtask test        the cargo features, real databases and brokers, the browser, EDC, nodes of the latest
+                          release, the simulators and the fuzz corpus
+  cargo xtask ci          also the lints
+  cargo xtask ci --full   also the slowest tests, older releases, the deliberate bugs and the packages
+  cargo xtask ci --long   also the full sizes, thousands of seeds and chaos
   cargo xtask conformance the official test kit of Data Plane Signaling, and EDC 0.18
-  cargo xtask ci          also lint, the deliberate bugs and the packages
-  cargo xtask ci --long   also the full sizes, older releases, thousands of seeds and chaos
 "
     );
 }

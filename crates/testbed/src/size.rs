@@ -1,11 +1,20 @@
-//! Chooses the size of a test. Tests use a reduced size unless `TENURE_TEST_LONG` is 1, as it is in `cargo xtask ci
-//! --long`.
+//! Chooses the size of a test. `cargo xtask ci --full` sets `TENURE_TEST_FULL` to 1, and `--long` also sets
+//! `TENURE_TEST_LONG`.
 
 use std::env;
 
 /// Returns `full` if `TENURE_TEST_LONG` is 1, and `reduced` otherwise.
 pub fn size(reduced: usize, full: usize) -> usize {
-    if env::var("TENURE_TEST_LONG").is_ok_and(|value| value == "1") { full } else { reduced }
+    if is_set("TENURE_TEST_LONG") { full } else { reduced }
+}
+
+/// Returns how many random cases a test tries: `all` if `TENURE_TEST_FULL` is 1, and otherwise a tenth of them.
+pub fn cases(all: u32) -> u32 {
+    if is_set("TENURE_TEST_FULL") { all } else { all.div_ceil(10) }
+}
+
+fn is_set(variable: &str) -> bool {
+    env::var(variable).is_ok_and(|value| value == "1")
 }
 
 /// Returns the number in an environment variable, or `default` if the variable is not set.

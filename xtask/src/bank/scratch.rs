@@ -11,7 +11,7 @@ use toml::{Table, Value};
 use super::edit::SourceTree;
 use crate::{
     steps::{self, EVERYTHING, Failed, root},
-    tiers::PROFILE,
+    tiers::OPTIMISED,
 };
 
 /// The directory of the copy's packages, relative to the copy's workspace manifest.
@@ -74,7 +74,7 @@ impl Scratch {
     /// scratch directory, so they do not replace the real ones.
     pub(super) fn build(&self, programs: BTreeSet<&str>) -> Result<(), Failed> {
         let manifest = format!("{}/workspace/Cargo.toml", self.dir);
-        let mut args = vec!["build", "--manifest-path", &manifest, "--target-dir", &self.dir, "--profile", PROFILE];
+        let mut args = vec!["build", "--manifest-path", &manifest, "--target-dir", &self.dir, "--profile", OPTIMISED];
         args.extend(EVERYTHING);
         args.extend(programs.into_iter().flat_map(|program| ["--bin", program]));
         let build_dir = std::env::var("CARGO_BUILD_BUILD_DIR").unwrap_or_else(|_| steps::target_dir(""));
@@ -83,7 +83,7 @@ impl Scratch {
 
     /// Returns the path of a program that was built.
     pub(super) fn program(&self, name: &str) -> PathBuf {
-        Path::new(&self.dir).join(PROFILE).join(name)
+        Path::new(&self.dir).join(OPTIMISED).join(name)
     }
 }
 

@@ -11,12 +11,13 @@ use tenure_core::{
     moment::Rng,
     record::{Phase, Purpose, Why},
 };
+use tenure_testbed::size::cases;
 
 use super::world::World;
 
 const NODES: u64 = 4;
 const FLOWS: u64 = 12;
-const SEEDS: u64 = 400;
+const SEEDS: u32 = 400;
 /// Comparing every plan with a full one makes an episode several times slower, so only some episodes do it.
 const CROSS_CHECK_ONE_IN: u64 = 8;
 const STEPS: usize = 120;
@@ -218,8 +219,8 @@ fn flows_with_continuity_have_a_holder_and_a_standby_after_random_faults() {
     run_episodes(SEEDS / 16, true, true);
 }
 
-fn run_episodes(seeds: u64, has_backlogs: bool, has_continuity: bool) {
-    for seed in 0..seeds {
+fn run_episodes(seeds: u32, has_backlogs: bool, has_continuity: bool) {
+    for seed in 0..u64::from(cases(seeds)) {
         let mut episode = Episode::begin(seed, has_backlogs, has_continuity);
         let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             (0..STEPS).for_each(|_| episode.random_step());

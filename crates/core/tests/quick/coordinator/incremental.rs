@@ -8,6 +8,7 @@ use tenure_core::{
     lifecycle::{Lifecycle, Records},
     placement::{Policy, preview},
 };
+use tenure_testbed::size::cases;
 
 use super::world::World;
 
@@ -153,7 +154,7 @@ fn heal(world: &mut World) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(30) })]
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(cases(30)) })]
 
     #[test]
     fn incremental_planning_gives_the_same_result_as_planning_from_scratch(
