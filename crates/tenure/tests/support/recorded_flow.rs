@@ -1,5 +1,5 @@
 //! Continues a flow from the position, gaps and rejected records that an earlier release left in its sink.
-//! `released/0.3.0/README.md` describes the fixtures.
+//! `released/README.md` describes the fixtures.
 
 use std::{fs, ops::RangeInclusive, path::PathBuf};
 
@@ -26,7 +26,7 @@ pub(crate) fn records(numbers: RangeInclusive<i64>) -> impl Iterator<Item = Stri
     numbers.map(|seq| json!({ "seq": seq, "data": { "on": "01/01/2026", "px": 1.5 } }).to_string())
 }
 
-/// A directory with the recorded data of the suspended flow `f`.
+/// A directory with the recorded data of the flow `f`.
 pub(crate) struct RecordedFlow {
     dir: tempfile::TempDir,
 }
@@ -34,6 +34,8 @@ pub(crate) struct RecordedFlow {
 impl RecordedFlow {
     /// Extracts a connector's archive, and writes the file from which an `exec` source reads.
     pub(crate) fn extract(version: &str, connector: &str) -> RecordedFlow {
+        // A test that opens the archives of several releases shows this if it fails.
+        println!("opening the {connector} fixture of release {version}");
         let flow = RecordedFlow { dir: extract(version, &format!("{connector}.tar.gz")) };
         let feed = String::from_iter(records(1..=NOW).map(|record| record + "\n"));
         fs::write(flow.path("feed.ndjson"), feed).expect("the feed is written");
@@ -59,10 +61,15 @@ impl RecordedFlow {
         Connection::open(self.path("feeds.db")).and_then(|sink| sink.query_row(sql, [], |row| row.get(0))).expect(sql)
     }
 
-    /// Starts a node on the recorded data directory, and resumes the flow.
-    pub(crate) async fn start(&self, env: &[(&str, &str)]) -> Fleet {
+    /// Starts a node on the recorded data directory.
+    pub(crate) async fn start_node(&self, env: &[(&str, &str)]) -> Fleet {
         let env = Vec::from_iter(env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
-        let fleet = start_in(self.dir.path(), &env).await;
+        start_in(self.dir.path(), &env).await
+    }
+
+    /// Starts a node on the recorded data directory, and resumes the suspended flow.
+    pub(crate) async fn start(&self, env: &[(&str, &str)]) -> Fleet {
+        let fleet = self.start_node(env).await;
         assert_same_flows(fleet.api(0), self.dir.path()).await;
         succeeds(&fleet, "apply -f flow.json");
         succeeds(&fleet, "flow resume f");
@@ -116,6 +123,12 @@ impl RecordedFlow {
         assert!(output.contains("2 replayed"), "{output}");
         assert_eq!(get(api, REJECTED).await["total"], recorded.len() - 2);
     }
+}
+
+/// Waits until the table `trades` has the records up to [`NOW`], and checks that it has each of them once.
+pub(crate) async fn assert_each_record_once(query: impl Fn(&str) -> String) {
+    until("every record is stored", TIMEOUT, async || query(SUMMARY).contains(&format!(" {NOW} distinct"))).await;
+    assert_eq!(query(SUMMARY), format!("{NOW} rows, {NOW} distinct, up to {NOW}"));
 }
 
 fn list(array: &Value) -> Vec<Value> {

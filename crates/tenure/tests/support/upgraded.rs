@@ -24,6 +24,9 @@ pub(crate) const THEN: i64 = 40;
 /// The last record of each feed after the upgrade.
 pub(crate) const NOW: i64 = 60;
 
+/// The releases that have a fixture for each connector.
+pub(crate) const WITH_CONNECTOR_FIXTURES: [&str; 2] = ["0.3.0", "0.4.0"];
+
 const RECEIVER: &str = "127.20.0.1:9099";
 const SIGNALING: &str = "http://127.20.0.1:9074/dataflows";
 
@@ -75,11 +78,27 @@ pub(crate) async fn assert_same_flows(api: &Api, dir: &Path) {
         for field in ["desired", "generation", "labels", "spec", "catalog", "transfer"] {
             assert_eq!(now[field], then[field], "{field} of {id}");
         }
+        assert_keeps(&now["actions"], &then["actions"]);
         // Leave timestamps out of the comparison. The times of a flow's moves are kept only in memory, so they are lost
         // on restart.
         let stored = |one: &Value| ["epoch", "node", "why"].map(|field| one[field].clone());
         let past = |flow: &Value| Vec::from_iter(flow["past"].as_array().expect("a history").iter().map(stored));
         assert!(past(&now).starts_with(&past(then)), "{id} lost its history: {now}");
+    }
+}
+
+/// Checks that `now` has every value of `then`. Objects may have gained fields, and a `detail` is only a description.
+fn assert_keeps(now: &Value, then: &Value) {
+    match (now, then) {
+        (Value::Object(_), Value::Object(fields)) => {
+            for (name, value) in fields.iter().filter(|(name, _)| *name != "detail") {
+                assert_keeps(&now[name], value);
+            }
+        }
+        (Value::Array(now), Value::Array(then)) if now.len() == then.len() => {
+            now.iter().zip(then).for_each(|(now, then)| assert_keeps(now, then));
+        }
+        _ => assert_eq!(now, then),
     }
 }
 
@@ -177,6 +196,44 @@ impl Upgraded {
         assert_eq!(removal.expect("a response").status(), 204, "the registration exists");
     }
 
+    /// Checks that the catalog's history, its pause and the holds are unchanged. Call this before any request that adds
+    /// to the history.
+    pub(crate) async fn assert_same_history_and_holds(&self) {
+        let api = self.fleet.api(0);
+        assert_keeps(&get(api, "/v1/catalogs/customers/history").await, &self.recorded("history.json"));
+        assert_keeps(&get(api, "/v1/holds").await, &self.recorded("holds.json"));
+        assert_eq!(get(api, "/v1/catalogs/customers").await["paused"], true);
+    }
+
+    /// Checks that the gateway serves its transfer, that the hold applies to a new flow, and that the catalog can
+    /// return to its stored version.
+    pub(crate) async fn assert_additions_of_0_4_0_continue(&self) {
+        let (api, address) = (self.fleet.api(0), self.recorded("proxied.json")["dataAddress"].take());
+        let request = self.http.get(format!("{}/a", address["endpoint"].as_str().expect("a URL")));
+        let request = request.bearer_auth(address["endpointProperties"][0]["value"].as_str().expect("a token"));
+        assert_eq!(request.send().await.expect("a response").status(), 200);
+        assert_eq!(self.receiver.posts("asset/a")[0].0["authorization"], "key-of-asset");
+
+        self.write_customers(&["acme", "globex", "initech", "umbrella"]);
+        until("the catalog has created the flow", TIMEOUT, async || api.flow("c.umbrella").await.is_ok()).await;
+        assert_eq!(get(api, "/v1/flows/c.umbrella").await["desired"], "suspended");
+        succeeds(&self.fleet, "flow resume -l customer=umbrella");
+        self.assert_stored_with_key("umbrella").await;
+
+        succeeds(&self.fleet, "catalog rollback customers");
+        until("the flow has the labels of version 1", TIMEOUT, async || {
+            get(api, "/v1/flows/c.acme").await["labels"] == json!({ "customer": "acme" })
+        })
+        .await;
+    }
+
+    /// Atomically replaces the list that the catalog reads.
+    fn write_customers(&self, ids: &[&str]) {
+        let (dir, rows) = (self.dir.path(), String::from_iter(ids.iter().map(|id| format!("{id},key-of-{id}\n"))));
+        fs::write(dir.join("customers.new"), format!("id,api_key\n{rows}")).expect("the list is written");
+        fs::rename(dir.join("customers.new"), dir.join("customers.csv")).expect("the list is renamed");
+    }
+
     async fn assert_catalog_continues(&self) {
         let (api, dir) = (self.fleet.api(0), self.dir.path());
         assert_eq!(get(api, "/v1/catalogs/customers").await["spec"], self.recorded("catalog.json")["spec"]);
@@ -184,9 +241,7 @@ impl Upgraded {
 
         let generation = async || api.flow("c.acme").await.expect("the flow")["generation"].take();
         let before = generation().await;
-        let list = "id,api_key\nacme,key-of-acme\nglobex,key-of-globex\ninitech,key-of-initech\n";
-        fs::write(dir.join("customers.new"), list).expect("the list is written");
-        fs::rename(dir.join("customers.new"), dir.join("customers.csv")).expect("the list is renamed");
+        self.write_customers(&["acme", "globex", "initech"]);
         self.assert_stored_with_key("initech").await;
         assert_eq!(generation().await, before, "an unchanged row does not change its flow");
 

@@ -1,4 +1,4 @@
-//! This release resumes from the position that release 0.3.0 stored for each broker.
+//! This release resumes from the position that earlier releases stored for each broker.
 
 use std::process::Command;
 
@@ -9,7 +9,7 @@ use crate::{
     support::{
         cluster::{TIMEOUT, until},
         recorded_flow::{RecordedFlow, records},
-        upgraded::{NOW, THEN},
+        upgraded::{NOW, THEN, WITH_CONNECTOR_FIXTURES},
     },
 };
 
@@ -20,45 +20,54 @@ async fn assert_continues(flow: &RecordedFlow) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_mqtt_flow_of_0_3_0_resumes_its_session() {
-    let (flow, broker) = (RecordedFlow::extract("0.3.0", "mqtt"), Mosquitto::start());
-    let session = format!("-h 127.0.0.1 -p {} -V 5 -i tenure-f -c -x 3600 -q 1 -t feed -E", broker.port());
-    assert!(Command::new("mosquitto_sub").args(session.split(' ')).status().expect("mosquitto_sub runs").success());
-    broker.publish("feed", records(THEN + 1..=NOW));
-    flow.set_address(&format!("127.0.0.1:{}", broker.port()));
-    assert_continues(&flow).await;
+async fn an_mqtt_flow_of_an_earlier_version_resumes_its_session() {
+    for version in WITH_CONNECTOR_FIXTURES {
+        let (flow, broker) = (RecordedFlow::extract(version, "mqtt"), Mosquitto::start());
+        let session = format!("-h 127.0.0.1 -p {} -V 5 -i tenure-f -c -x 3600 -q 1 -t feed -E", broker.port());
+        assert!(Command::new("mosquitto_sub").args(session.split(' ')).status().expect("mosquitto_sub runs").success());
+        broker.publish("feed", records(THEN + 1..=NOW));
+        flow.set_address(&format!("127.0.0.1:{}", broker.port()));
+        assert_continues(&flow).await;
+    }
 }
 
 /// Only the stored position shows that the flow had a session.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_mqtt_flow_from_0_3_0_reports_a_gap_if_the_broker_has_lost_the_session() {
-    let (flow, broker) = (RecordedFlow::extract("0.3.0", "mqtt"), Mosquitto::start());
-    flow.set_address(&format!("127.0.0.1:{}", broker.port()));
-    let fleet = flow.start(&[]).await;
-    let is_reported = async || fleet.api(0).flow("f").await.is_ok_and(|flow| flow["reason"]["code"] == "gap");
-    until("the flow reports a gap", TIMEOUT, is_reported).await;
+async fn an_mqtt_flow_of_an_earlier_version_reports_a_gap_if_the_broker_has_lost_the_session() {
+    for version in WITH_CONNECTOR_FIXTURES {
+        let (flow, broker) = (RecordedFlow::extract(version, "mqtt"), Mosquitto::start());
+        flow.set_address(&format!("127.0.0.1:{}", broker.port()));
+        let fleet = flow.start(&[]).await;
+        let is_reported = async || fleet.api(0).flow("f").await.is_ok_and(|flow| flow["reason"]["code"] == "gap");
+        until("the flow reports a gap", TIMEOUT, is_reported).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_nats_flow_of_0_3_0_resumes_from_its_stored_sequence_number() {
-    let (flow, server) = (RecordedFlow::extract("0.3.0", "nats"), NatsServer::start());
-    server.restore(&flow.path("jetstream"));
-    server.publish("feed", records(THEN + 1..=NOW));
-    flow.set_address(&format!("127.0.0.1:{}", server.port()));
-    assert_continues(&flow).await;
+async fn a_nats_flow_of_an_earlier_version_resumes_from_its_stored_sequence_number() {
+    for version in WITH_CONNECTOR_FIXTURES {
+        let (flow, server) = (RecordedFlow::extract(version, "nats"), NatsServer::start());
+        server.restore(&flow.path("jetstream"));
+        server.publish("feed", records(THEN + 1..=NOW));
+        flow.set_address(&format!("127.0.0.1:{}", server.port()));
+        assert_continues(&flow).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_kafka_flow_of_0_3_0_resumes_from_the_offset_of_each_partition() {
-    let (flow, (cluster, _)) = (RecordedFlow::extract("0.3.0", "kafka"), shared_kafka());
+async fn a_kafka_flow_of_an_earlier_version_resumes_from_the_offset_of_each_partition() {
+    let (cluster, _) = shared_kafka();
     cluster.create_topic("feed", 2, &[]);
     cluster.publish("feed", 0, records(1..=20).chain(records(31..=50)));
     cluster.publish("feed", 1, records(21..=30).chain(records(51..=NOW)));
-    // A client cannot choose the ID of a new topic.
-    let (metadata, id) = (flow.read("partition.metadata"), cluster.topic_id("feed"));
-    let recorded_id = metadata.split_whitespace().last().expect("the topic's ID");
-    let update = format!("UPDATE tenure_flow_fence SET position = replace(position, '{recorded_id}', '{id}')");
-    assert!(flow.query_sqlite(&format!("{update} RETURNING position")).contains(&id));
-    flow.set_address(&cluster.brokers()[0]);
-    assert_continues(&flow).await;
+    for version in WITH_CONNECTOR_FIXTURES {
+        let flow = RecordedFlow::extract(version, "kafka");
+        // A client cannot choose the ID of a new topic.
+        let (metadata, id) = (flow.read("partition.metadata"), cluster.topic_id("feed"));
+        let recorded_id = metadata.split_whitespace().last().expect("the topic's ID");
+        let update = format!("UPDATE tenure_flow_fence SET position = replace(position, '{recorded_id}', '{id}')");
+        assert!(flow.query_sqlite(&format!("{update} RETURNING position")).contains(&id));
+        flow.set_address(&cluster.brokers()[0]);
+        assert_continues(&flow).await;
+    }
 }

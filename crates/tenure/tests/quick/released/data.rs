@@ -10,10 +10,11 @@ use serde_json::{Value, json};
 use crate::support::{
     cluster::{TIMEOUT, until},
     federation::{Federation, ad},
-    recorded_flow::RecordedFlow,
+    recorded_flow::{RecordedFlow, assert_each_record_once, records},
     recorded_metrics::{assert_has_the_metrics_of, series},
     upgraded::{
-        THEN, Upgraded, assert_complete, assert_same_flows, extract, get, read_json, rows, start_in, succeeds, unpack,
+        NOW, THEN, Upgraded, WITH_CONNECTOR_FIXTURES, assert_complete, assert_same_flows, extract, get, read_json,
+        rows, start_in, succeeds, unpack,
     },
 };
 
@@ -52,8 +53,34 @@ async fn a_node_keeps_its_state_after_an_upgrade_from_version_0_3_0() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_keeps_its_state_after_an_upgrade_from_version_0_4_0() {
+    let node = Upgraded::start(unpack("0.4.0", "data.tar.gz"), &[]).await;
+    node.assert_same_history_and_holds().await;
+    node.assert_everything_continues().await;
+    assert_has_the_metrics_of("0.4.0", "node.metrics", node.fleet.api(0)).await;
+    node.assert_additions_of_0_3_0_continue().await;
+    node.assert_additions_of_0_4_0_continue().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flows_continue_after_an_export_from_version_0_3_0_is_imported() {
-    let dir = unpack("0.3.0", "data.tar.gz");
+    let node = import_export_of("0.3.0").await;
+    node.assert_flows_continue().await;
+    node.assert_additions_of_0_3_0_continue().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn flows_continue_after_an_export_from_version_0_4_0_is_imported() {
+    let node = import_export_of("0.4.0").await;
+    node.assert_same_history_and_holds().await;
+    node.assert_flows_continue().await;
+    node.assert_additions_of_0_3_0_continue().await;
+    node.assert_additions_of_0_4_0_continue().await;
+}
+
+/// Starts a node with an empty store, imports the export of a release, and waits until its flows run.
+async fn import_export_of(version: &str) -> Upgraded {
+    let dir = unpack(version, "data.tar.gz");
     fs::remove_dir_all(dir.path().join("n1")).expect("the data directory is removed");
     let exported = read_json(&dir.path().join("export.json"))["flows"].as_array().expect("flows").len();
     let node = Upgraded::start(dir, &[]).await;
@@ -63,14 +90,32 @@ async fn flows_continue_after_an_export_from_version_0_3_0_is_imported() {
         flows.len() == exported && flows.values().all(|flow| flow.desired != "run" || flow.state == "running")
     })
     .await;
-    node.assert_flows_continue().await;
-    node.assert_additions_of_0_3_0_continue().await;
+    node
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flow_continues_in_an_sqlite_sink_written_by_version_0_3_0() {
-    let flow = RecordedFlow::extract("0.3.0", "sqlite");
-    flow.assert_continues(&[], |sql| flow.query_sqlite(sql)).await;
+async fn a_flow_continues_in_an_sqlite_sink_written_by_earlier_versions() {
+    for version in WITH_CONNECTOR_FIXTURES {
+        let flow = RecordedFlow::extract(version, "sqlite");
+        flow.assert_continues(&[], |sql| flow.query_sqlite(sql)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backlog_in_a_spool_written_by_version_0_4_0_is_stored_with_its_arrival_times() {
+    let flow = RecordedFlow::extract("0.4.0", "spool");
+    assert_eq!(flow.query_sqlite("SELECT count(*) || ' rows' FROM trades"), "20 rows");
+    // The feed cannot resume, so only the spool has records 21 to 40.
+    let feed = String::from_iter(records(THEN + 1..=NOW).map(|record| record + "\n"));
+    fs::write(flow.path("feed.ndjson"), feed).expect("the feed is written");
+    let _node = flow.start_node(&[]).await;
+
+    assert_each_record_once(|sql| flow.query_sqlite(sql)).await;
+    let order = flow.query_sqlite("SELECT group_concat(seq) FROM (SELECT seq FROM trades ORDER BY rowid)");
+    assert_eq!(order, Vec::from_iter((1..=NOW).map(|seq| seq.to_string())).join(","));
+    let recorded = "SELECT count(*) || ' rows' FROM trades
+                    WHERE unixepoch(day) - (SELECT unixepoch(day) FROM trades WHERE seq = 1) BETWEEN 0 AND 60";
+    assert_eq!(flow.query_sqlite(recorded), format!("{THEN} rows"), "the rows that arrived during the recording");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -98,6 +143,11 @@ async fn a_director_keeps_its_planned_downtimes_after_an_upgrade_from_version_0_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_director_keeps_its_planned_downtimes_after_an_upgrade_from_version_0_3_0() {
     assert_director_continues("0.3.0").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_director_keeps_its_planned_downtimes_after_an_upgrade_from_version_0_4_0() {
+    assert_director_continues("0.4.0").await;
 }
 
 async fn assert_director_continues(version: &str) {

@@ -10,7 +10,7 @@ use super::growth::{breaks_of_api, breaks_of_schema, places};
 use crate::support::upgraded::fixtures;
 
 /// The releases whose interfaces are recorded, oldest first.
-const RELEASES: [&str; 3] = ["0.1.0", "0.2.0", "0.3.0"];
+const RELEASES: [&str; 4] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0"];
 
 fn recorded(version: &str, file: &str) -> Value {
     serde_json::from_slice(&std::fs::read(fixtures(version).join(file)).unwrap()).unwrap()

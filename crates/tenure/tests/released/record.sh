@@ -1,13 +1,18 @@
 #!/usr/bin/env bash
-# Records the stores and the interfaces of release 0.3.0. README.md explains them.
-# Needs that release's `tenure` in PATH, curl, jq, python3, pg_dump, and an empty PostgreSQL database in PG_URL.
+# Records the stores and the interfaces of the `tenure` in PATH, which must be release 0.3.0 or later. README.md explains
+# them. Needs curl, jq, python3, pg_dump, and an empty PostgreSQL database in PG_URL.
 set -euo pipefail
-files=$(cd "$(dirname "$0")" && pwd)
-[ "$(tenure --version)" = "tenure 0.3.0" ] || { echo "the tenure in PATH is not release 0.3.0" >&2; exit 1; }
+scripts=$(cd "$(dirname "$0")" && pwd) version=$(tenure --version | cut -d' ' -f2)
+files=$scripts/$version
+[ -f "$files/tenure.toml" ] || { echo "the tenure in PATH is $version; create $files/tenure.toml first" >&2; exit 1; }
 work=$(mktemp -d)
 trap 'kill $(jobs -p) 2>/dev/null || true; rm -rf "$work"' EXIT
 export TENURE_SERVER=http://127.20.0.1:9070
 signaling=http://127.20.0.1:9074/dataflows director=http://127.20.0.1:9072
+
+is_at_least() { # VERSION
+    printf '%s\n' "$1" "$version" | sort -CV
+}
 
 wait_for() { # TEXT COMMAND...
     for _ in $(seq 200); do [[ $("${@:2}" 2>/dev/null) == *"$1"* ]] && return || sleep 0.1; done
@@ -42,7 +47,36 @@ commands() { # WORD...
     local help
     help=$(tenure "$@" --help)
     echo "tenure${*:+ $*}:" $(grep -oP '^  \K-\w|^(  -\w, | {6})\K--[\w-]+|(?<=, )--[\w-]+(?= <|$)|\[env: \K\w+' <<<"$help")
-    for name in $(sed -n '/^Commands:/,/^$/p' <<<"$help" | grep -oP '^  \K(?!help)[a-z-]+'); do commands "$@" "$name"; done
+    # The commands are listed under one or more headings, which precede the options.
+    for name in $(sed -n '/^Usage:/,/^\(Arguments\|Options\):/p' <<<"$help" | grep -oP '^  \K(?!help)[a-z][a-z-]+'); do
+        commands "$@" "$name"
+    done
+}
+
+# Writes enough to make the embedded store take a snapshot and purge its log.
+compact_log() {
+    for n in $(seq 90); do
+        jq -n --argjson n "$n" '{id: "padding", placement: {require: {zone: "none"}}, codec: {lines: {}}, sink: {stdout: {}},
+            source: {exec: {name: "feed", hello: ("x" * (200000 + $n))}}}' >padding.json
+        tenure apply -f padding.json >/dev/null
+    done
+    tenure flow rm padding
+    wait_for snapshot- ls n1
+}
+
+# Creates a second version of the catalog, a pause, a hold, and a transfer that the gateway serves.
+create_additions_of_0_4_0() {
+    sed 's/labels: { /&tier: gold, /' "$scripts/documents.yaml" >changed.yaml
+    tenure apply -f changed.yaml --note "gold for all"
+    wait_for rollout_finished tenure catalog history customers --output json
+    tenure catalog pause customers --note "end of quarter"
+    tenure flow suspend -l customer=umbrella --hold --note unpaid
+    tenure flow restart sealed --note "new route"
+    message proxied | jq '.profile = "HttpData-PULL" | del(.dataAddress) |
+        .metadata = {baseUrl: "http://127.20.0.1:9099/asset", proxyPath: "true", authKey: "Authorization", authCode: "key-of-asset"}' |
+        curl -fsS $signaling/start -d @- >proxied.json
+    wait_for '"state": "running"' tenure flow show dps.proxied --output json
+    echo dps.proxied >>ids
 }
 
 # Runs one node in the current directory, creates every kind of stored record, saves its responses, and shuts it down.
@@ -53,7 +87,8 @@ record_node() { # ARGUMENT...
     tenure up --name n1 --data n1 --api 127.20.0.1:9070 --peer 127.20.0.1:9071 "$@" 2>log &
     local node=$!
     wait_for n1 tenure node ls
-    tenure apply -f "$files/documents.yaml"
+    tenure apply -f "$scripts/documents.yaml"
+    if is_at_least 0.4.0 && [ $# = 0 ]; then compact_log; fi
     for transfer in started suspended terminated; do
         message $transfer >$transfer.json
         curl -fsS $signaling/start -d @$transfer.json
@@ -77,11 +112,16 @@ END
     wait_for '"state": "running"' tenure flow show dps.pulled --output json
     echo dps.pulled >>ids
     curl -fsS -X PUT http://127.20.0.1:9074/controlplanes -d '{"controlplaneId": "edc", "endpoint": "http://127.20.0.1:9099/edc"}'
+    if is_at_least 0.4.0; then create_additions_of_0_4_0; fi
     tenure flow suspend c.globex
     curl -fsS $signaling/suspended/suspend -d '{"messageId": "second"}'
     curl -fsS $signaling/terminated/terminate -d '{"messageId": "second"}'
     for flow in $(cat ids); do tenure flow show "$flow" --output ndjson; done >flows.ndjson
     tenure catalog show customers --output json >catalog.json
+    if is_at_least 0.4.0; then
+        tenure catalog history customers --output json >history.json
+        tenure flow holds --output json >holds.json
+    fi
     curl -fsS $TENURE_SERVER/metrics >node.metrics
     # The checkpoints reach the store after a delay.
     wait_for true sh -c 'tenure cluster export | tee export.json | jq "[.flows[].checkpoint.position | select(. == \"40\")] | length == 5"'
@@ -90,11 +130,12 @@ END
 }
 
 pack() { # ARCHIVE FILE...
+    if is_at_least 0.4.0; then set -- "$@" history.json holds.json proxied.json; fi
     tar --owner=0 --group=0 --sort=name -czf "$files/$1" secret feeds.db flows.ndjson catalog.json started.json prepared.json \
         pulled.json "${@:2}"
 }
 
-"$files/../../../../../examples/dps/receiver" 127.20.0.1:9099 >/dev/null &
+"$scripts/../../../../examples/dps/receiver" 127.20.0.1:9099 >/dev/null &
 
 mkdir "$work/embedded" && cd "$work/embedded"
 record_node

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Records what release 0.3.0 stores in each sink and for each broker. README.md explains the archives.
+"""Records what the `tenure` in PATH stores in each sink and for each broker. README.md explains the archives.
 
-Usage: record_connectors.py [sqlite|postgres|mariadb|mysql|s3|mqtt|nats|kafka]...
+Usage: record_connectors.py [sqlite|postgres|mariadb|mysql|s3|mqtt|nats|kafka|packed|spool]...
 
-Needs that release's `tenure` in PATH, the system packages of `cargo xtask test`, mariadb-dump, an empty PostgreSQL
+Needs release 0.3.0 or later, the system packages of `cargo xtask test`, mariadb-dump, an empty PostgreSQL
 database in PG_URL, and the variables that `cargo xtask mysql`, `cargo xtask minio` and `cargo xtask kafka` print.
 """
 
@@ -11,14 +11,16 @@ import getpass
 import json
 import os
 import re
+import signal
 import socket
+import sqlite3
 import subprocess
 import sys
 import tempfile
 import time
+from contextlib import closing
 from pathlib import Path
 
-FIXTURES = Path(__file__).resolve().parent
 # The port of the database or broker. The tests replace it with the port of their own server.
 PORT = 19300
 ADDRESS = f"127.0.0.1:{PORT}"
@@ -62,6 +64,13 @@ def line(seq):
     return "garbage\n" if seq == 7 else json.dumps({"seq": seq, "data": data}) + "\n"
 
 
+def run_flow(document):
+    Path("flow.json").write_text(json.dumps({"id": "f", **document}))
+    Path("tenure.toml").write_text(CONFIG)
+    start(f"tenure up --name n1 --data n1 --api 127.0.0.1:{PORT + 2} --peer 127.0.0.1:{PORT + 3}", "tenure cluster wait")
+    run("tenure apply -f flow.json")
+
+
 def record(document, publish, while_suspended=lambda: None, can_seek=False):
     """Runs flow `f` over records 1 to 40, with two interruptions, and leaves it suspended."""
 
@@ -71,10 +80,7 @@ def record(document, publish, while_suspended=lambda: None, can_seek=False):
         wait_for(f"tenure verify -f flow.json | grep -q ' {last - 3} rows'")
         wait_for("tenure flow history f --output json | jq -e 'all(.gaps[]; .ended_at)'")
 
-    Path("flow.json").write_text(json.dumps({"id": "f", **document}))
-    Path("tenure.toml").write_text(CONFIG)
-    start(f"tenure up --name n1 --data n1 --api 127.0.0.1:{PORT + 2} --peer 127.0.0.1:{PORT + 3}", "tenure cluster wait")
-    run("tenure apply -f flow.json")
+    run_flow(document)
     store(1, 20)
     run("tenure flow suspend f")
     while_suspended()
@@ -89,14 +95,22 @@ def record(document, publish, while_suspended=lambda: None, can_seek=False):
     stop_latest()
 
 
-def record_sink(kind, **settings):
+def sink_document(kind, **settings):
     Path("feed.ndjson").touch()
-    document = {
+    return {
         "source": {"exec": {"name": "feed", "hello": "{position|0}\n"}},
         "codec": {"ndjson": {"position": {"at": "/seq", "order": "increasing"}}},
         "sink": {kind: {**settings, "columns": COLUMNS}},
     }
-    record(document, lambda _, lines: run("cat >>feed.ndjson", lines), can_seek=True)
+
+
+def record_sink(kind, **settings):
+    record(sink_document(kind, **settings), lambda _, lines: run("cat >>feed.ndjson", lines), can_seek=True)
+
+
+def append_valid_records(first, last):
+    lines = (json.dumps({"seq": seq, "data": {"on": "01/01/2026", "px": 1.5}}) + "\n" for seq in range(first, last + 1))
+    run("cat >>feed.ndjson", "".join(lines))
 
 
 def create_sqlite_table():
@@ -115,10 +129,48 @@ def sqlite():
     return "feeds.db"
 
 
+def spool():
+    """Leaves records 21 to 40 of a live feed in the spool, because the sink is locked."""
+    document = sink_document("sqlite", **create_sqlite_table())
+    document["source"]["exec"]["hello"] = "0\n"
+    # Without a position, nothing would hide a doubled record.
+    document["codec"]["ndjson"] = {}
+    document["sink"]["sqlite"]["columns"] = {"seq": COLUMNS["seq"], "day": {"meta": "received_at"}}
+    run_flow(document)
+    append_valid_records(1, 20)
+    wait_for("sqlite3 feeds.db 'SELECT count(*) FROM trades' | grep -qx 20")
+    with closing(sqlite3.connect("feeds.db", timeout=TIMEOUT)) as lock:
+        lock.execute("BEGIN IMMEDIATE")
+        append_valid_records(21, 40)
+        wait_for("tenure flow show f --output json | jq -e '.backlog.records == 20'")
+        stop_latest()
+    return "feeds.db"
+
+
+def dump_postgres():
+    """Also empties the database for the next recording."""
+    run(r"""pg_dump --no-owner --inserts "$PG_URL" | grep -Ev '^(--|\\|$)' >database.sql""")
+    run('psql -q "$PG_URL"', "SET client_min_messages = warning; DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+    return "database.sql"
+
+
 def postgres():
     record_sink("postgres", url={"env": "PG_URL"}, table="trades")
-    run(r"""pg_dump --no-owner --inserts "$PG_URL" | grep -Ev '^(--|\\|$)' >database.sql""")
-    return "database.sql"
+    return dump_postgres()
+
+
+def packed():
+    """Kills the node while the flow's position is only in the packed entries."""
+    run_flow(sink_document("postgres", url={"env": "PG_URL"}, table="trades", commits="packed"))
+    for last in 20, 40:
+        append_valid_records(last - 19, last)
+        wait_for(f"psql -Atc 'SELECT position FROM tenure_flow_progress' $PG_URL | grep -qx {last}")
+    # The node is the child of `timeout`, which leads their process group.
+    node = processes.pop()
+    os.killpg(node.pid, signal.SIGKILL)
+    node.wait()
+    assert run("psql -Atc 'SELECT position FROM tenure_flow_fence' $PG_URL") == "20\n", "the entry was folded; try again"
+    return dump_postgres()
 
 
 def record_mysql(install, server, client, dump):
@@ -209,10 +261,13 @@ def kafka():
 
 
 def main():
-    assert run("tenure --version") == "tenure 0.3.0\n", "the tenure in PATH is not release 0.3.0"
+    version = run("tenure --version").split()[1]
+    fixtures = Path(__file__).resolve().parent / version
+    assert fixtures.is_dir(), f"the tenure in PATH is {version}; create {fixtures} first"
     os.environ["TENURE_SERVER"] = f"http://127.0.0.1:{PORT + 2}"
     os.environ["PATH"] += ":/usr/sbin"
-    recorders = {it.__name__: it for it in (sqlite, postgres, mariadb, mysql, s3, mqtt, nats, kafka)}
+    since_0_4_0 = () if version == "0.3.0" else (packed, spool)
+    recorders = {it.__name__: it for it in (sqlite, postgres, mariadb, mysql, s3, mqtt, nats, kafka, *since_0_4_0)}
     for name in sys.argv[1:] or recorders:
         with tempfile.TemporaryDirectory() as work:
             os.chdir(work)
@@ -223,8 +278,8 @@ def main():
                     stop_latest()
             if Path("feeds.db").exists():
                 run("sqlite3 feeds.db 'PRAGMA wal_checkpoint(TRUNCATE)'")
-            common = "n1 tenure.toml flow.json flows.ndjson gaps.json rejected.json"
-            run(f"tar --owner=0 --group=0 --sort=name -czf '{FIXTURES}/{name}.tar.gz' {common} {files}")
+            common = "n1 tenure.toml flow.json" + (" flows.ndjson gaps.json rejected.json" if Path("gaps.json").exists() else "")
+            run(f"tar --owner=0 --group=0 --sort=name -czf '{fixtures}/{name}.tar.gz' {common} {files}")
 
 
 if __name__ == "__main__":
