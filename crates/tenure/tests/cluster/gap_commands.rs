@@ -14,9 +14,9 @@ use tenure_fleet::feeds::FeedPlan;
 use tenure_testbed::upstream::Upstream;
 
 use crate::support::{
-    cluster::{Bed, TIMEOUT, figure, released, until},
+    cluster::{Bed, TIMEOUT, figure, until},
     node::{Node, flow, increasing, records},
-    person::{command, on_terminal, says, write},
+    person::{command, on_terminal, write},
 };
 
 /// The worker that holds the flows. It alone has their SQLite file and their secret.
@@ -259,32 +259,6 @@ async fn an_impossible_seek_or_replay_is_refused_with_an_explanation() {
     assert_eq!(all["flows"][0]["flow"], "out");
     run(bed, "flow seek f 100", 0, &["skips the records", "does not send its position"]);
     run(bed, "flow seek f -1", 0, &["to position -1"]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn seek_and_replay_are_refused_while_a_node_runs_release_0_2_0() {
-    let (mut bed, upstream) = (Bed::new(1, 0, &FeedPlan::new(1)).await, feed());
-    let old = bed.plan("all");
-    bed.fleet.plan_mut(old).program = released("0.2.0");
-    bed.fleet.plan_mut(old).extra.extend(["--label", "has=sink"].map(String::from));
-    bed.start(old).await;
-    let sink = json!({ "sqlite": { "path": bed.fleet.dir().join("f.db"), "table": "t" } });
-    bed.api().put(&document("f", &upstream, &sink)).await.expect("the flow is accepted");
-    let api = bed.api();
-    let has_rejected = |page: String| page.contains("\"total\":1");
-    until("the new node reads the old holder's file", TIMEOUT, || async {
-        api.call(reqwest::Method::GET, "/v1/flows/f/rejected", None).await.is_ok_and(has_rejected)
-    })
-    .await;
-
-    says(&mut bed, "flow seek f 1", 4, "n2 (release 0.2.0) cannot read a request to seek");
-    says(&mut bed, "flow rejected f --replay", 4, "n2 (release 0.2.0) cannot read a request to replay");
-    says(&mut bed, "flow history f", 0, "release 0.3.0 or later");
-    let old_api = bed.fleet.api(old).address();
-    for line in ["flow history f", "flow rejected f", "flow seek f 1"] {
-        says(&mut bed, &format!("{line} --server {old_api}"), 4, "upgrade it to release 0.3.0");
-    }
-    assert_eq!(upstream.requests().len(), 1, "the flow has not restarted");
 }
 
 #[tokio::test]

@@ -98,10 +98,9 @@ async fn replay_does_not_erase_a_value_if_its_column_was_remapped_to_a_missing_f
 
 #[tokio::test]
 async fn records_rejected_by_release_0_3_0_can_be_replayed_after_an_upgrade() {
-    let (postgres, mut node) = (Postgres::start(), Node::start().await);
+    let (postgres, mut node) = (Postgres::start(), Node::start_as(released("0.3.0")).await);
     let url = postgres.database();
     postgres.sql(&url, NARROW_TABLE);
-    node.restart_as(released("0.3.0")).await;
     node.apply(&postgres_flow(&url, log_columns())).await;
     post(&node, r#"{"type":"log","host":"b"}"#).await;
     post(&node, LOG_LINE).await;
@@ -121,7 +120,7 @@ async fn records_rejected_by_release_0_3_0_can_be_replayed_after_an_upgrade() {
 }
 
 #[tokio::test]
-async fn a_rejected_row_can_be_replayed_after_a_downgrade_to_release_0_3_0() {
+async fn a_rejected_row_can_be_replayed_after_a_downgrade_to_release_0_4_0() {
     let postgres = Postgres::start();
     let url = postgres.database();
     postgres.sql(&url, NARROW_TABLE);
@@ -129,7 +128,7 @@ async fn a_rejected_row_can_be_replayed_after_a_downgrade_to_release_0_3_0() {
     node.apply(&postgres_flow(&url, log_columns())).await;
     post(&node, LOG_LINE).await;
 
-    node.restart_as(released("0.3.0")).await;
+    node.restart_as(released("0.4.0")).await;
     postgres.sql(&url, WIDEN);
     replay(&node, "1 replayed, 0 rejected again");
     assert_eq!(postgres.sql(&url, "SELECT id, msg FROM t"), "3|request body is not JSON");

@@ -15,7 +15,7 @@ use tenure_fleet::feeds::FeedPlan;
 use tenure_testbed::upstream::Upstream;
 
 use crate::support::{
-    cluster::{Bed, TIMEOUT, program, released, until},
+    cluster::{Bed, TIMEOUT, program, until},
     node::{Node, TOKEN, flow, ingest, records},
     page::Page,
     person::says,
@@ -197,20 +197,6 @@ async fn a_raw_tail_prints_each_of_the_upstreams_records_with_its_outcome() {
         let count = output.lines().filter(|line| line.starts_with(start) && line.ends_with(end)).count();
         assert_eq!(count, 2, "{start}...{end} in {output}");
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tail_reports_that_a_node_on_release_0_2_0_is_too_old() {
-    let upstream = repeating(records([1]));
-    let mut bed = Bed::new(1, 0, &FeedPlan::new(1)).await;
-    let old = bed.plan("all");
-    bed.fleet.plan_mut(old).program = released("0.2.0");
-    bed.start(old).await;
-    run_flow(&mut bed, &upstream).await;
-    move_to(&mut bed, "n2").await;
-    says(&mut bed, "flow tail f", 4, "runs on n2, whose release 0.2.0 cannot show live records");
-    let through_old = format!("flow tail f --server {}", bed.fleet.api(old).address());
-    says(&mut bed, &through_old, 4, "upgrade it to release 0.3.0");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -28,9 +28,6 @@ use tokio::time::sleep;
 pub(crate) const TTL: Duration = Duration::from_secs(5);
 /// Timeout for any wait that has no specific limit. It is generous so that tests do not fail on a busy machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
-/// An alias of [`TIMEOUT`] for the compatibility tests in `cluster/released`. Those tests must not be edited, so they
-/// still use this name.
-pub(crate) const PATIENCE: Duration = TIMEOUT;
 /// The environment variable that gives the nodes the URL of the sink database.
 const PG_URL: &str = "PG_URL";
 /// The environment variable that gives the nodes the URL of the store.

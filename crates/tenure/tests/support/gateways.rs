@@ -48,13 +48,11 @@ impl Gateways {
         fs::create_dir(&secrets).unwrap();
         for binary in programs {
             let (listen, data) = (free_address(), free_address());
-            let mut text = format!(
+            let text = format!(
                 "[dps]\nlisten = '{listen}'\ndata = '{data}'\nurl = '{PUBLIC_URL}'\nreach = ['127.0.0.1/32']\n\
-                 http-data = true\n"
+                 http-data = true\nsecrets.dir = '{}'",
+                secrets.display()
             );
-            if *binary == program() {
-                text += &format!("secrets.dir = '{}'", secrets.display());
-            }
             let file = dir.path().join(format!("{}.toml", urls.len()));
             fs::write(&file, text).unwrap();
             let node = fleet.plan(&["--config", &file.to_string_lossy()], &[]).unwrap();

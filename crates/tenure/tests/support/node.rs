@@ -54,11 +54,20 @@ impl Node {
 
     /// Starts a node with additional environment variables and with `config` as its `tenure.toml`.
     pub(crate) async fn start_with(env: &[(&str, &str)], config: &str) -> Node {
+        Node::launch(program(), env, config).await
+    }
+
+    /// Starts a node with another binary, such as that of an earlier release.
+    pub(crate) async fn start_as(program: PathBuf) -> Node {
+        Node::launch(program, &[], "").await
+    }
+
+    async fn launch(program: PathBuf, env: &[(&str, &str)], config: &str) -> Node {
         let dir = tempfile::tempdir().expect("a directory");
         fs::write(dir.path().join("tenure.toml"), config).expect("the configuration is written");
         let env = env.iter().chain(&[("TOKEN", TOKEN)]).map(|(name, value)| (name.to_string(), value.to_string()));
         let plan = NodePlan {
-            program: program(),
+            program,
             dir: Some(dir.path().to_owned()),
             name: "n1".to_owned(),
             data: dir.path().join("data"),

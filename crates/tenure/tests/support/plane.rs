@@ -27,7 +27,8 @@ pub(crate) struct ControlPlane {
 }
 
 /// The transfer profiles. `feed-push` sends or receives one of the feed server's feeds. `count-push` sends the numbers
-/// up to `last` and then completes.
+/// up to `last` and then completes. `feed-pull` and `count-pull` are their pull versions, and read from the mock HTTP
+/// server unless they are given an address. The `async-` profiles answer when running.
 const PROFILES: &str = r#"
 [dps.profile.feed-push.send]
 source.tcp = { address = "FEEDS", hello = "SUBSCRIBE {topic} FROM {position}\n" }
@@ -43,11 +44,6 @@ source.tcp = { address = "FEEDS", hello = "SUBSCRIBE {topic} FROM {position}\n" 
 codec.ndjson.position = "/seq"
 [exec.count]
 command = ["/bin/sh", "-c", 'read at last; seq $((at + 1)) $last | sed "s/.*/{\"seq\":&}/"']
-"#;
-
-/// The profiles that release 0.2.0 cannot read. `feed-pull` and `count-pull` are the pull versions of the profiles above,
-/// and read from the mock HTTP server unless they are given an address. The `async-` profiles answer when running.
-const LATER_PROFILES: &str = r#"
 [dps.profile.feed-pull.send]
 source.tcp = { address = "FEEDS", hello = "SUBSCRIBE {topic} FROM {position}\n" }
 codec.ndjson.position = "/seq"
@@ -96,10 +92,7 @@ pub(crate) async fn data_plane_of(
             data.ip()
         );
         let file = bed.fleet.dir().join(format!("{node}.toml"));
-        let text = match program.as_os_str() == env!("CARGO_BIN_EXE_tenure") {
-            true => format!("{head}\nhttp-data = true\nfail-after = '1s'{PROFILES}{LATER_PROFILES}"),
-            false => head + PROFILES,
-        };
+        let text = format!("{head}\nhttp-data = true\nfail-after = '1s'{PROFILES}");
         let text = text.replace("FEEDS", &bed.server.address().to_string()).replace("PARTNER", &partner.url);
         std::fs::write(&file, text).unwrap();
         bed.fleet.plan_mut(node).extra.extend(["--config".to_owned(), file.display().to_string()]);

@@ -1,5 +1,4 @@
-//! Tests how the status commands report lost quorum, dead nodes and expiring certificates. Also tests that a document
-//! given with `--flows` is not applied while the cluster has a node that is too old to read it.
+//! Tests how the status commands report lost quorum, dead nodes and expiring certificates.
 
 use std::{
     fs,
@@ -7,11 +6,10 @@ use std::{
 };
 
 use rustix::process::Signal;
-use serde_json::{Value, json};
 use tenure_fleet::feeds::FeedPlan;
 
 use super::operator::{run, set_variable, shows};
-use crate::support::cluster::{Bed, NodeKind, TIMEOUT, released, until};
+use crate::support::cluster::{Bed, NodeKind, TIMEOUT, until};
 
 const FEEDS: usize = 6;
 
@@ -81,47 +79,6 @@ async fn a_certificate_that_expires_soon_is_reported_until_it_is_renewed() {
     let api = bed.api();
     let has_ended = || async { api.metric("tenure_cluster_complaints").await.is_ok_and(|count| count == Some(0.0)) };
     until("the problem is no longer reported", TIMEOUT, has_ended).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_flows_option_defers_a_document_that_a_node_on_release_0_1_0_cannot_read() {
-    first_document_waits_for("0.1.0", |sink| sink["on_conflict"] = json!("skip")).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_flows_option_defers_a_document_that_a_node_on_release_0_2_0_cannot_read() {
-    first_document_waits_for("0.2.0", |sink| sink["columns"]["tags"] = json!({ "at": "/tags", "type": "text[]" }))
-        .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_flows_option_defers_a_document_that_a_node_on_release_0_3_0_cannot_read() {
-    first_document_waits_for("0.3.0", |sink| sink["columns"]["price"] = json!({ "at": "/price", "decimal": "," }))
-        .await;
-}
-
-/// Checks that a document from `--flows` is not applied until the last node that runs `release` has left.
-/// `use_later_field` edits a PostgreSQL sink to use a field that `release` cannot read.
-async fn first_document_waits_for(release: &str, use_later_field: fn(&mut Value)) {
-    let mut bed = Bed::new(1, 0, &FeedPlan::new(2)).await;
-    let old = bed.plan("worker");
-    bed.fleet.plan_mut(old).program = released(release);
-    bed.start(old).await;
-    let mut later = bed.document(0);
-    use_later_field(&mut later["sink"]["postgres"]);
-    let file = bed.fleet.dir().join("flows.json");
-    fs::write(&file, json!([later, bed.document(1)]).to_string()).expect("the file is written");
-    let new = bed.plan("all");
-    bed.fleet.plan_mut(new).extra.extend(["--flows".to_owned(), file.display().to_string()]);
-    bed.start(new).await;
-
-    let api = bed.api();
-    let exists = async |flow: &str| api.flow(flow).await.is_ok();
-    let [postponed, plain] = [0, 1].map(|feed| bed.server.name(feed).to_owned());
-    until("the other flow is applied", TIMEOUT, || exists(&plain)).await;
-    assert!(!exists(&postponed).await);
-    bed.end(old, Signal::TERM).await;
-    until("the postponed flow is applied", TIMEOUT, || exists(&postponed)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

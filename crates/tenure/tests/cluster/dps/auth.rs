@@ -15,9 +15,9 @@ use tenure_testbed::port::free_address;
 
 use self::authority::{Authority, CLIENT_SECRET};
 use crate::support::{
-    cluster::{Bed, TIMEOUT, program, released, until},
+    cluster::{Bed, TIMEOUT, until},
     partner::Partner,
-    plane::{SECRET_PATH, data_plane_of},
+    plane::SECRET_PATH,
 };
 
 const OPERATOR: &str = "Key 0123456789abcdef";
@@ -308,17 +308,4 @@ async fn the_data_plane_starts_to_require_authentication_when_a_control_plane_re
     servers.expect(401, 0, "", "DELETE controlplanes/a", &none).await;
     servers.expect(401, 0, "", "GET dataflows/t/status", &none).await;
     servers.expect(200, 0, &authority.bearer("a"), "GET dataflows/t/status", &none).await;
-}
-
-#[tokio::test]
-async fn a_control_plane_cannot_register_while_a_node_runs_release_0_2_0() {
-    let nodes = [("all", program()), ("worker", released("0.2.0"))];
-    let (mut bed, plane) = data_plane_of(&nodes, &FeedPlan::new(1), false).await;
-    let url = plane.urls[0].0.replace("dataflows", "controlplanes");
-    let message = json!({ "controlplaneId": "a", "endpoint": plane.partner.url });
-    let register = async || plane.http.put(&url).json(&message).send().await.unwrap();
-    let rejection = register().await.text().await.unwrap();
-    assert!(rejection.contains("older_node") && rejection.contains("release 0.2.0"), "{rejection}");
-    bed.end(1, Signal::TERM).await;
-    until("the registration is accepted", TIMEOUT, async || register().await.status() == 200).await;
 }

@@ -20,8 +20,7 @@ async fn a_json_pointer_with_more_than_127_levels_is_rejected() {
 
 #[tokio::test]
 async fn an_upgraded_node_starts_even_if_a_flow_from_release_0_2_0_is_no_longer_valid() {
-    let mut node = Node::start().await;
-    node.restart_as(released("0.2.0")).await;
+    let mut node = Node::start_as(released("0.2.0")).await;
     node.apply(&flow(ingest(), json!({}), json!({ "a": "/a".repeat(200) }))).await;
 
     node.restart_as(program()).await;

@@ -55,8 +55,7 @@ async fn yaml_values_that_look_like_numbers_stay_as_written() {
 
 #[tokio::test]
 async fn an_upgrade_from_release_0_2_0_does_not_change_the_numeric_ids_of_catalog_flows() {
-    let mut node = Node::start().await;
-    node.restart_as(released("0.2.0")).await;
+    let mut node = Node::start_as(released("0.2.0")).await;
     let rows = "- { id: 007, name: 1, plan: 7 }\n- { id: 5, name: 01, plan: 7 }\n- { id: 6, name: 1, plan: 007 }";
     let mut catalog = write_rows(&node, "rows.yaml", rows);
     catalog["where"] = json!({ "plan": 7 });

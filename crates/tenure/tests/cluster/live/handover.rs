@@ -144,26 +144,20 @@ async fn sigterm_hands_over_backlogs_in_a_cluster_that_uses_a_cluster_secret() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backlog_is_not_lost_when_its_flow_moves_to_a_node_of_release_0_3_0() {
+async fn sigterm_passes_the_backlogs_to_a_node_of_release_0_4_0_and_back() {
     let mut live = LiveBed::start(plan()).await;
     let waiting = fill_backlogs(&mut live).await;
     let old = live.bed.plan("worker");
-    live.bed.fleet.plan_mut(old).program = released("0.3.0");
+    live.bed.fleet.plan_mut(old).program = released("0.4.0");
     live.bed.start(old).await;
     retire_worker(&mut live).await;
-    wait_for_metric(&live, 0, "tenure_backlog_records", |records| records == waiting).await;
-    live.bed.postgres.start_again();
-    live.bed.even().await;
-    produce(&live).await;
-    wait_for_rows(&live, sent(&live) - waiting).await;
+    wait_for_metric(&live, old, "tenure_backlog_records", |records| records == waiting).await;
 
+    live.bed.start(WORKER).await;
     live.bed.end(old, Signal::TERM).await;
-    live.bed.fleet.plan_mut(old).program = program();
-    live.bed.start(old).await;
-    let tally = live.finish("SIGTERM beside release 0.3.0").await;
-    // The old node has used the sequence number of each flow's failed write, so those batches may be duplicates.
-    assert!(tally.rejected < waiting / 4, "{tally}");
-    assert_eq!((tally.stored + tally.rejected, tally.doubled), (tally.sent, 0), "{tally}");
+    wait_for_metric(&live, WORKER, "tenure_backlog_records", |records| records == waiting).await;
+    live.bed.postgres.start_again();
+    assert_stored_in_order(live.finish("SIGTERM beside release 0.4.0").await);
 }
 
 /// The feeds keep sending, so each loses what it produces between two readers, and perhaps one record in the old socket.

@@ -13,7 +13,10 @@ use tenure_fleet::{
     fleet::Fleet,
 };
 
-use crate::support::cluster::{PATIENCE, released};
+use crate::support::{
+    cluster::{Bed, TIMEOUT, released},
+    person::run_from_a_file,
+};
 
 /// Runs the released program, asserts its exit code, and returns its output.
 pub(super) fn run(version: &str, server: &str, line: &str, code: i32) -> String {
@@ -33,7 +36,7 @@ pub(super) async fn assert_command_line_works(version: &str) {
     let mut fleet = Fleet::new(Path::new(env!("CARGO_BIN_EXE_tenure")), dir.path());
     let n1 = fleet.plan(&[], &[]).expect("a plan");
     fleet.start(n1).expect("it starts");
-    fleet.ready(n1, PATIENCE).await.expect("it serves");
+    fleet.ready(n1, TIMEOUT).await.expect("it serves");
     let server = format!("http://{}", fleet.api(n1).address());
     let ask = |line: &str, code: i32| run(version, &server, line, code);
 
@@ -78,4 +81,29 @@ pub(super) async fn assert_command_line_works(version: &str) {
     ask("flow move f001", 2);
     let nobody = TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("its address");
     run(version, &format!("http://{nobody}"), "node ls", 5);
+}
+
+/// Runs the commands that release 0.3.0 and later releases have.
+pub(super) async fn assert_catalog_gap_and_export_commands_work(version: &str) {
+    let mut bed = Bed::new(1, 0, &FeedPlan::new(2)).await;
+    run_from_a_file(&mut bed, 2).await;
+    let (server, dir) = (format!("http://{}", bed.api().address()), bed.fleet.dir().display());
+    for (line, expected) in [
+        ("cluster wait", ""),
+        ("cluster members", "n1"),
+        ("node show n1", env!("CARGO_PKG_VERSION")),
+        ("catalog ls", "customers"),
+        ("catalog show customers", "2 flows"),
+        (&format!("catalog check {dir}/customers.json"), "0 bad rows"),
+        ("flow tail c.1 --records 1", "seq"),
+        ("flow rejected c.1", "no rejected records"),
+        ("flow seek c.1 1 --yes", "c.1"),
+        ("flow history c.1", "c.1"),
+        ("events --since 1h", "c.1"),
+        (&format!("cluster export -f {dir}/export.json"), "2 flows"),
+        (&format!("cluster import -f {dir}/export.json"), "2 unchanged"),
+    ] {
+        let output = run(version, &server, line, 0);
+        assert!(output.contains(expected), "tenure {line}: {output}");
+    }
 }

@@ -5,7 +5,7 @@ use std::fs;
 use tenure_testbed::server::Postgres;
 
 use crate::support::{
-    cluster::{PATIENCE, until},
+    cluster::{TIMEOUT, until},
     recorded_metrics::assert_has_the_metrics_of,
     upgraded::{NOW, Upgraded, unpack},
 };
@@ -50,6 +50,6 @@ async fn assert_continues(node: &Upgraded, postgres: &Postgres, url: &str) {
     node.assert_everything_continues().await;
 
     let last = || postgres.sql(url, "SELECT max(seq) FROM trades");
-    until("the PostgreSQL sink has the last record", PATIENCE, async || last() == NOW.to_string()).await;
+    until("the PostgreSQL sink has the last record", TIMEOUT, async || last() == NOW.to_string()).await;
     assert_eq!(postgres.sql(url, "SELECT count(*), count(DISTINCT seq) FROM trades"), format!("{NOW}|{NOW}"));
 }

@@ -1,12 +1,20 @@
-//! Processes of release 0.2.0 and of this one work together for as long as an upgrade takes.
+//! A cluster of release 0.2.0 can be upgraded with all nodes stopped, and its command line keeps working.
 
-use super::{command_line::assert_command_line_works, upgrade::upgrade_tests};
+use super::{all_stopped, command_line};
 
 const VERSION: &str = "0.2.0";
 
-upgrade_tests!(VERSION);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upgrade_with_all_nodes_stopped_works_on_the_embedded_store() {
+    all_stopped::assert_upgrade_works_on_the_embedded_store(VERSION).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upgrade_with_all_nodes_stopped_works_on_a_store_in_postgresql() {
+    all_stopped::assert_upgrade_works_on_a_store_in_postgresql(VERSION).await;
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_cli_of_0_2_0_works_against_a_new_server() {
-    assert_command_line_works(VERSION).await;
+    command_line::assert_command_line_works(VERSION).await;
 }

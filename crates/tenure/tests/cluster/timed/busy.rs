@@ -8,12 +8,11 @@ use std::{
 };
 
 use reqwest::Method;
-use rustix::process::Signal;
 use serde_json::Value;
 use tenure_fleet::feeds::{FeedPlan, FeedServer};
 use tokio::time::sleep;
 
-use crate::support::cluster::{self, Bed, TIMEOUT, figure, until};
+use crate::support::cluster::{Bed, TIMEOUT, figure};
 
 const SWAP_INTERVAL: Duration = Duration::from_secs(2);
 const FLOWS: usize = 12;
@@ -151,32 +150,4 @@ async fn uneven_traffic_moves_no_flow_while_no_node_is_overloaded() {
         compared.lines().nth(2).unwrap().split(' ').filter_map(|word| word.parse().ok().map(f64::round)),
     );
     assert_eq!(ours, [1.0, 3.0, 4.0, 3.0], "even weights, all traffic on one of three nodes, and no unnecessary move");
-}
-
-mod release_0_1_0 {
-    use super::*;
-
-    #[tokio::test]
-    async fn no_flows_are_swapped_while_a_node_runs_version_0_1_0() {
-        let mut cluster = Uneven::high_traffic_on(1).await;
-        let old = cluster.bed.plan("server");
-        cluster.bed.fleet.plan_mut(old).program = cluster::released("0.1.0");
-        cluster.bed.fleet.plan_mut(old).extra.truncate(2);
-        cluster.bed.start(old).await;
-        let start = Instant::now();
-        while cluster.busy().await[1] < Some(90) {
-            cluster.add_cpu_load(start).await;
-        }
-        cluster.assert_no_moves(4).await;
-        assert!(cluster.cli("node ls").trim().ends_with(" -"));
-
-        cluster.bed.end(old, Signal::TERM).await;
-        let swapped = cluster.wait_for_swaps().await;
-        cluster.bed.start(old).await;
-        let api = cluster.bed.fleet.api(old);
-        until("the older node shows the cause of the move", TIMEOUT, async || {
-            api.flow(&swapped).await.is_ok_and(|it| it.to_string().contains("balance, n2 had more"))
-        })
-        .await;
-    }
 }

@@ -12,6 +12,7 @@ mod overlap;
 mod refusals;
 mod status;
 mod table;
+mod upgrade;
 mod upstreams;
 
 use self::{

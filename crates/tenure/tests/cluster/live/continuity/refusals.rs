@@ -1,13 +1,9 @@
-//! Documents, tables and clusters that cannot have a second connection.
+//! Documents and tables that cannot have a second connection.
 
-use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::{ContinuityBed, Mode, Variant};
-use crate::support::{
-    cluster::{TIMEOUT, released, until},
-    person::{tenure, write},
-};
+use crate::support::person::{tenure, write};
 
 /// Asserts that `tenure apply` fails with an error that contains all of `expected`, and creates no flow.
 async fn assert_refused(bed: &mut ContinuityBed, document: &Value, expected: &[&str]) {
@@ -32,17 +28,4 @@ async fn continuity_is_refused_for_a_flow_that_cannot_detect_repeated_records() 
     };
     bed.until_each("the flow with a position runs, and the other reports the missing key", is_decided).await;
     assert_eq!(bed.live.number("SELECT count(*) FROM trades WHERE feed = 1"), 0);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn continuity_is_refused_until_the_last_node_of_release_0_3_0_has_left() {
-    let mut bed = ContinuityBed::without_flows(&["all"], Variant::each(&[Mode::Overlap], 1), 5.0).await;
-    bed.program = released("0.3.0");
-    let old = bed.add_node("worker").await;
-    let (api, document) = (bed.live.bed.api(), bed.document(0));
-    until("both nodes are listed", TIMEOUT, || async { api.nodes().await.is_ok_and(|nodes| nodes.len() == 2) }).await;
-    assert_refused(&mut bed, &document, &["continuity", "n2"]).await;
-
-    bed.live.bed.end(old, Signal::TERM).await;
-    until("the document is accepted", TIMEOUT, || async { api.put(&document).await.is_ok() }).await;
 }

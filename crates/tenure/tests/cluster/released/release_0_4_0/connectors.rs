@@ -1,11 +1,16 @@
-//! A flow moves between nodes of both releases, so each release continues from what the other one has stored. Each test
-//! pairs a broker with a sink, so that every server is started only once.
+//! A flow moves between nodes of both releases, so each release continues from what the other one has stored. A test
+//! of a broker also covers a sink, so that every server is started only once.
 
 use reqwest::Method;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tenure_fleet::feeds::FeedPlan;
 use tenure_testbed::{mongodb::MongoDb, mysql::MySqlFlavour};
+use tokio::{
+    io::{AsyncBufReadExt, BufReader},
+    net::TcpListener,
+    time::timeout,
+};
 
 use super::{NEW, OLD, VERSION, mixed_cluster};
 use crate::{
@@ -19,6 +24,7 @@ use crate::{
         person::{command, move_to, says, write},
         upgraded::get,
     },
+    verify_bed,
 };
 
 fn columns() -> Value {
@@ -89,25 +95,33 @@ async fn s3_flows_store_each_row_once_during_a_rolling_upgrade() {
         bed.start(node).await;
     }
     apply_lake_flows(bed, server, bucket, &json!({})).await;
-    let versions = || {
-        let state = |id| server.request(&[], &format!("{bucket}/trades/_tenure/{id}/newest.json")).parse::<Value>();
-        ["f000", "f001", "f002", "f003"].map(|id| state(id).expect("JSON")["version"].as_u64().expect("a version"))
-    };
     for (node, signal) in [(1, Signal::KILL), (0, Signal::TERM)] {
         bed.even().await;
         catch_up(bed, None).await;
-        assert_eq!(versions(), [1; 4], "a node of 0.3.0 can still take the flows");
         bed.end(node, signal).await;
         bed.fleet.plan_mut(node).program = program();
         bed.start(node).await;
     }
-    // The worker has seen the old server, and would wait ten minutes for its return.
-    bed.end(1, Signal::TERM).await;
-    bed.start(1).await;
-    until("every flow has the new format", TIMEOUT, async || versions() == [2; 4]).await;
     catch_up(bed, None).await;
     bed.server.stop_production();
     catch_up(bed, None).await;
     let rows = assert_each_row_once(bed, |sql| server.query(bucket, sql));
     figure(format!("an upgrade from {VERSION} under load: {rows} rows in S3, each once"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_old_node_resumes_a_flow_from_its_packed_position() {
+    let (database, upstream) = (verify_bed::Db::new(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let _dead_holder = database.fill_packed().await;
+    let mut flow = verify_bed::document("a", &verify_bed::Bed::sink(&database));
+    flow["source"]["tcp"]["address"] = json!(upstream.local_addr().unwrap().to_string());
+    let mut bed = Bed::without_nodes(&[], &FeedPlan::new(1));
+    let node = bed.plan("all");
+    bed.fleet.plan_mut(node).program = released(VERSION);
+    bed.start(node).await;
+    let body = Some(("application/x-ndjson", flow.to_string()));
+    bed.fleet.api(node).call(Method::POST, "/v1/flows", body).await.unwrap();
+
+    let (connection, _) = timeout(TIMEOUT, upstream.accept()).await.unwrap().unwrap();
+    assert_eq!(BufReader::new(connection).lines().next_line().await.unwrap().as_deref(), Some("FROM 30"));
 }

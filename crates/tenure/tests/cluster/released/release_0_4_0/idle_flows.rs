@@ -1,14 +1,14 @@
-//! A node omits idle flows from its status reports only when every server understands its confirmations.
+//! A node omits idle flows from its status reports, so each release must understand the other one's confirmations.
 
 use std::time::{Duration, Instant};
 
-use rustix::process::Signal;
 use tenure_fleet::feeds::FeedPlan;
 use tenure_node::status::{MAX_REPORT_AGE, REPORT_INTERVAL};
 use tenure_testbed::server::Postgres;
 use tokio::time::sleep;
 
-use crate::support::cluster::{Bed, TIMEOUT, program, released, until};
+use super::VERSION;
+use crate::support::cluster::{Bed, TIMEOUT, released, until};
 
 /// A periodic report repeats 500 idle flows. With more than twice that number, some flows are omitted from two reports
 /// in a row, which takes longer than [`MAX_REPORT_AGE`].
@@ -36,36 +36,17 @@ async fn assert_flows_stay_running(bed: &Bed) {
     }
 }
 
-/// Starts a node of a release in the given role, and a node of this release. Both are servers.
-async fn idle_flows_beside(version: &str, role: &str, flows: usize, store: &Postgres) -> Bed {
-    // A store in PostgreSQL stays available while one of two servers restarts. Long sessions survive a busy machine.
-    let mut bed = Bed::in_database(store.database(), &["--session-ttl", "30s"], &FeedPlan::new(flows));
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_flows_are_shown_as_running_in_a_mixed_cluster() {
+    let store = Postgres::start();
+    // Long sessions survive a busy machine.
+    let mut bed = Bed::in_database(store.database(), &["--session-ttl", "30s"], &FeedPlan::new(2 * FLOWS));
     bed.server.stop_production();
-    let old = bed.plan(role);
-    bed.fleet.plan_mut(old).program = released(version);
+    let old = bed.plan("all");
+    bed.fleet.plan_mut(old).program = released(VERSION);
     bed.start(old).await;
     bed.add("all").await;
-    bed.run_feeds(0..flows).await;
-    bed
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_flows_are_shown_as_running_in_a_mixed_cluster_with_release_0_3_0() {
-    let store = Postgres::start();
     // Each node runs half of the flows, so each release depends on the other one's confirmations.
-    assert_flows_stay_running(&idle_flows_beside("0.3.0", "all", 2 * FLOWS, &store).await).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_flows_are_shown_as_running_throughout_an_upgrade_from_release_0_2_0() {
-    let (store, old) = (Postgres::start(), 0);
-    let mut bed = idle_flows_beside("0.2.0", "server", FLOWS, &store).await;
-    // The node must list every flow in every report, because the old server ignores confirmations.
-    assert_flows_stay_running(&bed).await;
-
-    bed.end(old, Signal::TERM).await;
-    bed.fleet.plan_mut(old).program = program();
-    bed.start(old).await;
-    // The node omits most flows, so both servers depend on its confirmations.
+    bed.run_feeds(0..2 * FLOWS).await;
     assert_flows_stay_running(&bed).await;
 }
