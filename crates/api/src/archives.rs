@@ -1,7 +1,7 @@
 //! Reads the gaps and rejected records that a flow's database keeps.
 //!
 //! A SQLite file or a secret may exist only on the flow's holder, so a server sends each read to that node. The server
-//! reads the database itself only if the holder cannot be reached, or runs an earlier release.
+//! reads the database itself only if the holder cannot be reached.
 
 use std::{
     fmt,
@@ -15,15 +15,11 @@ use tenure_core::{
     flow::{Document, Spec},
     id::{FlowId, NodeName},
     moment::Moment,
-    release::Release,
     sharing::Shared,
     token::Token,
 };
 use tenure_identity::http::NeighbourClients;
-use tenure_node::{
-    backend::FIRST_RELEASE,
-    read_model::{ClusterSnapshot, ObservedFlow},
-};
+use tenure_node::read_model::{ClusterSnapshot, ObservedFlow};
 use tenure_pipeline::{connectors::Connectors, sink::archive::Archive};
 use tokio::{sync::Semaphore, time::timeout};
 
@@ -141,9 +137,6 @@ impl ArchiveLocation {
                 None => Err("is not running".to_owned()),
                 Some(it) if it.value.suspected || snapshot.statuses().is_silent(node, it.session(), now) => {
                     Err("is not responding".to_owned())
-                }
-                Some(it) if Release::of(&it.value.version) < FIRST_RELEASE => {
-                    Err(format!("runs release {}; upgrade it to release {FIRST_RELEASE} or later", it.value.version))
                 }
                 Some(it) => Ok(it.value.api.clone()),
             };

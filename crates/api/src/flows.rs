@@ -248,7 +248,7 @@ pub(crate) fn forecast(snapshot: &ClusterSnapshot, spec: &Spec, keep: bool) -> O
         _ => Ok((effect, at)),
     };
     let existing = snapshot.records().flows.get(&spec.id).filter(|_| result.is_ok());
-    let change = existing.map(|flow| position_change(snapshot.records(), &flow.value, spec.document(), keep));
+    let change = existing.map(|flow| position_change(&flow.value, spec.document(), keep));
     match change.transpose() {
         Ok(position) => ApplyOutcome { position: position.flatten(), ..ApplyOutcome::of(spec, result) }.into(),
         Err(error) => ApplyOutcome::of(spec, Err(error)).into(),

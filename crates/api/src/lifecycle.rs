@@ -19,7 +19,7 @@ use tenure_core::{
     record::Outcome,
 };
 use tenure_node::{
-    backend::{BackendError, Caller, FlowChange},
+    backend::{Caller, FlowChange},
     read_model::ClusterSnapshot,
     stopping::{Stopped, forgotten, stopped},
 };
@@ -260,11 +260,6 @@ fn reached(id: &FlowId, state: &str, revision: Revision) -> Json<ReachedView> {
 }
 
 impl App {
-    /// Checks that every live node knows this kind of change.
-    pub(crate) fn check_releases(&self, change: &FlowChange) -> Result<(), BackendError> {
-        change.check_releases(self.backend.read_model().snapshot().records().versions())
-    }
-
     /// Waits until `check` returns a value for the current cluster state, for at most the stop timeout.
     async fn wait_until<T>(&self, mut check: impl FnMut(&ClusterSnapshot) -> Option<T>) -> Option<T> {
         // Subscribe before the first check, so that no change is missed in between.

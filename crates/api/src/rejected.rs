@@ -13,9 +13,8 @@ use serde::{Deserialize, Serialize};
 use tenure_codec::record::{RejectedId, text::escape_invalid_utf8};
 use tenure_core::{
     flow::{Reason, spec::Sink},
-    id::{FlowId, NodeName},
+    id::FlowId,
     record::Flow,
-    release::Release,
     token::Token,
 };
 use tenure_node::backend::{FlowChange, check_replay};
@@ -38,8 +37,6 @@ use crate::{
 const DEFAULT_PAGE_SIZE: usize = 20;
 /// Maximum number of records in a page.
 const MAX_PAGE_SIZE: usize = 1_000;
-/// The first release that replays a record from its original.
-const ORIGINALS_RELEASE: Release = Release(0, 4, 0);
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -141,8 +138,6 @@ pub(crate) async fn replay(
     let ReplayOptions { dry_run } = request::options(body).await?;
     let (flow, location) = app.locate_rejected(&id)?;
     check_replay(&flow)?;
-    app.check_releases(&FlowChange::Replay { through: Token::first(0, 0) })?;
-    app.check_replaying_node(&id, &location).await?;
     let reply = app.read_rejected(&id, &location, &RejectedQuery { limit: 1, ..RejectedQuery::default() }).await?;
     if let Some(through) = reply.newest.filter(|_| !dry_run) {
         app.backend.change(id.clone(), FlowChange::Replay { through }, only_if, caller).await?;
@@ -177,17 +172,6 @@ fn is_record_id(sink: &Sink, id: &str) -> bool {
     }
 }
 
-/// Returns whether a flow's rejected records may have originals. `newest` is `None` if they could not be read. Records
-/// that were not read are assumed to have originals, unless the flow has run only on releases that store none.
-fn may_have_originals(newest: Option<&RejectedReply>, has_only_run_on_older: bool) -> bool {
-    let has_original = |record: &RejectedView| {
-        let has = |key: &str| record.context.as_ref().is_some_and(|context| context.get(key).is_some());
-        record.original.is_some() || has("header") || has("message")
-    };
-    newest.is_some_and(|reply| reply.records.iter().any(has_original))
-        || (newest.is_none_or(|reply| reply.has_more) && !has_only_run_on_older)
-}
-
 fn token(text: &str) -> Option<Token> {
     let (lineage, rest) = text.split_once('.')?;
     let (epoch, attempt) = rest.split_once('.')?;
@@ -213,37 +197,6 @@ impl App {
         Err(Problem::new(StatusCode::CONFLICT, "no_database", detail).hint(format!(
             "the records are in the file rejected/{id}.ndjson, in the data directory of each node that has run the \
              flow{latest}"
-        )))
-    }
-
-    /// Fails if the node that replays the records may discard their originals. Such a node does not report originals, so
-    /// this node looks at the records itself.
-    async fn check_replaying_node(&self, id: &FlowId, location: &ArchiveLocation) -> Result<(), Problem> {
-        let (older, has_only_run_on_older) = {
-            let snapshot = self.backend.read_model().snapshot();
-            let state = snapshot.records();
-            let versions = state.versions().filter(|(_, version)| Release::of(version) < ORIGINALS_RELEASE);
-            let older: Vec<NodeName> = versions.map(|(node, _)| node.clone()).collect();
-            let past = state.assignments.get(id).map(|it| it.value.past.as_slice()).unwrap_or_default();
-            let is_complete = past.first().is_some_and(|first| first.epoch == 1);
-            let has_only_run_on_older = is_complete && past.iter().all(|it| older.contains(&it.node));
-            (older, has_only_run_on_older)
-        };
-        // Any node may become the holder of a flow whose holder is absent.
-        let holder = location.holder.as_ref().filter(|holder| holder.api.is_ok());
-        let Some(node) = older.iter().find(|node| holder.is_none_or(|holder| holder.node == **node)) else {
-            return Ok(());
-        };
-        let query = RejectedQuery { limit: MAX_PAGE_SIZE, ..RejectedQuery::default() };
-        let reply = self.settings.archives.read(&location.document, &query).await.ok();
-        if !may_have_originals(reply.as_ref(), has_only_run_on_older) {
-            return Ok(());
-        }
-        let detail = format!(
-            "the rejected records of flow {id} may be replayed on {node}, whose release would discard their originals"
-        );
-        Err(Problem::new(StatusCode::CONFLICT, "not_now", detail).hint(format!(
-            "upgrade {node} to release {ORIGINALS_RELEASE} or later, or move the flow with `tenure flow move`"
         )))
     }
 
@@ -309,13 +262,5 @@ mod tests {
         let expected = Token { lineage: 1_800_000_000, epoch: 2, attempt: 3 };
         assert_eq!(token(&expected.to_string()), Some(expected));
         assert_eq!(["1.2", "1.2.3.4", "-1.2.3", "18446744073709551615.1.1"].map(token), [None; 4]);
-    }
-
-    #[test]
-    fn rejected_records_that_cannot_be_read_are_assumed_to_contain_the_raw_feed_data() {
-        let (all, some) = (RejectedReply::default(), RejectedReply { has_more: true, ..RejectedReply::default() });
-        let replies = [None, Some(&some), Some(&all)];
-        assert_eq!(replies.map(|reply| may_have_originals(reply, false)), [true, true, false]);
-        assert_eq!(replies.map(|reply| may_have_originals(reply, true)), [false; 3]);
     }
 }

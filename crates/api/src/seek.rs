@@ -21,7 +21,6 @@ use tenure_core::{
     flow_status::State as FlowState,
     id::{FlowId, Revision},
     record::{Desired, Flow},
-    release::Release,
 };
 use tenure_node::backend::{BackendError, FlowChange, check_seek};
 use tokio::time::{Instant, sleep};
@@ -43,8 +42,6 @@ use crate::{
 const REPLACED_POSITION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the status reports are checked for that position.
 const REPLACED_POSITION_INTERVAL: Duration = Duration::from_millis(20);
-/// The first release whose nodes report that position.
-const REPLACED_POSITION_RELEASE: Release = Release(0, 4, 0);
 
 const DUPLICATES: &str = "a rewind deletes no rows, so records that the upstream sends again can be stored twice, as \
     duplicates";
@@ -105,7 +102,6 @@ pub(crate) async fn seek(
     };
     let position = before.document.source.requested_position(&position);
     let change = FlowChange::Seek { position: position.clone() };
-    app.check_releases(&change)?;
     if dry_run {
         return Ok(Json(preview(&before, &position, reported)));
     }
@@ -127,8 +123,7 @@ async fn replaced_position(app: &App, id: &FlowId, revision: Revision) -> Option
                 return replaced.position.as_deref().filter(|it| !it.is_empty()).map(str::to_owned);
             }
             let is_held = flow.record.value.desired == Desired::Run && flow.held().is_some();
-            let holder = flow.holder.filter(|_| is_held && flow.state != FlowState::Unknown)?;
-            if Release::of(&holder.version) < REPLACED_POSITION_RELEASE {
+            if !is_held || flow.holder.is_none() || flow.state == FlowState::Unknown {
                 return None;
             }
         }

@@ -120,16 +120,6 @@ fn catalog_addition(document: &CatalogDocument, known: Release) -> Option<(&'sta
     })
 }
 
-/// Returns the nodes that would ignore a catalog's pause, or roll the catalog back in waves.
-pub fn unread_rollout_control<'n>(nodes: impl Iterator<Item = (&'n NodeName, &'n str)>) -> Option<Unread> {
-    unread_since("a request to pause or roll back a catalog", Release(0, 4, 0), nodes)
-}
-
-/// Returns the nodes that would create flows in spite of a hold.
-pub fn unread_holds<'n>(nodes: impl Iterator<Item = (&'n NodeName, &'n str)>) -> Option<Unread> {
-    unread_since("a hold", Release(0, 4, 0), nodes)
-}
-
 pub(crate) fn unread_since<'n>(
     place: &'static str,
     since: Release,

@@ -35,8 +35,6 @@ impl<E: Environment> TransferBuilder<'_, E> {
         }
         let renewal = if name == HTTP_PULL_PROFILE { Some(self.participants(request).await?) } else { None };
         let gateway = Gateway { forwarded: asset.forwarded, is_transparent: asset.is_transparent, renewal };
-        // During an upgrade, the holder serves an asset that needs nothing that only the gateway does.
-        let is_served = gateway != Gateway::default() || !self.environment.has_node_without_gateway();
 
         let (mut source, params) = asset.source(self.config, self.environment).await?;
         if let Some(number) = &request.partner_number {
@@ -45,7 +43,7 @@ impl<E: Environment> TransferBuilder<'_, E> {
         }
         let answer = configured.map(|profile| profile.answer).unwrap_or_default();
         let profile = Profile { answer, ..Profile::copying(source, params, direction) };
-        Ok((profile, (direction == TransferDirection::Pull && is_served).then_some(gateway)))
+        Ok((profile, (direction == TransferDirection::Pull).then_some(gateway)))
     }
 
     /// Returns the participants of a transfer whose tokens expire, and checks that the consumer's keys may be fetched.

@@ -3,7 +3,7 @@
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use tenure_config::DpsConfig;
-use tenure_core::{flow::spec::Secret, release::Release, transfer::gateway::GATEWAY_SINCE};
+use tenure_core::flow::spec::Secret;
 use tenure_node::backend::TransferBackend;
 
 use crate::{
@@ -30,11 +30,6 @@ impl Environment for DataPlane {
         let mut addresses =
             known.records().nodes.values().flat_map(|node| node.value.peer.iter().chain([&node.value.api]));
         addresses.any(|address| address.ends_with(&end))
-    }
-
-    fn has_node_without_gateway(&self) -> bool {
-        let known = self.backend.read_model().snapshot();
-        known.records().versions().any(|(_, version)| Release::of(version) < GATEWAY_SINCE)
     }
 
     async fn resolve(&self, host: &str) -> Option<Vec<IpAddr>> {

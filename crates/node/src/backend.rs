@@ -30,7 +30,7 @@ use tenure_core::{
     id::{CatalogName, FlowId, NodeName, Revision},
     moment::Moment,
     record::{Cordon, Flow, history::FlowAction},
-    release::{Release, Unread},
+    release::Unread,
     token::Token,
     transfer::{
         TransferState,
@@ -42,14 +42,11 @@ use tenure_core::{
 use self::{backup::BackupBackend, labels::LabelSelector};
 pub use self::{
     condition::{IfMatch, Tags},
-    position::{check_nodes_keep_positions, check_replay, check_seek, position_change},
+    position::{check_replay, check_seek, position_change},
     prune::{KeptFlowView, PruneView},
     rollback::rollback_target,
 };
 use crate::read_model::ReadModel;
-
-/// The first release that reads gaps and rejected records, and that carries out a seek or a replay.
-pub const FIRST_RELEASE: Release = Release(0, 3, 0);
 
 /// The operations that the API needs from a server.
 pub trait Backend: Send + Sync + 'static {
@@ -393,25 +390,6 @@ impl FlowChange {
             FlowChange::Seek { position } => Some(FlowAction::seek(position)),
             FlowChange::Replay { .. } => Some(FlowAction::Replay),
             FlowChange::Move { .. } | FlowChange::Forget { .. } => None,
-        }
-    }
-
-    /// Checks that each of `nodes` (name and version) knows this kind of change.
-    ///
-    /// # Errors
-    /// Names the nodes that run an earlier release, and would ignore a part of the change.
-    pub fn check_releases<'n>(&self, nodes: impl Iterator<Item = (&'n NodeName, &'n str)>) -> Result<(), BackendError> {
-        let place = match self {
-            FlowChange::Seek { .. } => "a request to seek",
-            FlowChange::Replay { .. } => "a request to replay rejected records",
-            _ => return Ok(()),
-        };
-        let older = nodes.filter(|(_, version)| Release::of(version) < FIRST_RELEASE);
-        let nodes: Vec<_> = older.map(|(node, version)| (node.clone(), version.to_owned())).collect();
-        if nodes.is_empty() {
-            Ok(())
-        } else {
-            Err(BackendError::OlderNode(Unread { place, since: FIRST_RELEASE, nodes }))
         }
     }
 }

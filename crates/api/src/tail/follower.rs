@@ -11,7 +11,6 @@ use tenure_core::{
     flow_status::state::State,
     id::{FlowId, NodeName},
     record::Purpose,
-    release::Release,
 };
 use tenure_identity::http::{NeighbourClients, root_cause};
 use tenure_node::tails::{TailMode, TailViewer};
@@ -26,10 +25,6 @@ use crate::{
     views::{StateView, TailLine},
 };
 
-/// The first release whose nodes stream live records.
-const FIRST_RELEASE: Release = Release(0, 3, 0);
-/// The first release whose nodes stream raw records. Older nodes would ignore the parameter, and send rows.
-const FIRST_RAW_RELEASE: Release = Release(0, 4, 0);
 /// Interval at which the flow's state and holder are checked while no records arrive. It is longer than
 /// [`DRAIN_INTERVAL`](super::DRAIN_INTERVAL), or a local queue would never be emptied.
 const CHECK_INTERVAL: Duration = Duration::from_millis(150);
@@ -61,7 +56,6 @@ pub(super) struct Follower {
 struct Holder {
     node: NodeName,
     api: String,
-    version: String,
 }
 
 /// The facts about a flow that concern its viewer.
@@ -185,11 +179,8 @@ impl Follower {
                 .hint(format!("only a running flow has live records; `tenure flow why {id}` explains its state")));
         }
         let held = flow.held().filter(|held| held.purpose == Purpose::Run);
-        let holder = held.zip(flow.holder).map(|(held, node)| Holder {
-            node: held.node.clone(),
-            api: node.api.clone(),
-            version: node.version.clone(),
-        });
+        let holder =
+            held.zip(flow.holder).map(|(held, node)| Holder { node: held.node.clone(), api: node.api.clone() });
         Ok(Observation { state: (flow.state, flow.reason.as_ref().map(|reason| reason.code)), description, holder })
     }
 
@@ -218,25 +209,14 @@ impl Follower {
     }
 }
 
-async fn open(
-    app: &Shared,
-    id: &FlowId,
-    mode: TailMode,
-    Holder { node, api, version }: &Holder,
-) -> Result<Lines, Problem> {
+async fn open(app: &Shared, id: &FlowId, mode: TailMode, Holder { node, api }: &Holder) -> Result<Lines, Problem> {
     if node == app.backend.me() {
         return app.settings.tails.watch(id, mode).map(Lines::Local).ok_or_else(too_many_viewers);
     }
-    let (first_release, records, query) = match mode {
-        TailMode::Rows => (FIRST_RELEASE, "live records", ""),
-        TailMode::Raw => (FIRST_RAW_RELEASE, "raw records", "?raw=true"),
+    let query = match mode {
+        TailMode::Rows => "",
+        TailMode::Raw => "?raw=true",
     };
-    if Release::of(version) < first_release {
-        let detail = format!("flow {id} runs on {node}, whose release {version} cannot show {records}");
-        return Err(Problem::new(StatusCode::CONFLICT, "older_node", detail).hint(format!(
-            "upgrade {node} to release {first_release} or later, or move the flow with `tenure flow move {id} --to NODE`"
-        )));
-    }
     let neighbours = NeighbourClients::new(app.backend.me().as_str(), app.settings.identity.clone())
         .map_err(|error| unreachable(node, &error.to_string()))?;
     let (path, deadline) = (format!("{TAILS_PATH}{id}{query}"), Instant::now() + ATTACH_TIMEOUT);

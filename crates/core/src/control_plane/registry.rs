@@ -7,8 +7,6 @@ use serde::{Deserialize, Serialize};
 use crate::{
     director::BaseUrl,
     flow::spec::{HasSecrets, Secret},
-    id::NodeName,
-    release::{Release, Unread},
     text::is_unprintable,
 };
 
@@ -209,15 +207,6 @@ pub fn check_id(id: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the nodes whose release does not support registrations, if there are any. Such a node would accept requests
-/// without verifying their tokens, and would send notifications to the wrong address.
-pub fn unread_registrations<'n>(nodes: impl Iterator<Item = (&'n NodeName, &'n str)>) -> Option<Unread> {
-    let since = Release(0, 3, 0);
-    let older = nodes.filter(|(_, version)| Release::of(version) < since);
-    let nodes: Vec<_> = older.map(|(node, version)| (node.clone(), version.to_owned())).collect();
-    (!nodes.is_empty()).then_some(Unread { place: "the registration of a control plane", since, nodes })
-}
-
 impl HasSecrets for ControlPlaneRecord {
     fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
         self.oauth2.iter_mut().for_each(|oauth2| change(&mut oauth2.client_secret));
@@ -313,12 +302,5 @@ mod tests {
         assert_eq!(one.destination(None, None, None), Some(NotificationTarget::Registered(&a)));
         assert_eq!(two.destination(None, None, None), None);
         assert_eq!(one.destination(Some("b"), None, None), None);
-    }
-
-    #[test]
-    fn a_registration_requires_every_node_to_run_release_0_3_0_or_later() {
-        let node = NodeName::new("n1").unwrap();
-        let unread = |version| unread_registrations([(&node, version)].into_iter()).is_some();
-        assert_eq!((unread("0.2.0"), unread("0.3.0")), (true, false));
     }
 }

@@ -5,12 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::Flow;
-use crate::{
-    director::BaseUrl,
-    flow::Reason,
-    id::{NodeName, Revision},
-    release::{Release, Unread, unread, unread_since},
-};
+use crate::{director::BaseUrl, flow::Reason, id::Revision};
 
 /// The states of a transfer, as defined by the Data Plane Signaling protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -163,33 +158,8 @@ pub struct GatewayRecord {
     pub seen: Revision,
 }
 
-/// The first release that has a gateway.
-pub const GATEWAY_SINCE: Release = Release(0, 4, 0);
-/// The first release that renews tokens as a consumer.
-const RENEWAL_SINCE: Release = Release(0, 4, 0);
-
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
-}
-
-impl Transfer {
-    /// Describes the newest feature of this transfer that release 0.2.0 lacks, and names the release that added it. An
-    /// older node would misread the transfer, or drop the feature when it writes the flow's store entry.
-    pub fn newest_feature(&self) -> Option<(&'static str, Release)> {
-        if self.gateway.is_some() {
-            return Some(("a pull transfer with proxy options, ProxyHttpData or expiring tokens", GATEWAY_SINCE));
-        }
-        if self.renewal.as_ref().is_some_and(|renewal| renewal.is_required || renewal.grant.is_some()) {
-            return Some(("a pull transfer that renews its token", RENEWAL_SINCE));
-        }
-        let features = [
-            (self.api == TransferApi::Legacy, "a transfer of the older signalling API"),
-            (self.pulls, "a pull transfer"),
-            (self.responses.iter().any(|(_, state)| state.is_pending()), "a transfer with an asynchronous answer"),
-            (self.control_plane.is_some(), "a transfer that belongs to an identified control plane"),
-        ];
-        features.into_iter().find_map(|(is_used, feature)| is_used.then_some((feature, Release(0, 3, 0))))
-    }
 }
 
 impl Flow {
@@ -220,12 +190,4 @@ impl fmt::Display for TransferState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&format!("{self:?}").to_uppercase())
     }
-}
-
-/// Returns the first part of a transfer's flow that any of `nodes` cannot read, together with those nodes.
-pub fn unread_transfer<'n>(flow: &Flow, nodes: impl Iterator<Item = (&'n NodeName, &'n str)>) -> Option<Unread> {
-    let nodes: Vec<_> = nodes.collect();
-    let feature = flow.transfer.as_ref().and_then(|transfer| transfer.newest_feature());
-    let transfer = feature.and_then(|(feature, since)| unread_since(feature, since, nodes.iter().copied()));
-    transfer.or_else(|| unread(&flow.document, nodes.into_iter()))
 }

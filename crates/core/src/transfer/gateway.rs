@@ -13,7 +13,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::{TransferState, rules::SignalDecision};
-pub use crate::record::transfer::{Forwarded, GATEWAY_SINCE, Gateway, GatewayRecord, Participants};
+pub use crate::record::transfer::{Forwarded, Gateway, GatewayRecord, Participants};
 use crate::{
     cluster_state::{ClusterState, Stored},
     id::{FlowId, NodeName, Revision, SessionId},

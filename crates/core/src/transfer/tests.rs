@@ -26,7 +26,6 @@ use crate::{
     lifecycle::Records,
     moment::Moment,
     record::{Desired, Flow, StopRecord},
-    release::Release,
     token::Token,
 };
 
@@ -150,7 +149,6 @@ impl Plane {
 fn an_asynchronous_transfer_is_reported_as_started_once_its_flow_runs() {
     let mut plane = Plane::new(TransferApi::Dps);
     assert_eq!(plane.push(AnswerWhen::Running), Ok(Starting));
-    assert_eq!(plane.flow().needs(Release(0, 2, 0)), Release(0, 3, 0));
     plane.observe(0, 0, "", Some(Code::SourceUnreachable));
     assert_eq!((plane.call(Verb::Status), plane.notifications()), (Ok(Starting), vec![]));
     assert_eq!(plane.call(Verb::Suspend), Err(Denial::NotIn(Starting)));
@@ -398,9 +396,4 @@ fn a_stop_is_confirmed_only_when_every_gateway_has_seen_it_or_is_gone() {
     assert_eq!(respond(&plane, Terminated), SignalDecision::Wait);
     plane.state.gateways.remove(&cut_off);
     assert_eq!(respond(&plane, Terminated), SignalDecision::Respond(Terminated));
-}
-
-#[test]
-fn a_transfer_that_gateways_serve_needs_release_0_4() {
-    assert_eq!(with_gateway().0.flow().needs(Release(0, 3, 0)), Release(0, 4, 0));
 }

@@ -53,10 +53,6 @@ impl Environment for LocalMachine<'_> {
         self.settings.is_some_and(|settings| settings.node_ports.contains(&port))
     }
 
-    fn has_node_without_gateway(&self) -> bool {
-        false
-    }
-
     async fn resolve(&self, host: &str) -> Option<Vec<IpAddr>> {
         if host == SAMPLE_HOST {
             return None;

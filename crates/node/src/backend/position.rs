@@ -3,15 +3,13 @@
 use serde_json::Value;
 use tenure_codec::decoder::MAX_POSITION_BYTES;
 use tenure_core::{
-    cluster_state::ClusterState,
     flow::{
         Document,
         broker::MAX_BROKER_POSITION_BYTES,
         scope::{PositionChange, PositionEffect},
         spec::Sink,
     },
-    record::{Desired, Flow, KEEPS_POSITIONS_SINCE},
-    release::{Release, Unread},
+    record::{Desired, Flow},
     text::is_unprintable,
 };
 
@@ -48,30 +46,12 @@ pub fn check_seek(flow: &Flow, position: &str) -> Result<(), BackendError> {
     }
 }
 
-/// Checks that every node can carry a position over to another table.
-///
-/// # Errors
-/// Names the nodes that run an earlier release, and would discard the position.
-pub fn check_nodes_keep_positions(state: &ClusterState) -> Result<(), BackendError> {
-    let older = state.versions().filter(|(_, version)| Release::of(version) < KEEPS_POSITIONS_SINCE);
-    let nodes: Vec<_> = older.map(|(node, version)| (node.clone(), version.to_owned())).collect();
-    if nodes.is_empty() {
-        return Ok(());
-    }
-    Err(BackendError::OlderNode(Unread { place: "a request to keep positions", since: KEEPS_POSITIONS_SINCE, nodes }))
-}
-
 /// Predicts what applying `document` does to the position of `flow`. `keep` says whether the user asks to carry the
 /// position over.
 ///
 /// # Errors
 /// Fails if the user asks to keep a position that cannot be kept.
-pub fn position_change(
-    state: &ClusterState,
-    flow: &Flow,
-    document: &Document,
-    keep: bool,
-) -> Result<Option<PositionChange>, BackendError> {
+pub fn position_change(flow: &Flow, document: &Document, keep: bool) -> Result<Option<PositionChange>, BackendError> {
     let Some(change) = flow.position_change(document, keep) else { return Ok(None) };
     if keep && change.effect == PositionEffect::StartsAgain {
         return Err(BackendError::Invalid(format!(
@@ -80,11 +60,7 @@ pub fn position_change(
             document.id
         )));
     }
-    match check_nodes_keep_positions(state) {
-        Ok(()) => Ok(Some(change)),
-        Err(error) if keep => Err(error),
-        Err(_) => Ok(Some(change.with_older_nodes())),
-    }
+    Ok(Some(change))
 }
 
 /// Checks that a flow can replay its rejected records now.

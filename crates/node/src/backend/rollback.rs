@@ -4,7 +4,6 @@ use tenure_core::{
     catalog::{EarlierVersion, NoVersion},
     cluster_state::ClusterState,
     id::CatalogName,
-    release::unread_rollout_control,
 };
 
 use super::BackendError;
@@ -12,7 +11,7 @@ use super::BackendError;
 /// Returns the version that a rollback of the catalog restores, or `None` if the catalog already has its document.
 ///
 /// # Errors
-/// Fails if there is no such version, or if a node's release cannot roll back.
+/// Fails if there is no such version.
 pub fn rollback_target<'s>(
     state: &'s ClusterState,
     name: &CatalogName,
@@ -20,9 +19,6 @@ pub fn rollback_target<'s>(
 ) -> Result<Option<&'s EarlierVersion>, BackendError> {
     let missing = || BackendError::NotFound { kind: "catalog", name: name.to_string() };
     let catalog = &state.catalogs.get(name).ok_or_else(missing)?.value;
-    if let Some(unread) = unread_rollout_control(state.versions()) {
-        return Err(BackendError::OlderNode(unread));
-    }
     catalog.rollback_target(to).map_err(|missing| {
         BackendError::WrongState(match missing {
             NoVersion::NoneEarlier => format!("{name} has no earlier version that has reached all flows; choose one from `tenure catalog history {name}` \

@@ -18,7 +18,7 @@ use super::{
     as_seen, encode, holds, join, keys, plans,
     requests::{self, FlowAsRead},
 };
-use crate::backend::{ApplyEffect, BackendError, check_nodes_keep_positions};
+use crate::backend::{ApplyEffect, BackendError};
 
 /// A request to store a catalog's document.
 #[derive(Clone, Copy)]
@@ -39,9 +39,6 @@ pub fn applied(state: &ClusterState, update: CatalogUpdate<'_>) -> Result<(Apply
     let CatalogUpdate { document, keep, restores, stamp } = update;
     let name = &document.catalog;
     check_applicable(state, document)?;
-    if keep {
-        check_nodes_keep_positions(state)?;
-    }
     let stored_sync = state.syncs.get(name).map(|sync| &sync.value);
     let mut sync = stored_sync.cloned().unwrap_or_default();
     let (effect, catalog) = match state.catalogs.get(name).map(|existing| &*existing.value) {
@@ -166,9 +163,6 @@ fn with_document(
         return Err(BackendError::OlderNode(unread));
     }
     let Some(seen) = seen else { return Ok(Flow::new(document.clone())) };
-    if keep {
-        check_nodes_keep_positions(state)?;
-    }
     let changed = requests::applied(Some(seen), document, keep)?;
     Ok(changed.map_or_else(|| Flow { requested_node: None, ..seen.flow.clone() }, |(_, flow)| flow))
 }

@@ -304,7 +304,6 @@ impl ServerBackend {
                 let seen = requests::FlowAsRead::from_state(snapshot.records(), id, &existing);
                 let lineage = snapshot.records().cluster.as_ref().map_or(0, |cluster| cluster.value.lineage);
                 let changed = requests::changed(id, seen, change, lineage, now)?;
-                change.check_releases(snapshot.records().versions())?;
                 if let FlowChange::Move { to } = change {
                     if is_on(snapshot.records(), id, to) {
                         return Ok(existing.modified);
@@ -418,7 +417,7 @@ fn plan_apply(
             let flow = holds::applied_to(cluster_state, existing.map(|it| &*it.value), flow, now_ms);
             let txn =
                 requests::put_flow(&spec.id, existing.map(|s| s.modified), &flow).guard(holds::guard(cluster_state));
-            let position = existing.map(|it| position_change(cluster_state, &it.value, spec.document(), keep));
+            let position = existing.map(|it| position_change(&it.value, spec.document(), keep));
             Ok(Planned { effect, txn, unchanged: None, position: position.transpose()?.flatten() })
         }
     }

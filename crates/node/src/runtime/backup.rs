@@ -6,11 +6,10 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use hex::FromHex as _;
 use tenure_core::{
-    control_plane::registry::unread_registrations,
     flow::spec::{HasSecrets, Secret},
     id::{NodeName, Revision},
     record::{SealingRecord, holds::Hold},
-    release::{unread, unread_catalog, unread_holds},
+    release::{unread, unread_catalog},
 };
 use tenure_pipeline::world::World;
 use tenure_store::{Key, Snapshot, Store, Txn, state::MAX_IDS_PER_SECOND};
@@ -337,9 +336,7 @@ fn check_readable(records: &ImportRecords, nodes: &[(NodeName, String)]) -> Resu
     let versions = || nodes.iter().map(|(name, version)| (name, version.as_str()));
     let catalogs = records.catalogs.values().find_map(|catalog| unread_catalog(&catalog.document, versions()));
     let unreadable = catalogs.or_else(|| records.flows.values().find_map(|flow| unread(&flow.document, versions())));
-    let planes = || unread_registrations(versions()).filter(|_| !records.control_planes.planes.is_empty());
-    let holds = || unread_holds(versions()).filter(|_| !records.holds.is_empty());
-    unreadable.or_else(planes).or_else(holds).map_or(Ok(()), |it| Err(BackendError::OlderNode(it)))
+    unreadable.map_or(Ok(()), |it| Err(BackendError::OlderNode(it)))
 }
 
 #[cfg(test)]

@@ -16,12 +16,8 @@ use crate::{
         waves::{self, EVALUATION_DELAY, FIRST_WAVE_SIZE, MAX_PARKED, MAX_PARKED_FLOWS, WaveCase, WaveOutcome},
     },
     id::FlowId,
-    release::Release,
 };
 
-/// The first release that supports parked waves. A node of an earlier release would drop the parked waves when it
-/// rewrites the catalog's sync record.
-const PARKING_SINCE: Release = Release(0, 3, 0);
 /// Feeds with this interval between rows, or a shorter one, are equally suitable for an early wave.
 const FAST_FEED_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -83,7 +79,7 @@ impl Reader {
 
     /// Parks `wave` if changes to other fields are waiting. Returns the current wave afterwards.
     fn park(&self, case: CatalogCase<'_>, sync: &mut CatalogSync, wave: Wave) -> Option<Wave> {
-        if !can_park(case, sync) {
+        if !can_park(sync) {
             return Some(wave);
         }
         let failed: Vec<Wave> = sync.parked.iter().chain([&wave]).cloned().collect();
@@ -212,7 +208,7 @@ impl Reader {
             (holds_changes || wave.kind != WaveKind::Rows).then_some(held)
         };
         let current = case.sync.wave.as_ref().and_then(|wave| {
-            report(wave, if can_park(case, case.sync) { wave.fields.clone() } else { ChangedFields::default() })
+            report(wave, if can_park(case.sync) { wave.fields.clone() } else { ChangedFields::default() })
         });
         let parked = case.sync.parked.iter().rev().filter_map(|wave| report(wave, wave.fields.clone()));
         let failed: Vec<HeldFlows> = current.into_iter().chain(parked).collect();
@@ -258,10 +254,8 @@ fn own_stamp(case: CatalogCase<'_>) -> Stamp {
     Stamp { at_ms: case.known.unix_ms, by: None, note: None }
 }
 
-fn can_park(case: CatalogCase<'_>, sync: &CatalogSync) -> bool {
-    sync.parked.len() < MAX_PARKED
-        && sync.parked.iter().map(|wave| wave.flows.len()).sum::<usize>() < MAX_PARKED_FLOWS
-        && case.known.state.versions().all(|(_, it)| Release::of(it) >= PARKING_SINCE)
+fn can_park(sync: &CatalogSync) -> bool {
+    sync.parked.len() < MAX_PARKED && sync.parked.iter().map(|wave| wave.flows.len()).sum::<usize>() < MAX_PARKED_FLOWS
 }
 
 /// Returns true if the flow is in `wave`, and its change has not been written yet. Always returns false if the catalog

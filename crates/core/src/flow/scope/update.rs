@@ -20,7 +20,7 @@ use crate::{
 #[serde(default)]
 pub struct ScopeHistory {
     /// The sinks and scopes that the flow has left, newest first. They serve only for predictions, because the sink has
-    /// the positions. Release 0.3.0 may therefore drop them.
+    /// the positions.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub left: Vec<String>,
     /// The entries of `left` that are older than a seek or a restart from the start. Such a request discards their
@@ -193,18 +193,6 @@ impl PositionChange {
     /// Returns whether a position of the old document may still be valid under the new one.
     pub fn may_keep_position(&self) -> bool {
         self.is_carried || !self.leaves
-    }
-
-    /// Returns the prediction for a cluster with nodes of release 0.3.0 or earlier, which discard the position whenever
-    /// the scope is spelled differently.
-    #[must_use]
-    pub fn with_older_nodes(mut self) -> PositionChange {
-        self.can_keep = false;
-        if self.has_new_scope && self.effect != PositionEffect::StartsAgain {
-            self.effect = PositionEffect::MayStartAgain;
-            self.causes.push("nodes of release 0.3.0 and earlier discard the position after such a change".into());
-        }
-        self
     }
 }
 

@@ -199,14 +199,6 @@ fn a_new_address_takes_precedence_over_a_renewal_in_progress() {
 }
 
 #[test]
-fn only_a_transfer_that_renews_or_requires_renewal_needs_release_0_4() {
-    let needs = |consumer: Consumer| consumer.plane.flow().needs(Release(0, 2, 0));
-    assert_eq!(needs(Consumer::prepared(&json!({}), None)), Release(0, 3, 0));
-    assert_eq!(needs(Consumer::prepared(&json!({ "require_renewal": true }), None)), Release(0, 4, 0));
-    assert_eq!(needs(Consumer::polling()), Release(0, 4, 0));
-}
-
-#[test]
 fn an_address_is_rejected_if_it_lacks_a_required_refresh_token_or_would_send_one_unencrypted() {
     let plain = || Some(Ok(address("https://provider.example")));
     for (is_required, address, is_accepted) in [

@@ -20,7 +20,7 @@ use tenure_core::{
     id::{CatalogName, FlowId, NodeName, Revision, SessionId},
     moment::Moment,
     record::{Desired, Flow},
-    token::{Holder, Token},
+    token::Token,
 };
 
 pub(crate) struct World {
@@ -154,12 +154,6 @@ impl World {
                     &failed_waves(&self.status())[number.parse::<usize>().unwrap() - 1];
                 let mut approve = || self.sync().approve_wave(*digest, harms.iter().map(|it| it.harm.clone()));
                 assert!(approve() && !approve());
-            }
-            ["node", version] => {
-                let node = json!({
-                    "holder": Holder(1), "boot": "", "home": "", "api": "", "runs_flows": true, "version": version, "lease": 1,
-                });
-                self.state.nodes.insert(me(), Stored::fresh(Arc::new(serde_json::from_value(node).unwrap()), self.at));
             }
             ["read"] => self.sync().reads_requested += 1,
             ["crash"] => self.machine = Reconciler::new(me()),

@@ -12,7 +12,7 @@ use tenure_core::{
     },
     id::{CatalogName, FlowId, Revision},
     record::{Flow, holds::Hold},
-    release::{unread_catalog, unread_holds, unread_rollout_control},
+    release::unread_catalog,
 };
 use tenure_store::Txn;
 use tenure_system::keyring::Keyring;
@@ -105,7 +105,7 @@ impl CatalogBackend for ServerBackend {
             let unchanged = uncarried.map(|id| (id, &*state.flows[id].value.document));
             for (id, new) in survey.changed.iter().map(|(id, new)| (id, &**new)).chain(unchanged) {
                 let is_kept = keep || earlier.is_some_and(|sync| sync.value.keeps_position(id));
-                let change = position_change(state, &state.flows[id].value, new, is_kept)?;
+                let change = position_change(&state.flows[id].value, new, is_kept)?;
                 positions.extend(change.map(|change| (id.clone(), change)));
             }
             Ok(CatalogPreview { effect, changes, survey, samples, positions })
@@ -158,10 +158,9 @@ impl CatalogBackend for ServerBackend {
         let hold = Hold { labels, stamp: self.stamp(caller) };
         Box::pin(self.write(move |snapshot| {
             let state = snapshot.records();
-            let txn = match (change, unread_holds(state.versions())) {
-                (HoldChange::Place, Some(unread)) => return Err(BackendError::OlderNode(unread)),
-                (HoldChange::Place, None) => holds::placed(state, &hold)?,
-                (HoldChange::Release, _) => holds::released(state, &hold.labels),
+            let txn = match change {
+                HoldChange::Place => holds::placed(state, &hold)?,
+                HoldChange::Release => holds::released(state, &hold.labels),
             };
             Ok((!txn.ops.is_empty(), txn))
         }))
@@ -321,7 +320,6 @@ fn changed(
         CatalogChange::Read => sync.reads_requested += 1,
         CatalogChange::Pause | CatalogChange::Resume if sync.is_paused == (change == CatalogChange::Pause) => (),
         CatalogChange::Pause => {
-            unread_rollout_control(state.versions()).map_or(Ok(()), |it| Err(BackendError::OlderNode(it)))?;
             sync.is_paused = true;
             sync.record(CatalogAction::Pause, stamp.clone());
         }

@@ -2,7 +2,7 @@
 
 use futures_util::future::BoxFuture;
 use tenure_core::{
-    control_plane::registry::{ControlPlaneRegistry, RegistryChange, RegistryDenial, Requester, unread_registrations},
+    control_plane::registry::{ControlPlaneRegistry, RegistryChange, RegistryDenial, Requester},
     flow::spec::{Secret, Text},
 };
 use tenure_store::Snapshot;
@@ -11,7 +11,7 @@ use tenure_system::{keyring, keyring::Keyring};
 use super::{ServerBackend, calls, catalogs::resealed};
 use crate::{
     backend::{BackendError, ControlPlaneBackend},
-    records::{control_planes, core_revision, keys},
+    records::{control_planes, keys},
     runtime::backup::Backups,
 };
 
@@ -35,11 +35,6 @@ impl ControlPlaneBackend for ServerBackend {
                 Ok(Some(next)) => next,
                 unchanged => return Ok(unchanged.map(drop)),
             };
-            if matches!(change, RegistryChange::Put(_)) {
-                self.wait_for_revision(core_revision(seen.at)).await;
-                let older = unread_registrations(self.read_model.snapshot().records().versions());
-                older.map_or(Ok(()), |older| Err(BackendError::OlderNode(older)))?;
-            }
             self.commit(control_planes::put(&seen, &next)).await.map(|_| Ok(()))
         })
     }

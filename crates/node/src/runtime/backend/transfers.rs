@@ -12,7 +12,8 @@ use tenure_core::{
     },
     id::{FlowId, Revision},
     lifecycle::Records,
-    record::{Flow, unread_transfer},
+    record::Flow,
+    release::unread,
     transfer::{
         TransferState, access_token,
         gateway::{self, GatewayDenial, GatewayRecords},
@@ -107,7 +108,7 @@ impl ServerBackend {
             }
             (Ok(SignalDecision::Commit(flow)), _) => {
                 let is_new = existing.as_ref().is_none_or(|existing| existing.value.document != flow.document);
-                let older = unread_transfer(&flow, self.read_model.snapshot().records().versions());
+                let older = unread(&flow.document, self.read_model.snapshot().records().versions());
                 older.filter(|_| is_new).map_or(Ok(()), |older| Err(BackendError::OlderNode(older)))?;
                 self.commit(requests::put_flow(id, existing.as_ref().map(|it| it.modified), &flow))
                     .await

@@ -141,9 +141,6 @@ async fn an_import_reseals_the_secrets_of_control_plane_registrations() {
     let redirected = edited(&export, "tokens.example", "other.example");
     let refused = source.take(&redirected, None).await.unwrap_err().to_string();
     assert!(refused.contains("does not match its signature"), "{refused}");
-    let older = [(NodeName::new("n1").unwrap(), "0.2.0".to_owned())];
-    let request = ImportRequest { export: export.clone(), old_keys: Vec::new(), check_only: false };
-    assert!(matches!(source.import(request, &older).await, Err(BackendError::OlderNode(_))));
 
     assert_eq!(target.take(&export, Some(1)).await.unwrap().control_planes.created, 1);
     assert_eq!(target.take(&export, Some(1)).await.unwrap().control_planes.unchanged, 1);
