@@ -196,7 +196,6 @@ async fn select(app: &App, labels: &LabelSelector, period: Period) -> SelectedFl
 }
 
 fn total(mut flows: Vec<FlowAvailabilityView>, period: Period) -> AvailabilityView {
-    flows.iter_mut().for_each(|flow| flow.unknown_gaps = Some(flow.unknown_gaps()));
     let rank =
         |it: &FlowAvailabilityView| if it.not_recorded.is_some() { -1.0 } else { it.availability.unwrap_or(2.0) };
     flows.sort_by(|a, b| rank(a).total_cmp(&rank(b)).then_with(|| a.flow.cmp(&b.flow)));

@@ -89,7 +89,6 @@ async fn post(neighbours: &NeighbourClients, api: &str, to: Holder, parcel: Byte
 async fn outcome(response: Response) -> ParcelOutcome {
     match response.status() {
         StatusCode::NO_CONTENT => ParcelOutcome::Accepted,
-        StatusCode::NOT_FOUND => ParcelOutcome::Refused("the node runs a release before 0.4.0; upgrade it".to_owned()),
         // Only the node's own error is a certain refusal. A proxy may fail after it has forwarded the request.
         status => match response.json::<Problem>().await {
             Ok(problem) => ParcelOutcome::Refused(problem.detail.clone()),
@@ -111,7 +110,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::{data_routes::between_nodes, fake::settings, problem::unknown_path};
+    use crate::{data_routes::between_nodes, fake::settings};
 
     async fn send(address: std::net::SocketAddr, to: u128, bytes: usize) -> ParcelOutcome {
         post(&NeighbourClients::new("n1", None).unwrap(), &address.to_string(), Holder(to), vec![0; bytes].into()).await
@@ -137,8 +136,6 @@ mod tests {
 
     #[tokio::test]
     async fn a_backlog_upload_that_fails_after_it_was_sent_has_an_unknown_outcome() {
-        let older = serve(Router::new().fallback(unknown_path)).await;
-        assert!(matches!(send(older, 1, 9).await, ParcelOutcome::Refused(_)));
         let proxy = serve(Router::new().fallback(async || StatusCode::BAD_GATEWAY)).await;
         assert!(matches!(send(proxy, 1, 9).await, ParcelOutcome::Unknown(_)));
 

@@ -23,7 +23,7 @@ pub struct Checkpoint {
     pub about: String,
     /// The position at which the feed resumes.
     pub position: String,
-    /// The positions in the record fields that the flow has used before. Release 0.3.0 drops them.
+    /// The positions in the record fields that the flow has used before.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former: Vec<FormerPosition>,
 }

@@ -284,7 +284,7 @@ impl Startup<'_> {
             .map_err(|error| StartError(format!("cannot set up requests to other nodes: {error}")))?;
         let mut builder = NodeBuilder::new(setup, record, store, Arc::clone(control), push)
             .data_world(Arc::clone(data))
-            .report_receivers(recipients.clone())
+            .report_receivers(recipients)
             .meter(processors::of_this_process(), config.swap_interval)
             .metrics(metrics.clone())
             .read_sinks()
@@ -309,8 +309,6 @@ impl Startup<'_> {
         critical_task::spawn(control, "the watch on the oldest release", oldest);
         settings.archives.connect(running.connectors().clone());
         settings.parcels.connect(running.parcel_receiver());
-        let releases = recipients.follow(running.known_nodes());
-        critical_task::spawn(control, "the watch on the servers' releases", releases);
         Ok((running, neighbourhood))
     }
 

@@ -11,25 +11,17 @@ use std::{
 
 use parking_lot::Mutex;
 use serde::Serialize;
-use tenure_core::release::Release;
-use tenure_node::runtime::{courier::KnownNodes, reporter::ReportReceivers};
+use tenure_node::runtime::reporter::ReportReceivers;
 use tenure_store_embedded::AppSender;
 use tracing::warn;
 
 use crate::engine::Engine;
-
-/// The first release that understands [confirmations](tenure_node::status::NodeReport::confirms). A server of an earlier
-/// release considers a flow's state unknown unless the flow is listed in every periodic report.
-const CONFIRMATIONS_SINCE: Release = Release(0, 3, 0);
 
 /// The other servers, to which this node sends its status reports.
 #[derive(Default)]
 pub struct Recipients {
     /// The connection to each server, by peer address.
     senders: Mutex<HashMap<String, AppSender>>,
-    /// The release that was last seen at each peer address. It is kept when a server's session ends, because the server
-    /// may still be receiving reports.
-    releases: Mutex<HashMap<String, Release>>,
     has_new_connection: Arc<AtomicBool>,
     has_missed: AtomicBool,
 }
@@ -45,17 +37,6 @@ impl Recipients {
                 let has_new_connection = Arc::clone(&self.has_new_connection);
                 engine.status_sender(address, move || has_new_connection.store(true, Ordering::Relaxed))
             });
-        }
-    }
-
-    /// Tracks the releases of the servers until the process exits. `watcher` must cover the node records.
-    pub(crate) async fn follow(self: Arc<Self>, mut nodes: KnownNodes) {
-        while nodes.changed().await.is_ok() {
-            for node in nodes.borrow_and_update().latest().nodes.values() {
-                if let Some(peer) = &node.value.peer {
-                    self.releases.lock().insert(peer.clone(), Release::of(&node.value.version));
-                }
-            }
         }
     }
 
@@ -83,9 +64,8 @@ impl ReportReceivers for Recipients {
 
     fn needs_all_flows(&self) -> bool {
         let mut needs_all = self.has_missed.swap(false, Ordering::Relaxed);
-        let releases = self.releases.lock();
-        for (address, sender) in self.senders.lock().iter() {
-            needs_all |= sender.take_gap() || releases.get(address).is_none_or(|it| *it < CONFIRMATIONS_SINCE);
+        for sender in self.senders.lock().values() {
+            needs_all |= sender.take_gap();
         }
         needs_all
     }
@@ -107,10 +87,6 @@ mod tests {
             .senders
             .lock()
             .insert(address.clone(), AppSender::connect(Arc::new(TcpTransport), &address, 1, || ()));
-        assert!(recipients.needs_all_flows(), "the server's release is not known");
-        recipients.releases.lock().insert(address.clone(), Release::of("0.2.0"));
-        assert!(recipients.needs_all_flows());
-        recipients.releases.lock().insert(address, Release::of(env!("CARGO_PKG_VERSION")));
         (0..3).for_each(|_| recipients.send(&"report"));
         assert!(!recipients.needs_all_flows(), "an unreachable server has no use for a full report");
         recipients.missed_a_report();

@@ -202,7 +202,6 @@ impl ReadModel {
 
     /// Applies a node's status report on its flows.
     pub fn reported(&self, now: Moment, report: NodeReport) {
-        // A node of release 0.2.0 sends complete reports instead of confirmations.
         let (node, covers_all_flows) = (report.node.clone(), report.confirms || report.complete);
         let mut flows: Vec<FlowId> = report.flows.iter().map(|flow| flow.flow.clone()).collect();
         let mut snapshot = self.write();

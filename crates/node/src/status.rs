@@ -50,19 +50,16 @@ pub struct NodeReport {
     pub time: Option<ProcessorTime>,
     /// The flows whose status changed, or all of the node's flows if `complete` is set.
     pub flows: Vec<FlowReport>,
-    /// Facts about the past of some of `flows`, and of the flows that have just left the node. Release 0.2.0 neither
-    /// sends nor reads this field.
+    /// Facts about the past of some of `flows`, and of the flows that have just left the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub facts: Vec<HolderFacts>,
     /// The flows that the node reported earlier and has since stopped holding.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gone: Vec<FlowId>,
-    /// Whether the node confirms that its latest report about each of its flows is still accurate. Release 0.2.0
-    /// neither sends nor reads this field.
+    /// Whether the node confirms that its latest report about each of its flows is still accurate.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub confirms: bool,
-    /// The node's backlogs. A report that confirms and lacks this field means that the node has none. Release 0.3.0
-    /// neither sends nor reads this field.
+    /// The node's backlogs. A report that confirms and lacks this field means that the node has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backlogs: Option<Box<BacklogReport>>,
 }
@@ -104,23 +101,20 @@ pub struct FlowReport {
     /// Milliseconds since data last arrived from the upstream, at the time of the report. `None` if no data has arrived
     /// on this node yet.
     pub last_record_age_ms: Option<u64>,
-    /// Milliseconds since the source of the current run was opened, at the time of the report. Release 0.3.0 neither
-    /// sends nor reads this field.
+    /// Milliseconds since the source of the current run was opened, at the time of the report.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub open_for_ms: Option<u64>,
     /// Whether the source has read a complete response, and waits to send the next request. It is set only for a flow
-    /// with a renewable token. Release 0.3.0 neither sends nor reads this field.
+    /// with a renewable token.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_between_requests: bool,
     /// The feed's position as stored in the sink, if the feed has positions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub position: Option<String>,
-    /// The number of messages that the flow's broker is known to have, and that are not committed yet. Release 0.2.0
-    /// neither sends nor reads this field.
+    /// The number of messages that the flow's broker is known to have, and that are not committed yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag: Option<u64>,
-    /// The flow's data problems. `None` stands for [`DataHealth::GOOD`]. They never appear in `reason`, because release
-    /// 0.3.0, which neither sends nor reads this field, would take them for `bad_records` and could fail a wave.
+    /// The flow's data problems. `None` stands for [`DataHealth::GOOD`]. They never appear in `reason`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data: Option<Box<DataHealth>>,
 }

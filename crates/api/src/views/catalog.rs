@@ -235,7 +235,7 @@ impl CatalogLine {
             to_change: status.to_change,
             missing: status.missing,
             held_removals: status.held_removals.as_ref().map_or(0, |held| held.count),
-            held_changes: status.failed_wave.as_ref().map_or(0, |_| status.held_changes.unwrap_or(status.to_change)),
+            held_changes: status.failed_wave.as_ref().map_or(0, |_| status.held_changes),
             wave_failure: status
                 .failed_wave
                 .as_ref()

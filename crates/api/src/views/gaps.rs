@@ -172,7 +172,7 @@ impl GapsView {
 }
 
 impl FlowAvailabilityView {
-    /// Returns the number of gaps that may have lost further records. A node of release 0.3.0 does not report that
+    /// Returns the number of gaps that may have lost further records. A server of release 0.3.0 does not report that
     /// number, so any of its gaps may have.
     pub fn unknown_gaps(&self) -> usize {
         self.unknown_gaps.unwrap_or(self.gaps)

@@ -36,7 +36,7 @@ impl MissingRowView {
         let Some((status, received_at)) = snapshot.catalog_status(catalog) else { return Vec::new() };
         let age = now.since(received_at);
         let age_ms = (status.error.is_none() && age <= MAX_REPORT_AGE).then_some(age.as_millis() as u64);
-        let rows = status.missing_rows.iter().flat_map(|rows| &rows.flows);
+        let rows = status.missing_rows.flows.iter();
         rows.filter(|row| is_wanted(&row.flow)).map(|row| MissingRowView::of(row, age_ms)).collect()
     }
 

@@ -54,8 +54,8 @@ pub struct FlowOutput {
     pub rows_per_second: f64,
     /// The time since the last record.
     pub last_record_age: Option<Duration>,
-    /// The state of the columns. `None` if the holder runs release 0.3.0 or earlier, which does not report it.
-    pub columns: Option<ColumnValues>,
+    /// The state of the columns.
+    pub columns: ColumnValues,
 }
 
 /// Which of a flow's columns have had values in its current run.
@@ -141,7 +141,8 @@ impl Baseline {
         names: &mut Vec<String>,
     ) -> Baseline {
         let mut filled = Vec::new();
-        if let Some(values) = output.columns.filter(|_| new.sink.has_tables()) {
+        if new.sink.has_tables() {
+            let values = output.columns;
             let after: BTreeMap<String, &Column> = new.sink.columns().map(|it| (it.label(), it.column)).collect();
             for (index, before) in old.sink.columns().enumerate().filter(|_| output.counts.rows > 0) {
                 let name = &label_in(new, old, before);
@@ -255,7 +256,7 @@ impl Baseline {
 
     /// Returns the columns that must get values, and have had none.
     fn unfilled<'n>(&self, document: &Document, output: &FlowOutput, names: &'n [String]) -> Vec<&'n String> {
-        let Some(values) = output.columns else { return Vec::new() };
+        let values = output.columns;
         let is_unfilled = |name: &String| column_index(document, name).is_some_and(|at| values.unfilled.contains(at));
         self.expected(names).filter(|name| is_unfilled(name)).collect()
     }

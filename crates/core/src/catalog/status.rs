@@ -44,7 +44,7 @@ pub struct CatalogStatus {
     pub missing: usize,
     /// The flows that the catalog will remove once an operator approves.
     pub held_removals: Option<HeldFlows>,
-    /// The wave that is being judged. Release 0.3.0 neither sends nor reads this field.
+    /// The wave that is being judged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pending_wave: Option<PendingWave>,
     /// The harmed flows of the most recent failed wave. A wave is a group of flows that the catalog updates
@@ -54,13 +54,10 @@ pub struct CatalogStatus {
     /// entry lists the harmed flows.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier_failed_waves: Vec<HeldFlows>,
-    /// The number of flow updates that are on hold because an earlier group of updates (a wave) failed. `None` if
-    /// release 0.2.0 sent the status. That release puts all updates on hold after such a failure.
-    #[serde(default)]
-    pub held_changes: Option<usize>,
-    /// The flows that `missing` counts. `None` if release 0.2.0 sent the status.
-    #[serde(default)]
-    pub missing_rows: Option<MissingRows>,
+    /// The number of flow updates that are on hold because an earlier group of updates (a wave) failed.
+    pub held_changes: usize,
+    /// The flows that `missing` counts.
+    pub missing_rows: MissingRows,
 }
 
 /// A wave that has neither passed nor failed yet.
@@ -120,7 +117,7 @@ pub struct HeldFlows {
     /// The flow document fields whose changes are on hold. Set only for a failed wave.
     #[serde(default, skip_serializing_if = "ChangedFields::is_unknown")]
     pub fields: ChangedFields,
-    /// Why the wave has failed. Release 0.3.0 neither sends nor reads this field.
+    /// Why the wave has failed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub harms: Vec<HarmedFlows>,
 }

@@ -34,7 +34,7 @@ pub struct Downtime {
     pub kept_ms: u64,
     /// The reason that the operator gave.
     pub reason: String,
-    /// The paths that the service has advertised during the downtime. Directors of release 0.2.0 omit and ignore them.
+    /// The paths that the service has advertised during the downtime.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub serves: BTreeSet<Prefix>,
 }

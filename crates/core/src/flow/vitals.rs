@@ -215,7 +215,7 @@ pub(crate) fn with_total_silence(reason: &Reason, silent: Duration) -> Option<Re
     (stated < seconds).then(|| Reason::new(Code::Quiet, format!("{prefix}{seconds} {rest}")))
 }
 
-/// Splits the detail of a `quiet` reason around its number of seconds. Release 0.3.0 sends and reads that number only
+/// Splits the detail of a `quiet` reason around its number of seconds. Nodes send and read that number only
 /// as part of the text, so these two prefixes belong to the format of status reports and must not change.
 fn parse_legacy_silence(detail: &str) -> Option<(&'static str, u64, &str)> {
     ["no record for ", "no record received for "].into_iter().find_map(|prefix| {

@@ -27,7 +27,7 @@ pub struct Catalog {
     /// Whether the catalog is being removed. Its flows are removed first, and then this record.
     #[serde(default)]
     pub forget: bool,
-    /// The number and origin of `document`. Release 0.3.0 drops this field and the next when it rewrites the record.
+    /// The number and origin of `document`.
     #[serde(default)]
     pub version: Version,
     /// The catalog's earlier documents, oldest first.
@@ -139,11 +139,10 @@ pub struct CatalogSync {
     /// cleared once the flows that the change has not reached fit into `keeps_positions_of`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_positions: bool,
-    /// The flows that `apply --keep-positions` has not reached yet. Release 0.3.0 ignores this field.
+    /// The flows that `apply --keep-positions` has not reached yet.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub keeps_positions_of: BTreeSet<FlowId>,
-    /// Present until the catalog's current version has reached all flows. Release 0.3.0 ignores this field and those
-    /// that follow.
+    /// Present until the catalog's current version has reached all flows.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rollout: Option<Rollout>,
     /// Whether a user has paused the changes to existing flows.

@@ -188,7 +188,7 @@ impl Assignment {
     #[must_use]
     pub fn for_flow(mut self, flow: &Flow) -> Assignment {
         let Some(settings) = &flow.document.continuity else {
-            return Assignment { connections: None, ..self.without_standby_reasons() };
+            return Assignment { connections: None, ..self };
         };
         let connections = self.connections.get_or_insert_default();
         let upstream = connections.upstream.of(flow);
@@ -206,17 +206,7 @@ impl Assignment {
     /// Returns the assignment that is stored with a stop record. It remains in the store even if the flow is removed.
     #[must_use]
     pub fn for_stop_record(self) -> Assignment {
-        self.with_second(None).without_standby_reasons()
-    }
-
-    /// Replaces the reasons that release 0.3.0 cannot read, so that the cluster can be rolled back.
-    fn without_standby_reasons(mut self) -> Assignment {
-        for why in self.past.iter_mut().map(|past| &mut past.why).chain([&mut self.why]) {
-            if let Why::Standby { node, .. } = why {
-                *why = Why::Requirement { node: node.clone() };
-            }
-        }
-        self
+        self.with_second(None)
     }
 }
 
@@ -260,14 +250,14 @@ mod tests {
     use crate::id::Revision;
 
     #[test]
-    fn a_stop_record_omits_assignment_details_that_release_0_3_0_cannot_read() {
+    fn a_stop_record_omits_the_second_reader() {
         let name = |name: &str| NodeName::new(name).unwrap();
         let assignment = |why: Why, second: Option<SecondReader>| Assignment {
             connections: Some(Box::new(Connections { second, ..Connections::default() })),
             ..Assignment::first(name("n2"), SessionId(2), 1, Purpose::Run, Revision(1), why)
         };
         let second = SecondReader::new(name("n3"), SessionId(3));
-        let before = assignment(Why::Standby { node: name("n1"), is_trial: true }, Some(second));
-        assert_eq!(before.for_stop_record(), assignment(Why::Requirement { node: name("n1") }, None));
+        let why = Why::Standby { node: name("n1"), is_trial: true };
+        assert_eq!(assignment(why.clone(), Some(second)).for_stop_record(), assignment(why, None));
     }
 }

@@ -59,7 +59,7 @@ pub struct Failure {
     /// stage.
     pub is_own_fault: bool,
     /// Whether the failure keeps only the flows with these needs off the node, because they are a small share of all
-    /// flows. Release 0.3.0 ignores this field, and treats the node as unfit.
+    /// flows.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_minor: bool,
 }

@@ -5,14 +5,10 @@ use tenure_core::{
     flow_status::State,
     id::FlowId,
     moment::Moment,
-    release::Release,
 };
 
 use super::ClusterSnapshot;
 use crate::status::Rates;
-
-/// The first release whose holders report which columns are empty.
-const COLUMNS_SINCE: Release = Release(0, 4, 0);
 
 impl ClusterSnapshot {
     /// Returns what the flow has stored in its current run, or `None` if it is not running.
@@ -31,7 +27,7 @@ impl ClusterSnapshot {
             counts: RecordCounts { rows: committed, rejected, filtered, repeated },
             rows_per_second: records_per_second,
             last_record_age: status.last_record_age(now),
-            columns: (Release::of(&flow.holder?.version) >= COLUMNS_SINCE).then(|| values.unwrap_or_default()),
+            columns: values.unwrap_or_default(),
         })
     }
 }

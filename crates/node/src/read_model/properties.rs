@@ -240,7 +240,7 @@ fn pending_health_checks_do_not_leak_when_a_node_stops_reporting_a_flow() {
     }
 }
 
-/// Delivers a report in the format of release 0.2.0, about a running flow.
+/// Delivers a report about a running flow, without any optional field.
 fn report_running(server: &mut Server, node: u8, epoch: u64, last_record_age_ms: Option<u64>) {
     let flow = json!({
         "flow": "f0", "token": Token::first(1, epoch), "stage": "running", "reason": null, "last_error": null,

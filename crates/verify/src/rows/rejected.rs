@@ -9,8 +9,7 @@ use super::number_set::NumberSet;
 use crate::target::Sequence;
 
 /// If a flow has at least this number of records in `tenure_rejected`, its older records may have been deleted. Release
-/// 0.1.0 keeps only this number of rejected records per flow, and nodes of that release may still be writing to the
-/// sink.
+/// 0.1.0 kept only this number of rejected records per flow.
 const PRUNING_THRESHOLD: i64 = 1_000;
 /// Limits the memory for [`RejectedRecords::mentioned`]. Further records count as truncated.
 const MAX_MENTIONED_NUMBERS: usize = 1_000_000;

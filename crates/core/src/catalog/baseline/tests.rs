@@ -23,13 +23,13 @@ fn run(epoch: u64, seconds: u64, counts: [u64; 4]) -> FlowOutput {
         counts: RecordCounts { rows, rejected, filtered, repeated },
         rows_per_second: 0.0,
         last_record_age: Some(Duration::ZERO),
-        columns: Some(ColumnValues::default()),
+        columns: ColumnValues::default(),
     }
 }
 
 fn with_columns(output: FlowOutput, unfilled: &[usize], sparse: &[usize]) -> FlowOutput {
     let [unfilled, sparse] = [unfilled, sparse].map(|indexes| ColumnSet::of(indexes.iter().copied()));
-    FlowOutput { columns: Some(ColumnValues { unfilled, sparse }), ..output }
+    FlowOutput { columns: ColumnValues { unfilled, sparse }, ..output }
 }
 
 /// Returns the harms, with a question mark after those that are not final.
@@ -106,7 +106,6 @@ fn a_filled_column_must_stay_filled_even_if_its_index_changes() {
     assert_eq!(harms(before, &new, after(10, 200), &[]), "EmptyColumn(price)");
     assert_eq!(harms(run(1, 600, [10, 0, 0, 0]), &new, after(70, 1), &[]), "EmptyColumn(price)?");
     assert_eq!(harms(before, &new, after(20, 20), &[Harm::EmptyColumn("price".to_owned())]), "");
-    assert_eq!(harms(FlowOutput { columns: None, ..before }, &new, after(20, 20), &[]), "");
 }
 
 #[test]

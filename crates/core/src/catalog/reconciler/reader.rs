@@ -216,8 +216,8 @@ impl Reader {
             pending_wave: self.pending_wave(case),
             failed_wave: failed_waves.next(),
             earlier_failed_waves: failed_waves.collect(),
-            held_changes: Some(held_changes),
-            missing_rows: Some(self.removals.forecast(now, next_read, sync, &catalog.value.document)),
+            held_changes,
+            missing_rows: self.removals.forecast(now, next_read, sync, &catalog.value.document),
         }
     }
 }

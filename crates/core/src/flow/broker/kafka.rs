@@ -74,7 +74,7 @@ pub struct TopicPosition {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     id: Option<String>,
     /// The latest known leader epoch of a partition, and the offset at which the flow entered that epoch. The offsets
-    /// from there to `next` were written in that epoch. Release 0.3.0 ignores this field, and does not write it back.
+    /// from there to `next` were written in that epoch.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     epochs: BTreeMap<i32, (i32, i64)>,
 }

@@ -76,7 +76,7 @@ pub struct FileCommit {
     pub rejected: u64,
     /// The rejected records below this number have been replayed.
     pub replayed: u64,
-    /// The positions in the record fields that the flow has used before. Release 0.3.0 drops them.
+    /// The positions in the record fields that the flow has used before.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former: Vec<FormerPosition>,
     /// Read this through [`FileCommit::revision`].

@@ -48,7 +48,6 @@ pub struct HolderFacts {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub down_ms: Option<u64>,
     /// The code of the outage's latest failure, and the milliseconds since the flow began to fail with that code.
-    /// Release 0.3.0 neither sends nor reads this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<(Box<str>, u64)>,
     /// The [origin](crate::record::Flow::origin) that `position` belongs to. `None` if the holder has not read the
@@ -58,7 +57,7 @@ pub struct HolderFacts {
     /// The position that the sink has stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub position: Option<Box<str>>,
-    /// The position that the latest seek has replaced. Release 0.3.0 neither sends nor reads this field.
+    /// The position that the latest seek has replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaced: Option<Box<ReplacedPosition>>,
 }

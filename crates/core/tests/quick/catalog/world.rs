@@ -218,7 +218,7 @@ impl World {
             counts,
             rows_per_second: 0.0,
             last_record_age: (counts.rows > 0).then_some(Duration::ZERO),
-            columns: Some(ColumnValues { unfilled, sparse: unfilled }),
+            columns: ColumnValues { unfilled, sparse: unfilled },
         })
     }
 
@@ -321,6 +321,6 @@ impl World {
         }
         let waiting = self.status().pending_wave.filter(|wave| !wave.waits_for.is_empty());
         self.output.extend(waiting.map(|wave| format!("so far, {}", HarmedFlows::summary(&wave.waits_for))));
-        self.output.extend(held_changes.filter(|held| *held > 0).map(|held| format!("{held} changes are held")));
+        self.output.extend((held_changes > 0).then(|| format!("{held_changes} changes are held")));
     }
 }

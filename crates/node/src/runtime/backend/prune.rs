@@ -76,7 +76,7 @@ impl ServerBackend {
         if survey.rows == 0 && !survey.missing.is_empty() {
             return Err(refusal(name, &empty(name)));
         }
-        let known = snapshot.catalog_status(name).and_then(|(status, _)| status.missing_rows.as_ref());
+        let known = snapshot.catalog_status(name).map(|(status, _)| &status.missing_rows);
         let plans: BTreeMap<_, _> = known.iter().flat_map(|it| &it.flows).map(|row| (&row.flow, row.plan)).collect();
         let rows = Vec::from_iter(survey.missing.into_iter().map(|flow| {
             let plan = plans.get(&flow).copied().unwrap_or(RemovalPlan::Remove);
@@ -136,9 +136,7 @@ impl<'a> Evidence<'a> {
         if let Some(error) = &status.error {
             return refuse(&unreadable(error));
         }
-        let Some(rows) = &status.missing_rows else {
-            return refuse("the coordinator runs a release before 0.3.0; upgrade all servers first");
-        };
+        let rows = &status.missing_rows;
         if status.rows == 0 && status.missing > 0 {
             return refuse(&empty(name));
         }
