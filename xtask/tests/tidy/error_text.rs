@@ -24,7 +24,6 @@ const METHODS: &[&str] = &[
 /// The functions that may inspect text, by file.
 const ALLOWED: &[(&str, &[&str])] = &[
     // The text is part of a format that earlier releases store, send or read.
-    ("api/src/dashboard/events.js", &["legacyState"]),
     ("cli/src/commands/failure.rs", &["is_legacy_unknown_parameter"]),
     ("cli/src/commands/top/activity.rs", &["legacy_state"]),
     ("codec/src/stored_error.rs", &["parse_stored_error", "stored_form"]),

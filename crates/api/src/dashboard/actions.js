@@ -2,7 +2,6 @@
 
 import { address } from "./address.js";
 import { request, cluster, nodeNamed, scheduleRead } from "./cluster.js";
-import { acceptsNotes } from "./compat.js";
 import { byId, element, errorText } from "./dom.js";
 import { openFlow, readOpenFlow } from "./panel.js";
 import { search } from "./search.js";
@@ -107,7 +106,7 @@ export function watchActions() {
 
 /** Returns the field for a note, or nothing if the action or the server keeps none. */
 function noteField(hasNote) {
-  if (!hasNote || !acceptsNotes(nodeNamed(cluster.status.answered_by))) return "";
+  if (!hasNote) return "";
   return element("label.note-field", "Note for the history ", element("small", "(optional)"), element("input", { id: "note", maxlength: MAX_NOTE_LENGTH, autocomplete: "off" }));
 }
 

@@ -23,10 +23,10 @@ let groups = null;
 
 const pathFor = (selected) => `/v1/availability?label=${encodeURIComponent(selected.map((label) => label.replaceAll(",", "\\,")).join(","))}&since=${period()}`;
 
-/** Returns the flags for the records that `flows` have lost or may have lost. Release 0.3.0 has no `unknown_gaps`. */
+/** Returns the flags for the records that `flows` have lost or may have lost. */
 function lossFlags(flows) {
   const missing = flows.reduce((sum, flow) => sum + (flow.missing ?? 0), 0);
-  return [missing > 0 && [" ", missingFlag(missing)], unknownFlag(flows.reduce((sum, flow) => sum + (flow.unknown_gaps ?? flow.gaps), 0))];
+  return [missing > 0 && [" ", missingFlag(missing)], unknownFlag(flows.reduce((sum, flow) => sum + flow.unknown_gaps, 0))];
 }
 
 /** Returns the label that a search term stands for, if any. The search ignores case, but the API does not. */

@@ -3,7 +3,6 @@
 
 import { CONDITIONS, summaryKey } from "./format.js";
 import { searchable } from "./address.js";
-import { upgradeFlow, upgradeNode } from "./compat.js";
 
 /** The latest responses from the API. */
 export const cluster = {
@@ -63,7 +62,7 @@ async function readFlows() {
   gone?.forEach((id) => flowsById.delete(id));
   const next = page.mark;
   for (;;) {
-    for (const flow of page.flows.map(upgradeFlow)) flowsById.set(flow.id, { ...flow, searchText: searchText(flow) });
+    for (const flow of page.flows) flowsById.set(flow.id, { ...flow, searchText: searchText(flow) });
     if (!page.next) break;
     page = await request(`/v1/flows?limit=${PAGE_SIZE}&cursor=${encodeURIComponent(page.next)}`);
   }
@@ -105,7 +104,7 @@ async function read() {
     for (const { name, labels, backlog } of dead) {
       if (!nodes.some((node) => node.name === name)) nodes.push({ name, labels, backlog, state: "gone", flows: 0, weight: 0 });
     }
-    Object.assign(cluster, { nodes: nodes.map(upgradeNode), status, readAt: Date.now(), error: null });
+    Object.assign(cluster, { nodes, status, readAt: Date.now(), error: null });
   } catch (error) {
     cluster.error = error.message;
   }
@@ -165,6 +164,6 @@ export function summarise(flows) {
 export const conditionRank = (flow) => CONDITIONS.indexOf(flow.condition);
 /** Returns a flow's data problems, except the one that is `shown` already as the flow's reason. */
 export const otherDataProblems = (flow, shown) => (flow.data_problems ?? []).filter((problem) => problem.code !== shown?.code);
-/** Returns the problems of catalogs, most serious first. Servers before release 0.3.0 do not report them. */
+/** Returns the problems of catalogs, most serious first. */
 export const catalogProblems = () => cluster.status?.catalog_problems ?? [];
 export const nodeNamed = (name) => cluster.nodes.find((node) => node.name === name);

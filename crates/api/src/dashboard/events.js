@@ -3,7 +3,6 @@
 import { flowLink } from "./address.js";
 import { cluster, scheduleRead } from "./cluster.js";
 import { byId, element, show } from "./dom.js";
-import { upgradeEvent } from "./compat.js";
 import { capitalised, clock, count, summaryKey, summaryLabel } from "./format.js";
 
 /**
@@ -39,7 +38,7 @@ export function listen() {
   if (document.hidden || !cluster.status || (stream && stream.readyState !== EventSource.CLOSED)) return;
   const after = lastId ?? `${cluster.status.answered_by}:0`;
   stream = new EventSource(`/v1/events?after=${encodeURIComponent(after)}`);
-  for (const kind of KINDS) stream.addEventListener(kind, (message) => onEvent(upgradeEvent(JSON.parse(message.data))));
+  for (const kind of KINDS) stream.addEventListener(kind, (message) => onEvent(JSON.parse(message.data)));
   // An automatic reconnect would request the same events again, so close the stream. The next poll opens a new one.
   stream.onerror = ({ target }) => target.close();
 }
@@ -77,7 +76,7 @@ function describe({ kind, flow, node, detail, state, condition, reason, why }) {
   }
   if (kind === "flow.state") {
     if (condition !== "running" && (!reason || condition === "starting" || condition === "stopping")) return null;
-    const key = summaryKey({ condition, state: state ?? legacyState(detail) });
+    const key = summaryKey({ condition, state });
     const sentence = (number) => `${flows(number)} ${summaryLabel(key, number)}`;
     return { mergeKey: `${key} ${reason?.code}`, colour: condition, sentence, cause: reason?.title };
   }
@@ -121,9 +120,4 @@ export function showActivity() {
   };
   const list = lines.length ? element("ol", lines.map(item)) : element("p.muted", "No events yet.");
   show(byId("activity"), element("h2", "Recent events"), list);
-}
-
-/** Returns the state in an event of a server before release 0.4.0, whose detail is "STATE" or "STATE: REASON". */
-function legacyState(detail) {
-  return detail.split(":")[0];
 }

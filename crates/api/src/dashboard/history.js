@@ -44,7 +44,7 @@ export function catalogHistory(catalog, { entries = [], version: current, error 
   );
 }
 
-/** Returns the section with the latest actions on a flow. Servers before release 0.4.0 report none. */
+/** Returns the section with the latest actions on a flow. */
 export const flowHistory = ({ actions = [] }) =>
   element("section", { id: "actions" }, actions.length > 0 && [element("h3", "Latest actions"), element("ol.history", actions.map((entry) => item(entry)))]);
 

@@ -12,7 +12,6 @@ import { noteRate, rateChart } from "./rate.js";
 import { rejectedRecords } from "./rejected.js";
 import { seekButton } from "./seek.js";
 import { liveRecords } from "./tail.js";
-import { upgradeFlow } from "./compat.js";
 import { FLAGS, age, backlogText, clock, count, duration, number, throughput } from "./format.js";
 
 const fact = (name, ...value) => element("div", element("dt", name), element("dd", ...value));
@@ -40,7 +39,7 @@ export function showPanel(flow, node) {
 
 /** Fetches a flow's details, and shows them if its panel is still open. */
 export async function readOpenFlow(id) {
-  const read = await request(`/v1/flows/${encodeURIComponent(id)}`).then(upgradeFlow, (error) => ({ id, error }));
+  const read = await request(`/v1/flows/${encodeURIComponent(id)}`).catch((error) => ({ id, error }));
   if (byId("panel").hidden || new URLSearchParams(location.hash.slice(1)).get("flow") !== id) return;
   open = read;
   noteRate(read);

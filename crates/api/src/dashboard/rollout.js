@@ -25,8 +25,7 @@ export const rolloutSection = (catalog, rollbackTo) =>
   element(
     "section",
     { id: "rollout", "aria-label": "Rollout" },
-    // Servers before release 0.4.0 have no versions.
-    catalog.version != null && !catalog.removing && versionBox(catalog, rollbackTo),
+    !catalog.removing && versionBox(catalog, rollbackTo),
     failedWaves(catalog).map((wave) => failedWave(wave, catalog.rollout != null)),
     catalog.pending_wave && pendingWave(catalog.pending_wave),
   );
@@ -74,7 +73,6 @@ const failedWave = (wave, canRollBack) =>
     "div.box.needs_you",
     { "data-key": wave.digest },
     element("b", "A wave has failed"),
-    // Servers before release 0.4.0 report no harms, and fail a wave only if its flows do not run.
     wave.harms ? harmList(wave.harms, wave.count) : element("p.remedy", "These flows were changed first, and are not running."),
     element("p.flows", "Affected: ", flowLinks(wave)),
     element("p.remedy", `${changesOf(wave)} are held back. Open a flow to find the cause, then ${canRollBack ? "fix the template or roll back" : "fix the template or the rows"}.`),

@@ -58,10 +58,6 @@ async function read(stream) {
     stream.error = await apiError(response);
     return;
   }
-  if (stream.isRaw && !response.headers.has("tenure-tail-raw")) {
-    stream.error = new Error("The server runs a release that cannot show raw records. Upgrade it to release 0.4.0 or later.");
-    return;
-  }
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let partial = "";
   while (stream.lines[0]?.kind !== "ended") {
