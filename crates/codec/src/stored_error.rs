@@ -32,26 +32,6 @@ const LOSS_PREFIX: &str = "gap: ";
 pub const NOT_WAITING_PREFIXES: &[&str] = &[CUT_OFF_PREFIX, LOSS_PREFIX];
 const SECRETS_NOTE: &str = "; secrets are hidden in the stored record";
 
-/// Release 0.3.0 takes a row for a record if its error contains one of these phrases anywhere.
-const MISREAD_PHRASES: &[&str] = &[
-    "cannot be read as a time",
-    "cannot read the record: ",
-    "is not UTF-8 text; set `base64: true` in its column",
-    "is not a valid date when read with",
-    "not JSON",
-    "not UTF-8: ",
-    "not valid text in the charset ",
-    "so this record may be a duplicate",
-    "the connection ended in the middle of this record",
-    "the message has no records",
-    "the position at ",
-    "the record contains none of the fields",
-    "the record has ",
-    "the record is an array",
-    "the rows of this message",
-    "unsupported JSON",
-];
-
 /// The facts that the error of a rejected record carries.
 #[derive(Debug)]
 pub struct StoredError<'e> {
@@ -112,12 +92,10 @@ pub fn parse_stored_error(error: &str) -> StoredError<'_> {
 }
 
 /// Returns the error to store for a row that the table rejected, for readers that have no stage to go by. The error may
-/// quote any text. If it starts like an error of the codec, it gets a prefix. In each of the `MISREAD_PHRASES`, one space
-/// becomes a no-break space.
+/// quote any text. If it starts like an error of the codec, it gets a prefix.
 pub fn row_error(error: &str) -> String {
     let prefix = if stored_form(error) == RejectionStage::Table { "" } else { "the table rejected the row: " };
-    let disguise = |text: String, phrase: &&str| text.replace(*phrase, &phrase.replacen(' ', "\u{a0}", 1));
-    MISREAD_PHRASES.iter().fold(format!("{prefix}{error}"), disguise)
+    format!("{prefix}{error}")
 }
 
 /// In tests, checks that an error of the codec is recognised even if it is stored without its stage.
@@ -189,9 +167,11 @@ mod tests {
     }
 
     #[test]
-    fn the_stored_text_of_a_table_error_is_compatible_with_release_0_3_0() {
-        let error = row_error(&format!("value too long: {:?}", MISREAD_PHRASES.concat()));
-        assert!(MISREAD_PHRASES.iter().all(|phrase| !error.contains(phrase)), "{error}");
+    fn an_error_that_release_0_4_0_stored_with_no_break_spaces_is_a_table_error() {
+        let error = "the table rejected the row: not\u{a0}JSON";
+        let stored =
+            Rejected::from_stored(error, Bytes::new(), 0, StoredDetails { stage: None, original: None, context: None });
+        assert_eq!((stored.stage, &*stored.error), (RejectionStage::Table, error));
     }
 
     #[test]
