@@ -8,7 +8,7 @@ use std::{fmt, sync::LazyLock};
 
 use serde_json::Value;
 
-pub use crate::version::{Release, SeenReleases};
+pub use crate::version::Release;
 use crate::{
     catalog_document::{CatalogDocument, RowSource},
     flow::{

@@ -37,7 +37,7 @@ use tenure_node::{
 use tenure_pipeline::{backlog::BacklogSettings, connectors::Setup as ConnectSetup, unsealing::Unsealing};
 use tenure_sinks::{
     built,
-    registry::{BodyFileSettings, OldestRelease, Sinks},
+    registry::{BodyFileSettings, Sinks},
 };
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tenure_store::{Committed, Store};
@@ -46,7 +46,7 @@ use tenure_system::{error::StartError, random::random_holder};
 use tokio::{
     net::TcpListener,
     runtime::Handle,
-    sync::{mpsc, oneshot, watch},
+    sync::{mpsc, oneshot},
     task::JoinSet,
     time::timeout,
 };
@@ -56,7 +56,6 @@ use crate::{
     data_dir,
     data_dir::DataDir,
     engine::{Engine, LEAVE_TIMEOUT},
-    oldest_release::follow_oldest_release,
     restore_times,
     spool_dir::SpoolDir,
     status_push,
@@ -303,16 +302,13 @@ impl Startup<'_> {
         if let Some(read_model) = read_model {
             builder = builder.server(self.server_parts(read_model, inbox, &neighbourhood));
         }
-        let oldest = watch::Sender::new(None);
-        let running = builder.start(|context| self.connectors(context, holder, oldest.subscribe()));
-        let oldest = follow_oldest_release(control.clone(), running.known_nodes(), oldest);
-        critical_task::spawn(control, "the watch on the oldest release", oldest);
+        let running = builder.start(|context| self.connectors(context, holder));
         settings.archives.connect(running.connectors().clone());
         settings.parcels.connect(running.parcel_receiver());
         Ok((running, neighbourhood))
     }
 
-    fn connectors(&self, context: ConnectorContext<'_>, holder: Holder, oldest: OldestRelease) -> ConnectSetup {
+    fn connectors(&self, context: ConnectorContext<'_>, holder: Holder) -> ConnectSetup {
         let Startup { config, settings, .. } = self;
         let application = format!("tenure/{}/{:08x}", config.name, holder.0 as u32);
         let checkpoints = context.start_checkpoint_writer();
@@ -321,7 +317,6 @@ impl Startup<'_> {
             let _on = self.data_runtime.enter();
             let sinks = Sinks::new(&application, Arc::clone(&context.world))
                 .with_checkpoints(Arc::new(checkpoints))
-                .with_oldest_release(oldest)
                 .with_outlets(settings.outlets.clone())
                 .with_rejected_dir(config.data.join("rejected"))
                 .with_body_files(BodyFileSettings::new(config.spool.clone(), config.spool_limit, config.data.clone()))

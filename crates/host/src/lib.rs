@@ -7,7 +7,6 @@ pub mod data_dir;
 pub mod engine;
 pub mod hosted;
 pub mod journal;
-mod oldest_release;
 pub mod recipients;
 mod restore_times;
 pub mod spool_dir;

@@ -41,7 +41,7 @@ use crate::{
         checkpoints::CheckpointWriter,
         cluster_keys::ClusterKeys,
         coordinator::{self, CoordinatorHandle},
-        courier::{Courier, CourierParts, KnownNodes},
+        courier::{Courier, CourierParts},
         critical_task::{self, Process},
         failure_detector::{Neighbours, PeerEvent, StatusListener},
         gateway,
@@ -250,7 +250,7 @@ impl NodeBuilder {
             store: Arc::clone(&store),
             node: node.clone(),
             backlogs,
-            members: members.clone(),
+            members,
         });
         let mut running = RunningNode {
             name,
@@ -259,7 +259,6 @@ impl NodeBuilder {
             store,
             connectors,
             node,
-            members,
             courier,
             receiver,
             coordinator: None,
@@ -290,7 +289,6 @@ pub struct RunningNode {
     store: Arc<dyn Store>,
     connectors: Connectors,
     node: NodeHandle,
-    members: KnownNodes,
     courier: Arc<Courier>,
     receiver: ParcelReceiver,
     coordinator: Option<CoordinatorHandle>,
@@ -333,11 +331,6 @@ impl RunningNode {
             }
         });
         critical_task::spawn(&self.data, "the courier", Arc::clone(&self.courier).run(transport));
-    }
-
-    /// Returns the records of the cluster's nodes. Only a node with a [`ParcelTransport`] follows them.
-    pub fn known_nodes(&self) -> KnownNodes {
-        self.members.clone()
     }
 
     /// Returns the receiver to which the other nodes' [`ParcelTransport`]s must deliver.

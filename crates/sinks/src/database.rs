@@ -3,24 +3,17 @@
 use std::sync::Arc;
 
 use tenure_codec::record::Cell;
-use tenure_core::{
-    flow::{
-        Reason, Spec,
-        spec::{Column, Database, DatabaseAddress},
-    },
-    release::Release,
+use tenure_core::flow::{
+    Reason, Spec,
+    spec::{Column, Database, DatabaseAddress},
 };
 use tenure_pipeline::{
     sink::{FlowSink, Hub},
     world::World,
 };
 use tenure_system::secret;
-use tokio::sync::watch;
 
 use crate::{budget::Budgets, rejections::RejectionStreaks};
-
-/// The oldest release among the cluster's live nodes, once it is known.
-pub type OldestRelease = watch::Receiver<Option<Release>>;
 
 /// One kind of database.
 pub(crate) trait DatabaseKind: Sync {
@@ -52,8 +45,6 @@ pub(crate) struct HubSettings<'s> {
     pub(crate) application_name: &'s str,
     pub(crate) budgets: &'s Budgets,
     pub(crate) world: Arc<dyn World>,
-    #[cfg_attr(not(feature = "s3"), expect(dead_code, reason = "only the files in S3 have two formats"))]
-    pub(crate) oldest_release: &'s OldestRelease,
 }
 
 /// The connections and tasks that all flows with one address share.

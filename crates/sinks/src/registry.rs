@@ -17,7 +17,6 @@ use tenure_core::{
         spec::{Codec, Database, Sink},
     },
     id::FlowId,
-    release::Release,
 };
 use tenure_net::http::HttpClient;
 use tenure_pipeline::{
@@ -27,8 +26,9 @@ use tenure_pipeline::{
     world::World,
 };
 use tenure_system::access::FlowAccess;
-use tokio::{runtime::Handle, sync::watch};
+use tokio::runtime::Handle;
 
+pub use crate::http::BodyFileSettings;
 use crate::{
     blocking::BlockingPool,
     budget::Budgets,
@@ -40,7 +40,6 @@ use crate::{
     serve::ServeSink,
     stdout::StdoutHub,
 };
-pub use crate::{database::OldestRelease, http::BodyFileSettings};
 
 /// Timeout for reading a sink's address from its files before a fence query. The timeout is short because fence queries
 /// can be frequent: a node that cannot confirm its session repeats them every second.
@@ -62,7 +61,6 @@ struct Registry {
     body_files: OnceLock<Arc<BodyFiles>>,
     outlets: OnceLock<Outlets>,
     access: OnceLock<FlowAccess>,
-    oldest_release: OnceLock<OldestRelease>,
     /// A lock that is held while a sink's shared connections are set up, so that they are never set up twice for one
     /// address. The setup may read files.
     starting: Mutex<()>,
@@ -103,7 +101,6 @@ impl Sinks {
             body_files: OnceLock::new(),
             outlets: OnceLock::new(),
             access: OnceLock::new(),
-            oldest_release: OnceLock::new(),
             starting: Mutex::default(),
             open: Mutex::default(),
         }))
@@ -134,13 +131,6 @@ impl Sinks {
     #[must_use]
     pub fn with_outlets(self, outlets: Outlets) -> Sinks {
         self.0.outlets.get_or_init(|| outlets);
-        self
-    }
-
-    /// Makes the sinks store only formats that every node can read. By default, they assume that no other release runs.
-    #[must_use]
-    pub fn with_oldest_release(self, oldest: OldestRelease) -> Sinks {
-        self.0.oldest_release.get_or_init(|| oldest);
         self
     }
 
@@ -187,10 +177,7 @@ impl Registry {
             return Ok(hub);
         }
         let (Registry { application_name, budgets, .. }, world) = (self, Arc::clone(&self.world));
-        let this_release = || watch::channel(Some(Release::of(env!("CARGO_PKG_VERSION")))).1;
-        let oldest_release = self.oldest_release.get_or_init(this_release);
-        let hub =
-            kind.start(HubSettings { database, address: &key.1, application_name, budgets, world, oldest_release })?;
+        let hub = kind.start(HubSettings { database, address: &key.1, application_name, budgets, world })?;
         let hubs = &mut self.opened().databases;
         hubs.retain(|_, hub| hub.strong_count() > 0);
         hubs.insert(key, Arc::downgrade(&hub));

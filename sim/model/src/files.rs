@@ -2,7 +2,7 @@
 //!
 //! Several holders run at the same time, and each can freeze between any two requests. A commit can arrive late or
 //! twice, and its response can be lost. A loader removes files at any time. Each batch has one row and one rejected
-//! record. The first holder may use format version 1, as a node of release 0.3.0 does.
+//! record. The first holder may use format version 1, as a node of release 0.4.0 can.
 //!
 //! The model verifies these properties:
 //!

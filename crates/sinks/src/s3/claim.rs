@@ -20,13 +20,13 @@ pub(super) const MAX_STATE_ATTEMPTS: usize = 50;
 /// The result of a claim.
 pub(super) struct RaisedFence {
     pub(super) state: FileCommit,
-    /// The version of the state object, unless the flow has format version 1.
-    pub(super) version: Option<ObjectVersion>,
+    /// The version of the state object.
+    pub(super) version: ObjectVersion,
     /// The state that the claim has found.
     pub(super) before: Option<FileCommit>,
 }
 
-/// Claims the flow in format version 2. `stored` is the state object as it was last read.
+/// Claims the flow, and changes its format to version 2. `stored` is the state object as it was last read.
 pub(super) async fn claim(
     flow: &FlowFiles,
     grant: &Grant,
@@ -40,7 +40,7 @@ pub(super) async fn claim(
             stored = log.state().await.map_err(Failed)?;
         }
         let (found, version) = stored.take().unzip();
-        let mut state = claim.after(found.as_ref(), FenceInState, now).map_err(Higher)?;
+        let mut state = claim.after(found.as_ref(), now).map_err(Higher)?;
         if let Some((found, file)) = found.as_ref().and_then(|found| Some((found, found.staged.as_deref()?))) {
             // An upload that no longer exists has usually been completed, and a loader may have removed its file.
             if !publish_again(log, file, None).await.map_err(Failed)?
@@ -59,10 +59,10 @@ pub(super) async fn claim(
             && state.is_adopting
             && let Some(last) = adopt(flow, &state, &mut before).await.map_err(Failed)?
         {
-            state = claim.after(Some(&last), FenceInState, now).map_err(Higher)?;
+            state = claim.after(Some(&last), now).map_err(Higher)?;
             version = log.write_state(&state, version.as_ref()).await.map_err(Failed)?;
         }
-        if version.is_some() {
+        if let Some(version) = version {
             return Ok(RaisedFence { state, version, before });
         }
     }

@@ -8,7 +8,7 @@ use tenure_codec::record::{Batch, Position};
 use tenure_core::{
     flow::{
         Reason, Spec,
-        files::{FileClaim, FileCommit, FileFormat},
+        files::{FileClaim, FileCommit},
         gap::FenceBefore,
         reason::Code,
         spec::{FilePartition, S3Sink},
@@ -26,7 +26,6 @@ use super::{
     claim::{self, RaisedFence},
     file::Schema,
     log::FileLog,
-    numbered,
     store::ObjectVersion,
     upkeep::REFRESH_INTERVAL,
     upload::Upload,
@@ -94,21 +93,21 @@ impl FlowFiles {
     }
 
     async fn claim(self: Arc<Self>, grant: Grant, will_write: bool) -> Result<Claimed, ClaimError> {
-        let raised = self.raise_fence(&grant, will_write).await?;
-        let RaisedFence { state, before, .. } = &raised;
+        let RaisedFence { state, version, before } = self.raise_fence(&grant, will_write).await?;
         // After a change of scope, the gap begins at the position from which the flow resumes.
         let before = before.as_ref().map(FileCommit::before_claim);
         let before = before.map(|it| FenceBefore { position: state.position.clone().or(it.position), ..it });
         self.hub.ledger.claimed(&grant, before);
         let claimed = Claimed { seq: state.seq, position: state.position.as_deref().map(|text| Position(text.into())) };
         if will_write {
-            *self.held.lock().await = Some(self.held_state(raised, &grant));
+            let (grant, upkeep_after) = (Grant { context: None, ..grant }, self.next_upkeep());
+            *self.held.lock().await = Some(HeldState { state, version: Some(version), grant, upkeep_after });
             self.hub.add_flow(Arc::downgrade(&self));
         }
         Ok(claimed)
     }
 
-    pub(super) async fn raise_fence(&self, grant: &Grant, will_write: bool) -> Result<RaisedFence, ClaimError> {
+    async fn raise_fence(&self, grant: &Grant, will_write: bool) -> Result<RaisedFence, ClaimError> {
         let (log, hub) = (self.log(), &self.hub);
         // This comes before the probe, so that the claims do not fail one after the other if the store is unreachable.
         let stored = log.state().await.map_err(ClaimError::Failed)?;
@@ -123,27 +122,11 @@ impl FlowFiles {
             about: will_write.then_some(&*self.about),
             carried: grant.carried(),
         };
-        let now = || hub.world.unix_micros() / 1000;
-        if stored.as_ref().is_none_or(|(state, _)| state.version == FileFormat::FenceInFiles)
-            && self.partition.is_none()
-            && hub.known_format().await == FileFormat::FenceInFiles
-            && let Some(raised) = numbered::claim(log, claim, &self.schema, now()).await?
-        {
-            return Ok(raised);
-        }
-        claim::claim(self, grant, claim, stored, now()).await
+        claim::claim(self, grant, claim, stored, hub.world.unix_micros() / 1000).await
     }
 
-    pub(super) fn held_state(&self, RaisedFence { state, version, .. }: RaisedFence, grant: &Grant) -> HeldState {
-        let (grant, upkeep_after) = (Grant { context: None, ..grant.clone() }, self.next_upkeep(&state));
-        HeldState { state, version, grant, upkeep_after }
-    }
-
-    fn next_upkeep(&self, written: &FileCommit) -> Moment {
-        match written.version {
-            FileFormat::FenceInFiles => Moment(0),
-            FileFormat::FenceInState => self.hub.world.now().after(REFRESH_INTERVAL),
-        }
+    fn next_upkeep(&self) -> Moment {
+        self.hub.world.now().after(REFRESH_INTERVAL)
     }
 
     async fn commit(self: &Arc<Self>, grant: &Grant, seq: u64, load: NewLoad) -> Result<Written, Reason> {
@@ -153,14 +136,6 @@ impl FlowFiles {
         let Some(mut held) = slot.take_if(follows) else {
             return Ok(Written::Fenced { by: self.log().newest().await?.map_or(grant.token, |newest| newest.token) });
         };
-        while held.state.version == FileFormat::FenceInFiles && self.hub.format() == FileFormat::FenceInState {
-            match Box::pin(self.switch_format(&mut held)).await {
-                Ok(()) if follows(&mut held) => (),
-                Ok(()) => return Ok(Written::Fenced { by: grant.token }),
-                Err(ClaimError::Higher(by)) => return Ok(Written::Fenced { by }),
-                Err(ClaimError::Failed(error)) => self.wait_to_retry(error, &mut refusals, &retries).await?,
-            }
-        }
         let mut upload = self.encode(batch, held.state.clone(), rejected_before).await?;
         let written = loop {
             match Box::pin(upload.send(self, &mut held)).await {
@@ -169,7 +144,7 @@ impl FlowFiles {
             }
         };
         if matches!(written, Written::Committed { .. }) {
-            held.upkeep_after = self.next_upkeep(&held.state);
+            held.upkeep_after = self.next_upkeep();
             *slot = Some(held);
         }
         Ok(written)

@@ -116,7 +116,7 @@ impl FileLog<'_> {
         self.footer(name, number).await?.ok_or_else(gone)
     }
 
-    pub(super) async fn footer(self, name: &str, number: u64) -> Result<Option<FileCommit>, Reason> {
+    async fn footer(self, name: &str, number: u64) -> Result<Option<FileCommit>, Reason> {
         let mut tail = self.store.tail(name, TAIL_BYTES).await?;
         if let Some(length) = tail.as_deref().and_then(file::footer_length).filter(|length| *length > TAIL_BYTES) {
             tail = self.store.tail(name, length).await?;

@@ -9,7 +9,6 @@ mod gaps;
 mod handle;
 mod log;
 mod multipart;
-mod numbered;
 mod reader;
 mod rejected;
 mod store;
@@ -19,7 +18,6 @@ mod upload;
 use std::{
     collections::BTreeMap,
     sync::{Arc, Weak},
-    time::Duration,
 };
 
 use futures_util::future::{BoxFuture, try_join_all};
@@ -28,7 +26,6 @@ use tenure_codec::record::Cell;
 use tenure_core::{
     flow::{
         Reason, Spec,
-        files::FileFormat,
         spec::{Column, Database, ParquetType, Secret, Sink},
     },
     id::FlowId,
@@ -51,13 +48,10 @@ use self::{
 };
 use crate::{
     convert::round::with_rounded,
-    database::{DatabaseHub, DatabaseKind, HubSettings, OldestRelease},
+    database::{DatabaseHub, DatabaseKind, HubSettings},
     handle::DatabaseSink,
     rejections::RejectionStreaks,
 };
-
-/// How long a node that has just started waits to learn the releases of the other nodes.
-const RELEASES_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct S3Sinks;
 
@@ -75,13 +69,12 @@ impl DatabaseKind for S3Sinks {
     }
 
     fn start(&self, settings: HubSettings<'_>) -> Result<Arc<dyn DatabaseHub>, Reason> {
-        let HubSettings { address, world, oldest_release, .. } = settings;
+        let HubSettings { address, world, .. } = settings;
         let location = serde_json::from_str(address).expect("the address is a location");
         let store = Arc::new(ObjectStore::new(&location, NODE_LIMITS)?);
         let archive = S3Archive { store: Arc::clone(&store), world: Arc::clone(&world) };
         let ledger = Ledger::new(Box::new(archive), Arc::clone(&world));
-        let (oldest_release, (probed, flows)) = (oldest_release.clone(), Default::default());
-        let hub = Arc::new(S3Hub { store, world, ledger, probed, oldest_release, flows });
+        let hub = Arc::new(S3Hub { store, world, ledger, probed: OnceCell::new(), flows: Mutex::default() });
         hub.world.spawn(Box::pin(upkeep::run(Arc::downgrade(&hub), Arc::clone(&hub.world))));
         Ok(hub)
     }
@@ -101,28 +94,11 @@ struct S3Hub {
     ledger: Ledger,
     /// Set once the store has shown that it enforces conditional writes.
     probed: OnceCell<()>,
-    oldest_release: OldestRelease,
     /// The handles that have claimed a flow in order to run it.
     flows: Mutex<Vec<Weak<FlowFiles>>>,
 }
 
 impl S3Hub {
-    /// Returns the newest format that every node of the cluster can continue from.
-    fn format(&self) -> FileFormat {
-        FileFormat::readable_by(*self.oldest_release.borrow())
-    }
-
-    /// Like [`S3Hub::format`], but first waits briefly for the releases to be known.
-    async fn known_format(&self) -> FileFormat {
-        let mut oldest = self.oldest_release.clone();
-        tokio::select! {
-            biased;
-            () = async { drop(oldest.wait_for(Option::is_some).await) } => (),
-            () = self.world.sleep(RELEASES_TIMEOUT) => (),
-        }
-        self.format()
-    }
-
     fn add_flow(&self, flow: Weak<FlowFiles>) {
         self.flows.lock().push(flow);
     }

@@ -6,7 +6,6 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, stream};
-use tenure_core::flow::files::FileFormat;
 use tenure_pipeline::{sink::ClaimError, world::World};
 use tracing::warn;
 
@@ -40,12 +39,7 @@ impl FlowFiles {
         // A flow that is writing needs no upkeep.
         let Ok(mut held) = self.held.try_lock() else { return };
         let Some(held) = held.as_mut().filter(|held| self.hub.world.now() >= held.upkeep_after) else { return };
-        let result = match held.state.version {
-            FileFormat::FenceInFiles if self.hub.format() == FileFormat::FenceInFiles => return,
-            FileFormat::FenceInFiles => Box::pin(self.switch_format(held)).await,
-            FileFormat::FenceInState => Box::pin(self.refresh(held)).await,
-        };
-        let delay = match result {
+        let delay = match Box::pin(self.refresh(held)).await {
             // The flow's next write finds that it has been fenced.
             Ok(()) | Err(ClaimError::Higher(_)) => REFRESH_INTERVAL,
             Err(ClaimError::Failed(reason)) => {
@@ -54,13 +48,6 @@ impl FlowFiles {
             }
         };
         held.upkeep_after = self.hub.world.now().after(delay);
-    }
-
-    /// Moves the flow to format version 2, with another claim of its token.
-    pub(super) async fn switch_format(&self, held: &mut HeldState) -> Result<(), ClaimError> {
-        let raised = self.raise_fence(&held.grant, true).await?;
-        *held = self.held_state(raised, &held.grant);
-        Ok(())
     }
 
     /// Writes the state again. It then no longer names a staged file, which a much later claim would report as missing.

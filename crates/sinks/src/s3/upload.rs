@@ -4,7 +4,7 @@ use bytes::Bytes;
 use tenure_codec::record::Batch;
 use tenure_core::flow::{
     Reason,
-    files::{CommitCheck, FileCommit, FileFormat, StagedFile},
+    files::{CommitCheck, FileCommit, StagedFile},
     gap::SinkTime,
 };
 use tenure_pipeline::{
@@ -18,7 +18,7 @@ use super::{
     file::Schema,
     handle::{FlowFiles, HeldState},
     log::FileLog,
-    numbered, rejected,
+    rejected,
     store::ObjectVersion,
 };
 use crate::own_tables::rejected::rejected_record;
@@ -71,20 +71,6 @@ impl Upload {
     /// succeed.
     pub(super) async fn send(&mut self, flow: &FlowFiles, held: &mut HeldState) -> Result<Written, Reason> {
         let log = flow.log();
-        if self.commit.version == FileFormat::FenceInFiles {
-            let found = match numbered::later_state(log, &self.commit).await? {
-                Some(later) => later,
-                None => {
-                    self.send_rejected(log).await?;
-                    numbered::commit(log, &self.commit, self.file.clone().expect("every batch has a file")).await?
-                }
-            };
-            if found != self.commit {
-                return Ok(Written::Fenced { by: found.token });
-            }
-            held.state = found;
-            return Ok(self.result.clone());
-        }
         self.send_rejected(log).await?;
         // Each attempt stages the file again, because the store may have discarded the upload during a long outage.
         let mut commit = self.commit.clone();

@@ -41,12 +41,16 @@ impl FileModel {
         let token = Token::first(1, holder as u64 + 1);
         let claim = FileClaim { token, holder: Holder(holder as u128), origin: 0, about: Some(""), carried: &[] };
         let claim_state = |stored: Option<FileCommit>, base: Option<&FileCommit>| {
-            let Ok(new) = claim.after(base, FileFormat::FenceInState, 0) else { return Stopped };
+            let Ok(new) = claim.after(base, 0) else { return Stopped };
             let has_file = stored.as_ref().is_some_and(|stored| stored.staged.is_some());
             if has_file { Recovering((stored, new)) } else { Claiming((stored, new)) }
         };
-        let claim_file = |newest: Option<FileCommit>| match claim.after(newest.as_ref(), FileFormat::FenceInFiles, 0) {
-            Ok(new) if newest.is_none_or(|it| it.version == FileFormat::FenceInFiles) => Creating((new, None)),
+        let claim_file = |newest: Option<FileCommit>| match claim.after(newest.as_ref(), 0) {
+            Ok(mut new) if newest.is_none_or(|it| it.version == FileFormat::FenceInFiles) => {
+                // In version 1, a claim takes the next file number.
+                (new.version, new.file, new.is_adopting) = (FileFormat::FenceInFiles, new.file + 1, false);
+                Creating((new, None))
+            }
             _ => Stopped,
         };
         let adopt = |world: &mut FileWorld, state: FileCommit, later| match state.adopt(later) {

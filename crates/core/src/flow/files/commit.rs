@@ -8,7 +8,6 @@ use crate::{
         scope::{FormerPosition, ScopeSwitch, Switched},
     },
     token::{Holder, Token},
-    version::Release,
 };
 
 /// A store may discard a staged file of this age. MinIO does so after a day, which is also the minimum of S3's rules.
@@ -18,17 +17,10 @@ const STAGED_FILE_LIFETIME_MS: SinkTime = 23 * 3600 * 1000;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[serde(try_from = "u32", into = "u32")]
 pub enum FileFormat {
-    /// Version 1, in which the newest file is the fence.
+    /// Version 1, in which the newest file is the fence. This release only reads it.
     FenceInFiles = 1,
     /// Version 2, in which the state object is the fence.
     FenceInState = 2,
-}
-
-impl FileFormat {
-    /// Returns the newest format that all nodes can read, if the `oldest` of their releases is known.
-    pub fn readable_by(oldest: Option<Release>) -> FileFormat {
-        if oldest >= Some(Release(0, 4, 0)) { FileFormat::FenceInState } else { FileFormat::FenceInFiles }
-    }
 }
 
 impl TryFrom<u32> for FileFormat {
@@ -142,12 +134,13 @@ pub enum CommitCheck {
 }
 
 impl FileClaim<'_> {
-    /// Returns the state that follows `newest` in the given format. Publish the file of `newest` before writing it.
+    /// Returns the state that follows `newest`. Publish the file of `newest` before writing it.
     ///
     /// # Errors
     /// Returns the stored token if it is higher, or if another holder has the same token.
-    pub fn after(self, newest: Option<&FileCommit>, version: FileFormat, at: SinkTime) -> Result<FileCommit, Token> {
+    pub fn after(self, newest: Option<&FileCommit>, at: SinkTime) -> Result<FileCommit, Token> {
         let FileClaim { token, holder, origin, about, carried } = self;
+        let version = FileFormat::FenceInState;
         let first = FileCommit {
             version,
             file: 0,
@@ -164,7 +157,7 @@ impl FileClaim<'_> {
             former: Vec::new(),
             revision: 0,
             staged: None,
-            is_adopting: version == FileFormat::FenceInState,
+            is_adopting: true,
         };
         let Some(newest) = newest else { return Ok(first.next(false)) };
         if newest.token >= token && !newest.is_held_by(token, holder) {
@@ -202,9 +195,7 @@ impl FileCommit {
     }
 
     fn next(self, has_rows: bool) -> FileCommit {
-        let has_file = has_rows || self.version == FileFormat::FenceInFiles;
-        let revision = if self.version == FileFormat::FenceInState { self.revision() + 1 } else { 0 };
-        FileCommit { file: self.file + u64::from(has_file), revision, staged: None, ..self }
+        FileCommit { file: self.file + u64::from(has_rows), revision: self.revision() + 1, staged: None, ..self }
     }
 
     /// Returns the state after the holder's next batch. Without a `position`, the stored one is kept. The batch needs a
@@ -277,25 +268,22 @@ mod tests {
 
     #[test]
     fn only_a_batch_with_rows_takes_a_file_number() {
-        let first = claim(1).after(None, FenceInState, 0).unwrap();
+        let first = claim(1).after(None, 0).unwrap();
         let empty = first.next_batch(Some("7"), false, 1, 0);
         let full = empty.next_batch(None, true, 2, 0);
-        let second = claim(2).after(Some(&full), FenceInState, 0).unwrap();
+        let second = claim(2).after(Some(&full), 0).unwrap();
         assert_eq!([first, empty, full, second].map(|it| (it.file, it.revision())), [(0, 1), (0, 2), (1, 3), (1, 4)]);
     }
 
     #[test]
-    fn version_2_is_used_only_if_every_node_is_known_to_read_it() {
-        let oldest = [None, Some(Release(0, 3, 9)), Some(Release(0, 4, 0))];
-        assert_eq!(oldest.map(FileFormat::readable_by), [FenceInFiles, FenceInFiles, FenceInState]);
-    }
-
-    #[test]
-    fn a_file_footer_in_format_version_1_can_still_be_read() {
+    fn a_claim_continues_from_a_state_in_format_version_1() {
         let stored = r#"{"version":1,"file":2,"token":{"lineage":1,"epoch":1,"attempt":0},
             "holder":"00000000000000000000000000000001","seq":1,"nonce":5,"position":"7","origin":0,
             "about":"parquet /n","at":9,"rejected":0,"replayed":0,"lost_file":null}"#;
-        let expected = claim(1).after(None, FenceInFiles, 0).unwrap().next_batch(Some("7"), false, 5, 9);
-        assert_eq!(serde_json::from_str::<FileCommit>(stored).unwrap(), expected);
+        let stored: FileCommit = serde_json::from_str(stored).unwrap();
+        assert_eq!((stored.version, stored.revision()), (FenceInFiles, 2));
+        let claimed = claim(2).after(Some(&stored), 0).unwrap();
+        assert_eq!((claimed.version, claimed.is_adopting, claimed.revision()), (FenceInState, true, 3));
+        assert_eq!((claimed.file, claimed.seq, claimed.position.as_deref()), (2, 1, Some("7")));
     }
 }

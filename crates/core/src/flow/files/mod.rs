@@ -12,9 +12,9 @@
 //!
 //! # Format version 1
 //!
-//! In release 0.3.0, creating the next numbered file is the commit, and a claim creates a file without rows. The state
-//! object is only a copy of a footer, which may be behind. Flows use that version for as long as such a node may take
-//! them over. The first claim of version 2 then [adopts](FileCommit::adopt) the files.
+//! In version 1, creating the next numbered file is the commit, and a claim creates a file without rows. The state
+//! object is only a copy of a footer, which may be behind. Release 0.3.0 writes that version, and so does 0.4.0 until
+//! it has learnt that no older node remains. The first claim of version 2 [adopts](FileCommit::adopt) the files.
 
 mod commit;
 mod pace;
