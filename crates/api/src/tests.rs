@@ -17,11 +17,12 @@ use tenure_core::{
     id::{FlowId, NodeName, Revision, SessionId},
     moment::Moment,
     record::{ClusterRecord, Outcome, Phase, StopRecord},
+    release::{Release, Unread},
     token::Token,
 };
 use tenure_identity::{http, http::NeighbourClients};
 use tenure_node::{
-    backend::MAX_BODY_BYTES,
+    backend::{BackendError, MAX_BODY_BYTES},
     runtime::metrics::Metrics,
     status::{FlowReport, NodeReport, Rates},
 };
@@ -313,21 +314,13 @@ async fn a_dry_run_changes_nothing() {
     assert_eq!(backend.flows(), 1);
 }
 
-/// The fake nodes report a version that cannot be parsed, so they are treated as running the oldest release.
-#[tokio::test]
-async fn a_dry_run_reports_fields_that_an_older_node_cannot_read() {
-    let (_backend, router) = fixture();
-    let sink = r#"{"sqlite":{"path":"x.db","table":"t","on_conflict":"skip"}}"#;
-    let body = format!(
-        r#"[{},{{"id":"b","source":{{"tcp":{{"address":"h:1"}}}},"codec":{{"lines":{{}}}},"sink":{sink}}}]"#,
-        document("a")
-    );
-    let (_, all) = call(&router, "POST", "/v1/flows?dry_run=true", body).await;
-    assert_eq!((&all["applied"], &all["failed"]), (&1.into(), &1.into()), "{all}");
-    let error = &all["outcomes"][1]["error"];
-    assert_eq!(error["code"], "older_node");
-    let why = "n1 (release 0), n2 (release 0) cannot read sink.sqlite.on_conflict, which was added in release 0.2.0";
-    assert_eq!(error["detail"], why);
+#[test]
+fn a_field_that_an_older_node_cannot_read_is_refused_with_the_code_older_node() {
+    let nodes = vec![(NodeName::new("n1").unwrap(), "1.1.0".to_owned())];
+    let unread = Unread { place: "sink.sqlite.key", since: Release(1, 2, 0), nodes };
+    let problem = crate::problem::Problem::from(BackendError::OlderNode(unread));
+    assert_eq!(problem.code, "older_node");
+    assert_eq!(problem.detail, "n1 (release 1.1.0) cannot read sink.sqlite.key, which was added in release 1.2.0");
 }
 
 #[tokio::test]

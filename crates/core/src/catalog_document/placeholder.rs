@@ -42,10 +42,6 @@ impl TemplatePiece {
         Ok(pieces)
     }
 
-    pub(super) fn is_lowered(&self) -> bool {
-        matches!(self, TemplatePiece::Column { is_lowered: true, .. })
-    }
-
     /// Returns this piece wrapped in `lower(..)` if it is a placeholder, and unchanged otherwise.
     pub(super) fn lowered(&self) -> TemplatePiece {
         let mut piece = self.clone();

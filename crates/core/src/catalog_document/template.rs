@@ -27,15 +27,6 @@ impl TemplateValue {
         if let TemplateValue::Map(entries) = self { entries.get(key) } else { None }
     }
 
-    /// True if the template uses `${lower(..)}` anywhere except in sealed secrets.
-    pub fn uses_lower(&self) -> bool {
-        match self {
-            TemplateValue::Scalar(_) => self.pieces().is_some_and(|all| all.iter().any(TemplatePiece::is_lowered)),
-            TemplateValue::List(items) => items.iter().any(TemplateValue::uses_lower),
-            TemplateValue::Map(entries) => entries.values().any(TemplateValue::uses_lower),
-        }
-    }
-
     /// True if switching from the `former` template to this one leaves every valid flow ID unchanged. Adding
     /// `lower(..)` to the ID changes nothing, because valid IDs are already in lower case. Removing `lower(..)` can
     /// change IDs.

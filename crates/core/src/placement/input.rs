@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use crate::{
     cluster_state::ClusterState,
     features::Features,
-    flow::{Document, Replay, backlog::is_live, guarantees::guarantees},
+    flow::{Document, Replay, backlog::is_live, guarantees::guarantees, spec::Additions},
     id::{FlowId, NodeName, SessionId},
     lifecycle::{Lifecycle, Records},
     record::{Assignment, Cordon, Flow, Phase, Purpose, SecondReader, Why, self_check::Needs},
-    release::Release,
+    release::{LATER, Release},
 };
 
 /// The labels that a node has, or that a flow requires of its node.
@@ -247,6 +247,7 @@ pub(super) struct Builder {
     pub(super) view: PlacementInput,
     /// The oldest release among the nodes that the planner considers.
     oldest: Release,
+    additions: Additions,
     nodes: HashMap<NodeName, u32>,
     /// The nodes that exclude the flows with certain needs, sorted by name.
     exclusions: BTreeMap<Needs, Vec<NodeName>>,
@@ -285,7 +286,15 @@ impl Builder {
             });
         }
         let oldest = view.nodes.iter().map(|node| node.release).min().unwrap_or_default();
-        Builder { view, oldest, nodes, exclusions, requires: HashMap::new(), spreads: HashMap::new() }
+        Builder {
+            view,
+            oldest,
+            additions: &LATER,
+            nodes,
+            exclusions,
+            requires: HashMap::new(),
+            spreads: HashMap::new(),
+        }
     }
 
     pub(super) fn describe(
@@ -393,7 +402,7 @@ impl Builder {
 
     pub(super) fn require(&mut self, flow: &Flow) -> u32 {
         let labels = &flow.document.placement.require;
-        let release = flow.needs(self.oldest);
+        let release = flow.needs_among(self.additions, self.oldest);
         let features = Features::of_flow(&flow.document);
         let excluded = self.excluded_nodes(flow, release, features);
         if labels.is_empty() && release == Release::default() && features.is_empty() && excluded.is_empty() {

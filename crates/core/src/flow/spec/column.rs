@@ -11,8 +11,7 @@ mod time_zone;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Additions, Document, ProblemList, RowField, is_default};
-use crate::version::Release;
+use super::{Document, ProblemList, RowField, is_default};
 
 pub use self::{
     arrival::{HeaderColumn, MetaColumn, MetaName},
@@ -116,59 +115,6 @@ pub enum DateOrder {
 }
 
 impl Column {
-    /// The settings of columns that earlier releases cannot read.
-    pub(crate) const ADDED: Additions = &[
-        ("sink.postgres.columns.*.param", Release(0, 2, 0)),
-        ("sink.sqlite.columns.*.param", Release(0, 2, 0)),
-        ("sink.*.columns.*.type.~.", Release(0, 3, 0)),
-        ("sink.*.columns.*.type.~-", Release(0, 3, 0)),
-        ("sink.*.columns.*.type.~[", Release(0, 3, 0)),
-        ("sink.mongodb.fields.*.base64", Release(0, 3, 0)),
-        ("sink.mongodb.fields.*.level", Release(0, 3, 0)),
-        ("sink.postgres.columns.*.base64", Release(0, 3, 0)),
-        ("sink.postgres.columns.*.level", Release(0, 3, 0)),
-        ("sink.sqlite.columns.*.base64", Release(0, 3, 0)),
-        ("sink.sqlite.columns.*.level", Release(0, 3, 0)),
-        ("sink.mongodb.fields.*.date_order", Release(0, 3, 0)),
-        ("sink.postgres.columns.*.date_order", Release(0, 3, 0)),
-        ("sink.sqlite.columns.*.date_order", Release(0, 3, 0)),
-        ("sink.mongodb.fields.*.epoch", Release(0, 3, 0)),
-        ("sink.mongodb.fields.*.format", Release(0, 3, 0)),
-        ("sink.mongodb.fields.*.header", Release(0, 3, 0)),
-        ("sink.mongodb.fields.*.meta", Release(0, 3, 0)),
-        ("sink.mongodb.fields.*.time_at", Release(0, 3, 0)),
-        ("sink.postgres.columns.*.epoch", Release(0, 3, 0)),
-        ("sink.postgres.columns.*.format", Release(0, 3, 0)),
-        ("sink.postgres.columns.*.header", Release(0, 3, 0)),
-        ("sink.postgres.columns.*.meta", Release(0, 3, 0)),
-        ("sink.postgres.columns.*.time_at", Release(0, 3, 0)),
-        ("sink.sqlite.columns.*.epoch", Release(0, 3, 0)),
-        ("sink.sqlite.columns.*.format", Release(0, 3, 0)),
-        ("sink.sqlite.columns.*.header", Release(0, 3, 0)),
-        ("sink.sqlite.columns.*.meta", Release(0, 3, 0)),
-        ("sink.sqlite.columns.*.time_at", Release(0, 3, 0)),
-        ("sink.mongodb.fields.*.decimal", Release(0, 4, 0)),
-        ("sink.mongodb.fields.*.thousands", Release(0, 4, 0)),
-        ("sink.mysql.columns.*.decimal", Release(0, 4, 0)),
-        ("sink.mysql.columns.*.thousands", Release(0, 4, 0)),
-        ("sink.postgres.columns.*.decimal", Release(0, 4, 0)),
-        ("sink.postgres.columns.*.thousands", Release(0, 4, 0)),
-        ("sink.s3.columns.*.decimal", Release(0, 4, 0)),
-        ("sink.s3.columns.*.thousands", Release(0, 4, 0)),
-        ("sink.sqlite.columns.*.decimal", Release(0, 4, 0)),
-        ("sink.sqlite.columns.*.thousands", Release(0, 4, 0)),
-        ("sink.mongodb.fields.*.round", Release(0, 4, 0)),
-        ("sink.mysql.columns.*.round", Release(0, 4, 0)),
-        ("sink.postgres.columns.*.round", Release(0, 4, 0)),
-        ("sink.s3.columns.*.round", Release(0, 4, 0)),
-        ("sink.sqlite.columns.*.round", Release(0, 4, 0)),
-        ("sink.mongodb.fields.*.time_zone", Release(0, 4, 0)),
-        ("sink.mysql.columns.*.time_zone", Release(0, 4, 0)),
-        ("sink.postgres.columns.*.time_zone", Release(0, 4, 0)),
-        ("sink.s3.columns.*.time_zone", Release(0, 4, 0)),
-        ("sink.sqlite.columns.*.time_zone", Release(0, 4, 0)),
-    ];
-
     /// Returns how the setting at `path`, relative to a column, may be filled from a catalog's row.
     pub fn row_field(path: &[&str]) -> Option<RowField> {
         match path {

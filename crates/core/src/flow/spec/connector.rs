@@ -2,7 +2,7 @@
 
 use crate::version::Release;
 
-/// A list of additions to flow documents since the first release (0.1.0), each with the release that introduced it.
+/// The additions to flow documents that the previous release cannot read, each with the release that introduced it.
 ///
 /// Each entry is a path of keys in the document's JSON form. `*` matches any key. If the field is old and only a value
 /// is new, the last part of the path describes the value. `[]` matches a list, and `~TEXT` matches a string that
@@ -15,7 +15,7 @@ pub type Additions = &'static [(&'static str, Release)];
 pub struct ConnectorInfo {
     /// The key that selects the connector in a flow document.
     pub key: &'static str,
-    /// The settings that earlier releases cannot read. A document that uses one is refused while such a node is live.
+    /// The settings that the previous release cannot read. They are refused while such a node is live.
     pub added: Additions,
     /// The paths of the settings that can hold a secret, relative to the connector's key. `*` matches any key or item.
     /// They are used to seal and hide the secrets in a catalog's template, which is not a typed document yet.

@@ -10,7 +10,7 @@ use serde::{
 
 use super::{
     ControlMessages, Document, Hello, HmacLogin, LoginParam, LoginRequest, OAuth2Login, ProblemList, Sealed, Secret,
-    Text, placeholders, template::has_optional_position,
+    Text, placeholders,
 };
 
 /// The placeholders for the current time, in seconds and in milliseconds since 1970. A parameter with the same name
@@ -77,14 +77,6 @@ impl Document {
     pub fn uses_clock(&self) -> bool {
         let is_clock = |name| CLOCK_PLACEHOLDERS.contains(&name) && !self.params.contains_key(name);
         self.templates().flat_map(placeholders).any(is_clock)
-    }
-
-    /// Names a placeholder in the document that releases before 0.3.0 do not know, if there is one.
-    pub fn placeholder_since_0_3(&self) -> Option<&'static str> {
-        if self.uses_clock() {
-            return Some("the placeholder {now} or {now_ms}");
-        }
-        self.templates().any(has_optional_position).then_some("the placeholder {position?...}")
     }
 
     /// Returns every template of the source and of the parameters.
@@ -178,7 +170,6 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::release::{Release, needed};
 
     fn document(params: Value, source: Value) -> Document {
         let flow = json!({ "id": "a", "params": params, "source": source, "codec": { "ndjson": {} },
@@ -199,22 +190,15 @@ mod tests {
     }
 
     #[test]
-    fn a_client_assertion_requires_release_0_4_0_and_a_key_id_requires_an_assertion() {
-        let with = |field: &str, value: &str| {
-            let mut login = oauth2("https://h/token");
-            login["oauth2"][field] = value.into();
-            document(json!({ "t": login }), json!({ "http": { "url": "https://h/?t={t}" } }))
-        };
-        assert_eq!(needed(&with("client_auth", "private_key_jwt"), Release::default()), Release(0, 4, 0));
-        assert_eq!(needed(&with("client_auth", "body"), Release::default()), Release(0, 3, 0));
-        assert!(problems(with("key_id", "k")).contains("requires `client_auth: private_key_jwt`"));
+    fn a_key_id_requires_a_client_assertion() {
+        let mut login = oauth2("https://h/token");
+        login["oauth2"]["key_id"] = "k".into();
+        let flow = document(json!({ "t": login }), json!({ "http": { "url": "https://h/?t={t}" } }));
+        assert!(problems(flow).contains("requires `client_auth: private_key_jwt`"));
     }
 
     #[test]
-    fn login_parameters_and_time_placeholders_require_release_0_3_0() {
-        let is_new = |params: Value, source: &Value| {
-            needed(&document(params, source.clone()), Release(0, 2, 0)) == Release(0, 3, 0)
-        };
+    fn every_template_accepts_the_time_unless_a_parameter_has_its_name() {
         let sources = |text: &str| {
             [
                 json!({ "tcp": { "address": "h:1", "hello": text } }),
@@ -227,14 +211,11 @@ mod tests {
             ]
         };
         for source in ["{now}", "{now_ms}", "{position?a$}"].into_iter().flat_map(sources) {
-            assert_eq!(problems(document(json!({}), source.clone())), "");
-            assert!(is_new(json!({}), &source), "{source}");
+            assert_eq!(problems(document(json!({}), source.clone())), "", "{source}");
         }
         for source in sources("{now}") {
-            let own = document(json!({ "now": "mine" }), source.clone());
-            assert_eq!(own.placeholder_since_0_3(), None, "{source}");
-            assert!(is_new(json!({ "now": oauth2("https://h/") }), &source), "{source}");
-            assert!(is_new(json!({ "now": hmac("x") }), &source), "{source}");
+            assert!(document(json!({}), source.clone()).uses_clock(), "{source}");
+            assert!(!document(json!({ "now": "mine" }), source.clone()).uses_clock(), "{source}");
         }
     }
 

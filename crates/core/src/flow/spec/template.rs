@@ -49,11 +49,6 @@ fn alternatives(placeholder: &str) -> Option<(&str, &str)> {
     Some(inner.split_once('|').unwrap_or((inner, ""))).filter(|(with, _)| with.contains('$'))
 }
 
-/// True if the template contains `{position?WITH|WITHOUT}`.
-pub(super) fn has_optional_position(template: &str) -> bool {
-    pieces(template, false).any(|piece| matches!(piece, Piece::Name { raw, .. } if alternatives(raw).is_some()))
-}
-
 /// Replaces each `{position?WITH|WITHOUT}` with the alternative that applies. `$` becomes `{position}`, so that the
 /// position is escaped as it is everywhere else.
 fn with_alternatives_chosen<'t>(template: &'t str, value: &impl Fn(&str) -> Option<String>) -> Cow<'t, str> {

@@ -137,33 +137,25 @@ proptest! {
 /// A flow's store record includes the earlier versions of its document. A node can run the flow only if it can read all
 /// of those versions.
 #[test]
-fn a_flow_that_an_older_node_cannot_parse_is_placed_on_a_newer_node() {
+fn a_flow_that_an_older_node_cannot_parse_requires_a_newer_node() {
     let mut cluster_state = ClusterState::default();
-    for (number, version) in ["0.1.0", "0.2.0"].into_iter().enumerate() {
+    for (number, version) in ["1.1.0", "1.2.0"].into_iter().enumerate() {
         let node = Node { version: version.to_owned(), ..node(true, false) };
         cluster_state.nodes.insert(name(number), Stored::fresh(Arc::new(node), Revision(NOW)));
     }
-    let ids = ["a", "b", "c", "d"].map(|id| FlowId::new(id).unwrap());
-    let [plain, skips, skipped, _] = &ids;
-    let with = |id: &FlowId| {
-        let Flow { mut document, .. } = flow(id, Desired::Run, None);
-        let Sink::Sqlite(sink) = &mut document.sink else { panic!("{document:?}") };
-        sink.on_conflict = Some(OnConflict::Skip);
-        document
-    };
-    for id in &ids {
-        let mut record = flow(id, Desired::Run, None);
-        if id == skips {
-            record.document = with(id);
-        } else if id == skipped {
-            record.former_documents = vec![FormerDocument { document: with(id), until: Revision(20) }];
-        }
-        cluster_state.flows.insert(id.clone(), Stored::fresh(Arc::new(record), Revision(30)));
-    }
-    let moves = preview(&cluster_state, &Policy::default()).moves;
-    let to = |id: &FlowId| moves.iter().find(|m| m.flow == *id).map(|m| m.to.clone());
-    assert_eq!([skips, skipped].map(to), [Some(name(1)), Some(name(1))]);
-    assert_eq!(to(plain), Some(name(0)), "the other flows balance the nodes");
+    let plain = flow(&FlowId::new("a").unwrap(), Desired::Run, None);
+    let mut skips = plain.clone();
+    let Sink::Sqlite(sink) = &mut skips.document.sink else { panic!("{plain:?}") };
+    sink.on_conflict = Some(OnConflict::Skip);
+    let former_documents = vec![FormerDocument { document: skips.document.clone(), until: Revision(20) }];
+    let skipped = Flow { former_documents, ..plain.clone() };
+
+    let additions = &[("sink.sqlite.on_conflict", Release(1, 2, 0))];
+    let mut builder = Builder { additions, ..Builder::new(&cluster_state) };
+    let required = [plain, skips, skipped].map(|flow| builder.require(&flow) as usize);
+    let releases = required.map(|index| builder.view.requires[index].release);
+    assert_eq!(releases, [Release::default(), Release(1, 2, 0), Release(1, 2, 0)]);
+    assert_eq!(Vec::from_iter(builder.view.nodes.iter().map(|it| it.release)), [Release(1, 1, 0), Release(1, 2, 0)]);
 }
 
 proptest! {

@@ -198,11 +198,8 @@ async fn a_rejected_import_writes_nothing() {
         let error = target.take(&export, secret).await.unwrap_err().to_string();
         assert!(error.contains(words), "{words}: {error}");
     }
-    let request =
-        |check_only| ImportRequest { export: export.clone(), old_keys: vec![hex::encode([1; 32])], check_only };
-    let older = [(NodeName::new("n1").unwrap(), "0.1.0".to_owned())];
-    assert!(matches!(target.import(request(false), &older).await, Err(BackendError::OlderNode(_))));
-    assert_eq!(target.import(request(true), &[]).await, Ok(ImportView::default()));
+    let request = ImportRequest { export, old_keys: vec![hex::encode([1; 32])], check_only: true };
+    assert_eq!(target.import(request, &[]).await, Ok(ImportView::default()));
     assert_eq!(target.all().await, before);
 }
 

@@ -4,10 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{CodecCapabilities, CodecSettings, RecordForm};
-use crate::{
-    flow::spec::{ConnectorInfo, Document, HttpSource, ProblemList, SourceSettings},
-    version::Release,
-};
+use crate::flow::spec::{ConnectorInfo, Document, HttpSource, ProblemList, SourceSettings};
 
 /// The `bytes` codec, which copies a response body unchanged, or stores each message in Base64. It has no options; write
 /// `bytes: {}`.
@@ -16,19 +13,8 @@ use crate::{
 pub struct BytesCodec {}
 
 impl BytesCodec {
-    pub(super) const INFO: ConnectorInfo = ConnectorInfo {
-        key: "bytes",
-        added: &[
-            ("codec.bytes", Release(0, 3, 0)),
-            ("codec.bytes with source.ingest", Release(0, 4, 0)),
-            ("codec.bytes with source.kafka", Release(0, 4, 0)),
-            ("codec.bytes with source.mqtt", Release(0, 4, 0)),
-            ("codec.bytes with source.nats", Release(0, 4, 0)),
-            ("codec.bytes with source.websocket", Release(0, 4, 0)),
-        ],
-        secret_fields: &[],
-        row_fields: &[],
-    };
+    pub(super) const INFO: ConnectorInfo =
+        ConnectorInfo { key: "bytes", added: &[], secret_fields: &[], row_fields: &[] };
 }
 
 impl CodecSettings for BytesCodec {

@@ -6,10 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{CodecCapabilities, CodecSettings, Position, RecordForm, RecordFraming, RegexCodec, fields};
-use crate::{
-    flow::spec::{ConnectorInfo, Document, MAX_COLUMNS, ProblemList, RowField, Values, enabled, is_enabled},
-    version::Release,
-};
+use crate::flow::spec::{ConnectorInfo, Document, MAX_COLUMNS, ProblemList, RowField, Values, enabled, is_enabled};
 
 /// Options of the `csv` codec. Set `fields`, `header` or both. The pointer `/NAME` selects a field, and `""` is the
 /// record as a JSON object. An empty or missing field is NULL.
@@ -69,12 +66,7 @@ impl CsvCodec {
     // A catalog's row cannot set `ignore`, because a pattern determines how much processor time a line takes.
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "csv",
-        added: &[
-            ("codec.csv", Release(0, 3, 0)),
-            ("codec.csv.ignore", Release(0, 4, 0)),
-            ("codec.csv.quotes", Release(0, 4, 0)),
-            ("codec.csv.trim", Release(0, 4, 0)),
-        ],
+        added: &[],
         secret_fields: &[],
         row_fields: &[
             ("fields.**", RowField::TEXT),

@@ -4,10 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{CodecCapabilities, CodecSettings, RecordForm, RecordFraming};
-use crate::{
-    flow::spec::{ConnectorInfo, Document, ProblemList, RowField},
-    version::Release,
-};
+use crate::flow::spec::{ConnectorInfo, Document, ProblemList, RowField};
 
 /// Options of the `lines` codec.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -31,7 +28,7 @@ pub struct Lines {
 impl Lines {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "lines",
-        added: &[("codec.lines.charset", Release(0, 3, 0)), ("codec.lines.framing", Release(0, 3, 0))],
+        added: &[],
         secret_fields: &[],
         row_fields: &[
             ("charset", RowField::Plain("utf-8")),

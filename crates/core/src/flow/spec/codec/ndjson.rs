@@ -6,10 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{BinaryFormat, CodecCapabilities, CodecSettings, PatternSummary, Position, RecordForm, RecordFraming};
-use crate::{
-    flow::spec::{ConnectorInfo, Document, ProblemList, RowField, Values},
-    version::Release,
-};
+use crate::flow::spec::{ConnectorInfo, Document, ProblemList, RowField, Values};
 
 /// Maximum number of pointers in `parse_json`. Each costs one more pass over the record.
 pub const MAX_PARSE_JSON_POINTERS: usize = 16;
@@ -69,18 +66,7 @@ pub struct Ndjson {
 impl Ndjson {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "ndjson",
-        added: &[
-            ("codec.ndjson.each", Release(0, 2, 0)),
-            ("codec.ndjson.position.session", Release(0, 2, 0)),
-            ("codec.ndjson.where", Release(0, 2, 0)),
-            ("codec.ndjson.charset", Release(0, 3, 0)),
-            ("codec.ndjson.framing", Release(0, 3, 0)),
-            ("codec.ndjson.parse_json", Release(0, 3, 0)),
-            ("codec.ndjson.position.~^/", Release(0, 3, 0)),
-            ("codec.ndjson.position.at.~^/", Release(0, 3, 0)),
-            ("codec.ndjson.decode", Release(0, 4, 0)),
-            ("codec.ndjson.prefix", Release(0, 4, 0)),
-        ],
+        added: &[],
         secret_fields: &[],
         row_fields: &[
             ("position.order", RowField::Plain("increasing")),

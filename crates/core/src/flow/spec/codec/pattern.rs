@@ -65,8 +65,6 @@ pub enum PatternError {
 pub(crate) struct PatternSummary {
     /// The names of the groups, in their order in the pattern.
     pub(crate) names: Vec<String>,
-    /// Whether the pattern has a class that release 0.3.0 rejects.
-    pub(crate) has_class_since_0_4: bool,
 }
 
 impl PatternSummary {
@@ -196,15 +194,13 @@ impl<'c> Walk<'c> {
     fn visit_class(
         &mut self,
         span: &ast::Span,
-        resolve: impl Fn(&mut ClassResolver) -> Result<ClassUnicode, PatternError>,
+        resolve: impl Fn(&ClassResolver) -> Result<ClassUnicode, PatternError>,
     ) -> Result<usize, PatternError> {
         if let Some(parts) = &mut self.parts {
-            let chars = resolve(&mut ClassResolver::for_matching(self.modifiers))?;
+            let chars = resolve(&ClassResolver::for_matching(self.modifiers))?;
             parts.classes.push(PatternClass { span: span.start.offset..span.end.offset, chars });
         }
-        let mut resolver = ClassResolver::for_size(self.modifiers);
-        let ranges = resolve(&mut resolver)?.ranges().len();
-        self.summary.has_class_since_0_4 |= resolver.has_syntax_since_0_4;
+        let ranges = resolve(&ClassResolver::for_size(self.modifiers))?.ranges().len();
         Ok(STATE_BYTES + ranges * RANGE_BYTES)
     }
 

@@ -6,10 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{CodecCapabilities, CodecSettings, PatternSummary, Position, RecordForm, RecordFraming, fields};
-use crate::{
-    flow::spec::{ConnectorInfo, Document, ProblemList, RowField, Values},
-    version::Release,
-};
+use crate::flow::spec::{ConnectorInfo, Document, ProblemList, RowField, Values};
 
 /// Default for `max_line`, in bytes.
 const DEFAULT_LINE_BYTES: u32 = 16 * 1024;
@@ -59,7 +56,7 @@ impl RegexCodec {
     // A catalog's row cannot set the patterns, because they determine how much processor time a line takes.
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "regex",
-        added: &[("codec.regex", Release(0, 3, 0))],
+        added: &[],
         secret_fields: &[],
         row_fields: &[
             ("position.order", RowField::Plain("increasing")),

@@ -1,7 +1,6 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::release;
 
 fn document(source: &Value, column: &Value) -> Result<Document, String> {
     let sink = json!({ "sqlite": { "path": "x.db", "table": "t", "columns": { "c": column } } });
@@ -18,7 +17,7 @@ fn problem(source: &Value, column: &Value) -> Option<String> {
 }
 
 #[test]
-fn columns_that_store_times_metadata_or_headers_require_release_0_3_0() {
+fn columns_that_store_times_metadata_or_headers_are_parsed() {
     for (column, sql_type) in [
         (json!({ "at": "/t", "epoch": "us" }), Some("timestamptz")),
         (json!({ "at": "/t", "type": "date", "format": "%F" }), Some("date")),
@@ -29,12 +28,11 @@ fn columns_that_store_times_metadata_or_headers_require_release_0_3_0() {
         let spec = document(&ingest(), &column).unwrap().check().unwrap();
         let parsed = &spec.sink.table().unwrap().columns["c"];
         assert_eq!((serde_json::to_value(parsed).unwrap(), parsed.sql_type()), (column, sql_type));
-        assert_eq!(release::needed(&spec, Release(0, 2, 0)), Release(0, 3, 0));
     }
 }
 
 #[test]
-fn decimal_and_thousands_separators_require_release_0_4_0() {
+fn decimal_and_thousands_separators_are_parsed() {
     for (column, separators) in [
         (json!({ "at": "/n", "decimal": "," }), (',', None)),
         (json!({ "at": "/n", "thousands": "," }), ('.', Some(','))),
@@ -43,7 +41,6 @@ fn decimal_and_thousands_separators_require_release_0_4_0() {
         let spec = document(&ingest(), &column).unwrap().check().unwrap();
         let parsed = &spec.sink.table().unwrap().columns["c"];
         assert_eq!((serde_json::to_value(parsed).unwrap(), parsed.number_separators()), (column, Some(separators)));
-        assert_eq!(release::needed(&spec, Release(0, 3, 0)), Release(0, 4, 0));
     }
 }
 

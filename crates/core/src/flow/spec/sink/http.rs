@@ -6,13 +6,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{PositionStore, SinkCapabilities, SinkSettings};
-use crate::{
-    flow::spec::{
-        ConnectorInfo, Document, ProblemList, RecordForm, RowField, SINK_METHODS, Secret, Text,
-        check::{check_method, check_reach},
-        enabled, is_default, is_enabled, placeholders,
-    },
-    version::Release,
+use crate::flow::spec::{
+    ConnectorInfo, Document, ProblemList, RecordForm, RowField, SINK_METHODS, Secret, Text,
+    check::{check_method, check_reach},
+    enabled, is_default, is_enabled, placeholders,
 };
 
 /// A sink that sends records in POST requests, by default one request per batch with one record per line. Any 2xx
@@ -70,12 +67,7 @@ impl HttpSink {
 
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "http",
-        added: &[
-            ("sink.http", Release(0, 2, 0)),
-            ("sink.http.body", Release(0, 3, 0)),
-            ("sink.http.chunked", Release(0, 4, 0)),
-            ("sink.http.method", Release(0, 3, 0)),
-        ],
+        added: &[],
         secret_fields: &["headers.*", "url"],
         row_fields: &[("url.value", RowField::Connection)],
     };

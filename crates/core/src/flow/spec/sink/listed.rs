@@ -95,13 +95,9 @@ impl ListedCollection {
 mod tests {
     use serde_json::{Value, json};
 
-    use crate::{
-        flow::{
-            Document,
-            scope::{PositionChange, PositionEffect, ScopeHistory, changes_table, scope_of},
-        },
-        release::needed,
-        version::Release,
+    use crate::flow::{
+        Document,
+        scope::{PositionChange, PositionEffect, ScopeHistory, changes_table, scope_of},
     };
 
     fn document(kind: &str, mut sink: Value) -> Document {
@@ -135,14 +131,6 @@ mod tests {
                 found.len() == 1 && found[0].to_string().starts_with(&format!("sink.mysql.{expected}")),
                 "{found:?}"
             );
-        }
-    }
-
-    #[test]
-    fn a_list_of_tables_needs_release_0_4_0() {
-        let collections = document("mongodb", json!({ "collections": [{ "collection": "a" }] }));
-        for flow in [listing(&["a"]), collections] {
-            assert_eq!(needed(&flow, Release(0, 3, 0)), Release(0, 4, 0));
         }
     }
 

@@ -11,7 +11,6 @@ use super::{
 use crate::{
     flow::spec::{Column, ConnectorInfo, Document, ProblemList, RowField, Secret, Span, is_default},
     sharing::Shared,
-    version::Release,
 };
 
 /// A sink that writes documents to a MongoDB collection.
@@ -58,15 +57,7 @@ pub struct MongoDbSink {
 impl MongoDbSink {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "mongodb",
-        added: &[
-            ("sink.mongodb", Release(0, 2, 0)),
-            ("sink.mongodb.linger", Release(0, 3, 0)),
-            ("sink.mongodb.on_conflict", Release(0, 3, 0)),
-            ("sink.mongodb.collections", Release(0, 4, 0)),
-            ("sink.mongodb.key", Release(0, 4, 0)),
-            ("sink.mongodb.newer_by", Release(0, 4, 0)),
-            ("sink.mongodb.on_conflict.merge", Release(0, 4, 0)),
-        ],
+        added: &[],
         secret_fields: &["url"],
         row_fields: &[
             ("url.value", RowField::Connection),

@@ -11,7 +11,6 @@ use super::{
 use crate::{
     flow::spec::{Column, ConnectorInfo, Document, ProblemList, Secret, Span, is_default},
     sharing::Shared,
-    version::Release,
 };
 
 /// A sink that writes rows to an InnoDB table in MySQL or MariaDB. Requires a node with the cargo feature `mysql`.
@@ -61,18 +60,7 @@ pub struct MySqlSink {
 }
 
 impl MySqlSink {
-    pub(super) const INFO: ConnectorInfo = ConnectorInfo {
-        key: "mysql",
-        added: &[
-            ("sink.mysql", Release(0, 3, 0)),
-            ("sink.mysql.add_columns", Release(0, 4, 0)),
-            ("sink.mysql.key", Release(0, 4, 0)),
-            ("sink.mysql.newer_by", Release(0, 4, 0)),
-            ("sink.mysql.on_conflict.merge", Release(0, 4, 0)),
-            ("sink.mysql.tables", Release(0, 4, 0)),
-        ],
-        ..Postgres::INFO
-    };
+    pub(super) const INFO: ConnectorInfo = ConnectorInfo { key: "mysql", added: &[], ..Postgres::INFO };
 }
 
 impl SinkSettings for MySqlSink {

@@ -11,7 +11,6 @@ use super::{
 use crate::{
     flow::spec::{Column, ConnectorInfo, Document, ProblemList, RowField, Secret, Span, is_default},
     sharing::Shared,
-    version::Release,
 };
 
 /// A sink that writes rows to a PostgreSQL table.
@@ -79,19 +78,7 @@ pub enum CommitLayout {
 impl Postgres {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "postgres",
-        added: &[
-            ("sink.postgres.url.sealed", Release(0, 2, 0)),
-            ("sink.postgres.url.value", Release(0, 2, 0)),
-            ("sink.postgres.on_conflict", Release(0, 2, 0)),
-            ("sink.postgres.empty_as_null", Release(0, 2, 0)),
-            ("sink.postgres.linger", Release(0, 3, 0)),
-            ("sink.postgres.add_columns", Release(0, 4, 0)),
-            ("sink.postgres.commits", Release(0, 4, 0)),
-            ("sink.postgres.key", Release(0, 4, 0)),
-            ("sink.postgres.newer_by", Release(0, 4, 0)),
-            ("sink.postgres.on_conflict.merge", Release(0, 4, 0)),
-            ("sink.postgres.tables", Release(0, 4, 0)),
-        ],
+        added: &[],
         secret_fields: &["url"],
         row_fields: &[
             ("url.value", RowField::Connection),

@@ -13,7 +13,6 @@ use crate::{
         spec::{Column, ConnectorInfo, Document, ProblemList, RowField, Secret, Span, is_default},
     },
     sharing::Shared,
-    version::Release,
 };
 
 const DEFAULT_FILE_PERIOD: Duration = Duration::from_secs(300);
@@ -184,13 +183,7 @@ impl S3Location {
 impl S3Sink {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "s3",
-        added: &[
-            ("sink.s3", Release(0, 3, 0)),
-            ("sink.s3.encryption", Release(0, 4, 0)),
-            ("sink.s3.external_id", Release(0, 4, 0)),
-            ("sink.s3.partition", Release(0, 4, 0)),
-            ("sink.s3.role_arn", Release(0, 4, 0)),
-        ],
+        added: &[],
         secret_fields: &["access_key", "secret_key"],
         // A row cannot choose the endpoint, because requests may carry the node's own credentials.
         row_fields: &[

@@ -4,10 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{PositionStore, SinkCapabilities, SinkSettings};
-use crate::{
-    flow::spec::{ConnectorInfo, Document, ProblemList, Secret},
-    version::Release,
-};
+use crate::flow::spec::{ConnectorInfo, Document, ProblemList, Secret};
 
 /// A sink that streams the feed to a reader, in the response to a GET request to `/data/FLOW`. The response has one
 /// record per line, or server-sent events if the request accepts `text/event-stream`. A new reader replaces the previous
@@ -20,12 +17,8 @@ pub struct Serve {
 }
 
 impl Serve {
-    pub(super) const INFO: ConnectorInfo = ConnectorInfo {
-        key: "serve",
-        added: &[("sink.serve", Release(0, 3, 0))],
-        secret_fields: &["token"],
-        row_fields: &[],
-    };
+    pub(super) const INFO: ConnectorInfo =
+        ConnectorInfo { key: "serve", added: &[], secret_fields: &["token"], row_fields: &[] };
 }
 
 impl SinkSettings for Serve {

@@ -11,7 +11,6 @@ use super::{
 use crate::{
     flow::spec::{Column, ConnectorInfo, Document, ProblemList, RowField, Secret, Span, is_default},
     sharing::Shared,
-    version::Release,
 };
 
 /// The warning for a flow with an SQLite sink that may run on several machines. The fence in one file cannot stop a
@@ -70,16 +69,7 @@ pub struct Sqlite {
 impl Sqlite {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "sqlite",
-        added: &[
-            ("sink.sqlite.on_conflict", Release(0, 2, 0)),
-            ("sink.sqlite.empty_as_null", Release(0, 2, 0)),
-            ("sink.sqlite.linger", Release(0, 3, 0)),
-            ("sink.sqlite.add_columns", Release(0, 4, 0)),
-            ("sink.sqlite.key", Release(0, 4, 0)),
-            ("sink.sqlite.newer_by", Release(0, 4, 0)),
-            ("sink.sqlite.on_conflict.merge", Release(0, 4, 0)),
-            ("sink.sqlite.tables", Release(0, 4, 0)),
-        ],
+        added: &[],
         secret_fields: &[],
         row_fields: &[
             ("table", RowField::TEXT),

@@ -4,12 +4,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{Compression, FeedEnd, SourceCapabilities, SourceSettings};
-use crate::{
-    flow::{
-        guarantees::Replay,
-        spec::{ConnectorInfo, ControlMessages, Document, Hello, PositionStore, ProblemList, RowField, Secret},
-    },
-    version::Release,
+use crate::flow::{
+    guarantees::Replay,
+    spec::{ConnectorInfo, ControlMessages, Document, Hello, PositionStore, ProblemList, RowField, Secret},
 };
 
 /// A source that runs a command and reads its standard output.
@@ -31,14 +28,7 @@ pub struct Exec {
 impl Exec {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "exec",
-        added: &[
-            ("source.exec.hello.[]", Release(0, 2, 0)),
-            ("source.exec.hello.~{position|", Release(0, 2, 0)),
-            ("source.exec.compression", Release(0, 3, 0)),
-            ("source.exec.hello.[].expect.match", Release(0, 4, 0)),
-            ("source.exec.hello.[].expect.save", Release(0, 4, 0)),
-            ("source.exec.hello.[].request", Release(0, 4, 0)),
-        ],
+        added: &[],
         secret_fields: &["hello.*.request.headers.*"],
         row_fields: &[
             ("compression", RowField::Plain("gzip")),

@@ -23,7 +23,6 @@ use crate::{
         },
     },
     moment::Rng,
-    version::Release,
 };
 
 /// The shortest default for `supervision.reconnect` of a source that polls.
@@ -121,22 +120,7 @@ pub enum NextLink<'s> {
 impl HttpSource {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "http",
-        added: &[
-            ("source.http", Release(0, 2, 0)),
-            ("source.http.body", Release(0, 3, 0)),
-            ("source.http.compression", Release(0, 3, 0)),
-            ("source.http.has_more", Release(0, 3, 0)),
-            ("source.http.ignore_next_link", Release(0, 4, 0)),
-            ("source.http.method", Release(0, 3, 0)),
-            ("source.http.next", Release(0, 4, 0)),
-            ("source.http.path", Release(0, 3, 0)),
-            ("source.http.proxy", Release(0, 3, 0)),
-            ("source.http.reach", Release(0, 3, 0)),
-            ("source.http.response_timeout", Release(0, 3, 0)),
-            ("source.finite with source.http", Release(0, 3, 0)),
-            ("source.http.has_more.match", Release(0, 4, 0)),
-            ("source.http.has_more.save", Release(0, 4, 0)),
-        ],
+        added: &[],
         secret_fields: &["headers.*", "path", "proxy"],
         row_fields: &[
             ("compression", RowField::Plain("gzip")),

@@ -4,10 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{SourceCapabilities, SourceSettings};
-use crate::{
-    flow::spec::{ConnectorInfo, Document, ProblemList, RowField, Secret, check::is_header_name},
-    version::Release,
-};
+use crate::flow::spec::{ConnectorInfo, Document, ProblemList, RowField, Secret, check::is_header_name};
 
 /// Maximum length of a signature's header name, and of its prefix.
 const MAX_NAME_BYTES: usize = 128;
@@ -55,7 +52,7 @@ pub enum IngestSignatureEncoding {
 impl Ingest {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "ingest",
-        added: &[("source.ingest", Release(0, 2, 0)), ("source.ingest.signature", Release(0, 3, 0))],
+        added: &[],
         secret_fields: &["token", "signature.secret"],
         row_fields: &[
             ("token.value", RowField::Secret),

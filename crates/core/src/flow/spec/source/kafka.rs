@@ -10,16 +10,13 @@ use super::{
     TextList,
     broker::{MAX_SERVERS, log_notes, with_port},
 };
-use crate::{
-    flow::{
-        broker::kafka::{check_seek, seek_position},
-        guarantees::Replay,
-        spec::{
-            Column, Conflicts, ConnectorInfo, Document, MetaName, ProblemList, RowField, Secret,
-            check::check_tls_files, is_default,
-        },
+use crate::flow::{
+    broker::kafka::{check_seek, seek_position},
+    guarantees::Replay,
+    spec::{
+        Column, Conflicts, ConnectorInfo, Document, MetaName, ProblemList, RowField, Secret, check::check_tls_files,
+        is_default,
     },
-    version::Release,
 };
 
 const DEFAULT_PORT: u16 = 9092;
@@ -120,18 +117,7 @@ impl fmt::Display for PartitionShare {
 impl KafkaSource {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "kafka",
-        added: &[
-            ("source.kafka", Release(0, 3, 0)),
-            ("source.kafka.envelope", Release(0, 4, 0)),
-            ("source.kafka.registry", Release(0, 4, 0)),
-            ("source.kafka.tombstones", Release(0, 4, 0)),
-            ("source.kafka.sasl.mechanism.oauthbearer", Release(0, 4, 0)),
-            ("source.kafka.sasl.mechanism.aws-msk-iam", Release(0, 4, 0)),
-            ("source.kafka.sasl.token", Release(0, 4, 0)),
-            ("source.kafka.sasl.oauth2", Release(0, 4, 0)),
-            ("source.kafka.sasl.extensions", Release(0, 4, 0)),
-            ("source.kafka.sasl.region", Release(0, 4, 0)),
-        ],
+        added: &[],
         secret_fields: &[
             "registry.password",
             "sasl.oauth2.client_id",

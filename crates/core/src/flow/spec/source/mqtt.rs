@@ -18,7 +18,6 @@ use crate::{
         },
     },
     id::FlowId,
-    version::Release,
 };
 
 const SCHEMES: &[UrlScheme] =
@@ -136,12 +135,7 @@ impl MqttSource {
 
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "mqtt",
-        added: &[
-            ("source.mqtt", Release(0, 3, 0)),
-            ("source.mqtt.qos", Release(0, 4, 0)),
-            ("source.mqtt.url.~ws:/", Release(0, 4, 0)),
-            ("source.mqtt.url.~wss:/", Release(0, 4, 0)),
-        ],
+        added: &[],
         secret_fields: &["password"],
         row_fields: &[
             ("url", RowField::Plain("mqtts://host")),
@@ -175,7 +169,7 @@ impl MqttSource {
         BrokerAddress::parse(&format!("{scheme}://{server}"), WEBSOCKET_SCHEMES)
     }
 
-    /// Returns `url` if it is that of a WebSocket. The scheme must be in lower case, as in the check for older nodes.
+    /// Returns `url` if it is that of a WebSocket. The scheme must be in lower case.
     pub fn websocket_url(&self) -> Option<&str> {
         let (url, (scheme, _)) = (self.url.trim(), self.url.trim().split_once("://")?);
         WEBSOCKET_SCHEMES.iter().any(|it| it.0 == scheme).then_some(url)

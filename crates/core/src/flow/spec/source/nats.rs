@@ -9,13 +9,10 @@ use super::{
     BrokerAddress, BrokerStart, OnGap, SourceCapabilities, SourceSettings, TextList,
     broker::{MAX_SERVERS, UrlScheme, check_name, log_notes},
 };
-use crate::{
-    flow::{
-        broker::nats::check_seek,
-        guarantees::Replay,
-        spec::{ConnectorInfo, Document, MetaName, ProblemList, RowField, Secret, check::check_tls_files, is_default},
-    },
-    version::Release,
+use crate::flow::{
+    broker::nats::check_seek,
+    guarantees::Replay,
+    spec::{ConnectorInfo, Document, MetaName, ProblemList, RowField, Secret, check::check_tls_files, is_default},
 };
 
 const SCHEMES: &[UrlScheme] = &[("nats", false, 4222), ("tls", true, 4222)];
@@ -69,12 +66,7 @@ pub struct NatsSource {
 impl NatsSource {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "nats",
-        added: &[
-            ("source.nats", Release(0, 3, 0)),
-            ("source.nats.inbox_prefix", Release(0, 4, 0)),
-            ("source.nats.url.[]", Release(0, 4, 0)),
-            ("source.nats.url.~,", Release(0, 4, 0)),
-        ],
+        added: &[],
         secret_fields: &["credentials", "password", "token"],
         row_fields: &[
             ("url.**", RowField::Plain("tls://host")),

@@ -7,17 +7,13 @@ use super::{
     Compression, SourceCapabilities, SourceSettings,
     proxy::{check_proxy, proxy_note},
 };
-use crate::{
-    flow::{
-        guarantees::Replay,
-        spec::{
-            AnswerRule, ConnectorInfo, ControlMessages, Document, Hello, Keepalive, ProblemList, RowField, Secret,
-            Text,
-            check::{check_tls_files, is_host_port},
-            is_default,
-        },
+use crate::flow::{
+    guarantees::Replay,
+    spec::{
+        AnswerRule, ConnectorInfo, ControlMessages, Document, Hello, Keepalive, ProblemList, RowField, Secret, Text,
+        check::{check_tls_files, is_host_port},
+        is_default,
     },
-    version::Release,
 };
 
 /// A source that reads from a TCP connection, with or without TLS.
@@ -69,23 +65,7 @@ pub struct Tcp {
 impl Tcp {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "tcp",
-        added: &[
-            ("source.tcp.answers", Release(0, 2, 0)),
-            ("source.tcp.hello.[]", Release(0, 2, 0)),
-            ("source.tcp.hello.~{position|", Release(0, 2, 0)),
-            ("source.tcp.keepalive", Release(0, 2, 0)),
-            ("source.tcp.tls_cert", Release(0, 2, 0)),
-            ("source.tcp.tls_key", Release(0, 2, 0)),
-            ("source.tcp.compression", Release(0, 3, 0)),
-            ("source.tcp.proxy", Release(0, 3, 0)),
-            ("source.tcp.answers.[].to.match", Release(0, 4, 0)),
-            ("source.tcp.hello.[].expect.match", Release(0, 4, 0)),
-            ("source.tcp.answers.[].then", Release(0, 4, 0)),
-            ("source.tcp.keepalive.timeout", Release(0, 4, 0)),
-            ("source.tcp.hello.[].expect.save", Release(0, 4, 0)),
-            ("source.tcp.hello.[].request", Release(0, 4, 0)),
-            ("source.tcp.answers.[].to.save", Release(0, 4, 0)),
-        ],
+        added: &[],
         secret_fields: &["hello.*.request.headers.*", "proxy"],
         row_fields: &[
             ("compression", RowField::Plain("gzip")),

@@ -9,15 +9,12 @@ use super::{
     Compression, FeedEnd, SourceCapabilities, SourceSettings,
     proxy::{check_proxy, proxy_note},
 };
-use crate::{
-    flow::{
-        guarantees::Replay,
-        spec::{
-            AnswerRule, ConnectorInfo, ControlMessages, Document, Hello, Keepalive, ProblemList, RowField, Secret,
-            Text, check::check_own_certificate,
-        },
+use crate::flow::{
+    guarantees::Replay,
+    spec::{
+        AnswerRule, ConnectorInfo, ControlMessages, Document, Hello, Keepalive, ProblemList, RowField, Secret, Text,
+        check::check_own_certificate,
     },
-    version::Release,
 };
 
 /// A source that reads from a WebSocket. The extension `permessage-deflate` is not supported.
@@ -74,29 +71,7 @@ pub struct WebSocket {
 impl WebSocket {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "websocket",
-        added: &[
-            ("source.websocket.answers", Release(0, 2, 0)),
-            ("source.websocket.headers", Release(0, 2, 0)),
-            ("source.websocket.hello.[]", Release(0, 2, 0)),
-            ("source.websocket.hello.~{position|", Release(0, 2, 0)),
-            ("source.websocket.keepalive", Release(0, 2, 0)),
-            ("source.websocket.subprotocol", Release(0, 2, 0)),
-            ("source.websocket.tls_cert", Release(0, 2, 0)),
-            ("source.websocket.tls_key", Release(0, 2, 0)),
-            ("source.websocket.url.~{position|", Release(0, 2, 0)),
-            ("source.websocket.subprotocol.[]", Release(0, 3, 0)),
-            ("source.websocket.subprotocol.~,", Release(0, 3, 0)),
-            ("source.websocket.subprotocol.~{", Release(0, 3, 0)),
-            ("source.websocket.compression", Release(0, 3, 0)),
-            ("source.websocket.proxy", Release(0, 3, 0)),
-            ("source.websocket.answers.[].to.match", Release(0, 4, 0)),
-            ("source.websocket.hello.[].expect.match", Release(0, 4, 0)),
-            ("source.websocket.answers.[].then", Release(0, 4, 0)),
-            ("source.websocket.keepalive.timeout", Release(0, 4, 0)),
-            ("source.websocket.hello.[].expect.save", Release(0, 4, 0)),
-            ("source.websocket.hello.[].request", Release(0, 4, 0)),
-            ("source.websocket.answers.[].to.save", Release(0, 4, 0)),
-        ],
+        added: &[],
         secret_fields: &["headers.*", "hello.*.request.headers.*", "proxy"],
         row_fields: &[
             ("compression", RowField::Plain("gzip")),

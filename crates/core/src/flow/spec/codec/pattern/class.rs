@@ -10,7 +10,7 @@
 use std::sync::LazyLock;
 
 use regex_syntax::{
-    ast::{self, Ast, ClassAsciiKind, ClassPerlKind, ClassSet, ClassSetBinaryOpKind, ClassSetItem, Flag, LiteralKind},
+    ast::{self, Ast, ClassAsciiKind, ClassPerlKind, ClassSet, ClassSetBinaryOpKind, ClassSetItem, Flag},
     hir::{Class, ClassUnicode, ClassUnicodeRange, Hir, HirKind, translate::Translator},
 };
 
@@ -43,19 +43,17 @@ pub(super) struct ClassResolver {
     modifiers: Modifiers,
     /// Whether a class such as `\p{L}` is only validated, and counts as empty.
     skips_properties: bool,
-    /// Whether the class has syntax that release 0.3.0 rejects.
-    pub(super) has_syntax_since_0_4: bool,
 }
 
 impl ClassResolver {
     pub(super) fn for_matching(modifiers: Modifiers) -> ClassResolver {
-        ClassResolver { modifiers, skips_properties: false, has_syntax_since_0_4: false }
+        ClassResolver { modifiers, skips_properties: false }
     }
 
     /// Leaves out the tables of Unicode, which the codec reduces to a few characters before it compiles a pattern.
     pub(super) fn for_size(modifiers: Modifiers) -> ClassResolver {
         let modifiers = Modifiers { is_ascii: true, ..modifiers };
-        ClassResolver { modifiers, skips_properties: true, has_syntax_since_0_4: false }
+        ClassResolver { modifiers, skips_properties: true }
     }
 
     pub(super) fn dot(&self) -> ClassUnicode {
@@ -68,16 +66,15 @@ impl ClassResolver {
         class
     }
 
-    pub(super) fn bracketed(&mut self, class: &ast::ClassBracketed) -> Result<ClassUnicode, PatternError> {
+    pub(super) fn bracketed(&self, class: &ast::ClassBracketed) -> Result<ClassUnicode, PatternError> {
         Ok(negated_if(class.negated, self.set(&class.kind)?))
     }
 
-    fn set(&mut self, set: &ClassSet) -> Result<ClassUnicode, PatternError> {
+    fn set(&self, set: &ClassSet) -> Result<ClassUnicode, PatternError> {
         let operation = match set {
             ClassSet::Item(item) => return self.item(item),
             ClassSet::BinaryOp(operation) => operation,
         };
-        self.has_syntax_since_0_4 = true;
         let (mut left, right) = (self.set(&operation.lhs)?, self.set(&operation.rhs)?);
         match operation.kind {
             ClassSetBinaryOpKind::Intersection => left.intersect(&right),
@@ -87,17 +84,11 @@ impl ClassResolver {
         Ok(left)
     }
 
-    pub(super) fn item(&mut self, item: &ClassSetItem) -> Result<ClassUnicode, PatternError> {
+    pub(super) fn item(&self, item: &ClassSetItem) -> Result<ClassUnicode, PatternError> {
         Ok(match item {
             ClassSetItem::Empty(_) => ClassUnicode::empty(),
             ClassSetItem::Literal(literal) => self.with_cases(ranges(&[(literal.c, literal.c)])),
-            ClassSetItem::Range(range) => {
-                let is_escaped_letter =
-                    |end: &ast::Literal| end.c.is_ascii_alphabetic() && end.kind != LiteralKind::Verbatim;
-                self.has_syntax_since_0_4 |=
-                    self.modifiers.ignores_case && (is_escaped_letter(&range.start) || is_escaped_letter(&range.end));
-                self.with_cases(ranges(&[(range.start.c, range.end.c)]))
-            }
+            ClassSetItem::Range(range) => self.with_cases(ranges(&[(range.start.c, range.end.c)])),
             ClassSetItem::Ascii(class) => self.with_cases(negated_if(class.negated, posix(&class.kind, class.span)?)),
             ClassSetItem::Perl(class) => {
                 let chars = match class.kind {
@@ -109,7 +100,6 @@ impl ClassResolver {
                 negated_if(class.negated, chars)
             }
             ClassSetItem::Unicode(class) => {
-                self.has_syntax_since_0_4 = true;
                 let chars = translate(&Ast::class_unicode(class.clone()))?;
                 if self.skips_properties {
                     return Ok(ClassUnicode::empty());
@@ -117,10 +107,7 @@ impl ClassResolver {
                 // `(?i)\P{Lu}` excludes both cases of a letter, as `(?i)[^A-Z]` does.
                 negated_if(class.is_negated(), self.with_cases(negated_if(class.is_negated(), chars)))
             }
-            ClassSetItem::Bracketed(class) => {
-                self.has_syntax_since_0_4 = true;
-                self.bracketed(class)?
-            }
+            ClassSetItem::Bracketed(class) => self.bracketed(class)?,
             ClassSetItem::Union(union) => {
                 let parts: Vec<_> = union.items.iter().map(|item| self.item(item)).collect::<Result<_, _>>()?;
                 ClassUnicode::new(parts.iter().flat_map(ClassUnicode::ranges).copied())
