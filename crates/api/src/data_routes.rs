@@ -11,10 +11,11 @@ use tenure_node::backend::Backend;
 use crate::{
     ApiSettings, access,
     archives::{ArchiveQuery as _, Archives, read_forwarded},
+    compat::WITH_HEADERS_PATH,
     diff::ColumnsQuery,
     gaps::GapQuery,
     guard,
-    ingest::{Endpoint, WITH_HEADERS_PATH, receive, receive_forwarded, wrong_method},
+    ingest::{Endpoint, receive, receive_forwarded, wrong_method},
     internal_paths,
     internal_paths::{ARCHIVES_PATH, INLETS_PATH, PARCELS_PATH},
     parcels,

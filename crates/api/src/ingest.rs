@@ -37,9 +37,6 @@ use crate::{
 /// The header that carries the sender's ingest token in a forwarded request. `Authorization` cannot be used, because it
 /// carries the forwarding server's API token.
 const INGEST_TOKEN_HEADER: &str = "tenure-ingest-token";
-/// Follows the flow's ID in the path of a forwarded request that has some of the sender's headers. Release 0.2.0 would
-/// ignore those headers, and so misread a compressed body. It does not have this path.
-pub(crate) const WITH_HEADERS_PATH: &str = "/with-headers";
 /// Precedes the name of each of the sender's headers in a forwarded request.
 const SENDER_HEADER_PREFIX: &str = "tenure-sender-";
 /// Maximum size of a body that is read before its ingest token is checked. Before reading a larger body, the server
@@ -314,19 +311,13 @@ impl Endpoint {
     async fn forward_to(&self, holder: Holder, id: &FlowId, request: &IngestRequest) -> Ingested {
         let Holder::At(api) = holder else { return self.settings.inlets.post(id, request.clone()).await };
         let Some(neighbours) = self.neighbours() else { return Ingested::NotHere };
-        let has_headers = !request.headers.is_empty();
-        let path = format!("{INLETS_PATH}{id}{}", if has_headers { WITH_HEADERS_PATH } else { "" });
+        let path = format!("{INLETS_PATH}{id}");
         for node in neighbours.urls(&api) {
             let Ok(mut call) = neighbours.call(Method::POST, &node, &path, None) else { continue };
             for (name, value) in &request.headers {
                 call = call.header(format!("{SENDER_HEADER_PREFIX}{name}"), value);
             }
             match call.header(INGEST_TOKEN_HEADER, &request.token).body(request.body.clone()).send().await {
-                Ok(response) if has_headers && response.status() == StatusCode::NOT_FOUND => {
-                    let why = "the flow runs on a node of an older release, which does not support compressed bodies; \
-                        send the records uncompressed until that node is upgraded";
-                    return Ingested::Refused(BodyRejection::UnknownEncoding(why.to_owned()));
-                }
                 Ok(response) => return of_response(response).await,
                 Err(error) if error.is_connect() => (),
                 Err(_) => return Ingested::Unknown,

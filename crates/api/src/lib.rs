@@ -10,6 +10,7 @@ mod caller;
 mod catalogs;
 mod cluster;
 mod cluster_problems;
+mod compat;
 mod dashboard;
 mod condition;
 mod connections;
