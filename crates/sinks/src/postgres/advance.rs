@@ -2,8 +2,7 @@
 //!
 //! The statement is a single `UPDATE`, which needs no function in the database. It joins a list of the flows to their
 //! fence rows, with a nested loop that walks the list and finds each row through the primary key. The list is sorted by
-//! flow ID, so the rows are locked in the same order as by a claim, and as by the function `tenure_fence_advance_v1`
-//! that earlier releases call.
+//! flow ID, so the rows are locked in the same order as by a claim.
 //!
 //! The statement leaves the planner no other plan, whatever the table's statistics are:
 //!

@@ -14,13 +14,15 @@ use tenure_pipeline::committer::{Nonce, StoredFence};
 use tokio_postgres::{Client, Row, SimpleQueryMessage};
 
 pub(super) use self::switch::switch_scopes;
-use super::sql::{SCHEMA_LOCK, SCHEMA_LOCK_TIMEOUT_SQL, sink_time};
+use super::{
+    compat::ADVANCE_FUNCTION,
+    sql::{SCHEMA_LOCK, SCHEMA_LOCK_TIMEOUT_SQL, sink_time},
+};
 
 pub(super) const TABLE: &str = "tenure_flow_fence";
 
 const SCHEMA_EXISTS: &str =
-    "SELECT (to_regclass('tenure_flow_fence') IS NOT NULL AND to_regclass('tenure_rejected') IS NOT NULL
-    AND EXISTS (SELECT FROM pg_proc WHERE proname = 'tenure_fence_advance_v1' AND pg_function_is_visible(oid)))::text";
+    "SELECT (to_regclass('tenure_flow_fence') IS NOT NULL AND to_regclass('tenure_rejected') IS NOT NULL)::text";
 
 /// SQL that creates Tenure's tables.
 ///
@@ -43,42 +45,6 @@ CREATE TABLE IF NOT EXISTS tenure_rejected (
 CREATE INDEX IF NOT EXISTS tenure_rejected_flow ON tenure_rejected (flow, id);
 COMMENT ON TABLE tenure_flow_fence IS 'One row per Tenure flow: who may write (lineage, epoch, attempt, holder), and the last durable batch and position. Safe to read.';
 COMMENT ON TABLE tenure_rejected IS 'Records that Tenure rejected: the newest 100,000 per flow. Safe to read and to empty.';
-"#;
-
-/// SQL that creates the function with which releases 0.1.0 and 0.2.0 advance fences. This release does not call the
-/// function, but creates it so that nodes of those releases can use the database with a role that may create nothing.
-///
-/// The function locks the fence rows of the given flows in flow ID order, and updates those that have the expected
-/// values. If any row has other values, the function raises an error that lists the mismatched rows. That error aborts
-/// the transaction on the server, whatever the client does next.
-const ADVANCE: &str = r#"
-CREATE OR REPLACE FUNCTION tenure_fence_advance_v1(
-    flows text[], lineages bigint[], epochs bigint[], attempts bigint[], holders text[], seqs bigint[],
-    positions text[], attempt_nonce bigint) RETURNS void LANGUAGE plpgsql AS $tenure$
-DECLARE
-    moved bigint;
-    fenced text;
-BEGIN
-    PERFORM 1 FROM tenure_flow_fence f WHERE f.flow = ANY (flows) ORDER BY f.flow FOR NO KEY UPDATE;
-    UPDATE tenure_flow_fence f
-       SET seq = w.seq, nonce = attempt_nonce, position = coalesce(w.pos, f.position), at = clock_timestamp()
-      FROM unnest(flows, lineages, epochs, attempts, holders, seqs, positions)
-           AS w(flow, lineage, epoch, attempt, holder, seq, pos)
-     WHERE f.flow = w.flow AND f.lineage = w.lineage AND f.epoch = w.epoch AND f.attempt = w.attempt
-       AND f.holder = w.holder AND f.seq = w.seq - 1;
-    GET DIAGNOSTICS moved = ROW_COUNT;
-    IF moved <> cardinality(flows) THEN
-        SELECT json_agg(json_build_object('flow', w.flow, 'lineage', f.lineage, 'epoch', f.epoch,
-                   'attempt', f.attempt, 'holder', f.holder, 'seq', f.seq, 'nonce', f.nonce))::text
-          INTO fenced
-          FROM unnest(flows, lineages, epochs, attempts, holders, seqs)
-               AS w(flow, lineage, epoch, attempt, holder, seq)
-          LEFT JOIN tenure_flow_fence f ON f.flow = w.flow
-         WHERE NOT coalesce(f.lineage = w.lineage AND f.epoch = w.epoch AND f.attempt = w.attempt
-                   AND f.holder = w.holder AND f.seq = w.seq AND f.nonce = attempt_nonce, false);
-        RAISE EXCEPTION 'tenure: a fence has moved on' USING ERRCODE = 'TN001', DETAIL = fenced;
-    END IF;
-END $tenure$;
 "#;
 
 /// Returns the statement that claims fences in flow ID order. It returns only the rows whose claim succeeded.
@@ -130,7 +96,8 @@ pub(super) async fn ensure(client: &Client) -> Result<(), tokio_postgres::Error>
         return Ok(());
     }
     let sql = format!(
-        "BEGIN; {SCHEMA_LOCK_TIMEOUT_SQL} SELECT pg_advisory_xact_lock({SCHEMA_LOCK}); {TABLES} {ADVANCE} COMMIT"
+        "BEGIN; {SCHEMA_LOCK_TIMEOUT_SQL} SELECT pg_advisory_xact_lock({SCHEMA_LOCK}); \
+         {TABLES} {ADVANCE_FUNCTION} COMMIT"
     );
     let done = client.batch_execute(&sql).await;
     if done.is_err() {

@@ -19,6 +19,7 @@ mod definition;
 mod rejected;
 mod check;
 mod claims;
+mod compat;
 pub mod declared;
 mod handle;
 mod encode;
