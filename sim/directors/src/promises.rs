@@ -5,8 +5,8 @@
 //! - `no_director_is_forgotten`: A running director never removes another director from its list of peers.
 //! - `newer_stays`: A director never replaces an advertisement with an older one.
 //! - `the_silent_are_not_offered`: A director does not redirect clients to a service whose advertisement has expired.
-//! - `no_write_goes_to_a_cache`: A director never offers a cache for a request that needs an origin, even if the cache's
-//!   advertisement has passed through a director of release 0.3.0. This is checked in the phase that has caches.
+//! - `no_write_goes_to_a_cache`: A director never offers a cache for a request that needs an origin. This is checked in
+//!   the phase that has caches.
 //!
 //! The following invariants are checked after the random faults have ended:
 //!
@@ -159,11 +159,10 @@ pub(crate) fn no_write_goes_to_a_cache(world: &World, path: &str, origin: &BaseU
 
 /// Checks what every director offers for the path. `caches` are the available caches, with the longest prefix first.
 pub(crate) fn roles_are_respected(world: &World, path: &str, origin: &BaseUrl, caches: &[&BaseUrl]) -> Verdict {
-    for (number, host) in world.hosts.iter().enumerate() {
+    for host in &world.hosts {
         let director = host.director.as_ref().expect("all directors run");
         let writes = offered(world, director, path, EligibleRoles::OriginsOnly);
         holds("writes_reach_the_origin", writes == [origin], writes)?;
-        let caches = if world.old_hosts.contains(&number) { &[] } else { caches };
         let reads = offered(world, director, path, EligibleRoles::CachesFirst);
         holds("reads_prefer_caches", reads == [caches, &[origin]].concat(), (caches, reads))?;
     }

@@ -9,8 +9,8 @@
 //! 4. The network is cut so that the directors form a chain, in which each director can reach only its neighbours.
 //! 5. A node and a service advertise under the same name. The service then goes into a downtime and stops, and all
 //!    directors restart.
-//! 6. An origin and three caches with nested prefixes advertise. Some directors behave like release 0.3.0. Directors
-//!    restart, links are cut, and caches withdraw or go into downtimes.
+//! 6. An origin and three caches with nested prefixes advertise. Directors restart, links are cut, and caches withdraw
+//!    or go into downtimes.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -258,7 +258,6 @@ impl Story {
     /// Adds an origin and its caches, and checks that directors tell them apart during and after faults.
     fn caches(&mut self) -> Verdict {
         let (hosts, origin) = (self.world.hosts.len(), url("origin", 0));
-        self.world.old_hosts = (0..self.below(hosts)).collect();
         self.world.add("origin".parse().expect("a name"), Ad::new(origin.clone(), only(CACHED_PREFIXES[1])));
         let caches = [0, 1, 2].map(|n| self.add_cache(n));
         for _ in 0..12 {

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_core::{
-    director::{Ad, BaseUrl, Director, DirectorSyncRequest, Downtime, Prefix, ServiceRole, SyncPage},
+    director::{Ad, BaseUrl, Director, DirectorSyncRequest, Downtime, Prefix, SyncPage},
     id::ServiceName,
     moment::{Moment, Rng},
 };
@@ -12,8 +12,6 @@ use tenure_core::{
 const TICK: u64 = 100;
 /// The time after which a lost request is reported to its sender as failed.
 const TIMEOUT: u64 = 2_000;
-/// The fields of an advertisement that a director of release 0.3.0 knows.
-const FIELDS_OF_0_3_0: [&str; 7] = ["url", "serves", "ttl", "instance", "started", "generation", "flows"];
 
 /// The process that opens a connection to a director.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,9 +73,6 @@ pub(crate) struct World {
     pub(crate) now: Moment,
     pub(crate) dice: Rng,
     pub(crate) hosts: Vec<Host>,
-    /// The hosts whose directors treat roles as release 0.3.0 does. They reject the advertisement of a cache, and drop
-    /// unknown fields from the advertisements that other directors send.
-    pub(crate) old_hosts: BTreeSet<usize>,
     pub(crate) services: Vec<Service>,
     pub(crate) network: Network,
     /// When any director last accepted an advertisement with each name and URL.
@@ -97,15 +92,6 @@ fn number(url: &BaseUrl) -> usize {
     url.as_str().rsplit(':').next().and_then(|port| port.parse().ok()).expect("a director's URL")
 }
 
-fn as_read_by_0_3_0(page: &SyncPage) -> SyncPage {
-    let mut page = serde_json::to_value(page).expect("plain data");
-    let entries = page["ads"].as_array_mut().expect("a list");
-    for ad in entries.iter_mut().filter_map(|entry| entry[3].as_object_mut()) {
-        ad.retain(|field, _| FIELDS_OF_0_3_0.contains(&field.as_str()));
-    }
-    serde_json::from_value(page).expect("a page")
-}
-
 impl World {
     /// Starts the directors and the services. Each of them initially knows the URL of only one director.
     pub(crate) fn new(seed: u64, directors: usize, services: usize) -> World {
@@ -116,17 +102,9 @@ impl World {
             knows: [n % directors].into(),
         };
         let (hosts, all) = ((0..directors).map(|_| Host::default()).collect(), (0..services).map(service).collect());
-        let (old_hosts, network, heard, events) = Default::default();
-        let mut world = World {
-            now: Moment(1 << 40),
-            dice: Rng::from_seed(seed),
-            hosts,
-            old_hosts,
-            services: all,
-            network,
-            heard,
-            events,
-        };
+        let (network, heard, events) = Default::default();
+        let mut world =
+            World { now: Moment(1 << 40), dice: Rng::from_seed(seed), hosts, services: all, network, heard, events };
         (0..directors).for_each(|host| world.start(host));
         (0..services).for_each(|n| world.after((n * 10_000 / services) as u64, Event::Beat(n)));
         world.after(0, Event::Tick);
@@ -207,7 +185,6 @@ impl World {
                 let next = 9_100 + self.dice.below(1_800);
                 self.after(next, event);
             }
-            Event::Ad { to, ad, .. } if ad.role == ServiceRole::Cache && self.old_hosts.contains(&to) => (),
             Event::Ad { from, to, ad } => {
                 let (Some(director), service) = (&mut self.hosts[to].director, &mut self.services[from]) else {
                     return;
@@ -221,7 +198,6 @@ impl World {
             Event::Question { from, to, question } => self.answer(from, to, question),
             Event::Answer { from, to, life, page } => match (&mut self.hosts[to], page) {
                 (Host { director: Some(it), life: own, .. }, Some(page)) if *own == life => {
-                    let page = if self.old_hosts.contains(&to) { as_read_by_0_3_0(&page) } else { page };
                     it.merge(now, &url("director", from), page)
                 }
                 (Host { director: Some(it), life: own, .. }, None) if *own == life => {

@@ -70,7 +70,7 @@ impl Ads {
                 ad.started = ad.started.max(held.ad.started);
                 if ad.generation == 0 {
                     ad.generation = held.ad.generation;
-                    ad.generation = ad.generation.saturating_add(u64::from(!ad.repeats(&held.ad)));
+                    ad.generation = ad.generation.saturating_add(u64::from(ad != held.ad));
                 }
             } else if ad.started <= held.ad.started {
                 // While the stored advertisement is live, its process keeps the service name. A withdrawn advertisement
@@ -84,7 +84,7 @@ impl Ads {
                 // service name.
                 ad.started = held.ad.started.saturating_add(1);
             }
-            if !ad.repeats(&held.ad) && (ad.started, ad.generation) <= (held.ad.started, held.ad.generation) {
+            if ad != held.ad && (ad.started, ad.generation) <= (held.ad.started, held.ad.generation) {
                 return Err(AdRejection::Older(held.ad.generation));
             }
         }

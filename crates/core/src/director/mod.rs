@@ -10,6 +10,7 @@
 mod ad;
 mod ads;
 mod choose;
+mod compat;
 mod downtimes;
 mod node_names;
 mod page;
@@ -18,13 +19,13 @@ mod prefix;
 mod redirect;
 mod requested_url;
 mod role;
-mod shared_ad;
 
 use std::time::Duration;
 
 pub use ad::{ADVERTISE_INTERVAL, Ad, BaseUrl};
 pub use ads::{AdRecord, AdRejection};
 pub use choose::{Choice, Withheld};
+pub use compat::SharedAd;
 pub use downtimes::{Downtime, MAX_DOWNTIME_PERIOD};
 pub use node_names::{NODE_INSTANCE_PREFIX, NODE_SUFFIX, node_name};
 pub use page::{Bookmark, DirectorSyncRequest, SyncPage};
@@ -33,7 +34,6 @@ pub use prefix::Prefix;
 pub use redirect::RedirectHeaders;
 pub use requested_url::RequestedUrl;
 pub use role::{EligibleRoles, ServiceRole};
-pub use shared_ad::SharedAd;
 
 pub use self::ads::PageEntry;
 use self::{ads::Ads, downtimes::Downtimes};
