@@ -1,6 +1,7 @@
 //! Tests that enforce the project's conventions. Each rule states its reason.
 
 mod build;
+mod compat;
 mod cycles;
 mod error_text;
 mod layers;
