@@ -8,6 +8,7 @@ mod connectors;
 mod conversation;
 mod file_periods;
 mod http_data;
+mod inputs;
 mod interruptions;
 mod linger;
 mod live_stage;

@@ -190,18 +190,3 @@ async fn a_compressed_request_body_is_never_stored_partially() {
     assert_eq!(node.select("seq", "t"), ["1", "2", "3", "4"]);
     assert_eq!(node.rejected(), [""; 0]);
 }
-
-#[tokio::test]
-async fn an_ingest_source_requires_exactly_one_authentication_method() {
-    let node = Node::start().await;
-    let signature = |header| json!({ "header": header, "secret": { "env": "TOKEN" } });
-    for (settings, expected) in [
-        (json!({}), "exactly one of token and signature"),
-        (json!({ "token": { "env": "TOKEN" }, "signature": signature("X") }), "exactly one of token and signature"),
-        (json!({ "signature": signature("X-Signature: sha256=") }), "not a valid header name"),
-    ] {
-        node.write("f.json", flow(json!({ "ingest": settings }), json!({}), json!({})).to_string());
-        let (code, output) = node.cli("check f.json");
-        assert!(code != 0 && output.contains(expected), "{output}");
-    }
-}

@@ -3,7 +3,6 @@
 mod acks;
 mod adapter;
 mod binary;
-mod csv;
 mod embedded_node;
 mod logins;
 mod paging;

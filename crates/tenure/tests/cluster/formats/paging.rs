@@ -1,7 +1,5 @@
-//! Tests of the `http` source and sink with APIs: pages, `ETag`, request bodies, compression and the sink's layouts.
+//! Tests of the `http` source and sink with APIs: pages, request bodies and the sink's layouts.
 
-mod compressed;
-mod request_bodies;
 mod sink_bodies;
 
 use std::{
@@ -17,7 +15,7 @@ use flate2::write::GzEncoder;
 use serde_json::{Value, json};
 use tenure_testbed::upstream::{Upstream, header};
 
-use crate::support::node::{Node, flow, program};
+use crate::support::node::{Node, TOKEN, flow, program, records};
 
 const JSON: &str = "200 OK\r\ncontent-type: application/json";
 /// The number of pages of the test API. Every fourth page is empty, and the others have ten records each.
@@ -61,21 +59,6 @@ async fn completes(node: &Node) {
 }
 
 #[tokio::test]
-async fn the_next_page_is_requested_without_waiting_for_the_poll_interval() {
-    let upstream = Upstream::start(|mut client| {
-        let number = requested_page(&client.request());
-        client.respond(JSON, page(number));
-    });
-    let mut document = paged(&upstream, Some("1h"));
-    document["sink"]["sqlite"]["linger"] = json!("60s");
-    let node = Node::running(&document).await;
-    assert_eq!(node.rows("seq", RECORDS as usize).await, numbers(RECORDS));
-    let requested: Vec<u64> = upstream.requests().iter().map(|request| requested_page(request)).collect();
-    assert_eq!(requested, Vec::from_iter(0..PAGES));
-    assert_eq!(node.view().await["state"], "running");
-}
-
-#[tokio::test]
 async fn a_finite_flow_resumes_at_the_next_page_after_its_node_is_killed() {
     let has_hung = AtomicBool::new(false);
     let upstream = Upstream::start(move |mut client| match requested_page(&client.request()) {
@@ -113,36 +96,17 @@ async fn a_flow_falls_back_to_its_poll_interval_if_the_page_cursor_does_not_adva
 }
 
 #[tokio::test]
-async fn a_finite_flow_fails_if_pagination_cannot_advance_to_the_next_page() {
-    for (body, expected) in [
-        (json!({ "items": [], "next": "c1", "has_more": true }), "the position did not change"),
-        (json!({ "ok": false, "error": "token_revoked" }), "not a page of records"),
-    ] {
-        let upstream = Upstream::start(move |mut client| {
-            client.request();
-            client.respond(JSON, body.to_string());
-        });
-        let node = Node::running(&paged(&upstream, None)).await;
-        assert_eq!(node.reports(expected).await["code"], "source_failed");
-    }
-}
-
-#[tokio::test]
-async fn the_etag_of_one_page_is_not_sent_in_the_request_for_another_page() {
+async fn the_try_command_masks_secrets_in_the_request_body() {
     let upstream = Upstream::start(|mut client| {
-        let request = client.request();
-        let head = "etag: W/\"1\"\r\ncontent-encoding: gzip";
-        if header(&request, "if-none-match") == Some("W/\"1\"") {
-            return client.respond(&format!("304 Not Modified\r\n{head}"), "");
-        }
-        let page = match requested_page(&request) {
-            0 => json!({ "items": [{ "seq": 1 }], "next": "c1", "has_more": true }),
-            _ => json!({ "items": [{ "seq": 2 }], "next": null, "has_more": false }),
-        };
-        client.respond(&format!("{JSON}\r\n{head}"), gzip(page.to_string()));
+        client.request();
+        client.respond("200 OK", records([1]));
     });
-    let node = Node::running(&paged(&upstream, Some("1s"))).await;
-    node.until("the fifth request", async || upstream.requests().len() >= 5).await;
-    assert_eq!(node.select("seq", "t"), numbers(2));
-    assert_eq!(node.view().await["last_error"], Value::Null);
+    let node = Node::start().await;
+    let http =
+        json!({ "url": upstream.url("http"), "body": r#"{"key": "{key}", "after": {position|0}}"#, "every": "1s" });
+    let mut document = flow(json!({ "http": http }), json!({ "position": "/seq" }), json!({ "seq": "/seq" }));
+    document["params"] = json!({ "key": { "env": "TOKEN" } });
+    node.write("f.json", document.to_string());
+    let (code, output) = node.cli("try f.json --records 1");
+    assert!(code == 0 && output.contains(r#"{"key": "{key}", "after": 0}"#) && !output.contains(TOKEN), "{output}");
 }

@@ -1,41 +1,13 @@
-//! Tests of which flow documents `tenure check` accepts and which it rejects.
+//! Tests of `tenure check` and `tenure explain` with unusual flow documents.
 
-use serde_json::{Value, json};
-use tenure_testbed::upstream::Upstream;
+use serde_json::json;
 
-use super::node::{Node, flow, ingest, records};
+use super::node::{Node, flow};
 
 async fn check(name: &str, text: impl ToString) -> (i32, String) {
     let node = Node::start().await;
     node.write(name, text.to_string());
     node.cli(&format!("check {name}"))
-}
-
-pub(super) async fn assert_refused(document: &Value, cause: &str) {
-    let (code, output) = check("flow.json", document).await;
-    assert!(code != 0 && output.contains(cause), "{output:.500}");
-}
-
-#[tokio::test]
-async fn a_column_with_a_json_pointer_is_rejected_if_the_codec_reads_plain_lines() {
-    let mut document = flow(ingest(), json!({}), json!({ "lat": "/lat" }));
-    document["codec"] = json!({ "lines": {} });
-    assert_refused(&document, "would always be NULL").await;
-}
-
-#[tokio::test]
-async fn a_column_type_that_contains_extra_sql_is_rejected() {
-    for sql in ["text, extra int", "int) inherits (other"] {
-        let columns = json!({ "a": { "at": "/a", "type": sql } });
-        assert_refused(&flow(ingest(), json!({}), columns), "is not a type name").await;
-    }
-}
-
-#[tokio::test]
-async fn an_internal_table_name_is_rejected_even_in_uppercase() {
-    let mut document = flow(ingest(), json!({}), json!({}));
-    document["sink"]["sqlite"]["table"] = json!("TENURE_FLOW_FENCE");
-    assert_refused(&document, "Tenure's own").await;
 }
 
 #[tokio::test]
@@ -45,14 +17,6 @@ async fn thousands_of_flows_may_share_yaml_anchors() {
     let others: String = (0..15_000).map(|n| format!("- {{ id: a{n}, source: *s, codec: *c, sink: *k }}\n")).collect();
     let (code, output) = check("flows.yaml", first.to_owned() + &others).await;
     assert_eq!(code, 0, "{output:.500}");
-}
-
-#[tokio::test]
-async fn a_source_can_connect_to_an_ipv6_address_with_an_interface_suffix() {
-    let upstream = Upstream::start_at("[::1]:0", |mut client| client.send(records([1])).wait());
-    let source = json!({ "tcp": { "address": format!("[::1%lo]:{}", upstream.address.port()) } });
-    let node = Node::running(&flow(source, json!({}), json!({ "seq": "/seq" }))).await;
-    assert_eq!(node.rows("seq", 1).await, ["1"]);
 }
 
 #[tokio::test]

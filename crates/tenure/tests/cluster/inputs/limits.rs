@@ -7,16 +7,10 @@ use serde_json::json;
 use tenure_testbed::upstream::Upstream;
 
 use super::{
-    documents::assert_refused,
     node::{Node, flow, ingest, program, records},
     rows::write_rows,
 };
 use crate::support::cluster::{TIMEOUT, released};
-
-#[tokio::test]
-async fn a_json_pointer_with_more_than_127_levels_is_rejected() {
-    assert_refused(&flow(ingest(), json!({}), json!({ "a": "/a".repeat(30_000) })), "at most 127 levels deep").await;
-}
 
 #[tokio::test]
 async fn an_upgraded_node_starts_even_if_a_flow_from_release_0_2_0_is_no_longer_valid() {

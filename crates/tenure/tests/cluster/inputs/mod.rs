@@ -14,6 +14,5 @@ mod positions;
 mod postgres;
 mod rows;
 mod symptoms;
-mod websocket;
 
 use crate::support::node;

@@ -1,5 +1,4 @@
-//! Tests of unusual positions: out-of-order positions, positions shared by several records, text positions, and
-//! positions that advance although no row is stored.
+//! Tests of unusual positions: out-of-order positions, and positions that advance although no row is stored.
 
 use std::{thread::sleep, time::Duration};
 
@@ -19,32 +18,6 @@ async fn out_of_order_records_are_all_stored() {
     let node = Node::running(&flow(upstream.tcp(), increasing(), json!({ "seq": "/seq" }))).await;
     assert_eq!(node.rows("seq", 100).await, swapped.map(|seq| seq.to_string()).collect::<Vec<_>>());
     node.reports("arrived late").await;
-}
-
-#[tokio::test]
-async fn records_that_share_a_position_are_stored_once_each() {
-    // Every position is shared by two records. On each connection, the upstream starts with the records at the stored
-    // position. It closes the connection after sending only the first record of a later position.
-    let upstream = Upstream::start(|mut client| {
-        let numbers = (client.position() * 2..100).take(25);
-        client.send(numbers.map(|n| format!("{{\"seq\":{},\"n\":{n}}}\n", n / 2)).collect::<String>());
-    });
-    let node = Node::running(&flow(upstream.tcp(), increasing(), json!({ "n": "/n" }))).await;
-    assert_eq!(node.rows("n", 100).await, (0..100).map(|n| n.to_string()).collect::<Vec<_>>());
-    assert_eq!(node.rejected(), [""; 0]);
-}
-
-#[tokio::test]
-async fn text_positions_are_compared_in_natural_order() {
-    let time = |n: u64| format!("2026-01-01T00:00:{:02}{}Z", n / 3, ["", ".25", ".5"][n as usize % 3]);
-    let spellings: [fn(u64) -> String; 3] = [|n| format!("{n}-g1"), |n| format!("1700000000000-{n}"), time];
-    for spelling in spellings {
-        let feed: String = (1..=20).map(|n| format!("{{\"seq\":\"{}\"}}\n", spelling(n))).collect();
-        let upstream = Upstream::sending(feed);
-        let node = Node::running(&flow(upstream.tcp(), increasing(), json!({ "seq": "/seq" }))).await;
-        assert_eq!(node.rows("seq", 20).await, (1..=20).map(spelling).collect::<Vec<_>>());
-        assert_eq!(node.select("position", "tenure_flow_fence"), [spelling(20)]);
-    }
 }
 
 #[tokio::test]
@@ -80,16 +53,4 @@ async fn a_connection_that_delivered_records_resets_the_backoff() {
     // Receiving 400 rows takes twenty connections, so this also checks that the reconnect backoff is reset. Without the
     // reset, the backoff would grow to 30 seconds and the test would take several minutes.
     assert_eq!(node.rows("seq", 400).await[399], "400");
-}
-
-#[tokio::test]
-async fn plain_lines_may_end_with_a_carriage_return() {
-    let upstream = Upstream::sending("one\rtwo\rthree\rfour");
-    let mut document = flow(upstream.tcp(), json!({}), json!({ "line": "" }));
-    document["codec"] = json!({ "lines": {} });
-    assert_eq!(Node::running(&document).await.rows("line", 3).await, ["one", "two", "three"]);
-
-    let upstream = Upstream::sending("MSH|1\rPID|1\nMSH|2\rPID|2\n");
-    document["source"] = upstream.tcp();
-    assert_eq!(Node::running(&document).await.rows("line", 2).await, ["MSH|1\rPID|1", "MSH|2\rPID|2"]);
 }

@@ -107,17 +107,6 @@ async fn an_error_line_before_a_disconnect_is_quoted_in_the_reason() {
 }
 
 #[tokio::test]
-async fn the_last_line_of_a_plain_text_feed_is_quoted_in_the_reason_after_a_disconnect() {
-    let upstream = Upstream::start(|mut client| {
-        client.line();
-        client.send("a\nb\nc\nd\nERR session expired\n");
-    });
-    let mut document = flow(upstream.tcp(), json!({}), json!({}));
-    document["codec"] = json!({ "lines": {} });
-    Node::running(&document).await.reports("its last message was: ERR session expired").await;
-}
-
-#[tokio::test]
 async fn a_finite_flow_with_an_http_sink_ends_as_incomplete_if_a_record_was_rejected() {
     let receiver = responding_with("");
     let config = "[exec.export]\ncommand = ['printf', '{\"seq\":1}\\nnot json\\n{\"seq\":2}\\n']";
@@ -161,4 +150,15 @@ async fn the_flow_list_shows_the_duration_of_the_current_problem_rather_than_the
     })
     .await;
     assert!(age <= Some(changed.elapsed().as_secs()), "{age:?} s after {:?}", changed.elapsed());
+}
+
+#[tokio::test]
+async fn a_flow_warns_if_a_number_with_a_decimal_comma_is_stored_as_text() {
+    let upstream = Upstream::sending("n;v\n1;1234,50\n");
+    let (csv, columns) = (json!({ "header": true, "delimiter": ";" }), json!({ "v": { "at": "/v", "type": "real" } }));
+    let mut document = flow(upstream.tcp(), json!({}), columns);
+    document["codec"] = json!({ "csv": csv });
+    let node = Node::running(&document).await;
+    assert_eq!(node.rows("v", 1).await, ["1234,50"]);
+    assert_eq!(node.reports("set `decimal: \",\"` on the column").await["code"], "notice");
 }

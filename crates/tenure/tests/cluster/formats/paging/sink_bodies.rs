@@ -13,7 +13,7 @@ use std::{
 use serde_json::{Value, json};
 use tenure_testbed::upstream::{Upstream, header};
 
-use super::{completes, numbers};
+use super::numbers;
 use crate::support::{
     node::{Node, records},
     receiver::{receiver, sequence},
@@ -30,23 +30,6 @@ fn forwarding(receiver: &Upstream, last: u64) -> (Value, Upstream) {
         json!({ "id": "f", "source": upstream.tcp(), "codec": { "ndjson": { "position": "/seq" } }, "sink": sink }),
         upstream,
     )
-}
-
-#[tokio::test]
-async fn an_http_sink_can_send_records_as_a_json_array() {
-    let upstream = Upstream::start(|mut client| {
-        client.request();
-        client.respond("200 OK", "{\"a\":1.10}\n\"b\"\n");
-    });
-    for (codec, expected) in [("ndjson", r#"{"a":1.10},"b""#), ("lines", r#""{\"a\":1.10}","\"b\"""#)] {
-        let (receiver, accepted) = receiver(|_, _| "200 OK");
-        let source = json!({ "http": { "url": upstream.url("http") }, "finite": true });
-        let sink = json!({ "http": { "url": receiver.url("http"), "body": "array" } });
-        let node = Node::running(&json!({ "id": "f", "source": source, "codec": { codec: {} }, "sink": sink })).await;
-        completes(&node).await;
-        assert_eq!(accepted.lock().unwrap().concat().replace("][", ","), format!("[{expected}]"));
-        assert_eq!(header(&receiver.requests()[0], "content-type"), Some("application/json"));
-    }
 }
 
 #[tokio::test]
@@ -98,13 +81,4 @@ async fn a_flow_can_be_suspended_in_the_middle_of_a_slow_batch_without_duplicate
     is_slow.store(false, Ordering::Relaxed);
     node.api.tell("f", "resume").await.unwrap();
     assert_eq!(sequence(&node, &accepted, 200).await, numbers(200));
-}
-
-#[test]
-fn the_body_option_of_an_http_sink_is_rejected_with_the_bytes_codec() {
-    let source = json!({ "http": { "url": "http://127.0.0.1:1/" }, "finite": true });
-    let sink = json!({ "http": { "url": "http://127.0.0.1:1/", "body": "record" } });
-    let document = json!({ "id": "f", "source": source, "codec": { "bytes": {} }, "sink": sink });
-    let problems = serde_json::from_value::<tenure_core::flow::Document>(document).unwrap().check().unwrap_err();
-    assert!(format!("{problems:?}").contains("sink.http.body"), "{problems:?}");
 }

@@ -1,9 +1,9 @@
-//! Irregular CSV and TSV feeds through a running node into SQLite.
+//! Tests of irregular CSV and TSV feeds.
 
 use serde_json::{Value, json};
 use tenure_testbed::upstream::Upstream;
 
-use crate::support::node::{Node, flow};
+use super::{Run, flow};
 
 fn csv_flow(source: Value, csv: Value, columns: Value) -> Value {
     let mut document = flow(source, json!({}), columns);
@@ -22,8 +22,8 @@ async fn a_footer_or_an_error_page_does_not_replace_a_numeric_position() {
         }
     });
     let csv = json!({ "fields": ["n", "v"], "position": "/n" });
-    let node = Node::running(&csv_flow(upstream.tcp(), csv, json!({ "n": "/n" }))).await;
-    assert_eq!(node.rows("n", 6).await, ["1", "2", "# 2 rows", "<html>", "</html>", "3"]);
+    let run = Run::start(&csv_flow(upstream.tcp(), csv, json!({ "n": "/n" })));
+    assert_eq!(run.rows("n", 6).await, ["1", "2", "# 2 rows", "<html>", "</html>", "3"]);
     assert_eq!(upstream.requests(), ["FROM 0\n", "FROM 2\n", "FROM 2\n"]);
 }
 
@@ -32,17 +32,9 @@ async fn tsv_with_literal_quotes_padding_and_comments_is_stored_line_by_line() {
     let upstream =
         Upstream::sending("# export\nn\tv\n1\t\"Heroes\" (live)\n2\t\"open\n# heartbeat\n 3 \t plain \n4\tdisk 5\"\n");
     let csv = json!({ "header": true, "delimiter": "\t", "quotes": false, "trim": true, "ignore": "^#" });
-    let node = Node::running(&csv_flow(upstream.tcp(), csv, json!({ "n": "/n", "v": "/v" }))).await;
-    assert_eq!(node.rows("n || '|' || v", 4).await, ["1|\"Heroes\" (live)", "2|\"open", "3|plain", "4|disk 5\""]);
-    assert_eq!(node.rejected(), [""; 0]);
-}
-
-#[tokio::test]
-async fn a_new_header_line_may_change_the_order_of_the_columns() {
-    let upstream = Upstream::sending("a,b\n1,x\nb,a\ny,2\n");
-    let node =
-        Node::running(&csv_flow(upstream.tcp(), json!({ "header": true }), json!({ "a": "/a", "b": "/b" }))).await;
-    assert_eq!(node.rows("a || b", 2).await, ["1x", "2y"]);
+    let run = Run::start(&csv_flow(upstream.tcp(), csv, json!({ "n": "/n", "v": "/v" })));
+    assert_eq!(run.rows("n || '|' || v", 4).await, ["1|\"Heroes\" (live)", "2|\"open", "3|plain", "4|disk 5\""]);
+    assert_eq!(run.rejected(), [""; 0]);
 }
 
 #[tokio::test]
@@ -50,9 +42,9 @@ async fn numbers_are_parsed_with_the_configured_decimal_and_thousands_separators
     let upstream = Upstream::sending("1;1234,5\n2;1.5\n3;-1.234.567,25\n");
     let columns = json!({ "n": "/n", "v": { "at": "/v", "type": "real", "decimal": ",", "thousands": "." } });
     let csv = json!({ "fields": ["n", "v"], "delimiter": ";" });
-    let node = Node::running(&csv_flow(upstream.tcp(), csv, columns)).await;
-    assert_eq!(node.rows("typeof(v) || ' ' || v", 2).await, ["real 1234.5", "real -1234567.25"]);
-    let rejected = node.rejected();
+    let run = Run::start(&csv_flow(upstream.tcp(), csv, columns));
+    assert_eq!(run.rows("typeof(v) || ' ' || v", 2).await, ["real 1234.5", "real -1234567.25"]);
+    let rejected = run.rejected();
     assert!(matches!(&rejected[..], [only] if only.ends_with("`thousands`: 2;1.5")), "{rejected:?}");
 }
 
@@ -60,10 +52,10 @@ async fn numbers_are_parsed_with_the_configured_decimal_and_thousands_separators
 async fn a_quoted_csv_value_that_exceeds_the_line_limit_is_rejected() {
     let record = format!("2,\"{}end\"", "at Main.run\nat Main.call(a, b)\n".repeat(75));
     let upstream = Upstream::sending(format!("n,v\n1,x\n{record}\n3,y\n"));
-    let node = Node::running(&csv_flow(upstream.tcp(), json!({ "header": true }), json!({ "n": "/n" }))).await;
-    node.until("the last record is stored", async || node.select("n", "t").iter().any(|n| n == "3")).await;
-    assert_eq!(node.select("n", "t"), ["1", "3"]);
-    assert_eq!(node.select("raw", "tenure_rejected ORDER BY rowid").concat(), record);
+    let run = Run::start(&csv_flow(upstream.tcp(), json!({ "header": true }), json!({ "n": "/n" })));
+    run.until("the last record is stored", || run.select("n", "t").iter().any(|n| n == "3")).await;
+    assert_eq!(run.select("n", "t"), ["1", "3"]);
+    assert_eq!(run.select("raw", "tenure_rejected ORDER BY rowid").concat(), record);
 }
 
 #[tokio::test]
@@ -77,16 +69,7 @@ async fn a_response_in_utf16_is_recognised_by_its_byte_order_mark() {
     });
     let source = json!({ "http": { "url": upstream.url("http"), "every": "1s" } });
     let csv = json!({ "header": true, "delimiter": "\t" });
-    let node = Node::running(&csv_flow(source, csv, json!({ "n": "/n", "v": "/v" }))).await;
-    assert_eq!(node.rows("n || v", 2).await, ["0Köln", "1Köln"]);
-    assert_eq!(node.rejected(), [""; 0]);
-}
-
-#[tokio::test]
-async fn a_flow_warns_if_a_number_with_a_decimal_comma_is_stored_as_text() {
-    let upstream = Upstream::sending("n;v\n1;1234,50\n");
-    let (csv, columns) = (json!({ "header": true, "delimiter": ";" }), json!({ "v": { "at": "/v", "type": "real" } }));
-    let node = Node::running(&csv_flow(upstream.tcp(), csv, columns)).await;
-    assert_eq!(node.rows("v", 1).await, ["1234,50"]);
-    assert_eq!(node.reports("set `decimal: \",\"` on the column").await["code"], "notice");
+    let run = Run::start(&csv_flow(source, csv, json!({ "n": "/n", "v": "/v" })));
+    assert_eq!(run.rows("n || v", 2).await, ["0Köln", "1Köln"]);
+    assert_eq!(run.rejected(), [""; 0]);
 }

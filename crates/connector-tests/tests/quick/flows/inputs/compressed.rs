@@ -6,8 +6,7 @@ use flate2::write::{GzEncoder, ZlibEncoder};
 use serde_json::{Value, json};
 use tenure_testbed::upstream::{Upstream, header};
 
-use super::{completes, gzip, numbers};
-use crate::support::node::{Node, flow, records};
+use super::{Run, flow, gzip, numbers, records};
 
 fn reading(source: Value) -> Value {
     flow(source, json!({ "position": { "at": "/seq", "order": "increasing" } }), json!({ "seq": "/seq" }))
@@ -29,9 +28,9 @@ async fn each_response_is_decompressed_according_to_its_content_encoding() {
         };
         client.respond(&format!("200 OK\r\ncontent-encoding: {encoding}"), body);
     });
-    let node = Node::running(&reading(json!({ "http": { "url": upstream.url("http"), "every": "1s" } }))).await;
-    node.until("the sixth poll", async || upstream.requests().len() >= 6).await;
-    assert_eq!((node.select("seq", "t"), node.view().await["last_error"].take()), (numbers(4), Value::Null));
+    let run = Run::start(&reading(json!({ "http": { "url": upstream.url("http"), "every": "1s" } })));
+    run.until("the sixth poll", || upstream.requests().len() >= 6).await;
+    assert_eq!((run.select("seq", "t"), run.exits()), (numbers(4), Vec::new()));
     assert_eq!(header(&upstream.requests()[0], "accept-encoding"), Some("identity"));
 }
 
@@ -46,8 +45,8 @@ async fn a_compressed_event_is_stored_while_its_stream_is_still_open() {
         client.send(encoder.get_ref()).wait();
     });
     let source = json!({ "http": { "url": upstream.url("http"), "events": true } });
-    let node = Node::running(&flow(source, json!({ "position": "/id" }), json!({ "data": "/data" }))).await;
-    assert_eq!(node.rows("data", 1).await, ["a"]);
+    let run = Run::start(&flow(source, json!({ "position": "/id" }), json!({ "data": "/data" })));
+    assert_eq!(run.rows("data", 1).await, ["a"]);
     assert_eq!(header(&upstream.requests()[0], "accept-encoding"), Some("identity"));
 }
 
@@ -63,10 +62,10 @@ async fn a_truncated_file_does_not_complete_a_finite_flow() {
         }
     });
     let url = format!("{}?after={{position}}", upstream.url("http"));
-    let node = Node::running(&reading(json!({ "http": { "url": url, "compression": "gzip" }, "finite": true }))).await;
-    completes(&node).await;
-    assert_eq!((upstream.requests().len(), node.rejected()), (3, Vec::new()));
-    assert_eq!(node.select("seq", "t"), numbers(20_000));
+    let run = Run::start(&reading(json!({ "http": { "url": url, "compression": "gzip" }, "finite": true })));
+    run.completes().await;
+    assert_eq!((upstream.requests().len(), run.rejected()), (3, Vec::new()));
+    assert_eq!(run.select("seq", "t"), numbers(20_000));
 }
 
 #[tokio::test]
@@ -75,6 +74,6 @@ async fn a_compressed_error_response_is_shown_decompressed_in_the_reason() {
         client.request();
         client.respond("403 Forbidden\r\ncontent-encoding: gzip", gzip("the quota is used up ".repeat(100_000)));
     });
-    let node = Node::running(&reading(json!({ "http": { "url": upstream.url("http") } }))).await;
-    node.reports("403 Forbidden (the quota is used up").await;
+    let run = Run::start(&reading(json!({ "http": { "url": upstream.url("http") } })));
+    run.failure("403 Forbidden (the quota is used up").await;
 }

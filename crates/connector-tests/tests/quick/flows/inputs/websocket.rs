@@ -3,14 +3,22 @@
 use std::net::TcpStream;
 
 use serde_json::{Value, json};
-use tenure_testbed::upstream::{Upstream, header};
-use tokio_tungstenite::tungstenite::{Message, WebSocket};
+use tenure_core::flow::reason::Code;
+use tenure_testbed::upstream::{Upstream, UpstreamClient, header};
+use tokio_tungstenite::tungstenite::{Message, WebSocket, handshake::derive_accept_key, protocol::Role};
 
-use super::node::{Node, flow, increasing, records};
-use crate::support::websocket::upgrade;
+use super::{Run, flow, increasing, records};
 
 fn document(url: &str) -> Value {
     flow(json!({ "websocket": { "url": url } }), increasing(), json!({ "seq": "/seq" }))
+}
+
+/// Accepts the WebSocket upgrade in `request`, adding the header lines `headers` to the response.
+fn upgrade(mut client: UpstreamClient, request: &str, headers: &str) -> WebSocket<TcpStream> {
+    let accept = derive_accept_key(header(request, "sec-websocket-key").unwrap_or_default().as_bytes());
+    client.send("HTTP/1.1 101 Switching Protocols\r\nupgrade: websocket\r\nconnection: upgrade\r\n");
+    client.send(format!("sec-websocket-accept: {accept}\r\n{headers}\r\n"));
+    WebSocket::from_raw_socket(client.into_stream(), Role::Server, None)
 }
 
 fn send_and_wait(mut socket: WebSocket<TcpStream>, messages: impl IntoIterator<Item = String>) {
@@ -24,9 +32,9 @@ async fn an_oversized_message_is_rejected_and_the_next_one_is_stored() {
         let request = client.request();
         send_and_wait(upgrade(client, &request, ""), [records([1]), "x".repeat(17 << 20), records([2])]);
     });
-    let node = Node::running(&document(&upstream.url("ws"))).await;
-    assert_eq!(node.rows("seq", 2).await, ["1", "2"]);
-    assert_eq!(node.select("length", "tenure_rejected"), [(17 << 20).to_string()]);
+    let run = Run::start(&document(&upstream.url("ws")));
+    assert_eq!(run.rows("seq", 2).await, ["1", "2"]);
+    assert_eq!(run.select("length", "tenure_rejected"), [(17 << 20).to_string()]);
 }
 
 #[tokio::test]
@@ -35,8 +43,8 @@ async fn a_disconnect_without_a_close_frame_is_reported_as_source_closed() {
         let request = client.request();
         drop(upgrade(client, &request, ""));
     });
-    let node = Node::running(&document(&upstream.url("ws"))).await;
-    assert_eq!(node.reports("without closing handshake").await["code"], "source_closed");
+    let run = Run::start(&document(&upstream.url("ws")));
+    assert_eq!(run.failure("without closing handshake").await, Code::SourceClosed);
 }
 
 #[tokio::test]
@@ -49,7 +57,7 @@ async fn the_handshake_includes_the_configured_credentials_and_subprotocols() {
     let mut document = document(&format!("ws://me:secret@{}/", upstream.address));
     document["params"] = json!({ "key": "k1" });
     document["source"]["websocket"]["subprotocol"] = json!("token,{key}");
-    assert_eq!(Node::running(&document).await.rows("seq", 1).await, ["1"]);
+    assert_eq!(Run::start(&document).rows("seq", 1).await, ["1"]);
     let request = &upstream.requests()[0];
     assert!(header(request, "user-agent").is_some_and(|agent| agent.starts_with("tenure/")), "{request}");
     assert_eq!(header(request, "authorization"), Some("Basic bWU6c2VjcmV0"));
@@ -62,5 +70,5 @@ async fn the_handshake_fails_if_the_upstream_selects_an_extension_that_was_not_r
         let request = client.request();
         send_and_wait(upgrade(client, &request, "sec-websocket-extensions: permessage-deflate\r\n"), []);
     });
-    Node::running(&document(&upstream.url("ws"))).await.reports("permessage-deflate").await;
+    Run::start(&document(&upstream.url("ws"))).failure("permessage-deflate").await;
 }
