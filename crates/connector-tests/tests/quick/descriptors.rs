@@ -1,13 +1,19 @@
 //! Tests what happens when the process reaches its open file limit. The test runs in its own process, because it lowers
 //! that limit.
 
-use std::{fs::File, net::TcpListener, sync::Arc};
+use std::{
+    fs::File,
+    net::TcpListener,
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
 
 use hyper::Request;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tenure_core::flow::{Document, Reason, reason::Code};
 use tenure_net::{
-    http::{HttpClient, RequestBody, Route},
+    http::{HttpClient, IDLE_TIMEOUT, RequestBody, Route},
     reach::Reach,
 };
 use tenure_pipeline::source::{Opener, Source};
@@ -16,7 +22,7 @@ use tenure_system::descriptors;
 use tenure_testbed::{this_binary, upstream::Upstream};
 use tokio::runtime::Builder;
 
-use crate::support::eventually;
+use crate::support::TIMEOUT;
 
 const MAX_OPEN_FILES: u64 = 120;
 
@@ -53,9 +59,15 @@ async fn use_half_of_the_limit() {
     assert_eq!((upstream.connections(), closed()), (1, 0));
 
     let mut files: Vec<File> = (0..MAX_OPEN_FILES / 2).map(|_| File::open("/dev/null").unwrap()).collect();
-    let start = std::time::Instant::now();
-    eventually("the idle connection is closed", || closed() == 1).await;
-    assert!(start.elapsed() < tenure_net::http::IDLE_TIMEOUT / 2);
+    tokio::time::pause();
+    tokio::time::sleep(IDLE_TIMEOUT / 2).await;
+    tokio::time::resume();
+    // This wait blocks the runtime, so the connection cannot be closed any later.
+    let start = Instant::now();
+    while closed() == 0 {
+        assert!(start.elapsed() < TIMEOUT, "the idle connection is still open");
+        thread::sleep(Duration::from_millis(5));
+    }
     // Take the descriptors that the connection has freed.
     files.extend((0..4).map(|_| File::open("/dev/null").unwrap()));
     get().await;

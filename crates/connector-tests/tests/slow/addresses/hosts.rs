@@ -1,9 +1,6 @@
 //! Tests that the sink finds the writable server when a connection string lists several hosts.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::sync::Arc;
 
 use serde_json::json;
 use tenure_codec::record::{Batch, Cell};
@@ -64,13 +61,11 @@ async fn a_sink_finds_the_primary_before_and_after_a_failover() {
     assert_eq!(write(&sink, &holder, 2).await, committed);
     assert_eq!(second.sql(&second.url(), "SELECT n FROM t"), "1\n2");
 
-    // The old primary comes back, but hangs.
+    // The old primary comes back, but hangs. The claim would fail if it waited for that host to time out.
     first.start_again();
     first.freeze();
-    let start = Instant::now();
-    let old_first = format!("postgres://postgres@{},{}/postgres", place(&first), place(&second));
+    let old_first = format!("postgres://postgres@{},{}/postgres?connect_timeout=600", place(&first), place(&second));
     let (sink, holder) = claimed(&old_first, 2).await;
     assert_eq!(write(&sink, &holder, 3).await, committed);
-    assert!(start.elapsed() < Duration::from_secs(3), "{:?}", start.elapsed());
     eventually("all written rows are stored", || second.sql(&second.url(), "SELECT n FROM t") == "1\n2\n3").await;
 }

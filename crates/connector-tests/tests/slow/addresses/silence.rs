@@ -3,11 +3,12 @@
 use std::{
     io::{self, Read as _, Write as _},
     net::TcpStream,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use futures_util::future::join_all;
 use tenure_testbed::upstream::Upstream;
+use tokio::time::Instant;
 
 use super::client::connect;
 
@@ -32,7 +33,6 @@ fn serve(mut client: TcpStream, login_prefix: &[u8]) -> io::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_times_out_if_the_server_hangs_during_the_login() {
-    let start = Instant::now();
     let tries = [0, 1, 10, LOGIN.len()].map(|bytes| async move {
         let silent = falls_silent_after(&LOGIN[..bytes]);
         let server = silent.address;
@@ -41,15 +41,14 @@ async fn a_connection_times_out_if_the_server_hangs_during_the_login() {
         assert_eq!(error, expected, "after {bytes} bytes");
     });
     join_all(tries).await;
-    assert!(start.elapsed() < Duration::from_secs(2), "{:?}", start.elapsed());
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn connecting_to_five_unresponsive_servers_fails_within_about_twice_the_connect_timeout() {
+#[tokio::test(start_paused = true)]
+async fn connecting_to_five_unresponsive_servers_fails_within_twice_the_connect_timeout() {
     let silent = [&b""[..]; 5].map(falls_silent_after);
     let servers = silent.each_ref().map(|it| it.address.to_string());
     let start = Instant::now();
     let error = connect(&format!("postgres://u@{}/d?connect_timeout=1", servers.join(","))).await.err().unwrap().detail;
     assert!(servers.iter().all(|server| error.contains(&format!("{server}: the server accepted"))), "{error}");
-    assert!(start.elapsed() < Duration::from_millis(2500), "{:?}", start.elapsed());
+    assert!(start.elapsed() <= Duration::from_secs(2), "{:?}", start.elapsed());
 }

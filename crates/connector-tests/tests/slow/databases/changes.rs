@@ -8,8 +8,6 @@ use tenure_testbed::feed::RecordFeed;
 use super::harness::{Node, server, spec, until};
 use crate::support::eventually;
 
-const TIMEOUT: Duration = Duration::from_secs(15);
-
 #[tokio::test(flavor = "multi_thread")]
 async fn values_stay_correct_when_a_column_type_changes_while_the_flow_runs() {
     let (url, feed) = (server().database(), RecordFeed::resuming());
@@ -23,7 +21,7 @@ async fn values_stay_correct_when_a_column_type_changes_while_the_flow_runs() {
         server().sql(&url, &format!("ALTER TABLE t ALTER qty TYPE {change}"));
     }
     feed.send(json!({"qty": 5}));
-    until(&url, "SELECT max(seq) FROM t", &feed.sent().to_string(), TIMEOUT).await;
+    until(&url, "SELECT max(seq) FROM t", &feed.sent().to_string()).await;
     running.stop().await;
     let all = "SELECT count(*), count(DISTINCT seq), count(*) FILTER (WHERE qty = 5) FROM t";
     assert_eq!(server().sql(&url, all), "801|801|801");
@@ -37,14 +35,14 @@ async fn a_flow_resumes_without_loss_after_a_renamed_column_gets_its_old_name_ba
     server().sql(&url, "CREATE TABLE t (seq bigint, qty bigint)");
     let running = Node::new("rename").run(&spec(&feed, "f", &url, "t", json!({"qty": "/qty"})));
     feed.send(json!({"qty": 1}));
-    until(&url, "SELECT count(*) FROM t", "1", TIMEOUT).await;
+    until(&url, "SELECT count(*) FROM t", "1").await;
     server().sql(&url, "ALTER TABLE t RENAME qty TO quantity");
     feed.send(json!({"qty": 2}));
     let is_expected = |reason: &str| reason.contains("has no column \"qty\"");
     eventually("the reason names the missing column", || running.failures().iter().any(|reason| is_expected(reason)))
         .await;
     server().sql(&url, "ALTER TABLE t RENAME quantity TO qty");
-    until(&url, "SELECT string_agg(qty::text, ',' ORDER BY seq) FROM t", "1,2", TIMEOUT).await;
+    until(&url, "SELECT string_agg(qty::text, ',' ORDER BY seq) FROM t", "1,2").await;
     running.stop().await;
     assert_eq!(server().sql(&url, "SELECT count(*) FROM tenure_rejected"), "0");
 }
@@ -80,7 +78,7 @@ async fn a_flow_stops_without_losing_records_if_a_table_partition_is_missing() {
     .await;
     direct.stop().await;
     server().sql(&url, "CREATE TABLE t2 PARTITION OF t DEFAULT");
-    until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "30|30", TIMEOUT).await;
+    until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "30|30").await;
     running.stop().await;
     assert_eq!(server().sql(&url, "SELECT count(*) FROM tenure_rejected"), "0");
 }
@@ -91,12 +89,12 @@ async fn a_running_flow_waits_for_its_table_to_be_recreated_after_a_rename() {
     server().sql(&url, "CREATE TABLE t (seq bigint PRIMARY KEY, qty numeric)");
     let running = Node::new("rotation").run(&spec(&feed, "f", &url, "t", json!({"qty": "/qty"})));
     feed.send(json!({"qty": 1}));
-    until(&url, "SELECT count(*) FROM t", "1", TIMEOUT).await;
+    until(&url, "SELECT count(*) FROM t", "1").await;
     server().sql(&url, "ALTER TABLE t RENAME TO t_old");
     feed.send(json!({"qty": 2}));
     // Give the flow time to notice that the table is missing.
     tokio::time::sleep(Duration::from_millis(300)).await;
     server().sql(&url, "CREATE TABLE t (LIKE t_old INCLUDING ALL)");
-    until(&url, "SELECT seq, pg_typeof(qty) FROM t", "2|numeric", TIMEOUT).await;
+    until(&url, "SELECT seq, pg_typeof(qty) FROM t", "2|numeric").await;
     running.stop().await;
 }

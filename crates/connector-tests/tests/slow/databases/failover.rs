@@ -27,7 +27,7 @@ async fn flows_share_one_claim_statement_while_postgres_waits_for_a_synchronous_
     let first = RecordFeed::resuming();
     first.send(json!({"flow": "f"}));
     let mut running = vec![node.run(&spec(&first, "f", &url, "t", json!({"flow": "/flow"})))];
-    until(&url, "SELECT count(*) FROM t", "1", Duration::from_secs(20)).await;
+    until(&url, "SELECT count(*) FROM t", "1").await;
     let primary = server.clone();
     tokio::task::spawn_blocking(move || primary.require_standbys("nobody")).await.unwrap();
     let feeds = [(); 20].map(|()| RecordFeed::resuming());
@@ -40,12 +40,12 @@ async fn flows_share_one_claim_statement_while_postgres_waits_for_a_synchronous_
     // Wait 12 s, which is longer than the claim timeout. Exactly one claim must then be waiting on the database server.
     // A second one would show that the node timed out and retried.
     let has_waited = format!("{waiting} AND now() - query_start > '12 s'");
-    until(&url, &has_waited, "1", Duration::from_secs(90)).await;
+    until(&url, &has_waited, "1").await;
     assert_eq!(sql(waiting).await, "1", "all flows share one claim statement");
     sql("ALTER SYSTEM RESET synchronous_standby_names").await;
     sql("SELECT pg_reload_conf()").await;
     let all = "SELECT count(*), count(DISTINCT flow) FROM t";
-    until(&url, all, "21|21", Duration::from_secs(90)).await;
+    until(&url, all, "21|21").await;
     for flow in running {
         assert_eq!(flow.failures(), [""; 0]);
         flow.stop().await;
@@ -76,8 +76,8 @@ async fn a_postgres_failover_leaves_every_row_stored_exactly_once() {
         }
     });
     let running = Node::new("failover").run(&spec(&feed, "f", &url, "t", json!({})));
-    until(&direct, "SELECT count(*) FROM pg_class WHERE relname = 't'", "1", Duration::from_secs(20)).await;
-    until(&direct, "SELECT count(*) > 300 FROM t", "t", Duration::from_secs(20)).await;
+    until(&direct, "SELECT count(*) FROM pg_class WHERE relname = 't'", "1").await;
+    until(&direct, "SELECT count(*) > 300 FROM t", "t").await;
     let taken_over = standby.clone();
     tokio::task::spawn_blocking(move || {
         primary.kill9();
@@ -89,8 +89,7 @@ async fn a_postgres_failover_leaves_every_row_stored_exactly_once() {
     over.store(true, Ordering::SeqCst);
     producing.await.unwrap();
     let sent = feed.sent();
-    until(&after, "SELECT count(*), count(DISTINCT seq) FROM t", &format!("{sent}|{sent}"), Duration::from_secs(20))
-        .await;
+    until(&after, "SELECT count(*), count(DISTINCT seq) FROM t", &format!("{sent}|{sent}")).await;
     println!("figure: {sent} records sent, {sent} stored by the standby, 0 lost, 0 duplicated");
     running.stop().await;
 }

@@ -28,6 +28,9 @@ use tokio::task::JoinHandle;
 
 use crate::support::{self, world};
 
+/// Timeout for [`until`]. Some tests make the database spend a quarter of a minute on their rows.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
 /// Returns a flow that writes `feed` to a table with a `seq` column and the given other columns.
 pub(crate) fn spec(feed: &RecordFeed, id: &str, url: &str, table: &str, columns: Value) -> Arc<Spec> {
     spec_with(feed, id, url, json!({"table": table, "columns": columns}))
@@ -120,7 +123,7 @@ pub(crate) fn server() -> &'static Postgres {
 }
 
 /// Polls a query until it returns `wanted`. On timeout, panics with the last result.
-pub(crate) async fn until(url: &str, sql: &str, wanted: &str, timeout: Duration) {
+pub(crate) async fn until(url: &str, sql: &str, wanted: &str) {
     let start = Instant::now();
     loop {
         let (at, query) = (url.to_owned(), sql.to_owned());
@@ -128,7 +131,7 @@ pub(crate) async fn until(url: &str, sql: &str, wanted: &str, timeout: Duration)
         if output == wanted {
             return;
         }
-        assert!(start.elapsed() < timeout, "{sql}: got {output} instead of {wanted} after {timeout:?}");
+        assert!(start.elapsed() < TIMEOUT, "{sql}: got {output} instead of {wanted}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

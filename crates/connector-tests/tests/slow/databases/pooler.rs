@@ -25,7 +25,7 @@ async fn a_slow_batch_succeeds_even_if_the_pooler_has_no_spare_connection() {
     for flow in ["f", "g"] {
         running.push(node.run(&spec(&feed, flow, &pooler.url(&url), "t", json!({}))));
     }
-    until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "4200|2100", Duration::from_secs(60)).await;
+    until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "4200|2100").await;
     for flow in running {
         assert_eq!(flow.failures(), [""; 0]);
         flow.stop().await;
@@ -62,7 +62,7 @@ async fn each_row_reaches_the_right_table_through_a_connection_pooler() {
     for flow in 0..FLOWS {
         let right =
             format!("SELECT count(*) FILTER (WHERE who = 'f{flow}'), count(DISTINCT seq), count(*) FROM f{flow}");
-        until(&url, &right, &format!("{records}|{records}|{records}"), Duration::from_secs(20)).await;
+        until(&url, &right, &format!("{records}|{records}|{records}")).await;
     }
     assert_eq!(server().sql(&url, "SELECT count(*) FROM tenure_rejected"), "0");
     let left = "SELECT count(*) FROM pg_prepared_statements";

@@ -8,8 +8,6 @@ use tenure_testbed::feed::RecordFeed;
 use super::harness::{Node, server, spec, spec_with, until};
 use crate::support::eventually;
 
-const TIMEOUT: Duration = Duration::from_secs(15);
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flow_stops_after_its_table_rejects_many_consecutive_records() {
     let (url, feed) = (server().database(), RecordFeed::resuming());
@@ -26,7 +24,7 @@ async fn a_flow_stops_after_its_table_rejects_many_consecutive_records() {
     assert!(rejected() <= 100, "{}", rejected());
     server().sql(&url, "ALTER TABLE t DROP CONSTRAINT never");
     let all = "SELECT (SELECT count(*) FROM t) + (SELECT count(*) FROM tenure_rejected)";
-    until(&url, all, "400", TIMEOUT).await;
+    until(&url, all, "400").await;
     // Allow 100 more rejected rows, because one more batch may have been rejected just before the constraint was
     // dropped.
     assert!(rejected() <= 200, "{}", rejected());
@@ -47,7 +45,7 @@ async fn a_flow_catches_up_even_if_every_tenth_row_is_rejected() {
     // for a foreign key.
     let running = ["checked", "child"].map(|table| node.run(&spec(&feed, table, &url, table, json!({}))));
     for table in ["checked", "child"] {
-        until(&url, &format!("SELECT count(*) FROM {table}"), "900", Duration::from_secs(60)).await;
+        until(&url, &format!("SELECT count(*) FROM {table}"), "900").await;
     }
     assert_eq!(server().sql(&url, "SELECT count(*) FROM tenure_rejected"), "200");
     for flow in running {
@@ -67,7 +65,7 @@ async fn a_trigger_that_raises_a_check_violation_rejects_only_that_row() {
     );
     (0..40).for_each(|_| feed.send(json!({})));
     let running = Node::new("raises").run(&spec(&feed, "f", &url, "t", json!({})));
-    until(&url, "SELECT count(*) FROM t", "39", TIMEOUT).await;
+    until(&url, "SELECT count(*) FROM t", "39").await;
     assert_eq!(server().sql(&url, "SELECT count(*) FROM tenure_rejected"), "1");
     assert_eq!(running.failures(), [""; 0]);
 }
@@ -95,9 +93,9 @@ async fn an_unknown_sql_error_code_fails_only_the_flow_that_caused_it() {
         failing.failures().iter().any(|reason| reason.contains("not today"))
     })
     .await;
-    until(&url, "SELECT count(*) FROM t WHERE who = 'good'", "3", TIMEOUT).await;
+    until(&url, "SELECT count(*) FROM t WHERE who = 'good'", "3").await;
     server().sql(&url, "DROP TRIGGER f ON t");
-    until(&url, "SELECT count(*) FROM t WHERE who = 'bad'", "3", TIMEOUT).await;
+    until(&url, "SELECT count(*) FROM t WHERE who = 'bad'", "3").await;
     assert_eq!(server().sql(&url, "SELECT count(*) FROM tenure_rejected"), "0");
 }
 
@@ -110,7 +108,7 @@ async fn an_identity_column_takes_its_values_from_the_feed() {
         (0..3).for_each(|_| feed.send(json!({"v": "x"})));
         let sink = json!({"table": "t", "columns": {"v": "/v"}, "on_conflict": on_conflict});
         let _running = node.run(&spec_with(&feed, "f", &url, sink));
-        until(&url, "SELECT string_agg(seq::text, ',' ORDER BY seq) FROM t", "1,2,3", TIMEOUT).await;
+        until(&url, "SELECT string_agg(seq::text, ',' ORDER BY seq) FROM t", "1,2,3").await;
     }
 }
 
@@ -133,7 +131,7 @@ async fn on_conflict_skips_or_updates_a_row_whose_key_already_exists() {
             feed.send(json!({"key": key, "v": v}));
         }
         let running = node.run(&spec_with(&feed, "f", &url, sink));
-        until(&url, "SELECT string_agg(v, ',' ORDER BY key) FROM t", wanted, TIMEOUT).await;
+        until(&url, "SELECT string_agg(v, ',' ORDER BY key) FROM t", wanted).await;
         assert_eq!(server().sql(&url, "SELECT count(*) FROM tenure_rejected"), "0");
         running.stop().await;
     }

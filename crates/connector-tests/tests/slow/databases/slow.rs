@@ -25,9 +25,9 @@ async fn the_batch_size_shrinks_after_a_slow_write() {
     );
     (0..2_100).for_each(|_| feed.send(json!({})));
     let running = Node::new("slow").run(&spec(&feed, "f", &url, "t", json!({})));
-    until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "2100|2100", Duration::from_secs(40)).await;
+    until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "2100|2100").await;
     (0..600).for_each(|_| feed.send(json!({})));
-    until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "2700|2700", Duration::from_secs(20)).await;
+    until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "2700|2700").await;
     assert_eq!(running.failures(), [] as [String; 0]);
     let most =
         "SELECT max(rows) <= 300 FROM (SELECT count(*) AS rows FROM t WHERE seq > 2100 GROUP BY xmin::text) AS batches";
@@ -51,7 +51,7 @@ async fn a_batch_that_exceeds_the_statement_timeout_is_retried_in_smaller_batche
     );
     (0..2_048).for_each(|_| feed.send(json!({})));
     let _running = Node::new("wall").run(&spec(&feed, "f", &url, "t", json!({})));
-    until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "2048|2048", Duration::from_secs(60)).await;
+    until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "2048|2048").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -78,8 +78,8 @@ async fn flows_reconnect_once_an_unresponsive_database_recovers() {
     tokio::time::sleep(silence).await;
     works.store(true, Ordering::SeqCst);
     let start = Instant::now();
-    until(&url, "SELECT count(*) FROM pg_class WHERE relname = 't'", "1", Duration::from_secs(10)).await;
-    until(&url, "SELECT count(*) FROM t", "5", Duration::from_secs(10)).await;
+    until(&url, "SELECT count(*) FROM pg_class WHERE relname = 't'", "1").await;
+    until(&url, "SELECT count(*) FROM t", "5").await;
     println!("figure: after {silence:?} of silence 5 of 5 flows stored {:.1?} later", start.elapsed());
     for flow in running {
         flow.stop().await;

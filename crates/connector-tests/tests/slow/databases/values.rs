@@ -1,8 +1,6 @@
 //! Tests that each stored value equals PostgreSQL's own conversion of the same text, regardless of the database's
 //! settings and of the table's other columns.
 
-use std::time::Duration;
-
 use serde_json::json;
 use tenure_testbed::feed::RecordFeed;
 
@@ -104,7 +102,7 @@ async fn a_stored_value_equals_the_result_of_casting_the_same_text_in_postgres()
         }
     }
     let committed = "SELECT count(*) FROM tenure_flow_fence WHERE seq > 0";
-    until(&url, committed, &(METHODS.len() * VALUES.len()).to_string(), Duration::from_secs(30)).await;
+    until(&url, committed, &(METHODS.len() * VALUES.len()).to_string()).await;
     for (number, (sql_type, value, text)) in VALUES.iter().enumerate() {
         for table in METHODS.map(|method| format!("t{number}_{method}")) {
             let query = format!(
@@ -128,5 +126,5 @@ async fn empty_as_null_stores_an_empty_string_as_null_except_in_text_columns() {
     let flow = spec_with(&feed, "f", &url, json!({"table": "t", "columns": columns, "empty_as_null": true}));
     feed.send(json!({"n": "", "note": ""}));
     let _running = Node::new("empty").run(&flow);
-    until(&url, "SELECT n IS NULL, note IS NULL FROM t", "t|f", Duration::from_secs(10)).await;
+    until(&url, "SELECT n IS NULL, note IS NULL FROM t", "t|f").await;
 }

@@ -210,13 +210,14 @@ async fn the_sql_in_the_manual_lets_a_restricted_role_record_gaps() {
     owner.sql(&grant.replace("TO tenure;", "TO no_create;"));
 
     // The ledger writes nothing until it checks the table again, which it does every 30 seconds.
+    const RECHECK_TIMEOUT: Duration = Duration::from_secs(120);
     let start = Instant::now();
     for epoch in 3.. {
         sink.claim(&after_failure("f", epoch, "lost")).await.unwrap();
         if !stored(&sink).await.unwrap().gaps.is_empty() {
             break;
         }
-        assert!(start.elapsed() < Duration::from_secs(55), "no gap was recorded");
+        assert!(start.elapsed() < RECHECK_TIMEOUT, "no gap was recorded");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }

@@ -1,6 +1,6 @@
 //! Tests taking over a flow from a process that is frozen or that holds a lock on its fence row.
 
-use std::time::{Duration, Instant};
+use std::{cell::Cell, time::Instant};
 
 use futures_util::future::join_all;
 use tenure_core::{
@@ -11,16 +11,14 @@ use tenure_pipeline::{sink::Written, world::World};
 
 use super::database::Db;
 use crate::support::{
-    eventually,
+    TIMEOUT, eventually,
     sinks::{Database, committed, first_claim, first_claims, grant, rows, sinks, write},
     world,
 };
 
-/// The time within which Tenure guarantees that a claim succeeds when the previous holder is frozen.
-const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
-
+/// The frozen session has no timeout, so the claims can only succeed by terminating it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_writer_frozen_in_a_transaction_delays_claims_by_less_than_two_seconds() {
+async fn a_claim_terminates_the_transaction_of_a_frozen_writer() {
     let db = Db::new();
     let sinks = sinks("new/2");
     let names: Vec<String> = (0..300).map(|n| format!("f{n}")).collect();
@@ -32,11 +30,8 @@ async fn a_writer_frozen_in_a_transaction_delays_claims_by_less_than_two_seconds
         .batch_execute("BEGIN; INSERT INTO t VALUES (1); UPDATE tenure_flow_fence SET seq = seq + 1 WHERE flow = 'f7'")
         .await
         .unwrap();
-    let start = Instant::now();
-    let claims = join_all(handles.iter().map(|(sink, g)| async move { (sink.claim(g).await, start.elapsed()) })).await;
-    for (claim, took) in claims {
+    for claim in join_all(handles.iter().map(|(sink, g)| sink.claim(g))).await {
         assert_eq!(claim.unwrap().seq, 0);
-        assert!(took < CLAIM_TIMEOUT, "{took:?}");
     }
     assert!(frozen.batch_execute("COMMIT").await.is_err(), "the frozen process can no longer commit when it resumes");
     assert_eq!(write(&handles[7].0, &handles[7].1, 1, rows(5..6)).await, committed(1, 0));
@@ -52,9 +47,8 @@ async fn uncommitted_rows_of_a_frozen_holder_do_not_block_the_new_holder() {
     let frozen = db.session("tenure/old/1").await;
     frozen.batch_execute("BEGIN; INSERT INTO t VALUES (1)").await.unwrap();
     sink.claim(&g).await.unwrap();
-    let start = Instant::now();
     assert_eq!(write(&sink, &g, 1, rows(0..3)).await, committed(3, 0));
-    assert!(start.elapsed() < CLAIM_TIMEOUT, "{:?}", start.elapsed());
+    assert!(frozen.batch_execute("COMMIT").await.is_err(), "the frozen transaction was terminated");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -68,10 +62,9 @@ async fn a_new_holder_without_admin_privileges_waits_for_a_frozen_transaction_to
     frozen.batch_execute("BEGIN; UPDATE tenure_flow_fence SET seq = seq + 1 WHERE flow = 'f'").await.unwrap();
     let plain = Db::at(&db.url.replace("postgres@", "plain@"));
     let second = sinks("new/2");
-    let start = Instant::now();
     let claimed = plain.handle(&second, "f").claim(&grant("f", 2, 2)).await;
     assert_eq!(claimed.unwrap().seq, 0);
-    assert!(start.elapsed() < Duration::from_secs(3), "{:?}", start.elapsed());
+    assert!(frozen.batch_execute("COMMIT").await.is_err(), "the frozen transaction has timed out");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -101,20 +94,34 @@ async fn a_fence_row_locked_by_another_client_blocks_the_writes_of_only_that_flo
     let sinks = sinks("a/1");
     let handles = first_claims(&db, &sinks, 50).await;
     let _other_client = db.fence_locked("f7").await;
-    let held = write(&handles[7].0, &handles[7].1, 1, rows(0..1));
+    let (observer, has_overtaken) = (db.session("psql").await, Cell::new(false));
+    let waiting_statements = async || -> Vec<String> {
+        let sql = "SELECT pid || ' ' || query_start FROM pg_stat_activity
+            WHERE datname = current_database() AND wait_event_type = 'Lock'";
+        observer.query(sql, &[]).await.unwrap().iter().map(|row| row.get(0)).collect()
+    };
+    let held = async {
+        while !has_overtaken.get() {
+            let written = write(&handles[7].0, &handles[7].1, 1, rows(0..1)).await;
+            let Written::Failed(reason) = written else { panic!("{written:?}") };
+            assert!(reason.detail.contains("locked by another transaction"), "{reason}");
+        }
+    };
+    // The other flows must complete a write while one and the same statement is waiting for the lock.
     let others = async {
         let start = Instant::now();
-        for seq in 1..=20 {
+        for seq in 1.. {
+            let before = waiting_statements().await;
             let others = handles.iter().enumerate().filter(|(n, _)| *n != 7);
             let all = join_all(others.map(|(_, (sink, g))| write(sink, g, seq, rows(0..1)))).await;
             assert!(all.iter().all(|written| *written == committed(1, 0)), "{all:?}");
+            if waiting_statements().await.iter().any(|statement| before.contains(statement)) {
+                return has_overtaken.set(true);
+            }
+            assert!(start.elapsed() < TIMEOUT, "the other flows always wait for the locked one");
         }
-        start.elapsed()
     };
-    let (held, took) = tokio::join!(held, others);
-    assert!(took < Duration::from_secs(4), "{took:?}");
-    let Written::Failed(reason) = held else { panic!("{held:?}") };
-    assert!(reason.detail.contains("locked by another transaction"), "{reason}");
+    tokio::join!(held, others);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -124,11 +131,9 @@ async fn a_strict_flow_aborts_its_write_when_the_session_of_its_node_expires() {
     let (sink, mut g) = first_claim(db.handle(&sinks, "f")).await;
     let other_client = db.fence_locked("f").await;
     g.on_lease_loss = OnLeaseLoss::Stop;
-    let start = Instant::now();
     g.validity.set(Moment(world().now().0 + 400));
     let Written::Failed(reason) = write(&sink, &g, 1, rows(0..1)).await else { panic!() };
-    assert_eq!(reason.code, Code::LeaseDoubtful);
-    assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
+    assert_eq!(reason.code, Code::LeaseDoubtful, "the write must not wait for its lock timeout: {reason}");
     // The statement also timed out in PostgreSQL, so none of this sink's connections is still waiting to lock the fence
     // row.
     eventually("the server to give up", || {

@@ -2,6 +2,7 @@
 
 use std::{
     convert::Infallible,
+    io::Read as _,
     pin::Pin,
     sync::Barrier,
     task::{Context, Poll},
@@ -195,7 +196,12 @@ async fn an_idle_connection_that_the_server_has_closed_is_released_without_a_fur
     let (text, mut stream) = tokio::join!(fetch(&pool, "GET", &url), server);
     assert_eq!(text.unwrap(), "a");
     stream.shutdown().await.unwrap();
-    timeout(IDLE_TIMEOUT / 2, until_closed(&mut stream)).await.unwrap();
+    tokio::time::pause();
+    tokio::time::sleep(IDLE_TIMEOUT / 2).await;
+    // This read blocks the runtime, so the connection cannot be closed any later.
+    let mut stream = stream.into_std().unwrap();
+    stream.set_nonblocking(false).and_then(|()| stream.set_read_timeout(Some(TIMEOUT))).unwrap();
+    assert_eq!(stream.read(&mut [0]).unwrap(), 0);
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 
 use std::{
     process::{Child, Stdio},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use futures_util::future::join_all;
@@ -138,6 +138,8 @@ async fn each_record_is_stored_once_after_a_takeover_from_a_frozen_or_killed_hol
     if let Ok(url) = std::env::var(VICTIM_URL_VARIABLE) {
         return Victim::work(Mongo { url }).await;
     }
+    // A claim that waited for the server to end the holder's transaction would fail.
+    Mongo::admin(&SERVER).run(r#"{"setParameter": 1, "transactionLifetimeLimitSeconds": 600}"#);
     for (signal, fate) in [(Signal::STOP, "frozen"), (Signal::KILL, "killed")] {
         let db = Mongo::on(&SERVER);
         let mut victim = Victim::frozen(&db, &Mongo::admin(&SERVER)).await;
@@ -145,10 +147,6 @@ async fn each_record_is_stored_once_after_a_takeover_from_a_frozen_or_killed_hol
         let (sink, g, start) = (db.handle(&sinks("next/2"), "f"), grant("f", 2, 2), Instant::now());
         let found = sink.claim(&g).await.unwrap();
         let took = start.elapsed();
-        assert!(
-            took < Duration::from_secs(20),
-            "the claim must not wait for the server's one-minute transaction timeout: {took:?}"
-        );
         let next: i64 = found.position.unwrap().0.parse().unwrap();
         assert_eq!(write(&sink, &g, found.seq + 1, rows(next..next + 10)).await, committed(10, 0));
         victim.signal(Signal::CONT);
