@@ -5,13 +5,13 @@ use std::{
     collections::BTreeSet,
     io::Write,
     sync::{Arc, Mutex, PoisonError},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use tenure_store::Store;
 use tenure_store_embedded::{Embedded, EngineConfig, Notifier, RaftTiming, Remote, TcpTransport, Transport as _};
 
-use crate::support::{self, Network, gated::Gated, get, put, wait_for};
+use crate::support::{self, Network, gated::Gated, put, wait_for};
 
 const RETRY_WINDOW: Duration = Duration::from_millis(300);
 
@@ -39,15 +39,16 @@ async fn a_client_reconnects_through_a_new_seed_address_after_all_servers_are_re
     let known: BTreeSet<String> = remote.members().into_iter().map(|member| member.addr).collect();
     assert_eq!(known, BTreeSet::from([one.0.clone(), two.0.clone()]));
     gated.close(one).await;
-    assert!(get(&store, "a").await.is_some(), "the client has learnt the second server's address");
+    wait_for("a read from the second server", || async { store.read(vec!["a".into()]).await.ok() }).await;
     gated.close(two).await;
     unavailable(&store).await;
     let silent = remote.silent_for();
     assert!(silent >= RETRY_WINDOW, "{silent:?}");
     let three = gated.open().await;
     remote.set_seeds(vec![three.0.clone()]);
-    assert!(get(&store, "a").await.is_some(), "the client uses the new seed");
-    assert!(remote.silent_for() < silent);
+    let asked = Instant::now();
+    wait_for("a read through the new seed", || async { store.read(vec!["a".into()]).await.ok() }).await;
+    assert!(remote.silent_for() <= asked.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -55,7 +56,7 @@ async fn closing_the_peer_port_disconnects_its_clients() {
     let gated = Gated::default();
     let (addr, gate) = gated.open().await;
     let (_, store) = client(vec![addr.clone()]);
-    let mut watch = store.watch(vec!["".into()], None).await.expect("a watch");
+    let mut watch = wait_for("a watch", || async { store.watch(vec!["".into()], None).await.ok() }).await;
     watch.next().await.expect("a list");
     gate.close().await;
     assert_eq!(watch.next().await, None);
@@ -97,7 +98,7 @@ async fn a_client_is_rejected_after_its_server_changes_to_another_cluster() {
     let (addr, _gate) = gated.open().await;
     let (_, store) = client(vec![addr.clone()]);
     put(&store, "a", "1").await;
-    let mut watch = store.watch(vec!["".into()], None).await.expect("a watch");
+    let mut watch = wait_for("a watch", || async { store.watch(vec!["".into()], None).await.ok() }).await;
     watch.next().await.expect("a list");
     gated.cluster.send_replace(8);
     assert_eq!(watch.next().await, None);

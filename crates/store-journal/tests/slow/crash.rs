@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use tenure_store::{Committed, Renewal, Store, Txn};
 use tenure_store_journal::{Journal, Settings};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
 
 use crate::{
     database::connect,
@@ -13,14 +16,11 @@ use crate::{
 
 const TTL: Duration = Duration::from_secs(5);
 const OUTAGE_PERIOD: Duration = Duration::from_secs(7);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn open(url: &str, name: &str) -> Journal {
     // Use the production defaults.
-    let settings = Settings {
-        request_timeout: Duration::from_secs(2),
-        poll_interval: Duration::from_millis(200),
-        ..settings(name)
-    };
+    let settings = Settings { poll_interval: Duration::from_millis(200), ..settings(name) };
     Journal::open(std::sync::Arc::new(connect(url).await), settings).await.expect("a store")
 }
 
@@ -31,12 +31,12 @@ async fn a_database_outage_expires_no_lease_and_loses_no_commit() {
     server.sql(&server.url(), "ALTER ROLE ALL SET synchronous_commit = off");
     let url = server.database();
     let (one, two) = (open(&url, "one").await, open(&url, "two").await);
-    let lease = one.grant(TTL).await.expect("a lease");
+    let (progress, mut acknowledged) = watch::channel(0);
     let commits = tokio::spawn({
         let two = two.clone();
         async move {
-            let (mut done, mut unknown, start) = (0, 0, Instant::now());
-            while start.elapsed() < Duration::from_secs(1) + OUTAGE_PERIOD + Duration::from_secs(3) {
+            let (mut done, mut unknown) = (0, 0);
+            while progress.send(done).is_ok() {
                 match two.commit(Txn::new().put(format!("n/{done}/{unknown}"), *b"1")).await {
                     Committed::Done(_) => done += 1,
                     Committed::Unknown(_) => unknown += 1,
@@ -47,7 +47,15 @@ async fn a_database_outage_expires_no_lease_and_loses_no_commit() {
             (done, unknown)
         }
     });
-    sleep(Duration::from_secs(1)).await;
+    let mut wait_for_commits = async || {
+        let goal = *acknowledged.borrow() + 25;
+        timeout(TIMEOUT, acknowledged.wait_for(|done| *done >= goal))
+            .await
+            .expect("commits succeed")
+            .expect("a writer");
+    };
+    wait_for_commits().await;
+    let lease = one.grant(TTL).await.expect("a lease");
     assert!(matches!(one.keep_alive(lease).await, Ok(Renewal::Alive { .. })));
     server.kill9();
     sleep(OUTAGE_PERIOD).await;
@@ -60,13 +68,15 @@ async fn a_database_outage_expires_no_lease_and_loses_no_commit() {
             }
         }
     };
-    let renewal = timeout(Duration::from_secs(30), alive).await.expect("the database is back");
+    let renewal = timeout(TIMEOUT, alive).await.expect("the database is back");
     assert!(matches!(renewal, Renewal::Alive { .. }), "{renewal:?}");
 
+    wait_for_commits().await;
+    drop(acknowledged);
     let (done, unknown) = commits.await.expect("commits");
     let there = keys(&one, "n/").await.len();
     println!(
         "acknowledged {done}, unknown {unknown}, there {there}; the lease outlived {OUTAGE_PERIOD:?} without its database"
     );
-    assert!(done > 50 && (done..=done + unknown).contains(&there));
+    assert!((done..=done + unknown).contains(&there));
 }

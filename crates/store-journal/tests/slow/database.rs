@@ -17,7 +17,7 @@ pub(crate) fn server() -> &'static tenure_testbed::server::Postgres {
 }
 
 /// Returns a login function that connects to the first of `urls` that accepts writes.
-pub(crate) fn login(urls: &[String]) -> Login {
+fn login(urls: &[String]) -> Login {
     let configs: Vec<Config> = urls.iter().map(|url| url.parse().expect("a connection string")).collect();
     Arc::new(move || {
         let configs = configs.clone();
@@ -43,9 +43,14 @@ pub(crate) fn login(urls: &[String]) -> Login {
 /// Opens the journal table in the database at `url`. Logins can time out on a busy machine, so this retries, as a node
 /// does.
 pub(crate) async fn connect(url: &str) -> Postgres {
+    connect_to_any(&[url.to_owned()]).await
+}
+
+/// Like [`connect`], but uses the first of `urls` that accepts writes.
+pub(crate) async fn connect_to_any(urls: &[String]) -> Postgres {
     let mut opened = Err(TableOpenError::Unreachable("not attempted yet".to_owned()));
     for _ in 0..40 {
-        opened = Postgres::open(login(&[url.to_owned()]), TABLE, TimeoutScale::default()).await;
+        opened = Postgres::open(login(urls), TABLE, TimeoutScale::default()).await;
         if !matches!(opened, Err(TableOpenError::Unreachable(_))) {
             break;
         }

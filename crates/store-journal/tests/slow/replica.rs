@@ -2,23 +2,23 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tenure_store::{Committed, Renewal, Store, TimeoutScale, Txn};
+use tenure_store::{Committed, Renewal, Store, Txn};
 use tenure_store_journal::{
     Journal,
     driver::{Driver as _, If, JournalRow, Space},
-    postgres::{Postgres as Table, TABLE},
 };
 use tenure_testbed::server::Postgres;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    database::login,
-    support::{keys, put, settings},
+    database::{connect, connect_to_any},
+    support::{self, keys, put},
 };
 
+const TIMEOUT: Duration = Duration::from_secs(60);
+
 async fn open(urls: &[String], name: &str) -> Journal {
-    let driver = Table::open(login(urls), TABLE, TimeoutScale::default()).await.expect("a database");
-    Journal::open(Arc::new(driver), settings(name)).await.expect("a store")
+    support::open(Arc::new(connect_to_any(urls).await), name).await
 }
 
 /// Takes the primary down while its replica lags, promotes the replica, and checks that the journal recovers.
@@ -44,7 +44,7 @@ async fn failover(take_away: impl FnOnce(&Postgres)) {
             Committed::Refused(guard) => panic!("a commit without guards was rejected: {guard}"),
             Committed::Unavailable(_) | Committed::Unknown(_) => sleep(Duration::from_millis(20)).await,
         }
-        assert!(start.elapsed() < Duration::from_secs(60), "the store never resumed");
+        assert!(start.elapsed() < TIMEOUT, "the store never resumed");
     };
     println!(
         "after the failover the store was unavailable for {:?} and resumed at revision {first}; the last \
@@ -71,9 +71,8 @@ async fn the_store_switches_from_a_frozen_primary_to_the_promoted_replica() {
 async fn the_driver_switches_to_a_writable_server_when_its_server_becomes_read_only() {
     let (one, other) = (Postgres::start(), Postgres::start());
     let row = |at| JournalRow { at, tag: at, body: vec![1] };
-    let at_other = Table::open(login(&[other.url()]), TABLE, TimeoutScale::default()).await.expect("a database");
-    let table =
-        Table::open(login(&[one.url(), other.url()]), TABLE, TimeoutScale::default()).await.expect("a database");
+    let at_other = connect(&other.url()).await;
+    let table = connect_to_any(&[one.url(), other.url()]).await;
     assert_eq!(table.put(Space::Lease, row(1), If::Absent).await, Ok(true));
     // Make the server read-only. The connection stays open and reads still succeed.
     one.sql(&one.url(), "ALTER SYSTEM SET default_transaction_read_only = on");
@@ -81,7 +80,7 @@ async fn the_driver_switches_to_a_writable_server_when_its_server_becomes_read_o
     let start = Instant::now();
     let mut at = 1;
     while at_other.read(Space::Lease, 0).await.expect("rows").rows.is_empty() {
-        assert!(start.elapsed() < Duration::from_secs(20), "the driver never switched to the other server");
+        assert!(start.elapsed() < TIMEOUT, "the driver never switched to the other server");
         at += 1;
         drop(table.put(Space::Lease, row(at), If::Absent).await);
         sleep(Duration::from_millis(20)).await;

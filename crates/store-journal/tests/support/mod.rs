@@ -18,21 +18,21 @@ use tenure_store_journal::{
 use tokio::time::Instant;
 
 /// Length of a simulated outage. It exceeds the request timeout in these tests.
-const OUTAGE_PERIOD: Duration = Duration::from_millis(750);
+const OUTAGE_PERIOD: Duration = Duration::from_millis(2050);
 /// Maximum number of attempts to open a journal.
 const MAX_OPEN_ATTEMPTS: usize = 20;
 
-/// Returns journal settings with short timeouts for tests.
+/// Returns journal settings for tests, with a short poll interval.
 pub(crate) fn settings(name: &str) -> Settings {
     let recovery = Recovery { silence: Duration::from_secs(1), clock: || 1_000, begin: |_, _| Ok(Vec::new()) };
     Settings {
-        request_timeout: Duration::from_millis(700),
+        request_timeout: Duration::from_secs(2),
         poll_interval: Duration::from_millis(100),
         ..Settings::new(name, format!("{name}:1"), recovery)
     }
 }
 
-/// Opens a journal with the test settings. On a busy machine, a new database can exceed their short request timeout.
+/// Opens a journal with the test settings. On a busy machine, a new database can exceed their request timeout.
 pub(crate) async fn open(driver: Arc<dyn Driver>, name: &str) -> Journal {
     for _ in 1..MAX_OPEN_ATTEMPTS {
         match Journal::open(Arc::clone(&driver), settings(name)).await {

@@ -8,6 +8,8 @@ use std::{
 
 use tenure_testbed::dynamodb::DynamoDbLocal;
 
+const TIMEOUT: Duration = Duration::from_secs(60);
+
 #[test]
 fn the_local_server_responds_to_requests_until_it_is_dropped() {
     let server = DynamoDbLocal::start();
@@ -20,6 +22,6 @@ fn the_local_server_responds_to_requests_until_it_is_dropped() {
     drop(server);
     let start = Instant::now();
     while TcpStream::connect(&address).is_ok() {
-        assert!(start.elapsed() < Duration::from_secs(60), "the port is still open");
+        assert!(start.elapsed() < TIMEOUT, "the port is still open");
     }
 }
