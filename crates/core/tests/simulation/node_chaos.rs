@@ -61,12 +61,21 @@ fn any_event() -> impl Strategy<Value = ChaosEvent> {
 }
 
 #[test]
-fn a_node_tick_stays_fast_with_thousands_of_idle_flows() {
-    let mut world = World::new();
+fn the_cost_of_a_tick_does_not_grow_with_the_number_of_idle_flows() {
+    // The fastest of many short samples is one that no other process has interrupted.
+    let cost = |world: &mut World| {
+        let sample = |_| {
+            let began = std::time::Instant::now();
+            world.rest(100);
+            began.elapsed()
+        };
+        (0..200).map(sample).min().unwrap()
+    };
+    let (mut small, mut world) = (World::new(), World::new());
+    small.run_many(20);
     world.run_many(size(2_000, 10_000));
-    let began = std::time::Instant::now();
-    world.rest(20_000);
-    // If every tick visited every flow, this would take minutes.
-    assert!(began.elapsed().as_secs() < 2, "20,000 ticks took {:?}", began.elapsed());
+    let (few, many) = (cost(&mut small), cost(&mut world));
+    // If every tick visited every flow, the ratio would be at least 100.
+    assert!(many < few * 10, "100 ticks take {many:?} with thousands of flows, and {few:?} with 20");
     assert_eq!(world.list_again(), 0, "listing the same orders again causes no effects");
 }

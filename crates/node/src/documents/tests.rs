@@ -270,16 +270,22 @@ fn an_error_snippet_underlines_the_misspelt_key() {
 }
 
 #[test]
-fn thousands_of_documents_are_read_quickly() {
+fn the_cost_of_reading_a_file_grows_linearly_with_its_number_of_documents() {
+    let cpu_time =
+        || std::time::Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime)).unwrap();
+    let cost = |count: usize| {
+        let text: String =
+            (0..count).map(|n| format!("{}---\n", GOOD.replace("acme.trades", &format!("f{n}")))).collect();
+        let before = cpu_time();
+        let mut all = LoadedDocuments::from_text("f.yaml", &text);
+        all.remove_duplicates();
+        assert_eq!((all.flows.len(), all.errors.len()), (count, 0));
+        cpu_time() - before
+    };
     let count = tenure_testbed::size::size(2_000, 10_000);
-    let text: String = (0..count).map(|n| format!("{}---\n", GOOD.replace("acme.trades", &format!("f{n}")))).collect();
-    let start = std::time::Instant::now();
-    let mut all = LoadedDocuments::from_text("f.yaml", &text);
-    all.remove_duplicates();
-    assert_eq!((all.flows.len(), all.errors.len()), (count, 0));
-    // The time limit can be generous, because it only has to catch a parser with quadratic cost, which would take
-    // minutes.
-    assert!(start.elapsed() < std::time::Duration::from_secs(60), "{:?}", start.elapsed());
+    let (tenth, all) = (cost(count / 10), cost(count));
+    // With quadratic cost, the ratio would be 100.
+    assert!(all < tenth * 40, "{all:?} for all documents, and {tenth:?} for a tenth of them");
 }
 
 #[test]
