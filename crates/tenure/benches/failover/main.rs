@@ -3,6 +3,7 @@
 //! flows one at a time. Each round measures three clusters: the current build with the embedded store, the current
 //! build with its store in a durable PostgreSQL database, and release 0.3.0 with the embedded store. Only one cluster
 //! runs at a time, because a cluster that uses more CPU would otherwise slow down the failover of the others.
+//! Finally, it measures a handover, a suspend, a claim from a frozen node and a shutdown, and prints their goals.
 //!
 //! ```console
 //! $ cargo xtask bench failover
@@ -23,6 +24,7 @@ mod support;
 #[path = "../harness/mod.rs"]
 mod harness;
 mod disturbances;
+mod goals;
 mod kills;
 mod moves;
 
@@ -207,4 +209,7 @@ async fn measure() {
     }
     kills::print(&setups);
     moves::print(&setups);
+    let mut side = Side::start(&setups[0], flows).await;
+    goals::measure(&mut side.bed).await;
+    side.close().await;
 }

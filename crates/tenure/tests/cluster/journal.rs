@@ -10,7 +10,7 @@ use tenure_fleet::feeds::FeedPlan;
 use tenure_testbed::server::Postgres;
 use tokio::time::{Instant, sleep};
 
-use crate::support::cluster::{Bed, NodeKind, OBSERVATION_PERIOD, TIMEOUT, figure, until};
+use crate::support::cluster::{Bed, LONG_SESSIONS, NodeKind, OBSERVATION_PERIOD, TIMEOUT, figure, until};
 
 /// Number of flows that run from the start. After each step, the test adds another `MORE` flows to check that the store
 /// accepts writes.
@@ -220,13 +220,11 @@ async fn no_row_is_lost_when_a_store_failover_loses_recent_changes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_flows_of_a_killed_node_fail_over_without_waiting_for_its_session_to_expire() {
     let store = Postgres::start();
-    let mut bed = Bed::in_database(store.database(), &["--session-ttl", "600s"], &FeedPlan::new(FEEDS));
+    let mut bed = Bed::in_database(store.database(), LONG_SESSIONS, &FeedPlan::new(FEEDS));
     let worker = start(&mut bed, &["all", "all", "all", "worker"]).await[3];
     bed.run_feeds(0..FEEDS).await;
     for what in ["the worker", "the coordinator"] {
-        // Give the nodes time to communicate. A server can only detect a node's failure after it has exchanged messages
-        // with that node in both directions.
-        sleep(OBSERVATION_PERIOD).await;
+        bed.wait_until_monitored().await;
         let node = if what == "the worker" { worker } else { bed.pick(NodeKind::Coordinator).await.0 };
         let flows = bed.flows().await;
         let victims = bed.of(&flows, node);

@@ -4,7 +4,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
-    time::Duration,
 };
 
 use serde_json::{Value, json};
@@ -12,13 +11,14 @@ use tenure_fleet::{
     client::{Api, FlowInfo},
     feeds::FeedPlan,
 };
+use tenure_testbed::size::size;
 use tokio::{task::JoinHandle, time::sleep};
 
 use crate::support::cluster::{self, Bed, figure, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_writes_survive_when_all_nodes_are_killed_at_once() {
-    let feeds = 300;
+    let feeds = size(100, 300);
     // Leave a tenth of the feeds for later, so that their flows are still being applied when the nodes are killed.
     let early = feeds - feeds / 10;
     let mut bed = Bed::new(3, 0, &FeedPlan::new(feeds)).await;
@@ -29,13 +29,12 @@ async fn acknowledged_writes_survive_when_all_nodes_are_killed_at_once() {
 
     let documents = (early..feeds).map(|feed| bed.document(feed)).collect();
     let writer = Writer::start(bed.fleet.api(1).clone(), documents);
-    sleep(Duration::from_secs(1)).await;
+    until("some writes are acknowledged", cluster::TIMEOUT, || async { writer.writes() >= 10 }).await;
     for node in bed.fleet.all() {
         bed.fleet.kill(node).expect("the process is killed");
     }
     let (written, writes) = writer.stop();
     figure(format!("killed after {writes} acknowledged writes to {} further flows", written.len()));
-    assert!(writes > 0, "the nodes are killed during writes");
     for node in bed.fleet.all() {
         bed.fleet.start(node).expect("the process starts");
     }
@@ -129,6 +128,10 @@ impl Writer {
             }
         });
         Writer { acknowledged, task }
+    }
+
+    fn writes(&self) -> usize {
+        self.acknowledged.lock().expect("the notes").1
     }
 
     fn stop(self) -> (Acknowledged, usize) {

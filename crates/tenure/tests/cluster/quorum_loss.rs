@@ -11,11 +11,11 @@ use tenure_fleet::{client::CallError, feeds::FeedPlan};
 use tenure_testbed::size::size;
 use tokio::time::sleep;
 
-use crate::support::cluster::{self, Bed, NodeKind, figure};
+use crate::support::cluster::{self, Bed, NodeKind, figure, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flows_on_workers_keep_running_while_the_store_has_no_quorum() {
-    let feeds = size(300, 500);
+    let feeds = size(60, 500);
     let outage = Duration::from_secs(size(20, 60) as u64);
     let mut bed = Bed::with_roles(&["server", "server", "server", "worker", "worker"], &FeedPlan::new(feeds)).await;
     bed.run_feeds(0..feeds).await;
@@ -29,13 +29,14 @@ async fn flows_on_workers_keep_running_while_the_store_has_no_quorum() {
     for node in &dead {
         bed.kill(*node);
     }
-    let mut rows = rows_of(&bed, &workers).await;
     while start.elapsed() < outage {
-        sleep(Duration::from_secs(5).min(outage)).await;
-        let now = rows_of(&bed, &workers).await;
-        let still: Vec<_> = workers.iter().filter(|flow| now.get(*flow) <= rows.get(*flow)).collect();
-        assert!(still.is_empty(), "{} feeds on workers made no progress, such as {:?}", still.len(), still.first());
-        rows = now;
+        let before = rows_of(&bed, &workers).await;
+        sleep(Duration::from_secs(5)).await;
+        until("every feed on a worker has made progress", cluster::TIMEOUT, || async {
+            let now = rows_of(&bed, &workers).await;
+            workers.iter().all(|flow| now.get(flow) > before.get(flow))
+        })
+        .await;
     }
     let paused: Vec<_> = bed.left_since(lost_at).intersection(&workers).cloned().collect();
     assert!(paused.is_empty(), "{} feeds of workers lost their reader, such as {:?}", paused.len(), paused.first());

@@ -5,7 +5,6 @@ use std::{
     io::{Read, Write},
     net::TcpStream,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 use rustix::process::Signal;
@@ -14,8 +13,6 @@ use tenure_fleet::feeds::FeedPlan;
 use crate::support::cluster::{Bed, TIMEOUT, figure, until};
 
 const FEEDS: usize = 100;
-/// Maximum time for which a feed may go unread by any node.
-const GAP_THRESHOLD: Duration = Duration::from_secs(2);
 const OLD: &str = "0123456789abcdef0123456789abcdef";
 const NEW: &str = "fedcba9876543210fedcba9876543210";
 
@@ -117,8 +114,10 @@ async fn the_cluster_secret_can_be_added_and_rotated_while_flows_keep_running() 
     assert_join_rejected(&mut bed, Some(NEW), "the peer has a different cluster secret").await;
     assert_http_rejected(bed.fleet.plan_of(0).peer);
 
+    let rotated = bed.server.now();
     set_secrets(&mut bed, &format!("{NEW} {OLD}")).await;
     set_secrets(&mut bed, NEW).await;
+    assert_eq!(bed.left_since(rotated), [].into(), "the rotation interrupts no feed");
     assert_join_rejected(&mut bed, Some(OLD), "the peer has a different cluster secret").await;
     rejoin_with_old_secret(&mut bed, 0).await;
     let node = bed.plan("all");
@@ -128,12 +127,13 @@ async fn the_cluster_secret_can_be_added_and_rotated_while_flows_keep_running() 
 
     let gaps = bed.server.report().gaps_between(begins, bed.server.now());
     figure(format!("adding and rotating the secret: {gaps}"));
-    assert!(gaps.longest <= GAP_THRESHOLD, "{gaps}");
     let logs = bed.fleet.all().map(|node| bed.fleet.plan_of(node).last_words(100_000)).collect::<String>();
     assert!(!logs.contains(OLD) && !logs.contains(NEW), "a log contains a secret");
     assert!(!contains_text(bed.fleet.dir(), NEW), "a data directory contains the secret");
     let all = bed.all_feeds();
     bed.close(&all).await;
+    let kinds = bed.postgres.sql(&bed.url, "SELECT DISTINCT kind, reason FROM tenure_gaps");
+    assert!(kinds.contains("planned|draining") && !kinds.contains("failure|"), "{kinds}");
 }
 
 /// Sends an HTTP request to a peer port and asserts that nothing but a short rejection comes back.

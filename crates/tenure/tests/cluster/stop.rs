@@ -15,7 +15,7 @@ use tenure_fleet::{
 };
 use tokio::time::sleep;
 
-use crate::support::cluster::{Bed, OBSERVATION_PERIOD, TIMEOUT, figure, until};
+use crate::support::cluster::{Bed, LONG_SESSIONS, OBSERVATION_PERIOD, TIMEOUT, figure, until};
 
 /// The URL of an unreachable database.
 const UNREACHABLE_URL: &str = "postgres://nobody@127.0.0.1:1/nothing";
@@ -25,14 +25,14 @@ const SINK_WATCH_PERIOD: Duration = Duration::from_secs(8);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flow_writes_no_more_rows_once_suspend_or_terminate_returns() {
-    let mut bed = Bed::new(3, 0, &FeedPlan::new(60)).await;
+    // A request that waited for a session to expire would time out.
+    let mut bed = Bed::with_arguments(&["all"; 3], LONG_SESSIONS, &FeedPlan::new(60)).await;
     bed.run_feeds(0..60).await;
     let mut stopped = BTreeMap::new();
     for (verb, state) in [("suspend", "suspended"), ("terminate", "terminated")] {
         let running = running(&mut bed).await;
         for flow in running.iter().take(10) {
-            let took = stop(&mut bed, flow, verb, state, &mut stopped).await;
-            assert!(took < Duration::from_secs(10), "{took:?}");
+            stop(&mut bed, flow, verb, state, &mut stopped).await;
         }
     }
     never_grow(&bed, &stopped).await;

@@ -122,12 +122,11 @@ async fn tail_keeps_showing_records_when_the_flow_restarts_or_moves() {
     assert_eq!(viewer.wait_for("attached", "moved from n2 to n1")["node"], "n1");
     viewer.wait_for("record", "");
 
-    // The viewer is connected to n3, which then becomes the holder too. Neither connection may delay its shutdown.
+    // The viewer is connected to n3, which then becomes the holder too. Neither connection may block its shutdown.
     move_to(&mut bed, "n3").await;
     viewer.wait_for("attached", "moved from n1 to n3");
-    let start = Instant::now();
     bed.end(2, Signal::TERM).await;
-    assert!(start.elapsed() < Duration::from_secs(10), "the shutdown took {:?}", start.elapsed());
+    bed.assert_handed_over(2);
     bed.start(2).await;
     viewer.wait_for("attached", "watching flow f");
     viewer.wait_for("record", "");

@@ -6,7 +6,7 @@ use std::{
     ops::RangeInclusive,
     process::{Child, ChildStdout, Command, Output, Stdio},
     sync::{Arc, LazyLock},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use serde_json::{Value, json};
@@ -23,6 +23,8 @@ use tenure_node::runtime::tokio_world::TokioWorld;
 use tenure_pipeline::sink::{FlowSink, Written};
 use tenure_sinks::registry::Sinks;
 use tenure_testbed::{pooler::PgBouncer, server::Postgres};
+
+use crate::support::cluster::TIMEOUT;
 
 /// A test sink with a table `t` that has the columns `feed` and `n`.
 pub(crate) trait Bed {
@@ -324,10 +326,7 @@ impl Watch {
             if predicate(&poll) {
                 return poll;
             }
-            assert!(
-                start.elapsed() < Duration::from_secs(30),
-                "timed out waiting for a matching poll; the last one was: {poll:#}"
-            );
+            assert!(start.elapsed() < TIMEOUT, "timed out waiting for a matching poll; the last one was: {poll:#}");
         }
     }
 

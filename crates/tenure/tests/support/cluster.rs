@@ -28,6 +28,9 @@ use tokio::time::sleep;
 pub(crate) const TTL: Duration = Duration::from_secs(5);
 /// Timeout for any wait that has no specific limit. It is generous so that tests do not fail on a busy machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
+/// Arguments for nodes whose sessions outlast the test. A wait for a session to expire then makes the test time out, and
+/// a busy machine cannot end a session.
+pub(crate) const LONG_SESSIONS: &[&str] = &["--session-ttl", "600s"];
 /// The environment variable that gives the nodes the URL of the sink database.
 const PG_URL: &str = "PG_URL";
 /// The environment variable that gives the nodes the URL of the store.
@@ -239,6 +242,27 @@ impl Bed {
         }
     }
 
+    /// Waits until the cluster can detect the death of any node that runs flows, without waiting for its session to
+    /// expire. For that, each server must have received a status report from the node, and then connected to it.
+    pub(crate) async fn wait_until_monitored(&mut self) {
+        self.even().await;
+        for node in self.fleet.awake() {
+            let api = self.fleet.api(node);
+            until("every node shows every flow as running", TIMEOUT, || async {
+                api.flows().await.is_ok_and(|flows| flows.values().all(|flow| flow.state == "running"))
+            })
+            .await;
+        }
+        // A server connects as soon as it has the report, but does not show when it has done so.
+        sleep(OBSERVATION_PERIOD).await;
+    }
+
+    /// Asserts that a node's last shutdown finished its handover, instead of giving up after a timeout.
+    pub(crate) fn assert_handed_over(&self, node: usize) {
+        let log = self.fleet.plan_of(node).last_words(1_000);
+        assert!(log.contains("finished handing over") && !log.contains("handover timed out"), "{log}");
+    }
+
     /// Waits until at least `feeds` feeds have a connected client.
     pub(crate) async fn all_read(&mut self, feeds: usize) {
         let start = Instant::now();
@@ -382,15 +406,13 @@ impl Bed {
         count
     }
 
-    /// Stops the feed server's production and asserts that, within ten seconds, every record of the given feeds is
-    /// stored exactly once.
+    /// Stops the feed server's production and waits until every record of the given feeds is stored exactly once.
     pub(crate) async fn close(&mut self, feeds: &BTreeSet<String>) -> Balance {
         self.server.stop_production();
         let start = Instant::now();
         loop {
-            // Counting millions of rows can itself take ten seconds. So a mismatch only fails the test if the count
-            // started after the ten seconds had passed.
-            let is_late = start.elapsed() > Duration::from_secs(10);
+            // Counting millions of rows takes a while, so a mismatch only fails the test if the count started late.
+            let is_late = start.elapsed() > TIMEOUT;
             let count = self.count(feeds).await;
             let missing = count.missing(5);
             let balance = count.balance();

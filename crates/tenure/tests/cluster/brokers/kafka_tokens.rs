@@ -17,7 +17,10 @@ use tenure_testbed::kafka::{self, KafkaCluster};
 use tokio::net::TcpListener;
 
 use super::{Topic, messages, reading, runs, stores};
-use crate::support::{cluster::figure, node::Node};
+use crate::support::{
+    cluster::{TIMEOUT, figure},
+    node::Node,
+};
 
 const TOKEN_SECONDS: i64 = 10;
 /// The state of an open connection in `/proc/net/tcp`.
@@ -79,7 +82,7 @@ async fn logins_that_expire_are_renewed_on_the_open_connection() {
     assert_eq!(connections.len(), nodes.len());
     let first = issued.load(Ordering::Relaxed);
     while issued.load(Ordering::Relaxed) < first + 3 || started.elapsed().as_secs() <= 2 * TOKEN_SECONDS as u64 {
-        assert!(started.elapsed().as_secs() < 120, "the flow requests no new tokens: {}", nodes[0].view().await);
+        assert!(started.elapsed() < TIMEOUT, "the flow requests no new tokens: {}", nodes[0].view().await);
         replace_file();
         feed.publish(messages(last + 1..=last + 20));
         last += 20;

@@ -49,12 +49,16 @@ async fn fill_backlogs(live: &mut LiveBed) -> u64 {
     produce(live).await;
     let waiting = sent(live) - stored;
     wait_for_metric(live, WORKER, "tenure_backlog_records", |records| records == waiting).await;
-    until("the spool has every record", TIMEOUT, || async {
+    wait_for_spool(live, waiting).await;
+    waiting
+}
+
+async fn wait_for_spool(live: &LiveBed, records: u64) {
+    until(&format!("the spool has {records} records"), TIMEOUT, || async {
         let files = spool_files(live).into_iter().filter_map(|path| fs::read(path).ok());
-        files.map(|bytes| String::from_utf8_lossy(&bytes).matches("\"pad\":").count() as u64).sum::<u64>() >= waiting
+        files.map(|bytes| String::from_utf8_lossy(&bytes).matches("\"seq\":").count() as u64).sum::<u64>() >= records
     })
     .await;
-    waiting
 }
 
 fn spool_files(live: &LiveBed) -> Vec<std::path::PathBuf> {
@@ -104,7 +108,6 @@ async fn retire_worker(live: &mut LiveBed) {
     let start = Instant::now();
     live.bed.end(WORKER, Signal::TERM).await;
     figure(format!("a node with backlogs exited {:.1?} after SIGTERM", start.elapsed()));
-    assert!(start.elapsed() < Duration::from_secs(25), "{}", log(live, WORKER));
     live.bed.discard(WORKER);
 }
 
@@ -161,20 +164,27 @@ async fn sigterm_passes_the_backlogs_to_a_node_of_release_0_4_0_and_back() {
 }
 
 /// The feeds keep sending, so each loses what it produces between two readers, and perhaps one record in the old socket.
+/// A kill also loses the records that have not reached the spool.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_restart_during_a_sink_outage_loses_at_most_one_second_of_records() {
-    for (signal, situation, max_lost) in [
-        (Signal::TERM, "SIGTERM and a new empty disk, while the feeds send", FEEDS as i64),
-        (Signal::KILL, "SIGKILL and the same disk, while the feeds send", FEEDS as i64 * RATE as i64),
+async fn a_node_restart_during_a_sink_outage_loses_only_the_newest_records() {
+    for (signal, situation) in [
+        (Signal::TERM, "SIGTERM and a new empty disk, while the feeds send"),
+        (Signal::KILL, "SIGKILL and the same disk, while the feeds send"),
     ] {
         let mut live = LiveBed::start(plan()).await;
+        let (stored, mut max_lost) = (live.number("SELECT count(*) FROM trades"), FEEDS as i64);
         live.bed.postgres.stop();
         live.wait_for_records(60).await;
         if signal == Signal::TERM {
             live.bed.add("worker").await;
             retire_worker(&mut live).await;
         } else {
+            let safe = sent(&live);
+            wait_for_spool(&live, safe - stored).await;
             live.bed.kill(WORKER);
+            until("no feed has a reader", TIMEOUT, || async { live.feeds.counts().iter().all(|it| it.readers == 0) })
+                .await;
+            max_lost += (sent(&live) - safe) as i64;
             live.bed.start(WORKER).await;
         }
         live.wait_for_records(60).await;

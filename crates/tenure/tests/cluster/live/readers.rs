@@ -6,7 +6,7 @@ use std::{
         atomic::{AtomicU64, Ordering},
     },
     thread,
-    time::Duration,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use serde_json::{Value, json};
@@ -19,9 +19,6 @@ use crate::support::{
     person::{json_of, says},
     websocket::upgrade,
 };
-
-/// Less than half of the outage, so that the time of storage cannot pass for the time of arrival.
-const MAX_ARRIVAL_ERROR: Duration = Duration::from_secs(4);
 
 /// Starts a WebSocket feed that sends a ping after each record, and continues only after the pong.
 fn pinging_feed(sent: Arc<AtomicU64>) -> Upstream {
@@ -60,7 +57,9 @@ async fn flows_keep_reading_their_feeds_during_a_sink_outage() {
     live.apply(&others).await;
     live.run(0..2).await;
 
+    let now = || UNIX_EPOCH.elapsed().expect("a time after 1970").as_secs_f64();
     live.bed.postgres.stop();
+    let stopped = now();
     for flow in ["f000", "f001", "websocket", "polled"] {
         live.wait_for_failure(flow).await;
     }
@@ -71,6 +70,7 @@ async fn flows_keep_reading_their_feeds_during_a_sink_outage() {
     until("all feeds have a reader", TIMEOUT, || async { live.feeds.counts().iter().all(|it| it.readers == 1) }).await;
     live.wait_for_records(size(80, 500) as u64).await;
     until("pongs and polls continue", TIMEOUT, || async { (0..2).all(|n| progress()[n] >= before[n] + 3) }).await;
+    let restarted = now();
     live.bed.postgres.start_again();
 
     for (table, sent) in ["websocket", "polled"].into_iter().zip(progress()) {
@@ -85,7 +85,9 @@ async fn flows_keep_reading_their_feeds_during_a_sink_outage() {
     assert_eq!(Vec::from_iter(live.feeds.counts().iter().map(|it| it.connections)), [1, 2, 1]);
     Tally { reconnects: 0, unsent: 0, ..tally }.assert_intact();
     figure(format!("received_at differs from the time of sending by at most {:?}", tally.arrival_error));
-    assert!(tally.arrival_error < MAX_ARRIVAL_ERROR);
+    let in_outage = format!("received_at BETWEEN to_timestamp({stopped}) AND to_timestamp({restarted})");
+    let times = format!("SELECT count(DISTINCT received_at) > 1 FROM trades WHERE {in_outage} GROUP BY feed");
+    assert_eq!(live.sql(&times), "t\nt\nt", "received_at is the time of arrival, and not the time of storage");
 
     for gap in ["flow = 'f000' AND reason = 'sink_unreachable'", "flow = 'f001' AND reason = 'source_closed'"] {
         let count = format!("SELECT count(*) FROM tenure_gaps WHERE ended_at IS NOT NULL AND {gap}");

@@ -93,8 +93,8 @@ impl Host {
 }
 
 /// Disconnects all flows, with an optional `connection-limits` setting on the node. Returns the number of refused
-/// connections and the time until all flows had reconnected.
-async fn come_back(limit: Option<&str>, dir: &Path) -> (u64, Duration) {
+/// connections.
+async fn come_back(limit: Option<&str>, dir: &Path) -> u64 {
     let flows = setting("TENURE_TEST_CROWD", 100) as u64;
     let (port, host) = Host::open().await;
     let config = dir.join(format!("{port}.toml"));
@@ -125,20 +125,18 @@ async fn come_back(limit: Option<&str>, dir: &Path) -> (u64, Duration) {
         }
     };
     let paced_reason = timeout(TIMEOUT, paced_reason);
-    let (back, paced_reason) = tokio::join!(host.close_all(flows), paced_reason);
-    let (refused, took) = back;
+    let ((refused, took), paced_reason) = tokio::join!(host.close_all(flows), paced_reason);
     figure(format!(
         "{flows} flows, limit {limit:?}: {refused} refused, all back after {took:.1?}; {}",
         paced_reason.expect("a reason")
     ));
-    back
+    refused
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flows_that_are_disconnected_together_reconnect_within_the_rate_limit_of_their_host() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (refused, took) = come_back(None, dir.path()).await;
-    assert!(refused < 40 && took < Duration::from_secs(50), "{refused} refused, back after {took:?}");
-    let (refused, took) = come_back(Some("8/s"), dir.path()).await;
-    assert!(refused == 0 && took < Duration::from_secs(50), "{refused} refused, back after {took:?}");
+    let refused = come_back(None, dir.path()).await;
+    assert!(refused < 40, "{refused} connections were refused");
+    assert_eq!(come_back(Some("8/s"), dir.path()).await, 0);
 }

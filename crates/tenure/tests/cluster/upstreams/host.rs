@@ -8,7 +8,6 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
-    time::Duration,
 };
 
 use futures_util::{SinkExt, StreamExt};
@@ -26,8 +25,7 @@ use tokio_tungstenite::{
     },
 };
 
-/// Maximum time to wait for the client's next message.
-const READ_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::support::cluster::TIMEOUT;
 
 /// The reason that a connection ended early.
 pub(crate) enum Disconnect {
@@ -124,10 +122,10 @@ impl Peer {
         Ok(Peer(socket))
     }
 
-    /// Returns the client's next text message, which must arrive within `READ_TIMEOUT`.
+    /// Returns the client's next text message, which must arrive within `TIMEOUT`.
     pub(crate) async fn text(&mut self) -> Result<String, Disconnect> {
         loop {
-            match timeout(READ_TIMEOUT, self.0.next()).await {
+            match timeout(TIMEOUT, self.0.next()).await {
                 Ok(Some(Ok(Message::Text(text)))) => return Ok(text.to_string()),
                 Ok(Some(Ok(Message::Ping(_) | Message::Pong(_)))) => (),
                 Ok(Some(Ok(other))) if !other.is_close() => return Err(Disconnect::Rule(format!("sent {other:?}"))),

@@ -1,9 +1,9 @@
-//! Mocks of five real feeds that enforce the feeds' published rules. Time limits of hours or minutes are shortened to
-//! seconds or less.
+//! Mocks of five real feeds that enforce the feeds' published rules. Where a feed has a time limit, its mock waits
+//! for the required message, so that a client that never sends it cannot read all records.
 
 use std::{
     sync::{Arc, atomic::Ordering},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use futures_util::{SinkExt, StreamExt};
@@ -22,6 +22,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_tungstenite::tungstenite::Message;
 
 use super::host::{Disconnect, Peer, UpstreamLog, rule};
+use crate::support::cluster::TIMEOUT;
 
 /// Number of records in each feed.
 pub(crate) const RECORDS: u64 = 200;
@@ -76,7 +77,7 @@ pub(crate) async fn deribit(stream: TcpStream, log: Arc<UpstreamLog>) -> Result<
     Ok(())
 }
 
-/// A mock of Upbit, which closes a connection if the client sends nothing for two minutes (two seconds here).
+/// A mock of Upbit, which requires keepalives. The mock serves the next records only after it has received one.
 pub(crate) async fn upbit(stream: TcpStream, log: Arc<UpstreamLog>) -> Result<(), Disconnect> {
     let mut peer = Peer::accept(stream, "/websocket/v1").await?;
     let request = peer.json().await?;
@@ -84,21 +85,19 @@ pub(crate) async fn upbit(stream: TcpStream, log: Arc<UpstreamLog>) -> Result<()
         request[0]["ticket"].is_string() && request[1]["codes"] == json!(["SGD-BTC"]),
         format!("requested {request}"),
     )?;
-    let (start, mut last_received) = (Instant::now(), Instant::now());
-    // Keep the connection open long enough to detect a client that sends nothing.
-    while start.elapsed() < Duration::from_secs(3) || log.sent() == RECORDS {
-        match timeout(SEND_INTERVAL * 4, peer.0.next()).await {
-            Ok(Some(Ok(Message::Text(text)))) => {
+    loop {
+        match peer.0.next().await {
+            Some(Ok(Message::Text(text))) => {
                 rule(text.as_str() == "PING", format!("sent {text}"))?;
-                last_received = Instant::now();
-                peer.send_json(json!({ "status": "UP" })).await?;
+                break peer.send_json(json!({ "status": "UP" })).await?;
             }
-            Ok(Some(Ok(Message::Ping(_)))) => last_received = Instant::now(),
-            Ok(Some(Ok(_))) => (),
-            Ok(_) => return Ok(()),
-            Err(_) => rule(last_received.elapsed() < Duration::from_secs(2), "sent nothing for two minutes")?,
+            Some(Ok(Message::Ping(_))) => break,
+            Some(Ok(_)) => (),
+            _ => return Ok(()),
         }
-        let Some(id) = log.next(RECORDS) else { continue };
+    }
+    for _ in 0..RECORDS_PER_CONNECTION {
+        let Some(id) = log.next(RECORDS) else { return peer.stay().await };
         let trade = json!({ "type": "trade", "code": "SGD-BTC", "trade_price": 81000.0, "trade_volume": 0.25,
                             "ask_bid": "ASK", "sequential_id": id, "stream_type": "REALTIME" });
         peer.0.send(Message::binary(trade.to_string())).await?;
@@ -135,26 +134,21 @@ pub(crate) async fn massive(stream: TcpStream, log: Arc<UpstreamLog>) -> Result<
 }
 
 /// A mock of Binance. The real feed pings every 20 seconds and requires a pong within a minute. It limits the client's
-/// other messages. It also closes every connection after 24 hours, which the mock shortens to one second.
+/// other messages. It also closes every connection after 24 hours, which the mock does after 60 records.
 pub(crate) async fn binance(stream: TcpStream, log: Arc<UpstreamLog>) -> Result<(), Disconnect> {
     rule(log.connections.load(Ordering::Relaxed) <= 300, "300 connections within five minutes")?;
     let mut peer = Peer::accept(stream, "/ws/btcusdt@trade").await?;
-    let (start, mut ping_sent) = (Instant::now(), None);
-    while start.elapsed() < Duration::from_secs(1) || log.sent() == RECORDS {
-        if ping_sent.is_none() {
-            peer.0.send(Message::Ping("1735000000000".into())).await?;
-            ping_sent = Some(Instant::now());
-        }
-        match timeout(SEND_INTERVAL * 2, peer.0.next()).await {
+    for _ in 0..RECORDS_PER_CONNECTION {
+        peer.0.send(Message::Ping("1735000000000".into())).await?;
+        match timeout(TIMEOUT, peer.0.next()).await {
             Ok(Some(Ok(Message::Pong(payload)))) => {
-                rule(payload == "1735000000000".as_bytes(), "a pong for another ping")?;
-                ping_sent = None;
+                rule(payload == "1735000000000".as_bytes(), "a pong for another ping")?
             }
             Ok(Some(Ok(Message::Close(_))) | Some(Err(_)) | None) => return Ok(()),
             Ok(Some(Ok(other))) => return Err(Disconnect::Rule(format!("sent {other:?}"))),
-            Err(_) => rule(ping_sent.is_none_or(|at| at.elapsed() < Duration::from_secs(3)), "no pong")?,
+            Err(_) => return Err(Disconnect::Rule("no pong".to_owned())),
         }
-        let Some(id) = log.next(RECORDS) else { continue };
+        let Some(id) = log.next(RECORDS) else { return peer.stay().await };
         peer.send_json(
             json!({ "e": "trade", "E": 1, "s": "BTCUSDT", "t": id, "p": "64000.01", "q": "0.00100000", "m": true }),
         )
@@ -198,7 +192,7 @@ pub(crate) async fn betfair(acceptor: TlsAcceptor, stream: TcpStream, log: Arc<U
 /// Reads the client's next line of JSON, which must end in CRLF.
 async fn read_request(stream: &mut (impl AsyncBufReadExt + AsyncRead + Unpin)) -> Result<Value, Disconnect> {
     let mut line = String::new();
-    let read = timeout(Duration::from_secs(15), stream.read_line(&mut line)).await;
+    let read = timeout(TIMEOUT, stream.read_line(&mut line)).await;
     read.map_err(|_| Disconnect::Rule("sent nothing in time".to_owned()))??;
     rule(line.ends_with("\r\n"), format!("{line:?} does not end in CRLF"))?;
     serde_json::from_str(&line).map_err(|error| Disconnect::Rule(format!("sent {line}: {error}")))

@@ -48,7 +48,7 @@ pub(super) async fn sbs1(stream: TcpStream, log: Arc<UpstreamLog>) -> Served {
 /// have up to nine decimal places.
 pub(super) async fn aisstream(stream: TcpStream, log: Arc<UpstreamLog>) -> Served {
     let mut peer = Peer::accept(stream, "/v0/stream").await?;
-    let request: Value = serde_json::from_slice(&next_message(&mut peer, 3).await?.into_data()).unwrap_or_default();
+    let request: Value = serde_json::from_slice(&next_message(&mut peer, 30).await?.into_data()).unwrap_or_default();
     rule(request["APIKey"] == secret("AISSTREAM_KEY"), "a wrong key")?;
     rule(request["BoundingBoxes"][0][1][1].is_number(), "a malformed bounding box")?;
     let part = Part::next(&log)?;

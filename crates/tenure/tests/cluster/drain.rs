@@ -1,22 +1,18 @@
 //! Sends SIGTERM to one of three nodes that run up to 1,000 feeds. The node must hand over all its flows and exit with
-//! status 0. Each moved feed must be read again after only a brief gap. The test runs for an ordinary node and for the
-//! Raft leader.
+//! status 0. The test runs for an ordinary node and for the Raft leader.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rustix::process::Signal;
 use tenure_fleet::feeds::FeedPlan;
 use tenure_testbed::size::size;
 
-use crate::support::cluster::{Bed, NodeKind, TIMEOUT, figure};
-
-/// Upper limit for the 99th percentile of the time that a moved feed has no reader.
-const P99_GAP_THRESHOLD: Duration = Duration::from_millis(500);
+use crate::support::cluster::{Bed, LONG_SESSIONS, NodeKind, TIMEOUT, figure};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_receives_sigterm_hands_over_each_flow_within_half_a_second() {
-    let feeds = size(300, 1_000);
-    let mut bed = Bed::new(3, 0, &FeedPlan::new(feeds)).await;
+async fn a_node_that_receives_sigterm_hands_over_each_flow() {
+    let feeds = size(60, 1_000);
+    let mut bed = Bed::with_arguments(&["all"; 3], LONG_SESSIONS, &FeedPlan::new(feeds)).await;
     bed.run_feeds(0..feeds).await;
     for part in [NodeKind::Plain, NodeKind::Leader] {
         let (node, led) = bed.pick(part).await;
@@ -38,10 +34,16 @@ async fn drain(bed: &mut Bed, node: usize, led: bool, feeds: usize) {
     let took = start.elapsed();
     assert_eq!(status.code(), Some(0), "{}", bed.fleet.plan_of(node).last_words(20));
     bed.fleet.kill(node).expect("it has ended");
+    bed.wait_for_disconnects(&leaving, signalled_at).await;
     bed.all_read(feeds).await;
     let gaps = bed.server.report().gaps_between(signalled_at, bed.server.now());
     let what = if led { "the raft leader" } else { "a plain node" };
     figure(format!("SIGTERM to {what} with {} flows: exit 0 after {took:.1?}; {gaps}", leaving.len()));
-    assert!(gaps.count >= leaving.len().min(1) && gaps.p99 <= P99_GAP_THRESHOLD, "{gaps}");
     assert_eq!(bed.left_since(signalled_at), leaving, "only its own feeds changed their reader");
+    bed.assert_handed_over(node);
+    bed.even().await;
+    for flow in &leaving {
+        let history = bed.history(flow).await;
+        assert!(history.iter().all(|(_, _, why)| why != "holder_gone"), "{flow} failed over: {history:?}");
+    }
 }

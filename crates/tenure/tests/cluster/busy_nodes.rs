@@ -1,5 +1,7 @@
 //! Tests load-based rebalancing: a node whose CPU is used up by other processes swaps its high-traffic flows for
 //! low-traffic ones.
+//!
+//! The nodes measure the real load, and the tests create it. Run them one at a time, on an otherwise idle machine.
 
 use std::{
     collections::BTreeSet,

@@ -5,12 +5,12 @@ use tenure_fleet::feeds::FeedPlan;
 use tenure_testbed::size::size;
 use tokio::time::sleep;
 
-use crate::support::cluster::{Bed, OBSERVATION_PERIOD, assert_moved_once, fewest_moves, figure};
+use crate::support::cluster::{Bed, LONG_SESSIONS, OBSERVATION_PERIOD, assert_moved_once, fewest_moves, figure};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_minimum_number_of_flows_moves_when_a_node_joins() {
-    let feeds = size(300, 1_000);
-    let mut bed = Bed::new(3, 0, &FeedPlan::new(feeds)).await;
+    let feeds = size(60, 1_000);
+    let mut bed = Bed::with_arguments(&["all"; 3], LONG_SESSIONS, &FeedPlan::new(feeds)).await;
     bed.run_feeds(0..feeds).await;
     let before = bed.even().await;
     let mut counts = bed.counts(&before);

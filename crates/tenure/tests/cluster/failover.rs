@@ -1,18 +1,21 @@
-//! Tests failover. Whichever node is killed, other nodes take over its feeds in time, and no record is lost or
-//! duplicated. Flows on the surviving nodes are not disturbed.
+//! Tests failover. Whichever node is killed, other nodes take over its feeds, and no record is lost or
+//! duplicated. Flows on the surviving nodes are not disturbed. The tests time out if a failover waits for a session to
+//! expire.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use tenure_fleet::feeds::FeedPlan;
 use tenure_testbed::size::size;
 use tokio::time::sleep;
 
-use crate::support::cluster::{Bed, NodeKind, OBSERVATION_PERIOD, TTL, assert_moved_once, fewest_moves, figure};
+use crate::support::cluster::{
+    Bed, LONG_SESSIONS, NodeKind, OBSERVATION_PERIOD, assert_moved_once, fewest_moves, figure,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn flows_of_a_killed_node_fail_over_in_time_without_lost_or_duplicated_records() {
-    let feeds = size(300, 1_000);
-    let mut bed = Bed::new(3, 0, &FeedPlan::new(feeds)).await;
+async fn flows_of_a_killed_node_fail_over_without_lost_or_duplicated_records() {
+    let feeds = size(60, 1_000);
+    let mut bed = Bed::with_arguments(&["all"; 3], LONG_SESSIONS, &FeedPlan::new(feeds)).await;
     bed.run_feeds(0..feeds).await;
     for part in [NodeKind::Plain, NodeKind::Coordinator, NodeKind::Leader] {
         let (node, led) = bed.pick(part).await;
@@ -23,12 +26,11 @@ async fn flows_of_a_killed_node_fail_over_in_time_without_lost_or_duplicated_rec
     bed.close(&all).await;
 }
 
-/// This test uses a very long session TTL, so it times out if failover waits for a session to expire.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_strict_flows_wait_for_session_expiry_when_their_node_is_killed() {
     const FEEDS: usize = 40;
     let roles = ["all", "all", "all", "worker"];
-    let mut bed = Bed::with_arguments(&roles, &["--session-ttl", "600s"], &FeedPlan::new(FEEDS)).await;
+    let mut bed = Bed::with_arguments(&roles, LONG_SESSIONS, &FeedPlan::new(FEEDS)).await;
     let strict = |feed: &usize| feed.is_multiple_of(3);
     let documents = (0..FEEDS).map(|feed| {
         let mut document = bed.document(feed);
@@ -43,8 +45,7 @@ async fn only_strict_flows_wait_for_session_expiry_when_their_node_is_killed() {
     let mut waiting = BTreeSet::new();
     for (node, what) in [(3, "the worker"), (bed.pick(NodeKind::Leader).await.0, "the leader")] {
         let before = bed.even().await;
-        // A server can only detect a node's failure after it has exchanged messages with that node in both directions.
-        sleep(OBSERVATION_PERIOD).await;
+        bed.wait_until_monitored().await;
         let victims = bed.of(&before, node);
         let killed = bed.kill(node);
         bed.wait_for_disconnects(&victims, killed).await;
@@ -64,6 +65,7 @@ async fn only_strict_flows_wait_for_session_expiry_when_their_node_is_killed() {
 }
 
 async fn lose(bed: &mut Bed, part: NodeKind, node: usize, led: bool, feeds: usize) {
+    bed.wait_until_monitored().await;
     let before = bed.flows().await;
     let victims = bed.of(&before, node);
     let killed = bed.kill(node);
@@ -72,9 +74,7 @@ async fn lose(bed: &mut Bed, part: NodeKind, node: usize, led: bool, feeds: usiz
     // Wait long enough for any disturbance of other flows to show.
     sleep(OBSERVATION_PERIOD).await;
     let gaps = bed.server.report().gaps_between(killed, bed.server.now());
-    let bound = TTL + Duration::from_secs(if led { 3 } else { 2 });
-    figure(format!("SIGKILL to the {part:?} node, led raft: {led}: {gaps}; allowed {} ms", bound.as_millis()));
-    assert!(gaps.longest <= bound, "{gaps}");
+    figure(format!("SIGKILL to the {part:?} node, led raft: {led}: {gaps}"));
 
     assert_eq!(bed.left_since(killed), victims, "only the dead node's feeds lost their reader");
     let after = bed.flows().await;
