@@ -158,7 +158,7 @@ impl Core {
             Request::Revoke(lease) => self.write(Command::Revoke(lease)).await,
             Request::KeepAlive(lease) => self.renew(lease).await,
             Request::ReadIndex => match self.proofs.obtain().await {
-                Ok(index) => Response::ReadIndex(index),
+                Ok(index) => Response::ReadIndex(index.into()),
                 Err(e) => e.into(),
             },
             Request::Join { name, addr } => self.join(name, addr).await,
@@ -242,7 +242,7 @@ impl Core {
     /// Waits until this server has applied every commit that was acknowledged before the call.
     pub(crate) async fn catch_up(&self) -> Result<(), Unavailable> {
         let why = match self.execute_on_leader(Request::ReadIndex, false).await {
-            Response::ReadIndex(index) if self.wait_applied(index, self.timing.retry_window).await => return Ok(()),
+            Response::ReadIndex(id) if self.wait_applied(id.into(), self.timing.retry_window).await => return Ok(()),
             Response::ReadIndex(_) => "this server's copy of the store has not caught up with the leader".to_owned(),
             other => other.unexpected(),
         };

@@ -13,8 +13,8 @@ use crate::{
     data_dir::Stamp,
     frame,
     handshake::{Handshake, Host, Welcome},
-    log::disk::{COMMITTED, PURGED, VOTE, seal_entry, seal_meta},
-    raft::{Entry, LogId, Proposal, Vote},
+    log::disk::{COMMITTED, PURGED, VOTE, seal_entry, seal_meta, unseal_entry},
+    raft::{Entry, LogId, Proposal, Types, Vote, format},
     rpc::{Body, Numbered},
     snapshot::{self, Content},
     wire::{
@@ -109,16 +109,16 @@ pub fn messages() -> Vec<(usize, Vec<u8>)> {
     let response = |body| encoded(&Numbered { number: 7, body });
     let txn = tenure_store::Txn::new().guard(tenure_store::Guard::Absent("a".into())).put("a", vec![1_u8]).delete("b");
     let at = tenure_store::Revision(7);
-    let vote = RaftRequest::Vote(openraft::raft::VoteRequest::new(Vote::new(3, 1), Some(log_id(9))));
-    let append = RaftRequest::Append(openraft::raft::AppendEntriesRequest {
+    let vote = openraft::raft::VoteRequest::<Types>::new(Vote::new(3, 1), Some(log_id(9)));
+    let append = openraft::raft::AppendEntriesRequest::<Types> {
         vote: Vote::new_committed(3, 1),
         prev_log_id: Some(log_id(8)),
         entries: vec![entry_of(9, Command::Txn(txn.clone())), entry_of(10, Command::Grant { ttl_ms: 5000 })],
         leader_commit: Some(log_id(8)),
-    });
+    };
     vec![
-        (0, encoded(&Numbered { number: 1, body: vote })),
-        (0, encoded(&Numbered { number: 2, body: append })),
+        (0, encoded(&Numbered { number: 1, body: RaftRequest::Vote(vote.into()) })),
+        (0, encoded(&Numbered { number: 2, body: RaftRequest::Append(append.into()) })),
         (1, encoded(&Numbered { number: 2, body: RaftResponse::Failed("full".to_owned()) })),
         (3, encoded::<SnapshotResult>(&Err("no".to_owned()))),
         (4, encode_request(Request::Commit(txn))),
@@ -138,7 +138,7 @@ pub fn messages() -> Vec<(usize, Vec<u8>)> {
 /// # Errors
 /// Fails if the record is corrupt or cannot be decoded.
 pub fn log_record(index: u64, record: &[u8]) -> Result<Vec<u8>, String> {
-    unseal::<Entry>(&index.to_le_bytes(), record).map(|entry| seal(&index.to_le_bytes(), &entry)).map_err(error_text)
+    unseal_entry(index, record).map(|entry| seal(&index.to_le_bytes(), &format::Entry::from(entry))).map_err(error_text)
 }
 
 /// Decodes a record from the log's metadata table, and encodes it again. `key_index` selects the record's key from
@@ -149,9 +149,9 @@ pub fn log_record(index: u64, record: &[u8]) -> Result<Vec<u8>, String> {
 pub fn meta_record(key_index: usize, record: &[u8]) -> Result<Vec<u8>, String> {
     let place = META_KEYS[key_index % META_KEYS.len()];
     let again = match key_index % META_KEYS.len() {
-        0 => unseal::<Vote>(place.as_bytes(), record).map(|value| seal_meta(place, &value)),
-        1 => unseal::<LogId>(place.as_bytes(), record).map(|value| seal_meta(place, &value)),
-        2 => unseal::<Option<LogId>>(place.as_bytes(), record).map(|value| seal_meta(place, &value)),
+        0 => unseal::<format::Vote>(place.as_bytes(), record).map(|value| seal_meta(place, &value)),
+        1 => unseal::<format::LogId>(place.as_bytes(), record).map(|value| seal_meta(place, &value)),
+        2 => unseal::<Option<format::LogId>>(place.as_bytes(), record).map(|value| seal_meta(place, &value)),
         _ => unseal::<Stamp>(place.as_bytes(), record).map(|value| seal_meta(place, &value)),
     };
     again.map_err(error_text)

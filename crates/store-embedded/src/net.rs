@@ -6,7 +6,7 @@ use std::{future::Future, io, sync::Arc, time::Duration};
 
 use openraft::{
     OptionalSend, RaftNetworkFactory, RaftNetworkV2,
-    errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
+    errors::{NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable},
     network::RPCOption,
     raft::{
         AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
@@ -20,7 +20,7 @@ use crate::{
     frame::{self, MAX_HANDSHAKE_BYTES},
     handshake::{Channel, Dialer, SharedClusterId},
     log::WriterMode,
-    raft::{Member, Types, Vote},
+    raft::{Member, SnapshotMeta, Types, Vote},
     rpc::{HEARTBEAT_INTERVAL, Rpc, RpcError},
     snapshot::{SnapshotFile, Snapshots},
     state_machine::{Raft, Shared},
@@ -97,7 +97,7 @@ impl Peer {
         let channel = Channel::Snapshot { to: self.target };
         let mut stream = self.peers.dialer.dial(&addr, &self.peers.cluster, channel).await?;
         let Snapshot { meta, snapshot: SnapshotFile { file, len, .. } } = snapshot;
-        frame::send(&mut stream, &SnapshotRequest { vote, meta, len }).await?;
+        frame::send(&mut stream, &SnapshotRequest { vote: vote.into(), meta: meta.into(), len }).await?;
         let mut at = 0;
         while at < len {
             let file = Arc::clone(&file);
@@ -147,22 +147,22 @@ impl RaftNetworkV2<Types> for Peer {
         // openraft applies its own timeout to heartbeats. Requests with log entries need a longer timeout, because the
         // follower writes them to disk before it responds.
         let timeout = option.hard_ttl().max(self.peers.timing.rpc);
-        match self.request(RaftRequest::Append(rpc), timeout).await? {
-            RaftResponse::Append(reply) => Ok(reply),
+        match self.request(RaftRequest::Append(rpc.into()), timeout).await? {
+            RaftResponse::Append(reply) => Ok(reply.into()),
             _ => mismatched_response(),
         }
     }
 
     async fn vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> RpcResult<VoteResponse<Types>> {
-        match self.request(RaftRequest::Vote(rpc), option.hard_ttl()).await? {
-            RaftResponse::Vote(reply) => Ok(reply),
+        match self.request(RaftRequest::Vote(rpc.into()), option.hard_ttl()).await? {
+            RaftResponse::Vote(reply) => Ok(reply.into()),
             _ => mismatched_response(),
         }
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> RpcResult<VoteResponse<Types>> {
-        match self.request(RaftRequest::PreVote(rpc), option.hard_ttl()).await? {
-            RaftResponse::Vote(reply) => Ok(reply),
+        match self.request(RaftRequest::PreVote(rpc.into()), option.hard_ttl()).await? {
+            RaftResponse::Vote(reply) => Ok(reply.into()),
             _ => mismatched_response(),
         }
     }
@@ -177,7 +177,7 @@ impl RaftNetworkV2<Types> for Peer {
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
             sent = self.send_snapshot(vote, snapshot) => match sent {
-                Ok(Ok(response)) => Ok(response),
+                Ok(Ok(response)) => Ok(response.into()),
                 Ok(Err(why)) => Err(StreamingError::Network(NetworkError::from_string(why))),
                 Err(e) => Err(StreamingError::Unreachable(Unreachable::new(&e))),
             },
@@ -189,8 +189,8 @@ impl RaftNetworkV2<Types> for Peer {
         request: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> RpcResult<TransferLeaderResponse<Types>> {
-        match self.request(RaftRequest::Transfer(request), option.hard_ttl()).await? {
-            RaftResponse::Transfer(reply) => Ok(reply),
+        match self.request(RaftRequest::Transfer(request.into()), option.hard_ttl()).await? {
+            RaftResponse::Transfer(reply) => Ok(reply.map_err(Into::into)),
             _ => mismatched_response(),
         }
     }
@@ -198,17 +198,21 @@ impl RaftNetworkV2<Types> for Peer {
 
 /// Handles one incoming Raft message.
 pub(crate) async fn reply(raft: Raft, request: RaftRequest) -> RaftResponse {
-    fn failed(e: impl ToString) -> RaftResponse {
-        RaftResponse::Failed(e.to_string())
-    }
-    match request {
-        RaftRequest::Append(rpc) => raft.append_entries(rpc).await.map_or_else(failed, RaftResponse::Append),
-        RaftRequest::Vote(rpc) => raft.vote(rpc).await.map_or_else(failed, RaftResponse::Vote),
-        RaftRequest::PreVote(rpc) => raft.pre_vote(rpc).await.map_or_else(failed, RaftResponse::Vote),
-        RaftRequest::Transfer(request) => {
-            raft.handle_transfer_leader(request).await.map_or_else(failed, RaftResponse::Transfer)
+    let response = match request {
+        RaftRequest::Append(request) => match request.try_into() {
+            Ok(request) => raft.append_entries(request).await.map(|reply| RaftResponse::Append(reply.into())),
+            Err(e) => return RaftResponse::Failed(format!("cannot append the entries: {e}")),
+        },
+        RaftRequest::Vote(request) => raft.vote(request.into()).await.map(|reply| RaftResponse::Vote(reply.into())),
+        RaftRequest::PreVote(request) => {
+            raft.pre_vote(request.into()).await.map(|reply| RaftResponse::Vote(reply.into()))
         }
-    }
+        RaftRequest::Transfer(request) => {
+            let reply = raft.handle_transfer_leader(request.into()).await;
+            reply.map(|reply| RaftResponse::Transfer(reply.map_err(Into::into))).map_err(RaftError::Fatal)
+        }
+    };
+    response.unwrap_or_else(|e| RaftResponse::Failed(e.to_string()))
 }
 
 /// Receives a snapshot from a connection and installs it.
@@ -220,6 +224,7 @@ pub(crate) async fn receive_snapshot(
 ) -> io::Result<()> {
     let SnapshotRequest { vote, meta, len } =
         with_timeout(timing.rpc, frame::receive(&mut stream, frame::MAX_FRAME_BYTES)).await?;
+    let meta = SnapshotMeta::try_from(meta).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
     let incoming = Arc::clone(&snapshots);
     let mode = snapshots.mode();
     let received = mode.run(move || incoming.receive()).await?;
@@ -230,7 +235,7 @@ pub(crate) async fn receive_snapshot(
             return Err(e);
         }
         let snapshot = Snapshot { meta, snapshot: SnapshotFile { len, ..received.clone() } };
-        Ok(raft.install_full_snapshot(vote, snapshot).await.map_err(|e| e.to_string()))
+        Ok(raft.install_full_snapshot(vote.into(), snapshot).await.map(Into::into).map_err(|e| e.to_string()))
     };
     let reply: SnapshotResult = with_heartbeats(&mut to, work).await?;
     frame::send(&mut to, &reply).await

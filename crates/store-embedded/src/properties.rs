@@ -14,8 +14,8 @@ use crate::{
     checksum::unseal,
     frame,
     handshake::{Handshake, Welcome},
-    log::disk::{COMMITTED, VOTE, seal_entry, seal_meta},
-    raft::{Entry, LogId, Proposal, Vote},
+    log::disk::{COMMITTED, VOTE, seal_entry, seal_meta, unseal_entry},
+    raft::{Entry, LogId, Proposal, Types, Vote, format},
     rpc::{Body, Numbered},
     snapshot::{self, Content},
     wire::{RaftRequest, Request, RequestEnvelope, Response, SnapshotRequest, WatchRequest},
@@ -115,34 +115,33 @@ proptest! {
     #[test]
     fn a_log_entry_can_be_decoded_only_at_its_own_index(entry in an_entry()) {
         let record = seal_entry(&entry);
-        let place = entry.log_id.index.to_le_bytes();
-        prop_assert_eq!(unseal::<Entry>(&place, &record), Ok(entry.clone()));
-        let other = entry.log_id.index.wrapping_add(1).to_le_bytes();
-        prop_assert!(unseal::<Entry>(&other, &record).is_err());
+        let index = entry.log_id.index;
+        prop_assert_eq!(unseal_entry(index, &record), Ok(entry));
+        prop_assert!(unseal_entry(index.wrapping_add(1), &record).is_err());
     }
 
     #[test]
     fn a_damaged_entry_is_refused_wherever_the_damage_is(entry in an_entry(), bit in any::<Index>(), cut in any::<Index>()) {
         let record = seal_entry(&entry);
-        let place = entry.log_id.index.to_le_bytes();
+        let index = entry.log_id.index;
         let mut flipped = record.clone();
         let bit = bit.index(record.len() * 8);
         flipped[bit / 8] ^= 1 << (bit % 8);
-        prop_assert!(unseal::<Entry>(&place, &flipped).is_err(), "bit {}", bit);
+        prop_assert!(unseal_entry(index, &flipped).is_err(), "bit {}", bit);
         let cut = cut.index(record.len());
-        prop_assert!(unseal::<Entry>(&place, &record[..cut]).is_err(), "cut at {}", cut);
+        prop_assert!(unseal_entry(index, &record[..cut]).is_err(), "cut at {}", cut);
     }
 
     #[test]
     fn a_stored_vote_is_rejected_if_it_is_damaged_or_under_the_wrong_key(term in any::<u64>(), member in any::<u64>(), bit in any::<Index>()) {
         let vote = Vote::new(term, member);
-        let record = seal_meta(VOTE, &vote);
-        prop_assert_eq!(unseal::<Vote>(VOTE.as_bytes(), &record), Ok(vote));
-        prop_assert!(unseal::<Vote>(COMMITTED.as_bytes(), &record).is_err());
+        let record = seal_meta(VOTE, &format::Vote::from(vote));
+        prop_assert_eq!(unseal::<format::Vote>(VOTE.as_bytes(), &record).map(Vote::from), Ok(vote));
+        prop_assert!(unseal::<format::Vote>(COMMITTED.as_bytes(), &record).is_err());
         let mut flipped = record.clone();
         let bit = bit.index(record.len() * 8);
         flipped[bit / 8] ^= 1 << (bit % 8);
-        prop_assert!(unseal::<Vote>(VOTE.as_bytes(), &flipped).is_err());
+        prop_assert!(unseal::<format::Vote>(VOTE.as_bytes(), &flipped).is_err());
     }
 
     #[test]
@@ -202,13 +201,13 @@ proptest! {
     fn protocol_messages_round_trip(
         entries in vec(an_entry(), 0..4), command in a_command(), records in vec(a_record(), 0..5), number in any::<u64>(),
     ) {
-        let append = RaftRequest::Append(openraft::raft::AppendEntriesRequest {
+        let append = openraft::raft::AppendEntriesRequest::<Types> {
             vote: Vote::new_committed(3, 1),
             prev_log_id: Some(log_id(3, 1, 7)),
             entries,
             leader_commit: None,
-        });
-        let (sent, again) = round_trip(&Numbered { number, body: append });
+        };
+        let (sent, again) = round_trip(&Numbered { number, body: RaftRequest::Append(append.into()) });
         prop_assert_eq!(sent, again);
         if let Command::Txn(txn) = command {
             let (sent, again) = round_trip(&Numbered { number, body: RequestEnvelope { relayed: true, request: Request::Commit(txn) } });

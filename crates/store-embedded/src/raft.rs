@@ -1,5 +1,8 @@
 //! The type configuration for openraft: commands, their results, and members.
 
+pub(crate) mod format;
+pub(crate) mod messages;
+
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -14,17 +17,18 @@ openraft::declare_raft_types!(
         Node = Member,
 );
 
-pub(crate) type Entry = openraft::alias::EntryOf<Types>;
+// `Entry`, `Vote` and `Leadership` avoid openraft's aliases, which the compiler cannot resolve in an `impl From`.
+pub(crate) type Entry = openraft::Entry<Leadership, openraft::alias::EntryPayloadOf<Types>>;
 pub(crate) type LogId = openraft::alias::LogIdOf<Types>;
-pub(crate) type Vote = openraft::alias::VoteOf<Types>;
+pub(crate) type Vote = openraft::impls::Vote<Leadership>;
 pub(crate) type Membership = openraft::alias::StoredMembershipOf<Types>;
 pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<Types>;
 /// Identifies one period in which one server is the leader, by its term and the server's ID. A server that is
 /// re-elected gets a different value.
-pub(crate) type Leadership = openraft::alias::CommittedLeaderIdOf<Types>;
+pub(crate) type Leadership = openraft::impls::leader_id_adv::LeaderId<u64, u64>;
 pub(crate) type Metrics = openraft::RaftMetrics<Types>;
 
-/// A server of the cluster, as recorded in the log.
+/// A server of the cluster, as recorded in the log. The order of the fields is part of the released format.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Member {
     /// The server's human-readable name.

@@ -24,7 +24,7 @@ use crate::{
     error::EngineError,
     filesystem::{self, FileHandle, Filesystem},
     log::WriterMode,
-    raft::{LogId, Membership, SnapshotMeta},
+    raft::{LogId, Membership, SnapshotMeta, format},
 };
 
 const MAGIC: &[u8; 8] = b"TENSNAP\n";
@@ -37,10 +37,10 @@ const MAX_HEADER_BYTES: u32 = 1024 * 1024;
 const MAX_PREAMBLE_BYTES: u64 = 13 + MAX_HEADER_BYTES as u64 + 4;
 
 /// A snapshot's header: the log position and membership that it covers, and the values needed to verify its body.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct Header {
-    last: LogId,
-    membership: Membership,
+    last: format::LogId,
+    membership: format::StoredMembership,
     digest: u64,
     body_len: u64,
     body_crc: u32,
@@ -118,7 +118,7 @@ impl Snapshots {
         let mut start = vec![0; file.len.min(MAX_PREAMBLE_BYTES) as usize];
         file.file.read_at(&mut start, 0).map_err(|e| EngineError::io(path.display(), e))?;
         let header = header(&mut &start[..]).map_err(|what| EngineError::damaged(&path, what))?;
-        Ok(Some(header.membership))
+        Membership::try_from(header.membership).map(Some).map_err(|e| EngineError::damaged(&path, e.to_string()))
     }
 
     /// Waits for any write in progress, and rejects all later writes.
@@ -241,8 +241,8 @@ impl Snapshots {
 pub(crate) fn encode(content: &Content) -> io::Result<[Vec<u8>; 2]> {
     let body = postcard::to_allocvec(&content.state).map_err(io::Error::other)?;
     let header = Header {
-        last: content.last,
-        membership: content.membership.clone(),
+        last: content.last.into(),
+        membership: content.membership.clone().into(),
         digest: content.state.digest(),
         body_len: body.len() as u64,
         body_crc: crc32c::crc32c(&body),
@@ -270,7 +270,8 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Content, String> {
     if state.digest() != header.digest {
         return Err("the digest of the snapshot's state is wrong".to_owned());
     }
-    Ok(Content { last: header.last, membership: header.membership, state })
+    let membership = Membership::try_from(header.membership).map_err(|e| e.to_string())?;
+    Ok(Content { last: header.last.into(), membership, state })
 }
 
 /// Reads and verifies everything before the body.

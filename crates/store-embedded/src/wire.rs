@@ -6,7 +6,12 @@ use serde::{Deserialize, Serialize};
 use tenure_store::{Committed, Entry, Key, LeaseId, Renewal, Revision, Txn, Unavailable};
 
 use crate::{
-    raft::{LogId, SnapshotMeta, Types, Vote},
+    raft::{
+        format::{LogId, SnapshotMeta, Vote},
+        messages::{
+            AppendRequest, AppendResponse, SnapshotResponse, TransferError, TransferRequest, VoteRequest, VoteResponse,
+        },
+    },
     rpc::Body,
     status::EngineStatus,
 };
@@ -14,17 +19,17 @@ use crate::{
 /// A Raft request. Raft traffic uses its own connections.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum RaftRequest {
-    Append(openraft::raft::AppendEntriesRequest<Types>),
-    Vote(openraft::raft::VoteRequest<Types>),
-    PreVote(openraft::raft::VoteRequest<Types>),
-    Transfer(openraft::raft::TransferLeaderRequest<Types>),
+    Append(AppendRequest),
+    Vote(VoteRequest),
+    PreVote(VoteRequest),
+    Transfer(TransferRequest),
 }
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum RaftResponse {
-    Append(openraft::raft::AppendEntriesResponse<Types>),
-    Vote(openraft::raft::VoteResponse<Types>),
-    Transfer(openraft::raft::TransferLeaderResponse<Types>),
+    Append(AppendResponse),
+    Vote(VoteResponse),
+    Transfer(Result<(), TransferError>),
     Failed(String),
 }
 
@@ -36,7 +41,7 @@ pub(crate) struct SnapshotRequest {
     pub(crate) len: u64,
 }
 
-pub(crate) type SnapshotResult = Result<openraft::raft::SnapshotResponse<Types>, String>;
+pub(crate) type SnapshotResult = Result<SnapshotResponse, String>;
 
 /// A store request, plus a flag that says whether another server forwarded it.
 #[derive(Clone, Debug, Serialize, Deserialize)]

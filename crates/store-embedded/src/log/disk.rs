@@ -18,10 +18,10 @@ use redb::{Database, DatabaseError, Durability, ReadableDatabase, ReadableTable,
 use serde::Serialize;
 
 use crate::{
-    checksum,
+    checksum::{self, Unreadable},
     data_dir::Stamp,
     error::EngineError,
-    raft::{Entry, LogId, Vote},
+    raft::{Entry, LogId, Vote, format},
 };
 
 /// Length of the magic number at the start of a redb file, in bytes.
@@ -125,7 +125,13 @@ pub(crate) enum LogOp<'a> {
 
 /// Encodes an entry as a checksummed record for its log index.
 pub(crate) fn seal_entry(entry: &Entry) -> Vec<u8> {
-    checksum::seal(&entry.log_id.index.to_le_bytes(), entry)
+    checksum::seal(&entry.log_id.index.to_le_bytes(), &format::Entry::from(entry.clone()))
+}
+
+/// Verifies and decodes the record that is stored at a log index.
+pub(crate) fn unseal_entry(index: u64, record: &[u8]) -> Result<Entry, Unreadable> {
+    let entry: format::Entry = checksum::unseal(&index.to_le_bytes(), record)?;
+    Entry::try_from(entry).map_err(|e| Unreadable::Payload(e.to_string()))
 }
 
 /// Encodes a value as a checksummed record for its key in the meta table.
@@ -188,7 +194,8 @@ impl Disk {
     pub(crate) fn reset(&self, stamp: &Stamp, after: Option<(&Vote, &LogId)>) -> Result<(), EngineError> {
         let mut records = vec![(STAMP, seal_meta(STAMP, stamp))];
         if let Some((vote, last)) = after {
-            records.extend([(VOTE, seal_meta(VOTE, vote)), (PURGED, seal_meta(PURGED, last))]);
+            records.push((VOTE, seal_meta(VOTE, &format::Vote::from(*vote))));
+            records.push((PURGED, seal_meta(PURGED, &format::LogId::from(*last))));
         }
         let forgotten = [VOTE, PURGED, COMMITTED].map(LogOp::RemoveMeta);
         let meta = records.iter().map(|(key, record)| LogOp::Meta(key, record));
@@ -236,9 +243,9 @@ impl Disk {
             Err(e) => return Err(e.to_string()),
         };
         loaded.stamp = read_meta(&meta, STAMP)?;
-        loaded.vote = read_meta(&meta, VOTE)?;
-        loaded.purged = read_meta(&meta, PURGED)?;
-        loaded.committed = read_meta(&meta, COMMITTED)?.flatten();
+        loaded.vote = read_meta::<format::Vote>(&meta, VOTE)?.map(Into::into);
+        loaded.purged = read_meta::<format::LogId>(&meta, PURGED)?.map(Into::into);
+        loaded.committed = read_meta::<Option<format::LogId>>(&meta, COMMITTED)?.flatten().map(Into::into);
         let log = txn.open_table(LOG).map_err(|e| e.to_string())?;
         let mut expected = loaded.purged.as_ref().map_or(0, |id: &LogId| id.index + 1);
         for item in log.iter().map_err(|e| e.to_string())? {
@@ -247,8 +254,7 @@ impl Disk {
             if index != expected {
                 return Err(format!("log entry {expected} is missing; the next entry is {index}"));
             }
-            let entry = checksum::unseal::<Entry>(&index.to_le_bytes(), bytes)
-                .map_err(|e| format!("log entry {index} is unreadable: {e}"))?;
+            let entry = unseal_entry(index, bytes).map_err(|e| format!("log entry {index} is unreadable: {e}"))?;
             loaded.entries.push((entry, bytes.len()));
             expected += 1;
         }

@@ -29,7 +29,7 @@ use self::{
 use crate::{
     data_dir::DataDir,
     fatal::FatalHook,
-    raft::{Entry, LogId, Types, Vote},
+    raft::{Entry, LogId, Types, Vote, format},
 };
 
 /// Maximum bytes of entries in one replication request. A single larger entry is sent on its own.
@@ -179,7 +179,8 @@ impl RaftLogStorage<Types> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let (done, saved) = oneshot::channel();
-        self.writer.submit(Write::Vote { record: disk::seal_meta(disk::VOTE, vote), done }).await?;
+        let record = disk::seal_meta(disk::VOTE, &format::Vote::from(*vote));
+        self.writer.submit(Write::Vote { record, done }).await?;
         saved.await.map_err(|_| writer::exited_error())??;
         self.memory().vote = Some(*vote);
         Ok(())
@@ -189,7 +190,8 @@ impl RaftLogStorage<Types> for Log {
         self.memory().committed = committed;
         // The saved commit index is only a hint that speeds up a restart. It is not written until the next durable
         // write, so that an idle store does not write to disk.
-        self.writer.submit(Write::Committed { record: disk::seal_meta(disk::COMMITTED, &committed) }).await
+        let record = disk::seal_meta(disk::COMMITTED, &committed.map(format::LogId::from));
+        self.writer.submit(Write::Committed { record }).await
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
@@ -224,6 +226,7 @@ impl RaftLogStorage<Types> for Log {
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
         self.memory().drop_through(upto);
-        self.writer.submit(Write::Purge { through: upto.index, record: disk::seal_meta(disk::PURGED, &upto) }).await
+        let record = disk::seal_meta(disk::PURGED, &format::LogId::from(upto));
+        self.writer.submit(Write::Purge { through: upto.index, record }).await
     }
 }
