@@ -105,13 +105,12 @@ pub(crate) fn raft_config(config: &EngineConfig, cluster: u128) -> Result<openra
         install_snapshot_timeout: 60_000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_entries.max(1)),
         // A follower that is further behind than the retained log receives a snapshot instead.
-        replication_lag_threshold: config.snapshot_entries.max(1) * 2,
         max_in_snapshot_log_to_keep: (config.snapshot_entries / 10).min(1_000),
         quorum_loss_probe_interval: Some(ms(timing.election_max * 2)),
         enable_pre_vote: Some(true),
-        // A restarted leader must win a new election, like any other server.
+        // A restarted leader waits for the election timeout, like any other server, instead of campaigning at once.
         enable_leader_restore: Some(false),
-        backoff: "50ms 100ms 200ms ..300ms".to_owned(),
+        backoff: Some("50ms 100ms 200ms ..300ms".to_owned()),
         ..openraft::Config::default()
     };
     raft.validate().map_err(|e| EngineError::Config { why: e.to_string() })

@@ -6,10 +6,11 @@ use std::{future::Future, io, sync::Arc, time::Duration};
 
 use openraft::{
     OptionalSend, RaftNetworkFactory, RaftNetworkV2,
+    async_runtime::watch::WatchReceiver as _,
     errors::{NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable},
     network::RPCOption,
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+        AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
         VoteRequest, VoteResponse,
     },
 };
@@ -133,7 +134,7 @@ async fn with_timeout<T>(timeout: Duration, work: impl Future<Output = io::Resul
 }
 
 fn mismatched_response<T>() -> RpcResult<T> {
-    Err(NetworkError::from_string("the response type does not match the request").into())
+    Err(NetworkError::from_string("the response does not match the request").into())
 }
 
 impl RaftNetworkV2<Types> for Peer {
@@ -143,12 +144,13 @@ impl RaftNetworkV2<Types> for Peer {
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<Types>> {
-        // openraft applies its own timeout to heartbeats. Requests with log entries need a longer timeout, because the
-        // follower writes them to disk before it responds.
+    ) -> RpcResult<AppendResult<Types>> {
+        // openraft suggests the heartbeat interval, which is too short for a follower that must write to its disk before
+        // it responds. openraft also accepts a late response to a heartbeat.
         let timeout = option.hard_ttl().max(self.peers.timing.rpc);
+        let (previous, last) = (rpc.prev_log_id, rpc.last_log_id());
         match self.request(RaftRequest::Append(rpc.into()), timeout).await? {
-            RaftResponse::Append(reply) => Ok(reply.into()),
+            RaftResponse::Append(reply) => reply.into_result(previous, last).map_or_else(mismatched_response, Ok),
             _ => mismatched_response(),
         }
     }
@@ -198,14 +200,17 @@ impl RaftNetworkV2<Types> for Peer {
 
 /// Handles one incoming Raft message.
 pub(crate) async fn reply(raft: Raft, request: RaftRequest) -> RaftResponse {
+    let own_vote = || raft.metrics().borrow_watched().vote;
     let response = match request {
         RaftRequest::Append(request) => match request.try_into() {
             Ok(request) => raft.append_entries(request).await.map(|reply| RaftResponse::Append(reply.into())),
             Err(e) => return RaftResponse::Failed(format!("cannot append the entries: {e}")),
         },
-        RaftRequest::Vote(request) => raft.vote(request.into()).await.map(|reply| RaftResponse::Vote(reply.into())),
+        RaftRequest::Vote(request) => {
+            raft.vote(request.received_by(own_vote())).await.map(|reply| RaftResponse::Vote(reply.into()))
+        }
         RaftRequest::PreVote(request) => {
-            raft.pre_vote(request.into()).await.map(|reply| RaftResponse::Vote(reply.into()))
+            raft.pre_vote(request.received_by(own_vote())).await.map(|reply| RaftResponse::Vote(reply.into()))
         }
         RaftRequest::Transfer(request) => {
             let reply = raft.handle_transfer_leader(request.into()).await;

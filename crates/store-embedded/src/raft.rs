@@ -38,7 +38,7 @@ pub(crate) struct Member {
 }
 
 /// The payload of one log entry.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Proposal {
     pub(crate) command: Command,
     /// If set, the log entry takes effect only if it was written by the given leader in the given term. This is set for
@@ -47,7 +47,7 @@ pub(crate) struct Proposal {
 }
 
 /// The result of applying a log entry.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Outcome {
     /// The state machine's reply to the command.
     Reply(Reply),

@@ -9,8 +9,8 @@ use std::{
 use openraft::{
     EntryPayload,
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
-        VoteRequest, VoteResponse,
+        AppendEntriesRequest, AppendError, AppendResult, ConflictHint, SnapshotResponse, TransferLeaderError,
+        TransferLeaderRequest, VoteRequest, VoteResponse,
     },
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -93,9 +93,8 @@ fn assert_bytes(value: &impl Serialize, hex: &str) {
 fn assert_format<F, V>(value: V, hex: &str)
 where
     F: From<V> + Serialize + DeserializeOwned,
-    V: TryFrom<F, Error: Debug> + Debug + Serialize,
+    V: TryFrom<F, Error: Debug> + Debug,
 {
-    assert_bytes(&value, hex);
     // Some of openraft's types cannot be compared directly.
     assert_eq!(format!("{:?}", V::try_from(decoded::<F>(hex)).unwrap()), format!("{value:?}"));
     assert_bytes(&F::from(value), hex);
@@ -153,22 +152,51 @@ fn append_requests_have_the_released_bytes() {
     assert_format::<messages::AppendRequest, _>(request, &format!("{LEADER} 01 {ID_200} 06 {hex} 01 {ID_7}"));
 }
 
+/// Reads the response to a request for the entries after `previous`, up to index 200.
+fn append_result(hex: &str, previous: Option<LogId>) -> Option<AppendResult<Types>> {
+    decoded::<messages::AppendResponse>(hex).into_result(previous, Some(id(200)))
+}
+
 #[test]
 fn append_responses_have_the_released_bytes() {
-    let check = assert_format::<messages::AppendResponse, AppendEntriesResponse<Types>>;
-    check(AppendEntriesResponse::Success, "00");
-    check(AppendEntriesResponse::PartialSuccess(None), "01 00");
-    check(AppendEntriesResponse::PartialSuccess(Some(id(7))), &format!("01 01 {ID_7}"));
-    check(AppendEntriesResponse::Conflict, "02");
-    check(AppendEntriesResponse::HigherVote(candidate()), &format!("03 {CANDIDATE}"));
+    let conflict = |hint| Err(AppendError::Conflict { log_id: id(7), hint });
+    let cases: [(AppendResult<Types>, &str); 3] = [
+        (Ok(Some(id(200))), "00"),
+        (conflict(None), "02"),
+        (Err(AppendError::HigherVote(candidate())), &format!("03 {CANDIDATE}")),
+    ];
+    for (result, hex) in cases {
+        assert_eq!(append_result(hex, Some(id(7))).as_ref(), Some(&result));
+        assert_bytes(&messages::AppendResponse::from(result), hex);
+    }
+    assert_bytes(&messages::AppendResponse::from(conflict(Some(ConflictHint::new(vec![id(5)])))), "02");
+}
+
+#[test]
+fn a_partial_success_acknowledges_only_the_entries_that_it_names() {
+    assert_eq!(append_result("01 00", None), Some(Ok(None)));
+    assert_eq!(append_result(&format!("01 01 {ID_7}"), Some(id(5))), Some(Ok(Some(id(7)))));
+}
+
+#[test]
+fn an_append_response_is_rejected_if_it_contradicts_its_request() {
+    assert_eq!(append_result(&format!("01 01 {ID_7}"), Some(id(8))), None, "an entry before the request");
+    assert_eq!(append_result("01 01 03 01 c901", Some(id(8))), None, "an entry after the request");
+    assert_eq!(append_result("02", None), None, "a conflict at the start of the log");
 }
 
 #[test]
 fn vote_requests_have_the_released_bytes() {
-    let check = assert_format::<messages::VoteRequest, VoteRequest<Types>>;
-    check(VoteRequest::new(candidate(), None), &format!("{CANDIDATE} 00 00"));
-    let transfer = VoteRequest { vote: candidate(), last_log_id: Some(id(200)), leadership_transfer: true };
-    check(transfer, &format!("{CANDIDATE} 01 {ID_200} 01"));
+    let transfer =
+        VoteRequest { vote: candidate(), last_log_id: Some(id(200)), leadership_transfer_from: Some(leader()) };
+    let cases: [(VoteRequest<Types>, String); 2] = [
+        (VoteRequest::new(candidate(), None), format!("{CANDIDATE} 00 00")),
+        (transfer, format!("{CANDIDATE} 01 {ID_200} 01")),
+    ];
+    for (request, hex) in cases {
+        assert_eq!(decoded::<messages::VoteRequest>(&hex).received_by(leader()), request);
+        assert_bytes(&messages::VoteRequest::from(request), &hex);
+    }
 }
 
 #[test]

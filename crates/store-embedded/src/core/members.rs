@@ -220,7 +220,7 @@ impl Core {
                 Err(Response::NotLeader { leader: to.leader_node.map(|node| node.addr) })
             }
             Ok(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
-                e @ ChangeMembershipError::InProgress(_),
+                e @ (ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_)),
             )))) => Err(Response::Unavailable(e.to_string())),
             Ok(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(e)))) => {
                 Err(Response::Refused(e.to_string()))

@@ -93,38 +93,57 @@ impl TryFrom<AppendRequest> for library::AppendEntriesRequest<Types> {
     }
 }
 
-impl From<library::AppendEntriesResponse<Types>> for AppendResponse {
-    fn from(response: library::AppendEntriesResponse<Types>) -> AppendResponse {
-        match response {
-            library::AppendEntriesResponse::Success => AppendResponse::Success,
-            library::AppendEntriesResponse::PartialSuccess(id) => AppendResponse::PartialSuccess(id.map(Into::into)),
-            library::AppendEntriesResponse::Conflict => AppendResponse::Conflict,
-            library::AppendEntriesResponse::HigherVote(vote) => AppendResponse::HigherVote(vote.into()),
+impl From<library::AppendResult<Types>> for AppendResponse {
+    fn from(result: library::AppendResult<Types>) -> AppendResponse {
+        match result {
+            // A follower accepts either all entries of a request or none.
+            Ok(_) => AppendResponse::Success,
+            // The format has no room for the hint, so the leader finds the common entries by binary search.
+            Err(library::AppendError::Conflict { log_id: _, hint: _ }) => AppendResponse::Conflict,
+            Err(library::AppendError::HigherVote(vote)) => AppendResponse::HigherVote(vote.into()),
         }
     }
 }
 
-impl From<AppendResponse> for library::AppendEntriesResponse<Types> {
-    fn from(response: AppendResponse) -> Self {
-        match response {
-            AppendResponse::Success => Self::Success,
-            AppendResponse::PartialSuccess(id) => Self::PartialSuccess(id.map(Into::into)),
-            AppendResponse::Conflict => Self::Conflict,
-            AppendResponse::HigherVote(vote) => Self::HigherVote(vote.into()),
+impl AppendResponse {
+    /// Interprets this as the response to a request whose entries come after `previous` and end with `last`. Returns
+    /// `None` if that request cannot have this response.
+    pub(crate) fn into_result(
+        self,
+        previous: Option<super::LogId>,
+        last: Option<super::LogId>,
+    ) -> Option<library::AppendResult<Types>> {
+        match self {
+            AppendResponse::Success => Some(Ok(last)),
+            AppendResponse::PartialSuccess(stored) => {
+                let stored = stored.map(super::LogId::from);
+                (previous..=last).contains(&stored).then_some(Ok(stored))
+            }
+            AppendResponse::Conflict => Some(Err(library::AppendError::Conflict { log_id: previous?, hint: None })),
+            AppendResponse::HigherVote(vote) => Some(Err(library::AppendError::HigherVote(vote.into()))),
         }
     }
 }
 
 impl From<library::VoteRequest<Types>> for VoteRequest {
     fn from(request: library::VoteRequest<Types>) -> VoteRequest {
-        let library::VoteRequest { vote, last_log_id, leadership_transfer } = request;
-        VoteRequest { vote: vote.into(), last: last_log_id.map(Into::into), is_transfer: leadership_transfer }
+        let library::VoteRequest { vote, last_log_id, leadership_transfer_from: from } = request;
+        VoteRequest { vote: vote.into(), last: last_log_id.map(Into::into), is_transfer: from.is_some() }
     }
 }
 
-impl From<VoteRequest> for library::VoteRequest<Types> {
-    fn from(VoteRequest { vote, last, is_transfer }: VoteRequest) -> Self {
-        Self { vote: vote.into(), last_log_id: last.map(Into::into), leadership_transfer: is_transfer }
+impl VoteRequest {
+    /// Converts the request for a voter whose own vote is `own_vote`.
+    ///
+    /// openraft ignores a leader's lease only if that same leader has started the transfer. The format does not name
+    /// the leader, so every transfer counts as one from the leader that the voter follows. A delayed request can then
+    /// cause an unnecessary election, but no stale read, because reads never rely on the leader's lease.
+    pub(crate) fn received_by(self, own_vote: super::Vote) -> library::VoteRequest<Types> {
+        library::VoteRequest {
+            vote: self.vote.into(),
+            last_log_id: self.last.map(Into::into),
+            leadership_transfer_from: self.is_transfer.then_some(own_vote),
+        }
     }
 }
 
