@@ -2,7 +2,7 @@
 
 use serde::{Serialize, de::DeserializeOwned};
 use tenure_core::{
-    cluster_state::{ClusterState, CoordinatorRecord},
+    cluster_state::{ClusterState, CoordinatorRecord, Fact},
     flow::Document,
     flow_status::HolderStage,
     id::{FlowId, NodeName, Revision, SessionId},
@@ -71,8 +71,11 @@ pub(crate) fn store_record(data: &[u8]) {
     let entry = Entry { key: KEYS[kind].into(), value: bytes.to_vec().into(), created: at, modified: at, lease: None };
     let is_order = kind == 5;
     let fact = decode_watch::fact(&entry);
-    assert_eq!(fact.is_some(), read && !is_order, "what can be read is told");
-    assert_eq!(decode_watch::inbox_input(Change::Put(entry)).is_some(), read && is_order);
+    let is_readable = fact.as_ref().map(|fact| !matches!(fact, Fact::Unreadable(_)));
+    assert_eq!(is_readable, (!is_order).then_some(read), "no record is skipped");
+    let mut unreadable = decode_watch::UnreadableOrders::new();
+    assert_eq!(decode_watch::inbox_input(Change::Put(entry), &mut unreadable).is_some(), read && is_order);
+    assert_eq!(unreadable.is_empty(), read || !is_order);
     if let Some(fact) = fact {
         let mut cluster_state = ClusterState::default();
         cluster_state.absorb(fact.clone());

@@ -1,4 +1,5 @@
-//! Routes to export and import a cluster's flows and catalogs, and to acknowledge that the store lost data.
+//! Routes to export and import a cluster's flows and catalogs, to acknowledge that the store lost data, and to
+//! discard an unreadable record.
 
 use axum::{
     Json,
@@ -9,12 +10,14 @@ use axum::{
 };
 use serde::Deserialize;
 use tenure_node::backend::BackendError;
+use utoipa::IntoParams;
 
 use crate::{
     app::Shared,
     problem::{Problem, ProblemView},
     request,
-    views::{AcknowledgedView, ExportHeader, ExportView, ImportRequest, ImportView},
+    request::Params,
+    views::{AcknowledgedView, DiscardedView, ExportHeader, ExportView, ImportRequest, ImportView},
 };
 
 /// Exports all flows and catalogs at one revision, with their secrets sealed (encrypted). The request changes nothing,
@@ -60,4 +63,23 @@ pub(crate) async fn import(State(app): State<Shared>, body: Body) -> Result<Json
     responses((status = 200, body = AcknowledgedView), (status = 503, body = ProblemView)))]
 pub(crate) async fn acknowledge(State(app): State<Shared>) -> Result<Json<AcknowledgedView>, Problem> {
     Ok(Json(AcknowledgedView { acknowledged: app.backend.backups()?.acknowledge_loss().await? }))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct DiscardQuery {
+    /// The record's key in the store, such as `flow/acme`.
+    key: String,
+}
+
+/// Deletes a record that this server cannot read. A readable record is never deleted.
+#[utoipa::path(delete, path = "/v1/cluster/unreadable", tag = "cluster", operation_id = "discard_record", params(DiscardQuery),
+    responses((status = 200, body = DiscardedView), (status = 404, body = ProblemView), (status = 503, body = ProblemView)))]
+pub(crate) async fn discard(
+    State(app): State<Shared>,
+    Params(DiscardQuery { key }): Params<DiscardQuery>,
+) -> Result<Json<DiscardedView>, Problem> {
+    app.backend.backups()?.discard(key.clone()).await?;
+    Ok(Json(DiscardedView { key }))
 }

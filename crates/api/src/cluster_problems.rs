@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 
 use tenure_core::{
+    admission::describe_refused,
     cluster_state::ClusterState,
     fitness::{Failure, SelfCheck},
     id::{FlowId, NodeName},
     record::Loss,
+    text::printable,
 };
 use tenure_identity::certificates;
 use tenure_node::{
@@ -30,6 +32,9 @@ pub(crate) fn failures(
     if !has_coordinator {
         all.push("no coordinator: the flows of lost nodes cannot be reassigned until one is elected".to_owned());
     }
+    // These come before the missing voters, which they may explain.
+    all.extend(limited(describe_refused(records).into_iter()));
+    all.extend(unreadable(records, me));
     if let Some(raft) = &cluster.raft {
         all.extend(gone_voters(raft, cluster.quorum, records, me));
         // Ignore an unreachable Raft learner that has no session. Such a server has been replaced, and is removed from
@@ -55,6 +60,18 @@ pub(crate) fn failures(
         self_checks(records).filter_map(|(name, it)| Some(format!("node {name} {}", own_fault(it.own_fault()?))));
     all.extend(limited(faults));
     all
+}
+
+/// Describes the first record that this server cannot read, and the orders that nodes cannot read.
+fn unreadable(records: &ClusterState, me: &NodeName) -> Vec<String> {
+    let mut rest = records.unreadable.iter();
+    let first = rest.next().map(|record| match rest.len() {
+        0 => format!("node {me} {record}"),
+        more => format!("node {me} {record}; the same problem affects {more} more of the records"),
+    });
+    let orders =
+        self_checks(records).filter_map(|(name, it)| Some(format!("node {name} {}", it.unreadable_order.as_ref()?)));
+    first.into_iter().chain(limited(orders)).map(|problem| printable(&problem).into_owned()).collect()
 }
 
 /// Returns the problems that an operator should see, but that need not block a deployment. `now` is in Unix seconds.

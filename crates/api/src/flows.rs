@@ -1,5 +1,7 @@
 //! Routes to list and read flows, and to apply a single flow.
 
+use std::collections::BTreeMap;
+
 use axum::{
     Json,
     body::Body,
@@ -95,6 +97,15 @@ impl Filter {
             && (self.reasons.is_empty() || reasons.any(|it| self.reasons.contains(&it.code)))
     }
 
+    /// Returns the summary of a flow whose record cannot be decoded, if the flow matches.
+    fn unreadable_line(&self, snapshot: &ClusterSnapshot, id: &FlowId) -> Option<FlowLine> {
+        let (record, held) = (snapshot.records().unreadable.flow(id)?, snapshot.held(id));
+        let matches = self.admits(FlowState::Unknown, held.map(|held| &held.node))
+            && self.labels.matches(&BTreeMap::new())
+            && (self.reasons.is_empty() || self.reasons.contains(&Code::UnreadableRecord));
+        matches.then(|| FlowLine::of_unreadable(id, record, held))
+    }
+
     /// Returns whether a flow with this state and holder matches, provided that its labels and reason do.
     fn admits(&self, state: FlowState, holder: Option<&NodeName>) -> bool {
         (self.states.is_empty() || self.states.contains(&state))
@@ -126,35 +137,39 @@ pub(crate) async fn list(
         changed.flows.sort_unstable();
         let (mut flows, mut gone) = (Vec::new(), changed.gone);
         for id in changed.flows {
-            match snapshot.flow(now, id).filter(|flow| filter.matches(flow)) {
-                Some(flow) => flows.push(FlowLine::of(&flow, now)),
+            let line = snapshot.flow(now, id).filter(|flow| filter.matches(flow)).map(|flow| FlowLine::of(&flow, now));
+            match line.or_else(|| filter.unreadable_line(&snapshot, id)) {
+                Some(line) => flows.push(line),
                 None => gone.push(id),
             }
         }
         let gone = Some(gone.into_iter().map(FlowId::to_string).collect());
         return Ok(Json(FlowPage { revision, flows, next: None, mark, gone }));
     }
-    let mut flows = Vec::new();
-    let mut next = None;
     // Stop searching after the last flow that can match, so that a poll for a state that no flow is in is cheap.
     let candidates: u64 = snapshot.counts(now).filter(|it| filter.admits(it.state, it.node)).map(|it| it.flows).sum();
-    for flow in snapshot.flows(now, after.as_ref()).filter(|flow| filter.matches(flow)).take(candidates as usize) {
-        if flows.len() == limit {
-            next = flows.last().map(|line: &FlowLine| line.id.clone());
-            break;
-        }
-        flows.push(FlowLine::of(&flow, now));
-    }
+    let readable = snapshot.flows(now, after.as_ref()).filter(|flow| filter.matches(flow)).take(candidates as usize);
+    let unreadable = snapshot.records().unreadable.flows().filter(|(id, _)| Some(*id) > after.as_ref());
+    let unreadable = unreadable.filter_map(|(id, _)| filter.unreadable_line(&snapshot, id));
+    // One flow more than the limit shows that there is another page.
+    let mut flows: Vec<FlowLine> = readable.take(limit + 1).map(|flow| FlowLine::of(&flow, now)).collect();
+    flows.extend(unreadable.take(limit + 1));
+    flows.sort_by(|a, b| a.id.cmp(&b.id));
+    let next = (flows.len() > limit).then(|| flows[limit - 1].id.clone());
+    flows.truncate(limit);
     Ok(Json(FlowPage { revision, flows, next, mark, gone: None }))
 }
 
 /// Returns one flow: its desired and observed state, the node that holds it, and why it was placed there.
 #[utoipa::path(get, path = "/v1/flows/{id}", tag = "flows", operation_id = "read_flow", params(("id" = String, Path)),
-    responses((status = 200, body = FlowView), (status = 404, body = ProblemView)))]
+    responses((status = 200, body = FlowView), (status = 404, body = ProblemView), (status = 409, body = ProblemView)))]
 pub(crate) async fn read(State(app): State<Shared>, Path(id): Path<String>) -> Result<impl IntoResponse, Problem> {
     let id = flow_id(&id)?;
     let now = app.backend.now();
     let snapshot = app.backend.read_model().snapshot();
+    if let Some(record) = snapshot.records().unreadable.flow(&id) {
+        return Err(BackendError::WrongState(record.reason().detail).into());
+    }
     let flow = snapshot.flow(now, &id).ok_or_else(|| not_found(&id))?;
     // The ETag reflects only the flow's store entry. The response also contains the observed state, which changes
     // independently, so the response must not be cached.

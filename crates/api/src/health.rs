@@ -45,7 +45,9 @@ pub async fn alive() -> Json<Value> {
 #[utoipa::path(get, path = "/readyz", tag = "health", operation_id = "readyz", params(ReadyQuery),
     responses((status = 200), (status = 503, body = ProblemView)))]
 pub(crate) async fn ready(State(app): State<Shared>, uri: Uri) -> Result<Json<Value>, Problem> {
-    app.settings.health.check_ready(app.backend.ready(), &ReadyQuery::of(&uri))?;
+    let query = ReadyQuery::of(&uri);
+    let records = query.check_records(app.backend.read_model().snapshot().records());
+    app.settings.health.check_ready(app.backend.ready().and(records), &query)?;
     Ok(Json(json!({ "ready": true, "node": app.backend.me().as_str() })))
 }
 

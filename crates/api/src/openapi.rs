@@ -138,6 +138,7 @@ pub(crate) fn documented() -> OpenApiRouter<Shared> {
         .routes(routes!(backup::export))
         .routes(routes!(backup::import))
         .routes(routes!(backup::acknowledge))
+        .routes(routes!(backup::discard))
         .routes(routes!(cluster::plan))
         .routes(routes!(locate::locate))
         .routes(routes!(stream::events))

@@ -150,10 +150,11 @@ impl From<BackendError> for Problem {
                 let list = match what {
                     "node" => "tenure node ls",
                     "member" => "tenure cluster members",
+                    "unreadable record" => "tenure cluster status",
                     "catalog" => "tenure catalog ls",
                     _ => "tenure flow ls",
                 };
-                Problem::new(StatusCode::NOT_FOUND, &format!("{what}_not_found"), detail)
+                Problem::new(StatusCode::NOT_FOUND, &format!("{}_not_found", what.replace(' ', "_")), detail)
                     .hint(format!("`{list}` lists the existing ones"))
             }
             BackendError::Stale { now } => {

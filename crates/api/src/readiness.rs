@@ -9,6 +9,7 @@ use std::sync::{
 use axum::{extract::Query, http::Uri};
 use serde::Deserialize;
 use tenure_core::{
+    cluster_state::ClusterState,
     fitness::{Failure, SelfCheck},
     text::printable,
 };
@@ -42,6 +43,13 @@ impl ReadyQuery {
     pub(crate) fn of(uri: &Uri) -> ReadyQuery {
         Query::try_from_uri(uri).map_or(ReadyQuery { once: false }, |Query(query)| query)
     }
+
+    /// Fails if the server cannot read a record. With `once`, a record that no node can read is ignored, because the
+    /// platform would otherwise replace all servers again and again.
+    pub(crate) fn check_records(&self, records: &ClusterState) -> Result<(), String> {
+        let record = records.unreadable.iter().find(|record| !self.once || record.stops_deployment(records));
+        record.map_or(Ok(()), |record| Err(format!("this node {record}")))
+    }
 }
 
 impl NodeHealth {
@@ -57,7 +65,8 @@ impl NodeHealth {
                      to run the same check, to find out whether the fault is in this node"
             )
         });
-        match in_cluster.err().or(undecided) {
+        let unreadable = self_check.unreadable_order.as_ref().map(|order| format!("this node {order}"));
+        match in_cluster.err().or(unreadable).or(undecided) {
             None => self.has_been_ready.store(true, Ordering::Relaxed),
             Some(_) if query.once && self.has_been_ready.load(Ordering::Relaxed) => (),
             Some(why) => return Err(not_ready(&why)),

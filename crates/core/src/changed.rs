@@ -27,6 +27,7 @@ impl Changed {
                 *self = Changed::Everything
             }
             WatchEvent::Changed(Fact::Flow(id, _) | Fact::Assignment(id, _) | Fact::StopRecord(id, _)) => self.add(id),
+            WatchEvent::Changed(Fact::Unreadable(record)) => self.watched(&WatchEvent::Changed(record.absence.clone())),
             WatchEvent::Changed(
                 Fact::Leadership(_)
                 | Fact::Cluster(_)

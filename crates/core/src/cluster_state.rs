@@ -1,10 +1,13 @@
 //! A snapshot of the store's contents at one revision, as plain maps. The coordinator plans from this state, and the
 //! API serves requests from it.
 
+mod unreadable;
+
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
+pub use self::unreadable::{UnreadableCause, UnreadableRecord, UnreadableRecords};
 use crate::{
     features::Features,
     id::{CatalogName, FlowId, NodeName, Revision, SessionId},
@@ -66,6 +69,8 @@ pub enum Fact {
     Holds(Option<Stored<Holds>>),
     /// The registration of a server's gateway for pull transfers.
     Gateway(NodeName, Option<Stored<GatewayRecord>>),
+    /// An entry of one of the other kinds that this node cannot decode.
+    Unreadable(Arc<UnreadableRecord>),
 }
 
 /// All store entries needed for placing flows, managing their lifecycle and serving the API.
@@ -96,6 +101,8 @@ pub struct ClusterState {
     pub holds: Option<Stored<Holds>>,
     /// The servers whose gateways may be serving pull transfers.
     pub gateways: BTreeMap<NodeName, Stored<GatewayRecord>>,
+    /// The entries that this node cannot decode.
+    pub unreadable: UnreadableRecords,
 }
 
 impl ClusterState {
@@ -139,9 +146,10 @@ impl ClusterState {
     /// Returns the catalog that owns a flow, if that catalog still exists. A catalog that was recreated under the same
     /// name does not count.
     pub fn owner_of<'f>(&self, flow: &'f Flow) -> Option<&'f Owner> {
-        flow.owner
-            .as_ref()
-            .filter(|owner| self.catalogs.get(&owner.catalog).is_some_and(|it| it.created == owner.created))
+        flow.owner.as_ref().filter(|owner| {
+            let unreadable = || self.unreadable.catalog(&owner.catalog).map(|it| it.created);
+            self.catalogs.get(&owner.catalog).map(|it| it.created).or_else(unreadable) == Some(owner.created)
+        })
     }
 
     /// Returns the cordon or drain that an operator has set on the node.
@@ -154,6 +162,7 @@ impl Absorb for ClusterState {
     type Fact = Fact;
 
     fn absorb(&mut self, fact: Fact) {
+        self.unreadable.remove(&fact);
         match fact {
             Fact::Flow(id, now) => insert_or_remove(&mut self.flows, id, now),
             Fact::Node(name, now) => insert_or_remove(&mut self.nodes, name, now),
@@ -167,6 +176,10 @@ impl Absorb for ClusterState {
             Fact::Sealing(now) => self.sealing = now,
             Fact::Holds(now) => self.holds = now,
             Fact::Gateway(name, now) => insert_or_remove(&mut self.gateways, name, now),
+            Fact::Unreadable(record) => {
+                self.absorb(record.absence.clone());
+                self.unreadable.insert(record);
+            }
         }
     }
 }
@@ -199,9 +212,10 @@ impl<T> Stored<T> {
     }
 }
 
-impl fmt::Display for Fact {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (kind, name, modified) = match self {
+impl Fact {
+    /// Returns the kind and the name of the record, and the revision of its last write unless it was deleted.
+    fn summary(&self) -> (&'static str, &str, Option<Revision>) {
+        match self {
             Fact::Flow(id, now) => ("flow", id.as_str(), now.as_ref().map(|s| s.modified)),
             Fact::Node(name, now) => ("node", name.as_str(), now.as_ref().map(|s| s.modified)),
             Fact::Cordon(name, now) => ("cordon", name.as_str(), now.as_ref().map(|s| s.modified)),
@@ -214,7 +228,14 @@ impl fmt::Display for Fact {
             Fact::Sealing(now) => ("sealing", "", now.as_ref().map(|s| s.modified)),
             Fact::Holds(now) => ("holds", "", now.as_ref().map(|s| s.modified)),
             Fact::Gateway(name, now) => ("gateway", name.as_str(), now.as_ref().map(|s| s.modified)),
-        };
+            Fact::Unreadable(record) => ("unreadable", record.key.as_str(), Some(record.modified)),
+        }
+    }
+}
+
+impl fmt::Display for Fact {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (kind, name, modified) = self.summary();
         match modified {
             Some(at) => write!(f, "{kind} {name} {at}"),
             None => write!(f, "{kind} {name} gone"),

@@ -30,7 +30,7 @@ pub fn discarding_stop(records: &ClusterState, id: &FlowId) -> Option<Token> {
         Some(flow) => {
             discards_backlog(&flow.value) && is_stop_confirmed(Some(stop), Outcome::Terminated, flow.modified)
         }
-        None => stop.outcome == Outcome::Terminated,
+        None => stop.outcome == Outcome::Terminated && records.unreadable.flow(id).is_none(),
     };
     discards.then_some(stop.token)
 }

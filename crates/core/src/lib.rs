@@ -6,7 +6,8 @@
 //!
 //! 1. [`id`], [`token`], [`moment`]: the basic types that everything else uses.
 //! 2. [`flow`]: flow documents, and what happens when a pipeline exits; [`flow_status`]: the states of a flow.
-//! 3. [`record`]: the records in the store; [`release`]: which releases can read them.
+//! 3. [`record`]: the records in the store; [`release`]: which releases can read them; [`admission`]: which
+//!    releases may join a cluster.
 //! 4. [`session`], [`grant`]: whether a node may still act, and its right to write.
 //! 5. [`placement`]: which node runs each flow, and why; [`fitness`]: whether a node is to blame for failing flows.
 //! 6. [`node`], [`coordinator`]: the two main state machines.
@@ -17,6 +18,7 @@
 //! 11. [`transfer`]: flows that a dataspace's control plane starts and stops.
 //! 12. [`control_plane`]: which control planes the cluster knows, and when it registers with one.
 
+pub mod admission;
 pub mod catalog;
 mod catalog_document;
 pub mod checkpoint;

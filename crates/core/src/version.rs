@@ -2,11 +2,22 @@
 
 use std::fmt;
 
+use serde::{Deserialize, Serialize};
+
 /// A release of Tenure; later ones compare greater.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
+#[serde(from = "String", into = "String")]
 pub struct Release(pub u16, pub u16, pub u16);
 
 impl Release {
+    /// The oldest release whose nodes work in one cluster with this build.
+    pub const PREVIOUS: Release = Release(0, 4, 0);
+
+    /// Returns the release of this build.
+    pub fn current() -> Release {
+        Release::of(env!("CARGO_PKG_VERSION"))
+    }
+
     /// Parses the version in a node's record. A pre-release or build suffix is ignored, so `0.3.0-rc1` is 0.3.0.
     ///
     /// A malformed version counts as the oldest release. Underestimating a node only delays the use of a new field,
@@ -25,8 +36,31 @@ impl Release {
     }
 }
 
+impl From<String> for Release {
+    fn from(version: String) -> Release {
+        Release::of(&version)
+    }
+}
+
+impl From<Release> for String {
+    fn from(release: Release) -> String {
+        release.to_string()
+    }
+}
+
 impl fmt::Display for Release {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}.{}", self.0, self.1, self.2)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_previous_release_directly_precedes_this_one() {
+        let Release(major, minor, _) = Release::current();
+        assert_eq!(Release::PREVIOUS, Release(major, minor - 1, 0));
     }
 }

@@ -61,7 +61,7 @@ impl Engine {
     /// The store cannot be started. The message includes the remedy.
     pub async fn start(
         config: &Config,
-        identity: Option<&Arc<Identity>>,
+        transport: Arc<dyn Transport>,
         waiting: WaitHook,
         world: &Arc<dyn Process>,
     ) -> Result<(Engine, Option<AppInbox>), StartError> {
@@ -77,14 +77,14 @@ impl Engine {
                 Ok((Engine::Memory(memory), None))
             }
             (StoreKind::Database(database), Role::Worker) if config.join.is_empty() => {
-                let remote = journal::remote(config, database, transport(identity), &waiting, &**world).await?;
+                let remote = journal::remote(config, database, transport, &waiting, &**world).await?;
                 Ok((Engine::Remote(Arc::new(remote)), None))
             }
             (StoreKind::Database(database), Role::All | Role::Server) => {
                 let started = JournalServer::start(
                     config,
                     database,
-                    transport(identity),
+                    transport,
                     STATUS_QUEUE_CAPACITY,
                     &waiting,
                     Arc::clone(world),
@@ -97,12 +97,11 @@ impl Engine {
                         "a worker has no store of its own; pass the peer address of a server with --join".to_owned(),
                     ));
                 }
-                let remote =
-                    Remote::connect_by(transport(identity), config.join.clone(), journal::raft_timing(&config.timing));
+                let remote = Remote::connect_by(transport, config.join.clone(), journal::raft_timing(&config.timing));
                 Ok((Engine::Remote(Arc::new(remote)), None))
             }
             (StoreKind::Embedded, Role::All | Role::Server) => {
-                serve(config, transport(identity), waiting, Arc::clone(world)).await
+                serve(config, transport, waiting, Arc::clone(world)).await
             }
         }
     }
@@ -291,7 +290,7 @@ impl StoreEngine for Engine {
 }
 
 /// Returns the transport between nodes. If the cluster has a secret, nodes authenticate each other with it over TLS.
-fn transport(identity: Option<&Arc<Identity>>) -> Arc<dyn Transport> {
+pub(crate) fn transport(identity: Option<&Arc<Identity>>) -> Arc<dyn Transport> {
     identity.map_or_else(
         || Arc::new(TcpTransport) as Arc<dyn Transport>,
         |identity| Arc::new(TlsTransport(Arc::clone(identity))),

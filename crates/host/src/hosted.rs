@@ -53,9 +53,10 @@ use tokio::{
 use tracing::{error, info, warn};
 
 use crate::{
+    admitting_transport::AdmittingTransport,
     data_dir,
     data_dir::DataDir,
-    engine::{Engine, LEAVE_TIMEOUT},
+    engine::{self, Engine, LEAVE_TIMEOUT},
     restore_times,
     spool_dir::SpoolDir,
     status_push,
@@ -136,11 +137,13 @@ impl HostedNode {
         api_server.spawn_on(tenure_api::serve(listener, when_in_a_cluster(front), settings.clone()), &host.data);
         let waiting = settings.health.waiting.clone();
         let waiting = WaitHook::new(move |why| drop(waiting.send_replace(why.to_owned())));
-        let (engine, inbox) = Engine::start(config, settings.identity.as_ref(), waiting, &control).await?;
+        let transport = AdmittingTransport::over(engine::transport(settings.identity.as_ref()));
+        let (engine, inbox) = Engine::start(config, transport.clone(), waiting, &control).await?;
 
         let metrics = Metrics::new(config.metric_labels.clone(), clock::now);
         let spool = Arc::new(SpoolDir::new(config.spool.clone(), config.data.clone(), host.data.clone()));
-        let startup = Startup { config, settings, engine, spool, metrics, control, data, data_runtime: host.data };
+        let startup =
+            Startup { config, settings, engine, transport, spool, metrics, control, data, data_runtime: host.data };
         let record = record(config, &dir, random_holder(), api_address, startup.engine.peer());
         let (running, neighbourhood) = startup.start_node(record, inbox)?;
         tenure_director::node::start(
@@ -152,6 +155,7 @@ impl HostedNode {
         )?;
         let front = match running.backend() {
             Some(backend) => {
+                startup.transport.follow(backend);
                 running.reconcile_catalogs(move |status| neighbourhood.broadcast_catalog(status));
                 startup.start_server_tasks(backend, documents);
                 startup.start_data_plane(&running, backend, data_plane);
@@ -258,6 +262,7 @@ struct Startup<'a> {
     config: &'a Config,
     settings: ApiSettings,
     engine: Engine,
+    transport: Arc<AdmittingTransport>,
     spool: Arc<SpoolDir>,
     metrics: Metrics,
     control: Arc<dyn Process>,
@@ -294,7 +299,10 @@ impl Startup<'_> {
                 ..BacklogSettings::default()
             })
             .parcel_transport(Arc::new(ParcelClient::new(neighbours)))
-            .self_checks(settings.health.self_check.clone(), other_health(engine.clone(), identity.clone()))
+            .self_checks(
+                settings.health.self_check.clone(),
+                other_health(engine.clone(), Arc::clone(&self.transport), identity.clone()),
+            )
             .wrapping_keys(move || match &identity {
                 Some(identity) => WrappingKeys { keys: identity.sealing_keys(), in_clear: identity.is_open() },
                 None => WrappingKeys::NONE,
@@ -445,11 +453,16 @@ fn built_features() -> Features {
     Features::named(sources.chain(built::built_kinds()))
 }
 
-/// Returns a function that adds two facts to the node's self-check results: whether the node has found another cluster,
-/// and when the node's certificate expires.
-fn other_health(engine: Engine, identity: Option<Arc<Identity>>) -> impl Fn(SelfCheck) -> SelfCheck + Send + Sync {
+/// Returns a function that adds three facts to the node's self-check results: whether the node has found another
+/// cluster, which nodes it has refused, and when its certificate expires.
+fn other_health(
+    engine: Engine,
+    transport: Arc<AdmittingTransport>,
+    identity: Option<Arc<Identity>>,
+) -> impl Fn(SelfCheck) -> SelfCheck + Send + Sync {
     move |checks| SelfCheck {
         other_cluster: engine.other_cluster(),
+        refused: transport.refused_nodes(),
         certificate_expires: identity.as_ref().and_then(|identity| identity.now().certificate_expires),
         ..checks
     }

@@ -89,6 +89,7 @@ impl JournalServer {
             store: Arc::new(journal.clone()),
             cluster: journal.cluster(),
             servers: Box::new(move || listed.servers().into_iter().map(|server| (server.addr, server.name)).collect()),
+            transport: Arc::clone(&transport),
             app,
             on_new_data: Box::new(move || nudged.poll_now()),
         };

@@ -3,6 +3,8 @@
 //! [`hosted::HostedNode`] gives a node the store engine, connectors and HTTP API that its settings describe. It does
 //! not handle signals, set up logging or exit the process. [`up`] adds those.
 
+mod admitting_transport;
+mod compat;
 pub mod data_dir;
 pub mod engine;
 pub mod hosted;

@@ -439,7 +439,7 @@ impl ApplyEffect {
 pub enum BackendError {
     /// There is no such flow, node or member. Nothing was changed.
     NotFound {
-        /// The kind of object: `flow`, `node`, `member` or `catalog`.
+        /// The kind of object: `flow`, `node`, `member`, `catalog` or `unreadable record`.
         kind: &'static str,
         /// The name that was requested.
         name: String,

@@ -331,7 +331,20 @@ impl ClusterSnapshot {
     /// Counts the flows by state, reason, holder and catalog. Several counts may agree in all of these, and
     /// together they cover every flow once. This is much cheaper than iterating over [`ClusterSnapshot::flows`].
     pub fn counts(&self, now: Moment) -> impl Iterator<Item = FlowCount<'_>> {
-        self.census.counts(now, self.records())
+        let unreadable = self.records().unreadable.flows().map(move |(id, _)| FlowCount {
+            state: State::Unknown,
+            reason: Some(Code::UnreadableRecord),
+            node: self.held(id).map(|assignment| &assignment.node),
+            catalog: None,
+            flows: 1,
+            weight: 1,
+        });
+        self.census.counts(now, self.records()).chain(unreadable)
+    }
+
+    /// Returns the flow's assignment, unless it has been released. The flow's own record need not be readable.
+    pub fn held(&self, id: &FlowId) -> Option<&Assignment> {
+        self.records().assignments.get(id).map(|it| &*it.value).filter(|assignment| assignment.is_active())
     }
 
     /// Returns the numbers of standbys and overlapping moves.
@@ -408,6 +421,14 @@ impl ClusterSnapshot {
                 changed.push(id.clone());
             }
             WatchEvent::Changed(Fact::Node(name, record)) => affected = self.node_changed(now, name, record.as_ref()),
+            WatchEvent::Changed(Fact::Unreadable(record)) => match record.flow() {
+                Some(id) => {
+                    self.census.remove(id);
+                    self.continuity.remove(id);
+                    self.changes.changed(id);
+                }
+                None => affected.extend(self.records().flows.keys().cloned()),
+            },
             // Forget the flows that were deleted while the watch was down: they are in the old listing but not in the
             // new one. A flow that has a status but is in neither listing has just been created, so keep its status
             // until its record arrives.

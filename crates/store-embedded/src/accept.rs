@@ -1,6 +1,6 @@
 //! The accept loop of the peer port. It limits the number of open connections and runs until the server shuts down.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::sync::{Semaphore, watch};
 
@@ -12,7 +12,7 @@ const MAX_CONNECTIONS: u32 = 8_192;
 pub(crate) async fn accept<F>(
     mut listener: Box<dyn Listener>,
     stopping: watch::Receiver<bool>,
-    receive: impl Fn(Box<dyn Stream>) -> F,
+    receive: impl Fn(Box<dyn Stream>, SocketAddr) -> F,
 ) where
     F: Future<Output = io::Result<()>> + Send + 'static,
 {
@@ -25,7 +25,7 @@ pub(crate) async fn accept<F>(
         };
         match accepted {
             Ok((stream, from)) => {
-                let (received, stopped) = (receive(stream), stopped(stopping.clone()));
+                let (received, stopped) = (receive(stream, from), stopped(stopping.clone()));
                 tokio::spawn(async move {
                     tokio::select! {
                         ended = received => if let Err(e) = ended {

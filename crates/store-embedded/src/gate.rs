@@ -1,7 +1,7 @@
 //! The peer port of a server whose store is external, for example in a database. It serves the same protocol as an
 //! embedded server, on top of any store.
 
-use std::{collections::BTreeMap, fmt, future::pending, io, sync::Arc};
+use std::{collections::BTreeMap, fmt, future::pending, io, net::SocketAddr, sync::Arc};
 
 use tenure_store::{Store, Unavailable};
 use tokio::{sync::watch, task::JoinHandle};
@@ -13,7 +13,7 @@ use crate::{
     handshake::{self, Channel, Host},
     notifier, rpc,
     status::{EngineStatus, MemberStatus},
-    transport::{Listener, Stream},
+    transport::{Listener, Stream, Transport},
     wire::{Request, RequestEnvelope, Response},
 };
 
@@ -30,6 +30,8 @@ pub struct Gate {
     pub cluster: watch::Receiver<u128>,
     /// Returns the names of all servers, including this one, keyed by address. Called for each status request.
     pub servers: Box<dyn Fn() -> BTreeMap<String, String> + Send + Sync>,
+    /// The transport of the listener, which may [refuse](Transport::refusal) callers.
+    pub transport: Arc<dyn Transport>,
     /// Destination for incoming application frames.
     pub app: AppInlet,
     /// Called when another server reports new data in the store (see [`Notifier`](crate::Notifier)). It must not block.
@@ -66,14 +68,14 @@ impl Gate {
     /// Starts accepting connections. Must be called from within a Tokio runtime.
     pub fn open(self, listener: Box<dyn Listener>) -> OpenGate {
         let (gate, stopping) = (Arc::new(self), watch::Sender::new(false));
-        let receive = move |stream| Arc::clone(&gate).receive(stream);
+        let receive = move |stream, from| Arc::clone(&gate).receive(stream, from);
         let task = tokio::spawn(accept(listener, stopping.subscribe(), receive));
         OpenGate { stopping, task }
     }
 
-    async fn receive(self: Arc<Self>, mut stream: Box<dyn Stream>) -> io::Result<()> {
+    async fn receive(self: Arc<Self>, mut stream: Box<dyn Stream>, from: SocketAddr) -> io::Result<()> {
         let cluster = *self.cluster.borrow();
-        let welcomed = handshake::welcome(&mut stream, cluster, Host::Gate);
+        let welcomed = handshake::welcome(&mut stream, from, &*self.transport, cluster, Host::Gate);
         let channel = tokio::time::timeout(handshake::HANDSHAKE_TIMEOUT, welcomed).await??;
         tokio::select! {
             // Check for a change of cluster ID before serving the connection. After a change, a pending response may

@@ -5,6 +5,7 @@ use std::{
     collections::BTreeMap,
     fmt::Display,
     io,
+    net::SocketAddr,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -168,7 +169,8 @@ impl Dialer {
         channel: Channel,
     ) -> io::Result<(Box<dyn Stream>, u128)> {
         let mut stream = self.transport.connect(addr, channel.purpose()).await?;
-        frame::send(&mut stream, &Handshake { magic: MAGIC, protocol: PROTOCOL_VERSION, cluster, channel }).await?;
+        let hello = Handshake { magic: MAGIC, protocol: PROTOCOL_VERSION, cluster, channel };
+        hello.send(&mut stream, &*self.transport).await?;
         let welcome: Welcome = frame::receive(&mut stream, MAX_HANDSHAKE_BYTES).await?;
         match welcome.refused {
             None => Ok((stream, welcome.cluster)),
@@ -191,10 +193,23 @@ impl Dialer {
 }
 
 /// Reads a caller's handshake and responds to it. After an error, the connection must be dropped.
-pub(crate) async fn welcome(stream: &mut Box<dyn Stream>, cluster: u128, host: Host) -> io::Result<Channel> {
-    let hello: Handshake = frame::receive(stream, MAX_HANDSHAKE_BYTES).await?;
-    let refused = hello.rejection_reason(cluster, host);
-    frame::send(stream, &Welcome { cluster, refused: refused.clone() }).await?;
+pub(crate) async fn welcome(
+    stream: &mut Box<dyn Stream>,
+    from: SocketAddr,
+    transport: &dyn Transport,
+    cluster: u128,
+    host: Host,
+) -> io::Result<Channel> {
+    let first = frame::read(stream, MAX_HANDSHAKE_BYTES).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+    let hello: Handshake = frame::decode(&first)?;
+    let release = frame::decode::<(Handshake, String)>(&first).ok().map(|(_, release)| release);
+    let refusal = || transport.refusal(from, release.as_deref(), hello.channel.purpose());
+    let refused = hello.rejection_reason(cluster, host).or_else(refusal);
+    // A server with an external store needs no connection to use that store. It only probes the other servers first,
+    // and a probe takes any `Welcome` as acceptance.
+    if refused.is_none() || host != Host::Gate || hello != Handshake::of_newcomer() {
+        frame::send(stream, &Welcome { cluster, refused: refused.clone() }).await?;
+    }
     match refused {
         None => Ok(hello.channel),
         Some(why) => Err(io::Error::new(io::ErrorKind::ConnectionRefused, why)),
@@ -207,6 +222,14 @@ impl Welcome {
 }
 
 impl Handshake {
+    /// Sends the handshake. The caller's release follows in the same frame, where release 0.4.0 ignores it.
+    pub(crate) async fn send(&self, stream: &mut Box<dyn Stream>, transport: &dyn Transport) -> io::Result<()> {
+        match transport.release() {
+            Some(release) => frame::send(stream, &(self, release)).await,
+            None => frame::send(stream, self).await,
+        }
+    }
+
     /// Returns the handshake of a process that is looking for a cluster.
     pub(crate) fn of_newcomer() -> Handshake {
         Handshake { magic: MAGIC, protocol: PROTOCOL_VERSION, cluster: None, channel: Channel::Store }

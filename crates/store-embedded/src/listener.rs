@@ -1,6 +1,6 @@
 //! The peer port. This single port accepts connections from other servers, store clients and the application.
 
-use std::{io, sync::Arc};
+use std::{io, net::SocketAddr, sync::Arc};
 
 use crate::{
     accept::accept,
@@ -23,12 +23,12 @@ pub(crate) struct PeerPort {
 impl PeerPort {
     /// Accepts connections until the server shuts down.
     pub(crate) async fn open(self, listener: Box<dyn Listener>) {
-        accept(listener, self.core.stopping.subscribe(), |stream| self.clone().receive(stream)).await;
+        accept(listener, self.core.stopping.subscribe(), |stream, from| self.clone().receive(stream, from)).await;
     }
 
-    async fn receive(self, mut stream: Box<dyn Stream>) -> io::Result<()> {
+    async fn receive(self, mut stream: Box<dyn Stream>, from: SocketAddr) -> io::Result<()> {
         let PeerPort { core, app } = self;
-        let welcomed = handshake::welcome(&mut stream, core.cluster, Host::Member(core.me));
+        let welcomed = handshake::welcome(&mut stream, from, &*core.transport, core.cluster, Host::Member(core.me));
         match tokio::time::timeout(handshake::HANDSHAKE_TIMEOUT, welcomed).await?? {
             Channel::Raft { .. } => rpc::serve(stream, |request| net::reply(core.raft.clone(), request)).await,
             Channel::Snapshot { .. } => {

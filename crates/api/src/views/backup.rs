@@ -14,6 +14,13 @@ pub struct AcknowledgedView {
     pub acknowledged: bool,
 }
 
+/// An unreadable record that was deleted from the store.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct DiscardedView {
+    /// The record's key.
+    pub key: String,
+}
+
 /// The fields that every version of the export format has.
 #[derive(Deserialize)]
 pub struct ExportHeader {

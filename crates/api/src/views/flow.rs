@@ -4,8 +4,9 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use tenure_core::{
+    cluster_state::UnreadableRecord,
     flow::{Reason, reason::CodeDescription, spec::HasSecrets},
-    flow_status::State,
+    flow_status::{FlowCondition, State},
     id::{FlowId, NodeName},
     moment::Moment,
     record::{self, Assignment, Desired, Node, Phase, Purpose, Why},
@@ -296,6 +297,32 @@ impl FlowLine {
             bytes_per_second: rates.map(|rates| rates.bytes_per_second),
             backlog: BacklogView::sum(flow.backlogs.iter().copied()),
             standby: StandbyView::of(flow),
+        }
+    }
+
+    /// Summarises a flow whose record cannot be decoded. Its desired state is unknown and shown as `run`, so that
+    /// scripts count the flow as one that should be running.
+    pub(crate) fn of_unreadable(id: &FlowId, record: &UnreadableRecord, held: Option<&Assignment>) -> FlowLine {
+        FlowLine {
+            id: id.to_string(),
+            desired: desired_name(Desired::Run).to_owned(),
+            state: State::Unknown.into(),
+            reason: Some(ReasonView::from(&record.reason())),
+            data_problems: Vec::new(),
+            node: held.map(|assignment| assignment.node.to_string()),
+            token: held.map(|assignment| assignment.token.to_string()),
+            generation: record.modified.0,
+            labels: BTreeMap::new(),
+            catalog: None,
+            transfer: None,
+            condition: FlowCondition::NeedsYou.as_str().to_owned(),
+            down_for_ms: None,
+            reason_for_ms: None,
+            last_record_age_ms: None,
+            records_per_second: None,
+            bytes_per_second: None,
+            backlog: None,
+            standby: None,
         }
     }
 }

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use serde_json::json;
-use tenure_api::views::{CatalogPage, CatalogProblemView, ClusterView, MemberGoneView, NodePage, RekeyView};
+use tenure_api::views::{
+    CatalogPage, CatalogProblemView, ClusterView, DiscardedView, MemberGoneView, NodePage, RekeyView,
+};
 
 use super::{backlog, backup, client::Client, failure::Failure, format::Format, show};
 
@@ -38,6 +40,11 @@ pub(super) enum ClusterCommand {
     /// Acknowledge that the store's database has lost flows or catalogs, which clears that problem from `cluster
     /// status`.
     Acknowledge,
+    /// Delete a record that the servers cannot read, so that they become ready again.
+    Discard {
+        /// The record's key, as `cluster status` shows it.
+        key: String,
+    },
 }
 
 impl ClusterCommand {
@@ -51,6 +58,7 @@ impl ClusterCommand {
             ClusterCommand::Export(export) => export.run(client).await,
             ClusterCommand::Import(import) => import.run(client).await,
             ClusterCommand::Acknowledge => backup::acknowledge(client).await,
+            ClusterCommand::Discard { key } => discard(client, key).await,
         }
     }
 }
@@ -61,6 +69,14 @@ async fn remove(client: &Client, name: &str) -> Result<(), Failure> {
         return show::json(client.format, &gone);
     }
     show::line(format!("{name} was removed from the cluster; if it is started again, it joins as a new member"))
+}
+
+async fn discard(client: &Client, key: &str) -> Result<(), Failure> {
+    let gone: DiscardedView = client.delete(&["v1", "cluster", "unreadable"], &[("key", key.to_owned())]).await?;
+    if client.format != Format::Table {
+        return show::json(client.format, &gone);
+    }
+    show::line(format!("the record {key} was discarded"))
 }
 
 async fn rekey(client: &Client, force: bool) -> Result<(), Failure> {

@@ -176,6 +176,8 @@ impl Workload {
                 self.on_cluster_change(settings);
             }
             Fact::Cordon(..) | Fact::Cluster(_) => self.on_cluster_change(settings),
+            // No write is planned for a flow without a readable record, so its holder keeps running it.
+            Fact::Unreadable(record) => self.on_change(&record.absence, settings),
             Fact::Leadership(_)
             | Fact::Catalog(..)
             | Fact::Sync(..)

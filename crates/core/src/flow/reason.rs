@@ -101,6 +101,9 @@ codes! {
         NoNode "no_node" "No eligible node"
             "No node can take the flow: none has the required labels, build features or spare capacity, or the matching nodes are not accepting flows."
             "Run `tenure node ls` to see each node's labels, cordon and flow count, and `tenure plan` to see where flows would be placed."
+        UnreadableRecord "unreadable_record" "Stored flow cannot be read"
+            "The server cannot decode the flow's record in the store, because the record is damaged or needs a newer release. The flow's holder keeps running it, but the flow cannot move or be changed."
+            "If the record needs a newer release, upgrade the servers. Otherwise apply the flow's document again. To delete the flow, run `tenure cluster discard flow/ID`."
         LeaseDoubtful "lease_doubtful" "Node lost contact with the store"
             "The store has not confirmed the node's session recently. The flow is strict (it must never have two readers), so the node has stopped it."
             "Run `tenure cluster status` to check the store. The flow restarts automatically once the store responds."
@@ -242,6 +245,7 @@ impl Code {
             | Code::ExecNotListed
             | Code::Stuck
             | Code::NoNode
+            | Code::UnreadableRecord
             | Code::CoordStoreRegressed
             | Code::Forced
             | Code::Incomplete
@@ -287,6 +291,7 @@ impl Code {
             Code::RecordsMissing | Code::RejectedWaiting | Code::ColumnEmpty | Code::NumbersSkipped => Code::BadRecords,
             Code::Lagging | Code::NoStandby | Code::OneConnection => Code::Quiet,
             Code::PositionLost => Code::SourceFailed,
+            Code::UnreadableRecord => Code::NoNode,
             known => known,
         }
     }

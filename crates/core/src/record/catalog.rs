@@ -17,6 +17,7 @@ use crate::{
     flow::spec::{HasSecrets, Secret},
     id::{CatalogName, FlowId, Revision},
     moment::Rng,
+    release::Release,
 };
 
 /// The stored definition of a catalog.
@@ -33,6 +34,9 @@ pub struct Catalog {
     /// The catalog's earlier documents, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier: Vec<EarlierVersion>,
+    /// The oldest release that can read this record, unless [`Release::PREVIOUS`] can. [`Catalog::marked`] sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "super::needed_release::supported")]
+    pub needs_release: Option<Release>,
 }
 
 /// The reason why a catalog has no version to roll back to.
@@ -47,7 +51,8 @@ pub enum NoVersion {
 impl Catalog {
     /// Creates the record of a newly applied catalog.
     pub fn new(document: CatalogDocument, stamp: Option<Stamp>) -> Catalog {
-        Catalog { document, forget: false, version: Version { stamp, ..Version::default() }, earlier: Vec::new() }
+        let version = Version { stamp, ..Version::default() };
+        Catalog { document, forget: false, version, earlier: Vec::new(), needs_release: None }
     }
 
     /// Returns the record of the next version. `sync` is the catalog's state before the change, and `restores` is set
@@ -75,7 +80,7 @@ impl Catalog {
             earlier.remove(usize::from(is_needed));
         }
         let version = Version { number: self.version.number + 1, stamp: Some(stamp), restores };
-        Catalog { document, forget: false, version, earlier }
+        Catalog { document, forget: false, version, earlier, needs_release: None }
     }
 
     /// Returns the version that a rollback restores, or `None` if the catalog already has that document. Without `to`,

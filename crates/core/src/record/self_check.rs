@@ -12,6 +12,7 @@ use crate::{
     },
     id::{FlowId, NodeName},
     moment::Rng,
+    release::Release,
 };
 
 /// Maximum number of failed health checks that a node tracks at a time. If this many checks fail through the node's own
@@ -40,6 +41,21 @@ pub struct SelfCheck {
     /// The expiry time of the node's TLS certificate, in Unix seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate_expires: Option<u64>,
+    /// The nodes whose connections this server has recently refused, because their release is too old.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub refused: Vec<RefusedNode>,
+    /// Describes an entry in the node's inbox that the node cannot decode, and the fix.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unreadable_order: Option<String>,
+}
+
+/// A node whose connection a server has refused. A handshake does not contain the node's name.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct RefusedNode {
+    /// The IP address from which the node connected.
+    pub address: String,
+    /// The node's release.
+    pub release: Release,
 }
 
 /// A health check that is failing on a node.

@@ -33,6 +33,9 @@ pub trait BackupBackend: Send + Sync {
 
     /// Clears the marker which says that the store has lost data. Returns false if the marker was not set.
     fn acknowledge_loss(&self) -> BoxFuture<'_, Result<bool, BackendError>>;
+
+    /// Deletes the record with this key, provided that this server cannot decode it.
+    fn discard(&self, key: String) -> BoxFuture<'_, Result<(), BackendError>>;
 }
 
 /// An export: a cluster's flows and catalogs at one revision. An export that contains only some of the records is also

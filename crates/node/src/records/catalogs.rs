@@ -105,7 +105,7 @@ pub fn changes_flows(state: &ClusterState, new: &CatalogDocument) -> bool {
 /// Writes a catalog's record, provided that the stored record is still the one in `state`.
 pub fn put_catalog(state: &ClusterState, catalog: &Catalog) -> Txn {
     let name = &catalog.document.catalog;
-    guarded_txn(state, name).put(keys::catalog(name), encode(catalog))
+    guarded_txn(state, name).put(keys::catalog(name), encode(&catalog.marked()))
 }
 
 /// Writes the catalog reconciler's state (`sync`) to the store. Passing `None` removes the catalog. The transaction
@@ -161,6 +161,9 @@ fn with_document(
 ) -> Result<Flow, BackendError> {
     if let Some(unread) = unread(document, state.versions()) {
         return Err(BackendError::OlderNode(unread));
+    }
+    if let Some(record) = state.unreadable.flow(&document.id) {
+        return Err(BackendError::WrongState(record.to_string()));
     }
     let Some(seen) = seen else { return Ok(Flow::new(document.clone())) };
     let changed = requests::applied(Some(seen), document, keep)?;

@@ -1,65 +1,68 @@
 //! Decodes changes from a store watch into inputs for the state machines.
 
-use std::sync::{Arc, LazyLock};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, LazyLock},
+};
 
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tenure_core::{
-    cluster_state::{Fact, Stored},
+    cluster_state::{Fact, Stored, UnreadableCause, UnreadableRecord},
     flow::spec::DocumentPool,
     id::{FlowId, Revision},
     mirror::WatchEvent,
     node::Input,
-    record::{Flow, InboxOrder},
+    record::{Flow, InboxOrder, ReleaseMark},
+    release::Release,
+    text::printable,
 };
 use tenure_store::{Change, Entry};
 use tracing::error;
 
 use super::{KeyKind, Undecodable, core_revision, decode, keys};
 
+/// The orders in a node's inbox that the node cannot decode, each with the error.
+pub type UnreadableOrders = BTreeMap<FlowId, Undecodable>;
+
 /// Converts a change in a node's inbox into an input for the node state machine. The inbox contains orders, each of
 /// which instructs the node about one flow. Returns `None` if the changed entry is not an order or cannot be decoded.
-/// Decoding errors are logged here.
-pub fn inbox_input(change: Change) -> Option<Input> {
+/// Decoding errors are logged, and kept in `unreadable` until the order is replaced or deleted.
+pub fn inbox_input(change: Change, unreadable: &mut UnreadableOrders) -> Option<Input> {
     Some(match change {
-        Change::Begin => Input::InboxBegin,
+        Change::Begin => {
+            unreadable.clear();
+            Input::InboxBegin
+        }
         Change::Has(entry) => {
-            let (flow, order, at) = order(&entry)?;
+            let (flow, order, at) = order(&entry, unreadable)?;
             Input::InboxHas(flow, order, at)
         }
         Change::Ready(at) => Input::InboxReady(core_revision(at)),
         Change::Put(entry) => {
-            let (flow, order, at) = order(&entry)?;
+            let (flow, order, at) = order(&entry, unreadable)?;
             Input::InboxPut(flow, order, at)
         }
-        Change::Gone(key, at) => match keys::parse(&key)? {
-            KeyKind::Order(_, flow) => Input::InboxGone(flow, core_revision(at)),
-            KeyKind::Flow(_)
-            | KeyKind::Node(_)
-            | KeyKind::Cordon(_)
-            | KeyKind::Assignment(_)
-            | KeyKind::StopRecord(_)
-            | KeyKind::Leadership
-            | KeyKind::Cluster
-            | KeyKind::Catalog(_)
-            | KeyKind::Sync(_)
-            | KeyKind::Sealing
-            | KeyKind::Holds
-            | KeyKind::Gateway(_) => return None,
-        },
+        Change::Gone(key, at) => {
+            let Some(KeyKind::Order(_, flow)) = keys::parse(&key) else { return None };
+            unreadable.remove(&flow);
+            Input::InboxGone(flow, core_revision(at))
+        }
         Change::At(at) => Input::InboxAt(core_revision(at)),
     })
 }
 
-fn order(entry: &Entry) -> Option<(FlowId, Arc<InboxOrder>, Revision)> {
+fn order(entry: &Entry, unreadable: &mut UnreadableOrders) -> Option<(FlowId, Arc<InboxOrder>, Revision)> {
     let Some(KeyKind::Order(_, flow)) = keys::parse(&entry.key) else { return None };
     match decode::<InboxOrder>(&entry.value) {
         Ok(mut order) => {
+            unreadable.remove(&flow);
             share_document(&mut order.flow);
             Some((flow, Arc::new(order), core_revision(entry.modified)))
         }
         Err(why) => {
-            error!(key = %entry.key, %why, "cannot decode an assignment in this node's inbox; ignoring it until the flow is assigned again");
+            error!(key = %entry.key, %why, "cannot decode an assignment in this node's inbox; the node is not ready until the flow is assigned again");
+            unreadable.insert(flow, why);
             None
         }
     }
@@ -81,34 +84,39 @@ pub fn cluster_state_prefixes() -> Vec<tenure_store::Key> {
 }
 
 /// Converts a change to a record into an event for the mirror, which is the in-memory copy of the cluster state.
-/// Returns `None` if the key is not part of the cluster state, or if the record cannot be decoded. Decoding errors are
-/// logged here.
+/// Returns `None` if the key is not part of the cluster state.
 pub fn watch_event(change: Change) -> Option<WatchEvent<Fact>> {
     Some(match change {
         Change::Begin => WatchEvent::Begin,
         Change::Has(entry) => WatchEvent::Has(fact(&entry)?),
         Change::Ready(at) => WatchEvent::Ready(core_revision(at)),
         Change::Put(entry) => WatchEvent::Changed(fact(&entry)?),
-        Change::Gone(key, _) => WatchEvent::Changed(match keys::parse(&key)? {
-            KeyKind::Flow(id) => Fact::Flow(id, None),
-            KeyKind::Node(name) => Fact::Node(name, None),
-            KeyKind::Cordon(name) => Fact::Cordon(name, None),
-            KeyKind::Assignment(id) => Fact::Assignment(id, None),
-            KeyKind::StopRecord(id) => Fact::StopRecord(id, None),
-            KeyKind::Leadership => Fact::Leadership(None),
-            KeyKind::Cluster => Fact::Cluster(None),
-            KeyKind::Catalog(name) => Fact::Catalog(name, None),
-            KeyKind::Sync(name) => Fact::Sync(name, None),
-            KeyKind::Sealing => Fact::Sealing(None),
-            KeyKind::Holds => Fact::Holds(None),
-            KeyKind::Gateway(name) => Fact::Gateway(name, None),
-            KeyKind::Order(..) => return None,
-        }),
+        Change::Gone(key, _) => WatchEvent::Changed(absence(&key)?),
         Change::At(at) => WatchEvent::At(core_revision(at)),
     })
 }
 
-/// Decodes a store entry into a `Fact` about the cluster state.
+/// Returns the fact that the entry with this key does not exist.
+fn absence(key: &str) -> Option<Fact> {
+    Some(match keys::parse(key)? {
+        KeyKind::Flow(id) => Fact::Flow(id, None),
+        KeyKind::Node(name) => Fact::Node(name, None),
+        KeyKind::Cordon(name) => Fact::Cordon(name, None),
+        KeyKind::Assignment(id) => Fact::Assignment(id, None),
+        KeyKind::StopRecord(id) => Fact::StopRecord(id, None),
+        KeyKind::Leadership => Fact::Leadership(None),
+        KeyKind::Cluster => Fact::Cluster(None),
+        KeyKind::Catalog(name) => Fact::Catalog(name, None),
+        KeyKind::Sync(name) => Fact::Sync(name, None),
+        KeyKind::Sealing => Fact::Sealing(None),
+        KeyKind::Holds => Fact::Holds(None),
+        KeyKind::Gateway(name) => Fact::Gateway(name, None),
+        KeyKind::Order(..) => return None,
+    })
+}
+
+/// Decodes a store entry into a `Fact` about the cluster state. An entry that cannot be decoded is logged, and becomes
+/// [`Fact::Unreadable`].
 pub fn fact(entry: &Entry) -> Option<Fact> {
     let kind = keys::parse(&entry.key)?;
     let read = match kind {
@@ -129,7 +137,24 @@ pub fn fact(entry: &Entry) -> Option<Fact> {
         KeyKind::Gateway(name) => stored(entry).map(|s| Fact::Gateway(name, Some(s))),
         KeyKind::Order(..) => return None,
     };
-    read.map_err(|why| error!(key = %entry.key, %why, "cannot decode a record in the store; skipping it")).ok()
+    read.map(Some).unwrap_or_else(|error| {
+        let record = unreadable(entry, &error)?;
+        error!("{}", printable(&record.to_string()));
+        Some(Fact::Unreadable(Arc::new(record)))
+    })
+}
+
+/// Describes an entry whose decoding failed with `error`. Returns `None` if the entry is not part of the cluster state.
+pub(crate) fn unreadable(entry: &Entry, error: &Undecodable) -> Option<UnreadableRecord> {
+    let needed = decode::<ReleaseMark>(&entry.value).ok().and_then(|mark| mark.needs_release);
+    let needed = needed.filter(|needed| *needed > Release::current());
+    Some(UnreadableRecord {
+        key: entry.key.to_string(),
+        absence: absence(&entry.key)?,
+        created: core_revision(entry.created),
+        modified: core_revision(entry.modified),
+        cause: needed.map_or_else(|| UnreadableCause::Damaged(error.to_string()), UnreadableCause::Needs),
+    })
 }
 
 /// Decodes the record in a store entry, together with its creation and modification revisions.

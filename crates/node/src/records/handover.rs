@@ -117,7 +117,7 @@ fn replace_flow(flow: &FlowId, order: &InboxOrder, revision: Revision, new: &Flo
     let mine = &order.assignment;
     holder_txn(flow, &mine.node, mine.session, revision)
         .guard(as_seen(keys::flow(flow), Some(mine.generation)))
-        .put(keys::flow(flow), encode(new))
+        .put(keys::flow(flow), encode(&new.marked()))
 }
 
 /// Writes a flow's checkpoint, provided that the stored checkpoint is still at revision `seen`.

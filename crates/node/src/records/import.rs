@@ -205,7 +205,7 @@ fn plan_catalog(target: &Snapshot, name: &CatalogName, catalog: &Catalog) -> Res
         Some(existing) => {
             export::catalog_difference(&existing, catalog).map_or(ImportAction::Keep, ImportAction::Conflict)
         }
-        None => ImportAction::Create(Txn::new().guard(Guard::Absent(key.clone())).put(key, encode(catalog))),
+        None => ImportAction::Create(Txn::new().guard(Guard::Absent(key.clone())).put(key, encode(&catalog.marked()))),
     })
 }
 

@@ -14,6 +14,8 @@ pub const NODES: &str = "node/";
 pub const CORDONS: &str = "cordon/";
 /// Key prefix of assignments.
 pub const ASSIGNMENTS: &str = "assign/";
+/// Key prefix of the inboxes of all nodes.
+pub const INBOXES: &str = "inbox/";
 /// Key prefix of stop records.
 pub const STOP_RECORDS: &str = "verdict/";
 /// Key of the record that names the current coordinator.
@@ -71,12 +73,12 @@ pub fn stop_record(id: &FlowId) -> Key {
 /// The key prefix of a node's inbox. The inbox has one entry for each flow that is assigned to the node. The entry,
 /// called an order, specifies what the node must do with the flow.
 pub fn inbox(node: &NodeName) -> Key {
-    format!("inbox/{node}/").into()
+    format!("{INBOXES}{node}/").into()
 }
 
 /// The key of the inbox entry that specifies what `node` must do with one flow.
 pub fn order(node: &NodeName, id: &FlowId) -> Key {
-    format!("inbox/{node}/{id}").into()
+    format!("{INBOXES}{node}/{id}").into()
 }
 
 /// The key of a catalog's record.

@@ -25,6 +25,7 @@ mod assignments;
 mod bytes;
 pub mod catalogs;
 pub mod control_planes;
+pub mod discard;
 pub mod export;
 pub mod keys;
 pub mod handover;

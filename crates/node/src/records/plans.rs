@@ -2,7 +2,7 @@
 //! preconditions of its writes still hold.
 
 use tenure_core::{
-    cluster_state::CoordinatorRecord,
+    cluster_state::{CoordinatorRecord, Stored},
     coordinator::{BatchResult, Leadership, Precondition, RecordChange, Write},
     id::{FlowId, NodeName, SessionId},
 };
@@ -23,6 +23,13 @@ pub fn campaign(me: &NodeName, session: SessionId, lease: LeaseId) -> Txn {
 /// Gives up coordinator leadership.
 pub fn resign(leadership: &Leadership) -> Txn {
     Txn::new().guard(leadership_guard(leadership)).delete(keys::LEADERSHIP)
+}
+
+/// Ends another server's term as coordinator.
+pub fn depose(leadership: &Stored<CoordinatorRecord>) -> Txn {
+    Txn::new()
+        .guard(Guard::CreatedAt(keys::LEADERSHIP.into(), store_revision(leadership.created)))
+        .delete(keys::LEADERSHIP)
 }
 
 pub(super) fn leadership_guard(leadership: &Leadership) -> Guard {

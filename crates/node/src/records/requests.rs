@@ -257,7 +257,7 @@ fn stopped(seen: FlowAsRead<'_>, desired: Desired, force: bool) -> Option<Flow> 
 
 /// Writes a flow record, provided that the stored one is still at revision `seen`.
 pub fn put_flow(id: &FlowId, seen: Option<Revision>, flow: &Flow) -> Txn {
-    as_seen(id, seen).put(keys::flow(id), encode(flow))
+    as_seen(id, seen).put(keys::flow(id), encode(&flow.marked()))
 }
 
 /// Returns a transaction that writes nothing and only checks that the flow record is still at revision `seen`.

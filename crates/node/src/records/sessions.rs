@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tenure_core::{
+    admission::reason_to_stay_out,
     cluster_state::{ClusterState, Stored},
     failure_detector::Incarnation,
     features::Features,
@@ -10,9 +11,9 @@ use tenure_core::{
     id::{NodeName, SessionId},
     record::Node,
 };
-use tenure_store::{Committed, Entry, Guard, LeaseId, Revision, Store, Txn, Unavailable};
+use tenure_store::{Committed, Guard, LeaseId, Revision, Snapshot, Store, Txn, Unavailable};
 
-use super::{decode, encode, keys, store_revision};
+use super::{KeyKind, decode, encode, keys, snapshot::record, store_revision};
 
 /// The outcome of an attempt to open a session.
 #[derive(Debug)]
@@ -29,6 +30,8 @@ pub enum Opened {
         /// The node record of the other process.
         by: Box<Node>,
     },
+    /// The cluster has a node whose release is too old. The text names that node and the upgrade path.
+    StaysOut(String),
     /// The session cannot be opened at the moment, for the given reason.
     Unavailable(String),
 }
@@ -38,25 +41,38 @@ pub enum Opened {
 /// An existing session with the same node name normally has to expire first. It is replaced immediately if it has the
 /// same boot ID and data directory. This is safe because the caller holds the lock on that directory, so the previous
 /// process must have exited.
-pub async fn open(store: &dyn Store, name: &NodeName, node: &Node, ttl: Duration) -> Opened {
-    match try_open(store, name, node, ttl).await {
+///
+/// Only the first session of a process (`is_first`) waits for nodes of a release that is too old. Otherwise one such
+/// node, started by mistake, would lock out every node that loses its session.
+pub async fn open(store: &dyn Store, name: &NodeName, node: &Node, ttl: Duration, is_first: bool) -> Opened {
+    match try_open(store, name, node, ttl, is_first).await {
         Ok(opened) => opened,
         Err(unavailable) => Opened::Unavailable(unavailable.why),
     }
 }
 
-async fn try_open(store: &dyn Store, name: &NodeName, node: &Node, ttl: Duration) -> Result<Opened, Unavailable> {
+async fn try_open(
+    store: &dyn Store,
+    name: &NodeName,
+    node: &Node,
+    ttl: Duration,
+    is_first: bool,
+) -> Result<Opened, Unavailable> {
     let key = keys::node(name);
-    let former = current(store, name).await?;
-    if let Some((_, theirs)) = &former
+    let nodes = store.read(vec![if is_first { keys::NODES.into() } else { key.clone() }]).await?;
+    let former: Option<Node> = record(&nodes, &key).map_err(|error| Unavailable { why: error.why })?;
+    if let Some(theirs) = &former
         && !is_former_self(theirs, node)
     {
         return Ok(Opened::InUse { by: Box::new(theirs.clone()) });
     }
+    if is_first && let Some(why) = old_node_beside(name, &nodes) {
+        return Ok(Opened::StaysOut(why));
+    }
     // Get the new lease before ending the old session, to keep the gap between the two sessions short. During that gap
     // the node is not a cluster member, and its flows may be reassigned.
     let lease = store.grant(ttl).await?;
-    if let Some((_, theirs)) = &former {
+    if let Some(theirs) = &former {
         // Revoke the old lease. This deletes the node's store entry, and its leadership entry if it was the
         // coordinator, in one commit. Overwriting the node's entry would not give it a new session ID, because the ID
         // is the entry's creation revision.
@@ -95,17 +111,14 @@ fn is_former_self(theirs: &Node, node: &Node) -> bool {
         || (!node.boot.is_empty() && theirs.boot == node.boot && theirs.data_dir_id == node.data_dir_id)
 }
 
-/// Reads the node's current record from the store.
-pub async fn current(store: &dyn Store, name: &NodeName) -> Result<Option<(Entry, Node)>, Unavailable> {
-    let snapshot = store.read(vec![keys::node(name)]).await?;
-    let entry = snapshot.entries.into_iter().find(|entry| entry.key == keys::node(name));
-    match entry {
-        None => Ok(None),
-        Some(entry) => match decode(&entry.value) {
-            Ok(node) => Ok(Some((entry, node))),
-            Err(error) => Err(Unavailable { why: format!("cannot decode node/{name} in the store: {error}") }),
-        },
-    }
+/// Applies [`reason_to_stay_out`] to the records of all nodes other than `me`.
+fn old_node_beside(me: &NodeName, nodes: &Snapshot) -> Option<String> {
+    let others = nodes.entries.iter().filter_map(|entry| match keys::parse(&entry.key) {
+        Some(KeyKind::Node(name)) if name != *me => Some((name, decode::<Node>(&entry.value).ok()?.version)),
+        _ => None,
+    });
+    let others: Vec<(NodeName, String)> = others.collect();
+    reason_to_stay_out(others.iter().map(|(name, version)| (name, version.as_str())))
 }
 
 /// Marks the node as leaving in its record.

@@ -11,7 +11,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::{StreamExt, future::BoxFuture, stream};
 use prometheus_client::registry::Registry;
 use tenure_core::{
-    cluster_state::{ClusterState, Stored},
+    cluster_state::{ClusterState, Stored, UnreadableCause},
     features::Features,
     flow::{
         Spec,
@@ -258,6 +258,7 @@ impl ServerBackend {
         for _ in 0..MAX_ATTEMPTS {
             let existing = match self.read_flow(&spec.id).await {
                 Ok(existing) => existing,
+                Err(_) if self.read_model.snapshot().records().unreadable.flow(&spec.id).is_some() => None,
                 Err(error) => return ApplyOutcome::of(spec, Err(error)),
             };
             let planned = {
@@ -329,6 +330,10 @@ impl ServerBackend {
     }
 
     async fn commit(&self, txn: Txn) -> Result<Revision, BackendError> {
+        // This release does not know which documents the cluster's older nodes can read.
+        if let Some(why) = self.node.reason_to_stay_out() {
+            return Err(BackendError::Unavailable(why));
+        }
         calls::commit(&*self.world, &*self.store, txn).await
     }
 }
@@ -381,7 +386,15 @@ fn plan_apply(
     only_if: &IfMatch,
     keep: bool,
 ) -> Result<Planned, BackendError> {
-    let has = existing.map_or(Revision(0), |s| s.modified);
+    // A damaged record is replaced as if the flow were new. A record of a newer release is intact, so it is kept.
+    let stored_at = match snapshot.records().unreadable.flow(&spec.id).filter(|_| existing.is_none()) {
+        None => existing.map(|s| s.modified),
+        Some(record) => match record.cause {
+            UnreadableCause::Damaged(_) => Some(record.modified),
+            UnreadableCause::Needs(_) => return Err(BackendError::WrongState(record.to_string())),
+        },
+    };
+    let has = stored_at.unwrap_or(Revision(0));
     if !only_if.allows(has) {
         return Err(BackendError::Stale { now: has });
     }
@@ -415,8 +428,7 @@ fn plan_apply(
             }
             let now_ms = server.world.unix_micros() / 1000;
             let flow = holds::applied_to(cluster_state, existing.map(|it| &*it.value), flow, now_ms);
-            let txn =
-                requests::put_flow(&spec.id, existing.map(|s| s.modified), &flow).guard(holds::guard(cluster_state));
+            let txn = requests::put_flow(&spec.id, stored_at, &flow).guard(holds::guard(cluster_state));
             let position = existing.map(|it| position_change(&it.value, spec.document(), keep));
             Ok(Planned { effect, txn, unchanged: None, position: position.transpose()?.flatten() })
         }

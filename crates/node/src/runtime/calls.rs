@@ -42,8 +42,10 @@ pub(super) async fn read_all(
 pub(super) fn record<T: DeserializeOwned>(snapshot: &Snapshot, key: Key) -> Result<Option<Stored<T>>, BackendError> {
     // The read was by prefix, so the snapshot may also contain longer keys.
     let Some(entry) = snapshot.entries.iter().find(|entry| entry.key == key) else { return Ok(None) };
-    let unreadable = |error| BackendError::WrongState(format!("cannot read the record {key}: {error}"));
-    decode_watch::stored(entry).map(Some).map_err(unreadable)
+    decode_watch::stored(entry).map(Some).map_err(|error| {
+        let with_fix = decode_watch::unreadable(entry, &error).map(|record| record.to_string());
+        BackendError::WrongState(with_fix.unwrap_or_else(|| format!("cannot read the record {key}: {error}")))
+    })
 }
 
 pub(super) async fn commit(world: &dyn World, store: &dyn Store, txn: Txn) -> Result<Revision, BackendError> {

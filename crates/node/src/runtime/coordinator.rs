@@ -3,10 +3,12 @@
 
 use std::{sync::Arc, time::Duration};
 
+use futures_util::future::join_all;
 use tenure_core::{
+    admission::refused_coordinator,
     cluster_state::Fact,
     coordinator::{Coordinator, CoordinatorRole, Effect, Input, Settings},
-    id::NodeName,
+    id::{NodeName, SessionId},
     mirror::WatchEvent,
     moment::Moment,
     placement::measured::CounterSample,
@@ -15,7 +17,7 @@ use tenure_core::{
 use tenure_pipeline::world::World;
 use tenure_store::{Committed, Store, Txn};
 use tokio::sync::{mpsc, watch};
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use super::{
     critical_task::{self, Process},
@@ -31,6 +33,9 @@ const MIN_TICK_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// How often to refresh the reasons why flows cannot be placed.
 const UNPLACED_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a server checks whether the coordinator's release is refused. A deposed coordinator may win the next
+/// election too, so the check repeats.
+const DEPOSE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the active coordinator looks up the flows that have a backlog. This is shorter than the time for which a new
 /// coordinator defers rebalancing.
 const BACKLOG_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
@@ -85,6 +90,7 @@ pub fn start(
         role: role_out,
         unplaced_refreshed_at: Moment(0),
         backlogs_refreshed_at: Moment(0),
+        coordinator_checked_at: Moment(0),
         round: None,
     };
     critical_task::spawn(&world, "the coordinator task", shell.run(inputs_in, events));
@@ -102,6 +108,7 @@ struct Shell {
     role: watch::Sender<CoordinatorRole>,
     unplaced_refreshed_at: Moment,
     backlogs_refreshed_at: Moment,
+    coordinator_checked_at: Moment,
     swap_interval: Duration,
     /// When the current period of load measurement began, and the counter values at that time.
     round: Option<(Moment, CounterSample)>,
@@ -142,6 +149,9 @@ impl Shell {
             if let Some(input) = input {
                 self.step(input);
             }
+            if let Some(session) = session {
+                self.depose_refused_coordinator(session);
+            }
             self.measure();
             self.publish_state();
         }
@@ -154,6 +164,27 @@ impl Shell {
             self.backlogs_refreshed_at = now;
             self.step(Input::Backlogged(self.read_model.flows_with_backlog()));
         }
+    }
+
+    fn depose_refused_coordinator(&mut self, session: SessionId) {
+        let now = self.world.now();
+        if self.machine.role() != CoordinatorRole::Standby || now < self.coordinator_checked_at.after(DEPOSE_INTERVAL) {
+            return;
+        }
+        self.coordinator_checked_at = now;
+        let refused = self.machine.cluster_state().and_then(refused_coordinator);
+        let Some((leadership, lease)) = refused.zip(self.node.lease()) else { return };
+        let node = &leadership.value.node;
+        warn!(%node, "the coordinator's release is too old for this cluster; electing another coordinator");
+        // Send the campaign without waiting for the deletion. Otherwise the deposed server would win every election if
+        // it is closer to the store.
+        let txns = [plans::depose(leadership), plans::campaign(&self.me, session, lease)];
+        let store = Arc::clone(&self.store);
+        let world: Arc<dyn World> = self.world.clone();
+        self.world.spawn(Box::pin(async move {
+            let commits = join_all(txns.map(|txn| store.commit(txn)));
+            drop(world.timeout(store.scale_timeout(COMMIT_TIMEOUT), commits).await);
+        }));
     }
 
     /// Passes load measurements to the state machine once per `swap_interval`. The state machine uses them to swap

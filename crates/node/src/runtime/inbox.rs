@@ -3,12 +3,16 @@
 
 use std::{sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tenure_core::{id::NodeName, node::Input};
 use tenure_store::{Change, LeaseId, Revision, Store};
 use tokio::sync::{mpsc, watch};
 
 use super::critical_task::{self, Process};
-use crate::records::{decode_watch::inbox_input, keys};
+use crate::records::{
+    decode_watch::{UnreadableOrders, inbox_input},
+    keys,
+};
 
 /// Delay before retrying after the watch could not be opened.
 const OPEN_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -24,6 +28,8 @@ pub struct Handle {
     pub lease: watch::Sender<Option<LeaseId>>,
     /// Whether the session has been closed deliberately.
     pub ended: watch::Sender<bool>,
+    /// The orders that the node cannot decode.
+    pub unreadable: Arc<Mutex<UnreadableOrders>>,
 }
 
 impl Handle {
@@ -41,8 +47,10 @@ pub fn start(
     to_node: mpsc::UnboundedSender<Input>,
 ) -> Handle {
     let (reopen, reopened) = watch::channel(0);
-    critical_task::spawn(world, "the inbox watch", run(Arc::clone(world), store, node.clone(), to_node, reopened));
-    Handle { reopen, lease: watch::Sender::new(None), ended: watch::Sender::new(false) }
+    let unreadable: Arc<Mutex<UnreadableOrders>> = Arc::default();
+    let watching = run(Arc::clone(world), store, node.clone(), to_node, reopened, Arc::clone(&unreadable));
+    critical_task::spawn(world, "the inbox watch", watching);
+    Handle { reopen, lease: watch::Sender::new(None), ended: watch::Sender::new(false), unreadable }
 }
 
 async fn run(
@@ -51,6 +59,7 @@ async fn run(
     node: NodeName,
     to_node: mpsc::UnboundedSender<Input>,
     mut reopened: watch::Receiver<u64>,
+    unreadable: Arc<Mutex<UnreadableOrders>>,
 ) {
     let mut seen: Option<Revision> = None;
     loop {
@@ -69,7 +78,7 @@ async fn run(
             let Some(batch) = batch else { break };
             for change in batch {
                 seen = last_complete_revision(seen, &change);
-                if let Some(input) = inbox_input(change)
+                if let Some(input) = inbox_input(change, &mut unreadable.lock())
                     && to_node.send(input).is_err()
                 {
                     return;

@@ -208,7 +208,8 @@ impl Rounds {
             self.count_flows(&cluster()).await;
         }
 
-        let report = (self.parts.complete)(self.inspector.report());
+        let unreadable_order = self.parts.node.unreadable_order(&self.parts.me);
+        let report = (self.parts.complete)(SelfCheck { unreadable_order, ..self.inspector.report() });
         let (fault, minor_fault) = (report.own_fault().cloned(), report.minor_fault().cloned());
         let before = self.parts.results.send_replace(Some(report));
         if let (None, Some(failure)) = (before.as_ref().and_then(SelfCheck::minor_fault), minor_fault) {

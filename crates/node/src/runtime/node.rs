@@ -8,6 +8,7 @@ mod requests;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tenure_core::{
     fitness::SelfCheck,
     flow::{Reason, Spec, reason::Code},
@@ -35,7 +36,7 @@ use super::{
     reporter::{ReportInput, Reporter},
     watchdog::{Beat, HEARTBEAT_TIMEOUT, Watchdog},
 };
-use crate::records::{core_revision, handover, lineage, sessions};
+use crate::records::{core_revision, decode_watch::UnreadableOrders, handover, keys, lineage, sessions};
 
 /// How often the node checks its timers. `STARTING_TICK_INTERVAL` applies instead while flows are queued to start.
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
@@ -103,9 +104,26 @@ pub struct NodeHandle {
     committed: watch::Receiver<Revision>,
     queries: mpsc::UnboundedSender<queries::Query>,
     released: Arc<Notify>,
+    reason_to_stay_out: watch::Receiver<Option<String>>,
+    unreadable_orders: Arc<Mutex<UnreadableOrders>>,
 }
 
 impl NodeHandle {
+    /// Returns why the node does not open its first session, if the cause is a node of a release that is too old.
+    pub fn reason_to_stay_out(&self) -> Option<String> {
+        self.reason_to_stay_out.borrow().clone()
+    }
+
+    /// Describes the first order in the inbox of this node, which is called `me`, that the node cannot decode.
+    pub fn unreadable_order(&self, me: &NodeName) -> Option<String> {
+        let orders = self.unreadable_orders.lock();
+        let (flow, error) = orders.first_key_value()?;
+        let key = keys::order(me, flow);
+        Some(format!(
+            "cannot read the record {key} in the store: {error}; run `tenure flow restart {flow}` to rewrite it"
+        ))
+    }
+
     /// Returns the lease of the node's current or most recent session.
     pub fn lease(&self) -> Option<LeaseId> {
         *self.lease.borrow()
@@ -159,6 +177,7 @@ pub fn start(parts: NodeParts) -> NodeHandle {
     let (committed_out, committed) = watch::channel(Revision(0));
     let (session_out, session) = watch::channel(None);
     let (queries, queries_in) = mpsc::unbounded_channel();
+    let (stay_out, reason_to_stay_out) = watch::channel(None);
     let handle = NodeHandle {
         to_node: parts.to_node.clone(),
         status,
@@ -167,6 +186,8 @@ pub fn start(parts: NodeParts) -> NodeHandle {
         committed,
         queries,
         released: Arc::default(),
+        reason_to_stay_out,
+        unreadable_orders: Arc::clone(&inbox.unreadable),
     };
     let watchdog = Watchdog::start(parts.pipelines.data());
     let shell = Shell {
@@ -190,6 +211,7 @@ pub fn start(parts: NodeParts) -> NodeHandle {
         session: session_out,
         committed: committed_out,
         released: Arc::clone(&handle.released),
+        stay_out,
     };
     shell.listen_to_readers();
     critical_task::spawn(&world, "the node task", shell.run(parts.inputs, queries_in));
@@ -219,6 +241,8 @@ struct Shell {
     committed: watch::Sender<Revision>,
     /// See [`NodeHandle::backlog_released`].
     released: Arc<Notify>,
+    /// See [`NodeHandle::reason_to_stay_out`].
+    stay_out: watch::Sender<Option<String>>,
 }
 
 impl Shell {
@@ -416,6 +440,7 @@ impl Shell {
             (Arc::clone(&self.store), self.name.clone(), self.record.clone(), self.timing.ttl);
         let (to_node, timeout) = (self.to_node.clone(), self.timing.ttl);
         let (lease_slot, self_check) = (self.inbox.lease.clone(), self.self_check.clone());
+        let (stay_out, is_first) = (self.stay_out.clone(), lease_slot.borrow().is_none());
         let world: Arc<dyn World> = self.world.clone();
         self.world.spawn(Box::pin(async move {
             if let Some(mut results) = self_check {
@@ -426,9 +451,10 @@ impl Shell {
                 }
             }
             let sent = world.now();
-            let opened = world.timeout(timeout, sessions::open(&*store, &name, &record, ttl)).await;
+            let opened = world.timeout(timeout, sessions::open(&*store, &name, &record, ttl, is_first)).await;
             let input = match opened {
                 Some(sessions::Opened::Open { session, lease }) => {
+                    stay_out.send_replace(None);
                     lease_slot.send_replace(Some(lease));
                     Input::SessionOpened { session, sent }
                 }
@@ -438,6 +464,12 @@ impl Shell {
                         "another process is using this node name; waiting for its session to end. If both \
                          processes should run, give one of them a different --name"
                     );
+                    Input::SessionFailed
+                }
+                Some(sessions::Opened::StaysOut(why)) => {
+                    if stay_out.send_replace(Some(why.clone())).is_none() {
+                        warn!("{why}");
+                    }
                     Input::SessionFailed
                 }
                 Some(sessions::Opened::Unavailable(why)) => {

@@ -13,6 +13,9 @@ pub fn check(node: &NodeHandle, engine: &dyn StoreEngine) -> Result<(), String> 
     if let Some(address) = engine.other_cluster() {
         return Err(format!("the --join address {address} belongs to another cluster; see `tenure cluster status`"));
     }
+    if let Some(why) = node.reason_to_stay_out() {
+        return Err(why);
+    }
     let standing = node.status().borrow().standing;
     let why = match standing {
         Standing::Live => return engine.vote_pending().map_or(Ok(()), Err),

@@ -46,6 +46,7 @@ impl Gated {
             store: Arc::new(self.memory.clone()),
             cluster: self.cluster.subscribe(),
             servers: Box::new(move || names.lock().unwrap_or_else(PoisonError::into_inner).clone()),
+            transport: Arc::new(TcpTransport),
             app: AppInbox::new(1).0,
             on_new_data: Box::new(move || notifications.send_modify(|notifications| *notifications += 1)),
         };

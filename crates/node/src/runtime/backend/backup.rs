@@ -1,4 +1,4 @@
-//! Handles the API requests for export, import and acknowledging data loss.
+//! Handles the API requests for export, import, acknowledging data loss and discarding unreadable records.
 
 use std::sync::Arc;
 
@@ -10,8 +10,8 @@ use crate::{
         BackendError,
         backup::{BackupBackend, ExportView, ImportRequest, ImportView},
     },
-    records::{core_revision, keys, losses},
-    runtime::backup::Backups,
+    records::{core_revision, discard::discard, keys, losses},
+    runtime::{backup::Backups, calls},
 };
 
 impl BackupBackend for ServerBackend {
@@ -41,6 +41,23 @@ impl BackupBackend for ServerBackend {
             };
             self.wait_for_revision(at).await;
             Ok(true)
+        })
+    }
+
+    fn discard(&self, key: String) -> BoxFuture<'_, Result<(), BackendError>> {
+        Box::pin(async move {
+            let inboxes = calls::read_all(&*self.world, &*self.store, vec![keys::INBOXES.into()]).await?;
+            // The commit is guarded by the assignment, which must therefore be as recent as the orders.
+            self.wait_for_revision(core_revision(inboxes.at)).await;
+            let txn = {
+                let snapshot = self.read_model.snapshot();
+                let record = snapshot.records().unreadable.iter().find(|record| record.key == key);
+                record.map(|record| discard(snapshot.records(), record, &inboxes))
+            };
+            let txn = txn.ok_or(BackendError::NotFound { kind: "unreadable record", name: key })?;
+            let at = self.commit(txn).await?;
+            self.wait_for_revision(at).await;
+            Ok(())
         })
     }
 }
