@@ -49,6 +49,7 @@ mod quorum_loss;
 mod rejected_records;
 mod released;
 mod replay_failover;
+mod rollback;
 mod secret;
 mod several_tables;
 #[cfg(feature = "mongodb")]
