@@ -27,15 +27,17 @@ enum Need {
     Sinks,
 }
 
-/// The release that the benchmarks' goals refer to.
-const REFERENCE: Need = Need::Release("0.3.0");
+/// The latest release, with which the benchmarks compare the current build.
+const REFERENCE: Need = Need::Release("0.4.0");
+/// The release that the goals of `slow_feeds` and `failover` refer to.
+const GOAL_REFERENCE: Need = Need::Release("0.3.0");
 
 const BENCHMARKS: &[(&str, &[Need])] = &[
-    ("slow_feeds", &[REFERENCE, Need::DatabasesIfInstalled]),
+    ("slow_feeds", &[REFERENCE, GOAL_REFERENCE, Need::DatabasesIfInstalled]),
     ("many_tables", &[REFERENCE, Need::ReleaseIfAvailable("0.1.0")]),
     ("large_fleet", &[REFERENCE]),
     ("copy", &[REFERENCE]),
-    ("failover", &[REFERENCE]),
+    ("failover", &[REFERENCE, GOAL_REFERENCE]),
     ("codecs", &[REFERENCE]),
     ("snapshot", &[REFERENCE, Need::DatabasesIfInstalled]),
     ("soak", &[REFERENCE]),

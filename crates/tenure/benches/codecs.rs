@@ -47,7 +47,7 @@ async fn main() {
         return;
     }
     let (lines, rounds) = (harness::positive("TENURE_BENCH_ROWS", 1_000_000) as u64, harness::rounds());
-    let (contestants, mut results) = (Contestant::selected(&[CURRENT, RELEASE]), Results::default());
+    let (contestants, mut results) = (Contestant::selected(&[CURRENT, RELEASE], &[]), Results::default());
     let mut database = SinkDatabase::new(Postgres::start_durable()).await;
     let title = format!("{lines} lines of {LINE_BYTES} bytes with four fields, into PostgreSQL");
     for round in 0..rounds {

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use crate::{
     Setup, Side, VICTIMS, Victim, bare, compare,
     harness::{
-        contestants::{BASELINE, CURRENT, RELEASE},
+        contestants::{BASELINE, CURRENT, GOAL_RELEASE},
         results::{Goal, Results},
     },
     support::cluster::NodeKind,
@@ -26,7 +26,7 @@ const MAX_EXTRA_DELAY: Duration = Duration::from_millis(20);
 const IDLE_PERIOD: Duration = Duration::from_secs(1);
 
 const ALL_KILLS: &str = "longest gap, all kills (ms)";
-const GOALS: &[(&str, Goal)] = &[(ALL_KILLS, Goal::MaxRatio(1.0, RELEASE))];
+const GOALS: &[(&str, Goal)] = &[(ALL_KILLS, Goal::MaxRatio(1.0, GOAL_RELEASE))];
 
 /// The measurements for one killed node.
 pub(crate) struct Death {

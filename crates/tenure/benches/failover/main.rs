@@ -1,8 +1,8 @@
 //! Benchmarks failover. Kills a node with SIGKILL and measures the time until other nodes have reconnected to its
 //! feeds. As a baseline, a bare reconnect loop runs on the same machine at the same time. The benchmark then moves
-//! flows one at a time. Each round measures three clusters: the current build with the embedded store, the current
-//! build with its store in a durable PostgreSQL database, and release 0.3.0 with the embedded store. Only one cluster
-//! runs at a time, because a cluster that uses more CPU would otherwise slow down the failover of the others.
+//! flows one at a time. Each round measures four clusters: the current build with the embedded store, the current
+//! build with its store in a durable PostgreSQL database, and releases 0.4.0 and 0.3.0 with the embedded store. Only
+//! one cluster runs at a time, because a cluster that uses more CPU would otherwise slow down the others' failover.
 //! Finally, it measures a handover, a suspend, a claim from a frozen node and a shutdown, and prints their goals.
 //!
 //! ```console
@@ -35,7 +35,7 @@ use tenure_testbed::server::Postgres;
 use tenure_testbed::size::setting;
 
 use crate::{
-    harness::contestants::{CURRENT, Contestant, in_turn},
+    harness::contestants::{CURRENT, Contestant, GOAL_RELEASE, in_turn},
     kills::Death,
     moves::Moved,
     support::cluster::{Bed, NodeKind, TIMEOUT},
@@ -187,7 +187,7 @@ async fn measure() {
         return side.close().await;
     }
     // The first two setups run the current build, with the embedded store and with a store in PostgreSQL.
-    let contestants = Contestant::all(&[]);
+    let contestants = Contestant::all(&[GOAL_RELEASE]);
     let mut setups: Vec<Setup> = contestants.iter().map(|contestant| Setup::new(contestant, false)).collect();
     setups.insert(1, Setup::new(&contestants[0], true));
     let (rounds, indexes) = (harness::rounds(), Vec::from_iter(0..setups.len()));

@@ -10,8 +10,10 @@ pub(crate) const CURRENT: &str = "current";
 pub(crate) const PACKED: &str = "packed";
 /// The name of the baseline in the results.
 pub(crate) const BASELINE: &str = "baseline";
-/// The release that the goals refer to.
-pub(crate) const RELEASE: &str = "0.3.0";
+/// The latest release, with which the benchmarks compare the current build.
+pub(crate) const RELEASE: &str = "0.4.0";
+/// The release that the goals of `slow_feeds` and `failover` refer to. Those benchmarks measure it as well.
+pub(crate) const GOAL_RELEASE: &str = "0.3.0";
 
 /// A `tenure` binary to measure.
 #[derive(Clone)]
@@ -31,9 +33,9 @@ impl Contestant {
     }
 
     /// Returns the contestants in `TENURE_BENCH_CONTESTANTS`, or else `defaults`. Among the defaults, [`RELEASE`]
-    /// stands for the releases in `TENURE_BENCH_RELEASES`.
-    pub(crate) fn selected(defaults: &[&str]) -> Vec<Contestant> {
-        let expand = |name: &&str| if *name == RELEASE { releases(&[]) } else { vec![(*name).to_owned()] };
+    /// stands for the releases that [`Contestant::all`] returns for `optional`.
+    pub(crate) fn selected(defaults: &[&str], optional: &[&str]) -> Vec<Contestant> {
+        let expand = |name: &&str| if *name == RELEASE { releases(optional) } else { vec![(*name).to_owned()] };
         Contestant::announced(match env::var("TENURE_BENCH_CONTESTANTS") {
             Ok(names) => split(&names),
             Err(_) => defaults.iter().flat_map(expand).collect(),

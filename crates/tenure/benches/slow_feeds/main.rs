@@ -21,7 +21,8 @@
 //!   (WebSockets over TLS with 300-byte records, into PostgreSQL), `sqlite`, `mongodb` and `mysql`.
 //! - `TENURE_BENCH_FEEDS`: the numbers of feeds, separated by commas. The default is `10000,1000` for `postgres`,
 //!   `live` and `mysql`, `200` for `busy`, and `1000` for the other shapes.
-//! - `TENURE_BENCH_CONTESTANTS`: the default is `current,packed,0.3.0`. Only the shape `postgres` measures `packed`.
+//! - `TENURE_BENCH_CONTESTANTS`: the default is `current,packed,0.4.0,0.3.0`. Only the shape `postgres` measures
+//!   `packed`.
 //! - `TENURE_BENCH_SECONDS`: how long costs are measured in each run. The default is 5, but 30 for `packed`, to include
 //!   its periodic update of the fences. Latency is measured afterwards, for half as long.
 //! - `TENURE_BENCH_RECORD_BYTES`: the approximate size of a record, at least 100. The default is 300 for `wss`, and 100
@@ -49,7 +50,7 @@ use tokio::time::{interval, sleep};
 use crate::{
     database::{Database, Usage},
     harness::{
-        contestants::{BASELINE, CURRENT, Contestant, PACKED, RELEASE, in_turn},
+        contestants::{BASELINE, CURRENT, Contestant, GOAL_RELEASE, PACKED, RELEASE, in_turn},
         feeds::{self, Feeds, Plan},
         nodes::Nodes,
         records::{MIN_RECORD_BYTES, Record, Tally},
@@ -80,7 +81,7 @@ const TAIL_LATENCY: &str = "from the feed to the table, p99 (ms)";
 const GOALS: &[(&str, Goal)] = &[
     (DATABASE_CPU, Goal::MaxRatio(4.0, BASELINE)),
     (WAL, Goal::MaxRatio(2.7, BASELINE)),
-    (NODE_CPU, Goal::MaxRatio(1.0, RELEASE)),
+    (NODE_CPU, Goal::MaxRatio(1.0, GOAL_RELEASE)),
     (NODE_CPU, Goal::MaxRatio(0.4, "0.2.0")),
     (MEMORY, Goal::Max(14.0)),
     (TAIL_LATENCY, Goal::Max(250.0)),
@@ -91,14 +92,14 @@ const LARGE_GOALS: &[(&str, Goal)] =
     &[(DATABASE_CPU, Goal::MaxRatio(1.5, BASELINE)), (NODE_CPU, Goal::MaxRatio(2.5, BASELINE))];
 
 /// The goals for feeds of 100 records per second.
-const BUSY_GOALS: &[(&str, Goal)] = &[(NODE_CPU, Goal::MaxRatio(0.5, RELEASE))];
+const BUSY_GOALS: &[(&str, Goal)] = &[(NODE_CPU, Goal::MaxRatio(0.5, GOAL_RELEASE))];
 
 /// The goals for live feeds, whose backlogs should cost almost nothing while the sink keeps up.
 const LIVE_GOALS: &[(&str, Goal)] = &[
-    (DATABASE_CPU, Goal::MaxRatio(1.05, RELEASE)),
-    (WAL, Goal::MaxRatio(1.05, RELEASE)),
-    (NODE_CPU, Goal::MaxRatio(1.05, RELEASE)),
-    (MEMORY, Goal::MaxRatio(1.05, RELEASE)),
+    (DATABASE_CPU, Goal::MaxRatio(1.05, GOAL_RELEASE)),
+    (WAL, Goal::MaxRatio(1.05, GOAL_RELEASE)),
+    (NODE_CPU, Goal::MaxRatio(1.05, GOAL_RELEASE)),
+    (MEMORY, Goal::MaxRatio(1.05, GOAL_RELEASE)),
     (TAIL_LATENCY, Goal::Max(250.0)),
 ];
 
@@ -113,7 +114,7 @@ fn main() {
 
 async fn compare_shapes() {
     let selected = harness::shapes(&SHAPES, &SHAPES);
-    let all = Contestant::selected(&[CURRENT, PACKED, RELEASE]);
+    let all = Contestant::selected(&[CURRENT, PACKED, RELEASE], &[GOAL_RELEASE]);
     for shape in selected {
         let mut contestants = all.clone();
         contestants.retain(|contestant| contestant.name != PACKED || shape == "postgres");

@@ -77,7 +77,7 @@ async fn main() {
         step: Duration::from_secs(cycle) / STEPS_PER_CYCLE,
     };
     let mut database = SinkDatabase::new(Postgres::start_with_defaults()).await;
-    for contestant in Contestant::selected(&[PACKED]) {
+    for contestant in Contestant::selected(&[PACKED], &[]) {
         database.reset().await;
         println!("\n== {}: {} feeds for {length:?}, with a kill every {cycle} s", contestant.name, shape.feeds);
         run(&database, &shape, &contestant).await;
