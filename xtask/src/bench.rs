@@ -25,6 +25,8 @@ enum Need {
     Brokers,
     /// MySQL, MariaDB, MinIO and DuckDB, which are installed if necessary.
     Sinks,
+    /// Valgrind and PostgreSQL, which are installed if necessary.
+    Valgrind,
 }
 
 /// The latest release, with which the benchmarks compare the current build.
@@ -37,6 +39,7 @@ const BENCHMARKS: &[(&str, &[Need])] = &[
     ("many_tables", &[REFERENCE, Need::ReleaseIfAvailable("0.1.0")]),
     ("large_fleet", &[REFERENCE]),
     ("copy", &[REFERENCE]),
+    ("instructions", &[REFERENCE, Need::Valgrind]),
     ("failover", &[REFERENCE, GOAL_REFERENCE]),
     ("codecs", &[REFERENCE]),
     ("snapshot", &[REFERENCE, Need::DatabasesIfInstalled]),
@@ -104,6 +107,7 @@ fn programs(needs: &[Need], releases: Option<&str>) -> Result<Vec<(String, Strin
                 programs.extend(sinks::MYSQL.installed().map(|dir| (sinks::MYSQL.variable.to_owned(), dir)));
             }
             Need::Proxy => debian::require(&[("nginx", &["nginx"]), ("wrk", &["wrk"])])?,
+            Need::Valgrind => debian::require(&[("valgrind", &["valgrind"]), debian::POSTGRESQL])?,
             Need::Sinks => programs.extend(sinks::for_benchmark()?),
             Need::Brokers => programs.extend(brokers::for_benchmark()?),
             Need::EdcDataPlane => {

@@ -72,9 +72,10 @@ Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md desc
   cargo xtask interop [DIR]
                        run the sources against Socket.IO, graphql-ws, websockets, nginx, and Kafka 3.9 and 4; if DIR is
                        the sample_data of cryptofeed 2.4.1, also run `tenure init` on its recorded sessions
-  cargo xtask bench    run the benchmarks, or the one named: slow_feeds, many_tables, large_fleet, copy, failover,
-                       codecs, snapshot, soak, insert_many, cold_start, dashboard, catalog, directors, dps, edc,
-                       gateway, brokers, sinks; snapshot and soak take an hour or more, and run only when named
+  cargo xtask bench    run the benchmarks, or the one named: slow_feeds, many_tables, large_fleet, copy,
+                       instructions, failover, codecs, snapshot, soak, insert_many, cold_start, dashboard, catalog,
+                       directors, dps, edc, gateway, brokers, sinks; snapshot and soak take an hour or more, and run
+                       only when named; instructions counts the node's instructions per record with Valgrind
   cargo xtask dist     build a tarball, a Debian package and, if possible, an image in target/dist, and run their demos;
                        `--tested` packs the binary that the tests built
   cargo xtask install  run `cargo install` from a path and a git URL, with no feature, each feature and all of them,
@@ -97,21 +98,22 @@ These fetch programs that some tests need, and print the environment variable th
   cargo xtask edc                the control plane of EDC 0.15.1, with Maven
   cargo xtask kafka              Apache Kafka, with Maven
 
-The first seven benchmarks and `sinks` also measure an optimised build of release 0.4.0. `slow_feeds` and `failover`
+The first eight benchmarks and `sinks` also measure an optimised build of release 0.4.0. `slow_feeds` and `failover`
 add 0.3.0, which their goals refer to. `edc` measures the data plane of EDC 0.15.1, and `brokers` measures each broker's
 own client. They read these environment variables, and the header of each one in crates/tenure/benches has the defaults:
 
-  TENURE_BENCH_ROUNDS          the number of paired rounds (default 5, 3 for brokers, or 1 for snapshot)
+  TENURE_BENCH_ROUNDS          the number of paired rounds (default 5, 3 for brokers, or 1 for snapshot and
+                               instructions)
   TENURE_BENCH_RELEASES        the releases to compare with, separated by commas, or `none`
-  TENURE_BENCH_CONTESTANTS     some of current,packed,0.4.0 (slow_feeds, codecs, snapshot, soak); `packed` is the
-                               current build with `commits: packed`
+  TENURE_BENCH_CONTESTANTS     some of current,packed,0.4.0 (slow_feeds, instructions, codecs, snapshot, soak);
+                               `packed` is the current build with `commits: packed`
   TENURE_RELEASE_0_4_0         an optimised binary of the release, to use instead of building one
   TENURE_TEST_PROGRAM          another binary to measure as the current build
   TENURE_BENCH_SINK_OPTIONS    fields to add to the current build's sinks, such as {\"linger\": \"1s\"}
   TENURE_BENCH_SECONDS         the length of a measurement (slow_feeds, many_tables, large_fleet, snapshot, soak, edc,
-                               brokers)
+                               brokers, instructions)
   TENURE_BENCH_SHAPES          some of postgres,live,busy,wss,sqlite,mongodb,mysql (slow_feeds), postgres,mysql,store
-                               (snapshot) or mysql,mariadb,s3 (sinks)
+                               (snapshot), mysql,mariadb,s3 (sinks) or fast,fast_live,slow,slow_live (instructions)
   TENURE_BENCH_PARTS           some of postgres,stdout,idle (brokers)
   TENURE_BENCH_SOURCES         some of mqtt,nats,kafka (brokers)
   TENURE_BENCH_RECORD_BYTES    the size of a record (slow_feeds)
@@ -120,7 +122,7 @@ own client. They read these environment variables, and the header of each one in
   TENURE_BENCH_RATE            the records per second of each feed (many_tables, failover)
   TENURE_BENCH_ROUND_TRIP_MS   the round trip to the database (many_tables)
   TENURE_BENCH_WORKERS         the number of workers (large_fleet)
-  TENURE_BENCH_ROWS            the rows in one run (copy, codecs, brokers, sinks)
+  TENURE_BENCH_ROWS            the rows in one run (copy, codecs, brokers, sinks, instructions)
   TENURE_BENCH_MEGABYTES       the size of the file (edc)
   TENURE_BENCH_KILLS           the number of kills (failover, edc)
   TENURE_BENCH_MOVES           the number of moves (failover)

@@ -166,6 +166,11 @@ impl Feeds {
         *state.start.insert(Instant::now())
     }
 
+    /// Sends records at once until there are `total` in all. Use this instead of [`Feeds::produce`] to set the pace.
+    pub(crate) fn release(&self, total: u64) {
+        self.shared.release(&mut self.shared.state(), total);
+    }
+
     /// Resets a TCP feed's connection after its next record. If the feed has no reader, resets its next connection.
     pub(crate) fn hang_up(&self, feed: usize) {
         self.shared.must_hang_up[feed - self.plan().feeds.start].store(true, Ordering::Relaxed);
@@ -226,6 +231,13 @@ impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("the feed server has not panicked")
     }
+
+    /// Lets the connections send the first `total` records.
+    fn release(&self, state: &mut State, total: u64) {
+        for index in std::mem::replace(&mut state.released, total)..total {
+            self.has_records[index as usize % self.has_records.len()].notify_one();
+        }
+    }
 }
 
 #[derive(Default)]
@@ -268,9 +280,7 @@ async fn release_records(shared: &Shared) {
         ticks.tick().await;
         let mut state = shared.state();
         let due = state.due(&shared.plan);
-        for index in std::mem::replace(&mut state.released, due)..due {
-            shared.has_records[index as usize % shared.has_records.len()].notify_one();
-        }
+        shared.release(&mut state, due);
     }
 }
 

@@ -11,9 +11,9 @@
 //! | `TENURE_RELEASE_0_4_0` | An optimised binary of that release. `cargo xtask bench` builds one. | |
 //! | `TENURE_BENCH_SINK_OPTIONS` | A JSON object of fields to add to the current build's sinks. | `{}` |
 //!
-//! `slow_feeds`, `codecs`, `snapshot` and `soak` also read `TENURE_BENCH_CONTESTANTS`, which selects the contestants to
-//! run, as in `packed,0.4.0`. A contestant is `current`, a release, or `packed`: the current build with
-//! `commits: packed` in its PostgreSQL sinks.
+//! `slow_feeds`, `instructions`, `codecs`, `snapshot` and `soak` also read `TENURE_BENCH_CONTESTANTS`, which selects
+//! the contestants to run, as in `packed,0.4.0`. A contestant is `current`, a release, or `packed`: the current build
+//! with `commits: packed` in its PostgreSQL sinks.
 //!
 //! To compare two builds with each other, name one in `TENURE_TEST_PROGRAM` and the other in `TENURE_RELEASE_0_4_0`.
 //!
