@@ -68,6 +68,10 @@ use crate::{
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(16);
 /// Maximum time for each cleanup step after the node has handed everything over.
 const FINAL_CLEANUP_TIMEOUT: Duration = Duration::from_secs(3);
+const _: () = assert!(
+    SHUTDOWN_TIMEOUT.as_secs() + LEAVE_TIMEOUT.as_secs() + FINAL_CLEANUP_TIMEOUT.as_secs() < 25,
+    "the manual promises that a node exits within 25 s"
+);
 /// Timeout for connecting to AWS when reading a catalog.
 const AWS_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
