@@ -167,12 +167,13 @@ mod tests {
 
     #[tokio::test]
     async fn the_result_of_an_abandoned_lookup_is_returned_to_the_next_caller() {
+        const TIMEOUT: Duration = Duration::from_secs(30);
         let place = "localhost:8";
         // Start the lookup, then abandon it.
         assert!(addresses(place).now_or_never().is_none());
         let start = Instant::now();
         while !resolver().get_or_insert_default().late.contains_key(place) {
-            assert!(start.elapsed() < Duration::from_secs(30), "the lookup did not finish");
+            assert!(start.elapsed() < TIMEOUT, "the lookup did not finish");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         assert!(!addresses(place).now_or_never().unwrap().unwrap().is_empty());

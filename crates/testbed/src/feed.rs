@@ -89,6 +89,8 @@ mod tests {
 
     use super::*;
 
+    const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
+
     #[test]
     fn only_a_resumable_feed_sends_the_records_that_a_reader_missed() {
         for (feed, hello, expected) in [(RecordFeed::resuming(), "FROM 1\n", "2\n3\n"), (RecordFeed::live(), "", "3\n")]
@@ -97,7 +99,7 @@ mod tests {
             let (mut reader, start) = (TcpStream::connect(feed.upstream.address).unwrap(), Instant::now());
             reader.write_all(hello.as_bytes()).unwrap();
             while feed.subscriptions() == 0 {
-                assert!(start.elapsed().as_secs() < 60, "the reader has not subscribed");
+                assert!(start.elapsed() < TIMEOUT, "the reader has not subscribed");
                 thread::yield_now();
             }
             feed.append(|seq| seq.to_string());

@@ -9,3 +9,4 @@ mod limits;
 mod names;
 mod rule;
 mod sources;
+mod speed;
