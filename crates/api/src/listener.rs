@@ -217,7 +217,7 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn an_idle_connection_times_out_and_an_active_connection_stays_open() {
         let idle_timeout = Duration::from_secs(1);
         let (near, mut far) = duplex(64);
