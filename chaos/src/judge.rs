@@ -7,7 +7,7 @@ use std::{
 
 use tenure_core::{
     id::{FlowId, NodeName},
-    record::{Phase, Why},
+    store_entry::{Phase, Why},
     token::Holder,
 };
 use tenure_sim::{
@@ -310,7 +310,7 @@ fn word(event: &Event) -> &'static str {
 mod tests {
     use tenure_core::{
         id::{NodeName, Revision, SessionId},
-        record::{Outcome, StopRecord},
+        store_entry::{Outcome, StopRecord},
         token::Token,
     };
 

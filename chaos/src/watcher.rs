@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tenure_core::{
     cluster_state::CoordinatorRecord,
     id::{FlowId, NodeName, Revision, SessionId},
-    record::{Assignment, Cordon, Desired, Flow, Node, StopRecord},
+    store_entry::{Assignment, Cordon, Desired, Flow, Node, StopRecord},
 };
 use tenure_node::records::{KeyKind, core_revision, decode, decode_watch::cluster_state_prefixes, keys};
 use tenure_sim::event::{Event, Said};

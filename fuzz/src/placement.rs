@@ -9,8 +9,8 @@ use tenure_core::{
         input::{Labels, Require, SlotState},
         plan,
     },
-    record::Why,
     release::Release,
+    store_entry::Why,
 };
 
 use crate::draw::Draw;

@@ -8,7 +8,7 @@ use tenure_core::{
     id::{FlowId, NodeName, Revision, SessionId},
     mirror::Absorb,
     moment::Moment,
-    record::{
+    store_entry::{
         Assignment, ClusterRecord, Cordon, Desired, Flow, FormerDocument, InboxOrder, Node, Outcome, Phase, Purpose,
         StopRecord, Why,
     },

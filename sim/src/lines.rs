@@ -13,7 +13,7 @@ use tenure_core::{
     failure_detector::{Dialed, FailureReport},
     id::NodeName,
     moment::Rng,
-    record::Node,
+    store_entry::Node,
 };
 use tenure_node::{
     read_model::ReadModel,

@@ -45,7 +45,7 @@ impl NoisyNeighbours {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::record::Why;
+    use tenure_core::store_entry::Why;
 
     use crate::{
         event::Event,

@@ -15,7 +15,7 @@ use tenure_core::{
     cluster_state::CoordinatorRecord,
     id::{FlowId, NodeName, Revision, SessionId},
     moment::Rng,
-    record::{Assignment, ClusterRecord, Cordon, Desired, Flow, Node, Phase, StopRecord},
+    store_entry::{Assignment, ClusterRecord, Cordon, Desired, Flow, Node, Phase, StopRecord},
 };
 use tenure_node::{
     records,

@@ -7,7 +7,7 @@ use tenure_core::{
     cluster_state::ClusterState,
     fitness::{Failure, SelfCheck},
     id::{FlowId, NodeName},
-    record::Loss,
+    store_entry::Loss,
     text::printable,
 };
 use tenure_identity::certificates;

@@ -11,8 +11,8 @@ use tenure_core::{
         backlog::{is_live, keeps_connection},
     },
     id::FlowId,
-    record::{Desired, Flow},
     sharing::Shared,
+    store_entry::{Desired, Flow},
 };
 use tenure_pipeline::sink::archive::{Archive, TableCheck};
 use tokio::time::Instant;

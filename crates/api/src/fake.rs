@@ -11,7 +11,7 @@ use tenure_core::{
     id::{FlowId, NodeName, Revision, SessionId},
     mirror::WatchEvent,
     moment::Moment,
-    record::{Assignment, Cordon, Desired, Flow, Node, Phase, Purpose, StopRecord, Why},
+    store_entry::{Assignment, Cordon, Desired, Flow, Node, Phase, Purpose, StopRecord, Why},
     token::{Holder, Token},
 };
 use tenure_node::{

@@ -18,7 +18,7 @@ use tenure_core::{
         spec::{Ingest, IngestSignature},
     },
     id::FlowId,
-    record::Desired,
+    store_entry::Desired,
 };
 use tenure_identity::http::NeighbourClients;
 use tenure_node::{backend::Backend, read_model::ObservedFlow};

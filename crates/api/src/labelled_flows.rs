@@ -19,7 +19,7 @@ use tenure_core::{
     flow_status::State,
     id::Revision,
     moment::Moment,
-    record::Desired,
+    store_entry::Desired,
 };
 use tenure_node::{
     metric_labels::{LabelSet, MetricLabels},
@@ -153,7 +153,7 @@ mod tests {
     use tenure_core::{
         cluster_state::{Fact, Stored},
         mirror::WatchEvent,
-        record::Flow,
+        store_entry::Flow,
     };
 
     use super::*;

@@ -16,7 +16,7 @@ use serde::Deserialize;
 use tenure_core::{
     id::{FlowId, Revision},
     leftovers::discards_backlog,
-    record::Outcome,
+    store_entry::Outcome,
 };
 use tenure_node::{
     backend::{Caller, FlowChange},

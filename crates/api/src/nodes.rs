@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use axum::{Json, extract::State};
-use tenure_core::{flow_status::State as FlowState, id::NodeName, record::Cordon};
+use tenure_core::{flow_status::State as FlowState, id::NodeName, store_entry::Cordon};
 use tenure_node::backend::BackendError;
 
 use crate::{

@@ -12,7 +12,7 @@ use axum::{
 };
 use futures_util::future::BoxFuture;
 use reqwest::Response;
-use tenure_core::{id::NodeName, record::Node, token::Holder};
+use tenure_core::{id::NodeName, store_entry::Node, token::Holder};
 use tenure_identity::http::{NeighbourClients, root_cause};
 use tenure_node::parcels::{ParcelOutcome, ParcelReceiver, ParcelTransport};
 

@@ -14,7 +14,7 @@ use tenure_codec::record::{RejectedId, text::escape_invalid_utf8};
 use tenure_core::{
     flow::{Reason, spec::Sink},
     id::FlowId,
-    record::Flow,
+    store_entry::Flow,
     token::Token,
 };
 use tenure_node::backend::{FlowChange, check_replay};

@@ -20,7 +20,7 @@ use tenure_core::{
     flow::{Document, guarantees::sends_position},
     flow_status::State as FlowState,
     id::{FlowId, Revision},
-    record::{Desired, Flow},
+    store_entry::{Desired, Flow},
 };
 use tenure_node::backend::{BackendError, FlowChange, check_seek};
 use tokio::time::{Instant, sleep};

@@ -12,7 +12,7 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use futures_util::stream;
-use tenure_core::{flow::spec::Sink, id::FlowId, record::Desired};
+use tenure_core::{flow::spec::Sink, id::FlowId, store_entry::Desired};
 use tenure_pipeline::outlets::{Outlets, ReadRefusal, ReadRequest, ServedBody};
 use tokio::time::{Instant, sleep};
 

@@ -16,8 +16,8 @@ use tenure_core::{
     flow_status::{HolderStage, data_health::DataHealth},
     id::{FlowId, NodeName, Revision, SessionId},
     moment::Moment,
-    record::{ClusterRecord, Outcome, Phase, StopRecord},
     release::{Release, Unread},
+    store_entry::{ClusterRecord, Outcome, Phase, StopRecord},
     token::Token,
 };
 use tenure_identity::{http, http::NeighbourClients};

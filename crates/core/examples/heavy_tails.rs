@@ -19,7 +19,7 @@ use tenure_core::{
         input::{Labels, SlotState},
         plan, plan_swaps,
     },
-    record::Why,
+    store_entry::Why,
 };
 
 const ROUND_MINUTES: usize = 5;

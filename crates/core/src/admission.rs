@@ -10,7 +10,7 @@
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
-pub use crate::record::self_check::RefusedNode;
+pub use crate::store_entry::self_check::RefusedNode;
 use crate::{
     cluster_state::{ClusterState, CoordinatorRecord, Stored},
     id::NodeName,
@@ -149,7 +149,7 @@ mod tests {
         cluster_state::{Fact, UnreadableCause, UnreadableRecord},
         id::{CatalogName, FlowId, Revision, SessionId},
         mirror::Absorb as _,
-        record::{Flow, Node},
+        store_entry::{Flow, Node},
     };
 
     fn name(node: &str) -> NodeName {

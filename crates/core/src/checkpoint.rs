@@ -16,8 +16,8 @@ pub struct Checkpoint {
     pub token: Token,
     /// The sequence number of the last accepted batch.
     pub seq: u64,
-    /// A copy of [`crate::record::Flow::origin`], the counter that `restart --from-start` increments to discard the
-    /// stored position.
+    /// A copy of [`crate::store_entry::Flow::origin`], the counter that `restart --from-start` increments to discard
+    /// the stored position.
     pub origin: u64,
     /// Identifies the record field that contains the position.
     pub about: String,

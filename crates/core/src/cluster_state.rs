@@ -12,7 +12,7 @@ use crate::{
     features::Features,
     id::{CatalogName, FlowId, NodeName, Revision, SessionId},
     mirror::Absorb,
-    record::{
+    store_entry::{
         Assignment, ClusterRecord, Cordon, Flow, Node, SealingRecord, StopRecord,
         catalog::{Catalog, CatalogSync, Owner},
         holds::Holds,

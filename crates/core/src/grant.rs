@@ -56,7 +56,7 @@ pub struct Grant {
     /// The process that holds the grant.
     pub holder: Holder,
     /// The counter that `restart --from-start` increments to discard the stored position. See
-    /// [`crate::record::Flow::origin`].
+    /// [`crate::store_entry::Flow::origin`].
     pub origin: u64,
     /// Determines whether a write needs a live session, or is protected by the fence alone.
     pub on_lease_loss: OnLeaseLoss,
@@ -71,9 +71,9 @@ pub struct Grant {
 pub struct ClaimContext {
     /// Why the flow was not running, oldest first. The sink records this in the gap ledger.
     pub interruptions: Vec<Interruption>,
-    /// See [`crate::record::Flow::seek`].
+    /// See [`crate::store_entry::Flow::seek`].
     pub seek: Option<Box<str>>,
-    /// See [`crate::record::Flow::replay`].
+    /// See [`crate::store_entry::Flow::replay`].
     pub replay: Option<Token>,
     /// See [`crate::flow::scope::ScopeHistory::carried`].
     pub carried: Vec<String>,

@@ -6,7 +6,7 @@ use crate::{
     cluster_state::ClusterState,
     flow_status::state::is_stop_confirmed,
     id::{FlowId, NodeName},
-    record::{Assignment, Desired, Flow, Node, Outcome, Phase, Purpose},
+    store_entry::{Assignment, Desired, Flow, Node, Outcome, Phase, Purpose},
     token::{Holder, Token},
 };
 

@@ -6,7 +6,7 @@
 //!
 //! 1. [`id`], [`token`], [`moment`]: the basic types that everything else uses.
 //! 2. [`flow`]: flow documents, and what happens when a pipeline exits; [`flow_status`]: the states of a flow.
-//! 3. [`record`]: the records in the store; [`release`]: which releases can read them; [`admission`]: which
+//! 3. [`store_entry`]: the records in the store; [`release`]: which releases can read them; [`admission`]: which
 //!    releases may join a cluster.
 //! 4. [`session`], [`grant`]: whether a node may still act, and its right to write.
 //! 5. [`placement`]: which node runs each flow, and why; [`fitness`]: whether a node is to blame for failing flows.
@@ -42,7 +42,7 @@ pub mod leftovers;
 pub mod lifecycle;
 pub mod coordinator;
 pub mod placement;
-pub mod record;
+pub mod store_entry;
 pub mod release;
 pub mod text;
 pub mod token;

@@ -25,7 +25,9 @@ use crate::{
         guarantees::{Fencing, guarantees, stops_on_lease_loss},
     },
     id::{FlowId, NodeName, SessionId},
-    record::{Assignment, Connections, FencedBefore, Flow, Outcome, Phase, Purpose, SecondReader, StopRecord, Why},
+    store_entry::{
+        Assignment, Connections, FencedBefore, Flow, Outcome, Phase, Purpose, SecondReader, StopRecord, Why,
+    },
 };
 
 /// The store entries of one flow.

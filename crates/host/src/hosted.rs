@@ -10,7 +10,7 @@ use tenure_api::{
 };
 use tenure_config::{Config, Role, identify};
 use tenure_core::{
-    coordinator::Settings, features::Features, fitness::SelfCheck, moment::Rng, node::Setup, record::Node,
+    coordinator::Settings, features::Features, fitness::SelfCheck, moment::Rng, node::Setup, store_entry::Node,
     token::Holder,
 };
 use tenure_dataspace::{ControlPlanes, DataPlanePorts};

@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use tenure_core::{
     catalog::CatalogStatus,
     failure_detector::{Dialed, FailureReport},
-    record::Node,
+    store_entry::Node,
 };
 use tenure_node::{
     read_model::ReadModel,

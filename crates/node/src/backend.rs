@@ -29,8 +29,8 @@ use tenure_core::{
     flow::{Document, Reason, Spec, scope::PositionChange, spec::Secret},
     id::{CatalogName, FlowId, NodeName, Revision},
     moment::Moment,
-    record::{Cordon, Flow, history::FlowAction},
     release::Unread,
+    store_entry::{Cordon, Flow, history::FlowAction},
     token::Token,
     transfer::{
         TransferState,

@@ -14,7 +14,7 @@ use tenure_core::{
     id::NodeName,
     mirror::Mirror,
     node::Setup,
-    record::Node,
+    store_entry::Node,
     token::Holder,
     transfer::{
         notifications::{Notification, SendResult},

@@ -14,8 +14,8 @@ use tenure_core::{
     flow_status::{FlowCondition, State, data_health::DataProblemChange},
     id::{CatalogName, FlowId, NodeName, Revision},
     moment::Moment,
-    record::{Assignment, Cordon, Flow, Node, Phase, Purpose, SecondState, StopRecord, Why, history::FlowAction},
     sharing::Shared,
+    store_entry::{Assignment, Cordon, Flow, Node, Phase, Purpose, SecondState, StopRecord, Why, history::FlowAction},
 };
 use tokio::sync::watch;
 
@@ -291,8 +291,8 @@ impl Event {
 
     fn flow_stopped(id: &FlowId, stop_record: &StopRecord, at: Revision) -> Event {
         let kind = match stop_record.outcome {
-            tenure_core::record::Outcome::Suspended => "flow.suspended",
-            tenure_core::record::Outcome::Terminated => "flow.terminated",
+            tenure_core::store_entry::Outcome::Suspended => "flow.suspended",
+            tenure_core::store_entry::Outcome::Terminated => "flow.terminated",
         };
         Event::new(
             kind,
@@ -378,10 +378,10 @@ fn describe_cancelled_move(before: &Assignment, after: &Assignment) -> Option<St
 
 fn desired_name(flow: &Flow) -> &'static str {
     match flow.desired {
-        tenure_core::record::Desired::Run => "run",
-        tenure_core::record::Desired::Suspended => "suspended",
-        tenure_core::record::Desired::Terminated if flow.forget => "terminated, to be deleted",
-        tenure_core::record::Desired::Terminated => "terminated",
+        tenure_core::store_entry::Desired::Run => "run",
+        tenure_core::store_entry::Desired::Suspended => "suspended",
+        tenure_core::store_entry::Desired::Terminated if flow.forget => "terminated, to be deleted",
+        tenure_core::store_entry::Desired::Terminated => "terminated",
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use futures_util::future::BoxFuture;
-use tenure_core::{id::NodeName, record::Node, token::Holder};
+use tenure_core::{id::NodeName, store_entry::Node, token::Holder};
 use tenure_pipeline::backlog::{Backlogs, ParcelRefusal};
 
 /// Carries parcels to other nodes.

@@ -33,7 +33,7 @@ use tenure_core::{
     leftovers::discarding_stop,
     mirror::{Mirror, WatchEvent},
     moment::Moment,
-    record::{Assignment, Flow, Node, StopRecord},
+    store_entry::{Assignment, Flow, Node, StopRecord},
     token::Token,
     transfer::gateway,
 };
@@ -726,7 +726,7 @@ impl<'a> ObservedFlow<'a> {
 mod tests {
     use tenure_core::{
         id::SessionId,
-        record::{Purpose, Why},
+        store_entry::{Purpose, Why},
     };
 
     use super::*;

@@ -4,7 +4,7 @@
 use tenure_core::{
     flow_status::state::is_stop_confirmed,
     id::{FlowId, Revision},
-    record::Outcome,
+    store_entry::Outcome,
 };
 
 use crate::read_model::ClusterSnapshot;

@@ -15,7 +15,7 @@ use tenure_core::{
     mirror::WatchEvent,
     moment::Moment,
     placement::plan::can_have,
-    record::{Assignment, Cordon, Flow, Node, Purpose, StopRecord, Why},
+    store_entry::{Assignment, Cordon, Flow, Node, Purpose, StopRecord, Why},
     token::{Holder, Token},
 };
 use tenure_node::{

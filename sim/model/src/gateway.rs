@@ -14,7 +14,7 @@ use stateright::{Model, Property};
 use tenure_core::{
     cluster_state::{ClusterState, Stored},
     id::{Revision, SessionId},
-    record::{Desired, Flow},
+    store_entry::{Desired, Flow},
     transfer::{
         TransferApi, TransferState,
         gateway::{self, Gateway, GatewayRecord},

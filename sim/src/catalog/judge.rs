@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, time::Duration};
 use tenure_core::{
     cluster_state::CoordinatorRecord,
     id::{FlowId, NodeName},
-    record::{ClusterRecord, Flow},
+    store_entry::{ClusterRecord, Flow},
 };
 use tenure_node::records::{KeyKind, decode, keys};
 use tenure_store::{Op, Snapshot, Txn};

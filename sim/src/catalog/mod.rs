@@ -54,7 +54,7 @@ use tenure_core::{
     flow_status::State,
     id::FlowId,
     moment::Rng,
-    record::{Desired, Flow},
+    store_entry::{Desired, Flow},
 };
 use tenure_node::{
     backend::{Backend, Caller, CatalogBackend, CatalogChange, FlowChange, IfMatch},

@@ -22,7 +22,7 @@ use tenure_core::{
     flow::spec::Value,
     id::FlowId,
     moment::Rng,
-    record::{Desired, Flow},
+    store_entry::{Desired, Flow},
 };
 use tenure_node::backend::{Caller, CatalogBackend, CatalogChange, HoldChange};
 

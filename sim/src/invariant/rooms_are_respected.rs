@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use tenure_core::{
     id::{FlowId, NodeName, Revision, SessionId},
-    record::Purpose,
+    store_entry::Purpose,
 };
 
 use super::Invariant;
@@ -79,7 +79,7 @@ impl Invariant for RoomsAreRespected {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenure_core::record::{Assignment, Phase, Why};
+    use tenure_core::store_entry::{Assignment, Phase, Why};
 
     use crate::invariant::test_events::{accuses, acquits, assignment, named, node, pid, up};
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use tenure_core::{
     id::{FlowId, Revision},
-    record::Purpose,
+    store_entry::Purpose,
     token::Token,
 };
 

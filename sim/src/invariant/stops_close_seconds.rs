@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tenure_core::{id::FlowId, record::Phase};
+use tenure_core::{id::FlowId, store_entry::Phase};
 
 use super::{Invariant, seconds::Seconds};
 use crate::{event::Event, executor::Pid, time::Time};
@@ -54,7 +54,7 @@ impl Invariant for StopsCloseSeconds {
 mod tests {
     use tenure_core::{
         id::Revision,
-        record::{Assignment, Outcome, StopRecord},
+        store_entry::{Assignment, Outcome, StopRecord},
     };
 
     use super::*;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tenure_core::{
     id::{FlowId, NodeName, Revision, SessionId},
-    record::{Assignment, Purpose, SecondReader, Why},
+    store_entry::{Assignment, Purpose, SecondReader, Why},
     token::{Holder, Token},
 };
 

@@ -63,7 +63,7 @@ impl Invariant for VerdictsAreTrue {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::record::{Outcome, StopRecord};
+    use tenure_core::store_entry::{Outcome, StopRecord};
 
     use super::*;
     use crate::invariant::test_events::{accuses, acquits, committed, flow, rewound, token};

@@ -38,7 +38,7 @@ use tenure_core::{
     flow_status::State,
     id::{FlowId, NodeName},
     moment::Rng,
-    record::Node,
+    store_entry::Node,
 };
 use tenure_node::{
     backend::{Backend, FlowChange},

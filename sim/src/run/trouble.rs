@@ -5,8 +5,8 @@ use std::time::Duration;
 use tenure_core::{
     flow::Spec,
     id::FlowId,
-    record::{Cordon, Phase},
     session::Timing,
+    store_entry::{Cordon, Phase},
 };
 use tenure_node::backend::FlowChange;
 

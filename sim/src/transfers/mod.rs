@@ -70,7 +70,7 @@ use tenure_core::{
     checkpoint::Checkpoint,
     id::FlowId,
     moment::Rng,
-    record::{Desired, Flow},
+    store_entry::{Desired, Flow},
     transfer::{
         FoundTransfer, TransferApi, TransferState,
         profile::AnswerWhen,

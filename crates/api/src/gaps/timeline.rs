@@ -10,7 +10,7 @@ use tenure_core::{
     },
     flow_status::FlowCondition,
     id::FlowId,
-    record::Desired,
+    store_entry::Desired,
     token::Token,
 };
 use tenure_node::{read_model::ObservedFlow, status::MAX_REPORT_AGE};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use tenure_core::{flow::backlog::is_live, flow_status::State, id::FlowId, record::Desired};
+use tenure_core::{flow::backlog::is_live, flow_status::State, id::FlowId, store_entry::Desired};
 use tenure_node::read_model::ClusterSnapshot;
 use tokio::time::{Instant, sleep};
 

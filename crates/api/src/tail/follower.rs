@@ -10,7 +10,7 @@ use tenure_core::{
     flow::reason::Code,
     flow_status::state::State,
     id::{FlowId, NodeName},
-    record::Purpose,
+    store_entry::Purpose,
 };
 use tenure_identity::http::{NeighbourClients, root_cause};
 use tenure_node::tails::{TailMode, TailViewer};

@@ -4,7 +4,7 @@ use serde_json::json;
 use tenure_core::{
     cluster_state::Stored,
     id::Revision,
-    record::{Assignment, Connections, Flow, Purpose, SecondReader, SecondState, Why},
+    store_entry::{Assignment, Connections, Flow, Purpose, SecondReader, SecondState, Why},
 };
 
 use super::*;

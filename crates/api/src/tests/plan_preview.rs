@@ -8,7 +8,7 @@ use tenure_core::{
     flow::Document,
     id::{FlowId, NodeName, Revision, SessionId},
     placement::{Policy, unplaced_reasons},
-    record::{Assignment, Desired, Flow, Node, Purpose, Why},
+    store_entry::{Assignment, Desired, Flow, Node, Purpose, Why},
     token::Holder,
 };
 use tenure_node::runtime::preview::plan_preview;

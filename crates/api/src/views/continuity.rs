@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use tenure_core::{
     flow::continuity::Delivery,
-    record::{ConnectionLimit, UpstreamFacts},
+    store_entry::{ConnectionLimit, UpstreamFacts},
 };
 use tenure_node::{events::Events, read_model::ObservedFlow};
 use utoipa::ToSchema;

@@ -9,7 +9,7 @@ use tenure_core::{
     flow_status::{FlowCondition, State},
     id::{FlowId, NodeName},
     moment::Moment,
-    record::{self, Assignment, Desired, Node, Phase, Purpose, Why},
+    store_entry::{self, Assignment, Desired, Node, Phase, Purpose, Why},
 };
 use tenure_node::{calendar::Calendar, events::Events, read_model::ObservedFlow, status::FlowStatus};
 use utoipa::ToSchema;
@@ -377,7 +377,7 @@ fn holder(assignment: &Assignment, node: Option<&Node>) -> HolderView {
 /// events that this server has recorded.
 pub(crate) fn past(flow: &FlowId, assignment: &Assignment, now: Moment, events: &Events) -> Vec<PastView> {
     let calendar = Calendar::new(now);
-    let view = |past: &record::Past| PastView {
+    let view = |past: &store_entry::Past| PastView {
         epoch: past.epoch,
         node: past.node.to_string(),
         why: (&past.why).into(),

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use tenure_core::{
     catalog::{Catalog, CatalogSync, FieldChange},
     flow::spec::HIDDEN,
-    record::{
+    store_entry::{
         Flow,
         history::{Stamp, Stamped},
         holds::Hold,
@@ -210,7 +210,7 @@ fn commands<'f>(flows: impl Iterator<Item = &'f Flow>) -> Vec<HistoryEntryView> 
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use tenure_core::record::history::FlowAction;
+    use tenure_core::store_entry::history::FlowAction;
 
     use super::*;
 

@@ -7,7 +7,7 @@ use tenure_core::{
     cluster_state::Stored,
     id::NodeName,
     moment::Moment,
-    record::{Cordon, Node},
+    store_entry::{Cordon, Node},
 };
 use tenure_node::{backend::ClusterStatus, read_model::ClusterSnapshot};
 use utoipa::ToSchema;

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use tenure_core::{
     catalog::{CatalogStatus, CatalogSync, Harm, HarmedFlows, PendingWave, WaveKind},
     moment::Moment,
-    record::Desired,
+    store_entry::Desired,
 };
 use tenure_node::read_model::ClusterSnapshot;
 use utoipa::ToSchema;

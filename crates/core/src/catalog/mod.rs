@@ -30,7 +30,7 @@ pub use crate::{
         CatalogDocument, DynamoDbRows, ExecRows, FileRows, HttpRows, MongoDbRows, MySqlRows, Percent, PostgresRows,
         RemovalPolicy, RowFormat, RowSource, TemplatePiece, TemplateValue,
     },
-    record::{
+    store_entry::{
         catalog::{Catalog, CatalogSync, ListDigest, NoVersion, Owner},
         changed_fields::ChangedFields,
         history::{CatalogAction, EarlierVersion, Stamp, Version},

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{BadRow, CatalogSync, ChangedFields, Listing, MIN_TOLERATED, Owner, waves::interrupts};
-use crate::{cluster_state::ClusterState, flow::Document, id::FlowId, record::Flow};
+use crate::{cluster_state::ClusterState, flow::Document, id::FlowId, store_entry::Flow};
 
 /// If more than one in this many catalog rows is bad, the fault probably lies in the catalog's template or source
 /// rather than in individual rows.

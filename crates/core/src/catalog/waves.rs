@@ -15,7 +15,7 @@ use crate::{
     flow_status::{FlowCondition, health::RECOVERY_PERIOD},
     id::{FlowId, Revision},
     node::OVERLAP_TIMEOUT,
-    record::Desired,
+    store_entry::Desired,
 };
 
 pub(super) const FIRST_WAVE_SIZE: usize = 4;

@@ -129,7 +129,7 @@ mod tests {
         cluster_state::Stored,
         leftovers::discarding_stop,
         mirror::Absorb as _,
-        record::{Flow, Outcome, StopRecord, catalog::Owner},
+        store_entry::{Flow, Outcome, StopRecord, catalog::Owner},
         token::Token,
     };
 

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    backlog::{Deferred, Queue},
     backoffs::Backoffs,
     pending::PendingWrites,
     settings::Settings,
     timeouts::HolderTimeouts,
+    unsent_writes::{Deferred, Queue},
     write::RecordChange,
 };
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
     lifecycle::{Lifecycle, Records},
     moment::Moment,
     placement::{Move, PlacementInput, StandbyPlan, Standbys, capacity::with_arrivals, input::Override},
-    record::{Assignment, Phase, Why},
+    store_entry::{Assignment, Phase, Why},
 };
 
 /// The inputs of one planning pass.

@@ -18,7 +18,7 @@
 //! A plan examines only the flows that have changed, need a write or might be moved. Every flow is
 //! examined once after an election, and once after each change to a node or a cordon.
 
-mod backlog;
+mod unsent_writes;
 mod backoffs;
 mod case;
 mod decide;

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     BatchNumber, BatchResult, Leadership,
-    backlog::{Deferred, Queue},
     backoffs::Backoffs,
     case::Inputs,
     decide::{decide_from_scratch, swaps},
@@ -13,6 +12,7 @@ use super::{
     pending::PendingWrites,
     settings::{MAX_OPS_PER_COMMIT, MAX_WRITES_PER_COMMIT, Settings},
     timeouts::HolderTimeouts,
+    unsent_writes::{Deferred, Queue},
     write::{Action, Write},
 };
 use crate::{
@@ -302,8 +302,8 @@ impl Workload {
         examined
     }
 
-    /// Makes one plan and queues its writes. A short backlog of unsent writes is discarded first: either the new plan
-    /// includes those writes, or they are obsolete. A long backlog is kept, and the plan builds on it.
+    /// Makes one plan and queues its writes. A short queue of unsent writes is discarded first: either the new plan
+    /// includes those writes, or they are obsolete. A long queue is kept, and the plan builds on it.
     fn plan(&mut self, now: Moment, cluster_state: &ClusterState, settings: &Settings) -> usize {
         if self.queue.len() <= settings.max_replanned_writes {
             self.discard_queue();

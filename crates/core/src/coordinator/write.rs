@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc};
 
 use crate::{
     id::{FlowId, NodeName, Revision, SessionId},
-    record::{Assignment, Flow, Phase, Purpose, StopRecord},
+    store_entry::{Assignment, Flow, Phase, Purpose, StopRecord},
 };
 
 /// Maximum number of store operations in a write that concerns no second reader. The three operations are: writing the

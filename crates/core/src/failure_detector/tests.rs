@@ -4,7 +4,7 @@ use super::*;
 use crate::{
     cluster_state::{CoordinatorRecord, Stored},
     id::Revision,
-    record::Node,
+    store_entry::Node,
     token::Holder,
 };
 

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::{Needs, largest_groups_first};
-use crate::{flow::Document, id::FlowId, record::InboxOrder};
+use crate::{flow::Document, id::FlowId, store_entry::InboxOrder};
 
 /// The needs of the flows that were failing in the previous round, each with the order that it was computed from.
 #[derive(Debug, Default)]
@@ -34,7 +34,7 @@ mod tests {
     use crate::{
         fitness::representatives,
         id::{NodeName, Revision, SessionId},
-        record::{Assignment, Flow, Purpose, Why},
+        store_entry::{Assignment, Flow, Purpose, Why},
     };
 
     fn order(flow: u8, database: u8) -> Arc<InboxOrder> {

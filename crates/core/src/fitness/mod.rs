@@ -35,7 +35,7 @@ pub use self::{
     inspector::{CheckResult, InspectedNode, Inspector, Subject},
 };
 use crate::flow::{Document, reason::Code};
-pub use crate::record::self_check::{CheckStage, Failure, MAX_FAILURES, Needs, SelfCheck, Testimony};
+pub use crate::store_entry::self_check::{CheckStage, Failure, MAX_FAILURES, Needs, SelfCheck, Testimony};
 
 /// Returns true if an error with this code might be specific to one node. Such an error is worth a health check of the
 /// node.

@@ -9,7 +9,7 @@ use crate::{
     id::{NodeName, Revision, SessionId},
     moment::Moment,
     placement::{Policy, plan::can_have, preview},
-    record::{Assignment, Flow, Node, Purpose, Why},
+    store_entry::{Assignment, Flow, Node, Purpose, Why},
     token::Holder,
 };
 

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::state::State;
 use crate::{
     flow::reason::{Code, Reason},
-    record::Desired,
+    store_entry::Desired,
 };
 
 /// The overall health of a flow, ordered from worst to best.

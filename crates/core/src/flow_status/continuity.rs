@@ -5,7 +5,7 @@ use crate::{
     cluster_state::ClusterState,
     flow::{Reason, continuity::Delivery, reason::Code},
     id::NodeName,
-    record::{Assignment, ConnectionLimit, Connections, Desired, Flow, Phase, SecondReader, SecondState},
+    store_entry::{Assignment, ConnectionLimit, Connections, Desired, Flow, Phase, SecondReader, SecondState},
 };
 
 /// The state of the second connection of a flow with `continuity`.
@@ -119,7 +119,7 @@ mod tests {
     use crate::{
         cluster_state::Stored,
         id::{Revision, SessionId},
-        record::{Purpose, UpstreamFacts, Why},
+        store_entry::{Purpose, UpstreamFacts, Why},
     };
 
     fn name(name: &str) -> NodeName {

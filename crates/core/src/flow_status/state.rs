@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     flow::reason::{Code, Reason},
     id::Revision,
-    record::{Assignment, Desired, Flow, Outcome, Phase, Purpose, StopRecord},
+    store_entry::{Assignment, Desired, Flow, Outcome, Phase, Purpose, StopRecord},
     token::Token,
 };
 
@@ -312,7 +312,7 @@ pub(crate) mod tests {
         flow::Document,
         id::{FlowId, NodeName, SessionId},
         lifecycle::{Lifecycle, Records},
-        record::{Node, Why},
+        store_entry::{Node, Why},
         token::Holder,
     };
 
@@ -504,7 +504,7 @@ pub(crate) mod tests {
     #[test]
     fn stopping_a_flow_with_continuity_is_not_described_as_a_restart() {
         let overlapping = Assignment { connections: Some(Box::default()), ..held() };
-        let standby = crate::record::SecondReader::new(NodeName::new("n2").unwrap(), SessionId(4));
+        let standby = crate::store_entry::SecondReader::new(NodeName::new("n2").unwrap(), SessionId(4));
         assert!(stop_in_place(&held()).ends_with("in order to restart it"));
         assert!(stop_in_place(&overlapping).ends_with("is switching the flow to a new connection or document"));
         assert!(stop_in_place(&overlapping.with_second(Some(standby))).contains("over to its standby on n2, or"));

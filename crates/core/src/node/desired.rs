@@ -7,7 +7,7 @@ use super::{Leaving, NodeMachine};
 use crate::{
     flow::guarantees::stops_on_lease_loss,
     id::{FlowId, Revision},
-    record::{InboxOrder, Outcome, Phase, Purpose},
+    store_entry::{InboxOrder, Outcome, Phase, Purpose},
 };
 
 /// The stage that a flow should be in on this node. Most variants carry the coordinator's instruction that requested

@@ -6,7 +6,7 @@ use crate::{
     flow::continuity::{Coverage, ReaderId, UpstreamFinding},
     id::{FlowId, Revision, SessionId},
     moment::Moment,
-    record::{Assignment, FencedBefore, InboxOrder, Outcome, Phase},
+    store_entry::{Assignment, FencedBefore, InboxOrder, Outcome, Phase},
     token::Token,
 };
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::desired::same_content;
 use crate::{
-    record::{Assignment, FencedBefore, InboxOrder},
+    store_entry::{Assignment, FencedBefore, InboxOrder},
     token::Token,
 };
 

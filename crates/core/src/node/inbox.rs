@@ -10,7 +10,7 @@ use super::NodeMachine;
 use crate::{
     id::{FlowId, Revision, SessionId},
     moment::Moment,
-    record::InboxOrder,
+    store_entry::InboxOrder,
 };
 
 /// The inbox orders for this node, across all of its sessions. An order tells the node to run, hand over or stop one

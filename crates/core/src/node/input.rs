@@ -9,7 +9,7 @@ use crate::{
     },
     id::{FlowId, Revision, SessionId},
     moment::Moment,
-    record::InboxOrder,
+    store_entry::InboxOrder,
     token::Token,
 };
 

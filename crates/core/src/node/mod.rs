@@ -42,7 +42,7 @@ mod stage;
 mod reconcile;
 mod in_flight_writes;
 mod desired;
-mod continuity;
+mod interruptions;
 mod connections;
 
 use std::{
@@ -50,8 +50,9 @@ use std::{
     time::Duration,
 };
 
+pub use interruptions::InterruptionTracker;
+
 pub use connections::OVERLAP_TIMEOUT;
-pub use continuity::Continuity;
 pub use effect::Effect;
 pub use input::{Closed, CommitResult, FenceReading, Input};
 pub use rate_limit::StartLimit;

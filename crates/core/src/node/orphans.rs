@@ -10,8 +10,8 @@ use crate::{
     flow::{Reason, reason::Code, supervisor::taken_over},
     id::FlowId,
     moment::Moment,
-    record::InboxOrder,
     session::Standing,
+    store_entry::InboxOrder,
 };
 
 impl NodeMachine {

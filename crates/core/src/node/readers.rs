@@ -5,7 +5,7 @@ use super::{
     Effect, Local, NodeMachine, Stage,
     desired::{DesiredStage, is_strict},
 };
-use crate::{flow::backlog::keeps_connection, id::FlowId, record::InboxOrder, session::Standing};
+use crate::{flow::backlog::keeps_connection, id::FlowId, session::Standing, store_entry::InboxOrder};
 
 /// True if a reader that follows the order `reader` cannot carry out `order`.
 pub(super) fn needs_new_reader(reader: &InboxOrder, order: &InboxOrder) -> bool {

@@ -12,8 +12,8 @@ use crate::{
     flow::{Reason, backlog::is_live, reason::Code, supervisor::HEALTHY_THRESHOLD},
     id::{FlowId, Revision},
     moment::Moment,
-    record::InboxOrder,
     session::{ABORT_TIMEOUT, Standing},
+    store_entry::InboxOrder,
 };
 
 impl NodeMachine {

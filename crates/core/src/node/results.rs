@@ -19,8 +19,8 @@ use crate::{
     },
     id::{FlowId, Revision},
     moment::Moment,
-    record::InboxOrder,
     session::Standing,
+    store_entry::InboxOrder,
     token::Token,
 };
 
@@ -34,7 +34,7 @@ impl NodeMachine {
         {
             *open_since = Some(now);
             local.reason = None;
-            local.continuity.opened();
+            local.interruptions.opened();
             local.in_flight.opened(token);
             self.record_fenced_writers(&flow);
             self.out.push(Effect::Report(flow));
@@ -80,7 +80,7 @@ impl NodeMachine {
         let Some(local) = self.flows.get_mut(&flow) else { return };
         let Some(ended) = local.end(token) else { return }; // A stale event from an earlier pipeline.
         local.in_flight.ended(token, is_clean(now, &ended, &exit));
-        local.continuity.exited(now, &exit, &ended.order, self.inbox.order(&flow).map(|(order, _)| &**order));
+        local.interruptions.exited(now, &exit, &ended.order, self.inbox.order(&flow).map(|(order, _)| &**order));
         if ended.open_since.is_some_and(|since| was_healthy(&ended.order.flow.document, now.since(since))) {
             local.failures = 0;
         }

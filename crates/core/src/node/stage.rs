@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use super::{Continuity, in_flight_writes::InFlightWrites};
+use super::{InterruptionTracker, in_flight_writes::InFlightWrites};
 use crate::{
     flow::Reason,
     id::Revision,
     moment::Moment,
-    record::{Assignment, FencedBefore, InboxOrder},
+    store_entry::{Assignment, FencedBefore, InboxOrder},
     token::Token,
 };
 
@@ -96,7 +96,7 @@ pub struct Local {
     /// time at which those reads began.
     pub last_fence_response: Moment,
     /// Why the flow is not reading its feed, for the gap ledger.
-    pub continuity: Continuity,
+    pub interruptions: InterruptionTracker,
     /// Present while the flow's feed is live and has a reader. Holds the instruction that the reader follows.
     pub(super) reader: Option<Arc<InboxOrder>>,
     /// Whether an adopted reader has taken the token `next`, which identifies its part of the backlog.
@@ -153,7 +153,7 @@ pub(super) struct Ended {
 impl Local {
     /// Creates the state of a flow that has just been assigned to this node.
     pub(super) fn arrived(now: Moment) -> Local {
-        Local { continuity: Continuity::arrived(now), ..Local::default() }
+        Local { interruptions: InterruptionTracker::arrived(now), ..Local::default() }
     }
 
     /// Returns the next unused fencing token of this assignment. Every start and every fence update uses a new token.

@@ -12,7 +12,7 @@
 use std::cmp::Reverse;
 
 use super::{Location, Measured, Move, PlacementInput, Policy, Processors, plan};
-use crate::record::Why;
+use crate::store_entry::Why;
 
 /// CPU load at or above which a node tries to swap flows, in thousandths of its available CPU.
 const BUSY_THRESHOLD: u64 = 700;

@@ -9,7 +9,7 @@ use crate::{
     cluster_state::ClusterState,
     id::{FlowId, NodeName},
     lifecycle::Records,
-    record::{Assignment, Phase, Purpose},
+    store_entry::{Assignment, Phase, Purpose},
 };
 
 /// The moves of a plan, split by whether their target has capacity now. Both lists keep the plan's order.

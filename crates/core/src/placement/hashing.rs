@@ -11,7 +11,7 @@ use super::{
     plan::plan,
     policy::Policy,
 };
-use crate::{id::NodeName, moment::Rng, record::Why};
+use crate::{id::NodeName, moment::Rng, store_entry::Why};
 
 /// A method of assigning flows to nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

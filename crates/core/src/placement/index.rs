@@ -17,7 +17,7 @@ use crate::{
     cluster_state::ClusterState,
     id::{FlowId, NodeName},
     lifecycle::Records,
-    record::{Assignment, Flow},
+    store_entry::{Assignment, Flow},
 };
 
 /// Minimum number of requirements and spread labels that an index remembers before it asks to be rebuilt. An index

@@ -8,8 +8,8 @@ use crate::{
     flow::{Document, Replay, backlog::is_live, guarantees::guarantees, spec::Additions},
     id::{FlowId, NodeName, SessionId},
     lifecycle::{Lifecycle, Records},
-    record::{Assignment, Cordon, Flow, Phase, Purpose, SecondReader, Why, self_check::Needs},
     release::{LATER, Release},
+    store_entry::{Assignment, Cordon, Flow, Phase, Purpose, SecondReader, Why, self_check::Needs},
 };
 
 /// The labels that a node has, or that a flow requires of its node.

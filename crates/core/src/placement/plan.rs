@@ -20,7 +20,7 @@ use super::{
 use crate::{
     cluster_state::ClusterState,
     id::{FlowId, NodeName, SessionId},
-    record::Why,
+    store_entry::Why,
 };
 
 /// The output of the planner.

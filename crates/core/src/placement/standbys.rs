@@ -18,7 +18,7 @@ use crate::{
     flow::{Reason, reason::Code},
     id::{FlowId, NodeName},
     lifecycle::{Lifecycle, Records},
-    record::{Assignment, SecondReader},
+    store_entry::{Assignment, SecondReader},
 };
 
 /// The node label that names a node's zone.

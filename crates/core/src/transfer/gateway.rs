@@ -13,11 +13,11 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::{TransferState, rules::SignalDecision};
-pub use crate::record::transfer::{Forwarded, Gateway, GatewayRecord, Participants};
+pub use crate::store_entry::transfer::{Forwarded, Gateway, GatewayRecord, Participants};
 use crate::{
     cluster_state::{ClusterState, Stored},
     id::{FlowId, NodeName, Revision, SessionId},
-    record::{Desired, Flow},
+    store_entry::{Desired, Flow},
 };
 
 /// The records of the servers whose gateways may be serving.

@@ -15,13 +15,13 @@ pub mod rules;
 #[cfg(test)]
 mod tests;
 
-pub use crate::record::transfer::{Transfer, TransferApi, TransferState};
+pub use crate::store_entry::transfer::{Transfer, TransferApi, TransferState};
 use crate::{
     cluster_state::ClusterState,
     flow::spec::{Ingest, Secret, Sink},
     id::{FlowId, Revision},
     lifecycle::{Lifecycle, Records},
-    record::{Desired, Flow, StopRecord},
+    store_entry::{Desired, Flow, StopRecord},
 };
 
 /// The prefix of the ID of every transfer's flow.

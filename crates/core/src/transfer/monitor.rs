@@ -10,7 +10,7 @@ use crate::{
     flow_status::state::HolderStage,
     id::FlowId,
     moment::Moment,
-    record::{Desired, Flow},
+    store_entry::{Desired, Flow},
     token::Token,
 };
 

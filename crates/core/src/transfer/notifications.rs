@@ -13,7 +13,7 @@ use crate::{
     id::FlowId,
     lifecycle::Records,
     moment::Moment,
-    record::Flow,
+    store_entry::Flow,
 };
 
 /// How long to keep retrying a notification that the control plane rejects. A rejection can be temporary: the control

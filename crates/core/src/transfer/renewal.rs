@@ -9,7 +9,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{FoundTransfer, TransferUpdate, gateway::Participants};
-pub use crate::record::transfer::{TokenGrant, TokenRenewal};
+pub use crate::store_entry::transfer::{TokenGrant, TokenRenewal};
 use crate::{
     cluster_state::ClusterState,
     flow::{
@@ -21,7 +21,7 @@ use crate::{
     flow_status::state::HolderStage,
     id::FlowId,
     moment::Moment,
-    record::{Desired, Flow},
+    store_entry::{Desired, Flow},
 };
 
 const AUTHORIZATION_HEADER: &str = "authorization";

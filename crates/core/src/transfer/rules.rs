@@ -20,7 +20,7 @@ use crate::{
     },
     id::Revision,
     lifecycle::Records,
-    record::{Desired, Flow},
+    store_entry::{Desired, Flow},
 };
 
 /// Maximum number of message IDs remembered per transfer.

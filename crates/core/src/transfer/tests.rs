@@ -25,7 +25,7 @@ use crate::{
     id::{FlowId, NodeName, Revision, SessionId},
     lifecycle::Records,
     moment::Moment,
-    record::{Desired, Flow, StopRecord},
+    store_entry::{Desired, Flow, StopRecord},
     token::Token,
 };
 

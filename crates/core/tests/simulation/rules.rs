@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 
 use tenure_core::{
-    flow::OnLeaseLoss,
-    flow::guarantees::guarantees,
+    flow::{OnLeaseLoss, guarantees::guarantees},
     id::{FlowId, SessionId},
     moment::Moment,
     node::STUCK_TIMEOUT,
-    record::InboxOrder,
     session::Timing,
+    store_entry::InboxOrder,
     token::Token,
 };
 

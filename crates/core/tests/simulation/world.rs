@@ -12,8 +12,8 @@ use tenure_core::{
     id::{FlowId, NodeName, Revision, SessionId},
     moment::{Moment, Rng},
     node::{Closed, CommitResult, Effect, FenceReading, Input, NodeMachine, Setup, Stage},
-    record::{Assignment, Desired, Flow, InboxOrder, Phase, Purpose, Why},
     session::Timing,
+    store_entry::{Assignment, Desired, Flow, InboxOrder, Phase, Purpose, Why},
     token::Token,
 };
 

@@ -22,7 +22,7 @@ use tenure_core::{
         spec::{HttpSource, LoginParam, Sink, Text},
     },
     id::{FlowId, NodeName},
-    record::Flow,
+    store_entry::Flow,
     transfer::gateway::Gateway,
 };
 use tenure_net::{

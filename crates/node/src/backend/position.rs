@@ -9,7 +9,7 @@ use tenure_core::{
         scope::{PositionChange, PositionEffect},
         spec::Sink,
     },
-    record::{Desired, Flow},
+    store_entry::{Desired, Flow},
     text::is_unprintable,
 };
 

@@ -6,7 +6,7 @@ use tenure_core::{
     cluster_state::ClusterState,
     flow_status::continuity::ContinuityStatus,
     id::{FlowId, NodeName},
-    record::Flow,
+    store_entry::Flow,
 };
 
 /// The numbers of standbys and overlapping moves, for the cluster and for each node.

@@ -6,8 +6,8 @@ use tenure_core::{
     flow::{Document, vitals::ColumnSet},
     flow_status::data_health::{DataHealth, DataProblemChange},
     id::FlowId,
-    record::{Desired, Flow},
     sharing::Shared,
+    store_entry::{Desired, Flow},
 };
 
 use crate::status::FlowReport;

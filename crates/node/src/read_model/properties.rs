@@ -7,7 +7,7 @@ use tenure_core::{
     flow::reason::Code,
     flow_status::HolderStage,
     id::SessionId,
-    record::{Connections, Desired, Outcome, Phase, Purpose, SecondReader, SecondState, Why},
+    store_entry::{Connections, Desired, Outcome, Phase, Purpose, SecondReader, SecondState, Why},
 };
 
 use super::*;

@@ -3,7 +3,7 @@
 
 use tenure_core::{
     id::{FlowId, NodeName},
-    record::{Assignment, Flow, InboxOrder},
+    store_entry::{Assignment, Flow, InboxOrder},
 };
 use tenure_store::Txn;
 
@@ -43,7 +43,7 @@ mod tests {
     use futures_util::FutureExt as _;
     use tenure_core::{
         id::{Revision, SessionId},
-        record::{Purpose, SecondReader, Why},
+        store_entry::{Purpose, SecondReader, Why},
     };
     use tenure_store::{Committed, Store, memory::Memory};
 

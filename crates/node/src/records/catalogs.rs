@@ -9,8 +9,8 @@ use tenure_core::{
     features::Features,
     flow::Document,
     id::{CatalogName, FlowId},
-    record::Flow,
     release::{unread, unread_catalog},
+    store_entry::Flow,
 };
 use tenure_store::Txn;
 

@@ -13,8 +13,8 @@ use tenure_core::{
     id::{FlowId, Revision},
     mirror::WatchEvent,
     node::Input,
-    record::{Flow, InboxOrder, ReleaseMark},
     release::Release,
+    store_entry::{Flow, InboxOrder, ReleaseMark},
     text::printable,
 };
 use tenure_store::{Change, Entry};

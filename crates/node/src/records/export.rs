@@ -12,7 +12,7 @@ use tenure_core::{
     checkpoint::Checkpoint,
     flow::spec::{HasSecrets, Secret},
     id::Revision,
-    record::{ClusterRecord, Flow, SealingRecord, holds::Holds},
+    store_entry::{ClusterRecord, Flow, SealingRecord, holds::Holds},
 };
 use tenure_store::{Entry, Key, Snapshot};
 use tenure_system::keyring::Keyring;

@@ -6,7 +6,7 @@ use tenure_core::{
     checkpoint::Checkpoint,
     flow::{Reason, continuity::Coverage, gap::SinkTime, reason::Code, spec::HttpSource},
     id::{FlowId, NodeName, Revision, SessionId},
-    record::{Assignment, FencedBefore, Flow, InboxOrder, Outcome, Phase, Purpose, StopRecord},
+    store_entry::{Assignment, FencedBefore, Flow, InboxOrder, Outcome, Phase, Purpose, StopRecord},
     token::Token,
 };
 use tenure_store::{Guard, Key, Txn};

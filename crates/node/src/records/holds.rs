@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tenure_core::{
     cluster_state::ClusterState,
-    record::{
+    store_entry::{
         Flow,
         holds::{Hold, Holds, MAX_HOLD_LABEL_BYTES, MAX_HOLDS},
     },

@@ -15,7 +15,7 @@ use tenure_core::{
     control_plane::registry::{ControlPlaneRecord, ControlPlaneRegistry},
     flow::spec::{HasSecrets, Sealed, Secret},
     id::{CatalogName, FlowId},
-    record::{Flow, holds::Hold},
+    store_entry::{Flow, holds::Hold},
 };
 use tenure_store::{Guard, Key, Snapshot, Txn};
 use tenure_system::keyring::Keyring;

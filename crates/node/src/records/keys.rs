@@ -2,7 +2,7 @@
 
 use tenure_core::{
     id::{CatalogName, FlowId, NodeName},
-    record::ClusterRecord,
+    store_entry::ClusterRecord,
 };
 use tenure_store::Key;
 

@@ -4,22 +4,22 @@
 //!
 //! | key | record | written by |
 //! | --- | --- | --- |
-//! | `flow/ID` | [`Flow`](tenure_core::record::Flow) | users through the API, its catalog or its control plane; the holder marks it complete, and clears a finished seek or replay; the coordinator deletes it |
-//! | `node/NAME` | [`Node`](tenure_core::record::Node), tied to the node's lease | the node |
+//! | `flow/ID` | [`Flow`](tenure_core::store_entry::Flow) | users through the API, its catalog or its control plane; the holder marks it complete, and clears a finished seek or replay; the coordinator deletes it |
+//! | `node/NAME` | [`Node`](tenure_core::store_entry::Node), tied to the node's lease | the node |
 //! | `gateway/NAME` | [`GatewayRecord`](tenure_core::transfer::gateway::GatewayRecord), tied to the node's lease | a server that serves pull transfers |
-//! | `cordon/NAME` | [`Cordon`](tenure_core::record::Cordon) | operators |
+//! | `cordon/NAME` | [`Cordon`](tenure_core::store_entry::Cordon) | operators |
 //! | `office` | the coordinator's name, tied to its lease | the server that wins the election |
-//! | `assign/ID` | [`Assignment`](tenure_core::record::Assignment) | the coordinator; the holder, to hand over or release the flow; the holder and the second reader, to report on their connections |
-//! | `inbox/NAME/ID` | [`InboxOrder`](tenure_core::record::InboxOrder) | the same commit that writes the assignment, for the holder and for the second reader |
-//! | `verdict/ID` | [`StopRecord`](tenure_core::record::StopRecord) | the holder, or the coordinator if the flow has no holder |
+//! | `assign/ID` | [`Assignment`](tenure_core::store_entry::Assignment) | the coordinator; the holder, to hand over or release the flow; the holder and the second reader, to report on their connections |
+//! | `inbox/NAME/ID` | [`InboxOrder`](tenure_core::store_entry::InboxOrder) | the same commit that writes the assignment, for the holder and for the second reader |
+//! | `verdict/ID` | [`StopRecord`](tenure_core::store_entry::StopRecord) | the holder, or the coordinator if the flow has no holder |
 //! | `checkpoint/ID/` | [`Checkpoint`](tenure_core::checkpoint::Checkpoint) | the holder of a flow with an `http` sink |
-//! | `cluster` | [`ClusterRecord`](tenure_core::record::ClusterRecord) | created at bootstrap; updated by the server that raises the lineage, or records or clears a loss |
+//! | `cluster` | [`ClusterRecord`](tenure_core::store_entry::ClusterRecord) | created at bootstrap; updated by the server that raises the lineage, or records or clears a loss |
 //! | `loss/CLUSTER/LINEAGE` | a marker (see [`losses`]) | the servers that detect data loss in the store's database |
 //! | `catalog/NAME` | [`Catalog`](tenure_core::catalog::Catalog) | users |
 //! | `sync/NAME` | [`CatalogSync`](tenure_core::catalog::CatalogSync) | the catalog reconciler; users who apply, pause, approve or read the catalog |
-//! | `holds` | [`Holds`](tenure_core::record::holds::Holds) | operators |
+//! | `holds` | [`Holds`](tenure_core::store_entry::holds::Holds) | operators |
 //! | `controlplanes` | [`ControlPlaneRegistry`](tenure_core::control_plane::registry::ControlPlaneRegistry) | dataspace control planes and their operators |
-//! | `sealing` | [`SealingRecord`](tenure_core::record::SealingRecord) | the first server to seal a secret; servers whose cluster secret changes |
+//! | `sealing` | [`SealingRecord`](tenure_core::store_entry::SealingRecord) | the first server to seal a secret; servers whose cluster secret changes |
 
 mod assignments;
 mod bytes;

@@ -11,7 +11,7 @@ use proptest::{
 use serde::{Serialize, de::DeserializeOwned};
 use tenure_core::{
     id::{FlowId, NodeName, Revision, SessionId},
-    record::{
+    store_entry::{
         Assignment, Cordon, Desired, FencedBefore, Flow, FormerDocument, InboxOrder, Node, Outcome, Past, Phase,
         Purpose, StopRecord, Why,
     },

@@ -8,7 +8,7 @@ use tenure_core::{
     flow::{Document, guarantees::stops_on_lease_loss, scope::ScopeHistory, spec::HttpSource},
     flow_status::state::is_stop_confirmed,
     id::{FlowId, NodeName, Revision},
-    record::{Assignment, Cordon, Desired, FencedBefore, Flow, FormerDocument, MAX_FORMER_DOCUMENTS, StopRecord},
+    store_entry::{Assignment, Cordon, Desired, FencedBefore, Flow, FormerDocument, MAX_FORMER_DOCUMENTS, StopRecord},
 };
 use tenure_store::{MAX_VALUE_BYTES, Txn, state::MAX_IDS_PER_SECOND};
 
@@ -399,7 +399,7 @@ mod tests {
         let suspended = change(&flow(ONE), &FlowChange::Suspend { force: true }).unwrap().unwrap();
         let token = tenure_core::token::Token::first(1, 1);
         let stop_record = |forced| {
-            let outcome = tenure_core::record::Outcome::Suspended;
+            let outcome = tenure_core::store_entry::Outcome::Suspended;
             StopRecord { outcome, generation: Revision(7), token, forced }
         };
         assert!(FlowAsRead::new(&suspended, Revision(7), Some(&stop_record(false)), None).is_stopped);

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use tenure_core::{
     id::{FlowId, NodeName, Revision, SessionId},
-    record::{Assignment, ClusterRecord, FencedBefore, Flow, Phase, Purpose, Why},
+    store_entry::{Assignment, ClusterRecord, FencedBefore, Flow, Phase, Purpose, Why},
     token::Token,
 };
 use tenure_store::{Entry, Guard, Snapshot, Txn};
@@ -114,7 +114,7 @@ fn pack_commits(parts: Vec<Txn>) -> Vec<Txn> {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
-    use tenure_core::record::{Connections, SecondReader};
+    use tenure_core::store_entry::{Connections, SecondReader};
     use tenure_store::{Committed, Store, memory::Memory};
 
     use super::*;

@@ -9,7 +9,7 @@ use tenure_core::{
     features::Features,
     fitness::SelfCheck,
     id::{NodeName, SessionId},
-    record::Node,
+    store_entry::Node,
 };
 use tenure_store::{Committed, Guard, LeaseId, Revision, Snapshot, Store, Txn, Unavailable};
 

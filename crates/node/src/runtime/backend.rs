@@ -21,8 +21,8 @@ use tenure_core::{
     id::{FlowId, NodeName, Revision},
     moment::Moment,
     placement::plan::can_have,
-    record::{Cordon, Flow, history::Stamp},
     release::unread,
+    store_entry::{Cordon, Flow, history::Stamp},
     transfer::ID_PREFIX,
 };
 use tenure_pipeline::world::World;

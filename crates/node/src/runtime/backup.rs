@@ -8,8 +8,8 @@ use hex::FromHex as _;
 use tenure_core::{
     flow::spec::{HasSecrets, Secret},
     id::{NodeName, Revision},
-    record::{SealingRecord, holds::Hold},
     release::{unread, unread_catalog},
+    store_entry::{SealingRecord, holds::Hold},
 };
 use tenure_pipeline::world::World;
 use tenure_store::{Key, Snapshot, Store, Txn, state::MAX_IDS_PER_SECOND};

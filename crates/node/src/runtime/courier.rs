@@ -20,7 +20,7 @@ use tenure_core::{
     leftovers::{LeftoverRouting, discarding_stop},
     mirror::Mirror,
     moment::Moment,
-    record::Node,
+    store_entry::Node,
     token::Holder,
 };
 use tenure_pipeline::{backlog::Backlogs, world::World};

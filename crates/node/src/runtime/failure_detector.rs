@@ -8,7 +8,7 @@ use tenure_core::{
     catalog::CatalogStatus,
     failure_detector::{Dialed, Effect, FailureDetector, FailureReport, Incarnation, RETRY_INTERVAL},
     id::NodeName,
-    record::Node,
+    store_entry::Node,
     token::Holder,
 };
 use tenure_store::{Committed, Store};

@@ -10,8 +10,8 @@ use tenure_core::{
     id::{FlowId, NodeName},
     mirror::{Absorb as _, Mirror},
     moment::Moment,
-    record::{Desired, Flow, InboxOrder, Node},
     session::Standing,
+    store_entry::{Desired, Flow, InboxOrder, Node},
 };
 use tenure_pipeline::{connectors::Connectors, world::World};
 use tenure_store::Store;

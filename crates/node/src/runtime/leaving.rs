@@ -2,7 +2,7 @@
 
 use std::{future::Future, sync::Arc, time::Duration};
 
-use tenure_core::{cluster_state::ClusterState, id::NodeName, mirror::Absorb, record::Node};
+use tenure_core::{cluster_state::ClusterState, id::NodeName, mirror::Absorb, store_entry::Node};
 use tenure_pipeline::world::World;
 use tenure_store::Store;
 

@@ -17,8 +17,8 @@ use tenure_core::{
     leftovers::discards_backlog,
     moment::Moment,
     node::{CommitResult, Effect, Input, NodeMachine, STRICT_STUCK_TIMEOUT, Setup},
-    record::{FencedBefore, InboxOrder, Node},
     session::{ABORT_TIMEOUT, Standing, Timing},
+    store_entry::{FencedBefore, InboxOrder, Node},
     token::Token,
 };
 use tenure_pipeline::world::World;
@@ -358,7 +358,7 @@ impl Shell {
             Effect::HandOver(flow, order, revision, fenced_before) => {
                 let (now, wall_clock) = (self.world.now(), self.world.unix_micros() / 1000);
                 let local = self.machine.flows().get(&flow);
-                let unread_since = local.and_then(|local| local.continuity.unread_since(now, wall_clock, &order));
+                let unread_since = local.and_then(|local| local.interruptions.unread_since(now, wall_clock, &order));
                 let has_backlog = self.has_backlog(&flow);
                 let txn = handover::hand_over(&flow, &order, revision, fenced_before, unread_since, has_backlog);
                 let txn = txn.unwrap_or_else(|| handover::release(&flow, &order, revision, fenced_before));
@@ -589,7 +589,7 @@ impl Shell {
     fn grant(&self, flow: FlowId, token: Token, order: &InboxOrder, spec: &Spec) -> Grant {
         let local = self.machine.flows().get(&flow);
         let context = ClaimContext {
-            interruptions: local.map(|local| local.continuity.before_start(order)).unwrap_or_default(),
+            interruptions: local.map(|local| local.interruptions.before_start(order)).unwrap_or_default(),
             seek: order.flow.seek.clone(),
             replay: order.flow.replay.as_deref().copied(),
             carried: order.flow.carried().to_vec(),

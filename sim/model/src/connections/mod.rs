@@ -1,8 +1,8 @@
 //! A model of a flow with `continuity` on two nodes, one of which may have a second connection.
 //!
-//! The assignments are those of [`tenure_core::record`]. The coordinator makes any write that its state allows, always
-//! from the store's current state, because the untimed model covers its preconditions. Nodes receive their orders late,
-//! but in order.
+//! The assignments are those of [`tenure_core::store_entry`]. The coordinator makes any write that its state allows,
+//! always from the store's current state, because the untimed model covers its preconditions. Nodes receive their
+//! orders late, but in order.
 //!
 //! The coordinator places and removes a standby, moves the flow, fails it over and stops it. The second node reports
 //! the state of its connection. The holder cancels a move, or hands the flow over to its target or its standby. A run
@@ -30,7 +30,7 @@ use std::sync::Arc;
 use stateright::{Model, Property};
 use tenure_core::{
     id::Revision,
-    record::{Assignment, Purpose, Why},
+    store_entry::{Assignment, Purpose, Why},
     token::Token,
 };
 

@@ -2,7 +2,7 @@
 
 use tenure_core::{
     flow::continuity::Coverage,
-    record::{Assignment, Phase, Purpose, SecondReader},
+    store_entry::{Assignment, Phase, Purpose, SecondReader},
     token::Token,
 };
 

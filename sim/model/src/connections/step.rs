@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc};
 
 use tenure_core::{
     flow::continuity::Coverage,
-    record::{Assignment, Phase, Purpose, SecondReader, SecondState, Why},
+    store_entry::{Assignment, Phase, Purpose, SecondReader, SecondState, Why},
 };
 
 use super::{

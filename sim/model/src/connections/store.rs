@@ -9,7 +9,7 @@ use std::{
 
 use tenure_core::{
     id::{NodeName, SessionId},
-    record::{Assignment, Purpose, Why},
+    store_entry::{Assignment, Purpose, Why},
 };
 
 /// An assignment in the store or in an order.

@@ -10,7 +10,7 @@ use tenure_core::{
     id::{NodeName, Revision, SessionId},
     mirror::WatchEvent,
     moment::Moment,
-    record::Assignment,
+    store_entry::Assignment,
 };
 
 use super::{

@@ -3,7 +3,7 @@
 
 use tenure_core::{
     id::{Revision, SessionId},
-    record::{FencedBefore, Outcome, Purpose, StopRecord},
+    store_entry::{FencedBefore, Outcome, Purpose, StopRecord},
     token::Token,
 };
 

@@ -41,7 +41,7 @@ pub struct World {
 /// states twice.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Store {
-    /// [`tenure_core::record::ClusterRecord::lineage`].
+    /// [`tenure_core::store_entry::ClusterRecord::lineage`].
     pub lineage: u64,
     /// The flow's record.
     pub flow: Wanted,
@@ -81,7 +81,7 @@ pub struct Wanted {
     pub modified: Revision,
 }
 
-/// [`tenure_core::record::Assignment`], without the fields that affect no decision about a single flow.
+/// [`tenure_core::store_entry::Assignment`], without the fields that affect no decision about a single flow.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Assigned {
     /// The holder.
@@ -100,7 +100,7 @@ pub struct Assigned {
     pub asked: bool,
 }
 
-/// The model's version of [`tenure_core::record::Phase`].
+/// The model's version of [`tenure_core::store_entry::Phase`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Phase {
     /// The holder runs the flow.
@@ -120,7 +120,7 @@ pub enum Phase {
     Released,
 }
 
-/// The model's version of [`tenure_core::record::StopRecord`]. The model has no forced stops.
+/// The model's version of [`tenure_core::store_entry::StopRecord`]. The model has no forced stops.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Judged {
     /// The revision of the flow record that requested the stop.

@@ -8,7 +8,7 @@ use tenure_core::{
     flow_status::State,
     id::NodeName,
     placement::{Policy, plan::preview},
-    record::{Assignment, Phase},
+    store_entry::{Assignment, Phase},
 };
 use tenure_node::{backend::Backend, runtime::backend::ServerBackend};
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_core::{
     id::{FlowId, NodeName},
-    record::{Assignment, InboxOrder},
+    store_entry::{Assignment, InboxOrder},
 };
 use tenure_node::records::{KeyKind, decode, keys};
 use tenure_store::{Op, Snapshot, Txn};

@@ -14,8 +14,8 @@ use tenure_core::{
         hashing::unevenness,
         input::{Labels, Require, SlotState},
     },
-    record::Flow,
     release::Release,
+    store_entry::Flow,
 };
 use tenure_node::documents::LoadedDocuments;
 

@@ -9,7 +9,7 @@ use crate::{
     id::FlowId,
     moment::Moment,
     node::{Local, Stage},
-    record::{Desired, Why},
+    store_entry::{Desired, Why},
     token::Token,
 };
 

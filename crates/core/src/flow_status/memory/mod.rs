@@ -50,7 +50,7 @@ pub struct HolderFacts {
     /// The code of the outage's latest failure, and the milliseconds since the flow began to fail with that code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<(Box<str>, u64)>,
-    /// The [origin](crate::record::Flow::origin) that `position` belongs to. `None` if the holder has not read the
+    /// The [origin](crate::store_entry::Flow::origin) that `position` belongs to. `None` if the holder has not read the
     /// position from the sink yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<u64>,
@@ -65,7 +65,7 @@ pub struct HolderFacts {
 /// The position that a seek or `--from-start` has replaced. It is known once the flow's previous run has ended.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReplacedPosition {
-    /// The [origin](crate::record::Flow::origin) that has replaced the position.
+    /// The [origin](crate::store_entry::Flow::origin) that has replaced the position.
     pub origin: u64,
     /// The last position that the sink has committed. `None` if there was none, or if the holder is not certain of it.
     pub position: Option<Box<str>>,

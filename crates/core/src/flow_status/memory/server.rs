@@ -12,7 +12,7 @@ use crate::{
     },
     flow_status::{FlowCondition, Health, HolderStage, past_moment::PastMoment, reason_age::ReasonAges},
     moment::Moment,
-    record::{Desired, Flow},
+    store_entry::{Desired, Flow},
     token::Token,
 };
 

@@ -9,7 +9,7 @@ use crate::{
     id::{NodeName, Revision, SessionId},
     moment::Moment,
     node::{Local, Stage},
-    record::{Assignment, Desired, Flow, InboxOrder, Purpose, Why},
+    store_entry::{Assignment, Desired, Flow, InboxOrder, Purpose, Why},
 };
 
 const DAY: Duration = Duration::from_secs(86_400);

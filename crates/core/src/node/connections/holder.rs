@@ -12,8 +12,8 @@ use crate::{
     flow::{continuity::Coverage, reason::Code},
     id::{FlowId, NodeName, Revision, SessionId},
     moment::Moment,
-    record::{Assignment, Connections, InboxOrder, Phase, SecondReader, SecondState, UpstreamFacts, Why},
     session::Standing,
+    store_entry::{Assignment, Connections, InboxOrder, Phase, SecondReader, SecondState, UpstreamFacts, Why},
     token::Token,
 };
 
@@ -323,7 +323,7 @@ impl NodeMachine {
         if let Step::HandOver { why: why @ Why::Standby { .. }, .. } = &holding.step
             && let Some(local) = self.flows.get_mut(review.flow)
         {
-            local.continuity.yielded(review.now, why, holding.link.as_ref().and_then(Link::disconnect), &order);
+            local.interruptions.yielded(review.now, why, holding.link.as_ref().and_then(Link::disconnect), &order);
         }
         if is_replacing && state.warm.is_none() {
             // A move or a trial may have been waiting.

@@ -29,8 +29,8 @@ use crate::{
     flow::continuity::{ReaderEvent, ReaderId},
     id::{FlowId, Revision},
     moment::Moment,
-    record::{Assignment, InboxOrder, Phase, Purpose},
     session::Standing,
+    store_entry::{Assignment, InboxOrder, Phase, Purpose},
 };
 
 /// Delay before a change to an assignment is sent again, if no new order has arrived.

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     flow::continuity::Coverage,
-    record::{SecondReader, UpstreamFacts},
+    store_entry::{SecondReader, UpstreamFacts},
 };
 
 /// Maximum time that a new connection may stay without a record while the old one has some. It then takes over anyway.
@@ -56,7 +56,7 @@ impl NodeMachine {
             }
             let coverage = if has_overlapped { Coverage::Overlapped } else { Coverage::Unknown };
             if let Some(local) = self.flows.get_mut(review.flow).filter(|_| !is_outdated) {
-                local.continuity.renewed(review.now);
+                local.interruptions.renewed(review.now);
             }
             let adopted = state.warm.take().map(|warm| self.adopt_warm_reader(review, warm, coverage));
             holding.adopt(review.now, adopted);

@@ -8,7 +8,7 @@ use crate::{
         continuity::{Delivery, UpstreamFinding},
         reason::Code,
     },
-    record::{ConnectionLimit, UpstreamFacts},
+    store_entry::{ConnectionLimit, UpstreamFacts},
 };
 
 /// An upstream counts as dropping the first connection once its suspicion has reached this value.

@@ -15,8 +15,8 @@ use crate::{
     },
     id::FlowId,
     moment::Moment,
-    record::{Assignment, InboxOrder, Phase, SecondReader, SecondState, Why},
     session::Standing,
+    store_entry::{Assignment, InboxOrder, Phase, SecondReader, SecondState, Why},
 };
 
 /// A warm reader counts as failed if an attempt has failed, and it has had no established connection for this long.

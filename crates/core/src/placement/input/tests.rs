@@ -11,7 +11,7 @@ use crate::{
     },
     id::Revision,
     placement::{Policy, preview},
-    record::{Desired, FormerDocument, Node},
+    store_entry::{Desired, FormerDocument, Node},
     token::Holder,
 };
 

@@ -19,7 +19,7 @@ use tenure_core::{
     },
     id::{CatalogName, FlowId, NodeName, Revision, SessionId},
     moment::Moment,
-    record::{Desired, Flow},
+    store_entry::{Desired, Flow},
     token::Token,
 };
 

@@ -9,7 +9,7 @@ use tenure_core::{
     id::{FlowId, NodeName, SessionId},
     lifecycle::{Lifecycle, Records},
     moment::Rng,
-    record::{Phase, Purpose, Why},
+    store_entry::{Phase, Purpose, Why},
 };
 use tenure_testbed::size::cases;
 

@@ -26,7 +26,7 @@ use tenure_core::{
     mirror::{Absorb, WatchEvent},
     moment::Moment,
     placement::{Policy, preview, unplaced_reasons},
-    record::{
+    store_entry::{
         Assignment, ClusterRecord, Cordon, Desired, Flow, FormerDocument, Node, Outcome, Phase, Purpose, StopRecord,
         Why,
     },

@@ -14,8 +14,8 @@ use tenure_core::{
     id::{FlowId, NodeName, Revision, SessionId},
     moment::{Moment, Rng},
     node::{Closed, CommitResult, Effect, FenceReading, Input, Local, NodeMachine, Setup, Stage},
-    record::{Assignment, Desired, Flow, FormerDocument, InboxOrder, Phase, Purpose, Why},
     session::Timing,
+    store_entry::{Assignment, Desired, Flow, FormerDocument, InboxOrder, Phase, Purpose, Why},
     token::Token,
 };
 

@@ -7,7 +7,7 @@ use tenure_core::{
     cluster_state::{ClusterState, Stored},
     id::{Revision, SessionId},
     leftovers::{LeftoverRouting, discarding_stop},
-    record::{
+    store_entry::{
         Assignment, Connections, Desired, Flow, Outcome, Phase, Purpose, SecondReader, SecondState, StopRecord, Why,
     },
     token::{Holder, Token},

@@ -11,8 +11,8 @@ use tenure_core::{
         spec::{HasSecrets, Secret},
     },
     id::{CatalogName, FlowId, Revision},
-    record::{Flow, holds::Hold},
     release::unread_catalog,
+    store_entry::{Flow, holds::Hold},
 };
 use tenure_store::Txn;
 use tenure_system::keyring::Keyring;

@@ -9,7 +9,7 @@ use tenure_core::{
     catalog::{CatalogStatus, MissingRow, Owner, RemovalPlan, Survey},
     id::{CatalogName, FlowId},
     moment::Moment,
-    record::Flow,
+    store_entry::Flow,
 };
 use tenure_store::Txn;
 use tracing::info;

@@ -12,8 +12,8 @@ use tenure_core::{
     },
     id::{FlowId, Revision},
     lifecycle::Records,
-    record::Flow,
     release::unread,
+    store_entry::Flow,
     transfer::{
         TransferState, access_token,
         gateway::{self, GatewayDenial, GatewayRecords},

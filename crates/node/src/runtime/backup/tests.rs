@@ -4,7 +4,7 @@ use tenure_core::{
     checkpoint::Checkpoint,
     control_plane::registry::ControlPlaneRegistry,
     id::{CatalogName, FlowId},
-    record::{ClusterRecord, Cordon, Desired, Flow, FormerDocument, Loss},
+    store_entry::{ClusterRecord, Cordon, Desired, Flow, FormerDocument, Loss},
     token::Token,
 };
 use tenure_store::memory::Memory;

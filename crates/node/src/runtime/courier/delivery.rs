@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use tenure_core::{
     id::{FlowId, NodeName},
-    record::Node,
+    store_entry::Node,
 };
 use tracing::{info, warn};
 

@@ -10,7 +10,7 @@ use tenure_core::{
     id::FlowId,
     leftovers::discarding_stop,
     mirror::{Absorb as _, Mirror, WatchEvent},
-    record::Flow,
+    store_entry::Flow,
 };
 
 use super::{

@@ -28,7 +28,7 @@ use tenure_core::{
     id::FlowId,
     moment::Moment,
     node::{Local, Stage},
-    record::InboxOrder,
+    store_entry::InboxOrder,
 };
 use tenure_pipeline::gauge::Gauge;
 

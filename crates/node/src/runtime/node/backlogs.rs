@@ -8,7 +8,7 @@ use tenure_core::{
     id::FlowId,
     leftovers::backlog_cancels_removal,
     node::{Input, Stage},
-    record::Flow,
+    store_entry::Flow,
     token::Token,
 };
 use tenure_pipeline::{backlog::Backlogs, pipeline::LiveFeeds};

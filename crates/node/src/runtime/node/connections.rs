@@ -10,7 +10,7 @@ use tenure_core::{
     },
     id::{FlowId, Revision},
     node::Input,
-    record::{Assignment, ConnectionLimit, InboxOrder},
+    store_entry::{Assignment, ConnectionLimit, InboxOrder},
     token::Token,
 };
 use tenure_pipeline::pipeline::WarmUp;

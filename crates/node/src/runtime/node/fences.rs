@@ -9,7 +9,7 @@ use tenure_core::{
     grant::{ClaimContext, Grant, Validity},
     id::FlowId,
     node::{Closed, FenceReading, Input},
-    record::{FencedBefore, InboxOrder},
+    store_entry::{FencedBefore, InboxOrder},
     token::{Holder, Token},
 };
 use tenure_pipeline::sink::{ClaimError, label::SinkLabel};
@@ -59,7 +59,7 @@ impl Shell {
         let timeout = if order.flow.force { FORCED_RAISE_FENCE_TIMEOUT } else { RAISE_FENCE_TIMEOUT };
         let documents: Vec<Document> = order.flow.active_documents(fenced_before).cloned().collect();
         let local = self.machine.flows().get(&flow);
-        let interruptions = local.map(|it| it.continuity.before_stop(self.world.now(), order)).unwrap_or_default();
+        let interruptions = local.map(|it| it.interruptions.before_stop(self.world.now(), order)).unwrap_or_default();
         let context = Some(Arc::new(ClaimContext { interruptions, ..ClaimContext::default() }));
         let (this, to_node) = (Closer { context, ..self.closer(order.flow.origin) }, self.to_node.clone());
         self.pipelines.spawn(Box::pin(async move {

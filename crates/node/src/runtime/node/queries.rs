@@ -10,7 +10,7 @@ use tenure_core::{
     id::{FlowId, NodeName, Revision, SessionId},
     mirror::WatchEvent,
     moment::Moment,
-    record::InboxOrder,
+    store_entry::InboxOrder,
     token::Token,
 };
 use tokio::sync::oneshot;

@@ -10,7 +10,7 @@ use std::{
 
 use tenure_core::{
     id::FlowId,
-    record::{Desired, Flow},
+    store_entry::{Desired, Flow},
     token::Token,
 };
 use tenure_pipeline::world::World;

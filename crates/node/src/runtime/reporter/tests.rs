@@ -16,7 +16,7 @@ use tenure_core::{
     grant::{Grant, Permit},
     id::Revision,
     node::Stage,
-    record::{Assignment, Flow, InboxOrder, Purpose, Why},
+    store_entry::{Assignment, Flow, InboxOrder, Purpose, Why},
     token::Token,
 };
 use tenure_pipeline::{

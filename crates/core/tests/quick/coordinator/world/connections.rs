@@ -6,7 +6,7 @@ use tenure_core::{
     id::{FlowId, NodeName, SessionId},
     lifecycle::{Lifecycle, Records},
     placement::{Policy, unplaced_reasons},
-    record::{Assignment, ConnectionLimit, Phase, Purpose, SecondReader, SecondState, Why},
+    store_entry::{Assignment, ConnectionLimit, Phase, Purpose, SecondReader, SecondState, Why},
 };
 
 use super::{Unstamped, World, each};

@@ -4,7 +4,7 @@ use tenure_core::{
     flow::continuity::{Coverage, Delivery, ReaderEvent, ReaderId},
     id::{FlowId, Revision, SessionId},
     node::Input,
-    record::{Assignment, InboxOrder, Phase, Purpose, SecondReader, SecondState, Why},
+    store_entry::{Assignment, InboxOrder, Phase, Purpose, SecondReader, SecondState, Why},
 };
 
 use super::{Harness, id, node, reason, record};

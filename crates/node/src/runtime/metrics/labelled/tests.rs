@@ -1,7 +1,7 @@
 use serde_json::json;
 use tenure_core::{
     id::{NodeName, Revision, SessionId},
-    record::{Assignment, Flow, Purpose, Why},
+    store_entry::{Assignment, Flow, Purpose, Why},
 };
 
 use super::*;

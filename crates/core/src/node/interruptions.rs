@@ -7,12 +7,12 @@ use crate::{
         reason::Code,
     },
     moment::Moment,
-    record::{Desired, InboxOrder, Phase, Purpose, Why},
+    store_entry::{Desired, InboxOrder, Phase, Purpose, Why},
 };
 
 /// Whether a flow is reading its feed on this node, and if not, why.
 #[derive(Clone, Debug)]
-pub struct Continuity(Reading);
+pub struct InterruptionTracker(Reading);
 
 #[derive(Clone, Debug)]
 enum Reading {
@@ -24,15 +24,15 @@ enum Reading {
     Interrupted(Box<Interruption>),
 }
 
-impl Default for Continuity {
-    fn default() -> Continuity {
-        Continuity::arrived(Moment(0))
+impl Default for InterruptionTracker {
+    fn default() -> InterruptionTracker {
+        InterruptionTracker::arrived(Moment(0))
     }
 }
 
-impl Continuity {
-    pub(super) fn arrived(now: Moment) -> Continuity {
-        Continuity(Reading::NotYet(now))
+impl InterruptionTracker {
+    pub(super) fn arrived(now: Moment) -> InterruptionTracker {
+        InterruptionTracker(Reading::NotYet(now))
     }
 
     pub(super) fn opened(&mut self) {
@@ -104,7 +104,7 @@ impl Continuity {
         }
     }
 
-    /// Returns the value of [`Assignment::unread_since`](crate::record::Assignment::unread_since) for a handover.
+    /// Returns the value of [`Assignment::unread_since`](crate::store_entry::Assignment::unread_since) for a handover.
     /// `wall_clock` is the time `now` on this node's wall clock.
     pub fn unread_since(&self, now: Moment, wall_clock: SinkTime, order: &InboxOrder) -> Option<SinkTime> {
         let Interruption { since, unread_since, .. } = self.pending(order)?;
@@ -197,7 +197,7 @@ mod tests {
     use super::*;
     use crate::{
         id::{NodeName, Revision, SessionId},
-        record::{Assignment, Flow},
+        store_entry::{Assignment, Flow},
     };
 
     fn order(why: Why) -> InboxOrder {
@@ -217,22 +217,22 @@ mod tests {
 
     #[test]
     fn a_gap_starts_at_the_first_failure_even_after_several_retries() {
-        let (mut continuity, order) = (Continuity(Reading::Open), order(Why::New));
-        continuity.exited(Moment(10), &failed(Code::SourceClosed), &order, Some(&order));
-        continuity.exited(Moment(20), &failed(Code::SourceUnreachable), &order, Some(&order));
-        continuity.exited(Moment(25), &failed(Code::Paced), &order, Some(&order));
-        assert_eq!(summary(continuity.before_start(&order)), [("source_unreachable", Some(10))]);
+        let (mut tracker, order) = (InterruptionTracker(Reading::Open), order(Why::New));
+        tracker.exited(Moment(10), &failed(Code::SourceClosed), &order, Some(&order));
+        tracker.exited(Moment(20), &failed(Code::SourceUnreachable), &order, Some(&order));
+        tracker.exited(Moment(25), &failed(Code::Paced), &order, Some(&order));
+        assert_eq!(summary(tracker.before_start(&order)), [("source_unreachable", Some(10))]);
         let stop = [("source_unreachable", Some(10)), ("suspended", Some(30))];
-        assert_eq!(summary(continuity.before_stop(Moment(30), &order)), stop);
+        assert_eq!(summary(tracker.before_stop(Moment(30), &order)), stop);
     }
 
     #[test]
     fn a_handover_passes_the_time_of_the_last_read_to_the_next_holder() {
-        let (mut continuity, mut order) = (Continuity(Reading::Open), order(Why::Requested));
-        continuity.exited(Moment(1_000), &Exit::Stopped, &order, Some(&order));
-        assert_eq!(continuity.unread_since(Moment(3_000), 50_000, &order), Some(48_000));
+        let (mut tracker, mut order) = (InterruptionTracker(Reading::Open), order(Why::Requested));
+        tracker.exited(Moment(1_000), &Exit::Stopped, &order, Some(&order));
+        assert_eq!(tracker.unread_since(Moment(3_000), 50_000, &order), Some(48_000));
 
-        let never_started = Continuity::arrived(Moment(5));
+        let never_started = InterruptionTracker::arrived(Moment(5));
         assert_eq!(never_started.unread_since(Moment(3_000), 50_000, &order), None);
         order.assignment.unread_since = Some(48_000);
         assert_eq!(never_started.unread_since(Moment(3_000), 90_000, &order), Some(48_000));
@@ -245,35 +245,35 @@ mod tests {
         for (disconnect, reason, since) in
             [(Some((&error, Moment(900))), "source_closed", 900), (None, why(true).cause().0.as_str(), 1_000)]
         {
-            let mut continuity = Continuity(Reading::Open);
+            let mut tracker = InterruptionTracker(Reading::Open);
             for now in [1_000, 1_100] {
-                continuity.yielded(Moment(now), &why(disconnect.is_none()), disconnect, &order);
+                tracker.yielded(Moment(now), &why(disconnect.is_none()), disconnect, &order);
             }
-            continuity.exited(Moment(1_200), &Exit::Stopped, &order, Some(&order));
-            assert_eq!(summary(continuity.before_start(&order)), [(reason, Some(since))]);
-            assert_eq!(continuity.unread_since(Moment(3_000), 53_000, &order), Some(50_000 + since as SinkTime));
+            tracker.exited(Moment(1_200), &Exit::Stopped, &order, Some(&order));
+            assert_eq!(summary(tracker.before_start(&order)), [(reason, Some(since))]);
+            assert_eq!(tracker.unread_since(Moment(3_000), 53_000, &order), Some(50_000 + since as SinkTime));
         }
     }
 
     #[test]
     fn the_start_time_of_a_handover_gap_is_known_only_if_the_previous_holder_reported_it() {
-        let (mut continuity, mut order) = (Continuity::arrived(Moment(5)), order(Why::Requested));
-        assert_eq!(summary(continuity.before_start(&order)), [("asked", None)]);
+        let (mut tracker, mut order) = (InterruptionTracker::arrived(Moment(5)), order(Why::Requested));
+        assert_eq!(summary(tracker.before_start(&order)), [("asked", None)]);
         order.assignment.unread_since = Some(48_000);
-        assert_eq!(summary(continuity.before_start(&order)), [("asked", Some(5))]);
-        assert_eq!(continuity.before_start(&order)[0].unread_since, Some(48_000));
+        assert_eq!(summary(tracker.before_start(&order)), [("asked", Some(5))]);
+        assert_eq!(tracker.before_start(&order)[0].unread_since, Some(48_000));
         let mut after_failed_write = order.clone();
         after_failed_write.assignment.fenced_before.alone = false;
-        assert_eq!(summary(continuity.before_start(&after_failed_write)), [("asked", None)]);
-        continuity.exited(Moment(20), &failed(Code::SinkUnreachable), &order, Some(&order));
-        assert_eq!(summary(continuity.before_start(&order)), [("sink_unreachable", None)]);
+        assert_eq!(summary(tracker.before_start(&after_failed_write)), [("asked", None)]);
+        tracker.exited(Moment(20), &failed(Code::SinkUnreachable), &order, Some(&order));
+        assert_eq!(summary(tracker.before_start(&order)), [("sink_unreachable", None)]);
     }
 
     #[test]
     fn the_downtime_of_a_resumed_flow_excludes_the_time_that_it_was_suspended() {
-        let (mut continuity, order) = (Continuity::arrived(Moment(5)), order(Why::Resumed));
-        continuity.exited(Moment(20), &failed(Code::SinkUnreachable), &order, Some(&order));
-        assert_eq!(summary(continuity.before_start(&order)), [("sink_unreachable", Some(20))]);
+        let (mut tracker, order) = (InterruptionTracker::arrived(Moment(5)), order(Why::Resumed));
+        tracker.exited(Moment(20), &failed(Code::SinkUnreachable), &order, Some(&order));
+        assert_eq!(summary(tracker.before_start(&order)), [("sink_unreachable", Some(20))]);
     }
 
     #[test]

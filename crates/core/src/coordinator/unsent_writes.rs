@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::write::{Action, Write};
 use crate::{
     id::{FlowId, NodeName},
-    record::{Phase, Why},
+    store_entry::{Phase, Why},
 };
 
 /// Deferred moves are planned again once users have made one change to a flow for every this many moves. This keeps
