@@ -4,6 +4,7 @@ mod admission;
 mod answered;
 mod broker;
 mod broker_opener;
+pub mod broker_rules;
 #[cfg(any(feature = "kafka", feature = "mqtt", feature = "nats"))]
 mod broker_socket;
 mod bytes;

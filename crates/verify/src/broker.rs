@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tenure_core::flow::{
     Spec,
-    broker::{kafka::TopicPosition, nats::StreamPosition},
+    broker_position::{kafka::TopicPosition, nats::StreamPosition},
     spec::{Column, KafkaSource, MetaName},
 };
 

@@ -24,7 +24,7 @@
 //!
 //! - The flows' documents have a `tcp` source, so the pipeline does not shorten its delays as it does for a source that
 //!   declares acknowledgements.
-//! - The broker never loses a message. A property test in `crates/core/src/flow/broker/tests.rs` combines retention
+//! - The broker never loses a message. A property test in `crates/sources/src/broker_rules/tests.rs` combines retention
 //!   with crashes.
 //! - No sink discards queued records when its flow stops. The tests in
 //!   `crates/connector-tests/tests/quick/flows/acks.rs` cover that case, and the `ingest` source.

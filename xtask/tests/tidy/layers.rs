@@ -2,7 +2,13 @@
 
 use std::{collections::BTreeSet, fs};
 
-use crate::{rule::Rule, sources::root};
+use crate::{
+    rule::Rule,
+    sources::{from_crate_root, imports, product, root, sources},
+};
+
+/// Pure rules in a crate that also does I/O.
+const BROKER_RULES: &str = "crates/sources/src/broker_rules/";
 
 fn dependencies(of: &str) -> BTreeSet<String> {
     let text = fs::read_to_string(root().join(of).join("Cargo.toml")).unwrap();
@@ -81,15 +87,31 @@ fn core_has_no_runtime_clock_socket_or_rng_dependency() {
 
 #[test]
 fn core_does_no_io_and_reads_no_clock() {
-    Rule::within(&["crates/core/src/"]).refuse(&[
+    Rule::within(&["crates/core/src/", BROKER_RULES]).refuse(&[
         ("Instant::now", "take `now: Moment`"),
         ("SystemTime", "take `now: Moment`"),
         ("std::net", "return an Effect"),
         ("std::fs", "return an Effect"),
         ("std::thread", "return an Effect"),
         ("println!", "return an Effect; effects are logged"),
-        ("async fn", "core logic must be synchronous"),
+        ("async fn", "decision logic must be synchronous"),
+        ("tokio", "return an Effect"),
+        ("getrandom", "take an `Rng`"),
     ]);
+}
+
+#[test]
+fn the_rules_of_the_brokers_import_only_pure_code() {
+    let pure = ["std::", "serde::", "crate::broker_rules::", "tenure_core::"];
+    let mut files = sources();
+    files.retain(|(path, _)| path.starts_with(BROKER_RULES) && !path.ends_with("tests.rs"));
+    assert!(!files.is_empty(), "{BROKER_RULES} matches no file; was it moved?");
+    for (path, text) in &files {
+        for (line, import) in imports(product(text)) {
+            let import = from_crate_root(path, &import);
+            assert!(pure.iter().any(|it| import.starts_with(it)), "{path}:{line}: `{import}` may do I/O");
+        }
+    }
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 pub mod backlog;
 pub mod broker;
+pub mod broker_position;
 pub mod continuity;
 pub mod fence_load;
 pub mod files;

@@ -5,7 +5,7 @@ use tenure_codec::decoder::MAX_POSITION_BYTES;
 use tenure_core::{
     flow::{
         Document,
-        broker::MAX_BROKER_POSITION_BYTES,
+        broker_position::MAX_BROKER_POSITION_BYTES,
         scope::{PositionChange, PositionEffect},
         spec::Sink,
     },

@@ -156,7 +156,7 @@ impl Checkpoints for CheckpointWriter {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::{flow::broker::MAX_BROKER_POSITION_BYTES, token::Token};
+    use tenure_core::{flow::broker_position::MAX_BROKER_POSITION_BYTES, token::Token};
     use tenure_store::memory::Memory;
     use tokio::runtime::Handle;
 

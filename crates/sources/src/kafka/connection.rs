@@ -7,17 +7,13 @@ use kafka_protocol::{
     messages::{ApiKey, ApiVersionsRequest, RequestHeader, api_versions_response::ApiVersion},
     protocol::{Encodable, StrBytes},
 };
-use tenure_core::flow::{
-    Reason,
-    broker::sasl::{MIN_RENEWAL_INTERVAL, renewal_delay},
-    reason::Code,
-    spec::KafkaSource,
-};
+use tenure_core::flow::{Reason, reason::Code, spec::KafkaSource};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{MAX_BATCH_FACTOR, credentials::CredentialSource, login::log_in, requests::Request, responses};
 use crate::{
     broker::{BrokerOpening, failed},
+    broker_rules::sasl::{MIN_RENEWAL_INTERVAL, renewal_delay},
     broker_socket::BrokerSocket,
 };
 

@@ -12,10 +12,7 @@ use kafka_protocol::{
         offset_for_leader_epoch_request::{OffsetForLeaderPartition, OffsetForLeaderTopic},
     },
 };
-use tenure_core::flow::{
-    Reason,
-    broker::kafka::{EpochEnd, LeaderEpochs, TopicPosition},
-};
+use tenure_core::flow::{Reason, broker_position::kafka::TopicPosition};
 use uuid::Uuid;
 
 use super::{
@@ -23,6 +20,7 @@ use super::{
     connection::KafkaConnection,
     metadata::{check, describe},
 };
+use crate::broker_rules::kafka::{EpochEnd, LeaderEpochs, TopicRules};
 
 /// How long a broker may hold a fetch while there are no new messages.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);

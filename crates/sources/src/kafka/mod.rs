@@ -17,11 +17,14 @@ mod topic;
 
 use std::sync::Arc;
 
-use tenure_core::flow::{Reason, broker::kafka::TopicPosition, spec::KafkaSource};
+use tenure_core::flow::{Reason, broker_position::kafka::TopicPosition, spec::KafkaSource};
 use tenure_net::transcript::{Transmission, report};
 
 use self::{reader::KafkaReader, topic::TopicQuery};
-use crate::broker::{BrokerOpening, BrokerSource};
+use crate::{
+    broker::{BrokerOpening, BrokerSource},
+    broker_rules::kafka::TopicRules,
+};
 
 /// A response, and a batch after decompression, may be this many times as large as the limit for one message.
 const MAX_BATCH_FACTOR: usize = 2;

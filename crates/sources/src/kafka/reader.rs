@@ -16,10 +16,8 @@ use tenure_codec::{
 };
 use tenure_core::flow::{
     Reason,
-    broker::{
-        BrokerLoss,
-        kafka::{TopicPosition, TopicState},
-    },
+    broker::BrokerLoss,
+    broker_position::kafka::TopicPosition,
     reason::Code,
     spec::{KafkaSource, Tombstones},
 };
@@ -33,7 +31,10 @@ use super::{
     records::KafkaRecord,
     topic::{DiscoveredTopic, TopicQuery, discover},
 };
-use crate::broker::{BrokerOpening, failed};
+use crate::{
+    broker::{BrokerOpening, failed},
+    broker_rules::kafka::{TopicRules, TopicState},
+};
 
 /// How often the topic is checked for new partitions, and for its lag while the sink is blocked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);

@@ -5,12 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use futures_util::future::join_all;
 use kafka_protocol::messages::metadata_response::{MetadataResponseBroker, MetadataResponseTopic};
-use tenure_core::flow::{
-    Reason,
-    broker::kafka::{TopicPosition, TopicState, partitions},
-    reason::Code,
-    spec::KafkaSource,
-};
+use tenure_core::flow::{Reason, broker_position::kafka::TopicPosition, reason::Code, spec::KafkaSource};
 use tokio::time::timeout;
 
 use super::{
@@ -18,7 +13,10 @@ use super::{
     leader::{LedPartition, LogEnd, PartitionLeader, TopicShape},
     metadata::describe,
 };
-use crate::broker::{BrokerOpening, failed, first_server};
+use crate::{
+    broker::{BrokerOpening, failed, first_server},
+    broker_rules::kafka::{TopicState, partitions},
+};
 
 /// Maximum number of brokers that one flow connects to.
 const MAX_LEADERS: usize = 64;

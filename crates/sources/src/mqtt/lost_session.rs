@@ -4,13 +4,13 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
-use tenure_core::flow::{
-    Reason,
-    broker::{BrokerLoss, mqtt::NO_SESSION},
-};
+use tenure_core::flow::{Reason, broker::BrokerLoss};
 use tenure_pipeline::source::{MessageSource, SourceMessage};
 
-use crate::broker::{BrokerOpening, BrokerSource};
+use crate::{
+    broker::{BrokerOpening, BrokerSource},
+    broker_rules::mqtt::NO_SESSION,
+};
 
 pub(super) struct LostSession {
     loss: BrokerLoss,

@@ -13,7 +13,6 @@ use std::{
 
 use tenure_core::flow::{
     Reason,
-    broker::mqtt::MqttSubscription,
     reason::Code,
     spec::{MqttSource, MqttVersion},
 };
@@ -27,6 +26,7 @@ use self::{
 };
 use crate::{
     broker::{BrokerOpening, BrokerSource, failed, random_name},
+    broker_rules::mqtt::MqttSubscription,
     broker_socket::BrokerSocket,
 };
 

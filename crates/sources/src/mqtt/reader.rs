@@ -8,7 +8,7 @@ use std::{
 };
 
 use tenure_codec::record::Position;
-use tenure_core::flow::{Reason, broker::mqtt::MqttSubscription, reason::Code, spec::BrokerStart};
+use tenure_core::flow::{Reason, reason::Code, spec::BrokerStart};
 use tenure_net::transcript::{Transmission, report};
 use tenure_pipeline::source::{MessageContent, MessageSource, SourceMessage};
 use tokio::time::{Instant, Sleep, sleep};
@@ -17,7 +17,7 @@ use super::{
     MqttConnection,
     packets::{self, MAX_FILTERS_PER_PACKET, MqttMessage, MqttPacket},
 };
-use crate::broker::failed;
+use crate::{broker::failed, broker_rules::mqtt::MqttSubscription};
 
 /// Maximum number of unacknowledged messages. The broker does not limit those with QoS 0.
 const MAX_UNACKNOWLEDGED: usize = 65_536;

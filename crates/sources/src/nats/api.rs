@@ -1,15 +1,11 @@
 //! The responses of the JetStream API.
 
 use serde::{Deserialize, de::DeserializeOwned};
-use tenure_core::flow::{
-    Reason,
-    broker::nats::{StreamMessageId, StreamState},
-    reason::Code,
-};
+use tenure_core::flow::{Reason, broker_position::nats::StreamMessageId, reason::Code};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use super::frames::NatsMessage;
-use crate::broker::failed;
+use crate::{broker::failed, broker_rules::nats::StreamState};
 
 #[derive(Deserialize)]
 pub(super) struct StreamInfo {

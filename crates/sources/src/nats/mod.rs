@@ -9,11 +9,7 @@ mod reader;
 use std::{future::poll_fn, time::Duration};
 
 use serde_json::json;
-use tenure_core::flow::{
-    Reason,
-    broker::nats::{ReplicaProgress, StreamPosition},
-    spec::NatsSource,
-};
+use tenure_core::flow::{Reason, broker_position::nats::StreamPosition, spec::NatsSource};
 use tenure_net::transcript::{Transmission, report};
 
 use self::{
@@ -21,7 +17,10 @@ use self::{
     connection::{NatsConnection, NatsResponse, RESPONSES},
     reader::NatsReader,
 };
-use crate::broker::{BrokerOpening, BrokerSource, failed, random_name};
+use crate::{
+    broker::{BrokerOpening, BrokerSource, failed, random_name},
+    broker_rules::nats::{ReplicaProgress, StreamRules},
+};
 
 /// How long the server keeps the consumer of a holder that has died.
 const CONSUMER_TTL: Duration = Duration::from_secs(30);

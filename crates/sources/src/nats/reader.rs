@@ -11,10 +11,8 @@ use serde_json::json;
 use tenure_codec::record::Position;
 use tenure_core::flow::{
     Reason,
-    broker::{
-        BrokerLoss,
-        nats::{ReplicaProgress, StreamMessageId, StreamPosition},
-    },
+    broker::BrokerLoss,
+    broker_position::nats::{StreamMessageId, StreamPosition},
     reason::Code,
     spec::NatsSource,
 };
@@ -26,6 +24,7 @@ use super::{
     connection::{DELIVERIES, NatsConnection, RESPONSES},
     frames::NatsMessage,
 };
+use crate::broker_rules::nats::{ReplicaProgress, StreamRules};
 
 /// How often the server confirms that an idle consumer still exists.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);

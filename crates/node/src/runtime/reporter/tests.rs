@@ -263,7 +263,7 @@ fn a_change_in_lag_triggers_exactly_one_status_update() {
 #[test]
 fn a_report_with_long_positions_is_split_into_messages_that_fit() {
     let (mut node, mut link) = (Node::with_idle_flows(70), Link::new(0));
-    let position = "7".repeat(tenure_core::flow::broker::MAX_BROKER_POSITION_BYTES);
+    let position = "7".repeat(tenure_core::flow::broker_position::MAX_BROKER_POSITION_BYTES);
     (0..70).for_each(|flow| node.commit(flow, &position));
     node.run(Duration::from_secs(1), &mut [&mut link]);
     assert_eq!(link.fresh_flows(&node), 70);

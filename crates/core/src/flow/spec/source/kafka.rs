@@ -11,7 +11,7 @@ use super::{
     broker::{MAX_SERVERS, log_notes, with_port},
 };
 use crate::flow::{
-    broker::kafka::{check_seek, seek_position},
+    broker_position::kafka::{check_seek, seek_position},
     guarantees::Replay,
     spec::{
         Column, Conflicts, ConnectorInfo, Document, MetaName, ProblemList, RowField, Secret, check::check_tls_files,

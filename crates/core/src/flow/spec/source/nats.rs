@@ -10,7 +10,7 @@ use super::{
     broker::{MAX_SERVERS, UrlScheme, check_name, log_notes},
 };
 use crate::flow::{
-    broker::nats::check_seek,
+    broker_position::nats::check_seek,
     guarantees::Replay,
     spec::{ConnectorInfo, Document, MetaName, ProblemList, RowField, Secret, check::check_tls_files, is_default},
 };

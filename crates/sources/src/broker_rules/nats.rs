@@ -3,24 +3,17 @@
 //! The server silently starts at the nearest message that it has, so the flow has to detect deleted messages and a
 //! recreated stream itself.
 
-use std::{cmp::Ordering, fmt};
-
-use super::{BrokerLoss, direction, named_start, position_lost};
-use crate::flow::{
+use tenure_core::flow::{
     Reason,
+    broker::BrokerLoss,
+    broker_position::{
+        named_start,
+        nats::{POSITION_FORMS, StreamMessageId, StreamPosition},
+    },
     spec::{BrokerStart, NatsSource},
 };
 
-const POSITION_FORMS: &str = "must be earliest, latest, or the stream sequence of the last message that counts as read";
-
-/// Identifies a message. A recreated stream reuses sequence numbers, but not their times.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct StreamMessageId {
-    /// The stream sequence.
-    pub sequence: u64,
-    /// When the stream received the message, in nanoseconds since 1970.
-    pub time: u64,
-}
+use super::position_lost;
 
 /// The server's description of a stream.
 #[derive(Clone, Copy, Debug)]
@@ -33,36 +26,34 @@ pub struct StreamState {
     pub created: u64,
 }
 
-/// A position in a stream.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum StreamPosition {
-    /// After this sequence, with nothing known about the stream. Written as the number.
-    Sequence(u64),
-    /// After this message, which the flow has read. Written as `[sequence,time]`.
-    Read(StreamMessageId),
-    /// After a sequence that the flow has skipped, in the stream that had this message. Written as
-    /// `[sequence,time,skipped]`.
-    Skipped(StreamMessageId, u64),
-}
-
-impl StreamPosition {
-    /// Parses the text form.
-    pub fn parse(text: &str) -> Option<StreamPosition> {
-        if let Ok(sequence) = text.trim().parse() {
-            return Some(StreamPosition::Sequence(sequence));
-        }
-        match *serde_json::from_str::<Vec<u64>>(text).ok()? {
-            [sequence, time] => Some(StreamPosition::Read(StreamMessageId { sequence, time })),
-            [sequence, time, skipped] => Some(StreamPosition::Skipped(StreamMessageId { sequence, time }, skipped)),
-            _ => None,
-        }
-    }
-
+/// Moves a [`StreamPosition`] through its stream.
+pub trait StreamRules {
     /// Returns the position from which a flow continues in the stream.
     ///
     /// # Errors
     /// Fails with `position_lost` if the `stored` position is not part of this stream's history.
-    pub fn resume(source: &NatsSource, stored: Option<&str>, stream: &StreamState) -> Result<StreamPosition, Reason> {
+    fn resume(source: &NatsSource, stored: Option<&str>, stream: &StreamState) -> Result<StreamPosition, Reason>;
+
+    /// Returns the sequence at which a consumer must start. The last message is requested again, to compare its time.
+    fn start_sequence(self) -> u64;
+
+    /// Moves over the sequences up to `through`, which the server has not delivered. `first` is the stream's first
+    /// sequence at some time after the server skipped them. Returns the part that retention has deleted.
+    ///
+    /// # Errors
+    /// Fails without moving if there is such a part, and the source has `on_gap: stop`.
+    fn skip(&mut self, source: &NatsSource, through: u64, first: u64) -> Result<Option<BrokerLoss>, Reason>;
+
+    /// Moves over a delivered message. Returns false if the flow has read or skipped it. Call [`StreamRules::skip`]
+    /// first if the message does not directly follow the position.
+    ///
+    /// # Errors
+    /// Fails with `position_lost` if the flow has read another message with the same sequence.
+    fn read(&mut self, source: &NatsSource, message: StreamMessageId) -> Result<bool, Reason>;
+}
+
+impl StreamRules for StreamPosition {
+    fn resume(source: &NatsSource, stored: Option<&str>, stream: &StreamState) -> Result<StreamPosition, Reason> {
         let position = match stored.map_or(Some(source.start), named_start) {
             Some(BrokerStart::Latest) if stream.last.time > 0 => {
                 StreamPosition::Skipped(stream.last, stream.last.sequence)
@@ -87,32 +78,11 @@ impl StreamPosition {
         position.message().filter(predates_stream).map_or(Ok(position), |known| Err(other_history(source, known)))
     }
 
-    /// Returns the last sequence that the flow has read or skipped.
-    pub fn sequence(self) -> u64 {
-        match self {
-            StreamPosition::Sequence(sequence) | StreamPosition::Skipped(_, sequence) => sequence,
-            StreamPosition::Read(message) => message.sequence,
-        }
-    }
-
-    fn message(self) -> Option<StreamMessageId> {
-        match self {
-            StreamPosition::Sequence(_) => None,
-            StreamPosition::Read(message) | StreamPosition::Skipped(message, _) => Some(message),
-        }
-    }
-
-    /// Returns the sequence at which a consumer must start. The last message is requested again, to compare its time.
-    pub fn start_sequence(self) -> u64 {
+    fn start_sequence(self) -> u64 {
         self.message().map_or(self.sequence().saturating_add(1), |message| message.sequence.max(1))
     }
 
-    /// Moves over the sequences up to `through`, which the server has not delivered. `first` is the stream's first
-    /// sequence at some time after the server skipped them. Returns the part that retention has deleted.
-    ///
-    /// # Errors
-    /// Fails without moving if there is such a part, and the source has `on_gap: stop`.
-    pub fn skip(&mut self, source: &NatsSource, through: u64, first: u64) -> Result<Option<BrokerLoss>, Reason> {
+    fn skip(&mut self, source: &NatsSource, through: u64, first: u64) -> Result<Option<BrokerLoss>, Reason> {
         let (before, last_deleted) = (self.sequence(), through.min(first.saturating_sub(1)));
         if through <= before {
             return Ok(None);
@@ -136,12 +106,7 @@ impl StreamPosition {
         Ok(loss)
     }
 
-    /// Moves over a delivered message. Returns false if the flow has read or skipped it. Call [`StreamPosition::skip`] first
-    /// if the message does not directly follow the position.
-    ///
-    /// # Errors
-    /// Fails with `position_lost` if the flow has read another message with the same sequence.
-    pub fn read(&mut self, source: &NatsSource, message: StreamMessageId) -> Result<bool, Reason> {
+    fn read(&mut self, source: &NatsSource, message: StreamMessageId) -> Result<bool, Reason> {
         if message.sequence > self.sequence() {
             *self = StreamPosition::Read(message);
             return Ok(true);
@@ -180,23 +145,4 @@ fn other_history(source: &NatsSource, message: StreamMessageId) -> Reason {
         "sequence {} of stream {} is not the message that the flow read; the stream was recreated or has lost messages",
         message.sequence, source.stream
     ))
-}
-
-impl fmt::Display for StreamPosition {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            StreamPosition::Sequence(sequence) => write!(f, "{sequence}"),
-            StreamPosition::Read(it) => write!(f, "[{},{}]", it.sequence, it.time),
-            StreamPosition::Skipped(it, skipped) => write!(f, "[{},{},{skipped}]", it.sequence, it.time),
-        }
-    }
-}
-
-/// See [`SourceSettings::check_position`](crate::flow::spec::SourceSettings::check_position).
-pub(crate) fn check_seek(position: &str, current: Option<&str>) -> Result<Option<Ordering>, String> {
-    if let Some(start) = named_start(position) {
-        return Ok(Some(direction(start)));
-    }
-    let sequence = StreamPosition::parse(position).ok_or(POSITION_FORMS)?.sequence();
-    Ok(current.and_then(StreamPosition::parse).map(|current| sequence.cmp(&current.sequence())))
 }

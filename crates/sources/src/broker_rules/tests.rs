@@ -2,12 +2,17 @@ use std::cmp::Ordering;
 
 use proptest::prelude::*;
 use serde_json::{from_value, json};
-
-use super::{MAX_BROKER_POSITION_BYTES, kafka::*, mqtt::*, nats::*};
-use crate::flow::{
+use tenure_core::flow::{
+    broker_position::{
+        MAX_BROKER_POSITION_BYTES,
+        kafka::TopicPosition,
+        nats::{StreamMessageId, StreamPosition},
+    },
     reason::Code,
     spec::{BrokerStart, KafkaSource, MqttSource, NatsSource, OnGap, SourceSettings},
 };
+
+use super::{kafka::*, mqtt::*, nats::*};
 
 fn nats() -> NatsSource {
     from_value(json!({ "url": "nats://h", "stream": "S" })).unwrap()

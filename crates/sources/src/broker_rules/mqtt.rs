@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-
-use super::BrokerLoss;
-use crate::flow::spec::{BrokerStart, MqttQos, MqttSource, MqttVersion};
+use tenure_core::flow::{
+    broker::BrokerLoss,
+    spec::{BrokerStart, MqttQos, MqttSource, MqttVersion},
+};
 
 /// The position of a flow that has recorded the loss of its session, and has not created a new one yet.
 pub const NO_SESSION: &str = r#"{"session":null}"#;
