@@ -5,7 +5,8 @@ use std::{ops::RangeInclusive, time::Duration};
 use clap::Args;
 use reqwest::Url;
 use tenure_core::{
-    director::{Ad, BaseUrl, Prefix, ServiceRole},
+    base_url::BaseUrl,
+    director::{Ad, Prefix, ServiceRole},
     flow::spec::Span,
     id::ServiceName,
 };

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use serde::Deserialize;
 use tenure_core::{
-    director::BaseUrl,
+    base_url::BaseUrl,
     flow::spec::{BodyLayout, HttpSink, Secret, Span, Text},
     id::FlowId,
     transfer::{

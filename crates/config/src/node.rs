@@ -8,7 +8,7 @@ use std::{
 };
 
 use tenure_core::{
-    coordinator::Settings, director::BaseUrl, flow::spec::Span, id::NodeName, session::Timing, upstream::Limit,
+    base_url::BaseUrl, coordinator::Settings, flow::spec::Span, id::NodeName, session::Timing, upstream::Limit,
 };
 use tenure_identity::{
     certificates::CertificateFiles,

@@ -19,6 +19,7 @@
 //! 12. [`control_plane`]: which control planes the cluster knows, and when it registers with one.
 
 pub mod admission;
+pub mod base_url;
 pub mod catalog;
 mod catalog_document;
 pub mod checkpoint;

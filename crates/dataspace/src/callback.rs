@@ -7,8 +7,8 @@ use futures_util::future::BoxFuture;
 use serde_json::Value;
 use tenure_config::FixedHeader;
 use tenure_core::{
+    base_url::BaseUrl,
     control_plane::registry::{ControlPlaneRecord, ControlPlaneRegistry, NotificationTarget},
-    director::BaseUrl,
     flow::{Reason, reason::Code},
     transfer::notifications::{Notification, SendResult},
 };

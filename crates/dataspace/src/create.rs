@@ -2,7 +2,7 @@
 
 use tenure_config::HTTP_DATA_PROFILES;
 use tenure_core::{
-    director::BaseUrl,
+    base_url::BaseUrl,
     flow::spec::{Secret, Sink},
     transfer::{
         TransferApi,

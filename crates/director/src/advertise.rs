@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use reqwest::Method;
 use tenure_api::{director::ADS_PATH, views::DirectorsView};
 use tenure_core::{
-    director::{ADVERTISE_INTERVAL, Ad, BaseUrl, DirectorSet},
+    base_url::BaseUrl,
+    director::{ADVERTISE_INTERVAL, Ad, DirectorSet},
     moment::Moment,
 };
 use tokio::{sync::watch, task::JoinSet};

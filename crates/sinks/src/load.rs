@@ -9,10 +9,7 @@ use tenure_codec::record::{
     Batch, Rejected, Row,
     routing::{Routing, TableCells},
 };
-use tenure_core::{
-    flow::{Reason, Spec},
-    flow_status::skipped_rows::counts_skipped,
-};
+use tenure_core::flow::{Reason, Spec, skipped_rows::counts_skipped};
 use tenure_pipeline::committer::{Member, Nonce, Payload, RejectedRow, RowRejection, Target, route_rejected_reason};
 
 use crate::{

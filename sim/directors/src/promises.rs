@@ -29,7 +29,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_core::{
-    director::{Ad, BaseUrl, Choice, Director, EligibleRoles, Withheld, node_name},
+    base_url::BaseUrl,
+    director::{Ad, Choice, Director, EligibleRoles, Withheld, node_name},
     id::ServiceName,
 };
 

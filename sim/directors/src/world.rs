@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_core::{
-    director::{Ad, BaseUrl, Director, DirectorSyncRequest, Downtime, Prefix, SyncPage},
+    base_url::BaseUrl,
+    director::{Ad, Director, DirectorSyncRequest, Downtime, Prefix, SyncPage},
     id::ServiceName,
     moment::{Moment, Rng},
 };

@@ -3,10 +3,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tenure_core::{
-    director::{BaseUrl, ServiceRole},
-    flow::spec::Span,
-};
+use tenure_core::{base_url::BaseUrl, director::ServiceRole, flow::spec::Span};
 
 /// The directors that a node or director knows.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

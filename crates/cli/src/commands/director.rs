@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use reqwest::Method;
 use tenure_api::views::{AdView, AdsView, DirectorsView, DowntimeRequest};
 use tenure_config::{DEFAULT_DIRECTOR_ADDRESS, RawAdvertise, RawDirector};
-use tenure_core::{director::BaseUrl, flow::spec::Span};
+use tenure_core::{base_url::BaseUrl, flow::spec::Span};
 use tenure_director::discovery::resolve;
 
 use super::{

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use tenure_core::{
-    director::BaseUrl,
+    base_url::BaseUrl,
     flow::spec::{Secret, Span},
 };
 

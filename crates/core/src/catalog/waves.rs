@@ -11,8 +11,8 @@ use super::{
     baseline::{Finding, MIN_RECORDS_TIMEOUT, RESTART_TIMEOUT},
 };
 use crate::{
-    flow::{Document, guarantees::stops_on_lease_loss, reason::Code},
-    flow_status::{FlowCondition, health::RECOVERY_PERIOD},
+    flow::{Document, guarantees::stops_on_lease_loss, reason::Code, supervisor::RECOVERY_PERIOD},
+    flow_status::FlowCondition,
     id::{FlowId, Revision},
     node::OVERLAP_TIMEOUT,
     store_entry::Desired,

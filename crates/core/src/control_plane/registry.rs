@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    director::BaseUrl,
+    base_url::BaseUrl,
     flow::spec::{HasSecrets, Secret},
     text::is_unprintable,
 };

@@ -8,8 +8,8 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{Ad, BaseUrl, Prefix, SharedAd, node_names::with_suffix};
-use crate::{id::ServiceName, moment::Moment};
+use super::{Ad, Prefix, SharedAd, node_names::with_suffix};
+use crate::{base_url::BaseUrl, id::ServiceName, moment::Moment};
 
 /// Minimum advance of `last_seen` that is passed on to other directors. It matters only for a `ttl` of zero.
 const MIN_REFRESH_STEP: Duration = Duration::from_secs(1);

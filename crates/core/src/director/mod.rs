@@ -22,7 +22,7 @@ mod role;
 
 use std::time::Duration;
 
-pub use ad::{ADVERTISE_INTERVAL, Ad, BaseUrl};
+pub use ad::{ADVERTISE_INTERVAL, Ad, RETENTION_PERIOD};
 pub use ads::{AdRecord, AdRejection};
 pub use choose::{Choice, Withheld};
 pub use compat::SharedAd;
@@ -37,11 +37,8 @@ pub use role::{EligibleRoles, ServiceRole};
 
 pub use self::ads::PageEntry;
 use self::{ads::Ads, downtimes::Downtimes};
-use crate::{id::ServiceName, moment::Moment};
+use crate::{base_url::BaseUrl, id::ServiceName, moment::Moment};
 
-/// An ad or a director that has not been seen for this long is forgotten. All directors forget it at about the same
-/// time, so no tombstones are needed.
-pub const RETENTION_PERIOD: Duration = Duration::from_secs(3600);
 /// After running for this long, a director has received an advertisement from every live service.
 pub const WARM_UP_PERIOD: Duration = Duration::from_secs(15);
 /// If this much time passes between two ticks, the process was probably suspended. The director then repeats its

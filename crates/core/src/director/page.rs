@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{BaseUrl, Downtime, ads::PageEntry};
+use super::{Downtime, ads::PageEntry};
+use crate::base_url::BaseUrl;
 
 /// A request for the changes that the caller has not seen yet.
 #[derive(Clone, Debug, Serialize, Deserialize)]

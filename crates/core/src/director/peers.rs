@@ -3,8 +3,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{BaseUrl, Bookmark, RETENTION_PERIOD};
-use crate::moment::Moment;
+use super::{Bookmark, RETENTION_PERIOD};
+use crate::{base_url::BaseUrl, moment::Moment};
 
 /// Interval at which a director polls each of its peers.
 pub const SYNC_INTERVAL: Duration = Duration::from_secs(1);

@@ -8,6 +8,8 @@ use std::{
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use serde::{Deserialize, Serialize};
 
+use crate::base_url::is_below;
+
 /// The paths that a director serves itself.
 const RESERVED: [&str; 4] = ["/v1", "/healthz", "/readyz", "/metrics"];
 pub(super) const MAX_PREFIX_BYTES: usize = 1024;
@@ -44,10 +46,6 @@ impl Prefix {
     pub fn is_below(&self, other: &Prefix) -> bool {
         is_below(&self.0, &other.0)
     }
-}
-
-pub(super) fn is_below(path: &str, prefix: &str) -> bool {
-    path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 /// Normalises a path by percent-encoding everything except letters, digits and `-._~`. An encoded `/` stays encoded and

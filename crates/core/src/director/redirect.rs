@@ -2,8 +2,8 @@
 
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
-use super::{Ad, BaseUrl, RequestedUrl, prefix::without_parent_segments};
-use crate::id::ServiceName;
+use super::{Ad, RequestedUrl, prefix::without_parent_segments};
+use crate::{base_url::BaseUrl, id::ServiceName};
 
 /// Maximum number of services in the `Link` header, including the chosen one.
 const MAX_LINKS: usize = 6;

@@ -1,6 +1,7 @@
 //! The URL that a client requests from a director: the path that it refers to, and whether it asks for an origin.
 
-use super::{BaseUrl, EligibleRoles, prefix::decodes_to};
+use super::{EligibleRoles, prefix::decodes_to};
+use crate::base_url::BaseUrl;
 
 /// Pelican's caches and clients put this before a path to ask for an origin.
 const ORIGIN_ENDPOINT: &str = "/api/v1.0/director/origin";

@@ -6,6 +6,7 @@ mod overlap;
 mod pause;
 mod room;
 mod shutdown;
+mod status;
 
 use std::{mem::discriminant, time::Duration};
 
@@ -15,6 +16,7 @@ pub use self::{
     pause::PauseDetector,
     room::{BacklogAdmission, BacklogPressure, Growth, has_room, time_until_full},
     shutdown::{HandoverStep, HandoverWatch},
+    status::{BacklogStatus, LOSS_WARNING_PERIOD},
 };
 use super::{
     Document,
@@ -58,21 +60,4 @@ pub fn keeps_connection(old: &Document, new: &Document) -> bool {
         && (&old.params, &old.source, stops_on_lease_loss(old)) == (&new.params, &new.source, stops_on_lease_loss(new))
         && (splitting(a), a.framing(), a.charset()) == (splitting(b), b.framing(), b.charset())
         && a.binary_format() == b.binary_format()
-}
-
-/// The size of one flow's backlog on one node, or the sum for several flows.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct BacklogStatus {
-    /// The number of lines or messages that are waiting.
-    pub records: u64,
-    /// Their size.
-    pub bytes: u64,
-    /// How long the oldest one has been waiting.
-    pub age: Duration,
-    /// The time until records are dropped, at the current rate of growth. `None` if the backlog is not growing.
-    pub full_in: Option<Duration>,
-    /// The number of lines or messages that were dropped.
-    pub dropped: u64,
-    /// The time since the latest drop.
-    pub since_drop: Option<Duration>,
 }

@@ -24,6 +24,11 @@ pub const HEALTHY_THRESHOLD: Duration = Duration::from_secs(10);
 /// How long a node waits to learn of a new holder after it finds a higher fencing token in the sink. If the node is
 /// still the holder after this time, it reports that the store has lost data.
 pub const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time for a stopping pipeline to commit the records that it has read, before it is aborted.
+pub const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a flow must run before its outage counts as over. Many upstreams accept a connection and close it
+/// immediately, so a successful start is not enough.
+pub const RECOVERY_PERIOD: Duration = Duration::from_secs(5);
 
 /// How a pipeline ended.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -8,10 +8,6 @@ use crate::{
     moment::Moment,
 };
 
-/// How long dropped records and damage to the spool cause a warning.
-pub const LOSS_WARNING_PERIOD: Duration = Duration::from_secs(600);
-/// A backlog is nearly full if its room lasts for less than this.
-const NEARLY_FULL_THRESHOLD: Duration = Duration::from_secs(900);
 /// Minimum age of a backlog that is shown.
 const MIN_SHOWN_AGE: Duration = Duration::from_secs(2);
 /// A backlog must be absent for this long to count as stored. Records do not count as delayed at the start of a write,
@@ -19,42 +15,6 @@ const MIN_SHOWN_AGE: Duration = Duration::from_secs(2);
 const CLEAR_DELAY: Duration = Duration::from_millis(1500);
 
 const KEPT: &str = "received records are kept in a backlog";
-const DROPPING: &str = "the backlog is full, so new records are dropped";
-const DROPPED: &str = "records were dropped from the backlog in the last ten minutes";
-
-impl BacklogStatus {
-    /// Returns the sum of two backlogs, with the higher age and the shorter time until one is full.
-    #[must_use]
-    pub fn plus(self, other: BacklogStatus) -> BacklogStatus {
-        BacklogStatus {
-            records: self.records.saturating_add(other.records),
-            bytes: self.bytes.saturating_add(other.bytes),
-            age: self.age.max(other.age),
-            full_in: self.full_in.into_iter().chain(other.full_in).min(),
-            dropped: self.dropped.saturating_add(other.dropped),
-            since_drop: self.since_drop.into_iter().chain(other.since_drop).min(),
-        }
-    }
-
-    /// True if records were dropped within the last [`LOSS_WARNING_PERIOD`].
-    pub fn has_recent_drop(&self) -> bool {
-        self.since_drop.is_some_and(|since| since < LOSS_WARNING_PERIOD)
-    }
-
-    /// True if the backlog will soon be full. The growth of a young backlog may be only a burst, and does not count.
-    pub fn is_nearly_full(&self) -> bool {
-        self.age >= STALL_REPORT_DELAY && self.full_in.is_some_and(|left| left < NEARLY_FULL_THRESHOLD)
-    }
-
-    /// Returns the warning about recently dropped records.
-    pub fn drop_warning(&self) -> Option<Reason> {
-        self.drop_note().map(|note| Reason::new(Code::RecordsDropped, note))
-    }
-
-    fn drop_note(&self) -> Option<&'static str> {
-        self.has_recent_drop().then_some(if self.full_in == Some(Duration::ZERO) { DROPPING } else { DROPPED })
-    }
-}
 
 /// How far a flow is behind its feed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

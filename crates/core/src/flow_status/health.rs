@@ -5,11 +5,10 @@
 use std::time::Duration;
 
 use super::{condition::FlowCondition, past_moment::PastMoment};
-use crate::{flow::reason::Code, moment::Moment};
-
-/// How long a flow must run before its outage counts as over. Many upstreams accept a connection and close it
-/// immediately, so a successful start is not enough.
-pub const RECOVERY_PERIOD: Duration = Duration::from_secs(5);
+use crate::{
+    flow::{reason::Code, supervisor::RECOVERY_PERIOD},
+    moment::Moment,
+};
 
 /// The recent history of one flow: when its outage began, and which condition was last reported.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

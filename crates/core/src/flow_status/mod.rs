@@ -9,7 +9,6 @@ pub mod memory;
 pub mod past_moment;
 mod reason_age;
 pub mod sink_watch;
-pub mod skipped_rows;
 pub mod state;
 
 pub use condition::FlowCondition;

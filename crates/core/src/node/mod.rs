@@ -65,8 +65,6 @@ use crate::{
     session::{StallDetector, Standing, Timing},
 };
 
-/// Maximum time for a stopping pipeline to commit the records that it has read, before it is aborted.
-pub const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an aborted pipeline has to exit before it is abandoned as stuck. An abort only takes effect at an `await`,
 /// so it cannot stop a pipeline that is blocking its thread.
 pub const STUCK_TIMEOUT: Duration = Duration::from_secs(1);

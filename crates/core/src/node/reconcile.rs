@@ -3,13 +3,17 @@
 use std::{mem::discriminant, sync::Arc, time::Duration};
 
 use super::{
-    Effect, FLUSH_TIMEOUT, Local, NodeMachine, RESPONSE_TIMEOUT, STRICT_STUCK_TIMEOUT, STUCK_CHECK_DELAY,
-    STUCK_TIMEOUT, Stage,
+    Effect, Local, NodeMachine, RESPONSE_TIMEOUT, STRICT_STUCK_TIMEOUT, STUCK_CHECK_DELAY, STUCK_TIMEOUT, Stage,
     desired::{DesiredStage, allows_retry, is_strict, same_content},
     stage::Fenced,
 };
 use crate::{
-    flow::{Reason, backlog::is_live, reason::Code, supervisor::HEALTHY_THRESHOLD},
+    flow::{
+        Reason,
+        backlog::is_live,
+        reason::Code,
+        supervisor::{FLUSH_TIMEOUT, HEALTHY_THRESHOLD},
+    },
     id::{FlowId, Revision},
     moment::Moment,
     session::{ABORT_TIMEOUT, Standing},

@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::Flow;
-use crate::{director::BaseUrl, flow::Reason, id::Revision};
+use crate::{base_url::BaseUrl, flow::Reason, id::Revision};
 
 /// The states of a transfer, as defined by the Data Plane Signaling protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -7,8 +7,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::{FoundTransfer, TransferApi, TransferState, TransferUpdate, access_token, gateway::Gateway};
 use crate::{
+    base_url::BaseUrl,
     cluster_state::ClusterState,
-    director::BaseUrl,
     flow::{reason::Code, spec::Secret, supervisor::backoff_span},
     id::FlowId,
     lifecycle::Records,

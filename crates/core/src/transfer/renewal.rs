@@ -15,7 +15,7 @@ use crate::{
     flow::{
         Document, Reason,
         reason::Code,
-        spec::{HasSecrets, HttpSource, Param, Secret, Text},
+        spec::{HasSecrets, HttpSource, Param, REFRESH_URL_PARAM, Secret, Text},
         supervisor::{HEALTHY_THRESHOLD, backoff_span},
     },
     flow_status::state::HolderStage,
@@ -25,10 +25,8 @@ use crate::{
 };
 
 const AUTHORIZATION_HEADER: &str = "authorization";
-/// The name of the secret that is the refresh token. The source sends neither this nor the next one.
+/// The name of the secret that is the refresh token. The source sends neither this nor the refresh endpoint.
 const REFRESH_TOKEN_PARAM: &str = "dps.refresh_token";
-/// The name of the secret that is the refresh endpoint's URL.
-pub const ENDPOINT_PARAM: &str = "dps.refresh_endpoint";
 /// Maximum time by which a token is renewed ahead of its expiry. A short-lived token is renewed after three quarters of
 /// its lifetime.
 const MAX_RENEWAL_MARGIN: Duration = Duration::from_secs(60);
@@ -304,7 +302,7 @@ impl TokenSecrets {
         Some(TokenSecrets {
             authorization: secret(document.source.get::<HttpSource>()?.headers.get(AUTHORIZATION_HEADER)?)?,
             refresh_token: param(REFRESH_TOKEN_PARAM)?,
-            endpoint: param(ENDPOINT_PARAM)?,
+            endpoint: param(REFRESH_URL_PARAM)?,
         })
     }
 
@@ -312,13 +310,13 @@ impl TokenSecrets {
         if let Some(http) = document.source.get_mut::<HttpSource>() {
             http.headers.insert(AUTHORIZATION_HEADER.to_owned(), Text::Secret(self.authorization));
         }
-        let params = [(REFRESH_TOKEN_PARAM, self.refresh_token), (ENDPOINT_PARAM, self.endpoint)];
+        let params = [(REFRESH_TOKEN_PARAM, self.refresh_token), (REFRESH_URL_PARAM, self.endpoint)];
         document.params.extend(params.map(|(name, secret)| (name.to_owned(), Param::from(Text::Secret(secret)))));
     }
 
     /// Removes the secrets that are needed only for renewing.
     pub(super) fn remove(document: &mut Document) {
-        document.params.retain(|name, _| ![REFRESH_TOKEN_PARAM, ENDPOINT_PARAM].contains(&name.as_str()));
+        document.params.retain(|name, _| ![REFRESH_TOKEN_PARAM, REFRESH_URL_PARAM].contains(&name.as_str()));
     }
 }
 

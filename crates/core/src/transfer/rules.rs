@@ -13,7 +13,7 @@ use super::{
     renewal::{RenewableToken, TokenRenewal, TokenSecrets},
 };
 use crate::{
-    director::BaseUrl,
+    base_url::BaseUrl,
     flow::{
         Document,
         spec::{HasSecrets, HttpSource, Secret, Sink},

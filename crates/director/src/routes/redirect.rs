@@ -16,7 +16,8 @@ use tenure_api::{
     views::LocateView,
 };
 use tenure_core::{
-    director::{BaseUrl, Choice, RedirectHeaders, RequestedUrl, Withheld, node_name},
+    base_url::BaseUrl,
+    director::{Choice, RedirectHeaders, RequestedUrl, Withheld, node_name},
     id::ServiceName,
 };
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tenure_core::{flow::files::BufferUse, id::FlowId};
+use tenure_core::{flow::file_pace::BufferUse, id::FlowId};
 
 use super::carry_over::CarryOvers;
 

@@ -72,7 +72,7 @@ pub enum Written {
     /// The batch is durable and is recorded in the fence row.
     Committed {
         /// The number of rows stored in the user's table. Rows that the sink skipped are excluded only if the flow
-        /// [counts them](tenure_core::flow_status::skipped_rows::counts_skipped).
+        /// [counts them](tenure_core::flow::skipped_rows::counts_skipped).
         rows: u64,
         /// The number of rejected records. It includes records that were rejected before the write, and rows that the
         /// table rejected.

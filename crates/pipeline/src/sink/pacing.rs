@@ -9,7 +9,7 @@ use tenure_core::id::FlowId;
 /// method may block.
 pub trait Pacing: Send + Sync {
     /// Returns how long a batch grows, for a sink that stores each batch as a file. The batch is written earlier if it
-    /// reaches [`MAX_FILE_BATCH_BYTES`](tenure_core::flow::files::MAX_FILE_BATCH_BYTES), if memory is short, or in
+    /// reaches [`MAX_FILE_BATCH_BYTES`](tenure_core::flow::spec::MAX_FILE_BATCH_BYTES), if memory is short, or in
     /// the cases that also end a `linger`.
     fn file_period(&self) -> Option<Duration> {
         None

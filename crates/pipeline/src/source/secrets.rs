@@ -14,13 +14,10 @@ use tenure_codec::{
     conversion::Converter,
     record::{Position, Rejected, tap::Redactor},
 };
-use tenure_core::{
-    flow::{
-        Document, Reason, Spec,
-        reason::Code,
-        spec::{ProxyUrl, Secret, Text},
-    },
-    transfer::renewal::ENDPOINT_PARAM,
+use tenure_core::flow::{
+    Document, Reason, Spec,
+    reason::Code,
+    spec::{ProxyUrl, REFRESH_URL_PARAM, Secret, Text},
 };
 use tenure_net::proxy::Proxy;
 use tenure_system::{percent, secret};
@@ -148,7 +145,7 @@ impl SourceSecrets {
             let by = format!("{{{name}}}");
             // An upstream may echo only part of a secret, such as one segment of a URL or the `KEY` in `Bearer KEY`.
             // The hosts of a proxy and of a refresh endpoint are left intact, so that errors can name them.
-            let pieces = if name == "proxy" || name == ENDPOINT_PARAM { credentials(value) } else { pieces(value) };
+            let pieces = if name == "proxy" || name == REFRESH_URL_PARAM { credentials(value) } else { pieces(value) };
             // The first and the last line of a key in PEM are not secret, and may occur in records.
             let pem_body = value.strip_prefix("-----BEGIN ").and_then(|rest| rest.split("-----").nth(1));
             let pieces = pem_body.map_or(pieces, |body| [body.trim(), ""]);
@@ -374,7 +371,8 @@ mod tests {
 
     #[test]
     fn an_error_names_a_host_that_also_has_the_refresh_endpoint() {
-        let secrets = SourceSecrets::default().with_credential(ENDPOINT_PARAM, "https://data.example/t?k=0123456789");
+        let secrets =
+            SourceSecrets::default().with_credential(REFRESH_URL_PARAM, "https://data.example/t?k=0123456789");
         let redacted = secrets.redact("https://data.example responded with 0123456789".to_owned());
         assert_eq!(redacted, "https://data.example responded with {dps.refresh_endpoint}");
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure_core::flow::{OnLeaseLoss::RideThrough, files::SHORT_FILE_PERIOD};
+use tenure_core::flow::{OnLeaseLoss::RideThrough, file_pace::SHORT_FILE_PERIOD};
 use tenure_pipeline::{pipeline::memory::MemoryBudget, world::World};
 
 use super::{

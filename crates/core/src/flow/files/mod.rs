@@ -17,14 +17,9 @@
 //! it has learnt that no older node remains. The first claim of version 2 [adopts](FileCommit::adopt) the files.
 
 mod commit;
-mod pace;
 mod rejected;
 
 pub use self::{
     commit::{Adoption, CommitCheck, FileClaim, FileCommit, FileFormat, StagedFile},
-    pace::{
-        BufferUse, FileContents, MAX_FILE_BATCH_BYTES, MIN_FILE_PERIOD, SHORT_FILE_PERIOD, is_brief_interruption,
-        is_store_saturated, is_upload_stalled, may_request_ahead, upload_offset,
-    },
     rejected::RejectedPart,
 };

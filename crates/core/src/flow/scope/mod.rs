@@ -7,6 +7,8 @@
 //! - [`TableSwitch`] adds what only a database knows: which names mean one table, and which tables were emptied.
 //! - [`PositionChange`] predicts the outcome from the documents, for `tenure apply`.
 
+#[cfg(test)]
+mod document_tests;
 mod switch;
 mod tables;
 mod update;

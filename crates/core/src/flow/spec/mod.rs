@@ -27,7 +27,7 @@ pub use connector::{Additions, ConnectorInfo, RowField};
 pub use continuity::{ContinuityMode, ContinuitySettings, DEFAULT_STANDBY_WINDOW};
 pub use login::{BinaryEncoding, ClientAuth, HmacLogin, LoginParam, OAuth2Login};
 pub use messages::{AnswerAction, AnswerRule, Condition, ControlMessages, Hello, Keepalive, Step};
-pub use param::{CLOCK_PLACEHOLDERS, Param};
+pub use param::{CLOCK_PLACEHOLDERS, Param, REFRESH_URL_PARAM};
 pub use pool::DocumentPool;
 use schemars::JsonSchema;
 pub use secret::{HIDDEN, HasSecrets, Sealed, Secret};

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::{HolderFacts, ReplacedPosition, earliest};
 use crate::{
-    flow::{gap::GapKind, reason::Code},
-    flow_status::{FlowCondition, State, health::RECOVERY_PERIOD, past_moment::PastMoment},
+    flow::{gap::GapKind, reason::Code, supervisor::RECOVERY_PERIOD},
+    flow_status::{FlowCondition, State, past_moment::PastMoment},
     id::FlowId,
     moment::Moment,
     node::{Local, Stage},

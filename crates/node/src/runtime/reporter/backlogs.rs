@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use tenure_core::{
-    flow::backlog::BacklogStatus,
-    flow_status::backlog::{LOSS_WARNING_PERIOD, WatchedBacklog},
+    flow::backlog::{BacklogStatus, LOSS_WARNING_PERIOD},
+    flow_status::backlog::WatchedBacklog,
     id::FlowId,
     moment::Moment,
 };

@@ -10,14 +10,14 @@ use tenure_core::{
     flow::{
         Document, Reason, Vitals,
         reason::Code,
-        spec::Sink,
+        skipped_rows::SkipWatch,
+        spec::{REFRESH_URL_PARAM, Sink},
         vitals::{ColumnSet, UnstoredRecords},
     },
-    flow_status::{HolderStage, data_health::DataHealth, memory::HolderFacts, skipped_rows::SkipWatch},
+    flow_status::{HolderStage, data_health::DataHealth, memory::HolderFacts},
     id::FlowId,
     moment::Moment,
     node::{Local, Stage},
-    transfer::renewal::ENDPOINT_PARAM,
 };
 use tenure_pipeline::gauge::{Gauge, PipelinePhase};
 
@@ -407,7 +407,7 @@ fn totals(gauge: &Gauge) -> (u64, u64) {
 }
 
 fn has_renewable_token(local: &Local) -> bool {
-    matches!(&local.stage, Stage::Running { order, .. } if order.flow.document.params.contains_key(ENDPOINT_PARAM))
+    matches!(&local.stage, Stage::Running { order, .. } if order.flow.document.params.contains_key(REFRESH_URL_PARAM))
 }
 
 /// Returns a number that changes whenever a gauge's counters or its lag do. A sum is enough for the counters, because

@@ -10,9 +10,8 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use tenure_core::{
-    flow::{Exit, Reason, gap::TakeoverEvidence},
+    flow::{Exit, Reason, gap::TakeoverEvidence, supervisor::FLUSH_TIMEOUT},
     moment::Moment,
-    node::FLUSH_TIMEOUT,
 };
 
 use super::{

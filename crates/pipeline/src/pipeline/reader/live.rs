@@ -15,7 +15,7 @@ use tenure_core::{
     flow::{
         OnLeaseLoss, Reason, Spec,
         backlog::BacklogAdmission,
-        files::is_brief_interruption,
+        file_pace::is_brief_interruption,
         reason::Code,
         supervisor::{INITIAL_BACKOFF, MAX_BACKOFF, backoff, made_progress, next_request, was_healthy},
     },

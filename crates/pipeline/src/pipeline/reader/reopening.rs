@@ -15,7 +15,7 @@ use tenure_codec::record::Position;
 use tenure_core::{
     flow::{
         Exit, Reason,
-        files::{is_brief_interruption, may_request_ahead},
+        file_pace::{is_brief_interruption, may_request_ahead},
         guarantees::sends_position,
         supervisor::{backoff, made_progress, was_healthy},
     },

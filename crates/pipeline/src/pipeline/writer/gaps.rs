@@ -12,8 +12,8 @@ use tenure_core::{
         broker::BrokerLoss,
         gap::{BacklogEvent, FenceBefore, GapEvent, Interruption, ResumeEvidence, SAMPLED_POSITIONS, TakeoverEvidence},
         spec::Sink,
+        supervisor::RECOVERY_PERIOD,
     },
-    flow_status::health::RECOVERY_PERIOD,
     moment::Moment,
     token::Token,
 };

@@ -14,7 +14,7 @@ use tenure_codec::{
     },
 };
 use tenure_core::{
-    flow::{broker::BrokerLoss, files::MAX_FILE_BATCH_BYTES, symptom::MAX_GREETING_RECORDS},
+    flow::{broker::BrokerLoss, spec::MAX_FILE_BATCH_BYTES, symptom::MAX_GREETING_RECORDS},
     moment::Moment,
 };
 

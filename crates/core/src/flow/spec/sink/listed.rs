@@ -95,10 +95,7 @@ impl ListedCollection {
 mod tests {
     use serde_json::{Value, json};
 
-    use crate::flow::{
-        Document,
-        scope::{PositionChange, PositionEffect, ScopeHistory, changes_table, scope_of},
-    };
+    use crate::flow::Document;
 
     fn document(kind: &str, mut sink: Value) -> Document {
         sink["url"] = json!({ "env": "DB" });
@@ -131,22 +128,6 @@ mod tests {
                 found.len() == 1 && found[0].to_string().starts_with(&format!("sink.mysql.{expected}")),
                 "{found:?}"
             );
-        }
-    }
-
-    #[test]
-    fn an_update_that_keeps_a_table_is_predicted_to_keep_the_position() {
-        let single = document("postgres", json!({ "table": "a" }));
-        assert_eq!(scope_of(&listing(&["a"])), scope_of(&single));
-        for (old, new, expected) in [
-            (listing(&["a", "b"]), listing(&["b", "a"]), None),
-            (single.clone(), listing(&["b", "a"]), Some(PositionEffect::Kept)),
-            (listing(&["a", "b"]), listing(&["b", "c"]), Some(PositionEffect::Kept)),
-            (single, listing(&["b", "c"]), Some(PositionEffect::StartsAgain)),
-        ] {
-            let change = PositionChange::between(&old, &new, &ScopeHistory::default(), false);
-            assert_eq!(change.map(|change| change.effect), expected);
-            assert_eq!(changes_table(&old, &new), expected == Some(PositionEffect::StartsAgain));
         }
     }
 }

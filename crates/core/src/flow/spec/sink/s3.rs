@@ -8,13 +8,14 @@ use serde::{Deserialize, Serialize};
 
 use super::{Database, SinkCapabilities, SinkSettings, Table, table::TableNaming};
 use crate::{
-    flow::{
-        files::{MAX_FILE_BATCH_BYTES, MIN_FILE_PERIOD},
-        spec::{Column, ConnectorInfo, Document, ProblemList, RowField, Secret, Span, is_default},
-    },
+    flow::spec::{Column, ConnectorInfo, Document, ProblemList, RowField, Secret, Span, is_default},
     sharing::Shared,
 };
 
+/// Maximum size of one file's records in memory. The record that crosses the limit is still accepted.
+pub const MAX_FILE_BATCH_BYTES: usize = 32 * 1024 * 1024;
+/// The lowest value of `every`.
+pub const MIN_FILE_PERIOD: Duration = Duration::from_secs(1);
 const DEFAULT_FILE_PERIOD: Duration = Duration::from_secs(300);
 const MAX_FILE_PERIOD: Duration = Duration::from_secs(3600);
 /// Maximum length of the URL, which leaves room for Tenure's part in a key of 1,024 bytes.

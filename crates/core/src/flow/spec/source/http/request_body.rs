@@ -84,23 +84,6 @@ mod tests {
     }
 
     #[test]
-    fn a_link_is_kept_only_if_the_request_stays_the_same() {
-        let scope = |mut http: Value| {
-            http["next"] = json!("link");
-            crate::flow::scope::scope_of(&document(&http))
-        };
-        let first = scope(json!({ "url": "http://h/a" }));
-        assert_eq!(scope(json!({ "url": "https://other/a" })), first);
-        for changed in [
-            json!({ "url": "http://h/a?b" }),
-            json!({ "url": "http://h/a", "path": "b" }),
-            json!({ "url": "http://h/a", "body": "b" }),
-        ] {
-            assert_ne!(scope(changed), first);
-        }
-    }
-
-    #[test]
     fn an_invalid_request_body_or_pagination_setting_is_rejected() {
         let more = json!({ "at": "/more" });
         for (http, expected) in [

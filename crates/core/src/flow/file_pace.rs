@@ -3,21 +3,21 @@
 use std::time::Duration;
 
 use crate::{
-    flow::{Reason, gap::STALL_THRESHOLD, reason::Code},
+    flow::{
+        Reason,
+        gap::STALL_THRESHOLD,
+        reason::Code,
+        spec::{MAX_FILE_BATCH_BYTES, MIN_FILE_PERIOD},
+    },
     id::FlowId,
     moment::Rng,
 };
 
-/// Maximum size of one file's records in memory. The record that crosses the limit is still accepted.
-pub const MAX_FILE_BATCH_BYTES: usize = 32 * 1024 * 1024;
 /// The period between files while a user is waiting to see the records.
 pub const SHORT_FILE_PERIOD: Duration = Duration::from_secs(2);
 
 /// The number of times that a flow reconnects without progress before it writes its file and reports the failure.
 const MAX_BRIEF_INTERRUPTIONS: u32 = 4;
-
-/// The lowest value of `every`.
-pub const MIN_FILE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Returns true if a flow with this `period` may request a position that it has not stored, after this `pause`. Some
 /// upstreams then delete the earlier records. Their flows choose the shortest period, which never does so.
