@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tenure_core::moment::Moment;
+use tenure_document::moment::Moment;
 use tenure_fleet::feeds::Visit;
 use tenure_sim::{event::Event, time::Time};
 

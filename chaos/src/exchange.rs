@@ -21,7 +21,7 @@ use std::{
 };
 
 use parking_lot::{Condvar, Mutex, RwLock};
-use tenure_core::moment::Rng;
+use tenure_document::moment::Rng;
 
 /// The MTU of the interfaces. It is large because fewer, larger packets are cheaper to forward.
 pub(crate) const PACKET_MAX: usize = 16_000;

@@ -82,7 +82,7 @@ impl Life {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::{id::NodeName, token::Holder};
+    use tenure_document::{id::NodeName, token::Holder};
 
     use super::*;
 

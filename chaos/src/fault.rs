@@ -2,7 +2,7 @@
 
 use std::{fmt, time::Duration};
 
-use tenure_core::moment::Rng;
+use tenure_document::moment::Rng;
 
 use crate::testbed::Permitted;
 

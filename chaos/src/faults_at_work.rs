@@ -9,7 +9,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tenure_core::moment::Rng;
+use tenure_document::moment::Rng;
 use tenure_fleet::feeds::{FeedBehaviour, FeedServer};
 use tenure_sim::{executor::Pid, time::Time};
 use tokio::{sync::watch, task::JoinSet};

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use tenure_core::{id::FlowId, token::Holder};
+use tenure_document::{id::FlowId, token::Holder};
 use tenure_fleet::feeds::{GapStats, ReaderGap};
 use tenure_sim::{event::Event, time::Time};
 
@@ -90,7 +90,7 @@ pub(crate) fn histogram(gaps: &[ReaderGap]) -> Vec<(Option<u64>, usize)> {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::{
+    use tenure_document::{
         id::{NodeName, SessionId},
         token::Token,
     };
@@ -135,7 +135,7 @@ mod tests {
     fn every_gap_is_counted_in_exactly_one_histogram_bucket() {
         let gap = |ms| ReaderGap {
             feed: 0,
-            from: tenure_core::moment::Moment(0),
+            from: tenure_document::moment::Moment(0),
             until: None,
             length: Duration::from_millis(ms),
         };

@@ -5,9 +5,9 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::{
+use tenure_control::store_entry::{Phase, Why};
+use tenure_document::{
     id::{FlowId, NodeName},
-    store_entry::{Phase, Why},
     token::Holder,
 };
 use tenure_sim::{
@@ -308,9 +308,9 @@ fn word(event: &Event) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::{
+    use tenure_control::store_entry::{Outcome, StopRecord};
+    use tenure_document::{
         id::{NodeName, Revision, SessionId},
-        store_entry::{Outcome, StopRecord},
         token::Token,
     };
 

@@ -19,7 +19,7 @@ use rustix::{
     mount::{MountFlags, mount_remount},
     process::Signal,
 };
-use tenure_core::{id::NodeName, token::Holder};
+use tenure_document::{id::NodeName, token::Holder};
 use tenure_fleet::{
     client::Api,
     process::{NodePlan, NodeProcess},

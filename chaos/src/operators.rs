@@ -12,7 +12,7 @@ use std::{
 use parking_lot::Mutex;
 use reqwest::Method;
 use serde_json::{Value, json};
-use tenure_core::{
+use tenure_document::{
     id::{FlowId, Revision},
     moment::Rng,
 };

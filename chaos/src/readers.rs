@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
-use tenure_core::id::FlowId;
+use tenure_document::id::FlowId;
 use tenure_fleet::feeds::VisitLedger;
 use tenure_sim::{event::Event, executor::Pid, time::Time};
 

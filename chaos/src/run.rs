@@ -10,7 +10,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tenure_core::{id::FlowId, moment::Rng};
+use tenure_document::{id::FlowId, moment::Rng};
 use tenure_fleet::balance::Balance;
 use tenure_sim::{event::Event, invariant::AT_THE_END, time::Time};
 use tokio::sync::watch;

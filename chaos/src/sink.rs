@@ -11,12 +11,12 @@ use std::{
 };
 
 use futures_util::TryStreamExt;
-use tenure_core::{
-    flow::gap::reasons,
+use tenure_document::{
     id::FlowId,
     token::{Holder, Token},
 };
 use tenure_fleet::{balance::RowCounter, documents::TABLE};
+use tenure_flow_rules::gap::reasons;
 use tenure_sim::{event::Event, time::Time};
 use tenure_testbed::server::Postgres;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};

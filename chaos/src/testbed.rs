@@ -19,7 +19,7 @@ use std::{
 use parking_lot::Mutex;
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 use serde_json::{Value, json};
-use tenure_core::moment::Rng;
+use tenure_document::moment::Rng;
 use tenure_fleet::{
     documents,
     feeds::{FeedPlan, FeedServer},

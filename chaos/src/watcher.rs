@@ -11,11 +11,11 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tenure_core::{
+use tenure_control::{
     cluster_state::CoordinatorRecord,
-    id::{FlowId, NodeName, Revision, SessionId},
     store_entry::{Assignment, Cordon, Desired, Flow, Node, StopRecord},
 };
+use tenure_document::id::{FlowId, NodeName, Revision, SessionId};
 use tenure_node::records::{KeyKind, core_revision, decode, decode_watch::cluster_state_prefixes, keys};
 use tenure_sim::event::{Event, Said};
 use tenure_store::{Change, Entry, Store, Watch};

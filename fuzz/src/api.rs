@@ -11,7 +11,7 @@ use axum::{
 };
 use futures_util::stream;
 use serde_json::Value;
-use tenure_core::id::FlowId;
+use tenure_document::id::FlowId;
 use tenure_node::status::NodeReport;
 use tokio::runtime::{Builder, Runtime};
 use tower::ServiceExt;

@@ -10,7 +10,7 @@ use kafka_protocol::{
     },
     protocol::{Decodable, HeaderVersion},
 };
-use tenure_core::flow::spec::MqttVersion;
+use tenure_document::flow::spec::MqttVersion;
 use tenure_sources::{
     kafka::{batches::FetchedBatches, responses},
     mqtt::packets::MqttCodec,

@@ -4,7 +4,7 @@ use tenure_codec::{
     decoder::{Decoded, Decoder, MAX_POSITION_BYTES, Mark, PositionKind},
     record::{Batch, MAX_REJECTED_BYTES, Position, Rejected},
 };
-use tenure_core::flow::{Document, Spec};
+use tenure_document::flow::{Document, Spec};
 
 use crate::{draw::Draw, memory};
 

@@ -1,9 +1,9 @@
 //! `tenure.toml`, and the small words of the command line and the API.
 
 use tenure_config::{Config, RawConfig};
-use tenure_core::{
+use tenure_control::flow_status::State;
+use tenure_document::{
     flow::spec::{Span, fill, placeholders},
-    flow_status::State,
     id::{FlowId, NodeName},
 };
 

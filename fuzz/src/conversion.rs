@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use tenure_codec::conversion::Converter;
-use tenure_core::flow::Document;
+use tenure_document::flow::Document;
 use tenure_formats::JsonConverter;
 
 macro_rules! sample {

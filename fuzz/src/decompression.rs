@@ -4,7 +4,7 @@ use std::io::Read as _;
 
 use flate2::read::{DeflateEncoder, GzEncoder, ZlibEncoder};
 use tenure_codec::compression::{DecompressError, Decompressor, decompress_message};
-use tenure_core::flow::spec::Compression;
+use tenure_document::flow::spec::Compression;
 
 use crate::draw::Draw;
 

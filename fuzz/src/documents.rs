@@ -1,7 +1,7 @@
 //! Flow documents as people write them: a place for everything that is wrong, or a spec.
 
 use tenure_codec::{decoder::Decoder, record::Batch};
-use tenure_core::flow::{Document, Spec, guarantees::guarantees, spec::MAX_DOCUMENT_BYTES};
+use tenure_document::flow::{Document, Spec, guarantees::guarantees, spec::MAX_DOCUMENT_BYTES};
 use tenure_node::documents::{DocumentError, LoadedDocuments, from_json, split_json};
 
 /// Reads a text as `tenure apply FILE` does.

@@ -5,7 +5,7 @@ use tenure_codec::{
     decoder::{Decoder, MAX_POSITION_BYTES},
     record::Batch,
 };
-use tenure_core::flow::{Document, Spec};
+use tenure_document::flow::{Document, Spec};
 
 use crate::{
     codecs::{Chunks, decoded, is_bounded},

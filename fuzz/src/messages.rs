@@ -4,7 +4,7 @@ use tenure_codec::{
     decoder::{Decoded, Decoder},
     record::Batch,
 };
-use tenure_core::{flow::Document, text::is_unprintable};
+use tenure_document::{flow::Document, text::is_unprintable};
 
 const FLOW: &str = r#"{"id": "a", "source": {"websocket": {"url": "ws://h/"}},
     "codec": {"ndjson": {"each": "/r", "where": {"/skip": null}, "position": {"at": "/seq", "order": "increasing"}}},

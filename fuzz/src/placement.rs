@@ -2,15 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use tenure_core::{
-    id::{FlowId, NodeName, SessionId},
+use tenure_control::{
     placement::{
         FlowSlot, Location, Move, NoPlace, NodeSlot, PlacementInput, Plan, Policy,
         input::{Labels, Require, SlotState},
         plan,
     },
-    release::Release,
     store_entry::Why,
+};
+use tenure_document::{
+    id::{FlowId, NodeName, SessionId},
+    release::Release,
 };
 
 use crate::draw::Draw;

@@ -1,17 +1,19 @@
 //! What the store gives back, and what nodes tell each other: keys, records, reports.
 
 use serde::{Serialize, de::DeserializeOwned};
-use tenure_core::{
+use tenure_control::{
     cluster_state::{ClusterState, CoordinatorRecord, Fact},
-    flow::Document,
     flow_status::HolderStage,
-    id::{FlowId, NodeName, Revision, SessionId},
     mirror::Absorb,
-    moment::Moment,
     store_entry::{
         Assignment, ClusterRecord, Cordon, Desired, Flow, FormerDocument, InboxOrder, Node, Outcome, Phase, Purpose,
         StopRecord, Why,
     },
+};
+use tenure_document::{
+    flow::Document,
+    id::{FlowId, NodeName, Revision, SessionId},
+    moment::Moment,
     token::{Holder, Token},
 };
 use tenure_node::{

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use crc32c::crc32c;
 use futures_util::future::BoxFuture;
-use tenure_core::{
+use tenure_document::{
     moment::{Moment, Rng},
     token::Holder,
 };

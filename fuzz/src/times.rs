@@ -5,7 +5,7 @@ use tenure_codec::{
     decoder::Decoder,
     record::{Batch, Cell},
 };
-use tenure_core::{
+use tenure_document::{
     flow::{Document, Spec},
     text::is_unprintable,
 };

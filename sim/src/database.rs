@@ -13,12 +13,12 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::{
-    flow::gap::FenceBefore,
+use tenure_document::{
     id::FlowId,
     moment::Rng,
     token::{Holder, Token},
 };
+use tenure_flow_rules::gap::FenceBefore;
 use tenure_pipeline::committer::{Nonce, StoredFence};
 
 use self::archive::GapRows;

@@ -1,7 +1,7 @@
 //! The engine of the simulated store, which has no members and always reports a quorum.
 
 use futures_util::future::BoxFuture;
-use tenure_core::id::NodeName;
+use tenure_document::id::NodeName;
 use tenure_node::{
     backend::BackendError,
     runtime::store_engine::{StoreEngine, StoreStatus},

@@ -11,17 +11,18 @@ use std::{
 
 use futures_util::future::{BoxFuture, Either, select};
 use serde_json::json;
-use tenure_core::{
-    flow::{Exit, Reason, Spec},
+use tenure_control::transfer::{
+    TransferApi,
+    gateway::Gateway,
+    profile::AnswerWhen,
+    rules::{NewTransfer, Signal, Verb},
+};
+use tenure_document::{
+    flow::{Reason, Spec},
     id::FlowId,
     moment::Rng,
-    transfer::{
-        TransferApi,
-        gateway::Gateway,
-        profile::AnswerWhen,
-        rules::{NewTransfer, Signal, Verb},
-    },
 };
+use tenure_flow_rules::supervisor::Exit;
 use tenure_node::{
     backend::{SignalError, TransferBackend},
     runtime::backend::ServerBackend,

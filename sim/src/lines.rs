@@ -9,12 +9,11 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use tenure_core::{
+use tenure_control::{
     failure_detector::{Dialed, FailureReport},
-    id::NodeName,
-    moment::Rng,
     store_entry::Node,
 };
+use tenure_document::{id::NodeName, moment::Rng};
 use tenure_node::{
     read_model::ReadModel,
     runtime::{

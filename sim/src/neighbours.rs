@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::placement::measured::ProcessorTime;
+use tenure_control::placement::measured::ProcessorTime;
 use tenure_node::runtime::processors::ProcessorMeter;
 
 /// The swap interval. The default of five minutes would hardly ever pass without a fault.
@@ -45,7 +45,7 @@ impl NoisyNeighbours {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::store_entry::Why;
+    use tenure_control::store_entry::Why;
 
     use crate::{
         event::Event,

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::moment::Rng;
+use tenure_document::moment::Rng;
 
 use crate::executor::lock;
 

@@ -38,7 +38,7 @@ mod trouble;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tenure_core::{id::FlowId, moment::Rng};
+use tenure_document::{id::FlowId, moment::Rng};
 use tenure_node::backend::FlowChange;
 
 pub use self::stage::Size;

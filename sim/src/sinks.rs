@@ -14,17 +14,17 @@ use std::{
 
 use futures_util::future::{BoxFuture, ready};
 use tenure_codec::record::{Batch, Cell, Position, Row};
-use tenure_core::{
+use tenure_document::{
     flow::{
         Reason, Spec,
         reason::Code,
         spec::{Secret, Sink},
     },
-    grant::{Grant, Permit},
     id::FlowId,
     moment::Rng,
     token::{Holder, Token},
 };
+use tenure_flow_rules::grant::{Grant, Permit};
 use tenure_pipeline::{
     committer::{
         BatchId, Deadlines, Fault, MAX_COMMIT_INTERVAL, MIN_COMMIT_INTERVAL, Member, Nonce, Payload, RETRY_TIMEOUT,

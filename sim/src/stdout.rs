@@ -9,11 +9,11 @@ use std::{
 
 use futures_util::future::{BoxFuture, ready};
 use tenure_codec::record::{Batch, Cell, Row};
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, reason::Code},
-    grant::{Grant, Permit},
     id::FlowId,
 };
+use tenure_flow_rules::grant::{Grant, Permit};
 use tenure_pipeline::{
     sink::{ClaimError, Claimed, FlowSink, Written},
     world::World,

@@ -11,11 +11,13 @@ use std::{
 };
 
 use futures_util::FutureExt as _;
-use tenure_core::{
+use tenure_control::{
     cluster_state::CoordinatorRecord,
+    store_entry::{Assignment, ClusterRecord, Cordon, Desired, Flow, Node, Phase, StopRecord},
+};
+use tenure_document::{
     id::{FlowId, NodeName, Revision, SessionId},
     moment::Rng,
-    store_entry::{Assignment, ClusterRecord, Cordon, Desired, Flow, Node, Phase, StopRecord},
 };
 use tenure_node::{
     records,

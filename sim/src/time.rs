@@ -2,7 +2,8 @@
 
 use std::{fmt, time::Duration};
 
-use tenure_core::{flow::gap::SinkTime, moment::Moment};
+use tenure_document::moment::Moment;
+use tenure_flow_rules::gap::SinkTime;
 
 /// Microseconds since the simulation began.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]

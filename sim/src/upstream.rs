@@ -18,7 +18,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
-use tenure_core::{
+use tenure_document::{
     flow::{
         Reason, Spec,
         reason::Code,

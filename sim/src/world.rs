@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use tenure_core::moment::Moment;
+use tenure_document::moment::Moment;
 use tenure_node::runtime::critical_task::Process;
 use tenure_pipeline::world::World;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::http::Method;
-use tenure_core::{
+use tenure_document::{
     flow::{Document, spec::Sink},
     id::FlowId,
     sharing::Shared,

@@ -11,7 +11,7 @@ use std::{
 
 use axum::{Json, body::Body, extract::State, http::StatusCode};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use tenure_core::{
+use tenure_document::{
     flow::{Document, Spec},
     id::{FlowId, NodeName},
     moment::Moment,

@@ -10,7 +10,7 @@ use axum::{
     http::{HeaderMap, StatusCode, header},
 };
 use serde::Deserialize;
-use tenure_core::{
+use tenure_document::{
     flow::{Spec, spec::MAX_DOCUMENT_BYTES},
     id::FlowId,
 };

@@ -5,7 +5,7 @@ use axum::{
     http::{StatusCode, request::Parts},
 };
 use serde::Deserialize;
-use tenure_core::store_entry::history::MAX_NOTE_CHARS;
+use tenure_control::store_entry::history::MAX_NOTE_CHARS;
 use tenure_identity::access::Access;
 use tenure_node::backend::Caller;
 use utoipa::IntoParams;

@@ -2,7 +2,7 @@
 
 use axum::{Json, body::Body, extract::State, http::StatusCode};
 use serde::Deserialize;
-use tenure_core::id::CatalogName;
+use tenure_document::id::CatalogName;
 use tenure_node::{
     backend::{ApplyEffect, BackendError, Caller, CatalogChange, PruneSelection},
     documents,

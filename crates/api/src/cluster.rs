@@ -2,7 +2,7 @@
 
 use axum::{Json, body::Body, extract::State};
 use serde::Deserialize;
-use tenure_core::placement::PlacementInput;
+use tenure_control::placement::PlacementInput;
 use tenure_node::backend::BackendError;
 use utoipa::{IntoParams, ToSchema};
 

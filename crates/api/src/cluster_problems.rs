@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use tenure_core::{
+use tenure_control::{
     admission::describe_refused,
     cluster_state::ClusterState,
     fitness::{Failure, SelfCheck},
-    id::{FlowId, NodeName},
     store_entry::Loss,
+};
+use tenure_document::{
+    id::{FlowId, NodeName},
     text::printable,
 };
 use tenure_identity::certificates;

@@ -2,7 +2,7 @@
 //! entry was last changed.
 
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
-use tenure_core::id::Revision;
+use tenure_document::id::Revision;
 use tenure_node::backend::{IfMatch, Tags};
 
 use crate::problem::Problem;

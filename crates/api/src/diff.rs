@@ -4,16 +4,12 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize};
-use tenure_core::{
+use tenure_control::{
     catalog::FieldChange,
-    flow::{
-        Document,
-        backlog::{is_live, keeps_connection},
-    },
-    id::FlowId,
-    sharing::Shared,
     store_entry::{Desired, Flow},
 };
+use tenure_document::{flow::Document, id::FlowId, sharing::Shared};
+use tenure_flow_rules::backlog::{is_live, keeps_connection};
 use tenure_pipeline::sink::archive::{Archive, TableCheck};
 use tokio::time::Instant;
 

@@ -5,13 +5,15 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::registry::Registry;
-use tenure_core::{
+use tenure_control::{
     cluster_state::{CoordinatorRecord, Fact, Stored},
+    mirror::WatchEvent,
+    store_entry::{Assignment, Cordon, Desired, Flow, Node, Phase, Purpose, StopRecord, Why},
+};
+use tenure_document::{
     flow::Spec,
     id::{FlowId, NodeName, Revision, SessionId},
-    mirror::WatchEvent,
     moment::Moment,
-    store_entry::{Assignment, Cordon, Desired, Flow, Node, Phase, Purpose, StopRecord, Why},
     token::{Holder, Token},
 };
 use tenure_node::{

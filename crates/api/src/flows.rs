@@ -10,11 +10,10 @@ use axum::{
     response::IntoResponse,
 };
 use serde::Deserialize;
-use tenure_core::{
-    catalog::HarmedFlows,
+use tenure_control::{catalog::HarmedFlows, flow_status::State as FlowState};
+use tenure_document::{
     features::Features,
     flow::{Spec, reason::Code},
-    flow_status::State as FlowState,
     id::{FlowId, NodeName},
     release::unread,
 };

@@ -9,14 +9,11 @@ use std::{collections::BTreeMap, time::Duration};
 use axum::{Json, extract::State, http::StatusCode};
 use futures_util::{StreamExt as _, future::join_all, stream};
 use serde::{Deserialize, Serialize};
-use tenure_core::{
-    flow::{
-        Document,
-        gap::{Gap, SinkTime, availability::Uptime},
-        spec::Span,
-    },
+use tenure_document::{
+    flow::{Document, spec::Span},
     id::{FlowId, NodeName},
 };
+use tenure_flow_rules::gap::{Gap, SinkTime, availability::Uptime};
 use tenure_node::{backend::labels::LabelSelector, calendar::Calendar};
 use tenure_pipeline::sink::{archive::Archive, ledger::LedgerError};
 use tokio::time::{Instant, timeout_at};

@@ -18,7 +18,8 @@ use prometheus_client::{
     registry::Registry,
 };
 use serde_json::{Value, json};
-use tenure_core::{flow::reason::Code, flow_status::State as FlowState};
+use tenure_control::flow_status::State as FlowState;
+use tenure_document::flow::reason::Code;
 
 use crate::{
     app::{RequestLabels, Shared},

@@ -12,13 +12,13 @@ use axum::{
     extract::State,
     http::{HeaderMap, HeaderName, Method, StatusCode, header},
 };
-use tenure_core::{
+use tenure_control::store_entry::Desired;
+use tenure_document::{
     flow::{
         Document,
         spec::{Ingest, IngestSignature},
     },
     id::FlowId,
-    store_entry::Desired,
 };
 use tenure_identity::http::NeighbourClients;
 use tenure_node::{backend::Backend, read_model::ObservedFlow};

@@ -14,12 +14,11 @@ use prometheus_client::{
     },
     registry::Registry,
 };
-use tenure_core::{
+use tenure_control::{flow_status::State, store_entry::Desired};
+use tenure_document::{
     flow::{reason::Code, spec::Sink},
-    flow_status::State,
     id::Revision,
     moment::Moment,
-    store_entry::Desired,
 };
 use tenure_node::{
     metric_labels::{LabelSet, MetricLabels},
@@ -150,7 +149,7 @@ mod tests {
 
     use prometheus_client::encoding::text::encode;
     use serde_json::json;
-    use tenure_core::{
+    use tenure_control::{
         cluster_state::{Fact, Stored},
         mirror::WatchEvent,
         store_entry::Flow,

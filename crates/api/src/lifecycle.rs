@@ -13,11 +13,8 @@ use axum::{
     http::{HeaderMap, StatusCode},
 };
 use serde::Deserialize;
-use tenure_core::{
-    id::{FlowId, Revision},
-    leftovers::discards_backlog,
-    store_entry::Outcome,
-};
+use tenure_control::{leftovers::discards_backlog, store_entry::Outcome};
+use tenure_document::id::{FlowId, Revision};
 use tenure_node::{
     backend::{Caller, FlowChange},
     read_model::ClusterSnapshot,

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use axum::{Json, extract::State};
-use tenure_core::{flow_status::State as FlowState, id::NodeName, store_entry::Cordon};
+use tenure_control::{flow_status::State as FlowState, store_entry::Cordon};
+use tenure_document::id::NodeName;
 use tenure_node::backend::BackendError;
 
 use crate::{

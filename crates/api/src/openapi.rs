@@ -58,12 +58,12 @@ fn add_idempotency_key(operation: &mut Value) {
 
 /// Returns the JSON Schema of a flow document.
 pub fn flow_schema() -> Value {
-    serde_json::to_value(schemars::schema_for!(tenure_core::flow::Document)).unwrap_or_default()
+    serde_json::to_value(schemars::schema_for!(tenure_document::flow::Document)).unwrap_or_default()
 }
 
 /// Returns the JSON Schema of a catalog document.
 pub fn catalog_schema() -> Value {
-    serde_json::to_value(schemars::schema_for!(tenure_core::catalog::CatalogDocument)).unwrap_or_default()
+    serde_json::to_value(schemars::schema_for!(tenure_document::catalog::CatalogDocument)).unwrap_or_default()
 }
 
 /// Serves `/openapi.json`.

@@ -12,7 +12,8 @@ use axum::{
 };
 use futures_util::future::BoxFuture;
 use reqwest::Response;
-use tenure_core::{id::NodeName, store_entry::Node, token::Holder};
+use tenure_control::store_entry::Node;
+use tenure_document::{id::NodeName, token::Holder};
 use tenure_identity::http::{NeighbourClients, root_cause};
 use tenure_node::parcels::{ParcelOutcome, ParcelReceiver, ParcelTransport};
 
@@ -100,7 +101,7 @@ async fn outcome(response: Response) -> ParcelOutcome {
 #[cfg(test)]
 mod tests {
     use axum::Router;
-    use tenure_core::moment::Rng;
+    use tenure_document::moment::Rng;
     use tenure_node::{parcels::ParcelRejection, runtime::tokio_world::TokioWorld};
     use tenure_pipeline::backlog::{BacklogSettings, Backlogs, ParcelRefusal};
     use tokio::{

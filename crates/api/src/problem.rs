@@ -103,7 +103,7 @@ impl Problem {
     }
 
     /// Creates the error for an invalid name or ID.
-    pub fn bad_name(error: &tenure_core::id::BadName) -> Problem {
+    pub fn bad_name(error: &tenure_document::id::BadName) -> Problem {
         Problem::new(StatusCode::BAD_REQUEST, "bad_name", error.to_string())
     }
 

@@ -8,11 +8,11 @@ use std::sync::{
 
 use axum::{extract::Query, http::Uri};
 use serde::Deserialize;
-use tenure_core::{
+use tenure_control::{
     cluster_state::ClusterState,
     fitness::{Failure, SelfCheck},
-    text::printable,
 };
+use tenure_document::text::printable;
 use tokio::sync::watch;
 use utoipa::IntoParams;
 

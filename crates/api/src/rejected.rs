@@ -11,10 +11,10 @@ use axum::{
 };
 use serde::{Deserialize, Serialize};
 use tenure_codec::record::{RejectedId, text::escape_invalid_utf8};
-use tenure_core::{
+use tenure_control::store_entry::Flow;
+use tenure_document::{
     flow::{Reason, spec::Sink},
     id::FlowId,
-    store_entry::Flow,
     token::Token,
 };
 use tenure_node::backend::{FlowChange, check_replay};

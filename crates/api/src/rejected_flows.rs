@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use axum::{Json, extract::State, http::StatusCode};
 use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize};
-use tenure_core::id::FlowId;
+use tenure_document::id::FlowId;
 use tenure_node::backend::labels::LabelSelector;
 use tenure_pipeline::sink::archive::Archive;
 use tokio::time::Instant;

@@ -17,7 +17,7 @@ use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use reqwest::RequestBuilder;
 use serde_json::json;
-use tenure_core::{
+use tenure_document::{
     id::{FlowId, NodeName},
     moment::Moment,
 };

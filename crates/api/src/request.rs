@@ -9,7 +9,7 @@ use axum::{
 };
 use futures_util::StreamExt as _;
 use serde::de::DeserializeOwned;
-use tenure_core::id::{FlowId, NodeName};
+use tenure_document::id::{FlowId, NodeName};
 use tenure_node::backend::MAX_BODY_BYTES;
 use tokio::{
     sync::{Semaphore, SemaphorePermit},

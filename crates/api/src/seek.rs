@@ -16,11 +16,13 @@ use tenure_codec::{
     decoder::{Mark, PositionKind},
     record::Position,
 };
-use tenure_core::{
-    flow::{Document, guarantees::sends_position},
+use tenure_control::{
     flow_status::State as FlowState,
-    id::{FlowId, Revision},
     store_entry::{Desired, Flow},
+};
+use tenure_document::{
+    flow::{Document, guarantees::sends_position},
+    id::{FlowId, Revision},
 };
 use tenure_node::backend::{BackendError, FlowChange, check_seek};
 use tokio::time::{Instant, sleep};

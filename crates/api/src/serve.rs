@@ -12,7 +12,8 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use futures_util::stream;
-use tenure_core::{flow::spec::Sink, id::FlowId, store_entry::Desired};
+use tenure_control::store_entry::Desired;
+use tenure_document::{flow::spec::Sink, id::FlowId};
 use tenure_pipeline::outlets::{Outlets, ReadRefusal, ReadRequest, ServedBody};
 use tokio::time::{Instant, sleep};
 

@@ -12,7 +12,7 @@ use axum::{
 };
 use futures_util::stream;
 use serde::Deserialize;
-use tenure_core::{flow::spec::Span, moment::Moment};
+use tenure_document::{flow::spec::Span, moment::Moment};
 use tenure_node::{
     backend::labels::LabelSelector,
     calendar::{Calendar, utc},

@@ -14,7 +14,7 @@ use axum::{
 use futures_util::{Stream, StreamExt as _, stream};
 use serde::Deserialize;
 use tenure_codec::record::tap::RecordOutcome;
-use tenure_core::{id::FlowId, moment::Moment};
+use tenure_document::{id::FlowId, moment::Moment};
 use tenure_node::{
     calendar::Calendar,
     tails::{MAX_VIEWERS, TailItem, TailMode, TailViewer, Tails},

@@ -10,14 +10,16 @@ use axum::{
 use futures_util::StreamExt;
 use prometheus_client::encoding::text::encode;
 use serde_json::Value;
-use tenure_core::{
+use tenure_control::{
     cluster_state::{Fact, Stored},
-    flow::{Reason, reason::Code},
     flow_status::{HolderStage, data_health::DataHealth},
+    store_entry::{ClusterRecord, Outcome, Phase, StopRecord},
+};
+use tenure_document::{
+    flow::{Reason, reason::Code},
     id::{FlowId, NodeName, Revision, SessionId},
     moment::Moment,
     release::{Release, Unread},
-    store_entry::{ClusterRecord, Outcome, Phase, StopRecord},
     token::Token,
 };
 use tenure_identity::{http, http::NeighbourClients};
@@ -550,8 +552,9 @@ async fn the_event_stream_resumes_after_the_given_event_id() {
 /// Checks that every metric named in the docs exists, because an alert on a missing metric would never fire.
 #[tokio::test]
 async fn every_metric_in_the_manual_exists() {
-    use tenure_core::{director::Director, moment::Moment};
     use tenure_director::counters::Counters;
+    use tenure_director_rules::Director;
+    use tenure_document::moment::Moment;
     use tenure_testbed::manual;
 
     let (backend, router) = fixture();
@@ -561,12 +564,12 @@ async fn every_metric_in_the_manual_exists() {
     let data = Some(Box::new(DataHealth { problems, missing: Some(1), waiting: Some(1), ..DataHealth::GOOD }));
     send_status(&backend, FlowReport { data, ..flow_report("a", HolderStage::Running, None) });
     let catalog = r#"{"document": {"catalog": "c", "from": {"exec": {"name": "x"}}, "flow": {}}}"#;
-    let stored = |at| tenure_core::cluster_state::Stored::fresh(serde_json::from_str(catalog).unwrap(), at);
+    let stored = |at| tenure_control::cluster_state::Stored::fresh(serde_json::from_str(catalog).unwrap(), at);
     backend.write(|at| Fact::Catalog("c".parse().unwrap(), Some(stored(at))));
     let mut node = backend.read_model().snapshot().records().nodes.values().next().unwrap().value.as_ref().clone();
     node.self_check =
-        Some(tenure_core::fitness::SelfCheck { certificate_expires: Some(u64::MAX), ..Default::default() });
-    let node = |at| tenure_core::cluster_state::Stored::fresh(Arc::new(node), at);
+        Some(tenure_control::fitness::SelfCheck { certificate_expires: Some(u64::MAX), ..Default::default() });
+    let node = |at| tenure_control::cluster_state::Stored::fresh(Arc::new(node), at);
     backend.write(|at| Fact::Node("checked".parse().unwrap(), Some(node(at))));
     let body = axum::body::to_bytes(send(&router, "GET", "/metrics", "").await.into_body(), usize::MAX).await.unwrap();
     let mut known = String::from_utf8(body.to_vec()).unwrap();

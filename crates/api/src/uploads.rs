@@ -5,7 +5,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use axum::body::{Body, Bytes, HttpBody as _};
 use futures_util::StreamExt as _;
 use parking_lot::Mutex;
-use tenure_core::id::FlowId;
+use tenure_document::id::FlowId;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::timeout,

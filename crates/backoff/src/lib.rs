@@ -1,5 +1,5 @@
 //! Exponential backoff. The caller does the waiting and adds any jitter, so that the simulators control time and
-//! randomness. This is a separate crate because `core` and the store engines must not depend on each other.
+//! randomness. This is a separate crate because `flow-rules` and the store engines must not depend on each other.
 
 use std::time::Duration;
 

@@ -8,7 +8,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use tenure_core::flow::spec::{Codec, Compression};
+use tenure_document::flow::spec::{Codec, Compression};
 
 use self::record_limit::RecordLimit;
 use crate::record::MAX_REJECTED_BYTES;

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use tenure_core::flow::spec::DateOrder;
+use tenure_document::flow::spec::DateOrder;
 use time::{Date, Month};
 
 /// The result of interpreting the date in a text.

@@ -12,7 +12,7 @@ use serde::{
     de::{Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor},
 };
 use serde_json::value::{RawValue, to_raw_value};
-use tenure_core::catalog::RowFormat;
+use tenure_document::catalog::RowFormat;
 
 pub use self::yaml::{SyntaxCause, cause_of_error as cause_of_yaml_error};
 

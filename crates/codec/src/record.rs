@@ -9,7 +9,7 @@ pub mod text;
 use std::{any::Any, fmt};
 
 use bytes::Bytes;
-use tenure_core::flow::spec::{Codec, DEFAULT_MAX_LINE_BYTES, DEFAULT_MAX_MESSAGE_BYTES};
+use tenure_document::flow::spec::{Codec, DEFAULT_MAX_LINE_BYTES, DEFAULT_MAX_MESSAGE_BYTES};
 
 pub use self::context::{RejectedContext, RejectionStage, StoredDetails};
 use self::{originals::Originals, tap::Tap};

@@ -4,12 +4,8 @@ use std::{ops::RangeInclusive, time::Duration};
 
 use clap::Args;
 use reqwest::Url;
-use tenure_core::{
-    base_url::BaseUrl,
-    director::{Ad, Prefix, ServiceRole},
-    flow::spec::Span,
-    id::ServiceName,
-};
+use tenure_director_rules::{Ad, Prefix, ServiceRole};
+use tenure_document::{base_url::BaseUrl, flow::spec::Span, id::ServiceName};
 use tenure_identity::access::cluster_of;
 
 use crate::{DEFAULT_DIRECTOR_ADDRESS, LogFormat, values::log_filter};

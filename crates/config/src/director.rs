@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use tenure_core::base_url::BaseUrl;
+use tenure_document::base_url::BaseUrl;
 
 use crate::{Config, LogFormat, RawConfig, node::ProcessKind};
 

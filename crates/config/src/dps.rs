@@ -7,16 +7,16 @@ mod register;
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use serde::Deserialize;
-use tenure_core::{
+use tenure_control::transfer::{
+    ID_PREFIX,
+    address::HTTP_PULL_PROFILE,
+    monitor::DEFAULT_FAIL_AFTER,
+    profile::{OpenEnd, Profile, TransferDirection},
+};
+use tenure_document::{
     base_url::BaseUrl,
     flow::spec::{BodyLayout, HttpSink, Secret, Span, Text},
     id::FlowId,
-    transfer::{
-        ID_PREFIX,
-        address::HTTP_PULL_PROFILE,
-        monitor::DEFAULT_FAIL_AFTER,
-        profile::{OpenEnd, Profile, TransferDirection},
-    },
 };
 use tenure_system::secret;
 

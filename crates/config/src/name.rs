@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, ToSocketAddrs};
 
-use tenure_core::id::NodeName;
+use tenure_document::id::NodeName;
 
 /// Returns the host name, adjusted to be a valid node name.
 pub(crate) fn from_host() -> NodeName {

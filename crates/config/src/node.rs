@@ -7,9 +7,9 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::{
-    base_url::BaseUrl, coordinator::Settings, flow::spec::Span, id::NodeName, session::Timing, upstream::Limit,
-};
+use tenure_control::{coordinator::Settings, session::Timing};
+use tenure_document::{base_url::BaseUrl, flow::spec::Span, id::NodeName};
+use tenure_flow_rules::upstream::Limit;
 use tenure_identity::{
     certificates::CertificateFiles,
     secret::{SecretSource, Secrets, VARIABLE},

@@ -4,7 +4,8 @@ use std::{collections::BTreeMap, env::VarError, io, path::PathBuf};
 
 use clap::Args;
 use serde::{Deserialize, Deserializer};
-use tenure_core::{flow::spec::Span, upstream::Limit};
+use tenure_document::flow::spec::Span;
+use tenure_flow_rules::upstream::Limit;
 use tenure_identity::secret::{Secrets, VARIABLE};
 use tenure_system::{access::FlowAccess, bounded, encoding, secret};
 

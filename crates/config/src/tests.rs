@@ -1,7 +1,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::Parser;
-use tenure_core::session::Timing;
+use tenure_control::session::Timing;
 use tenure_identity::secret::SecretSource;
 
 use super::*;

@@ -4,10 +4,8 @@
 use std::collections::BTreeMap;
 
 use tenure_config::DpsConfig;
-use tenure_core::{
-    flow::spec::{ClientAuth, HttpSource, LoginParam, OAuth2Login, Param, Secret, Text},
-    transfer::gateway::Forwarded,
-};
+use tenure_control::transfer::gateway::Forwarded;
+use tenure_document::flow::spec::{ClientAuth, HttpSource, LoginParam, OAuth2Login, Param, Secret, Text};
 use url::Url;
 
 use crate::{

@@ -22,7 +22,7 @@ use axum::{
 use parking_lot::Mutex;
 use tenure_api::problem::Problem;
 use tenure_config::TrustedIssuer;
-use tenure_core::control_plane::registry::{ControlPlaneRegistry, Requester, TokenKeys};
+use tenure_control::control_plane::registry::{ControlPlaneRegistry, Requester, TokenKeys};
 use tenure_system::{percent, secret::is_same};
 use tracing::warn;
 

@@ -4,7 +4,7 @@
 use std::{net::IpAddr, time::Duration};
 
 use tenure_config::DpsConfig;
-use tenure_core::flow::spec::Secret;
+use tenure_document::flow::spec::Secret;
 use tenure_net::signatures::SigningKey;
 use tokio::{net::lookup_host, time::timeout};
 

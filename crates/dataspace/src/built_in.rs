@@ -1,14 +1,12 @@
 //! The built-in profiles, with which a provider passes on the bytes from an asset's address.
 
 use serde_json::Value;
-use tenure_core::{
-    flow::spec::Text,
-    transfer::{
-        address::HTTP_PULL_PROFILE,
-        gateway::{Gateway, Participants},
-        profile::{Profile, TransferDirection},
-    },
+use tenure_control::transfer::{
+    address::HTTP_PULL_PROFILE,
+    gateway::{Gateway, Participants},
+    profile::{Profile, TransferDirection},
 };
+use tenure_document::flow::spec::Text;
 
 use crate::{
     asset::Asset,

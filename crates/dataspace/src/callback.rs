@@ -6,11 +6,13 @@ use axum::http::{HeaderName, HeaderValue, Request, StatusCode, header::AUTHORIZA
 use futures_util::future::BoxFuture;
 use serde_json::Value;
 use tenure_config::FixedHeader;
-use tenure_core::{
-    base_url::BaseUrl,
+use tenure_control::{
     control_plane::registry::{ControlPlaneRecord, ControlPlaneRegistry, NotificationTarget},
-    flow::{Reason, reason::Code},
     transfer::notifications::{Notification, SendResult},
+};
+use tenure_document::{
+    base_url::BaseUrl,
+    flow::{Reason, reason::Code},
 };
 use tenure_net::{
     http::HttpClient,

@@ -10,7 +10,7 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use tenure_api::{problem::Problem, request};
-use tenure_core::transfer::{
+use tenure_control::transfer::{
     TransferApi,
     address::RemoteAddress,
     rules::{Denial, NewTransfer, Signal, Verb},

@@ -10,7 +10,7 @@ use futures_util::{StreamExt as _, stream};
 use serde::Serialize;
 use serde_json::Map;
 use tenure_config::{DEFAULT_SOURCE_TYPES, DpsConfig, HTTP_DATA_PROFILES, LocalDpsConfig, RawConfig, SignalingApi};
-use tenure_core::transfer::{TransferApi, profile::TransferDirection};
+use tenure_control::transfer::{TransferApi, profile::TransferDirection};
 use tenure_system::access::FlowAccess;
 
 pub use self::list::{AssetList, AssetListError};

@@ -6,7 +6,7 @@ use axum::http::{Method, Request, Response, StatusCode, header::CONTENT_TYPE, re
 use bytes::Bytes;
 use serde_json::Value;
 use tenure_config::DpsConfig;
-use tenure_core::flow::Reason;
+use tenure_document::flow::Reason;
 use tenure_net::{
     http::{ConnectionPool, HttpBody, HttpClient, Repeatable, RequestBody, Route},
     oauth2::{ClientCredentials, TokenRequest},

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use tenure_api::problem::Problem;
 use tenure_config::DpsConfig;
-use tenure_core::control_plane::registry::{ControlPlaneRegistry, RegistryChange, RegistryDenial, Requester};
+use tenure_control::control_plane::registry::{ControlPlaneRegistry, RegistryChange, RegistryDenial, Requester};
 use tenure_node::backend::{BackendError, ControlPlaneBackend};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -1,17 +1,17 @@
 //! Builds a new transfer from a request of either signalling API and the configured profile.
 
 use tenure_config::HTTP_DATA_PROFILES;
-use tenure_core::{
+use tenure_control::transfer::{
+    TransferApi,
+    address::RemoteAddress,
+    gateway::Participants,
+    profile::{AnswerWhen, OpenEnd, TransferDirection},
+    renewal::TokenRenewal,
+    rules::NewTransfer,
+};
+use tenure_document::{
     base_url::BaseUrl,
     flow::spec::{Secret, Sink},
-    transfer::{
-        TransferApi,
-        address::RemoteAddress,
-        gateway::Participants,
-        profile::{AnswerWhen, OpenEnd, TransferDirection},
-        renewal::TokenRenewal,
-        rules::NewTransfer,
-    },
 };
 
 use crate::{

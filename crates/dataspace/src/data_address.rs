@@ -5,10 +5,8 @@ use std::collections::BTreeMap;
 use axum::http::HeaderName;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use tenure_config::DpsConfig;
-use tenure_core::{
-    flow::spec::{BodyLayout, HttpSink, HttpSource, Secret, Text},
-    transfer::address::RemoteAddress,
-};
+use tenure_control::transfer::address::RemoteAddress;
+use tenure_document::flow::spec::{BodyLayout, HttpSink, HttpSource, Secret, Text};
 use tenure_system::percent;
 use url::{Position, Url};
 

@@ -23,7 +23,8 @@ use tenure_api::{
     usage::UsageSender,
 };
 use tenure_config::DpsConfig;
-use tenure_core::{id::FlowId, transfer::gateway::GatewayDenial};
+use tenure_control::transfer::gateway::GatewayDenial;
+use tenure_document::id::FlowId;
 use tenure_net::{http::HttpClient, oauth2::TokenClient};
 use tenure_node::backend::TransferBackend;
 use tenure_system::access::FlowAccess;

@@ -8,7 +8,7 @@ use jsonwebtoken::{
 };
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
-use tenure_core::control_plane::registry::check_id;
+use tenure_control::control_plane::registry::check_id;
 use tenure_net::signatures;
 
 /// Maximum size of a token, which is parsed before its sender is known.

@@ -11,7 +11,7 @@ use axum::{
 };
 use serde_json::{Value, json};
 use tenure_api::problem::Problem;
-use tenure_core::transfer::{
+use tenure_control::transfer::{
     TransferApi,
     profile::TransferDirection,
     rules::{NewTransfer, Signal, Verb},

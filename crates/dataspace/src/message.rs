@@ -3,10 +3,8 @@
 
 use ring::digest::{SHA256, digest};
 use serde_json::{Map, Value, json};
-use tenure_core::{
-    id::FlowId,
-    transfer::{ID_PREFIX, TransferState},
-};
+use tenure_control::transfer::{ID_PREFIX, TransferState};
+use tenure_document::id::FlowId;
 
 const MAX_TEXT_BYTES: usize = 16 * 1024;
 /// The namespace of EDC's own names.

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use tenure_config::DpsConfig;
-use tenure_core::transfer::{
+use tenure_control::transfer::{
     TransferApi,
     notifications::{Notification, TransferEvent},
 };

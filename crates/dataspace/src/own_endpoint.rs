@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 use tenure_config::DpsConfig;
-use tenure_core::{flow::spec::Secret, id::FlowId, transfer::gateway::Gateway};
+use tenure_control::transfer::gateway::Gateway;
+use tenure_document::{flow::spec::Secret, id::FlowId};
 
 use crate::{gateway::REFRESH_PATH, tokens::TokenSigner};
 

@@ -3,7 +3,7 @@
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use tenure_config::DpsConfig;
-use tenure_core::flow::spec::Secret;
+use tenure_document::flow::spec::Secret;
 use tenure_node::backend::TransferBackend;
 
 use crate::{

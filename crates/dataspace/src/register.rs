@@ -7,11 +7,11 @@ use std::{sync::Arc, time::Duration};
 use axum::http::{Method, Request, StatusCode};
 use serde_json::{Value, json};
 use tenure_config::{DpsConfig, RegisterConfig, SignalingApi};
-use tenure_core::{
+use tenure_control::{
     control_plane::self_registration::{RegistrationOutcome, RegistrationSchedule, RegistrationStep},
-    text::printable,
     transfer::address::HTTP_PULL_PROFILE,
 };
+use tenure_document::text::printable;
 use tenure_system::secret;
 use tracing::{debug, info, warn};
 

@@ -8,14 +8,11 @@ use axum::{
 };
 use serde_json::{Value, json};
 use tenure_api::{problem::Problem, request};
-use tenure_core::{
-    base_url::BaseUrl,
-    control_plane::registry::{
-        ControlPlaneOAuth2, ControlPlaneRecord, MAX_CONTROL_PLANES, RegistryChange, RegistryDenial, Requester,
-        TokenKeys, check_id,
-    },
-    flow::spec::Secret,
+use tenure_control::control_plane::registry::{
+    ControlPlaneOAuth2, ControlPlaneRecord, MAX_CONTROL_PLANES, RegistryChange, RegistryDenial, Requester, TokenKeys,
+    check_id,
 };
+use tenure_document::{base_url::BaseUrl, flow::spec::Secret};
 use tracing::info;
 
 use crate::{

@@ -1,9 +1,7 @@
 //! Reads the properties with which the token in a provider's address can be renewed.
 
-use tenure_core::{
-    flow::spec::Secret,
-    transfer::renewal::{RenewableToken, TokenGrant, TokenSecrets},
-};
+use tenure_control::transfer::renewal::{RenewableToken, TokenGrant, TokenSecrets};
+use tenure_document::flow::spec::Secret;
 use url::Url;
 
 use crate::{

@@ -10,13 +10,11 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
 use tenure_config::{DpsConfig, TokenSettings};
-use tenure_core::{
-    flow::spec::Secret,
-    transfer::{
-        gateway::Participants,
-        renewal::{RefreshRequest, RenewedToken, TokenSecrets},
-    },
+use tenure_control::transfer::{
+    gateway::Participants,
+    renewal::{RefreshRequest, RenewedToken, TokenSecrets},
 };
+use tenure_document::flow::spec::Secret;
 use tenure_net::oauth2::issued_token;
 use tenure_system::{percent, secret};
 

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD as BASE64};
 use ring::hmac;
-use tenure_core::id::FlowId;
+use tenure_document::id::FlowId;
 
 /// Separates the parts of a token. It is valid in a bearer token, but not in a flow's ID.
 const SEPARATOR: char = '~';

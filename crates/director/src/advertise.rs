@@ -4,11 +4,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use reqwest::Method;
 use tenure_api::{director::ADS_PATH, views::DirectorsView};
-use tenure_core::{
-    base_url::BaseUrl,
-    director::{ADVERTISE_INTERVAL, Ad, DirectorSet},
-    moment::Moment,
-};
+use tenure_director_rules::{ADVERTISE_INTERVAL, Ad, DirectorSet};
+use tenure_document::{base_url::BaseUrl, moment::Moment};
 use tokio::{sync::watch, task::JoinSet};
 use tracing::{info, warn};
 

@@ -6,7 +6,7 @@ use reqwest::{Client, Method, RequestBuilder, StatusCode, redirect::Policy};
 use serde::{Serialize, de::DeserializeOwned};
 use tenure_api::problem::Problem;
 use tenure_config::Config;
-use tenure_core::base_url::BaseUrl;
+use tenure_document::base_url::BaseUrl;
 use tenure_identity::{
     Identity,
     access::{Access, AccessRole, cluster_of},

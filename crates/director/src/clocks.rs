@@ -1,6 +1,7 @@
 //! A director's clocks.
 
-use tenure_core::{director::MAX_DOWNTIME_PERIOD, moment::Moment};
+use tenure_director_rules::MAX_DOWNTIME_PERIOD;
+use tenure_document::moment::Moment;
 use tenure_node::{calendar::Calendar, runtime::clock};
 
 /// Returns the machine's clock plus a large offset. The offset prevents underflow when an age that another director

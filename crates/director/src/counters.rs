@@ -4,7 +4,7 @@ use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::ConstGauge},
     registry::Registry,
 };
-use tenure_core::director::{ADVERTISE_INTERVAL, Director};
+use tenure_director_rules::{ADVERTISE_INTERVAL, Director};
 
 use crate::clocks::now;
 

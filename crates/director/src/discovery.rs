@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use futures_util::future::join_all;
 use serde::Deserialize;
 use tenure_api::views::DirectorView;
-use tenure_core::base_url::BaseUrl;
+use tenure_document::base_url::BaseUrl;
 use tenure_identity::{http, http::root_cause};
 use tokio::{sync::watch, time::sleep};
 use tracing::warn;

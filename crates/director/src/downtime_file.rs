@@ -9,7 +9,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use tenure_core::director::{Director, Downtime};
+use tenure_director_rules::{Director, Downtime};
 
 use crate::clocks::{now, time_of_day};
 

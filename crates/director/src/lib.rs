@@ -1,4 +1,4 @@
-//! The director process, which wraps [`tenure_core::director::Director`], and the client with which nodes, services and
+//! The director process, which wraps [`tenure_director_rules::Director`], and the client with which nodes, services and
 //! other directors call it. A director has no store and no session, because it must keep responding when the cluster is
 //! unavailable.
 

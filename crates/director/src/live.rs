@@ -1,7 +1,7 @@
 //! The state that a director's tasks share.
 
 use parking_lot::{Mutex, MutexGuard};
-use tenure_core::director::Director;
+use tenure_director_rules::Director;
 
 use crate::{clocks::now, counters::Counters, downtime_file::DowntimeFile};
 

@@ -5,10 +5,8 @@ use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use tenure_api::{ApiSettings, views::DirectorsView};
 use tenure_config::Config;
-use tenure_core::{
-    director::{Ad, NODE_INSTANCE_PREFIX},
-    flow::spec::Span,
-};
+use tenure_director_rules::{Ad, NODE_INSTANCE_PREFIX};
+use tenure_document::flow::spec::Span;
 use tenure_identity::access::AccessRole;
 use tenure_node::runtime::node::NodeHandle;
 use tenure_pipeline::world::World;

@@ -34,11 +34,10 @@ use tenure_api::{
     request::{MAX_BULK_BYTES, Path},
     views::{AdView, AdsView, DirectorsView, DowntimeRequest},
 };
-use tenure_core::{
-    director::{Ad, AdRecord, AdRejection, Director, MAX_DOWNTIME_PERIOD, NODE_INSTANCE_PREFIX, NODE_SUFFIX},
-    flow::spec::Span,
-    id::ServiceName,
+use tenure_director_rules::{
+    Ad, AdRecord, AdRejection, Director, MAX_DOWNTIME_PERIOD, NODE_INSTANCE_PREFIX, NODE_SUFFIX,
 };
+use tenure_document::{flow::spec::Span, id::ServiceName};
 use tenure_identity::access::Access;
 use tenure_node::backend::MAX_BODY_BYTES;
 use tokio::net::TcpListener;

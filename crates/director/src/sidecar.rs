@@ -3,7 +3,8 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use tenure_config::AdvertiseConfig;
-use tenure_core::{director::Ad, flow::spec::Span};
+use tenure_director_rules::Ad;
+use tenure_document::flow::spec::Span;
 use tenure_system::{error::StartError, random::random_holder, signals::Signals};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};

@@ -5,10 +5,8 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use reqwest::Method;
 use tenure_api::{ApiSettings, director::SYNC_PATH};
 use tenure_config::{DirectorConfig, identify};
-use tenure_core::{
-    base_url::BaseUrl,
-    director::{Director, DirectorSyncRequest, SYNC_INTERVAL},
-};
+use tenure_director_rules::{Director, DirectorSyncRequest, SYNC_INTERVAL};
+use tenure_document::base_url::BaseUrl;
 use tenure_identity::access::AccessRole;
 use tenure_node::runtime::tokio_world::TokioWorld;
 use tenure_system::{descriptors::raise_limit, error::StartError, random::random_holder, signals::Signals, stderr};

@@ -68,7 +68,7 @@ pub fn flow(server: &FeedServer, number: usize, way: Way, sink: &Value) -> Value
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::flow::Document;
+    use tenure_document::flow::Document;
 
     use super::*;
     use crate::feeds::FeedPlan;

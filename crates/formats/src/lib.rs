@@ -14,7 +14,7 @@ use tenure_codec::{
     conversion::{Converter, split_envelope},
     record::max_message_bytes,
 };
-use tenure_core::flow::{
+use tenure_document::flow::{
     Spec,
     spec::{BinaryFormat, KafkaSource},
 };

@@ -9,7 +9,7 @@ use prost_reflect::{
     DescriptorPool, DynamicMessage, Kind, MapKey, MessageDescriptor, ReflectMessage, Value,
     prost::decode_length_delimiter,
 };
-use tenure_core::{
+use tenure_document::{
     flow::spec::ProtobufType,
     sharing::{Pool, Shared},
 };

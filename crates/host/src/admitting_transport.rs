@@ -1,5 +1,5 @@
 //! Announces this node's release to other nodes, and rejects the connections of nodes that the cluster
-//! [refuses](tenure_core::admission).
+//! [refuses](tenure_control::admission).
 //!
 //! The handshake is the last point at which a node can be stopped before it opens a session. Ending its session
 //! afterwards would be too late, because `/readyz?once=true` keeps succeeding once it has succeeded.
@@ -12,10 +12,8 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tenure_core::{
-    admission::{RefusedNode, RejectedConnections, refusal},
-    release::Release,
-};
+use tenure_control::admission::{RefusedNode, RejectedConnections, refusal};
+use tenure_document::release::Release;
 use tenure_node::runtime::{backend::ServerBackend, clock};
 use tenure_store_embedded::{LinkPurpose, Listener, Stream, Transport};
 use tracing::warn;

@@ -4,7 +4,8 @@ use std::{collections::BTreeSet, io::ErrorKind, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tenure_config::{Config, Role, StoreKind};
-use tenure_core::{id::NodeName, session::Timing as SessionTiming};
+use tenure_control::session::Timing as SessionTiming;
+use tenure_document::id::NodeName;
 use tenure_identity::{Identity, transport::TlsTransport};
 use tenure_node::{
     backend::{BackendError, DatabaseStatus, Raft},

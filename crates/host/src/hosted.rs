@@ -9,11 +9,9 @@ use tenure_api::{
     relay::{OwnFlows, Readiness, Relay, Servers},
 };
 use tenure_config::{Config, Role, identify};
-use tenure_core::{
-    coordinator::Settings, features::Features, fitness::SelfCheck, moment::Rng, node::Setup, store_entry::Node,
-    token::Holder,
-};
+use tenure_control::{coordinator::Settings, fitness::SelfCheck, node::Setup, store_entry::Node};
 use tenure_dataspace::{ControlPlanes, DataPlanePorts};
+use tenure_document::{features::Features, moment::Rng, token::Holder};
 use tenure_identity::{Identity, http, http::NeighbourClients};
 use tenure_lists::RowSources;
 use tenure_node::{

@@ -8,7 +8,7 @@ mod workers;
 use std::{collections::BTreeSet, io::ErrorKind, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use tenure_core::session::Timing;
+use tenure_control::session::Timing;
 use tenure_node::{
     records::{lineage, restore},
     runtime::critical_task::Process,

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use tenure_core::session::Timing as SessionTiming;
+use tenure_control::session::Timing as SessionTiming;
 
 /// Returns the wall clock time in Unix seconds, for use as a cluster's lineage. The lineage is the first component of
 /// every fencing token. After a restore, the store also uses this time to start its revisions and IDs above all earlier

@@ -3,7 +3,7 @@
 use std::{io::ErrorKind, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
-use tenure_core::{
+use tenure_control::{
     catalog::CatalogStatus,
     failure_detector::{Dialed, FailureReport},
     store_entry::Node,

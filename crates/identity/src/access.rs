@@ -7,7 +7,8 @@ use std::{
 
 use parking_lot::Mutex;
 use ring::hmac::{self, HMAC_SHA256, Key};
-use tenure_core::{director::Prefix, id::ServiceName};
+use tenure_director_rules::Prefix;
+use tenure_document::id::ServiceName;
 use time::UtcDateTime;
 
 use crate::{

@@ -7,7 +7,7 @@ use std::{
 };
 
 use tenure_codec::list::{MAX_LIST_BYTES, RowList, check_length, text};
-use tenure_core::catalog::FileRows;
+use tenure_document::catalog::FileRows;
 use tenure_system::secret;
 
 use crate::offload::blocking;

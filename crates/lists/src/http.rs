@@ -7,7 +7,7 @@ use hyper::{
     header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING},
 };
 use tenure_codec::list::{RowList, check_length, text};
-use tenure_core::catalog::{HttpRows, RowFormat};
+use tenure_document::catalog::{HttpRows, RowFormat};
 use tenure_net::{
     http::{ConnectionPool, HttpClient, RequestBody, Route, charset, content_coding},
     reach::Reach,

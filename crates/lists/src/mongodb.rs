@@ -11,7 +11,7 @@ use mongodb::{
 };
 use serde_json::Value;
 use tenure_codec::list::RowList;
-use tenure_core::catalog::MongoDbRows;
+use tenure_document::catalog::MongoDbRows;
 use tenure_sinks::mongodb::{error_message, parse_url};
 
 use crate::offload::resolved;

@@ -1,6 +1,6 @@
 //! Keeps slow work off the threads that run flows.
 
-use tenure_core::flow::spec::Secret;
+use tenure_document::flow::spec::Secret;
 use tenure_system::secret;
 
 /// Runs `work` on the blocking thread pool. File access can be slow, and so can parsing up to 64 MiB of rows. Neither

@@ -6,7 +6,7 @@ use std::pin::pin;
 use futures_util::TryStreamExt as _;
 use serde_json::value::RawValue;
 use tenure_codec::list::RowList;
-use tenure_core::{catalog::PostgresRows, flow::spec::Secret};
+use tenure_document::{catalog::PostgresRows, flow::spec::Secret};
 use tenure_sinks::postgres::Inspection;
 use tokio_postgres::types::Type;
 

@@ -11,7 +11,7 @@ use hyper::{
     HeaderMap, Response,
     header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue},
 };
-use tenure_core::flow::{Document, Reason, reason::Code};
+use tenure_document::flow::{Document, Reason, reason::Code};
 use tokio::time::{Sleep, sleep};
 
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use tenure_core::id::FlowId;
+use tenure_document::id::FlowId;
 
 use crate::upstreams::ConnectionAttempt;
 

@@ -22,7 +22,7 @@ use hyper::{
     header::{CONTENT_ENCODING, HeaderName, HeaderValue},
 };
 use percent_encoding::percent_decode_str;
-use tenure_core::flow::{Reason, reason::Code, spec::Compression};
+use tenure_document::flow::{Reason, reason::Code, spec::Compression};
 
 pub use self::{
     body::HttpBody,

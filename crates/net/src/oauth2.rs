@@ -7,7 +7,7 @@ mod request;
 use std::sync::Arc;
 
 use hyper::StatusCode;
-use tenure_core::flow::Reason;
+use tenure_document::flow::Reason;
 use tokio::time::Instant;
 
 use self::cache::TokenCache;

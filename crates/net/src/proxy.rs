@@ -20,7 +20,7 @@ use hyper_util::{
     rt::TokioIo,
 };
 use parking_lot::Mutex;
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
     reason::Code,
     spec::{ProxyProtocol, ProxyUrl},

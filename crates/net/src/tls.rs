@@ -4,7 +4,7 @@ use std::{collections::HashMap, fmt, io::ErrorKind, path::Path, sync::Arc, time:
 
 use parking_lot::{Mutex, MutexGuard};
 use rustls::{ClientConfig, RootCertStore, crypto::ring, pki_types::ServerName};
-use tenure_core::flow::{Reason, reason::Code};
+use tenure_document::flow::{Reason, reason::Code};
 use tenure_system::pem;
 use tokio::{
     io::{AsyncRead, AsyncWrite},

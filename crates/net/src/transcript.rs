@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hyper::{HeaderMap, Request, Response, header::PROXY_AUTHORIZATION};
-use tenure_core::flow::spec::HIDDEN;
+use tenure_document::flow::spec::HIDDEN;
 
 /// One part of the conversation with an upstream. **The text may contain secrets.**
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -10,7 +10,7 @@ use std::{
 };
 
 use parking_lot::{Mutex, MutexGuard};
-use tenure_core::{
+use tenure_document::{
     flow::{
         Reason,
         reason::Code,
@@ -18,8 +18,8 @@ use tenure_core::{
     },
     id::FlowId,
     moment::Moment,
-    upstream::{Limit, Pace, Throttle},
 };
+use tenure_flow_rules::upstream::{Limit, Pace, Throttle};
 use tokio::time::{Instant, sleep};
 
 /// The pacing state of all upstream hosts, by `host:port`.

@@ -21,23 +21,27 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
-use tenure_core::{
-    catalog::{CatalogDocument, FieldChange, ListDigest, Survey},
+use tenure_control::{
+    catalog::{FieldChange, ListDigest, Survey},
     cluster_state::Stored,
     control_plane::registry::{ControlPlaneRegistry, RegistryChange, RegistryDenial, Requester},
-    features::Features,
-    flow::{Document, Reason, Spec, scope::PositionChange, spec::Secret},
-    id::{CatalogName, FlowId, NodeName, Revision},
-    moment::Moment,
-    release::Unread,
     store_entry::{Cordon, Flow, history::FlowAction},
-    token::Token,
     transfer::{
         TransferState,
         gateway::{Gateway, GatewayDenial},
         rules::{Denial, Signal},
     },
 };
+use tenure_document::{
+    catalog::CatalogDocument,
+    features::Features,
+    flow::{Document, Reason, Spec, spec::Secret},
+    id::{CatalogName, FlowId, NodeName, Revision},
+    moment::Moment,
+    release::Unread,
+    token::Token,
+};
+use tenure_flow_rules::scope::PositionChange;
 
 use self::{backup::BackupBackend, labels::LabelSelector};
 pub use self::{
@@ -510,7 +514,7 @@ pub struct ClusterStatus {
     /// The cluster's randomly generated ID.
     pub id: String,
     /// The first component of the fencing tokens that the cluster currently issues. See
-    /// [`tenure_core::token::Token::lineage`].
+    /// [`tenure_document::token::Token::lineage`].
     pub lineage: u64,
     /// The status of the Raft group. Set only for the embedded engine.
     pub raft: Option<Raft>,

@@ -6,21 +6,20 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, select};
-use tenure_core::{
+use tenure_control::{
     catalog::CatalogStatus,
     cluster_state::ClusterState,
     coordinator::Settings,
     fitness::SelfCheck,
-    id::NodeName,
     mirror::Mirror,
     node::Setup,
     store_entry::Node,
-    token::Holder,
     transfer::{
         notifications::{Notification, SendResult},
         renewal::RefreshRequest,
     },
 };
+use tenure_document::{id::NodeName, token::Holder};
 use tenure_pipeline::{
     backlog::{BacklogSettings, Backlogs},
     connectors::{Connectors, Setup as ConnectSetup},

@@ -3,7 +3,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use tenure_core::moment::Moment;
+use tenure_document::moment::Moment;
 use time::OffsetDateTime;
 
 /// Maps a monotonic `Moment` to wall-clock time.

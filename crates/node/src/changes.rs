@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
-use tenure_core::id::FlowId;
+use tenure_document::id::FlowId;
 
 /// Maximum number of deleted flows to remember.
 const MAX_DELETED_FLOWS: usize = 4096;

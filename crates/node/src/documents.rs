@@ -28,7 +28,7 @@ use recovery::Search;
 use serde::{Serialize, de::DeserializeOwned};
 use split::Piece;
 pub use template::{SampleFlow, Template};
-use tenure_core::{
+use tenure_document::{
     catalog::CatalogDocument,
     flow::{
         Document, Spec,

@@ -8,14 +8,16 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tenure_core::{
+use tenure_control::{
     cluster_state::{ClusterState, Fact},
-    flow::{Document, Reason},
     flow_status::{FlowCondition, State, data_health::DataProblemChange},
+    store_entry::{Assignment, Cordon, Flow, Node, Phase, Purpose, SecondState, StopRecord, Why, history::FlowAction},
+};
+use tenure_document::{
+    flow::{Document, Reason},
     id::{CatalogName, FlowId, NodeName, Revision},
     moment::Moment,
     sharing::Shared,
-    store_entry::{Assignment, Cordon, Flow, Node, Phase, Purpose, SecondState, StopRecord, Why, history::FlowAction},
 };
 use tokio::sync::watch;
 
@@ -291,8 +293,8 @@ impl Event {
 
     fn flow_stopped(id: &FlowId, stop_record: &StopRecord, at: Revision) -> Event {
         let kind = match stop_record.outcome {
-            tenure_core::store_entry::Outcome::Suspended => "flow.suspended",
-            tenure_core::store_entry::Outcome::Terminated => "flow.terminated",
+            tenure_control::store_entry::Outcome::Suspended => "flow.suspended",
+            tenure_control::store_entry::Outcome::Terminated => "flow.terminated",
         };
         Event::new(
             kind,
@@ -378,10 +380,10 @@ fn describe_cancelled_move(before: &Assignment, after: &Assignment) -> Option<St
 
 fn desired_name(flow: &Flow) -> &'static str {
     match flow.desired {
-        tenure_core::store_entry::Desired::Run => "run",
-        tenure_core::store_entry::Desired::Suspended => "suspended",
-        tenure_core::store_entry::Desired::Terminated if flow.forget => "terminated, to be deleted",
-        tenure_core::store_entry::Desired::Terminated => "terminated",
+        tenure_control::store_entry::Desired::Run => "run",
+        tenure_control::store_entry::Desired::Suspended => "suspended",
+        tenure_control::store_entry::Desired::Terminated if flow.forget => "terminated, to be deleted",
+        tenure_control::store_entry::Desired::Terminated => "terminated",
     }
 }
 

@@ -1,4 +1,4 @@
-//! A node: the tasks that carry out the decisions of the state machines in [`tenure_core`], the store's records, and
+//! A node: the tasks that carry out the decisions of the state machines in [`tenure_control`], the store's records, and
 //! the view of the cluster that the API reads.
 //!
 //! [`builder::NodeBuilder`] starts a node on any store, connectors and [`World`](tenure_pipeline::world::World), so the

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tenure_core::text::printable;
+use tenure_document::text::printable;
 
 /// Maximum number of names in `--metric-labels`. Each name makes every series longer, and multiplies the label sets.
 const MAX_METRIC_LABELS: usize = 8;

@@ -6,7 +6,8 @@ use std::sync::{
 };
 
 use futures_util::future::BoxFuture;
-use tenure_core::{id::NodeName, store_entry::Node, token::Holder};
+use tenure_control::store_entry::Node;
+use tenure_document::{id::NodeName, token::Holder};
 use tenure_pipeline::backlog::{Backlogs, ParcelRefusal};
 
 /// Carries parcels to other nodes.

@@ -18,10 +18,9 @@ use std::{
 };
 
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
-use tenure_core::{
+use tenure_control::{
     catalog::{Activity, CatalogStatus, may_run_old_document},
     cluster_state::{ClusterState, Fact, Stored},
-    flow::{Reason, backlog::BacklogStatus, reason::Code},
     flow_status::{
         FlowCondition, Health, HolderStage, State,
         continuity::{ContinuityStatus, ContinuityWarning},
@@ -29,14 +28,18 @@ use tenure_core::{
         memory::{FlowMemory, ReplacedPosition, RunningFlow},
         state::{Facts, ReportedStatus, observed},
     },
-    id::{CatalogName, FlowId, NodeName, Revision},
     leftovers::discarding_stop,
     mirror::{Mirror, WatchEvent},
-    moment::Moment,
     store_entry::{Assignment, Flow, Node, StopRecord},
-    token::Token,
     transfer::gateway,
 };
+use tenure_document::{
+    flow::{Reason, reason::Code},
+    id::{CatalogName, FlowId, NodeName, Revision},
+    moment::Moment,
+    token::Token,
+};
+use tenure_flow_rules::backlog::BacklogStatus;
 use tokio::sync::watch;
 
 pub use self::{
@@ -724,10 +727,8 @@ impl<'a> ObservedFlow<'a> {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::{
-        id::SessionId,
-        store_entry::{Purpose, Why},
-    };
+    use tenure_control::store_entry::{Purpose, Why};
+    use tenure_document::id::SessionId;
 
     use super::*;
     use crate::status::Rates;

@@ -17,12 +17,14 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use tenure_core::{
-    flow::Reason,
+use tenure_control::{
     flow_status::{HolderStage, data_health::DataHealth, memory::HolderFacts, state::ReportedStatus},
+    placement::measured::{CounterSample, ProcessorTime, Processors},
+};
+use tenure_document::{
+    flow::Reason,
     id::{FlowId, NodeName, SessionId},
     moment::Moment,
-    placement::measured::{CounterSample, ProcessorTime, Processors},
     token::Token,
 };
 
@@ -182,7 +184,7 @@ pub struct Received {
 }
 
 /// The latest status report for every flow. This type only stores reports; a flow's state is derived from them by
-/// [`tenure_core::flow_status::state::observed`].
+/// [`tenure_control::flow_status::state::observed`].
 #[derive(Debug, Default)]
 pub struct Statuses {
     flows: HashMap<FlowId, FlowStatus>,
@@ -315,7 +317,7 @@ impl FlowStatus {
         self.series.accurate_at(self.received_at)
     }
 
-    /// Converts the report into the input that [`tenure_core::flow_status::state::observed`] requires.
+    /// Converts the report into the input that [`tenure_control::flow_status::state::observed`] requires.
     pub fn to_reported_status(&self, now: Moment) -> ReportedStatus<'_> {
         let FlowReport { token, stage, reason, .. } = &self.report;
         ReportedStatus {
@@ -378,7 +380,7 @@ mod tests {
     #[test]
     fn data_problems_are_serialised_in_a_separate_optional_field() {
         let healthy = flow("a", 1, HolderStage::Running);
-        let problems = vec![Reason::new(tenure_core::flow::reason::Code::RecordsMissing, "x")];
+        let problems = vec![Reason::new(tenure_document::flow::reason::Code::RecordsMissing, "x")];
         let data = Some(Box::new(DataHealth { problems, missing: Some(3), waiting: None, ..DataHealth::GOOD }));
         let damaged = FlowReport { data, ..healthy.clone() };
         let mut sent = serde_json::to_value(&damaged).unwrap();

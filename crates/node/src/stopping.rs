@@ -1,11 +1,8 @@
 //! Decides when a request to stop a flow can report success. Success guarantees that the flow writes nothing more to
 //! its sink.
 
-use tenure_core::{
-    flow_status::state::is_stop_confirmed,
-    id::{FlowId, Revision},
-    store_entry::Outcome,
-};
+use tenure_control::{flow_status::state::is_stop_confirmed, store_entry::Outcome};
+use tenure_document::id::{FlowId, Revision};
 
 use crate::read_model::ClusterSnapshot;
 

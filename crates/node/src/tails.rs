@@ -16,7 +16,7 @@ use tenure_codec::record::{
     tap::{RawRecord, RecordOutcome, Redactor, Tap, TapListener},
     text::{escape_invalid_utf8, readable},
 };
-use tenure_core::{flow::Spec, id::FlowId};
+use tenure_document::{flow::Spec, id::FlowId};
 use tenure_pipeline::gauge::Gauge;
 
 /// Maximum number of viewers on one node. It bounds the memory of their queues and the work of filling them.

@@ -13,12 +13,12 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, reason::Code},
-    grant::Permit,
     id::FlowId,
     moment::{Moment, Rng},
 };
+use tenure_flow_rules::grant::Permit;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
@@ -249,11 +249,11 @@ fn input<P>(waiting: &mut HashMap<Ticket, oneshot::Sender<Written>>, request: Ha
 #[cfg(test)]
 mod tests {
     use futures_util::future::BoxFuture;
-    use tenure_core::{
+    use tenure_document::{
         flow::OnLeaseLoss,
-        grant::{Grant, Validity},
         token::{Holder, Token},
     };
+    use tenure_flow_rules::grant::{Grant, Validity};
 
     use super::*;
 

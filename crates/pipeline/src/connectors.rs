@@ -6,15 +6,14 @@ use futures_util::{
     FutureExt,
     future::{BoxFuture, ready},
 };
-use tenure_core::{
+use tenure_document::{
     flow::{
-        Exit, Reason, Spec,
-        gap::GapEvent,
+        Reason, Spec,
         spec::{Document, Sink},
     },
-    grant::Grant,
     id::FlowId,
 };
+use tenure_flow_rules::{gap::GapEvent, grant::Grant, supervisor::Exit};
 
 use crate::{
     gauge::{Gauge, OnPhase},
@@ -136,7 +135,7 @@ impl Connectors {
     }
 
     /// Checks that this node has what the flow needs, and can query its sink. Writes nothing, and does not connect to
-    /// the upstream. See [`tenure_core::fitness`].
+    /// the upstream. See `tenure_control::fitness`.
     pub fn check(&self, spec: Arc<Spec>) -> BoxFuture<'static, Result<(), Reason>> {
         let (opener, sinks) = (Arc::clone(&self.opener), Arc::clone(&self.sinks));
         Box::pin(async move {

@@ -12,16 +12,15 @@ use std::{
 
 use parking_lot::{Mutex, MutexGuard};
 use tenure_codec::record::{Position, tap::Tap};
-use tenure_core::{
-    flow::{
-        Reason,
-        broker::LOSS_WARNING_PERIOD,
-        gap::{Gap, GapKind, SinkClock},
-        reason::Code,
-        symptom::Symptom,
-        vitals::DataFindings,
-    },
+use tenure_document::{
+    flow::{Reason, reason::Code},
     moment::Moment,
+};
+use tenure_flow_rules::{
+    broker::LOSS_WARNING_PERIOD,
+    gap::{Gap, GapKind, SinkClock},
+    symptom::Symptom,
+    vitals::DataFindings,
 };
 
 use crate::latency::Latencies;
@@ -64,7 +63,7 @@ pub struct Gauge {
     pub made_progress: AtomicBool,
     /// How long the flow has been waiting for the rest of a partly received record.
     pub incomplete_record: ConditionTimer,
-    /// The bits of the [`ColumnSet`](tenure_core::flow::vitals::ColumnSet) of the columns that have had no
+    /// The bits of the [`ColumnSet`](tenure_flow_rules::vitals::ColumnSet) of the columns that have had no
     /// value on this node. It is set before `committed` grows.
     pub unfilled_columns: AtomicU64,
     /// The bits of the columns that have often been empty in this run. It is set together with `unfilled_columns`.

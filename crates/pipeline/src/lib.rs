@@ -1,7 +1,7 @@
 //! The pipeline that runs a flow, and the contracts of the sources and sinks that it connects.
 //!
-//! This crate depends on `core`, but not on the coordination store or the cluster, so a connector cannot write cluster
-//! state.
+//! This crate depends on `flow-rules`, but not on the coordination store or the cluster, so a connector cannot write
+//! cluster state.
 //!
 //! ```text
 //!   Source --bytes--> reader --frames--> backlog (live feeds only) --> writer --batch--> FlowSink

@@ -18,14 +18,14 @@ use hyper::HeaderMap;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tenure_codec::record::Position;
-use tenure_core::{
+use tenure_document::{
     flow::{
         Reason, Spec,
         spec::{Codec, Secret},
     },
-    grant::Validity,
     id::{FlowId, NodeName},
 };
+use tenure_flow_rules::grant::Validity;
 use tenure_system::{secret, secret::is_same};
 use tokio::{sync::mpsc, time::timeout};
 

@@ -21,7 +21,7 @@ mod writer;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tenure_core::{flow::Exit, grant::Grant};
+use tenure_flow_rules::{grant::Grant, supervisor::Exit};
 
 pub(crate) use self::driven::drive;
 pub use self::{

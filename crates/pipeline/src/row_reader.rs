@@ -2,7 +2,7 @@
 
 use futures_util::future::BoxFuture;
 use tenure_codec::list::RowList;
-use tenure_core::catalog::RowSource;
+use tenure_document::catalog::RowSource;
 
 /// Reads the rows of a catalog. It is implemented for the real sources and by the simulator.
 pub trait RowReader: Send + Sync {

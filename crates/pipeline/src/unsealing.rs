@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
-use tenure_core::{
+use tenure_document::{
     flow::{
         Document, Reason, Spec,
         spec::{HasSecrets, Secret},

@@ -11,7 +11,8 @@ use std::{
 };
 
 use futures_util::future::{BoxFuture, Either, select};
-use tenure_core::{grant::Validity, moment::Moment};
+use tenure_document::moment::Moment;
+use tenure_flow_rules::grant::Validity;
 use tokio::task::coop::unconstrained;
 
 /// Provides time and tasks. Code that waits takes a `World`, so that a simulator can substitute its own implementation.

@@ -19,7 +19,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tenure_core::moment::Moment;
+use tenure_document::moment::Moment;
 use tenure_pipeline::world::World;
 use tokio::sync::oneshot;
 
@@ -76,7 +76,7 @@ pub(crate) struct Usage {
 }
 
 impl Usage {
-    /// A new login for a [fitness check](tenure_core::fitness). It is urgent, because the node would be blamed for a
+    /// A new login for a fitness check. It is urgent, because the node would be blamed for a
     /// check that waits behind writes.
     pub(crate) const CHECK: Usage = Usage { kind: None, is_urgent: true, idle_timeout: Duration::ZERO };
 }

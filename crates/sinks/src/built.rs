@@ -1,7 +1,7 @@
 //! The kinds of database that this build can write to.
 
 use tenure_codec::record::{Cell, Row};
-use tenure_core::flow::{Reason, reason::Code, spec::Sink};
+use tenure_document::flow::{Reason, reason::Code, spec::Sink};
 
 use crate::{database::DatabaseKind, postgres::PostgresSinks, required::RequiredColumns, sqlite::SqliteSinks};
 

@@ -1,4 +1,4 @@
-//! Lets the concurrent [fitness checks](tenure_core::fitness) of one URL share a new login.
+//! Lets the concurrent fitness checks of one URL share a new login.
 //!
 //! A node starts dozens of checks together, with one timeout. A login takes several round trips, so one login after
 //! another would time out on a healthy database, and simultaneous logins could fill it.
@@ -8,7 +8,7 @@ use futures_util::{
     future::{BoxFuture, Shared, WeakShared},
 };
 use parking_lot::Mutex;
-use tenure_core::flow::Reason;
+use tenure_document::flow::Reason;
 
 type Login<T> = BoxFuture<'static, Result<T, Reason>>;
 

@@ -9,7 +9,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tenure_backoff::delay;
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, reason::Code},
     moment::Moment,
 };

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tenure_codec::record::Cell;
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason, Spec,
     spec::{Column, Database, DatabaseAddress},
 };

@@ -5,10 +5,8 @@ use std::sync::Arc;
 
 use futures_util::{TryFutureExt as _, future::BoxFuture};
 use tenure_codec::record::Batch;
-use tenure_core::{
-    flow::{Reason, Spec},
-    grant::{Grant, Permit},
-};
+use tenure_document::flow::{Reason, Spec};
+use tenure_flow_rules::grant::{Grant, Permit};
 use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, Pacing, Written, archive::Archive, ledger::Ledger};
 
 use crate::{

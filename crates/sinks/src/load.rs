@@ -9,7 +9,8 @@ use tenure_codec::record::{
     Batch, Rejected, Row,
     routing::{Routing, TableCells},
 };
-use tenure_core::flow::{Reason, Spec, skipped_rows::counts_skipped};
+use tenure_document::flow::{Reason, Spec};
+use tenure_flow_rules::skipped_rows::counts_skipped;
 use tenure_pipeline::committer::{Member, Nonce, Payload, RejectedRow, RowRejection, Target, route_rejected_reason};
 
 use crate::{

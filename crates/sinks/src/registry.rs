@@ -10,7 +10,7 @@ use std::{
 
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::{Mutex, MutexGuard};
-use tenure_core::{
+use tenure_document::{
     flow::{
         Reason, Spec,
         reason::Code,
@@ -321,7 +321,7 @@ async fn read_hub_fences(hub: Arc<dyn Hub>, flows: Vec<FlowId>) -> FenceTokens {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
-    use tenure_core::{flow::Document, moment::Moment};
+    use tenure_document::{flow::Document, moment::Moment};
 
     use super::*;
 

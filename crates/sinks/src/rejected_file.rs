@@ -13,11 +13,11 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use futures_util::future::BoxFuture;
 use serde_json::json;
 use tenure_codec::record::{Batch, Rejected};
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, reason::Code},
-    grant::{Grant, Permit},
     id::FlowId,
 };
+use tenure_flow_rules::grant::{Grant, Permit};
 use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, Written};
 
 /// Size at which the file is rotated. It is renamed to `FLOW.ndjson.1`, replacing the previous file of that name.

@@ -9,7 +9,7 @@ use std::{
 };
 
 use parking_lot::{Mutex, MutexGuard};
-use tenure_core::id::FlowId;
+use tenure_document::id::FlowId;
 use tenure_pipeline::{committer::too_many_rejected, sink::Written};
 
 /// The number of consecutive rejected rows per flow. Each node has one such map, which contains only the flows whose

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tenure_core::flow::{
+use tenure_document::flow::{
     Document,
     spec::{Column, MetaName, Sink},
 };

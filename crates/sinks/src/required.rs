@@ -1,6 +1,6 @@
 //! Checks that a record has the values by which its stored row is found and compared.
 
-use tenure_core::flow::spec::{Conflicts, SinkSettings};
+use tenure_document::flow::spec::{Conflicts, SinkSettings};
 
 /// The columns for which every record needs a value, because the sink's `key` or `newer_by` names them.
 #[derive(Debug, Default)]

@@ -3,7 +3,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
-use tenure_core::flow::{Document, Reason, backlog::must_keep_batch};
+use tenure_document::flow::{Document, Reason};
+use tenure_flow_rules::backlog::must_keep_batch;
 
 /// Decides for how long one flow's write is repeated, and keeps its last error for the flow's status.
 #[derive(Debug)]

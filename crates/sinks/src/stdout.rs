@@ -10,13 +10,13 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::{Batch, text::readable};
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, reason::Code},
-    grant::{Grant, Permit, Validity},
     id::FlowId,
     text::printable_lines,
     token::Token,
 };
+use tenure_flow_rules::grant::{Grant, Permit, Validity};
 use tenure_pipeline::{
     sink::{ClaimError, Claimed, FlowSink, Hub, Written},
     world::{World, validity_ended},
@@ -186,7 +186,7 @@ mod tests {
 
     use parking_lot::Mutex;
     use tenure_codec::record::Cell;
-    use tenure_core::{flow::OnLeaseLoss, moment::Moment, token::Holder};
+    use tenure_document::{flow::OnLeaseLoss, moment::Moment, token::Holder};
 
     use super::*;
 

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use tenure_core::flow::Spec;
+use tenure_document::flow::Spec;
 use tenure_pipeline::sink::archive::TableCheck;
 
 use crate::{

@@ -3,7 +3,7 @@
 
 use std::{fmt, sync::Arc};
 
-use tenure_core::flow::spec::{Conflicts, OnConflict, SinkSettings};
+use tenure_document::flow::spec::{Conflicts, OnConflict, SinkSettings};
 
 use crate::required::RequiredColumns;
 

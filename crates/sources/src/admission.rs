@@ -9,7 +9,7 @@ use tenure_codec::{
     decoder::{Arrival, Decoder},
     record::{Batch, MAX_REJECTED_PER_FLOW},
 };
-use tenure_core::flow::Spec;
+use tenure_document::flow::Spec;
 
 /// Maximum size of a body that a flow with a database sink accepts without checking it. A body this small can be stored
 /// in full, even if all of its records are rejected.
@@ -83,7 +83,7 @@ pub(crate) fn admit(
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use tenure_core::flow::Document;
+    use tenure_document::flow::Document;
 
     use super::*;
 

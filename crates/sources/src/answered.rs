@@ -1,7 +1,7 @@
 //! Counts the messages that match an `answers` rule, and warns if they seem to be the feed's data. Such messages are
 //! not stored by default, which is right for a ping, but loses an event that the upstream wants acknowledged.
 
-use tenure_core::flow::spec::AnswerRule;
+use tenure_document::flow::spec::AnswerRule;
 use tenure_pipeline::source::{SourceNotice, SourceReport};
 
 /// A rule whose condition or reply contains one of these words responds to pings.

@@ -8,7 +8,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tenure_codec::compression::max_message_bytes;
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason, Spec,
     reason::Code,
     spec::{Secret, SourceSettings},

@@ -1,7 +1,7 @@
 //! Opens the source for a message broker, if this build has it.
 
 use futures_util::future::BoxFuture;
-use tenure_core::flow::{Reason, reason::Code};
+use tenure_document::flow::{Reason, reason::Code};
 
 use crate::broker::{BrokerOpening, BrokerSource, failed};
 

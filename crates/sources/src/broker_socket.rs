@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::BytesMut;
-use tenure_core::flow::{Reason, reason::Code};
+use tenure_document::flow::{Reason, reason::Code};
 use tenure_net::{dial::dial, http::DEFAULT_USER_AGENT, tls::Files};
 use tokio::{
     io::{AsyncRead, AsyncWrite},

@@ -11,7 +11,7 @@ use std::{
 };
 
 use tenure_codec::{decoder::ConditionMatcher, record::Position};
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
     reason::Code,
     spec::{

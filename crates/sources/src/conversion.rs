@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tenure_codec::conversion::{Base64Converter, Converter};
-use tenure_core::flow::{Reason, Spec, reason::Code};
+use tenure_document::flow::{Reason, Spec, reason::Code};
 use tokio::io::AsyncReadExt;
 
 /// Maximum size of a file with Protobuf descriptors, in bytes.

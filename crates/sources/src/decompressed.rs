@@ -3,7 +3,7 @@
 use std::task::{Context, Poll, ready};
 
 use tenure_codec::compression::{Decompressor, MessageDecompressor, RejectedMessage, max_message_bytes};
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
     reason::Code,
     spec::{Codec, Compression},

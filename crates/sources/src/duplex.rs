@@ -2,7 +2,7 @@
 
 use std::task::{Context, Poll};
 
-use tenure_core::flow::Reason;
+use tenure_document::flow::Reason;
 use tenure_pipeline::source::Source;
 
 /// A source that can also send messages to its upstream.

@@ -10,7 +10,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use rustix::process::{Pid, Signal, kill_process_group};
-use tenure_core::flow::{Reason, reason::Code};
+use tenure_document::flow::{Reason, reason::Code};
 use tenure_pipeline::source::{Chunk, End, Source, SourceSecrets};
 use tokio::{
     process::{Child, ChildStderr, ChildStdin, ChildStdout, Command},

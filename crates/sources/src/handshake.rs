@@ -1,7 +1,7 @@
 //! The WebSocket opening handshake (RFC 6455, section 4), with the leniency that real servers require.
 
 use hyper::Uri;
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
 };

@@ -18,7 +18,7 @@ use hyper::{
     },
 };
 use tenure_codec::compression::Decompressor;
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
     guarantees::stops_on_lease_loss,
     reason::Code,

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use hyper::HeaderMap;
 use parking_lot::{Mutex, MutexGuard};
 use tenure_codec::conversion::Converter;
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, Spec, reason::Code, spec::Ingest},
     id::FlowId,
 };

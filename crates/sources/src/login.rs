@@ -7,7 +7,7 @@ use hyper::{
     HeaderMap, Method, Request, Uri,
     header::{ACCEPT, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, LOCATION, RETRY_AFTER, SET_COOKIE},
 };
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
     reason::Code,
     spec::{Document, HttpSource, LoginRequest, ResponsePart, SourceKind},

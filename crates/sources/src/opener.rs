@@ -9,15 +9,12 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
-use tenure_core::{
-    flow::{
-        Reason, Spec,
-        reads::may_delay_reads,
-        reason::Code,
-        spec::{Document, HttpSource, LoginParam, OAuth2Login, SourceKind, Step},
-    },
-    upstream::Limit,
+use tenure_document::flow::{
+    Reason, Spec,
+    reason::Code,
+    spec::{Document, HttpSource, LoginParam, OAuth2Login, SourceKind, Step},
 };
+use tenure_flow_rules::{reads::may_delay_reads, upstream::Limit};
 use tenure_net::{
     download::Download,
     http::{HttpClient, Route},

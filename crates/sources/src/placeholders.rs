@@ -13,7 +13,7 @@ use base64::{
 use hyper::Uri;
 use ring::hmac;
 use tenure_codec::{decoder::split_session_position, record::Position};
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
     reason::Code,
     spec::{

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use memchr::memchr3;
 use tenure_codec::decoder::{Charset, FrameScanner};
-use tenure_core::flow::spec::Codec;
+use tenure_document::flow::spec::Codec;
 use tenure_pipeline::source::{Chunk, End};
 
 /// Splits a stream into lines, or into frames if the codec has a `framing`. Passes WebSocket messages through

@@ -13,7 +13,7 @@ use hyper::{
 use parking_lot::Mutex;
 use serde::Deserialize;
 use tenure_codec::conversion::Converter;
-use tenure_core::flow::{Reason, Spec, reason::Code, spec::KafkaSource};
+use tenure_document::flow::{Reason, Spec, reason::Code, spec::KafkaSource};
 use tenure_net::{
     http::{ConnectionPool, HttpClient, Repeatable, RequestBody, Route, Timeouts, header_map},
     reach::Reach,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use hyper::{Uri, http::uri::InvalidUri};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
     reason::Code,
     spec::{Document, Param, Text, fill, leading},

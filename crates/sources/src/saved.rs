@@ -13,7 +13,7 @@ use std::{
 use parking_lot::Mutex;
 use serde_json::{Value, value::RawValue};
 use tenure_codec::list::at_pointer;
-use tenure_core::{
+use tenure_document::{
     flow::{Document, Reason, reason::Code},
     id::FlowId,
 };

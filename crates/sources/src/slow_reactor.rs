@@ -11,7 +11,7 @@ use std::{
     thread,
 };
 
-use tenure_core::flow::reads::MAX_READ_DELAY;
+use tenure_flow_rules::reads::MAX_READ_DELAY;
 use tokio::{
     net::TcpStream,
     runtime::{Builder, Handle},
@@ -86,7 +86,7 @@ mod tests {
     use std::{os::fd::AsRawFd as _, time::Duration};
 
     use serde_json::json;
-    use tenure_core::flow::{Document, spec::SourceKind};
+    use tenure_document::flow::{Document, spec::SourceKind};
     use tenure_net::{tls::Trust, upstreams::Upstreams};
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},

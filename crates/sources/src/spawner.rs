@@ -6,7 +6,7 @@ use std::{
     thread,
 };
 
-use tenure_core::flow::{Reason, reason::Code};
+use tenure_document::flow::{Reason, reason::Code};
 use tenure_system::descriptors;
 use tokio::{
     process::{Child, Command},

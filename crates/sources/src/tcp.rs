@@ -6,7 +6,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use tenure_core::flow::{Reason, reason::Code, spec::Tcp};
+use tenure_document::flow::{Reason, reason::Code, spec::Tcp};
 use tenure_net::{
     proxy::{Proxy, connect},
     tls::{FeedStream, Files, Trust},

@@ -11,7 +11,7 @@ use std::{
 
 use futures_util::{Sink, Stream};
 use tenure_codec::compression::max_message_bytes;
-use tenure_core::{
+use tenure_document::{
     flow::{
         Reason,
         reason::Code,

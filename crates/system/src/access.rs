@@ -4,7 +4,7 @@
 use std::path::{Component, Path, PathBuf};
 
 use serde::Deserialize;
-use tenure_core::{
+use tenure_document::{
     catalog::RowSource,
     flow::{
         Document, Reason,

@@ -21,7 +21,7 @@ use rustix::{
     io::Errno,
     process::{Resource, Rlimit, getrlimit, setrlimit},
 };
-use tenure_core::flow::{Reason, reason::Code};
+use tenure_document::flow::{Reason, reason::Code};
 
 /// Number of descriptors that flows may not use. A node that is full of flows must still serve API requests and other
 /// servers, write snapshots, and reconnect to sinks.

@@ -12,7 +12,7 @@ use ring::{
     aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
     digest, hmac,
 };
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
     reason::Code,
     spec::{HasSecrets, Sealed, Secret},
@@ -177,7 +177,7 @@ fn decrypt(key: &KeyBytes, text: &str) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use tenure_core::flow::Document;
+    use tenure_document::flow::Document;
 
     use super::*;
 

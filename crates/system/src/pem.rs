@@ -21,7 +21,7 @@ use rustls::{
     },
     sign::{CertifiedKey, SingleCertAndKey},
 };
-use tenure_core::flow::spec::Secret;
+use tenure_document::flow::spec::Secret;
 
 use crate::{bounded, secret};
 

@@ -1,6 +1,6 @@
 //! Random IDs from the operating system.
 
-use tenure_core::token::Holder;
+use tenure_document::token::Holder;
 
 /// Generates the random 128-bit ID of this process.
 ///

@@ -7,7 +7,7 @@ use std::{
 };
 
 use parking_lot::RwLock;
-use tenure_core::flow::{Reason, reason::Code, spec::Secret};
+use tenure_document::flow::{Reason, reason::Code, spec::Secret};
 
 use crate::{bounded, encoding};
 

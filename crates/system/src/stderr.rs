@@ -19,7 +19,7 @@ use std::{
 };
 
 use serde_json::json;
-use tenure_core::text::{printable, printable_json, printable_lines};
+use tenure_document::text::{printable, printable_json, printable_lines};
 use tracing::Level;
 use tracing_subscriber::{
     field::RecordFields,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tenure_core::flow::{
+use tenure_document::flow::{
     Spec,
     broker_position::{kafka::TopicPosition, nats::StreamPosition},
     spec::{Column, KafkaSource, MetaName},

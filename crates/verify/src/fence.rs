@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fmt};
 
 use serde::Serialize;
-use tenure_core::id::FlowId;
+use tenure_document::id::FlowId;
 
 use crate::finding::Finding;
 
@@ -15,8 +15,8 @@ pub const TABLE: &str = "tenure_flow_fence";
 const MIN_REQUESTED_ORIGIN: i64 = 1_000_000_000;
 
 /// A fencing token as it is stored in the sink. Its three parts (lineage, epoch and attempt) are compared in that
-/// order. [`tenure_core::token::Token`] is not used here, because a damaged row may hold values that are invalid for a
-/// token.
+/// order. [`tenure_document::token::Token`] is not used here, because a damaged row may hold values that are invalid
+/// for a token.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Rank(
     /// The token's first and most significant part, the lineage. It increases when the store is restored, for example.

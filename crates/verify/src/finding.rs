@@ -3,7 +3,7 @@
 use std::fmt;
 
 use serde::Serialize;
-use tenure_core::text::printable;
+use tenure_document::text::printable;
 
 /// The severity of a finding.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize)]

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
-use tenure_core::flow::scope::tables_in;
+use tenure_flow_rules::scope::tables_in;
 
 use crate::{
     broker::PartitionTally,

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tenure_core::flow::{
+use tenure_document::flow::{
     Spec,
     guarantees::{Replay, guarantees},
     spec::{Column, Database, Param, Sink},
@@ -314,7 +314,7 @@ fn position_column(spec: &Spec) -> Option<&str> {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use tenure_core::flow::spec::Secret;
+    use tenure_document::flow::spec::Secret;
     use tenure_node::documents::LoadedDocuments;
 
     use super::*;

@@ -8,14 +8,16 @@ use futures_util::future::{BoxFuture, ready};
 use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::registry::Registry;
 use tenure_api::ApiSettings;
-use tenure_core::{
+use tenure_control::{
     cluster_state::{ClusterState, Stored},
-    flow::Spec,
-    id::{FlowId, NodeName, Revision, SessionId},
     mirror::WatchEvent,
-    moment::Moment,
     placement::plan::can_have,
     store_entry::{Assignment, Cordon, Flow, Node, Purpose, StopRecord, Why},
+};
+use tenure_document::{
+    flow::Spec,
+    id::{FlowId, NodeName, Revision, SessionId},
+    moment::Moment,
     token::{Holder, Token},
 };
 use tenure_node::{

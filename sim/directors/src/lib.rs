@@ -1,11 +1,11 @@
-//! Runs two to five real [`Director`](tenure_core::director::Director)s with ten simulated services and a simulated
+//! Runs two to five real [`Director`](tenure_director_rules::Director)s with ten simulated services and a simulated
 //! network.
 //!
 //! Each service sends the directors an *advertisement*, which states its address and what it serves. The directors
 //! replicate the advertisements among themselves.
 //!
 //! The module `story` describes a run, and `promises` lists the invariants. Situations that occur too rarely in random
-//! runs have their own tests in `crates/core/src/director/tests.rs`.
+//! runs have their own tests in `crates/director-rules/src/tests.rs`.
 
 mod promises;
 mod story;

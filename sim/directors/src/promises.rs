@@ -28,11 +28,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tenure_core::{
-    base_url::BaseUrl,
-    director::{Ad, Choice, Director, EligibleRoles, Withheld, node_name},
-    id::ServiceName,
-};
+use tenure_director_rules::{Ad, Choice, Director, EligibleRoles, Withheld, node_name};
+use tenure_document::{base_url::BaseUrl, id::ServiceName};
 
 use crate::world::{Service, World};
 

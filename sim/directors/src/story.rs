@@ -14,12 +14,8 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tenure_core::{
-    director::{Ad, NODE_INSTANCE_PREFIX, ServiceRole},
-    id::ServiceName,
-    moment::Moment,
-    token::Token,
-};
+use tenure_director_rules::{Ad, NODE_INSTANCE_PREFIX, ServiceRole};
+use tenure_document::{id::ServiceName, moment::Moment, token::Token};
 
 use crate::{
     promises::{

@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tenure_core::{
+use tenure_director_rules::{Ad, Director, DirectorSyncRequest, Downtime, Prefix, SyncPage};
+use tenure_document::{
     base_url::BaseUrl,
-    director::{Ad, Director, DirectorSyncRequest, Downtime, Prefix, SyncPage},
     id::ServiceName,
     moment::{Moment, Rng},
 };

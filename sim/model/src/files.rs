@@ -1,4 +1,4 @@
-//! A model of a flow whose batches are files in an object store. The decisions come from [`tenure_core::flow::files`].
+//! A model of a flow whose batches are files in an object store. The decisions come from [`tenure_sink_rules::files`].
 //!
 //! Several holders run at the same time, and each can freeze between any two requests. A commit can arrive late or
 //! twice, and its response can be lost. A loader removes files at any time. Each batch has one row and one rejected
@@ -17,10 +17,8 @@ mod holder;
 use std::{collections::BTreeMap, fmt};
 
 use stateright::{Model, Property};
-use tenure_core::{
-    flow::files::{FileCommit, FileFormat, RejectedPart},
-    token::Token,
-};
+use tenure_document::token::Token;
+use tenure_sink_rules::files::{FileCommit, FileFormat, RejectedPart};
 
 use self::holder::HolderStage;
 use crate::explore::Story;

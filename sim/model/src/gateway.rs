@@ -1,4 +1,4 @@
-//! A model of a server's gateway and a pull transfer. The decisions come from [`tenure_core::transfer::gateway`].
+//! A model of a server's gateway and a pull transfer. The decisions come from [`tenure_control::transfer::gateway`].
 //!
 //! The server's view can lag by any number of commits, and its reports can arrive late and out of order. One server is
 //! enough, because gateways do not affect each other. The model assumes that the store ends a session only while the
@@ -11,9 +11,8 @@ use std::{
 };
 
 use stateright::{Model, Property};
-use tenure_core::{
+use tenure_control::{
     cluster_state::{ClusterState, Stored},
-    id::{Revision, SessionId},
     store_entry::{Desired, Flow},
     transfer::{
         TransferApi, TransferState,
@@ -22,6 +21,7 @@ use tenure_core::{
         rules::{NewTransfer, Signal, SignalDecision, Verb, decide},
     },
 };
+use tenure_document::id::{Revision, SessionId};
 
 use crate::{
     explore::Story,

@@ -1,5 +1,5 @@
 //! Models of the protocol between coordinators, nodes and sinks. They are so small that a model checker visits every
-//! reachable state. `crates/core/PROTOCOL.md` describes the protocol itself.
+//! reachable state. `crates/control/PROTOCOL.md` describes the protocol itself.
 //!
 //! Each model's module states the properties that are verified:
 //!
@@ -12,10 +12,11 @@
 //!
 //! # What is Tenure's real code
 //!
-//! The real [`tenure_core::coordinator::Coordinator`] decides what a coordinator writes, and under which preconditions.
-//! It uses the real planner and [`tenure_core::lifecycle`]. `tenure_core` also provides the tokens and their order, the
-//! assignments for a handover, a release and a lost holder, and the decision to report a flow as stopped. In the timed
-//! model, it provides the session, the permit and the inequalities of the timing settings too.
+//! The real [`tenure_control::coordinator::Coordinator`] decides what a coordinator writes, and under which
+//! preconditions. It uses the real planner and [`tenure_control::lifecycle`]. The product's code also provides the
+//! tokens and their order, the assignments for a handover, a release and a lost holder, and the decision to report a
+//! flow as stopped. In the timed model, it provides the session, the permit and the inequalities of the timing settings
+//! too.
 //!
 //! # What the models reimplement
 //!
@@ -23,7 +24,7 @@
 //!
 //! - `untimed::store` has the preconditions of the store's transactions (`records::{plans, handover, sessions}`), over
 //!   records that can be hashed.
-//! - `untimed::node` has a node's reaction to an order (`core::node`). It omits the clock, the rate limit and the
+//! - `untimed::node` has a node's reaction to an order (`control::node`). It omits the clock, the rate limit and the
 //!   timeouts, which do not matter when every step can take any time.
 //! - `untimed::sink` has the SQL statements for the fence (`tenure_sinks::postgres::fence`), and the handling of a
 //!   commit that gets no response (`tenure_pipeline::committer`).

@@ -3,11 +3,11 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tenure_core::{
+use tenure_control::{
     cluster_state::CoordinatorRecord,
-    id::{FlowId, NodeName},
     store_entry::{ClusterRecord, Flow},
 };
+use tenure_document::id::{FlowId, NodeName};
 use tenure_node::records::{KeyKind, decode, keys};
 use tenure_store::{Op, Snapshot, Txn};
 

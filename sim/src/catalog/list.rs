@@ -11,7 +11,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
 use tenure_codec::list::RowList;
-use tenure_core::{
+use tenure_document::{
     catalog::RowSource,
     id::{FlowId, NodeName},
     moment::Rng,

@@ -35,7 +35,7 @@
 //! # What is not simulated
 //!
 //! Clocks do not jump in these runs, and no run lasts a whole day. The scripted tests in
-//! `crates/core/tests/quick/catalog` cover the daily limit on removals, the expiry of approvals, and rows that move
+//! `crates/control/tests/quick/catalog` cover the daily limit on removals, the expiry of approvals, and rows that move
 //! between catalogs.
 
 mod judge;
@@ -49,13 +49,12 @@ use std::{
 };
 
 use serde_json::json;
-use tenure_core::{
-    catalog::{CatalogDocument, Harm},
+use tenure_control::{
+    catalog::Harm,
     flow_status::State,
-    id::FlowId,
-    moment::Rng,
     store_entry::{Desired, Flow},
 };
+use tenure_document::{catalog::CatalogDocument, id::FlowId, moment::Rng};
 use tenure_node::{
     backend::{Backend, Caller, CatalogBackend, CatalogChange, FlowChange, IfMatch},
     records::sealing::WrappingKeys,
@@ -249,7 +248,7 @@ impl Scenario {
         self.coordinator().into_iter().for_each(|machine| self.cluster.leave(machine, Duration::from_secs(1)));
         pass(WATCHED);
         let broken = self.flows(|flow| {
-            flow.document.source.get::<tenure_core::flow::spec::Tcp>().is_some_and(|tcp| tcp.address != "up:1")
+            flow.document.source.get::<tenure_document::flow::spec::Tcp>().is_some_and(|tcp| tcp.address != "up:1")
         });
         if broken.len() != 4 {
             self.accuse("changes_go_in_waves", format!("a wrong port has reached {} flows", broken.len()));

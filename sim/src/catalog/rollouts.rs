@@ -17,13 +17,11 @@
 
 use std::{cell::RefCell, time::Duration};
 
-use tenure_core::{
-    catalog::{Harm, TemplateValue},
-    flow::spec::Value,
-    id::FlowId,
-    moment::Rng,
+use tenure_control::{
+    catalog::Harm,
     store_entry::{Desired, Flow},
 };
+use tenure_document::{catalog::TemplateValue, flow::spec::Value, id::FlowId, moment::Rng};
 use tenure_node::backend::{Caller, CatalogBackend, CatalogChange, HoldChange};
 
 use super::{

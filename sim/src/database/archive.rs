@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tenure_core::{
-    flow::gap::{Gap, GapKey, SinkTime},
+use tenure_document::{
     id::FlowId,
     token::{Holder, Token},
 };
+use tenure_flow_rules::gap::{Gap, GapKey, SinkTime};
 
 use super::{Database, Part, REPLICATION_LAG, Table};
 use crate::{event::Event, executor::lock, time::Time};

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use tenure_core::{id::FlowId, token::Token};
+use tenure_document::{id::FlowId, token::Token};
 
 use super::Invariant;
 use crate::{event::Event, time::Time};

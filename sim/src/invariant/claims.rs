@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tenure_core::{
+use tenure_document::{
     id::FlowId,
     token::{Holder, Token},
 };

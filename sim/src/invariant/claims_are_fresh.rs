@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tenure_core::{id::FlowId, token::Token};
+use tenure_document::{id::FlowId, token::Token};
 
 use crate::executor::Pid;
 

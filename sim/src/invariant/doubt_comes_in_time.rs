@@ -9,7 +9,8 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::{session::Timing, token::Holder};
+use tenure_control::session::Timing;
+use tenure_document::token::Holder;
 
 use crate::executor::Pid;
 

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tenure_core::{id::FlowId, token::Holder};
+use tenure_document::{id::FlowId, token::Holder};
 
 use crate::executor::Pid;
 

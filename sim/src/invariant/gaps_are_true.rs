@@ -31,11 +31,8 @@
 
 use std::collections::BTreeMap;
 
-use tenure_core::{
-    flow::gap::{Gap, GapKey, SinkTime, reasons},
-    id::FlowId,
-    token::Holder,
-};
+use tenure_document::{id::FlowId, token::Holder};
+use tenure_flow_rules::gap::{Gap, GapKey, SinkTime, reasons};
 
 use super::Invariant;
 use crate::{event::Event, executor::Pid, time::Time};
@@ -201,7 +198,7 @@ fn describe(gap: &Gap) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::flow::gap::GapKind;
+    use tenure_flow_rules::gap::GapKind;
 
     use super::*;
     use crate::invariant::test_events::{accuses_at, acquits_at, claimed, committed, flow, pid, reads, token, up};

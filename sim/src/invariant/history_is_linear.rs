@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tenure_core::id::FlowId;
+use tenure_document::id::FlowId;
 
 use super::Invariant;
 use crate::{event::Event, time::Time};

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::session::Timing;
+use tenure_control::session::Timing;
 
 use crate::{event::Event, executor::Pid, time::Time};
 

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use tenure_core::{
+use tenure_document::{
     id::{FlowId, SessionId},
     token::Token,
 };

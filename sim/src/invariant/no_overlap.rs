@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use tenure_core::id::FlowId;
+use tenure_document::id::FlowId;
 
 use crate::executor::Pid;
 

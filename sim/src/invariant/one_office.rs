@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use tenure_core::id::{NodeName, Revision, SessionId};
+use tenure_document::id::{NodeName, Revision, SessionId};
 
 use super::Invariant;
 use crate::{event::Event, time::Time};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tenure_core::{
+use tenure_document::{
     id::FlowId,
     token::{Holder, Token},
 };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tenure_core::id::FlowId;
+use tenure_document::id::FlowId;
 
 use super::Invariant;
 use crate::{event::Event, time::Time};

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::{id::FlowId, token::Token};
+use tenure_document::{id::FlowId, token::Token};
 
 use crate::executor::Pid;
 

@@ -3,10 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use tenure_core::{
-    id::{FlowId, NodeName, Revision, SessionId},
-    store_entry::Purpose,
-};
+use tenure_control::store_entry::Purpose;
+use tenure_document::id::{FlowId, NodeName, Revision, SessionId};
 
 use super::Invariant;
 use crate::{event::Event, time::Time};
@@ -79,7 +77,7 @@ impl Invariant for RoomsAreRespected {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenure_core::store_entry::{Assignment, Phase, Why};
+    use tenure_control::store_entry::{Assignment, Phase, Why};
 
     use crate::invariant::test_events::{accuses, acquits, assignment, named, node, pid, up};
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tenure_core::{
+use tenure_document::{
     id::{FlowId, SessionId},
     token::Token,
 };

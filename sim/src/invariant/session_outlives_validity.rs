@@ -10,7 +10,8 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::{id::SessionId, session::Timing, token::Holder};
+use tenure_control::session::Timing;
+use tenure_document::{id::SessionId, token::Holder};
 
 use super::Invariant;
 use crate::{event::Event, executor::Pid, time::Time};

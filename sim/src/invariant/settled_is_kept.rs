@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tenure_core::{id::FlowId, token::Token};
+use tenure_document::{id::FlowId, token::Token};
 
 use super::Invariant;
 use crate::{event::Event, time::Time};

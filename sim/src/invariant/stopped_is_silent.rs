@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use tenure_core::{
+use tenure_control::store_entry::Purpose;
+use tenure_document::{
     id::{FlowId, Revision},
-    store_entry::Purpose,
     token::Token,
 };
 

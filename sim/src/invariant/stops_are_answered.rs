@@ -3,7 +3,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use tenure_core::{id::FlowId, session::Timing};
+use tenure_control::session::Timing;
+use tenure_document::id::FlowId;
 
 use super::Invariant;
 use crate::{event::Event, time::Time};
@@ -49,7 +50,7 @@ fn is_stop(what: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::id::Revision;
+    use tenure_document::id::Revision;
 
     use super::*;
 

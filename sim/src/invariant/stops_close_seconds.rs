@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use tenure_core::{id::FlowId, store_entry::Phase};
+use tenure_control::store_entry::Phase;
+use tenure_document::id::FlowId;
 
 use super::{Invariant, seconds::Seconds};
 use crate::{event::Event, executor::Pid, time::Time};
@@ -52,10 +53,8 @@ impl Invariant for StopsCloseSeconds {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::{
-        id::Revision,
-        store_entry::{Assignment, Outcome, StopRecord},
-    };
+    use tenure_control::store_entry::{Assignment, Outcome, StopRecord};
+    use tenure_document::id::Revision;
 
     use super::*;
     use crate::invariant::test_events::{accuses, acquits, assigned, flow, reads, standby_history, token, with_second};

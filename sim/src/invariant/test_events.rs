@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use tenure_core::{
+use tenure_control::store_entry::{Assignment, Purpose, SecondReader, Why};
+use tenure_document::{
     id::{FlowId, NodeName, Revision, SessionId},
-    store_entry::{Assignment, Purpose, SecondReader, Why},
     token::{Holder, Token},
 };
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use tenure_core::{
+use tenure_document::{
     id::{FlowId, Revision},
     token::Token,
 };
@@ -63,7 +63,7 @@ impl Invariant for VerdictsAreTrue {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::store_entry::{Outcome, StopRecord};
+    use tenure_control::store_entry::{Outcome, StopRecord};
 
     use super::*;
     use crate::invariant::test_events::{accuses, acquits, committed, flow, rewound, token};

@@ -8,7 +8,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use tenure_core::moment::Rng;
+use tenure_document::moment::Rng;
 use tenure_pipeline::spool::{SegmentId, SpoolDisk, SpoolRange};
 use tokio::sync::oneshot;
 

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::{
+use tenure_document::{
     id::FlowId,
     moment::Rng,
     token::{Holder, Token},

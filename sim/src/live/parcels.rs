@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tenure_core::{id::NodeName, store_entry::Node, token::Holder};
+use tenure_control::store_entry::Node;
+use tenure_document::{id::NodeName, token::Holder};
 use tenure_node::parcels::{ParcelOutcome, ParcelTransport};
 
 use super::{LiveWorld, records};

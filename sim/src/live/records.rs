@@ -1,6 +1,6 @@
 //! The text of a live feed's records. Each record names its flow, so that it can be found in a spool or a parcel.
 
-use tenure_core::id::FlowId;
+use tenure_document::id::FlowId;
 
 /// A flow, and the number of one of its records.
 pub(crate) type RecordId = (FlowId, u64);

@@ -31,7 +31,7 @@
 
 use std::{ops::Range, time::Duration};
 
-use tenure_core::{flow::Spec, id::FlowId, moment::Rng};
+use tenure_document::{flow::Spec, id::FlowId, moment::Rng};
 
 use super::stage::Stage;
 use crate::upstream::{Class, Feed};

@@ -32,13 +32,11 @@
 
 use std::{ops::Range, time::Duration};
 
-use tenure_core::{
-    fitness::SelfCheck,
+use tenure_control::{fitness::SelfCheck, flow_status::State, store_entry::Node};
+use tenure_document::{
     flow::{Reason, Spec, reason::Code},
-    flow_status::State,
     id::{FlowId, NodeName},
     moment::Rng,
-    store_entry::Node,
 };
 use tenure_node::{
     backend::{Backend, FlowChange},

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure_core::{
+use tenure_document::{
     flow::{Document, Spec},
     id::FlowId,
     moment::Rng,

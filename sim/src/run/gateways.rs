@@ -19,7 +19,8 @@
 
 use std::{ops::Range, time::Duration};
 
-use tenure_core::{moment::Rng, transfer::rules::Verb};
+use tenure_control::transfer::rules::Verb;
+use tenure_document::moment::Rng;
 
 use super::stage::Stage;
 use crate::{

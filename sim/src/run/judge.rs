@@ -11,12 +11,12 @@
 //! - `plan_is_stable`: The coordinator has no more flows to move.
 //! - `suspicions_end`: No live node is still suspected.
 
-use tenure_core::{
+use tenure_control::{
     cluster_state::ClusterState,
     flow_status::State,
-    id::FlowId,
     placement::{Policy, plan::preview},
 };
+use tenure_document::id::FlowId;
 use tenure_node::{backend::Backend, read_model::ObservedFlow, runtime::backend::ServerBackend};
 
 use super::{flows::is_to_run, stage::Stage};

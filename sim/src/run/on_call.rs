@@ -46,7 +46,8 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::{flow::Spec, id::FlowId, moment::Rng, store_entry::Flow, token::Token};
+use tenure_control::store_entry::Flow;
+use tenure_document::{flow::Spec, id::FlowId, moment::Rng, token::Token};
 use tenure_node::backend::{Backend, Caller, FlowChange, IfMatch};
 
 use super::{scenes::sink_of, stage::Stage, trouble::over};

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use tenure_core::{
+use tenure_document::{
     flow::{
         Spec,
         spec::{Secret, Sink},

@@ -6,11 +6,12 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::{
-    flow::{Spec, backlog::is_live},
+use tenure_document::{
+    flow::Spec,
     id::{FlowId, NodeName},
     moment::Rng,
 };
+use tenure_flow_rules::backlog::is_live;
 
 use super::{
     acknowledgements, continuity, fitness,

@@ -3,7 +3,7 @@
 
 use std::{ops::Range, time::Duration};
 
-use tenure_core::moment::Rng;
+use tenure_document::moment::Rng;
 
 use crate::{
     fault::{Fault, What},

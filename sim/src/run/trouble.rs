@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use tenure_core::{
-    flow::Spec,
-    id::FlowId,
+use tenure_control::{
     session::Timing,
     store_entry::{Cordon, Phase},
 };
+use tenure_document::{flow::Spec, id::FlowId};
 use tenure_node::backend::FlowChange;
 
 use super::{

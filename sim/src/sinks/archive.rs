@@ -4,14 +4,12 @@ use std::{collections::BTreeMap, future::ready, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::{Rejected, RejectedId, RejectionStage};
-use tenure_core::{
-    flow::{
-        Reason,
-        gap::{Gap, SinkTime},
-    },
+use tenure_document::{
+    flow::Reason,
     id::FlowId,
     token::{Holder, Token},
 };
+use tenure_flow_rules::gap::{Gap, SinkTime};
 use tenure_pipeline::sink::{
     archive::{Archive, RejectedOrder, StoredGaps, StoredRejected},
     ledger::{GapTable, LedgerError},

@@ -11,12 +11,12 @@ use std::{
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use tenure_codec::record::Position;
-use tenure_core::{
+use tenure_control::transfer::ID_PREFIX;
+use tenure_document::{
     flow::{Reason, Spec, reason::Code},
-    grant::Validity,
     id::FlowId,
-    transfer::ID_PREFIX,
 };
+use tenure_flow_rules::grant::Validity;
 use tenure_node::runtime::checkpoints::CheckpointWriter;
 use tenure_pipeline::{
     connectors::Setup,

@@ -66,10 +66,7 @@ use futures_util::{
     future::{Either, select},
 };
 use serde_json::json;
-use tenure_core::{
-    checkpoint::Checkpoint,
-    id::FlowId,
-    moment::Rng,
+use tenure_control::{
     store_entry::{Desired, Flow},
     transfer::{
         FoundTransfer, TransferApi, TransferState,
@@ -77,6 +74,8 @@ use tenure_core::{
         rules::{Denial, NewTransfer, Signal, Verb},
     },
 };
+use tenure_document::{id::FlowId, moment::Rng};
+use tenure_flow_rules::checkpoint::Checkpoint;
 use tenure_node::{
     backend::{FlowChange, SignalError, TransferBackend},
     records::{decode, keys, keys::KeyKind, transfers::retire},

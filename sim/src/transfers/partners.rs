@@ -5,14 +5,11 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use tenure_core::{
-    id::FlowId,
-    moment::Rng,
-    transfer::{
-        ID_PREFIX,
-        notifications::{Notification, SendResult, TransferEvent},
-    },
+use tenure_control::transfer::{
+    ID_PREFIX,
+    notifications::{Notification, SendResult, TransferEvent},
 };
+use tenure_document::{id::FlowId, moment::Rng};
 
 use crate::{executor::lock, history::History, invariant::Violation};
 

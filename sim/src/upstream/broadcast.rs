@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
 };

@@ -6,7 +6,7 @@ use std::{
 };
 
 use tenure_codec::record::Position;
-use tenure_core::{flow::Reason, id::FlowId};
+use tenure_document::{flow::Reason, id::FlowId};
 use tenure_pipeline::source::{MessageSource, Source as _, SourceMessage};
 
 use super::{Class, Connection, Upstream};

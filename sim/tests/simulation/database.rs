@@ -9,13 +9,13 @@ use std::{
 
 use serde_json::json;
 use tenure_codec::record::{Batch, Cell, Position};
-use tenure_core::{
+use tenure_document::{
     flow::{Document, OnLeaseLoss, Spec},
-    grant::{Grant, Validity},
     id::FlowId,
     moment::{Moment, Rng},
     token::{Holder, Token},
 };
+use tenure_flow_rules::grant::{Grant, Validity};
 use tenure_node::runtime::tokio_world::TokioWorld;
 use tenure_pipeline::{
     sink::{ClaimError, FlowSink, SinkOpener, Written},

@@ -7,6 +7,8 @@ use crate::{
     sources::{from_crate_root, imports, product, root, sources},
 };
 
+/// The crates that hold only decision logic.
+const PURE_CRATES: [&str; 5] = ["control", "director-rules", "document", "flow-rules", "sink-rules"];
 /// Pure rules in a crate that also does I/O.
 const BROKER_RULES: &str = "crates/sources/src/broker_rules/";
 
@@ -27,24 +29,40 @@ fn crates_below(name: &str) -> BTreeSet<String> {
 #[test]
 fn the_lower_crates_depend_only_on_the_crates_that_the_architecture_allows() {
     for (name, expected, why) in [
-        ("core", "", "core must not depend on any of our crates except backoff"),
+        ("document", "", "every other crate may use the documents"),
+        ("flow-rules", "document", "a running flow does not depend on its cluster"),
+        ("sink-rules", "document flow-rules", "the protocol model uses these rules without the sinks"),
+        ("director-rules", "document", "a director works without a cluster"),
+        ("control", "document flow-rules", "a change to a connector or to the directors must not rebuild the planner"),
         ("store", "", "the store must be testable on its own"),
         ("aws", "", "connectors and the store both use the aws crate, so it must not depend on either"),
         ("store-embedded", "store", "store engines must not depend on each other"),
         ("store-journal", "aws store", "store engines must not depend on each other"),
-        ("codec", "core", "a codec does no I/O"),
-        ("formats", "codec core", "a format does no I/O"),
-        ("net", "core system", "connections do not depend on the data that they carry"),
-        ("pipeline", "codec core net system", "the pipeline knows connectors only by their contracts"),
-        ("sources", "aws codec core formats net pipeline system", "a source uses neither a sink nor the store"),
-        ("sinks", "aws codec core net pipeline postgres system", "a sink uses neither a source nor the store"),
+        ("codec", "document flow-rules", "a codec does no I/O"),
+        ("formats", "codec document flow-rules", "a format does no I/O"),
+        ("net", "document flow-rules system", "connections do not depend on the data that they carry"),
+        ("pipeline", "codec document flow-rules net system", "the pipeline knows connectors only by their contracts"),
+        (
+            "sources",
+            "aws codec document flow-rules formats net pipeline system",
+            "a source uses neither a sink nor the store",
+        ),
+        (
+            "sinks",
+            "aws codec document flow-rules net pipeline postgres sink-rules system",
+            "a sink uses neither a source nor the store",
+        ),
         (
             "lists",
-            "aws codec core formats net pipeline postgres sinks sources system",
+            "aws codec document flow-rules formats net pipeline postgres sink-rules sinks sources system",
             "a list's reader does not use the store",
         ),
-        ("node", "codec core net pipeline store system", "the simulator provides its own engine and connectors"),
-        ("fleet", "core ports system", "fleet must only run nodes as processes"),
+        (
+            "node",
+            "codec control document flow-rules net pipeline store system",
+            "the simulator provides its own engine and connectors",
+        ),
+        ("fleet", "document ports system", "fleet must only run nodes as processes"),
     ] {
         assert_eq!(Vec::from_iter(crates_below(name)).join(" "), expected, "{name}: {why}");
     }
@@ -52,7 +70,11 @@ fn the_lower_crates_depend_only_on_the_crates_that_the_architecture_allows() {
 
 #[test]
 fn the_backoff_crate_has_no_dependencies() {
-    assert_eq!(dependencies("crates/backoff"), BTreeSet::new(), "core and the store engines would inherit them");
+    assert_eq!(
+        dependencies("crates/backoff"),
+        BTreeSet::new(),
+        "the pure crates and the store engines would inherit them"
+    );
 }
 
 #[test]
@@ -63,7 +85,14 @@ fn a_change_to_a_sink_does_not_rebuild_the_http_servers() {
 }
 
 #[test]
-fn core_has_no_runtime_clock_socket_or_rng_dependency() {
+fn a_change_to_the_planner_does_not_rebuild_the_data_path_or_the_connectors() {
+    for name in ["codec", "pipeline", "sources", "sinks", "lists", "verify"] {
+        assert!(!crates_below(name).contains("control"), "{name}: move the shared item to document or flow-rules");
+    }
+}
+
+#[test]
+fn the_pure_crates_have_no_runtime_clock_socket_or_rng_dependency() {
     let allowed: BTreeSet<String> = [
         "encoding_rs",
         "indexmap",
@@ -78,16 +107,17 @@ fn core_has_no_runtime_clock_socket_or_rng_dependency() {
     ]
     .map(String::from)
     .into();
-    let extra: Vec<_> = dependencies("crates/core").difference(&allowed).cloned().collect();
-    assert!(
-        extra.is_empty(),
-        "{extra:?}: core must stay free of I/O, clocks and randomness so that it remains testable"
-    );
+    for name in PURE_CRATES {
+        let mut extra = &dependencies(&format!("crates/{name}")) - &allowed;
+        extra.retain(|it| !it.strip_prefix("tenure-").is_some_and(|it| PURE_CRATES.contains(&it)));
+        assert!(extra.is_empty(), "{extra:?}: {name} must stay free of I/O, clocks and randomness to remain testable");
+    }
 }
 
 #[test]
-fn core_does_no_io_and_reads_no_clock() {
-    Rule::within(&["crates/core/src/", BROKER_RULES]).refuse(&[
+fn decision_logic_does_no_io_and_reads_no_clock() {
+    let crates = PURE_CRATES.map(|name| format!("crates/{name}/src/"));
+    Rule::within(&Vec::from_iter(crates.iter().map(String::as_str).chain([BROKER_RULES]))).refuse(&[
         ("Instant::now", "take `now: Moment`"),
         ("SystemTime", "take `now: Moment`"),
         ("std::net", "return an Effect"),
@@ -102,7 +132,7 @@ fn core_does_no_io_and_reads_no_clock() {
 
 #[test]
 fn the_rules_of_the_brokers_import_only_pure_code() {
-    let pure = ["std::", "serde::", "crate::broker_rules::", "tenure_core::"];
+    let pure = ["std::", "serde::", "crate::broker_rules::", "tenure_document::", "tenure_flow_rules::"];
     let mut files = sources();
     files.retain(|(path, _)| path.starts_with(BROKER_RULES) && !path.ends_with("tests.rs"));
     assert!(!files.is_empty(), "{BROKER_RULES} matches no file; was it moved?");

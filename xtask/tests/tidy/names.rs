@@ -13,7 +13,7 @@ const SHARED: [(&str, &str); 9] = [
     ("Input", "an event passed to a state machine"),
     ("Position", "where a feed resumes: in the flow document, and in a record"),
     ("Postgres", "the sink, the store's driver, the tests' server"),
-    ("Revision", "the store's type and core's copy of it, since neither crate depends on the other"),
+    ("Revision", "the store's type and the documents' copy of it, since neither crate depends on the other"),
     ("Settings", "the tunable settings of a component"),
     ("Setup", "the values that a component is started with"),
     ("Source", "where data comes from: in the flow document, and the opened connection"),

@@ -90,11 +90,11 @@ fn a_forbidden_import_is_detected_with_any_path_syntax() {
 #[test]
 #[should_panic(expected = "crates/moved/ matches no file")]
 fn a_rule_fails_if_one_of_its_paths_matches_no_file() {
-    Rule::within(&["crates/core/", "crates/moved/"]);
+    Rule::within(&["crates/control/", "crates/moved/"]);
 }
 
 #[test]
-#[should_panic(expected = "crates/core/moved.rs matches no file")]
+#[should_panic(expected = "crates/control/moved.rs matches no file")]
 fn a_rule_fails_if_one_of_its_exceptions_matches_no_file() {
-    Rule::within(&["crates/core/"]).except(&["crates/core/moved.rs"]);
+    Rule::within(&["crates/control/"]).except(&["crates/control/moved.rs"]);
 }

@@ -1,12 +1,11 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures_util::future::{BoxFuture, ready};
-use tenure_core::{
-    flow::{
-        Reason,
-        gap::{GapKey, GapKind, GapKind::*, GapRecords, MAX_GAPS_PER_FLOW},
-    },
-    token::Token,
+use tenure_document::{flow::Reason, token::Token};
+use tenure_flow_rules::gap::{
+    GapKey,
+    GapKind::{self, *},
+    GapRecords, MAX_GAPS_PER_FLOW,
 };
 use tenure_pipeline::sink::archive::{RejectedOrder, StoredGaps, StoredRejected};
 

@@ -3,15 +3,14 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
-use tenure_core::{
-    flow::{
-        gap::{Gap, GapKey, GapKind, GapRecords, MAX_GAPS_PER_FLOW, SinkTime, availability::Uptime, reasons},
-        reason::{self, Cause, Code},
-    },
-    flow_status::FlowCondition,
+use tenure_control::{flow_status::FlowCondition, store_entry::Desired};
+use tenure_document::{
+    flow::reason::{self, Cause, Code},
     id::FlowId,
-    store_entry::Desired,
     token::Token,
+};
+use tenure_flow_rules::gap::{
+    Gap, GapKey, GapKind, GapRecords, MAX_GAPS_PER_FLOW, SinkTime, availability::Uptime, reasons,
 };
 use tenure_node::{read_model::ObservedFlow, status::MAX_REPORT_AGE};
 

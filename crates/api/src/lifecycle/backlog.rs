@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use tenure_core::{flow::backlog::is_live, flow_status::State, id::FlowId, store_entry::Desired};
+use tenure_control::{flow_status::State, store_entry::Desired};
+use tenure_document::id::FlowId;
+use tenure_flow_rules::backlog::is_live;
 use tenure_node::read_model::ClusterSnapshot;
 use tokio::time::{Instant, sleep};
 

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use tenure_codec::{decoder::compare_numbers, timestamp::timestamp};
-use tenure_core::flow::Document;
+use tenure_document::flow::Document;
 
 /// Minimum length of a hexadecimal ID. Such an ID may happen to look like a number.
 const MIN_HEX_ID_BYTES: usize = 6;

@@ -6,11 +6,10 @@ use axum::{
     body::Bytes,
     http::{Method, StatusCode},
 };
-use tenure_core::{
+use tenure_control::{flow_status::state::State, store_entry::Purpose};
+use tenure_document::{
     flow::reason::Code,
-    flow_status::state::State,
     id::{FlowId, NodeName},
-    store_entry::Purpose,
 };
 use tenure_identity::http::{NeighbourClients, root_cause};
 use tenure_node::tails::{TailMode, TailViewer};

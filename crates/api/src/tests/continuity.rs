@@ -1,11 +1,11 @@
 //! Tests of what the API shows about the second connection of a flow with `continuity`.
 
 use serde_json::json;
-use tenure_core::{
+use tenure_control::{
     cluster_state::Stored,
-    id::Revision,
     store_entry::{Assignment, Connections, Flow, Purpose, SecondReader, SecondState, Why},
 };
+use tenure_document::id::Revision;
 
 use super::*;
 

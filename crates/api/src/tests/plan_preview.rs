@@ -3,12 +3,14 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use serde_json::json;
-use tenure_core::{
+use tenure_control::{
     cluster_state::{ClusterState, Stored},
-    flow::Document,
-    id::{FlowId, NodeName, Revision, SessionId},
     placement::{Policy, unplaced_reasons},
     store_entry::{Assignment, Desired, Flow, Node, Purpose, Why},
+};
+use tenure_document::{
+    flow::Document,
+    id::{FlowId, NodeName, Revision, SessionId},
     token::Holder,
 };
 use tenure_node::runtime::preview::plan_preview;

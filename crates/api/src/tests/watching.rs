@@ -61,9 +61,12 @@ async fn only_a_node_that_left_without_a_clean_shutdown_is_listed_as_dead() {
     for (name, leaving) in [("n2", false), ("n3", true)] {
         backend.add_node(name);
         let node = backend.read_model().snapshot().records().nodes[&NodeName::new(name).unwrap()].clone();
-        let record = tenure_core::store_entry::Node { leaving, ..(*node.value).clone() };
+        let record = tenure_control::store_entry::Node { leaving, ..(*node.value).clone() };
         backend.write(|at| {
-            Fact::Node(NodeName::new(name).unwrap(), Some(tenure_core::cluster_state::Stored::fresh(record.into(), at)))
+            Fact::Node(
+                NodeName::new(name).unwrap(),
+                Some(tenure_control::cluster_state::Stored::fresh(record.into(), at)),
+            )
         });
         backend.write(|_| Fact::Node(NodeName::new(name).unwrap(), None));
     }

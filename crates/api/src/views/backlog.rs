@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tenure_core::{flow::backlog::BacklogStatus, id::NodeName};
+use tenure_document::id::NodeName;
+use tenure_flow_rules::backlog::BacklogStatus;
 use utoipa::ToSchema;
 
 /// The records of live feeds that are waiting for a sink, for a flow, a node or the cluster. Nodes report a backlog

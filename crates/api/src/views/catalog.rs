@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use tenure_core::{
+use tenure_control::{
     catalog::{BadRow, CatalogStatus, HarmedFlows, HeldFlows},
-    flow::spec::HasSecrets,
     flow_status::State,
+};
+use tenure_document::{
+    flow::spec::HasSecrets,
     id::{CatalogName, FlowId},
     moment::Moment,
 };

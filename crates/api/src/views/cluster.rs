@@ -1,7 +1,7 @@
 //! API types for the cluster's status and the placement plan.
 
 use serde::{Deserialize, Serialize};
-use tenure_core::{id::NodeName, moment::Moment};
+use tenure_document::{id::NodeName, moment::Moment};
 use tenure_node::{
     backend::{ClusterStatus, PlanPreview},
     calendar::Calendar,

@@ -1,7 +1,7 @@
 //! API types that compare Tenure's placement with hash-based placement.
 
 use serde::{Deserialize, Serialize};
-use tenure_core::placement::{
+use tenure_control::placement::{
     PlacementInput,
     hashing::{Compared, PlacementMethod, compare},
 };

@@ -1,10 +1,8 @@
 //! API types for the second connection of a flow with `continuity`.
 
 use serde::{Deserialize, Serialize};
-use tenure_core::{
-    flow::continuity::Delivery,
-    store_entry::{ConnectionLimit, UpstreamFacts},
-};
+use tenure_control::store_entry::UpstreamFacts;
+use tenure_flow_rules::continuity::{ConnectionLimit, Delivery};
 use tenure_node::{events::Events, read_model::ObservedFlow};
 use utoipa::ToSchema;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tenure_core::catalog::FieldChange;
+use tenure_control::catalog::FieldChange;
 use utoipa::ToSchema;
 
 use super::UnreadSinkView;

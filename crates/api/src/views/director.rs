@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tenure_core::{base_url::BaseUrl, director::ServiceRole, flow::spec::Span};
+use tenure_director_rules::ServiceRole;
+use tenure_document::{base_url::BaseUrl, flow::spec::Span};
 
 /// The directors that a node or director knows.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -3,13 +3,15 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
-use tenure_core::{
+use tenure_control::{
     cluster_state::UnreadableRecord,
-    flow::{Reason, reason::CodeDescription, spec::HasSecrets},
     flow_status::{FlowCondition, State},
+    store_entry::{self, Assignment, Desired, Node, Phase, Purpose, Why},
+};
+use tenure_document::{
+    flow::{Reason, reason::CodeDescription, spec::HasSecrets},
     id::{FlowId, NodeName},
     moment::Moment,
-    store_entry::{self, Assignment, Desired, Node, Phase, Purpose, Why},
 };
 use tenure_node::{calendar::Calendar, events::Events, read_model::ObservedFlow, status::FlowStatus};
 use utoipa::ToSchema;

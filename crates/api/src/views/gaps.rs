@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use tenure_core::flow::gap::{GapKind, GapRecords};
+use tenure_flow_rules::gap::{GapKind, GapRecords};
 use utoipa::ToSchema;
 
 /// A flow's gaps and availability in a period of time. Times are on the sink's clock.

@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use tenure_core::{
+use tenure_control::{
     catalog::{Catalog, CatalogSync, FieldChange},
-    flow::spec::HIDDEN,
     store_entry::{
         Flow,
         history::{Stamp, Stamped},
         holds::Hold,
     },
 };
+use tenure_document::flow::spec::HIDDEN;
 use utoipa::ToSchema;
 
 use super::{FieldChangeView, SomeFlowsView};
@@ -210,7 +210,7 @@ fn commands<'f>(flows: impl Iterator<Item = &'f Flow>) -> Vec<HistoryEntryView> 
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use tenure_core::store_entry::history::FlowAction;
+    use tenure_control::store_entry::history::FlowAction;
 
     use super::*;
 

@@ -3,12 +3,11 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
-use tenure_core::{
+use tenure_control::{
     cluster_state::Stored,
-    id::NodeName,
-    moment::Moment,
     store_entry::{Cordon, Node},
 };
+use tenure_document::{id::NodeName, moment::Moment};
 use tenure_node::{backend::ClusterStatus, read_model::ClusterSnapshot};
 use utoipa::ToSchema;
 

@@ -1,10 +1,8 @@
 //! API types for the results of apply and lifecycle requests.
 
 use serde::{Deserialize, Serialize};
-use tenure_core::{
-    flow::scope::PositionChange,
-    id::{FlowId, Revision},
-};
+use tenure_document::id::{FlowId, Revision};
+use tenure_flow_rules::scope::PositionChange;
 use tenure_node::backend::{ApplyEffect, ApplyOutcome};
 use utoipa::ToSchema;
 

@@ -1,8 +1,8 @@
 //! API types for the flows of a catalog whose rows are missing: when they will be removed, and their immediate removal.
 
 use serde::{Deserialize, Serialize};
-use tenure_core::{
-    catalog::{MissingRow, RemovalPlan},
+use tenure_control::catalog::{MissingRow, RemovalPlan};
+use tenure_document::{
     id::{CatalogName, FlowId},
     moment::Moment,
 };

@@ -1,11 +1,11 @@
 //! API types for the progress of a catalog's changes, which reach running flows in groups called waves.
 
 use serde::{Deserialize, Serialize};
-use tenure_core::{
+use tenure_control::{
     catalog::{CatalogStatus, CatalogSync, Harm, HarmedFlows, PendingWave, WaveKind},
-    moment::Moment,
     store_entry::Desired,
 };
+use tenure_document::moment::Moment;
 use tenure_node::read_model::ClusterSnapshot;
 use utoipa::ToSchema;
 

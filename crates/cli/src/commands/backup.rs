@@ -11,7 +11,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use reqwest::Method;
 use serde_json::{error::Category, json};
 use tenure_api::views::{AcknowledgedView, ExportHeader, ExportView, ImportCounts, ImportRequest, ImportView};
-use tenure_core::text::printable_json;
+use tenure_document::text::printable_json;
 use tenure_identity::secret::SecretSource;
 
 use super::{

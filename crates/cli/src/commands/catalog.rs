@@ -13,7 +13,7 @@ use reqwest::Method;
 use serde::Serialize;
 use serde_json::json;
 use tenure_api::views::{CatalogLine, CatalogOutcomeView, CatalogPage, CatalogView, PositionChangeView};
-use tenure_core::catalog::CatalogDocument;
+use tenure_document::catalog::CatalogDocument;
 use tenure_node::documents::{LoadedDocuments, SampleFlow};
 
 use super::{

@@ -2,7 +2,7 @@
 
 use std::io::{self, IsTerminal, Write};
 
-use tenure_core::text::printable_lines;
+use tenure_document::text::printable_lines;
 
 use super::failure::Failure;
 

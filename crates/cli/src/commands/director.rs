@@ -6,8 +6,8 @@ use clap::{Args, Subcommand};
 use reqwest::Method;
 use tenure_api::views::{AdView, AdsView, DirectorsView, DowntimeRequest};
 use tenure_config::{DEFAULT_DIRECTOR_ADDRESS, RawAdvertise, RawDirector};
-use tenure_core::{base_url::BaseUrl, flow::spec::Span};
 use tenure_director::discovery::resolve;
+use tenure_document::{base_url::BaseUrl, flow::spec::Span};
 
 use super::{
     ClientOptions,

@@ -6,7 +6,7 @@ use clap::Args;
 use futures_util::StreamExt;
 use reqwest::{Method, header::ACCEPT};
 use tenure_api::views::{EVENTS_AFTER_HEADER, EventView};
-use tenure_core::flow::spec::Span;
+use tenure_document::flow::spec::Span;
 use tenure_node::calendar::utc;
 
 use super::{

@@ -10,16 +10,14 @@ mod unstored;
 
 use clap::{ArgGroup, Args};
 use serde::Serialize;
-use tenure_core::{
-    flow::{
-        Fencing, FlowGuarantees, OnLeaseLoss, Replay, Spec,
-        guarantees::guarantees,
-        reason::{self, CodeDescription},
-        spec::{Position, PositionOrder, PositionStore},
-        survival::Survival,
-    },
-    session::Timing,
+use tenure_control::session::Timing;
+use tenure_document::flow::{
+    Fencing, FlowGuarantees, OnLeaseLoss, Replay, Spec,
+    guarantees::guarantees,
+    reason::{self, CodeDescription},
+    spec::{Position, PositionOrder, PositionStore},
 };
+use tenure_flow_rules::survival::Survival;
 use tenure_node::documents::LoadedDocuments;
 
 use super::{ClientOptions, failure::Failure, files::Files, format::Format, show};
@@ -102,7 +100,7 @@ fn explain(spec: &Spec) -> Explanation {
         ("doubt", lease_loss(strict, spec, promise)),
         ("gaps", gaps(spec)),
     ];
-    let events = tenure_core::flow::survival::survival(spec.document());
+    let events = tenure_flow_rules::survival::survival(spec.document());
     because.extend(survival::entries(spec, promise.replay, &events));
     Explanation {
         id: spec.id.to_string(),

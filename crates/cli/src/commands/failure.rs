@@ -9,7 +9,7 @@ use std::{
 use owo_colors::OwoColorize;
 use serde_json::json;
 use tenure_api::problem::Problem;
-use tenure_core::text::{printable_json, printable_lines};
+use tenure_document::text::{printable_json, printable_lines};
 use tenure_node::documents::DocumentError;
 
 use super::format::Format;

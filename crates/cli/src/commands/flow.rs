@@ -16,7 +16,7 @@ use comfy_table::Cell;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tenure_api::views::{FlowLine, FlowView, HistoryEntryView, PastView, RatesView, ReachedView, StateView};
-use tenure_core::flow::reason::Code;
+use tenure_document::flow::reason::Code;
 
 pub(super) use self::control::MAX_CONCURRENT_REQUESTS;
 use self::control::{Action, Selection};

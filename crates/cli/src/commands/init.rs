@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use clap::Args;
 use indicatif::ProgressBar;
-use tenure_core::{flow::spec::Span, id::FlowId};
+use tenure_document::{flow::spec::Span, id::FlowId};
 use tenure_node::documents::LoadedDocuments;
 
 use self::{delimited::Delimited, origin::Origin, sample::Sample, shape::Shape};

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 
 use tenure_api::views::{NodePage, NodeView};
-use tenure_core::flow::{
+use tenure_document::flow::{
     Spec,
     spec::{ONE_MACHINE, Sink},
 };
@@ -62,7 +62,7 @@ fn may_span_machines(spec: &Spec, nodes: &[NodeView]) -> bool {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use tenure_core::flow::Document;
+    use tenure_document::flow::Document;
 
     use super::*;
 

@@ -4,7 +4,7 @@
 use clap::error::ErrorKind;
 use tenure_api::openapi;
 use tenure_config::RawConfig;
-use tenure_core::flow::reason::{self, Code};
+use tenure_document::flow::reason::{self, Code};
 use tenure_identity::secret::Secrets;
 use tenure_node::documents::{LoadedDocuments, Template};
 use tenure_testbed::{
@@ -167,7 +167,7 @@ fn the_readme_and_the_guarantees_page_show_the_same_table_of_guarantees() {
 #[test]
 fn the_manual_explains_every_flow_state() {
     let page = read("docs/reference/reasons.md");
-    for state in tenure_core::flow_status::State::ALL {
+    for state in tenure_control::flow_status::State::ALL {
         assert!(page.contains(&format!("\n| `{}` |", state.as_str())), "{state} has no row in the table");
     }
 }

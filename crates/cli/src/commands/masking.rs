@@ -2,7 +2,7 @@
 //! in braces, and any other credential by `***`.
 
 use parking_lot::{Mutex, MutexGuard};
-use tenure_core::flow::{
+use tenure_document::flow::{
     Document, Reason, Spec,
     spec::{HIDDEN, HttpSource, Param, Secret, Text, leading, placeholders},
 };

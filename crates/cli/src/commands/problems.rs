@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tenure_api::views::{FlowLine, ReasonView};
-use tenure_core::flow_status::FlowCondition;
+use tenure_control::flow_status::FlowCondition;
 
 use super::show;
 
@@ -15,7 +15,7 @@ const MAX_LISTED_IDS: usize = 3;
 
 /// A group of flows that have the same reason code.
 pub(super) struct Problem<'a> {
-    /// The flows' condition; see [`tenure_core::flow_status::FlowCondition`]. A data problem is always a warning.
+    /// The flows' condition; see [`tenure_control::flow_status::FlowCondition`]. A data problem is always a warning.
     pub(super) condition: &'a str,
     reason: &'a ReasonView,
     flows: Vec<&'a FlowLine>,

@@ -10,10 +10,8 @@ use std::{
 use comfy_table::{Attribute, Cell, Color, ContentArrangement, Table, presets};
 use serde::Serialize;
 use tenure_api::views::StateView;
-use tenure_core::{
-    flow_status::FlowCondition,
-    text::{self, printable_json, printable_lines},
-};
+use tenure_control::flow_status::FlowCondition;
+use tenure_document::text::{self, printable_json, printable_lines};
 
 use super::{failure::Failure, format::Format};
 

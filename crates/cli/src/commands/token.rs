@@ -1,7 +1,8 @@
 //! `tenure token`: creates API tokens for calling the cluster from other machines.
 
 use clap::Args;
-use tenure_core::{director::Prefix, id::ServiceName};
+use tenure_director_rules::Prefix;
+use tenure_document::id::ServiceName;
 use tenure_identity::{
     access::{Access, AccessRole, day, is_name},
     authority,

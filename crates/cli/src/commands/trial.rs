@@ -23,14 +23,17 @@ use clap::{Args, builder::RangedI64ValueParser};
 use indicatif::ProgressBar;
 use tenure_codec::record::Position;
 use tenure_config::RawConfig;
-use tenure_core::{
+use tenure_document::{
     catalog::RowSource,
     flow::{
-        Exit, OnLeaseLoss, Spec,
+        OnLeaseLoss, Spec,
         spec::{DEFAULT_MAX_MESSAGE_BYTES, Readers, Span},
     },
-    grant::{Grant, Validity},
     token::{Holder, Token},
+};
+use tenure_flow_rules::{
+    grant::{Grant, Validity},
+    supervisor::Exit,
 };
 use tenure_net::transcript;
 use tenure_node::documents::LoadedDocuments;

@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use clap::{ArgGroup, Args};
 use tenure_api::views::{FlowLine, StateView};
-use tenure_core::flow::spec::{Database, DatabaseAddress, Secret, Span};
+use tenure_document::flow::spec::{Database, DatabaseAddress, Secret, Span};
 use tenure_node::documents::LoadedDocuments;
 use tenure_pipeline::sink::database_at;
 use tenure_verify::{

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use serde::Serialize;
 use tenure_api::views::{ClusterView, FlowLine, NodePage, PlanView};
-use tenure_core::flow::spec::Span;
+use tenure_document::flow::spec::Span;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{client::Client, failure::Failure, format::Format, problems::tally, show};

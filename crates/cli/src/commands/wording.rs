@@ -1,6 +1,6 @@
 //! Warns about documents that are valid but probably do not mean what their author intended.
 
-use tenure_core::flow::Spec;
+use tenure_document::flow::Spec;
 use tenure_node::documents::LoadedFlow;
 
 use super::failure::note;

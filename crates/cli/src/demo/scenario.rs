@@ -7,7 +7,7 @@ use std::{
 };
 
 use miette::{Context, IntoDiagnostic, Result, miette};
-use tenure_core::moment::Moment;
+use tenure_document::moment::Moment;
 use tenure_fleet::{
     balance::{self, RowCounter},
     client::ClusterInfo,

@@ -20,7 +20,7 @@ fn every_link_points_to_an_existing_file_or_heading() {
         "CHANGELOG.md",
         "CONTRIBUTING.md",
         "SECURITY.md",
-        "crates/core/PROTOCOL.md",
+        "crates/control/PROTOCOL.md",
         "crates/pipeline/CONNECTORS.md",
     ];
     let directories = ["deploy", "examples", "packaging", "sim", "chaos"].map(pages_below).concat();

@@ -1,7 +1,7 @@
 //! Limits how much a stream may expand without completing a record.
 
 use memchr::{memchr, memchr3};
-use tenure_core::flow::spec::Codec;
+use tenure_document::flow::spec::Codec;
 
 use super::{Cause, max_message_bytes};
 use crate::decoder::FrameScanner;

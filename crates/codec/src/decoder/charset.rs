@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use encoding_rs::{Encoding, UTF_8};
-use tenure_core::flow::spec::Codec;
+use tenure_document::flow::spec::Codec;
 
 /// The start of the error for a record that is not UTF-8, in a flow without a `charset`.
 pub(super) const NOT_UTF8: &str = "not UTF-8: ";

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, fmt::Write as _};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use tenure_core::flow::spec::{Column, MetaName, Sink};
+use tenure_document::flow::spec::{Column, MetaName, Sink};
 
 use super::{BrokerFacts, MessageMetadata, column_time::IsoTime};
 use crate::record::{

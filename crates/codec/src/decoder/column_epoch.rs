@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use tenure_core::flow::spec::EpochUnit;
+use tenure_document::flow::spec::EpochUnit;
 
 use super::column_time::IsoTime;
 

@@ -1,6 +1,6 @@
 //! Converts the values of columns with a `format` or a `time_zone`.
 
-use tenure_core::flow::spec::{FormatColumn, LocalZone, TimeFormat, TimeMismatch};
+use tenure_document::flow::spec::{FormatColumn, LocalZone, TimeFormat, TimeMismatch};
 
 use super::column_time::IsoTime;
 use crate::timestamp::{self, DAY_MICROS, EPOCH_DAYS};

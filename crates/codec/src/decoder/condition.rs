@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use tenure_core::{
+use tenure_document::{
     flow::spec::{Condition, Values},
     sharing::Shared,
 };

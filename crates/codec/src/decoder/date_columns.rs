@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use tenure_core::flow::spec::{Column, DateOrder, EpochUnit, RowColumn, Sink};
+use tenure_document::flow::spec::{Column, DateOrder, EpochUnit, RowColumn, Sink};
 
 use super::{
     column_epoch,

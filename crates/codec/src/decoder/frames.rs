@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use encoding_rs::Encoding;
-use tenure_core::flow::{gap::ResumeEvidence, spec::Spec, symptom::Symptom};
+use tenure_document::flow::spec::Spec;
+use tenure_flow_rules::{gap::ResumeEvidence, symptom::Symptom};
 
 use super::{
     Arrival, Decoded, Frame, FrameDefect, MAX_POSITION_BYTES, Mark, PositionKind, Repeats, charset, ndjson, opening,

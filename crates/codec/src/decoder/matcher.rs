@@ -11,7 +11,7 @@ use std::{
 
 use parking_lot::Mutex;
 use regex::{CaptureLocations, Regex, RegexBuilder};
-use tenure_core::{
+use tenure_document::{
     flow::spec::{PatternClass, PatternParts},
     sharing::{Pool, Shared},
 };

@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use tenure_core::flow::spec::{Codec, Values, envelope_pointer};
+use tenure_document::flow::spec::{Codec, Values, envelope_pointer};
 
 use super::{
     embedded::EmbeddedJson,

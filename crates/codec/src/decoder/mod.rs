@@ -8,7 +8,7 @@
 use std::ops::AddAssign;
 
 use encoding_rs::Encoding;
-use tenure_core::flow::spec::Spec;
+use tenure_document::flow::spec::Spec;
 
 use crate::record::{Batch, Position};
 

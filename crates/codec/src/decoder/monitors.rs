@@ -1,9 +1,7 @@
-//! Passes a flow's records to the detectors of damaged data, which are in [`tenure_core::flow::vitals`].
+//! Passes a flow's records to the detectors of damaged data, which are in [`tenure_flow_rules::vitals`].
 
-use tenure_core::flow::{
-    Spec,
-    vitals::{BatchTimes, ColumnFill, DataFindings, DataMonitor, NumberSequence},
-};
+use tenure_document::flow::Spec;
+use tenure_flow_rules::vitals::{BatchTimes, ColumnFill, DataFindings, DataMonitor, NumberSequence};
 
 use super::{FrameDecoder, Mark, numbering::Numbering, record_times::RecordTimes, row::RowReader};
 use crate::record::{Position, Rows};
@@ -118,10 +116,11 @@ impl FrameDecoder {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use tenure_core::{
-        flow::{Document, Spec, gap::ResumeEvidence},
+    use tenure_document::{
+        flow::{Document, Spec},
         moment::Moment,
     };
+    use tenure_flow_rules::gap::ResumeEvidence;
 
     use crate::{
         decoder::Decoder,

@@ -1,7 +1,7 @@
 //! Parses one JSON value per line in a single pass, and extracts only the values that the flow uses.
 
 use serde::de::IgnoredAny;
-use tenure_core::flow::spec::{MAX_POINTER_PARTS, Values};
+use tenure_document::flow::spec::{MAX_POINTER_PARTS, Values};
 
 use super::{
     BYTE_ORDER_MARK,

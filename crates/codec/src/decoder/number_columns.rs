@@ -1,6 +1,6 @@
 //! Columns with `decimal` or `thousands`: their texts are converted to numbers before any sink sees them.
 
-use tenure_core::flow::spec::Sink;
+use tenure_document::flow::spec::Sink;
 
 use super::format::UNREADABLE;
 use crate::{

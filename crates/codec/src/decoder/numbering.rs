@@ -1,6 +1,7 @@
 //! Reads the positions of a flow with `order: consecutive` as integers within feed sessions.
 
-use tenure_core::flow::{Spec, vitals::NumberSequence};
+use tenure_document::flow::Spec;
+use tenure_flow_rules::vitals::NumberSequence;
 
 use super::Mark;
 use crate::record::Position;

@@ -1,6 +1,6 @@
 //! Tracks the recent messages from a flow's upstream, so that they can be quoted when a problem is reported.
 
-use tenure_core::flow::symptom::{MAX_GREETING_RECORDS, Symptom, SymptomKind};
+use tenure_flow_rules::symptom::{MAX_GREETING_RECORDS, Symptom, SymptomKind};
 
 /// Maximum number of bytes quoted from a message.
 const MAX_SAMPLE_BYTES: usize = 300;

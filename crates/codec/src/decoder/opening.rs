@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use tenure_core::flow::gap::{ResumeEvidence, SAMPLED_POSITIONS};
+use tenure_flow_rules::gap::{ResumeEvidence, SAMPLED_POSITIONS};
 
 use super::Mark;
 use crate::record::Position;

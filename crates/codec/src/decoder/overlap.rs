@@ -5,7 +5,7 @@
 
 use std::cmp::Ordering;
 
-use tenure_core::flow::backlog::RepeatRule;
+use tenure_flow_rules::backlog::RepeatRule;
 
 use super::{
     Decoded, Frame, FrameDecoder, Mark,

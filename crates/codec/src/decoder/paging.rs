@@ -1,9 +1,7 @@
 //! Decides whether another page follows a response, by the `has_more` condition or the link of an `http` source.
 
-use tenure_core::flow::{
-    spec::{HttpSource, NextLink, Spec, Values},
-    supervisor::PageOutcome,
-};
+use tenure_document::flow::spec::{HttpSource, NextLink, Spec, Values};
+use tenure_flow_rules::supervisor::PageOutcome;
 
 use super::{
     FrameDecoder, Mark, PositionKind,
@@ -124,7 +122,7 @@ pub(super) fn has_array_of_records(json: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use tenure_core::flow::Document;
+    use tenure_document::flow::Document;
 
     use crate::record::Batch;
 

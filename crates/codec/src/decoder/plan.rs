@@ -2,7 +2,7 @@
 //! plan.
 
 use parking_lot::Mutex;
-use tenure_core::{
+use tenure_document::{
     flow::spec::{Codec, RecordForm, Sink, Spec},
     sharing::{Pool, Shared},
 };
@@ -121,7 +121,7 @@ fn columns(sink: &Sink) -> Box<[Option<Box<str>>]> {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::flow::Document;
+    use tenure_document::flow::Document;
 
     use super::*;
 

@@ -1,7 +1,8 @@
 //! Tests the `prefix` setting of the `ndjson` codec.
 
 use serde_json::{Value, json};
-use tenure_core::flow::{Document, Spec, symptom::SymptomKind};
+use tenure_document::flow::{Document, Spec};
+use tenure_flow_rules::symptom::SymptomKind;
 
 use super::{Decoder, Replayer};
 use crate::record::{Batch, Cell};

@@ -2,7 +2,7 @@
 
 use proptest::{collection::vec, prelude::*, sample::select};
 use serde_json::{Map, Value};
-use tenure_core::flow::Document;
+use tenure_document::flow::Document;
 
 use super::{
     ndjson::{SEPARATOR, tests::position},

@@ -103,7 +103,7 @@ impl FrameDecoder {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use tenure_core::flow::Document;
+    use tenure_document::flow::Document;
 
     use super::*;
 

@@ -2,10 +2,8 @@
 
 use std::sync::Arc;
 
-use tenure_core::flow::{
-    spec::{Column, Spec, envelope_pointer},
-    vitals::BatchTimes,
-};
+use tenure_document::flow::spec::{Column, Spec, envelope_pointer};
+use tenure_flow_rules::vitals::BatchTimes;
 
 use super::{column_epoch, date_columns::text_of, row::RowReader};
 use crate::{

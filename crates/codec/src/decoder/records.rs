@@ -1,9 +1,7 @@
 //! Classifies each record of a message as a row to store, a duplicate, a filtered record or a rejected record.
 
-use tenure_core::flow::{
-    spec::{Sink, Spec},
-    symptom::SymptomKind,
-};
+use tenure_document::flow::spec::{Sink, Spec};
+use tenure_flow_rules::symptom::SymptomKind;
 
 use super::{
     Decoded, Mark,

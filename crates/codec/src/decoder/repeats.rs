@@ -10,7 +10,7 @@
 
 use std::cmp::Ordering;
 
-use tenure_core::flow::{guarantees::sends_position, spec::Spec};
+use tenure_document::flow::{guarantees::sends_position, spec::Spec};
 
 use super::{
     Mark,

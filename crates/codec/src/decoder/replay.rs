@@ -8,10 +8,8 @@
 
 use std::{borrow::Cow, sync::Arc};
 
-use tenure_core::flow::{
-    broker::BrokerLoss,
-    spec::{RecordForm, RowColumn, Spec},
-};
+use tenure_document::flow::spec::{RecordForm, RowColumn, Spec};
+use tenure_flow_rules::broker::BrokerLoss;
 
 use super::{
     charset::starts_utf16,
@@ -514,7 +512,7 @@ impl Replayer {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::flow::{Document, spec::Compression};
+    use tenure_document::flow::{Document, spec::Compression};
 
     use super::*;
     use crate::{

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use encoding_rs::Encoding;
-use tenure_core::flow::Spec;
+use tenure_document::flow::Spec;
 
 use super::{FrameDecoder, records::Doubt};
 use crate::record::{Batch, Position};

@@ -5,7 +5,7 @@
 
 use std::iter::repeat_n;
 
-use tenure_core::flow::spec::{RecordForm, Spec, Values};
+use tenure_document::flow::spec::{RecordForm, Spec, Values};
 
 use super::{
     date_columns::DateColumns,

@@ -1,7 +1,8 @@
 //! Tests of decoding and replaying records for a sink with several tables.
 
 use serde_json::{Value, json};
-use tenure_core::flow::{Document, Spec, vitals::ColumnSet};
+use tenure_document::flow::{Document, Spec};
+use tenure_flow_rules::vitals::ColumnSet;
 
 use super::{Arrival, Decoded, Decoder, Replayer};
 use crate::record::{Batch, Position, Rejected, Rows, routing::Routing};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tenure_core::{flow::spec::Spec, sharing::Shared};
+use tenure_document::{flow::spec::Spec, sharing::Shared};
 
 use super::{
     column_arrival::ArrivalColumns,

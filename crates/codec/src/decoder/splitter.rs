@@ -3,7 +3,7 @@
 use std::{borrow::Cow, sync::Arc};
 
 use encoding_rs::Encoding;
-use tenure_core::{
+use tenure_document::{
     flow::spec::{Codec, Spec},
     sharing::Shared,
 };

@@ -168,7 +168,7 @@ fn starts_with_date(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use tenure_core::flow::Document;
+    use tenure_document::flow::Document;
 
     use crate::{
         decoder::Decoder,

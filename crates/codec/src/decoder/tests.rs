@@ -1,7 +1,7 @@
 //! Tests of decoding bytes into records.
 
 use proptest::prelude::*;
-use tenure_core::flow::Document;
+use tenure_document::flow::Document;
 
 use super::*;
 use crate::record::{Cell, Rows};

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
 use serde_json::value::RawValue;
-use tenure_core::catalog::RowFormat;
+use tenure_document::catalog::RowFormat;
 
 use super::{MAX_LIST_ROWS, RowList, at_pointer, csv, elements, yaml};
 

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use tenure_core::flow::spec::Sink;
+use tenure_document::flow::spec::Sink;
 
 use super::{Cell, Row, text::object};
 

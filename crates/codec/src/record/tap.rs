@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
-use tenure_core::flow::Spec;
+use tenure_document::flow::Spec;
 
 use super::{Batch, Rejected};
 

@@ -2,7 +2,8 @@
 
 use axum::http::{HeaderName, HeaderValue, Uri};
 use serde::Deserialize;
-use tenure_core::{control_plane::registry::check_id, flow::spec::Secret};
+use tenure_control::control_plane::registry::check_id;
+use tenure_document::flow::spec::Secret;
 use tenure_system::secret;
 
 use super::DpsConfig;

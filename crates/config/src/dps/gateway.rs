@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use serde::Deserialize;
-use tenure_core::flow::spec::{Secret, Span};
+use tenure_document::flow::spec::{Secret, Span};
 
 use super::{DpsConfig, credentials::require};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde::Deserialize;
-use tenure_core::{
+use tenure_document::{
     base_url::BaseUrl,
     flow::spec::{Secret, Span},
 };

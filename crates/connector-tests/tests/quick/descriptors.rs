@@ -11,7 +11,7 @@ use std::{
 
 use hyper::Request;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tenure_core::flow::{Document, Reason, reason::Code};
+use tenure_document::flow::{Document, Reason, reason::Code};
 use tenure_net::{
     http::{HttpClient, IDLE_TIMEOUT, RequestBody, Route},
     reach::Reach,

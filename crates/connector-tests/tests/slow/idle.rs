@@ -8,9 +8,10 @@ use std::{
 
 use futures_util::future::{BoxFuture, join_all};
 use tenure_codec::record::Batch;
-use tenure_core::{
-    flow::{Exit, OnLeaseLoss::RideThrough},
+use tenure_document::flow::OnLeaseLoss::RideThrough;
+use tenure_flow_rules::{
     grant::{Grant, Permit},
+    supervisor::Exit,
 };
 use tenure_pipeline::{
     gauge::{Gauge, PipelinePhase},

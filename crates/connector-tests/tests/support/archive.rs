@@ -6,12 +6,10 @@ use std::{
 };
 
 use tenure_codec::record::{Batch, Rejected, RejectedId, RejectionStage, StoredDetails};
-use tenure_core::{
-    flow::gap::{Gap, GapEvent, GapKey, GapKind, GapRecords, Interruption, MAX_GAPS_PER_FLOW, ResumeEvidence},
+use tenure_document::{id::FlowId, moment::Moment, token::Token};
+use tenure_flow_rules::{
+    gap::{Gap, GapEvent, GapKey, GapKind, GapRecords, Interruption, MAX_GAPS_PER_FLOW, ResumeEvidence},
     grant::{ClaimContext, Grant},
-    id::FlowId,
-    moment::Moment,
-    token::Token,
 };
 use tenure_pipeline::{
     committer::MAX_CONSECUTIVE_REJECTED,

@@ -8,7 +8,7 @@ use std::{
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tenure_codec::record::{Batch, Cell};
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, Spec, reason::Code},
     id::FlowId,
 };

@@ -3,11 +3,8 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use tenure_core::{
-    flow::reason::Code,
-    grant::{ClaimContext, Grant},
-    token::Token,
-};
+use tenure_document::{flow::reason::Code, token::Token};
+use tenure_flow_rules::grant::{ClaimContext, Grant};
 use tenure_pipeline::sink::{ClaimError, FlowSink};
 
 use super::sinks::{

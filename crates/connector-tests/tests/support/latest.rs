@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tenure_codec::record::{Batch, Cell, Rows};
-use tenure_core::moment::Rng;
+use tenure_document::moment::Rng;
 use tenure_pipeline::sink::Written;
 
 use super::sinks::{

@@ -18,13 +18,13 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use tenure_core::{
+use tenure_document::{
     flow::{Document, OnLeaseLoss, Spec},
-    grant::{Grant, Validity},
     id::FlowId,
     moment::Moment,
     token::{Holder, Token},
 };
+use tenure_flow_rules::grant::{Grant, Validity};
 use tenure_pipeline::world::World;
 
 /// Defines the module `$module`, with a test for each of the functions in `$contract`. Each test gets a new database.

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tenure_codec::record::{Batch, Cell, Position, Rejected};
-use tenure_core::{
+use tenure_document::{
     flow::{OnLeaseLoss, Reason, Spec, reason::Code},
-    grant::Grant,
     id::FlowId,
     moment::Moment,
     token::{Holder, Token},
 };
+use tenure_flow_rules::grant::Grant;
 use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, SinkOpener, Written};
 use tenure_sinks::registry::Sinks;
 

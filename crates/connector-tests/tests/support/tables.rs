@@ -8,7 +8,7 @@ use tenure_codec::{
     decoder::{Decoder, Replayer},
     record::Batch,
 };
-use tenure_core::flow::{Reason, Spec, reason::Code};
+use tenure_document::flow::{Reason, Spec, reason::Code};
 use tenure_pipeline::{
     committer::MAX_CONSECUTIVE_REJECTED,
     sink::{Written, archive::RejectedOrder},

@@ -8,7 +8,7 @@ use tenure_codec::{
     record::{Batch, Cell},
     timestamp::timestamp,
 };
-use tenure_core::flow::{Document, reason::Code};
+use tenure_document::flow::{Document, reason::Code};
 use tenure_pipeline::sink::Written;
 use tenure_verify::{
     databases::OpenSink,

@@ -4,10 +4,8 @@ use std::sync::Arc;
 
 use axum::http::Request;
 use parking_lot::{Mutex, MutexGuard};
-use tenure_core::{
-    control_plane::caches::{KeySetCache, KeySetStep},
-    moment::Moment,
-};
+use tenure_control::control_plane::caches::{KeySetCache, KeySetStep};
+use tenure_document::moment::Moment;
 
 use crate::{
     client::{BoundedClient, with_json},

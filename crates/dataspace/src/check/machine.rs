@@ -8,7 +8,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tenure_config::LocalDpsConfig;
-use tenure_core::flow::spec::Secret;
+use tenure_document::flow::spec::Secret;
 use tokio::sync::OnceCell;
 
 use crate::builder::{self, Environment};

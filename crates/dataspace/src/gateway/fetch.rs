@@ -22,10 +22,8 @@ use hyper::{
     body::{Body, Frame, Incoming, SizeHint},
 };
 use tenure_api::problem::{MAYBE_CHANGED, Problem};
-use tenure_core::{
-    flow::{Reason, reason::Code},
-    transfer::{forwarding::SentMethod, gateway::Gateway, profile::ASSET_RESPONSE_TIMEOUT},
-};
+use tenure_control::transfer::{forwarding::SentMethod, gateway::Gateway, profile::ASSET_RESPONSE_TIMEOUT};
+use tenure_document::flow::{Reason, reason::Code};
 use tenure_net::{
     http::{HttpBody, RequestBody, Timeouts},
     redirect::{self, MAX_REDIRECTS},

@@ -8,7 +8,8 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::{id::FlowId, transfer::gateway::GatewayDenial};
+use tenure_control::transfer::gateway::GatewayDenial;
+use tenure_document::id::FlowId;
 use tenure_node::backend::TransferBackend;
 use tokio::{
     sync::OwnedSemaphorePermit,

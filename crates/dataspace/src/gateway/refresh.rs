@@ -12,7 +12,8 @@ use axum::{
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tenure_api::ingest::flow_token;
-use tenure_core::{id::FlowId, transfer::gateway::Participants};
+use tenure_control::transfer::gateway::Participants;
+use tenure_document::id::FlowId;
 use tracing::info;
 use url::form_urlencoded;
 

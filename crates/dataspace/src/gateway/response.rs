@@ -18,10 +18,8 @@ use axum::{
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 use tenure_api::{problem::Problem, request::without_hop_by_hop, serve};
-use tenure_core::{
-    flow::{Reason, reason::Code},
-    transfer::forwarding::{Blame, ResponseHandling},
-};
+use tenure_control::transfer::forwarding::{Blame, ResponseHandling};
+use tenure_document::flow::{Reason, reason::Code};
 use tenure_net::{download::STALLED_BODY_TIMEOUT, http::HttpBody};
 use tokio::time::Instant;
 

@@ -15,15 +15,14 @@ use axum::http::{
 };
 use parking_lot::{Mutex, RwLock};
 use tenure_api::{ingest::wrong_token, problem::Problem, usage::GatewayUsage};
-use tenure_core::{
+use tenure_control::{store_entry::Flow, transfer::gateway::Gateway};
+use tenure_document::{
     flow::{
         Document, Reason,
         reason::Code,
         spec::{HttpSource, LoginParam, Sink, Text},
     },
     id::{FlowId, NodeName},
-    store_entry::Flow,
-    transfer::gateway::Gateway,
 };
 use tenure_net::{
     http::{ConnectionPool, HttpClient, Route, header_map, method, shown},

@@ -15,11 +15,8 @@ use tenure_api::{
     request::{Path, flow_id},
     views::LocateView,
 };
-use tenure_core::{
-    base_url::BaseUrl,
-    director::{Choice, RedirectHeaders, RequestedUrl, Withheld, node_name},
-    id::ServiceName,
-};
+use tenure_director_rules::{Choice, RedirectHeaders, RequestedUrl, Withheld, node_name};
+use tenure_document::{base_url::BaseUrl, id::ServiceName};
 
 use super::Live;
 use crate::clocks::now;

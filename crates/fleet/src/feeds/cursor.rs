@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use tenure_core::moment::Moment;
+use tenure_document::moment::Moment;
 
 use super::{
     schedule::{Schedule, render},
@@ -142,7 +142,7 @@ impl Cursor {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::moment::Rng;
+    use tenure_document::moment::Rng;
 
     use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use tenure_core::moment::Moment;
+use tenure_document::moment::Moment;
 
 /// One connection to one feed, from the start of its subscription until the server noticed the disconnect.
 #[derive(Clone, PartialEq, Eq, Debug)]

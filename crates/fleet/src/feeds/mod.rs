@@ -37,7 +37,7 @@ use std::{
 pub use behaviour::FeedBehaviour;
 pub use ledger::{GapStats, Overlap, ReaderGap, Visit, VisitLedger};
 use server::Shared;
-use tenure_core::moment::Moment;
+use tenure_document::moment::Moment;
 use tokio::net::TcpSocket;
 
 /// Length of the listen queue. It is large because all the flows of a cluster connect at once.

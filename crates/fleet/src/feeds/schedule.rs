@@ -3,7 +3,7 @@
 
 use std::{io::Write, time::Duration};
 
-use tenure_core::moment::{Moment, Rng};
+use tenure_document::moment::{Moment, Rng};
 
 /// The schedule of one feed. The first record exists from the time `first`, and one more is produced every `period`,
 /// whether or not a client is connected.

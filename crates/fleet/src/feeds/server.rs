@@ -14,7 +14,7 @@ use std::{
 
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
-use tenure_core::moment::{Moment, Rng};
+use tenure_document::moment::{Moment, Rng};
 use tokio::{
     net::{
         TcpListener, TcpStream,

@@ -11,7 +11,8 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use tenure_core::{moment::Moment, session::Timing};
+use tenure_control::session::Timing;
+use tenure_document::moment::Moment;
 use tenure_node::runtime::clock;
 use tenure_store::TimeoutScale;
 use tenure_store_embedded::{Probed, Transport, probe};

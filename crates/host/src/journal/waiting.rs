@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure_core::moment::Moment;
+use tenure_document::moment::Moment;
 use tenure_node::runtime::clock;
 use tenure_store_embedded::WaitHook;
 use tenure_system::stderr;

@@ -15,7 +15,7 @@ use hyper::{
     client::conn::TrySendError,
     header::CONNECTION,
 };
-use tenure_core::flow::{Reason, reason::Code};
+use tenure_document::flow::{Reason, reason::Code};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,

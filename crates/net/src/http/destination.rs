@@ -4,7 +4,7 @@ use hyper::{
     Request, Uri, Version,
     header::{HOST, HeaderValue, USER_AGENT},
 };
-use tenure_core::flow::{Reason, reason::Code};
+use tenure_document::flow::{Reason, reason::Code};
 
 /// The `User-Agent` for requests that do not set their own.
 pub const DEFAULT_USER_AGENT: &str = concat!("tenure/", env!("CARGO_PKG_VERSION"));

@@ -4,7 +4,7 @@ use std::{fmt, io, net::IpAddr, time::Duration};
 
 use bytes::Bytes;
 use hyper::body::Body;
-use tenure_core::flow::{Reason, reason::Code};
+use tenure_document::flow::{Reason, reason::Code};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,

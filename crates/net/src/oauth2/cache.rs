@@ -4,7 +4,7 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use tenure_core::flow::Reason;
+use tenure_document::flow::Reason;
 use tokio::time::Instant;
 
 /// Maximum number of tokens that a client keeps.
@@ -183,7 +183,7 @@ mod tests {
     use std::cell::{Cell, RefCell};
 
     use futures_util::future::join_all;
-    use tenure_core::flow::reason::Code;
+    use tenure_document::flow::reason::Code;
     use tokio::time::sleep;
 
     use super::*;

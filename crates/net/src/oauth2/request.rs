@@ -11,7 +11,7 @@ use hyper::{
 };
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
     reason::Code,
     spec::{ClientAuth, OAuth2Login},

@@ -4,7 +4,7 @@
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use tenure_core::store_entry::holds::Hold;
+use tenure_control::store_entry::holds::Hold;
 use utoipa::ToSchema;
 
 use super::BackendError;

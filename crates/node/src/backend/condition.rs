@@ -1,6 +1,6 @@
 //! The preconditions of changes to store entries.
 
-use tenure_core::id::Revision;
+use tenure_document::id::Revision;
 
 /// The precondition of a request that changes a store entry. An entry that does not exist is treated as having revision
 /// 0.

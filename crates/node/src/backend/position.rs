@@ -2,16 +2,12 @@
 
 use serde_json::Value;
 use tenure_codec::decoder::MAX_POSITION_BYTES;
-use tenure_core::{
-    flow::{
-        Document,
-        broker_position::MAX_BROKER_POSITION_BYTES,
-        scope::{PositionChange, PositionEffect},
-        spec::Sink,
-    },
-    store_entry::{Desired, Flow},
+use tenure_control::store_entry::{Desired, Flow};
+use tenure_document::{
+    flow::{Document, broker_position::MAX_BROKER_POSITION_BYTES, spec::Sink},
     text::is_unprintable,
 };
+use tenure_flow_rules::scope::{PositionChange, PositionEffect};
 
 use super::BackendError;
 

@@ -1,10 +1,10 @@
 //! Chooses the version that the rollback of a catalog restores.
 
-use tenure_core::{
+use tenure_control::{
     catalog::{EarlierVersion, NoVersion},
     cluster_state::ClusterState,
-    id::CatalogName,
 };
+use tenure_document::id::CatalogName;
 
 use super::BackendError;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tenure_core::catalog::CatalogDocument;
+use tenure_document::catalog::CatalogDocument;
 
 use super::{
     DocumentError, Search, TextLocation, check_secrets, check_size, read_checked,

@@ -9,8 +9,7 @@ use proptest::{
     sample::{Index, select},
 };
 use serde_json::json;
-use tenure_core::flow::{
-    backlog::is_live,
+use tenure_document::flow::{
     guarantees::OnLeaseLoss,
     spec::{
         self, AnswerRule, BytesCodec, Codec, Column, CommitLayout, Condition, ContinuityMode, ContinuitySettings, Exec,
@@ -19,6 +18,7 @@ use tenure_core::flow::{
         TypedColumn, Values, WebSocket,
     },
 };
+use tenure_flow_rules::backlog::is_live;
 
 use super::*;
 
@@ -254,7 +254,7 @@ prop_compose! {
         (supervision, continuity) in (a_supervision(), option::weighted(0.2, a_continuity())),
     ) -> Document {
         let placement = Placement { weight, require, spread };
-        Document { id: tenure_core::id::FlowId::new(&id).unwrap(), labels, params, source, codec, sink, placement, supervision, continuity }
+        Document { id: tenure_document::id::FlowId::new(&id).unwrap(), labels, params, source, codec, sink, placement, supervision, continuity }
     }
 }
 

@@ -6,7 +6,7 @@
 use std::{borrow::Cow, sync::LazyLock};
 
 use serde::de::DeserializeOwned;
-use tenure_core::flow::spec::SpecProblem;
+use tenure_document::flow::spec::SpecProblem;
 
 use super::{
     diagnosis::{self, ErrorCause, ReadFailure},

@@ -10,8 +10,9 @@ mod slot;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::value::RawValue;
-use tenure_core::{
-    catalog::{BadRow, CatalogDocument, TemplatePiece, TemplateValue},
+use tenure_control::catalog::BadRow;
+use tenure_document::{
+    catalog::{CatalogDocument, TemplatePiece, TemplateValue},
     flow::{
         Document,
         spec::{self, SpecProblem, Values},

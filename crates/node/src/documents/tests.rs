@@ -24,7 +24,7 @@ fn only(text: &str) -> String {
 }
 
 fn codec_names() -> String {
-    tenure_core::flow::spec::Codec::ALL.iter().map(|info| info.key).collect::<Vec<_>>().join(", ")
+    tenure_document::flow::spec::Codec::ALL.iter().map(|info| info.key).collect::<Vec<_>>().join(", ")
 }
 
 #[test]

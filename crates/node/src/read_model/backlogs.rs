@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use tenure_core::{
-    flow::backlog::BacklogStatus,
+use tenure_document::{
     id::{FlowId, NodeName},
     moment::Moment,
 };
+use tenure_flow_rules::backlog::BacklogStatus;
 
 use crate::status::{BacklogReport, SpoolProblems};
 

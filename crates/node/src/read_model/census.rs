@@ -9,13 +9,15 @@ use std::{
     sync::Arc,
 };
 
-use tenure_core::{
+use tenure_control::{
     cluster_state::ClusterState,
-    flow::reason::Code,
     flow_status::{
         State,
         state::{Facts, ReportedStatus, observed},
     },
+};
+use tenure_document::{
+    flow::reason::Code,
     id::{CatalogName, FlowId, NodeName, Revision},
     moment::Moment,
 };

@@ -2,12 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use tenure_core::{
-    cluster_state::ClusterState,
-    flow_status::continuity::ContinuityStatus,
-    id::{FlowId, NodeName},
-    store_entry::Flow,
-};
+use tenure_control::{cluster_state::ClusterState, flow_status::continuity::ContinuityStatus, store_entry::Flow};
+use tenure_document::id::{FlowId, NodeName};
 
 /// The numbers of standbys and overlapping moves, for the cluster and for each node.
 #[derive(Debug, Default)]

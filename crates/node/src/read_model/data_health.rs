@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use tenure_core::{
-    flow::{Document, vitals::ColumnSet},
+use tenure_control::{
     flow_status::data_health::{DataHealth, DataProblemChange},
-    id::FlowId,
-    sharing::Shared,
     store_entry::{Desired, Flow},
 };
+use tenure_document::{flow::Document, id::FlowId, sharing::Shared};
+use tenure_flow_rules::vitals::ColumnSet;
 
 use crate::status::FlowReport;
 

@@ -2,14 +2,11 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use tenure_core::{
-    flow_status::{
-        memory::{FlowMemory, HolderFacts},
-        past_moment::PastMoment,
-    },
-    id::FlowId,
-    moment::Moment,
+use tenure_control::flow_status::{
+    memory::{FlowMemory, HolderFacts},
+    past_moment::PastMoment,
 };
+use tenure_document::{id::FlowId, moment::Moment};
 
 use crate::status::{FlowReport, FlowStatus};
 

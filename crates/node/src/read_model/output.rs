@@ -1,11 +1,10 @@
 //! Tells a catalog what its flows are storing, so that it can judge a change by the data.
 
-use tenure_core::{
+use tenure_control::{
     catalog::{ColumnValues, FlowOutput, RecordCounts},
     flow_status::State,
-    id::FlowId,
-    moment::Moment,
 };
+use tenure_document::{id::FlowId, moment::Moment};
 
 use super::ClusterSnapshot;
 use crate::status::Rates;

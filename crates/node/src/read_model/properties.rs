@@ -2,13 +2,12 @@
 
 use proptest::prelude::*;
 use serde_json::json;
-use tenure_core::{
+use tenure_control::{
     catalog::Owner,
-    flow::reason::Code,
     flow_status::HolderStage,
-    id::SessionId,
     store_entry::{Connections, Desired, Outcome, Phase, Purpose, SecondReader, SecondState, Why},
 };
+use tenure_document::{flow::reason::Code, id::SessionId};
 
 use super::*;
 use crate::status::{FlowReport, Rates};

@@ -1,10 +1,8 @@
 //! Keeps the nodes' inboxes in step with a flow's assignment. A node uses the revision of its order to guard its own
 //! writes to the assignment, so every write of an assignment must also write all of its orders.
 
-use tenure_core::{
-    id::{FlowId, NodeName},
-    store_entry::{Assignment, Flow, InboxOrder},
-};
+use tenure_control::store_entry::{Assignment, Flow, InboxOrder};
+use tenure_document::id::{FlowId, NodeName};
 use tenure_store::Txn;
 
 use super::{encode, keys};
@@ -41,10 +39,8 @@ fn recipients(assignment: &Assignment) -> impl Iterator<Item = &NodeName> {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
-    use tenure_core::{
-        id::{Revision, SessionId},
-        store_entry::{Purpose, SecondReader, Why},
-    };
+    use tenure_control::store_entry::{Purpose, SecondReader, Why};
+    use tenure_document::id::{Revision, SessionId};
     use tenure_store::{Committed, Store, memory::Memory};
 
     use super::*;

@@ -35,7 +35,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Undecodable> {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use tenure_core::store_entry::{Assignment, Cordon, Flow};
+    use tenure_control::store_entry::{Assignment, Cordon, Flow};
 
     use super::*;
 

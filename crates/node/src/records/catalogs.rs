@@ -1,16 +1,18 @@
 //! Transactions on a catalog's records, made by API requests and by the catalog reconciler.
 
-use tenure_core::{
+use tenure_control::{
     catalog::{
-        BadRow, Catalog, CatalogDocument, CatalogSync, EarlierVersion, Rollout, Stamp, reconciler::CatalogCommit,
-        restored_fields,
+        BadRow, Catalog, CatalogSync, EarlierVersion, Rollout, Stamp, reconciler::CatalogCommit, restored_fields,
     },
     cluster_state::ClusterState,
+    store_entry::Flow,
+};
+use tenure_document::{
+    catalog::CatalogDocument,
     features::Features,
     flow::Document,
     id::{CatalogName, FlowId},
     release::{unread, unread_catalog},
-    store_entry::Flow,
 };
 use tenure_store::Txn;
 

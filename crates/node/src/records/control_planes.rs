@@ -1,6 +1,6 @@
 //! The store entry that holds the registrations of control planes.
 
-use tenure_core::control_plane::registry::ControlPlaneRegistry;
+use tenure_control::control_plane::registry::ControlPlaneRegistry;
 use tenure_store::{Snapshot, Txn};
 
 use super::{Undecodable, as_seen, core_revision, encode, keys, snapshot};

@@ -7,14 +7,16 @@ use std::{
 
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
-use tenure_core::{
+use tenure_control::{
     cluster_state::{Fact, Stored, UnreadableCause, UnreadableRecord},
-    flow::spec::DocumentPool,
-    id::{FlowId, Revision},
     mirror::WatchEvent,
     node::Input,
-    release::Release,
     store_entry::{Flow, InboxOrder, ReleaseMark},
+};
+use tenure_document::{
+    flow::spec::DocumentPool,
+    id::{FlowId, Revision},
+    release::Release,
     text::printable,
 };
 use tenure_store::{Change, Entry};

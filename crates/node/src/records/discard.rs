@@ -1,10 +1,10 @@
 //! Deletes a record that cannot be decoded, and keeps the records that depend on it consistent.
 
-use tenure_core::{
+use tenure_control::{
     catalog::CatalogSync,
     cluster_state::{ClusterState, Fact, UnreadableRecord},
-    id::FlowId,
 };
+use tenure_document::id::FlowId;
 use tenure_store::{Snapshot, Txn};
 
 use super::{KeyKind, as_seen, encode, keys};

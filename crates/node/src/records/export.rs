@@ -7,13 +7,15 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
-use tenure_core::{
+use tenure_control::{
     catalog::{Catalog, CatalogSync},
-    checkpoint::Checkpoint,
-    flow::spec::{HasSecrets, Secret},
-    id::Revision,
     store_entry::{ClusterRecord, Flow, SealingRecord, holds::Holds},
 };
+use tenure_document::{
+    flow::spec::{HasSecrets, Secret},
+    id::Revision,
+};
+use tenure_flow_rules::checkpoint::Checkpoint;
 use tenure_store::{Entry, Key, Snapshot};
 use tenure_system::keyring::Keyring;
 

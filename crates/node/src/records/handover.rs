@@ -2,13 +2,13 @@
 
 use std::num::NonZeroU32;
 
-use tenure_core::{
-    checkpoint::Checkpoint,
-    flow::{Reason, continuity::Coverage, gap::SinkTime, reason::Code, spec::HttpSource},
+use tenure_control::store_entry::{Assignment, FencedBefore, Flow, InboxOrder, Outcome, Phase, Purpose, StopRecord};
+use tenure_document::{
+    flow::{Reason, reason::Code, spec::HttpSource},
     id::{FlowId, NodeName, Revision, SessionId},
-    store_entry::{Assignment, FencedBefore, Flow, InboxOrder, Outcome, Phase, Purpose, StopRecord},
     token::Token,
 };
+use tenure_flow_rules::{checkpoint::Checkpoint, continuity::Coverage, gap::SinkTime};
 use tenure_store::{Guard, Key, Txn};
 
 use super::{as_seen, encode, keys, put_assignment, store_revision};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tenure_core::{
+use tenure_control::{
     cluster_state::ClusterState,
     store_entry::{
         Flow,

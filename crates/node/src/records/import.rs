@@ -9,14 +9,16 @@ use std::collections::BTreeMap;
 
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
-use tenure_core::{
+use tenure_control::{
     catalog::{Catalog, CatalogSync, Owner},
-    checkpoint::Checkpoint,
     control_plane::registry::{ControlPlaneRecord, ControlPlaneRegistry},
-    flow::spec::{HasSecrets, Sealed, Secret},
-    id::{CatalogName, FlowId},
     store_entry::{Flow, holds::Hold},
 };
+use tenure_document::{
+    flow::spec::{HasSecrets, Sealed, Secret},
+    id::{CatalogName, FlowId},
+};
+use tenure_flow_rules::checkpoint::Checkpoint;
 use tenure_store::{Guard, Key, Snapshot, Txn};
 use tenure_system::keyring::Keyring;
 

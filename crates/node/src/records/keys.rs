@@ -1,9 +1,7 @@
 //! The store key of each kind of record.
 
-use tenure_core::{
-    id::{CatalogName, FlowId, NodeName},
-    store_entry::ClusterRecord,
-};
+use tenure_control::store_entry::ClusterRecord;
+use tenure_document::id::{CatalogName, FlowId, NodeName};
 use tenure_store::Key;
 
 /// Key prefix of flow records.

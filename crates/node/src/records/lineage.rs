@@ -1,6 +1,6 @@
 //! The cluster's lineage, which is the first component of every fencing token that the coordinator issues.
 
-use tenure_core::store_entry::ClusterRecord;
+use tenure_control::store_entry::ClusterRecord;
 use tenure_store::{Committed, Guard, Key, Store, Txn, Unavailable};
 
 use super::{decode, encode, keys};

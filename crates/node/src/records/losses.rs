@@ -9,7 +9,7 @@
 //! removed.
 
 use serde::{Deserialize, Serialize};
-use tenure_core::store_entry::{ClusterRecord, Loss};
+use tenure_control::store_entry::{ClusterRecord, Loss};
 use tenure_store::{Entry, Guard, Key, Snapshot, Txn};
 
 use super::{

@@ -1,11 +1,11 @@
 //! Builds the coordinator's transactions. Each commits only if this server is still the coordinator and all
 //! preconditions of its writes still hold.
 
-use tenure_core::{
+use tenure_control::{
     cluster_state::{CoordinatorRecord, Stored},
     coordinator::{BatchResult, Leadership, Precondition, RecordChange, Write},
-    id::{FlowId, NodeName, SessionId},
 };
+use tenure_document::id::{FlowId, NodeName, SessionId};
 use tenure_store::{Committed, Guard, LeaseId, Revision, Txn};
 
 use super::{

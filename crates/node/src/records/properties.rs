@@ -9,12 +9,12 @@ use proptest::{
     sample::{Index, select},
 };
 use serde::{Serialize, de::DeserializeOwned};
-use tenure_core::{
+use tenure_control::store_entry::{
+    Assignment, Cordon, Desired, FencedBefore, Flow, FormerDocument, InboxOrder, Node, Outcome, Past, Phase, Purpose,
+    StopRecord, Why,
+};
+use tenure_document::{
     id::{FlowId, NodeName, Revision, SessionId},
-    store_entry::{
-        Assignment, Cordon, Desired, FencedBefore, Flow, FormerDocument, InboxOrder, Node, Outcome, Past, Phase,
-        Purpose, StopRecord, Why,
-    },
     token::{Holder, Token},
 };
 
@@ -98,7 +98,7 @@ prop_compose! {
         (runs_flows, leaving, suspected, lease) in (any::<bool>(), any::<bool>(), any::<bool>(), any::<u64>()),
     ) -> Node {
         let [boot, home, api, version] = <[String; 4]>::try_from(texts).unwrap();
-        Node { holder: Holder(holder), boot, data_dir_id: home, api, peer, runs_flows, labels, capacity, leaving, suspected, version, lease, self_check: None, features: tenure_core::features::Features::ALL }
+        Node { holder: Holder(holder), boot, data_dir_id: home, api, peer, runs_flows, labels, capacity, leaving, suspected, version, lease, self_check: None, features: tenure_document::features::Features::ALL }
     }
 }
 

@@ -3,13 +3,16 @@
 
 use std::sync::Arc;
 
-use tenure_core::{
+use tenure_control::{
     cluster_state::{ClusterState, Stored},
-    flow::{Document, guarantees::stops_on_lease_loss, scope::ScopeHistory, spec::HttpSource},
     flow_status::state::is_stop_confirmed,
-    id::{FlowId, NodeName, Revision},
     store_entry::{Assignment, Cordon, Desired, FencedBefore, Flow, FormerDocument, MAX_FORMER_DOCUMENTS, StopRecord},
 };
+use tenure_document::{
+    flow::{Document, guarantees::stops_on_lease_loss, spec::HttpSource},
+    id::{FlowId, NodeName, Revision},
+};
+use tenure_flow_rules::scope::ScopeHistory;
 use tenure_store::{MAX_VALUE_BYTES, Txn, state::MAX_IDS_PER_SECOND};
 
 use super::{encode, keys};
@@ -275,7 +278,8 @@ pub fn put_cordon(node: &NodeName, cordon: Option<Cordon>) -> Txn {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::flow::{Reason, reason::Code, scope::PositionEffect};
+    use tenure_document::flow::{Reason, reason::Code};
+    use tenure_flow_rules::scope::PositionEffect;
 
     use super::*;
 
@@ -365,7 +369,7 @@ mod tests {
     #[test]
     fn making_a_flow_strict_keeps_a_copy_of_the_old_flow_document() {
         let mut strict = flow(ONE).document;
-        strict.supervision.on_lease_loss = Some(tenure_core::flow::OnLeaseLoss::Stop);
+        strict.supervision.on_lease_loss = Some(tenure_document::flow::OnLeaseLoss::Stop);
         let (_, strict) = applied(Some(running(&flow(ONE))), &strict, false).unwrap().unwrap();
         assert_eq!((strict.origin, strict.former_documents.len()), (4, 1));
     }
@@ -397,9 +401,9 @@ mod tests {
     #[test]
     fn a_forced_or_outdated_stop_record_does_not_prove_that_a_flow_has_stopped() {
         let suspended = change(&flow(ONE), &FlowChange::Suspend { force: true }).unwrap().unwrap();
-        let token = tenure_core::token::Token::first(1, 1);
+        let token = tenure_document::token::Token::first(1, 1);
         let stop_record = |forced| {
-            let outcome = tenure_core::store_entry::Outcome::Suspended;
+            let outcome = tenure_control::store_entry::Outcome::Suspended;
             StopRecord { outcome, generation: Revision(7), token, forced }
         };
         assert!(FlowAsRead::new(&suspended, Revision(7), Some(&stop_record(false)), None).is_stopped);
@@ -458,7 +462,7 @@ mod tests {
         let mut flow = flow(ONE);
         flow.document.codec = serde_json::from_str(r#"{"ndjson": {"position": "/seq"}}"#).unwrap();
         let sought = change(&flow, &FlowChange::Seek { position: "-5".to_owned() }).unwrap().unwrap();
-        change(&sought, &FlowChange::Replay { through: tenure_core::token::Token::first(1, 1) }).unwrap().unwrap()
+        change(&sought, &FlowChange::Replay { through: tenure_document::token::Token::first(1, 1) }).unwrap().unwrap()
     }
 
     #[test]

@@ -11,9 +11,9 @@
 
 use std::collections::BTreeMap;
 
-use tenure_core::{
+use tenure_control::store_entry::{Assignment, ClusterRecord, FencedBefore, Flow, Phase, Purpose, Why};
+use tenure_document::{
     id::{FlowId, NodeName, Revision, SessionId},
-    store_entry::{Assignment, ClusterRecord, FencedBefore, Flow, Phase, Purpose, Why},
     token::Token,
 };
 use tenure_store::{Entry, Guard, Snapshot, Txn};
@@ -114,7 +114,7 @@ fn pack_commits(parts: Vec<Txn>) -> Vec<Txn> {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
-    use tenure_core::store_entry::{Connections, SecondReader};
+    use tenure_control::store_entry::{Connections, SecondReader};
     use tenure_store::{Committed, Store, memory::Memory};
 
     use super::*;

@@ -1,7 +1,8 @@
 //! The store entry that holds the keyring, which is the set of encryption keys for sealed secrets. The entry contains
 //! one wrapped (encrypted) copy of the keyring for each `TENURE_SECRET` in use.
 
-use tenure_core::{id::Revision, store_entry::SealingRecord};
+use tenure_control::store_entry::SealingRecord;
+use tenure_document::id::Revision;
 use tenure_store::Txn;
 use tenure_system::keyring::{KeyBytes, Keyring};
 

@@ -2,14 +2,16 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tenure_core::{
+use tenure_control::{
     admission::reason_to_stay_out,
     cluster_state::{ClusterState, Stored},
     failure_detector::Incarnation,
-    features::Features,
     fitness::SelfCheck,
-    id::{NodeName, SessionId},
     store_entry::Node,
+};
+use tenure_document::{
+    features::Features,
+    id::{NodeName, SessionId},
 };
 use tenure_store::{Committed, Guard, LeaseId, Revision, Snapshot, Store, Txn, Unavailable};
 

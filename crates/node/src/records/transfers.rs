@@ -1,10 +1,10 @@
 //! The writes for transfers that no control plane requests: the registration of a gateway, and the cleanup.
 
-use tenure_core::{
+use tenure_control::{
     cluster_state::ClusterState,
-    id::{NodeName, SessionId},
     transfer::{gateway::GatewayRecord, retired},
 };
+use tenure_document::id::{NodeName, SessionId};
 use tenure_store::{Guard, LeaseId, MAX_TXN_OPS, Txn};
 
 use super::{as_seen, encode, keys, store_revision};

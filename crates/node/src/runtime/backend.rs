@@ -10,21 +10,23 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, future::BoxFuture, stream};
 use prometheus_client::registry::Registry;
-use tenure_core::{
+use tenure_control::{
     cluster_state::{ClusterState, Stored, UnreadableCause},
+    placement::plan::can_have,
+    store_entry::{Cordon, Flow, history::Stamp},
+    transfer::ID_PREFIX,
+};
+use tenure_document::{
     features::Features,
     flow::{
         Spec,
-        scope::PositionChange,
         spec::{HasSecrets, Secret},
     },
     id::{FlowId, NodeName, Revision},
     moment::Moment,
-    placement::plan::can_have,
     release::unread,
-    store_entry::{Cordon, Flow, history::Stamp},
-    transfer::ID_PREFIX,
 };
+use tenure_flow_rules::scope::PositionChange;
 use tenure_pipeline::world::World;
 use tenure_store::{MAX_TXN_BYTES, Store, Txn};
 

@@ -5,11 +5,11 @@ mod control_planes;
 use std::{collections::BTreeSet, sync::Arc};
 
 use hex::FromHex as _;
-use tenure_core::{
+use tenure_control::store_entry::{SealingRecord, holds::Hold};
+use tenure_document::{
     flow::spec::{HasSecrets, Secret},
     id::{NodeName, Revision},
     release::{unread, unread_catalog},
-    store_entry::{SealingRecord, holds::Hold},
 };
 use tenure_pipeline::world::World;
 use tenure_store::{Key, Snapshot, Store, Txn, state::MAX_IDS_PER_SECOND};

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
-use tenure_core::{cluster_state::Stored, id::Revision};
+use tenure_control::cluster_state::Stored;
+use tenure_document::id::Revision;
 use tenure_pipeline::world::World;
 use tenure_store::{Committed, Key, Snapshot, Store, Txn};
 

@@ -3,13 +3,15 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use tenure_core::{
+use tenure_control::{
     catalog::{
         Catalog, CatalogStatus, HarmedFlows,
         reconciler::{CatalogCommit, Effect, Input, Knowledge, ListReaderId, Reconciler},
     },
     cluster_state::ClusterState,
     coordinator::BatchResult,
+};
+use tenure_document::{
     flow::spec::{HasSecrets, Secret},
     id::FlowId,
 };

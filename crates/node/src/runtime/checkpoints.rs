@@ -7,12 +7,14 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, future::BoxFuture, stream};
-use tenure_core::{
-    checkpoint::Checkpoint,
+use tenure_document::{
     flow::{Reason, reason::Code},
-    grant::{Grant, Validity},
     id::FlowId,
     moment::Moment,
+};
+use tenure_flow_rules::{
+    checkpoint::Checkpoint,
+    grant::{Grant, Validity},
 };
 use tenure_pipeline::{push::Checkpoints, world::World};
 use tenure_store::{Store, Txn};
@@ -156,7 +158,7 @@ impl Checkpoints for CheckpointWriter {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::{flow::broker_position::MAX_BROKER_POSITION_BYTES, token::Token};
+    use tenure_document::{flow::broker_position::MAX_BROKER_POSITION_BYTES, token::Token};
     use tenure_store::memory::Memory;
     use tokio::runtime::Handle;
 

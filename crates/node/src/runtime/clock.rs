@@ -1,7 +1,7 @@
 //! The only place that reads the monotonic clock.
 
 use rustix::time::{ClockId, clock_gettime};
-use tenure_core::moment::Moment;
+use tenure_document::moment::Moment;
 
 /// Reads the machine's boot-time clock. Unlike `Instant`, it keeps running while the machine is suspended, so a node
 /// that wakes up does not assume that its session is still valid.

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
-use tenure_core::{cluster_state::Stored, store_entry::SealingRecord};
+use tenure_control::{cluster_state::Stored, store_entry::SealingRecord};
 use tenure_pipeline::world::World;
 use tenure_store::Store;
 use tenure_system::keyring::{KeySource, Keyring};

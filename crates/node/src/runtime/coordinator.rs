@@ -4,15 +4,17 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use tenure_core::{
+use tenure_control::{
     admission::refused_coordinator,
     cluster_state::Fact,
     coordinator::{Coordinator, CoordinatorRole, Effect, Input, Settings},
-    id::{NodeName, SessionId},
     mirror::WatchEvent,
-    moment::Moment,
     placement::measured::CounterSample,
     session::Standing,
+};
+use tenure_document::{
+    id::{NodeName, SessionId},
+    moment::Moment,
 };
 use tenure_pipeline::world::World;
 use tenure_store::{Committed, Store, Txn};

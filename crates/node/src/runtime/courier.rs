@@ -14,13 +14,15 @@ use std::{
 
 use futures_util::future::select;
 use parking_lot::Mutex;
-use tenure_core::{
+use tenure_control::{
     cluster_state::ClusterState,
-    id::{FlowId, NodeName},
     leftovers::{LeftoverRouting, discarding_stop},
     mirror::Mirror,
-    moment::Moment,
     store_entry::Node,
+};
+use tenure_document::{
+    id::{FlowId, NodeName},
+    moment::Moment,
     token::Holder,
 };
 use tenure_pipeline::{backlog::Backlogs, world::World};

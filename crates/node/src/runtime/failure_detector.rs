@@ -1,16 +1,15 @@
 //! Processes what a server receives from other nodes: status reports and closed connections.
-//! [`tenure_core::failure_detector`] uses these to decide which nodes are suspected.
+//! [`tenure_control::failure_detector`] uses these to decide which nodes are suspected.
 
 use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use tenure_core::{
+use tenure_control::{
     catalog::CatalogStatus,
     failure_detector::{Dialed, Effect, FailureDetector, FailureReport, Incarnation, RETRY_INTERVAL},
-    id::NodeName,
     store_entry::Node,
-    token::Holder,
 };
+use tenure_document::{id::NodeName, token::Holder};
 use tenure_store::{Committed, Store};
 use tokio::sync::mpsc;
 use tracing::{debug, info};

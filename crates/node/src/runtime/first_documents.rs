@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::{join, join_all};
-use tenure_core::{catalog::CatalogDocument, flow::Spec};
+use tenure_document::{catalog::CatalogDocument, flow::Spec};
 use tracing::{error, info, warn};
 
 use super::backend::ServerBackend;

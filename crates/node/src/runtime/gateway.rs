@@ -1,9 +1,9 @@
 //! Registers this server's gateway, and reports each stop of a pull transfer that the server has seen. The rules are in
-//! [`tenure_core::transfer::gateway`].
+//! [`tenure_control::transfer::gateway`].
 
 use std::{sync::Arc, time::Duration};
 
-use tenure_core::transfer::gateway::due_record;
+use tenure_control::transfer::gateway::due_record;
 use tenure_store::Txn;
 
 use super::{backend::ServerBackend, calls};

@@ -4,7 +4,8 @@
 use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use tenure_core::{id::NodeName, node::Input};
+use tenure_control::node::Input;
+use tenure_document::id::NodeName;
 use tenure_store::{Change, LeaseId, Revision, Store};
 use tokio::sync::{mpsc, watch};
 

@@ -1,17 +1,19 @@
-//! Runs the checks of [`tenure_core::fitness`], and publishes their results in the node's record.
+//! Runs the checks of [`tenure_control::fitness`], and publishes their results in the node's record.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use tenure_core::{
+use tenure_control::{
     cluster_state::ClusterState,
     fitness::{CheckResult, FailingFlows, InspectedNode, Inspector, Needs, SelfCheck, Subject, representatives},
-    flow::{Document, Reason, reason::Code},
-    id::{FlowId, NodeName},
     mirror::{Absorb as _, Mirror},
-    moment::Moment,
     session::Standing,
     store_entry::{Desired, Flow, InboxOrder, Node},
+};
+use tenure_document::{
+    flow::{Document, Reason, reason::Code},
+    id::{FlowId, NodeName},
+    moment::Moment,
 };
 use tenure_pipeline::{connectors::Connectors, world::World};
 use tenure_store::Store;

@@ -2,7 +2,8 @@
 
 use std::{future::Future, sync::Arc, time::Duration};
 
-use tenure_core::{cluster_state::ClusterState, id::NodeName, mirror::Absorb, store_entry::Node};
+use tenure_control::{cluster_state::ClusterState, mirror::Absorb, store_entry::Node};
+use tenure_document::id::NodeName;
 use tenure_pipeline::world::World;
 use tenure_store::Store;
 
@@ -119,7 +120,7 @@ mod tests {
     };
 
     use futures_util::{FutureExt as _, future::BoxFuture};
-    use tenure_core::moment::Moment;
+    use tenure_document::moment::Moment;
 
     use super::*;
 

@@ -2,8 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tenure_core::{
-    catalog::{CatalogDocument, Listing, RowFormat},
+use tenure_control::catalog::Listing;
+use tenure_document::{
+    catalog::{CatalogDocument, RowFormat},
     flow::spec::{HasSecrets, Secret},
 };
 use tenure_pipeline::{row_reader::RowReader, world::World};

@@ -19,7 +19,7 @@ use prometheus_client::{
     metrics::{MetricType, TypedMetric, counter::Counter, family::Family, gauge::Gauge},
     registry::Registry,
 };
-use tenure_core::{
+use tenure_document::{
     flow::{Document, spec::Sink},
     moment::Moment,
 };

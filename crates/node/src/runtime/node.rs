@@ -9,18 +9,20 @@ mod requests;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use tenure_core::{
+use tenure_control::{
     fitness::SelfCheck,
-    flow::{Reason, Spec, reason::Code},
-    grant::{ClaimContext, Grant, Validity},
-    id::{FlowId, NodeName, Revision, SessionId},
     leftovers::discards_backlog,
-    moment::Moment,
     node::{CommitResult, Effect, Input, NodeMachine, STRICT_STUCK_TIMEOUT, Setup},
     session::{ABORT_TIMEOUT, Standing, Timing},
     store_entry::{FencedBefore, InboxOrder, Node},
+};
+use tenure_document::{
+    flow::{Reason, Spec, reason::Code},
+    id::{FlowId, NodeName, Revision, SessionId},
+    moment::Moment,
     token::Token,
 };
+use tenure_flow_rules::grant::{ClaimContext, Grant, Validity};
 use tenure_pipeline::world::World;
 use tenure_store::{Committed, LeaseId, Renewal, Store, Unavailable};
 use tenure_system::stderr;
@@ -581,7 +583,7 @@ impl Shell {
                          corrected document"
                     ),
                 );
-                self.send_input(Input::Exited(flow, token, tenure_core::flow::Exit::Failed(reason)));
+                self.send_input(Input::Exited(flow, token, tenure_flow_rules::supervisor::Exit::Failed(reason)));
             }
         }
     }

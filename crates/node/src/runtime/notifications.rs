@@ -4,15 +4,12 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use tenure_core::{
-    id::FlowId,
-    moment::Moment,
-    transfer::{
-        MAX_ENDED_TRANSFERS, TransferUpdate,
-        monitor::{FlowObservation, TransferMonitor},
-        notifications::{Notification, NotificationSchedule, SendResult, TransferEvent},
-    },
+use tenure_control::transfer::{
+    MAX_ENDED_TRANSFERS, TransferUpdate,
+    monitor::{FlowObservation, TransferMonitor},
+    notifications::{Notification, NotificationSchedule, SendResult, TransferEvent},
 };
+use tenure_document::{id::FlowId, moment::Moment};
 use tenure_store::Txn;
 use tracing::warn;
 

@@ -10,14 +10,14 @@ use std::{
 
 use futures_util::{FutureExt as _, future::BoxFuture};
 use parking_lot::Mutex;
-use tenure_core::{
-    flow::{Exit, Reason, Spec, reason::Code},
-    grant::Grant,
+use tenure_control::node::Input;
+use tenure_document::{
+    flow::{Reason, Spec, reason::Code},
     id::FlowId,
     moment::Moment,
-    node::Input,
     token::Token,
 };
+use tenure_flow_rules::{grant::Grant, supervisor::Exit};
 use tenure_pipeline::{
     connectors::Connectors,
     gauge::{Gauge, PipelinePhase},

@@ -1,10 +1,10 @@
 //! Previews what the planner would do now, using the API's types.
 
-use tenure_core::{
+use tenure_control::{
     cluster_state::ClusterState,
-    id::Revision,
     placement::{Move, Policy, fitting, preview},
 };
+use tenure_document::id::Revision;
 
 use crate::backend::{PlanPreview, PlannedMove};
 

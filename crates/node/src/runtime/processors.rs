@@ -3,7 +3,8 @@
 
 use std::{collections::HashMap, fs, path::Path, thread::available_parallelism};
 
-use tenure_core::{moment::Moment, placement::measured::ProcessorTime};
+use tenure_control::placement::measured::ProcessorTime;
+use tenure_document::moment::Moment;
 
 /// Returns the total time that a process has spent running on a CPU or waiting for one, or `None` if the system does
 /// not report it.

@@ -3,14 +3,14 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use tenure_core::{
+use tenure_control::transfer::{
+    TransferUpdate,
+    renewal::{ReaderStatus, RefreshRequest, RenewalSchedule, RenewedToken},
+};
+use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
     moment::Moment,
-    transfer::{
-        TransferUpdate,
-        renewal::{ReaderStatus, RefreshRequest, RenewalSchedule, RenewedToken},
-    },
 };
 use tenure_system::keyring;
 use tracing::{info, warn};

@@ -19,13 +19,11 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::{
+use tenure_control::{flow_status::memory::HolderFacts, node::Local, placement::measured::ProcessorTime};
+use tenure_document::{
     flow::{Document, Reason},
-    flow_status::memory::HolderFacts,
     id::{FlowId, NodeName, SessionId},
     moment::Moment,
-    node::Local,
-    placement::measured::ProcessorTime,
 };
 use tenure_pipeline::{backlog::NodeBacklogs, gauge::Gauge, pipeline::WarmTotals};
 

@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
-use tenure_core::{cluster_state::Fact, id::NodeName, mirror::WatchEvent};
+use tenure_control::{cluster_state::Fact, mirror::WatchEvent};
+use tenure_document::id::NodeName;
 use tenure_pipeline::world::World;
 
 use super::watcher::Watcher;

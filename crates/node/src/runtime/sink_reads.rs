@@ -1,10 +1,10 @@
-//! Performs the reads that [`SinkWatch`](tenure_core::flow_status::sink_watch::SinkWatch) requests.
+//! Performs the reads that [`SinkWatch`](tenure_control::flow_status::sink_watch::SinkWatch) requests.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use tenure_core::{
+use tenure_control::flow_status::sink_watch::{KNOWN_LOSS_WINDOW, KnownLoss, SinkFindings};
+use tenure_document::{
     flow::{Document, Reason},
-    flow_status::sink_watch::{KNOWN_LOSS_WINDOW, KnownLoss, SinkFindings},
     id::FlowId,
     sharing::Shared,
 };

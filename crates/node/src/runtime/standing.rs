@@ -1,6 +1,6 @@
 //! Checks whether a node is a full member of its cluster. This is the part of readiness that does not depend on flows.
 
-use tenure_core::session::Standing;
+use tenure_control::session::Standing;
 
 use super::{node::NodeHandle, store_engine::StoreEngine};
 

@@ -1,7 +1,7 @@
 //! What a node needs from its store's engine, besides the operations of the store.
 
 use futures_util::future::BoxFuture;
-use tenure_core::id::NodeName;
+use tenure_document::id::NodeName;
 use tenure_store::Snapshot;
 
 use crate::backend::{BackendError, DatabaseStatus, Raft};

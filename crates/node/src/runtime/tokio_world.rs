@@ -10,7 +10,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
-use tenure_core::moment::Moment;
+use tenure_document::moment::Moment;
 use tenure_pipeline::world::World;
 use tokio::{runtime::Handle, sync::watch, task::JoinHandle};
 

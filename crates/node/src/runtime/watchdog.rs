@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::moment::Moment;
+use tenure_document::moment::Moment;
 use tenure_pipeline::world::World;
 
 /// How often the data threads record a heartbeat.

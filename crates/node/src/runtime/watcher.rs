@@ -2,12 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tenure_core::{
+use tenure_control::{
     cluster_state::Fact,
-    id::Revision,
     mirror::WatchEvent,
     session::{STALL_TIMEOUT, StallDetector},
 };
+use tenure_document::id::Revision;
 use tenure_pipeline::world::World;
 use tenure_store::{Change, Key, Store, Watch};
 use tokio::sync::{mpsc, watch};

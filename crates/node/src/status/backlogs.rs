@@ -4,7 +4,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
-use tenure_core::{flow::backlog::BacklogStatus, id::FlowId};
+use tenure_document::id::FlowId;
+use tenure_flow_rules::backlog::BacklogStatus;
 
 /// A node's backlogs for a range of flow IDs. It replaces everything that the node has reported for that range.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

@@ -1,5 +1,5 @@
 use serde_json::json;
-use tenure_core::flow::Document;
+use tenure_document::flow::Document;
 
 use super::*;
 

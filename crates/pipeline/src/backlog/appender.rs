@@ -1,14 +1,13 @@
 //! The reader's end of a backlog.
 
 use tenure_codec::decoder::{ColumnParams, Frame};
-use tenure_core::{
-    flow::{
-        OnLeaseLoss, Spec,
-        backlog::{BacklogAdmission, BacklogPressure, ReaderOverlap, has_room},
-        spec::Codec,
-    },
-    grant::{Grant, Validity},
+use tenure_document::{
+    flow::{OnLeaseLoss, Spec, spec::Codec},
     moment::Moment,
+};
+use tenure_flow_rules::{
+    backlog::{BacklogAdmission, BacklogPressure, ReaderOverlap, has_room},
+    grant::{Grant, Validity},
 };
 use tracing::warn;
 

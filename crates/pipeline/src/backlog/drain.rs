@@ -5,15 +5,14 @@ use std::{ops::Range, sync::atomic::Ordering, task::Context, time::Duration};
 use crc32c::crc32c;
 use futures_util::future::BoxFuture;
 use tenure_codec::{decoder::ColumnParams, record::Position};
-use tenure_core::{
-    flow::{
-        Spec,
-        backlog::{FirstClaim, UnconfirmedWrite, WriteOutcome, has_room, is_live},
-        scope::scope_without_routes,
-        spec::DatabaseAddress,
-    },
-    grant::Grant,
+use tenure_document::{
+    flow::{Spec, spec::DatabaseAddress},
     moment::Moment,
+};
+use tenure_flow_rules::{
+    backlog::{FirstClaim, UnconfirmedWrite, WriteOutcome, has_room, is_live},
+    grant::Grant,
+    scope::scope_without_routes,
 };
 
 use super::{

@@ -4,12 +4,8 @@ use std::{sync::Arc, task::Waker, time::Duration};
 
 use parking_lot::Mutex;
 use tenure_codec::record::Position;
-use tenure_core::{
-    flow::backlog::{BacklogStatus, DELAY_THRESHOLD, FirstClaim, Growth},
-    id::FlowId,
-    moment::Moment,
-    token::Token,
-};
+use tenure_document::{id::FlowId, moment::Moment, token::Token};
+use tenure_flow_rules::backlog::{BacklogStatus, DELAY_THRESHOLD, FirstClaim, Growth};
 
 use super::{
     stored::{Bookmark, ScopedPosition, StretchKey},

@@ -27,7 +27,7 @@ mod takeover;
 
 use std::sync::Arc;
 
-use tenure_core::moment::Rng;
+use tenure_document::moment::Rng;
 
 pub(crate) use self::{
     appender::{Appender, Appending},

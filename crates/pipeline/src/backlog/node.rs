@@ -10,14 +10,11 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tenure_core::{
-    flow::{
-        backlog::{BacklogStatus, PauseDetector, doubtful_until},
-        gap::SinkTime,
-    },
+use tenure_document::{id::FlowId, moment::Rng};
+use tenure_flow_rules::{
+    backlog::{BacklogStatus, PauseDetector, doubtful_until},
+    gap::SinkTime,
     grant::Grant,
-    id::FlowId,
-    moment::Rng,
 };
 use tokio::sync::{mpsc, oneshot};
 

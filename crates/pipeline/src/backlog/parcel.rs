@@ -6,7 +6,8 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use tenure_codec::decoder::ConnectionContext;
-use tenure_core::{flow::backlog::has_room, id::FlowId, token::Holder};
+use tenure_document::{id::FlowId, token::Holder};
+use tenure_flow_rules::backlog::has_room;
 
 use super::{
     flow::FlowBacklog,

@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeMap, io, sync::atomic::Ordering};
 
-use tenure_core::{flow::backlog::ReaderOverlap, id::FlowId};
+use tenure_document::id::FlowId;
+use tenure_flow_rules::backlog::ReaderOverlap;
 use tracing::{info, warn};
 
 use super::{

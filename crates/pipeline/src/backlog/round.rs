@@ -2,7 +2,7 @@
 
 use std::{io, sync::Arc};
 
-use tenure_core::id::FlowId;
+use tenure_document::id::FlowId;
 
 use super::{
     block_index::DiskBlock,

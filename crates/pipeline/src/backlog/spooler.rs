@@ -7,11 +7,8 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::{
-    flow::backlog::{BacklogStatus, Growth, time_until_full},
-    id::FlowId,
-    moment::Moment,
-};
+use tenure_document::{id::FlowId, moment::Moment};
+use tenure_flow_rules::backlog::{BacklogStatus, Growth, time_until_full};
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 

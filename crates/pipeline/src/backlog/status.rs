@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use tenure_core::{flow::backlog::BacklogStatus, id::FlowId};
+use tenure_document::id::FlowId;
+use tenure_flow_rules::backlog::BacklogStatus;
 
 /// The state of a node's backlogs.
 #[derive(Clone, PartialEq, Debug, Default)]

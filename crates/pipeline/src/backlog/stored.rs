@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 use tenure_codec::decoder::{ColumnParams, ConnectionContext};
-use tenure_core::{
-    flow::backlog::{ReaderOverlap, UnconfirmedWrite},
+use tenure_document::{
     id::FlowId,
     token::{Holder, Token},
 };
+use tenure_flow_rules::backlog::{ReaderOverlap, UnconfirmedWrite};
 
 use crate::entries::FeedEntry;
 
@@ -102,7 +102,7 @@ pub(super) struct StretchState {
     pub(super) submitted: Option<Submitted>,
     pub(super) offered: Option<Box<Offered>>,
     pub(super) overlap: ReaderOverlap,
-    /// See [`Grant::origin`](tenure_core::grant::Grant::origin).
+    /// See [`Grant::origin`](tenure_flow_rules::grant::Grant::origin).
     pub(super) origin: u64,
     pub(super) params: ColumnParams,
 }

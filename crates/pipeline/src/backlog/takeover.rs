@@ -10,15 +10,11 @@ use tenure_codec::{
     decoder::{LateBounds, StoredRange, StoredSinceClaim},
     record::Position,
 };
-use tenure_core::{
-    flow::{
-        Spec,
-        backlog::{RepeatRule, TakeoverFacts},
-        continuity::{Coverage, Delivery},
-        gap::TakeoverEvidence,
-    },
-    moment::Moment,
-    token::Token,
+use tenure_document::{flow::Spec, moment::Moment, token::Token};
+use tenure_flow_rules::{
+    backlog::{RepeatRule, TakeoverFacts},
+    continuity::{Coverage, Delivery},
+    gap::TakeoverEvidence,
 };
 
 use super::{

@@ -3,12 +3,12 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, reason::Code},
-    grant::Validity,
     id::FlowId,
     moment::Moment,
 };
+use tenure_flow_rules::grant::Validity;
 
 use super::{Committer, Effect, Group, Payload, Ticket, entry::Entry};
 use crate::sink::Written;

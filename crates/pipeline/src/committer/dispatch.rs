@@ -3,7 +3,7 @@
 
 use std::{collections::HashSet, sync::Arc};
 
-use tenure_core::moment::Moment;
+use tenure_document::moment::Moment;
 
 use super::{
     BatchId, Committer, Effect, Group, MAX_BYTES, MAX_FLOWS, MAX_TABLES, Nonce, Open, Payload, Work, WorkResult,

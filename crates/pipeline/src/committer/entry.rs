@@ -2,13 +2,13 @@
 
 use std::{collections::BTreeSet, fmt, ops::Range, sync::Arc};
 
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, reason::Code},
-    grant::Validity,
     id::FlowId,
     moment::Moment,
     token::{Holder, Token},
 };
+use tenure_flow_rules::grant::Validity;
 
 use super::{
     Nonce, RejectedRow, RowRejection, StoredFence, Target, Ticket,

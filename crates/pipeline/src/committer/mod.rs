@@ -39,13 +39,13 @@ use entry::Entry;
 pub use entry::{Member, Payload, Submission, all_rejected_reason, route_rejected_reason, too_many_rejected};
 use pace::Pace;
 pub use pace::{MAX_COMMIT_INTERVAL, MIN_COMMIT_INTERVAL, TABLE_ALLOWANCE_PERIOD};
-use tenure_core::{
+use tenure_document::{
     flow::Reason,
-    grant::Validity,
     id::FlowId,
     moment::{Moment, Rng},
     token::{Holder, Token},
 };
+use tenure_flow_rules::grant::Validity;
 
 pub use self::bisect::MAX_CONSECUTIVE_REJECTED;
 use crate::sink::Written;

@@ -8,7 +8,7 @@ use std::{
 };
 
 use proptest::prelude::*;
-use tenure_core::flow::reason::Code;
+use tenure_document::flow::reason::Code;
 
 use super::{transcripts::Rows, *};
 
@@ -202,7 +202,7 @@ struct World {
 impl World {
     fn new(writers: usize) -> World {
         World {
-            machine: Committer::new(writers, tenure_core::moment::Rng::from_seed(3)),
+            machine: Committer::new(writers, tenure_document::moment::Rng::from_seed(3)),
             sink: Sink::default(),
             now: Moment(1),
             tickets: 0,

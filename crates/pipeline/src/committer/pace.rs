@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use tenure_core::{id::FlowId, moment::Moment};
+use tenure_document::{id::FlowId, moment::Moment};
 
 use super::MAX_ROWS;
 

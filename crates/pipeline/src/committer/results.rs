@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
     moment::Moment,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tenure_core::flow::reason::Code;
+use tenure_document::flow::reason::Code;
 
 use super::*;
 

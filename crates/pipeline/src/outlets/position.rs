@@ -7,7 +7,7 @@ use tenure_codec::{
     decoder::{MAX_POSITION_BYTES, split_session_position},
     record::Position,
 };
-use tenure_core::flow::spec::{Document, Hello, Text, placeholders};
+use tenure_document::flow::spec::{Document, Hello, Text, placeholders};
 
 /// The characters, other than ASCII letters and digits, that a position may contain if it is inserted without escaping.
 /// They are enough for numbers, ISO 8601 times and Base64, and include no quote, bracket, space or list separator.

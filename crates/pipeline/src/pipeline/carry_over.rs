@@ -4,12 +4,8 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use parking_lot::{Mutex, MutexGuard};
 use tenure_codec::decoder::Repeats;
-use tenure_core::{
-    flow::{Spec, supervisor::MAX_BACKOFF, vitals::DataMonitor},
-    grant::Grant,
-    id::FlowId,
-    moment::Moment,
-};
+use tenure_document::{flow::Spec, id::FlowId, moment::Moment};
+use tenure_flow_rules::{grant::Grant, supervisor::MAX_BACKOFF, vitals::DataMonitor};
 
 use crate::sink::Claimed;
 

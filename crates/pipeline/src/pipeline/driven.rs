@@ -3,7 +3,7 @@
 use std::{future::poll_fn, pin::pin, sync::Arc, task::Poll};
 
 use futures_util::future::select;
-use tenure_core::flow::Exit;
+use tenure_flow_rules::supervisor::Exit;
 
 use super::{Parts, run};
 use crate::{

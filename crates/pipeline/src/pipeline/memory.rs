@@ -9,7 +9,8 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tenure_core::{flow::file_pace::BufferUse, id::FlowId};
+use tenure_document::id::FlowId;
+use tenure_flow_rules::file_pace::BufferUse;
 
 use super::carry_over::CarryOvers;
 

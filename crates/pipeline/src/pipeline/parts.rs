@@ -3,10 +3,8 @@
 use std::{future::poll_fn, sync::Arc, task::Poll, time::Duration};
 
 use futures_util::future::BoxFuture;
-use tenure_core::{
-    flow::{Exit, Spec},
-    grant::Grant,
-};
+use tenure_document::flow::Spec;
+use tenure_flow_rules::{grant::Grant, supervisor::Exit};
 
 use super::memory::MemoryBudget;
 use crate::{

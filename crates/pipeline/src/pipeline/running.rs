@@ -7,7 +7,8 @@ use std::{
 };
 
 use futures_util::{FutureExt as _, future::BoxFuture};
-use tenure_core::flow::{Exit, OnLeaseLoss};
+use tenure_document::flow::OnLeaseLoss;
+use tenure_flow_rules::supervisor::Exit;
 
 use super::{Parts, reader::FeedReader, writer::Writer};
 use crate::{sink::driver::lease_unconfirmed, stop::Stop};

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use tenure_codec::record::{Batch, Position};
-use tenure_core::flow::Exit;
+use tenure_flow_rules::supervisor::Exit;
 
 use super::Parts;
 use crate::sink::{Claimed, Written, driver::lease_unconfirmed};

@@ -1,9 +1,10 @@
 //! Starts a pipeline: claims the fence and opens the source.
 
-use tenure_core::{
-    flow::{Exit, Reason, reason::Code},
+use tenure_document::{
+    flow::{Reason, reason::Code},
     token::Token,
 };
+use tenure_flow_rules::supervisor::Exit;
 
 use super::{
     Parts,

@@ -19,20 +19,22 @@ use std::{
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use tenure_codec::record::{Batch, Position};
-use tenure_core::{
-    checkpoint::Checkpoint,
-    flow::backlog::is_live,
+use tenure_document::{
     flow::{
         Reason, Spec,
         guarantees::{Replay, guarantees},
         reason::Code,
-        scope::{FormerPosition, Switched},
         spec::{BodyLayout, Sink},
-        supervisor::backoff,
     },
-    grant::{Grant, Permit, Validity},
     id::FlowId,
     moment::Rng,
+};
+use tenure_flow_rules::{
+    backlog::is_live,
+    checkpoint::Checkpoint,
+    grant::{Grant, Permit, Validity},
+    scope::{FormerPosition, Switched},
+    supervisor::backoff,
 };
 use tokio::sync::watch;
 

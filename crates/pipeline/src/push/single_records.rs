@@ -6,10 +6,8 @@
 use std::{pin::pin, sync::atomic::Ordering, time::Duration};
 
 use tenure_codec::record::{Batch, Position};
-use tenure_core::{
-    flow::{Reason, reason::Code},
-    grant::Grant,
-};
+use tenure_document::flow::{Reason, reason::Code};
+use tenure_flow_rules::grant::Grant;
 
 use super::{Push, batch_key, body};
 

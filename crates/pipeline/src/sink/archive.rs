@@ -6,14 +6,12 @@ use std::{collections::BTreeMap, future::ready, sync::Arc};
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tenure_codec::record::{Rejected, RejectedId};
-use tenure_core::{
-    flow::{
-        Reason, Spec,
-        gap::{Gap, SinkTime},
-    },
+use tenure_document::{
+    flow::{Reason, Spec},
     id::FlowId,
     token::Token,
 };
+use tenure_flow_rules::gap::{Gap, SinkTime};
 
 use super::ledger::LedgerError;
 

@@ -4,9 +4,10 @@ use std::{future::ready, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Batch;
-use tenure_core::{
-    flow::{Exit, Reason, Spec, reason::Code},
+use tenure_document::flow::{Reason, Spec, reason::Code};
+use tenure_flow_rules::{
     grant::{Grant, Permit},
+    supervisor::Exit,
 };
 
 use super::{ClaimError, Claimed, FlowSink, Written};

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
     spec::{Database, DatabaseAddress, Sink},
 };

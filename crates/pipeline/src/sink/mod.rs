@@ -10,16 +10,18 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::{Batch, Position};
-use tenure_core::{
+use tenure_document::{
     flow::{
         Reason, Spec,
-        scope::scope_of,
         spec::{Database, Secret},
     },
-    grant::{Grant, Permit},
     id::FlowId,
     moment::Rng,
     token::Token,
+};
+use tenure_flow_rules::{
+    grant::{Grant, Permit},
+    scope::scope_of,
 };
 
 pub use self::pacing::Pacing;
@@ -72,7 +74,7 @@ pub enum Written {
     /// The batch is durable and is recorded in the fence row.
     Committed {
         /// The number of rows stored in the user's table. Rows that the sink skipped are excluded only if the flow
-        /// [counts them](tenure_core::flow::skipped_rows::counts_skipped).
+        /// [counts them](tenure_flow_rules::skipped_rows::counts_skipped).
         rows: u64,
         /// The number of rejected records. It includes records that were rejected before the write, and rows that the
         /// table rejected.
@@ -125,7 +127,7 @@ pub trait FlowSink: SinkStatus {
     ///
     /// The stored position is discarded after `restart --from-start`, which makes the grant's `origin` counter higher
     /// than the stored one. If the flow now uses a different table, or reads positions from a different record field,
-    /// [`tenure_core::flow::scope`] decides where it resumes.
+    /// [`tenure_flow_rules::scope`] decides where it resumes.
     fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>>;
 
     /// Raises the fence to the grant's token, for a node that will not run the flow. This does not read or create the
@@ -165,7 +167,7 @@ pub trait FlowSink: SinkStatus {
     }
 
     /// Checks, without writing, that this node could write the flow's rows. Returns `None` if this kind of sink can
-    /// only be checked by reading the fence. See [`tenure_core::fitness`].
+    /// only be checked by reading the fence. See `tenure_control::fitness`.
     fn check(&self) -> Option<BoxFuture<'static, Result<(), Reason>>> {
         None
     }

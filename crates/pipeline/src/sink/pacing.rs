@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use tenure_codec::record::Batch;
-use tenure_core::id::FlowId;
+use tenure_document::id::FlowId;
 
 /// The hints that a flow and its sink exchange about batches. None of them affects which records are stored, and no
 /// method may block.
 pub trait Pacing: Send + Sync {
     /// Returns how long a batch grows, for a sink that stores each batch as a file. The batch is written earlier if it
-    /// reaches [`MAX_FILE_BATCH_BYTES`](tenure_core::flow::spec::MAX_FILE_BATCH_BYTES), if memory is short, or in
+    /// reaches [`MAX_FILE_BATCH_BYTES`](tenure_document::flow::spec::MAX_FILE_BATCH_BYTES), if memory is short, or in
     /// the cases that also end a `linger`.
     fn file_period(&self) -> Option<Duration> {
         None

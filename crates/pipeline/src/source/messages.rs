@@ -3,7 +3,8 @@
 use std::task::{Context, Poll, ready};
 
 use tenure_codec::{decoder::MessageMetadata, record::Position};
-use tenure_core::flow::{Reason, broker::BrokerLoss};
+use tenure_document::flow::Reason;
+use tenure_flow_rules::broker::BrokerLoss;
 
 use super::{Chunk, End, Source, SourceNotice, SourceReport};
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use encoding_rs::Encoding;
 use futures_util::future::BoxFuture;
 use tenure_codec::{conversion::Converter, record::Position};
-use tenure_core::flow::{Reason, Spec, reason::Code, spec::Document};
+use tenure_document::flow::{Reason, Spec, reason::Code, spec::Document};
 use tenure_net::download::Download;
 
 pub use self::{
@@ -102,7 +102,7 @@ pub trait Source: Send {
         false
     }
 
-    /// True if the flow may save reads by leaving data in the socket; see [`tenure_core::flow::reads`]. A type that
+    /// True if the flow may save reads by leaving data in the socket; see [`tenure_flow_rules::reads`]. A type that
     /// wraps another source must forward this method.
     fn may_pause(&self) -> bool {
         false

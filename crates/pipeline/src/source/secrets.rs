@@ -14,7 +14,7 @@ use tenure_codec::{
     conversion::Converter,
     record::{Position, Rejected, tap::Redactor},
 };
-use tenure_core::flow::{
+use tenure_document::flow::{
     Document, Reason, Spec,
     reason::Code,
     spec::{ProxyUrl, REFRESH_URL_PARAM, Secret, Text},

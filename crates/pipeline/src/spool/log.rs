@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
-use tenure_core::moment::Rng;
+use tenure_document::moment::Rng;
 use tracing::warn;
 
 use super::{SegmentId, SpoolDisk, SpoolRange, format};

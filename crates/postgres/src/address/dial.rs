@@ -14,7 +14,7 @@ use std::{
 };
 
 use rustix::net::sockopt;
-use tenure_core::flow::{Reason, reason::Code};
+use tenure_document::flow::{Reason, reason::Code};
 use tenure_net::{attempts::first_success, certificate};
 use tokio::{
     io::{AsyncRead, AsyncWrite},

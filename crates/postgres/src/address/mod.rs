@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::flow::{Reason, reason::Code};
+use tenure_document::flow::{Reason, reason::Code};
 use tokio_postgres::{
     Config,
     config::{ChannelBinding, SslNegotiation},

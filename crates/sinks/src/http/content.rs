@@ -8,7 +8,7 @@ use futures_util::{
     stream::{self, BoxStream},
 };
 use hyper::HeaderMap;
-use tenure_core::flow::Reason;
+use tenure_document::flow::Reason;
 use tenure_net::download::Download;
 use tenure_pipeline::{gauge::PipelinePhase, sink::driver::DrivenFlow};
 

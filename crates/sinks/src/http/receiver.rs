@@ -6,14 +6,12 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http_body_util::Full;
 use hyper::{HeaderMap, Method, Request, Uri, body::Body, header::RETRY_AFTER, http::response::Parts};
-use tenure_core::{
-    flow::{
-        Reason,
-        reason::Code,
-        spec::{BodyLayout, Codec, HttpSink, RecordForm, Secret, Text},
-    },
-    grant::Validity,
+use tenure_document::flow::{
+    Reason,
+    reason::Code,
+    spec::{BodyLayout, Codec, HttpSink, RecordForm, Secret, Text},
 };
+use tenure_flow_rules::grant::Validity;
 use tenure_net::{
     error_response::HttpErrorResponse,
     http::{Destination, HttpClient, Route, basic_auth, header_map, method, take_destination},

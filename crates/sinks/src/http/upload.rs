@@ -18,7 +18,8 @@ use hyper::{
     body::{Body, Frame, SizeHint},
     header::{CONNECTION, CONTENT_LENGTH, HeaderValue, TRANSFER_ENCODING},
 };
-use tenure_core::flow::{Exit, Reason, reason::Code, supervisor::HEALTHY_THRESHOLD};
+use tenure_document::flow::{Reason, reason::Code};
+use tenure_flow_rules::supervisor::{Exit, HEALTHY_THRESHOLD};
 use tenure_net::download::Download;
 use tenure_pipeline::{
     gauge::PipelinePhase,

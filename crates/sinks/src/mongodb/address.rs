@@ -7,7 +7,7 @@ use mongodb::{
     error::{Error, ErrorKind},
     options::{ClientOptions, ReadConcern, ReadPreference, Tls, WriteConcern},
 };
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
     reason::Code,
     spec::{HIDDEN, Secret},

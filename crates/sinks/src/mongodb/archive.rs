@@ -17,7 +17,7 @@ use tenure_codec::{
     record::{Rejected, RejectedId, RejectionStage, StoredDetails},
     stored_error::NOT_WAITING_PREFIXES,
 };
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
     token::Token,

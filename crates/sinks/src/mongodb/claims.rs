@@ -11,12 +11,12 @@ use mongodb::{
     bson::{Bson, Document, doc},
     error::Error,
 };
-use tenure_core::{
-    flow::{Reason, gap::FenceBefore, reason::Code},
-    grant::Grant,
+use tenure_document::{
+    flow::{Reason, reason::Code},
     id::FlowId,
     moment::Moment,
 };
+use tenure_flow_rules::{gap::FenceBefore, grant::Grant};
 use tenure_pipeline::{
     committer::RETRY_TIMEOUT,
     sink::{ClaimError, Claimed, ledger::Ledger},

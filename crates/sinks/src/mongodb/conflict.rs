@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use mongodb::bson::{RawArrayBuf, RawBsonRef, RawDocument, RawDocumentBuf, rawdoc};
 use tenure_codec::record::Cell;
-use tenure_core::flow::spec::OnConflict;
+use tenure_document::flow::spec::OnConflict;
 
 use super::{collections::UniqueKey, value::key};
 use crate::convert::version::Version;

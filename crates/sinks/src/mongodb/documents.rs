@@ -6,7 +6,7 @@ use mongodb::{
     error::Error,
 };
 use tenure_codec::record::Cell;
-use tenure_core::flow::spec::OnConflict;
+use tenure_document::flow::spec::OnConflict;
 
 use super::{
     collections::first_batch,

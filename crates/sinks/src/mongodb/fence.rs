@@ -19,14 +19,14 @@ use mongodb::{
     error::Error,
 };
 use tenure_codec::record::Position;
-use tenure_core::{
-    flow::{
-        gap::{FenceBefore, SinkTime},
-        scope::{NOTE_HOLDER, NOTE_TOKEN, TableFacts, TableSwitch, TableSwitched},
-    },
-    grant::Grant,
+use tenure_document::{
     id::FlowId,
     token::{Holder, Token},
+};
+use tenure_flow_rules::{
+    gap::{FenceBefore, SinkTime},
+    grant::Grant,
+    scope::{NOTE_HOLDER, NOTE_TOKEN, TableFacts, TableSwitch, TableSwitched},
 };
 use tenure_pipeline::{
     committer::{Nonce, StoredFence, Submission},

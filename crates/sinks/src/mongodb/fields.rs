@@ -1,7 +1,7 @@
 //! Fields that the documents of Tenure's own collections have in common.
 
 use mongodb::bson::{Document, doc};
-use tenure_core::token::Token;
+use tenure_document::token::Token;
 
 /// Reads an unsigned integer. MongoDB has no such type, so each `u64` is stored as an `i64` with the same bits. An
 /// `i32` is accepted too, because exporting and importing the database may convert small values to that type.

@@ -8,10 +8,8 @@ use mongodb::{
     bson::{DateTime, Document, doc},
     error::Error,
 };
-use tenure_core::{
-    flow::gap::{Gap, GapKey, GapKind, GapRecords, SinkTime},
-    id::FlowId,
-};
+use tenure_document::id::FlowId;
+use tenure_flow_rules::gap::{Gap, GapKey, GapKind, GapRecords, SinkTime};
 use tenure_pipeline::sink::{archive::StoredGaps, ledger::LedgerError};
 
 use super::{

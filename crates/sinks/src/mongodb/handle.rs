@@ -3,11 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::{TryFutureExt as _, future::BoxFuture};
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, reason::Code},
-    grant::{Grant, Permit},
     id::FlowId,
 };
+use tenure_flow_rules::grant::{Grant, Permit};
 use tenure_pipeline::sink::{ClaimError, Claimed, Pacing, Written, archive::Archive, ledger::Ledger};
 use tokio::sync::oneshot;
 

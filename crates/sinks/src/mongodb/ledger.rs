@@ -8,10 +8,8 @@ use mongodb::{
     bson::{Bson, Document, doc},
     error::Error,
 };
-use tenure_core::{
-    flow::gap::{Gap, MAX_GAPS_PER_FLOW, SinkTime},
-    id::FlowId,
-};
+use tenure_document::id::FlowId;
+use tenure_flow_rules::gap::{Gap, MAX_GAPS_PER_FLOW, SinkTime};
 use tenure_pipeline::sink::ledger::{GapTable, LedgerError};
 
 use super::{

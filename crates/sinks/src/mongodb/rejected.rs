@@ -8,7 +8,7 @@ use mongodb::{
     error::Error,
 };
 use tenure_codec::record::{MAX_REJECTED_PER_FLOW, MAX_VALID_REJECTED_BYTES, Rejected};
-use tenure_core::{id::FlowId, token::Token};
+use tenure_document::{id::FlowId, token::Token};
 use tenure_pipeline::committer::{Member, Submission};
 use tracing::warn;
 

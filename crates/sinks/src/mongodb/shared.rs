@@ -11,7 +11,7 @@ use mongodb::{
     bson::{Bson, doc},
 };
 use parking_lot::Mutex;
-use tenure_core::flow::{Reason, reason::Code};
+use tenure_document::flow::{Reason, reason::Code};
 use tenure_pipeline::world::World;
 use tokio::sync::OnceCell;
 

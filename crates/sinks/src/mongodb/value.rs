@@ -10,7 +10,7 @@ use tenure_codec::{
     record::{Cell, text::json},
     timestamp::{DAY_MICROS, EPOCH_DAYS},
 };
-use tenure_core::flow::spec::{Column, FieldType};
+use tenure_document::flow::spec::{Column, FieldType};
 
 use crate::convert::{
     number::whole,

@@ -7,7 +7,7 @@ use mongodb::{
     bson::{Document, doc},
     error::Error,
 };
-use tenure_core::{flow::reason::Code, id::FlowId};
+use tenure_document::{flow::reason::Code, id::FlowId};
 use tenure_pipeline::{
     committer::{Deadlines, Fault, Member, Nonce, RowRejection, Target, Work, WorkResult},
     committer_task::{ResultSender, WriterCommand, cancelled},

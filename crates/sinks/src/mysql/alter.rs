@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tenure_core::flow::Reason;
+use tenure_document::flow::Reason;
 
 use super::{
     error::{ErrorClass, NO_SUCH_DATABASE, NO_SUCH_TABLE, SqlError, TABLE_ACCESS_DENIED},

@@ -7,7 +7,8 @@ use std::{
 };
 
 use tenure_codec::record::Position;
-use tenure_core::{flow::gap::FenceBefore, grant::Grant, id::FlowId, moment::Moment};
+use tenure_document::{id::FlowId, moment::Moment};
+use tenure_flow_rules::{gap::FenceBefore, grant::Grant};
 use tenure_pipeline::{
     committer::RETRY_TIMEOUT,
     sink::{ClaimError, Claimed, ledger::Ledger},

@@ -2,14 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tenure_core::{
-    flow::{
-        gap::{FenceBefore, SinkTime},
-        scope::{NOTE_HOLDER, NOTE_TOKEN, TableFacts, TableSwitch, TableSwitched},
-    },
+use tenure_document::{id::FlowId, token::Holder};
+use tenure_flow_rules::{
+    gap::{FenceBefore, SinkTime},
     grant::Grant,
-    id::FlowId,
-    token::Holder,
+    scope::{NOTE_HOLDER, NOTE_TOKEN, TableFacts, TableSwitch, TableSwitched},
 };
 use tenure_pipeline::committer::{Member, Nonce, StoredFence};
 use tracing::{info, warn};

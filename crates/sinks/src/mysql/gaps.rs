@@ -3,10 +3,8 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use tenure_core::{
-    flow::gap::{Gap, MAX_GAPS_PER_FLOW, SinkTime},
-    id::FlowId,
-};
+use tenure_document::id::FlowId;
+use tenure_flow_rules::gap::{Gap, MAX_GAPS_PER_FLOW, SinkTime};
 use tenure_pipeline::sink::{
     archive::StoredGaps,
     ledger::{GapTable, LedgerError},

@@ -9,11 +9,11 @@ use std::{
 };
 
 use futures_util::{TryFutureExt as _, future::BoxFuture};
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, reason::Code},
-    grant::{Grant, Permit, Validity},
     id::FlowId,
 };
+use tenure_flow_rules::grant::{Grant, Permit, Validity};
 use tenure_pipeline::{
     committer::RETRY_TIMEOUT,
     sink::{ClaimError, Claimed, Pacing, Written, archive::Archive, ledger::Ledger},

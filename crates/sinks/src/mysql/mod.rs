@@ -30,7 +30,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Cell;
-use tenure_core::{
+use tenure_document::{
     flow::{
         Reason, Spec,
         guarantees::{Replay, guarantees},

@@ -10,7 +10,7 @@ use std::{
 
 use mysql_async::prelude::Queryable as _;
 use parking_lot::Mutex;
-use tenure_core::flow::{Reason, reason::Code};
+use tenure_document::flow::{Reason, reason::Code};
 use tenure_pipeline::world::World;
 use tokio::sync::Semaphore;
 

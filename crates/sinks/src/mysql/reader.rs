@@ -3,7 +3,7 @@
 use std::{fmt, time::Duration};
 
 use mysql_async::prelude::Queryable as _;
-use tenure_core::flow::{Reason, reason::Code, spec::Secret};
+use tenure_document::flow::{Reason, reason::Code, spec::Secret};
 use tenure_system::secret;
 
 use super::{

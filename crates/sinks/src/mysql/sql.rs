@@ -1,6 +1,7 @@
 //! Builds SQL text. Every connection uses utf8mb4 and an `sql_mode` in which a backslash starts an escape.
 
-use tenure_core::{flow::gap::SinkTime, id::FlowId, token::Token};
+use tenure_document::{id::FlowId, token::Token};
+use tenure_flow_rules::gap::SinkTime;
 
 /// The options of every table that Tenure creates. Each server reads one of the comments. Unlike `utf8mb4_bin`, these
 /// collations do not ignore trailing spaces in a key.

@@ -11,7 +11,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tenure_codec::record::Row;
-use tenure_core::flow::spec::{MySqlSink, OnConflict};
+use tenure_document::flow::spec::{MySqlSink, OnConflict};
 use tenure_pipeline::committer::Target;
 
 use super::{

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::id::FlowId;
+use tenure_document::id::FlowId;
 use tenure_pipeline::{
     committer::{Deadlines, Fault, Member, Nonce, RowRejection, Work, WorkResult},
     committer_task::{ResultSender, WriterCommand, cancelled},

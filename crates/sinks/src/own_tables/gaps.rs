@@ -1,6 +1,6 @@
 //! The columns of `tenure_gaps` in an SQL database.
 
-use tenure_core::flow::gap::{Gap, GapKey, GapKind, GapRecords, SinkTime};
+use tenure_flow_rules::gap::{Gap, GapKey, GapKind, GapRecords, SinkTime};
 
 use super::{OwnRow, SelectTime, saturated};
 

@@ -3,7 +3,8 @@
 pub(crate) mod gaps;
 pub(crate) mod rejected;
 
-use tenure_core::{flow::gap::SinkTime, id::FlowId, token::Token};
+use tenure_document::{id::FlowId, token::Token};
+use tenure_flow_rules::gap::SinkTime;
 
 /// A row of a query on one of Tenure's tables. Each method returns `None` for NULL, and for a value of another type.
 pub(crate) trait OwnRow {

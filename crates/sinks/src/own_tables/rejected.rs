@@ -8,7 +8,7 @@ use tenure_codec::{
     record::{Rejected, RejectedId, RejectionStage, Rows, StoredDetails, tap::Tap, text::readable},
     stored_error::{NOT_WAITING_PREFIXES, row_error},
 };
-use tenure_core::{id::FlowId, token::Token};
+use tenure_document::{id::FlowId, token::Token};
 use tenure_pipeline::{committer::RejectedRow, sink::archive::StoredRejected};
 
 use super::{OwnRow, SelectTime, saturated};

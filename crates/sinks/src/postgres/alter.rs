@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tenure_core::flow::Reason;
+use tenure_document::flow::Reason;
 use tenure_postgres::{
     error::error_message,
     sqlstate::{ErrorClass, error_class},

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, Spec},
     id::FlowId,
     token::Token,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tenure_core::flow::Reason;
+use tenure_document::flow::Reason;
 use tokio::sync::Mutex;
 use tokio_postgres::types::Type;
 

@@ -13,13 +13,13 @@ use std::{
 };
 
 use tenure_codec::record::Position;
-use tenure_core::{
-    flow::{Reason, gap::FenceBefore, reason::Code, spec::CommitLayout},
-    grant::Grant,
+use tenure_document::{
+    flow::{Reason, reason::Code, spec::CommitLayout},
     id::FlowId,
     moment::Moment,
     sharing,
 };
+use tenure_flow_rules::{gap::FenceBefore, grant::Grant};
 use tenure_pipeline::{
     committer::{MAX_TABLES, RETRY_TIMEOUT},
     sink::{ClaimError, Claimed, ledger::Ledger},

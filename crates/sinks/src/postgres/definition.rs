@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
     reason::Code,
     spec::{CommitLayout, Postgres},

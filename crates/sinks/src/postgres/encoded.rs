@@ -5,7 +5,7 @@ use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use tenure_codec::record::{Batch, Cell, Row, Rows, routing::TableCells};
-use tenure_core::flow::{Reason, reason::Code};
+use tenure_document::flow::{Reason, reason::Code};
 use tenure_pipeline::committer::{RejectedRow, Target};
 
 use super::{

@@ -4,12 +4,11 @@ mod switch;
 
 use std::collections::BTreeMap;
 
-use tenure_core::{
-    flow::gap::FenceBefore,
-    grant::Grant,
+use tenure_document::{
     id::FlowId,
     token::{Holder, Token},
 };
+use tenure_flow_rules::{gap::FenceBefore, grant::Grant};
 use tenure_pipeline::committer::{Nonce, StoredFence};
 use tokio_postgres::{Client, Row, SimpleQueryMessage};
 

@@ -4,13 +4,8 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
-use tenure_core::{
-    flow::{
-        Reason,
-        gap::{Gap, SinkTime},
-    },
-    id::FlowId,
-};
+use tenure_document::{flow::Reason, id::FlowId};
+use tenure_flow_rules::gap::{Gap, SinkTime};
 use tenure_pipeline::{
     sink::ledger::{GapTable, LedgerError},
     world::World,

@@ -4,10 +4,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use tenure_core::{
-    flow::gap::{Gap, MAX_GAPS_PER_FLOW, SinkTime},
-    id::FlowId,
-};
+use tenure_document::id::FlowId;
+use tenure_flow_rules::gap::{Gap, MAX_GAPS_PER_FLOW, SinkTime};
 use tenure_pipeline::sink::ledger::LedgerError;
 use tenure_postgres::{
     error::error_message,

@@ -11,11 +11,11 @@ use std::{
 use futures_util::{TryFutureExt as _, future::BoxFuture};
 use parking_lot::Mutex;
 use tenure_codec::record::Batch;
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, reason::Code, spec::CommitLayout},
-    grant::{Grant, Permit},
     id::FlowId,
 };
+use tenure_flow_rules::grant::{Grant, Permit};
 use tenure_pipeline::sink::{ClaimError, Claimed, Pacing, Written, archive::Archive, ledger::Ledger};
 use tokio::sync::oneshot;
 

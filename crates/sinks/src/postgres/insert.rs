@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use tenure_core::flow::{Reason, reason::Code};
+use tenure_document::flow::{Reason, reason::Code};
 use tokio_postgres::types::{ToSql, Type};
 
 use super::{

@@ -1,7 +1,7 @@
 //! A separate connection for tools that inspect a sink, such as `tenure verify`. The data path does not use it, and a
 //! claim never terminates it.
 
-use tenure_core::flow::{Reason, reason::Code, spec::Secret};
+use tenure_document::flow::{Reason, reason::Code, spec::Secret};
 use tenure_postgres::{
     address::{Address, ServerAccess},
     error::error_message,

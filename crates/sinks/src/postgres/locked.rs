@@ -4,7 +4,8 @@
 use std::{collections::HashMap, time::Duration};
 
 use parking_lot::{Mutex, MutexGuard};
-use tenure_core::{flow::supervisor::MAX_BACKOFF, moment::Moment};
+use tenure_document::moment::Moment;
+use tenure_flow_rules::supervisor::MAX_BACKOFF;
 
 /// How long a table is reported as locked after a write last failed to lock it. This is longer than the maximum
 /// backoff, so the report does not expire between two attempts.

@@ -58,7 +58,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tenure_codec::{record::Cell, timestamp};
-use tenure_core::{
+use tenure_document::{
     flow::{
         Reason, Spec,
         spec::{Column, Sink},

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
-use tenure_core::flow::Reason;
+use tenure_document::flow::Reason;
 use tenure_pipeline::world::World;
 use tokio::sync::Mutex;
 

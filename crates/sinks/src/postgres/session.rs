@@ -14,7 +14,7 @@ use std::{
 
 use futures_util::future::join3;
 use parking_lot::Mutex;
-use tenure_core::flow::{Reason, reason::Code};
+use tenure_document::flow::{Reason, reason::Code};
 use tenure_postgres::{
     address::{Address, LoginError, ServerAccess},
     error::error_message,

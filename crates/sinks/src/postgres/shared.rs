@@ -12,7 +12,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
     token::Token,

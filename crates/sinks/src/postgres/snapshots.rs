@@ -7,14 +7,11 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tenure_core::{
-    flow::{
-        Reason,
-        fence_load::{FenceLoad, Horizon, SnapshotEffect},
-        reason::Code,
-    },
+use tenure_document::{
+    flow::{Reason, reason::Code},
     moment::Moment,
 };
+use tenure_flow_rules::fence_load::{FenceLoad, Horizon, SnapshotEffect};
 use tracing::{debug, info, warn};
 
 use super::{

@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use tenure_core::flow::gap::SinkTime;
+use tenure_flow_rules::gap::SinkTime;
 use tokio_postgres::Row;
 
 use crate::own_tables::OwnRow;

@@ -13,7 +13,7 @@ use std::{
 };
 
 use futures_util::future::{join, join_all};
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
     moment::Moment,

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::{StreamExt as _, future::BoxFuture, stream};
 use tenure_codec::record::RejectionStage;
-use tenure_core::{flow::Reason, id::FlowId, token::Token};
+use tenure_document::{flow::Reason, id::FlowId, token::Token};
 use tenure_pipeline::{
     sink::{
         archive::{Archive, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredGaps, StoredRejected},

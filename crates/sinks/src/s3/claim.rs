@@ -1,16 +1,10 @@
 //! Raises the fence in a flow's state object.
 
 use bytes::Bytes;
-use tenure_core::{
-    flow::{
-        Reason,
-        files::{Adoption, FileClaim, FileCommit, FileFormat::FenceInState, StagedFile},
-        gap::SinkTime,
-        reason::Code,
-    },
-    grant::Grant,
-};
+use tenure_document::flow::{Reason, reason::Code};
+use tenure_flow_rules::{gap::SinkTime, grant::Grant};
 use tenure_pipeline::sink::ClaimError::{self, Failed, Higher};
+use tenure_sink_rules::files::{Adoption, FileClaim, FileCommit, FileFormat::FenceInState, StagedFile};
 
 use super::{handle::FlowFiles, log::FileLog, store::ObjectVersion};
 

@@ -12,7 +12,7 @@ use tenure_codec::{
     record::{Cell, text::json},
     timestamp::{DAY_MICROS, EPOCH_DAYS},
 };
-use tenure_core::flow::spec::{Column, ParquetType};
+use tenure_document::flow::spec::{Column, ParquetType};
 
 use crate::{
     convert::{self, number, round::Precision, time},

@@ -1,15 +1,8 @@
 //! Reports objects that someone else has removed.
 
-use tenure_core::{
-    flow::{
-        Reason,
-        broker::BrokerLoss,
-        files::{FileCommit, StagedFile},
-        gap::GapEvent,
-        reason::Code,
-    },
-    grant::Grant,
-};
+use tenure_document::flow::{Reason, reason::Code};
+use tenure_flow_rules::{broker::BrokerLoss, gap::GapEvent, grant::Grant};
+use tenure_sink_rules::files::{FileCommit, StagedFile};
 use tracing::warn;
 
 use super::handle::FlowFiles;

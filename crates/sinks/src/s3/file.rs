@@ -16,13 +16,13 @@ use parquet::{
 };
 use serde_json::Value;
 use tenure_codec::record::Rows;
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
-    files::{FileCommit, FileFormat},
     reason::Code,
     spec::{ParquetType, S3Sink},
 };
 use tenure_pipeline::committer::RejectedRow;
+use tenure_sink_rules::files::{FileCommit, FileFormat};
 
 use super::column::{ColumnValues, field, precision};
 use crate::convert::round::{Precision, with_rounded};

@@ -7,14 +7,11 @@ use futures_util::{
     future::BoxFuture,
     stream::{self, BoxStream},
 };
-use tenure_core::{
-    flow::{
-        Reason,
-        gap::{Gap, MAX_GAPS_PER_FLOW, SinkTime},
-        reason::Code,
-    },
+use tenure_document::{
+    flow::{Reason, reason::Code},
     id::FlowId,
 };
+use tenure_flow_rules::gap::{Gap, MAX_GAPS_PER_FLOW, SinkTime};
 use tenure_pipeline::sink::{
     archive::StoredGaps,
     ledger::{GapTable, LedgerError},

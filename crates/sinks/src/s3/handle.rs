@@ -5,19 +5,21 @@ use std::{future::pending, sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tenure_codec::record::{Batch, Position};
-use tenure_core::{
+use tenure_document::{
     flow::{
         Reason, Spec,
-        files::{FileClaim, FileCommit},
-        gap::FenceBefore,
         reason::Code,
         spec::{FilePartition, S3Sink},
     },
-    grant::{Grant, Permit, Validity},
     id::FlowId,
     moment::Moment,
 };
+use tenure_flow_rules::{
+    gap::FenceBefore,
+    grant::{Grant, Permit, Validity},
+};
 use tenure_pipeline::sink::{ClaimError, Claimed, Pacing, Written, archive::Archive, ledger::Ledger, position_scope};
+use tenure_sink_rules::files::{FileClaim, FileCommit};
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
 use super::{

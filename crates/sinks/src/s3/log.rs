@@ -2,15 +2,11 @@
 
 use bytes::Bytes;
 use serde::Serialize;
-use tenure_core::{
-    flow::{
-        Reason,
-        files::{FileCommit, FileFormat, StagedFile},
-        reason::Code,
-        spec::FilePartition,
-    },
+use tenure_document::{
+    flow::{Reason, reason::Code, spec::FilePartition},
     id::FlowId,
 };
+use tenure_sink_rules::files::{FileCommit, FileFormat, StagedFile};
 use time::UtcDateTime;
 
 use super::{

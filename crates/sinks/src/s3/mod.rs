@@ -1,4 +1,4 @@
-//! The sink that writes Parquet files to S3. [`tenure_core::flow::files`] describes the protocol.
+//! The sink that writes Parquet files to S3. [`tenure_sink_rules::files`] describes the protocol.
 
 mod archive;
 mod claim;
@@ -23,7 +23,7 @@ use std::{
 use futures_util::future::{BoxFuture, try_join_all};
 use parking_lot::Mutex;
 use tenure_codec::record::Cell;
-use tenure_core::{
+use tenure_document::{
     flow::{
         Reason, Spec,
         spec::{Column, Database, ParquetType, Secret, Sink},

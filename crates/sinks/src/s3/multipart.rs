@@ -5,7 +5,8 @@ use object_store::{
     aws::AmazonS3,
     multipart::{MultipartStore as _, PartId},
 };
-use tenure_core::flow::{Reason, files::StagedFile, reason::Code};
+use tenure_document::flow::{Reason, reason::Code};
+use tenure_sink_rules::files::StagedFile;
 
 use super::store::{ObjectStore, with_hashing};
 

@@ -12,10 +12,12 @@ use parquet::{
 };
 use tenure_aws::s3::S3Limits;
 use tenure_codec::record::Rejected;
-use tenure_core::{
-    flow::{Reason, files::FileCommit, gap::Gap, reason::Code, spec::S3Location},
+use tenure_document::{
+    flow::{Reason, reason::Code, spec::S3Location},
     id::FlowId,
 };
+use tenure_flow_rules::gap::Gap;
+use tenure_sink_rules::files::FileCommit;
 use tokio::time::{Instant, sleep};
 
 use super::{log::FileLog, rejected, store::ObjectStore};

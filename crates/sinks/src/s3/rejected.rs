@@ -6,15 +6,10 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tenure_codec::record::{MAX_VALID_REJECTED_BYTES, Rejected, RejectedId, StoredDetails};
-use tenure_core::{
-    flow::{
-        Reason,
-        files::{FileCommit, RejectedPart},
-        gap::SinkTime,
-    },
-    token::Token,
-};
+use tenure_document::{flow::Reason, token::Token};
+use tenure_flow_rules::gap::SinkTime;
 use tenure_pipeline::sink::archive::StoredRejected;
+use tenure_sink_rules::files::{FileCommit, RejectedPart};
 
 use super::{log::FileLog, store::to_json};
 

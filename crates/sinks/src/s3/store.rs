@@ -16,7 +16,7 @@ use tenure_aws::{
     Credentials, Provider,
     s3::{S3Bucket, S3Failure, S3Limits, S3Settings, ServerSideEncryption},
 };
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
     reason::Code,
     spec::{S3Encryption, S3Location},

@@ -10,11 +10,12 @@ use std::{future::poll_fn, path::PathBuf, sync::Arc};
 
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use hyper::header::CONTENT_LENGTH;
-use tenure_core::flow::{
-    Exit, Reason,
+use tenure_document::flow::{
+    Reason,
     reason::Code,
     spec::{Codec, Readers, Secret, Serve},
 };
+use tenure_flow_rules::supervisor::Exit;
 use tenure_pipeline::{
     gauge::PipelinePhase,
     outlets::{GatewayUsage, Outlets, Piece, ReadRefusal, Reader},

@@ -11,13 +11,14 @@ use hyper::{
     header::{CONTENT_TYPE, HeaderValue},
 };
 use tenure_codec::record::{Batch, Position, text::readable};
-use tenure_core::{
-    flow::{
-        Exit, Reason,
-        reason::Code,
-        spec::{HttpSource, RecordForm},
-    },
+use tenure_document::flow::{
+    Reason,
+    reason::Code,
+    spec::{HttpSource, RecordForm},
+};
+use tenure_flow_rules::{
     grant::{Grant, Permit},
+    supervisor::Exit,
 };
 use tenure_pipeline::{
     gauge::{Gauge, PipelinePhase},

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use parking_lot::{Mutex, MutexGuard};
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, reason::Code},
     id::{FlowId, NodeName},
     moment::Moment,

@@ -10,7 +10,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use rusqlite::{Connection, OpenFlags, Row, ffi, params};
 use tenure_codec::record::RejectedId;
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, Spec, reason::Code},
     id::FlowId,
     token::Token,

@@ -7,7 +7,7 @@ use std::{
 };
 
 use rusqlite::Connection;
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
 };

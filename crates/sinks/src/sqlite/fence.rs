@@ -3,14 +3,14 @@
 
 use rusqlite::{Connection, OptionalExtension, Row, params};
 use tenure_codec::record::Position;
-use tenure_core::{
-    flow::{
-        gap::FenceBefore,
-        scope::{NOTE_HOLDER, NOTE_TOKEN, TableFacts, TableSwitch, TableSwitched},
-    },
-    grant::Grant,
+use tenure_document::{
     id::FlowId,
     token::{Holder, Token},
+};
+use tenure_flow_rules::{
+    gap::FenceBefore,
+    grant::Grant,
+    scope::{NOTE_HOLDER, NOTE_TOKEN, TableFacts, TableSwitch, TableSwitched},
 };
 use tenure_pipeline::{
     committer::{Nonce, StoredFence, Submission},

@@ -18,7 +18,7 @@ use std::{
 };
 
 use rusqlite::{Connection, DEFAULT_NAME, FileControl, OpenFlags, ffi};
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
     token::Token,

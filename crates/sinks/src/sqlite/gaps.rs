@@ -3,14 +3,11 @@
 use std::{collections::BTreeSet, ops::Range, path::Path, sync::LazyLock};
 
 use rusqlite::{Connection, OptionalExtension, params, params_from_iter, types::Value};
-use tenure_core::{
-    flow::{
-        Reason,
-        gap::{Gap, MAX_GAPS_PER_FLOW, SinkTime},
-        reason::Code,
-    },
+use tenure_document::{
+    flow::{Reason, reason::Code},
     id::FlowId,
 };
+use tenure_flow_rules::gap::{Gap, MAX_GAPS_PER_FLOW, SinkTime};
 use tenure_pipeline::sink::{archive::StoredGaps, ledger::LedgerError};
 
 use super::{

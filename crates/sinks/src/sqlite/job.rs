@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tenure_core::grant::Grant;
+use tenure_flow_rules::grant::Grant;
 use tenure_pipeline::{
     committer_task::WriterCommand,
     sink::{ClaimError, Claimed, ledger::Ledger},

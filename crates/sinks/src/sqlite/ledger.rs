@@ -11,14 +11,11 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use rusqlite::ffi;
-use tenure_core::{
-    flow::{
-        Reason,
-        gap::{Gap, SinkTime},
-        reason::Code,
-    },
+use tenure_document::{
+    flow::{Reason, reason::Code},
     id::FlowId,
 };
+use tenure_flow_rules::gap::{Gap, SinkTime};
 use tenure_pipeline::{
     sink::ledger::{GapTable, LedgerError},
     world::World,

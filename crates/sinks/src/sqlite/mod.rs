@@ -39,16 +39,16 @@ use std::{
 
 use futures_util::{TryFutureExt as _, future::BoxFuture};
 use tenure_codec::record::Cell;
-use tenure_core::{
+use tenure_document::{
     flow::{
         Reason, Spec,
         reason::Code,
         spec::{Column, Database, Sink},
     },
-    grant::{Grant, Permit},
     id::FlowId,
     token::Token,
 };
+use tenure_flow_rules::grant::{Grant, Permit};
 use tenure_pipeline::{
     committer::Target,
     committer_task::{Group, WriterCommand},

@@ -7,7 +7,7 @@ use rusqlite::{
     types::{ToSqlOutput, ValueRef},
 };
 use tenure_codec::record::{MAX_REJECTED_PER_FLOW, MAX_VALID_REJECTED_BYTES, Rejected, StoredDetails};
-use tenure_core::{id::FlowId, token::Token};
+use tenure_document::{id::FlowId, token::Token};
 use tenure_pipeline::committer::{Member, RejectedRow};
 
 use super::Rows;

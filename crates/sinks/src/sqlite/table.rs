@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use rusqlite::{Connection, OptionalExtension, ffi};
 use tenure_codec::numbers::settings_for_number;
-use tenure_core::flow::spec::{OnConflict, Sqlite};
+use tenure_document::flow::spec::{OnConflict, Sqlite};
 use tracing::warn;
 
 use super::{

@@ -13,7 +13,7 @@ use std::{
 };
 
 use rusqlite::Connection;
-use tenure_core::flow::{Reason, reason::Code};
+use tenure_document::flow::{Reason, reason::Code};
 use tenure_pipeline::{
     committer::{Deadlines, Work, WorkResult},
     committer_task::{ResultSender, WriterCommand},

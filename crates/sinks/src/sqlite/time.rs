@@ -1,7 +1,7 @@
 //! SQL expressions for the times in Tenure's own tables, which are stored as ISO 8601 text in UTC.
 
 use rusqlite::Connection;
-use tenure_core::flow::gap::SinkTime;
+use tenure_flow_rules::gap::SinkTime;
 
 /// The current time, as it is stored.
 pub(super) const NOW: &str = "strftime('%Y-%m-%dT%H:%M:%fZ', 'now')";

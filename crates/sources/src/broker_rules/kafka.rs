@@ -6,13 +6,13 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
-    broker::BrokerLoss,
     broker_position::{kafka::TopicPosition, named_start},
     reason::Code,
     spec::{BrokerStart, KafkaSource},
 };
+use tenure_flow_rules::broker::BrokerLoss;
 
 use super::position_lost;
 

@@ -9,7 +9,7 @@ pub mod sasl;
 #[cfg(test)]
 mod tests;
 
-use tenure_core::flow::{Reason, reason::Code};
+use tenure_document::flow::{Reason, reason::Code};
 
 fn position_lost(detail: String) -> Reason {
     Reason::new(Code::PositionLost, detail)

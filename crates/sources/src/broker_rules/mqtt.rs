@@ -3,10 +3,8 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use tenure_core::flow::{
-    broker::BrokerLoss,
-    spec::{BrokerStart, MqttQos, MqttSource, MqttVersion},
-};
+use tenure_document::flow::spec::{BrokerStart, MqttQos, MqttSource, MqttVersion};
+use tenure_flow_rules::broker::BrokerLoss;
 
 /// The position of a flow that has recorded the loss of its session, and has not created a new one yet.
 pub const NO_SESSION: &str = r#"{"session":null}"#;

@@ -3,15 +3,15 @@
 //! The server silently starts at the nearest message that it has, so the flow has to detect deleted messages and a
 //! recreated stream itself.
 
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
-    broker::BrokerLoss,
     broker_position::{
         named_start,
         nats::{POSITION_FORMS, StreamMessageId, StreamPosition},
     },
     spec::{BrokerStart, NatsSource},
 };
+use tenure_flow_rules::broker::BrokerLoss;
 
 use super::position_lost;
 

@@ -2,7 +2,7 @@ use std::cmp::Ordering;
 
 use proptest::prelude::*;
 use serde_json::{from_value, json};
-use tenure_core::flow::{
+use tenure_document::flow::{
     broker_position::{
         MAX_BROKER_POSITION_BYTES,
         kafka::TopicPosition,

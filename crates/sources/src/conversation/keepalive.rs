@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
     reason::Code,
     spec::{Keepalive, Span},

@@ -4,7 +4,7 @@ use std::{collections::VecDeque, task::Waker};
 
 use serde_json::value::RawValue;
 use tenure_codec::{decoder::ConditionMatcher, list::at_pointer};
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
     reason::Code,
     spec::{AnswerAction, Document, MessageKind, MessageValue, fill_message},

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use tenure_codec::decoder::ConditionMatcher;
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason, Spec,
     reason::Code,
     spec::{LoginRequest, Step},

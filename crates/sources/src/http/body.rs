@@ -8,7 +8,7 @@ use std::{
 use encoding_rs::Encoding;
 use serde::de::IgnoredAny;
 use tenure_codec::compression::{DecompressError, Decompressor};
-use tenure_core::flow::{Reason, reason::Code};
+use tenure_document::flow::{Reason, reason::Code};
 use tenure_net::{http::HttpBody, upstreams::ConnectionAttempt};
 use tenure_pipeline::source::{Chunk, End, Ending, Source, SourceNotice, SourceReport};
 

@@ -1,7 +1,7 @@
 //! Finds the link to a next page (RFC 8288) in a response's headers.
 
 use hyper::{HeaderMap, Uri, header::LINK};
-use tenure_core::flow::{
+use tenure_document::flow::{
     guarantees::sends_position,
     spec::{Document, HttpSource, Text},
 };

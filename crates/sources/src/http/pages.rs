@@ -6,7 +6,7 @@
 use hyper::{HeaderMap, Uri};
 use serde_json::{Value, value::RawValue};
 use tenure_codec::{decoder::MAX_POSITION_BYTES, list::at_pointer};
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
     reason::Code,
     spec::{NextLink, fill},

@@ -1,6 +1,6 @@
 //! Fills in the template of a request body, so that no inserted value can change the body's structure.
 
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
     spec::{MessageKind, MessageValue, fill, fill_message},
 };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hyper::{HeaderMap, header::CONTENT_TYPE};
 use tenure_codec::{compression::decompress_message, conversion::Converter};
-use tenure_core::flow::{
+use tenure_document::flow::{
     Spec,
     spec::{Compression, DEFAULT_MAX_MESSAGE_BYTES},
 };

@@ -3,7 +3,7 @@
 use base64::{Engine as _, prelude::BASE64_STANDARD_NO_PAD};
 use hyper::HeaderMap;
 use ring::{digest::SHA256_OUTPUT_LEN, hmac};
-use tenure_core::flow::spec::{IngestSignature, IngestSignatureEncoding};
+use tenure_document::flow::spec::{IngestSignature, IngestSignatureEncoding};
 
 use super::IngestRequest;
 
@@ -39,7 +39,7 @@ fn presented(settings: &IngestSignature, headers: &HeaderMap) -> Option<[u8; SHA
 #[cfg(test)]
 mod tests {
     use hyper::header::HeaderValue;
-    use tenure_core::flow::spec::Secret;
+    use tenure_document::flow::spec::Secret;
 
     use super::*;
 

@@ -7,7 +7,7 @@ use kafka_protocol::{
     messages::{ApiKey, ApiVersionsRequest, RequestHeader, api_versions_response::ApiVersion},
     protocol::{Encodable, StrBytes},
 };
-use tenure_core::flow::{Reason, reason::Code, spec::KafkaSource};
+use tenure_document::flow::{Reason, reason::Code, spec::KafkaSource};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{MAX_BATCH_FACTOR, credentials::CredentialSource, login::log_in, requests::Request, responses};

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use tenure_aws::{Environment, Provider, msk};
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason, Spec,
     reason::Code,
     spec::{KafkaSasl, KafkaSource, SaslMechanism},

@@ -4,7 +4,7 @@ use std::io::Read;
 
 use bytes::Bytes;
 use tenure_codec::compression::decompress_message;
-use tenure_core::flow::spec::Compression;
+use tenure_document::flow::spec::Compression;
 
 /// Java clients write this header, two version numbers, and then Snappy blocks that each start with their length.
 const XERIAL_MAGIC: &[u8] = b"\x82SNAPPY\0";

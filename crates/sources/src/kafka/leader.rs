@@ -12,7 +12,7 @@ use kafka_protocol::{
         offset_for_leader_epoch_request::{OffsetForLeaderPartition, OffsetForLeaderTopic},
     },
 };
-use tenure_core::flow::{Reason, broker_position::kafka::TopicPosition};
+use tenure_document::flow::{Reason, broker_position::kafka::TopicPosition};
 use uuid::Uuid;
 
 use super::{

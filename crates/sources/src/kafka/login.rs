@@ -8,7 +8,7 @@ use kafka_protocol::{
     messages::{SaslAuthenticateRequest, SaslHandshakeRequest},
 };
 use rsasl::prelude::{Mechname, SASLClient, SASLConfig, Session};
-use tenure_core::flow::{Reason, reason::Code, spec::SaslMechanism};
+use tenure_document::flow::{Reason, reason::Code, spec::SaslMechanism};
 use tenure_pipeline::source::SourceSecrets;
 
 use super::{

@@ -8,7 +8,7 @@ use kafka_protocol::{
         metadata_response::{MetadataResponseBroker, MetadataResponseTopic},
     },
 };
-use tenure_core::flow::Reason;
+use tenure_document::flow::Reason;
 
 use super::connection::KafkaConnection;
 use crate::broker::failed;

@@ -17,7 +17,7 @@ mod topic;
 
 use std::sync::Arc;
 
-use tenure_core::flow::{Reason, broker_position::kafka::TopicPosition, spec::KafkaSource};
+use tenure_document::flow::{Reason, broker_position::kafka::TopicPosition, spec::KafkaSource};
 use tenure_net::transcript::{Transmission, report};
 
 use self::{reader::KafkaReader, topic::TopicQuery};

@@ -14,13 +14,13 @@ use tenure_codec::{
     decoder::{BrokerFacts, HeaderVisitor, MessageMetadata},
     record::Position,
 };
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
-    broker::BrokerLoss,
     broker_position::kafka::TopicPosition,
     reason::Code,
     spec::{KafkaSource, Tombstones},
 };
+use tenure_flow_rules::broker::BrokerLoss;
 use tenure_pipeline::source::{MessageContent, MessageSource, SourceMessage, SourceNotice};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 

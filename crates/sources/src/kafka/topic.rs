@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use futures_util::future::join_all;
 use kafka_protocol::messages::metadata_response::{MetadataResponseBroker, MetadataResponseTopic};
-use tenure_core::flow::{Reason, broker_position::kafka::TopicPosition, reason::Code, spec::KafkaSource};
+use tenure_document::flow::{Reason, broker_position::kafka::TopicPosition, reason::Code, spec::KafkaSource};
 use tokio::time::timeout;
 
 use super::{

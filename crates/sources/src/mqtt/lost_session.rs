@@ -4,7 +4,8 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
-use tenure_core::flow::{Reason, broker::BrokerLoss};
+use tenure_document::flow::Reason;
+use tenure_flow_rules::broker::BrokerLoss;
 use tenure_pipeline::source::{MessageSource, SourceMessage};
 
 use crate::{

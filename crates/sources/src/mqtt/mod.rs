@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
     reason::Code,
     spec::{MqttSource, MqttVersion},

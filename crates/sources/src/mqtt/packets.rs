@@ -8,7 +8,7 @@ use rumqttc::{
     v5::mqttbytes::{QoS, v5},
 };
 use tenure_codec::decoder::{BrokerFacts, HeaderVisitor, MessageMetadata};
-use tenure_core::flow::spec::{BrokerStart, MqttQos, MqttVersion};
+use tenure_document::flow::spec::{BrokerStart, MqttQos, MqttVersion};
 
 /// The number of unacknowledged messages that a version 5 broker may send. Several batches fit, so that reading and
 /// committing overlap.

@@ -1,7 +1,7 @@
 //! The responses of the JetStream API.
 
 use serde::{Deserialize, de::DeserializeOwned};
-use tenure_core::flow::{Reason, broker_position::nats::StreamMessageId, reason::Code};
+use tenure_document::flow::{Reason, broker_position::nats::StreamMessageId, reason::Code};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use super::frames::NatsMessage;

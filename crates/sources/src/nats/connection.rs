@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::BytesMut;
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
     spec::{BrokerAddress, NatsSource},
 };

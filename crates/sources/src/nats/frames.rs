@@ -6,7 +6,7 @@
 use bytes::{Buf, Bytes, BytesMut};
 use serde::Deserialize;
 use tenure_codec::decoder::{BrokerFacts, HeaderVisitor, MessageMetadata, sample};
-use tenure_core::flow::broker_position::nats::StreamMessageId;
+use tenure_document::flow::broker_position::nats::StreamMessageId;
 use watermelon_proto::{
     Subject,
     error::ServerError,

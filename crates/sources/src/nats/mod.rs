@@ -9,7 +9,7 @@ mod reader;
 use std::{future::poll_fn, time::Duration};
 
 use serde_json::json;
-use tenure_core::flow::{Reason, broker_position::nats::StreamPosition, spec::NatsSource};
+use tenure_document::flow::{Reason, broker_position::nats::StreamPosition, spec::NatsSource};
 use tenure_net::transcript::{Transmission, report};
 
 use self::{

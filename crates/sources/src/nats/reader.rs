@@ -9,13 +9,13 @@ use std::{
 
 use serde_json::json;
 use tenure_codec::record::Position;
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
-    broker::BrokerLoss,
     broker_position::nats::{StreamMessageId, StreamPosition},
     reason::Code,
     spec::NatsSource,
 };
+use tenure_flow_rules::broker::BrokerLoss;
 use tenure_pipeline::source::{MessageSource, SourceMessage};
 use tokio::time::{Instant, Sleep, sleep};
 

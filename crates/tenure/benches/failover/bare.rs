@@ -3,7 +3,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use tenure_core::moment::Moment;
+use tenure_document::moment::Moment;
 use tenure_fleet::feeds::FeedServer;
 use tokio::{
     io::{AsyncWriteExt, copy, sink},

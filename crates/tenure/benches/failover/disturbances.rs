@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tenure_core::moment::Moment;
+use tenure_document::moment::Moment;
 use tenure_fleet::fleet::Fleet;
 use tokio::{task::JoinSet, time::sleep};
 

@@ -7,7 +7,7 @@
 
 use std::{fs, os::unix::fs::MetadataExt, path::Path, time::Duration};
 
-use tenure_core::flow::gap::MAX_GAPS_PER_FLOW;
+use tenure_flow_rules::gap::MAX_GAPS_PER_FLOW;
 
 use crate::harness::{
     nodes::Nodes,

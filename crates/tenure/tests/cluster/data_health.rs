@@ -9,7 +9,7 @@ use std::{
 
 use reqwest::Method;
 use serde_json::{Value, json};
-use tenure_core::moment::Rng;
+use tenure_document::moment::Rng;
 use tenure_testbed::{size::size, upstream::Upstream};
 use tokio_tungstenite::tungstenite::Message;
 

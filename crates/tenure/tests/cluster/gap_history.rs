@@ -6,7 +6,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use tenure_core::moment::Moment;
+use tenure_document::moment::Moment;
 use tenure_fleet::feeds::{FeedBehaviour, FeedPlan};
 
 use crate::support::{

@@ -12,13 +12,13 @@ use std::{
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use tenure_codec::record::{Batch, Cell, Position, Rejected};
-use tenure_core::{
+use tenure_document::{
     flow::{Document, OnLeaseLoss},
-    grant::{Grant, Validity},
     id::FlowId,
     moment::Moment,
     token::{Holder, Token},
 };
+use tenure_flow_rules::grant::{Grant, Validity};
 use tenure_node::runtime::tokio_world::TokioWorld;
 use tenure_pipeline::sink::{FlowSink, Written};
 use tenure_sinks::registry::Sinks;

@@ -13,7 +13,7 @@ use std::{
 use futures_util::TryStreamExt;
 use rustix::process::Signal;
 use serde_json::Value;
-use tenure_core::moment::Moment;
+use tenure_document::moment::Moment;
 use tenure_fleet::{
     balance::{Balance, RowCounter},
     client::{Api, FlowInfo},

@@ -13,7 +13,7 @@ mod trail;
 
 use std::{fmt, time::Duration};
 
-use tenure_core::flow::{Reason, reason::Code, spec::Database};
+use tenure_document::flow::{Reason, reason::Code, spec::Database};
 use tenure_sinks::built;
 pub use trail::{install, remove};
 

@@ -12,7 +12,7 @@ use mongodb::{
     error::{Error, ErrorKind},
     options::ReadConcern,
 };
-use tenure_core::flow::{reason::Code, spec::Secret};
+use tenure_document::flow::{reason::Code, spec::Secret};
 use tenure_sinks::mongodb::{MongoDbClient, REJECTED};
 
 use super::VerifyError;
@@ -153,7 +153,7 @@ impl SessionReader<'_> {
         let server = self.of.with_timeout(self.of.client.database.run_command(doc! { "isMaster": 1 })).await?;
         let read = |it: Document| {
             let flow = text(&it, "_id").unwrap_or_default();
-            if flow.starts_with(tenure_core::flow::scope::NOTE_PREFIX) {
+            if flow.starts_with(tenure_flow_rules::scope::NOTE_PREFIX) {
                 return;
             }
             if let (Ok(now), Ok(at)) = (server.get_datetime("localTime"), it.get_datetime("at")) {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure_core::flow::spec::Secret;
+use tenure_document::flow::spec::Secret;
 use tenure_sinks::mysql::{MySqlReader, MySqlRow, identifier, literal, table_name};
 
 use super::{VerifyError, queries};

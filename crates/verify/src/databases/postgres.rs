@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::{TryStreamExt, pin_mut};
-use tenure_core::flow::spec::Secret;
+use tenure_document::flow::spec::Secret;
 use tenure_sinks::postgres::{Inspection, PROGRESS_VIEW};
 use tokio_postgres::{
     Row, RowStream,

@@ -22,7 +22,7 @@ pub(super) fn fences_in(view: &str, age: &str) -> String {
 
 /// Returns the condition that a row is a flow's fence, rather than a note about former positions.
 fn is_fence() -> String {
-    let prefix = tenure_core::flow::scope::NOTE_PREFIX;
+    let prefix = tenure_flow_rules::scope::NOTE_PREFIX;
     format!("substr(flow, 1, {}) <> '{prefix}'", prefix.len())
 }
 

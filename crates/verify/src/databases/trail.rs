@@ -1,6 +1,6 @@
 //! The audit trail's table and triggers, as SQL scripts that users can review before running them.
 
-use tenure_core::flow::spec::Database;
+use tenure_document::flow::spec::Database;
 
 use super::{VerifyError, no_triggers, queries::FENCE_COLUMNS};
 

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tenure_core::flow::symptom::MAX_GREETING_RECORDS;
+use tenure_flow_rules::symptom::MAX_GREETING_RECORDS;
 
 use super::{CheckedRows, RejectedRecords, Tally, holes::MissingNumbers, number_set::NumberSet, seeks::Seeks};
 use crate::{

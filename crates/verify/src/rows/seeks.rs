@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use tenure_core::flow::gap::{GapRecords, reasons};
+use tenure_flow_rules::gap::{GapRecords, reasons};
 
 use super::number_set::NumberSet;
 use crate::fence::Fence;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use tenure_codec::record::MAX_REJECTED_PER_FLOW;
-use tenure_core::flow::gap::MAX_GAPS_PER_FLOW;
+use tenure_flow_rules::gap::MAX_GAPS_PER_FLOW;
 
 use super::number_set::size;
 

@@ -1,6 +1,6 @@
 //! A model of a flow with `continuity` on two nodes, one of which may have a second connection.
 //!
-//! The assignments are those of [`tenure_core::store_entry`]. The coordinator makes any write that its state allows,
+//! The assignments are those of [`tenure_control::store_entry`]. The coordinator makes any write that its state allows,
 //! always from the store's current state, because the untimed model covers its preconditions. Nodes receive their
 //! orders late, but in order.
 //!
@@ -28,11 +28,8 @@ mod store;
 use std::sync::Arc;
 
 use stateright::{Model, Property};
-use tenure_core::{
-    id::Revision,
-    store_entry::{Assignment, Purpose, Why},
-    token::Token,
-};
+use tenure_control::store_entry::{Assignment, Purpose, Why};
+use tenure_document::{id::Revision, token::Token};
 
 pub use self::step::ConnectionStep;
 use self::{

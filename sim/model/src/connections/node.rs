@@ -1,10 +1,8 @@
-//! One node's connections, and its reaction to an order. This restates `tenure_core::node::connections`.
+//! One node's connections, and its reaction to an order. This restates `tenure_control::node::connections`.
 
-use tenure_core::{
-    flow::continuity::Coverage,
-    store_entry::{Assignment, Phase, Purpose, SecondReader},
-    token::Token,
-};
+use tenure_control::store_entry::{Assignment, Phase, Purpose, SecondReader};
+use tenure_document::token::Token;
+use tenure_flow_rules::continuity::Coverage;
 
 use super::{
     ConnectionProtocol,

@@ -2,10 +2,8 @@
 
 use std::{fmt, sync::Arc};
 
-use tenure_core::{
-    flow::continuity::Coverage,
-    store_entry::{Assignment, Phase, Purpose, SecondReader, SecondState, Why},
-};
+use tenure_control::store_entry::{Assignment, Phase, Purpose, SecondReader, SecondState, Why};
+use tenure_flow_rules::continuity::Coverage;
 
 use super::{
     ConnectionProtocol, ConnectionWorld, MAX_COORDINATOR_WRITES, MAX_FAULTS, NODES,

@@ -7,10 +7,8 @@ use std::{
     sync::Arc,
 };
 
-use tenure_core::{
-    id::{NodeName, SessionId},
-    store_entry::{Assignment, Purpose, Why},
-};
+use tenure_control::store_entry::{Assignment, Purpose, Why};
+use tenure_document::id::{NodeName, SessionId};
 
 /// An assignment in the store or in an order.
 #[derive(Clone, PartialEq, Debug)]

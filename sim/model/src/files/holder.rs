@@ -1,9 +1,7 @@
 //! The requests of one holder, in the order in which the `s3` sink sends them.
 
-use tenure_core::{
-    flow::files::{Adoption, CommitCheck, FileClaim, FileCommit, FileFormat, RejectedPart, StagedFile},
-    token::{Holder, Token},
-};
+use tenure_document::token::{Holder, Token};
+use tenure_sink_rules::files::{Adoption, CommitCheck, FileClaim, FileCommit, FileFormat, RejectedPart, StagedFile};
 
 use super::{FileModel, FileProtocol, FileWorld, StateWrite, StoredFile};
 

@@ -2,11 +2,8 @@
 
 use std::sync::{Arc, LazyLock};
 
-use tenure_core::{
-    flow::packing::{PackedBatch, Packer},
-    id::FlowId,
-    moment::Moment,
-};
+use tenure_document::{id::FlowId, moment::Moment};
+use tenure_sink_rules::packing::{PackedBatch, Packer};
 
 use super::{
     FLOWS, NODES, PackedProtocol,

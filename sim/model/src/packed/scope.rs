@@ -1,6 +1,6 @@
 //! The scopes, each of which limits the model to a few claims, batches, jobs and faults.
 
-use tenure_core::token::{Holder, Token};
+use tenure_document::token::{Holder, Token};
 
 use super::{
     FLOWS, PackedProtocol,

@@ -2,7 +2,7 @@
 
 use std::{fmt, time::Duration};
 
-use tenure_core::session::Timing;
+use tenure_control::session::Timing;
 
 /// How much true time passes in one step.
 pub const STEP: Duration = Duration::from_secs(1);

@@ -1,13 +1,13 @@
 //! The holder of a strict flow. All times in this module are measured on the holder's own clock.
 
-use tenure_core::{
+use tenure_control::session::{Session, Standing, Timing};
+use tenure_document::{
     flow::OnLeaseLoss,
-    grant::{Grant, Validity},
     id::{FlowId, SessionId},
     moment::Moment,
-    session::{Session, Standing, Timing},
     token::{self, Token},
 };
+use tenure_flow_rules::grant::{Grant, Validity};
 
 /// The current time on the holder's clock. States store only ages, so every state can use the same current time.
 const NOW: Moment = Moment(1_000_000);

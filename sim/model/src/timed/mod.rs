@@ -3,8 +3,8 @@
 //! fast by the rate error of [`Timing`], regardless of its rate in earlier steps. States store only relative ages, so
 //! the number of states is finite although time is unbounded.
 //!
-//! Tenure's real code makes the decisions. [`tenure_core::session::Session`] decides whether the holder may act,
-//! [`tenure_core::grant::Grant`] decides whether it may write, and [`Timing`] validates the timing settings.
+//! Tenure's real code makes the decisions. [`tenure_control::session::Session`] decides whether the holder may act,
+//! [`tenure_flow_rules::grant::Grant`] decides whether it may write, and [`Timing`] validates the timing settings.
 //!
 //! The timed model verifies that two nodes never read the feed of a strict flow at the same time. A strict flow must
 //! stop when its node cannot confirm that the node's session is still valid.
@@ -19,10 +19,8 @@ mod holder;
 use std::fmt;
 
 use stateright::{Model, Property};
-use tenure_core::{
-    moment::Moment,
-    session::{Standing, Timing},
-};
+use tenure_control::session::{Standing, Timing};
+use tenure_document::moment::Moment;
 
 use clock::Part;
 pub use clock::{RATES, Rate, STEP};

@@ -4,13 +4,15 @@
 
 use std::{cell::RefCell, collections::HashMap, sync::Arc, time::Duration};
 
-use tenure_core::{
+use tenure_control::{
     cluster_state::{CoordinatorRecord, Fact, Stored},
     coordinator::{self, BatchResult, Coordinator, Effect, Input, Precondition, Settings, Write},
-    id::{NodeName, Revision, SessionId},
     mirror::WatchEvent,
-    moment::Moment,
     store_entry::Assignment,
+};
+use tenure_document::{
+    id::{NodeName, Revision, SessionId},
+    moment::Moment,
 };
 
 use super::{
@@ -162,7 +164,7 @@ fn change(of: &coordinator::RecordChange) -> Change {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::token::Token;
+    use tenure_document::token::Token;
 
     use super::*;
     use crate::untimed::world::{Last, Phase};

@@ -1,7 +1,7 @@
 //! Tracks the past events that the properties depend on, and the first property that was violated. Each property is
 //! checked when an event happens, so a state needs only a few numbers instead of a log of all events.
 
-use tenure_core::{
+use tenure_document::{
     id::{Revision, SessionId},
     token::Token,
 };

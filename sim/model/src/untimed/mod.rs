@@ -33,7 +33,7 @@ mod witness;
 pub mod world;
 
 use stateright::{Model, Property};
-use tenure_core::id::{Revision, SessionId};
+use tenure_document::id::{Revision, SessionId};
 
 use crate::explore::Story;
 pub use bounds::{Bounds, SCOPES, Scope};

@@ -1,9 +1,9 @@
-//! The behaviour of a node. As in `tenure_core::node`, its decisions depend only on its order and its session. The
+//! The behaviour of a node. As in `tenure_control::node`, its decisions depend only on its order and its session. The
 //! clock, the rate limit and the timeouts are omitted, because any step of this model can take any amount of time.
 
-use tenure_core::{
+use tenure_control::store_entry::{FencedBefore, Outcome, Purpose, StopRecord};
+use tenure_document::{
     id::{Revision, SessionId},
-    store_entry::{FencedBefore, Outcome, Purpose, StopRecord},
     token::Token,
 };
 

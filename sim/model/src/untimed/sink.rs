@@ -6,7 +6,7 @@ use super::{
     step::Step,
     world::{AWAITED, Batch, Fence, Node, Process, Reader, Request, STRAY, Settled, Sink, Stage, World},
 };
-use tenure_core::token::Token;
+use tenure_document::token::Token;
 
 impl Sink {
     /// Returns the node and request slot of the open transaction that has locked the fence row, if any.

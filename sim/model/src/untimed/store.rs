@@ -1,7 +1,7 @@
 //! The behaviour of the store. This restates the preconditions of Tenure's transactions (`records::plans`,
 //! `records::handover`, `records::sessions`) for the model's records.
 
-use tenure_core::{
+use tenure_document::{
     id::{Revision, SessionId},
     token::Token,
 };

@@ -1,8 +1,8 @@
 //! The state of the untimed model: the store, two coordinators, two nodes, the sink, and the messages in flight between
 //! them. The types are small, comparable and hashable. The module `facts` converts these records to and from those of
-//! `tenure_core`.
+//! `tenure_control`.
 
-use tenure_core::{
+use tenure_document::{
     id::{Revision, SessionId},
     token::Token,
 };
@@ -14,7 +14,7 @@ pub type Node = usize;
 /// One of the two coordinators: 0 or 1.
 pub type Seat = usize;
 /// Identifies a process to the sink, by its node and that node's restart count. This replaces
-/// [`tenure_core::token::Holder`].
+/// [`tenure_document::token::Holder`].
 pub type Process = (Node, u8);
 
 /// The complete state of the model.
@@ -41,7 +41,7 @@ pub struct World {
 /// states twice.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Store {
-    /// [`tenure_core::store_entry::ClusterRecord::lineage`].
+    /// [`tenure_control::store_entry::ClusterRecord::lineage`].
     pub lineage: u64,
     /// The flow's record.
     pub flow: Wanted,
@@ -81,7 +81,7 @@ pub struct Wanted {
     pub modified: Revision,
 }
 
-/// [`tenure_core::store_entry::Assignment`], without the fields that affect no decision about a single flow.
+/// [`tenure_control::store_entry::Assignment`], without the fields that affect no decision about a single flow.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Assigned {
     /// The holder.
@@ -100,7 +100,7 @@ pub struct Assigned {
     pub asked: bool,
 }
 
-/// The model's version of [`tenure_core::store_entry::Phase`].
+/// The model's version of [`tenure_control::store_entry::Phase`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Phase {
     /// The holder runs the flow.
@@ -120,7 +120,7 @@ pub enum Phase {
     Released,
 }
 
-/// The model's version of [`tenure_core::store_entry::StopRecord`]. The model has no forced stops.
+/// The model's version of [`tenure_control::store_entry::StopRecord`]. The model has no forced stops.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Judged {
     /// The revision of the flow record that requested the stop.
@@ -140,7 +140,7 @@ pub struct Proposal {
     pub change: Change,
 }
 
-/// The preconditions of one write. They correspond to [`tenure_core::coordinator::Precondition`].
+/// The preconditions of one write. They correspond to [`tenure_control::coordinator::Precondition`].
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Grounds {
     /// The flow record must still have this revision.

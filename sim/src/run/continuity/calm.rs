@@ -2,14 +2,14 @@
 
 use std::{cell::OnceCell, time::Duration};
 
-use tenure_core::{
+use tenure_control::{
     cluster_state::ClusterState,
-    flow::{Spec, continuity::Delivery},
     flow_status::State,
-    id::NodeName,
     placement::{Policy, plan::preview},
     store_entry::{Assignment, Phase},
 };
+use tenure_document::{flow::Spec, id::NodeName};
+use tenure_flow_rules::continuity::Delivery;
 use tenure_node::{backend::Backend, runtime::backend::ServerBackend};
 
 use super::{Variant, ZONE_LABEL, has_standby_mode};

@@ -42,13 +42,8 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tenure_core::{
-    flow::{
-        Spec,
-        gap::{Gap, GapRecords, SinkTime},
-    },
-    id::FlowId,
-};
+use tenure_document::{flow::Spec, id::FlowId};
+use tenure_flow_rules::gap::{Gap, GapRecords, SinkTime};
 
 use super::{Variant, has_standby_mode};
 use crate::{

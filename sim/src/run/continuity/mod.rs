@@ -56,7 +56,7 @@ mod play;
 use std::{ops::Range, time::Duration};
 
 use serde_json::json;
-use tenure_core::{flow::Spec, moment::Rng};
+use tenure_document::{flow::Spec, moment::Rng};
 
 pub(super) use self::faults::faults;
 use super::{

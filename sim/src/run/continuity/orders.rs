@@ -2,10 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tenure_core::{
-    id::{FlowId, NodeName},
-    store_entry::{Assignment, InboxOrder},
-};
+use tenure_control::store_entry::{Assignment, InboxOrder};
+use tenure_document::id::{FlowId, NodeName};
 use tenure_node::records::{KeyKind, decode, keys};
 use tenure_store::{Op, Snapshot, Txn};
 

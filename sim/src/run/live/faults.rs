@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure_core::moment::Rng;
+use tenure_document::moment::Rng;
 
 use super::{SERVERS, SINKS, Variant, WORKERS};
 use crate::{

@@ -38,7 +38,8 @@ use std::{
     ops::RangeInclusive,
 };
 
-use tenure_core::{flow::gap::reasons, id::FlowId};
+use tenure_document::id::FlowId;
+use tenure_flow_rules::gap::reasons;
 
 use super::Variant;
 use crate::{

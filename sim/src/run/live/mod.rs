@@ -32,7 +32,7 @@ mod judge;
 use std::{ops::Range, time::Duration};
 
 use serde_json::json;
-use tenure_core::{flow::Spec, moment::Rng};
+use tenure_document::{flow::Spec, moment::Rng};
 
 pub(super) use self::faults::faults;
 use super::flows::{SINKS, document};

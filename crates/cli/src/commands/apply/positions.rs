@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use tenure_api::views::PositionChangeView;
-use tenure_core::flow::scope::PositionEffect;
+use tenure_flow_rules::scope::PositionEffect;
 
 use crate::commands::{
     failure::{Failure, note, warning},

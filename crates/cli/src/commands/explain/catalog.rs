@@ -1,6 +1,6 @@
 //! Explains a catalog: the guarantees of the flows that its template produces, and how those flows follow the list.
 
-use tenure_core::{
+use tenure_document::{
     catalog::{CatalogDocument, TemplateValue},
     flow::spec::Value,
 };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tenure_api::views::{FlowLine, FlowView};
-use tenure_core::flow::{Spec, reason::Code, spec::Column};
+use tenure_document::flow::{Spec, reason::Code, spec::Column};
 use tenure_node::documents::LoadedFlow;
 use tokio::time::timeout;
 

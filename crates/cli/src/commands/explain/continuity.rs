@@ -1,6 +1,7 @@
 //! Explains a flow's second connection, or what the flow would need to have one.
 
-use tenure_core::flow::{Spec, backlog::is_live, spec::Span};
+use tenure_document::flow::{Spec, spec::Span};
+use tenure_flow_rules::backlog::is_live;
 
 /// Returns the delivery guarantee and its reason, or `None` if the flow has no `continuity`.
 pub(super) fn data(spec: &Spec) -> Option<String> {

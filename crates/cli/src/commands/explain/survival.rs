@@ -1,7 +1,7 @@
 //! Lists the events that a flow survives without losing records, and those that it does not.
 
-use tenure_core::flow::{
-    Replay, Spec,
+use tenure_document::flow::{Replay, Spec};
+use tenure_flow_rules::{
     backlog::is_live,
     survival::{Disruption, Survival},
 };

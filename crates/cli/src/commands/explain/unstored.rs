@@ -1,6 +1,6 @@
 //! Explains the flows for which Tenure stores no position by design: those with the `bytes` codec or a `serve` sink.
 
-use tenure_core::flow::{FlowGuarantees, Spec, guarantees::sends_position, spec::PositionStore};
+use tenure_document::flow::{FlowGuarantees, Spec, guarantees::sends_position, spec::PositionStore};
 
 /// Returns the delivery guarantee and its reason, or `None` for any other kind of flow.
 pub(super) fn data(spec: &Spec) -> Option<String> {

@@ -4,11 +4,8 @@ use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use comfy_table::{Cell, Color};
 use tenure_api::views::{AvailabilityView, FlowAvailabilityView, GapView, GapsView};
-use tenure_core::flow::{
-    gap::{GapRecords, MAX_GAPS_PER_FLOW, reasons},
-    reason::Code,
-    spec::Span,
-};
+use tenure_document::flow::{reason::Code, spec::Span};
+use tenure_flow_rules::gap::{GapRecords, MAX_GAPS_PER_FLOW, reasons};
 
 use crate::commands::{
     client::Client,

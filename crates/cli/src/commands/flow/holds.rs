@@ -2,7 +2,7 @@
 
 use reqwest::Method;
 use tenure_api::views::{HoldOutcomeView, HoldPage, HoldView};
-use tenure_core::flow::Spec;
+use tenure_document::flow::Spec;
 
 use crate::commands::{
     client::Client,

@@ -3,7 +3,7 @@
 use std::{collections::HashSet, ops::Range};
 
 use tenure_codec::record::Cell;
-use tenure_core::flow::spec::EpochUnit;
+use tenure_document::flow::spec::EpochUnit;
 use tenure_sinks::postgres::declared::check_value;
 
 /// Maximum length of a name before a number is appended to make it unique. SQL names have at most 63 characters.

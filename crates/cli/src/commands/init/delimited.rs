@@ -8,7 +8,7 @@ use tenure_codec::{
     list::csv,
     record::{Batch, Cell},
 };
-use tenure_core::flow::Document;
+use tenure_document::flow::Document;
 
 /// Minimum number of fields in CSV without a header. A line of a log often has one comma, as in `12:00:00,123`.
 const MIN_UNNAMED_FIELDS: usize = 3;

@@ -1,7 +1,7 @@
 //! Writes the flow document as YAML with comments. All text from the user or the upstream goes through [`scalar`] or
 //! [`quoted`], so that it cannot change the document's structure.
 
-use tenure_core::id::FlowId;
+use tenure_document::id::FlowId;
 
 use super::{
     columns::{RAW_COLUMN, epoch_unit, sql_name, sql_type, unique_names},

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
-use tenure_core::flow::{
+use tenure_document::flow::{
     Document, Spec,
     spec::{Compression, placeholders},
 };

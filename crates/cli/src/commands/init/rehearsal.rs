@@ -4,7 +4,7 @@ use tenure_codec::{
     decoder::{Decoded, Decoder},
     record::Batch,
 };
-use tenure_core::flow::Spec;
+use tenure_document::flow::Spec;
 
 use super::sample::Sample;
 use crate::commands::{masking::shortened, show::count};

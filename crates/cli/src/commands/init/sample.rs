@@ -4,7 +4,7 @@ use std::{future::poll_fn, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use serde::de::IgnoredAny;
-use tenure_core::flow::{
+use tenure_document::flow::{
     Reason,
     spec::{Compression, DEFAULT_MAX_MESSAGE_BYTES, Span},
 };

@@ -1,7 +1,7 @@
 //! Recognises compression, encodings and binary formats in the bytes of a sample.
 
 use tenure_codec::compression::decompress_message;
-use tenure_core::flow::spec::{Compression, DEFAULT_MAX_MESSAGE_BYTES};
+use tenure_document::flow::spec::{Compression, DEFAULT_MAX_MESSAGE_BYTES};
 use tenure_pipeline::source::SourceCharset;
 
 const BINARY: &str = "its data is binary, and is not compressed with gzip, deflate or zstd; for Protobuf or \

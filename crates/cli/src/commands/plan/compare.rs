@@ -5,17 +5,19 @@ use std::{path::PathBuf, sync::Arc};
 use clap::{Args, value_parser};
 use comfy_table::Table;
 use tenure_api::views::{CompareWith, ComparisonView, PlanView};
-use tenure_core::{
+use tenure_control::{
     cluster_state::{ClusterState, Stored},
-    features::Features,
-    id::{Revision, SessionId},
     placement::{
         NodeSlot, PlacementInput,
         hashing::unevenness,
         input::{Labels, Require, SlotState},
     },
-    release::Release,
     store_entry::Flow,
+};
+use tenure_document::{
+    features::Features,
+    id::{Revision, SessionId},
+    release::Release,
 };
 use tenure_node::documents::LoadedDocuments;
 

@@ -3,7 +3,7 @@
 use std::fmt::{self, Display, Formatter};
 
 use tenure_api::views::{ComparisonView, MethodView};
-use tenure_core::placement::hashing::unevenness;
+use tenure_control::placement::hashing::unevenness;
 
 use crate::commands::show;
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use tenure_core::moment::Moment;
+use tenure_document::moment::Moment;
 use tenure_pipeline::world::World;
 
 pub(super) struct TrialClock {

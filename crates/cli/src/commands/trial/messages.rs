@@ -6,7 +6,7 @@ use std::{
 };
 
 use tenure_codec::record::Position;
-use tenure_core::flow::Reason;
+use tenure_document::flow::Reason;
 use tenure_pipeline::source::{Chunk, End, MessageSource, Source, SourceMessage};
 
 use super::recorder::{Recorder, TrialEnd};

@@ -9,7 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 use tenure_codec::record::{Cell, Row};
-use tenure_core::flow::Spec;
+use tenure_document::flow::Spec;
 use tenure_net::transcript::Transmission;
 use tenure_pipeline::{
     gauge::Gauge,

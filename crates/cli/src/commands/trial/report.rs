@@ -3,7 +3,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::Serialize;
-use tenure_core::flow::{Exit, Spec, guarantees::sends_position, spec::Span};
+use tenure_document::flow::{Spec, guarantees::sends_position, spec::Span};
+use tenure_flow_rules::supervisor::Exit;
 
 use super::recorder::{Lists, Recorder, Recording, TrialEnd};
 use crate::commands::{masking::shortened, show};

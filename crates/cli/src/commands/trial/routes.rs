@@ -3,7 +3,7 @@
 use serde::Serialize;
 use serde_json::value::RawValue;
 use tenure_codec::record::{Row, routing::Routing};
-use tenure_core::flow::Spec;
+use tenure_document::flow::Spec;
 use tenure_sinks::built;
 
 pub(super) struct TrialRoutes {

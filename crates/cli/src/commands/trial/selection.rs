@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use tenure_core::{
-    catalog::{BadRow, CatalogDocument},
+use tenure_control::catalog::BadRow;
+use tenure_document::{
+    catalog::CatalogDocument,
     flow::{Document, Spec},
 };
 use tenure_identity::http;

@@ -5,7 +5,7 @@ use std::{future::ready, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::{Batch, Position, text::readable};
-use tenure_core::grant::{Grant, Permit};
+use tenure_flow_rules::grant::{Grant, Permit};
 use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, Written};
 use tenure_sinks::built;
 

@@ -9,7 +9,8 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
-use tenure_core::flow::{Exit, Reason, Spec};
+use tenure_document::flow::{Reason, Spec};
+use tenure_flow_rules::supervisor::Exit;
 use tenure_pipeline::source::{
     Chunk, End, Ending, Opener, Source, SourceCharset, SourceReport, SourceSecrets, with_converter,
 };

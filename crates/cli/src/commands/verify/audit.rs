@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use serde_json::json;
-use tenure_core::flow::spec::Database;
+use tenure_document::flow::spec::Database;
 use tenure_verify::{databases, finding::Finding, target::CheckedSink, trail::TrailSummary};
 
 use super::{

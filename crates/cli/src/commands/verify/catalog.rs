@@ -6,7 +6,7 @@
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use tenure_api::views::{CatalogLine, FlowView};
-use tenure_core::{
+use tenure_document::{
     catalog::CatalogDocument,
     flow::{Document, Spec, spec::Database},
 };

@@ -7,7 +7,7 @@ use std::{cell::RefCell, sync::Arc};
 
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder, Terminator};
 use memchr::{memchr, memchr_iter};
-use tenure_core::flow::spec::{Codec, CsvCodec, MAX_COLUMNS, Spec};
+use tenure_document::flow::spec::{Codec, CsvCodec, MAX_COLUMNS, Spec};
 
 use super::{
     Format, Record,

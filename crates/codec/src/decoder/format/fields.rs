@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use memchr::memchr2_iter;
-use tenure_core::flow::spec::{Codec, Values, field_name};
+use tenure_document::flow::spec::{Codec, Values, field_name};
 
 use super::{Content, Record};
 use crate::{

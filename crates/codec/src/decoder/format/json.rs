@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use tenure_core::flow::spec::{Ndjson, Spec, Values, envelope_pointer};
+use tenure_document::flow::spec::{Ndjson, Spec, Values, envelope_pointer};
 
 use super::{Content, Format, Layout, Record};
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use tenure_core::flow::spec::{Codec, Spec};
+use tenure_document::flow::spec::{Codec, Spec};
 
 use super::{Mark, framing::Framer};
 use crate::record::Rows;

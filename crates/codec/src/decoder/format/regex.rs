@@ -1,6 +1,6 @@
 //! The format of the `regex` codec.
 
-use tenure_core::{
+use tenure_document::{
     flow::spec::{Codec, RegexCodec},
     sharing::Shared,
 };
@@ -70,7 +70,7 @@ impl Format for RegexFormat {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use tenure_core::flow::{Document, Spec};
+    use tenure_document::flow::{Document, Spec};
 
     use crate::{
         decoder::{Decoded, Decoder, Replayer},

@@ -1,7 +1,7 @@
 //! The rules for the quotes, padding and comments of one CSV feed. The framer and the format must agree on them.
 
 use memchr::memchr;
-use tenure_core::{flow::spec::CsvCodec, sharing::Shared};
+use tenure_document::{flow::spec::CsvCodec, sharing::Shared};
 
 use crate::decoder::matcher::Matcher;
 

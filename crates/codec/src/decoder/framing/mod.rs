@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use tenure_core::flow::spec::Codec;
+use tenure_document::flow::spec::Codec;
 
 use self::{frames::Frames, lines::LineFramer, quoted::QuotedLines};
 use crate::record::max_message_bytes;

@@ -1,7 +1,7 @@
 //! Finds the ends of frames in a stream, without buffering any of it.
 
 use memchr::{memchr, memchr2};
-use tenure_core::flow::spec::{ByteOrder, Codec, LengthPrefix, RecordFraming};
+use tenure_document::flow::spec::{ByteOrder, Codec, LengthPrefix, RecordFraming};
 
 /// Finds where each frame ends. It keeps its state between chunks.
 #[derive(Debug)]

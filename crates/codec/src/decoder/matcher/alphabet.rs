@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use tenure_core::flow::spec::{PatternClass, PatternParts};
+use tenure_document::flow::spec::{PatternClass, PatternParts};
 
 /// The first characters that have two, three and four bytes in UTF-8.
 const FIRST_OF_LENGTH: [char; 3] = ['\u{80}', '\u{800}', '\u{10000}'];

@@ -10,7 +10,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use tenure_core::{
+use tenure_document::{
     flow::{OnLeaseLoss::RideThrough, Spec},
     moment::Rng,
 };

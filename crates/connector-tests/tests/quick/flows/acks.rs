@@ -9,15 +9,15 @@ use std::{
 use futures_util::{FutureExt as _, future::BoxFuture};
 use serde_json::{Value, json};
 use tenure_codec::record::Position;
-use tenure_core::{
+use tenure_document::{
     flow::{
-        Exit,
         OnLeaseLoss::{self, RideThrough, Stop as Strict},
         Reason, Spec,
         reason::Code,
     },
     token::Token,
 };
+use tenure_flow_rules::supervisor::Exit;
 use tenure_pipeline::{
     pipeline::BATCH_RECORDS,
     source::{MessageSource, Opener as _, SourceMessage},

@@ -3,7 +3,7 @@
 use std::{ops::RangeInclusive, sync::Arc};
 
 use serde_json::{Value, json};
-use tenure_core::flow::Spec;
+use tenure_document::flow::Spec;
 use tenure_pipeline::spool::SegmentId;
 
 use super::{

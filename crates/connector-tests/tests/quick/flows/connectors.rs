@@ -6,11 +6,12 @@ use std::{
 };
 
 use futures_util::future::{BoxFuture, ready};
-use tenure_core::{
-    flow::{Exit, OnLeaseLoss::RideThrough, Reason, Spec, reason::Code},
+use tenure_document::{
+    flow::{OnLeaseLoss::RideThrough, Reason, Spec, reason::Code},
     id::FlowId,
     token::Token,
 };
+use tenure_flow_rules::supervisor::Exit;
 use tenure_pipeline::{
     connectors::{Connectors, Setup},
     gauge::{Gauge, PipelinePhase},

@@ -3,7 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use serde_json::{Value, json};
-use tenure_core::flow::{Exit, OnLeaseLoss::RideThrough, Spec};
+use tenure_document::flow::{OnLeaseLoss::RideThrough, Spec};
+use tenure_flow_rules::supervisor::Exit;
 use tenure_pipeline::stop::Stop;
 
 use super::{

@@ -7,14 +7,14 @@ use std::{
 
 use rusqlite::Connection;
 use serde_json::{Value, json};
-use tenure_core::{
-    flow::{
-        Exit, OnLeaseLoss, Spec,
-        gap::{Gap, GapKind, GapRecords, Interruption},
-        reason::Code,
-    },
-    grant::{ClaimContext, Grant},
+use tenure_document::{
+    flow::{OnLeaseLoss, Spec, reason::Code},
     token::Token,
+};
+use tenure_flow_rules::{
+    gap::{Gap, GapKind, GapRecords, Interruption},
+    grant::{ClaimContext, Grant},
+    supervisor::Exit,
 };
 use tenure_pipeline::{
     connectors::{Connectors, Setup},

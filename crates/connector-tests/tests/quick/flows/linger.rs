@@ -7,7 +7,8 @@ use tenure_codec::record::{
     Batch, Rejected,
     tap::{Redactor, Tap, TapListener},
 };
-use tenure_core::flow::{Exit, OnLeaseLoss::RideThrough, Spec};
+use tenure_document::flow::{OnLeaseLoss::RideThrough, Spec};
+use tenure_flow_rules::supervisor::Exit;
 use tenure_pipeline::{pipeline::BATCH_RECORDS, stop::Stop};
 
 use super::stage::Stage;

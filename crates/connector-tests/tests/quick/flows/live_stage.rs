@@ -8,11 +8,14 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use tenure_core::{
-    flow::{Exit, OnLeaseLoss::RideThrough, Spec},
-    grant::{ClaimContext, Grant, Validity},
+use tenure_document::{
+    flow::{OnLeaseLoss::RideThrough, Spec},
     moment::{Moment, Rng},
     token::{Holder, Token},
+};
+use tenure_flow_rules::{
+    grant::{ClaimContext, Grant, Validity},
+    supervisor::Exit,
 };
 use tenure_pipeline::{
     backlog::{BacklogSettings, Backlogs},

@@ -12,7 +12,7 @@ use ring::hmac;
 use rustls::pki_types::PrivateKeyDer;
 use serde_json::{Value, json};
 use tenure_codec::record::Position;
-use tenure_core::flow::{Reason, Spec, reason::Code};
+use tenure_document::flow::{Reason, Spec, reason::Code};
 use tenure_pipeline::source::{Opener, Source};
 use tenure_sources::opener::Sources;
 use tenure_system::{access::FlowAccess, percent};

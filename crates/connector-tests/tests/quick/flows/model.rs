@@ -8,12 +8,12 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::{Batch, Cell, Position, Row};
-use tenure_core::{
+use tenure_document::{
     flow::{Reason, reason::Code},
-    grant::{Grant, Permit},
     id::FlowId,
     token::{Holder, Token},
 };
+use tenure_flow_rules::grant::{Grant, Permit};
 use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, Pacing, Written};
 use tokio::sync::oneshot;
 

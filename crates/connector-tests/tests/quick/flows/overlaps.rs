@@ -15,18 +15,17 @@ use futures_util::{
 };
 use serde_json::{Value, json};
 use tenure_codec::record::{Batch, Cell};
-use tenure_core::{
-    flow::{
-        Exit,
-        OnLeaseLoss::RideThrough,
-        Reason, Spec,
-        continuity::{Coverage, Delivery, ReaderEvent, ReaderId},
-        gap::{FenceBefore, Gap, GapKey, GapKind, GapRecords, Interruption, SinkTime},
-    },
-    grant::{ClaimContext, Grant, Permit, Validity},
+use tenure_document::{
+    flow::{OnLeaseLoss::RideThrough, Reason, Spec},
     id::FlowId,
     moment::{Moment, Rng},
     token::{Holder, Token},
+};
+use tenure_flow_rules::{
+    continuity::{Coverage, Delivery, ReaderEvent, ReaderId},
+    gap::{FenceBefore, Gap, GapKey, GapKind, GapRecords, Interruption, SinkTime},
+    grant::{ClaimContext, Grant, Permit, Validity},
+    supervisor::Exit,
 };
 use tenure_pipeline::{
     backlog::{BacklogSettings, Backlogs},

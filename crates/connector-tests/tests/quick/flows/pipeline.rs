@@ -5,15 +5,15 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use tenure_core::{
+use tenure_document::{
     flow::{
-        Exit,
         OnLeaseLoss::{RideThrough, Stop as Strict},
         reason::Code,
     },
     moment::{Moment, Rng},
     token::Token,
 };
+use tenure_flow_rules::supervisor::Exit;
 use tenure_pipeline::{
     gauge::PipelinePhase,
     pipeline,

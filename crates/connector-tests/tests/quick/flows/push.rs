@@ -14,12 +14,14 @@ use tenure_codec::{
     decoder::Decoder,
     record::{Batch, Position},
 };
-use tenure_core::{
-    checkpoint::Checkpoint,
+use tenure_document::{
     flow::{OnLeaseLoss, Reason},
-    grant::{Grant, Validity},
     id::FlowId,
     moment::Moment,
+};
+use tenure_flow_rules::{
+    checkpoint::Checkpoint,
+    grant::{Grant, Validity},
 };
 use tenure_pipeline::{
     push::{Checkpoints, NotAccepted, PushSink, Receiver},

@@ -1,7 +1,7 @@
 //! Tests redirects of WebSocket handshakes.
 
 use serde_json::{Value, json};
-use tenure_core::flow::Reason;
+use tenure_document::flow::Reason;
 use tenure_pipeline::source::Opener as _;
 use tenure_testbed::upstream::{Upstream, UpstreamClient, header};
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;

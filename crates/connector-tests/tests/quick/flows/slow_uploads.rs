@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use tenure_core::flow::{OnLeaseLoss::RideThrough, file_pace::SHORT_FILE_PERIOD};
+use tenure_document::flow::OnLeaseLoss::RideThrough;
+use tenure_flow_rules::file_pace::SHORT_FILE_PERIOD;
 use tenure_pipeline::{pipeline::memory::MemoryBudget, world::World};
 
 use super::{

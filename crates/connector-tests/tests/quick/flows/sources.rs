@@ -12,7 +12,7 @@ use std::{
 use futures_util::{SinkExt, StreamExt};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tenure_codec::record::Position;
-use tenure_core::flow::{Reason, Spec, reason::Code};
+use tenure_document::flow::{Reason, Spec, reason::Code};
 use tenure_pipeline::source::{End, Opener, Source};
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tenure_testbed::upstream::Upstream;

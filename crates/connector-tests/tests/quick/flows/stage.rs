@@ -13,11 +13,11 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
-use tenure_core::{
-    flow::{Exit, Reason, Spec, reason::Code},
-    grant::Grant,
+use tenure_document::{
+    flow::{Reason, Spec, reason::Code},
     moment::Moment,
 };
+use tenure_flow_rules::{grant::Grant, supervisor::Exit};
 use tenure_pipeline::{
     gauge::Gauge,
     pipeline,

@@ -12,17 +12,16 @@ use std::{
 };
 
 use rusqlite::{Connection, OpenFlags};
-use tenure_core::{
+use tenure_document::{
     flow::{
-        Exit, OnLeaseLoss,
-        OnLeaseLoss::{RideThrough, Stop as Strict},
+        OnLeaseLoss::{self, RideThrough, Stop as Strict},
         Reason, Spec,
         reason::Code,
     },
-    grant::Grant,
     moment::Rng,
     token::Token,
 };
+use tenure_flow_rules::{grant::Grant, supervisor::Exit};
 use tenure_pipeline::{
     connectors::{Connectors, Setup},
     gauge::Gauge,

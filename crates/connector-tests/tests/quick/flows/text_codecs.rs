@@ -5,7 +5,7 @@ use tenure_codec::{
     decoder::{Decoded, Decoder},
     record::{Batch, Cell, MAX_REJECTED_BYTES},
 };
-use tenure_core::flow::{Document, Spec};
+use tenure_document::flow::{Document, Spec};
 
 fn check(source: Value, codec: Value, pointers: &[&str]) -> Result<Spec, String> {
     let columns: Value = pointers.iter().enumerate().map(|(at, pointer)| (format!("c{at}"), *pointer)).collect();

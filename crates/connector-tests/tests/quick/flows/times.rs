@@ -6,7 +6,7 @@ use tenure_codec::{
     decoder::{Arrival, Decoded, Decoder},
     record::{Batch, Cell},
 };
-use tenure_core::flow::Document;
+use tenure_document::flow::Document;
 
 const SBS_FORMAT: &str = "%Y/%m/%d %H:%M:%S%.f";
 

@@ -5,18 +5,16 @@ use std::sync::{Arc, Mutex, atomic::Ordering};
 use futures_util::future::{BoxFuture, ready};
 use serde_json::{Value, json};
 use tenure_codec::record::Position;
-use tenure_core::{
-    flow::{
-        Exit,
-        OnLeaseLoss::RideThrough,
-        Reason, Spec,
-        continuity::{Coverage, ReaderEvent, ReaderId},
-        reason::Code,
-    },
-    grant::{ClaimContext, Grant, Validity},
+use tenure_document::{
+    flow::{OnLeaseLoss::RideThrough, Reason, Spec, reason::Code},
     id::FlowId,
     moment::{Moment, Rng},
     token::{Holder, Token},
+};
+use tenure_flow_rules::{
+    continuity::{Coverage, ReaderEvent, ReaderId},
+    grant::{ClaimContext, Grant, Validity},
+    supervisor::Exit,
 };
 use tenure_pipeline::{
     backlog::{BacklogSettings, Backlogs, MAX_BACKLOG_MEMORY_BYTES},

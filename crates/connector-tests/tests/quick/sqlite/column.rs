@@ -3,7 +3,7 @@
 use rusqlite::types::Value as Stored;
 use serde_json::json;
 use tenure_codec::record::{Batch, Cell};
-use tenure_core::flow::reason::Code;
+use tenure_document::flow::reason::Code;
 use tenure_pipeline::sink::Written;
 
 use super::File;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use rusqlite::Connection;
 use serde_json::{Value, json};
 use tenure_codec::record::{Batch, Cell, MAX_REJECTED_PER_FLOW};
-use tenure_core::{
+use tenure_document::{
     flow::{OnLeaseLoss, reason::Code},
     moment::Moment,
 };

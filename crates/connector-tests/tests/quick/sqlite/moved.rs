@@ -5,7 +5,7 @@ use std::{fs, sync::Arc, time::Duration};
 
 use rusqlite::Connection;
 use serde_json::json;
-use tenure_core::flow::reason::Code;
+use tenure_document::flow::reason::Code;
 use tenure_pipeline::sink::Written;
 
 use super::File;

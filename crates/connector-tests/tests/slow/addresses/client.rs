@@ -3,7 +3,7 @@
 use std::io::Write as _;
 
 use tempfile::NamedTempFile;
-use tenure_core::flow::{Reason, spec::Secret};
+use tenure_document::flow::{Reason, spec::Secret};
 use tenure_sinks::postgres::Inspection;
 
 /// Writes `text` to a temporary secret file that a flow document can refer to.

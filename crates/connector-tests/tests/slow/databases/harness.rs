@@ -9,12 +9,15 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use tenure_core::{
-    flow::{Exit, OnLeaseLoss, Reason, Spec},
-    grant::{Grant, Validity},
+use tenure_document::{
+    flow::{OnLeaseLoss, Reason, Spec},
     id::FlowId,
     moment::Moment,
     token::Token,
+};
+use tenure_flow_rules::{
+    grant::{Grant, Validity},
+    supervisor::Exit,
 };
 use tenure_pipeline::{
     connectors::{Connectors, Setup},

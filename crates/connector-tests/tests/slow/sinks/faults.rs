@@ -1,7 +1,7 @@
 //! Contract tests for lost responses, outages and locks, which every sink with a server must pass.
 
 use serde_json::{Value, json};
-use tenure_core::flow::reason::Code;
+use tenure_document::flow::reason::Code;
 
 use super::commit_faults::{CommitFaults, Cut};
 use crate::support::{

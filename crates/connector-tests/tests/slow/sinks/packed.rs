@@ -6,7 +6,8 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use tenure_core::{flow::reason::Code, grant::Grant};
+use tenure_document::flow::reason::Code;
+use tenure_flow_rules::grant::Grant;
 use tenure_pipeline::sink::{ClaimError, Written};
 use tenure_testbed::{pooler::PgBouncer, size::size};
 
@@ -67,7 +68,7 @@ async fn a_commit_leaves_the_fence_alone_and_a_fold_updates_it_later() {
     other_client.batch_execute("ROLLBACK").await.unwrap();
 
     write_each(&flow, 6..=6).await;
-    let period = tenure_core::flow::packing::FOLD_INTERVAL;
+    let period = tenure_sink_rules::packing::FOLD_INTERVAL;
     let fold = async {
         while db.sql(both) != "6|6|6|6|f" {
             tokio::time::sleep(period / 300).await;

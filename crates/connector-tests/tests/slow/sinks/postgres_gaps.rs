@@ -6,10 +6,10 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use tenure_core::{
-    flow::gap::{GapEvent, GapKind, MAX_GAPS_PER_FLOW, ResumeEvidence},
+use tenure_document::id::FlowId;
+use tenure_flow_rules::{
+    gap::{GapEvent, GapKind, MAX_GAPS_PER_FLOW, ResumeEvidence},
     grant::Grant,
-    id::FlowId,
 };
 use tenure_pipeline::{
     sink::{FlowSink, archive::StoredGaps, ledger::LedgerError},

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use tenure_codec::record::Batch;
-use tenure_core::id::FlowId;
+use tenure_document::id::FlowId;
 use tenure_pipeline::sink::{
     FlowSink,
     archive::{RejectedOrder, StoredRejected},

@@ -16,7 +16,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
-use tenure_core::moment::Moment;
+use tenure_document::moment::Moment;
 use tenure_pipeline::{sink::FlowSink, world::World};
 use tenure_sinks::registry::Sinks;
 use tenure_testbed::{

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tenure_codec::record::Batch;
-use tenure_core::flow::reason::Code;
+use tenure_document::flow::reason::Code;
 use tenure_testbed::server::Postgres;
 
 use super::database::Db;

@@ -3,7 +3,7 @@
 use std::{cell::Cell, time::Instant};
 
 use futures_util::future::join_all;
-use tenure_core::{
+use tenure_document::{
     flow::{OnLeaseLoss, reason::Code},
     moment::Moment,
 };

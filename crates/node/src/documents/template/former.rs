@@ -6,7 +6,7 @@
 //! name.
 
 use serde_json::{Value, value::RawValue};
-use tenure_core::{catalog::RowFormat, flow::Document};
+use tenure_document::{catalog::RowFormat, flow::Document};
 
 use super::Template;
 

@@ -4,7 +4,7 @@ use std::{cell, collections::BTreeMap};
 
 use serde_json::value::RawValue;
 use tenure_codec::list::{at_pointer, folded, members};
-use tenure_core::flow::spec::MAX_DOCUMENT_BYTES;
+use tenure_document::flow::spec::MAX_DOCUMENT_BYTES;
 
 /// The columns of a row, as unparsed JSON.
 pub(super) struct Row<'r> {

@@ -1,6 +1,6 @@
 //! Builds an example flow from a catalog's template, for commands that have no rows.
 
-use tenure_core::{
+use tenure_document::{
     catalog::CatalogDocument,
     flow::{Document, Spec, spec::SpecProblem},
 };

@@ -1,7 +1,7 @@
 //! Slots: the values in a catalog's template that contain `${column}` placeholders, and the rules for filling them from
 //! a row.
 
-use tenure_core::catalog::TemplatePiece as Piece;
+use tenure_document::catalog::TemplatePiece as Piece;
 use tenure_system::percent;
 
 use super::{

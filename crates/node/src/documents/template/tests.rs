@@ -162,7 +162,7 @@ fn a_template_warns_about_a_column_that_no_row_has_in_any_letter_case() {
 
 #[test]
 fn a_template_can_compute_the_legacy_flow_ids_of_release_0_2_0() {
-    use tenure_core::catalog::RowFormat::{Csv, Json, Yaml};
+    use tenure_document::catalog::RowFormat::{Csv, Json, Yaml};
     let template = template(json!({}));
     for (text, format, current, former) in [
         ("- id: 007", Yaml, "c.007", Some("c.7")),

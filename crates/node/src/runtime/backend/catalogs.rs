@@ -3,16 +3,19 @@
 use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
 use futures_util::future::BoxFuture;
-use tenure_core::{
-    catalog::{Catalog, CatalogAction, CatalogDocument, FieldChange, Owner, Stamp, Survey},
+use tenure_control::{
+    catalog::{Catalog, CatalogAction, FieldChange, Owner, Stamp, Survey},
     cluster_state::ClusterState,
+    store_entry::{Flow, holds::Hold},
+};
+use tenure_document::{
+    catalog::CatalogDocument,
     flow::{
         Spec,
         spec::{HasSecrets, Secret},
     },
     id::{CatalogName, FlowId, Revision},
     release::unread_catalog,
-    store_entry::{Flow, holds::Hold},
 };
 use tenure_store::Txn;
 use tenure_system::keyring::Keyring;

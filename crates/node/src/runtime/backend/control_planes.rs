@@ -1,10 +1,8 @@
 //! Reads and changes the registrations of control planes in the store.
 
 use futures_util::future::BoxFuture;
-use tenure_core::{
-    control_plane::registry::{ControlPlaneRegistry, RegistryChange, RegistryDenial, Requester},
-    flow::spec::{Secret, Text},
-};
+use tenure_control::control_plane::registry::{ControlPlaneRegistry, RegistryChange, RegistryDenial, Requester};
+use tenure_document::flow::spec::{Secret, Text};
 use tenure_store::Snapshot;
 use tenure_system::{keyring, keyring::Keyring};
 

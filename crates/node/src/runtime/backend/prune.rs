@@ -5,11 +5,13 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use tenure_core::{
+use tenure_control::{
     catalog::{CatalogStatus, MissingRow, Owner, RemovalPlan, Survey},
+    store_entry::Flow,
+};
+use tenure_document::{
     id::{CatalogName, FlowId},
     moment::Moment,
-    store_entry::Flow,
 };
 use tenure_store::Txn;
 use tracing::info;

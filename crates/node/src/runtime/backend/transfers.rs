@@ -4,21 +4,23 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
-use tenure_core::{
+use tenure_control::{
     cluster_state::Stored,
-    flow::{
-        Document, Reason,
-        spec::{Secret, Text},
-    },
-    id::{FlowId, Revision},
     lifecycle::Records,
-    release::unread,
     store_entry::Flow,
     transfer::{
         TransferState, access_token,
         gateway::{self, GatewayDenial, GatewayRecords},
         rules::{Denial, Signal, SignalDecision, Verb, decide},
     },
+};
+use tenure_document::{
+    flow::{
+        Document, Reason,
+        spec::{Secret, Text},
+    },
+    id::{FlowId, Revision},
+    release::unread,
 };
 use tenure_store::Snapshot;
 use tenure_system::keyring;

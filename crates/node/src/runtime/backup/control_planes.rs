@@ -1,6 +1,6 @@
 //! Imports the registrations of control planes. They share one store entry, so they are merged in one commit.
 
-use tenure_core::control_plane::registry::{ControlPlaneRegistry, MAX_CONTROL_PLANES};
+use tenure_control::control_plane::registry::{ControlPlaneRegistry, MAX_CONTROL_PLANES};
 use tenure_store::Txn;
 
 use super::{Backups, MAX_ATTEMPTS};

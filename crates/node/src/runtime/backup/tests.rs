@@ -1,12 +1,14 @@
 use serde_json::{Value, json};
-use tenure_core::{
+use tenure_control::{
     catalog::{Catalog, CatalogSync, Owner},
-    checkpoint::Checkpoint,
     control_plane::registry::ControlPlaneRegistry,
-    id::{CatalogName, FlowId},
     store_entry::{ClusterRecord, Cordon, Desired, Flow, FormerDocument, Loss},
+};
+use tenure_document::{
+    id::{CatalogName, FlowId},
     token::Token,
 };
+use tenure_flow_rules::checkpoint::Checkpoint;
 use tenure_store::memory::Memory;
 use tokio::runtime::Handle;
 

@@ -2,10 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tenure_core::{
-    id::{FlowId, NodeName},
-    store_entry::Node,
-};
+use tenure_control::store_entry::Node;
+use tenure_document::id::{FlowId, NodeName};
 use tracing::{info, warn};
 
 use super::{Courier, CourierParts, ParcelOutcome, ParcelTransport};

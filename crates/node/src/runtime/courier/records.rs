@@ -5,13 +5,13 @@ use std::{
     sync::Arc,
 };
 
-use tenure_core::{
+use tenure_control::{
     cluster_state::{ClusterState, Fact},
-    id::FlowId,
     leftovers::discarding_stop,
     mirror::{Absorb as _, Mirror, WatchEvent},
     store_entry::Flow,
 };
+use tenure_document::id::FlowId;
 
 use super::{
     super::{calls, watcher::Watcher},

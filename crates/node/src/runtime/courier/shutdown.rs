@@ -3,10 +3,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::future::join;
-use tenure_core::{
-    flow::backlog::{HandoverStep, HandoverWatch},
-    id::FlowId,
-};
+use tenure_document::id::FlowId;
+use tenure_flow_rules::backlog::{HandoverStep, HandoverWatch};
 use tenure_pipeline::world::World;
 use tracing::{error, warn};
 

@@ -6,7 +6,7 @@ use prometheus_client::{
     metrics::{counter::Counter, gauge::Gauge},
     registry::Registry,
 };
-use tenure_core::flow::backlog::BacklogStatus;
+use tenure_flow_rules::backlog::BacklogStatus;
 use tenure_pipeline::backlog::NodeBacklogs;
 
 #[derive(Clone)]

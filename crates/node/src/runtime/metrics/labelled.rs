@@ -23,13 +23,11 @@ use prometheus_client::{
     encoding::DescriptorEncoder,
     metrics::{counter::Counter, family::Family, gauge::Gauge as MetricGauge},
 };
-use tenure_core::{
-    flow::Document,
-    id::FlowId,
-    moment::Moment,
+use tenure_control::{
     node::{Local, Stage},
     store_entry::InboxOrder,
 };
+use tenure_document::{flow::Document, id::FlowId, moment::Moment};
 use tenure_pipeline::gauge::Gauge;
 
 use super::{Clock, encode};

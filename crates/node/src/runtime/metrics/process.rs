@@ -9,7 +9,7 @@ use prometheus_client::{
     metrics::{counter::ConstCounter, gauge::ConstGauge},
 };
 use rustix::process::{Resource, getrlimit};
-use tenure_core::moment::Moment;
+use tenure_document::moment::Moment;
 
 use super::{Clock, encode};
 

@@ -5,7 +5,7 @@ use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::Gauge},
     registry::Registry,
 };
-use tenure_core::moment::Moment;
+use tenure_document::moment::Moment;
 
 use super::{Clock, LatencyHistogram};
 

@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use tenure_core::{
-    flow::gap::{BacklogEvent, GapEvent},
-    grant::Grant,
-    id::FlowId,
+use tenure_control::{
     leftovers::backlog_cancels_removal,
     node::{Input, Stage},
     store_entry::Flow,
-    token::Token,
+};
+use tenure_document::{id::FlowId, token::Token};
+use tenure_flow_rules::{
+    gap::{BacklogEvent, GapEvent},
+    grant::Grant,
 };
 use tenure_pipeline::{backlog::Backlogs, pipeline::LiveFeeds};
 use tracing::warn;

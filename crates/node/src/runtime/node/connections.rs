@@ -2,17 +2,16 @@
 
 use std::sync::Arc;
 
-use tenure_core::{
-    flow::{
-        Reason,
-        continuity::{Coverage, ReaderEvent, ReaderId, UpstreamFinding},
-        reason::Code,
-    },
-    id::{FlowId, Revision},
+use tenure_control::{
     node::Input,
-    store_entry::{Assignment, ConnectionLimit, InboxOrder},
+    store_entry::{Assignment, InboxOrder},
+};
+use tenure_document::{
+    flow::{Reason, reason::Code},
+    id::{FlowId, Revision},
     token::Token,
 };
+use tenure_flow_rules::continuity::{ConnectionLimit, Coverage, ReaderEvent, ReaderId, UpstreamFinding};
 use tenure_pipeline::pipeline::WarmUp;
 use tracing::warn;
 

@@ -4,14 +4,16 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use tenure_core::{
-    flow::{Document, Reason, Spec, reason::Code},
-    grant::{ClaimContext, Grant, Validity},
-    id::FlowId,
+use tenure_control::{
     node::{Closed, FenceReading, Input},
     store_entry::{FencedBefore, InboxOrder},
+};
+use tenure_document::{
+    flow::{Document, Reason, Spec, reason::Code},
+    id::FlowId,
     token::{Holder, Token},
 };
+use tenure_flow_rules::grant::{ClaimContext, Grant, Validity};
 use tenure_pipeline::sink::{ClaimError, label::SinkLabel};
 use tracing::info;
 

@@ -3,16 +3,18 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use tenure_core::{
+use tenure_control::{
     cluster_state::{Fact, Stored},
     fitness::may_be_local,
-    flow::backlog::is_live,
-    id::{FlowId, NodeName, Revision, SessionId},
     mirror::WatchEvent,
-    moment::Moment,
     store_entry::InboxOrder,
+};
+use tenure_document::{
+    id::{FlowId, NodeName, Revision, SessionId},
+    moment::Moment,
     token::Token,
 };
+use tenure_flow_rules::backlog::is_live;
 use tokio::sync::oneshot;
 
 use super::{NodeHandle, Shell};

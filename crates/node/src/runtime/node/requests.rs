@@ -8,11 +8,8 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::{
-    id::FlowId,
-    store_entry::{Desired, Flow},
-    token::Token,
-};
+use tenure_control::store_entry::{Desired, Flow};
+use tenure_document::{id::FlowId, token::Token};
 use tenure_pipeline::world::World;
 use tenure_store::Store;
 use tracing::debug;

@@ -2,12 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use tenure_core::{
-    flow::backlog::{BacklogStatus, LOSS_WARNING_PERIOD},
-    flow_status::backlog::WatchedBacklog,
-    id::FlowId,
-    moment::Moment,
-};
+use tenure_control::flow_status::backlog::WatchedBacklog;
+use tenure_document::{id::FlowId, moment::Moment};
+use tenure_flow_rules::backlog::{BacklogStatus, LOSS_WARNING_PERIOD};
 use tenure_pipeline::backlog::NodeBacklogs;
 
 use super::MAX_FLOWS_PER_PUSH;

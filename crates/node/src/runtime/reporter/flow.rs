@@ -6,18 +6,22 @@ use std::{
 };
 
 use tenure_codec::record::MAX_REJECTED_PER_FLOW;
-use tenure_core::{
-    flow::{
-        Document, Reason, Vitals,
-        reason::Code,
-        skipped_rows::SkipWatch,
-        spec::{REFRESH_URL_PARAM, Sink},
-        vitals::{ColumnSet, UnstoredRecords},
-    },
+use tenure_control::{
     flow_status::{HolderStage, data_health::DataHealth, memory::HolderFacts},
+    node::{Local, Stage},
+};
+use tenure_document::{
+    flow::{
+        Document, Reason,
+        reason::Code,
+        spec::{REFRESH_URL_PARAM, Sink},
+    },
     id::FlowId,
     moment::Moment,
-    node::{Local, Stage},
+};
+use tenure_flow_rules::{
+    skipped_rows::SkipWatch,
+    vitals::{ColumnSet, UnstoredRecords, Vitals},
 };
 use tenure_pipeline::gauge::{Gauge, PipelinePhase};
 

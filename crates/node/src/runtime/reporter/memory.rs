@@ -2,16 +2,12 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use tenure_core::{
-    flow::{Exit, reason::Code},
-    flow_status::{
-        memory::{HolderFacts, HolderMemory, LedgerFacts, RunFacts},
-        past_moment::PastMoment,
-    },
-    id::FlowId,
-    moment::Moment,
-    token::Token,
+use tenure_control::flow_status::{
+    memory::{HolderFacts, HolderMemory, LedgerFacts, RunFacts},
+    past_moment::PastMoment,
 };
+use tenure_document::{flow::reason::Code, id::FlowId, moment::Moment, token::Token};
+use tenure_flow_rules::supervisor::Exit;
 use tenure_pipeline::gauge::{Gauge, PipelinePhase, RecallSlot, Recalled};
 
 /// What a pipeline leaves behind when it ends. The gauge itself is not kept, because it would keep the sink open.

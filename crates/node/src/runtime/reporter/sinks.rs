@@ -2,17 +2,14 @@
 
 use std::sync::atomic::Ordering;
 
-use tenure_core::{
-    flow::Document,
+use tenure_control::{
     flow_status::{
         data_health::DataHealth,
         sink_watch::{SinkFindings, SinkRead, SinkWatch},
     },
-    id::FlowId,
-    moment::Moment,
     node::{Local, Stage},
-    sharing::Shared,
 };
+use tenure_document::{flow::Document, id::FlowId, moment::Moment, sharing::Shared};
 use tenure_pipeline::gauge::Gauge;
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 

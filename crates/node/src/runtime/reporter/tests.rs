@@ -5,19 +5,17 @@ use parking_lot::Mutex;
 use proptest::prelude::*;
 use serde_json::json;
 use tenure_codec::record::{Batch, Position};
-use tenure_core::{
-    flow::{
-        backlog::BacklogStatus,
-        gap::GapKind,
-        reason::Code,
-        symptom::{Symptom, SymptomKind},
-    },
+use tenure_control::{
     flow_status::sink_watch::SinkFindings,
-    grant::{Grant, Permit},
-    id::Revision,
     node::Stage,
     store_entry::{Assignment, Flow, InboxOrder, Purpose, Why},
-    token::Token,
+};
+use tenure_document::{flow::reason::Code, id::Revision, token::Token};
+use tenure_flow_rules::{
+    backlog::BacklogStatus,
+    gap::GapKind,
+    grant::{Grant, Permit},
+    symptom::{Symptom, SymptomKind},
 };
 use tenure_pipeline::{
     gauge::{PipelinePhase, Recalled},
@@ -263,7 +261,7 @@ fn a_change_in_lag_triggers_exactly_one_status_update() {
 #[test]
 fn a_report_with_long_positions_is_split_into_messages_that_fit() {
     let (mut node, mut link) = (Node::with_idle_flows(70), Link::new(0));
-    let position = "7".repeat(tenure_core::flow::broker_position::MAX_BROKER_POSITION_BYTES);
+    let position = "7".repeat(tenure_document::flow::broker_position::MAX_BROKER_POSITION_BYTES);
     (0..70).for_each(|flow| node.commit(flow, &position));
     node.run(Duration::from_secs(1), &mut [&mut link]);
     assert_eq!(link.fresh_flows(&node), 70);

@@ -9,9 +9,10 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use tenure_core::{
-    flow::{Exit, Reason, gap::TakeoverEvidence, supervisor::FLUSH_TIMEOUT},
-    moment::Moment,
+use tenure_document::{flow::Reason, moment::Moment};
+use tenure_flow_rules::{
+    gap::TakeoverEvidence,
+    supervisor::{Exit, FLUSH_TIMEOUT},
 };
 
 use super::{

@@ -7,10 +7,11 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use tenure_codec::decoder::{Frame, FrameDefect, FrameSplitter};
-use tenure_core::{
-    flow::{Reason, Spec, vitals::quiet_reconnect},
+use tenure_document::{
+    flow::{Reason, Spec},
     moment::Moment,
 };
+use tenure_flow_rules::vitals::quiet_reconnect;
 
 use crate::{
     entries::FeedEntry,
@@ -24,7 +25,7 @@ pub(super) struct Connection {
     pub(super) source: Option<Box<dyn Source>>,
     pub(super) splitter: FrameSplitter,
     is_closing: bool,
-    /// See [`Document::reconnects_after`](tenure_core::flow::Document::reconnects_after).
+    /// See [`Document::reconnects_after`](tenure_document::flow::Document::reconnects_after).
     idle_timeout: CompactSpan,
     idle_timer: Option<BoxFuture<'static, ()>>,
 }

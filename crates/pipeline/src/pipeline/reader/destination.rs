@@ -1,6 +1,7 @@
 //! Where a live reader puts its entries.
 
-use tenure_core::{flow::backlog::BacklogAdmission, moment::Moment};
+use tenure_document::moment::Moment;
+use tenure_flow_rules::backlog::BacklogAdmission;
 
 use super::window_pool::PooledWindow;
 use crate::backlog::{Appender, Appending};

@@ -11,16 +11,12 @@ use tenure_codec::{
         routing::{RoutedTable, Routing},
     },
 };
-use tenure_core::{
-    flow::{
-        Reason, Spec,
-        continuity::{DELIVERY_ALLOWANCE, ReaderEvent, ReaderId, SNAPSHOT_PERIOD, established_at},
-        reason::Code,
-        spec::Column,
-    },
+use tenure_document::{
+    flow::{Reason, Spec, reason::Code, spec::Column},
     id::FlowId,
     moment::Moment,
 };
+use tenure_flow_rules::continuity::{DELIVERY_ALLOWANCE, ReaderEvent, ReaderId, SNAPSHOT_PERIOD, established_at};
 
 use super::{renewal::RenewalMatcher, silence::SilenceWatch};
 use crate::{backlog::Appending, world::World};

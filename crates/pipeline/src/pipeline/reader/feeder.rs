@@ -11,7 +11,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use tenure_codec::{decoder::Decoded, record::Position};
-use tenure_core::flow::{backlog::DELAY_THRESHOLD, gap::BacklogEvent};
+use tenure_flow_rules::{backlog::DELAY_THRESHOLD, gap::BacklogEvent};
 
 use self::overlap::PassOverlap;
 use crate::{

@@ -2,7 +2,7 @@
 
 use encoding_rs::Encoding;
 use tenure_codec::decoder::FrameDecoder;
-use tenure_core::flow::{Spec, spec::Codec};
+use tenure_document::flow::{Spec, spec::Codec};
 
 use crate::{backlog::Appending, entries::FeedEntry};
 

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use tenure_codec::decoder::{Decoded, FrameSplitter};
-use tenure_core::flow::{guarantees::sends_position, spec::Sink};
+use tenure_document::flow::{guarantees::sends_position, spec::Sink};
 
 use super::connection::split;
 use crate::{

@@ -11,17 +11,16 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
-use tenure_core::{
-    flow::{
-        OnLeaseLoss, Reason, Spec,
-        backlog::BacklogAdmission,
-        file_pace::is_brief_interruption,
-        reason::Code,
-        supervisor::{INITIAL_BACKOFF, MAX_BACKOFF, backoff, made_progress, next_request, was_healthy},
-    },
-    grant::Validity,
+use tenure_document::{
+    flow::{OnLeaseLoss, Reason, Spec, reason::Code},
     moment::{Moment, Rng},
     token::Holder,
+};
+use tenure_flow_rules::{
+    backlog::BacklogAdmission,
+    file_pace::is_brief_interruption,
+    grant::Validity,
+    supervisor::{INITIAL_BACKOFF, MAX_BACKOFF, backoff, made_progress, next_request, was_healthy},
 };
 use tracing::info;
 

@@ -5,7 +5,8 @@
 use std::task::{Context, Poll};
 
 use tenure_codec::record::Position;
-use tenure_core::flow::{Reason, broker::BrokerLoss};
+use tenure_document::flow::Reason;
+use tenure_flow_rules::broker::BrokerLoss;
 
 use super::inlet::Inlet;
 use crate::{

@@ -27,7 +27,8 @@ mod window_pool;
 use std::task::{Context, Poll};
 
 use futures_util::future::BoxFuture;
-use tenure_core::flow::{Exit, Reason};
+use tenure_document::flow::Reason;
+use tenure_flow_rules::supervisor::Exit;
 
 pub(super) use self::{
     buffered::{BufferedReader, UnclaimedReader},

@@ -3,9 +3,10 @@
 use std::task::{Context, Poll, ready};
 
 use futures_util::future::BoxFuture;
-use tenure_core::flow::{
-    Exit, Reason,
+use tenure_document::flow::Reason;
+use tenure_flow_rules::{
     reads::{MAX_READ_PAUSE, MIN_OVERLAPPED_BYTES, pauses_reads},
+    supervisor::Exit,
 };
 
 use super::{

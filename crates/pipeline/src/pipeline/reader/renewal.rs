@@ -1,7 +1,7 @@
 //! Recognises the message with which an upstream announces the end of a connection.
 
 use tenure_codec::decoder::{Charset, ConditionMatcher};
-use tenure_core::flow::spec::{Codec, Condition, Value, Values};
+use tenure_document::flow::spec::{Codec, Condition, Value, Values};
 
 /// Tests messages against `continuity.renew_on`. It sees every record, so it parses only those that could match.
 pub(super) struct RenewalMatcher {

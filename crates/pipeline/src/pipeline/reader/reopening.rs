@@ -12,14 +12,13 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
-use tenure_core::{
-    flow::{
-        Exit, Reason,
-        file_pace::{is_brief_interruption, may_request_ahead},
-        guarantees::sends_position,
-        supervisor::{backoff, made_progress, was_healthy},
-    },
+use tenure_document::{
+    flow::{Reason, guarantees::sends_position},
     moment::Rng,
+};
+use tenure_flow_rules::{
+    file_pace::{is_brief_interruption, may_request_ahead},
+    supervisor::{Exit, backoff, made_progress, was_healthy},
 };
 
 use super::requests::Requests;

@@ -3,15 +3,13 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use tenure_codec::record::Position;
-use tenure_core::{
-    flow::{
-        Exit,
-        guarantees::sends_position,
-        reason::Code,
-        supervisor::{AfterPage, after_page, next_request},
-        symptom::{Symptom, SymptomKind},
-    },
+use tenure_document::{
+    flow::{guarantees::sends_position, reason::Code},
     moment::Moment,
+};
+use tenure_flow_rules::{
+    supervisor::{AfterPage, Exit, after_page, next_request},
+    symptom::{Symptom, SymptomKind},
 };
 
 use crate::{

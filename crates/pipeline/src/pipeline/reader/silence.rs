@@ -3,7 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use tenure_core::{flow::continuity::QUIET_FEED_PERIOD, moment::Moment};
+use tenure_document::moment::Moment;
+use tenure_flow_rules::continuity::QUIET_FEED_PERIOD;
 
 /// The reader stops looking for records if the node has not asked for this long.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(2);

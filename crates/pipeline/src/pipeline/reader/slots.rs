@@ -16,16 +16,11 @@ use std::{
 
 use futures_util::future::select;
 use parking_lot::{Mutex, MutexGuard};
-use tenure_core::{
-    flow::{
-        Spec,
-        backlog::is_live,
-        continuity::{Coverage, ReaderId},
-    },
+use tenure_document::{flow::Spec, id::FlowId, moment::Moment, token::Token};
+use tenure_flow_rules::{
+    backlog::is_live,
+    continuity::{Coverage, ReaderId},
     grant::Grant,
-    id::FlowId,
-    moment::Moment,
-    token::Token,
 };
 
 use super::{
@@ -150,7 +145,7 @@ impl LiveFeeds {
     }
 
     /// True if the flow's reader has had no record for
-    /// [`QUIET_FEED_PERIOD`](tenure_core::flow::continuity::QUIET_FEED_PERIOD).
+    /// [`QUIET_FEED_PERIOD`](tenure_flow_rules::continuity::QUIET_FEED_PERIOD).
     /// The reader looks for records only from the first call on, and for as long as the call is repeated every second.
     pub fn is_quiet(&self, flow: &FlowId, now: Moment) -> bool {
         let slot = self.slots.lock().get(flow).cloned();

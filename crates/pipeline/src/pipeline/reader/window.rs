@@ -2,7 +2,8 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use tenure_core::{flow::continuity::Coverage, grant::Validity, moment::Moment};
+use tenure_document::moment::Moment;
+use tenure_flow_rules::{continuity::Coverage, grant::Validity};
 
 use crate::{backlog::Appending, entries::FeedEntry};
 

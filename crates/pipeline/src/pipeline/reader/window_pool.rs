@@ -10,7 +10,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tenure_core::{id::FlowId, moment::Moment};
+use tenure_document::{id::FlowId, moment::Moment};
 use tracing::warn;
 
 use super::window::Window;
@@ -195,7 +195,7 @@ impl Drop for PooledWindow {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::grant::Validity;
+    use tenure_flow_rules::grant::Validity;
 
     use super::*;
     use crate::pipeline::reader::window::tests::frame;

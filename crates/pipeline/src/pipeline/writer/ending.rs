@@ -2,7 +2,8 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use tenure_core::flow::{Exit, Reason, reason::Code, spec::Sink, supervisor::made_progress};
+use tenure_document::flow::{Reason, reason::Code, spec::Sink};
+use tenure_flow_rules::supervisor::{Exit, made_progress};
 
 use super::{Parts, Writer};
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use tenure_core::flow::{
+use tenure_flow_rules::{
     file_pace::{FileContents, SHORT_FILE_PERIOD, is_store_saturated, is_upload_stalled, upload_offset},
     gap::STALL_THRESHOLD,
 };

@@ -5,17 +5,16 @@ use std::{sync::atomic::Ordering, task::Context, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
-use tenure_core::{
-    flow::{
-        Reason,
-        backlog::is_live,
-        broker::BrokerLoss,
-        gap::{BacklogEvent, FenceBefore, GapEvent, Interruption, ResumeEvidence, SAMPLED_POSITIONS, TakeoverEvidence},
-        spec::Sink,
-        supervisor::RECOVERY_PERIOD,
-    },
+use tenure_document::{
+    flow::{Reason, spec::Sink},
     moment::Moment,
     token::Token,
+};
+use tenure_flow_rules::{
+    backlog::is_live,
+    broker::BrokerLoss,
+    gap::{BacklogEvent, FenceBefore, GapEvent, Interruption, ResumeEvidence, SAMPLED_POSITIONS, TakeoverEvidence},
+    supervisor::RECOVERY_PERIOD,
 };
 use tracing::warn;
 

@@ -13,10 +13,8 @@ use tenure_codec::{
         tap::{RawRecord, RecordOutcome, Redactor},
     },
 };
-use tenure_core::{
-    flow::{broker::BrokerLoss, spec::MAX_FILE_BATCH_BYTES, symptom::MAX_GREETING_RECORDS},
-    moment::Moment,
-};
+use tenure_document::{flow::spec::MAX_FILE_BATCH_BYTES, moment::Moment};
+use tenure_flow_rules::{broker::BrokerLoss, symptom::MAX_GREETING_RECORDS};
 
 use crate::{
     entries::FeedEntry,

@@ -14,7 +14,8 @@ use futures_util::{
     future::{BoxFuture, maybe_done},
 };
 use tenure_codec::record::Batch;
-use tenure_core::{flow::fence_load::flow_interval, moment::Moment};
+use tenure_document::moment::Moment;
+use tenure_flow_rules::fence_load::flow_interval;
 
 use super::{MIN_WINDOW_RECORDS, Parts, ReaderState, Writer};
 use crate::pipeline::parts::CompactSpan;

@@ -21,10 +21,11 @@ use tenure_codec::{
     decoder::FrameDecoder,
     record::{Batch, Position},
 };
-use tenure_core::{
-    flow::{Exit, OnLeaseLoss, Reason, guarantees::repeats_interrupted_batches, reason::Code, spec::Sink},
+use tenure_document::{
+    flow::{OnLeaseLoss, Reason, guarantees::repeats_interrupted_batches, reason::Code, spec::Sink},
     moment::Moment,
 };
+use tenure_flow_rules::supervisor::Exit;
 
 pub(super) use self::intake::Intake;
 pub use self::intake::{BATCH_BYTES, BATCH_RECORDS, MAX_WINDOW_FACTOR, MIN_WINDOW_RECORDS};

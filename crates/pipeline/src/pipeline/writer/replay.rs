@@ -12,11 +12,12 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use tenure_codec::{decoder::Replayer, record::Batch};
-use tenure_core::{
-    flow::{Exit, Reason, reason::Code},
+use tenure_document::{
+    flow::{Reason, reason::Code},
     moment::Moment,
     token::Token,
 };
+use tenure_flow_rules::supervisor::Exit;
 use tracing::{info, warn};
 
 use super::{Parts, ReaderState, Writer};

@@ -3,10 +3,8 @@
 use std::task::Context;
 
 use futures_util::future::BoxFuture;
-use tenure_core::{
-    flow::{gap::GapEvent, vitals::SkippedNumbers},
-    moment::Moment,
-};
+use tenure_document::moment::Moment;
+use tenure_flow_rules::{gap::GapEvent, vitals::SkippedNumbers};
 use tracing::warn;
 
 use super::{Parts, Writer};

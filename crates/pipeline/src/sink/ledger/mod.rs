@@ -1,7 +1,7 @@
 //! Writes the gap ledger of one database in the background, for all of a node's flows that use that database.
 //!
-//! Claims and commits only queue events here, and never wait for the ledger. [`tenure_core::flow::gap`] decides how each
-//! event changes the gaps.
+//! Claims and commits only queue events here, and never wait for the ledger. [`tenure_flow_rules::gap`] decides how
+//! each event changes the gaps.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -14,16 +14,15 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
-use tenure_core::{
-    flow::{
-        Reason,
-        gap::{self, FenceBefore, Gap, GapEvent, GapKind, Interruption, SinkClock, SinkTime, reasons},
-        reason::Code,
-    },
-    grant::Grant,
+use tenure_document::{
+    flow::{Reason, reason::Code},
     id::FlowId,
     moment::Moment,
     token::Token,
+};
+use tenure_flow_rules::{
+    gap::{self, FenceBefore, Gap, GapEvent, GapKind, Interruption, SinkClock, SinkTime, reasons},
+    grant::Grant,
 };
 use tracing::{info, warn};
 

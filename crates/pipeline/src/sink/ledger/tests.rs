@@ -1,7 +1,7 @@
 //! Tests how the ledger repeats a failed write.
 
 use futures_util::{FutureExt as _, future::ready};
-use tenure_core::flow::{
+use tenure_flow_rules::{
     broker::BrokerLoss,
     gap::{GapKey, ResumeEvidence},
 };

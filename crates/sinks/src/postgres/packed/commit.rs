@@ -5,15 +5,13 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::{
-    flow::packing::{BUCKETS, PackedBatch, PackedEntry, Packer},
-    id::FlowId,
-};
+use tenure_document::id::FlowId;
 use tenure_pipeline::{
     committer::{Member, Nonce, Submission},
     sink::nonce_rng,
 };
 use tenure_postgres::sqlstate::{ErrorClass, error_class};
+use tenure_sink_rules::packing::{BUCKETS, PackedBatch, PackedEntry, Packer};
 use tokio::sync::MutexGuard;
 use tokio_postgres::{Error, SimpleQueryMessage, error::SqlState};
 

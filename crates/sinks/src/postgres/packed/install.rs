@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure_core::moment::Moment;
+use tenure_document::moment::Moment;
 use tenure_postgres::{
     error::error_message,
     sqlstate::{ErrorClass, error_class},

@@ -1,4 +1,4 @@
-//! The sink option `commits: packed`. [`tenure_core::flow::packing`] explains the protocol, and `schema.sql` has the
+//! The sink option `commits: packed`. [`tenure_sink_rules::packing`] explains the protocol, and `schema.sql` has the
 //! tables and functions.
 
 mod commit;
@@ -8,7 +8,8 @@ mod install;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
-use tenure_core::flow::{Reason, packing::Packer, reason::Code};
+use tenure_document::flow::{Reason, reason::Code};
+use tenure_sink_rules::packing::Packer;
 
 pub(super) use self::commit::{STATEMENTS, Turn, is_abandoned};
 use self::install::Status;

@@ -1,4 +1,4 @@
--- The tables and functions of `commits: packed`. `tenure_core::flow::packing` explains the protocol.
+-- The tables and functions of `commits: packed`. `tenure_sink_rules::packing` explains the protocol.
 -- Run this script in one transaction, as the owner of tenure_flow_fence. It can be run again.
 
 -- Create everything next to the fence table. The functions keep this path, so no caller can redirect them.

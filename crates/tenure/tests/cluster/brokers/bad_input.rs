@@ -10,7 +10,7 @@ use std::{
 };
 
 use serde_json::json;
-use tenure_core::moment::Rng;
+use tenure_document::moment::Rng;
 use tenure_testbed::{
     mosquitto::PublishOptions,
     proxy::{FaultProxy, ProxyLink, Towards},

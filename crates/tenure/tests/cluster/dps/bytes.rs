@@ -10,7 +10,7 @@ use axum::{
 };
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
-use tenure_core::moment::Rng;
+use tenure_document::moment::Rng;
 use tenure_fleet::feeds::FeedPlan;
 use tenure_testbed::upstream::{Upstream, header};
 use tokio::net::TcpListener;

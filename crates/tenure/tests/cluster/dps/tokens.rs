@@ -17,7 +17,7 @@ use axum::{Json, Router, body::Body, extract, http::StatusCode, routing::get};
 use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD as BASE64};
 use futures_util::{StreamExt as _, stream};
 use serde_json::{Value, json};
-use tenure_core::transfer::address::HTTP_PULL_PROFILE;
+use tenure_control::transfer::address::HTTP_PULL_PROFILE;
 use tokio::net::TcpListener;
 
 use super::auth::authority::Authority;

@@ -9,7 +9,7 @@ use std::{
 };
 
 use rcgen::KeyPair;
-use tenure_core::transfer::address::HTTP_PULL_PROFILE;
+use tenure_control::transfer::address::HTTP_PULL_PROFILE;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::{

@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use serde_json::json;
-use tenure_core::moment::Rng;
+use tenure_document::moment::Rng;
 use tenure_pipeline::pipeline::memory::MAX_BUFFERED_BYTES;
 use tenure_testbed::{
     minio::{ACCESS_KEY, SECRET_KEY},

@@ -11,7 +11,7 @@ use std::{
 
 use axum::extract::Path;
 use serde_json::json;
-use tenure_core::flow::supervisor::FLUSH_TIMEOUT;
+use tenure_flow_rules::supervisor::FLUSH_TIMEOUT;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 use tenure_api::openapi;
-use tenure_core::release::{LATER, Release};
+use tenure_document::release::{LATER, Release};
 
 use super::growth::{breaks_of_api, breaks_of_schema, places};
 use crate::support::upgraded::fixtures;
@@ -84,7 +84,10 @@ fn every_new_field_of_flow_documents_is_listed_with_the_release_that_added_it() 
         let later = || LATER.iter().filter(|(_, since)| *since > Release::of(version));
         let unknown: Vec<&String> =
             now.difference(&before).filter(|place| !later().any(|(known, _)| is_in(place, known))).collect();
-        assert!(unknown.is_empty(), "tenure_core::release::LATER must list these as newer than {version}: {unknown:?}");
+        assert!(
+            unknown.is_empty(),
+            "tenure_document::release::LATER must list these as newer than {version}: {unknown:?}"
+        );
         // A schema does not describe the contents of strings, or which fields go together.
         for (place, since) in later().filter(|(place, _)| !place.contains(['~', ' '])) {
             assert!(now.contains(*place) && !before.contains(*place), "{place} is listed for {since}, but is not new");

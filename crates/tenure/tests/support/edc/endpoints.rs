@@ -24,7 +24,7 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 use ring::digest::{Context, SHA256};
 use serde_json::Value;
-use tenure_core::moment::Rng;
+use tenure_document::moment::Rng;
 use tokio::{net::TcpListener, time::sleep};
 
 /// The header and the value without which a file is not served.

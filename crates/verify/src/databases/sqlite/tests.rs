@@ -9,7 +9,7 @@ use std::{
 };
 
 use rusqlite::{Connection, params};
-use tenure_core::moment::Rng;
+use tenure_document::moment::Rng;
 
 use super::File;
 use crate::{

@@ -1,7 +1,7 @@
 //! Everyday variations of one CSV feed, with the exact rows that each gives.
 
 use serde_json::{Value, json};
-use tenure_core::flow::Document;
+use tenure_document::flow::Document;
 
 use crate::{
     decoder::Decoder,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use serde_json::json;
-use tenure_core::{flow::Spec, moment::Rng};
+use tenure_document::{flow::Spec, moment::Rng};
 
 use crate::support::spec;
 

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use tenure_core::{flow::backlog::is_live, moment::Rng};
+use tenure_document::moment::Rng;
+use tenure_flow_rules::backlog::is_live;
 use tenure_testbed::size::size;
 
 use super::feed::{Kind, Shape, SimulatedFeed, id_in};

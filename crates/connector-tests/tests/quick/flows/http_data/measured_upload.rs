@@ -4,7 +4,7 @@ use std::{fs, sync::atomic::Ordering};
 
 use serde_json::json;
 use tempfile::TempDir;
-use tenure_core::flow::Exit;
+use tenure_flow_rules::supervisor::Exit;
 use tenure_pipeline::{gauge::PipelinePhase, stop::Stop};
 use tenure_sinks::registry::{BodyFileSettings, Sinks};
 use tokio::{

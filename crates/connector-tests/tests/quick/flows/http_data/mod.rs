@@ -11,12 +11,12 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tenure_core::{
-    flow::{Exit, OnLeaseLoss, Reason},
-    grant::Validity,
+use tenure_document::{
+    flow::{OnLeaseLoss, Reason},
     id::FlowId,
     moment::Moment,
 };
+use tenure_flow_rules::{grant::Validity, supervisor::Exit};
 use tenure_pipeline::{
     connectors::{Connectors, Setup},
     gauge::{Gauge, PipelinePhase},

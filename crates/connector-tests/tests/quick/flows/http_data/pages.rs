@@ -11,7 +11,8 @@ use std::{
 use rusqlite::Connection;
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tenure_core::flow::{Exit, OnLeaseLoss::RideThrough};
+use tenure_document::flow::OnLeaseLoss::RideThrough;
+use tenure_flow_rules::supervisor::Exit;
 use tenure_pipeline::{
     connectors::{Connectors, Setup},
     stop::StopSignal,

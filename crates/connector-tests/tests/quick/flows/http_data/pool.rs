@@ -16,7 +16,7 @@ use hyper::{
     body::{Body, Frame},
 };
 use serde_json::{Value, json};
-use tenure_core::flow::{Reason, reason::Code};
+use tenure_document::flow::{Reason, reason::Code};
 use tenure_net::{
     http::{ConnectionPool, HttpClient, IDLE_TIMEOUT, RequestBody, Route, Timeouts},
     oauth2::{ClientCredentials, TokenClient, TokenRequest},

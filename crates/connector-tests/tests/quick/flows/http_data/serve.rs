@@ -3,10 +3,8 @@
 use std::sync::atomic::Ordering;
 
 use serde_json::{Value, json};
-use tenure_core::{
-    flow::{Exit, reason::Code},
-    moment::Moment,
-};
+use tenure_document::{flow::reason::Code, moment::Moment};
+use tenure_flow_rules::supervisor::Exit;
 use tenure_pipeline::{
     outlets::{ReadRefusal, ReadRequest, ServedBody},
     stop::Stop,

@@ -6,7 +6,8 @@ use std::sync::{
 };
 
 use serde_json::json;
-use tenure_core::flow::{Exit, reason::Code};
+use tenure_document::flow::reason::Code;
+use tenure_flow_rules::supervisor::Exit;
 use tenure_pipeline::outlets::ReadRefusal;
 use tenure_testbed::upstream::Upstream;
 

@@ -3,7 +3,8 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use serde_json::{Value, json};
-use tenure_core::{flow::Exit, moment::Moment};
+use tenure_document::moment::Moment;
+use tenure_flow_rules::supervisor::Exit;
 use tenure_pipeline::{stop::Stop, world::World as _};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},

@@ -1,7 +1,7 @@
 //! Tests of which flow documents are rejected.
 
 use serde_json::{Value, json};
-use tenure_core::flow::Document;
+use tenure_document::flow::Document;
 
 use super::flow;
 

@@ -3,7 +3,7 @@
 use std::sync::mpsc;
 
 use serde_json::{Value, json};
-use tenure_core::flow::reason::Code;
+use tenure_document::flow::reason::Code;
 use tenure_testbed::upstream::{Upstream, header};
 
 use super::{Run, flow};

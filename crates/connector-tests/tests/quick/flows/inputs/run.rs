@@ -8,10 +8,11 @@ use std::{
 use rusqlite::{Connection, OpenFlags};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tenure_core::{
-    flow::{Exit, OnLeaseLoss, reason::Code},
+use tenure_document::{
+    flow::{OnLeaseLoss, reason::Code},
     moment::Moment,
 };
+use tenure_flow_rules::supervisor::Exit;
 use tenure_pipeline::{
     connectors::{Connectors, Setup},
     stop::StopSignal,

@@ -1,7 +1,7 @@
 //! Tests of TCP feeds: addresses, line endings, unusual positions, and the messages that a flow sends.
 
 use serde_json::json;
-use tenure_core::flow::reason::Code;
+use tenure_document::flow::reason::Code;
 use tenure_testbed::upstream::Upstream;
 
 use super::{Run, flow, increasing, records};

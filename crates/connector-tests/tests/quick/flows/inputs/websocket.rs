@@ -3,7 +3,7 @@
 use std::net::TcpStream;
 
 use serde_json::{Value, json};
-use tenure_core::flow::reason::Code;
+use tenure_document::flow::reason::Code;
 use tenure_testbed::upstream::{Upstream, UpstreamClient, header};
 use tokio_tungstenite::tungstenite::{Message, WebSocket, handshake::derive_accept_key, protocol::Role};
 

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use flate2::write::{DeflateEncoder, GzEncoder};
 use futures_util::{SinkExt as _, StreamExt as _};
 use serde_json::json;
-use tenure_core::flow::reason::Code;
+use tenure_document::flow::reason::Code;
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tokio::io::AsyncWriteExt as _;
 use tokio_tungstenite::tungstenite::Message;

@@ -8,10 +8,8 @@ use std::{
 
 use futures_util::SinkExt as _;
 use serde_json::{Value, json};
-use tenure_core::{
-    flow::{Reason, reason::Code},
-    upstream::Limit,
-};
+use tenure_document::flow::{Reason, reason::Code};
+use tenure_flow_rules::upstream::Limit;
 use tenure_net::{transcript, transcript::Transmission};
 use tenure_pipeline::source::Opener as _;
 use tokio::{
@@ -271,7 +269,7 @@ async fn connection_limits_apply_to_the_upstream_host_instead_of_the_proxy() {
 
 #[test]
 fn a_catalog_row_cannot_set_the_proxy() {
-    for source in tenure_core::flow::spec::Source::ALL {
+    for source in tenure_document::flow::spec::Source::ALL {
         for path in [&["proxy"][..], &["proxy", "text"], &["proxy", "value"], &["proxy", "env"], &["proxy", "file"]] {
             assert_eq!(source.row_field(path), None, "{}: {path:?}", source.key);
         }

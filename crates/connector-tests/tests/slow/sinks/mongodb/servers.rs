@@ -4,10 +4,8 @@ use std::time::{Duration, Instant};
 
 use mongodb::bson::{Document, doc};
 use rustix::process::Signal;
-use tenure_core::{
-    flow::{OnLeaseLoss, reason::Code},
-    grant::{Grant, Validity},
-};
+use tenure_document::flow::{OnLeaseLoss, reason::Code};
+use tenure_flow_rules::grant::{Grant, Validity};
 use tenure_pipeline::{
     sink::{ClaimError, Written},
     world::World,

@@ -1,7 +1,7 @@
 //! Logins, TLS, and servers that are slow, hung or replaced.
 
 use serde_json::json;
-use tenure_core::flow::{reason::Code, spec::Secret};
+use tenure_document::flow::{reason::Code, spec::Secret};
 use tenure_sinks::mysql::{MySqlReader, MySqlRow};
 use tenure_testbed::{
     certificates::TestCertificates,

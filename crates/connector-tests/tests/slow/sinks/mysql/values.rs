@@ -3,7 +3,7 @@
 
 use serde_json::json;
 use tenure_codec::record::{Batch, Cell};
-use tenure_core::moment::Rng;
+use tenure_document::moment::Rng;
 use tenure_testbed::mysql::MySqlFlavour;
 
 use super::Schema;

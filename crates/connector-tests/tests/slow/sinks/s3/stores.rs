@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use serde_json::{Map, json};
-use tenure_core::flow::reason::Code;
+use tenure_document::flow::reason::Code;
 use tenure_system::access::FlowAccess;
 use tenure_testbed::{
     minio::{KMS_KEY, Minio},

@@ -1,8 +1,6 @@
 use serde_json::json;
-use tenure_core::{
-    id::{NodeName, Revision, SessionId},
-    store_entry::{Assignment, Flow, Purpose, Why},
-};
+use tenure_control::store_entry::{Assignment, Flow, Purpose, Why};
+use tenure_document::id::{NodeName, Revision, SessionId};
 
 use super::*;
 

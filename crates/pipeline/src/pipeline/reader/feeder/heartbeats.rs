@@ -4,7 +4,8 @@
 //! ever deliver it. A filtered record therefore moves the stored position only if it continues the feed's numbering.
 
 use tenure_codec::{decoder::Decoded, record::Position};
-use tenure_core::flow::{Spec, gap::position_distance};
+use tenure_document::flow::Spec;
+use tenure_flow_rules::gap::position_distance;
 
 use crate::pipeline::{Parts, writer::Intake};
 

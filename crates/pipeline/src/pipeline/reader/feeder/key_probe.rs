@@ -6,7 +6,7 @@
 use std::sync::atomic::Ordering;
 
 use tenure_codec::decoder::Decoded;
-use tenure_core::flow::backlog::TakeoverFacts;
+use tenure_flow_rules::backlog::TakeoverFacts;
 
 use crate::{
     backlog::{Bookmark, TakeoverProgress},

@@ -11,7 +11,7 @@ use tenure_codec::{
     decoder::{ConnectionOverlap, Decoded, Frame, FrameDecoder},
     record::{Batch, Position},
 };
-use tenure_core::flow::{
+use tenure_flow_rules::{
     backlog::{POSITION_SEARCH_TIMEOUT, PositionSearch, RepeatRule, is_numbered_separately},
     continuity::SNAPSHOT_PERIOD,
     gap::ResumeEvidence,

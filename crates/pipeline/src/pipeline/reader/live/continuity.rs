@@ -7,15 +7,13 @@ use std::{
     task::{Poll, ready},
 };
 
-use tenure_core::{
-    flow::{
-        OnLeaseLoss, Reason, Spec,
-        continuity::{Coverage, ReaderEvent, ReaderId},
-        reason::Code,
-        spec::DEFAULT_STANDBY_WINDOW,
-    },
-    grant::{Grant, Validity},
+use tenure_document::{
+    flow::{OnLeaseLoss, Reason, Spec, reason::Code, spec::DEFAULT_STANDBY_WINDOW},
     token::Holder,
+};
+use tenure_flow_rules::{
+    continuity::{Coverage, ReaderEvent, ReaderId},
+    grant::{Grant, Validity},
 };
 
 use super::{LiveReader, Step};

@@ -1,0 +1,82 @@
+//! Replaces the holder's connection for a restart, an edit or a renewal, by connecting before disconnecting.
+
+use std::time::Duration;
+
+use tenure_flow_rules::continuity::Coverage;
+
+use super::{
+    super::{NodeMachine, readers::needs_new_reader},
+    FlowConnections, Review,
+    holder::Holding,
+    link::LinkState,
+    upstream::{self, SecondProgress},
+};
+use crate::store_entry::{SecondReader, UpstreamFacts};
+
+/// Maximum time that a new connection may stay without a record while the old one has some. It then takes over anyway.
+const FIRST_RECORD_TIMEOUT: Duration = Duration::from_secs(20);
+
+impl NodeMachine {
+    /// Takes the next step towards a new connection, if the flow needs one. Returns true while the old reader must stay.
+    pub(super) fn replace_reader(
+        &mut self,
+        review: &mut Review<'_>,
+        state: &mut FlowConnections,
+        holding: &mut Holding,
+    ) -> bool {
+        self.update_warm_reader(review, state);
+        let reader = self.flows.get(review.flow).and_then(|local| local.reader.as_ref());
+        let is_outdated = reader.is_some_and(|reader| needs_new_reader(reader, &review.order));
+        // A flow without a position cannot recognise the records that both connections deliver.
+        let keeps_position = reader.is_some_and(|reader| reader.flow.origin == review.order.flow.origin);
+        let may_overlap = keeps_position && holding.facts.allows_overlap(false);
+        let Some(link) = holding.link.as_mut().filter(|_| may_overlap) else {
+            self.close_warm_reader(review.flow, state);
+            return false;
+        };
+        let Some(warm) = &mut state.warm else {
+            let is_needed = link.state != LinkState::Down && (is_outdated || link.needs_renewal(review));
+            if is_needed {
+                self.open_warm_reader(review, state, link.early_announcements());
+            }
+            return is_needed;
+        };
+        let (failure, is_down) = (warm.failure(review), link.state == LinkState::Down);
+        let is_established = warm.link.is_established();
+        // An upstream may send a greeting long before it starts the subscription.
+        let has_overlapped = is_established && link.is_open() && (warm.link.has_records || link.is_quiet(review));
+        let deadline = warm.link.opened.after(FIRST_RECORD_TIMEOUT);
+        let is_due = is_established && (has_overlapped || !link.is_open() || review.has_reached(deadline));
+        if is_due || is_down && warm.has_started() && failure.is_none() {
+            if !is_down {
+                holding.facts = UpstreamFacts { suspicion: 0, ..upstream::without_refusal(holding.facts) };
+            } else if link.is_just_lost && !link.is_renewal_announced() {
+                holding.facts = upstream::after_loss(holding.facts, SecondProgress::Opening);
+            }
+            let coverage = if has_overlapped { Coverage::Overlapped } else { Coverage::Unknown };
+            if let Some(local) = self.flows.get_mut(review.flow).filter(|_| !is_outdated) {
+                local.interruptions.renewed(review.now);
+            }
+            let adopted = state.warm.take().map(|warm| self.adopt_warm_reader(review, warm, coverage));
+            holding.adopt(review.now, adopted);
+            return false;
+        }
+        if failure.is_none() && !is_down {
+            return true;
+        }
+        match failure {
+            // The change takes effect without an overlap. Its error then appears as that of the flow.
+            _ if is_outdated => holding.link = None,
+            Some(error) if link.is_established() => {
+                link.postpone_renewal(review);
+                // Beside a standby, it was a third connection that failed.
+                if !review.order.assignment.second().is_some_and(SecondReader::is_ready) {
+                    holding.facts = upstream::after_failure(holding.facts, &error);
+                }
+            }
+            Some(_) | None => (),
+        }
+        self.close_warm_reader(review.flow, state);
+        false
+    }
+}

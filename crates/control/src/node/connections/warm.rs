@@ -1,0 +1,199 @@
+//! Opens, closes and adopts warm readers, and keeps the state of a flow's second node up to date in the store.
+
+use std::{mem::discriminant, sync::Arc, time::Duration};
+
+use tenure_document::{
+    flow::{Reason, reason::Code},
+    id::FlowId,
+    moment::Moment,
+};
+use tenure_flow_rules::continuity::{Coverage, DELIVERY_ALLOWANCE, QUIET_SUBSCRIPTION_PERIOD, ReaderId};
+
+use super::{
+    super::{Effect, Local, NodeMachine, readers::needs_new_reader},
+    FlowConnections, OVERLAP_TIMEOUT, Review, is_stop,
+    link::Link,
+};
+use crate::{
+    session::Standing,
+    store_entry::{Assignment, InboxOrder, Phase, SecondReader, SecondState, Why},
+};
+
+/// A warm reader counts as failed if an attempt has failed, and it has had no established connection for this long.
+const WARM_UP_TIMEOUT: Duration = Duration::from_secs(12);
+
+#[derive(Debug)]
+pub(super) struct WarmReader {
+    pub(super) link: Link,
+    /// The order that the reader follows.
+    pub(super) order: Arc<InboxOrder>,
+    /// Since when the reader has been trying to establish a connection. `None` while it waits for the rate limit.
+    trying_since: Option<Moment>,
+    /// Whether a connection has ended since the assignment last showed the reader as not ready. The holder may then have
+    /// relied on that connection.
+    has_unreported_loss: bool,
+}
+
+impl WarmReader {
+    /// Returns why the reader has failed, if it has.
+    pub(super) fn failure(&mut self, review: &mut Review<'_>) -> Option<Reason> {
+        if std::mem::take(&mut self.link.is_just_lost) {
+            (self.trying_since, self.has_unreported_loss) = (Some(review.now), true);
+        }
+        let since = self.trying_since.filter(|_| !self.link.is_established())?;
+        // A reader without an error may be waiting for this node's own limit on the rate of connections.
+        let error = self.link.attempt_error();
+        let limit = if error.is_some() { WARM_UP_TIMEOUT } else { OVERLAP_TIMEOUT };
+        let has_failed = self.link.keeps_failing() || review.has_reached(since.after(limit));
+        let timeout = || {
+            let detail = format!("the second connection was not established within {} s", limit.as_secs());
+            Reason::new(Code::Paced, detail)
+        };
+        has_failed.then(|| error.cloned().unwrap_or_else(timeout))
+    }
+
+    pub(super) fn has_started(&self) -> bool {
+        self.trying_since.is_some()
+    }
+
+    /// True if the reader belongs to an earlier assignment of the flow.
+    pub(super) fn precedes(&self, assignment: &Assignment) -> bool {
+        !self.order.assignment.token.same_owner(assignment.token)
+    }
+}
+
+impl NodeMachine {
+    /// Queues a warm reader, which counts as a start against the rate limit. `early_predecessors` is the
+    /// [`Link::early_announcements`] of the reader that it replaces.
+    pub(super) fn open_warm_reader(
+        &mut self,
+        review: &Review<'_>,
+        state: &mut FlowConnections,
+        early_predecessors: u32,
+    ) {
+        self.connections.last_reader += 1;
+        let (mut link, order) = (Link::new(ReaderId(self.connections.last_reader)), Arc::clone(&review.order));
+        link.early_predecessors = early_predecessors;
+        state.warm = Some(WarmReader { link, order, trying_since: None, has_unreported_loss: false });
+        self.rate_limit.enqueue(review.flow.clone());
+    }
+
+    /// Starts the flow's warm reader if it is waiting for the rate limit, and returns whether it was.
+    pub(in crate::node) fn start_warm_reader(&mut self, now: Moment, flow: &FlowId) -> bool {
+        let warm = self.connections.flows.get_mut(flow).and_then(|state| state.warm.as_mut());
+        let Some(warm) = warm.filter(|warm| !warm.has_started()) else { return false };
+        warm.trying_since = Some(now);
+        self.out.push(Effect::WarmUp { flow: flow.clone(), reader: warm.link.id, order: Arc::clone(&warm.order) });
+        self.reconcile(now, flow);
+        true
+    }
+
+    pub(super) fn close_warm_reader(&mut self, flow: &FlowId, state: &mut FlowConnections) {
+        if state.warm.take().is_some_and(|warm| warm.has_started()) {
+            self.out.push(Effect::CloseWarmReader(flow.clone()));
+        }
+    }
+
+    /// Passes a new order on to the warm reader, or closes the reader if the order needs another connection.
+    pub(super) fn update_warm_reader(&mut self, review: &Review<'_>, state: &mut FlowConnections) {
+        let (Some(warm), order) = (&mut state.warm, &review.order) else { return };
+        if needs_new_reader(&warm.order, order) {
+            return self.close_warm_reader(review.flow, state);
+        }
+        let has_changed =
+            warm.order.flow.document != order.flow.document || warm.order.may_discard() != order.may_discard();
+        warm.order = Arc::clone(order);
+        if has_changed && warm.has_started() {
+            self.out.push(Effect::WarmUp { flow: review.flow.clone(), reader: warm.link.id, order: Arc::clone(order) });
+        }
+    }
+
+    /// Keeps a second connection open for another node's flow. Returns the assignment with the connection's state.
+    pub(super) fn act_as_second(&mut self, review: &mut Review<'_>, state: &mut FlowConnections) -> Option<Assignment> {
+        state.holding = None;
+        let order = Arc::clone(&review.order);
+        let (assignment, second) = (&order.assignment, order.assignment.second()?);
+        if is_stop(assignment) || self.is_exiting() {
+            self.close_warm_reader(review.flow, state);
+            // Without a second, the holder would disconnect and hand the flow over to this node.
+            let is_move = matches!(assignment.phase, Phase::Leaving { .. });
+            let phase = if is_move { Phase::Held } else { assignment.phase.clone() };
+            return Some(Assignment { phase, ..assignment.clone().with_second(None) });
+        }
+        let early_announcements = state.warm.as_ref().map_or(0, |warm| warm.link.early_announcements());
+        // In any other phase, the flow may already depend on this connection, and can replace it after the takeover.
+        if assignment.phase == Phase::Held {
+            self.update_warm_reader(review, state);
+            // The holder relies on a standby that the assignment shows as ready, so the store must be reachable.
+            let may_renew =
+                |link: &Link| self.standing == Standing::Live && (!link.has_had_records || order.may_discard());
+            if state.warm.as_ref().is_some_and(|warm| may_renew(&warm.link) && warm.link.needs_renewal(review)) {
+                self.close_warm_reader(review.flow, state);
+            }
+        } else if state.warm.as_ref().is_some_and(|warm| warm.precedes(assignment)) {
+            self.close_warm_reader(review.flow, state);
+        }
+        if state.warm.is_none() {
+            self.open_warm_reader(review, state, early_announcements);
+            state.warm.as_mut()?.has_unreported_loss = true;
+        }
+        let warm = state.warm.as_mut()?;
+        let failure = warm.failure(review);
+        warm.has_unreported_loss &= second.is_ready();
+        let needs_trial = assignment.standby().is_some() && !order.may_discard();
+        let current = match failure {
+            Some(reason) => SecondState::Failed(reason),
+            None if !warm.link.is_established() || warm.has_unreported_loss => SecondState::Connecting,
+            // The records of an earlier connection still need a trial.
+            None if warm.link.has_records || warm.link.has_had_records && needs_trial => SecondState::HasRecords,
+            None => SecondState::Ready,
+        };
+        let has_changed = discriminant(&current) != discriminant(&second.state);
+        has_changed.then(|| assignment.clone().with_second(Some(SecondReader { state: current, ..second.clone() })))
+    }
+
+    /// Adopts the reader that this node had as the flow's second, now that it holds the flow. Returns the reader's link.
+    pub(super) fn take_over(&mut self, review: &Review<'_>, state: &mut FlowConnections) -> Option<Link> {
+        let (warm, assignment) = (state.warm.as_ref()?, &review.order.assignment);
+        // A node with a stalled watch may have missed that the flow was stopped or removed in between.
+        // The lineage may rise at any time, so only the epochs are compared.
+        let is_continued = assignment.token.epoch == warm.order.assignment.token.epoch + 1
+            && !matches!(assignment.why, Why::New | Why::Resumed | Why::Close);
+        if !is_continued || !warm.has_started() {
+            self.close_warm_reader(review.flow, state);
+            return None;
+        }
+        let outlived = self.setup.timing.ttl * 2 + QUIET_SUBSCRIPTION_PERIOD + DELIVERY_ALLOWANCE;
+        let coverage = match assignment.connections.as_ref()?.coverage {
+            _ if !warm.link.is_established() || warm.has_unreported_loss => Coverage::Unknown,
+            Coverage::Unknown
+                if matches!(assignment.why, Why::HolderGone { .. })
+                    && review.now.since(warm.link.opened) >= outlived =>
+            {
+                Coverage::Outlived
+            }
+            // The previous holder's last write may have failed, so the absence of repeats would prove nothing.
+            Coverage::Trial if !assignment.fenced_before.alone => Coverage::Overlapped,
+            known => known,
+        };
+        Some(self.adopt_warm_reader(review, state.warm.take()?, coverage))
+    }
+
+    /// Makes a warm reader the flow's reader. This does not wait for a pipeline, so that the reader's records are in the
+    /// backlog even if the flow moves again at once.
+    pub(super) fn adopt_warm_reader(&mut self, review: &Review<'_>, warm: WarmReader, coverage: Coverage) -> Link {
+        let (now, flow, assignment) = (review.now, review.flow, &review.order.assignment);
+        let mut local = self.flows.remove(flow).unwrap_or_else(|| Local::arrived(now));
+        let is_held = local.reader.as_ref().is_some_and(|old| old.assignment.token.same_owner(assignment.token));
+        self.close_reader(flow, &mut local, is_held);
+        let order = Arc::new(InboxOrder { assignment: assignment.clone(), flow: warm.order.flow.clone() });
+        let token = local.adopt_reader(Arc::clone(&order));
+        self.out.push(Effect::AdoptReader { flow: flow.clone(), reader: warm.link.id, token, order, coverage });
+        self.halt_for_restart(now, flow, &mut local);
+        self.flows.insert(flow.clone(), local);
+        self.out.push(Effect::Report(flow.clone()));
+        let mut link = warm.link;
+        link.forget_failures();
+        link
+    }
+}

@@ -1,0 +1,116 @@
+//! Graceful shutdown. The node hands each flow over to another node, or else releases it. As a last resort, it just
+//! stops the flow and closes its session.
+
+use tenure_document::{id::FlowId, moment::Moment};
+
+use super::{
+    DRAIN_TIMEOUT, Effect, NodeMachine, RELEASE_OVERLAP_TIMEOUT, RELEASE_TIMEOUT, SHUTDOWN_OVERLAP_TIMEOUT,
+    STUCK_CHECK_DELAY, Stage, UNCONFIRMED_RELEASE_TIMEOUT, session::SessionState,
+};
+use crate::session::Standing;
+
+/// The progress of a node's shutdown. Every stage is limited in time, so the process always exits.
+///
+/// ```text
+///   No --> HandingOver -- not taken over in time --> Releasing -- timeout --> Ending
+///    \                                                 ^   |                    ^
+///     '---------------- only node ---------------------'   '- store is down ----'
+/// ```
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Leaving {
+    No,
+    /// The coordinator is moving the flows to other nodes, with one planned move each.
+    HandingOver {
+        by: Moment,
+    },
+    /// No other node has taken the remaining flows, so they are released for a node that joins later.
+    Releasing {
+        by: Moment,
+    },
+    /// The node could not record in the store that it releases its flows. It stops the remaining flows and closes its
+    /// session.
+    Ending,
+}
+
+impl NodeMachine {
+    /// Begins the shutdown. A repeated request does not restart it.
+    pub(super) fn leave(&mut self, now: Moment, alone: bool) {
+        match self.leaving {
+            Leaving::No => self.mark_leaving(),
+            Leaving::HandingOver { .. } if alone => (),
+            Leaving::HandingOver { .. } | Leaving::Releasing { .. } | Leaving::Ending => return,
+        }
+        let next = match alone {
+            true => Leaving::Releasing { by: now.after(RELEASE_TIMEOUT) },
+            false => Leaving::HandingOver { by: now.after(DRAIN_TIMEOUT) },
+        };
+        self.enter(now, next);
+    }
+
+    /// Moves the deadline of a stopping pipeline to now. Its exit then does not prove that its last write has ended.
+    pub(super) fn abort_stop(&mut self, now: Moment, flow: FlowId) {
+        if let Some(Stage::Halting { token, flush, by, .. }) = self.flows.get_mut(&flow).map(|local| &mut local.stage)
+            && now < *by
+        {
+            *by = now;
+            self.timers.insert((now.after(STUCK_CHECK_DELAY), flow.clone()));
+            self.out.push(Effect::Halt { flow, token: *token, flush: *flush, by: now });
+        }
+    }
+
+    pub(super) fn mark_leaving(&mut self) {
+        if let Some(session) = self.session() {
+            self.out.push(Effect::MarkLeaving(session));
+        }
+    }
+
+    /// Returns true if the flows that this node holds should be released.
+    pub(super) fn is_releasing(&self) -> bool {
+        matches!(self.leaving, Leaving::Releasing { .. })
+    }
+
+    pub(super) fn advance_shutdown(&mut self, now: Moment) {
+        match self.leaving {
+            Leaving::HandingOver { by } if by <= now && self.standing == Standing::Live => {
+                self.enter(now, Leaving::Releasing { by: now.after(RELEASE_TIMEOUT) });
+            }
+            Leaving::HandingOver { by } | Leaving::Releasing { by } if by <= now => self.enter(now, Leaving::Ending),
+            // Stop waiting before the normal timeout. No other node can take the flows, and the store is not
+            // responding, so the flows cannot be released either.
+            Leaving::Releasing { by }
+                if self.standing == Standing::Unconfirmed
+                    && by <= now.after(RELEASE_TIMEOUT - UNCONFIRMED_RELEASE_TIMEOUT) =>
+            {
+                self.enter(now, Leaving::Ending);
+            }
+            Leaving::No => return,
+            Leaving::HandingOver { .. } | Leaving::Releasing { .. } | Leaving::Ending => (),
+        }
+        if self.has_nothing_left() {
+            self.out.push(Effect::CloseSession(self.session()));
+            self.session_state = SessionState::Left;
+            self.standing = Standing::Lost;
+        }
+    }
+
+    fn enter(&mut self, now: Moment, next: Leaving) {
+        self.leaving = next;
+        let timeout = if self.is_releasing() { RELEASE_OVERLAP_TIMEOUT } else { SHUTDOWN_OVERLAP_TIMEOUT };
+        self.connections.end_overlaps_by(now.after(timeout));
+        self.reconcile_all(now);
+    }
+
+    fn has_nothing_left(&self) -> bool {
+        self.flows.is_empty()
+            && self.connections.flows().next().is_none()
+            && match &self.session_state {
+                SessionState::Open { session, .. } => {
+                    self.leaving == Leaving::Ending || !self.inbox.has_any_of(session.id())
+                }
+                SessionState::Closed { .. } => true,
+                // If a session is being opened, wait for the result so that it can be closed. Otherwise the session
+                // would outlive the process.
+                SessionState::Opening | SessionState::Left => false,
+            }
+    }
+}

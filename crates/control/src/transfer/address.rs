@@ -1,0 +1,56 @@
+//! The address of the other participant in a transfer, as given in a control plane's message.
+
+use tenure_document::flow::spec::{HasSecrets, HttpSink, HttpSource, Secret};
+
+use super::renewal::RenewableToken;
+
+/// The ID of the standard profile for pull transfers over HTTP.
+pub const HTTP_PULL_PROFILE: &str = "https://w3id.org/dspace-sig/profile/http-pull";
+/// The IDs of the standard transfer profiles, which require https.
+const HTTPS_ONLY: [&str; 2] = ["https://w3id.org/dspace-sig/profile/http-push", HTTP_PULL_PROFILE];
+
+/// The address that a provider pushes data to, or that a consumer pulls data from.
+///
+/// The address is encrypted before the transfer is read from the store, and so before it is known which of the two
+/// uses applies. It is therefore held in both forms.
+#[derive(Clone, Debug)]
+pub struct RemoteAddress {
+    /// The sink that sends to this address.
+    pub sink: HttpSink,
+    /// The source that reads from this address. Its `url` is only the scheme, the host and the port.
+    pub source: HttpSource,
+    /// Present if the address has a refresh token that this data plane can use. An error matters only to the consumer of
+    /// a pull transfer.
+    pub renewable: Option<Result<RenewableToken, String>>,
+}
+
+impl RemoteAddress {
+    /// Checks that a transfer with the named profile may use this address.
+    ///
+    /// # Errors
+    /// Fails if the profile requires https and the address does not use it.
+    pub fn in_profile(self, profile: &str) -> Result<RemoteAddress, String> {
+        if HTTPS_ONLY.contains(&profile) && !self.source.url.starts_with("https://") {
+            return Err("dataAddress.endpoint must be https for this transfer profile".to_owned());
+        }
+        Ok(self)
+    }
+}
+
+impl RenewableToken {
+    /// Checks that a transfer with the named profile may use this token's refresh endpoint.
+    pub(super) fn in_profile(self, profile: &str) -> Result<RenewableToken, String> {
+        if HTTPS_ONLY.contains(&profile) && !self.is_encrypted {
+            return Err("the property refreshEndpoint must be https for this transfer profile".to_owned());
+        }
+        Ok(self)
+    }
+}
+
+impl HasSecrets for RemoteAddress {
+    fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
+        self.sink.change_secrets(change);
+        self.renewable.iter_mut().flatten().for_each(|token| token.secrets.change_secrets(change));
+        self.source.headers.values_mut().chain(&mut self.source.path).for_each(|text| text.change_secrets(change));
+    }
+}

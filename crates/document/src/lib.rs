@@ -1,0 +1,21 @@
+//! The documents that users write, and the basic types that all other crates use. This crate is pure: it never blocks,
+//! reads a clock, opens a socket or draws its own random numbers.
+//!
+//! Suggested reading order:
+//!
+//! 1. [`id`], [`token`], [`moment`]: the basic types.
+//! 2. [`flow`]: flow documents, their guarantees, and the reasons that a flow reports.
+//! 3. [`catalog`]: the document that turns a list of feeds into flows.
+//! 4. [`features`], [`release`]: which nodes can run a document.
+
+pub mod base_url;
+pub mod catalog;
+pub mod features;
+pub mod flow;
+pub mod id;
+pub mod moment;
+pub mod release;
+pub mod sharing;
+pub mod text;
+pub mod token;
+mod version;

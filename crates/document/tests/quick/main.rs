@@ -1,0 +1,3 @@
+//! Tests of complete documents. Part of `cargo test`.
+
+mod secrets;

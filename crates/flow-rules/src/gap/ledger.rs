@@ -1,0 +1,599 @@
+//! Decides how an event changes a flow's gaps.
+
+use std::time::Duration;
+
+use tenure_document::{
+    flow::{
+        Reason,
+        reason::{Cause, Code},
+    },
+    id::FlowId,
+    moment::Moment,
+    token::Token,
+};
+
+use super::{
+    BacklogEvent, Gap, GapKey, GapKind, GapRecords, Interruption, ResumeEvidence, SinkTime, TakeoverEvidence, reasons,
+};
+use crate::{broker::BrokerLoss, continuity::DELIVERY_ALLOWANCE};
+
+/// A write that takes at least this long counts as an interruption, even though the flow stays connected.
+pub const STALL_THRESHOLD: Duration = Duration::from_secs(3);
+/// Stalls that are less than this far apart are recorded as one gap.
+const STALL_MERGE_WINDOW: Duration = Duration::from_secs(1);
+/// Losses of the same kind that are less than this far apart are recorded as one gap.
+const LOSS_MERGE_WINDOW: Duration = Duration::from_secs(60);
+/// Skipped numbers that are less than this far apart are recorded as one gap. A feed may skip numbers for months, which
+/// must not push the flow's other gaps out of the ledger.
+const SKIP_MERGE_WINDOW: Duration = Duration::from_secs(3_600);
+/// How far a node's wall clock may be ahead of the sink's before its times are ignored.
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
+
+/// The contents of a fence row before a claim changed it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct FenceBefore {
+    /// The fencing token.
+    pub token: Token,
+    /// The sequence number of the last batch.
+    pub seq: u64,
+    /// The time of the last commit or claim.
+    pub at: SinkTime,
+    /// The stored position.
+    pub position: Option<String>,
+}
+
+/// Something that happened to a flow, and that may open, change or close a gap.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum GapEvent {
+    /// The fence was raised, to run the flow or to stop it.
+    Claimed {
+        /// The fence row before the claim, or `None` if the claim created the row.
+        before: Option<FenceBefore>,
+        /// Why the flow was not running, oldest first.
+        interruptions: Vec<Interruption>,
+    },
+    /// The flow is reading its feed again. The event is repeated when more evidence has arrived.
+    Resumed {
+        /// When the source was opened, or when the first record of a live feed arrived.
+        opened: Moment,
+        /// When the first record was committed, or `None` if the source has stayed open without sending one.
+        committed: Option<Moment>,
+        /// The first positions after the gap.
+        evidence: ResumeEvidence,
+    },
+    /// A write took at least [`STALL_THRESHOLD`].
+    Stalled {
+        /// The sequence number of the batch.
+        seq: u64,
+        /// When the write began.
+        from: Moment,
+        /// When the sink confirmed the write.
+        to: Moment,
+        /// The stored position before the write.
+        position_before: Option<String>,
+        /// The stored position after the write.
+        position_after: Option<String>,
+        /// Whether the feed is live, so that it can lose records between two writes without getting a gap there.
+        is_live: bool,
+    },
+    /// The flow stayed connected, but received no record for longer than its `freshness` allows.
+    Silent {
+        /// The sequence number of the last batch.
+        seq: u64,
+        /// When the last record before the silence arrived.
+        from: Moment,
+        /// When the next record arrived, or when the flow's run ended.
+        to: Moment,
+        /// Whether a record ended the silence.
+        has_recovered: bool,
+        /// The stored position during the silence.
+        position: Option<String>,
+    },
+    /// The flow has committed a position beyond messages that its broker no longer had.
+    Lost {
+        /// The sequence number of the batch.
+        seq: u64,
+        /// When the sink confirmed the batch.
+        at: Moment,
+        /// The messages that are missing.
+        loss: BrokerLoss,
+    },
+    /// The flow has committed a position beyond numbers that its feed has skipped.
+    Skipped {
+        /// The sequence number of the last batch.
+        seq: u64,
+        /// When the latest record arrived.
+        at: Moment,
+        /// The numbers that are missing.
+        loss: BrokerLoss,
+    },
+    /// The flow's writer has reached an event in the backlog.
+    Backlog {
+        /// The sequence number of the last batch.
+        seq: u64,
+        /// When the writer reached the event.
+        at: Moment,
+        /// How long before `at` the affected records arrived.
+        age: Duration,
+        /// What happened.
+        event: BacklogEvent,
+    },
+}
+
+impl GapEvent {
+    /// Whether the event concerns records that were lost within a run. Nothing else would show that they are missing.
+    pub fn reports_loss(&self) -> bool {
+        matches!(self, GapEvent::Lost { .. } | GapEvent::Skipped { .. } | GapEvent::Backlog { .. })
+    }
+}
+
+/// One instant, read on the node's clock and on the sink's clock. The ledger uses the sink's clock for all times, so
+/// that gaps from different nodes can be compared.
+#[derive(Clone, Copy, Debug)]
+pub struct SinkClock {
+    /// The time on the node's clock.
+    pub node: Moment,
+    /// The time on the sink's clock.
+    pub sink: SinkTime,
+}
+
+impl SinkClock {
+    fn at(self, moment: Moment) -> SinkTime {
+        self.sink - (self.node.0 as i64 - moment.0 as i64)
+    }
+}
+
+/// Applies an event that happened under `token` to a flow's gaps, which are ordered by key. The caller passes at least
+/// the flow's latest gap, if it has one, and stores the gaps that have changed or were added.
+pub fn record(gaps: &mut Vec<Gap>, flow: &FlowId, token: Token, event: &GapEvent, clock: SinkClock) {
+    if gaps.last().is_some_and(|latest| latest.key.token > token) {
+        return; // A later holder has already written to the ledger.
+    }
+    let mut ledger = FlowGaps { gaps, flow, token, clock };
+    match event {
+        GapEvent::Claimed { before, interruptions } => {
+            if let Some(before) = before {
+                ledger.close_if_outdated(before);
+                ledger.follow_return(before);
+            }
+            interruptions.iter().for_each(|interruption| ledger.interrupt(before.as_ref(), interruption));
+        }
+        GapEvent::Resumed { opened, committed, evidence } => ledger.resume(*opened, *committed, evidence),
+        GapEvent::Stalled { seq, from, to, position_before, position_after, is_live } => {
+            ledger.stall(*seq, (*from, *to), position_before, position_after, *is_live)
+        }
+        GapEvent::Silent { seq, from, to, has_recovered, position } => {
+            ledger.silence(*seq, (*from, *to), *has_recovered, position)
+        }
+        GapEvent::Lost { seq, at, loss } => ledger.lose(*seq, *at, loss),
+        GapEvent::Skipped { seq, at, loss } => {
+            ledger.add_instant(*seq, *at, (Code::NumbersSkipped.as_str(), GapRecords::Missing), loss)
+        }
+        GapEvent::Backlog { seq, at, age, event } => ledger.note_backlog(*seq, *at, *age, event),
+    }
+}
+
+struct FlowGaps<'g> {
+    gaps: &'g mut Vec<Gap>,
+    flow: &'g FlowId,
+    token: Token,
+    clock: SinkClock,
+}
+
+impl FlowGaps<'_> {
+    fn open_gap(&mut self) -> Option<&mut Gap> {
+        self.gaps.last_mut().filter(|gap| gap.ended_at.is_none())
+    }
+
+    /// Returns a new gap that follows the existing ones.
+    fn next_gap(&self, seq: u64, interruption: &Interruption, start: SinkTime) -> Gap {
+        let latest = self.gaps.last();
+        let key = match latest.map(|gap| gap.key) {
+            Some(key) if key.token == self.token && key.seq >= seq => GapKey { part: key.part + 1, ..key },
+            _ => GapKey { token: self.token, seq, part: 0 },
+        };
+        Gap {
+            flow: self.flow.clone(),
+            key,
+            kind: interruption.kind,
+            reason: interruption.reason.to_owned(),
+            detail: interruption.detail.clone(),
+            last_error: None,
+            started_at: start.max(latest.and_then(|gap| gap.ended_at).unwrap_or(start)),
+            is_start_exact: interruption.since.is_some(),
+            ended_at: None,
+            last_commit_at: None,
+            position_before: None,
+            position_after: None,
+            records: None,
+            missing: None,
+        }
+    }
+
+    /// Closes the open gap if the flow has stored a position since it began. That happens if a holder is lost between
+    /// its first commit and its write to the ledger, or if a node of an earlier release has run the flow.
+    fn close_if_outdated(&mut self, before: &FenceBefore) {
+        let has_moved = |gap: &&mut Gap| {
+            before.position.as_ref().is_some_and(|it| !it.is_empty())
+                && before.position != gap.position_before
+                && before.seq > gap.key.seq
+        };
+        if let Some(gap) = self.open_gap().filter(has_moved) {
+            (gap.ended_at, gap.records) = (Some(before.at.max(gap.started_at)), Some(GapRecords::Unknown));
+        }
+    }
+
+    /// Moves the start of the open gap back if the flow has returned to a table with a lower position, for example
+    /// while it was suspended. Only a change of scope can lower the position without a batch.
+    fn follow_return(&mut self, before: &FenceBefore) {
+        let Some(gap) = self.open_gap().filter(|gap| gap.key.seq == before.seq) else { return };
+        let positions = before.position.as_deref().zip(gap.position_before.as_deref());
+        if positions.and_then(|(earlier, known)| super::evidence::distance(earlier, known)).is_some_and(|by| by > 0) {
+            gap.position_before.clone_from(&before.position);
+        }
+    }
+
+    /// Returns when the interruption began, unless that is unknown or comes from a clock that is evidently wrong.
+    fn known_start(&self, before: Option<&FenceBefore>, interruption: &Interruption) -> Option<SinkTime> {
+        let observed = self.clock.at(interruption.since?);
+        let Some(unread_since) = interruption.unread_since else { return Some(observed) };
+        let is_plausible = before.is_none_or(|before| before.at <= unread_since)
+            && unread_since <= observed + CLOCK_TOLERANCE.as_millis() as i64;
+        is_plausible.then(|| unread_since.min(observed))
+    }
+
+    fn interrupt(&mut self, before: Option<&FenceBefore>, interruption: &Interruption) {
+        let known_start = self.known_start(before, interruption);
+        let start = known_start.or(before.map(|before| before.at)).unwrap_or(self.clock.sink);
+        let mut continued = None;
+        if let Some(open) = self.open_gap() {
+            // Time during which the flow was not meant to run gets a row of its own. So does a seek, because its row
+            // explains the jump of the position.
+            let is_split = match (open.kind, interruption.kind) {
+                _ if interruption.reason == reasons::SEEK => open.reason != reasons::SEEK,
+                (GapKind::Stopped, GapKind::Failure) => known_start.is_some() || has_run(open, before, interruption),
+                (GapKind::Failure | GapKind::Planned, GapKind::Stopped) => true,
+                _ => false,
+            };
+            if !is_split {
+                return extend(open, interruption);
+            }
+            open.ended_at = Some(start.max(open.started_at));
+            continued = Some((open.last_commit_at, open.position_before.clone()));
+        }
+        let seq = before.map_or(0, |before| before.seq);
+        let mut gap = self.next_gap(seq, interruption, start);
+        (gap.last_commit_at, gap.position_before) = continued.unwrap_or_else(|| {
+            // A claim also changes the time in the fence row. If no batch was committed since the previous gap, that gap
+            // has the time of the last commit.
+            let unchanged = self.gaps.last().filter(|previous| previous.key.seq == seq);
+            let at = unchanged.map_or(before.map(|before| before.at), |previous| previous.last_commit_at);
+            (at.filter(|_| seq > 0), before.and_then(|before| before.position.clone()))
+        });
+        gap.is_start_exact = known_start.is_some();
+        if interruption.reason == Cause::New.as_str() {
+            self.explain_new_flow(&mut gap, before);
+        }
+        self.gaps.push(gap);
+    }
+
+    /// Distinguishes the first start of a flow from a flow that only this cluster has not run before.
+    fn explain_new_flow(&self, gap: &mut Gap, before: Option<&FenceBefore>) {
+        let (kind, reason, detail) = match before {
+            None => (GapKind::Stopped, reasons::FIRST_START, "the flow started for the first time"),
+            Some(before) if before.token.lineage != self.token.lineage => {
+                (GapKind::Failure, reasons::CLUSTER_REPLACED, "the cluster that ran the flow was replaced or restored")
+            }
+            Some(_) => return,
+        };
+        (gap.kind, gap.reason, gap.detail) = (kind, reason.to_owned(), detail.to_owned());
+        gap.is_start_exact = before.is_none();
+    }
+
+    fn resume(&mut self, opened: Moment, committed: Option<Moment>, evidence: &ResumeEvidence) {
+        let is_within_a_run =
+            |gap: &Gap| [reasons::SINK_STALLED, Code::NumbersSkipped.as_str()].contains(&gap.reason.as_str());
+        let Some(gap) = self.gaps.last_mut().filter(|gap| !is_within_a_run(gap)) else { return };
+        let first = evidence.positions.first();
+        // A late record can lower the first of a feed's consecutive numbers. The first positions of an adopted reader can
+        // turn out to be repeats.
+        let is_provisional = evidence.takeover.is_some() && first.is_some() && !evidence.follows_backlog;
+        let may_correct =
+            (evidence.is_declared_consecutive || is_provisional) && gap.position_before == evidence.resumed_from;
+        let is_later_silence = gap.reason == Code::Quiet.as_str() && gap.position_before != evidence.resumed_from;
+        if gap.ended_at.is_none() {
+            // A silent feed accepts connections, so only a record shows that it has recovered.
+            let end = if gap.reason == Code::Quiet.as_str() { committed } else { Some(opened) };
+            let Some(end) = end else { return };
+            gap.ended_at = Some(self.clock.at(end).max(gap.started_at));
+        } else if is_later_silence
+            || gap.position_after.is_some() && gap.position_after.as_ref() != first && !may_correct
+        {
+            return;
+        }
+        if let Some(takeover) = &evidence.takeover {
+            return judge_takeover(gap, evidence, **takeover, self.clock);
+        }
+        if evidence.follows_backlog {
+            if gap.reason != reasons::FIRST_START
+                && *gap.records.get_or_insert(GapRecords::Unknown) == GapRecords::Unknown
+                && let (GapRecords::Missing, missing) = evidence.judge(evidence.resumed_from.as_deref())
+            {
+                (gap.position_before, gap.position_after) = (evidence.resumed_from.clone(), first.cloned());
+                (gap.records, gap.missing) = (Some(GapRecords::Missing), missing);
+            }
+            return;
+        }
+        gap.position_after = first.cloned();
+        if evidence.has_stayed_connected && gap.kind != GapKind::Stopped && gap.reason != Code::Quiet.as_str() {
+            if *gap.records.get_or_insert(GapRecords::Delayed) == GapRecords::Delayed && evidence.follows_break {
+                exclude_earlier_loss(gap);
+            }
+        } else if gap.reason != reasons::FIRST_START {
+            let (records, missing) = evidence.judge(gap.position_before.as_deref());
+            (gap.records, gap.missing) = (Some(records), missing);
+        }
+    }
+
+    fn silence(&mut self, seq: u64, (from, to): (Moment, Moment), has_recovered: bool, position: &Option<String>) {
+        let (start, end) = (self.clock.at(from), self.clock.at(to));
+        // An open gap or a stalled write may already cover this time.
+        let uncovered_from = end - STALL_MERGE_WINDOW.as_millis() as i64;
+        if self.gaps.last().is_some_and(|gap| gap.ended_at.is_none_or(|ended| ended > uncovered_from.max(start))) {
+            return;
+        }
+        let reason = Reason::new(Code::Quiet, "the flow was connected, but received no records");
+        let unchanged = self.gaps.last().filter(|previous| previous.key.seq == seq);
+        let last_commit_at = unchanged.map_or(Some(start), |previous| previous.last_commit_at);
+        let gap = Gap {
+            // Only a record ends a silence, so the gap stays open through the flow's next run.
+            ended_at: has_recovered.then_some(end),
+            last_commit_at: if has_recovered { Some(end) } else { last_commit_at }.filter(|_| seq > 0),
+            position_before: position.clone(),
+            records: has_recovered.then_some(GapRecords::Unknown),
+            ..self.next_gap(seq, &Interruption::failure(&reason, Some(from)), start)
+        };
+        self.gaps.push(gap);
+    }
+
+    fn lose(&mut self, seq: u64, at: Moment, loss: &BrokerLoss) {
+        let records = if loss.count.is_some() { GapRecords::Missing } else { GapRecords::Unknown };
+        self.add_instant(seq, at, (Code::Gap.as_str(), records), loss);
+    }
+
+    fn note_backlog(&mut self, seq: u64, at: Moment, age: Duration, event: &BacklogEvent) {
+        let detail = match age.as_secs() {
+            0 => event.detail().to_owned(),
+            seconds => format!("{}; this concerns the feed from about {seconds} s earlier", event.detail()),
+        };
+        let stop = self.open_gap().filter(|_| matches!(event, BacklogEvent::Discarded(_))).cloned();
+        let loss = BrokerLoss { detail, count: event.missing(), position_before: None, position_after: None };
+        self.add_instant(seq, at, event.classify(), &loss);
+        // The flow is still stopped, and only the latest gap can be open.
+        if let Some((stop, loss)) = stop.zip(self.gaps.last()) {
+            self.gaps.push(Gap {
+                key: GapKey { part: loss.key.part + 1, ..loss.key },
+                started_at: loss.started_at,
+                ..stop
+            });
+        }
+    }
+
+    /// Records a loss as a gap without a duration, because any time without a writer has a gap of its own.
+    fn add_instant(&mut self, seq: u64, at: Moment, (reason, records): (&'static str, GapRecords), loss: &BrokerLoss) {
+        let (time, token) = (self.clock.at(at), self.token);
+        if let Some(open) = self.open_gap() {
+            (open.ended_at, open.records) = (Some(time.max(open.started_at)), Some(GapRecords::Unknown));
+        }
+        let is_skip = reason == Code::NumbersSkipped.as_str();
+        let window = if is_skip { SKIP_MERGE_WINDOW } else { LOSS_MERGE_WINDOW };
+        let is_recent_loss = |gap: &&mut Gap| {
+            gap.reason == reason
+                && reason != Code::SourceClosed.as_str()
+                && gap.key.token == token
+                && gap.started_at >= time - window.as_millis() as i64
+        };
+        if let Some(gap) = self.gaps.last_mut().filter(is_recent_loss) {
+            gap.missing = gap.missing.zip(loss.count).map(|(earlier, count)| earlier.saturating_add(count));
+            (gap.last_error, gap.position_after) = (Some(loss.detail.clone()), loss.position_after.clone());
+            if is_skip {
+                // The records between the skipped ranges are stored.
+                (gap.position_before, gap.position_after) = (None, None);
+            }
+            return;
+        }
+        let gap = self.next_gap(seq, &Interruption { reason, ..Interruption::failure(&loss.reason(), Some(at)) }, time);
+        self.gaps.push(Gap {
+            ended_at: Some(gap.started_at),
+            last_commit_at: Some(time),
+            position_before: loss.position_before.clone(),
+            position_after: loss.position_after.clone(),
+            records: Some(records),
+            missing: loss.count,
+            ..gap
+        });
+    }
+
+    fn stall(
+        &mut self,
+        seq: u64,
+        (from, to): (Moment, Moment),
+        before: &Option<String>,
+        after: &Option<String>,
+        is_live: bool,
+    ) {
+        let (start, end, token) = (self.clock.at(from), self.clock.at(to), self.token);
+        let merge_from = start - STALL_MERGE_WINDOW.as_millis() as i64;
+        match self.gaps.last_mut() {
+            Some(open) if open.ended_at.is_none() => (),
+            Some(gap) if gap.ended_at >= Some(end) => (),
+            Some(gap)
+                if gap.reason == reasons::SINK_STALLED
+                    && gap.key.token == token
+                    && gap.ended_at >= Some(merge_from) =>
+            {
+                // A quick write between the two stalls may have been the first one of another connection.
+                if before.is_none() || is_live && gap.position_after != *before {
+                    gap.position_before = None;
+                }
+                (gap.ended_at, gap.position_after) = (Some(end), after.clone());
+            }
+            _ => {
+                let detail = "the sink was unreachable or slow, and did not confirm a write";
+                let stall = Interruption::new(GapKind::Failure, reasons::SINK_STALLED, detail, Some(from));
+                // If this is the first write after a gap, the stored position precedes the records that the gap has lost.
+                let follows_loss = self.gaps.last().is_some_and(|gap| {
+                    gap.position_before == *before
+                        && gap.position_after.is_some()
+                        && matches!(gap.records, Some(GapRecords::Missing | GapRecords::Unknown))
+                });
+                let gap = Gap {
+                    ended_at: Some(end),
+                    last_commit_at: Some(end),
+                    position_before: before.clone().filter(|_| !follows_loss),
+                    position_after: after.clone(),
+                    records: Some(GapRecords::Delayed),
+                    ..self.next_gap(seq, &stall, start)
+                };
+                self.gaps.push(gap);
+            }
+        }
+    }
+}
+
+/// Decides what happened to the records of a gap that an adopted reader has ended. The repeats of such a reader are no
+/// replay by the upstream.
+fn judge_takeover(gap: &mut Gap, evidence: &ResumeEvidence, takeover: TakeoverEvidence, clock: SinkClock) {
+    let is_excluded = gap.records == Some(GapRecords::Delayed) && gap.position_before.is_none();
+    let before = if evidence.follows_backlog || is_excluded {
+        evidence.resumed_from.clone()
+    } else {
+        gap.position_before.clone()
+    };
+    let (records, missing) = evidence.judge(before.as_deref());
+    if records == GapRecords::Missing || !evidence.follows_backlog {
+        (gap.position_before, gap.position_after) = (before, evidence.positions.first().cloned());
+    }
+    let is_of_takeover =
+        gap.key.token >= takeover.token && gap.kind != GapKind::Stopped && gap.reason != Code::Quiet.as_str();
+    // If the previous connection still had records, the feed was not quiet, and the new one was not subscribed yet.
+    let established = takeover.quiet_since.map(|opened| clock.at(opened.after(DELIVERY_ALLOWANCE)));
+    let was_unsubscribed =
+        established.zip(gap.last_commit_at).is_some_and(|(established, commit)| commit > established);
+    (gap.records, gap.missing) = match records {
+        _ if gap.reason == reasons::FIRST_START => return,
+        GapRecords::Missing => (Some(records), missing),
+        _ if takeover.is_covered && is_of_takeover && !was_unsubscribed => (Some(GapRecords::Delayed), None),
+        _ => (Some(GapRecords::Unknown), None),
+    };
+    // On a quiet feed, the stored position may be older than both connections.
+    if gap.records == Some(GapRecords::Delayed) && takeover.quiet_since.is_some() {
+        exclude_earlier_loss(gap);
+    }
+}
+
+/// Removes the first position of a delayed gap if its positions may span records that an earlier gap has lost.
+fn exclude_earlier_loss(gap: &mut Gap) {
+    let Some(after) = &gap.position_after else { return };
+    gap.position_before.take_if(|before| super::evidence::distance(before, after) != Some(1));
+}
+
+/// Returns whether a failure of unknown start shows that the flow was started after the stopped gap `open` began. The
+/// failure is then dated from the flow's last claim.
+fn has_run(open: &Gap, before: Option<&FenceBefore>, failure: &Interruption) -> bool {
+    let is_of_a_run = ![Cause::New.as_str(), Cause::Close.as_str()].contains(&failure.reason);
+    is_of_a_run && (open.reason == reasons::FIRST_START || before.is_some_and(|before| before.token > open.key.token))
+}
+
+/// Adds a further failure to an open gap. A planned interruption that runs into a failure becomes that failure, except
+/// that a seek keeps its reason.
+fn extend(open: &mut Gap, interruption: &Interruption) {
+    match (open.kind, interruption.kind) {
+        (GapKind::Planned, GapKind::Failure) if open.reason == reasons::SEEK => {
+            (open.kind, open.last_error) = (GapKind::Failure, Some(interruption.detail.clone()));
+        }
+        (GapKind::Planned, GapKind::Failure) => {
+            (open.kind, open.reason) = (GapKind::Failure, interruption.reason.to_owned());
+            open.detail.clone_from(&interruption.detail);
+        }
+        (GapKind::Failure, GapKind::Failure) if open.detail != interruption.detail => {
+            open.last_error = Some(interruption.detail.clone());
+        }
+        _ => (),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn apply(gaps: &mut Vec<Gap>, event: GapEvent) {
+        let clock = SinkClock { node: Moment(0), sink: 0 };
+        record(gaps, &FlowId::new("f").unwrap(), Token::first(1, 1), &event, clock);
+    }
+
+    /// Claims a fence row that holds the position 10.
+    fn claim(gaps: &mut Vec<Gap>, kind: GapKind, reason: &'static str, since: u64) {
+        let before = FenceBefore { token: Token::first(1, 1), seq: 1, at: 0, position: Some("10".to_owned()) };
+        let interruptions = vec![Interruption::new(kind, reason, reason, Some(Moment(since)))];
+        apply(gaps, GapEvent::Claimed { before: Some(before), interruptions });
+    }
+
+    fn resume(gaps: &mut Vec<Gap>, from: &str, positions: &[&str]) {
+        let evidence = ResumeEvidence {
+            is_declared_consecutive: true,
+            resumed_from: Some(from.to_owned()),
+            positions: positions.iter().map(|it| it.to_string()).collect(),
+            ..ResumeEvidence::default()
+        };
+        apply(gaps, GapEvent::Resumed { opened: Moment(9_000), committed: Some(Moment(9_000)), evidence });
+    }
+
+    fn skip(gaps: &mut Vec<Gap>, at: u64) {
+        let (position_before, position_after) = (Some("20".to_owned()), Some("23".to_owned()));
+        let loss = BrokerLoss { detail: String::new(), count: Some(2), position_before, position_after };
+        apply(gaps, GapEvent::Skipped { seq: 2, at: Moment(at), loss });
+    }
+
+    fn missing(gaps: &[Gap]) -> Vec<(&str, Option<u64>)> {
+        gaps.iter().map(|gap| (gap.reason.as_str(), gap.missing)).collect()
+    }
+
+    #[test]
+    fn repeated_seeks_of_a_stopped_flow_are_recorded_as_one_gap() {
+        for (kind, reason) in [(GapKind::Stopped, "suspended"), (GapKind::Failure, "source_closed")] {
+            let mut gaps = Vec::new();
+            claim(&mut gaps, kind, reason, 1_000);
+            claim(&mut gaps, GapKind::Planned, reasons::SEEK, 2_000);
+            claim(&mut gaps, GapKind::Failure, "source_unreachable", 2_000);
+            claim(&mut gaps, GapKind::Planned, reasons::SEEK, 3_000);
+            resume(&mut gaps, "4", &["5"]);
+            assert_eq!(missing(&gaps), [(reason, None), ("seek", None)]);
+            assert_eq!((gaps[0].ended_at, gaps[1].kind), (Some(2_000), GapKind::Failure));
+            assert_eq!(
+                (gaps[1].position_before.as_deref(), gaps[1].position_after.as_deref()),
+                (Some("10"), Some("5"))
+            );
+        }
+    }
+
+    #[test]
+    fn a_feed_that_keeps_skipping_sequence_numbers_records_one_gap_per_hour() {
+        let mut gaps = Vec::new();
+        (0..=361).for_each(|period| skip(&mut gaps, period * 10_000));
+        assert_eq!(missing(&gaps), [("numbers_skipped", Some(722)), ("numbers_skipped", Some(2))]);
+        assert_eq!((gaps[0].position_after.as_deref(), gaps[1].position_after.as_deref()), (None, Some("23")));
+    }
+
+    #[test]
+    fn a_late_record_does_not_change_the_missing_record_count_of_an_unrelated_gap() {
+        let mut gaps = Vec::new();
+        claim(&mut gaps, GapKind::Failure, "source_closed", 1_000);
+        resume(&mut gaps, "10", &["20"]);
+        resume(&mut gaps, "10", &["19", "20"]);
+        skip(&mut gaps, 20_000);
+        skip(&mut gaps, 30_000);
+        resume(&mut gaps, "10", &["19", "20", "23"]);
+        assert_eq!(missing(&gaps), [("source_closed", Some(8)), ("numbers_skipped", Some(4))]);
+    }
+}

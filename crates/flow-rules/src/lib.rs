@@ -1,0 +1,27 @@
+//! The rules of one running flow, which its pipeline, its connectors and its node follow. This crate is pure: the time
+//! and the RNG are passed in as arguments, and decisions are returned as values.
+//!
+//! Suggested reading order:
+//!
+//! 1. [`grant`]: the right to run a flow, and to write to its sink.
+//! 2. [`supervisor`]: what happens when a pipeline exits; [`upstream`]: rate limits on connections to one host.
+//! 3. [`scope`], [`checkpoint`]: where a flow resumes.
+//! 4. [`backlog`], [`continuity`], [`gap`]: how a live feed is kept complete, and how interruptions are recorded.
+//! 5. [`vitals`]: whether a flow is storing rows, and if not, why.
+
+pub mod backlog;
+pub mod broker;
+pub mod checkpoint;
+pub mod continuity;
+pub mod fence_load;
+pub mod file_pace;
+pub mod gap;
+pub mod grant;
+pub mod reads;
+pub mod scope;
+pub mod skipped_rows;
+pub mod supervisor;
+pub mod survival;
+pub mod symptom;
+pub mod upstream;
+pub mod vitals;

@@ -1,0 +1,73 @@
+//! Decides which feeds may be read a little later, together with other feeds.
+
+use std::time::Duration;
+
+use tenure_document::flow::{Document, spec::Column};
+
+use crate::backlog::is_live;
+
+/// The longest delay until a flow is notified of new data. Rows wait much longer than this for their commit.
+pub const MAX_READ_DELAY: Duration = Duration::from_millis(30);
+/// The longest time for which a flow stops reading while it waits for a commit. Most commits come earlier.
+pub const MAX_READ_PAUSE: Duration = Duration::from_millis(200);
+/// A flow that has read this much for one batch keeps reading during the write, because its socket might fill up.
+pub const MIN_OVERLAPPED_BYTES: u32 = 32 * 1024;
+
+/// Returns whether a flow that [may delay its reads](may_delay_reads) stops reading while a batch is written. The next
+/// batch cannot be written before that commit, so one read after it adds no latency.
+///
+/// A flow with one record per batch has no reads to save. After a full batch, the flow must read on, because the size
+/// limit grows only if the next batch fills up during the write.
+pub fn pauses_reads(records: usize, is_full: bool, read_bytes: u32) -> bool {
+    records > 1 && !is_full && read_bytes < MIN_OVERLAPPED_BYTES
+}
+
+/// Returns whether the flow's data may wait in its socket.
+///
+/// A live feed would lose that data when it stops, and a column with the time of arrival would be wrong. An upstream
+/// may wait for a reply before it sends more, and a late pong would count as missing. The rows for any other sink than a
+/// database, or for a sink with `linger: 0s`, are expected at once.
+pub fn may_delay_reads(flow: &Document) -> bool {
+    let is_arrival = |column: &Column| matches!(column, Column::Meta(_));
+    !is_live(flow)
+        && flow.source.control_messages().answers.iter().all(|rule| rule.send.is_none())
+        && flow.source.control_messages().keepalive.is_none_or(|keepalive| keepalive.timeout.is_none())
+        && flow.sink.database().is_some()
+        && flow.sink.linger() != Some(Duration::ZERO)
+        && !flow.sink.columns().any(|it| is_arrival(it.column))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn may_delay(hello: &str, sink: Value) -> bool {
+        may_delay_source(json!({"tcp": {"address": "feed:1", "hello": hello}}), sink)
+    }
+
+    fn may_delay_source(source: Value, sink: Value) -> bool {
+        let flow = json!({"id": "f", "source": source, "codec": {"ndjson": {"position": "/n"}}, "sink": sink});
+        may_delay_reads(&serde_json::from_str(&flow.to_string()).unwrap())
+    }
+
+    #[test]
+    fn only_a_feed_that_resumes_into_a_database_without_needing_exact_times_is_read_later() {
+        let sqlite = |field: &str, value: Value| json!({"sqlite": {"path": "x", "table": "t", field: value}});
+        assert!(may_delay("FROM {position}", sqlite("linger", json!("1s"))));
+        assert!(!may_delay("SUBSCRIBE", sqlite("linger", json!("1s"))));
+        assert!(!may_delay("FROM {position}", sqlite("linger", json!("0s"))));
+        assert!(!may_delay("FROM {position}", sqlite("columns", json!({"at": {"meta": "received_at"}}))));
+        assert!(!may_delay("FROM {position}", json!({"stdout": {}})));
+    }
+
+    #[test]
+    fn a_feed_whose_upstream_may_wait_for_replies_is_read_at_once() {
+        for (send, expected) in [(json!("ACK"), false), (Value::Null, true)] {
+            let answers = json!([{"to": {"at": "/ack"}, "send": send}]);
+            let source = json!({"tcp": {"address": "feed:1", "hello": "FROM {position}", "answers": answers}});
+            assert_eq!(may_delay_source(source, json!({"sqlite": {"path": "x", "table": "t"}})), expected);
+        }
+    }
+}
