@@ -83,5 +83,5 @@ async fn recover(file: Vec<u8>) {
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    vec![include_bytes!("../../crates/connector-tests/tests/quick/flows/backlogs/version-1.spool").to_vec()]
+    vec![include_bytes!("../../testing/connector-tests/tests/quick/flows/backlogs/version-1.spool").to_vec()]
 }

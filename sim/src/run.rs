@@ -15,7 +15,7 @@
 //! # What is not simulated
 //!
 //! - The databases are models, so no SQL is executed. `tests/simulation/database.rs` compares the model with a real
-//!   PostgreSQL server. The SQL itself is tested in `crates/connector-tests`.
+//!   PostgreSQL server. The SQL itself is tested in `testing/connector-tests`.
 //! - Every flow has a weight of 1. In the standard runs, no flow requires node labels or sets `placement.spread`.
 //! - A flow's sink and table never change, and a flow never switches between fenced and strict. No flow is restarted
 //!   from the beginning of its feed.

@@ -27,7 +27,7 @@
 //! - The broker never loses a message. A property test in `crates/sources/src/broker_rules/tests.rs` combines retention
 //!   with crashes.
 //! - No sink discards queued records when its flow stops. The tests in
-//!   `crates/connector-tests/tests/quick/flows/acks.rs` cover that case, and the `ingest` source.
+//!   `testing/connector-tests/tests/quick/flows/acks.rs` cover that case, and the `ingest` source.
 
 use std::{ops::Range, time::Duration};
 

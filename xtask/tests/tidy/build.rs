@@ -22,14 +22,17 @@ fn cargo_test_reuses_every_library_that_cargo_run_built() {
     let (run, test) = (libraries(&["--edges=no-dev"]), libraries(&[]));
     assert!(run.iter().any(|it| it.starts_with("tokio ")), "{run:?}");
     let rebuilt: Vec<&String> = run.difference(&test).collect();
-    assert!(rebuilt.is_empty(), "tests enable more features of these; add them to crates/workspace-hack: {rebuilt:#?}");
+    assert!(
+        rebuilt.is_empty(),
+        "tests enable more features of these; add them to testing/workspace-hack: {rebuilt:#?}"
+    );
 }
 
 #[test]
 fn the_tests_with_all_features_reuse_every_library_that_cargo_test_built() {
     let (default, all) = (libraries(&[]), libraries(&["--workspace", "--all-features"]));
     let rebuilt: Vec<&String> = default.difference(&all).collect();
-    assert!(rebuilt.is_empty(), "features enable more of these; add them to crates/workspace-hack: {rebuilt:#?}");
+    assert!(rebuilt.is_empty(), "features enable more of these; add them to testing/workspace-hack: {rebuilt:#?}");
 }
 
 #[test]
@@ -74,8 +77,8 @@ fn cargo_test_selects_every_product_crate() {
     let selected = manifest["workspace"]["default-members"].as_array().unwrap();
     for entry in fs::read_dir(root().join("crates")).unwrap() {
         let member = format!("crates/{}", entry.unwrap().file_name().display());
-        // The testbed's own tests need database servers, and `formats` is built only with its cargo feature.
-        let is_left_out = ["crates/formats", "crates/testbed"].contains(&member.as_str());
+        // `formats` is built only with its cargo feature.
+        let is_left_out = member == "crates/formats";
         assert_eq!(selected.contains(&member.as_str().into()), !is_left_out, "{member}");
     }
 }

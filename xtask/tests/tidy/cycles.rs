@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::sources::sources;
+use crate::sources::{is_in_a_crate, sources};
 
 /// The name that stands for the items of `lib.rs` in the graph.
 const ROOT: &str = "lib";
@@ -215,7 +215,7 @@ fn cycles(files: &[(&str, &str)]) -> BTreeSet<String> {
 fn no_crate_has_an_import_cycle_between_its_modules() {
     let sources = sources();
     let mut crates: BTreeMap<&str, Vec<(&str, &str)>> = BTreeMap::new();
-    for (path, code) in sources.iter().filter(|(path, _)| path.starts_with("crates/")) {
+    for (path, code) in sources.iter().filter(|(path, _)| is_in_a_crate(path)) {
         if let Some((name, file)) = path.split_once("/src/").filter(|(_, file)| *file != "main.rs") {
             crates.entry(name).or_default().push((file, code));
         }

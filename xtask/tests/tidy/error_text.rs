@@ -78,7 +78,7 @@ fn product_code_does_not_inspect_the_text_of_errors() {
             files.push((path.strip_prefix(root()).unwrap().display().to_string(), fs::read_to_string(&path).unwrap()));
         }
     }
-    let is_exempt = |path: &str| ["tests", "testbed", "properties", "transcripts"].iter().any(|it| path.contains(it));
+    let is_exempt = |path: &str| ["tests", "properties", "transcripts"].iter().any(|it| path.contains(it));
     let mut found = BTreeSet::new();
     for (path, text) in files.iter().filter(|(path, _)| path.contains("/src/") && !is_exempt(path)) {
         let Some(path) = path.strip_prefix("crates/") else { continue };

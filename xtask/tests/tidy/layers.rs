@@ -227,7 +227,7 @@ fn node_code_does_not_handle_signals_print_to_stderr_or_abort_the_process() {
 
 #[test]
 fn no_code_is_compiled_differently_for_the_simulator() {
-    Rule::within(&["crates/", "sim/", "chaos/", "fuzz/"]).refuse(&[
+    Rule::within(&["crates/", "testing/", "sim/", "chaos/", "fuzz/"]).refuse(&[
         ("cfg(sim)", "the simulator must run the unmodified product code"),
         ("buggify", "inject faults in the simulator instead"),
     ]);
@@ -260,7 +260,7 @@ fn the_wall_clock_is_read_only_in_the_allowed_modules() {
         "crates/dataspace/src/tokens.rs",     // Reads the clock to check when consumers' tokens expire.
         "crates/host/src/restore_times.rs",   // Reads the clock so a restore never reuses a revision.
     ];
-    Rule::within(&["crates/"])
+    Rule::within(&["crates/", "testing/"])
         .without_tests()
         .except(&allowed)
         .refuse(&[("SystemTime::now", "wall clocks differ between machines; measure durations with runtime::clock")]);

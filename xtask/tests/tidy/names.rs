@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     rule::Rule,
-    sources::{product, sources},
+    sources::{is_in_a_crate, product, sources},
 };
 
 /// Public type names that may be defined in more than one module. Each name is paired with its meaning.
@@ -35,7 +35,7 @@ fn defined(line: &str) -> Option<(bool, &str)> {
 /// Finds the type names that are defined in more than one non-test source file. Returns the files for each name.
 fn defined_twice(counts: impl Fn(bool, &str) -> bool) -> BTreeMap<String, BTreeSet<String>> {
     let mut found: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for (path, text) in sources().iter().filter(|(path, _)| path.starts_with("crates/") && path.contains("/src/")) {
+    for (path, text) in sources().iter().filter(|(path, _)| is_in_a_crate(path) && path.contains("/src/")) {
         for (_, name) in product(text).lines().filter_map(defined).filter(|(is_public, name)| counts(*is_public, name))
         {
             found.entry(name.to_owned()).or_default().insert(path.clone());
@@ -61,7 +61,7 @@ fn a_vague_type_name_is_defined_at_most_once_even_among_private_types() {
 
 #[test]
 fn no_type_is_named_by_a_metaphor() {
-    Rule::within(&["crates/", "sim/", "chaos/", "fuzz/"]).refuse(&[
+    Rule::within(&["crates/", "testing/", "sim/", "chaos/", "fuzz/"]).refuse(&[
         ("Door", "use handle, endpoint or backend"),
         ("Desk", "name the type after what it does"),
         ("Picture", "use cluster state, snapshot or image"),
@@ -70,7 +70,7 @@ fn no_type_is_named_by_a_metaphor() {
         "Aside", "Deed", "Drive", "Duty", "Ear", "Home", "Keeper", "Life", "Look", "Motion", "News", "Pulse", "Rooms",
         "Scene", "Seat", "Sight", "Verdict", "Want", "Wish",
     ];
-    for (path, text) in sources().iter().filter(|(path, _)| path.starts_with("crates/") && path.contains("/src/")) {
+    for (path, text) in sources().iter().filter(|(path, _)| is_in_a_crate(path) && path.contains("/src/")) {
         let named = text.lines().filter_map(defined).find(|(_, name)| metaphors.contains(name));
         assert_eq!(named, None, "{path}: use the standard technical term");
     }

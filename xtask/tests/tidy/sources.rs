@@ -12,12 +12,17 @@ pub(crate) fn root() -> PathBuf {
 /// Returns every Rust file of the project, as (path from the root, text).
 pub(crate) fn sources() -> Vec<(String, String)> {
     let mut found = Vec::new();
-    for top in ["crates", "sim", "chaos", "fuzz", "xtask"] {
+    for top in ["crates", "testing", "sim", "chaos", "fuzz", "xtask"] {
         walk(&root().join(top), "rs", &mut found);
     }
     let name = |path: &Path| path.strip_prefix(root()).unwrap().to_string_lossy().into_owned();
     found.sort();
     found.iter().map(|path| (name(path), fs::read_to_string(path).unwrap())).collect()
+}
+
+/// Whether a file belongs to a crate of the product, or to a crate that supports its tests.
+pub(crate) fn is_in_a_crate(path: &str) -> bool {
+    path.starts_with("crates/") || path.starts_with("testing/")
 }
 
 /// Adds the files below `dir` that have this extension to `found`.
