@@ -155,8 +155,8 @@ fn run(selection: &Selection, parts: &[Part], left_out: &mut Vec<String>) -> Res
             step(Part::Bugs, &hunt),
         ])
     };
-    let ((cluster, slow), background) = both(with_servers, in_background);
-    steps::all([quick, files, cluster, slow, background])
+    let ((with_nodes, without_nodes), background) = both(with_servers, in_background);
+    steps::all([quick, files, with_nodes, without_nodes, background, selection.run(Suite::Alone, &cluster, &programs)])
 }
 
 /// Runs two functions at the same time.

@@ -23,6 +23,8 @@ const SLOW: &[&str] = &["slow"];
 const CLUSTER: &[&str] = &["cluster"];
 /// Test binaries that do not depend on real time, and so can run at a low priority.
 const SIMULATED: &[&str] = &["simulation", "replay"];
+/// The module of [`CLUSTER`] whose tests compare the load of nodes, and so must run alone on the machine.
+const ALONE: &str = "busy_nodes::";
 /// The modules of `sim/model` that explore millions of states. Only a change to the model or the protocol affects them.
 const EXHAUSTIVE: &[&str] = &["untimed::", "mutations::"];
 
@@ -44,7 +46,10 @@ pub(crate) enum Suite {
     /// The unit tests and [`QUICK`], with all features.
     Unit,
     Slow,
+    /// [`CLUSTER`], except for [`ALONE`].
     Cluster,
+    /// [`ALONE`], which is in the binary of [`Suite::Cluster`].
+    Alone,
     Simulated,
 }
 
@@ -70,7 +75,7 @@ impl Selection {
             // The binary `tidy` belongs to a package that CI excludes here.
             Suite::Unit => ("unit tests", &["--lib", "--bins"], if self.is_ci { &["quick"] } else { QUICK }),
             Suite::Slow => ("slow tests", &[], SLOW),
-            Suite::Cluster => ("cluster tests", &[], CLUSTER),
+            Suite::Cluster | Suite::Alone => ("cluster tests", &[], CLUSTER),
             Suite::Simulated => ("simulators", &[], SIMULATED),
         };
         let mut options = Vec::from_iter(targets.iter().map(ToString::to_string));
@@ -93,6 +98,7 @@ impl Selection {
             Suite::Unit | Suite::Slow => (0, cores),
             // Cluster tests mostly wait for sessions and timeouts, so run more of them at once than there are cores.
             Suite::Cluster => (0, cores + 1),
+            Suite::Alone => (0, 1),
             Suite::Simulated => (BACKGROUND_NICENESS, cores),
         };
         let mut env = programs.env.clone();
@@ -108,7 +114,9 @@ impl Selection {
                     Tier::Long => true,
                 };
                 let is_named = self.filters.is_empty() || self.filters.iter().any(|filter| test.contains(filter));
-                is_in_tier && is_named && (!matches!(suite, Suite::Slow | Suite::Cluster) || programs.can_run(test))
+                let is_in_suite = test.starts_with(ALONE) == (suite == Suite::Alone);
+                let can_run = matches!(suite, Suite::Unit | Suite::Simulated) || programs.can_run(test);
+                is_in_tier && is_named && is_in_suite && can_run
             });
             self.started.fetch_add(tests.len(), Ordering::Relaxed);
             binary.run(&tests, niceness, threads, &env)
