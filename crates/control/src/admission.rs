@@ -6,6 +6,7 @@
 //! - A server rejects the node's connections. The node then gets no session, so it is never ready and runs no flows.
 //! - A node can still have a session, for example because it was there first. It is then reported, and the other
 //!   servers [depose](refused_coordinator) it if it is the coordinator.
+//! - The planner drains a node that is older than the previous release. Its handshake looks like that of 0.4.0.
 //! - A new node [stays out](reason_to_stay_out) of a cluster that has nodes older than the previous release.
 
 use std::{collections::BTreeMap, fmt, time::Duration};
@@ -54,7 +55,8 @@ pub fn refusal(state: &ClusterState, release: Release) -> Option<Refusal> {
     Some(Refusal::Documents { example: format!("{kind} {name}"), needs: needs?, others: unread.count() - 1 })
 }
 
-fn is_too_old(release: Release) -> bool {
+/// Returns true if `release` is known to be older than [`Release::PREVIOUS`].
+pub(crate) fn is_too_old(release: Release) -> bool {
     release < Release::PREVIOUS && release != Release::default()
 }
 

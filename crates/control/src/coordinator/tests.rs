@@ -334,7 +334,7 @@ fn nats_flow(id: &str, desired: Desired, at: Revision) -> Fact {
 }
 
 fn node_with(features: Features, node_name: &str, at: Revision) -> Fact {
-    let node = Node { features, version: "0.3.0".to_owned(), ..Node::clone(&node()) };
+    let node = Node { features, version: env!("CARGO_PKG_VERSION").to_owned(), ..Node::clone(&node()) };
     Fact::Node(name(node_name), Some(Stored::fresh(Arc::new(node), at)))
 }
 

@@ -59,7 +59,7 @@ impl Cluster {
             leaving: false,
             suspected: false,
             self_check: Some(self.inspectors[node].report()),
-            version: "0.3.0".to_owned(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
             features: Default::default(),
             lease: 1,
         };

@@ -11,6 +11,7 @@ use tenure_document::{
 use tenure_flow_rules::backlog::is_live;
 
 use crate::{
+    admission::is_too_old,
     cluster_state::ClusterState,
     lifecycle::{Lifecycle, Records},
     store_entry::{Assignment, Cordon, Flow, Phase, Purpose, SecondReader, Why, self_check::Needs},
@@ -78,7 +79,7 @@ pub enum SlotState {
     /// The node is failing its own health checks. It is treated as cordoned, with one exception: it accepts flows that
     /// no other node can take.
     Unfit,
-    /// The node hands over its flows because an operator is draining it.
+    /// The node hands over its flows because an operator is draining it, or because its release is too old.
     Draining,
     /// The node hands over its flows because its process is shutting down.
     Leaving,
@@ -272,8 +273,10 @@ impl Builder {
             for needs in node.value.self_check.iter().flat_map(|it| it.excluded()) {
                 exclusions.entry(needs).or_default().push(name.clone());
             }
+            let release = Release::of(&node.value.version);
             let state = match cluster_state.cordon(name) {
                 _ if node.value.leaving => SlotState::Leaving,
+                _ if is_too_old(release) => SlotState::Draining,
                 Some(Cordon::Draining) => SlotState::Draining,
                 Some(Cordon::Cordoned) => SlotState::Cordoned,
                 None if !node.value.is_fit() => SlotState::Unfit,
@@ -283,7 +286,7 @@ impl Builder {
                 name: name.clone(),
                 session: node.session(),
                 labels: node.value.labels.clone(),
-                release: Release::of(&node.value.version),
+                release,
                 features: node.value.features,
                 capacity: node.value.capacity,
                 state,

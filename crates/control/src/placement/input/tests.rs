@@ -160,6 +160,17 @@ fn a_flow_that_an_older_node_cannot_parse_requires_a_newer_node() {
     assert_eq!(Vec::from_iter(builder.view.nodes.iter().map(|it| it.release)), [Release(1, 1, 0), Release(1, 2, 0)]);
 }
 
+#[test]
+fn a_node_older_than_the_previous_release_is_drained() {
+    let mut cluster_state = ClusterState::default();
+    for (number, release) in [Release(0, 3, 0), Release::PREVIOUS].into_iter().enumerate() {
+        let node = Node { version: release.to_string(), ..node(true, false) };
+        cluster_state.nodes.insert(name(number), Stored::fresh(Arc::new(node), Revision(NOW)));
+    }
+    let states = Vec::from_iter(Builder::new(&cluster_state).view.nodes.iter().map(|it| it.state));
+    assert_eq!(states, [SlotState::Draining, SlotState::Open]);
+}
+
 proptest! {
     #[test]
     fn a_flow_with_the_bytes_codec_is_never_rebalanced(mut cluster_state in any_cluster_state()) {
