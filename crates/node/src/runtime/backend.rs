@@ -332,11 +332,13 @@ impl ServerBackend {
     }
 
     async fn commit(&self, txn: Txn) -> Result<Revision, BackendError> {
-        // This release does not know which documents the cluster's older nodes can read.
-        if let Some(why) = self.node.reason_to_stay_out() {
-            return Err(BackendError::Unavailable(why));
-        }
+        self.check_admitted()?;
         calls::commit(&*self.world, &*self.store, txn).await
+    }
+
+    /// Fails while this node stays out of the cluster. It does not know which documents the older nodes can read.
+    fn check_admitted(&self) -> Result<(), BackendError> {
+        self.node.reason_to_stay_out().map_or(Ok(()), |why| Err(BackendError::Unavailable(why)))
     }
 }
 

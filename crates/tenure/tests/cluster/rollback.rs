@@ -176,6 +176,14 @@ async fn a_new_node_stays_out_until_the_nodes_of_release_0_3_0_have_stopped() {
     let mut changed = bed.document(0);
     changed["labels"] = json!({ "from": "new" });
     assert_eq!(bed.fleet.api(new).put(&changed).await.unwrap_err().status(), Some(503));
+    let export = bed.fleet.api(old).call(Method::POST, "/v1/cluster/export", None).await.expect("an export");
+    let import = json!({ "export": serde_json::from_str::<Value>(&export).unwrap() });
+    let imported = bed
+        .fleet
+        .api(new)
+        .call(Method::POST, "/v1/cluster/import", Some(("application/json", import.to_string())))
+        .await;
+    assert_eq!(imported.unwrap_err().status(), Some(503));
 
     // The killed node leaves its record and its lease in the store.
     bed.kill(old);

@@ -21,6 +21,7 @@ impl BackupBackend for ServerBackend {
 
     fn import(&self, request: ImportRequest) -> BoxFuture<'_, Result<ImportView, BackendError>> {
         Box::pin(async move {
+            self.check_admitted()?;
             let nodes: Vec<_> = {
                 let snapshot = self.read_model.snapshot();
                 snapshot.records().versions().map(|(name, version)| (name.clone(), version.to_owned())).collect()
