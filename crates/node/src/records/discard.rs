@@ -33,6 +33,13 @@ pub fn discard(state: &ClusterState, record: &UnreadableRecord, inboxes: &Snapsh
     }
 }
 
+/// Returns the lineage that must be exceeded before the record `key` is discarded. A flow without an assignment starts
+/// again at its first epoch, so the sink's fence would otherwise reject its token.
+pub fn lineage_to_exceed(state: &ClusterState, key: &str) -> Option<u64> {
+    let record = state.unreadable.iter().find(|record| record.key == key)?;
+    state.cluster.as_ref().filter(|_| matches!(record.absence, Fact::Assignment(..))).map(|it| it.value.lineage)
+}
+
 fn delete_orders(txn: Txn, id: &FlowId, inboxes: &Snapshot) -> Txn {
     let is_of_flow = |key: &str| matches!(keys::parse(key), Some(KeyKind::Order(_, flow)) if flow == *id);
     inboxes.entries.iter().filter(|entry| is_of_flow(&entry.key)).fold(txn, |txn, entry| txn.delete(entry.key.clone()))

@@ -157,17 +157,18 @@ impl Backups {
         Ok(())
     }
 
+    /// Makes every new fencing token higher than those of `lineage`.
+    pub(super) async fn raise_lineage_above(&self, lineage: u64) -> Result<(), BackendError> {
+        let timeout = self.store.scale_timeout(STORE_TIMEOUT);
+        let raised = self.world.timeout(timeout, lineage::raise_above(&*self.store, lineage)).await;
+        let timed_out = || BackendError::Unknown("timed out advancing this cluster's fencing tokens".to_owned());
+        raised.ok_or_else(timed_out)?.map_err(|unavailable| BackendError::Unavailable(unavailable.why))
+    }
+
     async fn write(&self, lineage: u64, records: &ImportRecords) -> Result<ImportView, BackendError> {
         // First raise the cluster's lineage, which is the first component of its fencing tokens. The imported flows
         // then get higher tokens than any that the exporting cluster issued.
-        let timeout = self.store.scale_timeout(STORE_TIMEOUT);
-        let raised = self.world.timeout(timeout, lineage::raise_above(&*self.store, lineage)).await;
-        let raised = raised.ok_or_else(|| {
-            BackendError::Unknown(
-                "timed out advancing this cluster's fencing tokens past those of the exporting cluster".to_owned(),
-            )
-        })?;
-        raised.map_err(|unavailable| BackendError::Unavailable(unavailable.why))?;
+        self.raise_lineage_above(lineage).await?;
         // Registrations come before flows, so that an imported transfer is never without its control plane.
         let (control_planes, mut conflicts) = self.write_control_planes(&records.control_planes).await?;
         self.write_holds(&records.holds).await?;

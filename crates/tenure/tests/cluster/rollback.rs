@@ -279,3 +279,25 @@ async fn a_worker_with_a_damaged_order_is_unready_until_the_flow_is_restarted() 
     says(&mut bed, &format!("flow restart {flow}"), 0, "");
     bed.fleet.ready(1, TIMEOUT).await.expect("the worker is ready again");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flow_that_has_moved_runs_again_after_its_damaged_assignment_is_discarded() {
+    let mut bed = Bed::new(1, 0, &FeedPlan::new(1)).await;
+    bed.run_feeds(0..1).await;
+    bed.add("worker").await;
+    let flow = bed.server.name(0).to_owned();
+    says(&mut bed, "node drain n1 --wait", 0, "");
+    bed.all_read(1).await;
+    let stored = bed.rows().await.get(&flow).copied();
+    until("the second holder stores rows", TIMEOUT, async || bed.rows().await.get(&flow).copied() > stored).await;
+
+    edit_record(&bed, &format!("assign/{flow}"), "token", json!("none")).await;
+    until_unready(&bed, 0, "/readyz", &format!("cannot read the record assign/{flow}")).await;
+    let since = bed.server.now();
+    says(&mut bed, &format!("cluster discard assign/{flow}"), 0, "was discarded");
+    bed.wait_for_disconnects(&[flow.clone()].into(), since).await;
+    bed.all_read(1).await;
+    let stored = bed.rows().await.get(&flow).copied();
+    until("the flow stores rows again", TIMEOUT, async || bed.rows().await.get(&flow).copied() > stored).await;
+    bed.close(&bed.all_feeds()).await;
+}

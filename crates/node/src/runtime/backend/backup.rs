@@ -10,7 +10,11 @@ use crate::{
         BackendError,
         backup::{BackupBackend, ExportView, ImportRequest, ImportView},
     },
-    records::{core_revision, discard::discard, keys, losses},
+    records::{
+        core_revision,
+        discard::{discard, lineage_to_exceed},
+        keys, losses,
+    },
     runtime::{backup::Backups, calls},
 };
 
@@ -47,6 +51,11 @@ impl BackupBackend for ServerBackend {
 
     fn discard(&self, key: String) -> BoxFuture<'_, Result<(), BackendError>> {
         Box::pin(async move {
+            self.check_admitted()?;
+            let lineage = lineage_to_exceed(self.read_model.snapshot().records(), &key);
+            if let Some(lineage) = lineage {
+                Backups::of(self).raise_lineage_above(lineage).await?;
+            }
             let inboxes = calls::read_all(&*self.world, &*self.store, vec![keys::INBOXES.into()]).await?;
             // The commit is guarded by the assignment, which must therefore be as recent as the orders.
             self.wait_for_revision(core_revision(inboxes.at)).await;
