@@ -350,7 +350,7 @@ fn a_flow_stays_unassigned_until_a_node_supports_its_source() {
 
     assert_eq!(harness.sees(500, |_| Fact::Node(name("n3"), None)), []);
     let (_, action, _, closing) = only(&harness.sees(600, |at| nats_flow("f1", Desired::Terminated, at)));
-    assert_eq!((action, closing.node), (Action::Close, name("n2")));
+    assert_eq!((action, closing.node), (Action::Close, name("n1")));
 }
 
 #[test]
