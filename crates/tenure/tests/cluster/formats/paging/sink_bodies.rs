@@ -13,7 +13,7 @@ use std::{
 use serde_json::{Value, json};
 use tenure_testbed::upstream::{Upstream, header};
 
-use super::numbers;
+use super::{completes, numbers};
 use crate::support::{
     node::{Node, records},
     receiver::{receiver, sequence},
@@ -30,6 +30,23 @@ fn forwarding(receiver: &Upstream, last: u64) -> (Value, Upstream) {
         json!({ "id": "f", "source": upstream.tcp(), "codec": { "ndjson": { "position": "/seq" } }, "sink": sink }),
         upstream,
     )
+}
+
+#[tokio::test]
+async fn an_http_sink_can_send_records_as_a_json_array() {
+    let upstream = Upstream::start(|mut client| {
+        client.request();
+        client.respond("200 OK", "{\"a\":1.10}\n\"b\"\n");
+    });
+    for (codec, expected) in [("ndjson", r#"{"a":1.10},"b""#), ("lines", r#""{\"a\":1.10}","\"b\"""#)] {
+        let (receiver, accepted) = receiver(|_, _| "200 OK");
+        let source = json!({ "http": { "url": upstream.url("http") }, "finite": true });
+        let sink = json!({ "http": { "url": receiver.url("http"), "body": "array" } });
+        let node = Node::running(&json!({ "id": "f", "source": source, "codec": { codec: {} }, "sink": sink })).await;
+        completes(&node).await;
+        assert_eq!(accepted.lock().unwrap().concat().replace("][", ","), format!("[{expected}]"));
+        assert_eq!(header(&receiver.requests()[0], "content-type"), Some("application/json"));
+    }
 }
 
 #[tokio::test]

@@ -1,6 +1,4 @@
-//! Tests of edge cases in HTTP sources and sinks, and in server-sent event streams.
-
-use std::sync::mpsc;
+//! Tests of edge cases in HTTP sources and in server-sent event streams.
 
 use serde_json::{Value, json};
 use tenure_document::flow::reason::Code;
@@ -85,25 +83,4 @@ async fn json_and_ndjson_are_parsed_even_if_the_content_type_is_text_plain() {
     assert_eq!(run.rows("seq", 1).await[0], "1");
     assert_eq!(run.rows("seq", 3).await, ["1", "2", "3"]);
     assert_eq!((run.rejected(), upstream.connections()), (Vec::new(), 2));
-}
-
-#[tokio::test]
-async fn an_http_sink_can_send_records_as_a_json_array() {
-    let upstream = Upstream::start(|mut client| {
-        client.request();
-        client.respond("200 OK", "{\"a\":1.10}\n\"b\"\n");
-    });
-    for (codec, expected) in [("ndjson", r#"{"a":1.10},"b""#), ("lines", r#""{\"a\":1.10}","\"b\"""#)] {
-        let (bodies, accepted) = mpsc::channel();
-        let receiver = Upstream::start(move |mut client| {
-            bodies.send(client.request_with_body().1).unwrap();
-            client.respond("200 OK", "");
-        });
-        let source = json!({ "http": { "url": upstream.url("http") }, "finite": true });
-        let sink = json!({ "http": { "url": receiver.url("http"), "body": "array" } });
-        let run = Run::start(&json!({ "id": "f", "source": source, "codec": { codec: {} }, "sink": sink }));
-        run.completes().await;
-        assert_eq!(accepted.try_iter().collect::<String>().replace("][", ","), format!("[{expected}]"));
-        assert_eq!(header(&receiver.requests()[0], "content-type"), Some("application/json"));
-    }
 }
