@@ -21,7 +21,8 @@ const REPORT_PERIOD: Duration = Duration::from_secs(15);
 /// Maximum number of refused nodes that a server reports, which limits the size of its record.
 const MAX_REPORTED_NODES: usize = 8;
 
-/// The reason why the cluster refuses the nodes of a release. It is displayed together with the fix.
+/// The reason why the cluster refuses the nodes of a release. It is displayed together with the fix, as a
+/// phrase to follow the node's name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Refusal {
     /// The release is older than [`Release::PREVIOUS`].
@@ -80,7 +81,7 @@ pub fn describe_refused(state: &ClusterState) -> Vec<String> {
     let mut refusals = BTreeMap::new();
     let describe = |(node, release): (String, Release)| {
         let refusal = refusals.entry(release).or_insert_with(|| refusal(state, release)).as_ref()?;
-        Some(format!("{node} (release {release}) is refused: {refusal}"))
+        Some(format!("{node} (release {release}) {refusal}"))
     };
     live.chain(rejected).filter_map(describe).collect()
 }
@@ -89,12 +90,15 @@ pub fn describe_refused(state: &ClusterState) -> Vec<String> {
 /// nodes expire, so a cluster of any release can be upgraded once all its nodes are stopped.
 pub fn reason_to_stay_out<'n>(mut nodes: impl Iterator<Item = (&'n NodeName, &'n str)>) -> Option<String> {
     let (name, version) = nodes.find(|(_, version)| is_too_old(Release::of(version)))?;
-    let (current, previous) = (Release::current(), Release::PREVIOUS);
-    Some(format!(
-        "this node stays out of the cluster, because node {name} runs release {version}, and release {current} only \
-         works with {previous} or later; upgrade all nodes one release at a time up to {previous} first, or stop all \
-         older nodes"
-    ))
+    Some(format!("this node stays out of the cluster, because node {name} runs release {version}; {}", upgrade_path()))
+}
+
+fn upgrade_path() -> String {
+    format!(
+        "upgrade all nodes one release at a time up to {} first, or stop all older nodes and wait until their sessions \
+         have expired",
+        Release::PREVIOUS
+    )
 }
 
 /// The nodes whose connections a server has recently rejected.
@@ -123,11 +127,10 @@ impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Refusal::TooOld => {
-                let (current, previous) = (Release::current(), Release::PREVIOUS);
-                write!(f, "release {current} only works with {previous} or later; upgrade or stop that node")
+                write!(f, "cannot share a cluster with release {}; {}", Release::current(), upgrade_path())
             }
             Refusal::Documents { example, needs, others } => {
-                write!(f, "{example} needs release {needs}")?;
+                write!(f, "is refused: {example} needs release {needs}")?;
                 if *others > 0 {
                     write!(f, ", and the node cannot read {others} more of the documents")?;
                 }

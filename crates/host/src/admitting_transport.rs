@@ -72,7 +72,7 @@ impl Transport for AdmittingTransport {
         let release = release.map_or(LAST_UNANNOUNCED_RELEASE, Release::of);
         let refusal = refusal(server.read_model.snapshot().records(), release)?;
         let address = from.ip().to_canonical().to_string();
-        let why = format!("the node at {address} (release {release}) is refused: {refusal}");
+        let why = format!("the node at {address} (release {release}) {refusal}");
         if self.rejected.lock().note(now, RefusedNode { address, release }) {
             warn!("{why}");
         }
