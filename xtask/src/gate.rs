@@ -38,6 +38,8 @@ impl Tier {
 pub(crate) struct FullTier {
     /// The packages whose tests the gate does not even build.
     pub(crate) packages: Vec<String>,
+    /// The packages whose unit tests the gate does not build.
+    pub(crate) unit_tests: Vec<String>,
     /// The rules for each test binary, by [its name](crate::binaries::TestBinary::name).
     binary: BTreeMap<String, Prefixes>,
 }
@@ -80,7 +82,7 @@ mod tests {
     use super::*;
 
     fn left_out(rules: &str) -> Result<Vec<String>, Failed> {
-        let tier: FullTier = toml::from_str(&format!("packages = []\n[binary.b]\n{rules}")).unwrap();
+        let tier: FullTier = toml::from_str(&format!("packages = []\nunit_tests = []\n[binary.b]\n{rules}")).unwrap();
         let tests = ["a::x", "a::y::fast", "a::y::slow", "new"].map(String::from);
         tier.tests_among("b", &tests).map(Vec::from_iter)
     }

@@ -84,7 +84,9 @@ impl Selection {
             options.extend(tested_once().iter().map(|dir| format!("--exclude={}", package_in(dir))));
         }
         if self.tier == Tier::Gate {
-            options.extend(self.full_tier.packages.iter().map(|package| format!("--exclude={package}")));
+            let unit_tests = self.full_tier.unit_tests.iter().filter(|_| suite == Suite::Unit);
+            options
+                .extend(self.full_tier.packages.iter().chain(unit_tests).map(|package| format!("--exclude={package}")));
         } else if suite == Suite::Simulated && self.filters.is_empty() {
             options.push(format!("--profile={OPTIMISED}"));
         }
