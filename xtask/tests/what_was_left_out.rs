@@ -10,9 +10,9 @@ fn main() {
         "`cargo test` ran the quick tier, which needs only Rust and a C compiler. It left out:
 
   cargo xtask test        the cargo features, real databases and brokers, the browser, EDC, nodes of the latest
-                          release, the simulators and the fuzz corpus
+                          release and the simulator
   cargo xtask ci          also the lints
-  cargo xtask ci --full   also the slowest tests, older releases, the deliberate bugs and the packages
+  cargo xtask ci --full   also the slowest tests, older releases, the fuzz corpus, the deliberate bugs and the packages
   cargo xtask ci --long   also the full sizes, thousands of seeds and chaos
   cargo xtask conformance the official test kit of Data Plane Signaling, and EDC 0.18
 "
