@@ -1,4 +1,4 @@
-//! The embedded store's simulator. Part of `cargo xtask test`.
+//! The embedded store's simulator. Part of `cargo xtask test --full`.
 
 mod determinism;
 mod seeds;

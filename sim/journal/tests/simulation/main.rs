@@ -1,4 +1,4 @@
-//! The journal store's simulator. Part of `cargo xtask test`.
+//! The journal store's simulator. Part of `cargo xtask test --full`.
 
 mod determinism;
 mod seeds;

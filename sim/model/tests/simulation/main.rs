@@ -1,4 +1,4 @@
-//! The models of the protocol. Part of `cargo xtask test`.
+//! The models of the protocol. Part of `cargo xtask test --full`.
 
 mod connections;
 mod files;
