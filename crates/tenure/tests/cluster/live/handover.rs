@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use super::{LiveBed, LivePlan, Tally};
 use crate::support::{
-    cluster::{TIMEOUT, figure, program, released, until},
+    cluster::{LONG_SESSIONS, TIMEOUT, figure, program, released, until},
     person::says,
 };
 
@@ -27,6 +27,11 @@ const PADDING: usize = 20_000;
 
 fn plan() -> LivePlan {
     LivePlan { roles: &["server", "worker"], feeds: FEEDS, rate: RATE, ..LivePlan::default() }
+}
+
+/// A request to stop a flow times out after twice the session TTL, which a busy machine can exceed by default.
+fn plan_with_long_stop_timeout() -> LivePlan {
+    LivePlan { arguments: LONG_SESSIONS, ..plan() }
 }
 
 fn sent(live: &LiveBed) -> u64 {
@@ -302,7 +307,7 @@ async fn a_damaged_spool_loses_only_the_damaged_records() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_suspended_flow_keeps_its_backlog_until_it_is_resumed() {
-    let mut live = LiveBed::start(plan()).await;
+    let mut live = LiveBed::start(plan_with_long_stop_timeout()).await;
     let waiting = fill_backlogs(&mut live).await;
     flow_command(&live, "suspend f000 f001 f002 --force").unwrap();
     live.bed.postgres.start_again();
@@ -315,7 +320,7 @@ async fn a_suspended_flow_keeps_its_backlog_until_it_is_resumed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn terminating_or_removing_a_flow_with_a_backlog_requires_force() {
-    let mut live = LiveBed::start(plan()).await;
+    let mut live = LiveBed::start(plan_with_long_stop_timeout()).await;
     fill_backlogs(&mut live).await;
     for (verb, flow) in [("terminate", "f000"), ("rm", "f001"), ("terminate", "f002")] {
         wait_for_report(&live, flow, true).await;
@@ -331,6 +336,7 @@ async fn terminating_or_removing_a_flow_with_a_backlog_requires_force() {
     assert!(tally.dropped >= 80 && tally.lost() == 0 && tally.doubled == 0, "{tally}");
     assert_eq!(live.number("SELECT count(*) FROM trades WHERE feed = 2"), live.feeds.counts()[2].sent);
     wait_for_metric(&live, WORKER, "tenure_records_dropped_total", |dropped| dropped == tally.dropped).await;
+    wait_for_report(&live, "f002", false).await;
     assert_eq!(flow_command(&live, "terminate f002").unwrap().trim(), "f002 terminated");
 }
 
@@ -353,7 +359,9 @@ async fn the_backlog_on_a_dead_node_is_discarded_only_with_force() {
     live.bed.start(WORKER).await;
     wait_for_metric(&live, WORKER, "tenure_records_dropped_total", |dropped| dropped == terminated + removed).await;
     wait_for_metric(&live, WORKER, "tenure_backlog_records", |records| records == kept).await;
-    assert_eq!(log(&live, WORKER).matches("discarded the backlog").count(), 2);
+    let discards = || log(&live, WORKER).matches("discarded the backlog").count();
+    until("both discarded backlogs are logged", TIMEOUT, || async { discards() >= 2 }).await;
+    assert_eq!(discards(), 2);
     flow_command(&live, "resume f000").unwrap();
     // No document names the sink of the removed flow any more, so its records are not in the ledger.
     let situation = format!("stops while the backlogs' node is down ({removed} counted only in the metric)");
@@ -363,7 +371,7 @@ async fn the_backlog_on_a_dead_node_is_discarded_only_with_force() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flow_whose_backlog_has_only_just_formed_cannot_be_removed_without_force() {
-    let live = LiveBed::start(plan()).await;
+    let live = LiveBed::start(plan_with_long_stop_timeout()).await;
     let database = live.bed.database().await;
     database.batch_execute("BEGIN; LOCK TABLE trades").await.unwrap();
     live.wait_for_records(2).await;

@@ -15,7 +15,7 @@ use tokio_tungstenite::tungstenite::Message;
 
 use super::{LiveBed, LivePlan, Tally};
 use crate::support::{
-    cluster::{TIMEOUT, figure, until},
+    cluster::{LONG_SESSIONS, TIMEOUT, figure, until},
     person::{json_of, says},
     websocket::upgrade,
 };
@@ -38,7 +38,7 @@ fn pinging_feed(sent: Arc<AtomicU64>) -> Upstream {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flows_keep_reading_their_feeds_during_a_sink_outage() {
-    let mut live = LiveBed::without_flows(LivePlan::default()).await;
+    let mut live = LiveBed::without_flows(LivePlan { arguments: LONG_SESSIONS, ..LivePlan::default() }).await;
     let pings = Arc::<AtomicU64>::default();
     let websocket = pinging_feed(Arc::clone(&pings));
     let polled = Upstream::start(|mut client| {
@@ -101,7 +101,7 @@ async fn flows_keep_reading_their_feeds_during_a_sink_outage() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replaying_rejected_records_does_not_reconnect_the_source() {
-    let mut live = LiveBed::start(LivePlan { feeds: 1, ..LivePlan::default() }).await;
+    let mut live = LiveBed::start(LivePlan { arguments: LONG_SESSIONS, feeds: 1, ..LivePlan::default() }).await;
     live.sql("ALTER TABLE trades ADD CONSTRAINT is_odd CHECK (seq % 2 = 1) NOT VALID");
     until("records are rejected", TIMEOUT, || async { live.tally().rejected >= 5 }).await;
     live.sql("ALTER TABLE trades DROP CONSTRAINT is_odd");
@@ -113,7 +113,7 @@ async fn replaying_rejected_records_does_not_reconnect_the_source() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn editing_the_filter_or_sink_table_of_a_flow_does_not_reconnect_its_source() {
-    let mut live = LiveBed::start(LivePlan::default()).await;
+    let mut live = LiveBed::start(LivePlan { arguments: LONG_SESSIONS, ..LivePlan::default() }).await;
     // A query of `trades` also returns the rows of the tables that inherit from it.
     live.sql("SET ROLE writer; CREATE TABLE other () INHERITS (trades)");
     let original = [0, 1, 2].map(|feed| live.document(feed));

@@ -23,7 +23,7 @@ use tenure_testbed::{
 use tokio::runtime::Handle;
 
 use super::{LiveBed, LivePlan, Tally, tally::parse_rows};
-use crate::support::cluster::{TIMEOUT, figure, until};
+use crate::support::cluster::{LONG_SESSIONS, TIMEOUT, figure, until};
 
 /// Exceeds the time after which a database sink gives up on a server that does not respond.
 const DATABASE_HANG_SECONDS: usize = 16;
@@ -35,7 +35,8 @@ const FAILURE_SECONDS: usize = 7;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_record_is_lost_during_an_outage_of_any_type_of_sink() {
     let sinks: [fn(Flow<'_>); 6] = [postgres, mysql, mongodb, sqlite, s3, http];
-    let live = &LiveBed::without_flows(LivePlan { feeds: sinks.len(), rate: 10.0, ..LivePlan::default() }).await;
+    let plan = LivePlan { arguments: LONG_SESSIONS, feeds: sinks.len(), rate: 10.0, ..LivePlan::default() };
+    let live = &LiveBed::without_flows(plan).await;
     thread::scope(|scope| {
         for (feed, test) in sinks.into_iter().enumerate() {
             let runtime = Handle::current();

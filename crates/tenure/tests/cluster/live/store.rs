@@ -16,7 +16,7 @@ use tenure_testbed::{proxy::FaultProxy, size::setting};
 use tokio::time::sleep;
 
 use super::{LiveBed, LivePlan};
-use crate::support::cluster::{OBSERVATION_PERIOD, TIMEOUT, TTL, program, until};
+use crate::support::cluster::{LONG_SESSIONS, OBSERVATION_PERIOD, TIMEOUT, TTL, program, until};
 
 const FEEDS: usize = 6;
 const RATE: f64 = 5.0;
@@ -70,8 +70,12 @@ impl Route {
 }
 
 /// Starts a cluster in which each node has its own route to the database.
-async fn start_with_routes(roles: &[&str], is_store_in_database: bool) -> (LiveBed, Vec<Route>) {
-    let plan = LivePlan { roles: &[], feeds: FEEDS, rate: RATE, is_store_in_database, ..LivePlan::default() };
+async fn start_with_routes(
+    roles: &[&str],
+    arguments: &'static [&'static str],
+    is_store_in_database: bool,
+) -> (LiveBed, Vec<Route>) {
+    let plan = LivePlan { roles: &[], arguments, feeds: FEEDS, rate: RATE, is_store_in_database };
     let (mut live, mut routes) = (LiveBed::without_flows(plan).await, Vec::new());
     let url = live.bed.url.clone();
     for role in roles {
@@ -129,7 +133,7 @@ async fn finish_late(live: &mut LiveBed, routes: &[Route], situation: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_flow_moves_when_the_database_shared_by_the_store_and_the_sink_is_stopped() {
-    let (mut live, routes) = start_with_routes(&["all", "all", "worker"], true).await;
+    let (mut live, routes) = start_with_routes(&["all", "all", "worker"], &[], true).await;
     let before = holders(&mut live).await;
     live.bed.postgres.stop();
     assert_healthy_for(&mut live, outage_period()).await;
@@ -145,7 +149,7 @@ async fn no_flow_moves_when_the_database_shared_by_the_store_and_the_sink_is_sto
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_flow_moves_when_the_database_shared_by_the_store_and_the_sink_hangs() {
-    let (mut live, routes) = start_with_routes(&["all", "all", "worker"], true).await;
+    let (mut live, routes) = start_with_routes(&["all", "all", "worker"], &[], true).await;
     let before = holders(&mut live).await;
     routes.iter().for_each(Route::hang);
     assert_healthy_for(&mut live, outage_period()).await;
@@ -156,7 +160,7 @@ async fn no_flow_moves_when_the_database_shared_by_the_store_and_the_sink_hangs(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_flow_moves_when_all_nodes_lose_access_to_the_sink_one_after_another() {
-    let (mut live, routes) = start_with_routes(&["all", "worker"], false).await;
+    let (mut live, routes) = start_with_routes(&["all", "worker"], &[], false).await;
     let before = holders(&mut live).await;
     for route in routes.iter().rev() {
         route.cut();
@@ -169,7 +173,7 @@ async fn no_flow_moves_when_all_nodes_lose_access_to_the_sink_one_after_another(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flows_move_with_their_backlogs_away_from_a_node_that_cannot_reach_the_sink() {
-    let (mut live, routes) = start_with_routes(&["all", "worker"], false).await;
+    let (mut live, routes) = start_with_routes(&["all", "worker"], LONG_SESSIONS, false).await;
     routes[1].cut();
     live.wait_for_records(25).await;
     live.feeds.stop_production();
@@ -191,7 +195,13 @@ async fn assert_moved(live: &LiveBed, moves: usize, situation: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_starts_during_a_sink_outage_accepts_flows() {
-    let plan = LivePlan { roles: &["server", "worker"], feeds: FEEDS + 1, rate: RATE, ..LivePlan::default() };
+    let plan = LivePlan {
+        roles: &["server", "worker"],
+        arguments: LONG_SESSIONS,
+        feeds: FEEDS + 1,
+        rate: RATE,
+        ..LivePlan::default()
+    };
     let mut live = LiveBed::without_flows(plan).await;
     live.run(0..FEEDS).await;
     let before = holders(&mut live).await;

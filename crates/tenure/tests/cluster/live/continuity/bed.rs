@@ -16,7 +16,7 @@ use super::{
     super::{LiveBed, LivePlan},
     Losses,
 };
-use crate::support::cluster::{TIMEOUT, figure, program, until};
+use crate::support::cluster::{LONG_SESSIONS, TIMEOUT, figure, program, until};
 
 /// The cluster counts as settled once nothing has changed for this long.
 const STABLE_PERIOD: Duration = Duration::from_millis(1500);
@@ -69,7 +69,16 @@ pub(super) struct ContinuityBed {
 impl ContinuityBed {
     /// Starts the database and the feeds, which produce `rate` records per second each.
     pub(super) async fn without_nodes(variants: Vec<Variant>, rate: f64) -> ContinuityBed {
-        let plan = LivePlan { roles: &[], feeds: variants.len(), rate, ..LivePlan::default() };
+        ContinuityBed::with_arguments(&[], variants, rate).await
+    }
+
+    /// Like [`ContinuityBed::without_nodes`], but passes `arguments` to every node that is added later.
+    pub(super) async fn with_arguments(
+        arguments: &'static [&'static str],
+        variants: Vec<Variant>,
+        rate: f64,
+    ) -> ContinuityBed {
+        let plan = LivePlan { roles: &[], arguments, feeds: variants.len(), rate, ..LivePlan::default() };
         let live = LiveBed::without_flows(plan).await;
         live.sql(CREATE_TABLES);
         (0..variants.len()).for_each(|feed| live.feeds.set_rules(feed, LiveFeedRules::DISTANT));
@@ -78,6 +87,13 @@ impl ContinuityBed {
 
     pub(super) async fn without_flows(roles: &[&str], variants: Vec<Variant>, rate: f64) -> ContinuityBed {
         let mut bed = ContinuityBed::without_nodes(variants, rate).await;
+        bed.add_nodes(roles).await;
+        bed
+    }
+
+    /// Like [`ContinuityBed::without_flows`], but a busy machine cannot end a node's session.
+    pub(super) async fn with_long_sessions(roles: &[&str], variants: Vec<Variant>, rate: f64) -> ContinuityBed {
+        let mut bed = ContinuityBed::with_arguments(LONG_SESSIONS, variants, rate).await;
         bed.add_nodes(roles).await;
         bed
     }

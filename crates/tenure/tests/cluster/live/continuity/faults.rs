@@ -46,7 +46,8 @@ async fn flows_with_a_standby_lose_no_records_when_nodes_or_connections_fail() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disconnected_standby_reconnects_without_interrupting_the_holder() {
-    let mut bed = ContinuityBed::start(&["all", "worker"], Variant::each(&[Mode::Standby], 1), 5.0).await;
+    let mut bed = ContinuityBed::with_long_sessions(&["all", "worker"], Variant::each(&[Mode::Standby], 1), 5.0).await;
+    bed.run().await;
     let (before, connections) = (bed.settle().await, bed.live.feeds.counts());
     bed.feeds().for_each(|feed| bed.live.feeds.hang_up_one(feed, 1));
     let after = bed.settle().await;

@@ -39,7 +39,8 @@ async fn restart_flows(bed: &mut ContinuityBed) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarting_a_flow_or_editing_its_source_loses_no_records() {
-    let mut bed = ContinuityBed::start(&["all"], Variant::each(&[Mode::Overlap], 2), RATE).await;
+    let mut bed = ContinuityBed::with_long_sessions(&["all"], Variant::each(&[Mode::Overlap], 2), RATE).await;
+    bed.run().await;
     restart_flows(&mut bed).await;
     wait_for_delays(&bed, "restarted", 1).await;
 
@@ -57,7 +58,8 @@ async fn restarting_a_flow_or_editing_its_source_loses_no_records() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn moving_a_flow_to_another_node_loses_no_records() {
-    let mut bed = ContinuityBed::start(&["all"], Variant::each(&[Mode::Overlap], 2), RATE).await;
+    let mut bed = ContinuityBed::with_long_sessions(&["all"], Variant::each(&[Mode::Overlap], 2), RATE).await;
+    bed.run().await;
     let node = bed.add_node("worker").await;
     bed.settle_with(node).await;
     let flows = bed.settle().await;
@@ -72,7 +74,8 @@ async fn moving_a_flow_to_another_node_loses_no_records() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_quiet_feed_always_has_an_open_connection_during_a_restart_or_drain() {
-    let mut bed = ContinuityBed::start(&["all", "worker"], Variant::each(&[Mode::Overlap], 2), RATE).await;
+    let mut bed = ContinuityBed::with_long_sessions(&["all", "worker"], Variant::each(&[Mode::Overlap], 2), RATE).await;
+    bed.run().await;
     bed.checkpoint().await;
     bed.live.feeds.stop_production();
     restart_flows(&mut bed).await;
@@ -90,7 +93,7 @@ async fn a_quiet_feed_always_has_an_open_connection_during_a_restart_or_drain() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_old_connection_stays_open_while_the_new_connection_is_still_subscribing() {
-    let mut bed = ContinuityBed::without_flows(&["all"], Variant::each(&[Mode::Overlap], 2), RATE).await;
+    let mut bed = ContinuityBed::with_long_sessions(&["all"], Variant::each(&[Mode::Overlap], 2), RATE).await;
     let rules =
         LiveFeedRules { sends_welcome: true, subscription_delay: Duration::from_secs(4), ..LiveFeedRules::DISTANT };
     bed.feeds().for_each(|feed| bed.live.feeds.set_rules(feed, rules));
@@ -111,7 +114,7 @@ async fn connections_are_renewed_before_the_upstream_ends_them() {
     const RENEWAL_AGE: Duration = Duration::from_secs(11);
     const MAX_AGE: Duration = Duration::from_secs(23);
     let variants = Variant::each(&[Mode::Overlap, Mode::Standby], 4);
-    let mut bed = ContinuityBed::without_flows(&["all", "worker"], variants, 5.0).await;
+    let mut bed = ContinuityBed::with_long_sessions(&["all", "worker"], variants, 5.0).await;
     let is_announced = |feed: usize| feed % 4 >= 2;
     for feed in bed.feeds() {
         let notice_age = is_announced(feed).then_some(RENEWAL_AGE);

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::{ContinuityBed, Mode, Variant};
 use crate::support::{
-    cluster::{TIMEOUT, until},
+    cluster::{LONG_SESSIONS, TIMEOUT, until},
     person::{says, tenure},
 };
 
@@ -16,7 +16,7 @@ pub(super) fn has_warning(flow: &Value, code: &str) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_runs_in_a_different_zone_from_the_holder() {
-    let mut bed = ContinuityBed::without_nodes(Variant::each(&[Mode::Standby], 3), 5.0).await;
+    let mut bed = ContinuityBed::with_arguments(LONG_SESSIONS, Variant::each(&[Mode::Standby], 3), 5.0).await;
     for (role, zone) in [("all", "a"), ("worker", "a"), ("worker", "b")] {
         let node = bed.live.bed.plan(role);
         bed.live.bed.fleet.plan_mut(node).extra.extend(["--label".to_owned(), format!("zone={zone}")]);
@@ -53,7 +53,7 @@ async fn a_standby_runs_in_a_different_zone_from_the_holder() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_node_warns_that_there_is_no_standby_until_another_node_joins() {
-    let mut bed = ContinuityBed::without_flows(&["all"], Variant::each(&[Mode::Standby], 1), 5.0).await;
+    let mut bed = ContinuityBed::with_long_sessions(&["all"], Variant::each(&[Mode::Standby], 1), 5.0).await;
     bed.apply(|_, _| {}).await;
     let warns = |_: usize, flow: &Value| flow["state"] == "running" && has_warning(flow, "no_standby");
     bed.until_each("each flow runs with the warning", warns).await;
