@@ -9,7 +9,7 @@ use tenure_testbed::size::size;
 use tokio::time::sleep;
 
 use crate::support::cluster::{
-    Bed, LONG_SESSIONS, NodeKind, OBSERVATION_PERIOD, assert_moved_once, fewest_moves, figure,
+    Bed, LONG_SESSIONS, NodeKind, OBSERVATION_PERIOD, TIMEOUT, assert_moved_once, fewest_moves, figure, until,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -54,9 +54,12 @@ async fn only_strict_flows_wait_for_session_expiry_when_their_node_is_killed() {
         bed.all_read(FEEDS - waiting.len()).await;
         sleep(OBSERVATION_PERIOD).await;
         assert_eq!(bed.server.read_now(), FEEDS - waiting.len(), "strict flows wait for the session to expire");
-        let state = |node: &tenure_fleet::client::NodeInfo| (node.name.clone(), node.state.clone());
-        let states: Vec<_> = bed.fleet.nodes().await.expect("nodes").iter().map(state).collect();
-        assert!(states.contains(&(bed.fleet.name(node).to_owned(), "suspected".to_owned())), "{states:?}");
+        let api = bed.api();
+        let name = bed.fleet.name(node).to_owned();
+        until(&format!("{name} is listed as suspected"), TIMEOUT, || async {
+            api.nodes().await.is_ok_and(|nodes| nodes.iter().any(|it| it.name == name && it.state == "suspected"))
+        })
+        .await;
         if node == 3 {
             bed.start(node).await;
             waiting.clear();

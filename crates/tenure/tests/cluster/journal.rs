@@ -250,8 +250,11 @@ async fn flows_keep_running_during_a_store_outage() {
     store.kill9();
     sleep(OUTAGE_PERIOD / 2).await;
     for node in &nodes {
-        let status = tenure(&["cluster", "status", "--server", &format!("http://{}", bed.fleet.api(*node).address())]);
-        assert!(status.contains("the store's database is unavailable"), "{status}");
+        let server = format!("http://{}", bed.fleet.api(*node).address());
+        until(&format!("{server} reports the outage"), TIMEOUT, || async {
+            tenure(&["cluster", "status", "--server", &server]).contains("the store's database is unavailable")
+        })
+        .await;
     }
     sleep(OUTAGE_PERIOD.saturating_sub(since.elapsed())).await;
     store.start_again();

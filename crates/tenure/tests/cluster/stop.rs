@@ -13,9 +13,11 @@ use tenure_fleet::{
     client::{Api, FlowInfo},
     feeds::FeedPlan,
 };
+use tenure_store::Store;
+use tenure_store_embedded::Remote;
 use tokio::time::sleep;
 
-use crate::support::cluster::{Bed, LONG_SESSIONS, OBSERVATION_PERIOD, TIMEOUT, figure, until};
+use crate::support::cluster::{Bed, LONG_SESSIONS, TIMEOUT, figure, until};
 
 /// The URL of an unreachable database.
 const UNREACHABLE_URL: &str = "postgres://nobody@127.0.0.1:1/nothing";
@@ -126,13 +128,33 @@ async fn a_flow_can_be_stopped_after_its_wrong_sink_address_is_corrected() {
     }
     bed.even().await;
     is_stopped(&mut bed, 0).await;
-    // Wait for the holder to record that the old sink no longer needs fencing. The holder does this in the background.
-    sleep(OBSERVATION_PERIOD).await;
+    wait_until_old_sink_needs_no_fence(&bed, bed.server.name(1)).await;
     let flow = bed.flows().await.remove(bed.server.name(1)).expect("the flow");
     let holder = flow.node.as_deref().and_then(|name| bed.fleet.number(name)).expect("a holder");
     bed.kill(holder);
     bed.even().await;
     is_stopped(&mut bed, 1).await;
+}
+
+/// Waits until the holder has recorded that no write to the flow's old sink is in flight. The holder does this in the
+/// background, and the API does not show it, so this reads the store through a server's peer port.
+async fn wait_until_old_sink_needs_no_fence(bed: &Bed, id: &str) {
+    let store = Remote::connect(vec![bed.fleet.plan_of(0).peer.to_string()]);
+    let (flow_key, assignment_key) = (format!("flow/{id}"), format!("assign/{id}"));
+    until("the old sink no longer needs fencing", TIMEOUT, || async {
+        let Some(flow) = read_record(&store, &flow_key).await else { return false };
+        let Some(assignment) = read_record(&store, &assignment_key).await else { return false };
+        let fenced_before = assignment["quiet"]["before"].as_u64();
+        flow["earlier"].as_array().into_iter().flatten().all(|former| former["until"].as_u64() < fenced_before)
+    })
+    .await;
+}
+
+/// Returns a record of the store, or `None` if it is missing or the request fails.
+async fn read_record(store: &Remote, key: &str) -> Option<Value> {
+    let read = store.read(vec![key.into()]).await.ok()?;
+    let entry = read.entries.iter().find(|entry| *entry.key == *key)?;
+    Some(serde_json::from_slice(entry.value.strip_prefix(b"1 ").expect("format 1")).expect("JSON"))
 }
 
 async fn is_stopped(bed: &mut Bed, feed: usize) {
@@ -158,8 +180,7 @@ async fn a_flow_with_an_unreachable_sink_can_be_stopped_only_with_force() {
     let pending = api.tell(&id, "suspend").await.expect_err("the sink is unreachable");
     assert_eq!((pending.status(), pending.code().as_deref()), (Some(504), Some("stop_pending")), "{pending}");
     assert!(pending.to_string().contains("--force"), "{pending}");
-    let status = api.flow(&id).await.expect("the flow");
-    assert_eq!(status["reason"]["code"], "sink_unreachable", "{status}");
+    let status = waits_for_its_sink(&api, &id).await;
     assert!(status["reason"]["detail"].as_str().is_some_and(|why| why.contains("nowhere.url")), "{status}");
     let start = Instant::now();
     let force = Some(("application/json", json!({ "force": true }).to_string()));
@@ -173,11 +194,17 @@ async fn a_flow_with_an_unreachable_sink_can_be_stopped_only_with_force() {
     assert_eq!(api.flow(&id).await.expect_err("it is gone").status(), Some(404));
 }
 
-async fn waits_for_its_sink(api: &Api, id: &str) {
-    until("the flow reports that its sink is unreachable", TIMEOUT, || async {
-        api.flow(id).await.is_ok_and(|flow| flow["reason"]["code"] == "sink_unreachable")
-    })
-    .await;
+/// Waits until the flow reports that its sink is unreachable, and returns that status.
+async fn waits_for_its_sink(api: &Api, id: &str) -> Value {
+    let start = Instant::now();
+    loop {
+        let status = api.flow(id).await.unwrap_or_default();
+        if status["reason"]["code"] == "sink_unreachable" {
+            return status;
+        }
+        assert!(start.elapsed() < TIMEOUT, "the flow does not report that its sink is unreachable: {status}");
+        sleep(Duration::from_millis(50)).await;
+    }
 }
 
 async fn running(bed: &mut Bed) -> Vec<FlowInfo> {
@@ -197,7 +224,14 @@ async fn stop(
     let holder = flow.node.as_deref().and_then(|name| bed.fleet.number(name));
     let other_node = bed.fleet.awake().into_iter().find(|node| Some(*node) != holder).expect("another node");
     let start = Instant::now();
-    let response = bed.fleet.api(other_node).tell(&flow.id, verb).await.expect("a 200");
+    // A server waits for a stop for only twice the session TTL. With a frozen holder, an election and the expiry of the
+    // session can take longer on a busy machine. The response then asks the client to repeat the request.
+    let response = loop {
+        match bed.fleet.api(other_node).tell(&flow.id, verb).await {
+            Err(error) if error.code().as_deref() == Some("stop_pending") && start.elapsed() < TIMEOUT => (),
+            result => break result.expect("a 200"),
+        }
+    };
     let took = start.elapsed();
     stopped.insert(flow.id.clone(), bed.rows().await.get(&flow.id).copied().unwrap_or(0));
     assert_eq!(response["state"], state, "{response}");

@@ -15,7 +15,7 @@ use tenure_testbed::{kafka::KafkaCluster, size::size};
 
 use super::{Topic, messages};
 use crate::support::{
-    cluster::{Bed, TIMEOUT, figure, until},
+    cluster::{Bed, LONG_SESSIONS, TIMEOUT, figure, until},
     node::records,
     person::{move_to, says, write},
 };
@@ -162,8 +162,9 @@ async fn no_message_is_lost_when_nodes_fail_or_brokers_restart() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_handover_of_a_busy_mqtt_flow_stores_no_duplicates() {
-    let (bed, feeds, moves) =
-        (&mut Bed::new(1, 1, &FeedPlan::new(1)).await, Arc::new(vec![Topic::mqtt()]), size(4, 20));
+    // An expired session would cause a failover, after which MQTT may repeat messages.
+    let bed = &mut Bed::with_arguments(&["all", "worker"], LONG_SESSIONS, &FeedPlan::new(1)).await;
+    let (feeds, moves) = (Arc::new(vec![Topic::mqtt()]), size(4, 20));
     let flows = [("v5", "5"), ("v311", "3.1.1")];
     flows.iter().for_each(|(id, version)| apply(bed, id, &feeds[0].source(&json!({ "version": version }))));
     let first = [holder(bed, "v5").await, holder(bed, "v311").await];
