@@ -9,8 +9,9 @@ use std::borrow::Cow;
 use serde::{Deserialize, Deserializer, de::Error as _};
 use tenure_document::{
     catalog::CatalogDocument,
+    flow::spec::Additions,
     id::NodeName,
-    release::{Release, unread_catalog},
+    release::{LATER, Release, unread_among},
 };
 
 use super::{Flow, catalog::Catalog};
@@ -37,7 +38,11 @@ fn mark(needed: Release) -> Option<Release> {
 impl Flow {
     /// Returns the record as it must be stored, with [`Flow::needs_release`] up to date.
     pub fn marked(&self) -> Cow<'_, Flow> {
-        match mark(self.needs(Release::PREVIOUS)) {
+        self.marked_among(&LATER)
+    }
+
+    fn marked_among(&self, additions: Additions) -> Cow<'_, Flow> {
+        match mark(self.needs_among(additions, Release::PREVIOUS)) {
             needs_release if needs_release == self.needs_release => Cow::Borrowed(self),
             needs_release => Cow::Owned(Flow { needs_release, ..self.clone() }),
         }
@@ -49,16 +54,21 @@ impl Catalog {
     /// because they are decoded together with the current one.
     #[must_use]
     pub fn marked(&self) -> Catalog {
+        self.marked_among(&LATER)
+    }
+
+    fn marked_among(&self, additions: Additions) -> Catalog {
         let documents = self.earlier.iter().map(|earlier| &earlier.document).chain([&self.document]);
-        Catalog { needs_release: mark(documents.fold(Release::PREVIOUS, first_reader)), ..self.clone() }
+        let needed = documents.fold(Release::PREVIOUS, |release, document| first_reader(additions, release, document));
+        Catalog { needs_release: mark(needed), ..self.clone() }
     }
 }
 
 /// Returns the first release from `release` onwards that can read the catalog.
-fn first_reader(release: Release, document: &CatalogDocument) -> Release {
+fn first_reader(additions: Additions, release: Release, document: &CatalogDocument) -> Release {
     let (node, version) = (NodeName::new("reader").expect("`reader` is a valid node name"), release.to_string());
-    let unread = unread_catalog(document, std::iter::once((&node, version.as_str())));
-    unread.map_or(release, |unread| first_reader(unread.since, document))
+    let unread = unread_among(additions, &document.flow, std::iter::once((&node, version.as_str())));
+    unread.map_or(release, |unread| first_reader(additions, unread.since, document))
 }
 
 #[cfg(test)]
@@ -77,6 +87,20 @@ mod tests {
     fn catalog(needs_release: Release) -> Value {
         let document = json!({ "catalog": "c", "from": { "file": { "path": "f" } }, "flow": {} });
         json!({ "document": document, "needs_release": needs_release })
+    }
+
+    #[test]
+    fn a_record_is_marked_with_the_newest_addition_that_it_uses() {
+        const NEWEST_USED: Release = Release(98, 0, 0);
+        let additions =
+            &[("source.tcp", Release(97, 0, 0)), ("sink.stdout", NEWEST_USED), ("sink.sqlite", Release(99, 0, 0))];
+        let flow = flow(Release::current());
+        let mut catalog = catalog(Release::current());
+        catalog["document"]["flow"] = flow["document"].clone();
+        let flow: Flow = serde_json::from_value(flow).unwrap();
+        let catalog: Catalog = serde_json::from_value(catalog).unwrap();
+        assert_eq!(flow.marked_among(additions).needs_release, Some(NEWEST_USED));
+        assert_eq!(catalog.marked_among(additions).needs_release, Some(NEWEST_USED));
     }
 
     #[test]
