@@ -133,14 +133,45 @@ impl Core {
     async fn relay(&self, leader: Option<String>, request: &Request) -> Option<Response> {
         let addr = leader.or_else(|| self.leader_addr()).filter(|addr| *addr != self.addr)?;
         let timeout = if request.is_idempotent() { self.timing.rpc } else { self.timing.commit + self.timing.rpc };
-        let envelope = RequestEnvelope { relayed: true, request: request.clone() };
-        match self.rpc_pool.to(&addr).call(envelope, timeout).await {
+        match self.call_leader(&addr, request.clone(), timeout).await {
             Ok(Response::NotLeader { .. }) | Err(RpcError::NotSent(_)) => None,
             Ok(reply) => Some(reply),
             Err(RpcError::Lost(_)) if request.is_idempotent() => None,
             Err(RpcError::Lost(why)) => {
                 Some(Response::Unknown(format!("the request to the leader at {addr} failed: {why}")))
             }
+        }
+    }
+
+    /// Sends a request to the leader at `addr`. Gives up an idempotent request as soon as another server is elected. A
+    /// frozen leader would otherwise hold it for the entire `timeout`, which grows with the session TTL.
+    pub(crate) async fn call_leader(
+        &self,
+        addr: &str,
+        request: Request,
+        timeout: Duration,
+    ) -> Result<Response, RpcError> {
+        let (rpc, is_idempotent) = (self.rpc_pool.to(addr), request.is_idempotent());
+        let former = self.raft.metrics().borrow_watched().current_leader;
+        // Poll in a fixed order so that simulation runs are deterministic.
+        tokio::select! {
+            biased;
+            response = rpc.call(RequestEnvelope { relayed: true, request }, timeout) => response,
+            Some(leader) = self.leader_other_than(former), if is_idempotent => {
+                Err(RpcError::Lost(format!("member {leader} has become the leader")))
+            }
+        }
+    }
+
+    /// Waits until this server knows a leader other than `former`, and returns it. Returns `None` if Raft has stopped.
+    async fn leader_other_than(&self, former: Option<u64>) -> Option<u64> {
+        let mut metrics_rx = self.raft.metrics();
+        loop {
+            let leader = metrics_rx.borrow_watched().current_leader.filter(|leader| Some(*leader) != former);
+            if leader.is_some() {
+                return leader;
+            }
+            metrics_rx.changed().await.ok()?;
         }
     }
 

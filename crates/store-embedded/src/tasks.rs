@@ -132,8 +132,7 @@ async fn maintain_membership(core: Arc<Core>) {
 
 async fn poll_leader_status(core: &Core) {
     let Some(addr) = core.leader_addr().filter(|addr| *addr != core.addr) else { return };
-    let envelope = RequestEnvelope { relayed: true, request: Request::Status };
-    if let Ok(Response::Status(status)) = core.rpc_pool.to(&addr).call(envelope, core.timing.rpc).await {
+    if let Ok(Response::Status(status)) = core.call_leader(&addr, Request::Status, core.timing.rpc).await {
         *core.leader_status.lock() = Some((Instant::now(), *status));
     }
 }

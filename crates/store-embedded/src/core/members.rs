@@ -362,7 +362,7 @@ impl Core {
         };
         let unavailable = |why: String| Unavailable { why };
         self.raft.trigger().transfer_leader(to).await.map_err(|e| unavailable(e.to_string()))?;
-        match tokio::time::timeout(Duration::from_secs(2), self.another_leader()).await {
+        match tokio::time::timeout(Duration::from_secs(2), self.leader_other_than(Some(self.me))).await {
             Ok(Some(leader)) => Ok(Some(leader)),
             Ok(None) | Err(_) => {
                 Err(unavailable(format!("member {to} did not take over leadership within two seconds")))
@@ -389,17 +389,6 @@ impl Core {
         let request = openraft::raft::TransferLeaderRequest::new(metrics.vote, self.me, None);
         if let Err(e) = self.raft.handle_transfer_leader(request).await {
             tracing::debug!("cannot start an early election: {e}; waiting for the election timeout");
-        }
-    }
-
-    async fn another_leader(&self) -> Option<u64> {
-        let mut metrics_rx = self.raft.metrics();
-        loop {
-            let leader = metrics_rx.borrow_watched().current_leader.filter(|leader| *leader != self.me);
-            if leader.is_some() {
-                return leader;
-            }
-            metrics_rx.changed().await.ok()?;
         }
     }
 }

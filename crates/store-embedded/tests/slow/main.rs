@@ -6,6 +6,7 @@ mod support;
 mod alike;
 mod chaos;
 mod cluster;
+mod hung;
 mod kill;
 mod replaced;
 mod speed;
