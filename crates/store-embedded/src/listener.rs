@@ -30,7 +30,10 @@ impl PeerPort {
         let PeerPort { core, app } = self;
         let welcomed = handshake::welcome(&mut stream, from, &*core.transport, core.cluster, Host::Member(core.me));
         match tokio::time::timeout(handshake::HANDSHAKE_TIMEOUT, welcomed).await?? {
-            Channel::Raft { .. } => rpc::serve(stream, |request| net::reply(core.raft.clone(), request)).await,
+            Channel::Raft { .. } => {
+                let is_disk_hung = || core.log.disk_wait() > core.timing.commit;
+                rpc::serve(stream, |request| net::reply(core.raft.clone(), request, is_disk_hung())).await
+            }
             Channel::Snapshot { .. } => {
                 net::receive_snapshot(stream, core.raft.clone(), Arc::clone(&core.snapshots), core.timing).await
             }

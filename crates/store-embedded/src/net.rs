@@ -199,7 +199,10 @@ impl RaftNetworkV2<Types> for Peer {
 }
 
 /// Handles one incoming Raft message.
-pub(crate) async fn reply(raft: Raft, request: RaftRequest) -> RaftResponse {
+///
+/// openraft confirms a heartbeat even if the disk hangs. The leader would then count this server towards its quorum, and
+/// would never give its vote to a learner. So nothing is confirmed while `is_disk_hung`.
+pub(crate) async fn reply(raft: Raft, request: RaftRequest, is_disk_hung: bool) -> RaftResponse {
     let own_vote = || raft.metrics().borrow_watched().vote;
     let response = match request {
         RaftRequest::Append(request) => match request.try_into() {
@@ -217,7 +220,11 @@ pub(crate) async fn reply(raft: Raft, request: RaftRequest) -> RaftResponse {
             reply.map(|reply| RaftResponse::Transfer(reply.map_err(Into::into))).map_err(RaftError::Fatal)
         }
     };
-    response.unwrap_or_else(|e| RaftResponse::Failed(e.to_string()))
+    match response {
+        Ok(RaftResponse::Append(_)) if is_disk_hung => RaftResponse::Failed("the server's disk hangs".to_owned()),
+        Ok(response) => response,
+        Err(e) => RaftResponse::Failed(e.to_string()),
+    }
 }
 
 /// Receives a snapshot from a connection and installs it.

@@ -24,7 +24,8 @@ pub struct RaftTiming {
     /// How long to keep retrying a commit that never reached the Raft log, for example during an election. After this
     /// time the commit fails as unavailable. Default 2 s.
     pub retry_window: Duration,
-    /// Timeout for a proposed commit, after which its outcome is reported as unknown. Default 5 s.
+    /// Timeout for a proposed commit, after which its outcome is reported as unknown. A follower counts as
+    /// unreachable while one write to its disk takes longer. Default 5 s.
     pub commit: Duration,
     /// Interval between the leader's scans for expired leases. Default 80 ms.
     pub lease_scan: Duration,

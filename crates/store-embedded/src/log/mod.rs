@@ -12,6 +12,7 @@ use std::{
     io,
     ops::{Bound, RangeBounds},
     sync::Arc,
+    time::Duration,
 };
 
 use openraft::{
@@ -75,6 +76,11 @@ impl Log {
     pub(crate) fn volume(&self) -> (u64, usize) {
         let memory = self.memory();
         (memory.appended, memory.bytes)
+    }
+
+    /// Returns how long the write that is in progress has been waiting for the disk.
+    pub(crate) fn disk_wait(&self) -> Duration {
+        self.writer.disk_wait()
     }
 
     /// Stops the writer once everything in its queue is durable.

@@ -1,9 +1,13 @@
 //! The only writer of the log. It batches all queued writes into one transaction.
 
-use std::{io, mem, thread};
+use std::{io, mem, sync::Arc, thread, time::Duration};
 
 use openraft::storage::IOFlushed;
-use tokio::sync::{mpsc, oneshot};
+use parking_lot::Mutex;
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::Instant,
+};
 
 use super::disk::{COMMITTED, Disk, LogOp, PURGED, VOTE};
 use crate::{data_dir::DataDir, fatal::FatalHook, raft::Types};
@@ -50,7 +54,11 @@ pub(super) enum Write {
 
 /// A handle to the writer's queue.
 #[derive(Clone, Debug)]
-pub(super) struct Writer(mpsc::Sender<Write>);
+pub(super) struct Writer {
+    queue: mpsc::Sender<Write>,
+    /// When the batch that is being written was started.
+    batch_start: Arc<Mutex<Option<Instant>>>,
+}
 
 /// Returns the error for a writer that has exited, after a disk failure or a shutdown.
 pub(super) fn exited_error() -> io::Error {
@@ -61,13 +69,17 @@ impl Writer {
     pub(super) fn start(disk: Disk, dir: DataDir, mode: WriterMode, fatal: FatalHook) -> Writer {
         let mut task = WriterTask { disk: Some(disk), dir: Some(dir), committed: None, fatal };
         let (submit, mut queue) = mpsc::channel(QUEUE_CAPACITY);
+        let batch_start = Arc::new(Mutex::new(None));
+        let writer = Writer { queue: submit, batch_start: Arc::clone(&batch_start) };
         match mode {
             WriterMode::Thread => drop(
                 thread::Builder::new()
                     .name("tenure-log".to_owned())
                     .spawn(move || {
                         while let Some(first) = queue.blocking_recv() {
+                            *batch_start.lock() = Some(Instant::now());
                             task.write(drain(first, &mut queue));
+                            *batch_start.lock() = None;
                         }
                         task.write(Vec::new());
                     })
@@ -77,21 +89,28 @@ impl Writer {
                 let delay = task.disk.as_ref().and_then(Disk::delay);
                 tokio::spawn(async move {
                     while let Some(first) = queue.recv().await {
+                        *batch_start.lock() = Some(Instant::now());
                         if let Some(delay) = &delay {
                             tokio::time::sleep(delay()).await;
                         }
                         task.write(drain(first, &mut queue));
+                        *batch_start.lock() = None;
                     }
                     task.write(Vec::new());
                 });
             }
         }
-        Writer(submit)
+        writer
+    }
+
+    /// Returns how long the current batch has been waiting for the disk.
+    pub(super) fn disk_wait(&self) -> Duration {
+        self.batch_start.lock().map_or(Duration::ZERO, |start| start.elapsed())
     }
 
     /// Queues a write, waiting if the queue is full.
     pub(super) async fn submit(&self, write: Write) -> io::Result<()> {
-        self.0.send(write).await.map_err(|_| exited_error())
+        self.queue.send(write).await.map_err(|_| exited_error())
     }
 }
 

@@ -236,6 +236,11 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
+    pub(crate) fn empty() -> Cluster {
+        let dir = tempfile::tempdir().expect("a directory");
+        Cluster { dir, network: Network::default(), servers: Vec::new(), configs: Vec::new() }
+    }
+
     /// Bootstraps a cluster, and then joins the remaining servers one at a time.
     pub(crate) async fn of(count: usize) -> Cluster {
         Cluster::with(count, |config| config).await
@@ -243,9 +248,7 @@ impl Cluster {
 
     /// Starts a cluster of `count` servers, passing each server's configuration through `adjust`.
     pub(crate) async fn with(count: usize, adjust: impl Fn(EngineConfig) -> EngineConfig) -> Cluster {
-        let dir = tempfile::tempdir().expect("a directory");
-        let network = Network::default();
-        let mut cluster = Cluster { dir, network, servers: Vec::new(), configs: Vec::new() };
+        let mut cluster = Cluster::empty();
         for _ in 0..count {
             let config = adjust(cluster.next());
             cluster.add(config).await;
