@@ -160,14 +160,20 @@ impl World {
             ["read"] => self.sync().reads_requested += 1,
             ["crash"] => self.machine = Reconciler::new(me()),
             ["crash", "after", "a", "commit"] => self.crashes_after_commit = true,
-            ["wait", span] => (0..span.parse::<Span>().unwrap().0.as_secs()).for_each(|_| {
-                self.now.0 += 1000;
-                self.step(Input::Tick);
-            }),
+            ["wait", span] => self.wait(span, "1s"),
+            ["wait", span, "in", "steps", "of", step] => self.wait(span, step),
             ["show"] => self.show(),
             _ => panic!("no such command: {command}"),
         }
         std::mem::take(&mut self.output)
+    }
+
+    fn wait(&mut self, span: &str, step: &str) {
+        let [span, step] = [span, step].map(|text| text.parse::<Span>().unwrap().0);
+        for _ in 0..span.as_secs() / step.as_secs() {
+            self.now = self.now.after(step);
+            self.step(Input::Tick);
+        }
     }
 
     fn source(&mut self) -> &mut RowSource {
