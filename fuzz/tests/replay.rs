@@ -4,6 +4,7 @@ use std::{
     collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
+    thread,
 };
 
 use tenure_fuzz::{TARGETS, Target};
@@ -13,6 +14,12 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const CRASHES_MIN: usize = 9;
 /// And so many inputs of the corpus. It is chosen anew each time (`cargo xtask fuzz`), and may need a few fewer then.
 const CORPUS_MIN: usize = 600;
+/// The stack of a node's threads in a debug build. YAML that is nested to the limit needs more than a test has.
+const STACK_BYTES: usize = 8 << 20;
+
+fn on_a_nodes_stack<T: Send + 'static>(work: fn() -> T) -> T {
+    thread::Builder::new().stack_size(STACK_BYTES).spawn(work).unwrap().join().unwrap()
+}
 
 fn kept(kind: &str, target: &Target) -> Vec<PathBuf> {
     let Ok(dir) = fs::read_dir(Path::new(ROOT).join(kind).join(target.name)) else { return Vec::new() };
@@ -41,19 +48,23 @@ fn total(counts: &[(&str, usize)]) -> usize {
 
 #[test]
 fn inputs_that_once_crashed_a_target_now_pass() {
-    let counts = replay("crashes");
+    let counts = on_a_nodes_stack(|| replay("crashes"));
     assert!(total(&counts) >= CRASHES_MIN, "what was found is kept: {counts:?}");
 }
 
 #[test]
 fn every_input_of_the_saved_corpus_passes() {
-    let counts = replay("corpus");
+    let counts = on_a_nodes_stack(|| replay("corpus"));
     assert!(counts.iter().all(|(_, count)| *count > 0), "each target has a corpus: {counts:?}");
     assert!(total(&counts) >= CORPUS_MIN, "none of it is lost: {counts:?}");
 }
 
 #[test]
 fn no_fuzz_target_panics_on_intact_or_corrupted_seed_inputs() {
+    on_a_nodes_stack(run_seeds);
+}
+
+fn run_seeds() {
     for target in TARGETS {
         target.run(b"");
         for seed in (target.seeds)() {
