@@ -145,16 +145,28 @@ impl ControlPlane {
     }
 
     pub(crate) async fn ok(&self, first: usize, path: &str, message: &Value) -> Value {
-        let (status, response) = self.call(first, path, message).await;
-        let is_pending = response["state"].as_str().is_some_and(|state| state.ends_with("ING"));
-        assert_eq!(status, if is_pending && !path.ends_with("/status") { 202 } else { 200 }, "{path}: {response}");
-        response
+        succeeded(path, self.call(first, path, message).await)
     }
 
     /// Sends the request `verb`, such as `suspend`, for a transfer. The message contains only a new message ID. Returns
-    /// the state in the response.
+    /// the state in the response. Repeats the request while the server says that it has not finished it yet.
     pub(crate) async fn tell(&self, first: usize, id: &str, verb: &str) -> Value {
         let message = json!({ "messageId": self.messages.fetch_add(1, Relaxed).to_string() });
-        self.ok(first, &format!("{id}/{verb}"), &message).await["state"].take()
+        let (path, start) = (format!("{id}/{verb}"), Instant::now());
+        loop {
+            let (status, response) = self.call(first, &path, &message).await;
+            let is_unfinished = status == 503 || response["code"] == "stop_pending";
+            if !is_unfinished || start.elapsed() > TIMEOUT {
+                return succeeded(&path, (status, response))["state"].take();
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
     }
+}
+
+/// Returns the body of a response, which must have the status of a success.
+fn succeeded(path: &str, (status, response): (u16, Value)) -> Value {
+    let is_pending = response["state"].as_str().is_some_and(|state| state.ends_with("ING"));
+    assert_eq!(status, if is_pending && !path.ends_with("/status") { 202 } else { 200 }, "{path}: {response}");
+    response
 }
