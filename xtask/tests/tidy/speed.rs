@@ -3,7 +3,7 @@
 //! The rule finds only the usual spelling of such an assertion, on one line. It allows the timeout of a polling loop,
 //! which it recognises by its name, and any bound in a test whose clock is paused.
 
-use crate::sources::{product, sources};
+use crate::sources::{is_in_a_crate, product, sources};
 
 const TIMEOUTS: &[&str] = &["TIMEOUT", "timeout", "PATIENCE"];
 
@@ -35,7 +35,7 @@ fn limits(code: &str) -> Vec<&str> {
 #[test]
 fn tests_set_no_upper_bound_on_elapsed_time() {
     let mut found = Vec::new();
-    for (path, text) in sources().iter().filter(|(path, _)| path.starts_with("crates/")) {
+    for (path, text) in sources().iter().filter(|(path, _)| is_in_a_crate(path)) {
         let is_test = path.contains("/tests/") || path.ends_with("tests.rs");
         let tests = if is_test { text } else { &text[product(text).len()..] };
         found.extend(limits(tests).into_iter().map(|line| format!("{path}: {line}")));
