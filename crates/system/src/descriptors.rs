@@ -81,6 +81,9 @@ pub fn room_for(files: u64) -> Result<DescriptorReservation, Reason> {
     let room = DescriptorReservation(files);
     let Some(limit) = getrlimit(Resource::Nofile).current else { return Ok(room) };
     let reserve = reserve(limit);
+    // Hundreds of threads may probe at once. Together, their probes would use up the reserved descriptors.
+    static PROBING: Mutex<()> = Mutex::new(());
+    let probing = PROBING.lock();
     // Find out which descriptor numbers the files would get, by opening one temporary socket per file. A single socket
     // would not be enough, because the numbers after its own may be in use.
     let probes: io::Result<Vec<UnixDatagram>> = (0..files).map(|_| UnixDatagram::unbound()).collect();
@@ -89,6 +92,7 @@ pub fn room_for(files: u64) -> Result<DescriptorReservation, Reason> {
         // Ignore other errors here. They are reported with more context when the file is actually opened.
         Err(error) => !is_out_of_descriptors(&error),
     };
+    drop(probing);
     if is_free {
         return Ok(room);
     }
