@@ -45,7 +45,7 @@ const SYNC_MICROS: u64 = 1_500;
 const TAKE_MICROS: u64 = 200;
 /// While the hang fault is active, one in this many transactions hangs.
 const HANG_ONE_IN: u64 = 3;
-/// The maximum age of a commit that a failover can lose.
+/// The maximum age of a commit that a failover can lose, unless [`Database::allow_lag`] has raised it.
 const REPLICATION_LAG: Duration = Duration::from_millis(400);
 
 /// One flow's part in a batch.
@@ -152,6 +152,8 @@ struct Inner {
     down: u32,
     slow: Vec<u64>,
     hangs: u32,
+    /// How long the commits stay in `undo`.
+    max_lag: Duration,
     undo: Vec<(Time, FlowId, Option<Row>, Lengths)>,
 }
 
@@ -382,6 +384,7 @@ impl Database {
             down: 0,
             slow: Vec::new(),
             hangs: 0,
+            max_lag: REPLICATION_LAG,
             undo: Vec::new(),
         };
         Database { number, executor, history, inner: Arc::new(Mutex::new(inner)) }
@@ -581,12 +584,33 @@ impl Database {
         self.come_unstuck();
     }
 
-    /// Stops the server and switches to a standby, which lacks the most recent commits.
-    pub fn fail_over(&self) {
+    /// Lets a later failover lose the commits of up to `lag`.
+    pub fn allow_lag(&self, lag: Duration) {
+        lock(&self.inner).max_lag = lag;
+    }
+
+    /// Removes all fences and gaps, and keeps the flows' rows, as a migration that omits Tenure's tables does.
+    pub fn lose_own_tables(&self) {
+        self.stop();
+        let lost: Vec<_> = {
+            let Inner { rows, tables, gaps, undo, .. } = &mut *lock(&self.inner);
+            (*gaps, *undo) = Default::default();
+            let events = |flow: FlowId| {
+                let records = tables.get(&flow).map_or(0, |table| table.records.len());
+                [Event::GapsLost(flow.clone()), Event::Rewound { sink: self.number, flow, row: None, records }]
+            };
+            std::mem::take(rows).into_keys().flat_map(events).collect()
+        };
+        lost.into_iter().for_each(|event| self.history.record(event));
+        self.start();
+    }
+
+    /// Stops the server and switches to a standby, which lacks the commits of the last `lag`, or of a short random time.
+    pub fn fail_over(&self, lag: Option<Duration>) {
         self.stop();
         let forgotten = {
             let inner = &mut *lock(&self.inner);
-            let lag = inner.dice.jitter(REPLICATION_LAG);
+            let lag = lag.unwrap_or_else(|| inner.dice.jitter(REPLICATION_LAG));
             let cutoff = self.executor.now().0.saturating_sub(lag.as_micros() as u64);
             let keep = inner.undo.partition_point(|(at, ..)| at.0 <= cutoff);
             let lost_gaps = inner.gaps.rewind(Time(cutoff)).into_iter().map(Event::GapsLost);
@@ -722,7 +746,7 @@ impl Database {
 
     fn remember(&self, inner: &mut Inner, flow: &FlowId) {
         let now = self.executor.now();
-        let old = now.0.saturating_sub(REPLICATION_LAG.as_micros() as u64);
+        let old = now.0.saturating_sub(inner.max_lag.as_micros() as u64);
         let replicated = inner.undo.partition_point(|(at, ..)| at.0 < old);
         inner.undo.drain(..replicated);
         let (row, records) =

@@ -25,6 +25,7 @@
 
 pub mod acknowledgements;
 pub mod continuity;
+pub mod evidence;
 pub mod fitness;
 mod flows;
 pub mod gateways;
@@ -151,16 +152,21 @@ pub fn run(seed: u64, options: &Options) -> Report {
     if continuity_variant.is_some() {
         size = Size { servers: live::SERVERS, workers: live::WORKERS, flows: continuity::FLOWS, ..size };
     }
+    let behaviour = evidence::Behaviour::of(seed);
+    if let Some(behaviour) = behaviour {
+        size = Size { servers: live::SERVERS, workers: live::WORKERS, flows: behaviour.flows(), ..size };
+    }
     if let Some(flows) = options.flows {
         size.flows = flows.min(size.flows);
     }
     let start = Time::default().after(SETTLING);
-    let drawn = || match (variant, continuity_variant) {
-        (Some(variant), _) => live::faults(variant, &mut dice.fork("faults"), start),
-        (None, Some(variant)) => continuity::faults(variant, &mut dice.fork("faults"), start),
-        (None, None) if has_takeovers => takeovers::faults(&mut dice.fork("faults"), start),
-        (None, None) if has_gateways => gateways::faults(&mut dice.fork("faults"), start),
-        (None, None) => fault::draw(&mut dice.fork("faults"), size.faults, start, start.after(size.chaos)),
+    let drawn = || match (variant, continuity_variant, behaviour) {
+        (Some(variant), ..) => live::faults(variant, &mut dice.fork("faults"), start),
+        (_, Some(variant), _) => continuity::faults(variant, &mut dice.fork("faults"), start),
+        (.., Some(behaviour)) => evidence::faults(behaviour, &mut dice.fork("faults"), start),
+        _ if has_takeovers => takeovers::faults(&mut dice.fork("faults"), start),
+        _ if has_gateways => gateways::faults(&mut dice.fork("faults"), start),
+        _ => fault::draw(&mut dice.fork("faults"), size.faults, start, start.after(size.chaos)),
     };
     let mut faults = options.faults.clone().unwrap_or_else(drawn);
     // A clock jump would shorten `removals.after`. Removing a flow would free its ID for a row of the catalog.
@@ -233,6 +239,10 @@ impl Stage {
         }
         if let Some((live, variant)) = self.around.live.as_ref().zip(Variant::of(seed)) {
             self.finish_live(live, variant, faults);
+            return;
+        }
+        if let Some((live, behaviour)) = self.around.live.as_ref().zip(evidence::Behaviour::of(seed)) {
+            self.finish_evidence(live, behaviour, faults);
             return;
         }
         // The deadlines below apply to a node that has just failed, so kill one now.

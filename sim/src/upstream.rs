@@ -6,6 +6,7 @@
 
 mod broadcast;
 mod broker;
+mod numbering;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,8 +30,11 @@ use tenure_document::{
 };
 use tenure_pipeline::source::{Chunk, End, Opener, Source};
 
-pub use self::broadcast::{Broadcast, SecondConnection};
 use self::{broadcast::Subscriptions, broker::BrokerConnection};
+pub use self::{
+    broadcast::{Broadcast, SecondConnection},
+    numbering::Numbering,
+};
 use crate::{
     catalog::list::{MARKER, SILENT_TOPIC},
     event::Event,
@@ -48,6 +52,8 @@ pub enum Class {
     Resumes,
     /// Sends this many records again.
     Overlaps(u64),
+    /// Continues after the position, but has only the records of this recent period.
+    Remembers(Duration),
     /// Drops the records that arrived while no reader was connected.
     Forgets,
 }
@@ -57,6 +63,8 @@ pub enum Class {
 pub struct Feed {
     /// How the feed treats a reader that reconnects.
     pub class: Class,
+    /// The positions of the feed's records.
+    pub numbering: Numbering,
     /// Whether the feed allows only one connection at a time.
     pub alone: bool,
     /// Whether the flow's sink has no fence. If so, only one process at a time may read the feed.
@@ -178,7 +186,7 @@ impl Upstream {
 
     /// Stops all feeds from producing new records.
     pub fn run_dry(&self) {
-        lock(&self.0.state).end = Some(self.0.executor.now());
+        lock(&self.0.state).end.get_or_insert(self.0.executor.now());
     }
 
     /// Returns the number of records that a feed has produced.
@@ -220,10 +228,15 @@ impl Upstream {
             state.connected.insert(reader, flow.clone());
             reader
         };
+        let newest = self.newest(flow);
+        let requested = feed.numbering.resume_after(position.unwrap_or(0), newest);
         let sent = match feed.class {
-            Class::Resumes => position.unwrap_or(0),
-            Class::Overlaps(by) => position.unwrap_or(0).saturating_sub(by),
-            Class::Forgets => self.newest(flow),
+            Class::Resumes => requested,
+            Class::Overlaps(by) => requested.saturating_sub(by),
+            Class::Remembers(span) => {
+                requested.max(feed.newest(Time(self.until().0.saturating_sub(span.as_micros() as u64))))
+            }
+            Class::Forgets => newest,
         };
         if feed.class == Class::Forgets {
             lock(&self.0.state).forgotten.insert(flow.clone(), sent);
@@ -236,6 +249,7 @@ impl Upstream {
             reader,
             machine,
             sent,
+            last: feed.numbering.last_of_connection(newest),
             wait: None,
             text: String::new(),
             live: None,
@@ -304,6 +318,8 @@ struct Connection {
     reader: u64,
     machine: Place,
     sent: u64,
+    /// The upstream closes the connection in place of sending the record after this one.
+    last: u64,
     wait: Option<Sleep>,
     text: String,
     live: Option<(LiveWorld, Pid, FlowId)>,
@@ -345,12 +361,15 @@ impl Source for Connection {
             let until = self.upstream.until();
             let newest = self.feed.newest(until);
             if newest > self.sent {
+                if self.sent >= self.last {
+                    return Poll::Ready(Err(Reason::new(Code::SourceClosed, "the upstream restarted")));
+                }
                 self.text.clear();
-                let last = newest.min(self.sent + CHUNK_MAX);
+                let last = newest.min(self.sent + CHUNK_MAX).min(self.last);
                 for n in self.sent + 1..=last {
                     if let Some((live, pid, flow)) = &self.live {
                         live.note_read(*pid, self.reader, flow, n);
-                        self.text += &records::line(flow, n);
+                        self.text += &records::line(flow, n, self.feed.numbering);
                         continue;
                     }
                     // Writing to a String cannot fail.

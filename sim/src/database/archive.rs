@@ -1,6 +1,9 @@
 //! The tables `tenure_rejected` and `tenure_gaps` of a simulated database.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use tenure_document::{
     id::FlowId,
@@ -8,7 +11,7 @@ use tenure_document::{
 };
 use tenure_flow_rules::gap::{Gap, GapKey, SinkTime};
 
-use super::{Database, Part, REPLICATION_LAG, Table};
+use super::{Database, Part, Table};
 use crate::{event::Event, executor::lock, time::Time};
 
 /// A row of `tenure_rejected`.
@@ -33,8 +36,8 @@ pub(super) struct GapRows {
 }
 
 impl GapRows {
-    fn write(&mut self, now: Time, gap: Gap) {
-        self.undo.retain(|(at, ..)| now.since(*at) <= REPLICATION_LAG);
+    fn write(&mut self, now: Time, gap: Gap, max_lag: Duration) {
+        self.undo.retain(|(at, ..)| now.since(*at) <= max_lag);
         let (flow, key) = (gap.flow.clone(), gap.key);
         let replaced = self.rows.entry(flow.clone()).or_default().insert(key, gap);
         self.undo.push((now, flow, key, replaced));
@@ -146,7 +149,7 @@ impl Database {
         for gap in gaps {
             let is_late = {
                 let inner = &mut *lock(&self.inner);
-                inner.gaps.write(self.executor.now(), gap.clone());
+                inner.gaps.write(self.executor.now(), gap.clone(), inner.max_lag);
                 inner.rows.get(&gap.flow).is_none_or(|row| row.holder != writer)
             };
             self.history.record(Event::GapWritten { gap: Box::new(gap), is_late });

@@ -31,6 +31,8 @@ use crate::{
 const TICK: Duration = Duration::from_millis(100);
 /// A killed process may lose the records that it has read during this much running time.
 const MAX_UNSAVED_TIME: Duration = Duration::from_secs(1);
+/// A killed process may not have reported the records that it has read during this much running time.
+const MAX_UNREPORTED_TIME: Duration = Duration::from_secs(3);
 /// How long a node may take to use its disk again after a fault.
 const DISK_RECOVERY_TIME: Duration = Duration::from_secs(7);
 const KIB: u64 = 1024;
@@ -49,6 +51,8 @@ struct State {
     read: BTreeMap<FlowId, BTreeMap<u64, RangeInclusive<u64>>>,
     /// The records that a fault may have destroyed.
     excused: BTreeSet<RecordId>,
+    /// The records that a process has read just before it was killed.
+    unreported: BTreeSet<RecordId>,
     /// The records that a process has recovered from an outdated spool.
     outdated: BTreeSet<RecordId>,
     /// The processes that have accepted each record in a parcel, in order.
@@ -100,7 +104,8 @@ impl State {
 
 impl LiveWorld {
     pub(crate) fn new(rng: Rng, has_small_limits: bool) -> LiveWorld {
-        let (disks, processes, read, excused, outdated, routes, sent, returned, suspected) = Default::default();
+        let (disks, processes, read, excused, unreported, outdated, routes, sent, returned, suspected) =
+            Default::default();
         LiveWorld(Arc::new(Mutex::new(State {
             rng,
             has_small_limits,
@@ -108,6 +113,7 @@ impl LiveWorld {
             processes,
             read,
             excused,
+            unreported,
             outdated,
             routes,
             sent,
@@ -190,7 +196,7 @@ impl LiveWorld {
 
     /// Marks a process as exited, and marks the records that may have been lost with it as acceptable losses.
     pub(crate) fn exited(&self, pid: Pid, exit: Exit) {
-        let State { processes, excused, has_small_limits, disks, returned, .. } = &mut *lock(&self.0);
+        let State { processes, excused, unreported, has_small_limits, disks, returned, .. } = &mut *lock(&self.0);
         let process = processes.get_mut(&pid).expect("the process has started");
         process.has_exited = true;
         let on_disk = process.disk.as_ref().map(Disk::records).unwrap_or_default();
@@ -200,6 +206,9 @@ impl LiveWorld {
         let is_reliable = kept.is_some() && faulty.is_none() && !*has_small_limits;
         for (record, read_at) in std::mem::take(&mut process.received) {
             let is_recent = read_at.is_some_and(|at| process.uptime - at <= MAX_UNSAVED_TIME);
+            if exit == Exit::Killed && read_at.is_some_and(|at| process.uptime - at <= MAX_UNREPORTED_TIME) {
+                unreported.insert(record.clone());
+            }
             let may_be_lost = match is_reliable {
                 true => is_recent && exit == Exit::Killed,
                 false => is_recent || process.backlogs().waiting(&record.0).is_some(),
@@ -236,6 +245,11 @@ impl LiveWorld {
 
     pub(crate) fn is_excused(&self, flow: &FlowId, record: u64) -> bool {
         lock(&self.0).excused.contains(&(flow.clone(), record))
+    }
+
+    /// Returns true if a process may have been killed before it could report that it had the record.
+    pub(crate) fn was_unreported(&self, flow: &FlowId, record: u64) -> bool {
+        lock(&self.0).unreported.contains(&(flow.clone(), record))
     }
 
     /// Returns true if a fault has kept Tenure from knowing that the record may already be stored. `writers` lists the

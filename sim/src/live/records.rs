@@ -2,6 +2,8 @@
 
 use tenure_document::id::FlowId;
 
+use crate::upstream::Numbering;
+
 /// A flow, and the number of one of its records.
 pub(crate) type RecordId = (FlowId, u64);
 
@@ -9,10 +11,14 @@ pub(crate) type RecordId = (FlowId, u64);
 const LARGE_FLOWS: [&str; 2] = ["f000", "f001"];
 const PADDING_BYTES: usize = 8000;
 
-/// Returns a record as a line.
-pub(crate) fn line(flow: &FlowId, record: u64) -> String {
+/// Returns a record as a line. It has the field `position` if its position can differ from its number.
+pub(crate) fn line(flow: &FlowId, record: u64, numbering: Numbering) -> String {
+    let position = match numbering {
+        Numbering::Consecutive => String::new(),
+        _ => format!(",\"position\":{}", numbering.position(record)),
+    };
     let padding = "x".repeat(if LARGE_FLOWS.contains(&flow.as_str()) { PADDING_BYTES } else { 0 });
-    format!("{{\"padding\":\"{padding}\",\"n\":{record},\"id\":\"<{flow} {record}>\"}}\n")
+    format!("{{\"padding\":\"{padding}\",\"n\":{record}{position},\"id\":\"<{flow} {record}>\"}}\n")
 }
 
 /// Returns the records whose IDs occur in `bytes`.

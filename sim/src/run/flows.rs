@@ -9,7 +9,7 @@ use tenure_document::{
 };
 use tenure_node::read_model::ClusterSnapshot;
 
-use crate::upstream::{Class, Feed};
+use crate::upstream::{Class, Feed, Numbering};
 
 /// The number of databases that the flows write to.
 pub(super) const SINKS: usize = 2;
@@ -44,7 +44,17 @@ pub(super) fn flow(n: usize, dice: &mut Rng) -> (Spec, Feed) {
         r#"{{"id":"f{n:03}","source":{{"tcp":{{"address":"up:1"{hello}}}{readers}}},"codec":{{"ndjson":{{{position}}}}},
             "sink":{{"postgres":{{"url":{{"env":"DB{sink}"}},"table":"t","columns":{{"n":"/n"}}{linger}}}}}}}"#
     );
-    let feed = Feed { class, alone, unfenced: false, every, first, poison, is_acknowledged: false, broadcast: None };
+    let feed = Feed {
+        class,
+        numbering: Numbering::Consecutive,
+        alone,
+        unfenced: false,
+        every,
+        first,
+        poison,
+        is_acknowledged: false,
+        broadcast: None,
+    };
     if n % UNFENCED_ONE_IN == UNFENCED_ONE_IN / 2 {
         // The `stdout` sink stores no position, so this flow cannot resume.
         let text = format!(

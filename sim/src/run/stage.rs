@@ -14,7 +14,7 @@ use tenure_document::{
 use tenure_flow_rules::backlog::is_live;
 
 use super::{
-    acknowledgements, continuity, fitness,
+    acknowledgements, continuity, evidence, fitness,
     flows::{SINKS, flow},
     gateways,
     live::{self, Variant},
@@ -102,7 +102,15 @@ impl Stage {
         let variant = Variant::of(seed);
         let flow = if variant.is_some() { live::flow } else { flow };
         let has_continuity = continuity::SEEDS.contains(&seed);
-        let draw = |n| if has_continuity { continuity::flow(seed, n, &mut kinds) } else { flow(n, &mut kinds) };
+        let behaviour = evidence::Behaviour::of(seed);
+        if behaviour.is_some() {
+            databases.iter().for_each(|database| database.allow_lag(evidence::MAX_LAG));
+        }
+        let draw = |n| match behaviour {
+            Some(behaviour) => evidence::flow(behaviour, n, &mut kinds),
+            None if has_continuity => continuity::flow(seed, n, &mut kinds),
+            None => flow(n, &mut kinds),
+        };
         let mut flows: Vec<(Spec, Feed)> = (0..size.flows).map(draw).collect();
         let is_on_call = on_call::SEEDS.contains(&seed);
         if is_on_call {
@@ -132,7 +140,7 @@ impl Stage {
         let upstream = Upstream::new(executor.clone(), net.clone(), history.clone(), feeds, dice.fork("upstream"));
         let partners = transfers::SEEDS.contains(&seed).then(|| Partners::new(history.clone(), dice.fork("partners")));
         let gateways = gateways::SEEDS.contains(&seed).then(|| GatewayClients::new(executor.clone(), history.clone()));
-        let has_live_feeds = variant.is_some() || has_continuity;
+        let has_live_feeds = variant.is_some() || has_continuity || behaviour.is_some();
         let has_small_limits = variant.is_some_and(Variant::has_small_limits);
         let around = Surroundings {
             executor,
@@ -168,7 +176,8 @@ impl Stage {
             if has_continuity { continuity::machine(seed, n, standard) } else { standard }
         };
         let mut blueprints: Vec<(Blueprint, Clock)> = (0..count).map(|n| (machine(n), clock())).collect();
-        if machines.below(WRONG_CLOCK_ONE_IN) == 0 && around.partners.is_none() && around.gateways.is_none() {
+        let needs_good_clocks = around.partners.is_some() || around.gateways.is_some() || behaviour.is_some();
+        if machines.below(WRONG_CLOCK_ONE_IN) == 0 && !needs_good_clocks {
             let wrong = machines.below(count as u64) as usize;
             blueprints[wrong].1 = rated(&mut clocks, WRONG_PPM);
         }

@@ -46,6 +46,8 @@ const STOPS_EVERY: Duration = Duration::from_millis(250);
 const MISTAKE: Duration = Duration::from_secs(2);
 /// After such a drain is cancelled, the coordinator's requests to the store are still lost for this long.
 const LOST_AFTER: Duration = Duration::from_millis(500);
+/// A holder must be able to write a record again until the record has this age.
+const REPAIRABLE_AGE: Duration = Duration::from_secs(25);
 
 /// Returns the time at which a fault and its after-effects have ended.
 pub(super) fn over(fault: &Fault) -> Time {
@@ -145,7 +147,7 @@ impl Stage {
                 self.later(fault, move |this| this.around.databases[n % SINKS].start());
             }
             What::SinkFailover(n) => {
-                self.fail_over(&databases[n % SINKS]);
+                self.fail_over(&databases[n % SINKS], None);
                 let this = self.clone();
                 self.around.executor.after(Duration::from_secs(1), move || this.around.databases[n % SINKS].start());
             }
@@ -206,6 +208,12 @@ impl Stage {
                 self.cluster.apply(n, self.flow(n).map(|spec| with_new_source(spec, n)).into_iter().collect());
             }
             What::Join(n) => self.cluster.start(self.machine(n)),
+            What::PromoteReplica(n, lag) => {
+                self.fail_over(&databases[n % SINKS], Some(lag));
+                self.later(fault, move |this| this.around.databases[n % SINKS].start());
+            }
+            What::SinkLosesTables(n) => databases[n % SINKS].lose_own_tables(),
+            What::FeedsEnd => upstream.run_dry(),
             What::SuspendMany(count) => {
                 for n in 0..count as usize {
                     self.change(fault, n * 7, FlowChange::Suspend { force: false }, Some(FlowChange::Resume));
@@ -214,14 +222,19 @@ impl Stage {
         }
     }
 
-    /// Fails a database over. Rows of live feeds that are lost in the failover are excused, because a live feed cannot
-    /// send them again.
-    fn fail_over(&self, database: &Database) {
-        let Some(live) = &self.around.live else { return database.fail_over() };
+    /// Fails a database over. If the `lag` is given, the run has no crashes, so only the loss of old rows is excused.
+    /// Otherwise all lost rows of live feeds are excused.
+    fn fail_over(&self, database: &Database, lag: Option<Duration>) {
+        let Surroundings { live: Some(live), upstream, executor, .. } = &self.around else {
+            return database.fail_over(lag);
+        };
         let before: Vec<_> = self.documents.iter().map(|spec| (&spec.id, database.table(&spec.id))).collect();
-        database.fail_over();
+        database.fail_over(lag);
         for (id, rows) in before {
-            live.excuse(rows.into_iter().skip(database.table(id).len()).map(|record| (id.clone(), record)));
+            let age = |record: u64| upstream.feed(id).map(|feed| executor.now().since(feed.comes_at(record)));
+            let is_excused = |record: &u64| lag.is_none() || age(*record) > Some(REPAIRABLE_AGE);
+            let lost = rows.into_iter().skip(database.table(id).len());
+            live.excuse(lost.filter(is_excused).map(|record| (id.clone(), record)));
         }
     }
 

@@ -164,7 +164,7 @@ impl BroadcastConnection {
         for record in *sent + 1..=newest {
             if !self.is_split || upstream.recipient(&self.flow, record, feed.comes_at(record)) == *reader {
                 self.live.note_read(self.pid, *reader, &self.flow, record);
-                text.push_str(&records::line(&self.flow, record));
+                text.push_str(&records::line(&self.flow, record, feed.numbering));
             }
         }
         *sent = newest;

@@ -65,7 +65,7 @@ use super::{
 };
 use crate::{
     cluster::Blueprint,
-    upstream::{Broadcast, Class, Feed, SecondConnection},
+    upstream::{Broadcast, Class, Feed, Numbering, SecondConnection},
 };
 
 /// The seeds of these runs.
@@ -169,6 +169,7 @@ pub(super) fn flow(seed: u64, n: usize, rng: &mut Rng) -> (Spec, Feed) {
     };
     let feed = Feed {
         class: Class::Forgets,
+        numbering: Numbering::Consecutive,
         alone: false,
         unfenced: false,
         every,

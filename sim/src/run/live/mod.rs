@@ -36,7 +36,7 @@ use tenure_document::{flow::Spec, moment::Rng};
 
 pub(super) use self::faults::faults;
 use super::flows::{SINKS, document};
-use crate::upstream::{Class, Feed};
+use crate::upstream::{Class, Feed, Numbering};
 
 /// The seeds of these runs.
 pub const SEEDS: Range<u64> = 7_000_000..8_000_000;
@@ -98,8 +98,17 @@ pub(super) fn flow(n: usize, rng: &mut Rng) -> (Spec, Feed) {
     }
     let every = Duration::from_millis(250 + rng.below(if n < 3 { 150 } else { 2_500 }));
     let (class, first) = (Class::Forgets, Duration::from_secs(1));
-    let feed =
-        Feed { class, alone, unfenced: false, every, first, poison: None, is_acknowledged: false, broadcast: None };
+    let feed = Feed {
+        class,
+        numbering: Numbering::Consecutive,
+        alone,
+        unfenced: false,
+        every,
+        first,
+        poison: None,
+        is_acknowledged: false,
+        broadcast: None,
+    };
     (document(&flow.to_string()), feed)
 }
 

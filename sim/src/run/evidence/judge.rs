@@ -1,0 +1,169 @@
+//! Ends a run, and checks the five rules for each flow. A record is *missing* if it is neither stored nor rejected.
+//!
+//! 1. `received_records_are_kept`: No record that has reached a node is missing, unless it was lost with a process or a
+//!    disk, or in a failover whose replica lacked records that are more than 25 seconds old.
+//! 2. `missing_records_are_in_gaps`: Each missing record is in a gap that is `missing` or `unknown`, by its time and by
+//!    its position. The gap is `missing` if a node has had the record for long enough to report it.
+//! 3. `complete_gaps_lack_nothing`: No record of a gap that is `replayed` or `delayed` is missing, unless another gap
+//!    reports it.
+//! 4. `alarms_are_true`: The ledger counts no more records than are missing, and reports no loss if none is. A failover
+//!    with a short lag leaves no `unknown` gap.
+//! 5. `duplicates_are_reported`: No record is stored twice, unless the flow has a gap that raises a warning.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use tenure_document::id::FlowId;
+use tenure_flow_rules::gap::{Gap, GapRecords, SinkTime};
+
+use super::{Behaviour, Failover};
+use crate::{
+    event::Event,
+    fault::{Fault, What},
+    live::LiveWorld,
+    run::{FLUSHING, PEACE, stage::Stage},
+    upstream::{Class, Feed, Numbering},
+};
+
+/// The permitted error of a gap's times.
+const TOLERANCE_MS: SinkTime = 2_000;
+/// The time within which the flows must have noticed a failover, even if all feeds have ended.
+const DETECTION_TIME: Duration = Duration::from_secs(60);
+
+/// A record that is neither stored nor rejected.
+#[derive(Clone, Copy)]
+struct MissingRecord {
+    number: u64,
+    produced_at: SinkTime,
+    /// Whether its position is its number, so that it can be compared with the positions of a gap.
+    has_position: bool,
+}
+
+impl Stage {
+    /// Lets the cluster recover from the faults, which have ended, and checks the rules.
+    pub(in crate::run) fn finish_evidence(
+        &self,
+        live: &LiveWorld,
+        behaviour: Behaviour,
+        faults: &[Fault],
+    ) -> Option<()> {
+        let (executor, history) = (&self.around.executor, &self.around.history);
+        self.heal();
+        self.until(executor.now().after(PEACE.max(DETECTION_TIME))).then_some(())?;
+        self.judge_running();
+        self.around.upstream.run_dry();
+        self.until(executor.now().after(FLUSHING)).then_some(())?;
+        self.await_empty_backlogs(live)?;
+        let is_survivable = matches!(behaviour, Behaviour::LosesCommits(Failover::ShortLag | Failover::QuietFeeds));
+        let failover = faults.iter().find(|fault| matches!(fault.what, What::PromoteReplica(..)));
+        let survived_at = failover.filter(|_| is_survivable).map(|fault| fault.at.on_sink_clock());
+        for id in self.documents.iter().map(|spec| &spec.id) {
+            let findings = self.broken_rules(live, id, self.around.upstream.feed(id)?, survived_at);
+            for (rule, detail) in findings.iter().filter_map(|(rule, detail)| Some((rule, detail.as_ref()?))) {
+                history.note(format!("{id} breaks {rule}: {detail}"));
+            }
+            self.fail_flow(id, findings);
+        }
+        history.record(Event::GapAudit { exact_since: executor.now() });
+        Some(())
+    }
+
+    /// `survived_at` is the time of an event after which no gap may be `unknown`.
+    fn broken_rules(
+        &self,
+        live: &LiveWorld,
+        id: &FlowId,
+        feed: Feed,
+        survived_at: Option<SinkTime>,
+    ) -> Vec<(&'static str, Option<String>)> {
+        let account = self.account(live, id);
+        let gaps = with_verdicts(self.around.databases.iter().flat_map(|database| database.gaps(id)).collect());
+        let kept: BTreeSet<u64> = account.stored.iter().chain(&account.rejected).copied().collect();
+        let first = account.connections.first().filter(|_| feed.class != Class::Resumes).map_or(1, |it| *it.start());
+        let record = |number| MissingRecord {
+            number,
+            produced_at: feed.comes_at(number).on_sink_clock(),
+            has_position: feed.numbering == Numbering::Consecutive,
+        };
+        let missing =
+            Vec::from_iter((first..=self.around.upstream.newest(id)).filter(|n| !kept.contains(n)).map(record));
+        let (stored, rejected) = (account.stored.len(), account.rejected.len());
+        self.around.history.note(format!("{id}: {stored} stored, {rejected} rejected, {} missing", missing.len()));
+
+        let was_received = |record: MissingRecord| account.connections.iter().any(|it| it.contains(&record.number));
+        let is_in = |record: MissingRecord, verdict| {
+            gaps.iter().any(|gap| gap.records == Some(verdict) && record.may_be_in(gap))
+        };
+        let is_reported = |record| is_in(record, GapRecords::Missing) || is_in(record, GapRecords::Unknown);
+        let is_known = |record: MissingRecord| was_received(record) && !live.was_unreported(id, record.number);
+        let is_denied = |record: MissingRecord| gaps.iter().any(|gap| is_complete(gap) && record.is_certainly_in(gap));
+        let describe = |circumstance: &str, applies: &dyn Fn(MissingRecord) -> bool| {
+            let numbers = Vec::from_iter(missing.iter().filter(|record| applies(**record)).map(|record| record.number));
+            let (count, first, last) = (numbers.len(), numbers.first()?, numbers.last()?);
+            Some(format!("{count} records from {first} to {last} are missing, {circumstance}"))
+        };
+        let is_dropped = |record: MissingRecord| was_received(record) && !live.is_excused(id, record.number);
+        let is_uncounted = |record| is_known(record) && !is_in(record, GapRecords::Missing);
+        let is_hidden = |record| is_denied(record) && !is_reported(record);
+        let has_warning = gaps.iter().any(Gap::is_loss);
+        vec![
+            ("received_records_are_kept", describe("although a node has received them", &is_dropped)),
+            ("missing_records_are_in_gaps", describe("and no gap reports them", &|record| !is_reported(record))),
+            ("missing_records_are_in_gaps", describe("and their gap is not `missing`", &is_uncounted)),
+            ("complete_gaps_lack_nothing", describe("although their gap is complete", &is_hidden)),
+            ("alarms_are_true", false_alarm(&gaps, missing.len() as u64)),
+            ("alarms_are_true", survived_at.and_then(|at| needless_doubt(&gaps, at))),
+            ("duplicates_are_reported", account.duplicate(|_| has_warning)),
+        ]
+    }
+}
+
+impl MissingRecord {
+    /// True if neither the times nor the positions of the gap exclude the record.
+    fn may_be_in(self, gap: &Gap) -> bool {
+        let (before, after) = self.positions_of(gap);
+        gap.started_at - TOLERANCE_MS <= self.produced_at
+            && gap.ended_at.is_none_or(|end| self.produced_at <= end + TOLERANCE_MS)
+            && before.is_none_or(|before| before < self.number)
+            && after.is_none_or(|after| self.number < after)
+    }
+
+    /// True if the times or the positions of the gap include the record.
+    fn is_certainly_in(self, gap: &Gap) -> bool {
+        let (before, after) = self.positions_of(gap);
+        let times = gap.started_at + TOLERANCE_MS..gap.ended_at.unwrap_or(SinkTime::MAX) - TOLERANCE_MS;
+        times.contains(&self.produced_at) || before.zip(after).is_some_and(|(b, a)| (b + 1..a).contains(&self.number))
+    }
+
+    fn positions_of(self, gap: &Gap) -> (Option<u64>, Option<u64>) {
+        let number = |position: &Option<String>| position.as_ref().filter(|_| self.has_position)?.parse().ok();
+        (number(&gap.position_before), number(&gap.position_after))
+    }
+}
+
+/// Gives each gap that another one follows directly the verdict and the last position of that gap, as readers of the
+/// ledger do.
+fn with_verdicts(mut gaps: Vec<Gap>) -> Vec<Gap> {
+    for index in (1..gaps.len()).rev() {
+        let (earlier, later) = gaps.split_at_mut(index);
+        let (gap, next) = (&mut earlier[index - 1], &later[0]);
+        if gap.records.is_none() && gap.ended_at == Some(next.started_at) {
+            (gap.records, gap.position_after) = (next.records, next.position_after.clone());
+        }
+    }
+    gaps
+}
+
+fn is_complete(gap: &Gap) -> bool {
+    matches!(gap.records, Some(GapRecords::Replayed | GapRecords::Delayed))
+}
+
+fn false_alarm(gaps: &[Gap], missing: u64) -> Option<String> {
+    let counted: u64 = gaps.iter().filter_map(|gap| gap.missing).sum();
+    (counted > missing || missing == 0 && gaps.iter().any(Gap::is_loss))
+        .then(|| format!("the ledger reports a loss and counts {counted} records, but {missing} are missing"))
+}
+
+fn needless_doubt(gaps: &[Gap], survived_at: SinkTime) -> Option<String> {
+    let gap = gaps.iter().find(|gap| gap.records == Some(GapRecords::Unknown) && gap.ended_at >= Some(survived_at))?;
+    Some(format!("the gap `{}` at {} ms is unknown", gap.reason, gap.started_at))
+}
