@@ -131,7 +131,7 @@ pub(crate) fn remedy(db: &DbError) -> Option<&'static str> {
     Some(match db.code().code() {
         "23505" => {
             "if the feed repeats records that are already in the table, set `on_conflict: skip` (or \
-             `update`) in the sink"
+             `update`) and this `key` in the sink; if the database fills this key, advance its sequence"
         }
         "23514" if has_no_partition(db) => "add the partition, or a default one; the flow then continues automatically",
         "23514" if is_of_another_partition(db) => {

@@ -3,7 +3,7 @@
 
 use std::{fmt, sync::Arc};
 
-use tenure_document::flow::spec::{Conflicts, OnConflict, SinkSettings};
+use tenure_document::flow::spec::{Column, Conflicts, MetaName, OnConflict, SinkSettings};
 
 use crate::required::RequiredColumns;
 
@@ -105,6 +105,8 @@ pub(crate) struct WantedTable {
     pub(crate) key: Vec<usize>,
     /// The index of the column that the sink's `newer_by` names.
     pub(crate) newer_by: Option<usize>,
+    /// The indexes of the columns that store a record's time of arrival.
+    pub(crate) arrival_times: Vec<usize>,
     pub(crate) required: Arc<RequiredColumns>,
 }
 
@@ -132,6 +134,8 @@ impl WantedTable {
                 columns[cell].sql_type = Some(text_type.into());
             }
         }
+        let is_arrival =
+            |cell: &usize| matches!(&table.columns[*cell], Column::Meta(it) if it.meta == MetaName::ReceivedAt);
         WantedTable {
             dialect,
             name: table.name.into(),
@@ -140,6 +144,7 @@ impl WantedTable {
             on_conflict,
             key,
             newer_by,
+            arrival_times: (0..table.columns.len()).filter(is_arrival).collect(),
             required: Arc::new(RequiredColumns::of(sink)),
         }
     }
@@ -177,6 +182,11 @@ impl WantedTable {
     /// True if the flow cannot write unless [`choose`](crate::conflict_key::choose) finds a key.
     pub(crate) fn needs_key(&self) -> bool {
         self.updates() || !self.key.is_empty()
+    }
+
+    /// True if the table's unique indexes decide how the flow writes.
+    pub(crate) fn uses_keys(&self) -> bool {
+        self.on_conflict.is_some() || !self.key.is_empty()
     }
 
     /// Returns the names of the columns, in the order of a row's cells.

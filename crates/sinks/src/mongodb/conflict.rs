@@ -87,15 +87,17 @@ impl ConflictRule<'_> {
     /// Returns the query for the stored documents that `document` conflicts with, or `None` if `document` has no unique
     /// key.
     ///
-    /// With `on_conflict: skip`, the query covers every unique key. With `update`, it covers only the sink's
-    /// `key` or the first key, because an update must match a single document.
+    /// The query covers only the sink's `key`, or else the document's `_id`. Without either, it covers every unique key
+    /// with `on_conflict: skip`, and otherwise the first, because an update must match a single document. This is the
+    /// rule of [`skipped`](crate::conflict_key::skipped), for documents that need not all have the same fields.
     fn filter(&self, document: &RawDocument) -> Option<RawDocumentBuf> {
-        if !self.declared.is_empty() && self.on_conflict != OnConflict::Skip {
+        if !self.declared.is_empty() {
             return by_key(document, self.declared);
         }
-        let id = document.get("_id").ok().flatten().filter(|id| !matches!(id, RawBsonRef::Array(_)));
-        let by_id = id.map(|id| rawdoc! { "_id": equal_to(id) });
-        let mut filters = by_id.into_iter().chain(self.keys.iter().filter_map(|paths| by_key(document, paths)));
+        if let Some(id) = document.get("_id").ok().flatten().filter(|id| !matches!(id, RawBsonRef::Array(_))) {
+            return Some(rawdoc! { "_id": equal_to(id) });
+        }
+        let mut filters = self.keys.iter().filter_map(|paths| by_key(document, paths));
         let first = filters.next()?;
         match filters.next().filter(|_| self.on_conflict == OnConflict::Skip) {
             Some(second) => {

@@ -13,6 +13,8 @@ pub(super) struct StoredColumn {
     pub(super) name: String,
     pub(super) kind: Kind,
     pub(super) is_auto_increment: bool,
+    /// Whether the server makes up a value if a row has none, by `AUTO_INCREMENT` or by a default that is not constant.
+    pub(super) is_generated: bool,
     /// Whether the server rejects NULL in this column.
     pub(super) is_required: bool,
     /// Whether the server may store the next ID or the current time in place of NULL.
@@ -22,7 +24,8 @@ pub(super) struct StoredColumn {
 impl StoredColumn {
     /// Reads a row of `SHOW FULL COLUMNS`. `definition` is that of the table.
     pub(super) fn read(row: &MySqlRow, definition: &str, json_numbers: JsonNumbers) -> StoredColumn {
-        let [name, sql_type, collation, nullable, extra] = [0, 1, 2, 3, 6].map(|at| row.text(at).unwrap_or_default());
+        let [name, sql_type, collation, nullable, default, extra] =
+            [0, 1, 2, 3, 5, 6].map(|at| row.text(at).unwrap_or_default());
         let kind = match Kind::parse(&sql_type) {
             // This is how MariaDB defines a `json` column.
             _ if sql_type == "longtext" && definition.contains(&format!("(json_valid(`{name}`))")) => {
@@ -38,7 +41,10 @@ impl StoredColumn {
         };
         let is_auto_increment = extra.contains("auto_increment");
         let replaces_null = is_auto_increment || nullable == "NO" && sql_type.starts_with("timestamp");
-        StoredColumn { name, kind, is_auto_increment, is_required: nullable == "NO" && !replaces_null, replaces_null }
+        // MySQL marks a default that is an expression, whereas MariaDB only shows it, as in `uuid()`.
+        let is_generated = is_auto_increment || extra.contains("DEFAULT_GENERATED") || default.contains('(');
+        let is_required = nullable == "NO" && !replaces_null;
+        StoredColumn { name, kind, is_auto_increment, is_generated, is_required, replaces_null }
     }
 
     /// Appends `cell` as a value, or returns why the column cannot store it unchanged.

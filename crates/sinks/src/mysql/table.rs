@@ -244,11 +244,12 @@ impl Shape {
         if let Some(cell) = self.wanted.newer_by.filter(is_text) {
             return Err(SqlError::refused(self.wanted.text_version_error(cell)));
         }
-        let key = if self.wanted.needs_key() { self.key(&replies[2])? } else { Vec::new() };
+        let keys = table_keys(&replies[2], &stored);
+        let key =
+            if self.wanted.needs_key() { choose(&self.wanted, &keys).map_err(SqlError::refused)? } else { Vec::new() };
         let on_duplicate = match self.wanted.on_conflict {
             None => String::new(),
-            // `INSERT IGNORE` would also hide invalid values.
-            Some(OnConflict::Skip) => format!("ON DUPLICATE KEY UPDATE {0} = {0}", identifier(&self.columns[0])),
+            Some(OnConflict::Skip) => self.skip_clause(&keys),
             Some(OnConflict::Update | OnConflict::Merge) => self.update_clause(&key, |_| true),
         };
         let max_id = stored.iter().find_map(|column| match column.kind {
@@ -258,16 +259,6 @@ impl Shape {
             _ => None,
         });
         Ok(Layout { definition, json_numbers, columns, key, max_id, has_few_ids: AtomicBool::new(false), on_duplicate })
-    }
-
-    /// Chooses the key from the reply to `SHOW INDEX`.
-    fn key(&self, indexes: &Reply) -> Result<Vec<usize>, SqlError> {
-        let mut keys: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        for row in indexes.rows.iter().filter(|row| row.integer(1) == Some(0)) {
-            keys.entry(row.text(2).unwrap_or_default()).or_default().push(row.text(4).unwrap_or_default());
-        }
-        let keys = keys.into_iter().map(|(name, columns)| TableKey { columns, is_primary: name == "PRIMARY" });
-        choose(&self.wanted, &Vec::from_iter(keys)).map_err(SqlError::refused)
     }
 
     /// Applies [`RepeatKey::check_row`] to the values that `row` would store.
@@ -302,6 +293,25 @@ impl Shape {
         let encoded = with_rounded(row.cell(at), precision, |cell| column.encode(cell, self.empty_as_null, out));
         encoded.map_err(|why| format!("column {}: {why}", self.columns[at]))
     }
+}
+
+/// Reads the unique indexes from the reply to `SHOW INDEX`. `stored` has all columns of the table.
+fn table_keys(indexes: &Reply, stored: &[StoredColumn]) -> Vec<TableKey> {
+    let mut keys: BTreeMap<String, TableKey> = BTreeMap::new();
+    for row in indexes.rows.iter().filter(|row| row.integer(1) == Some(0)) {
+        let name = row.text(2).unwrap_or_default();
+        let is_primary = name == "PRIMARY";
+        let key = keys.entry(name).or_insert_with(|| TableKey { is_primary, ..TableKey::default() });
+        let Some(column) = row.text(4) else {
+            key.is_special = true;
+            continue;
+        };
+        if stored.iter().any(|it| it.is_generated && it.name.eq_ignore_ascii_case(&column)) {
+            key.generated.push(column.clone());
+        }
+        key.columns.push(column);
+    }
+    keys.into_values().collect()
 }
 
 /// Creates a table only if it is missing, because `CREATE TABLE IF NOT EXISTS` needs the privilege in any case.

@@ -1,4 +1,4 @@
-//! The SQL with which a row changes the stored row that has its key.
+//! The SQL with which a row is skipped, or changes the stored row that has its key.
 
 use tenure_codec::record::Row;
 
@@ -6,11 +6,43 @@ use super::{
     sql::{identifier, table_name},
     table::{Layout, Shape},
 };
+use crate::conflict_key::{TableKey, skipped};
 
 /// The highest unsigned integer. Adding 1 to it is the only way to raise an error from an expression.
 pub(super) const OVERFLOW_MARKER: &str = "18446744073709551615";
 
+/// Returns an assignment of `value` to `column` that raises an error unless the condition `is_same` is true.
+fn guarded(column: &str, value: &str, is_same: &str) -> String {
+    format!("{column} = IF({OVERFLOW_MARKER} + (({is_same}) IS NOT TRUE), {value}, NULL)")
+}
+
 impl Shape {
+    /// Returns the clause for `on_conflict: skip`. `INSERT IGNORE` would also hide invalid values.
+    ///
+    /// The server applies the clause to a duplicate in any of the `keys`, so it raises an error for those to which
+    /// `skip` does not apply.
+    pub(super) fn skip_clause(&self, keys: &[TableKey]) -> String {
+        let (own, others): (Vec<_>, Vec<_>) = keys.iter().zip(skipped(&self.wanted, keys)).partition(|it| it.1);
+        let has_any = |keys: &[(&TableKey, bool)]| {
+            let is_equal = |name: &String| format!("{0} = VALUES({0})", identifier(name));
+            let each = keys.iter().map(|(key, _)| Vec::from_iter(key.columns.iter().map(is_equal)).join(" AND "));
+            Vec::from_iter(each).join(" OR ")
+        };
+        let cell = own.iter().find_map(|(key, _)| key.cells(&self.wanted)).map_or(0, |cells| cells[0]);
+        let column = identifier(&self.columns[cell]);
+        let assignment = if others.is_empty() {
+            format!("{column} = {column}")
+        } else if own.is_empty() {
+            return String::new();
+        } else if own.iter().all(|(key, _)| key.cells(&self.wanted).is_some()) {
+            guarded(&column, &column, &has_any(&own))
+        } else {
+            // `VALUES` does not reliably have the results of expressions, so the other keys are ruled out instead.
+            guarded(&column, &column, &format!("({}) IS NOT TRUE", has_any(&others)))
+        };
+        format!("ON DUPLICATE KEY UPDATE {assignment}")
+    }
+
     /// Returns the clause that follows the rows of an `INSERT`, and assigns the columns that are `present`.
     ///
     /// The server updates the row that has a duplicate in any unique index. If that is another row than the one with
@@ -22,7 +54,7 @@ impl Shape {
             None => format!("VALUES({})", name(cell)),
         };
         let is_same = Vec::from_iter(key.iter().map(|cell| format!("{0} <=> VALUES({0})", name(*cell)))).join(" AND ");
-        let guard = format!("{} = IF({OVERFLOW_MARKER} + (NOT ({is_same})), {}, NULL)", name(key[0]), value(key[0]));
+        let guard = guarded(&name(key[0]), &value(key[0]), &is_same);
         // An assignment sees the results of the earlier ones, so the version is assigned last.
         let others =
             (0..self.columns.len()).filter(|cell| *cell != key[0] && Some(*cell) != newer_by && is_present(*cell));

@@ -167,7 +167,7 @@ fn failure(pool: &Pool, shape: Option<&Shape>, error: &SqlError) -> WorkResult {
 
 fn row_error(SqlError { code, message, .. }: &SqlError) -> String {
     if message.contains(&format!("{OVERFLOW_MARKER} +")) {
-        "another row has the same value in a unique index; `on_conflict: update` applies only to the key".to_owned()
+        "another row has the same value in a unique index; `on_conflict` applies only to the flow's key".to_owned()
     } else if *code == DUPLICATE_KEY {
         format!("{message}; if the feed repeats stored records, set `on_conflict: skip` or `update` in the sink")
     } else {

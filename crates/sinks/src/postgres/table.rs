@@ -151,7 +151,7 @@ impl Layouts {
             create(session, wanted).await?;
             found = TableInfo::read(session, wanted).await?;
         }
-        let key = if wanted.table.needs_key() { Some(Key::read(session, wanted).await?) } else { None };
+        let key = if wanted.table.uses_keys() { Some(Key::read(session, wanted).await?) } else { None };
         self.remember(wanted, found, key.as_ref()).map_err(Some)
     }
 
@@ -160,7 +160,7 @@ impl Layouts {
     pub(super) async fn read_ahead(&self, session: &Session, tables: &[&TableSpec]) {
         let names: Vec<&str> = tables.iter().map(|wanted| &*wanted.quoted).collect();
         let Ok(found) = session.query_each(&TableInfo::query(), &names).await else { return };
-        let has_key = |wanted: &TableSpec| wanted.table.needs_key();
+        let has_key = |wanted: &TableSpec| wanted.table.uses_keys();
         let names: Vec<&str> = tables.iter().filter(|it| has_key(it)).map(|wanted| &*wanted.quoted).collect();
         let Ok(mut keys) = session.query_each(Key::QUERY, &names).await.map(Vec::into_iter) else { return };
         for (wanted, rows) in tables.iter().zip(&found) {
@@ -379,7 +379,7 @@ fn layout(wanted: &TableSpec, found: TableInfo, key: Option<&Key>, reads: u64) -
             text_fallback,
             in_utc: may_contain_time && !is_binary,
             empty_as_null: wanted.empty_as_null,
-            warning: found.warning(wanted),
+            warning: found.warning(wanted).or_else(|| key.and_then(|key| key.warning.clone())),
             stale: Arc::clone(&stale),
             has_statement_cost: found.has_statement_trigger || found.is_foreign || !found.is_plain,
             row_time_ms: Arc::clone(&row_time_ms),

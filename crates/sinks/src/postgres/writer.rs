@@ -41,7 +41,7 @@ use super::{
     session::{Purpose, Session, unreachable},
     shape,
     shared::{Shared, for_writer},
-    table::Layout,
+    table::{Layout, LoadMethod},
 };
 
 /// Lock timeout for a transaction with several tables. It is short, so that a locked table does not delay the others.
@@ -459,6 +459,13 @@ fn error_result(shared: &Shared, class: ErrorClass, failure: StepError) -> WorkR
     match class {
         ErrorClass::Row | ErrorClass::Flow => {
             let fault = if class == ErrorClass::Row { Fault::Row } else { Fault::Flow };
+            // The statement for `on_conflict` depends on the table's indexes, so the next claim must read them again.
+            if let Some((layout, _)) = &at
+                && matches!(layout.method, LoadMethod::Insert(_))
+                && error.code() == Some(&SqlState::UNIQUE_VIOLATION)
+            {
+                shared.layouts.evict(layout);
+            }
             let error_text = error_message(&error).into();
             let row = named_line(&error).zip(at).and_then(|(line, (_, sent))| nth_row(&sent, line));
             WorkResult::Rejected(RowRejection { error: error_text, target, row, fault })

@@ -192,8 +192,7 @@ impl Table {
         let has_foreign_keys = "SELECT EXISTS (SELECT 1 FROM pragma_foreign_key_list(?))";
         let has_foreign_keys = db.prepare_cached(has_foreign_keys)?.query_row([&*self.name], |row| row.get(0))?;
         let names: Vec<String> = self.columns.iter().map(|name| quoted(name)).collect();
-        let needs_key = self.wanted.needs_key() || self.wanted.on_conflict.is_some();
-        let key = if needs_key { self.key(db)? } else { Vec::new() };
+        let key = if self.wanted.uses_keys() { self.key(db)? } else { Vec::new() };
         let conflict = conflict_clause(self.wanted.on_conflict, &key, &names);
         let stored = |cell: usize, marks: &mut dyn Iterator<Item = usize>| {
             let parts = key.iter().zip(marks).map(|(part, mark)| format!("{} = ?{}", names[*part], mark + 1));
@@ -255,7 +254,11 @@ impl Table {
     fn key(&self, db: &Connection) -> rusqlite::Result<Vec<usize>> {
         let has_primary = db.prepare("SELECT 1 FROM pragma_table_info(?) WHERE pk > 0")?.exists([&*self.name])?;
         let indexes = self.unique_indexes(db)?.into_iter().enumerate().filter(|(_, index)| index.flaw.is_none());
-        let keys = indexes.map(|(at, index)| TableKey { columns: index.columns, is_primary: has_primary && at == 0 });
+        let keys = indexes.map(|(at, index)| TableKey {
+            columns: index.columns,
+            is_primary: has_primary && at == 0,
+            ..TableKey::default()
+        });
         choose(&self.wanted, &Vec::from_iter(keys)).map_err(|why| sqlite_error(ffi::SQLITE_ERROR, why))
     }
 }

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tenure_codec::record::{Batch, Cell};
-use tenure_pipeline::sink::FlowSink;
+use tenure_pipeline::sink::{FlowSink, Written};
 use tenure_sinks::registry::Sinks;
 
 use super::sinks::{
     Database, assert_refuses, at, claim_failure, claimed, committed, document, first_claim, grant, open, rows, sinks,
-    write,
+    spec, write,
 };
 
 /// Defines a module `skipping` with one test for each guarantee below. The expression must create an empty database for
@@ -25,6 +25,7 @@ macro_rules! conflict_contract {
             continuity_is_refused_until_the_table_has_a_key_but_the_fence_can_be_raised
             continuity_is_refused_if_the_key_does_not_come_from_the_record
             continuity_rejects_a_row_with_null_in_its_key
+            a_conflict_outside_the_declared_key_is_rejected
         );
     };
     ($database:expr; $($promise:ident)+) => {
@@ -153,6 +154,40 @@ pub(crate) async fn continuity_rejects_a_row_with_null_in_its_key(database: &dyn
         committed(1, 1)
     );
     assert_eq!(database.numbers(), [1, 2, 3]);
+}
+
+/// Writes pairs of numbers to the columns `n` and `v` of `t`, as a new flow with `on_conflict: skip` and this `key`.
+pub(crate) async fn skip_pairs(database: &dyn Database, flow: &str, key: &[&str], pairs: &[[&str; 2]]) -> Written {
+    let mut sink = database.sink(json!({"n": {"at": "/n", "type": "bigint"}, "v": {"at": "/v", "type": "bigint"}}));
+    let settings = &mut sink[database.kind()];
+    settings["on_conflict"] = json!("skip");
+    if !key.is_empty() {
+        settings["key"] = json!(key);
+    }
+    let (sink, g) = (open(&sinks("a/1"), &spec(flow, sink)), grant(flow, 1, 1));
+    sink.claim(&g).await.unwrap();
+    let batch = Batch { rows: pairs.iter().map(|pair| pair.map(Cell::Number)).collect(), ..Batch::default() };
+    write(&sink, &g, 1, batch).await
+}
+
+pub(crate) async fn a_conflict_outside_the_declared_key_is_rejected(database: &dyn Database) {
+    assert_eq!(skip_pairs(database, "first", &["v"], &[["1", "1"]]).await, committed(1, 0));
+    database.reject_duplicates();
+    let pairs = [["1", "1"], ["1", "2"], ["2", "1"], ["3", "3"]];
+    assert_eq!(skip_pairs(database, "second", &["v"], &pairs).await, committed(3, 1));
+    assert_eq!(database.numbers(), [1, 3]);
+}
+
+/// Checks a flow without `key` on the tables `t` that these statements create. Each table has the columns `n` and `v`,
+/// and gets the rows (1, 1), (1, 1), (2, 1) and (3, 3). Each case has the number of rejected rows and the stored `n`.
+pub(crate) async fn assert_skips(database: &dyn Database, cases: &[(&str, u64, &[i64])]) {
+    for (at, &(create, rejected, stored)) in cases.iter().enumerate() {
+        database.run(create);
+        let pairs = [["1", "1"], ["1", "1"], ["2", "1"], ["3", "3"]];
+        let written = skip_pairs(database, &format!("f{at}"), &[], &pairs).await;
+        assert_eq!((written, database.numbers()), (committed(4 - rejected, rejected), stored.to_vec()), "{create}");
+        database.drop_table("t");
+    }
 }
 
 /// Creates the table `t` with each of the statements, and checks whether a flow with `continuity` may write its column

@@ -9,7 +9,10 @@ use super::{
     database::{Db, server},
 };
 use crate::support::{
-    conflicts::{assert_keys, counting_handle, create_keyed_table, number_column, overlapping_handle, skipping_handle},
+    conflicts::{
+        assert_keys, assert_skips, counting_handle, create_keyed_table, number_column, overlapping_handle,
+        skipping_handle,
+    },
     eventually,
     sinks::{
         Database, assert_refuses, committed, failure, first_claim, grant, open, rows, sinks, spec, start_write,
@@ -89,6 +92,61 @@ async fn skipping_duplicate_rows_requires_only_the_insert_privilege_on_the_table
     second.claim(&h).await.unwrap();
     let written = join(write(&first, &g, 1, rows([1, 3])), write(&second, &h, 1, rows([2, 4, 5]))).await;
     assert_eq!((written, owner.numbers()), ((committed(1, 0), committed(2, 0)), vec![1, 2, 3, 4, 5]));
+}
+
+#[tokio::test]
+async fn skip_applies_only_to_the_flows_key_and_never_to_a_generated_one() {
+    let table = |more: &str| format!("CREATE TABLE t (n bigint, v bigint{more}");
+    // Every new row conflicts on `id`, as it does after a migration that has not copied the sequence.
+    let behind = |index: &str| {
+        let rows = "INSERT INTO t SELECT -i, -i, i FROM generate_series(1, 999) i";
+        table(&format!(", id serial PRIMARY KEY); {index}; {rows}"))
+    };
+    let old: Vec<i64> = (-999..0).collect();
+    let cases: [(String, u64, &[i64]); 9] = [
+        (table(")"), 0, &[1, 1, 2, 3]),
+        (table(", id serial PRIMARY KEY)"), 0, &[1, 1, 2, 3]),
+        (table(", PRIMARY KEY (n), UNIQUE (v))"), 1, &[1, 3]),
+        (table(", UNIQUE (n), UNIQUE (v))"), 0, &[1, 3]),
+        (table(", id serial PRIMARY KEY); CREATE UNIQUE INDEX ON t ((v + 1)) WHERE n > 0"), 0, &[1, 3]),
+        (table(", id serial PRIMARY KEY, twice bigint GENERATED ALWAYS AS (2 * v) STORED UNIQUE)"), 0, &[1, 3]),
+        (behind("CREATE UNIQUE INDEX ON t (v)"), 4, &old),
+        (behind("CREATE UNIQUE INDEX ON t (abs(v + 1000))"), 4, &old),
+        (behind("CREATE INDEX ON t (v)"), 4, &old),
+    ];
+    assert_skips(&Db::new(), &cases.each_ref().map(|(create, rejected, stored)| (create.as_str(), *rejected, *stored)))
+        .await;
+}
+
+#[tokio::test]
+async fn a_repeat_is_skipped_although_the_primary_key_includes_its_time_of_arrival() {
+    let db = Db::new();
+    db.run("CREATE TABLE t (at timestamptz, n bigint UNIQUE, PRIMARY KEY (at, n))");
+    let columns = json!({"at": {"meta": "received_at"}, "n": {"at": "/n", "type": "bigint"}});
+    let (sink, g) = first_claim(overlapping_handle(&db, &sinks("a/1"), columns)).await;
+    let arrival =
+        |time| Batch { rows: [[Cell::Text(time), Cell::Number("1")]].into_iter().collect(), ..Batch::default() };
+    assert_eq!(write(&sink, &g, 1, arrival("2026-03-01T00:00:01Z")).await, committed(1, 0));
+    assert_eq!(write(&sink, &g, 2, arrival("2026-03-01T00:00:02Z")).await, committed(0, 0));
+}
+
+#[tokio::test]
+async fn skip_warns_if_the_role_may_not_read_one_of_several_keys() {
+    let (admin, db) = super::database::with_role("blind");
+    admin.sql(
+        "CREATE TABLE t (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, n bigint UNIQUE);
+         GRANT INSERT ON t TO blind",
+    );
+    let (sink, g) = first_claim(skipping_handle(&db, &sinks("a/1"), "f")).await;
+    assert_eq!((write(&sink, &g, 1, rows([1, 1, 2])).await, admin.numbers()), (committed(3, 0), vec![1, 2]));
+    let warning = sink.warning().unwrap();
+    assert!(warning.detail.contains("may not read its key (n)"), "{warning}");
+
+    admin.sql("GRANT SELECT (n) ON t TO blind");
+    let (sink, g) = first_claim(skipping_handle(&db, &sinks("a/1"), "f")).await;
+    assert!(sink.warning().is_none_or(|warning| !warning.detail.contains("may not read")));
+    admin.sql("INSERT INTO t OVERRIDING SYSTEM VALUE SELECT i, -i FROM generate_series(4, 99) i");
+    assert_eq!(write(&sink, &g, 2, rows([2, 3])).await, committed(1, 1));
 }
 
 #[tokio::test]

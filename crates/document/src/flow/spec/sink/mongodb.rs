@@ -162,9 +162,7 @@ impl SinkSettings for MongoDbSink {
                 "a record whose `_id` or unique key is already stored is rejected, and 100 such records in a row stop \
                  the flow; set `on_conflict: skip` or `update` to change that"
             }
-            Some(OnConflict::Skip) => {
-                "`on_conflict: skip`: a record whose `_id` or unique key is already stored is skipped"
-            }
+            Some(OnConflict::Skip) => "`on_conflict: skip`: a record whose key is already stored is skipped",
             Some(OnConflict::Update) if self.fields.is_empty() => {
                 "`on_conflict: update`: a record replaces the document with the same `_id` or unique key"
             }

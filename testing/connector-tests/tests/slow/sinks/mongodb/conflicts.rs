@@ -126,8 +126,7 @@ async fn a_key_value_is_never_interpreted_as_a_query_operator() {
             // This record's `_id` is new, but its key `k` already exists.
             r#"{"_id": 6, "k": 1, "v": "other"}"#,
         ]);
-        let rejected = if on_conflict == "skip" { 4 } else { 5 };
-        assert_eq!(write(&sink, &g, 1, batch).await, committed(8 - rejected, rejected), "{:?}", db.errors());
+        assert_eq!(write(&sink, &g, 1, batch).await, committed(3, 5), "{:?}", db.errors());
         assert_eq!(db.values(), "old good good literal");
         for (error, words) in db.errors().iter().zip(["$gt", "$ne", "_id", "$ne", "does not apply to this key"]) {
             assert!(error.contains(words), "{error}");

@@ -10,7 +10,7 @@ use super::Schema;
 use crate::support::{
     TIMEOUT,
     archive::{after_failure, gaps_when},
-    conflicts::assert_keys,
+    conflicts::{assert_keys, assert_skips},
     eventually,
     sinks::*,
 };
@@ -20,6 +20,7 @@ on_both_servers!(
     a_fault_of_the_table_rejects_no_row
     a_flow_stops_after_100_consecutive_rejected_values
     on_conflict_skips_or_updates_and_never_overwrites_another_key
+    skip_applies_only_to_the_flows_key_and_never_to_a_generated_one
     continuity_accepts_only_a_unique_index_on_the_flows_columns
     a_changed_column_applies_to_the_next_batch
     tables_without_transactions_are_refused
@@ -84,6 +85,25 @@ async fn on_conflict_skips_or_updates_and_never_overwrites_another_key(schema: S
 
     schema.sql("ALTER TABLE t DROP PRIMARY KEY, DROP KEY v");
     assert_refuses(&failure(write(&sink, &g, 3, text_rows([["1", "e"]])).await), "has no primary key among");
+}
+
+async fn skip_applies_only_to_the_flows_key_and_never_to_a_generated_one(schema: Schema<'_>) {
+    let table = |more: &str| format!("CREATE TABLE t (n bigint, v bigint, {more})");
+    let (id, twice) = ("id bigint AUTO_INCREMENT PRIMARY KEY", "twice bigint AS (2 * v) STORED UNIQUE");
+    // This default gives every row the same value.
+    let same = "same bigint DEFAULT (sign(unix_timestamp())) UNIQUE";
+    let cases: [(String, u64, &[i64]); 8] = [
+        (table("KEY (n)"), 0, &[1, 1, 2, 3]),
+        (table(id), 0, &[1, 1, 2, 3]),
+        (table("PRIMARY KEY (n), UNIQUE (v)"), 1, &[1, 3]),
+        (table(&format!("{id}, UNIQUE (n), UNIQUE (v)")), 0, &[1, 3]),
+        (table(&format!("{id}, {twice}")), 0, &[1, 3]),
+        (table(&format!("{same}, UNIQUE (n)")), 2, &[1]),
+        (table(same), 3, &[1]),
+        (table(&format!("{same}, {twice}")), 3, &[1]),
+    ];
+    assert_skips(&schema, &cases.each_ref().map(|(create, rejected, stored)| (create.as_str(), *rejected, *stored)))
+        .await;
 }
 
 async fn continuity_accepts_only_a_unique_index_on_the_flows_columns(schema: Schema<'_>) {
