@@ -96,9 +96,9 @@ impl Transaction<'_> {
         let Some(until) = until else { return Ok(()) };
 
         self.members.iter().zip(&invalid).try_for_each(|(member, invalid)| note_invalid(member, invalid))?;
-        rejected::store(self.pool, self.session, self.members, &invalid)
-            .await
-            .map_err(|error| Abort::Statement(None, error))?;
+        rejected::store(self.pool, self.session, self.members, &invalid).await.map_err(|error| {
+            Abort::Statement(None, error.within("cannot write to Tenure's own table tenure_rejected"))
+        })?;
         if until.first().is_some_and(|end| self.pool.world.now() >= end) {
             let why = "the node could not renew its session in time, so the transaction was not committed";
             return Err(Abort::Statement(None, SqlError::unavailable(why)));

@@ -14,11 +14,13 @@ use super::{
     shared::Shared,
 };
 
-const INSERT_REJECTED: &str = "INSERT INTO tenure_rejected (flow, lineage, epoch, attempt, seq, error, raw, length)
-    SELECT * FROM unnest($1::text[], $2::bigint[], $3::bigint[], $4::bigint[], $5::bigint[], $6::text[], $7::bytea[], $8::bigint[])";
-const INSERT_WITH_DETAILS: &str = "INSERT INTO tenure_rejected (flow, lineage, epoch, attempt, seq, error, raw, length, stage, original, context)
-    SELECT * FROM unnest($1::text[], $2::bigint[], $3::bigint[], $4::bigint[], $5::bigint[], $6::text[], $7::bytea[], $8::bigint[],
-                         $9::text[], $10::bytea[], $11::text[])";
+/// The columns that a batch fills. The tables of releases before 0.4.0 may lack the last three.
+const COLUMNS: [&str; 11] =
+    ["flow", "lineage", "epoch", "attempt", "seq", "error", "raw", "length", "stage", "original", "context"];
+/// The largest random distance from the highest ID at which IDs continue without the sequence. It keeps concurrent
+/// transactions from choosing the same IDs, without a lock that a frozen node could hold.
+const MAX_ID_DISTANCE: u32 = 1 << 24;
+const DELETE_MISNUMBERED: &str = "DELETE FROM tenure_rejected WHERE id = ANY ($1)";
 /// Query for whether the table has the columns that release 0.4.0 added, and whether the role may add them.
 pub(super) const FIND_DETAILS: &str = "SELECT
     (SELECT count(*) = 3 FROM pg_attribute WHERE attrelid = c.oid AND attname IN ('stage', 'original', 'context')),
@@ -93,8 +95,7 @@ pub(super) async fn store(
              ADD COLUMN IF NOT EXISTS original bytea, ADD COLUMN IF NOT EXISTS context text"
         );
     }
-    let (insert, values) = if has_details { (INSERT_WITH_DETAILS, values) } else { (INSERT_REJECTED, &values[..8]) };
-    session.client.execute_typed(insert, values).await?;
+    insert(session, if has_details { values } else { &values[..8] }).await?;
     // Delete a flow's old rejected records only occasionally. Deleting requires counting them, which costs more than
     // storing new ones.
     flows.retain(|flow| shared.rejected_counts.count_and_check(flow));
@@ -104,6 +105,32 @@ pub(super) async fn store(
     }
     let most = MAX_REJECTED_PER_FLOW as i64;
     session.client.execute_typed(DELETE_OLDEST, &[(&flows, text), (&most, Type::INT8)]).await.map(drop)
+}
+
+/// Inserts records with IDs above all stored ones. `values` has an array for each of the leading [`COLUMNS`].
+///
+/// The IDs normally come from the table's sequence, which nodes of earlier releases use too. Logical replication does
+/// not copy a sequence, and the sink's role need not have the privilege to advance it. If the sequence is behind, the
+/// records are therefore inserted again without it.
+async fn insert(session: &Session, values: &Values<'_>) -> Result<(), tokio_postgres::Error> {
+    let columns = COLUMNS[..values.len()].join(", ");
+    let arrays = Vec::from_iter((1..=values.len()).map(|at| format!("${at}"))).join(", ");
+    let rows = format!("{columns} FROM unnest({arrays}) WITH ORDINALITY AS r({columns}, place)");
+    // `max` does not see the new rows. The result is NULL if their IDs are right, and otherwise lists them.
+    let with_sequence = format!(
+        "WITH added AS (INSERT INTO tenure_rejected ({columns}) SELECT {rows} ON CONFLICT DO NOTHING RETURNING id)
+         SELECT CASE WHEN count(*) < cardinality($1) OR min(id) < (SELECT max(id) FROM tenure_rejected)
+                     THEN coalesce(array_agg(id), ARRAY[]::bigint[]) END FROM added"
+    );
+    let result = session.client.query_typed(&with_sequence, values).await?;
+    let Some(misnumbered) = result.first().and_then(|row| row.get::<_, Option<Vec<i64>>>(0)) else { return Ok(()) };
+    session.client.execute_typed(DELETE_MISNUMBERED, &[(&misnumbered, Type::INT8_ARRAY)]).await?;
+    let without_sequence = format!(
+        "INSERT INTO tenure_rejected (id, {columns}) OVERRIDING SYSTEM VALUE
+         SELECT (SELECT coalesce(max(id), 0) + (random() * {MAX_ID_DISTANCE})::bigint FROM tenure_rejected)
+                + place, {rows}"
+    );
+    session.client.execute_typed(&without_sequence, values).await.map(drop)
 }
 
 /// Adds the columns `stage`, `original` and `context` to a table of an earlier release, if that is possible. Returns true

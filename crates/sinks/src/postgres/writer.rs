@@ -72,16 +72,24 @@ struct StepError {
     at: Option<(Arc<Layout>, Sent)>,
     /// Whether the final message, which commits, had been sent.
     committing: bool,
+    /// Whether the step wrote to `tenure_rejected`.
+    storing_rejected: bool,
 }
 
 impl StepError {
+    /// Returns the table's name if the error occurred in one of Tenure's own, whose names are reserved.
+    fn own_table(&self) -> Option<&str> {
+        let named = self.error.as_db_error().and_then(|db| db.table()).filter(|name| name.starts_with("tenure_"));
+        if self.storing_rejected { Some("tenure_rejected") } else { named.filter(|_| self.committing) }
+    }
+
     fn before(error: tokio_postgres::Error) -> StepError {
-        StepError { error, at: None, committing: false }
+        StepError { error, at: None, committing: false, storing_rejected: false }
     }
 
     fn at((layout, members): &TableMembers<'_>, error: tokio_postgres::Error) -> StepError {
         let sent = members.iter().map(|rows| (rows.member.submission.ticket, rows.ranges.to_vec())).collect();
-        StepError { error, at: Some((Arc::clone(layout), sent)), committing: false }
+        StepError { at: Some((Arc::clone(layout), sent)), ..StepError::before(error) }
     }
 }
 
@@ -222,7 +230,8 @@ async fn commit(
     until: &Deadlines,
 ) -> Result<Outcome, StepError> {
     send_data(shared, session, tables, Some(nonce)).await?;
-    store(shared, session, members).await.map_err(StepError::before)?;
+    let stored = store(shared, session, members).await;
+    stored.map_err(|error| StepError { storing_rejected: true, ..StepError::before(error) })?;
     let turn = match members.iter().any(|member| member.submission.load.is_packed()) {
         true => match Turn::take(shared).await {
             None => return Ok(Outcome::Queued),
@@ -244,7 +253,7 @@ async fn commit(
             session.client.simple_query(&(start(timeout_ms) + &fences + "COMMIT")).await
         }
     };
-    let response = response.map_err(|error| StepError { error, at: None, committing: true })?;
+    let response = response.map_err(|error| StepError { committing: true, ..StepError::before(error) })?;
     session.backend.clear();
     let obeying = members.iter().filter(|member| member.submission.load.obeys_interval()).count();
     shared.snapshots.add(advance::duration(&response).mul_f64(obeying as f64 / members.len() as f64));
@@ -449,16 +458,18 @@ async fn is_changed(session: &Session, layout: &Layout) -> bool {
 }
 
 fn error_result(shared: &Shared, class: ErrorClass, failure: StepError) -> WorkResult {
-    let StepError { error, at, committing } = failure;
+    let own_error = failure.own_table().map(|table| format!("cannot write to Tenure's own table {table}: "));
+    let StepError { error, at, committing, .. } = failure;
+    let message = format!("{}{}", own_error.as_deref().unwrap_or_default(), error_message(&error));
     let target: Option<Target> = at.as_ref().map(|(layout, _)| Arc::clone(&layout.target));
     let place = match &at {
         Some((layout, _)) => format!("postgres table {}", layout.name),
         None => format!("postgres {}", shared.address),
     };
-    let reason = |code| Reason::new(code, format!("{place}: {}", error_message(&error)));
+    let reason = |code| Reason::new(code, format!("{place}: {message}"));
     match class {
         ErrorClass::Row | ErrorClass::Flow => {
-            let fault = if class == ErrorClass::Row { Fault::Row } else { Fault::Flow };
+            let fault = if class == ErrorClass::Row && own_error.is_none() { Fault::Row } else { Fault::Flow };
             // The statement for `on_conflict` depends on the table's indexes, so the next claim must read them again.
             if let Some((layout, _)) = &at
                 && matches!(layout.method, LoadMethod::Insert(_))
@@ -466,7 +477,7 @@ fn error_result(shared: &Shared, class: ErrorClass, failure: StepError) -> WorkR
             {
                 shared.layouts.evict(layout);
             }
-            let error_text = error_message(&error).into();
+            let error_text = message.as_str().into();
             let row = named_line(&error).zip(at).and_then(|(line, (_, sent))| nth_row(&sent, line));
             WorkResult::Rejected(RowRejection { error: error_text, target, row, fault })
         }

@@ -11,10 +11,10 @@ use tenure_pipeline::sink::{
     archive::{RejectedOrder, StoredRejected},
 };
 
-use super::database::Db;
+use super::database::{Db, with_role};
 use crate::support::{
     eventually,
-    sinks::{Claim, Database, committed, first_claim, rows, sinks, unreadable, write},
+    sinks::{Claim, Database, assert_refuses, committed, failure, first_claim, rows, sinks, unreadable, write},
 };
 
 crate::archive_contract!(super::Db::new());
@@ -61,4 +61,30 @@ async fn concurrent_reads_of_rejected_records_share_one_connection() {
     assert_eq!(db.sql(readers), "1");
     eventually("the connection to close", || db.sql(readers) == "0").await;
     assert_eq!(oldest(&sink, 64).await.len(), 1);
+}
+
+/// Logical replication copies the rows of `tenure_rejected`, but not its sequence.
+#[tokio::test]
+async fn rejected_records_are_stored_in_order_if_their_sequence_is_behind() {
+    let (admin, db) = with_role("migrated");
+    with_rejected_records(&admin, 5).await;
+    admin.sql(
+        "ALTER TABLE tenure_rejected ALTER id RESTART; DELETE FROM tenure_rejected WHERE id IN (1, 2, 4);
+         GRANT INSERT ON t TO migrated;
+         GRANT SELECT, INSERT, UPDATE, DELETE ON tenure_flow_fence, tenure_rejected TO migrated",
+    );
+    let (sink, grant) = first_claim(db.handle(&sinks("a/1"), "f")).await;
+    // The sequence's values are all free for the first batch, partly taken for the second, and taken for the third.
+    for (seq, count) in [(2, 2), (3, 2), (4, 1)] {
+        assert_eq!(write(&sink, &grant, seq, unreadable(count)).await, committed(0, count as u64));
+    }
+    assert_eq!(admin.sql(STORED), "f1x f1x f2x f2x f3x f3x f4x");
+}
+
+#[tokio::test]
+async fn an_error_in_the_table_of_rejected_records_names_that_table() {
+    let db = Db::new();
+    let (sink, grant) = with_rejected_records(&db, 1).await;
+    db.sql("ALTER TABLE tenure_rejected ADD CHECK (seq < 2)");
+    assert_refuses(&failure(write(&sink, &grant, 2, rows([1, -2])).await), "Tenure's own table tenure_rejected");
 }
