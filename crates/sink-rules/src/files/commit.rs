@@ -252,6 +252,7 @@ impl FileCommit {
 #[cfg(test)]
 mod tests {
     use super::{FileFormat::*, *};
+    use crate::files::RejectedPart;
 
     fn claim(epoch: u64) -> FileClaim<'static> {
         FileClaim {
@@ -270,6 +271,13 @@ mod tests {
         let full = empty.next_batch(None, true, 2, 0);
         let second = claim(2).after(Some(&full), 0).unwrap();
         assert_eq!([first, empty, full, second].map(|it| (it.file, it.revision())), [(0, 1), (0, 2), (1, 3), (1, 4)]);
+    }
+
+    #[test]
+    fn the_rejected_records_of_a_forgotten_batch_do_not_hide_those_of_a_later_holder() {
+        let part = |epoch, revision| RejectedPart { records: 0..1, revision, token: Token::first(1, epoch) };
+        let state = FileCommit { rejected: 1, ..claim(2).after(None, 0).unwrap() };
+        assert_eq!(state.committed_parts(vec![part(1, 9), part(2, 2)]), [part(2, 2)]);
     }
 
     #[test]

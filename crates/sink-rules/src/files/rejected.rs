@@ -23,10 +23,11 @@ pub struct RejectedPart {
 impl FileCommit {
     /// Returns those of the `parts` that were committed up to this state and are not completely replayed, oldest first.
     ///
-    /// A failed batch is followed by a claim, so the next batch has a higher revision. Of the parts that overlap,
-    /// the one with the highest revision is therefore the committed one.
+    /// A failed batch is followed by a claim, so the next batch has a higher revision. If the state has gone back,
+    /// revisions repeat, but the claim has a higher token. Of the parts that overlap, the one with the highest token
+    /// and revision is therefore the committed one.
     pub fn committed_parts(&self, mut parts: Vec<RejectedPart>) -> Vec<RejectedPart> {
-        parts.sort_by_key(|part| Reverse((part.revision, part.records.start)));
+        parts.sort_by_key(|part| Reverse((part.token, part.revision, part.records.start)));
         let mut end = self.rejected;
         parts.retain(|part| {
             let is_committed = part.records.end <= end;
