@@ -186,6 +186,11 @@ impl FileCommit {
         self.token == token && self.holder == holder.to_string()
     }
 
+    /// True if this state comes before `other`. A holder that finds such a state knows that the store has gone back.
+    pub fn is_older_than(&self, other: &FileCommit) -> bool {
+        (self.token, self.revision()) < (other.token, other.revision())
+    }
+
     /// Returns a number that increases with every claim and every batch. In version 1, that is the file's number.
     pub fn revision(&self) -> u64 {
         self.revision.max(self.file)
@@ -278,6 +283,14 @@ mod tests {
         let part = |epoch, revision| RejectedPart { records: 0..1, revision, token: Token::first(1, epoch) };
         let state = FileCommit { rejected: 1, ..claim(2).after(None, 0).unwrap() };
         assert_eq!(state.committed_parts(vec![part(1, 9), part(2, 2)]), [part(2, 2)]);
+    }
+
+    #[test]
+    fn a_claim_of_an_old_copy_is_not_older_than_the_state_of_the_former_holder() {
+        let copy = claim(1).after(None, 0).unwrap();
+        let held = copy.next_batch(None, false, 1, 0).next_batch(None, true, 2, 0);
+        let claimed = claim(2).after(Some(&copy), 0).unwrap();
+        assert_eq!([&copy, &held, &claimed].map(|it| it.is_older_than(&held)), [true, false, false]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Reports objects that someone else has removed.
+//! Reports objects that someone else has removed or replaced.
 
 use tenure_document::flow::{Reason, reason::Code};
 use tenure_flow_rules::{broker::BrokerLoss, gap::GapEvent, grant::Grant};
@@ -25,11 +25,11 @@ impl FlowFiles {
         self.notify(notice);
     }
 
-    /// Reports that the state object was deleted, and has been restored from `source`.
+    /// Reports that the state object was deleted or replaced, and has been restored from `source`.
     pub(super) fn report_restored_state(&self, source: &str) {
         let why = format!(
-            "the flow's state was deleted, and has been restored from {source}; keep loaders and expiry rules away \
-             from `_tenure/`, or records can be stored twice"
+            "the flow's state was deleted or replaced with an older copy, and has been restored from {source}; keep \
+             loaders, expiry rules and copy jobs away from `_tenure/`, or records can be stored twice"
         );
         self.notify(self.hub.store.error(Code::Notice, &self.log().state_name(), why));
     }

@@ -83,13 +83,14 @@ impl FlowFiles {
         FileLog { store: &self.hub.store, flow: &self.flow }
     }
 
-    /// Makes the next write create the state object, which has been deleted.
-    pub(super) fn prepare_restore(&self, held: &mut HeldState) -> Result<(), Reason> {
+    /// Makes the next write restore the state object. `found` is the version of an older copy, or `None` if the object
+    /// has been deleted.
+    pub(super) fn prepare_restore(&self, held: &mut HeldState, found: Option<ObjectVersion>) -> Result<(), Reason> {
         if held.grant.validity.get() <= self.hub.world.now() {
-            let why = "the flow's state was deleted, and another node may have taken over the flow";
+            let why = "the flow's state was deleted or replaced, and another node may have taken over the flow";
             return Err(self.hub.store.error(Code::LeaseDoubtful, &self.log().state_name(), why));
         }
-        held.version = None;
+        held.version = found;
         self.report_restored_state("the memory of its node");
         Ok(())
     }

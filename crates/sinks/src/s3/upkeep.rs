@@ -55,8 +55,11 @@ impl FlowFiles {
         let log = self.log();
         match log.state().await.map_err(ClaimError::Failed)? {
             Some((found, version)) if found.published() == held.state => held.version = Some(version),
+            Some((found, version)) if found.is_older_than(&held.state) => {
+                self.prepare_restore(held, Some(version)).map_err(ClaimError::Failed)?;
+            }
             Some((found, _)) => return Err(ClaimError::Higher(found.token)),
-            None => self.prepare_restore(held).map_err(ClaimError::Failed)?,
+            None => self.prepare_restore(held, None).map_err(ClaimError::Failed)?,
         }
         let version = log.write_state(&held.state, held.version.as_ref()).await.map_err(ClaimError::Failed)?;
         held.version = version.or(held.version.take());

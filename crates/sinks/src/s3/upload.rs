@@ -75,7 +75,10 @@ impl Upload {
         for _ in 0..MAX_STATE_ATTEMPTS {
             if self.is_unconfirmed {
                 match log.state().await? {
-                    None => flow.prepare_restore(held)?,
+                    None => flow.prepare_restore(held, None)?,
+                    Some((found, version)) if found.is_older_than(&held.state) => {
+                        flow.prepare_restore(held, Some(version))?;
+                    }
                     Some((found, version)) => match commit.check(&held.state, &found) {
                         CommitCheck::Committed => return self.finish(flow, held, found, version).await,
                         CommitCheck::Unchanged => held.version = Some(version),

@@ -2,6 +2,7 @@
 
 mod holders;
 mod loaders;
+mod restores;
 mod stores;
 mod upgrade;
 mod values;

@@ -15,7 +15,7 @@ use crate::{
 };
 
 #[track_caller]
-fn assert_notice(sink: &Arc<dyn FlowSink>, expected: &str) {
+pub(super) fn assert_notice(sink: &Arc<dyn FlowSink>, expected: &str) {
     let notice = sink.warning();
     assert!(notice.as_ref().is_some_and(|it| it.code == Code::Notice && it.detail.contains(expected)), "{notice:?}");
 }
