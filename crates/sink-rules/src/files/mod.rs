@@ -10,6 +10,11 @@
 //! An upload can be completed only once, so a file never appears again after a loader has removed it. No step reads a
 //! data file.
 //!
+//! # A state that goes back
+//!
+//! A restore of the bucket can put back an older state. A holder that [finds one](FileCommit::is_older_than) writes its
+//! own state again. A claim lists the files after the state's newest one, and continues from the footer of the last.
+//!
 //! # Format version 1
 //!
 //! In version 1, creating the next numbered file is the commit, and a claim creates a file without rows. The state

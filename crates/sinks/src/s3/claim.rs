@@ -28,25 +28,39 @@ pub(super) async fn claim(
     mut stored: Option<(FileCommit, ObjectVersion)>,
     now: SinkTime,
 ) -> Result<RaisedFence, ClaimError> {
-    let (log, mut before) = (flow.log(), None);
+    let (log, mut before, mut is_restored) = (flow.log(), None, false);
+    let mut revision: Option<u64> = None;
     for attempt in 0..MAX_STATE_ATTEMPTS {
         if attempt > 0 {
             stored = log.state().await.map_err(Failed)?;
         }
         let (found, version) = stored.take().unzip();
         let mut state = claim.after(found.as_ref(), now).map_err(Higher)?;
+        let mut later = None;
+        if let Some(found) = &found {
+            // A state that has just advanced is current, and a listing would let a busy holder win the race again.
+            let has_advanced = revision.replace(found.revision()).is_some_and(|earlier| earlier < found.revision());
+            if !has_advanced && !state.is_adopting {
+                later = log.later_footer(found, flow.partition).await.map_err(Failed)?;
+            }
+        }
         if let Some((found, file)) = found.as_ref().and_then(|found| Some((found, found.staged.as_deref()?))) {
             // An upload that no longer exists has usually been completed, and a loader may have removed its file.
             if !publish_again(log, file, None).await.map_err(Failed)?
+                && later.is_none()
                 && found.may_have_lost_staged_file(now)
                 && !log.has(file).await.map_err(Failed)?
             {
                 flow.report_missing(grant, found, file);
             }
         }
+        if later.is_some() {
+            state = claim.after(later.as_ref(), now).map_err(Higher)?;
+        }
         // After a lost response, a later attempt finds this claim's own state.
         if attempt == 0 || !found.as_ref().is_some_and(|found| found.is_held_by(claim.token, claim.holder)) {
-            before = found;
+            is_restored = later.is_some();
+            before = later.or(found);
         }
         let mut version = log.write_state(&state, version.as_ref()).await.map_err(Failed)?;
         if version.is_some()
@@ -57,6 +71,10 @@ pub(super) async fn claim(
             version = log.write_state(&state, version.as_ref()).await.map_err(Failed)?;
         }
         if let Some(version) = version {
+            // Only the successful write proves that the later file did not come from a holder that was still running.
+            if is_restored {
+                flow.report_restored_state("its newest file");
+            }
             return Ok(RaisedFence { state, version, before });
         }
     }
@@ -70,7 +88,7 @@ async fn adopt(
     before: &mut Option<FileCommit>,
 ) -> Result<Option<FileCommit>, Reason> {
     let log = flow.log();
-    let mut later = log.last_footer(state.file).await?;
+    let mut later = log.last_footer("", state.file).await?;
     if let Some(last) = &later {
         if state.file == 0 && last.version == FenceInState {
             flow.report_restored_state("its newest file");

@@ -6,6 +6,7 @@ use tenure_document::{
     flow::{Reason, reason::Code, spec::FilePartition},
     id::FlowId,
 };
+use tenure_flow_rules::gap::SinkTime;
 use tenure_sink_rules::files::{FileCommit, FileFormat, StagedFile};
 use time::UtcDateTime;
 
@@ -16,6 +17,8 @@ use super::{
 
 /// The number of bytes that are first read from the end of a file. They hold the footer of about a hundred columns.
 const TAIL_BYTES: usize = 16 * 1024;
+/// Upper bound on the difference between two nodes' clocks. S3 refuses a request whose time is 15 minutes off.
+const MAX_CLOCK_SKEW_MS: SinkTime = 3600 * 1000;
 
 #[derive(Clone, Copy)]
 pub(super) struct FileLog<'l> {
@@ -40,7 +43,7 @@ impl FileLog<'_> {
     /// Returns the name of a batch's file, which includes the folders of its partition.
     pub(super) fn partitioned_name(self, commit: &FileCommit, partition: Option<FilePartition>) -> String {
         let Some(partition) = partition else { return self.name(commit.file) };
-        let time = UtcDateTime::from_unix_timestamp(commit.at / 1000).unwrap_or(UtcDateTime::UNIX_EPOCH);
+        let time = utc(commit.at);
         let hour = if partition == FilePartition::Hour { format!("hour={:02}/", time.hour()) } else { String::new() };
         format!("{}/date={}/{hour}{:012}.parquet", self.flow, time.date(), commit.file)
     }
@@ -75,20 +78,37 @@ impl FileLog<'_> {
         if state.as_ref().is_some_and(|state| state.version == FileFormat::FenceInState && !state.is_adopting) {
             return Ok(state);
         }
-        Ok(self.last_footer(state.as_ref().map_or(0, |state| state.file)).await?.or(state))
+        Ok(self.last_footer("", state.as_ref().map_or(0, |state| state.file)).await?.or(state))
     }
 
-    /// Lists the numbers and names of the files whose number is higher than `after`.
-    pub(super) async fn files(self, after: u64) -> Result<Vec<(u64, String)>, Reason> {
-        let names = self.store.list(&format!("{}/", self.flow), &format!("{:012}", after + 1)).await?;
+    /// Lists the numbers and names of the files whose number is higher than `after`. The listing starts at the folder
+    /// `from`, which is empty or ends with a slash.
+    pub(super) async fn files(self, from: &str, after: u64) -> Result<Vec<(u64, String)>, Reason> {
+        let names = self.store.list(&format!("{}/", self.flow), &format!("{from}{:012}", after + 1)).await?;
         let files = names.iter().filter_map(|name| Some((number(name)?, format!("{}/{name}", self.flow))));
         Ok(files.filter(|(number, _)| *number > after).collect())
     }
 
-    /// Reads the footer of the last file, if its number is higher than `after`.
-    pub(super) async fn last_footer(self, after: u64) -> Result<Option<FileCommit>, Reason> {
-        let Some((number, name)) = self.files(after).await?.into_iter().max() else { return Ok(None) };
+    /// Reads the footer of the last file, if its number is higher than `after`. See [`FileLog::files`].
+    pub(super) async fn last_footer(self, from: &str, after: u64) -> Result<Option<FileCommit>, Reason> {
+        let Some((number, name)) = self.files(from, after).await?.into_iter().max() else { return Ok(None) };
         self.existing_footer(&name, number).await.map(Some)
+    }
+
+    /// Reads the footer of the last file, if that file is later than `state`. The partitions of earlier days are not
+    /// listed, because they can hold years of files.
+    pub(super) async fn later_footer(
+        self,
+        state: &FileCommit,
+        partition: Option<FilePartition>,
+    ) -> Result<Option<FileCommit>, Reason> {
+        // The flow may have had no partitions when it wrote its next file.
+        let from = if partition.is_some() && self.store.tail(&self.name(state.file + 1), 1).await?.is_none() {
+            format!("date={}/", utc(state.at - MAX_CLOCK_SKEW_MS).date())
+        } else {
+            String::new()
+        };
+        self.last_footer(&from, state.file).await
     }
 
     /// True if a file is published and has not been removed. Unlike a read, a listing also finds an archived file.
@@ -120,6 +140,10 @@ impl FileLog<'_> {
         tail.map(|tail| file::footer(&tail, number).map_err(|why| self.store.error(Code::SinkRefuses, name, why)))
             .transpose()
     }
+}
+
+fn utc(at: SinkTime) -> UtcDateTime {
+    UtcDateTime::from_unix_timestamp(at / 1000).unwrap_or(UtcDateTime::UNIX_EPOCH)
 }
 
 /// Returns the number of a file, given its name within the flow's folder. Returns `None` for any other object.

@@ -83,7 +83,7 @@ impl S3Reader {
         mut take: impl FnMut(&mut [Option<String>]),
     ) -> Result<BTreeSet<String>, Reason> {
         let (log, mut found) = (FileLog { store: &self.store, flow }, BTreeSet::new());
-        let names = log.files(0).await?.into_iter().filter(|(file, _)| *file <= newest.file).map(|(_, name)| name);
+        let names = log.files("", 0).await?.into_iter().filter(|(file, _)| *file <= newest.file).map(|(_, name)| name);
         let download = async |name: String| self.store.download(&name).await.map(|file| (name, file));
         let mut files = stream::iter(names).map(download).buffered(CONCURRENT_READS);
         while let Some((name, file)) = files.try_next().await? {

@@ -192,7 +192,8 @@ impl ObjectStore {
     /// Lists the objects at any depth below `folder`, whose names within it sort after `after`.
     pub(super) async fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, Reason> {
         let list = |client: AmazonS3, path: Path| {
-            let objects = client.list_with_offset(Some(&path), &path.clone().join(after));
+            let offset = after.split('/').fold(path.clone(), |offset, part| offset.join(part));
+            let objects = client.list_with_offset(Some(&path), &offset);
             let start = path.as_ref().len() + 1;
             objects.map_ok(move |it| it.location.as_ref().get(start..).unwrap_or_default().to_owned()).try_collect()
         };
