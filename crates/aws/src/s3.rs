@@ -7,9 +7,10 @@ use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use object_store::{
-    CredentialProvider, RetryConfig,
+    ClientOptions, CredentialProvider, RetryConfig,
     aws::{AmazonS3, AmazonS3Builder, AwsCredential, Checksum},
 };
+use reqwest::header::{HeaderMap, HeaderValue, IF_NONE_MATCH};
 
 pub use self::failure::S3Failure;
 use self::transport::Transport;
@@ -67,6 +68,9 @@ pub struct S3Limits {
 pub struct S3Bucket {
     /// The client, which never retries a request. [`S3Failure::of`] explains its errors.
     pub client: AmazonS3,
+    /// Like `client`, but sends `If-None-Match: *` with every request. The library has no other way to complete a
+    /// multipart upload without overwriting an object.
+    pub create_only: AmazonS3,
     /// The endpoint's host, including the port unless it is the default one.
     pub host: String,
 }
@@ -103,8 +107,12 @@ impl S3Bucket {
                 builder.with_config("server_side_encryption".parse().expect("the library has this setting"), "AES256")
             }
         };
-        let client = builder.build().map_err(|error| Misconfigured(format!("cannot set up a client for S3: {error}")));
-        Ok(S3Bucket { client: client?, host })
+        let build = |builder: AmazonS3Builder| {
+            builder.build().map_err(|error| Misconfigured(format!("cannot set up a client for S3: {error}")))
+        };
+        let headers = HeaderMap::from_iter([(IF_NONE_MATCH, HeaderValue::from_static("*"))]);
+        let create_only = builder.clone().with_client_options(ClientOptions::new().with_default_headers(headers));
+        Ok(S3Bucket { client: build(builder)?, create_only: build(create_only)?, host })
     }
 }
 

@@ -208,9 +208,24 @@ impl FileCommit {
         FileCommit { seq: self.seq + 1, nonce, position, at, is_adopting: false, ..self.clone() }.next(has_rows)
     }
 
+    /// True if both states have the same last batch. A file with this batch in its footer is this batch's file.
+    pub fn has_same_batch(&self, other: &FileCommit) -> bool {
+        (self.seq, self.nonce) == (other.seq, other.nonce)
+    }
+
+    /// Returns the state that undoes this batch, whose file cannot be published because another file has its name.
+    /// `last` is the footer of the last file. The fence is not lowered, and the sequence number shows the next claim
+    /// that this batch is not stored.
+    #[must_use]
+    pub fn displaced_by(&self, last: FileCommit) -> FileCommit {
+        let fence = if last.token > self.token { &last } else { self };
+        let (token, holder) = (fence.token, fence.holder.clone());
+        FileCommit { token, holder, seq: self.seq.saturating_sub(1), ..last }
+    }
+
     /// Decides the outcome of this batch, which was meant to replace `previous`, from the state that was `found`.
     pub fn check(&self, previous: &FileCommit, found: &FileCommit) -> CommitCheck {
-        if (found.seq, found.nonce) == (self.seq, self.nonce) {
+        if found.has_same_batch(self) {
             CommitCheck::Committed
         } else if (found.revision, found.token, &found.holder) == (previous.revision, previous.token, &previous.holder)
             && found.version == FileFormat::FenceInState
@@ -291,6 +306,18 @@ mod tests {
         let held = copy.next_batch(None, false, 1, 0).next_batch(None, true, 2, 0);
         let claimed = claim(2).after(Some(&copy), 0).unwrap();
         assert_eq!([&copy, &held, &claimed].map(|it| it.is_older_than(&held)), [true, false, false]);
+    }
+
+    #[test]
+    fn a_displaced_batch_is_not_stored_and_leaves_the_higher_fence() {
+        let batch = |epoch, position| claim(epoch).after(None, 0).unwrap().next_batch(Some(position), true, epoch, 0);
+        for (ours, theirs) in [(1, 2), (2, 1)] {
+            let (ours, theirs) = (batch(ours, "5"), batch(theirs, "7"));
+            assert!(!ours.has_same_batch(&theirs));
+            let state = ours.displaced_by(theirs);
+            assert_eq!((state.seq, state.file, state.position.as_deref()), (0, 1, Some("7")));
+            assert!(state.is_held_by(Token::first(1, 2), Holder(2)));
+        }
     }
 
     #[test]

@@ -7,8 +7,8 @@
 //! 2. It writes the state, which names that upload. This is the commit.
 //! 3. It *publishes* the file by completing the upload. A claim does so too, in case the holder has died.
 //!
-//! An upload can be completed only once, so a file never appears again after a loader has removed it. No step reads a
-//! data file.
+//! An upload can be completed only once, so a file never appears again after a loader has removed it. A completion
+//! never overwrites a file. If it does not report success, the footer shows whether the file belongs to the batch.
 //!
 //! # A state that goes back
 //!

@@ -43,15 +43,20 @@ pub(super) async fn claim(
             if !has_advanced && !state.is_adopting {
                 later = log.later_footer(found, flow.partition).await.map_err(Failed)?;
             }
-        }
-        if let Some((found, file)) = found.as_ref().and_then(|found| Some((found, found.staged.as_deref()?))) {
-            // An upload that no longer exists has usually been completed, and a loader may have removed its file.
-            if !publish_again(log, file, None).await.map_err(Failed)?
-                && later.is_none()
-                && found.may_have_lost_staged_file(now)
-                && !log.has(file).await.map_err(Failed)?
-            {
-                flow.report_missing(grant, found, file);
+            if let Some(file) = found.staged.as_deref() {
+                match publish(flow, found, file, None).await.map_err(Failed)? {
+                    Publication::Visible => {}
+                    Publication::Displaced(last) => later = Some(*last),
+                    // The upload has usually been completed, and a loader has removed its file.
+                    Publication::UploadGone => {
+                        if later.is_none()
+                            && found.may_have_lost_staged_file(now)
+                            && !log.has(file).await.map_err(Failed)?
+                        {
+                            flow.report_missing(grant, found, file);
+                        }
+                    }
+                }
             }
         }
         if later.is_some() {
@@ -104,14 +109,44 @@ async fn adopt(
     }
 }
 
-/// Completes an upload that may have been completed before. Returns false if the upload no longer exists.
-pub(super) async fn publish_again(log: FileLog<'_>, file: &StagedFile, body: Option<&Bytes>) -> Result<bool, Reason> {
-    match log.store.complete(file, body).await {
+/// What became of a committed file.
+pub(super) enum Publication {
+    /// The file is published.
+    Visible,
+    /// The upload no longer exists, and no file with its name can be read.
+    UploadGone,
+    /// The file of another batch has the name, so the flow must continue from this state.
+    Displaced(Box<FileCommit>),
+}
+
+/// Completes the upload of the `file` that `state` names, which may have been completed before.
+pub(super) async fn publish(
+    flow: &FlowFiles,
+    state: &FileCommit,
+    file: &StagedFile,
+    body: Option<&Bytes>,
+) -> Result<Publication, Reason> {
+    let log = flow.log();
+    let failure = match log.store.complete(file, body).await {
+        Ok(true) => return Ok(Publication::Visible),
         // Some stores report an internal error for an upload that they have completed, and other credentials may have
         // no access to it. Either would stop the flow for good.
-        Err(_) if log.has(file).await? || !log.store.is_open(file).await? => Ok(false),
-        result => result,
+        result => result.err(),
+    };
+    let failure = match log.footer(&file.name, state.file).await {
+        Ok(Some(footer)) if footer.has_same_batch(state) => return Ok(Publication::Visible),
+        Ok(Some(footer)) => {
+            let last = log.later_footer(&footer, flow.partition).await?.unwrap_or(footer);
+            return Ok(Publication::Displaced(Box::new(state.displaced_by(last))));
+        }
+        // An archived file cannot be read.
+        result => failure.or(result.err()),
+    };
+    if !log.store.is_open(file).await? {
+        return Ok(Publication::UploadGone);
     }
+    let why = "another file with this name has just been deleted";
+    Err(failure.unwrap_or_else(|| log.store.error(Code::SinkUnreachable, &file.name, why)))
 }
 
 pub(super) fn keeps_changing(log: FileLog<'_>) -> Reason {

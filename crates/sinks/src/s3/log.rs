@@ -132,7 +132,8 @@ impl FileLog<'_> {
         self.footer(name, number).await?.ok_or_else(gone)
     }
 
-    async fn footer(self, name: &str, number: u64) -> Result<Option<FileCommit>, Reason> {
+    /// Reads the footer of the file with this name and number, if it exists.
+    pub(super) async fn footer(self, name: &str, number: u64) -> Result<Option<FileCommit>, Reason> {
         let mut tail = self.store.tail(name, TAIL_BYTES).await?;
         if let Some(length) = tail.as_deref().and_then(file::footer_length).filter(|length| *length > TAIL_BYTES) {
             tail = self.store.tail(name, length).await?;

@@ -29,7 +29,7 @@ impl ObjectStore {
         Ok(self.send("uploading", name, put).await?.map(|part| part.content_id))
     }
 
-    /// Completes an upload. Returns false if the upload no longer exists.
+    /// Completes an upload. Returns false if the upload no longer exists, or if a file has its name.
     ///
     /// If a completion fails halfway, MinIO keeps the upload but forgets its part. The part is then sent again, if the
     /// caller still has the file's `body`. No other error justifies that: an encrypted part gets a new ID, so another
@@ -37,9 +37,9 @@ impl ObjectStore {
     pub(super) async fn complete(&self, file: &StagedFile, body: Option<&Bytes>) -> Result<bool, Reason> {
         let (path, mut part, mut body) = (self.path(&file.name)?, file.part.clone(), body);
         loop {
-            let complete = |client: AmazonS3, path| {
+            let complete = |_: AmazonS3, path| {
                 let parts = vec![PartId { content_id: part.clone() }];
-                async move { client.complete_multipart(&path, &file.upload, parts).await }
+                async move { self.create_only.complete_multipart(&path, &file.upload, parts).await }
             };
             match (self.retry(path.clone(), complete).await, body.take()) {
                 (Ok(response), _) => return Ok(response.is_some()),

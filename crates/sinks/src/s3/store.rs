@@ -53,6 +53,8 @@ pub(super) struct ObjectVersion(UpdateVersion);
 
 pub(super) struct ObjectStore {
     client: AmazonS3,
+    /// See [`S3Bucket::create_only`].
+    pub(super) create_only: AmazonS3,
     pub(super) url: String,
     /// The start of every key, including its final slash. It may be empty.
     prefix: String,
@@ -101,9 +103,10 @@ impl ObjectStore {
             limits,
         };
         let bucket = S3Bucket::new(Provider::shared(), settings);
-        let S3Bucket { client, host } = bucket.map_err(|why| Reason::new(Code::SinkRefuses, why.to_string()))?;
+        let S3Bucket { client, create_only, host } =
+            bucket.map_err(|why| Reason::new(Code::SinkRefuses, why.to_string()))?;
         let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
-        Ok(ObjectStore { limits: HostLimits::of(&host), client, url: location.url.clone(), prefix })
+        Ok(ObjectStore { limits: HostLimits::of(&host), client, create_only, url: location.url.clone(), prefix })
     }
 
     pub(super) fn error(&self, code: Code, name: &str, why: impl Display) -> Reason {

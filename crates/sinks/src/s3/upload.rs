@@ -12,7 +12,7 @@ use tenure_sink_rules::files::{CommitCheck, FileCommit, StagedFile};
 use tracing::debug;
 
 use super::{
-    claim::{MAX_STATE_ATTEMPTS, keeps_changing, publish_again},
+    claim::{MAX_STATE_ATTEMPTS, Publication, keeps_changing, publish},
     file::Schema,
     handle::{FlowFiles, HeldState},
     log::FileLog,
@@ -118,13 +118,23 @@ impl Upload {
         version: ObjectVersion,
     ) -> Result<Written, Reason> {
         let log = flow.log();
-        // If the state is unchanged, no other node has published the file.
-        if let Some(file) = &stored.staged
-            && !publish_again(log, file, self.file.as_ref()).await?
-            && !log.has(file).await?
-            && log.state().await?.is_some_and(|(state, _)| state == stored)
-        {
-            flow.report_missing(&held.grant, &stored, file);
+        if let Some(file) = stored.staged.as_deref() {
+            match publish(flow, &stored, file, self.file.as_ref()).await? {
+                Publication::Visible => {}
+                Publication::Displaced(last) => {
+                    // If this condition fails, another writer has found the same conflict or has restored the state.
+                    log.write_state(&last, Some(&version)).await?;
+                    flow.report_restored_state("its newest file");
+                    discard(flow, Some(file)).await;
+                    return Ok(Written::Fenced { by: last.token });
+                }
+                Publication::UploadGone => {
+                    // If the state is unchanged, no other node has published the file.
+                    if !log.has(file).await? && log.state().await?.is_some_and(|(state, _)| state == stored) {
+                        flow.report_missing(&held.grant, &stored, file);
+                    }
+                }
+            }
         }
         // After another claim, the outdated version makes the next batch fail.
         if stored.revision() == self.commit.revision() {

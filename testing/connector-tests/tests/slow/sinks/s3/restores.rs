@@ -80,3 +80,36 @@ async fn a_stop_adopts_the_fence_and_the_rejected_records_of_later_files() {
     assert_eq!(lake.state()["position"], "2");
     assert_eq!(texts(&rejected(&sink, "f", RejectedOrder::OldestFirst).await), ["a"]);
 }
+
+/// The restored state is the one that the old holder wrote last, so its conditional write succeeds.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_former_holder_cannot_overwrite_a_file_after_its_state_is_put_back() {
+    let lake = Lake::on(&SERVER);
+    let old = lake.claim().await;
+    store(&old, 1..=1).await;
+    let path = format!("{}/{STATE}", lake.bucket);
+    let copy = SERVER.request(&[], &path);
+    let new = (lake.open(json!({})), grant("f", 2, 2));
+    new.0.claim(&new.1).await.unwrap();
+    store(&new, 2..=3).await;
+    SERVER.request(&["-X", "PUT", "--data-binary", &copy], &path);
+
+    assert_eq!(write(&old.0, &old.1, 2, at("9", rows([9]))).await, fenced(2));
+    assert_eq!(lake.state()["position"], "3");
+    store(&new, 4..=4).await;
+    assert_eq!(lake.numbers(), [1, 2, 3, 4]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_batch_waits_until_an_unknown_file_with_its_name_is_removed() {
+    let lake = Lake::on(&SERVER);
+    let (sink, g) = lake.claim().await;
+    let path = format!("{}/t/f/000000000001.parquet", lake.bucket);
+    SERVER.request(&["-X", "PUT", "-d", "other data"], &path);
+    assert_refuses(&failure(write(&sink, &g, 1, at("1", rows([1]))).await), "Tenure did not write this file");
+    assert_eq!(SERVER.request(&[], &path), "other data");
+
+    lake.delete_file(1);
+    assert_eq!(sink.claim(&grant("f", 2, 2)).await, claimed(1, Some("1")));
+    assert_eq!(lake.numbers(), [1]);
+}
