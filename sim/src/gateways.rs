@@ -30,7 +30,7 @@ use tenure_node::{
 use tenure_pipeline::{
     gauge::PipelinePhase,
     sink::{
-        FenceTokens, FlowSink, SinkOpener,
+        FenceStates, FlowSink, SinkOpener,
         driver::{Driven, DrivenFlow, FlowDriver},
     },
 };
@@ -233,8 +233,8 @@ impl SinkOpener for IdleSink {
         Box::pin(ready(Ok(sink)))
     }
 
-    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens> {
-        Box::pin(ready(flows.into_iter().map(|(flow, _)| (flow, Ok(None))).collect::<FenceTokens>()))
+    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceStates> {
+        Box::pin(ready(flows.into_iter().map(|(flow, _)| (flow, Ok(None))).collect::<FenceStates>()))
     }
 }
 

@@ -21,6 +21,7 @@
 //!   from the beginning of its feed.
 //! - The standard runs have no replays, seeks or gap ledger, which [`on_call`] tests. They also have no live feeds,
 //!   backlogs or standbys, which [`live`] and [`continuity`] test.
+//! - Only the runs with live feeds repair the commits that a database has lost. See [`evidence`].
 //! - The simulator does not measure failover times. `cargo xtask bench failover` measures them with real processes.
 
 pub mod acknowledgements;

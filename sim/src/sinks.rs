@@ -31,7 +31,7 @@ use tenure_pipeline::{
         RowRejection, Target, Ticket, Work, WorkResult,
     },
     committer_task::{Group, ResultSender, ToWriter, WriterCommand},
-    sink::{ClaimError, Claimed, FenceTokens, FlowSink, Pacing, SinkOpener, Written, archive::Archive, ledger::Ledger},
+    sink::{ClaimError, Claimed, FenceStates, FlowSink, Pacing, SinkOpener, Written, archive::Archive, ledger::Ledger},
     world::World,
 };
 use tokio::sync::{mpsc, oneshot};
@@ -118,6 +118,8 @@ pub struct SimSinks {
     line: Line,
     terminal: SimStdout,
     hubs: Vec<Arc<Hub>>,
+    /// See [`SimSinks::repairing`].
+    repairs: bool,
 }
 
 /// The committer and the gap ledger for one database, which all flows of a process share.
@@ -244,7 +246,13 @@ impl SimSinks {
         };
         let hubs = databases.iter().enumerate().map(hub).collect();
         let terminal = SimStdout { line: line.clone(), world: Arc::clone(world), paper: paper.clone() };
-        SimSinks { line: line.clone(), terminal, hubs }
+        SimSinks { line: line.clone(), terminal, hubs, repairs: false }
+    }
+
+    /// Sets whether the flows compare the databases with their commits, and repair losses. This needs a gap ledger.
+    #[must_use]
+    pub fn repairing(self, repairs: bool) -> SimSinks {
+        SimSinks { repairs, ..self }
     }
 
     /// Makes the process `writer` keep a gap ledger in each database.
@@ -458,12 +466,14 @@ impl SinkOpener for SimSinks {
     fn open(&self, spec: Arc<Spec>) -> BoxFuture<'static, Result<Arc<dyn FlowSink>, Reason>> {
         let backend = match spec.sink.database() {
             None => Ok(Arc::new(self.terminal.clone()) as Arc<dyn FlowSink>),
-            Some(_) => self.hub(&spec).map(|hub| Arc::new(SinkHandle { hub }) as Arc<dyn FlowSink>),
+            Some(_) => {
+                self.hub(&spec).map(|hub| Arc::new(SinkHandle { hub, repairs: self.repairs }) as Arc<dyn FlowSink>)
+            }
         };
         Box::pin(ready(backend))
     }
 
-    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens> {
+    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceStates> {
         let mut poll =
             FencePoll { line: self.line.clone(), unread: flows.iter().map(|(flow, _)| flow.clone()).collect() };
         let mut by_hub: BTreeMap<usize, (Arc<Hub>, Vec<FlowId>)> = BTreeMap::new();
@@ -474,12 +484,12 @@ impl SinkOpener for SimSinks {
         }
         let line = self.line.clone();
         Box::pin(async move {
-            let mut looked = FenceTokens::new();
+            let mut looked = FenceStates::new();
             for (number, (hub, flows)) in by_hub {
                 let (asked, database) = (flows.clone(), hub.shared.database.clone());
                 let seen = line.ask(Place::Sink(number), move |reply| reply(database.look(&asked))).await.flatten();
                 looked.extend(flows.into_iter().map(|flow| {
-                    let token = seen.as_ref().map(|seen| seen.get(&flow).map(|stored| stored.token));
+                    let token = seen.as_ref().map(|seen| seen.get(&flow).map(|stored| (*stored).into()));
                     (flow, token.ok_or_else(|| unreachable("no answer")))
                 }));
             }
@@ -496,7 +506,7 @@ struct FencePoll {
 }
 
 impl FencePoll {
-    fn finish(&mut self, tokens: &FenceTokens) {
+    fn finish(&mut self, tokens: &FenceStates) {
         for (read, _) in tokens.iter().filter(|(_, token)| token.is_ok()) {
             self.unread.retain(|flow| flow != read);
         }
@@ -514,6 +524,7 @@ impl Drop for FencePoll {
 /// The sink of one flow.
 struct SinkHandle {
     hub: Arc<Hub>,
+    repairs: bool,
 }
 
 impl SinkHandle {
@@ -616,6 +627,10 @@ impl FlowSink for SinkHandle {
             }
             written
         })
+    }
+
+    fn may_lose_commits(&self) -> bool {
+        self.repairs
     }
 
     fn ledger(&self) -> Option<&Ledger> {

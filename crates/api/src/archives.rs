@@ -123,7 +123,7 @@ impl Archives {
     pub(crate) async fn fence(&self, document: &Shared<Document>) -> Option<Token> {
         let read = |connectors: Connectors, spec| async move {
             let fences = connectors.read_fences(vec![(document.id.clone(), spec)]).await;
-            Ok(fences.into_values().find_map(|fence| fence.ok()?))
+            Ok(fences.into_values().find_map(|fence| Some(fence.ok()??.token)))
         };
         self.with(document, read).await.ok()?
     }

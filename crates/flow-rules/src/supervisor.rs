@@ -117,7 +117,7 @@ pub fn after(exit: Exit, of: &Circumstances) -> Next {
     let ours = of.token;
     match exit {
         // The sink's token is not higher than ours, so no other node has taken over. The write was rejected because the
-        // sink has lost recent commits. The retry claims the fence again and resumes from the sink's current position.
+        // sink has lost recent commits. The retry claims the fence again, and stores the lost records again.
         Exit::Fenced { by } if by <= ours => Next::Retry(went_back(by, ours)),
         Exit::Fenced { by } => Next::Park(fenced(by, ours)),
         // The sink's token has a higher epoch than ours, so it may belong to a legitimate new holder. That is possible
@@ -269,8 +269,8 @@ fn went_back(by: Token, ours: Token) -> Reason {
     Reason::new(
         Code::SinkRefuses,
         format!(
-            "the sink has lost recent commits, probably in a database failover or restore; the flow resumes \
-             from the sink's current position (this node's fencing token: {ours}; the sink's: {by})"
+            "the sink has lost recent commits, probably in a database failover or restore; the flow stores \
+             their records again if it can (this node's fencing token: {ours}; the sink's: {by})"
         ),
     )
 }

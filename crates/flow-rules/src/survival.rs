@@ -30,6 +30,9 @@ pub enum Disruption {
     Disconnect,
     /// The holder and the standby are lost together. This applies only to a flow with a standby.
     DoubleFailure,
+    /// The sink fails over to a replica that lags by less than 30 seconds. This applies only to a database sink, and
+    /// not to a finite feed, whose flow may have completed by then.
+    SinkFailover,
 }
 
 /// Whether a flow loses records in one kind of event.
@@ -70,7 +73,10 @@ pub fn survival(document: &Document) -> Vec<Survival> {
         let survives = resumes || is_covered;
         Survival { event, survives, covered_by: setting.filter(|_| !survives && may_have_continuity) }
     };
-    events.into_iter().chain(has_standby.then_some((Disruption::DoubleFailure, false, None))).map(outcome).collect()
+    let double_failure = has_standby.then_some((Disruption::DoubleFailure, false, None));
+    let is_repaired = document.sink.capabilities().is_fenced() && !document.source.finite;
+    let sink_failover = is_repaired.then_some((Disruption::SinkFailover, true, None));
+    events.into_iter().chain(double_failure).chain(sink_failover).map(outcome).collect()
 }
 
 #[cfg(test)]

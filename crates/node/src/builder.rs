@@ -213,6 +213,7 @@ impl NodeBuilder {
         let (backlogs, spooler) = Backlogs::new(self.backlogs, data.clone(), &setup.rng);
         critical_task::spawn(&data, "the spooler", spooler);
         let connectors = Connectors::new(connectors(context)).with_live_feeds(LiveFeeds::new(backlogs.clone()));
+        critical_task::spawn(&data, "the check for lost commits", connectors.watch_commits());
 
         let (to_node, inputs) = mpsc::unbounded_channel();
         let pipelines =

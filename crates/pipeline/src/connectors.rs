@@ -18,7 +18,7 @@ use tenure_flow_rules::{gap::GapEvent, grant::Grant, supervisor::Exit};
 use crate::{
     gauge::{Gauge, OnPhase},
     pipeline::{self, LiveFeeds, Parts, WarmUp, drive, memory::MemoryBudget},
-    sink::{ClaimError, FenceTokens, SinkOpener, archive::Archive},
+    sink::{ClaimError, FenceStates, SinkOpener, archive::Archive},
     source::Opener,
     stop::StopSignal,
     world::World,
@@ -96,6 +96,12 @@ impl Connectors {
         Box::pin(flow)
     }
 
+    /// Returns a task that finds the quiet flows whose databases have lost commits, and ends their pipelines. It must run
+    /// for as long as the flows do.
+    pub fn watch_commits(&self) -> impl Future<Output = ()> + Send + use<> {
+        Arc::clone(self.memory.commits()).watch(Arc::clone(&self.sinks), Arc::clone(&self.world))
+    }
+
     /// Opens a flow's warm reader in place of any other, and returns at once. If the flow already has a warm reader
     /// with this ID, only its document and `may_discard` change. This requires [`Connectors::with_live_feeds`].
     pub fn warm_up(&self, request: WarmUp) {
@@ -165,7 +171,7 @@ impl Connectors {
     }
 
     /// Reads the fences of the given flows from their sinks, without claiming or changing anything.
-    pub fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens> {
+    pub fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceStates> {
         let sinks = Arc::clone(&self.sinks);
         Box::pin(async move { sinks.read_fences(flows).await })
     }

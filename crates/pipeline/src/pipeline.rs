@@ -13,6 +13,7 @@ mod driven;
 pub mod memory;
 mod parts;
 mod reader;
+mod repair;
 mod running;
 mod seek;
 mod start;

@@ -69,6 +69,11 @@ impl StopSignal {
         self.get()
     }
 
+    /// Wakes the task that watches the signal, without requesting anything.
+    pub(crate) fn wake(&self) {
+        self.0.watcher.wake();
+    }
+
     /// Asks the task that runs the pipeline to drop it. This is for a pipeline that has not stopped in time.
     pub fn abort(&self) {
         self.0.is_aborted.store(true, Ordering::Release);

@@ -17,7 +17,7 @@ use tenure_net::download::Download;
 use tenure_system::{keyring, keyring::KeySource};
 
 use crate::{
-    sink::{FenceTokens, FlowSink, SinkOpener},
+    sink::{FenceStates, FlowSink, SinkOpener},
     source::{ConverterLoading, Opener, Source, SourceSecrets},
 };
 
@@ -104,10 +104,10 @@ impl<T: SinkOpener + 'static> SinkOpener for Unsealing<T> {
         Box::pin(async move { inner.open(with_open_sink(spec, &*keys).await?).await })
     }
 
-    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens> {
+    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceStates> {
         let (inner, keys) = (self.inner.clone(), self.keys.clone());
         Box::pin(async move {
-            let (mut open, mut fences) = (Vec::new(), FenceTokens::new());
+            let (mut open, mut fences) = (Vec::new(), FenceStates::new());
             for (flow, spec) in flows {
                 match with_open_sink(spec, &*keys).await {
                     Ok(spec) => open.push((flow, spec)),

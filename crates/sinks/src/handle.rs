@@ -90,6 +90,10 @@ impl<T: FlowTable> FlowSink for DatabaseSink<T> {
         })
     }
 
+    fn may_lose_commits(&self) -> bool {
+        true
+    }
+
     fn ledger(&self) -> Option<&Ledger> {
         Some(self.table.ledger())
     }

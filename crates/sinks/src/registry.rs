@@ -22,7 +22,7 @@ use tenure_net::http::HttpClient;
 use tenure_pipeline::{
     outlets::Outlets,
     push::{Checkpoints, PushSink},
-    sink::{FenceTokens, FlowSink, Hub, SinkOpener, driver::Driven, label::SinkLabel},
+    sink::{FenceStates, FlowSink, Hub, SinkOpener, driver::Driven, label::SinkLabel},
     world::World,
 };
 use tenure_system::access::FlowAccess;
@@ -281,9 +281,9 @@ impl SinkOpener for Sinks {
         Box::pin(self.0.blocking.clone().run(move || registry.handle(&spec)))
     }
 
-    /// Reads the fencing tokens of these flows from their sinks. If a sink does not respond, only the flows that use
+    /// Reads the fences of these flows from their sinks. If a sink does not respond, only the flows that use
     /// that sink get an error. If a sink is already open, the files that hold its address are not read again.
-    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens> {
+    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceStates> {
         let registry = Arc::clone(&self.0);
         Box::pin(async move {
             let mut places: HashMap<Option<Database>, (Arc<Spec>, Vec<FlowId>)> = HashMap::new();
@@ -291,7 +291,7 @@ impl SinkOpener for Sinks {
                 places.entry(spec.sink.database()).or_insert_with(|| (spec, Vec::new())).1.push(flow);
             }
             let found = places.into_iter().map(|(database, (spec, flows))| registry.find(database, spec, flows));
-            let mut tokens = FenceTokens::new();
+            let mut tokens = FenceStates::new();
             let mut hubs: Vec<(Arc<dyn Hub>, Vec<FlowId>)> = Vec::new();
             for (flows, hub) in join_all(found).await {
                 match hub {
@@ -309,7 +309,7 @@ impl SinkOpener for Sinks {
     }
 }
 
-async fn read_hub_fences(hub: Arc<dyn Hub>, flows: Vec<FlowId>) -> FenceTokens {
+async fn read_hub_fences(hub: Arc<dyn Hub>, flows: Vec<FlowId>) -> FenceStates {
     let fences = hub.read_fences(flows.clone()).await;
     let result = |flow: FlowId| match &fences {
         Ok(fences) => (flow.clone(), Ok(fences.get(&flow).copied())),

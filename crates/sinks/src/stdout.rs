@@ -14,11 +14,10 @@ use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
     text::printable_lines,
-    token::Token,
 };
 use tenure_flow_rules::grant::{Grant, Permit, Validity};
 use tenure_pipeline::{
-    sink::{ClaimError, Claimed, FlowSink, Hub, Written},
+    sink::{ClaimError, Claimed, FenceState, FlowSink, Hub, Written},
     world::{World, validity_ended},
 };
 use tokio::sync::{mpsc, oneshot, watch};
@@ -122,7 +121,7 @@ fn lease_unconfirmed() -> Written {
 }
 
 impl Hub for StdoutHub {
-    fn read_fences(&self, _flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, Token>, Reason>> {
+    fn read_fences(&self, _flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, FenceState>, Reason>> {
         Box::pin(std::future::ready(Ok(BTreeMap::new())))
     }
 }
@@ -205,7 +204,7 @@ mod tests {
     fn grant(until: u64) -> Grant {
         Grant {
             flow: FlowId::new("f").unwrap(),
-            token: Token::first(1, 1),
+            token: tenure_document::token::Token::first(1, 1),
             holder: Holder(1),
             origin: 0,
             context: None,

@@ -21,7 +21,7 @@ use tenure_node::runtime::checkpoints::CheckpointWriter;
 use tenure_pipeline::{
     connectors::Setup,
     push::{NotAccepted, PushSink, Receiver},
-    sink::{FenceTokens, FlowSink, SinkOpener},
+    sink::{FenceStates, FlowSink, SinkOpener},
     source::{Chunk, End, Opener, Source, SourceSecrets},
 };
 
@@ -82,7 +82,7 @@ impl SinkOpener for TransferConnectors {
         Box::pin(ready(Ok(sink)))
     }
 
-    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens> {
+    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceStates> {
         self.others.sinks.read_fences(flows)
     }
 }

@@ -204,8 +204,8 @@ impl Side {
             What::Look => {
                 let all = self.specs.iter().enumerate().map(|(flow, spec)| (id(flow), Arc::clone(spec))).collect();
                 let looked = self.racks[step.process].read_fences(all).await;
-                let token = |(flow, token): (FlowId, Result<Option<Token>, _>)| format!("{flow} {:?}", token.unwrap());
-                looked.into_iter().map(token).collect::<Vec<_>>().join(", ")
+                Vec::from_iter(looked.into_iter().map(|(flow, fence)| format!("{flow} {:?}", fence.unwrap())))
+                    .join(", ")
             }
         }
     }

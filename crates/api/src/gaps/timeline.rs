@@ -213,6 +213,7 @@ fn title(code: &str) -> &str {
         reasons::RENEWED => "Connection was renewed",
         reasons::SEEK => "Position was changed",
         reasons::SINK_STALLED => "Sink stalled",
+        reasons::SINK_REWOUND => "Sink lost commits",
         reasons::BACKLOG_FULL => "Backlog was full",
         reasons::BACKLOG_DISCARDED => "Backlog was discarded",
         reasons::SPOOL_DAMAGED => "Spool was damaged",

@@ -42,6 +42,15 @@ pub struct FenceBefore {
     pub position: Option<String>,
 }
 
+/// Commits that a sink has lost, and that cannot be repeated.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LostCommits {
+    /// The number of their records, if it is known.
+    pub records: Option<u64>,
+    /// When the last of them was submitted.
+    pub until: Moment,
+}
+
 /// Something that happened to a flow, and that may open, change or close a gap.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum GapEvent {
@@ -51,6 +60,21 @@ pub enum GapEvent {
         before: Option<FenceBefore>,
         /// Why the flow was not running, oldest first.
         interruptions: Vec<Interruption>,
+    },
+    /// A claim has found that the sink lacks commits. These are the latest gaps that the holder has written, oldest
+    /// first, because the sink may lack those too. The claim's own event follows.
+    Restored(Vec<Gap>),
+    /// The claim before this event has found that the sink lacks commits, and some cannot be repeated.
+    Rewound {
+        /// The sequence number of the sink's last batch.
+        seq: u64,
+        /// The commits that followed that batch.
+        lost: LostCommits,
+    },
+    /// The holder has written batches again that the sink had lost.
+    Rewritten {
+        /// The stored position after these batches.
+        position: Option<String>,
     },
     /// The flow is reading its feed again. The event is repeated when more evidence has arrived.
     Resumed {
@@ -123,7 +147,10 @@ pub enum GapEvent {
 impl GapEvent {
     /// Whether the event concerns records that were lost within a run. Nothing else would show that they are missing.
     pub fn reports_loss(&self) -> bool {
-        matches!(self, GapEvent::Lost { .. } | GapEvent::Skipped { .. } | GapEvent::Backlog { .. })
+        matches!(
+            self,
+            GapEvent::Lost { .. } | GapEvent::Skipped { .. } | GapEvent::Backlog { .. } | GapEvent::Rewound { .. }
+        )
     }
 }
 
@@ -157,6 +184,11 @@ pub fn record(gaps: &mut Vec<Gap>, flow: &FlowId, token: Token, event: &GapEvent
                 ledger.follow_return(before);
             }
             interruptions.iter().for_each(|interruption| ledger.interrupt(before.as_ref(), interruption));
+        }
+        GapEvent::Restored(written) => ledger.restore(written),
+        GapEvent::Rewound { seq, lost } => ledger.lose_commits(*seq, *lost),
+        GapEvent::Rewritten { position } => {
+            ledger.open_gap().into_iter().for_each(|gap| gap.position_before.clone_from(position));
         }
         GapEvent::Resumed { opened, committed, evidence } => ledger.resume(*opened, *committed, evidence),
         GapEvent::Stalled { seq, from, to, position_before, position_after, is_live } => {
@@ -247,10 +279,12 @@ impl FlowGaps<'_> {
         let start = known_start.or(before.map(|before| before.at)).unwrap_or(self.clock.sink);
         let mut continued = None;
         if let Some(open) = self.open_gap() {
-            // Time during which the flow was not meant to run gets a row of its own. So does a seek, because its row
-            // explains the jump of the position.
+            // Time during which the flow was not meant to run gets a row of its own. So do a seek and a rewind of the
+            // sink, because their rows explain the jump of the position.
             let is_split = match (open.kind, interruption.kind) {
-                _ if interruption.reason == reasons::SEEK => open.reason != reasons::SEEK,
+                _ if [reasons::SEEK, reasons::SINK_REWOUND].contains(&interruption.reason) => {
+                    open.reason != interruption.reason
+                }
                 (GapKind::Stopped, GapKind::Failure) => known_start.is_some() || has_run(open, before, interruption),
                 (GapKind::Failure | GapKind::Planned, GapKind::Stopped) => true,
                 _ => false,
@@ -259,7 +293,8 @@ impl FlowGaps<'_> {
                 return extend(open, interruption);
             }
             open.ended_at = Some(start.max(open.started_at));
-            continued = Some((open.last_commit_at, open.position_before.clone()));
+            let is_rewind = interruption.reason == reasons::SINK_REWOUND;
+            continued = Some((open.last_commit_at, open.position_before.clone())).filter(|_| !is_rewind);
         }
         let seq = before.map_or(0, |before| before.seq);
         let mut gap = self.next_gap(seq, interruption, start);
@@ -275,6 +310,32 @@ impl FlowGaps<'_> {
             self.explain_new_flow(&mut gap, before);
         }
         self.gaps.push(gap);
+    }
+
+    /// Puts back the gaps that the sink has lost, or of which it has an earlier state.
+    fn restore(&mut self, written: &[Gap]) {
+        for gap in written {
+            // An event that was queued before the claim may have closed the gap since.
+            let has_ended = |known: &Gap| known.key == gap.key && known.ended_at.is_some();
+            if gap.ended_at.is_some() || !self.gaps.iter().any(has_ended) {
+                gap.put_into(self.gaps);
+            }
+        }
+    }
+
+    /// Gives the lost commits a row of their own, which starts at the last commit that the sink has kept. The gap that
+    /// the claim has opened continues after that row.
+    fn lose_commits(&mut self, seq: u64, LostCommits { records, until }: LostCommits) {
+        let until = self.clock.at(until);
+        if self.open_gap().is_none_or(|gap| gap.reason != reasons::SINK_REWOUND) {
+            self.interrupt(None, &Interruption::rewind());
+        }
+        let Some(gap) = self.open_gap() else { return };
+        let rest = gap.clone();
+        gap.started_at = gap.last_commit_at.unwrap_or(gap.started_at).min(gap.started_at).min(until);
+        (gap.ended_at, gap.records, gap.missing) = (Some(until), Some(GapRecords::Missing), records);
+        let Gap { key, started_at, .. } = self.next_gap(seq, &Interruption::rewind(), rest.started_at);
+        self.gaps.push(Gap { key, started_at, ..rest });
     }
 
     /// Distinguishes the first start of a flow from a flow that only this cluster has not run before.

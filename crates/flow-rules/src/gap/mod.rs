@@ -26,7 +26,7 @@ use tenure_document::{
 pub use self::{
     backlog_event::BacklogEvent,
     evidence::{ResumeEvidence, SAMPLED_POSITIONS, TakeoverEvidence, distance as position_distance},
-    ledger::{FenceBefore, GapEvent, STALL_THRESHOLD, SinkClock, record},
+    ledger::{FenceBefore, GapEvent, LostCommits, STALL_THRESHOLD, SinkClock, record},
 };
 
 /// Number of gaps that the ledger keeps for each flow. Older gaps are deleted.
@@ -55,6 +55,8 @@ pub mod reasons {
     pub const SEEK: &str = "seek";
     /// The flow stayed connected, but its sink took a long time to confirm a write.
     pub const SINK_STALLED: &str = "sink_stalled";
+    /// The sink has lost commits, for example in a failover or a restore.
+    pub const SINK_REWOUND: &str = "sink_rewound";
     /// The flow's backlog was full.
     pub const BACKLOG_FULL: &str = "backlog_full";
     /// The flow was terminated or removed while it had a backlog.
@@ -94,7 +96,7 @@ pub struct Gap {
     pub position_after: Option<String>,
     /// What happened to the records of the gap. `None` if the gap is open, or is directly followed by another one.
     pub records: Option<GapRecords>,
-    /// The number of missing records, if `records` is [`GapRecords::Missing`].
+    /// The number of missing records, if `records` is [`GapRecords::Missing`] and the number is known.
     pub missing: Option<u64>,
 }
 
@@ -127,8 +129,8 @@ pub enum GapKind {
 pub enum GapRecords {
     /// The feed resumed at or before the stored position.
     Replayed,
-    /// The feed numbers its records consecutively and skipped some numbers, a broker deleted unread messages, or records
-    /// were dropped from a backlog.
+    /// The feed numbers its records consecutively and skipped some numbers, a broker deleted unread messages, records
+    /// were dropped from a backlog, or the sink has lost commits.
     Missing,
     /// Tenure cannot determine whether records are missing.
     Unknown,
@@ -158,6 +160,12 @@ impl Interruption {
         Interruption { kind, reason, detail: detail.into(), since, unread_since: None }
     }
 
+    /// Describes a sink that has lost commits. The interruption began at the last commit that the sink still has.
+    pub fn rewind() -> Interruption {
+        let detail = "the sink lost recent commits, probably in a database failover or restore";
+        Interruption::new(GapKind::Failure, reasons::SINK_REWOUND, detail, None)
+    }
+
     /// Describes a failure.
     pub fn failure(reason: &Reason, since: Option<Moment>) -> Interruption {
         Interruption::new(GapKind::Failure, reason.code.as_str(), &reason.detail, since)
@@ -165,6 +173,14 @@ impl Interruption {
 }
 
 impl Gap {
+    /// Adds this gap to a flow's gaps, which are ordered by key, or replaces the one that has its key.
+    pub fn put_into(&self, gaps: &mut Vec<Gap>) {
+        match gaps.binary_search_by_key(&self.key, |gap| gap.key) {
+            Ok(index) => gaps[index].clone_from(self),
+            Err(index) => gaps.insert(index, self.clone()),
+        }
+    }
+
     /// True if records are known to be lost, even if their number is unknown.
     pub fn is_loss(&self) -> bool {
         // A broker that has lost a session cannot report how many messages it had.

@@ -465,3 +465,24 @@ fn a_takeover_is_not_reported_as_lossless_if_the_standby_may_have_missed_records
         assert_eq!(course.gaps[0].records, Some(expected));
     }
 }
+
+#[test]
+fn lost_commits_get_a_gap_of_their_own_that_a_later_rewind_keeps() {
+    let mut course = Course::default();
+    course.claim((7, 1_000), Failure, reasons::SINK_REWOUND, None);
+    let outdated = course.gaps.clone();
+    let lost = LostCommits { records: Some(12), until: Moment(5_000) };
+    course.apply(token(1), GapEvent::Rewound { seq: 7, lost });
+    course.apply(token(1), GapEvent::Rewritten { position: Some("30".to_owned()) });
+    course.apply(token(2), GapEvent::Restored(outdated));
+    course.resume(9_000, Some(9_000), "30", &["31"]);
+    assert_eq!(course.spans(), [("sink_rewound", 1_000, Some(5_000)), ("sink_rewound", 5_000, Some(9_000))]);
+    let verdicts = Vec::from_iter(course.gaps.iter().map(|gap| (gap.records, gap.missing)));
+    assert_eq!(verdicts, [(Some(Missing), Some(12)), (Some(Replayed), None)]);
+
+    let written = course.gaps.clone();
+    course.gaps.truncate(1);
+    course.gaps[0].ended_at = None;
+    course.apply(token(2), GapEvent::Restored(written.clone()));
+    assert_eq!(course.gaps, written);
+}

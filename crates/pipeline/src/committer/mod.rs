@@ -48,7 +48,7 @@ use tenure_document::{
 use tenure_flow_rules::grant::Validity;
 
 pub use self::bisect::MAX_CONSECUTIVE_REJECTED;
-use crate::sink::Written;
+use crate::sink::{FenceState, Written};
 
 /// Maximum number of rows in one transaction. Doubling it gains less than 10% in throughput, and at this size a
 /// transaction takes tens of milliseconds.
@@ -96,6 +96,12 @@ pub struct StoredFence {
     pub seq: u64,
     /// The nonce of the attempt that committed the last batch.
     pub nonce: Nonce,
+}
+
+impl From<StoredFence> for FenceState {
+    fn from(StoredFence { token, seq, .. }: StoredFence) -> FenceState {
+        FenceState { token, seq }
+    }
 }
 
 /// A piece of work for a writer.

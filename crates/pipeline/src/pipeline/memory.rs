@@ -13,6 +13,7 @@ use tenure_document::id::FlowId;
 use tenure_flow_rules::file_pace::BufferUse;
 
 use super::carry_over::CarryOvers;
+use crate::sink::commits::Commits;
 
 /// Maximum total bytes of records that the flows of a node may buffer. Encoded copies of the records double the real
 /// memory use. Each flow also has a much smaller limit of its own, so this total only matters when many flows wait for
@@ -39,6 +40,7 @@ struct BetweenAttempts {
     /// For each flow whose last batch failed, the number of records that it may buffer when it restarts.
     narrowed: Mutex<HashMap<FlowId, usize>>,
     carry_overs: CarryOvers,
+    commits: Arc<Commits>,
 }
 
 impl Default for MemoryBudget {
@@ -78,6 +80,10 @@ impl MemoryBudget {
 
     pub(super) fn carry_overs(&self) -> &CarryOvers {
         &self.between_attempts.carry_overs
+    }
+
+    pub(crate) fn commits(&self) -> &Arc<Commits> {
+        &self.between_attempts.commits
     }
 
     /// Creates one flow's share of the budget, initially zero bytes.

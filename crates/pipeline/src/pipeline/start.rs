@@ -1,5 +1,7 @@
 //! Starts a pipeline: claims the fence and opens the source.
 
+use std::sync::Arc;
+
 use tenure_document::{
     flow::{Reason, reason::Code},
     token::Token,
@@ -10,6 +12,7 @@ use super::{
     Parts,
     carry_over::NextRequest,
     reader::{BufferedReader, LiveFeed, PacedReader, UnclaimedReader},
+    repair,
     running::Pipeline,
     seek,
     writer::{Start, Writer},
@@ -17,16 +20,26 @@ use super::{
 use crate::{
     backlog::Drain,
     gauge::PipelinePhase,
-    sink::{ClaimError, Claimed},
+    sink::{ClaimError, Claimed, commits::FlowCommits},
     source::SourceSecrets,
 };
 
-async fn claim(parts: &Parts) -> Result<Claimed, Exit> {
+/// Claims the fence, and writes the batches again that the sink has lost. Also returns the flow's commits if its sink can
+/// lose them.
+async fn claim(parts: &Parts) -> Result<(Claimed, Option<Arc<FlowCommits>>), Exit> {
     parts.gauge.set_sink(parts.sink.clone());
     parts.enter(PipelinePhase::Claiming);
     parts.check_grant()?;
-    let claim = parts.sink.claim(&parts.grant);
-    parts.unless_stopped(claim).await?.map_err(claim_error_exit)
+    let Parts { grant, spec, sink, memory, world, .. } = parts;
+    let commits = sink.may_lose_commits().then(|| memory.commits().before_claim(grant, spec, world.now()));
+    if let Some((commits, ledger)) = commits.as_ref().zip(sink.ledger()) {
+        ledger.track(&grant.flow, commits);
+    }
+    let mut claimed = parts.unless_stopped(sink.claim(grant)).await?.map_err(claim_error_exit)?;
+    if let Some(commits) = &commits {
+        repair::apply(parts, commits, &mut claimed).await?;
+    }
+    Ok((claimed, commits))
 }
 
 /// Carries out a requested seek, and returns the requested replay, if there is one.
@@ -45,7 +58,7 @@ async fn after_claim(parts: &mut Parts, claimed: &mut Claimed) -> Result<Option<
 
 /// Claims the fence, and then opens the source at the position that the claim has returned.
 pub(super) async fn paced(mut parts: Parts) -> Result<Pipeline<PacedReader>, Exit> {
-    let mut claimed = claim(&parts).await?;
+    let (mut claimed, commits) = claim(&parts).await?;
     let replay = after_claim(&mut parts, &mut claimed).await?;
     let request = wait_for_retry(&parts, &claimed).await?;
     parts.check_grant()?;
@@ -68,7 +81,7 @@ pub(super) async fn paced(mut parts: Parts) -> Result<Pipeline<PacedReader>, Exi
         parts.enter(PipelinePhase::Running);
     }
     let mut reader = PacedReader::new(&parts, &started, request);
-    let mut writer = Writer::new(&parts, claimed, started);
+    let mut writer = Writer::new(&parts, claimed, commits, started);
     writer.start_replay(replay, &parts);
     match source {
         Ok(source) => {
@@ -86,7 +99,7 @@ pub(super) async fn buffered(mut parts: Parts, feed: LiveFeed) -> Result<Pipelin
     let finished = (!feed.is_live()).then_some(Exit::Finished);
     let (backlog, mut reader) = (feed.backlog.clone(), UnclaimedReader::new(&feed, &parts));
     let context = parts.grant.context.clone().unwrap_or_default();
-    let mut claimed = reader.during(claim(&parts)).await?;
+    let (mut claimed, commits) = reader.during(claim(&parts)).await?;
     if let Some(last_write) = context.rivals_last_write.as_ref().and_then(|time| time.get()) {
         backlog.note_rival(*last_write);
     }
@@ -107,7 +120,7 @@ pub(super) async fn buffered(mut parts: Parts, feed: LiveFeed) -> Result<Pipelin
     // A backlog is stored without waiting for the source, which otherwise provides the secrets.
     let needs_secrets = failure.is_none() && !reader.has_secrets() && !parts.spec.source_secrets().is_empty();
     let secrets = if needs_secrets { read_secrets(&parts).await? } else { None };
-    let mut writer = Writer::new(&parts, claimed, started);
+    let mut writer = Writer::new(&parts, claimed, commits, started);
     writer.intake.has_unknown_secrets = needs_secrets && secrets.is_none();
     writer.intake.secrets = secrets;
     writer.intake.follows_break = reader.follows_break();

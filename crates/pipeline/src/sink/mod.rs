@@ -1,6 +1,7 @@
 //! The contract of a sink, which stores records durably and checks the fence as it does so.
 
 pub mod archive;
+pub(crate) mod commits;
 pub mod driver;
 pub mod label;
 pub mod ledger;
@@ -104,11 +105,20 @@ pub trait SinkOpener: Send + Sync {
 
     /// Reads the fences of the given flows, with one statement per sink. The result is `None` for a flow that has no
     /// fence row. No work happens until the future is polled.
-    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens>;
+    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceStates>;
 }
 
-/// For each flow, the fencing token stored in its sink, or the reason why it could not be read.
-pub type FenceTokens = BTreeMap<FlowId, Result<Option<Token>, Reason>>;
+/// What a query has found in a flow's fence.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct FenceState {
+    /// The highest fencing token that has been claimed.
+    pub token: Token,
+    /// The sequence number of the last durable batch.
+    pub seq: u64,
+}
+
+/// For each flow, the fence in its sink, or the reason why it could not be read.
+pub type FenceStates = BTreeMap<FlowId, Result<Option<FenceState>, Reason>>;
 
 impl<S: FlowSink> SinkStatus for S {
     fn current_blocker(&self) -> Option<Reason> {
@@ -144,6 +154,12 @@ pub trait FlowSink: SinkStatus {
     /// A flow has at most one write in flight. Dropping the future does not cancel the write. To make sure that the
     /// write is not committed later, raise the fence with a claim.
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written>;
+
+    /// True if the sink can lose commits that it has confirmed, and relies on the pipeline to repair that. The sink must
+    /// then have a ledger.
+    fn may_lose_commits(&self) -> bool {
+        false
+    }
 
     /// Returns the gap ledger of the sink's database. Only database sinks have one.
     fn ledger(&self) -> Option<&ledger::Ledger> {
@@ -198,8 +214,8 @@ pub trait FlowSink: SinkStatus {
 
 /// The state, such as connections, that is shared by all flows whose sinks have the same address.
 pub trait Hub: Send + Sync {
-    /// Reads the fencing tokens of these flows in one statement. Flows that have no fence row are omitted.
-    fn read_fences(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, Token>, Reason>>;
+    /// Reads the fences of these flows in one statement. Flows that have no fence row are omitted.
+    fn read_fences(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, FenceState>, Reason>>;
 }
 
 impl fmt::Display for ClaimError {

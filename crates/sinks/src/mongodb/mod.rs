@@ -38,11 +38,10 @@ use tenure_document::{
         spec::{Column, Sink},
     },
     id::FlowId,
-    token::Token,
 };
 use tenure_pipeline::{
     committer_task::Group,
-    sink::{FlowSink, Hub, ledger::Ledger, position_scope},
+    sink::{FenceState, FlowSink, Hub, ledger::Ledger, position_scope},
     world::World,
 };
 use tokio::sync::mpsc;
@@ -125,13 +124,13 @@ impl DatabaseHub for MongoDbHub {
 }
 
 impl Hub for MongoDbHub {
-    fn read_fences(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, Token>, Reason>> {
+    fn read_fences(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, FenceState>, Reason>> {
         let shared = Arc::clone(&self.shared);
         Box::pin(async move {
             let look = async {
                 let client = &shared.connected().await?.client;
                 let found = fence::read(&client.database, &flows).await.map_err(|error| client.error_reason(&error))?;
-                Ok(found.into_iter().map(|(flow, fence)| (flow, fence.stored.token)).collect())
+                Ok(found.into_iter().map(|(flow, fence)| (flow, fence.stored.into())).collect())
             };
             tokio::select! {
                 tokens = look => tokens,

@@ -38,11 +38,10 @@ use tenure_document::{
         spec::{Column, Sink},
     },
     id::FlowId,
-    token::Token,
 };
 use tenure_pipeline::{
     committer_task::{Group, ToWriter},
-    sink::{FlowSink, Hub, ledger::Ledger, position_scope},
+    sink::{FenceState, FlowSink, Hub, ledger::Ledger, position_scope},
 };
 use tokio::sync::mpsc;
 
@@ -148,11 +147,11 @@ impl DatabaseHub for MySqlHub {
 }
 
 impl Hub for MySqlHub {
-    fn read_fences(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, Token>, Reason>> {
+    fn read_fences(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, FenceState>, Reason>> {
         let pool = Arc::clone(&self.pool);
         Box::pin(async move {
             let fences = error::or_empty(fence::read(&pool, &flows).await).map_err(|error| pool.reason(&error))?;
-            Ok(fences.into_iter().map(|(flow, fence)| (flow, fence.stored.token)).collect())
+            Ok(fences.into_iter().map(|(flow, fence)| (flow, fence.stored.into())).collect())
         })
     }
 }

@@ -65,11 +65,10 @@ use tenure_document::{
     },
     id::FlowId,
     sharing::Pool,
-    token::Token,
 };
 use tenure_pipeline::{
     committer_task::{Group, ToWriter},
-    sink::{FlowSink, Hub, ledger::Ledger, position_scope},
+    sink::{FenceState, FlowSink, Hub, ledger::Ledger, position_scope},
 };
 pub use tenure_postgres::server::Server;
 use tokio::sync::mpsc;
@@ -182,7 +181,7 @@ impl DatabaseHub for PostgresHub {
 }
 
 impl Hub for PostgresHub {
-    fn read_fences(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, Token>, Reason>> {
+    fn read_fences(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, FenceState>, Reason>> {
         let shared = Arc::clone(&self.shared);
         Box::pin(async move {
             tokio::select! {

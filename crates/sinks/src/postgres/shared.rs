@@ -15,9 +15,8 @@ use parking_lot::Mutex;
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
-    token::Token,
 };
-use tenure_pipeline::world::World;
+use tenure_pipeline::{sink::FenceState, world::World};
 use tenure_postgres::address::{Address, LoginError};
 use tokio_postgres::{Row, types::Type};
 use tracing::{info, warn};
@@ -289,9 +288,14 @@ impl Shared {
         Ok(rows)
     }
 
-    pub(super) async fn read_fences(&self, flows: &[FlowId]) -> Result<BTreeMap<FlowId, Token>, Reason> {
+    pub(super) async fn read_fences(&self, flows: &[FlowId]) -> Result<BTreeMap<FlowId, FenceState>, Reason> {
         let ids: Vec<&str> = flows.iter().map(FlowId::as_str).collect();
-        let rows = self.query(&fence::read_statement(fence::TABLE), &[(&ids, Type::TEXT_ARRAY)]).await?;
-        Ok(fence::stored(&rows).into_iter().map(|(flow, stored)| (flow, stored.token)).collect())
+        let _exclusive = self.auxiliary.lock().await;
+        let session = self.connect(Purpose::Auxiliary, FOR_AUXILIARY).await?;
+        let rows =
+            session.query_by_index("", &fence::read_statement(self.progress()), &[(&ids, Type::TEXT_ARRAY)]).await;
+        let rows = rows.map_err(|error| unreachable(&self.address, &error))?;
+        session.release();
+        Ok(fence::stored(&rows).into_iter().map(|(flow, stored)| (flow, stored.into())).collect())
     }
 }

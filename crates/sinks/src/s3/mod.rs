@@ -29,10 +29,9 @@ use tenure_document::{
         spec::{Column, Database, ParquetType, Secret, Sink},
     },
     id::FlowId,
-    token::Token,
 };
 use tenure_pipeline::{
-    sink::{FlowSink, Hub, ledger::Ledger, nonce_rng},
+    sink::{FenceState, FlowSink, Hub, ledger::Ledger, nonce_rng},
     world::World,
 };
 use tenure_system::secret;
@@ -120,7 +119,7 @@ impl DatabaseHub for S3Hub {
 impl Hub for S3Hub {
     /// Each fence costs a request, and the node waits less than a second for the fences of all sinks. So only a random
     /// sample of many flows is read. A flow that was taken over and is left out here is fenced at its next file.
-    fn read_fences(&self, mut flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, Token>, Reason>> {
+    fn read_fences(&self, mut flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, FenceState>, Reason>> {
         let store = Arc::clone(&self.store);
         Box::pin(async move {
             let (first, store) = (nonce_rng().below(flows.len().max(1) as u64), &*store);
@@ -128,7 +127,9 @@ impl Hub for S3Hub {
             let permits = Vec::from_iter(flows.iter().map_while(|_| store.limits.fence_reads.try_acquire().ok()));
             let reads = Vec::from_iter(flows[..permits.len()].iter().map(|flow| FileLog { store, flow }.state()));
             let states = try_join_all(reads).await?;
-            Ok(flows.into_iter().zip(states).filter_map(|(flow, state)| Some((flow, state?.0.token))).collect())
+            let fences =
+                states.into_iter().map(|state| state.map(|(it, _)| FenceState { token: it.token, seq: it.seq }));
+            Ok(flows.into_iter().zip(fences).filter_map(|(flow, fence)| Some((flow, fence?))).collect())
         })
     }
 }

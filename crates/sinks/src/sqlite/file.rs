@@ -21,8 +21,8 @@ use rusqlite::{Connection, DEFAULT_NAME, FileControl, OpenFlags, ffi};
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
-    token::Token,
 };
+use tenure_pipeline::sink::FenceState;
 use tenure_system::disk::Disk;
 use tracing::warn;
 
@@ -222,15 +222,15 @@ pub(super) fn is_busy(error: &rusqlite::Error) -> bool {
     matches!(error.sqlite_error_code(), Some(DatabaseBusy | DatabaseLocked))
 }
 
-/// Reads the fencing tokens of these flows on a separate connection, without involving the writer thread.
-pub(super) fn read_fences(path: &Path, flows: &[FlowId]) -> Result<BTreeMap<FlowId, Token>, Reason> {
-    let read = || -> rusqlite::Result<BTreeMap<FlowId, Token>> {
+/// Reads the fences of these flows on a separate connection, without involving the writer thread.
+pub(super) fn read_fences(path: &Path, flows: &[FlowId]) -> Result<BTreeMap<FlowId, FenceState>, Reason> {
+    let read = || -> rusqlite::Result<BTreeMap<FlowId, FenceState>> {
         let db = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
         db.busy_timeout(Duration::from_secs(1))?;
         let mut fences = BTreeMap::new();
         for flow in flows {
             if let Some(stored) = fence::read(&db, flow)? {
-                fences.insert(flow.clone(), stored.token);
+                fences.insert(flow.clone(), stored.into());
             }
         }
         Ok(fences)

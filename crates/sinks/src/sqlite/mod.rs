@@ -46,13 +46,15 @@ use tenure_document::{
         spec::{Column, Database, Sink},
     },
     id::FlowId,
-    token::Token,
 };
 use tenure_flow_rules::grant::{Grant, Permit};
 use tenure_pipeline::{
     committer::Target,
     committer_task::{Group, WriterCommand},
-    sink::{ClaimError, Claimed, FlowSink, Hub, Pacing, Written, archive::Archive, ledger::Ledger, position_scope},
+    sink::{
+        ClaimError, Claimed, FenceState, FlowSink, Hub, Pacing, Written, archive::Archive, ledger::Ledger,
+        position_scope,
+    },
     world::World,
 };
 use tokio::sync::{mpsc, oneshot};
@@ -174,7 +176,7 @@ impl Drop for SqliteHub {
 impl Hub for SqliteHub {
     /// Reads the fences on a separate connection. The writer thread is not used, because it may be waiting for the
     /// write lock. Reading does not need that lock.
-    fn read_fences(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, Token>, Reason>> {
+    fn read_fences(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, FenceState>, Reason>> {
         let path = self.path.clone();
         Box::pin(async move {
             let result = tokio::task::spawn_blocking(move || file::read_fences(&path, &flows)).await;

@@ -39,6 +39,7 @@ mod interop;
 mod join;
 mod journal;
 mod kept_positions;
+mod lagging_replica;
 mod ledger_privileges;
 mod live;
 mod manual;

@@ -233,5 +233,5 @@ pub(crate) async fn first_claims(database: &impl Database, sinks: &Sinks, flows:
 pub(crate) async fn token_in(database: &dyn Database, sinks: &Sinks) -> Option<Token> {
     let id = FlowId::new("f").unwrap();
     let mut fences = sinks.read_fences(vec![(id.clone(), spec("f", database.sink(json!({}))))]).await;
-    fences.remove(&id).unwrap().unwrap()
+    fences.remove(&id).unwrap().unwrap().map(|fence| fence.token)
 }

@@ -19,8 +19,10 @@ pub(super) fn entries(spec: &Spec, replay: Replay, events: &[Survival]) -> Vec<(
         upstream keeps the records until the flow returns";
     let without_backlog = "the records that are not yet written when the flow is interrupted, because it has neither \
         a position to resume from nor a backlog";
+    let is_repaired = events.iter().any(|it| it.event == Disruption::SinkFailover);
+    let failovers = if is_repaired { "database failovers, " } else { "" };
     match replay {
-        Replay::Resumes | Replay::Repeats => vec![(SURVIVES, resumes.to_owned())],
+        Replay::Resumes | Replay::Repeats => vec![(SURVIVES, format!("{failovers}{resumes}"))],
         Replay::Depends => Vec::new(),
         Replay::FireAndForget => vec![("loses", without_backlog.to_owned())],
     }
@@ -61,5 +63,9 @@ fn description(event: Disruption) -> &'static str {
         Disruption::NodeFailure => "the failover from a node that is killed or frozen",
         Disruption::Disconnect => "an unexpected loss of one connection",
         Disruption::DoubleFailure => "the loss of both the holder and the standby",
+        Disruption::SinkFailover => {
+            "a failover of the database to a replica that lags by less than 30 seconds, if the node's copies of those \
+             records fit into its memory"
+        }
     }
 }

@@ -90,7 +90,7 @@ impl Shell {
             let mut seen = world.timeout(FENCE_QUERY_TIMEOUT, query).await.unwrap_or_default();
             for flow in names {
                 let result = match seen.remove(&flow) {
-                    Some(Ok(token)) => FenceReading::Fence(token),
+                    Some(Ok(fence)) => FenceReading::Fence(fence.map(|fence| fence.token)),
                     Some(Err(_)) | None => FenceReading::NoResponse,
                 };
                 drop(to_node.send(Input::FenceRead(flow, result)));

@@ -74,9 +74,10 @@ impl Writer {
     fn leave_for_next_attempt(&mut self, request: Option<NextRequest>, parts: &Parts) {
         let Parts { spec, grant, world, gauge, memory, .. } = parts;
         let (position, ended) = (gauge.position(), world.now());
-        let has_moved = position != self.started.position && position.as_ref().is_some_and(|it| !it.0.is_empty());
+        let has_moved =
+            position.as_ref() != self.start_position.as_deref() && position.as_ref().is_some_and(|it| !it.0.is_empty());
         let progress =
-            made_progress(spec, has_moved, gauge.committed.load(Ordering::Relaxed), ended.since(self.started.at));
+            made_progress(spec, has_moved, gauge.committed.load(Ordering::Relaxed), ended.since(self.started_at));
         gauge.made_progress.store(progress, Ordering::Relaxed);
 
         let repeats = self.intake.decoder.take_repeats();

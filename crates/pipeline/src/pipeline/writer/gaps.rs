@@ -47,7 +47,7 @@ impl Writer {
     /// Starts to watch for the end of the gap, after the source was opened.
     pub(in crate::pipeline) fn begin_recovery(&mut self, has_stayed_connected: bool, parts: &Parts) {
         self.watch_recovery(
-            Start { at: self.since, position: self.started.position.clone() },
+            Start { at: self.since, position: self.start_position.as_deref().cloned() },
             has_stayed_connected,
             parts,
         );
@@ -294,7 +294,7 @@ impl Writer {
 
     fn report_silence(&self, from: Moment, to: Moment, has_recovered: bool, position: Option<Position>, parts: &Parts) {
         let Some(ledger) = parts.sink.ledger() else { return };
-        let from = from.max(self.started.at);
+        let from = from.max(self.started_at);
         if self.intake.freshness.get().is_some_and(|limit| to.since(from) >= limit) {
             let silent = GapEvent::Silent { seq: self.seq, from, to, has_recovered, position: text(position) };
             ledger.record(&parts.grant, silent);

@@ -111,7 +111,7 @@ impl Writer {
             (self.schedule.linger.get().unwrap_or_default(), parts.sink.pacing().min_write_interval());
         if interval > linger {
             let now = parts.world.now();
-            let interval = flow_interval(&parts.spec, interval, now.since(self.started.at));
+            let interval = flow_interval(&parts.spec, interval, now.since(self.started_at));
             if interval > linger {
                 // Flows with `linger` must still write at the same time, because their batches do not wait in the sink.
                 // They use the last such time within the interval, because a standby may keep its records no longer.

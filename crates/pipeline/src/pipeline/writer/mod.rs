@@ -11,7 +11,7 @@ mod replay;
 mod skips;
 
 use std::{
-    sync::atomic::Ordering,
+    sync::{Arc, atomic::Ordering},
     task::{Context, Poll},
     time::Duration,
 };
@@ -31,7 +31,11 @@ pub(super) use self::intake::Intake;
 pub use self::intake::{BATCH_BYTES, BATCH_RECORDS, MAX_WINDOW_FACTOR, MIN_WINDOW_RECORDS};
 use self::{gaps::Recovery, intake::SLOW_WRITE_THRESHOLD, linger::Schedule, replay::RejectedReplay, skips::SkipTimer};
 use super::Parts;
-use crate::sink::{Claimed, Written, driver::lease_unconfirmed};
+use crate::sink::{
+    Claimed, Written,
+    commits::{FlowCommits, RunningCommits},
+    driver::lease_unconfirmed,
+};
 
 /// How long a flow keeps its smaller batches after an HTTP receiver has failed one. If the receiver limits the size of
 /// a body, a flow that is catching up would otherwise fail again after two requests.
@@ -64,11 +68,15 @@ pub(super) struct Writer {
     pub(super) ending: Option<Box<Exit>>,
     /// The sequence number of the last durable batch.
     pub(super) seq: u64,
+    /// Present if the sink can lose commits.
+    commits: Option<RunningCommits>,
     in_flight: Option<WriteInFlight>,
     /// When the most recent write started.
     since: Moment,
     schedule: Schedule,
-    started: Start,
+    started_at: Moment,
+    /// The position at which the source was opened. A second box keeps the field small.
+    start_position: Option<Box<Position>>,
     /// Present until the end of the gap before this run has been recorded.
     recovery: Option<Box<Recovery>>,
     /// The replay of rejected records that a user has requested, until it has finished.
@@ -83,7 +91,7 @@ struct WriteInFlight {
 }
 
 impl Writer {
-    pub(super) fn new(parts: &Parts, claimed: Claimed, started: Start) -> Writer {
+    pub(super) fn new(parts: &Parts, claimed: Claimed, commits: Option<Arc<FlowCommits>>, started: Start) -> Writer {
         // A batch that would be repeated must finish within a stop, so it stays small until the sink has proved fast.
         let initial = if repeats_interrupted_batches(&parts.spec) { MIN_WINDOW_RECORDS } else { BATCH_RECORDS };
         let narrowed = parts.memory.window(&parts.grant.flow).map(|window| window.max(MIN_WINDOW_RECORDS));
@@ -105,10 +113,12 @@ impl Writer {
             intake,
             ending: None,
             seq: claimed.seq,
+            commits: commits.map(|commits| commits.run(&parts.stop, parts.world.now())),
             in_flight: None,
             since: parts.world.now(),
             schedule,
-            started,
+            started_at: started.at,
+            start_position: started.position.map(Box::new),
             recovery: None,
             replay: None,
             skip_timer: None,
@@ -168,6 +178,7 @@ impl Writer {
             listener.batch(&batch, &parts.spec, self.intake.viewer_redactor().as_ref());
         }
         let position = batch.position.clone();
+        self.commits.iter().for_each(|commits| commits.submit(self.seq + 1, &batch, self.since));
         let result = match before {
             None => parts.sink.write(permit, self.seq + 1, batch),
             Some(before) => {
@@ -195,6 +206,11 @@ impl Writer {
         reader: ReaderState,
         parts: &Parts,
     ) -> Result<bool, Exit> {
+        if !self.is_writing() && self.commits.as_ref().is_some_and(RunningCommits::is_rewound) {
+            // The fence would reject the next batch in the same way.
+            self.intake.has_discarded = true;
+            return Err(Exit::Fenced { by: parts.grant.token });
+        }
         let polled = self.in_flight.as_mut().map(|write| write.result.as_mut().poll(cx));
         let Some(Poll::Ready(written)) = polled else { return Ok(false) };
         let position = self.in_flight.take().and_then(|write| write.position);
@@ -203,6 +219,7 @@ impl Writer {
         match written {
             Written::Committed { rows, rejected } => {
                 self.seq += 1;
+                self.commits.iter().for_each(|commits| commits.confirm(self.seq, rows + rejected));
                 let replayed = self.replay_committed(parts);
                 let is_of_feed = replayed.is_none();
                 let skipped = skipped_rows(replayed.unwrap_or(self.intake.sent_records), rows + rejected, parts);
@@ -252,7 +269,7 @@ impl Writer {
         } else if took < SLOW_WRITE_THRESHOLD / 2 || !self.outpaces_sink(took) {
             gauge.slow.clear();
         }
-        self.intake.is_window_held &= now.since(self.started.at) < WINDOW_HOLD_PERIOD;
+        self.intake.is_window_held &= now.since(self.started_at) < WINDOW_HOLD_PERIOD;
         self.intake.committed(now, took, parts.sink.pacing().time_for_rows(took));
         if has_progressed {
             self.note_progress(now, reader, parts);

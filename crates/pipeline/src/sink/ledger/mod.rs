@@ -4,7 +4,7 @@
 //! each event changes the gaps.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
     sync::{
         Arc, Weak,
         atomic::{AtomicBool, Ordering},
@@ -26,7 +26,7 @@ use tenure_flow_rules::{
 };
 use tracing::{info, warn};
 
-use super::FlowSink;
+use super::{FenceState, FlowSink, commits::FlowCommits};
 use crate::{
     gauge::{Gauge, RecallSlot, Recalled},
     world::World,
@@ -80,6 +80,8 @@ struct LedgerState {
     table: Box<dyn GapTable>,
     world: Arc<dyn World>,
     queue: Mutex<EventQueue>,
+    /// See [`Ledger::track`].
+    commits: Mutex<HashMap<FlowId, Weak<FlowCommits>>>,
     /// Whether `queue.unavailable` is set. Status reports read this for every flow, instead of taking the lock.
     is_unavailable: AtomicBool,
 }
@@ -128,7 +130,21 @@ enum LedgerJob {
 impl Ledger {
     /// Creates the ledger. A background task runs only while there are events to write.
     pub fn new(table: Box<dyn GapTable>, world: Arc<dyn World>) -> Ledger {
-        Ledger(Arc::new(LedgerState { table, world, queue: Mutex::default(), is_unavailable: AtomicBool::new(false) }))
+        let (queue, commits, is_unavailable) = Default::default();
+        Ledger(Arc::new(LedgerState { table, world, queue, commits, is_unavailable }))
+    }
+
+    /// Compares the flow's next claim with `commits`, and notes the flow's gaps there.
+    pub(crate) fn track(&self, flow: &FlowId, commits: &Arc<FlowCommits>) {
+        let mut all = self.0.commits.lock();
+        if all.len() == all.capacity() {
+            all.retain(|_, other| other.strong_count() > 0);
+        }
+        all.insert(flow.clone(), Arc::downgrade(commits));
+    }
+
+    fn commits(&self, flow: &FlowId) -> Option<Arc<FlowCommits>> {
+        self.0.commits.lock().get(flow)?.upgrade()
     }
 
     /// Records the interruptions in the grant's context. A sink calls this after each successful claim, and before it
@@ -139,16 +155,25 @@ impl Ledger {
         {
             last_write.get_or_init(|| before.at);
         }
-        if let Some(context) = grant.context.as_ref().filter(|context| !context.interruptions.is_empty()) {
-            let mut interruptions = context.interruptions.clone();
-            // The interruptions mention a seek only if it stopped a running pipeline.
-            let stored = before.as_ref().and_then(|before| before.position.as_deref());
-            if context.seek.as_deref().is_some_and(|target| stored != Some(target))
-                && interruptions.iter().all(|it| it.reason != reasons::SEEK)
-            {
-                let (detail, now) = ("a user changed the flow's position", self.0.world.now());
-                interruptions.push(Interruption::new(GapKind::Planned, reasons::SEEK, detail, Some(now)));
-            }
+        let context = grant.context.as_deref();
+        let mut interruptions = context.map(|context| context.interruptions.clone()).unwrap_or_default();
+        // The interruptions mention a seek only if it stopped a running pipeline.
+        let stored = before.as_ref().and_then(|before| before.position.as_deref());
+        if context.and_then(|context| context.seek.as_deref()).is_some_and(|target| stored != Some(target))
+            && !interruptions.is_empty()
+            && interruptions.iter().all(|it| it.reason != reasons::SEEK)
+        {
+            let (detail, now) = ("a user changed the flow's position", self.0.world.now());
+            interruptions.push(Interruption::new(GapKind::Planned, reasons::SEEK, detail, Some(now)));
+        }
+        let found = before.as_ref().map(|before| FenceState { token: before.token, seq: before.seq });
+        if let Some(gaps) = self.commits(&grant.flow).and_then(|commits| commits.note_claim(grant.token, found)) {
+            self.record(grant, GapEvent::Restored(gaps));
+            // It was the rewind, and no other holder, that made the fence reject the flow.
+            interruptions.retain(|it| it.reason != Code::Fenced.as_str());
+            interruptions.insert(0, Interruption::rewind());
+        }
+        if !interruptions.is_empty() {
             self.record(grant, GapEvent::Claimed { before, interruptions });
         }
     }
@@ -338,6 +363,7 @@ impl Ledger {
             let before = stored.get(flow);
             gaps.retain(|gap| before != Some(gap));
             changed.extend_from_slice(&gaps);
+            self.commits(flow).into_iter().for_each(|commits| commits.note_gaps(&gaps));
             // Keep a partly stored attempt, so that a further retry still recognises its rows.
             if !unwritten.contains_key(flow) {
                 attempted.insert(flow.clone(), AttemptedWrite { before: before.cloned(), gaps });

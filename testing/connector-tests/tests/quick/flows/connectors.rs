@@ -16,7 +16,7 @@ use tenure_pipeline::{
     connectors::{Connectors, Setup},
     gauge::{Gauge, PipelinePhase},
     pipeline::{BATCH_RECORDS, MAX_WINDOW_FACTOR},
-    sink::{ClaimError, FenceTokens, FlowSink, SinkOpener},
+    sink::{ClaimError, FenceStates, FlowSink, SinkOpener},
     stop::{Stop, StopSignal},
 };
 use tenure_sources::{exec::ExecList, opener::Sources};
@@ -44,7 +44,7 @@ impl SinkOpener for OneModel {
         }))
     }
 
-    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens> {
+    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceStates> {
         let seen: BTreeMap<_, _> = flows.into_iter().map(|(flow, _)| (flow, Ok(None))).collect();
         Box::pin(ready(seen))
     }

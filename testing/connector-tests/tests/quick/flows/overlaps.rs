@@ -33,7 +33,7 @@ use tenure_pipeline::{
     gauge::Gauge,
     pipeline::{LiveFeeds, WarmUp},
     sink::{
-        ClaimError, Claimed, FenceTokens, FlowSink, SinkOpener, Written,
+        ClaimError, Claimed, FenceStates, FlowSink, SinkOpener, Written,
         ledger::{GapTable, Ledger, LedgerError},
     },
     stop::{Stop, StopSignal},
@@ -164,8 +164,8 @@ impl SinkOpener for Database {
         Box::pin(ready(Ok(Arc::new(self.clone()) as Arc<dyn FlowSink>)))
     }
 
-    fn read_fences(&self, _: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens> {
-        Box::pin(ready(FenceTokens::new()))
+    fn read_fences(&self, _: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceStates> {
+        Box::pin(ready(FenceStates::new()))
     }
 }
 

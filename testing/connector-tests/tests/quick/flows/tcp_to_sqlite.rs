@@ -198,7 +198,7 @@ async fn closing_a_flow_stops_its_writes_even_if_another_node_still_runs_it() {
     assert_eq!(stored(&file).len(), rows, "no row is written after `close` returns");
     let id = flow.id.clone();
     let fences = closer.connectors.read_fences(vec![(id.clone(), flow)]).await;
-    assert_eq!(fences[&id], Ok(Some(Token::first(1, 2))));
+    assert_eq!(fences[&id].clone().unwrap().unwrap().token, Token::first(1, 2));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

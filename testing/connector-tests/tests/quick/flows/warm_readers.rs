@@ -21,7 +21,7 @@ use tenure_pipeline::{
     connectors::{Connectors, Setup},
     gauge::Gauge,
     pipeline::{LiveFeeds, WarmTotals, WarmUp},
-    sink::{FenceTokens, FlowSink, SinkOpener},
+    sink::{FenceStates, FlowSink, SinkOpener},
     source::{Opener, Source},
     stop::{Stop, StopSignal},
     world::World,
@@ -95,8 +95,8 @@ impl SinkOpener for SharedSink {
         Box::pin(ready(Ok(Arc::new(self.0.clone()) as Arc<dyn FlowSink>)))
     }
 
-    fn read_fences(&self, _: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens> {
-        Box::pin(ready(FenceTokens::new()))
+    fn read_fences(&self, _: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceStates> {
+        Box::pin(ready(FenceStates::new()))
     }
 }
 

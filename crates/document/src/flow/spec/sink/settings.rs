@@ -161,6 +161,11 @@ impl Sink {
         if self.has_routes() { self.routes().all(|it| skips(it.conflicts)) } else { skips(self.settings().conflicts()) }
     }
 
+    /// True if one of the sink's tables has `on_conflict: skip`.
+    pub fn skips_any_conflicts(&self) -> bool {
+        self.skips_conflicts() || self.routes().any(|it| it.conflicts.on_conflict == Some(OnConflict::Skip))
+    }
+
     /// True if one of the sink's tables has `newer_by`, and therefore skips the records that are older than their stored
     /// rows.
     pub fn skips_older(&self) -> bool {

@@ -1,0 +1,74 @@
+//! Writes the batches again that a sink has lost. See [`crate::sink::commits`].
+
+use std::time::Duration;
+
+use tenure_flow_rules::{
+    gap::{GapEvent, LostCommits},
+    supervisor::Exit,
+};
+use tracing::warn;
+
+use super::{Parts, wait_for_ledger};
+use crate::{
+    sink::{
+        Claimed, Written,
+        commits::{FlowCommits, Rewind},
+        driver::lease_unconfirmed,
+    },
+    stop::Stop,
+};
+
+/// How long a stopping flow continues, because no other node has the batches. The rest of the time until the pipeline is
+/// aborted is for the gap ledger.
+const STOP_ALLOWANCE: Duration = Duration::from_secs(2);
+
+/// Compares a claim with the flow's commits, and advances `claimed` to the end of the batches that it writes again.
+pub(super) async fn apply(parts: &Parts, commits: &FlowCommits, claimed: &mut Claimed) -> Result<(), Exit> {
+    let Parts { grant, sink, world, stop, .. } = parts;
+    let Some(Rewind { batches, lost }) = commits.compare(claimed.seq, world.now()) else { return Ok(()) };
+    let (flow, found) = (&grant.flow, claimed.seq);
+    warn!(%flow, batches, "the sink has lost commits, probably in a failover or restore; storing their records again");
+    report(lost, found, parts);
+    let result = write_copies(parts, commits, claimed).await;
+    if let Some(ledger) = sink.ledger().filter(|_| claimed.seq > found) {
+        let position = claimed.position.as_ref().map(|position| position.0.to_string());
+        ledger.record(grant, GapEvent::Rewritten { position });
+    }
+    if let (Err(exit), Some(Stop::Flush)) = (&result, stop.get()) {
+        // A write that has failed may still have been stored.
+        let count =
+            |lost: LostCommits| LostCommits { records: lost.records.filter(|_| *exit == Exit::Stopped), ..lost };
+        report(commits.give_up(claimed.seq, world.now()).map(count), claimed.seq, parts);
+        wait_for_ledger(parts).await;
+    }
+    result
+}
+
+async fn write_copies(parts: &Parts, commits: &FlowCommits, claimed: &mut Claimed) -> Result<(), Exit> {
+    let mut stopping_since = None;
+    while let Some(batch) = commits.copy_after(claimed.seq) {
+        let now = parts.world.now();
+        if let Some(stop) = parts.stop.get()
+            && (stop == Stop::Drop || now.since(*stopping_since.get_or_insert(now)) >= STOP_ALLOWANCE)
+        {
+            return Err(Exit::Stopped);
+        }
+        let (permit, position) = (parts.grant.permit(now).ok_or_else(lease_unconfirmed)?, batch.position.clone());
+        match parts.sink.write(permit, claimed.seq + 1, batch).await {
+            Written::Committed { .. } => {
+                *claimed = Claimed { seq: claimed.seq + 1, position: position.or(claimed.position.take()) };
+            }
+            Written::Fenced { by } => return Err(Exit::Fenced { by }),
+            Written::Failed(reason) => return Err(Exit::Failed(reason)),
+        }
+    }
+    Ok(())
+}
+
+/// Records the commits after the sink's batch `seq` that will not be written again.
+fn report(lost: Option<LostCommits>, seq: u64, Parts { grant, sink, gauge, .. }: &Parts) {
+    if let Some((lost, ledger)) = lost.zip(sink.ledger()) {
+        warn!(flow = %grant.flow, records = lost.records, "records that the sink has lost cannot be stored again");
+        ledger.record_loss(grant, GapEvent::Rewound { seq, lost }, gauge);
+    }
+}

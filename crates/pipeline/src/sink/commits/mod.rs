@@ -1,0 +1,269 @@
+//! Notices that a database has lost commits, in a failover or a restore, and repairs that.
+//!
+//! A node remembers the number of each flow's last batch, and compares it with the fence at every claim. A flow that
+//! writes claims again by itself, because the fence rejects its next batch. [`watch`] reads the fences of the others.
+//!
+//! A feed that resumes then fetches the lost records again. For any other feed, the node keeps copies of the latest
+//! batches, and writes them again before anything else. The sink is then as the node had left it, so no other part of
+//! the pipeline needs to know about the loss. The gap ledger counts the records that have no copy.
+//!
+//! The knowledge stays on the node. A flow that moves before its holder has noticed the loss gets an ordinary gap.
+
+mod log;
+mod watch;
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+};
+
+use parking_lot::Mutex;
+use tenure_codec::record::Batch;
+use tenure_document::{
+    flow::{Spec, guarantees::sends_position, spec::Database},
+    id::FlowId,
+    moment::Moment,
+    token::Token,
+};
+use tenure_flow_rules::{
+    gap::{Gap, LostCommits},
+    grant::Grant,
+    skipped_rows::counts_skipped,
+};
+use tokio::sync::Notify;
+
+use self::{log::CommitLog, watch::CheckSchedule};
+use crate::{sink::FenceState, stop::StopSignal};
+
+/// Maximum memory for the copies of all flows of a node. Each flow may use half of what the others leave.
+const MAX_COPY_BYTES: usize = 64 * 1024 * 1024;
+/// The number of a flow's latest gaps that are kept, because a failover loses them together with the commits.
+const MAX_KEPT_GAPS: usize = 8;
+
+/// The commits of all flows of a node.
+#[derive(Default)]
+pub(crate) struct Commits {
+    flows: Mutex<BTreeMap<FlowId, Arc<FlowCommits>>>,
+    copied_bytes: AtomicUsize,
+    /// The databases in which a flow has found a loss since the last check.
+    suspects: Mutex<Vec<Database>>,
+    has_suspect: Notify,
+}
+
+/// The commits of one flow, across the runs of its pipeline on this node.
+pub(crate) struct FlowCommits {
+    node: Weak<Commits>,
+    /// Whether a check has found that the sink lacks commits of the current run.
+    is_rewound: AtomicBool,
+    state: Mutex<FlowState>,
+}
+
+struct FlowState {
+    /// The document, the token and the `origin` of the latest run.
+    spec: Arc<Spec>,
+    token: Token,
+    origin: u64,
+    /// False if the upstream sends the lost records again.
+    keeps_copies: bool,
+    /// False if the sink reports the rows that it has skipped as stored.
+    has_exact_counts: bool,
+    /// The token under which the flow has last committed, or begun a repair.
+    written_under: Option<Token>,
+    /// When a pipeline was last seen to use this value.
+    used_at: Moment,
+    log: CommitLog,
+    gaps: Vec<Gap>,
+    /// Wakes the pipeline. It is present from the end of the repair until the writer ends.
+    running: Option<StopSignal>,
+    schedule: CheckSchedule,
+}
+
+impl FlowState {
+    /// True if the fence shows that the sink lacks commits.
+    ///
+    /// A fence without any batch proves that only if it is older than the commits. Otherwise, it may have been created
+    /// again in a database that has lost only Tenure's tables, and still has the rows.
+    fn is_ahead_of(&self, fence: FenceState) -> bool {
+        fence.seq < self.log.seq() && (fence.seq > 0 || Some(fence.token) <= self.written_under)
+    }
+}
+
+impl std::fmt::Debug for Commits {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_set().entries(self.flows.lock().keys()).finish()
+    }
+}
+
+impl Commits {
+    /// Returns the commits of a flow that is about to claim its fence.
+    pub(crate) fn before_claim(self: &Arc<Self>, grant: &Grant, spec: &Arc<Spec>, now: Moment) -> Arc<FlowCommits> {
+        let (token, origin) = (grant.token, grant.origin);
+        let mut state = FlowState {
+            spec: Arc::clone(spec),
+            token,
+            origin,
+            keeps_copies: !sends_position(spec) && !spec.source.finite,
+            has_exact_counts: counts_skipped(spec) || !spec.sink.skips_any_conflicts(),
+            written_under: None,
+            used_at: now,
+            log: CommitLog::default(),
+            gaps: Vec::new(),
+            running: None,
+            schedule: CheckSchedule::since(now),
+        };
+        let mut flows = self.flows.lock();
+        // Each run gets a value of its own, so that a pipeline that was abandoned cannot change its successor's.
+        if let Some(earlier) = flows.get(&grant.flow) {
+            let earlier = &mut *earlier.state.lock();
+            // The numbers of another holder's batches would be mistaken for this node's.
+            let is_next_writer = token.same_owner(earlier.token) || token.directly_follows(earlier.token);
+            if is_next_writer && earlier.spec.sink.database() == spec.sink.database() {
+                (state.log, state.gaps) = (std::mem::take(&mut earlier.log), std::mem::take(&mut earlier.gaps));
+                state.written_under = earlier.written_under;
+                let has_same_rows = (&earlier.spec.sink, &earlier.spec.codec) == (&spec.sink, &spec.codec);
+                if !has_same_rows || origin != earlier.origin {
+                    self.change(&mut state.log, |log, _| log.forget_contents());
+                }
+            }
+        }
+        let (node, is_rewound) = (Arc::downgrade(self), AtomicBool::new(false));
+        let commits = Arc::new(FlowCommits { node, is_rewound, state: Mutex::new(state) });
+        flows.insert(grant.flow.clone(), Arc::clone(&commits));
+        commits
+    }
+
+    /// Calls `change` with a log and the number of bytes that its copies may use, and accounts for their memory.
+    fn change<T>(&self, log: &mut CommitLog, change: impl FnOnce(&mut CommitLog, usize) -> T) -> T {
+        let before = log.bytes();
+        let others = self.copied_bytes.load(Ordering::Relaxed).saturating_sub(before);
+        let result = change(log, MAX_COPY_BYTES.saturating_sub(others) / 2);
+        if log.bytes() != before {
+            // With wrapping arithmetic, adding the difference is also correct when the difference is negative.
+            self.copied_bytes.fetch_add(log.bytes().wrapping_sub(before), Ordering::Relaxed);
+        }
+        result
+    }
+}
+
+impl FlowCommits {
+    fn change<T: Default>(&self, log: &mut CommitLog, change: impl FnOnce(&mut CommitLog, usize) -> T) -> T {
+        self.node.upgrade().map(|node| node.change(log, change)).unwrap_or_default()
+    }
+
+    /// Notes the fence as a claim under `token` has found it. If the sink lacks commits, returns the gaps that it may
+    /// lack too.
+    pub(crate) fn note_claim(&self, token: Token, found: Option<FenceState>) -> Option<Vec<Gap>> {
+        let state = &mut *self.state.lock();
+        if state.token != token {
+            return None;
+        }
+        if found.is_some_and(|fence| state.is_ahead_of(fence)) {
+            state.written_under = Some(token);
+            return Some(state.gaps.clone());
+        }
+        if found.map_or(0, |fence| fence.seq) < state.log.seq() {
+            self.change(&mut state.log, |log, _| log.restart_at(0));
+        }
+        None
+    }
+
+    /// Notes gaps that were added or changed in the ledger.
+    pub(crate) fn note_gaps(&self, written: &[Gap]) {
+        let gaps = &mut self.state.lock().gaps;
+        written.iter().for_each(|gap| gap.put_into(gaps));
+        gaps.drain(..gaps.len().saturating_sub(MAX_KEPT_GAPS));
+        gaps.shrink_to_fit();
+    }
+
+    /// Compares the commits with the batch that a claim has `found`. Returns `None` if the sink has all of them.
+    pub(crate) fn compare(&self, found: u64, now: Moment) -> Option<Rewind> {
+        let FlowState { spec, keeps_copies, log, .. } = &mut *self.state.lock();
+        let batches = log.seq().checked_sub(found).filter(|batches| *batches > 0);
+        let lost = self.change(log, |log, _| {
+            if *keeps_copies {
+                return log.compare(found, now);
+            }
+            log.restart_at(found);
+            None
+        });
+        if let Some((node, database)) = self.node.upgrade().filter(|_| batches.is_some()).zip(spec.sink.database()) {
+            node.suspect(database);
+        }
+        batches.map(|batches| Rewind { batches, lost })
+    }
+
+    /// Returns the batch to write after the sink's batch `seq`, unless the sink has all batches.
+    pub(crate) fn copy_after(&self, seq: u64) -> Option<Batch> {
+        self.state.lock().log.copy_after(seq).cloned()
+    }
+
+    /// Discards the copies of the batches after the sink's batch `seq`, and returns what is lost with them.
+    pub(crate) fn give_up(&self, seq: u64, now: Moment) -> Option<LostCommits> {
+        self.change(&mut self.state.lock().log, |log, _| {
+            log.forget_contents();
+            log.compare(seq, now)
+        })
+    }
+
+    /// Starts to check the sink whenever the flow is quiet, until the result is dropped.
+    pub(crate) fn run(self: Arc<Self>, stop: &StopSignal, now: Moment) -> RunningCommits {
+        let mut state = self.state.lock();
+        (state.running, state.schedule) = (Some(stop.clone()), CheckSchedule::since(now));
+        drop(state);
+        RunningCommits(self)
+    }
+}
+
+impl Drop for FlowCommits {
+    fn drop(&mut self) {
+        self.change(&mut self.state.lock().log, |log, _| log.restart_at(0));
+    }
+}
+
+/// A loss of commits that a claim has found.
+pub(crate) struct Rewind {
+    /// The number of batches that the sink lacks.
+    pub(crate) batches: u64,
+    /// The records that neither the node nor the upstream has any more.
+    pub(crate) lost: Option<LostCommits>,
+}
+
+/// A writer's handle to its flow's commits.
+pub(crate) struct RunningCommits(Arc<FlowCommits>);
+
+impl RunningCommits {
+    /// Notes that the batch `seq` is about to be written.
+    pub(crate) fn submit(&self, seq: u64, batch: &Batch, now: Moment) {
+        let FlowState { keeps_copies, log, schedule, .. } = &mut *self.0.state.lock();
+        *schedule = CheckSchedule::since(now);
+        if *keeps_copies {
+            self.0.change(log, |log, room| log.submit(seq, batch, room, now));
+        }
+    }
+
+    /// Notes that the sink has confirmed the batch `seq`, and has reported this many stored and rejected `records`.
+    pub(crate) fn confirm(&self, seq: u64, records: u64) {
+        let FlowState { token, keeps_copies, has_exact_counts, written_under, log, .. } = &mut *self.0.state.lock();
+        *written_under = Some(*token);
+        if *keeps_copies {
+            self.0.change(log, |log, room| log.confirm(seq, has_exact_counts.then_some(records), room));
+        } else {
+            log.restart_at(seq);
+        }
+    }
+
+    /// True if the sink lacks commits, so that the flow must claim its fence again. The task that watches the flow's
+    /// [`StopSignal`] is woken when this becomes true.
+    pub(crate) fn is_rewound(&self) -> bool {
+        self.0.is_rewound.load(Ordering::Acquire)
+    }
+}
+
+impl Drop for RunningCommits {
+    fn drop(&mut self) {
+        self.0.state.lock().running = None;
+    }
+}
