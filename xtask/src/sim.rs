@@ -8,7 +8,7 @@ use std::{
 use crate::steps::{self, Failed};
 
 /// The scenarios of the cluster simulator, in the order of their seeds.
-const SCENARIOS: [&str; 10] = [
+const SCENARIOS: [&str; 11] = [
     "faults and recovery",
     "catalogs",
     "transfers",
@@ -19,6 +19,7 @@ const SCENARIOS: [&str; 10] = [
     "live feeds",
     "continuity",
     "gateways",
+    "database failovers",
 ];
 /// The numbers of scenarios in the simulators of the stores.
 const EMBEDDED_SCENARIOS: u64 = 4;

@@ -83,3 +83,9 @@ fn simulations_with_standby_or_overlapping_connections_violate_no_invariant() {
 fn a_simulation_with_standby_or_overlapping_connections_is_deterministic() {
     passes(&["twice", "--seeds", &sample(8_000_009, 10)]);
 }
+
+/// Five consecutive seeds cover every variant of these runs.
+#[test]
+fn simulations_with_database_failovers_violate_no_invariant() {
+    passes(&["run", "--no-shrink", "--seeds", &format!("10000000..{}", 10_000_000 + size(5, 100))]);
+}

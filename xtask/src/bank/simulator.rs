@@ -33,6 +33,7 @@ pub(super) const SIMULATORS: &[Simulator] = &[
             "sim/live",
             "sim/continuity",
             "sim/gateways",
+            "sim/evidence",
         ],
         args: RUN,
         invariant_option: Some("--invariant"),
