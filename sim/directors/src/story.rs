@@ -10,12 +10,12 @@
 //! 5. A node and a service advertise under the same name. The service then goes into a downtime and stops, and all
 //!    directors restart.
 //! 6. An origin and three caches with nested prefixes advertise. Directors restart, links are cut, and caches withdraw
-//!    or go into downtimes.
+//!    or go into downtimes. The caches in downtimes then stop, and all directors restart.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use tenure_director_rules::{Ad, NODE_INSTANCE_PREFIX, ServiceRole};
-use tenure_document::{id::ServiceName, moment::Moment, token::Token};
+use tenure_document::{base_url::BaseUrl, id::ServiceName, moment::Moment, token::Token};
 
 use crate::{
     promises::{
@@ -277,9 +277,22 @@ impl Story {
         }
         self.world.network = Network::default();
         self.pass(25_000)?;
+        self.check_roles(&origin, &caches)?;
+        // After a restart, the directors know a cache that has stopped only by its downtime.
+        for cache in caches {
+            let cache = &mut self.world.services[cache];
+            cache.is_alive = !self.down.contains(&cache.name);
+        }
+        self.pass(2_000)?;
+        (0..hosts).for_each(|host| self.world.start(host));
+        self.pass(25_000)?;
+        self.check_roles(&origin, &caches)
+    }
+
+    fn check_roles(&self, origin: &BaseUrl, caches: &[usize]) -> Verdict {
         let caches = caches.iter().map(|cache| &self.world.services[*cache]);
         let available = caches.filter(|it| it.ad.offers() && !self.down.contains(&it.name)).map(|it| &it.ad.url);
-        roles_are_respected(&self.world, CACHED_FILE, &origin, &Vec::from_iter(available))
+        roles_are_respected(&self.world, CACHED_FILE, origin, &Vec::from_iter(available))
     }
 
     /// Adds a cache that knows all directors and may count its generations. Returns the number of the service.
