@@ -27,7 +27,7 @@ function problemsOf(flow) {
 
 export function showProblems() {
   const { true: listed = [], false: hidden = [] } = Object.groupBy(cluster.flows.flatMap(problemsOf), search.matches);
-  const groups = [...Map.groupBy(listed, (flow) => flow.reason.code).values()];
+  const groups = [...Map.groupBy(listed, ({ reason }) => `${reason.code} ${reason.remedy}`).values()];
   groups.sort((some, others) => conditionRank(some[0]) - conditionRank(others[0]) || others.length - some.length);
   const isFound = ({ catalog }) => search.matches({ searchText: ` catalog=${catalog} `.toLowerCase() }) || cluster.flows.some((flow) => flow.catalog === catalog && search.matches(flow));
   const { true: ofCatalogs = [], false: hiddenOfCatalogs = [] } = Object.groupBy(catalogProblems(), isFound);

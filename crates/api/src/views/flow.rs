@@ -277,14 +277,15 @@ pub struct LocateView {
 
 impl FlowLine {
     pub(crate) fn of(flow: &ObservedFlow<'_>, now: Moment) -> FlowLine {
+        let view = |reason: &Reason| ReasonView::of(reason, flow);
         let (held, status) = (flow.held(), flow.holder_status());
         let rates = status.filter(|status| status.to_reported_status(now).fresh).map(|status| status.report.rates);
         FlowLine {
             id: flow.id.to_string(),
             desired: desired_name(flow.record.value.desired).to_owned(),
             state: flow.state.into(),
-            reason: flow.reason.as_ref().map(ReasonView::from),
-            data_problems: flow.data.into_iter().flat_map(|data| &data.problems).map(ReasonView::from).collect(),
+            reason: flow.reason.as_ref().map(view),
+            data_problems: flow.data.into_iter().flat_map(|data| &data.problems).map(view).collect(),
             node: held.map(|assignment| assignment.node.to_string()),
             token: flow.token().map(|token| token.to_string()),
             generation: flow.record.modified.0,
@@ -340,7 +341,7 @@ impl FlowView {
             why: flow.assignment.map(|assignment| WhyView::from(&assignment.why)),
             past: flow.assignment.map(|assignment| past(flow.id, assignment, now, events)).unwrap_or_default(),
             rates: status.map(|status| rates(status, flow.last_record_age)),
-            last_error: status.and_then(|status| status.report.last_error.as_ref()).map(ReasonView::from),
+            last_error: status.and_then(|status| status.report.last_error.as_ref()).map(|it| ReasonView::of(it, flow)),
             position: flow.position.map(str::to_owned),
             lag: status.filter(|_| flow.state == State::Running).and_then(|status| status.report.lag),
             session: held.map(|assignment| assignment.session.0),
@@ -415,6 +416,11 @@ pub(crate) fn desired_name(desired: Desired) -> &'static str {
 }
 
 impl ReasonView {
+    /// Describes a reason of `flow`, with the remedy for that flow's sink.
+    pub(crate) fn of(reason: &Reason, flow: &ObservedFlow<'_>) -> ReasonView {
+        ReasonView { remedy: Some(flow.record.value.document.sink.remedy(reason.code)), ..reason.into() }
+    }
+
     /// Creates a reason from an API error, which has no title or remedy.
     pub(crate) fn plain(code: &str, detail: impl Into<String>) -> ReasonView {
         let (code, detail) = (code.to_owned(), detail.into());

@@ -119,7 +119,7 @@ impl HarmView {
                 count: it.count,
                 example: it.example.to_string(),
                 reason: flow.and_then(|flow| match flow.record.value.desired {
-                    Desired::Run => flow.reason.as_ref().map(ReasonView::from),
+                    Desired::Run => flow.reason.as_ref().map(|reason| ReasonView::of(reason, &flow)),
                     Desired::Suspended | Desired::Terminated => {
                         Some(ReasonView::plain("stopped", "a user has stopped the flow"))
                     }

@@ -410,7 +410,8 @@ fn explanation(flow: &FlowView) -> String {
     let others = other_warnings(flow).map(|problem| ("also", problem));
     for (label, reason) in line.reason.iter().map(|reason| ("reason", reason)).chain(others) {
         lines.push(format!("  {label:<11} {} ({})", reason.detail, reason.code));
-        lines.extend(Code::named(&reason.code).map(|code| format!("  remedy      {}", code.about().remedy)));
+        let remedy = reason.remedy.as_deref().or_else(|| Some(Code::named(&reason.code)?.about().remedy));
+        lines.extend(remedy.map(|remedy| format!("  remedy      {remedy}")));
     }
     lines.extend(backlog::facts(line.backlog.as_ref()).iter().map(|(name, text)| format!("  {name:<11} {text}")));
     if let Some(error) = flow.last_error.as_ref().filter(|e| line.reason.as_ref() != Some(*e)) {

@@ -13,7 +13,7 @@ const MAX_LISTED_LABELS: usize = 8;
 /// Maximum number of flows that a problem names for each label set.
 const MAX_LISTED_IDS: usize = 3;
 
-/// A group of flows that have the same reason code.
+/// A group of flows that have the same reason code and remedy.
 pub(super) struct Problem<'a> {
     /// The flows' condition; see [`tenure_control::flow_status::FlowCondition`]. A data problem is always a warning.
     pub(super) condition: &'a str,
@@ -33,11 +33,11 @@ fn rank(flow: &FlowLine) -> usize {
 /// Groups flows by their reason and by each of their data problems. The groups are sorted by condition, worst first, and
 /// then by number of flows.
 pub(super) fn problems<'a>(flows: impl IntoIterator<Item = &'a FlowLine>) -> Vec<Problem<'a>> {
-    let mut found: BTreeMap<(usize, &str), Problem<'a>> = BTreeMap::new();
+    let mut found: BTreeMap<_, Problem<'a>> = BTreeMap::new();
     for flow in flows {
         let mut add = |rank: usize, condition: &'a str, reason: &'a ReasonView, age_ms: Option<u64>| {
             let new = || Problem { condition, reason, flows: Vec::new(), age: Duration::ZERO };
-            let problem = found.entry((rank, reason.code.as_str())).or_insert_with(new);
+            let problem = found.entry((rank, &reason.code, &reason.remedy)).or_insert_with(new);
             problem.flows.push(flow);
             problem.age = problem.age.max(Duration::from_millis(age_ms.unwrap_or(0)));
         };
@@ -51,8 +51,8 @@ pub(super) fn problems<'a>(flows: impl IntoIterator<Item = &'a FlowLine>) -> Vec
             add(FlowCondition::Notable as usize, FlowCondition::Notable.as_str(), reason, None);
         }
     }
-    let mut sorted: Vec<((usize, &str), Problem<'a>)> = found.into_iter().collect();
-    sorted.sort_by_key(|((rank, _), problem)| (*rank, std::cmp::Reverse(problem.flows.len())));
+    let mut sorted = Vec::from_iter(found);
+    sorted.sort_by_key(|((rank, ..), problem)| (*rank, std::cmp::Reverse(problem.flows.len())));
     sorted.into_iter().map(|(_, problem)| problem).collect()
 }
 

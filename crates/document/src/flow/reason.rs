@@ -16,7 +16,8 @@ pub struct CodeDescription {
     pub title: &'static str,
     /// An explanation of the code, in full sentences.
     pub meaning: &'static str,
-    /// The action that an operator should take.
+    /// The action that an operator should take. It names no kind of sink; see
+    /// [`Sink::remedy`](super::spec::Sink::remedy).
     pub remedy: &'static str,
 }
 
@@ -73,10 +74,10 @@ codes! {
             "Remove the flow, or run `tenure flow restart ID` to connect again."
         SinkUnreachable "sink_unreachable" "Sink is unreachable"
             "The sink cannot be reached, or did not respond in time."
-            "Check the database or the HTTP receiver. The flow retries automatically. To stop a flow whose sink is permanently gone, use `--force`."
+            "Check the sink and the network path to it. The flow retries automatically. To stop a flow whose sink is permanently gone, use `--force`."
         SinkRefuses "sink_refuses" "Sink rejects writes"
             "The sink is reachable but rejects the flow's writes: a privilege, a table or a column is missing, a column has the wrong type, or an HTTP receiver refuses the request."
-            "Fix the table, its columns or its privileges, or the receiver's address and credentials. The flow retries automatically. To stop the flow without the sink's confirmation, use `--force`."
+            "Fix what the reason's detail names in the sink or in the flow document. The flow retries automatically. To stop the flow without the sink's confirmation, use `--force`."
         SecretMissing "secret_missing" "Secret is missing"
             "An environment variable or a file that the flow refers to is missing on its node, or flows are not allowed to read it."
             "Provide the secret on every node that may run the flow. Tenure picks up a new file immediately. To use a new environment variable, restart the node. To stop a flow whose secret is permanently gone, use `--force`."
@@ -94,7 +95,7 @@ codes! {
             "Contact the upstream's operator, or raise `freshness` if such pauses are normal for this feed."
         BadRecords "bad_records" "Records are being rejected"
             "Some records were rejected in the last minute. The flow keeps running."
-            "Run `tenure flow rejected ID` to see the records and their errors. After fixing the flow or its table, add `--replay` to store them. For `http`, `serve` and `stdout` sinks, the records are under `rejected/` in the node's data directory."
+            "Run `tenure flow rejected ID` to see the records and their errors. After fixing the flow or its sink, add `--replay` to store them."
         Paced "paced" "Queued to start"
             "The flow is queued because one of these limits was reached: flow starts per second, connections to its upstream, or open files on the node."
             "Wait for the flow to start. The reason's detail names the limit."
@@ -130,16 +131,16 @@ codes! {
             "Run `tenure cluster status`. If the node is down, the flow moves to another node, provided that the cluster has quorum."
         SinkSlow "sink_slow" "Sink is slower than the feed"
             "The sink accepts records more slowly than the feed delivers them. A feed that cannot resume is read into a backlog while there is room. Any other feed is read more slowly."
-            "Check the database's load and locks."
+            "Check the load on the sink, and whether anything blocks its writes."
         RepeatsOnly "repeats_only" "Only duplicate records"
             "Every incoming record is at or below the stored position, and is dropped as a duplicate. In a flow with `continuity`, the table's unique key may instead have skipped nearly all rows for a minute, as may a sink's `newer_by`."
-            "If the upstream is replaying old records, wait for it to catch up. If the feed has restarted its numbering, run `tenure flow restart ID --from-start`. If a unique key skips the rows, change the table's key so that it identifies both the feed and the record."
+            "If the upstream is replaying old records, wait for it to catch up. If the feed has restarted its numbering, run `tenure flow restart ID --from-start`. If a unique key skips the rows, change that key so that it identifies both the feed and the record."
         CountsAnew "counts_anew" "Feed restarted its numbering"
             "The feed restarted its numbering on the same connection, so its records look like duplicates and are rejected."
             "If the records have a field that changes when the numbering restarts, set the codec's `position.session` to that field. Otherwise, run `tenure flow restart ID --from-start`."
         Notice "notice" "Possible misconfiguration"
             "The flow is running, but may be misconfigured: for example, records lack their position, a column is always empty, a table is unlogged, a `where` filter never matches, a next page or a Kafka partition is not read, or `answers` acknowledges data."
-            "Read the reason's detail. If the behaviour is not intended, change the flow document or the table."
+            "Read the reason's detail. If the behaviour is not intended, change the flow document or the sink."
         Incomplete "incomplete" "Feed ended with undelivered records"
             "A finite feed has ended, but some of its records could not be read and were not sent to the receiver, or the response links to a next page that the flow does not request."
             "Fix the feed, the source or the codec and run `tenure flow restart ID`, or accept the gap with `tenure flow terminate ID`. A flow that has stored only its first page is already terminated: correct its source and run `tenure flow resume ID`, which may store that page again, or accept that page with `tenure flow terminate ID` or by applying `ignore_next_link: true`."
@@ -160,7 +161,7 @@ codes! {
             "Run `tenure flow history ID` to see which records are missing, and why. If the upstream still has them, fetch them with a second flow. The warning ends 24 hours after the loss."
         RejectedWaiting "rejected_waiting" "Rejected records wait for a replay"
             "The flow has rejected records that have been neither replayed nor deleted. The flow keeps running."
-            "Run `tenure flow rejected ID` to see the records and their errors. After fixing the flow or its table, add `--replay` to store them. Delete the records that you do not need, or that no replay can store, from `tenure_rejected`. With an `s3` sink, delete the objects under `_tenure/FLOW/rejected/`. For `http`, `serve` and `stdout` sinks, the records are under `rejected/` in the node's data directory, and the warning ends after 24 hours."
+            "Run `tenure flow rejected ID` to see the records and their errors. After fixing the flow or its sink, add `--replay` to store them. Delete the records that you do not need, or that no replay can store."
         ColumnEmpty "column_empty" "A column has become empty"
             "A column has had no value in the flow's recent records. The upstream may have renamed or removed a field. The flow keeps running."
             "Compare the column's pointer with the records that `tenure flow tail ID --raw` shows, and correct the flow document."
@@ -429,6 +430,27 @@ mod tests {
         assert_eq!(codes.len(), all().count());
         for about in all() {
             assert!([about.meaning, about.remedy].iter().all(|text| text.ends_with('.')), "{about:?}");
+        }
+    }
+
+    #[test]
+    fn a_remedy_names_only_the_flows_own_kind_of_sink() {
+        let url = json!({ "env": "URL" });
+        let sinks = [
+            (json!({ "postgres": { "url": url, "table": "t" } }), "table tenure_rejected"),
+            (json!({ "mongodb": { "url": url, "collection": "c" } }), "collection tenure_rejected"),
+            (json!({ "s3": { "url": "s3://bucket/p" } }), "_tenure/ID/rejected/"),
+            (json!({ "stdout": {} }), "data directory"),
+        ];
+        for (sink, own) in &sinks {
+            let sink: crate::flow::spec::Sink = serde_json::from_value(sink.clone()).unwrap();
+            assert!(sink.remedy(Code::RejectedWaiting).contains(own));
+            assert_eq!(sink.remedy(Code::BadRecords).contains("--replay"), sink.database().is_some());
+            let others = sinks.iter().map(|(_, place)| *place).filter(|place| place != own);
+            for word in others.chain(["`s3`", "`http`", "`serve`", "`stdout`", "receiver", "database"]) {
+                let naming = Code::ALL.iter().find(|code| sink.remedy(**code).contains(word));
+                assert_eq!(naming, None, "{word} for {own}");
+            }
         }
     }
 

@@ -370,31 +370,15 @@ impl Tracked {
         if rejected == 0 {
             return None;
         }
-        let latest = self
-            .gauge
-            .as_deref()
-            .and_then(Gauge::last_rejected)
-            .map_or(String::new(), |it| format!("; latest error: {it}"));
-        if matches!(&local.stage, Stage::Running { order, .. } if !order.flow.document.sink.has_tables()) {
-            let detail = format!(
-                "{rejected} bad records were not delivered; they are in rejected/{flow}.ndjson in the node's data \
-                 directory{latest}"
-            );
-            return Some(Reason::new(Code::BadRecords, detail));
-        }
-        if matches!(&local.stage, Stage::Running { order, .. } if order.flow.document.sink.settings().writes_files()) {
-            let detail = format!("{rejected} bad records were rejected; `tenure flow rejected` lists them{latest}");
-            return Some(Reason::new(Code::BadRecords, detail));
-        }
-        let kept = match rejected {
-            count if count > MAX_REJECTED_PER_FLOW as u64 => {
-                format!("{count} bad records were rejected; the newest {MAX_REJECTED_PER_FLOW} are kept")
-            }
-            1 => "1 bad record was rejected and is kept".to_owned(),
-            count => format!("{count} bad records were rejected and are kept"),
-        };
-        let detail = format!("{kept} in the sink's table tenure_rejected{latest}");
-        Some(Reason::new(Code::BadRecords, detail))
+        let Stage::Running { order, .. } = &local.stage else { return None };
+        let sink = order.flow.document.sink.settings();
+        let is_limited = rejected > MAX_REJECTED_PER_FLOW as u64 && sink.table().is_some() && !sink.writes_files();
+        let limit =
+            if is_limited { format!(", which keeps the newest {MAX_REJECTED_PER_FLOW}") } else { String::new() };
+        let latest = self.gauge.as_ref()?.last_rejected().map_or(String::new(), |it| format!("; latest error: {it}"));
+        let (subject, place) =
+            (if rejected == 1 { "record was" } else { "records were" }, sink.rejected_location(flow.as_str()));
+        Some(Reason::new(Code::BadRecords, format!("{rejected} bad {subject} rejected; see {place}{limit}{latest}")))
     }
 
     fn rates(&self, gauge: &Gauge) -> Rates {

@@ -150,3 +150,21 @@ async fn an_expired_certificate_authority_is_not_trusted() {
     apply_verifying(&node, &postgres, &expired).await;
     node.reports("has expired or is not valid yet").await;
 }
+
+#[tokio::test]
+async fn the_remedies_of_a_postgres_flow_name_no_other_sink() {
+    let postgres = Postgres::start();
+    let node = Node::running(&into(&postgres.database(), "t", json!({ "seq": "/seq" }))).await;
+    node.post(records([1]) + "not JSON\n").await;
+    node.until("the flow has a rejected record", async || {
+        let view = node.view().await;
+        view["reason"]["code"] == "bad_records" && view["data_problems"][0]["code"] == "rejected_waiting"
+    })
+    .await;
+    for text in [node.view().await.to_string(), node.cli("flow why f").1] {
+        assert!(text.contains("--replay") && text.contains("tenure_rejected"), "{text}");
+        for other in ["`s3`", "`http`", "`serve`", "`stdout`", "rejected/"] {
+            assert!(!text.contains(other), "{other}: {text}");
+        }
+    }
+}

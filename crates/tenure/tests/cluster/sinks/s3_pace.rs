@@ -70,7 +70,7 @@ async fn rejected_records_are_reported_before_the_next_file_is_uploaded() {
     let destination = Destination::bucket();
     let (node, mut feed) = start(&destination).await;
     feed.write_all(b"{\"seq\":\"x\"}\n").await.expect("the flow reads");
-    node.reports("`tenure flow rejected` lists them").await;
+    node.reports("see _tenure/f/rejected/").await;
     tokio::spawn(async move {
         while feed.write_all(records(7..=7).as_bytes()).await.is_ok() {
             sleep(Duration::from_millis(50)).await;

@@ -110,6 +110,10 @@ impl SinkSettings for MongoDbSink {
         Some(Database::MongoDb(self.url.clone()))
     }
 
+    fn rejected_location(&self, _flow: &str) -> String {
+        "the sink's collection tenure_rejected".to_owned()
+    }
+
     fn table(&self) -> Option<Table<'_>> {
         Some(Table { name: &self.collection, columns: &self.fields, empty_as_null: true })
     }

@@ -323,6 +323,10 @@ impl SinkSettings for S3Sink {
         Some(Database::S3(Box::new(self.location())))
     }
 
+    fn rejected_location(&self, flow: &str) -> String {
+        format!("_tenure/{flow}/rejected/ below the sink's prefix")
+    }
+
     fn table(&self) -> Option<Table<'_>> {
         Some(Table { name: TABLE, columns: &self.columns, empty_as_null: self.empty_as_null })
     }

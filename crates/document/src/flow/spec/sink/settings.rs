@@ -6,7 +6,10 @@ use indexmap::IndexMap;
 
 use super::{Conflicts, Database, OnConflict, Sink, Table, TableRoute};
 use crate::{
-    flow::spec::{Column, Document, MAX_COLUMNS, ProblemList, Secret, Span},
+    flow::{
+        reason::Code,
+        spec::{Column, Document, MAX_COLUMNS, ProblemList, Secret, Span},
+    },
     sharing::Shared,
 };
 
@@ -45,6 +48,14 @@ pub trait SinkSettings {
     /// Returns the database that stores the flow's fence and position, if the sink is a database.
     fn database(&self) -> Option<Database> {
         None
+    }
+
+    /// Describes where the rejected records of the flow with this ID are kept.
+    fn rejected_location(&self, flow: &str) -> String {
+        match self.database() {
+            Some(_) => "the sink's table tenure_rejected".to_owned(),
+            None => format!("rejected/{flow}.ndjson in the node's data directory"),
+        }
     }
 
     /// Returns the settings for a single table or collection, if this kind of sink has them.
@@ -138,6 +149,18 @@ impl Sink {
     /// Returns the database that stores the flow's fence and position, or `None` if the sink is not a database.
     pub fn database(&self) -> Option<Database> {
         self.settings().database()
+    }
+
+    /// Returns the remedy for a reason of a flow that has this sink.
+    pub fn remedy(&self, code: Code) -> String {
+        let (general, place) = (code.about().remedy, || self.settings().rejected_location("ID"));
+        match code {
+            Code::BadRecords | Code::RejectedWaiting if self.database().is_none() => {
+                format!("The records and their errors are in {}. Fix the flow or its feed.", place())
+            }
+            Code::RejectedWaiting => format!("{general} They are in {}.", place()),
+            _ => general.to_owned(),
+        }
     }
 
     /// Returns how long rows may wait to be committed together, if the document sets that time.
