@@ -192,6 +192,7 @@ pub(crate) fn news_seeds() -> Vec<Vec<u8>> {
         token: Token::first(1, epoch),
         stage,
         reason: None,
+        problems: Default::default(),
         last_error: None,
         rates: Rates { bytes_per_second: 1.5, bytes: 7, ..Rates::default() },
         last_record_age_ms: Some(5),

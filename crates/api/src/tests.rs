@@ -94,6 +94,7 @@ fn flow_report(flow: &str, stage: HolderStage, reason: Option<Reason>) -> FlowRe
         token: Token { lineage: 1, epoch: 1, attempt: 2 },
         stage,
         reason,
+        problems: Default::default(),
         last_error: None,
         rates: Rates { records_per_second: 5.0, ..Rates::default() },
         last_record_age_ms: Some(10),

@@ -7,7 +7,7 @@
 //! 2. [`supervisor`]: what happens when a pipeline exits; [`upstream`]: rate limits on connections to one host.
 //! 3. [`scope`], [`checkpoint`]: where a flow resumes.
 //! 4. [`backlog`], [`continuity`], [`gap`]: how a live feed is kept complete, and how interruptions are recorded.
-//! 5. [`vitals`]: whether a flow is storing rows, and if not, why.
+//! 5. [`vitals`]: whether a flow is storing rows, and if not, why; [`problems`]: the set of everything that is wrong.
 
 pub mod backlog;
 pub mod broker;
@@ -17,6 +17,7 @@ pub mod fence_load;
 pub mod file_pace;
 pub mod gap;
 pub mod grant;
+pub mod problems;
 pub mod reads;
 pub mod scope;
 pub mod skipped_rows;

@@ -13,7 +13,9 @@ use tenure_document::{
     token::Token,
 };
 
-use crate::symptom::STUCK_PAGING;
+/// Describes a paged API whose next page cannot be requested.
+pub const STUCK_PAGING: &str = "the response announces another page, but the position did not change, so the same \
+    page is requested again; check the source's `has_more` and the codec's `position`, or else the source's `next`";
 
 /// Upper bound of the delay before the first retry. It doubles with each further failure.
 pub const INITIAL_BACKOFF: Duration = Duration::from_millis(500);

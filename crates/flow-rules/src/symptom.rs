@@ -14,9 +14,6 @@ const IMMEDIATE_NOTICE_COUNT: u64 = 100;
 /// Minimum number of consecutive bad records that triggers a warning for a flow that has had good records. Fewer are
 /// tolerated, because many feeds include occasional status messages.
 const MIN_CONSECUTIVE_BAD_RECORDS: u64 = 10;
-/// Describes a paged API whose next page cannot be requested.
-pub const STUCK_PAGING: &str = "the response announces another page, but the position did not change, so the same \
-    page is requested again; check the source's `has_more` and the codec's `position`, or else the source's `next`";
 
 /// The kind of problem with a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,8 +26,6 @@ pub enum SymptomKind {
     NoArray,
     /// The record was filtered out by `where`.
     Filtered,
-    /// The response announced another page, but did not advance the position.
-    StuckPaging,
 }
 
 /// A summary of the bad messages since the last good record.
@@ -56,7 +51,6 @@ impl Symptom {
         let Symptom { kind, count, follows_good_records, .. } = self;
         let (is_long, is_many) = (lasted >= STALL_REPORT_DELAY, *count >= IMMEDIATE_NOTICE_COUNT);
         let is_due = match (kind, follows_good_records) {
-            (SymptomKind::StuckPaging, _) => true,
             (SymptomKind::Filtered, false) => is_many || is_long && is_polled,
             (SymptomKind::Filtered, true) => false,
             (_, false) => is_many || is_long,
@@ -70,16 +64,22 @@ impl Symptom {
 
     /// Returns the warning about this symptom, even if it is not due yet.
     pub(super) fn warning(&self) -> Reason {
-        let what = match self.kind {
-            SymptomKind::StuckPaging => return Reason::new(Code::Notice, STUCK_PAGING),
-            SymptomKind::NoPosition => {
-                "records have no value at the codec's `position`, so each reconnect can store them again"
+        let (kind, what) = match self.kind {
+            SymptomKind::NoPosition => (
+                Code::NoPosition,
+                "records have no value at the codec's `position`, so each reconnect can store them again",
+            ),
+            SymptomKind::NullRow => {
+                (Code::NullRows, "records have no value for any column; check the columns' pointers")
             }
-            SymptomKind::NullRow => "records have no value for any column; check the columns' pointers",
-            SymptomKind::NoArray => "messages have no array at the codec's `each`, so nothing is stored",
-            SymptomKind::Filtered => "the codec has filtered out every record so far; check `where` and any `prefix`",
+            SymptomKind::NoArray => {
+                (Code::NoArray, "messages have no array at the codec's `each`, so nothing is stored")
+            }
+            SymptomKind::Filtered => {
+                (Code::AllFiltered, "the codec has filtered out every record so far; check `where` and any `prefix`")
+            }
         };
-        Reason::new(Code::Notice, format!("{what}; the upstream sent: {}", self.sample))
+        Reason::new(kind, format!("{what}; the upstream sent: {}", self.sample))
     }
 }
 

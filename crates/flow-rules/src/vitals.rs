@@ -17,10 +17,15 @@ pub use self::{
     lag::BatchTimes,
     numbers::{NumberSequence, SkippedNumbers},
 };
-use crate::symptom::{STALL_REPORT_DELAY, Symptom};
+use crate::{
+    problems::{FlowProblem, ProblemSet},
+    symptom::{STALL_REPORT_DELAY, Symptom},
+};
 
 /// Minimum number of rejected or filtered records which show that a feed is sending. A single one may be a greeting.
 pub const MIN_UNSTORED_RECORDS: u64 = 2;
+/// How long a flow keeps the problem `bad_records` after it last rejected a record.
+const REJECTED_REASON_TTL: Duration = Duration::from_secs(60);
 
 /// The records that a flow's current run has rejected, or those that it has filtered out.
 #[derive(Clone, Copy, Debug, Default)]
@@ -55,8 +60,6 @@ pub struct Vitals {
     pub repeating: Option<Duration>,
     /// Whether the latest duplicate record had a lower position than an earlier record on the same connection.
     pub went_back: bool,
-    /// Whether any stored record had a position at or below that of an earlier record.
-    pub is_out_of_order: bool,
     /// How long the current record has been waiting for the line break or end of message that completes it.
     pub unended: Option<Duration>,
     /// What has been wrong with the upstream's messages since the last good record, and for how long.
@@ -65,41 +68,55 @@ pub struct Vitals {
     pub is_polled: bool,
     /// A known cause that prevents the flow's rows from reaching the sink.
     pub blocked: Option<Reason>,
-    /// A warning or error that the sink has reported, such as the reason why it is slow.
-    pub remark: Option<Reason>,
+    /// The warnings of the sink and the pipeline. An error of the sink counts only once it has delayed a write.
+    pub warnings: Vec<Reason>,
     /// The warning about messages that the broker has lost recently.
     pub loss: Option<Reason>,
-    /// The warnings about the data that the flow stores, at most one for each code. [`Vitals::problem`] and
-    /// [`Vitals::notice`] do not return them.
-    pub data_problems: Vec<Reason>,
-    /// Describes a setting that does not fit the records, such as a column that was empty in every record so far.
-    pub data_notice: Option<String>,
+    /// The warning about the rejected records, however old they are.
+    pub bad_records: Option<Reason>,
+}
+
+/// Returns the seconds of a stall that has lasted long enough to be reported.
+fn long(span: Option<Duration>) -> Option<u64> {
+    span.filter(|span| *span >= STALL_REPORT_DELAY).map(|span| span.as_secs())
+}
+
+fn is_sink_error(warning: &&Reason) -> bool {
+    warning.code.is_of_sink() || warning.code == Code::SecretMissing
 }
 
 impl Vitals {
-    /// Returns the reason why the flow is storing nothing or is storing slowly. Sink problems take precedence over feed
-    /// problems, because the feed is not decoded while the sink is blocked.
-    pub fn problem(&self) -> Option<Reason> {
-        if self.blocked.is_some() {
-            return self.blocked.clone();
-        }
-        let long = |span: Option<Duration>| span.filter(|span| *span >= STALL_REPORT_DELAY).map(|span| span.as_secs());
-        let because = || self.remark.as_ref().map_or(String::new(), |remark| format!(": {}", remark.detail));
-        if let Some(seconds) = long(self.writing) {
-            let detail = format!("the sink has been writing one batch for {seconds} s{}", because());
-            // An `http` sink retries within a single write, so a failing sink looks slow. If the sink has reported an
-            // error, return that error instead.
-            let failure = self.remark.clone().filter(|remark| {
-                matches!(remark.code, Code::SinkUnreachable | Code::SinkRefuses | Code::SecretMissing)
-            });
-            return failure.or(Some(Reason::new(Code::SinkSlow, detail)));
-        }
-        if self.loss.is_some() {
-            return self.loss.clone();
-        }
+    /// Returns all problems that these observations show.
+    pub fn problems(&self) -> ProblemSet {
+        let (mut found, blocked) = (ProblemSet::default(), self.blocked.clone().or_else(|| self.stalled_write()));
+        // The feed is not decoded while the sink is blocked, so it cannot be judged.
+        let stall = if blocked.is_none() { self.stall() } else { None };
+        found.add([blocked, self.loss.clone(), stall].into_iter().flatten());
+        // Unusable messages come before rejected records, unless those make the flow miss its `freshness`.
+        let rejected = self.bad_records.clone().map(|reason| FlowProblem::counted(reason, self.rejected.count));
+        found.add(rejected.clone().filter(|_| self.rejects_all_records()));
+        found.add(self.symptom_notice());
+        found.add(rejected.filter(|_| self.rejected.age < REJECTED_REASON_TTL));
+        found.add(self.warnings.iter().filter(|it| !is_sink_error(it)).cloned());
+        found
+    }
+
+    fn sink_slow(&self, what: &str) -> Reason {
+        let cause = self.warnings.iter().find(is_sink_error).map_or(String::new(), |it| format!(": {}", it.detail));
+        Reason::new(Code::SinkSlow, format!("the sink has been {what}{cause}"))
+    }
+
+    fn stalled_write(&self) -> Option<Reason> {
+        let seconds = long(self.writing)?;
+        // An `http` sink retries within a single write, so a failing sink looks slow.
+        let failure = self.warnings.iter().find(is_sink_error).filter(|it| it.code != Code::SinkSlow);
+        Some(failure.cloned().unwrap_or_else(|| self.sink_slow(&format!("writing one batch for {seconds} s"))))
+    }
+
+    /// Returns the reason why a flow whose sink accepts writes is storing nothing, or is storing slowly.
+    fn stall(&self) -> Option<Reason> {
         if let Some(seconds) = long(self.slow) {
-            let detail = format!("the sink has been slower than the feed for {seconds} s{}", because());
-            return Some(Reason::new(Code::SinkSlow, detail));
+            return Some(self.sink_slow(&format!("slower than the feed for {seconds} s")));
         }
         if let Some(seconds) = long(self.repeating).filter(|_| self.went_back) {
             let detail = format!(
@@ -151,7 +168,7 @@ impl Vitals {
 
     /// Returns true if the flow misses its `freshness` because the records that arrive are rejected. Its reason is then
     /// `bad_records` instead of `quiet`.
-    pub fn rejects_all_records(&self) -> bool {
+    fn rejects_all_records(&self) -> bool {
         self.fills_silence(self.rejected)
     }
 
@@ -163,27 +180,14 @@ impl Vitals {
         !self.has_record && is_repeated && self.fills_silence(self.filtered)
     }
 
-    /// Returns true if there is a warning that the upstream is sending unusable messages.
-    pub fn has_symptom(&self) -> bool {
-        self.symptom_notice().is_some()
-    }
-
-    fn symptom_notice(&self) -> Option<Reason> {
+    fn symptom_notice(&self) -> Option<FlowProblem> {
         let (symptom, lasted) = self.symptom.as_ref()?;
-        if self.has_filtered_all_records() { Some(symptom.warning()) } else { symptom.notice(*lasted, self.is_polled) }
-    }
-
-    /// Returns a notice for the user about a flow that is otherwise working.
-    pub fn notice(&self) -> Option<Reason> {
-        let order = || {
-            let detail = "records arrived late or shared a position with another record; they were stored, but a \
-                reconnect can miss such records, so use a position that differs for each record and always \
-                increases, if the feed has one";
-            self.is_out_of_order.then(|| Reason::new(Code::Notice, detail))
+        let notice = if self.has_filtered_all_records() {
+            symptom.warning()
+        } else {
+            symptom.notice(*lasted, self.is_polled)?
         };
-        let data = || self.data_notice.as_deref().map(|detail| Reason::new(Code::Notice, detail));
-        let remark = self.remark.clone().filter(|remark| remark.code == Code::Notice);
-        self.symptom_notice().or_else(|| Reason::first_or_both(remark, order().or_else(data)))
+        Some(FlowProblem::counted(notice, symptom.count))
     }
 }
 
@@ -228,7 +232,7 @@ mod tests {
     use crate::symptom::SymptomKind;
 
     fn code(vitals: &Vitals) -> Option<Code> {
-        vitals.problem().map(|reason| reason.code)
+        vitals.problems().kinds().next()
     }
 
     fn seconds(seconds: u64) -> Option<Duration> {
@@ -243,9 +247,9 @@ mod tests {
         assert_eq!(code(&repeats), Some(Code::RepeatsOnly));
         assert_eq!(code(&Vitals { went_back: true, ..repeats.clone() }), Some(Code::CountsAnew));
         assert_eq!(code(&Vitals { unended: seconds(10), ..Vitals::default() }), Some(Code::Quiet));
-        let hangs = Vitals { writing: seconds(12), remark: Some(Reason::new(Code::SinkSlow, "busy")), ..repeats };
+        let hangs = Vitals { writing: seconds(12), warnings: vec![Reason::new(Code::SinkSlow, "busy")], ..repeats };
         assert_eq!(
-            hangs.problem().unwrap().to_string(),
+            hangs.problems().reason().unwrap().to_string(),
             "sink_slow: the sink has been writing one batch for 12 s: busy"
         );
         assert_eq!(code(&Vitals { writing: seconds(9), slow: seconds(9), ..Vitals::default() }), None);
@@ -273,26 +277,30 @@ mod tests {
     fn a_flow_that_has_filtered_out_every_record_gets_a_notice() {
         let symptom =
             Symptom { kind: SymptomKind::Filtered, count: 5, sample: "{}".to_owned(), follows_good_records: false };
-        let notice = symptom.warning();
         let mistyped = Vitals { filtered: unstored(5, 1), symptom: Some((symptom, Duration::ZERO)), ..overdue() };
-        assert_eq!((code(&mistyped), mistyped.notice()), (None, Some(notice)));
+        assert_eq!(Vec::from_iter(mistyped.problems().kinds()), [Code::AllFiltered]);
         assert_eq!(code(&Vitals { filtered: unstored(5, 30), ..mistyped.clone() }), Some(Code::Quiet));
         assert_eq!(
-            Vitals { has_record: true, ..mistyped }.problem().unwrap().to_string(),
+            Vitals { has_record: true, ..mistyped }.problems().reason().unwrap().to_string(),
             "quiet: no record for 40 s (expected within 30 s); the connection is open; messages are arriving, but all \
              of them are filtered out or match `answers`; the upstream sent: {}"
         );
     }
 
     #[test]
-    fn several_notices_are_combined_into_one_message() {
-        let vitals = Vitals { data_notice: Some("y".to_owned()), ..Vitals::default() };
-        assert_eq!((code(&vitals), vitals.notice().unwrap().code), (None, Code::Notice));
-        let repeats = Vitals { is_out_of_order: true, ..vitals.clone() }.notice().unwrap();
-        assert!(repeats.detail.contains("differs for each record"), "{repeats}");
-        let unlogged = Some(Reason::new(Code::Notice, "x"));
-        assert_eq!(Vitals { remark: unlogged.clone(), ..Vitals::default() }.notice(), unlogged);
-        assert_eq!(Vitals { remark: unlogged, ..vitals }.notice().unwrap().detail, "x; also, y");
+    fn a_problem_does_not_hide_another_unless_it_causes_it() {
+        let kinds = |vitals: &Vitals| Vec::from_iter(vitals.problems().kinds());
+        let of = |code| Reason::new(code, "x");
+        let vitals = Vitals {
+            warnings: [Code::SinkSlow, Code::UnloggedTable, Code::OutOfOrder].map(of).to_vec(),
+            loss: Some(of(Code::Gap)),
+            bad_records: Some(of(Code::BadRecords)),
+            rejected: unstored(1, 59),
+            ..overdue()
+        };
+        assert_eq!(kinds(&vitals), [Code::Gap, Code::Quiet, Code::BadRecords, Code::UnloggedTable, Code::OutOfOrder]);
+        let stalled = Vitals { writing: seconds(10), rejected: unstored(1, 60), ..vitals };
+        assert_eq!(kinds(&stalled), [Code::SinkSlow, Code::Gap, Code::UnloggedTable, Code::OutOfOrder]);
     }
 
     #[test]

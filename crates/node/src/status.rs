@@ -27,6 +27,7 @@ use tenure_document::{
     moment::Moment,
     token::Token,
 };
+use tenure_flow_rules::problems::ProblemSet;
 
 pub use self::backlogs::{BacklogReport, ReportedBacklog, SpoolProblems};
 
@@ -96,6 +97,9 @@ pub struct FlowReport {
     pub stage: HolderStage,
     /// The reason why the flow is not running. For a running flow, this may hold a warning such as `quiet`.
     pub reason: Option<Reason>,
+    /// All problems of the flow, from which the holder has derived `reason` and the problems in `data`.
+    #[serde(default, skip_serializing_if = "<[_]>::is_empty")]
+    pub problems: ProblemSet,
     /// The most recent failure since the flow was assigned to this node, even if the flow has recovered.
     pub last_error: Option<Reason>,
     /// The flow's throughput and counters.
@@ -173,7 +177,7 @@ pub struct Series {
 /// The effect of one report on the stored statuses.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Received {
-    /// The flows whose stage, reason or fencing token changed.
+    /// The flows whose stage, reason, kinds of problem or fencing token changed.
     pub changed: Vec<FlowId>,
     /// The flows whose status was discarded, because the node has stopped holding them.
     pub discarded: Vec<FlowId>,
@@ -257,7 +261,8 @@ impl Statuses {
             return None;
         }
         let is_same_stage = (known.report.token, known.report.stage) == (status.report.token, status.report.stage);
-        let is_same = is_same_stage && known.report.reason == status.report.reason;
+        let has_same_problems = known.report.problems.kinds().eq(status.report.problems.kinds());
+        let is_same = is_same_stage && has_same_problems && known.report.reason == status.report.reason;
         if is_same_stage {
             status.since = known.since;
         }
@@ -350,6 +355,7 @@ mod tests {
             token: Token::first(1, epoch),
             stage,
             reason: None,
+            problems: Default::default(),
             last_error: None,
             rates: Rates::default(),
             last_record_age_ms: Some(5),

@@ -56,9 +56,6 @@ pub struct Gauge {
     pub repeating: ConditionTimer,
     /// Whether the latest duplicate record had a lower position than an earlier record on the same connection.
     pub went_back: AtomicBool,
-    /// Whether any record was stored out of order. A record is out of order if an earlier record had the same or a
-    /// higher position.
-    pub is_out_of_order: AtomicBool,
     /// Whether this run of the flow made progress in the feed. It is set when the run ends.
     pub made_progress: AtomicBool,
     /// How long the flow has been waiting for the rest of a partly received record.
@@ -82,8 +79,8 @@ pub struct Gauge {
     wants_raw: AtomicBool,
     /// Whether `excerpts` holds a loss. Status reports read this for every flow, instead of taking the lock.
     has_loss: AtomicBool,
-    /// Whether `excerpts` holds a notice of the source. It is read instead of taking the lock, like `has_loss`.
-    has_source_notice: AtomicBool,
+    /// Whether `excerpts` holds a raised problem. It is read instead of taking the lock, like `has_loss`.
+    has_raised: AtomicBool,
     /// See [`Gauge::has_findings`].
     has_findings: AtomicBool,
     /// See [`Gauge::losses_recorded`].
@@ -102,8 +99,8 @@ pub struct Gauge {
 pub trait SinkStatus: Send + Sync {
     /// See [`Gauge::blocked`].
     fn current_blocker(&self) -> Option<Reason>;
-    /// See [`Gauge::warning`].
-    fn current_warning(&self) -> Option<Reason>;
+    /// See [`Gauge::warnings`].
+    fn current_warnings(&self) -> Vec<Reason>;
 }
 
 /// Callback for each new phase of a pipeline. Must not block.
@@ -140,7 +137,7 @@ struct Excerpts {
     symptom: Option<(Symptom, Moment)>,
     rejected: Option<String>,
     loss: Option<(Reason, Moment)>,
-    source_notice: Option<Box<str>>,
+    raised: Vec<Reason>,
     findings: Option<Box<DataFindings>>,
     left_rejected: Option<NonZeroU32>,
     tap: Tap,
@@ -249,9 +246,8 @@ impl Gauge {
         [&self.writing, &self.slow, &self.repeating, &self.incomplete_record]
             .into_iter()
             .for_each(ConditionTimer::clear);
-        self.is_out_of_order.store(false, Ordering::Relaxed);
         *self.position.lock() = None;
-        self.excerpts().iter_mut().for_each(|excerpts| excerpts.symptom = None);
+        self.excerpts().iter_mut().for_each(|it| (it.symptom, it.raised) = (None, Vec::new()));
     }
 
     /// Returns the problem seen in the upstream's messages since the last valid record, if any. Also returns how long
@@ -304,19 +300,20 @@ impl Gauge {
         self.losses_recorded.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn set_source_notice(&self, detail: Option<Box<str>>) {
-        if detail.is_some() || self.has_source_notice.load(Ordering::Relaxed) {
-            self.has_source_notice.store(detail.is_some(), Ordering::Relaxed);
-            self.excerpts().get_or_insert_default().source_notice = detail;
+    /// Raises the problem of this kind for the rest of the run, or clears it if there is no `detail`.
+    pub fn set_problem(&self, kind: Code, detail: Option<&str>) {
+        if detail.is_some() || self.has_raised.load(Ordering::Relaxed) {
+            let mut excerpts = self.excerpts();
+            let raised = &mut excerpts.get_or_insert_default().raised;
+            raised.retain(|it| it.code != kind);
+            raised.extend(detail.map(|detail| Reason::new(kind, detail)));
+            self.has_raised.store(!raised.is_empty(), Ordering::Relaxed);
         }
     }
 
-    /// Returns the notice that the source has raised, if there is one.
-    pub fn source_notice(&self) -> Option<Box<str>> {
-        if !self.has_source_notice.load(Ordering::Relaxed) {
-            return None;
-        }
-        self.excerpts().as_ref()?.source_notice.clone()
+    /// Returns true if the problem of this kind is [raised](Gauge::set_problem).
+    pub fn has_problem(&self, kind: Code) -> bool {
+        self.excerpts().iter().flat_map(|it| &it.raised).any(|it| it.code == kind)
     }
 
     /// Returns true if [`Gauge::findings`] has a result. The flow's reasons can then change without any activity.
@@ -384,7 +381,7 @@ impl Gauge {
         self.excerpts.lock()
     }
 
-    /// Sets the sink that [`Gauge::blocked`] and [`Gauge::warning`] query.
+    /// Sets the sink that [`Gauge::blocked`] and [`Gauge::warnings`] query.
     pub fn set_sink(&self, sink: Arc<dyn SinkStatus>) {
         // A gauge belongs to one run of a flow, which has one sink, so the sink is only ever set once.
         let _first = self.sink.set(sink);
@@ -396,10 +393,10 @@ impl Gauge {
         self.sink.get().and_then(|sink| sink.current_blocker())
     }
 
-    /// Returns the sink's current warning, or else the source's notice. See
-    /// [`FlowSink::warning`](crate::sink::FlowSink::warning).
-    pub fn warning(&self) -> Option<Reason> {
-        let source = self.source_notice().map(|detail| Reason::new(Code::Notice, detail));
-        Reason::first_or_both(self.sink.get().and_then(|sink| sink.current_warning()), source)
+    /// Returns the [sink's warnings](crate::sink::FlowSink::warnings), followed by the raised problems.
+    pub fn warnings(&self) -> Vec<Reason> {
+        let mut all = self.sink.get().map_or_else(Vec::new, |sink| sink.current_warnings());
+        all.extend(self.excerpts().iter().flat_map(|it| &it.raised).cloned());
+        all
     }
 }

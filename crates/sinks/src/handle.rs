@@ -40,9 +40,9 @@ pub(crate) trait FlowTable: Pacing + 'static {
         None
     }
 
-    /// See [`FlowSink::warning`].
-    fn warning(&self) -> Option<Reason> {
-        None
+    /// See [`FlowSink::warnings`].
+    fn warnings(&self) -> Vec<Reason> {
+        Vec::new()
     }
 }
 
@@ -119,7 +119,7 @@ impl<T: FlowTable> FlowSink for DatabaseSink<T> {
         self.table.blocked().or_else(|| self.retries.error())
     }
 
-    fn warning(&self) -> Option<Reason> {
-        self.table.warning()
+    fn warnings(&self) -> Vec<Reason> {
+        self.table.warnings()
     }
 }

@@ -69,8 +69,8 @@ impl FlowSink for WithRejectedFile {
         self.sink.finish()
     }
 
-    fn warning(&self) -> Option<Reason> {
-        self.sink.warning()
+    fn warnings(&self) -> Vec<Reason> {
+        self.sink.warnings()
     }
 }
 

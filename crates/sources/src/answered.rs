@@ -1,8 +1,8 @@
 //! Counts the messages that match an `answers` rule, and warns if they seem to be the feed's data. Such messages are
 //! not stored by default, which is right for a ping, but loses an event that the upstream wants acknowledged.
 
-use tenure_document::flow::spec::AnswerRule;
-use tenure_pipeline::source::{SourceNotice, SourceReport};
+use tenure_document::flow::{reason::Code, spec::AnswerRule};
+use tenure_pipeline::source::SourceReport;
 
 /// A rule whose condition or reply contains one of these words responds to pings.
 const PING_WORDS: [&str; 5] = ["ping", "pong", "heartbeat", "alive", "keepalive"];
@@ -72,14 +72,14 @@ impl AnsweredMessages {
         self.report.filtered_bytes += bytes.len() as u64;
         self.acknowledged += u64::from(is_data);
         if is_data && self.acknowledged >= MIN_ACKNOWLEDGED_MESSAGES {
-            self.report.notice = SourceNotice::Raised(NOTICE.into());
+            self.report.problem = Some((Code::DataAnswered, Some(NOTICE.into())));
         }
     }
 
     /// Notes bytes that were passed to the codec.
     pub(crate) fn passed_on(&mut self, bytes: &[u8]) {
         if !bytes.trim_ascii().is_empty() {
-            (self.acknowledged, self.report.notice) = (0, SourceNotice::Cleared);
+            (self.acknowledged, self.report.problem) = (0, Some((Code::DataAnswered, None)));
         }
     }
 
@@ -116,16 +116,16 @@ mod tests {
     fn a_warning_is_raised_if_data_messages_are_acknowledged_but_not_stored() {
         let mut answered = AnsweredMessages::default();
         (0..1000).for_each(|_| answered.dropped(b"ping", false));
-        let counted = SourceReport { filtered: 1000, filtered_bytes: 4000, notice: SourceNotice::Unchanged };
+        let counted = SourceReport { filtered: 1000, filtered_bytes: 4000, problem: None };
         assert_eq!(answered.take_report(), counted);
         for count in 1..=MIN_ACKNOWLEDGED_MESSAGES {
             answered.dropped(b"event\r", true);
             answered.passed_on(b"\n");
-            let is_raised = matches!(answered.take_report().notice, SourceNotice::Raised(_));
+            let is_raised = matches!(answered.take_report().problem, Some((Code::DataAnswered, Some(_))));
             assert_eq!(is_raised, count == MIN_ACKNOWLEDGED_MESSAGES);
         }
         answered.passed_on(b"record\n");
         answered.dropped(b"event\n", true);
-        assert_eq!(answered.take_report().notice, SourceNotice::Cleared);
+        assert_eq!(answered.take_report().problem, Some((Code::DataAnswered, None)));
     }
 }

@@ -38,7 +38,7 @@ use tenure_net::{
     transcript::ShownBody,
     upstreams::ConnectionAttempt,
 };
-use tenure_pipeline::source::{End, Source, SourceNotice, SourceSecrets};
+use tenure_pipeline::source::{End, Source, SourceSecrets};
 
 use self::{
     body::{BodyEnd, Framing, ResponseBody},
@@ -176,18 +176,15 @@ impl<'d> Get<'d> {
         let transcoder = transcoder.map(|it| Box::new(it.new_decoder()));
         let charset = charset.filter(|it| it.is_ascii_compatible());
         let unread_page = next_link::unfollowed(self.document, self.http, &self.uri, &head.headers);
-        let notice = match unread_page {
-            Some(detail) => SourceNotice::Raised(detail.into()),
-            None if is_unchanged => SourceNotice::Unchanged,
-            None => SourceNotice::Cleared,
-        };
+        let problem =
+            (unread_page.is_some() || !is_unchanged).then(|| (Code::NextPageUnread, unread_page.map(Box::from)));
         Ok(Box::new(ResponseBody {
             body,
             decompressor,
             framing,
             end,
             meaning,
-            notice,
+            problem,
             place,
             call,
             login: self.names.login.clone(),

@@ -4,7 +4,7 @@
 use clap::error::ErrorKind;
 use tenure_api::openapi;
 use tenure_config::RawConfig;
-use tenure_document::flow::reason::{self, Code};
+use tenure_document::flow::reason::{self, Code, CodeClass};
 use tenure_identity::secret::Secrets;
 use tenure_node::documents::{LoadedDocuments, Template};
 use tenure_testbed::{
@@ -142,7 +142,12 @@ fn the_manual_lists_every_reason_code() {
     let rows: Vec<_> = reason::all().map(|it| row(it.code, it.meaning, it.remedy)).collect();
     let table = |rows: &[[String; 3]]| manual::table(["Code", "Meaning", "What to do"], rows.iter().cloned());
     let (reasons, moves) = rows.split_at(Code::ALL.len());
-    let text = format!("## Reasons for a flow's state\n\n{}## Reasons for a move\n\n{}", table(reasons), table(moves));
+    let (reasons, notices) = reasons.split_at(Code::ALL.partition_point(|code| code.class() != CodeClass::Notice));
+    let notices = manual::table(["Kind", "Meaning"], notices.iter().map(|row| [row[0].clone(), row[1].clone()]));
+    let (reasons, moves) = (table(reasons), table(moves));
+    let text = format!(
+        "## Reasons for a flow's state\n\n{reasons}## Kinds of notice\n\n{notices}## Reasons for a move\n\n{moves}"
+    );
     assert_generated("docs/reference/reasons.md", &text);
 }
 

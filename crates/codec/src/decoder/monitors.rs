@@ -249,7 +249,7 @@ mod tests {
         for position in [json!("2026-01-05T15:04:05Z"), json!("a7"), json!(1.5)] {
             let mut decoder = Decoder::new(&spec, None);
             read(&mut decoder, 0, &format!("{}\n", json!({ "n": position })));
-            let notice = decoder.frames.findings().unwrap().notice(Moment(0), &spec).unwrap();
+            let notice = decoder.frames.findings().unwrap().problems(Moment(0), &spec).pop().unwrap().detail;
             assert!(notice.starts_with(r#"the positions at "/n" are not integers"#), "{notice}");
         }
     }
@@ -309,7 +309,7 @@ mod tests {
         let spec = spec(&json!({ "ndjson": {} }), &columns);
         let mut decoder = Decoder::new(&spec, None);
         read(&mut decoder, 0, &format!("{:?}\n", [1; 99]).repeat(1_000));
-        let notice = decoder.frames.findings().unwrap().notice(Moment(0), &spec).unwrap();
+        let notice = decoder.frames.findings().unwrap().problems(Moment(0), &spec).pop().unwrap().detail;
         assert_eq!(notice, "column c99 was empty in every record so far; check its JSON pointer");
     }
 }

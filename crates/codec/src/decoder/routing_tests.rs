@@ -90,7 +90,7 @@ fn a_column_counts_as_empty_only_in_the_records_of_its_table() {
     assert_eq!(decoder.frames.findings(), None);
     assert_eq!(decoder.frames.monitor().columns.unfilled(), ColumnSet::of([0, 1]));
     let (decoder, ..) = decode(&spec, &"{\"T\":\"q\",\"b\":1}\n{\"T\":\"t\",\"p\":1}\n".repeat(1000));
-    let notice = decoder.frames.findings().unwrap().notice(Default::default(), &spec).unwrap();
+    let notice = decoder.frames.findings().unwrap().problems(Default::default(), &spec).pop().unwrap().detail;
     assert!(notice.starts_with("column trades.typo was empty"), "{notice}");
 }
 

@@ -1,4 +1,4 @@
-//! Decides when users see a flow's backlog, and how the backlog changes the flow's reason.
+//! Decides when users see a flow's backlog, and which problems the backlog causes.
 
 use std::time::Duration;
 
@@ -6,7 +6,11 @@ use tenure_document::{
     flow::{Reason, reason::Code},
     moment::Moment,
 };
-use tenure_flow_rules::{backlog::BacklogStatus, symptom::STALL_REPORT_DELAY};
+use tenure_flow_rules::{
+    backlog::BacklogStatus,
+    problems::{FlowProblem, ProblemSet},
+    symptom::STALL_REPORT_DELAY,
+};
 
 use super::HolderStage;
 
@@ -85,27 +89,22 @@ impl WatchedBacklog {
         self.last_arrival.filter(|_| self.shown().is_some())
     }
 
-    /// Returns the flow's reason, given the reason `own` that the flow would have without a backlog. A failure keeps
-    /// its code. The added text has no numbers, so that flows with the same problem can be grouped.
-    pub fn reason(&self, stage: HolderStage, own: Option<Reason>, last_error: Option<&Reason>) -> Option<Reason> {
+    /// Adds the backlog's problems to the flow's others. The texts have no numbers, so that flows with the same problem
+    /// can be grouped.
+    pub fn amend(&self, problems: &mut ProblemSet, stage: HolderStage, last_error: Option<&Reason>) {
         let is_delayed = self.delay != Delay::Negligible;
-        let Some(note) = self.status.drop_note().or(is_delayed.then_some(KEPT)) else { return own };
-        let with_note = |reason: &Reason| Reason::new(reason.code, format!("{}; {note}", reason.detail));
-        // The writer measures silence, and has not seen the waiting records yet.
-        let own = own.filter(|own| !(own.code == Code::Quiet && is_delayed && stage == HolderStage::Running));
-        let is_minor = |code| {
-            matches!(
-                code,
-                Code::Starting | Code::Stopping | Code::Paced | Code::Fenced | Code::Notice | Code::BadRecords
-            )
-        };
-        let retried =
-            last_error.filter(|error| is_delayed && stage == HolderStage::Starting && error.code.is_of_sink());
-        if let Some(failure) = own.as_ref().filter(|own| !is_minor(own.code)).or(retried) {
-            return Some(with_note(failure));
+        let Some(note) = self.status.drop_note().or(is_delayed.then_some(KEPT)) else { return };
+        if is_delayed && stage == HolderStage::Running {
+            // The writer measures silence, and has not seen the waiting records yet.
+            problems.take(Code::Quiet);
         }
-        let behind = || with_note(&Reason::new(Code::SinkSlow, "the sink is behind the feed"));
-        self.status.drop_warning().or_else(|| self.is_far_behind().then(behind)).or(own)
+        problems
+            .add(last_error.filter(|it| is_delayed && stage == HolderStage::Starting && it.code.is_of_sink()).cloned());
+        problems.annotate(note);
+        problems.add(self.status.drop_warning().map(|reason| FlowProblem::counted(reason, self.status.dropped)));
+        problems.add(
+            self.is_far_behind().then(|| Reason::new(Code::SinkSlow, format!("the sink is behind the feed; {note}"))),
+        );
     }
 }
 
@@ -130,8 +129,20 @@ mod tests {
         (0..=seconds).map(|second| waiting(second + 1, second))
     }
 
+    fn reason(
+        watched: &WatchedBacklog,
+        stage: HolderStage,
+        own: Option<Reason>,
+        error: Option<&Reason>,
+    ) -> Option<Reason> {
+        let mut problems = ProblemSet::default();
+        problems.add(own);
+        watched.amend(&mut problems, stage, error);
+        problems.reason()
+    }
+
     fn code(watched: &WatchedBacklog, stage: HolderStage, own: Option<Code>) -> Option<Code> {
-        watched.reason(stage, own.map(|code| Reason::new(code, "x")), None).map(|reason| reason.code)
+        reason(watched, stage, own.map(|code| Reason::new(code, "x")), None).map(|reason| reason.code)
     }
 
     #[test]
@@ -146,9 +157,9 @@ mod tests {
     fn a_flow_with_a_backlog_keeps_showing_the_sink_error_while_it_waits_to_retry() {
         let (watched, failure) = (watch(outage(3)), Reason::new(Code::SinkUnreachable, "refused"));
         let expected = Some(Reason::new(Code::SinkUnreachable, format!("refused; {KEPT}")));
-        assert_eq!(watched.reason(Waiting, Some(failure.clone()), None), expected);
-        assert_eq!(watched.reason(Starting, Some(Reason::new(Code::Paced, "x")), Some(&failure)), expected);
-        assert_eq!(watched.reason(Running, None, Some(&failure)), None);
+        assert_eq!(reason(&watched, Waiting, Some(failure.clone()), None), expected);
+        assert_eq!(reason(&watched, Starting, Some(Reason::new(Code::Paced, "x")), Some(&failure)), expected);
+        assert_eq!(reason(&watched, Running, None, Some(&failure)), None);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 use tenure_document::flow::{Reason, reason::Code};
-use tenure_flow_rules::vitals::ColumnSet;
+use tenure_flow_rules::{problems::FlowProblem, vitals::ColumnSet};
 
 use super::HolderStage;
 
@@ -85,6 +85,18 @@ impl DataHealth {
             unfilled_columns: ColumnSet::NONE,
             sparse_columns: ColumnSet::NONE,
         }
+    }
+
+    /// Iterates over the problems, with their numbers of records.
+    pub fn counted(&self) -> impl Iterator<Item = FlowProblem> {
+        self.problems.iter().map(|reason| {
+            let count = match reason.code {
+                Code::RecordsMissing => self.missing.filter(|count| *count > 0),
+                Code::RejectedWaiting => self.waiting,
+                _ => None,
+            };
+            FlowProblem { count, ..reason.clone().into() }
+        })
     }
 
     /// Returns the problems that have appeared or cleared since `before`. A new detail is not a change.

@@ -145,7 +145,7 @@ fn completed_reason(flow: &Flow) -> Reason {
     } else {
         format!("see rejected/{id}.ndjson in the data directory of the node that ran the flow")
     };
-    let link = if flow.left_unread.is_some() { "; also," } else { ", but" };
+    let link = if flow.left_unread.is_some() { "; and" } else { ", but" };
     Reason::new(reason.code, format!("{}{link} the flow ended with {count} rejected {records}; {place}", reason.detail))
 }
 

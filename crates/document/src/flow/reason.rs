@@ -27,8 +27,53 @@ pub fn all() -> impl Iterator<Item = CodeDescription> {
     Code::ALL.iter().map(|code| code.about()).chain(Cause::ALL.iter().map(|cause| cause.about()))
 }
 
+/// The class of a [`Code`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CodeClass {
+    /// Stops or damages the flow until an operator acts.
+    NeedsPerson,
+    /// Stops, delays or damages the flow, but can end by itself.
+    Fault,
+    /// A normal step in the life of a flow, which is not listed as a problem.
+    Routine,
+    /// A warning about a flow that is working.
+    Warning,
+    /// A warning that appears as a flow's reason with the code `notice`.
+    Notice,
+    /// A problem with the stored data, which is listed in `data_problems`.
+    Data,
+}
+
+impl CodeClass {
+    /// If a flow has several problems, its reason is one with the lowest rank.
+    pub const fn rank(self) -> u8 {
+        match self {
+            CodeClass::NeedsPerson | CodeClass::Fault => 0,
+            CodeClass::Routine | CodeClass::Warning | CodeClass::Notice => 1,
+            CodeClass::Data => 2,
+        }
+    }
+}
+
 /// Defines an enum from a list of codes, so that every code has a title, a meaning and a remedy.
 macro_rules! codes {
+    ($(#[$doc:meta])* $kind:ident
+        { $($code:ident $text:literal $class:ident $title:literal $meaning:literal $remedy:literal)+ }
+        notices { $($notice:ident $name:literal $about:literal)+ }) => {
+        codes! {
+            $(#[$doc])* $kind {
+                $($code $text $title $meaning $remedy)+
+                $($notice $name "Possible misconfiguration" $about "Read the problem's detail.")+
+            }
+        }
+
+        impl $kind {
+            /// Returns how serious the code is, and where it is shown.
+            pub const fn class(self) -> CodeClass {
+                match self { $($kind::$code => CodeClass::$class,)+ $($kind::$notice)|+ => CodeClass::Notice }
+            }
+        }
+    };
     ($(#[$doc:meta])* $kind:ident { $($code:ident $text:literal $title:literal $meaning:literal $remedy:literal)+ }) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -57,126 +102,151 @@ macro_rules! codes {
 }
 
 codes! {
-    /// The machine-readable reason codes. Nodes always send a code inside a [`Reason`], because the encoding of
-    /// `Reason` is compatible with older releases.
+    /// The machine-readable reason codes, which are also the kinds of a flow's problems. Nodes always send a code
+    /// inside a [`Reason`], because the encoding of `Reason` is compatible with older releases.
     Code {
-        SourceUnreachable "source_unreachable" "Upstream is unreachable"
+        SourceUnreachable "source_unreachable" Fault "Upstream is unreachable"
             "The upstream refused the connection or did not respond, or its host name could not be resolved."
             "Check the upstream and the network path to it. The flow retries automatically."
-        SourceClosed "source_closed" "Upstream closed the connection"
+        SourceClosed "source_closed" Fault "Upstream closed the connection"
             "The upstream closed the connection."
             "The flow reconnects automatically. If this happens often, contact the upstream's operator."
-        SourceFailed "source_failed" "Upstream protocol error"
+        SourceFailed "source_failed" Fault "Upstream protocol error"
             "The upstream did not behave as expected: TLS, HTTP, the WebSocket protocol or the `hello` exchange failed, or a command exited with an error."
             "Check that the flow's `source` matches what the upstream requires. The flow retries automatically."
-        SourceEnded "source_ended" "Upstream ended the feed"
+        SourceEnded "source_ended" NeedsPerson "Upstream ended the feed"
             "The upstream reported that the feed has ended and that clients must not reconnect."
             "Remove the flow, or run `tenure flow restart ID` to connect again."
-        SinkUnreachable "sink_unreachable" "Sink is unreachable"
+        SinkUnreachable "sink_unreachable" Fault "Sink is unreachable"
             "The sink cannot be reached, or did not respond in time."
             "Check the sink and the network path to it. The flow retries automatically. To stop a flow whose sink is permanently gone, use `--force`."
-        SinkRefuses "sink_refuses" "Sink rejects writes"
+        SinkRefuses "sink_refuses" NeedsPerson "Sink rejects writes"
             "The sink is reachable but rejects the flow's writes: a privilege, a table or a column is missing, a column has the wrong type, or an HTTP receiver refuses the request."
             "Fix what the reason's detail names in the sink or in the flow document. The flow retries automatically. To stop the flow without the sink's confirmation, use `--force`."
-        SecretMissing "secret_missing" "Secret is missing"
+        SecretMissing "secret_missing" NeedsPerson "Secret is missing"
             "An environment variable or a file that the flow refers to is missing on its node, or flows are not allowed to read it."
             "Provide the secret on every node that may run the flow. Tenure picks up a new file immediately. To use a new environment variable, restart the node. To stop a flow whose secret is permanently gone, use `--force`."
-        ExecNotListed "exec_not_listed" "Command is not allowed"
+        ExecNotListed "exec_not_listed" NeedsPerson "Command is not allowed"
             "The flow's `exec` command is not listed in `tenure.toml` on its node."
             "Add the command to `tenure.toml` on every node that may run the flow, and restart those nodes."
-        Panicked "panicked" "Pipeline crashed"
+        Panicked "panicked" Fault "Pipeline crashed"
             "The flow's pipeline crashed because of a bug in Tenure. Other flows are not affected."
             "Report the bug, and include the node's log. The flow restarts automatically."
-        Stuck "stuck" "Pipeline is stuck"
+        Stuck "stuck" NeedsPerson "Pipeline is stuck"
             "A pipeline did not shut down when it was asked to, and was abandoned. The sink rejects any further writes from that pipeline."
             "Restart the node when convenient, and report the bug with the node's log. The flow continues in the meantime."
-        Quiet "quiet" "Connected, but no records"
+        Quiet "quiet" Fault "Connected, but no records"
             "The connection is open, but no record has arrived for longer than the flow's `freshness` setting allows."
             "Contact the upstream's operator, or raise `freshness` if such pauses are normal for this feed."
-        BadRecords "bad_records" "Records are being rejected"
+        BadRecords "bad_records" Warning "Records are being rejected"
             "Some records were rejected in the last minute. The flow keeps running."
             "Run `tenure flow rejected ID` to see the records and their errors. After fixing the flow or its sink, add `--replay` to store them."
-        Paced "paced" "Queued to start"
+        Paced "paced" Routine "Queued to start"
             "The flow is queued because one of these limits was reached: flow starts per second, connections to its upstream, or open files on the node."
             "Wait for the flow to start. The reason's detail names the limit."
-        NoNode "no_node" "No eligible node"
+        NoNode "no_node" NeedsPerson "No eligible node"
             "No node can take the flow: none has the required labels, build features or spare capacity, or the matching nodes are not accepting flows."
             "Run `tenure node ls` to see each node's labels, cordon and flow count, and `tenure plan` to see where flows would be placed."
-        UnreadableRecord "unreadable_record" "Stored flow cannot be read"
+        UnreadableRecord "unreadable_record" NeedsPerson "Stored flow cannot be read"
             "The server cannot decode the flow's record in the store, because the record is damaged or needs a newer release. The flow's holder keeps running it, but the flow cannot move or be changed."
             "If the record needs a newer release, upgrade the servers. Otherwise apply the flow's document again. To delete the flow, run `tenure cluster discard flow/ID`."
-        LeaseDoubtful "lease_doubtful" "Node lost contact with the store"
+        LeaseDoubtful "lease_doubtful" Fault "Node lost contact with the store"
             "The store has not confirmed the node's session recently. The flow is strict (it must never have two readers), so the node has stopped it."
             "Run `tenure cluster status` to check the store. The flow restarts automatically once the store responds."
-        CoordStoreRegressed "COORD_STORE_REGRESSED" "Another cluster may be running the flow"
+        CoordStoreRegressed "COORD_STORE_REGRESSED" NeedsPerson "Another cluster may be running the flow"
             "The sink holds a newer fencing token than the cluster does. Either the store was rolled back, or another cluster is running the flow."
             "Make sure that no other cluster is running the flow, then run `tenure flow restart ID`. Nothing is written until then."
-        Fenced "fenced" "Another node has taken over"
+        Fenced "fenced" Routine "Another node has taken over"
             "The sink rejected a write from this node because a newer holder has claimed the flow."
             "No action is needed. The flow continues on its new holder."
-        Starting "starting" "Flow is starting"
+        Starting "starting" Routine "Flow is starting"
             "The flow is being assigned to a node, or that node is starting it."
             "Wait a few seconds. If the flow does not start, check `tenure cluster status` and `tenure node ls`."
-        Stopping "stopping" "Pipeline is shutting down"
+        Stopping "stopping" Routine "Pipeline is shutting down"
             "The flow's pipeline is shutting down so that the flow can be suspended, terminated, moved or restarted."
             "Wait a few seconds."
-        Completed "completed" "Feed is complete"
+        Completed "completed" Routine "Feed is complete"
             "The feed ended normally, and all of its records are in the sink, except for any rejected records that the reason names."
             "No action is needed unless records were rejected. Run `tenure flow resume ID` to fetch any records that were added since."
-        Forced "forced" "Stop was forced"
+        Forced "forced" NeedsPerson "Stop was forced"
             "The flow was stopped with `--force`, and a sink did not confirm the stop. Late writes may still reach that sink."
             "When the sink is reachable again, repeat the suspend or terminate command without `--force`."
-        NoNews "no_news" "Node is not reporting"
+        NoNews "no_news" Fault "Node is not reporting"
             "The flow's node has not sent a status report recently, or its session has ended."
             "Run `tenure cluster status`. If the node is down, the flow moves to another node, provided that the cluster has quorum."
-        SinkSlow "sink_slow" "Sink is slower than the feed"
+        SinkSlow "sink_slow" Fault "Sink is slower than the feed"
             "The sink accepts records more slowly than the feed delivers them. A feed that cannot resume is read into a backlog while there is room. Any other feed is read more slowly."
             "Check the load on the sink, and whether anything blocks its writes."
-        RepeatsOnly "repeats_only" "Only duplicate records"
+        RepeatsOnly "repeats_only" Fault "Only duplicate records"
             "Every incoming record is at or below the stored position, and is dropped as a duplicate. In a flow with `continuity`, the table's unique key may instead have skipped nearly all rows for a minute, as may a sink's `newer_by`."
             "If the upstream is replaying old records, wait for it to catch up. If the feed has restarted its numbering, run `tenure flow restart ID --from-start`. If a unique key skips the rows, change that key so that it identifies both the feed and the record."
-        CountsAnew "counts_anew" "Feed restarted its numbering"
+        CountsAnew "counts_anew" NeedsPerson "Feed restarted its numbering"
             "The feed restarted its numbering on the same connection, so its records look like duplicates and are rejected."
             "If the records have a field that changes when the numbering restarts, set the codec's `position.session` to that field. Otherwise, run `tenure flow restart ID --from-start`."
-        Notice "notice" "Possible misconfiguration"
-            "The flow is running, but may be misconfigured: for example, records lack their position, a column is always empty, a table is unlogged, a `where` filter never matches, a next page or a Kafka partition is not read, or `answers` acknowledges data."
+        Notice "notice" Warning "Possible misconfiguration"
+            "The flow is running, but may be misconfigured. The `kind` of each of the flow's problems says how."
             "Read the reason's detail. If the behaviour is not intended, change the flow document or the sink."
-        Incomplete "incomplete" "Feed ended with undelivered records"
+        Incomplete "incomplete" NeedsPerson "Feed ended with undelivered records"
             "A finite feed has ended, but some of its records could not be read and were not sent to the receiver, or the response links to a next page that the flow does not request."
             "Fix the feed, the source or the codec and run `tenure flow restart ID`, or accept the gap with `tenure flow terminate ID`. A flow that has stored only its first page is already terminated: correct its source and run `tenure flow resume ID`, which may store that page again, or accept that page with `tenure flow terminate ID` or by applying `ignore_next_link: true`."
-        NoReader "no_reader" "Waiting for a reader"
+        NoReader "no_reader" Routine "Waiting for a reader"
             "The flow has a `serve` sink and is ready, but no reader is connected. The source is opened when a reader connects."
             "No action is needed. To read the feed, send a GET request to `/data/FLOW` with the flow's token."
-        Gap "gap" "Messages were lost at the broker"
+        Gap "gap" Fault "Messages were lost at the broker"
             "The broker deleted messages before the flow read them, truncated a Kafka partition in a leader election, or lost the flow's MQTT session. The flow keeps running, and shows this warning for ten minutes."
             "Run `tenure flow history ID` to see what is missing. Increase the broker's retention or the flow's `session_expiry`, or find out why the flow fell behind."
-        RecordsDropped "records_dropped" "Records were dropped from the backlog"
+        RecordsDropped "records_dropped" Fault "Records were dropped from the backlog"
             "Records of a feed that cannot resume were lost, because the flow's backlog was full, damaged or discarded. The flow shows this warning for ten minutes."
             "Run `tenure flow history ID` to see how many records are missing, and why. If the backlog was full, raise `--spool-limit`. If the spool was damaged, check the disk; more records may be missing than were counted."
-        PositionLost "position_lost" "Broker no longer has the flow's position"
+        PositionLost "position_lost" NeedsPerson "Broker no longer has the flow's position"
             "The topic or stream was recreated or ends before the flow's position, or the broker lost messages and the flow has `on_gap: stop`. The flow does not retry."
             "Check that the flow connects to the right broker. If `on_gap: stop` has stopped the flow, apply `on_gap: continue` to accept the loss. Otherwise, run `tenure flow seek ID earliest` to read everything that the broker has, or seek to another position."
-        RecordsMissing "records_missing" "Records are missing"
+        RecordsMissing "records_missing" Data "Records are missing"
             "Records went missing in the last 24 hours: the upstream skipped them, a broker deleted them, or they were dropped from a backlog. The flow keeps running."
             "Run `tenure flow history ID` to see which records are missing, and why. If the upstream still has them, fetch them with a second flow. The warning ends 24 hours after the loss."
-        RejectedWaiting "rejected_waiting" "Rejected records wait for a replay"
+        RejectedWaiting "rejected_waiting" Data "Rejected records wait for a replay"
             "The flow has rejected records that have been neither replayed nor deleted. The flow keeps running."
             "Run `tenure flow rejected ID` to see the records and their errors. After fixing the flow or its sink, add `--replay` to store them. Delete the records that you do not need, or that no replay can store."
-        ColumnEmpty "column_empty" "A column has become empty"
+        ColumnEmpty "column_empty" Data "A column has become empty"
             "A column has had no value in the flow's recent records. The upstream may have renamed or removed a field. The flow keeps running."
             "Compare the column's pointer with the records that `tenure flow tail ID --raw` shows, and correct the flow document."
-        NumbersSkipped "numbers_skipped" "Feed skipped numbers"
+        NumbersSkipped "numbers_skipped" Data "Feed skipped numbers"
             "The flow's position has `order: consecutive`, but the feed has recently skipped some numbers. The flow keeps running."
             "Run `tenure flow history ID` to see which numbers are missing, and contact the upstream's operator. If the feed does not use every number, set `order: increasing`."
-        Lagging "lagging" "Feed is behind"
+        Lagging "lagging" Data "Feed is behind"
             "The times in the flow's latest records are older than `supervision.lag` allows. The flow keeps running."
             "Wait if the flow is catching up after an interruption. Otherwise, check the upstream, the load of the sink and the node's clock."
-        NoStandby "no_standby" "No standby is ready"
+        NoStandby "no_standby" Warning "No standby is ready"
             "The flow has the `continuity` mode `standby`, but no second connection is ready to take over. The flow keeps running, and would miss records if its node or its connection failed. This is normal for a few seconds after a start, a move or a takeover."
             "If the warning lasts, read the reason's detail. A standby needs another eligible node with free capacity, and an upstream that sends every record to both connections."
-        OneConnection "one_connection" "Upstream allows only one connection"
+        OneConnection "one_connection" Warning "Upstream allows only one connection"
             "The flow has `continuity`, but a second connection failed or made the upstream close the first one. The flow keeps running with one connection, and can miss records as if it had no `continuity`."
             "Check that the upstream allows two connections and that every node can reach it, then run `tenure flow restart ID`. If the upstream allows only one connection, replace `continuity` with `source.readers: one`."
+    }
+    notices {
+        NoPosition "no_position" "Records have no value at the codec's `position`, so each reconnect can store them again."
+        NullRows "null_rows" "Records have no value for any column."
+        NoArray "no_array" "Messages have no array at the codec's `each`, so nothing is stored."
+        AllFiltered "all_filtered" "The codec has filtered out every record so far."
+        OutOfOrder "out_of_order" "Records arrived late or shared a position, so a reconnect can miss such records."
+        PositionsNotIntegers "positions_not_integers" "The position has `order: consecutive`, but its values are not integers."
+        NoRecordTime "no_record_time" "Records have no readable time at `supervision.lag.at`."
+        ColumnNeverFilled "column_never_filled" "A column has had no value in any record so far."
+        DataAnswered "data_answered" "Messages that seem to be data match a rule in `answers`, and are not stored."
+        NextPageUnread "next_page_unread" "The response links to a next page that the flow does not request."
+        PagingStuck "paging_stuck" "The response announces another page, but the position has not changed."
+        PartitionsUnreadable "partitions_unreadable" "Some of a Kafka topic's partitions cannot be read."
+        GapsNotRecorded "gaps_not_recorded" "The flow cannot write to `tenure_gaps`."
+        AmbiguousDate "ambiguous_date" "PostgreSQL has stored a date that can be read day first or month first."
+        UnloggedTable "unlogged_table" "The PostgreSQL table is unlogged, so a crash empties it."
+        ForeignTable "foreign_table" "The PostgreSQL table is a foreign table, so a crash can lose or duplicate a batch."
+        KeyUnreadable "key_unreadable" "The PostgreSQL role may not read the table's key, so `on_conflict: skip` can discard new records."
+        PackingUnused "packing_unused" "The setting `commits: packed` has no effect."
+        OldSnapshot "old_snapshot" "PostgreSQL keeps old row versions, which makes commits more expensive."
+        CommitsNotDurable "commits_not_durable" "A crash of the MySQL server can lose the last second of rows."
+        NumberAsText "number_as_text" "SQLite has stored a value as text in a numeric column."
+        FileMissing "file_missing" "A committed file is missing in S3."
+        StateRestored "state_restored" "The flow's state in S3 was deleted or replaced, and has been restored."
     }
 }
 
@@ -239,47 +309,7 @@ impl Code {
 
     /// Whether the problem persists until an operator acts.
     pub fn needs_person(self) -> bool {
-        match self {
-            Code::SinkRefuses
-            | Code::SourceEnded
-            | Code::SecretMissing
-            | Code::ExecNotListed
-            | Code::Stuck
-            | Code::NoNode
-            | Code::UnreadableRecord
-            | Code::CoordStoreRegressed
-            | Code::Forced
-            | Code::Incomplete
-            | Code::PositionLost
-            | Code::CountsAnew => true,
-            Code::SourceUnreachable
-            | Code::SourceClosed
-            | Code::SourceFailed
-            | Code::SinkUnreachable
-            | Code::Panicked
-            | Code::Quiet
-            | Code::BadRecords
-            | Code::Paced
-            | Code::LeaseDoubtful
-            | Code::Fenced
-            | Code::Starting
-            | Code::Stopping
-            | Code::Completed
-            | Code::NoNews
-            | Code::SinkSlow
-            | Code::RepeatsOnly
-            | Code::NoReader
-            | Code::Gap
-            | Code::RecordsDropped
-            | Code::RecordsMissing
-            | Code::RejectedWaiting
-            | Code::ColumnEmpty
-            | Code::NumbersSkipped
-            | Code::Lagging
-            | Code::NoStandby
-            | Code::OneConnection
-            | Code::Notice => false,
-        }
+        self.class() == CodeClass::NeedsPerson
     }
 
     /// Returns this code if it exists in release 0.1.0, and otherwise the most similar code that does.
@@ -289,10 +319,10 @@ impl Code {
             Code::SinkSlow => Code::SinkUnreachable,
             Code::RepeatsOnly | Code::CountsAnew | Code::NoReader => Code::Quiet,
             Code::Notice | Code::Incomplete | Code::Gap | Code::RecordsDropped => Code::BadRecords,
-            Code::RecordsMissing | Code::RejectedWaiting | Code::ColumnEmpty | Code::NumbersSkipped => Code::BadRecords,
             Code::Lagging | Code::NoStandby | Code::OneConnection => Code::Quiet,
             Code::PositionLost => Code::SourceFailed,
             Code::UnreadableRecord => Code::NoNode,
+            _ if matches!(self.class(), CodeClass::Notice | CodeClass::Data) => Code::BadRecords,
             known => known,
         }
     }
@@ -341,15 +371,11 @@ impl Reason {
         Reason { code, detail: printable(&detail.into()).into_owned() }
     }
 
-    /// Returns the first reason that is present. Two notices are combined, because a notice can last for as long as the
-    /// flow runs, and would otherwise hide the second one.
-    pub fn first_or_both(first: Option<Reason>, second: Option<Reason>) -> Option<Reason> {
-        match (first, second) {
-            (Some(first), Some(second)) if (first.code, second.code) == (Code::Notice, Code::Notice) => {
-                Some(Reason::new(Code::Notice, format!("{}; also, {}", first.detail, second.detail)))
-            }
-            (first, second) => first.or(second),
-        }
+    /// Returns a problem as it appears in a flow's reason, where all kinds of notice have the code `notice`.
+    #[must_use]
+    pub fn shown(&self) -> Reason {
+        let code = if self.code.class() == CodeClass::Notice { Code::Notice } else { self.code };
+        Reason { code, ..self.clone() }
     }
 }
 

@@ -64,16 +64,12 @@ impl DataMonitor {
 }
 
 impl DataFindings {
-    /// Returns the value of [`Vitals::data_problems`](super::Vitals::data_problems).
+    /// Returns the data problems and the notices that apply at `now`.
     pub fn problems(&self, now: Moment, document: &Document) -> Vec<Reason> {
-        let skipped = self.skipped.filter(|(_, until)| now < *until);
-        let skipped = skipped.map(|(skipped, _)| Reason::new(Code::NumbersSkipped, skipped.to_string()));
-        [self.column_empty(now, document), skipped, self.lagging(now, document)].into_iter().flatten().collect()
-    }
-
-    /// Returns the value of [`Vitals::data_notice`](super::Vitals::data_notice).
-    pub fn notice(&self, now: Moment, document: &Document) -> Option<String> {
-        let column = self.describe_never_filled(document);
+        let never_filled = self.never_filled.and_then(|at| column_name(document, at));
+        let never_filled = never_filled
+            .map(|column| format!("column {column} was empty in every record so far; check its JSON pointer"));
+        let skipped = self.skipped.filter(|(_, until)| now < *until).map(|(skipped, _)| skipped.to_string());
         let position = document.codec.position().filter(|_| self.has_other_positions).map(|position| {
             format!(
                 "the positions at {:?} are not integers, so skipped numbers cannot be detected; correct the pointer, \
@@ -89,7 +85,15 @@ impl DataFindings {
                 limit.at
             )
         });
-        [column, position, time].into_iter().flatten().reduce(|first, next| format!("{first}; also, {next}"))
+        let details = [
+            (Code::ColumnEmpty, self.describe_emptied(now, document).or_else(|| never_filled.clone())),
+            (Code::NumbersSkipped, skipped),
+            (Code::Lagging, self.describe_lag(now, document)),
+            (Code::ColumnNeverFilled, never_filled),
+            (Code::PositionsNotIntegers, position),
+            (Code::NoRecordTime, time),
+        ];
+        details.into_iter().filter_map(|(kind, detail)| Some(Reason::new(kind, detail?))).collect()
     }
 
     /// Returns the columns that the problem `column_empty` refers to.
@@ -101,27 +105,15 @@ impl DataFindings {
         self.emptied.iter().filter(move |(_, due)| *due <= now).map(|(at, _)| *at)
     }
 
-    fn lagging(&self, now: Moment, document: &Document) -> Option<Reason> {
+    fn describe_lag(&self, now: Moment, document: &Document) -> Option<String> {
         let (lag, _) = self.lag.filter(|(_, until)| now < *until)?;
         let limit = document.supervision.lag.as_ref()?;
-        let detail = format!(
+        Some(format!(
             "the newest records were {} s old when they were stored (expected at most {}), according to {:?}",
             lag.as_secs(),
             limit.max,
             limit.at
-        );
-        Some(Reason::new(Code::Lagging, detail))
-    }
-
-    fn column_empty(&self, now: Moment, document: &Document) -> Option<Reason> {
-        let details = [self.describe_emptied(now, document), self.describe_never_filled(document)];
-        let detail = details.into_iter().flatten().reduce(|first, next| format!("{first}; also, {next}"))?;
-        Some(Reason::new(Code::ColumnEmpty, detail))
-    }
-
-    fn describe_never_filled(&self, document: &Document) -> Option<String> {
-        let column = column_name(document, self.never_filled?)?;
-        Some(format!("column {column} was empty in every record so far; check its JSON pointer"))
+        ))
     }
 
     fn describe_emptied(&self, now: Moment, document: &Document) -> Option<String> {
@@ -201,8 +193,10 @@ mod tests {
     fn a_column_that_was_never_filled_is_reported_as_a_data_problem() {
         let findings = DataFindings { never_filled: Some(1), ..DataFindings::default() };
         let detail = "column size was empty in every record so far; check its JSON pointer";
-        assert_eq!(findings.notice(Moment(0), &document()).unwrap(), detail);
-        assert_eq!(problems(&findings, 0), [format!("column_empty: {detail}")]);
+        assert_eq!(
+            problems(&findings, 0),
+            [format!("column_empty: {detail}"), format!("column_never_filled: {detail}")]
+        );
         assert_eq!(findings.empty_columns(Moment(0)), ColumnSet::of([1]));
     }
 }

@@ -78,6 +78,7 @@ fn flow_report(flow: u8, epoch: u64, stage: HolderStage) -> FlowReport {
         token: Token::first(1, epoch),
         stage,
         reason: (stage == HolderStage::Waiting).then(|| Reason::new(Code::SourceClosed, "closed")),
+        problems: Default::default(),
         last_error: None,
         rates: Rates::default(),
         last_record_age_ms: None,

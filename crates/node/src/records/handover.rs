@@ -4,7 +4,7 @@ use std::num::NonZeroU32;
 
 use tenure_control::store_entry::{Assignment, FencedBefore, Flow, InboxOrder, Outcome, Phase, Purpose, StopRecord};
 use tenure_document::{
-    flow::{Reason, reason::Code, spec::HttpSource},
+    flow::{Reason, reason::Code},
     id::{FlowId, NodeName, Revision, SessionId},
     token::Token,
 };
@@ -85,22 +85,20 @@ pub fn update_assignment(
 #[derive(Clone, Default)]
 pub struct Leftovers {
     rejected: Option<NonZeroU32>,
-    /// The source's last notice. That of an `http` source describes a next page that was not read.
-    notice: Option<Box<str>>,
+    unread_page: Option<Reason>,
 }
 
 impl Leftovers {
     /// Returns `None` if nothing was left.
-    pub fn new(rejected: Option<NonZeroU32>, notice: Option<Box<str>>) -> Option<Leftovers> {
-        (rejected.is_some() || notice.is_some()).then_some(Leftovers { rejected, notice })
+    pub fn new(rejected: Option<NonZeroU32>, unread_page: Option<Reason>) -> Option<Leftovers> {
+        (rejected.is_some() || unread_page.is_some()).then_some(Leftovers { rejected, unread_page })
     }
 }
 
 /// Terminates the flow because its feed is complete. The transaction commits only if the stored flow is still at the
 /// revision that the holder was running.
 pub fn complete(flow: &FlowId, order: &InboxOrder, revision: Revision, left: Leftovers) -> Txn {
-    let is_http = order.flow.document.source.get::<HttpSource>().is_some();
-    let detail = left.notice.filter(|_| is_http).map(|notice| format!("only the first page was stored: {notice}"));
+    let detail = left.unread_page.map(|page| format!("only the first page was stored: {}", page.detail));
     let ended = match detail {
         Some(detail) => order.flow.ended_incomplete(Reason::new(Code::Incomplete, detail)),
         None => order.flow.completed(),

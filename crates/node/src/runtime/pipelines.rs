@@ -54,8 +54,9 @@ impl Table {
     /// Keeps the counters and the facts of a pipeline that was removed from the table.
     fn retire(&mut self, flow: &FlowId, pipeline: &Running, exit: Option<&Exit>) {
         self.ended.add(&pipeline.gauge);
-        let notice = pipeline.gauge.source_notice().filter(|_| matches!(exit, Some(Exit::Finished)));
-        match Leftovers::new(pipeline.gauge.left_rejected(), notice) {
+        let unread_page = pipeline.gauge.warnings().into_iter().find(|it| it.code == Code::NextPageUnread);
+        let is_finished = matches!(exit, Some(Exit::Finished));
+        match Leftovers::new(pipeline.gauge.left_rejected(), unread_page.filter(|_| is_finished)) {
             Some(leftovers) => self.leftovers.insert(flow.clone(), leftovers),
             None => self.leftovers.remove(flow),
         };

@@ -2,7 +2,7 @@
 //!
 //! | Report | When | Flows |
 //! | --- | --- | --- |
-//! | Changes | Shortly after a change | Those whose stage or problem has changed |
+//! | Changes | Shortly after a change | Those whose stage or set of problems has changed |
 //! | Periodic | Every [`REPORT_INTERVAL`] | Those that are active or have a problem, and some idle ones. The rest are confirmed. |
 //! | Full | For a new session or server, and instead of a periodic report if a server needs it | All |
 
@@ -28,7 +28,11 @@ use tenure_document::{
 use tenure_pipeline::{backlog::NodeBacklogs, gauge::Gauge, pipeline::WarmTotals};
 
 pub use self::memory::EndedRun;
-use self::{backlogs::BacklogWatch, flow::Tracked, sinks::WatchedSinks};
+use self::{
+    backlogs::BacklogWatch,
+    flow::{Detectors, Tracked},
+    sinks::WatchedSinks,
+};
 use super::{metrics::Metrics, processors::ProcessorMeter, sink_reads::SinkReader, totals::Totals};
 use crate::status::{FlowReport, NodeReport, REPORT_INTERVAL};
 
@@ -38,9 +42,9 @@ const BATCH_DELAY: Duration = Duration::from_millis(100);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of flows in one push. A larger report is split into several.
 const MAX_FLOWS_PER_PUSH: usize = 1000;
-/// Maximum total size of the positions in one push. A Kafka flow's position lists all of its partitions, so far fewer
-/// than [`MAX_FLOWS_PER_PUSH`] such flows could exceed the size limit of a message between nodes.
-const MAX_POSITION_BYTES_PER_PUSH: usize = 1024 * 1024;
+/// Maximum total size of the positions and problems in one push. A Kafka flow's position lists all of its partitions,
+/// so far fewer than [`MAX_FLOWS_PER_PUSH`] such flows could exceed the size limit of a message between nodes.
+const MAX_TEXT_BYTES_PER_PUSH: usize = 1024 * 1024;
 /// Maximum number of flows that a periodic report includes regardless of whether they have changed. The flows are
 /// chosen round-robin, so that a server recovers even from a loss that the node does not notice, such as an undecodable
 /// report.
@@ -200,9 +204,11 @@ impl Reporter {
         } else if can_push && (!self.dirty.is_empty() || !self.final_facts.is_empty() || self.backlogs.has_changed) {
             self.pushed_at = now;
             let dirty = std::mem::take(&mut self.dirty).into_iter();
-            let reports =
-                dirty.filter_map(|flow| self.flows.get_mut(&flow)?.entry_to_send(now, &flow, node, false)).collect();
-            self.send(now, node, reports, Summary::default());
+            let detectors = Detectors { node, backlogs: &self.backlogs, sinks: self.sinks.as_ref() };
+            let reports = dirty
+                .filter_map(|flow| self.flows.get_mut(&flow)?.entry_to_send(now, &flow, detectors, false))
+                .collect();
+            self.send(node, reports, Summary::default());
         }
     }
 
@@ -216,19 +222,10 @@ impl Reporter {
     ) -> NodeReport {
         let mut report = NodeReport::partial(self.node.clone(), session, 1, Vec::new());
         if let Some(tracked) = self.flows.get_mut(flow) {
-            let status = tracked.report(now, flow, node);
+            let detectors = Detectors { node, backlogs: &self.backlogs, sinks: self.sinks.as_ref() };
+            report.flows.extend(tracked.report(now, flow, detectors));
             report.facts.extend(tracked.facts(now, flow));
-            report.flows.extend(status.map(|it| self.amend(now, it)));
             report.backlogs = self.backlogs.report_of(flow).map(Box::new);
-        }
-        report
-    }
-
-    /// Adds what the backlogs and the sinks show about a flow to a report that was built from the flow's pipeline.
-    fn amend(&self, now: Moment, report: FlowReport) -> FlowReport {
-        let mut report = self.backlogs.amend(now, report);
-        if let Some((sinks, tracked)) = self.sinks.as_ref().zip(self.flows.get(&report.flow)) {
-            sinks.amend(&tracked.noted, &mut report);
         }
         report
     }
@@ -268,19 +265,20 @@ impl Reporter {
         let first = self.next_repeated % count;
         self.next_repeated = first + self.repeated_flows;
         let mut reports = Vec::new();
+        let detectors = Detectors { node, backlogs: &self.backlogs, sinks: self.sinks.as_ref() };
         for (index, (flow, tracked)) in self.flows.iter_mut().enumerate() {
             let is_repeated = (index + count - first) % count < self.repeated_flows;
             tracked.measure(now);
-            if is_full || is_repeated || !tracked.is_unchanged(now) || dirty.contains(flow) {
-                reports.extend(tracked.entry_to_send(now, flow, node, is_full));
+            if is_full || is_repeated || !tracked.is_unchanged(now, flow, detectors) || dirty.contains(flow) {
+                reports.extend(tracked.entry_to_send(now, flow, detectors, is_full));
             }
         }
         let gone = std::mem::take(&mut self.gone).into_iter().collect();
         let time = (self.meter)(now);
-        self.send(now, node, reports, Summary { time, gone, confirms: true, is_full });
+        self.send(node, reports, Summary { time, gone, confirms: true, is_full });
     }
 
-    fn send(&mut self, now: Moment, node: &ReportInput<'_>, mut flows: Vec<FlowEntry>, mut summary: Summary) {
+    fn send(&mut self, node: &ReportInput<'_>, mut flows: Vec<FlowEntry>, mut summary: Summary) {
         flows.extend(std::mem::take(&mut self.final_facts).into_iter().map(|facts| (None, Some(facts))));
         let mut backlogs = self.backlogs.take_reports(summary.confirms);
         let Some(session) = node.session else { return };
@@ -292,7 +290,7 @@ impl Reporter {
             let count = counts.get(push - 1).copied().unwrap_or(0);
             let (mut reports, mut facts) = (Vec::with_capacity(count), Vec::new());
             for (report, of_flow) in flows.by_ref().take(count) {
-                reports.extend(report.map(|it| self.amend(now, it)));
+                reports.extend(report);
                 facts.extend(of_flow);
             }
             (self.push)(NodeReport {
@@ -319,7 +317,8 @@ impl Reporter {
         for (flow, tracked) in &mut self.flows {
             running += i64::from(tracked.is_open());
             lag = lag.saturating_add_unsigned(tracked.lag().unwrap_or(0));
-            let has_changed = tracked.check(now, flow, node);
+            let detectors = Detectors { node, backlogs: &self.backlogs, sinks: self.sinks.as_ref() };
+            let has_changed = tracked.check(now, flow, detectors);
             let has_new_loss = self.sinks.as_mut().is_some_and(|sinks| tracked.check_sink(now, sinks));
             if has_changed || has_new_loss {
                 self.dirty.insert(flow.clone());
@@ -367,8 +366,9 @@ fn flows_per_push(flows: &[FlowEntry]) -> Vec<usize> {
             facts.as_ref().and_then(|it| it.position.as_deref()),
             facts.as_ref().and_then(|it| it.replaced.as_ref()?.position.as_deref()),
         ];
-        let size: usize = positions.into_iter().flatten().map(str::len).sum();
-        if count == MAX_FLOWS_PER_PUSH || count > 0 && bytes + size > MAX_POSITION_BYTES_PER_PUSH {
+        let details = report.iter().flat_map(|it| it.problems.iter()).map(|it| it.reason.detail.as_str());
+        let size: usize = positions.into_iter().flatten().chain(details).map(str::len).sum();
+        if count == MAX_FLOWS_PER_PUSH || count > 0 && bytes + size > MAX_TEXT_BYTES_PER_PUSH {
             counts.push(count);
             (count, bytes) = (0, 0);
         }

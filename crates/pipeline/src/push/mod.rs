@@ -215,8 +215,8 @@ impl FlowSink for PushSink {
         Some(Box::pin(self.0.checkpoints.flush(self.0.flow.clone()).map(drop)))
     }
 
-    fn warning(&self) -> Option<Reason> {
-        self.0.last_error.borrow().clone()
+    fn warnings(&self) -> Vec<Reason> {
+        Vec::from_iter(self.0.last_error.borrow().clone())
     }
 }
 

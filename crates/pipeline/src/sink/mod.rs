@@ -125,8 +125,8 @@ impl<S: FlowSink> SinkStatus for S {
         self.blocked()
     }
 
-    fn current_warning(&self) -> Option<Reason> {
-        Reason::first_or_both(self.warning(), self.ledger().and_then(ledger::Ledger::warning))
+    fn current_warnings(&self) -> Vec<Reason> {
+        self.warnings().into_iter().chain(self.ledger().and_then(ledger::Ledger::warning)).collect()
     }
 }
 
@@ -205,10 +205,10 @@ pub trait FlowSink: SinkStatus {
         None
     }
 
-    /// Returns a warning to show while the flow runs. For example, it may say why the sink is slow, or which guarantee
-    /// the sink cannot give. Must not block.
-    fn warning(&self) -> Option<Reason> {
-        None
+    /// Returns the warnings to show while the flow runs: why the sink is slow or failing, and a notice for each
+    /// guarantee that it cannot give. Must not block.
+    fn warnings(&self) -> Vec<Reason> {
+        Vec::new()
     }
 }
 

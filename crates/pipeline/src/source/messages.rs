@@ -6,7 +6,7 @@ use tenure_codec::{decoder::MessageMetadata, record::Position};
 use tenure_document::flow::Reason;
 use tenure_flow_rules::broker::BrokerLoss;
 
-use super::{Chunk, End, Source, SourceNotice, SourceReport};
+use super::{Chunk, End, ProblemChange, Source, SourceReport};
 
 /// One complete message. It may contain any number of records, and its end also ends a record.
 #[derive(Clone, Copy)]
@@ -94,9 +94,9 @@ pub trait MessageSource: Send {
         None
     }
 
-    /// Returns the change to the source's notice since the previous call.
-    fn take_notice(&mut self) -> SourceNotice {
-        SourceNotice::Unchanged
+    /// Returns the change to the source's problem since the previous call.
+    fn take_problem(&mut self) -> Option<ProblemChange> {
+        None
     }
 
     /// Reports that the oldest `count` unacknowledged messages are committed. Must not block. The pipeline then calls
@@ -135,6 +135,6 @@ impl<S: MessageSource> Source for S {
     }
 
     fn take_report(&mut self) -> SourceReport {
-        SourceReport { notice: self.take_notice(), ..SourceReport::default() }
+        SourceReport { problem: self.take_problem(), ..SourceReport::default() }
     }
 }

@@ -15,7 +15,7 @@ use tenure_net::download::Download;
 
 pub use self::{
     messages::{MessageContent, MessageSource, SourceMessage},
-    report::{SourceNotice, SourceReport},
+    report::{ProblemChange, SourceReport},
     secrets::{SourceSecrets, with_converter},
 };
 

@@ -2,7 +2,12 @@
 
 use std::sync::atomic::Ordering;
 
+use tenure_document::flow::reason::Code;
+
 use crate::gauge::Gauge;
+
+/// The kind of a source's problem, with its detail, or with `None` if the problem has ended.
+pub type ProblemChange = (Code, Option<Box<str>>);
 
 /// What a source has observed since its previous report.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -11,20 +16,8 @@ pub struct SourceReport {
     pub filtered: u64,
     /// The total size of those messages, in bytes.
     pub filtered_bytes: u64,
-    /// The change to the source's notice.
-    pub notice: SourceNotice,
-}
-
-/// A change to the notice with which a source warns that the flow does not store all of its feed.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub enum SourceNotice {
-    /// The current notice stays, if there is one.
-    #[default]
-    Unchanged,
-    /// The source has no notice.
-    Cleared,
-    /// The source has a notice with this detail.
-    Raised(Box<str>),
+    /// The latest change to the source's problem. A source has only one kind of problem.
+    pub problem: Option<ProblemChange>,
 }
 
 impl SourceReport {
@@ -32,9 +25,7 @@ impl SourceReport {
     pub(crate) fn merge(&mut self, later: SourceReport) {
         self.filtered += later.filtered;
         self.filtered_bytes += later.filtered_bytes;
-        if later.notice != SourceNotice::Unchanged {
-            self.notice = later.notice;
-        }
+        self.problem = later.problem.or(self.problem.take());
     }
 
     pub(crate) fn add_to(self, gauge: &Gauge) {
@@ -42,10 +33,8 @@ impl SourceReport {
             gauge.filtered.fetch_add(self.filtered, Ordering::Relaxed);
             gauge.bytes.fetch_add(self.filtered_bytes, Ordering::Relaxed);
         }
-        match self.notice {
-            SourceNotice::Unchanged => (),
-            SourceNotice::Cleared => gauge.set_source_notice(None),
-            SourceNotice::Raised(detail) => gauge.set_source_notice(Some(detail)),
+        if let Some((kind, detail)) = self.problem {
+            gauge.set_problem(kind, detail.as_deref());
         }
     }
 }

@@ -22,7 +22,7 @@ use tenure_document::flow::{
 use tenure_net::proxy::Proxy;
 use tenure_system::{percent, secret};
 
-use super::{Chunk, Ending, HeldReplies, MessageSource, Source, SourceNotice, SourceReport};
+use super::{Chunk, Ending, HeldReplies, MessageSource, Source, SourceReport};
 
 /// Minimum length at which a prefix of a secret is redacted, in bytes.
 const MIN_SECRET_PREFIX_BYTES: usize = 8;
@@ -312,7 +312,7 @@ impl Source for Guarded {
 
     fn take_report(&mut self) -> SourceReport {
         let mut report = self.source.take_report();
-        if let SourceNotice::Raised(detail) = &mut report.notice {
+        if let Some((_, Some(detail))) = &mut report.problem {
             *detail = self.secrets.redact(detail.to_string()).into();
         }
         report

@@ -56,8 +56,8 @@ impl FlowTable for Collection {
         Some(Box::pin(Arc::clone(&self.hub.shared).check()))
     }
 
-    fn warning(&self) -> Option<Reason> {
-        self.hub.shared.slow_reason()
+    fn warnings(&self) -> Vec<Reason> {
+        Vec::from_iter(self.hub.shared.slow_reason())
     }
 }
 

@@ -131,10 +131,9 @@ impl FlowTable for MySqlTable {
         }))
     }
 
-    fn warning(&self) -> Option<Reason> {
-        let MySqlHub { pool, ledger, .. } = &*self.hub;
-        let durability = || if self.resumes { None } else { pool.durability_notice() };
-        pool.slow_reason().or_else(|| ledger.warning()).or_else(durability)
+    fn warnings(&self) -> Vec<Reason> {
+        let pool = &self.hub.pool;
+        pool.slow_reason().into_iter().chain(pool.durability_notice().filter(|_| !self.resumes)).collect()
     }
 }
 

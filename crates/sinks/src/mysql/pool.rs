@@ -200,7 +200,7 @@ impl Pool {
             innodb_flush_log_at_trx_commit to 1";
         self.may_lose_commits
             .load(Ordering::Relaxed)
-            .then(|| Reason::new(Code::Notice, format!("{}: {what}", self.address)))
+            .then(|| Reason::new(Code::CommitsNotDurable, format!("{}: {what}", self.address)))
     }
 
     /// Returns the reason of the flows that wait for a lock on `table`.

@@ -210,7 +210,7 @@ fn ambiguous_date_notice(layout: &Layout, row: Row<'_>) -> Option<Reason> {
          database's DateStyle; give the column `date_order: dmy` or `date_order: mdy`",
         convert::shown(Cell::Text(date))
     );
-    Some(Reason::new(Code::Notice, detail))
+    Some(Reason::new(Code::AmbiguousDate, detail))
 }
 
 /// Returns a row's cells. If `empty_as_null` is set, empty strings become NULL in all columns except text columns.

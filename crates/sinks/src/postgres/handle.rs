@@ -94,14 +94,6 @@ impl PostgresTable {
         !self.is_packed() || self.hub.shared.packing.is_suspended()
     }
 
-    /// Returns a notice about the way in which the flow's commits are recorded.
-    fn commit_notice(&self) -> Option<Reason> {
-        let shared = &self.hub.shared;
-        let is_wanted = self.commits() == CommitLayout::Packed && !self.layouts.lock().is_empty();
-        let snapshot = self.updates_fence().then(|| shared.snapshot_notice()).flatten();
-        Reason::first_or_both(is_wanted.then(|| shared.packing.notice(self.is_packed())).flatten(), snapshot)
-    }
-
     /// Encodes a batch for the tables' current layouts. Returns `None` if the flow has not claimed its fence.
     fn encode(&self, load: NewLoad) -> Option<Arc<Encoded>> {
         let layout = |index: usize| self.layouts.lock().get(index).cloned();
@@ -199,10 +191,14 @@ impl FlowTable for PostgresTable {
         Some(Reason::new(Code::SinkSlow, detail))
     }
 
-    fn warning(&self) -> Option<Reason> {
-        let of_tables = || self.layouts.lock().iter().find_map(|layout| layout.warning.clone());
-        let of_rows = || of_tables().or_else(|| self.notice.get().cloned());
-        Reason::first_or_both(self.hub.shared.slow_reason().or_else(of_rows), self.commit_notice())
+    fn warnings(&self) -> Vec<Reason> {
+        let (shared, layouts) = (&self.hub.shared, self.layouts.lock().clone());
+        let wants_packing = self.commits() == CommitLayout::Packed && !layouts.is_empty();
+        let mut all = Vec::from_iter(shared.slow_reason());
+        all.extend(layouts.iter().flat_map(|layout| &layout.warnings).chain(self.notice.get()).cloned());
+        all.extend(wants_packing.then(|| shared.packing.notice(self.is_packed())).flatten());
+        all.extend(self.updates_fence().then(|| shared.snapshot_notice()).flatten());
+        all
     }
 }
 

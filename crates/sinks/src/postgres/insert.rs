@@ -118,7 +118,7 @@ fn skip_clause(wanted: &TableSpec, keys: &[TableKey], rows: &[tokio_postgres::Ro
                 wanted.name,
                 index.get::<_, &str>(6)
             );
-            (any_conflict, Some(Reason::new(Code::Notice, detail)))
+            (any_conflict, Some(Reason::new(Code::KeyUnreadable, detail)))
         }
         // The indexes of a view, a foreign table or single partitions are unknown.
         _ => (any_conflict, None),

@@ -123,6 +123,6 @@ impl Shared {
              often, set the sink's `linger`, or `commits: packed`",
             self.address, state.blocker
         );
-        Some(Reason::new(Code::Notice, detail))
+        Some(Reason::new(Code::OldSnapshot, detail))
     }
 }

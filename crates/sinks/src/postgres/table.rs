@@ -71,8 +71,8 @@ pub(super) struct Layout {
     pub(super) in_utc: bool,
     /// Whether an empty string becomes NULL in columns that do not hold text.
     pub(super) empty_as_null: bool,
-    /// A warning about the table to show to the user.
-    pub(super) warning: Option<Reason>,
+    /// The warnings about the table to show to the user.
+    pub(super) warnings: Vec<Reason>,
     /// Set when the table is found to have changed.
     stale: Arc<AtomicBool>,
     /// Whether each statement may take long regardless of its rows, for example because of a statement-level trigger.
@@ -285,7 +285,7 @@ impl TableInfo {
             ),
             None => return None,
         };
-        Some(Reason::new(Code::Notice, detail))
+        Some(Reason::new(if self.unlogged.is_some() { Code::UnloggedTable } else { Code::ForeignTable }, detail))
     }
 }
 
@@ -379,7 +379,7 @@ fn layout(wanted: &TableSpec, found: TableInfo, key: Option<&Key>, reads: u64) -
             text_fallback,
             in_utc: may_contain_time && !is_binary,
             empty_as_null: wanted.empty_as_null,
-            warning: found.warning(wanted).or_else(|| key.and_then(|key| key.warning.clone())),
+            warnings: found.warning(wanted).into_iter().chain(key.and_then(|key| key.warning.clone())).collect(),
             stale: Arc::clone(&stale),
             has_statement_cost: found.has_statement_trigger || found.is_foreign || !found.is_plain,
             row_time_ms: Arc::clone(&row_time_ms),

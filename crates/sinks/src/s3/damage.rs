@@ -18,7 +18,7 @@ impl FlowFiles {
              the store has discarded the upload and its records are missing{}",
             remedy.unwrap_or_default()
         );
-        let notice = self.hub.store.error(Code::Notice, &file.name, why);
+        let notice = self.hub.store.error(Code::FileMissing, &file.name, why);
         let (position_before, position_after) = (file.follows.clone(), state.position.clone());
         let loss = BrokerLoss { detail: notice.detail.clone(), count: None, position_before, position_after };
         self.hub.ledger.record(grant, GapEvent::Lost { seq: state.seq, at: self.hub.world.now(), loss });
@@ -31,11 +31,13 @@ impl FlowFiles {
             "the flow's state was deleted or replaced with an older copy, and has been restored from {source}; keep \
              loaders, expiry rules and copy jobs away from `_tenure/`, or records can be stored twice"
         );
-        self.notify(self.hub.store.error(Code::Notice, &self.log().state_name(), why));
+        self.notify(self.hub.store.error(Code::StateRestored, &self.log().state_name(), why));
     }
 
     fn notify(&self, notice: Reason) {
         warn!(flow = %self.log().flow, reason = %notice, "an object of the flow is missing in S3; the flow continues");
-        *self.notice.lock() = Some(notice);
+        let mut notices = self.notices.lock();
+        notices.retain(|it| it.code != notice.code);
+        notices.push(notice);
     }
 }

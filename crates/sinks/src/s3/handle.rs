@@ -52,7 +52,7 @@ pub(super) struct FlowFiles {
     /// Only a claim may take that revision.
     pub(super) held: tokio::sync::Mutex<Option<HeldState>>,
     /// Describes damage, for the status of the flow.
-    pub(super) notice: Mutex<Option<Reason>>,
+    pub(super) notices: Mutex<Vec<Reason>>,
 }
 
 /// The state that a handle has last written.
@@ -75,7 +75,7 @@ impl FlowFiles {
             period,
             partition: sink.partition,
             held: Default::default(),
-            notice: Mutex::default(),
+            notices: Mutex::default(),
         }
     }
 
@@ -213,8 +213,8 @@ impl FlowTable for FlowFiles {
         Some(Box::pin(async move { self.log().newest().await.map(drop) }))
     }
 
-    fn warning(&self) -> Option<Reason> {
-        self.notice.lock().clone()
+    fn warnings(&self) -> Vec<Reason> {
+        self.notices.lock().clone()
     }
 }
 

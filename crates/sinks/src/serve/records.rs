@@ -11,11 +11,7 @@ use hyper::{
     header::{CONTENT_TYPE, HeaderValue},
 };
 use tenure_codec::record::{Batch, Position, text::readable};
-use tenure_document::flow::{
-    Reason,
-    reason::Code,
-    spec::{HttpSource, RecordForm},
-};
+use tenure_document::flow::{Reason, reason::Code, spec::RecordForm};
 use tenure_flow_rules::{
     grant::{Grant, Permit},
     supervisor::Exit,
@@ -55,11 +51,10 @@ impl ServeSink {
         }
         let exit = run_pipeline(sink, Arc::new(on_phase));
         match exit.await {
-            // The notice of an `http` source describes a next page that was not read.
-            Exit::Finished => match gauge.source_notice().filter(|_| spec.source.get::<HttpSource>().is_some()) {
+            Exit::Finished => match gauge.warnings().iter().find(|it| it.code == Code::NextPageUnread) {
                 Some(notice) => Err(Reason::new(
                     Code::Incomplete,
-                    format!("the reader's response was aborted after the first page: {notice}"),
+                    format!("the reader's response was aborted after the first page: {}", notice.detail),
                 )),
                 None => Ok(()),
             },

@@ -210,11 +210,9 @@ impl FlowTable for SqliteTable {
         self.hub.group.write(permit, seq, load.target(), load).await
     }
 
-    fn warning(&self) -> Option<Reason> {
-        self.tables
-            .iter()
-            .find_map(|table| table.notice.get())
-            .map(|detail| Reason::new(Code::Notice, detail.to_string()))
+    fn warnings(&self) -> Vec<Reason> {
+        let details = self.tables.iter().filter_map(|table| table.notice.get());
+        details.map(|detail| Reason::new(Code::NumberAsText, &**detail)).collect()
     }
 
     fn ledger(&self) -> &Ledger {

@@ -10,7 +10,7 @@ use serde::de::IgnoredAny;
 use tenure_codec::compression::{DecompressError, Decompressor};
 use tenure_document::flow::{Reason, reason::Code};
 use tenure_net::{http::HttpBody, upstreams::ConnectionAttempt};
-use tenure_pipeline::source::{Chunk, End, Ending, Source, SourceNotice, SourceReport};
+use tenure_pipeline::source::{Chunk, End, Ending, ProblemChange, Source, SourceReport};
 
 use super::{
     pages::LinkedPage,
@@ -29,8 +29,8 @@ pub(super) struct ResponseBody {
     /// How to treat the last line if the body ends normally but has no final line break.
     pub(super) end: End,
     pub(super) meaning: BodyEnd,
-    /// The effect of this response on the flow's notice, until it has been reported.
-    pub(super) notice: SourceNotice,
+    /// The effect of this response on the flow's problems, until it has been reported.
+    pub(super) problem: Option<ProblemChange>,
     /// The URL as shown in messages, without credentials or query.
     pub(super) place: String,
     pub(super) call: ConnectionAttempt,
@@ -169,7 +169,7 @@ impl Source for ResponseBody {
     }
 
     fn take_report(&mut self) -> SourceReport {
-        SourceReport { notice: std::mem::take(&mut self.notice), ..SourceReport::default() }
+        SourceReport { problem: self.problem.take(), ..SourceReport::default() }
     }
 
     fn ending(&self) -> Ending {

@@ -21,7 +21,7 @@ use tenure_document::flow::{
     spec::{KafkaSource, Tombstones},
 };
 use tenure_flow_rules::broker::BrokerLoss;
-use tenure_pipeline::source::{MessageContent, MessageSource, SourceMessage, SourceNotice};
+use tenure_pipeline::source::{MessageContent, MessageSource, ProblemChange, SourceMessage};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::{
@@ -75,7 +75,7 @@ pub(super) struct KafkaReader {
     failed_leaders: BTreeSet<String>,
     /// Ends when one of the unavailable partitions can be read again.
     probe: Option<BoxFuture<'static, ()>>,
-    notice: SourceNotice,
+    problem: Option<ProblemChange>,
     position: TopicPosition,
     idle: Vec<PartitionLeader>,
     busy: FuturesUnordered<Round>,
@@ -139,7 +139,7 @@ impl KafkaReader {
             brokers,
             failed_leaders: BTreeSet::new(),
             probe: None,
-            notice: SourceNotice::Unchanged,
+            problem: None,
             position,
             idle: leaders,
             busy: FuturesUnordered::new(),
@@ -230,7 +230,7 @@ impl KafkaReader {
 
     /// Warns about the partitions that cannot be read, and starts to check whether they have returned.
     fn watch_unavailable(&mut self) {
-        self.notice = self.topic.warning().map_or(SourceNotice::Cleared, |it| SourceNotice::Raised(it.into()));
+        self.problem = Some((Code::PartitionsUnreadable, self.topic.warning().map(Box::from)));
         if self.topic.unavailable.is_empty() {
             return;
         }
@@ -382,8 +382,8 @@ impl MessageSource for KafkaReader {
         Some(self.position.lag(&self.topic))
     }
 
-    fn take_notice(&mut self) -> SourceNotice {
-        std::mem::take(&mut self.notice)
+    fn take_problem(&mut self) -> Option<ProblemChange> {
+        self.problem.take()
     }
 
     fn keep_alive(&mut self, cx: &mut Context<'_>) -> Result<(), Reason> {

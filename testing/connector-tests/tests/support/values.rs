@@ -90,7 +90,8 @@ pub(crate) async fn values_are_stored_as_the_manual_says(database: &dyn Database
     let written = write(&sink, &g, 1, Batch { rows: (0..cases.len()).map(row).collect(), ..Batch::default() }).await;
     assert!(matches!(written, Written::Committed { .. }), "{written:?}");
     // PostgreSQL accepts the ambiguous date, and reports how it has read it.
-    let warning = sink.warning().filter(|it| it.code != Code::Notice || !it.detail.contains("05/01/2026"));
+    let warning =
+        sink.warnings().into_iter().find(|it| it.code != Code::AmbiguousDate || !it.detail.contains("05/01/2026"));
     assert_eq!(warning, None);
 
     let selected = Vec::from_iter(["n"].into_iter().chain(names.iter().map(String::as_str)));

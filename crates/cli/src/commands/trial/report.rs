@@ -83,7 +83,7 @@ impl TrialReport {
         if report.error.is_none() {
             report.warnings = report.warnings(recorder, &recording);
         }
-        report.warnings.extend(gauge.warning().map(|warning| masks.text(&warning.detail)));
+        report.warnings.extend(gauge.warnings().iter().map(|warning| masks.text(&warning.detail)));
         report
     }
 
@@ -156,9 +156,6 @@ impl TrialReport {
                     .to_owned(),
             ),
             Some(_) | None => (),
-        }
-        if recorder.gauge.is_out_of_order.load(Ordering::Relaxed) {
-            warnings.push("the positions do not always increase; check the codec's `position` and its `order`".into());
         }
         if self.ended == TrialEnd::Source {
             warnings.push("the source ended, so a running flow would reconnect after a delay".to_owned());

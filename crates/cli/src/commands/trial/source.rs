@@ -109,11 +109,11 @@ impl Source for RecordingSource {
 
     /// Counts answered messages in the recording instead of the gauge, whose counts are attributed to the codec.
     fn take_report(&mut self) -> SourceReport {
-        let SourceReport { filtered, filtered_bytes, notice } = self.source.take_report();
+        let SourceReport { filtered, filtered_bytes, problem } = self.source.take_report();
         let mut recording = self.recorder.recording();
         recording.answered += filtered;
         recording.answered_bytes += filtered_bytes;
-        SourceReport { notice, ..SourceReport::default() }
+        SourceReport { problem, ..SourceReport::default() }
     }
 
     fn needs_polling(&self) -> bool {

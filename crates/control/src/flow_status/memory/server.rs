@@ -199,9 +199,7 @@ impl FlowMemory {
             None | Some(Code::BadRecords | Code::Notice) if self.is_quiet && stage == HolderStage::Running => {
                 let freshness = document.supervision.freshness?.0;
                 let silent = self.silent_for(now, document).unwrap_or_default();
-                let mut reason = quiet(silent, freshness, document.reconnects_after());
-                reason.detail.extend(reported.map(|reported| format!("; also, {}", reported.detail)));
-                Some(reason)
+                Some(quiet(silent, freshness, document.reconnects_after()))
             }
             _ => None,
         }

@@ -8,7 +8,7 @@ use tenure_flow_rules::backlog::{BacklogStatus, LOSS_WARNING_PERIOD};
 use tenure_pipeline::backlog::NodeBacklogs;
 
 use super::MAX_FLOWS_PER_PUSH;
-use crate::status::{BacklogReport, FlowReport, SpoolProblems};
+use crate::status::{BacklogReport, SpoolProblems};
 
 #[derive(Default)]
 pub(super) struct BacklogWatch {
@@ -54,18 +54,8 @@ impl BacklogWatch {
         self.flows.iter().filter_map(|(flow, watched)| Some((flow, watched.shown()?)))
     }
 
-    /// Adds what the backlog shows about a flow to a report that was built from the flow's pipeline.
-    pub(super) fn amend(&self, now: Moment, mut report: FlowReport) -> FlowReport {
-        let Some(watched) = self.flows.get(&report.flow) else { return report };
-        let is_last_error = report.reason.is_some() && report.reason == report.last_error;
-        report.reason = watched.reason(report.stage, report.reason, report.last_error.as_ref());
-        // Clients hide a last error that equals the reason.
-        if is_last_error {
-            report.last_error.clone_from(&report.reason);
-        }
-        let arrival_age = watched.last_arrival().map(|at| now.since(at).as_millis() as u64);
-        report.last_record_age_ms = report.last_record_age_ms.into_iter().chain(arrival_age).min();
-        report
+    pub(super) fn of_flow(&self, flow: &FlowId) -> Option<&WatchedBacklog> {
+        self.flows.get(flow)
     }
 
     /// Returns a report that has only one flow's backlog.

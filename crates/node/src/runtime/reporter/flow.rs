@@ -13,13 +13,14 @@ use tenure_control::{
 use tenure_document::{
     flow::{
         Document, Reason,
-        reason::Code,
+        reason::{Code, CodeClass},
         spec::{REFRESH_URL_PARAM, Sink},
     },
     id::FlowId,
     moment::Moment,
 };
 use tenure_flow_rules::{
+    problems::ProblemSet,
     skipped_rows::SkipWatch,
     vitals::{ColumnSet, UnstoredRecords, Vitals},
 };
@@ -27,15 +28,22 @@ use tenure_pipeline::gauge::{Gauge, PipelinePhase};
 
 use super::{
     FlowEntry, ReportInput,
+    backlogs::BacklogWatch,
     memory::{EndedRun, Remembered, last_record, run_facts},
     sinks::{NotedFlow, WatchedSinks},
 };
 use crate::status::{FlowReport, Rates};
 
-/// How long a flow keeps showing the reason `bad_records` after it last rejected a record.
-const REJECTED_REASON_TTL: Duration = Duration::from_secs(60);
 /// Minimum time over which a rate is measured.
 const MIN_RATE_WINDOW: Duration = Duration::from_millis(500);
+
+/// The detectors of problems that all flows of a node share.
+#[derive(Clone, Copy)]
+pub(super) struct Detectors<'a> {
+    pub(super) node: &'a ReportInput<'a>,
+    pub(super) backlogs: &'a BacklogWatch,
+    pub(super) sinks: Option<&'a WatchedSinks>,
+}
 
 /// What the reporter remembers about one flow. For a healthy flow, this and the flow's gauge are enough to detect a
 /// change, so the reporter does not have to look up the flow's stage or read its document.
@@ -46,10 +54,9 @@ pub(super) struct Tracked {
     open: Option<OpenSource>,
     /// The facts from earlier runs, until the current run has made them redundant.
     remembered: Option<Box<Remembered>>,
-    /// The problem that the latest check found.
-    problem: Option<Code>,
-    /// The data problems that the latest check found in the flow's pipeline.
-    data_problems: Box<[Code]>,
+    /// The problems in the latest report, and the time of that report.
+    problems: ProblemSet,
+    reported_at: Moment,
     pub(super) noted: NotedFlow,
     /// The records that the flow has rejected in its current attempt, and those that it has filtered out.
     rejected: WatchedCount,
@@ -156,34 +163,42 @@ impl Tracked {
     /// Checks for changes that raise no event: a problem that has appeared or cleared, newly rejected records, or new
     /// facts about the flow's past. Returns true if there is such a change.
     ///
-    /// Querying the sink takes a lock, so it is skipped for a flow that is running normally. If such a flow's sink is
-    /// blocked, the next periodic report shows it.
-    pub(super) fn check(&mut self, now: Moment, flow: &FlowId, node: &ReportInput<'_>) -> bool {
+    /// Detecting problems takes locks, so it is skipped for a flow that is running normally. If such a flow's sink is
+    /// blocked, or its notices change, the next periodic report shows it.
+    pub(super) fn check(&mut self, now: Moment, flow: &FlowId, detectors: Detectors<'_>) -> bool {
         let rejected = self.gauge.as_ref().map_or(0, |gauge| gauge.rejected.load(Ordering::Relaxed));
         let filtered = self.gauge.as_ref().map_or(0, |gauge| gauge.filtered.load(Ordering::Relaxed));
         let has_rejected = self.rejected.update(now, rejected);
         self.filtered.update(now, filtered);
-        let has_new_facts = self.check_memory(now)
-            | self.check_data(now, flow, node)
-            | self.check_skips(now)
-            | self.check_pause(flow, node);
-        let gauge = self.gauge.as_deref().filter(|_| self.problem.is_some() || !self.is_running_normally(now));
-        let problem = gauge.and_then(|_| {
-            let local = node.flows.get(flow)?;
-            self.vitals(now, local).and_then(|vitals| vitals.problem()).or_else(|| blocker(local, gauge, node))
-        });
-        let problem = problem.map(|reason| reason.code);
-        std::mem::replace(&mut self.problem, problem) != problem || has_rejected || has_new_facts
+        let has_new_facts = self.check_memory(now) | self.check_skips(now) | self.check_pause(flow, detectors.node);
+        let has_problem = self.problems.kinds().any(|kind| kind.class() != CodeClass::Notice);
+        let may_change =
+            self.gauge.as_ref().is_some_and(|it| has_problem || it.has_findings() || !self.is_running_normally(now));
+        has_rejected
+            || has_new_facts
+            || may_change && !self.detect(now, flow, detectors).kinds().eq(self.problems.kinds())
     }
 
-    /// Returns true if the pipeline's data problems have changed.
-    fn check_data(&mut self, now: Moment, flow: &FlowId, node: &ReportInput<'_>) -> bool {
-        if !self.has_data_findings() && self.data_problems.is_empty() {
-            return false;
+    /// Collects the flow's problems from all detectors. Problems of the same rank stay in the order of this function.
+    fn detect(&self, now: Moment, flow: &FlowId, Detectors { node, backlogs, sinks }: Detectors<'_>) -> ProblemSet {
+        let Some(local) = node.flows.get(flow) else { return ProblemSet::default() };
+        let gauge = self.gauge.as_deref();
+        let stage = holder_stage(local, gauge);
+        let mut found = self.vitals(now, local).map(|vitals| vitals.problems()).unwrap_or_default();
+        found.add(match stage {
+            HolderStage::Running => self.skips.as_ref().and_then(|skips| skips.problem()),
+            HolderStage::Starting if matches!(local.stage, Stage::Queued) => Some(queued_reason(node, local)),
+            HolderStage::Starting => blocker(local, gauge, node).or_else(|| local.reason.clone()),
+            HolderStage::Waiting | HolderStage::Stopping | HolderStage::Ended => local.reason.clone(),
+        });
+        if let Some(backlog) = backlogs.of_flow(flow) {
+            backlog.amend(&mut found, stage, local.last_error.as_ref());
         }
-        let vitals = node.flows.get(flow).and_then(|local| self.vitals(now, local));
-        let codes = vitals.into_iter().flat_map(|vitals| vitals.data_problems).map(|problem| problem.code).collect();
-        std::mem::replace(&mut self.data_problems, codes) != self.data_problems
+        if let Some(sinks) = sinks {
+            found.add(sinks.health(&self.noted).counted());
+        }
+        found.follow(&self.problems, now.since(self.reported_at));
+        found
     }
 
     /// Returns true if a flow with a renewable token has begun or ended its pause between two requests. The coordinator
@@ -204,15 +219,11 @@ impl Tracked {
         skips.observe(now, gauge.committed.load(Ordering::Relaxed), gauge.repeated.load(Ordering::Relaxed))
     }
 
-    fn has_data_findings(&self) -> bool {
-        self.gauge.as_ref().is_some_and(|gauge| gauge.has_findings())
-    }
-
     /// Passes the pipeline's losses and rejections to `sinks`. Returns true if the flow needs a new report.
     pub(super) fn check_sink(&mut self, now: Moment, sinks: &mut WatchedSinks) -> bool {
         let Some(gauge) = self.gauge.as_deref() else { return false };
         sinks.check(now, &mut self.noted, gauge);
-        let has_loss = gauge.loss(now).is_some() || self.data_problems.contains(&Code::NumbersSkipped);
+        let has_loss = gauge.loss(now).is_some() || self.problems.of_kind(Code::NumbersSkipped).is_some();
         has_loss && sinks.lost(now, &self.noted, 0)
     }
 
@@ -237,13 +248,9 @@ impl Tracked {
     }
 
     /// Returns true if the latest report about the flow is still accurate.
-    pub(super) fn is_unchanged(&self, now: Moment) -> bool {
+    pub(super) fn is_unchanged(&self, now: Moment, flow: &FlowId, detectors: Detectors<'_>) -> bool {
         let (Some(gauge), Some(idle_at)) = (&self.gauge, self.idle_at) else { return false };
-        activity(gauge) == idle_at
-            && !gauge.has_findings()
-            && self.is_running_normally(now)
-            && gauge.blocked().is_none()
-            && gauge.warning().is_none()
+        activity(gauge) == idle_at && self.detect(now, flow, detectors).is_empty()
     }
 
     /// Measures the flow's rates since the previous call.
@@ -262,81 +269,62 @@ impl Tracked {
         self.remembered.as_mut()?.facts(now, flow, self.gauge.as_deref())
     }
 
-    /// Builds the flow's part of a report. The facts about a running flow are included only if they have changed, or if
-    /// the report is a full one.
+    /// Builds the flow's part of a report, and notes whether later periodic reports can omit the flow. The facts about
+    /// a running flow are included only if they have changed, or if the report is a full one.
     pub(super) fn entry_to_send(
         &mut self,
         now: Moment,
         flow: &FlowId,
-        node: &ReportInput<'_>,
+        detectors: Detectors<'_>,
         is_full: bool,
     ) -> Option<FlowEntry> {
-        let report = self.report_to_send(now, flow, node)?;
+        // Read the activity first, so that anything that happens while the report is being built counts as a change.
+        let before = self.gauge.as_deref().map(activity);
+        let report = self.report(now, flow, detectors)?;
+        let Rates { bytes_per_second, records_per_second, bytes, committed, .. } = report.rates;
+        // A pipeline updates its counters before the rest of its gauge, such as the position. Require that the counters
+        // were already final at the last measurement.
+        let are_counters_final = (bytes, committed) == (self.sample.bytes, self.sample.committed);
+        let is_idle = are_counters_final && (bytes_per_second, records_per_second) == (0.0, 0.0);
+        self.idle_at = before.filter(|_| is_idle && self.is_open() && report.problems.is_empty());
+        (self.problems, self.reported_at) = (report.problems.clone(), now);
         let has_news = self.remembered.as_mut().is_some_and(|remembered| std::mem::take(&mut remembered.has_news));
         let facts = if has_news || is_full || !self.is_open() { self.facts(now, flow) } else { None };
         Some((Some(report), facts))
     }
 
-    /// Builds a report that will be sent to the servers, and notes whether later periodic reports can omit the flow.
-    fn report_to_send(&mut self, now: Moment, flow: &FlowId, node: &ReportInput<'_>) -> Option<FlowReport> {
-        // Read the activity first, so that anything that happens while the report is being built counts as a change.
-        let (before, is_running_normally) = (self.gauge.as_deref().map(activity), self.is_running_normally(now));
-        let report = self.report(now, flow, node);
-        let is_idle = |report: &FlowReport| {
-            let Rates { bytes_per_second, records_per_second, bytes, committed, .. } = report.rates;
-            // A pipeline updates its counters before the rest of its gauge, such as the position. Require that the
-            // counters were already final at the last measurement.
-            let are_counters_final = (bytes, committed) == (self.sample.bytes, self.sample.committed);
-            are_counters_final && (bytes_per_second, records_per_second) == (0.0, 0.0) && report.reason.is_none()
-        };
-        // A symptom becomes a notice when it has lasted long enough, even if nothing else happens.
-        let has_symptom = || self.gauge.as_ref().is_some_and(|gauge| gauge.symptom(now).is_some());
-        self.idle_at = before.filter(|_| is_running_normally && report.as_ref().is_some_and(is_idle) && !has_symptom());
-        report
-    }
-
     /// Builds the flow's report. Returns `None` if the node does not hold the flow, or has no fencing token for it.
-    pub(super) fn report(&self, now: Moment, flow: &FlowId, node: &ReportInput<'_>) -> Option<FlowReport> {
-        let local = node.flows.get(flow)?;
+    pub(super) fn report(&self, now: Moment, flow: &FlowId, detectors: Detectors<'_>) -> Option<FlowReport> {
+        let local = detectors.node.flows.get(flow)?;
         let (token, gauge) = (local.token()?, self.gauge.as_deref());
-        let stage = holder_stage(local, gauge);
-        let vitals = self.vitals(now, local);
-        let reason = match stage {
-            HolderStage::Running => {
-                let problem = vitals.as_ref().and_then(Vitals::problem).or_else(|| self.skips.as_ref()?.problem());
-                // A flow reports only one problem. If the upstream is sending unusable messages, that takes priority
-                // over rejected records, unless the rejections are why the flow misses its `freshness`.
-                let is_symptom = || vitals.as_ref().is_some_and(Vitals::has_symptom);
-                let is_recent = now.since(self.rejected.changed_at) < REJECTED_REASON_TTL;
-                let rejects_all = vitals.as_ref().is_some_and(Vitals::rejects_all_records);
-                let bad_records =
-                    || if rejects_all || is_recent && !is_symptom() { self.bad_records(flow, local) } else { None };
-                problem.or_else(bad_records).or_else(|| vitals.as_ref().and_then(Vitals::notice))
-            }
-            HolderStage::Starting if matches!(local.stage, Stage::Queued) => Some(queued_reason(node, local)),
-            HolderStage::Starting => blocker(local, gauge, node).or_else(|| local.reason.clone()),
-            HolderStage::Waiting | HolderStage::Stopping | HolderStage::Ended => local.reason.clone(),
-        };
+        let (stage, problems) = (holder_stage(local, gauge), self.detect(now, flow, detectors));
+        let reason = problems.reason();
+        // Clients hide a last error that equals the reason, to which a backlog may have added a note.
+        let is_last_error = stage != HolderStage::Running && local.reason.is_some() && local.reason == local.last_error;
+        let last_error =
+            reason.clone().filter(|it| is_last_error && local.reason.iter().any(|own| own.code == it.code));
         let run = gauge.map(run_facts).unwrap_or_default();
         let memory = self.remembered.as_ref().map(|remembered| &remembered.memory);
-        let last = run.last_record.or_else(|| memory?.last_record());
+        let last_arrival = detectors.backlogs.of_flow(flow).and_then(|backlog| backlog.last_arrival());
+        let last = run.last_record.or_else(|| memory?.last_record()).max(last_arrival);
         let position = if run.has_claimed { run.position } else { memory.and_then(|it| it.position()).map(Box::from) };
         let open_since = if let Stage::Running { open_since, .. } = local.stage { open_since } else { None };
         // Read the counters first, so that the unfilled columns cover every row that the report counts.
         let rates = gauge.map(|gauge| self.rates(gauge)).unwrap_or_default();
         let data = DataHealth {
-            problems: vitals.map(|vitals| vitals.data_problems).unwrap_or_default(),
+            problems: problems.data_problems(),
             empty_columns: gauge.and_then(Gauge::findings).map_or(ColumnSet::NONE, |it| it.empty_columns(now)),
             unfilled_columns: ColumnSet(gauge.map_or(0, |gauge| gauge.unfilled_columns.load(Ordering::Relaxed))),
             sparse_columns: ColumnSet(gauge.map_or(0, |gauge| gauge.sparse_columns.load(Ordering::Relaxed))),
-            ..DataHealth::GOOD
+            ..detectors.sinks.map_or(DataHealth::GOOD, |sinks| sinks.health(&self.noted))
         };
         Some(FlowReport {
             flow: flow.clone(),
             token,
             stage,
             reason,
-            last_error: local.last_error.clone(),
+            problems,
+            last_error: last_error.or_else(|| local.last_error.clone()),
             rates,
             last_record_age_ms: last.map(|at| now.since(at).as_millis() as u64),
             open_for_ms: open_since.map(|at| now.since(at).as_millis() as u64),
@@ -357,28 +345,30 @@ impl Tracked {
             None => return None,
         };
         let earlier_record = self.remembered.as_ref().and_then(|remembered| remembered.memory.last_record());
+        let (document, last) = (&order.flow.document, gauge.silent_since().max(silent_since));
+        let mut warnings = gauge.warnings();
+        warnings.extend(gauge.findings().iter().flat_map(|findings| findings.problems(now, document)));
         Some(Vitals {
+            silent: now.since(last),
+            freshness: document.supervision.freshness.map(|span| span.0),
             has_record: last_record(gauge).or(earlier_record).is_some(),
             rejected: self.rejected.records(now),
             filtered: self.filtered.records(now),
-            ..vitals(now, &order.flow.document, gauge, silent_since)
+            reconnects_after: document.reconnects_after(),
+            writing: gauge.writing.elapsed(now),
+            slow: gauge.slow.elapsed(now),
+            // Measure up to the arrival of the last record instead of up to now. Otherwise, one duplicate followed by
+            // silence would look like a long stream of duplicates.
+            repeating: gauge.repeating.elapsed(last),
+            went_back: gauge.went_back.load(Ordering::Relaxed),
+            unended: gauge.incomplete_record.elapsed(now),
+            symptom: gauge.symptom(now),
+            is_polled: document.source.capabilities().reads_bodies,
+            blocked: gauge.blocked(),
+            warnings,
+            loss: gauge.loss(now),
+            bad_records: (self.rejected.count > 0).then(|| bad_records(self.rejected.count, document, gauge)),
         })
-    }
-
-    fn bad_records(&self, flow: &FlowId, local: &Local) -> Option<Reason> {
-        let rejected = self.rejected.count;
-        if rejected == 0 {
-            return None;
-        }
-        let Stage::Running { order, .. } = &local.stage else { return None };
-        let sink = order.flow.document.sink.settings();
-        let is_limited = rejected > MAX_REJECTED_PER_FLOW as u64 && sink.table().is_some() && !sink.writes_files();
-        let limit =
-            if is_limited { format!(", which keeps the newest {MAX_REJECTED_PER_FLOW}") } else { String::new() };
-        let latest = self.gauge.as_ref()?.last_rejected().map_or(String::new(), |it| format!("; latest error: {it}"));
-        let (subject, place) =
-            (if rejected == 1 { "record was" } else { "records were" }, sink.rejected_location(flow.as_str()));
-        Some(Reason::new(Code::BadRecords, format!("{rejected} bad {subject} rejected; see {place}{limit}{latest}")))
     }
 
     fn rates(&self, gauge: &Gauge) -> Rates {
@@ -423,7 +413,7 @@ fn queued_reason(node: &ReportInput<'_>, local: &Local) -> Reason {
 fn blocker(local: &Local, gauge: Option<&Gauge>, node: &ReportInput<'_>) -> Option<Reason> {
     let Stage::Running { order, open_since: None, .. } = &local.stage else { return None };
     match gauge?.phase() {
-        PipelinePhase::Claiming => gauge?.warning().filter(|remark| remark.code == Code::SinkSlow),
+        PipelinePhase::Claiming => gauge?.warnings().into_iter().find(|warning| warning.code == Code::SinkSlow),
         PipelinePhase::Opening => (node.blocker)(&order.flow.document),
         PipelinePhase::Running | PipelinePhase::Stopping => None,
     }
@@ -439,29 +429,12 @@ fn holder_stage(local: &Local, gauge: Option<&Gauge>) -> HolderStage {
     }
 }
 
-/// Returns the measurements that the gauge alone provides.
-fn vitals(now: Moment, document: &Document, gauge: &Gauge, silent_since: Moment) -> Vitals {
-    let last = gauge.silent_since().max(silent_since);
-    let findings = gauge.findings().unwrap_or_default();
-    Vitals {
-        silent: now.since(last),
-        freshness: document.supervision.freshness.map(|span| span.0),
-        reconnects_after: document.reconnects_after(),
-        writing: gauge.writing.elapsed(now),
-        slow: gauge.slow.elapsed(now),
-        // Measure up to the arrival of the last record instead of up to now. Otherwise, one duplicate followed by
-        // silence would look like a long stream of duplicates.
-        repeating: gauge.repeating.elapsed(last),
-        went_back: gauge.went_back.load(Ordering::Relaxed),
-        unended: gauge.incomplete_record.elapsed(now),
-        is_out_of_order: gauge.is_out_of_order.load(Ordering::Relaxed),
-        symptom: gauge.symptom(now),
-        is_polled: document.source.capabilities().reads_bodies,
-        blocked: gauge.blocked(),
-        remark: gauge.warning(),
-        loss: gauge.loss(now),
-        data_problems: findings.problems(now, document),
-        data_notice: findings.notice(now, document),
-        ..Vitals::default()
-    }
+fn bad_records(count: u64, document: &Document, gauge: &Gauge) -> Reason {
+    let sink = document.sink.settings();
+    let is_limited = count > MAX_REJECTED_PER_FLOW as u64 && sink.table().is_some() && !sink.writes_files();
+    let limit = if is_limited { format!(", which keeps the newest {MAX_REJECTED_PER_FLOW}") } else { String::new() };
+    let latest = gauge.last_rejected().map_or(String::new(), |it| format!("; latest error: {it}"));
+    let subject = if count == 1 { "record was" } else { "records were" };
+    let place = sink.rejected_location(document.id.as_str());
+    Reason::new(Code::BadRecords, format!("{count} bad {subject} rejected; see {place}{limit}{latest}"))
 }

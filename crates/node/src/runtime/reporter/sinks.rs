@@ -13,7 +13,7 @@ use tenure_document::{flow::Document, id::FlowId, moment::Moment, sharing::Share
 use tenure_pipeline::gauge::Gauge;
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 
-use crate::{runtime::sink_reads::SinkReader, status::FlowReport};
+use crate::runtime::sink_reads::SinkReader;
 
 /// A [`SinkWatch`], and its reads that are running.
 pub(super) struct WatchedSinks {
@@ -91,16 +91,8 @@ impl WatchedSinks {
         changed
     }
 
-    /// Adds what is known from the sink to a report that was built from the flow's pipeline.
-    pub(super) fn amend(&self, noted: &NotedFlow, report: &mut FlowReport) {
-        let mut health = if noted.document.is_some() { self.watch.health(&report.flow) } else { DataHealth::UNREAD };
-        if health != DataHealth::GOOD {
-            if let Some(own) = report.data.take() {
-                (health.empty_columns, health.unfilled_columns) = (own.empty_columns, own.unfilled_columns);
-                health.sparse_columns = own.sparse_columns;
-                health.problems.extend(own.problems);
-            }
-            report.data = Some(Box::new(health));
-        }
+    /// Returns what is known about a flow from its sink.
+    pub(super) fn health(&self, noted: &NotedFlow) -> DataHealth {
+        noted.document.as_ref().map_or(DataHealth::UNREAD, |document| self.watch.health(&document.id))
     }
 }

@@ -112,8 +112,9 @@ impl FlowSink for Sink {
         self.is_blocked.load(Ordering::Relaxed).then(|| Reason::new(Code::SinkSlow, "the table is locked"))
     }
 
-    fn warning(&self) -> Option<Reason> {
-        self.has_warning.load(Ordering::Relaxed).then(|| Reason::new(Code::Notice, "the table is unlogged"))
+    fn warnings(&self) -> Vec<Reason> {
+        let unlogged = || Reason::new(Code::UnloggedTable, "the table is unlogged");
+        Vec::from_iter(self.has_warning.load(Ordering::Relaxed).then(unlogged))
     }
 }
 
@@ -345,6 +346,28 @@ fn a_flow_gets_a_warning_if_all_its_rows_are_skipped_as_repeats() {
         }
         assert_eq!(link.status(node.now, 0).unwrap().0.reason.map(|reason| reason.code), expected);
     }
+}
+
+#[test]
+fn each_problem_of_an_idle_flow_is_raised_and_cleared_on_its_own() {
+    let (mut node, mut link) = (Node::with_idle_flows(1), Link::new(0));
+    let (gauge, sink) = (Arc::clone(&node.gauges[&id(0)]), Arc::clone(&node.sinks[&id(0)]));
+    let mut next_report = || {
+        node.run(REPORT_INTERVAL, &mut [&mut link]);
+        let (report, _) = link.status(node.now, 0).unwrap();
+        let ages = Vec::from_iter(report.problems.iter().map(|it| (it.reason.code, it.for_ms.unwrap())));
+        (report.reason.map(|reason| reason.to_string()), ages)
+    };
+    assert_eq!([next_report(), next_report()], [(None, vec![]), (None, vec![])]);
+    gauge.set_problem(Code::OutOfOrder, Some("late"));
+    assert_eq!(next_report(), (Some("notice: late".into()), vec![(Code::OutOfOrder, 0)]));
+    sink.has_warning.store(true, Ordering::Relaxed);
+    let unlogged = Some("notice: the table is unlogged".to_owned());
+    assert_eq!(next_report(), (unlogged.clone(), vec![(Code::UnloggedTable, 0), (Code::OutOfOrder, 5000)]));
+    gauge.set_problem(Code::OutOfOrder, None);
+    assert_eq!(next_report(), (unlogged, vec![(Code::UnloggedTable, 5000)]));
+    sink.has_warning.store(false, Ordering::Relaxed);
+    assert_eq!(next_report(), (None, vec![]));
 }
 
 #[test]

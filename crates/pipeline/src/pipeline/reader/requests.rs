@@ -7,10 +7,7 @@ use tenure_document::{
     flow::{guarantees::sends_position, reason::Code},
     moment::Moment,
 };
-use tenure_flow_rules::{
-    supervisor::{AfterPage, Exit, after_page, next_request},
-    symptom::{Symptom, SymptomKind},
-};
+use tenure_flow_rules::supervisor::{AfterPage, Exit, STUCK_PAGING, after_page, next_request};
 
 use crate::{
     pipeline::{
@@ -109,7 +106,7 @@ impl Requests {
         let page = after_page(spec, outcome, has_advanced);
         // A response without a page, such as a 304, does not show whether paging works again.
         if page.is_some() && outcome.has_more.is_some() {
-            report_stuck_paging(parts, page == Some(AfterPage::Stuck));
+            gauge.set_problem(Code::PagingStuck, (page == Some(AfterPage::Stuck)).then_some(STUCK_PAGING));
         }
         let lasted = world.now().since(self.current.at);
         let pause = match page {
@@ -123,14 +120,5 @@ impl Requests {
             gauge.repeating.clear();
         }
         Ok(pause)
-    }
-}
-
-/// Raises or clears the warning that the next page of a paged API cannot be requested.
-fn report_stuck_paging(Parts { gauge, world, .. }: &Parts, is_stuck: bool) {
-    let (now, kind) = (world.now(), SymptomKind::StuckPaging);
-    if is_stuck || gauge.symptom(now).is_some_and(|(symptom, _)| symptom.kind == kind) {
-        let symptom = Symptom { kind, count: 1, sample: String::new(), follows_good_records: false };
-        gauge.set_symptom(now, is_stuck.then_some(symptom));
     }
 }

@@ -6,7 +6,7 @@ use std::{sync::atomic::Ordering, task::Context, time::Duration};
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
 use tenure_document::{
-    flow::{Reason, spec::Sink},
+    flow::{Reason, reason::Code, spec::Sink},
     moment::Moment,
     token::Token,
 };
@@ -313,8 +313,7 @@ impl Writer {
             is_confirmed_by_broker: source.keeps_position
                 && !source.acknowledges
                 && has_continued
-                // Such a source has a notice while it cannot check some of its partitions.
-                && parts.gauge.source_notice().is_none()
+                && !parts.gauge.has_problem(Code::PartitionsUnreadable)
                 && !reader.has_losses,
             has_cursors: source.follows_links
                 || parts.spec.codec.position().is_some_and(|position| position.is_cursor()),

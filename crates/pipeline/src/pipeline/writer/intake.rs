@@ -13,7 +13,10 @@ use tenure_codec::{
         tap::{RawRecord, RecordOutcome, Redactor},
     },
 };
-use tenure_document::{flow::spec::MAX_FILE_BATCH_BYTES, moment::Moment};
+use tenure_document::{
+    flow::{reason::Code, spec::MAX_FILE_BATCH_BYTES},
+    moment::Moment,
+};
 use tenure_flow_rules::{broker::BrokerLoss, symptom::MAX_GREETING_RECORDS};
 
 use crate::{
@@ -383,8 +386,11 @@ impl Intake {
         }
         // Report records that arrive out of order, because the flow could miss such records when it resumes from its
         // position. An `ingest` source is exempt, because its sender does not resume from a position.
-        if late > 0 && !parts.spec.source.capabilities().is_pushed {
-            gauge.is_out_of_order.store(true, Ordering::Relaxed);
+        if late > 0 && !parts.spec.source.capabilities().is_pushed && !gauge.has_problem(Code::OutOfOrder) {
+            let detail = "records arrived late or shared a position with another record; they were stored, but a \
+                reconnect can miss such records, so use a position that differs for each record and always \
+                increases, if the feed has one";
+            gauge.set_problem(Code::OutOfOrder, Some(detail));
         }
         // Rejected records do not count as activity. They may be `pong` messages, which show that the upstream is alive
         // but not that it is still sending data.

@@ -221,7 +221,7 @@ impl Ledger {
             return None;
         }
         let why = self.queue().unavailable.clone()?;
-        Some(Reason::new(Code::Notice, format!("the flow is running, but its gaps are not recorded: {why}")))
+        Some(Reason::new(Code::GapsNotRecorded, format!("the flow is running, but its gaps are not recorded: {why}")))
     }
 
     fn queue(&self) -> MutexGuard<'_, EventQueue> {

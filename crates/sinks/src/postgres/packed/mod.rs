@@ -46,6 +46,9 @@ impl Packing {
         } else {
             return None;
         };
-        Some(Reason::new(Code::Notice, format!("the flow is running, but `commits: packed` has no effect: {why}")))
+        Some(Reason::new(
+            Code::PackingUnused,
+            format!("the flow is running, but `commits: packed` has no effect: {why}"),
+        ))
     }
 }

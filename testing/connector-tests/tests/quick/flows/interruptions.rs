@@ -298,8 +298,8 @@ async fn a_flow_whose_gaps_cannot_be_recorded_keeps_running_with_a_warning() {
     bed.db().execute_batch("CREATE TABLE tenure_gaps (mine); INSERT INTO tenure_gaps VALUES (7)").unwrap();
     let run = bed.start(bed.flow(), grant(1, because(GapKind::Planned, "new")));
     let mut stream = bed.accept(0).await;
-    eventually("the flow has a warning", || run.gauge.warning().is_some()).await;
-    let warning = run.gauge.warning().unwrap().detail;
+    eventually("the flow has a warning", || !run.gauge.warnings().is_empty()).await;
+    let warning = run.gauge.warnings().remove(0).detail;
     assert!(warning.contains("no such column: flow; rename or drop the existing tenure_gaps"), "{warning}");
     send(&mut stream, 1..=3).await;
     run.has_committed(3).await;

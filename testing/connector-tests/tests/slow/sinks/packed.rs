@@ -50,8 +50,8 @@ fn prevent_folds(db: &Db) {
 }
 
 fn notice((sink, _): &Claim) -> String {
-    let notice = sink.warning().expect("a notice");
-    assert_eq!(notice.code, Code::Notice);
+    let notice = sink.warnings().remove(0);
+    assert_eq!(notice.code, Code::PackingUnused);
     notice.detail
 }
 
@@ -77,7 +77,7 @@ async fn a_commit_leaves_the_fence_alone_and_a_fold_updates_it_later() {
     tokio::time::timeout(3 * period, fold).await.expect("the node folds its entries");
     assert_eq!(db.sql("SELECT count(slots) FROM tenure_packed_entries"), "0");
     write_each(&flow, 7..=7).await;
-    assert_eq!((flow.0.claim(&grant("f", 2, 2)).await, flow.0.warning()), (claimed(7, Some("7")), None));
+    assert_eq!((flow.0.claim(&grant("f", 2, 2)).await, flow.0.warnings()), (claimed(7, Some("7")), vec![]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -242,7 +242,7 @@ async fn a_role_that_may_create_nothing_runs_unpacked_until_the_owner_has_used_t
     let flow = (db.handle(&node, "f"), grant("f", 2, 1));
     assert_eq!(flow.0.claim(&flow.1).await, claimed(3, Some("3")));
     write_each(&flow, 4..=6).await;
-    assert_eq!((flow.0.warning(), admin.sql("SELECT flow FROM tenure_packed_slots")), (None, "f".into()));
+    assert_eq!((flow.0.warnings(), admin.sql("SELECT flow FROM tenure_packed_slots")), (vec![], "f".into()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -260,8 +260,8 @@ async fn every_batch_updates_its_fence_while_the_fence_table_has_another_trigger
     db.sql("DROP TRIGGER watch ON tenure_flow_fence");
     write_each(&flow, 7..=8).await;
     assert_eq!(
-        (flow.0.warning(), db.sql("SELECT count(*) FROM tenure_packed_slots WHERE revoked_after IS NULL")),
-        (None, "1".into())
+        (flow.0.warnings(), db.sql("SELECT count(*) FROM tenure_packed_slots WHERE revoked_after IS NULL")),
+        (vec![], "1".into())
     );
 }
 

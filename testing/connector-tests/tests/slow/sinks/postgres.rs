@@ -266,8 +266,9 @@ async fn an_unlogged_or_foreign_table_causes_a_warning() {
         let db = Db::new();
         db.sql(table);
         let (sink, _) = first_claim(db.handle(&sinks("a/1"), "f")).await;
-        let remark = sink.warning().unwrap();
-        assert!(remark.code == Code::Notice && remark.detail.contains(wanted), "{remark}");
+        let remark = sink.warnings().remove(0);
+        let kind = if table == foreign { Code::ForeignTable } else { Code::UnloggedTable };
+        assert!(remark.code == kind && remark.detail.contains(wanted), "{remark}");
     }
 }
 

@@ -139,12 +139,12 @@ async fn skip_warns_if_the_role_may_not_read_one_of_several_keys() {
     );
     let (sink, g) = first_claim(skipping_handle(&db, &sinks("a/1"), "f")).await;
     assert_eq!((write(&sink, &g, 1, rows([1, 1, 2])).await, admin.numbers()), (committed(3, 0), vec![1, 2]));
-    let warning = sink.warning().unwrap();
+    let warning = sink.warnings().remove(0);
     assert!(warning.detail.contains("may not read its key (n)"), "{warning}");
 
     admin.sql("GRANT SELECT (n) ON t TO blind");
     let (sink, g) = first_claim(skipping_handle(&db, &sinks("a/1"), "f")).await;
-    assert!(sink.warning().is_none_or(|warning| !warning.detail.contains("may not read")));
+    assert!(sink.warnings().iter().all(|warning| !warning.detail.contains("may not read")));
     admin.sql("INSERT INTO t OVERRIDING SYSTEM VALUE SELECT i, -i FROM generate_series(4, 99) i");
     assert_eq!(write(&sink, &g, 2, rows([2, 3])).await, committed(1, 1));
 }

@@ -36,12 +36,12 @@ async fn expensive_fences_make_flows_commit_less_often_and_name_the_snapshot_unt
         }
     };
     write_until(true).await;
-    let notice = sink.warning().expect("a notice");
+    let notice = sink.warnings().remove(0);
     let blocker = format!("the open transaction of process {pid} (pg_dump, role postgres)");
-    assert!(notice.code == Code::Notice && notice.detail.contains(&blocker), "{notice}");
+    assert!(notice.code == Code::OldSnapshot && notice.detail.contains(&blocker), "{notice}");
     assert!(notice.detail.contains("commits less often"), "{notice}");
 
     backup.batch_execute("COMMIT").await.unwrap();
     write_until(false).await;
-    assert_eq!(sink.warning(), None);
+    assert_eq!(sink.warnings(), []);
 }

@@ -55,9 +55,9 @@ async fn a_write_waits_for_a_slow_server_but_fails_on_a_hung_server() {
     let (sink, g) = first_claim(db.handle(&sinks("a/1"), "f")).await;
     fail_next_insert(&server, doc! { "blockConnection": true, "blockTimeMS": 10_000 });
     let reports_slow =
-        eventually("the sink reports that it is slow", || sink.warning().is_some_and(|it| it.code == Code::SinkSlow));
+        eventually("the sink reports that it is slow", || sink.warnings().iter().any(|it| it.code == Code::SinkSlow));
     assert_eq!(tokio::join!(write(&sink, &g, 1, rows(0..1)), reports_slow).0, committed(1, 0));
-    assert_eq!(sink.warning(), None);
+    assert_eq!(sink.warnings(), []);
 
     server.signal(Signal::STOP);
     let written = write(&sink, &g, 2, rows(1..2)).await;

@@ -67,8 +67,8 @@ async fn a_slow_statement_is_reported_and_not_cancelled(schema: Schema<'_>) {
     // The delay is longer than the watchdog waits for a connection that the server is not working for.
     schema.sql("CREATE TRIGGER slow BEFORE INSERT ON t FOR EACH ROW SET @slept = SLEEP(7)");
     let written = start_write(&flow, 1, rows([1]));
-    eventually("the delay is reported", || flow.0.warning().is_some_and(|it| it.code == Code::SinkSlow)).await;
-    assert_eq!((written.await.unwrap(), flow.0.warning(), schema.numbers()), (committed(1, 0), None, vec![1]));
+    eventually("the delay is reported", || flow.0.warnings().iter().any(|it| it.code == Code::SinkSlow)).await;
+    assert_eq!((written.await.unwrap(), flow.0.warnings(), schema.numbers()), (committed(1, 0), vec![], vec![1]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -118,11 +118,13 @@ async fn a_hung_server_fails_the_write_and_a_restarted_one_keeps_the_position(sh
     let server = MySqlServer::start(shared.server.flavour, &["--innodb-flush-log-at-trx-commit=2"]);
     let schema = Schema::on(&server);
     let (sink, g) = schema.claim().await;
-    assert!(sink.warning().is_some_and(|it| it.code == Code::Notice && it.detail.contains("innodb_flush_log")));
+    assert!(
+        sink.warnings().iter().any(|it| it.code == Code::CommitsNotDurable && it.detail.contains("innodb_flush_log"))
+    );
     let mut resuming = document("r", schema.sink(json!({ "n": "/n" })), json!({ "ndjson": { "position": "/n" } }));
     resuming["source"]["tcp"]["hello"] = "{position}".into();
     let resuming = open(&sinks("a/1"), &crate::support::spec(&resuming.to_string()));
-    assert_eq!((resuming.claim(&grant("r", 1, 1)).await, resuming.warning()), (claimed(0, None), None));
+    assert_eq!((resuming.claim(&grant("r", 1, 1)).await, resuming.warnings()), (claimed(0, None), vec![]));
     assert_eq!(write(&sink, &g, 1, at("1", rows([1]))).await, committed(1, 0));
     server.set_frozen(true);
     assert_eq!(failure(write(&sink, &g, 2, rows([2])).await).code, Code::SinkUnreachable);

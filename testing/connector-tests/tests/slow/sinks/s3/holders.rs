@@ -29,7 +29,7 @@ async fn a_batch_creates_exactly_one_file_even_if_any_of_its_requests_or_respons
             assert_eq!(write(&sink, &g, seq, rows([seq as i64])).await, committed(1, 0));
             assert!(faults.has_cut());
         }
-        assert_eq!((lake.numbers(), lake.files(), sink.warning()), (vec![1, 2, 3], 3, None));
+        assert_eq!((lake.numbers(), lake.files(), sink.warnings()), (vec![1, 2, 3], 3, vec![]));
     }
 }
 

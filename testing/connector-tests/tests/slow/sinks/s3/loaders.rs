@@ -16,8 +16,9 @@ use crate::{
 
 #[track_caller]
 pub(super) fn assert_notice(sink: &Arc<dyn FlowSink>, expected: &str) {
-    let notice = sink.warning();
-    assert!(notice.as_ref().is_some_and(|it| it.code == Code::Notice && it.detail.contains(expected)), "{notice:?}");
+    let notices = sink.warnings();
+    let is_notice = |code| matches!(code, Code::FileMissing | Code::StateRestored);
+    assert!(notices.iter().any(|it| is_notice(it.code) && it.detail.contains(expected)), "{notices:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -32,7 +33,7 @@ async fn a_flow_keeps_its_position_when_all_of_its_files_are_deleted() {
     assert_eq!(new.claim(&h).await, claimed(2, Some("2")));
     assert_eq!(write(&old, &g, 3, rows([3])).await, fenced(2));
     assert_eq!(write(&new, &h, 3, rows([3])).await, committed(1, 0));
-    assert_eq!((lake.numbers(), new.warning()), (vec![3], None));
+    assert_eq!((lake.numbers(), new.warnings()), (vec![3], vec![]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -204,5 +204,5 @@ async fn a_part_that_the_store_has_forgotten_is_sent_again() {
     let (sink, g) = first_claim(lake.open(settings)).await;
     assert_eq!(write(&sink, &g, 1, at("1", rows([1]))).await, committed(1, 0));
     assert_eq!(sink.claim(&grant("f", 2, 2)).await, claimed(1, Some("1")));
-    assert_eq!((lake.numbers(), sink.warning()), (vec![1], None));
+    assert_eq!((lake.numbers(), sink.warnings()), (vec![1], vec![]));
 }
