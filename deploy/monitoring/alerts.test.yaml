@@ -371,6 +371,31 @@ tests:
           - exp_labels: { severity: warning, customer: acme, reason: records_missing }
             exp_annotations: { summary: 'Flows of customer acme have the data problem records_missing: 2' }
 
+  - name: each kind of notice has its own alert, and is counted once although two servers report it
+    interval: 1m
+    input_series:
+      - series: 'tenure_cluster_flow_problems{instance="a", kind="unlogged_table", reason="notice"}'
+        values: '2x19'
+      - series: 'tenure_cluster_flow_problems{instance="b", kind="unlogged_table", reason="notice"}'
+        values: '2x19'
+      - series: 'tenure_cluster_flow_problems{instance="a", kind="out_of_order", reason="notice"}'
+        values: '1x19'
+      - series: 'tenure_cluster_flow_problems{instance="a", kind="old_snapshot", reason="notice"}'
+        values: '1x9 stale'
+      - series: 'tenure_cluster_flow_problems{instance="a", kind="quiet", reason="quiet"}'
+        values: '1x19'
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: FlowNotice
+        exp_alerts: []
+      - eval_time: 16m
+        alertname: FlowNotice
+        exp_alerts:
+          - exp_labels: { severity: warning, kind: unlogged_table }
+            exp_annotations: { summary: 'Flows have the notice unlogged_table: 2' }
+          - exp_labels: { severity: warning, kind: out_of_order }
+            exp_annotations: { summary: 'Flows have the notice out_of_order: 1' }
+
   - name: only a lasting lack of standbys raises an alert, and is counted once although two servers report it
     interval: 1m
     input_series:

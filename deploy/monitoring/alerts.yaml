@@ -102,6 +102,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: 'Flows have the data problem {{ $labels.reason }}: {{ $value }}'
+      - alert: FlowNotice
+        for: 15m
+        expr: 'max by (kind) (tenure_cluster_flow_problems{reason="notice"}) > 0'
+        labels: { severity: warning }
+        annotations:
+          summary: 'Flows have the notice {{ $labels.kind }}: {{ $value }}'
       # Each start, move and takeover leaves a flow without a standby for a few seconds.
       - alert: StandbyMissing
         for: 10m

@@ -13,8 +13,9 @@ use serde::Deserialize;
 use tenure_control::{catalog::HarmedFlows, flow_status::State as FlowState};
 use tenure_document::{
     features::Features,
-    flow::{Spec, reason::Code},
+    flow::{Reason, Spec, reason::Code},
     id::{FlowId, NodeName},
+    moment::Moment,
     release::unread,
 };
 use tenure_node::{
@@ -55,8 +56,8 @@ pub(crate) struct ListQuery {
     since: Option<String>,
     /// Return only flows in one of these states, separated by commas.
     state: Option<String>,
-    /// Return only flows that have a reason, a data problem or a warning about their second connection with one of
-    /// these codes, separated by commas, such as `source_unreachable`.
+    /// Return only flows that have a reason or a problem with one of these codes or kinds, separated by commas, such as
+    /// `source_unreachable`.
     reason: Option<String>,
     /// Return only flows that are assigned to this node.
     node: Option<String>,
@@ -88,12 +89,13 @@ impl Filter {
         Ok(Filter { states, node, labels, reasons })
     }
 
-    fn matches(&self, flow: &ObservedFlow<'_>) -> bool {
-        let data_problems = flow.data.into_iter().flat_map(|data| &data.problems);
-        let mut reasons = flow.reason.iter().chain(&flow.continuity_warning).chain(data_problems);
+    fn matches(&self, flow: &ObservedFlow<'_>, now: Moment) -> bool {
+        let is_wanted = |reason: &Reason| [reason.code, reason.shown().code].iter().any(|it| self.reasons.contains(it));
+        let has_reason =
+            || flow.reason.iter().any(is_wanted) || flow.problems(now).iter().any(|it| is_wanted(&it.reason));
         self.admits(flow.state, flow.held().map(|held| &held.node))
             && self.labels.matches(&flow.record.value.document.labels)
-            && (self.reasons.is_empty() || reasons.any(|it| self.reasons.contains(&it.code)))
+            && (self.reasons.is_empty() || has_reason())
     }
 
     /// Returns the summary of a flow whose record cannot be decoded, if the flow matches.
@@ -136,7 +138,8 @@ pub(crate) async fn list(
         changed.flows.sort_unstable();
         let (mut flows, mut gone) = (Vec::new(), changed.gone);
         for id in changed.flows {
-            let line = snapshot.flow(now, id).filter(|flow| filter.matches(flow)).map(|flow| FlowLine::of(&flow, now));
+            let line =
+                snapshot.flow(now, id).filter(|flow| filter.matches(flow, now)).map(|flow| FlowLine::of(&flow, now));
             match line.or_else(|| filter.unreadable_line(&snapshot, id)) {
                 Some(line) => flows.push(line),
                 None => gone.push(id),
@@ -147,7 +150,8 @@ pub(crate) async fn list(
     }
     // Stop searching after the last flow that can match, so that a poll for a state that no flow is in is cheap.
     let candidates: u64 = snapshot.counts(now).filter(|it| filter.admits(it.state, it.node)).map(|it| it.flows).sum();
-    let readable = snapshot.flows(now, after.as_ref()).filter(|flow| filter.matches(flow)).take(candidates as usize);
+    let readable =
+        snapshot.flows(now, after.as_ref()).filter(|flow| filter.matches(flow, now)).take(candidates as usize);
     let unreadable = snapshot.records().unreadable.flows().filter(|(id, _)| Some(*id) > after.as_ref());
     let unreadable = unreadable.filter_map(|(id, _)| filter.unreadable_line(&snapshot, id));
     // One flow more than the limit shows that there is another page.

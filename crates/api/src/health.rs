@@ -77,7 +77,7 @@ pub(crate) async fn metrics(State(app): State<Shared>, headers: HeaderMap) -> Re
         app.request_counters.0.clone(),
     );
     cluster_state(&app, &mut own);
-    data_problems(&app, &mut own);
+    flow_problems(&app, &mut own);
     nodes(&app, &mut own);
     catalogs(&app, &mut own);
     if let Some(labels) = &app.settings.metric_labels {
@@ -152,20 +152,26 @@ fn cluster_state(app: &Shared, registry: &mut Registry) {
     registry.register("coordinator", "1 if this node is the coordinator, otherwise 0", single(i64::from(coordinator)));
 }
 
-/// Registers gauges for the data problems of flows. A flow counts once for each of its problems, whatever its reason.
-fn data_problems(app: &Shared, registry: &mut Registry) {
+/// Registers gauges for the problems of flows. A flow counts once for each of its problems, whatever its reason.
+fn flow_problems(app: &Shared, registry: &mut Registry) {
+    let (now, kinds) = (app.backend.now(), Family::<[(&str, &str); 2], Gauge>::default());
     let flows = Family::<[(&str, &str); 1], Gauge>::default();
     for code in Code::DATA_PROBLEMS {
         flows.get_or_create(&[("reason", code.as_str())]).set(0);
     }
     let (mut missing, mut waiting) = (0_i64, 0_i64);
-    for data in app.backend.read_model().snapshot().data_problems() {
+    for flow in app.backend.read_model().snapshot().flows_with_reason(now) {
+        for reason in flow.problems(now).into_iter().map(|problem| problem.reason) {
+            kinds.get_or_create(&[("kind", reason.code.as_str()), ("reason", reason.shown().code.as_str())]).inc();
+        }
+        let Some(data) = flow.data else { continue };
         for problem in &data.problems {
             flows.get_or_create(&[("reason", problem.code.as_str())]).inc();
         }
         missing = missing.saturating_add_unsigned(data.missing.unwrap_or(0));
         waiting = waiting.saturating_add_unsigned(data.waiting.unwrap_or(0));
     }
+    registry.register("cluster_flow_problems", "Number of flows in the cluster that have each kind of problem", kinds);
     registry.register("cluster_data_problems", "Number of flows in the cluster that have each data problem", flows);
     registry.register(
         "cluster_records_missing",

@@ -30,16 +30,22 @@ use tenure_control::{
     },
     leftovers::discarding_stop,
     mirror::{Mirror, WatchEvent},
-    store_entry::{Assignment, Flow, Node, StopRecord},
+    store_entry::{Assignment, Desired, Flow, Node, StopRecord},
     transfer::gateway,
 };
 use tenure_document::{
-    flow::{Reason, reason::Code},
+    flow::{
+        Reason,
+        reason::{Code, CodeClass},
+    },
     id::{CatalogName, FlowId, NodeName, Revision},
     moment::Moment,
     token::Token,
 };
-use tenure_flow_rules::backlog::BacklogStatus;
+use tenure_flow_rules::{
+    backlog::BacklogStatus,
+    problems::{FlowProblem, ProblemSet},
+};
 use tokio::sync::watch;
 
 pub use self::{
@@ -355,9 +361,9 @@ impl ClusterSnapshot {
         &self.continuity
     }
 
-    /// Iterates over the data problems of the flows that have any. Healthy flows cost nothing.
-    pub fn data_problems(&self) -> impl Iterator<Item = &DataHealth> {
-        self.data.ids().filter_map(|id| self.data.of(&self.records().flows.get(id)?.value))
+    /// Iterates over the flows that have a reason, which include all that have a problem.
+    pub fn flows_with_reason(&self, now: Moment) -> impl Iterator<Item = ObservedFlow<'_>> {
+        self.census.with_reason(now).filter_map(move |id| self.flow(now, id))
     }
 
     /// Returns a catalog's latest status report and the time at which it arrived.
@@ -707,6 +713,26 @@ fn with_reason<'a>(facts: Facts<'a>, reason: Option<&'a Reason>) -> Facts<'a> {
 }
 
 impl<'a> ObservedFlow<'a> {
+    /// Returns the problems that the holder has reported, together with those that this server has kept or found.
+    pub fn problems(&self, now: Moment) -> Vec<FlowProblem> {
+        let mut all = ProblemSet::default();
+        let is_current =
+            self.record.value.desired == Desired::Run && !matches!(self.state, State::Unknown | State::Pending);
+        if let Some(status) = self.holder_status().filter(|_| is_current) {
+            all.clone_from(&status.report.problems);
+            all.follow(&status.report.problems, now.since(status.received_at));
+        }
+        all.add(self.data.into_iter().flat_map(DataHealth::counted));
+        all.add(self.continuity_warning.clone());
+        let has_notice = all.kinds().any(|kind| kind.class() == CodeClass::Notice);
+        // The server's reason can be older than the holder's problem, because it survives retries and moves.
+        let main = self.reason.clone().filter(|reason| !(reason.code == Code::Notice && has_notice)).map(|reason| {
+            let (count, for_ms) = all.take(reason.code).map_or((None, None), |known| (known.count, known.for_ms));
+            FlowProblem { reason, count, for_ms: for_ms.max(self.reason_for.map(|age| age.as_millis() as u64)) }
+        });
+        main.iter().chain(all.iter()).filter(|it| it.reason.code.class() != CodeClass::Routine).cloned().collect()
+    }
+
     /// Returns the flow's assignment, unless it has been released.
     pub fn held(&self) -> Option<&'a Assignment> {
         self.assignment.filter(|assignment| assignment.is_active())

@@ -60,8 +60,8 @@ function flowDetails(flow) {
       "div",
       stoppedBy(flow),
       reason && reasonBox(reason, condition),
-      otherDataProblems(flow, reason).map((problem) => reasonBox(problem, "notable")),
-      continuity?.warning && continuity.warning.code !== reason?.code && reasonBox(continuity.warning, "notable"),
+      // An older server does not send `problems`.
+      (flow.problems ?? otherDataProblems(flow, reason)).filter(({ code, detail }) => code !== reason?.code || detail !== reason.detail).map((problem) => reasonBox(problem, "notable")),
       flow.missing_row && missingRow(flow),
     ),
     element("div.buttons", actionButton(runs ? "suspend" : "resume"), runs && [actionButton("restart"), actionButton("move")], seekButton(flow)),

@@ -137,12 +137,29 @@ pub struct ReasonView {
     pub needs_person: bool,
 }
 
+/// One of a flow's problems.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct FlowProblemView {
+    /// Equals `code`, except that each cause of a `notice` has its own stable kind, such as `unlogged_table`.
+    pub kind: String,
+    /// The problem as it would appear in the flow's `reason`.
+    #[serde(flatten)]
+    pub reason: ReasonView,
+    /// The number of records or messages that the problem concerns; null if they are not counted.
+    pub count: Option<u64>,
+    /// Milliseconds since the problem appeared; null if unknown. A move can reset this time.
+    pub for_ms: Option<u64>,
+}
+
 /// The details of a flow.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct FlowView {
     /// The flow's summary.
     #[serde(flatten)]
     pub line: FlowLine,
+    /// All problems of the flow, at most one of each kind, the most serious first.
+    #[serde(default)]
+    pub problems: Vec<FlowProblemView>,
     /// The flow document as applied, with its secrets hidden.
     #[schema(schema_with = super::schema::flow_ref)]
     pub spec: serde_json::Value,
@@ -334,8 +351,15 @@ impl FlowView {
     pub(crate) fn of(flow: &ObservedFlow<'_>, now: Moment, events: &Events) -> FlowView {
         let (held, status) = (flow.held(), flow.holder_status());
         let outage = flow.down_for.filter(|_| flow.state != State::Running);
+        let problems = flow.problems(now).into_iter().map(|it| FlowProblemView {
+            kind: it.reason.code.as_str().to_owned(),
+            reason: ReasonView::of(&it.reason.shown(), flow),
+            count: it.count,
+            for_ms: it.for_ms,
+        });
         FlowView {
             line: FlowLine::of(flow, now),
+            problems: problems.collect(),
             spec: serde_json::to_value(flow.record.value.document.hidden()).unwrap_or_default(),
             holder: held.map(|assignment| holder(assignment, flow.holder)),
             why: flow.assignment.map(|assignment| WhyView::from(&assignment.why)),

@@ -15,7 +15,9 @@ use clap::Subcommand;
 use comfy_table::Cell;
 use serde::Serialize;
 use serde_json::{Value, json};
-use tenure_api::views::{FlowLine, FlowView, HistoryEntryView, PastView, RatesView, ReachedView, StateView};
+use tenure_api::views::{
+    FlowLine, FlowView, HistoryEntryView, PastView, RatesView, ReachedView, ReasonView, StateView,
+};
 use tenure_document::flow::reason::Code;
 
 pub(super) use self::control::MAX_CONCURRENT_REQUESTS;
@@ -60,8 +62,8 @@ pub(super) enum Flow {
         /// suspending, suspended, terminating, terminated.
         #[arg(long, value_name = "STATE,..")]
         state: Option<String>,
-        /// Show only flows whose reason has one of these codes, separated by commas. `tenure explain --reasons` lists
-        /// the codes.
+        /// Show only flows with a reason or a problem that has one of these codes, separated by commas.
+        /// `tenure explain --reasons` lists the codes.
         #[arg(long, value_name = "CODE,..")]
         reason: Option<String>,
         /// Show only flows that are assigned to this node.
@@ -317,7 +319,7 @@ async fn show_one(client: &Client, id: &str) -> Result<(), Failure> {
         ("generation", flow.line.generation.to_string()),
         ("labels", show::labels(&flow.line.labels)),
     ];
-    facts.extend(other_warnings(&flow).map(|it| ("also", format!("{}: {}", it.code, it.detail))));
+    facts.extend(other_problems(&flow).map(|it| ("also", format!("{}: {}", kind(&flow, it), it.detail))));
     facts.extend(continuity::facts(&flow));
     if let Some(rates) = &flow.rates {
         facts.push(("rates", rates_line(rates)));
@@ -348,15 +350,19 @@ fn action_line(HistoryEntryView { detail, stamp, .. }: &HistoryEntryView) -> Str
 }
 
 /// Returns the flow's data problems, except for the one that is already shown as its reason.
-fn other_data_problems(line: &FlowLine) -> impl Iterator<Item = &tenure_api::views::ReasonView> {
+fn other_data_problems(line: &FlowLine) -> impl Iterator<Item = &ReasonView> {
     line.data_problems.iter().filter(move |problem| line.reason.as_ref() != Some(*problem))
 }
 
-/// Returns the flow's warning about its second connection and its data problems, except for the flow's reason.
-fn other_warnings(flow: &FlowView) -> impl Iterator<Item = &tenure_api::views::ReasonView> {
-    let warning = flow.continuity.as_ref().and_then(|continuity| continuity.warning.as_ref());
-    let hidden = warning.filter(|warning| flow.line.reason.as_ref() != Some(*warning));
-    hidden.into_iter().chain(other_data_problems(&flow.line))
+/// Returns the flow's problems, except for its reason. A server before release 0.5.0 does not send `problems`.
+fn other_problems(flow: &FlowView) -> impl Iterator<Item = &ReasonView> {
+    let older = flow.continuity.iter().flat_map(|it| &it.warning).chain(&flow.line.data_problems);
+    let all = flow.problems.iter().map(|it| &it.reason).chain(older.filter(|_| flow.problems.is_empty()));
+    all.filter(|problem| flow.line.reason.as_ref() != Some(*problem))
+}
+
+fn kind<'a>(flow: &'a FlowView, reason: &'a ReasonView) -> &'a str {
+    flow.problems.iter().find(|it| it.reason == *reason).map_or(&reason.code, |it| &it.kind)
 }
 
 fn position_line(position: &str) -> String {
@@ -397,7 +403,7 @@ async fn why(client: &Client, id: &str) -> Result<(), Failure> {
                          "token": line.token, "why": why, "past": past, "last_error": last_error, "state_for_ms": state_for_ms,
                          "missing_row": missing_row, "backlog": line.backlog, "data_problems": line.data_problems,
                          "standby": line.standby, "continuity": continuity, "actions": flow.actions,
-                         "wave_failure": flow.wave_failure }),
+                         "wave_failure": flow.wave_failure, "problems": flow.problems }),
             )
         }
     }
@@ -407,9 +413,9 @@ async fn why(client: &Client, id: &str) -> Result<(), Failure> {
 fn explanation(flow: &FlowView) -> String {
     let line = &flow.line;
     let mut lines = vec![show::with_flag(headline(flow), &line.condition)];
-    let others = other_warnings(flow).map(|problem| ("also", problem));
+    let others = other_problems(flow).map(|problem| ("also", problem));
     for (label, reason) in line.reason.iter().map(|reason| ("reason", reason)).chain(others) {
-        lines.push(format!("  {label:<11} {} ({})", reason.detail, reason.code));
+        lines.push(format!("  {label:<11} {} ({})", reason.detail, kind(flow, reason)));
         let remedy = reason.remedy.as_deref().or_else(|| Some(Code::named(&reason.code)?.about().remedy));
         lines.extend(remedy.map(|remedy| format!("  remedy      {remedy}")));
     }

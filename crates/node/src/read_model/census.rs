@@ -97,7 +97,22 @@ impl Member {
     }
 }
 
+impl Group {
+    fn state(&self, now: Moment, totals: &Totals) -> (State, Option<Code>) {
+        let is_fresh = totals.series.as_ref().zip(self.reported).is_some_and(|(it, (_, at))| it.is_fresh(at, now));
+        if is_fresh { self.state_if_fresh } else { self.state_if_stale }
+    }
+}
+
 impl Census {
+    /// Iterates over the flows that have a reason, in no particular order.
+    pub(super) fn with_reason(&self, now: Moment) -> impl Iterator<Item = &FlowId> {
+        self.flows
+            .iter()
+            .filter(move |(_, (group, _))| group.state(now, &self.groups[group]).1.is_some())
+            .map(|it| it.0)
+    }
+
     /// Adds a flow, or moves it to the group that matches its current properties.
     pub(super) fn set(&mut self, id: &FlowId, Member { group, series, weight }: Member) {
         let group = self.groups.get_key_value(&group).map_or_else(|| Arc::new(group.clone()), |it| Arc::clone(it.0));
@@ -126,19 +141,18 @@ impl Census {
 
     /// Returns one count for each group.
     pub(super) fn counts<'a>(&'a self, now: Moment, records: &'a ClusterState) -> impl Iterator<Item = FlowCount<'a>> {
-        self.groups.iter().map(move |(group, Totals { series, flows, weight })| {
-            let is_fresh = series.as_ref().zip(group.reported).is_some_and(|(it, (_, at))| it.is_fresh(at, now));
+        self.groups.iter().map(move |(group, totals)| {
             let exists = |(name, created): &&(CatalogName, Revision)| {
                 records.catalogs.get(name).is_some_and(|catalog| catalog.created == *created)
             };
-            let (state, reason) = if is_fresh { group.state_if_fresh } else { group.state_if_stale };
+            let (state, reason) = group.state(now, totals);
             FlowCount {
                 state,
                 reason,
                 node: group.node.as_ref(),
                 catalog: group.owner.as_ref().filter(exists).map(|(name, _)| name),
-                flows: *flows,
-                weight: *weight,
+                flows: totals.flows,
+                weight: totals.weight,
             }
         })
     }

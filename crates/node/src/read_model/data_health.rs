@@ -21,10 +21,6 @@ impl FlowsWithDataProblems {
         self.0.get(&flow.document.id).filter(|_| flow.desired == Desired::Run).map(|(health, _)| health)
     }
 
-    pub(super) fn ids(&self) -> impl Iterator<Item = &FlowId> {
-        self.0.keys()
-    }
-
     /// Applies a flow's latest status. Returns `None` if nothing has changed, not even a count.
     pub(super) fn note(&mut self, report: &FlowReport, document: &Shared<Document>) -> Option<Vec<DataProblemChange>> {
         let (mut known, good) = (self.0.get_mut(&report.flow), DataHealth::GOOD);

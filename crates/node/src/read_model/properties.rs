@@ -323,6 +323,24 @@ fn report_data(server: &mut Server, epoch: u64, reason: Option<Code>, data: Opti
 }
 
 #[test]
+fn the_problems_of_a_flow_are_listed_even_if_its_holder_reports_only_a_reason() {
+    let mut server = server_with_a_running_flow();
+    let problems = vec![Reason::new(Code::RecordsMissing, "x")];
+    let damaged = DataHealth { problems, missing: Some(231), ..DataHealth::GOOD };
+    report_data(&mut server, 1, Some(Code::Notice), Some(damaged));
+    let listed = |server: &Server| {
+        let snapshot = server.model.snapshot();
+        let problems = snapshot.flows_with_reason(server.now).flat_map(|flow| flow.problems(server.now));
+        Vec::from_iter(problems.map(|it| (it.reason.code, it.count)))
+    };
+    assert_eq!(listed(&server), [(Code::Notice, None), (Code::RecordsMissing, Some(231))]);
+    report_data(&mut server, 1, None, None);
+    assert_eq!(listed(&server), []);
+    server.perform(Step::Wait(13_000));
+    assert_eq!(listed(&server), [(Code::NoNews, None)]);
+}
+
+#[test]
 fn data_problems_are_still_shown_after_a_flow_moves_to_another_node() {
     let mut server = server_with_a_running_flow();
     let problems = [Code::RecordsMissing, Code::RejectedWaiting].map(|code| Reason::new(code, "x")).to_vec();
@@ -332,7 +350,7 @@ fn data_problems_are_still_shown_after_a_flow_moves_to_another_node() {
         let flow = snapshot.flow(server.now, &flow_id(0)).unwrap();
         let code = flow.reason.map(|reason| reason.code);
         assert_eq!(snapshot.counts(server.now).next().unwrap().reason, code);
-        assert_eq!(snapshot.data_problems().next(), flow.data);
+        assert_eq!(snapshot.flows_with_reason(server.now).find_map(|flow| flow.data), flow.data);
         (code, flow.data.map_or(0, |data| data.problems.len()))
     };
     report_data(&mut server, 1, Some(Code::BadRecords), Some(damaged.clone()));

@@ -1,6 +1,7 @@
 //! Tests of how PostgreSQL sinks handle dates, column types, locked tables, policies and certificate authorities.
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd};
+use reqwest::Method;
 use serde_json::{Value, json};
 use tenure_testbed::{server::Postgres, upstream::Upstream};
 
@@ -166,5 +167,37 @@ async fn the_remedies_of_a_postgres_flow_name_no_other_sink() {
         for other in ["`s3`", "`http`", "`serve`", "`stdout`", "rejected/"] {
             assert!(!text.contains(other), "{other}: {text}");
         }
+    }
+}
+
+#[tokio::test]
+async fn simultaneous_notices_are_told_apart_by_their_kinds() {
+    let postgres = Postgres::start();
+    let url = postgres.database();
+    postgres.sql(&url, "CREATE UNLOGGED TABLE t (day date)");
+    let node = Node::running(&into(&url, "t", json!({ "day": "/day" }))).await;
+    assert_eq!(node.post(r#"{"day":"05/01/2026"}"#).await.0, 204);
+    let kinds = ["unlogged_table", "ambiguous_date"];
+    node.until("the flow has both problems", async || {
+        let view = node.view().await;
+        view["problems"].as_array().is_some_and(|problems| problems.iter().map(|it| &it["kind"]).eq(kinds))
+    })
+    .await;
+
+    let (view, why) = (node.view().await, node.cli("flow why f").1);
+    assert_eq!(
+        (&view["reason"]["code"], &view["reason"]["detail"]),
+        (&json!("notice"), &view["problems"][0]["detail"])
+    );
+    let metrics = node.api.call(Method::GET, "/metrics", None).await.expect("the metrics");
+    assert!(metrics.contains(r#"tenure_cluster_flow_reasons{state="running",reason="notice"} 1"#), "{metrics}");
+    for kind in kinds {
+        let sample = format!(r#"tenure_cluster_flow_problems{{kind="{kind}",reason="notice"}} 1"#);
+        assert!(metrics.lines().any(|line| line == sample), "{metrics}");
+        assert_eq!(why.matches(&format!("({kind})")).count(), 1, "{why}");
+    }
+    for (code, is_listed) in [("notice", true), ("ambiguous_date", true), ("foreign_table", false)] {
+        let (status, listed) = node.cli(&format!("flow ls --reason {code}"));
+        assert_eq!((status, listed.contains("is unlogged")), (0, is_listed), "{listed}");
     }
 }

@@ -11,6 +11,7 @@
 mod connectors;
 mod idle_flows;
 mod operator;
+mod problems;
 mod pulls;
 mod rollback;
 mod upgrade;
