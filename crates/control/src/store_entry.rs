@@ -6,6 +6,7 @@ pub(crate) mod changed_fields;
 mod connections;
 pub mod history;
 pub mod holds;
+mod last_commit;
 mod needed_release;
 pub(crate) mod rollout;
 pub(crate) mod self_check;
@@ -28,6 +29,7 @@ use tenure_document::{
 };
 use tenure_flow_rules::{
     gap::SinkTime,
+    last_commit::LastCommit,
     scope::{PositionChange, ScopeHistory},
 };
 
@@ -211,6 +213,9 @@ pub struct Assignment {
     /// and only the gap ledger uses it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unread_since: Option<SinkTime>,
+    /// What the flow had committed when a holder last gave it up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_commit: Option<Box<LastCommit>>,
     /// The most recent changes of holder, oldest first, and at most [`MAX_PAST_HOLDERS`].
     #[serde(default, deserialize_with = "without_spare_capacity")]
     pub past: Vec<Past>,
@@ -616,6 +621,12 @@ impl Assignment {
             (Phase::Released, true) => FencedBefore { before: generation, alone: true },
             _ => FencedBefore { alone: false, ..self.fenced_before },
         };
+        let last_commit = match (&why, &self.phase) {
+            // The flow may have been removed, and its user may have deleted the fence in order to start again.
+            (Why::New, _) => None,
+            (_, Phase::Released) => self.last_commit.clone(),
+            _ => self.lost().last_commit,
+        };
         let (phase, unread_since) = (Phase::Held, None);
         let connections = self.connections.as_ref().map(|it| Box::new(it.next(&node, purpose)));
         Assignment {
@@ -628,6 +639,7 @@ impl Assignment {
             why,
             fenced_before,
             unread_since,
+            last_commit,
             past,
             connections,
         }
@@ -644,7 +656,8 @@ impl Assignment {
     /// writes in flight.
     #[must_use]
     pub fn lost(&self) -> Assignment {
-        self.released(FencedBefore { alone: false, ..self.fenced_before })
+        let last_commit = self.last_commit.as_ref().map(|last| Box::new(last.outdated()));
+        Assignment { last_commit, ..self.released(FencedBefore { alone: false, ..self.fenced_before }) }
     }
 
     /// Creates the first assignment of a flow.
@@ -660,7 +673,7 @@ impl Assignment {
         let token = Token::first(lineage, 1);
         let past = vec![Past { epoch: 1, node: node.clone(), why: why.clone() }];
         let fenced_before = FencedBefore { before: generation, alone: true };
-        let (phase, unread_since, connections) = (Phase::Held, None, None);
+        let (phase, unread_since, last_commit, connections) = (Phase::Held, None, None, None);
         Assignment {
             node,
             session,
@@ -671,6 +684,7 @@ impl Assignment {
             why,
             fenced_before,
             unread_since,
+            last_commit,
             past,
             connections,
         }

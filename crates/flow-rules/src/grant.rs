@@ -16,6 +16,7 @@ use tenure_document::{
 use crate::{
     continuity::ReaderId,
     gap::{Interruption, SinkTime},
+    last_commit::LastCommit,
     scope::TableSwitch,
 };
 
@@ -82,6 +83,8 @@ pub struct ClaimContext {
     pub rivals_last_write: Option<OnceLock<SinkTime>>,
     /// The ID under which the reader of a flow with `continuity` reports its events.
     pub reader: Option<ReaderId>,
+    /// What the flow's earlier holders have committed.
+    pub last_commit: Option<LastCommit>,
 }
 
 /// Permission to make a write under a [`Grant`].

@@ -5,7 +5,7 @@
 //!
 //! 1. [`grant`]: the right to run a flow, and to write to its sink.
 //! 2. [`supervisor`]: what happens when a pipeline exits; [`upstream`]: rate limits on connections to one host.
-//! 3. [`scope`], [`checkpoint`]: where a flow resumes.
+//! 3. [`scope`], [`checkpoint`], [`last_commit`]: where a flow resumes.
 //! 4. [`backlog`], [`continuity`], [`gap`]: how a live feed is kept complete, and how interruptions are recorded.
 //! 5. [`vitals`]: whether a flow is storing rows, and if not, why; [`problems`]: the set of everything that is wrong.
 
@@ -17,6 +17,7 @@ pub mod fence_load;
 pub mod file_pace;
 pub mod gap;
 pub mod grant;
+pub mod last_commit;
 pub mod problems;
 pub mod reads;
 pub mod scope;

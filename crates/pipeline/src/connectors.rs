@@ -12,8 +12,9 @@ use tenure_document::{
         spec::{Document, Sink},
     },
     id::FlowId,
+    token::Token,
 };
-use tenure_flow_rules::{gap::GapEvent, grant::Grant, supervisor::Exit};
+use tenure_flow_rules::{gap::GapEvent, grant::Grant, last_commit::LastCommit, supervisor::Exit};
 
 use crate::{
     gauge::{Gauge, OnPhase},
@@ -100,6 +101,11 @@ impl Connectors {
     /// for as long as the flows do.
     pub fn watch_commits(&self) -> impl Future<Output = ()> + Send + use<> {
         Arc::clone(self.memory.commits()).watch(Arc::clone(&self.sinks), Arc::clone(&self.world))
+    }
+
+    /// Returns the last commit that is known to the flow's runs under the epoch of `token`.
+    pub fn last_commit(&self, flow: &FlowId, token: Token) -> Option<LastCommit> {
+        self.memory.commits().last(flow, token)
     }
 
     /// Opens a flow's warm reader in place of any other, and returns at once. If the flow already has a warm reader

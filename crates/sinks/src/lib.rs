@@ -8,6 +8,7 @@ mod column_adder;
 mod conflict_key;
 mod convert;
 mod database;
+mod flow_rows;
 mod handle;
 mod http;
 mod load;

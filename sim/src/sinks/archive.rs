@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, future::ready, sync::Arc};
 use futures_util::future::BoxFuture;
 use tenure_codec::record::{Rejected, RejectedId, RejectionStage};
 use tenure_document::{
-    flow::Reason,
+    flow::{Reason, Spec},
     id::FlowId,
     token::{Holder, Token},
 };
@@ -81,6 +81,10 @@ impl Archive for SimArchive {
         let flow = flow.clone();
         let is_counted = move |row: &RejectedRecord| through.is_none_or(|through| row.token <= through);
         request(&self.0, move |database| database.rejected(&flow).into_iter().filter(is_counted).count() as u64)
+    }
+
+    fn has_rows(&self, flow: Arc<Spec>) -> BoxFuture<'static, Result<bool, Reason>> {
+        request(&self.0, move |database| !database.table(&flow.id).is_empty())
     }
 
     fn rejected_counts(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, u64>, Reason>> {

@@ -214,6 +214,8 @@ fn title(code: &str) -> &str {
         reasons::SEEK => "Position was changed",
         reasons::SINK_STALLED => "Sink stalled",
         reasons::SINK_REWOUND => "Sink lost commits",
+        reasons::FENCE_LOST => "Sink lost the position",
+        reasons::TABLE_CREATED => "Table was created again",
         reasons::BACKLOG_FULL => "Backlog was full",
         reasons::BACKLOG_DISCARDED => "Backlog was discarded",
         reasons::SPOOL_DAMAGED => "Spool was damaged",

@@ -76,6 +76,23 @@ pub enum GapEvent {
         /// The stored position after these batches.
         position: Option<String>,
     },
+    /// The claim before this event has created the fence again, and the holder continues from the position that it knows.
+    FenceLost {
+        /// That position.
+        position: Option<String>,
+    },
+    /// The flow has a position, and this node has created the flow's tables at some time.
+    TableCreated {
+        /// The sequence number of the last batch.
+        seq: u64,
+        /// When the tables were created.
+        at: Moment,
+        /// When the fence was last changed before the claim. If that is later, the flow has already run in these tables.
+        /// `None` if the flow was running when they were created.
+        fence_changed_at: Option<SinkTime>,
+        /// The stored position.
+        position: String,
+    },
     /// The flow is reading its feed again. The event is repeated when more evidence has arrived.
     Resumed {
         /// When the source was opened, or when the first record of a live feed arrived.
@@ -189,6 +206,23 @@ pub fn record(gaps: &mut Vec<Gap>, flow: &FlowId, token: Token, event: &GapEvent
         GapEvent::Rewound { seq, lost } => ledger.lose_commits(*seq, *lost),
         GapEvent::Rewritten { position } => {
             ledger.open_gap().into_iter().for_each(|gap| gap.position_before.clone_from(position));
+        }
+        GapEvent::FenceLost { position } => {
+            let detail = "the flow's row in tenure_flow_fence was missing, so the flow continued from the last commit that \
+                it knew; check that the table has the rows up to that position";
+            ledger.note_sink_change(0, (reasons::FENCE_LOST, GapRecords::Unknown), detail, position.clone());
+            ledger.open_gap().into_iter().for_each(|gap| gap.position_before.clone_from(position));
+        }
+        GapEvent::TableCreated { at, fence_changed_at, .. } if *fence_changed_at >= Some(clock.at(*at)) => (),
+        GapEvent::TableCreated { seq, position, .. } => {
+            let detail = "the flow's table was missing and was created again, but the flow has kept its position; to read \
+                the earlier records again, restart each flow of that table with --from-start";
+            ledger.note_sink_change(
+                *seq,
+                (reasons::TABLE_CREATED, GapRecords::Missing),
+                detail,
+                Some(position.clone()),
+            );
         }
         GapEvent::Resumed { opened, committed, evidence } => ledger.resume(*opened, *committed, evidence),
         GapEvent::Stalled { seq, from, to, position_before, position_after, is_live } => {
@@ -336,6 +370,25 @@ impl FlowGaps<'_> {
         (gap.ended_at, gap.records, gap.missing) = (Some(until), Some(GapRecords::Missing), records);
         let Gap { key, started_at, .. } = self.next_gap(seq, &Interruption::rewind(), rest.started_at);
         self.gaps.push(Gap { key, started_at, ..rest });
+    }
+
+    /// Adds a row for all records up to `position`. The gap that the claim has opened continues after that row.
+    fn note_sink_change(
+        &mut self,
+        seq: u64,
+        (reason, records): (&'static str, GapRecords),
+        detail: &str,
+        position: Option<String>,
+    ) {
+        let (open, now) = (self.open_gap().cloned(), self.clock.sink);
+        self.open_gap().into_iter().for_each(|gap| gap.ended_at = Some(now.max(gap.started_at)));
+        let change = Interruption::new(GapKind::Failure, reason, detail, Some(self.clock.node));
+        let gap = self.next_gap(seq, &change, now);
+        self.gaps.push(Gap { ended_at: Some(gap.started_at), position_after: position, records: Some(records), ..gap });
+        if let Some(open) = open {
+            let Gap { key, started_at, .. } = self.next_gap(seq, &change, now);
+            self.gaps.push(Gap { key, started_at, ..open });
+        }
     }
 
     /// Distinguishes the first start of a flow from a flow that only this cluster has not run before.

@@ -57,6 +57,10 @@ pub mod reasons {
     pub const SINK_STALLED: &str = "sink_stalled";
     /// The sink has lost commits, for example in a failover or a restore.
     pub const SINK_REWOUND: &str = "sink_rewound";
+    /// The sink had lost the flow's fence, but not its rows.
+    pub const FENCE_LOST: &str = "fence_lost";
+    /// The flow had a position, but its table was missing.
+    pub const TABLE_CREATED: &str = "table_created";
     /// The flow's backlog was full.
     pub const BACKLOG_FULL: &str = "backlog_full";
     /// The flow was terminated or removed while it had a backlog.

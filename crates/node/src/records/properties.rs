@@ -70,6 +70,7 @@ prop_compose! {
             purpose: if close { Purpose::Close } else { Purpose::Run },
             generation: Revision(generation),
             fenced_before: FencedBefore { before: Revision(before), alone },
+            last_commit: None,
             unread_since: alone.then_some(before as i64),
             connections: None,
             past: past.into_iter().map(|(epoch, node, why)| Past { epoch, node, why }).collect(),

@@ -94,6 +94,7 @@ fn placeholder_assignment(flow: &FlowId) -> Txn {
         why: Why::Released,
         fenced_before: FencedBefore::default(),
         unread_since: None,
+        last_commit: None,
         connections: None,
         past: Vec::new(),
     };

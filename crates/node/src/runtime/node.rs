@@ -361,17 +361,17 @@ impl Shell {
                 let (now, wall_clock) = (self.world.now(), self.world.unix_micros() / 1000);
                 let local = self.machine.flows().get(&flow);
                 let unread_since = local.and_then(|local| local.interruptions.unread_since(now, wall_clock, &order));
-                let has_backlog = self.has_backlog(&flow);
+                let (has_backlog, order) = (self.has_backlog(&flow), self.with_last_commit(&flow, &order));
                 let txn = handover::hand_over(&flow, &order, revision, fenced_before, unread_since, has_backlog);
                 let txn = txn.unwrap_or_else(|| handover::release(&flow, &order, revision, fenced_before));
                 self.queue_write(FlowWrite { flow, revision, txn, target: handover::target_key(&order) });
             }
             Effect::Release(flow, order, revision, fenced_before) => {
-                let txn = handover::release(&flow, &order, revision, fenced_before);
+                let txn = handover::release(&flow, &self.with_last_commit(&flow, &order), revision, fenced_before);
                 self.queue_write(FlowWrite { flow, revision, txn, target: None });
             }
             Effect::ReleaseAbove(flow, order, revision, fenced_before, stored) => {
-                let txn = handover::release(&flow, &order, revision, fenced_before);
+                let txn = handover::release(&flow, &order.with_last_commit(None), revision, fenced_before);
                 self.raise_lineage_and_release(FlowWrite { flow, revision, txn, target: None }, stored);
             }
             Effect::RecordFenced(flow, order, revision, fenced_before) => {
@@ -392,6 +392,7 @@ impl Shell {
                     self.discard_backlog(&flow, Some(&order.flow), token);
                 }
                 self.pipelines.forget_leftovers(&flow);
+                let order = self.with_last_commit(&flow, &order);
                 let txn = handover::record_stop(&flow, &order, revision, outcome, token, forced);
                 self.queue_write(FlowWrite { flow, revision, txn, target: None });
             }
@@ -405,6 +406,10 @@ impl Shell {
                 self.changed_flows.insert(flow);
             }
         }
+    }
+
+    fn with_last_commit(&self, flow: &FlowId, order: &InboxOrder) -> InboxOrder {
+        order.with_last_commit(self.pipelines.connectors().last_commit(flow, order.assignment.token))
     }
 
     fn world(&self) -> &dyn World {
@@ -597,6 +602,7 @@ impl Shell {
             carried: order.flow.carried().to_vec(),
             rivals_last_write: order.assignment.why.leaves_a_rival(&self.name).then(Default::default),
             reader: self.machine.reader_id(&flow),
+            last_commit: order.last_commit(token),
         };
         Grant {
             flow,

@@ -1,14 +1,17 @@
-//! Writes the batches again that a sink has lost. See [`crate::sink::commits`].
+//! Repairs a sink that has lost batches or the flow's fence. See [`crate::sink::commits`].
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
+use tenure_codec::record::Position;
+use tenure_document::flow::reason::Code;
 use tenure_flow_rules::{
     gap::{GapEvent, LostCommits},
+    last_commit::{AfterLostFence, LastCommit},
     supervisor::Exit,
 };
 use tracing::warn;
 
-use super::{Parts, wait_for_ledger};
+use super::{Parts, seek, wait_for_ledger};
 use crate::{
     sink::{
         Claimed, Written,
@@ -24,6 +27,48 @@ const STOP_ALLOWANCE: Duration = Duration::from_secs(2);
 
 /// Compares a claim with the flow's commits, and advances `claimed` to the end of the batches that it writes again.
 pub(super) async fn apply(parts: &Parts, commits: &FlowCommits, claimed: &mut Claimed) -> Result<(), Exit> {
+    if let Some(last) = commits.before_lost_fence() {
+        restore_fence(parts, commits, &last, claimed).await?;
+    }
+    repeat_commits(parts, commits, claimed).await?;
+    commits.continue_at(claimed);
+    // A flow that takes its position to another table is expected to find that table missing.
+    if let Some(ledger) = parts.sink.ledger().filter(|_| parts.grant.carried().is_empty()) {
+        ledger.report_creation(&parts.grant.flow, commits);
+    }
+    Ok(())
+}
+
+/// Stores the known position in a fence that the claim has created again, unless the flow's rows are gone too.
+async fn restore_fence(
+    parts: &Parts,
+    commits: &FlowCommits,
+    last: &LastCommit,
+    claimed: &mut Claimed,
+) -> Result<(), Exit> {
+    let Parts { grant, spec, sink, .. } = parts;
+    let Some((archive, ledger)) = sink.archive().zip(sink.ledger()) else { return Ok(()) };
+    let has_rows = parts.unless_stopped(archive.has_rows(Arc::clone(spec))).await?;
+    match last.after_lost_fence(spec, has_rows) {
+        AfterLostFence::StartAgain => Ok(()),
+        AfterLostFence::Wait(reason) => {
+            commits.keep_rows();
+            Err(Exit::Failed(reason))
+        }
+        AfterLostFence::Continue(position) => {
+            let detail = "the flow's row in tenure_flow_fence was missing, so the flow has continued from its last commit; \
+                check that no row is missing or doubled there, and run `tenure flow restart` to end this notice";
+            warn!(flow = %grant.flow, "{detail}");
+            parts.gauge.set_problem(Code::FenceLost, Some(detail));
+            commits.keep_rows();
+            ledger.record(grant, GapEvent::FenceLost { position: position.as_deref().map(str::to_owned) });
+            claimed.position = position.map(Position);
+            seek::store(parts, claimed).await
+        }
+    }
+}
+
+async fn repeat_commits(parts: &Parts, commits: &FlowCommits, claimed: &mut Claimed) -> Result<(), Exit> {
     let Parts { grant, sink, world, stop, .. } = parts;
     let Some(Rewind { batches, lost }) = commits.compare(claimed.seq, world.now()) else { return Ok(()) };
     let (flow, found) = (&grant.flow, claimed.seq);

@@ -38,7 +38,7 @@ pub(super) async fn store_start(parts: &Parts, claimed: &mut Claimed, position: 
 }
 
 /// Writes `claimed.position` in a batch without rows.
-async fn store(parts: &Parts, claimed: &mut Claimed) -> Result<(), Exit> {
+pub(super) async fn store(parts: &Parts, claimed: &mut Claimed) -> Result<(), Exit> {
     let permit = parts.grant.permit(parts.world.now()).ok_or_else(lease_unconfirmed)?;
     let batch = Batch { position: claimed.position.clone(), ..Batch::default() };
     match parts.unless_stopped(parts.sink.write(permit, claimed.seq + 1, batch)).await? {

@@ -31,13 +31,14 @@ async fn claim(parts: &Parts) -> Result<(Claimed, Option<Arc<FlowCommits>>), Exi
     parts.enter(PipelinePhase::Claiming);
     parts.check_grant()?;
     let Parts { grant, spec, sink, memory, world, .. } = parts;
-    let commits = sink.may_lose_commits().then(|| memory.commits().before_claim(grant, spec, world.now()));
+    let commits =
+        sink.may_lose_commits().then(|| memory.commits().before_claim(grant, spec, &parts.gauge, world.now()));
     if let Some((commits, ledger)) = commits.as_ref().zip(sink.ledger()) {
         ledger.track(&grant.flow, commits);
     }
     let mut claimed = parts.unless_stopped(sink.claim(grant)).await?.map_err(claim_error_exit)?;
     if let Some(commits) = &commits {
-        repair::apply(parts, commits, &mut claimed).await?;
+        Box::pin(repair::apply(parts, commits, &mut claimed)).await?;
     }
     Ok((claimed, commits))
 }

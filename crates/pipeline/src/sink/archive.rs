@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tenure_codec::record::{Rejected, RejectedId};
 use tenure_document::{
-    flow::{Reason, Spec},
+    flow::{Reason, Spec, reason::Code},
     id::FlowId,
     token::Token,
 };
@@ -50,6 +50,15 @@ pub trait Archive: Send + Sync {
     /// Counts the rejected records of `flows` that await a replay, and omits the flows that have none. Notices of loss
     /// and records that a disconnect has cut off are not counted, because the gap ledger accounts for them.
     fn rejected_counts(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, u64>, Reason>>;
+
+    /// Checks whether any of a flow's tables has a row with the flow's values in all parameter columns. The tables must
+    /// exist. Only a sink that [may lose commits](super::FlowSink::may_lose_commits) needs this.
+    ///
+    /// # Errors
+    /// Fails if the sink's role cannot see all rows, or if the search takes too long.
+    fn has_rows(&self, _flow: Arc<Spec>) -> BoxFuture<'static, Result<bool, Reason>> {
+        Box::pin(ready(Err(Reason::new(Code::SinkRefuses, "this sink cannot search its rows"))))
+    }
 
     /// Returns an entry for each table of a flow that is absent or lacks columns, in the order of `flows`. All flows
     /// must use this database. A sink without a fixed set of columns returns no entry.

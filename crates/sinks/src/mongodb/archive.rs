@@ -18,7 +18,7 @@ use tenure_codec::{
     stored_error::NOT_WAITING_PREFIXES,
 };
 use tenure_document::{
-    flow::{Reason, reason::Code},
+    flow::{Reason, Spec, reason::Code, spec::Column},
     id::FlowId,
     token::Token,
 };
@@ -33,6 +33,7 @@ use super::{
     rejected::{REJECTED, TOKEN_ORDER},
     shared::Shared,
 };
+use crate::flow_rows::param_columns;
 
 /// Read access to Tenure's collections in one database.
 pub(super) struct MongoDbArchive(pub(super) Arc<Shared>);
@@ -117,6 +118,34 @@ impl Archive for MongoDbArchive {
         ];
         self.read_rejected(move |collection| count_by_flow(collection, pipeline))
     }
+
+    fn has_rows(&self, flow: Arc<Spec>) -> BoxFuture<'static, Result<bool, Reason>> {
+        let shared = Arc::clone(&self.0);
+        Box::pin(async move {
+            let client = &shared.connected().await?.client;
+            for name in flow.sink.table_names() {
+                let collection = client.database.collection::<Document>(name);
+                let search = collection.find_one(flow_filter(&flow, name)).max_time(COMMAND_TIMEOUT).into_future();
+                if shared.in_time(client, search).await?.map_err(|error| client.error_reason(&error))?.is_some() {
+                    return Ok(true);
+                }
+            }
+            Ok(false)
+        })
+    }
+}
+
+/// Returns a filter for the flow's documents in a collection. It ignores a parameter that is stored as a date, or as a
+/// number with a fraction.
+fn flow_filter(flow: &Spec, collection: &str) -> Document {
+    let condition = |(name, column, text): (&str, &Column, &str)| {
+        let number = text.parse::<i64>().ok();
+        let values = Vec::from_iter([Bson::from(text)].into_iter().chain(number.map(Bson::from)));
+        let is_comparable =
+            number.is_some() && column.sql_type() != Some("date") || matches!(column.sql_type(), None | Some("string"));
+        is_comparable.then(|| (name.to_owned(), doc! { "$in": values }.into()))
+    };
+    param_columns(flow, collection).filter_map(condition).collect()
 }
 
 async fn count_by_flow(

@@ -253,7 +253,9 @@ async fn prepare_collection(connected: &Connected, name: &str, claims: &mut Vec<
         return Ok(());
     }
     let index = claims.iter().find_map(|claim| claim.shape(name)?.key_index());
-    collections::ensure(&client.database, name, index.as_slice()).await?;
+    if collections::ensure(&client.database, name, index.as_slice()).await? {
+        claims[0].ledger.note_created(name);
+    }
     let needs_keys = |claim: &Claim| claim.shape(name).filter(|it| it.needs_keys()).cloned();
     if !claims.iter().any(|claim| needs_keys(claim).is_some()) {
         return Ok(());

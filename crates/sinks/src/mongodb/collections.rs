@@ -13,19 +13,19 @@ use crate::repeat_key::{IndexFlaw, UniqueIndex};
 /// The fields of a unique index, as paths such as `data.id`.
 pub(super) type UniqueKey = Vec<String>;
 
-/// Creates the collection, with `indexes`, if it does not exist. Fails if an existing collection does not support
-/// transactions.
-pub(super) async fn ensure(database: &Database, name: &str, indexes: &[Document]) -> Result<(), Error> {
+/// Creates the collection, with `indexes`, if it does not exist, and returns whether it has done so. Fails if an
+/// existing collection does not support transactions.
+pub(super) async fn ensure(database: &Database, name: &str, indexes: &[Document]) -> Result<bool, Error> {
     let listed = match database.run_command(doc! { "listCollections": 1, "filter": { "name": name } }).await {
         // If the database user has limited privileges, assume that the collection was created in advance. If it was
         // not, the first write reports the problem.
-        Err(error) if code(&error) == Some(UNAUTHORIZED) => return Ok(()),
+        Err(error) if code(&error) == Some(UNAUTHORIZED) => return Ok(false),
         listed => listed?,
     };
     if let Some(found) = first_batch(&listed).next() {
         let is_capped = found.get_document("options").and_then(|options| options.get_bool("capped")).unwrap_or(false);
         return match if is_capped { "capped collection" } else { found.get_str("type").unwrap_or("collection") } {
-            "collection" => Ok(()),
+            "collection" => Ok(false),
             kind => Err(Error::custom(format!(
                 "{name} is a {kind}, which cannot be written in a transaction; use a regular collection"
             ))),
@@ -37,7 +37,7 @@ pub(super) async fn ensure(database: &Database, name: &str, indexes: &[Document]
     };
     match database.run_command(create).await {
         Err(error) if code(&error) != Some(NAMESPACE_EXISTS) => Err(error),
-        _ => Ok(()),
+        _ => Ok(true),
     }
 }
 

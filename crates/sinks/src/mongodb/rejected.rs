@@ -24,7 +24,7 @@ pub(super) const TOKEN_ORDER: [&str; 6] = ["flow", "lineage", "epoch", "attempt"
 
 pub(super) async fn make_collection(database: &Database) -> Result<(), Error> {
     let by_id = doc! { "name": REJECTED, "key": { "flow": 1, "_id": 1 } };
-    collections::ensure(database, REJECTED, &[by_id, token_index()]).await
+    collections::ensure(database, REJECTED, &[by_id, token_index()]).await.map(drop)
 }
 
 fn token_index() -> Document {

@@ -23,6 +23,7 @@ use super::{
     table::DIALECT,
 };
 use crate::{
+    flow_rows::exists_query,
     own_tables::rejected::{column_list, count_query, details_size, read, read_waiting, waiting_query},
     table_checks::TableChecks,
 };
@@ -67,6 +68,13 @@ impl Archive for MySqlArchive {
         let pool = Arc::clone(&self.0);
         Box::pin(async move {
             or_empty(pool.in_background(count_waiting(&pool, &flows)).await).map_err(|error| pool.reason(&error))
+        })
+    }
+
+    fn has_rows(&self, flow: Arc<Spec>) -> BoxFuture<'static, Result<bool, Reason>> {
+        let (pool, query) = (Arc::clone(&self.0), exists_query(&flow, [sql::table_name, sql::identifier, literal]));
+        Box::pin(async move {
+            pool.in_background(pool.query(query)).await.map(|rows| !rows.is_empty()).map_err(|it| pool.reason(&it))
         })
     }
 

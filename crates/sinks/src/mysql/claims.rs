@@ -190,6 +190,7 @@ async fn prepare_tables(pool: &Pool, claims: &mut Vec<Claim>) -> Result<(), SqlE
         let was_locked = shape.is_locked.load(Ordering::Relaxed);
         let result =
             if has_waited || was_locked { shape.prepare_without_lock(pool).await } else { shape.prepare(pool).await };
+        claims.iter().take(1).for_each(|claim| shape.report_creation(&claim.ledger));
         has_waited |= !was_locked && shape.is_locked.load(Ordering::Relaxed);
         let result = if result.is_ok() { check_keys(pool, &shape, claims).await } else { result };
         match result {

@@ -100,6 +100,7 @@ impl FlowTable for MySqlTable {
             match hub.group.write(Permit { grant, until }, seq, load.target(), Arc::clone(&load)).await {
                 Written::Failed(why) if why.code == Code::SinkSlow && load.retries.continue_after(&why, is_late()) => {}
                 Written::Committed { rows, rejected } => {
+                    tables.iter().for_each(|table| table.shape.report_creation(&hub.ledger));
                     let invalid = load.parts[0].own.invalid.load(Ordering::Relaxed).min(rows);
                     return Written::Committed { rows: rows - invalid, rejected: rejected + invalid };
                 }

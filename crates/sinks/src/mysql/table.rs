@@ -12,7 +12,7 @@ use std::{
 use parking_lot::Mutex;
 use tenure_codec::record::Row;
 use tenure_document::flow::spec::{MySqlSink, OnConflict};
-use tenure_pipeline::committer::Target;
+use tenure_pipeline::{committer::Target, sink::ledger::Ledger};
 
 use super::{
     column::StoredColumn,
@@ -62,6 +62,8 @@ pub(super) struct Shape {
     layout: Mutex<Option<Arc<Layout>>>,
     /// Whether the table was locked at the last attempt to use it.
     pub(super) is_locked: AtomicBool,
+    /// See [`Shape::report_creation`].
+    is_new: AtomicBool,
     lock_test: tokio::sync::Mutex<()>,
 }
 
@@ -124,6 +126,7 @@ impl Shape {
             empty_as_null: sink.empty_as_null,
             layout: Mutex::default(),
             is_locked: AtomicBool::new(false),
+            is_new: AtomicBool::new(false),
             lock_test: tokio::sync::Mutex::default(),
         }
     }
@@ -135,8 +138,20 @@ impl Shape {
 
     /// Creates the table if it is missing, and checks that the flow can write to it.
     pub(super) async fn prepare(&self, pool: &Pool) -> Result<(), SqlError> {
-        ensure(pool, &self.table, &self.definitions).await?;
+        self.ensure(pool).await?;
         self.check(pool).await
+    }
+
+    async fn ensure(&self, pool: &Pool) -> Result<(), SqlError> {
+        self.is_new.fetch_or(ensure(pool, &self.table, &self.definitions).await?, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Notifies the ledger if the table was created since the last call.
+    pub(super) fn report_creation(&self, ledger: &Ledger) {
+        if self.is_new.swap(false, Ordering::Relaxed) {
+            ledger.note_created(&self.table);
+        }
     }
 
     pub(super) async fn is_missing(&self, pool: &Pool) -> Result<bool, SqlError> {
@@ -148,7 +163,7 @@ impl Shape {
 
     /// Like [`Shape::prepare`], but does not wait for the table's lock, and therefore does not check the privileges.
     pub(super) async fn prepare_without_lock(&self, pool: &Pool) -> Result<(), SqlError> {
-        ensure(pool, &self.table, &self.definitions).await?;
+        self.ensure(pool).await?;
         self.read_layout(&pool.run(&self.describe()).await?, JsonNumbers::Nearest).map(drop)
     }
 
@@ -315,7 +330,8 @@ fn table_keys(indexes: &Reply, stored: &[StoredColumn]) -> Vec<TableKey> {
 }
 
 /// Creates a table only if it is missing, because `CREATE TABLE IF NOT EXISTS` needs the privilege in any case.
-pub(super) async fn ensure(pool: &Pool, table: &str, columns: &str) -> Result<(), SqlError> {
+/// Returns whether the table was missing.
+pub(super) async fn ensure(pool: &Pool, table: &str, columns: &str) -> Result<bool, SqlError> {
     match pool.run(&[show_create(table)]).await {
         Err(error) if error.code == NO_SUCH_TABLE => {
             let create = |columns: &str| {
@@ -327,9 +343,9 @@ pub(super) async fn ensure(pool: &Pool, table: &str, columns: &str) -> Result<()
                 }
                 created => created,
             };
-            created.map(drop).map_err(|error| error.within(&format!("cannot create table {table}")))
+            created.map(|_| true).map_err(|error| error.within(&format!("cannot create table {table}")))
         }
-        replies => definition(table, &replies?[0]).map(drop),
+        replies => definition(table, &replies?[0]).map(|_| false),
     }
 }
 

@@ -29,9 +29,10 @@ use super::{
     rejected::FIND_DETAILS,
     session::{Session, Values, unreachable},
     shared::Shared,
-    sql::sink_time,
+    sql::{literal, quoted, sink_time},
 };
 use crate::{
+    flow_rows::exists_query,
     own_tables::{
         OwnRow as _,
         gaps::{NEWEST_FIRST, column_list, sorted},
@@ -104,6 +105,15 @@ impl Archive for PostgresArchive {
             let read =
                 hub.reader.read(move |session| Box::pin(async move { count_waiting(&shared, session, &flows).await }));
             read.await?
+        })
+    }
+
+    fn has_rows(&self, flow: Arc<Spec>) -> BoxFuture<'static, Result<bool, Reason>> {
+        let table = |name: &str| Vec::from_iter(name.split('.').map(quoted)).join(".");
+        let (hub, sql) = (Arc::clone(&self.0), exists_query(&flow, [table, quoted, literal]));
+        Box::pin(async move {
+            let shared = Arc::clone(&hub.shared);
+            hub.reader.read(move |session| Box::pin(async move { search(&shared, session, &sql).await })).await?
         })
     }
 
@@ -213,6 +223,19 @@ async fn count_waiting(shared: &Shared, session: &Session, flows: &[FlowId]) -> 
     let ids: Vec<&str> = flows.iter().map(FlowId::as_str).collect();
     let rows = query_rejected(shared, session, &sql, &[(&ids, Type::TEXT_ARRAY)]).await?;
     Ok(rows.iter().filter_map(read_waiting).collect())
+}
+
+/// Returns whether a query on the user's tables has a result.
+async fn search(shared: &Shared, session: &Session, sql: &str) -> Result<bool, Reason> {
+    // With this setting, a policy that would hide rows causes an error.
+    match session.query_with("SET LOCAL row_security = off; SET LOCAL statement_timeout = '10s';", sql, &[]).await {
+        Ok(rows) => Ok(!rows.is_empty()),
+        Err(error) if matches!(error_class(&error), ErrorClass::Lost | ErrorClass::Server | ErrorClass::Blocked) => {
+            session.mark_broken();
+            Err(unreachable(&shared.address, &error))
+        }
+        Err(error) => Err(shared.sink_error(&error_message(&error))),
+    }
 }
 
 async fn has_details(shared: &Shared, session: &Session) -> Result<bool, Reason> {

@@ -215,7 +215,7 @@ impl Claims {
         // Remember each table's error for the rest of this call, so that the table is queried only once.
         let mut table_errors = TableErrors::new();
         for claim in waiting {
-            match self.layouts(&claim.tables, &mut table_errors).await {
+            match self.layouts(&claim, &mut table_errors).await {
                 Ok(layouts) => ready.push((claim, layouts)),
                 Err(Some(reason)) => claim.reply(Err(ClaimError::Failed(reason))),
                 Err(None) => {
@@ -230,10 +230,10 @@ impl Claims {
     /// Returns the layout of each table. The error is `None` if the connection has failed.
     async fn layouts(
         &self,
-        tables: &[Destination],
+        Claim { tables, ledger, .. }: &Claim,
         errors: &mut TableErrors,
     ) -> Result<Vec<Arc<Layout>>, Option<Reason>> {
-        let mut layouts = Vec::with_capacity(tables.len());
+        let (mut layouts, world): (_, &dyn World) = (Vec::with_capacity(tables.len()), &*self.shared.world);
         for Destination { wanted, repeat_key } in tables {
             let request = (Arc::clone(&wanted.key), repeat_key.as_deref().and_then(RepeatKey::missing_table_error));
             if let Some(reason) = errors.get(&request) {
@@ -242,8 +242,8 @@ impl Claims {
             let found = match (self.shared.layouts.known(wanted), &self.session) {
                 (Some(layout), _) => Ok(layout),
                 (None, Some(session)) => tokio::select! {
-                    read = self.shared.layouts.read(session, wanted, request.1.as_deref(), &*self.shared.world) => read,
-                    () = self.shared.world.sleep(RETRY_TIMEOUT) => Err(None),
+                    read = self.shared.layouts.read(session, wanted, request.1.as_deref(), world, ledger) => read,
+                    () = world.sleep(RETRY_TIMEOUT) => Err(None),
                 },
                 (None, None) => Err(None),
             };

@@ -11,7 +11,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tenure_document::flow::{Reason, reason::Code};
-use tenure_pipeline::{committer::Target, world::World};
+use tenure_pipeline::{committer::Target, sink::ledger::Ledger, world::World};
 use tokio_postgres::types::Type;
 
 use super::{
@@ -137,6 +137,7 @@ impl Layouts {
         wanted: &TableSpec,
         if_missing: Option<&str>,
         world: &dyn World,
+        ledger: &Ledger,
     ) -> Result<Arc<Layout>, Option<Reason>> {
         let mut found = TableInfo::read(session, wanted).await?;
         if let Some(why) = if_missing.filter(|_| found.columns.is_empty()) {
@@ -149,6 +150,7 @@ impl Layouts {
         }
         if found.columns.is_empty() {
             create(session, wanted).await?;
+            ledger.note_created(&wanted.name);
             found = TableInfo::read(session, wanted).await?;
         }
         let key = if wanted.table.uses_keys() { Some(Key::read(session, wanted).await?) } else { None };

@@ -28,10 +28,11 @@ use super::{
     fault::sqlite_error,
     gaps,
     rejected::has_details,
-    table::DIALECT,
+    table::{DIALECT, quoted},
     time,
 };
 use crate::{
+    flow_rows::exists_query,
     own_tables::rejected::{UNREADABLE_ROW, column_list, count_query, read, read_waiting, waiting_query},
     table_checks::TableChecks,
     wanted_table::FoundTable,
@@ -156,6 +157,12 @@ impl Archive for SqliteArchive {
             let ids = serde_json::Value::from_iter(flows.iter().map(FlowId::as_str)).to_string();
             query.query_map([ids], |row| Ok(read_waiting(row)))?.filter_map(Result::transpose).collect()
         })
+    }
+
+    fn has_rows(&self, flow: Arc<Spec>) -> BoxFuture<'static, Result<bool, Reason>> {
+        let query = exists_query(&flow, [quoted, quoted, |text| format!("'{}'", text.replace('\'', "''"))]);
+        let (reading, path) = (self.read(move |db| db.prepare(&query)?.exists([])), self.path.clone());
+        Box::pin(async move { reading.await?.map_err(|error| read_error(&path, error)) })
     }
 
     fn missing_columns(&self, flows: Vec<Arc<Spec>>) -> BoxFuture<'static, Result<Vec<TableCheck>, Reason>> {

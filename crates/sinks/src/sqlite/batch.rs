@@ -88,8 +88,14 @@ impl Tables {
             self.has_own_tables = true;
         }
         let one = |claim: &Claim| {
-            let prepare = |table: &Arc<Table>| {
-                table.check_repeat_key(db).and_then(|()| self.layout(table, || table.ensure(db))).map(drop)
+            let prepare = |table: &Arc<Table>| -> rusqlite::Result<()> {
+                let is_missing = !self.layouts.contains_key(&table.target) && table.is_missing(db)?;
+                table.check_repeat_key(db)?;
+                self.layout(table, || table.ensure(db))?;
+                if is_missing {
+                    claim.ledger.note_created(&table.name);
+                }
+                Ok(())
             };
             if let Err(error) = claim.tables.iter().try_for_each(prepare) {
                 if db.is_autocommit() {

@@ -38,7 +38,7 @@ pub(super) struct Table {
     /// read from. See [`tenure_pipeline::sink::position_scope`].
     pub(super) about: Box<str>,
     pub(super) columns: Vec<Box<str>>,
-    name: Box<str>,
+    pub(super) name: Box<str>,
     create: String,
     pub(super) wanted: WantedTable,
     pub(super) repeat_key: Option<Arc<RepeatKey>>,
@@ -123,6 +123,10 @@ impl Table {
         });
     }
 
+    pub(super) fn is_missing(&self, db: &Connection) -> rusqlite::Result<bool> {
+        Ok(!db.prepare("SELECT 1 FROM pragma_table_info(?)")?.exists([&*self.name])?)
+    }
+
     /// Creates the table if it is missing, applies `add_columns`, and checks that rows can be inserted. Must be called
     /// inside a transaction.
     pub(super) fn ensure(&self, db: &Connection) -> rusqlite::Result<Layout> {
@@ -146,7 +150,7 @@ impl Table {
     pub(super) fn check_repeat_key(&self, db: &Connection) -> rusqlite::Result<()> {
         let Some(repeat_key) = &self.repeat_key else { return Ok(()) };
         if let Some(why) = repeat_key.missing_table_error()
-            && !db.prepare("SELECT 1 FROM pragma_table_info(?)")?.exists([&*self.name])?
+            && self.is_missing(db)?
         {
             return Err(sqlite_error(ffi::SQLITE_ERROR, why));
         }
@@ -289,7 +293,7 @@ pub(super) fn has_own(db: &Connection) -> rusqlite::Result<bool> {
 }
 
 /// Quotes any name as an SQL identifier.
-fn quoted(name: &str) -> String {
+pub(super) fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 

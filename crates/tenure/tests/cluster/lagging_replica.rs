@@ -154,3 +154,20 @@ async fn a_lag_of_two_minutes_is_counted_exactly_although_all_feeds_are_quiet() 
     assert!(history.contains("Sink lost commits (sink_rewound)") && history.contains("100 missing"), "{history}");
     figure(format!("the history of a live feed after a lag of two minutes:\n{history}"));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_live_flow_that_was_suspended_during_the_failover_reports_its_lost_commits() {
+    let mut bed = Replicated::start().await;
+    bed.add_live("f", json!({}), json!({})).await;
+    bed.send("f", 10).await;
+    bed.stop_replication();
+    bed.send("f", 10).await;
+    assert_eq!(bed.node.cli("flow suspend f").0, 0);
+    bed.fail_over();
+    // The new process has no copies of the commits.
+    bed.node.restart_as(bed.node.plan.program.clone()).await;
+
+    assert_eq!(bed.node.cli("flow resume f").0, 0);
+    bed.node.until("the flow warns", async || bed.node.view().await["reason"]["code"] == "records_missing").await;
+    bed.expect("SELECT reason FROM tenure_gaps WHERE records = 'missing'", "sink_rewound").await;
+}

@@ -42,6 +42,7 @@ mod kept_positions;
 mod lagging_replica;
 mod ledger_privileges;
 mod live;
+mod lost_fence;
 mod manual;
 mod metrics;
 mod power_loss;

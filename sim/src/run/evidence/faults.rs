@@ -20,6 +20,12 @@ pub(in crate::run) fn faults(behaviour: Behaviour, rng: &mut Rng, start: Time) -
     let mut plan = Plan { rng, now: start.after(WARM_UP), faults: Vec::new() };
     match behaviour {
         Behaviour::LosesCommits(failover) => plan.failover(failover, behaviour.flows()),
+        Behaviour::MovesDuringFailover => {
+            let (outage, machine) = (plan.seconds(5, 30), plan.rng.below((SERVERS + WORKERS) as u64) as usize);
+            plan.on_each_sink(outage, What::SinkFailover);
+            plan.wait(0, 3);
+            plan.add(Duration::from_secs(5), What::Leave(machine));
+        }
         Behaviour::LosesTables => plan.on_each_sink(Duration::ZERO, What::SinkLosesTables),
         Behaviour::RestartsNumbering | Behaviour::OddPositions => {
             for _ in 0..4 {

@@ -26,7 +26,7 @@ use super::flows::{SINKS, document};
 use crate::upstream::{Broadcast, Class, Feed, Numbering, SecondConnection};
 
 /// The seeds of these runs.
-pub const SEEDS: Range<u64> = 10_000_000..11_600_000;
+pub const SEEDS: Range<u64> = 10_000_000..11_700_000;
 const END_OF_FAILOVERS: u64 = 11_000_000;
 const SEEDS_PER_BEHAVIOUR: u64 = 100_000;
 
@@ -50,6 +50,8 @@ pub(super) enum Behaviour {
     LosesDisk,
     /// All nodes are replaced at once, possibly during an outage in which users also edit the sources.
     ReplacesNodes,
+    /// The databases fail over, and a node shuts down before its flows have reached the new primaries.
+    MovesDuringFailover,
 }
 
 /// The circumstances of a database failover. The last digit of the seed selects them.
@@ -107,6 +109,7 @@ impl Behaviour {
             Behaviour::ShortReplay,
             Behaviour::LosesDisk,
             Behaviour::ReplacesNodes,
+            Behaviour::MovesDuringFailover,
         ];
         SEEDS.contains(&seed).then(|| match seed.checked_sub(END_OF_FAILOVERS) {
             None => Behaviour::LosesCommits(failover),

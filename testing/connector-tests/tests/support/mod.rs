@@ -8,6 +8,7 @@ pub(crate) mod columns;
 pub(crate) mod conflicts;
 pub(crate) mod fence;
 pub(crate) mod latest;
+pub(crate) mod lost_tables;
 pub(crate) mod sinks;
 pub(crate) mod tables;
 pub(crate) mod values;

@@ -63,6 +63,11 @@ impl Secret {
         }
     }
 
+    /// Returns a text that differs between the secrets of stored documents, and reveals nothing about their values.
+    pub fn identity(&self) -> &str {
+        if let Secret::Sealed(sealed) = self { sealed.nonce() } else { self.origin() }
+    }
+
     /// True if the cluster's keys are needed to read the secret.
     pub fn is_sealed(&self) -> bool {
         matches!(self, Secret::Sealed(_))

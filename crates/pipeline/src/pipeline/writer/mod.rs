@@ -92,6 +92,7 @@ struct WriteInFlight {
 
 impl Writer {
     pub(super) fn new(parts: &Parts, claimed: Claimed, commits: Option<Arc<FlowCommits>>, started: Start) -> Writer {
+        let commits = commits.map(|commits| commits.run(&claimed, &parts.stop, parts.world.now()));
         // A batch that would be repeated must finish within a stop, so it stays small until the sink has proved fast.
         let initial = if repeats_interrupted_batches(&parts.spec) { MIN_WINDOW_RECORDS } else { BATCH_RECORDS };
         let narrowed = parts.memory.window(&parts.grant.flow).map(|window| window.max(MIN_WINDOW_RECORDS));
@@ -113,7 +114,7 @@ impl Writer {
             intake,
             ending: None,
             seq: claimed.seq,
-            commits: commits.map(|commits| commits.run(&parts.stop, parts.world.now())),
+            commits,
             in_flight: None,
             since: parts.world.now(),
             schedule,

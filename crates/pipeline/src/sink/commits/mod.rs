@@ -7,7 +7,7 @@
 //! batches, and writes them again before anything else. The sink is then as the node had left it, so no other part of
 //! the pipeline needs to know about the loss. The gap ledger counts the records that have no copy.
 //!
-//! The knowledge stays on the node. A flow that moves before its holder has noticed the loss gets an ordinary gap.
+//! The next holder gets only a [`LastCommit`], so it reports a loss without repairing or counting it.
 
 mod log;
 mod watch;
@@ -21,7 +21,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tenure_codec::record::Batch;
+use tenure_codec::record::{Batch, Position};
 use tenure_document::{
     flow::{Spec, guarantees::sends_position, spec::Database},
     id::FlowId,
@@ -29,14 +29,19 @@ use tenure_document::{
     token::Token,
 };
 use tenure_flow_rules::{
-    gap::{Gap, LostCommits},
+    gap::{FenceBefore, Gap, GapEvent, LostCommits, SinkTime},
     grant::Grant,
+    last_commit::{LastCommit, place_of},
     skipped_rows::counts_skipped,
 };
 use tokio::sync::Notify;
 
 use self::{log::CommitLog, watch::CheckSchedule};
-use crate::{sink::FenceState, stop::StopSignal};
+use crate::{
+    gauge::Gauge,
+    sink::{Claimed, FenceState},
+    stop::StopSignal,
+};
 
 /// Maximum memory for the copies of all flows of a node. Each flow may use half of what the others leave.
 const MAX_COPY_BYTES: usize = 64 * 1024 * 1024;
@@ -56,6 +61,8 @@ pub(crate) struct Commits {
 /// The commits of one flow, across the runs of its pipeline on this node.
 pub(crate) struct FlowCommits {
     node: Weak<Commits>,
+    /// The gauge of the latest run, which must learn of recorded losses.
+    pub(super) gauge: Weak<Gauge>,
     /// Whether a check has found that the sink lacks commits of the current run.
     is_rewound: AtomicBool,
     state: Mutex<FlowState>,
@@ -74,11 +81,31 @@ struct FlowState {
     written_under: Option<Token>,
     /// When a pipeline was last seen to use this value.
     used_at: Moment,
+    /// The last commit in the flow's current place. It outlasts `log` if the fence is lost.
+    last: Option<LastCommit>,
+    /// The position of the batch that is being written.
+    submitted: Option<Position>,
+    /// What the claim of this run has found.
+    found: Found,
+    /// See [`FlowCommits::after_creation`].
+    reported_creation: Option<Moment>,
     log: CommitLog,
     gaps: Vec<Gap>,
     /// Wakes the pipeline. It is present from the end of the repair until the writer ends.
     running: Option<StopSignal>,
     schedule: CheckSchedule,
+}
+
+/// The fence before a claim.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+enum Found {
+    /// The fence was not read, or the flow is new.
+    #[default]
+    Nothing,
+    /// The fence was last changed at this time.
+    Fence(SinkTime),
+    /// See [`LastCommit::lacks_fence`].
+    Lost,
 }
 
 impl FlowState {
@@ -99,7 +126,13 @@ impl std::fmt::Debug for Commits {
 
 impl Commits {
     /// Returns the commits of a flow that is about to claim its fence.
-    pub(crate) fn before_claim(self: &Arc<Self>, grant: &Grant, spec: &Arc<Spec>, now: Moment) -> Arc<FlowCommits> {
+    pub(crate) fn before_claim(
+        self: &Arc<Self>,
+        grant: &Grant,
+        spec: &Arc<Spec>,
+        gauge: &Arc<Gauge>,
+        now: Moment,
+    ) -> Arc<FlowCommits> {
         let (token, origin) = (grant.token, grant.origin);
         let mut state = FlowState {
             spec: Arc::clone(spec),
@@ -109,15 +142,27 @@ impl Commits {
             has_exact_counts: counts_skipped(spec) || !spec.sink.skips_any_conflicts(),
             written_under: None,
             used_at: now,
+            last: grant.context.as_ref().and_then(|context| context.last_commit.clone()),
+            submitted: None,
+            found: Found::Nothing,
+            reported_creation: None,
             log: CommitLog::default(),
             gaps: Vec::new(),
             running: None,
             schedule: CheckSchedule::since(now),
         };
+        if let Some(last) = state.last.as_ref().filter(|last| !last.is_outdated) {
+            state.log.restart_at(last.seq);
+            state.written_under = Some(last.token);
+        }
         let mut flows = self.flows.lock();
         // Each run gets a value of its own, so that a pipeline that was abandoned cannot change its successor's.
         if let Some(earlier) = flows.get(&grant.flow) {
             let earlier = &mut *earlier.state.lock();
+            state.reported_creation = earlier.reported_creation;
+            if token.same_owner(earlier.token) {
+                state.last = earlier.last.take().filter(|last| last.place == place_of(spec, origin));
+            }
             // The numbers of another holder's batches would be mistaken for this node's.
             let is_next_writer = token.same_owner(earlier.token) || token.directly_follows(earlier.token);
             if is_next_writer && earlier.spec.sink.database() == spec.sink.database() {
@@ -130,9 +175,17 @@ impl Commits {
             }
         }
         let (node, is_rewound) = (Arc::downgrade(self), AtomicBool::new(false));
-        let commits = Arc::new(FlowCommits { node, is_rewound, state: Mutex::new(state) });
+        let commits =
+            Arc::new(FlowCommits { node, gauge: Arc::downgrade(gauge), is_rewound, state: Mutex::new(state) });
         flows.insert(grant.flow.clone(), Arc::clone(&commits));
         commits
+    }
+
+    /// Returns the last commit that is known to the flow's runs under the epoch of `token`.
+    pub(crate) fn last(&self, flow: &FlowId, token: Token) -> Option<LastCommit> {
+        let flows = self.flows.lock();
+        let state = flows.get(flow)?.state.lock();
+        state.last.clone().filter(|_| state.token.same_owner(token))
     }
 
     /// Calls `change` with a log and the number of bytes that its copies may use, and accounts for their memory.
@@ -155,19 +208,66 @@ impl FlowCommits {
 
     /// Notes the fence as a claim under `token` has found it. If the sink lacks commits, returns the gaps that it may
     /// lack too.
-    pub(crate) fn note_claim(&self, token: Token, found: Option<FenceState>) -> Option<Vec<Gap>> {
+    pub(crate) fn note_claim(&self, token: Token, before: Option<&FenceBefore>) -> Option<Vec<Gap>> {
         let state = &mut *self.state.lock();
         if state.token != token {
             return None;
         }
+        let found = before.map(|before| FenceState { token: before.token, seq: before.seq });
+        state.found = before.map_or(Found::Nothing, |before| Found::Fence(before.at));
         if found.is_some_and(|fence| state.is_ahead_of(fence)) {
             state.written_under = Some(token);
             return Some(state.gaps.clone());
         }
-        if found.map_or(0, |fence| fence.seq) < state.log.seq() {
+        let seq = found.map(|fence| fence.seq);
+        if state.last.as_ref().is_some_and(|last| last.lacks_fence(seq)) {
+            state.found = Found::Lost;
+        } else if seq.unwrap_or(0) < state.log.seq() {
             self.change(&mut state.log, |log, _| log.restart_at(0));
         }
         None
+    }
+
+    /// Returns the flow's last commit if the claim has found no record of any commit.
+    pub(crate) fn before_lost_fence(&self) -> Option<LastCommit> {
+        let state = self.state.lock();
+        state.last.clone().filter(|_| state.found == Found::Lost)
+    }
+
+    /// Notes that the flow's rows may have outlasted its fence, so that no batch must be written again. The next batch has
+    /// the number 1.
+    pub(crate) fn keep_rows(&self) {
+        let FlowState { log, last, gaps, .. } = &mut *self.state.lock();
+        last.iter_mut().for_each(|last| last.seq = 1);
+        gaps.clear();
+        self.change(log, |log, _| log.restart_at(0));
+    }
+
+    /// Returns the event to record if this node has created all tables of a flow that has a position. `created` has the
+    /// time at which it has created each table. Each creation is reported once.
+    pub(super) fn after_creation(&self, created: &BTreeMap<Box<str>, Moment>) -> Option<(Token, GapEvent)> {
+        let state = &mut *self.state.lock();
+        let at = state.spec.sink.table_names().map(|name| created.get(name).copied()).min()??;
+        let LastCommit { seq, position, .. } = state.last.as_ref()?;
+        let (seq, position) = (*seq, position.as_deref().filter(|it| !it.is_empty())?.to_owned());
+        let fence_changed_at = match state.found {
+            _ if state.running.is_some() => None,
+            Found::Fence(changed_at) => Some(changed_at),
+            Found::Nothing | Found::Lost => return None,
+        };
+        let is_new = state.reported_creation.replace(at) != Some(at);
+        is_new.then_some((state.token, GapEvent::TableCreated { seq, at, fence_changed_at, position }))
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.state.lock().running.is_some()
+    }
+
+    /// Notes the point from which the flow continues.
+    pub(crate) fn continue_at(&self, claimed: &Claimed) {
+        let state = &mut *self.state.lock();
+        let (place, position) = (place_of(&state.spec, state.origin), claimed.position.clone().map(|it| it.0));
+        state.last = Some(LastCommit { place, token: state.token, seq: claimed.seq, position, is_outdated: false });
     }
 
     /// Notes gaps that were added or changed in the ledger.
@@ -209,7 +309,8 @@ impl FlowCommits {
     }
 
     /// Starts to check the sink whenever the flow is quiet, until the result is dropped.
-    pub(crate) fn run(self: Arc<Self>, stop: &StopSignal, now: Moment) -> RunningCommits {
+    pub(crate) fn run(self: Arc<Self>, claimed: &Claimed, stop: &StopSignal, now: Moment) -> RunningCommits {
+        self.continue_at(claimed);
         let mut state = self.state.lock();
         (state.running, state.schedule) = (Some(stop.clone()), CheckSchedule::since(now));
         drop(state);
@@ -237,7 +338,11 @@ pub(crate) struct RunningCommits(Arc<FlowCommits>);
 impl RunningCommits {
     /// Notes that the batch `seq` is about to be written.
     pub(crate) fn submit(&self, seq: u64, batch: &Batch, now: Moment) {
-        let FlowState { keeps_copies, log, schedule, .. } = &mut *self.0.state.lock();
+        let FlowState { keeps_copies, log, schedule, submitted, .. } = &mut *self.0.state.lock();
+        match &batch.position {
+            Some(position) => submitted.get_or_insert_default().set(&position.0),
+            None => *submitted = None,
+        }
         *schedule = CheckSchedule::since(now);
         if *keeps_copies {
             self.0.change(log, |log, room| log.submit(seq, batch, room, now));
@@ -246,8 +351,14 @@ impl RunningCommits {
 
     /// Notes that the sink has confirmed the batch `seq`, and has reported this many stored and rejected `records`.
     pub(crate) fn confirm(&self, seq: u64, records: u64) {
-        let FlowState { token, keeps_copies, has_exact_counts, written_under, log, .. } = &mut *self.0.state.lock();
+        let FlowState { token, keeps_copies, has_exact_counts, written_under, log, last, submitted, .. } =
+            &mut *self.0.state.lock();
         *written_under = Some(*token);
+        if let Some(last) = last {
+            last.seq = seq;
+            // Swapping lets the next batch reuse the allocation.
+            submitted.iter_mut().for_each(|new| std::mem::swap(last.position.get_or_insert_default(), &mut new.0));
+        }
         if *keeps_copies {
             self.0.change(log, |log, room| log.confirm(seq, has_exact_counts.then_some(records), room));
         } else {

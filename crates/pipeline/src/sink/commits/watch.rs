@@ -100,7 +100,7 @@ async fn check(checks: BTreeMap<FlowId, Check>, sinks: Arc<dyn SinkOpener>, worl
     for (flow, fence) in fences {
         let (Some(Check { commits, seq, .. }), Ok(fence)) = (checks.get(&flow), fence) else { continue };
         let state = &mut *commits.state.lock();
-        let is_rewound = fence.is_some_and(|fence| fence.seq < *seq && state.is_ahead_of(fence));
+        let is_rewound = fence.is_none_or(|fence| fence.seq < *seq && state.is_ahead_of(fence));
         let FlowState { log, running: Some(stop), schedule, .. } = state else { continue };
         if is_rewound {
             commits.is_rewound.store(true, Ordering::Release);

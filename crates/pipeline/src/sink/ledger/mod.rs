@@ -26,7 +26,7 @@ use tenure_flow_rules::{
 };
 use tracing::{info, warn};
 
-use super::{FenceState, FlowSink, commits::FlowCommits};
+use super::{FlowSink, commits::FlowCommits};
 use crate::{
     gauge::{Gauge, RecallSlot, Recalled},
     world::World,
@@ -82,6 +82,8 @@ struct LedgerState {
     queue: Mutex<EventQueue>,
     /// See [`Ledger::track`].
     commits: Mutex<HashMap<FlowId, Weak<FlowCommits>>>,
+    /// See [`Ledger::note_created`].
+    created: Mutex<BTreeMap<Box<str>, Moment>>,
     /// Whether `queue.unavailable` is set. Status reports read this for every flow, instead of taking the lock.
     is_unavailable: AtomicBool,
 }
@@ -130,8 +132,8 @@ enum LedgerJob {
 impl Ledger {
     /// Creates the ledger. A background task runs only while there are events to write.
     pub fn new(table: Box<dyn GapTable>, world: Arc<dyn World>) -> Ledger {
-        let (queue, commits, is_unavailable) = Default::default();
-        Ledger(Arc::new(LedgerState { table, world, queue, commits, is_unavailable }))
+        let (queue, commits, created, is_unavailable) = Default::default();
+        Ledger(Arc::new(LedgerState { table, world, queue, commits, created, is_unavailable }))
     }
 
     /// Compares the flow's next claim with `commits`, and notes the flow's gaps there.
@@ -145,6 +147,25 @@ impl Ledger {
 
     fn commits(&self, flow: &FlowId) -> Option<Arc<FlowCommits>> {
         self.0.commits.lock().get(flow)?.upgrade()
+    }
+
+    /// Notes that the sink has just created one of the user's tables. Flows that have a position then lack their rows.
+    pub fn note_created(&self, table: &str) {
+        self.0.created.lock().insert(table.into(), self.0.world.now());
+        let tracked =
+            Vec::from_iter(self.0.commits.lock().iter().filter_map(|(id, it)| Some((id.clone(), it.upgrade()?))));
+        tracked
+            .iter()
+            .filter(|(_, it)| it.is_running())
+            .for_each(|(flow, commits)| self.report_creation(flow, commits));
+    }
+
+    /// Records a loss if the flow's tables were created after its last commit.
+    pub(crate) fn report_creation(&self, flow: &FlowId, commits: &FlowCommits) {
+        let found = commits.after_creation(&self.0.created.lock());
+        if let Some((token, event)) = found {
+            self.push(flow.clone(), LedgerJob::Record(token, event, self.0.world.now(), commits.gauge.clone()));
+        }
     }
 
     /// Records the interruptions in the grant's context. A sink calls this after each successful claim, and before it
@@ -166,8 +187,7 @@ impl Ledger {
             let (detail, now) = ("a user changed the flow's position", self.0.world.now());
             interruptions.push(Interruption::new(GapKind::Planned, reasons::SEEK, detail, Some(now)));
         }
-        let found = before.as_ref().map(|before| FenceState { token: before.token, seq: before.seq });
-        if let Some(gaps) = self.commits(&grant.flow).and_then(|commits| commits.note_claim(grant.token, found)) {
+        if let Some(gaps) = self.commits(&grant.flow).and_then(|it| it.note_claim(grant.token, before.as_ref())) {
             self.record(grant, GapEvent::Restored(gaps));
             // It was the rewind, and no other holder, that made the fence reject the flow.
             interruptions.retain(|it| it.reason != Code::Fenced.as_str());

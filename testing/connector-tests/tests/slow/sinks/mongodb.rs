@@ -38,6 +38,7 @@ struct Mongo {
 
 crate::fence_contract!(super::Mongo::on(&super::SERVER));
 crate::archive_contract!(super::Mongo::on(&super::SERVER));
+crate::lost_tables_contract!(super::Mongo::on(&super::SERVER));
 crate::value_contract!(super::Mongo::on(&super::SERVER));
 crate::fault_contract!(super::Mongo::on(&super::SERVER));
 crate::conflict_contract!(super::Mongo::on(&super::SERVER));

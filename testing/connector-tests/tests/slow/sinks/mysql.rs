@@ -59,6 +59,7 @@ mod on_mysql {
 
     crate::fence_contract!(super::Schema::on(&super::MYSQL));
     crate::archive_contract!(super::Schema::on(&super::MYSQL));
+    crate::lost_tables_contract!(super::Schema::on(&super::MYSQL));
     crate::value_contract!(super::Schema::on(&super::MYSQL));
     crate::fault_contract!(super::Schema::on(&super::MYSQL), locks);
     crate::conflict_contract!(super::Schema::on(&super::MYSQL));
@@ -72,6 +73,7 @@ mod on_mariadb {
 
     crate::fence_contract!(super::Schema::on(&super::MARIADB));
     crate::archive_contract!(super::Schema::on(&super::MARIADB));
+    crate::lost_tables_contract!(super::Schema::on(&super::MARIADB));
     crate::value_contract!(super::Schema::on(&super::MARIADB));
     crate::fault_contract!(super::Schema::on(&super::MARIADB), locks);
     crate::conflict_contract!(super::Schema::on(&super::MARIADB));
