@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use tenure_codec::record::PositionTag;
 use tenure_document::{
     id::FlowId,
     moment::Rng,
@@ -69,6 +70,8 @@ pub struct Part {
     pub replayed: Vec<usize>,
     /// The feed's position after these records.
     pub position: Option<Box<str>>,
+    /// Identifies the last record.
+    pub tag: PositionTag,
     /// Receives the number of rows that the table's unique key has skipped, when the batch is committed.
     pub skipped: Arc<Mutex<u64>>,
 }
@@ -108,6 +111,8 @@ pub enum Claim {
         seq: u64,
         /// The position stored with that batch.
         position: Option<Box<str>>,
+        /// The tag stored with that batch.
+        tag: PositionTag,
         /// The fence row as the claim found it.
         before: Option<FenceBefore>,
     },
@@ -728,7 +733,7 @@ impl Database {
             let inner = &mut *lock(&self.inner);
             self.remember(inner, &part.flow);
             if let Some(row) = inner.rows.get_mut(&part.flow) {
-                (row.seq, row.nonce, row.at) = (part.seq, nonce, now);
+                (row.seq, row.nonce, row.at) = (part.seq, Nonce(part.tag.in_nonce(nonce.0)), now);
                 row.position = part.position.clone().or(row.position.take());
             }
             let table = inner.tables.entry(part.flow.clone()).or_default();
@@ -755,17 +760,17 @@ impl Database {
     }
 
     fn raise(&self, flow: &FlowId, token: Token, holder: Holder, origin: u64) -> Claim {
-        let (seq, position, before) = {
+        let (seq, position, tag, before) = {
             let inner = &mut *lock(&self.inner);
             self.remember(inner, flow);
             let row = raised(inner.rows.get(flow).cloned(), token, holder, origin, self.executor.now());
             let before = inner.rows.insert(flow.clone(), row.clone());
-            (row.seq, row.position, before.as_ref().map(Row::before_claim))
+            (row.seq, row.position, PositionTag::of_nonce(row.nonce.0), before.as_ref().map(Row::before_claim))
         };
         let noted = number(position.as_deref());
         let (sink, flow) = (self.number, flow.clone());
         self.history.record(Event::Claimed { sink, flow, token, holder, seq, position: noted, origin });
-        Claim::Raised { seq, position, before }
+        Claim::Raised { seq, position, tag, before }
     }
 
     /// Terminates a backend, unless it is in a state in which it cannot be interrupted.

@@ -13,7 +13,7 @@ use std::{
 };
 
 use futures_util::future::{BoxFuture, ready};
-use tenure_codec::record::{Batch, Cell, Position, Row};
+use tenure_codec::record::{Batch, Cell, Position, PositionTag, Row};
 use tenure_document::{
     flow::{
         Reason, Spec,
@@ -227,6 +227,9 @@ impl Payload for Rows {
     fn may_wait(&self) -> bool {
         self.0.may_wait
     }
+    fn tag(&self) -> PositionTag {
+        self.0.tag
+    }
     fn skipped(&self, _: Nonce) -> u64 {
         *lock(&self.1)
     }
@@ -435,6 +438,7 @@ fn part(member: &Member<Rows>) -> Part {
         possible_duplicates: possible_duplicates(batch).collect(),
         replayed: batch.replayed.iter().map(row_id).collect(),
         position: batch.position.as_ref().map(|position| position.0.clone()),
+        tag: batch.tag,
         skipped: Arc::clone(&what.load.1),
     }
 }
@@ -537,11 +541,11 @@ impl SinkHandle {
             let (since, mut patience) = (shared.world.now(), PATIENT);
             loop {
                 let failed = match claim(&shared, &grant, patience).await {
-                    Some(Claim::Raised { seq, position, before }) => {
+                    Some(Claim::Raised { seq, position, tag, before }) => {
                         if let Some(ledger) = &ledger {
                             ledger.claimed(&grant, before);
                         }
-                        return Ok(Claimed { seq, position: position.map(Position) });
+                        return Ok(Claimed { seq, position: position.map(Position), tag });
                     }
                     Some(Claim::Higher(token)) => return Err(ClaimError::Higher(token)),
                     Some(Claim::InTheWay) => {

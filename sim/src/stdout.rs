@@ -51,7 +51,7 @@ impl FlowSink for SimStdout {
         let (pid, flow, token) = (self.line.pid, grant.flow.clone(), grant.token);
         self.line.history.record(Event::ClaimSent { pid, flow: flow.clone(), token, runs: true });
         self.line.history.record(Event::Unfenced { pid, flow, token });
-        Box::pin(ready(Ok(Claimed { seq: 0, position: None })))
+        Box::pin(ready(Ok(Claimed::default())))
     }
 
     fn fence(&self, _: &Grant) -> BoxFuture<'static, Result<(), ClaimError>> {

@@ -1,6 +1,7 @@
 //! The data that passes from a source to a sink: rows, rejected records, positions and batches.
 
 pub(crate) mod context;
+pub(crate) mod identity;
 pub(crate) mod originals;
 pub mod routing;
 pub mod tap;
@@ -11,7 +12,10 @@ use std::{any::Any, fmt};
 use bytes::Bytes;
 use tenure_document::flow::spec::{Codec, DEFAULT_MAX_LINE_BYTES, DEFAULT_MAX_MESSAGE_BYTES};
 
-pub use self::context::{RejectedContext, RejectionStage, StoredDetails};
+pub use self::{
+    context::{RejectedContext, RejectionStage, StoredDetails},
+    identity::{PositionTag, RecordHash},
+};
 use self::{originals::Originals, tap::Tap};
 
 /// Returns the maximum size of a message for `codec`, with or without compression. A message may contain many lines, so
@@ -383,6 +387,8 @@ pub struct Batch {
     pub replayed: Box<[RejectedId]>,
     /// The position after the last record. `None` leaves the stored position unchanged.
     pub position: Option<Position>,
+    /// Identifies the flow's last record once this batch is stored. It replaces the stored tag.
+    pub tag: PositionTag,
     /// Anything that the sink prepared for these rows before the batch was submitted, such as their encoding.
     pub ahead: Ahead,
     /// Whether the sink may delay the batch briefly, to commit it together with the batches of other flows.

@@ -6,7 +6,7 @@
 use std::{borrow::Cow, ops::Range, sync::Arc};
 
 use tenure_codec::record::{
-    Batch, Rejected, Row,
+    Batch, PositionTag, Rejected, Row,
     routing::{Routing, TableCells},
 };
 use tenure_document::flow::{Reason, Spec};
@@ -217,6 +217,10 @@ impl<T: OwnLoad> Payload for Load<T> {
 
     fn may_wait(&self) -> bool {
         self.batch.may_wait
+    }
+
+    fn tag(&self) -> PositionTag {
+        self.batch.tag
     }
 
     fn invalid_rows(&self) -> &[RejectedRow] {

@@ -140,7 +140,7 @@ impl FlowSink for StdoutSink {
         Box::pin(async move {
             // Ignore the error. It means that the output thread has exited, so nothing more can be printed.
             drop(current_flow.wait_for(|whose| whose.as_ref() != Some(&flow)).await);
-            Ok(Claimed { seq: 0, position: None })
+            Ok(Claimed::default())
         })
     }
 
@@ -222,7 +222,7 @@ mod tests {
         let page = Page::default();
         let sink = Arc::new(StdoutHub::to(passing(), page.clone())).handle();
         let g = grant(60_000);
-        assert_eq!(sink.claim(&g).await, Ok(Claimed { seq: 0, position: None }));
+        assert_eq!(sink.claim(&g).await, Ok(Claimed::default()));
         let both = batch([Cell::Json(r#"{"a": 1}"#), Cell::Text("plain")]);
         let written = sink.write(g.permit(Moment(1)).unwrap(), 1, both).await;
         assert_eq!(written, Written::Committed { rows: 2, rejected: 0 });
@@ -259,7 +259,7 @@ mod tests {
         let long = "x".repeat(MAX_ATOMIC_WRITE_BYTES / 2);
         let written = sink.write(g.permit(Moment(1)).unwrap(), 1, batch([Cell::Text(&long); 3])).await;
         assert_eq!(written, lease_unconfirmed());
-        assert_eq!(sink.claim(&g).await, Ok(Claimed { seq: 0, position: None }));
+        assert_eq!(sink.claim(&g).await, Ok(Claimed::default()));
         assert_eq!(page.0.lock().len(), MAX_ATOMIC_WRITE_BYTES / 2 + 1, "two lines do not fit into one chunk");
     }
 
@@ -360,7 +360,7 @@ mod tests {
         write.abort();
         assert!(write.await.unwrap_err().is_cancelled());
         drop(reader);
-        assert_eq!(sink.claim(&g).await, Ok(Claimed { seq: 0, position: None }));
+        assert_eq!(sink.claim(&g).await, Ok(Claimed::default()));
         assert_eq!(page.0.lock().len(), MAX_ATOMIC_WRITE_BYTES + 1, "the first line was under way");
     }
 
@@ -386,7 +386,7 @@ mod tests {
         let mut claim = sink.claim(&g);
         assert!(futures_util::poll!(&mut claim).is_pending(), "the first is being printed");
         reader.send(()).unwrap();
-        assert_eq!(claim.await, Ok(Claimed { seq: 0, position: None }));
+        assert_eq!(claim.await, Ok(Claimed::default()));
         let printed = page.0.lock().clone();
         assert_eq!(printed, b"first\n", "all output was printed before the claim returned");
         drop(reader);

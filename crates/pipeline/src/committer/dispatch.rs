@@ -3,6 +3,7 @@
 
 use std::{collections::HashSet, sync::Arc};
 
+use tenure_codec::record::PositionTag;
 use tenure_document::moment::Moment;
 
 use super::{
@@ -111,7 +112,7 @@ impl<P: Payload> Committer<P> {
             return;
         }
         entries.sort_by(|a, b| a.submission.flow.cmp(&b.submission.flow));
-        let nonce = Nonce(self.rng.next_u64());
+        let nonce = Nonce(PositionTag::untagged(self.rng.next_u64()));
         entries.iter_mut().for_each(|entry| entry.sent_under(nonce));
         let members = entries.iter().map(Entry::full_member).collect();
         let mut until = Deadlines::default();

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, fmt, ops::Range, sync::Arc};
 
+use tenure_codec::record::PositionTag;
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
@@ -35,6 +36,10 @@ pub trait Payload: Send + Sync + 'static {
     /// Returns whether the batch may wait for other flows' batches. See [`Batch::may_wait`](tenure_codec::record::Batch).
     fn may_wait(&self) -> bool {
         false
+    }
+    /// See [`Batch::tag`](tenure_codec::record::Batch).
+    fn tag(&self) -> PositionTag {
+        PositionTag::default()
     }
     /// Returns the rows that are known not to fit their columns. They are treated as if the sink had rejected them.
     fn invalid_rows(&self) -> &[RejectedRow] {
@@ -94,6 +99,11 @@ impl<P> Submission<P> {
 }
 
 impl<P: Payload> Submission<P> {
+    /// Returns the nonce that the commit attempt `attempt` stores in this flow's fence row.
+    pub fn stored_nonce(&self, attempt: Nonce) -> Nonce {
+        Nonce(self.load.tag().in_nonce(attempt.0))
+    }
+
     /// Fails if the flow must stop instead of committing the batch without the rejected rows. Those are the rows that
     /// were `known` before the transaction, and those that the transaction has `found`.
     pub fn check_rejected(&self, known: &[RejectedRow], found: &[RejectedRow]) -> Result<(), Reason> {
@@ -260,6 +270,13 @@ impl<P: Payload> Entry<P> {
             rows: (load.rows() as u64).saturating_sub(rejected_rows + load.skipped(nonce)),
             rejected: load.rejected() as u64 + rejected_rows,
         }
+    }
+
+    /// Returns the attempt that has committed this batch, if the flow's fence row shows it.
+    pub(super) fn attempt_in(&self, stored: StoredFence) -> Option<Nonce> {
+        let wrote =
+            |nonce: &Nonce| (self.submission.seq, self.submission.stored_nonce(*nonce)) == (stored.seq, stored.nonce);
+        self.attempts().map(|(nonce, _)| *nonce).find(wrote)
     }
 
     pub(super) fn proven_by(&self, seen: &BTreeSet<Nonce>) -> Option<Written> {

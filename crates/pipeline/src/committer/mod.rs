@@ -16,7 +16,8 @@
 //!
 //! - A flow has at most one active entry, so its batches cannot be reordered.
 //! - Every commit attempt has a new nonce, which the sink stores in each flow's fence row. Finding the nonce in any of
-//!   those rows proves that the whole attempt committed.
+//!   those rows proves that the whole attempt committed. A batch's tag replaces part of the nonce in its own row, so
+//!   that row must also have the batch's sequence number.
 //! - After an attempt that got no response, the fence rows are read before an error is acted on, because a "duplicate
 //!   key" error may be caused by our own row.
 
@@ -108,9 +109,9 @@ impl From<StoredFence> for FenceState {
 #[derive(Debug)]
 pub enum Work<P> {
     /// In one atomic transaction, write each flow's rows and rejected records, and update its fence row. The update
-    /// advances the sequence number from `seq - 1` to `seq`, and stores `nonce`.
+    /// advances the sequence number from `seq - 1` to `seq`, and stores [`Submission::stored_nonce`].
     Commit {
-        /// The attempt's nonce, which is stored in each fence row.
+        /// The attempt's nonce.
         nonce: Nonce,
         /// The flows' batches, sorted by flow ID, at most one per flow.
         members: Vec<Member<P>>,

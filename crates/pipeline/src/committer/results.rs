@@ -89,7 +89,8 @@ impl<P: Payload> Committer<P> {
         out: &mut Vec<Effect<P>>,
     ) {
         let mut rows: BTreeMap<FlowId, Option<StoredFence>> = rows.into_iter().collect();
-        let entries = self.complete_proven(entries, rows.values().flatten().map(|stored| stored.nonce), out);
+        let found = rows.iter().filter_map(|(flow, stored)| Some((flow.clone(), (*stored)?))).collect();
+        let entries = self.complete_proven(entries, &found, out);
         let mut others = Vec::new();
         for entry in entries {
             match rows.remove(&entry.submission.flow) {
@@ -103,7 +104,7 @@ impl<P: Payload> Committer<P> {
         self.start(round, others, out);
     }
 
-    /// Reports a batch as committed if `seen` contains the nonce of one of its commit attempts. Returns the remaining
+    /// Reports a batch as committed if one of `fences` has the nonce of one of its commit attempts. Returns the remaining
     /// batches.
     ///
     /// Finding a transaction's nonce in any one fence row proves that the whole transaction committed. So a batch can
@@ -111,10 +112,11 @@ impl<P: Payload> Committer<P> {
     fn complete_proven(
         &mut self,
         entries: Group<P>,
-        seen: impl Iterator<Item = Nonce>,
+        fences: &BTreeMap<FlowId, StoredFence>,
         out: &mut Vec<Effect<P>>,
     ) -> Group<P> {
-        let seen: BTreeSet<Nonce> = seen.collect();
+        let tagged = entries.iter().filter_map(|entry| entry.attempt_in(*fences.get(&entry.submission.flow)?));
+        let seen: BTreeSet<Nonce> = fences.values().map(|stored| stored.nonce).chain(tagged).collect();
         let mut left = Vec::new();
         for entry in entries {
             match entry.proven_by(&seen) {
@@ -141,7 +143,7 @@ impl<P: Payload> Committer<P> {
             other => return self.on_error(round, entries, other, out),
         };
         let requested = entries.len();
-        let entries = self.complete_proven(entries, rows.values().map(|stored| stored.nonce), out);
+        let entries = self.complete_proven(entries, &rows, out);
         let mut expected = Vec::new();
         for entry in entries {
             let stored = rows.get(&entry.submission.flow).copied();

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use tenure_codec::record::{Position, PositionTag, RecordHash};
 use tenure_document::flow::reason::Code;
 
 use super::*;
@@ -28,10 +29,15 @@ impl Payload for Rows {
     fn outlasts(&self, _: &Reason) -> bool {
         self.0 == KEPT_ROWS
     }
+    fn tag(&self) -> PositionTag {
+        if self.0 == TAGGED_ROWS { RecordHash::of("a").at(&Position("7".into())) } else { PositionTag::default() }
+    }
 }
 
 /// A batch with this many rows cannot be read again.
 const KEPT_ROWS: usize = 71;
+/// A batch with this many rows has a tag.
+const TAGGED_ROWS: usize = 73;
 const HOLDER: Holder = Holder(7);
 
 fn token() -> Token {
@@ -247,6 +253,17 @@ fn a_commit_whose_response_is_lost_is_confirmed_by_reading_the_fences() {
     // flows. Another holder has since overwritten the fence row of flow `b`.
     let seen = fences_read(&[("a", stored(token(), 5, s.nonce(2))), ("b", stored(Token::first(1, 4), 9, Nonce(3)))]);
     assert_eq!(s.result(3, seen), ["a: 2 committed", "b: 1 committed"]);
+}
+
+#[test]
+fn a_nonce_with_a_tag_confirms_a_commit_only_with_the_sequence_number_of_its_batch() {
+    for (seq, is_confirmed) in [(5, true), (6, false)] {
+        let mut s = Scenario::gathered(&[("t", "a", TAGGED_ROWS), ("t", "b", 1)]);
+        s.result(2, WorkResult::Ambiguous(lost()));
+        let (nonce, newer) = (Nonce(Rows(TAGGED_ROWS, false).tag().in_nonce(s.nonce(2).0)), Token::first(1, 4));
+        let replies = s.result(3, fences_read(&[("a", stored(newer, seq, nonce)), ("b", stored(newer, 9, Nonce(3)))]));
+        assert_eq!(replies == ["a: 73 committed", "b: 1 committed"], is_confirmed, "{replies:?}");
+    }
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use parking_lot::{Mutex, MutexGuard};
-use tenure_codec::decoder::Repeats;
+use tenure_codec::{decoder::Repeats, record::Position};
 use tenure_document::{flow::Spec, id::FlowId, moment::Moment};
 use tenure_flow_rules::{grant::Grant, supervisor::MAX_BACKOFF, vitals::DataMonitor};
 
@@ -30,9 +30,9 @@ pub(super) struct CarryOver {
     pub(super) spec: Arc<Spec>,
     pub(super) origin: u64,
     pub(super) ended: Moment,
-    /// The expected result of the flow's next fence claim. A different result means that the sink has changed since the
-    /// flow stopped. `None` if the flow stopped before storing all the records that it had read.
-    pub(super) stored: Option<Claimed>,
+    /// The sequence number and the position that the flow's next claim must find. Other values mean that the sink has
+    /// changed since the flow stopped. `None` if the flow stopped before storing all the records that it had read.
+    pub(super) stored: Option<(u64, Option<Position>)>,
     pub(super) request: NextRequest,
     pub(super) repeats: Option<Box<Repeats>>,
     /// Present if the flow has read any rows.
@@ -63,7 +63,7 @@ impl CarryOvers {
             all.remove(&spec.id);
             return None;
         }
-        if left.stored.as_ref() != Some(claimed) {
+        if left.stored != Some((claimed.seq, claimed.position.clone())) {
             (left.repeats, left.request.etag) = (None, None);
         }
         // Cap the retry delay at `MAX_BACKOFF`. A longer wait would leave users stuck: the flow's status does not show

@@ -99,9 +99,10 @@ async fn write_copies(parts: &Parts, commits: &FlowCommits, claimed: &mut Claime
             return Err(Exit::Stopped);
         }
         let (permit, position) = (parts.grant.permit(now).ok_or_else(lease_unconfirmed)?, batch.position.clone());
+        let tag = batch.tag;
         match parts.sink.write(permit, claimed.seq + 1, batch).await {
             Written::Committed { .. } => {
-                *claimed = Claimed { seq: claimed.seq + 1, position: position.or(claimed.position.take()) };
+                *claimed = Claimed { seq: claimed.seq + 1, position: position.or(claimed.position.take()), tag };
             }
             Written::Fenced { by } => return Err(Exit::Fenced { by }),
             Written::Failed(reason) => return Err(Exit::Failed(reason)),

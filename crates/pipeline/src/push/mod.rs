@@ -161,7 +161,7 @@ impl FlowSink for PushSink {
                 push.save_start().await;
             }
             let latest = push.checkpoints.latest(grant.flow.clone()).await.map_err(ClaimError::Failed)?;
-            let Some(latest) = latest else { return Ok(Claimed { seq: 0, position: None }) };
+            let Some(latest) = latest else { return Ok(Claimed::default()) };
             let Switched { position, former } = latest.position_for(&grant, &push.about).map_err(ClaimError::Higher)?;
             let position = position.map(|text| Position(text.into()));
             push.former.get_or_init(|| former);
@@ -171,7 +171,7 @@ impl FlowSink for PushSink {
                 push.checkpoint(&grant, latest.seq, position);
                 push.save_start().await;
             }
-            Ok(Claimed { seq: latest.seq, position })
+            Ok(Claimed { seq: latest.seq, position, ..Claimed::default() })
         })
     }
 

@@ -69,7 +69,7 @@ pub struct Driven(pub Arc<dyn FlowDriver>);
 
 impl FlowSink for Driven {
     fn claim(&self, _: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
-        Box::pin(ready(Ok(Claimed { seq: 0, position: None })))
+        Box::pin(ready(Ok(Claimed::default())))
     }
 
     fn fence(&self, _: &Grant) -> BoxFuture<'static, Result<(), ClaimError>> {

@@ -10,7 +10,7 @@ mod pacing;
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use tenure_codec::record::{Batch, Position};
+use tenure_codec::record::{Batch, Position, PositionTag};
 use tenure_document::{
     flow::{
         Reason, Spec,
@@ -52,12 +52,14 @@ pub fn nonce_rng() -> Rng {
 
 /// The result of a successful claim: the point from which the flow resumes. A flow never takes its resume position from
 /// anywhere else.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Claimed {
     /// The sequence number of the last durable batch. The next batch has `seq + 1`.
     pub seq: u64,
     /// The position that was stored with the last durable batch.
     pub position: Option<Position>,
+    /// The [tag](Batch::tag) of the last durable batch, if the sink stores tags.
+    pub tag: PositionTag,
 }
 
 /// The error for a failed claim.

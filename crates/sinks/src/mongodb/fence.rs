@@ -18,7 +18,7 @@ use mongodb::{
     bson::{Bson, DateTime, Document, doc},
     error::Error,
 };
-use tenure_codec::record::Position;
+use tenure_codec::record::{Position, PositionTag};
 use tenure_document::{
     id::FlowId,
     token::{Holder, Token},
@@ -140,7 +140,8 @@ pub(super) fn claim(found: Option<&Fence>, grant: &Grant, about: Option<&str>, s
     if origin > found.origin {
         set.insert("position", Bson::Null);
     } else if is_ours && !scope_changed && found.session == *session {
-        return Step::Done(Ok(Claimed { seq, position: found.position.as_deref().map(|text| Position(text.into())) }));
+        let position = found.position.as_deref().map(|text| Position(text.into()));
+        return Step::Done(Ok(Claimed { seq, position, tag: PositionTag::of_nonce(found.stored.nonce.0) }));
     }
     set.insert("origin", origin as i64);
     let mut as_found = held_by(token, holder);
@@ -193,7 +194,7 @@ pub(super) async fn switch_scope(
 /// Builds the statement that advances a flow's fence by one batch, provided that the fence has the values that the
 /// writer expects.
 pub(super) fn advance(batch: &Submission<Encoded>, nonce: Nonce) -> Document {
-    let mut set = doc! { "seq": batch.seq as i64, "nonce": nonce.0 as i64 };
+    let mut set = doc! { "seq": batch.seq as i64, "nonce": batch.stored_nonce(nonce).0 as i64 };
     set.extend(batch.load.batch.position.iter().map(|position| ("position".to_owned(), Bson::from(&*position.0))));
     let mut expected = held_by(batch.token, batch.holder);
     expected.insert("seq", batch.seq as i64 - 1);

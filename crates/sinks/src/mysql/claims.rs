@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use tenure_codec::record::Position;
+use tenure_codec::record::{Position, PositionTag};
 use tenure_document::{id::FlowId, moment::Moment};
 use tenure_flow_rules::{gap::FenceBefore, grant::Grant};
 use tenure_pipeline::{
@@ -77,7 +77,8 @@ impl Claim {
         };
         self.ledger.claimed(&self.grant, self.progress.before.flatten().map(updated));
         let position = fence.position.as_deref().map(|text| Position(text.into()));
-        drop(self.reply.send(Ok(Claimed { seq: fence.stored.seq, position })));
+        let tag = PositionTag::of_nonce(fence.stored.nonce.0);
+        drop(self.reply.send(Ok(Claimed { seq: fence.stored.seq, position, tag })));
     }
 }
 

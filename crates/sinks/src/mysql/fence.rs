@@ -172,18 +172,16 @@ async fn table_facts(pool: &Pool, switch: TableSwitch<'_>) -> Result<TableFacts,
 /// `UPDATE` with a join. A fence with unexpected values fails with `NULL_NOT_ALLOWED`. An updated fence counts as two
 /// affected rows, and a missing one as one, in which case the caller must roll back.
 pub(super) fn advance(members: &[Member<Load>], nonce: Nonce) -> Vec<String> {
-    let head = "INSERT INTO tenure_flow_fence (flow, lineage, epoch, attempt, holder, seq, position)";
-    let tail = format!(
-        "ON DUPLICATE KEY UPDATE seq = IF((lineage, epoch, attempt, holder, seq + 1) = (VALUES(lineage), \
+    let head = "INSERT INTO tenure_flow_fence (flow, lineage, epoch, attempt, holder, seq, nonce, position)";
+    let tail = "ON DUPLICATE KEY UPDATE seq = IF((lineage, epoch, attempt, holder, seq + 1) = (VALUES(lineage), \
          VALUES(epoch), VALUES(attempt), VALUES(holder), VALUES(seq)), seq + 1, NULL), \
-         position = IFNULL(VALUES(position), position), nonce = {}, at = NOW(3), session = CONNECTION_ID()",
-        nonce.0 as i64
-    );
-    let mut inserts = Inserts::new(head, &tail, MAX_REQUEST_BYTES);
+         position = IFNULL(VALUES(position), position), nonce = VALUES(nonce), at = NOW(3), session = CONNECTION_ID()";
+    let mut inserts = Inserts::new(head, tail, MAX_REQUEST_BYTES);
     for Member { submission: batch, .. } in members {
         let position = or_null(batch.load.batch.position.as_ref().map(|position| literal(&position.0)));
         let (flow, token) = (literal(batch.flow.as_str()), sql::token(batch.token));
-        inserts.push(&format!("{flow},{token},'{}',{},{position}", batch.holder, batch.seq));
+        let nonce = batch.stored_nonce(nonce).0 as i64;
+        inserts.push(&format!("{flow},{token},'{}',{},{nonce},{position}", batch.holder, batch.seq));
     }
     inserts.finish()
 }

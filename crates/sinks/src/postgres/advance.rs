@@ -54,10 +54,11 @@ pub(super) fn statements<'b>(batches: impl Iterator<Item = &'b Submission<Encode
     let epoch = list.column_or_constant("bigint", all().map(|it| it.token.epoch as i64));
     let attempt = list.column_or_constant("bigint", all().map(|it| it.token.attempt));
     let holder = list.column_or_constant("text", all().map(|it| it.holder));
-    let (nonce, List { arrays, .. }) = (nonce.0 as i64, list);
+    let nonce = list.column_or_constant("bigint", all().map(|it| it.stored_nonce(nonce).0 as i64));
+    let List { arrays, .. } = list;
     format!(
         "SELECT {CLOCK}; WITH advanced AS (UPDATE tenure_flow_fence f
-            SET seq = {seq}, nonce = '{nonce}'::bigint, position = coalesce({position}, f.position), at = clock_timestamp()
+            SET seq = {seq}, nonce = {nonce}, position = coalesce({position}, f.position), at = clock_timestamp()
            FROM (SELECT {arrays} OFFSET 0) w
           WHERE f.flow = ANY (ARRAY[{flow}]) AND (f.lineage = {lineage} AND f.epoch = {epoch} AND f.attempt = {attempt}
             AND f.holder = {holder} AND f.seq = {seq} - 1) IS TRUE RETURNING 1)

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use tenure_codec::record::Position;
+use tenure_codec::record::{Position, PositionTag};
 use tenure_document::{
     flow::{Reason, reason::Code, spec::CommitLayout},
     id::FlowId,
@@ -506,7 +506,8 @@ async fn raise(
     let mut claimed = BTreeMap::new();
     for row in &rows {
         let position: Option<String> = row.get(2);
-        let here = Claimed { seq: row.get::<_, i64>(1) as u64, position: position.map(|p| Position(p.into())) };
+        let tag = PositionTag::of_nonce(row.get::<_, i64>(12) as u64);
+        let here = Claimed { seq: row.get::<_, i64>(1) as u64, position: position.map(|p| Position(p.into())), tag };
         if let Ok(flow) = FlowId::new(row.get(0)) {
             claimed.insert(flow, (here, fence::before(row)));
         }

@@ -72,8 +72,8 @@ ON CONFLICT (flow) DO UPDATE
  WHERE (x.lineage, x.epoch, x.attempt) < (excluded.lineage, excluded.epoch, excluded.attempt)
     OR ((x.lineage, x.epoch, x.attempt) = (excluded.lineage, excluded.epoch, excluded.attempt)
         AND x.holder = excluded.holder)
-RETURNING flow, seq, position, at, about, origin)
-SELECT c.flow, c.seq, c.position, c.at, was.*, c.about, c.origin FROM claimed c LEFT JOIN LATERAL (
+RETURNING flow, seq, position, at, about, origin, nonce)
+SELECT c.flow, c.seq, c.position, c.at, was.*, c.about, c.origin, c.nonce FROM claimed c LEFT JOIN LATERAL (
     SELECT lineage, epoch, attempt, seq, position, at FROM {progress} f WHERE f.flow = c.flow LIMIT 1) was ON true"
     )
 }

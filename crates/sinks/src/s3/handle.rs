@@ -4,7 +4,7 @@ use std::{future::pending, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tenure_codec::record::{Batch, Position};
+use tenure_codec::record::{Batch, Position, PositionTag};
 use tenure_document::{
     flow::{
         Reason, Spec,
@@ -101,7 +101,8 @@ impl FlowFiles {
         let before = before.as_ref().map(FileCommit::before_claim);
         let before = before.map(|it| FenceBefore { position: state.position.clone().or(it.position), ..it });
         self.hub.ledger.claimed(&grant, before);
-        let claimed = Claimed { seq: state.seq, position: state.position.as_deref().map(|text| Position(text.into())) };
+        let position = state.position.as_deref().map(|text| Position(text.into()));
+        let claimed = Claimed { seq: state.seq, position, tag: PositionTag::of_nonce(state.nonce) };
         if will_write {
             let (grant, upkeep_after) = (Grant { context: None, ..grant }, self.next_upkeep());
             *self.held.lock().await = Some(HeldState { state, version: Some(version), grant, upkeep_after });

@@ -1,7 +1,7 @@
 //! Encodes one batch, and commits it.
 
 use bytes::Bytes;
-use tenure_codec::record::Batch;
+use tenure_codec::record::{Batch, PositionTag};
 use tenure_document::flow::Reason;
 use tenure_flow_rules::gap::SinkTime;
 use tenure_pipeline::{
@@ -42,7 +42,7 @@ impl Upload {
         now: SinkTime,
         rejected_before: u32,
     ) -> Result<Upload, Reason> {
-        let Batch { rows, rejected: mut records, replayed, tap, position, .. } = batch;
+        let Batch { rows, rejected: mut records, replayed, tap, position, tag, .. } = batch;
         let (columns, invalid) = schema.convert(&rows);
         let accepted = rows.len() - invalid.len();
         if let Some(last) = invalid.last()
@@ -54,7 +54,8 @@ impl Upload {
         records.extend(invalid.iter().map(|row| rejected_record(&schema.names, &rows, row, &tap)));
         drop(rows);
         let position = position.as_ref().map(|position| &*position.0);
-        let mut commit = previous.next_batch(position, accepted > 0, nonce_rng().next_u64(), now);
+        let nonce = tag.in_nonce(PositionTag::untagged(nonce_rng().next_u64()));
+        let mut commit = previous.next_batch(position, accepted > 0, nonce, now);
         // A replay takes the oldest records first, so one number marks all records that have been replayed.
         let ends = replayed.iter().filter_map(|id| id.0.parse::<u64>().ok()?.checked_add(1));
         commit.replayed = ends.fold(commit.replayed, u64::max).min(commit.rejected);

@@ -76,7 +76,7 @@ struct ReaderSink {
 
 impl FlowSink for ReaderSink {
     fn claim(&self, _: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
-        Box::pin(ready(Ok(Claimed { seq: 0, position: self.reader.position.clone() })))
+        Box::pin(ready(Ok(Claimed { position: self.reader.position.clone(), ..Claimed::default() })))
     }
 
     fn fence(&self, _: &Grant) -> BoxFuture<'static, Result<(), ClaimError>> {

@@ -127,7 +127,7 @@ impl Tables {
         let mut fenced = Vec::new();
         for member in members {
             let position = member.submission.load.batch.position.as_ref();
-            if !fence::advance(db, &member.submission, nonce, position)? {
+            if !fence::advance(db, &member.submission, member.submission.stored_nonce(nonce), position)? {
                 fenced.push((member.submission.flow.clone(), fence::read(db, &member.submission.flow)?));
             }
         }

@@ -2,7 +2,7 @@
 //! change between being read and being updated.
 
 use rusqlite::{Connection, OptionalExtension, Row, params};
-use tenure_codec::record::Position;
+use tenure_codec::record::{Position, PositionTag};
 use tenure_document::{
     id::FlowId,
     token::{Holder, Token},
@@ -70,15 +70,17 @@ pub(super) fn claim(db: &Connection, grant: &Grant, about: Option<&str>) -> rusq
         );
         db.prepare_cached(&sql)?.execute(values)?;
     }
-    let sql = "SELECT seq, position, about, origin FROM tenure_flow_fence WHERE flow = ?";
-    let (seq, mut position, scope, origin): (i64, Option<String>, Option<String>, i64) =
-        db.prepare_cached(sql)?.query_row([flow], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?, row.get(3)?)))?;
+    let sql = "SELECT seq, position, about, origin, nonce FROM tenure_flow_fence WHERE flow = ?";
+    let (seq, mut position, scope, origin, nonce): (i64, Option<String>, Option<String>, i64, i64) = db
+        .prepare_cached(sql)?
+        .query_row([flow], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?, row.get(3)?, row.get(4)?)))?;
     if let Some((to, from)) = about.zip(scope.as_deref()).filter(|(to, from)| to != from) {
         let switched = switch_scope(db, grant.table_switch(to, from, position.as_deref(), origin as u64))?;
         switched.correct(before.as_mut());
         position = switched.position;
     }
-    Ok(Ok((Claimed { seq: seq as u64, position: position.map(|text| Position(text.into())) }, before)))
+    let (position, tag) = (position.map(|text| Position(text.into())), PositionTag::of_nonce(nonce as u64));
+    Ok(Ok((Claimed { seq: seq as u64, position, tag }, before)))
 }
 
 /// Gives a claimed fence the scope of its flow, whose table must exist.

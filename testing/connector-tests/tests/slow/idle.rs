@@ -31,7 +31,7 @@ struct Unused;
 
 impl FlowSink for Unused {
     fn claim(&self, _: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
-        Box::pin(std::future::ready(Ok(Claimed { seq: 0, position: None })))
+        Box::pin(std::future::ready(Ok(Claimed::default())))
     }
 
     fn fence(&self, _: &Grant) -> BoxFuture<'static, Result<(), ClaimError>> {

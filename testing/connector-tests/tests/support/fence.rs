@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use tenure_codec::record::{Batch, Position, RecordHash};
 use tenure_document::{flow::reason::Code, token::Token};
 use tenure_flow_rules::grant::{ClaimContext, Grant};
 use tenure_pipeline::sink::{ClaimError, FlowSink};
@@ -18,6 +19,7 @@ macro_rules! fence_contract {
     ($database:expr) => {
         $crate::fence_contract!($database;
             rows_and_position_land_together_and_the_next_claim_reads_them
+            the_next_holder_gets_the_hash_of_the_last_record
             a_stale_token_and_a_stale_sequence_write_nothing
             a_fence_never_goes_back
             a_fence_is_raised_without_the_users_table
@@ -53,6 +55,19 @@ pub(crate) async fn rows_and_position_land_together_and_the_next_claim_reads_the
     let restarted = Grant { origin: 5, ..grant("f", 2, 1) };
     assert_eq!(sink.claim(&restarted).await, claimed(2, None), "a greater origin forgets the position");
     assert_eq!(token_in(database, &sinks).await, Some(Token::first(1, 2)));
+}
+
+pub(crate) async fn the_next_holder_gets_the_hash_of_the_last_record(database: &dyn Database) {
+    let (sinks, position) = (sinks("a/1"), Position("7".into()));
+    // The last batch has no tag, like those of earlier releases.
+    for (seq, record) in (1..).zip([Some(RecordHash::of("a")), Some(RecordHash::of("b")), None]) {
+        let (sink, g) = (database.handle(&sinks, "f"), grant("f", 2 * seq, 1));
+        sink.claim(&g).await.unwrap();
+        let tag = record.map(|record| record.at(&position)).unwrap_or_default();
+        assert_eq!(write(&sink, &g, seq, Batch { tag, ..at("7", rows(0..0)) }).await, committed(0, 0));
+        let next = database.handle(&sinks, "f").claim(&grant("f", 2 * seq + 1, 2)).await.unwrap();
+        assert_eq!((next.seq, next.tag.record_at(&position)), (seq, record));
+    }
 }
 
 pub(crate) async fn a_stale_token_and_a_stale_sequence_write_nothing(database: &dyn Database) {

@@ -105,7 +105,7 @@ pub(crate) fn fenced(epoch: u64) -> Written {
 }
 
 pub(crate) fn claimed(seq: u64, position: Option<&str>) -> Result<Claimed, ClaimError> {
-    Ok(Claimed { seq, position: position.map(|p| Position(p.into())) })
+    Ok(Claimed { seq, position: position.map(|p| Position(p.into())), ..Claimed::default() })
 }
 
 pub(crate) fn open(sinks: &Sinks, spec: &Spec) -> Arc<dyn FlowSink> {

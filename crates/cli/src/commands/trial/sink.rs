@@ -19,7 +19,7 @@ pub(super) struct RecordingSink {
 
 impl FlowSink for RecordingSink {
     fn claim(&self, _: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
-        Box::pin(ready(Ok(Claimed { seq: 0, position: self.position.clone() })))
+        Box::pin(ready(Ok(Claimed { position: self.position.clone(), ..Claimed::default() })))
     }
 
     fn fence(&self, _: &Grant) -> BoxFuture<'static, Result<(), ClaimError>> {

@@ -6,12 +6,9 @@ use tenure_document::flow::{Reason, reason::Code, spec::Sink};
 use tenure_flow_rules::supervisor::{Exit, made_progress};
 
 use super::{Parts, Writer};
-use crate::{
-    pipeline::{
-        carry_over::{CarryOver, NextRequest},
-        wait_for_ledger,
-    },
-    sink::Claimed,
+use crate::pipeline::{
+    carry_over::{CarryOver, NextRequest},
+    wait_for_ledger,
 };
 
 impl Writer {
@@ -90,7 +87,7 @@ impl Writer {
                 spec: Arc::clone(spec),
                 origin: grant.origin,
                 ended,
-                stored: is_all_stored.then_some(Claimed { seq: self.seq, position }),
+                stored: is_all_stored.then_some((self.seq, position)),
                 request: request.unwrap_or_default(),
                 repeats,
                 monitor,

@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use tenure_codec::record::{Batch, Cell, Position, Row};
+use tenure_codec::record::{Batch, Cell, Position, PositionTag, Row};
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
@@ -61,6 +61,7 @@ struct Fence {
     origin: u64,
     seq: u64,
     position: Option<Position>,
+    tag: PositionTag,
 }
 
 struct Waiting {
@@ -170,6 +171,7 @@ impl Model {
             origin: *origin,
             seq: 0,
             position: None,
+            tag: PositionTag::default(),
         });
         if fence.token > *token || (fence.token == *token && fence.holder != *holder) {
             return Err(ClaimError::Higher(fence.token));
@@ -178,7 +180,7 @@ impl Model {
         if *origin > fence.origin {
             (fence.origin, fence.position) = (*origin, None);
         }
-        Ok(Claimed { seq: fence.seq, position: fence.position.clone() })
+        Ok(Claimed { seq: fence.seq, position: fence.position.clone(), tag: fence.tag })
     }
 
     fn write(&mut self, flow: &FlowId, token: Token, seq: u64, batch: Batch) -> Written {
@@ -187,7 +189,7 @@ impl Model {
             return Written::Fenced { by: fence.token };
         }
         assert_eq!(seq, fence.seq + 1, "sequence numbers have no gaps");
-        fence.seq = seq;
+        (fence.seq, fence.tag) = (seq, batch.tag);
         fence.position = batch.position.or(fence.position.take());
         self.rows.extend(batch.rows.iter().map(shown));
         self.rejected.extend(batch.rejected.iter().map(|record| String::from_utf8_lossy(&record.raw).into_owned()));

@@ -36,6 +36,7 @@ static SERVER: LazyLock<Minio> = LazyLock::new(Minio::start);
 // The other tests of the two contracts drop, alter or list tables.
 crate::fence_contract!(super::Lake::on(&super::SERVER);
     rows_and_position_land_together_and_the_next_claim_reads_them
+    the_next_holder_gets_the_hash_of_the_last_record
     a_stale_token_and_a_stale_sequence_write_nothing
     a_fence_never_goes_back
     a_fence_keeps_what_the_next_claim_goes_on_from
