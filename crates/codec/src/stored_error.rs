@@ -144,6 +144,7 @@ mod tests {
         r#""31/31/2026 \"" is not a valid date when read with the day first"#,
         r#"column at: "x; not replayed: y" cannot be read as a time: `epoch: s` requires a number"#,
         "position 7 is not higher than earlier positions, so this record may be a duplicate",
+        "position 7 is not higher than the earlier position 9, so this record may be a duplicate",
     ];
 
     #[test]

@@ -18,7 +18,7 @@ use tenure_document::flow::{
 
 pub use self::{
     handover::{FirstClaim, ReaderOverlap, UnconfirmedWrite, WriteOutcome, doubtful_until},
-    overlap::{POSITION_SEARCH_TIMEOUT, PositionSearch, RepeatRule, TakeoverFacts, is_numbered_separately},
+    overlap::{POSITION_SEARCH_TIMEOUT, PositionSearch, RepeatRule, TakeoverFacts, skips_repeats},
     pause::PauseDetector,
     room::{BacklogAdmission, BacklogPressure, Growth, has_room, time_until_full},
     shutdown::{HandoverStep, HandoverWatch},

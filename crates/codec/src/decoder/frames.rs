@@ -38,7 +38,7 @@ impl FrameDecoder {
     /// Starts a new connection or response. `charset` is the encoding that the source declared for it.
     pub fn reconnect(&mut self, charset: Option<&'static Encoding>) {
         self.charset = charset;
-        self.records.repeats.iter_mut().for_each(|repeats| repeats.reconnect());
+        self.records.repeats.order.iter_mut().for_each(|repeats| repeats.reconnect());
         self.records.positions.iter_mut().for_each(|seen| seen.strays.reconnect());
         self.records.observer.reconnect();
         self.overlap().into_iter().for_each(|overlap| overlap.interrupt());
@@ -68,35 +68,45 @@ impl FrameDecoder {
     /// Removes and returns the duplicate-detection state, so that it can be reused when the flow restarts. Call this
     /// only when all records decoded so far have been committed.
     pub fn take_repeats(&mut self) -> Option<Box<Repeats>> {
-        self.records.repeats.take()
+        self.records.repeats.order.take()
     }
 
     /// Restores the duplicate-detection state that was saved when the flow last stopped.
     pub fn restore_repeats(&mut self, repeats: Box<Repeats>) {
-        self.records.repeats = Some(repeats);
+        self.records.repeats.order = Some(repeats);
     }
 
     /// Starts to add the feed's first positions to `evidence`, or stops doing so if it is `None`.
     pub fn collect_evidence(&mut self, evidence: Option<ResumeEvidence>) {
-        let is_increasing = self.records.repeats.is_some();
-        self.records.opening = evidence.map(|evidence| Box::new(opening::Opening::new(evidence, is_increasing)));
+        let order = self.records.repeats.order.as_deref();
+        self.records.monitors.opening = evidence.map(|evidence| Box::new(opening::Opening::new(evidence, order)));
     }
 
     /// Returns what has been collected since [`FrameDecoder::collect_evidence`].
     pub fn evidence(&self) -> Option<&ResumeEvidence> {
-        self.records.opening.as_ref().map(|opening| &opening.evidence)
+        self.records.monitors.opening.as_ref().map(|opening| &opening.evidence)
     }
 
     /// Starts a message of a broker, or a request body.
     pub fn start_message(&mut self) {
         if self.has_bodies {
-            self.records.repeats.iter_mut().for_each(|repeats| repeats.end_body());
+            self.records.repeats.order.iter_mut().for_each(|repeats| repeats.end_body());
             self.records.rows.forget_header();
         }
     }
 
     /// Decodes one frame into the batch. Returns `None` for a header that names the fields.
-    pub fn decode(&mut self, Frame { bytes, defect }: &Frame<'_>, batch: &mut Batch) -> Option<Decoded> {
+    #[inline]
+    pub fn decode(&mut self, frame: &Frame<'_>, batch: &mut Batch) -> Option<Decoded> {
+        let mut decoded = self.decode_frame(frame, batch)?;
+        if decoded.rejected > 0 && !decoded.has_moved && self.records.repeats.is_covered() {
+            batch.rejected.truncate(batch.rejected.len() - decoded.rejected);
+            decoded.repeated += std::mem::take(&mut decoded.rejected);
+        }
+        Some(decoded)
+    }
+
+    fn decode_frame(&mut self, Frame { bytes, defect }: &Frame<'_>, batch: &mut Batch) -> Option<Decoded> {
         if let Some(defect) = defect {
             return Some(self.reject(bytes, defect, batch));
         }
@@ -140,7 +150,7 @@ impl FrameDecoder {
 
     /// True if this connection has sent records, and all were below the stored position.
     pub fn is_behind(&self) -> bool {
-        self.records.repeats.as_ref().is_some_and(|repeats| repeats.is_behind())
+        self.records.repeats.order.as_ref().is_some_and(|repeats| repeats.is_behind())
     }
 
     /// True during the first few messages of a connection. These may be a greeting or an error from the upstream,

@@ -22,11 +22,11 @@ pub(super) struct Fingerprint {
 }
 
 impl Fingerprint {
-    /// Computes the fingerprint of a record. `context` is the result of [`context_of`] for the record's message.
+    /// Creates the fingerprint of a record from the hash of its text. `context` is the result of [`context_of`] for the
+    /// record's message.
     #[inline]
-    pub(super) fn of(mark: &Mark<'_>, record: &[u8], context: u64) -> Fingerprint {
-        let hash = |bytes: &[u8]| FixedState::default().hash_one(bytes);
-        Fingerprint { position: hash(mark.text.as_bytes()), record: hash(record) ^ context }
+    pub(super) fn of(mark: &Mark<'_>, hash: u64, context: u64) -> Fingerprint {
+        Fingerprint { position: FixedState::default().hash_one(mark.text.as_bytes()), record: hash ^ context }
     }
 
     pub(super) fn has_position_of(self, other: Fingerprint) -> bool {

@@ -30,6 +30,7 @@ mod message;
 mod metadata;
 mod monitors;
 mod ndjson;
+mod novelty;
 mod number_columns;
 mod number_order;
 mod numbering;
@@ -66,6 +67,7 @@ pub use condition::ConditionMatcher;
 pub use frames::FrameDecoder;
 pub use framing::FrameScanner;
 pub use metadata::{BrokerFacts, HeaderVisitor, MessageMetadata};
+pub use novelty::{FrameEvidence, ReplayProof};
 pub use observer::sample;
 pub use overlap::{ConnectionOverlap, LateBounds, StoredRange, StoredSinceClaim};
 pub use position::{MAX_POSITION_BYTES, Mark, PositionKind};
@@ -92,8 +94,8 @@ pub struct Decoded {
     pub rejected: usize,
     /// The number of rows that arrived late. A row is late if an earlier record had the same or a higher position.
     pub late: usize,
-    /// The number of records with a lower position than an earlier record on the same connection. Records count even if
-    /// they did not become rows.
+    /// The number of records with a lower position than an earlier record, without those of a replay at the start of a
+    /// connection. Records count even if they did not become rows.
     pub behind: usize,
     /// Whether the batch's position advanced.
     pub has_moved: bool,

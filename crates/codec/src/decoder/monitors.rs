@@ -3,7 +3,7 @@
 use tenure_document::flow::Spec;
 use tenure_flow_rules::vitals::{BatchTimes, ColumnFill, DataFindings, DataMonitor, NumberSequence};
 
-use super::{FrameDecoder, Mark, numbering::Numbering, record_times::RecordTimes, row::RowReader};
+use super::{FrameDecoder, Mark, numbering::Numbering, opening::Opening, record_times::RecordTimes, row::RowReader};
 use crate::record::{Position, Rows};
 
 /// The detectors of one flow.
@@ -12,6 +12,8 @@ pub(super) struct Monitors {
     data: DataMonitor,
     numbering: Option<Box<Numbering>>,
     times: Option<Box<RecordTimes>>,
+    /// Present until the first positions after a gap have been recorded.
+    pub(super) opening: Option<Box<Opening>>,
 }
 
 impl Monitors {
@@ -20,6 +22,7 @@ impl Monitors {
             data: DataMonitor::default(),
             numbering: Numbering::of(spec, stored),
             times: RecordTimes::of(spec),
+            opening: None,
         })
     }
 

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 
 use tenure_flow_rules::gap::{ResumeEvidence, SAMPLED_POSITIONS};
 
-use super::Mark;
+use super::{Mark, repeats::Repeats};
 use crate::record::Position;
 
 #[derive(Debug)]
@@ -20,7 +20,9 @@ pub(super) struct Opening {
 }
 
 impl Opening {
-    pub(super) fn new(evidence: ResumeEvidence, is_increasing: bool) -> Opening {
+    pub(super) fn new(mut evidence: ResumeEvidence, order: Option<&Repeats>) -> Opening {
+        evidence.has_fallen_back = order.is_some_and(Repeats::has_fallen_back);
+        let is_increasing = order.is_some();
         let resumed_from = evidence.resumed_from.as_deref().map(|position| Position(position.into()));
         Opening { resumed_from, is_increasing, has_unknown_record: false, has_appended: false, evidence }
     }
@@ -55,11 +57,12 @@ impl Opening {
         }
     }
 
-    /// Notes that the latest position belongs to a record that has passed the filter. `is_copy` is true if the flow has
-    /// already read a record with the same position and contents.
+    /// Notes that the latest position belongs to a record that has passed the filter, and that `order` has classified.
     #[cold]
-    pub(super) fn note_record(&mut self, mark: &Mark<'_>, is_copy: bool) {
-        let evidence = &mut self.evidence;
+    pub(super) fn note_record(&mut self, mark: &Mark<'_>, order: Option<&Repeats>) {
+        let (evidence, is_copy) = (&mut self.evidence, order.is_some_and(Repeats::is_exact_copy));
+        evidence.has_fallen_back |= evidence.positions.is_empty() && order.is_some_and(Repeats::has_fallen_back);
+        evidence.has_fallen_back &= !order.is_some_and(Repeats::has_met_last);
         match self.resumed_from.as_ref().and_then(|from| mark.compare(from)) {
             // After an unknown record, a copy may be that same record in the next response of a polled source.
             Some(Ordering::Equal) if is_copy => evidence.has_earlier_record |= !self.has_unknown_record,

@@ -8,11 +8,14 @@ use std::cmp::Ordering;
 use tenure_flow_rules::backlog::RepeatRule;
 
 use super::{
-    Decoded, Frame, FrameDecoder, Mark,
+    FrameDecoder, Mark,
     history::Fingerprint,
-    repeats::{Novelty, Repeats},
+    novelty::{Doubt, Novelty},
+    repeats::Repeats,
 };
-use crate::record::{Batch, Position};
+use crate::record::Position;
+
+const DOUBTFUL: Novelty = Novelty::Doubtful(Doubt::Backlog);
 
 /// The positions of records that one connection has delivered in a row, and that were all passed to the sink.
 #[derive(Clone, Debug)]
@@ -69,14 +72,8 @@ pub struct ConnectionOverlap {
     pub since_claim: Option<StoredSinceClaim>,
     /// Whether the latest position lies in such a hole.
     is_in_hole: bool,
-    /// Whether the records below the stored position may have reached only this connection.
-    pub is_unproven: bool,
-    /// Whether the upstream seems to number each connection separately, so that no position identifies a stored record.
-    pub is_numbered_separately: bool,
     /// Whether a late backlog has risen above the sink's position, so that it is no longer late.
     pub has_caught_up: bool,
-    /// Whether the current frame is known to precede or contain the stored position.
-    is_stored: bool,
     /// The previous record of a late backlog.
     previous: Option<Fingerprint>,
     new_ranges: Vec<StoredRange>,
@@ -92,10 +89,7 @@ impl ConnectionOverlap {
             late,
             since_claim: None,
             is_in_hole: false,
-            is_unproven: false,
-            is_numbered_separately: false,
             has_caught_up: false,
-            is_stored: false,
             previous: None,
             new_ranges: Vec::new(),
             is_in_range: false,
@@ -114,30 +108,37 @@ impl ConnectionOverlap {
         self.late.iter_mut().for_each(|late| late.is_covered = false);
     }
 
-    fn is_covered(&self) -> bool {
-        self.is_stored && !self.is_in_hole || self.late.as_ref().is_some_and(|late| late.is_covered)
+    /// True if another connection has delivered the current frame. `is_stored` is true if the frame is known to precede
+    /// or contain the last stored record.
+    pub(super) fn is_covered(&self, is_stored: bool) -> bool {
+        is_stored && !self.is_in_hole || self.late.as_ref().is_some_and(|late| late.is_covered)
     }
 
     /// Corrects the `novelty` that `repeats` has just determined for a record.
-    pub(super) fn revise(&mut self, novelty: Novelty, mark: Option<&Mark<'_>>, repeats: &Repeats) -> Novelty {
+    pub(super) fn revise(
+        &mut self,
+        novelty: Novelty,
+        mark: Option<&Mark<'_>>,
+        repeats: &Repeats,
+        is_stored: bool,
+    ) -> Novelty {
         let has_key = self.rule == RepeatRule::UniqueKey;
         let Some((mark, print)) = mark.zip(repeats.latest()) else {
             return match novelty {
-                _ if self.is_in_hole => Novelty::Doubtful,
-                _ if !has_key && self.is_covered() => Novelty::Repeat,
+                _ if self.is_in_hole => DOUBTFUL,
+                _ if !has_key && self.is_covered(is_stored) => Novelty::Repeat,
                 _ => novelty,
             };
         };
-        self.is_in_hole = !matches!(novelty, Novelty::Rising | Novelty::Late)
+        self.is_in_hole = !matches!(novelty, Novelty::New { .. })
             && !repeats.is_exact_copy()
             && self.since_claim.as_ref().is_some_and(|stored| stored.has_skipped(mark));
         // A record is not out of order merely because the other connection was ahead.
-        let is_in_order = novelty == Novelty::Rising || self.is_stored || !repeats.has_moved_on();
-        let written = if is_in_order { Novelty::Rising } else { Novelty::Late };
+        let written = Novelty::New { is_late: novelty != Novelty::RISING && !is_stored && repeats.has_moved_on() };
         match novelty {
             _ if repeats.is_exact_copy() => novelty,
             _ if has_key => written,
-            Novelty::Rising | Novelty::Late => match self.classify_late(mark, print) {
+            Novelty::New { .. } => match self.classify_late(mark, print) {
                 Some(known) => {
                     self.is_in_range = false;
                     known
@@ -147,12 +148,8 @@ impl ConnectionOverlap {
                     written
                 }
             },
-            _ if self.is_in_hole => Novelty::Doubtful,
-            _ if self.is_stored => Novelty::Repeat,
-            Novelty::Repeat if self.is_numbered_separately || self.is_unproven && repeats.is_behind() => {
-                Novelty::Unproven
-            }
-            Novelty::Repeat | Novelty::Unknown | Novelty::Unproven | Novelty::Doubtful => novelty,
+            _ if self.is_in_hole => DOUBTFUL,
+            Novelty::Repeat | Novelty::Doubtful(_) => novelty,
         }
     }
 
@@ -169,7 +166,7 @@ impl ConnectionOverlap {
             mark.compare(&range.first).is_some_and(Ordering::is_ge) && !mark.is_above(&range.last)
         };
         let Some(range) = late.ranges.iter().find(contains) else {
-            return late.floor.as_ref().is_some_and(|floor| !mark.is_above(floor)).then_some(Novelty::Doubtful);
+            return late.floor.as_ref().is_some_and(|floor| !mark.is_above(floor)).then_some(DOUBTFUL);
         };
         // A range may begin or end among records that share a position.
         let (is_first, is_at_end) = (range.print == print, mark.compare(&range.last) == Some(Ordering::Equal));
@@ -177,7 +174,7 @@ impl ConnectionOverlap {
         let has_entered = late.is_mirrored && (is_first || was_covered || mark.is_above(&range.first));
         let may_have_left = is_at_end && shares_position;
         late.is_covered = has_entered && !is_at_end;
-        Some(if has_entered && !may_have_left { Novelty::Repeat } else { Novelty::Doubtful })
+        Some(if has_entered && !may_have_left { Novelty::Repeat } else { DOUBTFUL })
     }
 
     fn note_new(&mut self, mark: &Mark<'_>, print: Fingerprint, novelty: Novelty) {
@@ -192,7 +189,7 @@ impl ConnectionOverlap {
         if mark.is_above(&range.last) {
             range.last.set(&mark.text);
         } else if mark.compare(&range.first) == Some(Ordering::Less) {
-            if novelty == Novelty::Rising {
+            if novelty == Novelty::RISING {
                 // The records of one message may be in any order.
                 range.first.set(&mark.text);
                 range.print = print;
@@ -206,28 +203,11 @@ impl ConnectionOverlap {
 impl FrameDecoder {
     /// Starts or stops to expect records that another connection has delivered too.
     pub fn set_overlap(&mut self, overlap: Option<ConnectionOverlap>) {
-        if overlap.is_some() || self.records.doubt.is_some() {
-            self.records.doubt.get_or_insert_default().overlap = overlap.map(Box::new);
-        }
+        self.records.repeats.overlap = overlap.map(Box::new);
     }
 
     /// Returns the value that was passed to [`FrameDecoder::set_overlap`].
     pub fn overlap(&mut self) -> Option<&mut ConnectionOverlap> {
-        self.records.doubt.as_mut()?.overlap.as_deref_mut()
-    }
-
-    /// Like [`FrameDecoder::decode`], but rejects no record that was already rejected on another connection. `is_stored`
-    /// is true if the frame is known to precede or contain the stored position.
-    pub fn decode_overlapping(&mut self, frame: &Frame<'_>, is_stored: bool, batch: &mut Batch) -> Decoded {
-        let rejected = batch.rejected.len();
-        if let Some(overlap) = self.overlap() {
-            overlap.is_stored = is_stored;
-        }
-        let mut decoded = self.decode(frame, batch).unwrap_or_default();
-        if !decoded.has_moved && self.overlap().is_some_and(|overlap| overlap.is_covered()) {
-            batch.rejected.truncate(rejected);
-            decoded = Decoded { repeated: decoded.repeated + decoded.rejected, rejected: 0, behind: 0, ..decoded };
-        }
-        decoded
+        self.records.repeats.overlap.as_deref_mut()
     }
 }

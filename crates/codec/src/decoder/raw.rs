@@ -62,26 +62,26 @@ fn describe<'a, 'r: 'a>(bytes: &'a [u8], outcome: RecordOutcome, rejections: &mu
     }
     match rejections.next() {
         Some(rejected) => RawRecord { bytes, ..RawRecord::rejected(rejected) },
-        // `decode_overlapping` drops a rejected record that another connection has delivered too.
+        // The decoder drops a rejected record that another connection has delivered too.
         None => RawRecord::new(bytes, RecordOutcome::Repeated),
     }
 }
 
 impl FrameDecoder {
-    /// Calls `decode`, which must decode `frame` into the batch. Then passes the frame's records to `report`, with the
-    /// number of further records that were left out.
+    /// Decodes `frame` into the batch. Then passes the frame's records to `report`, with the number of further records
+    /// that were left out.
     pub fn report_raw(
         &mut self,
         frame: &Frame<'_>,
         batch: &mut Batch,
-        decode: impl FnOnce(&mut FrameDecoder, &mut Batch) -> Decoded,
         report: impl FnOnce(&[RawRecord<'_>], u64),
     ) -> Decoded {
         let first_rejected = batch.rejected.len();
         self.records.list_elements();
-        let decoded = decode(self, batch);
+        let decoded = self.decode(frame, batch).unwrap_or_default();
         let mut rejections = batch.rejected[first_rejected..].iter();
         match &self.records.take_elements() {
+            _ if self.needs_search() => (),
             Some(listed) if !listed.records.is_empty() => {
                 let message = listed.enclosing.iter().map(|text| (text.as_bytes(), RecordOutcome::Message));
                 let records = listed.records.iter().map(|(at, outcome)| (listed.text[at.clone()].as_bytes(), *outcome));
@@ -116,9 +116,7 @@ mod tests {
         let (mut lines, mut unlisted) = (Vec::new(), 0);
         for bytes in frames {
             let frame = Frame { bytes: (*bytes).into(), defect: None };
-            let decode =
-                |decoder: &mut FrameDecoder, batch: &mut Batch| decoder.decode(&frame, batch).unwrap_or_default();
-            decoder.report_raw(&frame, &mut batch, decode, |records, more| {
+            decoder.report_raw(&frame, &mut batch, |records, more| {
                 for RawRecord { bytes, outcome, error, .. } in records {
                     assert_eq!(error.is_some(), *outcome == RecordOutcome::Rejected);
                     lines.push(format!("{outcome:?} {}", String::from_utf8_lossy(bytes)));

@@ -6,16 +6,14 @@ use tenure_flow_rules::symptom::SymptomKind;
 use super::{
     Decoded, Mark,
     format::{Content, Record},
-    history::{Fingerprint, context_of},
+    history::context_of,
     message::enclosing_text,
     monitors::Monitors,
     ndjson::Read,
+    novelty::{Novelty, RepeatClassifier},
     observer::Observer,
-    opening::Opening,
-    overlap::ConnectionOverlap,
     paging::{MorePages, PageContent, has_array_of_records},
     raw::ListedElements,
-    repeats::{Novelty, Repeats},
     row::RowReader,
     scan,
     strays::StrayDetector,
@@ -50,45 +48,21 @@ pub(super) struct Records {
     envelope: Option<Box<Envelope>>,
     /// Present only if the source reads pages.
     pub(super) pages: Option<Box<MorePages>>,
-    /// Detects duplicate records. `None` if the flow document does not declare how positions are ordered.
-    pub(super) repeats: Option<Box<Repeats>>,
+    pub(super) repeats: Box<RepeatClassifier>,
     /// Present only if each record is expected to have a position.
     pub(super) positions: Option<Box<SeenPositions>>,
     pub(super) observer: Observer,
     pub(super) monitors: Box<Monitors>,
-    /// Present until the first positions after a gap have been recorded.
-    pub(super) opening: Option<Box<Opening>>,
-    pub(super) doubt: Option<Box<Doubt>>,
     /// Maximum size in bytes of one record in a message that contains an array of records.
     max_record: u32,
     /// Whether the source is `ingest`. If so, a message that contains no records is stored as a rejected record instead
     /// of being filtered out. This is because a successful ingest response tells the sender that the entire body was
     /// kept.
     is_ingest: bool,
-    /// Whether the sink is at-least-once. If so, a record that might be a duplicate is sent to the sink rather than
-    /// rejected.
-    takes_repeats: bool,
+    /// Whether the sink is a database, which can reject a row.
+    keeps_originals: bool,
     /// Whether the sink needs to know where each message ends, because it can store a position within a batch.
     notes_message_ends: bool,
-}
-
-/// Selects the records of a backlog that another holder may have stored.
-#[derive(Debug, Default)]
-pub(super) struct Doubt {
-    pub(super) applies_to_all: bool,
-    pub(super) from: Option<Position>,
-    /// If present, this decides about every record that has a position.
-    pub(super) overlap: Option<Box<ConnectionOverlap>>,
-}
-
-impl Doubt {
-    fn applies_to(&self, novelty: Novelty, mark: Option<&Mark<'_>>, stray: Option<&Mark<'_>>) -> bool {
-        if self.overlap.is_some() && mark.is_some() {
-            return novelty == Novelty::Doubtful;
-        }
-        let order = || mark.or(stray)?.compare(self.from.as_ref()?);
-        self.applies_to_all || novelty == Novelty::Doubtful || order().is_some_and(|order| order.is_ge())
-    }
 }
 
 /// The state of a flow whose messages contain several records.
@@ -127,13 +101,13 @@ struct Reading<'b, 't> {
 impl Records {
     pub(super) fn new(spec: &Spec, stored: Option<Position>) -> Records {
         let rows = RowReader::new(spec);
-        let repeats = Repeats::above(spec, stored.clone());
+        let repeats = RepeatClassifier::new(spec, stored.clone());
         let filters = spec.filters_records();
         let has_sessions = spec.codec.position().is_some_and(|position| position.session().is_some());
         let positions = rows.has_positions().then(|| {
             Box::new(SeenPositions {
-                strays: StrayDetector::new(stored.as_ref(), has_sessions, repeats.is_some()),
-                latest: (filters && repeats.is_none()).then(|| stored.clone().unwrap_or_default()),
+                strays: StrayDetector::new(stored.as_ref(), has_sessions, repeats.order.is_some()),
+                latest: (filters && repeats.order.is_none()).then(|| stored.clone().unwrap_or_default()),
             })
         });
         Records {
@@ -146,11 +120,9 @@ impl Records {
             repeats,
             positions,
             observer: Observer::default(),
-            opening: None,
-            doubt: None,
             max_record: spec.codec.max_record(),
             is_ingest: spec.source.capabilities().is_pushed,
-            takes_repeats: spec.sink.database().is_none(),
+            keeps_originals: spec.sink.database().is_some(),
             notes_message_ends: matches!(spec.sink, Sink::Serve(_))
                 || matches!(&spec.sink, Sink::Http(http) if http.sends_single_records()),
         }
@@ -188,15 +160,19 @@ impl Records {
         let enclosing = reading.element.and_then(|(array, last)| enclosing_text(json, array, last as usize + 1));
         let Reading { batch, mut decoded, is_too_heavy, last_mark, expects_position, is_page, has_cursor, .. } =
             reading;
-        let must_read_again = self.repeats.as_ref().is_some_and(|repeats| repeats.must_read_again());
-        if is_too_heavy || must_read_again {
+        let must_read_again = self.repeats.order.as_ref().is_some_and(|repeats| repeats.must_read_again());
+        let needs_search = self.repeats.needs_search();
+        if is_too_heavy || must_read_again || needs_search {
             batch.rows.truncate(extent);
             batch.rejected.truncate(rejected);
             batch.rejected.shrink_to_fit();
-            self.repeats.iter_mut().for_each(|repeats| repeats.cancel_message());
+            self.repeats.order.iter_mut().for_each(|repeats| repeats.cancel_message());
             if self.take_elements().is_some() {
                 self.list_elements();
             }
+        }
+        if needs_search {
+            return Decoded::default();
         }
         if must_read_again {
             return self.message(text, batch);
@@ -272,14 +248,14 @@ impl Records {
 
     /// Applies a position that arrived without a record.
     pub(super) fn position(&mut self, mark: &Mark<'_>, batch: &mut Batch) -> Decoded {
-        self.opening.iter_mut().for_each(|opening| opening.note(mark));
-        self.repeats.iter_mut().for_each(|repeats| repeats.pass(mark));
+        self.monitors.opening.iter_mut().for_each(|opening| opening.note(mark));
+        self.repeats.order.iter_mut().for_each(|repeats| repeats.pass(mark));
         Decoded { has_moved: self.advance(Some(mark), batch), ..Decoded::default() }
     }
 
     /// Updates the batch's position at the end of a message. Returns true if the message had a new position.
     fn advance(&mut self, last: Option<&Mark<'_>>, batch: &mut Batch) -> bool {
-        let position = match &mut self.repeats {
+        let position = match &mut self.repeats.order {
             Some(repeats) => repeats.end_message().map(|position| &*position.0),
             None => last.map(|mark| &*mark.text),
         };
@@ -320,7 +296,7 @@ impl Records {
         (reading.is_page, reading.has_cursor) = (Some(has_array), has_cursor);
         // A message's rows and its position always go into the same batch, so the cursor cannot be stored first.
         if let Some(cursor) = cursor {
-            self.opening.iter_mut().for_each(|opening| opening.note(&cursor));
+            self.monitors.opening.iter_mut().for_each(|opening| opening.note(&cursor));
             reading.last_mark = Some(cursor);
         }
         match message {
@@ -371,7 +347,7 @@ impl Records {
         let is_kept = is_wanted && !matches!(content, Content::Filtered);
         let stray =
             mark.take_if(|mark| self.positions.as_mut().is_some_and(|seen| seen.strays.is_stray(mark, is_kept)));
-        if let (Some(opening), Some(mark)) = (&mut self.opening, &mark) {
+        if let (Some(opening), Some(mark)) = (&mut self.monitors.opening, &mark) {
             opening.note(mark);
         }
         match (&mark, &content) {
@@ -380,7 +356,7 @@ impl Records {
             (None, _) => (),
         }
         if !is_kept {
-            self.repeats.iter_mut().zip(&mark).for_each(|(repeats, mark)| repeats.pass(mark));
+            self.repeats.order.iter_mut().zip(&mark).for_each(|(repeats, mark)| repeats.pass(mark));
             self.observer.note_symptom(SymptomKind::Filtered, text.as_bytes());
             reading.decoded.filtered += 1;
             reading.batch.rows.pop();
@@ -406,22 +382,12 @@ impl Records {
         content: Content,
         reading: &mut Reading<'_, '_>,
     ) {
-        let mut novelty = Novelty::Rising;
-        if let (Some(repeats), Some(mark)) = (&mut self.repeats, mark) {
-            novelty = repeats.classify(mark, Fingerprint::of(mark, text.as_bytes(), reading.context));
-            reading.decoded.behind += usize::from(repeats.is_going_back());
-        } else if let (Some(repeats), Some(stray)) = (&mut self.repeats, stray) {
-            novelty = repeats.classify_stray(Fingerprint::of(stray, text.as_bytes(), reading.context));
+        let novelty = self.repeats.classify((text, reading.context), mark, stray);
+        if let Some(mark) = mark {
+            let order = self.repeats.order.as_deref();
+            reading.decoded.behind += usize::from(order.is_some_and(|order| order.is_going_back()));
+            self.monitors.opening.iter_mut().for_each(|opening| opening.note_record(mark, order));
         }
-        if let (Some(opening), Some(mark)) = (&mut self.opening, mark) {
-            opening.note_record(mark, self.repeats.as_ref().is_some_and(|repeats| repeats.is_exact_copy()));
-        }
-        if let Some(doubt) = &mut self.doubt
-            && let (Some(overlap), Some(repeats)) = (&mut doubt.overlap, &self.repeats)
-        {
-            novelty = overlap.revise(novelty, mark, repeats);
-        }
-        let shown = || mark.map_or("", |mark| &mark.text[..mark.text.floor_char_boundary(80)]);
         let error = match (novelty, content) {
             (Novelty::Repeat, content) => {
                 if matches!(content, Content::Row) {
@@ -431,25 +397,8 @@ impl Records {
                 return reading.batch.rows.pop();
             }
             (_, Content::Invalid(error)) => error,
-            _ if !self.takes_repeats
-                && self.doubt.as_ref().is_some_and(|doubt| doubt.applies_to(novelty, mark, stray)) =>
-            {
-                "the record has waited in a backlog and may be a duplicate; Tenure cannot determine whether another \
-                 node has stored it"
-                    .to_owned()
-            }
-            (Novelty::Unknown, _) if !self.takes_repeats => format!(
-                "position {} is not higher than earlier positions, so this record may be a duplicate; Tenure \
-                 cannot determine whether it is already stored",
-                shown()
-            ),
-            (Novelty::Unproven, _) if !self.takes_repeats => format!(
-                "position {} is not above the stored position, and nothing shows that both connections had the same \
-                 records, so this record may be a duplicate; if the upstream splits its records between connections or \
-                 numbers each connection separately, give the table a unique key and set `on_conflict: skip`",
-                shown()
-            ),
-            (_, content) => {
+            (Novelty::Doubtful(doubt), _) => self.repeats.error(doubt, mark),
+            (Novelty::New { is_late }, content) => {
                 match (mark, content) {
                     (None, _) if reading.expects_position => {
                         self.observer.note_symptom(SymptomKind::NoPosition, text.as_bytes())
@@ -458,13 +407,12 @@ impl Records {
                     _ => self.observer.good_record(),
                 }
                 self.monitors.note_row(&self.rows, text, &reading.batch.rows);
-                // Only a database can reject a row.
-                if !self.takes_repeats {
+                if self.keeps_originals {
                     let index = reading.index();
                     reading.max_weight += reading.batch.rows.keep_original(text, index);
                 }
                 reading.decoded.rows += 1;
-                reading.decoded.late += usize::from(novelty != Novelty::Rising);
+                reading.decoded.late += usize::from(is_late);
                 return;
             }
         };

@@ -1,22 +1,23 @@
-//! Detects duplicate records (repeats) in flows with `order: increasing`.
+//! Compares a record with the earlier records of a flow with `order: increasing`.
 //!
 //! A record is new if its position is higher than all earlier positions. Any other record may be a repeat, may be late,
 //! or may share its position with another record. To distinguish these cases, this module remembers the fingerprints of
-//! recent records.
+//! recent records, and the hash of the last record, which the sink stores too.
 //!
-//! Sometimes the fingerprints do not show whether a record has been stored. Such a record is normally rejected. At the
-//! start of a connection it counts as a repeat instead, because feeds begin by replaying records that a previous holder
-//! has stored.
+//! A connection may begin with stored records that are older than all of these. A live feed must prove that by
+//! delivering the last record too. See [`ReplayProof`]. For any other feed, the declared order is sufficient.
 
 use std::cmp::Ordering;
 
 use tenure_document::flow::{guarantees::sends_position, spec::Spec};
+use tenure_flow_rules::backlog::PositionSearch;
 
 use super::{
     Mark,
     history::{Fingerprint, History, MAX_BODY_HISTORY, Match},
+    novelty::{Doubt, Novelty, ReplayProof},
 };
-use crate::record::Position;
+use crate::record::{Position, RecordHash, identity::stable_hash};
 
 /// Size of one set of record fingerprints in the [`History`] of a streaming source. When the set is full, a new set is
 /// started. A history keeps two sets, at 16 bytes per fingerprint. The size is small because a node may run thousands
@@ -27,22 +28,8 @@ const STREAM_HISTORY_SIZE: usize = 64;
 /// requests can arrive out of order.
 const INGEST_HISTORY_SIZE: usize = 1024;
 
-/// Whether a record is new or a duplicate.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Novelty {
-    /// The record's position is higher than all earlier positions.
-    Rising,
-    /// The record has not been stored before, although an earlier record had the same or a higher position.
-    Late,
-    /// The record has been stored before.
-    Repeat,
-    /// The record may or may not have been stored before.
-    Unknown,
-    /// The record is below the stored position, but nothing shows that another connection has received it too.
-    Unproven,
-    /// The record is part of a backlog that newer records have overtaken, and another holder may have stored it.
-    Doubtful,
-}
+const LATE: Novelty = Novelty::New { is_late: true };
+const DOUBTFUL: Novelty = Novelty::Doubtful(Doubt::Position);
 
 /// The duplicate-detection state of one flow. It is kept across connections.
 #[derive(Debug)]
@@ -59,6 +46,9 @@ pub struct Repeats {
     /// filtered-out record. While the field is set, filtered-out records do not advance the resume position. The field
     /// is cleared when a record with a higher position passes the filter.
     foreign: Option<Position>,
+    /// The position of a stream's latest record that was not a repeat, if that record did not advance the position. A
+    /// replay cannot be assumed to contain higher positions, because the feed has not kept its order.
+    fallen_to: Option<Position>,
     history: History,
     connection: Connection,
     /// The value of `connection` before the current message, for rollback.
@@ -89,6 +79,12 @@ struct Connection {
     /// Whether this connection has delivered the position that it resumed from. Unlike `has_caught_up`, this includes
     /// the message that is still being decoded.
     has_met_start: bool,
+    /// Whether a record that passed the filter had a lower position than the highest one.
+    has_lower: bool,
+    /// The hash of a stream's last new record at the highest position. It is kept across connections.
+    last_record: Option<RecordHash>,
+    /// Whether this connection has delivered `last_record` again, or the stored position if that hash is unknown.
+    has_met_last: bool,
     latest: Option<Fingerprint>,
     /// The fingerprint of the latest record that was an exact replay of a stored record. If a different record with the
     /// same position follows, it is treated as a separate record. It cannot be an edited copy, because the original has
@@ -98,8 +94,7 @@ struct Connection {
     /// has the same position as a stored record, so it was taken for an edited copy.
     has_assumed_ids: bool,
     has_positions: bool,
-    /// Whether the latest record's position was lower than the highest one, after the connection had already delivered
-    /// new records.
+    /// Whether the latest record's position was lower than the highest one, and it was not part of a replay.
     is_going_back: bool,
 }
 
@@ -123,12 +118,14 @@ impl Highest {
     }
 
     /// Records a position that is higher than those of all finished messages. A message's records may be in any order,
-    /// so the `next` field keeps only the highest such position.
-    fn rise(&mut self, mark: &Mark<'_>) {
-        if !self.has_risen || mark.is_above(&self.next) {
+    /// so the `next` field keeps only the highest such position. Returns true if this is that position.
+    fn rise(&mut self, mark: &Mark<'_>) -> bool {
+        let is_highest = !self.has_risen || mark.compare(&self.next) != Some(Ordering::Less);
+        if is_highest {
             self.next.set(&mark.text);
             self.has_risen = true;
         }
+        is_highest
     }
 
     fn commit(&mut self) -> bool {
@@ -149,6 +146,7 @@ impl Repeats {
             kept: Highest::at(stored),
             passed: None,
             foreign: None,
+            fallen_to: None,
             connection: Connection::default(),
             before_message: Connection::default(),
             shares_positions: false,
@@ -163,7 +161,8 @@ impl Repeats {
     /// Starts a new connection or response, which may replay earlier records.
     pub(super) fn reconnect(&mut self) {
         self.end_body();
-        (self.connection, self.before_message) = Default::default();
+        self.connection = Connection { last_record: self.last_record(), ..Connection::default() };
+        self.before_message = self.connection;
         if let Some(lowest) = self.lowest[0].take() {
             self.lowest[1] = Some(lowest);
         }
@@ -178,6 +177,46 @@ impl Repeats {
         self.connection.has_moved_on
     }
 
+    /// True if a stream's connection has delivered no new position yet.
+    pub(super) fn may_be_replaying(&self) -> bool {
+        self.is_stream() && !self.connection.has_moved_on
+    }
+
+    fn is_stream(&self) -> bool {
+        !self.is_polled && !self.is_ingest
+    }
+
+    pub(super) fn highest(&self) -> Option<&Position> {
+        self.kept.committed.as_ref()
+    }
+
+    /// Returns the hash of the last new record at the highest position of the finished messages.
+    pub(super) fn last_record(&self) -> Option<RecordHash> {
+        self.before_message.last_record
+    }
+
+    pub(super) fn set_last_record(&mut self, record: Option<RecordHash>) {
+        let record = record.filter(|_| self.is_stream());
+        (self.connection.last_record, self.before_message.last_record) = (record, record);
+    }
+
+    /// True if the feed has fallen back, so that the highest position does not show how far it has got.
+    pub(super) fn has_fallen_back(&self) -> bool {
+        self.fallen_to.is_some() && self.last_record().is_some()
+    }
+
+    pub(super) fn has_met_last(&self) -> bool {
+        self.connection.has_met_last
+    }
+
+    /// Adds what the current connection has delivered so far.
+    pub(super) fn add_findings(&self, found: &mut PositionSearch) {
+        found.has_met |= self.connection.has_met_last;
+        found.has_position |= self.connection.has_met_start;
+        found.has_lower |= self.connection.has_lower;
+        found.has_higher |= self.first_new().is_some();
+    }
+
     /// Returns the fingerprint of the record that was classified last.
     pub(super) fn latest(&self) -> Option<Fingerprint> {
         self.connection.latest
@@ -188,18 +227,18 @@ impl Repeats {
     }
 
     /// Classifies a record whose position is [stray](super::strays) by its contents, and adds it to the history.
-    pub(super) fn classify_stray(&mut self, print: Fingerprint) -> Novelty {
+    pub(super) fn classify_stray(&mut self, stray: &Mark<'_>, text: &str, context: u64) -> Novelty {
+        let print = Fingerprint::of(stray, stable_hash(text), context);
         let is_known = self.history.find(print) == Match::Record;
         self.history.add(print, self.is_polled && is_known);
-        if is_known { Novelty::Repeat } else { Novelty::Rising }
+        if is_known { Novelty::Repeat } else { Novelty::RISING }
     }
 
     /// Classifies a record that passed the `where` filter, and adds it to the history.
-    pub(super) fn classify(&mut self, mark: &Mark<'_>, print: Fingerprint) -> Novelty {
-        let order = self.kept.compare(mark);
-        let is_live = self.connection.has_moved_on || self.is_ingest;
-        self.connection.has_positions = true;
-        self.connection.is_going_back = is_live && order == Ordering::Less;
+    pub(super) fn classify(&mut self, mark: &Mark<'_>, text: &str, context: u64, proof: ReplayProof) -> Novelty {
+        let (order, hash) = (self.kept.compare(mark), stable_hash(text));
+        let (print, record) = (Fingerprint::of(mark, hash, context), RecordHash::truncated(hash));
+        (self.connection.has_positions, self.connection.is_going_back) = (true, false);
         let before = self.connection.latest.replace(print);
         self.shares_positions |= before.is_some_and(|before| before.has_position_of(print) && before != print);
         if self.is_polled && self.lowest[0].as_ref().is_none_or(|lowest| !mark.is_above(lowest)) {
@@ -216,28 +255,77 @@ impl Repeats {
         }
         if order == Ordering::Greater {
             self.history.add(print, false);
-            self.kept.rise(mark);
+            if self.kept.rise(mark) && self.is_stream() {
+                (self.connection.last_record, self.fallen_to) = (Some(record), None);
+            }
             if let (first, false) = &mut self.first_new
                 && first.as_ref().is_none_or(|first| !mark.is_above(first))
             {
                 first.get_or_insert_default().set(&mark.text);
             }
-            return Novelty::Rising;
+            return Novelty::RISING;
         }
-        let (found, is_highest) = (self.history.find(print), order == Ordering::Equal);
+        self.classify_old(mark, (print, record), order == Ordering::Equal, proof)
+    }
+
+    /// Classifies a record whose position is not above the highest one.
+    fn classify_old(
+        &mut self,
+        mark: &Mark<'_>,
+        (print, record): (Fingerprint, RecordHash),
+        is_highest: bool,
+        proof: ReplayProof,
+    ) -> Novelty {
+        let is_live = self.connection.has_moved_on && proof != ReplayProof::Found || self.is_ingest;
+        // The message of a snapshot can differ from the original one, so only the record's own text is compared.
+        let is_last = !is_live && self.last_record() == Some(record);
+        let found = if is_last { Match::Record } else { self.history.find(print) };
         // Polling returns the same records many times. Do not count these duplicates towards the history's size limit,
         // or they would evict other records.
         self.history.add(print, self.is_polled && found == Match::Record);
-        let novelty = match found {
+        let by_order = match found {
             Match::Record => Novelty::Repeat,
             Match::Position => self.classify_known_position(mark, print, is_highest, is_live),
             Match::None => self.classify_unknown_position(mark, is_highest, is_live),
         };
+        let novelty = if found == Match::Record { by_order } else { self.weigh(by_order, mark, is_highest, proof) };
+        let has_fallen = self.is_stream() && (novelty == DOUBTFUL || novelty == LATE && !is_highest);
+        if has_fallen || is_last {
+            self.fallen_to = has_fallen.then(|| Position((&*mark.text).into()));
+        }
+        if novelty == LATE && is_highest && !self.kept.has_risen && self.is_stream() {
+            self.connection.last_record = Some(record);
+        }
+        self.connection.has_met_last |= is_last || is_highest && self.last_record().is_none();
         self.connection.has_met_start |= is_highest;
+        self.connection.has_lower |= !is_highest;
+        self.connection.is_going_back = !is_highest && (is_live || has_fallen);
         if found == Match::Record {
             self.connection.replayed = Some(print);
         }
         novelty
+    }
+
+    /// Applies the proof of a replay to a record that is not remembered. `by_order` is the result for a feed that keeps
+    /// its declared order.
+    fn weigh(&self, by_order: Novelty, mark: &Mark<'_>, is_highest: bool, proof: ReplayProof) -> Novelty {
+        let Connection { has_lower, has_met_last, .. } = self.connection;
+        let has_hash = self.last_record().is_some();
+        let is_repeat = match proof {
+            // Among the records that share the highest position, only those before the last one are proven. A snapshot
+            // that starts at this position may be in reverse order.
+            ReplayProof::Found => !is_highest || !has_hash || has_lower && !has_met_last && !self.history.covers(mark),
+            ReplayProof::Missing => false,
+            ReplayProof::Unsearched if has_hash => false,
+            ReplayProof::Unsearched | ReplayProof::Unavailable => {
+                by_order == Novelty::Repeat && self.fallen_to.as_ref().is_none_or(|fallen_to| !mark.is_above(fallen_to))
+            }
+        };
+        match by_order {
+            Novelty::New { .. } => by_order,
+            _ if is_repeat => Novelty::Repeat,
+            _ => DOUBTFUL,
+        }
     }
 
     /// Classifies a record that has the same position as a remembered record, but different contents. It is either a
@@ -254,16 +342,16 @@ impl Repeats {
         // new.
         let may_be_retry = self.is_ingest && !self.shares_positions;
         if self.history.covers(mark) && (follows_the_other || is_live && is_highest) && !may_be_retry {
-            return Novelty::Late;
+            return LATE;
         }
         if is_live || self.connection.has_caught_up {
-            return Novelty::Unknown;
+            return DOUBTFUL;
         }
         // Decide whether this is an edited copy of a stored record. An item in a polled list can change between polls,
         // for example when its view count increases.
         let is_copy = if self.is_polled { !self.shares_positions } else { !is_highest && !self.sends_position };
         self.connection.has_assumed_ids |= is_copy && self.is_polled;
-        if is_copy { Novelty::Repeat } else { Novelty::Unknown }
+        if is_copy { Novelty::Repeat } else { DOUBTFUL }
     }
 
     /// Classifies a record whose position matches no remembered record.
@@ -273,9 +361,9 @@ impl Repeats {
         let is_past_replay = is_live || self.connection.has_caught_up || is_highest && self.connection.has_met_start;
         let was_missing_before = || self.lowest[1].as_ref().is_some_and(|lowest| mark.is_above(lowest));
         if self.history.covers(mark) {
-            Novelty::Late
+            LATE
         } else if is_past_replay || was_missing_before() {
-            Novelty::Unknown
+            DOUBTFUL
         } else {
             Novelty::Repeat
         }
@@ -305,8 +393,13 @@ impl Repeats {
         });
         self.connection.has_positions = true;
         match passed.compare(mark) {
-            Ordering::Greater => passed.rise(mark),
-            Ordering::Equal => self.connection.has_met_start = true,
+            Ordering::Greater => _ = passed.rise(mark),
+            Ordering::Equal => {
+                self.connection.has_met_start = true;
+                // If earlier records have passed the filter, the last stored record must have been among them.
+                self.connection.has_met_last |=
+                    self.before_message.last_record.is_none() || self.connection.latest.is_none();
+            }
             Ordering::Less => (),
         }
     }
@@ -343,7 +436,7 @@ impl Repeats {
         (self.connection.latest, self.connection.replayed) = (None, None);
     }
 
-    /// True if the latest record's position was lower than an earlier position on the same connection.
+    /// True if the latest record's position was lower than an earlier one, and the record was not part of a replay.
     pub(super) fn is_going_back(&self) -> bool {
         self.connection.is_going_back
     }

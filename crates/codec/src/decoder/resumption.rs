@@ -1,11 +1,12 @@
-//! Lets a new decoder continue in the middle of a connection, and handles records that may be stored already.
+//! Lets a new decoder continue in the middle of a connection.
 
 use std::sync::Arc;
 
 use encoding_rs::Encoding;
 use tenure_document::flow::Spec;
+use tenure_flow_rules::backlog::PositionSearch;
 
-use super::{FrameDecoder, records::Doubt};
+use super::{FrameDecoder, FrameEvidence, ReplayProof};
 use crate::record::{Batch, Position};
 
 /// What a decoder has learned from the earlier frames of a connection.
@@ -69,7 +70,7 @@ impl FrameDecoder {
         ConnectionContext {
             charset: self.charset.map(|charset| charset.name().into()),
             header: self.records.rows.header_text(),
-            has_moved_on: self.records.repeats.as_ref().is_some_and(|repeats| repeats.has_moved_on()),
+            has_moved_on: self.records.repeats.order.as_ref().is_some_and(|repeats| repeats.has_moved_on()),
         }
     }
 
@@ -83,23 +84,27 @@ impl FrameDecoder {
         if let Some(header) = &context.header {
             self.records.rows.restore_later_header(header);
         }
-        self.records.repeats.iter_mut().for_each(|repeats| repeats.resume(context.has_moved_on));
+        self.records.repeats.order.iter_mut().for_each(|repeats| repeats.resume(context.has_moved_on));
     }
 
-    /// Sets whether another holder may have stored the following records. A database sink then gets them as rejected.
-    pub fn doubt_all(&mut self, is_doubtful: bool) {
-        if is_doubtful || self.records.doubt.is_some() {
-            self.records.doubt.get_or_insert_default().applies_to_all = is_doubtful;
-        }
+    /// Returns a decoder that can read this connection's next frames, to search them for the last stored record and the
+    /// position `stored`.
+    pub fn scout(&self, spec: &Spec, stored: Option<Position>) -> FrameDecoder {
+        let mut scout = FrameDecoder::new(spec, stored);
+        scout.resume(&self.context());
+        scout.set_last_record(self.last_record());
+        // With this, the last record is recognised even after higher positions that were filtered out.
+        scout.set_evidence(FrameEvidence { proof: ReplayProof::Found, is_contested: false });
+        scout
     }
 
-    /// Like [`FrameDecoder::doubt_all`], for the records at or above a position.
-    pub fn doubt_from(&mut self, position: Position) {
-        self.records.doubt = Some(Box::new(Doubt { from: Some(position), ..Doubt::default() }));
+    /// Adds what a [scout](FrameDecoder::scout) has found on its current connection.
+    pub fn add_findings(&self, found: &mut PositionSearch) {
+        self.records.repeats.order.iter().for_each(|order| order.add_findings(found));
     }
 
     /// Returns the lowest position of the first message that had new records, if the flow has `order: increasing`.
     pub fn first_new_position(&self) -> Option<&Position> {
-        self.records.repeats.as_ref()?.first_new()
+        self.records.repeats.order.as_ref()?.first_new()
     }
 }

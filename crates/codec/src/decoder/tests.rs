@@ -326,6 +326,18 @@ fn a_late_record_is_rejected_if_a_previous_holder_may_have_stored_it() {
     assert_eq!(outcomes(Some("5"), "5a 5b 6"), "rxn");
 }
 
+#[test]
+fn a_feed_that_has_fallen_below_an_outlier_is_not_taken_for_a_replay_when_it_continues() {
+    let records = Vec::from_iter([1, 9999].into_iter().chain(2..=300).map(|seq: u64| seq.to_string())).join(" ");
+    assert!(outcomes(None, &format!("{records} | 5 301 302")).ends_with("x|rxx"));
+}
+
+#[test]
+fn the_error_of_a_doubtful_record_names_the_position_that_it_is_below() {
+    let (_, batch) = decode(&spec(INCREASING), &[b"{\"seq\":1}\n{\"seq\":9999}\n{\"seq\":1,\"other\":true}\n"]);
+    assert!(batch.rejected[0].error.starts_with("position 1 is not higher than the earlier position 9999,"));
+}
+
 /// Decodes responses or request bodies with a codec that sets `each`. Returns the stored records and the number of
 /// rejected records. `messages` uses the same notation for records as [`outcomes`].
 fn kept_of(source: &str, stored: Option<&str>, messages: &[&str]) -> (String, usize) {

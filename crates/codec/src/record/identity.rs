@@ -1,4 +1,5 @@
-//! The hash of a flow's last record, which is committed with the position so that any later holder recognises the record.
+//! The hash of a flow's last record, which is committed with the position so that any later holder recognises the
+//! record.
 //!
 //! Sinks keep it in the upper 40 bits of the fence's nonce, so it needs no column of its own. Every commit replaces the
 //! nonce, also in earlier releases, which treat it as random. The bits are a stored format, and must never change:

@@ -2,23 +2,26 @@
 
 use std::time::Duration;
 
-use tenure_document::flow::Document;
-
-use crate::{
-    continuity::{Coverage, Delivery},
-    gap::position_distance,
+use tenure_document::flow::{
+    Document,
+    spec::{Column, MetaName},
 };
 
-/// How long a writer waits for a connection to deliver the stored position. This is twice the
+use crate::continuity::{Coverage, Delivery};
+
+/// How long a writer waits for a connection to deliver the last stored record. This is twice the
 /// [`DELIVERY_ALLOWANCE`](crate::continuity::DELIVERY_ALLOWANCE).
 pub const POSITION_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
-/// An upstream that mirrors its records normally delivers the stored position within this time after the adoption.
-const MAX_PROOF_DELAY: Duration = Duration::from_secs(1);
 
-/// True if a connection has probably reached the stored position only by counting up to it. `first` is the connection's
-/// first position, and `delay` is the time from the adoption until it delivered the stored one.
-pub fn is_numbered_separately(first: &str, delay: Duration) -> bool {
-    matches!(position_distance("0", first), Some(0 | 1)) && delay > MAX_PROOF_DELAY
+/// True if the flow's table has a unique key that skips the records which are already stored. A claim checks that key
+/// only for a flow with `continuity`, so any other flow must declare it.
+pub fn skips_repeats(flow: &Document) -> bool {
+    let is_arrival_time = |name: &&str| {
+        let column = flow.sink.table().and_then(|table| table.columns.get(*name));
+        matches!(column, Some(Column::Meta(column)) if column.meta == MetaName::ReceivedAt)
+    };
+    let declares_key = || flow.declared_keys().iter().any(|key| !key.iter().any(is_arrival_time));
+    flow.sink.skips_conflicts() && (flow.continuity.is_some() || declares_key())
 }
 
 /// How a flow recognises the records that another connection has stored.
@@ -44,8 +47,11 @@ impl RepeatRule {
 /// How the first records of a connection compare with the position that another connection has stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PositionSearch {
-    /// Whether any record has had the stored position, even one that is filtered out.
+    /// Whether the connection has delivered the last stored record. If that record's hash is unknown, any record with
+    /// the stored position counts.
     pub has_met: bool,
+    /// Whether any record has had the stored position, which may be that of a later record that was filtered out.
+    pub has_position: bool,
     /// Whether a record that passes the filter has had a lower position.
     pub has_lower: bool,
     /// Whether a record that passes the filter has had a higher position.
@@ -57,10 +63,11 @@ pub struct PositionSearch {
 impl PositionSearch {
     /// True if further records would show nothing more.
     pub fn is_over(self) -> bool {
-        self.has_met || self.has_higher
+        self.has_met && self.has_position || self.has_higher
     }
 
-    /// True if the connection has left out the stored position, although it was open before and after that record.
+    /// True if the connection has left out the last stored record, although it was open before and after its position.
+    /// The upstream then splits its records between connections, or numbers each connection separately.
     pub fn has_skipped_position(self) -> bool {
         self.has_lower && self.has_higher && !self.has_met && !self.is_interrupted
     }
@@ -77,13 +84,13 @@ pub struct TakeoverFacts {
     pub has_trimmed: bool,
     /// Whether the entries had a record that the sink could have received from the previous connection too.
     pub has_records: bool,
-    /// Whether the connection has delivered the stored position after its
+    /// Whether the connection has delivered the last stored record after its
     /// [`SNAPSHOT_PERIOD`](crate::continuity::SNAPSHOT_PERIOD). With a unique key: whether the earliest record after
     /// that period was already stored.
     pub has_proof: bool,
     /// Whether the records after that period have failed the test of `has_proof`.
     pub starts_with_new_record: bool,
-    /// Whether the connection has delivered the stored position, or with a key any stored record, during that period.
+    /// Whether the connection has delivered that record, or with a key any stored record, during that period.
     pub has_early_repeat: bool,
     /// Whether the key has skipped a record after the earliest one. The upstream may merely have sent it again.
     pub has_later_repeat: bool,
@@ -91,8 +98,6 @@ pub struct TakeoverFacts {
     pub may_be_stalled: bool,
     /// See [`PositionSearch::has_skipped_position`].
     pub has_skipped_position: bool,
-    /// See [`is_numbered_separately`].
-    pub is_numbered_separately: bool,
     /// Whether a write of the entries has failed, but may have been stored. Its repeats are then unknown.
     pub has_unconfirmed_write: bool,
 }
@@ -103,9 +108,7 @@ impl TakeoverFacts {
         if self.has_proof {
             return Some(Delivery::Mirrored);
         }
-        let lacks_repeat = self.has_skipped_position
-            || self.is_numbered_separately
-            || self.coverage == Coverage::Trial && self.starts_with_new_record;
+        let lacks_repeat = self.has_skipped_position || self.coverage == Coverage::Trial && self.starts_with_new_record;
         let is_certain = self.is_unbroken && !self.has_unconfirmed_write && !self.has_later_repeat;
         (lacks_repeat && is_certain).then_some(Delivery::Split)
     }
@@ -165,6 +168,7 @@ mod tests {
         for (search, expected) in [
             (skipped, (true, true)),
             (PositionSearch { has_met: true, ..skipped }, (true, false)),
+            (PositionSearch { has_met: true, has_higher: false, ..skipped }, (false, false)),
             (PositionSearch { has_lower: false, ..skipped }, (true, false)),
             (PositionSearch { has_higher: false, ..skipped }, (false, false)),
             (PositionSearch { is_interrupted: true, ..skipped }, (true, false)),

@@ -27,6 +27,9 @@ pub struct ResumeEvidence {
     pub has_earlier_record: bool,
     /// Whether several different records had the position `resumed_from`.
     pub has_shared_position: bool,
+    /// Whether new or doubtful records have had positions up to `resumed_from`, directly before or after the gap, and
+    /// the upstream has not sent the last stored record again. The feed may have restarted its numbering.
+    pub has_fallen_back: bool,
     /// Whether a live feed was read into its backlog throughout the gap.
     pub has_stayed_connected: bool,
     /// Whether that feed's connection has stored no position yet, so that an earlier gap may have lost the records
@@ -55,15 +58,15 @@ pub struct TakeoverEvidence {
 impl ResumeEvidence {
     /// Returns what happened to the records after the position `before`, and the number of missing records.
     pub(super) fn judge(&self, before: Option<&str>) -> (GapRecords, Option<u64>) {
-        const REPLAYED: (GapRecords, Option<u64>) = (GapRecords::Replayed, None);
         const UNKNOWN: (GapRecords, Option<u64>) = (GapRecords::Unknown, None);
+        let replayed = if self.has_fallen_back { UNKNOWN } else { (GapRecords::Replayed, None) };
         // A flow whose position was discarded may be reading another feed.
         let Some((before, from)) = before.filter(|it| !it.is_empty()).zip(self.resumed_from.as_deref()) else {
             return UNKNOWN;
         };
         let is_continued = from == before && (self.has_overlap() || self.is_confirmed_by_broker);
         let Some(jump) = self.positions.first().and_then(|first| distance(before, first)) else {
-            return if is_continued { REPLAYED } else { UNKNOWN };
+            return if is_continued { replayed } else { UNKNOWN };
         };
         let seek = distance(before, from);
         match jump {
@@ -72,11 +75,11 @@ impl ResumeEvidence {
             2.. if self.is_declared_consecutive || !is_continued && self.looks_consecutive() => {
                 (GapRecords::Missing, u64::try_from(jump - 1).ok())
             }
-            _ if is_continued => REPLAYED,
+            _ if is_continued => replayed,
             // Records that share a position, such as a time in seconds, can be lost without a jump.
-            1 if self.is_declared_consecutive || self.has_distinct_positions() => REPLAYED,
+            1 if self.is_declared_consecutive || self.has_distinct_positions() => replayed,
             // Unless a rewind has requested the lower number, the feed may have restarted its numbering.
-            ..=0 if seek.is_some_and(|by| by < 0 && by <= jump) => REPLAYED,
+            ..=0 if seek.is_some_and(|by| by < 0 && by <= jump) => replayed,
             _ => UNKNOWN,
         }
     }

@@ -35,8 +35,6 @@ pub(crate) struct Takeover {
     pub(crate) coverage: Coverage,
     /// When the reader's connection opened, if it has one.
     pub(crate) opened: Option<Moment>,
-    /// The time of the adoption, in microseconds since 1970.
-    pub(crate) adopted: i64,
     /// Whether all entries come from one connection, which is still open, and none was dropped for lack of memory.
     pub(crate) is_unbroken: bool,
     /// Whether older entries were discarded because of the standby's window.
@@ -81,8 +79,6 @@ pub(crate) struct TakeoverProgress {
     pub(crate) end: Offset,
     /// The entries that arrived before this time may be the connection's snapshot. In microseconds since 1970.
     pub(crate) snapshot_end: i64,
-    /// See [`Takeover::adopted`].
-    pub(crate) adopted: i64,
     /// See [`Takeover::opened`].
     opened: Option<Moment>,
 }
@@ -149,7 +145,7 @@ pub(super) struct PassHistory {
 impl HeldBacklog {
     /// Notes that a stretch has just received the entries of an adopted reader.
     pub(crate) fn note_takeover(&self, takeover: Takeover) {
-        let Takeover { key, coverage, opened, adopted, is_unbroken, has_trimmed, is_mirrored, report } = takeover;
+        let Takeover { key, coverage, opened, is_unbroken, has_trimmed, is_mirrored, report } = takeover;
         let mut report = Some(DeliveryReport(Some(report)));
         let mut flow = self.flow.lock();
         let FlowBacklog { holding: Some(holding), stretches, .. } = &mut *flow else { return };
@@ -160,8 +156,7 @@ impl HeldBacklog {
         let emptied = Vec::from_iter(overlaps.takeovers.extract_if(.., |earlier| waiting(earlier.key).is_none()));
         let end = waiting(key).map(|stretch| stretch.state.end);
         let facts = TakeoverFacts { coverage, is_unbroken, has_trimmed, ..TakeoverFacts::default() };
-        let progress =
-            TakeoverProgress { facts, end: end.unwrap_or_default(), snapshot_end: i64::MIN, adopted, opened };
+        let progress = TakeoverProgress { facts, end: end.unwrap_or_default(), snapshot_end: i64::MIN, opened };
         // Without entries there is nothing to compare, so the report is sent at once.
         overlaps.takeovers.push(PendingTakeover { key, progress, report: report.take_if(|_| end.is_some()) });
         overlaps.is_mirrored = is_mirrored;
@@ -216,9 +211,6 @@ impl Overlaps {
             return None;
         }
         (pass.doubtful_arrivals, pass.doubtful_position) = (None, None);
-        if has_key {
-            pass.doubtful_before = Offset::default();
-        }
         let may_overlap = takeover.is_some() || !pass.is_own || history.has_rival;
         let is_overtaken = history.is_overtaken || may_overlap && self.follows_other_reader(pass);
         let must_search = may_overlap && !pass.at.context.has_moved_on() || pass.is_own && is_overtaken;

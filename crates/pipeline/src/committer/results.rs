@@ -104,8 +104,8 @@ impl<P: Payload> Committer<P> {
         self.start(round, others, out);
     }
 
-    /// Reports a batch as committed if one of `fences` has the nonce of one of its commit attempts. Returns the remaining
-    /// batches.
+    /// Reports a batch as committed if one of `fences` has the nonce of one of its commit attempts. Returns the
+    /// remaining batches.
     ///
     /// Finding a transaction's nonce in any one fence row proves that the whole transaction committed. So a batch can
     /// be confirmed even if its own flow's fence row has since been overwritten.

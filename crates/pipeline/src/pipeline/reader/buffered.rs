@@ -153,7 +153,8 @@ impl BufferedReader {
         matches!(self.feeding, Feeding::Yes | Feeding::Until(_))
     }
 
-    /// True if a stop waits for a lagging connection to deliver the stored position. The search's timeout limits this.
+    /// True if a stop waits for a lagging connection to deliver the last stored record. The search's timeout limits
+    /// this.
     fn is_catching_up(&self) -> bool {
         matches!(self.feeding, Feeding::Until(_))
             && self.feeder.needs_position()
@@ -207,8 +208,8 @@ impl FeedReader for BufferedReader {
             self.is_crowded = writer.may_linger(parts) && self.feeder.drain.is_crowded();
         } else if self.feeder.is_searching() && self.feeder.is_at_end && !self.state().is_open && !self.is_catching_up()
         {
-            // The stored position cannot arrive any more.
-            self.feeder.end_search(writer);
+            // The last stored record cannot arrive any more.
+            self.feeder.end_search(&mut writer.intake.decoder);
             return true;
         }
         has_fed
@@ -228,7 +229,7 @@ impl FeedReader for BufferedReader {
         let polled = self.poll_live(cx, writer, parts);
         // The connection is read first, because this node may be the one that was slow.
         if polled.is_pending() && self.feeder.has_search_timed_out(cx) {
-            self.feeder.end_search(writer);
+            self.feeder.end_search(&mut writer.intake.decoder);
             return Poll::Ready(Ok(()));
         }
         polled.map(Ok)

@@ -3,6 +3,7 @@
 mod heartbeats;
 mod key_probe;
 mod overlap;
+mod search;
 
 use std::{
     sync::atomic::Ordering,
@@ -10,10 +11,16 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use tenure_codec::{decoder::Decoded, record::Position};
+use tenure_codec::{
+    decoder::{Decoded, FrameEvidence, ReplayProof},
+    record::Position,
+};
 use tenure_flow_rules::{backlog::DELAY_THRESHOLD, gap::BacklogEvent};
 
-use self::overlap::PassOverlap;
+use self::{
+    overlap::PassOverlap,
+    search::{Search, SearchResult},
+};
 use crate::{
     backlog::{BatchCounts, Drain, Found, Offset, Pass},
     entries::{EntryQueue, FeedEntry},
@@ -27,6 +34,10 @@ pub(super) struct Feeder {
     pub(super) drain: Drain,
     pass: Option<Pass>,
     overlap: Option<Box<PassOverlap>>,
+    /// While this is present, `pass.at` is the next entry to search, and the writer is idle.
+    search: Option<Box<Search>>,
+    /// The result of the search on the current connection.
+    searched: Option<Box<SearchResult>>,
     /// The entries that follow `pass.at`.
     queue: EntryQueue,
     loading: Option<BoxFuture<'static, Vec<u8>>>,
@@ -51,6 +62,8 @@ impl Feeder {
             drain,
             pass: None,
             overlap: None,
+            search: None,
+            searched: None,
             queue,
             loading: None,
             handled,
@@ -90,16 +103,16 @@ impl Feeder {
                     self.is_at_end = true;
                     return false;
                 }
-                (Some(Found::Hole(_)) | None, _) if self.is_searching() => self.end_search(writer),
+                (Some(Found::Hole(_)) | None, _) if self.is_searching() => self.end_search(&mut writer.intake.decoder),
                 (Some(Found::Hole(_)) | None, _) if !writer.is_idle() => self.awaits_commit = true,
                 (Some(Found::Hole(end)), _) => self.skip_hole(end, writer, parts),
                 (None, _) => return self.begin_pass(writer, parts),
             }
         }
-        if self.is_searching() {
-            self.search(writer);
-        } else {
+        if !self.is_searching() {
             self.decode(writer, parts);
+        } else if self.search_queue() {
+            self.end_search(&mut writer.intake.decoder);
         }
         true
     }
@@ -114,8 +127,11 @@ impl Feeder {
         intake.follows_break |= self.pass.is_some() || !pass.is_open;
         intake.decoder.use_params(&parts.spec, &std::mem::take(&mut pass.params));
         intake.decoder.resume(&pass.at.context);
-        pass.doubtful_position.take().into_iter().for_each(|position| intake.decoder.doubt_from(position));
-        self.overlap = PassOverlap::begin(plan, &pass, intake, parts);
+        pass.doubtful_position.take().into_iter().for_each(|position| intake.decoder.contest_from(position));
+        (self.overlap, self.searched) = (PassOverlap::begin(plan, &pass, intake, parts), None);
+        if self.overlap.as_ref().is_some_and(|overlap| overlap.awaits_search) {
+            self.search = Some(Search::new(&intake.decoder, pass.position(), &pass.at, parts));
+        }
         intake.decode(&FeedEntry::Arrival(pass.at.arrived), parts);
         // An earlier reader's entries follow the stored position, and say nothing about the gap after that reader.
         let is_at_start = pass.at.offset == Offset::default();
@@ -154,7 +170,7 @@ impl Feeder {
                 _ => None,
             };
             // Another connection has delivered what this one has missed before the stored position.
-            let event = event.filter(|_| !self.overlap.as_ref().is_some_and(|it| it.precedes_position(pass.at.offset)));
+            let event = event.filter(|_| self.searched.as_ref().is_none_or(|it| pass.at.offset >= it.stored.end));
             // An event is reported and released by itself, so that a failed write neither repeats nor hides it. That
             // would cost a file for each reconnect, so a flow that writes files accepts a repeated report.
             let may_repeat =
@@ -166,6 +182,7 @@ impl Feeder {
             }
             match entry {
                 FeedEntry::Arrival(time) => pass.at.arrived = time,
+                FeedEntry::Opened(_) => drop(self.searched.take_if(|searched| pass.at.offset >= searched.end)),
                 FeedEntry::ResponseEnd { is_unchanged } => {
                     writer.intake.observe(std::mem::take(&mut total), parts);
                     self.had_records = [false, self.had_records[usize::from(is_unchanged)]];
@@ -176,16 +193,28 @@ impl Feeder {
             let is_contested = pass.doubtful_arrivals.as_ref().is_some_and(|time| time.contains(&pass.at.arrived));
             // If these records moved the position, a later reader's records of the same time would count as repeats.
             let position = (is_contested && !pass.is_own).then(|| writer.intake.pending.position.clone());
-            writer.intake.decoder.doubt_all(is_contested || pass.at.offset < pass.doubtful_before);
+            writer.intake.decoder.set_evidence(FrameEvidence {
+                proof: self.searched.as_ref().map_or(ReplayProof::Unsearched, |it| it.proof(pass.at.offset)),
+                is_contested: is_contested || pass.at.offset < pass.doubtful_before,
+            });
             let decoded = match (&mut self.overlap, &entry) {
-                (Some(overlap), FeedEntry::Frame(frame)) => {
+                (Some(overlap), FeedEntry::Frame(_)) => {
                     writer.note_frame(pass.key.reader, parts);
-                    overlap.decode(frame, pass.at.offset, &mut writer.intake, parts)
+                    overlap.decode(&entry, pass.at.offset, &mut writer.intake, parts)
                 }
                 _ => writer.intake.decode(&entry, parts),
             };
             if let Some(position) = position {
                 writer.intake.pending.position = position;
+            }
+            let decoder = &writer.intake.decoder;
+            if decoder.needs_search() {
+                // A search moves `pass.at`, so no batch may be submitted meanwhile.
+                self.awaits_commit = !writer.is_idle();
+                if !self.awaits_commit {
+                    self.search = Some(Search::new(decoder, decoder.highest_position().cloned(), &pass.at, parts));
+                }
+                break;
             }
             if decoded.rows + decoded.repeated > 0 {
                 self.had_records[0] = true;

@@ -243,10 +243,7 @@ impl Intake {
     #[inline]
     pub(in crate::pipeline) fn decode(&mut self, entry: &FeedEntry<'_>, parts: &Parts) -> Decoded {
         match entry {
-            FeedEntry::Frame(frame) => {
-                return self
-                    .decode_frame(frame, parts, |decoder, batch| decoder.decode(frame, batch).unwrap_or_default());
-            }
+            FeedEntry::Frame(frame) => return self.decode_frame(frame, parts),
             FeedEntry::Position(text) => return self.decoder.position(text, &mut self.pending),
             FeedEntry::Arrival(micros) => self.decoder.arrive(Arrival { unix_micros: *micros, metadata: None }),
             FeedEntry::ResponseEnd { .. }
@@ -261,31 +258,16 @@ impl Intake {
         Decoded::default()
     }
 
-    /// Like [`Intake::decode`]. See [`FrameDecoder::decode_overlapping`].
-    pub(in crate::pipeline) fn decode_overlapping(
-        &mut self,
-        frame: &Frame<'_>,
-        is_stored: bool,
-        parts: &Parts,
-    ) -> Decoded {
-        self.decode_frame(frame, parts, |decoder, batch| decoder.decode_overlapping(frame, is_stored, batch))
-    }
-
-    /// Calls `decode` for a frame, and reports the frame's records if the flow has a viewer of raw records.
+    /// Decodes a frame, and reports its records if the flow has a viewer of raw records.
     #[inline]
-    fn decode_frame(
-        &mut self,
-        frame: &Frame<'_>,
-        parts: &Parts,
-        decode: impl FnOnce(&mut FrameDecoder, &mut Batch) -> Decoded,
-    ) -> Decoded {
+    fn decode_frame(&mut self, frame: &Frame<'_>, parts: &Parts) -> Decoded {
         let decoded = if parts.gauge.wants_raw() {
             let redactor = self.viewer_redactor();
-            self.decoder.report_raw(frame, &mut self.pending, decode, |records, unlisted| {
+            self.decoder.report_raw(frame, &mut self.pending, |records, unlisted| {
                 report_raw(records, unlisted, redactor.as_ref(), parts);
             })
         } else {
-            decode(&mut self.decoder, &mut self.pending)
+            self.decoder.decode(frame, &mut self.pending).unwrap_or_default()
         };
         self.weigh(decoded);
         decoded

@@ -19,7 +19,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use tenure_codec::{
     decoder::FrameDecoder,
-    record::{Batch, Position},
+    record::{Batch, Position, PositionTag, RecordHash},
 };
 use tenure_document::{
     flow::{OnLeaseLoss, Reason, guarantees::repeats_interrupted_batches, reason::Code, spec::Sink},
@@ -68,6 +68,8 @@ pub(super) struct Writer {
     pub(super) ending: Option<Box<Exit>>,
     /// The sequence number of the last durable batch.
     pub(super) seq: u64,
+    /// The hash of the flow's last record, once the write in flight is committed.
+    last_record: Option<RecordHash>,
     /// Present if the sink can lose commits.
     commits: Option<RunningCommits>,
     in_flight: Option<WriteInFlight>,
@@ -96,7 +98,9 @@ impl Writer {
         // A batch that would be repeated must finish within a stop, so it stays small until the sink has proved fast.
         let initial = if repeats_interrupted_batches(&parts.spec) { MIN_WINDOW_RECORDS } else { BATCH_RECORDS };
         let narrowed = parts.memory.window(&parts.grant.flow).map(|window| window.max(MIN_WINDOW_RECORDS));
+        let last_record = claimed.position.as_ref().and_then(|position| claimed.tag.record_at(position));
         let mut intake = Intake::new(parts, claimed.position, narrowed.unwrap_or(initial));
+        intake.decoder.set_last_record(last_record);
         intake.is_window_held =
             narrowed.is_some() && matches!(&parts.spec.sink, Sink::Http(http) if !http.sends_single_records());
         let mut schedule = Schedule::of(parts);
@@ -114,6 +118,7 @@ impl Writer {
             intake,
             ending: None,
             seq: claimed.seq,
+            last_record,
             commits,
             in_flight: None,
             since: parts.world.now(),
@@ -129,7 +134,9 @@ impl Writer {
     /// Starts to decode entries that follow the position `before`, instead of the entries decoded so far.
     pub(super) fn replace_decoder(&mut self, before: Option<Position>, parts: &Parts) {
         self.report_remaining_skips(parts);
+        let last_record = self.last_record.filter(|_| before == parts.gauge.position());
         let mut decoder = FrameDecoder::new(&parts.spec, before);
+        decoder.set_last_record(last_record);
         std::mem::swap(decoder.monitor(), self.intake.decoder.monitor());
         self.intake.decoder = decoder;
     }
@@ -178,6 +185,7 @@ impl Writer {
         if let Some(listener) = batch.tap.listener() {
             listener.batch(&batch, &parts.spec, self.intake.viewer_redactor().as_ref());
         }
+        batch.tag = self.tag_for(&batch, parts);
         let position = batch.position.clone();
         self.commits.iter().for_each(|commits| commits.submit(self.seq + 1, &batch, self.since));
         let result = match before {
@@ -198,6 +206,17 @@ impl Writer {
         };
         self.in_flight = Some(WriteInFlight { result, position });
         Ok(())
+    }
+
+    /// Returns the tag of the next batch. Replayed records and a late backlog do not change the flow's last record.
+    fn tag_for(&mut self, batch: &Batch, parts: &Parts) -> PositionTag {
+        let decoder = &self.intake.decoder;
+        let stored = if batch.position.is_none() { parts.gauge.position() } else { None };
+        if batch.replayed.is_empty() && (batch.position.is_some() || decoder.highest_position() == stored.as_ref()) {
+            self.last_record = decoder.last_record();
+        }
+        let position = batch.position.as_ref().or(stored.as_ref());
+        self.last_record.zip(position).map(|(record, position)| record.at(position)).unwrap_or_default()
     }
 
     /// Handles the result of the write in flight, if it has completed. Returns true if it committed the reader's entries.

@@ -18,6 +18,7 @@ mod overlaps;
 mod pipeline;
 mod push;
 mod redirects;
+mod repeats;
 mod saved_values;
 mod slow_uploads;
 mod sources;

@@ -44,6 +44,7 @@ use tokio::{task::JoinHandle, time::Instant};
 use super::{
     live_stage::{PausedClock, advance},
     model::ModelSink,
+    stage::FeedAction,
     warm_readers::ScriptedUpstream,
 };
 use crate::support::{grant, spec};
@@ -75,11 +76,13 @@ fn document(repeats: Repeats) -> Value {
     document
 }
 
-/// Converts words to lines: `7` is a record, `f7` is filtered out, `u7` has no position, and `bad` is not JSON.
+/// Converts words to lines: `7` is a record, `n7` is another record with the same position, `f7` is filtered out, `u7`
+/// has no position, and `bad` is not JSON.
 fn lines(words: &str) -> String {
     let line = |word: &str| match word.split_at(1) {
         ("b", _) => format!("{word}\n"),
         ("f", id) => format!("{{\"seq\":{id},\"id\":{id},\"hidden\":true}}\n"),
+        ("n", id) => format!("{{\"seq\":{id},\"id\":{id},\"other\":true}}\n"),
         ("u", id) => format!("{{\"id\":{id}}}\n"),
         _ => format!("{{\"seq\":{word},\"id\":{word}}}\n"),
     };
@@ -373,16 +376,24 @@ async fn a_unique_key_lets_the_new_holder_store_records_that_the_old_holder_miss
 
 #[tokio::test(start_paused = true)]
 async fn records_that_cannot_be_confirmed_as_duplicates_are_rejected_after_a_handover() {
-    for (is_mirrored, rejected) in [(false, 2), (true, 0)] {
+    for (is_mirrored, is_closed, rejected) in [(false, true, 2), (true, false, 2), (true, true, 0)] {
         let (database, old, mut new) = after_storing(&document(Repeats::Position), "1 2 3").await;
         new.warm_up("1 2", is_mirrored).await;
+        if is_closed {
+            new.upstream.connection(0).then(FeedAction::Breaks);
+            advance(30_000).await;
+        }
         old.stop().await;
         new.adopt(Coverage::Overlapped);
         new.run().await;
         advance(2500).await;
         assert_eq!((new.reports().len(), database.model.rejected().len()), (0, 0));
         advance(500).await;
-        assert_eq!((new.reports(), database.model.rejected().len()), (vec![None], rejected));
+        assert_eq!(
+            (new.reports(), database.model.rejected().len()),
+            (vec![None], rejected),
+            "{is_mirrored}, {is_closed}"
+        );
     }
 }
 
@@ -637,17 +648,31 @@ async fn a_record_that_arrives_just_after_the_handover_of_an_idle_feed_is_not_a_
 
 #[tokio::test(start_paused = true)]
 async fn a_connection_that_restarts_its_numbering_at_1_is_not_mistaken_for_an_overlap() {
-    for (kept, delay_ms, rejected, delivery, gap) in [
-        ("1 2 3", 1000, 5, Delivery::Split, UNKNOWN),
-        ("1 2 3", 0, 0, Delivery::Mirrored, DELAYED),
-        ("2 3", 1000, 0, Delivery::Mirrored, DELAYED),
+    for (kept, later, delay_ms, rejected, delivery, gap) in [
+        ("n1 n2 n3", "n4 n5 n6", 1000, 5, Delivery::Split, UNKNOWN),
+        ("n2 n3", "n4 n5 n6", 0, 4, Delivery::Split, UNKNOWN),
+        ("1 2 3", "4 5 6", 1000, 0, Delivery::Mirrored, DELAYED),
     ] {
         let (database, new) = handed_over(Repeats::Position, "1 2 3 4 5", kept, Coverage::Trial).await;
         advance(delay_ms).await;
-        new.send("4 5 6").await;
+        new.send(later).await;
         advance(300).await;
         assert_eq!((&*database.rows(), database.model.rejected().len()), ("1 2 3 4 5 6", rejected), "{kept}");
-        assert_eq!((new.reports(), database.latest_gap()), (vec![Some(delivery)], gap), "{kept}, {delay_ms}");
+        assert_eq!((new.reports(), database.latest_gap()), (vec![Some(delivery)], gap), "{kept}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_gap_is_not_marked_as_replayed_if_the_feed_has_restarted_its_numbering() {
+    let mut document = document(Repeats::Position);
+    document.as_object_mut().unwrap().remove("continuity");
+    for (words, expected) in [("1 2 3 4 5 6", GapRecords::Replayed), ("n1 n2 n3 n4 n5 n6", GapRecords::Unknown)] {
+        let (database, old, mut new) = after_storing(&document, "1 2 3").await;
+        old.stop().await;
+        new.run().await;
+        new.send(words).await;
+        advance(1000).await;
+        assert_eq!((&*database.rows(), database.latest_gap()), ("1 2 3 4 5 6", (Some(expected), None)), "{words}");
     }
 }
 

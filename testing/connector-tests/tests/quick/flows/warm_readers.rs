@@ -46,7 +46,7 @@ pub(crate) struct ScriptedUpstream {
 }
 
 impl ScriptedUpstream {
-    fn connection(&self, index: usize) -> Script {
+    pub(crate) fn connection(&self, index: usize) -> Script {
         self.connections.lock().unwrap()[index].clone()
     }
 

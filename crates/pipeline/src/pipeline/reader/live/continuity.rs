@@ -96,7 +96,6 @@ impl LiveReader {
             key: appender.key(),
             coverage,
             opened: events.opened_at(),
-            adopted: self.world.unix_micros(),
             is_unbroken: kept.is_unbroken,
             has_trimmed: kept.has_trimmed,
             is_mirrored: window.may_discard(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use tenure_document::moment::Rng;
-use tenure_flow_rules::backlog::is_live;
+use tenure_flow_rules::backlog::{POSITION_SEARCH_TIMEOUT, is_live};
 use tenure_testbed::size::size;
 
 use super::feed::{Kind, Shape, SimulatedFeed, id_in};
@@ -81,6 +81,8 @@ async fn run(feed: &SimulatedFeed, rng: &mut Rng) -> LiveStage {
     stage.sink.hold(false);
     assert!(stage.sink.waiting() == 0 || stage.sink.reply());
     stage.run().await;
+    // A doubtful record waits for the last stored one, and the harness does not let a stop wait.
+    advance(POSITION_SEARCH_TIMEOUT.as_millis() as u64).await;
     stage.close_reader(true);
     stage.stop().await;
     stage

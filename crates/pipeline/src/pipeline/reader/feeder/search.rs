@@ -1,0 +1,133 @@
+//! Searches a live feed's backlog for the last stored record.
+//!
+//! The records below the stored position are repeats only if their connection delivers that record too. The feeder
+//! therefore reads ahead with a decoder of its own, and then returns to the start. The entries stay in the backlog
+//! meanwhile, so the search needs no memory for them, and the next pipeline can repeat it.
+
+use std::{ops::Range, task::Context};
+
+use futures_util::future::BoxFuture;
+use tenure_codec::{
+    decoder::{FrameDecoder, ReplayProof},
+    record::{Batch, Position},
+};
+use tenure_flow_rules::backlog::{POSITION_SEARCH_TIMEOUT, PositionSearch};
+
+use super::Feeder;
+use crate::{
+    backlog::{Bookmark, Offset},
+    entries::{EntryQueue, FeedEntry},
+    pipeline::Parts,
+};
+
+/// A search in progress.
+pub(super) struct Search {
+    scout: FrameDecoder,
+    start: Offset,
+    /// When the latest examined entry arrived, and when its connection opened. In microseconds since 1970.
+    arrived: i64,
+    opened: Option<i64>,
+    timer: BoxFuture<'static, ()>,
+    result: SearchResult,
+}
+
+/// What a search has shown.
+#[derive(Default)]
+pub(super) struct SearchResult {
+    pub(super) found: PositionSearch,
+    /// From the first frame with an old record to the frame with the last stored record. The connection's greeting is
+    /// not among them.
+    pub(super) stored: Range<Offset>,
+    /// When that last frame arrived, and when its connection opened.
+    pub(super) met: (i64, Option<i64>),
+    /// The end of the latest connection that has ended after it delivered old records.
+    pub(super) closed: Offset,
+    /// The end of the examined entries.
+    pub(super) end: Offset,
+}
+
+impl SearchResult {
+    pub(super) fn proof(&self, offset: Offset) -> ReplayProof {
+        if self.stored.contains(&offset) { ReplayProof::Found } else { ReplayProof::Missing }
+    }
+}
+
+impl Search {
+    /// Starts a search at `at`, which is the next entry of `decoder`.
+    pub(super) fn new(decoder: &FrameDecoder, stored: Option<Position>, at: &Bookmark, parts: &Parts) -> Box<Search> {
+        let (scout, timer) = (decoder.scout(&parts.spec, stored), parts.world.sleep(POSITION_SEARCH_TIMEOUT));
+        let result = SearchResult::default();
+        Box::new(Search { scout, start: at.offset, arrived: at.arrived, opened: None, timer, result })
+    }
+
+    fn examine(&mut self, entry: &FeedEntry<'_>, offsets: Range<Offset>) {
+        let SearchResult { found, stored, met, closed, .. } = &mut self.result;
+        let before = *found;
+        match entry {
+            FeedEntry::Frame(frame) => _ = self.scout.decode(frame, &mut Batch::default()),
+            FeedEntry::Position(text) => _ = self.scout.position(text, &mut Batch::default()),
+            FeedEntry::Opened(charset) => {
+                self.scout.reconnect(*charset);
+                found.is_interrupted |= found.has_lower;
+                self.opened = Some(self.arrived);
+            }
+            FeedEntry::Arrival(time) => self.arrived = *time,
+            FeedEntry::Interrupted(_) | FeedEntry::Dropped(_) => found.is_interrupted = true,
+            FeedEntry::ResponseEnd { .. } | FeedEntry::Header(_) => (),
+        }
+        if found.has_lower && matches!(entry, FeedEntry::Opened(_) | FeedEntry::Interrupted(_)) {
+            *closed = offsets.start;
+        }
+        self.scout.add_findings(found);
+        if !before.has_lower && !before.has_met {
+            stored.start = offsets.start;
+        }
+        if found.has_met && (!before.has_met || found.has_position) {
+            (stored.end, *met) = (offsets.end, (self.arrived, self.opened));
+        }
+    }
+}
+
+impl Feeder {
+    pub(in crate::pipeline::reader) fn is_searching(&self) -> bool {
+        self.search.is_some()
+    }
+
+    /// True if the search may have records that count as repeats only once the last stored record has arrived.
+    pub(in crate::pipeline::reader) fn needs_position(&self) -> bool {
+        self.search.as_ref().is_some_and(|search| search.result.found.has_lower || !self.is_at_end)
+            && self.overlap.as_ref().is_none_or(|overlap| overlap.probe.is_none())
+    }
+
+    /// True if the search has examined all entries, and has waited long enough for more. The caller must then end it.
+    pub(in crate::pipeline::reader) fn has_search_timed_out(&mut self, cx: &mut Context<'_>) -> bool {
+        self.is_at_end && self.search.as_mut().is_some_and(|search| search.timer.as_mut().poll(cx).is_ready())
+    }
+
+    /// Searches the queued entries. Returns true if the search must end.
+    pub(super) fn search_queue(&mut self) -> bool {
+        let Some((search, pass)) = self.search.as_mut().zip(self.pass.as_mut()) else { return false };
+        let queue = std::mem::take(&mut self.queue);
+        let queue_end = pass.at.offset.bytes + queue.as_bytes().len() as u64;
+        for (entry, length) in FeedEntry::all(queue.as_bytes()) {
+            let start = pass.at.offset;
+            pass.at.offset = start.after(&entry, length);
+            search.examine(&entry, start..pass.at.offset);
+            if search.result.found.is_over() {
+                return true;
+            }
+        }
+        // An unreadable entry also ends the search.
+        pass.at.offset.bytes < queue_end
+    }
+
+    /// Keeps the result of the search, and returns to the entry at which it began.
+    pub(in crate::pipeline::reader) fn end_search(&mut self, decoder: &mut FrameDecoder) {
+        let Some((search, pass)) = self.search.take().zip(self.pass.as_mut()) else { return };
+        let Search { start, mut result, .. } = *search;
+        result.end = std::mem::replace(&mut pass.at.offset, start);
+        (self.queue, self.is_at_end) = (EntryQueue::default(), false);
+        self.compare_connections(&mut result, decoder);
+        self.searched = Some(Box::new(result));
+    }
+}
