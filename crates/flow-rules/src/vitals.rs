@@ -58,8 +58,8 @@ pub struct Vitals {
     /// How long the feed has been sending only duplicates, measured up to the last record received. A duplicate is a
     /// record whose position is at or below the highest position seen so far.
     pub repeating: Option<Duration>,
-    /// Whether the latest duplicate record had a lower position than an earlier record on the same connection.
-    pub went_back: bool,
+    /// The stored position, if the latest duplicate record had a lower one and was not part of a replay.
+    pub went_back: Option<Box<str>>,
     /// How long the current record has been waiting for the line break or end of message that completes it.
     pub unended: Option<Duration>,
     /// What has been wrong with the upstream's messages since the last good record, and for how long.
@@ -118,11 +118,12 @@ impl Vitals {
         if let Some(seconds) = long(self.slow) {
             return Some(self.sink_slow(&format!("slower than the feed for {seconds} s")));
         }
-        if let Some(seconds) = long(self.repeating).filter(|_| self.went_back) {
+        if let Some((seconds, position)) = long(self.repeating).zip(self.went_back.as_ref()) {
             let detail = format!(
-                "the feed's positions went back {seconds} s ago, so the stored position no longer advances \
-                 and new records are rejected; set `session` in the codec's position, or run `tenure flow \
-                 restart --from-start`"
+                "the feed's positions went back {seconds} s ago, so the stored position {position} no longer \
+                 advances and new records may be rejected; if the feed has restarted its numbering, set `session` in \
+                 the codec's position; if the record with that position was wrong, run `tenure flow seek` or `tenure \
+                 flow restart --from-start`"
             );
             return Some(Reason::new(Code::CountsAnew, detail));
         }
@@ -245,7 +246,7 @@ mod tests {
         assert_eq!(code(&quiet), Some(Code::Quiet));
         let repeats = Vitals { repeating: seconds(10), ..Vitals::default() };
         assert_eq!(code(&repeats), Some(Code::RepeatsOnly));
-        assert_eq!(code(&Vitals { went_back: true, ..repeats.clone() }), Some(Code::CountsAnew));
+        assert_eq!(code(&Vitals { went_back: Some("9".into()), ..repeats.clone() }), Some(Code::CountsAnew));
         assert_eq!(code(&Vitals { unended: seconds(10), ..Vitals::default() }), Some(Code::Quiet));
         let hangs = Vitals { writing: seconds(12), warnings: vec![Reason::new(Code::SinkSlow, "busy")], ..repeats };
         assert_eq!(

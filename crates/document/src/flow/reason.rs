@@ -181,7 +181,7 @@ codes! {
             "Every incoming record is at or below the stored position, and is dropped as a duplicate. In a flow with `continuity`, the table's unique key may instead have skipped nearly all rows for a minute, as may a sink's `newer_by`."
             "If the upstream is replaying old records, wait for it to catch up. If the feed has restarted its numbering, run `tenure flow restart ID --from-start`. If a unique key skips the rows, change that key so that it identifies both the feed and the record."
         CountsAnew "counts_anew" NeedsPerson "Feed restarted its numbering"
-            "The feed restarted its numbering on the same connection, so its records look like duplicates and are rejected."
+            "The feed restarted its numbering, or one record had a position far ahead. Later records look like duplicates, and are rejected unless a unique key decides."
             "If the records have a field that changes when the numbering restarts, set the codec's `position.session` to that field. Otherwise, run `tenure flow restart ID --from-start`."
         Notice "notice" Warning "Possible misconfiguration"
             "The flow is running, but may be misconfigured. The `kind` of each of the flow's problems says how."

@@ -14,7 +14,7 @@ type Generator = fn(u64) -> String;
 
 const FEEDS: [(&str, Generator, &str, &str); 4] = [
     ("twice", |n| format!("{{\"n\":{n}}}\n{{\"n\":{n},\"other\":1}}\n"), "notice", "differs for each record"),
-    ("anew", |n| format!("{{\"n\":{}}}\n", if n < 9 { n } else { n % 5 }), "counts_anew", "positions went back"),
+    ("anew", |n| format!("{{\"n\":{}}}\n", if n < 9 { n } else { n % 5 }), "counts_anew", "stored position 8 no"),
     ("endless", |n| format!("{{\"n\":{n}}} "), "quiet", "the current record has been incomplete"),
     (
         "unwanted",
