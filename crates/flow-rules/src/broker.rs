@@ -24,11 +24,6 @@ pub struct BrokerLoss {
 }
 
 impl BrokerLoss {
-    /// Returns the warning that the flow shows.
-    pub fn reason(&self) -> Reason {
-        Reason::new(Code::Gap, self.detail.as_str())
-    }
-
     /// Returns the loss if the flow may continue after it, and otherwise the reason for stopping.
     pub fn allowed_by(self, on_gap: OnGap) -> Result<BrokerLoss, Reason> {
         match on_gap {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::{
     FutureExt,
-    future::{BoxFuture, ready},
+    future::{BoxFuture, OptionFuture, ready},
 };
 use tenure_document::{
     flow::{
@@ -14,10 +14,11 @@ use tenure_document::{
     id::FlowId,
     token::Token,
 };
-use tenure_flow_rules::{gap::GapEvent, grant::Grant, last_commit::LastCommit, supervisor::Exit};
+use tenure_flow_rules::{gap::Loss, grant::Grant, last_commit::LastCommit, supervisor::Exit};
 
 use crate::{
     gauge::{Gauge, OnPhase},
+    loss::LossReport,
     pipeline::{self, LiveFeeds, Parts, WarmUp, drive, memory::MemoryBudget},
     sink::{ClaimError, FenceStates, SinkOpener, archive::Archive},
     source::Opener,
@@ -116,15 +117,15 @@ impl Connectors {
         }
     }
 
-    /// Queues an event for the gap ledger of a flow that is not running, if its sink has a ledger.
+    /// Reports a loss of a flow that is not running. Without `spec`, which names the sink, the loss is only logged.
     ///
     /// # Errors
-    /// The sink cannot be opened.
-    pub async fn record_gap(&self, grant: &Grant, spec: Arc<Spec>, event: GapEvent) -> Result<(), Reason> {
-        if let Some(ledger) = self.sinks.open(spec).await?.ledger() {
-            ledger.record(grant, event);
-        }
-        Ok(())
+    /// The sink cannot be opened, so the loss is only logged.
+    pub async fn report_loss(&self, grant: &Grant, spec: Option<Arc<Spec>>, loss: Loss) -> Result<(), Reason> {
+        let sink = OptionFuture::from(spec.map(|spec| self.sinks.open(spec))).await.transpose();
+        let ledger = sink.iter().flatten().find_map(|sink| sink.ledger());
+        LossReport { grant, seq: 0, at: self.world.now(), ledger, gauge: None }.send(loss);
+        sink.map(drop)
     }
 
     /// Returns the reason why a flow's source cannot be opened yet. Returns `None` if nothing blocks it and the flow is

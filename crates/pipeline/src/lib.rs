@@ -18,6 +18,7 @@ pub mod connectors;
 mod entries;
 pub mod gauge;
 pub mod latency;
+pub mod loss;
 pub mod outlets;
 pub mod pipeline;
 pub mod push;

@@ -13,9 +13,9 @@ use tenure_document::{
 };
 
 use super::{
-    BacklogEvent, Gap, GapKey, GapKind, GapRecords, Interruption, ResumeEvidence, SinkTime, TakeoverEvidence, reasons,
+    Gap, GapKey, GapKind, GapRecords, InstantGap, Interruption, ResumeEvidence, SinkTime, TakeoverEvidence, reasons,
 };
-use crate::{broker::BrokerLoss, continuity::DELIVERY_ALLOWANCE};
+use crate::continuity::DELIVERY_ALLOWANCE;
 
 /// A write that takes at least this long counts as an interruption, even though the flow stays connected.
 pub const STALL_THRESHOLD: Duration = Duration::from_secs(3);
@@ -130,44 +130,21 @@ pub enum GapEvent {
         /// The stored position during the silence.
         position: Option<String>,
     },
-    /// The flow has committed a position beyond messages that its broker no longer had.
-    Lost {
-        /// The sequence number of the batch.
-        seq: u64,
-        /// When the sink confirmed the batch.
-        at: Moment,
-        /// The messages that are missing.
-        loss: BrokerLoss,
-    },
-    /// The flow has committed a position beyond numbers that its feed has skipped.
-    Skipped {
+    /// Records were lost within a run, or the flow's writer has reached an event in the backlog.
+    Instant {
         /// The sequence number of the last batch.
         seq: u64,
-        /// When the latest record arrived.
+        /// The time of the gap.
         at: Moment,
-        /// The numbers that are missing.
-        loss: BrokerLoss,
-    },
-    /// The flow's writer has reached an event in the backlog.
-    Backlog {
-        /// The sequence number of the last batch.
-        seq: u64,
-        /// When the writer reached the event.
-        at: Moment,
-        /// How long before `at` the affected records arrived.
-        age: Duration,
         /// What happened.
-        event: BacklogEvent,
+        gap: InstantGap,
     },
 }
 
 impl GapEvent {
     /// Whether the event concerns records that were lost within a run. Nothing else would show that they are missing.
     pub fn reports_loss(&self) -> bool {
-        matches!(
-            self,
-            GapEvent::Lost { .. } | GapEvent::Skipped { .. } | GapEvent::Backlog { .. } | GapEvent::Rewound { .. }
-        )
+        matches!(self, GapEvent::Instant { .. } | GapEvent::Rewound { .. })
     }
 }
 
@@ -231,11 +208,7 @@ pub fn record(gaps: &mut Vec<Gap>, flow: &FlowId, token: Token, event: &GapEvent
         GapEvent::Silent { seq, from, to, has_recovered, position } => {
             ledger.silence(*seq, (*from, *to), *has_recovered, position)
         }
-        GapEvent::Lost { seq, at, loss } => ledger.lose(*seq, *at, loss),
-        GapEvent::Skipped { seq, at, loss } => {
-            ledger.add_instant(*seq, *at, (Code::NumbersSkipped.as_str(), GapRecords::Missing), loss)
-        }
-        GapEvent::Backlog { seq, at, age, event } => ledger.note_backlog(*seq, *at, *age, event),
+        GapEvent::Instant { seq, at, gap } => ledger.note_instant(*seq, *at, gap),
     }
 }
 
@@ -470,19 +443,9 @@ impl FlowGaps<'_> {
         self.gaps.push(gap);
     }
 
-    fn lose(&mut self, seq: u64, at: Moment, loss: &BrokerLoss) {
-        let records = if loss.count.is_some() { GapRecords::Missing } else { GapRecords::Unknown };
-        self.add_instant(seq, at, (Code::Gap.as_str(), records), loss);
-    }
-
-    fn note_backlog(&mut self, seq: u64, at: Moment, age: Duration, event: &BacklogEvent) {
-        let detail = match age.as_secs() {
-            0 => event.detail().to_owned(),
-            seconds => format!("{}; this concerns the feed from about {seconds} s earlier", event.detail()),
-        };
-        let stop = self.open_gap().filter(|_| matches!(event, BacklogEvent::Discarded(_))).cloned();
-        let loss = BrokerLoss { detail, count: event.missing(), position_before: None, position_after: None };
-        self.add_instant(seq, at, event.classify(), &loss);
+    fn note_instant(&mut self, seq: u64, at: Moment, instant: &InstantGap) {
+        let stop = self.open_gap().filter(|_| instant.reason == reasons::BACKLOG_DISCARDED).cloned();
+        self.add_instant(seq, at, instant);
         // The flow is still stopped, and only the latest gap can be open.
         if let Some((stop, loss)) = stop.zip(self.gaps.last()) {
             self.gaps.push(Gap {
@@ -493,9 +456,8 @@ impl FlowGaps<'_> {
         }
     }
 
-    /// Records a loss as a gap without a duration, because any time without a writer has a gap of its own.
-    fn add_instant(&mut self, seq: u64, at: Moment, (reason, records): (&'static str, GapRecords), loss: &BrokerLoss) {
-        let (time, token) = (self.clock.at(at), self.token);
+    fn add_instant(&mut self, seq: u64, at: Moment, loss: &InstantGap) {
+        let (time, token, reason) = (self.clock.at(at), self.token, loss.reason);
         if let Some(open) = self.open_gap() {
             (open.ended_at, open.records) = (Some(time.max(open.started_at)), Some(GapRecords::Unknown));
         }
@@ -516,13 +478,13 @@ impl FlowGaps<'_> {
             }
             return;
         }
-        let gap = self.next_gap(seq, &Interruption { reason, ..Interruption::failure(&loss.reason(), Some(at)) }, time);
+        let gap = self.next_gap(seq, &Interruption::new(GapKind::Failure, reason, &loss.detail, Some(at)), time);
         self.gaps.push(Gap {
             ended_at: Some(gap.started_at),
             last_commit_at: Some(time),
             position_before: loss.position_before.clone(),
             position_after: loss.position_after.clone(),
-            records: Some(records),
+            records: Some(loss.records),
             missing: loss.count,
             ..gap
         });
@@ -640,6 +602,7 @@ fn extend(open: &mut Gap, interruption: &Interruption) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::gap::{Loss, LossCause};
 
     fn apply(gaps: &mut Vec<Gap>, event: GapEvent) {
         let clock = SinkClock { node: Moment(0), sink: 0 };
@@ -665,8 +628,8 @@ mod tests {
 
     fn skip(gaps: &mut Vec<Gap>, at: u64) {
         let (position_before, position_after) = (Some("20".to_owned()), Some("23".to_owned()));
-        let loss = BrokerLoss { detail: String::new(), count: Some(2), position_before, position_after };
-        apply(gaps, GapEvent::Skipped { seq: 2, at: Moment(at), loss });
+        let loss = Loss { position_before, position_after, ..Loss::new(LossCause::SkippedNumbers, Some(2)) };
+        apply(gaps, loss.into_event(2, Moment(at)));
     }
 
     fn missing(gaps: &[Gap]) -> Vec<(&str, Option<u64>)> {

@@ -11,6 +11,7 @@ pub mod availability;
 mod backlog_event;
 mod evidence;
 mod ledger;
+mod loss;
 #[cfg(test)]
 mod tests;
 
@@ -27,6 +28,7 @@ pub use self::{
     backlog_event::BacklogEvent,
     evidence::{ResumeEvidence, SAMPLED_POSITIONS, TakeoverEvidence, distance as position_distance},
     ledger::{FenceBefore, GapEvent, LostCommits, STALL_THRESHOLD, SinkClock, record},
+    loss::{InstantGap, Loss, LossCause},
 };
 
 /// Number of gaps that the ledger keeps for each flow. Older gaps are deleted.

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 
 use tenure_document::moment::Moment;
 
-use crate::broker::BrokerLoss;
+use crate::gap::{Loss, LossCause};
 
 /// Minimum time for which a hole waits for late records. The holes of one such period are reported together.
 const LATE_RECORD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -162,9 +162,10 @@ impl SkippedNumbers {
     }
 
     /// Describes the numbers for the gap ledger. Positions are given only if all numbers between them are missing.
-    pub fn loss(&self, has_sessions: bool) -> BrokerLoss {
+    pub fn loss(&self, has_sessions: bool) -> Loss {
         let position = |number: i128| (self.ranges == 1 && !has_sessions).then(|| number.to_string());
-        BrokerLoss {
+        Loss {
+            cause: LossCause::SkippedNumbers,
             detail: self.to_string(),
             count: Some(self.count),
             position_before: position(self.latest.0 - 1),

@@ -9,6 +9,7 @@ use tenure_flow_rules::{grant::Grant, supervisor::Exit};
 use super::memory::MemoryBudget;
 use crate::{
     gauge::{Gauge, OnPhase, PipelinePhase},
+    loss::LossReport,
     sink::{FlowSink, driver::lease_unconfirmed},
     source::Opener,
     stop::StopSignal,
@@ -42,6 +43,12 @@ impl Parts {
     pub(crate) fn enter(&self, phase: PipelinePhase) {
         self.gauge.enter(phase);
         (self.on_phase)(phase);
+    }
+
+    /// Prepares the report of a loss that is found now, after the batch `seq`.
+    pub(super) fn loss_report(&self, seq: u64) -> LossReport<'_> {
+        let Parts { grant, sink, world, gauge, .. } = self;
+        LossReport { grant, seq, at: world.now(), ledger: sink.ledger(), gauge: Some(gauge) }
     }
 
     pub(super) fn check_grant(&self) -> Result<(), Exit> {

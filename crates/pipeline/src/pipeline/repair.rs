@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use tenure_codec::record::Position;
 use tenure_document::flow::reason::Code;
 use tenure_flow_rules::{
-    gap::{GapEvent, LostCommits},
+    gap::{GapEvent, Loss, LossCause, LostCommits},
     last_commit::{AfterLostFence, LastCommit},
     supervisor::Exit,
 };
@@ -112,9 +112,8 @@ async fn write_copies(parts: &Parts, commits: &FlowCommits, claimed: &mut Claime
 }
 
 /// Records the commits after the sink's batch `seq` that will not be written again.
-fn report(lost: Option<LostCommits>, seq: u64, Parts { grant, sink, gauge, .. }: &Parts) {
-    if let Some((lost, ledger)) = lost.zip(sink.ledger()) {
-        warn!(flow = %grant.flow, records = lost.records, "records that the sink has lost cannot be stored again");
-        ledger.record_loss(grant, GapEvent::Rewound { seq, lost }, gauge);
+fn report(lost: Option<LostCommits>, seq: u64, parts: &Parts) {
+    if let Some(LostCommits { records, until }) = lost {
+        parts.loss_report(seq).send(Loss::new(LossCause::SinkRewound { until }, records));
     }
 }

@@ -1,7 +1,11 @@
 //! Reports objects that someone else has removed or replaced.
 
 use tenure_document::flow::{Reason, reason::Code};
-use tenure_flow_rules::{broker::BrokerLoss, gap::GapEvent, grant::Grant};
+use tenure_flow_rules::{
+    gap::{Loss, LossCause},
+    grant::Grant,
+};
+use tenure_pipeline::loss::LossReport;
 use tenure_sink_rules::files::{FileCommit, StagedFile};
 use tracing::warn;
 
@@ -20,8 +24,9 @@ impl FlowFiles {
         );
         let notice = self.hub.store.error(Code::FileMissing, &file.name, why);
         let (position_before, position_after) = (file.follows.clone(), state.position.clone());
-        let loss = BrokerLoss { detail: notice.detail.clone(), count: None, position_before, position_after };
-        self.hub.ledger.record(grant, GapEvent::Lost { seq: state.seq, at: self.hub.world.now(), loss });
+        let (cause, detail, ledger) = (LossCause::MissingFile, notice.detail.clone(), Some(&self.hub.ledger));
+        let report = LossReport { grant, seq: state.seq, at: self.hub.world.now(), ledger, gauge: None };
+        report.send(Loss { cause, count: None, detail, position_before, position_after });
         self.notify(notice);
     }
 
@@ -31,11 +36,12 @@ impl FlowFiles {
             "the flow's state was deleted or replaced with an older copy, and has been restored from {source}; keep \
              loaders, expiry rules and copy jobs away from `_tenure/`, or records can be stored twice"
         );
-        self.notify(self.hub.store.error(Code::StateRestored, &self.log().state_name(), why));
+        let notice = self.hub.store.error(Code::StateRestored, &self.log().state_name(), why);
+        warn!(flow = %self.log().flow, reason = %notice, "an object of the flow is missing in S3; the flow continues");
+        self.notify(notice);
     }
 
     fn notify(&self, notice: Reason) {
-        warn!(flow = %self.log().flow, reason = %notice, "an object of the flow is missing in S3; the flow continues");
         let mut notices = self.notices.lock();
         notices.retain(|it| it.code != notice.code);
         notices.push(notice);

@@ -7,9 +7,9 @@ use tenure_control::{
     node::{Input, Stage},
     store_entry::Flow,
 };
-use tenure_document::{id::FlowId, token::Token};
+use tenure_document::{flow::OnLeaseLoss, id::FlowId, token::Token};
 use tenure_flow_rules::{
-    gap::{BacklogEvent, GapEvent},
+    gap::{Loss, LossCause},
     grant::Grant,
 };
 use tenure_pipeline::{backlog::Backlogs, pipeline::LiveFeeds};
@@ -80,27 +80,20 @@ impl Shell {
     /// Discards the backlog of a flow that was stopped under `token`, and adds the loss to the ledger in `record`'s sink.
     pub(super) fn discard_backlog(&self, flow: &FlowId, record: Option<&Flow>, token: Token) {
         let Some(records @ 1..) = self.backlogs().map(|backlogs| backlogs.discard(flow)) else { return };
-        warn!(%flow, records, "discarded the backlog of a flow that was terminated or removed");
-        let Some(record) = record else { return };
-        let spec = Arc::new(record.document.clone().into_fence_spec());
+        let spec = record.map(|record| Arc::new(record.document.clone().into_fence_spec()));
         let grant = Grant {
             flow: flow.clone(),
             token,
             holder: self.record.holder,
-            origin: record.origin,
-            on_lease_loss: spec.on_lease_loss(),
+            origin: record.map_or(0, |record| record.origin),
+            on_lease_loss: OnLeaseLoss::RideThrough,
             validity: self.validity.clone(),
             context: None,
         };
-        let event = GapEvent::Backlog {
-            seq: 0,
-            age: Default::default(),
-            at: self.world.now(),
-            event: BacklogEvent::Discarded(records),
-        };
+        let loss = Loss::new(LossCause::BacklogDiscarded, Some(records));
         let connectors = self.pipelines.connectors().clone();
         self.pipelines.spawn(Box::pin(async move {
-            if let Err(reason) = connectors.record_gap(&grant, spec, event).await {
+            if let Err(reason) = connectors.report_loss(&grant, spec, loss).await {
                 warn!(flow = %grant.flow, %reason, "cannot add the discarded backlog to the gap ledger");
             }
         }));

@@ -227,7 +227,7 @@ impl FeedReader for PacedReader {
             source.position_committed(parts.gauge.position().as_ref());
         }
         for loss in self.messages.iter_mut().flat_map(|progress| progress.take_committed_losses()) {
-            writer.report_loss(loss, parts);
+            parts.loss_report(writer.seq).send(loss.into());
         }
     }
 

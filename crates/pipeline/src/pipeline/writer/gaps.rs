@@ -1,5 +1,5 @@
 //! Reports to the gap ledger when a flow is reading its feed again, when its sink has stalled, when its feed has been
-//! silent, and when its broker has lost messages.
+//! silent, and when its backlog has an event.
 
 use std::{sync::atomic::Ordering, task::Context, time::Duration};
 
@@ -12,11 +12,12 @@ use tenure_document::{
 };
 use tenure_flow_rules::{
     backlog::is_live,
-    broker::BrokerLoss,
-    gap::{BacklogEvent, FenceBefore, GapEvent, Interruption, ResumeEvidence, SAMPLED_POSITIONS, TakeoverEvidence},
+    gap::{
+        BacklogEvent, FenceBefore, GapEvent, InstantGap, Interruption, Loss, LossCause, ResumeEvidence,
+        SAMPLED_POSITIONS, TakeoverEvidence,
+    },
     supervisor::RECOVERY_PERIOD,
 };
-use tracing::warn;
 
 use super::{Parts, ReaderState, Start, Writer};
 
@@ -242,28 +243,27 @@ impl Writer {
 
     /// Reports an event that the writer has reached in the backlog, among entries that `arrived` at this time.
     pub(in crate::pipeline) fn report_backlog_event(&mut self, event: BacklogEvent, arrived: i64, parts: &Parts) {
-        if let Some(records) = event.missing() {
-            warn!(flow = %parts.grant.flow, records, cause = event.detail(), "records of a live feed are missing");
-            self.intake.decoder.note_lost_frames(records);
-        }
-        // Further evidence about the earlier gap would be applied to the event's own row.
-        self.confirm_connection(ReaderState { is_open: true, ..ReaderState::default() }, parts);
-        (self.recovery, self.intake.follows_break) = (None, true);
-        self.intake.decoder.collect_evidence(None);
+        event.missing().into_iter().for_each(|frames| self.intake.decoder.note_lost_frames(frames));
+        self.end_recovery(parts);
+        self.intake.follows_break = true;
+        let age = age(arrived, parts);
+        let lose = |cause, count| parts.loss_report(self.seq).send(Loss::new(cause, Some(count)).aged(age));
+        let gap = match event {
+            BacklogEvent::Dropped(count) => return lose(LossCause::BacklogFull, count),
+            BacklogEvent::Damaged(count) => return lose(LossCause::SpoolDamaged, count),
+            BacklogEvent::Interrupted(detail) => InstantGap::interrupted(&detail, age),
+            BacklogEvent::StoredLate => InstantGap::stored_late(age),
+        };
         if let Some(ledger) = parts.sink.ledger() {
-            let event = GapEvent::Backlog { seq: self.seq, at: parts.world.now(), age: age(arrived, parts), event };
-            ledger.record_loss(&parts.grant, event, &parts.gauge);
+            ledger.record(&parts.grant, GapEvent::Instant { seq: self.seq, at: parts.world.now(), gap });
         }
     }
 
-    /// Reports a loss in the batch that the sink has just confirmed.
-    pub(in crate::pipeline) fn report_loss(&self, loss: BrokerLoss, parts: &Parts) {
-        let (reason, now) = (loss.reason(), parts.world.now());
-        warn!(flow = %parts.grant.flow, %reason, "messages were lost at the broker; the flow continues");
-        parts.gauge.set_loss(now, reason);
-        if let Some(ledger) = parts.sink.ledger() {
-            ledger.record_loss(&parts.grant, GapEvent::Lost { seq: self.seq, at: now, loss }, &parts.gauge);
-        }
+    /// Ends the gap before this run for good. Further evidence about it would be applied to the ledger's next row.
+    fn end_recovery(&mut self, parts: &Parts) {
+        self.confirm_connection(ReaderState { is_open: true, ..ReaderState::default() }, parts);
+        self.recovery = None;
+        self.intake.decoder.collect_evidence(None);
     }
 
     /// Records a write that began at `self.since`, and that the sink has just confirmed.

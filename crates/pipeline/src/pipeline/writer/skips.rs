@@ -4,10 +4,10 @@ use std::task::Context;
 
 use futures_util::future::BoxFuture;
 use tenure_document::moment::Moment;
-use tenure_flow_rules::{gap::GapEvent, vitals::SkippedNumbers};
-use tracing::warn;
+use tenure_flow_rules::vitals::SkippedNumbers;
 
 use super::{Parts, Writer};
+use crate::loss::LossReport;
 
 /// Fires when the oldest holes in the feed's numbers stop waiting for late records.
 pub(super) struct SkipTimer {
@@ -47,14 +47,10 @@ impl Writer {
 
     fn report_skips(&mut self, skipped: Option<SkippedNumbers>, parts: &Parts) {
         let Some(skipped) = skipped else { return };
-        warn!(flow = %parts.grant.flow, detail = %skipped, "records are missing from the feed; the flow continues");
         self.intake.decoder.monitor().note_skipped(parts.world.now(), skipped);
         parts.gauge.set_findings(self.intake.decoder.findings());
-        if let Some(ledger) = parts.sink.ledger() {
-            let loss = skipped.loss(parts.spec.codec.position().is_some_and(|position| position.session().is_some()));
-            // A row with a later time would hide a silence that began with the latest record.
-            let event = GapEvent::Skipped { seq: self.seq, at: parts.gauge.silent_since(), loss };
-            ledger.record_loss(&parts.grant, event, &parts.gauge);
-        }
+        let loss = skipped.loss(parts.spec.codec.position().is_some_and(|position| position.session().is_some()));
+        // A row with a later time would hide a silence that began with the latest record.
+        LossReport { at: parts.gauge.silent_since(), ..parts.loss_report(self.seq) }.send(loss);
     }
 }

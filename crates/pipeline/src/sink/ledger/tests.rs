@@ -1,10 +1,7 @@
 //! Tests how the ledger repeats a failed write.
 
 use futures_util::{FutureExt as _, future::ready};
-use tenure_flow_rules::{
-    broker::BrokerLoss,
-    gap::{GapKey, ResumeEvidence},
-};
+use tenure_flow_rules::gap::{GapKey, Loss, LossCause, ResumeEvidence};
 
 use super::*;
 
@@ -64,8 +61,7 @@ impl World for StoppedClock {
 }
 
 fn lost(count: u64) -> GapEvent {
-    let loss = BrokerLoss { detail: String::new(), count: Some(count), position_before: None, position_after: None };
-    GapEvent::Lost { seq: 1, at: Moment(8_950), loss }
+    Loss::new(LossCause::Broker, Some(count)).into_event(1, Moment(8_950))
 }
 
 #[test]
@@ -113,8 +109,7 @@ fn recording_a_data_loss_increments_the_loss_counter_exactly_once() {
 #[test]
 fn the_loss_counter_increases_even_if_the_number_of_missing_records_is_unknown() {
     let table = FailingTable::default();
-    let loss = BrokerLoss { detail: String::new(), count: None, position_before: None, position_after: None };
-    table.record(&[GapEvent::Lost { seq: 1, at: Moment(8_950), loss }], &[]);
+    table.record(&[Loss::new(LossCause::Broker, None).into_event(1, Moment(8_950))], &[]);
     assert_eq!(table.gauge.losses_recorded(), 1);
 }
 

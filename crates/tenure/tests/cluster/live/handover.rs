@@ -359,7 +359,7 @@ async fn the_backlog_on_a_dead_node_is_discarded_only_with_force() {
     live.bed.start(WORKER).await;
     wait_for_metric(&live, WORKER, "tenure_records_dropped_total", |dropped| dropped == terminated + removed).await;
     wait_for_metric(&live, WORKER, "tenure_backlog_records", |records| records == kept).await;
-    let discards = || log(&live, WORKER).matches("discarded the backlog").count();
+    let discards = || log(&live, WORKER).matches("its backlog was discarded").count();
     until("both discarded backlogs are logged", TIMEOUT, || async { discards() >= 2 }).await;
     assert_eq!(discards(), 2);
     flow_command(&live, "resume f000").unwrap();
