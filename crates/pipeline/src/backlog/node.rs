@@ -132,14 +132,15 @@ impl Backlogs {
     /// only if the flow has no pipeline and no reader on this node.
     pub fn discard(&self, flow: &FlowId) -> u64 {
         let Some(flow) = self.known(flow) else { return 0 };
-        let (mut flow, mut records, mut dropped_before) = (flow.lock(), 0_u64, 0_u64);
+        let (mut flow, mut records, mut total) = (flow.lock(), 0_u64, 0_u64);
         for stretch in &mut flow.stretches {
             records = records.saturating_add(stretch.size().records);
-            dropped_before = dropped_before.saturating_add(std::mem::take(&mut stretch.state.dropped));
+            total = total.saturating_add(stretch.unaccounted());
+            stretch.state.dropped = 0;
             stretch.skip_to(stretch.state.end);
         }
         self.count_drops(&mut flow, records);
-        records.saturating_add(dropped_before)
+        total
     }
 
     /// Writes all backlogs to the spool, as far as it has room. Returns the number of records that remain only in memory.

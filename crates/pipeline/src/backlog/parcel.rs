@@ -13,7 +13,7 @@ use super::{
     flow::FlowBacklog,
     node::{Backlogs, SaveScope},
     stored::{Offered, RecordHead, RecordKind, StretchKey, StretchState},
-    stretch::{BLOCK_BYTES, Found, Stretch},
+    stretch::{BLOCK_BYTES, Found, Stretch, drops_in},
 };
 use crate::{
     entries::FeedEntry,
@@ -197,6 +197,7 @@ impl Backlogs {
         }
         let end = state.end;
         let mut stretch = Stretch::new(key, StretchState { end: state.head.offset, ..state }, &self.0.memory);
+        stretch.drops = drops_in(entries, stretch.state.end).collect();
         let (mut rest, mut length, mut records) = (entries, 0, 0);
         for (entry, more) in FeedEntry::all(entries) {
             (length, records) = (length + more, records + u64::from(matches!(entry, FeedEntry::Frame(_))));

@@ -10,7 +10,7 @@ use super::{
     block_index::{BlockIndex, DiskBlock},
     node::Backlogs,
     stored::{RecordHead, RecordKind, StretchKey, StretchState},
-    stretch::{Spooled, Stretch},
+    stretch::{Spooled, Stretch, drops_in},
 };
 use crate::spool::{
     SegmentId, SpoolRange,
@@ -26,6 +26,7 @@ struct Recovered {
     state: Option<(Box<StretchState>, SegmentId)>,
     /// In the order of the spool.
     blocks: BlockIndex,
+    drops: BTreeMap<u64, u64>,
 }
 
 type RecoveredStretches = BTreeMap<(FlowId, StretchKey), Recovered>;
@@ -92,7 +93,9 @@ fn read_segment(segment: SegmentId, bytes: &[u8], found: &mut RecoveredStretches
         match kind {
             RecordKind::Block { start, records } => {
                 let block = DiskBlock { start, bytes: entries.len() as u32, records, range };
-                found.entry((flow, key)).or_default().blocks.push(block);
+                let recovered = found.entry((flow, key)).or_default();
+                recovered.blocks.push(block);
+                recovered.drops.extend(drops_in(entries, start));
             }
             RecordKind::State(state) => found.entry((flow, key)).or_default().state = Some((state, segment)),
             RecordKind::Cleared => drop(found.remove(&(flow, key))),
@@ -103,7 +106,7 @@ fn read_segment(segment: SegmentId, bytes: &[u8], found: &mut RecoveredStretches
     Ok(intact)
 }
 
-fn restore(backlogs: &Backlogs, key: StretchKey, Recovered { state, blocks }: Recovered) -> Stretch {
+fn restore(backlogs: &Backlogs, key: StretchKey, Recovered { state, blocks, drops }: Recovered) -> Stretch {
     let mut blocks = Vec::from_iter(blocks.iter());
     // A block occurs twice if it was copied from an older segment, or written again after an error.
     blocks.sort_by_key(|block| block.start);
@@ -125,6 +128,7 @@ fn restore(backlogs: &Backlogs, key: StretchKey, Recovered { state, blocks }: Re
     let mut stretch = Stretch::new(key, state, &backlogs.0.memory);
     (stretch.on_disk, stretch.spooled) =
         (BlockIndex::from_iter(blocks), Some(Spooled { segment, ..Spooled::default() }));
+    stretch.drops = drops;
     stretch.skip_to(stretch.state.head.offset);
     stretch
 }

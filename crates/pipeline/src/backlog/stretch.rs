@@ -1,7 +1,7 @@
 //! A stretch: consecutive entries of one reader. Its older blocks are in the spool, and its newer ones in memory.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -22,6 +22,8 @@ pub(super) struct Stretch {
     pub(super) state: StretchState,
     pub(super) on_disk: BlockIndex,
     pub(super) in_memory: VecDeque<MemoryBlock>,
+    /// The counts of the remaining [`FeedEntry::Dropped`] entries, by their offsets in bytes.
+    pub(super) drops: BTreeMap<u64, u64>,
     /// Whether a reader is still adding entries.
     pub(super) is_open: bool,
     /// Present if the spool may have records of this stretch.
@@ -72,7 +74,8 @@ pub(crate) enum Found {
 impl Stretch {
     pub(super) fn new(key: StretchKey, state: StretchState, memory: &Arc<BlockMemory>) -> Stretch {
         let (on_disk, in_memory, memory) = (BlockIndex::default(), VecDeque::new(), Arc::clone(memory));
-        Stretch { key, state, on_disk, in_memory, is_open: false, spooled: None, adopted_end: 0, memory }
+        let drops = BTreeMap::new();
+        Stretch { key, state, on_disk, in_memory, drops, is_open: false, spooled: None, adopted_end: 0, memory }
     }
 
     pub(super) fn opened(self) -> Stretch {
@@ -89,6 +92,11 @@ impl Stretch {
 
     pub(super) fn size(&self) -> Offset {
         self.state.end.since(self.state.head.offset)
+    }
+
+    /// Returns the number of frames that are waiting, or that were dropped and are not in the gap ledger yet.
+    pub(super) fn unaccounted(&self) -> u64 {
+        self.drops.values().copied().fold(self.size().records.saturating_add(self.state.dropped), u64::saturating_add)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -139,8 +147,9 @@ impl Stretch {
     /// Turns the count of dropped frames into an entry, so that the writer reports it in its place.
     pub(super) fn end_drops(&mut self) {
         if self.state.dropped > 0 {
-            let mut entry = Vec::new();
-            FeedEntry::Dropped(std::mem::take(&mut self.change().dropped)).encode(&mut entry);
+            let (count, mut entry) = (std::mem::take(&mut self.change().dropped), Vec::new());
+            FeedEntry::Dropped(count).encode(&mut entry);
+            self.drops.insert(self.state.end.bytes, count);
             self.push(entry, 0);
         }
     }
@@ -177,6 +186,9 @@ impl Stretch {
         }
         self.change().head = Bookmark { offset: to, ..head };
         self.on_disk.release(to);
+        while let Some(released) = self.drops.first_entry().filter(|it| *it.key() < to.bytes) {
+            released.remove();
+        }
         while self.in_memory.front().is_some_and(|block| block.end.bytes <= to.bytes) {
             self.pop_memory_block();
         }
@@ -214,4 +226,14 @@ impl Stretch {
         let total = if block.start.bytes < self.adopted_end { &self.memory.adopted } else { &self.memory.appended };
         total.fetch_sub(block.entries.len() as u64, Ordering::Relaxed);
     }
+}
+
+/// Finds the values for [`Stretch::drops`] in entries that begin at `start`.
+pub(super) fn drops_in(entries: &[u8], start: Offset) -> impl Iterator<Item = (u64, u64)> {
+    let mut next = start;
+    FeedEntry::all(entries).filter_map(move |(entry, length)| {
+        let at = next.bytes;
+        next = next.plus(length, 0);
+        if let FeedEntry::Dropped(count) = entry { Some((at, count)) } else { None }
+    })
 }

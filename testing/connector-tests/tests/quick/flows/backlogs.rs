@@ -390,6 +390,40 @@ async fn a_restart_with_a_full_spool_counts_the_unsaved_records_as_dropped() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_discarded_backlog_also_counts_the_records_that_it_had_dropped() {
+    for destination in ["same process", "restarted process", "other node"] {
+        let mut stage = LiveStage::new(plain("f"), (32 * 1024, 256 * 1024));
+        let mut other = stage.neighbour(plain("other"));
+        for stage in [&mut other, &mut stage] {
+            stage.run().await;
+            stage.fail_write(&records(1..=1), false).await;
+            for _ in 0..40 {
+                stage.send(&format!("{{\"seq\":2,\"padding\":\"{}\"}}\n", "x".repeat(8000))).await;
+                advance(1000).await;
+            }
+        }
+        let waiting = |stage: &LiveStage| stage.node.backlogs().waiting(&stage.spec.id).unwrap();
+        let full = waiting(&stage);
+        other.close_reader(true);
+        other.node.backlogs().discard(&other.spec.id);
+        advance(10_000).await;
+        stage.send(&records(3..=3)).await;
+        advance(1000).await;
+        assert!(full.dropped > 0 && waiting(&stage).records == full.records + 1, "{full:?}");
+        match destination {
+            "restarted process" => stage.kill().await,
+            "other node" => {
+                let old = stage.hand_over().await;
+                stage.receive_from(&old, true).await;
+            }
+            _ => stage.close_reader(true),
+        }
+        advance(1000).await;
+        assert_eq!(stage.node.backlogs().discard(&stage.spec.id), 42, "{destination}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn batches_stay_small_for_a_while_after_a_write_to_an_http_sink_fails() {
     let mut document = serde_json::to_value(plain("f").document()).unwrap();
     document["sink"] = json!({"http": {"url": "http://receiver"}});
