@@ -28,7 +28,7 @@ use tenure_document::{
     token::Token,
 };
 use tenure_flow_rules::{
-    gap::SinkTime,
+    gap::{LeftBacklog, SinkTime},
     last_commit::LastCommit,
     scope::{PositionChange, ScopeHistory},
 };
@@ -216,6 +216,10 @@ pub struct Assignment {
     /// What the flow had committed when a holder last gave it up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_commit: Option<Box<LastCommit>>,
+    /// The backlog that the previous holder had not stored, according to its handover or its last status report. In a
+    /// released assignment, it is the backlog of this holder. Only the gap ledger uses it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub left_backlog: Option<Box<LeftBacklog>>,
     /// The most recent changes of holder, oldest first, and at most [`MAX_PAST_HOLDERS`].
     #[serde(default, deserialize_with = "without_spare_capacity")]
     pub past: Vec<Past>,
@@ -640,6 +644,7 @@ impl Assignment {
             fenced_before,
             unread_since,
             last_commit,
+            left_backlog: self.left_backlog.clone().filter(|_| !self.is_active()),
             past,
             connections,
         }
@@ -657,7 +662,11 @@ impl Assignment {
     #[must_use]
     pub fn lost(&self) -> Assignment {
         let last_commit = self.last_commit.as_ref().map(|last| Box::new(last.outdated()));
-        Assignment { last_commit, ..self.released(FencedBefore { alone: false, ..self.fenced_before }) }
+        Assignment {
+            last_commit,
+            left_backlog: None,
+            ..self.released(FencedBefore { alone: false, ..self.fenced_before })
+        }
     }
 
     /// Creates the first assignment of a flow.
@@ -685,6 +694,7 @@ impl Assignment {
             fenced_before,
             unread_since,
             last_commit,
+            left_backlog: None,
             past,
             connections,
         }

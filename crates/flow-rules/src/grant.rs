@@ -15,7 +15,7 @@ use tenure_document::{
 
 use crate::{
     continuity::ReaderId,
-    gap::{Interruption, SinkTime},
+    gap::{FenceBefore, Interruption, LeftBacklog, SinkTime},
     last_commit::LastCommit,
     scope::TableSwitch,
 };
@@ -81,6 +81,10 @@ pub struct ClaimContext {
     pub carried: Vec<String>,
     /// Present if the previous holder may still be running. The claim fills in when that holder last changed the fence.
     pub rivals_last_write: Option<OnceLock<SinkTime>>,
+    /// The backlog that the previous holder had not stored.
+    pub left_backlog: Option<LeftBacklog>,
+    /// The fence row as the claim has found it. The claim fills this in if the sink has a gap ledger.
+    pub found_fence: OnceLock<Option<FenceBefore>>,
     /// The ID under which the reader of a flow with `continuity` reports its events.
     pub reader: Option<ReaderId>,
     /// What the flow's earlier holders have committed.

@@ -44,6 +44,7 @@ use tenure_document::{
 };
 use tenure_flow_rules::{
     backlog::BacklogStatus,
+    gap::LeftBacklog,
     problems::{FlowProblem, ProblemSet},
 };
 use tokio::sync::watch;
@@ -405,6 +406,12 @@ impl ClusterSnapshot {
     /// Returns a node that died recently with a backlog of the flow, and the number of records in that backlog.
     pub fn stranded_backlog(&self, now: Moment, id: &FlowId) -> Option<(&NodeName, u64)> {
         self.stranded.of_flow(now, id).filter(|_| discarding_stop(self.records(), id).is_none())
+    }
+
+    /// Returns what a node, which may have died, has last reported about its backlog as the flow's holder.
+    pub(crate) fn left_backlog(&self, node: &NodeName, id: &FlowId) -> Option<LeftBacklog> {
+        let current = self.backlogs.nodes().get(node).and_then(|node| node.flows.get(id)?.left);
+        current.or_else(|| self.stranded.left_by(node, id))
     }
 
     /// True if removing the flow would discard a backlog, as far as this server knows.

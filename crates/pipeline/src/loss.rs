@@ -9,7 +9,10 @@ use tenure_document::moment::Moment;
 use tenure_flow_rules::{gap::Loss, grant::Grant};
 use tracing::warn;
 
-use crate::{gauge::Gauge, sink::ledger::Ledger};
+use crate::{
+    gauge::Gauge,
+    sink::{archive::Archive, ledger::Ledger},
+};
 
 /// The flow that has lost records, and the receivers of the report.
 pub struct LossReport<'a> {
@@ -23,21 +26,24 @@ pub struct LossReport<'a> {
     pub ledger: Option<&'a Ledger>,
     /// The gauge of the flow's run, if the loss was found by a pipeline.
     pub gauge: Option<&'a Arc<Gauge>>,
+    /// Reads the flow's earlier gaps. It is needed only for a loss that belongs to one of them.
+    pub archive: Option<Arc<dyn Archive>>,
 }
 
 impl LossReport<'_> {
     /// Logs the loss, raises the flow's warning, and queues the gap for the ledger.
     pub fn send(self, loss: Loss) {
-        let LossReport { grant, seq, at, ledger, gauge } = self;
+        let LossReport { grant, seq, at, ledger, gauge, archive } = self;
         warn!(flow = %grant.flow, records = loss.count, cause = loss.detail.as_str(), "records are missing");
         if let Some((gauge, warning)) = gauge.zip(loss.warning()) {
             gauge.set_loss(at, warning);
         }
         let Some(ledger) = ledger else { return };
         let event = loss.into_event(seq, at);
-        match gauge {
-            Some(gauge) => ledger.record_loss(grant, event, gauge),
-            None => ledger.record(grant, event),
+        match (gauge, archive) {
+            (Some(gauge), Some(archive)) => ledger.revise(grant, event, gauge, archive),
+            (Some(gauge), None) => ledger.record_loss(grant, event, gauge),
+            (None, _) => ledger.record(grant, event),
         }
     }
 }

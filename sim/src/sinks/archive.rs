@@ -1,6 +1,6 @@
 //! Reads rejected records and writes the gap ledger, through the simulated network.
 
-use std::{collections::BTreeMap, future::ready, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::{Rejected, RejectedId, RejectionStage};
@@ -53,8 +53,19 @@ impl GapTable for SimGapTable {
 pub(super) struct SimArchive(pub(super) Arc<Shared>);
 
 impl Archive for SimArchive {
-    fn gaps(&self, _: Vec<FlowId>, _: u64, _: usize) -> BoxFuture<'static, Result<StoredGaps, LedgerError>> {
-        Box::pin(ready(Err(LedgerError::Unavailable("`flow history` is not simulated".to_owned()))))
+    fn gaps(
+        &self,
+        flows: Vec<FlowId>,
+        window_ms: u64,
+        _: usize,
+    ) -> BoxFuture<'static, Result<StoredGaps, LedgerError>> {
+        let response = request(&self.0, move |database| {
+            let now = database.latest_gaps(&[]).0;
+            let is_recent = |gap: &Gap| gap.ended_at.is_none_or(|end| end >= now.saturating_sub_unsigned(window_ms));
+            let gaps = flows.iter().flat_map(|flow| database.gaps(flow)).filter(is_recent).collect();
+            StoredGaps { now, gaps, ..StoredGaps::default() }
+        });
+        Box::pin(async move { response.await.map_err(LedgerError::Failed) })
     }
 
     fn rejected(

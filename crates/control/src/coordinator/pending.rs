@@ -8,7 +8,7 @@ use tenure_document::{
 };
 
 use super::write::{Action, RecordChange, Write};
-use crate::cluster_state::Fact;
+use crate::{cluster_state::Fact, store_entry::Assignment};
 
 /// The pending writes. There is at most one for each flow.
 #[derive(Debug, Default)]
@@ -67,7 +67,12 @@ impl PendingWrites {
             (
                 RecordChange::Assign { assignment, .. } | RecordChange::RecordStop { released: Some(assignment), .. },
                 Fact::Assignment(_, Some(now)),
-            ) => *assignment == *now.value,
+            ) => {
+                // The task that commits a write may add a lost holder's backlog.
+                *assignment == *now.value
+                    || now.value.left_backlog.is_some()
+                        && *assignment == Assignment { left_backlog: None, ..Assignment::clone(&now.value) }
+            }
             (RecordChange::RecordStop { stop_record, .. }, Fact::StopRecord(_, Some(now))) => *stop_record == now.value,
             (RecordChange::Forget, Fact::Flow(_, None)) => true,
             (RecordChange::Assign { .. } | RecordChange::RecordStop { .. } | RecordChange::Forget, _) => false,

@@ -15,7 +15,7 @@ use tenure_document::{
     moment::Moment,
     sharing::Shared,
 };
-use tenure_flow_rules::gap::{Gap, reasons};
+use tenure_flow_rules::gap::Gap;
 
 use super::data_health::DataHealth;
 
@@ -42,14 +42,11 @@ pub struct KnownLoss {
     records: u64,
     /// Whether there is also a loss of unknown size.
     has_uncounted: bool,
-    /// Whether an earlier holder's backlog was stored late. The ledger does not say which missing records it contained.
-    has_late_backlog: bool,
 }
 
 impl KnownLoss {
     /// Adds the records that are missing in a gap.
     pub fn add(&mut self, gap: &Gap) {
-        self.has_late_backlog |= gap.reason == reasons::STORED_LATE;
         if gap.is_loss() {
             self.records = self.records.saturating_add(gap.missing.unwrap_or(0));
             self.has_uncounted |= gap.missing.is_none();
@@ -63,8 +60,7 @@ impl KnownLoss {
             (count, false) => records(count),
             (count, true) => format!("at least {}", records(count)),
         };
-        let late = if self.has_late_backlog { ", but some or all may have been stored late" } else { "" };
-        Some(Reason::new(Code::RecordsMissing, format!("{count} went missing in the last 24 hours{late}")))
+        Some(Reason::new(Code::RecordsMissing, format!("{count} went missing in the last 24 hours")))
     }
 }
 
@@ -283,11 +279,7 @@ impl SinkWatch {
         let (loss, waiting, place) = match (self.in_databases.get(id), self.without_database.get(id)) {
             (Some(flow), _) => (flow.loss, flow.waiting, "not been replayed yet".to_owned()),
             (None, Some(HolderCounts { lost, rejected })) => (
-                Some(KnownLoss {
-                    records: lost.map_or(0, |(count, _)| count),
-                    has_uncounted: lost.is_some(),
-                    has_late_backlog: false,
-                }),
+                Some(KnownLoss { records: lost.map_or(0, |(count, _)| count), has_uncounted: lost.is_some() }),
                 Some(rejected.map_or(0, |(count, _)| count)),
                 format!("not been delivered; see rejected/{id}.ndjson in the node's data directory"),
             ),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tenure_document::flow::{Reason, reason::Code};
 
-use crate::symptom::STALL_REPORT_DELAY;
+use crate::{gap::LeftBacklog, symptom::STALL_REPORT_DELAY};
 
 /// How long dropped records and damage to the spool cause a warning.
 pub const LOSS_WARNING_PERIOD: Duration = Duration::from_secs(600);
@@ -29,6 +29,8 @@ pub struct BacklogStatus {
     pub dropped: u64,
     /// The time since the latest drop.
     pub since_drop: Option<Duration>,
+    /// What the flow's next holder must expect if this node, which holds the flow, dies. A sum has no value.
+    pub left: Option<LeftBacklog>,
 }
 
 impl BacklogStatus {
@@ -42,6 +44,7 @@ impl BacklogStatus {
             full_in: self.full_in.into_iter().chain(other.full_in).min(),
             dropped: self.dropped.saturating_add(other.dropped),
             since_drop: self.since_drop.into_iter().chain(other.since_drop).min(),
+            left: None,
         }
     }
 

@@ -13,7 +13,8 @@ use tenure_document::{
 };
 
 use super::{
-    Gap, GapKey, GapKind, GapRecords, InstantGap, Interruption, ResumeEvidence, SinkTime, TakeoverEvidence, reasons,
+    BacklogOutcome, Gap, GapKey, GapKind, GapRecords, InstantGap, Interruption, ResumeEvidence, SinkTime,
+    TakeoverEvidence, reasons,
 };
 use crate::continuity::DELIVERY_ALLOWANCE;
 
@@ -139,12 +140,15 @@ pub enum GapEvent {
         /// What happened.
         gap: InstantGap,
     },
+    /// An earlier holder's backlog has arrived or is lost. This concerns earlier gaps, so [`record`] leaves it to
+    /// [`BacklogOutcome::apply`].
+    EarlierBacklog(BacklogOutcome),
 }
 
 impl GapEvent {
     /// Whether the event concerns records that were lost within a run. Nothing else would show that they are missing.
     pub fn reports_loss(&self) -> bool {
-        matches!(self, GapEvent::Instant { .. } | GapEvent::Rewound { .. })
+        matches!(self, GapEvent::Instant { .. } | GapEvent::Rewound { .. } | GapEvent::EarlierBacklog(_))
     }
 }
 
@@ -209,6 +213,7 @@ pub fn record(gaps: &mut Vec<Gap>, flow: &FlowId, token: Token, event: &GapEvent
             ledger.silence(*seq, (*from, *to), *has_recovered, position)
         }
         GapEvent::Instant { seq, at, gap } => ledger.note_instant(*seq, *at, gap),
+        GapEvent::EarlierBacklog(_) => (),
     }
 }
 

@@ -7,7 +7,7 @@ use tenure_document::{
     moment::Moment,
 };
 
-use super::{GapEvent, GapRecords, LostCommits, reasons};
+use super::{BacklogOutcome, GapEvent, GapRecords, LostCommits, SinkTime, reasons};
 use crate::broker::BrokerLoss;
 
 /// Records that are known to be lost.
@@ -38,6 +38,11 @@ pub enum LossCause {
     SpoolDamaged,
     /// The flow was terminated or removed while it had a backlog.
     BacklogDiscarded,
+    /// An earlier holder's backlog has not arrived. It follows the batch that the loss is reported with.
+    BacklogLost {
+        /// When its oldest record arrived.
+        since: SinkTime,
+    },
     /// The sink has lost commits that cannot be repeated.
     SinkRewound {
         /// When the last of those commits was submitted.
@@ -66,6 +71,7 @@ impl LossCause {
             LossCause::BacklogFull => "the backlog was full, so new records were dropped",
             LossCause::SpoolDamaged => "the spool was damaged or incomplete, so at least this many records were lost",
             LossCause::BacklogDiscarded => "the flow was terminated or removed, and its backlog was discarded",
+            LossCause::BacklogLost { .. } => "the backlog of an earlier holder has not arrived",
             LossCause::SinkRewound { .. } => "the sink has lost commits, whose records cannot be stored again",
             LossCause::MissingFile => "a committed file is missing",
         }
@@ -95,6 +101,9 @@ impl Loss {
         let reason = match cause {
             LossCause::SinkRewound { until } => {
                 return GapEvent::Rewound { seq, lost: LostCommits { records: count, until } };
+            }
+            LossCause::BacklogLost { since } => {
+                return GapEvent::EarlierBacklog(BacklogOutcome::Lost { seq, since, count });
             }
             LossCause::Broker | LossCause::MissingFile => Code::Gap.as_str(),
             LossCause::SkippedNumbers => Code::NumbersSkipped.as_str(),

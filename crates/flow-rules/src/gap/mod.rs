@@ -11,6 +11,7 @@ pub mod availability;
 mod backlog_event;
 mod evidence;
 mod ledger;
+mod left_backlog;
 mod loss;
 #[cfg(test)]
 mod tests;
@@ -28,6 +29,7 @@ pub use self::{
     backlog_event::BacklogEvent,
     evidence::{ResumeEvidence, SAMPLED_POSITIONS, TakeoverEvidence, distance as position_distance},
     ledger::{FenceBefore, GapEvent, LostCommits, STALL_THRESHOLD, SinkClock, record},
+    left_backlog::{BacklogOutcome, LEFT_BACKLOG_TIMEOUT, LateRecords, LeftBacklog},
     loss::{InstantGap, Loss, LossCause},
 };
 

@@ -6,7 +6,7 @@ use tenure_document::{
     id::{FlowId, NodeName},
     moment::Moment,
 };
-use tenure_flow_rules::backlog::BacklogStatus;
+use tenure_flow_rules::{backlog::BacklogStatus, gap::LeftBacklog};
 
 use crate::status::{BacklogReport, SpoolProblems};
 
@@ -80,9 +80,9 @@ impl ClusterBacklogs {
     }
 }
 
-/// The number of records that each flow had on the nodes that have died. They may still be in those nodes' spools.
+/// The backlogs that the nodes had when they died. They may still be in those nodes' spools.
 #[derive(Debug, Default)]
-pub(super) struct StrandedBacklogs(BTreeMap<NodeName, (Moment, BTreeMap<FlowId, u64>)>);
+pub(super) struct StrandedBacklogs(BTreeMap<NodeName, (Moment, BTreeMap<FlowId, BacklogStatus>)>);
 
 impl StrandedBacklogs {
     /// Remembers a dead node's last report until the given time.
@@ -90,7 +90,7 @@ impl StrandedBacklogs {
         self.0.retain(|_, (until, _)| now < *until);
         let (_, mut flows) = self.0.remove(name).unwrap_or_default();
         let waiting = last.into_iter().flat_map(|node| &node.flows).filter(|(_, backlog)| backlog.records > 0);
-        flows.extend(waiting.map(|(flow, backlog)| (flow.clone(), backlog.records)));
+        flows.extend(waiting.map(|(flow, backlog)| (flow.clone(), *backlog)));
         if !flows.is_empty() {
             self.0.insert(name.clone(), (until, flows));
         }
@@ -110,7 +110,11 @@ impl StrandedBacklogs {
 
     pub(super) fn of_flow(&self, now: Moment, flow: &FlowId) -> Option<(&NodeName, u64)> {
         let mut recent = self.0.iter().filter(|(_, (until, _))| now < *until);
-        recent.find_map(|(name, (_, flows))| Some((name, *flows.get(flow)?)))
+        recent.find_map(|(name, (_, flows))| Some((name, flows.get(flow)?.records)))
+    }
+
+    pub(super) fn left_by(&self, name: &NodeName, flow: &FlowId) -> Option<LeftBacklog> {
+        self.0.get(name)?.1.get(flow)?.left
     }
 }
 

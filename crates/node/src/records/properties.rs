@@ -73,6 +73,7 @@ prop_compose! {
             last_commit: None,
             unread_since: alone.then_some(before as i64),
             connections: None,
+            left_backlog: None,
             past: past.into_iter().map(|(epoch, node, why)| Past { epoch, node, why }).collect(),
         }
     }

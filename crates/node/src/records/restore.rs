@@ -96,6 +96,7 @@ fn placeholder_assignment(flow: &FlowId) -> Txn {
         unread_since: None,
         last_commit: None,
         connections: None,
+        left_backlog: None,
         past: Vec::new(),
     };
     Txn::new().guard(Guard::Absent(key.clone())).put(key, encode(&nobody))

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use tenure_control::{
     admission::refused_coordinator,
     cluster_state::Fact,
-    coordinator::{Coordinator, CoordinatorRole, Effect, Input, Settings},
+    coordinator::{Coordinator, CoordinatorRole, Effect, Input, RecordChange, Settings, Write},
     mirror::WatchEvent,
     placement::measured::CounterSample,
     session::Standing,
@@ -238,11 +238,23 @@ impl Shell {
                     None
                 });
             }
-            Effect::Commit { batch, leadership, writes } => {
+            Effect::Commit { batch, leadership, mut writes } => {
+                writes.iter_mut().for_each(|write| self.add_left_backlog(write));
                 self.commit(plans::commits(&leadership, &writes), move |committed| {
                     Some(Input::CommitResult(batch, plans::batch_result(committed)))
                 });
             }
+        }
+    }
+
+    /// If the write takes a flow from a lost holder, passes that holder's last reported backlog to the next one.
+    fn add_left_backlog(&self, write: &mut Write) {
+        if let (RecordChange::Assign { assignment, .. }, Some(before)) = (&mut write.change, &write.before)
+            && before.is_active()
+            && !assignment.token.same_owner(before.token)
+        {
+            let reported = self.read_model.snapshot().left_backlog(&before.node, &write.flow);
+            assignment.left_backlog = reported.filter(|left| left.token.same_owner(before.token)).map(Box::new);
         }
     }
 

@@ -361,17 +361,22 @@ impl Shell {
                 let (now, wall_clock) = (self.world.now(), self.world.unix_micros() / 1000);
                 let local = self.machine.flows().get(&flow);
                 let unread_since = local.and_then(|local| local.interruptions.unread_since(now, wall_clock, &order));
-                let (has_backlog, order) = (self.has_backlog(&flow), self.with_last_commit(&flow, &order));
+                let (has_backlog, order) = (self.has_backlog(&flow), self.giving_up(&flow, &order));
                 let txn = handover::hand_over(&flow, &order, revision, fenced_before, unread_since, has_backlog);
                 let txn = txn.unwrap_or_else(|| handover::release(&flow, &order, revision, fenced_before));
                 self.queue_write(FlowWrite { flow, revision, txn, target: handover::target_key(&order) });
             }
             Effect::Release(flow, order, revision, fenced_before) => {
-                let txn = handover::release(&flow, &self.with_last_commit(&flow, &order), revision, fenced_before);
+                let txn = handover::release(&flow, &self.giving_up(&flow, &order), revision, fenced_before);
                 self.queue_write(FlowWrite { flow, revision, txn, target: None });
             }
             Effect::ReleaseAbove(flow, order, revision, fenced_before, stored) => {
-                let txn = handover::release(&flow, &order.with_last_commit(None), revision, fenced_before);
+                let txn = handover::release(
+                    &flow,
+                    &self.with_left_backlog(&flow, order.with_last_commit(None)),
+                    revision,
+                    fenced_before,
+                );
                 self.raise_lineage_and_release(FlowWrite { flow, revision, txn, target: None }, stored);
             }
             Effect::RecordFenced(flow, order, revision, fenced_before) => {
@@ -392,7 +397,7 @@ impl Shell {
                     self.discard_backlog(&flow, Some(&order.flow), token);
                 }
                 self.pipelines.forget_leftovers(&flow);
-                let order = self.with_last_commit(&flow, &order);
+                let order = self.giving_up(&flow, &order);
                 let txn = handover::record_stop(&flow, &order, revision, outcome, token, forced);
                 self.queue_write(FlowWrite { flow, revision, txn, target: None });
             }
@@ -408,8 +413,10 @@ impl Shell {
         }
     }
 
-    fn with_last_commit(&self, flow: &FlowId, order: &InboxOrder) -> InboxOrder {
-        order.with_last_commit(self.pipelines.connectors().last_commit(flow, order.assignment.token))
+    /// Returns the order with what the next holder must know about this holder's commits and backlog.
+    fn giving_up(&self, flow: &FlowId, order: &InboxOrder) -> InboxOrder {
+        let last_commit = self.pipelines.connectors().last_commit(flow, order.assignment.token);
+        self.with_left_backlog(flow, order.with_last_commit(last_commit))
     }
 
     fn world(&self) -> &dyn World {
@@ -601,6 +608,8 @@ impl Shell {
             replay: order.flow.replay.as_deref().copied(),
             carried: order.flow.carried().to_vec(),
             rivals_last_write: order.assignment.why.leaves_a_rival(&self.name).then(Default::default),
+            left_backlog: order.assignment.left_backlog.as_deref().copied(),
+            found_fence: Default::default(),
             reader: self.machine.reader_id(&flow),
             last_commit: order.last_commit(token),
         };

@@ -9,7 +9,9 @@ use tenure_document::{
     sharing::Shared,
 };
 use tenure_pipeline::{
+    backlog::Backlogs,
     connectors::Connectors,
+    pipeline::LiveFeeds,
     sink::{archive::Archive, ledger::LedgerError},
     world::World,
 };
@@ -46,7 +48,8 @@ async fn read(connectors: Connectors, documents: Vec<Shared<Document>>) -> Optio
     let Some(archive) = logged(&flows, connectors.archive(spec).await)? else {
         return Some(SinkFindings { losses: Some(BTreeMap::new()), waiting: Some(BTreeMap::new()) });
     };
-    let losses = logged(&flows, losses(&*archive, &flows).await);
+    let backlogs = connectors.live_feeds().map(LiveFeeds::backlogs);
+    let losses = logged(&flows, losses(&*archive, &flows, backlogs).await);
     Some(SinkFindings { losses, waiting: logged(&flows, waiting(&*archive, &flows).await) })
 }
 
@@ -56,8 +59,15 @@ fn logged<T>(flows: &[FlowId], result: Result<T, Reason>) -> Option<T> {
     result.inspect_err(log).ok()
 }
 
-async fn losses(archive: &dyn Archive, flows: &[FlowId]) -> Result<BTreeMap<FlowId, KnownLoss>, Reason> {
+/// Leaves out the gaps that an earlier holder's backlog is about to fill.
+async fn losses(
+    archive: &dyn Archive,
+    flows: &[FlowId],
+    backlogs: Option<&Backlogs>,
+) -> Result<BTreeMap<FlowId, KnownLoss>, Reason> {
     let mut losses = BTreeMap::<FlowId, KnownLoss>::new();
+    // A backlog that is stored during the read may not be subtracted in the result.
+    let awaited = BTreeMap::from_iter(flows.iter().filter_map(|flow| Some((flow, backlogs?.awaited(flow)?))));
     let mut groups: Vec<&[FlowId]> = flows.chunks(MAX_FLOWS_PER_QUERY).collect();
     while let Some(group) = groups.pop() {
         let gaps = match archive.gaps(group.to_vec(), KNOWN_LOSS_WINDOW.as_millis() as u64, MAX_GAPS_PER_QUERY).await {
@@ -70,7 +80,7 @@ async fn losses(archive: &dyn Archive, flows: &[FlowId]) -> Result<BTreeMap<Flow
             groups.extend(group.chunks(group.len().div_ceil(4)));
             continue;
         }
-        for gap in &gaps {
+        for gap in gaps.iter().filter(|gap| awaited.get(&gap.flow).is_none_or(|left| !left.may_fill(gap))) {
             losses.entry(gap.flow.clone()).or_default().add(gap);
         }
     }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use tenure_document::id::FlowId;
-use tenure_flow_rules::backlog::BacklogStatus;
+use tenure_flow_rules::{backlog::BacklogStatus, gap::LeftBacklog};
 
 /// A node's backlogs for a range of flow IDs. It replaces everything that the node has reported for that range.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -41,20 +41,23 @@ pub struct ReportedBacklog {
     full_in_ms: Option<u64>,
     dropped: u64,
     last_drop_age_ms: Option<u64>,
+    left: Option<LeftBacklog>,
 }
 
 impl From<BacklogStatus> for ReportedBacklog {
-    fn from(BacklogStatus { records, bytes, age, full_in, dropped, since_drop }: BacklogStatus) -> ReportedBacklog {
+    fn from(
+        BacklogStatus { records, bytes, age, full_in, dropped, since_drop, left }: BacklogStatus,
+    ) -> ReportedBacklog {
         let ms = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
         let (age_ms, full_in_ms, last_drop_age_ms) = (ms(age), full_in.map(ms), since_drop.map(ms));
-        ReportedBacklog { records, bytes, age_ms, full_in_ms, dropped, last_drop_age_ms }
+        ReportedBacklog { records, bytes, age_ms, full_in_ms, dropped, last_drop_age_ms, left }
     }
 }
 
 impl From<ReportedBacklog> for BacklogStatus {
     fn from(reported: ReportedBacklog) -> BacklogStatus {
-        let ReportedBacklog { records, bytes, age_ms, full_in_ms, dropped, last_drop_age_ms } = reported;
+        let ReportedBacklog { records, bytes, age_ms, full_in_ms, dropped, last_drop_age_ms, left } = reported;
         let [full_in, since_drop] = [full_in_ms, last_drop_age_ms].map(|ms| ms.map(Duration::from_millis));
-        BacklogStatus { records, bytes, age: Duration::from_millis(age_ms), full_in, dropped, since_drop }
+        BacklogStatus { records, bytes, age: Duration::from_millis(age_ms), full_in, dropped, since_drop, left }
     }
 }

@@ -18,6 +18,7 @@ use tenure_flow_rules::{
 use super::{
     block_index::DiskBlock,
     flow::{FlowBacklog, Holding, WriterState},
+    inherited::Released,
     node::{HeldBacklog, SaveScope},
     stored::{BatchCounts, Bookmark, Offset, ScopedPosition, StretchKey, Submitted},
     stretch::{Found, Stretch},
@@ -82,6 +83,7 @@ impl Drain {
         {
             let (token, queued_for) = (claim.token, Duration::ZERO);
             *writer = Some(WriterState { token, writing_since: None, queued_for, fetched: 0, waker: None });
+            holding.note_claim(grant, claim.seq, drain.backlog.node.0.world.now());
             holding.first_claim.get_or_insert_with(|| (claim, drain.scoped(claimed.position.clone())));
             if spec.continuity.is_some() || holding.overlaps.is_some() {
                 holding.overlaps.get_or_insert_default().use_document(spec, scope, claimed.position.as_ref());
@@ -132,7 +134,7 @@ impl Drain {
                 if state.head.offset < through.offset && through.offset <= state.end {
                     counts.add_to(gauge);
                 }
-                holding.advance(stretch, through, true);
+                holding.advance(stretch, through, Released { counts, is_stored: true, is_late: true });
             }
         }
     }
@@ -258,10 +260,11 @@ impl Drain {
     /// Releases the submitted entries, and returns their counts.
     pub(crate) fn committed(&self, pass: &Pass, now: Moment) -> Option<BatchCounts> {
         self.with(|flow| {
-            let Submitted { through, counts, .. } = flow.stretch(pass.key)?.change().submitted.take()?;
+            let Submitted { write, through, counts } = flow.stretch(pass.key)?.change().submitted.take()?;
             let took = now.since(flow.writer.as_mut()?.writing_since.take().unwrap_or(now));
             (flow.last_commit, flow.has_failed_write) = (Some(now), false);
-            release(flow, pass, through, true);
+            flow.holding.iter_mut().for_each(|holding| holding.last_batch = Some((write.token, write.seq)));
+            release(flow, pass, through, counts, true);
             flow.writer.as_mut()?.queued_for = if flow.is_empty() { Duration::ZERO } else { took };
             Some(counts)
         })
@@ -271,33 +274,35 @@ impl Drain {
     pub(crate) fn release(&self, pass: &Pass, lost: u64) {
         self.with(|flow| {
             self.backlog.node.count_drops(flow, lost);
-            release(flow, pass, pass.at.clone(), lost == 0)
+            release(flow, pass, pass.at.clone(), BatchCounts::default(), lost == 0)
         });
     }
 }
 
-fn release(flow: &mut FlowBacklog, pass: &Pass, through: Bookmark, is_stored: bool) -> Option<()> {
+fn release(flow: &mut FlowBacklog, pass: &Pass, through: Bookmark, counts: BatchCounts, is_stored: bool) -> Option<()> {
     flow.writer.as_mut()?.fetched = pass.at.offset.since(through.offset).bytes;
     let stretch = flow.stretches.iter_mut().find(|stretch| stretch.key == pass.key)?;
     let Some(holding) = &mut flow.holding else {
         stretch.advance(through);
         return None;
     };
-    holding.advance(stretch, through, is_stored);
+    holding.advance(stretch, through, Released { counts, is_stored, is_late: pass.is_late });
     flow.update_inherited_stretches();
     Some(())
 }
 
 impl Holding {
-    /// Releases the entries before `through`. `is_stored` is false if they were lost.
-    fn advance(&mut self, stretch: &mut Stretch, through: Bookmark, is_stored: bool) {
-        let from = stretch.state.head.offset;
-        stretch.advance(through);
+    /// Releases the entries before `through`.
+    fn advance(&mut self, stretch: &mut Stretch, through: Bookmark, released: Released) {
         if stretch.key.reader.same_owner(self.token) {
-            return;
+            return stretch.advance(through);
         }
-        if let Some(overlaps) = self.overlaps.as_mut().filter(|_| is_stored && from < stretch.state.head.offset) {
-            overlaps.note_inherited(stretch.key.reader, from..stretch.state.head.offset);
+        let (from, unaccounted) = (stretch.state.head.clone(), stretch.unaccounted());
+        stretch.advance(through);
+        self.note_inherited(stretch, &from, unaccounted.saturating_sub(stretch.unaccounted()), released);
+        let entries = from.offset..stretch.state.head.offset;
+        if let Some(overlaps) = self.overlaps.as_mut().filter(|_| released.is_stored && !entries.is_empty()) {
+            overlaps.note_inherited(stretch.key.reader, entries);
         }
         if stretch.is_empty() {
             self.inherited = Some(Box::new((stretch.key.reader, stretch.state.head.clone())));

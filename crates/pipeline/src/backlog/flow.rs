@@ -5,9 +5,13 @@ use std::{sync::Arc, task::Waker, time::Duration};
 use parking_lot::Mutex;
 use tenure_codec::record::Position;
 use tenure_document::{id::FlowId, moment::Moment, token::Token};
-use tenure_flow_rules::backlog::{BacklogStatus, DELAY_THRESHOLD, FirstClaim, Growth};
+use tenure_flow_rules::{
+    backlog::{BacklogStatus, DELAY_THRESHOLD, FirstClaim, Growth},
+    gap::{LateRecords, LeftBacklog},
+};
 
 use super::{
+    inherited::Awaited,
     stored::{Bookmark, ScopedPosition, StretchKey},
     stretch::{BLOCK_BYTES, Stretch},
     takeover::Overlaps,
@@ -26,6 +30,8 @@ pub(super) struct FlowBacklog {
     pub(super) stretches: Vec<Stretch>,
     /// Present while this node holds the flow.
     pub(super) holding: Option<Holding>,
+    /// The token of the latest holding that has ended, and the result of [`FlowBacklog::left`] at its end.
+    pub(super) released: Option<Box<(Token, Option<LeftBacklog>)>>,
     pub(super) writer: Option<WriterState>,
     pub(super) last_commit: Option<Moment>,
     /// Whether a writer has ended during a write since the last commit.
@@ -50,6 +56,11 @@ pub(super) struct Holding {
     pub(super) first_position: Option<Position>,
     /// The end of the latest stretch of an earlier holder that was stored.
     pub(super) inherited: Option<Box<(Token, Bookmark)>>,
+    /// The token of the latest claim, and the sequence number of the sink's last batch.
+    pub(super) last_batch: Option<(Token, u64)>,
+    pub(super) awaited: Option<Box<Awaited>>,
+    /// The released records of earlier holders that the gap ledger has not received yet.
+    pub(super) late: Vec<LateRecords>,
     /// Present once the flow has had `continuity`.
     pub(super) overlaps: Option<Box<Overlaps>>,
 }
@@ -72,6 +83,7 @@ impl FlowBacklog {
             id,
             stretches: Vec::with_capacity(1),
             holding: None,
+            released: None,
             writer: None,
             last_commit: None,
             has_failed_write: false,
@@ -166,6 +178,7 @@ impl FlowBacklog {
             full_in: None,
             dropped: self.dropped,
             since_drop: self.last_drop.map(|at| now.since(at)),
+            left: self.left(),
         }
     }
 }

@@ -15,6 +15,7 @@ mod appender;
 mod block_index;
 mod drain;
 mod flow;
+mod inherited;
 mod node;
 mod parcel;
 mod recovery;

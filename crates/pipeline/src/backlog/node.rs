@@ -21,6 +21,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::{
     block_index::DiskBlock,
     flow::{FlowBacklog, Holding, SharedBacklog},
+    inherited::Awaited,
     status::NodeBacklogs,
     stored::{Offset, RecordHead, StretchKey},
     stretch::BlockMemory,
@@ -167,6 +168,9 @@ impl Backlogs {
                 first_claim: None,
                 first_position: None,
                 inherited: None,
+                last_batch: None,
+                awaited: Awaited::of(grant),
+                late: Vec::new(),
                 overlaps: None,
             });
         }
@@ -179,7 +183,12 @@ impl Backlogs {
     pub fn release(&self, flow: &FlowId) {
         // An unfinished takeover sends its report when it is dropped, which must happen outside the lock.
         let Some(flow) = self.known(flow) else { return };
-        let holding = flow.lock().holding.take();
+        let mut flow = flow.lock();
+        let (left, holding) = (flow.left(), flow.holding.take());
+        if let Some(holding) = &holding {
+            flow.released = Some(Box::new((holding.token, left)));
+        }
+        drop(flow);
         drop(holding);
     }
 

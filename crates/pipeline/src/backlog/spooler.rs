@@ -109,6 +109,9 @@ impl Spooler {
             let is_shared = Arc::strong_count(shared) > 1;
             let mut flow = shared.lock();
             flow.remove_finished();
+            if flow.holding.iter().flat_map(|holding| &holding.awaited).any(|awaited| awaited.is_due(now)) {
+                flow.wake_writer();
+            }
             let is_delayed = !flow.is_empty() && flow.is_delayed(now);
             let with_entries = is_memory_short || flow.is_overdue(now) && !flow.is_empty();
             if with_entries || flow.stretches.iter().any(|stretch| stretch.spooled.is_some()) {

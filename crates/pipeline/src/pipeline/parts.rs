@@ -48,7 +48,7 @@ impl Parts {
     /// Prepares the report of a loss that is found now, after the batch `seq`.
     pub(super) fn loss_report(&self, seq: u64) -> LossReport<'_> {
         let Parts { grant, sink, world, gauge, .. } = self;
-        LossReport { grant, seq, at: world.now(), ledger: sink.ledger(), gauge: Some(gauge) }
+        LossReport { grant, seq, at: world.now(), ledger: sink.ledger(), gauge: Some(gauge), archive: None }
     }
 
     pub(super) fn check_grant(&self) -> Result<(), Exit> {

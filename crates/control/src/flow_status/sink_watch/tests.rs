@@ -194,10 +194,6 @@ fn a_gap_is_reported_as_data_loss_only_if_records_are_known_to_be_missing() {
     assert_eq!(detail(&rewind).unwrap(), "19 records went missing in the last 24 hours");
     let late = (reasons::STORED_LATE, GapRecords::Delayed, None);
     assert_eq!(detail(&[late]), None);
-    assert_eq!(
-        detail(&[late, ("holder_gone", GapRecords::Missing, Some(132))]).unwrap(),
-        "132 records went missing in the last 24 hours, but some or all may have been stored late"
-    );
     let session = [("gap", GapRecords::Unknown, None)];
     assert_eq!(detail(&session).unwrap(), "an unknown number of records went missing in the last 24 hours");
 }

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use tenure_control::{
-    leftovers::backlog_cancels_removal,
+    leftovers::{backlog_cancels_removal, discards_backlog},
     node::{Input, Stage},
-    store_entry::Flow,
+    store_entry::{Flow, InboxOrder},
 };
 use tenure_document::{flow::OnLeaseLoss, id::FlowId, token::Token};
 use tenure_flow_rules::{
@@ -62,6 +62,15 @@ impl Shell {
 
     pub(super) fn has_backlog(&self, flow: &FlowId) -> bool {
         self.backlogs().and_then(|backlogs| backlogs.waiting(flow)).is_some_and(|backlog| backlog.records > 0)
+    }
+
+    /// Replaces the backlog that this node had to expect with the one that it leaves to the flow's next holder.
+    pub(super) fn with_left_backlog(&self, flow: &FlowId, mut order: InboxOrder) -> InboxOrder {
+        let (token, assigned) = (order.assignment.token, order.assignment.left_backlog.as_deref().copied());
+        let left = self.backlogs().and_then(|backlogs| backlogs.left_by(flow, token, assigned));
+        let left = left.filter(|_| !discards_backlog(&order.flow));
+        order.assignment.left_backlog = left.map(Box::new);
+        order
     }
 
     pub(super) fn cancels_removal(&self, flow: &FlowId, record: &Flow) -> bool {

@@ -161,6 +161,20 @@ impl BufferedReader {
             && self.live.reader.as_ref().is_some_and(|reader| reader.is_working())
     }
 
+    /// Reports the records of earlier holders that have been stored, and those that have not arrived in time.
+    fn report_earlier_backlogs(&self, is_leaving: bool, writer: &mut Writer, parts: &Parts) {
+        let (late, is_awaited) = self.feeder.drain.take_late_records();
+        late.into_iter().for_each(|late| Writer::report_late_records(late, parts));
+        // The loss is added to the gap before this run, which must have its verdict first.
+        if is_awaited
+            && writer.has_recovered()
+            && (is_leaving || self.state().is_open)
+            && let Some(left) = self.feeder.drain.take_overdue(parts.world.now(), is_leaving)
+        {
+            writer.report_overdue_backlog(left, parts);
+        }
+    }
+
     fn poll_live(&mut self, cx: &mut Context<'_>, writer: &mut Writer, parts: &Parts) -> Poll<()> {
         let is_at_end = self.feeder.is_at_end;
         if let Some(reader) = &mut self.live.reader {
@@ -258,6 +272,7 @@ impl FeedReader for BufferedReader {
         if self.feeding != Feeding::Abandoned {
             self.feeder.release(writer, parts);
         }
+        self.report_earlier_backlogs(false, writer, parts);
     }
 
     fn stop(&mut self, _: &mut Writer, parts: &Parts) {
@@ -308,6 +323,7 @@ impl FeedReader for BufferedReader {
         }
         if self.live.closed().is_some() {
             self.feeder.drain.abandon_takeovers(parts.grant.token);
+            self.report_earlier_backlogs(true, writer, parts);
         }
         self.live.put_back();
         writer.finish(None, parts).await;

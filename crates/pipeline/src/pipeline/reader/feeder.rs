@@ -231,7 +231,8 @@ impl Feeder {
             if let Some(event) = event {
                 self.follows_loss |= event.missing().is_some();
                 writer.report_backlog_event(event, pass.at.arrived, parts);
-                if !self.follows_loss {
+                // The gap after a late stretch already counts the positions that the stretch lacks.
+                if !self.follows_loss && !pass.is_late {
                     note_position(pass, writer.intake.pending.position.clone());
                     writer.count_skipped_records(pass.at.position.as_ref().map(|it| &*it.text), parts);
                 }

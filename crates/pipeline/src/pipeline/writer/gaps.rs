@@ -13,13 +13,14 @@ use tenure_document::{
 use tenure_flow_rules::{
     backlog::is_live,
     gap::{
-        BacklogEvent, FenceBefore, GapEvent, InstantGap, Interruption, Loss, LossCause, ResumeEvidence,
-        SAMPLED_POSITIONS, TakeoverEvidence,
+        BacklogEvent, BacklogOutcome, FenceBefore, GapEvent, InstantGap, Interruption, LateRecords, LeftBacklog, Loss,
+        LossCause, ResumeEvidence, SAMPLED_POSITIONS, TakeoverEvidence,
     },
     supervisor::RECOVERY_PERIOD,
 };
 
 use super::{Parts, ReaderState, Start, Writer};
+use crate::loss::LossReport;
 
 /// The state of a flow that has reconnected, until the ledger has all the evidence about the gap.
 pub(in crate::pipeline) struct Recovery {
@@ -257,6 +258,25 @@ impl Writer {
         if let Some(ledger) = parts.sink.ledger() {
             ledger.record(&parts.grant, GapEvent::Instant { seq: self.seq, at: parts.world.now(), gap });
         }
+    }
+
+    /// Subtracts an earlier holder's records from the gap that counts them as missing, if there is one.
+    pub(in crate::pipeline) fn report_late_records(late: LateRecords, parts: &Parts) {
+        if let Some((ledger, archive)) = parts.sink.ledger().zip(parts.sink.archive()) {
+            ledger.revise(&parts.grant, GapEvent::EarlierBacklog(BacklogOutcome::Arrived(late)), &parts.gauge, archive);
+        }
+    }
+
+    /// Reports what is `left` of the previous holder's backlog, for which the flow has stopped waiting.
+    pub(in crate::pipeline) fn report_overdue_backlog(&mut self, left: LeftBacklog, parts: &Parts) {
+        // The node has ignored the gaps that the backlog might have filled, and must read them again.
+        parts.gauge.note_recorded_loss();
+        let Some(seq) = left.seq.filter(|_| left.records > 0) else { return };
+        self.end_recovery(parts);
+        // A second connection may have delivered some of the records too.
+        let count = parts.spec.continuity.is_none().then_some(left.records);
+        let report = LossReport { archive: parts.sink.archive(), ..parts.loss_report(seq) };
+        report.send(Loss::new(LossCause::BacklogLost { since: left.since }, count));
     }
 
     /// Ends the gap before this run for good. Further evidence about it would be applied to the ledger's next row.

@@ -3,6 +3,8 @@
 //! Claims and commits only queue events here, and never wait for the ledger. [`tenure_flow_rules::gap`] decides how
 //! each event changes the gaps.
 
+mod earlier;
+
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
     sync::{
@@ -26,7 +28,7 @@ use tenure_flow_rules::{
 };
 use tracing::{info, warn};
 
-use super::{FlowSink, commits::FlowCommits};
+use super::{FlowSink, archive::Archive, commits::FlowCommits};
 use crate::{
     gauge::{Gauge, RecallSlot, Recalled},
     world::World,
@@ -105,6 +107,8 @@ struct Unwritten {
     losses: usize,
     /// See [`Ledger::keep_open`].
     sink: Option<Arc<dyn FlowSink>>,
+    /// See [`Ledger::revise`]. It may keep the sink open too.
+    archive: Option<Arc<dyn Archive>>,
 }
 
 impl EventQueue {
@@ -119,7 +123,7 @@ impl EventQueue {
     }
 
     fn release_sinks(&mut self) {
-        self.unwritten.values_mut().for_each(|unwritten| unwritten.sink = None);
+        self.unwritten.values_mut().for_each(|unwritten| (unwritten.sink, unwritten.archive) = (None, None));
     }
 }
 
@@ -177,6 +181,7 @@ impl Ledger {
             last_write.get_or_init(|| before.at);
         }
         let context = grant.context.as_deref();
+        context.into_iter().for_each(|context| drop(context.found_fence.set(before.clone())));
         let mut interruptions = context.map(|context| context.interruptions.clone()).unwrap_or_default();
         // The interruptions mention a seek only if it stopped a running pipeline.
         let stored = before.as_ref().and_then(|before| before.position.as_deref());
@@ -249,6 +254,10 @@ impl Ledger {
     }
 
     fn push(&self, flow: FlowId, job: LedgerJob) {
+        self.push_with_archive(flow, job, None);
+    }
+
+    fn push_with_archive(&self, flow: FlowId, job: LedgerJob, archive: Option<Arc<dyn Archive>>) {
         let mut queue = self.queue();
         if queue.unavailable.is_some() && matches!(job, LedgerJob::Recall(_)) {
             return;
@@ -260,7 +269,9 @@ impl Ledger {
             queue.dropped += 1;
         }
         if let LedgerJob::Record(_, event, ..) = &job {
+            let archive = archive.filter(|_| queue.unavailable.is_none());
             let unwritten = queue.unwritten.entry(flow.clone()).or_default();
+            unwritten.archive = archive.or(unwritten.archive.take());
             unwritten.events += 1;
             unwritten.losses += usize::from(event.reports_loss());
         }
@@ -301,6 +312,7 @@ impl Ledger {
                 world.sleep(RETRY_DELAY).await;
             }
             notify_of_losses(&jobs, &attempted);
+            Box::pin(self.revise_earlier_gaps(&jobs)).await;
             jobs.iter().for_each(|job| self.queue().forget(job));
             world.sleep(ROUND_INTERVAL).await;
         }

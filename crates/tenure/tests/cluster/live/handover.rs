@@ -10,6 +10,7 @@ use std::{
 };
 
 use rustix::process::Signal;
+use serde_json::json;
 use tokio::time::sleep;
 
 use super::{LiveBed, LivePlan, Tally};
@@ -283,8 +284,83 @@ async fn a_restarted_node_delivers_its_backlog_even_if_another_holder_has_writte
     produce(&live).await;
     wait_for_rows(&live, sent(&live) - waiting).await;
     live.bed.start(WORKER).await;
-    let tally = live.finish("SIGKILL and the same disk, after another holder has written").await;
+    let situation = "SIGKILL and the same disk, after another holder has written";
+    let tally = live.finish_when(situation, |tally| tally.stored >= tally.sent).await;
     assert_eq!((tally.stored, tally.doubled, tally.out_of_order), (tally.sent, 0, waiting), "{tally}");
+}
+
+/// Starts the cluster with three flows, of which only `f000` has no position.
+async fn start_with_positions() -> LiveBed {
+    let mut live = LiveBed::without_flows(plan()).await;
+    let mut documents = Vec::from_iter((0..FEEDS).map(|feed| live.document(feed)));
+    for (document, order) in documents[1..].iter_mut().zip(["increasing", "consecutive"]) {
+        document["codec"]["ndjson"]["position"] = json!({ "at": "/seq", "order": order });
+    }
+    live.apply(&documents).await;
+    let feeds = || live.number("SELECT count(DISTINCT feed) FROM trades");
+    until("each flow has stored a row", TIMEOUT, || async { feeds() == FEEDS as u64 }).await;
+    live
+}
+
+/// Like [`fill_backlogs`], and also waits until the server knows the final size of each backlog.
+async fn fill_and_report_backlogs(live: &mut LiveBed) -> u64 {
+    let waiting = fill_backlogs(live).await;
+    let reported = async || {
+        let mut total = 0;
+        for feed in 0..FEEDS {
+            let view = live.bed.fleet.api(0).flow(&format!("f{feed:03}")).await.unwrap_or_default();
+            total += view["backlog"]["records"].as_u64().unwrap_or(0);
+        }
+        total
+    };
+    until("the backlogs are reported", TIMEOUT, || async { reported().await == waiting }).await;
+    waiting
+}
+
+async fn wait_for_missing(live: &LiveBed, records: u64) {
+    until(&format!("the ledger counts {records} records"), TIMEOUT, || async { live.tally().dropped == records }).await;
+    wait_for_metric(live, 0, "tenure_cluster_records_missing", |missing| missing == records).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_backlog_of_a_dead_node_is_counted_as_missing_until_it_arrives() {
+    let mut live = start_with_positions().await;
+    let waiting = fill_and_report_backlogs(&mut live).await;
+    says(&mut live.bed, "node cordon n2", 0, "");
+    live.bed.kill(WORKER);
+    live.bed.postgres.start_again();
+    live.bed.add("worker").await;
+    wait_for_readers(&live).await;
+    produce(&live).await;
+    wait_for_missing(&live, waiting).await;
+
+    live.bed.start(WORKER).await;
+    wait_for_rows(&live, sent(&live)).await;
+    wait_for_missing(&live, 0).await;
+    let verdicts =
+        live.sql("SELECT string_agg(records, ' ' ORDER BY flow) FROM tenure_gaps WHERE reason = 'holder_gone'");
+    assert_eq!(verdicts, "unknown delayed delayed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_backlog_of_a_stopped_node_is_counted_as_missing_if_it_never_reaches_the_next_holder() {
+    let mut live = start_with_positions().await;
+    let waiting = fill_backlogs(&mut live).await;
+    retire_worker(&mut live).await;
+    // No other worker is left, so the server has received the backlogs.
+    live.bed.kill(0);
+    fs::remove_dir_all(live.bed.fleet.plan_of(0).data.join("spool")).unwrap();
+    live.bed.start(0).await;
+    live.bed.postgres.start_again();
+    live.bed.add("worker").await;
+    wait_for_readers(&live).await;
+    produce(&live).await;
+    wait_for_missing(&live, waiting).await;
+}
+
+async fn wait_for_readers(live: &LiveBed) {
+    let has_readers = || live.feeds.counts().iter().all(|feed| feed.readers == 1 && feed.connections > 1);
+    until("each feed has a new reader", TIMEOUT, || async { has_readers() }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
