@@ -47,7 +47,8 @@ function report(history) {
 }
 
 const isOngoing = (gap) => gap.ended_at == null;
-const isLoss = (gap) => ["gap", "numbers_skipped", "backlog_full", "backlog_discarded", "spool_damaged"].includes(gap.reason);
+const LOSSES = ["gap", "numbers_skipped", "backlog_full", "backlog_discarded", "spool_damaged", "write_failed"];
+const isLoss = (gap) => LOSSES.includes(gap.reason);
 /** An event, such as a loss, has a time but no duration. */
 const isInstant = (gap) => gap.kind === "failure" && !isOngoing(gap) && gap.duration_ms === 0;
 const hasMissing = (gap) => gap.records === "missing";

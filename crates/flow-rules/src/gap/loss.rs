@@ -48,6 +48,8 @@ pub enum LossCause {
         /// When the last of those commits was submitted.
         until: Moment,
     },
+    /// A write has failed, and the broker does not send its messages again.
+    WriteFailed,
     /// A committed file is not in the object store.
     MissingFile,
 }
@@ -73,6 +75,7 @@ impl LossCause {
             LossCause::BacklogDiscarded => "the flow was terminated or removed, and its backlog was discarded",
             LossCause::BacklogLost { .. } => "the backlog of an earlier holder has not arrived",
             LossCause::SinkRewound { .. } => "the sink has lost commits, whose records cannot be stored again",
+            LossCause::WriteFailed => "a write failed, and the broker does not send its messages again",
             LossCause::MissingFile => "a committed file is missing",
         }
     }
@@ -92,7 +95,8 @@ impl Loss {
 
     /// Returns the warning that the flow shows at once. Every loss also causes `records_missing`, once it is recorded.
     pub fn warning(&self) -> Option<Reason> {
-        (self.cause == LossCause::Broker).then(|| Reason::new(Code::Gap, self.detail.as_str()))
+        matches!(self.cause, LossCause::Broker | LossCause::WriteFailed)
+            .then(|| Reason::new(Code::Gap, self.detail.as_str()))
     }
 
     /// Returns the event that records the loss at the time `at`, after the flow's batch `seq`.
@@ -110,6 +114,7 @@ impl Loss {
             LossCause::BacklogFull => reasons::BACKLOG_FULL,
             LossCause::SpoolDamaged => reasons::SPOOL_DAMAGED,
             LossCause::BacklogDiscarded => reasons::BACKLOG_DISCARDED,
+            LossCause::WriteFailed => reasons::WRITE_FAILED,
         };
         // A lost session may have had no messages, and a missing file may have been loaded.
         let records = if count.is_some() { GapRecords::Missing } else { GapRecords::Unknown };

@@ -71,6 +71,8 @@ pub mod reasons {
     pub const BACKLOG_DISCARDED: &str = "backlog_discarded";
     /// Part of the flow's backlog could not be read from the spool.
     pub const SPOOL_DAMAGED: &str = "spool_damaged";
+    /// A write has failed, and the broker does not send its messages again.
+    pub const WRITE_FAILED: &str = "write_failed";
     /// The backlog of an earlier holder was stored after newer records.
     pub const STORED_LATE: &str = "stored_late";
 }

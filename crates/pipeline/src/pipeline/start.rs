@@ -88,6 +88,7 @@ pub(super) async fn paced(mut parts: Parts) -> Result<Pipeline<PacedReader>, Exi
         Ok(source) => {
             reader.read_from(source, &mut writer, &parts);
             writer.begin_recovery(false, &parts);
+            writer.report_failed_write(&parts);
         }
         Err(reason) => writer.ending = Some(Box::new(Exit::Failed(reason))),
     }

@@ -125,12 +125,13 @@ fn gap_row(gap: &GapView) -> [String; 7] {
     [format!("{start}{mark}"), end, length, why, positions, records, detail(gap)]
 }
 
-/// True if the row records messages that a broker has lost, numbers that a feed has skipped, or records that were lost
-/// from a backlog.
+/// True if the row records messages that a broker has lost, numbers that a feed has skipped, or records that Tenure
+/// has lost.
 fn is_loss(gap: &GapView) -> bool {
     let reason = gap.reason.as_str();
     [Code::Gap.as_str(), Code::NumbersSkipped.as_str()].contains(&reason)
         || [reasons::BACKLOG_FULL, reasons::BACKLOG_DISCARDED, reasons::SPOOL_DAMAGED].contains(&reason)
+        || reason == reasons::WRITE_FAILED
 }
 
 /// True if the row records an event, which has a time but no duration.

@@ -7,7 +7,7 @@ use tenure_flow_rules::supervisor::{Exit, made_progress};
 
 use super::{Parts, Writer};
 use crate::pipeline::{
-    carry_over::{CarryOver, NextRequest},
+    carry_over::{CarryOver, NextRequest, Uncommitted},
     wait_for_ledger,
 };
 
@@ -76,6 +76,13 @@ impl Writer {
         let progress =
             made_progress(spec, has_moved, gauge.committed.load(Ordering::Relaxed), ended.since(self.started_at));
         gauge.made_progress.store(progress, Ordering::Relaxed);
+
+        let (submitted, waiting) = (self.intake.unconfirmed() as u64, self.intake.waiting() as u64);
+        if submitted + waiting > 0 && spec.source.capabilities().drops_unread {
+            memory
+                .carry_overs()
+                .leave_uncommitted(&grant.flow, Uncommitted { ended, seq: self.seq, submitted, waiting });
+        }
 
         let repeats = self.intake.decoder.take_repeats();
         let monitor = self.intake.decoder.monitor();

@@ -62,10 +62,10 @@ impl Writer {
     }
 
     pub(in crate::pipeline) fn warn_of_dropped_records(&self, records: usize, parts: &Parts) {
-        if records > 0 && self.intake.is_for_files() {
+        if records > 0 && (self.intake.is_for_files() || parts.spec.source.capabilities().drops_unread) {
             warn!(
                 flow = %parts.grant.flow, records,
-                "the flow ended before these records were confirmed in a file; they are lost \
+                "the flow ended before these records were confirmed by the sink; they are lost \
                  unless the feed sends them again"
             );
         }

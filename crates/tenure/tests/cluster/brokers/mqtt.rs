@@ -128,6 +128,26 @@ async fn a_flow_with_qos_0_promises_at_most_once_and_stores_retained_messages_on
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_with_qos_0_is_counted_as_missing_if_its_write_fails() {
+    let feed = Topic::mqtt();
+    let node = reading(&feed.flow(&json!({ "qos": 0 }))).await;
+    feed.publish(messages(1..=1));
+    stores(&node, [1]).await;
+    let database = rusqlite::Connection::open(node.path("feeds.db")).unwrap();
+    database.execute_batch("CREATE TRIGGER broken BEFORE INSERT ON t BEGIN DELETE FROM absent; END").unwrap();
+    feed.publish(messages(2..=2));
+    node.until("the write has failed", async || node.view().await["last_error"].is_object()).await;
+    database.execute_batch("DROP TRIGGER broken").unwrap();
+    assert!(has_reason(&node, "gap").await.contains("a write failed"));
+    let counts = || node.select("missing", "tenure_gaps WHERE reason = 'write_failed' AND records = 'missing'");
+    node.until("the message is counted", async || counts() == ["1"]).await;
+    feed.publish(messages(3..=3));
+    stores(&node, [1, 3]).await;
+    node.until("the flow warns", async || node.view().await["data_problems"][0]["code"] == "records_missing").await;
+    assert_eq!(counts(), ["1"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flow_reads_over_a_websocket_with_or_without_tls() {
     let (certificates, plain, encrypted) = (TestCertificates::generate(), free_port(), free_port());
     let listener = |port| format!("listener {port} 127.0.0.1\nprotocol websockets\nsocket_domain ipv4");
