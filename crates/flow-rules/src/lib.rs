@@ -20,6 +20,7 @@ pub mod grant;
 pub mod last_commit;
 pub mod problems;
 pub mod reads;
+pub mod rejected_limit;
 pub mod scope;
 pub mod skipped_rows;
 pub mod supervisor;

@@ -220,6 +220,7 @@ fn title(code: &str) -> &str {
         reasons::BACKLOG_DISCARDED => "Backlog was discarded",
         reasons::SPOOL_DAMAGED => "Spool was damaged",
         reasons::WRITE_FAILED => "Write failed",
+        reasons::REJECTED_DELETED => "Rejected records were deleted",
         reasons::STORED_LATE => "Earlier records were stored late",
         _ if code == Cause::New.as_str() => "Flow was created again",
         _ => reason::all().find(|it| it.code == code).map_or(code, |it| it.title),

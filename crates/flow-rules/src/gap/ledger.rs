@@ -24,8 +24,8 @@ pub const STALL_THRESHOLD: Duration = Duration::from_secs(3);
 const STALL_MERGE_WINDOW: Duration = Duration::from_secs(1);
 /// Losses of the same kind that are less than this far apart are recorded as one gap.
 const LOSS_MERGE_WINDOW: Duration = Duration::from_secs(60);
-/// Skipped numbers that are less than this far apart are recorded as one gap. A feed may skip numbers for months, which
-/// must not push the flow's other gaps out of the ledger.
+/// Skipped numbers, or deletions of rejected records, that are less than this far apart are recorded as one gap. They
+/// may go on for months, which must not push the flow's other gaps out of the ledger.
 const SKIP_MERGE_WINDOW: Duration = Duration::from_secs(3_600);
 /// How far a node's wall clock may be ahead of the sink's before its times are ignored.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
@@ -467,7 +467,8 @@ impl FlowGaps<'_> {
             (open.ended_at, open.records) = (Some(time.max(open.started_at)), Some(GapRecords::Unknown));
         }
         let is_skip = reason == Code::NumbersSkipped.as_str();
-        let window = if is_skip { SKIP_MERGE_WINDOW } else { LOSS_MERGE_WINDOW };
+        let is_lasting = is_skip || reason == reasons::REJECTED_DELETED;
+        let window = if is_lasting { SKIP_MERGE_WINDOW } else { LOSS_MERGE_WINDOW };
         let is_recent_loss = |gap: &&mut Gap| {
             gap.reason == reason
                 && reason != Code::SourceClosed.as_str()

@@ -50,6 +50,8 @@ pub enum LossCause {
     },
     /// A write has failed, and the broker does not send its messages again.
     WriteFailed,
+    /// The sink has deleted the oldest rejected records, because the flow had too many.
+    RejectedDeleted,
     /// A committed file is not in the object store.
     MissingFile,
 }
@@ -76,6 +78,7 @@ impl LossCause {
             LossCause::BacklogLost { .. } => "the backlog of an earlier holder has not arrived",
             LossCause::SinkRewound { .. } => "the sink has lost commits, whose records cannot be stored again",
             LossCause::WriteFailed => "a write failed, and the broker does not send its messages again",
+            LossCause::RejectedDeleted => "the flow has too many rejected records, so the oldest were deleted",
             LossCause::MissingFile => "a committed file is missing",
         }
     }
@@ -115,6 +118,7 @@ impl Loss {
             LossCause::SpoolDamaged => reasons::SPOOL_DAMAGED,
             LossCause::BacklogDiscarded => reasons::BACKLOG_DISCARDED,
             LossCause::WriteFailed => reasons::WRITE_FAILED,
+            LossCause::RejectedDeleted => reasons::REJECTED_DELETED,
         };
         // A lost session may have had no messages, and a missing file may have been loaded.
         let records = if count.is_some() { GapRecords::Missing } else { GapRecords::Unknown };

@@ -73,6 +73,8 @@ pub mod reasons {
     pub const SPOOL_DAMAGED: &str = "spool_damaged";
     /// A write has failed, and the broker does not send its messages again.
     pub const WRITE_FAILED: &str = "write_failed";
+    /// The sink has deleted the flow's oldest rejected records, because the flow had too many.
+    pub const REJECTED_DELETED: &str = "rejected_deleted";
     /// The backlog of an earlier holder was stored after newer records.
     pub const STORED_LATE: &str = "stored_late";
 }

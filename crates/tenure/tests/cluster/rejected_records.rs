@@ -210,3 +210,18 @@ async fn the_flows_with_rejected_records_are_listed_and_replayed_by_label() {
     let (code, output) = node.cli("flow rejected");
     assert!(code == 5 && output.contains("customer=other") && output.contains("the postgres sink of f:"), "{output}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rejected_records_that_are_deleted_beyond_the_limit_are_counted_as_missing() {
+    let node = Node::running(&flow(ingest(), json!({}), json!({ "id": "/id" }))).await;
+    for _ in 0..3 {
+        let (status, response) = node.post(format!("{{\"id\":1}}\n{}", "x\n".repeat(40_000))).await;
+        assert!(status < 300, "{status} {response}");
+    }
+    let number = |column, table| node.select(column, table).concat().parse::<u64>().unwrap();
+    let deleted = 120_000 - number("count(*)", "tenure_rejected");
+    assert!(deleted > 0);
+    let counted = || number("coalesce(sum(missing), 0)", "tenure_gaps WHERE reason = 'rejected_deleted'");
+    node.until("the deleted records are counted", async || counted() == deleted).await;
+    node.until("the flow warns", async || node.view().await["data_problems"][0]["code"] == "records_missing").await;
+}

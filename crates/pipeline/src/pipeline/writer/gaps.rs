@@ -171,6 +171,7 @@ impl Writer {
     /// Ends the gap of a slow feed once its source has stayed open for a while, and reports skipped numbers that are due.
     pub(in crate::pipeline) fn poll_recovery(&mut self, cx: &mut Context<'_>, reader: ReaderState, parts: &Parts) {
         self.poll_skips(cx, parts);
+        self.poll_deletions(cx, parts);
         let timer = self.recovery.as_mut().and_then(|recovery| recovery.timer.as_mut());
         if timer.is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
             self.confirm_connection(reader, parts);
@@ -290,7 +291,7 @@ impl Writer {
     }
 
     /// Ends the gap before this run for good. Further evidence about it would be applied to the ledger's next row.
-    fn end_recovery(&mut self, parts: &Parts) {
+    pub(super) fn end_recovery(&mut self, parts: &Parts) {
         self.confirm_connection(ReaderState { is_open: true, ..ReaderState::default() }, parts);
         self.recovery = None;
         self.intake.decoder.collect_evidence(None);

@@ -2,6 +2,7 @@
 //!
 //! Batches are written one at a time, and the next one grows meanwhile. A write that fails ends the writer.
 
+mod deletions;
 mod ending;
 mod files;
 mod gaps;
@@ -29,7 +30,10 @@ use tenure_flow_rules::supervisor::Exit;
 
 pub(super) use self::intake::Intake;
 pub use self::intake::{BATCH_BYTES, BATCH_RECORDS, MAX_WINDOW_FACTOR, MIN_WINDOW_RECORDS};
-use self::{gaps::Recovery, intake::SLOW_WRITE_THRESHOLD, linger::Schedule, replay::RejectedReplay, skips::SkipTimer};
+use self::{
+    deletions::DeletionWatch, gaps::Recovery, intake::SLOW_WRITE_THRESHOLD, linger::Schedule, replay::RejectedReplay,
+    skips::SkipTimer,
+};
 use super::Parts;
 use crate::sink::{
     Claimed, Written,
@@ -84,6 +88,8 @@ pub(super) struct Writer {
     /// The replay of rejected records that a user has requested, until it has finished.
     replay: Option<Box<RejectedReplay>>,
     skip_timer: Option<Box<SkipTimer>>,
+    /// Present once the run has rejected many records.
+    deletions: Option<Box<DeletionWatch>>,
 }
 
 struct WriteInFlight {
@@ -128,6 +134,7 @@ impl Writer {
             recovery: None,
             replay: None,
             skip_timer: None,
+            deletions: None,
         }
     }
 
@@ -258,6 +265,9 @@ impl Writer {
                 }
                 parts.gauge.committed.fetch_add(rows, Ordering::Relaxed);
                 parts.gauge.rejected.fetch_add(rejected, Ordering::Relaxed);
+                if rejected > 0 {
+                    self.note_rejections(parts);
+                }
                 Ok(is_of_feed)
             }
             Written::Fenced { by } => Err(Exit::Fenced { by }),
