@@ -348,7 +348,7 @@ impl Source for Connection {
                 self.wait = None;
             }
             if self.is_hung_up() {
-                return Poll::Ready(Err(Reason::new(Code::SourceClosed, "the upstream hung up")));
+                return Poll::Ready(Err(Reason::new(Code::SourceClosed, "the upstream hung up").announced()));
             }
             if self.upstream.0.net.is_cut(Place::Upstream, self.machine) {
                 ready!(self.wait(cx, STALLED));
@@ -362,7 +362,7 @@ impl Source for Connection {
             let newest = self.feed.newest(until);
             if newest > self.sent {
                 if self.sent >= self.last {
-                    return Poll::Ready(Err(Reason::new(Code::SourceClosed, "the upstream restarted")));
+                    return Poll::Ready(Err(Reason::new(Code::SourceClosed, "the upstream restarted").announced()));
                 }
                 self.text.clear();
                 let last = newest.min(self.sent + CHUNK_MAX).min(self.last);

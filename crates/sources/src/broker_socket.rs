@@ -144,7 +144,9 @@ impl BrokerSocket {
             }),
         };
         Poll::Ready(match ready!(read) {
-            Ok(Ok(0)) => Err(Reason::new(Code::SourceClosed, format!("{} closed the connection", self.address))),
+            Ok(Ok(0)) => {
+                Err(Reason::new(Code::SourceClosed, format!("{} closed the connection", self.address)).announced())
+            }
             Ok(Ok(_)) => Ok(()),
             Ok(Err(why)) => Err(self.invalid_frame(&why)),
             Err(error) => Err(connection_failed(&self.address, &error)),

@@ -289,7 +289,7 @@ impl Running {
             format!("; last error output: {}", stderr_text.trim())
         };
         let code = if exit.is_some_and(|status| status.success()) { Code::SourceClosed } else { Code::SourceFailed };
-        Reason::new(code, format!("the command {:?} {how}{suffix}", self.name))
+        Reason::new(code, format!("the command {:?} {how}{suffix}", self.name)).announced()
     }
 }
 

@@ -174,7 +174,8 @@ impl MessageSource for Feed {
             return Poll::Ready(Err(Reason::new(
                 Code::SourceClosed,
                 "this pipeline ended because the flow was restarted; incoming records now go to the new pipeline",
-            )));
+            )
+            .announced()));
         };
         self.replies.push_back(reply);
         let (headers, bytes) = &*self.current.insert((headers, body));

@@ -97,7 +97,7 @@ impl SchemaLoader {
 
     /// Adds a schema to the converter, unless the registry does not have it.
     pub(crate) async fn load(self: Arc<Self>, id: u32) -> Result<(), Reason> {
-        let failed = |Reason { code, detail }| {
+        let failed = |Reason { code, detail, .. }| {
             let action = "the flow waits for the registry, and rejects nothing";
             Reason::new(code, format!("cannot get schema {id} from the registry at {}: {detail}; {action}", self.url))
         };

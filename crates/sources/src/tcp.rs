@@ -75,7 +75,10 @@ impl<S: FeedStream> Source for Connection<S> {
             self.call.was_closed();
         }
         Poll::Ready(match read {
-            Ok(0) => Err(Reason::new(Code::SourceClosed, format!("{} closed the connection", self.call.address()))),
+            Ok(0) => {
+                Err(Reason::new(Code::SourceClosed, format!("{} closed the connection", self.call.address()))
+                    .announced())
+            }
             Ok(_) => Ok(()),
             Err(error) => Err(connection_failed(self.call.address(), &error)),
         })

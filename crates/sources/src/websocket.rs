@@ -305,7 +305,9 @@ impl<S: FeedStream> DuplexSource for Socket<S> {
 impl<S> Socket<S> {
     fn closed(&self, frame: Option<CloseFrame>) -> Reason {
         match frame.as_ref().map(|frame| frame.code) {
-            Some(CloseCode::Normal) if self.is_finite => return Reason::new(Code::SourceEnded, "the feed has ended"),
+            Some(CloseCode::Normal) if self.is_finite => {
+                return Reason::new(Code::SourceEnded, "the feed has ended").announced();
+            }
             Some(CloseCode::Restart | CloseCode::Again) => self.call.was_refused(RESTART_DELAY),
             Some(CloseCode::Policy) => self.call.was_rejected(),
             // The server is shutting down, so it closes all connections, including new ones. Treat this as a lost
@@ -314,7 +316,7 @@ impl<S> Socket<S> {
             Some(_) | None => self.call.was_closed(),
         }
         let why = frame.map(|frame| format!(" ({} {})", u16::from(frame.code), frame.reason)).unwrap_or_default();
-        Reason::new(Code::SourceClosed, format!("{} closed the WebSocket{why}", self.place))
+        Reason::new(Code::SourceClosed, format!("{} closed the WebSocket{why}", self.place)).announced()
     }
 
     fn connection_failed(&self, error: &Error) -> Reason {
@@ -329,6 +331,11 @@ impl<S> Socket<S> {
             }
             _ => Code::SourceFailed,
         };
-        Reason::new(code, format!("the WebSocket connection to {} failed: {error}", self.place))
+        // The server has closed the TCP connection, although without a close frame.
+        let is_announced = matches!(error, Error::Protocol(ProtocolError::ResetWithoutClosingHandshake));
+        Reason {
+            is_announced,
+            ..Reason::new(code, format!("the WebSocket connection to {} failed: {error}", self.place))
+        }
     }
 }

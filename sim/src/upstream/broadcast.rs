@@ -214,7 +214,7 @@ impl Source for BroadcastConnection {
             let pause = self.next_event(now);
             ready!(self.connection.wait(cx, pause));
         }
-        Poll::Ready(Err(Reason::new(Code::SourceClosed, "the upstream hung up")))
+        Poll::Ready(Err(Reason::new(Code::SourceClosed, "the upstream hung up").announced()))
     }
 }
 

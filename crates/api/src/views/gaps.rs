@@ -61,7 +61,7 @@ pub struct GapView {
     pub started_at: String,
     /// `started_at` in Unix milliseconds.
     pub started_at_ms: i64,
-    /// False if `started_at` is an estimate, usually the time of the last commit before the gap.
+    /// False if `started_at` is an estimate, usually the time of the last data or commit before the gap.
     pub is_start_exact: bool,
     /// When the gap ended, in RFC 3339. Null if the gap is ongoing.
     pub ended_at: Option<String>,

@@ -57,8 +57,9 @@ pub enum Input {
     Running(FlowId, Token),
     /// A pipeline that is about to exit has [made progress on its feed](tenure_flow_rules::supervisor::made_progress).
     Progressed(FlowId, Token),
-    /// A pipeline has exited. Each [`Effect::Start`](super::Effect::Start) leads to exactly one such event.
-    Exited(FlowId, Token, Exit),
+    /// A pipeline has exited. Each [`Effect::Start`](super::Effect::Start) leads to exactly one such event. If
+    /// the pipeline's connection has failed without notice, the last field is the time of its last data.
+    Exited(FlowId, Token, Exit, Option<Moment>),
     /// The running pipeline has raised the fence in each of the flow's former sinks to the pipeline's token.
     FormerSinksFenced(FlowId, Token),
     /// The result of [`Effect::CloseFence`](super::Effect::CloseFence).

@@ -83,12 +83,19 @@ impl InterruptionTracker {
                 // The sink may also have kept the previous holder from writing, so its last commit is the safer start.
                 (GapKind::Planned, GapKind::Failure) if new.since.is_none() => new,
                 (_, GapKind::Failure) => {
-                    Interruption { since: earlier.since, unread_since: earlier.unread_since, ..new }
+                    Interruption { kind: new.kind, reason: new.reason, detail: new.detail, ..earlier }
                 }
                 (_, GapKind::Planned | GapKind::Stopped) => earlier,
             },
         };
         self.0 = Reading::Interrupted(Box::new(next));
+    }
+
+    /// Notes [`Interruption::last_data`] for the pipeline that has just exited.
+    pub(super) fn backdate(&mut self, last_data: Option<Moment>) {
+        if let Reading::Stopping(interruption) | Reading::Interrupted(interruption) = &mut self.0 {
+            interruption.last_data = interruption.last_data.or(last_data);
+        }
     }
 
     /// Returns what a claim that starts the flow must record.
@@ -108,7 +115,8 @@ impl InterruptionTracker {
     /// Returns the value of [`Assignment::unread_since`](crate::store_entry::Assignment::unread_since) for a handover.
     /// `wall_clock` is the time `now` on this node's wall clock.
     pub fn unread_since(&self, now: Moment, wall_clock: SinkTime, order: &InboxOrder) -> Option<SinkTime> {
-        let Interruption { since, unread_since, .. } = self.pending(order)?;
+        // Without a time, the next holder starts the gap at the last commit, and marks that as an estimate.
+        let Interruption { since, unread_since, .. } = self.pending(order).filter(|it| it.last_data.is_none())?;
         since.map(|since| unread_since.unwrap_or(wall_clock - now.since(since).as_millis() as SinkTime))
     }
 
@@ -224,6 +232,17 @@ mod tests {
         assert_eq!(summary(tracker.before_start(&order)), [("source_unreachable", Some(10))]);
         let stop = [("source_unreachable", Some(10)), ("suspended", Some(30))];
         assert_eq!(summary(tracker.before_stop(Moment(30), &order)), stop);
+    }
+
+    #[test]
+    fn the_time_of_the_last_data_is_kept_through_retries_and_is_not_passed_on_as_an_exact_start() {
+        let (mut tracker, order) = (InterruptionTracker(Reading::Open), order(Why::New));
+        for (now, last_data) in [(31_000, Some(Moment(1_000))), (42_000, None)] {
+            tracker.exited(Moment(now), &failed(Code::SourceClosed), &order, Some(&order));
+            tracker.backdate(last_data);
+        }
+        assert_eq!(tracker.before_start(&order)[0].last_data, Some(Moment(1_000)));
+        assert_eq!(tracker.unread_since(Moment(43_000), 50_000, &order), None);
     }
 
     #[test]

@@ -74,12 +74,13 @@ impl NodeMachine {
         }
     }
 
-    pub(super) fn exited(&mut self, now: Moment, flow: FlowId, token: Token, exit: Exit) {
+    pub(super) fn exited(&mut self, now: Moment, flow: FlowId, token: Token, exit: Exit, last_data: Option<Moment>) {
         let (live, may_have_successor) = (self.standing == Standing::Live, self.may_have_a_successor(&flow, token));
         let Some(local) = self.flows.get_mut(&flow) else { return };
         let Some(ended) = local.end(token) else { return }; // A stale event from an earlier pipeline.
         local.in_flight.ended(token, is_clean(now, &ended, &exit));
         local.interruptions.exited(now, &exit, &ended.order, self.inbox.order(&flow).map(|(order, _)| &**order));
+        local.interruptions.backdate(last_data);
         if ended.open_since.is_some_and(|since| was_healthy(&ended.order.flow.document, now.since(since))) {
             local.failures = 0;
         }

@@ -62,7 +62,7 @@ const MAX_NAMED_NODES: usize = 3;
 impl NoPlace {
     /// Converts this into the reason shown for a flow that should be running but is not.
     pub fn reason(&self) -> Reason {
-        Reason { code: Code::NoNode, detail: self.to_string() }
+        Reason::new(Code::NoNode, self.to_string())
     }
 
     /// Works out why no node can take this flow, given the planned placement in `layout`.

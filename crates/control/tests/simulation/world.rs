@@ -373,7 +373,7 @@ impl World {
             (_, None, None) => return self.open(&flow, pipeline.token),
         };
         self.rules.pipelines.remove(&flow);
-        self.send(Input::Exited(flow, pipeline.token, exit));
+        self.send(Input::Exited(flow, pipeline.token, exit, None));
     }
 
     fn open(&mut self, flow: &FlowId, token: Token) {

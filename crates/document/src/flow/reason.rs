@@ -338,6 +338,9 @@ pub struct Reason {
     pub code: Code,
     /// One sentence that says what went wrong and where, with a remedy if there is one.
     pub detail: String,
+    /// Whether the upstream has told the flow that the connection ends, so that all of its data has arrived. Any other
+    /// failure of a connection may have begun long before it was noticed. This is not sent to other nodes.
+    pub is_announced: bool,
 }
 
 /// The wire format of a [`Reason`].
@@ -354,7 +357,7 @@ struct WireReason {
 }
 
 impl From<Reason> for WireReason {
-    fn from(Reason { code, detail }: Reason) -> WireReason {
+    fn from(Reason { code, detail, .. }: Reason) -> WireReason {
         let nearest = code.nearest_in_first_release();
         WireReason { code: nearest, exact: (nearest != code).then(|| code.as_str().to_owned()), detail }
     }
@@ -369,7 +372,13 @@ impl From<WireReason> for Reason {
 impl Reason {
     /// Creates a reason. Control characters in `detail` are escaped, because it may contain text from an upstream.
     pub fn new(code: Code, detail: impl Into<String>) -> Reason {
-        Reason { code, detail: printable(&detail.into()).into_owned() }
+        Reason { code, detail: printable(&detail.into()).into_owned(), is_announced: false }
+    }
+
+    /// Sets [`Reason::is_announced`].
+    #[must_use]
+    pub fn announced(self) -> Reason {
+        Reason { is_announced: true, ..self }
     }
 
     /// Returns a problem as it appears in a flow's reason, where all kinds of notice have the code `notice`.

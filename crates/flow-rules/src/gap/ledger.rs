@@ -289,6 +289,7 @@ impl FlowGaps<'_> {
     fn interrupt(&mut self, before: Option<&FenceBefore>, interruption: &Interruption) {
         let known_start = self.known_start(before, interruption);
         let start = known_start.or(before.map(|before| before.at)).unwrap_or(self.clock.sink);
+        let start = interruption.last_data.map_or(start, |at| start.min(self.clock.at(at)));
         let mut continued = None;
         if let Some(open) = self.open_gap() {
             // Time during which the flow was not meant to run gets a row of its own. So do a seek and a rewind of the
@@ -317,7 +318,7 @@ impl FlowGaps<'_> {
             let at = unchanged.map_or(before.map(|before| before.at), |previous| previous.last_commit_at);
             (at.filter(|_| seq > 0), before.and_then(|before| before.position.clone()))
         });
-        gap.is_start_exact = known_start.is_some();
+        gap.is_start_exact = known_start.is_some() && interruption.last_data.is_none();
         if interruption.reason == Cause::New.as_str() {
             self.explain_new_flow(&mut gap, before);
         }

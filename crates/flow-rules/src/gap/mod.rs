@@ -96,7 +96,7 @@ pub struct Gap {
     pub last_error: Option<String>,
     /// When the interruption began.
     pub started_at: SinkTime,
-    /// False if `started_at` is the time of the last commit, and the interruption may have begun later.
+    /// False if `started_at` is the time of the last data or commit, and the interruption may have begun later.
     pub is_start_exact: bool,
     /// When the flow was reading its feed again. `None` while the gap is open.
     pub ended_at: Option<SinkTime>,
@@ -164,12 +164,14 @@ pub struct Interruption {
     /// If the interruption began on another node, the time on that node's wall clock. `since` is then the time at which
     /// the flow arrived here. The ledger ignores a time that is not between the last commit and the arrival.
     pub unread_since: Option<SinkTime>,
+    /// When the last data arrived, if the connection has failed without notice. The gap starts no later than that.
+    pub last_data: Option<Moment>,
 }
 
 impl Interruption {
     /// Describes an interruption that this node has observed, or whose start is unknown.
     pub fn new(kind: GapKind, reason: &'static str, detail: impl Into<String>, since: Option<Moment>) -> Interruption {
-        Interruption { kind, reason, detail: detail.into(), since, unread_since: None }
+        Interruption { kind, reason, detail: detail.into(), since, unread_since: None, last_data: None }
     }
 
     /// Describes a sink that has lost commits. The interruption began at the last commit that the sink still has.

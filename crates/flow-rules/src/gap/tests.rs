@@ -486,3 +486,16 @@ fn lost_commits_get_a_gap_of_their_own_that_a_later_rewind_keeps() {
     course.apply(token(2), GapEvent::Restored(written.clone()));
     assert_eq!(course.gaps, written);
 }
+
+#[test]
+fn a_gap_starts_at_the_last_data_if_the_connection_has_failed_without_notice() {
+    // The last commit can be later than the last data, because the flow commits its records before it reconnects.
+    for since in [Some(Moment(31_000)), None] {
+        let before = FenceBefore { token: token(0), seq: 7, at: 31_005 + AHEAD, position: None };
+        let timeout =
+            Interruption { last_data: Some(Moment(1_000)), ..Interruption::new(Failure, "source_closed", "", since) };
+        let mut course = Course::default();
+        course.apply(token(1), GapEvent::Claimed { before: Some(before), interruptions: vec![timeout] });
+        assert_eq!((course.spans(), course.gaps[0].is_start_exact), (vec![("source_closed", 1_000, None)], false));
+    }
+}

@@ -595,7 +595,7 @@ impl Shell {
                          corrected document"
                     ),
                 );
-                self.send_input(Input::Exited(flow, token, tenure_flow_rules::supervisor::Exit::Failed(reason)));
+                self.send_input(Input::Exited(flow, token, tenure_flow_rules::supervisor::Exit::Failed(reason), None));
             }
         }
     }

@@ -208,11 +208,13 @@ impl Pipelines {
     }
 
     fn ended(&self, flow: FlowId, token: Token, exit: Exit) {
+        let mut last_data = None;
         {
             let mut table = self.table();
             if table.running.get(&flow).is_some_and(|r| r.token == token)
                 && let Some(running) = table.running.remove(&flow)
             {
+                last_data = running.gauge.take_last_data();
                 table.retire(&flow, &running, Some(&exit));
                 if let Some(labelled) = &self.metrics.labelled {
                     labelled.ended(self.control.now(), &flow);
@@ -247,7 +249,7 @@ impl Pipelines {
                 warn!(%flow, %token, %stored, "the sink holds a higher fencing token than the one issued to this node; not starting the flow")
             }
         }
-        drop(self.to_node.send(Input::Exited(flow, token, exit)));
+        drop(self.to_node.send(Input::Exited(flow, token, exit, last_data)));
     }
 
     fn table(&self) -> parking_lot::MutexGuard<'_, Table> {

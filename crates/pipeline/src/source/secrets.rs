@@ -93,7 +93,7 @@ impl SourceSecrets {
     /// Redacts secrets from a flow's error reason. An upstream may echo a secret in its error message, and any API user
     /// can read the reason.
     pub fn redact_reason(&self, reason: Reason) -> Reason {
-        Reason::new(reason.code, self.redact(reason.detail))
+        Reason { is_announced: reason.is_announced, ..Reason::new(reason.code, self.redact(reason.detail)) }
     }
 
     /// Redacts secrets from a rejected record, because the record may be an error message in which the upstream echoes

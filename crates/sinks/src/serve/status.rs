@@ -55,7 +55,7 @@ impl Status {
     pub(super) fn served_elsewhere(&self, usage: GatewayUsage) {
         let GatewayUsage { flow, server, has_succeeded, failure, .. } = usage;
         self.state().read_elsewhere = Some(self.world.now());
-        if let Some(Reason { code, detail }) = failure {
+        if let Some(Reason { code, detail, .. }) = failure {
             self.failed(&flow, Reason::new(code, format!("{detail} (in the gateway of {server})")));
             self.state().failed_on = Some(server);
         } else if has_succeeded && self.state().failed_on.as_ref().is_none_or(|failed_on| *failed_on == server) {

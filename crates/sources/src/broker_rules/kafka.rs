@@ -128,7 +128,7 @@ pub trait TopicRules {
 impl TopicRules for TopicPosition {
     fn resume(source: &KafkaSource, stored: Option<&str>, topic: &TopicState) -> Result<TopicPosition, Reason> {
         if let Some(start) = stored.map_or(Some(source.start), named_start) {
-            if let Some(Reason { code, detail }) = topic.unavailable.values().next() {
+            if let Some(Reason { code, detail, .. }) = topic.unavailable.values().next() {
                 return Err(Reason::new(*code, format!("{detail}; a flow needs all of its partitions to start")));
             }
             let first = |offsets: &Range<i64>| if start == BrokerStart::Latest { offsets.end } else { offsets.start };

@@ -68,7 +68,7 @@ impl Rules {
             let reply = match then {
                 AnswerAction::Reconnect => {
                     let detail = format!("reconnecting because the upstream sent {}", quote(request.text.as_bytes()));
-                    Some(Err(Reason::new(self.reconnect_code, detail)))
+                    Some(Err(Reason::new(self.reconnect_code, detail).announced()))
                 }
                 AnswerAction::Discard | AnswerAction::Store => template.as_deref().map(|template| {
                     let text = fill_message(template, MessageKind::Reply, !ending.is_empty(), value)?;

@@ -148,7 +148,7 @@ impl Source for ResponseBody {
                     }
                     BodyEnd::Feed => {
                         let detail = format!("{} sent its complete response", self.place);
-                        return Poll::Ready(Err(Reason::new(Code::SourceEnded, detail)));
+                        return Poll::Ready(Err(Reason::new(Code::SourceEnded, detail).announced()));
                     }
                     BodyEnd::Unproven => format!(
                         "{} closed the connection, but the response may be incomplete; a finite source requires a \
@@ -162,10 +162,10 @@ impl Source for ResponseBody {
                 if let Framing::MaybeMessage { gathered, .. } = &self.framing {
                     take(Chunk { bytes: gathered, end: End::Open });
                 }
-                format!("{}: {why}", self.place)
+                return Poll::Ready(Err(Reason::new(Code::SourceClosed, format!("{}: {why}", self.place))));
             }
         };
-        Poll::Ready(Err(Reason::new(Code::SourceClosed, detail)))
+        Poll::Ready(Err(Reason::new(Code::SourceClosed, detail).announced()))
     }
 
     fn take_report(&mut self) -> SourceReport {

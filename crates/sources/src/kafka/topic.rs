@@ -99,7 +99,7 @@ pub(super) async fn discover(opening: &BrokerOpening, query: &TopicQuery) -> Res
 }
 
 async fn open_leader(opening: &BrokerOpening, address: &str) -> Result<KafkaConnection, Reason> {
-    KafkaConnection::open(opening, address).await.map_err(|Reason { code, detail }| {
+    KafkaConnection::open(opening, address).await.map_err(|Reason { code, detail, .. }| {
         Reason::new(code, format!("{detail}; the cluster advertises this address for a partition's leader"))
     })
 }

@@ -103,7 +103,7 @@ impl MqttConnection {
         report(Transmission::Sent(&format!("CONNECT as client {client_id}")));
 
         let mut connection = MqttConnection { socket, codec, keepalive: KEEPALIVE_INTERVAL };
-        let response = poll_fn(|cx| connection.poll_packet(cx)).await.map_err(|Reason { code, detail }| {
+        let response = poll_fn(|cx| connection.poll_packet(cx)).await.map_err(|Reason { code, detail, .. }| {
             let tls = if server.is_tls { "a client certificate (tls_cert)" } else { "TLS (mqtts://)" };
             let version = if source.version == MqttVersion::V5 { " or `version: 3.1.1`" } else { "" };
             Reason::new(
@@ -126,7 +126,9 @@ impl MqttConnection {
             let (decoded, address) = (self.codec.decode(&mut self.socket.input), &self.socket.address);
             match decoded.map_err(|error| failed(format!("{address} sent an invalid MQTT packet: {error}")))? {
                 Some(MqttPacket::Disconnected(why)) => {
-                    return Poll::Ready(Err(Reason::new(Code::SourceClosed, format!("{address} disconnected: {why}"))));
+                    return Poll::Ready(Err(
+                        Reason::new(Code::SourceClosed, format!("{address} disconnected: {why}")).announced()
+                    ));
                 }
                 Some(packet) => return Poll::Ready(Ok(packet)),
                 None => ready!(self.socket.poll_fill(cx))?,

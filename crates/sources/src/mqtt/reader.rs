@@ -74,10 +74,11 @@ impl MqttReader {
             has_had_retained: false,
         };
         while reader.early.is_none() && !reader.subscribing.is_empty() {
-            let packet = poll_fn(|cx| reader.connection.poll_packet(cx)).await.map_err(|Reason { code, detail }| {
-                let hint = "check that the flow may subscribe to its `topics`, and that the broker allows so many";
-                Reason::new(code, format!("{detail}; {hint}"))
-            })?;
+            let packet =
+                poll_fn(|cx| reader.connection.poll_packet(cx)).await.map_err(|Reason { code, detail, .. }| {
+                    let hint = "check that the flow may subscribe to its `topics`, and that the broker allows so many";
+                    Reason::new(code, format!("{detail}; {hint}"))
+                })?;
             reader.early = reader.handle(packet)?;
         }
         Ok(reader)
@@ -188,7 +189,7 @@ impl MqttReader {
 fn with_takeover_hint(reason: Reason) -> Reason {
     let hint = "if this keeps happening, check that no other client or cluster uses the flow's client ID";
     if reason.code == Code::SourceClosed {
-        Reason::new(reason.code, format!("{}; {hint}", reason.detail))
+        Reason { detail: format!("{}; {hint}", reason.detail), ..reason }
     } else {
         reason
     }

@@ -108,7 +108,7 @@ impl NatsReader {
 
     fn ended(&self, code: Code, what: &str) -> Reason {
         let (stream, address) = (&self.source.stream, &self.connection.socket.address);
-        Reason::new(code, format!("the consumer of stream {stream} at {address} {what}"))
+        Reason::new(code, format!("the consumer of stream {stream} at {address} {what}")).announced()
     }
 
     fn may_read(&self) -> bool {

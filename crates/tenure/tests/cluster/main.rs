@@ -31,6 +31,7 @@ mod founded_anew;
 mod freeze;
 mod gap_commands;
 mod gap_history;
+mod gap_verdicts;
 mod hosts;
 mod http_source;
 mod inputs;

@@ -171,7 +171,7 @@ fn gaps_summary(view: &GapsView, since: Span) -> Vec<String> {
     let ongoing = view.gaps.last().filter(|gap| gap.ended_at.is_none());
     lines.extend(ongoing.map(|gap| format!("ongoing: {}", detail(gap))));
     if view.gaps.iter().any(|gap| !gap.is_start_exact) {
-        lines.push("~ the start is an estimate, usually the time of the last commit before the gap".to_owned());
+        lines.push("~ the start is an estimate, usually the time of the last data or commit before the gap".to_owned());
     }
     lines
 }

@@ -136,7 +136,9 @@ impl Harness {
             ["by", "hand"] => self.auto_respond = false,
             ["running", flows] => each(flows).for_each(|flow| self.running(&id(&flow))),
             ["exit", flows, how @ ..] => each(flows).for_each(|flow| self.exit(&id(&flow), exit(how))),
-            ["late", "exit", flow, token] => self.send(Input::Exited(id(flow), parsed_token(token), Exit::Stopped)),
+            ["late", "exit", flow, token] => {
+                self.send(Input::Exited(id(flow), parsed_token(token), Exit::Stopped, None))
+            }
             // Commands for flows with `continuity`.
             ["overlap", flow, "to", to, why] => self.begin_overlap(flow, to, why),
             ["second", flow, "on", node] => self.place_second(flow, node),
@@ -270,7 +272,7 @@ impl Harness {
     fn respond(&mut self, effect: Effect) {
         match effect {
             Effect::Start(flow, token, ..) => self.send(Input::Running(flow, token)),
-            Effect::Halt { flow, token, .. } => self.send(Input::Exited(flow, token, Exit::Stopped)),
+            Effect::Halt { flow, token, .. } => self.send(Input::Exited(flow, token, Exit::Stopped, None)),
             Effect::CloseFence(flow, token, ..) => self.send(Input::FenceClosed(flow, token, Closed::Done)),
             Effect::HandOver(flow, ..)
             | Effect::Release(flow, ..)
@@ -427,7 +429,7 @@ impl Harness {
 
     fn exit(&mut self, flow: &FlowId, exit: Exit) {
         let Some(token) = self.requests_of(flow).runs else { return self.print_no_request() };
-        self.send(Input::Exited(flow.clone(), token, exit));
+        self.send(Input::Exited(flow.clone(), token, exit, None));
     }
 
     fn left_fenced(&mut self, flow: &FlowId) {

@@ -139,7 +139,7 @@ impl Closer {
         match self.pipelines.data().timeout(timeout, closing).await {
             Some(Ok(())) => Closed::Done,
             Some(Err(ClaimError::Higher(stored))) => Closed::Higher(stored),
-            Some(Err(ClaimError::Failed(Reason { code, detail }))) => {
+            Some(Err(ClaimError::Failed(Reason { code, detail, .. }))) => {
                 Closed::Failed(Reason::new(code, format!("cannot raise the fence in {sink}: {detail}")))
             }
             None => Closed::Failed(Reason::new(

@@ -325,6 +325,9 @@ impl FeedReader for BufferedReader {
             self.feeder.drain.abandon_takeovers(parts.grant.token);
             self.report_earlier_backlogs(true, writer, parts);
         }
+        if let Some(at) = self.live.reader.as_ref().and_then(|reader| reader.last_data()) {
+            parts.gauge.set_last_data(at);
+        }
         self.live.put_back();
         writer.finish(None, parts).await;
         Some(exit)

@@ -101,6 +101,8 @@ enum Step {
 /// A time without a connection.
 struct Outage {
     since: Moment,
+    /// When the last data arrived, if the upstream has stopped responding without notice.
+    last_data: Option<Moment>,
     reason: Reason,
     /// Whether a pipeline has ended with this failure. The node then decides when to retry, and records the gap.
     is_reported: bool,
@@ -219,6 +221,11 @@ impl LiveReader {
         self.outage.as_ref().filter(|outage| !(is_retrying && outage.is_recorded)).map(|outage| &outage.reason)
     }
 
+    /// Returns when the last data arrived, if the upstream has since stopped responding without notice.
+    pub(super) fn last_data(&self) -> Option<Moment> {
+        self.outage.as_ref()?.last_data
+    }
+
     /// Leaves the next attempt to the node, which the pipeline is about to tell of the failure.
     pub(super) fn report_failure(&mut self) -> Option<Reason> {
         let reason = self.failure()?.clone();
@@ -313,8 +320,8 @@ impl LiveReader {
         (self.changed_at, self.last_frame, self.frames, self.step) = (now, now, 0, Step::Reading);
         (self.arrived, self.secrets) = (self.world.unix_micros().max(1), source.secrets());
         if let Some(outage) = self.outage.take().filter(|outage| !outage.is_recorded) {
-            let detail =
-                format!("{}; reconnected after {:.1} s", outage.reason.detail, now.since(outage.since).as_secs_f64());
+            let lasted = now.since(outage.last_data.unwrap_or(outage.since));
+            let detail = format!("{}; reconnected after {:.1} s", outage.reason.detail, lasted.as_secs_f64());
             info!(flow = %self.spec.id, detail, "the feed has reconnected before its earlier records were stored");
             self.append(&FeedEntry::Interrupted(&detail));
         }
@@ -409,7 +416,10 @@ impl LiveReader {
             None => {
                 // A window records its own interruptions, and the takeover has a gap for the rest of this outage.
                 let is_recorded = self.arrived == 0 || self.is_warm();
-                self.outage = Some(Box::new(Outage { since: now, reason, is_reported: false, is_recorded, is_brief }));
+                let is_silent = if was_open { !reason.is_announced } else { reason.code == Code::SourceUnreachable };
+                let last_data = (is_silent && !is_recorded).then_some(self.last_frame);
+                let outage = Outage { since: now, last_data, reason, is_reported: false, is_recorded, is_brief };
+                self.outage = Some(Box::new(outage));
             }
         }
     }

@@ -92,9 +92,12 @@ impl MessageProgress {
             inlet.intake.set_position(position, inlet.intake.pending.rows.len() > rows_before, inlet.parts);
             has_progressed = true;
         }
-        if let Err(Reason { code, detail }) = result {
+        if let Err(Reason { code, detail, is_announced }) = result {
             self.has_ended = true;
-            return Poll::Ready(Err(Reason::new(code, inlet.intake.without_secrets(detail))));
+            return Poll::Ready(Err(Reason {
+                is_announced,
+                ..Reason::new(code, inlet.intake.without_secrets(detail))
+            }));
         }
         if has_progressed { Poll::Ready(Ok(())) } else { Poll::Pending }
     }

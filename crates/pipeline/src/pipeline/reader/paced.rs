@@ -3,7 +3,7 @@
 use std::task::{Context, Poll, ready};
 
 use futures_util::future::BoxFuture;
-use tenure_document::flow::Reason;
+use tenure_document::flow::{Reason, reason::Code};
 use tenure_flow_rules::{
     reads::{MAX_READ_PAUSE, MIN_OVERLAPPED_BYTES, pauses_reads},
     supervisor::Exit,
@@ -109,6 +109,20 @@ impl PacedReader {
     }
 
     fn poll_source(&mut self, cx: &mut Context<'_>, intake: &mut Intake, parts: &Parts) -> Poll<Result<(), Reason>> {
+        let polled = self.poll_connection(cx, intake, parts);
+        if matches!(&polled, Poll::Ready(Err(reason)) if !reason.is_announced) {
+            intake.note_last_data(parts);
+        }
+        polled
+    }
+
+    #[inline]
+    fn poll_connection(
+        &mut self,
+        cx: &mut Context<'_>,
+        intake: &mut Intake,
+        parts: &Parts,
+    ) -> Poll<Result<(), Reason>> {
         self.pause.take_if(|timer| timer.as_mut().poll(cx).is_ready());
         if !self.connection.is_open() || self.pause.is_some() {
             return Poll::Pending;
@@ -206,6 +220,9 @@ impl FeedReader for PacedReader {
             return Poll::Pending;
         }
         let source = ready!(reopener.poll(cx, requests.as_mut(), writer, parts));
+        if source.as_ref().is_err_and(|reason| reason.code == Code::SourceUnreachable) {
+            writer.intake.note_last_data(parts);
+        }
         if source.is_err() && !self.is_response_complete() {
             parts.enter(PipelinePhase::Stopping);
         }

@@ -69,10 +69,11 @@ impl Requests {
         gauge.is_between_requests.store(false, Ordering::Relaxed);
         parts.check_grant()?;
         let etag = self.begin(Start { at: world.now(), position: position.clone() });
-        parts
-            .unless_stopped(opener.open_if_changed(spec, position.as_ref(), etag.as_deref()))
-            .await?
-            .map_err(Exit::Failed)
+        let source = parts.unless_stopped(opener.open_if_changed(spec, position.as_ref(), etag.as_deref())).await?;
+        if source.as_ref().is_err_and(|reason| reason.code == Code::SourceUnreachable) {
+            writer.intake.note_last_data(parts);
+        }
+        source.map_err(Exit::Failed)
     }
 
     /// Notes the start of the next request, and returns its `ETag`.

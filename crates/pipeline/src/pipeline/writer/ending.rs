@@ -53,7 +53,7 @@ impl Writer {
         let last_message =
             self.intake.decoder.last_message(unfinished).filter(|_| !spec.source.capabilities().keeps_position);
         match (exit, last_message) {
-            (Exit::Failed(Reason { code, detail }), Some(message)) => {
+            (Exit::Failed(Reason { code, detail, .. }), Some(message)) => {
                 let message = self.intake.without_secrets(message);
                 Exit::Failed(Reason::new(code, format!("{detail}; its last message was: {message}")))
             }

@@ -152,6 +152,11 @@ impl Intake {
         Moment(parts.gauge.last_record.load(Ordering::Relaxed)).max(self.idle_since).max(passed)
     }
 
+    /// Notes that the upstream has stopped responding, which it may have done right after its last activity.
+    pub(in crate::pipeline) fn note_last_data(&self, parts: &Parts) {
+        parts.gauge.set_last_data(self.last_activity(parts.world.now(), parts));
+    }
+
     /// True if the next batch contains a new position but no records.
     pub(in crate::pipeline) fn has_only_a_position(&self) -> bool {
         self.waiting() == 0 && self.pending.position.is_some()
