@@ -11,11 +11,7 @@ use axum::{
     http::{HeaderMap, StatusCode},
 };
 use serde::Deserialize;
-use serde_json::Number;
-use tenure_codec::{
-    decoder::{Mark, PositionKind},
-    record::Position,
-};
+use tenure_codec::decoder::compare_positions;
 use tenure_control::{
     flow_status::State as FlowState,
     store_entry::{Desired, Flow},
@@ -161,18 +157,12 @@ fn preview(flow: &Flow, position: &str, reported: Option<String>) -> SeekView {
     }
 }
 
-/// Compares two positions of a flow. Positions that are not numbers have an order only if the document says so.
+/// Compares two positions of a flow.
 fn compare(document: &Document, position: &str, previous: &str) -> Option<Ordering> {
     if document.source.capabilities().keeps_position {
         return document.source.check_position(position, Some(previous)).ok()?;
     }
-    let kind = match document.codec.position()? {
-        field if field.session().is_some() => PositionKind::Pair,
-        _ if position.parse::<Number>().is_ok() => PositionKind::Number,
-        field if field.increases() => PositionKind::Text,
-        _ => return None,
-    };
-    Mark { kind, text: position.into() }.compare(&Position(previous.into()))
+    compare_positions(document, position, previous)
 }
 
 #[cfg(test)]

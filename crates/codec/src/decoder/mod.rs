@@ -70,7 +70,7 @@ pub use metadata::{BrokerFacts, HeaderVisitor, MessageMetadata};
 pub use novelty::{FrameEvidence, ReplayProof};
 pub use observer::sample;
 pub use overlap::{ConnectionOverlap, LateBounds, StoredRange, StoredSinceClaim};
-pub use position::{MAX_POSITION_BYTES, Mark, PositionKind};
+pub use position::{MAX_POSITION_BYTES, Mark, PositionKind, compare_positions};
 pub use repeats::Repeats;
 pub use replay::{Replayer, loss_record};
 pub use resumption::{ColumnParams, ConnectionContext};

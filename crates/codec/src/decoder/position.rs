@@ -2,6 +2,8 @@
 
 use std::{borrow::Cow, cmp::Ordering};
 
+use tenure_document::flow::Document;
+
 use super::{
     number_order::compare,
     scan::{Raw, elements, unquoted},
@@ -75,6 +77,18 @@ impl Mark<'_> {
         let is_alike = || !is_number(&self.text) && !is_number(&last.0);
         last.0.is_empty() || compare(&self.text, &last.0).map_or_else(is_alike, Ordering::is_gt)
     }
+}
+
+/// Compares two stored positions of the flow's codec. Positions that are not numbers have an order only if the document
+/// says so.
+pub fn compare_positions(document: &Document, position: &str, other: &str) -> Option<Ordering> {
+    let kind = match document.codec.position()? {
+        field if field.session().is_some() => PositionKind::Pair,
+        _ if position.parse::<serde_json::Number>().is_ok() => PositionKind::Number,
+        field if field.increases() => PositionKind::Text,
+        _ => return None,
+    };
+    Mark { kind, text: position.into() }.compare(&Position(other.into()))
 }
 
 /// Compares two optional positions. Returns `None` if they are not comparable.
