@@ -302,7 +302,7 @@ impl Gauge {
         self.has_loss.store(true, Ordering::Relaxed);
     }
 
-    /// Returns a counter that rises after the gap ledger has stored a gap with missing records for this run.
+    /// Returns a counter that rises after the gap ledger has stored or settled a loss for this run.
     pub fn losses_recorded(&self) -> u64 {
         self.losses_recorded.load(Ordering::Relaxed)
     }

@@ -31,6 +31,7 @@ impl Opening {
     #[cold]
     pub(super) fn note(&mut self, mark: &Mark<'_>) {
         self.has_appended = false;
+        self.evidence.read.iter_mut().for_each(|read| read.note(&mark.text));
         let ResumeEvidence { positions, has_same_position, is_declared_consecutive, .. } = &mut self.evidence;
         match self.resumed_from.as_ref().and_then(|from| mark.compare(from)) {
             Some(Ordering::Equal) => {
@@ -63,6 +64,7 @@ impl Opening {
         let (evidence, is_copy) = (&mut self.evidence, order.is_some_and(Repeats::is_exact_copy));
         evidence.has_fallen_back |= evidence.positions.is_empty() && order.is_some_and(Repeats::has_fallen_back);
         evidence.has_fallen_back &= !order.is_some_and(Repeats::has_met_last);
+        evidence.read.iter_mut().for_each(|read| read.note_record(&mark.text));
         match self.resumed_from.as_ref().and_then(|from| mark.compare(from)) {
             // After an unknown record, a copy may be that same record in the next response of a polled source.
             Some(Ordering::Equal) if is_copy => evidence.has_earlier_record |= !self.has_unknown_record,

@@ -103,6 +103,8 @@ pub enum GapEvent {
         /// The first positions after the gap.
         evidence: ResumeEvidence,
     },
+    /// After a rewind, the flow has stored the records of these gaps.
+    Fetched(Vec<Gap>),
     /// A write took at least [`STALL_THRESHOLD`].
     Stalled {
         /// The sequence number of the batch.
@@ -171,7 +173,7 @@ impl SinkClock {
 /// Applies an event that happened under `token` to a flow's gaps, which are ordered by key. The caller passes at least
 /// the flow's latest gap, if it has one, and stores the gaps that have changed or were added.
 pub fn record(gaps: &mut Vec<Gap>, flow: &FlowId, token: Token, event: &GapEvent, clock: SinkClock) {
-    if gaps.last().is_some_and(|latest| latest.key.token > token) {
+    if gaps.last().is_some_and(|latest| latest.key.token > token) && !matches!(event, GapEvent::Fetched(_)) {
         return; // A later holder has already written to the ledger.
     }
     let mut ledger = FlowGaps { gaps, flow, token, clock };
@@ -206,6 +208,7 @@ pub fn record(gaps: &mut Vec<Gap>, flow: &FlowId, token: Token, event: &GapEvent
             );
         }
         GapEvent::Resumed { opened, committed, evidence } => ledger.resume(*opened, *committed, evidence),
+        GapEvent::Fetched(fetched) => super::rereading::settle(ledger.gaps, fetched),
         GapEvent::Stalled { seq, from, to, position_before, position_after, is_live } => {
             ledger.stall(*seq, (*from, *to), position_before, position_after, *is_live)
         }

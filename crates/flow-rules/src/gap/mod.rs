@@ -13,6 +13,7 @@ mod evidence;
 mod ledger;
 mod left_backlog;
 mod loss;
+mod rereading;
 #[cfg(test)]
 mod tests;
 
@@ -31,6 +32,7 @@ pub use self::{
     ledger::{FenceBefore, GapEvent, LostCommits, STALL_THRESHOLD, SinkClock, record},
     left_backlog::{BacklogOutcome, LEFT_BACKLOG_TIMEOUT, LateRecords, LeftBacklog},
     loss::{InstantGap, Loss, LossCause},
+    rereading::{ComparePositions, GapsAhead, ReadPositions},
 };
 
 /// Number of gaps that the ledger keeps for each flow. Older gaps are deleted.
@@ -139,7 +141,7 @@ pub enum GapKind {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum GapRecords {
-    /// The feed resumed at or before the stored position.
+    /// The feed resumed at or before the stored position, or a rewind has fetched the records.
     Replayed,
     /// The feed numbers its records consecutively and skipped some numbers, a broker deleted unread messages, records
     /// were dropped from a backlog, or the sink has lost commits.

@@ -499,3 +499,56 @@ fn a_gap_starts_at_the_last_data_if_the_connection_has_failed_without_notice() {
         assert_eq!((course.spans(), course.gaps[0].is_start_exact), (vec![("source_closed", 1_000, None)], false));
     }
 }
+
+/// Returns the verdict of the first gap, after a run that has resumed at `from` and has stored the positions `read`.
+fn reread(mut course: Course, from: Option<&str>, read: &[u64]) -> Option<GapRecords> {
+    let order = |a: &str, b: &str| Some(position_distance(b, a)?.cmp(&0));
+    let mut ahead = GapsAhead::among(course.gaps.clone(), from, &order);
+    let mut evidence = ResumeEvidence { read: Some(Box::default()), ..ResumeEvidence::default() };
+    for position in read.iter().map(u64::to_string) {
+        let positions = evidence.read.as_mut().unwrap();
+        positions.note(&position);
+        positions.note_record(&position);
+        // The ledger accepts this event even from a former holder.
+        course.apply(token(0), GapEvent::Fetched(ahead.pass(&position, &evidence, &order)));
+    }
+    assert_eq!(course.gaps[0].missing.is_some(), course.gaps[0].records == Some(Missing));
+    course.gaps[0].records
+}
+
+/// Returns a ledger with one gap, between the position 7 and these positions.
+fn resumed_at(positions: &[&str]) -> Course {
+    let mut course = Course::default();
+    course.claim((7, 900), Failure, "source_closed", Some(1_000));
+    course.resume(2_000, Some(2_000), "7", positions);
+    course
+}
+
+#[test]
+fn a_rewind_settles_a_loss_only_if_each_missing_number_is_stored() {
+    for (from, read, expected) in [
+        (Some("7"), &[8, 9, 10][..], Replayed),
+        (None, &[1, 7, 8, 8, 9, 10], Replayed),
+        (Some("5"), &[6, 7, 8], Missing),
+        (Some("5"), &[6, 7, 9, 10], Missing),
+        (Some("5"), &[9, 10, 11], Missing),
+        (Some("12"), &[7, 8, 9, 10, 13], Missing),
+    ] {
+        assert_eq!(reread(resumed_at(&["10", "11", "12"]), from, read), Some(expected), "{from:?} {read:?}");
+    }
+}
+
+#[test]
+fn a_rewind_settles_an_unknown_gap_only_if_the_upstream_goes_back_before_it() {
+    for (read, expected) in [(&[3, 15, 30][..], Replayed), (&[3, 15], Unknown), (&[15, 30, 50], Unknown)] {
+        assert_eq!(reread(resumed_at(&["30", "50", "90"]), Some("2"), read), Some(expected), "{read:?}");
+    }
+}
+
+#[test]
+fn a_rewind_does_not_settle_a_gap_from_before_the_feed_restarted_its_numbering() {
+    let mut course = resumed_at(&["10", "11", "12"]);
+    course.claim((12, 3_000), Failure, "source_closed", Some(4_000));
+    course.resume(5_000, Some(5_000), "12", &["1", "2", "3"]);
+    assert_eq!(reread(course, None, &Vec::from_iter(1..=20)), Some(Missing));
+}

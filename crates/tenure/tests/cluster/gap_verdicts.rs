@@ -58,3 +58,37 @@ async fn a_gap_starts_at_the_last_data_unless_the_upstream_has_closed_the_connec
         assert_eq!((worked > SILENCE / 2, &gap["is_start_exact"]), (is_closed, &json!(is_closed)), "{id}: {view}");
     }
 }
+
+/// Waits until the flow reports this many missing records, or no problem at all.
+async fn warns_of(node: &Node, missing: Option<u64>) {
+    let expected = missing.map(|count| format!("{count} records went missing in the last 24 hours"));
+    node.until(&format!("the flow's warning is {expected:?}"), async || {
+        let view = node.view().await;
+        view["state"] == "running" && view["reason"]["detail"].as_str() == expected.as_deref()
+    })
+    .await;
+}
+
+fn totals(node: &Node) -> Value {
+    let all = history(node, "");
+    json!([all["missing"], all["unknown_gaps"]])
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rewind_that_fetches_the_missing_records_settles_their_gap() {
+    // The second case reconnects between the rewind and the gap.
+    for (command, first) in [("flow restart f --from-start --yes", 1), ("flow seek f 1 --yes", 2)] {
+        let upstream = Upstream::start(move |mut client| match (client.number, client.position()) {
+            (0, _) => drop(client.send(records(1..=5))),
+            (1, _) => client.send(records(8..=10)).wait(),
+            (_, 1) => drop(client.send(records(first..=3))),
+            (_, position) => client.send(records(position + 1..=12)).wait(),
+        });
+        let node = Node::running(&document(upstream.tcp())).await;
+        warns_of(&node, Some(2)).await;
+        assert_eq!(node.cli(command).0, 0);
+        node.until("no gap has lost records", async || totals(&node) == json!([0, 0])).await;
+        warns_of(&node, None).await;
+        assert_eq!(node.select("count(DISTINCT seq)", "t"), ["12"]);
+    }
+}

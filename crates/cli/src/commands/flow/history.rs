@@ -166,7 +166,8 @@ fn gaps_summary(view: &GapsView, since: Span) -> Vec<String> {
     } else if recorded_since.is_some() {
         lines.push(format!("the flow's history does not reach back {since}; nothing is recorded before that time"));
     }
-    let loss = view.gaps.iter().rfind(|gap| is_loss(gap));
+    let loss =
+        view.gaps.iter().rfind(|gap| is_loss(gap) && gap.records.as_deref() != Some(GapRecords::Replayed.as_str()));
     lines.extend(loss.map(|gap| format!("latest loss: {}", gap.last_error.as_ref().unwrap_or(&gap.detail))));
     let ongoing = view.gaps.last().filter(|gap| gap.ended_at.is_none());
     lines.extend(ongoing.map(|gap| format!("ongoing: {}", detail(gap))));

@@ -19,7 +19,7 @@ use tenure_flow_rules::{
     supervisor::RECOVERY_PERIOD,
 };
 
-use super::{Parts, ReaderState, Start, Writer};
+use super::{Parts, ReaderState, Start, Writer, rereading::Rereading};
 use crate::loss::LossReport;
 
 /// The state of a flow that has reconnected, until the ledger has all the evidence about the gap.
@@ -43,6 +43,7 @@ pub(in crate::pipeline) struct Recovery {
     awaits_takeover: bool,
     /// Whether the adopted reader's next frame makes `takeover` covered.
     awaits_frame: bool,
+    rereading: Option<Rereading>,
 }
 
 impl Writer {
@@ -90,10 +91,11 @@ impl Writer {
         if parts.sink.ledger().is_none() {
             return;
         }
-        let resumed_from = text(opened.position);
+        let (resumed_from, rereading) = (text(opened.position), Rereading::of(parts));
         self.intake.decoder.collect_evidence(Some(ResumeEvidence {
             resumed_from,
             is_declared_consecutive: parts.spec.codec.position().is_some_and(|position| position.is_consecutive()),
+            read: rereading.as_ref().map(|_| Box::default()),
             ..Default::default()
         }));
         let timer = Some(parts.world.sleep(RECOVERY_PERIOD));
@@ -108,6 +110,7 @@ impl Writer {
             takeover: None,
             awaits_takeover: false,
             awaits_frame: false,
+            rereading,
         }));
     }
 
@@ -177,6 +180,12 @@ impl Writer {
         if timer.is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
             self.confirm_connection(reader, parts);
         }
+        let rereading = self.recovery.as_mut().and_then(|recovery| recovery.rereading.as_mut());
+        if let Some((rereading, evidence)) = rereading.filter(|it| it.is_pending()).zip(self.intake.decoder.evidence())
+        {
+            rereading.poll(cx, self.seq, evidence, parts);
+            self.end_complete_recovery(parts);
+        }
     }
 
     /// Stops waiting for the source to stay open, and ends the gap if the source is known to work.
@@ -200,12 +209,16 @@ impl Writer {
         recovery.first_commit.get_or_insert(now);
         (recovery.timer, recovery.reported) = (None, positions);
         self.report_recovery(reader, parts);
+        self.recovery.iter_mut().flat_map(|it| &mut it.rereading).for_each(|rereading| rereading.look_up(parts));
         self.end_complete_recovery(parts);
     }
 
     /// Stops collecting evidence if the ledger has all that it needs.
     fn end_complete_recovery(&mut self, parts: &Parts) {
         let Some(recovery) = &self.recovery else { return };
+        if recovery.rereading.as_ref().is_some_and(Rereading::is_pending) {
+            return;
+        }
         let has_positions = parts.spec.codec.position().is_none() || recovery.reported >= SAMPLED_POSITIONS;
         if has_positions && recovery.first_commit.is_some() && !recovery.awaits_takeover && !recovery.awaits_frame {
             self.recovery = None;
@@ -235,6 +248,7 @@ impl Writer {
             takeover,
             awaits_takeover,
             awaits_frame: false,
+            rereading: None,
         };
         self.recovery = Some(Box::new(recovery));
     }

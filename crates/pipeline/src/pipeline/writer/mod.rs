@@ -9,6 +9,7 @@ mod gaps;
 mod intake;
 mod linger;
 mod replay;
+mod rereading;
 mod skips;
 
 use std::{

@@ -26,6 +26,7 @@ use tenure_flow_rules::{
     gap::{self, FenceBefore, Gap, GapEvent, GapKind, Interruption, SinkClock, SinkTime, reasons},
     grant::Grant,
 };
+use tokio::sync::oneshot;
 use tracing::{info, warn};
 
 use super::{FlowSink, archive::Archive, commits::FlowCommits};
@@ -46,6 +47,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often an unusable table is checked again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// The age up to which gaps are read back. It keeps the start of the period a valid time in every database.
+const READ_BACK_PERIOD: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// Allowance for the error of converting a time from a node's clock to the sink's clock.
 const CLOCK_MARGIN_MS: i64 = 1_000;
 
@@ -216,6 +219,29 @@ impl Ledger {
     /// Copies what the ledger knows about the flow's earlier runs to `gauge`, once the queued events are written.
     pub(crate) fn recall(&self, flow: &FlowId, gauge: &Arc<Gauge>) {
         self.push(flow.clone(), LedgerJob::Recall(Arc::downgrade(gauge.recall_slot())));
+    }
+
+    /// Reads the flow's gaps once its queued events are written, and retries until the result is dropped. The query runs
+    /// in a task of its own, because a pipeline polls nothing else while it waits to send its next request.
+    pub(crate) fn read_back(&self, flow: &FlowId, archive: Arc<dyn Archive>) -> BoxFuture<'static, Vec<Gap>> {
+        let (ledger, flow, (sender, receiver)) = (self.clone(), flow.clone(), oneshot::channel());
+        self.0.world.spawn(Box::pin(async move {
+            while !sender.is_closed() {
+                if ledger.is_behind(&flow) {
+                    ledger.0.world.sleep(ROUND_INTERVAL).await;
+                    continue;
+                }
+                match archive
+                    .gaps(vec![flow.clone()], READ_BACK_PERIOD.as_millis() as u64, gap::MAX_GAPS_PER_FLOW)
+                    .await
+                {
+                    Ok(stored) => return drop(sender.send(stored.gaps)),
+                    Err(LedgerError::Unavailable(_)) => return,
+                    Err(LedgerError::Failed(_)) => ledger.0.world.sleep(RECHECK_INTERVAL).await,
+                }
+            }
+        }));
+        Box::pin(async { receiver.await.unwrap_or_default() })
     }
 
     /// True if events of the flow are waiting for a ledger that is in use.
@@ -427,12 +453,12 @@ impl AttemptedWrite {
     }
 }
 
-/// Notifies the gauges of the flows for which a round has stored missing records.
+/// Notifies the gauges of the flows for which a round has stored or settled missing records.
 fn notify_of_losses(jobs: &[(FlowId, LedgerJob)], written: &BTreeMap<FlowId, AttemptedWrite>) {
     let has_loss = |write: &AttemptedWrite| write.gaps.iter().any(Gap::is_loss);
     for (flow, job) in jobs {
-        if let LedgerJob::Record(.., gauge) = job
-            && written.get(flow).is_some_and(has_loss)
+        if let LedgerJob::Record(_, event, _, gauge) = job
+            && (matches!(event, GapEvent::Fetched(_)) || written.get(flow).is_some_and(has_loss))
             && let Some(gauge) = gauge.upgrade()
         {
             gauge.note_recorded_loss();
