@@ -73,8 +73,9 @@ pub struct GapView {
     pub position_before: Option<String>,
     /// The position of the first new record after the gap.
     pub position_after: Option<String>,
-    /// What happened to the records of the gap: `replayed`, `missing`, `unknown` or `delayed`. Null if the gap is
-    /// directly followed by another one. An ongoing gap has `delayed` while a backlog keeps its records, and else null.
+    /// What happened to the records of the gap: `replayed`, `missing`, `unknown` or `delayed`. Null if another gap
+    /// follows before any record is stored, and has the verdict for both. An ongoing gap has `delayed` while a backlog
+    /// keeps its records, and else null.
     pub records: Option<String>,
     /// The number of missing records, if `records` is `missing`.
     pub missing: Option<u64>,

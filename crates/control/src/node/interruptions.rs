@@ -5,7 +5,7 @@ use tenure_document::{
     moment::Moment,
 };
 use tenure_flow_rules::{
-    gap::{GapKind, Interruption, SinkTime, reasons},
+    gap::{GapKind, Interruption, SinkTime, SourceFacts, reasons},
     supervisor::Exit,
 };
 
@@ -101,15 +101,16 @@ impl InterruptionTracker {
     /// Returns what a claim that starts the flow must record.
     pub fn before_start(&self, order: &InboxOrder) -> Vec<Interruption> {
         let stuck = || Interruption::failure(&Reason::new(Code::Stuck, "the flow's pipeline was abandoned"), None);
-        vec![self.pending(order).unwrap_or_else(stuck)]
+        with_source(vec![self.pending(order).unwrap_or_else(stuck)], order)
     }
 
     /// Returns what a claim that stops the flow must record.
     pub fn before_stop(&self, now: Moment, order: &InboxOrder) -> Vec<Interruption> {
-        match self.pending(order) {
+        let interruptions = match self.pending(order) {
             Some(stop) if stop.kind == GapKind::Stopped => vec![stop],
             earlier => earlier.into_iter().chain([stopped(now, order)]).collect(),
-        }
+        };
+        with_source(interruptions, order)
     }
 
     /// Returns the value of [`Assignment::unread_since`](crate::store_entry::Assignment::unread_since) for a handover.
@@ -131,6 +132,12 @@ impl InterruptionTracker {
     }
 }
 
+fn with_source(mut interruptions: Vec<Interruption>, order: &InboxOrder) -> Vec<Interruption> {
+    let resumes = SourceFacts::of(&order.flow.document) == SourceFacts::Resumes;
+    interruptions.iter_mut().for_each(|interruption| interruption.resumes = resumes);
+    interruptions
+}
+
 fn is_noticed_late(code: Code) -> bool {
     matches!(code, Code::SinkUnreachable | Code::SinkRefuses | Code::Quiet)
 }
@@ -140,7 +147,10 @@ fn assigned(arrived: Moment, order: &InboxOrder) -> Interruption {
     let why = &order.assignment.why;
     let of = |kind, detail: String, since| Interruption::new(kind, why.cause().0.as_str(), detail, since);
     match why {
-        Why::New => of(GapKind::Failure, "the flow was created again".to_owned(), None),
+        Why::New => Interruption {
+            is_before_first_run: true,
+            ..of(GapKind::Failure, "the flow was created again".to_owned(), None)
+        },
         Why::HolderGone { .. } => of(GapKind::Failure, why.to_string(), None),
         Why::Close => of(GapKind::Failure, "the flow's holder was lost or unresponsive".to_owned(), None),
         Why::Released => of(GapKind::Planned, "the previous holder shut down or released the flow".to_owned(), None),

@@ -2,7 +2,7 @@
 
 use tenure_document::{moment::Moment, token::Token};
 
-use super::{GapRecords, ReadPositions};
+use super::{GapRecords, ReadPositions, SourceFacts};
 
 /// Number of positions after a gap that are examined. If they are consecutive integers, the feed is assumed to number
 /// its records consecutively.
@@ -42,6 +42,8 @@ pub struct ResumeEvidence {
     pub positions: Vec<String>,
     /// Present if the connection was opened as a second one, and has taken over.
     pub takeover: Option<Box<TakeoverEvidence>>,
+    /// How the source delivers its records.
+    pub source: SourceFacts,
     /// Present if the flow may be reading earlier gaps again.
     pub read: Option<Box<ReadPositions>>,
 }

@@ -322,8 +322,11 @@ impl FlowGaps<'_> {
             (at.filter(|_| seq > 0), before.and_then(|before| before.position.clone()))
         });
         gap.is_start_exact = known_start.is_some() && interruption.last_data.is_none();
-        if interruption.reason == Cause::New.as_str() {
+        if interruption.reason == Cause::New.as_str() || interruption.is_before_first_run && before.is_none() {
             self.explain_new_flow(&mut gap, before);
+        }
+        if let Some(previous) = self.gaps.last_mut().filter(|it| interruption.resumes && awaits_same_record(it, &gap)) {
+            previous.records = None;
         }
         self.gaps.push(gap);
     }
@@ -426,7 +429,10 @@ impl FlowGaps<'_> {
                 exclude_earlier_loss(gap);
             }
         } else if gap.reason != reasons::FIRST_START {
-            let (records, missing) = evidence.judge(gap.position_before.as_deref());
+            let (records, missing) = match evidence.judge(gap.position_before.as_deref()) {
+                (GapRecords::Unknown, _) => (evidence.source.judge(gap, evidence), None),
+                verdict => verdict,
+            };
             (gap.records, gap.missing) = (Some(records), missing);
         }
     }
@@ -582,6 +588,13 @@ fn judge_takeover(gap: &mut Gap, evidence: &ResumeEvidence, takeover: TakeoverEv
 fn exclude_earlier_loss(gap: &mut Gap) {
     let Some(after) = &gap.position_after else { return };
     gap.position_before.take_if(|before| super::evidence::distance(before, after) != Some(1));
+}
+
+/// True if `gap` is unknown only because its feed has sent no record before the gap `next`.
+fn awaits_same_record(gap: &Gap, next: &Gap) -> bool {
+    (gap.records, gap.key.seq, &gap.position_after) == (Some(GapRecords::Unknown), next.key.seq, &None)
+        && gap.position_before == next.position_before
+        && !gap.is_loss()
 }
 
 /// Returns whether a failure of unknown start shows that the flow was started after the stopped gap `open` began. The

@@ -14,6 +14,7 @@ mod ledger;
 mod left_backlog;
 mod loss;
 mod rereading;
+mod source_facts;
 #[cfg(test)]
 mod tests;
 
@@ -33,6 +34,7 @@ pub use self::{
     left_backlog::{BacklogOutcome, LEFT_BACKLOG_TIMEOUT, LateRecords, LeftBacklog},
     loss::{InstantGap, Loss, LossCause},
     rereading::{ComparePositions, GapsAhead, ReadPositions},
+    source_facts::SourceFacts,
 };
 
 /// Number of gaps that the ledger keeps for each flow. Older gaps are deleted.
@@ -108,7 +110,8 @@ pub struct Gap {
     pub position_before: Option<String>,
     /// The position of the first new record after the gap.
     pub position_after: Option<String>,
-    /// What happened to the records of the gap. `None` if the gap is open, or is directly followed by another one.
+    /// What happened to the records of the gap. `None` if the gap is open, or if another one follows before any record
+    /// is stored, and has the verdict for both.
     pub records: Option<GapRecords>,
     /// The number of missing records, if `records` is [`GapRecords::Missing`] and the number is known.
     pub missing: Option<u64>,
@@ -141,14 +144,16 @@ pub enum GapKind {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum GapRecords {
-    /// The feed resumed at or before the stored position, or a rewind has fetched the records.
+    /// The feed resumed at or before the stored position, a rewind has fetched the records, or their senders got an
+    /// error.
     Replayed,
     /// The feed numbers its records consecutively and skipped some numbers, a broker deleted unread messages, records
     /// were dropped from a backlog, or the sink has lost commits.
     Missing,
     /// Tenure cannot determine whether records are missing.
     Unknown,
-    /// The connection stayed open, or a second one overlapped with it, so the records were only stored late.
+    /// The connection stayed open, a second one overlapped with it, or no poll was left out, so the records were only
+    /// stored late.
     Delayed,
 }
 
@@ -168,12 +173,26 @@ pub struct Interruption {
     pub unread_since: Option<SinkTime>,
     /// When the last data arrived, if the connection has failed without notice. The gap starts no later than that.
     pub last_data: Option<Moment>,
+    /// Whether the flow has not opened its source since it was created.
+    pub is_before_first_run: bool,
+    /// Whether the flow's source [resumes](SourceFacts::Resumes), so that the first records after this interruption also
+    /// decide an earlier gap at the same position.
+    pub resumes: bool,
 }
 
 impl Interruption {
     /// Describes an interruption that this node has observed, or whose start is unknown.
     pub fn new(kind: GapKind, reason: &'static str, detail: impl Into<String>, since: Option<Moment>) -> Interruption {
-        Interruption { kind, reason, detail: detail.into(), since, unread_since: None, last_data: None }
+        Interruption {
+            kind,
+            reason,
+            detail: detail.into(),
+            since,
+            unread_since: None,
+            last_data: None,
+            is_before_first_run: false,
+            resumes: false,
+        }
     }
 
     /// Describes a sink that has lost commits. The interruption began at the last commit that the sink still has.

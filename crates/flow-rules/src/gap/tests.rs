@@ -552,3 +552,48 @@ fn a_rewind_does_not_settle_a_gap_from_before_the_feed_restarted_its_numbering()
     course.resume(5_000, Some(5_000), "12", &["1", "2", "3"]);
     assert_eq!(reread(course, None, &Vec::from_iter(1..=20)), Some(Missing));
 }
+
+#[test]
+fn a_gap_without_positions_is_complete_only_if_the_source_cannot_have_lost_records_in_it() {
+    let polls = |seconds| SourceFacts::Polls(std::time::Duration::from_secs(seconds));
+    for (source, kind, expected) in [
+        (SourceFacts::Receives, Failure, Replayed),
+        (SourceFacts::Receives, Stopped, Unknown),
+        (polls(5), Planned, Delayed),
+        (polls(4), Planned, Unknown),
+        (SourceFacts::Resumes, Planned, Unknown),
+        (SourceFacts::Broadcasts, Planned, Unknown),
+    ] {
+        let (mut course, evidence) = (Course::default(), ResumeEvidence { source, ..ResumeEvidence::default() });
+        course.claim((7, 900), kind, "balance", Some(1_000));
+        course.apply(token(1), GapEvent::Resumed { opened: Moment(6_000), committed: None, evidence });
+        assert_eq!(course.gaps[0].records, Some(expected), "{source:?} {kind:?}");
+    }
+}
+
+#[test]
+fn a_flow_that_has_stored_nothing_has_lost_nothing_if_its_feed_resumes_at_the_first_record() {
+    for (source, first, expected) in [
+        (SourceFacts::Resumes, "1", Replayed),
+        (SourceFacts::Resumes, "500", Unknown),
+        (SourceFacts::Broadcasts, "1", Unknown),
+    ] {
+        let mut course = Course::default();
+        let interruptions = vec![Interruption::new(Failure, "source_unreachable", "", None)];
+        course.apply(token(0), GapEvent::Claimed { before: None, interruptions });
+        let evidence = ResumeEvidence { source, positions: vec![first.to_owned()], ..ResumeEvidence::default() };
+        course.apply(token(0), GapEvent::Resumed { opened: Moment(600_000), committed: None, evidence });
+        assert_eq!(course.gaps[0].records, Some(expected), "{source:?} {first}");
+    }
+}
+
+#[test]
+fn the_next_gap_decides_the_gap_of_a_quiet_feed_only_if_that_feed_resumes() {
+    for (resumes, seq, expected) in [(true, 7, None), (true, 8, Some(Unknown)), (false, 7, Some(Unknown))] {
+        let mut course = resumed_at(&[]);
+        let before = FenceBefore { token: token(1), seq, at: 1_000 + AHEAD, position: Some(seq.to_string()) };
+        let moved = Interruption { resumes, ..Interruption::new(Planned, "balance", "", Some(Moment(60_000))) };
+        course.apply(token(2), GapEvent::Claimed { before: Some(before), interruptions: vec![moved] });
+        assert_eq!(course.gaps[0].records, expected);
+    }
+}

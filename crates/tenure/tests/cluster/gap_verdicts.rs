@@ -3,7 +3,7 @@
 use std::{thread, time::Duration};
 
 use serde_json::{Value, json};
-use tenure_testbed::upstream::Upstream;
+use tenure_testbed::{feed::RecordFeed, server::Postgres, upstream::Upstream};
 
 use crate::support::node::{Node, flow, increasing, records};
 
@@ -91,4 +91,22 @@ async fn a_rewind_that_fetches_the_missing_records_settles_their_gap() {
         warns_of(&node, None).await;
         assert_eq!(node.select("count(DISTINCT seq)", "t"), ["12"]);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_flow_that_first_waits_for_a_privilege_has_no_unknown_gap() {
+    let (postgres, feed) = (Postgres::start(), RecordFeed::resuming());
+    let url = postgres.database();
+    postgres.sql(&url, "CREATE ROLE writer LOGIN; REVOKE CREATE ON SCHEMA public FROM PUBLIC");
+    let node = Node::start_with(&[("PG_URL", &url.replace("//postgres@", "//writer@"))], "").await;
+    let mut document = document(feed.upstream.tcp());
+    document["sink"] =
+        json!({ "postgres": { "url": { "env": "PG_URL" }, "table": "t", "columns": { "seq": "/seq" } } });
+    (0..3).for_each(|_| feed.send(json!({})));
+    node.apply(&document).await;
+    node.until("the flow waits", async || node.view().await["reason"]["code"] == "sink_refuses").await;
+    postgres.sql(&url, "GRANT CREATE ON SCHEMA public TO writer");
+    let has_ended = async || postgres.psql(&url, "SELECT position_after FROM tenure_gaps").is_ok_and(|it| it == "1");
+    node.until("the flow has read its feed from the start", has_ended).await;
+    node.until("no gap may have lost records", async || totals(&node) == json!([0, 0])).await;
 }

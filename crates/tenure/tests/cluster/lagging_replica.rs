@@ -124,6 +124,7 @@ async fn a_short_lag_loses_no_record_of_a_resuming_quiet_live_or_webhook_flow() 
     }
     bed.expect_rewinds("busy_resuming", "replayed|").await;
     bed.expect_rewinds("quiet_resuming", "replayed|").await;
+    bed.expect_rewinds("f", "replayed|").await;
     bed.expect_rewinds("busy_live", "delayed|").await;
     bed.expect_rewinds("quiet_live", "delayed|").await;
     assert_eq!(bed.sql("SELECT count(*) FROM tenure_gaps WHERE records = 'missing' OR reason = 'fenced'"), "0");

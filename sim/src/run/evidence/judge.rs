@@ -140,13 +140,13 @@ impl MissingRecord {
     }
 }
 
-/// Gives each gap that another one follows directly the verdict and the last position of that gap, as readers of the
-/// ledger do.
+/// Gives each gap that another one follows before any commit the verdict and the last position of that gap, as readers
+/// of the ledger do.
 fn with_verdicts(mut gaps: Vec<Gap>) -> Vec<Gap> {
     for index in (1..gaps.len()).rev() {
         let (earlier, later) = gaps.split_at_mut(index);
         let (gap, next) = (&mut earlier[index - 1], &later[0]);
-        if gap.records.is_none() && gap.ended_at == Some(next.started_at) {
+        if gap.records.is_none() && (gap.ended_at == Some(next.started_at) || gap.key.seq == next.key.seq) {
             (gap.records, gap.position_after) = (next.records, next.position_after.clone());
         }
     }

@@ -3,7 +3,10 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use tenure_document::flow::{Reason, reason::Code, spec::Sink};
-use tenure_flow_rules::supervisor::{Exit, made_progress};
+use tenure_flow_rules::{
+    backlog::is_live,
+    supervisor::{Exit, made_progress},
+};
 
 use super::{Parts, Writer};
 use crate::pipeline::{
@@ -25,9 +28,10 @@ impl Writer {
         // The ledger ignores this run's events once a later run has written a gap.
         let Some(ledger) = parts.sink.ledger() else { return };
         ledger.keep_open(&parts.grant.flow, &parts.sink);
-        // After a stop, that run may be on another node. `run_buffered` waits for a flow with `continuity`.
-        if parts.stop.get().is_some() && parts.spec.continuity.is_none() && ledger.has_unwritten_loss(&parts.grant.flow)
-        {
+        // After a stop, that run may be on another node. `run_buffered` waits for a flow with `continuity`. Any other
+        // live feed loses records while it waits, so it does that only to record a loss.
+        let must_wait = !is_live(&parts.spec) || ledger.has_unwritten_loss(&parts.grant.flow);
+        if parts.stop.get().is_some() && parts.spec.continuity.is_none() && must_wait {
             wait_for_ledger(parts).await;
         }
     }

@@ -14,7 +14,7 @@ use tenure_flow_rules::{
     backlog::is_live,
     gap::{
         BacklogEvent, BacklogOutcome, FenceBefore, GapEvent, InstantGap, Interruption, LateRecords, LeftBacklog, Loss,
-        LossCause, ResumeEvidence, SAMPLED_POSITIONS, TakeoverEvidence,
+        LossCause, ResumeEvidence, SAMPLED_POSITIONS, SourceFacts, TakeoverEvidence,
     },
     supervisor::RECOVERY_PERIOD,
 };
@@ -366,6 +366,7 @@ impl Writer {
             has_stayed_connected: recovery.has_stayed_connected,
             follows_break: recovery.follows_break,
             takeover: recovery.takeover.clone(),
+            source: SourceFacts::of(&parts.spec),
             ..evidence
         };
         let resumed = GapEvent::Resumed { opened: recovery.opened, committed: recovery.first_commit, evidence };
