@@ -10,6 +10,7 @@ use tenure_node::backend::Backend;
 
 use crate::{
     ApiSettings, access,
+    acknowledge::LossQuery,
     archives::{ArchiveQuery as _, Archives, read_forwarded},
     compat::WITH_HEADERS_PATH,
     diff::ColumnsQuery,
@@ -61,6 +62,7 @@ pub(crate) fn between_nodes(settings: &ApiSettings) -> Router {
 pub(crate) fn archive_routes(archives: &Archives) -> Router {
     Router::new()
         .route(&format!("{ARCHIVES_PATH}{}", GapQuery::NAME), post(read_forwarded::<GapQuery>))
+        .route(&format!("{ARCHIVES_PATH}{}", LossQuery::NAME), post(read_forwarded::<LossQuery>))
         .route(&format!("{ARCHIVES_PATH}{}", RejectedQuery::NAME), post(read_forwarded::<RejectedQuery>))
         .route(&format!("{ARCHIVES_PATH}{}", RejectedCountQuery::NAME), post(read_forwarded::<RejectedCountQuery>))
         .route(&format!("{ARCHIVES_PATH}{}", ColumnsQuery::NAME), post(read_forwarded::<ColumnsQuery>))

@@ -164,6 +164,7 @@ impl FakeBackend {
             FlowChange::Resume => flow.desired = Desired::Run,
             FlowChange::Terminate { .. } | FlowChange::Forget { .. } => flow.desired = Desired::Terminated,
             FlowChange::Restart { .. } | FlowChange::Seek { .. } | FlowChange::Replay { .. } => flow.restarts += 1,
+            FlowChange::Acknowledge { .. } => (),
             FlowChange::Move { to } => flow.requested_node = Some(to.clone()),
         }
         flow.forget = matches!(change, FlowChange::Forget { .. });

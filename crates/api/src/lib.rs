@@ -2,6 +2,7 @@
 //! through a single [`Backend`]. A worker has no cluster state, and relays every request to a server.
 
 pub mod access;
+mod acknowledge;
 mod app;
 mod archive_relay;
 pub mod archives;

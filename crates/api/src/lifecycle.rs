@@ -253,7 +253,14 @@ fn by_force(id: &FlowId, state: &str) -> Problem {
 
 fn reached(id: &FlowId, state: &str, revision: Revision) -> Json<ReachedView> {
     let (id, state) = (id.to_string(), state.to_owned());
-    Json(ReachedView { id, state, revision: revision.0, discarded_backlog: None, overlaps: false })
+    Json(ReachedView {
+        id,
+        state,
+        revision: revision.0,
+        discarded_backlog: None,
+        overlaps: false,
+        acknowledged_gaps: None,
+    })
 }
 
 impl App {

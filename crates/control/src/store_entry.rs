@@ -28,7 +28,7 @@ use tenure_document::{
     token::Token,
 };
 use tenure_flow_rules::{
-    gap::{LeftBacklog, SinkTime},
+    gap::{AcknowledgedLoss, LeftBacklog, SinkTime},
     last_commit::LastCommit,
     scope::{PositionChange, ScopeHistory},
 };
@@ -105,6 +105,9 @@ pub struct Flow {
     /// The latest requests that have changed the flow's desired state or position.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub actions: Option<Box<FlowActions>>,
+    /// The latest `flow acknowledge`. It is not among the `actions`, so that release 0.4.0 can still read the record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub acknowledged: Option<Box<Stamped<AcknowledgedLoss>>>,
     /// The oldest release that can read this record, unless [`Release::PREVIOUS`] can. [`Flow::marked`] sets it.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "needed_release::supported")]
     pub needs_release: Option<Release>,
@@ -457,6 +460,7 @@ impl Flow {
             left_unread: None,
             transfer: None,
             actions: None,
+            acknowledged: None,
             needs_release: None,
         }
     }
@@ -464,6 +468,11 @@ impl Flow {
     /// Returns the latest requests that have changed the flow's desired state or position, oldest first.
     pub fn actions(&self) -> &[Stamped<FlowAction>] {
         self.actions.as_ref().map(|actions| actions.0.as_slice()).unwrap_or_default()
+    }
+
+    /// Returns the losses that cause no warning any more.
+    pub fn acknowledged_loss(&self) -> Option<AcknowledgedLoss> {
+        self.acknowledged.as_ref().map(|acknowledged| acknowledged.action)
     }
 
     /// Adds a request to the flow's history.

@@ -41,6 +41,7 @@ use tenure_document::{
     release::Unread,
     token::Token,
 };
+use tenure_flow_rules::gap::AcknowledgedLoss;
 use tenure_flow_rules::scope::PositionChange;
 
 use self::{backup::BackupBackend, labels::LabelSelector};
@@ -370,6 +371,11 @@ pub enum FlowChange {
         /// The fencing token of the newest record to replay.
         through: Token,
     },
+    /// End the warning about the flow's losses so far. Fails unless the desired state is running.
+    Acknowledge {
+        /// The losses.
+        loss: AcknowledgedLoss,
+    },
     /// Move the flow to another node. Fails with the reason if that node cannot take the flow.
     Move {
         /// The target node.
@@ -383,7 +389,8 @@ pub enum FlowChange {
 }
 
 impl FlowChange {
-    /// Returns the entry for the flow's history. A move has a history of its own, and a removal deletes the history.
+    /// Returns the entry for the flow's history. A move and an acknowledgement are kept elsewhere, and a removal
+    /// deletes the history.
     pub fn action(&self) -> Option<FlowAction> {
         match self {
             FlowChange::Suspend { .. } => Some(FlowAction::Suspend),
@@ -393,7 +400,7 @@ impl FlowChange {
             FlowChange::Restart { from_start: true } => Some(FlowAction::RestartFromStart),
             FlowChange::Seek { position } => Some(FlowAction::seek(position)),
             FlowChange::Replay { .. } => Some(FlowAction::Replay),
-            FlowChange::Move { .. } | FlowChange::Forget { .. } => None,
+            FlowChange::Acknowledge { .. } | FlowChange::Move { .. } | FlowChange::Forget { .. } => None,
         }
     }
 }

@@ -266,6 +266,9 @@ impl Event {
                 None => return None,
             },
             (Some(b), Some(a)) if b.document != a.document => ("flow.updated", "document replaced".to_owned()),
+            (Some(b), Some(a)) if a.acknowledged.is_some() && b.acknowledged != a.acknowledged => {
+                ("flow.acknowledged", "missing records acknowledged".to_owned())
+            }
             (Some(_), Some(_)) => return None,
         };
         Some(Event::new(kind, Some(at), detail).of_flow(id))

@@ -12,7 +12,7 @@ import { capitalised, clock, count, summaryKey, summaryLabel } from "./format.js
 const KINDS = [
   "flow.created", "flow.removed", "flow.desired", "flow.restarted", "flow.wished", "flow.updated", "flow.assigned", "flow.closing",
   "flow.leaving", "flow.released", "flow.suspended", "flow.terminated", "flow.state", "flow.data_problem", "flow.data_cleared",
-  "flow.move_cancelled",
+  "flow.move_cancelled", "flow.acknowledged",
   "node.joined", "node.gone", "node.suspected", "node.heard", "node.leaving", "node.cordoned", "node.draining", "node.uncordoned",
   "coordinator.elected", "coordinator.vacant", "catalog.changed", "events.lost",
 ];

@@ -39,7 +39,7 @@ pub struct CatalogHistoryView {
 pub struct HistoryEntryView {
     /// For a catalog, one of `applied`, `rolled_back`, `rollout_paused`, `rollout_resumed`, `rollout_finished`,
     /// `wave_failed`, `wave_approved` or `removals_approved`. For flows, one of `suspended`, `held`, `resumed`,
-    /// `terminated`, `restarted`, `restarted_from_start`, `seek` or `replay`.
+    /// `terminated`, `restarted`, `restarted_from_start`, `seek`, `replay` or `acknowledged`.
     pub action: String,
     /// A human-readable description.
     pub detail: String,
@@ -126,11 +126,14 @@ impl HistoryEntryView {
 
     /// Returns the history of one flow, newest first.
     pub(crate) fn of_flow(flow: &Flow) -> Vec<HistoryEntryView> {
-        flow.actions()
-            .iter()
-            .rev()
-            .map(|it| HistoryEntryView::new(it.action.code(), &it.action, Some(&it.stamp)))
-            .collect()
+        let actions = flow.actions().iter().rev();
+        let mut entries =
+            Vec::from_iter(actions.map(|it| HistoryEntryView::new(it.action.code(), &it.action, Some(&it.stamp))));
+        if let Some(Stamped { stamp, .. }) = flow.acknowledged.as_deref() {
+            let later = flow.actions().iter().filter(|it| it.stamp.at_ms > stamp.at_ms).count();
+            entries.insert(later, HistoryEntryView::new("acknowledged", "acknowledged missing records", Some(stamp)));
+        }
+        entries
     }
 }
 

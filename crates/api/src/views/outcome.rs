@@ -66,7 +66,8 @@ impl PositionChangeView {
     }
 }
 
-/// The result of suspending, resuming, terminating, restarting, moving or deleting a flow.
+/// The result of suspending, resuming, terminating, restarting, moving or deleting a flow, or of acknowledging its
+/// losses.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ReachedView {
     /// The flow's ID.
@@ -83,6 +84,9 @@ pub struct ReachedView {
     /// the target cannot connect. The flow's `continuity` field shows the progress. Absent otherwise.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub overlaps: bool,
+    /// The number of gaps whose losses this request has acknowledged. Absent for other requests.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub acknowledged_gaps: Option<usize>,
 }
 
 impl ApplyView {

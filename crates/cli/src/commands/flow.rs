@@ -47,6 +47,7 @@ Examples:
   tenure flow rejected acme.trades                 list the newest rejected records and their errors
   tenure flow rejected acme.trades --replay        store the rejected records, after fixing their cause
   tenure flow seek acme.trades 100                 read the feed again from position 100
+  tenure flow acknowledge acme.trades              accept the missing records, and end their warning
   tenure flow suspend acme.trades acme.quotes      suspend two flows and wait until they stop writing
   tenure flow suspend -l customer=acme --dry-run   preview suspending all flows of one customer
   tenure flow suspend -l customer=acme --hold      also suspend the flows that the customer gets later
@@ -97,6 +98,10 @@ pub(super) enum Flow {
     /// No rows are deleted, so a rewind can store records twice. A suspended flow starts from the new position when it
     /// is resumed. On a terminal, the command asks for confirmation.
     Seek(seek::Seek),
+    /// Accept the records that flows have lost so far, which ends the warning `records_missing`.
+    ///
+    /// `tenure flow history` still shows the records as missing, and a later loss raises the warning again.
+    Acknowledge(Selection),
     /// Suspend flows until they are resumed. Once the command succeeds, no more rows are written.
     Suspend {
         #[command(flatten)]
@@ -196,6 +201,7 @@ impl Flow {
             Flow::History(history) => history.run(client).await,
             Flow::Rejected(rejected) => rejected.run(client).await,
             Flow::Seek(seek) => seek.run(client).await,
+            Flow::Acknowledge(selection) => selection.run(client, Action::Acknowledge).await,
             Flow::Why { id } => why(client, id).await,
             Flow::Suspend { selection, force, hold } => {
                 selection.run(client, Action::Suspend { force: force.force, hold: *hold }).await
@@ -230,6 +236,8 @@ async fn send_command(client: &Client, verb: &str, id: &str, options: Option<&Va
             let force = options.map(|_| ("force", "true".to_owned()));
             client.delete(&["v1", "flows", id], force.as_slice()).await
         }
+        "acknowledge" => (client.post(&["v1", "flows", id, verb], options).await)
+            .map_err(|failure| failure.if_no_route_before("0.5.0", "acknowledge a loss")),
         _ => client.post(&["v1", "flows", id, verb], options).await,
     }
 }
@@ -248,6 +256,10 @@ fn outcome_line(verb: &str, reached: &ReachedView) -> String {
         return format!("{id} {state}; discarded its remaining backlog ({records}, {bytes} at the last report)");
     }
     match verb {
+        "acknowledge" => match reached.acknowledged_gaps {
+            Some(gaps @ 1..) => format!("{id}: acknowledged the missing records of {}", show::count(gaps, "gap")),
+            _ => format!("{id} has no loss to acknowledge"),
+        },
         "restart" => format!("{id} is restarting ({state})"),
         "move" if reached.overlaps => format!("move of {id} requested ({state}); waiting for the target to connect"),
         "move" => format!("move of {id} requested ({state}); run `tenure flow why {id}` to see where it is"),

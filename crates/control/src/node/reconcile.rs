@@ -105,6 +105,10 @@ impl NodeMachine {
     /// Handles a flow that should run: starts it, leaves it running, or restarts it with its new configuration.
     fn ensure_running(&mut self, now: Moment, flow: &FlowId, local: &mut Local, order: Arc<InboxOrder>, at: Revision) {
         local.adopt(&order.assignment);
+        if local.acknowledged.as_deref().copied() != order.flow.acknowledged_loss() {
+            local.acknowledged = order.flow.acknowledged_loss().map(Arc::new);
+            self.out.push(Effect::Report(flow.clone()));
+        }
         if let Some(stored) = local.token_to_exceed(&order) {
             // The sink's fencing token is higher than any token that this node can use under its current assignment.
             // Release the flow, so that it gets a new assignment with a higher token.

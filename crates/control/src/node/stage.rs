@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use tenure_document::{flow::Reason, id::Revision, moment::Moment, token::Token};
+use tenure_flow_rules::gap::AcknowledgedLoss;
 
 use super::{InterruptionTracker, in_flight_writes::InFlightWrites};
 use crate::store_entry::{Assignment, FencedBefore, InboxOrder};
@@ -93,6 +94,8 @@ pub struct Local {
     pub last_fence_response: Moment,
     /// Why the flow is not reading its feed, for the gap ledger.
     pub interruptions: InterruptionTracker,
+    /// The acknowledged losses according to the latest instruction, which applies even while no pipeline runs.
+    pub acknowledged: Option<Arc<AcknowledgedLoss>>,
     /// Present while the flow's feed is live and has a reader. Holds the instruction that the reader follows.
     pub(super) reader: Option<Arc<InboxOrder>>,
     /// Whether an adopted reader has taken the token `next`, which identifies its part of the backlog.

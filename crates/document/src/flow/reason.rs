@@ -203,7 +203,7 @@ codes! {
             "Check that the flow connects to the right broker. If `on_gap: stop` has stopped the flow, apply `on_gap: continue` to accept the loss. Otherwise, run `tenure flow seek ID earliest` to read everything that the broker has, or seek to another position."
         RecordsMissing "records_missing" Data "Records are missing"
             "Records went missing in the last 24 hours: the upstream skipped them, a broker deleted them, or they were dropped from a backlog. The flow keeps running."
-            "Run `tenure flow history ID` to see which records are missing, and why. If the upstream still has them, fetch them with a second flow. The warning ends 24 hours after the loss."
+            "Run `tenure flow history ID` to see which records are missing, and why. If the upstream still has them, fetch them with `tenure flow seek`. Otherwise, end the warning with `tenure flow acknowledge ID`. It also ends 24 hours after the loss."
         RejectedWaiting "rejected_waiting" Data "Rejected records wait for a replay"
             "The flow has rejected records that have been neither replayed nor deleted. The flow keeps running."
             "Run `tenure flow rejected ID` to see the records and their errors. After fixing the flow or its sink, add `--replay` to store them. Delete the records that you do not need, or that no replay can store."

@@ -7,6 +7,7 @@
 //! If a holder dies between a commit and its write to the ledger, the next claim sees that the position has moved, and
 //! closes the gap. For a flow without a position, the gap merges with the next one.
 
+mod acknowledged;
 pub mod availability;
 mod backlog_event;
 mod evidence;
@@ -28,6 +29,7 @@ use tenure_document::{
 };
 
 pub use self::{
+    acknowledged::AcknowledgedLoss,
     backlog_event::BacklogEvent,
     evidence::{ResumeEvidence, SAMPLED_POSITIONS, TakeoverEvidence, distance as position_distance},
     ledger::{FenceBefore, GapEvent, LostCommits, STALL_THRESHOLD, SinkClock, record},

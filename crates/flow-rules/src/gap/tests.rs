@@ -597,3 +597,19 @@ fn the_next_gap_decides_the_gap_of_a_quiet_feed_only_if_that_feed_resumes() {
         assert_eq!(course.gaps[0].records, expected);
     }
 }
+
+#[test]
+fn an_acknowledgement_does_not_cover_a_later_loss_even_if_it_joins_the_same_gap() {
+    let mut course = Course::default();
+    course.apply(token(0), lost(1, 1_000, None));
+    course.apply(token(0), lost(2, 100_000, Some(5)));
+    let acknowledged = AcknowledgedLoss::of(&course.gaps);
+    let remainder = |course: &Course| {
+        let gaps = course.gaps.iter().filter_map(|gap| AcknowledgedLoss::remainder(acknowledged, gap.clone()));
+        Vec::from_iter(gaps.map(|gap| gap.missing))
+    };
+    assert_eq!(remainder(&course), []);
+    course.apply(token(0), lost(3, 101_000, Some(2)));
+    course.apply(token(0), lost(4, 200_000, Some(9)));
+    assert_eq!(remainder(&course), [Some(2), Some(9)]);
+}

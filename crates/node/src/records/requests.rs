@@ -6,7 +6,10 @@ use std::sync::Arc;
 use tenure_control::{
     cluster_state::{ClusterState, Stored},
     flow_status::state::is_stop_confirmed,
-    store_entry::{Assignment, Cordon, Desired, FencedBefore, Flow, FormerDocument, MAX_FORMER_DOCUMENTS, StopRecord},
+    store_entry::{
+        Assignment, Cordon, Desired, FencedBefore, Flow, FormerDocument, MAX_FORMER_DOCUMENTS, StopRecord,
+        history::{Stamp, Stamped},
+    },
 };
 use tenure_document::{
     flow::{Document, guarantees::stops_on_lease_loss, spec::HttpSource},
@@ -194,7 +197,9 @@ pub fn changed(
                 ..existing.clone()
             }))
         }
-        FlowChange::Restart { .. } | FlowChange::Move { .. } if existing.desired != Desired::Run => {
+        FlowChange::Restart { .. } | FlowChange::Move { .. } | FlowChange::Acknowledge { .. }
+            if existing.desired != Desired::Run =>
+        {
             not_now("is suspended or terminated; resume it first")
         }
         FlowChange::Restart { from_start: false } => Ok(Some(Flow { replay: None, ..restarted(existing) })),
@@ -206,6 +211,11 @@ pub fn changed(
         FlowChange::Replay { through } => {
             check_replay(existing)?;
             Ok(Some(Flow { replay: Some(Box::new(*through)), ..restarted(existing) }))
+        }
+        FlowChange::Acknowledge { loss } if existing.acknowledged_loss() == Some(*loss) => Ok(None),
+        FlowChange::Acknowledge { loss } => {
+            let acknowledged = Some(Box::new(Stamped { action: *loss, stamp: Stamp::default() }));
+            Ok(Some(Flow { acknowledged, requested_node: None, ..existing.clone() }))
         }
         // Always write a new revision of the flow, even if the same move was requested before. Each revision triggers
         // at most one attempt to move the flow. The caller checks whether the flow is already on the target node.
@@ -226,12 +236,17 @@ fn reset(existing: &Flow, lineage: u64, now: Revision) -> Flow {
 }
 
 /// Returns whether users may make this change to a flow that belongs to a transfer. They may move the flow, restart it,
-/// replay its rejected records, and force a stop that is already in progress.
+/// replay its rejected records, acknowledge its losses, and force a stop that is already in progress.
 fn is_allowed_on_transfer(existing: &Flow, change: &FlowChange) -> bool {
     matches!(
         (change, existing.desired),
-        (FlowChange::Move { .. } | FlowChange::Restart { .. } | FlowChange::Replay { .. }, _)
-            | (FlowChange::Suspend { force: true }, Desired::Suspended)
+        (
+            FlowChange::Move { .. }
+                | FlowChange::Restart { .. }
+                | FlowChange::Replay { .. }
+                | FlowChange::Acknowledge { .. },
+            _
+        ) | (FlowChange::Suspend { force: true }, Desired::Suspended)
             | (FlowChange::Terminate { force: true }, Desired::Terminated)
     )
 }

@@ -318,6 +318,8 @@ impl ServerBackend {
             let Some(mut flow) = changed else { return Ok(existing.modified) };
             if let Some(action) = change.action() {
                 flow = flow.with_action(action, stamp.clone());
+            } else if let (FlowChange::Acknowledge { .. }, Some(acknowledged)) = (change, &mut flow.acknowledged) {
+                acknowledged.stamp = stamp.clone();
             }
             match self.commit(requests::put_flow(id, Some(existing.modified), &flow)).await {
                 Err(BackendError::Raced) => (),

@@ -335,7 +335,7 @@ impl Reporter {
                 }
             }
             self.dirty.extend(sinks.watch.expire(now));
-            sinks.start_reads(now, node.is_starting);
+            sinks.start_reads(now, node.is_starting, node.flows);
         }
         if let Some(totals) = (node.warm_totals)() {
             self.metrics.warm_readers.set(&totals);

@@ -8,6 +8,7 @@ use tenure_document::{
     id::FlowId,
     sharing::Shared,
 };
+use tenure_flow_rules::gap::{AcknowledgedLoss, Gap};
 use tenure_pipeline::{
     backlog::Backlogs,
     connectors::Connectors,
@@ -25,16 +26,22 @@ const MAX_GAPS_PER_QUERY: usize = 20_000;
 /// Timeout for all queries of one read. Each query also has a shorter timeout of its own.
 const SINK_READ_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// The losses to leave out, for each flow that has any.
+pub type AcknowledgedLosses = BTreeMap<FlowId, AcknowledgedLoss>;
+
 /// Starts to read the database that the given flows share. If the read fails, the sender may be dropped.
-pub type SinkReader = Box<dyn Fn(Vec<Shared<Document>>) -> oneshot::Receiver<SinkFindings> + Send + Sync>;
+pub type SinkReader =
+    Box<dyn Fn(Vec<Shared<Document>>, AcknowledgedLosses) -> oneshot::Receiver<SinkFindings> + Send + Sync>;
 
 /// Returns a reader that opens the sinks through `connectors`, and runs its queries in `world`.
 pub fn reader(connectors: Connectors, world: Arc<dyn World>) -> SinkReader {
-    Box::new(move |documents| {
+    Box::new(move |documents, acknowledged| {
         let (sender, receiver) = oneshot::channel();
         let (connectors, timers) = (connectors.clone(), Arc::clone(&world));
         world.spawn(Box::pin(async move {
-            if let Some(Some(findings)) = timers.timeout(SINK_READ_TIMEOUT, read(connectors, documents)).await {
+            if let Some(Some(findings)) =
+                timers.timeout(SINK_READ_TIMEOUT, read(connectors, documents, acknowledged)).await
+            {
                 drop(sender.send(findings));
             }
         }));
@@ -42,14 +49,18 @@ pub fn reader(connectors: Connectors, world: Arc<dyn World>) -> SinkReader {
     })
 }
 
-async fn read(connectors: Connectors, documents: Vec<Shared<Document>>) -> Option<SinkFindings> {
+async fn read(
+    connectors: Connectors,
+    documents: Vec<Shared<Document>>,
+    acknowledged: AcknowledgedLosses,
+) -> Option<SinkFindings> {
     let spec = Arc::new(documents.iter().find_map(|document| document.clone().check().ok())?);
     let flows: Vec<FlowId> = documents.iter().map(|document| document.id.clone()).collect();
     let Some(archive) = logged(&flows, connectors.archive(spec).await)? else {
         return Some(SinkFindings { losses: Some(BTreeMap::new()), waiting: Some(BTreeMap::new()) });
     };
     let backlogs = connectors.live_feeds().map(LiveFeeds::backlogs);
-    let losses = logged(&flows, losses(&*archive, &flows, backlogs).await);
+    let losses = logged(&flows, losses(&*archive, &flows, &acknowledged, backlogs).await);
     Some(SinkFindings { losses, waiting: logged(&flows, waiting(&*archive, &flows).await) })
 }
 
@@ -63,6 +74,7 @@ fn logged<T>(flows: &[FlowId], result: Result<T, Reason>) -> Option<T> {
 async fn losses(
     archive: &dyn Archive,
     flows: &[FlowId],
+    acknowledged: &AcknowledgedLosses,
     backlogs: Option<&Backlogs>,
 ) -> Result<BTreeMap<FlowId, KnownLoss>, Reason> {
     let mut losses = BTreeMap::<FlowId, KnownLoss>::new();
@@ -80,6 +92,8 @@ async fn losses(
             groups.extend(group.chunks(group.len().div_ceil(4)));
             continue;
         }
+        let unacknowledged = |gap: Gap| AcknowledgedLoss::remainder(acknowledged.get(&gap.flow).copied(), gap);
+        let gaps = Vec::from_iter(gaps.into_iter().filter_map(unacknowledged));
         for gap in gaps.iter().filter(|gap| awaited.get(&gap.flow).is_none_or(|left| !left.may_fill(gap))) {
             losses.entry(gap.flow.clone()).or_default().add(gap);
         }

@@ -5,7 +5,10 @@ use std::{thread, time::Duration};
 use serde_json::{Value, json};
 use tenure_testbed::{feed::RecordFeed, server::Postgres, upstream::Upstream};
 
-use crate::support::node::{Node, flow, increasing, records};
+use crate::support::{
+    cluster::program,
+    node::{Node, flow, increasing, records},
+};
 
 /// How long a feed is silent before its flow notices a failure.
 const SILENCE: Duration = Duration::from_secs(6);
@@ -109,4 +112,31 @@ async fn a_new_flow_that_first_waits_for_a_privilege_has_no_unknown_gap() {
     let has_ended = async || postgres.psql(&url, "SELECT position_after FROM tenure_gaps").is_ok_and(|it| it == "1");
     node.until("the flow has read its feed from the start", has_ended).await;
     node.until("no gap may have lost records", async || totals(&node) == json!([0, 0])).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_acknowledged_loss_causes_no_warning_after_a_restart_but_a_later_loss_does() {
+    let upstream = Upstream::start(|mut client| match client.position() {
+        0 => drop(client.send(records(1..=3))),
+        3 => client.send(records(6..=8)).wait(),
+        _ => client.send(records(14..=16)).wait(),
+    });
+    let mut document = document(upstream.tcp());
+    document["labels"] = json!({ "customer": "acme" });
+    let mut node = Node::running(&document).await;
+    warns_of(&node, Some(2)).await;
+    let (code, output) = node.cli("flow acknowledge f --note reported");
+    assert_eq!((code, output.as_str()), (0, "f: acknowledged the missing records of 1 gap\n"));
+    warns_of(&node, None).await;
+    assert_eq!(node.cli("flow acknowledge f").1, "f has no loss to acknowledge\n");
+    assert_eq!((totals(&node), upstream.connections()), (json!([2, 0]), 2));
+    let (_, shown) = node.cli("flow show f");
+    assert!(shown.lines().any(|line| line.contains("acknowledged") && line.contains("reported")), "{shown}");
+
+    node.restart_as(program()).await;
+    warns_of(&node, Some(5)).await;
+    let (_, output) = node.cli("flow acknowledge -l customer=acme --output json");
+    assert_eq!(serde_json::from_str::<Value>(&output).expect("JSON")["acknowledged_gaps"], 1, "{output}");
+    warns_of(&node, None).await;
+    assert_eq!(totals(&node), json!([7, 0]));
 }

@@ -1,4 +1,4 @@
-//! Suspends, resumes and restarts the flows that are selected by ID or by label.
+//! Suspends, resumes, restarts and acknowledges the flows that are selected by ID or by label.
 
 use std::cell::Cell;
 
@@ -6,6 +6,7 @@ use futures_util::{StreamExt, stream};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tenure_api::views::{FlowLine, HoldView, StateView};
+use tenure_document::flow::reason::Code;
 use tenure_node::backend::labels::LabelSelector;
 
 use super::{holds, outcome_line, print_outcome, send_command, send_to_each};
@@ -21,7 +22,7 @@ use crate::commands::{
 /// Maximum number of requests in flight. A request to stop a flow lasts until the flow has stopped.
 pub(in crate::commands) const MAX_CONCURRENT_REQUESTS: usize = 16;
 
-/// The flows to suspend, resume or restart.
+/// The flows to suspend, resume, restart or acknowledge.
 #[derive(clap::Args)]
 pub(in crate::commands) struct Selection {
     /// The IDs of the flows.
@@ -44,6 +45,7 @@ pub(super) enum Action<'a> {
     Suspend { force: bool, hold: bool },
     Resume,
     Restart { from_start: bool, confirm: &'a Confirm },
+    Acknowledge,
 }
 
 /// A flow that the labels select.
@@ -61,13 +63,14 @@ impl Action<'_> {
             Action::Suspend { .. } => "suspend",
             Action::Resume => "resume",
             Action::Restart { .. } => "restart",
+            Action::Acknowledge => "acknowledge",
         }
     }
 
     fn options(self) -> Option<Value> {
         match self {
             Action::Suspend { force, .. } => force.then(|| json!({ "force": true })),
-            Action::Resume => None,
+            Action::Resume | Action::Acknowledge => None,
             Action::Restart { from_start, .. } => Some(json!({ "from_start": from_start })),
         }
     }
@@ -76,12 +79,14 @@ impl Action<'_> {
     /// because its earlier stop may not have been confirmed.
     fn select(self, flow: FlowLine, holds: &[HoldView]) -> Selected {
         let is_held = holds.iter().any(|hold| hold.covers(&flow.labels));
+        let has_loss = flow.data_problems.iter().any(|problem| problem.code == Code::RecordsMissing.as_str());
         let skipped = match (self, flow.desired.as_str()) {
             (Action::Resume, "terminated") => Some("a terminated flow is resumed only by its ID"),
             (_, "terminated") => Some("the flow is terminated"),
             (Action::Resume, "run") => Some("the flow is not suspended"),
             (Action::Resume, _) if is_held => Some("a hold on other labels covers the flow; see `tenure flow holds`"),
             (Action::Restart { .. }, "suspended") => Some("the flow is suspended"),
+            (Action::Acknowledge, _) if !has_loss => Some("the flow has no warning about missing records"),
             _ => None,
         };
         Selected { id: flow.id, state: flow.state, skipped }
@@ -158,7 +163,9 @@ impl Selection {
                 }
                 Ok((is_held, holds))
             }
-            Action::Suspend { hold: false, .. } | Action::Restart { .. } => Ok((false, Vec::new())),
+            Action::Suspend { hold: false, .. } | Action::Restart { .. } | Action::Acknowledge => {
+                Ok((false, Vec::new()))
+            }
         }
     }
 

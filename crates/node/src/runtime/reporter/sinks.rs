@@ -1,6 +1,9 @@
 //! Adds the missing and the rejected records of flows to a node's status reports. [`SinkWatch`] makes the decisions.
 
-use std::sync::atomic::Ordering;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+};
 
 use tenure_control::{
     flow_status::{
@@ -10,6 +13,7 @@ use tenure_control::{
     node::{Local, Stage},
 };
 use tenure_document::{flow::Document, id::FlowId, moment::Moment, sharing::Shared};
+use tenure_flow_rules::gap::AcknowledgedLoss;
 use tenure_pipeline::gauge::Gauge;
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 
@@ -31,6 +35,7 @@ pub(super) struct NotedFlow {
     rejected: u64,
     /// The number of losses that the current run has recorded, plus 1 if it has finished a replay.
     other_changes: u64,
+    acknowledged: Option<Arc<AcknowledgedLoss>>,
 }
 
 impl WatchedSinks {
@@ -47,6 +52,9 @@ impl WatchedSinks {
             if let Some(document) = noted.document.as_ref().filter(|_| gauge.committed.load(Ordering::Relaxed) > 0) {
                 self.watch.changed(now, document, 0);
             }
+        }
+        if std::mem::replace(&mut noted.acknowledged, local.acknowledged.clone()) != local.acknowledged {
+            noted.document.iter().for_each(|document| self.watch.changed(now, document, 0));
         }
         if let Stage::Running { order, .. } = &local.stage {
             let (document, former) = (&order.flow.document, noted.document.replace(order.flow.document.clone()));
@@ -72,9 +80,11 @@ impl WatchedSinks {
         noted.document.as_ref().is_some_and(|document| self.watch.lost(now, document, records))
     }
 
-    pub(super) fn start_reads(&mut self, now: Moment, is_starting: bool) {
+    pub(super) fn start_reads(&mut self, now: Moment, is_starting: bool, flows: &BTreeMap<FlowId, Local>) {
         for read in self.watch.due_reads(now, is_starting) {
-            let result = (self.reader)(read.flows.clone());
+            let of_flow = |id: &FlowId| Some((id.clone(), **flows.get(id)?.acknowledged.as_ref()?));
+            let acknowledged = read.flows.iter().filter_map(|document| of_flow(&document.id)).collect();
+            let result = (self.reader)(read.flows.clone(), acknowledged);
             self.reads.push((read, result));
         }
     }

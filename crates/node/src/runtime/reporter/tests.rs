@@ -441,7 +441,7 @@ fn the_last_commit_time_of_a_flow_is_still_reported_after_its_pipeline_ends() {
 fn the_sink_is_queried_for_data_problems_only_when_they_may_have_changed() {
     let (stored, reads) = (Arc::new(Mutex::new(2_u64)), Arc::new(Mutex::new(0)));
     let (in_sink, count) = (Arc::clone(&stored), Arc::clone(&reads));
-    let reader: SinkReader = Box::new(move |_| {
+    let reader: SinkReader = Box::new(move |_, _| {
         *count.lock() += 1;
         let waiting = BTreeMap::from([(id(0), *in_sink.lock())]);
         let (sender, receiver) = tokio::sync::oneshot::channel();

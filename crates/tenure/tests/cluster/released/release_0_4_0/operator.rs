@@ -97,3 +97,13 @@ async fn the_dashboard_of_a_new_worker_works_with_an_old_server() {
     page.shows("panel", &[VERSION], TIMEOUT).await;
     assert!(page.complaints.is_empty(), "{:?}", page.complaints);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_loss_cannot_be_acknowledged_until_every_node_is_upgraded() {
+    let mut bed = mixed_cluster().await;
+    bed.run_feeds(0..1).await;
+    for (server, error) in [(NEW, "cannot read the acknowledgement of a loss"), (OLD, "cannot acknowledge a loss")] {
+        let server = bed.fleet.api(server).address();
+        says(&mut bed, &format!("flow acknowledge f000 --server {server}"), 4, error);
+    }
+}
