@@ -7,6 +7,7 @@ mod bed;
 mod cost;
 mod deployments;
 mod faults;
+mod healthy_fleet;
 mod losses;
 mod overlap;
 mod refusals;
