@@ -17,6 +17,7 @@ mod repair;
 mod running;
 mod seek;
 mod start;
+mod unwritten;
 mod writer;
 
 use std::time::Duration;

@@ -72,7 +72,7 @@ pub enum GapEvent {
         /// The commits that followed that batch.
         lost: LostCommits,
     },
-    /// The holder has written batches again that the sink had lost.
+    /// The holder has written batches again that the sink had lost, or had not confirmed.
     Rewritten {
         /// The stored position after these batches.
         position: Option<String>,

@@ -35,7 +35,7 @@ use self::{
     deletions::DeletionWatch, gaps::Recovery, intake::SLOW_WRITE_THRESHOLD, linger::Schedule, replay::RejectedReplay,
     skips::SkipTimer,
 };
-use super::Parts;
+use super::{Parts, unwritten};
 use crate::sink::{
     Claimed, Written,
     commits::{FlowCommits, RunningCommits},
@@ -77,7 +77,8 @@ pub(super) struct Writer {
     last_record: Option<RecordHash>,
     /// Present if the sink can lose commits.
     commits: Option<RunningCommits>,
-    in_flight: Option<WriteInFlight>,
+    /// The box keeps an idle flow small.
+    in_flight: Option<Box<WriteInFlight>>,
     /// When the most recent write started.
     since: Moment,
     schedule: Schedule,
@@ -97,6 +98,8 @@ struct WriteInFlight {
     result: BoxFuture<'static, Written>,
     /// The position that the write will store, if any.
     position: Option<Position>,
+    /// See [`unwritten`].
+    copy: Option<Box<Batch>>,
 }
 
 impl Writer {
@@ -195,6 +198,7 @@ impl Writer {
         }
         batch.tag = self.tag_for(&batch, parts);
         let position = batch.position.clone();
+        let copy = if self.intake.keeps_unwritten { unwritten::copy(&batch) } else { None };
         self.commits.iter().for_each(|commits| commits.submit(self.seq + 1, &batch, self.since));
         let result = match before {
             None => parts.sink.write(permit, self.seq + 1, batch),
@@ -212,7 +216,7 @@ impl Writer {
                 })
             }
         };
-        self.in_flight = Some(WriteInFlight { result, position });
+        self.in_flight = Some(Box::new(WriteInFlight { result, position, copy }));
         Ok(())
     }
 
@@ -241,7 +245,7 @@ impl Writer {
         }
         let polled = self.in_flight.as_mut().map(|write| write.result.as_mut().poll(cx));
         let Some(Poll::Ready(written)) = polled else { return Ok(false) };
-        let position = self.in_flight.take().and_then(|write| write.position);
+        let (position, copy) = self.in_flight.take().map(|write| (write.position, write.copy)).unwrap_or_default();
         parts.gauge.writing.clear();
         self.intake.has_discarded |= !matches!(written, Written::Committed { .. });
         match written {
@@ -276,6 +280,11 @@ impl Writer {
                 // The batch may have been too large for one transaction, so halve the batch size for the flow's next
                 // run.
                 parts.memory.narrow(&parts.grant.flow, self.intake.sent_records / 2);
+                if let Some(copy) = copy.filter(|_| reason.code == Code::SinkUnreachable) {
+                    let mut next = self.intake.take_batch();
+                    next.tag = self.tag_for(&next, parts);
+                    unwritten::keep(*copy, &next, self.seq, parts);
+                }
                 Err(Exit::Failed(reason))
             }
         }
