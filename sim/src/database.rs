@@ -6,6 +6,7 @@
 //! tests check against a real server that the SQL has the same effects.
 
 mod archive;
+mod packing;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,8 +23,11 @@ use tenure_document::{
 use tenure_flow_rules::gap::FenceBefore;
 use tenure_pipeline::committer::{Nonce, StoredFence};
 
-use self::archive::GapRows;
-pub use self::archive::RejectedRecord;
+use self::{archive::GapRows, packing::PackedTables};
+pub use self::{
+    archive::RejectedRecord,
+    packing::{PackedTransaction, Recording, Slot},
+};
 use crate::{
     event::{Event, FenceRow},
     executor::{Executor, lock},
@@ -72,6 +76,8 @@ pub struct Part {
     pub position: Option<Box<str>>,
     /// Identifies the last record.
     pub tag: PositionTag,
+    /// Whether the batch is packed.
+    pub recording: Recording,
     /// Receives the number of rows that the table's unique key has skipped, when the batch is committed.
     pub skipped: Arc<Mutex<u64>>,
 }
@@ -96,6 +102,8 @@ pub enum Done {
     Fenced(Vec<(FlowId, Option<StoredFence>)>),
     /// These fence rows are locked.
     Held(Vec<FlowId>),
+    /// The transaction's writer of packed commits must start again.
+    Abandoned,
     /// The transaction timed out and was rolled back.
     TimedOut,
     /// The connection is gone.
@@ -128,6 +136,13 @@ pub enum Claim {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Backend(u64);
 
+impl Backend {
+    /// Returns a number that no other session of the database has had.
+    pub fn id(self) -> u64 {
+        self.0
+    }
+}
+
 type Tell<T> = Box<dyn FnOnce(T) + Send>;
 
 /// One simulated database server. Clones share the same state.
@@ -144,6 +159,7 @@ struct Inner {
     rows: BTreeMap<FlowId, Row>,
     tables: BTreeMap<FlowId, Table>,
     gaps: GapRows,
+    packed: PackedTables,
     /// The records that each flow's table rejects, and whether the server's error identifies the row.
     poison: BTreeMap<FlowId, BTreeMap<u64, bool>>,
     locked: BTreeMap<FlowId, Backend>,
@@ -218,6 +234,8 @@ struct Row {
     origin: u64,
     /// The time of the last commit or claim.
     at: Time,
+    /// The flow's slot for packed commits, unless it was revoked.
+    slot: Option<Slot>,
 }
 
 impl Row {
@@ -262,8 +280,20 @@ struct Waiting {
 
 /// A client's request: either to check the fences and commit a batch, or to raise a fence.
 enum Asks {
-    Batch { nonce: Nonce, parts: Vec<Part>, within: Option<Duration>, tell: Tell<Done> },
-    Claim { flow: FlowId, token: Token, holder: Holder, origin: u64, tell: Tell<Claim> },
+    Batch {
+        nonce: Nonce,
+        packed: Option<PackedTransaction>,
+        parts: Vec<Part>,
+        within: Option<Duration>,
+        tell: Tell<Done>,
+    },
+    Claim {
+        flow: FlowId,
+        token: Token,
+        holder: Holder,
+        origin: u64,
+        tell: Tell<Claim>,
+    },
 }
 
 impl Asks {
@@ -331,7 +361,10 @@ impl Inner {
 
     /// Returns the fence rows that differ from what the batch's writer expects.
     fn fenced(&self, parts: &[Part]) -> Vec<(FlowId, Option<StoredFence>)> {
-        let differs = |part: &&Part| !self.rows.get(&part.flow).is_some_and(|row| expects(part, row));
+        let differs = |part: &&Part| {
+            !matches!(part.recording, Recording::Entry(_))
+                && !self.rows.get(&part.flow).is_some_and(|row| expects(part, row))
+        };
         let stored = |part: &Part| (part.flow.clone(), self.rows.get(&part.flow).map(Row::stored));
         parts.iter().filter(differs).map(stored).collect()
     }
@@ -380,6 +413,7 @@ impl Database {
             rows: BTreeMap::new(),
             tables: BTreeMap::new(),
             gaps: GapRows::default(),
+            packed: PackedTables::default(),
             poison: BTreeMap::new(),
             locked: BTreeMap::new(),
             idle: BTreeMap::new(),
@@ -458,12 +492,19 @@ impl Database {
     /// Handles the single message that checks all fences, advances them and commits. The rows must already have been
     /// inserted with [`Self::take`]. `within` is the time left until the earliest permit expires, and limits the
     /// statement's duration.
-    pub fn commit(&self, backend: Backend, nonce: Nonce, parts: Vec<Part>, within: Option<Duration>, tell: Tell<Done>) {
+    pub fn commit(
+        &self,
+        backend: Backend,
+        (nonce, packed): (Nonce, Option<PackedTransaction>),
+        parts: Vec<Part>,
+        within: Option<Duration>,
+        tell: Tell<Done>,
+    ) {
         let began = lock(&self.inner).idle.remove(&backend);
         if began.is_none_or(|began| self.executor.now().since(began) > IDLE_MAX) {
             return tell(Done::Broken);
         }
-        self.wait(backend, Asks::Batch { nonce, parts, within, tell });
+        self.wait(backend, Asks::Batch { nonce, packed, parts, within, tell });
         let (held, late) = (self.clone(), self.clone());
         match within.filter(|within| *within < LOCK_TIMEOUT) {
             Some(within) => self.executor.after(within, move || late.time_out(backend)),
@@ -598,8 +639,8 @@ impl Database {
     pub fn lose_own_tables(&self) {
         self.stop();
         let lost: Vec<_> = {
-            let Inner { rows, tables, gaps, undo, .. } = &mut *lock(&self.inner);
-            (*gaps, *undo) = Default::default();
+            let Inner { rows, tables, gaps, packed, undo, .. } = &mut *lock(&self.inner);
+            (*gaps, *packed, *undo) = Default::default();
             let events = |flow: FlowId| {
                 let records = tables.get(&flow).map_or(0, |table| table.records.len());
                 [Event::GapsLost(flow.clone()), Event::Rewound { sink: self.number, flow, row: None, records }]
@@ -618,6 +659,7 @@ impl Database {
             let lag = lag.unwrap_or_else(|| inner.dice.jitter(REPLICATION_LAG));
             let cutoff = self.executor.now().0.saturating_sub(lag.as_micros() as u64);
             let keep = inner.undo.partition_point(|(at, ..)| at.0 <= cutoff);
+            inner.packed.rewind(Time(cutoff));
             let lost_gaps = inner.gaps.rewind(Time(cutoff)).into_iter().map(Event::GapsLost);
             let mut flows = BTreeSet::new();
             for (_, flow, row, records) in inner.undo.split_off(keep).into_iter().rev() {
@@ -681,14 +723,14 @@ impl Database {
     fn unless_refused(&self, backend: Backend, asks: Asks) -> Option<Asks> {
         let mut inner = lock(&self.inner);
         match asks {
-            Asks::Batch { nonce, parts, within, tell } => {
-                let fenced = inner.fenced(&parts);
-                if fenced.is_empty() {
-                    return Some(Asks::Batch { nonce, parts, within, tell });
+            Asks::Batch { nonce, packed, parts, within, tell } => {
+                let (fenced, recordings) = (inner.fenced(&parts), Vec::from_iter(parts.iter().map(|it| it.recording)));
+                if fenced.is_empty() && packed.as_ref().is_none_or(|packed| inner.packed.allows(packed, &recordings)) {
+                    return Some(Asks::Batch { nonce, packed, parts, within, tell });
                 }
                 inner.unlock(backend);
                 drop(inner);
-                tell(Done::Fenced(fenced));
+                tell(if fenced.is_empty() { Done::Abandoned } else { Done::Fenced(fenced) });
             }
             Asks::Claim { flow, token, holder, origin, tell } => {
                 let higher = inner.rows.get(&flow).map(|row| (row.token, row.holder));
@@ -719,8 +761,11 @@ impl Database {
     /// Applies a request durably. For a claim, returns the response to the client.
     fn make_durable(&self, asks: &Asks) -> Option<Claim> {
         match asks {
-            Asks::Batch { nonce, parts, .. } => {
+            Asks::Batch { nonce, packed, parts, .. } => {
                 parts.iter().for_each(|part| self.write(*nonce, part.clone()));
+                if let Some(packed) = packed {
+                    *lock(&packed.revoked) = lock(&self.inner).packed.commit(self.executor.now(), packed);
+                }
                 None
             }
             Asks::Claim { flow, token, holder, origin, .. } => Some(self.raise(flow, *token, *holder, *origin)),
@@ -732,8 +777,16 @@ impl Database {
         let replay = {
             let inner = &mut *lock(&self.inner);
             self.remember(inner, &part.flow);
-            if let Some(row) = inner.rows.get_mut(&part.flow) {
-                (row.seq, row.nonce, row.at) = (part.seq, Nonce(part.tag.in_nonce(nonce.0)), now);
+            // An entry counts only while its slot belongs to the flow, and has no room for a tag.
+            let (entry, tag) = match part.recording {
+                Recording::Entry(slot) => (Some(slot), PositionTag::default()),
+                Recording::Fence | Recording::Join(_) => (None, part.tag),
+            };
+            if let Some(row) = inner.rows.get_mut(&part.flow).filter(|row| entry.is_none() || entry == row.slot) {
+                if let Recording::Join(slot) = part.recording {
+                    row.slot.replace(slot).into_iter().for_each(|slot| inner.packed.revoke(now, &part.flow, slot));
+                }
+                (row.seq, row.nonce, row.at) = (part.seq, Nonce(tag.in_nonce(nonce.0)), now);
                 row.position = part.position.clone().or(row.position.take());
             }
             let table = inner.tables.entry(part.flow.clone()).or_default();
@@ -765,6 +818,9 @@ impl Database {
             self.remember(inner, flow);
             let row = raised(inner.rows.get(flow).cloned(), token, holder, origin, self.executor.now());
             let before = inner.rows.insert(flow.clone(), row.clone());
+            if let Some(slot) = before.as_ref().and_then(|before| before.slot) {
+                inner.packed.revoke(row.at, flow, slot);
+            }
             (row.seq, row.position, PositionTag::of_nonce(row.nonce.0), before.as_ref().map(Row::before_claim))
         };
         let noted = number(position.as_deref());
@@ -821,10 +877,10 @@ fn expects(part: &Part, row: &Row) -> bool {
 
 fn raised(there: Option<Row>, token: Token, holder: Holder, origin: u64, at: Time) -> Row {
     match there {
-        None => Row { token, holder, seq: 0, nonce: Nonce(0), position: None, origin, at },
+        None => Row { token, holder, seq: 0, nonce: Nonce(0), position: None, origin, at, slot: None },
         Some(row) => {
             let position = if origin > row.origin { None } else { row.position };
-            Row { token, holder, position, origin: row.origin.max(origin), at, ..row }
+            Row { token, holder, position, origin: row.origin.max(origin), at, slot: None, ..row }
         }
     }
 }

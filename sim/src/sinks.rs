@@ -5,6 +5,7 @@
 //! batch within 60 ms. This limit does not apply after an error.
 
 mod archive;
+mod packing;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +19,7 @@ use tenure_document::{
     flow::{
         Reason, Spec,
         reason::Code,
-        spec::{Secret, Sink},
+        spec::{CommitLayout, Secret, Sink},
     },
     id::FlowId,
     moment::Rng,
@@ -34,11 +35,12 @@ use tenure_pipeline::{
     sink::{ClaimError, Claimed, FenceStates, FlowSink, Pacing, SinkOpener, Written, archive::Archive, ledger::Ledger},
     world::World,
 };
+use tenure_sink_rules::packing::Packer;
 use tokio::sync::{mpsc, oneshot};
 
 use self::archive::{SimArchive, SimGapTable, row_id};
 use crate::{
-    database::{Backend, Claim, Database, Done, Part, Taken},
+    database::{Backend, Claim, Database, Done, Part, Recording, Taken},
     event::Event,
     executor::{Executor, Pid, lock},
     history::History,
@@ -139,6 +141,8 @@ struct Shared {
     own: Mutex<BTreeSet<Backend>>,
     /// The number of batches that the writers have started, and the number that have succeeded.
     batches: Mutex<(u64, u64)>,
+    /// The current writer of packed commits. A transaction holds the lock from its last message until the response.
+    packer: tokio::sync::Mutex<Option<Packer>>,
 }
 
 /// A database connection with a request in progress.
@@ -210,9 +214,9 @@ impl Shared {
     }
 }
 
-/// A flow's submitted batch, and its [`Part::skipped`].
+/// A flow's submitted batch, its [`Part::skipped`], and how the flow records its commits.
 #[derive(Debug)]
-struct Rows(Batch, Arc<Mutex<u64>>);
+struct Rows(Batch, Arc<Mutex<u64>>, CommitLayout);
 
 impl Payload for Rows {
     fn rows(&self) -> usize {
@@ -241,8 +245,15 @@ impl SimSinks {
         let hub = |(number, database): (usize, &Database)| {
             let (answers, answered) = mpsc::unbounded_channel();
             let (line, database, own) = (line.clone(), database.clone(), Mutex::default());
-            let shared =
-                Arc::new(Shared { number, database, line, world: Arc::clone(world), own, batches: Mutex::default() });
+            let shared = Arc::new(Shared {
+                number,
+                database,
+                line,
+                world: Arc::clone(world),
+                own,
+                batches: Mutex::default(),
+                packer: Default::default(),
+            });
             let writers = (0..WRITERS).map(|_| writer(&shared, &answers)).collect();
             let group = Group::start(Arc::clone(world), dice.fork(&format!("nonces{number}")), writers, answered);
             Arc::new(Hub { shared, group, ledger: OnceLock::new() })
@@ -371,8 +382,16 @@ async fn commit(
     }
     let within = until.map(|until| until.since(now));
     let (database, parts) = (shared.database.clone(), members.iter().map(part).collect());
-    let last = move |reply| database.commit(backend, nonce, parts, within, reply);
-    shared.line.ask(shared.place(), last).await.map_or_else(|| in_doubt("no answer"), answer)
+    let packs = Vec::from_iter(members.iter().map(|member| member.submission.load.2 == CommitLayout::Packed));
+    let done = if packs.contains(&true) {
+        packing::commit(shared, (backend, nonce), parts, packs, within).await
+    } else {
+        shared
+            .line
+            .ask(shared.place(), move |reply| database.commit(backend, (nonce, None), parts, within, reply))
+            .await
+    };
+    done.map_or_else(|| in_doubt("no answer"), answer)
 }
 
 /// Inserts the rows into the transaction. On failure, returns the result to report to the committer.
@@ -439,6 +458,7 @@ fn part(member: &Member<Rows>) -> Part {
         replayed: batch.replayed.iter().map(row_id).collect(),
         position: batch.position.as_ref().map(|position| position.0.clone()),
         tag: batch.tag,
+        recording: Recording::Fence,
         skipped: Arc::clone(&what.load.1),
     }
 }
@@ -461,6 +481,7 @@ fn answer(done: Done) -> WorkResult {
         Done::Well => WorkResult::Done { rejected_rows: Vec::new() },
         Done::Fenced(rows) => WorkResult::Fenced(rows),
         Done::Held(flows) => WorkResult::FenceLocked { flows, reason: unreachable("fence rows are locked") },
+        Done::Abandoned => again("a packed flow has been claimed, or the previous packed commit is missing"),
         Done::TimedOut => again("canceling statement due to statement timeout"),
         Done::Broken => in_doubt("the connection is gone"),
     }
@@ -471,7 +492,10 @@ impl SinkOpener for SimSinks {
         let backend = match spec.sink.database() {
             None => Ok(Arc::new(self.terminal.clone()) as Arc<dyn FlowSink>),
             Some(_) => {
-                self.hub(&spec).map(|hub| Arc::new(SinkHandle { hub, repairs: self.repairs }) as Arc<dyn FlowSink>)
+                let commits =
+                    if let Sink::Postgres(sink) = &spec.sink { sink.commits } else { CommitLayout::default() };
+                self.hub(&spec)
+                    .map(|hub| Arc::new(SinkHandle { hub, repairs: self.repairs, commits }) as Arc<dyn FlowSink>)
             }
         };
         Box::pin(ready(backend))
@@ -529,6 +553,7 @@ impl Drop for FencePoll {
 struct SinkHandle {
     hub: Arc<Hub>,
     repairs: bool,
+    commits: CommitLayout,
 }
 
 impl SinkHandle {
@@ -593,7 +618,7 @@ impl FlowSink for SinkHandle {
     }
 
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
-        let hub = Arc::clone(&self.hub);
+        let (hub, commits) = (Arc::clone(&self.hub), self.commits);
         let (grant, strict) = (permit.grant.clone(), permit.until.is_some());
         let Shared { number: sink, line, .. } = &*self.hub.shared;
         let (pid, sink, flow, token) = (line.pid, *sink, grant.flow.clone(), grant.token);
@@ -613,7 +638,8 @@ impl FlowSink for SinkHandle {
                 Arc::clone(&hub.shared).expect_a_batch(since, looks, Arc::downgrade(&caller));
             }
             let skipped = Arc::<Mutex<u64>>::default();
-            let written = hub.group.write(permit, seq, Target::from(TABLE), Rows(batch, Arc::clone(&skipped))).await;
+            let written =
+                hub.group.write(permit, seq, Target::from(TABLE), Rows(batch, Arc::clone(&skipped), commits)).await;
             if let Written::Committed { rows, rejected } = written {
                 // The table may have been repaired during the write.
                 let (bad, still_bad) =

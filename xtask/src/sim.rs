@@ -21,6 +21,17 @@ const SCENARIOS: [&str; 11] = [
     "gateways",
     "database failovers",
 ];
+/// The further behaviours that are checked by the rules of the last scenario. They share the following million seeds.
+const BEHAVIOURS: [&str; 7] = [
+    "lost fences",
+    "restarted numbering",
+    "odd positions",
+    "short replays",
+    "lost disks",
+    "replaced nodes",
+    "moves during a failover",
+];
+const SEEDS_PER_BEHAVIOUR: u64 = 100_000;
 /// The numbers of scenarios in the simulators of the stores.
 const EMBEDDED_SCENARIOS: u64 = 4;
 const JOURNAL_SCENARIOS: u64 = 3;
@@ -50,6 +61,12 @@ pub(crate) fn run(seeds: &str) -> Result<(), Failed> {
         let first_ten = up_to(index, end.min(start + 10));
         results.push(steps::run(&format!("determinism of {scenario}"), &cluster, &["twice", "--seeds", &first_ten]));
         results.push(steps::run(scenario, &cluster, &["run", "--seeds", &up_to(index, end)]));
+    }
+    for (index, behaviour) in (0..).zip(BEHAVIOURS) {
+        let base = SCENARIOS.len() as u64 * SEEDS_PER_SCENARIO + index * SEEDS_PER_BEHAVIOUR;
+        let first = start % SEEDS_PER_BEHAVIOUR;
+        let seeds = format!("{}..{}", base + first, base + (first + end - start).min(SEEDS_PER_BEHAVIOUR));
+        results.push(steps::run(behaviour, &cluster, &["run", "--seeds", &seeds]));
     }
     for (step, program, scenarios) in
         [("embedded store", &embedded, EMBEDDED_SCENARIOS), ("journal store", &journal, JOURNAL_SCENARIOS)]

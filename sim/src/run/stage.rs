@@ -107,7 +107,7 @@ impl Stage {
             databases.iter().for_each(|database| database.allow_lag(evidence::MAX_LAG));
         }
         let draw = |n| match behaviour {
-            Some(behaviour) => evidence::flow(behaviour, n, &mut kinds),
+            Some(behaviour) => evidence::flow(seed, behaviour, n, &mut kinds),
             None if has_continuity => continuity::flow(seed, n, &mut kinds),
             None => flow(n, &mut kinds),
         };

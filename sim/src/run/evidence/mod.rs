@@ -4,13 +4,13 @@
 //!
 //! A run has three servers and two workers, and no faults other than those below. Each flow has another kind of
 //! document: see `FlowKind`. The first million seeds have database failovers. Each further `Behaviour` has 100,000
-//! seeds, in the order of their declaration. Tenure breaks a rule in each of those ranges, so `cargo xtask sim` runs only
-//! the failovers.
+//! seeds, in the order of their declaration. If the seed ends in 5 to 9, the flows without a standby pack their
+//! commits.
 //!
 //! # What is not simulated
 //!
 //! - No flow has an `ingest` source or a broker, and no two records are identical.
-//! - The databases have no sequences and no packed commits. `testing/connector-tests` covers both.
+//! - The databases have no sequences. `testing/connector-tests` covers them.
 //! - Warnings are derived from the gap ledger. The flows' other reasons are not examined.
 
 mod faults;
@@ -150,7 +150,7 @@ impl Behaviour {
 }
 
 /// Returns flow number `n` and its feed.
-pub(super) fn flow(behaviour: Behaviour, n: usize, rng: &mut Rng) -> (Spec, Feed) {
+pub(super) fn flow(seed: u64, behaviour: Behaviour, n: usize, rng: &mut Rng) -> (Spec, Feed) {
     let (kind, numbering) = (behaviour.flow_kinds()[n], behaviour.numbering(n, rng));
     let class = match kind {
         _ if kind.resumes() => Class::Resumes,
@@ -174,6 +174,9 @@ pub(super) fn flow(behaviour: Behaviour, n: usize, rng: &mut Rng) -> (Spec, Feed
         FlowKind::Keyed => flow["sink"]["postgres"]["on_conflict"] = json!("skip"),
         FlowKind::Consecutive => flow["codec"]["ndjson"]["position"] = json!({ "at": at, "order": "consecutive" }),
         _ => flow["codec"]["ndjson"]["position"] = json!({ "at": at, "order": "increasing" }),
+    }
+    if seed % 10 >= 5 && kind != FlowKind::Standby {
+        flow["sink"]["postgres"]["commits"] = json!("packed");
     }
     let broadcast = (kind == FlowKind::Standby).then(|| {
         flow["continuity"] = json!({ "mode": "standby" });
