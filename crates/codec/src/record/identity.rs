@@ -1,21 +1,21 @@
 //! The hash of a flow's last record, which is committed with the position so that any later holder recognises the
 //! record.
 //!
-//! Sinks keep it in the upper 40 bits of the fence's nonce, so it needs no column of its own. Every commit replaces the
+//! Sinks keep it in the upper 44 bits of the fence's nonce, so it needs no column of its own. Every commit replaces the
 //! nonce, also in earlier releases, which treat it as random. The bits are a stored format, and must never change:
 //!
 //! | Bits | Contents |
 //! | --- | --- |
 //! | 63 | 1 |
-//! | 52 to 62 | A hash of the position, so that a random nonce or a changed position invalidates the tag |
-//! | 24 to 51 | The hash of the record |
-//! | 0 to 23 | The commit attempt |
+//! | 48 to 62 | A hash of the position, so that a random nonce or a changed position invalidates the tag |
+//! | 20 to 47 | The hash of the record |
+//! | 0 to 19 | The commit attempt |
 
 use super::Position;
 
 const MARKER: u64 = 1 << 63;
 const RECORD_BITS: u32 = 28;
-const ATTEMPT_BITS: u32 = 24;
+const ATTEMPT_BITS: u32 = 20;
 
 /// Hashes text in the same way in every release and on every platform. It does not resist deliberate collisions.
 #[inline]
@@ -100,7 +100,7 @@ mod tests {
         );
         assert_eq!(
             RecordHash::of(records[3]).at(&Position("7".into())).in_nonce(0x12_3456_789a),
-            0x9443_44a7_1956_789a
+            0xf944_344a_7196_789a
         );
     }
 

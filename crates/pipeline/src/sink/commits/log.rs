@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use tenure_codec::record::{Batch, Position};
+use tenure_codec::record::{Batch, Position, PositionTag};
 use tenure_document::moment::Moment;
 use tenure_flow_rules::gap::LostCommits;
 
@@ -26,6 +26,8 @@ pub(super) struct CommitLog {
     bytes: usize,
     /// The last position of the batches before `copies`.
     position: Option<Position>,
+    /// The tag of the last of those batches.
+    tag: PositionTag,
     /// The batch after `seq`, while it may or may not be stored.
     unconfirmed: Option<Box<Submitted>>,
 }
@@ -86,7 +88,7 @@ impl CommitLog {
         let copy = if fits && !is_replay {
             Batch { may_wait: false, tap: Default::default(), ..batch.clone() }
         } else {
-            Batch { position: batch.position.clone(), ..Batch::default() }
+            Batch { position: batch.position.clone(), tag: batch.tag, ..Batch::default() }
         };
         self.unconfirmed = Some(Box::new(Submitted { at: now, copy, is_complete: fits || is_replay, is_replay }));
     }
@@ -110,7 +112,7 @@ impl CommitLog {
             && let Some(copy) = self.copies.pop_front()
         {
             self.bytes -= size(&copy);
-            self.position = copy.position.or(self.position.take());
+            (self.position, self.tag) = (copy.position.or(self.position.take()), copy.tag);
         }
         while self.counts.front().is_some_and(|count| now.since(count.at()) >= COUNT_PERIOD) {
             self.counts.pop_front();
@@ -158,7 +160,7 @@ impl CommitLog {
         self.seq -= batches;
         // Without their position, the jump to the next record would be counted as a second loss.
         if let Some(position) = self.position.take_if(|_| batches > 0) {
-            let copy = Batch { position: Some(position), ..Batch::default() };
+            let copy = Batch { position: Some(position), tag: self.tag, ..Batch::default() };
             self.counts.insert(start, CommitCount::new(Some(0), now));
             self.bytes += size(&copy);
             self.copies.push_front(copy);
