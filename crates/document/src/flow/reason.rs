@@ -182,7 +182,7 @@ codes! {
             "If the upstream is replaying old records, wait for it to catch up. If the feed has restarted its numbering, run `tenure flow restart ID --from-start`. If a unique key skips the rows, change that key so that it identifies both the feed and the record."
         CountsAnew "counts_anew" NeedsPerson "Feed restarted its numbering"
             "The feed restarted its numbering, or one record had a position far ahead. Later records look like duplicates, and are rejected unless a unique key decides."
-            "If the records have a field that changes when the numbering restarts, set the codec's `position.session` to that field. Otherwise, run `tenure flow restart ID --from-start`."
+            "If the records have a field that changes when the numbering restarts, set the codec's `position.session` to that field. If one position was wrong, run `tenure flow seek`. Otherwise, run `tenure flow restart ID --from-start`."
         Notice "notice" Warning "Possible misconfiguration"
             "The flow is running, but may be misconfigured. The `kind` of each of the flow's problems says how."
             "Read the reason's detail. If the behaviour is not intended, change the flow document or the sink."

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tenure_document::flow::{
     Document,
-    spec::{Column, MetaName},
+    spec::{Column, MetaName, Sink},
 };
 
 use crate::continuity::{Coverage, Delivery};
@@ -16,11 +16,18 @@ pub const POSITION_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// True if the flow's table has a unique key that skips the records which are already stored. A claim checks that key
 /// only for a flow with `continuity`, so any other flow must declare it.
 pub fn skips_repeats(flow: &Document) -> bool {
-    let is_arrival_time = |name: &&str| {
-        let column = flow.sink.table().and_then(|table| table.columns.get(*name));
-        matches!(column, Some(Column::Meta(column)) if column.meta == MetaName::ReceivedAt)
+    let column = |name: &&str| flow.sink.table().and_then(|table| table.columns.get(*name));
+    let is_arrival_time = |column: &Column| matches!(column, Column::Meta(it) if it.meta == MetaName::ReceivedAt);
+    // A key that consists of the position would skip the new records of a restarted counter.
+    let position = flow.codec.position().filter(|it| it.increases()).map(|it| it.pointer());
+    let identifies = |column: &Column| column.param().is_none() && (position.is_none() || column.pointer() != position);
+    // A `unique` in a column's type says nothing about a table that already exists.
+    let is_checked = !flow.sink.settings().conflicts().key.is_empty() || matches!(flow.sink, Sink::MongoDb(_));
+    let declares_key = || {
+        flow.declared_keys().pop().filter(|_| is_checked).is_some_and(|key| {
+            key.iter().filter_map(column).any(identifies) && !key.iter().filter_map(column).any(is_arrival_time)
+        })
     };
-    let declares_key = || flow.declared_keys().iter().any(|key| !key.iter().any(is_arrival_time));
     flow.sink.skips_conflicts() && (flow.continuity.is_some() || declares_key())
 }
 

@@ -369,7 +369,7 @@ impl Intake {
         if rows > 0 {
             self.pending.rows.reserve_like(std::mem::take(&mut self.expected));
         }
-        if rows > late || rows > 0 && behind == 0 {
+        if rows > late.max(behind) || rows > 0 && behind == 0 {
             gauge.repeating.clear();
         } else if repeated + behind > 0 {
             gauge.repeating.start(parts.world.now());

@@ -84,11 +84,12 @@ async fn a_search_loses_no_record_if_the_write_before_it_fails() {
 
 #[tokio::test(start_paused = true)]
 async fn doubtful_records_are_written_if_the_flow_declares_a_key_that_skips_repeats() {
-    for (key, expected) in [(r#","key": ["id"]"#, [6, 0, 0]), ("", [3, 3, 0])] {
+    for (key, expected) in [(r#","key": ["id"]"#, [6, 0, 0]), (r#","key": ["seq"]"#, [3, 3, 0]), ("", [3, 3, 0])] {
         let spec = spec(&format!(
             r#"{{"id": "f", "source": {{"tcp": {{"address": "feed:1"}}}},
                  "codec": {{"ndjson": {{"position": {{"at": "/seq", "order": "increasing"}}}}}},
-                 "sink": {{"sqlite": {{"path": "x", "table": "t", "columns": {{"id": "/id"}}, "on_conflict": "skip"{key}}}}}}}"#
+                 "sink": {{"sqlite": {{"path": "x", "table": "t", "on_conflict": "skip"{key},
+                     "columns": {{"id": "/id", "seq": {{"at": "/seq", "type": "bigint unique"}}}}}}}}}}"#
         ));
         let stage = reconnected(spec, &records(1..=3, |id| id), true).await;
         assert_eq!(counts_after(&stage, &records(4..=6, |id| id - 3)).await, expected, "{key}");
