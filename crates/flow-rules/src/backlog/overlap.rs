@@ -12,6 +12,8 @@ use crate::continuity::{Coverage, Delivery};
 /// How long a writer waits for a connection to deliver the last stored record. This is twice the
 /// [`DELIVERY_ALLOWANCE`](crate::continuity::DELIVERY_ALLOWANCE).
 pub const POSITION_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long it waits while older records keep arriving. A restarted counter's records are rejected only after this time.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// True if the flow's table has a unique key that skips the records which are already stored. A claim checks that key
 /// only for a flow with `continuity`, so any other flow must declare it.
@@ -68,6 +70,12 @@ pub struct PositionSearch {
 }
 
 impl PositionSearch {
+    /// Returns how much longer to wait, if the search has `lasted` this long and has been `idle` since its last entry.
+    pub fn time_left(self, lasted: Duration, idle: Duration) -> Duration {
+        let left = POSITION_SEARCH_TIMEOUT.saturating_sub(idle).min(REPLAY_TIMEOUT.saturating_sub(lasted));
+        if self.has_lower && !self.has_met { left } else { Duration::ZERO }
+    }
+
     /// True if further records would show nothing more.
     pub fn is_over(self) -> bool {
         self.has_met && self.has_position || self.has_higher

@@ -67,8 +67,10 @@ async fn a_snapshot_of_stored_records_is_dropped_even_if_it_arrives_late_and_in_
         let position = |id: u64| id.div_ceil(per_position);
         let stage = reconnected(positioned("increasing"), &records(1..=5000, position), moves).await;
         advance(SEARCH_MS).await;
-        stage.send(&records(1..=3000, position)).await;
-        advance(2000).await;
+        for first in (1..3000).step_by(1000) {
+            stage.send(&records(first..=first + 999, position)).await;
+            advance(2000).await;
+        }
         let counts = counts_after(&stage, &records(3001..=5001, position)).await;
         assert_eq!(counts, [5001, 0, 5000], "{per_position}, {moves}");
     }

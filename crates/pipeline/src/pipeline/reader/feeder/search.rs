@@ -4,13 +4,14 @@
 //! therefore reads ahead with a decoder of its own, and then returns to the start. The entries stay in the backlog
 //! meanwhile, so the search needs no memory for them, and the next pipeline can repeat it.
 
-use std::{ops::Range, task::Context};
+use std::{ops::Range, sync::Arc, task::Context};
 
 use futures_util::future::BoxFuture;
 use tenure_codec::{
     decoder::{FrameDecoder, ReplayProof},
     record::{Batch, Position},
 };
+use tenure_document::moment::Moment;
 use tenure_flow_rules::backlog::{POSITION_SEARCH_TIMEOUT, PositionSearch};
 
 use super::Feeder;
@@ -18,6 +19,7 @@ use crate::{
     backlog::{Bookmark, Offset},
     entries::{EntryQueue, FeedEntry},
     pipeline::Parts,
+    world::World,
 };
 
 /// A search in progress.
@@ -27,6 +29,10 @@ pub(super) struct Search {
     /// When the latest examined entry arrived, and when its connection opened. In microseconds since 1970.
     arrived: i64,
     opened: Option<i64>,
+    world: Arc<dyn World>,
+    began: Moment,
+    /// When the search last examined an entry.
+    examined: Moment,
     timer: BoxFuture<'static, ()>,
     result: SearchResult,
 }
@@ -56,8 +62,18 @@ impl Search {
     /// Starts a search at `at`, which is the next entry of `decoder`.
     pub(super) fn new(decoder: &FrameDecoder, stored: Option<Position>, at: &Bookmark, parts: &Parts) -> Box<Search> {
         let (scout, timer) = (decoder.scout(&parts.spec, stored), parts.world.sleep(POSITION_SEARCH_TIMEOUT));
-        let result = SearchResult::default();
-        Box::new(Search { scout, start: at.offset, arrived: at.arrived, opened: None, timer, result })
+        let (result, world, began) = (SearchResult::default(), Arc::clone(&parts.world), parts.world.now());
+        Box::new(Search {
+            scout,
+            start: at.offset,
+            arrived: at.arrived,
+            opened: None,
+            world,
+            began,
+            examined: began,
+            timer,
+            result,
+        })
     }
 
     fn examine(&mut self, entry: &FeedEntry<'_>, offsets: Range<Offset>) {
@@ -101,7 +117,17 @@ impl Feeder {
 
     /// True if the search has examined all entries, and has waited long enough for more. The caller must then end it.
     pub(in crate::pipeline::reader) fn has_search_timed_out(&mut self, cx: &mut Context<'_>) -> bool {
-        self.is_at_end && self.search.as_mut().is_some_and(|search| search.timer.as_mut().poll(cx).is_ready())
+        let Some(search) = self.search.as_mut().filter(|_| self.is_at_end) else { return false };
+        while search.timer.as_mut().poll(cx).is_ready() {
+            let now = search.world.now();
+            let left = search.result.found.time_left(now.since(search.began), now.since(search.examined));
+            // A takeover must not be delayed, because the previous connection has already closed.
+            if left.is_zero() || self.overlap.is_some() {
+                return true;
+            }
+            search.timer = search.world.sleep(left);
+        }
+        false
     }
 
     /// Searches the queued entries. Returns true if the search must end.
@@ -109,6 +135,9 @@ impl Feeder {
         let Some((search, pass)) = self.search.as_mut().zip(self.pass.as_mut()) else { return false };
         let queue = std::mem::take(&mut self.queue);
         let queue_end = pass.at.offset.bytes + queue.as_bytes().len() as u64;
+        if queue_end > pass.at.offset.bytes {
+            search.examined = search.world.now();
+        }
         for (entry, length) in FeedEntry::all(queue.as_bytes()) {
             let start = pass.at.offset;
             pass.at.offset = start.after(&entry, length);
