@@ -1,7 +1,7 @@
 //! Counts the rejected records that a sink has deleted because a flow had too many.
 //!
 //! Each sink deletes them in its own way and at its own time. The flow therefore compares how many records it has
-//! rejected with how many the sink has. The result is never too high.
+//! rejected with how many the sink has.
 
 /// A run that has rejected fewer records does not query its sink, because many flows reject a few.
 pub const MIN_CHECKED_REJECTIONS: u64 = 100;
@@ -48,10 +48,10 @@ impl DeletedRejections {
     pub fn observe(&mut self, sample: RejectedSample) -> u64 {
         let surplus = |rejected: u64| i128::from(sample.kept) - i128::from(rejected);
         let (lowest, highest) = (surplus(sample.rejected_after), surplus(sample.rejected_before));
-        // Below the limit, only a user deletes records.
-        let earlier = self.surplus.filter(|_| sample.kept >= self.limit).unwrap_or(lowest);
+        let earlier = self.surplus.unwrap_or(lowest);
         (self.surplus, self.latest) = (Some(earlier.clamp(lowest, highest)), Some(sample));
-        u64::try_from(earlier - highest).unwrap_or(0)
+        // Below the limit, only a user deletes records.
+        if sample.kept < self.limit { 0 } else { u64::try_from(earlier - highest).unwrap_or(0) }
     }
 }
 
@@ -79,6 +79,7 @@ mod tests {
     #[test]
     fn a_write_during_the_query_does_not_count_as_deleted() {
         assert_eq!(deleted(false, [(1_020, 100, 150), (1_020, 150, 150)]), [0, 0]);
+        assert_eq!(deleted(false, [(100, 100, 150), (1_000, 1_200, 1_200)]), [0, 200]);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use tenure_document::{
     id::FlowId,
     token::Token,
 };
-use tenure_flow_rules::{gap::Loss, grant::Grant, last_commit::LastCommit, supervisor::Exit};
+use tenure_flow_rules::{gap::RecordLoss, grant::Grant, last_commit::LastCommit, supervisor::Exit};
 
 use crate::{
     gauge::{Gauge, OnPhase},
@@ -121,7 +121,7 @@ impl Connectors {
     ///
     /// # Errors
     /// The sink cannot be opened, so the loss is only logged.
-    pub async fn report_loss(&self, grant: &Grant, spec: Option<Arc<Spec>>, loss: Loss) -> Result<(), Reason> {
+    pub async fn report_loss(&self, grant: &Grant, spec: Option<Arc<Spec>>, loss: RecordLoss) -> Result<(), Reason> {
         let sink = OptionFuture::from(spec.map(|spec| self.sinks.open(spec))).await.transpose();
         let ledger = sink.iter().flatten().find_map(|sink| sink.ledger());
         LossReport { grant, seq: 0, at: self.world.now(), ledger, gauge: None, archive: None }.send(loss);

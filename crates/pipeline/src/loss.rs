@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use tenure_document::moment::Moment;
-use tenure_flow_rules::{gap::Loss, grant::Grant};
+use tenure_flow_rules::{gap::RecordLoss, grant::Grant};
 use tracing::warn;
 
 use crate::{
@@ -32,7 +32,7 @@ pub struct LossReport<'a> {
 
 impl LossReport<'_> {
     /// Logs the loss, raises the flow's warning, and queues the gap for the ledger.
-    pub fn send(self, loss: Loss) {
+    pub fn send(self, loss: RecordLoss) {
         let LossReport { grant, seq, at, ledger, gauge, archive } = self;
         warn!(flow = %grant.flow, records = loss.count, cause = loss.detail.as_str(), "records are missing");
         if let Some((gauge, warning)) = gauge.zip(loss.warning()) {

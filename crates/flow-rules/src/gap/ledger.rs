@@ -625,7 +625,7 @@ fn extend(open: &mut Gap, interruption: &Interruption) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gap::{Loss, LossCause};
+    use crate::gap::{LossCause, RecordLoss};
 
     fn apply(gaps: &mut Vec<Gap>, event: GapEvent) {
         let clock = SinkClock { node: Moment(0), sink: 0 };
@@ -651,7 +651,8 @@ mod tests {
 
     fn skip(gaps: &mut Vec<Gap>, at: u64) {
         let (position_before, position_after) = (Some("20".to_owned()), Some("23".to_owned()));
-        let loss = Loss { position_before, position_after, ..Loss::new(LossCause::SkippedNumbers, Some(2)) };
+        let loss =
+            RecordLoss { position_before, position_after, ..RecordLoss::new(LossCause::SkippedNumbers, Some(2)) };
         apply(gaps, loss.into_event(2, Moment(at)));
     }
 

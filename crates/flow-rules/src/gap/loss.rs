@@ -12,7 +12,7 @@ use crate::broker::BrokerLoss;
 
 /// Records that are known to be lost.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Loss {
+pub struct RecordLoss {
     /// Why the records are lost.
     pub cause: LossCause,
     /// The number of records, if it is known.
@@ -84,16 +84,16 @@ impl LossCause {
     }
 }
 
-impl Loss {
+impl RecordLoss {
     /// Creates a loss without positions, which has the standard description of its cause.
-    pub fn new(cause: LossCause, count: Option<u64>) -> Loss {
-        Loss { cause, count, detail: cause.description().to_owned(), position_before: None, position_after: None }
+    pub fn new(cause: LossCause, count: Option<u64>) -> RecordLoss {
+        RecordLoss { cause, count, detail: cause.description().to_owned(), position_before: None, position_after: None }
     }
 
     /// Adds to the description that the records arrived `age` before the loss is recorded.
     #[must_use]
-    pub fn aged(self, age: Duration) -> Loss {
-        Loss { detail: with_age(&self.detail, age), ..self }
+    pub fn aged(self, age: Duration) -> RecordLoss {
+        RecordLoss { detail: with_age(&self.detail, age), ..self }
     }
 
     /// Returns the warning that the flow shows at once. Every loss also causes `records_missing`, once it is recorded.
@@ -104,7 +104,7 @@ impl Loss {
 
     /// Returns the event that records the loss at the time `at`, after the flow's batch `seq`.
     pub fn into_event(self, seq: u64, at: Moment) -> GapEvent {
-        let Loss { cause, count, detail, position_before, position_after } = self;
+        let RecordLoss { cause, count, detail, position_before, position_after } = self;
         let reason = match cause {
             LossCause::SinkRewound { until } => {
                 return GapEvent::Rewound { seq, lost: LostCommits { records: count, until } };
@@ -127,9 +127,9 @@ impl Loss {
     }
 }
 
-impl From<BrokerLoss> for Loss {
-    fn from(BrokerLoss { detail, count, position_before, position_after }: BrokerLoss) -> Loss {
-        Loss { cause: LossCause::Broker, count, detail, position_before, position_after }
+impl From<BrokerLoss> for RecordLoss {
+    fn from(BrokerLoss { detail, count, position_before, position_after }: BrokerLoss) -> RecordLoss {
+        RecordLoss { cause: LossCause::Broker, count, detail, position_before, position_after }
     }
 }
 

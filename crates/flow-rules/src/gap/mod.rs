@@ -34,7 +34,7 @@ pub use self::{
     evidence::{ResumeEvidence, SAMPLED_POSITIONS, TakeoverEvidence, distance as position_distance},
     ledger::{FenceBefore, GapEvent, LostCommits, STALL_THRESHOLD, SinkClock, record},
     left_backlog::{BacklogOutcome, LEFT_BACKLOG_TIMEOUT, LateRecords, LeftBacklog},
-    loss::{InstantGap, Loss, LossCause},
+    loss::{InstantGap, LossCause, RecordLoss},
     rereading::{ComparePositions, GapsAhead, ReadPositions},
     source_facts::SourceFacts,
 };

@@ -369,7 +369,7 @@ fn updating_the_gap_of_a_reconnect_does_not_change_the_next_gap() {
 fn lost(seq: u64, at: u64, count: Option<u64>) -> GapEvent {
     let (position_before, position_after) = (Some(format!("before {seq}")), Some(format!("after {seq}")));
     let loss = crate::broker::BrokerLoss { detail: format!("loss {seq}"), count, position_before, position_after };
-    Loss::from(loss).into_event(seq, Moment(at))
+    RecordLoss::from(loss).into_event(seq, Moment(at))
 }
 
 #[test]

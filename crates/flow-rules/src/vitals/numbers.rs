@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 
 use tenure_document::moment::Moment;
 
-use crate::gap::{Loss, LossCause};
+use crate::gap::{LossCause, RecordLoss};
 
 /// Minimum time for which a hole waits for late records. The holes of one such period are reported together.
 const LATE_RECORD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -162,9 +162,9 @@ impl SkippedNumbers {
     }
 
     /// Describes the numbers for the gap ledger. Positions are given only if all numbers between them are missing.
-    pub fn loss(&self, has_sessions: bool) -> Loss {
+    pub fn loss(&self, has_sessions: bool) -> RecordLoss {
         let position = |number: i128| (self.ranges == 1 && !has_sessions).then(|| number.to_string());
-        Loss {
+        RecordLoss {
             cause: LossCause::SkippedNumbers,
             detail: self.to_string(),
             count: Some(self.count),

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use tenure_codec::record::Position;
 use tenure_document::flow::reason::Code;
 use tenure_flow_rules::{
-    gap::{GapEvent, Loss, LossCause, LostCommits},
+    gap::{GapEvent, LossCause, LostCommits, RecordLoss},
     last_commit::{AfterLostFence, LastCommit},
     supervisor::Exit,
 };
@@ -114,6 +114,6 @@ async fn write_copies(parts: &Parts, commits: &FlowCommits, claimed: &mut Claime
 /// Records the commits after the sink's batch `seq` that will not be written again.
 fn report(lost: Option<LostCommits>, seq: u64, parts: &Parts) {
     if let Some(LostCommits { records, until }) = lost {
-        parts.loss_report(seq).send(Loss::new(LossCause::SinkRewound { until }, records));
+        parts.loss_report(seq).send(RecordLoss::new(LossCause::SinkRewound { until }, records));
     }
 }

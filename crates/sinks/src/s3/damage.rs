@@ -2,7 +2,7 @@
 
 use tenure_document::flow::{Reason, reason::Code};
 use tenure_flow_rules::{
-    gap::{Loss, LossCause},
+    gap::{LossCause, RecordLoss},
     grant::Grant,
 };
 use tenure_pipeline::loss::LossReport;
@@ -26,7 +26,7 @@ impl FlowFiles {
         let (position_before, position_after) = (file.follows.clone(), state.position.clone());
         let (cause, detail, ledger) = (LossCause::MissingFile, notice.detail.clone(), Some(&self.hub.ledger));
         let report = LossReport { grant, seq: state.seq, at: self.hub.world.now(), ledger, gauge: None, archive: None };
-        report.send(Loss { cause, count: None, detail, position_before, position_after });
+        report.send(RecordLoss { cause, count: None, detail, position_before, position_after });
         self.notify(notice);
     }
 

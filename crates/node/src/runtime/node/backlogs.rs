@@ -9,7 +9,7 @@ use tenure_control::{
 };
 use tenure_document::{flow::OnLeaseLoss, id::FlowId, token::Token};
 use tenure_flow_rules::{
-    gap::{Loss, LossCause},
+    gap::{LossCause, RecordLoss},
     grant::Grant,
 };
 use tenure_pipeline::{backlog::Backlogs, pipeline::LiveFeeds};
@@ -99,7 +99,7 @@ impl Shell {
             validity: self.validity.clone(),
             context: None,
         };
-        let loss = Loss::new(LossCause::BacklogDiscarded, Some(records));
+        let loss = RecordLoss::new(LossCause::BacklogDiscarded, Some(records));
         let connectors = self.pipelines.connectors().clone();
         self.pipelines.spawn(Box::pin(async move {
             if let Err(reason) = connectors.report_loss(&grant, spec, loss).await {

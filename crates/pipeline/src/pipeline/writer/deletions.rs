@@ -9,7 +9,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use tenure_codec::record::MAX_REJECTED_PER_FLOW;
 use tenure_flow_rules::{
-    gap::{Loss, LossCause},
+    gap::{LossCause, RecordLoss},
     rejected_limit::{DeletedRejections, MIN_CHECKED_REJECTIONS, RejectedSample},
 };
 
@@ -70,7 +70,7 @@ impl Writer {
         let rejected_after = rejected(parts) + self.intake.unconfirmed() as u64;
         if let deleted @ 1.. = watch.count.observe(RejectedSample { kept, rejected_before, rejected_after }) {
             self.end_recovery(parts);
-            parts.loss_report(self.seq).send(Loss::new(LossCause::RejectedDeleted, Some(deleted)));
+            parts.loss_report(self.seq).send(RecordLoss::new(LossCause::RejectedDeleted, Some(deleted)));
         }
     }
 }

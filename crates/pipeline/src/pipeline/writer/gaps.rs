@@ -13,8 +13,8 @@ use tenure_document::{
 use tenure_flow_rules::{
     backlog::is_live,
     gap::{
-        BacklogEvent, BacklogOutcome, FenceBefore, GapEvent, InstantGap, Interruption, LateRecords, LeftBacklog, Loss,
-        LossCause, ResumeEvidence, SAMPLED_POSITIONS, SourceFacts, TakeoverEvidence,
+        BacklogEvent, BacklogOutcome, FenceBefore, GapEvent, InstantGap, Interruption, LateRecords, LeftBacklog,
+        LossCause, RecordLoss, ResumeEvidence, SAMPLED_POSITIONS, SourceFacts, TakeoverEvidence,
     },
     supervisor::RECOVERY_PERIOD,
 };
@@ -264,7 +264,7 @@ impl Writer {
         self.end_recovery(parts);
         self.intake.follows_break = true;
         let age = age(arrived, parts);
-        let lose = |cause, count| parts.loss_report(self.seq).send(Loss::new(cause, Some(count)).aged(age));
+        let lose = |cause, count| parts.loss_report(self.seq).send(RecordLoss::new(cause, Some(count)).aged(age));
         let gap = match event {
             BacklogEvent::Dropped(count) => return lose(LossCause::BacklogFull, count),
             BacklogEvent::Damaged(count) => return lose(LossCause::SpoolDamaged, count),
@@ -292,7 +292,7 @@ impl Writer {
         // A second connection may have delivered some of the records too.
         let count = parts.spec.continuity.is_none().then_some(left.records);
         let report = LossReport { archive: parts.sink.archive(), ..parts.loss_report(seq) };
-        report.send(Loss::new(LossCause::BacklogLost { since: left.since }, count));
+        report.send(RecordLoss::new(LossCause::BacklogLost { since: left.since }, count));
     }
 
     /// Reports the records that the flow's previous run has read and not committed, if they are not sent again.
@@ -301,7 +301,7 @@ impl Writer {
         let may_be_stored = parts.spec.sink.database().is_some() && self.seq != left.seq;
         if let count @ 1.. = left.waiting + if may_be_stored { 0 } else { left.submitted } {
             self.end_recovery(parts);
-            parts.loss_report(self.seq).send(Loss::new(LossCause::WriteFailed, Some(count)));
+            parts.loss_report(self.seq).send(RecordLoss::new(LossCause::WriteFailed, Some(count)));
         }
     }
 

@@ -1,7 +1,7 @@
 //! Tests how the ledger repeats a failed write.
 
 use futures_util::{FutureExt as _, future::ready};
-use tenure_flow_rules::gap::{GapKey, Loss, LossCause, ResumeEvidence};
+use tenure_flow_rules::gap::{GapKey, LossCause, RecordLoss, ResumeEvidence};
 
 use super::*;
 
@@ -61,7 +61,7 @@ impl World for StoppedClock {
 }
 
 fn lost(count: u64) -> GapEvent {
-    Loss::new(LossCause::Broker, Some(count)).into_event(1, Moment(8_950))
+    RecordLoss::new(LossCause::Broker, Some(count)).into_event(1, Moment(8_950))
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn recording_a_data_loss_increments_the_loss_counter_exactly_once() {
 #[test]
 fn the_loss_counter_increases_even_if_the_number_of_missing_records_is_unknown() {
     let table = FailingTable::default();
-    table.record(&[Loss::new(LossCause::Broker, None).into_event(1, Moment(8_950))], &[]);
+    table.record(&[RecordLoss::new(LossCause::Broker, None).into_event(1, Moment(8_950))], &[]);
     assert_eq!(table.gauge.losses_recorded(), 1);
 }
 
