@@ -5,7 +5,12 @@
 
 use serde::{Deserialize, Serialize};
 use tenure_document::{
-    flow::{Document, Reason, guarantees::sends_position, reason::Code, spec::DatabaseAddress},
+    flow::{
+        Document, Reason,
+        guarantees::sends_position,
+        reason::Code,
+        spec::{Database, DatabaseAddress},
+    },
     moment::Rng,
     token::Token,
 };
@@ -48,6 +53,12 @@ pub fn place_of(flow: &Document, origin: u64) -> u32 {
         DatabaseAddress::Secret(secret) => secret.identity(),
     });
     Rng::from_seed(origin).fork(&format!("{} {address} {}", flow.sink.kind(), scope_of(flow))).next_u64() as u32
+}
+
+/// True if the flow's database is a file. Another machine has another file, and a user may move a file away, so a file
+/// without the flow's commits does not show that they are lost.
+pub fn has_own_file(flow: &Document) -> bool {
+    matches!(flow.sink.database(), Some(Database::Sqlite(_)))
 }
 
 /// True if the flow would read its stored records again if it started without a position.

@@ -6,7 +6,7 @@ use tenure_codec::record::Position;
 use tenure_document::flow::reason::Code;
 use tenure_flow_rules::{
     gap::{GapEvent, LossCause, LostCommits, RecordLoss},
-    last_commit::{AfterLostFence, LastCommit},
+    last_commit::{AfterLostFence, LastCommit, has_own_file},
     supervisor::Exit,
 };
 use tracing::warn;
@@ -50,7 +50,12 @@ async fn restore_fence(
     let Some((archive, ledger)) = sink.archive().zip(sink.ledger()) else { return Ok(()) };
     let has_rows = parts.unless_stopped(archive.has_rows(Arc::clone(spec))).await?;
     match last.after_lost_fence(spec, has_rows) {
-        AfterLostFence::StartAgain => Ok(()),
+        AfterLostFence::StartAgain => {
+            if has_own_file(spec) {
+                commits.keep_rows();
+            }
+            Ok(())
+        }
         AfterLostFence::Wait(reason) => {
             commits.keep_rows();
             Err(Exit::Failed(reason))

@@ -57,6 +57,17 @@ async fn a_flow_that_loses_its_node_and_its_fence_waits_for_a_seek() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_new_table_of_another_flow_is_no_loss() {
+    let (node, feed) = start().await;
+    let mut other = flow(feed.upstream.tcp(), increasing(), json!({ "seq": "/seq" }));
+    (other["id"], other["sink"]["sqlite"]["table"]) = (json!("other"), json!("u"));
+    node.apply(&other).await;
+    // The ledger writes the events of a database in order.
+    node.until("both flows have started", async || node.select("flow", "tenure_gaps").contains(&"other".into())).await;
+    assert_eq!(node.select("reason", "tenure_gaps"), ["first_start", "first_start"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_flow_starts_again_without_its_fence_and_warns_without_its_table() {
     let (node, feed) = start().await;
     let document = flow(feed.upstream.tcp(), increasing(), json!({ "seq": "/seq" }));

@@ -31,7 +31,7 @@ use tenure_document::{
 use tenure_flow_rules::{
     gap::{FenceBefore, Gap, GapEvent, LostCommits, SinkTime},
     grant::Grant,
-    last_commit::{LastCommit, place_of},
+    last_commit::{LastCommit, has_own_file, place_of},
     skipped_rows::counts_skipped,
 };
 use tokio::sync::Notify;
@@ -151,7 +151,7 @@ impl Commits {
             running: None,
             schedule: CheckSchedule::since(now),
         };
-        if let Some(last) = state.last.as_ref().filter(|last| !last.is_outdated) {
+        if let Some(last) = state.last.as_ref().filter(|last| !last.is_outdated && !has_own_file(spec)) {
             state.log.restart_at(last.seq);
             state.written_under = Some(last.token);
         }
@@ -248,6 +248,7 @@ impl FlowCommits {
     pub(super) fn after_creation(&self, created: &BTreeMap<Box<str>, Moment>) -> Option<(Token, GapEvent)> {
         let state = &mut *self.state.lock();
         let at = state.spec.sink.table_names().map(|name| created.get(name).copied()).min()??;
+        let is_new = state.reported_creation.replace(at) != Some(at);
         let LastCommit { seq, position, .. } = state.last.as_ref()?;
         let (seq, position) = (*seq, position.as_deref().filter(|it| !it.is_empty())?.to_owned());
         let fence_changed_at = match state.found {
@@ -255,12 +256,12 @@ impl FlowCommits {
             Found::Fence(changed_at) => Some(changed_at),
             Found::Nothing | Found::Lost => return None,
         };
-        let is_new = state.reported_creation.replace(at) != Some(at);
         is_new.then_some((state.token, GapEvent::TableCreated { seq, at, fence_changed_at, position }))
     }
 
-    pub(super) fn is_running(&self) -> bool {
-        self.state.lock().running.is_some()
+    pub(super) fn is_running_in(&self, table: &str) -> bool {
+        let state = self.state.lock();
+        state.running.is_some() && state.spec.sink.table_names().any(|name| name == table)
     }
 
     /// Notes the point from which the flow continues.

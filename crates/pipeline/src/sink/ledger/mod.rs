@@ -163,7 +163,7 @@ impl Ledger {
             Vec::from_iter(self.0.commits.lock().iter().filter_map(|(id, it)| Some((id.clone(), it.upgrade()?))));
         tracked
             .iter()
-            .filter(|(_, it)| it.is_running())
+            .filter(|(_, it)| it.is_running_in(table))
             .for_each(|(flow, commits)| self.report_creation(flow, commits));
     }
 
