@@ -86,7 +86,9 @@ impl GapsAhead {
         let is_fetched = |gap: &Gap| {
             let Some(((before, after), read)) = span(gap).zip(evidence.read.as_deref()) else { return false };
             let has_gone_back = read.first.as_deref().is_some_and(|first| order(first, before) == Some(Ordering::Less));
-            order(stored, after).is_some()
+            // A feed that has restarted its numbering also passes the gap's positions again.
+            !evidence.has_fallen_back
+                && order(stored, after).is_some()
                 && (read.has_numbers_between(before, after) || has_gone_back && !gap.is_loss())
         };
         self.0.extract_if(.., is_passed).filter(is_fetched).collect()

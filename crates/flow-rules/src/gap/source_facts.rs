@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use tenure_document::flow::{Document, guarantees::sends_position, reason::Code};
+use tenure_document::flow::{
+    Document,
+    guarantees::sends_position,
+    reason::{Cause, Code},
+};
 
 use super::{Gap, GapKind, GapRecords, ResumeEvidence, evidence::distance, reasons};
 
@@ -43,7 +47,10 @@ impl SourceFacts {
             && evidence.positions.first().is_some_and(|first| matches!(distance("0", first), Some(0 | 1)));
         match self {
             SourceFacts::Resumes if is_from_start && gap.key.seq == 0 => GapRecords::Replayed,
-            SourceFacts::Receives if is_interruption => GapRecords::Replayed,
+            // A lost holder cannot report its last commit, so the database may have lost acknowledged records with it.
+            SourceFacts::Receives if is_interruption && gap.reason != Cause::HolderGone.as_str() => {
+                GapRecords::Replayed
+            }
             // No request was left out.
             SourceFacts::Polls(interval) if is_interruption && length.is_some_and(|it| it <= interval) => {
                 GapRecords::Delayed
