@@ -160,15 +160,19 @@ fn count_as_missing(gaps: &mut [Gap], seq: u64, since: SinkTime, count: Option<u
         (gap.records, gap.missing) = (Some(GapRecords::Missing), count.map(|count| count - counted));
         (gap.ended_at, gap.position_after) = (gap.ended_at.or(Some(now.max(gap.started_at))), None);
     }
-    // The gap of a planned move starts when the old holder stopped reading, which is after the backlog's records.
-    if let Some(start) = gap.last_commit_at.map(|at| at.max(earliest)).filter(|start| *start < gap.started_at) {
+    // The gap of a planned move starts when the old holder stopped reading, which is after the backlog's records. A claim
+    // whose response was lost has also replaced the time of the last commit.
+    if let Some(start) =
+        gap.last_commit_at.map(|at| at.min(since).max(earliest)).filter(|start| *start < gap.started_at)
+    {
         (gap.started_at, gap.is_start_exact) = (start, false);
     }
 }
 
 /// True if the gap is a time in which the flow had no writer, as opposed to an event within a run.
 fn is_interruption(gap: &Gap) -> bool {
-    gap.ended_at != Some(gap.started_at) && ![reasons::SINK_STALLED, reasons::SINK_REWOUND].contains(&&*gap.reason)
+    let is_instant = gap.ended_at == Some(gap.started_at) && gap.is_start_exact;
+    !is_instant && ![reasons::SINK_STALLED, reasons::SINK_REWOUND].contains(&&*gap.reason)
 }
 
 /// True if another connection has delivered the backlog's records too. An overlap in a planned move covers only the time
@@ -251,6 +255,13 @@ mod tests {
         assert_eq!(revised(unknown(), &[lost(Some(40)), late(45, None)]), (Unknown, None));
         assert_eq!(revised(unknown(), &[lost(None)]), (Missing, None));
         assert_eq!(revised(unknown(), &[lost(None), late(1, None)]), (Unknown, None));
+    }
+
+    #[test]
+    fn a_lost_backlog_extends_a_gap_that_begins_at_an_earlier_claim() {
+        let mut gaps = [Gap { ended_at: Some(300_000), ..gap(3, Unknown, None) }];
+        lost(Some(40)).apply(&mut gaps, 400_000);
+        assert_eq!((gaps[0].started_at, gaps[0].missing), (200_500, Some(40)));
     }
 
     #[test]
