@@ -10,7 +10,7 @@ use tenure_document::{
     token::Token,
 };
 use tenure_flow_rules::gap::{
-    Gap, GapKey, GapKind, GapRecords, MAX_GAPS_PER_FLOW, SinkTime, availability::Uptime, reasons,
+    Gap, GapKey, GapKind, GapRecords, MAX_GAPS_PER_FLOW, SinkTime, availability::Uptime, reasons, without_recounts,
 };
 use tenure_node::{read_model::ObservedFlow, status::MAX_REPORT_AGE};
 
@@ -83,6 +83,7 @@ impl GapSubject {
     /// Describes a flow whose ledger begins at `recorded_since`, and has `gaps` in the period.
     pub(super) fn recorded(&self, period: Period, recorded_since: SinkTime, mut gaps: Vec<Gap>) -> GapsView {
         let is_truncated = gaps.len() >= MAX_GAPS_PER_FLOW && recorded_since > period.from;
+        gaps = without_recounts(gaps);
         self.add_outage(&mut gaps, period.to);
         let uptime = Uptime::of(&gaps, period.from.max(recorded_since), period.to);
         let delayed = Vec::from_iter(gaps.iter().filter(|gap| gap.records == Some(GapRecords::Delayed)).cloned());

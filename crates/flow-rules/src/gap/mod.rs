@@ -35,7 +35,7 @@ pub use self::{
     ledger::{FenceBefore, GapEvent, LostCommits, STALL_THRESHOLD, SinkClock, record},
     left_backlog::{BacklogOutcome, LEFT_BACKLOG_TIMEOUT, LateRecords, LeftBacklog},
     loss::{InstantGap, LossCause, RecordLoss},
-    rereading::{ComparePositions, GapsAhead, ReadPositions},
+    rereading::{ComparePositions, GapsAhead, ReadPositions, without_recounts},
     source_facts::SourceFacts,
 };
 

@@ -3,7 +3,12 @@
 //! Passing a gap's positions is no proof by itself. The upstream may not reach back far enough, or may skip the same
 //! numbers again.
 
-use std::{cmp::Ordering, collections::VecDeque};
+use std::{
+    cmp::Ordering,
+    collections::{BTreeSet, VecDeque},
+};
+
+use tenure_document::{flow::reason::Code, id::FlowId};
 
 use super::{Gap, GapRecords, ResumeEvidence, evidence::distance, reasons};
 
@@ -93,6 +98,23 @@ impl GapsAhead {
         };
         self.0.extract_if(.., is_passed).filter(is_fetched).collect()
     }
+}
+
+/// Removes the skipped numbers that a flow has reported again after a rewind. `gaps` are ordered by flow and by key.
+pub fn without_recounts(mut gaps: Vec<Gap>) -> Vec<Gap> {
+    // The losses before the latest seek of their flow, and those after it.
+    let (mut rewound, mut recent) = (BTreeSet::new(), Vec::new());
+    gaps.retain(|gap| {
+        if gap.reason == reasons::SEEK {
+            rewound.extend(recent.extract_if(.., |(flow, ..): &mut (FlowId, _, _, _)| *flow == gap.flow));
+        }
+        let Some(((before, after), count)) = span(gap).zip(gap.missing) else { return true };
+        let loss = (gap.flow.clone(), before.to_owned(), after.to_owned(), count);
+        let is_recount = gap.reason == Code::NumbersSkipped.as_str() && rewound.contains(&loss);
+        recent.push(loss);
+        !is_recount
+    });
+    gaps
 }
 
 fn span(gap: &Gap) -> Option<(&str, &str)> {

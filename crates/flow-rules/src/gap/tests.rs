@@ -613,3 +613,21 @@ fn an_acknowledgement_does_not_cover_a_later_loss_even_if_it_joins_the_same_gap(
     course.apply(token(0), lost(4, 200_000, Some(9)));
     assert_eq!(remainder(&course), [Some(2), Some(9)]);
 }
+
+#[test]
+fn numbers_that_are_skipped_again_after_a_rewind_are_counted_once() {
+    let mut course = Course::default();
+    course.claim((7, 900), Planned, reasons::SEEK, Some(1_000));
+    let seek = course.gaps.remove(0);
+    let skipped = |before: u64| Gap {
+        reason: "numbers_skipped".to_owned(),
+        position_before: Some(before.to_string()),
+        position_after: Some((before + 11).to_string()),
+        records: Some(Missing),
+        missing: Some(10),
+        ..seek.clone()
+    };
+    let count = |gaps: Vec<Gap>| without_recounts(gaps).iter().filter_map(|gap| gap.missing).sum::<u64>();
+    assert_eq!(count(vec![skipped(7), seek.clone(), skipped(7), skipped(30)]), 20);
+    assert_eq!(count(vec![seek.clone(), skipped(7), skipped(7)]), 20, "the feed has restarted its numbering");
+}

@@ -8,7 +8,7 @@ use tenure_document::{
     id::FlowId,
     sharing::Shared,
 };
-use tenure_flow_rules::gap::{AcknowledgedLoss, Gap};
+use tenure_flow_rules::gap::{AcknowledgedLoss, Gap, without_recounts};
 use tenure_pipeline::{
     backlog::Backlogs,
     connectors::Connectors,
@@ -93,7 +93,7 @@ async fn losses(
             continue;
         }
         let unacknowledged = |gap: Gap| AcknowledgedLoss::remainder(acknowledged.get(&gap.flow).copied(), gap);
-        let gaps = Vec::from_iter(gaps.into_iter().filter_map(unacknowledged));
+        let gaps = Vec::from_iter(without_recounts(gaps).into_iter().filter_map(unacknowledged));
         for gap in gaps.iter().filter(|gap| awaited.get(&gap.flow).is_none_or(|left| !left.may_fill(gap))) {
             losses.entry(gap.flow.clone()).or_default().add(gap);
         }
