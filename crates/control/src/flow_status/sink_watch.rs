@@ -10,7 +10,11 @@ mod tests;
 use std::{collections::BTreeMap, time::Duration};
 
 use tenure_document::{
-    flow::{Document, Reason, reason::Code, spec::Database},
+    flow::{
+        Document, Reason,
+        reason::{Cause, Code},
+        spec::Database,
+    },
     id::FlowId,
     moment::Moment,
     sharing::Shared,
@@ -49,7 +53,9 @@ impl KnownLoss {
     pub fn add(&mut self, gap: &Gap) {
         if gap.is_loss() {
             self.records = self.records.saturating_add(gap.missing.unwrap_or(0));
-            self.has_uncounted |= gap.missing.is_none();
+            // Without positions, the count of a move is that of a lost backlog. The feed may have sent more since.
+            let is_move = Cause::ALL.iter().any(|cause| cause.as_str() == gap.reason);
+            self.has_uncounted |= gap.missing.is_none() || is_move && gap.position_after.is_none();
         }
     }
 

@@ -190,6 +190,8 @@ fn a_gap_is_reported_as_data_loss_only_if_records_are_known_to_be_missing() {
     let counted =
         [("source_closed", GapRecords::Missing, Some(200)), (reasons::BACKLOG_FULL, GapRecords::Missing, Some(31))];
     assert_eq!(detail(&counted).unwrap(), "231 records went missing in the last 24 hours");
+    let backlog = [("holder_gone", GapRecords::Missing, Some(21))];
+    assert_eq!(detail(&backlog).unwrap(), "at least 21 records went missing in the last 24 hours");
     let rewind = [(reasons::SEEK, GapRecords::Missing, Some(19))];
     assert_eq!(detail(&rewind).unwrap(), "19 records went missing in the last 24 hours");
     let late = (reasons::STORED_LATE, GapRecords::Delayed, None);
