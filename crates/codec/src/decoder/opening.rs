@@ -14,6 +14,8 @@ pub(super) struct Opening {
     is_increasing: bool,
     /// Whether a record that is not known to be stored has had the position `resumed_from`.
     has_unknown_record: bool,
+    /// Whether a record below `resumed_from` was dropped, although nothing shows that it is stored.
+    has_unproven_drop: bool,
     /// Whether the latest position was appended to the evidence.
     has_appended: bool,
     pub(super) evidence: ResumeEvidence,
@@ -24,7 +26,14 @@ impl Opening {
         evidence.has_fallen_back = order.is_some_and(Repeats::has_fallen_back);
         let is_increasing = order.is_some();
         let resumed_from = evidence.resumed_from.as_deref().map(|position| Position(position.into()));
-        Opening { resumed_from, is_increasing, has_unknown_record: false, has_appended: false, evidence }
+        Opening {
+            resumed_from,
+            is_increasing,
+            has_unknown_record: false,
+            has_unproven_drop: false,
+            has_appended: false,
+            evidence,
+        }
     }
 
     /// Notes the position of a record, whether it is stored, filtered out or rejected.
@@ -71,9 +80,14 @@ impl Opening {
             Some(Ordering::Equal) => {
                 evidence.has_shared_position |= std::mem::replace(&mut self.has_unknown_record, true);
             }
-            Some(Ordering::Less) if self.is_increasing => evidence.has_earlier_record = true,
+            Some(Ordering::Less) if self.is_increasing => {
+                evidence.has_earlier_record = true;
+                self.has_unproven_drop |= !is_copy && order.is_some_and(Repeats::drops_without_proof);
+            }
             _ if is_copy && self.has_appended => _ = evidence.positions.pop(),
             _ => (),
         }
+        // A takeover has evidence of its own.
+        evidence.has_fallen_back |= self.has_unproven_drop && evidence.takeover.is_none();
     }
 }

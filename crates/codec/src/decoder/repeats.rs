@@ -205,6 +205,11 @@ impl Repeats {
         self.fallen_to.is_some() && self.last_record().is_some()
     }
 
+    /// True if the flow drops a stream's old records, although it has neither asked for a position nor a hash to compare.
+    pub(super) fn drops_without_proof(&self) -> bool {
+        self.is_stream() && !self.sends_position && self.last_record().is_none()
+    }
+
     pub(super) fn has_met_last(&self) -> bool {
         self.connection.has_met_last
     }

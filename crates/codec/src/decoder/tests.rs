@@ -473,3 +473,20 @@ proptest! {
         prop_assert_eq!(whole, chunked);
     }
 }
+
+#[test]
+fn old_records_are_evidence_of_a_replay_only_if_the_last_stored_record_is_recognised() {
+    let spec = spec(r#"{"ndjson": {"position": {"at": "/seq", "order": "increasing"}}}"#);
+    let record = |seq: u64| format!(r#"{{"seq":{seq}}}"#);
+    for (hash, may_have_restarted) in [(None, true), (Some(crate::record::RecordHash::of(&record(3))), false)] {
+        let mut decoder = super::FrameDecoder::new(&spec, Some(Position("3".into())));
+        decoder.set_last_record(hash);
+        let resumed_from = Some("3".to_owned());
+        decoder.collect_evidence(Some(tenure_flow_rules::gap::ResumeEvidence { resumed_from, ..Default::default() }));
+        for seq in 1..=6 {
+            decoder
+                .decode(&super::Frame { bytes: record(seq).into_bytes().into(), defect: None }, &mut Batch::default());
+        }
+        assert_eq!(decoder.evidence().unwrap().has_fallen_back, may_have_restarted);
+    }
+}
