@@ -777,16 +777,13 @@ impl Database {
         let replay = {
             let inner = &mut *lock(&self.inner);
             self.remember(inner, &part.flow);
-            // An entry counts only while its slot belongs to the flow, and has no room for a tag.
-            let (entry, tag) = match part.recording {
-                Recording::Entry(slot) => (Some(slot), PositionTag::default()),
-                Recording::Fence | Recording::Join(_) => (None, part.tag),
-            };
+            // An entry counts only while its slot belongs to the flow.
+            let entry = if let Recording::Entry(slot) = part.recording { Some(slot) } else { None };
             if let Some(row) = inner.rows.get_mut(&part.flow).filter(|row| entry.is_none() || entry == row.slot) {
                 if let Recording::Join(slot) = part.recording {
                     row.slot.replace(slot).into_iter().for_each(|slot| inner.packed.revoke(now, &part.flow, slot));
                 }
-                (row.seq, row.nonce, row.at) = (part.seq, Nonce(tag.in_nonce(nonce.0)), now);
+                (row.seq, row.nonce, row.at) = (part.seq, Nonce(part.tag.in_nonce(nonce.0)), now);
                 row.position = part.position.clone().or(row.position.take());
             }
             let table = inner.tables.entry(part.flow.clone()).or_default();

@@ -12,7 +12,7 @@ use futures_util::{TryFutureExt as _, future::BoxFuture};
 use parking_lot::Mutex;
 use tenure_codec::record::Batch;
 use tenure_document::{
-    flow::{Reason, reason::Code, spec::CommitLayout},
+    flow::{Reason, Spec, reason::Code, spec::CommitLayout},
     id::FlowId,
 };
 use tenure_flow_rules::grant::{Grant, Permit};
@@ -40,6 +40,8 @@ pub(super) struct PostgresTable {
     hub: Arc<PostgresHub>,
     tables: Box<[Destination]>,
     has_routes: bool,
+    /// Whether only the hash of its last record tells the flow which records its other connection has stored.
+    needs_hash: bool,
     /// The layout of each table as it was last read. Empty before the first claim.
     layouts: Mutex<Vec<Arc<Layout>>>,
     /// The first warning about the values that this flow writes, for example that a date is ambiguous.
@@ -55,10 +57,12 @@ impl Drop for PostgresTable {
 }
 
 impl PostgresTable {
-    pub(super) fn new(hub: Arc<PostgresHub>, tables: Box<[Destination]>, has_routes: bool) -> Self {
+    pub(super) fn new(hub: Arc<PostgresHub>, tables: Box<[Destination]>, spec: &Spec) -> Self {
+        let (has_routes, needs_hash) =
+            (spec.sink.has_routes(), spec.continuity.is_some() && !spec.sink.skips_conflicts());
         let (layouts, notice, is_packed) = Default::default();
         hub.shared.snapshots.flows.fetch_add(1, Ordering::Relaxed);
-        PostgresTable { hub, tables, has_routes, layouts, notice, is_packed }
+        PostgresTable { hub, tables, has_routes, needs_hash, layouts, notice, is_packed }
     }
 
     /// Queues a claim immediately, and returns a future for its result. Unless the flow `will_write`, the claim raises
@@ -121,7 +125,8 @@ impl FlowTable for PostgresTable {
             let (first, again) = (raised.await, || self.queue_claim(&grant, true));
             let wanted = self.tables.iter().map(|table| &table.wanted.table).collect();
             let (claimed, layouts) = self.hub.column_adder.complete_claim(wanted, first, again).await?;
-            let is_packed = self.commits() == CommitLayout::Packed && self.hub.shared.packing.is_available();
+            let is_packed =
+                self.commits() == CommitLayout::Packed && self.hub.shared.packing.is_available(self.needs_hash);
             self.is_packed.store(is_packed, Ordering::Relaxed);
             *self.layouts.lock() = layouts;
             Ok(claimed)
@@ -196,7 +201,7 @@ impl FlowTable for PostgresTable {
         let wants_packing = self.commits() == CommitLayout::Packed && !layouts.is_empty();
         let mut all = Vec::from_iter(shared.slow_reason());
         all.extend(layouts.iter().flat_map(|layout| &layout.warnings).chain(self.notice.get()).cloned());
-        all.extend(wants_packing.then(|| shared.packing.notice(self.is_packed())).flatten());
+        all.extend(wants_packing.then(|| shared.packing.notice(self.is_packed(), self.needs_hash)).flatten());
         all.extend(self.updates_fence().then(|| shared.snapshot_notice()).flatten());
         all
     }

@@ -61,7 +61,7 @@ use tenure_codec::{record::Cell, timestamp};
 use tenure_document::{
     flow::{
         Reason, Spec,
-        spec::{Column, CommitLayout, Sink},
+        spec::{Column, Sink},
     },
     id::FlowId,
     sharing::Pool,
@@ -171,16 +171,12 @@ impl DatabaseHub for PostgresHub {
     fn handle(self: Arc<Self>, spec: &Spec, rejections: RejectionStreaks) -> Arc<dyn FlowSink> {
         let destination = |flow: &Spec| {
             let Sink::Postgres(sink) = &flow.sink else { unreachable!("the hub was chosen by the sink's kind") };
-            let mut wanted = TableSpec::of(sink, position_scope(spec));
-            // Packed commits cannot store the hash by which such a flow recognises the records of its other connection.
-            if spec.continuity.is_some() && !spec.sink.skips_conflicts() {
-                wanted.commits = CommitLayout::PerFlow;
-            }
+            let wanted = TableSpec::of(sink, position_scope(spec));
             let wanted = self.tables.lock().get_or_insert_with(wanted.identity(), || wanted.into());
             Destination { wanted, repeat_key: RepeatKey::of(flow) }
         };
         let tables = spec.each_table().iter().map(destination).collect();
-        DatabaseSink::open(PostgresTable::new(self, tables, spec.sink.has_routes()), spec, rejections)
+        DatabaseSink::open(PostgresTable::new(self, tables, spec), spec, rejections)
     }
 }
 

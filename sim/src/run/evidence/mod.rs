@@ -4,8 +4,7 @@
 //!
 //! A run has three servers and two workers, and no faults other than those below. Each flow has another kind of
 //! document: see `FlowKind`. The first million seeds have database failovers. Each further `Behaviour` has 100,000
-//! seeds, in the order of their declaration. If the seed ends in 5 to 9, the flows without a standby pack their
-//! commits.
+//! seeds, in the order of their declaration. If the seed ends in 5 to 9, the flows pack their commits.
 //!
 //! # What is not simulated
 //!
@@ -175,7 +174,7 @@ pub(super) fn flow(seed: u64, behaviour: Behaviour, n: usize, rng: &mut Rng) -> 
         FlowKind::Consecutive => flow["codec"]["ndjson"]["position"] = json!({ "at": at, "order": "consecutive" }),
         _ => flow["codec"]["ndjson"]["position"] = json!({ "at": at, "order": "increasing" }),
     }
-    if seed % 10 >= 5 && kind != FlowKind::Standby {
+    if seed % 10 >= 5 {
         flow["sink"]["postgres"]["commits"] = json!("packed");
     }
     let broadcast = (kind == FlowKind::Standby).then(|| {

@@ -92,10 +92,10 @@ fn message<'b>(
     batches: impl Iterator<Item = &'b Submission<Encoded>>,
     nonce: Nonce,
 ) -> String {
-    let (mut ordinary, mut buckets) = (Vec::new(), <[Vec<PackedEntry<'_>>; BUCKETS as usize]>::default());
+    let (mut ordinary, mut buckets) = (Vec::new(), <[Vec<(PackedEntry<'_>, Nonce)>; BUCKETS as usize]>::default());
     for batch in batches {
         match packed(batch).and_then(|batch| packer.entry(&batch)) {
-            Some(entry) => buckets[entry.bucket() as usize].push(entry),
+            Some(entry) => buckets[entry.bucket() as usize].push((entry, batch.stored_nonce(nonce))),
             None => ordinary.push(batch),
         }
     }
@@ -114,16 +114,19 @@ fn message<'b>(
     }
     sql += &advance::statements(ordinary.iter().copied(), nonce);
     // The IDs are random, and are stored as `bigint` because PostgreSQL has no unsigned integers.
-    let (writer, number, nonce) = (packer.writer().cast_signed(), packer.next_number(), nonce.0.cast_signed());
+    let (writer, number) = (packer.writer().cast_signed(), packer.next_number());
     let mut separator =
         "INSERT INTO tenure_packed_entries (writer, bucket, number, nonce, slots, seqs, positions) VALUES ";
     for (bucket, entries) in buckets.iter().enumerate().filter(|(_, entries)| !entries.is_empty()) {
-        sql += &format!("{separator}('{writer}', {bucket}, {number}, '{nonce}', ");
-        array::push(&mut sql, entries.iter().map(|entry| Some(entry.slot)));
+        sql += &format!("{separator}('{writer}', {bucket}, {number}, '{}', ", nonce.0.cast_signed());
+        array::push(&mut sql, entries.iter().map(|(entry, _)| Some(entry.slot)));
         sql += ", ";
-        array::push(&mut sql, entries.iter().map(|entry| Some(entry.seq)));
+        let has_tags = entries.iter().any(|(_, stored)| *stored != nonce);
+        let nonces = entries.iter().filter(|_| has_tags).map(|(_, stored)| stored.0);
+        let numbers = entries.iter().map(|(entry, _)| entry.seq).chain(nonces);
+        array::push(&mut sql, numbers.map(|number| Some(number.cast_signed())));
         sql += ", ";
-        array::push(&mut sql, entries.iter().map(|entry| entry.position));
+        array::push(&mut sql, entries.iter().map(|(entry, _)| entry.position));
         sql += ")";
         separator = ", ";
     }

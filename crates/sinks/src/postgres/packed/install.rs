@@ -20,7 +20,8 @@ const SCHEMA: &str = include_str!("schema.sql");
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Query for the fields of [`Found`]. Objects count only if they belong to the schema of the fence table.
-const SELECT_FOUND: &str = "SELECT triggers = 2 AND has_tables, is_granted, enabled = 2, fence.relrowsecurity
+const SELECT_FOUND: &str = "SELECT triggers = 2 AND has_tables, is_granted, enabled = 2, fence.relrowsecurity,
+           coalesce(obj_description(to_regclass('tenure_flow_progress'), 'pg_class') LIKE '%Format version%', false)
     FROM pg_class fence, LATERAL (
         SELECT count(*) FILTER (WHERE 'search_path=' || fence.relnamespace::regnamespace || ', pg_temp' = ANY (proconfig))
                    AS triggers,
@@ -69,26 +70,33 @@ struct Found {
     is_enabled: bool,
     /// Whether the fence table has row-level security, which could hide a fence from a fold.
     has_policies: bool,
+    /// False if the view and the functions are those of format version 1, which ignore the hash of a flow's last record.
+    keeps_hashes: bool,
 }
 
 impl Found {
     async fn read(session: &Session) -> Result<Found, Error> {
         let rows = session.query(SELECT_FOUND, &[]).await?;
         let flag = |at: usize| rows.first().is_some_and(|row| row.get(at));
-        Ok(Found { is_installed: flag(0), is_granted: flag(1), is_enabled: flag(2), has_policies: flag(3) })
+        let [is_installed, is_granted, is_enabled, has_policies, keeps_hashes] = std::array::from_fn(flag);
+        Ok(Found { is_installed, is_granted, is_enabled, has_policies, keeps_hashes })
+    }
+
+    fn is_current(self) -> bool {
+        self.is_installed && self.keeps_hashes
     }
 }
 
 impl Status {
-    /// Returns why commits cannot be packed, followed by the remedy.
-    pub(super) fn obstacle(&self) -> Option<String> {
-        let Found { is_installed, is_granted, is_enabled, has_policies } = self.found?;
+    /// Returns why a flow's commits cannot be packed, followed by the remedy.
+    pub(super) fn obstacle(&self, needs_hash: bool) -> Option<String> {
+        let Found { is_installed, is_granted, is_enabled, has_policies, keeps_hashes } = self.found?;
         if has_policies {
             Some("tenure_flow_fence has row-level security; disable that".to_owned())
-        } else if !is_installed {
+        } else if !is_installed || needs_hash && !keeps_hashes {
             let error = self.failure.as_ref().map_or("they were dropped", |(_, error)| error);
             Some(format!(
-                "its tables or triggers are missing ({error}); run one flow with the option as the owner of \
+                "its tables or triggers are missing or outdated ({error}); run one flow with the option as the owner of \
                  tenure_flow_fence"
             ))
         } else if !is_granted {
@@ -103,9 +111,9 @@ impl Status {
 
 impl Packing {
     /// Returns whether the latest check found that commits can be packed.
-    pub(in crate::postgres) fn is_available(&self) -> bool {
+    pub(in crate::postgres) fn is_available(&self, needs_hash: bool) -> bool {
         let status = self.status.lock();
-        status.found.is_some() && status.obstacle().is_none()
+        status.found.is_some() && status.obstacle(needs_hash).is_none()
     }
 
     /// Returns whether the latest check found that [`PROGRESS_VIEW`](super::PROGRESS_VIEW) can be read.
@@ -113,7 +121,8 @@ impl Packing {
         self.status.lock().found.is_some_and(|found| found.is_granted)
     }
 
-    /// Checks the database before flows with the option are claimed. With `may_install`, creates what is missing.
+    /// Checks the database before flows with the option are claimed. With `may_install`, creates or updates
+    /// the tables and functions.
     pub(in crate::postgres) async fn prepare(
         &self,
         session: &Session,
@@ -122,7 +131,7 @@ impl Packing {
     ) -> Result<(), Error> {
         let mut found = Found::read(session).await?;
         let has_just_failed = self.status.lock().failure.as_ref().is_some_and(|(at, _)| now.since(*at) < RETRY_DELAY);
-        if !found.is_installed && !found.has_policies && may_install && !has_just_failed {
+        if !found.is_current() && !found.has_policies && may_install && !has_just_failed {
             let script = format!("{SCHEMA_LOCK_TIMEOUT_SQL} SELECT pg_advisory_xact_lock({SCHEMA_LOCK}); {SCHEMA}");
             let failure = match session.execute(&script).await {
                 Err(error) if matches!(error_class(&error), ErrorClass::Lost | ErrorClass::Server) => {
@@ -134,7 +143,7 @@ impl Packing {
             found = Found::read(session).await?;
         }
         // Another node may have installed the tables since this node failed to.
-        self.status.lock().failure.take_if(|_| found.is_installed);
+        self.status.lock().failure.take_if(|_| found.is_current());
         // Without the trigger, a claim would miss the entries, and leave the previous holder its slot.
         if found.is_granted && !found.is_enabled {
             session.execute(RETIRE_ALL).await?;

@@ -36,9 +36,9 @@ impl Packing {
 
     /// Returns why a flow that has the option updates its fence anyway. `was_available` is whether packing was available
     /// at the flow's claim.
-    pub(super) fn notice(&self, was_available: bool) -> Option<Reason> {
+    pub(super) fn notice(&self, was_available: bool, needs_hash: bool) -> Option<Reason> {
         let why = if !was_available {
-            let obstacle = self.status.lock().obstacle().map(|obstacle| format!("{obstacle}, and then "));
+            let obstacle = self.status.lock().obstacle(needs_hash).map(|obstacle| format!("{obstacle}, and then "));
             format!("{}run `tenure flow restart` to use it", obstacle.unwrap_or_default())
         } else if self.is_suspended() {
             "tenure_flow_fence has row-level security, a disabled trigger, or another trigger such as the audit trail's"

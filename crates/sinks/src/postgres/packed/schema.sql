@@ -19,6 +19,7 @@ CREATE INDEX IF NOT EXISTS tenure_packed_slots_revoked ON tenure_packed_slots ((
     WHERE revoked_after IS NOT NULL;
 -- A row whose arrays are NULL marks the point up to which its bucket has been folded. Searches stop there, so they never
 -- visit the deleted rows that an old snapshot keeps. The storage parameter keeps rows from being compressed.
+-- After one sequence number for each slot, `seqs` may have one nonce for each slot, which replaces the column `nonce`.
 CREATE TABLE IF NOT EXISTS tenure_packed_entries (
     writer bigint NOT NULL, bucket bigint NOT NULL, number bigint NOT NULL, nonce bigint NOT NULL,
     at timestamptz NOT NULL DEFAULT clock_timestamp(), slots bigint[], seqs bigint[], positions text[],
@@ -36,7 +37,8 @@ SELECT f.flow, f.lineage, f.epoch, f.attempt, f.holder, coalesce(e.seq, f.seq) A
        coalesce(e.nonce, f.nonce) AS nonce, coalesce(e.position, f.position) AS position, f.about, f.origin,
        coalesce(e.at, f.at) AS at
   FROM tenure_flow_fence f LEFT JOIN LATERAL (
-       SELECT e.seqs[pg_catalog.array_position(e.slots, s.slot)] AS seq, e.nonce,
+       SELECT e.seqs[pg_catalog.array_position(e.slots, s.slot)] AS seq,
+              coalesce(e.seqs[pg_catalog.cardinality(e.slots) + pg_catalog.array_position(e.slots, s.slot)], e.nonce) AS nonce,
               e.positions[pg_catalog.array_position(e.slots, s.slot)] AS position, e.at
          FROM tenure_packed_slots s, LATERAL (
               SELECT * FROM tenure_packed_entries e
@@ -44,7 +46,7 @@ SELECT f.flow, f.lineage, f.epoch, f.attempt, f.holder, coalesce(e.seq, f.seq) A
                ORDER BY e.number DESC LIMIT 1) e
         WHERE s.flow = f.flow AND s.revoked_after IS NULL LIMIT 1) e ON e.seq > f.seq;
 
-COMMENT ON VIEW tenure_flow_progress IS 'The rows of tenure_flow_fence, with the latest batch of each flow that packs its commits. Safe to read.';
+COMMENT ON VIEW tenure_flow_progress IS 'The rows of tenure_flow_fence, with the latest batch of each flow that packs its commits. Safe to read. Format version 2.';
 COMMENT ON TABLE tenure_packed_writers IS 'The latest transaction of each Tenure node that packs its commits. Do not change.';
 COMMENT ON TABLE tenure_packed_slots IS 'The Tenure flows that pack their commits. Do not change.';
 COMMENT ON TABLE tenure_packed_entries IS 'Positions that are not in tenure_flow_fence yet. Do not change; read tenure_flow_progress.';
@@ -168,7 +170,8 @@ BEGIN
     IF high IS NULL OR high <= low THEN RETURN; END IF;
     -- The fences are locked in the order of their flow IDs, as by a claim.
     FOR latest IN
-        SELECT s.flow, l.slot, e.seqs[pg_catalog.array_position(e.slots, l.slot)] AS seq, e.nonce,
+        SELECT s.flow, l.slot, e.seqs[pg_catalog.array_position(e.slots, l.slot)] AS seq,
+               coalesce(e.seqs[pg_catalog.cardinality(e.slots) + pg_catalog.array_position(e.slots, l.slot)], e.nonce) AS nonce,
                e.positions[pg_catalog.array_position(e.slots, l.slot)] AS position, e.at
           FROM (SELECT slot, max(number) AS number
                   FROM (SELECT pg_catalog.unnest(slots) AS slot, number FROM tenure_packed_entries

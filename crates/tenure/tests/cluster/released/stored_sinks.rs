@@ -34,6 +34,7 @@ async fn a_flow_resumes_from_a_packed_commit_written_by_0_4_0() {
     let _node = flow.start_node(&[("PG_URL", &url)]).await;
     assert_each_record_once(&query).await;
     assert_eq!(position("tenure_flow_progress"), "60");
+    assert!(query("SELECT obj_description('tenure_flow_progress'::regclass)").ends_with("Format version 2."));
 }
 
 async fn continue_from_dumps(connector: &str, flavour: MySqlFlavour) {

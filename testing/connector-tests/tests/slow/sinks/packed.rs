@@ -6,6 +6,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
+use tenure_codec::record::{Batch, Position, RecordHash};
 use tenure_document::flow::reason::Code;
 use tenure_flow_rules::grant::Grant;
 use tenure_pipeline::sink::{ClaimError, Written};
@@ -95,6 +96,35 @@ async fn a_claim_finds_the_latest_position_of_each_flow_whatever_its_characters(
     for ((sink, g), position) in flows.iter().zip(positions) {
         assert_eq!(sink.claim(g).await, claimed(3, Some(position)));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_claim_finds_the_hash_of_each_flows_last_record_before_and_after_a_fold() {
+    let (db, sinks, position) = (Db::new().packed(), sinks("a/1"), Position("2".into()));
+    let flows = first_claims(&db, &sinks, 50).await;
+    let record = |n: usize| (!n.is_multiple_of(3)).then(|| RecordHash::of(&n.to_string()));
+    let batch = |n| Batch { tag: record(n).map(|it| it.at(&position)).unwrap_or_default(), ..at("2", rows([2])) };
+    join_all(flows.iter().map(|flow| write_each(flow, 1..=1))).await;
+    join_all(flows.iter().enumerate().map(|(n, (sink, g))| write(sink, g, 2, batch(n)))).await;
+    db.sql("SELECT tenure_packed_fold_v1(writer, b) FROM tenure_packed_writers, generate_series(0, 7) b");
+    for (n, (sink, g)) in flows.iter().enumerate() {
+        let found = sink.claim(g).await.unwrap();
+        assert_eq!((found.seq, found.tag.record_at(&position)), (2, record(n)), "{}", g.flow);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_role_that_cannot_update_the_view_of_format_version_1_keeps_packing() {
+    let (admin, ordinary) = with_role("finds_version_1");
+    let (db, owner, node) = (ordinary.packed(), sinks("owner/1"), sinks("a/1"));
+    Db::at(&admin.url).packed().handle(&owner, "g").claim(&grant("g", 1, 1)).await.unwrap();
+    admin.sql(
+        "COMMENT ON VIEW tenure_flow_progress IS 'Safe to read.';
+         GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO finds_version_1",
+    );
+    let flow = first_claim(db.handle(&node, "f")).await;
+    write_each(&flow, 1..=3).await;
+    assert_eq!((flow.0.warnings(), admin.sql("SELECT flow FROM tenure_packed_slots")), (vec![], "f".into()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
