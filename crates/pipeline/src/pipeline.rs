@@ -17,7 +17,6 @@ mod repair;
 mod running;
 mod seek;
 mod start;
-mod unwritten;
 mod writer;
 
 use std::time::Duration;

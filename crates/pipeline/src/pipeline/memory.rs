@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tenure_document::id::FlowId;
 use tenure_flow_rules::file_pace::BufferUse;
 
-use super::{carry_over::CarryOvers, unwritten::UnwrittenBatches};
+use super::carry_over::CarryOvers;
 use crate::sink::commits::Commits;
 
 /// Maximum total bytes of records that the flows of a node may buffer. Encoded copies of the records double the real
@@ -40,7 +40,6 @@ struct BetweenAttempts {
     /// For each flow whose last batch failed, the number of records that it may buffer when it restarts.
     narrowed: Mutex<HashMap<FlowId, usize>>,
     carry_overs: CarryOvers,
-    unwritten: UnwrittenBatches,
     commits: Arc<Commits>,
 }
 
@@ -77,10 +76,6 @@ impl MemoryBudget {
     /// the saved size.
     pub fn window(&self, flow: &FlowId) -> Option<usize> {
         self.between_attempts.narrowed.lock().remove(flow)
-    }
-
-    pub(super) fn unwritten(&self) -> &UnwrittenBatches {
-        &self.between_attempts.unwritten
     }
 
     pub(super) fn carry_overs(&self) -> &CarryOvers {

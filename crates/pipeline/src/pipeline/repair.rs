@@ -1,8 +1,11 @@
 //! Repairs a sink that has lost batches or the flow's fence. See [`crate::sink::commits`].
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
-use tenure_codec::record::Position;
+use tenure_codec::record::{Batch, Position};
 use tenure_document::flow::reason::Code;
 use tenure_flow_rules::{
     gap::{GapEvent, LossCause, LostCommits, RecordLoss},
@@ -30,7 +33,15 @@ pub(super) async fn apply(parts: &Parts, commits: &FlowCommits, claimed: &mut Cl
     if let Some(last) = commits.before_lost_fence() {
         restore_fence(parts, commits, &last, claimed).await?;
     }
+    let unwritten = commits.take_unwritten(claimed);
     repeat_commits(parts, commits, claimed).await?;
+    // These batches get only this one attempt, because they may be what makes the sink fail.
+    for batch in unwritten {
+        let (rows, rejected) = parts.unless_stopped(Box::pin(write_next(parts, batch, claimed))).await??;
+        parts.gauge.committed.fetch_add(rows, Ordering::Relaxed);
+        parts.gauge.rejected.fetch_add(rejected, Ordering::Relaxed);
+        report_rewritten(parts, claimed);
+    }
     commits.continue_at(claimed);
     // A flow that takes its position to another table is expected to find that table missing.
     if let Some(ledger) = parts.sink.ledger().filter(|_| parts.grant.carried().is_empty()) {
@@ -74,15 +85,14 @@ async fn restore_fence(
 }
 
 async fn repeat_commits(parts: &Parts, commits: &FlowCommits, claimed: &mut Claimed) -> Result<(), Exit> {
-    let Parts { grant, sink, world, stop, .. } = parts;
+    let Parts { grant, world, stop, .. } = parts;
     let Some(Rewind { batches, lost }) = commits.compare(claimed.seq, world.now()) else { return Ok(()) };
     let (flow, found) = (&grant.flow, claimed.seq);
     warn!(%flow, batches, "the sink has lost commits, probably in a failover or restore; storing their records again");
     report(lost, found, parts);
     let result = write_copies(parts, commits, claimed).await;
-    if let Some(ledger) = sink.ledger().filter(|_| claimed.seq > found) {
-        let position = claimed.position.as_ref().map(|position| position.0.to_string());
-        ledger.record(grant, GapEvent::Rewritten { position });
+    if claimed.seq > found {
+        report_rewritten(parts, claimed);
     }
     if let (Err(exit), Some(Stop::Flush)) = (&result, stop.get()) {
         // A write that has failed may still have been stored.
@@ -103,17 +113,30 @@ async fn write_copies(parts: &Parts, commits: &FlowCommits, claimed: &mut Claime
         {
             return Err(Exit::Stopped);
         }
-        let (permit, position) = (parts.grant.permit(now).ok_or_else(lease_unconfirmed)?, batch.position.clone());
-        let tag = batch.tag;
-        match parts.sink.write(permit, claimed.seq + 1, batch).await {
-            Written::Committed { .. } => {
-                *claimed = Claimed { seq: claimed.seq + 1, position: position.or(claimed.position.take()), tag };
-            }
-            Written::Fenced { by } => return Err(Exit::Fenced { by }),
-            Written::Failed(reason) => return Err(Exit::Failed(reason)),
-        }
+        write_next(parts, batch, claimed).await?;
     }
     Ok(())
+}
+
+/// Writes the batch that follows `claimed`, and advances that. Returns the numbers of stored and rejected records.
+async fn write_next(parts: &Parts, batch: Batch, claimed: &mut Claimed) -> Result<(u64, u64), Exit> {
+    let permit = parts.grant.permit(parts.world.now()).ok_or_else(lease_unconfirmed)?;
+    let (seq, position, tag) = (claimed.seq + 1, batch.position.clone(), batch.tag);
+    match parts.sink.write(permit, seq, batch).await {
+        Written::Committed { rows, rejected } => {
+            *claimed = Claimed { seq, position: position.or(claimed.position.take()), tag };
+            Ok((rows, rejected))
+        }
+        Written::Fenced { by } => Err(Exit::Fenced { by }),
+        Written::Failed(reason) => Err(Exit::Failed(reason)),
+    }
+}
+
+fn report_rewritten(parts: &Parts, claimed: &Claimed) {
+    if let Some(ledger) = parts.sink.ledger() {
+        let position = claimed.position.as_ref().map(|position| position.0.to_string());
+        ledger.record(&parts.grant, GapEvent::Rewritten { position });
+    }
 }
 
 /// Records the commits after the sink's batch `seq` that will not be written again.

@@ -14,7 +14,7 @@ use super::{
     reader::{BufferedReader, LiveFeed, PacedReader, UnclaimedReader},
     repair,
     running::Pipeline,
-    seek, unwritten,
+    seek,
     writer::{Start, Writer},
 };
 use crate::{
@@ -60,7 +60,6 @@ async fn after_claim(parts: &mut Parts, claimed: &mut Claimed) -> Result<Option<
 /// Claims the fence, and then opens the source at the position that the claim has returned.
 pub(super) async fn paced(mut parts: Parts) -> Result<Pipeline<PacedReader>, Exit> {
     let (mut claimed, commits) = claim(&parts).await?;
-    unwritten::store(&parts, &mut claimed).await?;
     let replay = after_claim(&mut parts, &mut claimed).await?;
     let request = wait_for_retry(&parts, &claimed).await?;
     parts.check_grant()?;

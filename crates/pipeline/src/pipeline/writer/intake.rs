@@ -24,7 +24,6 @@ use crate::{
     pipeline::{
         memory::Share,
         parts::{CompactSpan, Parts},
-        unwritten,
     },
     source::SourceSecrets,
 };
@@ -85,8 +84,6 @@ pub(in crate::pipeline) struct Intake {
     has_position: bool,
     /// True if the flow's status (`parts.gauge`) currently reports a problem with the upstream's messages.
     has_symptom: bool,
-    /// See [`unwritten::applies`].
-    pub(super) keeps_unwritten: bool,
     /// Whether any records were read and then discarded without being stored.
     pub(in crate::pipeline) has_discarded: bool,
     /// Whether a live feed may have lost records between the stored position and the next batch.
@@ -121,7 +118,6 @@ impl Intake {
             secrets: None,
             has_unknown_secrets: false,
             has_symptom: false,
-            keeps_unwritten: unwritten::applies(parts),
             has_discarded: false,
             follows_break: false,
             passed: None,

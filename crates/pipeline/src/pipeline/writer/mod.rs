@@ -35,7 +35,7 @@ use self::{
     deletions::DeletionWatch, gaps::Recovery, intake::SLOW_WRITE_THRESHOLD, linger::Schedule, replay::RejectedReplay,
     skips::SkipTimer,
 };
-use super::{Parts, unwritten};
+use super::Parts;
 use crate::sink::{
     Claimed, Written,
     commits::{FlowCommits, RunningCommits},
@@ -98,8 +98,6 @@ struct WriteInFlight {
     result: BoxFuture<'static, Written>,
     /// The position that the write will store, if any.
     position: Option<Position>,
-    /// See [`unwritten`].
-    copy: Option<Box<Batch>>,
 }
 
 impl Writer {
@@ -198,7 +196,6 @@ impl Writer {
         }
         batch.tag = self.tag_for(&batch, parts);
         let position = batch.position.clone();
-        let copy = if self.intake.keeps_unwritten { unwritten::copy(&batch) } else { None };
         self.commits.iter().for_each(|commits| commits.submit(self.seq + 1, &batch, self.since));
         let result = match before {
             None => parts.sink.write(permit, self.seq + 1, batch),
@@ -216,7 +213,7 @@ impl Writer {
                 })
             }
         };
-        self.in_flight = Some(Box::new(WriteInFlight { result, position, copy }));
+        self.in_flight = Some(Box::new(WriteInFlight { result, position }));
         Ok(())
     }
 
@@ -245,7 +242,7 @@ impl Writer {
         }
         let polled = self.in_flight.as_mut().map(|write| write.result.as_mut().poll(cx));
         let Some(Poll::Ready(written)) = polled else { return Ok(false) };
-        let (position, copy) = self.in_flight.take().map(|write| (write.position, write.copy)).unwrap_or_default();
+        let position = self.in_flight.take().and_then(|write| write.position);
         parts.gauge.writing.clear();
         self.intake.has_discarded |= !matches!(written, Written::Committed { .. });
         match written {
@@ -280,10 +277,11 @@ impl Writer {
                 // The batch may have been too large for one transaction, so halve the batch size for the flow's next
                 // run.
                 parts.memory.narrow(&parts.grant.flow, self.intake.sent_records / 2);
-                if let Some(copy) = copy.filter(|_| reason.code == Code::SinkUnreachable) {
+                if reason.code == Code::SinkUnreachable && self.commits.as_ref().is_some_and(|it| it.keeps_unwritten())
+                {
                     let mut next = self.intake.take_batch();
                     next.tag = self.tag_for(&next, parts);
-                    unwritten::keep(*copy, &next, self.seq, parts);
+                    self.commits.iter().for_each(|commits| commits.keep_unwritten(&next));
                 }
                 Err(Exit::Failed(reason))
             }
