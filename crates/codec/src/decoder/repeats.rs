@@ -49,6 +49,8 @@ pub struct Repeats {
     /// The position of a stream's latest record that was not a repeat, if that record did not advance the position. A
     /// replay cannot be assumed to contain higher positions, because the feed has not kept its order.
     fallen_to: Option<Position>,
+    /// Whether only the declared order has shown that a stream's latest records are repeats.
+    has_unproven_drop: bool,
     history: History,
     connection: Connection,
     /// The value of `connection` before the current message, for rollback.
@@ -147,6 +149,7 @@ impl Repeats {
             passed: None,
             foreign: None,
             fallen_to: None,
+            has_unproven_drop: false,
             connection: Connection::default(),
             before_message: Connection::default(),
             shares_positions: false,
@@ -200,9 +203,9 @@ impl Repeats {
         (self.connection.last_record, self.before_message.last_record) = (record, record);
     }
 
-    /// True if the feed has fallen back, so that the highest position does not show how far it has got.
+    /// True if the feed may have fallen back, so that the highest position does not show how far it has got.
     pub(super) fn has_fallen_back(&self) -> bool {
-        self.fallen_to.is_some() && self.last_record().is_some()
+        (self.fallen_to.is_some() || self.has_unproven_drop) && self.last_record().is_some()
     }
 
     /// True if the flow drops a stream's old records, although it has neither asked for a position nor a hash to compare.
@@ -261,7 +264,7 @@ impl Repeats {
         if order == Ordering::Greater {
             self.history.add(print, false);
             if self.kept.rise(mark) && self.is_stream() {
-                (self.connection.last_record, self.fallen_to) = (Some(record), None);
+                (self.connection.last_record, self.fallen_to, self.has_unproven_drop) = (Some(record), None, false);
             }
             if let (first, false) = &mut self.first_new
                 && first.as_ref().is_none_or(|first| !mark.is_above(first))
@@ -298,6 +301,8 @@ impl Repeats {
         if has_fallen || is_last {
             self.fallen_to = has_fallen.then(|| Position((&*mark.text).into()));
         }
+        self.has_unproven_drop |= novelty == Novelty::Repeat && proof != ReplayProof::Found;
+        self.has_unproven_drop &= found != Match::Record;
         if novelty == LATE && is_highest && !self.kept.has_risen && self.is_stream() {
             self.connection.last_record = Some(record);
         }

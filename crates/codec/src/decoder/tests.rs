@@ -490,3 +490,25 @@ fn old_records_are_evidence_of_a_replay_only_if_the_last_stored_record_is_recogn
         assert_eq!(decoder.evidence().unwrap().has_fallen_back, may_have_restarted);
     }
 }
+
+#[test]
+fn a_feed_that_resumes_is_in_doubt_until_it_repeats_a_known_record_after_old_ones() {
+    let mut document = Document::clone(&spec(r#"{"ndjson": {"position": {"at": "/seq", "order": "increasing"}}}"#));
+    document.source = serde_json::from_str(r#"{"tcp": {"address": "up:1", "hello": "FROM {position}"}}"#).unwrap();
+    let document = document.check().unwrap();
+    let record = |seq: u64| format!(r#"{{"seq":{seq}}}"#);
+    for (first_connection, may_have_restarted) in [(1..=5, true), (1..=9, false)] {
+        let mut decoder = super::FrameDecoder::new(&document, Some(Position("9".into())));
+        decoder.set_last_record(Some(crate::record::RecordHash::of(&record(9))));
+        for numbers in [first_connection, 10..=12] {
+            decoder.reconnect(None);
+            let resumed_from = Some("9".to_owned());
+            decoder
+                .collect_evidence(Some(tenure_flow_rules::gap::ResumeEvidence { resumed_from, ..Default::default() }));
+            for frame in numbers.map(|seq| super::Frame { bytes: record(seq).into_bytes().into(), defect: None }) {
+                decoder.decode(&frame, &mut Batch::default());
+            }
+        }
+        assert_eq!(decoder.evidence().unwrap().has_fallen_back, may_have_restarted);
+    }
+}

@@ -1,7 +1,8 @@
 //! Ends a run, and checks the five rules for each flow. A record is *missing* if it is neither stored nor rejected.
 //!
 //! 1. `received_records_are_kept`: No record that has reached a node is missing, unless it was lost with a process or a
-//!    disk, or in a failover whose replica lacked records that are more than 25 seconds old.
+//!    disk, or in a failover whose replica lacked records that are more than 25 seconds old. A flow that sends its
+//!    position may also drop records whose positions are older than all that its node remembers.
 //! 2. `missing_records_are_in_gaps`: Each missing record is in a gap that is `missing` or `unknown`, by its time and by
 //!    its position. The gap is `missing` if a node has had the record for long enough to report it.
 //! 3. `complete_gaps_lack_nothing`: No record of a gap that is `replayed` or `delayed` is missing, unless another gap
@@ -28,6 +29,8 @@ use crate::{
 const TOLERANCE_MS: SinkTime = 2_000;
 /// The time within which the flows must have noticed a failover, even if all feeds have ended.
 const DETECTION_TIME: Duration = Duration::from_secs(60);
+/// The number of records that a node remembers at least.
+const REMEMBERED_RECORDS: u64 = 64;
 
 /// A record that is neither stored nor rejected.
 #[derive(Clone, Copy)]
@@ -89,7 +92,9 @@ impl Stage {
         let (stored, rejected) = (account.stored.len(), account.rejected.len());
         self.around.history.note(format!("{id}: {stored} stored, {rejected} rejected, {} missing", missing.len()));
 
-        let was_received = |record: MissingRecord| account.connections.iter().any(|it| it.contains(&record.number));
+        let was_received = |record: MissingRecord| {
+            account.connections.iter().any(|it| it.contains(&record.number)) && !record.may_be_dropped_by_order(feed)
+        };
         let is_in = |record: MissingRecord, verdict| {
             gaps.iter().any(|gap| gap.records == Some(verdict) && record.may_be_in(gap))
         };
@@ -118,6 +123,12 @@ impl Stage {
 }
 
 impl MissingRecord {
+    /// True if the flow has asked to resume at a much higher position, so that it may rely on its declared order.
+    fn may_be_dropped_by_order(self, feed: Feed) -> bool {
+        let Numbering::RestartsAfter(last) = feed.numbering else { return false };
+        feed.class == Class::Resumes && self.number > last && self.number - last + REMEMBERED_RECORDS <= last
+    }
+
     /// True if neither the times nor the positions of the gap exclude the record.
     fn may_be_in(self, gap: &Gap) -> bool {
         let (before, after) = self.positions_of(gap);

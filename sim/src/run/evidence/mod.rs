@@ -136,10 +136,6 @@ impl Behaviour {
 
     fn numbering(self, n: usize, rng: &mut Rng) -> Numbering {
         match self {
-            // A flow that has sent its position drops older records if the node no longer remembers their positions.
-            Behaviour::RestartsNumbering if self.flow_kinds()[n].resumes() => {
-                Numbering::RestartsAfter(30 + rng.below(90))
-            }
             Behaviour::RestartsNumbering => Numbering::RestartsAfter(30 + rng.below(130)),
             Behaviour::OddPositions if n.is_multiple_of(2) => Numbering::Outlier(20 + rng.below(40)),
             Behaviour::OddPositions => Numbering::Shared(2 + rng.below(4)),
