@@ -77,9 +77,9 @@ pub enum GapEvent {
         /// The stored position after these batches.
         position: Option<String>,
     },
-    /// The claim before this event has created the fence again, and the holder continues from the position that it knows.
+    /// The claim before this event has created the fence again.
     FenceLost {
-        /// That position.
+        /// The position of the last commit, if the holder knows it.
         position: Option<String>,
     },
     /// The flow has a position, and this node has created the flow's tables at some time.
@@ -191,8 +191,8 @@ pub fn record(gaps: &mut Vec<Gap>, flow: &FlowId, token: Token, event: &GapEvent
             ledger.open_gap().into_iter().for_each(|gap| gap.position_before.clone_from(position));
         }
         GapEvent::FenceLost { position } => {
-            let detail = "the flow's row in tenure_flow_fence was missing, so the flow continued from the last commit that \
-                it knew; check that the table has the rows up to that position";
+            let detail = "the flow's row in tenure_flow_fence was missing; check that no row is missing or doubled at the \
+                position from which the flow has continued";
             ledger.note_sink_change(0, (reasons::FENCE_LOST, GapRecords::Unknown), detail, position.clone());
             ledger.open_gap().into_iter().for_each(|gap| gap.position_before.clone_from(position));
         }

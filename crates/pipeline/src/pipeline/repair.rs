@@ -8,7 +8,7 @@ use std::{
 use tenure_codec::record::{Batch, Position};
 use tenure_document::flow::reason::Code;
 use tenure_flow_rules::{
-    gap::{GapEvent, LossCause, LostCommits, RecordLoss},
+    gap::{GapEvent, LossCause, LostCommits, MAX_GAPS_PER_FLOW, RecordLoss, reasons},
     last_commit::{AfterLostFence, LastCommit, has_own_file},
     supervisor::Exit,
 };
@@ -20,6 +20,7 @@ use crate::{
         Claimed, Written,
         commits::{FlowCommits, Rewind},
         driver::lease_unconfirmed,
+        ledger::{LedgerError, READ_BACK_PERIOD},
     },
     stop::Stop,
 };
@@ -30,7 +31,7 @@ const STOP_ALLOWANCE: Duration = Duration::from_secs(2);
 
 /// Compares a claim with the flow's commits, and advances `claimed` to the end of the batches that it writes again.
 pub(super) async fn apply(parts: &Parts, commits: &FlowCommits, claimed: &mut Claimed) -> Result<(), Exit> {
-    if let Some(last) = commits.before_lost_fence() {
+    if let Some(last) = before_lost_fence(parts, commits, claimed).await? {
         restore_fence(parts, commits, &last, claimed).await?;
     }
     let unwritten = commits.take_unwritten(claimed);
@@ -48,6 +49,24 @@ pub(super) async fn apply(parts: &Parts, commits: &FlowCommits, claimed: &mut Cl
         ledger.report_creation(&parts.grant.flow, commits);
     }
     Ok(())
+}
+
+/// Returns the flow's last commit if its fence was lost. A holder that has created the fence again, and was lost while it
+/// waited for an operator, has left the only evidence of that in the ledger.
+async fn before_lost_fence(
+    parts: &Parts,
+    commits: &FlowCommits,
+    claimed: &Claimed,
+) -> Result<Option<LastCommit>, Exit> {
+    let lost = commits.before_lost_fence();
+    let unreported = commits.unreported().filter(|_| lost.is_none() && claimed.seq == 0);
+    let Some((last, archive)) = unreported.zip(parts.sink.archive()) else { return Ok(lost) };
+    let gaps = archive.gaps(vec![parts.grant.flow.clone()], READ_BACK_PERIOD.as_millis() as u64, MAX_GAPS_PER_FLOW);
+    match parts.unless_stopped(gaps).await? {
+        Ok(stored) => Ok(stored.gaps.iter().any(|gap| gap.reason == reasons::FENCE_LOST).then_some(last)),
+        Err(LedgerError::Unavailable(_)) => Ok(None),
+        Err(LedgerError::Failed(reason)) => Err(Exit::Failed(reason)),
+    }
 }
 
 /// Stores the known position in a fence that the claim has created again, unless the flow's rows are gone too.
@@ -68,6 +87,9 @@ async fn restore_fence(
             Ok(())
         }
         AfterLostFence::Wait(reason) => {
+            if last.seq == 0 {
+                ledger.record(grant, GapEvent::FenceLost { position: None });
+            }
             commits.keep_rows();
             Err(Exit::Failed(reason))
         }

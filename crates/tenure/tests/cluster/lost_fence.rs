@@ -52,6 +52,12 @@ async fn a_flow_that_loses_its_node_and_its_fence_waits_for_a_seek() {
     node.restart_as(node.plan.program.clone()).await;
 
     node.reports("tenure flow seek f POSITION").await;
+    node.until("the ledger has the gap", async || node.select("reason", "tenure_gaps").contains(&"fence_lost".into()))
+        .await;
+    node.signal(rustix::process::Signal::KILL);
+    node.restart_as(node.plan.program.clone()).await;
+
+    node.reports("tenure flow seek f POSITION").await;
     assert_eq!(node.cli("flow seek f 3").0, 0);
     expect_each_once(&node, &feed).await;
 }

@@ -269,6 +269,11 @@ impl FlowCommits {
         state.last.clone().filter(|_| state.found == Found::Lost)
     }
 
+    /// Returns what the flow knows if an earlier holder was lost before it reported any commit.
+    pub(crate) fn unreported(&self) -> Option<LastCommit> {
+        self.state.lock().last.clone().filter(|last| last.is_outdated && last.seq == 0)
+    }
+
     /// Notes that the flow's rows may have outlasted its fence, so that no batch must be written again. The next batch has
     /// the number 1.
     pub(crate) fn keep_rows(&self) {

@@ -48,7 +48,7 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often an unusable table is checked again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The age up to which gaps are read back. It keeps the start of the period a valid time in every database.
-const READ_BACK_PERIOD: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+pub(crate) const READ_BACK_PERIOD: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// Allowance for the error of converting a time from a node's clock to the sink's clock.
 const CLOCK_MARGIN_MS: i64 = 1_000;
 
