@@ -311,6 +311,12 @@ impl FlowCommits {
         state.last = Some(LastCommit { place, token: state.token, seq: claimed.seq, position, is_outdated: false });
     }
 
+    /// Returns the latest gaps that were written, if the ledger's `latest` gap shows that it has lost some of them.
+    pub(crate) fn gaps_if_ahead_of(&self, latest: &Gap) -> Option<Vec<Gap>> {
+        let (gaps, progress) = (&self.state.lock().gaps, |gap: &Gap| (gap.key, gap.ended_at.is_some()));
+        (progress(gaps.last()?) > progress(latest)).then(|| gaps.clone())
+    }
+
     /// Notes gaps that were added or changed in the ledger.
     pub(crate) fn note_gaps(&self, written: &[Gap]) {
         let gaps = &mut self.state.lock().gaps;

@@ -405,6 +405,12 @@ impl Ledger {
             let remainder = unwritten.get(flow);
             let known = stored.get(flow).into_iter().chain(remainder.into_iter().flatten());
             let gaps = all.entry(flow).or_insert_with(|| known.cloned().collect());
+            // An event may have waited during a failover, which has lost the gap that the event is about.
+            if let LedgerJob::Record(token, ..) = job
+                && let Some(written) = gaps.last().and_then(|latest| self.commits(flow)?.gaps_if_ahead_of(latest))
+            {
+                gap::record(gaps, flow, *token, &GapEvent::Restored(written), clock);
+            }
             match job {
                 LedgerJob::Record(..) if remainder.is_some() => (),
                 LedgerJob::Record(_, GapEvent::Claimed { .. }, at, _) if has_resumed_since(gaps, *at, clock) => (),
@@ -421,13 +427,18 @@ impl Ledger {
             let before = stored.get(flow);
             gaps.retain(|gap| before != Some(gap));
             changed.extend_from_slice(&gaps);
-            self.commits(flow).into_iter().for_each(|commits| commits.note_gaps(&gaps));
             // Keep a partly stored attempt, so that a further retry still recognises its rows.
             if !unwritten.contains_key(flow) {
                 attempted.insert(flow.clone(), AttemptedWrite { before: before.cloned(), gaps });
             }
         }
-        if changed.is_empty() { Ok(()) } else { self.0.table.write(changed).await }
+        if !changed.is_empty() {
+            self.0.table.write(changed).await?;
+        }
+        for (flow, write) in attempted {
+            self.commits(flow).into_iter().for_each(|commits| commits.note_gaps(&write.gaps));
+        }
+        Ok(())
     }
 }
 
