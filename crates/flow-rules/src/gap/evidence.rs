@@ -38,6 +38,8 @@ pub struct ResumeEvidence {
     /// Whether `resumed_from` is the last position of an earlier connection whose records waited in a backlog. The
     /// evidence then covers only part of the gap, so it can prove a loss but not its absence.
     pub follows_backlog: bool,
+    /// Whether that earlier connection was opened during the gap, so that records may also be missing before it.
+    pub has_earlier_start: bool,
     /// The positions of the first new records, at most [`SAMPLED_POSITIONS`].
     pub positions: Vec<String>,
     /// Present if the connection was opened as a second one, and has taken over.

@@ -418,7 +418,8 @@ impl FlowGaps<'_> {
                 && *gap.records.get_or_insert(GapRecords::Unknown) == GapRecords::Unknown
                 && let (GapRecords::Missing, missing) = evidence.judge(evidence.resumed_from.as_deref())
             {
-                (gap.position_before, gap.position_after) = (evidence.resumed_from.clone(), first.cloned());
+                gap.position_before = evidence.resumed_from.clone().filter(|_| !evidence.has_earlier_start);
+                gap.position_after = first.cloned();
                 (gap.records, gap.missing) = (Some(GapRecords::Missing), missing);
             }
             return;

@@ -37,6 +37,8 @@ pub(in crate::pipeline) struct Recovery {
     has_stayed_connected: bool,
     /// See [`ResumeEvidence::follows_break`].
     follows_break: bool,
+    /// See [`ResumeEvidence::has_earlier_start`].
+    has_earlier_start: bool,
     /// See [`ResumeEvidence::takeover`].
     takeover: Option<Box<TakeoverEvidence>>,
     /// Whether `takeover` can still change.
@@ -107,6 +109,7 @@ impl Writer {
             reported: 0,
             has_stayed_connected,
             follows_break: self.intake.follows_break,
+            has_earlier_start: false,
             takeover: None,
             awaits_takeover: false,
             awaits_frame: false,
@@ -128,6 +131,7 @@ impl Writer {
     pub(in crate::pipeline) fn disregard_takeover(&mut self) {
         if let Some(recovery) = &mut self.recovery {
             (recovery.takeover, recovery.awaits_takeover, recovery.awaits_frame) = (None, false, false);
+            recovery.has_earlier_start = true;
         }
     }
 
@@ -235,8 +239,8 @@ impl Writer {
         let evidence =
             ResumeEvidence { resumed_from: Some(before.to_owned()), follows_backlog: true, ..Default::default() };
         self.intake.decoder.collect_evidence(Some(evidence));
-        let (timer, takeover, awaits_takeover) =
-            self.recovery.take().map(|it| (it.timer, it.takeover, it.awaits_takeover)).unwrap_or_default();
+        let earlier = self.recovery.take().map(|it| (it.timer, it.takeover, it.awaits_takeover, it.has_earlier_start));
+        let (timer, takeover, awaits_takeover, has_earlier_start) = earlier.unwrap_or_default();
         let recovery = Recovery {
             opened: self.since,
             awaits_record: false,
@@ -245,6 +249,7 @@ impl Writer {
             reported: 0,
             has_stayed_connected: false,
             follows_break: true,
+            has_earlier_start,
             takeover,
             awaits_takeover,
             awaits_frame: false,
@@ -365,6 +370,7 @@ impl Writer {
                 || parts.spec.codec.position().is_some_and(|position| position.is_cursor()),
             has_stayed_connected: recovery.has_stayed_connected,
             follows_break: recovery.follows_break,
+            has_earlier_start: recovery.has_earlier_start,
             takeover: recovery.takeover.clone(),
             source: SourceFacts::of(&parts.spec),
             ..evidence
