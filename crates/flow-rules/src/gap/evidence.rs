@@ -90,6 +90,12 @@ impl ResumeEvidence {
         }
     }
 
+    /// Returns `resumed_from` if the positions show that the connection has delivered all records after it.
+    pub fn continued_position(&self) -> Option<&str> {
+        let from = self.resumed_from.as_deref();
+        from.filter(|_| !self.follows_backlog && self.judge(from).0 == GapRecords::Replayed)
+    }
+
     /// True if the upstream went back at least to the last record before the gap.
     fn has_overlap(&self) -> bool {
         let looks_unique = self.positions.len() >= SAMPLED_POSITIONS && self.has_distinct_positions();

@@ -63,6 +63,13 @@ pub enum BacklogOutcome {
         /// The number of lines or messages, if it is known.
         count: Option<u64>,
     },
+    /// The sink had lost the earlier holder's last commits, and this holder's connection has delivered their records.
+    Repeated {
+        /// When the last of those commits was made, or a later time.
+        since: SinkTime,
+        /// The last position that the sink had kept.
+        position: String,
+    },
 }
 
 impl LeftBacklog {
@@ -89,8 +96,9 @@ impl LeftBacklog {
 impl BacklogOutcome {
     /// Returns the time before which no affected gap has ended.
     pub fn since(&self) -> SinkTime {
-        let (BacklogOutcome::Arrived(LateRecords { arrived: time, .. }) | BacklogOutcome::Lost { since: time, .. }) =
-            self;
+        let (BacklogOutcome::Arrived(LateRecords { arrived: time, .. })
+        | BacklogOutcome::Lost { since: time, .. }
+        | BacklogOutcome::Repeated { since: time, .. }) = self;
         time.saturating_sub(CLOCK_TOLERANCE_MS)
     }
 
@@ -102,6 +110,16 @@ impl BacklogOutcome {
         match self {
             BacklogOutcome::Arrived(late) => late.subtract_from(gaps),
             BacklogOutcome::Lost { seq, since, count } => count_as_missing(gaps, *seq, *since, *count, now),
+            BacklogOutcome::Repeated { position, .. } => {
+                let is_loss_after = |gap: &&mut Gap| {
+                    gap.reason == reasons::SINK_REWOUND
+                        && gap.is_loss()
+                        && gap.position_before.as_ref() == Some(position)
+                };
+                if let Some(gap) = gaps.iter_mut().rfind(is_loss_after) {
+                    (gap.records, gap.missing) = (Some(GapRecords::Replayed), None);
+                }
+            }
         }
     }
 }
@@ -230,6 +248,15 @@ mod tests {
     fn revised<const N: usize>(mut gaps: [Gap; N], outcomes: &[BacklogOutcome]) -> (GapRecords, Option<u64>) {
         outcomes.iter().for_each(|outcome| outcome.apply(&mut gaps, 400_000));
         (gaps[N - 1].records.unwrap(), gaps[N - 1].missing)
+    }
+
+    #[test]
+    fn lost_commits_are_settled_only_by_a_connection_that_continues_at_their_start() {
+        let rewound = Gap { reason: reasons::SINK_REWOUND.to_owned(), ..gap(2, Missing, Some((10, 61))) };
+        let repeated = |position: &str| [BacklogOutcome::Repeated { since: 230_000, position: position.to_owned() }];
+        assert_eq!(revised([rewound.clone()], &repeated("10")), (Replayed, None));
+        assert_eq!(revised([rewound], &repeated("60")), (Missing, Some(50)));
+        assert_eq!(revised([gap(2, Missing, Some((10, 61)))], &repeated("10")), (Missing, Some(50)));
     }
 
     #[test]

@@ -375,8 +375,17 @@ impl Writer {
             source: SourceFacts::of(&parts.spec),
             ..evidence
         };
+        let continued = evidence.continued_position().filter(|_| recovery.first_commit.is_some()).map(str::to_owned);
         let resumed = GapEvent::Resumed { opened: recovery.opened, committed: recovery.first_commit, evidence };
         ledger.record_loss(&parts.grant, resumed, &parts.gauge);
+        // A standby or a snapshot can deliver the records of commits that the sink has lost.
+        if let Some(position) = continued
+            && let Some((at, archive)) = self.commits.as_ref().and_then(|it| it.take_loss()).zip(parts.sink.archive())
+        {
+            let since = parts.world.unix_micros() / 1000 - parts.world.now().since(at).as_millis() as i64;
+            let repeated = GapEvent::EarlierBacklog(BacklogOutcome::Repeated { since, position });
+            ledger.revise(&parts.grant, repeated, &parts.gauge, archive);
+        }
     }
 }
 

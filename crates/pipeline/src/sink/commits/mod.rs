@@ -94,6 +94,8 @@ struct FlowState {
     found: Found,
     /// See [`FlowCommits::after_creation`].
     reported_creation: Option<Moment>,
+    /// The end of the latest lost commits that this node could not write again.
+    lost_at: Option<Moment>,
     log: CommitLog,
     gaps: Vec<Gap>,
     /// Wakes the pipeline. It is present from the end of the repair until the writer ends.
@@ -177,6 +179,7 @@ impl Commits {
             submitted: None,
             found: Found::Nothing,
             reported_creation: None,
+            lost_at: None,
             log: CommitLog::default(),
             gaps: Vec::new(),
             running: None,
@@ -198,7 +201,7 @@ impl Commits {
             let is_next_writer = token.same_owner(earlier.token) || token.directly_follows(earlier.token);
             if is_next_writer && earlier.spec.sink.database() == spec.sink.database() {
                 (state.log, state.gaps) = (std::mem::take(&mut earlier.log), std::mem::take(&mut earlier.gaps));
-                state.written_under = earlier.written_under;
+                (state.written_under, state.lost_at) = (earlier.written_under, earlier.lost_at);
                 let has_same_rows = match earlier.copies {
                     // The position of these batches is valid only for their source.
                     Copies::Unwritten => earlier.spec.same_pipeline(spec),
@@ -332,7 +335,7 @@ impl FlowCommits {
 
     /// Compares the commits with the batch that a claim has `found`. Returns `None` if the sink has all of them.
     pub(crate) fn compare(&self, found: u64, now: Moment) -> Option<Rewind> {
-        let FlowState { spec, copies, log, .. } = &mut *self.state.lock();
+        let FlowState { spec, copies, lost_at, log, .. } = &mut *self.state.lock();
         let batches = log.seq().checked_sub(found).filter(|batches| *batches > 0);
         let lost = self.change(log, |log, _| {
             if *copies == Copies::Committed {
@@ -341,6 +344,7 @@ impl FlowCommits {
             log.restart_at(found);
             None
         });
+        *lost_at = lost.map(|lost| lost.until).or(*lost_at);
         if let Some((node, database)) = self.node.upgrade().filter(|_| batches.is_some()).zip(spec.sink.database()) {
             node.suspect(database);
         }
@@ -428,6 +432,11 @@ impl RunningCommits {
         } else {
             log.restart_at(seq);
         }
+    }
+
+    /// Returns when commits were last lost for good, and forgets that.
+    pub(crate) fn take_loss(&self) -> Option<Moment> {
+        self.0.state.lock().lost_at.take()
     }
 
     /// True if the sink lacks commits, so that the flow must claim its fence again. The task that watches the flow's
