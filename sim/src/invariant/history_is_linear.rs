@@ -41,9 +41,13 @@ impl Invariant for HistoryIsLinear {
                 {
                     return Err(format!("{flow} {token} db{sink}: record {next} after {last}"));
                 }
-                at.seq = *seq;
+                (at.seq, at.unconfirmed) = (*seq, records.len());
                 at.last = records.last().copied().or(at.last);
                 at.records.extend(records);
+            }
+            Event::Settled { sink, flow, seq, .. } => {
+                let at = self.at.get_mut(&(*sink, flow.clone())).filter(|at| at.seq == *seq);
+                at.into_iter().for_each(|at| at.unconfirmed = 0);
             }
             // A seek may make the flow store its records again.
             Event::Claimed { sink, flow, origin, .. } => {
@@ -55,8 +59,11 @@ impl Invariant for HistoryIsLinear {
             Event::Rewound { sink, flow, row, records } => {
                 let at = self.at.entry((*sink, flow.clone())).or_default();
                 (at.seq, at.origin) = row.map_or((0, 0), |row| (row.seq, row.origin));
+                // Without the fence, nothing shows whether a batch without a confirmation was stored.
+                let is_in_doubt = row.is_none() && *records == at.records.len();
+                let doubtful = if is_in_doubt { at.unconfirmed } else { 0 };
                 at.records.truncate(*records);
-                at.last = at.records.last().copied();
+                (at.last, at.unconfirmed) = (at.records.iter().rev().nth(doubtful).copied(), 0);
             }
             _ => (),
         }
@@ -70,6 +77,8 @@ struct At {
     origin: u64,
     last: Option<u64>,
     records: Vec<u64>,
+    /// The number of records in the last batch, until its holder learns that it is stored.
+    unconfirmed: usize,
 }
 
 #[cfg(test)]

@@ -9,12 +9,13 @@
 //!    reports it.
 //! 4. `alarms_are_true`: The ledger counts no more records than are missing, and reports no loss if none is. A failover
 //!    with a short lag leaves no `unknown` gap.
-//! 5. `duplicates_are_reported`: No record is stored twice, unless the flow has a gap that raises a warning.
+//! 5. `duplicates_are_reported`: No record is stored twice, unless the flow has a gap that raises a warning. A flow that
+//!    reports a lost fence may repeat the record that it was committing at that moment.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use tenure_document::id::FlowId;
-use tenure_flow_rules::gap::{Gap, GapRecords, SinkTime};
+use tenure_flow_rules::gap::{Gap, GapRecords, SinkTime, reasons};
 
 use super::{Behaviour, Failover};
 use crate::{
@@ -29,6 +30,8 @@ use crate::{
 const TOLERANCE_MS: SinkTime = 2_000;
 /// The time within which the flows must have noticed a failover, even if all feeds have ended.
 const DETECTION_TIME: Duration = Duration::from_secs(60);
+/// The longest time from a record to the confirmation of its commit, if nothing fails.
+const COMMIT_TIME_MS: SinkTime = 250;
 /// The number of records that a node remembers at least.
 const REMEMBERED_RECORDS: u64 = 64;
 
@@ -59,8 +62,10 @@ impl Stage {
         let is_survivable = matches!(behaviour, Behaviour::LosesCommits(Failover::ShortLag | Failover::QuietFeeds));
         let failover = faults.iter().find(|fault| matches!(fault.what, What::PromoteReplica(..)));
         let survived_at = failover.filter(|_| is_survivable).map(|fault| fault.at.on_sink_clock());
+        let lost_tables = faults.iter().find(|fault| matches!(fault.what, What::SinkLosesTables(_)));
+        let times = (survived_at, lost_tables.map(|fault| fault.at.on_sink_clock()));
         for id in self.documents.iter().map(|spec| &spec.id) {
-            let findings = self.broken_rules(live, id, self.around.upstream.feed(id)?, survived_at);
+            let findings = self.broken_rules(live, id, self.around.upstream.feed(id)?, times);
             for (rule, detail) in findings.iter().filter_map(|(rule, detail)| Some((rule, detail.as_ref()?))) {
                 history.note(format!("{id} breaks {rule}: {detail}"));
             }
@@ -70,13 +75,14 @@ impl Stage {
         Some(())
     }
 
-    /// `survived_at` is the time of an event after which no gap may be `unknown`.
+    /// `survived_at` is the time of an event after which no gap may be `unknown`, and `fence_lost_at` is when the database
+    /// lost Tenure's tables.
     fn broken_rules(
         &self,
         live: &LiveWorld,
         id: &FlowId,
         feed: Feed,
-        survived_at: Option<SinkTime>,
+        (survived_at, fence_lost_at): (Option<SinkTime>, Option<SinkTime>),
     ) -> Vec<(&'static str, Option<String>)> {
         let account = self.account(live, id);
         let gaps = with_verdicts(self.around.databases.iter().flat_map(|database| database.gaps(id)).collect());
@@ -110,6 +116,9 @@ impl Stage {
         let is_uncounted = |record| is_known(record) && !is_in(record, GapRecords::Missing);
         let is_hidden = |record| is_denied(record) && !is_reported(record);
         let has_warning = gaps.iter().any(Gap::is_loss);
+        let fence_lost_at = fence_lost_at.filter(|_| gaps.iter().any(|gap| gap.reason == reasons::FENCE_LOST));
+        let was_in_doubt =
+            |n| fence_lost_at.is_some_and(|at| (at - COMMIT_TIME_MS..=at).contains(&record(n).produced_at));
         vec![
             ("received_records_are_kept", describe("although a node has received them", &is_dropped)),
             ("missing_records_are_in_gaps", describe("and no gap reports them", &|record| !is_reported(record))),
@@ -117,7 +126,7 @@ impl Stage {
             ("complete_gaps_lack_nothing", describe("although their gap is complete", &is_hidden)),
             ("alarms_are_true", false_alarm(&gaps, missing.len() as u64)),
             ("alarms_are_true", survived_at.and_then(|at| needless_doubt(&gaps, at))),
-            ("duplicates_are_reported", account.duplicate(|_| has_warning)),
+            ("duplicates_are_reported", account.duplicate(|n| has_warning || was_in_doubt(n))),
         ]
     }
 }
