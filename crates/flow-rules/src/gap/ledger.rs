@@ -29,6 +29,8 @@ const LOSS_MERGE_WINDOW: Duration = Duration::from_secs(60);
 const SKIP_MERGE_WINDOW: Duration = Duration::from_secs(3_600);
 /// How far a node's wall clock may be ahead of the sink's before its times are ignored.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
+/// How long after it has stopped reading a holder is expected to commit at the latest.
+const MAX_FLUSH_TIME: Duration = Duration::from_secs(10);
 
 /// The contents of a fence row before a claim changed it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -284,7 +286,7 @@ impl FlowGaps<'_> {
     fn known_start(&self, before: Option<&FenceBefore>, interruption: &Interruption) -> Option<SinkTime> {
         let observed = self.clock.at(interruption.since?);
         let Some(unread_since) = interruption.unread_since else { return Some(observed) };
-        let is_plausible = before.is_none_or(|before| before.at <= unread_since)
+        let is_plausible = before.is_none_or(|before| before.at - MAX_FLUSH_TIME.as_millis() as i64 <= unread_since)
             && unread_since <= observed + CLOCK_TOLERANCE.as_millis() as i64;
         is_plausible.then(|| unread_since.min(observed))
     }

@@ -171,7 +171,7 @@ pub struct Interruption {
     /// When the interruption began. If the node does not know, the time of the flow's last commit is used.
     pub since: Option<Moment>,
     /// If the interruption began on another node, the time on that node's wall clock. `since` is then the time at which
-    /// the flow arrived here. The ledger ignores a time that is not between the last commit and the arrival.
+    /// the flow arrived here. The ledger ignores a time that is long before the last commit, or after the arrival.
     pub unread_since: Option<SinkTime>,
     /// When the last data arrived, if the connection has failed without notice. The gap starts no later than that.
     pub last_data: Option<Moment>,

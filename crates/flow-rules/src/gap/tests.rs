@@ -70,7 +70,7 @@ fn consecutive_failures_of_a_flow_are_recorded_as_one_gap() {
 
 #[test]
 fn a_handover_gap_starts_when_the_previous_holder_stopped_reading() {
-    for (unread_since, expected) in [(1_000, 1_000), (-60_000, 900), (21_500, 21_000), (60_000, 900)] {
+    for (unread_since, expected) in [(1_000, 1_000), (100, 100), (-60_000, 900), (21_500, 21_000), (60_000, 900)] {
         let before = FenceBefore { token: token(0), seq: 7, at: 900 + AHEAD, position: None };
         let moved = Interruption {
             unread_since: Some(unread_since + AHEAD),
