@@ -13,7 +13,7 @@ use tenure_document::{
 };
 
 use super::{
-    BacklogOutcome, Gap, GapKey, GapKind, GapRecords, InstantGap, Interruption, ResumeEvidence, SinkTime,
+    BacklogOutcome, Gap, GapKey, GapKind, GapRecords, InstantGap, Interruption, ResumeEvidence, SinkTime, SourceFacts,
     TakeoverEvidence, reasons,
 };
 use crate::continuity::DELIVERY_ALLOWANCE;
@@ -411,6 +411,10 @@ impl FlowGaps<'_> {
             || gap.position_after.is_some() && gap.position_after.as_ref() != first && !may_correct
         {
             return;
+        }
+        if evidence.has_fallen_back && evidence.source == SourceFacts::Resumes {
+            // The gap lasts for as long as the flow drops records without proof.
+            gap.ended_at = gap.ended_at.max(Some(self.clock.at(opened)));
         }
         if let Some(takeover) = &evidence.takeover {
             return judge_takeover(gap, evidence, **takeover, self.clock);

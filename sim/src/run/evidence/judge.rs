@@ -32,8 +32,8 @@ const TOLERANCE_MS: SinkTime = 2_000;
 const DETECTION_TIME: Duration = Duration::from_secs(60);
 /// The longest time from a record to the confirmation of its commit, if nothing fails.
 const COMMIT_TIME_MS: SinkTime = 250;
-/// The number of records that a node remembers at least.
-const REMEMBERED_RECORDS: u64 = 64;
+/// A node remembers all records of a feed that is shorter than this.
+const REMEMBERED_RECORDS: u64 = 120;
 
 /// A record that is neither stored nor rejected.
 #[derive(Clone, Copy)]
@@ -132,10 +132,11 @@ impl Stage {
 }
 
 impl MissingRecord {
-    /// True if the flow has asked to resume at a much higher position, so that it may rely on its declared order.
+    /// True if the flow has asked to resume at a higher position, and has forgotten its first records, so that it may
+    /// rely on its declared order.
     fn may_be_dropped_by_order(self, feed: Feed) -> bool {
         let Numbering::RestartsAfter(last) = feed.numbering else { return false };
-        feed.class == Class::Resumes && self.number > last && self.number - last + REMEMBERED_RECORDS <= last
+        feed.class == Class::Resumes && last >= REMEMBERED_RECORDS && (last + 1..=2 * last).contains(&self.number)
     }
 
     /// True if neither the times nor the positions of the gap exclude the record.

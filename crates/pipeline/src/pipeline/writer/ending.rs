@@ -18,6 +18,7 @@ impl Writer {
     /// Ends this run of the flow. `request` applies to the first HTTP request of the next run.
     pub(in crate::pipeline) async fn finish(&mut self, request: Option<NextRequest>, parts: &Parts) {
         self.report_remaining_skips(parts);
+        self.report_remaining_drops(parts);
         self.report_remaining_deletions(parts).await;
         self.report_lasting_silence(parts);
         self.leave_for_next_attempt(request, parts);

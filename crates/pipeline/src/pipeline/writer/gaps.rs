@@ -24,7 +24,8 @@ use crate::loss::LossReport;
 
 /// The state of a flow that has reconnected, until the ledger has all the evidence about the gap.
 pub(in crate::pipeline) struct Recovery {
-    /// The end of the gap: when the source was opened, or when the first record of a live feed arrived.
+    /// The end of the gap: when the source was opened, or when the first record of a live feed arrived. See also
+    /// [`Writer::note_unproven_drops`].
     opened: Moment,
     /// Whether a live feed's first record is still to move `opened`.
     awaits_record: bool,
@@ -46,6 +47,8 @@ pub(in crate::pipeline) struct Recovery {
     /// Whether the adopted reader's next frame makes `takeover` covered.
     awaits_frame: bool,
     rereading: Option<Rereading>,
+    /// The flow's number of dropped repeats when `opened` was last set.
+    repeated: u64,
 }
 
 impl Writer {
@@ -114,6 +117,7 @@ impl Writer {
             awaits_takeover: false,
             awaits_frame: false,
             rereading,
+            repeated: parts.gauge.repeated.load(Ordering::Relaxed),
         }));
     }
 
@@ -182,13 +186,39 @@ impl Writer {
         self.poll_deletions(cx, parts);
         let timer = self.recovery.as_mut().and_then(|recovery| recovery.timer.as_mut());
         if timer.is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
+            let is_dropping = self.note_unproven_drops(parts);
             self.confirm_connection(reader, parts);
+            if let Some(recovery) = self.recovery.as_mut().filter(|_| is_dropping) {
+                recovery.timer = Some(parts.world.sleep(RECOVERY_PERIOD));
+                cx.waker().wake_by_ref();
+            }
         }
         let rereading = self.recovery.as_mut().and_then(|recovery| recovery.rereading.as_mut());
         if let Some((rereading, evidence)) = rereading.filter(|it| it.is_pending()).zip(self.intake.decoder.evidence())
         {
             rereading.poll(cx, self.seq, evidence, parts);
             self.end_complete_recovery(parts);
+        }
+    }
+
+    /// Moves the end of the gap to now, and returns true, if a feed that resumes has sent further old records since the last
+    /// call, and none that is known to be stored. It may have restarted its numbering, so these records may be lost.
+    fn note_unproven_drops(&mut self, parts: &Parts) -> bool {
+        let Some(recovery) = self.recovery.as_mut().filter(|it| it.first_commit.is_none()) else { return false };
+        let repeated = parts.gauge.repeated.load(Ordering::Relaxed);
+        let is_dropping = std::mem::replace(&mut recovery.repeated, repeated) != repeated
+            && self.intake.decoder.evidence().is_some_and(|evidence| evidence.has_fallen_back)
+            && SourceFacts::of(&parts.spec) == SourceFacts::Resumes;
+        if is_dropping {
+            recovery.opened = parts.world.now();
+        }
+        is_dropping
+    }
+
+    /// Reports the drops that [`Writer::note_unproven_drops`] finds at the end of a run.
+    pub(super) fn report_remaining_drops(&mut self, parts: &Parts) {
+        if self.note_unproven_drops(parts) {
+            self.report_recovery(ReaderState::default(), parts);
         }
     }
 
@@ -205,6 +235,7 @@ impl Writer {
 
     /// Ends the gap after a commit that stored rows or a position.
     pub(in crate::pipeline) fn note_progress(&mut self, now: Moment, reader: ReaderState, parts: &Parts) {
+        self.note_unproven_drops(parts);
         let Some(recovery) = &mut self.recovery else { return };
         let positions = self.intake.decoder.evidence().map_or(0, |evidence| evidence.positions.len());
         if recovery.first_commit.is_some() && positions == recovery.reported {
@@ -254,6 +285,7 @@ impl Writer {
             awaits_takeover,
             awaits_frame: false,
             rereading: None,
+            repeated: 0,
         };
         self.recovery = Some(Box::new(recovery));
     }
