@@ -47,14 +47,17 @@ pub(super) fn statements<'b>(batches: impl Iterator<Item = &'b Submission<Encode
     }
     let mut list = List::default();
     // Tokens and sequence numbers are stored as `bigint`, because PostgreSQL has no unsigned integers.
-    let flow = list.column("text", all().map(|it| Some(it.flow.as_str())));
-    let seq = list.column("bigint", all().map(|it| Some(it.seq as i64)));
-    let position = list.column("text", all().map(|it| it.load.position()));
-    let lineage = list.column_or_constant("bigint", all().map(|it| it.token.lineage as i64));
-    let epoch = list.column_or_constant("bigint", all().map(|it| it.token.epoch as i64));
-    let attempt = list.column_or_constant("bigint", all().map(|it| it.token.attempt));
-    let holder = list.column_or_constant("text", all().map(|it| it.holder));
-    let nonce = list.column_or_constant("bigint", all().map(|it| it.stored_nonce(nonce).0 as i64));
+    let flow = list.texts(all().map(|it| Some(it.flow.as_str())));
+    let seq = list.numbers(all().map(|it| it.seq as i64));
+    let position = list.texts(all().map(|it| it.load.position()));
+    let lineage = list.numbers(all().map(|it| it.token.lineage as i64));
+    let epoch = list.numbers(all().map(|it| it.token.epoch as i64));
+    let attempt = list.numbers(all().map(|it| it.token.attempt.into()));
+    let holder = match shared(all().map(|it| it.holder)) {
+        Some(holder) => format!("{}::text", sql::literal(&holder.to_string())),
+        None => list.texts(all().map(|it| Some(it.holder))),
+    };
+    let nonce = list.numbers(all().map(|it| it.stored_nonce(nonce).0 as i64));
     let List { arrays, .. } = list;
     format!(
         "SELECT {CLOCK}; WITH advanced AS (UPDATE tenure_flow_fence f
@@ -93,27 +96,29 @@ struct List {
 
 impl List {
     /// Adds a column, and returns an SQL expression for it.
-    fn column(&mut self, sql_type: &str, values: impl Iterator<Item = Option<impl Display>>) -> String {
+    fn texts(&mut self, values: impl Iterator<Item = Option<impl Display>>) -> String {
+        self.column("text", |sql| array::push(sql, values))
+    }
+
+    /// Like [`List::texts`], but returns a constant if all flows have the same number.
+    fn numbers(&mut self, values: impl Iterator<Item = i64> + Clone) -> String {
+        match shared(values.clone()) {
+            Some(number) => format!("'{number}'::bigint"),
+            None => self.column("bigint", |sql| array::push_numbers(sql, values)),
+        }
+    }
+
+    fn column(&mut self, sql_type: &str, push_array: impl FnOnce(&mut String)) -> String {
         let name = format!("c{}", self.columns);
         self.arrays.push_str(if self.columns == 0 { "unnest(" } else { ", unnest(" });
         self.columns += 1;
-        array::push(&mut self.arrays, values);
+        push_array(&mut self.arrays);
         self.arrays.push_str(&format!("::{sql_type}[]) AS {name}"));
         format!("w.{name}")
     }
+}
 
-    /// Like [`List::column`], but returns a constant if all flows have the same value.
-    fn column_or_constant<T: Display + PartialEq>(
-        &mut self,
-        sql_type: &str,
-        values: impl Iterator<Item = T> + Clone,
-    ) -> String {
-        let mut others = values.clone();
-        match others.next() {
-            Some(first) if others.all(|other| other == first) => {
-                format!("{}::{sql_type}", sql::literal(&first.to_string()))
-            }
-            _ => self.column(sql_type, values.map(Some)),
-        }
-    }
+/// Returns the value if all values are the same.
+fn shared<T: PartialEq>(mut values: impl Iterator<Item = T>) -> Option<T> {
+    values.next().filter(|first| values.all(|other| other == *first))
 }

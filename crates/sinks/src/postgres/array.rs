@@ -20,11 +20,24 @@ pub(super) fn push(sql: &mut String, values: impl Iterator<Item = Option<impl Di
     sql.push_str("}'");
 }
 
+/// Like [`push`], for numbers, which need neither quotes nor escapes.
+pub(super) fn push_numbers(sql: &mut String, numbers: impl Iterator<Item = i64>) {
+    sql.push_str("'{");
+    for (at, number) in numbers.enumerate() {
+        sql.push_str(if at == 0 { "" } else { "," });
+        let _infallible = write!(sql, "{number}");
+    }
+    sql.push_str("}'");
+}
+
 /// Escapes text twice: for a quoted array element, and then for the `E''` string that contains the array.
 struct Escaped<'s>(&'s mut String);
 
 impl Write for Escaped<'_> {
     fn write_str(&mut self, text: &str) -> std::fmt::Result {
+        if !text.bytes().any(|byte| matches!(byte, b'\\' | b'"' | b'\'')) {
+            return self.0.write_str(text);
+        }
         for c in text.chars() {
             match c {
                 '\\' => self.0.push_str(r"\\\\"),

@@ -119,12 +119,12 @@ fn message<'b>(
         "INSERT INTO tenure_packed_entries (writer, bucket, number, nonce, slots, seqs, positions) VALUES ";
     for (bucket, entries) in buckets.iter().enumerate().filter(|(_, entries)| !entries.is_empty()) {
         sql += &format!("{separator}('{writer}', {bucket}, {number}, '{}', ", nonce.0.cast_signed());
-        array::push(&mut sql, entries.iter().map(|(entry, _)| Some(entry.slot)));
+        array::push_numbers(&mut sql, entries.iter().map(|(entry, _)| entry.slot.cast_signed()));
         sql += ", ";
         let has_tags = entries.iter().any(|(_, stored)| *stored != nonce);
         let nonces = entries.iter().filter(|_| has_tags).map(|(_, stored)| stored.0);
         let numbers = entries.iter().map(|(entry, _)| entry.seq).chain(nonces);
-        array::push(&mut sql, numbers.map(|number| Some(number.cast_signed())));
+        array::push_numbers(&mut sql, numbers.map(u64::cast_signed));
         sql += ", ";
         array::push(&mut sql, entries.iter().map(|(entry, _)| entry.position));
         sql += ")";
