@@ -7,7 +7,7 @@ pub mod routing;
 pub mod tap;
 pub mod text;
 
-use std::{any::Any, fmt};
+use std::{any::Any, fmt, sync::Arc};
 
 use bytes::Bytes;
 use tenure_document::flow::spec::{Codec, DEFAULT_MAX_LINE_BYTES, DEFAULT_MAX_MESSAGE_BYTES};
@@ -69,7 +69,12 @@ pub struct Rows {
     last: u32,
     /// The records from which the rows were made. They are kept only for a sink that can reject rows.
     originals: Option<Box<Originals>>,
+    /// The contents after [`Rows::share`]. The other fields are then empty.
+    shared: Option<Arc<Rows>>,
 }
+
+/// Maximum room that [`Rows::reserve_first`] makes.
+const MAX_FIRST_ROW_BYTES: usize = 512;
 
 /// A cell as stored in [`Rows`]: its type, and the range of its value in the shared text.
 #[derive(Clone, Copy)]
@@ -124,20 +129,44 @@ pub struct Row<'a> {
 }
 
 impl Rows {
+    /// Makes cloning the rows cheap. They are complete, so only [`Rows::replace`] may change them afterwards.
+    pub fn share(&mut self) {
+        // A clone would otherwise keep a buffer that was reserved for many more rows.
+        if self.spare_bytes() > self.weight() + 2 * MAX_FIRST_ROW_BYTES {
+            *self = self.clone();
+        }
+        self.shared = Some(self.shared.take().unwrap_or_else(|| Arc::new(std::mem::take(self))));
+    }
+
+    #[inline]
+    fn contents(&self) -> &Rows {
+        self.shared.as_deref().unwrap_or(self)
+    }
+
+    /// Returns the memory that the rows use in addition to their [weight](Rows::weight).
+    pub fn spare_bytes(&self) -> usize {
+        let Rows { text, cells, .. } = self.contents();
+        text.capacity() - text.len() + (cells.capacity() - cells.len()) * size_of::<StoredCell>()
+    }
+
     /// Returns the number of rows.
+    #[inline]
     pub fn len(&self) -> usize {
-        self.cells.len() / self.width.max(1) as usize
+        let Rows { cells, width, .. } = self.contents();
+        cells.len() / (*width).max(1) as usize
     }
 
     /// Returns true if there are no rows.
+    #[inline]
     pub fn is_empty(&self) -> bool {
-        self.cells.is_empty()
+        self.contents().cells.is_empty()
     }
 
     /// Returns the row at index `at`.
+    #[inline]
     pub fn row(&self, at: usize) -> Row<'_> {
-        let width = self.width as usize;
-        Row { text: &self.text, cells: &self.cells[at * width..(at + 1) * width] }
+        let Rows { text, cells, width, .. } = self.contents();
+        Row { text, cells: &cells[at * *width as usize..][..*width as usize] }
     }
 
     /// Iterates over the rows in order.
@@ -145,12 +174,11 @@ impl Rows {
         (0..self.len()).map(|at| self.row(at))
     }
 
-    /// If nothing has been allocated yet, makes room for a first row with about `bytes` of values. The batches of a slow
-    /// feed have one row each, and would otherwise grow several times.
+    /// If nothing has been allocated yet, makes room for the values and the original of a first record of `bytes`. The
+    /// batches of a slow feed have one row each, and would otherwise grow several times.
     pub fn reserve_first(&mut self, bytes: usize) {
-        const MAX_RESERVED_BYTES: usize = 512;
         if self.text.capacity() == 0 {
-            self.text.reserve(bytes.min(MAX_RESERVED_BYTES));
+            self.text.reserve((2 * bytes).min(MAX_FIRST_ROW_BYTES));
         }
     }
 
@@ -172,14 +200,16 @@ impl Rows {
 
     /// Returns the number of rows, and the bytes of values, that fit without another allocation.
     pub fn capacity(&self) -> (usize, usize) {
-        let copied = self.originals.as_ref().map_or(0, |originals| originals.copied.min(self.text.len()));
-        let for_originals = self.text.capacity().saturating_mul(copied) / self.text.len().max(1);
-        (self.cells.capacity() / self.width.max(1) as usize, self.text.capacity() - for_originals)
+        let Rows { text, cells, width, originals, .. } = self.contents();
+        let copied = originals.as_ref().map_or(0, |originals| originals.copied.min(text.len()));
+        let for_originals = text.capacity().saturating_mul(copied) / text.len().max(1);
+        (cells.capacity() / (*width).max(1) as usize, text.capacity() - for_originals)
     }
 
     /// Appends a row of `width` cells, which are [absent](Row::is_absent) until they are [`set`](Rows::set).
     #[inline]
     pub fn add(&mut self, width: usize) {
+        debug_assert!(self.shared.is_none(), "shared rows are complete");
         debug_assert!(self.is_empty() || self.width as usize == width, "all rows have the same number of columns");
         (self.width, self.last) = (width as u32, self.text.len() as u32);
         self.cells.resize(self.cells.len() + width, StoredCell::ABSENT);
@@ -200,6 +230,9 @@ impl Rows {
 
     /// Replaces a cell of any row.
     pub fn replace(&mut self, row: usize, column: usize, cell: Cell<'_>) {
+        if let Some(shared) = self.shared.take() {
+            *self = Arc::unwrap_or_clone(shared);
+        }
         self.store(row * self.width as usize + column, cell);
     }
 
@@ -294,8 +327,10 @@ impl Rows {
     }
 
     /// Returns the approximate memory usage of the rows and the text of their originals, in bytes.
+    #[inline]
     pub fn weight(&self) -> usize {
-        self.text.len() + size_of_val(self.cells.as_slice())
+        let Rows { text, cells, .. } = self.contents();
+        text.len() + size_of_val(cells.as_slice())
     }
 }
 
@@ -525,6 +560,18 @@ impl Batch {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn changing_shared_rows_leaves_their_clones_unchanged() {
+        let rows = |second| Rows::from_iter([[Cell::Text("a"), Cell::Null], [Cell::Number("1"), Cell::Text(second)]]);
+        let mut shared = rows("b");
+        shared.reserve_like(Extent { text: 100_000, cells: 0 });
+        shared.share();
+        let clone = shared.clone();
+        shared.replace(1, 1, Cell::Text("c"));
+        assert_eq!((clone.weight(), clone.spare_bytes()), (rows("b").weight(), 0));
+        assert_eq!((clone, shared), (rows("b"), rows("c")));
+    }
 
     #[test]
     fn removing_rows_leaves_the_other_rows_unchanged() {

@@ -115,18 +115,19 @@ impl Rows {
     }
 
     /// Like [`Rows::weight`], but includes the index of the originals.
+    #[inline]
     pub fn total_weight(&self) -> usize {
         let index = |it: &Originals| size_of_val(it.spans.as_slice()) + size_of_val(it.sections.as_slice());
-        self.weight() + self.originals.as_deref().map_or(0, index)
+        self.weight() + self.contents().originals.as_deref().map_or(0, index)
     }
 
     fn context(&self, row: usize) -> Option<RejectedContext> {
-        let originals = self.originals.as_deref()?;
+        let (text, originals) = (&self.contents().text, self.contents().originals.as_deref()?);
         let span = originals.spans.get(row).filter(|span| span.start != ABSENT)?;
-        let original = &self.text[span.start as usize..][..span.length as usize];
+        let original = &text[span.start as usize..][..span.length as usize];
         let section = originals.sections[..originals.sections.partition_point(|it| it.first_row <= row)].last();
         let header = section.and_then(|section| section.header.as_deref());
-        let message = section.and_then(|section| section.message.clone()).map(|parts| parts.map(|at| &self.text[at]));
+        let message = section.and_then(|section| section.message.clone()).map(|parts| parts.map(|at| &text[at]));
         let mut texts = [original].into_iter().chain(header).chain(message.into_iter().flatten());
         if originals.redactor.as_ref().is_some_and(|redact| texts.any(|text| redact(text.to_owned()) != text)) {
             return None;

@@ -196,7 +196,7 @@ impl Writer {
         }
         batch.tag = self.tag_for(&batch, parts);
         let position = batch.position.clone();
-        self.commits.iter().for_each(|commits| commits.submit(self.seq + 1, &batch, self.since));
+        self.commits.iter().for_each(|commits| commits.submit(self.seq + 1, &mut batch, self.since));
         let result = match before {
             None => parts.sink.write(permit, self.seq + 1, batch),
             Some(before) => {

@@ -72,7 +72,7 @@ impl CommitCount {
 }
 
 fn size(batch: &Batch) -> usize {
-    batch.weight() + COPY_OVERHEAD_BYTES
+    batch.weight() + batch.rows.spare_bytes() + COPY_OVERHEAD_BYTES
 }
 
 fn copy_of(batch: &Batch) -> Batch {
@@ -89,9 +89,12 @@ impl CommitLog {
     }
 
     /// Notes that the batch `seq` is about to be written. It is copied if it needs at most `room` bytes.
-    pub(super) fn submit(&mut self, seq: u64, batch: &Batch, room: usize, now: Moment) {
+    pub(super) fn submit(&mut self, seq: u64, batch: &mut Batch, room: usize, now: Moment) {
         if seq != self.seq + 1 {
             self.restart_at(seq - 1);
+        }
+        if batch.weight() <= room {
+            batch.rows.share();
         }
         let (is_replay, fits) = (!batch.replayed.is_empty(), size(batch) <= room);
         let copy = if fits && !is_replay {
@@ -233,7 +236,7 @@ mod tests {
     fn log(batches: u64, room: usize) -> CommitLog {
         let mut log = CommitLog::default();
         for seq in 1..=batches {
-            log.submit(seq, &batch(seq), room, second(seq));
+            log.submit(seq, &mut batch(seq), room, second(seq));
             log.confirm(seq, Some(2), room);
         }
         log
@@ -275,7 +278,7 @@ mod tests {
         let room = 3 * size(&batch(1));
         let mut log = log(10, room);
         assert_eq!(log.bytes(), room);
-        log.submit(11, &batch(11), 10, second(11));
+        log.submit(11, &mut batch(11), 10, second(11));
         log.confirm(11, Some(2), room);
         assert_eq!((log.bytes(), log.compare(9, second(12)).and_then(|lost| lost.records)), (0, Some(4)));
         assert_eq!(repair(&log, 9), [(11, 0)]);
@@ -285,7 +288,7 @@ mod tests {
     fn an_unconfirmed_batch_is_kept_only_if_a_claim_finds_it() {
         for (found, expected) in [(5, vec![(5, 2)]), (6, vec![(5, 2), (6, 2)])] {
             let mut log = log(5, ROOM);
-            log.submit(6, &batch(6), ROOM, second(6));
+            log.submit(6, &mut batch(6), ROOM, second(6));
             assert_eq!([log.compare(found, second(7)), log.compare(4, second(8))], [None, None]);
             assert_eq!(repair(&log, 4), expected);
         }
@@ -302,8 +305,8 @@ mod tests {
     #[test]
     fn a_lost_replay_is_neither_repeated_nor_counted() {
         let mut log = log(5, ROOM);
-        let replay = Batch { replayed: [RejectedId("1".into())].into(), position: None, ..batch(6) };
-        log.submit(6, &replay, ROOM, second(6));
+        let mut replay = Batch { replayed: [RejectedId("1".into())].into(), position: None, ..batch(6) };
+        log.submit(6, &mut replay, ROOM, second(6));
         log.confirm(6, Some(2), ROOM);
         assert_eq!((log.compare(5, second(7)), repair(&log, 5)), (None, vec![(0, 0)]));
         log.forget_contents();

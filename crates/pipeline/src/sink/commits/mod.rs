@@ -393,7 +393,7 @@ pub(crate) struct RunningCommits(Arc<FlowCommits>);
 
 impl RunningCommits {
     /// Notes that the batch `seq` is about to be written.
-    pub(crate) fn submit(&self, seq: u64, batch: &Batch, now: Moment) {
+    pub(crate) fn submit(&self, seq: u64, batch: &mut Batch, now: Moment) {
         let FlowState { copies, log, schedule, submitted, .. } = &mut *self.0.state.lock();
         match &batch.position {
             Some(position) => submitted.get_or_insert_default().set(&position.0),
