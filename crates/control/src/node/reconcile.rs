@@ -225,14 +225,14 @@ impl NodeMachine {
 
     /// Tells the flow's pipeline to stop. If the pipeline is already stopping, this may move its deadline earlier.
     pub(super) fn halt(&mut self, now: Moment, flow: &FlowId, local: &mut Local, flush: bool) {
-        let (token, order, latest) = match &local.stage {
+        let (token, order, since, latest) = match &local.stage {
             Stage::Running { token, order, open_since } => {
                 if open_since.is_some_and(|since| now.since(since) >= HEALTHY_THRESHOLD) {
                     local.failures = 0;
                 }
-                (*token, Arc::clone(order), Moment(u64::MAX))
+                (*token, Arc::clone(order), now, Moment(u64::MAX))
             }
-            Stage::Halting { token, order, by, .. } => (*token, Arc::clone(order), *by),
+            Stage::Halting { token, order, since, by, .. } => (*token, Arc::clone(order), *since, *by),
             Stage::Idle
             | Stage::Queued
             | Stage::Backoff { .. }
@@ -248,7 +248,7 @@ impl NodeMachine {
         };
         let by = now.after(span).min(latest);
         self.timers.insert((by.after(STUCK_CHECK_DELAY), flow.clone()));
-        local.stage = Stage::Halting { token, flush, by, order };
+        local.stage = Stage::Halting { token, flush, since, by, order };
         self.out.push(Effect::Halt { flow: flow.clone(), token, flush, by });
     }
 

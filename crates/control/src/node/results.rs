@@ -79,14 +79,23 @@ impl NodeMachine {
         let Some(local) = self.flows.get_mut(&flow) else { return };
         let Some(ended) = local.end(token) else { return }; // A stale event from an earlier pipeline.
         local.in_flight.ended(token, is_clean(now, &ended, &exit));
-        local.interruptions.exited(now, &exit, &ended.order, self.inbox.order(&flow).map(|(order, _)| &**order));
+        // A pipeline stops reading when it gets the order, and its last commit can take much longer.
+        let unread_since = ended.stop_requested_at.filter(|_| exit == Exit::Stopped).unwrap_or(now);
+        local.interruptions.exited(
+            unread_since,
+            &exit,
+            &ended.order,
+            self.inbox.order(&flow).map(|(order, _)| &**order),
+        );
         local.interruptions.backdate(last_data);
         if ended.open_since.is_some_and(|since| was_healthy(&ended.order.flow.document, now.since(since))) {
             local.failures = 0;
         }
         let at = self.inbox.order(&flow).map_or(Revision(0), |(_, at)| at);
-        match after(exit, &Circumstances { token, stop_requested: ended.was_stop_requested, live, may_have_successor })
-        {
+        match after(
+            exit,
+            &Circumstances { token, stop_requested: ended.stop_requested_at.is_some(), live, may_have_successor },
+        ) {
             Next::Retry(reason) => self.failed(now, &flow, ended.order, reason),
             Next::Park(reason) => local.park(ended.order, at, reason),
             Next::AwaitSuccessor { stored } => {

@@ -38,6 +38,8 @@ pub enum Stage {
         token: Token,
         /// Whether the pipeline commits the records that it has read before it exits.
         flush: bool,
+        /// When the pipeline was first ordered to stop.
+        since: Moment,
         /// The deadline at which the pipeline is aborted.
         by: Moment,
         /// The instruction from the node's inbox that the pipeline was carrying out.
@@ -143,8 +145,8 @@ pub(super) struct Fenced {
 pub(super) struct Ended {
     pub(super) order: Arc<InboxOrder>,
     pub(super) open_since: Option<Moment>,
-    /// Whether the pipeline had been ordered to stop.
-    pub(super) was_stop_requested: bool,
+    /// When the pipeline was ordered to stop, if it was.
+    pub(super) stop_requested_at: Option<Moment>,
     /// The deadline for committing the records that the pipeline had read, if it was ordered to flush.
     pub(super) flush_deadline: Option<Moment>,
 }
@@ -225,13 +227,13 @@ impl Local {
             Stage::Running { token: runs, order, open_since } if *runs == token => Ended {
                 order: Arc::clone(order),
                 open_since: *open_since,
-                was_stop_requested: false,
+                stop_requested_at: None,
                 flush_deadline: None,
             },
-            Stage::Halting { token: runs, order, flush, by } if *runs == token => Ended {
+            Stage::Halting { token: runs, order, flush, since, by } if *runs == token => Ended {
                 order: Arc::clone(order),
                 open_since: None,
-                was_stop_requested: true,
+                stop_requested_at: Some(*since),
                 flush_deadline: flush.then_some(*by),
             },
             Stage::Idle
