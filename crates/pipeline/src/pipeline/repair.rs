@@ -30,11 +30,17 @@ use crate::{
 const STOP_ALLOWANCE: Duration = Duration::from_secs(2);
 
 /// Compares a claim with the flow's commits, and advances `claimed` to the end of the batches that it writes again.
-pub(super) async fn apply(parts: &Parts, commits: &FlowCommits, claimed: &mut Claimed) -> Result<(), Exit> {
+pub(super) async fn apply(
+    parts: &Parts,
+    commits: &FlowCommits,
+    claimed: &mut Claimed,
+    has_backlog: bool,
+) -> Result<(), Exit> {
     if let Some(last) = before_lost_fence(parts, commits, claimed).await? {
         restore_fence(parts, commits, &last, claimed).await?;
     }
-    let unwritten = commits.take_unwritten(claimed);
+    // A backlog still has the records of its unwritten batches.
+    let unwritten = if has_backlog { Vec::new() } else { commits.take_unwritten(claimed) };
     repeat_commits(parts, commits, claimed).await?;
     // These batches get only this one attempt, because they may be what makes the sink fail.
     for batch in unwritten {

@@ -26,7 +26,7 @@ use crate::{
 
 /// Claims the fence, and writes the batches again that the sink has lost. Also returns the flow's commits if its sink can
 /// lose them.
-async fn claim(parts: &Parts) -> Result<(Claimed, Option<Arc<FlowCommits>>), Exit> {
+async fn claim(parts: &Parts, has_backlog: bool) -> Result<(Claimed, Option<Arc<FlowCommits>>), Exit> {
     parts.gauge.set_sink(parts.sink.clone());
     parts.enter(PipelinePhase::Claiming);
     parts.check_grant()?;
@@ -38,7 +38,7 @@ async fn claim(parts: &Parts) -> Result<(Claimed, Option<Arc<FlowCommits>>), Exi
     }
     let mut claimed = parts.unless_stopped(sink.claim(grant)).await?.map_err(claim_error_exit)?;
     if let Some(commits) = &commits {
-        Box::pin(repair::apply(parts, commits, &mut claimed)).await?;
+        Box::pin(repair::apply(parts, commits, &mut claimed, has_backlog)).await?;
     }
     Ok((claimed, commits))
 }
@@ -59,7 +59,7 @@ async fn after_claim(parts: &mut Parts, claimed: &mut Claimed) -> Result<Option<
 
 /// Claims the fence, and then opens the source at the position that the claim has returned.
 pub(super) async fn paced(mut parts: Parts) -> Result<Pipeline<PacedReader>, Exit> {
-    let (mut claimed, commits) = claim(&parts).await?;
+    let (mut claimed, commits) = claim(&parts, false).await?;
     let replay = after_claim(&mut parts, &mut claimed).await?;
     let request = wait_for_retry(&parts, &claimed).await?;
     parts.check_grant()?;
@@ -101,7 +101,7 @@ pub(super) async fn buffered(mut parts: Parts, feed: LiveFeed) -> Result<Pipelin
     let finished = (!feed.is_live()).then_some(Exit::Finished);
     let (backlog, mut reader) = (feed.backlog.clone(), UnclaimedReader::new(&feed, &parts));
     let context = parts.grant.context.clone().unwrap_or_default();
-    let (mut claimed, commits) = reader.during(claim(&parts)).await?;
+    let (mut claimed, commits) = reader.during(claim(&parts, true)).await?;
     if let Some(last_write) = context.rivals_last_write.as_ref().and_then(|time| time.get()) {
         backlog.note_rival(*last_write);
     }

@@ -93,11 +93,9 @@ impl CommitLog {
         if seq != self.seq + 1 {
             self.restart_at(seq - 1);
         }
-        if batch.weight() <= room {
-            batch.rows.share();
-        }
-        let (is_replay, fits) = (!batch.replayed.is_empty(), size(batch) <= room);
+        let (is_replay, fits) = (!batch.replayed.is_empty(), batch.weight() <= room);
         let copy = if fits && !is_replay {
+            batch.rows.share();
             copy_of(batch)
         } else {
             Batch { position: batch.position.clone(), tag: batch.tag, ..Batch::default() }
@@ -110,7 +108,7 @@ impl CommitLog {
     pub(super) fn keep_unwritten(&mut self, next: &Batch) {
         if let Some(submitted) = self.unconfirmed.as_mut().filter(|it| it.is_complete && !it.is_replay) {
             submitted.next =
-                Some(if size(next) <= MAX_UNWRITTEN_BYTES { copy_of(next) } else { Batch::default() }.into());
+                Some(if next.weight() <= MAX_UNWRITTEN_BYTES { copy_of(next) } else { Batch::default() }.into());
         }
     }
 
