@@ -87,7 +87,6 @@ impl Opening {
             _ if is_copy && self.has_appended => _ = evidence.positions.pop(),
             _ => (),
         }
-        // A takeover has evidence of its own.
-        evidence.has_fallen_back |= self.has_unproven_drop && evidence.takeover.is_none();
+        evidence.has_fallen_back |= self.has_unproven_drop;
     }
 }

@@ -93,7 +93,10 @@ impl ResumeEvidence {
     /// Returns `resumed_from` if the positions show that the connection has delivered all records after it.
     pub fn continued_position(&self) -> Option<&str> {
         let from = self.resumed_from.as_deref();
-        from.filter(|_| !self.follows_backlog && self.judge(from).0 == GapRecords::Replayed)
+        // One position alone cannot show that records do not share positions.
+        let is_certain =
+            self.is_declared_consecutive || self.has_overlap() || self.positions.len() >= SAMPLED_POSITIONS;
+        from.filter(|_| is_certain && !self.follows_backlog && self.judge(from).0 == GapRecords::Replayed)
     }
 
     /// True if the upstream went back at least to the last record before the gap.

@@ -69,7 +69,10 @@ async fn before_lost_fence(
     let Some((last, archive)) = unreported.zip(parts.sink.archive()) else { return Ok(lost) };
     let gaps = archive.gaps(vec![parts.grant.flow.clone()], READ_BACK_PERIOD.as_millis() as u64, MAX_GAPS_PER_FLOW);
     match parts.unless_stopped(gaps).await? {
-        Ok(stored) => Ok(stored.gaps.iter().any(|gap| gap.reason == reasons::FENCE_LOST).then_some(last)),
+        Ok(stored) => {
+            let mut since_seek = stored.gaps.iter().rev().take_while(|gap| gap.reason != reasons::SEEK);
+            Ok(since_seek.any(|gap| gap.reason == reasons::FENCE_LOST).then_some(last))
+        }
         Err(LedgerError::Unavailable(_)) => Ok(None),
         Err(LedgerError::Failed(reason)) => Err(Exit::Failed(reason)),
     }
