@@ -64,8 +64,7 @@ pub enum GapEvent {
         /// Why the flow was not running, oldest first.
         interruptions: Vec<Interruption>,
     },
-    /// A claim has found that the sink lacks commits. These are the latest gaps that the holder has written, oldest
-    /// first, because the sink may lack those too. The claim's own event follows.
+    /// The sink has lost commits. These are the latest gaps that the holder has written, oldest first.
     Restored(Vec<Gap>),
     /// The claim before this event has found that the sink lacks commits, and some cannot be repeated.
     Rewound {
@@ -336,7 +335,7 @@ impl FlowGaps<'_> {
     /// Puts back the gaps that the sink has lost, or of which it has an earlier state.
     fn restore(&mut self, written: &[Gap]) {
         for gap in written {
-            // An event that was queued before the claim may have closed the gap since.
+            // Another holder may have closed the gap since.
             let has_ended = |known: &Gap| known.key == gap.key && known.ended_at.is_some();
             if gap.ended_at.is_some() || !self.gaps.iter().any(has_ended) {
                 gap.put_into(self.gaps);

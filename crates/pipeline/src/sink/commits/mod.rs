@@ -244,18 +244,17 @@ impl FlowCommits {
         self.node.upgrade().map(|node| node.change(log, change)).unwrap_or_default()
     }
 
-    /// Notes the fence as a claim under `token` has found it. If the sink lacks commits, returns the gaps that it may
-    /// lack too.
-    pub(crate) fn note_claim(&self, token: Token, before: Option<&FenceBefore>) -> Option<Vec<Gap>> {
+    /// Notes the fence as a claim under `token` has found it. Returns true if the sink lacks commits.
+    pub(crate) fn note_claim(&self, token: Token, before: Option<&FenceBefore>) -> bool {
         let state = &mut *self.state.lock();
         if state.token != token {
-            return None;
+            return false;
         }
         let found = before.map(|before| FenceState { token: before.token, seq: before.seq });
         state.found = before.map_or(Found::Nothing, |before| Found::Fence(before.at));
         if found.is_some_and(|fence| state.is_ahead_of(fence)) {
             state.written_under = Some(token);
-            return Some(state.gaps.clone());
+            return true;
         }
         let seq = found.map(|fence| fence.seq);
         if state.last.as_ref().is_some_and(|last| last.lacks_fence(seq)) {
@@ -263,7 +262,7 @@ impl FlowCommits {
         } else if seq.unwrap_or(0) < state.log.seq() {
             self.change(&mut state.log, |log, _| log.restart_at(0));
         }
-        None
+        false
     }
 
     /// Returns the flow's last commit if the claim has found no record of any commit.
@@ -314,10 +313,10 @@ impl FlowCommits {
         state.last = Some(LastCommit { place, token: state.token, seq: claimed.seq, position, is_outdated: false });
     }
 
-    /// Returns the latest gaps that were written, if the ledger's `latest` gap shows that it has lost some of them.
-    pub(crate) fn gaps_if_ahead_of(&self, latest: &Gap) -> Option<Vec<Gap>> {
+    /// Returns the latest gaps that were written, if the sink `is_rewound` or its `latest` gap shows that it has lost some.
+    pub(crate) fn lost_gaps(&self, latest: Option<&Gap>, is_rewound: bool) -> Option<Vec<Gap>> {
         let (gaps, progress) = (&self.state.lock().gaps, |gap: &Gap| (gap.key, gap.ended_at.is_some()));
-        (progress(gaps.last()?) > progress(latest)).then(|| gaps.clone())
+        (is_rewound || progress(gaps.last()?) > progress(latest?)).then(|| gaps.clone())
     }
 
     /// Notes gaps that were added or changed in the ledger.

@@ -131,6 +131,8 @@ impl EventQueue {
 }
 
 enum LedgerJob {
+    /// A claim under this token has found that the sink lacks commits, so it may lack gaps too.
+    Restore(Token),
     /// Records an event that was queued at the given time. The gauge is notified if records are missing.
     Record(Token, GapEvent, Moment, Weak<Gauge>),
     Recall(Weak<RecallSlot>),
@@ -195,8 +197,8 @@ impl Ledger {
             let (detail, now) = ("a user changed the flow's position", self.0.world.now());
             interruptions.push(Interruption::new(GapKind::Planned, reasons::SEEK, detail, Some(now)));
         }
-        if let Some(gaps) = self.commits(&grant.flow).and_then(|it| it.note_claim(grant.token, before.as_ref())) {
-            self.record(grant, GapEvent::Restored(gaps));
+        if self.commits(&grant.flow).is_some_and(|it| it.note_claim(grant.token, before.as_ref())) {
+            self.push(grant.flow.clone(), LedgerJob::Restore(grant.token));
             // It was the rewind, and no other holder, that made the fence reject the flow.
             interruptions.retain(|it| it.reason != Code::Fenced.as_str());
             interruptions.insert(0, Interruption::rewind());
@@ -400,18 +402,24 @@ impl Ledger {
         let unwritten: BTreeMap<&FlowId, Vec<Gap>> = (stored.iter())
             .filter_map(|(flow, latest)| Some((flow, attempted.get(flow)?.remainder(latest)?.to_vec())))
             .collect();
+        let rewinds = jobs.iter().filter(|(_, job)| matches!(job, LedgerJob::Restore(_)));
+        let (rewound, mut checked) = (BTreeSet::from_iter(rewinds.map(|(flow, _)| flow)), BTreeSet::new());
         let mut all: BTreeMap<&FlowId, Vec<Gap>> = BTreeMap::new();
         for (flow, job) in jobs {
             let remainder = unwritten.get(flow);
             let known = stored.get(flow).into_iter().chain(remainder.into_iter().flatten());
             let gaps = all.entry(flow).or_insert_with(|| known.cloned().collect());
-            // An event may have waited during a failover, which has lost the gap that the event is about.
-            if let LedgerJob::Record(token, ..) = job
-                && let Some(written) = gaps.last().and_then(|latest| self.commits(flow)?.gaps_if_ahead_of(latest))
+            // Events may have waited during a failover, so the gaps that it has lost are restored before the first one.
+            if let LedgerJob::Record(token, ..) | LedgerJob::Restore(token) = job
+                && checked.insert(flow)
+                && remainder.is_none()
+                && let Some(written) =
+                    self.commits(flow).and_then(|it| it.lost_gaps(gaps.last(), rewound.contains(flow)))
             {
                 gap::record(gaps, flow, *token, &GapEvent::Restored(written), clock);
             }
             match job {
+                LedgerJob::Restore(_) => (),
                 LedgerJob::Record(..) if remainder.is_some() => (),
                 LedgerJob::Record(_, GapEvent::Claimed { .. }, at, _) if has_resumed_since(gaps, *at, clock) => (),
                 LedgerJob::Record(token, event, ..) => gap::record(gaps, flow, *token, event, clock),
