@@ -15,7 +15,12 @@ use crate::postgres::{
     sql::{SCHEMA_LOCK, SCHEMA_LOCK_TIMEOUT_SQL},
 };
 
-const SCHEMA: &str = include_str!("schema.sql");
+const SCHEMA: &str = concat!(include_str!("tables.sql"), include_str!("progress.sql"), include_str!("schema.sql"));
+/// Changes format version 1 to version 2. Unlike [`SCHEMA`], it takes no lock that delays other nodes' commits.
+const UPDATE: &str = include_str!("progress.sql");
+/// Creates everything next to the fence table. The functions keep this path, so no caller can redirect them.
+const SET_SEARCH_PATH: &str = "SELECT set_config('search_path', relnamespace::regnamespace || ', pg_temp', true)
+    FROM pg_class WHERE oid = 'tenure_flow_fence'::regclass;";
 /// How long claims do not try the installation again after it has failed, because each attempt may wait for a lock.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
@@ -132,7 +137,10 @@ impl Packing {
         let mut found = Found::read(session).await?;
         let has_just_failed = self.status.lock().failure.as_ref().is_some_and(|(at, _)| now.since(*at) < RETRY_DELAY);
         if !found.is_current() && !found.has_policies && may_install && !has_just_failed {
-            let script = format!("{SCHEMA_LOCK_TIMEOUT_SQL} SELECT pg_advisory_xact_lock({SCHEMA_LOCK}); {SCHEMA}");
+            let changes = if found.is_installed { UPDATE } else { SCHEMA };
+            let script = format!(
+                "{SCHEMA_LOCK_TIMEOUT_SQL} SELECT pg_advisory_xact_lock({SCHEMA_LOCK}); {SET_SEARCH_PATH} {changes}"
+            );
             let failure = match session.execute(&script).await {
                 Err(error) if matches!(error_class(&error), ErrorClass::Lost | ErrorClass::Server) => {
                     return Err(error);

@@ -1,4 +1,4 @@
-//! The sink option `commits: packed`. [`tenure_sink_rules::packing`] explains the protocol, and `schema.sql` has the
+//! The sink option `commits: packed`. [`tenure_sink_rules::packing`] explains the protocol, and the SQL files have the
 //! tables and functions.
 
 mod commit;

@@ -1,55 +1,6 @@
--- The tables and functions of `commits: packed`. `tenure_sink_rules::packing` explains the protocol.
--- Run this script in one transaction, as the owner of tenure_flow_fence. It can be run again.
-
--- Create everything next to the fence table. The functions keep this path, so no caller can redirect them.
-SELECT set_config('search_path', relnamespace::regnamespace || ', pg_temp', true)
-  FROM pg_class WHERE oid = 'tenure_flow_fence'::regclass;
-
-CREATE TABLE IF NOT EXISTS tenure_packed_writers (
-    writer bigint NOT NULL, number bigint NOT NULL, at timestamptz NOT NULL DEFAULT clock_timestamp(),
-    PRIMARY KEY (writer, number)
-);
-CREATE TABLE IF NOT EXISTS tenure_packed_slots (
-    writer bigint NOT NULL, slot bigint NOT NULL, flow text COLLATE "C" NOT NULL, revoked_after bigint,
-    PRIMARY KEY (writer, slot)
-);
-CREATE UNIQUE INDEX IF NOT EXISTS tenure_packed_slots_flow ON tenure_packed_slots (flow) WHERE revoked_after IS NULL;
--- The expression keeps the planner from using the primary key instead, which would read all of a writer's slots.
-CREATE INDEX IF NOT EXISTS tenure_packed_slots_revoked ON tenure_packed_slots ((writer + 0), revoked_after)
-    WHERE revoked_after IS NOT NULL;
--- A row whose arrays are NULL marks the point up to which its bucket has been folded. Searches stop there, so they never
--- visit the deleted rows that an old snapshot keeps. The storage parameter keeps rows from being compressed.
--- After one sequence number for each slot, `seqs` may have one nonce for each slot, which replaces the column `nonce`.
-CREATE TABLE IF NOT EXISTS tenure_packed_entries (
-    writer bigint NOT NULL, bucket bigint NOT NULL, number bigint NOT NULL, nonce bigint NOT NULL,
-    at timestamptz NOT NULL DEFAULT clock_timestamp(), slots bigint[], seqs bigint[], positions text[],
-    PRIMARY KEY (writer, bucket, number)
-) WITH (toast_tuple_target = 8160);
-
--- If only the view and the trigger are missing, the fence table was dropped, and the slots belong to the old one. A copy
--- of the tables lacks the functions too, and its slots are valid.
-DELETE FROM tenure_packed_slots
- WHERE to_regclass('tenure_flow_progress') IS NULL AND to_regproc('tenure_packed_commit_v1') IS NOT NULL AND NOT EXISTS (
-       SELECT FROM pg_trigger WHERE tgrelid = 'tenure_flow_fence'::regclass AND tgname = 'tenure_packed_revoke');
-
-CREATE OR REPLACE VIEW tenure_flow_progress AS
-SELECT f.flow, f.lineage, f.epoch, f.attempt, f.holder, coalesce(e.seq, f.seq) AS seq,
-       coalesce(e.nonce, f.nonce) AS nonce, coalesce(e.position, f.position) AS position, f.about, f.origin,
-       coalesce(e.at, f.at) AS at
-  FROM tenure_flow_fence f LEFT JOIN LATERAL (
-       SELECT e.seqs[pg_catalog.array_position(e.slots, s.slot)] AS seq,
-              coalesce(e.seqs[pg_catalog.cardinality(e.slots) + pg_catalog.array_position(e.slots, s.slot)], e.nonce) AS nonce,
-              e.positions[pg_catalog.array_position(e.slots, s.slot)] AS position, e.at
-         FROM tenure_packed_slots s, LATERAL (
-              SELECT * FROM tenure_packed_entries e
-               WHERE e.writer = s.writer AND e.bucket = s.slot % 16::bigint AND (s.slot = ANY (e.slots)) IS NOT FALSE
-               ORDER BY e.number DESC LIMIT 1) e
-        WHERE s.flow = f.flow AND s.revoked_after IS NULL LIMIT 1) e ON e.seq > f.seq;
-
-COMMENT ON VIEW tenure_flow_progress IS 'The rows of tenure_flow_fence, with the latest batch of each flow that packs its commits. Safe to read. Format version 2.';
-COMMENT ON TABLE tenure_packed_writers IS 'The latest transaction of each Tenure node that packs its commits. Do not change.';
-COMMENT ON TABLE tenure_packed_slots IS 'The Tenure flows that pack their commits. Do not change.';
-COMMENT ON TABLE tenure_packed_entries IS 'Positions that are not in tenure_flow_fence yet. Do not change; read tenure_flow_progress.';
+-- The other functions and the triggers of `commits: packed`. `tenure_sink_rules::packing` explains the protocol.
+-- This script follows `tables.sql` and `progress.sql` in one transaction, as the owner of tenure_flow_fence, and with that
+-- table's schema as the search path. The scripts can be run again.
 
 -- Revokes a flow's slot when its fence is claimed, and moves the latest entry into the fence. It runs with its owner's
 -- privileges, so that every role and every release can claim a fence as before.
@@ -153,44 +104,6 @@ BEGIN
     ELSE
         RETURN QUERY SELECT NULL::text, NULL::bigint;
     END IF;
-END $tenure$;
-
--- Copies the latest entry of each flow in one bucket to the flow's fence, and deletes the bucket's entries.
-CREATE OR REPLACE FUNCTION tenure_packed_fold_v1(w bigint, b bigint) RETURNS void LANGUAGE plpgsql
-SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off SET enable_indexscan = on SET jit = off
-SET row_security = off AS $tenure$
-DECLARE
-    low bigint;
-    high bigint;
-    latest record;
-BEGIN
-    SELECT number INTO high FROM tenure_packed_entries WHERE writer = w AND bucket = b ORDER BY number DESC LIMIT 1;
-    low := coalesce((SELECT number FROM tenure_packed_entries
-        WHERE writer = w AND bucket = b AND slots IS NULL ORDER BY number DESC LIMIT 1), 0);
-    IF high IS NULL OR high <= low THEN RETURN; END IF;
-    -- The fences are locked in the order of their flow IDs, as by a claim.
-    FOR latest IN
-        SELECT s.flow, l.slot, e.seqs[pg_catalog.array_position(e.slots, l.slot)] AS seq,
-               coalesce(e.seqs[pg_catalog.cardinality(e.slots) + pg_catalog.array_position(e.slots, l.slot)], e.nonce) AS nonce,
-               e.positions[pg_catalog.array_position(e.slots, l.slot)] AS position, e.at
-          FROM (SELECT slot, max(number) AS number
-                  FROM (SELECT pg_catalog.unnest(slots) AS slot, number FROM tenure_packed_entries
-                         WHERE writer = w AND bucket = b AND number > low AND number <= high) AS all_entries
-                 GROUP BY slot) l,
-               LATERAL (SELECT flow FROM tenure_packed_slots
-                         WHERE writer = w AND slot = l.slot AND (revoked_after IS NULL) IS TRUE LIMIT 1) s,
-               LATERAL (SELECT * FROM tenure_packed_entries
-                         WHERE writer = w AND bucket = b AND number = l.number LIMIT 1) e
-         ORDER BY s.flow
-    LOOP
-        UPDATE tenure_flow_fence f
-           SET seq = latest.seq, nonce = latest.nonce, position = coalesce(latest.position, f.position), at = latest.at
-         WHERE f.flow = latest.flow AND f.seq < latest.seq AND EXISTS (SELECT FROM tenure_packed_slots s
-                WHERE s.writer = w AND s.slot = latest.slot AND (s.revoked_after IS NULL) IS TRUE);
-    END LOOP;
-    DELETE FROM tenure_packed_entries WHERE writer = w AND bucket = b AND number >= low AND number < high;
-    UPDATE tenure_packed_entries SET slots = NULL, seqs = NULL, positions = NULL
-     WHERE writer = w AND bucket = b AND number = high;
 END $tenure$;
 
 -- Folds and deletes everything that one idle writer has left. Returns false if no writer was deleted.
