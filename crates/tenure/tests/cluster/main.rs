@@ -51,6 +51,7 @@ mod preview;
 mod quorum_loss;
 mod rejected_records;
 mod released;
+mod repeats;
 mod replay_failover;
 mod rollback;
 mod secret;
