@@ -86,6 +86,13 @@ impl LastCommit {
         if self.seq > 0 { found.unwrap_or(0) == 0 } else { self.is_outdated && found.is_none() }
     }
 
+    /// True if the lost holder may never have claimed the fence, and the rows in the flow's table may be those of other
+    /// flows. A missing fence then proves no loss.
+    pub fn may_precede_first_claim(&self, flow: &Document) -> bool {
+        let has_marked_rows = flow.sink.columns().any(|it| it.column.param().is_some());
+        self.seq == 0 && self.token.epoch <= 2 && !has_marked_rows
+    }
+
     /// Decides how the flow continues after [`LastCommit::lacks_fence`]. `has_rows` is whether the flow's tables have any
     /// of its rows, or the reason why that cannot be checked.
     pub fn after_lost_fence(&self, flow: &Document, has_rows: Result<bool, Reason>) -> AfterLostFence {

@@ -246,7 +246,7 @@ codes! {
         CommitsNotDurable "commits_not_durable" "A crash of the MySQL server can lose the last second of rows."
         NumberAsText "number_as_text" "SQLite has stored a value as text in a numeric column."
         FileMissing "file_missing" "A committed file is missing in S3."
-        FenceLost "fence_lost" "The flow's position was missing in the sink, and has been restored."
+        FenceLost "fence_lost" "The flow's position was missing in the sink, so rows may be missing or doubled."
         StateRestored "state_restored" "The flow's state in S3 was deleted or replaced, and has been restored."
     }
 }

@@ -57,25 +57,35 @@ pub(super) async fn apply(
     Ok(())
 }
 
-/// Returns the flow's last commit if its fence was lost. A holder that has created the fence again, and was lost while it
-/// waited for an operator, has left the only evidence of that in the ledger.
+/// Returns the flow's last commit if its fence was lost. If the previous holder was lost too, the ledger may have to decide.
 async fn before_lost_fence(
     parts: &Parts,
     commits: &FlowCommits,
     claimed: &Claimed,
 ) -> Result<Option<LastCommit>, Exit> {
-    let lost = commits.before_lost_fence();
-    let unreported = commits.unreported().filter(|_| lost.is_none() && claimed.seq == 0);
-    let Some((last, archive)) = unreported.zip(parts.sink.archive()) else { return Ok(lost) };
-    let gaps = archive.gaps(vec![parts.grant.flow.clone()], READ_BACK_PERIOD.as_millis() as u64, MAX_GAPS_PER_FLOW);
-    match parts.unless_stopped(gaps).await? {
-        Ok(stored) => {
-            let mut since_seek = stored.gaps.iter().rev().take_while(|gap| gap.reason != reasons::SEEK);
-            Ok(since_seek.any(|gap| gap.reason == reasons::FENCE_LOST).then_some(last))
-        }
-        Err(LedgerError::Unavailable(_)) => Ok(None),
-        Err(LedgerError::Failed(reason)) => Err(Exit::Failed(reason)),
+    let (Parts { grant, spec, sink, .. }, lost) = (parts, commits.before_lost_fence());
+    let is_open = |last: &LastCommit| claimed.seq == 0 && (lost.is_none() || last.may_precede_first_claim(spec));
+    let Some((last, archive)) = commits.unreported().filter(is_open).zip(sink.archive()) else { return Ok(lost) };
+    let read = archive.gaps(vec![grant.flow.clone()], READ_BACK_PERIOD.as_millis() as u64, MAX_GAPS_PER_FLOW);
+    let gaps = match parts.unless_stopped(read).await? {
+        Ok(stored) => stored.gaps,
+        Err(LedgerError::Unavailable(_)) => Vec::new(),
+        Err(LedgerError::Failed(reason)) => return Err(Exit::Failed(reason)),
+    };
+    if lost.is_none() {
+        // That holder may have created the fence again, and waited for an operator.
+        let mut since_seek = gaps.iter().rev().take_while(|gap| gap.reason != reasons::SEEK);
+        return Ok(since_seek.any(|gap| gap.reason == reasons::FENCE_LOST).then_some(last));
     }
+    let has_run = gaps.iter().any(|gap| !gap.key.token.same_owner(grant.token));
+    if !has_run && parts.unless_stopped(archive.has_rows(Arc::clone(spec))).await? == Ok(true) {
+        let detail = "the flow's first node was lost, and the sink has no position for the flow, so the flow has started \
+            from the beginning; if it had already stored rows, they are now doubled; run `tenure flow restart` to end \
+            this notice";
+        warn!(flow = %grant.flow, "{detail}");
+        parts.gauge.set_problem(Code::FenceLost, Some(detail));
+    }
+    Ok(has_run.then_some(last))
 }
 
 /// Stores the known position in a fence that the claim has created again, unless the flow's rows are gone too.

@@ -12,6 +12,7 @@ async fn start() -> (Node, RecordFeed) {
     let node = Node::running(&flow(feed.upstream.tcp(), increasing(), json!({ "seq": "/seq" }))).await;
     (0..3).for_each(|_| feed.send(json!({})));
     node.rows("seq", 3).await;
+    node.until("the ledger has the first start", async || !node.select("reason", "tenure_gaps").is_empty()).await;
     (node, feed)
 }
 
@@ -60,6 +61,18 @@ async fn a_flow_that_loses_its_node_and_its_fence_waits_for_a_seek() {
     node.reports("tenure flow seek f POSITION").await;
     assert_eq!(node.cli("flow seek f 3").0, 0);
     expect_each_once(&node, &feed).await;
+}
+
+/// The sink then looks as if the first holder had died before its claim, and another flow had written the rows.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flow_that_may_never_have_run_starts_with_a_notice_instead_of_waiting() {
+    let (mut node, _feed) = start().await;
+    node.signal(rustix::process::Signal::KILL);
+    run(&node, "DELETE FROM tenure_flow_fence; DELETE FROM tenure_gaps");
+    node.restart_as(node.plan.program.clone()).await;
+
+    node.reports("has started from the beginning").await;
+    assert_eq!(node.rows("seq", 6).await.len(), 6);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
