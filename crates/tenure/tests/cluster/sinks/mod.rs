@@ -9,6 +9,7 @@ mod s3_broker;
 pub(crate) mod s3_lake;
 mod s3_memory;
 mod s3_pace;
+mod s3_restore;
 
 use serde_json::{Value, json};
 use tenure_testbed::{
