@@ -15,7 +15,10 @@ use tenure_document::{
     token::Token,
 };
 
-use crate::scope::scope_of;
+use crate::{
+    gap::{Gap, reasons},
+    scope::scope_of,
+};
 
 /// The last batch of a flow that its sink is known to have confirmed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -59,6 +62,16 @@ pub fn place_of(flow: &Document, origin: u64) -> u32 {
 /// without the flow's commits does not show that they are lost.
 pub fn has_own_file(flow: &Document) -> bool {
     matches!(flow.sink.database(), Some(Database::Sqlite(_)))
+}
+
+/// True if a flow's gaps, which are ordered by key, show that a holder was waiting for a seek after a lost fence.
+pub fn awaits_seek(gaps: &[Gap]) -> bool {
+    gaps.iter().rev().take_while(|gap| gap.reason != reasons::SEEK).any(|gap| gap.reason == reasons::FENCE_LOST)
+}
+
+/// True if a flow's gaps show that another holder than that of `token` has claimed its fence.
+pub fn has_earlier_claim(gaps: &[Gap], token: Token) -> bool {
+    gaps.iter().any(|gap| !gap.key.token.same_owner(token))
 }
 
 /// True if the flow would read its stored records again if it started without a position.

@@ -8,8 +8,8 @@ use std::{
 use tenure_codec::record::{Batch, Position};
 use tenure_document::flow::reason::Code;
 use tenure_flow_rules::{
-    gap::{GapEvent, LossCause, LostCommits, MAX_GAPS_PER_FLOW, RecordLoss, reasons},
-    last_commit::{AfterLostFence, LastCommit, has_own_file},
+    gap::{GapEvent, LossCause, LostCommits, MAX_GAPS_PER_FLOW, RecordLoss},
+    last_commit::{AfterLostFence, LastCommit, awaits_seek, has_earlier_claim, has_own_file},
     supervisor::Exit,
 };
 use tracing::warn;
@@ -74,10 +74,9 @@ async fn before_lost_fence(
     };
     if lost.is_none() {
         // That holder may have created the fence again, and waited for an operator.
-        let mut since_seek = gaps.iter().rev().take_while(|gap| gap.reason != reasons::SEEK);
-        return Ok(since_seek.any(|gap| gap.reason == reasons::FENCE_LOST).then_some(last));
+        return Ok(awaits_seek(&gaps).then_some(last));
     }
-    let has_run = gaps.iter().any(|gap| !gap.key.token.same_owner(grant.token));
+    let has_run = has_earlier_claim(&gaps, grant.token);
     if !has_run && parts.unless_stopped(archive.has_rows(Arc::clone(spec))).await? == Ok(true) {
         let detail = "the flow's first node was lost, and the sink has no position for the flow, so the flow has started \
             from the beginning; if it had already stored rows, they are now doubled; run `tenure flow restart` to end \
