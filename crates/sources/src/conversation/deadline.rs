@@ -22,7 +22,9 @@ impl HelloDeadline {
         failure: &str,
         step: impl Future<Output = Result<T, Reason>>,
     ) -> Result<T, Reason> {
-        timeout_at(self.at, step).await.unwrap_or_else(|_| {
+        // A step's own timeout can expire in the same instant.
+        let in_time = timeout_at(self.at, step).await.ok().filter(|result| result.is_ok() || Instant::now() < self.at);
+        in_time.unwrap_or_else(|| {
             Err(Reason::new(
                 Code::SourceFailed,
                 format!("{failure} within the `hello_timeout` of {}", Span(self.timeout)),
