@@ -4,7 +4,13 @@ pub(crate) mod members;
 mod status;
 pub(crate) mod survey;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use openraft::{
     async_runtime::watch::WatchReceiver as _,
@@ -64,6 +70,8 @@ pub(crate) struct Core {
     pub(crate) wake_membership: Notify,
     /// The last status received from the leader, and the time at which it arrived.
     pub(crate) leader_status: Mutex<Option<(Instant, EngineStatus)>>,
+    /// Set by each request of another server.
+    pub(crate) was_called: AtomicBool,
     pub(crate) stopping: watch::Sender<bool>,
 }
 
@@ -243,6 +251,7 @@ impl Core {
 
     /// Handles any store request, local or remote.
     pub(crate) async fn reply(&self, RequestEnvelope { relayed, request }: RequestEnvelope) -> Response {
+        self.was_called.fetch_or(relayed, Ordering::Relaxed);
         match request {
             Request::Status => Response::Status(Box::new(self.status())),
             Request::Read(prefixes) => match self.read(&Prefixes::new(prefixes)).await {

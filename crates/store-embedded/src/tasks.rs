@@ -23,6 +23,10 @@ use crate::{
 /// The size of new entries that triggers a snapshot, however large the state is.
 const MAX_SNAPSHOT_THRESHOLD: u64 = 64 * 1024 * 1024;
 
+/// A leader counts as unreachable once the other servers' polls of its status have been missing for this many intervals.
+/// The next leader must take over before any session becomes unconfirmed.
+const MAX_MISSED_POLLS: u32 = 5;
+
 /// The size limit of the Raft log. A snapshot is taken whenever the size of the new entries reaches a threshold. When
 /// the log grows beyond twice that size, the entries that the snapshot covers are purged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,6 +47,7 @@ pub(crate) fn start(core: &Arc<Core>, compaction: Compaction, fatal: FatalHook) 
     tokio::spawn(until_stopped(Arc::clone(core), survey::run(Arc::clone(core))));
     tokio::spawn(until_stopped(Arc::clone(core), expire_leases(Arc::clone(core))));
     tokio::spawn(until_stopped(Arc::clone(core), maintain_membership(Arc::clone(core))));
+    tokio::spawn(until_stopped(Arc::clone(core), yield_if_unreachable(Arc::clone(core))));
     tokio::spawn(until_stopped(Arc::clone(core), compact(Arc::clone(core), compaction)));
     tokio::spawn(until_stopped(Arc::clone(core), announce_address(Arc::clone(core))));
     tokio::spawn(until_stopped(Arc::clone(core), detect_removal(Arc::clone(core), fatal.clone())));
@@ -127,6 +132,28 @@ async fn maintain_membership(core: Arc<Core>) {
             poll_leader_status(&core).await;
         }
         core.prune_connections();
+    }
+}
+
+/// Transfers the leadership if the other voters acknowledge this leader's heartbeats, but cannot send it requests. A
+/// firewall that blocks only incoming connections has this effect. The leader would otherwise let the sessions of all
+/// other nodes expire.
+async fn yield_if_unreachable(core: Arc<Core>) {
+    let (mut ticks, mut missed) = (ticker(core.timing.membership), 0);
+    loop {
+        ticks.tick().await;
+        let was_called = core.was_called.swap(false, Ordering::Relaxed);
+        missed = if !was_called && core.leadership().is_some() && core.reaches_other_voters() { missed + 1 } else { 0 };
+        if missed >= MAX_MISSED_POLLS {
+            missed = 0;
+            tracing::error!(
+                "the other servers cannot connect to this server at {}; giving up the store's leadership. Check the \
+                 firewall rules for that address",
+                core.addr
+            );
+            // This server may never learn the result, because the next leader cannot connect to it either.
+            drop(core.transfer_leadership().await);
+        }
     }
 }
 

@@ -48,6 +48,8 @@ struct Fabric {
     under_way: BTreeMap<(Time, u64), Parcel>,
     /// For each link, the number of active faults that cut it.
     cuts: BTreeMap<(Place, Place), usize>,
+    /// The machine whose firewall drops the packets of all connections that other machines have opened.
+    firewalled: Option<Place>,
     /// The machines without power. They do not respond at all, not even by refusing a connection.
     dark: BTreeSet<Place>,
     places: BTreeMap<String, Place>,
@@ -145,6 +147,7 @@ impl Network {
             listeners: BTreeMap::new(),
             under_way: BTreeMap::new(),
             cuts: BTreeMap::new(),
+            firewalled: None,
             dark: BTreeSet::new(),
             places: BTreeMap::new(),
             services: BTreeMap::new(),
@@ -180,6 +183,10 @@ impl Network {
 
     pub(crate) fn cut(&self, from: Place, to: Place) {
         *self.fabric().cuts.entry((from, to)).or_default() += 1;
+    }
+
+    pub(crate) fn set_firewalled(&self, place: Option<Place>) {
+        self.fabric().firewalled = place;
     }
 
     pub(crate) fn set_weather(&self, weather: Weather) {
@@ -304,7 +311,7 @@ impl Fabric {
     fn is_held(&mut self, connection: u64, to: usize) -> bool {
         let Some(open) = self.connections.get(&connection) else { return false };
         let link = (open.ends[1 - to].place, open.ends[to].place);
-        self.cuts.contains_key(&link)
+        self.cuts.contains_key(&link) || link.0 != link.1 && self.firewalled == Some(open.ends[1].place)
     }
 
     fn hold(&mut self, parcel: Parcel, connection: u64, to: usize) {

@@ -279,6 +279,13 @@ impl Core {
         heartbeat_age(metrics, id).is_some_and(|beat| beat < self.reachability_window())
     }
 
+    /// Whether enough other voters respond to heartbeats to form a quorum without this server.
+    pub(crate) fn reaches_other_voters(&self) -> bool {
+        let metrics = self.metrics();
+        let voters = || metrics.membership_config.voter_ids();
+        voters().filter(|id| *id != self.me && self.is_reachable(&metrics, *id)).count() > voters().count() / 2
+    }
+
     fn reachability_window(&self) -> Duration {
         self.timing.election_max * 2
     }

@@ -4,7 +4,7 @@
 //! add nothing to the history that the invariants check: each scenario makes its own checks.
 //!
 //! A *fresh* server is one that starts with an empty data directory. The seed modulo 12 selects the scenario, and the
-//! remainders 10 and 11 select none:
+//! remainder 11 selects none:
 //!
 //! - Scenario 0: A cluster grows from one server to three. The first server is killed as soon as the third is ready.
 //!   The check is that the cluster keeps its quorum.
@@ -22,6 +22,8 @@
 //! - Scenario 9: A worker's cluster is temporarily unavailable, and is later replaced by another cluster. The check is
 //!   that the worker reports that its cluster was replaced only after the replacement, and not during the temporary
 //!   outage.
+//! - Scenario 10: The leader's firewall blocks incoming connections. The check is that another server takes over before
+//!   any session can expire, and stays the leader.
 
 use std::collections::BTreeSet;
 
@@ -43,6 +45,7 @@ use crate::{
 
 mod addresses;
 mod bootstrap;
+mod firewall;
 mod rolling;
 mod workers;
 
@@ -50,7 +53,7 @@ type Checked = Result<(), Violation>;
 type Scenario = fn(&mut Deployment) -> Checked;
 
 /// The seed modulo [`CYCLE`] selects a scenario, or none.
-const SCENARIOS: [(&str, Scenario); 10] = [
+const SCENARIOS: [(&str, Scenario); 11] = [
     ("one server grows to three", rolling::growth),
     ("a name stops resolving to a silent server", bootstrap::beside_a_delisted_server),
     ("fresh servers start beside silent ones", bootstrap::beside_silent_servers),
@@ -61,6 +64,7 @@ const SCENARIOS: [(&str, Scenario); 10] = [
     ("each server is killed before its replacement starts", rolling::kill_first),
     ("each server is killed when its replacement is ready", rolling::start_first),
     ("a worker outlives its cluster", workers::outlives_its_cluster),
+    ("the leader accepts no connections", firewall::blocks_the_leader),
 ];
 const CYCLE: u64 = 12;
 const STEP_US: u64 = 5_000;

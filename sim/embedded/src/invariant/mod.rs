@@ -6,6 +6,7 @@
 //! - `heals`: After the faults have ended, all servers serve requests and have the same state.
 //! - `readiness`: The cluster keeps its quorum if an old server is killed as soon as its replacement reports that it is
 //!   ready.
+//! - `reachable`: A leader that accepts no connections is soon replaced.
 //! - `starts`: A server can start again after a crash.
 //! - `syncs`: A server exits if a write or sync of its log fails.
 //! - `reasons`: A server exits on its own only because of a disk problem, or because it was removed from the cluster.
