@@ -41,6 +41,8 @@ pub struct S3Settings<'s> {
     pub external_id: Option<&'s str>,
     /// The encryption that each upload requests.
     pub encryption: Option<ServerSideEncryption<'s>>,
+    /// Whether each upload has a SHA-256 checksum, which buckets with Object Lock require.
+    pub has_checksum: bool,
     /// The limits of each request.
     pub limits: S3Limits,
 }
@@ -81,7 +83,8 @@ impl S3Bucket {
     /// # Errors
     /// Fails if a setting is invalid, or if the bucket is on AWS and no region is configured.
     pub fn new(provider: Provider, settings: S3Settings<'_>) -> Result<S3Bucket, Misconfigured> {
-        let S3Settings { bucket, region, endpoint, keys, role_arn, external_id, encryption, limits } = settings;
+        let S3Settings { bucket, region, endpoint, keys, role_arn, external_id, encryption, has_checksum, limits } =
+            settings;
         let Endpoint { region, url, host, .. } = bucket_endpoint(&provider, bucket, region, endpoint)?;
         let mut provider = provider.or_region(&region).with_keys(keys);
         if let Some(arn) = role_arn {
@@ -96,10 +99,10 @@ impl S3Bucket {
             .with_endpoint(url.as_str().trim_end_matches('/'))
             .with_credentials(Arc::new(provider))
             .with_http_connector(transport)
-            // Buckets with Object Lock require a checksum. The signature needs this one anyway.
-            .with_checksum_algorithm(Checksum::SHA256)
             // The library would repeat a request with its old signature and credentials.
             .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() });
+        // The signature needs this checksum anyway.
+        let builder = if has_checksum { builder.with_checksum_algorithm(Checksum::SHA256) } else { builder };
         let builder = match encryption {
             None => builder,
             Some(ServerSideEncryption::Kms(key)) => builder.with_sse_kms_encryption(key),

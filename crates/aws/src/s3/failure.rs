@@ -36,7 +36,10 @@ impl S3Failure {
     pub(super) fn of_response(status: u16, code: &str, message: &str) -> Option<S3Failure> {
         let (is_transient, remedy) = match (status, code) {
             (412, _) | (404, "NoSuchKey" | "NoSuchUpload") => return None,
-            (501, _) => (false, "the store must support conditional writes, SHA-256 checksums and any `encryption`"),
+            (501, _) => (
+                false,
+                "set `checksum: none` if the store has no SHA-256 checksums; it must support conditional writes and any `encryption`",
+            ),
             // S3 responds with 409 to the loser of two concurrent conditional writes.
             (408 | 409 | 429 | 500.., _) | (_, "RequestTimeout" | "ExpiredToken" | "IncompleteBody") => {
                 (true, "retrying")

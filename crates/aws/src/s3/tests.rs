@@ -12,7 +12,7 @@ const KEYS: [(&str, &str); 3] =
 fn settings() -> S3Settings<'static> {
     let limits = S3Limits { timeout: Duration::from_secs(60), max_response_bytes: 1000 };
     let (region, endpoint, keys, role_arn, external_id, encryption) = Default::default();
-    S3Settings { bucket: "lake", region, endpoint, keys, role_arn, external_id, encryption, limits }
+    S3Settings { bucket: "lake", region, endpoint, keys, role_arn, external_id, encryption, has_checksum: true, limits }
 }
 
 async fn put(mock: &Mock, settings: S3Settings<'_>) -> S3Failure {

@@ -9,6 +9,7 @@ mod gaps;
 mod handle;
 mod log;
 mod multipart;
+mod probe;
 mod reader;
 mod rejected;
 mod store;

@@ -19,7 +19,7 @@ use tenure_aws::{
 use tenure_document::flow::{
     Reason,
     reason::Code,
-    spec::{S3Encryption, S3Location},
+    spec::{S3Checksum, S3Encryption, S3Location},
 };
 use tenure_pipeline::committer::RETRY_TIMEOUT;
 use tenure_system::secret;
@@ -44,15 +44,13 @@ const MAX_INLINE_HASH_BYTES: usize = 1024 * 1024;
 static HASHERS: Semaphore = Semaphore::const_new(2);
 /// How often an update is attempted while other nodes keep changing its object.
 const MAX_UPDATE_ATTEMPTS: usize = 10;
-/// The object with which conditional writes are tested. No flow's ID starts with an underscore.
-const PROBE: &str = "_tenure/_probe";
 
 /// The `ETag` of an object, on which a write can be made conditional.
 #[derive(Clone)]
-pub(super) struct ObjectVersion(UpdateVersion);
+pub(super) struct ObjectVersion(pub(super) UpdateVersion);
 
 pub(super) struct ObjectStore {
-    client: AmazonS3,
+    pub(super) client: AmazonS3,
     /// See [`S3Bucket::create_only`].
     pub(super) create_only: AmazonS3,
     pub(super) url: String,
@@ -100,6 +98,7 @@ impl ObjectStore {
                 S3Encryption::Aes256 => ServerSideEncryption::Aes256,
                 S3Encryption::KmsKey(key) => ServerSideEncryption::Kms(key),
             }),
+            has_checksum: location.checksum == S3Checksum::Sha256,
             limits,
         };
         let bucket = S3Bucket::new(Provider::shared(), settings);
@@ -111,24 +110,6 @@ impl ObjectStore {
 
     pub(super) fn error(&self, code: Code, name: &str, why: impl Display) -> Reason {
         Reason::new(code, format!("{}/{name}: {why}", self.url))
-    }
-
-    /// Fails unless the store refuses to create an object twice, and to replace another version than the expected one.
-    pub(super) async fn probe(&self) -> Result<(), Reason> {
-        let body = Bytes::from_static(b"Tenure tests conditional writes with this object.\n");
-        let other = ObjectVersion(UpdateVersion { e_tag: Some(format!("\"{:032}\"", 0)), version: None });
-        let ignored = if self.create(PROBE, body.clone()).await? && self.create(PROBE, body.clone()).await? {
-            "If-None-Match"
-        } else if self.replace(PROBE, Some(&other), body).await?.is_some() {
-            "If-Match"
-        } else {
-            return Ok(());
-        };
-        let why = format!(
-            "the store ignores conditional writes ({ignored}), so a former holder could store records again; use \
-             Amazon S3, or upgrade the store and any proxy in front of it"
-        );
-        Err(self.error(Code::SinkRefuses, PROBE, why))
     }
 
     /// Creates an object. Returns false if it exists, which an earlier attempt of this same call may have caused.
@@ -210,7 +191,11 @@ impl ObjectStore {
         Ok(folders.filter_map(|path| path.filename().map(str::to_owned)).collect())
     }
 
-    async fn get(&self, name: &str, range: Option<GetRange>) -> Result<Option<(Bytes, ObjectVersion)>, Reason> {
+    pub(super) async fn get(
+        &self,
+        name: &str,
+        range: Option<GetRange>,
+    ) -> Result<Option<(Bytes, ObjectVersion)>, Reason> {
         let get = |client: AmazonS3, path| {
             let options = GetOptions { range: range.clone(), ..GetOptions::default() };
             async move {

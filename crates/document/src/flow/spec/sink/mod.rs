@@ -22,7 +22,9 @@ pub use self::{
     mysql::MySqlSink,
     postgres::{CommitLayout, Postgres},
     routes::{MAX_ROUTES, RowColumn, TableRoute},
-    s3::{FilePartition, MAX_FILE_BATCH_BYTES, MIN_FILE_PERIOD, ParquetType, S3Encryption, S3Location, S3Sink},
+    s3::{
+        FilePartition, MAX_FILE_BATCH_BYTES, MIN_FILE_PERIOD, ParquetType, S3Checksum, S3Encryption, S3Location, S3Sink,
+    },
     serve::Serve,
     settings::{MAX_LINGER_PERIOD, PositionStore, SinkCapabilities, SinkSettings},
     sqlite::{ONE_MACHINE, Sqlite},

@@ -10,6 +10,7 @@ use super::{Database, SinkCapabilities, SinkSettings, Table, table::TableNaming}
 use crate::{
     flow::spec::{Column, ConnectorInfo, Document, ProblemList, RowField, Secret, Span, is_default},
     sharing::Shared,
+    version::Release,
 };
 
 /// Maximum size of one file's records in memory. The record that crosses the limit is still accepted.
@@ -52,6 +53,9 @@ pub struct S3Sink {
     /// The server-side encryption that each upload requests. Default: the bucket's own setting.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<S3Encryption>,
+    /// The checksum that each upload has. Default: `sha256`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub checksum: S3Checksum,
     /// How long records are collected for one file, from `1s` to `1h`. The file is written earlier if the records reach
     /// 32 MiB. Default: `5m`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -79,6 +83,18 @@ pub enum FilePartition {
     Day,
     /// One folder for each hour, within that of its day.
     Hour,
+}
+
+/// The checksum header of an upload to S3.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum S3Checksum {
+    /// SHA-256, which buckets with Object Lock require.
+    #[default]
+    #[serde(alias = "SHA256")]
+    Sha256,
+    /// No checksum header, for a store that rejects it. The request's signature still covers the contents.
+    None,
 }
 
 /// The server-side encryption of objects in S3.
@@ -109,6 +125,9 @@ pub struct S3Location {
     pub external_id: Option<String>,
     /// See [`S3Sink::encryption`].
     pub encryption: Option<S3Encryption>,
+    /// See [`S3Sink::checksum`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub checksum: S3Checksum,
 }
 
 /// The type of a column in a Parquet file.
@@ -184,7 +203,7 @@ impl S3Location {
 impl S3Sink {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "s3",
-        added: &[],
+        added: &[("sink.s3.checksum", Release(0, 5, 0))],
         secret_fields: &["access_key", "secret_key"],
         // A row cannot choose the endpoint, because requests may carry the node's own credentials.
         row_fields: &[
@@ -214,6 +233,7 @@ impl S3Sink {
             role_arn: self.role_arn.clone(),
             external_id: self.external_id.clone(),
             encryption: self.encryption.clone(),
+            checksum: self.checksum,
         }
     }
 

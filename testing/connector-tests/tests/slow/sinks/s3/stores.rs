@@ -29,20 +29,60 @@ fn rewriting(rewrite: fn(&mut [u8])) -> FaultProxy {
     })
 }
 
+fn report_success(response: &mut [u8]) {
+    if response.starts_with(b"HTTP/1.1 412") {
+        response[9..12].copy_from_slice(b"200");
+        let header = memchr::memmem::find(response, b"X-Amz-Id-2:").expect("MinIO sends this header");
+        response[header..header + 11].copy_from_slice(b"ETag:      ");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_object_store_that_ignores_conditional_writes_is_rejected() {
-    fn report_success(response: &mut [u8]) {
-        if response.starts_with(b"HTTP/1.1 412") {
-            response[9..12].copy_from_slice(b"200");
-            let header = memchr::memmem::find(response, b"X-Amz-Id-2:").expect("MinIO sends this header");
-            response[header..header + 11].copy_from_slice(b"ETag:      ");
-        }
-    }
     let (lake, proxy) = (Lake::on(&SERVER), rewriting(report_success));
     let sink = lake.open_through(&proxy);
     assert_refuses(&claim_failure(&sink, 1).await, "ignores conditional writes");
     assert_eq!(lake.files(), 0);
     assert_eq!(sink.fence(&grant("f", 2, 1)).await, Ok(()), "the flow can be removed");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_object_store_whose_conditional_writes_are_not_atomic_is_rejected() {
+    // Like such a store, the proxy refuses only a version that was already outdated when the race began.
+    let proxy = FaultProxy::scripted(SERVER.port, |link| {
+        let mut is_racing = false;
+        loop {
+            let (towards, mut bytes) = link.receive()?;
+            let has = |text: &str| memchr::memmem::find(&bytes, text.as_bytes()).is_some();
+            if bytes.starts_with(b"PUT ") {
+                is_racing = has("if-match: ") && !has(&"0".repeat(32));
+            } else if is_racing {
+                report_success(&mut bytes);
+            }
+            link.send(towards, &bytes)?;
+        }
+    });
+    let lake = Lake::on(&SERVER);
+    assert_refuses(&claim_failure(&lake.open_through(&proxy), 1).await, "two concurrent conditional writes");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_rejects_checksums_works_with_checksum_none() {
+    let proxy = FaultProxy::scripted(SERVER.port, |link| {
+        loop {
+            let (towards, bytes) = link.receive()?;
+            if towards == Towards::Server && memchr::memmem::find(&bytes, b"x-amz-checksum-").is_some() {
+                return link
+                    .send(Towards::Client, b"HTTP/1.1 501 No\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+            }
+            link.send(towards, &bytes)?;
+        }
+    });
+    let (lake, endpoint) = (Lake::on(&SERVER), format!("http://{}", proxy.address));
+    let error = claim_failure(&lake.open_through(&proxy), 1).await;
+    assert!(error.detail.contains("checksum: none"), "{error}");
+    let (sink, g) = first_claim(lake.open(json!({ "endpoint": endpoint, "checksum": "none" }))).await;
+    assert_eq!((write(&sink, &g, 1, rows([1])).await, lake.numbers()), (committed(1, 0), vec![1]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
