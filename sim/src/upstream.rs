@@ -115,6 +115,7 @@ struct Changing {
     acknowledged: BTreeMap<FlowId, u64>,
     /// The number of active outages.
     down: u32,
+    banned: Option<Place>,
     /// The time after which no more records are produced.
     end: Option<Time>,
 }
@@ -163,6 +164,7 @@ impl Upstream {
             forgotten: BTreeMap::new(),
             acknowledged: BTreeMap::new(),
             down: 0,
+            banned: None,
             end: None,
         };
         Upstream(Arc::new(Inner { executor, net, history, feeds, state: Mutex::new(state) }))
@@ -177,6 +179,11 @@ impl Upstream {
             state.hung_up.extend(all);
             state.subscriptions.close(&state.hung_up);
         }
+    }
+
+    /// Sets the machine whose connections the upstream closes and refuses, although it stays reachable.
+    pub fn set_banned(&self, machine: Option<Place>) {
+        lock(&self.0.state).banned = machine;
     }
 
     /// Ends all outages.
@@ -219,6 +226,17 @@ impl Upstream {
     /// Returns the properties of a flow's feed.
     pub fn feed(&self, flow: &FlowId) -> Option<Feed> {
         self.0.feeds.get(flow).copied()
+    }
+
+    /// Waits for the response to a machine's first packet.
+    async fn round_trip(&self, machine: Place) -> Result<(), Reason> {
+        let net = &self.0.net;
+        let (Some(there), Some(back)) = (net.leg(machine, Place::Upstream), net.leg(Place::Upstream, machine)) else {
+            self.0.executor.sleep(Duration::from_secs(3)).await;
+            return Err(Reason::new(Code::SourceUnreachable, "timed out"));
+        };
+        self.0.executor.sleep(there + back).await;
+        Ok(())
     }
 
     fn connect(&self, flow: &FlowId, pid: Pid, position: Option<u64>, machine: Place) -> Result<Connection, Reason> {
@@ -282,6 +300,15 @@ pub struct Dialer {
 }
 
 impl Opener for Dialer {
+    fn probe(&self, _: &Arc<Spec>) -> BoxFuture<'static, Result<(), Reason>> {
+        let (upstream, machine) = (self.upstream.clone(), self.machine);
+        Box::pin(async move {
+            upstream.round_trip(machine).await?;
+            let is_down = lock(&upstream.0.state).down > 0;
+            if is_down { Err(Reason::new(Code::SourceUnreachable, "connection refused")) } else { Ok(()) }
+        })
+    }
+
     fn open(
         &self,
         spec: &Arc<Spec>,
@@ -303,13 +330,10 @@ impl Opener for Dialer {
             if is_wrong {
                 return Err(Reason::new(Code::SourceUnreachable, "a wrong port, or a wrong key"));
             }
-            let net = &upstream.0.net;
-            let (Some(there), Some(back)) = (net.leg(machine, Place::Upstream), net.leg(Place::Upstream, machine))
-            else {
-                upstream.0.executor.sleep(Duration::from_secs(3)).await;
-                return Err(Reason::new(Code::SourceUnreachable, "timed out"));
-            };
-            upstream.0.executor.sleep(there + back).await;
+            upstream.round_trip(machine).await?;
+            if lock(&upstream.0.state).banned == Some(machine) {
+                return Err(Reason::new(Code::SourceFailed, "403 Forbidden"));
+            }
             if let Some(broadcast) = upstream.feed(&flow).and_then(|feed| feed.broadcast) {
                 let reader = live.expect("a broadcast feed is live");
                 upstream.await_turn(broadcast).await;
@@ -342,7 +366,8 @@ struct Connection {
 
 impl Connection {
     fn is_hung_up(&self) -> bool {
-        lock(&self.upstream.0.state).hung_up.contains(&self.reader)
+        let state = lock(&self.upstream.0.state);
+        state.hung_up.contains(&self.reader) || state.banned == Some(self.machine)
     }
 
     fn wait(&mut self, cx: &mut Context<'_>, span: Duration) -> Poll<()> {

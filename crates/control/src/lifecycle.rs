@@ -29,7 +29,7 @@ use tenure_document::{
 use crate::{
     cluster_state::{ClusterState, Stored},
     store_entry::{
-        Assignment, Connections, FencedBefore, Flow, Outcome, Phase, Purpose, SecondReader, StopRecord, Why,
+        Assignment, Connections, FencedBefore, Flow, Node, Outcome, Phase, Purpose, SecondReader, StopRecord, Why,
     },
 };
 
@@ -272,8 +272,10 @@ impl<'p> Records<'p> {
             (Phase::Held, Purpose::Run) => Lifecycle::Running { node, stale },
             (Phase::Leaving { to, to_session, why }, Purpose::Run) => {
                 let to_live = cluster_state.incarnation(to, *to_session).is_some_and(|target| {
-                    let (is_suspected, is_leaving) = (target.value.suspected, target.value.leaving);
-                    assignment.second().is_none_or(|second| !is_suspected && (second.is_ready() || !is_leaving))
+                    let Node { suspected, leaving, self_check, .. } = &*target.value;
+                    let is_at_fault = || self_check.as_ref().is_some_and(|it| it.gives_back(&self.flow.value.document));
+                    let may_connect = || !leaving && !is_at_fault();
+                    assignment.second().is_none_or(|second| !suspected && (second.is_ready() || may_connect()))
                 });
                 Lifecycle::Moving { from: node, to: to.clone(), to_live, why: why.clone() }
             }

@@ -20,7 +20,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_KEEPALIVE_PROBES: u32 = 3;
 
 /// Delay before the next address of a host is tried while the previous attempt is still pending (RFC 8305).
-const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+pub(crate) const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// Connects to `host:port`, using the first of its addresses that accepts.
 pub async fn dial(address: &str) -> Result<TcpStream, Reason> {

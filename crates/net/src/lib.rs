@@ -9,6 +9,7 @@ pub mod error_response;
 pub mod http;
 mod names;
 pub mod oauth2;
+pub mod probe;
 pub mod proxy;
 pub mod reach;
 pub mod redirect;

@@ -166,6 +166,11 @@ impl Connectors {
         })
     }
 
+    /// See [`Opener::probe`].
+    pub fn probe(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<(), Reason>> {
+        self.opener.probe(spec)
+    }
+
     /// Opens the flow's database to read gaps and rejected records. Returns `None` if the sink is not a database.
     ///
     /// # Errors

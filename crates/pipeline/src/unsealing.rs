@@ -57,6 +57,11 @@ impl<T: Opener + 'static> Opener for Unsealing<T> {
         Box::pin(async move { inner.check(&opened(spec, &*keys).await?).await })
     }
 
+    fn probe(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<(), Reason>> {
+        let (inner, keys, spec) = (self.inner.clone(), self.keys.clone(), spec.clone());
+        Box::pin(async move { inner.probe(&opened(spec, &*keys).await?).await })
+    }
+
     fn secrets(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<SourceSecrets, Reason>> {
         let (inner, keys, spec) = (self.inner.clone(), self.keys.clone(), spec.clone());
         Box::pin(async move { inner.secrets(&opened(spec, &*keys).await?).await })

@@ -19,6 +19,7 @@ use tenure_net::{
     download::Download,
     http::{HttpClient, Route},
     oauth2::{ClientCredentials, TokenClient, TokenRequest},
+    probe::probe,
     reach::Reach,
     unauthorized,
     upstreams::{ConnectionAttempt, Upstreams},
@@ -148,6 +149,27 @@ impl Opener for Sources {
                 tokio::fs::metadata(path).await.map_err(missing)?;
             }
             Ok(())
+        })
+    }
+
+    fn probe(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<(), Reason>> {
+        let (all, spec) = (self.clone(), Arc::clone(spec));
+        Box::pin(async move {
+            all.check_access(&spec).await?;
+            let secrets = SourceSecrets::of(&spec).await?;
+            let values = fixed_values(&spec, &secrets, None)?;
+            let value = |name: &str| values.value(name);
+            let probed = if let Some(proxy) = secrets.proxy(&spec)? {
+                probe(&proxy.0.address, |_| true).await
+            } else {
+                // If a login names the server, only the login's own server is known.
+                let of_login = || request::address_of(&spec, &spec.source.side_requests().next()?.url, value);
+                let Some(address) = upstream_address(&spec, value).or_else(of_login) else { return Ok(()) };
+                let reach = Reach::of(spec.source.get::<HttpSource>().and_then(|http| http.reach.as_deref()));
+                let uri = spec.source.url().and_then(|url| request::uri(&spec, url, value).ok());
+                probe(&address, |ip| reach.allows(ip, uri.as_ref().is_some_and(request::is_secure))).await
+            };
+            probed.map_err(|reason| secrets.redact_reason(reason))
         })
     }
 

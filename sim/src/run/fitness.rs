@@ -9,20 +9,25 @@
 //! 1. A running node loses its network route to a sink.
 //! 2. A node starts without a route to a sink.
 //! 3. A database becomes unavailable to all nodes, three times in a row.
-//! 4. A user suspends a flow that cannot be placed on any node.
+//! 4. A running node loses its route to the upstream, and a node starts without that route.
+//! 5. The upstream becomes unavailable to all nodes, and a node starts meanwhile.
+//! 6. The upstream refuses one node's connections.
+//! 7. A worker's link to the store is down for 9 of every 16 seconds.
+//! 8. A user suspends a flow that cannot be placed on any node.
 //!
 //! # Invariants
 //!
 //! All invariants of the standard runs apply, as well as these:
 //!
 //! - `faulty_nodes_give_back`: A node without a route to a sink is reported as at fault, and the flows that write to
-//!   that sink move to other nodes.
+//!   that sink move to other nodes. The flows of a node without a route to the upstream move within 15 seconds.
 //! - `faulty_nodes_take_nothing`: If a running node loses its network route to a sink, the node gets no new flows that
 //!   write to that sink. If a node starts without a route to the sink, the node gets no flows at all, unless at most a
 //!   quarter of the flows write to that sink.
 //! - `repaired_nodes_are_fit`: A node becomes fit again once its network route to the sink is restored.
-//! - `shared_failures_move_nothing`: When a database is unavailable to all nodes, no node becomes unfit and no flow
-//!   moves.
+//! - `shared_failures_move_nothing`: When a database or the upstream is unavailable to all nodes, no node becomes unfit
+//!   and no flow moves.
+//! - `unreliable_nodes_wait`: A node that keeps losing its session gets no flows between the losses.
 //! - `suspend_always_fences`: Suspending a flow raises its fence, even if the flow was never assigned to a node.
 //!
 //! # What is not simulated
@@ -51,6 +56,10 @@ pub const SEEDS: Range<u64> = 3_000_000..4_000_000;
 
 /// How long the simulator observes a state that must not change.
 const WATCH: Duration = Duration::from_secs(40);
+/// The time in which the flows must leave a node that has lost its route to the upstream.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a node stays away from an upstream after its first refusal.
+const REFUSAL_PERIOD: Duration = Duration::from_secs(5 * 60);
 
 impl Stage {
     /// Plays every scene once. Returns None after a violation.
@@ -61,7 +70,112 @@ impl Stage {
         for _ in 0..3 {
             self.stop_a_database(&mut dice)?;
         }
+        self.lose_the_upstream(&mut dice)?;
+        self.start_without_the_upstream(&mut dice)?;
+        self.stop_the_upstream(&mut dice)?;
+        self.ban_a_node(&mut dice)?;
+        self.flap_a_link()?;
         self.suspend_a_flow_without_a_place()
+    }
+
+    fn lose_the_upstream(&self, dice: &mut Rng) -> Option<()> {
+        let (machine, _) = self.pick_a_writer(dice)?;
+        let (name, link) = (self.cluster.name(machine), (Place::Upstream, Place::Machine(machine)));
+        self.around.history.note(format!("{name} loses its route to the upstream"));
+        self.around.net.cut(link);
+        if !self.reaches(MOVE_TIMEOUT, || self.holds_nothing(&name))? {
+            return self.fail("faulty_nodes_give_back", format!("{name} still has flows after {MOVE_TIMEOUT:?}"));
+        }
+        self.constantly("faulty_nodes_take_nothing", &format!("{name} has no flow"), WATCH, || {
+            self.holds_nothing(&name)
+        })?;
+        self.around.net.join(link);
+        self.await_recovery()
+    }
+
+    fn start_without_the_upstream(&self, dice: &mut Rng) -> Option<()> {
+        let (machine, _) = self.pick_a_writer(dice)?;
+        let (name, link) = (self.cluster.name(machine), (Place::Upstream, Place::Machine(machine)));
+        self.around.history.note(format!("{name} comes back without a route to the upstream"));
+        self.kill_and_await_failover(machine)?;
+        self.around.net.cut(link);
+        self.cluster.start(machine);
+        self.constantly("faulty_nodes_take_nothing", &format!("{name} has no flow"), WATCH, || {
+            self.holds_nothing(&name)
+        })?;
+        self.eventually("faulty_nodes_give_back", &format!("{name} is at fault"), || self.is_at_fault(&name))?;
+        self.around.net.join(link);
+        self.await_recovery()
+    }
+
+    /// Makes the upstream refuse all connections, or drop all packets.
+    fn stop_the_upstream(&self, dice: &mut Rng) -> Option<()> {
+        let ((machine, _), is_silent) = (self.pick_a_writer(dice)?, dice.below(2) == 0);
+        let set_down = |is_down: bool| {
+            let links = (0..self.cluster.len()).map(|machine| (Place::Upstream, Place::Machine(machine)));
+            match (is_silent, is_down) {
+                (false, _) => self.around.upstream.set_down(is_down),
+                (true, true) => links.for_each(|link| self.around.net.cut(link)),
+                (true, false) => links.for_each(|link| self.around.net.join(link)),
+            }
+        };
+        let name = self.cluster.name(machine);
+        self.kill_and_await_failover(machine)?;
+        self.until(self.around.executor.now().after(WATCH)).then_some(())?;
+        let (before, outage) = (self.holders(), Duration::from_millis(5_000 + dice.below(60_000)));
+        let (rule, what) = ("shared_failures_move_nothing", "no node is blamed");
+        let is_nobody_blamed = || {
+            self.all_nodes(|node| node.self_check.as_ref().is_none_or(|it| it.unreadable_upstreams().next().is_none()))
+        };
+        self.around.history.note("the upstream stops");
+        set_down(true);
+        self.constantly(rule, "no flow moves", outage, || self.holders() == before && is_nobody_blamed())?;
+        self.cluster.start(machine);
+        self.eventually(rule, &format!("{name} gets flows"), || !self.holds_nothing(&name))?;
+        self.constantly(rule, what, Duration::from_millis(dice.below(20_000)), is_nobody_blamed)?;
+        set_down(false);
+        self.constantly(rule, what, WATCH, is_nobody_blamed)?;
+        self.await_recovery()
+    }
+
+    fn ban_a_node(&self, dice: &mut Rng) -> Option<()> {
+        let (machine, _) = self.pick_a_writer(dice)?;
+        let name = self.cluster.name(machine);
+        self.around.history.note(format!("the upstream refuses {name}"));
+        self.around.upstream.set_banned(Some(Place::Machine(machine)));
+        let what = format!("{name} is at fault and its flows run elsewhere");
+        self.eventually("faulty_nodes_give_back", &what, || self.is_at_fault(&name) && self.holds_nothing(&name))?;
+        self.constantly("faulty_nodes_take_nothing", &format!("{name} has no flow"), WATCH, || {
+            self.holds_nothing(&name)
+        })?;
+        self.around.upstream.set_banned(None);
+        self.until(self.around.executor.now().after(REFUSAL_PERIOD - WATCH)).then_some(())?;
+        self.await_recovery()
+    }
+
+    fn flap_a_link(&self) -> Option<()> {
+        let machine = self.cluster.len() - 1;
+        let (name, link) = (self.cluster.name(machine), (Place::Machine(machine), Place::Store));
+        self.around.history.note(format!("the link of {name} to the store flaps"));
+        for _ in 0..4 {
+            self.around.net.cut(link);
+            self.until(self.around.executor.now().after(Duration::from_secs(9))).then_some(())?;
+            self.around.net.join(link);
+            let (what, up) = (format!("{name} has no flow"), Duration::from_secs(7));
+            self.constantly("unreliable_nodes_wait", &what, up, || self.holds_nothing(&name))?;
+        }
+        self.eventually("every_flow_runs", "all flows run", || self.all_run())
+    }
+
+    fn kill_and_await_failover(&self, machine: usize) -> Option<()> {
+        self.cluster.kill(machine);
+        self.eventually("every_flow_runs", "the flows of a dead node run elsewhere", || {
+            self.holds_nothing(&self.cluster.name(machine)) && self.all_run()
+        })
+    }
+
+    fn holds_nothing(&self, node: &NodeName) -> bool {
+        !self.holders().values().any(|holder| holder == node)
     }
 
     fn lose_a_route(&self, dice: &mut Rng) -> Option<()> {
@@ -90,12 +204,8 @@ impl Stage {
     fn start_without_a_route(&self, dice: &mut Rng) -> Option<()> {
         let (machine, sink) = self.pick_a_writer(dice)?;
         let (name, link) = (self.cluster.name(machine), (Place::Machine(machine), Place::Sink(sink)));
-        let has_nothing = || !self.holders().values().any(|holder| *holder == name);
         self.around.history.note(format!("{name} comes back without a route to db{sink}"));
-        self.cluster.kill(machine);
-        self.eventually("every_flow_runs", "the flows of a dead node run elsewhere", || {
-            has_nothing() && self.all_run()
-        })?;
+        self.kill_and_await_failover(machine)?;
         self.around.net.cut(link);
         self.cluster.start(machine);
         // A node whose fault affects only a small share of the sampled flows may take the other flows.
@@ -104,7 +214,7 @@ impl Stage {
             self.self_check(&name).is_some_and(|it| it.excluded().next().is_some())
                 && self.flows_of(sink).all(|flow| holders.get(flow) != Some(&name))
         };
-        let takes_nothing = || has_nothing() || has_only_others();
+        let takes_nothing = || self.holds_nothing(&name) || has_only_others();
         self.constantly("faulty_nodes_take_nothing", &format!("{name} has no flow"), WATCH, takes_nothing)?;
         self.eventually("faulty_nodes_give_back", &format!("{name} is at fault"), || self.is_at_fault(&name))?;
         self.around.net.join(link);
@@ -142,7 +252,11 @@ impl Stage {
     }
 
     fn await_recovery(&self) -> Option<()> {
-        let is_clear = |node: &Node| node.self_check == Some(SelfCheck::default());
+        let is_clear = |node: &Node| {
+            node.self_check
+                .as_ref()
+                .is_some_and(|it| SelfCheck { is_newcomer: false, ..it.clone() } == SelfCheck::default())
+        };
         self.eventually("repaired_nodes_are_fit", "no check fails", || self.all_nodes(is_clear) && self.all_run())?;
         // Wait for the rebalancing moves that follow a recovery.
         self.until(self.around.executor.now().after(WATCH)).then_some(())?;

@@ -35,7 +35,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        fitness::representatives,
+        fitness::{CheckKind, representatives},
         store_entry::{Assignment, Flow, Purpose, Why},
     };
 
@@ -60,7 +60,7 @@ mod tests {
                 orders.extend(database.map(|database| (flow, order(flow, database))));
                 let orders = Vec::from_iter(orders.values().cloned());
                 let documents = orders.iter().map(|order| -> &Document { &order.flow.document });
-                prop_assert_eq!(failing.representatives(&orders), representatives(documents));
+                prop_assert_eq!(failing.representatives(&orders), representatives(CheckKind::Resources, documents));
             }
         }
     }

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use super::{MAX_FAILURES, Needs};
 
 /// Failures are minor if they affect at most one in this many flows.
-const MIN_FLOWS_PER_AFFECTED: u64 = 4;
+pub(super) const MIN_FLOWS_PER_AFFECTED: u64 = 4;
 
 /// The number of flows with each [`Needs`], in a sample of the flows that a node could be assigned.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct GroupSizes {
     sizes: BTreeMap<Needs, u64>,
     total: u64,
@@ -17,13 +17,14 @@ pub(super) struct GroupSizes {
 }
 
 impl GroupSizes {
-    pub(super) fn of(flows: impl Iterator<Item = Needs>) -> GroupSizes {
-        let mut sizes: BTreeMap<Needs, u64> = BTreeMap::new();
-        flows.for_each(|needs| *sizes.entry(needs).or_default() += 1);
+    /// Counts the flows. A flow without needs belongs to no group.
+    pub(super) fn of(flows: impl Iterator<Item = Option<Needs>>) -> GroupSizes {
+        let (mut sizes, mut total) = (BTreeMap::<Needs, u64>::new(), 0);
+        flows.inspect(|_| total += 1).flatten().for_each(|needs| *sizes.entry(needs).or_default() += 1);
         let mut ascending: Vec<u64> = sizes.values().copied().collect();
         ascending.sort_unstable();
         let unchecked = ascending.iter().rev().skip(MAX_FAILURES).sum();
-        GroupSizes { sizes, total: ascending.iter().sum(), unchecked }
+        GroupSizes { sizes, total, unchecked }
     }
 
     /// Returns true if these failures together affect a small share of the flows. Each failure comes with whether it

@@ -1,6 +1,6 @@
 //! The events that are fed to the node state machine.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use tenure_document::{
     flow::Reason,
@@ -14,7 +14,7 @@ use tenure_flow_rules::{
     supervisor::Exit,
 };
 
-use crate::store_entry::InboxOrder;
+use crate::{fitness::Needs, store_entry::InboxOrder};
 
 /// An event that is fed to the node state machine.
 #[derive(Clone, Debug)]
@@ -74,6 +74,9 @@ pub enum Input {
     Reader(FlowId, ReaderId, ReaderEvent),
     /// The connection of a flow's second node, which has this session, has been compared with this node's.
     Compared(FlowId, SessionId, Compared),
+    /// The nodes with these sessions cannot read these upstreams, although other nodes can. A second connection that
+    /// fails on such a node says nothing about the upstream.
+    FaultyNodes(BTreeSet<(SessionId, Needs)>),
     /// Hand over all flows and shut down (SIGTERM).
     Leave {
         /// True if there is no other node to hand flows over to.

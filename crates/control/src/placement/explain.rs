@@ -155,6 +155,7 @@ impl fmt::Display for SlotState {
             SlotState::Open => "open",
             SlotState::Cordoned => "cordoned",
             SlotState::Unfit => "failing its checks",
+            SlotState::Probation => "waiting after a lost session",
             SlotState::Draining => "draining",
             SlotState::Leaving => "leaving",
         })

@@ -10,7 +10,7 @@ use tenure_document::id::{FlowId, NodeName};
 use super::{
     capacity::{self, Fitting},
     classes::Classes,
-    input::{Builder, Location, Override, PlacementInput, SlotState},
+    input::{Builder, Location, Override, PlacementInput},
     plan::{Detail, Move, Plan, plan, plan_from_tables},
     policy::Policy,
     tables::Tables,
@@ -175,7 +175,7 @@ impl Index {
 
     fn needs_last_resort(&self, plan: &Plan) -> bool {
         let view = &self.builder.view;
-        let unfit: Vec<_> = view.nodes.iter().filter(|node| node.state == SlotState::Unfit).collect();
+        let unfit: Vec<_> = view.nodes.iter().filter(|node| node.state.is_last_resort()).collect();
         let unassigned = plan.unplaced.iter().filter(|unplaced| unplaced.stays.is_none());
         let mut flows = unassigned.filter_map(|unplaced| self.tables.flow(&unplaced.flow));
         flows.any(|flow| unfit.iter().any(|node| node.has(&view.requires[flow.require as usize])))

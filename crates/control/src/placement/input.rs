@@ -21,7 +21,7 @@ use crate::{
 pub type Labels = BTreeMap<String, String>;
 
 /// The requirements that a flow places on its node.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Require {
     /// The labels that the node must have.
     pub labels: Labels,
@@ -29,7 +29,8 @@ pub struct Require {
     pub release: Release,
     /// The features that the node must be built with.
     pub features: Features,
-    /// The nodes on which the flow's health check fails, although they can run most other flows.
+    /// The nodes on which the flow's health check fails, although they can run most other flows. For a flow that loses
+    /// records in a move, also the nodes that may be about to be replaced.
     pub excluded: Vec<NodeName>,
 }
 
@@ -79,6 +80,8 @@ pub enum SlotState {
     /// The node is failing its own health checks. It is treated as cordoned, with one exception: it accepts flows that
     /// no other node can take.
     Unfit,
+    /// The node has recently lost a session, and is treated like an unfit one.
+    Probation,
     /// The node hands over its flows because an operator is draining it, or because its release is too old.
     Draining,
     /// The node hands over its flows because its process is shutting down.
@@ -256,7 +259,9 @@ pub(super) struct Builder {
     nodes: HashMap<NodeName, u32>,
     /// The nodes that exclude the flows with certain needs, sorted by name.
     exclusions: BTreeMap<Needs, Vec<NodeName>>,
-    requires: HashMap<(Release, Features, Vec<NodeName>), HashMap<Labels, u32>>,
+    /// The open nodes that [have just joined](crate::fitness::SelfCheck::is_newcomer).
+    newcomers: BTreeSet<u32>,
+    requires: HashMap<Require, u32>,
     /// The spread groups, by the label's name and then by its value.
     spreads: HashMap<String, HashMap<String, u32>>,
 }
@@ -264,13 +269,14 @@ pub(super) struct Builder {
 impl Builder {
     pub(super) fn new(cluster_state: &ClusterState) -> Builder {
         let mut view = PlacementInput { requires: vec![Require::default()], ..PlacementInput::default() };
-        let mut nodes = HashMap::new();
+        let (mut nodes, mut newcomers) = (HashMap::new(), BTreeSet::new());
         let mut exclusions: BTreeMap<Needs, Vec<NodeName>> = BTreeMap::new();
         for (name, node) in
             cluster_state.nodes.iter().filter(|(_, node)| node.value.runs_flows && !node.value.suspected)
         {
             nodes.insert(name.clone(), view.nodes.len() as u32);
-            for needs in node.value.self_check.iter().flat_map(|it| it.excluded()) {
+            let self_check = node.value.self_check.as_ref();
+            for needs in self_check.iter().flat_map(|it| it.excluded()) {
                 exclusions.entry(needs).or_default().push(name.clone());
             }
             let release = Release::of(&node.value.version);
@@ -280,8 +286,12 @@ impl Builder {
                 Some(Cordon::Draining) => SlotState::Draining,
                 Some(Cordon::Cordoned) => SlotState::Cordoned,
                 None if !node.value.is_fit() => SlotState::Unfit,
+                None if self_check.is_some_and(|it| it.is_on_probation) => SlotState::Probation,
                 None => SlotState::Open,
             };
+            if state.takes() && self_check.is_some_and(|it| it.is_newcomer) {
+                newcomers.insert(view.nodes.len() as u32);
+            }
             view.nodes.push(NodeSlot {
                 name: name.clone(),
                 session: node.session(),
@@ -292,6 +302,11 @@ impl Builder {
                 state,
             });
         }
+        // If all nodes have lost their sessions, the fault was probably the store's.
+        if !view.nodes.iter().any(|node| node.state.takes()) {
+            let on_probation = view.nodes.iter_mut().filter(|node| node.state == SlotState::Probation);
+            on_probation.for_each(|node| node.state = SlotState::Open);
+        }
         let oldest = view.nodes.iter().map(|node| node.release).min().unwrap_or_default();
         Builder {
             view,
@@ -299,6 +314,7 @@ impl Builder {
             additions: &LATER,
             nodes,
             exclusions,
+            newcomers,
             requires: HashMap::new(),
             spreads: HashMap::new(),
         }
@@ -394,47 +410,74 @@ impl Builder {
         let carried_out = records.assignment.is_some_and(|a| a.value.generation >= records.flow.modified);
         let request =
             flow.requested_node.as_ref().filter(|_| !carried_out).and_then(|node| self.nodes.get(node).copied());
+        let loses_records = has_holder && !records.can_overlap(request.is_some()) && misses_records(&flow.document);
+        let mut require = self.requirements(flow);
+        if loses_records && request.is_none() && !self.newcomers.is_empty() {
+            self.allow_one_move(records, &mut place, &mut require);
+        }
         FlowSlot {
             id: records.id.clone(),
             weight: flow.weight(),
-            require: self.require(flow),
+            require: self.index_of(require),
             spread: self.spread(flow),
             requested: request,
             epoch: records.assignment.map_or(0, |a| a.value.token.epoch),
-            loses_records: has_holder && !records.can_overlap(request.is_some()) && misses_records(&flow.document),
+            loses_records,
             second: second.and_then(|second| self.view.node_of(second)),
             location: place,
         }
     }
 
-    pub(super) fn require(&mut self, flow: &Flow) -> u32 {
-        let labels = &flow.document.placement.require;
-        let release = flow.needs_among(self.additions, self.oldest);
-        let features = Features::of_flow(&flow.document);
-        let excluded = self.excluded_nodes(flow, release, features);
-        if labels.is_empty() && release == Release::default() && features.is_empty() && excluded.is_empty() {
-            return 0;
+    /// Restricts a flow that loses records in a move, while newcomers may be replacing the other nodes. The flow may move
+    /// only to a newcomer, and then stays there.
+    fn allow_one_move(&self, records: &Records<'_>, place: &mut Location, require: &mut Require) {
+        let Location::On { node: holder, pinned } = place else { return };
+        if self.newcomers.contains(holder) {
+            *pinned |= records.assignment.is_some_and(|it| !matches!(it.value.why, Why::New | Why::Resumed));
+            return;
         }
-        let known = self.requires.entry((release, features, excluded.clone())).or_default();
-        known.get(labels).copied().unwrap_or_else(|| {
-            let require = self.view.requires.len() as u32;
-            self.view.requires.push(Require { labels: labels.clone(), release, features, excluded });
-            known.insert(labels.clone(), require);
-            require
-        })
+        // A flow that must leave its node cannot wait for a newcomer that may be full.
+        let current = &self.view.nodes[*holder as usize];
+        let may_wait = current.state.takes() && current.has(require);
+        let mut newcomers = self.newcomers.iter().map(|node| &self.view.nodes[*node as usize]);
+        if newcomers.any(|node| node.has(require) && (may_wait || node.capacity.is_none())) {
+            let others = (0..).zip(&self.view.nodes).filter(|(at, _)| at != holder && !self.newcomers.contains(at));
+            require.excluded.extend(others.map(|(_, node)| node.name.clone()));
+        }
     }
 
-    /// Returns the nodes that exclude the flow. If every eligible node does, returns none of them, so that the flow
-    /// still gets a node and reports its error.
-    fn excluded_nodes(&self, flow: &Flow, release: Release, features: Features) -> Vec<NodeName> {
+    pub(super) fn require(&mut self, flow: &Flow) -> u32 {
+        self.index_of(self.requirements(flow))
+    }
+
+    fn requirements(&self, flow: &Flow) -> Require {
+        let mut require = Require {
+            labels: flow.document.placement.require.clone(),
+            release: flow.needs_among(self.additions, self.oldest),
+            features: Features::of_flow(&flow.document),
+            excluded: Vec::new(),
+        };
         // Hashing a document is slow, and usually no node excludes anything.
-        if self.exclusions.is_empty() {
-            return Vec::new();
+        if !self.exclusions.is_empty() {
+            let excluded = Needs::all(&flow.document).filter_map(|needs| self.exclusions.get(&needs));
+            require.excluded = excluded.flatten().cloned().collect();
+            // If every eligible node excludes the flow, it must still get a node and report its error.
+            if !self.view.nodes.iter().any(|node| node.has(&require)) {
+                require.excluded.clear();
+            }
         }
-        let Some(excluded) = self.exclusions.get(&Needs::of(&flow.document)) else { return Vec::new() };
-        let labels = flow.document.placement.require.clone();
-        let require = Require { labels, release, features, excluded: excluded.clone() };
-        if self.view.nodes.iter().any(|node| node.has(&require)) { require.excluded } else { Vec::new() }
+        require
+    }
+
+    /// Returns the index of these requirements in [`PlacementInput::requires`], and adds them if necessary.
+    fn index_of(&mut self, require: Require) -> u32 {
+        if require == Require::default() {
+            return 0;
+        }
+        *self.requires.entry(require).or_insert_with_key(|require| {
+            self.view.requires.push(require.clone());
+            self.view.requires.len() as u32 - 1
+        })
     }
 
     fn spread(&mut self, flow: &Flow) -> Option<u32> {
@@ -466,7 +509,12 @@ impl SlotState {
 
     /// Returns true if the node keeps its current flows.
     pub fn keeps(self) -> bool {
-        matches!(self, SlotState::Open | SlotState::Cordoned | SlotState::Unfit)
+        matches!(self, SlotState::Open | SlotState::Cordoned) || self.is_last_resort()
+    }
+
+    /// Returns true if the node accepts only the flows that no other node can take.
+    pub(super) fn is_last_resort(self) -> bool {
+        matches!(self, SlotState::Unfit | SlotState::Probation)
     }
 }
 

@@ -1,18 +1,23 @@
 //! Runs the checks of [`tenure_control::fitness`], and publishes their results in the node's record.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+mod checks;
 
-use futures_util::future::join_all;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
 use tenure_control::{
-    cluster_state::ClusterState,
-    fitness::{CheckResult, FailingFlows, InspectedNode, Inspector, Needs, SelfCheck, Subject, representatives},
+    cluster_state::{ClusterState, Stored},
+    fitness::{CheckKind, CheckResult, Checked, FailingFlows, Inspector, Needs, SelfCheck, Subject, representatives},
     mirror::{Absorb as _, Mirror},
     session::Standing,
     store_entry::{Desired, Flow, InboxOrder, Node},
 };
 use tenure_document::{
-    flow::{Document, Reason, reason::Code},
-    id::{FlowId, NodeName},
+    flow::Document,
+    id::{FlowId, NodeName, SessionId},
     moment::Moment,
 };
 use tenure_pipeline::{connectors::Connectors, world::World};
@@ -20,6 +25,7 @@ use tenure_store::Store;
 use tokio::sync::watch;
 use tracing::{debug, error, info, warn};
 
+use self::checks::RunningChecks;
 use super::{
     calls,
     critical_task::{self, Process},
@@ -36,7 +42,6 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause between rounds while no check is in progress. An idle round only looks for flows that have started to
 /// fail.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before retrying the first read from the store at startup.
 const START_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum age of a cached flow document. An older one is read from the store again, in case the flow was changed or
@@ -68,7 +73,9 @@ pub struct FitnessChecks {
 struct Rounds {
     parts: FitnessChecks,
     inspector: Inspector,
+    checks: RunningChecks,
     failing: FailingFlows,
+    faulty_nodes: BTreeSet<(SessionId, Needs)>,
     /// The documents of the flows being checked, with the time at which each was read. The document is `None` if the
     /// flow should not run.
     documents: BTreeMap<FlowId, (Moment, Option<Document>)>,
@@ -89,7 +96,9 @@ impl FitnessChecks {
         });
         let rounds = Rounds {
             inspector: Inspector::new(self.me.clone()),
+            checks: RunningChecks::new(world.clone(), self.connectors.clone()),
             failing: FailingFlows::default(),
+            faulty_nodes: BTreeSet::new(),
             parts: self,
             documents: BTreeMap::new(),
         };
@@ -109,17 +118,18 @@ impl Rounds {
         };
         self.round(|| first.clone()).await;
         loop {
-            let is_idle = self.inspector.report() == SelfCheck::default();
+            let is_idle = self.inspector.begin_round(nodes.borrow().latest()).is_empty();
             world.sleep(if is_idle { IDLE_INTERVAL } else { ROUND_INTERVAL }).await;
             if nodes.borrow().at().is_none() {
                 continue;
             }
-            let mut failing = self.parts.node.failing_orders().await;
-            // A node is not expected to have the secrets of a flow that its build cannot run.
-            failing.retain(|order| self.parts.record.is_built_for(&order.flow.document));
-            self.examine(&failing, false);
+            let is_witness =
+                |(name, node): (&NodeName, &Stored<Arc<Node>>)| *name != self.parts.me && node.value.can_witness();
+            let has_witnesses = nodes.borrow().latest().nodes.iter().any(is_witness);
+            self.examine_own_flows(has_witnesses).await;
             self.round(|| nodes.borrow().latest().clone()).await;
             let cluster = nodes.borrow().latest().clone();
+            self.note_faulty_nodes(&cluster);
             self.publish(&cluster).await;
         }
     }
@@ -135,7 +145,12 @@ impl Rounds {
         let nodes = calls::read_all(&**world, &**store, vec![keys::NODES.into()]).await?;
         nodes.entries.iter().filter_map(decode_watch::fact).for_each(|fact| cluster.absorb(fact));
         let orders = self.sample(&cluster, None).await?;
-        self.examine(&orders, true);
+        if !orders.is_empty() {
+            self.parts.node.track_record.lock().joins_working_cluster(self.parts.world.now());
+        }
+        for kind in CheckKind::ALL {
+            self.examine(kind, representatives(kind, orders.iter().map(|order| &*order.flow.document)), true);
+        }
         Ok(cluster)
     }
 
@@ -168,31 +183,44 @@ impl Rounds {
     /// Picks another flow to test with if a failed self-check used a flow that has since been stopped or changed. The
     /// node's problem may still exist, so the check must continue. The new flow must have the same requirements as the
     /// old one. If there is no such flow, the check is dropped.
-    async fn replace_obsolete(&mut self, results: &mut Vec<(Needs, CheckResult)>, cluster: &ClusterState) {
+    async fn replace_obsolete(&mut self, results: &mut Vec<Checked>, cluster: &ClusterState) {
         let mut failures = self.inspector.report().failures;
-        failures
-            .retain(|it| (it.is_own_fault || it.is_from_start) && results.contains(&(it.needs, CheckResult::Obsolete)));
+        let is_obsolete = |needs| results.iter().any(|it| it.needs == needs && it.result == CheckResult::Obsolete);
+        failures.retain(|it| (it.is_own_fault || it.is_from_start) && is_obsolete(it.needs));
         if failures.is_empty() {
             return;
         }
         let sample = self.sample(cluster, None).await;
         let documents = sample.iter().flatten().map(|order| &*order.flow.document);
-        let others = representatives(documents.filter(|document| failures.iter().all(|it| it.flow != document.id)));
+        let documents = documents.filter(|document| failures.iter().all(|it| it.flow != document.id));
+        let others = CheckKind::ALL.map(|kind| representatives(kind, documents.clone())).concat();
         for failure in &failures {
             let other = others.iter().find(|(needs, _)| *needs == failure.needs);
             if let Some((needs, document)) = other {
                 self.inspector.substitute(*needs, document.id.clone());
             }
             if other.is_some() || sample.is_err() {
-                results.retain(|(needs, _)| *needs != failure.needs);
+                results.retain(|it| it.needs != failure.needs);
             }
         }
     }
 
-    fn examine(&mut self, orders: &[Arc<InboxOrder>], is_from_start: bool) {
+    /// Starts the checks that the state of this node's own flows calls for.
+    async fn examine_own_flows(&mut self, has_witnesses: bool) {
+        let (mut symptoms, now) = (self.parts.node.symptoms(has_witnesses).await, self.parts.world.now());
+        // A node is not expected to have the secrets of a flow that its build cannot run.
+        symptoms.failing.retain(|order| self.parts.record.is_built_for(&order.flow.document));
+        let failing = self.failing.representatives(&symptoms.failing);
+        self.examine(CheckKind::Resources, failing, false);
+        for document in self.inspector.examine_upstreams(now, symptoms.feeds) {
+            self.documents.insert(document.id.clone(), (now, Some(document)));
+        }
+    }
+
+    fn examine(&mut self, kind: CheckKind, flows: Vec<(Needs, &Document)>, is_from_start: bool) {
         let now = self.parts.world.now();
-        for (needs, document) in self.failing.representatives(orders) {
-            if self.inspector.examine(now, needs, document, is_from_start) {
+        for (needs, document) in flows {
+            if self.inspector.examine(now, (kind, needs), document, is_from_start) {
                 self.documents.insert(document.id.clone(), (now, Some(document.clone())));
             }
         }
@@ -201,11 +229,14 @@ impl Rounds {
     async fn round(&mut self, cluster: impl Fn() -> ClusterState) {
         let subjects = self.inspector.begin_round(&cluster());
         self.read_documents(&subjects).await;
-        let results = join_all(subjects.iter().map(|subject| self.check(subject))).await;
-        let mut results = results.into_iter().flatten().collect();
+        let with_document = |subject: Subject| {
+            let (_, document) = self.documents.get(&subject.flow)?;
+            Some((subject, document.as_ref()))
+        };
+        let mut results = self.checks.run(subjects.into_iter().filter_map(with_document).collect()).await;
         self.replace_obsolete(&mut results, &cluster()).await;
-        let node = self.inspected_node().await;
-        self.inspector.end_round(self.parts.world.now(), node, &cluster(), results);
+        let is_cut_off = self.parts.node.status().borrow().standing != Standing::Live;
+        self.inspector.end_round(self.parts.world.now(), is_cut_off, &cluster(), results);
         if self.inspector.needs_count(self.parts.world.now()) {
             self.count_flows(&cluster()).await;
         }
@@ -226,7 +257,10 @@ impl Rounds {
                 "this node cannot run a flow that other nodes can run; marking the node as not ready, and \
                  releasing every flow that it cannot run"
             ),
-            (Some(_), None) => info!("this node passes its self-checks again and is accepting flows"),
+            (Some(_), None) => {
+                self.parts.node.track_record.lock().recovered(self.parts.world.now());
+                info!("this node passes its self-checks again and is accepting flows");
+            }
             _ => (),
         }
     }
@@ -238,11 +272,17 @@ impl Rounds {
         self.inspector.count_flows(self.parts.world.now(), orders.iter().map(|order| &*order.flow.document));
     }
 
-    async fn inspected_node(&self) -> InspectedNode {
-        let node = &self.parts.node;
-        // The query visits every flow, and its result matters only for a check that has failed before.
-        let has_live_feeds = !self.inspector.report().failures.is_empty() && node.has_live_feeds().await;
-        InspectedNode { is_cut_off: node.status().borrow().standing != Standing::Live, has_live_feeds }
+    /// Passes the nodes that cannot read an upstream to this node's state machine, if they have changed.
+    fn note_faulty_nodes(&mut self, cluster: &ClusterState) {
+        let mut faulty = BTreeSet::new();
+        for node in cluster.nodes.values() {
+            let upstreams = node.value.self_check.iter().flat_map(SelfCheck::unreadable_upstreams);
+            faulty.extend(upstreams.map(|upstream| (node.session(), upstream)));
+        }
+        if faulty != self.faulty_nodes {
+            self.faulty_nodes.clone_from(&faulty);
+            self.parts.node.set_faulty_nodes(faulty);
+        }
     }
 
     /// Reloads outdated flow documents. While the store is unavailable, the cached ones stay in use.
@@ -266,25 +306,11 @@ impl Rounds {
         }
     }
 
-    async fn check(&self, Subject { flow, needs }: &Subject) -> Option<(Needs, CheckResult)> {
-        let document = self.documents.get(flow)?.1.clone().filter(|document| Needs::of(document) == *needs);
-        let Some(spec) = document.and_then(|document| document.check().ok()) else {
-            return Some((*needs, CheckResult::Obsolete));
-        };
-        let world: &dyn World = &*self.parts.world;
-        let timed_out = || Reason::new(Code::SinkUnreachable, format!("no response within {CHECK_TIMEOUT:?}"));
-        let checked = world.timeout(CHECK_TIMEOUT, self.parts.connectors.check(Arc::new(spec))).await;
-        Some((
-            *needs,
-            checked.unwrap_or_else(|| Err(timed_out())).map_or_else(CheckResult::Failed, |()| CheckResult::Passed),
-        ))
-    }
-
     /// Writes the self-check results to the node's store entry if they have changed. A failed write is retried after
     /// the next round of checks.
     async fn publish(&self, cluster: &ClusterState) {
-        let FitnessChecks { me, record, world, store, results, .. } = &self.parts;
-        let self_check = results.borrow().clone();
+        let FitnessChecks { me, record, world, store, results, node, .. } = &self.parts;
+        let self_check = results.borrow().clone().map(|checks| node.track_record.lock().added_to(checks, world.now()));
         let own = cluster.nodes.get(me).filter(|node| node.value.holder == record.holder);
         // A server of an older release drops the features when it rewrites the entry, for example to clear a suspicion.
         if let Some(own) = own.filter(|own| own.value.self_check != self_check || own.value.features != record.features)

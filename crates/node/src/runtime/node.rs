@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tenure_control::{
-    fitness::SelfCheck,
+    fitness::{Needs, SelfCheck, TrackRecord},
     leftovers::discards_backlog,
     node::{CommitResult, Effect, Input, NodeMachine, STRICT_STUCK_TIMEOUT, Setup},
     session::{ABORT_TIMEOUT, Standing, Timing},
@@ -109,6 +109,7 @@ pub struct NodeHandle {
     released: Arc<Notify>,
     reason_to_stay_out: watch::Receiver<Option<String>>,
     unreadable_orders: Arc<Mutex<UnreadableOrders>>,
+    pub(super) track_record: Arc<Mutex<TrackRecord>>,
 }
 
 impl NodeHandle {
@@ -150,6 +151,11 @@ impl NodeHandle {
         drop(self.to_node.send(Input::Leave { alone, deadline }));
     }
 
+    /// See [`Input::FaultyNodes`].
+    pub(super) fn set_faulty_nodes(&self, sessions: BTreeSet<(SessionId, Needs)>) {
+        drop(self.to_node.send(Input::FaultyNodes(sessions)));
+    }
+
     /// Returns a watch on the node's status.
     pub fn status(&self) -> watch::Receiver<NodeStatus> {
         self.status.clone()
@@ -186,6 +192,7 @@ pub fn start(parts: NodeParts) -> NodeHandle {
         released: Arc::default(),
         reason_to_stay_out,
         unreadable_orders: Arc::clone(&inbox.unreadable),
+        track_record: Arc::default(),
     };
     let watchdog = Watchdog::start(parts.pipelines.data());
     let shell = Shell {
@@ -201,6 +208,7 @@ pub fn start(parts: NodeParts) -> NodeHandle {
         inbox,
         reporter: parts.reporter,
         self_check: parts.self_check,
+        track_record: Arc::clone(&handle.track_record),
         validity: Validity::default(),
         watchdog,
         lease: None,
@@ -229,6 +237,7 @@ struct Shell {
     inbox: inbox::Handle,
     reporter: Reporter,
     self_check: Option<watch::Receiver<Option<SelfCheck>>>,
+    track_record: Arc<Mutex<TrackRecord>>,
     validity: Validity,
     watchdog: Watchdog,
     lease: Option<LeaseId>,
@@ -270,9 +279,11 @@ impl Shell {
     fn step(&mut self, input: Input) {
         match &input {
             Input::SessionOpened { session, .. } => {
+                self.track_record.lock().session_opened(self.world.now());
                 self.validity = Validity::default();
                 self.session.send_replace(Some((*session, self.validity.clone())));
             }
+            Input::SessionGone => self.track_record.lock().session_lost(self.world.now()),
             Input::Renewed { committed, .. } => drop(self.committed.send_replace(*committed)),
             _ => (),
         }
@@ -448,12 +459,13 @@ impl Shell {
             (Arc::clone(&self.store), self.name.clone(), self.record.clone(), self.timing.ttl);
         let (to_node, timeout) = (self.to_node.clone(), self.timing.ttl);
         let (lease_slot, self_check) = (self.inbox.lease.clone(), self.self_check.clone());
+        let track_record = Arc::clone(&self.track_record);
         let (stay_out, is_first) = (self.stay_out.clone(), lease_slot.borrow().is_none());
         let world: Arc<dyn World> = self.world.clone();
         self.world.spawn(Box::pin(async move {
             if let Some(mut results) = self_check {
                 drop(world.timeout(timeout, results.wait_for(Option::is_some)).await);
-                record.self_check = results.borrow().clone();
+                record.self_check = results.borrow().clone().map(|it| track_record.lock().added_to(it, world.now()));
                 if record.self_check.is_none() {
                     return drop(to_node.send(Input::SessionFailed));
                 }

@@ -180,6 +180,11 @@ pub trait Opener: Send + Sync {
         Box::pin(std::future::ready(Ok(())))
     }
 
+    /// Checks that this node can reach the flow's upstream, or its proxy. The upstream must not see a connection.
+    fn probe(&self, _spec: &Arc<Spec>) -> BoxFuture<'static, Result<(), Reason>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Returns the secrets of the flow's source without opening it. Fails if [`Opener::check`] does.
     fn secrets(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<SourceSecrets, Reason>> {
         let (check, spec) = (self.check(spec), Arc::clone(spec));

@@ -17,8 +17,11 @@ use super::{
     overlap_timeout,
     upstream::{self, LATE_DROP_PERIOD, SecondProgress},
 };
-use crate::store_entry::{
-    Assignment, ComparisonProblem, Connections, InboxOrder, Phase, SecondReader, SecondState, UpstreamFacts, Why,
+use crate::{
+    fitness::Needs,
+    store_entry::{
+        Assignment, ComparisonProblem, Connections, InboxOrder, Phase, SecondReader, SecondState, UpstreamFacts, Why,
+    },
 };
 
 /// A move that cannot be called off waits this long even if its target has failed, because a refusal may be brief.
@@ -56,6 +59,8 @@ pub(super) struct Holding {
     is_pinned: bool,
     /// Since when the flow has been pinned, or has had a limit on its connections.
     restricted_since: Option<Moment>,
+    /// The session of the last second node that could not connect.
+    failed_second: Option<SessionId>,
 }
 
 /// What the holder has seen of the second node.
@@ -106,6 +111,7 @@ impl Holding {
             has_claimed: false,
             is_pinned: false,
             restricted_since: None,
+            failed_second: None,
         }
     }
 
@@ -152,6 +158,9 @@ impl Holding {
             seen.failing_since = (second.has_failed() && is_established).then(|| seen.failing_since.unwrap_or(now));
             seen
         });
+        if let Some(second) = connections.second.as_ref().filter(|second| second.has_failed()) {
+            self.failed_second = Some(second.session);
+        }
         if let Some(seen) = self.second.as_ref().filter(|_| is_reader_current) {
             self.facts = upstream::after_comparison(self.facts, seen.compared);
         }
@@ -192,7 +201,10 @@ impl Holding {
     }
 
     /// Lifts the pin and the limit after a while, because their cause may have been temporary.
-    fn expire_restrictions(&mut self, review: &mut Review<'_>) {
+    fn expire_restrictions(&mut self, review: &mut Review<'_>, is_faulty: impl Fn(SessionId) -> bool) {
+        if self.failed_second.take_if(|second| is_faulty(*second)).is_some() {
+            (self.facts, self.is_pinned) = (upstream::without_refusal(self.facts), false);
+        }
         if self.link.as_ref().is_some_and(Link::keeps_failing) {
             // An earlier failure of a second connection probably had the same cause, such as a missing route.
             self.facts = upstream::without_refusal(self.facts);
@@ -392,7 +404,11 @@ impl NodeMachine {
             review.has_reached(review.now.after(Duration::from_millis(1)));
         }
         holding.is_pinned |= holding.step == Step::CallOff;
-        holding.expire_restrictions(review);
+        holding.expire_restrictions(review, |second| {
+            let mut faults = self.connections.faulty_nodes.iter();
+            faults
+                .any(|(node, upstream)| *node == second && Needs::of_upstream(&order.flow.document) == Some(*upstream))
+        });
         let findings = upstream::findings(known_facts, holding.facts);
         self.out.extend(findings.map(|finding| Effect::WarnOfUpstream(review.flow.clone(), finding)));
         holding.link.iter_mut().for_each(|link| link.is_just_lost = false);

@@ -32,6 +32,7 @@ use self::{
 };
 use super::{Effect, Leaving, NodeMachine};
 use crate::{
+    fitness::Needs,
     session::Standing,
     store_entry::{Assignment, InboxOrder, Phase, Purpose},
 };
@@ -51,6 +52,8 @@ pub(super) struct ConnectionTable {
     last_reader: u64,
     /// The time after which a node that is shutting down no longer waits for second connections.
     overlaps_end_at: Option<Moment>,
+    /// See [`Input::FaultyNodes`](super::Input::FaultyNodes).
+    faulty_nodes: BTreeSet<(SessionId, Needs)>,
 }
 
 #[derive(Debug, Default)]
@@ -153,6 +156,17 @@ impl NodeMachine {
     pub fn continuity_flows(&self) -> Vec<(FlowId, Option<SecondOfFlow>)> {
         let held = |(flow, state): (&FlowId, &FlowConnections)| Some((flow.clone(), state.holding.as_ref()?.second()));
         self.connections.flows.iter().filter_map(held).collect()
+    }
+
+    /// Returns the orders of the flows for which this node is trying to open a second connection.
+    pub fn unconnected_seconds(&self) -> impl Iterator<Item = &Arc<InboxOrder>> {
+        let seconds = self.connections.flows.values().filter(|state| state.holding.is_none());
+        seconds.filter_map(|state| state.warm.as_ref()).filter(|warm| !warm.link.is_open()).map(|warm| &warm.order)
+    }
+
+    pub(super) fn on_faulty_nodes(&mut self, now: Moment, sessions: BTreeSet<(SessionId, Needs)>) {
+        self.connections.faulty_nodes = sessions;
+        Vec::from_iter(self.connections.flows().cloned()).iter().for_each(|flow| self.reconcile(now, flow));
     }
 
     pub(super) fn on_second_compared(&mut self, now: Moment, flow: &FlowId, second: SessionId, compared: Compared) {

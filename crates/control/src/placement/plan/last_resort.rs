@@ -12,12 +12,12 @@ use crate::placement::{
 
 /// Extends `plan` by placing its unassigned flows on unfit nodes.
 pub(super) fn complete(view: &PlacementInput, mut plan: Plan, policy: &Policy) -> Plan {
-    let has_unfit_nodes = view.nodes.iter().any(|node| node.state == SlotState::Unfit);
+    let has_unfit_nodes = view.nodes.iter().any(|node| node.state.is_last_resort());
     if !has_unfit_nodes || plan.unplaced.iter().all(|flow| flow.stays.is_some()) {
         return plan;
     }
     let mut rest = view.clone();
-    rest.nodes.iter_mut().filter(|node| node.state == SlotState::Unfit).for_each(|node| node.state = SlotState::Open);
+    rest.nodes.iter_mut().filter(|node| node.state.is_last_resort()).for_each(|node| node.state = SlotState::Open);
     // Pin every flow that already has a node, so that the second planning pass only places unassigned flows.
     let targets: BTreeMap<_, _> = plan.moves.iter().map(|it| (&it.flow, view.node(&it.to))).collect();
     for flow in &mut rest.flows {

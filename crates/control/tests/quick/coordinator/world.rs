@@ -790,7 +790,16 @@ fn failed_check(is_own_fault: bool, is_minor: bool) -> SelfCheck {
     let flow = FlowId::new("checked").unwrap();
     let (needs, reason) =
         (Needs::of(&document(&flow, &[]).document), Reason::new(Code::SinkUnreachable, "no such file"));
-    let failure = Failure { flow, needs, reason, witnesses: Vec::new(), is_from_start: true, is_own_fault, is_minor };
+    let failure = Failure {
+        flow,
+        kind: Default::default(),
+        needs,
+        reason,
+        witnesses: Vec::new(),
+        is_from_start: true,
+        is_own_fault,
+        is_minor,
+    };
     SelfCheck { failures: vec![failure], ..SelfCheck::default() }
 }
 

@@ -15,6 +15,11 @@ use crate::{
     store_entry::{Assignment, Flow, Node, Purpose, Why},
 };
 
+mod upstreams;
+
+/// The rounds until a node is at fault: one to publish its failure, one to see the witness's result, and five to confirm.
+const ROUNDS: usize = 7;
+
 fn document(id: &str, variable: &str) -> Document {
     let sink = json!({ "postgres": { "url": { "env": variable }, "table": "t" } });
     let flow = json!({ "id": id, "source": { "tcp": { "address": "h:1" } }, "codec": { "lines": {} }, "sink": sink });
@@ -34,14 +39,13 @@ struct Cluster {
     state: ClusterState,
     inspectors: Vec<Inspector>,
     now: Moment,
-    each_node: InspectedNode,
+    is_cut_off: bool,
 }
 
 impl Cluster {
     fn of(nodes: usize) -> Cluster {
         let inspectors = (0..nodes).map(|node| Inspector::new(name(node))).collect();
-        let mut cluster =
-            Cluster { state: ClusterState::default(), inspectors, now: Moment(0), each_node: InspectedNode::default() };
+        let mut cluster = Cluster { state: ClusterState::default(), inspectors, now: Moment(0), is_cut_off: false };
         (0..nodes).for_each(|node| cluster.publish(node));
         cluster
     }
@@ -67,7 +71,7 @@ impl Cluster {
     }
 
     fn examine(&mut self, node: usize, document: &Document, is_from_start: bool) -> bool {
-        self.inspectors[node].examine(self.now, Needs::of(document), document, is_from_start)
+        self.inspectors[node].examine(self.now, (CheckKind::Resources, Needs::of(document)), document, is_from_start)
     }
 
     /// Runs `rounds` rounds in which every check on node `n` returns `results[n]`.
@@ -75,12 +79,16 @@ impl Cluster {
         for _ in 0..rounds {
             self.now.0 += 1000;
             for (node, result) in results.iter().enumerate() {
-                let due = self.inspectors[node].begin_round(&self.state);
-                let results = due.into_iter().map(|subject| (subject.needs, result.clone())).collect();
-                self.inspectors[node].end_round(self.now, self.each_node, &self.state, results);
+                self.check(node, |_| result.clone());
                 self.publish(node);
             }
         }
+    }
+
+    fn check(&mut self, node: usize, result: impl Fn(Needs) -> CheckResult) {
+        let due = self.inspectors[node].begin_round(&self.state).into_iter();
+        let results = due.map(|Subject { needs, .. }| Checked { needs, started: self.now, result: result(needs) });
+        self.inspectors[node].end_round(self.now, self.is_cut_off, &self.state, results.collect());
     }
 
     fn report(&self, node: usize) -> SelfCheck {
@@ -114,8 +122,8 @@ fn flows_move_off_a_node_that_cannot_reach_their_sink_while_other_nodes_can() {
     cluster.add_flow(document("b", "B"), Some(0));
     cluster.add_flow(document("c", "B"), Some(1));
     cluster.examine(0, &document("a", "A"), false);
-    cluster.run(2, &[failed(Code::SinkUnreachable), CheckResult::Passed]);
-    assert!(cluster.report(0).takes_flows(), "one failure contradicted by a witness is not enough");
+    cluster.run(ROUNDS - 1, &[failed(Code::SinkUnreachable), CheckResult::Passed]);
+    assert!(cluster.report(0).takes_flows(), "the witness may not have noticed an outage yet");
     cluster.run(1, &[failed(Code::SinkUnreachable), CheckResult::Passed]);
     assert!(cluster.report(0).own_fault().is_some());
     cluster.add_flow(document("d", "B"), None);
@@ -143,10 +151,9 @@ fn a_sink_outage_that_affects_all_nodes_makes_no_node_unfit() {
 
 #[test]
 fn the_first_node_to_notice_a_cluster_wide_sink_outage_does_not_become_unfit() {
-    const LAG: usize = 25;
+    const LAG: usize = 4;
     for outage in 2..60 {
         let mut cluster = Cluster::of(3);
-        cluster.each_node.has_live_feeds = true;
         for second in 0..outage + 3 * LAG {
             (0..3).for_each(|node| _ = cluster.examine(node, &document("a", "A"), false));
             let result = |lag| match (LAG - lag..LAG + outage + lag).contains(&second) {
@@ -160,17 +167,21 @@ fn the_first_node_to_notice_a_cluster_wide_sink_outage_does_not_become_unfit() {
 }
 
 #[test]
-fn a_node_that_cannot_reach_the_sink_keeps_its_live_feeds_for_a_grace_period() {
-    for (code, rounds) in [(Code::SinkUnreachable, 30), (Code::SecretMissing, 2)] {
-        let mut cluster = Cluster::of(2);
-        cluster.each_node.has_live_feeds = true;
-        cluster.add_flow(document("a", "A"), Some(0));
-        cluster.examine(0, &document("a", "A"), false);
-        cluster.run(rounds, &[failed(code), CheckResult::Passed]);
-        assert_eq!(cluster.moves(), [""; 0]);
-        cluster.run(1, &[failed(code), CheckResult::Passed]);
-        assert_eq!(cluster.moves(), ["a n1"]);
-    }
+fn a_check_that_gets_no_response_counts_from_when_it_is_slow() {
+    let mut cluster = Cluster::of(2);
+    cluster.add_flow(document("a", "A"), Some(0));
+    cluster.examine(0, &document("a", "A"), false);
+    cluster.run(ROUNDS, &[CheckResult::Slow, CheckResult::Passed]);
+    assert_eq!(cluster.moves(), ["a n1"]);
+}
+
+#[test]
+fn a_witness_whose_own_check_has_become_slow_does_not_count_against_a_node() {
+    let mut cluster = Cluster::of(2);
+    cluster.examine(0, &document("a", "A"), false);
+    cluster.run(2, &[CheckResult::Slow, CheckResult::Passed]);
+    cluster.run(60, &[CheckResult::Slow, CheckResult::Slow]);
+    assert!(cluster.report(0).takes_flows());
 }
 
 #[test]
@@ -178,7 +189,7 @@ fn a_node_does_not_become_unfit_while_it_cannot_reach_the_store() {
     let mut cluster = Cluster::of(2);
     cluster.examine(0, &document("a", "A"), false);
     cluster.run(1, &[failed(Code::SinkUnreachable), CheckResult::Passed]);
-    cluster.each_node.is_cut_off = true;
+    cluster.is_cut_off = true;
     cluster.run(600, &[failed(Code::SinkUnreachable)]);
     assert!(cluster.report(0).takes_flows());
 }
@@ -187,9 +198,9 @@ fn a_node_does_not_become_unfit_while_it_cannot_reach_the_store() {
 fn a_missing_secret_makes_a_node_unfit_even_while_the_database_is_down() {
     let mut cluster = Cluster::of(2);
     cluster.examine(0, &document("a", "A"), true);
-    cluster.run(3, &[failed(Code::SecretMissing), failed(Code::SinkUnreachable)]);
+    cluster.run(ROUNDS, &[failed(Code::SecretMissing), failed(Code::SinkUnreachable)]);
     assert!(cluster.report(0).own_fault().is_some());
-    cluster.run(3, &[failed(Code::SinkUnreachable), failed(Code::SinkUnreachable)]);
+    cluster.run(ROUNDS, &[failed(Code::SinkUnreachable), failed(Code::SinkUnreachable)]);
     assert!(cluster.report(0).takes_flows(), "once it has the secret, the failure is shared");
 }
 
@@ -212,15 +223,10 @@ fn a_new_node_accepts_no_flows_while_its_failed_health_check_is_unpublished() {
     cluster.examine(0, &flow, true);
     for _ in 0..60 {
         cluster.now.0 += 1000;
-        cluster.inspectors[0].end_round(
-            cluster.now,
-            cluster.each_node,
-            &cluster.state,
-            vec![(Needs::of(&flow), failed(Code::SecretMissing))],
-        );
+        cluster.check(0, |_| failed(Code::SecretMissing));
         assert!(!cluster.report(0).takes_flows());
     }
-    cluster.run(3, &[failed(Code::SecretMissing), CheckResult::Passed]);
+    cluster.run(ROUNDS, &[failed(Code::SecretMissing), CheckResult::Passed]);
     assert!(cluster.report(0).own_fault().is_some());
 }
 
@@ -231,16 +237,9 @@ fn when_every_node_is_unfit_new_flows_still_get_a_node() {
         cluster.examine(node, &document("a", &format!("V{node}")), false);
     }
     let lacks = |node: usize, needs: Needs| needs == Needs::of(&document("a", &format!("V{node}")));
-    for node in [0, 1].repeat(4) {
-        let due = cluster.inspectors[node].begin_round(&cluster.state);
-        let result =
-            |needs| (needs, if lacks(node, needs) { failed(Code::SecretMissing) } else { CheckResult::Passed });
-        cluster.inspectors[node].end_round(
-            Moment(0),
-            cluster.each_node,
-            &cluster.state,
-            due.iter().map(|it| result(it.needs)).collect(),
-        );
+    for node in [0, 1].repeat(2 * ROUNDS) {
+        cluster.now.0 += 500;
+        cluster.check(node, |needs| if lacks(node, needs) { failed(Code::SecretMissing) } else { CheckResult::Passed });
         cluster.publish(node);
     }
     assert!((0..2).all(|node| cluster.report(node).own_fault().is_some()));
@@ -254,14 +253,15 @@ fn a_node_that_fails_too_many_health_checks_gives_up_all_its_flows() {
     let mut cluster = Cluster::of(2);
     let added = (0..100).filter(|n| cluster.examine(0, &document("a", &format!("V{n}")), false)).count();
     assert_eq!(added, MAX_FAILURES);
-    cluster.run(3, &[failed(Code::SinkUnreachable), CheckResult::Passed]);
+    cluster.run(ROUNDS, &[failed(Code::SinkUnreachable), CheckResult::Passed]);
     assert!(cluster.report(0).gives_back(&document("z", "V99")));
 }
 
 #[test]
 fn health_checks_start_with_the_configuration_that_most_flows_use() {
     let documents = [document("a", "A"), document("b", "B"), document("b1", "B")];
-    let chosen: Vec<&str> = representatives(documents.iter()).iter().map(|(_, it)| it.id.as_str()).collect();
+    let chosen: Vec<&str> =
+        representatives(CheckKind::Resources, documents.iter()).iter().map(|(_, it)| it.id.as_str()).collect();
     assert_eq!(chosen, ["b1", "a"]);
 }
 
@@ -270,7 +270,7 @@ fn with_minor_fault() -> Cluster {
     let mut cluster = Cluster::of(2);
     cluster.examine(0, &document("a", "A"), false);
     cluster.count(0, &[("A", 1), ("B", 9)]);
-    cluster.run(3, &[failed(Code::SinkUnreachable), CheckResult::Passed]);
+    cluster.run(ROUNDS, &[failed(Code::SinkUnreachable), CheckResult::Passed]);
     cluster
 }
 
@@ -305,7 +305,7 @@ fn a_node_is_unfit_if_more_than_a_quarter_of_the_flows_fail_on_it() {
         cluster.examine(0, &document("a", "A"), false);
         cluster.examine(0, &document("b", "B"), false);
         cluster.count(0, &[("A", 1), ("B", 1), ("C", healthy)]);
-        cluster.run(3, &[failed(Code::SecretMissing), CheckResult::Passed]);
+        cluster.run(ROUNDS, &[failed(Code::SecretMissing), CheckResult::Passed]);
         assert_eq!(cluster.report(0).own_fault().is_none(), is_fit, "{healthy} healthy flows");
     }
 }
@@ -345,7 +345,7 @@ fn a_node_is_unfit_once_it_reaches_the_maximum_number_of_failed_checks() {
     let mut cluster = Cluster::of(2);
     (0..MAX_FAILURES).for_each(|n| _ = cluster.examine(0, &document("a", &format!("V{n}")), false));
     cluster.count(0, &[("V0", 1), ("B", 1000)]);
-    cluster.run(3, &[failed(Code::SinkUnreachable), CheckResult::Passed]);
+    cluster.run(ROUNDS, &[failed(Code::SinkUnreachable), CheckResult::Passed]);
     assert!(cluster.report(0).own_fault().is_some());
 }
 
