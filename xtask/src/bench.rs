@@ -37,6 +37,7 @@ const GOAL_REFERENCE: Need = Need::Release("0.3.0");
 const BENCHMARKS: &[(&str, &[Need])] = &[
     ("slow_feeds", &[REFERENCE, GOAL_REFERENCE, Need::DatabasesIfInstalled]),
     ("many_tables", &[REFERENCE, Need::ReleaseIfAvailable("0.1.0")]),
+    ("database_faults", &[REFERENCE]),
     ("large_fleet", &[REFERENCE]),
     ("copy", &[REFERENCE]),
     ("instructions", &[REFERENCE, Need::Valgrind]),

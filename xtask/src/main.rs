@@ -74,8 +74,8 @@ Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md desc
                        the sample_data of cryptofeed 2.4.1, also run `tenure init` on its recorded sessions
   cargo xtask bench    run the benchmarks, or the one named: slow_feeds, many_tables, large_fleet, copy,
                        instructions, failover, codecs, snapshot, soak, insert_many, cold_start, dashboard, catalog,
-                       directors, dps, edc, gateway, brokers, sinks; snapshot and soak take an hour or more, and run
-                       only when named; instructions counts the node's instructions per record with Valgrind
+                       directors, dps, edc, gateway, brokers, sinks, database_faults; snapshot and soak take an hour or
+                       more, and run only when named; instructions counts instructions per record with Valgrind
   cargo xtask dist     build a tarball, a Debian package and, if possible, an image in target/dist, and run their demos;
                        `--tested` packs the binary that the tests built
   cargo xtask install  run `cargo install` from a path and a git URL, with no feature, each feature and all of them,
@@ -111,9 +111,10 @@ own client. They read these environment variables, and the header of each one in
   TENURE_TEST_PROGRAM          another binary to measure as the current build
   TENURE_BENCH_SINK_OPTIONS    fields to add to the current build's sinks, such as {\"linger\": \"1s\"}
   TENURE_BENCH_SECONDS         the length of a measurement (slow_feeds, many_tables, large_fleet, snapshot, soak, edc,
-                               brokers, instructions)
+                               brokers, instructions, database_faults)
   TENURE_BENCH_SHAPES          some of postgres,live,busy,wss,sqlite,mongodb,mysql (slow_feeds), postgres,mysql,store
-                               (snapshot), mysql,mariadb,s3 (sinks) or fast,fast_live,slow,slow_live (instructions)
+                               (snapshot), mysql,mariadb,s3 (sinks), fast,fast_live,slow,slow_live (instructions) or
+                               hang,failing_table (database_faults)
   TENURE_BENCH_PARTS           some of postgres,stdout,idle (brokers)
   TENURE_BENCH_SOURCES         some of mqtt,nats,kafka (brokers)
   TENURE_BENCH_RECORD_BYTES    the size of a record (slow_feeds)

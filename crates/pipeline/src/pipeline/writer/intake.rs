@@ -162,6 +162,10 @@ impl Intake {
         self.window as usize
     }
 
+    fn window_bytes(&self) -> usize {
+        BATCH_BYTES * self.window() / BATCH_RECORDS
+    }
+
     pub(super) fn set_queued_bytes(&mut self, bytes: usize) {
         self.queued_bytes = narrow(bytes);
     }
@@ -193,7 +197,7 @@ impl Intake {
         }
         let waiting = self.waiting();
         waiting >= self.window()
-            || self.weight() >= BATCH_BYTES * self.window() / BATCH_RECORDS
+            || self.weight() >= self.window_bytes()
             // Ignore the memory budget while the batch is empty. Otherwise the flow might never make progress.
             || (waiting > 0 && self.share.is_exhausted())
     }
@@ -233,7 +237,7 @@ impl Intake {
         } else if (took < FAST_WRITE_THRESHOLD || self.window() < BATCH_RECORDS && for_rows < SLOW_WRITE_THRESHOLD)
             && !self.is_window_held
             && self.is_full()
-            && self.sent.records() >= self.window() / 2
+            && (self.sent.records() >= self.window() / 2 || self.sent.bytes() >= self.window_bytes() / 2)
         {
             // Raise the limit only after a large batch. A small batch is written quickly even by a slow sink, so it
             // does not show that the sink can take more.
