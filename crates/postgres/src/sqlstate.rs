@@ -53,8 +53,6 @@ const ERROR_CLASSES: &[(&str, ErrorClass)] = &[
     ("57014", ErrorClass::Blocked),
     // Deadlocks and serialisation failures.
     ("40", ErrorClass::Blocked),
-    // The server is a standby, or has been made read-only.
-    ("25006", ErrorClass::Server),
     // Connection errors, a full disk or memory, shutdown and startup, and I/O errors.
     ("08", ErrorClass::Server),
     ("53", ErrorClass::Server),
@@ -80,18 +78,35 @@ pub fn error_class(error: &tokio_postgres::Error) -> ErrorClass {
         return ErrorClass::Lost;
     }
     match db.code().code() {
-        "23514" if has_no_partition(db) || is_of_another_partition(db) => ErrorClass::Flow,
-        // A standby returns this error when a read-write transaction is started.
-        "0A000" if db.routine().is_some_and(|at| at.contains("read_only") || at.contains("ReadOnly")) => {
-            ErrorClass::Server
-        }
+        _ if lacks_partition(db) => ErrorClass::Flow,
+        _ if is_read_only(db) => ErrorClass::Server,
         code => class_of_code(code),
     }
 }
 
+/// Returns whether the server is a standby, or has been made read-only.
+pub fn is_read_only(db: &DbError) -> bool {
+    match db.code().code() {
+        // A standby returns this error when a read-write transaction is started.
+        "0A000" => db.routine().is_some_and(|at| at.contains("read_only") || at.contains("ReadOnly")),
+        code => code == "25006",
+    }
+}
+
+/// Returns whether a transaction has run out of memory or reached a configured limit, such as TimescaleDB's limit on
+/// decompressed rows.
+pub fn is_too_large(db: &DbError) -> bool {
+    matches!(db.code().code(), "53200" | "53400")
+}
+
+/// Returns whether a row fits no partition that the flow can write to.
+pub fn lacks_partition(db: &DbError) -> bool {
+    db.code().code() == "23514" && (has_no_partition(db) || is_of_another_partition(db))
+}
+
 /// Returns whether the error means that the table has no partition for a row. The SQLSTATE does not show this, because
 /// check constraints and triggers raise the same code.
-fn has_no_partition(db: &DbError) -> bool {
+pub(crate) fn has_no_partition(db: &DbError) -> bool {
     db.routine() == Some("ExecFindPartition")
 }
 
@@ -133,7 +148,7 @@ pub(crate) fn remedy(db: &DbError) -> Option<&'static str> {
             "if the feed repeats records that are already in the table, set `on_conflict: skip` (or \
              `update`) and this `key` in the sink; if the database fills this key, advance its sequence"
         }
-        "23514" if has_no_partition(db) => "add the partition, or a default one; the flow then continues automatically",
+        "23514" if has_no_partition(db) => "if the row is valid, add its partition, or a default one",
         "23514" if is_of_another_partition(db) => {
             "set the sink's table to the partitioned table, not to one of its partitions"
         }

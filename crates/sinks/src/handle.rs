@@ -7,7 +7,9 @@ use futures_util::{TryFutureExt as _, future::BoxFuture};
 use tenure_codec::record::Batch;
 use tenure_document::flow::{Reason, Spec};
 use tenure_flow_rules::grant::{Grant, Permit};
-use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, Pacing, Written, archive::Archive, ledger::Ledger};
+use tenure_pipeline::sink::{
+    BatchAdvice, ClaimError, Claimed, FlowSink, Pacing, Written, archive::Archive, ledger::Ledger,
+};
 
 use crate::{
     load::{Division, NewLoad},
@@ -88,6 +90,10 @@ impl<T: FlowTable> FlowSink for DatabaseSink<T> {
             }
             written
         })
+    }
+
+    fn take_advice(&self) -> Option<BatchAdvice> {
+        self.retries.advice.lock().take()
     }
 
     fn may_lose_commits(&self) -> bool {

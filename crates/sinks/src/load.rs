@@ -11,7 +11,10 @@ use tenure_codec::record::{
 };
 use tenure_document::flow::{Reason, Spec};
 use tenure_flow_rules::skipped_rows::counts_skipped;
-use tenure_pipeline::committer::{Member, Nonce, Payload, RejectedRow, RowRejection, Target, route_rejected_reason};
+use tenure_pipeline::{
+    committer::{Member, Nonce, Payload, RejectedRow, RowRejection, Target, route_rejected_reason},
+    sink::BatchAdvice,
+};
 
 use crate::{
     own_tables::rejected::{record_of_row, rejected_record},
@@ -255,6 +258,10 @@ impl<T: OwnLoad> Payload for Load<T> {
 
     fn outlasts(&self, error: &Reason) -> bool {
         self.retries.continue_after(error, true)
+    }
+
+    fn advise(&self, advice: BatchAdvice) {
+        *self.retries.advice.lock() = Some(advice);
     }
 
     /// A database reports how many rows a table has skipped, but not which. If rows go to several tables, the result is

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use tenure_document::flow::{Document, Reason};
 use tenure_flow_rules::backlog::must_keep_batch;
+use tenure_pipeline::sink::BatchAdvice;
 
 /// Decides for how long one flow's write is repeated, and keeps its last error for the flow's status.
 #[derive(Debug)]
@@ -12,11 +13,18 @@ pub(crate) struct Retries {
     keeps_batch: bool,
     is_stopping: AtomicBool,
     error: Mutex<Option<Box<Reason>>>,
+    /// How the flow's next attempt can avoid the error of a write that has failed.
+    pub(crate) advice: Mutex<Option<BatchAdvice>>,
 }
 
 impl Retries {
     pub(crate) fn of(flow: &Document) -> Retries {
-        Retries { keeps_batch: must_keep_batch(flow), is_stopping: AtomicBool::new(false), error: Mutex::default() }
+        Retries {
+            keeps_batch: must_keep_batch(flow),
+            is_stopping: AtomicBool::new(false),
+            error: Mutex::default(),
+            advice: Mutex::default(),
+        }
     }
 
     /// Notes a transient error of the write in flight, and returns true if the write must be repeated. `is_late` says

@@ -6,6 +6,8 @@
 
 use std::ops::Range;
 
+use super::{Fault, Payload, RowRejection};
+
 /// Maximum number of consecutive rejected rows before the flow fails. If a table rejects every row, the fault lies with
 /// the flow and not with individual rows. Continuing would lose data, because the feed does not send it again.
 pub const MAX_CONSECUTIVE_REJECTED: usize = 100;
@@ -28,6 +30,33 @@ pub struct RejectedRow {
     pub error: Box<str>,
 }
 
+/// The error with which the sink has rejected some rows.
+pub(super) struct ProbeError {
+    text: Box<str>,
+    /// The row that the error names. It is only a hint for where to split.
+    suspect: Option<usize>,
+    lacks_partition: bool,
+}
+
+impl ProbeError {
+    pub(super) fn of(load: &impl Payload, rejection: &RowRejection) -> ProbeError {
+        let (suspect, lacks_partition) = (rejection.row.map(|(_, row)| row), rejection.fault == Fault::Partition);
+        ProbeError { text: load.row_error(rejection), suspect, lacks_partition }
+    }
+}
+
+/// Whether the rows without a partition may be rejected. That requires a partition for the batch's last row. Otherwise
+/// the table may just lack its next partition, and all following records would be rejected too.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum LastRow {
+    /// No row has lacked a partition so far.
+    Irrelevant,
+    MustBeTried,
+    IsBeingTried,
+    HasPartition,
+    LacksPartition,
+}
+
 /// The next step of a bisection.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Next {
@@ -35,6 +64,8 @@ pub(super) enum Next {
     Probe(Vec<Range<usize>>),
     /// All bad rows are known.
     Found(Vec<RejectedRow>),
+    /// The batch's last row has no partition. Contains the error.
+    AwaitPartition(Box<str>),
     /// There are too many bad rows. Contains the last error.
     GiveUp(Box<str>),
 }
@@ -53,35 +84,41 @@ pub(super) struct Bisection {
     rechecked: bool,
     /// Whether a bad row is currently being rechecked.
     rechecking: bool,
-    /// Whether the search continues even if the table has accepted none of many rows.
-    pub(super) may_reject_all: bool,
+    /// Whether the batch replays rejected records, so that any of its rows may be rejected again.
+    is_replay: bool,
+    last_row: (usize, LastRow),
 }
 
 impl Bisection {
-    /// Starts a search after the sink rejected `rows` with `error`. `suspect` is the row that the sink named, if any.
-    pub(super) fn start(rows: Vec<Range<usize>>, error: &str, suspect: Option<usize>) -> Bisection {
+    /// Starts a search after the sink has rejected `rows` with `error`.
+    pub(super) fn start(rows: Vec<Range<usize>>, error: &ProbeError, is_replay: bool) -> Bisection {
         let mut bisection = Bisection {
+            last_row: (rows.last().map_or(0, |last| last.end - 1), LastRow::Irrelevant),
             good: Vec::new(),
             trying: None,
             todo: rows.into_iter().rev().collect(),
             found: Vec::new(),
             probes: 0,
-            last_error: error.into(),
+            last_error: Box::default(),
             rechecked: false,
             rechecking: false,
-            may_reject_all: false,
+            is_replay,
         };
         // If there is only one range of rows, the sink has just rejected exactly that range. Split it without trying it
         // again.
         if bisection.todo.len() == 1 {
             bisection.trying = bisection.todo.pop();
-            bisection.rejected(error, suspect);
         }
+        bisection.rejected(error);
         bisection
     }
 
     /// Records that the sink accepted the current part.
     pub(super) fn passed(&mut self) {
+        if self.last_row.1 == LastRow::IsBeingTried {
+            self.last_row.1 = LastRow::HasPartition;
+            return;
+        }
         self.good.extend(self.trying.take());
         if std::mem::take(&mut self.rechecking) {
             // A row that was rejected earlier is now accepted. The cause may have been fixed, so try the other rejected
@@ -93,17 +130,25 @@ impl Bisection {
 
     /// Records that the sink rejected the part of the batch that is being tried. A part with one row is marked as bad,
     /// and a larger part is split.
-    ///
-    /// `suspect` is the row that the sink's error named. It is only a hint for where to split.
-    pub(super) fn rejected(&mut self, error: &str, suspect: Option<usize>) {
-        self.last_error = error.into();
+    pub(super) fn rejected(&mut self, ProbeError { text, suspect, lacks_partition }: &ProbeError) {
+        self.last_error = text.clone();
+        let (last, known) = &mut self.last_row;
+        match (*known, lacks_partition) {
+            (LastRow::IsBeingTried, true) => return *known = LastRow::LacksPartition,
+            // The table may refuse a row before it looks for its partition, so the previous row must decide.
+            (LastRow::IsBeingTried, false) => return *last = last.saturating_sub(1),
+            (LastRow::Irrelevant, true) if self.is_replay => (),
+            (LastRow::Irrelevant, true) if self.trying == Some(*last..*last + 1) => *known = LastRow::LacksPartition,
+            (LastRow::Irrelevant, true) => *known = LastRow::MustBeTried,
+            _ => (),
+        }
         self.rechecking = false;
         let Some(part) = self.trying.take() else { return };
         if part.len() == 1 {
-            self.found.push(RejectedRow { row: part.start, error: error.into() });
+            self.found.push(RejectedRow { row: part.start, error: text.clone() });
             return;
         }
-        let pieces = split(part, suspect);
+        let pieces = split(part, *suspect);
         self.todo.extend(pieces.into_iter().rev());
     }
 
@@ -114,6 +159,16 @@ impl Bisection {
 
     /// Returns the next step of the search.
     pub(super) fn next(&mut self) -> Next {
+        match self.last_row {
+            (_, LastRow::LacksPartition) => return Next::AwaitPartition(self.last_error.clone()),
+            (_, LastRow::IsBeingTried) if self.probes >= MAX_PROBES => return Next::GiveUp(self.last_error.clone()),
+            (row, LastRow::MustBeTried | LastRow::IsBeingTried) => {
+                self.probes += u32::from(self.last_row.1 == LastRow::IsBeingTried);
+                self.last_row.1 = LastRow::IsBeingTried;
+                return Next::Probe(std::iter::once(row..row + 1).collect());
+            }
+            (_, LastRow::Irrelevant | LastRow::HasPartition) => (),
+        }
         if self.todo.is_empty() && !self.rechecked && self.found.len() > RECHECK_THRESHOLD && !self.good.is_empty() {
             (self.rechecked, self.rechecking) = (true, true);
             self.todo.extend(self.found.pop().map(|bad| bad.row..bad.row + 1));
@@ -122,7 +177,8 @@ impl Bisection {
         // If the table has rejected many rows and accepted none, assume that the whole flow is at fault, and stop
         // searching for individual bad rows.
         let rejects_all = self.good.is_empty() && self.found.len() >= MAX_CONSECUTIVE_REJECTED;
-        if rejects_all && !self.may_reject_all || self.probes >= MAX_PROBES {
+        let may_reject_all = self.is_replay || self.last_row.1 == LastRow::HasPartition;
+        if rejects_all && !may_reject_all || self.probes >= MAX_PROBES {
             return Next::GiveUp(self.last_error.clone());
         }
         self.probes += 1;
@@ -175,13 +231,17 @@ mod tests {
     /// Runs a search in which `judge` decides whether a set of rows passes. Returns the outcome and the number of
     /// probes.
     fn run(rows: usize, judge: impl Fn(&[usize]) -> bool, named: impl Fn(&[usize]) -> Option<usize>) -> (Next, u32) {
+        search(rows, judge, |rows| ProbeError { text: "bad".into(), suspect: named(rows), lacks_partition: false })
+    }
+
+    fn search(rows: usize, judge: impl Fn(&[usize]) -> bool, error: impl Fn(&[usize]) -> ProbeError) -> (Next, u32) {
         let all: Vec<usize> = (0..rows).collect();
-        let mut bisection = Bisection::start(std::iter::once(0..rows).collect(), "bad", named(&all));
+        let mut bisection = Bisection::start(std::iter::once(0..rows).collect(), &error(&all), false);
         loop {
             match bisection.next() {
                 Next::Probe(parts) => {
                     let parts: Vec<usize> = parts.into_iter().flatten().collect();
-                    if judge(&parts) { bisection.passed() } else { bisection.rejected("bad", named(&parts)) }
+                    if judge(&parts) { bisection.passed() } else { bisection.rejected(&error(&parts)) }
                 }
                 end => return (end, bisection.probes),
             }
@@ -240,6 +300,30 @@ mod tests {
         let bad: Vec<usize> = (0..2048).filter(|row| row % 10 == 3).collect();
         assert_eq!(rows_of(run(2048, good, |_| None).0), bad);
         assert_eq!(rows_of(run(2048, good, |rows| rows.iter().copied().find(|row| row % 10 == 3)).0), bad);
+    }
+
+    #[test]
+    fn a_row_without_a_partition_is_rejected_only_if_the_last_row_has_one() {
+        let run = |rows, lacking: Range<usize>| {
+            let error = |_: &[usize]| ProbeError { text: "none".into(), suspect: None, lacks_partition: true };
+            search(rows, |part| !part.iter().any(|row| lacking.contains(row)), error)
+        };
+        assert_eq!(rows_of(run(300, 32..33).0), [32]);
+        assert_eq!(rows_of(run(300, 0..299).0), Vec::from_iter(0..299));
+        for (rows, lacking) in [(1, 0..1), (300, 299..300), (2048, 1000..2048)] {
+            assert_eq!(run(rows, lacking), (Next::AwaitPartition("none".into()), 0));
+        }
+    }
+
+    #[test]
+    fn a_last_row_that_is_invalid_does_not_show_that_it_has_a_partition() {
+        let run = |lacking: Range<usize>| {
+            let lacks = |part: &[usize]| part.iter().any(|row| lacking.contains(row));
+            let error = |part: &[usize]| ProbeError { text: "no".into(), suspect: None, lacks_partition: lacks(part) };
+            search(10, |part| !lacks(part) && !part.contains(&9), error).0
+        };
+        assert_eq!(run(5..9), Next::AwaitPartition("no".into()));
+        assert_eq!(rows_of(run(5..6)), [5, 9]);
     }
 
     proptest! {

@@ -50,6 +50,7 @@ impl<P: Payload> Committer<P> {
             && let Some(group) = self.suspects.pop_front()
         {
             self.last_was_suspect = true;
+            self.quarantine.started(&group);
             return Some((group, true));
         }
         self.last_was_suspect = false;
@@ -58,9 +59,10 @@ impl<P: Payload> Committer<P> {
         if self.ready.is_empty() || !(full || self.next_start().is_none_or(|start| now >= start)) {
             return None;
         }
-        let entries = self.compose();
+        let mut entries = self.compose();
         let lone_flow = entries.first().filter(|_| entries.len() == 1).map(|entry| entry.submission.flow.clone());
         self.pace.started(now, lone_flow, self.is_gathering());
+        self.quarantine.separate(now, &mut entries, &mut self.suspects);
         Some((entries, false))
     }
 

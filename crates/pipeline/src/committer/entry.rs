@@ -13,9 +13,9 @@ use tenure_flow_rules::grant::Validity;
 
 use super::{
     Nonce, RejectedRow, RowRejection, StoredFence, Target, Ticket,
-    bisect::{Bisection, MAX_CONSECUTIVE_REJECTED, all_but},
+    bisect::{Bisection, MAX_CONSECUTIVE_REJECTED, ProbeError, all_but},
 };
-use crate::sink::Written;
+use crate::sink::{BatchAdvice, Written};
 
 /// The contents of a batch that a flow wants to make durable. The committer needs only its counts and its size.
 pub trait Payload: Send + Sync + 'static {
@@ -63,6 +63,8 @@ pub trait Payload: Send + Sync + 'static {
     fn outlasts(&self, _error: &Reason) -> bool {
         false
     }
+    /// Notes how the flow's next batch can avoid the error with which this one fails.
+    fn advise(&self, _advice: BatchAdvice) {}
     /// Returns the number of rows that the sink skipped in the commit attempt with this nonce, or 0 if the
     /// flow does not count them.
     fn skipped(&self, _nonce: Nonce) -> u64 {
@@ -248,10 +250,8 @@ impl<P: Payload> Entry<P> {
 
     pub(super) fn start_bisection(&mut self, rejection: &RowRejection) {
         let rows = all_but(self.submission.load.rows(), &self.rejected_rows);
-        let suspect = rejection.row.map(|(_, row)| row);
-        let mut bisection = Box::new(Bisection::start(rows, &self.submission.load.row_error(rejection), suspect));
-        bisection.may_reject_all = self.submission.load.is_replay();
-        self.bisection = Some(bisection);
+        let load = &*self.submission.load;
+        self.bisection = Some(Box::new(Bisection::start(rows, &ProbeError::of(load, rejection), load.is_replay())));
     }
 
     pub(super) fn reject_rows(&mut self, rows: Vec<RejectedRow>) {

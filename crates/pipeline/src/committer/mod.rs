@@ -8,6 +8,7 @@
 //!              later ---'  writer, one entry  |--> Rejected ------> bisect by flow, then by row
 //!                          per flow)          |--> TableUnusable -> Failed for that table
 //!                                             |--> FenceLocked ---> later; retry the others
+//!                                             |--> TooLarge ------> split by flow, then smaller batches
 //!                                             |--> Retry ---------> later, until the timeout
 //!                                             '--> Ambiguous -----> ReadFences: is our nonce there?
 //! ```
@@ -27,6 +28,7 @@ mod entry;
 mod bisect;
 mod dispatch;
 mod pace;
+mod quarantine;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet, VecDeque},
@@ -40,6 +42,7 @@ use entry::Entry;
 pub use entry::{Member, Payload, Submission, all_rejected_reason, route_rejected_reason, too_many_rejected};
 use pace::Pace;
 pub use pace::{MAX_COMMIT_INTERVAL, MIN_COMMIT_INTERVAL, TABLE_ALLOWANCE_PERIOD};
+use quarantine::Quarantine;
 use tenure_document::{
     flow::Reason,
     id::FlowId,
@@ -158,6 +161,13 @@ pub enum WorkResult {
         /// The reason to report to the flows.
         reason: Reason,
     },
+    /// Nothing was committed, because the transaction has reached a limit of the sink. A smaller one may succeed.
+    TooLarge {
+        /// The affected table, if it is known.
+        target: Option<Target>,
+        /// The reason to report to the flows.
+        reason: Reason,
+    },
     /// Nothing was committed, but a retry may succeed.
     Retry {
         /// The affected table, or `None` if the whole sink is affected.
@@ -188,6 +198,9 @@ pub struct RowRejection {
 pub enum Fault {
     /// The row itself is bad, so it is stored as a rejected record.
     Row,
+    /// The table has no partition for the row. The row is bad if a later row has a partition. Otherwise the next
+    /// partition may just be late, so the flow fails and retries.
+    Partition,
     /// The error is caused by the flow as a whole, or its cause is unknown. The flow fails, and no row is rejected or
     /// skipped.
     Flow,
@@ -262,6 +275,7 @@ pub struct Committer<P> {
     /// time, so this list is short.
     deadlines: Vec<(Validity, BTreeSet<Ticket>)>,
     outage: Option<Outage>,
+    quarantine: Quarantine,
     last_was_suspect: bool,
     pace: Pace,
     /// The number of flows in `flows` that write to each table.
@@ -330,6 +344,7 @@ impl<P: Payload> Committer<P> {
             withdrawn: HashSet::new(),
             deadlines: Vec::new(),
             outage: None,
+            quarantine: Quarantine::default(),
             last_was_suspect: false,
             pace: Pace::new(),
             tables: HashMap::default(),

@@ -11,10 +11,13 @@ use tenure_document::{
 use super::{
     BatchId, Committer, Effect, Fault, Group, Nonce, Open, Outage, Payload, RETRY_TIMEOUT, RowRejection, StoredFence,
     Target, Ticket, Work, WorkResult, WorkState, backoff,
-    bisect::Next,
+    bisect::{Next, ProbeError},
     entry::{Entry, Round},
 };
-use crate::sink::Written;
+use crate::sink::{BatchAdvice, Written};
+
+/// A transaction with this many rows is not split further, because its size is unlikely to be the cause of an error.
+const MIN_SPLIT_ROWS: usize = 32;
 
 impl<P: Payload> Committer<P> {
     pub(super) fn result(&mut self, now: Moment, id: BatchId, result: WorkResult, out: &mut Vec<Effect<P>>) {
@@ -54,6 +57,7 @@ impl<P: Payload> Committer<P> {
     ) {
         match result {
             WorkResult::Done { rejected_rows } => {
+                self.quarantine.committed(&entries);
                 let rejected_rows: BTreeMap<Ticket, u64> = rejected_rows.into_iter().collect();
                 for entry in entries {
                     let by_writer = rejected_rows.get(&entry.submission.ticket).copied().unwrap_or(0);
@@ -168,6 +172,7 @@ impl<P: Payload> Committer<P> {
         match rejection {
             WorkResult::Rejected(rejection) if entries.len() > 1 => self.divide(entries, &rejection),
             WorkResult::Rejected(RowRejection { error, fault: Fault::Flow, .. }) => {
+                self.quarantine.failed(round.now, &entries, None);
                 for entry in entries {
                     let detail = format!("{}: {error}", entry.submission.target);
                     self.reply(entry, Written::Failed(Reason::new(Code::SinkRefuses, detail)), out);
@@ -181,9 +186,13 @@ impl<P: Payload> Committer<P> {
             }
             WorkResult::TableUnusable { target, reason } => {
                 let (unfit, others) = by_target(entries, target.as_ref());
+                if target.is_some() {
+                    self.quarantine.failed(round.now, &unfit, None);
+                }
                 unfit.into_iter().for_each(|entry| self.reply(entry, Written::Failed(reason.clone()), out));
                 self.push_first(others.into_iter());
             }
+            WorkResult::TooLarge { target, reason } => self.on_too_large(round.now, entries, target, reason, out),
             WorkResult::Retry { target, reason } => self.on_transient_error(round.now, entries, target, &reason, out),
             WorkResult::Ambiguous(reason) => self.on_unreachable(round.now, entries, &reason, out),
             WorkResult::Done { .. }
@@ -193,6 +202,37 @@ impl<P: Payload> Committer<P> {
                 let reason =
                     Reason::new(Code::SinkRefuses, "internal error: the writer's response does not match the request");
                 entries.into_iter().for_each(|entry| self.reply(entry, Written::Failed(reason.clone()), out));
+            }
+        }
+    }
+
+    /// Retries a transaction in smaller parts. One flow's batch cannot be split, because it has only one position, so
+    /// that flow fails and then sends smaller batches.
+    fn on_too_large(
+        &mut self,
+        now: Moment,
+        entries: Group<P>,
+        target: Option<Target>,
+        reason: Reason,
+        out: &mut Vec<Effect<P>>,
+    ) {
+        let (mut large, others) = by_target(entries, target.as_ref());
+        self.push_first(others.into_iter());
+        let rows: usize = large.iter().map(|entry| entry.submission.load.rows()).sum();
+        let has_one_table = large.iter().all(|entry| entry.submission.target == large[0].submission.target);
+        if has_one_table {
+            self.quarantine.failed(now, &large, Some((rows / 2).max(MIN_SPLIT_ROWS)));
+        }
+        match &large[..] {
+            _ if has_one_table && rows <= MIN_SPLIT_ROWS => self.retry_later(now, large, &reason, out),
+            [only] if only.outlasts(now, &reason) => self.retry_later(now, large, &reason, out),
+            [only] => {
+                only.submission.load.advise(BatchAdvice::Smaller);
+                large.into_iter().for_each(|entry| self.reply(entry, Written::Failed(reason.clone()), out));
+            }
+            _ => {
+                let rest = large.split_off(large.len() / 2);
+                self.suspects.extend([large, rest]);
             }
         }
     }
@@ -240,6 +280,12 @@ impl<P: Payload> Committer<P> {
                 entry.reject_rows(rows);
                 self.start(Round { suspect: true, ..round }, vec![entry], out);
             }
+            Next::AwaitPartition(error) => {
+                self.quarantine.failed(round.now, std::slice::from_ref(&entry), None);
+                entry.submission.load.advise(BatchAdvice::EndElsewhere);
+                let detail = format!("{}: {error}", entry.submission.target);
+                self.reply(entry, Written::Failed(Reason::new(Code::SinkRefuses, detail)), out);
+            }
             Next::GiveUp(error) => {
                 let detail =
                     format!("{} rejects too many rows of one batch; last error: {error}", entry.submission.target);
@@ -253,8 +299,8 @@ impl<P: Payload> Committer<P> {
             let Some(bisection) = entry.bisection.as_mut() else { continue };
             match &result {
                 WorkResult::Done { .. } => bisection.passed(),
-                WorkResult::Rejected(rejection) if rejection.fault == Fault::Row => {
-                    bisection.rejected(&entry.submission.load.row_error(rejection), rejection.row.map(|(_, row)| row))
+                WorkResult::Rejected(rejection) if rejection.fault != Fault::Flow => {
+                    bisection.rejected(&ProbeError::of(&*entry.submission.load, rejection));
                 }
                 WorkResult::Fenced(rows) if rows.iter().any(|(flow, _)| *flow == entry.submission.flow) => {
                     return self.on_fenced(round, vec![entry], rows.clone(), out);
@@ -282,6 +328,7 @@ impl<P: Payload> Committer<P> {
         }
         let (blocked, others) = by_target(entries, target.as_ref());
         self.push_first(others.into_iter());
+        self.quarantine.failed(now, &blocked, None);
         self.retry_later(now, blocked, reason, out);
     }
 

@@ -357,7 +357,7 @@ fn retrying_batches_with_bad_rows_leaves_a_writer_free_for_other_flows() {
     let again = WorkResult::Retry { target: Some("t".into()), reason: lost() };
     assert_eq!(s.result(5, again), NOTHING);
     assert_eq!(s.after(100), NOTHING, "the other suspect is still at work");
-    assert_eq!(s.submit("c", 1), ["writer 1: 6 commits c[0..1] as n3"]);
+    assert_eq!(s.submit_to("u", "c", 1, None), ["writer 1: 6 commits c[0..1] as n3"]);
 }
 
 #[test]
@@ -367,6 +367,31 @@ fn only_the_flows_that_write_to_a_missing_table_fail() {
         WorkResult::TableUnusable { target: Some("t".into()), reason: Reason::new(Code::SinkRefuses, "no table t") };
     assert_eq!(s.result(2, unfit), ["a: failed: sink_refuses: no table t"]);
     assert_eq!(s.after(5), ["writer 0: 3 commits b[0..9] as n3"]);
+}
+
+#[test]
+fn a_table_that_has_failed_gets_transactions_of_its_own() {
+    let mut s = Scenario::gathered(&[("t", "a", 9), ("u", "b", 9)]);
+    let unfit = WorkResult::TableUnusable { target: Some("t".into()), reason: Reason::new(Code::SinkRefuses, "no") };
+    s.result(2, unfit);
+    let mut started = [s.submit_to("t", "c", 9, None), s.after(5)].concat();
+    started.extend([s.done(3), s.after(100)].concat());
+    started.retain(|line| line.contains("commits"));
+    assert!(started.len() == 2 && started[0].contains("b[0..9] as") && !started[0].contains("c["), "{started:?}");
+}
+
+#[test]
+fn the_batches_that_wait_for_a_locked_table_share_one_transaction() {
+    let mut s = Scenario::new(2);
+    s.submit("a", 1);
+    let locked = WorkResult::Retry { target: Some("t".into()), reason: Reason::new(Code::SinkRefuses, "t is locked") };
+    s.result(1, locked);
+    assert_eq!(s.after(500), ["writer 0: 2 commits a[0..1] as n2"]);
+    for flow in ["b", "c"] {
+        assert_eq!([s.submit(flow, 1), s.after(500)].concat(), NOTHING);
+    }
+    let started = s.done(2).concat();
+    assert!(started.contains("b[0..1]") && started.contains("c[0..1]") && !started.contains("writer 1"), "{started}");
 }
 
 #[test]

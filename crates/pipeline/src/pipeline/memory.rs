@@ -6,6 +6,7 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
+    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -37,10 +38,18 @@ struct Usage {
 
 #[derive(Debug, Default)]
 struct BetweenAttempts {
-    /// For each flow whose last batch failed, the number of records that it may buffer when it restarts.
-    narrowed: Mutex<HashMap<FlowId, usize>>,
+    /// For each flow whose last batch failed, the batch size with which it restarts.
+    windows: Mutex<HashMap<FlowId, FirstWindow>>,
     carry_overs: CarryOvers,
     commits: Arc<Commits>,
+}
+
+/// The batch size limit with which a flow restarts after a failed write.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FirstWindow {
+    pub(super) records: usize,
+    /// For how long the limit must not grow.
+    pub(super) held_for: Duration,
 }
 
 impl Default for MemoryBudget {
@@ -68,14 +77,13 @@ impl MemoryBudget {
 
     /// Sets the batch size that the flow uses when it next starts. This is called after a batch has failed, because a
     /// batch of the same size might fail on every retry.
-    pub fn narrow(&self, flow: &FlowId, records: usize) {
-        self.between_attempts.narrowed.lock().insert(flow.clone(), records);
+    pub(super) fn set_window(&self, flow: &FlowId, window: FirstWindow) {
+        self.between_attempts.windows.lock().insert(flow.clone(), window);
     }
 
-    /// Returns the batch size that the flow must start with, if [`MemoryBudget::narrow`] has set one. This call clears
-    /// the saved size.
-    pub fn window(&self, flow: &FlowId) -> Option<usize> {
-        self.between_attempts.narrowed.lock().remove(flow)
+    /// Returns the batch size that the flow must start with, if one has been set.
+    pub(super) fn take_window(&self, flow: &FlowId) -> Option<FirstWindow> {
+        self.between_attempts.windows.lock().remove(flow)
     }
 
     pub(super) fn carry_overs(&self) -> &CarryOvers {

@@ -25,7 +25,7 @@ use tenure_flow_rules::{
     scope::scope_of,
 };
 
-pub use self::pacing::Pacing;
+pub use self::pacing::{BatchAdvice, Pacing};
 use crate::gauge::SinkStatus;
 
 /// Returns the scope of a flow's position. The scope names the flow's table and the record field that positions are
@@ -156,6 +156,11 @@ pub trait FlowSink: SinkStatus {
     /// A flow has at most one write in flight. Dropping the future does not cancel the write. To make sure that the
     /// write is not committed later, raise the fence with a claim.
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written>;
+
+    /// Returns the advice for the next batch after a failed write, if the sink has any.
+    fn take_advice(&self) -> Option<BatchAdvice> {
+        None
+    }
 
     /// True if the sink can lose commits that it has confirmed, and relies on the pipeline to repair that. The sink must
     /// then have a ledger.

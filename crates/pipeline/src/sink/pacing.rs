@@ -5,6 +5,15 @@ use std::time::Duration;
 use tenure_codec::record::Batch;
 use tenure_document::id::FlowId;
 
+/// How a flow's next batch can avoid the error of a write that has failed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum BatchAdvice {
+    /// The batch has exceeded a limit of the sink.
+    Smaller,
+    /// The batch's last row has no partition. Only a batch with a later row can show that this row is at fault.
+    EndElsewhere,
+}
+
 /// The hints that a flow and its sink exchange about batches. None of them affects which records are stored, and no
 /// method may block.
 pub trait Pacing: Send + Sync {

@@ -10,6 +10,10 @@ pub(super) const TABLE_ACCESS_DENIED: u16 = 1142;
 pub(super) const NO_SUCH_TABLE: u16 = 1146;
 /// MariaDB refuses to describe a table while another connection alters it.
 pub(super) const TABLE_BEING_ALTERED: u16 = 1684;
+/// The table has no partition for a row.
+pub(super) const NO_PARTITION: [u16; 2] = [1526, 1748];
+/// A transaction has exceeded the server's memory, its binary log cache or its lock table.
+pub(super) const TOO_LARGE: [u16; 5] = [1037, 1041, 1197, 1206, 1705];
 /// The errors of MySQL's `sql_require_primary_key` and of MariaDB's `innodb_force_primary_key`.
 pub(super) const PRIMARY_KEY_REQUIRED: [u16; 2] = [3750, 1173];
 pub(super) const TOO_MANY_CONNECTIONS: [u16; 3] = [1040, 1203, 1226];
@@ -93,6 +97,8 @@ fn class(code: u16, state: &str) -> ErrorClass {
     match (code, state.get(..2).unwrap_or_default()) {
         // A lock timeout, a deadlock, or a table that was altered during the transaction or is being altered now.
         (1205 | 1213 | 1412 | TABLE_BEING_ALTERED, _) => ErrorClass::Locked,
+        // A trigger's SIGNAL, which can have any SQLSTATE.
+        (1644, _) => ErrorClass::Row,
         // The server is read-only, or the connection was killed or has timed out.
         (1290 | 1792 | 1836 | 3100 | 3101 | 1317 | 1927 | 4031, _) | (_, "08") => ErrorClass::Unavailable,
         _ if TOO_MANY_CONNECTIONS.contains(&code) => ErrorClass::Unavailable,
@@ -100,8 +106,8 @@ fn class(code: u16, state: &str) -> ErrorClass {
         (1052 | 1021 | 1114 | 1364 | 1906 | 3105, _) => ErrorClass::Refused,
         // The AUTO_INCREMENT counter is exhausted.
         (167 | 1467, _) => ErrorClass::Refused,
-        // A row that is too large, an invalid value, a trigger's SIGNAL, or a check constraint.
-        (1118 | 1265 | 1366 | 1644 | 3819, _) | (_, "22" | "23" | "45") => ErrorClass::Row,
+        // A row that is too large, an invalid value, or a check constraint.
+        (1118 | 1265 | 1366 | 3819, _) | (_, "22" | "23" | "45") => ErrorClass::Row,
         (_, "28" | "42") => ErrorClass::Refused,
         _ => ErrorClass::Other,
     }

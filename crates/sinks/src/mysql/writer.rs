@@ -13,7 +13,7 @@ use tenure_pipeline::{
 use tokio::sync::mpsc;
 
 use super::{
-    error::{DUPLICATE_KEY, ErrorClass, SqlError, or_empty},
+    error::{DUPLICATE_KEY, ErrorClass, NO_PARTITION, SqlError, TOO_LARGE, or_empty},
     fence,
     load::Load,
     pool::Pool,
@@ -155,6 +155,8 @@ fn failure(pool: &Pool, shape: Option<&Shape>, error: &SqlError) -> WorkResult {
         WorkResult::Rejected(RowRejection { error: error.into(), target: target.clone(), row: None, fault })
     };
     match (error.class, &target) {
+        _ if TOO_LARGE.contains(&error.code) => WorkResult::TooLarge { target, reason: pool.reason(error) },
+        (_, Some(_)) if NO_PARTITION.contains(&error.code) => rejection(error.message.clone(), Fault::Partition),
         (ErrorClass::Unavailable, _) | (ErrorClass::Locked, None) => {
             WorkResult::Retry { target: None, reason: pool.reason(error) }
         }

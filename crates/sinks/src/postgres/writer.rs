@@ -24,7 +24,9 @@ use tenure_pipeline::{
 };
 use tenure_postgres::{
     error::error_message,
-    sqlstate::{ErrorClass, error_class, is_locked, named_line, violates_policy},
+    sqlstate::{
+        ErrorClass, error_class, is_locked, is_read_only, is_too_large, lacks_partition, named_line, violates_policy,
+    },
 };
 use tokio::sync::mpsc;
 use tokio_postgres::{error::SqlState, types::Type};
@@ -81,6 +83,12 @@ impl StepError {
     fn own_table(&self) -> Option<&str> {
         let named = self.error.as_db_error().and_then(|db| db.table()).filter(|name| name.starts_with("tenure_"));
         if self.storing_rejected { Some("tenure_rejected") } else { named.filter(|_| self.committing) }
+    }
+
+    /// Returns true if the server has reported that it is unavailable, but only one table may be affected. An extension,
+    /// a trigger, a foreign table or a tablespace can cause such an error while all other tables work.
+    fn may_be_of_table(&self) -> bool {
+        self.error.as_db_error().is_some_and(|db| is_too_large(db) || self.at.is_some() && !is_read_only(db))
     }
 
     fn before(error: tokio_postgres::Error) -> StepError {
@@ -418,7 +426,7 @@ async fn finish(
         return error_result(shared, class, failure);
     }
     session.roll_back().await;
-    if class == ErrorClass::Server {
+    if class == ErrorClass::Server && !failure.may_be_of_table() {
         // The database server may have become a standby. Drop the connection, so that the next one looks for the server
         // that accepts writes.
         session.mark_broken();
@@ -459,6 +467,7 @@ async fn is_changed(session: &Session, layout: &Layout) -> bool {
 
 fn error_result(shared: &Shared, class: ErrorClass, failure: StepError) -> WorkResult {
     let own_error = failure.own_table().map(|table| format!("cannot write to Tenure's own table {table}: "));
+    let may_be_of_table = failure.may_be_of_table();
     let StepError { error, at, committing, .. } = failure;
     let message = format!("{}{}", own_error.as_deref().unwrap_or_default(), error_message(&error));
     let target: Option<Target> = at.as_ref().map(|(layout, _)| Arc::clone(&layout.target));
@@ -469,7 +478,12 @@ fn error_result(shared: &Shared, class: ErrorClass, failure: StepError) -> WorkR
     let reason = |code| Reason::new(code, format!("{place}: {message}"));
     match class {
         ErrorClass::Row | ErrorClass::Flow => {
-            let fault = if class == ErrorClass::Row && own_error.is_none() { Fault::Row } else { Fault::Flow };
+            let fault = match class {
+                _ if own_error.is_some() => Fault::Flow,
+                ErrorClass::Row => Fault::Row,
+                _ if error.as_db_error().is_some_and(lacks_partition) => Fault::Partition,
+                _ => Fault::Flow,
+            };
             // The statement for `on_conflict` depends on the table's indexes, so the next claim must read them again.
             if let Some((layout, _)) = &at
                 && matches!(layout.method, LoadMethod::Insert(_))
@@ -492,7 +506,12 @@ fn error_result(shared: &Shared, class: ErrorClass, failure: StepError) -> WorkR
             WorkResult::Retry { target, reason: reason(Code::SinkRefuses) }
         }
         ErrorClass::Blocked => WorkResult::Retry { target, reason: reason(Code::SinkRefuses) },
-        ErrorClass::Server => WorkResult::Retry { target: None, reason: reason(Code::SinkUnreachable) },
+        ErrorClass::Server if error.as_db_error().is_some_and(is_too_large) => {
+            WorkResult::TooLarge { target, reason: reason(Code::SinkUnreachable) }
+        }
+        ErrorClass::Server => {
+            WorkResult::Retry { target: target.filter(|_| may_be_of_table), reason: reason(Code::SinkUnreachable) }
+        }
         ErrorClass::Lost if committing => WorkResult::Ambiguous(reason(Code::SinkUnreachable)),
         ErrorClass::Lost => WorkResult::Retry { target: None, reason: reason(Code::SinkUnreachable) },
     }

@@ -58,8 +58,8 @@ pub(in crate::pipeline) struct Intake {
     /// Maximum number of records in `pending`. The byte limit is proportional to this value, and equals [`BATCH_BYTES`]
     /// when this value is [`BATCH_RECORDS`].
     window: u32,
-    /// Whether `window` must not grow.
-    pub(super) is_window_held: bool,
+    /// Present while `window` must not grow. The time counts from the start of the run.
+    pub(super) window_held_for: CompactSpan,
     /// Whether `pending` is full, for a flow whose batches become files. The result depends on other flows' memory, so
     /// it is stored. Otherwise the flow could stop reading because the batch is full, and then not write the batch.
     is_file_full: bool,
@@ -136,7 +136,7 @@ impl Intake {
             pending: Batch::default(),
             other_bytes: 0,
             window: narrow(window),
-            is_window_held: false,
+            window_held_for: CompactSpan::of(None),
             is_file_full: false,
             sent: SentBatch::default(),
             share,
@@ -158,7 +158,7 @@ impl Intake {
         }
     }
 
-    fn window(&self) -> usize {
+    pub(super) fn window(&self) -> usize {
         self.window as usize
     }
 
@@ -235,7 +235,7 @@ impl Intake {
         } else if took > SLOW_WRITE_THRESHOLD && self.window() > BATCH_RECORDS {
             self.window = narrow((self.window() / 2).max(BATCH_RECORDS));
         } else if (took < FAST_WRITE_THRESHOLD || self.window() < BATCH_RECORDS && for_rows < SLOW_WRITE_THRESHOLD)
-            && !self.is_window_held
+            && self.window_held_for.get().is_none()
             && self.is_full()
             && (self.sent.records() >= self.window() / 2 || self.sent.bytes() >= self.window_bytes() / 2)
         {

@@ -37,9 +37,9 @@ use self::{
     deletions::DeletionWatch, gaps::Recovery, intake::SLOW_WRITE_THRESHOLD, linger::Schedule, replay::RejectedReplay,
     skips::SkipTimer,
 };
-use super::Parts;
+use super::{Parts, memory::FirstWindow, parts::CompactSpan};
 use crate::sink::{
-    Claimed, Written,
+    BatchAdvice, Claimed, Written,
     commits::{FlowCommits, RunningCommits},
     driver::lease_unconfirmed,
 };
@@ -47,6 +47,10 @@ use crate::sink::{
 /// How long a flow keeps its smaller batches after an HTTP receiver has failed one. If the receiver limits the size of
 /// a body, a flow that is catching up would otherwise fail again after two requests.
 const WINDOW_HOLD_PERIOD: Duration = Duration::from_secs(10);
+/// How long a flow keeps its smaller batches after a database has reported a limit. Each larger batch fails the flow.
+const LIMIT_HOLD_PERIOD: Duration = Duration::from_secs(10 * 60);
+/// By how many records the batch size limit changes, so that a batch ends at another record.
+const WINDOW_STEP_RECORDS: usize = 97;
 
 /// The state of the reader, as far as it affects the writer.
 #[derive(Clone, Copy, Default)]
@@ -129,13 +133,12 @@ impl Writer {
         let commits = commits.map(|commits| commits.run(&claimed, &parts.stop, parts.world.now()));
         // A batch that would be repeated must finish within a stop, so it stays small until the sink has proved fast.
         let initial = if repeats_interrupted_batches(&parts.spec) { MIN_WINDOW_RECORDS } else { BATCH_RECORDS };
-        let narrowed = parts.memory.window(&parts.grant.flow).map(|window| window.max(MIN_WINDOW_RECORDS));
+        let window = parts.memory.take_window(&parts.grant.flow);
         let last_record = claimed.position.as_ref().and_then(|position| claimed.tag.record_at(position));
         let stored = Stored { position: claimed.position.clone(), ..Stored::default() };
-        let mut intake = Intake::new(parts, claimed.position, narrowed.unwrap_or(initial));
+        let mut intake = Intake::new(parts, claimed.position, window.map_or(initial, |it| it.records));
         intake.decoder.set_last_record(last_record);
-        intake.is_window_held =
-            narrowed.is_some() && matches!(&parts.spec.sink, Sink::Http(http) if !http.sends_single_records());
+        intake.window_held_for = CompactSpan::of(window.map(|it| it.held_for).filter(|it| !it.is_zero()));
         let mut schedule = Schedule::of(parts);
         if let Some(left) = parts.memory.carry_overs().take(&parts.grant.flow) {
             schedule.has_stored_before = left.has_stored_rows;
@@ -328,12 +331,24 @@ impl Writer {
             }
             Written::Fenced { by } => Err(Exit::Fenced { by }),
             Written::Failed(reason) => {
-                // The batch may have been too large for one transaction, so halve the batch size for the flow's next
-                // run.
-                parts.memory.narrow(&parts.grant.flow, self.intake.sent.records() / 2);
+                parts.memory.set_window(&parts.grant.flow, self.window_after_failure(parts));
                 Err(Exit::Failed(reason))
             }
         }
+    }
+
+    /// Returns the batch size for the flow's next run. Any failed batch may have been too large for one transaction.
+    fn window_after_failure(&self, parts: &Parts) -> FirstWindow {
+        let (sent, window) = (self.intake.sent.records(), self.intake.window());
+        let (records, held_for) = match (parts.sink.take_advice(), &parts.spec.sink) {
+            (Some(BatchAdvice::Smaller), _) => (sent / 4, LIMIT_HOLD_PERIOD),
+            (Some(BatchAdvice::EndElsewhere), _) => {
+                (BATCH_RECORDS + (window + WINDOW_STEP_RECORDS) % BATCH_RECORDS, Duration::ZERO)
+            }
+            (None, Sink::Http(http)) if !http.sends_single_records() => (sent / 2, WINDOW_HOLD_PERIOD),
+            (None, _) => (sent / 2, Duration::ZERO),
+        };
+        FirstWindow { records: records.max(MIN_WINDOW_RECORDS), held_for }
     }
 
     fn feed_committed(&mut self, rows: u64, position: Option<Position>, reader: ReaderState, parts: &Parts) {
@@ -356,7 +371,9 @@ impl Writer {
         } else if took < SLOW_WRITE_THRESHOLD / 2 || !self.outpaces_sink(took) {
             gauge.slow.clear();
         }
-        self.intake.is_window_held &= now.since(self.started_at) < WINDOW_HOLD_PERIOD;
+        if self.intake.window_held_for.get().is_some_and(|period| now.since(self.started_at) >= period) {
+            self.intake.window_held_for = CompactSpan::of(None);
+        }
         self.intake.committed(now, took, parts.sink.pacing().time_for_rows(took));
         if has_progressed {
             self.note_progress(now, reader, parts);
