@@ -247,6 +247,7 @@ fn view(StoredRejected { id, at, record, .. }: StoredRejected) -> RejectedView {
         record: escape_invalid_utf8(&record.raw),
         length: record.length,
         is_complete: record.is_complete(),
+        count: Some(record.count()).filter(|count| *count > 1),
         stage: details.stage.map(str::to_owned),
         original: details.original.map(escape_invalid_utf8),
         context: details.context.as_deref().and_then(|json| serde_json::from_str(json).ok()),

@@ -15,6 +15,7 @@ use tenure_document::flow::spec::{Codec, DEFAULT_MAX_LINE_BYTES, DEFAULT_MAX_MES
 pub use self::{
     context::{RejectedContext, RejectionStage, StoredDetails},
     identity::{PositionTag, RecordHash},
+    originals::RejectionGuard,
 };
 use self::{originals::Originals, tap::Tap};
 
@@ -400,6 +401,8 @@ pub struct RejectedId(pub Box<str>);
 /// Number of rejected records that `tenure_rejected` keeps per flow. Older ones are deleted. This is enough for one
 /// night if a feed sends a bad record every half second.
 pub const MAX_REJECTED_PER_FLOW: usize = 100_000;
+/// Number of bytes of rejected records that `tenure_rejected` keeps per flow.
+pub const MAX_REJECTED_BYTES_PER_FLOW: usize = 256 * 1024 * 1024;
 
 /// Maximum number of bytes to keep from a malformed record. The value equals the default `max_line`, so a record within
 /// that limit is kept in full.
@@ -420,6 +423,8 @@ pub struct Batch {
     /// stores the batch's own rejected records. Rows of such a batch that the table rejects do not count towards
     /// the committer's `MAX_CONSECUTIVE_REJECTED`.
     pub replayed: Box<[RejectedId]>,
+    /// Whether a replay is in progress. The sink must then leave the records of earlier tokens unchanged.
+    pub is_during_replay: bool,
     /// The position after the last record. `None` leaves the stored position unchanged.
     pub position: Option<Position>,
     /// Identifies the flow's last record once this batch is stored. It replaces the stored tag.
@@ -608,8 +613,8 @@ mod tests {
         rows.pop();
         rows.add(1);
         assert_eq!(original(&rows, 1), None);
-        rows.guard_originals(|| Some(std::sync::Arc::new(|text: String| text.replace('1', "{key}"))));
-        assert_eq!(original(&rows, 0), None, "an original with a secret is not stored");
+        rows.guard_rejections(Arc::new(|record| _ = record.hide_secrets(|text, _| text.replace('1', "{key}"))));
+        assert_eq!(original(&rows, 0), Some("[{key}]".into()));
     }
 
     #[test]

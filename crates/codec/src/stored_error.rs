@@ -67,11 +67,10 @@ pub fn parse_stored_error(error: &str) -> StoredError<'_> {
     let replay_note =
         error.rsplit_once("; not replayed: ").filter(|(_, why)| !why.contains('"') && !why.ends_with(SECRETS_NOTE));
     let stage = stored_form(error);
-    // Only the codec's errors have other notes.
+    // Apart from the note about secrets, only the codec's errors have other notes.
     let original = replay_note.map_or(error, |(original, _)| original);
     let noted = if stage == RejectionStage::Codec { original } else { "" };
-    let without_secrets_note = noted.strip_suffix(SECRETS_NOTE);
-    let rest = without_secrets_note.unwrap_or(noted);
+    let rest = noted.strip_suffix(SECRETS_NOTE).unwrap_or(noted);
     let (message, arrival) = rest.rsplit_once("; arrived with ").unwrap_or((rest, ""));
     // The errors with these three starts quote no value from the feed.
     let too_long = error.starts_with("the record has ").then_some(error);
@@ -82,7 +81,7 @@ pub fn parse_stored_error(error: &str) -> StoredError<'_> {
     };
     let context = RejectedContext {
         arrival: serde_json::from_str(arrival).unwrap_or_default(),
-        has_hidden_secrets: without_secrets_note.is_some(),
+        has_hidden_secrets: original.ends_with(SECRETS_NOTE),
         is_utf16: not_utf8.is_some_and(|it| it.contains("the feed seems to be UTF-16")),
         is_in_place_of_header: message.ends_with("; this line was in place of the header row"),
         delimiter: [',', ';', '\t', '|'].into_iter().find(is_separated_by),

@@ -22,7 +22,6 @@ pub mod grant;
 pub mod last_commit;
 pub mod problems;
 pub mod reads;
-pub mod rejected_limit;
 pub mod scope;
 pub mod shutdown;
 pub mod skipped_rows;

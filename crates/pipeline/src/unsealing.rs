@@ -15,6 +15,7 @@ use tenure_document::{
 };
 use tenure_net::download::Download;
 use tenure_system::{keyring, keyring::KeySource};
+use tracing::debug;
 
 use crate::{
     sink::{FenceStates, FlowSink, SinkOpener},
@@ -41,6 +42,19 @@ async fn opened(spec: Arc<Spec>, keys: &dyn KeySource) -> Result<Arc<Spec>, Reas
     Box::pin(keyring::opened(Spec::clone(&spec), keys)).await.map(Arc::new)
 }
 
+/// Like [`opened`], but also loads the keys for the flow's rejected records if those can contain secrets.
+async fn opened_for_reading(spec: Arc<Spec>, keys: &dyn KeySource) -> Result<Arc<Spec>, Reason> {
+    let has_secrets = || !spec.source_secrets().is_empty() || !spec.source.login.is_empty();
+    if keys.record_keys().is_none()
+        && spec.sink.database().is_some()
+        && has_secrets()
+        && let Err(why) = keys.load_record_keys().await
+    {
+        debug!(flow = %spec.id, why, "cannot read the keys for rejected records; trying again at the next connection");
+    }
+    opened(spec, keys).await
+}
+
 /// Decrypts the flow's secrets, but only if its sink uses a sealed secret. Raising the fence to stop a flow needs only
 /// the sink, so it should not fail just because the node cannot decrypt the source's secrets.
 async fn with_open_sink(spec: Arc<Spec>, keys: &dyn KeySource) -> Result<Arc<Spec>, Reason> {
@@ -64,7 +78,11 @@ impl<T: Opener + 'static> Opener for Unsealing<T> {
 
     fn secrets(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<SourceSecrets, Reason>> {
         let (inner, keys, spec) = (self.inner.clone(), self.keys.clone(), spec.clone());
-        Box::pin(async move { inner.secrets(&opened(spec, &*keys).await?).await })
+        Box::pin(async move { inner.secrets(&opened_for_reading(spec, &*keys).await?).await })
+    }
+
+    fn keys(&self) -> Option<&dyn KeySource> {
+        Some(&*self.keys)
     }
 
     fn blocker(&self, document: &Document) -> Option<Reason> {
@@ -88,7 +106,7 @@ impl<T: Opener + 'static> Opener for Unsealing<T> {
         let (inner, keys, spec, position) = (self.inner.clone(), self.keys.clone(), spec.clone(), position.cloned());
         let etag = etag.map(str::to_owned);
         Box::pin(async move {
-            inner.open_if_changed(&opened(spec, &*keys).await?, position.as_ref(), etag.as_deref()).await
+            inner.open_if_changed(&opened_for_reading(spec, &*keys).await?, position.as_ref(), etag.as_deref()).await
         })
     }
 

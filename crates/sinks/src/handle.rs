@@ -82,6 +82,7 @@ impl<T: FlowTable> FlowSink for DatabaseSink<T> {
             let load = NewLoad { batch, rejected_before, retries: Arc::clone(&retries), division: division.clone() };
             let written = table.write(Permit { grant: &grant, until: until.as_ref() }, seq, load).await;
             retries.end();
+            retries.deleted.end_write(matches!(written, Written::Committed { .. }));
             if !is_replay {
                 rejections.note(&grant.flow, &written, rows, unreadable);
                 if matches!(written, Written::Committed { .. }) {
@@ -94,6 +95,10 @@ impl<T: FlowTable> FlowSink for DatabaseSink<T> {
 
     fn take_advice(&self) -> Option<BatchAdvice> {
         self.retries.advice.lock().take()
+    }
+
+    fn take_deleted_rejections(&self) -> u64 {
+        self.retries.deleted.take()
     }
 
     fn may_lose_commits(&self) -> bool {

@@ -7,6 +7,7 @@ mod check_login;
 mod column_adder;
 mod conflict_key;
 mod convert;
+mod cleanup;
 mod database;
 mod flow_rows;
 mod handle;
@@ -23,6 +24,7 @@ mod rejected_file;
 mod rejections;
 mod repeat_key;
 mod required;
+mod retention;
 mod retry;
 #[cfg(feature = "s3")]
 pub mod s3;

@@ -3,7 +3,11 @@
 //! A batch has one [`Part`] for each of the flow's tables. Rows are always identified by their index in the batch, so
 //! a row that one table rejects is left out of all of them.
 
-use std::{borrow::Cow, ops::Range, sync::Arc};
+use std::{
+    borrow::Cow,
+    ops::Range,
+    sync::{Arc, OnceLock},
+};
 
 use tenure_codec::record::{
     Batch, PositionTag, Rejected, Row,
@@ -17,6 +21,7 @@ use tenure_pipeline::{
 };
 
 use crate::{
+    cleanup::Cleanup,
     own_tables::rejected::{record_of_row, rejected_record},
     rejections::{RejectionStreaks, RouteStreaks},
     retry::Retries,
@@ -91,6 +96,8 @@ pub(crate) struct Load<T> {
     division: Division,
     /// Present if the flow has routes.
     combined: Option<Box<CombinedParts>>,
+    /// Whether every attempt to commit the batch also deletes the flow's oldest rejected records.
+    pub(crate) cleanup: OnceLock<Option<Cleanup>>,
 }
 
 /// One table's part of a batch.
@@ -144,7 +151,7 @@ impl NewLoad {
                 .collect(),
         };
         let combined = division.routes().map(|_| Box::new(CombinedParts::of(&parts, &batch, &division)));
-        Load { batch, retries, parts, rejected_before, division, combined }
+        Load { batch, retries, parts, rejected_before, division, combined, cleanup: OnceLock::new() }
     }
 }
 

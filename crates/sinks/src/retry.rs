@@ -7,7 +7,9 @@ use tenure_document::flow::{Document, Reason};
 use tenure_flow_rules::backlog::must_keep_batch;
 use tenure_pipeline::sink::BatchAdvice;
 
-/// Decides for how long one flow's write is repeated, and keeps its last error for the flow's status.
+use crate::cleanup::DeletedRejections;
+
+/// Decides for how long one flow's write is repeated, and keeps what the flow must learn about its attempts.
 #[derive(Debug)]
 pub(crate) struct Retries {
     keeps_batch: bool,
@@ -15,6 +17,7 @@ pub(crate) struct Retries {
     error: Mutex<Option<Box<Reason>>>,
     /// How the flow's next attempt can avoid the error of a write that has failed.
     pub(crate) advice: Mutex<Option<BatchAdvice>>,
+    pub(crate) deleted: DeletedRejections,
 }
 
 impl Retries {
@@ -24,6 +27,7 @@ impl Retries {
             is_stopping: AtomicBool::new(false),
             error: Mutex::default(),
             advice: Mutex::default(),
+            deleted: DeletedRejections::default(),
         }
     }
 

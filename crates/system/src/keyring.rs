@@ -25,6 +25,12 @@ pub type KeyBytes = [u8; 32];
 pub trait KeySource: Send + Sync {
     /// Returns a keyring that contains the named key, if the cluster has that key.
     fn keyring_with<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Arc<Keyring>, String>>;
+
+    /// Reads the keys that seal rejected records from the store, and creates them if necessary.
+    fn load_record_keys(&self) -> BoxFuture<'_, Result<Arc<Keyring>, String>>;
+
+    /// Returns the keys that [`KeySource::load_record_keys`] has last read.
+    fn record_keys(&self) -> Option<Arc<Keyring>>;
 }
 
 /// The cluster's keys. One key is used to derive nonces, and the others to seal (encrypt) secrets. New secrets are
@@ -60,30 +66,36 @@ impl Keyring {
 
     /// Seals every plaintext secret in the document.
     pub fn seal(&self, document: &mut impl HasSecrets) {
-        let (name, key) = self.sealing();
         document.change_secrets(&mut |secret| {
             if let Secret::Value(text) = secret {
-                let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.nonces), text.as_bytes());
-                let nonce = *tag.as_ref().first_chunk().expect("a SHA-256 digest is longer than a nonce");
-                *secret = Secret::Sealed(Sealed(format!("{name}.{}", encrypt(key, nonce, text.as_bytes()))));
+                *secret = Secret::Sealed(Sealed(self.seal_bytes(text.as_bytes())));
             }
         });
     }
 
+    /// Encrypts `clear` with the current key. The result names that key.
+    pub fn seal_bytes(&self, clear: &[u8]) -> String {
+        let (name, key) = self.sealing();
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.nonces), clear);
+        let nonce = *tag.as_ref().first_chunk().expect("a SHA-256 digest is longer than a nonce");
+        format!("{name}.{}", encrypt(key, nonce, clear))
+    }
+
     /// Decrypts every secret in the document that was sealed with one of these keys.
     pub fn open(&self, document: &mut impl HasSecrets) {
-        let opened = |Sealed(sealed): &Sealed| {
-            let (name, rest) = sealed.split_once('.')?;
-            let (_, key) = self.keys.iter().find(|(known, _)| known == name)?;
-            String::from_utf8(decrypt(key, rest)?).ok()
-        };
         document.change_secrets(&mut |secret| {
-            if let Secret::Sealed(sealed) = secret
-                && let Some(text) = opened(sealed)
+            if let Secret::Sealed(Sealed(sealed)) = secret
+                && let Some(text) = self.open_bytes(sealed).and_then(|bytes| String::from_utf8(bytes).ok())
             {
                 *secret = Secret::Value(text);
             }
         });
+    }
+
+    /// Decrypts the result of [`Keyring::seal_bytes`], if it was sealed with one of these keys.
+    pub fn open_bytes(&self, sealed: &str) -> Option<Vec<u8>> {
+        let (name, rest) = sealed.split_once('.')?;
+        decrypt(&self.keys.iter().find(|(known, _)| known == name)?.1, rest)
     }
 
     /// Serialises the keyring and encrypts it with the key `under`.

@@ -82,6 +82,9 @@ pub struct RejectedView {
     pub length: u64,
     /// False if the sink kept only the start of a long record.
     pub is_complete: bool,
+    /// The number of identical records that this entry stands for. Missing if there was only one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub count: Option<u64>,
     /// The part of the flow that rejected the record: `source`, `codec` or `table`. The value `cut_off` marks a record
     /// that a disconnect has cut off, and `loss` a notice of messages that a broker has lost.
     /// Missing if the flow's node runs release 0.3.0.

@@ -217,7 +217,10 @@ impl ArrivalColumns {
 
     /// Adds the current values to a rejected record, unless they are too long.
     pub(super) fn annotate(&self, rejected: &mut Rejected) {
-        let note = match self.values() {
+        // Only a replay needs the time, which would keep identical records from being counted.
+        let needs_time = rejected.stage.is_replayable() && rejected.is_complete() || rejected.awaits_conversion();
+        let note = match self.values(needs_time) {
+            Some((values, _)) if values.is_empty() => return,
             Some((values, note)) => {
                 rejected.context_mut().arrival.extend(values);
                 note
@@ -228,12 +231,13 @@ impl ArrivalColumns {
     }
 
     /// Returns the current values and their JSON form, or `None` if they are too long.
-    fn values(&self) -> Option<(ArrivalValues, String)> {
+    fn values(&self, with_time: bool) -> Option<(ArrivalValues, String)> {
         if self.0.iter().filter_map(ArrivalColumn::value).any(|value| value.len() > MAX_NOTE_BYTES) {
             return None;
         }
         let entry = |it: &ArrivalColumn| (it.origin.key(it.form == ValueForm::Base64), it.value().map(str::to_owned));
-        let values: ArrivalValues = self.0.iter().map(entry).collect();
+        let columns = self.0.iter().filter(|it| with_time || !matches!(it.origin, Origin::Meta(MetaName::ReceivedAt)));
+        let values: ArrivalValues = columns.map(entry).collect();
         let note = ascii_json(&values).filter(|note| note.len() <= MAX_NOTE_BYTES)?;
         Some((values, note))
     }

@@ -33,6 +33,7 @@ const AMBIGUOUS: &str = "Tenure cannot determine whether this text is a whole re
 const RENAMED_COLUMN: &str =
     "a column seems to have been renamed since the row was rejected, so its value would be lost";
 const OTHER_TABLES: &str = "its row was made for none of the sink's current tables, and its original was not stored";
+const NOT_UNSEALED: &str = "its values would be changed, because this cluster has no sealed copy of it";
 const UNFIT_ROW: &str =
     "the row does not fit the document's `date_order`, `epoch`, `format`, `decimal` or `thousands`, or is too large";
 /// Maximum memory for the rows of one replayed message.
@@ -184,6 +185,9 @@ impl Replayer {
             return Err(ReplayError::Unusable);
         }
         self.reader.forget_header();
+        if context.has_hidden_secrets {
+            return Err(ReplayError::Incomplete(NOT_UNSEALED));
+        }
         if stored.stage == RejectionStage::Table && context.original.is_none() {
             return self.row_without_original(&text, batch);
         }
@@ -196,9 +200,6 @@ impl Replayer {
             && !format.is_record_after_all(context.delimiter)
         {
             return Err(ReplayError::Incomplete("it may be a title or a header rather than a record"));
-        }
-        if context.has_hidden_secrets {
-            return Err(ReplayError::Incomplete("its values would be changed"));
         }
         if let Some(arrival) = self.reader.arrival_mut() {
             arrival.restore(&context.arrival).map_err(ReplayError::Incomplete)?;

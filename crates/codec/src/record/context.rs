@@ -4,6 +4,7 @@ use std::{borrow::Cow, collections::BTreeMap, fmt::Write as _, ops::Not};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tenure_document::token::Token;
 
 use super::Rejected;
 
@@ -64,6 +65,13 @@ pub(crate) type ArrivalValues = BTreeMap<String, Option<String>>;
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RejectedContext {
+    /// The number of further records that were identical. It comes first, so that a query can read it from the start of
+    /// the text.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub(crate) repeats: u64,
+    /// See [`Rejected::kept_token`].
+    #[serde(skip)]
+    pub(crate) kept_token: Option<Token>,
     /// The record from which a rejected row was made. Sinks store it in a column of its own.
     #[serde(skip)]
     pub(crate) original: Option<Box<str>>,
@@ -79,6 +87,9 @@ pub struct RejectedContext {
     pub(crate) arrival: ArrivalValues,
     #[serde(skip_serializing_if = "Not::not")]
     pub(crate) has_hidden_secrets: bool,
+    /// The encrypted record as it was before its secrets were hidden.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) sealed: Option<Box<str>>,
     #[serde(skip_serializing_if = "Not::not")]
     pub(crate) is_utf16: bool,
     /// Whether the record is a binary message that could not be converted.
@@ -93,6 +104,10 @@ pub struct RejectedContext {
     /// The length of the error before a replay appended its explanation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) error_bytes: Option<usize>,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 /// The text of a message before and after the records of its `each` array.
@@ -114,6 +129,15 @@ pub struct StoredDetails<'r> {
 }
 
 impl StoredDetails<'_> {
+    /// The length of the start of a stored `context` that [`StoredDetails::count_in`] needs.
+    pub const COUNT_BYTES: usize = 32;
+
+    /// Returns the [`Rejected::count`] of a record whose stored `context` starts like this.
+    pub fn count_in(start: &str) -> u64 {
+        let repeats = start.strip_prefix("{\"repeats\":").and_then(|rest| rest.split([',', '}']).next()?.parse().ok());
+        repeats.unwrap_or(0_u64).saturating_add(1)
+    }
+
     /// Returns the size of `original` and `context` in bytes.
     pub fn size(&self) -> usize {
         self.original.map_or(0, <[u8]>::len) + self.context.as_ref().map_or(0, |context| context.len())
@@ -141,20 +165,22 @@ pub(crate) fn ascii_json(value: &impl Serialize) -> Option<String> {
 }
 
 impl Rejected {
-    /// Returns the values to store with the record. If they and `raw` would exceed `max_bytes`, the original and its
-    /// message are left out.
+    /// Returns the values to store with the record. If they and `raw` would exceed `max_bytes`, the original, its
+    /// message and the sealed copy are left out.
     pub fn details(&self, max_bytes: usize) -> StoredDetails<'_> {
         let only_stage = StoredDetails { stage: Some(self.stage.as_str()), ..StoredDetails::default() };
         let Some(context) = self.context.as_deref() else { return only_stage };
         let original = context.original.as_deref().map(str::as_bytes);
         let all = StoredDetails { stage: only_stage.stage, original, context: context.to_json() };
         if self.raw.len() + all.size() <= max_bytes {
-            all
-        } else if self.stage == RejectionStage::Table {
-            only_stage
-        } else {
-            StoredDetails { context: RejectedContext { message: None, ..context.clone() }.to_json(), ..only_stage }
+            return all;
         }
+        let RejectedContext { repeats, has_hidden_secrets, .. } = *context;
+        let small = match self.stage {
+            RejectionStage::Table => RejectedContext { repeats, has_hidden_secrets, ..RejectedContext::default() },
+            _ => RejectedContext { message: None, sealed: None, ..context.clone() },
+        };
+        StoredDetails { context: small.to_json(), ..only_stage }
     }
 
     /// Returns the number of bytes that the record takes in a sink.
@@ -166,22 +192,69 @@ impl Rejected {
     pub fn context_weight(&self) -> usize {
         let Some(context) = &self.context else { return 0 };
         let message = context.message.iter().flat_map(|message| [&message.before, &message.after]);
-        let texts = context.original.iter().chain(&context.header).chain(message).map(|text| text.len());
+        let texts = [&context.original, &context.header, &context.sealed].into_iter().flatten().chain(message);
         let arrival = context.arrival.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, String::len));
-        size_of::<RejectedContext>() + texts.chain(arrival).sum::<usize>()
+        size_of::<RejectedContext>() + texts.map(|text| text.len()).chain(arrival).sum::<usize>()
     }
 
-    /// Removes the parts of the context for which `has_secret` returns true. `is_raw_changed` is true if secrets were
-    /// replaced in `raw`.
-    pub fn hide_secrets(&mut self, is_raw_changed: bool, has_secret: impl Fn(&str) -> bool) {
-        if is_raw_changed {
-            self.context_mut().has_hidden_secrets = true;
+    /// Passes every text of the record except its error through `mask`, whose second argument is true if the text's end
+    /// is missing. Returns true if anything has changed. A replay then needs the [sealed](Rejected::sealed) copy.
+    pub fn hide_secrets(&mut self, mask: impl Fn(&str, bool) -> String) -> bool {
+        let is_cut = !self.is_complete() || self.stage == RejectionStage::CutOff;
+        let mut raw = Vec::with_capacity(self.raw.len());
+        for chunk in self.raw.utf8_chunks() {
+            raw.extend(mask(chunk.valid(), is_cut).as_bytes());
+            raw.extend(chunk.invalid());
         }
-        let Some(context) = self.context.as_deref_mut() else { return };
-        // Without its header, a record could be read with its fields in the wrong order.
-        context.has_hidden_secrets |= context.header.take_if(|header| has_secret(header)).is_some();
-        context.message.take_if(|message| has_secret(&message.before) || has_secret(&message.after));
-        context.arrival.retain(|_, value| !value.as_deref().is_some_and(&has_secret));
+        let mut context = self.context.clone();
+        if let Some(RejectedContext { original, header, message, arrival, .. }) = context.as_deref_mut() {
+            let message = message.iter_mut().flat_map(|it| [&mut it.before, &mut it.after]);
+            original.iter_mut().chain(header).chain(message).for_each(|text| *text = mask(text, false).into());
+            arrival.values_mut().flatten().for_each(|value| *value = mask(value, false));
+        }
+        if raw == self.raw && context == self.context {
+            return false;
+        }
+        let mut context = context.unwrap_or_default();
+        context.has_hidden_secrets = true;
+        if self.stage == RejectionStage::Table {
+            // Release 0.4.0 would replay a row that has no original, including its masks.
+            context.original.get_or_insert_with(|| String::from_utf8_lossy(&raw).into());
+        }
+        self.length = self.length - self.raw.len() as u64 + raw.len() as u64;
+        (self.raw, self.context) = (raw.into(), Some(context));
+        true
+    }
+
+    /// Returns the encrypted copy of a record whose secrets are hidden, if it has one.
+    pub fn sealed(&self) -> Option<&str> {
+        self.context.as_ref()?.sealed.as_deref()
+    }
+
+    /// Sets the value of [`Rejected::sealed`].
+    pub fn set_sealed(&mut self, sealed: String) {
+        self.context_mut().sealed = Some(sealed.into());
+    }
+
+    /// Returns the number of identical records that this one stands for.
+    pub fn count(&self) -> u64 {
+        self.context.as_ref().map_or(0, |context| context.repeats).saturating_add(1)
+    }
+
+    /// Sets the value of [`Rejected::count`].
+    pub fn set_count(&mut self, count: u64) {
+        self.context_mut().repeats = count.saturating_sub(1);
+        self.context.take_if(|context| **context == RejectedContext::default());
+    }
+
+    /// Returns the token to store with the record, if it is not the token of the record's batch.
+    pub fn kept_token(&self) -> Option<Token> {
+        self.context.as_ref()?.kept_token
+    }
+
+    /// Makes the record keep the token under which it was rejected, so that a replay in progress returns to it.
+    pub fn keep_token(&mut self, token: Token) {
+        self.context_mut().kept_token = Some(token);
     }
 
     pub(crate) fn context_mut(&mut self) -> &mut RejectedContext {
@@ -202,6 +275,11 @@ impl Rejected {
             (self.length, self.raw) = (original.len() as u64, Bytes::from(String::from(original)));
         }
         Rejected { error: error.into(), stage: RejectionStage::Codec, ..self }
+    }
+
+    /// Removes what only a replay needs, because it may contain secrets that are not known.
+    pub fn forget_context(&mut self) {
+        self.context = None;
     }
 
     /// Appends the reason why the record was not replayed to its error.

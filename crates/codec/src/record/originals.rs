@@ -7,11 +7,13 @@ use std::{ops::Range, sync::Arc};
 use super::{
     Cell, Extent, Rejected, Rows,
     context::{EnclosingMessage, RejectedContext, RejectionStage},
-    tap::Redactor,
 };
 
 /// The index of each `meta` and `header` column, with its key in the context of a rejected record.
 pub(crate) type ArrivalKeys = Arc<[(usize, String)]>;
+
+/// Removes secrets from a row that the table has rejected.
+pub type RejectionGuard = Arc<dyn Fn(&mut Rejected) + Send + Sync>;
 
 /// Stands for a missing offset or index in an [`OriginalSpan`].
 const ABSENT: u32 = u32::MAX;
@@ -22,7 +24,7 @@ pub(super) struct Originals {
     spans: Vec<OriginalSpan>,
     sections: Vec<RowSection>,
     arrival: Option<ArrivalKeys>,
-    redactor: Option<Redactor>,
+    guard: Option<RejectionGuard>,
     /// The number of bytes that were appended to the rows' buffer.
     pub(super) copied: usize,
 }
@@ -107,11 +109,9 @@ impl Rows {
         }
     }
 
-    /// Prevents an original from being stored if the function that `redactor` returns would change it.
-    pub fn guard_originals(&mut self, redactor: impl FnOnce() -> Option<Redactor>) {
-        if let Some(originals) = &mut self.originals {
-            originals.redactor = redactor();
-        }
+    /// Passes each of these rows that the table rejects through `guard`, before it is stored as a rejected record.
+    pub fn guard_rejections(&mut self, guard: RejectionGuard) {
+        self.originals.get_or_insert_default().guard = Some(guard);
     }
 
     /// Like [`Rows::weight`], but includes the index of the originals.
@@ -128,10 +128,6 @@ impl Rows {
         let section = originals.sections[..originals.sections.partition_point(|it| it.first_row <= row)].last();
         let header = section.and_then(|section| section.header.as_deref());
         let message = section.and_then(|section| section.message.clone()).map(|parts| parts.map(|at| &text[at]));
-        let mut texts = [original].into_iter().chain(header).chain(message.into_iter().flatten());
-        if originals.redactor.as_ref().is_some_and(|redact| texts.any(|text| redact(text.to_owned()) != text)) {
-            return None;
-        }
         let value = |column: usize| match self.row(row).cell(column) {
             Cell::Number(value) | Cell::Text(value) | Cell::Json(value) => Some(value.to_owned()),
             Cell::Null | Cell::Bool(_) => None,
@@ -151,10 +147,9 @@ impl Rows {
 impl Rejected {
     /// Rejects the row at index `row` on behalf of the table. `raw` is the row as text.
     pub fn of_row(error: impl Into<Box<str>>, raw: &[u8], rows: &Rows, row: usize) -> Rejected {
-        Rejected {
-            stage: RejectionStage::Table,
-            context: rows.context(row).map(Box::new),
-            ..Rejected::valid(error, raw)
-        }
+        let (stage, context) = (RejectionStage::Table, rows.context(row).map(Box::new));
+        let mut record = Rejected { stage, context, ..Rejected::valid(error, raw) };
+        rows.contents().originals.iter().flat_map(|it| &it.guard).for_each(|guard| guard(&mut record));
+        record
     }
 }

@@ -75,7 +75,9 @@ impl LossCause {
             LossCause::BacklogDiscarded => "the flow was terminated or removed, and its backlog was discarded",
             LossCause::BacklogLost { .. } => "the backlog of an earlier holder has not arrived",
             LossCause::SinkRewound { .. } => "the sink has lost commits, whose records cannot be stored again",
-            LossCause::RejectedDeleted => "the flow has too many rejected records, so the oldest were deleted",
+            LossCause::RejectedDeleted => {
+                "the flow's rejected records have reached their limit, so the oldest were deleted"
+            }
             LossCause::MissingFile => "a committed file is missing",
         }
     }

@@ -27,6 +27,9 @@ pub const CATALOGS: &str = "catalog/";
 pub const SYNCS: &str = "sync/";
 /// Key of the record that holds the encryption keys for sealed secrets.
 pub const SEALING: &str = "sealing";
+/// Key of the record that holds the encryption keys for rejected records that contain secrets. They are separate from
+/// [`SEALING`], so that a cluster without sealed secrets has no keys that an export or a new cluster secret depends on.
+pub const RECORD_KEYS: &str = "recordkeys";
 /// Key of the record that lists the labels whose new flows are suspended.
 pub const HOLDS: &str = "holds";
 /// Key prefix of the registrations of the servers' gateways.

@@ -107,12 +107,13 @@ pub fn has_changed_control_planes(before: &Snapshot, now: &Snapshot) -> bool {
     before != now
 }
 
-/// Returns the transactions that write the cordons and the keys for sealed secrets back to the store, because an import
-/// does not restore them. The keys are written unchanged, so the same cluster secrets can still decrypt them. Each
+/// Returns the transactions that write the cordons and the encryption keys back to the store, because an import does
+/// not restore them. The keys are written unchanged, so the same cluster secrets can still decrypt them. Each
 /// transaction is rejected if its store entry already exists.
 pub fn put_back(before: &Snapshot) -> Vec<Txn> {
     let put = |it: &Entry| Txn::new().guard(Guard::Absent(it.key.clone())).put(it.key.clone(), it.value.clone());
-    under(before, keys::CORDONS).chain(entry(before, keys::SEALING)).map(put).collect()
+    let keyrings = [keys::SEALING, keys::RECORD_KEYS].into_iter().filter_map(|key| entry(before, key));
+    under(before, keys::CORDONS).chain(keyrings).map(put).collect()
 }
 
 /// Returns the transaction to commit after the lost records have been written back to the store. It marks the

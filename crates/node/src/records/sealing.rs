@@ -6,7 +6,7 @@ use tenure_document::id::Revision;
 use tenure_store::Txn;
 use tenure_system::keyring::{KeyBytes, Keyring};
 
-use super::{as_seen, encode, keys};
+use super::{as_seen, encode};
 
 /// The all-zero key. A keyring that needs no protection is wrapped with this key, so that it has the same format as an
 /// encrypted keyring.
@@ -56,8 +56,8 @@ fn opened_by(record: &SealingRecord, key: &KeyBytes) -> Option<Keyring> {
 
 /// Returns a transaction that writes the encrypted keyring to the store, provided that the existing entry is still at
 /// revision `seen`.
-pub fn put(seen: Option<Revision>, record: &SealingRecord) -> Txn {
-    Txn::new().guard(as_seen(keys::SEALING.into(), seen)).put(keys::SEALING, encode(record))
+pub fn put(key: &str, seen: Option<Revision>, record: &SealingRecord) -> Txn {
+    Txn::new().guard(as_seen(key.into(), seen)).put(key, encode(record))
 }
 
 #[cfg(test)]

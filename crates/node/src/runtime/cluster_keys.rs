@@ -1,6 +1,6 @@
 //! A node's access to the keys that seal the cluster's secrets. The keys are created when the first secret is sealed.
 
-use std::{sync::Arc, time::Duration};
+use std::{convert::identity, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tenure_control::{cluster_state::Stored, store_entry::SealingRecord};
@@ -24,6 +24,9 @@ const SECRET_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const CANNOT_DECRYPT_MESSAGE: &str = "this node's TENURE_SECRET cannot decrypt the cluster's sealing keys; set \
     TENURE_SECRET to both the new and the previous secret, separated by a space. If the previous secret is lost, \
     `tenure cluster rekey --force` creates new keys";
+/// How often the keys for rejected records are read again, so that a new key comes into use on all nodes.
+const RECORD_KEYS_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+const STORE_TIMED_OUT: &str = "timed out waiting for the store";
 
 /// Reads, creates and caches the keys that seal the cluster's secrets.
 pub struct ClusterKeys {
@@ -31,6 +34,8 @@ pub struct ClusterKeys {
     store: Arc<dyn Store>,
     wrapping: Box<dyn Fn() -> WrappingKeys + Send + Sync>,
     known: watch::Sender<Option<Arc<Keyring>>>,
+    /// The keys that seal rejected records, or the reason why this node cannot decrypt them.
+    record_keys: watch::Sender<Option<Result<Arc<Keyring>, String>>>,
     /// Held while reading the keys from the store, so that a thousand flows starting together cause only one read.
     read_lock: Mutex<()>,
 }
@@ -47,6 +52,7 @@ impl ClusterKeys {
             store,
             wrapping: Box::new(wrapping),
             known: watch::Sender::default(),
+            record_keys: watch::Sender::default(),
             read_lock: Mutex::default(),
         })
     }
@@ -54,11 +60,28 @@ impl ClusterKeys {
     /// Returns the keys that encrypt secrets, and creates the keys if necessary. Always reads the store instead of the
     /// cache, because the store may have lost recent commits, including the cached keys.
     pub(super) async fn for_sealing(&self) -> Result<Keyring, BackendError> {
-        self.update(|wrapping, existing| match existing {
+        self.existing_or_new(keys::SEALING).await
+    }
+
+    async fn existing_or_new(&self, key: &str) -> Result<Keyring, BackendError> {
+        self.update(key, |wrapping, existing| match existing {
             Some(record) => Ok((open(wrapping, record)?, record.clone())),
             None => Ok(wrapped(wrapping, Keyring::random())),
         })
         .await
+    }
+
+    async fn read_record_keys(&self) -> Result<Arc<Keyring>, String> {
+        let keyring = match self.existing_or_new(keys::RECORD_KEYS).await {
+            Ok(keyring) => Ok(Arc::new(keyring)),
+            Err(BackendError::WrongState(why)) => {
+                error!("rejected records that contain secrets will not be replayable, because {why}");
+                Err(why)
+            }
+            Err(unavailable) => return Err(unavailable.to_string()),
+        };
+        self.record_keys.send_replace(Some(keyring.clone()));
+        keyring
     }
 
     /// Returns the keys for a dry run. If the cluster has none, returns temporary keys and writes nothing.
@@ -76,22 +99,38 @@ impl ClusterKeys {
     /// the keyring that were encrypted with previous cluster secrets. If this node cannot decrypt the existing keyring,
     /// `force` discards that keyring.
     pub(super) async fn renew(&self, force: bool) -> Result<Keyring, BackendError> {
-        self.update(|wrapping, existing| match existing.map(|record| open(wrapping, record)) {
+        let renewed = |wrapping: &WrappingKeys, existing: Option<&SealingRecord>| match existing
+            .map(|record| open(wrapping, record))
+        {
             Some(Ok(keyring)) => Ok(wrapped(wrapping, keyring.with_new_key())),
             Some(Err(locked)) if !force => Err(locked),
             Some(Err(_)) | None => Ok(wrapped(wrapping, Keyring::random())),
-        })
-        .await
+        };
+        if self.read(keys::RECORD_KEYS).await?.is_some() {
+            let keyring = self.update(keys::RECORD_KEYS, renewed).await?;
+            self.record_keys.send_replace(Some(Ok(Arc::new(keyring))));
+        }
+        self.update(keys::SEALING, renewed).await
     }
 
     /// Watches for changes to this node's cluster secrets. For each secret, ensures that the store has a copy of the
     /// keyring encrypted with that secret. After a rotation, the previous secret can then be retired.
     pub async fn follow(self: Arc<Self>) {
-        let mut done = WrappingKeys::NONE;
+        let (mut done, mut refreshed_at) = (WrappingKeys::NONE, self.world.now());
         loop {
             let wrapping = (self.wrapping)();
+            let is_due = wrapping != done || self.world.now().since(refreshed_at) >= RECORD_KEYS_REFRESH_INTERVAL;
+            if is_due && self.record_keys.borrow().is_some() {
+                refreshed_at = self.world.now();
+                drop(self.read_record_keys().await);
+            }
             if wrapping != done {
-                match self.wrap_for(&wrapping).await {
+                let wrapped = match self.wrap_for(keys::RECORD_KEYS, &wrapping).await {
+                    // The first flow that needs these keys reports the error.
+                    Ok(()) | Err(BackendError::WrongState(_)) => self.wrap_for(keys::SEALING, &wrapping).await,
+                    unavailable => unavailable,
+                };
+                match wrapped {
                     Ok(()) => done = wrapping,
                     Err(BackendError::WrongState(why)) => {
                         error!("{why}");
@@ -104,11 +143,11 @@ impl ClusterKeys {
         }
     }
 
-    async fn wrap_for(&self, wrapping: &WrappingKeys) -> Result<(), BackendError> {
-        let Some(existing) = self.read().await? else { return Ok(()) };
+    async fn wrap_for(&self, key: &str, wrapping: &WrappingKeys) -> Result<(), BackendError> {
+        let Some(existing) = self.read(key).await? else { return Ok(()) };
         let record = wrapping.added_to(&existing.value, &open(wrapping, &existing.value)?);
         if record != existing.value {
-            calls::commit(&*self.world, &*self.store, sealing::put(Some(existing.modified), &record)).await?;
+            calls::commit(&*self.world, &*self.store, sealing::put(key, Some(existing.modified), &record)).await?;
             info!("saved a copy of the keys for stored secrets, encrypted with this node's cluster secret");
         }
         Ok(())
@@ -116,15 +155,16 @@ impl ClusterKeys {
 
     async fn update(
         &self,
+        key: &str,
         change: impl Fn(&WrappingKeys, Option<&SealingRecord>) -> Result<(Keyring, SealingRecord), BackendError>,
     ) -> Result<Keyring, BackendError> {
         for _ in 0..MAX_ATTEMPTS {
-            let (existing, seen) = self.read().await?.map(|existing| (existing.value, existing.modified)).unzip();
+            let (existing, seen) = self.read(key).await?.map(|existing| (existing.value, existing.modified)).unzip();
             let (keyring, record) = change(&(self.wrapping)(), existing.as_ref())?;
             if existing.as_ref() == Some(&record) {
                 return Ok(keyring);
             }
-            match calls::commit(&*self.world, &*self.store, sealing::put(seen, &record)).await {
+            match calls::commit(&*self.world, &*self.store, sealing::put(key, seen, &record)).await {
                 Err(BackendError::Raced) => (),
                 result => return result.map(|_| keyring),
             }
@@ -133,11 +173,11 @@ impl ClusterKeys {
     }
 
     async fn stored(&self) -> Result<Option<Keyring>, BackendError> {
-        self.read().await?.map(|existing| open(&(self.wrapping)(), &existing.value)).transpose()
+        self.read(keys::SEALING).await?.map(|existing| open(&(self.wrapping)(), &existing.value)).transpose()
     }
 
-    async fn read(&self) -> Result<Option<Stored<SealingRecord>>, BackendError> {
-        calls::read(&*self.world, &*self.store, keys::SEALING.into()).await
+    async fn read(&self, key: &str) -> Result<Option<Stored<SealingRecord>>, BackendError> {
+        calls::read(&*self.world, &*self.store, key.into()).await
     }
 }
 
@@ -148,11 +188,7 @@ impl KeySource for ClusterKeys {
             if let Some(keyring) = known() {
                 return Ok(keyring);
             }
-            let _guard = self
-                .world
-                .timeout(STORE_TIMEOUT, self.read_lock.lock())
-                .await
-                .ok_or("timed out waiting for the store")?;
+            let _guard = self.world.timeout(STORE_TIMEOUT, self.read_lock.lock()).await.ok_or(STORE_TIMED_OUT)?;
             if let Some(keyring) = known() {
                 return Ok(keyring);
             }
@@ -161,6 +197,23 @@ impl KeySource for ClusterKeys {
             self.known.send_replace(Some(Arc::clone(&keyring)));
             Ok(keyring)
         })
+    }
+
+    fn load_record_keys(&self) -> BoxFuture<'_, Result<Arc<Keyring>, String>> {
+        Box::pin(async move {
+            let changes = self.record_keys.subscribe();
+            let _guard = self.world.timeout(STORE_TIMEOUT, self.read_lock.lock()).await.ok_or(STORE_TIMED_OUT)?;
+            // A thousand flows must not each wait for a read that has just finished, or that will fail again.
+            let known = self.record_keys.borrow().clone();
+            match known.filter(|known| known.is_err() || changes.has_changed().is_ok_and(identity)) {
+                Some(known) => known,
+                None => self.read_record_keys().await,
+            }
+        })
+    }
+
+    fn record_keys(&self) -> Option<Arc<Keyring>> {
+        self.record_keys.borrow().clone()?.ok()
     }
 }
 

@@ -50,6 +50,8 @@ pub(super) struct FirstWindow {
     pub(super) records: usize,
     /// For how long the limit must not grow.
     pub(super) held_for: Duration,
+    /// Whether the first batch waits for more records, because it must not end where the failed one did.
+    pub(super) awaits_more: bool,
 }
 
 impl Default for MemoryBudget {

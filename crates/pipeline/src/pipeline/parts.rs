@@ -5,6 +5,7 @@ use std::{future::poll_fn, sync::Arc, task::Poll, time::Duration};
 use futures_util::future::BoxFuture;
 use tenure_document::flow::Spec;
 use tenure_flow_rules::{grant::Grant, supervisor::Exit};
+use tenure_system::keyring::Keyring;
 
 use super::memory::MemoryBudget;
 use crate::{
@@ -64,6 +65,11 @@ impl Parts {
             None => work.as_mut().poll(cx).map(Ok),
         })
         .await
+    }
+
+    /// Returns the keys that seal rejected records, if the flow's sink can replay such records.
+    pub(super) fn record_keys(&self) -> Option<Arc<Keyring>> {
+        self.opener.keys()?.record_keys().filter(|_| self.sink.ledger().is_some())
     }
 
     /// Notes whether the latest chunk has only continued a record, without completing any.

@@ -109,7 +109,7 @@ impl<R: FeedReader> Pipeline<R> {
             batch
         } else if writer.may_write(cx, state, parts) {
             reader.submitting(writer, parts);
-            writer.take_batch(state)
+            writer.take_batch(state, parts)
         } else {
             // `may_write` empties the next batch if that batch has only the position which is already stored.
             reader.acknowledge(writer, parts);

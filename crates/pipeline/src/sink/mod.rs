@@ -162,6 +162,11 @@ pub trait FlowSink: SinkStatus {
         None
     }
 
+    /// Returns how many rejected records the commits since the last call have deleted, because the flow had too many.
+    fn take_deleted_rejections(&self) -> u64 {
+        0
+    }
+
     /// True if the sink can lose commits that it has confirmed, and relies on the pipeline to repair that. The sink must
     /// then have a ledger.
     fn may_lose_commits(&self) -> bool {

@@ -12,6 +12,7 @@ use futures_util::future::BoxFuture;
 use tenure_codec::{conversion::Converter, record::Position};
 use tenure_document::flow::{Reason, Spec, reason::Code, spec::Document};
 use tenure_net::download::Download;
+use tenure_system::keyring::KeySource;
 
 pub use self::{
     messages::{MessageContent, MessageSource, SourceMessage},
@@ -21,6 +22,7 @@ pub use self::{
 
 mod messages;
 mod report;
+pub(crate) mod sealed_records;
 pub mod secrets;
 
 /// Timeout for opening a source, including name resolution and handshakes. It is also the default for `hello_timeout`.
@@ -192,6 +194,11 @@ pub trait Opener: Send + Sync {
             check.await?;
             SourceSecrets::of(&spec).await
         })
+    }
+
+    /// Returns the keys with which rejected records are sealed, if they contain secrets.
+    fn keys(&self) -> Option<&dyn KeySource> {
+        None
     }
 
     /// Returns the reason why opening the flow's source is delayed, such as a connection rate limit. Waiting for the

@@ -12,7 +12,7 @@ use base64::{
 use encoding_rs::Encoding;
 use tenure_codec::{
     conversion::Converter,
-    record::{Position, Rejected, tap::Redactor},
+    record::{Position, tap::Redactor},
 };
 use tenure_document::flow::{
     Document, Reason, Spec,
@@ -26,6 +26,14 @@ use super::{Chunk, Ending, HeldReplies, MessageSource, Source, SourceReport};
 
 /// Minimum length at which a prefix of a secret is redacted, in bytes.
 const MIN_SECRET_PREFIX_BYTES: usize = 8;
+
+/// Where the start of a secret is redacted too. That matters because long texts are truncated before they are redacted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Prefixes {
+    Anywhere,
+    AtEnd,
+    Nowhere,
+}
 
 /// The values of a source's secrets at the time it was opened.
 #[derive(Clone, Default)]
@@ -96,21 +104,10 @@ impl SourceSecrets {
         Reason { is_announced: reason.is_announced, ..Reason::new(reason.code, self.redact(reason.detail)) }
     }
 
-    /// Redacts secrets from a rejected record, because the record may be an error message in which the upstream echoes
-    /// a secret. The record may also be the only copy of real data, so the host and path of a secret URL are left
-    /// intact.
-    pub(crate) fn redact_rejected(&self, rejected: &mut Rejected) {
-        let mut raw = Vec::with_capacity(rejected.raw.len());
-        for chunk in rejected.raw.utf8_chunks() {
-            raw.extend(self.without(chunk.valid().to_owned(), credentials).as_bytes());
-            raw.extend(chunk.invalid());
-        }
-        let is_changed = raw != rejected.raw;
-        rejected.hide_secrets(is_changed, |text| self.without(text.to_owned(), credentials) != text);
-        let notice = if is_changed { tenure_codec::record::SECRETS_HIDDEN } else { "" };
-        rejected.length = rejected.length - rejected.raw.len() as u64 + raw.len() as u64;
-        rejected.raw = raw.into();
-        rejected.error = (self.redact(std::mem::take(&mut rejected.error).into()) + notice).into();
+    /// Redacts secrets from a text in a rejected record, which is mostly real data. The host and path of a secret URL are
+    /// therefore left intact. So is the start of a secret, except at the end of a text that `is_cut`.
+    pub(super) fn redact_record(&self, text: &str, is_cut: bool) -> String {
+        self.without(text.to_owned(), credentials, if is_cut { Prefixes::AtEnd } else { Prefixes::Nowhere })
     }
 
     /// Returns the proxy that the flow's source names, if any.
@@ -126,20 +123,14 @@ impl SourceSecrets {
         Arc::new(move |text| secrets.redact(text))
     }
 
-    /// Returns a function that redacts the same parts of secrets as [`SourceSecrets::redact_rejected`].
-    pub(crate) fn record_redactor(&self) -> Redactor {
-        let secrets = self.clone();
-        Arc::new(move |text| secrets.without(text, credentials))
-    }
-
     /// Replaces each secret in `text` with its name in braces.
     pub fn redact(&self, text: String) -> String {
-        self.without(text, |value| [value, ""])
+        self.without(text, |value| [value, ""], Prefixes::Anywhere)
     }
 
     /// Replaces each secret in `text`. `pieces` selects the sensitive parts of a secret, such as a URL's credentials
     /// and query. Each part is split at separators such as `/` and `&`, and the resulting strings are replaced too.
-    fn without(&self, mut text: String, pieces: fn(&str) -> [&str; 2]) -> String {
+    fn without(&self, mut text: String, pieces: fn(&str) -> [&str; 2], prefixes: Prefixes) -> String {
         // Skip very short values. They are not real secrets, and would match inside ordinary words.
         for Known { name, value, .. } in self.0.iter().filter(|known| known.value.len() >= 4) {
             let by = format!("{{{name}}}");
@@ -154,9 +145,9 @@ impl SourceSecrets {
             for encoded in [percent::component(value), xml_escaped(value)].iter().filter(|it| *it != value) {
                 text = text.replace(encoded.as_str(), &by);
             }
-            text = without_prefixes(&text, value, value.len(), &by);
+            text = without_prefixes(&text, value, Prefixes::Nowhere, &by);
             for part in parts {
-                text = without_prefixes(&text, part, MIN_SECRET_PREFIX_BYTES, &by);
+                text = without_prefixes(&text, part, prefixes, &by);
             }
             text = without_base64(&text, value, &by);
         }
@@ -190,16 +181,17 @@ fn credentials(secret: &str) -> [&str; 2] {
     [rest.split_once('@').map_or("", |(login, _)| login), rest.split_once('?').map_or("", |(_, query)| query)]
 }
 
-/// Replaces each prefix of the secret that has at least `min_bytes`, whether it is written literally or with JSON
-/// escapes. Prefixes matter because long responses are truncated before they are redacted.
-fn without_prefixes(mut text: &str, secret: &str, min_bytes: usize, by: &str) -> String {
+/// Replaces the secret and its `prefixes`, whether they are written literally or with JSON escapes.
+fn without_prefixes(mut text: &str, secret: &str, prefixes: Prefixes, by: &str) -> String {
     let Some(first) = secret.chars().next() else { return text.to_owned() };
     let mut clean = String::with_capacity(text.len());
     while let Some(at) = text.find([first, '\\']) {
         let (before, rest) = text.split_at(at);
         let (matched, length) = common_prefix(rest, secret, json_char).max(common_prefix(rest, secret, literal_char));
-        let (kept, after) = rest.split_at(if matched >= min_bytes { length } else { rest.ceil_char_boundary(1) });
-        clean.extend([before, if matched >= min_bytes { by } else { kept }]);
+        let may_be_prefix = prefixes == Prefixes::Anywhere || prefixes == Prefixes::AtEnd && length == rest.len();
+        let is_secret = matched == secret.len() || may_be_prefix && matched >= MIN_SECRET_PREFIX_BYTES;
+        let (kept, after) = rest.split_at(if is_secret { length } else { rest.ceil_char_boundary(1) });
+        clean.extend([before, if is_secret { by } else { kept }]);
         text = after;
     }
     clean + text
@@ -393,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_redacted_from_basic_auth_headers_and_rejected_records() {
+    fn a_password_is_redacted_from_basic_auth_headers() {
         let value = "hunter2-secret";
         let secrets = SourceSecrets::default().with_credential("pw", value);
         for user in ["a", "ab", "abc"] {
@@ -401,20 +393,5 @@ mod tests {
             let redacted = secrets.redact(format!("401 (bad header: Basic {header})"));
             assert_eq!(redacted.replace('=', ""), "401 (bad header: Basic {pw})");
         }
-        let mut rejected = Rejected::new("not JSON", b"ERR \xff bad login: AUTH hunter2-secret");
-        secrets.redact_rejected(&mut rejected);
-        let error = "not JSON; secrets are hidden in the stored record";
-        let mut expected = Rejected::new(error, b"ERR \xff bad login: AUTH {pw}");
-        expected.hide_secrets(true, |_| false);
-        assert_eq!(rejected, expected);
-    }
-
-    #[test]
-    fn redaction_keeps_the_host_and_path_of_a_secret_url_visible() {
-        let value = "https://api.example.com/v1/instruments?key=k3y-0123456789";
-        let secrets = SourceSecrets::default().with_credential("u", value);
-        let mut rejected = Rejected::new("x", b"instruments of api.example.com, k3y-0123456789");
-        secrets.redact_rejected(&mut rejected);
-        assert_eq!(&*rejected.raw, b"instruments of api.example.com, {u}");
     }
 }

@@ -98,9 +98,7 @@ impl Archive for MongoDbArchive {
     fn count_rejected(&self, flow: &FlowId, through: Option<Token>) -> BoxFuture<'static, Result<u64, Reason>> {
         let mut filter = doc! { "flow": flow.as_str() };
         filter.extend(through.into_iter().flat_map(|through| below(&token_fields(through), "$lte")));
-        self.read_rejected(move |collection| async move {
-            collection.count_documents(filter).max_time(COMMAND_TIMEOUT).await
-        })
+        self.read_rejected(move |collection| async move { Ok(count_by_flow(collection, filter).await?.values().sum()) })
     }
 
     fn rejected_counts(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, u64>, Reason>> {
@@ -112,11 +110,8 @@ impl Archive for MongoDbArchive {
         let stages = RejectionStage::WAITING.map(RejectionStage::as_str).to_vec();
         let waiting =
             vec![doc! { "stage": { "$in": stages } }, doc! { "stage": { "$exists": false }, "$and": lacks_prefixes }];
-        let pipeline = [
-            doc! { "$match": { "flow": { "$in": ids }, "$or": waiting } },
-            doc! { "$group": { "_id": "$flow", "count": { "$sum": 1 } } },
-        ];
-        self.read_rejected(move |collection| count_by_flow(collection, pipeline))
+        let filter = doc! { "flow": { "$in": ids }, "$or": waiting };
+        self.read_rejected(move |collection| count_by_flow(collection, filter))
     }
 
     fn has_rows(&self, flow: Arc<Spec>) -> BoxFuture<'static, Result<bool, Reason>> {
@@ -148,13 +143,13 @@ fn flow_filter(flow: &Spec, collection: &str) -> Document {
     param_columns(flow, collection).filter_map(condition).collect()
 }
 
-async fn count_by_flow(
-    collection: Collection<Document>,
-    pipeline: [Document; 2],
-) -> Result<BTreeMap<FlowId, u64>, Error> {
-    let groups = collection.aggregate(pipeline).max_time(COMMAND_TIMEOUT).await?;
+async fn count_by_flow(collection: Collection<Document>, filter: Document) -> Result<BTreeMap<FlowId, u64>, Error> {
+    let sums = doc! { "$group": { "_id": "$flow", "rows": { "$sum": 1 }, "repeats": { "$sum": "$repeats" } } };
+    let groups = collection.aggregate([doc! { "$match": filter }, sums]).max_time(COMMAND_TIMEOUT).await?;
     let groups: Vec<Document> = groups.try_collect().await?;
-    let count = |group: &Document| Some((FlowId::new(group.get_str("_id").ok()?).ok()?, number(group, "count")?));
+    let count = |group: &Document| {
+        Some((FlowId::new(group.get_str("_id").ok()?).ok()?, number(group, "rows")? + number(group, "repeats")?))
+    };
     Ok(groups.iter().filter_map(count).collect())
 }
 
@@ -209,7 +204,7 @@ fn below(limit: &Document, last: &str) -> Document {
     doc! { "$or": cases }
 }
 
-fn parsed(document: &Document) -> Option<StoredRejected> {
+pub(super) fn parsed(document: &Document) -> Option<StoredRejected> {
     let raw = match document.get("raw")? {
         Bson::String(text) => Bytes::copy_from_slice(text.as_bytes()),
         Bson::Binary(binary) => Bytes::copy_from_slice(&binary.bytes),

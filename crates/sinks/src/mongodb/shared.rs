@@ -19,7 +19,7 @@ use super::{
     address::{MongoDbClient, RESPONSE_TIMEOUT},
     fence,
 };
-use crate::{check_login::CheckLogin, own_tables::rejected::CleanupCounters};
+use crate::{check_login::CheckLogin, retention::RejectedHistory};
 
 /// How long an operation may be pending before the watchdog pings MongoDB to check that it is alive. A batch normally
 /// takes milliseconds.
@@ -39,7 +39,7 @@ pub(super) struct Shared {
     url: Box<str>,
     application_name: Box<str>,
     pub(super) world: Arc<dyn World>,
-    pub(super) rejected_counts: CleanupCounters,
+    pub(super) rejected: RejectedHistory,
     /// Whether the index for replays has been requested from the server.
     pub(super) has_requested_index: AtomicBool,
     connected: OnceCell<Connected>,
@@ -65,7 +65,7 @@ impl Shared {
             url,
             application_name,
             world,
-            rejected_counts: CleanupCounters::default(),
+            rejected: RejectedHistory::default(),
             has_requested_index: AtomicBool::new(false),
             connected: OnceCell::new(),
             check_login: CheckLogin::new(),

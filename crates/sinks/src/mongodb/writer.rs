@@ -110,7 +110,7 @@ impl Writer<'_> {
             Err(error) => return Err(self.error_result(&error, None)),
         }
         self.insert(members, Some(nonce)).await?;
-        rejected::store(&self.client.database, self.session, members)
+        rejected::store(self.shared, &self.client.database, self.session, members)
             .await
             .map_err(|error| self.error_result(&error, None))?;
         if until.first().is_some_and(|end| self.shared.world.now() >= end) {
@@ -124,7 +124,6 @@ impl Writer<'_> {
             .commit_transaction()
             .await
             .map_err(|error| WorkResult::Ambiguous(self.client.error_reason(&error)))?;
-        rejected::prune(self.shared, &self.client.database, members);
         rejected::index_for_replay(self.shared, &self.client.database, members);
         Ok(())
     }

@@ -57,9 +57,10 @@ impl Archive for MySqlArchive {
     }
 
     fn count_rejected(&self, flow: &FlowId, through: Option<Token>) -> BoxFuture<'static, Result<u64, Reason>> {
-        let (pool, query) = (Arc::clone(&self.0), count_query(&literal(flow.as_str()), through));
+        let (pool, flow) = (Arc::clone(&self.0), literal(flow.as_str()));
         Box::pin(async move {
-            let rows = or_empty(pool.in_background(pool.query(query)).await).map_err(|error| pool.reason(&error))?;
+            let count = async { pool.query(count_query(&flow, through, "SIGNED", has_details(&pool).await?)).await };
+            let rows = or_empty(pool.in_background(count).await).map_err(|error| pool.reason(&error))?;
             Ok(rows.first().and_then(|row| row.integer(0)).unwrap_or(0) as u64)
         })
     }
@@ -92,7 +93,7 @@ impl Archive for MySqlArchive {
 }
 
 async fn count_waiting(pool: &Pool, flows: &[FlowId]) -> Result<BTreeMap<FlowId, u64>, SqlError> {
-    let query = waiting_query(&sql::flow_in(flows), has_details(pool).await?);
+    let query = waiting_query(&sql::flow_in(flows), "SIGNED", has_details(pool).await?);
     Ok(pool.query(query).await?.iter().filter_map(read_waiting).collect())
 }
 

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     budget::{Account, Budgets, Lease, NO_SLOT, Usage},
-    own_tables::rejected::CleanupCounters,
+    retention::RejectedHistory,
 };
 
 /// How long an unused connection is kept. It must be shorter than the connection's `wait_timeout`.
@@ -48,7 +48,7 @@ const FOR_STATEMENTS: Usage = Usage { is_urgent: true, ..FOR_TRANSACTIONS };
 pub(super) struct Pool {
     pub(super) address: Address,
     pub(super) world: Arc<dyn World>,
-    pub(super) rejected_counts: CleanupCounters,
+    pub(super) rejected: RejectedHistory,
     /// Whether it was logged that `tenure_rejected` has no column for originals.
     pub(super) warned_about_originals: AtomicBool,
     account: Account,
@@ -70,7 +70,7 @@ impl Pool {
         Arc::new(Pool {
             address,
             world,
-            rejected_counts: CleanupCounters::default(),
+            rejected: RejectedHistory::default(),
             warned_about_originals: AtomicBool::new(false),
             account,
             host: AtomicUsize::new(0),

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use tenure_codec::record::{MAX_REJECTED_PER_FLOW, MAX_VALID_REJECTED_BYTES, Rejected};
+use tenure_codec::record::{MAX_VALID_REJECTED_BYTES, Rejected};
 use tenure_pipeline::committer::{Member, RejectedRow};
 use tracing::warn;
 
@@ -13,7 +13,11 @@ use super::{
     pool::Pool,
     session::{MAX_REQUEST_BYTES, Session},
     sql,
-    sql::{Inserts, literal, or_null},
+    sql::{Inserts, literal, or_null, to_millis},
+};
+use crate::{
+    own_tables::rejected::{column_list, read},
+    retention::{RejectedWrite, excess_query, read_excess},
 };
 
 pub(super) const TABLE: &str = "tenure_rejected";
@@ -32,6 +36,8 @@ const DETAIL_COLUMNS: usize = 3;
 
 /// Maximum size of a stored error.
 const MAX_ERROR_BYTES: usize = 16 * 1024;
+/// Maximum number of IDs in one statement.
+const MAX_DELETED_IDS: usize = 1_000;
 
 /// Returns true if the table has the columns `stage`, `original` and `context`.
 pub(super) async fn has_details(pool: &Pool) -> Result<bool, SqlError> {
@@ -64,55 +70,74 @@ pub(super) async fn store(
              a user with the ALTER privilege, run: {ADD_DETAILS}"
         );
     }
-    let statements = statements(pool, members, invalid, session.max_packet, has_details);
-    session.run(&statements).await.map(drop)
+    let max_raw = (session.max_packet - 3 * MAX_ERROR_BYTES) / 4 * 3;
+    let writes =
+        members.iter().zip(invalid).map(|(member, invalid)| pool.rejected.prepare(member, invalid, has_details));
+    let mut writes = Vec::from_iter(writes.filter(|write| !write.records.is_empty() || !write.replaced.is_empty()));
+    include_repeats(session, &mut writes, max_raw).await?;
+    session.run(&statements(&writes, max_raw, has_details)).await?;
+    writes.retain(|write| write.cleanup.is_some());
+    let queries = Vec::from_iter(
+        writes.iter().filter_map(|it| Some(excess_query(&literal(it.flow()), it.cleanup?, has_details))),
+    );
+    for (write, reply) in writes.iter().zip(session.run(&queries).await?) {
+        let (ids, records): (Vec<i64>, Vec<u64>) = reply.rows.iter().filter_map(read_excess).unzip();
+        session.run(&Vec::from_iter(deletions(write.flow(), &ids))).await?;
+        write.note_deleted(records.into_iter().sum());
+    }
+    Ok(())
 }
 
-fn statements(
-    pool: &Pool,
-    members: &[Member<Load>],
-    invalid: &[Vec<RejectedRow>],
-    max_packet: usize,
-    has_details: bool,
-) -> Vec<String> {
+/// Finds the stored records that the batches reject again.
+async fn include_repeats<T>(
+    session: &mut Session,
+    writes: &mut [RejectedWrite<'_, T>],
+    max_raw: usize,
+) -> Result<(), SqlError> {
+    let (mut places, mut queries) = (Vec::new(), Vec::new());
+    for (at, write) in writes.iter().enumerate() {
+        for index in write.seen_before.iter().filter(|index| write.records[**index].raw.len() <= max_raw) {
+            let (columns, flow, raw) =
+                (column_list(to_millis, true), literal(write.flow()), &write.records[*index].raw);
+            places.push((at, *index));
+            queries.push(format!(
+                "SELECT {columns} FROM {TABLE} FORCE INDEX (tenure_rejected_flow) \
+                 WHERE flow = {flow} AND length = {} AND raw = {} ORDER BY id DESC LIMIT 1",
+                write.records[*index].length,
+                blob(raw)
+            ));
+        }
+    }
+    for ((at, index), reply) in places.into_iter().zip(session.run(&queries).await?) {
+        writes[at].include(index, reply.rows.first().and_then(read));
+    }
+    Ok(())
+}
+
+/// Returns the statements that delete rows by their IDs. A range or a subquery would lock rows of other flows.
+fn deletions(flow: &str, ids: &[i64]) -> impl Iterator<Item = String> {
+    ids.chunks(MAX_DELETED_IDS).map(|ids| {
+        let ids = Vec::from_iter(ids.iter().map(i64::to_string)).join(",");
+        format!("DELETE r FROM {TABLE} r FORCE INDEX (PRIMARY) WHERE flow = {} AND id IN ({ids})", literal(flow))
+    })
+}
+
+fn statements<T>(writes: &[RejectedWrite<'_, T>], max_raw: usize, has_details: bool) -> Vec<String> {
     let head = if has_details {
         "INSERT INTO tenure_rejected (flow, lineage, epoch, attempt, seq, error, raw, length, stage, original, context)"
     } else {
         "INSERT INTO tenure_rejected (flow, lineage, epoch, attempt, seq, error, raw, length)"
     };
     let (mut inserts, mut statements) = (Inserts::new(head, "", MAX_REQUEST_BYTES), Vec::new());
-    let max_raw = (max_packet - 3 * MAX_ERROR_BYTES) / 4 * 3;
-    for (Member { submission, rejected_rows, .. }, invalid) in members.iter().zip(invalid) {
-        let (batch, flow) = (&submission.load.batch, || literal(submission.flow.as_str()));
-        let ids = Vec::from_iter(batch.replayed.iter().filter_map(|id| Some(id.0.parse::<i64>().ok()?.to_string())));
-        if !ids.is_empty() {
-            statements.push(format!("DELETE FROM {TABLE} WHERE flow = {} AND id IN ({})", flow(), ids.join(",")));
-        }
-        let rows = rejected_rows.iter().chain(invalid).map(|it| submission.load.rejected_record(it));
-        let mut needs_cleanup = false;
-        for record in batch.rejected.iter().cloned().chain(rows) {
-            let (Rejected { error, raw, length, .. }, token) = (&record, sql::token(submission.token));
+    for write in writes {
+        statements.extend(deletions(write.flow(), &write.replaced_numbers()));
+        for record in &write.records {
+            let (Rejected { error, raw, length, .. }, token) = (record, sql::token(write.token_of(record)));
             let error = literal(&error[..error.floor_char_boundary(MAX_ERROR_BYTES)]);
-            let details = if has_details { detail_values(&record, max_raw) } else { String::new() };
+            let details = if has_details { detail_values(record, max_raw) } else { String::new() };
             let raw = blob(&raw[..raw.len().min(max_raw.saturating_sub(details.len() / 4 * 3))]);
-            inserts.push(&format!("{},{token},{},{error},{raw},{length}{details}", flow(), submission.seq));
-            needs_cleanup |= pool.rejected_counts.count_and_check(submission.flow.as_str());
-        }
-        if needs_cleanup {
-            // A subquery in the DELETE would lock rows of other flows, whereas this query locks nothing.
-            statements.extend([
-                "SET @oldest = 0".to_owned(),
-                format!(
-                    "SELECT id INTO @oldest FROM {TABLE} WHERE flow = {} \
-                 ORDER BY id DESC LIMIT {MAX_REJECTED_PER_FLOW}, 1",
-                    flow()
-                ),
-                format!(
-                    "DELETE r FROM {TABLE} r FORCE INDEX (tenure_rejected_flow) \
-                 WHERE flow = {} AND id BETWEEN 1 AND @oldest",
-                    flow()
-                ),
-            ]);
+            let (flow, seq) = (literal(write.flow()), write.submission.seq);
+            inserts.push(&format!("{flow},{token},{seq},{error},{raw},{length}{details}"));
         }
     }
     statements.extend(inserts.finish());

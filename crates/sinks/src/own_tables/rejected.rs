@@ -1,9 +1,8 @@
-//! The format and the retention of rejected records.
+//! The format of rejected records.
 
-use std::{borrow::Cow, collections::HashMap};
+use std::borrow::Cow;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use tenure_codec::{
     record::{Rejected, RejectedId, RejectionStage, Rows, StoredDetails, tap::Tap, text::readable},
     stored_error::{NOT_WAITING_PREFIXES, row_error},
@@ -12,29 +11,6 @@ use tenure_document::{id::FlowId, token::Token};
 use tenure_pipeline::{committer::RejectedRow, sink::archive::StoredRejected};
 
 use super::{OwnRow, SelectTime, saturated};
-
-/// Number of records that a flow rejects between two cleanups. A cleanup deletes the flow's oldest rejected records.
-const RECORDS_PER_CLEANUP: u32 = 1_000;
-
-/// For each flow, the number of records rejected since the last cleanup of its old rejected records.
-#[derive(Default)]
-pub(crate) struct CleanupCounters(Mutex<HashMap<Box<str>, u32>>);
-
-impl CleanupCounters {
-    /// Counts one rejected record, and returns true if the flow's oldest rejected records should be deleted now. This
-    /// happens once every `RECORDS_PER_CLEANUP` records. It also happens for the flow's first record, because this
-    /// process does not know how many are already stored.
-    pub(crate) fn count_and_check(&self, flow: &str) -> bool {
-        let mut kept = self.0.lock();
-        match kept.get_mut(flow) {
-            Some(count) => {
-                *count = (*count + 1) % RECORDS_PER_CLEANUP;
-                *count == 0
-            }
-            None => kept.insert(flow.into(), 0).is_none(),
-        }
-    }
-}
 
 /// Converts a row that the table rejected into a rejected record, which keeps the row's original. Its `raw` is a JSON
 /// object of the cells, or the only cell if that is the entire record. The record is also reported to `tap`.
@@ -87,18 +63,33 @@ pub(crate) fn read(row: &impl OwnRow) -> Option<StoredRejected> {
     })
 }
 
+/// Returns the aggregate that counts records, including the repeats that share a row. `integer` is the database's type
+/// for a cast to a 64-bit integer.
+fn record_count(integer: &str, has_details: bool) -> String {
+    if !has_details {
+        return "count(*)".to_owned();
+    }
+    // The number ends at a comma or a brace. The databases share no function that finds it, so spaces push the rest away.
+    let rest = format!("replace(replace(substr(context, 12, 21), '}}', ','), ',', '{:21}')", "");
+    let repeats = format!("CAST(rtrim(substr({rest}, 1, 21)) AS {integer})");
+    let sum = format!(r#"sum(CASE WHEN substr(context, 1, 11) = '{{"repeats":' THEN {repeats} END)"#);
+    format!("count(*) + CAST(coalesce({sum}, 0) AS {integer})")
+}
+
 /// Returns the query for [`Archive::count_rejected`](tenure_pipeline::sink::archive::Archive::count_rejected). `flow`
 /// is an SQL expression.
-pub(crate) fn count_query(flow: &str, through: Option<Token>) -> String {
+pub(crate) fn count_query(flow: &str, through: Option<Token>, integer: &str, has_details: bool) -> String {
     let tokens = through.map(|Token { lineage, epoch, attempt }| {
         format!(" AND (lineage, epoch, attempt) <= ({}, {}, {attempt})", saturated(lineage), saturated(epoch))
     });
-    format!("SELECT count(*) FROM tenure_rejected WHERE flow = {flow}{}", tokens.unwrap_or_default())
+    let count = record_count(integer, has_details);
+    format!("SELECT {count} FROM tenure_rejected WHERE flow = {flow}{}", tokens.unwrap_or_default())
 }
 
 /// Returns the query that counts the records which await a replay, for each flow that meets the condition `flows`.
-pub(crate) fn waiting_query(flows: &str, has_details: bool) -> String {
-    format!("SELECT flow, count(*) FROM tenure_rejected WHERE {flows} AND {} GROUP BY flow", awaits_replay(has_details))
+pub(crate) fn waiting_query(flows: &str, integer: &str, has_details: bool) -> String {
+    let count = record_count(integer, has_details);
+    format!("SELECT flow, {count} FROM tenure_rejected WHERE {flows} AND {} GROUP BY flow", awaits_replay(has_details))
 }
 
 /// Reads a row of [`waiting_query`].

@@ -214,12 +214,13 @@ async fn count_rejected(
     flow: &FlowId,
     through: Option<Token>,
 ) -> Result<u64, Reason> {
-    let rows = query_rejected(shared, session, &count_query("$1", through), &[(&flow.as_str(), Type::TEXT)]).await?;
+    let sql = count_query("$1", through, "bigint", has_details(shared, session).await?);
+    let rows = query_rejected(shared, session, &sql, &[(&flow.as_str(), Type::TEXT)]).await?;
     Ok(rows.first().map_or(0, |row| row.get::<_, i64>(0) as u64))
 }
 
 async fn count_waiting(shared: &Shared, session: &Session, flows: &[FlowId]) -> Result<BTreeMap<FlowId, u64>, Reason> {
-    let sql = waiting_query("flow = ANY ($1::text[])", has_details(shared, session).await?);
+    let sql = waiting_query("flow = ANY ($1::text[])", "bigint", has_details(shared, session).await?);
     let ids: Vec<&str> = flows.iter().map(FlowId::as_str).collect();
     let rows = query_rejected(shared, session, &sql, &[(&ids, Type::TEXT_ARRAY)]).await?;
     Ok(rows.iter().filter_map(read_waiting).collect())

@@ -43,7 +43,7 @@ CREATE TABLE IF NOT EXISTS tenure_rejected (
 );
 CREATE INDEX IF NOT EXISTS tenure_rejected_flow ON tenure_rejected (flow, id);
 COMMENT ON TABLE tenure_flow_fence IS 'One row per Tenure flow: who may write (lineage, epoch, attempt, holder), and the last durable batch and position. Safe to read.';
-COMMENT ON TABLE tenure_rejected IS 'Records that Tenure rejected: the newest 100,000 per flow. Safe to read and to empty.';
+COMMENT ON TABLE tenure_rejected IS 'Records that Tenure rejected: the newest 100,000 or 256 MiB per flow. Safe to read and to empty.';
 "#;
 
 /// Returns the statement that claims fences in flow ID order. It returns only the rows whose claim succeeded.

@@ -1,9 +1,10 @@
 //! Stores rejected records, in the same transaction as the batch that they came with, and deletes the records that
 //! a batch replays.
 
-use std::sync::atomic::Ordering;
+use std::{collections::HashMap, sync::atomic::Ordering};
 
-use tenure_codec::record::{MAX_REJECTED_PER_FLOW, MAX_VALID_REJECTED_BYTES, Rejected};
+use futures_util::future::join_all;
+use tenure_codec::record::MAX_VALID_REJECTED_BYTES;
 use tenure_pipeline::committer::Member;
 use tokio_postgres::types::Type;
 use tracing::warn;
@@ -12,6 +13,10 @@ use super::{
     encoded::Encoded,
     session::{Session, Values},
     shared::Shared,
+};
+use crate::{
+    own_tables::rejected::{column_list, read},
+    retention::{RejectedWrite, excess_query, read_excess},
 };
 
 /// The columns that a batch fills. The tables of releases before 0.4.0 may lack the last three.
@@ -33,38 +38,93 @@ const ADD_DETAILS: &str = "DO $$ DECLARE previous text := current_setting('lock_
         ADD COLUMN IF NOT EXISTS context text;
     PERFORM set_config('lock_timeout', previous, true);
 EXCEPTION WHEN OTHERS THEN NULL; END $$";
-/// Statement that deletes each flow's oldest rejected records. It skips locked rows instead of waiting, and leaves them
-/// for the next cleanup.
-const DELETE_OLDEST: &str = "DELETE FROM tenure_rejected WHERE id IN (
-    SELECT old.id FROM unnest($1::text[]) AS f(flow), LATERAL (
-        SELECT id FROM tenure_rejected r WHERE r.flow = f.flow ORDER BY id DESC OFFSET $2 FOR UPDATE SKIP LOCKED) old)";
-const DELETE_REPLAYED: &str = "DELETE FROM tenure_rejected WHERE id = ANY ($2::bigint[]) AND flow = $1";
+/// Statement that deletes a flow's oldest rejected records. It skips locked rows instead of waiting, and leaves them for
+/// the next cleanup.
+const DELETE_OLDEST: &str = "DELETE FROM tenure_rejected
+    WHERE id IN (SELECT id FROM tenure_rejected WHERE id = ANY ($1) FOR UPDATE SKIP LOCKED) RETURNING id";
+const DELETE_REPLACED: &str = "DELETE FROM tenure_rejected WHERE id = ANY ($2::bigint[]) AND flow = $1";
 
 pub(super) async fn store(
     shared: &Shared,
     session: &Session,
     members: &[Member<Encoded>],
 ) -> Result<(), tokio_postgres::Error> {
-    let mut all: Vec<(&Member<Encoded>, Rejected)> = Vec::new();
-    for member in members {
-        let load = &member.submission.load;
-        if !load.batch.replayed.is_empty() {
-            let ids: Vec<i64> = load.batch.replayed.iter().filter_map(|id| id.0.parse().ok()).collect();
-            let flow = member.submission.flow.as_str();
-            session.client.execute_typed(DELETE_REPLAYED, &[(&flow, Type::TEXT), (&ids, Type::INT8_ARRAY)]).await?;
-        }
-        let of_rows = member.rejected_rows.iter().map(|r| load.rejected_record(r));
-        all.extend(load.batch.rejected.iter().cloned().chain(of_rows).map(|rejected| (member, rejected)));
-    }
-    if all.is_empty() {
+    let has_records =
+        members.iter().any(|it| !it.rejected_rows.is_empty() || !it.submission.load.batch.rejected.is_empty());
+    if !has_records && members.iter().all(|it| it.submission.load.batch.replayed.is_empty()) {
         return Ok(());
     }
-    let submissions = || all.iter().map(|(member, _)| &member.submission);
-    let mut flows: Vec<&str> = submissions().map(|submission| submission.flow.as_str()).collect();
-    let lineages: Vec<i64> = submissions().map(|submission| submission.token.lineage as i64).collect();
-    let epochs: Vec<i64> = submissions().map(|submission| submission.token.epoch as i64).collect();
-    let attempts: Vec<i64> = submissions().map(|submission| submission.token.attempt.into()).collect();
-    let seqs: Vec<i64> = submissions().map(|submission| submission.seq as i64).collect();
+    let has_details = has_records && ensure_details(session).await?;
+    if has_records && !has_details && !shared.warned_about_originals.swap(true, Ordering::Relaxed) {
+        warn!(
+            sink = %shared.address,
+            "cannot add three columns to tenure_rejected, so rejected records are stored without their originals; as \
+             the table's owner, run: ALTER TABLE tenure_rejected ADD COLUMN IF NOT EXISTS stage text, \
+             ADD COLUMN IF NOT EXISTS original bytea, ADD COLUMN IF NOT EXISTS context text"
+        );
+    }
+    let writes = members.iter().map(|member| shared.rejected.prepare(member, &[], has_details));
+    let mut writes = Vec::from_iter(writes.filter(|write| !write.records.is_empty() || !write.replaced.is_empty()));
+    // The statements of all flows are pipelined. The first error is the cause of the others.
+    join_all(writes.iter_mut().map(|write| delete_replaced(session, write)))
+        .await
+        .into_iter()
+        .collect::<Result<(), _>>()?;
+    if has_records {
+        insert_all(session, &writes, has_details).await?;
+    }
+    let cleanups = writes.iter().map(|write| clean_up(session, write, has_details));
+    join_all(cleanups).await.into_iter().collect()
+}
+
+/// Deletes the records that a batch replays, and those that it rejects again.
+async fn delete_replaced<T>(session: &Session, write: &mut RejectedWrite<'_, T>) -> Result<(), tokio_postgres::Error> {
+    let (flow, seen_before) = (write.submission.flow.as_str(), std::mem::take(&mut write.seen_before));
+    if !seen_before.is_empty() {
+        let columns = column_list(str::to_owned, true);
+        let query = format!(
+            "SELECT found.*, place FROM unnest($2) WITH ORDINALITY AS new(bytes, place), LATERAL (
+                SELECT {columns} FROM tenure_rejected WHERE flow = $1 AND raw = bytes ORDER BY id DESC LIMIT 1) AS found"
+        );
+        let raws = Vec::from_iter(seen_before.iter().map(|index| &*write.records[*index].raw));
+        for row in session.client.query_typed(&query, &[(&flow, Type::TEXT), (&raws, Type::BYTEA_ARRAY)]).await? {
+            write.include(seen_before[row.get::<_, i64>("place") as usize - 1], read(&row));
+        }
+    }
+    let ids = write.replaced_numbers();
+    if !ids.is_empty() {
+        session.client.execute_typed(DELETE_REPLACED, &[(&flow, Type::TEXT), (&ids, Type::INT8_ARRAY)]).await?;
+    }
+    Ok(())
+}
+
+async fn clean_up<T>(
+    session: &Session,
+    write: &RejectedWrite<'_, T>,
+    has_details: bool,
+) -> Result<(), tokio_postgres::Error> {
+    let Some(cleanup) = write.cleanup else { return Ok(()) };
+    let rows =
+        session.client.query_typed(&excess_query("$1", cleanup, has_details), &[(&write.flow(), Type::TEXT)]).await?;
+    let excess = HashMap::<i64, u64>::from_iter(rows.iter().filter_map(read_excess));
+    let ids = Vec::from_iter(excess.keys().copied());
+    let deleted = session.client.query_typed(DELETE_OLDEST, &[(&ids, Type::INT8_ARRAY)]).await?;
+    write.note_deleted(deleted.iter().filter_map(|row| excess.get(&row.get::<_, i64>(0))).sum());
+    Ok(())
+}
+
+async fn insert_all<T>(
+    session: &Session,
+    writes: &[RejectedWrite<'_, T>],
+    has_details: bool,
+) -> Result<(), tokio_postgres::Error> {
+    let all = Vec::from_iter(writes.iter().flat_map(|write| write.records.iter().map(move |record| (write, record))));
+    let tokens = || all.iter().map(|(write, record)| write.token_of(record));
+    let flows: Vec<&str> = all.iter().map(|(write, _)| write.flow()).collect();
+    let lineages: Vec<i64> = tokens().map(|token| token.lineage as i64).collect();
+    let epochs: Vec<i64> = tokens().map(|token| token.epoch as i64).collect();
+    let attempts: Vec<i64> = tokens().map(|token| token.attempt.into()).collect();
+    let seqs: Vec<i64> = all.iter().map(|(write, _)| write.submission.seq as i64).collect();
     let errors: Vec<String> = all.iter().map(|(_, r)| storable(&r.error, session.holds_unicode)).collect();
     let raws: Vec<&[u8]> = all.iter().map(|(_, r)| r.raw.as_ref()).collect();
     let lengths: Vec<i64> = all.iter().map(|(_, r)| r.length as i64).collect();
@@ -84,27 +144,9 @@ pub(super) async fn store(
         (&lengths, number),
         (&stages, text.clone()),
         (&originals, Type::BYTEA_ARRAY),
-        (&contexts, text.clone()),
+        (&contexts, text),
     ];
-    let has_details = ensure_details(session).await?;
-    if !has_details && !shared.warned_about_originals.swap(true, Ordering::Relaxed) {
-        warn!(
-            sink = %shared.address,
-            "cannot add three columns to tenure_rejected, so rejected records are stored without their originals; as \
-             the table's owner, run: ALTER TABLE tenure_rejected ADD COLUMN IF NOT EXISTS stage text, \
-             ADD COLUMN IF NOT EXISTS original bytea, ADD COLUMN IF NOT EXISTS context text"
-        );
-    }
-    insert(session, if has_details { values } else { &values[..8] }).await?;
-    // Delete a flow's old rejected records only occasionally. Deleting requires counting them, which costs more than
-    // storing new ones.
-    flows.retain(|flow| shared.rejected_counts.count_and_check(flow));
-    flows.dedup();
-    if flows.is_empty() {
-        return Ok(());
-    }
-    let most = MAX_REJECTED_PER_FLOW as i64;
-    session.client.execute_typed(DELETE_OLDEST, &[(&flows, text), (&most, Type::INT8)]).await.map(drop)
+    insert(session, if has_details { values } else { &values[..8] }).await
 }
 
 /// Inserts records with IDs above all stored ones. `values` has an array for each of the leading [`COLUMNS`].

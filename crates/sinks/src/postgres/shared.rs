@@ -31,7 +31,7 @@ use super::{
 };
 use crate::{
     budget::{Account, Budgets, Lease, NO_SLOT, Usage},
-    own_tables::rejected::CleanupCounters,
+    retention::RejectedHistory,
 };
 
 /// How long a claim or batch waits for a lock before the blocking transactions are terminated.
@@ -105,7 +105,7 @@ pub(super) struct Shared {
     /// The reason why each connection's current operation is slow, or `None` if it is not slow. There is one slot for
     /// each writer, and one for the task that claims fences.
     slow_reasons: Mutex<[Option<Reason>; WRITERS + 1]>,
-    pub(super) rejected_counts: CleanupCounters,
+    pub(super) rejected: RejectedHistory,
 }
 
 impl Shared {
@@ -131,7 +131,7 @@ impl Shared {
             warned_about_privileges: AtomicBool::new(false),
             warned_about_originals: AtomicBool::new(false),
             slow_reasons: Mutex::default(),
-            rejected_counts: CleanupCounters::default(),
+            rejected: RejectedHistory::default(),
         })
     }
 

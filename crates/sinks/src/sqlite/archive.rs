@@ -147,13 +147,16 @@ impl Archive for SqliteArchive {
 
     fn count_rejected(&self, flow: &FlowId, through: Option<Token>) -> BoxFuture<'static, Result<u64, Reason>> {
         let flow = flow.clone();
-        let query = count_query("?", through);
-        self.read_rejected(move |db| db.query_row(&query, [flow.as_str()], |row| row.get(0).map(i64::cast_unsigned)))
+        self.read_rejected(move |db| {
+            let query = count_query("?", through, "INTEGER", has_details(db)?);
+            db.query_row(&query, [flow.as_str()], |row| row.get(0).map(i64::cast_unsigned))
+        })
     }
 
     fn rejected_counts(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, u64>, Reason>> {
         self.read_rejected(move |db| {
-            let mut query = db.prepare(&waiting_query("flow IN (SELECT value FROM json_each(?))", has_details(db)?))?;
+            let mut query =
+                db.prepare(&waiting_query("flow IN (SELECT value FROM json_each(?))", "INTEGER", has_details(db)?))?;
             let ids = serde_json::Value::from_iter(flows.iter().map(FlowId::as_str)).to_string();
             query.query_map([ids], |row| Ok(read_waiting(row)))?.filter_map(Result::transpose).collect()
         })

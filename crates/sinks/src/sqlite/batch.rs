@@ -23,10 +23,11 @@ use super::{
     fence::ClaimOutcome,
     insert::InsertError,
     job::Claim,
-    rejected::{RejectedCounts, delete_replayed},
+    rejected,
     routed::{LeftOutOfTables, TableError, insert_all},
     table::{Layout, Table, ensure_own, has_own},
 };
+use crate::retention::RejectedHistory;
 
 /// Cached information about the tables in the database file.
 pub(super) struct Tables {
@@ -37,7 +38,7 @@ pub(super) struct Tables {
     /// The last seen `schema_version`, which SQLite increments on every schema change.
     version: Option<i64>,
     layouts: HashMap<Target, Arc<Layout>>,
-    rejected_counts: RejectedCounts,
+    rejected: RejectedHistory,
 }
 
 /// Returns an error if the flow must stop instead of committing the batch without its rejected rows.
@@ -63,7 +64,7 @@ impl Tables {
             has_own_tables: false,
             version: None,
             layouts: HashMap::new(),
-            rejected_counts: RejectedCounts::default(),
+            rejected: RejectedHistory::default(),
         }
     }
 
@@ -144,8 +145,7 @@ impl Tables {
                 return self.error_result((halt, Arc::clone(&member.submission.target)), member, members.len() == 1);
             }
             member.submission.load.parts.iter().zip(skipped).for_each(|(part, rows)| part.skipped.note(nonce, rows));
-            delete_replayed(db, member)?;
-            self.rejected_counts.store(db, member, &refused)?;
+            rejected::store(db, &self.rejected, member, &refused)?;
             rejected_counts.push((member.submission.ticket, refused.len() as u64));
         }
         Ok(WorkResult::Done { rejected_rows: rejected_counts })

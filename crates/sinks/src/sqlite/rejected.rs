@@ -1,74 +1,73 @@
 //! Stores rejected records and deletes replayed ones, in the same transaction as the batch that they came with.
 
-use std::collections::HashMap;
-
 use rusqlite::{
-    Connection, ToSql, params,
+    Connection, OptionalExtension as _, ToSql, params,
     types::{ToSqlOutput, ValueRef},
 };
-use tenure_codec::record::{MAX_REJECTED_PER_FLOW, MAX_VALID_REJECTED_BYTES, Rejected, StoredDetails};
-use tenure_document::{id::FlowId, token::Token};
+use tenure_codec::record::{MAX_VALID_REJECTED_BYTES, StoredDetails};
+use tenure_document::token::Token;
 use tenure_pipeline::committer::{Member, RejectedRow};
 
-use super::Rows;
-
-/// Number of rejected records that a flow may store beyond [`MAX_REJECTED_PER_FLOW`] before the oldest records are
-/// deleted. Finding the oldest records requires a scan of all the flow's rejected records, which is too slow to do for
-/// every batch.
-const MAX_EXCESS: usize = MAX_REJECTED_PER_FLOW / 10;
+use super::{Rows, time};
+use crate::{
+    cleanup::Cleanup,
+    own_tables::rejected::{column_list, read},
+    retention::{RejectedHistory, excess_query, read_excess},
+};
 
 /// SQL that adds the columns of release 0.4.0 to a table of an earlier release.
 const ADD_DETAILS: &str = "ALTER TABLE tenure_rejected ADD COLUMN stage TEXT;
     ALTER TABLE tenure_rejected ADD COLUMN original BLOB;
     ALTER TABLE tenure_rejected ADD COLUMN context TEXT";
 
-/// For each flow, the number of records rejected since the last cleanup of that flow's old rejected records.
-#[derive(Default)]
-pub(super) struct RejectedCounts(HashMap<FlowId, usize>);
+const DELETE: &str = "DELETE FROM tenure_rejected WHERE id = ? AND flow = ?";
 
-impl RejectedCounts {
-    /// Stores the batch's rejected records and the rows that the table rejected.
-    pub(super) fn store(
-        &mut self,
-        db: &Connection,
-        member: &Member<Rows>,
-        rejected_rows: &[RejectedRow],
-    ) -> rusqlite::Result<()> {
-        let load = &member.submission.load;
-        let of_rows = member.rejected_rows.iter().chain(rejected_rows).map(|it| load.rejected_record(it));
-        let all: Vec<Rejected> = load.batch.rejected.iter().cloned().chain(of_rows).collect();
-        if all.is_empty() {
-            return Ok(());
-        }
-        let Token { lineage, epoch, attempt } = member.submission.token;
-        let flow = member.submission.flow.as_str();
-        if !has_details(db)? {
-            db.execute_batch(ADD_DETAILS)?;
-        }
+/// Stores the batch's rejected records and the rows that the table has refused, and deletes the records that it replays.
+pub(super) fn store(
+    db: &Connection,
+    history: &RejectedHistory,
+    member: &Member<Rows>,
+    refused: &[RejectedRow],
+) -> rusqlite::Result<()> {
+    let (mut write, flow) = (history.prepare(member, refused, true), member.submission.flow.as_str());
+    if !write.replaced.is_empty() {
+        // A replay reads the records in the order of their tokens. The first replay creates the index for that order, so
+        // that other files do not have to build or maintain it.
+        db.execute_batch(
+            "CREATE INDEX IF NOT EXISTS tenure_rejected_token ON tenure_rejected (flow, lineage, epoch, attempt)",
+        )?;
+    }
+    if !write.records.is_empty() && !has_details(db)? {
+        db.execute_batch(ADD_DETAILS)?;
+    }
+    for index in std::mem::take(&mut write.seen_before) {
+        let columns = column_list(time::to_millis, true);
+        let query =
+            format!("SELECT {columns} FROM tenure_rejected WHERE flow = ? AND raw = ? ORDER BY id DESC LIMIT 1");
+        let found =
+            db.prepare_cached(&query)?.query_row(params![flow, Raw(&write.records[index].raw)], |row| Ok(read(row)));
+        write.include(index, found.optional()?.flatten());
+    }
+    for id in write.replaced_numbers() {
+        db.prepare_cached(DELETE)?.execute(params![id, flow])?;
+    }
+    for rejected in &write.records {
+        let (seq, length) = (member.submission.seq as i64, rejected.length as i64);
+        let Token { lineage, epoch, attempt } = write.token_of(rejected);
+        let StoredDetails { stage, original, context } = rejected.details(MAX_VALID_REJECTED_BYTES);
+        let (error, raw, original, context) =
+            (&*rejected.error, Raw(&rejected.raw), original.map(Raw), context.as_deref());
+        let (lineage, epoch) = (lineage as i64, epoch as i64);
         let mut insert = db.prepare_cached(
             "INSERT INTO tenure_rejected (flow, lineage, epoch, attempt, seq, error, raw, length, stage, original, context, at)
              VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, strftime('%Y-%m-%dT%H:%M:%fZ', 'now'))",
         )?;
-        // Skip the oldest records of an oversized batch, because they would be deleted immediately.
-        for rejected in &all[all.len().saturating_sub(MAX_REJECTED_PER_FLOW)..] {
-            let (seq, length) = (member.submission.seq as i64, rejected.length as i64);
-            let StoredDetails { stage, original, context } = rejected.details(MAX_VALID_REJECTED_BYTES);
-            let (error, raw, original, context) =
-                (&*rejected.error, Raw(&rejected.raw), original.map(Raw), context.as_deref());
-            let (lineage, epoch) = (lineage as i64, epoch as i64);
-            insert
-                .execute(params![flow, lineage, epoch, attempt, seq, error, raw, length, stage, original, context])?;
-        }
-        // On a flow's first batch, it is not known how many rejected records the flow has already stored. Start the
-        // counter at `MAX_EXCESS` to force a cleanup.
-        let since = self.0.entry(member.submission.flow.clone()).or_insert(MAX_EXCESS);
-        *since += all.len();
-        if *since >= MAX_EXCESS {
-            *since = 0;
-            delete_oldest(db, flow)?;
-        }
-        Ok(())
+        insert.execute(params![flow, lineage, epoch, attempt, seq, error, raw, length, stage, original, context])?;
     }
+    if let Some(cleanup) = write.cleanup {
+        write.note_deleted(delete_oldest(db, flow, cleanup)?);
+    }
+    Ok(())
 }
 
 /// Returns true if the table has the columns `stage`, `original` and `context`.
@@ -76,26 +75,12 @@ pub(super) fn has_details(db: &Connection) -> rusqlite::Result<bool> {
     db.prepare_cached("SELECT 1 FROM pragma_table_info('tenure_rejected') WHERE name = 'context'")?.exists([])
 }
 
-/// Deletes the rejected records that the batch replays.
-pub(super) fn delete_replayed(db: &Connection, member: &Member<Rows>) -> rusqlite::Result<()> {
-    let replayed = &member.submission.load.batch.replayed;
-    if replayed.is_empty() {
-        return Ok(());
-    }
-    // A replay reads the records in the order of their tokens. The first replay creates the index for that order, so
-    // that other files do not have to build or maintain it.
-    db.execute_batch(
-        "CREATE INDEX IF NOT EXISTS tenure_rejected_token ON tenure_rejected (flow, lineage, epoch, attempt)",
-    )?;
-    let mut delete = db.prepare_cached("DELETE FROM tenure_rejected WHERE id = ? AND flow = ?")?;
-    let mut ids = replayed.iter().filter_map(|id| id.0.parse::<i64>().ok());
-    ids.try_for_each(|id| delete.execute(params![id, member.submission.flow.as_str()]).map(drop))
-}
-
-fn delete_oldest(db: &Connection, flow: &str) -> rusqlite::Result<()> {
-    let sql = "DELETE FROM tenure_rejected WHERE flow = ?1 AND id <=
-        (SELECT id FROM tenure_rejected WHERE flow = ?1 ORDER BY id DESC LIMIT 1 OFFSET ?2)";
-    db.prepare_cached(sql)?.execute(params![flow, MAX_REJECTED_PER_FLOW as i64]).map(drop)
+/// Returns the number of records that the deleted rows stood for.
+fn delete_oldest(db: &Connection, flow: &str, cleanup: Cleanup) -> rusqlite::Result<u64> {
+    let mut query = db.prepare_cached(&excess_query("?1", cleanup, true))?;
+    let excess = query.query_map([flow], |row| Ok(read_excess(row)))?.collect::<rusqlite::Result<Vec<_>>>()?;
+    let delete = |(id, records)| db.prepare_cached(DELETE)?.execute(params![id, flow]).map(|_| records);
+    excess.into_iter().flatten().map(delete).sum()
 }
 
 /// A record's bytes, bound as text if they are valid UTF-8 so that users can read them, and as a blob otherwise.

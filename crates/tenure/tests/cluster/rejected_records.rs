@@ -214,8 +214,9 @@ async fn the_flows_with_rejected_records_are_listed_and_replayed_by_label() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejected_records_that_are_deleted_beyond_the_limit_are_counted_as_missing() {
     let node = Node::running(&flow(ingest(), json!({}), json!({ "id": "/id" }))).await;
-    for _ in 0..3 {
-        let (status, response) = node.post(format!("{{\"id\":1}}\n{}", "x\n".repeat(40_000))).await;
+    for request in 0..3 {
+        let lines = String::from_iter((0..40_000).map(|line| format!("x{request}.{line}\n")));
+        let (status, response) = node.post(format!("{{\"id\":1}}\n{lines}")).await;
         assert!(status < 300, "{status} {response}");
     }
     let number = |column, table| node.select(column, table).concat().parse::<u64>().unwrap();
@@ -224,4 +225,73 @@ async fn rejected_records_that_are_deleted_beyond_the_limit_are_counted_as_missi
     let counted = || number("coalesce(sum(missing), 0)", "tenure_gaps WHERE reason = 'rejected_deleted'");
     node.until("the deleted records are counted", async || counted() == deleted).await;
     node.until("the flow warns", async || node.view().await["data_problems"][0]["code"] == "records_missing").await;
+}
+
+#[tokio::test]
+async fn identical_rejected_records_are_stored_once_and_replayed_as_often_as_they_arrived() {
+    let postgres = Postgres::start();
+    let url = postgres.database();
+    postgres.sql(&url, NARROW_TABLE);
+    let node = Node::running(&postgres_flow(&url, log_columns())).await;
+    for _ in 0..5 {
+        post(&node, &format!("{LOG_LINE}\n{LOG_LINE}\nnot JSON\n")).await;
+    }
+    assert_eq!(postgres.sql(&url, "SELECT count(*) FROM tenure_rejected"), "2");
+    let page = json_of(&node, "flow rejected f");
+    assert_eq!([&page["records"][0]["count"], &page["records"][1]["count"]], [10, 5], "{page}");
+
+    postgres.sql(&url, WIDEN);
+    replay(&node, "10 replayed, 5 rejected again");
+    assert_eq!(postgres.sql(&url, "SELECT count(*) FROM t"), "10");
+    assert_eq!(json_of(&node, "flow rejected f")["records"][0]["count"], 5);
+}
+
+#[tokio::test]
+async fn a_replay_stores_the_exact_values_of_a_record_that_resembles_a_secret() {
+    const PATH: &str = "/v1/shipments?status=delivered&key=Zq81hT0pLw93";
+    let upstream = Upstream::start(|mut client| {
+        client.request();
+        let record = r#"{"status":"delivered","note":"Zq81hT0p, Zq81hT0pLw93","day":"13/01/2027"}"#;
+        client.respond("200 OK\r\ncontent-type: application/json", record);
+    });
+    let mut node = Node::start_with(&[("FEED_PATH", PATH)], "").await;
+    let document = |order: &str| {
+        let source = json!({ "http": { "url": upstream.url("http"), "path": { "env": "FEED_PATH" }, "every": "1h" } });
+        let day = json!({ "at": "/day", "type": "date", "date_order": order });
+        flow(source, json!({}), json!({ "status": "/status", "note": "/note", "day": day }))
+    };
+    node.apply(&document("mdy")).await;
+    node.until("the record is rejected", async || !node.rejected().is_empty()).await;
+    let stored = node.select("cast(raw AS text) || error || coalesce(context, '')", "tenure_rejected").concat();
+    assert!(stored.contains("Zq81hT0p, {path}") && !stored.contains("Zq81hT0pLw93"), "{stored}");
+    assert!(!succeeds(&node, "flow rejected f").contains("Zq81hT0pLw93"));
+
+    let mut corrected = document("dmy");
+    let silent = Upstream::start(|mut client| {
+        client.request();
+        client.respond("200 OK", "");
+    });
+    corrected["source"]["http"]["url"] = json!(silent.url("http"));
+    node.apply(&corrected).await;
+    node.restart_as(program()).await;
+    replay(&node, "1 replayed, 0 rejected again");
+    assert_eq!(
+        node.select("status || ' ' || note || ' ' || day", "t"),
+        ["delivered Zq81hT0p, Zq81hT0pLw93 2027-01-13"]
+    );
+}
+
+#[tokio::test]
+async fn a_polled_line_that_is_too_long_is_stored_once() {
+    let upstream = Upstream::start(|mut client| {
+        client.request();
+        client.respond(
+            "200 OK\r\ncontent-type: application/x-ndjson",
+            format!("{{\"id\":1}}\n{}\n", "1".repeat(1_200_000)),
+        );
+    });
+    let source = json!({ "http": { "url": upstream.url("http"), "every": "1s" } });
+    let node = Node::running(&flow(source, json!({}), json!({ "id": "/id", "at": { "meta": "received_at" } }))).await;
+    node.rows("id", 4).await;
+    assert_eq!(node.select("count(*)", "tenure_rejected"), ["1"]);
 }

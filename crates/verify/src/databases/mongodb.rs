@@ -187,6 +187,12 @@ impl SessionReader<'_> {
         // This range contains exactly the errors that start with "gap: ".
         let is_loss = doc! { "$match": { "error": { "$gte": "gap: ", "$lt": "gap:!" } } };
         self.each(REJECTED, vec![is_loss, by_flow], lost).await?;
+        let repeated = |it: Document| {
+            let [flow, context] = ["flow", "context"].map(|field| text(&it, field).unwrap_or_default());
+            facts.rejected.entry(flow).or_default().add_repeats(&context);
+        };
+        let has_repeats = doc! { "$match": { "repeats": { "$exists": true } } };
+        self.each(REJECTED, vec![has_repeats, doc! { "$project": { "flow": 1, "context": 1 } }], repeated).await?;
         for (table, flow) in rejected_to_read(target, facts) {
             let Some(sequence) = &table.sequence else { continue };
             let of_flow = doc! { "$match": { "flow": &flow } };

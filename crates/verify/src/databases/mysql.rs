@@ -105,6 +105,13 @@ impl Snapshot {
             facts.rejected.extend(row.text(0).zip(Some(RejectedRecords::counted(count, losses))));
         };
         self.each(COUNT_REJECTED, counted).await?;
+        if self.0.columns("tenure_rejected").await?.iter().any(|column| column == "context") {
+            let repeated = |row: MySqlRow| {
+                let [flow, context] = [0, 1].map(|column| row.text(column).unwrap_or_default());
+                facts.rejected.entry(flow).or_default().add_repeats(&context);
+            };
+            self.each(queries::REPEATS, repeated).await?;
+        }
         for (table, flow) in rejected_to_read(target, facts) {
             let Some(sequence) = &table.sequence else { continue };
             let query = format!("SELECT raw, length FROM tenure_rejected WHERE flow = {}", literal(&flow));

@@ -130,6 +130,11 @@ impl OpenServer {
         for row in self.query(queries::COUNT_REJECTED, &[]).await? {
             counts.insert(self.cell(&row, 0)?, RejectedRecords::counted(self.cell(&row, 1)?, self.cell(&row, 2)?));
         }
+        if self.columns(REJECTED_TABLE).await?.contains_key("context") {
+            for row in self.query(queries::REPEATS, &[]).await? {
+                counts.entry(self.cell(&row, 0)?).or_default().add_repeats(&self.cell::<String>(&row, 1)?);
+            }
+        }
         Ok(counts)
     }
 

@@ -26,6 +26,10 @@ fn is_fence() -> String {
     format!("substr(flow, 1, {}) <> '{prefix}'", prefix.len())
 }
 
+/// Query for the flow and the start of the `context` of each rejected record that has repeats.
+pub(super) const REPEATS: &str =
+    r#"SELECT flow, substr(context, 1, 32) FROM tenure_rejected WHERE context LIKE '{"repeats":%'"#;
+
 /// Query that counts each flow's rejected records, and those of them that record a loss at a broker.
 pub(super) const COUNT_REJECTED: &str =
     "SELECT flow, count(*), count(*) FILTER (WHERE substr(error, 1, 5) = 'gap: ') FROM tenure_rejected GROUP BY flow";

@@ -222,7 +222,14 @@ fn count_rejected(db: &Connection) -> rusqlite::Result<BTreeMap<String, Rejected
     }
     let mut query = db.prepare(queries::COUNT_REJECTED)?;
     let one = |row: &Row<'_>| Ok((row.get(0)?, RejectedRecords::counted(row.get(1)?, row.get(2)?)));
-    query.query_map([], one)?.collect()
+    let mut counts = query.query_map([], one)?.collect::<rusqlite::Result<BTreeMap<String, _>>>()?;
+    if columns(db, "tenure_rejected")?.iter().any(|column| column == "context") {
+        for row in db.prepare(queries::REPEATS)?.query_map([], |row| <(String, String)>::try_from(row))? {
+            let (flow, context) = row?;
+            counts.entry(flow).or_default().add_repeats(&context);
+        }
+    }
+    Ok(counts)
 }
 
 fn read_rejected(

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, mem};
 
 use serde_json::Value;
-use tenure_codec::record::MAX_REJECTED_PER_FLOW;
+use tenure_codec::record::{MAX_REJECTED_PER_FLOW, StoredDetails};
 
 use super::number_set::NumberSet;
 use crate::target::Sequence;
@@ -21,6 +21,8 @@ pub struct RejectedRecords {
     pub count: i64,
     /// The number of entries that record a loss at a broker. They are included in `count`.
     pub losses: i64,
+    /// The number of further records that were identical to one of those in `count`.
+    pub(super) repeats: i64,
     /// The sequence numbers of the records that can be parsed.
     pub(super) numbers: Vec<i64>,
     /// All integers in the text of the other records. Any of them may be a sequence number.
@@ -33,6 +35,11 @@ impl RejectedRecords {
     /// Creates the counts of a flow whose records have not been read.
     pub fn counted(count: i64, losses: i64) -> RejectedRecords {
         RejectedRecords { count, losses, ..RejectedRecords::default() }
+    }
+
+    /// Counts the repeats of a record whose stored `context` starts like this.
+    pub fn add_repeats(&mut self, context: &str) {
+        self.repeats = self.repeats.saturating_add_unsigned(StoredDetails::count_in(context) - 1);
     }
 
     /// Looks for the sequence number of one record. `raw` is either the original record, or the rejected row as a JSON
@@ -80,7 +87,7 @@ impl RejectedRecords {
     /// Returns true if it is possible that all of the flow's records were rejected. That requires at least one rejected
     /// record per committed batch. `batches` is the number of committed batches.
     pub(super) fn may_be_all(&self, batches: i64) -> bool {
-        self.count > 0 && self.count >= batches.min(PRUNING_THRESHOLD)
+        self.count > 0 && self.count.saturating_add(self.repeats) >= batches.min(PRUNING_THRESHOLD)
     }
 }
 

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tenure_codec::record::{Batch, Rejected, RejectedId, RejectionStage, StoredDetails};
+use tenure_codec::record::{Batch, MAX_REJECTED_BYTES_PER_FLOW, Rejected, RejectedId, RejectionStage, StoredDetails};
 use tenure_document::{id::FlowId, moment::Moment, token::Token};
 use tenure_flow_rules::{
     gap::{Gap, GapEvent, GapKey, GapKind, GapRecords, Interruption, MAX_GAPS_PER_FLOW, ResumeEvidence},
@@ -45,6 +45,8 @@ macro_rules! archive_contract {
             reads_of_missing_tables_are_empty_and_create_nothing
             rejected_records_are_paged_and_counted
             records_that_await_a_replay_are_counted_by_flow
+            identical_rejected_records_share_one_row
+            the_rejected_records_of_a_flow_are_limited_in_bytes
             one_read_of_rejected_records_has_a_limited_size
             a_replay_deletes_and_stores_in_one_transaction
             a_fenced_replay_deletes_nothing
@@ -344,14 +346,58 @@ pub(crate) async fn rejected_records_are_paged_and_counted(database: &dyn Databa
     }
 }
 
+pub(crate) async fn identical_rejected_records_share_one_row(database: &dyn Database) {
+    let (sink, g) = first_claim(database.handle(&sinks("a/1"), "f")).await;
+    for (seq, records) in (1..).zip([&["a", "b", "a"][..], &["b"], &["c", "a", "a"]]) {
+        let batch = rejecting(records, Batch::default());
+        assert_eq!(write(&sink, &g, seq, batch).await, committed(0, records.len() as u64));
+    }
+    let other_error = Batch { rejected: vec![Rejected::new("worse", b"a")], ..Batch::default() };
+    assert_eq!(write(&sink, &g, 4, other_error).await, committed(0, 1));
+    let stored = rejected(&sink, "f", NEWEST).await;
+    assert_eq!(texts(&stored), ["a", "a", "c", "b"]);
+    assert_eq!(Vec::from_iter(stored.iter().map(|it| it.record.count())), [1, 4, 1, 2]);
+
+    let with_context = |_| {
+        let mut record = Rejected::new("bad", b"d");
+        record.set_sealed("1,2}".to_owned());
+        record
+    };
+    let many = Batch { rejected: (0..120).map(with_context).collect(), ..Batch::default() };
+    assert_eq!(write(&sink, &g, 5, many).await, committed(0, 120));
+    let archive = sink.archive().unwrap();
+    assert_eq!(archive.count_rejected(&id("f"), None).await, Ok(128));
+    assert_eq!(archive.rejected_counts(vec![id("f")]).await, Ok([(id("f"), 128)].into()));
+}
+
+pub(crate) async fn the_rejected_records_of_a_flow_are_limited_in_bytes(database: &dyn Database) {
+    const RECORD_BYTES: usize = 2_000_000;
+    let (sink, g) = first_claim(database.handle(&sinks("a/1"), "f")).await;
+    let (fitting, mut deleted) = ((MAX_REJECTED_BYTES_PER_FLOW / RECORD_BYTES) as u64, 0);
+    let mut seq = 0;
+    while deleted == 0 {
+        seq += 1;
+        assert!(seq <= fitting + 10, "no record was deleted");
+        // The first record arrives three times.
+        let record = Rejected::valid(format!("bad {seq}"), &vec![b'x'; RECORD_BYTES]);
+        let copies = if seq == 1 { 3 } else { 1 };
+        let batch = Batch { rejected: vec![record; copies], ..Batch::default() };
+        assert_eq!(write(&sink, &g, seq, batch).await, committed(0, copies as u64));
+        deleted = sink.take_deleted_rejections();
+    }
+    assert_eq!(deleted, seq - fitting + 2);
+    let oldest = sink.archive().unwrap().rejected(&id("f"), RejectedOrder::OldestFirst, 1).await.unwrap();
+    assert_eq!(*oldest[0].record.error, format!("bad {}", seq - fitting + 1));
+}
+
 pub(crate) async fn one_read_of_rejected_records_has_a_limited_size(database: &dyn Database) {
     let (sink, g) = first_claim(database.handle(&sinks("a/1"), "f")).await;
-    let large = Rejected::valid("bad", &vec![b'x'; MAX_REJECTED_READ_BYTES * 2 / 5]);
-    assert_eq!(write(&sink, &g, 1, Batch { rejected: vec![large.clone(); 4], ..rows([]) }).await, committed(0, 4));
+    let large = b"abcd".map(|byte| Rejected::valid("bad", &vec![byte; MAX_REJECTED_READ_BYTES * 2 / 5]));
+    assert_eq!(write(&sink, &g, 1, Batch { rejected: large.to_vec(), ..rows([]) }).await, committed(0, 4));
     for order in [NEWEST, RejectedOrder::OldestFirst] {
         let page = rejected(&sink, "f", order).await;
         assert_eq!(page.len(), 3, "the third record reaches the limit");
-        assert!(page.iter().all(|stored| stored.record == large));
+        assert!(page.iter().all(|stored| large.contains(&stored.record)));
     }
 }
 
@@ -398,15 +444,17 @@ pub(crate) async fn a_fenced_replay_deletes_nothing(database: &dyn Database) {
 pub(crate) async fn rows_that_are_rejected_again_neither_fail_the_flow_nor_count_against_it(database: &dyn Database) {
     let (sink, g) = first_claim(database.handle(&sinks("a/1"), "f")).await;
     database.reject_duplicates();
-    assert_eq!(write(&sink, &g, 1, rows([1])).await, committed(1, 0));
-    let (duplicates, streak) = (|count| rows(std::iter::repeat_n(1, count)), MAX_CONSECUTIVE_REJECTED - 2);
+    assert_eq!(write(&sink, &g, 1, rows(0..300)).await, committed(300, 0));
+    // No two duplicates are identical, so each gets a row of its own.
+    let (mut numbers, streak) = (1..300, MAX_CONSECUTIVE_REJECTED - 2);
+    let mut duplicates = |count| rows(numbers.by_ref().take(count));
     assert_eq!(write(&sink, &g, 2, duplicates(streak)).await, committed(0, streak as u64));
 
     let g = grant("f", 2, 1);
     sink.claim(&g).await.unwrap();
     let stored = rejected(&sink, "f", RejectedOrder::OldestFirst).await;
     assert_eq!(write(&sink, &g, 3, replaying(&stored[..5], duplicates(5))).await, committed(0, 5));
-    assert_eq!(write(&sink, &g, 4, replaying(&stored[5..7], rows([1, 2]))).await, committed(1, 1));
+    assert_eq!(write(&sink, &g, 4, replaying(&stored[5..7], rows([0, 300]))).await, committed(1, 1));
     let archive = sink.archive().unwrap();
     assert_eq!(archive.count_rejected(&id("f"), Some(Token::first(1, 1))).await, Ok(streak as u64 - 7));
     assert_eq!(archive.count_rejected(&id("f"), None).await, Ok(streak as u64 - 1));
@@ -419,7 +467,7 @@ pub(crate) async fn rows_that_are_rejected_again_neither_fail_the_flow_nor_count
     let (g, many) = (grant("f", 3, 1), MAX_CONSECUTIVE_REJECTED + 20);
     sink.claim(&g).await.unwrap();
     assert_eq!(write(&sink, &g, 6, replaying(&stored[7..8], duplicates(many))).await, committed(0, many as u64));
-    assert_eq!(database.numbers(), [1, 2]);
+    assert_eq!(database.numbers(), Vec::from_iter(0..=300));
 }
 
 pub(crate) async fn records_that_await_a_replay_are_counted_by_flow(database: &dyn Database) {

@@ -1,6 +1,9 @@
 //! Helpers shared by the sink tests: databases, handles, grants and batches.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
 
 use futures_util::future::join_all;
 use serde_json::{Value, json};
@@ -83,8 +86,10 @@ pub(crate) fn at(position: &str, batch: Batch) -> Batch {
 
 /// Returns a batch that contains only `count` rejected records.
 pub(crate) fn unreadable(count: usize) -> Batch {
-    let rejected = Rejected::new("bad", b"x");
-    Batch { rejected: vec![rejected; count], ..Batch::default() }
+    // Identical records would share one row.
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    let record = |_| Rejected::new("bad", format!("x{}", NEXT.fetch_add(1, Ordering::Relaxed)).as_bytes());
+    Batch { rejected: (0..count).map(record).collect(), ..Batch::default() }
 }
 
 pub(crate) fn with_rejected(batch: Batch, raw: &str) -> Batch {

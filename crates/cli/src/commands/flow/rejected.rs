@@ -152,7 +152,8 @@ fn unread_sinks(unread: &[UnreadSinkView]) -> String {
 }
 
 fn entry(rejected: &RejectedView) -> String {
-    let RejectedView { id, at, error, record, length, is_complete, stage, original, .. } = rejected;
+    let RejectedView { id, at, error, record, length, is_complete, count, stage, original, .. } = rejected;
+    let count = count.map(|count| format!("({count} times) ")).unwrap_or_default();
     let stage = stage.as_ref().map(|stage| format!("[{stage}] ")).unwrap_or_default();
     let shown = match is_complete {
         true => excerpt(record, *length),
@@ -160,7 +161,7 @@ fn entry(rejected: &RejectedView) -> String {
     };
     let original = original.as_ref().filter(|original| *original != record);
     let original = original.map(|it| format!("\n  original: {}", excerpt(it, it.len() as u64))).unwrap_or_default();
-    format!("{} UTC  #{id}  {stage}{}\n  {shown}{original}", show::time(at), show::printable(error))
+    format!("{} UTC  #{id}  {count}{stage}{}\n  {shown}{original}", show::time(at), show::printable(error))
 }
 
 fn start(record: &str) -> &str {

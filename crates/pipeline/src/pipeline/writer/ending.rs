@@ -18,7 +18,6 @@ impl Writer {
     pub(in crate::pipeline) async fn finish(&mut self, request: Option<NextRequest>, parts: &Parts) {
         self.report_remaining_skips(parts);
         self.report_remaining_drops(parts);
-        self.report_remaining_deletions(parts).await;
         self.report_lasting_silence(parts);
         self.leave_for_next_attempt(request, parts);
         self.in_flight = None;

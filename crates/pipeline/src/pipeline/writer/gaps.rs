@@ -164,7 +164,6 @@ impl Writer {
     /// Ends the gap of a slow feed once its source has stayed open for a while, and reports skipped numbers that are due.
     pub(in crate::pipeline) fn poll_recovery(&mut self, cx: &mut Context<'_>, reader: ReaderState, parts: &Parts) {
         self.poll_skips(cx, parts);
-        self.poll_deletions(cx, parts);
         let timer = self.recovery.as_mut().and_then(|recovery| recovery.timer.as_mut());
         if timer.is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
             let is_dropping = self.note_unproven_drops(parts);

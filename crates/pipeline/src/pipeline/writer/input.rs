@@ -229,7 +229,7 @@ impl Writer {
     /// Adds the row for a message that has only metadata.
     pub(in crate::pipeline) fn add_tombstone(&mut self, parts: &Parts) {
         let decoded = self.intake.decoder.tombstone(&mut self.intake.pending);
-        self.intake.weigh(decoded);
+        self.intake.weigh(decoded, parts);
         self.count(decoded, parts);
     }
 
@@ -237,7 +237,7 @@ impl Writer {
     /// notice is stored atomically with the position.
     pub(in crate::pipeline) fn add_loss(&mut self, loss: &BrokerLoss, parts: &Parts) {
         self.intake.pending.rejected.push(loss_record(loss));
-        self.intake.weigh(Decoded::REJECTED);
+        self.intake.weigh(Decoded::REJECTED, parts);
         self.count(Decoded::REJECTED, parts);
     }
 

@@ -9,12 +9,12 @@ use std::{
 use tenure_codec::{
     decoder::{Arrival, Decoded, Frame, FrameDecoder, sample},
     record::{
-        Batch, Extent, Position,
+        Batch, Extent, Position, Rejected,
         tap::{RawRecord, Redactor},
     },
 };
 use tenure_document::{
-    flow::{reason::Code, spec::MAX_FILE_BATCH_BYTES},
+    flow::{Reason, reason::Code, spec::MAX_FILE_BATCH_BYTES},
     moment::Moment,
 };
 use tenure_flow_rules::symptom::MAX_GREETING_RECORDS;
@@ -25,7 +25,7 @@ use crate::{
         memory::Share,
         parts::{CompactSpan, Parts},
     },
-    source::SourceSecrets,
+    source::{SourceSecrets, sealed_records},
 };
 
 /// The default batch size limit (window), in records. A flow stops reading while this many records are waiting for the
@@ -158,6 +158,11 @@ impl Intake {
         }
     }
 
+    /// Hides the source's secrets in an error of the sink, which can quote a row.
+    pub(super) fn redact(&self, error: Reason) -> Reason {
+        self.secrets.iter().fold(error, |error, secrets| secrets.redact_reason(error))
+    }
+
     pub(super) fn window(&self) -> usize {
         self.window as usize
     }
@@ -182,7 +187,7 @@ impl Intake {
     pub(super) fn viewer_redactor(&self) -> Option<Redactor> {
         match &self.secrets {
             Some(secrets) => Some(secrets.redactor()),
-            None => self.has_unknown_secrets.then(|| replace_everything(HIDDEN_RECORD)),
+            None => self.has_unknown_secrets.then(|| Arc::new(|_| HIDDEN_RECORD.to_owned()) as Redactor),
         }
     }
 
@@ -259,17 +264,20 @@ impl Intake {
         self.queued_bytes = 0;
     }
 
-    pub(super) fn take_batch(&mut self) -> Batch {
+    pub(super) fn take_batch(&mut self, parts: &Parts) -> Batch {
         (self.sent.bytes, self.sent.records) = (narrow(self.weight()), narrow(self.waiting()));
         // A file that was written early because memory is short must not reserve more memory.
         let is_large = if self.is_for_files() { self.sent.bytes() >= MAX_FILE_BATCH_BYTES } else { self.is_full() };
         self.sent.extent = is_large.then(|| Box::new(self.pending.rows.extent()));
         (self.other_bytes, self.is_file_full) = (0, false);
         self.decoder.submit();
-        self.pending.rows.guard_originals(|| match &self.secrets {
-            Some(secrets) => Some(secrets.record_redactor()),
-            None => self.has_unknown_secrets.then(|| replace_everything("")),
-        });
+        match &self.secrets {
+            Some(secrets) => {
+                self.pending.rows.guard_rejections(sealed_records::guard(secrets.clone(), parts.record_keys()))
+            }
+            None if self.has_unknown_secrets => self.pending.rows.guard_rejections(Arc::new(Rejected::forget_context)),
+            None => (),
+        }
         std::mem::take(&mut self.pending)
     }
 
@@ -304,15 +312,17 @@ impl Intake {
         } else {
             self.decoder.decode(frame, &mut self.pending).unwrap_or_default()
         };
-        self.weigh(decoded);
+        self.weigh(decoded, parts);
         decoded
     }
 
     /// Redacts secrets from the records that were just rejected, and adds the size of those records to the batch's
     /// memory use. Accepted rows are not counted here, because `pending.rows` tracks its own size.
-    pub(super) fn weigh(&mut self, Decoded { rejected, .. }: Decoded) {
+    pub(super) fn weigh(&mut self, Decoded { rejected, .. }: Decoded, parts: &Parts) {
         for rejected in self.pending.rejected.iter_mut().rev().take(rejected) {
-            self.secrets.iter().for_each(|secrets| secrets.redact_rejected(rejected));
+            self.secrets
+                .iter()
+                .for_each(|secrets| sealed_records::hide(rejected, secrets, parts.record_keys().as_deref()));
             // A file has no limit on its number of records, so the overhead of each record counts.
             self.other_bytes += if self.share.is_for_files {
                 rejected.weight()
@@ -395,10 +405,6 @@ impl Intake {
             self.activity.passed = Some(Box::new((parts.world.now(), position.clone())));
         }
     }
-}
-
-fn replace_everything(by: &'static str) -> Redactor {
-    Arc::new(move |_: String| by.to_owned())
 }
 
 #[cold]

@@ -20,6 +20,8 @@ use tenure_flow_rules::fence_load::flow_interval;
 use super::{MIN_WINDOW_RECORDS, Parts, ReaderState, Writer};
 use crate::pipeline::parts::CompactSpan;
 
+/// How long a record without a partition waits for later records, which can show that only this record is bad.
+const LATER_RECORDS_DELAY: Duration = Duration::from_secs(2);
 /// How long to wait after the previous batch before writing a batch that has a new position but no rows.
 const POSITION_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -36,6 +38,8 @@ pub(super) struct Schedule {
     pub(super) has_stored_before: bool,
     /// Whether the sink may still delay the write in flight.
     pub(super) write_may_wait: bool,
+    /// Whether the next batch waits for [`LATER_RECORDS_DELAY`].
+    pub(super) awaits_more: bool,
 }
 
 impl Schedule {
@@ -48,6 +52,7 @@ impl Schedule {
             has_short_period: false,
             has_stored_before: false,
             write_may_wait: false,
+            awaits_more: false,
         }
     }
 }
@@ -86,6 +91,7 @@ impl Writer {
         }
         self.schedule.position_due = None;
         self.schedule.timer = None;
+        self.schedule.awaits_more = false;
         !self.intake.pending.is_empty()
     }
 
@@ -107,6 +113,9 @@ impl Writer {
 
     /// Returns how long a batch that starts now is held back, if at all.
     fn delay(&self, parts: &Parts) -> Option<Duration> {
+        if self.schedule.awaits_more {
+            return Some(LATER_RECORDS_DELAY);
+        }
         let (linger, interval) =
             (self.schedule.linger.get().unwrap_or_default(), parts.sink.pacing().min_write_interval());
         if interval > linger {
@@ -128,8 +137,11 @@ impl Writer {
     }
 
     /// Removes the next batch, and decides whether the sink may delay it to commit it with other flows' batches.
-    pub(in crate::pipeline) fn take_batch(&mut self, reader: ReaderState) -> Batch {
-        Batch { may_wait: self.schedule.linger.get().is_none() && !self.is_urgent(reader), ..self.intake.take_batch() }
+    pub(in crate::pipeline) fn take_batch(&mut self, reader: ReaderState, parts: &Parts) -> Batch {
+        Batch {
+            may_wait: self.schedule.linger.get().is_none() && !self.is_urgent(reader),
+            ..self.intake.take_batch(parts)
+        }
     }
 
     /// Tells the sink if the write in flight was allowed to wait, but has become urgent.

@@ -2,7 +2,6 @@
 //!
 //! Batches are written one at a time, and the next one grows meanwhile. A write that fails ends the writer.
 
-mod deletions;
 mod ending;
 mod files;
 mod gaps;
@@ -29,14 +28,14 @@ use tenure_document::{
     moment::Moment,
     token::Token,
 };
-use tenure_flow_rules::supervisor::Exit;
+use tenure_flow_rules::{
+    gap::{LossCause, RecordLoss},
+    supervisor::Exit,
+};
 
 use self::intake::Intake;
 pub use self::intake::{BATCH_BYTES, BATCH_RECORDS, MAX_WINDOW_FACTOR, MIN_WINDOW_RECORDS};
-use self::{
-    deletions::DeletionWatch, gaps::Recovery, intake::SLOW_WRITE_THRESHOLD, linger::Schedule, replay::RejectedReplay,
-    skips::SkipTimer,
-};
+use self::{gaps::Recovery, intake::SLOW_WRITE_THRESHOLD, linger::Schedule, replay::RejectedReplay, skips::SkipTimer};
 use super::{Parts, memory::FirstWindow, parts::CompactSpan};
 use crate::sink::{
     BatchAdvice, Claimed, Written,
@@ -118,8 +117,6 @@ pub(super) struct Writer {
     /// The replay of rejected records that a user has requested, until it has finished.
     replay: Option<Box<RejectedReplay>>,
     skip_timer: Option<Box<SkipTimer>>,
-    /// Present once the run has rejected many records.
-    deletions: Option<Box<DeletionWatch>>,
 }
 
 struct WriteInFlight {
@@ -140,6 +137,7 @@ impl Writer {
         intake.decoder.set_last_record(last_record);
         intake.window_held_for = CompactSpan::of(window.map(|it| it.held_for).filter(|it| !it.is_zero()));
         let mut schedule = Schedule::of(parts);
+        schedule.awaits_more = window.is_some_and(|it| it.awaits_more);
         if let Some(left) = parts.memory.carry_overs().take(&parts.grant.flow) {
             schedule.has_stored_before = left.has_stored_rows;
             if let Some(repeats) = left.repeats {
@@ -165,7 +163,6 @@ impl Writer {
             recovery: None,
             replay: None,
             skip_timer: None,
-            deletions: None,
         }
     }
 
@@ -248,7 +245,7 @@ impl Writer {
         if let Some(listener) = batch.tap.listener() {
             listener.batch(&batch, &parts.spec, self.intake.viewer_redactor().as_ref());
         }
-        batch.tag = self.tag_for(&batch);
+        (batch.tag, batch.is_during_replay) = (self.tag_for(&batch), self.replay.is_some());
         let position = batch.position.clone();
         self.commits.iter().for_each(|commits| commits.submit(self.seq + 1, &mut batch, self.since));
         let result = match before {
@@ -325,22 +322,31 @@ impl Writer {
                 parts.gauge.committed.fetch_add(rows, Ordering::Relaxed);
                 parts.gauge.rejected.fetch_add(rejected, Ordering::Relaxed);
                 if rejected > 0 {
-                    self.note_rejections(parts);
+                    self.report_deleted_rejections(parts);
                 }
                 Ok(is_of_feed)
             }
             Written::Fenced { by } => Err(Exit::Fenced { by }),
             Written::Failed(reason) => {
                 parts.memory.set_window(&parts.grant.flow, self.window_after_failure(parts));
-                Err(Exit::Failed(reason))
+                Err(Exit::Failed(self.intake.redact(reason)))
             }
+        }
+    }
+
+    fn report_deleted_rejections(&mut self, parts: &Parts) {
+        if let deleted @ 1.. = parts.sink.take_deleted_rejections() {
+            self.end_recovery(parts);
+            parts.loss_report(self.seq).send(RecordLoss::new(LossCause::RejectedDeleted, Some(deleted)));
         }
     }
 
     /// Returns the batch size for the flow's next run. Any failed batch may have been too large for one transaction.
     fn window_after_failure(&self, parts: &Parts) -> FirstWindow {
         let (sent, window) = (self.intake.sent.records(), self.intake.window());
-        let (records, held_for) = match (parts.sink.take_advice(), &parts.spec.sink) {
+        let advice = parts.sink.take_advice();
+        let awaits_more = matches!(advice, Some(BatchAdvice::EndElsewhere));
+        let (records, held_for) = match (advice, &parts.spec.sink) {
             (Some(BatchAdvice::Smaller), _) => (sent / 4, LIMIT_HOLD_PERIOD),
             (Some(BatchAdvice::EndElsewhere), _) => {
                 (BATCH_RECORDS + (window + WINDOW_STEP_RECORDS) % BATCH_RECORDS, Duration::ZERO)
@@ -348,7 +354,7 @@ impl Writer {
             (None, Sink::Http(http)) if !http.sends_single_records() => (sent / 2, WINDOW_HOLD_PERIOD),
             (None, _) => (sent / 2, Duration::ZERO),
         };
-        FirstWindow { records: records.max(MIN_WINDOW_RECORDS), held_for }
+        FirstWindow { records: records.max(MIN_WINDOW_RECORDS), held_for, awaits_more }
     }
 
     fn feed_committed(&mut self, rows: u64, position: Option<Position>, reader: ReaderState, parts: &Parts) {

@@ -10,18 +10,25 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::BoxFuture;
-use tenure_codec::{decoder::Replayer, record::Batch};
+use futures_util::future::{BoxFuture, OptionFuture};
+use tenure_codec::{
+    decoder::Replayer,
+    record::{Batch, Rejected},
+};
 use tenure_document::{
     flow::{Reason, reason::Code},
     moment::Moment,
     token::Token,
 };
 use tenure_flow_rules::supervisor::Exit;
+use tenure_system::keyring::KeySource;
 use tracing::{info, warn};
 
 use super::{Parts, ReaderState, Writer};
-use crate::sink::archive::{Archive, RejectedOrder, StoredRejected};
+use crate::{
+    sink::archive::{Archive, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredRejected},
+    source::{SourceSecrets, sealed_records},
+};
 
 /// Number of rejected records that one transaction replays. It is small because the feed waits for the transaction,
 /// and a sink needs a trial insert for each row that the table rejects again.
@@ -41,14 +48,22 @@ pub(in crate::pipeline) struct RejectedReplay {
     alone_since: Option<Moment>,
 }
 
+/// The next records of a replay.
+struct Page {
+    /// Each record as it is stored, and one copy of it as the flow has received it.
+    records: Vec<(StoredRejected, Rejected)>,
+    /// The secrets in those copies.
+    secrets: SourceSecrets,
+}
+
 enum ReplayStep {
-    Reading(BoxFuture<'static, Result<Vec<StoredRejected>, Reason>>),
+    Reading(BoxFuture<'static, Result<Page, Reason>>),
     Pausing(BoxFuture<'static, ()>),
     /// The batch is ready. The number counts its filtered records.
-    Ready(Batch, usize),
+    Ready(Batch, u64),
     Writing {
         records: usize,
-        filtered: usize,
+        filtered: u64,
     },
 }
 
@@ -62,32 +77,78 @@ impl RejectedReplay {
         Some(Box::new(RejectedReplay { archive, replayer, through, step, has_committed: false, alone_since: None }))
     }
 
-    fn decode(&mut self, stored: Vec<StoredRejected>) -> Option<ReplayStep> {
+    fn decode(&mut self, Page { records, secrets }: Page, parts: &Parts) -> Option<ReplayStep> {
         let (mut batch, mut replayed, mut filtered) = (Batch::default(), Vec::new(), 0);
-        for StoredRejected { id, record, at, .. } in stored.into_iter().filter(|stored| stored.token <= self.through) {
+        let mut remainder = None;
+        for (StoredRejected { id, mut record, at, token }, exact) in records {
+            if token > self.through || is_full(&batch) {
+                continue;
+            }
             self.replayer.set_rejection_time(at.saturating_mul(1_000));
-            filtered += self.replayer.replay(record, &mut batch);
+            let left = self.replay_copies(&exact, record.count(), &mut batch, &mut filtered);
             replayed.push(id);
-            if batch.rows.len() >= REPLAY_BATCH_RECORDS {
-                break;
+            if left > 0 {
+                record.set_count(left);
+                record.keep_token(token);
+                remainder = Some(record);
             }
         }
+        if secrets.values().next().is_some() {
+            let guard = sealed_records::guard(secrets, parts.record_keys());
+            batch.rejected.iter_mut().filter(|record| record.sealed().is_none()).for_each(|record| guard(record));
+            batch.rows.guard_rejections(guard);
+        }
+        batch.rejected.extend(remainder);
         (!replayed.is_empty()).then(|| ReplayStep::Ready(Batch { replayed: replayed.into(), ..batch }, filtered))
     }
+
+    /// Replays `count` copies of a record. Returns the number of copies that do not fit into the batch.
+    fn replay_copies(&mut self, record: &Rejected, count: u64, batch: &mut Batch, filtered: &mut u64) -> u64 {
+        for left in (0..count).rev() {
+            let (rows, rejected) = (batch.rows.len(), batch.rejected.len());
+            let excluded = self.replayer.replay(record.clone(), batch) as u64;
+            if batch.rows.len() == rows {
+                // The other copies would have the same result.
+                batch.rejected[rejected..].iter_mut().for_each(|again| again.set_count(left + 1));
+                *filtered += excluded * (left + 1);
+                return 0;
+            }
+            *filtered += excluded;
+            if is_full(batch) {
+                return left;
+            }
+        }
+        0
+    }
+}
+
+fn is_full(batch: &Batch) -> bool {
+    batch.rows.len() >= REPLAY_BATCH_RECORDS || batch.rows.weight() >= MAX_REJECTED_READ_BYTES
 }
 
 fn read(archive: &dyn Archive, parts: &Parts) -> ReplayStep {
     let reading = archive.rejected(&parts.grant.flow, RejectedOrder::OldestFirst, REPLAY_BATCH_RECORDS);
     let (opener, spec) = (Arc::clone(&parts.opener), Arc::clone(&parts.spec));
     ReplayStep::Reading(Box::pin(async move {
-        let mut stored = reading.await?;
-        let binary = Vec::from_iter(stored.iter_mut().map(|it| &mut it.record).filter(|it| it.awaits_conversion()));
+        let (stored, mut secrets) = (reading.await?, SourceSecrets::default());
+        let keys = opener.keys().filter(|_| stored.iter().any(|it| it.record.sealed().is_some()));
+        let keys = OptionFuture::from(keys.map(KeySource::load_record_keys)).await.transpose();
+        let keys =
+            keys.map_err(|why| Reason::new(Code::SecretMissing, format!("cannot read the cluster's keys: {why}")))?;
+        let with_exact = |stored: StoredRejected| {
+            let restored = keys.as_ref().and_then(|keys| sealed_records::restore(&stored.record, keys, &mut secrets));
+            let mut exact = restored.unwrap_or_else(|| stored.record.clone());
+            exact.set_count(1);
+            (stored, exact)
+        };
+        let mut records = Vec::from_iter(stored.into_iter().map(with_exact));
+        let binary = Vec::from_iter(records.iter_mut().map(|(_, exact)| exact).filter(|it| it.awaits_conversion()));
         if !binary.is_empty()
             && let Some(converter) = opener.converter(&spec, binary.iter().map(|it| it.raw.clone()).collect()).await?
         {
             binary.into_iter().for_each(|record| record.convert_with(&*converter));
         }
-        Ok(stored)
+        Ok(Page { records, secrets })
     }))
 }
 
@@ -105,7 +166,7 @@ impl Writer {
             replay.step = match &mut replay.step {
                 ReplayStep::Reading(reading) => match reading.as_mut().poll(cx) {
                     Poll::Pending => return None,
-                    Poll::Ready(Ok(stored)) => match replay.decode(stored) {
+                    Poll::Ready(Ok(page)) => match replay.decode(page, parts) {
                         Some(step) => step,
                         None => {
                             info!(flow = %parts.grant.flow, "the replay of the flow's rejected records has finished");
@@ -148,7 +209,7 @@ impl Writer {
     pub(in crate::pipeline) fn replay_committed(&mut self, parts: &Parts) -> Option<usize> {
         let replay = self.replay.as_mut()?;
         let ReplayStep::Writing { records, filtered } = replay.step else { return None };
-        parts.gauge.filtered.fetch_add(filtered as u64, Ordering::Relaxed);
+        parts.gauge.filtered.fetch_add(filtered, Ordering::Relaxed);
         (replay.step, replay.has_committed) = (read(&*replay.archive, parts), true);
         Some(records)
     }

@@ -70,7 +70,15 @@ struct TestKeys;
 
 impl KeySource for TestKeys {
     fn keyring_with<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Arc<Keyring>, String>> {
+        self.load_record_keys()
+    }
+
+    fn load_record_keys(&self) -> BoxFuture<'_, Result<Arc<Keyring>, String>> {
         Box::pin(std::future::ready(Ok(Arc::new(Keyring::clone(&KEYRING)))))
+    }
+
+    fn record_keys(&self) -> Option<Arc<Keyring>> {
+        Some(Arc::new(Keyring::clone(&KEYRING)))
     }
 }
 

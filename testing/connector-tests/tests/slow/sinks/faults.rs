@@ -47,7 +47,7 @@ pub(crate) async fn a_batch_is_stored_once_if_its_commit_or_the_response_is_lost
     let cuts = [Cut::BeforeTheLastMessage, Cut::BeforeTheResponse].into_iter().flat_map(|cut| [(cut, 1), (cut, 2)]);
     for (seq, (cut, times)) in (1..).zip(cuts) {
         (0..times).for_each(|_| faults.cut_once(cut));
-        let batch = at(&seq.to_string(), with_rejected(rows([seq as i64]), "bad"));
+        let batch = at(&seq.to_string(), with_rejected(rows([seq as i64]), &format!("bad {seq}")));
         assert_eq!(write(&sink, &g, seq, batch).await, committed(1, 1));
         assert!(faults.cancel_cuts() < times, "the connection was not cut");
     }

@@ -41,7 +41,7 @@ async fn with_rejected_records(db: &Db, count: usize) -> Claim {
     (sink, grant)
 }
 
-const STORED: &str = "SELECT string_agg(flow || seq || encode(raw, 'escape'), ' ' ORDER BY id) FROM tenure_rejected";
+const STORED: &str = "SELECT string_agg(flow || seq || rtrim(encode(raw, 'escape'), '0123456789'), ' ' ORDER BY id) FROM tenure_rejected";
 
 #[tokio::test]
 async fn a_replay_stores_its_valid_rows_after_a_column_type_changes() {

@@ -93,7 +93,7 @@ async fn only_the_newest_rejected_records_of_a_flow_are_kept() {
     let (sink, g) = first_claim(db.handle(&sinks("a/1"), "f")).await;
     db.command(doc! { "aggregate": "tenure_flow_fence", "cursor": {}, "writeConcern": { "w": "majority" }, "pipeline": [
         { "$project": { "n": { "$range": [0, MAX_REJECTED_PER_FLOW as i32] } } }, { "$unwind": "$n" },
-        { "$project": { "_id": { "$toObjectId": { "$concat": ["00000000000000000", { "$toString": { "$add": ["$n", 1_000_000] } }] } }, "flow": "f" } },
+        { "$project": { "_id": { "$toObjectId": { "$concat": ["00000000000000000", { "$toString": { "$add": ["$n", 1_000_000] } }] } }, "flow": "f", "length": { "$literal": 1 } } },
         { "$out": "tenure_rejected" },
     ] });
     assert_eq!(write(&sink, &g, 1, unreadable(3)).await, committed(0, 3));

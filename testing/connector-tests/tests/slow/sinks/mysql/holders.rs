@@ -25,7 +25,8 @@ async fn a_commit_without_a_response_is_stored_and_counted_once(schema: Schema<'
     let (sink, g) = schema.claim().await;
     for (seq, cut) in (1_u64..).zip([Cut::BeforeTheLastMessage, Cut::BeforeTheResponse, Cut::LeavingAZombie]) {
         faults.cut_once(cut);
-        assert_eq!(write(&sink, &g, seq, text_rows([[&*seq.to_string()], ["x"]])).await, committed(1, 1));
+        let batch = text_rows([[&*seq.to_string()], [&*format!("x{seq}")]]);
+        assert_eq!(write(&sink, &g, seq, batch).await, committed(1, 1));
         assert!(faults.has_cut());
     }
     assert_eq!((schema.numbers(), &*schema.sql("SELECT count(*) FROM tenure_rejected")), (vec![1, 2, 3], "3"));

@@ -221,7 +221,7 @@ async fn old_rejected_records_are_deleted(schema: Schema<'_>) {
     ));
     assert_eq!(write(&sink, &g, 1, unreadable(1)).await, committed(0, 1));
     let counts = schema.sql("SELECT count(*) FROM tenure_rejected GROUP BY flow ORDER BY flow");
-    assert_eq!(counts, format!("{}\n1", MAX_REJECTED_PER_FLOW + 1));
+    assert_eq!(counts, format!("{MAX_REJECTED_PER_FLOW}\n1"));
 }
 
 async fn the_documented_privileges_are_enough(schema: Schema<'_>) {
