@@ -2,6 +2,7 @@
 
 use std::{
     io,
+    net::IpAddr,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -78,6 +79,14 @@ impl Fleet {
     /// release.
     pub fn plan_mut(&mut self, node: usize) -> &mut NodePlan {
         &mut self.members[node].plan
+    }
+
+    /// Changes the IP address on which a node listens. Call this before the next node is configured.
+    pub fn set_ip(&mut self, node: usize, ip: IpAddr) {
+        let Member { plan, api, .. } = &mut self.members[node];
+        plan.api.set_ip(ip);
+        plan.peer.set_ip(ip);
+        *api = Api::at(plan.api);
     }
 
     /// Returns a node's name.

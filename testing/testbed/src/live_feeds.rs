@@ -187,6 +187,11 @@ impl LiveFeedServer {
         json!({ "websocket": { "url": self.websocket.url("ws"), "hello": feed.to_string() } })
     }
 
+    /// Returns the ports on which the feeds are served.
+    pub fn ports(&self) -> [u16; 2] {
+        [self.tcp.address.port(), self.websocket.address.port()]
+    }
+
     /// Sets a feed's records per second, and the length of their `pad` field. The rest of a record has about 50 bytes.
     pub fn set_pace(&self, feed: usize, rate: f64, padding: usize) {
         let feed = &mut lock(&self.feeds)[feed];

@@ -2,9 +2,13 @@
 
 #![allow(unsafe_code)]
 
+mod router;
+
 use std::{io, process::Command};
 
 use rustix::thread::{UnshareFlags, unshare_unsafe};
+
+pub use self::router::{Host, Router, Traffic};
 
 /// Moves this thread, and everything that it starts later, into a new network namespace in which no interface is up.
 /// The namespace is removed when its last process exits.
@@ -20,10 +24,11 @@ pub fn own() -> io::Result<()> {
 /// Moves this thread into a new network namespace, as [`own`] does, and brings up the loopback interface there.
 pub(crate) fn own_loopback() -> io::Result<()> {
     own()?;
-    let is_up = Command::new("ip").args(["link", "set", "lo", "up"]).status();
-    assert!(
-        is_up.is_ok_and(|status| status.success()),
-        "`ip link set lo up` failed (Debian: apt-get install iproute2)"
-    );
+    ip("link set lo up");
     Ok(())
+}
+
+fn ip(arguments: &str) {
+    let status = Command::new("ip").args(arguments.split(' ')).status();
+    assert!(status.is_ok_and(|it| it.success()), "`ip {arguments}` failed (Debian: apt-get install iproute2)");
 }

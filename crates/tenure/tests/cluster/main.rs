@@ -62,6 +62,7 @@ mod sink_mongodb;
 mod sinks;
 mod slow_database;
 mod stop;
+mod table_errors;
 mod tail;
 mod twelve_jobs;
 mod upstreams;

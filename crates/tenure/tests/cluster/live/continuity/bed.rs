@@ -201,7 +201,9 @@ impl ContinuityBed {
     /// Returns the API's entry for each feed's flow, or `None` if the list is unavailable or incomplete.
     async fn try_flows(&mut self) -> Option<Vec<Value>> {
         let body = self.live.bed.api().call(Method::GET, "/v1/flows?limit=1000", None).await.ok()?;
-        let Value::Array(flows) = serde_json::from_str::<Value>(&body).ok()?["flows"].take() else { return None };
+        let Value::Array(mut flows) = serde_json::from_str::<Value>(&body).ok()?["flows"].take() else { return None };
+        // A test may add other flows, whose IDs come later.
+        flows.truncate(self.variants.len());
         (flows.len() == self.variants.len()).then_some(flows)
     }
 

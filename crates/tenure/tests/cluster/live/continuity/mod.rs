@@ -10,6 +10,7 @@ mod deployments;
 mod faults;
 mod healthy_fleet;
 mod losses;
+mod network_faults;
 mod overlap;
 mod refusals;
 mod sequences;
