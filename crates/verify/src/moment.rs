@@ -291,7 +291,7 @@ impl Lines<'_> {
             last: rows.and_then(|(_, tally)| tally.span).map(|(_, last)| last),
             kept_aside: flow
                 .and_then(|flow| self.facts.rejected.get(flow))
-                .map_or(0, |rejected| rejected.count - rejected.losses),
+                .map_or(0, |rejected| rejected.count + rejected.repeats - rejected.losses),
         }
     }
 }

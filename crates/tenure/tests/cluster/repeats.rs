@@ -61,7 +61,8 @@ async fn a_rejected_record_does_not_stop_a_flow_whose_table_of_rejections_has_an
     let mut document = flow(ingest(), json!({}), json!({}));
     document["sink"] = json!({ "postgres": { "url": { "value": url }, "table": "t", "columns": { "seq": "/seq" } } });
     let node = Node::running(&document).await;
-    assert_eq!(node.post(records([1]) + &"not JSON\n".repeat(50)).await.0, 204);
+    let bad = String::from_iter((0..50).map(|line| format!("not JSON {line}\n")));
+    assert_eq!(node.post(records([1]) + &bad).await.0, 204);
 
     postgres.sql(&url, "ALTER TABLE tenure_rejected ALTER id RESTART");
     assert_eq!(node.post(records([2]) + "not JSON\n").await.0, 204);

@@ -109,7 +109,7 @@ async fn missing_rows_are_a_violation_even_if_unrelated_records_were_rejected() 
     let node = Node::running(&document).await;
     node.write("flow.json", document.to_string());
     node.rows("seq", 100).await;
-    assert_eq!(node.rejected().len(), 40);
+    prints(&node, "flow rejected f", 0, &["f has 40 rejected records"]);
 
     let verify = "verify -f flow.json --sequence seq";
     prints(&node, verify, 0, &["100 rows: no violations\n"]);

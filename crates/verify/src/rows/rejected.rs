@@ -22,7 +22,7 @@ pub struct RejectedRecords {
     /// The number of entries that record a loss at a broker. They are included in `count`.
     pub losses: i64,
     /// The number of further records that were identical to one of those in `count`.
-    pub(super) repeats: i64,
+    pub repeats: i64,
     /// The sequence numbers of the records that can be parsed.
     pub(super) numbers: Vec<i64>,
     /// All integers in the text of the other records. Any of them may be a sequence number.
