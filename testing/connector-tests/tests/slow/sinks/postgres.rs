@@ -186,12 +186,13 @@ async fn a_write_fails_if_the_table_rejects_every_row_of_a_large_batch() {
 async fn only_the_newest_rejected_records_are_kept() {
     let db = Db::new();
     let (sink, g) = first_claim(db.handle(&sinks("a/1"), "f")).await;
-    let some = MAX_REJECTED_PER_FLOW / 2;
-    for seq in 1..=3 {
+    let some = MAX_REJECTED_PER_FLOW / 20;
+    for seq in 1..=21 {
         assert_eq!(write(&sink, &g, seq, unreadable(some)).await, committed(0, some as u64));
     }
-    assert_eq!(write(&sink, &g, 4, unreadable(1_000)).await, committed(0, 1_000));
-    let kept = "SELECT count(*), count(*) FILTER (WHERE seq = 1), count(*) FILTER (WHERE seq = 4) FROM tenure_rejected";
+    assert_eq!(write(&sink, &g, 22, unreadable(1_000)).await, committed(0, 1_000));
+    let kept =
+        "SELECT count(*), count(*) FILTER (WHERE seq = 1), count(*) FILTER (WHERE seq = 22) FROM tenure_rejected";
     assert_eq!(db.sql(kept), format!("{MAX_REJECTED_PER_FLOW}|0|1000"));
 }
 
