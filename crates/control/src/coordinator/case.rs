@@ -116,6 +116,21 @@ impl<'a> FlowCase<'a> {
         }
     }
 
+    /// Returns true if the flow must leave a holder on which it stores nothing. Such a move can wait seconds for the
+    /// sink, and delaying other moves for it would not shorten any downtime.
+    pub(super) fn is_rescued(&self, cluster_state: &ClusterState) -> bool {
+        let Some(assignment) = self.written().or(self.records.assignment.map(|a| a.value.as_ref())) else {
+            return false;
+        };
+        let checks = cluster_state.nodes.get(&assignment.node).and_then(|node| node.value.self_check.as_ref());
+        let has_fault = checks.is_some_and(|checks| checks.gives_back(&self.records.flow.value.document));
+        match assignment.phase {
+            Phase::Leaving { why: Why::Requirement { .. }, .. } => has_fault,
+            Phase::Leaving { why: Why::Draining { .. }, .. } => has_fault || self.has_backlog,
+            _ => false,
+        }
+    }
+
     /// Returns true if the flow has a second reader under its outstanding write, or else under its stored assignment.
     pub(super) fn has_second(&self) -> bool {
         let stored = self.records.assignment.map(|a| a.value.as_ref());

@@ -422,7 +422,8 @@ fn call_off(records: &Records<'_>) -> Option<Write> {
     Some(rewrite(records, Action::CallOff, Vec::new(), assignment))
 }
 
-/// Counts the planned moves in progress from and to each node, separately for moves with and without overlap.
+/// Counts the planned moves in progress from and to each node, separately for moves with and without overlap. A
+/// [rescue](FlowCase::is_rescued) counts only in the plan that starts it.
 struct MovesInFlight<'a> {
     cluster_state: &'a ClusterState,
     from: HashMap<(&'a NodeName, bool), usize>,
@@ -432,7 +433,7 @@ struct MovesInFlight<'a> {
 impl<'a> MovesInFlight<'a> {
     fn count(cluster_state: &'a ClusterState, cases: &'a Cases<'_>) -> MovesInFlight<'a> {
         let mut moves = MovesInFlight { cluster_state, from: HashMap::new(), to: HashMap::new() };
-        for case in cases.values() {
+        for case in cases.values().filter(|case| !case.is_rescued(cluster_state)) {
             if let Some((from, to)) = case.move_in_progress() {
                 moves.add(from, to, case.has_second());
             }

@@ -123,6 +123,20 @@ fn holder<'w>(world: &'w World, flow: &str) -> Option<&'w str> {
 }
 
 #[test]
+fn flows_that_store_nothing_leave_their_node_without_waiting_for_each_other() {
+    let leaving_after = |commands: &[&str]| {
+        let mut world = cluster("");
+        work(&mut world, &["flow f0001..f1500", "wait 2000"]);
+        work(&mut world, commands);
+        world.command("wait 1000");
+        world.leaving()
+    };
+    assert_eq!(leaving_after(&["leave n3"]), Settings::default().moves_from_node);
+    assert_eq!(leaving_after(&["fail n3"]), 500);
+    assert_eq!(leaving_after(&["backlog f0001..f1500 seen by n1", "leave n3"]), 500);
+}
+
+#[test]
 fn a_requested_move_gets_free_capacity_before_queued_rebalancing_moves() {
     let mut world = cluster_that_is_filling_a_node();
     world.command("move f3000 n4");

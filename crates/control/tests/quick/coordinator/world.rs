@@ -154,6 +154,10 @@ impl World {
             ["cordon", name] => self.cordon(name, Some(Cordon::Cordoned)),
             ["uncordon", name] => self.cordon(name, None),
             ["leave", name] => self.leave(&node(name)),
+            ["fail", name] => self.fail(&node(name)),
+            ["backlog", names, "seen", "by", name] => {
+                self.send(&node(name), Input::Backlogged(each(names).into_iter().collect()))
+            }
             ["suspect", name] => self.suspect(&node(name), true),
             ["hear", name] => self.suspect(&node(name), false),
             ["die", name] => {
@@ -559,6 +563,13 @@ impl World {
 
     fn leave(&mut self, name: &NodeName) -> bool {
         let record = Node { leaving: true, ..Node::clone(&self.store.nodes[name].value) };
+        self.put(vec![Unstamped::Node(name.clone(), Some(record))]);
+        true
+    }
+
+    /// Makes a node unfit without ending its session.
+    fn fail(&mut self, name: &NodeName) -> bool {
+        let record = Node { self_check: Some(failed_check(true, false)), ..Node::clone(&self.store.nodes[name].value) };
         self.put(vec![Unstamped::Node(name.clone(), Some(record))]);
         true
     }
