@@ -75,7 +75,7 @@ pub enum Input {
     /// The connection of a flow's second node, which has this session, has been compared with this node's.
     Compared(FlowId, SessionId, Compared),
     /// The nodes with these sessions cannot read these upstreams, although other nodes can. A second connection that
-    /// fails on such a node says nothing about the upstream.
+    /// fails on such a node says nothing about the upstream, and a move from such a node does not wait for a comparison.
     FaultyNodes(BTreeSet<(SessionId, Needs)>),
     /// Hand over all flows and shut down (SIGTERM).
     Leave {

@@ -222,14 +222,15 @@ impl Holding {
         (*to == second.session && (second.is_ready() || *coverage == Coverage::Unknown)).then(|| self.step.clone())
     }
 
-    /// Decides on a move that the coordinator has ordered. During a shutdown, the wait ends only at `shutdown`.
+    /// Decides on a move that the coordinator has ordered. During a shutdown, the wait ends only at the deadline.
     fn step_of_move(
         &mut self,
         review: &mut Review<'_>,
         second: &SecondReader,
         why: &Why,
-        shutdown: Option<Moment>,
+        table: &ConnectionTable,
     ) -> Step {
+        let shutdown = table.overlaps_end_at;
         let hand_over = |coverage| Step::HandOver { to: second.session, why: why.clone(), coverage };
         let Some(link) = &self.link else { return hand_over(Coverage::Unknown) };
         let (comparison, has_records) = (self.comparison(), second.state == SecondState::HasRecords);
@@ -250,7 +251,13 @@ impl Holding {
             Some(deadline) => review.has_reached(deadline),
             None => is_given_up || review.has_reached(self.phase.1.after(overlap_timeout(&review.order.flow.document))),
         };
-        if second.is_ready() && !link.is_open() || link.state == LinkState::Down {
+        // A connection stays open after its route is lost, but delivers nothing that the target could match.
+        let is_mirrored = self.second.as_ref().is_some_and(|seen| seen.compared.is_mirrored);
+        let is_cut_off = matches!(why, Why::Requirement { .. })
+            && matches!(comparison, Comparison::Unknown | Comparison::Settling)
+            && !is_mirrored
+            && table.cannot_read(review.order.assignment.session, &review.order);
+        if second.is_ready() && (!link.is_open() || is_cut_off) || link.state == LinkState::Down {
             hand_over(Coverage::Unknown)
         } else if !is_failed {
             Step::Continue { delays_restart: false }
@@ -404,11 +411,7 @@ impl NodeMachine {
             review.has_reached(review.now.after(Duration::from_millis(1)));
         }
         holding.is_pinned |= holding.step == Step::CallOff;
-        holding.expire_restrictions(review, |second| {
-            let mut faults = self.connections.faulty_nodes.iter();
-            faults
-                .any(|(node, upstream)| *node == second && Needs::of_upstream(&order.flow.document) == Some(*upstream))
-        });
+        holding.expire_restrictions(review, |second| self.connections.cannot_read(second, &order));
         let findings = upstream::findings(known_facts, holding.facts);
         self.out.extend(findings.map(|finding| Effect::WarnOfUpstream(review.flow.clone(), finding)));
         holding.link.iter_mut().for_each(|link| link.is_just_lost = false);
@@ -433,7 +436,7 @@ impl NodeMachine {
             };
             return holding
                 .continued_handover(second)
-                .or_else(|| Some(holding.step_of_move(review, second, why, self.connections.overlaps_end_at)));
+                .or_else(|| Some(holding.step_of_move(review, second, why, &self.connections)));
         }
         if self.is_releasing() {
             return Some(Step::AsOrdered);
@@ -452,6 +455,12 @@ impl NodeMachine {
 }
 
 impl ConnectionTable {
+    /// True if the node with this session cannot read the flow's upstream, although other nodes can.
+    fn cannot_read(&self, session: SessionId, order: &InboxOrder) -> bool {
+        let mut faults = self.faulty_nodes.iter();
+        faults.any(|(node, upstream)| *node == session && Needs::of_upstream(&order.flow.document) == Some(*upstream))
+    }
+
     /// Returns the flow's desired stage if its second connection changes what `order` says.
     pub(in crate::node) fn desired_stage(
         &self,

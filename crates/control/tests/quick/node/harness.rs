@@ -147,6 +147,7 @@ impl Harness {
             ["overlap", flow, "to", to, why] => self.begin_overlap(flow, to, why),
             ["second", flow, "on", node] => self.place_second(flow, node),
             ["second", flow, state] => self.set_second(flow, state),
+            ["blame", node, "for", flow] => self.blame(node, flow),
             ["inherit", flow, how] => self.inherit(flow, how),
             ["reader", flow, events @ ..] => self.report(&id(flow), self.machine.reader_id(&id(flow)), events),
             ["warm", flow, events @ ..] => self.report(&id(flow), self.requests_of(&id(flow)).warm_reader, events),

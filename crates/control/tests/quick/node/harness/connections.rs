@@ -1,6 +1,7 @@
 //! The harness's commands for flows with `continuity`, which play the coordinator, the other node and the readers.
 
 use tenure_control::{
+    fitness::Needs,
     node::Input,
     store_entry::{Assignment, InboxOrder, Phase, Purpose, SecondReader, SecondState, Why},
 };
@@ -37,6 +38,7 @@ impl Harness {
         let why = match why {
             "balance" => Why::Balance { node: node("n1"), busy: None },
             "drain" => Why::Draining { node: node("n1") },
+            "requirement" => Why::Requirement { node: node("n1") },
             other => panic!("overlap: {other}"),
         };
         let to_session = self.session_of(to);
@@ -77,6 +79,12 @@ impl Harness {
             };
             connections.second.as_mut().unwrap().state = state;
         });
+    }
+
+    /// Reports that this node is the only one that cannot reach the flow's upstream.
+    pub(super) fn blame(&mut self, node: &str, flow: &str) {
+        let needs = Needs::of_upstream(&record(flow, false).document).unwrap();
+        self.send(Input::FaultyNodes([(self.session_of(node), needs)].into()));
     }
 
     /// Gives the flow to the node under test, which is its second.

@@ -54,9 +54,15 @@ fn resuming_id(feed: usize) -> String {
 
 impl NetworkBed {
     pub(super) async fn start() -> NetworkBed {
+        NetworkBed::with_settle(true).await
+    }
+
+    /// A short `continuity.settle` makes a test with many planned moves faster.
+    pub(super) async fn with_settle(has_default_settle: bool) -> NetworkBed {
         let (router, flows_per_kind) = (Router::start(), size(6, 30));
         let variants = Variant::combine(&MODES, &[Repeats::Position], flows_per_kind);
         let mut bed = ContinuityBed::without_nodes(variants, RATE).await;
+        bed.has_default_settle = has_default_settle;
         bed.live.bed.postgres.put("pg_hba.conf", "host all all 127.0.0.0/8 trust\n");
         bed.live.bed.postgres.reload();
         let resuming = FeedPlan { rate: RATE, ..FeedPlan::new(flows_per_kind) };
@@ -124,14 +130,28 @@ impl NetworkBed {
     }
 
     /// Waits until every flow runs on another node than `node`, and returns how long that took.
-    pub(super) async fn wait_until_empty(&self, node: usize) -> Duration {
-        let (start, fleet) = (Instant::now(), &self.bed.live.bed.fleet);
+    /// Returns the times for the flows that resume, and for those of each of [`MODES`].
+    pub(super) async fn wait_until_empty(&self, node: usize) -> [Duration; 4] {
+        let (start, fleet, mut times) = (Instant::now(), &self.bed.live.bed.fleet, [None; 4]);
         let has_left = |flow: &FlowInfo| flow.state == "running" && flow.node.as_deref() != Some(fleet.name(node));
-        while !fleet.api((node + 1) % 3).flows().await.is_ok_and(|flows| flows.values().all(has_left)) {
+        while times.contains(&None) {
             assert!(start.elapsed() < TIMEOUT, "flows are still on {}", fleet.name(node));
             sleep(Duration::from_millis(200)).await;
+            let flows = fleet.api((node + 1) % 3).flows().await.unwrap_or_default();
+            for (kind, time) in times.iter_mut().enumerate().filter(|(_, time)| time.is_none()) {
+                *time = self.ids(kind).iter().all(|id| flows.get(id).is_some_and(has_left)).then(|| start.elapsed());
+            }
         }
-        start.elapsed()
+        times.map(Option::unwrap_or_default)
+    }
+
+    /// Returns the IDs of the flows that resume if `kind` is 0, and otherwise of those with one of [`MODES`].
+    fn ids(&self, kind: usize) -> Vec<String> {
+        let id = |feed| match kind.checked_sub(1) {
+            None => resuming_id(feed),
+            Some(mode) => ContinuityBed::id(mode * self.flows_per_kind + feed),
+        };
+        (0..self.flows_per_kind).map(id).collect()
     }
 
     pub(super) async fn baseline(&mut self) -> Baseline {
@@ -153,18 +173,13 @@ impl NetworkBed {
         let (resumed, to) = (self.resumed_losses().await, self.bed.checkpoint().await);
         let live = Losses::between(&self.bed.live, &since.produced, &to);
         [0, 1, 2, 3].map(|kind: usize| {
-            let (name, ids, rows, losses) = match kind.checked_sub(1) {
-                None => (
-                    "resuming".to_owned(),
-                    Vec::from_iter((0..self.flows_per_kind).map(resuming_id)),
-                    "resumed".into(),
-                    resumed,
-                ),
+            let (name, rows, losses) = match kind.checked_sub(1) {
+                None => ("resuming".to_owned(), "resumed".into(), resumed),
                 Some(mode) => {
                     let feeds = mode * self.flows_per_kind..(mode + 1) * self.flows_per_kind;
                     let rows = format!("(SELECT * FROM trades WHERE feed / {} = {mode}) AS t", self.flows_per_kind);
-                    let losses = live[feeds.clone()].iter().copied().sum();
-                    (format!("{:?}", MODES[mode]), feeds.map(ContinuityBed::id).collect(), rows, losses)
+                    let losses = live[feeds].iter().copied().sum();
+                    (format!("{:?}", MODES[mode]), rows, losses)
                 }
             };
             // The longest time between the arrivals of two stored records of one feed.
@@ -174,7 +189,7 @@ impl NetworkBed {
                  AS pauses WHERE received_at > '{}'",
                 since.time
             )));
-            let moves = Vec::from_iter(ids.iter().map(|id| epoch(&flows, id) - epoch(&since.flows, id)));
+            let moves = Vec::from_iter(self.ids(kind).iter().map(|id| epoch(&flows, id) - epoch(&since.flows, id)));
             let (most_moves, mean) =
                 (*moves.iter().max().expect("a flow"), moves.iter().sum::<u64>() as f64 / moves.len() as f64);
             figure(format!(

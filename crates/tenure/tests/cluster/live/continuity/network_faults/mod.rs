@@ -30,7 +30,10 @@ impl NetworkBed {
     async fn cut_off(&mut self, traffic: &[Traffic], situation: &str) -> [bed::Effects; 4] {
         let ((node, _), before) = (self.bed.live.bed.pick(NodeKind::Plain).await, self.baseline().await);
         self.block(node, traffic);
-        figure(format!("{situation}: all flows run elsewhere after {:.1?}", self.wait_until_empty(node).await));
+        figure(format!(
+            "{situation}: the flows of each kind run elsewhere after {:.1?}",
+            self.wait_until_empty(node).await
+        ));
         self.assert_readiness_lasts(&[node], false).await;
         assert!(self.is_ready((node + 1) % 3).await && self.is_ready((node + 2) % 3).await);
         let flows = self.get((node + 1) % 3, "/v1/flows?limit=1000").await.to_string();
@@ -135,7 +138,7 @@ async fn a_deployment_succeeds_while_the_upstreams_are_down() {
 
 #[tokio::test]
 async fn replacing_the_nodes_one_at_a_time_interrupts_a_live_feed_once() {
-    let mut network = NetworkBed::start().await;
+    let mut network = NetworkBed::with_settle(false).await;
     let before = network.baseline().await;
     for old in 0..3 {
         let new = network.plan_node();
