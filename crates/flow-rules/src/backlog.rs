@@ -3,6 +3,7 @@
 
 mod handover;
 mod overlap;
+mod pace;
 mod pause;
 mod room;
 mod shutdown;
@@ -19,6 +20,7 @@ use tenure_document::flow::{
 pub use self::{
     handover::{FirstClaim, ReaderOverlap, UnconfirmedWrite, WriteOutcome, doubtful_until},
     overlap::{POSITION_SEARCH_TIMEOUT, PositionSearch, skips_repeats},
+    pace::ReadPace,
     pause::PauseDetector,
     room::{BacklogAdmission, BacklogPressure, Growth, WhenFull, has_room, time_until_full},
     shutdown::{HandoverStep, HandoverWatch},

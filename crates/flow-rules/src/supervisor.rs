@@ -65,6 +65,11 @@ pub enum Exit {
 }
 
 impl Exit {
+    /// True if the sink is reachable, but has rejected the flow.
+    pub fn is_refused_by_sink(&self) -> bool {
+        matches!(self, Exit::Failed(reason) if reason.code == Code::SinkRefuses)
+    }
+
     /// Returns the `Exit` for a pipeline whose source has ended and whose records are all committed. For an `exec`
     /// source, `SourceClosed` means that the command exited successfully.
     pub fn of_source(flow: &Document, end: Reason) -> Exit {

@@ -317,6 +317,7 @@ impl FeedReader for BufferedReader {
         self.feeder.committed(writer, parts);
         if let Some(reader) = &mut self.live.reader {
             reader.set_position(writer.position().cloned());
+            reader.set_refused(false);
         }
     }
 
@@ -396,6 +397,7 @@ impl FeedReader for BufferedReader {
         if let Some(at) = self.live.reader.as_ref().and_then(|reader| reader.last_data()) {
             parts.gauge.set_last_data(at);
         }
+        self.live.reader.iter_mut().for_each(|reader| reader.set_refused(exit.is_refused_by_sink()));
         self.leave(writer, parts);
         writer.finish(None, parts).await;
         Some(exit)

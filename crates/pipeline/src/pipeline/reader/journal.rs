@@ -86,7 +86,7 @@ impl Journal {
     }
 
     /// Moves the uncommitted entries, and those `ahead` of the writer, to the backlog. The connection continues there.
-    pub(super) fn spool(self, connection: Connection, ahead: &[u8], writer: &Writer, parts: &Parts) {
+    pub(super) fn spool(self, connection: Connection, ahead: &[u8], is_refused: bool, writer: &Writer, parts: &Parts) {
         let Journal { mut slot, direct, submitted, next, .. } = self;
         let first = submitted.as_ref().map_or(&next, |(page, ..)| page);
         let Some((_, entries)) = first.entries.as_ref().zip(next.entries.as_ref()) else { return };
@@ -101,6 +101,7 @@ impl Journal {
             backlog.mark(stretch, end, arrived, Some((writer.seq + 1, *counts)));
         }
         reader.append_copy(&[entries.as_slice(), ahead].concat(), arrived);
+        reader.set_refused(is_refused);
         slot.reader = Some(Box::new(reader));
     }
 }

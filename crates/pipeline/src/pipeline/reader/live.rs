@@ -20,7 +20,7 @@ use tenure_document::{
 };
 use tenure_flow_rules::{
     attempts::{Attempts, Delivered, NextAttempt, NextRequest},
-    backlog::BacklogAdmission,
+    backlog::{BacklogAdmission, ReadPace},
     grant::Validity,
     supervisor::INITIAL_BACKOFF,
 };
@@ -74,6 +74,8 @@ pub(in crate::pipeline) struct LiveReader {
     seam: Seam,
     /// Present if the source replies to messages once they are stored.
     replies: Option<Box<ReplyMarks>>,
+    /// Present if the feed resumes, and was connected when its write failed.
+    pace: Option<Box<ReadPace>>,
 }
 
 /// How the reader's entries in the backlog follow the records in the sink. The next writer needs this for the gap ledger.
@@ -171,6 +173,7 @@ impl LiveReader {
             is_within_record: false,
             seam: Seam::BROKEN,
             replies: None,
+            pace: None,
         }
     }
 
@@ -396,6 +399,7 @@ impl LiveReader {
                 events.received(&new, now);
             }
         }
+        let paced = self.pace.as_mut().and_then(|pace| pace.pause_after(now, new.as_bytes().len()));
         let admission = self.appender.append(new, now);
         if let Poll::Ready(Err(reason)) = polled {
             let ending = source.ending();
@@ -406,6 +410,8 @@ impl LiveReader {
             let detail = "the backlog was full, so the flow has disconnected; it resumes once the backlog is stored";
             info!(flow = %self.spec.id, "{detail}");
             self.ended(Reason::new(Code::SourceClosed, detail), Ending::default(), consumer);
+        } else if let Some(pause) = paced {
+            self.connection.step = Step::Paused(self.world.sleep(pause));
         }
         Poll::Ready(())
     }

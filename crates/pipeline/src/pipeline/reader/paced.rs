@@ -91,14 +91,15 @@ impl PacedReader {
         PacedReader { connection: Box::new(connection), ..PacedReader::new(parts, &started, NextRequest::default()) }
     }
 
-    /// Leaves the connection and the uncommitted entries to the backlog, if the flow has one.
-    fn spool(&mut self, writer: &Writer, parts: &Parts) {
+    /// Leaves the connection and the uncommitted entries to the backlog, if the flow has one. `is_refused` is true if
+    /// the sink is reachable, but has rejected the write.
+    fn spool(&mut self, is_refused: bool, writer: &Writer, parts: &Parts) {
         let is_needed = (!writer.is_idle() || writer.has_discarded()) && !std::thread::panicking();
         // A live reader would acknowledge messages before they are committed.
         if let Some(journal) = self.journal.take().filter(|_| is_needed && self.messages.is_none()) {
             let attempts = Attempts::new(&parts.spec.id, parts.grant.holder, NextRequest::default(), parts.world.now());
             let connection = std::mem::replace(&mut *self.connection, Connection::new(&parts.spec, None, attempts));
-            journal.spool(connection, self.ahead.as_bytes(), writer, parts);
+            journal.spool(connection, self.ahead.as_bytes(), is_refused, writer, parts);
         }
     }
 
@@ -323,7 +324,7 @@ impl FeedReader for PacedReader {
             parts.spec.source.capabilities().repeats_requests.then(|| self.connection.attempts.request().clone());
         // After the fence has rejected a write, the entries no longer follow the sink's position.
         self.journal.take_if(|_| matches!(exit, Exit::Fenced { .. }));
-        self.spool(writer, parts);
+        self.spool(exit.is_refused_by_sink(), writer, parts);
         self.connection.source = None;
         writer.finish(request, parts).await;
         if exit == Exit::Finished {
@@ -333,7 +334,7 @@ impl FeedReader for PacedReader {
     }
 
     fn leave(&mut self, writer: &mut Writer, parts: &Parts) {
-        self.spool(writer, parts);
+        self.spool(false, writer, parts);
         writer.warn_of_dropped_records(writer.unstored(true), parts);
     }
 

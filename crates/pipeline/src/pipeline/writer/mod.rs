@@ -109,7 +109,7 @@ pub(super) struct Writer {
     /// When the most recent write started.
     since: Moment,
     schedule: Schedule,
-    started_at: Moment,
+    pub(super) started_at: Moment,
     /// The position at which the source was opened. A second box keeps the field small.
     start_position: Option<Box<Position>>,
     /// Present until the end of the gap before this run has been recorded.

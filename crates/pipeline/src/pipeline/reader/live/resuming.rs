@@ -1,9 +1,10 @@
 //! Takes over the connection of a feed that resumes, when its write has failed.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use tenure_codec::decoder::ConnectionContext;
 use tenure_document::flow::{Reason, reason::Code};
+use tenure_flow_rules::backlog::ReadPace;
 
 use super::{LiveReader, OutageStage, Seam};
 use crate::{
@@ -28,7 +29,9 @@ impl LiveReader {
         writer: &Writer,
         parts: &Parts,
     ) -> LiveReader {
+        let (now, bytes) = (parts.world.now(), parts.gauge.bytes.load(Ordering::Relaxed));
         let mut reader = LiveReader {
+            pace: Some(Box::new(ReadPace::new(now, bytes, now.since(writer.started_at)))),
             secrets: connection.source.as_ref().and_then(|source| source.secrets()),
             connection,
             last_frame: writer.last_activity(parts.world.now()),
@@ -43,6 +46,11 @@ impl LiveReader {
             reader.connection.step = Step::Ended;
         }
         reader
+    }
+
+    /// Notes whether the sink has rejected the flow's latest write. See [`ReadPace`].
+    pub(in crate::pipeline::reader) fn set_refused(&mut self, is_refused: bool) {
+        self.pace.iter_mut().for_each(|pace| pace.is_refused = is_refused);
     }
 
     /// Returns `None` for a warm reader.
